@@ -9,10 +9,12 @@ mod data;
 mod names;
 
 use crate::CONTENTS;
+use crate::extents::Extent;
 use crate::inode::{COLUMNS, InodeRow, NO_TREE, columns};
 use crate::names::{DIRECTORY_BYTES, FIRST_COOKIE};
 use crate::quota::{AccountKey, KIND_TREE, accounts_of};
 use crate::state::{NEXT_INODE, STEP_ROWS};
+use data::ExtentReader;
 use files_protocol::{FileKind, Inode};
 use std::collections::{BTreeMap, BTreeSet};
 use volume::repair::{Damage, Options, Progress, Rebuild, Report, Rules, Salvaged, Value};
@@ -83,6 +85,10 @@ struct Repair<'a> {
     removed: BTreeSet<u64>,
     /// The inodes that rows name and `nodes` lacks, each with whether it is known to be a directory.
     missing: BTreeMap<u64, bool>,
+    /// The inode and the written end of extents that were the last of their file, for files whose size is lost.
+    last_extents: BTreeSet<(u64, u64)>,
+    /// The number of files that were given an unreadable last byte.
+    unknown_ends: u64,
     next_inode: u64,
     lost_and_found: Option<u64>,
 }
@@ -94,6 +100,8 @@ fn rebuild(rebuild: &Rebuild<'_>, report: &mut Report) -> Result {
         nodes: Vec::new(),
         removed: BTreeSet::new(),
         missing: BTreeMap::new(),
+        last_extents: BTreeSet::new(),
+        unknown_ends: 0,
         next_inode: 0,
         lost_and_found: None,
     };
@@ -113,7 +121,22 @@ fn rebuild(rebuild: &Rebuild<'_>, report: &mut Report) -> Result {
 
 impl Repair<'_> {
     fn index_of(&self, id: u64) -> Option<usize> {
-        self.nodes.binary_search_by_key(&id, |node| node.id).ok()
+        // The numbers are distinct, so an inode is no further from either end than its number is.
+        let from_first = id.checked_sub(self.nodes.first()?.id)? as usize;
+        let from_last = self.nodes.last()?.id.checked_sub(id)? as usize;
+
+        let mut low = self.nodes.len().saturating_sub(from_last + 1);
+        let mut high = self.nodes.len().min(from_first + 1);
+        let nodes = self.nodes.as_slice();
+        while low + 1 < high {
+            let middle = low + (high - low) / 2;
+            if nodes[middle].id <= id {
+                low = middle;
+            } else {
+                high = middle;
+            }
+        }
+        (nodes[low].id == id).then_some(low)
     }
 
     fn node(&self, id: u64) -> Option<Node> {
@@ -138,27 +161,35 @@ impl Repair<'_> {
         }
     }
 
+    /// Returns whether a row of `inodes` is to be copied, and prepares it for that.
+    fn admit_inode(&mut self, row: &mut Salvaged) -> bool {
+        let Some(id) = row.uint(0).filter(|id| !row.is_partial() && !self.removed.contains(id)) else {
+            return false;
+        };
+        if row.uint(LINKS) == Some(0) {
+            self.removed.insert(id);
+            return false;
+        }
+
+        // A handle from before would lead past the closed root. Generation 0 stands for any.
+        if self.rebuild.has_lost_commits() && id != ROOT {
+            let generation = row.values[GENERATION].int().unwrap_or(0);
+            row.values[GENERATION] = Value::Int(generation % i64::from(u32::MAX) + 1);
+        }
+        true
+    }
+
     fn copy_inodes(&mut self) -> Result {
         let rebuild = self.rebuild;
         rebuild.execute("DELETE FROM inodes", [])?;
 
-        let mut parents = BTreeSet::from([ROOT]);
-        rebuild.rows("inodes", |mut row| {
-            let Some(id) = row.uint(0).filter(|id| !row.is_partial() && !self.removed.contains(id)) else {
-                return Ok(());
-            };
-            if row.uint(LINKS) == Some(0) {
-                self.removed.insert(id);
-                return Ok(());
-            }
+        let mut parents = vec![ROOT];
+        rebuild.pages("inodes", |mut rows| {
+            rows.retain_mut(|row| self.admit_inode(row));
+            rebuild.insert_all("inodes", &mut rows, |row| &row.values)?;
 
-            // A handle from before would lead past the closed root. Generation 0 stands for any.
-            if rebuild.has_lost_commits() && id != ROOT {
-                let generation = row.values[GENERATION].int().unwrap_or(0);
-                row.values[GENERATION] = Value::Int(generation % i64::from(u32::MAX) + 1);
-            }
-
-            if rebuild.insert("inodes", &row.values)? {
+            for row in rows {
+                let Some(id) = row.uint(0) else { continue };
                 let is_dir = row.uint(KIND) == Some(FileKind::Directory as u64);
                 let origin = if row.is_doubtful { Origin::Doubtful } else { Origin::Intact };
                 self.nodes.push(Node::new(id, is_dir, origin));
@@ -230,7 +261,7 @@ impl Repair<'_> {
         rebuild.execute("DELETE FROM accounts", [])?;
 
         let mut files_before = 0;
-        rebuild.rows("accounts", |Salvaged { values, is_doubtful }| {
+        rebuild.rows("accounts", |Salvaged { values, is_doubtful, .. }| {
             let [kind, id, _, files, bytes_max, files_max] = values.as_slice() else { return Ok(()) };
             let is_gone = kind.uint() == Some(KIND_TREE) && id.uint().and_then(|id| self.node(id)).is_none();
             if is_doubtful || is_gone {
@@ -270,13 +301,22 @@ impl Repair<'_> {
                 .db()
                 .query_all(sql, values, |row| Ok((InodeRow::read(row)?, row.get(COLUMNS)?)))?;
 
-            let mut usage: BTreeMap<AccountKey, (u64, u64)> = BTreeMap::new();
+            let last = rows.last().map_or(0, |(file, _)| file.id.0);
+            let mut extents = ExtentReader::new(self.rebuild, self.nodes[start].id, last)?;
+            let mut reconciled = Vec::with_capacity(rows.len());
             for (index, (stored, last_cookie)) in (start..).zip(rows) {
-                let file = self.reconcile_inode(self.nodes[index], stored, last_cookie)?;
-                for account in accounts_of(&file) {
+                let own = extents.take(stored.id.0)?;
+                reconciled.push(self.reconcile_inode(self.nodes[index], stored, last_cookie, &own)?);
+            }
+
+            let owners = |file: &InodeRow| (file.uid, file.gid, file.tree);
+            let mut usage: BTreeMap<AccountKey, (u64, u64)> = BTreeMap::new();
+            for run in reconciled.chunk_by(|left, right| owners(left) == owners(right)) {
+                let used: u64 = run.iter().map(|file| file.used).sum();
+                for account in accounts_of(&run[0]) {
                     let (bytes, files) = usage.entry(account).or_default();
-                    *bytes += file.used;
-                    *files += 1;
+                    *bytes += used;
+                    *files += run.len() as u64;
                 }
             }
 
@@ -288,6 +328,13 @@ impl Repair<'_> {
             self.rebuild.report_reconciled(start as u64, self.nodes.len() as u64);
         }
 
+        if self.unknown_ends > 0 {
+            self.note(format!(
+                "{} of the incomplete files may have been longer, and end in one added byte that cannot be read: \
+                 if such a file is whole, `truncate -s -1 FILE` removes that byte",
+                self.unknown_ends
+            ));
+        }
         if self.report.restricted > 0 {
             self.note(
                 "files that have lost their attributes belong to root alone, and `find . ! -newermt 1971-01-01` lists them; \
@@ -302,6 +349,7 @@ impl Repair<'_> {
         node: Node,
         stored: InodeRow,
         last_cookie: Option<i64>,
+        extents: &[Extent],
     ) -> Result<InodeRow> {
         let mut file = InodeRow { links: node.links, ..stored };
         if node.is_dir {
@@ -309,7 +357,7 @@ impl Repair<'_> {
             file.extra = file.extra.max(last_cookie.map_or(FIRST_COOKIE, |cookie| cookie + 1));
         }
         if file.kind == FileKind::File {
-            self.reconcile_extents(&mut file, node.origin)?;
+            self.reconcile_extents(&mut file, node.origin, extents)?;
         }
 
         if node.origin != Origin::Intact {

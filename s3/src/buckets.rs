@@ -335,6 +335,10 @@ impl State {
             BucketSetting::Lock(default_retention) => {
                 require(cached.bucket.versioning == Versioning::Enabled, Error::NeedsVersioning)?;
                 let bucket = &mut self.buckets.modify(id)?.bucket;
+                if !bucket.is_lockable {
+                    // A repair after lost commits has to know in which buckets they may have locked versions.
+                    self.db.request_checkpoint();
+                }
                 bucket.is_lockable = true;
                 bucket.default_retention = *default_retention;
             }

@@ -26,9 +26,11 @@ struct Period {
 /// The history of a store's lag.
 #[derive(Default)]
 pub(crate) struct Clock {
-    /// The periods in the order in which they came. The first has no beginning, and the last no end.
+    /// The periods in the order in which they came. The last has no end, and the first no beginning unless earlier ones are lost.
     periods: Vec<Period>,
     is_stored: bool,
+    /// Periods are lost, so a date that is in none may stand for any running time before the next one.
+    lacks_history: bool,
 }
 
 impl Clock {
@@ -42,7 +44,17 @@ impl Clock {
         let periods = db.query_all(sql, [cluster as i64], |row| {
             Ok(Period { first_ms: row.get(0)?, last_ms: row.get(1)?, lag_ms: row.get(2)? })
         })?;
-        Ok(Self { periods, is_stored: true })
+        let lacks_history = match periods.first() {
+            Some(first) => first.first_ms != 0,
+            None => db.query_u64("SELECT 1 FROM periods WHERE cluster IS NULL", [])?.is_some(),
+        };
+        Ok(Self { periods, is_stored: true, lacks_history })
+    }
+
+    /// Tells the next leader by a row without a cluster that the table is empty because of a loss.
+    pub(crate) fn mark_history_lost(db: &Database) -> Result {
+        db.execute("INSERT INTO periods DEFAULT VALUES", [])?;
+        Ok(())
     }
 
     /// Writes the periods if they have changed, in the transaction that first dates something by them.
@@ -70,6 +82,7 @@ impl Clock {
                 current.last_ms = reached_ms.max(current.first_ms).saturating_add(SETBACK_MS);
                 date_ms - NOISE_MS
             }
+            None if self.lacks_history => date_ms,
             None => 0,
         };
 
@@ -102,10 +115,10 @@ impl Clock {
         let not_before = self.periods.iter().rev().filter(|period| period.last_ms >= since_ms);
         let then = not_before.min_by_key(|period| period.first_ms.max(since_ms));
 
-        match (then, self.periods.last()) {
-            (Some(then), Some(now)) if now.lag_ms > then.lag_ms => now.lag_ms.abs_diff(then.lag_ms),
-            _ => 0,
-        }
+        let Some((then, now)) = then.zip(self.periods.last()) else { return 0 };
+
+        let unknown_ms = if self.lacks_history { then.first_ms.saturating_sub(since_ms).max(0) } else { 0 };
+        now.lag_ms.saturating_sub(then.lag_ms).saturating_add(unknown_ms).max(0).unsigned_abs()
     }
 }
 

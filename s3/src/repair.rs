@@ -7,18 +7,20 @@
 //! | a policy, a public access block | The bucket is closed, or blocks all public access. |
 //! | lifecycle rules, or their document | The bucket's lifecycle is disabled. |
 //! | the latest version of a key | An unreadable version or a delete marker hides the older ones, and lifecycle is disabled. |
-//! | a version's tags and locks | The version moves to a quarantine bucket, which has no owner. |
+//! | a version's tags and locks | The version moves to a quarantine bucket, which has no owner, and is locked: see `locks`. |
+//! | the history of the running time | Retentions and lifecycle count their whole length again. |
 //! | a part | Its bytes are an error. An upload in progress lacks it. |
-//! | commits | Any right may have been revoked, and any lock set. All keys go, all buckets are closed, and legal holds are set. |
+//! | commits | Any right may have been revoked, and any lock set. All keys go, all buckets are closed, and versions are locked. |
 //!
 //! Rows that were waiting for their deletion are left out, so their data is unclaimed like that of lost rows.
 
 mod buckets;
 mod documents;
+mod locks;
 mod parts;
 mod versions;
 
-use crate::clock::PERIODS_FORMAT;
+use crate::clock::{Clock, PERIODS_FORMAT};
 use crate::rows::column;
 use crate::state::{NEXT_NUMBER, NUMBERS_PER_MS};
 use crate::stored::{Record, decode};
@@ -157,12 +159,14 @@ impl Repair<'_, '_> {
             return Ok(());
         }
 
-        if !self.rebuild.is_whole("periods") {
-            self.note(
-                "Records of past outages and clock changes may be lost, and then no longer delay the end of a retention \
-                 beyond its date. Check that the cluster's date is right.",
-            );
+        if self.rebuild.is_whole("periods") {
+            return self.rebuild.copy("periods");
         }
-        self.rebuild.copy("periods")
+
+        self.note(
+            "The record of past outages and clock changes is lost. So that nothing ends early, the retentions and lifecycle ages \
+             of existing versions count their whole length again from now.",
+        );
+        Clock::mark_history_lost(&self.rebuild.db())
     }
 }

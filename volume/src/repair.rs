@@ -6,9 +6,10 @@
 
 mod rebuild;
 mod salvage;
+mod source;
 mod target;
 
-pub use rebuild::Rebuild;
+pub use rebuild::{Rebuild, overlaps};
 pub use salvage::Salvaged;
 pub use salvage::page::{self, Value};
 
@@ -17,6 +18,7 @@ use crate::{Contents, Device, Range, Result, WallTime};
 use placement::files::DATA_AT;
 use salvage::Salvage;
 use salvage::blocks::Blocks;
+use source::Source;
 use wire::BLOCK_BYTES;
 
 /// A repair goes through the database three times: to survey it, to copy its rows, and to reconcile them.
@@ -37,11 +39,13 @@ pub struct Options<'a> {
     pub progress: &'a dyn Fn(Progress),
     /// Returns addresses at which the source is known to store data, in order. Where data may be gone, all others have to be read.
     pub stored: &'a dyn Fn() -> Result<Vec<Range>>,
+    /// An administrator's statement that no lost retention of a store lasts more days than this from now on.
+    pub retain_days: Option<u32>,
 }
 
 impl Options<'_> {
     pub fn new(now: WallTime) -> Self {
-        Self { now, token: 0, progress: &|_| {}, stored: &|| Ok(Vec::new()) }
+        Self { now, token: 0, progress: &|_| {}, stored: &|| Ok(Vec::new()), retain_days: None }
     }
 }
 
@@ -80,6 +84,8 @@ pub struct Report {
     pub dropped: u64,
     /// What a person must know or do, a sentence each.
     pub notes: Vec<String>,
+    /// Some addresses are marked as lost, which earlier releases would read as zeroes.
+    pub has_loss_marks: bool,
 }
 
 /// How one kind of volume is repaired.
@@ -140,12 +146,15 @@ impl Rules {
     ) -> Result<Report> {
         let first_pass =
             |Progress { done, total }| (options.progress)(Progress { done, total: total * PASSES });
-        let salvage = self.salvage(source, &first_pass)?;
+        let source = Source::new(source);
+        let salvage = self.salvage(Box::new(source.clone()), &first_pass)?;
         let mut report = Report { damage: salvage.damage.clone(), ..Report::default() };
 
         let rebuild = Rebuild::begin(self, salvage, target, options)?;
         (self.rebuild)(&rebuild, &mut report)?;
-        rebuild.finish(&mut report)?;
+        let target = rebuild.finish(&mut report)?;
+        source.confirm_damage()?;
+        target.publish()?;
         Ok(report)
     }
 }

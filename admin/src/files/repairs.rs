@@ -1,19 +1,41 @@
 //! The repairs of volumes that nobody has accepted yet. Each is known by its snapshot.
 
 use super::{display_name, start_command, strip_volume_prefix};
-use crate::words::dated_name;
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::data::stream::lease::start_renewer;
+use crate::data::stream::periodic::PeriodicThread;
+use crate::error::StreamError;
 use meta::txn::last_word;
 use meta::view::View;
+use placement::Image;
 use placement::files::Kind;
 use placement::layers::Snapshot;
 
 pub const SNAPSHOT_PREFIX: &str = "repair";
 
-/// Whether a snapshot has the name that a repair gives its source.
+/// What stands for the target in the lease of a repair.
+const LEASE_TARGET: &str = "repair";
+
+/// Keeps other repairs of a volume out. It is a lease, so that of a killed command expires. The image's hold fences a paused one.
+pub struct RepairLock {
+    _renewer: PeriodicThread,
+}
+
+impl RepairLock {
+    pub fn acquire(cluster: &Cluster, image: &Image) -> Result<Self, Error> {
+        match start_renewer(cluster.contact.clone(), image.id, LEASE_TARGET.to_owned()) {
+            Err(Error::Stream(StreamError::Running(holder))) => {
+                let what = format!("repair {}", display_name(&image.name));
+                Err(Error::refused(what, format!("another repair is running, as {holder}")))
+            }
+            renewer => Ok(Self { _renewer: renewer? }),
+        }
+    }
+}
+
 pub fn is_repair_snapshot(snapshot: &Snapshot) -> bool {
-    let pattern = |name: &str| name.replace(|letter: char| letter.is_ascii_digit(), "0");
-    let dated = pattern(&dated_name(SNAPSHOT_PREFIX, snapshot.created_ms, |_| false));
-    !snapshot.hidden && pattern(&snapshot.name).starts_with(&dated)
+    snapshot.repair && !snapshot.hidden
 }
 
 /// A note for each volume that a repair may have left stopped.

@@ -9,8 +9,9 @@ use crate::check::VolumeCheck;
 use crate::leader::{client_config, gateway_error};
 use admin::cluster::Cluster;
 use admin::context::{Context, ProgressEvent};
-use admin::data::stream::source::{hold_number, take_temporary};
-use admin::files::repairs::{SNAPSHOT_PREFIX, is_repair_snapshot};
+use admin::data::stream::lost::bar_older_programs;
+use admin::data::stream::source::{hold_number, take_snapshot_for, take_temporary};
+use admin::files::repairs::{RepairLock, SNAPSHOT_PREFIX, is_repair_snapshot};
 use admin::files::{display_name, start_command, strip_volume_prefix};
 use admin::operations::files::stop;
 use admin::operations::{
@@ -23,9 +24,9 @@ use admin::words::dated_name;
 use admin::{Error, Failure as _};
 use clap::Args;
 use files_gateway::repair::{Damage, Progress, Repairer, Report};
-use meta::txn::edit::Edit;
+use meta::txn::edit::{Edit, SnapshotPurpose};
 use meta::txn::files::FsChange;
-use meta::txn::{AdminError, counted, last_word, some_of, with_ancestors};
+use meta::txn::{counted, last_word, some_of, with_ancestors};
 use placement::Image;
 use placement::files::{FsOptions, Kind};
 use placement::layers::Snapshot;
@@ -57,7 +58,7 @@ impl Operation for RepairFileSystem {
     type Reply = RepairedVolume;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
-        VolumeRepair::plan(cluster, context, Kind::FileSystem, &self.name, self.finish)
+        VolumeRepair::plan(cluster, context, Kind::FileSystem, &self.name, self.finish, None)
     }
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, repair: VolumeRepair) -> ApplyResult<Self> {
@@ -77,6 +78,9 @@ pub struct RepairStore {
     #[arg(long)]
     #[serde(default)]
     pub finish: bool,
+    /// Let the retentions that this or an earlier repair has found lost end in this many days. No known retention is shortened.
+    #[arg(long, value_name = "DAYS", conflicts_with = "finish")]
+    pub retain_days: Option<u32>,
 }
 
 impl Operation for RepairStore {
@@ -86,7 +90,7 @@ impl Operation for RepairStore {
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let name = cluster.store_name(self.name.as_deref())?;
-        VolumeRepair::plan(cluster, context, Kind::Store, &name, self.finish)
+        VolumeRepair::plan(cluster, context, Kind::Store, &name, self.finish, self.retain_days)
     }
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, repair: VolumeRepair) -> ApplyResult<Self> {
@@ -158,10 +162,6 @@ pub(crate) fn require_accepted(cluster: &mut Cluster, kind: Kind, image: &Image)
     require(snapshots_of_repairs(cluster, image)?.is_empty(), &what, &why)
 }
 
-fn protect(cluster: &mut Cluster, snapshot: &Snapshot, protected: bool) -> Result<(), Error> {
-    cluster.edit(Edit::Protect { image: snapshot.image, layer: snapshot.lineage.layer, protected })
-}
-
 fn with_bar<T>(context: &dyn Context, verb: &'static str, work: impl FnOnce(&dyn Fn(Progress)) -> T) -> T {
     let bar = context.bar(verb, Some(0));
     let result = work(&|Progress { done, total }| {
@@ -178,6 +178,9 @@ pub struct VolumeRepair {
     image: Image,
     /// With `finish`, the snapshots to remove.
     accepted: Option<Vec<Snapshot>>,
+    retain_days: Option<u32>,
+    /// The snapshots of repairs when the plan was made, and whether one was half done.
+    planned_after: (Vec<Snapshot>, bool),
 }
 
 type PlannedRepair = Result<Planned<VolumeRepair, RepairedVolume>, Error>;
@@ -240,10 +243,17 @@ impl VolumeRepair {
         kind: Kind,
         name: &str,
         finish: bool,
+        retain_days: Option<u32>,
     ) -> PlannedRepair {
-        let repair = Self { kind, image: cluster.volume_to_change(kind, name)?, accepted: None };
+        let image = cluster.volume_to_change(kind, name)?;
+        let snapshots = snapshots_of_repairs(cluster, &image)?;
+        let mut repair =
+            Self { kind, image, accepted: None, retain_days, planned_after: (Vec::new(), false) };
         let unfinished = repair.unfinished(cluster, context)?;
+        repair.planned_after = (snapshots, unfinished.is_some());
+
         if finish {
+            require(retain_days.is_none(), "accept the repair", "that changes no retention")?;
             let why = format!("it is half done; {} completes it", repair.command("repair"));
             require(unfinished.is_none(), "accept the repair", &why)?;
             return repair.plan_finish(cluster, context);
@@ -255,8 +265,14 @@ impl VolumeRepair {
         let Some((_, source)) = unfinished else { return repair.plan_rebuild(cluster, context) };
         let effect =
             format!("an earlier repair has not ended; it begins again from snapshot {}", source.name);
-        let plan = Plan::new(repair.what(), effect);
+        let mut plan = Plan::new(repair.what(), effect);
+        plan.extend(repair.retention_effect());
         Ok(Planned::Confirm(repair, plan))
+    }
+
+    fn retention_effect(&self) -> Option<String> {
+        let days = counted(self.retain_days? as usize, "day", "days");
+        Some(format!("lost retentions end in {days}, or at their last known date if that is later"))
     }
 
     fn unchanged(&self, text: String) -> PlannedRepair {
@@ -315,8 +331,8 @@ impl VolumeRepair {
 
     fn plan_rebuild(self, cluster: &mut Cluster, context: &dyn Context) -> PlannedRepair {
         let damage = self.survey(cluster, context)?;
-        let mut findings = Vec::new();
-        if damage.is_empty() {
+        let mut findings = Vec::from_iter(self.retention_effect());
+        if damage.is_empty() && findings.is_empty() {
             findings = self.problems(cluster, context)?;
             if findings.is_empty() {
                 return self
@@ -400,15 +416,22 @@ impl VolumeRepair {
     }
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Outcome<RepairedVolume>, Error> {
-        // Much may have happened while the plan waited for its answer.
+        let _lock = RepairLock::acquire(cluster, &self.image)?;
+
+        // Much may have happened while the plan waited for its answer, such as another repair.
         let is_renamed = cluster.volume(self.kind, &self.image.name)?.id != self.image.id;
-        if is_renamed || (self.accepted.is_some() && self.unfinished(cluster, context)?.is_some()) {
+        let snapshots = snapshots_of_repairs(cluster, &self.image)?;
+        if is_renamed || self.planned_after != (snapshots, self.unfinished(cluster, context)?.is_some()) {
             return Err(Error::Changed { what: display_name(&self.image.name) });
         }
         let Some(snapshots) = &self.accepted else { return self.rebuild(cluster, context) };
 
         for snapshot in snapshots {
-            protect(cluster, snapshot, false)?;
+            cluster.edit::<()>(Edit::Protect {
+                image: snapshot.image,
+                layer: snapshot.lineage.layer,
+                protected: false,
+            })?;
             cluster.remove_snapshot(snapshot)?;
         }
         let text = format!(
@@ -444,20 +467,10 @@ impl VolumeRepair {
             return Ok((Token { was_running: was_running || token.was_running, ..token }, source));
         }
 
-        let mut taken: Vec<String> =
-            cluster.snapshots(self.image.id)?.into_iter().map(|other| other.name).collect();
-        let name = loop {
-            let name = dated_name(SNAPSHOT_PREFIX, wall_ms(), |name| taken.iter().any(|other| other == name));
-            match cluster.take_snapshots(&[(self.image.id, &name)]) {
-                Ok(_) => break name,
-                // Another repair has begun in the same second.
-                Err(Error::Plan(AdminError::Exists { .. })) => taken.push(name),
-                Err(error) => return Err(error),
-            }
-        };
-
-        let (_, source) = cluster.snapshot(&format!("{}@{name}", self.image.name))?;
-        protect(cluster, &source, true)?;
+        let taken = cluster.snapshots(self.image.id)?;
+        let name =
+            dated_name(SNAPSHOT_PREFIX, wall_ms(), |name| taken.iter().any(|other| other.name == name));
+        let source = take_snapshot_for(cluster, self.image.id, name, wall_ms(), SnapshotPurpose::Repair)?;
         Ok((Token { snapshot_ms: source.created_ms, was_running }, source))
     }
 
@@ -498,7 +511,14 @@ impl VolumeRepair {
 
         let report = with_bar(context, "repairing", |progress| {
             let repair = |repairer: Repairer| {
-                repairer.repair(&self.spec(&source), &self.image.name, fence, token.encode(), progress)
+                repairer.repair(
+                    &self.spec(&source),
+                    &self.image.name,
+                    fence,
+                    token.encode(),
+                    self.retain_days,
+                    progress,
+                )
             };
             self.with_repairer(cluster, move || stop.is_requested(), repair)
         });
@@ -506,6 +526,13 @@ impl VolumeRepair {
         let mut report = report.inspect_err(|_| self.note_failure(cluster, context))?;
 
         // The report cannot be had again, so nothing that follows may fail the command.
+        if report.has_loss_marks
+            && let Err(error) = bar_older_programs(cluster, self.image.id)
+        {
+            report.notes.push(format!(
+                "programs of older releases are not kept from reading its lost data as zeroes: {error}"
+            ));
+        }
         if !token.was_running || self.start(cluster).is_err() {
             report.notes.push(format!("it is stopped; {} serves it again", start_command(&self.image.name)));
         }
@@ -522,7 +549,7 @@ impl VolumeRepair {
     }
 
     fn outcome(&self, report: Report, source: Snapshot) -> Outcome<RepairedVolume> {
-        let Report { damage, named, nameless, restricted, incomplete, dropped, notes } = report;
+        let Report { damage, named, nameless, restricted, incomplete, dropped, notes, .. } = report;
         let (one, many) = if self.kind == Kind::Store { ("object", "objects") } else { ("file", "files") };
         let text = format!(
             "{} repaired: {} with a name, {nameless} without, {restricted} restricted, {incomplete} incomplete, {dropped} gone",

@@ -3,7 +3,7 @@
 use super::{Origin, ROOT, Repair};
 use crate::names::FIRST_COOKIE;
 use crate::state::{NEXT_INODE, STEP_ROWS};
-use volume::repair::Salvaged;
+use volume::repair::{Salvaged, Value};
 use volume::{Result, params};
 
 const LOST_AND_FOUND: &str = "lost+found";
@@ -15,6 +15,14 @@ struct Entry {
     dir: u64,
     cookie: u64,
     inode: u64,
+}
+
+impl Entry {
+    /// The row of `entries`.
+    fn values(self, name: &[u8]) -> [Value; 4] {
+        let int = |number: u64| Value::Int(number as i64);
+        [int(self.dir), Value::Blob(name.to_vec()), int(self.cookie), int(self.inode)]
+    }
 }
 
 fn read_entry(row: &Salvaged, [name, cookie, inode]: [usize; 3]) -> Option<(Entry, &[u8])> {
@@ -46,16 +54,20 @@ impl Repair<'_> {
 
     fn copy_entries_from(&mut self, (tree, columns): (&str, [usize; 3]), is_doubtful: bool) -> Result {
         let rebuild = self.rebuild;
-        rebuild.rows(tree, |row| {
-            let Some((entry, name)) = read_entry(&row, columns) else { return Ok(()) };
-            let is_possible = entry.inode != ROOT
-                && !self.removed.contains(&entry.inode)
-                && self.node(entry.dir).is_none_or(|dir| dir.is_dir);
-            if row.is_doubtful != is_doubtful || !is_possible || (is_doubtful && !self.is_confirmed(entry)?) {
-                return Ok(());
+        rebuild.pages(tree, |rows| {
+            let mut wanted = Vec::with_capacity(rows.len());
+            for row in rows.iter().filter(|row| row.is_doubtful == is_doubtful) {
+                let Some((entry, name)) = read_entry(row, columns) else { continue };
+                let is_possible = entry.inode != ROOT
+                    && !self.removed.contains(&entry.inode)
+                    && self.node(entry.dir).is_none_or(|dir| dir.is_dir);
+                if is_possible && (!is_doubtful || self.is_confirmed(entry)?) {
+                    wanted.push((entry, entry.values(name)));
+                }
             }
 
-            if self.insert_entry(entry, name)? {
+            rebuild.insert_all("entries", &mut wanted, |(_, values)| values)?;
+            for (entry, _) in wanted {
                 self.require_inode(entry.dir, true);
                 self.require_inode(entry.inode, false);
             }
@@ -70,11 +82,6 @@ impl Repair<'_> {
             && self
                 .load(entry.inode)?
                 .is_some_and(|file| (file.parent.0, file.cookie) == (entry.dir, entry.cookie)))
-    }
-
-    fn insert_entry(&self, entry: Entry, name: &[u8]) -> Result<bool> {
-        let sql = "INSERT OR IGNORE INTO entries VALUES (?, ?, ?, ?)";
-        Ok(self.rebuild.execute(sql, params![entry.dir, name, entry.cookie, entry.inode])? > 0)
     }
 
     fn delete_entry(&self, entry: Entry) -> Result {
@@ -213,7 +220,7 @@ impl Repair<'_> {
 
         let mut name = wanted.to_owned();
         let mut suffix = 0_u64;
-        while !self.insert_entry(entry, name.as_bytes())? {
+        while !self.rebuild.insert("entries", &entry.values(name.as_bytes()))? {
             suffix += 1;
             name = format!("{wanted}.{suffix}");
         }

@@ -18,6 +18,12 @@ pub struct Data<'a> {
     pub losses: Losses,
 }
 
+/// A file that is being filled, and its lost ranges so far.
+struct Output<'a> {
+    file: &'a File,
+    lost: Vec<Range>,
+}
+
 impl Data<'_> {
     /// Fills a new file, and returns the ranges that are lost. They stay holes.
     pub fn copy(
@@ -28,7 +34,7 @@ impl Data<'_> {
     ) -> Result<Vec<Range>, ExtractError> {
         file.set_len(size)?;
 
-        let mut lost = Vec::new();
+        let mut output = Output { file, lost: Vec::new() };
         let mut position = 0;
         while position < size {
             let next = pieces(position)?;
@@ -40,21 +46,15 @@ impl Data<'_> {
                 let len = len.min(size.saturating_sub(offset));
                 position = offset + len;
                 match address {
-                    Some(address) => self.copy_piece(file, offset, address..address + len, &mut lost)?,
-                    None => add_lost(&mut lost, offset..position),
+                    Some(address) => self.copy_piece(&mut output, offset, address..address + len)?,
+                    None => add_lost(&mut output.lost, offset..position),
                 }
             }
         }
-        Ok(lost)
+        Ok(output.lost)
     }
 
-    fn copy_piece(
-        &self,
-        file: &File,
-        offset: u64,
-        addresses: Range,
-        lost: &mut Vec<Range>,
-    ) -> std::io::Result<()> {
+    fn copy_piece(&self, output: &mut Output<'_>, offset: u64, addresses: Range) -> std::io::Result<()> {
         let offset_of = |address: u64| offset + (address - addresses.start);
 
         // A repair marks ranges of any length, which are not worth going through block by block.
@@ -62,24 +62,18 @@ impl Data<'_> {
         for marked in self.losses.within(&addresses).chain(std::iter::once(addresses.end..addresses.end)) {
             while start < marked.start {
                 let end = marked.start.min(start + READ_BYTES_MAX);
-                self.copy_blocks(file, offset_of(start), start..end, lost)?;
+                self.copy_blocks(output, offset_of(start), start..end)?;
                 start = end;
             }
 
             let end = marked.end.clamp(start, addresses.end);
-            add_lost(lost, offset_of(start)..offset_of(end));
+            add_lost(&mut output.lost, offset_of(start)..offset_of(end));
             start = end;
         }
         Ok(())
     }
 
-    fn copy_blocks(
-        &self,
-        file: &File,
-        offset: u64,
-        addresses: Range,
-        lost: &mut Vec<Range>,
-    ) -> std::io::Result<()> {
+    fn copy_blocks(&self, output: &mut Output<'_>, offset: u64, addresses: Range) -> std::io::Result<()> {
         let mut blocks = self.source.read(&addresses)?;
         for (number, state) in (addresses.start / BLOCK..).zip(&mut blocks.states) {
             let block = number * BLOCK..(number + 1) * BLOCK;
@@ -100,8 +94,8 @@ impl Data<'_> {
             let in_file = offset + start - skipped..offset + end - skipped;
             match run.first().zip(blocks.bytes.get(start as usize..end as usize)) {
                 Some((BlockState::Hole, _)) => {}
-                Some((BlockState::Stored, bytes)) => file.write_all_at(bytes, in_file.start)?,
-                _ => add_lost(lost, in_file),
+                Some((BlockState::Stored, bytes)) => output.file.write_all_at(bytes, in_file.start)?,
+                _ => add_lost(&mut output.lost, in_file),
             }
         }
         Ok(())

@@ -190,6 +190,9 @@ pub struct Snapshot {
     /// The clocks of source and target disagreed when it was taken: `created_ms` may be wrong.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub undated: bool,
+    /// It is the source of a volume's repair that nobody has accepted yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub repair: bool,
 }
 
 impl Snapshot {

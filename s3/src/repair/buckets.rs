@@ -36,6 +36,7 @@ pub(super) enum Notice {
     VersionsLost,
     LatestLost,
     Held,
+    Retained,
 }
 
 impl Notice {
@@ -67,6 +68,10 @@ impl Notice {
                  it by its version id to go back to the one before"
             }
             Self::Held => "In these buckets all versions have a legal hold, because locks may be lost",
+            Self::Retained => {
+                "In these buckets versions are retained for compliance without an end, because their retention may be lost. If \
+                 none can last more than another N days, `drystone s3 repair STORE --retain-days N` sets that end"
+            }
         }
     }
 }
@@ -85,6 +90,10 @@ pub(super) struct RepairedBucket {
 }
 
 impl RepairedBucket {
+    pub(super) fn may_have_locks(&self) -> bool {
+        self.bucket.is_lockable || self.origin == Origin::Reconstructed
+    }
+
     /// The owner is the empty name, which no access key can have.
     fn ownerless(id: u64, name: String, origin: Origin) -> Self {
         let bucket = Bucket {
@@ -164,7 +173,7 @@ impl Repair<'_, '_> {
         let name = name.trim_end_matches(['-', '.']).to_owned();
         let mut quarantine = RepairedBucket::ownerless(new_id, name, Origin::Quarantine);
         quarantine.bucket.created_ms = self.now_ms;
-        quarantine.bucket.is_lockable = source.bucket.is_lockable || source.origin == Origin::Reconstructed;
+        quarantine.bucket.is_lockable = source.may_have_locks();
         self.buckets.insert(new_id, quarantine);
         Some(new_id)
     }

@@ -2,7 +2,7 @@
 
 use super::buckets::{Notice, Origin, RepairedBucket};
 use super::parts::MultipartVersion;
-use super::{BLOCK, Repair, record};
+use super::{BLOCK, Repair, locks, record};
 use crate::rows::{column, version_rank};
 use crate::state::clamp_to_sql;
 use crate::stored::encode;
@@ -28,7 +28,7 @@ impl Version {
             Value::Null => None,
             _ => Some(record::<(Etag, Option<Checksum>)>(&row, column::FACTS)?.0),
         };
-        if row.values.get(..column::FACTS)?.contains(&Value::Lost) {
+        if row.is_partial() && row.values.get(..column::FACTS)?.contains(&Value::Lost) {
             return None;
         }
 
@@ -52,19 +52,34 @@ impl Version {
         }
     }
 
-    /// Sets a legal hold, if the bucket has object lock.
-    fn hold(&mut self, repaired: &mut RepairedBucket) -> Result {
-        if !repaired.bucket.is_lockable || self.etag.is_none() {
+    /// Replaces a lock that is in doubt, and gives an indefinite retention its end if an administrator has stated one.
+    fn restore_lock(
+        &mut self,
+        repaired: &mut RepairedBucket,
+        is_in_doubt: bool,
+        now_ms: u64,
+        retain_days: Option<u32>,
+    ) -> Result {
+        let details = self.details.get_or_insert_default();
+        if is_in_doubt && repaired.may_have_locks() && self.etag.is_some() {
+            locks::lock_indefinitely(details);
+            repaired.bucket.is_lockable = true;
+            repaired.notices.insert(Notice::Held);
+        }
+        if !locks::is_indefinite(details) {
             return Ok(());
         }
 
-        let details = Details { legal_hold: Some(true), ..self.details.clone().unwrap_or_default() };
-        let blob = match record::<(Details, u64)>(&self.row, column::DETAILS) {
-            Some((_, retained_since_ms)) => encode(&(details, retained_since_ms))?,
-            None => encode(&details)?,
-        };
+        let stored = record::<(Details, u64)>(&self.row, column::DETAILS).map(|(_, since_ms)| since_ms);
+        let mut since_ms = stored.or(self.row.uint(column::MODIFIED)).unwrap_or(now_ms);
+        if let Some((retention, days)) = details.retention.as_mut().zip(retain_days) {
+            since_ms = locks::set_end(retention, since_ms, now_ms, days);
+        } else {
+            repaired.notices.insert(Notice::Retained);
+        }
+
+        let blob = encode(&(details.clone(), since_ms))?;
         self.set(column::DETAILS, Value::Blob(blob));
-        repaired.notices.insert(Notice::Held);
         Ok(())
     }
 
@@ -89,23 +104,29 @@ struct HistoryHead {
 }
 
 impl Repair<'_, '_> {
-    fn for_each_version(&mut self, mut visit: impl FnMut(&mut Self, &str, Version) -> Result) -> Result {
+    fn for_each_page(&mut self, mut visit: impl FnMut(&mut Self, &str, Vec<Version>) -> Result) -> Result {
         let rebuild = self.rebuild;
         for table in TABLES {
-            rebuild.rows(table, |row| {
-                self.has_incomplete_objects |= table == "objects" && row.is_partial();
-                Version::parse(row).map_or(Ok(()), |version| visit(self, table, version))
+            rebuild.pages(table, |rows| {
+                self.has_incomplete_objects |= table == "objects" && rows.iter().any(Salvaged::is_partial);
+                visit(self, table, rows.into_iter().filter_map(Version::parse).collect())
             })?;
         }
         Ok(())
+    }
+
+    fn for_each_version(&mut self, mut visit: impl FnMut(&mut Self, Version) -> Result) -> Result {
+        self.for_each_page(|repair, _, versions| {
+            versions.into_iter().try_for_each(|version| visit(repair, version))
+        })
     }
 
     /// Copies the trusted versions, and returns whether there are others.
     pub(super) fn copy_versions(&mut self) -> Result<bool> {
         let rebuild = self.rebuild;
         if rebuild.has_lost_commits() {
-            // Which buckets need legal holds has to be known before their first version is copied.
-            self.for_each_version(|repair, _, version| {
+            // Which buckets need locks has to be known before their first version is copied.
+            self.for_each_version(|repair, version| {
                 if let Some(repaired) = repair.bucket(version.bucket) {
                     version.infer_object_lock(repaired);
                 }
@@ -114,25 +135,30 @@ impl Repair<'_, '_> {
         }
 
         let mut has_untrusted = false;
-        self.for_each_version(|repair, table, mut version| {
-            repair.observe_number(version.number);
-            let Some(repaired) = repair.bucket(version.bucket) else { return Ok(()) };
+        let now_ms = self.now_ms;
+        self.for_each_page(|repair, table, versions| {
+            let mut trusted = Vec::with_capacity(versions.len());
+            for mut version in versions {
+                repair.observe_number(version.number);
+                let Some(repaired) = repair.bucket(version.bucket) else { continue };
 
-            version.infer_object_lock(repaired);
-            let shows_versioning = table == "history" || version.row.uint(column::IS_NULL) == Some(0);
-            if shows_versioning && repaired.bucket.versioning == Versioning::Off {
-                repaired.bucket.versioning = Versioning::Enabled;
-            }
-            if !version.is_trusted() {
-                has_untrusted = true;
-                return Ok(());
+                version.infer_object_lock(repaired);
+                let shows_versioning = table == "history" || version.row.uint(column::IS_NULL) == Some(0);
+                if shows_versioning && repaired.bucket.versioning == Versioning::Off {
+                    repaired.bucket.versioning = Versioning::Enabled;
+                }
+                if !version.is_trusted() {
+                    has_untrusted = true;
+                    continue;
+                }
+
+                version.restore_lock(repaired, rebuild.has_lost_commits(), now_ms, rebuild.retain_days())?;
+                trusted.push(version);
             }
 
-            if rebuild.has_lost_commits() {
-                version.hold(repaired)?;
-            }
-            if rebuild.insert(table, &version.row.values)? {
-                repaired.copied += 1;
+            rebuild.insert_all(table, &mut trusted, |version| &version.row.values)?;
+            for version in trusted {
+                repair.buckets.entry(version.bucket).and_modify(|repaired| repaired.copied += 1);
                 repair.expect_parts(&version);
             }
             Ok(())
@@ -151,7 +177,7 @@ impl Repair<'_, '_> {
 
     /// Inserts the untrusted versions into quarantine buckets. They are all noncurrent until `order_versions`.
     pub(super) fn quarantine_versions(&mut self) -> Result {
-        self.for_each_version(|repair, _, mut version| {
+        self.for_each_version(|repair, mut version| {
             if version.is_trusted() || version.etag.is_none() || repair.was_copied(&version)? {
                 return Ok(());
             }
@@ -164,7 +190,7 @@ impl Repair<'_, '_> {
                 version.set(column::DETAILS, Value::Blob(encode(&Details::default())?));
             }
             if let Some(quarantine) = repair.buckets.get_mut(&id) {
-                version.hold(quarantine)?;
+                version.restore_lock(quarantine, true, repair.now_ms, repair.rebuild.retain_days())?;
             }
 
             if repair.rebuild.insert("history", &version.row.values)? {
@@ -187,6 +213,7 @@ impl Repair<'_, '_> {
         let mut head = HistoryHead::default();
         while let Some(next) = self.next_head(&head)? {
             head = next;
+            self.rebuild.pace()?;
             if self.rebuild.has_lost_commits() {
                 self.reconcile(&head)?;
             }

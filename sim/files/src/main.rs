@@ -65,6 +65,9 @@ struct Options {
     /// Measure the repair of a volume with this many names and one lost page.
     #[arg(long, value_name = "NAMES", conflicts_with_all = ["services", "planted", "seeds", "sweep"])]
     measure_repair: Option<u64>,
+    /// With --measure-repair: lose only the pages whose description contains this, such as "leaf of inodes".
+    #[arg(long, value_name = "TEXT", requires = "measure_repair")]
+    lost_page: Option<String>,
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     from: u64,
@@ -121,7 +124,7 @@ fn passes<World: Simulation>(options: &Options) -> bool {
 
 fn survives_damage<F: sweep::Fixture>(options: &Options) -> bool {
     let verdict = match options.measure_repair {
-        Some(names) => sweep::figures::run::<F>(names),
+        Some(names) => sweep::figures::run::<F>(names, options.lost_page.as_deref().unwrap_or_default()),
         None => sweep::run::<F>(&options.selection, options.from),
     };
     verdict.inspect_err(|wrong| println!("FAILED: {wrong}")).is_ok()

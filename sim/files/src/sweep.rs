@@ -25,7 +25,7 @@ use medium::{Loss, Medium};
 use placement::files::DATA_AT;
 use sim_env::rng::Stream;
 use std::collections::{BTreeMap, BTreeSet};
-use volume::repair::{Damage, Options, Report};
+use volume::repair::{Damage, Options, Report, Rules};
 use volume::{Database, Device, Findings, Space, VolumeKind};
 
 /// The placement groups of the pool, over which the image's objects are spread at random.
@@ -37,24 +37,36 @@ const REQUESTS_PER_ROW_MAX: u64 = 4;
 /// This is long enough for background work, and for the discard of all garbage.
 const SETTLE_S: u64 = 15;
 
+/// A volume after its repair.
+#[derive(Clone, Copy)]
+pub struct Repaired<'a> {
+    medium: &'a Medium,
+    impact: &'a Impact,
+    report: &'a Report,
+}
+
 /// One kind of volume, and all that a particular one held before the loss.
 pub trait Fixture: Sized {
     type Volume: VolumeKind;
+    const RULES: Rules;
     /// The tables and indexes whose rows belong to single files, versions, buckets or access keys.
     const TREES: &[Tree];
     /// The tables of which the figures lose a page.
     const NAME_TABLES: &[&str];
+    /// Statements that add `?2` files or objects of one byte, numbered from `?1` on, with their data from the address `?3` on.
+    /// The table `numbers` has each number as `n`, with its `address`.
+    const FILL: &[&str];
+    /// Counts those of them that have their names and their size.
+    const COUNT_NAMED: &str;
     /// What a wrong repair might do without the check noticing, and the words with which the sweep has to object.
     const MISTAKES: &[(&str, &str)];
 
     fn config() -> <Self::Volume as VolumeKind>::Config;
     fn check(device: Box<dyn Device>) -> volume::Result<Findings>;
-    fn survey(device: Box<dyn Device>) -> volume::Result<Damage>;
-    fn repair(
-        source: Box<dyn Device>,
-        target: Box<dyn Device>,
-        options: Options<'_>,
-    ) -> volume::Result<Report>;
+
+    fn survey(device: Box<dyn Device>) -> volume::Result<Damage> {
+        Self::RULES.survey(device, &|_| {})
+    }
 
     /// Fills and ages a new volume, and leaves commits in its log.
     fn build(medium: &Medium) -> Verdict<Self>;
@@ -66,18 +78,12 @@ pub trait Fixture: Sized {
     fn contains(driver: &mut Driver<Self>, name: &str) -> Verdict<bool>;
     /// Deletes names all over the volume. The leader may refuse.
     fn delete_some(&self, driver: &mut Driver<Self>) -> Verdict;
-    fn judge_repaired(
-        &self,
-        driver: &mut Driver<Self>,
-        medium: &Medium,
-        impact: &Impact,
-        report: &Report,
-    ) -> Verdict;
+    fn judge_repaired(&self, driver: &mut Driver<Self>, repaired: Repaired<'_>) -> Verdict;
 
-    /// Creates this many files or objects of one byte.
-    fn populate(driver: &mut Driver<Self>, count: u64) -> Verdict;
-    /// Counts those of them that are listed under their names, with their size.
-    fn count_named(driver: &mut Driver<Self>) -> Verdict<u64>;
+    /// Prepares a new volume for `FILL`.
+    fn prepare_fill(_driver: &mut Driver<Self>) -> Verdict {
+        Ok(())
+    }
 
     /// Checks what only this kind has to do at a leader that cannot write.
     fn judge_read_only() -> Verdict {
@@ -132,6 +138,7 @@ pub fn run<F: Fixture>(selection: &Selection, seed: u64) -> Verdict {
     }
 
     sweep.judge_mistakes()?;
+    sweep.judge_outage()?;
 
     let cases = sweep.select(selection, seed)?;
     let mut failed = 0;
@@ -168,7 +175,17 @@ impl<F: Fixture> Sweep<F> {
         let written = self.sound.written();
         for block in written.range(..DATA_AT / BLOCK) {
             let (class, place) = self.layout.describe(*block);
+            if self.layout.has_copy(*block) {
+                add(
+                    format!("bare/{class}"),
+                    place.clone(),
+                    layout::COPIES.into_iter().chain([*block]).collect(),
+                );
+            }
             add(class, place, [*block].into());
+        }
+        for (page, blocks) in self.layout.tails() {
+            add("bare/tail".to_owned(), page.to_string(), blocks);
         }
         for placement in 0..PLACEMENTS {
             let group_of = |block: u64| {
@@ -210,6 +227,29 @@ impl<F: Fixture> Sweep<F> {
             ensure!(is_seen, "`{sql}` is judged as {verdict:?}");
         }
         Ok(())
+    }
+
+    /// A block that can be read again before the repair ends must not be given up.
+    fn judge_outage(&self) -> Verdict {
+        let is_leaf = |block: &u64| self.layout.describe(*block).0 == format!("{}/leaf", F::NAME_TABLES[0]);
+        let block = self.sound.written().into_iter().rfind(is_leaf).ok_or("there is no leaf")?;
+        let bytes = self.sound.read(block * BLOCK, BLOCK).ok_or("the leaf is lost")?;
+
+        let source = self.sound.copy();
+        source.lose(&[block].into(), Loss::Error);
+        let target = source.copy();
+        let heal = |_| {
+            if target.writes() > 0 {
+                source.write(block * BLOCK, &bytes);
+            }
+        };
+
+        let options = Options { progress: &heal, ..Options::new(LATER.wall) };
+        ensure!(
+            F::RULES.repair(source.device(), target.device(), options).is_err(),
+            "an outage counts as damage"
+        );
+        self.judge_result(&target, &Impact::default(), &Self::repair(&source, &target)?)
     }
 
     fn run_case(&mut self, case: &Case, cuts_off: bool) -> Verdict {
@@ -254,7 +294,7 @@ impl<F: Fixture> Sweep<F> {
     }
 
     fn repair(source: &Medium, target: &Medium) -> volume::Result<Report> {
-        F::repair(source.device(), target.device(), Options::new(LATER.wall))
+        F::RULES.repair(source.device(), target.device(), Options::new(LATER.wall))
     }
 
     /// Returns whether a leader has added a name.
@@ -282,6 +322,7 @@ impl<F: Fixture> Sweep<F> {
         ensure!(has_added || impact.may_fail_changes, "a change fails that needs nothing that is lost");
         if driver.leader.is_read_only() {
             self.count("losses that stop all changes");
+            ensure!(impact.may_stop_changes, "one block stops all changes");
         }
 
         let mut successor = Driver::<F>::open_damaged(&damaged.copy())?.ok_or("no second leader starts")?;
@@ -304,7 +345,7 @@ impl<F: Fixture> Sweep<F> {
         let mut driver = Driver::<F>::open(medium.device(), LATER)?;
         ensure!(self.fixture.add(&mut driver, "added-after", self.first_unused_address)?, "a change fails");
         driver.pass(SETTLE_S)?;
-        self.fixture.judge_repaired(&mut driver, &medium, impact, report)?;
+        self.fixture.judge_repaired(&mut driver, Repaired { medium: &medium, impact, report })?;
 
         self.fixture.delete_some(&mut driver)?;
         driver.pass(SETTLE_S)?;

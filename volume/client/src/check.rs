@@ -2,11 +2,14 @@
 
 use crate::event_loop::CANCEL_CHECK_INTERVAL;
 use crate::{ClientConfig, Error, EventLoop, ImageDevice};
-use client::{AdminError, ImageHandle, ImageScan, OpenMode, Question, ScanResult};
+use client::{AdminError, ImageHandle, ImageScan, OpenMode, Question, ScanResult, ScanWindow};
 use std::cell::RefCell;
 use std::rc::Rc;
 use volume::{Findings, Range};
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS, OBJECT_BYTES};
+
+/// The objects that one scan returns, which take about 128 MiB.
+pub(crate) const WINDOW_OBJECTS: usize = 1 << 22;
 
 /// Checks a snapshot in the calling thread. `snapshot` is `IMAGE@SNAPSHOT`, and `check_database` is the check of the volume's kind.
 pub fn check_volume(
@@ -29,26 +32,46 @@ pub fn check_volume(
     let mut event_loop = event_loop.borrow_mut();
     findings.generation = event_loop.client().generation_of(image).unwrap_or(0);
 
+    // Without a list of what is stored, nothing counts as leaked.
     if !findings.unowned.is_empty()
-        && let Some(written) = scan_written_blocks(&mut event_loop, image, &should_continue)?
+        && let Some(stored) = stored_ranges(&mut event_loop, image, WINDOW_OBJECTS, &should_continue)?
     {
-        for range in leaked_ranges(&written, &findings.unowned) {
-            findings.leaked.push((range.start, range.end - range.start));
-        }
+        let leaked = findings.unowned.iter().flat_map(|unowned| volume::repair::overlaps(&stored, unowned));
+        findings.leaked.extend(leaked.map(|range| (range.start, range.end - range.start)));
     }
     Ok(findings)
 }
 
-/// Returns `None` if the scan has no result, as when it exceeds its bound. Nothing counts as leaked then.
-pub(crate) fn scan_written_blocks(
+/// The addresses at which an image stores data, in order, or `None` if a scan fails. Each scan returns up to `window_objects`.
+pub fn stored_ranges(
     event_loop: &mut EventLoop,
     image: ImageHandle,
+    window_objects: usize,
+    should_continue: &dyn Fn() -> bool,
+) -> Result<Option<Vec<Range>>, Error> {
+    let mut ranges = Vec::new();
+    let mut next_object = Some(0);
+    while let Some(first) = next_object {
+        let window = ScanWindow::new(first, window_objects);
+        let Some(written) = scan_window(event_loop, image, window, should_continue)? else { return Ok(None) };
+        append_ranges(&mut ranges, &written);
+        next_object = written.next_object();
+    }
+    Ok(Some(ranges))
+}
+
+fn scan_window(
+    event_loop: &mut EventLoop,
+    image: ImageHandle,
+    window: ScanWindow,
     should_continue: &dyn Fn() -> bool,
 ) -> Result<Option<ScanResult>, Error> {
     let info = event_loop.client().info(image).ok_or(AdminError::NotFound)?;
     let question = Question::Blocks { snapshot: event_loop.client().snapshot_of(image), since: None };
     let scan = ImageScan { pool: info.pool, image: info.id, question };
-    event_loop.with(|client, env| client.survey(env, image, scan, 0)).map_err(|_| AdminError::NotFound)?;
+    event_loop
+        .with(|client, env| client.survey_window(env, image, scan, window, 0))
+        .map_err(|_| AdminError::NotFound)?;
 
     while should_continue() {
         match event_loop.next_io() {
@@ -59,21 +82,15 @@ pub(crate) fn scan_written_blocks(
     Err(Error::Cancelled)
 }
 
-fn leaked_ranges(written: &ScanResult, unowned: &[Range]) -> Vec<Range> {
-    let mut leaked = Vec::new();
+fn append_ranges(ranges: &mut Vec<Range>, written: &ScanResult) {
     for (object, _, data_mask) in written.blocks() {
-        for block in 0..OBJECT_BLOCKS as u64 {
-            let has_data = data_mask & (1 << block) != 0;
-            let address = object * OBJECT_BYTES as u64 + block * BLOCK_BYTES as u64;
-            if has_data && contains(unowned, address) {
-                leaked.push(address..address + BLOCK_BYTES as u64);
+        for block in (0..OBJECT_BLOCKS as u64).filter(|block| data_mask & (1 << block) != 0) {
+            let start = object * OBJECT_BYTES as u64 + block * BLOCK_BYTES as u64;
+            let end = start + BLOCK_BYTES as u64;
+            match ranges.last_mut() {
+                Some(last) if last.end == start => last.end = end,
+                _ => ranges.push(start..end),
             }
         }
     }
-    volume::merged(leaked)
-}
-
-fn contains(sorted_ranges: &[Range], address: u64) -> bool {
-    let index = sorted_ranges.partition_point(|range| range.end <= address);
-    sorted_ranges.get(index).is_some_and(|range| range.contains(&address))
 }

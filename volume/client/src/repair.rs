@@ -1,6 +1,6 @@
 //! The repair of a volume in the cluster, in the calling thread. It reads a snapshot, and builds on the live image.
 
-use crate::check::scan_written_blocks;
+use crate::check::{WINDOW_OBJECTS, stored_ranges};
 use crate::event_loop::CANCEL_CHECK_INTERVAL;
 use crate::{ClientConfig, Error, EventLoop, ImageDevice};
 use client::{ImageHandle, OpenMode};
@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use volume::repair::{Damage, Options, Progress, Report, Rules};
 use volume::{Device, Fault, Range};
-use wire::{BLOCK_BYTES, HoldNumber, OBJECT_BLOCKS, OBJECT_BYTES};
+use wire::HoldNumber;
 
 /// How long the hold is tried to be given back. Otherwise it expires.
 const RELEASE_MS: u64 = 2_000;
@@ -75,6 +75,7 @@ impl Repairer {
         image: &str,
         fence: HoldNumber,
         token: u64,
+        retain_days: Option<u32>,
         progress: &dyn Fn(Progress),
     ) -> Result<Option<Report>, Error> {
         let source = self.open(snapshot, OpenMode::ReadOnly)?;
@@ -90,7 +91,8 @@ impl Repairer {
             progress(step);
         };
         let now = self.event_loop.borrow_mut().now().wall;
-        let options = Options { now, token, progress: &progress, stored: &|| self.stored(source) };
+        let options =
+            Options { now, token, retain_days, progress: &progress, stored: &|| self.stored(source) };
         let outcome = self.rules.repair(self.device(source), self.device(target), options);
 
         self.release(target)?;
@@ -99,22 +101,12 @@ impl Repairer {
 
     /// The addresses that have data. Without them written zeroes would count as lost, so a failed scan fails the repair.
     fn stored(&self, image: ImageHandle) -> volume::Result<Vec<Range>> {
-        let scan = scan_written_blocks(&mut self.event_loop.borrow_mut(), image, &*self.should_continue);
-        let Ok(Some(written)) = scan else { return Err(volume::Error::Device(Fault::Failed)) };
+        let scan =
+            stored_ranges(&mut self.event_loop.borrow_mut(), image, WINDOW_OBJECTS, &*self.should_continue);
+        let Ok(Some(mut ranges)) = scan else { return Err(volume::Error::Device(Fault::Failed)) };
 
-        let mut ranges: Vec<Range> = Vec::new();
-        for (object, _, data_mask) in written.blocks() {
-            for block in (0..OBJECT_BLOCKS as u64).filter(|block| data_mask & (1 << block) != 0) {
-                let start = object * OBJECT_BYTES as u64 + block * BLOCK_BYTES as u64;
-                let end = start + BLOCK_BYTES as u64;
-                match ranges.last_mut() {
-                    Some(last) if last.end == start => last.end = end,
-                    _ => ranges.push(start..end),
-                }
-            }
-        }
         ranges.retain(|range| range.start < LEDGER_AT);
-        Ok(volume::merged(ranges))
+        Ok(ranges)
     }
 
     fn release(&self, image: ImageHandle) -> Result<(), Error> {

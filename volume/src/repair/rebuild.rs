@@ -54,7 +54,7 @@ fn format_of(salvage: &Salvage, newest: u32) -> Result<u32> {
 }
 
 /// The parts of sorted ranges that lie within another.
-fn overlaps<'a>(sorted: &'a [Range], range: &'a Range) -> impl Iterator<Item = Range> + 'a {
+pub fn overlaps<'a>(sorted: &'a [Range], range: &'a Range) -> impl Iterator<Item = Range> + 'a {
     let first = sorted.partition_point(|other| other.end <= range.start);
     let touching = sorted[first..].iter().take_while(|other| other.start < range.end);
     touching.map(|other| other.start.max(range.start)..other.end.min(range.end))
@@ -112,6 +112,10 @@ impl<'a> Rebuild<'a> {
         self.options.now
     }
 
+    pub fn retain_days(&self) -> Option<u32> {
+        self.options.retain_days
+    }
+
     /// Whether a table or index has all its rows. Some may still be partial.
     pub fn is_whole(&self, table: &str) -> bool {
         !self.may_lack(table, &[])
@@ -139,9 +143,14 @@ impl<'a> Rebuild<'a> {
 
     /// Visits the source's rows of a table or index, mostly in order. Of two with the same key the better comes first.
     pub fn rows(&self, table: &str, mut visit: impl FnMut(Salvaged) -> Result) -> Result {
+        self.pages(table, |rows| rows.into_iter().try_for_each(&mut visit))
+    }
+
+    /// Visits the same rows as `rows`, a page at a time.
+    pub fn pages(&self, table: &str, mut visit: impl FnMut(Vec<Salvaged>) -> Result) -> Result {
         self.salvage.for_each_page(table, &mut |rows| {
             self.reach((self.pages_done.get() + 1).min(self.salvage.damage.pages * (PASSES - 1)));
-            rows.into_iter().try_for_each(&mut visit)
+            visit(rows)
         })
     }
 
@@ -159,11 +168,23 @@ impl<'a> Rebuild<'a> {
 
     /// Inserts a row, unless it breaks a constraint. Returns whether it has.
     pub fn insert(&self, table: &str, values: &[Value]) -> Result<bool> {
-        let sql = format!(
-            "INSERT OR IGNORE INTO {table} VALUES (?{})",
-            ",?".repeat(values.len().saturating_sub(1))
-        );
-        Ok(self.execute(&sql, params_from_iter(values))? > 0)
+        Ok(self.insert_each(table, &[values])? == [true])
+    }
+
+    /// Inserts many rows faster than `insert`, and keeps only those in the list that broke no constraint.
+    pub fn insert_all<T>(&self, table: &str, rows: &mut Vec<T>, values: fn(&T) -> &[Value]) -> Result {
+        let mut outcomes = self.insert_each(table, &Vec::from_iter(rows.iter().map(values)))?.into_iter();
+        rows.retain(|_| outcomes.next() == Some(true));
+        Ok(())
+    }
+
+    fn insert_each(&self, table: &str, rows: &[&[Value]]) -> Result<Vec<bool>> {
+        let Some(first) = rows.first() else { return Ok(Vec::new()) };
+        let sql =
+            format!("INSERT OR IGNORE INTO {table} VALUES (?{})", ",?".repeat(first.len().saturating_sub(1)));
+        let outcomes = self.db().execute_each(&sql, rows.iter().copied().map(params_from_iter))?;
+        self.pace()?;
+        Ok(outcomes)
     }
 
     /// Inserts all rows of a table that are neither partial nor doubtful.
@@ -183,13 +204,17 @@ impl<'a> Rebuild<'a> {
         Ok(changed)
     }
 
-    /// Commits and empties the log, if it is due.
-    pub fn pace(&self) -> Result {
-        // The caller keeps its hold on the target alive when it hears of progress.
+    /// The caller keeps its hold on the target alive when it hears of progress.
+    fn heartbeat(&self) {
         self.steps.set(self.steps.get() + 1);
         if self.steps.get().is_multiple_of(STEPS_PER_REPORT) {
             self.reach(0);
         }
+    }
+
+    /// Commits and empties the log, if it is due.
+    pub fn pace(&self) -> Result {
+        self.heartbeat();
 
         let mut db = self.db.borrow_mut();
         if db.wants_checkpoint() {
@@ -231,6 +256,7 @@ impl<'a> Rebuild<'a> {
     fn for_each_data_range(&self, mut visit: impl FnMut(Range) -> Result) -> Result {
         let mut outcome = Ok(());
         self.db().for_each_row(self.rules.data_ranges, [], |row| {
+            self.heartbeat();
             let start: u64 = row.get(0)?;
             let end: u64 = row.get(1)?;
             if outcome.is_ok() && start < end {
@@ -327,7 +353,7 @@ impl<'a> Rebuild<'a> {
         Ok(bytes)
     }
 
-    pub(super) fn finish(mut self, report: &mut Report) -> Result {
+    pub(super) fn finish(mut self, report: &mut Report) -> Result<Target> {
         self.restore_next_address()?;
         if self.may_be_outdated() || (self.was_repaired_before && !self.is_whole("settings")) {
             let bytes = self.mark_missing_data()?;
@@ -339,6 +365,7 @@ impl<'a> Rebuild<'a> {
         }
 
         let db = self.db.get_mut();
+        report.has_loss_marks = !lost::Losses::load(db)?.is_empty();
         db.set(LOG_FILLED, fingerprint(|name| db.setting(name))?)?;
         db.commit()?;
 
@@ -353,6 +380,6 @@ impl<'a> Rebuild<'a> {
         }
 
         self.report_reconciled(1, 1);
-        self.target.publish()
+        Ok(self.target)
     }
 }

@@ -17,7 +17,7 @@ use crate::{Device, Result};
 use blocks::Blocks;
 use log::{AtGap, Log};
 use page::{Trunk, Value};
-use pager::{Node, Pager};
+use pager::{Node, Pager, Record, SHADOW};
 use shape::{SCHEMA_TABLE, Shape};
 use std::cell::RefCell;
 use std::cmp::{Ordering, Reverse};
@@ -34,6 +34,8 @@ pub struct Salvaged {
     pub values: Vec<Value>,
     /// The row's page may be a free one, so the row may have been changed or deleted at any time.
     pub is_doubtful: bool,
+    /// The row is on a leaf, so no row lies between it and the next of its page.
+    pub is_on_leaf: bool,
 }
 
 impl Salvaged {
@@ -81,11 +83,8 @@ pub(crate) struct Salvage {
 }
 
 impl Salvage {
-    pub(crate) fn open(
-        mut device: Box<dyn Device>,
-        rules: &Rules,
-        progress: &dyn Fn(Progress),
-    ) -> Result<Self> {
+    pub(crate) fn open(device: Box<dyn Device>, rules: &Rules, progress: &dyn Fn(Progress)) -> Result<Self> {
+        let mut device = crate::disk::restored(device)?;
         let log = Log::read(device.as_mut(), AtGap::Continue)?;
 
         // An earlier release leaves blank blocks in a torn commit. As for a leader, the state before it says who wrote it.
@@ -120,19 +119,26 @@ impl Salvage {
             survey.adopt_orphans(&mut trees, is_doubtful)?;
         }
 
-        // Where two pages may have the same key, the newer comes first.
+        // The unfinished commit may have moved rows from a lost page to its neighbours.
+        if survey.pager.has_stand_in || survey.damage.lost_pages > 0 {
+            for shadow in survey.pager.log.pages().into_iter().filter(|page| *page >= SHADOW) {
+                survey.adopt(&mut trees, shadow, false)?;
+            }
+        }
+
+        // Where two pages may have the same key, the newer comes first. Shadows only add what is missing.
         let Survey { pager, damage, .. } = survey;
         for tree in &mut trees {
             tree.doubtful_pages.sort_by_key(|page| Reverse(pager.version(*page)));
             if damage.has_lost_commits {
-                tree.pages.sort_by_key(|page| Reverse(pager.version(*page)));
+                tree.pages.sort_by_key(|page| (*page >= SHADOW, Reverse(pager.version(*page))));
             }
         }
 
-        let ends_blank = pager.log.ends_blank;
+        let Log { ends_blank, is_suspect, .. } = pager.log;
         let mut salvage = Self { pager: RefCell::new(pager), trees, damage };
         let was_filled = was_log_filled(|name| salvage.setting(name))?;
-        salvage.damage.has_lost_commits |= ends_blank && was_filled;
+        salvage.damage.has_lost_commits |= ends_blank && (was_filled || is_suspect);
         Ok(salvage)
     }
 
@@ -167,10 +173,12 @@ impl Salvage {
                 let node = self.pager.borrow_mut().node(*page)?;
                 // The source has changed since the survey, so the gaps are no longer known.
                 let node = node.ok_or(crate::Error::Device(crate::Fault::Damaged))?;
-                let rows = node
-                    .records
-                    .iter()
-                    .map(|record| Salvaged { values: tree.shape.row(record), is_doubtful });
+                let is_on_leaf = node.children.is_empty();
+                let rows = node.records.into_iter().map(|record| Salvaged {
+                    values: tree.shape.row(record),
+                    is_doubtful,
+                    is_on_leaf,
+                });
                 visit(rows.collect())?;
             }
         }
@@ -178,7 +186,7 @@ impl Salvage {
     }
 
     pub(crate) fn suspects(&self, address: u64) -> Result<Option<bool>> {
-        self.pager.borrow_mut().suspects(address)
+        blocks::suspects(self.pager.borrow_mut().device.as_mut(), address)
     }
 
     pub(crate) fn read(&self, address: u64, len: usize) -> Result<Blocks> {
@@ -350,7 +358,9 @@ impl Survey<'_> {
     }
 
     fn fits(&self, shape: &Shape, node: &Node) -> bool {
-        let fits = |record| shape.admits(record) && self.rules.admits(&shape.name, &shape.row(record));
+        let fits = |record: &Record| {
+            shape.admits(record) && self.rules.admits(&shape.name, &shape.row(record.clone()))
+        };
         node.has_rowids == shape.has_rowids() && (!node.has_rows() || node.records.iter().all(fits))
     }
 
@@ -368,15 +378,21 @@ impl Survey<'_> {
                 continue;
             }
             self.claim(page);
-            let Some(node) = self.pager.node(page)?.filter(Node::has_rows) else { continue };
+            self.adopt(trees, page, is_doubtful)?;
+        }
+        Ok(())
+    }
 
-            let mut candidates = trees.iter_mut().filter(|tree| self.could_adopt(tree, &node));
-            if let Some(tree) = candidates.next()
-                && candidates.next().is_none()
-            {
-                let pages = if is_doubtful { &mut tree.doubtful_pages } else { &mut tree.pages };
-                pages.push(page);
-            }
+    /// Gives a page to the one tree that it fits.
+    fn adopt(&mut self, trees: &mut [Tree], page: u32, is_doubtful: bool) -> Result {
+        let Some(node) = self.pager.node(page)?.filter(Node::has_rows) else { return Ok(()) };
+
+        let mut candidates = trees.iter_mut().filter(|tree| self.could_adopt(tree, &node));
+        if let Some(tree) = candidates.next()
+            && candidates.next().is_none()
+        {
+            let pages = if is_doubtful { &mut tree.doubtful_pages } else { &mut tree.pages };
+            pages.push(page);
         }
         Ok(())
     }

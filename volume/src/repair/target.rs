@@ -1,6 +1,6 @@
 //! The device on which a repair builds. Its header has a mark from before the first change until after the last.
 
-use crate::disk::{DATABASE_AT, LOG_AT, LOG_BYTES_MAX};
+use crate::disk::{COPIES_END, DATABASE_AT, LOG_AT};
 use crate::format::REPAIRING;
 use crate::repair::salvage::blocks::perform;
 use crate::{Completion, Contents, Device, Fault, Io, Range, Result};
@@ -44,7 +44,7 @@ impl Target {
     ) -> Result<Self> {
         perform(device.as_mut(), Io::Write { address: 0, bytes: marked_header(contents, token) })?;
 
-        for (start, len) in [(LOG_AT, LOG_BYTES_MAX as u64), (DATABASE_AT, pages * BLOCK_BYTES as u64)] {
+        for (start, len) in [(LOG_AT, COPIES_END - LOG_AT), (DATABASE_AT, pages * BLOCK_BYTES as u64)] {
             let end = placement::files::DATA_AT.min(start + len);
             for address in (start..end).step_by(DISCARD_BYTES as usize) {
                 perform(device.as_mut(), Io::Discard { address, len: DISCARD_BYTES })?;

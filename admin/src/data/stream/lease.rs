@@ -75,7 +75,12 @@ impl SendLease {
     }
 }
 
-fn start_renewer(contact: Contact, image: ImageId, target: String) -> Result<PeriodicThread, Error> {
+/// Acquires an image's lease for a target, and keeps it until the result is dropped.
+pub(crate) fn start_renewer(
+    contact: Contact,
+    image: ImageId,
+    target: String,
+) -> Result<PeriodicThread, Error> {
     let init = move || LeaseGuard::acquire(&contact, image, target);
     let step = |guard: &mut LeaseGuard| {
         // The next step tries again, long before the lease expires.

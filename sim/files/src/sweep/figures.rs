@@ -22,6 +22,7 @@ const NAMES_PER_LOSS_MIN: u64 = 1000;
 const PEAK_MIB_MAX: u64 = 1024;
 /// All but the repair runs with small caches, because the peak is that of the whole process.
 const CACHE_BYTES: u64 = 8 << 20;
+
 /// Linux counts a process's time in this unit, `USER_HZ`.
 const TICKS_PER_S: f64 = 100.0;
 
@@ -125,26 +126,62 @@ fn choose_pages<F: Fixture>(image: &Rc<FileImage>) -> Verdict<Vec<(String, u64)>
     Ok(chosen)
 }
 
-pub fn run<F: Fixture>(count: u64) -> Verdict {
-    let source = FileImage::new()?;
-    let mut driver = Driver::<F>::open(source.device(), START)?;
-    driver.leader.limit_cache(CACHE_BYTES)?;
-    F::populate(&mut driver, count)?;
-    drop(driver);
-    checkpoint::<F>(source.device())?;
+/// Inserts the rows directly, because a leader would take many times as long as the repair.
+fn fill<F: Fixture>(image: &Rc<FileImage>, count: u64) -> Verdict {
+    /// The names that are added at once, which is the size of a directory.
+    const BATCH: u64 = 1000;
+    /// Up to this many names the filled volume is checked. The check of more would set the peak of memory.
+    const CHECKED_NAMES_MAX: u64 = 100_000;
+    const NUMBERS: &str = "WITH RECURSIVE numbers (n, address) AS
+        (VALUES (?1, ?3) UNION ALL SELECT n + 1, address + 4096 FROM numbers LIMIT ?2)";
 
-    for (name, page) in choose_pages::<F>(&source)? {
+    F::prepare_fill(&mut Driver::open(image.device(), START)?)?;
+    let mut db = Database::open_live(image.device(), &F::Volume::CONTENTS)?;
+    db.limit_cache(CACHE_BYTES)?;
+
+    for first in (0..count).step_by(BATCH as usize) {
+        db.begin()?;
+        for sql in F::FILL {
+            db.execute(
+                &format!("{NUMBERS} {sql}"),
+                [first, BATCH.min(count - first), DATA_AT + first * BLOCK],
+            )?;
+        }
+        db.set("next address", DATA_AT + count * BLOCK)?;
+        db.commit()?;
+        if db.wants_checkpoint() {
+            db.checkpoint()?;
+        }
+    }
+    drop(db);
+
+    if count <= CHECKED_NAMES_MAX {
+        let problems = F::check(image.device())?.problems;
+        ensure!(problems.is_empty(), "the filled volume has {problems:?}");
+    }
+    checkpoint::<F>(image.device())
+}
+
+/// Loses each chosen page whose description contains `lost_page`.
+pub fn run<F: Fixture>(count: u64, lost_page: &str) -> Verdict {
+    let source = FileImage::new()?;
+    fill::<F>(&source, count)?;
+
+    let mut pages = choose_pages::<F>(&source)?;
+    pages.retain(|(name, _)| name.contains(lost_page));
+    ensure!(!pages.is_empty(), "no page is selected");
+
+    for (name, page) in pages {
         source.lost.set(Some(block_of(page)));
         let target = FileImage::new()?;
 
         let started = cpu_seconds()?;
-        let report = F::repair(source.device(), target.device(), Options::new(LATER.wall))?;
+        let report = F::RULES.repair(source.device(), target.device(), Options::new(LATER.wall))?;
         let seconds = cpu_seconds()? - started;
         let peak = peak_mib()?;
 
-        let mut driver = Driver::<F>::open(target.device(), LATER)?;
-        driver.leader.limit_cache(CACHE_BYTES)?;
-        let named = F::count_named(&mut driver)?;
+        let db = Database::open_snapshot(target.device(), &F::Volume::CONTENTS)?;
+        let named = db.query_u64(F::COUNT_NAMED, [])?.unwrap_or(0);
         let percent = 100.0 * named as f64 / count as f64;
         println!(
             "without {name}: {named} of {count} names are back ({percent:.4} %), {} restricted; {seconds:.1} s of CPU, {peak} MiB",
@@ -152,7 +189,8 @@ pub fn run<F: Fixture>(count: u64) -> Verdict {
         );
 
         let missing = count - named;
-        ensure!(report.damage.lost_pages > 0, "the repair has not met the loss");
+        // A root has a spare copy.
+        ensure!(report.damage.lost_pages > 0 || name.contains("root"), "the repair has not met the loss");
         ensure!(missing * NAMES_PER_LOSS_MIN <= count, "too many names are missing");
         ensure!(missing == report.dropped + report.nameless, "the report does not count the missing names");
         ensure!(peak <= PEAK_MIB_MAX, "the repair takes too much memory");

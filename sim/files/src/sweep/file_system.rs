@@ -3,13 +3,13 @@
 use super::driver::{Driver, START, identity};
 use super::layout::{Impact, Tree};
 use super::medium::Medium;
-use super::{Fixture, SETTLE_S, content};
+use super::{Fixture, Repaired, SETTLE_S, content};
 use crate::Verdict;
 use crate::image::BLOCK;
 use files::{FileSystemConfig, FileSystemVolume, Request};
 use files_protocol::*;
-use std::collections::{BTreeMap, BTreeSet};
-use volume::repair::{Damage, Options, Report};
+use std::collections::BTreeMap;
+use volume::repair::Rules;
 use volume::{Device, Fault, Findings, Leader};
 use wire::ImageId;
 
@@ -20,8 +20,6 @@ const USERS: [u32; 3] = [1000, 1001, 1002];
 const MAP: Op = Op::Map { offset: 0, len: IO_BYTES_MAX as u32 };
 const DIRECTORIES: usize = 12;
 const FILES_PER_DIRECTORY: usize = 36;
-/// The size of directories in the figures.
-const LARGE_DIRECTORY: u64 = 1000;
 
 #[derive(Clone)]
 struct File {
@@ -254,6 +252,37 @@ impl FileSystem {
         Ok(())
     }
 
+    /// A file that has lost only its inode is whole. After lost commits the end of a few is unknown, and those are counted.
+    fn judge_lost_inodes(&self, found: &Files, medium: &Medium, impact: &Impact, incomplete: u64) -> Verdict {
+        /// Of the files on a leaf of extents, only the last and the one after it have no neighbour there.
+        const FILES_PER_UNKNOWN_END: u64 = 20;
+
+        let mut files = 0;
+        let mut unreadable = 0;
+        for (inode, original) in self.files.iter().filter(|(inode, _)| impact.touches("inodes", inode.0)) {
+            let Some(file) = found.get(inode).filter(|_| original.attr.kind == FileKind::File) else {
+                continue;
+            };
+            let is_recent = impact.may_lose_commits && !self.earlier.contains_key(inode);
+            ensure!(
+                is_recent || file.bytes.is_none() || file.bytes == original.bytes,
+                "{inode:?} ends early"
+            );
+
+            // A hole cannot be told from a lost extent.
+            let is_plain = original.extents.len() == 1 && !is_recent;
+            if is_plain && original.has_intact_data(medium) && !impact.touches("extents", inode.0) {
+                files += 1;
+                unreadable += u64::from(file.bytes.is_none());
+            }
+        }
+
+        let may_lack_extents = impact.may_lose_commits || impact.touches_any("extents");
+        let allowed = if may_lack_extents { incomplete.min(2 + files / FILES_PER_UNKNOWN_END) } else { 0 };
+        ensure!(unreadable <= allowed, "{unreadable} of {files} whole files without an inode cannot be read");
+        Ok(())
+    }
+
     fn judge_untouched(&self, found: &Files, medium: &Medium, impact: &Impact) -> Verdict {
         for (inode, original) in &self.files {
             for (name, child) in &original.entries {
@@ -289,6 +318,7 @@ impl FileSystem {
 
 impl Fixture for FileSystem {
     type Volume = FileSystemVolume;
+    const RULES: Rules = files::REPAIR_RULES;
     const TREES: &[Tree] = &[
         Tree { name: "inodes", subjects: "SELECT '' || id FROM inodes ORDER BY id", is_shared: false },
         Tree {
@@ -310,6 +340,21 @@ impl Fixture for FileSystem {
         Tree { name: "sqlite_autoindex_xattrs_1", subjects: "SELECT '' FROM xattrs", is_shared: false },
     ];
     const NAME_TABLES: &[&str] = &["inodes", "entries"];
+    // Each batch has a directory. The inode numbers leave gaps, as deletions do.
+    const FILL: &[&str] = &[
+        "INSERT INTO inodes VALUES (2 * ?1 + 9, 1, 2, 493, 2, 0, 0, 4096, 0, 0, 0, 0, 1, ?1 + 3, 0, ?2 + 3, NULL)",
+        "INSERT INTO entries VALUES (1, CAST('directory-' || ?1 AS BLOB), ?1 + 3, 2 * ?1 + 9)",
+        "UPDATE inodes SET links = links + 1, extra = ?1 + 4 WHERE id = 1",
+        "INSERT INTO inodes SELECT 2 * n + 10, 1 << 30, 1, 420, 1, 0, 0, 1, 4096, 1 << 60, 1 << 60, 1 << 60, 2 * ?1 + 9,
+            n - ?1 + 3, 0, 0, NULL FROM numbers",
+        "INSERT INTO entries SELECT 2 * ?1 + 9, CAST(format('picture-%010d.jpeg', n) AS BLOB), n - ?1 + 3, 2 * n + 10 FROM numbers",
+        "INSERT INTO extents SELECT 2 * n + 10, 0, 1, 4096, address FROM numbers",
+        "UPDATE accounts SET bytes = bytes + 4096 * ?2, files = files + ?2 + 1",
+        "REPLACE INTO settings VALUES ('next inode', 2 * (?1 + ?2) + 10)",
+    ];
+    const COUNT_NAMED: &str = "SELECT count(*) FROM entries d CROSS JOIN entries e CROSS JOIN inodes
+        WHERE d.dir = 1 AND CAST(d.name AS TEXT) GLOB 'directory-*' AND e.dir = d.inode AND id = e.inode AND size = 1
+        AND e.name = CAST(format('picture-%010d.jpeg', id / 2 - 5) AS BLOB)";
     const MISTAKES: &[(&str, &str)] = &[
         ("UPDATE inodes SET mode = mode | 1 WHERE kind = 2", "gives the access"),
         ("UPDATE inodes SET size = size + 1 WHERE kind = 1 AND uid", "wrong bytes"),
@@ -349,18 +394,6 @@ impl Fixture for FileSystem {
 
     fn check(device: Box<dyn Device>) -> volume::Result<Findings> {
         files::check(device)
-    }
-
-    fn survey(device: Box<dyn Device>) -> volume::Result<Damage> {
-        files::survey(device, &|_| {})
-    }
-
-    fn repair(
-        source: Box<dyn Device>,
-        target: Box<dyn Device>,
-        options: Options<'_>,
-    ) -> volume::Result<Report> {
-        files::repair(source, target, options)
     }
 
     fn build(medium: &Medium) -> Verdict<Self> {
@@ -501,46 +534,11 @@ impl Fixture for FileSystem {
         Ok(())
     }
 
-    fn judge_repaired(
-        &self,
-        driver: &mut Driver<Self>,
-        medium: &Medium,
-        impact: &Impact,
-        _: &Report,
-    ) -> Verdict {
+    fn judge_repaired(&self, driver: &mut Driver<Self>, repaired: Repaired<'_>) -> Verdict {
+        let Repaired { medium, impact, report } = repaired;
         let found = driver.walk(medium)?;
         self.judge_found(&found, impact)?;
+        self.judge_lost_inodes(&found, medium, impact, report.incomplete)?;
         self.judge_untouched(&found, medium, impact)
-    }
-
-    fn populate(driver: &mut Driver<Self>, count: u64) -> Verdict {
-        for first in (0..count).step_by(LARGE_DIRECTORY as usize) {
-            let op = create(format!("directory-{first}").as_bytes(), FileKind::Directory, 0o755, USERS[0]);
-            let directory = driver.change([(ROOT, op)])?[0];
-            let names = (first..count.min(first + LARGE_DIRECTORY))
-                .map(|number| format!("picture-{number:010}.jpeg"));
-            let files = driver.change(
-                names.map(|name| (directory, create(name.as_bytes(), FileKind::File, 0o644, USERS[0]))),
-            )?;
-            for batch in files.chunks(50) {
-                driver.change(batch.iter().map(|file| write(*file, 0, 1)))?;
-            }
-            driver.advance_ms(1000);
-        }
-        Ok(())
-    }
-
-    fn count_named(driver: &mut Driver<Self>) -> Verdict<u64> {
-        let mut count = 0;
-        for directory in driver.list(ROOT)?.ok_or("the root cannot be listed")? {
-            if directory.name.starts_with(b"directory-") {
-                let entries = driver.list(directory.attr.handle)?.ok_or("a directory cannot be listed")?;
-                let whole = entries
-                    .iter()
-                    .filter(|entry| entry.name.starts_with(b"picture-") && entry.attr.size == 1);
-                count += BTreeSet::from_iter(whole.map(|entry| &entry.name)).len() as u64;
-            }
-        }
-        Ok(count)
     }
 }

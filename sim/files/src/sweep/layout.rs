@@ -259,6 +259,20 @@ impl Layout {
         }
     }
 
+    /// A long row may have come from a page whose earlier state is lost. Nothing then shows that its overflow pages are its own.
+    fn touch_moved_long_rows(&self, lost: &BTreeSet<u64>, impact: &mut Impact) {
+        let rewritten = self.frames.keys().filter(|page| lost.contains(&block_of(**page)));
+        let trees = BTreeSet::from_iter(rewritten.filter_map(|page| Some(&self.pages.get(page)?.tree)));
+
+        for Page { tree, path, .. } in self.pages.values().filter(|page| trees.contains(&page.tree)) {
+            for cell in self.cells.get(tree.as_str()).into_iter().flatten() {
+                if path.strip_suffix('+') == Some(&cell.path) && self.frames.contains_key(&cell.page) {
+                    impact.touched.insert((tree.clone(), cell.subject.clone()));
+                }
+            }
+        }
+    }
+
     pub fn impact(&self, blocks: &BTreeSet<u64>) -> Impact {
         let is_single = blocks.len() == 1;
         let blocks = &self.unrestorable(blocks);
@@ -275,6 +289,10 @@ impl Layout {
             may_fail_changes: may_lose_commits || !lost.is_empty(),
             ..Impact::default()
         };
+
+        if may_lose_commits {
+            self.touch_moved_long_rows(blocks, &mut impact);
+        }
 
         // Without the whole freelist, a page that has lost its parent may as well be a free one.
         let may_lack_freelist =

@@ -2,16 +2,17 @@
 
 mod client;
 mod history;
+mod retention;
 
-use super::driver::Driver;
+use super::driver::{Driver, START};
 use super::layout::{Impact, Tree};
 use super::medium::Medium;
-use super::{Fixture, SETTLE_S};
+use super::{Fixture, Repaired, SETTLE_S};
 use crate::Verdict;
 use client::{BucketView, LIFECYCLE, PUBLIC_ACCESS_BLOCK, Version, View, delete, put};
 use s3::{StoreConfig, StoreVolume};
 use s3_protocol::*;
-use volume::repair::{Damage, Options, Report};
+use volume::repair::{Report, Rules};
 use volume::{Device, Findings};
 
 const DOCUMENTS_INDEX: &str = "sqlite_autoindex_documents_1";
@@ -162,8 +163,9 @@ impl Store {
 
             let Details { retention, legal_hold, .. } = original.object.details;
             if retention.is_some() {
-                let is_kept = (details.retention, details.legal_hold) == (retention, legal_hold)
-                    || details.legal_hold == Some(true);
+                let is_kept = details.retention.map(|kept| kept.until_ms)
+                    >= retention.map(|old| old.until_ms)
+                    && details.legal_hold >= legal_hold;
                 ensure!(is_kept && bucket.bucket.is_lockable, "version {number} has lost its lock");
             }
         }
@@ -232,6 +234,7 @@ impl Store {
 
 impl Fixture for Store {
     type Volume = StoreVolume;
+    const RULES: Rules = s3::REPAIR_RULES;
     const TREES: &[Tree] = &[
         Tree {
             name: "objects",
@@ -271,6 +274,19 @@ impl Fixture for Store {
         Tree { name: "settings", subjects: "SELECT name FROM settings ORDER BY name", is_shared: true },
     ];
     const NAME_TABLES: &[&str] = &["objects", "buckets"];
+    // A bucket's record ends with four varints of usage. Those of objects and bytes are padded to four bytes here.
+    const FILL: &[&str] = &[
+        "INSERT INTO objects SELECT id, CAST(format('picture-%010d.jpeg', n) AS BLOB), -id - n - 1, 1, 1, id / 1000, NULL, address,
+            NULL, zeroblob(18), zeroblob(4) FROM buckets CROSS JOIN numbers",
+        "UPDATE buckets SET objects = total, bytes = total,
+            record = unhex(hex(substr(record, 1, length(record) - iif(?1, 10, 4))) || varint || varint || '0000')
+            FROM (SELECT total, format('%02x%02x%02x%02x', total & 127 | 128, total >> 7 & 127 | 128, total >> 14 & 127 | 128,
+                total >> 21) AS varint FROM (SELECT ?1 + ?2 AS total))",
+        "UPDATE settings SET value = value + ?2 WHERE name = 'next number'",
+    ];
+    const COUNT_NAMED: &str = "SELECT count(*) FROM objects WHERE size = 1
+        AND bucket = (SELECT value FROM settings WHERE name = 'bucket pictures')
+        AND key = CAST(format('picture-%010d.jpeg', -rank - bucket - 1) AS BLOB)";
     const MISTAKES: &[(&str, &str)] = &[
         ("INSERT INTO access_keys VALUES ('KEY000', 'secret', 'user', 0, 0)", "is back"),
         ("DELETE FROM documents WHERE name = 'policy'", "has lost its policy"),
@@ -281,26 +297,17 @@ impl Fixture for Store {
             "wrong bytes",
         ),
         ("DELETE FROM walks", "lifecycle has stopped"),
+        ("DELETE FROM periods", "can be deleted"),
     ];
 
     fn config() -> StoreConfig {
-        StoreConfig { may_expire: true, ..StoreConfig::default() }
+        // The time between `START` and `LATER` is an outage.
+        let running = Some(s3::RunningTime { at: START.mono, ms: 0 });
+        StoreConfig { may_expire: true, running, ..StoreConfig::default() }
     }
 
     fn check(device: Box<dyn Device>) -> volume::Result<Findings> {
         s3::check(device)
-    }
-
-    fn survey(device: Box<dyn Device>) -> volume::Result<Damage> {
-        s3::survey(device, &|_| {})
-    }
-
-    fn repair(
-        source: Box<dyn Device>,
-        target: Box<dyn Device>,
-        options: Options<'_>,
-    ) -> volume::Result<Report> {
-        s3::repair(source, target, options)
     }
 
     fn build(medium: &Medium) -> Verdict<Self> {
@@ -382,45 +389,19 @@ impl Fixture for Store {
         Ok(())
     }
 
-    fn judge_repaired(
-        &self,
-        driver: &mut Driver<Self>,
-        medium: &Medium,
-        impact: &Impact,
-        report: &Report,
-    ) -> Verdict {
+    fn judge_repaired(&self, driver: &mut Driver<Self>, repaired: Repaired<'_>) -> Verdict {
+        let Repaired { medium, impact, report } = repaired;
         let found = driver.view(medium)?;
         self.judge_access(&found, impact)?;
         self.judge_buckets(&found, impact)?;
         self.judge_found(&found)?;
         self.judge_untouched(&found, medium, impact, report)?;
+        self.judge_retentions(medium, &found)?;
         self.judge_lifecycle(driver, &found)
     }
 
-    fn populate(driver: &mut Driver<Self>, count: u64) -> Verdict {
-        const BATCH: u64 = 1024;
-
-        let bucket = driver.create_bucket(LARGE_BUCKET, false)?.ok_or(Error::Io)?;
-        for first in (0..count).step_by(BATCH as usize) {
-            let extents = driver.reserve(BATCH, 1)?.ok_or(Error::Io)?;
-            driver.change((first..count).zip(extents).map(|(number, extent)| {
-                put(ObjectName::new(bucket, format!("picture-{number:010}.jpeg")), extent, Details::default())
-            }))?;
-        }
+    fn prepare_fill(driver: &mut Driver<Self>) -> Verdict {
+        driver.create_bucket(LARGE_BUCKET, false)?.ok_or(Error::Io)?;
         Ok(())
-    }
-
-    fn count_named(driver: &mut Driver<Self>) -> Verdict<u64> {
-        let Some(bucket) = driver.bucket(LARGE_BUCKET)?.and_then(|reply| reply.bucket) else { return Ok(0) };
-        let mut count = 0;
-        let mut next = Some((String::new(), ListScope::Objects));
-        while let Some((after, scope)) = next {
-            let query =
-                ListQuery { bucket: bucket.id, scope, after, limit: PAGE_MAX, ..ListQuery::default() };
-            let page: ListPage = driver.ask(Op::List(query))?.ok_or(Error::Io)?;
-            count += page.entries.iter().filter(|entry| entry.size == 1).count() as u64;
-            next = page.next;
-        }
-        Ok(count)
     }
 }

@@ -3,7 +3,7 @@
 //! Frames lie at fixed offsets and carry the log's salt, so they can be found again after a gap. A frame whose header is gone has
 //! changed an unknown page: from then on any page may be outdated.
 
-use super::blocks::{BLANK_RUN_BYTES, Blocks};
+use super::blocks::{Blocks, is_end, suspects};
 use super::page::word_at;
 use crate::disk::log::{FRAME_BYTES, FRAME_HEADER_BYTES, blocks_of, checksum};
 use crate::disk::{LOG_AT, LOG_BYTES_MAX, is_blank};
@@ -72,6 +72,8 @@ pub(super) struct Log {
     pub gap: Option<Range<Version>>,
     /// Only zeroes follow the last frame. That is a loss if the leader has written filler.
     pub ends_blank: bool,
+    /// The log first breaks off in a blank block that may have been given up. That is a loss even without filler.
+    pub is_suspect: bool,
     /// A commit has built on one that ends in or after the gap, which therefore was once whole.
     is_continued: bool,
 }
@@ -111,12 +113,17 @@ impl Log {
             log.is_continued |= is_verified && follows_commit && log.gap.is_some();
             follows_commit = header.page_count != 0;
 
+            if !is_verified && at == expected_at && log.gap.is_none() {
+                let end = if salt == Some(header.salt) { page_range.end } else { at + FRAME_CHECKSUM_OFFSET };
+                log.is_suspect = log.touches_suspect(device, at..end)?;
+            }
+
             if !is_verified && log.touches_blank(&header_range) {
                 // Zeroes after a commit are the end of a young log, unless more frames follow.
                 if at == expected_at && (log.touches_damage(&header_range) || !uncommitted.is_empty()) {
                     log.note_gap(&mut version);
                 }
-                if at - expected_at > BLANK_RUN_BYTES {
+                if is_end(device, (at - expected_at) / FRAME_BYTES + 1, LOG_AT + at as u64)? {
                     log.ends_blank = true;
                     break;
                 }
@@ -170,7 +177,7 @@ impl Log {
     pub(super) fn may_be_torn(&self) -> bool {
         let is_readable =
             word_at(&self.blocks.bytes, 0) == Some(MAGIC) && !self.blocks.is_damaged.contains(&true);
-        self.gap.is_some() && is_readable && !self.is_continued
+        self.gap.is_some() && is_readable && !self.is_continued && !self.is_suspect
     }
 
     pub(super) fn accept(&mut self, page: u32, frame: Frame) {
@@ -199,8 +206,24 @@ impl Log {
             .any(|block| is_blank(self.bytes(&(block * BLOCK_BYTES..(block + 1) * BLOCK_BYTES))))
     }
 
+    fn touches_suspect(&self, device: &mut dyn Device, range: Range<usize>) -> Result<bool> {
+        for offset in blocks_of(range).map(|block| block * BLOCK_BYTES) {
+            if self.touches_blank(&(offset..offset + 1))
+                && suspects(device, LOG_AT + offset as u64)? == Some(true)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     fn touches_damage(&self, range: &Range<usize>) -> bool {
         blocks_of(range.clone()).any(|block| self.blocks.is_damaged.get(block) == Some(&true))
+    }
+
+    /// The pages that have frames.
+    pub(super) fn pages(&self) -> Vec<u32> {
+        self.frames.keys().copied().collect()
     }
 
     /// The last frame of a page before a version.

@@ -1,18 +1,22 @@
 //! The latest state of each page, from the log or the database, and the records that begin on it.
 
-use super::blocks::{BLANK_RUN_BYTES, Blocks};
+use super::blocks::{Blocks, is_end, suspects};
 use super::log::{Log, Version};
 use super::page::{BtreePage, Payload, Value, decode_record, word_at};
 use crate::chunks::{CHUNK_PAGES, ChunkCache};
 use crate::disk::{DATABASE_AT, IN_HEADER_DATABASE_SIZE_OFFSET, is_blank};
-use crate::{Device, Error, Result};
-use placement::losses::{LEDGER_AT, LEDGER_BYTES, Ledger};
+use crate::{Device, Result};
+use std::collections::BTreeMap;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 const CACHE_BYTES: usize = 64 << 20;
 const FILE_MAGIC: &[u8] = b"SQLite format 3\0";
 
+/// A *shadow* is the state of a page in a commit whose end is lost. Its number is the page's with this bit.
+pub(super) const SHADOW: u32 = 1 << 31;
+
 /// The contents of a cell. In the interior of a table with rowids it has no values.
+#[derive(Clone)]
 pub(super) struct Record {
     pub rowid: Option<i64>,
     pub values: Vec<Value>,
@@ -36,13 +40,24 @@ pub(super) struct Pager {
     pub device: Box<dyn Device>,
     pub log: Log,
     chunks: ChunkCache,
+    /// A page of the unfinished commit has replaced a lost one.
+    pub has_stand_in: bool,
+    /// The cells with overflow pages that the log's pages had before its gap: the local bytes of each by its first overflow page.
+    cells_before_gap: BTreeMap<u32, Vec<u8>>,
     /// Pages count from 1 up to this.
     pub page_count: u32,
 }
 
 impl Pager {
     pub(super) fn open(device: Box<dyn Device>, log: Log) -> Result<Self> {
-        let mut pager = Self { device, page_count: log.page_count.max(1), log, chunks: ChunkCache::new() };
+        let mut pager = Self {
+            device,
+            page_count: log.page_count.max(1),
+            log,
+            chunks: ChunkCache::new(),
+            has_stand_in: false,
+            cells_before_gap: BTreeMap::new(),
+        };
         pager.chunks.limit(CACHE_BYTES);
 
         let stored_count = pager.header_word(IN_HEADER_DATABASE_SIZE_OFFSET as usize)?;
@@ -53,20 +68,36 @@ impl Pager {
 
         // A newer state may stand in for a lost page.
         for (number, frame) in std::mem::take(&mut pager.log.unfinished) {
-            if pager.page(number)?.is_none() {
-                pager.log.accept(number, frame);
+            let stands_in = number <= pager.page_count && pager.page(number)?.is_none();
+            pager.has_stand_in |= stands_in;
+            pager.log.accept(if stands_in { number } else { number | SHADOW }, frame);
+        }
+
+        pager.collect_cells_before_gap()?;
+        Ok(pager)
+    }
+
+    fn collect_cells_before_gap(&mut self) -> Result {
+        let Some(gap) = self.log.gap.clone() else { return Ok(()) };
+        for number in self.log.pages() {
+            let number = number & !SHADOW;
+            let bytes = self.page_before(number, gap.start)?.unwrap_or_default();
+            for cell in BtreePage::decode(number, &bytes).into_iter().flat_map(|page| page.cells) {
+                if let Some(Payload { local, overflow: Some(first), .. }) = cell.payload {
+                    self.cells_before_gap.insert(first, local.to_vec());
+                }
             }
         }
-        Ok(pager)
+        Ok(())
     }
 
     fn probe_end(&mut self) -> Result {
         for index in self.page_count..u32::MAX {
-            if (index - self.page_count) as usize * BLOCK_BYTES >= BLANK_RUN_BYTES {
-                break;
-            }
+            let address = DATABASE_AT + u64::from(index) * BLOCK_BYTES as u64;
             if !is_blank(&self.read_database(index.into())?) {
                 self.page_count = index + 1;
+            } else if is_end(self.device.as_mut(), (index + 1 - self.page_count) as usize, address)? {
+                break;
             }
         }
         Ok(())
@@ -91,6 +122,13 @@ impl Pager {
     }
 
     fn page_before(&mut self, number: u32, version: Version) -> Result<Option<Vec<u8>>> {
+        if number >= SHADOW {
+            return Ok(self
+                .log
+                .frame(number, version)
+                .and_then(|frame| self.log.contents(frame))
+                .map(<[u8]>::to_vec));
+        }
         if !(1..=self.page_count).contains(&number) {
             return Ok(None);
         }
@@ -164,19 +202,7 @@ impl Pager {
         }
 
         let address = DATABASE_AT + u64::from(number - 1) * BLOCK_BYTES as u64;
-        Ok((self.suspects(address)? == Some(false)).then(|| vec![0; BLOCK_BYTES]))
-    }
-
-    /// Whether a blank block may stand for a lost one, if the device can tell.
-    pub(super) fn suspects(&mut self, address: u64) -> Result<Option<bool>> {
-        let block = Blocks::read(self.device.as_mut(), address, BLOCK_BYTES)?;
-        let ledger = Blocks::read(self.device.as_mut(), LEDGER_AT, LEDGER_BYTES)?;
-        if block.is_damaged.contains(&true) || ledger.is_damaged.contains(&true) {
-            return Ok(Some(true));
-        }
-        self.device
-            .suspects(Ledger::decode(&ledger.bytes), &(address..address + BLOCK_BYTES as u64))
-            .map_err(Error::Device)
+        Ok((suspects(self.device.as_mut(), address)? == Some(false)).then(|| vec![0; BLOCK_BYTES]))
     }
 
     /// The versions of overflow pages that belong to a cell. One from across a gap in the log may have another row's bytes.
@@ -186,6 +212,13 @@ impl Pager {
         let first_version = self.version(first);
         if first_version >= gap.end && self.version(owner) >= gap.end {
             return Ok(gap.end..Version::MAX);
+        }
+
+        // A cell keeps its overflow pages when the balancing of its tree moves it to another page.
+        if first_version < gap.start
+            && self.cells_before_gap.get(&first).is_some_and(|local| local == payload.local)
+        {
+            return Ok(0..gap.start);
         }
 
         // The pages of one version are of one commit, so they fit the cell that this commit has left.

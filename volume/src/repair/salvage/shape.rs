@@ -109,12 +109,14 @@ impl Shape {
     }
 
     /// A record's values in the order in which the columns were declared.
-    pub(super) fn row(&self, record: &Record) -> Vec<Value> {
+    pub(super) fn row(&self, record: Record) -> Vec<Value> {
         let mut row = vec![Value::Null; self.columns.len()];
-        for (index, column) in self.columns.iter().enumerate() {
+        let mut values = record.values.into_iter();
+        for column in &self.columns {
+            let value = values.next().unwrap_or_else(|| column.default.clone());
             row[column.position] = match record.rowid {
                 Some(rowid) if column.is_rowid => Value::Int(rowid),
-                _ => record.values.get(index).unwrap_or(&column.default).clone(),
+                _ => value,
             };
         }
         row

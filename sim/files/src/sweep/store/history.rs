@@ -36,7 +36,7 @@ fn policy(bucket: BucketId, effect: &str, padding: usize) -> Op {
     document(bucket, POLICY, json!({ "Statement": [statement] }).to_string())
 }
 
-fn lifecycle(bucket: BucketId, count: usize) -> Op {
+pub fn lifecycle(bucket: BucketId, count: usize) -> Op {
     let rule =
         |index| Rule { id: format!("{index:200}"), old_days: Some(NONCURRENT_DAYS), ..Rule::default() };
     let text = (count > 0).then(|| "<Rule><Status>Enabled</Status></Rule>".repeat(count));
@@ -136,11 +136,13 @@ pub fn build(medium: &Medium) -> Verdict<Store> {
     let versioned = store.bucket("versioned", false)?;
     let suspended = store.bucket("suspended", false)?;
     let locked = store.bucket("locked", true)?;
+    let late = store.bucket("locked-late", false)?;
     let removed = store.bucket("removed", false)?;
     let versioning = |bucket, is_on| Op::SetBucket { bucket, setting: BucketSetting::Versioning(is_on) };
 
     store.put(plain, 0..80, None)?;
     store.put(removed, 0..20, None)?;
+    store.put(late, 0..1, None)?;
     for round in 0..3 {
         store.restart_log()?;
         store.put(versioned, 0..24, None)?;
@@ -174,6 +176,11 @@ pub fn build(medium: &Medium) -> Verdict<Store> {
     store.driver.pass(SETTLE_S)?;
     store.restart_log()?;
 
+    store.driver.change([
+        versioning(late, true),
+        Op::SetBucket { bucket: late, setting: BucketSetting::Lock(None) },
+    ])?;
+
     // These changes are only in the log. Its very last commit takes rights away.
     let lock = |index, change| Op::Change { name: name(locked, index), version: None, change };
     store.put(versioned, 2..4, None)?;
@@ -185,6 +192,11 @@ pub fn build(medium: &Medium) -> Verdict<Store> {
     ])?;
     store.driver.change([
         lock(1, VersionChange::LegalHold(true)),
+        Op::Change {
+            name: name(late, 0),
+            version: None,
+            change: VersionChange::Retention(retention(100), false),
+        },
         lock(8, VersionChange::Retention(retention(900), false)),
     ])?;
     store.driver.pass(1)?;

@@ -1,8 +1,11 @@
 //! The steps of docs/operate/repair.md, after a page of names and a block of data have decayed. These tests need root.
 
 use super::volume_rescue::Rescued;
+use admin::data::stream::source::take_snapshot_for;
+use admin::files::repairs::RepairLock;
 use demo::fleet::send_signal;
 use drystone::OpenMode;
+use meta::txn::edit::SnapshotPurpose;
 use rustix::fs::XattrFlags;
 use rustix::process::{Pid, Signal};
 use s3_protocol::{Condition, Details, ObjectData, ObjectName, Op, StoredVersion};
@@ -17,6 +20,7 @@ use testbed_system::restoring::wait_for_catalogues_of;
 use testbed_system::s3::http_client::{small_cluster, start};
 use testbed_system::s3::rig::bucket;
 use testbed_system::{LIMIT, TestCluster, damage, pattern, said, wait_until};
+use volume_client::{ClientConfig, EventLoop, stored_ranges};
 
 const NAMES: usize = 100;
 /// The name whose page is lost.
@@ -90,11 +94,16 @@ fn repair(cluster: &TestCluster, kind: &str, volume: &str, damaged: &str) -> Val
     cluster.run(&format!("{kind} repair {volume} --dry-run"));
     assert_eq!(snapshots(), 0);
 
-    // This is all that a repair leaves if it is killed before its first write.
-    let leftover = format!("{volume}@repair-20200101-000000");
-    cluster.run(&format!("{kind} snap create {leftover}"));
+    // This is all that a repair leaves if it is killed before its first write. Its name does not matter.
+    let mut admin = cluster.admin();
+    let image = admin.image(&format!("{kind}/{volume}")).unwrap();
+    take_snapshot_for(&mut admin, image.id, "leftover".into(), 1, SnapshotPurpose::Repair).unwrap();
     assert!(cluster.fails(&[kind, "repair", volume, "--finish", "--yes"]).contains("still damaged"));
-    cluster.run(&format!("{kind} snap rm {leftover} --yes"));
+
+    let lock = RepairLock::acquire(&admin, &image).unwrap();
+    assert!(cluster.fails(&[kind, "repair", volume, "--yes"]).contains("another repair is running"));
+    assert_eq!(snapshots(), 0);
+    drop(lock);
 
     kill_a_repair(cluster, kind, volume);
     assert!(cluster.run("status").contains("has an unfinished repair"));
@@ -111,13 +120,27 @@ fn repair(cluster: &TestCluster, kind: &str, volume: &str, damaged: &str) -> Val
     report
 }
 
+/// A list of stored data that needs many scans is the same as from one.
+fn assert_scans_agree(cluster: &TestCluster, snapshot: &str) {
+    let mut event_loop = EventLoop::start(&ClientConfig::new(cluster.fleet.controls(), "test")).unwrap();
+    let image = event_loop.open(snapshot, OpenMode::ReadOnly, &|| true).unwrap();
+    let [whole, windowed] = [usize::MAX, 2]
+        .map(|objects| stored_ranges(&mut event_loop, image, objects, &|| true).unwrap().unwrap());
+    assert!(whole.len() > 4 && whole == windowed);
+}
+
 /// From the restored files to a cluster without warnings.
 fn finish(cluster: &TestCluster, kind: &str, volume: &str) {
     cluster.run(&format!("{kind} check {volume}"));
     cluster.fails(&[kind, "check", volume, "--free"]);
 
+    // A person's snapshot is left alone, whatever its name.
+    let own = format!("{volume}@repair-20200101-000000");
+    cluster.run(&format!("{kind} snap create {own}"));
     cluster.run(&format!("{kind} repair {volume} --finish --yes"));
     cluster.run(&format!("{kind} check {volume} --free"));
+    assert_scans_agree(cluster, &format!("{kind}/{own}"));
+    cluster.run(&format!("{kind} snap rm {own} --yes"));
     damage::await_problems(cluster, &[]);
 }
 
@@ -207,6 +230,8 @@ fn a_store_goes_from_the_warning_to_the_restored_objects() {
     for index in kept {
         assert_eq!(rescued.read(format!("box/{}", name(index))), index.to_string().as_bytes());
     }
+
+    assert_eq!(rig.cluster.data("s3 repair main --retain-days 30 --yes")["repaired"], true);
 
     gone.into_iter().for_each(put);
     s3.put("/box/film").body(film()).ok();
