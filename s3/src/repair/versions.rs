@@ -74,7 +74,8 @@ impl Version {
         let mut since_ms = stored.or(self.row.uint(column::MODIFIED)).unwrap_or(now_ms);
         if let Some((retention, days)) = details.retention.as_mut().zip(retain_days) {
             since_ms = locks::set_end(retention, since_ms, now_ms, days);
-        } else {
+        }
+        if locks::is_indefinite(details) {
             repaired.notices.insert(Notice::Retained);
         }
 

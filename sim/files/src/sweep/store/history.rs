@@ -143,6 +143,11 @@ pub fn build(medium: &Medium) -> Verdict<Store> {
     store.put(plain, 0..80, None)?;
     store.put(removed, 0..20, None)?;
     store.put(late, 0..1, None)?;
+    store.put(
+        locked,
+        10..11,
+        retention(5000).map(|long| Retention { mode: LockMode::Governance, ..long }),
+    )?;
     for round in 0..3 {
         store.restart_log()?;
         store.put(versioned, 0..24, None)?;

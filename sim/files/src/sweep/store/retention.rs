@@ -13,7 +13,7 @@ use volume::repair::Options;
 
 /// The outage before `LATER` delays each retention beyond its date by more than this.
 const OVERDUE_MS: u64 = DAY_MS / 8;
-/// No retention of the history is as long as this.
+/// No retention for compliance in the history is as long as this.
 const RETAIN_DAYS: u32 = 1000;
 /// Lifecycle finishes its scans within this time.
 const LIFECYCLE_S: u64 = 3;
@@ -73,13 +73,14 @@ fn survivors(medium: &Medium, versions: &[&Version], date_ms: u64) -> Verdict<us
 }
 
 /// An administrator's bound ends the retentions that a repair has left without an end, and no sooner than it says.
-fn judge_bound(medium: &Medium, found: &View) -> Verdict {
+fn judge_bound(medium: &Medium, found: &View, governed: &BTreeSet<u64>) -> Verdict {
     let length_ms = u64::from(RETAIN_DAYS) * DAY_MS;
     let end_ms = LATER.wall_ms() + length_ms;
     let is_indefinite = |version: &&Version| {
         version.object.details.retention.is_some_and(|retention| retention.until_ms > end_ms)
     };
-    let versions = Vec::from_iter(found.versions.values().filter(is_indefinite).step_by(8));
+    let others = found.versions.iter().filter(|(number, _)| !governed.contains(number));
+    let versions = Vec::from_iter(others.map(|(_, version)| version).filter(is_indefinite).step_by(8));
     if versions.is_empty() {
         return Ok(());
     }
@@ -92,16 +93,31 @@ fn judge_bound(medium: &Medium, found: &View) -> Verdict {
         "a bounded retention ends early"
     );
     ensure!(survivors(&bounded, &versions, end_ms + DAY_MS)? == 0, "a bounded retention does not end");
+
+    let governed = Vec::from_iter(governed.iter().filter_map(|number| found.versions.get(number)));
+    if governed.is_empty() {
+        return Ok(());
+    }
+
+    let ended = bounded.copy();
+    let options = Options { retain_days: Some(0), ..Options::new(LATER.wall) };
+    Store::RULES.repair(bounded.device(), ended.device(), options)?;
+    ensure!(survivors(&ended, &governed, end_ms + DAY_MS)? == 0, "governance has become compliance");
     Ok(())
 }
 
 impl Store {
     pub(super) fn judge_retentions(&self, medium: &Medium, found: &View) -> Verdict {
         let mut by_end: BTreeMap<u64, Vec<&Version>> = BTreeMap::new();
+        let mut governed = BTreeSet::new();
         for (number, original) in &self.view.versions {
             if let Some((retention, seen)) = original.object.details.retention.zip(found.versions.get(number))
             {
-                by_end.entry(retention.until_ms).or_default().push(seen);
+                if retention.mode == LockMode::Governance {
+                    governed.insert(*number);
+                } else {
+                    by_end.entry(retention.until_ms).or_default().push(seen);
+                }
             }
         }
 
@@ -109,6 +125,6 @@ impl Store {
             let deleted = versions.len() - survivors(medium, &versions, until_ms + OVERDUE_MS)?;
             ensure!(deleted == 0, "{deleted} retained versions can be deleted");
         }
-        judge_bound(medium, found)
+        judge_bound(medium, found, &governed)
     }
 }
