@@ -127,7 +127,7 @@ pub struct VolumeCheck {
     is_unattended: bool,
 }
 
-/// Checks a volume for the sake of its warning in `status`.
+/// Checks a volume for the sake of its warning in `status`. After an error that has to be repeated, even if the volume does not change.
 pub fn recheck(cluster: &mut Cluster, kind: Kind, name: &str, stop: Stop) -> Result<(), Error> {
     struct Background(Stop);
 
@@ -137,9 +137,14 @@ pub fn recheck(cluster: &mut Cluster, kind: Kind, name: &str, stop: Stop) -> Res
         }
     }
 
-    VolumeCheck { is_unattended: true, ..VolumeCheck::of(kind, name) }
-        .run(cluster, &Background(stop))
-        .map(drop)
+    // Under the check's snapshot, commits would use up the reserve, and deletions would free nothing.
+    let image = cluster.volume(kind, name)?;
+    let what = format!("check {}", display_name(&image.name));
+    require(!cluster.is_any_full(image.pools())?, &what, "its pool is full")?;
+
+    let check = VolumeCheck { is_unattended: true, ..VolumeCheck::of(kind, name) };
+    let checked = check.run(cluster, &Background(stop))?.ok_or(Error::Interrupted)?;
+    require(!checked.may_heal, &what, "a disk that is down may change the result")
 }
 
 /// A file or an object that has lost data.

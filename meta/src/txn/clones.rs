@@ -49,12 +49,12 @@ pub fn reads_create(new: &NewClone) -> Vec<String> {
     let parent = [
         layers::LAYERS.to_owned(),
         restored::RESTORED.to_owned(),
-        placement::losses::VOLUME_LOSSES.to_owned(),
         key::image(new.image),
         key_of(layers::OPTIONS, new.image),
         layers::snapshot_key(new.image, new.layer),
     ];
-    parent.into_iter().chain(reads_create_image(&new.name)).collect()
+    let losses = placement::files::is_volume(&new.name).then(|| super::losses::READS.map(str::to_owned));
+    losses.into_iter().flatten().chain(parent).chain(reads_create_image(&new.name)).collect()
 }
 
 pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRequest), AdminError> {

@@ -270,7 +270,7 @@ impl Edit {
             Self::Flatten { image, .. } | Self::CancelFlatten { image } => clones::reads_flatten(*image),
             Self::TakeTurn { image, target, .. } => vec![sending_key(*image, target)],
             Self::RecordSend { image, .. } | Self::ForgetSends { image } => send_history::reads(*image),
-            Self::MarkLosses { .. } => vec![placement::losses::VOLUME_LOSSES.to_owned()],
+            Self::MarkLosses { .. } => super::losses::READS.map(str::to_owned).to_vec(),
             Self::FindDamage { image } => backups::reads_damaged(*image),
             Self::BeginMove { image, name, .. } => moves::reads_begin(*image, name),
             Self::FinishMove { image, staging, .. } => moves::reads_finish(*image, *staging),

@@ -3,6 +3,7 @@
 use super::{AdminError, Keys, Source, put, with_ancestors};
 use crate::view::View;
 use placement::files::VOLUME_BYTES;
+use placement::key;
 use placement::losses::{
     AcceptedLoss, KnownLosses, LOSS_INDEX, Loss, LossId, LossIndex, VOLUME_LOSSES, Verdict, VolumeLosses,
 };
@@ -114,6 +115,22 @@ fn txn_of(keys: &Keys, change: impl FnOnce(&mut Records)) -> Result<MetaRequest,
     })
 }
 
+/// The prefixes that `inherit` and `mark` read. The images come last, so a recorded volume that they lack has been removed.
+pub(super) const READS: [&str; 3] = [VOLUME_LOSSES, key::IMAGES, key::IMAGE_NAMES];
+
+/// Adds a volume to the records. Removed ones leave, or short-lived clones would in time displace what is known of other volumes.
+fn add_volume(keys: &Keys, add: impl Fn(&mut Records)) -> Result<MetaRequest, AdminError> {
+    if writes_of(keys, &add)?.is_empty() {
+        return txn_of(keys, add);
+    }
+
+    let view = keys.view()?;
+    txn_of(keys, |records| {
+        records.forget_removed(&view);
+        add(records);
+    })
+}
+
 /// Finds the volumes, also those in the trash, that read from the pool of a loss.
 fn with_readers(view: &View, mut loss: Loss) -> AcceptedLoss {
     let mut volumes: BTreeMap<ImageId, Vec<ImageId>> = BTreeMap::new();
@@ -167,7 +184,7 @@ fn add_losses(Records { record, index }: &mut Records, view: &View, pgs: &[PgId]
 
 /// Passes a volume's losses on to a new clone, whose snapshot may be older than they are.
 pub(super) fn inherit(keys: &Keys, parent: ImageId, clone: ImageId) -> Result<MetaRequest, AdminError> {
-    txn_of(keys, |Records { record, index }| {
+    add_volume(keys, |Records { record, index }| {
         for accepted in &mut record.accepted {
             if let Some(images) = accepted.volumes.get(&parent).cloned() {
                 accepted.volumes.insert(clone, images);
@@ -186,7 +203,7 @@ pub(super) fn inherit(keys: &Keys, parent: ImageId, clone: ImageId) -> Result<Me
 
 /// Notes that a volume records losses of its own.
 pub(super) fn mark(keys: &Keys, volume: ImageId) -> Result<MetaRequest, AdminError> {
-    txn_of(keys, |records| {
+    add_volume(keys, |records| {
         records.index.marked.insert(volume);
     })
 }
@@ -198,8 +215,12 @@ pub fn record_verdict(
     volume: ImageId,
     verdict: Option<Verdict>,
 ) -> Result<MetaRequest, AdminError> {
+    let own_losses = |index: &LossIndex| -> Vec<LossId> {
+        index.hit.iter().filter(|(_, volumes)| volumes.contains(&volume)).map(|(id, _)| *id).collect()
+    };
+
     txn_of(keys, |Records { record, index }| {
-        let is_current = index.hit.keys().eq(seen.index().hit.keys())
+        let is_current = own_losses(index) == own_losses(&seen.index())
             && record.verdicts.get(&volume) == seen.record().verdicts.get(&volume);
         if is_current {
             record.verdicts.remove(&volume);
@@ -212,5 +233,5 @@ pub fn record_verdict(
 pub fn needs_support(write: &Write, mirror: &impl Source) -> bool {
     let Write::Put { key, .. } = write else { return false };
     let known = || KnownLosses::read(|key| mirror.item(key).map(|item| &item.value));
-    placement::key::parse_alive(key).is_some_and(|image| known().volumes().contains(&image))
+    key::parse_alive(key).is_some_and(|image| known().volumes().contains(&image))
 }

@@ -1,10 +1,16 @@
 //! The records of losses: what holds without them, and the warnings and the advice that follow from them.
 
-use placement::files::DATA_AT;
-use placement::losses::{KnownLosses, LOSS_INDEX, Ledger, VOLUME_LOSSES};
+use admin::cluster::Contact;
+use admin::data::stream::lost::volume_losses;
+use admin_volumes::check::recheck;
+use meta::txn::losses::record_verdict;
+use placement::files::{DATA_AT, Kind};
+use placement::losses::{KnownLosses, LOSS_INDEX, Ledger, LossId, LossIndex, VOLUME_LOSSES};
 use reactor::Mono;
 use s3_protocol::{BucketSetting, DefaultRetention, LockMode, Op};
 use serde_json::json;
+use support_os::Stop;
+use testbed_system::api::ApiRig;
 use testbed_system::damage::{await_problems, flip, spoil};
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
@@ -49,6 +55,63 @@ fn a_loss_is_an_error_without_its_record() {
     await_problems(&rig.cluster, &[]);
 }
 
+/// An index in which each of these volumes has had a loss of its own.
+fn index_of(volumes: &[ImageId]) -> Write {
+    let hit = volumes.iter().map(|volume| (LossId(volume.0 as u32), [*volume].into())).collect();
+    meta::txn::put(LOSS_INDEX.to_owned(), &LossIndex { hit, ..LossIndex::default() }).unwrap()
+}
+
+#[test]
+fn removed_clones_leave_the_records_and_other_losses_outdate_no_check() {
+    let cluster = with_one_copy(1);
+    let mut admin = cluster.admin();
+    let [home, other] = ["home", "other"].map(|name| {
+        cluster.run(&format!("fs create {name} --pool p"));
+        admin.image(&format!("fs/{name}")).unwrap().id
+    });
+    cluster.run("fs snap create home@before");
+
+    admin.txn(Vec::new(), vec![index_of(&[home])]).unwrap();
+    let seen = volume_losses(&mut admin).unwrap();
+    admin.txn(Vec::new(), vec![index_of(&[home, other])]).unwrap();
+    admin
+        .apply("the verdict", &[VOLUME_LOSSES.to_owned()], |keys| record_verdict(keys, &seen, home, None))
+        .unwrap();
+    assert_eq!(volume_losses(&mut admin).unwrap().verdict(home), None);
+
+    for _ in 0..3 {
+        cluster.run("fs clone home@before copy");
+        let copy = admin.image("fs/copy").unwrap().id;
+        assert_eq!(volume_losses(&mut admin).unwrap().volumes(), [home, other, copy].into());
+        admin.edit::<()>(meta::txn::edit::Edit::Remove { image: copy, from_trash: false }).unwrap();
+    }
+}
+
+#[test]
+fn the_service_of_a_closed_cluster_ends_a_warning_and_leaves_no_snapshot() {
+    let rig = ApiRig::closed(1);
+    rig.ok("fs create home --pool p");
+    let key = drystone::KeySource::file(&rig.secret);
+    User::of(rig.cluster.fleet.controls(), "home", key.clone()).put("a", &pattern(1, BLOCK)).unwrap();
+
+    let contact = Contact { cluster: Some(rig.cluster.fleet.cluster_flag()), key, ..Contact::default() };
+    let mut admin = contact.connect().unwrap();
+    let home = admin.image("fs/home").unwrap().id;
+
+    admin.txn(Vec::new(), vec![index_of(&[home])]).unwrap();
+    wait_until("the service's check", || volume_losses(&mut admin).unwrap().verdict(home).is_none());
+    assert_eq!(volume_losses(&mut admin).unwrap().volumes(), [home].into());
+    assert!(admin.snapshots(home).unwrap().iter().all(|snapshot| snapshot.hidden));
+
+    // The volume's user can check and clone it, too.
+    let file = rig.cluster.dir.path().join("user").display().to_string();
+    rig.ok(&format!("key create user --image fs/* --output {file}"));
+    for line in ["fs check home", "fs snap create home@s", "fs clone home@s copy", "fs check copy"] {
+        rig.cluster.run(&format!("--key-file {file} {line}"));
+    }
+    assert_eq!(volume_losses(&mut admin).unwrap().volumes().len(), 2);
+}
+
 #[test]
 fn a_check_advises_waiting_for_a_copy_that_is_down() {
     let cluster = TestCluster::start(3);
@@ -68,6 +131,8 @@ fn a_check_advises_waiting_for_a_copy_that_is_down() {
 
     let advice = rig.cluster.fails(&["fs", "check", "home"]);
     assert!(advice.contains("a disk that is down") && !advice.contains("delete"), "{advice}");
+    let unattended = recheck(&mut rig.cluster.admin(), Kind::FileSystem, "home", Stop::never());
+    assert!(unattended.unwrap_err().to_string().contains("a disk that is down"));
 
     rig.cluster.start_node(VICTIM);
     wait_until("the good copy", || user.get("a").is_ok_and(|read| read == data));

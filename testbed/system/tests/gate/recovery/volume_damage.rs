@@ -199,6 +199,11 @@ fn a_full_pool_refuses_delete_markers_and_lets_versions_go() {
     assert!((0..4000).any(|_| s3.put("/box/large").body(&bytes).send().status == 507));
     wait_until("the leader to know", || s3.put("/box/empty").send().status == 507);
 
+    let kind = placement::files::Kind::Store;
+    let unattended =
+        admin_volumes::check::recheck(&mut rig.cluster.admin(), kind, "main", support_os::Stop::never());
+    assert!(unattended.unwrap_err().to_string().contains("its pool is full"));
+
     assert_eq!(s3.delete("/box/kept").send().status, 507);
     assert_eq!(s3.get("/box/kept").ok().body, b"data");
     s3.delete(&format!("/box/kept?versionId={}", stored.header("x-amz-version-id"))).ok();
