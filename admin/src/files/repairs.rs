@@ -6,6 +6,7 @@ use crate::cluster::Cluster;
 use crate::data::stream::lease::start_renewer;
 use crate::data::stream::periodic::PeriodicThread;
 use crate::error::StreamError;
+use meta::txn::edit::REPAIR_TARGET;
 use meta::txn::last_word;
 use meta::view::View;
 use placement::Image;
@@ -14,9 +15,6 @@ use placement::layers::Snapshot;
 
 pub const SNAPSHOT_PREFIX: &str = "repair";
 
-/// What stands for the target in the lease of a repair.
-const LEASE_TARGET: &str = "repair";
-
 /// Keeps other repairs of a volume out. It is a lease, so that of a killed command expires. The image's hold fences a paused one.
 pub struct RepairLock {
     _renewer: PeriodicThread,
@@ -24,7 +22,7 @@ pub struct RepairLock {
 
 impl RepairLock {
     pub fn acquire(cluster: &Cluster, image: &Image) -> Result<Self, Error> {
-        match start_renewer(cluster.contact.clone(), image.id, LEASE_TARGET.to_owned()) {
+        match start_renewer(cluster.contact.clone(), image.id, REPAIR_TARGET.to_owned()) {
             Err(Error::Stream(StreamError::Running(holder))) => {
                 let what = format!("repair {}", display_name(&image.name));
                 Err(Error::refused(what, format!("another repair is running, as {holder}")))

@@ -320,7 +320,7 @@ impl ControlCore {
             ViewChange::Settings => {
                 self.scrubs.touched();
                 self.feed.settings(*self.view.settings());
-                self.feed.losses(self.view.files.losses.volumes());
+                self.feed.losses(self.view.files.losses.barred_volumes());
                 self.look_for_full();
             }
             ViewChange::Disk(disk) => self.disk_touched(disk),

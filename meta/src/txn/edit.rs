@@ -29,6 +29,9 @@ use wire::{ImageId, Layer, Revision};
 
 pub use crate::key::SENDING;
 
+/// What stands for the target in the lease of a repair.
+pub const REPAIR_TARGET: &str = "repair";
+
 /// The key that names the process which is sending an image to a target.
 pub fn sending_key(image: ImageId, target: &str) -> String {
     turn_key(image, target_checksum(target))

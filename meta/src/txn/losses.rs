@@ -233,5 +233,5 @@ pub fn record_verdict(
 pub fn needs_support(write: &Write, mirror: &impl Source) -> bool {
     let Write::Put { key, .. } = write else { return false };
     let known = || KnownLosses::read(|key| mirror.item(key).map(|item| &item.value));
-    key::parse_alive(key).is_some_and(|image| known().volumes().contains(&image))
+    key::parse_alive(key).is_some_and(|image| known().barred_volumes().contains(&image))
 }

@@ -24,7 +24,7 @@ pub fn volume_losses(cluster: &mut Cluster) -> Result<KnownLosses, Error> {
 
 /// Has the nodes refuse a volume to the programs that would read zeroes for the losses which it records.
 pub fn bar_older_programs(cluster: &mut Cluster, image: ImageId) -> Result<(), Error> {
-    if volume_losses(cluster)?.volumes().contains(&image) {
+    if volume_losses(cluster)?.index().marked.contains(&image) {
         return Ok(());
     }
 

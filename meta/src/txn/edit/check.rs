@@ -1,7 +1,7 @@
 //! Whether a key may make an edit. That is checked twice: by what the edit says that it needs, before anything is planned, and by
 //! the keys that its transaction writes, whatever the edit is.
 
-use super::{Edit, SENDING, SnapshotPurpose};
+use super::{Edit, REPAIR_TARGET, SENDING, SnapshotPurpose, sending_key};
 use crate::key::SEND_HISTORY;
 use crate::rights::{image_of_key, reads_ancestors};
 use crate::txn::files::check_image_name;
@@ -206,8 +206,12 @@ impl<'a, S: Source> RightsChecker<'a, S> {
                 self.require_take_snapshot(*image, name, purpose)
             }
             Edit::RemoveSnapshot { image, layer } => self.require_remove_snapshot(*image, *layer),
-            Edit::TakeTurn { image, .. } => {
+            Edit::TakeTurn { image, target, .. } => {
                 self.require_send(*image)?;
+                if sending_key(*image, target) == sending_key(*image, REPAIR_TARGET) {
+                    return denied("repair a volume".to_owned());
+                }
+
                 self.read_only_image = Some(*image);
                 if self.source.below(&key_of(SENDING, *image)).count() >= TURNS_MAX {
                     return denied(format!("send an image to more than {TURNS_MAX} targets at once"));

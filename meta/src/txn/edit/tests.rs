@@ -208,6 +208,8 @@ fn a_reader_takes_and_removes_only_what_export_and_send_need() {
         assert_eq!(make(&mut keys, &read_only(), turn(VM, lease)), Ok(json!(is_taken)));
     }
     assert!(is_denied(&with_base(), turn(BASE, 1)));
+    let repair = Edit::TakeTurn { image: VM, target: "repair".into(), process: "p".into(), lease: 1 };
+    assert!(is_denied(&read_only(), repair));
     assert!(is_denied(&with_base(), snapshot_for(BASE, "send-1", send())));
 
     let mut take =

@@ -8,6 +8,7 @@ use reactor::{Frame, frames};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use testbed_system::files::user::User;
 use testbed_system::{LIMIT, TestCluster, losing, wait_until};
 use wire::control::{ControlMsg, Hello, MetaReply, MetaRequest, Role};
 use wire::frame::{FLAG_CODES, FLAG_LAYERS, FLAG_LAYOUT, FLAG_SPLITS};
@@ -110,7 +111,7 @@ fn older_programs_neither_read_nor_change_such_a_volume() {
 fn older_programs_neither_read_nor_lead_a_volume_with_lost_data() {
     let cluster = losing::with_one_copy(3);
     losing::create_exposed(&cluster, "fs", "home");
-    let rig = losing::with_a_file(cluster);
+    let mut rig = losing::with_a_file(cluster);
     let cluster = &rig.cluster;
     losing::give_up(cluster);
     cluster.run(&format!("image send fs/home --as fs/copy --to {}", cluster.fleet.cluster_flag()));
@@ -120,8 +121,7 @@ fn older_programs_neither_read_nor_lead_a_volume_with_lost_data() {
     let node = admin.list::<Node>(key::NODES).unwrap().remove(0);
     let mut data = OlderPeer::greet(cluster, node.cores[0], Role::Client).unwrap();
     let mut control = OlderPeer::greet(cluster, node.control, Role::Client).unwrap();
-    for (name, is_refused) in [("fs/home", true), ("fs/copy", true), ("fs/clone", true), ("fs/later", false)]
-    {
+    let mut await_reads = |name: &str, is_refused: bool| {
         let image = admin.image(name).unwrap();
         let object = ObjectId { pool: image.pool, image: image.id, index: 0 };
         let pg = pg_of(object, losing::PGS);
@@ -130,9 +130,19 @@ fn older_programs_neither_read_nor_lead_a_volume_with_lost_data() {
             Header { pg, epoch, object, blocks: 1, flags: FLAG_LAYERS, ..Header::new(FrameKind::Read, 1) };
 
         wait_until(name, || (data.ask(frames::bare(header)).0.status == Status::Invalid) == is_refused);
+        image
+    };
+
+    for (name, is_refused) in [("fs/home", true), ("fs/copy", true), ("fs/clone", true), ("fs/later", false)]
+    {
+        let image = await_reads(name, is_refused);
         let hold = control.put(key::holder_alive(image.id), &json!(7));
         assert_eq!(hold == Status::WrongVersion, is_refused, "{name}");
     }
+
+    rig.start_service(0);
+    User::keyless(&rig, "home").remove("a").unwrap();
+    await_reads("fs/home", false);
 }
 
 #[test]
