@@ -145,6 +145,12 @@ pub fn planned_loss(after: &ClusterState, lost: &[PgId]) -> Result<Vec<Effect>, 
 /// Says what the loss of these placement groups means for images.
 fn describe_loss(state: &ClusterState, lost: &[PgId]) -> Result<String, Error> {
     let images = state.keys.images_in(&state.view, lost)?;
+    let volumes = images.iter().filter(|name| placement::files::is_volume(name)).count();
+    let otherwise = match volumes {
+        0 => "as zeroes",
+        _ if volumes == images.len() => "fail to read",
+        _ => "as zeroes in a disk, while files and objects fail to read",
+    };
     let images = if images.is_empty() { "no image".to_owned() } else { images.join(", ") };
     let pgs: Vec<String> = lost.iter().map(PgId::to_string).collect();
     let erasure_remark = if state.any_erasure_coded(lost) {
@@ -156,7 +162,7 @@ fn describe_loss(state: &ClusterState, lost: &[PgId]) -> Result<String, Error> {
 
     Ok(format!(
         "LOST with it: what it alone held of {} {}. Images with parts there: {images}. They \
-         read as the newest of the other copies has them, or as zeroes.{erasure_remark}",
+         read as the newest of the other copies has them, or {otherwise}.{erasure_remark}",
         plural(pgs.len(), "placement group", "placement groups"),
         pgs.join(", ")
     ))

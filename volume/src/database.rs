@@ -6,6 +6,7 @@ use crate::identity::{LOG_FILLED, was_log_filled};
 use crate::step::OpenSteps;
 use crate::vfs::Vfs;
 use crate::{Completion, Contents, Device, Error, FIRST_FORMAT, Io, Result};
+use reactor::Mono;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, Statement, params};
 use wire::BLOCK_BYTES;
@@ -14,6 +15,8 @@ use wire::BLOCK_BYTES;
 const CHECKPOINT_BYTES: usize = 8 << 20;
 /// The same in a full pool, where a longer log would take the space that deletions need.
 const TIGHT_CHECKPOINT_BYTES: usize = 512 << 10;
+/// The pause after a requested checkpoint has failed.
+const CHECKPOINT_RETRY_MS: u64 = 10_000;
 /// What the caches of a volume take at most, and those of a snapshot.
 const CACHE_BYTES_MAX: u64 = 384 << 20;
 const SNAPSHOT_CACHE_BYTES: u64 = 20 << 20;
@@ -46,7 +49,8 @@ pub struct Database {
     pub(crate) steps: OpenSteps,
     /// The length of the log when the last checkpoint failed, or 0.
     failed_checkpoint_at: usize,
-    is_checkpoint_requested: bool,
+    /// When to try a checkpoint that was requested and has not succeeded yet.
+    requested_checkpoint_at: Option<Mono>,
     vital_tables: &'static [(&'static str, VitalPages)],
 }
 
@@ -144,7 +148,7 @@ impl Database {
             format: FIRST_FORMAT,
             steps: OpenSteps::default(),
             failed_checkpoint_at: 0,
-            is_checkpoint_requested: false,
+            requested_checkpoint_at: None,
             vital_tables: contents.vital_tables,
         })
     }
@@ -321,21 +325,24 @@ impl Database {
 
     /// Has the leader make a checkpoint after the next commit, so that the loss of the log does not undo it.
     pub fn request_checkpoint(&mut self) {
-        self.is_checkpoint_requested = true;
+        self.requested_checkpoint_at = Some(Mono(0));
     }
 
-    /// Whether a leader should make a checkpoint. After a failed one it waits until the log has grown as much again.
-    pub(crate) fn is_checkpoint_due(&self, is_pool_full: bool) -> bool {
+    /// Whether a leader should make a checkpoint. After a failed one that nobody has requested, it waits until the log has grown as much again.
+    pub(crate) fn is_checkpoint_due(&self, is_pool_full: bool, now: Mono) -> bool {
         let interval = if is_pool_full { TIGHT_CHECKPOINT_BYTES } else { CHECKPOINT_BYTES };
-        self.is_checkpoint_requested || self.vfs.disk.borrow().log_end >= self.failed_checkpoint_at + interval
+        let is_requested = self.requested_checkpoint_at.is_some_and(|due| due <= now);
+        is_requested || self.vfs.disk.borrow().log_end >= self.failed_checkpoint_at + interval
     }
 
     /// Makes a checkpoint if the database's blocks can be written. If not, the log keeps the pages.
-    pub(crate) fn try_checkpoint(&mut self) -> Result {
-        self.is_checkpoint_requested = false;
+    pub(crate) fn try_checkpoint(&mut self, now: Mono) -> Result {
         let result = self.checkpoint();
         let mut disk = self.vfs.disk.borrow_mut();
         self.failed_checkpoint_at = disk.log_end;
+
+        let is_still_requested = self.requested_checkpoint_at.is_some() && disk.log_end > 0;
+        self.requested_checkpoint_at = is_still_requested.then(|| now.plus_ms(CHECKPOINT_RETRY_MS));
 
         let postponed =
             disk.fault.take_if(|fault| matches!(fault, crate::Fault::NoSpace | crate::Fault::Damaged));

@@ -372,9 +372,9 @@ impl<K: VolumeKind> Leader<K> {
         }
 
         // The checkpoint comes here, and not after the commit, whose answers would wait for it.
-        if self.db().is_checkpoint_due(self.kind.is_pool_full()) && !self.is_snapshot {
+        if self.db().is_checkpoint_due(self.kind.is_pool_full(), now.mono) && !self.is_snapshot {
             self.commit()?;
-            self.db_mut().try_checkpoint()?;
+            self.db_mut().try_checkpoint(now.mono)?;
         }
 
         self.db().begin()?;

@@ -256,7 +256,7 @@ impl Operation for Export {
             context.note("note: no later stream can build on this one: for a chain, export a snapshot");
         }
 
-        warn_of_losses(context, &self.name, &lost);
+        warn_of_losses(context, &self.name, &lost, is_stream);
 
         let text = moved.summary(&format!("image {} exported", self.name));
         Ok(Outcome::new(Exported::Written { moved, one_instant: read.is_consistent, lost }, text))
@@ -264,14 +264,19 @@ impl Operation for Export {
 }
 
 /// Warns of skipped ranges, and lists them for a person. Programs find them in the reply.
-fn warn_of_losses(context: &dyn Context, name: &str, lost: &[LostRange]) {
+fn warn_of_losses(context: &dyn Context, name: &str, lost: &[LostRange], is_stream: bool) {
     if lost.is_empty() {
         return;
     }
 
+    let result = if is_stream && placement::files::is_volume(name) {
+        "reading them fails after an import too"
+    } else {
+        "the export has zeroes there"
+    };
     let total = ByteSize(lost.iter().map(|range| range.length).sum());
     context.note(&format!(
-        "warning: {total} of {name} are lost, in {}: the export has zeroes there. `drystone status` says whether some \
+        "warning: {total} of {name} are lost, in {}: {result}. `drystone status` says whether some \
          can still come back",
         counted(lost.len(), "range", "ranges")
     ));

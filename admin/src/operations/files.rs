@@ -69,13 +69,14 @@ pub fn stop(cluster: &mut Cluster, image: &Image) -> Result<Vec<String>, Error> 
     Ok(others.iter().map(|user| format!("it stays open: {}", DisplayUser(user))).collect())
 }
 
+/// What a plan says if it changes a backup.
+pub const BACKUP_CHANGES: &str = "it is a copy, and changes from now on: `drystone image send` continues only after a rollback to \
+                                  its last backup. A clone leaves it as it is";
+
 /// Asks before a volume is started that has come as a copy.
 pub(super) fn plan_start<R>(cluster: &mut Cluster, image: Image) -> Result<Planned<Image, R>, Error> {
-    let options = cluster.options(image.id)?;
-    if options.fs.stopped && options.copy_of.is_some() {
-        let effect = "it is a copy, and changes from now on: `drystone image send` continues only after a rollback to \
-                      its last backup. A clone leaves it as it is";
-        let plan = Plan::new(format!("start {}", display_name(&image.name)), effect.to_owned());
+    if meta::txn::files::is_backup(&cluster.options(image.id)?) {
+        let plan = Plan::new(format!("start {}", display_name(&image.name)), BACKUP_CHANGES.to_owned());
         return Ok(Planned::Confirm(image, plan));
     }
 

@@ -20,7 +20,9 @@ use client::OpenMode;
 use files_gateway::Findings;
 use meta::note::{Note, NoteAction};
 use meta::problems::{bad_data_digest, may_heal};
-use meta::txn::losses::record_verdict;
+use meta::txn::edit::Edit;
+use meta::txn::files::{BACKUP_ADVICE, is_backup};
+use meta::txn::losses::{LACKS_NAMES, has_only_own_losses, record_verdict};
 use meta::txn::snapshots::LayerError;
 use meta::txn::{AdminError, counted, last_word, reads_map};
 use meta::view::View;
@@ -205,6 +207,9 @@ pub struct Checked {
     /// Only stores have warnings, which `CheckedStore` shows.
     #[serde(skip)]
     pub warnings: Vec<String>,
+    /// The volume is a target of `image send`, which changes the advice.
+    #[serde(skip)]
+    pub is_backup: bool,
     /// Bytes that are stored and belong to nothing. That is no damage.
     pub leaked_bytes: u64,
     /// Whether they are free now.
@@ -264,6 +269,8 @@ impl Checked {
 
         let advice = if self.may_heal {
             "a disk that is down may have good copies: bring back what `drystone status` names, and check again".to_owned()
+        } else if self.is_backup && (self.damaged_names || self.damaged_count > 0) && !name.contains('@') {
+            BACKUP_ADVICE.to_owned()
         } else if self.damaged_names && !name.contains('@') {
             format!("`drystone {} repair {}` rebuilds its names", kind.command(), last_word(name))
         } else if self.damaged_count > 0 && count == 1 && !name.contains('@') {
@@ -403,9 +410,10 @@ impl VolumeCheck {
             inspection.excuse_retained();
         }
 
-        // The warning stays until a person has been shown the files that may be stale.
+        // After a loss in this cluster, the warning stays until a person has been shown the files that may be stale.
         let awaits_person = self.is_unattended
             && !inspection.possibly_stale.is_empty()
+            && !has_only_own_losses(&before.files.losses.index(), image.id)
             && before.files.losses.verdict(image.id) == Some(Verdict::Unchecked);
         if !self.names_snapshot() && !context.is_dry_run() && !awaits_person {
             match inspection.publish(cluster, &before, image.id) {
@@ -448,6 +456,7 @@ impl VolumeCheck {
             may_heal,
             possibly_stale,
             warnings,
+            is_backup: is_backup(&cluster.options(image.id)?),
             leaked_bytes,
             freed,
         }))
@@ -546,7 +555,11 @@ impl Inspection {
     fn publish(&self, cluster: &mut Cluster, view: &View, volume: ImageId) -> Result<(), Error> {
         let losses = &view.files.losses;
         let before = losses.verdict(volume);
+        let index = losses.index();
+        // Names that a stream has skipped are no bad blocks here, so nothing else would warn of them.
+        let may_have_skipped = index.marked.contains(&volume) && !self.has_only_bad_blocks;
         let verdict = match self.findings.damaged_count {
+            _ if self.findings.has_damaged_names && may_have_skipped => Some(LACKS_NAMES),
             0 if !self.findings.problems.is_empty() => before,
             0 if self.has_retained_damage => {
                 Some(Verdict::Retained { bad_blocks: bad_data_digest(view, volume) })
@@ -557,6 +570,10 @@ impl Inspection {
         };
         if verdict == before {
             return Ok(());
+        }
+
+        if has_only_own_losses(&index, volume) && cluster.is_restricted()? {
+            return cluster.edit(Edit::ReportLosses { image: volume, verdict });
         }
 
         let plan = |keys: &_| record_verdict(keys, losses, volume, verdict);

@@ -13,7 +13,7 @@ use admin::data::stream::lost::bar_older_programs;
 use admin::data::stream::source::{hold_number, take_snapshot_for, take_temporary};
 use admin::files::repairs::{RepairLock, SNAPSHOT_PREFIX, is_repair_snapshot};
 use admin::files::{display_name, start_command, strip_volume_prefix};
-use admin::operations::files::stop;
+use admin::operations::files::{BACKUP_CHANGES, stop};
 use admin::operations::{
     ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, fields, require,
 };
@@ -23,22 +23,23 @@ use admin::units::ByteSize;
 use admin::words::dated_name;
 use admin::{Error, Failure as _};
 use clap::Args;
-use files_gateway::repair::{Damage, Progress, Repairer, Report};
+use files_gateway::repair::{Damage, Progress, RepairRequest, Repairer, Report};
 use meta::txn::edit::{Edit, SnapshotPurpose};
-use meta::txn::files::FsChange;
+use meta::txn::files::{FsChange, STOPPED_BY_REPAIR, is_backup};
 use meta::txn::{counted, last_word, some_of, with_ancestors};
 use placement::Image;
 use placement::files::{FsOptions, Kind};
-use placement::layers::Snapshot;
+use placement::layers::{ImageOptions, Snapshot};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use support_os::deadline::wall_ms;
 use wire::HoldNumber;
 
 pub(super) const OPERATIONS: &[Definition] =
     &[Definition::of::<RepairFileSystem>("fs/repair"), Definition::of::<RepairStore>("s3/repair")];
 
 const PAGE_BYTES: u64 = wire::BLOCK_BYTES as u64;
+/// How the snapshot of a repair is named that only ends retentions, and so loses nothing.
+const RETENTION_PREFIX: &str = "repair-retention";
 
 /// Rebuilds a damaged file system's names from every page that can be read.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
@@ -123,22 +124,15 @@ pub struct RepairedVolume {
     notes: Vec<String>,
 }
 
-/// What the header of a half-built volume says.
-#[derive(Clone, Copy)]
-struct Token {
-    /// The source's date, which a rename leaves as it is.
-    snapshot_ms: u64,
-    was_running: bool,
-}
-
-impl Token {
-    fn encode(self) -> u64 {
-        (self.snapshot_ms << 1) | u64::from(self.was_running)
-    }
-
-    fn decode(word: u64) -> Self {
-        Self { snapshot_ms: word >> 1, was_running: word & 1 == 1 }
-    }
+/// What is left to do for a volume.
+enum Step {
+    Rebuild {
+        snapshot_prefix: &'static str,
+    },
+    /// The names are sound, but a repair was cut off before it started the volume again.
+    Start,
+    /// These snapshots are removed.
+    Accept(Vec<Snapshot>),
 }
 
 /// The snapshots of the repairs that nobody has accepted yet.
@@ -176,8 +170,7 @@ fn with_bar<T>(context: &dyn Context, verb: &'static str, work: impl FnOnce(&dyn
 pub struct VolumeRepair {
     kind: Kind,
     image: Image,
-    /// With `finish`, the snapshots to remove.
-    accepted: Option<Vec<Snapshot>>,
+    step: Step,
     retain_days: Option<u32>,
     /// The snapshots of repairs when the plan was made, and whether one was half done.
     planned_after: (Vec<Snapshot>, bool),
@@ -213,28 +206,24 @@ impl VolumeRepair {
         repairer.and_then(step).map_err(|error| gateway_error(&self.what(), error))
     }
 
-    /// The token and the source of a repair that was cut off.
-    fn unfinished(
-        &self,
-        cluster: &mut Cluster,
-        context: &dyn Context,
-    ) -> Result<Option<(Token, Snapshot)>, Error> {
+    /// The source of a repair that was cut off. The volume's header has its date, which a rename leaves as it is.
+    fn unfinished(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Option<Snapshot>, Error> {
         let stop = context.stop()?;
-        let word = self.with_repairer(
+        let token = self.with_repairer(
             cluster,
             move || stop.is_requested(),
             |repairer| repairer.unfinished(&self.image.name),
         )?;
-        let Some(token) = word.map(Token::decode) else { return Ok(None) };
+        let Some(date_ms) = token else { return Ok(None) };
 
         // Of two with the same date the earlier is the source, or equals it.
         let snapshots = cluster.snapshots(self.image.id)?.into_iter();
-        let dated = snapshots.filter(|snapshot| !snapshot.hidden && snapshot.created_ms == token.snapshot_ms);
+        let dated = snapshots.filter(|snapshot| !snapshot.hidden && snapshot.created_ms == date_ms);
         let why = "an earlier repair was cut off, and its snapshot is not here: roll back to another, or restore a copy";
         let source = dated
             .min_by_key(|snapshot| snapshot.lineage.layer)
             .ok_or_else(|| Error::refused(self.what(), why))?;
-        Ok(Some((token, source)))
+        Ok(Some(source))
     }
 
     fn plan(
@@ -247,8 +236,13 @@ impl VolumeRepair {
     ) -> PlannedRepair {
         let image = cluster.volume_to_change(kind, name)?;
         let snapshots = snapshots_of_repairs(cluster, &image)?;
-        let mut repair =
-            Self { kind, image, accepted: None, retain_days, planned_after: (Vec::new(), false) };
+        let mut repair = Self {
+            kind,
+            image,
+            step: Step::Rebuild { snapshot_prefix: SNAPSHOT_PREFIX },
+            retain_days,
+            planned_after: (Vec::new(), false),
+        };
         let unfinished = repair.unfinished(cluster, context)?;
         repair.planned_after = (snapshots, unfinished.is_some());
 
@@ -262,7 +256,7 @@ impl VolumeRepair {
         let why = "its pool is full, and the new names need room beside the old: add a disk, remove images or snapshots, or delete files or objects";
         require(!cluster.is_full(repair.image.pools().at(0))?, &repair.what(), why)?;
 
-        let Some((_, source)) = unfinished else { return repair.plan_rebuild(cluster, context) };
+        let Some(source) = unfinished else { return repair.plan_rebuild(cluster, context) };
         let effect =
             format!("an earlier repair has not ended; it begins again from snapshot {}", source.name);
         let mut plan = Plan::new(repair.what(), effect);
@@ -329,15 +323,24 @@ impl VolumeRepair {
         Ok(if has_others { checked.problems } else { Vec::new() })
     }
 
-    fn plan_rebuild(self, cluster: &mut Cluster, context: &dyn Context) -> PlannedRepair {
+    fn plan_rebuild(mut self, cluster: &mut Cluster, context: &dyn Context) -> PlannedRepair {
         let damage = self.survey(cluster, context)?;
         let mut findings = Vec::from_iter(self.retention_effect());
         if damage.is_empty() && findings.is_empty() {
             findings = self.problems(cluster, context)?;
+            if findings.is_empty() && self.is_to_start(cluster)? {
+                let plan = Plan::with(
+                    self.what(),
+                    ["its names are sound, and an earlier repair has left it stopped: it is started"],
+                );
+                return Ok(Planned::Confirm(Self { step: Step::Start, ..self }, plan));
+            }
             if findings.is_empty() {
                 return self
                     .unchanged(format!("the names of {} need no repair", display_name(&self.image.name)));
             }
+        } else if damage.is_empty() {
+            self.step = Step::Rebuild { snapshot_prefix: RETENTION_PREFIX };
         }
         if damage.is_header_lost {
             findings.push("its header is lost".to_owned());
@@ -366,6 +369,9 @@ impl VolumeRepair {
         ]);
         if !damage.is_empty() && self.lacks_copies(cluster)? {
             plan.warn("its pool lacks copies: first bring back any disk that is down, which may heal the names without loss");
+        }
+        if is_backup(&cluster.options(self.image.id)?) {
+            plan.warn(BACKUP_CHANGES);
         }
         if damage.has_lost_commits {
             plan.warn("recent changes are lost, and may have taken rights away: all users are shut out until you let them in again");
@@ -401,7 +407,7 @@ impl VolumeRepair {
         if self.lacks_copies(cluster)? {
             plan.warn("its pool lacks copies: a disk that is down may still heal the snapshots");
         }
-        for snapshot in &snapshots {
+        for snapshot in snapshots.iter().filter(|snapshot| !snapshot.name.starts_with(RETENTION_PREFIX)) {
             match self.damage_in(cluster, context, snapshot) {
                 Ok(damage) if damage.is_empty() => plan.warn(format!(
                     "all names in snapshot {} can be read: first copy from it what the repair has lost",
@@ -412,7 +418,7 @@ impl VolumeRepair {
                 Ok(_) | Err(_) => {}
             }
         }
-        Ok(Planned::Confirm(Self { accepted: Some(snapshots), ..self }, plan))
+        Ok(Planned::Confirm(Self { step: Step::Accept(snapshots), ..self }, plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Outcome<RepairedVolume>, Error> {
@@ -424,8 +430,25 @@ impl VolumeRepair {
         if is_renamed || self.planned_after != (snapshots, self.unfinished(cluster, context)?.is_some()) {
             return Err(Error::Changed { what: display_name(&self.image.name) });
         }
-        let Some(snapshots) = &self.accepted else { return self.rebuild(cluster, context) };
 
+        match &self.step {
+            Step::Rebuild { snapshot_prefix } => self.rebuild(cluster, context, snapshot_prefix),
+            Step::Accept(snapshots) => self.accept(cluster, snapshots),
+            Step::Start => {
+                self.start(cluster)?;
+                Ok(Outcome::new(
+                    RepairedVolume::default(),
+                    format!("{} started", display_name(&self.image.name)),
+                ))
+            }
+        }
+    }
+
+    fn accept(
+        &self,
+        cluster: &mut Cluster,
+        snapshots: &[Snapshot],
+    ) -> Result<Outcome<RepairedVolume>, Error> {
         for snapshot in snapshots {
             cluster.edit::<()>(Edit::Protect {
                 image: snapshot.image,
@@ -441,6 +464,21 @@ impl VolumeRepair {
         Ok(Outcome::new(RepairedVolume::default(), text))
     }
 
+    /// Whether an earlier repair has stopped the volume, and nobody has started it since.
+    fn is_to_start(&self, cluster: &mut Cluster) -> Result<bool, Error> {
+        let options = cluster.options(self.image.id)?;
+        Ok(options.fs.stopped && options.labels.contains_key(STOPPED_BY_REPAIR))
+    }
+
+    /// Tells a later repair that the volume was running. One with no room for a label must still be repairable.
+    fn remember_running(&self, cluster: &mut Cluster, context: &dyn Context) {
+        let set = vec![(STOPPED_BY_REPAIR.to_owned(), "true".to_owned())];
+        let label = Edit::Label { image: self.image.id, set, remove: Vec::new() };
+        if let Err(error) = cluster.edit::<ImageOptions>(label) {
+            context.note(&format!("note: if this repair is cut off, the next leaves it stopped: {error}"));
+        }
+    }
+
     fn start(&self, cluster: &mut Cluster) -> Result<(), Error> {
         cluster
             .edit::<FsOptions>(Edit::FileSystem { image: self.image.id, change: FsChange::Stopped(false) })?;
@@ -452,9 +490,9 @@ impl VolumeRepair {
         &self,
         cluster: &mut Cluster,
         context: &dyn Context,
-        was_running: bool,
+        snapshot_prefix: &str,
         hold: &mut HoldNumber,
-    ) -> Result<(Token, Snapshot), Error> {
+    ) -> Result<Snapshot, Error> {
         stop(cluster, &self.image)?;
         let interrupt = context.stop()?;
         *hold = self.with_repairer(
@@ -463,15 +501,19 @@ impl VolumeRepair {
             |repairer| repairer.fence(&self.image.name),
         )?;
 
-        if let Some((token, source)) = self.unfinished(cluster, context)? {
-            return Ok((Token { was_running: was_running || token.was_running, ..token }, source));
+        if let Some(source) = self.unfinished(cluster, context)? {
+            return Ok(source);
         }
 
+        // The date identifies the source, and the cluster's may be the same in two readings.
         let taken = cluster.snapshots(self.image.id)?;
-        let name =
-            dated_name(SNAPSHOT_PREFIX, wall_ms(), |name| taken.iter().any(|other| other.name == name));
-        let source = take_snapshot_for(cluster, self.image.id, name, wall_ms(), SnapshotPurpose::Repair)?;
-        Ok((Token { snapshot_ms: source.created_ms, was_running }, source))
+        let mut date_ms = cluster.clock()?.date_ms;
+        while taken.iter().any(|other| other.created_ms == date_ms) {
+            date_ms += 1;
+        }
+
+        let name = dated_name(snapshot_prefix, date_ms, |name| taken.iter().any(|other| other.name == name));
+        take_snapshot_for(cluster, self.image.id, name, date_ms, SnapshotPurpose::Repair)
     }
 
     fn superseded(&self) -> Error {
@@ -491,13 +533,19 @@ impl VolumeRepair {
         &self,
         cluster: &mut Cluster,
         context: &dyn Context,
+        snapshot_prefix: &str,
     ) -> Result<Outcome<RepairedVolume>, Error> {
         let stop = context.stop()?;
         stop.check()?;
 
         let mut fence = hold_number(cluster, self.image.id)?;
         let was_running = !cluster.options(self.image.id)?.fs.stopped;
-        let prepared = self.prepare(cluster, context, was_running, &mut fence);
+        let should_start = was_running || self.is_to_start(cluster)?;
+        let date_ms = cluster.clock()?.date_ms;
+        if was_running {
+            self.remember_running(cluster, context);
+        }
+        let prepared = self.prepare(cluster, context, snapshot_prefix, &mut fence);
 
         // A later holder may be another repair, which would fail if this one took the hold or started the volume.
         if hold_number(cluster, self.image.id)? > fence {
@@ -507,18 +555,12 @@ impl VolumeRepair {
         if prepared.is_err() && was_running {
             self.start(cluster)?;
         }
-        let (token, source) = prepared?;
+        let source = prepared?;
+        let request = RepairRequest { token: source.created_ms, date_ms, retain_days: self.retain_days };
 
         let report = with_bar(context, "repairing", |progress| {
             let repair = |repairer: Repairer| {
-                repairer.repair(
-                    &self.spec(&source),
-                    &self.image.name,
-                    fence,
-                    token.encode(),
-                    self.retain_days,
-                    progress,
-                )
+                repairer.repair(&self.spec(&source), &self.image.name, fence, request, progress)
             };
             self.with_repairer(cluster, move || stop.is_requested(), repair)
         });
@@ -533,7 +575,7 @@ impl VolumeRepair {
                 "programs of older releases are not kept from reading its lost data as zeroes: {error}"
             ));
         }
-        if !token.was_running || self.start(cluster).is_err() {
+        if !should_start || self.start(cluster).is_err() {
             report.notes.push(format!("it is stopped; {} serves it again", start_command(&self.image.name)));
         }
         report.notes.push(format!(

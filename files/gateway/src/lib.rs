@@ -22,7 +22,7 @@ pub use volume_client::{ClientConfig, Error, TaskId};
 pub mod repair {
     pub use files::REPAIR_RULES;
     pub use volume::repair::{Damage, Progress, Report};
-    pub use volume_client::Repairer;
+    pub use volume_client::{RepairRequest, Repairer};
 }
 
 /// Checks the file system's snapshot `NAME@SNAPSHOT` in the calling thread.

@@ -40,6 +40,8 @@ pub(super) fn lost_blocks(view: &View) -> Vec<ImageProblem> {
 /// The image itself, its snapshots and its clones, as far as they read some lost blocks.
 struct AffectedReaders {
     head: bool,
+    /// The offsets of the objects in which the image itself still reads lost blocks.
+    head_offsets: Vec<u64>,
     snapshots: Vec<String>,
     clones: Vec<String>,
 }
@@ -50,7 +52,10 @@ impl AffectedReaders {
         let exists = !view.is_gone(image);
         let reads_lost = |lineage: &Lineage| objects.iter().any(|object| object.read_by(lineage) != 0);
         let head_lineage = view.layers().of(image).map(|record| record.head.clone()).unwrap_or_default();
-        let head = exists && reads_lost(&head_lineage);
+        let in_head = objects.iter().filter(|object| exists && object.read_by(&head_lineage) != 0);
+        let head_offsets: Vec<u64> =
+            in_head.map(|object| object.index.saturating_mul(OBJECT_BYTES as u64)).collect();
+        let head = !head_offsets.is_empty();
 
         let mut layers = BTreeSet::new();
         let mut snapshots = Vec::new();
@@ -65,7 +70,7 @@ impl AffectedReaders {
         if !head && snapshots.is_empty() && clones.is_empty() {
             return None;
         }
-        Some(Self { head, snapshots, clones })
+        Some(Self { head, head_offsets, snapshots, clones })
     }
 
     fn describe(&self, image_name: &str) -> String {
@@ -85,12 +90,12 @@ impl AffectedReaders {
     }
 
     /// The advice for a file system or store, whose blocks nobody can write by their offsets.
-    fn volume_advice(&self, kind: Kind, name: &str, offsets: &[u64]) -> Vec<String> {
+    fn volume_advice(&self, kind: Kind, name: &str) -> Vec<String> {
         let mut advice = Vec::new();
-        if self.head && offsets.iter().any(|offset| *offset < DATA_AT) {
+        if self.head_offsets.iter().any(|offset| *offset < DATA_AT) {
             advice.push(repair_advice(kind, name));
         }
-        if self.head && offsets.iter().any(|offset| *offset >= DATA_AT) {
+        if self.head_offsets.iter().any(|offset| *offset >= DATA_AT) {
             advice.push(check_advice(kind, name));
         }
         if !self.snapshots.is_empty() {
@@ -178,7 +183,7 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Image
 
     let volume = split_volume_name(&name);
     advice.extend(match volume {
-        Some((kind, name)) => readers.volume_advice(kind, name, &offsets),
+        Some((kind, name)) => readers.volume_advice(kind, name),
         None => readers.repair_advice(&name),
     });
     if volume.is_none()

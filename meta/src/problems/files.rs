@@ -3,7 +3,8 @@
 //! A volume without a leader is no problem while some service may be about to take it: that is every takeover.
 
 use super::{ImageProblem, ImageProblemKind};
-use crate::txn::files::split_volume_name;
+use crate::txn::files::{BACKUP_ADVICE, is_backup, split_volume_name};
+use crate::txn::losses::{LACKS_NAMES, has_only_own_losses};
 use crate::txn::{counted, first_of, last_word};
 use crate::view::View;
 use placement::files::{self as records, FsOptions, Service};
@@ -171,17 +172,34 @@ impl VolumeCheck<'_> {
     }
 
     fn lost_data(&self) -> Option<ImageProblem> {
-        let what = match self.view.files.losses.verdict(self.image)? {
+        let losses = &self.view.files.losses;
+        let verdict = losses.verdict(self.image)?;
+        let what = match verdict {
             Verdict::Retained { .. } => return None,
+            Verdict::Unchecked if has_only_own_losses(&losses.index(), self.image) => {
+                "is a copy of one that may have lost data".to_owned()
+            }
             Verdict::Unchecked => "may have lost data in placement groups that were given up".to_owned(),
+            LACKS_NAMES => "lacked a part of its names at its last check".to_owned(),
             Verdict::Damaged(count) => {
                 let (one, many) = nouns(self.kind);
                 format!("had {} with lost data at its last check", counted(count, one, many))
             }
         };
 
-        let advice = format!("{} to end this warning", check_advice(self.kind, self.name));
-        Some(self.problem(ImageProblemKind::LostData, &what, advice))
+        let (kind, mut advice) = if verdict == LACKS_NAMES {
+            (ImageProblemKind::DamagedNames, repair_advice(self.kind, self.name))
+        } else {
+            (
+                ImageProblemKind::LostData,
+                format!("{} to end this warning", check_advice(self.kind, self.name)),
+            )
+        };
+        if verdict != Verdict::Unchecked && self.view.layers().options.get(&self.image).is_some_and(is_backup)
+        {
+            BACKUP_ADVICE.clone_into(&mut advice);
+        }
+        Some(self.problem(kind, &what, advice))
     }
 
     fn near_quota(&self) -> Option<ImageProblem> {

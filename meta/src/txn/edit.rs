@@ -21,6 +21,7 @@ use super::{
 use claim::{ImportStep, IncomingSnapshot};
 use placement::files::{Kind, VOLUME_BYTES};
 use placement::layers::{ImageOptions, Snapshot, Stage, key_of};
+use placement::losses::{VOLUME_LOSSES, Verdict};
 use placement::{Image, ImageState, Limits, Successor, key};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -138,6 +139,8 @@ pub enum Edit {
     FindDamage { image: ImageId },
     /// Notes that a volume records losses of its own, so that nodes refuse the programs which would overlook them.
     MarkLosses { image: ImageId },
+    /// Records what is known of the damage in such a volume.
+    ReportLosses { image: ImageId, verdict: Option<Verdict> },
     /// Creates the staging image of a move, with this name. Returns the `Image`.
     BeginMove {
         image: ImageId,
@@ -274,6 +277,7 @@ impl Edit {
             Self::TakeTurn { image, target, .. } => vec![sending_key(*image, target)],
             Self::RecordSend { image, .. } | Self::ForgetSends { image } => send_history::reads(*image),
             Self::MarkLosses { .. } => super::losses::READS.map(str::to_owned).to_vec(),
+            Self::ReportLosses { .. } => vec![VOLUME_LOSSES.to_owned()],
             Self::FindDamage { image } => backups::reads_damaged(*image),
             Self::BeginMove { image, name, .. } => moves::reads_begin(*image, name),
             Self::FinishMove { image, staging, .. } => moves::reads_finish(*image, *staging),
@@ -399,6 +403,9 @@ impl Edit {
             }
             Self::ForgetSends { image } => no_result(send_history::forget(keys, *image)),
             Self::MarkLosses { image } => no_result(super::losses::mark(keys, *image)?),
+            Self::ReportLosses { image, verdict } => {
+                no_result(super::losses::report(keys, *image, *verdict)?)
+            }
             Self::FindDamage { image } => with_result((backups::damaged_objects(keys, *image)?, empty_txn())),
             Self::BeginMove { image, pool, names_pool, name } => {
                 with_result(moves::begin(keys, *image, pool, names_pool.as_deref(), name)?)

@@ -22,6 +22,10 @@ pub const STORE_NOUN: &str = Kind::Store.noun();
 pub const NAME_BYTES_MAX: usize = 255;
 /// Host names of one store.
 pub const DOMAINS_MAX: usize = 16;
+/// The label of a volume that was running when a repair stopped it. Any start removes it.
+pub const STOPPED_BY_REPAIR: &str = "drystone/stopped-by-repair";
+/// What to do about damage in a backup.
+pub const BACKUP_ADVICE: &str = "it is a backup, and a change would stop `drystone image send`: repair its source and send that again, or work on a clone";
 /// Longest host name, in bytes.
 const DOMAIN_BYTES_MAX: usize = 253;
 /// The longest that a leader keeps deleted data.
@@ -287,6 +291,11 @@ impl FsChange {
     }
 }
 
+/// Whether `image send` has brought a volume, and it is not served.
+pub fn is_backup(options: &ImageOptions) -> bool {
+    options.fs.stopped && options.copy_of.is_some()
+}
+
 /// Changes a volume's options. Reads `images::reads_options`, and for a port [`reads_ports`].
 pub fn change(keys: &Keys, id: ImageId, change: &FsChange) -> Result<(FsOptions, MetaRequest), AdminError> {
     let image = image_of(keys, id)?;
@@ -307,6 +316,9 @@ pub fn change(keys: &Keys, id: ImageId, change: &FsChange) -> Result<(FsOptions,
 
     let (options, request) = change_options(keys, id, |options| {
         change.apply(&mut options.fs);
+        if matches!(change, FsChange::Stopped(false)) {
+            options.labels.remove(STOPPED_BY_REPAIR);
+        }
         if let Some(port) = new_port {
             options.fs.port = port;
         }

@@ -16,6 +16,9 @@ const RECORD_BYTES_MAX: usize = 120 << 10;
 /// Beyond this many marked volumes, older programs are admitted to the oldest again.
 const MARKED_MAX: usize = 4096;
 
+/// The verdict on a volume whose damaged files cannot be counted, because it lacks a part of its names.
+pub const LACKS_NAMES: Verdict = Verdict::Damaged(0);
+
 fn is_too_long(value: &impl serde::Serialize) -> bool {
     serde_json::to_vec(value).is_ok_and(|json| json.len() > RECORD_BYTES_MAX)
 }
@@ -197,6 +200,9 @@ pub(super) fn inherit(keys: &Keys, parent: ImageId, clone: ImageId) -> Result<Me
         }
         if index.marked.contains(&parent) {
             index.marked.insert(clone);
+            if record.verdicts.contains_key(&parent) {
+                record.verdicts.insert(clone, Verdict::Unchecked);
+            }
         }
     })
 }
@@ -205,6 +211,29 @@ pub(super) fn inherit(keys: &Keys, parent: ImageId, clone: ImageId) -> Result<Me
 pub(super) fn mark(keys: &Keys, volume: ImageId) -> Result<MetaRequest, AdminError> {
     add_volume(keys, |records| {
         records.index.marked.insert(volume);
+    })
+}
+
+/// Whether a volume has no losses but those that it records itself. Its verdict then admits no program and hides no stale file.
+pub fn has_only_own_losses(index: &LossIndex, volume: ImageId) -> bool {
+    index.marked.contains(&volume) && !index.hit.values().any(|volumes| volumes.contains(&volume))
+}
+
+/// Records a verdict for anybody who may write the volume. After a loss in this cluster, it can only begin a warning.
+pub(super) fn report(
+    keys: &Keys,
+    volume: ImageId,
+    verdict: Option<Verdict>,
+) -> Result<MetaRequest, AdminError> {
+    txn_of(keys, |Records { record, index }| {
+        if has_only_own_losses(index, volume) {
+            record.verdicts.remove(&volume);
+        }
+        if let Some(verdict) = verdict
+            && index.marked.contains(&volume)
+        {
+            record.verdicts.entry(volume).or_insert(verdict);
+        }
     })
 }
 

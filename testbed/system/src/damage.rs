@@ -52,14 +52,19 @@ pub fn await_problems(cluster: &TestCluster, wanted: &[(&str, &str)]) -> Value {
 pub fn spoil_page_of_names(disk: &Path, text: &str) {
     const INDEX_LEAF: u8 = 10;
 
+    spoil_pages(disk, &[INDEX_LEAF], text);
+}
+
+/// Spoils each block of a disk that begins with `header` and has this text.
+pub fn spoil_pages(disk: &Path, header: &[u8], text: &str) {
     let file = std::fs::OpenOptions::new().read(true).write(true).open(disk).unwrap();
     let mut block = vec![0; BLOCK];
     let mut spoiled = 0;
     let mut at = 0;
     while let Ok(data) = rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(at)) {
         file.read_exact_at(&mut block, data).unwrap();
-        if block[0] == INDEX_LEAF && block.windows(text.len()).any(|window| window == text.as_bytes()) {
-            file.write_all_at(&[0], data).unwrap();
+        if block.starts_with(header) && block.windows(text.len()).any(|window| window == text.as_bytes()) {
+            file.write_all_at(&[!block[0]], data).unwrap();
             spoiled += 1;
         }
         at = data + BLOCK as u64;

@@ -27,7 +27,7 @@ pub use losses::{LedgerFile, verify_zeroes, zero_blocks};
 pub use mailbox::{AnswerMailbox, CallMailbox, Mailbox};
 pub use promise::{Promise, promise};
 pub use protocol::{AnswerOf, Durability, Protocol, Replay, ReplayKey, send_message};
-pub use repair::Repairer;
+pub use repair::{RepairRequest, Repairer};
 pub use route::IN_FLIGHT_MAX;
 
 use reactor::backend::CoreError;

@@ -9,11 +9,20 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 use volume::repair::{Damage, Options, Progress, Report, Rules};
-use volume::{Device, Fault, Range};
+use volume::{Device, Fault, Range, WallTime};
 use wire::HoldNumber;
 
 /// How long the hold is tried to be given back. Otherwise it expires.
 const RELEASE_MS: u64 = 2_000;
+
+/// What a command decides of a repair's [`Options`].
+#[derive(Clone, Copy, Debug)]
+pub struct RepairRequest {
+    pub token: u64,
+    /// The cluster's date. Retentions count from it, so this host's clock must not stand in for it.
+    pub date_ms: u64,
+    pub retain_days: Option<u32>,
+}
 
 /// A client for one step of a repair. Its images stay open until it is dropped.
 pub struct Repairer {
@@ -74,8 +83,7 @@ impl Repairer {
         snapshot: &str,
         image: &str,
         fence: HoldNumber,
-        token: u64,
-        retain_days: Option<u32>,
+        request: RepairRequest,
         progress: &dyn Fn(Progress),
     ) -> Result<Option<Report>, Error> {
         let source = self.open(snapshot, OpenMode::ReadOnly)?;
@@ -90,7 +98,8 @@ impl Repairer {
             let _ = self.event_loop.borrow_mut().poll(Duration::ZERO);
             progress(step);
         };
-        let now = self.event_loop.borrow_mut().now().wall;
+        let RepairRequest { token, date_ms, retain_days } = request;
+        let now = WallTime((date_ms as i64).saturating_mul(1_000_000));
         let options =
             Options { now, token, retain_days, progress: &progress, stored: &|| self.stored(source) };
         let outcome = self.rules.repair(self.device(source), self.device(target), options);

@@ -9,7 +9,7 @@ use crate::data::transfer::{LostRange, OnLost, Pipeline, TransferOptions};
 use meta::txn::AdminError;
 use meta::txn::edit::Edit;
 use placement::files::VOLUME_BYTES;
-use placement::losses::{KnownLosses, LEDGER_AT, Ledger, VOLUME_LOSSES};
+use placement::losses::{KnownLosses, LEDGER_AT, Ledger, VOLUME_LOSSES, Verdict};
 use std::ops::Range;
 use support_os::Stop;
 use wire::{BLOCK_BYTES, ImageId};
@@ -28,8 +28,20 @@ pub fn bar_older_programs(cluster: &mut Cluster, image: ImageId) -> Result<(), E
         return Ok(());
     }
 
-    match cluster.edit(Edit::MarkLosses { image }) {
-        // An older node does not know this edit, and would refuse nobody.
+    edit_losses(cluster, Edit::MarkLosses { image })
+}
+
+/// Has `status` warn of a copy that records losses, until a check knows more.
+pub(super) fn request_check(cluster: &mut Cluster, image: ImageId) -> Result<(), Error> {
+    if !volume_losses(cluster)?.index().marked.contains(&image) {
+        return Ok(());
+    }
+    edit_losses(cluster, Edit::ReportLosses { image, verdict: Some(Verdict::Unchecked) })
+}
+
+fn edit_losses(cluster: &mut Cluster, edit: Edit) -> Result<(), Error> {
+    match cluster.edit(edit) {
+        // An older node does not know these edits, and would not act on them.
         Err(Error::Plan(AdminError::Unreadable(_))) => Ok(()),
         outcome => outcome,
     }

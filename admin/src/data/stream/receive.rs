@@ -5,6 +5,7 @@ mod writer;
 use super::changes::ImageView;
 use super::claim::Claim;
 use super::format::{Header, Reader, SnapshotRef};
+use super::lost::{request_check, volume_losses};
 use super::source::hold_number;
 use super::{identity, is_same_image};
 use crate::Error;
@@ -223,6 +224,15 @@ pub(super) fn apply(
     // What a full stream leaves out must read as zeroes. No data may stay past the end either: it would show if the image grew.
     let stale_from = if header.base.is_none() && !is_new { 0 } else { header.size_bytes() };
     let moved = writer::write_records(cluster, claim, *open, reader, stale_from, pace)?;
+
+    // The receiver of `image send` checks its copy at once, and a move brings no damage that its source lacks.
+    if header.file_system && sent.is_none() {
+        let losses = volume_losses(cluster)?;
+        let staging = cluster.options(claim.image.id)?.staging;
+        if staging.is_none_or(|staging| losses.verdict(staging.source).is_some()) {
+            request_check(cluster, claim.image.id)?;
+        }
+    }
 
     claim.complete(cluster, header, sent)?;
     Ok(ReceiveOutcome { moved, kept_as: preparation.keep_as })

@@ -6,7 +6,7 @@
 use super::channel::Channel;
 use super::format::{Reader, SnapshotRef};
 use super::identity;
-use super::lost::stored_ledger;
+use super::lost::{request_check, stored_ledger, volume_losses};
 use super::receive::{self, SendInfo, StreamTarget};
 use super::verify::{self, VerifyScope};
 use crate::cluster::{Cluster, Contact};
@@ -17,6 +17,7 @@ use crate::{Error, Failure as _, Kind, users};
 use client::OpenMode;
 use meta::txn::edit::Edit;
 use placement::layers::{self, Receiving, Snapshot, Stage, key_of};
+use placement::losses::Verdict;
 use placement::{Image, ImageState};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -24,13 +25,20 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::ops::Range;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 use support_os::Stop;
+use support_os::process::spawn_thread;
 
 /// The version of the protocol between sender and receiver.
 pub(super) const VERSION: u32 = 1;
 /// The version of a sender that asks for a names pool, which an older receiver would ignore.
 pub(super) const NAMES_POOL_VERSION: u32 = 2;
+/// How often the sender hears of a receiver that checks a volume.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Checks the volume of this name, and records the verdict. This crate cannot read a volume's names itself.
+pub type VolumeChecker = fn(&mut Cluster, placement::files::Kind, &str, Stop) -> Result<(), Error>;
 
 /// The sender's first message. The reply is the identity of the target's cluster.
 #[derive(Serialize, Deserialize)]
@@ -137,6 +145,9 @@ pub(super) struct TargetState {
     /// What the newest backup of a volume lacks because its source could not read it. Older receivers keep no such record.
     #[serde(default)]
     pub skipped: Option<Vec<Range<u64>>>,
+    /// The last check of the copy has found lost data or names.
+    #[serde(default)]
+    pub is_damaged: bool,
 }
 
 /// A snapshot on the target.
@@ -157,9 +168,15 @@ pub(super) fn loss_count(cluster: &mut Cluster) -> Result<u64, Error> {
 }
 
 /// Serves one sender, and reports any failure to it.
-pub fn serve(contact: &Contact, input: File, output: File, stop: &Stop) -> Result<(), Error> {
+pub fn serve(
+    contact: &Contact,
+    input: File,
+    output: File,
+    checker: VolumeChecker,
+    stop: &Stop,
+) -> Result<(), Error> {
     let mut channel = Channel::new(input, output, stop);
-    let Err(error) = run_session(contact, &mut channel, stop) else { return Ok(()) };
+    let Err(error) = run_session(contact, &mut channel, checker, stop) else { return Ok(()) };
 
     let error = channel.root_cause(error);
     let failure = RemoteError {
@@ -173,7 +190,12 @@ pub fn serve(contact: &Contact, input: File, output: File, stop: &Stop) -> Resul
     Err(Error::Reported)
 }
 
-fn run_session(contact: &Contact, channel: &mut Channel, stop: &Stop) -> Result<(), Error> {
+fn run_session(
+    contact: &Contact,
+    channel: &mut Channel,
+    checker: VolumeChecker,
+    stop: &Stop,
+) -> Result<(), Error> {
     let Some(hello) = channel.receive_message::<Hello>()? else { return Ok(()) };
     if !(VERSION..=NAMES_POOL_VERSION).contains(&hello.version) {
         let why = format!(
@@ -186,7 +208,7 @@ fn run_session(contact: &Contact, channel: &mut Channel, stop: &Stop) -> Result<
     channel.start_watchdog(Duration::from_secs(hello.timeout_s))?;
     let mut cluster = contact.connect()?;
     let losses = [hello.losses, loss_count(&mut cluster)?];
-    let mut receiver = Receiver { cluster, hello, losses, stop };
+    let mut receiver = Receiver { cluster, hello, losses, checker, stop };
 
     let mut reply = json!(receiver.cluster.id()?.to_string());
     loop {
@@ -231,6 +253,7 @@ struct Receiver<'a> {
     hello: Hello,
     /// How often the source's cluster and this one have given data up, in that order.
     losses: [u64; 2],
+    checker: VolumeChecker,
     stop: &'a Stop,
 }
 
@@ -320,14 +343,15 @@ impl Receiver<'_> {
 
         let is_unfinished_stale = unfinished.is_some() && has_loss_since_checkpoint(cluster, &image)?;
         let mut skipped = Vec::new();
+        let mut is_damaged = false;
         if is_copy
             && placement::files::is_volume(&image.name)
             && let Some((newest, earlier)) = snapshots.split_last_mut()
         {
             skipped = self.skipped_in(&image, &newest.snapshot)?;
-            if lacks_names(&skipped) {
-                self.keep_last_with_all_names(&image, earlier)?;
-            }
+            self.keep_last_copies(&image, earlier, skipped.clone())?;
+            is_damaged =
+                matches!(volume_losses(&mut self.cluster)?.verdict(image.id), Some(Verdict::Damaged(_)));
         }
         Ok(TargetState {
             now_ms,
@@ -339,18 +363,52 @@ impl Receiver<'_> {
             is_unfinished_stale,
             can_repair: true,
             skipped: Some(skipped),
+            is_damaged,
         })
     }
 
-    /// Backups without some of the names must not displace the one from which those can be restored.
-    fn keep_last_with_all_names(&mut self, image: &Image, backups: &mut [Backup]) -> Result<(), Error> {
+    /// For each range that the newest backup lacks, keeps the last of the earlier `backups` that does not.
+    fn keep_last_copies(
+        &mut self,
+        image: &Image,
+        backups: &mut [Backup],
+        mut missing: Vec<Range<u64>>,
+    ) -> Result<(), Error> {
         for backup in backups.iter_mut().rev() {
-            if !lacks_names(&self.skipped_in(image, &backup.snapshot)?) {
-                backup.is_prunable = false;
+            if missing.is_empty() {
                 break;
             }
+
+            let still_missing = intersection(&missing, &self.skipped_in(image, &backup.snapshot)?);
+            backup.is_prunable &= still_missing == missing;
+            missing = still_missing;
         }
         Ok(())
+    }
+
+    /// Brings the warning of `status` up to date for a volume with losses. A backup has no leader that would.
+    fn check_losses(&mut self, image: &Image, channel: &mut Channel) -> Result<(), Error> {
+        let Some(kind) = placement::files::Kind::of(&image.name) else { return Ok(()) };
+        let losses = volume_losses(&mut self.cluster)?;
+        if losses.verdict(image.id).is_none() && !losses.index().marked.contains(&image.id) {
+            return Ok(());
+        }
+
+        let checker = self.checker;
+        let contact = self.cluster.contact.clone();
+        let name = image.name.clone();
+        let stop = self.stop.clone();
+        let (running, ended) = mpsc::channel::<()>();
+        let thread = spawn_thread("check", move || {
+            let _running = running;
+            let outcome = contact.connect().and_then(|mut cluster| checker(&mut cluster, kind, &name, stop));
+            outcome.inspect_err(|error| tracing::warn!("{name} is not checked: {error}")).is_ok()
+        })?;
+
+        while ended.recv_timeout(KEEP_ALIVE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            channel.keep_alive().map_err(|error| StreamError::Channel(format!("has failed: {error}")))?;
+        }
+        if thread.join().unwrap_or(false) { Ok(()) } else { request_check(&mut self.cluster, image.id) }
     }
 
     fn skipped_in(&mut self, image: &Image, backup: &SnapshotRef) -> Result<Vec<Range<u64>>, Error> {
@@ -436,6 +494,8 @@ impl Receiver<'_> {
         let image = self.cluster.image(&self.hello.name)?;
         let superseded = VisibleSnapshots::read(&mut self.cluster, &image)?.superseded;
         self.remove(superseded)?;
+
+        self.check_losses(&image, channel)?;
         Ok(received.kept_as)
     }
 
@@ -462,6 +522,13 @@ impl Receiver<'_> {
     }
 }
 
-fn lacks_names(skipped: &[Range<u64>]) -> bool {
-    skipped.iter().any(|range| range.start < placement::files::DATA_AT)
+/// Both lists are in order and without overlap, and so is the result.
+fn intersection(ranges: &[Range<u64>], others: &[Range<u64>]) -> Vec<Range<u64>> {
+    let mut common = Vec::new();
+    for range in ranges {
+        let first = others.partition_point(|other| other.end <= range.start);
+        let touching = others.iter().skip(first).take_while(|other| other.start < range.end);
+        common.extend(touching.map(|other| other.start.max(range.start)..other.end.min(range.end)));
+    }
+    common
 }

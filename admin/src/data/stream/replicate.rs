@@ -361,6 +361,10 @@ impl<'a> SendSession<'a> {
             return Err(StreamError::Damaged(backup.name).into());
         }
 
+        if self.target_state.is_damaged && !self.job.dry_run {
+            self.warn("the newest backup lacks data or names that its source has lost: the last backup from before the loss, if there is one, is not pruned");
+        }
+
         self.prune_source(None)?;
         if is_newest { self.prune_target(going) } else { self.prune_target_if_intact(None) }
     }
@@ -538,12 +542,6 @@ impl<'a> SendSession<'a> {
         })?;
 
         let lost = on_lost.into_ranges();
-        if lost.iter().any(|range| range.offset < placement::files::DATA_AT) {
-            self.warn(
-                "this backup lacks a part of the names, so the last one that has them all is not pruned",
-            );
-        }
-
         let lost_bytes: u64 = lost.iter().map(|range| range.length).sum();
         if lost_bytes > 0
             && let Some((kind, name)) = meta::txn::files::split_volume_name(&self.image.name)

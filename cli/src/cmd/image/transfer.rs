@@ -111,5 +111,11 @@ pub(super) fn receive(global: &Global) -> Result<(), Error> {
     let stop = global.stop()?;
     let input = global.input().map_err(failed)?;
 
-    receiver::serve(&global.contact(), input, global.output().map_err(failed)?, &stop)
+    receiver::serve(
+        &global.contact(),
+        input,
+        global.output().map_err(failed)?,
+        admin_volumes::check::recheck,
+        &stop,
+    )
 }

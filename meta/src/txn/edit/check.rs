@@ -252,6 +252,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
             | Edit::Prune { image, .. }
             | Edit::ForgetSends { image }
             | Edit::MarkLosses { image }
+            | Edit::ReportLosses { image, .. }
             | Edit::CancelFlatten { image }
             | Edit::Claim { image, .. }
             | Edit::Receive { image, .. }
@@ -295,7 +296,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
                 write;
             let image = match write {
                 Write::Put { .. } if key == key::NEXT_ID => continue,
-                // Edits only add their own image to these.
+                // Edits change only the entries of their own image in these.
                 Write::Put { .. } if KnownLosses::KEYS.contains(&key.as_str()) => continue,
                 Write::Put { value, .. } if key.starts_with(key::IMAGE_NAMES) => {
                     // Taking a name changes the image that had it, too.

@@ -128,6 +128,7 @@ fn changes_of(image: ImageId) -> Vec<Edit> {
         Edit::CancelFlatten { image },
         Edit::ForgetSends { image },
         Edit::MarkLosses { image },
+        Edit::ReportLosses { image, verdict: None },
         Edit::BeginMove { image, pool: "ssd".into(), names_pool: None, name: "vm1-moving".into() },
         Edit::Claim { image, name: name(), owner: 7 },
         clone(image, layer, "vm2"),

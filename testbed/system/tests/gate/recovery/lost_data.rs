@@ -5,7 +5,8 @@ use files_protocol::{Error, Op, XattrMode};
 use placement::files::DATA_AT;
 use placement::losses::{LEDGER_AT, Ledger, VOLUME_LOSSES};
 use serde_json::{Value, json};
-use testbed_system::damage::{await_problems, spoil, spoil_page_of_names};
+use std::os::unix::fs::FileExt;
+use testbed_system::damage::{await_problems, places_of, spoil, spoil_page_of_names};
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
 use testbed_system::losing::*;
@@ -60,6 +61,9 @@ fn files_in_given_up_groups_fail_until_they_are_written_again() {
         &rig.cluster,
         &format!("image flatten fs/clone; image send fs/home@before --as fs/copy --to {to}; fs start copy"),
     );
+    let again = rig.cluster.data(&format!("image send fs/home@before --as fs/second --to {to}"));
+    assert!(again["warnings"].to_string().contains("lacks data or names"), "{again}");
+
     for name in ["home@before", "clone", "copy"] {
         let reader = User::keyless(&rig, name);
         assert_eq!(reader.get("a").err(), Some(Error::Io), "{name}");
@@ -169,6 +173,50 @@ fn backups_go_on_past_a_bad_block_and_get_it_when_it_is_back() {
     assert!(User::keyless(&rig, &newest_backup(send(cluster))).get("dir/a").unwrap() == data);
 }
 
+/// The kinds of the problems that `status` shows for an image.
+fn problems_of(cluster: &TestCluster, image: &str) -> Value {
+    let all = cluster.data("status")["image_problems"].take();
+    let own = all.as_array().unwrap().iter().filter(|problem| problem["image"] == image);
+    own.map(|problem| problem["kind"].clone()).collect()
+}
+
+#[test]
+fn a_damaged_backup_warns_and_spares_the_whole_one_until_a_clean_one_comes() {
+    let cluster = with_one_copy(1);
+    cluster.run("fs create home --pool p");
+    let rig = Rig::on(cluster, None, 1);
+    let cluster = &rig.cluster;
+    let user = User::keyless(&rig, "home");
+    let data = pattern(1, BLOCK);
+    let handle = user.put("a", &data).unwrap();
+
+    // Only the source's block decays, and without a base it has to be read again.
+    let disk = &cluster.fleet.nodes[0].disk;
+    let places = places_of(disk, &data);
+    let whole = backup_keeping_one(cluster);
+    let file = std::fs::OpenOptions::new().write(true).open(disk).unwrap();
+    for at in places {
+        file.write_all_at(&[!data[0]], at).unwrap();
+    }
+    cluster.run(&format!("fs snap rm {} --yes", whole.replace("copy@", "home@")));
+
+    for _ in 0..2 {
+        backup_keeping_one(cluster);
+        assert_eq!(damaged(cluster, "fs", &whole), json!([]));
+        assert_eq!(problems_of(cluster, "fs/copy"), json!(["lost_data"]));
+    }
+
+    let stream = cluster.dir.path().join("stream");
+    cluster.run(&format!("image export fs/home {} --stream --skip-lost", stream.display()));
+    cluster.run(&format!("image import {} fs/imported --pool p", stream.display()));
+    assert_eq!(problems_of(cluster, "fs/imported"), json!(["lost_data"]));
+
+    user.write(handle, 0, &pattern(2, BLOCK)).unwrap();
+    backup_keeping_one(cluster);
+    assert_eq!(problems_of(cluster, "fs/copy"), json!([]));
+    assert!(cluster.fails(&["fs", "check", &whole]).contains("no snapshot"));
+}
+
 #[test]
 fn zeroes_over_a_skipped_block_reach_the_backup() {
     let cluster = with_one_copy(1);
@@ -253,9 +301,15 @@ fn backups_go_on_past_lost_names_and_keep_the_last_whole_one() {
         cluster.fails(&["fs", "check", &backup]);
     }
     cluster.run(&format!("fs check {whole}"));
+
+    assert_eq!(problems_of(cluster, "fs/copy"), json!(["damaged_names"]));
+    assert!(cluster.fails(&["fs", "check", "copy"]).contains("repair its source"));
+    let plan = cluster.command(&["fs", "repair", "copy", "--dry-run"]).output().unwrap();
+    assert!(format!("{plan:?}").contains("continues only after a rollback"), "{plan:?}");
     cluster.run("fs repair home --yes");
 
     let backup = backup_keeping_one(cluster);
+    assert_eq!(problems_of(cluster, "fs/copy"), json!([]));
     cluster.fails(&["fs", "check", &whole]);
     assert_eq!(User::keyless(&rig, &backup).get(&name(0)).unwrap(), b"later");
     cluster.run(&format!("fs check {backup}"));

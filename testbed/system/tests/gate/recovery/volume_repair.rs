@@ -17,9 +17,9 @@ use support_os::deadline::Deadline;
 use testbed_system::files::mounted::Mounted;
 use testbed_system::files::rig::Rig;
 use testbed_system::restoring::wait_for_catalogues_of;
-use testbed_system::s3::http_client::{small_cluster, start};
-use testbed_system::s3::rig::bucket;
-use testbed_system::{LIMIT, TestCluster, damage, pattern, said, wait_until};
+use testbed_system::s3::http_client::{small_cluster, stamp, start};
+use testbed_system::s3::rig::{S3Rig, bucket};
+use testbed_system::{LIMIT, TestCluster, damage, libfaketime, pattern, said, wait_until};
 use volume_client::{ClientConfig, EventLoop, stored_ranges};
 
 const NAMES: usize = 100;
@@ -58,10 +58,24 @@ fn failing_check(cluster: &TestCluster, kind: &str, volume: &str) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", said(&output)))
 }
 
-/// Lets a repair run in small steps, and kills it as soon as it has marked the image's header.
-fn kill_a_repair(cluster: &TestCluster, kind: &str, volume: &str) {
+/// Lets a repair run in small steps, and kills it as soon as it has reached a point.
+fn kill_a_repair(cluster: &TestCluster, kind: &str, volume: &str, mut is_reached: impl FnMut() -> bool) {
     const STEP: Duration = Duration::from_micros(500);
 
+    let mut child =
+        cluster.command(&[kind, "repair", volume, "--yes"]).stdout(Stdio::null()).spawn().unwrap();
+    let deadline = Deadline::after(LIMIT);
+    while !is_reached() && !deadline.passed() && child.try_wait().unwrap().is_none() {
+        send_signal(Pid::from_child(&child), Signal::CONT).unwrap();
+        std::thread::park_timeout(STEP);
+        send_signal(Pid::from_child(&child), Signal::STOP).unwrap();
+    }
+    child.kill().and_then(|()| child.wait()).unwrap();
+    assert!(is_reached(), "the repair was not cut off");
+}
+
+/// Kills a repair as soon as it has marked the image's header.
+fn kill_a_rebuild(cluster: &TestCluster, kind: &str, volume: &str) {
     let client = cluster.client();
     let image = client.open(&format!("{kind}/{volume}"), OpenMode::ReadOnly).unwrap();
     let header = || {
@@ -71,16 +85,7 @@ fn kill_a_repair(cluster: &TestCluster, kind: &str, volume: &str) {
     };
     let sound = header();
 
-    let mut child =
-        cluster.command(&[kind, "repair", volume, "--yes"]).stdout(Stdio::null()).spawn().unwrap();
-    let deadline = Deadline::after(LIMIT);
-    while header() == sound && !deadline.passed() && child.try_wait().unwrap().is_none() {
-        send_signal(Pid::from_child(&child), Signal::CONT).unwrap();
-        std::thread::park_timeout(STEP);
-        send_signal(Pid::from_child(&child), Signal::STOP).unwrap();
-    }
-    child.kill().and_then(|()| child.wait()).unwrap();
-    assert!(header() != sound, "the repair was not cut off");
+    kill_a_repair(cluster, kind, volume, || header() != sound);
 }
 
 /// From the warning to the check that names the damaged file. Returns the repair's report.
@@ -105,11 +110,16 @@ fn repair(cluster: &TestCluster, kind: &str, volume: &str, damaged: &str) -> Val
     assert_eq!(snapshots(), 0);
     drop(lock);
 
-    kill_a_repair(cluster, kind, volume);
+    kill_a_repair(cluster, kind, volume, || admin.options(image.id).unwrap().fs.stopped);
+    kill_a_rebuild(cluster, kind, volume);
     assert!(cluster.run("status").contains("has an unfinished repair"));
     let report = cluster.data(&format!("{kind} repair {volume} --yes"));
     assert!(report["repaired"] == true && report["lost_commits"] == false, "{report}");
     assert_eq!(snapshots(), 1);
+
+    let options = cluster.admin().options(image.id).unwrap();
+    assert!(!options.fs.stopped && options.labels.is_empty());
+    wait_until("the advice to end", || !cluster.run("status").contains("repair --dry-run"));
 
     let checked = failing_check(cluster, kind, volume);
     assert!(checked["damaged_names"] == false && checked["damaged_count"] == 1, "{checked}");
@@ -192,15 +202,7 @@ fn a_file_system_goes_from_the_warning_to_the_restored_files() {
     (0..NAMES).for_each(|index| assert_eq!(fs::read_to_string(path(index)).unwrap(), index.to_string()));
 }
 
-#[test]
-fn a_store_goes_from_the_warning_to_the_restored_objects() {
-    let (mut rig, s3) = start(1);
-    let path = |index: usize| format!("/box/{}", name(index));
-    let put = |index: usize| drop(s3.put(&path(index)).body(index.to_string()).ok());
-    rig.cluster.run("s3 set main --keep-deleted 1s");
-
-    s3.put("/box/film").body(film()).ok();
-    (0..NAMES).for_each(put);
+fn fill_the_log(rig: &S3Rig) {
     rig.client().block_on(async |store| {
         let other = bucket(&store, "other").await;
         for seed in 0..FILLER_ROWS {
@@ -214,6 +216,58 @@ fn a_store_goes_from_the_warning_to_the_restored_objects() {
             let _: StoredVersion = store.writer(0).await.unwrap().commit(put).await.unwrap();
         }
     });
+}
+
+#[test]
+fn a_slow_clock_of_the_caller_ends_no_lost_retention() {
+    const DAY_S: i64 = 86_400;
+    const LAST_OVERFLOW_PAGE: [u8; 4] = [0; 4];
+
+    let (mut rig, s3) = start(1);
+    s3.put("/safe").with("x-amz-bucket-object-lock-enabled", true).ok();
+    s3.put("/safe/k")
+        .with("x-amz-object-lock-mode", "COMPLIANCE")
+        .with("x-amz-object-lock-retain-until-date", stamp(10 * DAY_S))
+        .with("x-amz-meta-long", "z".repeat(1800))
+        .body("kept")
+        .ok();
+    fill_the_log(&rig);
+
+    rig.stop(0);
+    rig.cluster.fleet.stop_all().unwrap();
+    damage::spoil_pages(&rig.cluster.fleet.nodes[0].disk, &LAST_OVERFLOW_PAGE, &"z".repeat(1000));
+    rig.cluster.start_node(0);
+    rig.cluster.run("s3 repair main --yes");
+
+    let mut slow = rig.cluster.command(&["s3", "repair", "main", "--retain-days", "20", "--yes"]);
+    slow.env("LD_PRELOAD", libfaketime()).envs([("FAKETIME", "-30d"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]);
+    let output = slow.output().unwrap();
+    assert!(output.status.success(), "{}", said(&output));
+    rig.start_service(0);
+
+    let buckets = rig.cluster.run("s3 bucket ls");
+    let quarantine = buckets.split_whitespace().find(|word| word.starts_with("lost-found")).unwrap();
+    let owner = buckets.split_whitespace().skip_while(|word| *word != "safe").nth(1).unwrap();
+    rig.cluster.run(&format!("s3 bucket set {quarantine} --owner {owner}"));
+    let until = s3.get(&format!("/{quarantine}/k?retention")).ok().all("RetainUntilDate").remove(0);
+    let [earliest, latest] = [19, 21].map(|days| stamp(days * DAY_S).replace(['-', ':'], ""));
+    assert!((earliest..latest).contains(&until.replace(['-', ':'], "")), "{until}");
+
+    // The second snapshot is readable, but has nothing that the first repair has lost.
+    let plan = rig.cluster.command(&["s3", "repair", "main", "--finish", "--dry-run"]).output().unwrap();
+    assert!(plan.status.success() && !format!("{plan:?}").contains("first copy"), "{plan:?}");
+}
+
+#[test]
+fn a_store_goes_from_the_warning_to_the_restored_objects() {
+    let (mut rig, s3) = start(1);
+    let path = |index: usize| format!("/box/{}", name(index));
+    let put = |index: usize| drop(s3.put(&path(index)).body(index.to_string()).ok());
+    rig.cluster.run("s3 set main --keep-deleted 1s");
+
+    s3.put("/box/film").body(film()).ok();
+    (0..NAMES).for_each(put);
+    fill_the_log(&rig);
 
     let rescued = decay(&mut rig, "s3/main");
     rescued.assert_damaged("box/film", &film());
