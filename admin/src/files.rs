@@ -6,6 +6,7 @@ mod mounting;
 mod names;
 mod ports;
 mod problems;
+mod readiness;
 mod removal;
 pub mod repairs;
 mod services;
@@ -13,7 +14,8 @@ mod stores;
 
 pub use crate::error::{SERVICE_PROGRAM, is_service};
 pub use details::{
-    FsDetails, ImageAttributes, VolumeState, VolumeStatus, describe_fs_quota, describe_quota, export_flags,
+    DirectoryExports, FsDetails, ImageAttributes, VolumeState, VolumeStatus, describe_export,
+    describe_fs_quota, describe_quota, export_flags,
 };
 pub use mounting::MountCommands;
 pub use names::{
@@ -22,6 +24,7 @@ pub use names::{
 pub use ports::ReservedPorts;
 pub(crate) use ports::check_store_port;
 pub(crate) use problems::{ServiceFindings, waiting_mounts};
+pub use readiness::wait_until_served;
 pub(crate) use removal::{OBJECT_LOCK_WARNING, check_removable, wait_until_closed, with_volume_stopped};
 pub(crate) use services::reads_serving;
 pub use services::{FilesStatus, ServiceDetails, Services};

@@ -8,3 +8,4 @@ pub mod cmd;
 pub mod consent;
 pub mod error;
 pub mod global;
+pub mod mount_helper;

@@ -8,6 +8,10 @@ use std::process::ExitCode;
 static HEAP: reactor::backend::CountingHeap = reactor::backend::CountingHeap;
 
 fn main() -> ExitCode {
+    if cli::mount_helper::is_invoked() {
+        return cli::mount_helper::run();
+    }
+
     let cli = cli::cmd::parse();
     start_logging(cli.global.verbose);
     let json = cli.global.json;
@@ -35,11 +39,12 @@ fn start_logging(verbose: u8) {
     let wanted = std::env::var("RUST_LOG").ok().and_then(|text| text.parse::<Targets>().ok());
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal())
+        .with_ansi(std::io::stderr().is_terminal() && !files_fuse::is_detached())
         .with_target(false);
     let usual = Targets::new()
         .with_default(level)
         .with_target(engine_control::expiry::LOG, LevelFilter::INFO)
+        .with_target(files_fuse::LOG, LevelFilter::INFO)
         .with_target("fuser", LevelFilter::ERROR);
     let filter = wanted.unwrap_or(usual);
     tracing_subscriber::registry().with(lines).with(filter).init();

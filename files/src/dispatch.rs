@@ -56,6 +56,7 @@ impl State {
 
             // These build their whole reply.
             Op::Lookup { name } => return self.lookup(caller, file, name).map(Progress::Done),
+            Op::Locate { path } => return self.locate(caller, &file, path).map(Progress::Done),
             Op::List { cookie, limit: most } => {
                 return self.list(caller, file, *cookie, *most).map(Progress::Done);
             }
@@ -71,13 +72,18 @@ impl State {
             Op::SetXattr { name, value, mode } => {
                 return self.set_xattr(caller, file, name, Some(value), *mode).map(Progress::Done);
             }
+            Op::SetAcl { kind, value } => {
+                return self.set_acl(caller, file, *kind, value.as_deref()).map(Progress::Done);
+            }
             Op::RemoveXattr { name } => {
                 return self.set_xattr(caller, file, name, None, XattrMode::Replace).map(Progress::Done);
             }
 
             // All others leave the file's attributes as they are, and return only a body.
-            Op::Access if self.is_snapshot() => Body::Access((file.access(caller) & !MAY_WRITE) as u8),
-            Op::Access => Body::Access(file.access(caller) as u8),
+            Op::Access if self.is_snapshot() => {
+                Body::Access((file.access(&self.db, caller)? & !MAY_WRITE) as u8)
+            }
+            Op::Access => Body::Access(file.access(&self.db, caller)? as u8),
             Op::ReadLink => self.read_link(&file)?,
             Op::Seek { offset, hole: true } => Body::Offset(self.seek_hole(&file, *offset)?),
             Op::Seek { offset, hole: false } => Body::Offset(self.seek_data(&file, *offset)?),
@@ -86,14 +92,12 @@ impl State {
             Op::GetXattr { name } => self.get_xattr(caller, &file, name)?,
             Op::ListXattrs => self.list_xattrs(&file)?,
             Op::ListQuotas { after } => self.list_quotas(*after)?,
+            Op::CheckQuotas { offset, len } => self.check_quotas_for_range(&file, *offset, *len)?,
             Op::Format => Body::Format(self.db.format()),
 
             Op::Open { read, write } => {
                 file.require_regular()?;
-                require(!read || file.may_read_data(caller), Error::Denied)?;
-                if *write {
-                    file.require_access(caller, MAY_WRITE)?;
-                }
+                require(file.may_open(&self.db, caller, *read, *write)?, Error::Denied)?;
                 self.add_open(caller, &file)?;
                 Body::None
             }

@@ -1,10 +1,11 @@
 //! `files`: the leader of a file system, as a state machine on a [`volume`]. It names no clock, thread or socket.
 //!
-//! Start reading at `leader`, which orders the requests of a turn. `dispatch` hands each to `names`, `attrs`, `data`, `reserved`,
+//! Start reading at `leader`, which orders the requests of a turn. `dispatch` hands each to `names`, `attrs`, `acl`, `data`, `reserved`,
 //! `clients`, `locks`, `shares` or `quota`. `replay` answers changes that come again, and `recall` finds those that come under
 //! another key. `retention` keeps removed files for a moment, and `hot` spares overwrites their commit.
 //! `extents` is the arithmetic of file data. `check` reads a snapshot.
 
+mod acl;
 mod attrs;
 mod check;
 mod clients;
@@ -15,6 +16,7 @@ mod extract;
 mod hot;
 mod inode;
 mod leader;
+mod locate;
 mod locks;
 mod lost;
 mod names;
@@ -71,6 +73,10 @@ const CONTENTS: volume::Contents = volume::Contents {
     ",
     migrations: &[volume::Migration {
         sql: "CREATE TABLE shares (inode INT, client INT, access INT, deny INT, PRIMARY KEY (inode, client)) WITHOUT ROWID;",
+        is_compatible: true,
+    }, volume::Migration {
+        // This only permits ACLs. The first one makes the format required.
+        sql: "",
         is_compatible: true,
     }],
     vital_tables: &[("inodes", volume::VitalPages::FirstRow), ("accounts", volume::VitalPages::All), ("clients", volume::VitalPages::All)],

@@ -145,7 +145,7 @@ impl Record {
     ) -> CoverageGaps {
         let mut gaps = CoverageGaps::default();
         for (image, options) in volumes {
-            gaps.nfs |= !options.exports.is_empty() && !self.has_nfs_at(address);
+            gaps.nfs |= options.is_exported() && !self.has_nfs_at(address);
             if options.port.is_none() {
                 continue;
             }

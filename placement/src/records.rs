@@ -17,6 +17,7 @@
 //! - `memory`: the memory budget that a node publishes.
 
 pub mod access;
+mod directory_export;
 pub mod files;
 pub mod gaps;
 pub mod hold;

@@ -8,7 +8,7 @@ use crate::family::{ImageDetails, ParentSnapshot, ScheduleRule};
 use crate::units::ByteSize;
 use meta::problems::why_leaderless;
 use meta::view::View;
-use placement::files::{self, Export, FsOptions, Kind};
+use placement::files::{self, Export, ExportPath, FsOptions, Kind};
 use placement::layers::{self, key_of};
 use placement::{Image, ImageState, key};
 use schemars::JsonSchema;
@@ -100,6 +100,17 @@ pub struct ImageAttributes {
     pub parent: Option<ParentSnapshot>,
 }
 
+/// A directory that has its own exports.
+#[derive(Serialize, JsonSchema)]
+pub struct DirectoryExports {
+    /// Its path from the root of the file system.
+    pub path: ExportPath,
+    /// The networks that may mount the directory by NFS.
+    pub exports: Vec<Export>,
+    /// How to mount the directory. Null if no address is known.
+    pub mount: Option<MountCommands>,
+}
+
 /// A file system with its state and settings. Every field is always present.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ShownFs")]
@@ -120,6 +131,8 @@ pub struct FsDetails {
     pub exports: Vec<Export>,
     /// How to mount the file system by NFS. Null if it is not exported, or if no address is known.
     pub mount: Option<MountCommands>,
+    /// The directories that are exported to their own networks.
+    pub directories: Vec<DirectoryExports>,
     #[serde(flatten)]
     pub attributes: ImageAttributes,
 }
@@ -138,6 +151,26 @@ impl FsDetails {
         Ok(images.into_iter().map(|details| Self::new(details, &metadata)).collect())
     }
 
+    /// The exports of the whole file system, and then those of its directories.
+    pub fn all_exports(&self) -> impl Iterator<Item = (Option<&ExportPath>, &Export)> {
+        let of_directories = self
+            .directories
+            .iter()
+            .flat_map(|directory| directory.exports.iter().map(|export| (Some(&directory.path), export)));
+        self.exports.iter().map(|export| (None, export)).chain(of_directories)
+    }
+
+    /// How to mount the whole file system, and then each exported directory.
+    pub fn all_mounts(&self) -> impl Iterator<Item = &MountCommands> {
+        self.mount.iter().chain(self.directories.iter().flat_map(|directory| &directory.mount))
+    }
+
+    /// How to mount an exported directory, or with `None` the whole file system.
+    pub fn mount_of(&self, path: Option<&ExportPath>) -> Option<&MountCommands> {
+        let Some(path) = path else { return self.mount.as_ref() };
+        self.directories.iter().find(|directory| directory.path == *path)?.mount.as_ref()
+    }
+
     pub(super) fn new(details: ImageDetails, metadata: &VolumeMetadata) -> Self {
         let ImageDetails { image, pool_name, labels, schedule, snapshot_count, parent, .. } = details;
         let view = &metadata.view;
@@ -145,6 +178,11 @@ impl FsDetails {
         let options = metadata.options(image.id);
         let leader = view.files.leaders.get(&image.id);
         let mount = if options.exports.is_empty() { None } else { MountCommands::new(&view.files, name) };
+        let directories = options.directories.iter().map(|directory| DirectoryExports {
+            path: directory.path.clone(),
+            exports: directory.exports.clone(),
+            mount: MountCommands::new(&view.files, &format!("{name}{}", directory.path)),
+        });
 
         Self {
             name: name.to_owned(),
@@ -155,6 +193,7 @@ impl FsDetails {
             quota_files: options.quota_files,
             exports: options.exports,
             mount,
+            directories: directories.collect(),
             attributes: ImageAttributes {
                 created_ms: image.created_ms,
                 labels,
@@ -217,6 +256,14 @@ pub fn describe_quota(bytes: Option<u64>, count: Option<u64>, unit: &str) -> Str
         (Some(size), None) => size.to_string(),
         (None, Some(count)) => format!("{count} {unit}"),
         (None, None) => "none".to_owned(),
+    }
+}
+
+/// An export's network, with its directory if it has one.
+pub fn describe_export((path, export): (Option<&ExportPath>, &Export)) -> String {
+    match path {
+        Some(path) => format!("{} for {path}", export.to),
+        None => export.to.to_string(),
     }
 }
 

@@ -26,7 +26,7 @@ struct LeaderlessFs<'a> {
 fn leaderless_file_systems(view: &View) -> Vec<LeaderlessFs<'_>> {
     let mut leaderless = Vec::new();
     for (image, options) in view.file_systems() {
-        if !options.exports.is_empty() || image.state() != ImageState::Ready {
+        if options.is_exported() || image.state() != ImageState::Ready {
             continue;
         }
 
@@ -139,7 +139,7 @@ impl ServiceFindings {
             }
         }
 
-        if volumes.iter().any(|(_, options)| !options.exports.is_empty()) {
+        if volumes.iter().any(|(_, options)| options.is_exported()) {
             self.check_nfs_ports_agree(address, records);
         }
         if volumes.iter().any(|(_, options)| options.port.is_some()) {

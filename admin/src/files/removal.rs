@@ -47,9 +47,9 @@ pub(crate) fn check_removable(cluster: &mut Cluster, image: &Image, action: &str
         return users::check_unused(cluster, image, action);
     };
 
-    let exports = cluster.options(image.id)?.fs.exports;
-    if !exports.is_empty() {
-        let networks: Vec<_> = exports.iter().map(|export| export.to).collect();
+    let options = cluster.options(image.id)?.fs;
+    if options.is_exported() {
+        let networks: Vec<_> = options.all_exports().map(super::describe_export).collect();
         let reason = format!(
             "it is exported to {}, where it may be mounted: run `drystone fs unexport --all {}` first, or \
              give --force",

@@ -10,7 +10,9 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::error::DisplayUser;
-use crate::files::{self, FsDetails, describe_fs_quota, display_name, export_flags, fs_image_name};
+use crate::files::{
+    self, FsDetails, describe_export, describe_fs_quota, display_name, export_flags, fs_image_name,
+};
 use crate::plan::Plan;
 use crate::standalone::loopback_warning;
 use crate::units::{ByteSize, typed};
@@ -20,10 +22,11 @@ use meta::txn::edit::Edit;
 use meta::txn::files::{FsChange, is_same_network, set_address};
 use meta::txn::some_of;
 use placement::Image;
-use placement::files::{ADDRESS, Export, FsOptions, Network};
+use placement::files::{ADDRESS, Export, ExportPath, ExportedDirectory, FsOptions, HandleKey, Network};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::collections::BTreeMap;
+use support_os::random_bytes;
 use wire::ImageId;
 
 pub(super) const OPERATIONS: &[Definition] = &[
@@ -294,6 +297,9 @@ pub struct AddExports {
     /// An address or network, like 10.0.0.0/24; may be repeated. An export to the same network is replaced.
     #[arg(long, value_name = "NETWORK", value_delimiter = ',', required = true)]
     pub to: Vec<Network>,
+    /// Export only this directory, like /projects/a; the hosts reach nothing outside it.
+    #[arg(long, value_name = "PATH")]
+    pub directory: Option<ExportPath>,
     /// Let them change nothing.
     #[arg(long)]
     #[serde(default)]
@@ -312,7 +318,45 @@ pub struct AddExports {
     pub any_port: bool,
 }
 
+/// Names what is exported.
+fn export_subject(name: &str, directory: Option<&ExportPath>) -> String {
+    match directory {
+        Some(path) => format!("directory {path} of file system {name}"),
+        None => format!("file system {name}"),
+    }
+}
+
+/// Warns of each export of a directory that some of its hosts never meet, because they may mount a directory above it.
+fn shadowed_exports(options: &FsOptions) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (path, inner) in options.all_exports() {
+        let Some(path) = path else { continue };
+        let outer = options.all_exports().find(|(above, outer)| {
+            let overlaps = outer.to.contains(inner.to.address) || inner.to.contains(outer.to.address);
+            overlaps && above.is_none_or(|above| above.is_above(path))
+        });
+
+        if let Some((above, outer)) = outer {
+            let above = above.map_or("the whole file system", ExportPath::as_str);
+            notes.push(format!(
+                "hosts in {} may mount {above}, and that export also applies to them in {path}",
+                outer.to
+            ));
+        }
+    }
+    notes.dedup();
+    notes
+}
+
 impl AddExports {
+    fn change(&self) -> Result<FsChange, Error> {
+        let exports = self.exports();
+        let Some(path) = self.directory.clone() else { return Ok(FsChange::Export(exports)) };
+
+        let key = HandleKey { id: u64::from_le_bytes(random_bytes()?), secret: random_bytes()? };
+        Ok(FsChange::ExportDirectory(ExportedDirectory { path, key, exports }))
+    }
+
     fn exports(&self) -> Vec<Export> {
         let Self { read_only, no_root_squash, look_up_groups, any_port, .. } = *self;
         self.to.iter().map(|&to| Export { to, read_only, no_root_squash, look_up_groups, any_port }).collect()
@@ -324,8 +368,9 @@ impl AddExports {
             networks.push(format!("{} ({})", export.to, export_flags(&export).join(", ")));
         }
 
-        let mut text = format!("file system {} exported to {}", file_system.name, some_of(&networks));
-        if let Some(commands) = &file_system.mount {
+        let subject = export_subject(&file_system.name, self.directory.as_ref());
+        let mut text = format!("{subject} exported to {}", some_of(&networks));
+        if let Some(commands) = file_system.mount_of(self.directory.as_ref()) {
             text += &format!(". On a client:\n  {}\nor, without locks:\n  {}", commands.nfs4, commands.nfs3);
         }
         text
@@ -340,7 +385,7 @@ impl Operation for AddExports {
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         require(!self.to.is_empty(), "export to nobody", "give a network in to")?;
         let image = cluster.file_system(&self.name)?;
-        let edit = Edit::FileSystem { image: image.id, change: FsChange::Export(self.exports()) };
+        let edit = Edit::FileSystem { image: image.id, change: self.change()? };
         validate_in_dry_run(cluster, context, &edit)?;
 
         let mut effects = Vec::new();
@@ -351,15 +396,17 @@ impl Operation for AddExports {
                 export_flags(&export).join(", ")
             ));
         }
-        Ok(Planned::Proceed(image, Plan::with(format!("export file system {}", self.name), effects)))
+        let subject = export_subject(&self.name, self.directory.as_ref());
+        Ok(Planned::Proceed(image, Plan::with(format!("export {subject}"), effects)))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
-        let options = cluster.change_file_system(image.id, FsChange::Export(self.exports()))?;
+        let options = cluster.change_file_system(image.id, self.change()?)?;
         let mut outcome = fs_outcome(cluster, image.id, |file_system| self.describe(file_system))?;
 
         let word = meta::txn::last_word(&outcome.reply.name);
-        match &outcome.reply.mount {
+        let mount = outcome.reply.mount_of(self.directory.as_ref());
+        match mount {
             None => outcome.notes.push(format!(
                 "`drystone serve` must run with NFS (`{START_SERVE}`); then `drystone fs exports {word}` shows the command that mounts it"
             )),
@@ -371,7 +418,7 @@ impl Operation for AddExports {
         }
 
         let is_local = self.to.iter().all(|network| network.address.is_loopback());
-        if !is_local && outcome.reply.mount.as_ref().is_some_and(files::MountCommands::is_loopback) {
+        if !is_local && mount.is_some_and(files::MountCommands::is_loopback) {
             outcome.notes.push(loopback_warning("the address of `drystone serve --nfs`"));
         }
         if is_local && !self.any_port {
@@ -379,6 +426,7 @@ impl Operation for AddExports {
             outcome.notes.push(note.to_owned());
         }
 
+        outcome.notes.extend(shadowed_exports(&options));
         if options.stopped {
             outcome.notes.push(format!("it is stopped: see `drystone fs start {word}`"));
         }
@@ -396,44 +444,86 @@ pub struct RemoveExports {
     #[arg(long, value_name = "NETWORK", value_delimiter = ',', required_unless_present = "all")]
     #[serde(default)]
     pub to: Vec<Network>,
-    /// End all of them.
+    /// End exports of this directory.
+    #[arg(long, value_name = "PATH")]
+    pub directory: Option<ExportPath>,
+    /// End all of them; unless a directory is named, also those of all directories.
     #[arg(long, conflicts_with = "to")]
     #[serde(default)]
     pub all: bool,
 }
 
+pub struct PlannedUnexport {
+    image: Image,
+    changes: Vec<FsChange>,
+}
+
+impl RemoveExports {
+    fn ends(&self, path: Option<&ExportPath>, export: &Export) -> bool {
+        if self.all && self.directory.is_none() {
+            return true;
+        }
+        let is_named = self.all || self.to.iter().any(|network| is_same_network(export.to, *network));
+        is_named && path == self.directory.as_ref()
+    }
+
+    fn check_exported(&self, options: &FsOptions) -> Result<(), Error> {
+        let exports = options.exports_of(self.directory.as_ref());
+        if let Some(path) = &self.directory
+            && exports.is_empty()
+        {
+            return Err(Error::not_found("export", path));
+        }
+
+        for network in &self.to {
+            if !exports.iter().any(|export| is_same_network(export.to, *network)) {
+                return Err(Error::not_found("export", network));
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Operation for RemoveExports {
     const ROLE: RequiredRole = RequiredRole::User;
-    type Subject = PlannedFsChange;
+    type Subject = PlannedUnexport;
     type Reply = FsDetails;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         require(self.to.is_empty() == self.all, "end exports", "give to or all")?;
 
         let image = cluster.file_system_to_change(&self.name)?;
-        let exported: Vec<Network> =
-            cluster.options(image.id)?.fs.exports.iter().map(|export| export.to).collect();
-        let networks = if self.all { exported.clone() } else { self.to.clone() };
-        for network in &networks {
-            if !exported.iter().any(|existing| is_same_network(*existing, *network)) {
-                return Err(Error::not_found("export", network));
-            }
+        let options = cluster.options(image.id)?.fs;
+        self.check_exported(&options)?;
+
+        let ended: Vec<_> = options.all_exports().filter(|(path, export)| self.ends(*path, export)).collect();
+        let mut changes = Vec::new();
+        for group in ended.chunk_by(|(one, _), (other, _)| one == other) {
+            let networks = group.iter().map(|(_, export)| export.to).collect();
+            changes.push(match group.first().and_then(|(path, _)| *path) {
+                Some(path) => FsChange::UnexportDirectory(path.clone(), networks),
+                None => FsChange::Unexport(networks),
+            });
         }
 
+        let networks: Vec<_> = ended.into_iter().map(describe_export).collect();
         let what = format!("end the exports of {} to {}", display_name(&image.name), some_of(&networks));
         let plan =
             Plan::new(what, "mounts there get errors, unless another export has their hosts".to_owned());
-        Ok(Planned::Confirm(PlannedFsChange { image, change: FsChange::Unexport(networks) }, plan))
+        Ok(Planned::Confirm(PlannedUnexport { image, changes }, plan))
     }
 
     fn apply(
         &self,
         cluster: &mut Cluster,
         _: &dyn Context,
-        PlannedFsChange { image, change }: Self::Subject,
+        PlannedUnexport { image, changes }: Self::Subject,
     ) -> ApplyResult<Self> {
-        let options = cluster.change_file_system(image.id, change)?;
-        let remaining: Vec<Network> = options.exports.iter().map(|export| export.to).collect();
+        for change in changes {
+            cluster.change_file_system(image.id, change)?;
+        }
+        let details = FsDetails::read(cluster, image.id)?;
+        let remaining: Vec<_> = details.all_exports().map(describe_export).collect();
 
         let name = display_name(&image.name);
         let text = if remaining.is_empty() {
@@ -441,7 +531,7 @@ impl Operation for RemoveExports {
         } else {
             format!("{name} stays exported to {}", some_of(&remaining))
         };
-        Ok(Outcome::new(FsDetails::read(cluster, image.id)?, text))
+        Ok(Outcome::new(details, text))
     }
 }
 

@@ -166,8 +166,12 @@ export const fileSystems = () => [
       {
         title: "Exported to",
         look: "minor",
-        cell: ({ exports }) =>
-          exports.length > 0 ? exports.map(({ to, read_only: only }) => tag(only ? `${to}, read-only` : to)) : none(),
+        cell: ({ exports, directories }) => {
+          const tags = [{ path: "", exports }, ...directories].flatMap(({ path, exports: own }) =>
+            own.map(({ to, read_only: only }) => tag(`${to}${path && ` for ${path}`}${only ? ", read-only" : ""}`)),
+          );
+          return tags.length > 0 ? tags : none();
+        },
       },
       { title: "Files", look: "number minor", cell: (fs) => count(fs.files) },
       { title: "Used", sort: "used_bytes", look: "wide", cell: (fs) => usage(fs.used_bytes, fs.quota_bytes) },

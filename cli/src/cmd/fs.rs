@@ -62,6 +62,7 @@ pub enum FsCommand {
     #[command(after_help = "Examples:
   drystone fs export home --to 10.0.0.0/24
   drystone fs export home --to 10.0.0.7 --no-root-squash
+  drystone fs export home --directory /projects/a --to 10.0.1.0/24
 
 NFS trusts these hosts to say who their users are. Of several exports that have a host, the narrowest counts.")]
     Export(WithConsent<files::AddExports>),

@@ -3,6 +3,7 @@
 use crate::convert::NodeIds;
 use crate::inodes::InodeTable;
 use crate::notify::Notifications;
+use crate::permissions::RecentModes;
 use files_gateway::Gateway;
 use files_protocol::{
     Answer, ClientId, Credentials, Error, Files, Handle, IdempotencyKey, LEASE_S, Lock, LockKind, Op,
@@ -63,6 +64,7 @@ pub struct MountClient {
     pub gateway: Gateway,
     pub nodes: NodeIds,
     pub inodes: InodeTable,
+    pub recent_modes: RecentModes,
     pub notifications: Notifications,
     label: String,
     state: RefCell<ClientState>,
@@ -94,11 +96,12 @@ impl Drop for PendingOpen {
 }
 
 impl MountClient {
-    pub fn new(gateway: Gateway, root: Handle, label: String) -> Rc<Self> {
+    pub fn new(gateway: Gateway, nodes: NodeIds, label: String) -> Rc<Self> {
         Rc::new(Self {
             gateway,
-            nodes: NodeIds { root },
+            nodes,
             inodes: InodeTable::default(),
+            recent_modes: RecentModes::default(),
             notifications: Notifications::default(),
             label,
             state: RefCell::default(),

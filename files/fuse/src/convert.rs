@@ -1,6 +1,6 @@
 //! Conversions between the types of the file system's protocol and those of FUSE.
 
-use files_protocol::{Attr, Error, FileKind, Handle, SetTime, Time};
+use files_protocol::{Attr, Error, ExtendedMode, FileKind, Handle, SetTime, Time};
 use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -13,10 +13,14 @@ const SECTOR_BYTES: u64 = 512;
 /// The `st_blksize` of all files. It is large because each write waits for the cluster.
 const PREFERRED_IO_BYTES: u32 = 128 << 10;
 
-/// Maps between FUSE's node ids and handles. A node id is the handle's number, XORed with a mask that gives the mount's root the id 1.
+/// Maps between FUSE's node ids and handles. A node id is the handle's number, XORed with a mask that gives the root the id 1.
+/// The kernel wants that id for the mounted directory, so the two swap theirs.
 #[derive(Clone, Copy)]
 pub struct NodeIds {
+    /// The root of the file system or snapshot.
     pub root: Handle,
+    /// The directory that is mounted.
+    pub top: Handle,
 }
 
 impl NodeIds {
@@ -24,12 +28,20 @@ impl NodeIds {
         self.root.file_id() ^ INodeNo::ROOT.0
     }
 
+    fn swap_top(self, file_id: u64) -> u64 {
+        match file_id {
+            id if id == self.top.file_id() => self.root.file_id(),
+            id if id == self.root.file_id() => self.top.file_id(),
+            id => id,
+        }
+    }
+
     pub fn handle(self, node: INodeNo) -> Handle {
-        Handle::from_file_id(self.root.image, node.0 ^ self.mask())
+        Handle::from_file_id(self.root.image, self.swap_top(node.0 ^ self.mask()))
     }
 
     pub fn node(self, handle: Handle) -> INodeNo {
-        INodeNo(handle.file_id() ^ self.mask())
+        INodeNo(self.swap_top(handle.file_id()) ^ self.mask())
     }
 
     pub fn stat(self, attr: &Attr) -> FileAttr {
@@ -42,7 +54,7 @@ impl NodeIds {
             ctime: system_time(attr.ctime),
             crtime: UNIX_EPOCH,
             kind: file_type(attr.kind),
-            perm: (attr.mode & MODE_BITS) as u16,
+            perm: ExtendedMode(attr.mode).full() as u16,
             nlink: attr.links,
             uid: attr.uid,
             gid: attr.gid,

@@ -3,7 +3,7 @@
 //! A caller claims a [`MountPoint`], connects a [`Mount`], serves it, and disconnects it.
 //!
 //! `kernel` reads requests on a thread of its own, and posts them to the gateway's thread (`dispatch`). There each becomes a task
-//! (`request`, `data`, `lock`) of the mount's one `client`, which has the lease, the open files and the locks. `inodes` records what
+//! (`request`, `data`, `lock`, `permissions`) of the mount's one `client`, which has the lease, the open files and the locks. `inodes` records what
 //! the kernel caches, and `coherence` keeps that up to date through `notify`. `background` runs a mount in a process of its own.
 
 mod background;
@@ -21,11 +21,12 @@ mod mount;
 mod mount_point;
 mod notify;
 mod overlay;
+mod permissions;
 mod reply;
 mod request;
 
-pub use background::detach;
+pub use background::{LOG, detach, is_detached};
 pub use error::Error;
 pub use files_gateway::ClientConfig;
-pub use mount::{LEADER_TIMEOUT, Mount, MountOptions};
+pub use mount::{LEADER_TIMEOUT, Mount, MountOptions, split_source};
 pub use mount_point::{MountPoint, UnmountMode, find_mount, unmount};

@@ -1,14 +1,15 @@
 //! A mount from its start to its end. All of this runs on the gateway's thread.
 
-use crate::background::redirect_output_if_detached;
+use crate::background::{LOG, log_to_journal, redirect_output_if_detached};
 use crate::client::MountClient;
+use crate::convert::NodeIds;
 use crate::dispatch::Dispatcher;
 use crate::error::Error;
 use crate::kernel::RequestReader;
 use crate::mount_point::{MountPoint, SUBTYPE};
 use drystone::AdminError;
 use files_gateway::{ClientConfig, Gateway};
-use files_protocol::OWNER_BYTES_MAX;
+use files_protocol::{Credentials, FileKind, Files, Handle, OWNER_BYTES_MAX, Op};
 use fuser::{Config, InitFlags, MountOption, Session, SessionACL, SessionUnmounter};
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -24,14 +25,25 @@ pub const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 const LABEL_CHARS_MAX: usize = OWNER_BYTES_MAX / char::MAX.len_utf8();
 
+/// Splits `NAME[@SNAPSHOT][:/PATH]` into what precedes the path, and the path. No name has a slash.
+pub fn split_source(source: &str) -> (&str, &str) {
+    source.split_once(":/").unwrap_or((source, ""))
+}
+
 #[derive(Clone, Debug)]
 pub struct MountOptions {
-    /// The file system, such as `home`, or `home@monday` for a snapshot.
+    /// The file system, such as `home`, `home@monday` for a snapshot, or `home:/alice` for a directory.
     pub name: String,
     /// A snapshot is read-only even without this.
     pub read_only: bool,
     /// Other users may use the mount, as far as the files' permissions go. They always may if root mounts.
     pub allow_other: bool,
+    /// Programs cannot be run from the mount.
+    pub no_exec: bool,
+    /// A stop leaves the dead mount in place.
+    pub keep_mounted: bool,
+    /// Once mounted, the process logs to the journal.
+    pub journal: bool,
     /// How long to wait for the file system's leader.
     pub leader_timeout: Duration,
 }
@@ -62,23 +74,29 @@ impl Mount {
         let name = options.name.as_str();
         let cannot_mount = |error: files_gateway::Error| Error::cannot_mount(name, error);
         let gateway = Gateway::start(setup).map_err(cannot_mount)?;
-        let opened = gateway.block_on(LEADER_TIMEOUT, gateway.open(name)).map_err(cannot_mount)?;
+        let (volume, path) = split_source(name);
+        let opened = gateway.block_on(LEADER_TIMEOUT, gateway.open(volume)).map_err(cannot_mount)?;
         let root = opened.map_err(cannot_mount)?;
+        let top = ask_leader(&gateway, &options, find_directory(&gateway, root, path))?;
 
         let label =
             format!("{}:{} (process {})", host_name(), mount_point.path.display(), std::process::id());
-        let client = MountClient::new(gateway.clone(), root, label.chars().take(LABEL_CHARS_MAX).collect());
-        join_leader(&client, &mount_point, &options)?;
+        let client = MountClient::new(
+            gateway.clone(),
+            NodeIds { root, top },
+            label.chars().take(LABEL_CHARS_MAX).collect(),
+        );
+        ask_leader(&gateway, &options, client.join(mount_point.client_id))?;
 
         gateway.spawn(client.clone().renew());
         gateway.spawn(client.clone().revalidate_periodically());
         let rejection = watch_for_rejection(&gateway);
 
-        options.read_only = options.read_only || !gateway.is_writable(root);
+        options.read_only = options.read_only || !gateway.is_writable(top);
         Ok(Self { options, client, rejection, ended: Stop::never(), mount_point })
     }
 
-    /// Mounts the file system, and passes `announce` a line that says so. Returns when it is unmounted, or after unmounting it
+    /// Mounts the file system, and passes `announce` a line that says so. Returns when it is unmounted, or
     /// because of `stop`. Fails after a rebuild of the metadata.
     pub fn serve<E: From<Error>>(
         &self,
@@ -130,10 +148,23 @@ impl Mount {
 
     fn serve_until_stopped(&self, dispatcher: &mut Dispatcher, stop: &Stop) -> Result<(), Error> {
         redirect_output_if_detached()?;
+        if self.options.journal
+            && let Err(error) = log_to_journal()
+        {
+            tracing::warn!("cannot log to the journal: {error}");
+        }
+        self.log("is mounted");
+
         // The mount works whether or not a service manager listens.
         let _ = notify::sd_notify("READY=1", &[]);
 
         dispatcher.run_until(|| stop.is_requested() || self.rejection.get().is_some())
+    }
+
+    fn log(&self, event: &str) {
+        if self.options.journal {
+            tracing::info!(target: LOG, "{} on {} {event}", self.options.name, self.mount_point.path.display());
+        }
     }
 
     fn end_session(&self, mut unmounter: SessionUnmounter, mut dispatcher: Dispatcher) -> Result<(), Error> {
@@ -142,6 +173,11 @@ impl Mount {
             return Err(Error::Rejected { what: format!("keep {} mounted", self.options.name), source });
         }
         if dispatcher.is_unmounted() {
+            self.log("is unmounted");
+            return Ok(());
+        }
+        if self.options.keep_mounted {
+            self.log("was stopped: programs get errors there until it is mounted again or unmounted");
             return Ok(());
         }
 
@@ -156,9 +192,29 @@ impl Mount {
     }
 }
 
-fn join_leader(client: &MountClient, mount_point: &MountPoint, options: &MountOptions) -> Result<(), Error> {
-    let why = match client.gateway.block_on(options.leader_timeout, client.join(mount_point.client_id)) {
-        Ok(Ok(())) => return Ok(()),
+/// Symbolic links are not followed: their targets are paths of some host.
+async fn find_directory(
+    gateway: &Gateway,
+    root: Handle,
+    path: &str,
+) -> Result<Handle, files_protocol::Error> {
+    let mut directory = root;
+    for name in path.split('/').filter(|name| !name.is_empty()) {
+        let reply =
+            gateway.call(&Credentials::default(), directory, Op::Lookup { name: name.into() }).await?;
+        let child = reply.child.filter(|child| child.kind == FileKind::Directory);
+        directory = child.ok_or(files_protocol::Error::NotDirectory)?.handle;
+    }
+    Ok(directory)
+}
+
+fn ask_leader<T>(
+    gateway: &Gateway,
+    options: &MountOptions,
+    request: impl Future<Output = Result<T, files_protocol::Error>>,
+) -> Result<T, Error> {
+    let why = match gateway.block_on(options.leader_timeout, request) {
+        Ok(Ok(answer)) => return Ok(answer),
         Ok(Err(refusal)) => refusal.to_string(),
         Err(files_gateway::Error::TimedOut) => {
             let advice = "is `drystone serve` running on some host? `systemctl enable --now drystone-serve` starts it, \
@@ -196,6 +252,9 @@ fn session_config(options: &MountOptions) -> Config {
         if options.read_only { MountOption::RO } else { MountOption::RW },
     ];
 
+    if options.no_exec {
+        config.mount_options.push(MountOption::NoExec);
+    }
     if options.allow_other || rustix::process::geteuid().is_root() {
         config.acl = SessionACL::All;
     }

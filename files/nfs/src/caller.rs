@@ -3,6 +3,7 @@
 use crate::handle::{self, HandleFormat};
 use crate::peer::NOT_EXPORTED;
 use crate::rpc::{NO_ID, NOBODY, ROOT, User};
+use crate::subtree::Located;
 use crate::{Host, Peer, Server, Status};
 use files_protocol::{
     Attr, AttrChanges, Body, Create, Credentials, Error, FileKind, FileSystem, Files, Handle, IO_BYTES_MAX,
@@ -18,15 +19,15 @@ use wire::ImageId;
 // The bits of ACCESS. RFC 1813 (`ACCESS3_*`) and RFC 8881 (`ACCESS4_*`) give them the same values.
 pub(crate) const ACCESS_READ: u32 = 0x01;
 pub(crate) const ACCESS_LOOKUP: u32 = 0x02;
-const ACCESS_MODIFY: u32 = 0x04;
+pub(crate) const ACCESS_MODIFY: u32 = 0x04;
 const ACCESS_EXTEND: u32 = 0x08;
 const ACCESS_DELETE: u32 = 0x10;
 pub(crate) const ACCESS_EXECUTE: u32 = 0x20;
 
 // The permissions in `Body::Access`, as in access(2).
-const R_OK: u8 = 4;
+pub(crate) const R_OK: u8 = 4;
 const W_OK: u8 = 2;
-const X_OK: u8 = 1;
+pub(crate) const X_OK: u8 = 1;
 
 /// The bits of a mode that a client may set.
 pub(crate) const MODE_MASK: u32 = 0o7777;
@@ -41,15 +42,17 @@ pub(crate) struct Caller<'a, H> {
     pub(crate) xid: u32,
     /// Roughly the most bytes that the reply may take.
     pub(crate) reply_budget: usize,
-    /// The format of the handles in the reply.
+    /// The format of the current handle, and of those in the reply. It decides which exports apply.
     pub(crate) handle_format: Cell<HandleFormat>,
+    /// The file that this request has last found in an exported directory.
+    pub(crate) located: Cell<Option<Located>>,
 }
 
 /// A caller's access to one file system, on the terms of its export.
 pub(crate) struct FsAccess<'a, H> {
-    server: &'a Server<H>,
-    peer: &'a Rc<Peer>,
-    record: &'a IoBuf,
+    pub(crate) caller: &'a Caller<'a, H>,
+    /// The format of the handle that was authorized.
+    pub(crate) format: HandleFormat,
     pub(crate) credentials: Credentials,
     pub(crate) is_read_only: bool,
     /// The request can safely be made again from its start, so it may end with `Status::DELAY`.
@@ -79,17 +82,30 @@ impl<'a, H: Host> Caller<'a, H> {
         self.server.host.files().file_systems().ok_or(Status::DELAY)
     }
 
-    /// The export that admits the caller to a file system. A refusal is counted and logged.
+    /// The export that admits the caller with the current handle. A refusal is counted and logged.
     pub(crate) fn check_export(&self, image: ImageId) -> Result<Export, Status> {
         let file_systems = self.file_systems()?;
         let file_system = file_systems.iter().find(|fs| fs.image == image).ok_or(Status::STALE)?;
-        self.peer.export(file_system).map_err(|reason| self.refuse(&file_system.name, reason))
+
+        let export = match self.handle_format.get() {
+            HandleFormat::Unbound | HandleFormat::Bound(_) => self.peer.export(&file_system.options.exports),
+            HandleFormat::Subtree(key) => {
+                self.with_directory(image, key.id, |directory| self.peer.export(&directory.exports))?
+            }
+            HandleFormat::Pseudo => {
+                let directory = self.peer.directories(file_system).next().ok_or(NOT_EXPORTED);
+                let export = directory.and_then(|directory| self.peer.export(&directory.exports));
+                export.map(|export| Export { read_only: true, ..Export::to(export.to) })
+            }
+        };
+        export.map_err(|reason| self.refuse(&file_system.name, reason))
     }
 
     /// Decodes a handle of the request, and adopts its format for the reply.
     pub(crate) fn accept_handle(&self, bytes: &[u8]) -> Result<Handle, Status> {
-        let (file, format) = handle::parse(bytes)?;
-        if format != HandleFormat::Unbound && format != self.bound_format()? {
+        let find_key = |image, id| self.with_directory(image, id, |directory| directory.key);
+        let (file, format) = handle::parse(bytes, find_key)?;
+        if matches!(format, HandleFormat::Bound(_)) && format != self.bound_format()? {
             return Err(Status::STALE);
         }
 
@@ -107,12 +123,16 @@ impl<'a, H: Host> Caller<'a, H> {
         fs: &FsAccess<'_, H>,
         image: ImageId,
     ) -> Result<(), Status> {
+        if fs.format == HandleFormat::Pseudo {
+            return Ok(());
+        }
+
         let format = if fs.is_migrated(image).await? { self.bound_format()? } else { HandleFormat::Unbound };
         self.handle_format.set(format);
         Ok(())
     }
 
-    /// The root of the file system with this name.
+    /// The root of the file system with this name. A caller that may mount only directories of it gets a pseudo directory.
     pub(crate) fn root(&self, name: &[u8]) -> Result<Handle, Status> {
         let file_systems = self.file_systems()?;
         let Some(file_system) = file_systems.iter().find(|fs| fs.name.as_bytes() == name) else {
@@ -121,25 +141,30 @@ impl<'a, H: Host> Caller<'a, H> {
             return Err(Status::NOENT);
         };
 
-        self.check_export(file_system.image)?;
+        self.peer.check_admitted(file_system).map_err(|reason| self.refuse(&file_system.name, reason))?;
+        let is_whole = self.peer.export(&file_system.options.exports).is_ok();
+        self.handle_format.set(if is_whole { HandleFormat::Unbound } else { HandleFormat::Pseudo });
         Ok(Handle::root(file_system.image))
     }
 
     /// Fails unless some export admits the caller.
     pub(crate) fn check_any_export(&self) -> Result<(), Status> {
         let file_systems = self.file_systems()?;
-        if file_systems.iter().any(|fs| self.peer.export(fs).is_ok()) {
-            return Ok(());
+        let mut refusal = ("any", NOT_EXPORTED);
+        for file_system in file_systems.iter() {
+            match self.peer.check_admitted(file_system) {
+                Ok(()) => return Ok(()),
+                Err(NOT_EXPORTED) => {}
+                // An export that matches the address gives the log a more useful reason.
+                Err(reason) => refusal = (&file_system.name, reason),
+            }
         }
 
-        // An export that matches the address gives the log a more useful reason.
-        match file_systems.iter().find(|fs| self.peer.matching_export(fs).is_some()) {
-            Some(file_system) => self.check_export(file_system.image).map(drop),
-            None => Err(self.refuse("any", NOT_EXPORTED)),
-        }
+        let (name, reason) = refusal;
+        Err(self.refuse(name, reason))
     }
 
-    fn refuse(&self, file_system: &str, reason: &str) -> Status {
+    pub(crate) fn refuse(&self, file_system: &str, reason: &str) -> Status {
         self.server.count(|counts| counts.refused += 1);
         if self.server.refusal_warnings.try_acquire(self.server.now()) {
             tracing::warn!(client = %self.peer.remote, file_system, "an NFS client is refused: {reason}");
@@ -148,7 +173,7 @@ impl<'a, H: Host> Caller<'a, H> {
     }
 
     /// Checks the export of a file's file system, and maps the caller's identity as that export says.
-    pub(crate) async fn authorize(&self, file: Handle) -> Result<FsAccess<'a, H>, Status> {
+    pub(crate) async fn authorize(&'a self, file: Handle) -> Result<FsAccess<'a, H>, Status> {
         let export = self.check_export(file.image)?;
         self.peer.note_file_system(file.image);
 
@@ -163,9 +188,8 @@ impl<'a, H: Host> Caller<'a, H> {
         let groups = groups.iter().map(|group| squash(*group, &export)).collect();
 
         Ok(FsAccess {
-            server: self.server,
-            peer: self.peer,
-            record: self.record,
+            caller: self,
+            format: self.handle_format.get(),
             credentials: Credentials { uid, gid, groups, ..Credentials::default() },
             is_read_only: export.read_only || file.snapshot.is_some(),
             may_delay: true,
@@ -177,6 +201,11 @@ fn squash(id: u32, export: &Export) -> u32 {
     if id == NO_ID || (id == ROOT && !export.no_root_squash) { NOBODY } else { id }
 }
 
+/// Whether an operation concerns no file. It goes to the root, whatever is exported.
+fn is_about_client(op: &Op) -> bool {
+    matches!(op, Op::Join { .. } | Op::Format | Op::Mount | Op::Cancel(_))
+}
+
 /// Whether executing an operation twice differs from executing it once.
 pub(crate) fn is_non_idempotent(op: &Op) -> bool {
     op.is_write() && !matches!(op, Op::Open { .. } | Op::Lock { .. })
@@ -185,33 +214,38 @@ pub(crate) fn is_non_idempotent(op: &Op) -> bool {
 impl<H: Host> FsAccess<'_, H> {
     /// The connection on which this request may be answered with `Status::DELAY`, if it may.
     fn delay_peer(&self) -> Option<&Rc<Peer>> {
-        if self.may_delay { Some(self.peer) } else { None }
+        if self.may_delay { Some(self.caller.peer) } else { None }
     }
 
-    async fn wait<T>(
+    pub(crate) async fn wait<T>(
         &self,
         file: Handle,
         delay_peer: Option<&Rc<Peer>>,
         call: Pin<&mut impl Future<Output = Result<T, Error>>>,
     ) -> Result<T, Status> {
-        let answer = self.server.wait_queues.wait(file.image, || self.server.now(), delay_peer, call).await;
+        let answer = self
+            .caller
+            .server
+            .wait_queues
+            .wait(file.image, || self.caller.server.now(), delay_peer, call)
+            .await;
         let Some(result) = answer else { return Err(Status::DELAY) };
 
         if matches!(result, Err(Error::Unsupported)) {
-            self.server.migrated.borrow_mut().remove(&file.image);
+            self.caller.server.migrated.borrow_mut().remove(&file.image);
         }
         result.map_err(Status::from)
     }
 
     /// Whether a file system has the second format, which says that no service of release 0.7.0 is left.
     pub(crate) async fn is_migrated(&self, image: ImageId) -> Result<bool, Status> {
-        if self.server.migrated.borrow().contains(&image) {
+        if self.caller.server.migrated.borrow().contains(&image) {
             return Ok(true);
         }
 
         match self.call(Handle::root(image), Op::Format).await.map(|reply| reply.body) {
             Ok(Body::Format(SECOND_FORMAT..)) => {
-                self.server.migrated.borrow_mut().insert(image);
+                self.caller.server.migrated.borrow_mut().insert(image);
                 Ok(true)
             }
             Ok(_) | Err(Status::NOTSUPP) => Ok(false),
@@ -229,15 +263,45 @@ impl<H: Host> FsAccess<'_, H> {
             is_non_idempotent(&op) || matches!(op, Op::Open { .. } | Op::Lock { .. } | Op::AddShare(_));
         let delay_peer = if has_effect { None } else { self.delay_peer() };
 
-        let call = pin!(self.server.host.files().call(&self.credentials, file, op));
+        // The boxes keep the futures of all other requests small.
+        match self.format {
+            HandleFormat::Pseudo if !is_about_client(&op) => {
+                Box::pin(self.call_pseudo(file, op, delay_peer)).await
+            }
+            HandleFormat::Subtree(_) if !is_about_client(&op) => {
+                Box::pin(self.call_in_subtree(file, op, delay_peer)).await
+            }
+            _ => self.forward(file, op, delay_peer).await,
+        }
+    }
+
+    /// Sends a call that has passed the checks of its export.
+    pub(crate) async fn forward(
+        &self,
+        file: Handle,
+        op: Op,
+        delay_peer: Option<&Rc<Peer>>,
+    ) -> Result<Reply, Status> {
+        let call = pin!(self.caller.server.host.files().call(&self.credentials, file, op));
         self.wait(file, delay_peer, call).await
     }
 
+    /// Refuses to read or write a file that is not part of the export.
+    async fn check_data_access(&self, file: Handle) -> Result<(), Status> {
+        match self.format {
+            HandleFormat::Unbound | HandleFormat::Bound(_) => Ok(()),
+            HandleFormat::Subtree(_) => Box::pin(self.check_subtree(file, self.delay_peer())).await.map(drop),
+            HandleFormat::Pseudo => Err(Status::ISDIR),
+        }
+    }
+
     pub(crate) async fn read(&self, file: Handle, offset: u64, len: usize) -> Result<ReadResult, Status> {
+        self.check_data_access(file).await?;
+
         let len = len.min(IO_BYTES_MAX) as u32;
-        let read = self.server.host.files().read(&self.credentials, file, offset, len);
+        let read = self.caller.server.host.files().read(&self.credentials, file, offset, len);
         let (attr, data) = self.wait(file, self.delay_peer(), pin!(read)).await?;
-        self.server.count(|counts| counts.read_bytes += data.len() as u64);
+        self.caller.server.count(|counts| counts.read_bytes += data.len() as u64);
 
         let eof = offset.saturating_add(data.len() as u64) >= attr.size;
         Ok(ReadResult { attr, data, eof })
@@ -248,13 +312,14 @@ impl<H: Host> FsAccess<'_, H> {
         if self.is_read_only {
             return Err(Status::ROFS);
         }
+        self.check_data_access(file).await?;
 
         let bytes = bytes.get(..IO_BYTES_MAX).unwrap_or(bytes);
-        let buf = self.record.slice_of(bytes).ok_or(Status::SERVERFAULT)?;
-        let write = self.server.host.files().write_from(&self.credentials, file, Some(offset), buf);
+        let buf = self.caller.record.slice_of(bytes).ok_or(Status::SERVERFAULT)?;
+        let write = self.caller.server.host.files().write_from(&self.credentials, file, Some(offset), buf);
         let reply = self.wait(file, self.delay_peer(), pin!(write)).await?;
 
-        self.server.count(|counts| counts.written_bytes += bytes.len() as u64);
+        self.caller.server.count(|counts| counts.written_bytes += bytes.len() as u64);
         Ok(WriteResult { reply, count: bytes.len() as u32 })
     }
 

@@ -1,4 +1,4 @@
-//! `files_nfs`: NFS versions 3 and 4.1, MOUNT and the portmapper, as functions from a request's bytes to the reply's.
+//! `files_nfs`: NFS versions 3, 4.1 and 4.2, MOUNT and the portmapper, as functions from a request's bytes to the reply's.
 //!
 //! There is no socket, clock or thread here. The embedding program cuts a connection's bytes into [`RecordDecoder`], makes a [`Request`] of
 //! each, and awaits [`Server::answer`] for as many at a time as it likes. It may drop any of these futures. It calls
@@ -9,10 +9,12 @@ mod handle;
 mod mount;
 mod peer;
 pub mod portmap;
+mod pseudo;
 mod record;
 mod retransmit;
 pub mod rpc;
 mod status;
+mod subtree;
 mod v3;
 mod v4;
 mod wait_queues;
@@ -206,7 +208,7 @@ impl<H: Host> Server<H> {
     /// Whether it is certain that no export admits this peer.
     pub fn is_unauthorized(&self, peer: &Peer) -> bool {
         let Some(file_systems) = self.host.files().file_systems() else { return false };
-        file_systems.iter().all(|fs| peer.export(fs).is_err())
+        file_systems.iter().all(|fs| peer.check_admitted(fs).is_err())
     }
 
     /// Expires and renews leases, and sends back calls that wait for an unresponsive file system.
@@ -252,6 +254,7 @@ impl<H: Host> Server<H> {
             xid: header.xid,
             reply_budget: *reply_budget,
             handle_format: Cell::default(),
+            located: Cell::default(),
         };
         let args = &mut Reader(record.as_slice().get(*arguments_offset..).ok_or(RpcError::GarbageArgs)?);
 

@@ -1,10 +1,12 @@
 //! MOUNT version 3 (RFC 1813, appendix I): paths become handles.
 
 use crate::caller::{Caller, checked_name};
+use crate::handle::HandleFormat;
 use crate::rpc::{self, RpcError};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, Status};
 use files_protocol::{FileKind, FileSystem, Handle, Op};
+use placement::files::Export;
 use std::net::IpAddr;
 
 const MOUNTPROC3_MNT: u32 = 1;
@@ -28,6 +30,11 @@ pub(crate) struct MountEntry {
 
 fn components(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     path.split(|byte| *byte == b'/').filter(|name| !name.is_empty())
+}
+
+fn is_within(path: &[u8], ancestor: &[u8]) -> bool {
+    let mut names = components(path);
+    components(ancestor).all(|name| names.next() == Some(name))
 }
 
 impl<H: Host> Caller<'_, H> {
@@ -83,7 +90,8 @@ impl<H: Host> Caller<'_, H> {
     /// Finds the directory of a path whose first component names the file system.
     async fn resolve(&self, path: &[u8]) -> Result<Handle, Status> {
         let mut names = components(path);
-        let mut directory = self.root(names.next().unwrap_or(b""))?;
+        let file_system = names.next().unwrap_or(b"");
+        let mut directory = self.root(file_system)?;
 
         let mut fs = self.authorize(directory).await?;
         fs.may_delay = false;
@@ -95,23 +103,41 @@ impl<H: Host> Caller<'_, H> {
                 Some(child) if child.kind == FileKind::Directory => directory = child.handle,
                 _ => return Err(Status::NOTDIR),
             }
+
+            // The lookup may have entered an exported directory, which has its own terms.
+            fs = self.authorize(directory).await?;
+            fs.may_delay = false;
+        }
+
+        if fs.format == HandleFormat::Pseudo {
+            let reason = "only directories below that path are exported to it";
+            return Err(self.refuse(&String::from_utf8_lossy(file_system), reason));
         }
         Ok(directory)
     }
 
-    /// A caller learns only of file systems that are exported to its address.
-    fn can_see(&self, file_system: &FileSystem) -> bool {
-        self.peer.matching_export(file_system).is_some()
+    /// The paths that are exported to the caller's address, with their exports. It learns of no others.
+    fn visible<'a>(&self, file_systems: &'a [FileSystem]) -> Vec<(String, &'a [Export])> {
+        let mut visible = Vec::new();
+        for FileSystem { name, options, .. } in file_systems {
+            visible.push((format!("/{name}"), options.exports.as_slice()));
+            for directory in &options.directories {
+                visible.push((format!("/{name}{}", directory.path), directory.exports.as_slice()));
+            }
+        }
+
+        visible.retain(|(_, exports)| self.peer.matching_export(exports).is_some());
+        visible
     }
 
     fn list_mounts(&self, file_systems: &[FileSystem], out: &mut Writer) {
+        let visible = self.visible(file_systems);
         for mount in self.server.mounts.borrow().iter() {
             if out.size() >= self.reply_budget {
                 break;
             }
 
-            let name = components(&mount.path).next();
-            if file_systems.iter().any(|fs| Some(fs.name.as_bytes()) == name && self.can_see(fs)) {
+            if visible.iter().any(|(path, _)| is_within(&mount.path, path.as_bytes())) {
                 out.present().bytes(mount.host.to_string().as_bytes()).bytes(&mount.path);
             }
         }
@@ -119,13 +145,13 @@ impl<H: Host> Caller<'_, H> {
     }
 
     fn list_exports(&self, file_systems: &[FileSystem], out: &mut Writer) {
-        for file_system in file_systems.iter().filter(|fs| self.can_see(fs)) {
+        for (path, exports) in self.visible(file_systems) {
             if out.size() >= self.reply_budget {
                 break;
             }
 
-            out.present().bytes(format!("/{}", file_system.name).as_bytes());
-            for export in &file_system.options.exports {
+            out.present().bytes(path.as_bytes());
+            for export in exports {
                 out.present().bytes(export.to.to_string().as_bytes());
             }
             out.end_list();

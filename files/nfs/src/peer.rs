@@ -2,7 +2,7 @@
 
 use crate::retransmit::ConnectionHistory;
 use files_protocol::FileSystem;
-use placement::files::Export;
+use placement::files::{Export, ExportedDirectory};
 use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
 use wire::ImageId;
@@ -30,6 +30,8 @@ pub struct Peer {
     /// The address that the client's host has towards other hosts.
     pub(crate) host: IpAddr,
     pub(crate) history: ConnectionHistory,
+    /// The client has named NFSv4.2 state that another gateway or an earlier process has given it.
+    pub(crate) is_resuming_v4_2: Cell<bool>,
     traffic: Cell<Traffic>,
     is_congested: Cell<bool>,
 }
@@ -46,6 +48,7 @@ impl Peer {
             local,
             host,
             history,
+            is_resuming_v4_2: Cell::new(false),
             traffic: Cell::new(Traffic::None),
             is_congested: Cell::new(false),
         }
@@ -80,17 +83,41 @@ impl Peer {
     }
 
     /// The narrowest export that matches the client's address.
-    pub(crate) fn matching_export(&self, file_system: &FileSystem) -> Option<Export> {
-        let exports = [self.remote.ip(), self.host].map(|address| file_system.options.export_for(address));
+    pub(crate) fn matching_export(&self, exports: &[Export]) -> Option<Export> {
+        let exports = [self.remote.ip(), self.host].map(|address| Export::narrowest(exports, address));
         exports.into_iter().flatten().max_by_key(|export| export.to.bits).copied()
     }
 
     /// The export that admits the client, or the reason why there is none.
-    pub(crate) fn export(&self, file_system: &FileSystem) -> Result<Export, &'static str> {
-        let export = self.matching_export(file_system).ok_or(NOT_EXPORTED)?;
+    pub(crate) fn export(&self, exports: &[Export]) -> Result<Export, &'static str> {
+        let export = self.matching_export(exports).ok_or(NOT_EXPORTED)?;
         if !export.any_port && self.remote.port() >= IPPORT_RESERVED {
             return Err("its port is not below 1024, and the export lacks --any-port");
         }
         Ok(export)
+    }
+
+    /// The directories whose own exports admit the client.
+    pub(crate) fn directories<'a>(
+        &self,
+        file_system: &'a FileSystem,
+    ) -> impl Iterator<Item = &'a ExportedDirectory> {
+        file_system.options.directories.iter().filter(|directory| self.export(&directory.exports).is_ok())
+    }
+
+    /// Checks that the client may mount the file system, or some directory of it.
+    pub(crate) fn check_admitted(&self, file_system: &FileSystem) -> Result<(), &'static str> {
+        let options = &file_system.options;
+        let of_directories = options.directories.iter().map(|directory| &directory.exports);
+
+        let mut refusal = NOT_EXPORTED;
+        for exports in std::iter::once(&options.exports).chain(of_directories) {
+            match self.export(exports) {
+                Ok(_) => return Ok(()),
+                Err(NOT_EXPORTED) => {}
+                Err(reason) => refusal = reason,
+            }
+        }
+        Err(refusal)
     }
 }

@@ -329,10 +329,11 @@ impl<H: Host> Caller<'_, H> {
         self.accept_handle(args.bytes_up_to(NFS3_FHSIZE)?)
     }
 
-    /// Both handles of a call must be in one file system, so the export that was checked for the first covers the second.
+    /// Both handles of a call must be of one export, so that the check of the first covers the second.
     fn read_second_handle(&self, first: Handle, args: &mut Reader<'_>) -> Result<Handle, Status> {
+        let export_id = self.handle_format.get().export_id();
         let second = self.read_handle(args)?;
-        if second.image != first.image {
+        if second.image != first.image || self.handle_format.get().export_id() != export_id {
             return Err(Status::XDEV);
         }
         Ok(second)

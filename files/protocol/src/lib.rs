@@ -6,6 +6,7 @@
 
 mod attr;
 mod error;
+mod mode;
 mod op;
 #[cfg(test)]
 mod released;
@@ -13,11 +14,12 @@ mod reply;
 
 pub use attr::{Attr, AttrChanges, ChangeStamp, FileKind, Handle, Inode, SetTime, Time};
 pub use error::Error;
+pub use mode::{ACL_BYTES_MAX, AclKind, ExtendedMode};
 pub use op::{
     Account, ClientId, Create, Credentials, IdempotencyKey, IfExists, Lock, LockKind, Op, RemoveMode,
     RenameMode, Share, XattrMode,
 };
-pub use reply::{Body, Entry, HeldLock, MappedExtent, Quota, RecalledChange, Reply, SpaceUsage};
+pub use reply::{Body, Entry, HeldLock, Location, MappedExtent, Quota, RecalledChange, Reply, SpaceUsage};
 
 use placement::files::FsOptions;
 use reactor::{IoBuf, Mono};
@@ -59,6 +61,8 @@ pub const RETRANSMISSION_S: u64 = 120;
 /// A volume gets this format when no service of release 0.7.0 is left. Until then `Op::Recall` and the operations on share
 /// reservations are `Error::Unsupported`.
 pub const SECOND_FORMAT: u32 = 2;
+/// A volume gets this format when all services know ACLs and NFS 4.2. Until then no ACL can be stored.
+pub const THIRD_FORMAT: u32 = 3;
 /// The name of the hidden directory of snapshots, which is in the root.
 pub const SNAPSHOTS: &[u8] = b".snapshots";
 

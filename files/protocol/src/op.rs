@@ -1,6 +1,6 @@
 //! Requests.
 
-use crate::{AttrChanges, FileKind, Handle, Inode, Time};
+use crate::{AclKind, AttrChanges, FileKind, Handle, Inode, Time};
 use serde::{Deserialize, Serialize};
 
 /// A holder of locks, open files or reserved space under a lease: a mount, an NFSv4.1 client or a gateway.
@@ -74,7 +74,7 @@ pub struct Create {
     #[serde(with = "serde_bytes")]
     pub name: Vec<u8>,
     pub kind: FileKind,
-    /// The mode, and any other initial attributes.
+    /// The mode, as an [`ExtendedMode`](crate::ExtendedMode), and any other initial attributes.
     pub changes: AttrChanges,
     /// The major and minor number, for a device.
     pub device: (u32, u32),
@@ -245,7 +245,7 @@ pub enum Op {
         #[serde(with = "serde_bytes")]
         name: Vec<u8>,
     },
-    /// Checks these permissions by the mode alone, and records that the client has the regular file open, so that it outlives
+    /// Checks these permissions even for the owner, and records that the client has the regular file open, so that it outlives
     /// its last link. Opens are not counted.
     Open {
         read: bool,
@@ -343,6 +343,24 @@ pub enum Op {
     /// Ensures that a change which has not been made never is. If it has been made, this returns `Body::Made(true)`, and the
     /// file that it has created or changed as `child`, if that still exists.
     Cancel(IdempotencyKey),
+    /// Sets an ACL, which is encoded as Linux's extended attribute, or removes it. `Op::GetXattr` reads it, but the other
+    /// operations on extended attributes neither list nor change it. Even a kernel's caller has to name its groups.
+    SetAcl {
+        kind: AclKind,
+        #[serde(with = "serde_bytes")]
+        value: Option<Vec<u8>>,
+    },
+    /// Fails if a write of this range would exceed a quota now. It reserves nothing.
+    CheckQuotas {
+        offset: u64,
+        len: u64,
+    },
+    /// Returns the directory at this path from the root as `child`, and where the file is in relation to it as `Body::Location`.
+    /// Symbolic links are not followed. Only root may ask.
+    Locate {
+        #[serde(with = "serde_bytes")]
+        path: Vec<u8>,
+    },
 }
 
 impl Op {
@@ -357,6 +375,7 @@ impl Op {
             | Self::Punch { .. }
             | Self::SetXattr { .. }
             | Self::RemoveXattr { .. }
+            | Self::SetAcl { .. }
             | Self::Evict(_)
             | Self::SetQuota { .. }
             | Self::Free { .. }

@@ -72,6 +72,18 @@ pub enum Body {
     ShareConflict,
     /// A page of share reservations in the order of their files, which is empty at the end.
     Shares(Vec<(Inode, Share)>),
+    Location(Location),
+}
+
+/// Where a file is in relation to a directory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Location {
+    /// It is that directory.
+    Same,
+    Below,
+    Outside,
+    /// It may have a hard link below the directory: only its newest one is known. This is never said of a directory.
+    Unknown,
 }
 
 /// A change whose reply the leader has stored.

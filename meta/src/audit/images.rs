@@ -5,7 +5,7 @@ use super::classifier::Classifier;
 use crate::key::{NOTES, SEND_HISTORY, SENDING};
 use crate::note::Note;
 use crate::txn::Source;
-use placement::files::{self, Export, FsOptions};
+use placement::files::{self, Export, ExportPath, FsOptions};
 use placement::layers::{self, ImageOptions, Layers, Snapshot, Stage, key_of};
 use placement::trouble::STALLED;
 use placement::{Hold, Image, ImageState, Successor, key};
@@ -414,6 +414,24 @@ impl<S: Source> Classifier<'_, S> {
         }
     }
 
+    fn classify_exports(&mut self, path: Option<&ExportPath>, old: &FsOptions, new: &FsOptions) {
+        let old = old.exports_of(path);
+        let new = new.exports_of(path);
+        let event = |action| match path {
+            Some(path) => image_event(action).with("directory", path.as_str()),
+            None => image_event(action),
+        };
+
+        for export in new.iter().filter(|export| !old.contains(export)) {
+            let defaults = Export::to(export.to);
+            self.events.push(event("exported").with("to", export.to).with_changes(&defaults, export));
+        }
+        let ended = old.iter().filter(|export| new.iter().all(|kept| kept.to != export.to));
+        if let Some(networks) = comma_separated(ended.map(|export| export.to.to_string())) {
+            self.events.push(event("unexported").with("from", networks));
+        }
+    }
+
     fn classify_volume_options(&mut self, old: &FsOptions, new: &FsOptions) {
         if old.quota_bytes != new.quota_bytes || old.quota_files != new.quota_files {
             let event =
@@ -421,13 +439,11 @@ impl<S: Source> Classifier<'_, S> {
             self.events.push(event);
         }
 
-        for export in new.exports.iter().filter(|export| !old.exports.contains(export)) {
-            let defaults = Export::to(export.to);
-            self.events.push(image_event("exported").with("to", export.to).with_changes(&defaults, export));
-        }
-        let ended = old.exports.iter().filter(|export| new.exports.iter().all(|kept| kept.to != export.to));
-        if let Some(networks) = comma_separated(ended.map(|export| export.to.to_string())) {
-            self.events.push(image_event("unexported").with("from", networks));
+        self.classify_exports(None, old, new);
+        let added =
+            new.directories.iter().filter(|directory| old.exports_of(Some(&directory.path)).is_empty());
+        for directory in old.directories.iter().chain(added) {
+            self.classify_exports(Some(&directory.path), old, new);
         }
 
         if old.port != new.port {

@@ -112,7 +112,7 @@ impl VolumeCheck<'_> {
     fn unreachable(&self) -> Option<ImageProblem> {
         let offer = match self.options.port {
             Some(port) => format!("has port {port}"),
-            None if self.options.exports.is_empty() => return None,
+            None if !self.options.is_exported() => return None,
             None => "is exported".to_owned(),
         };
         let has_port = self.options.port.is_some();

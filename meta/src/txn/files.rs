@@ -4,7 +4,8 @@ use super::images::{change_options, options_of};
 use super::{AdminError, Keys, TxnBuilder, check_name, image_of, unconditional};
 use crate::note::Note;
 use placement::files::{
-    self, EXPORTS_MAX, Export, FsOptions, Kind, Network, STORE_PORT, VOLUME_BYTES, is_volume,
+    self, EXPORTS_MAX, Export, ExportPath, ExportedDirectory, FsOptions, Kind, Network, STORE_PORT,
+    VOLUME_BYTES, is_volume,
 };
 use placement::layers::{self, ImageOptions};
 use placement::{Image, Node, key};
@@ -189,6 +190,10 @@ pub enum FsChange {
     },
     /// Changes nothing: the audit log learns what the volume's leader has done.
     Note(Note),
+    /// Adds exports of a directory, as `Export` does. A directory that is exported already keeps its key.
+    ExportDirectory(ExportedDirectory),
+    /// Removes a directory's exports for these networks.
+    UnexportDirectory(ExportPath, Vec<Network>),
 }
 
 /// The port that a store is to have.
@@ -240,11 +245,30 @@ fn is_host_name(domain: &str) -> bool {
         && domain.parse::<std::net::IpAddr>().is_err()
 }
 
+fn add_exports(exports: &mut Vec<Export>, added: &[Export]) {
+    for new in added {
+        remove_exports(exports, &[new.to]);
+        exports.push(*new);
+    }
+}
+
+fn remove_exports(exports: &mut Vec<Export>, networks: &[Network]) {
+    exports.retain(|old| !networks.iter().any(|to| is_same_network(old.to, *to)));
+}
+
+/// Changes the exports of a directory, and drops its record if none is left.
+fn change_directory(options: &mut FsOptions, path: &ExportPath, change: impl FnOnce(&mut Vec<Export>)) {
+    if let Some(directory) = options.directories.iter_mut().find(|directory| directory.path == *path) {
+        change(&mut directory.exports);
+    }
+    options.directories.retain(|directory| !directory.exports.is_empty());
+}
+
 impl FsChange {
     /// Refuses a change that is out of bounds, or is meant for another kind of volume.
     fn check(&self, kind: Kind, image_name: &str) -> Result<(), FilesRefusal> {
         match self {
-            Self::Export(_) if kind != Kind::FileSystem => {
+            Self::Export(_) | Self::ExportDirectory(_) if kind != Kind::FileSystem => {
                 Err(FilesRefusal::IsOtherKind(Kind::FileSystem, image_name.to_owned()))
             }
             Self::Store { .. } if kind != Kind::Store => {
@@ -270,14 +294,16 @@ impl FsChange {
                 options.quota_bytes = limit(bytes, options.quota_bytes);
                 options.quota_files = limit(files, options.quota_files);
             }
-            Self::Export(exports) => {
-                for new in exports {
-                    options.exports.retain(|old| !is_same_network(old.to, new.to));
-                    options.exports.push(*new);
+            Self::Export(exports) => add_exports(&mut options.exports, exports),
+            Self::Unexport(networks) => remove_exports(&mut options.exports, networks),
+            Self::ExportDirectory(new) => {
+                if options.directories.iter().all(|old| old.path != new.path) {
+                    options.directories.push(new.clone());
                 }
+                change_directory(options, &new.path, |exports| add_exports(exports, &new.exports));
             }
-            Self::Unexport(networks) => {
-                options.exports.retain(|old| !networks.iter().any(|to| is_same_network(old.to, *to)));
+            Self::UnexportDirectory(path, networks) => {
+                change_directory(options, path, |exports| remove_exports(exports, networks));
             }
             Self::Stopped(stopped) => options.stopped = *stopped,
             Self::Store { domains, keep_deleted_s, .. } => {
@@ -323,7 +349,7 @@ pub fn change(keys: &Keys, id: ImageId, change: &FsChange) -> Result<(FsOptions,
             options.fs.port = port;
         }
     })?;
-    if options.fs.exports.len() > EXPORTS_MAX {
+    if options.fs.all_exports().count() > EXPORTS_MAX {
         return Err(FilesRefusal::TooManyExports.into());
     }
 

@@ -9,6 +9,7 @@
 //! | `/service-address` | [`Network`]: an address with the length of its prefix | `fs address` |
 //! | `/service-address/holder` | the session of the service that has it | that service, under its lease |
 
+pub use super::directory_export::{ExportPath, ExportedDirectory, HandleKey, InvalidExportPath};
 pub use super::network::{Network, NotANetwork};
 
 use super::map::key;
@@ -27,7 +28,7 @@ pub const VOLUME_BYTES: u64 = 1 << 62;
 pub const DATA_AT: u64 = 16 << 40;
 /// The first release whose nodes can keep a file system.
 pub const SINCE_VERSION: (u32, u32) = (0, 5);
-/// Exports of one file system.
+/// Exports of one file system, with those of its directories.
 pub const EXPORTS_MAX: usize = 64;
 
 /// The port of the first store.
@@ -136,6 +137,9 @@ pub struct FsOptions {
     /// Who may mount it by NFS.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exports: Vec<Export>,
+    /// Who may mount only a directory. These are apart from `exports`, so that a release which does not know them admits nobody.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub directories: Vec<ExportedDirectory>,
     /// No service may open it. Its clients wait.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
@@ -156,9 +160,25 @@ impl FsOptions {
         *self == Self::default()
     }
 
-    /// The export for a client: of all that name it, the one with the longest prefix.
-    pub fn export_for(&self, client: IpAddr) -> Option<&Export> {
-        self.exports.iter().filter(|export| export.to.contains(client)).max_by_key(|export| export.to.bits)
+    /// The exports of the whole file system, and then those of its directories.
+    pub fn all_exports(&self) -> impl Iterator<Item = (Option<&ExportPath>, &Export)> {
+        let of_directories = self
+            .directories
+            .iter()
+            .flat_map(|directory| directory.exports.iter().map(|export| (Some(&directory.path), export)));
+        self.exports.iter().map(|export| (None, export)).chain(of_directories)
+    }
+
+    /// The exports of a directory, or with `None` those of the whole file system.
+    pub fn exports_of(&self, path: Option<&ExportPath>) -> &[Export] {
+        let Some(path) = path else { return &self.exports };
+        let directory = self.directories.iter().find(|directory| directory.path == *path);
+        directory.map_or(&[], |directory| &directory.exports)
+    }
+
+    /// Whether some host may mount the file system, or a directory of it.
+    pub fn is_exported(&self) -> bool {
+        self.all_exports().next().is_some()
     }
 }
 
@@ -182,6 +202,11 @@ pub struct Export {
 }
 
 impl Export {
+    /// The export for a client: of all that name it, the one with the longest prefix.
+    pub fn narrowest(exports: &[Self], client: IpAddr) -> Option<&Self> {
+        exports.iter().filter(|export| export.to.contains(client)).max_by_key(|export| export.to.bits)
+    }
+
     /// An export to a network, with the default options.
     pub fn to(to: Network) -> Self {
         Self { to, read_only: false, no_root_squash: false, look_up_groups: false, any_port: false }
@@ -329,10 +354,10 @@ mod tests {
     #[test]
     fn the_narrowest_export_counts() {
         let export = |text: &str| Export::to(text.parse().unwrap());
-        let exports = ["0.0.0.0/0", "10.0.0.7", " 10.0.0.9/24", "[fd00::]/64"].map(export).to_vec();
-        let options = FsOptions { exports, ..FsOptions::default() };
+        let exports = ["0.0.0.0/0", "10.0.0.7", " 10.0.0.9/24", "[fd00::]/64"].map(export);
 
-        let bits = |client: &str| options.export_for(client.parse().unwrap()).map(|export| export.to.bits);
+        let bits =
+            |client: &str| Export::narrowest(&exports, client.parse().unwrap()).map(|export| export.to.bits);
         let found = ["10.0.0.7", "::ffff:10.0.0.8", "10.0.1.7", "fd00::1", "fd01::1"].map(bits);
         assert_eq!(found, [Some(32), Some(24), Some(0), Some(64), None]);
 

@@ -5,9 +5,9 @@ use admin::Error;
 use admin::cluster::Contact;
 use admin::context::Context;
 use admin::error::doing;
-use admin::files::{MOUNT_PROGRAM, fs_image_name, strip_volume_prefix};
+use admin::files::{MOUNT_PROGRAM, fs_image_name, strip_volume_prefix, wait_until_served};
 use admin::plan::Plan;
-use files_fuse::{ClientConfig, LEADER_TIMEOUT, Mount, MountOptions, MountPoint, UnmountMode};
+use files_fuse::{ClientConfig, LEADER_TIMEOUT, Mount, MountOptions, MountPoint, UnmountMode, split_source};
 use placement::files::{Kind, SERVICES, Service};
 use std::path::PathBuf;
 use std::process::Command;
@@ -21,10 +21,12 @@ const NO_SERVICE_TIMEOUT: Duration = Duration::from_secs(3);
 #[command(after_help = "Examples:
   drystone fs mount home /mnt --allow-other
   drystone fs mount home@monday /mnt/monday
+  drystone fs mount home:/alice /home/alice
 
-It returns when the file system is mounted, and a process stays until `drystone fs unmount`.")]
+It returns when the file system is mounted, and a process stays until `drystone fs unmount`.
+In /etc/fstab:  home:/  /mnt  drystone  _netdev  0 0")]
 pub struct MountArgs {
-    /// The file system, or a snapshot of it, which can only be read
+    /// The file system, or a snapshot of it, which can only be read; append :/PATH for a directory
     #[arg(value_name = "NAME[@SNAPSHOT]")]
     name: String,
     /// The directory to mount it on
@@ -35,14 +37,31 @@ pub struct MountArgs {
     /// Let all users of this host in, as far as the files' permissions do. Always so when root mounts
     #[arg(long)]
     allow_other: bool,
+    /// Let nobody run programs from this mount
+    #[arg(long)]
+    no_exec: bool,
+    /// Do not unmount on SIGTERM or SIGINT: programs get errors, and cannot write into the directory below
+    #[arg(long)]
+    keep_mounted: bool,
+    /// Once mounted, log to the journal as drystone-mount
+    #[arg(long)]
+    journal: bool,
+    /// Keep trying for this long while the cluster or the file system's leader is away
+    #[arg(long, value_name = "SECONDS")]
+    wait: Option<u32>,
     /// Do not go to the background
     #[arg(short, long)]
     foreground: bool,
 }
 
 pub(super) fn mount(global: &Global, args: MountArgs) -> Result<(), Error> {
+    let (volume, _) = split_source(&args.name);
+    if let Some(seconds) = args.wait {
+        wait_until_served(&global.contact(), volume, Duration::from_secs(seconds.into()))?;
+    }
+
     // This is checked before the mount detaches, so that the error has its kind and its hint.
-    check_exists(global, &args.name)?;
+    check_exists(global, volume)?;
 
     if args.foreground { mount_in_foreground(global, &args) } else { mount_in_background(global) }
 }
@@ -72,13 +91,19 @@ fn mount_in_background(global: &Global) -> Result<(), Error> {
 fn mount_in_foreground(global: &Global, args: &MountArgs) -> Result<(), Error> {
     let contact = global.contact();
     let name = strip_volume_prefix(&args.name);
+    let (volume, _) = split_source(name);
+    // The claim removes a dead mount, which should stay if there is nothing to replace it with.
+    let leader_timeout = leader_timeout(&contact, volume)?;
     let mount_point = MountPoint::claim(name, &args.dir).map_err(from_fuse)?;
 
     let options = MountOptions {
         name: name.to_owned(),
         read_only: args.read_only,
         allow_other: args.allow_other,
-        leader_timeout: leader_timeout(&contact, name)?,
+        no_exec: args.no_exec,
+        keep_mounted: args.keep_mounted,
+        journal: args.journal,
+        leader_timeout,
     };
     let mut setup = ClientConfig::new(contact.addresses()?, MOUNT_PROGRAM);
     setup.transport = contact.transport.unwrap_or(setup.transport);

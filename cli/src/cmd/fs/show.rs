@@ -4,15 +4,15 @@ use crate::cmd::{Global, Table, or_dash, or_unknown, volume, yes_no};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::error::DisplayUser;
-use admin::files::{FsDetails, Services, describe_fs_quota, export_flags};
+use admin::files::{FsDetails, Services, describe_export, describe_fs_quota, export_flags};
 use admin::units::ByteSize;
 use meta::txn::{counted, some_of};
-use placement::files::{Export, Kind};
+use placement::files::{Export, ExportPath, Kind};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
 fn networks(shown: &FsDetails) -> Option<String> {
-    let all = Vec::from_iter(shown.exports.iter().map(|export| export.to));
+    let all = Vec::from_iter(shown.all_exports().map(describe_export));
     (!all.is_empty()).then(|| some_of(&all))
 }
 
@@ -36,13 +36,14 @@ pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str) -> Result
         .zip(about.files)
         .map(|(bytes, files)| format!("{} in {}", ByteSize(bytes), counted(files, "file", "files")));
     let mut lines = volume::info_lines((Kind::FileSystem, name), (status, of_image), &why, &[quota], used);
-    lines.extend(
-        about
-            .exports
-            .iter()
-            .map(|export| format!("export    {} ({})", export.to, export_flags(export).join(", "))),
-    );
-    lines.extend(about.mount.iter().map(|mount| format!("mount     {}", mount.nfs4)));
+    for (path, export) in about.all_exports() {
+        lines.push(format!(
+            "export    {} ({})",
+            describe_export((path, export)),
+            export_flags(export).join(", ")
+        ));
+    }
+    lines.extend(about.all_mounts().map(|mount| format!("mount     {}", mount.nfs4)));
     lines.extend(info.users.iter().map(|user| format!("open      {}", DisplayUser(user))));
     global.either(&info, &lines.join("\n"))
 }
@@ -50,6 +51,8 @@ pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str) -> Result
 #[derive(Serialize)]
 struct ShownExport<'a> {
     name: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    directory: Option<&'a ExportPath>,
     #[serde(flatten)]
     export: &'a Export,
 }
@@ -60,17 +63,20 @@ pub(super) fn exports(global: &Global, cluster: &mut Cluster, name: Option<&str>
         None => FsDetails::read_all(cluster)?,
     };
 
-    let each =
-        all.iter().flat_map(|fs| fs.exports.iter().map(|export| ShownExport { name: &fs.name, export }));
+    let each = all.iter().flat_map(|fs| {
+        fs.all_exports().map(|(directory, export)| ShownExport { name: &fs.name, directory, export })
+    });
     let lines = Vec::from_iter(each);
 
     let table = Table::of(&lines)
-        .with("NAME", |line| line.name)
+        .with("NAME", |line| format!("{}{}", line.name, line.directory.map_or("", ExportPath::as_str)))
         .with("TO", |line| line.export.to)
         .with("OPTIONS", |line| export_flags(line.export).join(", "));
-    let mount = name.and(all.first()).and_then(|only| only.mount.as_ref());
-    let how = mount.map_or_else(String::new, |mount| format!("\n\n{}\n{}", mount.nfs4, mount.nfs3));
-    global.either(&lines, &(table.text() + &how))
+    let mut text = table.text();
+    for mount in name.and(all.first()).into_iter().flat_map(FsDetails::all_mounts) {
+        text += &format!("\n\n{}\n{}", mount.nfs4, mount.nfs3);
+    }
+    global.either(&lines, &text)
 }
 
 pub fn address(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {

@@ -1,7 +1,7 @@
 //! Attributes: a bitmap says which there are, and their values follow in its order.
 
 use super::share::OPEN4_SHARE_ACCESS_WRITE;
-use super::{Compound, operation};
+use super::{Compound, MinorVersion, operation};
 use crate::caller::MODE_MASK;
 use crate::handle::{self, HandleFormat};
 use crate::rpc::{NO_ID, NOBODY, ROOT};
@@ -9,8 +9,8 @@ use crate::v3::{DOT_DOT_COOKIE, NANOSECONDS_PER_SECOND, TIME_RESOLUTION};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, Status};
 use files_protocol::{
-    Attr, AttrChanges, Body, FILE_BYTES_MAX, FileKind, Handle, IO_BYTES_MAX, Inode, LEASE_S, LINKS_MAX,
-    NAME_BYTES_MAX, Op, SetTime, SpaceUsage, Time,
+    Attr, AttrChanges, Body, ExtendedMode, FILE_BYTES_MAX, FileKind, Handle, IO_BYTES_MAX, Inode, LEASE_S,
+    LINKS_MAX, NAME_BYTES_MAX, Op, SetTime, SpaceUsage, Time,
 };
 use wire::ImageId;
 
@@ -61,8 +61,11 @@ const TIME_MODIFY: u32 = 53;
 const TIME_MODIFY_SET: u32 = 54;
 const MOUNTED_ON_FILEID: u32 = 55;
 const SUPPATTR_EXCLCREAT: u32 = 75;
+const MODE_UMASK: u32 = 81;
+const XATTR_SUPPORT: u32 = 82;
 
 const FH4_PERSISTENT: u32 = 0;
+const UMASK_MAX: u32 = 0o777;
 
 // enum time_how4
 const SET_TO_SERVER_TIME4: u32 = 0;
@@ -76,7 +79,7 @@ const fn span(first: u32, last: u32) -> Bitmap {
     (2 << last) - (1 << first)
 }
 
-const WRITE_ONLY: Bitmap = 1 << TIME_ACCESS_SET | 1 << TIME_MODIFY_SET;
+const WRITE_ONLY: Bitmap = 1 << TIME_ACCESS_SET | 1 << TIME_MODIFY_SET | 1 << MODE_UMASK;
 const SETTABLE: Bitmap = 1 << SIZE | 1 << MODE | span(OWNER, OWNER_GROUP) | WRITE_ONLY;
 /// The attributes whose values come from `Op::SpaceUsage`.
 const SPACE_ATTRS: Bitmap = span(FILES_AVAIL, FILES_TOTAL) | span(SPACE_AVAIL, SPACE_TOTAL);
@@ -89,6 +92,13 @@ const SUPPORTED: Bitmap = span(SUPPORTED_ATTRS, RDATTR_ERROR)
     | span(TIME_ACCESS, TIME_ACCESS_SET)
     | span(TIME_DELTA, MOUNTED_ON_FILEID)
     | 1 << SUPPATTR_EXCLCREAT;
+
+fn supported_in(minor: MinorVersion) -> Bitmap {
+    match minor {
+        MinorVersion::V1 => SUPPORTED,
+        MinorVersion::V2 => SUPPORTED | span(MODE_UMASK, XATTR_SUPPORT),
+    }
+}
 
 /// Stands for the pseudo root where an image is needed.
 const PSEUDO_IMAGE: ImageId = ImageId(u64::MAX);
@@ -115,12 +125,12 @@ fn read_bitmap(args: &mut Reader<'_>) -> Result<Bitmap, Status> {
 }
 
 /// Reads which attributes a client asks for, and leaves out those that are not supported.
-pub(super) fn read_attr_request(args: &mut Reader<'_>) -> Result<Bitmap, Status> {
-    let requested = read_bitmap(args)?;
+pub(super) fn read_attr_request(args: &mut Reader<'_>, minor: MinorVersion) -> Result<Bitmap, Status> {
+    let requested = read_bitmap(args)? & supported_in(minor);
     if requested & WRITE_ONLY != 0 {
         return Err(Status::INVAL);
     }
-    Ok(requested & SUPPORTED)
+    Ok(requested)
 }
 
 /// Reads a user or group. Clients that send numbers may still send root and nobody by name, with or without a domain.
@@ -152,10 +162,10 @@ fn read_settime4(values: &mut Reader) -> Result<SetTime, Status> {
 }
 
 /// Reads a `fattr4` with attributes to be set.
-pub(super) fn read_new_attrs(args: &mut Reader<'_>) -> Result<NewAttrs, Status> {
+pub(super) fn read_new_attrs(args: &mut Reader<'_>, minor: MinorVersion) -> Result<NewAttrs, Status> {
     let bitmap = read_bitmap(args)?;
     let values = &mut Reader(args.bytes()?);
-    if bitmap & !SUPPORTED != 0 {
+    if bitmap & !supported_in(minor) != 0 {
         return Err(Status::ATTRNOTSUPP);
     }
     if bitmap & !SETTABLE != 0 {
@@ -182,6 +192,15 @@ pub(super) fn read_new_attrs(args: &mut Reader<'_>) -> Result<NewAttrs, Status> 
     if has(TIME_MODIFY_SET) {
         changes.mtime = Some(read_settime4(values)?);
     }
+    // The umask comes apart from the mode so that a default ACL can override it (RFC 8275).
+    if has(MODE_UMASK) {
+        let mode = values.u32()?;
+        let umask = values.u32()?;
+        if has(MODE) || umask > UMASK_MAX {
+            return Err(Status::INVAL);
+        }
+        changes.mode = Some(ExtendedMode::with_umask(mode, umask).0);
+    }
 
     if !values.0.is_empty() {
         return Err(Status::BADXDR);
@@ -190,7 +209,7 @@ pub(super) fn read_new_attrs(args: &mut Reader<'_>) -> Result<NewAttrs, Status> 
 }
 
 /// The attributes of a directory that anybody may list. The pseudo root and its entries have them, so that no leader is asked.
-pub(super) fn synthetic_directory(image: ImageId, time: Time) -> Attr {
+pub(crate) fn synthetic_directory(image: ImageId, time: Time) -> Attr {
     Attr {
         handle: Handle::root(image),
         kind: FileKind::Directory,
@@ -232,35 +251,50 @@ impl Writer {
         requested: Bitmap,
         attr: &Attr,
         space: &SpaceUsage,
+        minor: MinorVersion,
         format: HandleFormat,
     ) {
-        self.bitmap4(requested).length_prefixed(|out| out.attr_values(requested, attr, space, format));
+        self.bitmap4(requested).length_prefixed(|out| out.attr_values(requested, attr, space, minor, format));
     }
 
-    fn attr_values(&mut self, requested: Bitmap, attr: &Attr, space: &SpaceUsage, format: HandleFormat) {
+    fn attr_values(
+        &mut self,
+        requested: Bitmap,
+        attr: &Attr,
+        space: &SpaceUsage,
+        minor: MinorVersion,
+        format: HandleFormat,
+    ) {
         let mut remaining = requested;
         while remaining != 0 {
-            self.attr_value(remaining.trailing_zeros(), attr, space, format);
+            self.attr_value(remaining.trailing_zeros(), attr, space, minor, format);
             // This clears the lowest bit.
             remaining &= remaining - 1;
         }
     }
 
     #[inline]
-    fn attr_value(&mut self, attribute: u32, attr: &Attr, space: &SpaceUsage, format: HandleFormat) {
+    fn attr_value(
+        &mut self,
+        attribute: u32,
+        attr: &Attr,
+        space: &SpaceUsage,
+        minor: MinorVersion,
+        format: HandleFormat,
+    ) {
         let file = attr.handle;
         let is_pseudo_root = file.image == PSEUDO_IMAGE;
 
         match attribute {
-            SUPPORTED_ATTRS => self.bitmap4(SUPPORTED),
-            SUPPATTR_EXCLCREAT => self.bitmap4(SETTABLE),
+            SUPPORTED_ATTRS => self.bitmap4(supported_in(minor)),
+            SUPPATTR_EXCLCREAT => self.bitmap4(SETTABLE & supported_in(minor)),
             TYPE => self.u32(attr.kind as u32),
             FH_EXPIRE_TYPE => self.u32(FH4_PERSISTENT),
             CHANGE => self.u64(attr.ctime.0 as u64),
             SIZE => self.u64(attr.size),
             // The minor number sets the pseudo root apart from every image.
             FSID if is_pseudo_root => self.u64(0).u64(1),
-            FSID => self.u64(file.image.0).u64(0),
+            FSID => self.u64(file.image.0).u64(format.export_id()),
             LEASE_TIME => self.u32(LEASE_S as u32),
             RDATTR_ERROR => self.u32(Status::OK.0),
             ACLSUPPORT => self.u32(0),
@@ -289,7 +323,7 @@ impl Writer {
             TIME_METADATA => self.nfstime4(attr.ctime),
             TIME_MODIFY => self.nfstime4(attr.mtime),
             LINK_SUPPORT | SYMLINK_SUPPORT | CANSETTIME | CASE_PRESERVING | CHOWN_RESTRICTED
-            | HOMOGENEOUS | NO_TRUNC => self.bool(true),
+            | HOMOGENEOUS | NO_TRUNC | XATTR_SUPPORT => self.bool(true),
             UNIQUE_HANDLES | NAMED_ATTR | CASE_INSENSITIVE => self.bool(false),
             _ => self,
         };
@@ -300,7 +334,7 @@ impl<H: Host> Compound<'_, H> {
     /// The image and name of each file system in this caller's pseudo root, in the order of their cookies.
     pub(super) fn mountable(&self) -> Result<Vec<(ImageId, String)>, Status> {
         let file_systems = self.caller.file_systems()?;
-        let exported = file_systems.iter().filter(|fs| self.caller.peer.export(fs).is_ok());
+        let exported = file_systems.iter().filter(|fs| self.caller.peer.check_admitted(fs).is_ok());
 
         let mut listed: Vec<_> = exported.map(|fs| (fs.image, fs.name.clone())).collect();
         listed.sort();
@@ -343,11 +377,11 @@ impl<H: Host> Compound<'_, H> {
     }
 
     pub(super) async fn getattr(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let requested = read_attr_request(args)?;
+        let requested = read_attr_request(args, self.minor)?;
 
         let space = self.fetch_space(requested).await?;
         let attr = self.fetch_attr().await?;
-        out.fattr4(requested, &attr, &space, self.caller.handle_format.get());
+        out.fattr4(requested, &attr, &space, self.minor, self.caller.handle_format.get());
         Ok(())
     }
 
@@ -357,7 +391,7 @@ impl<H: Host> Compound<'_, H> {
         let expected = args.bytes()?;
 
         let space = self.fetch_space(bitmap).await?;
-        if bitmap & !SUPPORTED != 0 {
+        if bitmap & !supported_in(self.minor) != 0 {
             return Err(Status::ATTRNOTSUPP);
         }
         if bitmap & (WRITE_ONLY | (1 << RDATTR_ERROR)) != 0 {
@@ -366,7 +400,7 @@ impl<H: Host> Compound<'_, H> {
 
         let attr = self.fetch_attr().await?;
         let mut actual = Writer::new();
-        actual.attr_values(bitmap, &attr, &space, self.caller.handle_format.get());
+        actual.attr_values(bitmap, &attr, &space, self.minor, self.caller.handle_format.get());
 
         let is_same = actual.to_vec() == expected;
         match opcode {
@@ -378,7 +412,11 @@ impl<H: Host> Compound<'_, H> {
 
     pub(super) async fn setattr(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
         let stateid = self.read_stateid(args)?;
-        let NewAttrs { changes, bitmap } = read_new_attrs(args)?;
+        let NewAttrs { changes, bitmap } = read_new_attrs(args, self.minor)?;
+        // Only a creation has a umask.
+        if bitmap & (1 << MODE_UMASK) != 0 {
+            return Err(Status::INVAL);
+        }
 
         let mut target = self.ensure_lease(self.current_file_or(Status::ROFS)?).await?;
         if changes.size.is_some() && self.dead_session.is_none() {

@@ -1,4 +1,4 @@
-//! NFS version 4.1 (RFC 8881), without delegations, layouts and ACLs.
+//! NFS versions 4.1 (RFC 8881) and 4.2 (RFC 7862), without delegations, layouts and ACLs.
 //!
 //! Sessions live here; locks, open files and share reservations are rows at each file system's leader. That is why there is no
 //! grace period: a client that comes from another gateway reclaims what the leader has kept for it, and nobody else waits.
@@ -13,13 +13,18 @@ mod names;
 mod open;
 mod session;
 mod share;
+mod sparse;
 mod state;
 mod stateid;
+mod version;
+mod xattr;
 
+pub(crate) use attr::synthetic_directory;
 pub use lease::LeaseTask;
 pub(crate) use state::StateTable;
 
 use crate::caller::Caller;
+use crate::handle::HandleFormat;
 use crate::xdr::{Reader, WORD_BYTES, Writer};
 use crate::{Host, Status};
 use failover::DeadSession;
@@ -28,6 +33,7 @@ use session::{RequestId, SlotGuard};
 use state::SessionId;
 use stateid::StateId;
 use std::cell::RefMut;
+use version::MinorVersion;
 
 /// The numbers of the operations that are served (`OP_*`).
 pub mod operation {
@@ -71,10 +77,15 @@ pub mod operation {
     pub const TEST_STATEID: u32 = 55;
     pub const DESTROY_CLIENTID: u32 = 57;
     pub const RECLAIM_COMPLETE: u32 = 58;
+    pub const DEALLOCATE: u32 = 62;
+    pub const SEEK: u32 = 69;
+    pub const GETXATTR: u32 = 72;
+    pub const SETXATTR: u32 = 73;
+    pub const LISTXATTRS: u32 = 74;
+    pub const REMOVEXATTR: u32 = 75;
 }
 
 pub(crate) const NFSPROC4_COMPOUND: u32 = 1;
-const MINOR_VERSION: u32 = 1;
 const OP_ILLEGAL: u32 = 10044;
 
 /// The longest tag of a request, and the longest name of a client or an owner.
@@ -119,6 +130,7 @@ enum Replay {
 /// A COMPOUND request while its operations are executed.
 struct Compound<'a, H: Host> {
     caller: &'a Caller<'a, H>,
+    minor: MinorVersion,
     op_count: u32,
     op_index: u32,
     // SEQUENCE sets `request`, and at most one of `slot`, `dead_session` and `replay`.
@@ -128,6 +140,8 @@ struct Compound<'a, H: Host> {
     replay: Option<Replay>,
     current: Option<FileContext>,
     saved: Option<FileContext>,
+    /// The format of the saved filehandle. The caller has that of the current one.
+    saved_format: HandleFormat,
     /// The request has done something that must not be done again.
     has_changed: bool,
 }
@@ -172,8 +186,14 @@ pub(crate) async fn answer_compound<H: Host>(
     let count_mark = out.reserve_word();
     let first_result = out.mark();
 
+    let Some(minor) = MinorVersion::from_number(minor_version) else {
+        out.set(status_mark, Status::MINOR_VERS_MISMATCH.0);
+        return Ok(());
+    };
+
     let mut compound = Compound {
         caller,
+        minor,
         op_count,
         op_index: 0,
         request: None,
@@ -182,10 +202,11 @@ pub(crate) async fn answer_compound<H: Host>(
         replay: None,
         current: None,
         saved: None,
+        saved_format: HandleFormat::default(),
         has_changed: false,
     };
 
-    let mut status = if minor_version == MINOR_VERSION { Status::OK } else { Status::MINOR_VERS_MISMATCH };
+    let mut status = Status::OK;
     while status == Status::OK && compound.op_index < op_count {
         status = compound.execute_next(args, out).await;
         compound.op_index += 1;
@@ -203,19 +224,23 @@ pub(crate) async fn answer_compound<H: Host>(
         result_count = 1;
         out.rewind(first_result);
         out.words(&[operation::SEQUENCE, status.0]);
+    } else if status == Status::MINOR_VERS_MISMATCH {
+        // A version that is not offered yet is refused like an unknown one.
+        result_count = 0;
+        out.rewind(first_result);
     }
 
     out.set(status_mark, status.0);
     out.set(count_mark, result_count);
     if let Some(slot) = compound.slot {
-        slot.complete(out, results_offset);
+        slot.complete(out, results_offset, compound.has_changed);
     }
     Ok(())
 }
 
-fn read_opcode(args: &mut Reader<'_>) -> Result<u32, Status> {
+fn read_opcode(args: &mut Reader<'_>, minor: MinorVersion) -> Result<u32, Status> {
     match args.u32()? {
-        opcode @ operation::ACCESS..=operation::RECLAIM_COMPLETE => Ok(opcode),
+        opcode if minor.defines(opcode) => Ok(opcode),
         _ => Err(Status::OP_ILLEGAL),
     }
 }
@@ -223,7 +248,7 @@ fn read_opcode(args: &mut Reader<'_>) -> Result<u32, Status> {
 impl<'a, H: Host> Compound<'a, H> {
     /// Executes one operation, and writes its result.
     async fn execute_next(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Status {
-        let opcode = match read_opcode(args) {
+        let opcode = match read_opcode(args, self.minor) {
             Ok(opcode) => opcode,
             Err(status) => {
                 out.words(&[OP_ILLEGAL, status.0]);
@@ -302,7 +327,7 @@ impl<'a, H: Host> Compound<'a, H> {
 
         match opcode {
             operation::SEQUENCE => self.sequence(args, out),
-            operation::EXCHANGE_ID => self.exchange_id(args, out),
+            operation::EXCHANGE_ID => self.exchange_id(args, out).await,
             operation::CREATE_SESSION => self.create_session(args, out),
             operation::DESTROY_SESSION => self.destroy_session(args),
             operation::DESTROY_CLIENTID => self.destroy_clientid(args),
@@ -337,6 +362,13 @@ impl<'a, H: Host> Compound<'a, H> {
             operation::READ => self.read(args, out).await,
             operation::WRITE => self.write(args, out).await,
             operation::COMMIT => self.commit(args, out),
+            operation::SEEK => self.seek(args, out).await,
+            operation::DEALLOCATE => self.deallocate(args).await,
+
+            operation::GETXATTR => self.getxattr(args, out).await,
+            operation::LISTXATTRS => self.listxattrs(args, out).await,
+            operation::SETXATTR => self.setxattr(args, out).await,
+            operation::REMOVEXATTR => self.removexattr(args, out).await,
 
             operation::LOCK => self.lock(args, out).await,
             operation::LOCKT => self.test_lock(args, out).await,

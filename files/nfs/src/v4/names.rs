@@ -3,7 +3,8 @@
 use super::attr::{
     Bitmap, FILEHANDLE, mount_point_id, read_attr_request, read_new_attrs, synthetic_directory,
 };
-use super::{Compound, FileContext, NFS4_FHSIZE, operation};
+use super::xattr::with_xattr_access;
+use super::{Compound, FileContext, MinorVersion, NFS4_FHSIZE, operation};
 use crate::caller::{ACCESS_LOOKUP, ACCESS_READ, checked_name, checked_target, new_file, supported_access};
 use crate::v3::{COOKIE_VERIFIER, DOT_COOKIE, DOT_DOT_COOKIE};
 use crate::xdr::{Reader, Writer};
@@ -33,7 +34,7 @@ pub(super) fn read_name(args: &mut Reader<'_>) -> Result<Vec<u8>, Status> {
     checked_name(name)
 }
 
-/// A `change_info4`: a directory's `ctime` before and after an operation.
+/// A `change_info4`: a file's `ctime` before and after an operation.
 #[derive(Default)]
 pub(super) struct ChangeInfo {
     /// It is certain that no other change lies between the two.
@@ -43,7 +44,7 @@ pub(super) struct ChangeInfo {
 }
 
 impl ChangeInfo {
-    fn new(before: Option<ChangeStamp>, after: &Attr) -> Self {
+    pub(super) fn new(before: Option<ChangeStamp>, after: &Attr) -> Self {
         Self {
             atomic: before.is_some(),
             before: before.map_or(after.ctime, |stamp| stamp.ctime),
@@ -56,15 +57,16 @@ impl ChangeInfo {
     }
 }
 
-/// The saved file of a LINK or RENAME, which must be in the same file system as the current directory.
-fn in_same_file_system(saved: FileContext, directory: Handle) -> Result<Handle, Status> {
-    match saved.file {
-        Some(file) if file.image == directory.image => Ok(file),
-        _ => Err(Status::XDEV),
-    }
-}
-
 impl<H: Host> Compound<'_, H> {
+    /// The saved file of a LINK or RENAME, which must be in the same export as the current directory.
+    fn in_same_export(&self, saved: FileContext, directory: Handle) -> Result<Handle, Status> {
+        let is_same_export = self.saved_format.export_id() == self.caller.handle_format.get().export_id();
+        match saved.file {
+            Some(file) if file.image == directory.image && is_same_export => Ok(file),
+            _ => Err(Status::XDEV),
+        }
+    }
+
     pub(super) fn putfh(&mut self, args: &mut Reader<'_>) -> Result<(), Status> {
         let bytes = args.bytes_up_to(NFS4_FHSIZE)?;
         if bytes == handle::PSEUDO_ROOT {
@@ -93,11 +95,13 @@ impl<H: Host> Compound<'_, H> {
     pub(super) fn savefh(&mut self) -> Result<(), Status> {
         // The attributes may be out of date by the time the filehandle is restored.
         self.saved = Some(FileContext { attr: None, ..self.require_current()? });
+        self.saved_format = self.caller.handle_format.get();
         Ok(())
     }
 
     pub(super) fn restorefh(&mut self) -> Result<(), Status> {
         self.current = Some(self.require_saved()?);
+        self.caller.handle_format.set(self.saved_format);
         Ok(())
     }
 
@@ -145,6 +149,10 @@ impl<H: Host> Compound<'_, H> {
         }
 
         self.walk(b"..".to_vec()).await?;
+        // An exported directory has no parent for its clients.
+        if self.require_current()?.file == Some(directory) {
+            return Err(Status::NOENT);
+        }
         Ok(())
     }
 
@@ -175,16 +183,21 @@ impl<H: Host> Compound<'_, H> {
 
     pub(super) async fn access(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
         let requested = args.u32()?;
+        let minor = self.minor;
+        let answer = |bits| match minor {
+            MinorVersion::V1 => requested & bits,
+            MinorVersion::V2 => requested & with_xattr_access(bits),
+        };
+
         let Some(file) = self.require_current()?.file else {
-            out.u32(requested & supported_access(FileKind::Directory))
-                .u32(requested & (ACCESS_READ | ACCESS_LOOKUP));
+            out.u32(answer(supported_access(FileKind::Directory))).u32(answer(ACCESS_READ | ACCESS_LOOKUP));
             return Ok(());
         };
 
         let target = self.ensure_lease(file).await?;
         let access = self.handle_expiry(&target, target.fs.access(file).await)?;
         self.cache_attr(access.attr);
-        out.u32(requested & supported_access(access.attr.kind)).u32(requested & access.granted);
+        out.u32(answer(supported_access(access.attr.kind))).u32(answer(access.granted));
         Ok(())
     }
 
@@ -202,7 +215,7 @@ impl<H: Host> Compound<'_, H> {
         let _cookie_verifier = args.u64()?;
         let _dircount = args.u32()?;
         let max_bytes = (args.u32()? as usize).min(SMALL_REPLY_BYTES);
-        let mut requested = read_attr_request(args)?;
+        let mut requested = read_attr_request(args, self.minor)?;
 
         let space = self.fetch_space(requested).await?;
         if matches!(cookie, DOT_COOKIE | DOT_DOT_COOKIE) {
@@ -210,6 +223,11 @@ impl<H: Host> Compound<'_, H> {
         }
         if max_bytes < EMPTY_LISTING_BYTES {
             return Err(Status::TOOSMALL);
+        }
+
+        // The handle of an exported directory comes only from a lookup.
+        if self.caller.handle_format.get() == handle::HandleFormat::Pseudo {
+            requested &= !(1 << FILEHANDLE);
         }
 
         let listing = match self.require_current()?.file {
@@ -230,7 +248,13 @@ impl<H: Host> Compound<'_, H> {
         let format = self.caller.handle_format.get();
         out.u64(COOKIE_VERIFIER);
         out.dirlist(&entries, is_end, size_limit, |out, entry| {
-            out.u64(entry.cookie).bytes(&entry.name).fattr4(requested, &entry.attr, &space, format);
+            out.u64(entry.cookie).bytes(&entry.name).fattr4(
+                requested,
+                &entry.attr,
+                &space,
+                self.minor,
+                format,
+            );
         })
     }
 
@@ -238,7 +262,7 @@ impl<H: Host> Compound<'_, H> {
     fn usual_entry_bytes(&self, directory: Handle, requested: Bitmap, space: &SpaceUsage) -> usize {
         let attr = synthetic_directory(directory.image, Time(0));
         let mut sample = Writer::new();
-        sample.fattr4(requested, &attr, space, self.caller.handle_format.get());
+        sample.fattr4(requested, &attr, space, self.minor, self.caller.handle_format.get());
         USUAL_ENTRY_BYTES + sample.size()
     }
 
@@ -271,7 +295,7 @@ impl<H: Host> Compound<'_, H> {
             FileKind::Directory | FileKind::Socket | FileKind::Fifo => {}
         }
         let name = read_name(args)?;
-        let attrs = read_new_attrs(args)?;
+        let attrs = read_new_attrs(args, self.minor)?;
 
         let create = Create { target, device, ..new_file(&name, kind, attrs.changes) };
         let reply = self.call(directory, Op::Create(create)).await?;
@@ -287,7 +311,7 @@ impl<H: Host> Compound<'_, H> {
         let saved = self.require_saved()?;
         let name = read_name(args)?;
         let directory = self.current_file_or(Status::ROFS)?;
-        let file = in_same_file_system(saved, directory)?;
+        let file = self.in_same_export(saved, directory)?;
 
         let reply = self.call(directory, Op::Link { name, file }).await?;
         ChangeInfo::new(reply.before, &reply.attr).write(out);
@@ -311,7 +335,7 @@ impl<H: Host> Compound<'_, H> {
         let name = read_name(args)?;
         let to_name = read_name(args)?;
         let target_directory = self.current_file_or(Status::ROFS)?;
-        let source_directory = in_same_file_system(saved, target_directory)?;
+        let source_directory = self.in_same_export(saved, target_directory)?;
 
         let op = Op::Rename { name, to: target_directory, to_name, mode: RenameMode::Replace };
         let reply = self.call(source_directory, op).await?;

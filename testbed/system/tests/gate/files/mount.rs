@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "these tests are about files")]
 
 mod coherence;
+mod helper;
 mod syscalls;
 
 use super::failover::{before_a_rebuild, rebuild};
@@ -133,10 +134,7 @@ fn links_renames_and_special_files_are_the_same_on_both_hosts() {
     assert_eq!(rustix::fs::listxattr(b.at("new"), &mut room), Ok(12));
     rustix::fs::removexattr(b.at("new"), "user.colour").unwrap();
     assert_eq!(rustix::fs::listxattr(a.at("new"), &mut room), Ok(0));
-    assert_eq!(
-        rustix::fs::getxattr(a.at("new"), "system.posix_acl_access", &mut room),
-        Err(Errno::OPNOTSUPP)
-    );
+    assert_eq!(rustix::fs::getxattr(a.at("new"), "system.nfs4_acl", &mut room), Err(Errno::OPNOTSUPP));
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 mod addresses;
 mod clients;
+mod directories;
+mod v4_2;
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -251,7 +253,7 @@ fn bad_input_gets_the_protocols_own_error() {
         );
     }
     assert_eq!(client.run(&v3::on(WRITE, &file, |out| out.u64(0).words(&[99, 0, 99]))), Err(Error::Rejected));
-    for minor in [0, 2] {
+    for minor in [0, 3] {
         let call = Call::new([rpc::NFS, 4, 1], |out| out.words(&[0, minor, 0]));
         assert_eq!(client.run(&call), refused(Status::MINOR_VERS_MISMATCH));
     }
