@@ -4,10 +4,10 @@ use crate::Bug;
 use crate::inode::{InodeRow, MAY_READ, MAY_WRITE, S_IALLUGO, S_ISGID, is_in_group, is_root};
 use crate::state::{Outcome, Progress, STEP_ROWS, State};
 use files_protocol::{
-    AttrChanges, Body, Credentials, Error, FILE_BYTES_MAX, FileKind, NAME_BYTES_MAX, Reply, SetTime, Time,
-    XATTR_BYTES_MAX, XattrMode,
+    AclKind, AttrChanges, Body, Credentials, Error, FILE_BYTES_MAX, FileKind, NAME_BYTES_MAX, Reply, SetTime,
+    Time, XATTR_BYTES_MAX, XattrMode,
 };
-use volume::{params, require};
+use volume::{Database, params, require};
 
 /// The most bytes in the values of all extended attributes of one file.
 const XATTRS_BYTES_MAX: usize = 256 << 10;
@@ -31,16 +31,17 @@ impl InodeRow {
     /// Applies changes to a new file. Some NFS clients name an owner and a group unasked, so those that are not allowed are ignored.
     pub(crate) fn apply_at_creation(
         &mut self,
+        db: &Database,
         caller: &Credentials,
         changes: &AttrChanges,
         now: Time,
     ) -> Outcome {
         let uid = changes.uid.filter(|uid| self.may_set_uid(caller, *uid));
         let gid = changes.gid.filter(|gid| self.may_set_gid(caller, *gid));
-        self.apply(caller, &AttrChanges { uid, gid, ..*changes }, now)
+        self.apply(db, caller, &AttrChanges { uid, gid, ..*changes }, now)
     }
 
-    fn check_changes(&self, caller: &Credentials, changes: &AttrChanges) -> Outcome {
+    fn check_changes(&self, db: &Database, caller: &Credentials, changes: &AttrChanges) -> Outcome {
         require(changes.uid.is_none_or(|uid| self.may_set_uid(caller, uid)), Error::NotPermitted)?;
         require(changes.gid.is_none_or(|gid| self.may_set_gid(caller, gid)), Error::NotPermitted)?;
         if self.is_owned_by(caller) {
@@ -60,14 +61,14 @@ impl InodeRow {
         let times = [changes.atime, changes.mtime];
         require(!times.iter().any(|when| matches!(when, Some(SetTime::At(_)))), Error::NotPermitted)?;
         if times.iter().any(Option::is_some) {
-            self.require_access(caller, MAY_WRITE)?;
+            self.require_access(db, caller, MAY_WRITE)?;
         }
         Ok(())
     }
 
     /// Applies all changes but that of the size, if the caller may make them.
-    fn apply(&mut self, caller: &Credentials, changes: &AttrChanges, now: Time) -> Outcome {
-        self.check_changes(caller, changes)?;
+    fn apply(&mut self, db: &Database, caller: &Credentials, changes: &AttrChanges, now: Time) -> Outcome {
+        self.check_changes(db, caller, changes)?;
 
         if !caller.is_kernel_checked && (changes.uid.is_some() || changes.gid.is_some()) {
             self.drop_privileges();
@@ -113,13 +114,13 @@ impl State {
         let now = self.next_timestamp();
         let mut updated = file;
         if let Some(size) = changes.size {
-            file.require_writable_data(caller)?;
+            file.require_writable_data(&self.db, caller)?;
             require(size <= FILE_BYTES_MAX, Error::TooLarge)?;
             if size != file.size {
                 updated.mtime = now;
             }
         }
-        updated.apply(caller, changes, now)?;
+        updated.apply(&self.db, caller, changes, now)?;
         self.check_transfer(&file, &updated)?;
 
         if let Some(size) = changes.size {
@@ -138,6 +139,10 @@ impl State {
             if !is_root(caller) {
                 updated.drop_privileges();
             }
+        }
+
+        if changes.mode.is_some() {
+            self.chmod_acl(&mut updated)?;
         }
 
         updated.clear_verifier();
@@ -164,7 +169,11 @@ impl State {
     }
 
     pub(crate) fn get_xattr(&self, caller: &Credentials, file: &InodeRow, name: &[u8]) -> Outcome<Body> {
-        file.require_access(caller, MAY_READ)?;
+        if let Some(kind) = AclKind::of_xattr(name) {
+            return Ok(Body::Bytes(file.acl(&self.db, kind)?.ok_or(Error::NoAttribute)?.encode()));
+        }
+
+        file.require_access(&self.db, caller, MAY_READ)?;
         Ok(Body::Bytes(self.xattr(file, name)?.ok_or(Error::NoAttribute)?))
     }
 
@@ -173,7 +182,7 @@ impl State {
         let names: Vec<Vec<u8>> = self.db.query_all(sql, [file.id.0], |row| row.get(0))?;
 
         let mut list = Vec::new();
-        for name in names {
+        for name in names.into_iter().filter(|name| AclKind::of_xattr(name).is_none()) {
             list.extend(name);
             list.push(0);
         }
@@ -189,13 +198,16 @@ impl State {
         value: Option<&[u8]>,
         mode: XattrMode,
     ) -> Outcome<Reply> {
-        file.require_access(caller, MAY_WRITE)?;
+        file.require_access(&self.db, caller, MAY_WRITE)?;
         let exists = self.xattr(&file, name)?.is_some();
         match mode {
             XattrMode::Any => {}
             XattrMode::Create => require(!exists, Error::Exists)?,
             XattrMode::Replace => require(exists, Error::NoAttribute)?,
         }
+
+        // An older mount passes on the removal of an ACL, and its kernel may not have checked the owner.
+        require(AclKind::of_xattr(name).is_none(), Error::Unsupported)?;
 
         self.db.execute("DELETE FROM xattrs WHERE inode = ? AND name = ?", params![file.id.0, name])?;
         if let Some(value) = value {

@@ -13,8 +13,8 @@ const FILE_SYSTEM: Soundness = Soundness {
     owned_ranges: "SELECT address, address + room, 0 FROM extents",
 };
 
-/// In these queries kind 1 is a regular file, kind 2 a directory, and inode 1 the root.
-const RULES: [&str; 14] = [
+/// In these queries kind 1 is a regular file, kind 2 a directory, and inode 1 the root. Bits 16 and 17 of a mode announce ACLs.
+const RULES: [&str; 15] = [
     "SELECT 'the root is missing' WHERE NOT EXISTS (SELECT 1 FROM inodes WHERE id = 1 AND kind = 2)",
     "SELECT format('an entry of directory %d names file %d, which is missing', dir, inode) FROM entries
         WHERE NOT EXISTS (SELECT 1 FROM inodes WHERE id = inode)",
@@ -50,6 +50,9 @@ const RULES: [&str; 14] = [
     "SELECT format('a lock, an open file or an attribute names file %d, which is missing', inode) FROM
         (SELECT inode FROM locks UNION SELECT inode FROM opens UNION SELECT inode FROM xattrs)
         WHERE NOT EXISTS (SELECT 1 FROM inodes WHERE id = inode)",
+    "WITH kinds (bit, acl) AS (VALUES (16, 'access'), (17, 'default'))
+        SELECT format('file %d has lost its %s ACL', id, acl) FROM inodes CROSS JOIN kinds WHERE mode >> 16 AND (mode >> bit) & 1
+        AND NOT EXISTS (SELECT 1 FROM xattrs WHERE inode = id AND name = CAST('system.posix_acl_' || acl AS BLOB))",
 ];
 
 /// Checks the database of a snapshot. `leaked` and `generation` are the caller's to fill in.

@@ -36,6 +36,7 @@ pub(crate) struct InFlightWrite {
     pub relocated: Option<Extent>,
     /// The writer may keep the file's set-user-ID and set-group-ID bits.
     pub is_privileged: bool,
+    pub is_kernel_checked: bool,
     pub pieces_left: usize,
     pub fault: Option<Fault>,
 }
@@ -141,7 +142,7 @@ impl State {
 
     /// Tells a reader where the bytes of a range are, or those of its start.
     pub(crate) fn map(&self, caller: &Credentials, file: &InodeRow, offset: u64, len: u32) -> Outcome<Body> {
-        file.require_readable_data(caller)?;
+        file.require_readable_data(&self.db, caller)?;
 
         let start = offset.min(file.size);
         let end = file.size.min(start + u64::from(len));
@@ -151,6 +152,20 @@ impl State {
 
         let mapped_end = scan.stopped_at.unwrap_or(end);
         Ok(Body::Map { len: (mapped_end - start) as u32, pieces: scan.written().collect() })
+    }
+
+    pub(crate) fn check_quotas_for_range(&self, file: &InodeRow, offset: u64, len: u64) -> Outcome<Body> {
+        file.require_regular()?;
+        let range = blocks(checked_range(offset, len)?);
+        let scan = self.scan_extents(file.id, range.clone())?;
+
+        // Beyond one step's rows all the file's data counts as within the range, so that nothing is refused that fits.
+        let written = match scan.stopped_at {
+            Some(_) => file.used,
+            None => scan.written().map(|piece| block_bytes(piece.offset..piece.offset + piece.len)).sum(),
+        };
+        self.check_quotas(file, block_bytes(range).saturating_sub(written), 0)?;
+        Ok(Body::None)
     }
 
     fn scan_for_seek(&self, file: &InodeRow, offset: u64) -> Outcome<ExtentScan> {
@@ -186,7 +201,7 @@ impl State {
         offset: Option<u64>,
         bytes: &[u8],
     ) -> Outcome<Progress> {
-        file.require_writable_data(caller)?;
+        file.require_writable_data(&self.db, caller)?;
         require(bytes.len() <= IO_BYTES_MAX, Error::Invalid)?;
         if bytes.is_empty() {
             return Ok(Progress::Done(self.reply(&file, Body::None)));
@@ -230,6 +245,7 @@ impl State {
             keeps_extents,
             relocated: None,
             is_privileged: is_root(caller),
+            is_kernel_checked: caller.is_kernel_checked,
             pieces_left: pieces.len(),
             fault: None,
         };
@@ -387,7 +403,7 @@ impl State {
         offset: u64,
         len: u64,
     ) -> Outcome<Progress> {
-        file.require_writable_data(caller)?;
+        file.require_writable_data(&self.db, caller)?;
         if self.is_being_written(file.id) {
             return Ok(Progress::Blocked);
         }

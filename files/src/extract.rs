@@ -87,7 +87,12 @@ fn show_file(db: &Database, sink: &mut dyn Sink, child: Child) -> Result<(), Ext
 fn metadata(db: &Database, file: &InodeRow) -> Result<Metadata> {
     let sql = "SELECT name, value FROM xattrs WHERE inode = ?";
     Ok(Metadata {
-        permissions: Some(Permissions { mode: file.mode, uid: file.uid, gid: file.gid }),
+        // A rescue lists ACLs, and does not apply them.
+        permissions: Some(Permissions {
+            mode: file.extended_mode().fallback(),
+            uid: file.uid,
+            gid: file.gid,
+        }),
         atime: Some(WallTime(file.atime.0)),
         mtime: Some(WallTime(file.mtime.0)),
         xattrs: db.query_all(sql, [file.id.0], |row| row.try_into())?,

@@ -1,8 +1,10 @@
 //! A row of `inodes`, and who may do what with it.
 
 use crate::state::{Outcome, State, clamp_to_sql};
-use files_protocol::{Attr, Body, ChangeStamp, Credentials, Error, FileKind, Handle, Inode, Reply, Time};
-use volume::{Result, Row, params, require};
+use files_protocol::{
+    AclKind, Attr, Body, ChangeStamp, Credentials, Error, ExtendedMode, FileKind, Handle, Inode, Reply, Time,
+};
+use volume::{Database, Result, Row, params, require};
 
 // The permissions of one class of users. On a directory `MAY_EXEC` allows searching it.
 pub(crate) const MAY_READ: u32 = 4;
@@ -14,7 +16,8 @@ pub(crate) const S_IALLUGO: u32 = 0o7777;
 const S_ISUID: u32 = 0o4000;
 pub(crate) const S_ISGID: u32 = 0o2000;
 pub(crate) const S_ISVTX: u32 = 0o1000;
-const S_IRWXU: u32 = 0o700;
+pub(crate) const S_IRWXUGO: u32 = 0o777;
+pub(crate) const S_IRWXU: u32 = 0o700;
 const S_IRWXG: u32 = 0o070;
 const S_IRWXO: u32 = 0o007;
 const S_IXUGO: u32 = 0o111;
@@ -41,6 +44,8 @@ pub(crate) struct InodeRow {
     pub generation: u32,
     pub kind: FileKind,
     pub mode: u32,
+    /// Only its flags and withheld bits count. It shares a column with `mode`.
+    pub acl_summary: ExtendedMode,
     pub links: u32,
     pub uid: u32,
     pub gid: u32,
@@ -84,12 +89,14 @@ pub(crate) fn unpack_device(extra: i64) -> (u32, u32) {
 impl InodeRow {
     pub(crate) fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
         let kind = row.get(2)?;
+        let mode = ExtendedMode(row.get(3)?);
         Ok(Self {
             id: Inode(row.get(0)?),
             generation: row.get(1)?,
             kind: FileKind::from_number(kind)
                 .ok_or(rusqlite::Error::IntegralValueOutOfRange(2, kind.into()))?,
-            mode: row.get(3)?,
+            mode: mode.full(),
+            acl_summary: mode,
             links: row.get(4)?,
             uid: row.get(5)?,
             gid: row.get(6)?,
@@ -123,7 +130,7 @@ impl InodeRow {
     }
 
     /// The permissions that the mode gives the caller.
-    pub(crate) fn access(&self, caller: &Credentials) -> u32 {
+    fn access_by_mode(&self, caller: &Credentials) -> u32 {
         if is_root(caller) {
             let is_executable = self.is_dir() || self.mode & S_IXUGO != 0;
             if is_executable { MAY_READ | MAY_WRITE | MAY_EXEC } else { MAY_READ | MAY_WRITE }
@@ -136,13 +143,46 @@ impl InodeRow {
         }
     }
 
-    /// Whoever may run a file has to read it.
-    pub(crate) fn may_read_data(&self, caller: &Credentials) -> bool {
-        self.access(caller) & (MAY_READ | MAY_EXEC) != 0
+    fn permits(&self, db: &Database, caller: &Credentials, wanted: u32) -> Outcome<bool> {
+        // Linux ignores an ACL whose mask is empty, and NFS has to agree with the mounts.
+        if !self.is_owned_by(caller)
+            && self.mode & S_IRWXG != 0
+            && let Some(acl) = self.acl(db, AclKind::Access)?
+        {
+            return Ok(acl.permits(caller, self.gid, wanted));
+        }
+        Ok(self.access_by_mode(caller) & wanted == wanted)
     }
 
-    pub(crate) fn require_access(&self, caller: &Credentials, wanted: u32) -> Outcome {
-        require(self.access(caller) & wanted == wanted, Error::Denied)
+    /// The permissions that the caller has, each by itself.
+    pub(crate) fn access(&self, db: &Database, caller: &Credentials) -> Outcome<u32> {
+        let mut access = 0;
+        for permission in [MAY_READ, MAY_WRITE, MAY_EXEC] {
+            if self.permits(db, caller, permission)? {
+                access |= permission;
+            }
+        }
+        Ok(access)
+    }
+
+    /// Whoever may run a file has to read it.
+    pub(crate) fn may_open(
+        &self,
+        db: &Database,
+        caller: &Credentials,
+        read: bool,
+        write: bool,
+    ) -> Outcome<bool> {
+        let writing = if write { MAY_WRITE } else { 0 };
+        if read {
+            return Ok(self.permits(db, caller, writing | MAY_READ)?
+                || self.permits(db, caller, writing | MAY_EXEC)?);
+        }
+        Ok(!write || self.permits(db, caller, MAY_WRITE)?)
+    }
+
+    pub(crate) fn require_access(&self, db: &Database, caller: &Credentials, wanted: u32) -> Outcome {
+        require(self.permits(db, caller, wanted)?, Error::Denied)
     }
 
     pub(crate) fn require_regular(&self) -> Outcome {
@@ -151,21 +191,21 @@ impl InodeRow {
     }
 
     /// NFS does not say how a file was opened, so its owner may read it whatever the mode.
-    pub(crate) fn require_readable_data(&self, caller: &Credentials) -> Outcome {
+    pub(crate) fn require_readable_data(&self, db: &Database, caller: &Credentials) -> Outcome {
         self.require_regular()?;
-        require(self.is_owned_by(caller) || self.may_read_data(caller), Error::Denied)
+        require(self.is_owned_by(caller) || self.may_open(db, caller, true, false)?, Error::Denied)
     }
 
     /// NFS does not say how a file was opened, so its owner may write it whatever the mode.
-    pub(crate) fn require_writable_data(&self, caller: &Credentials) -> Outcome {
+    pub(crate) fn require_writable_data(&self, db: &Database, caller: &Credentials) -> Outcome {
         self.require_regular()?;
-        require(self.is_owned_by(caller) || self.access(caller) & MAY_WRITE != 0, Error::Denied)
+        require(self.is_owned_by(caller) || self.permits(db, caller, MAY_WRITE)?, Error::Denied)
     }
 
     /// Refuses all but a directory with these permissions.
-    pub(crate) fn require_directory(&self, caller: &Credentials, wanted: u32) -> Outcome {
+    pub(crate) fn require_directory(&self, db: &Database, caller: &Credentials, wanted: u32) -> Outcome {
         require(self.is_dir(), Error::NotDirectory)?;
-        self.require_access(caller, wanted)
+        self.require_access(db, caller, wanted)
     }
 
     /// A program stops running as its owner or group when it is changed or given away.
@@ -255,7 +295,7 @@ impl State {
             file.id.0,
             file.generation,
             file.kind as u32,
-            file.mode,
+            file.extended_mode().0,
             file.links,
             file.uid,
             file.gid,
@@ -282,7 +322,8 @@ impl State {
         };
         let device = if is_device(file.kind) { unpack_device(file.extra) } else { (0, 0) };
 
-        let InodeRow { kind, mode, links, uid, gid, size, atime, mtime, ctime, .. } = *file;
+        let mode = file.extended_mode().0;
+        let InodeRow { kind, links, uid, gid, size, atime, mtime, ctime, .. } = *file;
         Attr { handle, kind, mode, links, uid, gid, size, used_bytes: file.used, device, atime, mtime, ctime }
     }
 

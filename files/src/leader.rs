@@ -10,6 +10,7 @@
 //! - The changes of one file's data start in the order of their arrival, and its writes finish in the order of their start.
 //! - A write counts in the extents and in the size only when its data is durable.
 
+use crate::acl::use_plain_modes;
 use crate::data::{InFlightWrite, error_of};
 use crate::inode::NO_TREE;
 use crate::recall::Recalls;
@@ -311,9 +312,12 @@ impl FileSystemVolume {
     }
 
     fn finish_write(&mut self, write: &InFlightWrite, replies: &mut Replies) -> Result<Answer> {
-        let answer = OpError::into_answer(self.state.finish_write(write))?;
-        if let Ok(reply) = &answer {
+        let mut answer = OpError::into_answer(self.state.finish_write(write))?;
+        if let Ok(reply) = &mut answer {
             self.record(replies, write.key, reply)?;
+            if !write.is_kernel_checked {
+                use_plain_modes(reply);
+            }
         }
         Ok(answer)
     }
@@ -386,6 +390,9 @@ impl FileSystemVolume {
                         && !must_be_durable(&request.call.op);
                     if is_volatile && reply.body == Body::None {
                         reply.body = Body::Applied(false);
+                    }
+                    if !request.call.credentials.is_kernel_checked {
+                        use_plain_modes(&mut reply);
                     }
                     outbox.push(reply_to, Ok(reply));
                 }

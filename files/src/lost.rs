@@ -94,6 +94,7 @@ impl State {
             keeps_extents: false,
             relocated: Some(extent),
             is_privileged: is_root(caller),
+            is_kernel_checked: caller.is_kernel_checked,
             pieces_left: 1,
             fault: None,
         };

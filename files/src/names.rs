@@ -7,9 +7,9 @@ use crate::inode::{
 use crate::retention::RETAINER;
 use crate::state::{Outcome, Progress, State, clamp_to_sql};
 use files_protocol::{
-    Account, AttrChanges, Body, Create, Credentials, ENTRIES_MAX, Entry, Error, FILE_BYTES_MAX, FileKind,
-    Handle, IfExists, Inode, LINKS_MAX, NAME_BYTES_MAX, RemoveMode, RenameMode, Reply, SNAPSHOTS, SetTime,
-    TARGET_BYTES_MAX, Time,
+    Account, AttrChanges, Body, Create, Credentials, ENTRIES_MAX, Entry, Error, ExtendedMode, FILE_BYTES_MAX,
+    FileKind, Handle, IfExists, Inode, LINKS_MAX, NAME_BYTES_MAX, RemoveMode, RenameMode, Reply, SNAPSHOTS,
+    SetTime, TARGET_BYTES_MAX, Time,
 };
 use reactor::invariant::OrBug;
 use volume::{Result, params, require};
@@ -97,7 +97,7 @@ impl State {
     }
 
     pub(crate) fn lookup(&self, caller: &Credentials, dir: InodeRow, name: &[u8]) -> Outcome<Reply> {
-        dir.require_directory(caller, MAY_EXEC)?;
+        dir.require_directory(&self.db, caller, MAY_EXEC)?;
         let child = self.child(&dir, name)?.ok_or(Error::NotFound)?;
         Ok(Reply { child: Some(self.attr(&child)), ..self.reply(&dir, Body::None) })
     }
@@ -126,7 +126,7 @@ impl State {
         cookie: u64,
         limit: u32,
     ) -> Outcome<Reply> {
-        dir.require_directory(caller, MAY_READ)?;
+        dir.require_directory(&self.db, caller, MAY_READ)?;
 
         // One row more than asked for shows whether the listing ends here.
         let limit = limit.clamp(1, ENTRIES_MAX) as usize;
@@ -180,13 +180,13 @@ impl State {
         mut dir: InodeRow,
         create: &Create,
     ) -> Outcome<Progress> {
-        dir.require_directory(caller, MAY_EXEC)?;
+        dir.require_directory(&self.db, caller, MAY_EXEC)?;
         require(!is_reserved(&dir, &create.name), Error::Exists)?;
         if let Some(existing) = self.child(&dir, &create.name)? {
             return self.use_existing(caller, &dir, existing, create);
         }
 
-        dir.require_access(caller, MAY_WRITE)?;
+        dir.require_access(&self.db, caller, MAY_WRITE | MAY_EXEC)?;
         require(is_root(caller) || !is_device(create.kind), Error::NotPermitted)?;
         require(create.target.len() <= TARGET_BYTES_MAX, Error::NameTooLong)?;
         if create.kind == FileKind::Symlink {
@@ -197,6 +197,7 @@ impl State {
         let now = self.next_timestamp();
         let mut file = self.new_inode(caller, &dir, create, now)?;
         self.check_space(&file, 0, 1)?;
+        self.inherit_acls(&dir, &mut file, ExtendedMode(create.changes.mode.unwrap_or(0)))?;
         if create.open && create.kind == FileKind::File {
             self.add_open(caller, &file)?;
         }
@@ -236,6 +237,7 @@ impl State {
             generation: ((hash >> 32) as u32).max(1),
             kind: create.kind,
             mode: if is_dir { 0o700 } else { 0o600 },
+            acl_summary: ExtendedMode::default(),
             links: if is_dir { 2 } else { 1 },
             uid: caller.uid,
             gid: if inherits_group { dir.gid } else { caller.gid },
@@ -262,7 +264,7 @@ impl State {
         }
         require(file.size <= FILE_BYTES_MAX, Error::TooLarge)?;
 
-        file.apply_at_creation(caller, &create.changes, now)?;
+        file.apply_at_creation(&self.db, caller, &create.changes, now)?;
         if create.kind == FileKind::Symlink {
             file.mode = 0o777;
         } else if is_dir && inherits_group {
@@ -312,9 +314,9 @@ impl State {
         handle: Handle,
     ) -> Outcome<Reply> {
         let mut file = self.resolve(handle)?;
-        dir.require_directory(caller, MAY_EXEC)?;
+        dir.require_directory(&self.db, caller, MAY_EXEC)?;
         require(!is_reserved(&dir, name) && self.child(&dir, name)?.is_none(), Error::Exists)?;
-        dir.require_access(caller, MAY_WRITE)?;
+        dir.require_access(&self.db, caller, MAY_WRITE | MAY_EXEC)?;
 
         require(!file.is_dir(), Error::NotPermitted)?;
         require(file.links > 0, Error::NotFound)?;
@@ -397,12 +399,12 @@ impl State {
         name: &[u8],
         removal: RemoveMode,
     ) -> Outcome<Reply> {
-        dir.require_directory(caller, MAY_EXEC)?;
+        dir.require_directory(&self.db, caller, MAY_EXEC)?;
         require(name != b".." || removal != RemoveMode::Directory, Error::NotEmpty)?;
         require(!is_reserved(&dir, name), Error::Invalid)?;
         let file = self.child(&dir, name)?.ok_or(Error::NotFound)?;
 
-        dir.require_access(caller, MAY_WRITE)?;
+        dir.require_access(&self.db, caller, MAY_WRITE | MAY_EXEC)?;
         check_sticky(caller, &dir, &file)?;
         match removal {
             RemoveMode::File => require(!file.is_dir(), Error::IsDirectory)?,
@@ -429,9 +431,9 @@ impl State {
         target_name: &[u8],
         mode: RenameMode,
     ) -> Outcome<Reply> {
-        source_dir.require_directory(caller, MAY_EXEC)?;
+        source_dir.require_directory(&self.db, caller, MAY_EXEC)?;
         let target_dir = self.resolve(target)?;
-        target_dir.require_directory(caller, MAY_EXEC)?;
+        target_dir.require_directory(&self.db, caller, MAY_EXEC)?;
         require(!is_reserved(&source_dir, source_name), Error::Invalid)?;
         require(!is_reserved(&target_dir, target_name), Error::Invalid)?;
 
@@ -461,8 +463,8 @@ impl State {
 
     fn check_rename(&self, caller: &Credentials, rename: &Rename<'_>) -> Outcome {
         let Rename { source_dir, target_dir, file, displaced, .. } = rename;
-        source_dir.require_access(caller, MAY_WRITE)?;
-        target_dir.require_access(caller, MAY_WRITE)?;
+        source_dir.require_access(&self.db, caller, MAY_WRITE | MAY_EXEC)?;
+        target_dir.require_access(&self.db, caller, MAY_WRITE | MAY_EXEC)?;
         check_sticky(caller, source_dir, file)?;
         if let Some(displaced) = displaced {
             check_sticky(caller, target_dir, displaced)?;
@@ -494,7 +496,7 @@ impl State {
         for _ in 0..self.next_inode {
             require(ancestor != file.id, Error::Invalid)?;
             if ancestor == Inode::ROOT {
-                return file.require_access(caller, MAY_WRITE);
+                return file.require_access(&self.db, caller, MAY_WRITE);
             }
             ancestor = self.find(ancestor)?.ok_or(Error::Io)?.parent;
         }

@@ -5,6 +5,7 @@
 //!
 //! Whatever has lost its owner and mode belongs to root alone.
 
+mod acls;
 mod data;
 mod names;
 
@@ -116,6 +117,7 @@ fn rebuild(rebuild: &Rebuild<'_>, report: &mut Report) -> Result {
     repair.count_names()?;
     repair.name_the_nameless()?;
     repair.reconcile()?;
+    repair.reconcile_acls()?;
     repair.close_root_if_outdated()
 }
 
@@ -241,7 +243,11 @@ impl Repair<'_> {
         for table in ["xattrs", "hot", "retagging"] {
             self.rebuild.rows(table, |row| {
                 lacks_xattrs |= row.is_partial();
-                if !row.is_partial() && !row.is_doubtful && row.uint(0).and_then(|id| self.node(id)).is_some()
+                let name = row.values.get(1).and_then(Value::bytes).unwrap_or_default();
+                if !row.is_partial()
+                    && !row.is_doubtful
+                    && let Some(node) = row.uint(0).and_then(|id| self.node(id))
+                    && !self.is_stray_acl(node, name)?
                 {
                     self.rebuild.insert(table, &row.values)?;
                 }
@@ -409,8 +415,7 @@ impl Repair<'_> {
                 self.rebuild.execute(sql, params![account.kind, account.id, change])?;
             }
         }
-        let sql = "UPDATE inodes SET uid = 0, mode = ?, ctime = max(ctime + 1, ?) WHERE id = ?";
-        self.rebuild.execute(sql, params![0o700, self.rebuild.now().0, ROOT])?;
+        self.restrict_to_owner(closed)?;
 
         let reopen = if self.node(ROOT).is_some_and(|node| node.origin == Origin::Intact) {
             format!("run `chown {} . && chmod {:o} .` in the top directory", root.uid, root.mode)

@@ -39,7 +39,7 @@ impl State {
         writer: ClientId,
     ) -> Outcome<Progress> {
         let MappedExtent { offset, len, address } = piece;
-        file.require_writable_data(caller)?;
+        file.require_writable_data(&self.db, caller)?;
         let range = checked_range(offset, len)?;
         require(len > 0 && address % BLOCK == offset % BLOCK && address < ADDRESS_LIMIT, Error::Invalid)?;
         if self.is_being_written(file.id) {

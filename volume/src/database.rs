@@ -104,7 +104,7 @@ impl Database {
 
         // The header comes last, so that a crash during the creation leaves an image that is still new. This also replaces a lost one.
         if required.is_none() {
-            database.write_header(contents, contents.required_for(database.format)?)?;
+            database.write_header(contents, database.required_format(contents)?)?;
         }
 
         database.migrate(

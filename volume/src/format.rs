@@ -3,6 +3,7 @@
 //! Every volume is made in format 1 and migrated from there, so new and old ones cannot differ. The database has its format in the
 //! same transaction as each migration. The header has the *required* format, which a release has to know to open the volume at all.
 //! It is raised first, so after a crash in between an older release stays out, and a newer one finishes the step.
+//! A compatible format can become required later, when the volume first uses a feature that older releases would mishandle.
 
 use crate::{Contents, Database, Error, Result};
 use wire::BLOCK_BYTES;
@@ -14,6 +15,8 @@ pub const FIRST_FORMAT: u32 = 1;
 pub(crate) const REPAIRING: u32 = u32::MAX;
 /// The setting that has the format, from the first migration on.
 pub(crate) const FORMAT_SETTING: &str = "format";
+/// The setting that has the argument of `Database::require_format`, from which a lost header is written again.
+const REQUIRED_SETTING: &str = "required format";
 
 /// The step to a next format. It is one transaction, and snapshots take it in memory each time that they are opened. So its cost
 /// must not grow with the volume: it adds tables and columns, and rows are converted when they are read.
@@ -73,6 +76,24 @@ impl Database {
     pub(crate) fn load_format(&mut self) -> Result {
         self.format = self.setting(FORMAT_SETTING)?.map_or(FIRST_FORMAT, |format| format as u32);
         Ok(())
+    }
+
+    /// The format that the header has to require.
+    pub(crate) fn required_format(&self, contents: &Contents) -> Result<u32> {
+        let by_features = self.setting(REQUIRED_SETTING)?.map_or(FIRST_FORMAT, |format| format as u32);
+        Ok(contents.required_for(self.format)?.max(by_features))
+    }
+
+    /// Keeps out the releases that do not know a format. The header is durable before the open transaction is.
+    pub fn require_format(&self, contents: &Contents, format: u32) -> Result {
+        if self.setting(REQUIRED_SETTING)? >= Some(format.into()) {
+            return Ok(());
+        }
+
+        // Migrations that this release does not know are compatible, or it could not have opened the volume.
+        let by_migrations = contents.required_for(self.format.min(contents.format()))?;
+        self.write_header(contents, format.max(by_migrations))?;
+        self.set(REQUIRED_SETTING, format.into())
     }
 
     /// Takes the steps up to a format, as far as this release knows them. No transaction may be open.

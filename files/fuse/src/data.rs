@@ -5,7 +5,7 @@ use crate::inodes::{FailedAppend, KernelInode};
 use crate::interrupt::abort_on;
 use crate::overlay::Patch;
 use crate::request::{FuseResult, RequestContext};
-use files_protocol::{Attr, AttrChanges, Credentials, Files, LEADER_WRITE_BYTES_MAX, Reply};
+use files_protocol::{Attr, Credentials, Files, LEADER_WRITE_BYTES_MAX, Reply};
 use fuser::{Errno, LockOwner};
 use reactor::IoBuf;
 use std::rc::Rc;
@@ -151,8 +151,8 @@ impl RequestContext {
             self.invalidate_pages(offset, bytes.len() as u32, reply.clone(), patch).await;
         }
 
-        if request.kill_suidgid && clear_suidgid(&reply.attr).is_some() {
-            self.update_attr(clear_suidgid).await?;
+        if request.kill_suidgid {
+            self.drop_privileges(&reply.attr).await?;
         }
         Ok(())
     }
@@ -208,18 +208,4 @@ impl RequestContext {
         });
         abort_on(self.client.gateway.sleep(INVALIDATION_WAIT_MS), invalidation).await;
     }
-}
-
-/// The change that takes a file's set-user-ID and set-group-ID privileges away, if it has any.
-fn clear_suidgid(attr: &Attr) -> Option<AttrChanges> {
-    let mut mode = attr.mode & !libc::S_ISUID;
-    // Set-group-ID gives no privilege unless the group may execute the file.
-    if mode & libc::S_IXGRP != 0 {
-        mode &= !libc::S_ISGID;
-    }
-
-    if mode == attr.mode {
-        return None;
-    }
-    Some(AttrChanges { mode: Some(mode), ..AttrChanges::default() })
 }

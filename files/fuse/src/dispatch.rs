@@ -70,12 +70,13 @@ impl Dispatcher {
     }
 
     fn start(&self, job: Job) {
-        let Job { id, credentials, target, handler } = job;
+        let Job { id, credentials, thread, target, handler } = job;
         let interrupt = Rc::<Interrupt>::default();
         let cx = RequestContext {
             client: self.client.clone(),
             interrupt: interrupt.clone(),
             credentials,
+            thread,
             handle: self.client.nodes.handle(target.node),
             fh: target.fh,
         };

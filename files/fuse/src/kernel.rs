@@ -8,8 +8,8 @@ use crate::lock::LockRequest;
 use crate::reply;
 use crate::request::{FuseResult, RequestContext};
 use files_protocol::{
-    AttrChanges, Create, Credentials, FileKind, IO_BYTES_MAX, Lock, LockKind, Op, RemoveMode, RenameMode,
-    SetTime, XattrMode,
+    AclKind, AttrChanges, Create, Credentials, ExtendedMode, FileKind, IO_BYTES_MAX, Lock, LockKind, Op,
+    RemoveMode, RenameMode, SetTime, XattrMode,
 };
 use fuser::{
     BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner,
@@ -37,7 +37,7 @@ const DIRENT_BYTES_MIN: usize = 32;
 const FUSE_INVALID_UIDGID: u32 = u32::MAX;
 /// This attribute is not stored: the kernel asks for it before each write, and it would have no effect on a `nosuid` mount.
 const XATTR_NAME_CAPS: &[u8] = b"security.capability";
-/// The namespace of access control lists. It is refused, since nothing would enforce them.
+/// This namespace is refused except for POSIX ACLs, since nothing would enforce the other kinds.
 const XATTR_SYSTEM_PREFIX: &[u8] = b"system.";
 
 type Handler = Box<dyn FnOnce(RequestContext) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
@@ -46,6 +46,7 @@ type Handler = Box<dyn FnOnce(RequestContext) -> Pin<Box<dyn Future<Output = ()>
 pub struct Job {
     pub id: RequestId,
     pub credentials: Credentials,
+    pub thread: u32,
     pub target: Target,
     pub handler: Handler,
 }
@@ -110,7 +111,13 @@ impl RequestReader {
         };
 
         let handler: Handler = Box::new(|cx| Box::pin(work(cx)));
-        self.post(Message::Job(Job { id: request.request_id(), credentials, target, handler }));
+        self.post(Message::Job(Job {
+            id: request.request_id(),
+            credentials,
+            thread: request.pid(),
+            target,
+            handler,
+        }));
     }
 
     /// Runs `work` on the gateway's thread, and passes its result to `respond`. If the caller is killed first, that result is `EINTR`.
@@ -137,6 +144,18 @@ impl RequestReader {
     fn spawn_create(&self, request: &Request, parent: INodeNo, create: Create, reply: ReplyEntry) {
         let work = async |cx: &RequestContext| cx.call_for_entry(Op::Create(create)).await;
         self.spawn_killable(request, Target::node(parent), work, reply::entry(reply));
+    }
+
+    fn spawn_set_acl(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        kind: AclKind,
+        value: Option<Vec<u8>>,
+        reply: ReplyEmpty,
+    ) {
+        let work = async move |cx: &RequestContext| cx.set_acl(kind, value).await;
+        self.spawn_killable(request, Target::node(node), work, reply::empty(reply));
     }
 
     fn spawn_lock(&self, request: &Request, target: Target, lock: LockRequest, reply: ReplyEmpty) {
@@ -179,8 +198,11 @@ impl Filesystem for RequestReader {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         self.capabilities = config.capabilities();
 
-        let needed =
-            InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS | InitFlags::FUSE_AUTO_INVAL_DATA;
+        let needed = InitFlags::FUSE_POSIX_LOCKS
+            | InitFlags::FUSE_FLOCK_LOCKS
+            | InitFlags::FUSE_AUTO_INVAL_DATA
+            | InitFlags::FUSE_POSIX_ACL
+            | InitFlags::FUSE_DONT_MASK;
         let optional = InitFlags::FUSE_ASYNC_DIO
             | InitFlags::FUSE_PARALLEL_DIROPS
             | InitFlags::FUSE_CACHE_SYMLINKS
@@ -263,12 +285,12 @@ impl Filesystem for RequestReader {
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
-        _umask: u32,
+        umask: u32,
         rdev: u32,
         _: fuser::Owner,
         reply: ReplyEntry,
     ) {
-        let create = Create::new(name.as_bytes(), kind_of(mode), mode & MODE_BITS);
+        let create = Create::new(name.as_bytes(), kind_of(mode), ExtendedMode::with_umask(mode, umask).0);
         self.spawn_create(request, parent, Create { device: decode_dev(rdev), ..create }, reply);
     }
 
@@ -278,14 +300,14 @@ impl Filesystem for RequestReader {
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
-        _umask: u32,
+        umask: u32,
         _: fuser::Owner,
         reply: ReplyEntry,
     ) {
         self.spawn_create(
             request,
             parent,
-            Create::new(name.as_bytes(), FileKind::Directory, mode & MODE_BITS),
+            Create::new(name.as_bytes(), FileKind::Directory, ExtendedMode::with_umask(mode, umask).0),
             reply,
         );
     }
@@ -372,13 +394,14 @@ impl Filesystem for RequestReader {
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
-        _umask: u32,
+        umask: u32,
         flags: i32,
         _: bool,
         _: fuser::Owner,
         reply: ReplyCreate,
     ) {
         let name = bytes(name);
+        let mode = ExtendedMode::with_umask(mode, umask);
         let flags = OpenFlags(flags);
         let respond = reply::created(reply, cache_flags(self.capabilities, flags));
 
@@ -497,6 +520,9 @@ impl Filesystem for RequestReader {
         reply: ReplyEmpty,
     ) {
         let name = bytes(name);
+        if let Some(kind) = AclKind::of_xattr(&name) {
+            return self.spawn_set_acl(request, node, kind, Some(value.to_vec()), reply);
+        }
         if name == XATTR_NAME_CAPS || name.starts_with(XATTR_SYSTEM_PREFIX) {
             return reply.error(Errno::EOPNOTSUPP);
         }
@@ -515,11 +541,11 @@ impl Filesystem for RequestReader {
         if name == XATTR_NAME_CAPS {
             return reply.error(Errno::ENODATA);
         }
-        if name.starts_with(XATTR_SYSTEM_PREFIX) {
+        if name.starts_with(XATTR_SYSTEM_PREFIX) && AclKind::of_xattr(&name).is_none() {
             return reply.error(Errno::EOPNOTSUPP);
         }
 
-        let work = async |cx: &RequestContext| cx.call_for_bytes(Op::GetXattr { name }).await;
+        let work = async |cx: &RequestContext| cx.get_xattr(name).await;
         self.spawn_killable(request, Target::node(node), work, reply::xattr(reply, buffer_size));
     }
 
@@ -529,6 +555,9 @@ impl Filesystem for RequestReader {
     }
 
     fn removexattr(&self, request: &Request, node: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        if let Some(kind) = AclKind::of_xattr(name.as_bytes()) {
+            return self.spawn_set_acl(request, node, kind, None, reply);
+        }
         self.spawn_change(request, node, Op::RemoveXattr { name: bytes(name) }, reply);
     }
 

@@ -1,11 +1,11 @@
 //! The kernel's requests about names, attributes and opens, as they run on the gateway's thread.
 
 use crate::client::{MountClient, PendingOpen};
-use crate::convert::{MODE_BITS, errno};
+use crate::convert::errno;
 use crate::interrupt::Interrupt;
 use files_protocol::{
-    Answer, Attr, AttrChanges, Body, Create, Credentials, ENTRIES_MAX, Entry, Error, FileKind, Handle, Op,
-    Reply, SetTime,
+    AclKind, Answer, Attr, AttrChanges, Body, Create, Credentials, ENTRIES_MAX, Entry, Error, ExtendedMode,
+    FileKind, Handle, Op, Reply, SetTime,
 };
 use fuser::{Errno, FileAttr, FileHandle, OpenAccMode, OpenFlags};
 use std::rc::Rc;
@@ -37,6 +37,8 @@ pub struct RequestContext {
     pub client: Rc<MountClient>,
     pub interrupt: Rc<Interrupt>,
     pub credentials: Credentials,
+    /// The caller's thread id.
+    pub thread: u32,
     pub handle: Handle,
     /// The open through which the file is used, if there is one.
     pub fh: Option<FileHandle>,
@@ -44,12 +46,22 @@ pub struct RequestContext {
 
 impl RequestContext {
     async fn call(&self, op: Op) -> Answer {
+        self.call_as(&self.credentials, op).await
+    }
+
+    /// The credentials must have `is_kernel_checked`, or the reply would not tell of ACLs.
+    pub async fn call_as(&self, credentials: &Credentials, op: Op) -> Answer {
         if op.is_write() {
             self.interrupt.note_change();
         }
         let is_stat = op == Op::GetAttr;
 
-        let answer = self.client.call(&self.credentials, self.handle, self.fh, op).await;
+        let answer = self.client.call(credentials, self.handle, self.fh, op).await;
+        if let Ok(reply) = &answer {
+            for attr in reply.child.iter().chain([&reply.attr]) {
+                self.client.recent_modes.observe(attr);
+            }
+        }
         if !matches!(answer, Err(Error::Stale)) {
             return answer;
         }
@@ -137,13 +149,21 @@ impl RequestContext {
 
     /// The names of the extended attributes that the caller may see, each followed by a zero byte.
     pub async fn list_xattrs(&self) -> FuseResult<Vec<u8>> {
-        let names = self.call_for_bytes(Op::ListXattrs).await?;
+        let reply = self.call(Op::ListXattrs).await.map_err(errno)?;
+        let Body::Bytes(names) = reply.body else { return Err(Errno::EIO) };
         let is_root = self.credentials.uid == 0;
 
         let mut visible = Vec::new();
         for name in names.split_inclusive(|byte| *byte == 0) {
             if is_root || !name.starts_with(XATTR_TRUSTED_PREFIX) {
                 visible.extend_from_slice(name);
+            }
+        }
+
+        for kind in AclKind::ALL {
+            if ExtendedMode(reply.attr.mode).has_acl(kind) {
+                visible.extend_from_slice(kind.xattr_name());
+                visible.push(0);
             }
         }
         Ok(visible)
@@ -162,8 +182,8 @@ impl RequestContext {
     }
 
     /// Creates a file and opens it. The kernel has just found the name free, but another host may have been faster.
-    pub async fn create(&self, name: &[u8], mode: u32, flags: OpenFlags) -> FuseResult<OpenedEntry> {
-        let create = Create { open: true, ..Create::new(name, FileKind::File, mode & MODE_BITS) };
+    pub async fn create(&self, name: &[u8], mode: ExtendedMode, flags: OpenFlags) -> FuseResult<OpenedEntry> {
+        let create = Create { open: true, ..Create::new(name, FileKind::File, mode.0) };
 
         for _ in 0..RACES_MAX {
             match self.call_for_child(Op::Create(create.clone())).await {
@@ -189,6 +209,11 @@ impl RequestContext {
     /// `ESTALE`, after which the kernel starts over.
     async fn open_existing(&self, name: &[u8], flags: OpenFlags) -> FuseResult<OpenedEntry> {
         let found = self.call_for_child(Op::Lookup { name: name.to_vec() }).await?;
+        // An ACL may deny access to any of the caller's groups, which only the kernel is sure to know.
+        if ExtendedMode(found.mode).has_acl(AclKind::Access) {
+            return Err(Errno::ESTALE);
+        }
+
         let handle = Handle { generation: 0, ..found.handle };
         let open = self.client.begin_open(handle, flags.acc_mode());
 
@@ -227,12 +252,20 @@ impl RequestContext {
     /// each block by itself.
     pub async fn allocate(&self, offset: u64, len: u64, mode: i32) -> FuseResult<()> {
         let keeps_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
-        match mode & !libc::FALLOC_FL_KEEP_SIZE {
-            libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE => {
-                self.call_for_body(Op::Punch { offset, len }).await?;
-            }
-            0 if !keeps_size => {}
+        let op = match mode & !libc::FALLOC_FL_KEEP_SIZE {
+            libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE => Op::Punch { offset, len },
+            0 if !keeps_size => Op::CheckQuotas { offset, len },
             _ => return Err(Errno::EOPNOTSUPP),
+        };
+        let answer = match self.call(op).await {
+            // An older leader checks quotas only when the file is written.
+            Err(Error::Unsupported) => self.call(Op::GetAttr).await,
+            answer => answer,
+        };
+
+        let reply = answer.map_err(errno)?;
+        if self.credentials.uid != 0 {
+            self.drop_privileges(&reply.attr).await?;
         }
         if keeps_size {
             return Ok(());

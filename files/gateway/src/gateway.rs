@@ -322,6 +322,7 @@ fn follows_lookup(op: &Op) -> bool {
             | Op::ListXattrs
             | Op::SetXattr { .. }
             | Op::RemoveXattr { .. }
+            | Op::SetAcl { .. }
             | Op::Space
     )
 }

@@ -6,8 +6,8 @@ use crate::protocol::volume_of;
 use crate::snapshot_reader::ReaderStatus;
 use client::AdminDone;
 use files_protocol::{
-    Answer, Attr, Body, Credentials, ENTRIES_MAX, Entry, Error, Files, Handle, Inode, Op, Reply, SNAPSHOTS,
-    Time,
+    AclKind, Answer, Attr, Body, Credentials, ENTRIES_MAX, Entry, Error, ExtendedMode, Files, Handle, Inode,
+    Op, Reply, SNAPSHOTS, Time,
 };
 use placement::layers::{self, Snapshot};
 use volume_client::VolumeRef;
@@ -24,6 +24,7 @@ const NS_PER_MS: i64 = 1_000_000;
 const R_OK: u8 = 4;
 const X_OK: u8 = 1;
 const READ_ONLY_MODE: u32 = 0o555;
+const GROUP_BITS: u32 = 0o070;
 
 fn creation_time(snapshot: &Snapshot) -> Time {
     Time((snapshot.created_ms as i64).saturating_mul(NS_PER_MS))
@@ -39,10 +40,13 @@ struct SnapshotDirectory {
 impl SnapshotDirectory {
     fn attr(&self) -> Attr {
         let mtime = self.mtime();
+        let mode = ExtendedMode(self.root.mode).with_acl(AclKind::Default, false);
+        // A kernel ignores an ACL whose mask is empty, so the mask of one has to stay.
+        let kept = if mode.has_acl(AclKind::Access) { READ_ONLY_MODE | GROUP_BITS } else { READ_ONLY_MODE };
         Attr {
             handle: Handle { generation: 0, ..self.handle },
             links: 2 + self.snapshots.len() as u32,
-            mode: self.root.mode & READ_ONLY_MODE,
+            mode: mode.with_mode(mode.full() & kept, mode.withheld()).0,
             mtime,
             ctime: mtime,
             ..self.root
@@ -171,6 +175,9 @@ impl Gateway {
             }
 
             Op::ListXattrs => reply.body = Body::Bytes(Vec::new()),
+            Op::GetXattr { name } if name == AclKind::Access.xattr_name() => {
+                reply.body = self.forward(credentials, root.attr.handle, Op::GetXattr { name }).await?.body;
+            }
             Op::GetXattr { .. } => return Err(Error::NoAttribute),
             op if op.is_write() => return Err(Error::ReadOnly),
             _ => return Err(Error::IsDirectory),

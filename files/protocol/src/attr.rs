@@ -103,7 +103,8 @@ impl FileKind {
 pub struct Attr {
     pub handle: Handle,
     pub kind: FileKind,
-    /// The twelve permission bits, without the file's type.
+    /// The twelve permission bits, without the file's type. A caller with `is_kernel_checked` gets an
+    /// [`ExtendedMode`](crate::ExtendedMode).
     pub mode: u32,
     /// The number of hard links. A directory has two, and one more for each subdirectory.
     pub links: u32,

@@ -96,6 +96,9 @@ impl<'a> Rebuild<'a> {
         rebuild.copy("settings")?;
         rebuild.copy("replies")?;
 
+        let required = rebuild.db().required_format(rules.contents)?;
+        rebuild.db().write_header(rules.contents, required)?;
+
         // An outdated row may still claim garbage. Reservations are never copied, since they would become garbage.
         if !rebuild.may_be_outdated() {
             rebuild.copy("garbage")?;

@@ -111,10 +111,10 @@ fn an_old_mount_works_through_a_rolling_upgrade_and_its_migrations() {
     wait_until("the migrations", || {
         looks += 1;
         clients.work(&rig);
-        formats(&rig.cluster, &format!("after-{looks}")) == [2, 2]
+        formats(&rig.cluster, &format!("after-{looks}")) == [files::FORMAT, s3::FORMAT]
     });
 
-    // Both migrations are compatible, so an old service can still lead.
+    // The migrations are compatible and no ACL is set, so an old service can still lead.
     restart(&mut rig, &mut clients, 1, &old);
     restart(&mut rig, &mut clients, 0, &binary());
     restart(&mut rig, &mut clients, 1, &binary());

@@ -1,5 +1,6 @@
 //! File systems on real clusters, with real services.
 
+mod acls;
 mod commands;
 mod failover;
 mod mount;
