@@ -1,10 +1,10 @@
-//! How far volumes may be migrated: to the least format of all services that may lead them.
+//! How far volumes may be migrated: to the least format of all services that may lead them or serve them by NFS.
 //!
 //! A service that restarts has no record meanwhile, and may come back in its old release. So its format counts for a grace period
 //! after it was last seen. Such a service may also have left unseen, before this one started or while it was cut off. So nothing is
 //! migrated for a grace period after those times, except for new volumes, which no absent service has ever led.
 
-use crate::{Bug, StepContext};
+use crate::{Bug, Record, StepContext};
 use meta::services::FIRST_FORMAT;
 use placement::files::Kind;
 use reactor::{Mono, Planted};
@@ -50,7 +50,9 @@ impl FormatGate {
         }
 
         for kind in Kind::ALL {
-            for other in peers.others.values().filter(|other| other.may_lead(*kind)) {
+            // The format also decides which handles and versions NFS clients get, and those may move to any service with NFS.
+            let serves = |other: &Record| *kind == Kind::FileSystem && other.service.nfs.is_some();
+            for other in peers.others.values().filter(|other| other.may_lead(*kind) || serves(other)) {
                 self.limits.insert((*kind, other.format(*kind)), grace_end);
             }
         }
@@ -84,7 +86,7 @@ impl FormatGate {
 mod tests {
     use super::*;
     use crate::peers::Peers;
-    use crate::{Record, Volume, Volumes};
+    use crate::{Volume, Volumes};
     use serde_json::{Value, json};
     use wire::control::KeyValue;
     use wire::{Revision, SessionId};

@@ -2,7 +2,7 @@
 
 use super::machine::{LEGACY, Machine, NEIGHBOUR, OWN, Shared};
 use crate::Verdict;
-use placement::files::{ADDRESS_HOLDER, leader_key, service_key};
+use placement::files::{ADDRESS_HOLDER, Kind, leader_key, service_key};
 use serve_election::Record;
 use std::net::IpAddr;
 
@@ -19,8 +19,14 @@ pub fn leaders(shared: &Shared, running: &[&Machine]) -> Verdict {
 
 /// Each volume that is led has at least the format that all services know.
 pub fn formats(shared: &Shared, running: &[&Machine]) -> Verdict {
-    let least = running.iter().filter(|it| it.may_lead).map(|it| it.release).min().unwrap_or(LEGACY);
+    if !running.iter().any(|it| it.may_lead) {
+        return Ok(());
+    }
+
     for (image, format) in &shared.formats {
+        let is_file_system = shared.volumes[image].kind == Kind::FileSystem;
+        let counted = running.iter().filter(|it| it.may_lead || (is_file_system && it.nfs.is_some()));
+        let least = counted.map(|it| it.release).min().unwrap_or(LEGACY);
         ensure!(shared.volumes[image].options.stopped || *format >= least, "volume {image} is not migrated");
     }
     Ok(())
