@@ -2,7 +2,7 @@
 
 use files_protocol::Error;
 
-/// An `nfsstat3` (RFC 1813) or `nfsstat4` (RFC 8881). The names are those of the RFCs without `NFS3ERR_` or `NFS4ERR_`.
+/// An `nfsstat3` (RFC 1813) or `nfsstat4` (RFC 8881, 7862 and 8276). The names are those of the RFCs without `NFS3ERR_` or `NFS4ERR_`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Status(pub u32);
 
@@ -72,6 +72,9 @@ impl Status {
     pub const ENCR_ALG_UNSUPP: Self = Self(10079);
     pub const NOT_ONLY_OP: Self = Self(10081);
     pub const WRONG_TYPE: Self = Self(10083);
+    pub const UNION_NOTSUPP: Self = Self(10090);
+    pub const NOXATTR: Self = Self(10095);
+    pub const XATTR2BIG: Self = Self(10096);
 }
 
 impl From<Error> for Status {

@@ -6,7 +6,7 @@ use files_nfs::xdr::{Reader, Writer};
 use files_nfs::{Host, Peer, RECORD_BYTES_MAX, RecordDecoder, Request, Server, operation};
 use files_protocol::{
     Answer, Attr, Body, ClientId, Credentials, Entry, Error, FileKind, FileSystem, Files, Handle, HeldLock,
-    IdempotencyKey, Inode, Lock, LockKind, Op, RecalledChange, Reply, SECOND_FORMAT, Share, SpaceUsage, Time,
+    IdempotencyKey, Inode, Lock, LockKind, Op, RecalledChange, Reply, Share, SpaceUsage, THIRD_FORMAT, Time,
 };
 use placement::files::{Export, FsOptions};
 use reactor::{IoBuf, Mono};
@@ -79,8 +79,11 @@ impl Files for &World {
                 let entry = Entry { cookie: 3, name: vec![b'x'; fate.into()], attr: child };
                 Body::Entries { entries: vec![entry; most as usize], is_end: true }
             }
+            Op::GetXattr { .. } => Body::Bytes(vec![b'x'; files_protocol::XATTR_BYTES_MAX]),
+            Op::ListXattrs => Body::Bytes(b"user.a\0trusted.b\0".repeat(fate.into())),
+            Op::Seek { offset, .. } => Body::Offset(offset),
             Op::Cancel(_) => Body::Applied(fate != 7),
-            Op::Format => Body::Format(SECOND_FORMAT),
+            Op::Format => Body::Format(THIRD_FORMAT),
             Op::Recall(once) => Body::Recalled(vec![RecalledChange {
                 idempotency_key: IdempotencyKey(once.0.map(|byte| byte ^ fate)),
                 is_recent: true,
@@ -185,7 +188,7 @@ impl Client<'_> {
     }
 
     fn compound(&self, xid: u32, count: u32, operations: impl FnOnce(&mut Writer) -> &mut Writer) -> Vec<u8> {
-        self.call(xid, [rpc::NFS, 4, 1], |out| operations(out.words(&[0, 1, count])))
+        self.call(xid, [rpc::NFS, 4, 1], |out| operations(out.words(&[0, 2, count])))
     }
 }
 

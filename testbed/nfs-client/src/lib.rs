@@ -1,7 +1,8 @@
-//! `testbed_nfs_client`: a small blocking client of NFS 3 and 4.1, for tests and the benchmark. It needs no kernel and no privilege.
+//! `testbed_nfs_client`: a small blocking client of NFS 3 and 4, for tests and the benchmark. It needs no kernel and no privilege.
 
 pub mod v3;
 pub mod v4;
+pub mod v4_2;
 
 pub use files_nfs::xdr::{Reader, Writer};
 pub use files_nfs::{Status, operation, procedure, rpc};

@@ -1,4 +1,4 @@
-//! A session of NFSv4.1, with one slot.
+//! A session of NFSv4.1 or 4.2, with one slot.
 
 use crate::operation::*;
 use crate::{Call, Connection, Error, File, PAUSE, Reader, Status, TIMEOUT, Writer, rpc};
@@ -30,33 +30,45 @@ pub struct Session {
     /// The number of the last request.
     pub sequence: u32,
     client: u64,
+    minor: u32,
 }
 
-fn compound(count: u32, operations: impl FnOnce(&mut Writer) -> &mut Writer) -> Call<'static> {
-    Call::new([rpc::NFS, 4, 1], |out| operations(out.bytes(b"").words(&[1, count])))
+fn compound(minor: u32, count: u32, operations: impl FnOnce(&mut Writer) -> &mut Writer) -> Call<'static> {
+    Call::new([rpc::NFS, 4, 1], |out| operations(out.bytes(b"").words(&[minor, count])))
 }
 
 /// The results of the only operation.
 fn alone(
     connection: &mut Connection,
+    minor: u32,
     operation: impl FnOnce(&mut Writer) -> &mut Writer,
 ) -> Result<Vec<u8>, Error> {
-    let mut results = connection.ask(&compound(1, operation))?;
+    let mut results = connection.ask(&compound(minor, 1, operation))?;
     results.array::<16>()?;
     Ok(results.0.to_vec())
 }
 
 impl Session {
     /// Begins as a client that may have something to reclaim. The verifier changes when its host restarts.
-    pub fn resume(mut connection: Connection, owner: &str, verifier: u64) -> Result<Self, Error> {
-        let results = alone(&mut connection, |out| {
+    pub fn resume(connection: Connection, owner: &str, verifier: u64) -> Result<Self, Error> {
+        Self::resume_with_minor(connection, owner, verifier, 1)
+    }
+
+    /// The same with any minor version.
+    pub fn resume_with_minor(
+        mut connection: Connection,
+        owner: &str,
+        verifier: u64,
+        minor: u32,
+    ) -> Result<Self, Error> {
+        let results = alone(&mut connection, minor, |out| {
             out.u32(EXCHANGE_ID).u64(verifier).bytes(owner.as_bytes()).words(&[0; 3])
         })?;
         let results = &mut Reader(&results);
         let (client, sequence, _, _owner) =
             (results.u64()?, results.u32()?, results.array::<16>()?, results.bytes()?);
         let (scope, limits) = (results.bytes()?.to_vec(), [0, 2 << 20, 2 << 20, 4096, 16, 1, 0]);
-        let results = alone(&mut connection, |out| {
+        let results = alone(&mut connection, minor, |out| {
             out.u32(CREATE_SESSION)
                 .u64(client)
                 .words(&[sequence, 0])
@@ -64,7 +76,7 @@ impl Session {
                 .words(&limits)
                 .words(&[0, 0])
         })?;
-        Ok(Self { connection, scope, flags: 0, id: Reader(&results).array()?, sequence: 0, client })
+        Ok(Self { connection, scope, flags: 0, id: Reader(&results).array()?, sequence: 0, client, minor })
     }
 
     /// Begins as one that has not.
@@ -80,14 +92,14 @@ impl Session {
 
     /// As an unmount does.
     pub fn end(mut self) -> Result<(), Error> {
-        alone(&mut self.connection, |out| out.u32(DESTROY_SESSION).raw(&self.id))?;
-        alone(&mut self.connection, |out| out.u32(DESTROY_CLIENTID).u64(self.client)).map(drop)
+        alone(&mut self.connection, self.minor, |out| out.u32(DESTROY_SESSION).raw(&self.id))?;
+        alone(&mut self.connection, self.minor, |out| out.u32(DESTROY_CLIENTID).u64(self.client)).map(drop)
     }
 
     /// The next request: this many operations on a file, or on the top if that is empty.
     pub fn request(&mut self, file: &[u8], count: u32, operations: &[u8]) -> Call<'static> {
         self.sequence += 1;
-        compound(2 + count, |out| {
+        compound(self.minor, 2 + count, |out| {
             out.u32(SEQUENCE).raw(&self.id).words(&[self.sequence, 0, 0, 0]);
             if file.is_empty() { out.u32(PUTROOTFH) } else { out.u32(PUTFH).bytes(file) }.raw(operations)
         })

@@ -2,7 +2,7 @@
 
 use super::lease::LeaseAction;
 use super::state::{Client, StateTable};
-use super::{Compound, NFS4_OPAQUE_LIMIT};
+use super::{Compound, MinorVersion, NFS4_OPAQUE_LIMIT};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, Status, digest, octets};
 use files_protocol::ClientId;
@@ -16,6 +16,7 @@ const LABEL_BYTES_MAX: usize = 128;
 
 const EXCHGID4_FLAG_SUPP_MOVED_REFER: u32 = 0x0000_0001;
 const EXCHGID4_FLAG_SUPP_MOVED_MIGR: u32 = 0x0000_0002;
+const EXCHGID4_FLAG_SUPP_FENCE_OPS: u32 = 0x0000_0004;
 const EXCHGID4_FLAG_BIND_PRINC_STATEID: u32 = 0x0000_0100;
 const EXCHGID4_FLAG_USE_NON_PNFS: u32 = 0x0001_0000;
 const EXCHGID4_FLAG_MASK_PNFS: u32 = 0x0007_0000;
@@ -57,6 +58,10 @@ fn find_for_update(state: &StateTable, new: &Client) -> Result<u64, Status> {
 impl<H: Host> Compound<'_, H> {
     /// Marks all clients at the caller's address, because it has named a session or a client that is not known here.
     pub(super) fn note_unknown_id(&self, state: &mut StateTable) {
+        if self.minor == MinorVersion::V2 {
+            self.caller.peer.is_resuming_v4_2.set(true);
+        }
+
         for client in state.clients.values_mut() {
             if self.is_at_callers_address(client) {
                 client.may_have_moved = true;
@@ -68,14 +73,23 @@ impl<H: Host> Compound<'_, H> {
         client.address.is_some_and(|address| address.ip() == self.caller.peer.remote.ip())
     }
 
-    pub(super) fn exchange_id(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
+    pub(super) async fn exchange_id(
+        &mut self,
+        args: &mut Reader<'_>,
+        out: &mut Writer,
+    ) -> Result<(), Status> {
         let verifier = args.u64()?;
         let owner = args.bytes_up_to(NFS4_OPAQUE_LIMIT)?;
         let flags = args.u32()?;
         let protection = args.up_to(SP4_SSV)?;
 
+        let known_flags = match self.minor {
+            MinorVersion::V1 => EXCHANGE_ID_FLAGS,
+            MinorVersion::V2 => EXCHANGE_ID_FLAGS | EXCHGID4_FLAG_SUPP_FENCE_OPS,
+        };
+
         // Both ways to protect a client's state need Kerberos.
-        if flags & !EXCHANGE_ID_FLAGS != 0 || protection == SP4_MACH_CRED {
+        if flags & !known_flags != 0 || protection == SP4_MACH_CRED {
             return Err(Status::INVAL);
         }
         if protection == SP4_SSV {
@@ -84,6 +98,7 @@ impl<H: Host> Compound<'_, H> {
         args.option(skip_impl_id)?;
 
         self.caller.check_any_export()?;
+        self.check_version_offered().await?;
         let cluster = self.caller.server.host.cluster().ok_or(Status::DELAY)?.to_string();
 
         let state = &mut *self.state();

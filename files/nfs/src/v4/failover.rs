@@ -7,8 +7,8 @@
 use super::Compound;
 use super::lease::LeasedFile;
 use super::operation::{
-    ACCESS, COMMIT, CREATE, GETATTR, GETFH, LINK, LOOKUP, LOOKUPP, OPEN, PUTFH, PUTPUBFH, PUTROOTFH, REMOVE,
-    RENAME, RESTOREFH, SAVEFH, SETATTR, WRITE,
+    ACCESS, COMMIT, CREATE, DEALLOCATE, GETATTR, GETFH, LINK, LOOKUP, LOOKUPP, OPEN, PUTFH, PUTPUBFH,
+    PUTROOTFH, REMOVE, REMOVEXATTR, RENAME, RESTOREFH, SAVEFH, SETATTR, SETXATTR, WRITE,
 };
 use super::session::RequestId;
 use crate::xdr::Writer;
@@ -51,6 +51,7 @@ impl DeadSession {
         match opcode {
             PUTFH | PUTPUBFH | PUTROOTFH | GETFH | SAVEFH | RESTOREFH => true,
             CREATE | LINK | REMOVE | RENAME | SETATTR | OPEN | WRITE => true,
+            DEALLOCATE | SETXATTR | REMOVEXATTR => true,
             ACCESS | COMMIT | GETATTR | LOOKUP | LOOKUPP => self.cache_this || self.was_executed,
             _ => false,
         }

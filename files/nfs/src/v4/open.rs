@@ -9,6 +9,7 @@ use super::share::{
 };
 use super::state::{ByteRange, Grant, GrantKind};
 use super::stateid::{GrantId, StateId};
+use super::version::MinorVersion;
 use super::{Compound, FileContext, NFS4_OPAQUE_LIMIT};
 use crate::caller::{ACCESS_EXECUTE, ACCESS_READ, new_file};
 use crate::xdr::{Reader, Writer};
@@ -94,7 +95,7 @@ fn read_share(args: &mut Reader<'_>) -> Result<ShareArgs, Status> {
     })
 }
 
-fn read_create_how(args: &mut Reader<'_>) -> Result<CreateHow, Status> {
+fn read_create_how(args: &mut Reader<'_>, minor: MinorVersion) -> Result<CreateHow, Status> {
     let mode = args.u32()?;
     let existing = match mode {
         UNCHECKED4 => IfExists::Use,
@@ -103,7 +104,7 @@ fn read_create_how(args: &mut Reader<'_>) -> Result<CreateHow, Status> {
         _ => return Err(Status::BADXDR),
     };
 
-    let attrs = if mode == EXCLUSIVE4 { NewAttrs::default() } else { read_new_attrs(args)? };
+    let attrs = if mode == EXCLUSIVE4 { NewAttrs::default() } else { read_new_attrs(args, minor)? };
     Ok(CreateHow { existing, attrs })
 }
 
@@ -155,7 +156,7 @@ impl<'a, H: Host> Compound<'a, H> {
         let ShareArgs { share, wanted_delegation } = read_share(args)?;
         let _clientid = args.u64()?;
         let owner = args.bytes_up_to(NFS4_OPAQUE_LIMIT)?;
-        let create_how = args.option(read_create_how)?;
+        let create_how = args.option(|args| read_create_how(args, self.minor))?;
         let claim = read_claim(args)?;
 
         self.require_current()?;

@@ -122,9 +122,11 @@ impl<H: Host> SlotGuard<'_, H> {
         self.limits.check_reply_size(record_bytes, self.cache_this)
     }
 
-    /// Frees the slot, and caches the reply from `results_offset` on if the client has asked for that.
-    pub(super) fn complete(mut self, reply: &Writer, results_offset: usize) {
-        let replay = if self.cache_this {
+    /// Frees the slot, and caches the reply from `results_offset` on if the client has asked for that. The reply to a change
+    /// is cached unasked if it fits: Linux does not ask with DEALLOCATE, and would send it again as a new request.
+    pub(super) fn complete(mut self, reply: &Writer, results_offset: usize, has_changed: bool) {
+        let fits = self.limits.check_reply_size(reply.size(), true).is_ok();
+        let replay = if self.cache_this || (has_changed && fits) {
             Replay::Cached(reply.to_vec().split_off(results_offset))
         } else {
             Replay::Uncached

@@ -1,4 +1,4 @@
-//! A gateway's NFSv4.1 state: its clients, with their sessions, leases, opens and locks.
+//! A gateway's NFSv4 state: its clients, with their sessions, leases, opens and locks.
 
 use super::Replay;
 use super::lease::{LeaseAction, LeaseTask, NO_LEASE};
@@ -222,6 +222,8 @@ pub(super) struct Session {
 #[derive(Default)]
 pub(crate) struct StateTable {
     seed: u128,
+    /// All services are known to have NFSv4.2.
+    pub(super) offers_v4_2: bool,
     /// Counts up, for whatever needs an order or a fresh number.
     pub(super) serial: u64,
     /// The clients, by clientid.
