@@ -159,8 +159,8 @@ impl<'a> Run<'a> {
         if nfs_tests.iter().any(|test| test.starts_with(CHECKER)) {
             programs::keep(&built.program(CHECKER)?, &bin)?;
         }
-        if nfs_tests.iter().any(|test| !test.starts_with(CHECKER)) {
-            for name in ["pjdfstest", "fsx"] {
+        for name in ["pjdfstest", "fsx"] {
+            if nfs_tests.iter().any(|test| test.ends_with(name)) {
                 let missing = || GuestError::Missing(format!("{name} (`cargo install {name}`)"));
                 programs::keep(&program::find(name).ok_or_else(missing)?, &bin)?;
             }

@@ -241,6 +241,12 @@ pub const TESTS: &[Test] = &[
         run: |context| nfs::run(context, "locks"),
     },
     Test {
+        name: "nfs42_is_the_default_and_has_xattrs_and_holes",
+        about: "only by name: mounts without a version, also while gateways die with changes",
+        phases: NFS,
+        run: |context| nfs::run(context, "default_version"),
+    },
+    Test {
         name: "nfs3_makes_changes_once",
         about: "only by name: a gateway of NFS 3 dies with changes that the leader then makes",
         phases: NFS,
