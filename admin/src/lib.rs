@@ -30,6 +30,7 @@ pub mod operations;
 mod pg_capacity;
 pub mod plan;
 pub mod rates;
+pub mod repair_lock;
 pub mod restored;
 pub mod retirement;
 pub mod salvage;

@@ -26,6 +26,7 @@ mod identity;
 mod inputs;
 mod leader;
 pub mod lost;
+pub mod page;
 pub mod repair;
 mod replies;
 mod space;

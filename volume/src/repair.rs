@@ -9,9 +9,9 @@ mod salvage;
 mod source;
 mod target;
 
+pub use crate::page::{self, Value};
 pub use rebuild::{Rebuild, overlaps};
 pub use salvage::Salvaged;
-pub use salvage::page::{self, Value};
 
 use crate::disk::is_blank;
 use crate::{Contents, Device, Range, Result, WallTime};

@@ -11,13 +11,14 @@ use admin::cluster::Cluster;
 use admin::context::{Context, ProgressEvent};
 use admin::data::stream::lost::bar_older_programs;
 use admin::data::stream::source::{hold_number, take_snapshot_for, take_temporary};
-use admin::files::repairs::{RepairLock, SNAPSHOT_PREFIX, is_repair_snapshot};
+use admin::files::repairs::{SNAPSHOT_PREFIX, is_repair_snapshot};
 use admin::files::{display_name, start_command, strip_volume_prefix};
 use admin::operations::files::{BACKUP_CHANGES, stop};
 use admin::operations::{
     ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, fields, require,
 };
 use admin::plan::Plan;
+use admin::repair_lock::RepairLock;
 use admin::state::ClusterState;
 use admin::units::ByteSize;
 use admin::words::dated_name;

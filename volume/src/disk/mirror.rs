@@ -11,7 +11,7 @@ use super::log::{
     FRAME_SALT, HEADER_BYTES, HEADER_CHECKSUM, HEADER_SALT, blocks_of, checksum, field, writes_of,
 };
 use super::{DATABASE_AT, Disk, IN_HEADER_DATABASE_SIZE_OFFSET, LOG_AT, LOG_BYTES_MAX, MIRROR_AT, is_blank};
-use crate::repair::page::word_at;
+use crate::page::word_at;
 use crate::{Fault, Io};
 use std::collections::BTreeMap;
 use wire::BLOCK_BYTES;

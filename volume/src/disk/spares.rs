@@ -5,7 +5,7 @@
 
 use super::log::{HEADER_SALT, field, writes_of};
 use super::{Disk, OpenMode, SPARES_AT, address_of, is_blank, writes_of_blocks};
-use crate::repair::page::{BtreePage, word_at};
+use crate::page::{BtreePage, word_at};
 use crate::{Fault, Io};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wire::{BLOCK_BYTES, OBJECT_BYTES, block_crc};

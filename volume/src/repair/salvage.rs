@@ -7,16 +7,15 @@
 
 pub(crate) mod blocks;
 mod log;
-pub mod page;
 mod pager;
 mod shape;
 
 use crate::identity::was_log_filled;
+use crate::page::{Trunk, Value};
 use crate::repair::{Damage, Progress, Rules};
 use crate::{Device, Result};
 use blocks::Blocks;
 use log::{AtGap, Log};
-use page::{Trunk, Value};
 use pager::{Node, Pager, Record, SHADOW};
 use shape::{SCHEMA_TABLE, Shape};
 use std::cell::RefCell;

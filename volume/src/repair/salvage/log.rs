@@ -4,9 +4,9 @@
 //! changed an unknown page: from then on any page may be outdated.
 
 use super::blocks::{Blocks, is_end, suspects};
-use super::page::word_at;
 use crate::disk::log::{FRAME_BYTES, FRAME_HEADER_BYTES, blocks_of, checksum};
 use crate::disk::{LOG_AT, LOG_BYTES_MAX, is_blank};
+use crate::page::word_at;
 use crate::{Device, Result};
 use std::collections::BTreeMap;
 use std::ops::Range;

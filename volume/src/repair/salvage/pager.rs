@@ -2,9 +2,9 @@
 
 use super::blocks::{Blocks, is_end, suspects};
 use super::log::{Log, Version};
-use super::page::{BtreePage, Payload, Value, decode_record, word_at};
 use crate::chunks::{CHUNK_PAGES, ChunkCache};
 use crate::disk::{DATABASE_AT, IN_HEADER_DATABASE_SIZE_OFFSET, is_blank};
+use crate::page::{BtreePage, Payload, Value, decode_record, word_at};
 use crate::{Device, Result};
 use std::collections::BTreeMap;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};

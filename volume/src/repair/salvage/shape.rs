@@ -1,7 +1,7 @@
 //! What the rows of each table and index look like. It is taken from a new database, since the damaged one may have lost its schema.
 
-use super::page::Value;
 use super::pager::Record;
+use crate::page::Value;
 use crate::{Completion, Contents, Database, Device, Io, Result};
 
 pub(super) const SCHEMA_TABLE: &str = "sqlite_schema";

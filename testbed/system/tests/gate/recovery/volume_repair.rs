@@ -2,7 +2,7 @@
 
 use super::volume_rescue::Rescued;
 use admin::data::stream::source::take_snapshot_for;
-use admin::files::repairs::RepairLock;
+use admin::repair_lock::RepairLock;
 use demo::fleet::send_signal;
 use drystone::OpenMode;
 use meta::txn::edit::SnapshotPurpose;
