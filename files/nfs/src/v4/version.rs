@@ -53,13 +53,15 @@ impl<H: Host> Compound<'_, H> {
         Ok(())
     }
 
-    /// Asks all leaders at once, since any of them may be absent. If none answers in time, the client is told to try later.
+    /// Asks the leaders of the caller's exports at once, since any may be absent. If none answers in time, the client is told to try later.
     async fn require_third_format(&self) -> Result<(), Status> {
         let host = &self.caller.server.host;
         let credentials = Credentials::default();
         let ask = |image| Box::pin(host.files().call(&credentials, Handle::root(image), Op::Format));
 
-        let mut calls: Vec<_> = self.caller.file_systems()?.iter().map(|fs| ask(fs.image)).collect();
+        let file_systems = self.caller.file_systems()?;
+        let exported = file_systems.iter().filter(|fs| self.caller.peer.check_admitted(fs).is_ok());
+        let mut calls: Vec<_> = exported.map(|fs| ask(fs.image)).collect();
         let mut timeout = pin!(host.sleep(FORMAT_TIMEOUT_MS));
         let mut result = Err(Status::DELAY);
 
