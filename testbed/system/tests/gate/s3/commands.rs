@@ -314,6 +314,9 @@ fn status_names_a_port_in_use_and_a_quota_and_a_full_pool_lets_keys_and_buckets_
     });
     client.block_on(async |store| delete(&store, id, "first").await).unwrap();
     script(cluster, "s3 key rm owner; s3 bucket rm one --with-objects");
+    // A full pool takes no new key or bucket, and the deleted objects are freed in the background.
+    let creates_key = || cluster.command(&words("s3 key create probe")).output().unwrap().status.success();
+    wait_until("room for a key", creates_key);
     let id = client.block_on(async |store| bucket(&store, "two").await);
     wait_until("room", || client.block_on(async |store| put(&store, id, "new", &bytes).await).is_ok());
     assert_eq!(cluster.data("s3 check")["objects"], 1);
