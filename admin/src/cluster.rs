@@ -32,6 +32,8 @@ use wire::{ClusterId, ImageId, PoolId, Revision};
 
 /// Port of the control core when the configuration names none.
 pub const DEFAULT_CONTROL_PORT: u16 = 7700;
+/// Port of a node's pages when the configuration names none.
+pub const DEFAULT_HTTP_PORT: u16 = 7780;
 /// The longest sleep in one poll of the client. Any event ends it earlier.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a copy of the metadata may lag behind a change. This is longer than a client takes to find another node.
@@ -177,9 +179,19 @@ impl Cluster {
         }
     }
 
+    /// The name from `cluster rename`. It is only for display, so a value that is no text counts as none.
+    pub fn name(&mut self) -> Result<Option<String>, Error> {
+        Ok(self.item(meta::CLUSTER_NAME)?.and_then(|item| decode(&item).ok()))
+    }
+
     /// The only lease that a restricted key may keep.
     pub(crate) fn own_lease(&self) -> u64 {
         self.client.session().0
+    }
+
+    /// Has the audit trail record the address of the API's caller with the following changes.
+    pub fn set_caller(&mut self, caller: Option<IpAddr>) {
+        self.client.set_caller(caller);
     }
 
     /// Makes every wait fail from the moment that `flag` is set.

@@ -7,6 +7,7 @@ mod clocks;
 mod notes;
 pub mod probes;
 mod problems;
+pub mod sightings;
 
 use crate::Error;
 use crate::access::AccessStatus;
@@ -60,6 +61,9 @@ pub struct NodeStatus {
     pub control: SocketAddr,
     /// Whether the node is up.
     pub up: bool,
+    /// When the answering service last saw a node that is down, in milliseconds since 1970. Absent if it never has.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub down_since_ms: Option<u64>,
     /// Whether the node has been down for so long that data is placed without it.
     pub out: bool,
     /// What the node is drained of. Null if it is not drained.
@@ -93,6 +97,7 @@ impl NodeStatus {
             host: node.host.clone(),
             control: node.control,
             up: state.is_up(node.id),
+            down_since_ms: None,
             out: state.view.out().contains(&node.id),
             drain: state.view.drains().get(&node.id).map(|drain| drain.scope),
             version: node.version.clone(),
@@ -240,6 +245,9 @@ impl PgSummary {
 pub struct ClusterStatus {
     /// The cluster's ID.
     pub cluster: ClusterId,
+    /// The cluster's name. Absent if it has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// The severity of the worst problem.
     pub health: Health,
     /// Why the health is not `ok`, one sentence for each problem. A long list is cut off, and ends with a count of the rest.
@@ -291,7 +299,7 @@ impl ClusterStatus {
         })?;
 
         let restore = restored::read_unconfirmed(cluster)?;
-        Ok(Self::new(id, &state, restore.as_ref(), &recently_active))
+        Ok(Self { name: cluster.name()?, ..Self::new(id, &state, restore.as_ref(), &recently_active) })
     }
 
     /// Reads the status for a caller that polls, without waiting. An inactive placement group that an earlier call has recorded
@@ -307,7 +315,7 @@ impl ClusterStatus {
 
         let restore = restored::read_unconfirmed(cluster)?;
         let recently_active = recent.0.keys().copied().collect();
-        Ok(Self::new(id, &state, restore.as_ref(), &recently_active))
+        Ok(Self { name: cluster.name()?, ..Self::new(id, &state, restore.as_ref(), &recently_active) })
     }
 
     fn new(
@@ -336,6 +344,7 @@ impl ClusterStatus {
 
         let mut status = Self {
             cluster,
+            name: None,
             health: Health::Ok,
             problems: Vec::new(),
             image_problems: state.image_problems(),

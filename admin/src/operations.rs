@@ -8,6 +8,7 @@
 //! What the metadata can tell is checked in the transaction; who has an image open is asked of the nodes.
 
 pub mod clone;
+pub mod cluster_name;
 mod cost;
 mod definition;
 pub mod disk;
@@ -16,12 +17,14 @@ pub mod fields;
 pub mod files;
 pub mod image;
 pub mod import;
+pub mod io_limits;
 pub mod join;
 pub mod key;
 pub mod layout;
 mod names_pool;
 pub mod node;
 pub mod pool;
+pub mod quota_settings;
 pub mod raw;
 pub mod relocate;
 pub mod repair;
@@ -47,7 +50,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use wire::ImageId;
-use wire::access::KeyRole;
+use wire::access::{KeyRole, Rights};
 
 pub use definition::{Definition, Fields, Flow, Request, Response};
 
@@ -71,6 +74,7 @@ pub fn definitions() -> impl Iterator<Item = &'static Definition> {
         scrub::OPERATIONS,
         repair::OPERATIONS,
         settings::OPERATIONS,
+        cluster_name::OPERATIONS,
         raw::OPERATIONS,
         voters::OPERATIONS,
         files::OPERATIONS,
@@ -158,24 +162,41 @@ pub enum RequiredRole {
     Administrator,
     /// A user's that is not read-only.
     User,
+    /// A user's or a client's that is not read-only.
+    Client,
     /// Any user's.
     Reader,
+    /// Any user's or client's.
+    ClientReader,
     /// A monitor's too, as it may only show something.
     Anyone,
 }
 
 impl RequiredRole {
+    /// Why a key with these rights may not run the operation.
+    fn objection(self, rights: &Rights) -> Option<&'static str> {
+        match (self, rights.role) {
+            (_, KeyRole::Admin) | (Self::Anyone, _) => None,
+            (Self::Administrator, _) => Some("it takes an administrator's key"),
+            (_, KeyRole::Monitor) => Some("it is a monitor's"),
+            (Self::Reader | Self::ClientReader, KeyRole::User) | (Self::ClientReader, KeyRole::Client) => {
+                None
+            }
+            (Self::User | Self::Reader, KeyRole::Client) => Some(meta::rights::CLIENT_DENIED),
+            (Self::User | Self::Client, _) => rights.read_only.then_some("it is read-only"),
+        }
+    }
+
+    pub fn allows(self, rights: &Rights) -> bool {
+        self.objection(rights).is_none()
+    }
+
     /// Refuses a caller whose key has a lesser role.
     pub fn check(self, cluster: &mut Cluster) -> Result<(), Error> {
-        let rights = cluster.rights()?;
-        let why = match (self, rights.role) {
-            (_, KeyRole::Admin) | (Self::Anyone, _) | (Self::Reader, KeyRole::User) => return Ok(()),
-            (Self::User, KeyRole::User) if !rights.read_only => return Ok(()),
-            (Self::Administrator, _) => "it takes an administrator's key",
-            (_, KeyRole::User) => "it is read-only",
-            _ => "it is a monitor's",
-        };
-        Err(AdminError::Denied(format!("do that: {why}")).into())
+        match self.objection(&cluster.rights()?) {
+            Some(why) => Err(AdminError::Denied(format!("do that: {why}")).into()),
+            None => Ok(()),
+        }
     }
 }
 

@@ -66,6 +66,9 @@ pub(crate) struct ApiError {
     #[serde(skip)]
     pub status: StatusCode,
     pub error: ErrorReport,
+    /// The state of each node, if the cluster does not answer. Only administrators and monitors get it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub findings: Vec<String>,
 }
 
 impl ApiError {
@@ -134,7 +137,7 @@ impl From<ErrorReport> for ApiError {
             Kind::Unreachable => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self { status, error }
+        Self { status, error, findings: Vec::new() }
     }
 }
 

@@ -177,7 +177,7 @@ async fn issue_link(service: &Service, page_url: &str, request: &[u8]) -> Result
         return Err(ApiError::invalid("it serves another cluster"));
     }
 
-    let token = service.sessions.borrow_mut().issue(TokenKind::Link, key, Instant::now())?;
+    let token = service.sessions.local().issue(TokenKind::Link, key, Instant::now())?;
     Ok(LoginLink {
         url: format!("{page_url}/#login={token}"),
         expires_s: LINK_LIFETIME.as_secs(),

@@ -102,7 +102,7 @@ fn route_parameters(route: &Route) -> Vec<Value> {
         all.push(shared_parameter("dry_run"));
     }
     if flow == Some(Flow::Nowhere) {
-        all.extend(["wait", "seal", "Idempotency-Key"].map(shared_parameter));
+        all.extend(["wait", "as_task", "seal", "Idempotency-Key"].map(shared_parameter));
     }
     all
 }
@@ -117,6 +117,10 @@ fn request_body(route: &Route) -> Value {
 }
 
 fn success_response(route: &Route, generator: &mut SchemaGenerator) -> Value {
+    if matches!(route.action, Action::Download) {
+        return json!({ "description": "The data.", "content": { "application/octet-stream": binary_content() } });
+    }
+
     let reply = (route.reply)(generator).to_value();
     let Some(flow) = flow_of(route) else {
         let schema = if order_of(route).is_some() { page_of(&reply) } else { reply };
@@ -157,6 +161,9 @@ fn path_item(route: &Route, generator: &mut SchemaGenerator) -> Value {
     if matches!(route.action, Action::Own(ServiceRoute::Login | ServiceRoute::Logout)) {
         operation["security"] = json!([{}, { "key": [] }]);
     }
+    if matches!(route.action, Action::Download) {
+        operation["security"] = json!([]);
+    }
 
     if !route.is_post() {
         return json!({ "get": operation });
@@ -178,7 +185,61 @@ fn allow_unknown_fields(schema: &mut Value) {
     }
 }
 
-pub(crate) fn document(routes: &[Route]) -> Value {
+/// Rewrites each `oneOf` of string constants, which schemars makes of documented variants, as an `enum`. Generators of clients
+/// fail on the former. The variants' descriptions move into that of the whole.
+fn simplify_enums(schema: &mut Value) {
+    match schema {
+        Value::Array(all) => all.iter_mut().for_each(simplify_enums),
+        Value::Object(all) => all.values_mut().for_each(simplify_enums),
+        _ => {}
+    }
+
+    let Some(variants) = schema["oneOf"].as_array() else { return };
+    let mut values = Vec::new();
+    let mut lines = Vec::from_iter(schema["description"].as_str().map(str::to_owned));
+    for variant in variants {
+        match (&variant["const"], &variant["enum"]) {
+            (Value::String(value), _) => {
+                values.push(json!(value));
+                lines.extend(variant["description"].as_str().map(|text| format!("- `{value}`: {text}")));
+            }
+            (_, Value::Array(all)) if variant["type"] == "string" => values.extend_from_slice(all),
+            _ => return,
+        }
+    }
+
+    if let Some(keywords) = schema.as_object_mut() {
+        keywords.remove("oneOf");
+    }
+    schema["type"] = "string".into();
+    schema["enum"] = values.into();
+    schema["description"] = lines.join("\n").into();
+}
+
+/// Gives each route and each schema a line.
+fn format_lines(value: &Value, depth: usize) -> String {
+    const DEPTH_OF_SCHEMAS: usize = 3;
+    let Some(all) = value.as_object().filter(|_| depth < DEPTH_OF_SCHEMAS) else { return value.to_string() };
+
+    let indent = "  ".repeat(depth);
+    let mut lines = Vec::new();
+    for (name, value) in all {
+        let text = if name.starts_with('/') { value.to_string() } else { format_lines(value, depth + 1) };
+        lines.push(format!("{indent}  {name:?}: {text}"));
+    }
+    format!("{{\n{}\n{indent}}}", lines.join(",\n"))
+}
+
+/// The document as it is served and committed.
+pub(crate) fn text(routes: &[Route]) -> String {
+    // Generated clients decode a response by its first media type. That has to be the data, but a `Value` sorts its keys.
+    let plan = r##""application/json":{"schema":{"$ref":"#/components/schemas/DryRun"}}"##;
+    let data = format!(r#""application/octet-stream":{}"#, binary_content());
+
+    format_lines(&document(routes), 0).replace(&format!("{plan},{data}"), &format!("{data},{plan}")) + "\n"
+}
+
+fn document(routes: &[Route]) -> Value {
     let mut settings = SchemaSettings::draft2020_12().for_serialize();
     settings.definitions_path = "/components/schemas".into();
     let generator = &mut settings.into_generator();
@@ -195,13 +256,15 @@ pub(crate) fn document(routes: &[Route]) -> Value {
 
     let key =
         json!({ "type": "http", "scheme": "bearer", "description": "A key of the cluster, or a session." });
-    json!({
+    let mut document = json!({
         "openapi": "3.1.0",
         "info": { "title": "Drystone", "version": "1", "description": "The API of `drystone serve`. docs/reference/api.md explains it." },
         "security": [{ "key": [] }],
         "paths": paths,
         "components": { "schemas": schemas, "responses": responses, "parameters": shared_parameters(), "securitySchemes": { "key": key } },
-    })
+    });
+    simplify_enums(&mut document);
+    document
 }
 
 fn shared_responses(generator: &mut SchemaGenerator) -> Value {

@@ -12,10 +12,9 @@ use admin::operations::{key, pool, trash};
 use admin::state::ClusterState;
 use admin::units::Seconds;
 use admin::users::QueryScope;
-use admin_volumes::{access_keys, buckets, locks, quota};
+use admin_volumes::{access_keys, buckets, locks, objects, quota};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use std::sync::PoisonError;
 
 /// How long the nodes may take to count all images. It is shorter than the timeout of a read.
 const USAGE_LIMIT: Seconds = Seconds(25);
@@ -132,8 +131,7 @@ impl ExplainQuery {
 fn cluster_routes() -> Vec<Route> {
     vec![
         Route::read("status", "The cluster's health.", |context, NoFields {}| {
-            let mut recent_health = context.recent_health.lock().unwrap_or_else(PoisonError::into_inner);
-            ClusterStatus::poll(context.cluster, &mut recent_health)
+            context.status.read(context.cluster)
         }),
         Route::read(
             "explain",
@@ -184,6 +182,9 @@ fn cluster_routes() -> Vec<Route> {
             |cluster, NoFields {}| key::list(cluster, &Unattended),
         )
         .costly(),
+        Route::read("usage/tenants", "What keys and pools use, and their quotas.", |context, NoFields {}| {
+            admin::quotas::usage(context.cluster)
+        }),
         Route::read("settings", "Flags and thresholds.", |context, NoFields {}| context.cluster.settings()),
         Route::read("voters", "The nodes that keep the metadata.", |context, NoFields {}| {
             listings::voters(context.cluster)
@@ -287,6 +288,9 @@ fn volume_routes() -> Vec<Route> {
             |context, BucketQuery { store, name }| buckets::info(context.cluster, store.as_deref(), &name),
         )
         .costly(),
+        Route::read("objects", "The folders and objects in a bucket.", |context, query| {
+            objects::list(context.cluster, query)
+        }),
         Route::list(
             "access-keys",
             "The access keys of a store, without their secrets.",

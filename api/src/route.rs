@@ -36,7 +36,7 @@ pub(crate) enum Completion {
 }
 
 /// Parses a request's fields into the work that runs it. The outcome's notes go to the context.
-fn prepare(operation: &Definition, fields: &Fields) -> Result<Work<Completion>, Error> {
+pub(crate) fn prepare(operation: &Definition, fields: &Fields) -> Result<Work<Completion>, Error> {
     let request = parse_with(operation.parse, fields)?;
 
     Ok(Box::new(move |cluster, context| match request(cluster, context)? {
@@ -73,6 +73,8 @@ pub(crate) enum Action {
     Instant(Instant),
     Change(Change),
     Own(ServiceRoute),
+    DownloadTicket,
+    Download,
 }
 
 /// The routes about the service itself.
@@ -183,6 +185,7 @@ impl Route {
         matches!(
             self.action,
             Action::Change(_)
+                | Action::DownloadTicket
                 | Action::Own(ServiceRoute::Login | ServiceRoute::Logout | ServiceRoute::Cancel)
         )
     }

@@ -1,5 +1,6 @@
 //! All routes, and what those about the service itself take and answer.
 
+use crate::downloads::{DownloadQuery, DownloadTicket};
 use crate::paging::ListingFields;
 use crate::reads;
 use crate::route::{Action, NoFields, Route, ServiceRoute};
@@ -7,6 +8,7 @@ use crate::tasks::TaskStatus;
 use crate::viewer::CallerIdentity;
 use admin::operations::Done;
 use admin::plan::Plan;
+use admin_volumes::objects;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +29,9 @@ pub(crate) struct RunOptions {
     /// Seconds after which the answer is a task: 5 by default. With 0 it always is.
     #[schemars(range(max = WAIT_MAX_S))]
     pub wait: Option<u64>,
+    /// Answer the task also if it has ended within `wait`. It then has the result or the error, the text and the notes.
+    #[serde(default)]
+    pub as_task: bool,
     /// The seal of a dry run. The change then fails as `busy` if a name has come to mean another image or snapshot, or an image has another size.
     pub seal: Option<String>,
 }
@@ -88,6 +93,16 @@ pub(crate) fn all() -> Vec<Route> {
             "tasks/own/{id}/cancel",
             "Does what Ctrl-C does to the command.",
             Action::Own(ServiceRoute::Cancel),
+        ),
+        Route::new::<objects::Get, DownloadTicket>(
+            "download/ticket",
+            "Makes a short-lived URL at which a browser can download an object.",
+            Action::DownloadTicket,
+        ),
+        Route::new::<DownloadQuery, ()>(
+            "download",
+            "Answers an object's data as an attachment, for a ticket.",
+            Action::Download,
         ),
     ];
 

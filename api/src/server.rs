@@ -258,6 +258,7 @@ async fn sweep_periodically(service: Rc<Service>) {
     loop {
         sleep(SWEEP_INTERVAL).await;
         service.sweep();
+        service.sessions.maintain(service.own_contact()).await;
     }
 }
 

@@ -2,26 +2,30 @@
 
 use crate::answer::ApiError;
 use crate::answers::{ReadCache, ReadOutput};
-use crate::sessions::{Digest, Sessions};
+use crate::outage::OutageProbe;
+use crate::sessions::Digest;
+use crate::shared_sessions::SharedSessions;
+use crate::status::{StatusMemory, StatusReader};
 use crate::tasks::{Idempotency, Task, TaskContext, TaskControl, TaskResult, Tasks};
-use crate::viewer::{KeyView, MirrorScope, Viewer, connect_with_timeout};
+use crate::viewer::{KeyView, MirrorScope, Viewer, connect_with_timeout, key_name};
+use crate::workers::{PermitPools, acquire, semaphore, spawn_worker};
 use admin::cluster::names::look_in_trash;
 use admin::cluster::{Cluster, Contact};
 use admin::context::Context;
-use admin::health::RecentlyActivePgs;
 use admin::rates::Sampler;
 use admin::{Error, Kind};
 use drystone::KeySource;
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, timeout};
-use wire::access::Key;
+use wire::access::{Key, KeyRole};
 
 // How many operations and reads may run at a time.
 const CHANGES_PER_KEY_MAX: usize = 16;
@@ -37,8 +41,6 @@ const CHECKS_MAX: usize = 4;
 const ACCEPTED_MAX: usize = 4096;
 /// How long a viewer stays without a request.
 const VIEWER_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long work waits for a permit.
-const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a read or a dry run may take.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -49,8 +51,7 @@ pub(crate) type Work<T> = Box<dyn FnOnce(&mut Cluster, &dyn Context) -> Result<T
 pub(crate) struct ReadContext<'a> {
     /// A client with the caller's key, which reads the metadata from the service's copy.
     pub cluster: &'a mut Cluster,
-    /// What earlier reads of the status have seen.
-    pub recent_health: &'a Mutex<RecentlyActivePgs>,
+    pub status: StatusReader,
 }
 
 /// A change that is ready to be started as a task.
@@ -58,6 +59,8 @@ pub(crate) struct NewTask {
     /// The path of the change's route.
     pub operation: &'static str,
     pub idempotency: Option<Idempotency>,
+    /// The address that the request came from, for the audit trail.
+    pub peer: IpAddr,
     /// The task's end of the pipe from the request's body, or to the response's.
     pub pipe: Option<File>,
     pub work: Work<TaskResult>,
@@ -72,7 +75,7 @@ pub(crate) struct DryRunOutput<T> {
 struct KeyState {
     viewer: Viewer,
     cache: ReadCache,
-    recent_health: Arc<Mutex<RecentlyActivePgs>>,
+    status_memory: Arc<Mutex<StatusMemory>>,
     reads: Arc<Semaphore>,
     last_used: Cell<Instant>,
 }
@@ -86,60 +89,38 @@ pub(crate) struct Caller {
     state: Rc<KeyState>,
 }
 
+impl Caller {
+    pub fn role(&self) -> KeyRole {
+        self.view.identity.rights.role
+    }
+}
+
 pub(crate) struct Service {
-    pub sessions: RefCell<Sessions>,
+    pub sessions: SharedSessions,
     pub tasks: RefCell<Tasks>,
     pub sampler: Sampler,
-    /// How to reach the cluster. It holds no key.
-    contact: Contact,
+    outage: OutageProbe,
+    /// How the service itself reaches the cluster. No request runs with its key.
+    own: Contact,
     /// The addresses of nodes that were up recently. Those that the service was started with may be gone.
     live_nodes: RefCell<Option<String>>,
     active_keys: RefCell<BTreeMap<Digest, Rc<KeyState>>>,
-    accepted_keys: RefCell<BTreeSet<Digest>>,
+    /// The role that each key had when it was last accepted.
+    accepted_keys: RefCell<BTreeMap<Digest, KeyRole>>,
     /// New keys have permits of their own, so that a flood of wrong ones cannot lock out the accepted ones.
     new_key_checks: Arc<Semaphore>,
     accepted_key_checks: Arc<Semaphore>,
-    reads: Arc<Semaphore>,
-    changes: Arc<Semaphore>,
+    reads: PermitPools,
+    changes: PermitPools,
     changes_by_key: RefCell<BTreeMap<Digest, Arc<Semaphore>>>,
     /// When the last change ended. Nothing that was read before then is served again.
     last_change: Cell<Instant>,
-}
-
-fn semaphore(permits: usize) -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(permits))
-}
-
-async fn acquire(semaphore: &Arc<Semaphore>, what: &str) -> Result<OwnedSemaphorePermit, ApiError> {
-    match timeout(PERMIT_TIMEOUT, semaphore.clone().acquire_owned()).await {
-        Ok(Ok(permit)) => Ok(permit),
-        _ => Err(ApiError::overloaded(what)),
-    }
 }
 
 /// The right to run one worker thread.
 struct WorkerPermits {
     _of_key: OwnedSemaphorePermit,
     _of_service: OwnedSemaphorePermit,
-}
-
-/// Starts a thread at once. It holds the permits until its work ends, even if the returned future is dropped.
-fn spawn_worker<T: Send + 'static>(
-    permits: WorkerPermits,
-    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
-) -> impl Future<Output = Result<T, ApiError>> {
-    let (sender, receiver) = oneshot::channel();
-    let started = support_os::process::spawn_thread("api-work", move || {
-        let result = work().map_err(ApiError::from);
-        drop(permits);
-        // The request may have stopped waiting.
-        let _ = sender.send(result);
-    });
-
-    async move {
-        started.map_err(Error::from)?;
-        receiver.await.map_err(|_| ApiError::internal())?
-    }
 }
 
 /// Cancels work when nobody waits for it any more.
@@ -173,32 +154,37 @@ fn run_operation<T>(contact: &Contact, context: &TaskContext, work: Work<T>) -> 
 }
 
 impl Service {
-    /// `own` is how the service itself reaches the cluster. No request gets its key or its token.
     pub fn new(own: &Contact, sampler: Sampler) -> Self {
         Self {
-            sessions: RefCell::default(),
+            sessions: SharedSessions::new(),
             tasks: RefCell::default(),
             sampler,
-            contact: Contact { key: KeySource::none(), metrics_token: None, ..own.clone() },
+            outage: OutageProbe::default(),
+            own: own.clone(),
             live_nodes: RefCell::default(),
             active_keys: RefCell::default(),
             accepted_keys: RefCell::default(),
             new_key_checks: semaphore(CHECKS_MAX),
             accepted_key_checks: semaphore(CHECKS_MAX),
-            reads: semaphore(READS_MAX),
-            changes: semaphore(CHANGES_MAX),
+            reads: PermitPools::new(READS_MAX),
+            changes: PermitPools::new(CHANGES_MAX),
             changes_by_key: RefCell::default(),
             last_change: Cell::new(Instant::now()),
         }
     }
 
     fn contact(&self, key: Option<Key>, nodes: Option<String>) -> Contact {
-        let cluster = nodes.or(self.contact.cluster.clone());
+        let cluster = nodes.or(self.own.cluster.clone());
         let key = match key {
             Some(key) => KeySource::key(key),
             None => KeySource::none(),
         };
-        Contact { cluster, key, ..self.contact.clone() }
+        Contact { cluster, key, transport: self.own.transport, metrics_token: None }
+    }
+
+    /// For the service's own work.
+    pub fn own_contact(&self) -> Contact {
+        Contact { cluster: Some(self.known_nodes()), ..self.own.clone() }
     }
 
     fn contact_of(&self, caller: &Caller) -> Contact {
@@ -208,7 +194,7 @@ impl Service {
     /// The addresses that the service was started with, and those of the nodes that were up recently.
     fn known_nodes(&self) -> String {
         let mut nodes = Vec::new();
-        nodes.extend(self.contact.cluster.clone());
+        nodes.extend(self.own.cluster.clone());
         nodes.extend(self.live_nodes.borrow().clone());
         nodes.join(",")
     }
@@ -223,7 +209,7 @@ impl Service {
             return Ok(state);
         }
 
-        let was_accepted = self.accepted_keys.borrow().contains(&owner);
+        let was_accepted = self.accepted_keys.borrow().contains_key(&owner);
         let checks = if was_accepted { &self.accepted_key_checks } else { &self.new_key_checks };
         let permit = acquire(checks, "keys to check").await?;
 
@@ -236,7 +222,7 @@ impl Service {
         let state = Rc::new(KeyState {
             viewer: Viewer::start(contact, key, permit)?,
             cache: ReadCache::default(),
-            recent_health: Arc::default(),
+            status_memory: Arc::default(),
             reads: semaphore(READS_PER_KEY_MAX),
             last_used: Cell::new(Instant::now()),
         });
@@ -254,7 +240,7 @@ impl Service {
             Ok(view) => view,
             Err(error) => {
                 if error.is_unauthorized() {
-                    self.sessions.borrow_mut().revoke_all_of(owner);
+                    self.sessions.local().revoke_all_of(owner);
                     self.accepted_keys.borrow_mut().remove(&owner);
                 }
                 return Err(error);
@@ -262,17 +248,38 @@ impl Service {
         };
 
         self.live_nodes.replace(view.live_nodes());
-        self.remember_accepted(owner);
+        self.remember_accepted(owner, view.identity.rights.role);
         self.evict_surplus_viewer();
         Ok(Caller { key, owner, view, state })
     }
 
-    fn remember_accepted(&self, owner: Digest) {
+    /// Adds the state of the nodes to the error of an unreachable cluster, if the key may see the status.
+    pub async fn explain_outage(&self, key: Option<Key>, mut error: ApiError) -> ApiError {
+        if error.error.kind == Kind::Unreachable && matches!(self.is_operator(key).await, Ok(true)) {
+            error.findings = self.outage.findings(self.sampler.sightings(), self.own.clone()).await;
+        }
+        error
+    }
+
+    /// Whether a key is an administrator's or a monitor's, as far as that can be told without a quorum.
+    async fn is_operator(&self, key: Option<Key>) -> Result<bool, ApiError> {
+        if let Some(role) = self.accepted_keys.borrow().get(&Digest::of_key(key)) {
+            return Ok(!role.is_tenant());
+        }
+        let Some(key) = key else { return Ok(false) };
+
+        // A node lists its clients by itself, and only to such keys.
+        let permit = acquire(&self.new_key_checks, "keys to check").await?;
+        let contact = self.contact(Some(key), Some(self.known_nodes()));
+        spawn_worker(permit, move || Ok(key_name(&mut connect_with_timeout(&contact)?, key)?.is_some())).await
+    }
+
+    fn remember_accepted(&self, owner: Digest, role: KeyRole) {
         let mut accepted = self.accepted_keys.borrow_mut();
         if accepted.len() >= ACCEPTED_MAX {
             accepted.pop_first();
         }
-        accepted.insert(owner);
+        accepted.insert(owner, role);
     }
 
     /// Evicts the least recently used viewer if there are too many. Keys that have not been accepted do not count, so wrong
@@ -281,7 +288,7 @@ impl Service {
         let accepted = self.accepted_keys.borrow();
         let mut active = self.active_keys.borrow_mut();
 
-        let candidates = active.iter().filter(|(owner, _)| accepted.contains(owner));
+        let candidates = active.iter().filter(|(owner, _)| accepted.contains_key(owner));
         if candidates.clone().count() <= VIEWERS_MAX {
             return;
         }
@@ -311,12 +318,16 @@ impl Service {
     ) -> Result<ReadOutput, ApiError> {
         let permits = WorkerPermits {
             _of_key: acquire(&caller.state.reads, "reads of this key").await?,
-            _of_service: acquire(&self.reads, "reads").await?,
+            _of_service: acquire(self.reads.of(caller.role()), "reads").await?,
         };
 
         let contact = self.contact_of(caller);
         let view = caller.view.clone();
-        let recent_health = caller.state.recent_health.clone();
+        let status = StatusReader {
+            memory: caller.state.status_memory.clone(),
+            sightings: self.sampler.sightings(),
+            metrics_token: self.own.metrics_token.clone(),
+        };
         let control = Arc::new(TaskControl::default());
         let _cancel_on_drop = CancelOnDrop(control.clone());
 
@@ -325,7 +336,7 @@ impl Service {
             cluster.read_from(view.mirror, view.identity.rights);
             control.attach(&mut cluster);
 
-            let mut context = ReadContext { cluster: &mut cluster, recent_health: &recent_health };
+            let mut context = ReadContext { cluster: &mut cluster, status };
             read(&mut context).map_err(|error| look_in_trash(&contact, error))
         };
         spawn_worker(permits, work).await
@@ -341,7 +352,7 @@ impl Service {
 
         Ok(WorkerPermits {
             _of_key: acquire(&changes_of_key, "operations of this key").await?,
-            _of_service: acquire(&self.changes, "operations").await?,
+            _of_service: acquire(self.changes.of(caller.role()), "operations").await?,
         })
     }
 
@@ -384,7 +395,7 @@ impl Service {
         caller: &Caller,
         new_task: NewTask,
     ) -> Result<Rc<Task>, ApiError> {
-        let NewTask { operation, idempotency, pipe, work } = new_task;
+        let NewTask { operation, idempotency, peer, pipe, work } = new_task;
         if let Some(task) = self.find_original(caller, idempotency)? {
             return Ok(task);
         }
@@ -399,6 +410,10 @@ impl Service {
         let contact = self.contact_of(caller);
         self.tasks.borrow_mut().add(caller.owner, task.clone());
 
+        let work: Work<TaskResult> = Box::new(move |cluster, context| {
+            cluster.set_caller(Some(peer));
+            work(cluster, context)
+        });
         let context = TaskContext::change(task.control.clone(), pipe);
         let worker = spawn_worker(permits, move || run_operation(&contact, &context, work));
         let service = self.clone();
@@ -413,7 +428,7 @@ impl Service {
 
     /// Forgets what has expired, or is not used any more.
     pub fn sweep(&self) {
-        self.sessions.borrow_mut().sweep(Instant::now());
+        self.sessions.local().sweep(Instant::now());
         self.tasks.borrow_mut().sweep();
 
         // Every permit and every waiter holds a reference to its semaphore.

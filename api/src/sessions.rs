@@ -1,10 +1,11 @@
-//! Sessions, and the links that lead to them. Each stands for a key, and lives in memory only.
+//! One service's sessions, the links that lead to them, and tickets for downloads. Each stands for a key, and lives in memory only.
 
 use admin::Error;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
-use std::collections::BTreeMap;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 use wire::access::Key;
@@ -12,17 +13,18 @@ use wire::access::Key;
 /// How a session's token begins.
 pub(crate) const SESSION_PREFIX: &str = "dss1-";
 pub(crate) const LINK_LIFETIME: Duration = Duration::from_secs(5 * 60);
+pub(crate) const DOWNLOAD_LIFETIME: Duration = Duration::from_secs(60);
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const SESSION_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 const TOKEN_RANDOM_BYTES: usize = 32;
 
-// Sessions and links count together.
+// All kinds count together.
 const TICKETS_PER_KEY_MAX: usize = 64;
 const TICKETS_MAX: usize = 1024;
 
 /// A SHA-256 that stands for a secret in maps. Their comparisons do not take constant time, and would leak the secret itself.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Digest([u8; SHA256_OUTPUT_LEN]);
+pub(crate) struct Digest(pub [u8; SHA256_OUTPUT_LEN]);
 
 impl Digest {
     pub fn of(text: &str) -> Self {
@@ -43,10 +45,28 @@ impl Digest {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum TokenKind {
     Link,
     Session,
+    Download,
+}
+
+impl TokenKind {
+    pub fn lifetime(self) -> Duration {
+        match self {
+            Self::Link => LINK_LIFETIME,
+            Self::Session => SESSION_LIFETIME,
+            Self::Download => DOWNLOAD_LIFETIME,
+        }
+    }
+
+    pub fn new_token(self) -> Result<String, Error> {
+        let prefix = if self == Self::Session { SESSION_PREFIX } else { "" };
+        let secret = BASE64_URL_SAFE_NO_PAD.encode(support_os::random_bytes::<TOKEN_RANDOM_BYTES>()?);
+        Ok(format!("{prefix}{secret}"))
+    }
 }
 
 /// What a token stands for.
@@ -56,18 +76,19 @@ pub(crate) struct Ticket {
     /// In a cluster without keys, a ticket has none either.
     pub key: Option<Key>,
     owner: Digest,
-    issued: Instant,
+    expires: Instant,
     last_used: Instant,
+    /// When the cluster was last asked about a ticket that is shared with other services. `None` if it is not shared.
+    pub checked: Option<Instant>,
 }
 
 impl Ticket {
+    pub fn new(kind: TokenKind, key: Option<Key>, lifetime: Duration, now: Instant) -> Self {
+        Self { kind, key, owner: Digest::of_key(key), expires: now + lifetime, last_used: now, checked: None }
+    }
+
     fn is_valid(&self, now: Instant) -> bool {
-        match self.kind {
-            TokenKind::Link => now < self.issued + LINK_LIFETIME,
-            TokenKind::Session => {
-                now < self.last_used + SESSION_IDLE_TIMEOUT && now < self.issued + SESSION_LIFETIME
-            }
-        }
+        now < self.expires && now < self.last_used + SESSION_IDLE_TIMEOUT
     }
 }
 
@@ -75,25 +96,26 @@ impl Ticket {
 pub(crate) struct Sessions {
     /// The tickets, by the digests of their tokens.
     tickets: BTreeMap<Digest, Ticket>,
+    /// The tokens that have ended here, and that other services may still accept.
+    pub withdrawn: BTreeSet<Digest>,
 }
 
 impl Sessions {
-    /// Creates a session or a link, and returns its token.
+    /// Creates a ticket that only this service knows, and returns its token.
     pub fn issue(&mut self, kind: TokenKind, key: Option<Key>, now: Instant) -> Result<String, Error> {
-        let owner = Digest::of_key(key);
-        if let Some(victim) = self.owner_to_evict(owner) {
+        let token = kind.new_token()?;
+        self.insert(&token, Ticket::new(kind, key, kind.lifetime(), now));
+        Ok(token)
+    }
+
+    pub fn insert(&mut self, token: &str, ticket: Ticket) {
+        let token_digest = Digest::of(token);
+        if !self.tickets.contains_key(&token_digest)
+            && let Some(victim) = self.owner_to_evict(ticket.owner)
+        {
             self.evict_least_recently_used(victim);
         }
-
-        let prefix = match kind {
-            TokenKind::Session => SESSION_PREFIX,
-            TokenKind::Link => "",
-        };
-        let secret = BASE64_URL_SAFE_NO_PAD.encode(support_os::random_bytes::<TOKEN_RANDOM_BYTES>()?);
-        let token = format!("{prefix}{secret}");
-
-        self.tickets.insert(Digest::of(&token), Ticket { kind, key, owner, issued: now, last_used: now });
-        Ok(token)
+        self.tickets.insert(token_digest, ticket);
     }
 
     /// A key at its own limit gives up one of its tickets. At the total limit, the key that has most does.
@@ -114,10 +136,13 @@ impl Sessions {
         Some(owner)
     }
 
+    /// Downloads go first, so that many of them end no session.
     fn evict_least_recently_used(&mut self, owner: Digest) {
         let owned = self.tickets.iter().filter(|(_, ticket)| ticket.owner == owner);
-        if let Some((&token_digest, _)) = owned.min_by_key(|(_, ticket)| ticket.last_used) {
-            self.tickets.remove(&token_digest);
+        if let Some((&token_digest, _)) =
+            owned.min_by_key(|(_, ticket)| (ticket.kind != TokenKind::Download, ticket.last_used))
+        {
+            self.revoke(token_digest);
         }
     }
 
@@ -131,19 +156,32 @@ impl Sessions {
 
         match kind {
             TokenKind::Link => self.tickets.remove(&token_digest),
-            TokenKind::Session => {
+            TokenKind::Session | TokenKind::Download => {
                 ticket.last_used = now;
                 Some(*ticket)
             }
         }
     }
 
-    pub fn revoke(&mut self, token: &str) {
-        self.tickets.remove(&Digest::of(token));
+    pub fn revoke(&mut self, token_digest: Digest) {
+        let was_shared = self.tickets.remove(&token_digest).is_some_and(|ticket| ticket.checked.is_some());
+        if was_shared && self.withdrawn.len() < TICKETS_MAX {
+            self.withdrawn.insert(token_digest);
+        }
     }
 
     pub fn revoke_all_of(&mut self, owner: Digest) {
-        self.tickets.retain(|_, ticket| ticket.owner != owner);
+        for token_digest in self.tokens_where(|ticket| ticket.owner == owner) {
+            self.revoke(token_digest);
+        }
+    }
+
+    pub fn shared_sessions(&self) -> Vec<Digest> {
+        self.tokens_where(|ticket| ticket.kind == TokenKind::Session && ticket.checked.is_some())
+    }
+
+    fn tokens_where(&self, holds: impl Fn(&Ticket) -> bool) -> Vec<Digest> {
+        self.tickets.iter().filter(|(_, ticket)| holds(ticket)).map(|(token, _)| *token).collect()
     }
 
     pub fn sweep(&mut self, now: Instant) {

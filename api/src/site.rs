@@ -1,10 +1,10 @@
 //! The steps of every request: the checks of host and origin, routing, authentication, parsing, and the work itself.
 
-use crate::answer::{ApiError, Body, Response, json, json_text};
+use crate::answer::{ApiError, Body, Response, json, json_text, with_content_type};
 use crate::answers::ReadOutput;
 use crate::fields::{self, Fields, Query, schema_of};
 use crate::paging::{Paging, Rows};
-use crate::route::{Action, Change, Completion, Flow, NoFields, Route, ServiceRoute};
+use crate::route::{Action, Change, Completion, Flow, NoFields, Route, ServiceRoute, prepare};
 use crate::routes::{self, DryRun, Login, PREFIX, RunOptions, Session, TASK_ORDER, WAIT_MAX_S};
 use crate::seal::SealedPlan;
 use crate::service::{Caller, DryRunOutput, NewTask, Service, Work};
@@ -12,9 +12,10 @@ use crate::sessions::{Digest, SESSION_PREFIX, TokenKind};
 use crate::streams::{self, RequestBody};
 use crate::tasks::{Idempotency, Task, TaskResult};
 use crate::viewer::{MirrorScope, NO_KEYS};
-use crate::{command, guard, openapi, page, seal};
+use crate::{command, downloads, guard, openapi, page, seal};
 use admin::operations::done;
 use admin::{Error, Kind};
+use admin_volumes::objects;
 use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
@@ -22,15 +23,22 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode, Version};
 use serde_json::Value;
 use std::cell::OnceCell;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 use support_http::{ConnectionState, RejectReason, RequestHandler, Tls};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use wire::access::Key;
 
 /// How many seconds a request waits for its operation before it gets a task instead, unless it sets `wait`.
 const DEFAULT_WAIT_S: u64 = 5;
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
+
+/// Takes the place of `Authorization` where a proxy needs that for its own credentials.
+const AUTHORIZATION_HEADER: &str = "drystone-authorization";
+const HEALTH_PATH: &str = "/healthz";
+/// The routes that probe the nodes when the cluster does not answer. A page begins with one of them.
+const OUTAGE_ROUTES: [&str; 3] = ["status", "session", "session/login"];
 
 /// The header for what the command prints on standard error.
 const NOTE_HEADER: &str = "drystone-note";
@@ -100,17 +108,17 @@ fn check_method(head: &Parts, expected: Method) -> Result<(), ApiError> {
     Err(ApiError::invalid(format!("this route takes {expected}")).status(StatusCode::METHOD_NOT_ALLOWED))
 }
 
-/// The key or the session's token in `Authorization`.
+/// The key or the session's token.
 fn bearer_token(head: &Parts) -> Result<Option<&str>, ApiError> {
-    let Some(value) = head.headers.get(header::AUTHORIZATION) else { return Ok(None) };
+    let value = head.headers.get(AUTHORIZATION_HEADER).or(head.headers.get(header::AUTHORIZATION));
+    let Some(value) = value else { return Ok(None) };
 
-    if let Ok(text) = value.to_str()
-        && let Some((scheme, token)) = text.split_once(' ')
-        && scheme.eq_ignore_ascii_case("bearer")
-    {
-        return Ok(Some(token.trim()));
+    match value.to_str().ok().and_then(|text| text.split_once(' ')) {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => Ok(Some(token.trim())),
+        // A proxy has passed on its own credentials.
+        Some((scheme, _)) if scheme.eq_ignore_ascii_case("basic") => Ok(None),
+        _ => Err(ApiError::unauthorized("the header Authorization has to be `Bearer KEY`")),
     }
-    Err(ApiError::unauthorized("the header Authorization has to be `Bearer KEY`"))
 }
 
 /// Shortens a note, and escapes all but printable ASCII, so that a header can hold it.
@@ -138,6 +146,10 @@ fn check_raw_body(head: &Parts) -> Result<(), ApiError> {
             .hint("send it as application/octet-stream, and put the fields into the query"));
     }
     Ok(())
+}
+
+fn lacks_keys() -> ApiError {
+    ApiError::new(Kind::Denied, "without keys this service changes nothing").hint(NO_KEYS)
 }
 
 fn parse_key(text: &str) -> Result<Key, ApiError> {
@@ -199,10 +211,7 @@ impl Api {
 
     /// The value of `Allow` for a request whose method was refused.
     fn allowed_methods(&self, head: &Parts) -> &'static str {
-        let takes_post = match self.find_route(head.uri.path()) {
-            Some(matched) => matched.route.is_post(),
-            None => head.method != Method::POST,
-        };
+        let takes_post = self.find_route(head.uri.path()).is_some_and(|matched| matched.route.is_post());
         if takes_post { "POST" } else { "GET, HEAD" }
     }
 
@@ -218,6 +227,12 @@ impl Api {
             }
             Some(RejectReason::TooManyConnections) => return Err(ApiError::overloaded("connections")),
             None => {}
+        }
+
+        // A balancer's check may have any `Host`. It passes without a quorum too, since the page is needed most then.
+        if head.uri.path() == HEALTH_PATH {
+            check_method(head, Method::GET)?;
+            return Ok(with_content_type("text/plain", Body::Full(Some("ok\n".into()))));
         }
         guard::check(&head.headers, link.local, &self.hosts)?;
 
@@ -261,7 +276,9 @@ impl Api {
 
                 json(&handler(&self.service, &caller.view.identity, &fields)?)
             }
-            Action::Change(change) => self.handle_change(head, route, change, query, body).await,
+            Action::Change(change) => self.handle_change(head, route, change, query, body, link.peer).await,
+            Action::DownloadTicket => self.issue_download(head, query, body).await,
+            Action::Download => self.download(head, route, query, link.peer).await,
             Action::Own(action) => self.handle_service_route(head, *action, id, query, body).await,
         }
     }
@@ -273,8 +290,7 @@ impl Api {
         }
 
         if path.strip_prefix(PREFIX) == Some("openapi.json") {
-            let document =
-                self.openapi_document.get_or_init(|| openapi::document(&self.routes).to_string().into());
+            let document = self.openapi_document.get_or_init(|| openapi::text(&self.routes).into());
             return Ok(json_text(document.clone()));
         }
 
@@ -284,26 +300,33 @@ impl Api {
 
     async fn authenticate(&self, head: &Parts, scope: MirrorScope) -> Result<Caller, ApiError> {
         let key = match bearer_token(head)? {
-            Some(token) if token.starts_with(SESSION_PREFIX) => self.redeem(TokenKind::Session, token)?,
+            Some(token) if token.starts_with(SESSION_PREFIX) => {
+                self.redeem(TokenKind::Session, token).await?
+            }
             Some(text) => Some(parse_key(text)?),
             None => None,
         };
-        self.service.authenticate(key, scope).await
+        self.check_key(head, key, scope).await
+    }
+
+    async fn check_key(
+        &self,
+        head: &Parts,
+        key: Option<Key>,
+        scope: MirrorScope,
+    ) -> Result<Caller, ApiError> {
+        let route = head.uri.path().trim_start_matches(PREFIX);
+        match self.service.authenticate(key, scope).await {
+            Err(error) if OUTAGE_ROUTES.contains(&route) => {
+                Err(self.service.explain_outage(key, error).await)
+            }
+            result => result,
+        }
     }
 
     /// Returns the key that a token stands for.
-    fn redeem(&self, kind: TokenKind, token: &str) -> Result<Option<Key>, ApiError> {
-        if let Some(ticket) = self.service.sessions.borrow_mut().redeem(kind, token, Instant::now()) {
-            return Ok(ticket.key);
-        }
-
-        Err(match kind {
-            TokenKind::Session => {
-                ApiError::unauthorized("this session has ended").hint("`drystone console` prints a new link")
-            }
-            TokenKind::Link => ApiError::unauthorized("this link was used already, or has expired")
-                .hint("`drystone console` prints a new one"),
-        })
+    async fn redeem(&self, kind: TokenKind, token: &str) -> Result<Option<Key>, ApiError> {
+        self.service.sessions.redeem(self.service.own_contact(), kind, token).await
     }
 
     /// Handles the routes about the service itself: its sessions and its tasks.
@@ -325,8 +348,8 @@ impl Api {
         }
 
         match action {
-            ServiceRoute::Login => self.login(fields::parse(&fields)?).await,
-            ServiceRoute::Logout => self.logout(head),
+            ServiceRoute::Login => self.login(head, fields::parse(&fields)?).await,
+            ServiceRoute::Logout => self.logout(head).await,
             ServiceRoute::Tasks => {
                 let tasks = self.visible_tasks(head).await?;
                 let rows = Rows::new(TASK_ORDER, tasks.iter().map(|task| task.status()).collect())?;
@@ -353,26 +376,30 @@ impl Api {
     async fn find_task(&self, head: &Parts, id: &str) -> Result<Rc<Task>, ApiError> {
         let tasks = self.visible_tasks(head).await?;
         tasks.into_iter().find(|task| task.id == id).ok_or_else(|| {
-            ApiError::from(Error::not_found("task", id)).hint("a service forgets its tasks when it restarts")
+            ApiError::from(Error::not_found("task", id)).hint("only the service that runs a task knows it, until it restarts; a load balancer may have chosen another")
         })
     }
 
-    async fn login(&self, login: Login) -> Result<Response, ApiError> {
+    async fn login(&self, head: &Parts, login: Login) -> Result<Response, ApiError> {
         let key = match (&login.token, &login.key) {
             (None, Some(text)) => Some(parse_key(text)?),
-            (Some(token), None) => self.redeem(TokenKind::Link, token)?,
+            (Some(token), None) => self.redeem(TokenKind::Link, token).await?,
             _ => return Err(ApiError::invalid("a login takes a token or a key")),
         };
-        let identity = self.service.authenticate(key, MirrorScope::Minimal).await?.view.identity;
+        let caller = self.check_key(head, key, MirrorScope::Minimal).await?;
 
-        let session = self.service.sessions.borrow_mut().issue(TokenKind::Session, key, Instant::now())?;
-        json(&Session { session, who: identity })
+        let session = TokenKind::Session.new_token()?;
+        self.service
+            .sessions
+            .issue(self.service.own_contact(), TokenKind::Session, &session, key, caller.role())
+            .await;
+        json(&Session { session, who: caller.view.identity })
     }
 
-    /// A logout does not ask the cluster, so that a session can end while the cluster is unreachable.
-    fn logout(&self, head: &Parts) -> Result<Response, ApiError> {
-        if let Some(token) = bearer_token(head)? {
-            self.service.sessions.borrow_mut().revoke(token);
+    /// A logout does not check the key, so that a session can end while the cluster is unreachable.
+    async fn logout(&self, head: &Parts) -> Result<Response, ApiError> {
+        if let Some(token) = bearer_token(head)?.filter(|token| token.starts_with(SESSION_PREFIX)) {
+            self.service.sessions.revoke(self.service.own_contact(), token).await?;
         }
         json(&done("logged out".to_owned())?.reply)
     }
@@ -384,24 +411,29 @@ impl Api {
         change: &Change,
         mut query: Query,
         body: RequestBody,
+        peer: IpAddr,
     ) -> Result<Response, ApiError> {
         let caller = self.authenticate(head, MirrorScope::Minimal).await?;
-        let RunOptions { dry_run, wait, seal } = fields::parse(&query.take(&self.run_options_schema)?)?;
+        let RunOptions { dry_run, wait, as_task, seal } =
+            fields::parse(&query.take(&self.run_options_schema)?)?;
         if caller.key.is_none() && (!dry_run || change.operation.connects_out) {
-            return Err(
-                ApiError::new(Kind::Denied, "without keys this service changes nothing").hint(NO_KEYS)
-            );
+            return Err(lacks_keys());
         }
         if wait.is_some_and(|seconds| seconds > WAIT_MAX_S) {
             return Err(ApiError::invalid(format!("wait is at most {WAIT_MAX_S} seconds")));
         }
 
         // The body holds either the data to upload, or the fields.
+        let is_object = route.path == objects::PUT.route;
         let mut upload = None;
         let fields = if change.flow == Flow::In {
             check_raw_body(head)?;
+            let mut fields = query.take(&route.fields)?;
+            if let Some(length) = body.length().filter(|_| is_object && !dry_run) {
+                fields.entry("size").or_insert(length.into());
+            }
             upload = Some(body);
-            query.take(&route.fields)?
+            fields
         } else {
             fields::of_body(&body.read_to_end().await?)?
         };
@@ -416,9 +448,11 @@ impl Api {
             return json(&DryRun { plan, notes, seal, command: command::line(change.operation, &fields) });
         }
 
-        if change.flow != Flow::Nowhere && (idempotency.is_some() || wait.is_some() || seal.is_some()) {
+        if change.flow != Flow::Nowhere
+            && (idempotency.is_some() || wait.is_some() || as_task || seal.is_some())
+        {
             return Err(ApiError::invalid(
-                "a request with data lasts as long as its work: leave out wait, seal and Idempotency-Key",
+                "a request with data lasts as long as its work: leave out wait, as_task, seal and Idempotency-Key",
             ));
         }
         if let Some(seal) = seal {
@@ -426,14 +460,56 @@ impl Api {
         }
 
         let new_task =
-            NewTask { operation: route.path, idempotency, pipe: None, work: require_completion(work) };
+            NewTask { operation: route.path, idempotency, peer, pipe: None, work: require_completion(work) };
         if change.flow == Flow::Out {
             self.run_download(head, &caller, new_task).await
         } else if let Some(body) = upload {
+            if body.is_empty() && !is_object {
+                return Err(ApiError::invalid("the request has no data")
+                    .hint("send the disk or the stream as its body"));
+            }
             self.run_upload(&caller, new_task, body).await
         } else {
-            self.run_task(&caller, new_task, Duration::from_secs(wait.unwrap_or(DEFAULT_WAIT_S))).await
+            self.run_task(&caller, new_task, Duration::from_secs(wait.unwrap_or(DEFAULT_WAIT_S)), as_task)
+                .await
         }
+    }
+
+    async fn issue_download(
+        &self,
+        head: &Parts,
+        query: Query,
+        body: RequestBody,
+    ) -> Result<Response, ApiError> {
+        let caller = self.authenticate(head, MirrorScope::Minimal).await?;
+        if caller.key.is_none() {
+            return Err(lacks_keys());
+        }
+        query.end()?;
+
+        // A page cannot show the error of a download, so whatever can be foreseen is refused now.
+        let fields = fields::of_body(&body.read_to_end().await?)?;
+        self.service.dry_run(&caller, prepare(&objects::GET, &fields)?).await?;
+        json(&downloads::issue(&self.service, &caller, &fields).await?)
+    }
+
+    async fn download(
+        &self,
+        head: &Parts,
+        route: &Route,
+        mut query: Query,
+        peer: IpAddr,
+    ) -> Result<Response, ApiError> {
+        let mut fields = query.take(&route.fields)?;
+        query.end()?;
+        let caller = downloads::redeem(&self.service, &mut fields).await?;
+
+        let work = require_completion(prepare(&objects::GET, &fields)?);
+        let new_task = NewTask { operation: objects::GET.route, idempotency: None, peer, pipe: None, work };
+        let mut response = self.run_download(head, &caller, new_task).await?;
+
+        downloads::name_file(&mut response, &fields);
+        Ok(response)
     }
 
     async fn run_download(
@@ -444,7 +520,7 @@ impl Api {
     ) -> Result<Response, ApiError> {
         if head.version < Version::HTTP_11 {
             return Err(ApiError::invalid(
-                "an export needs HTTP/1.1: with 1.0 one that is cut off would look whole",
+                "a download needs HTTP/1.1: with 1.0 one that is cut off would look whole",
             )
             .hint("a proxy may speak 1.0; nginx needs `proxy_http_version 1.1`"));
         }
@@ -462,12 +538,6 @@ impl Api {
         mut new_task: NewTask,
         body: RequestBody,
     ) -> Result<Response, ApiError> {
-        if body.is_empty() {
-            return Err(
-                ApiError::invalid("the request has no data").hint("send the disk or the stream as its body")
-            );
-        }
-
         let (pipe, task_end) = streams::pipe_to_task()?;
         new_task.pipe = Some(task_end);
         let task = self.service.start_task(caller, new_task).await?;
@@ -482,12 +552,12 @@ impl Api {
         caller: &Caller,
         new_task: NewTask,
         wait: Duration,
+        as_task: bool,
     ) -> Result<Response, ApiError> {
         let task = self.service.start_task(caller, new_task).await?;
-        if !wait.is_zero()
-            && let Ok(result) = timeout(wait, self.deliver_result(caller, &task)).await
-        {
-            return result;
+        let has_ended = !wait.is_zero() && timeout(wait, task.wait()).await.is_ok();
+        if has_ended && !as_task {
+            return self.deliver_result(caller, &task).await;
         }
 
         let mut response = json(&task.status())?;

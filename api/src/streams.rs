@@ -7,6 +7,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::{Either, select};
 use hyper::StatusCode;
 use hyper::body::{Body as _, Incoming};
+use hyper::header::{CONTENT_DISPOSITION, CONTENT_SECURITY_POLICY, HeaderValue};
 use std::fs::File;
 use std::future::poll_fn;
 use std::io;
@@ -47,6 +48,11 @@ impl RequestBody {
 
     pub fn is_empty(&self) -> bool {
         self.body.is_end_stream()
+    }
+
+    /// The length, unless the body comes in chunks.
+    pub fn length(&self) -> Option<u64> {
+        self.body.size_hint().exact()
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
@@ -173,5 +179,11 @@ pub(crate) async fn stream_output(mut pipe: Receiver, task: Rc<Task>) -> Result<
         }
     });
 
-    Ok(with_content_type("application/octet-stream", Body::Streaming(body)))
+    // The data may be anybody's HTML. It must never run in the page's origin, where the session is kept.
+    let mut response = with_content_type("application/octet-stream", Body::Streaming(body));
+    response.headers_mut().insert(CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
+    response
+        .headers_mut()
+        .insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox allow-downloads"));
+    Ok(response)
 }

@@ -4,7 +4,9 @@
 use crate::answer::ApiError;
 use admin::access::lacks_keys;
 use admin::cluster::{Cluster, Contact, Mirror, decode};
+use admin::operations::{Definition, RequiredRole};
 use admin::{Error, Kind};
+use meta::CLUSTER_NAME;
 use placement::access::{ACCESS, ASK_CALLERS, Connected};
 use placement::{Node, key};
 use schemars::JsonSchema;
@@ -33,6 +35,8 @@ pub(crate) const NO_KEYS: &str = "the cluster has no keys; `drystone cluster sec
 #[schemars(rename = "Who")]
 pub(crate) struct CallerIdentity {
     pub cluster: ClusterId,
+    /// The cluster's name. Null if it has none.
+    pub cluster_name: Option<String>,
     /// The key's name, as in the audit trail. It is null without a key, and for a user's key, whose name is not disclosed.
     pub key: Option<String>,
     #[serde(flatten)]
@@ -41,6 +45,8 @@ pub(crate) struct CallerIdentity {
     pub may_change: bool,
     /// The reason, if the caller may change nothing.
     pub why_not: Option<String>,
+    /// The routes of the operations that the key's role allows. Its pools and images limit them further.
+    pub operations: Vec<&'static str>,
 }
 
 /// How much of the metadata a mirror holds. A larger scope includes the smaller one.
@@ -215,7 +221,30 @@ fn refresh_view(
     if cluster.rights()? != view.identity.rights || scope > view.scope {
         *view = load_view(cluster, key, scope)?;
     }
+    view.identity.cluster_name = cluster_name(&view.mirror);
     check_access(&view.mirror, key)
+}
+
+fn cluster_name(mirror: &Mirror) -> Option<String> {
+    let item = mirror.below(CLUSTER_NAME, 1).pop().filter(|item| item.key == CLUSTER_NAME)?;
+    decode(&item).ok()
+}
+
+fn allowed_operations(key: Option<Key>, rights: &Rights) -> Vec<&'static str> {
+    if key.is_none() {
+        return Vec::new();
+    }
+
+    let is_allowed = |operation: &&Definition| {
+        let role = match operation.role {
+            _ if operation.connects_out => RequiredRole::Administrator,
+            // For lesser keys these only show something, or make the temporary snapshots of an export.
+            RequiredRole::Anyone | RequiredRole::Reader => RequiredRole::User,
+            role => role,
+        };
+        role.allows(rights)
+    };
+    admin_volumes::all_operations().filter(is_allowed).map(|operation| operation.route).collect()
 }
 
 /// Nodes let a caller without a key do nearly anything until a cluster is closed. The API requires a key as soon as the
@@ -247,7 +276,7 @@ fn load_view(cluster: &mut Cluster, key: Option<Key>, scope: MirrorScope) -> Res
 
     let prefixes: &[&str] = match scope {
         MirrorScope::Full => &["/"],
-        MirrorScope::Minimal => &[ACCESS, key::NODES, key::LIVE],
+        MirrorScope::Minimal => &[ACCESS, CLUSTER_NAME, key::NODES, key::LIVE],
     };
     let mirror = cluster.start_mirror(prefixes)?;
     cluster.catch_up()?;
@@ -259,7 +288,7 @@ fn load_view(cluster: &mut Cluster, key: Option<Key>, scope: MirrorScope) -> Res
         if !key.is_of(id) || (rights.role == KeyRole::Admin && lacks_keys(cluster)?) {
             return Err(ApiError::unauthorized("the cluster does not know this key"));
         }
-        if rights.role != KeyRole::User {
+        if !rights.role.is_tenant() {
             name = key_name(cluster, key)?;
         }
     }
@@ -267,7 +296,9 @@ fn load_view(cluster: &mut Cluster, key: Option<Key>, scope: MirrorScope) -> Res
     let why_not = read_only_reason(key, &rights);
     let identity = CallerIdentity {
         cluster: id,
+        cluster_name: cluster_name(&mirror),
         key: name,
+        operations: allowed_operations(key, &rights),
         rights,
         may_change: why_not.is_none(),
         why_not: why_not.map(str::to_owned),
@@ -276,7 +307,7 @@ fn load_view(cluster: &mut Cluster, key: Option<Key>, scope: MirrorScope) -> Res
 }
 
 /// Finds the key's name among the clients that are connected to the cluster.
-fn key_name(cluster: &mut Cluster, key: Key) -> Result<Option<String>, Error> {
+pub(crate) fn key_name(cluster: &mut Cluster, key: Key) -> Result<Option<String>, Error> {
     let callers = cluster.first_page(ASK_CALLERS)?.items;
     for item in &callers {
         // The name is only for display, so a record that cannot be decoded is skipped.
@@ -294,8 +325,8 @@ fn read_only_reason(key: Option<Key>, rights: &Rights) -> Option<&'static str> {
     }
 
     match rights.role {
-        KeyRole::User if rights.read_only => Some("this key is read-only"),
-        KeyRole::Admin | KeyRole::User => None,
+        KeyRole::User | KeyRole::Client if rights.read_only => Some("this key is read-only"),
+        KeyRole::Admin | KeyRole::User | KeyRole::Client => None,
         _ => Some("this key is a monitor's"),
     }
 }

@@ -25,6 +25,8 @@ pub mod services;
 pub mod space;
 pub mod survival;
 pub mod txn;
+pub mod usage;
 pub mod view;
 
+pub use key::CLUSTER_NAME;
 pub use txn::{pg_count, split};

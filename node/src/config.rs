@@ -25,7 +25,7 @@ use wire::{ClusterId, NodeId};
 /// Port of the first data core when the configuration names none.
 pub const DEFAULT_DATA_PORT: u16 = 7710;
 /// Port of the metrics page when the configuration names none.
-pub const DEFAULT_HTTP_PORT: u16 = 7780;
+pub use admin::cluster::DEFAULT_HTTP_PORT;
 /// Registered buffers of one data core: a client connection at full depth needs about 16 MiB, recovery
 /// as much again.
 pub const DEFAULT_BUFFER_BYTES: ByteSize = ByteSize(64 << 20);

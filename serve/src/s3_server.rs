@@ -156,6 +156,7 @@ impl S3Server {
             domains: domains.to_vec(),
             tls: self.tls.clone(),
             counts,
+            connections: 0.into(),
             shutdown,
         });
         if let Some(acceptor) = self.workers.first() {

@@ -5,6 +5,7 @@
 use crate::client_error;
 use crate::leader_thread::LocalGateway;
 use admin::Error;
+use admin::error::doing;
 use futures_util::future::{Either, select};
 use s3_gateway::{Gateway, StoreProtocol};
 use s3_http::{Endpoint, EndpointCounters};
@@ -25,6 +26,8 @@ use wire::ImageId;
 
 /// The most connections that one service serves. As many again are told to slow down, and further ones are closed.
 pub(crate) const CONNECTIONS_MAX: usize = 1024;
+/// A store with fewer connections than this is served beyond `CONNECTIONS_MAX`, so that other stores' clients cannot lock it out.
+const STORE_RESERVE: usize = 32;
 /// How long requests in flight may take when the service stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a worker then tries to give back its reservations.
@@ -37,6 +40,7 @@ pub(crate) struct PortContext {
     pub domains: Vec<String>,
     pub tls: Option<Tls>,
     pub counts: Arc<EndpointCounters>,
+    pub connections: AtomicUsize,
     /// Nothing is ever sent on this channel. Its sender is dropped when the port is closed.
     pub shutdown: watch::Receiver<()>,
 }
@@ -90,12 +94,16 @@ pub(crate) fn total_connections(workers: &[WorkerHandle]) -> usize {
     workers.iter().map(WorkerHandle::connections).sum()
 }
 
-/// Takes a connection off its worker's count when it is dropped, also by a panic.
-struct ConnectionGuard(Arc<AtomicUsize>);
+/// Takes a connection off the counts of its worker and its port when it is dropped, also by a panic.
+struct ConnectionGuard {
+    of_worker: Arc<AtomicUsize>,
+    port: Arc<PortContext>,
+}
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Relaxed);
+        self.of_worker.fetch_sub(1, Relaxed);
+        self.port.connections.fetch_sub(1, Relaxed);
     }
 }
 
@@ -157,23 +165,29 @@ impl S3Worker {
         let commands = tasks.spawn_local(self.handle_commands(gateway));
         match tasks.block_on(&runtime, select(driver, commands)) {
             Either::Left((joined, _)) => joined.map_err(client_error)?,
-            Either::Right((joined, _)) => joined.map_err(client_error),
+            Either::Right((joined, _)) => joined.map_err(client_error)?,
         }
     }
 
-    async fn handle_commands(mut self, gateway: Gateway) {
+    async fn handle_commands(mut self, gateway: Gateway) -> Result<(), Error> {
         let mut endpoints = EndpointCache::default();
 
         while let Some(command) = self.commands.recv().await {
             match command {
                 WorkerCommand::Accept { port, listener, workers } => {
+                    // An error ends the worker, which the supervisor reports and restarts.
+                    let listener = tokio::net::TcpListener::from_std(listener)
+                        .map_err(doing("accept S3 connections"))?;
                     spawn_local(async move {
                         select(pin!(accept_loop(&port, listener, &workers)), pin!(port.closed())).await;
                     });
                 }
                 WorkerCommand::Serve(connection) => {
                     let endpoint = endpoints.get_or_create(&connection.port, &gateway);
-                    let guard = ConnectionGuard(self.connections.clone());
+                    let guard = ConnectionGuard {
+                        of_worker: self.connections.clone(),
+                        port: connection.port.clone(),
+                    };
                     spawn_local(serve_connection(connection, endpoint, guard));
                 }
                 WorkerCommand::Stop => break,
@@ -183,6 +197,7 @@ impl S3Worker {
         // The worker ends even if these time out: clients retry their requests, and reservations expire.
         let _ = timeout(DRAIN_TIMEOUT, self.wait_until_drained()).await;
         let _ = timeout(RELEASE_TIMEOUT, gateway.release()).await;
+        Ok(())
     }
 
     async fn wait_until_drained(&self) {
@@ -201,12 +216,7 @@ async fn drive_gateway(gateway: Gateway, local: LocalGateway<StoreProtocol>) -> 
     gateway.drive(update_local_leaders).await.map_err(client_error)
 }
 
-async fn accept_loop(
-    port: &Arc<PortContext>,
-    listener: TcpListener,
-    workers: &[WorkerHandle],
-) -> std::io::Result<()> {
-    let listener = tokio::net::TcpListener::from_std(listener)?;
+async fn accept_loop(port: &Arc<PortContext>, listener: tokio::net::TcpListener, workers: &[WorkerHandle]) {
     loop {
         let Ok(stream) = listener.accept().await.and_then(|(stream, _)| stream.into_std()) else {
             // Such errors pass, as when the process has too many files open.
@@ -215,13 +225,18 @@ async fn accept_loop(
         };
 
         let total = total_connections(workers);
-        if total >= 2 * CONNECTIONS_MAX {
+        let has_reserve = port.connections.load(Relaxed) < STORE_RESERVE && total < 3 * CONNECTIONS_MAX;
+        if total >= 2 * CONNECTIONS_MAX && !has_reserve {
             continue;
         }
 
         if let Some(worker) = workers.iter().min_by_key(|worker| worker.connections()) {
-            let connection =
-                AcceptedConnection { port: port.clone(), stream, is_surplus: total >= CONNECTIONS_MAX };
+            let connection = AcceptedConnection {
+                port: port.clone(),
+                stream,
+                is_surplus: total >= CONNECTIONS_MAX && !has_reserve,
+            };
+            port.connections.fetch_add(1, Relaxed);
             worker.connections.fetch_add(1, Relaxed);
             worker.send(WorkerCommand::Serve(connection));
         }

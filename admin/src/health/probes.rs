@@ -2,7 +2,7 @@
 
 use super::{ClusterStatus, Health};
 use crate::Error;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, DEFAULT_CONTROL_PORT, DEFAULT_HTTP_PORT};
 use crate::links::{self, LinkRow, NodeLinks};
 use crate::scrape::{HttpResponse, PageClient, PageError, TOKEN_VARIABLE};
 use placement::Node;
@@ -79,10 +79,84 @@ pub fn unreachable(nodes: &[Node]) -> Vec<String> {
     probe_all(nodes, |node| Vec::from_iter(probe_ports(node)))
 }
 
-/// Probes the nodes of an unhealthy cluster, and adds the findings to its status. A missing token becomes a note.
-pub fn add_to(status: &mut ClusterStatus, cluster: &mut Cluster) -> Result<(), Error> {
+/// A node of a cluster that does not answer.
+#[derive(Clone)]
+pub(super) struct ProbeTarget {
+    name: String,
+    control: SocketAddr,
+    http: Option<SocketAddr>,
+}
+
+impl ProbeTarget {
+    pub fn of(node: &Node) -> Self {
+        Self {
+            name: format!("{} at {}", node_name(node), node.control),
+            control: node.control,
+            http: node.http,
+        }
+    }
+
+    /// Without the node's record, its pages are known only if it has the default ports.
+    pub fn at(control: SocketAddr) -> Self {
+        let has_default_ports = control.port() == DEFAULT_CONTROL_PORT;
+        let http = has_default_ports.then(|| SocketAddr::new(control.ip(), DEFAULT_HTTP_PORT));
+        Self { name: format!("the node at {control}"), control, http }
+    }
+
+    fn probe(&self, reader: &PageClient) -> NodeFinding {
+        let name = &self.name;
+        if let Err(error) = TcpStream::connect_timeout(&self.control, PROBE_TIMEOUT) {
+            return NodeFinding::Silent(format!("{name} does not answer: {error}"));
+        }
+
+        match self.http.map(|http| reader.get(http, "/healthz", PROBE_TIMEOUT)) {
+            None => NodeFinding::Running(format!("{name} accepts connections")),
+            Some(Ok(response)) => NodeFinding::Running(match parse_wait_reason(&response) {
+                Some(reason) => format!("{name} runs, and is {reason}"),
+                None => format!("{name} runs"),
+            }),
+            Some(Err(_)) => NodeFinding::Silent(format!(
+                "{name} accepts connections, but its health page does not answer: it may hang"
+            )),
+        }
+    }
+}
+
+/// Silent nodes sort first, because they are what a person has to look at.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum NodeFinding {
+    Silent(String),
+    Running(String),
+}
+
+/// Describes the state of each node, without the metadata.
+pub(super) fn diagnose(reader: &PageClient, targets: &[ProbeTarget]) -> Vec<String> {
+    let targets = targets.get(..TARGETS_MAX).unwrap_or(targets);
+    let mut findings = parallel_map(targets, TARGETS_MAX, |target| target.probe(reader));
+    findings.sort();
+
+    let first = findings.into_iter().take(FINDINGS_MAX);
+    first.map(|(NodeFinding::Silent(text) | NodeFinding::Running(text))| text).collect()
+}
+
+/// What probes add to a status.
+#[derive(Clone, Default)]
+pub struct ProbeFindings {
+    problems: Vec<String>,
+    token_note: Option<String>,
+}
+
+impl ProbeFindings {
+    pub fn add_to(self, status: &mut ClusterStatus) {
+        status.problems.extend(self.problems);
+        status.notes.extend(self.token_note);
+    }
+}
+
+/// Probes the nodes of an unhealthy cluster. A missing token becomes a note.
+pub fn find(status: &ClusterStatus, cluster: &mut Cluster) -> Result<ProbeFindings, Error> {
     if status.health == Health::Ok {
-        return Ok(());
+        return Ok(ProbeFindings::default());
     }
 
     let reader = PageClient::new(cluster.contact.metrics_token.as_ref(), Some(status.cluster));
@@ -96,11 +170,7 @@ pub fn add_to(status: &mut ClusterStatus, cluster: &mut Cluster) -> Result<(), E
     };
 
     let problems = probe_all(&nodes, |node| prober.probe(node));
-    let token_note = prober.token_note.into_inner();
-
-    status.problems.extend(problems);
-    status.notes.extend(token_note);
-    Ok(())
+    Ok(ProbeFindings { problems, token_note: prober.token_note.into_inner() })
 }
 
 /// The state that the probing threads share.

@@ -1,9 +1,10 @@
-//! A service's sampling thread. It polls the nodes once for all callers of the API, and records the used space.
+//! A service's sampling thread. It polls the nodes once for all callers of the API, notes which are up, and records the used space.
 
 use super::history::{INTERVAL, RateBuffer, RateHistory};
 use super::{RateMeter, RateSample, capacity};
 use crate::Error;
 use crate::cluster::{Cluster, Contact};
+use crate::health::sightings::NodeSightings;
 use client::{AdminError, Options};
 use meta::date::WEEK_S;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -32,6 +33,7 @@ struct SharedState {
     history: RateBuffer,
     latest: Result<TimedSample, AdminError>,
     demand_expiry: Deadline,
+    sightings: Arc<NodeSightings>,
 }
 
 impl SharedState {
@@ -67,6 +69,7 @@ impl Sampler {
         let state = Arc::new(Mutex::new(SharedState {
             history: RateBuffer::new(random_u128()? as u64),
             latest: Err(no_answer()),
+            sightings: Arc::default(),
             demand_expiry: Deadline::after(Duration::ZERO),
         }));
         let clock = Stopwatch::start();
@@ -92,6 +95,10 @@ impl Sampler {
         self.lock_and_renew_demand().history.since(cursor, self.clock.elapsed(), wall_ms())
     }
 
+    pub fn sightings(&self) -> Arc<NodeSightings> {
+        lock(&self.state).sightings.clone()
+    }
+
     fn lock_and_renew_demand(&self) -> MutexGuard<'_, SharedState> {
         let mut state = lock(&self.state);
         state.demand_expiry = Deadline::after(DEMAND_LIFETIME);
@@ -112,6 +119,7 @@ fn no_answer() -> AdminError {
 struct SamplerWorker {
     cluster: Cluster,
     meter: RateMeter,
+    sightings: Arc<NodeSightings>,
     is_on_demand: bool,
     next_service_count: Deadline,
     next_capacity_point: Deadline,
@@ -126,6 +134,7 @@ impl SamplerWorker {
         Ok(Self {
             cluster,
             meter: RateMeter::default(),
+            sightings: Arc::default(),
             is_on_demand: false,
             next_service_count: now,
             next_capacity_point: now,
@@ -138,6 +147,7 @@ impl SamplerWorker {
         let is_reachable = outcome.is_ok();
 
         let now = clock.elapsed();
+        lock(state).sightings = self.sightings.clone();
         lock(state).publish(now, outcome);
 
         if is_reachable && self.next_capacity_point.passed() {
@@ -150,6 +160,8 @@ impl SamplerWorker {
     }
 
     fn sample(&mut self, demand_expiry: Deadline) -> Result<Option<RateSample>, Error> {
+        Arc::make_mut(&mut self.sightings).update(&mut self.cluster)?;
+
         if self.next_service_count.passed() {
             self.is_on_demand = self.cluster.range(placement::files::SERVICES)?.len() > SERVICES_MAX;
             self.next_service_count = Deadline::after(RECHECK_INTERVAL);

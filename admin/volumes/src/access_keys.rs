@@ -155,20 +155,21 @@ pub struct NewKey {
     pub endpoint: Option<String>,
     /// The region, for clients that want one.
     pub region: &'static str,
+    /// Lines for a shell, after which aws, rclone and restic work. Null if the request gave the secret.
+    pub shell: Option<String>,
 }
 
 impl NewKey {
     fn into_outcome(self) -> Outcome<Self> {
         let created =
             format!("access key {} of user {} created in store {}", self.access_key, self.user, self.store);
-        let Some(secret) = &self.secret_key else { return Outcome::new(self, created) };
+        let Some(text) = self.shell.clone() else { return Outcome::new(self, created) };
 
         let usage = format!(
             "{created}; its secret is not shown again. With these lines in a shell:\n  \
              aws --endpoint-url \"$AWS_ENDPOINT_URL\" s3 ls\n  rclone lsd drystone:\n  \
              restic --repo \"s3:$AWS_ENDPOINT_URL/BUCKET\" init"
         );
-        let text = shell_exports(&self.access_key, secret, self.endpoint.as_deref());
         Outcome { text, reply: self, notes: vec![usage] }
     }
 }
@@ -204,7 +205,7 @@ pub struct PlannedKey {
 }
 
 impl Operation for Create {
-    const ROLE: RequiredRole = RequiredRole::User;
+    const ROLE: RequiredRole = RequiredRole::Client;
     type Subject = PlannedKey;
     type Reply = NewKey;
 
@@ -254,14 +255,17 @@ impl Operation for Create {
             .with("no_buckets", (!may_create_buckets).then_some(true));
         audit(cluster, context, store.id, note);
 
+        let secret_key = self.secret_key.is_none().then_some(secret);
+        let shell = secret_key.as_ref().map(|secret| shell_exports(&id, secret, status.endpoint.as_deref()));
         let reply = NewKey {
             store: store.name,
             user: user.clone(),
             access_key: id,
-            secret_key: self.secret_key.is_none().then_some(secret),
+            secret_key,
             may_create_buckets,
             endpoint: status.endpoint.clone(),
             region: REGION,
+            shell,
         };
 
         let mut outcome = reply.into_outcome();
@@ -293,7 +297,7 @@ pub struct Remove {
 }
 
 impl Operation for Remove {
-    const ROLE: RequiredRole = RequiredRole::User;
+    const ROLE: RequiredRole = RequiredRole::Client;
     type Subject = (Store, AccessKey);
     type Reply = Done;
 
@@ -331,11 +335,20 @@ impl Operation for Remove {
         context: &dyn Context,
         (store, key): Self::Subject,
     ) -> ApplyResult<Self> {
-        store.call::<()>(Op::RemoveAccessKey(key.id.clone()))?;
-
-        let note =
-            Note::new(NoteAction::RemovedAccessKey).with("user", &key.user).with("access_key", &key.id);
-        audit(cluster, context, store.id, note);
+        revoke(cluster, context, &store, &key)?;
         done(format!("{key:?} removed"))
     }
+}
+
+pub(crate) fn revoke(
+    cluster: &mut Cluster,
+    context: &dyn Context,
+    store: &Store,
+    key: &AccessKey,
+) -> Result<(), Error> {
+    store.call::<()>(Op::RemoveAccessKey(key.id.clone()))?;
+
+    let note = Note::new(NoteAction::RemovedAccessKey).with("user", &key.user).with("access_key", &key.id);
+    audit(cluster, context, store.id, note);
+    Ok(())
 }

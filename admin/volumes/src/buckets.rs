@@ -13,7 +13,7 @@ use admin::operations::{
 };
 use admin::plan::Plan;
 use admin::units::ByteSize;
-use clap::{ArgGroup, Args};
+use clap::{ArgGroup, Args, ValueEnum};
 use meta::note::{Note, NoteAction};
 use meta::txn::{AdminError, counted};
 use s3_protocol::{
@@ -45,6 +45,8 @@ pub struct BucketSummary {
     pub versioning: &'static str,
     /// Whether it has object lock.
     pub object_lock: bool,
+    /// Whether its policy lets clients without an access key use some of it.
+    pub public: bool,
     /// All versions, and delete markers.
     pub objects: u64,
     /// The bytes of its objects and uploads.
@@ -60,7 +62,12 @@ pub struct BucketSummary {
 }
 
 impl BucketSummary {
-    fn new(bucket: Bucket) -> Self {
+    fn read(store: &Store, bucket: Bucket) -> Result<Self, Error> {
+        let public = store.are_public(std::slice::from_ref(&bucket))?.contains(&true);
+        Ok(Self::new(bucket, public))
+    }
+
+    fn new(bucket: Bucket, public: bool) -> Self {
         let Bucket { name, owner, created_ms, usage, quota, .. } = bucket;
         Self {
             name,
@@ -72,6 +79,7 @@ impl BucketSummary {
                 _ => "suspended",
             },
             object_lock: bucket.is_lockable,
+            public,
             objects: usage.objects,
             used_bytes: usage.bytes,
             uploads: usage.uploads,
@@ -89,14 +97,16 @@ impl BucketSummary {
 
 /// All buckets of a store.
 pub fn list(cluster: &mut Cluster, store: Option<&str>) -> Result<Vec<BucketSummary>, Error> {
-    let buckets =
-        Store::to_read(cluster, store, "list the buckets of")?.list(|last: Option<&Bucket>| Op::Buckets {
-            owner: None,
-            prefix: String::new(),
-            after: last.map(|last| last.name.clone()).unwrap_or_default(),
-            limit: PAGE_MAX,
-        })?;
-    Ok(buckets.into_iter().map(BucketSummary::new).collect())
+    let store = Store::to_read(cluster, store, "list the buckets of")?;
+    let buckets = store.list(|last: Option<&Bucket>| Op::Buckets {
+        owner: None,
+        prefix: String::new(),
+        after: last.map(|last| last.name.clone()).unwrap_or_default(),
+        limit: PAGE_MAX,
+    })?;
+
+    let public = store.are_public(&buckets)?;
+    Ok(buckets.into_iter().zip(public).map(|(bucket, public)| BucketSummary::new(bucket, public)).collect())
 }
 
 /// A multipart upload that is not complete.
@@ -147,7 +157,7 @@ pub fn info(cluster: &mut Cluster, store: Option<&str>, name: &str) -> Result<Bu
 
     let PolicySummary { grants: allowed, other_statements } = grants::summarize(policy.as_deref())?;
     Ok(BucketInfo {
-        bucket: BucketSummary::new(bucket),
+        bucket: BucketSummary::read(&store, bucket)?,
         allowed,
         other_statements,
         open_uploads: uploads.collect(),
@@ -188,7 +198,7 @@ pub(crate) fn check_bucket_name(name: &str) -> Result<(), Error> {
 }
 
 impl Operation for Create {
-    const ROLE: RequiredRole = RequiredRole::User;
+    const ROLE: RequiredRole = RequiredRole::Client;
     type Subject = Store;
     type Reply = BucketSummary;
 
@@ -223,14 +233,22 @@ impl Operation for Create {
             .with("object_lock", lock.then_some(true));
         let text = format!("bucket {name} of user {owner} created in store {}", store.name);
         audit(cluster, context, store.id, note);
-        Ok(Outcome::new(BucketSummary::new(bucket), text))
+        Ok(Outcome::new(BucketSummary::new(bucket, false), text))
     }
 }
 
-/// Limits a bucket, or gives it to another user. What is not given stays as it is.
+/// Versioning cannot be switched off again, only suspended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum VersioningChange {
+    Enabled,
+    Suspended,
+}
+
+/// Limits a bucket, sets its versioning, or gives it to another user. What is not given stays as it is.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[command(group = ArgGroup::new("setting").args(["quota", "max_objects", "owner"]).required(true).multiple(true))]
+#[command(group = ArgGroup::new("setting").args(["quota", "max_objects", "owner", "versioning"]).required(true).multiple(true))]
 pub struct Change {
     /// Its name.
     #[arg(value_parser = bucket_name)]
@@ -244,6 +262,9 @@ pub struct Change {
     /// Its new owner.
     #[arg(long, value_name = "USER")]
     pub owner: Option<String>,
+    /// Whether objects that are replaced or deleted stay as old versions.
+    #[arg(long)]
+    pub versioning: Option<VersioningChange>,
     /// The store [default: the only one].
     #[arg(long, value_name = "NAME")]
     pub store: Option<String>,
@@ -263,7 +284,11 @@ impl Operation for Change {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let change = QuotaChange::new(self.quota, self.max_objects)?;
-        require(self.owner.is_some() || !change.is_empty(), "set no limit", "give one")?;
+        require(
+            self.owner.is_some() || self.versioning.is_some() || !change.is_empty(),
+            "set no limit",
+            "give one",
+        )?;
 
         let store = Store::to_change(cluster, self.store.as_deref(), "change a bucket of")?;
         let (bucket, _) = store.bucket(&self.name)?;
@@ -278,10 +303,20 @@ impl Operation for Change {
 
         let owner = self.owner.as_ref().unwrap_or(&bucket.owner);
         let limits = describe_quota(quota.bytes, quota.objects, "objects");
-        let plan = Plan::new(
+        let mut plan = Plan::new(
             format!("change bucket {}", bucket.name),
             format!("from now on: owner {owner}, quota {limits}"),
         );
+        match self.versioning {
+            Some(VersioningChange::Enabled) => plan.extend([
+                "what is replaced or deleted stays as an old version, and counts against the quota",
+            ]),
+            Some(VersioningChange::Suspended) => {
+                require(!bucket.is_lockable, "suspend versioning", "the bucket has object lock")?;
+                plan.extend(["no more old versions are kept; those that exist stay"]);
+            }
+            None => {}
+        }
         Ok(Planned::Proceed(BucketChange { store, bucket, quota }, plan))
     }
 
@@ -290,6 +325,7 @@ impl Operation for Change {
         let note = Note::new(NoteAction::ChangedBucket)
             .with("bucket", &bucket.name)
             .with("owner", &self.owner)
+            .with("versioning", self.versioning)
             .with("quota_bytes", quota.bytes)
             .with("objects", quota.objects);
 
@@ -300,11 +336,15 @@ impl Operation for Change {
             let setting = BucketSetting::Owner(owner.clone());
             store.call::<()>(Op::SetBucket { bucket: bucket.id, setting })?;
         }
+        if let Some(versioning) = self.versioning {
+            let setting = BucketSetting::Versioning(versioning == VersioningChange::Enabled);
+            store.call::<()>(Op::SetBucket { bucket: bucket.id, setting })?;
+        }
 
         let (changed, _) = store.bucket(&self.name)?;
         audit(cluster, context, store.id, note);
 
-        let reply = BucketSummary::new(changed);
+        let reply = BucketSummary::read(&store, changed)?;
         let text = format!("bucket {}: owner {}, quota {}", reply.name, reply.owner, reply.quota());
         Ok(Outcome::new(reply, text))
     }
@@ -327,7 +367,7 @@ pub struct Remove {
 }
 
 impl Operation for Remove {
-    const ROLE: RequiredRole = RequiredRole::User;
+    const ROLE: RequiredRole = RequiredRole::Client;
     type Subject = (Store, Bucket);
     type Reply = Done;
 

@@ -1,5 +1,5 @@
 //! `admin_volumes`: administration of what lies inside a volume, not in the cluster's metadata: a file system's quotas and locks, a
-//! store's access keys, buckets and rights, and the check and repair of both. It asks the volume's leader, as root, so `admin` itself needs
+//! store's access keys, buckets, objects and rights, and the check and repair of both. It asks the volume's leader, as root, so `admin` itself needs
 //! no gateway. Each change is an `admin::operations::Operation`.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -9,8 +9,10 @@ pub mod buckets;
 pub mod check;
 pub mod first_user;
 pub mod grants;
+pub mod key_removal;
 mod leader;
 pub mod locks;
+pub mod objects;
 pub mod quota;
 pub mod repair;
 mod store;
@@ -27,6 +29,8 @@ pub fn all_operations() -> impl Iterator<Item = &'static Definition> {
         access_keys::OPERATIONS,
         buckets::OPERATIONS,
         grants::OPERATIONS,
+        objects::OPERATIONS,
+        key_removal::OPERATIONS,
     ];
     admin::operations::definitions().chain(modules.into_iter().flatten())
 }

@@ -4,15 +4,20 @@ use crate::leader::{CALL_LIMIT, client_config, gateway_error, leader_timeout, re
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::files::strip_volume_prefix;
+use futures_util::future::try_join_all;
 use meta::txn::AdminError;
 use placement::files::Kind;
 use s3_gateway::BlockingClient;
+use s3_http::PUBLIC_ACCESS_BLOCK;
 use s3_protocol::{AccessKey, BeginReply, BeginRequest, Bucket, Error as Refusal, Op, POLICY, Reply};
 use wire::ImageId;
 
+/// How many buckets are looked up at a time.
+const LOOKUPS_IN_FLIGHT: usize = 64;
+
 /// A connection to the leader of a store.
 pub struct Store {
-    client: BlockingClient,
+    pub(crate) client: BlockingClient,
     /// Its volume.
     pub(crate) id: ImageId,
     /// The store's name, without `s3/`.
@@ -49,14 +54,16 @@ impl Store {
         }
     }
 
-    fn error_for(&self, why: Refusal) -> Error {
+    pub(crate) fn error_for(&self, why: Refusal) -> Error {
         let what = self.what.clone();
         match why {
             Refusal::Denied | Refusal::ReadOnly => AdminError::Denied(what).into(),
             Refusal::Unavailable => leader_timeout(what, CALL_LIMIT),
-            Refusal::NoSpace => Error::NoRoom { what, why: why.to_string() },
+            Refusal::NoSpace | Refusal::QuotaExceeded => Error::NoRoom { what, why: why.to_string() },
             Refusal::Changed => Error::Changed { what: "the bucket".to_owned() },
-            Refusal::Io | Refusal::Unsupported => Error::Volume { what, why: why.to_string() },
+            Refusal::Io | Refusal::Unsupported | Refusal::Freed | Refusal::ReservationLost => {
+                Error::Volume { what, why: why.to_string() }
+            }
             _ => Error::refused(what, why.to_string()),
         }
     }
@@ -93,6 +100,26 @@ impl Store {
     /// Refuses a name that no key has: whoever got it later would get these rights.
     pub(crate) fn check_user(&self, user: &str) -> Result<(), Error> {
         if self.keys(Some(user))?.is_empty() { Err(Error::not_found("S3 user", user)) } else { Ok(()) }
+    }
+
+    /// Says for each bucket whether anonymous clients may use it.
+    pub(crate) fn are_public(&self, buckets: &[Bucket]) -> Result<Vec<bool>, Error> {
+        let lookup = |bucket: &Bucket| {
+            Op::Begin(BeginRequest {
+                bucket: Some(bucket.name.clone()),
+                documents: vec![POLICY.to_owned(), PUBLIC_ACCESS_BLOCK.to_owned()],
+                ..BeginRequest::default()
+            })
+        };
+
+        let mut flags = Vec::new();
+        for batch in buckets.chunks(LOOKUPS_IN_FLIGHT) {
+            let replies = self.client.block_on(async |store| {
+                try_join_all(batch.iter().map(|bucket| store.call::<BeginReply>(lookup(bucket)))).await
+            });
+            flags.extend(replies.map_err(|why| self.error_for(why))?.iter().map(s3_http::is_public));
+        }
+        Ok(flags)
     }
 
     /// A bucket and its policy.

@@ -9,26 +9,9 @@ fn file(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
 }
 
-/// With a line for each route and each schema.
-fn written(value: &Value, depth: usize) -> String {
-    match value {
-        Value::Object(all) if depth < 3 => {
-            let indent = "  ".repeat(depth);
-            let line = |(name, value): (&String, &Value)| {
-                format!(
-                    "{indent}  {name:?}: {}",
-                    if name.starts_with('/') { value.to_string() } else { written(value, depth + 1) }
-                )
-            };
-            format!("{{\n{}\n{indent}}}", Vec::from_iter(all.iter().map(line)).join(",\n"))
-        }
-        _ => value.to_string(),
-    }
-}
-
 #[test]
 fn the_committed_document_is_that_of_the_routes() {
-    let text = written(&document(&crate::routes::all()), 0) + "\n";
+    let text = super::text(&crate::routes::all());
     if std::env::var_os("DRYSTONE_BLESS").is_some() {
         std::fs::write(file("openapi.json"), &text).unwrap();
     }

@@ -3,6 +3,7 @@
 use super::disk::FastArgs;
 use super::{Consent, Global, output};
 use crate::consent::{WithConsent, is_person, offer};
+use admin::operations::cluster_name::Rename;
 use admin::operations::join::IssueToken;
 use admin::operations::layout::LocationArgs;
 use admin::operations::secure::{AllowKeyless, ChangeSecret, Close, Encrypt, Secure};
@@ -36,6 +37,8 @@ A node that has lost the cluster's secret, or was left out when that was changed
     Join(JoinArgs),
     /// Print the command with which a host joins, with a new token
     Token(WithConsent<IssueToken>),
+    /// Give the cluster a name, which `status` and the console show
+    Rename(WithConsent<Rename>),
     /// Close an open cluster while it serves; change its secret; have data encrypted
     #[command(after_help = "Examples:
   drystone cluster secure                  an open cluster gets a secret; lists the clients without a key
@@ -313,6 +316,7 @@ pub fn run(global: &Global, command: ClusterCommand) -> Result<(), Error> {
             dialogue.finish(&done, &(done.text() + &voters.unwrap_or_default()))?;
         }
         ClusterCommand::Secure(args) => secure(global, args)?,
+        ClusterCommand::Rename(change) => global.change(&mut global.connect()?, change)?,
         ClusterCommand::Token(change) => global.change(&mut global.connect()?, change)?,
     }
     Ok(())

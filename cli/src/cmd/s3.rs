@@ -1,6 +1,7 @@
 //! `drystone s3`: stores for S3's clients.
 
 mod inside;
+mod object;
 
 use super::snap::SnapCommand;
 use super::volume::{self, CloneArgs, RenameArgs, Volumes};
@@ -57,6 +58,9 @@ pub enum S3Command {
     /// Create, list, limit and remove buckets
     #[command(subcommand)]
     Bucket(inside::BucketCommand),
+    /// List, upload, download, share and delete objects, without an access key
+    #[command(subcommand)]
+    Object(object::ObjectCommand),
     /// Let another user use a bucket or a part of it, or let everybody read that
     #[command(after_help = "Examples:
   drystone s3 allow photos --to anna
@@ -129,6 +133,7 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
         S3Command::Info { name } => info(global, cluster, name.as_deref()),
         S3Command::Key(command) => inside::key(global, cluster, command),
         S3Command::Bucket(command) => inside::bucket(global, cluster, command),
+        S3Command::Object(command) => object::run(global, cluster, command),
         S3Command::Create { change, user: None, .. } => global.change(cluster, change),
         S3Command::Create { change, user: Some(user), buckets } => {
             let request =

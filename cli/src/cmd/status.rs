@@ -66,7 +66,7 @@ fn show(global: &Global, args: &StatusArgs) -> Result<(), Error> {
         status => status?,
     };
 
-    probes::add_to(&mut status, &mut cluster)?;
+    probes::find(&status, &mut cluster)?.add_to(&mut status);
     global.either(&status, &text(&status))
 }
 
@@ -107,6 +107,7 @@ fn text(status: &ClusterStatus) -> String {
         .with(">CAPACITY", |pool| ByteSize(pool.space.capacity_bytes))
         .with(">PROVISIONED", |pool| ByteSize(pool.space.provisioned_bytes));
     let mut lines = vec![format!("cluster {}  health {health}", status.cluster)];
+    lines.extend(status.name.iter().map(|name| format!("  name: {name}")));
     lines.extend(status.problems.iter().map(|problem| format!("  - {problem}")));
     lines.extend(status.notes.iter().map(|note| format!("  note: {note}")));
     lines.push(format!("\n{}\n\n{}", nodes.text(), pools.text()));

@@ -2,12 +2,15 @@
 
 use crate::{Gateway, Store};
 use s3_protocol::{Error, Op, Reply};
+use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 use volume_client::ClientConfig;
 use wire::ImageId;
 
 const BUFFER_BYTES: usize = 64 << 20;
+/// How long `release` tries. The leader takes back what remains when the reservation expires.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A gateway with a runtime of its own, which runs only during calls.
 pub struct BlockingClient {
@@ -36,6 +39,17 @@ impl BlockingClient {
     /// The blocking form of [`Store::call`].
     pub fn call<T: TryFrom<Reply, Error = Error>>(&self, op: Op) -> Result<T, Error> {
         self.block_on(async |store| store.call(op).await)
+    }
+
+    /// Gives back the addresses that transfers have not used, and those of uploads that have failed.
+    pub fn release(&self) {
+        self.block_on(async |store| {
+            let cleanup = async {
+                store.thread().finish_deferred().await;
+                store.release().await;
+            };
+            let _ = tokio::time::timeout(RELEASE_TIMEOUT, cleanup).await;
+        });
     }
 
     pub fn block_on<T>(&self, work: impl AsyncFnOnce(Store) -> T) -> T {

@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::io::{Interest, unix::AsyncFd};
+use tokio::sync::watch;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, Sleep, sleep};
 use volume_client::{ClientConfig, Hub, Protocol, WaitMode};
@@ -45,6 +46,8 @@ pub(crate) struct ThreadState {
     driver: Cell<Option<Waker>>,
     /// The tasks that the driver is to spawn.
     deferred: RefCell<Vec<LocalBoxFuture<'static, ()>>>,
+    /// Each deferred task holds a receiver until it ends. Nothing is ever sent.
+    deferred_running: watch::Sender<()>,
 }
 
 impl ThreadState {
@@ -66,8 +69,16 @@ impl ThreadState {
 
     /// Has the driver spawn a task. This is for destructors, which may run when the runtime is gone.
     pub(crate) fn spawn_deferred(&self, task: impl Future<Output = ()> + 'static) {
-        self.deferred.borrow_mut().push(Box::pin(task));
+        let running = self.deferred_running.subscribe();
+        self.deferred.borrow_mut().push(Box::pin(async move {
+            task.await;
+            drop(running);
+        }));
         self.wake_driver();
+    }
+
+    pub(crate) async fn finish_deferred(&self) {
+        self.deferred_running.closed().await;
     }
 
     /// The name of a store, unless it is unknown or stopped.
@@ -91,6 +102,7 @@ impl Gateway {
             buffers: BufferPool::new(buffer_bytes)?,
             driver: Cell::new(None),
             deferred: RefCell::default(),
+            deferred_running: watch::Sender::new(()),
         };
         Ok(Self { thread: Rc::new(thread), stores: Rc::default() })
     }

@@ -27,6 +27,7 @@ mod multipart;
 mod payload;
 mod permissions;
 mod policy;
+mod presign;
 mod read;
 mod request;
 mod response;
@@ -39,7 +40,10 @@ mod xml;
 
 pub use endpoint::Endpoint;
 pub use metrics::{EndpointCounters, EndpointStats};
+pub use permissions::{PUBLIC_ACCESS_BLOCK, is_public};
 pub use policy::policy_error;
+pub use presign::{PresignedGet, attachment};
+pub use signature::PRESIGNED_S_MAX;
 
 /// The decoders of untrusted input, for the fuzzer (`sim/decoders`).
 pub mod internals {

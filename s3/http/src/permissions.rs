@@ -13,11 +13,17 @@ use std::borrow::Cow;
 use std::rc::Rc;
 
 /// A bucket's documents are named after their subresources.
-pub(crate) const PUBLIC_ACCESS_BLOCK: &str = "publicAccessBlock";
+pub const PUBLIC_ACCESS_BLOCK: &str = "publicAccessBlock";
 
 /// Whether a setting of the bucket's public access block is on.
 pub(crate) fn is_block_enabled(begin_reply: &BeginReply, setting: &str) -> bool {
     begin_reply.document(PUBLIC_ACCESS_BLOCK).is_some_and(|text| text.contains(&format!("<{setting}>true<")))
+}
+
+/// Whether a bucket's policy lets anonymous clients do something, and its public access block does not prevent that.
+pub fn is_public(begin_reply: &BeginReply) -> bool {
+    let Some(Ok(policy)) = begin_reply.document(POLICY).map(Policy::parse) else { return false };
+    policy.is_public() && !is_block_enabled(begin_reply, "RestrictPublicBuckets")
 }
 
 /// Some actions have another name when they are on a specific version, such as `GetObjectVersion`.

@@ -18,9 +18,10 @@ pub(crate) const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 const EMPTY_SHA256: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 /// How far a client's clock may be off, and so how long a request that was overheard can be repeated.
 const SKEW_MS: u64 = 15 * 60 * 1000;
-const PRESIGNED_S_MAX: i64 = 7 * 24 * 60 * 60;
+/// The longest lifetime of a presigned URL, in seconds.
+pub const PRESIGNED_S_MAX: i64 = 7 * 24 * 60 * 60;
 const SCOPE_BYTES_MAX: usize = 128;
-const DAY_LENGTH: usize = "YYYYMMDD".len();
+pub(crate) const DAY_LENGTH: usize = "YYYYMMDD".len();
 const TIMESTAMP_LENGTH: usize = "YYYYMMDDTHHMMSSZ".len();
 /// Enough for most canonical requests, so that their buffer does not grow.
 const USUAL_CANONICAL_BYTES: usize = 512;
@@ -151,7 +152,7 @@ impl<'a> Authorization<'a> {
         let signed_at_ms = request_time_ms(request)?;
         let date = match request.header("x-amz-date") {
             Some(date) if date.len() == TIMESTAMP_LENGTH => Cow::Borrowed(date),
-            _ => Cow::Owned(Iso(signed_at_ms).to_string().replace(['-', ':'], "").replace(".000", "")),
+            _ => Cow::Owned(timestamp_v4(signed_at_ms)),
         };
 
         let version = SignatureVersion::V4 { scope: credential.scope, signed_headers };
@@ -384,7 +385,12 @@ fn check_signed_headers(request: &Request, signed_headers: &str) -> Result<()> {
     ensure(is_ascending, ErrorCode::AuthorizationHeaderMalformed, "the signed headers are not in order")
 }
 
-fn string_to_sign_v4(date_and_scope: &str, canonical_request: &[u8]) -> String {
+/// A time as version 4 signs it: `YYYYMMDDTHHMMSSZ`.
+pub(crate) fn timestamp_v4(time_ms: u64) -> String {
+    Iso(time_ms).to_string().replace(['-', ':'], "").replace(".000", "")
+}
+
+pub(crate) fn string_to_sign_v4(date_and_scope: &str, canonical_request: &[u8]) -> String {
     [ALGORITHM, date_and_scope, &sha256_hex(canonical_request)].join("\n")
 }
 

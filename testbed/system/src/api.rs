@@ -67,6 +67,12 @@ impl ApiRig {
         rig
     }
 
+    pub fn another_service(&self) -> Service {
+        let mut command = serve(&self.cluster, "--api 127.0.0.1:0 --host other");
+        command.env("DRYSTONE_KEY_FILE", &self.secret);
+        Service::start(command)
+    }
+
     pub fn command(&self, line: &str) -> Command {
         let mut command = self.cluster.command(&Vec::from_iter(line.split_whitespace()));
         command.env("DRYSTONE_KEY_FILE", &self.secret);
@@ -191,7 +197,7 @@ impl Client {
         let is_own = route.contains('?')
             || route.starts_with("session")
             || route.starts_with("tasks")
-            || route == "image/export";
+            || matches!(route, "image/export" | "s3/object-get" | "download/ticket");
         self.send(
             "POST",
             &if is_own { route.to_owned() } else { format!("{route}?wait=60") },

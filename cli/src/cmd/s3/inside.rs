@@ -109,7 +109,7 @@ pub enum BucketCommand {
         #[command(flatten)]
         at: StoreArg,
     },
-    /// Limit a bucket, or give it to another user
+    /// Limit a bucket, set its versioning, or give it to another user
     Set(WithConsent<buckets::Change>),
     /// Remove a bucket
     #[command(visible_alias = "remove")]
@@ -169,7 +169,8 @@ pub(super) fn bucket(global: &Global, cluster: &mut Cluster, command: BucketComm
                 .with(">OBJECTS", |line| line.objects)
                 .with(">UPLOADS", |line| line.uploads)
                 .with("VERSIONING", |line| line.versioning)
-                .with("LOCK", |line| yes_no(line.object_lock));
+                .with("LOCK", |line| yes_no(line.object_lock))
+                .with("PUBLIC", |line| yes_no(line.public));
             global.either(&all, &table.text())
         }
         BucketCommand::Info { name, at } => {

@@ -1,4 +1,4 @@
-//! schemathesis makes up requests from the OpenAPI document, and checks the answers against it.
+//! schemathesis makes up requests from the OpenAPI document, and checks the answers against it. A generated client calls every route.
 
 use std::process::Command;
 use testbed_system::api::ApiRig;
@@ -72,4 +72,21 @@ fn so_do_the_plans_of_what_would_wreck_a_cluster() {
         &rig,
         &[flags, ["--include-path-regex", &routes, "--exclude-checks", &not_checked]].concat(),
     );
+}
+
+#[test]
+fn a_generated_python_client_works_for_every_route() {
+    let rigs = [ApiRig::closed(1), ApiRig::closed(3)];
+    let path = std::env::var_os("PATH").unwrap();
+    let tools = std::env::split_paths(&path).find(|folder| folder.join("openapi-python-client").exists());
+    let tools = tools.expect("openapi-python-client is not installed: `make tools-nightly-page`");
+
+    let mut command = Command::new(tools.join("python3"));
+    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/nightly/generated_client.py"));
+    for rig in &rigs {
+        command.arg(format!("http://{}", rig.service.address)).arg(rig.admin().key);
+    }
+
+    let status = command.env("NO_PROXY", "*").current_dir(rigs[0].cluster.dir.path()).status();
+    assert!(status.unwrap().success());
 }

@@ -157,3 +157,42 @@ fn a_key_that_loses_its_rights_loses_the_secrets_that_it_has_drawn() {
     assert!(api.listed("tasks/own", "operation").is_empty());
     create().refuses(403, "denied", "other rights");
 }
+
+#[test]
+fn a_session_names_its_cluster_and_its_operations() {
+    let rig = ApiRig::closed(1);
+    let admin = rig.admin();
+    assert!(admin.get("session").ok()["cluster_name"].is_null());
+    admin.post("cluster/rename", json!({"name": "east"})).ok();
+    assert_eq!(admin.listed("log?key=anna", "caller"), ["127.0.0.1"]);
+
+    let ladder = ["s3/object-get", "s3/object-put", "snap/create", "pool/create"];
+    let keys = ["a --role monitor", "b --read-only", "c --role client", "d"].map(|line| rig.with_key(line));
+    for (steps, client) in keys.iter().chain([&admin]).enumerate() {
+        let who = client.get("session").ok();
+        let is_offered = |route: &&str| who["operations"].as_array().unwrap().contains(&json!(route));
+        assert_eq!(Vec::from_iter(ladder.into_iter().filter(is_offered)), ladder[..steps]);
+        assert_eq!(who["cluster_name"], "east");
+    }
+    assert_eq!(keys[3].get("usage/tenants").ok()["keys"][0]["name"], "d");
+}
+
+#[test]
+fn tenants_whose_uploads_stall_do_not_keep_others_waiting() {
+    let rig = ApiRig::closed(1);
+    let mut stalled = Vec::new();
+    for name in ["a", "b"] {
+        let tenant = rig.with_key(name);
+        for nth in 0..16 {
+            stalled.push(tenant.begin(
+                "POST",
+                &format!("image/import?name={name}{nth}"),
+                &["Content-Length: 4096"],
+            ));
+        }
+        wait_until("the uploads to begin", || tenant.get("tasks/own?search=running").ok()["total"] == 16);
+    }
+
+    rig.admin().post("image/create", json!({"name": "x", "size": 4096})).ok();
+    rig.with_key("c").post("image/create", json!({"name": "y", "size": 4096})).ok();
+}

@@ -2,7 +2,9 @@
 
 mod bad_input;
 mod keys;
+mod objects;
 mod operations;
 mod plans;
+mod proxies;
 mod reading;
 mod tasks;

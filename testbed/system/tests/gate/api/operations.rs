@@ -10,133 +10,9 @@ use testbed_system::hints::mistake_in;
 use testbed_system::{binary, pattern, said, wait_until};
 
 /// The status of each step, its route and its body. A step with `-` in front is only planned.
-const EVERYDAY: &str = r#"
-200 image/create {"name": "it's $x", "pool": "p", "size": "4M", "labels": {"<b>": "a b"}}
-409 image/create {"name": "it's $x", "pool": "p", "size": "4M"}
-404 image/create {"name": "a", "pool": "q", "size": 4096}
-400 image/create {"name": "a@b", "pool": "p", "size": 4096}
-200 image/rename {"name": "it's $x", "new_name": "--force"}
-200 image/resize {"name": "--force", "size": "+1M"}
-400 image/resize {"name": "--force", "size": "-1M"}
-200 image/resize {"name": "--force", "size": "-1M", "shrink": true}
-200 image/rename {"name": "--force", "new_name": "a"}
-200 image/label {"name": "a", "set": {"k": "v=w"}, "remove": ["<b>"]}
-200 image/set {"name": "a", "iops": 5000, "bandwidth": "1G", "burst": 2}
-400 image/set {"name": "a", "burst": 0}
-200 snap/create {"snapshots": ["a@one"]}
-409 snap/create {"snapshots": ["a@one"]}
-200 snap/protect {"snapshot": "a@one"}
-409 image/rm {"name": "a"}
-200 snap/unprotect {"snapshot": "a@one"}
-200 image/clone {"snapshot": "a@one", "name": "b", "size": "8M"}
-409 image/clone {"snapshot": "a@one", "name": "b"}
-409 image/rename {"name": "b", "new_name": "a"}
-200 snap/rollback {"snapshot": "a@one"}
-200 snap/rename {"snapshot": "a@one", "new_name": "two"}
-200 trash/move {"name": "b", "expires": "7d"}
-404 image/resize {"name": "b", "size": "9M"}
-200 trash/restore {"entry": "b", "name": "c"}
-200 trash/move {"name": "c"}
-200 trash/rm {"entry": "trash/2"}
-200 pool/create {"name": "q", "copies": 1, "pgs": 2, "deep_scrub": 0}
-400 pool/create {"name": "r", "copies": 0}
-400 pool/create {"name": "r", "copies": 1, "pgs": 0}
-400 pool/create {"name": "r", "copies": 1, "min_copies": 0}
-404 image/move {"name": "a", "pool": "r"}
-200 image/move {"name": "a", "pool": "q"}
-200 image/move {"name": "a", "pool": "p"}
-200 image/abort-move {"name": "a"}
-200 image/forget-sends {"image": "a"}
-409 pool/rm {"name": "p"}
-200 settings/set {"name": "nearfull", "value": "80%"}
-400 settings/set {"name": "full", "value": "10%"}
-200 settings/unset {"name": "nearfull"}
-"#;
+const EVERYDAY: &str = include_str!("everyday.steps");
 
-const OTHERS: &str = r#"
-200 image/create {"name": "a", "pool": "p", "size": "1M"}
-200 snap/create {"snapshots": ["a@s"]}
-200 image/clone {"snapshot": "a@s", "name": "b"}
-200 image/cancel-flatten {"name": "b"}
-200 image/flatten {"name": "b"}
-200 image/copy {"source": "a@s", "name": "c", "no_wait": true}
-200 snap/schedule {"image": "b", "every": "1y", "keep": 2, "at": "02:30"}
-200 snap/schedule {"image": "b", "off": true}
-200 image/admit {"name": "a", "host": "h9"}
-400 image/abort-import {"name": "a"}
--200 image/export {"name": "a"}
-200 snap/create {"snapshots": ["a@t"]}
-200 snap/rm {"snapshots": ["a@t"]}
-200 snap/purge {"image": "a"}
-200 trash/purge {"all": true}
-200 image/rm {"name": "a"}
-200 pool/set {"pool": "p", "light_scrub": 48, "min_copies": 1}
--200 pool/split {"pool": "p", "pgs": 8}
-200 pg/scrub {"pgs": ["1.0"], "deep": true}
-404 pg/scrub {"pgs": ["9.0"]}
-200 pg/repair {"pgs": ["1.1"]}
-400 pg/accept {"pg": "1.0"}
-200 node/set {"nodes": [3], "rack": "r1"}
--200 node/drain-domain {"level": "rack", "label": "r1", "downtime": "4h"}
-200 node/undrain-domain {"level": "rack", "label": "r1"}
-200 node/drain {"node": 3, "primaries_only": true, "wait": 18446744073709551615}
-200 node/undrain {"node": 3}
-400 node/rm {"node": 3}
--200 disk/set {"disks": ["DISK"], "weight": 0.5}
--200 disk/drain {"disks": ["DISK"]}
-200 disk/undrain {"disks": ["DISK"]}
--200 disk/retire {"disk": "DISK", "force": true}
-400 disk/accept {"disk": "DISK"}
--200 disk/add {"node": 1, "disk": "DISK", "path": "/srv/new disk"}
-200 meta/put {"key": "/notes/a", "value": "{\"a\": 1}", "if_revision": 0}
-409 meta/put {"key": "/notes/a", "value": "1", "if_revision": 0}
-200 meta/del {"key": "/notes/", "prefix": true}
-200 meta/confirm {}
-200 meta/voters-add {"nodes": [2, 3]}
--200 meta/voters-rm {"nodes": [2, 3]}
-404 meta/voters-replace {"old": 3, "new": 9}
-400 meta/voters-cancel {}
-200 key/create {"name": "k", "pools": ["p"], "images": ["vm*"], "read_only": true}
-409 key/create {"name": "k"}
-200 key/change {"name": "k"}
-200 key/finish {"name": "k"}
-200 key/set {"name": "k", "role": "monitor"}
-200 key/rm {"name": "k"}
-200 cluster/token {"ttl": "2h", "uses": 1}
-400 cluster/admit {"host": "h9", "control": "127.0.0.1:1", "token": "none"}
-200 cluster/secure {}
-200 cluster/finish-secure {}
--200 cluster/allow-keyless {}
--200 cluster/encrypt {"encrypt": "on"}
--200 cluster/new-secret {}
-200 fs/create {"name": "home", "quota": "1G"}
-409 fs/create {"name": "home"}
-200 fs/set {"name": "home", "quota": "none", "max_files": 100}
-200 fs/export {"name": "home", "to": ["127.0.0.0/24"], "read_only": true}
-200 fs/unexport {"name": "home", "all": true}
-200 fs/address {"address": "none"}
-200 fs/quota-set {"name": "home", "user": 1000, "bytes": "1M"}
-404 fs/break-locks {"name": "home", "client": "00"}
-200 fs/repair {"name": "home"}
-200 fs/check {"name": "home"}
-200 fs/stop {"name": "home"}
-200 fs/start {"name": "home"}
-200 s3/create {"name": "main", "port": "none"}
-200 s3/set {"name": "main", "quota": "1G", "domains": ["s3.example"]}
-200 s3/key-create {"user": "anna"}
-200 s3/key-create {"user": "bob", "access_key": "OLD", "secret_key": "a long secret"}
-200 s3/bucket-create {"name": "photos", "owner": "anna"}
-409 s3/bucket-create {"name": "photos", "owner": "anna"}
-200 s3/bucket-set {"name": "photos", "max_objects": 5}
-200 s3/allow {"path": "photos/a b", "to": "bob"}
-200 s3/disallow {"path": "photos/a b", "to": "bob"}
-200 s3/bucket-rm {"name": "photos"}
-200 s3/key-rm {"key": "bob"}
-200 s3/repair {"name": "main"}
-200 s3/check {"name": "main"}
-200 s3/stop {"name": "main"}
-200 s3/start {"name": "main"}
-"#;
+const OTHERS: &str = include_str!("others.steps");
 
 fn steps(text: &str) -> impl Iterator<Item = (i32, &str, Value)> {
     text.trim().lines().map(|line| {
@@ -217,7 +93,11 @@ fn every_operation_is_planned_and_carried_out() {
     let left = Vec::from_iter(
         changes().into_iter().map(|(route, _)| route).filter(|route| !stepped.contains(route.as_str())),
     );
-    assert_eq!(left, ["image/import", "image/send"], "these have tests of their own");
+    assert_eq!(
+        left,
+        ["image/import", "image/send", "s3/object-get", "s3/object-put"],
+        "these have tests of their own"
+    );
     let rig = ApiRig::closed(3);
     let api = rig.admin();
     for step in steps(&OTHERS.replace("DISK", &api.listed("disks", "disk")[2])) {

@@ -41,6 +41,7 @@ fn reads_answer_the_json_of_the_commands() {
         "image clone a@s b",
         "image create old --pool p --size 1M",
         "trash move old",
+        "cluster rename east",
         "fs create home",
         "s3 create main --port none",
         "s3 key create anna",
@@ -71,6 +72,7 @@ fn reads_answer_the_json_of_the_commands() {
         ("stores", "s3 ls"),
         ("buckets", "s3 bucket ls"),
         ("bucket?name=photos", "s3 bucket info photos"),
+        ("objects?bucket=photos", "s3 object ls photos"),
         ("access-keys", "s3 key ls"),
         ("keys", "key ls"),
         ("settings", "set"),
@@ -132,14 +134,39 @@ fn a_dead_node_is_shown_and_a_lost_cluster_is_said_to_be() {
     let mut rig = ApiRig::closed(3);
     let api = rig.admin();
     assert_eq!(api.get("status").ok()["nodes"][0]["up"], true);
+    let tenant = rig.with_key("tenant");
+    tenant.get("session").ok();
+    let unseen_tenant = rig.with_key("unseen");
+    let unseen_monitor = rig.with_key("watch --role monitor");
+    wait_until("the service to see all nodes", || {
+        let rates = api.get("rates").json();
+        rates["missing"] == json!([]) && rates["nodes"][2].is_object()
+    });
+
     rig.cluster.fleet.kill(0).unwrap();
     wait_until("the node to be down", || api.get("status").json()["nodes"][0]["up"] == false);
+    let nodes = &api.get("status").ok()["nodes"];
+    assert!(nodes[0]["down_since_ms"].is_u64() && nodes[1]["down_since_ms"].is_null(), "{nodes}");
     api.post("settings/set", json!({"name": "noout"})).ok();
     rig.cluster.fleet.signal(1, Signal::STOP).unwrap();
     wait_until("the cluster to be lost", || api.get("status").status != 200);
     for route in ["status", "images", "session"] {
         api.get(route).refuses(503, "unreachable", "");
     }
+
+    let findings = &api.get("status").json()["findings"];
+    for (index, words) in ["Connection refused", "it may hang", "runs, and is"].into_iter().enumerate() {
+        let line = findings[index].as_str().unwrap();
+        assert!(line.starts_with(&format!("node {}", index + 1)) && line.contains(words), "{findings}");
+    }
+    for client in [tenant, unseen_tenant, rig.client("")] {
+        assert_eq!(client.get("session").json()["findings"], Value::Null);
+    }
+    wait_until("a first login to be told what is wrong", || {
+        rig.client("").post("session/login", json!({"key": unseen_monitor.key})).json()["findings"].is_array()
+    });
+    assert_eq!(api.get("/healthz").status, 200);
+
     rig.cluster.fleet.signal(1, Signal::CONT).unwrap();
     wait_until("the cluster to be back", || api.get("status").status == 200);
 }

@@ -11,7 +11,7 @@ const READS: &str = "attach show, attach top, completion, disk info, disk ls, di
     explain image, explain node, explain pg, explain pool, explain slow, fs exports, fs info, fs ls, fs quota ls, \
     fs snap diff, fs snap ls, image children, image du, image info, image ls, image verify, key ls, log, man, map ls, \
     meta backup, meta get, meta voters ls, meta watch, node ls, node tree, pg ls, pool ls, s3 bucket info, \
-    s3 bucket ls, s3 info, s3 key ls, s3 ls, s3 snap diff, s3 snap ls, snap diff, snap ls, status, tasks, top, trash ls";
+    s3 bucket ls, s3 info, s3 key ls, s3 ls, s3 object ls, s3 snap diff, s3 snap ls, snap diff, snap ls, status, tasks, top, trash ls, usage";
 
 /// Services and their login, helpers that the program starts itself, and measurements on scratch data.
 const SERVICES: &str =
@@ -81,6 +81,7 @@ const CHANGES: &str = "image create b -p p -s 1M
     unset noscrub
     meta put /notes/a 1
     cluster token
+    cluster rename east
     key create other --output NEW_FILE
     key change k
     disk prepare NEW_FILE --create 1G --cluster-id 9f1c0a3e5b7d42689f1c0a3e5b7d4268
@@ -101,6 +102,7 @@ const CHANGES: &str = "image create b -p p -s 1M
     s3 key create carl
     s3 bucket create other --owner anna
     s3 bucket set photos --owner bob
+    s3 object put - photos a
     s3 allow photos/a --to bob
     s3 disallow photos --to bob";
 
@@ -117,6 +119,7 @@ fn state(rig: &ApiRig) -> Vec<Value> {
         "/join",
         "/keys/",
         "/notes/",
+        "/name",
     ];
     let mut state = Vec::from_iter(prefixes.map(|prefix| rig.json(&format!("meta get {prefix}"))));
 

@@ -16,11 +16,13 @@ use placement::key;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::process::Output;
+use support_os::process::parallel_map;
 use testbed_system::{TestCluster, binary, pattern, said, wait_until};
 use wire::access::{Key, KeyRole, Rights, Secret};
 use wire::control::{Change, Write};
 
 const BYTES: usize = 1 << 20;
+const THREADS: usize = 16;
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -177,11 +179,13 @@ meta/voters-rm {"nodes": [9], "wait": 1}
 meta/voters-replace {"old": 8, "new": 9, "wait": 1}
 meta/voters-cancel {}
 cluster/token {}
+cluster/rename {"name": "east"}
 cluster/admit {"host": "new", "control": "127.0.0.1:1", "token": "TOKEN"}
 key/create {"name": "new", "pools": ["p"], "images": ["new*"]}
 key/change {"name": "other"}
 key/finish {"name": "other", "force": true}
 key/set {"name": "other", "pools": ["p"], "images": ["*"]}
+key/edit {"name": "other", "read_only": true}
 key/rm {"name": "other"}
 cluster/secure {"wait": 30}
 cluster/allow-keyless {}
@@ -199,17 +203,21 @@ settings/set {"name": "full", "value": "96%"}
 settings/unset {"name": "full"}
 meta/put {"key": "/mine", "value": "1"}
 meta/del {"key": "/mine"}
-fs/quota-set {"name": "vm", "user": 7, "files": 9}
-fs/break-locks {"name": "vm", "client": "0"}
 fs/repair {"name": "vm"}
 fs/check {"name": "vm", "free": true}
 s3/repair {"name": "vm"}
 s3/check {"name": "vm", "free": true}
+fs/quota-set {"name": "vm", "user": 7, "files": 9}
+fs/break-locks {"name": "vm", "client": "0"}
 s3/key-create {"store": "vm", "user": "u"}
 s3/key-rm {"store": "vm", "key": "u"}
 s3/bucket-create {"store": "vm", "name": "one", "owner": "u"}
 s3/bucket-set {"store": "vm", "name": "one", "max_objects": 9}
 s3/bucket-rm {"store": "vm", "name": "one", "with_objects": true}
+s3/object-put {"store": "vm", "bucket": "one", "key": "a"}
+s3/object-get {"store": "vm", "bucket": "one", "key": "a"}
+s3/object-share {"store": "vm", "bucket": "one", "key": "a"}
+s3/object-rm {"store": "vm", "bucket": "one", "key": "a"}
 s3/allow {"store": "vm", "path": "one", "public": true, "read_only": true}
 s3/disallow {"store": "vm", "path": "one", "public": true}
 "#;
@@ -310,15 +318,18 @@ fn every_operation_takes_the_right_key() {
         perform(operation, fields.clone(), &cluster, &own.via(), caller)
     };
     let before = records(&mut admin);
-    // A new client tries for a moment before it gives up on its key.
-    let (mut keyless, mut revoked) = (connect(&cluster, KeySource::none()), removed.connect());
-    for (operation, fields) in &requests {
+    // A client tries for a moment before it gives up on its key, so these run side by side.
+    parallel_map(&requests, THREADS, |(operation, fields)| {
+        let mut keyless = connect(&cluster, KeySource::none());
+        let mut revoked = removed.connect();
         let name = operation.route;
         let [mut monitor, mut reader, mut user] = [&monitor, &reader, &own].map(Holder::connect);
         let mut callers =
             vec![("no", &mut keyless), ("a removed", &mut revoked), ("a monitor's", &mut monitor)];
-        callers
-            .extend((!matches!(name, "image/export" | "image/send")).then_some(("a read-only", &mut reader)));
+        callers.extend(
+            (!matches!(name, "image/export" | "image/send" | "s3/object-get"))
+                .then_some(("a read-only", &mut reader)),
+        );
         callers.extend((operation.role == RequiredRole::Administrator).then_some(("a user's", &mut user)));
         for (whose, caller) in callers {
             let result = run(operation, fields, caller);
@@ -334,9 +345,10 @@ fn every_operation_takes_the_right_key() {
             Err(Kind::Denied | Kind::NotFound) => {}
             result => panic!("{name:?} with a key for other images: {result:?}"),
         }
-        assert_eq!(records(&mut admin), before, "{name:?}");
-    }
-    for (operation, fields) in &requests {
+    });
+    assert_eq!(records(&mut admin), before);
+
+    let run_with_right_key = |(operation, fields): &(&Definition, Value)| {
         let name = operation.route;
         match operation.role {
             RequiredRole::Administrator => assert_ne!(
@@ -350,7 +362,12 @@ fn every_operation_takes_the_right_key() {
                 result => result.unwrap_or_else(|error| panic!("{name:?}: {error}")),
             },
         }
-    }
+    };
+    // The last requests need a leader, and each waits some seconds for a service to start.
+    let first_waiting = requests.iter().position(|(operation, _)| operation.route == "fs/quota-set").unwrap();
+    requests[..first_waiting].iter().for_each(run_with_right_key);
+    parallel_map(&requests[first_waiting..], THREADS, run_with_right_key);
+
     let names: Vec<String> = boss.connect().images().unwrap().into_iter().map(|image| image.name).collect();
     assert_eq!(
         names,

@@ -1,0 +1,93 @@
+//! Deletes an object, or one of its versions.
+
+use super::{ObjectLookup, ObjectPath};
+use crate::store::Store;
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::context::Context;
+use admin::operations::{ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done, require};
+use admin::plan::Plan;
+use admin::units::ByteSize;
+use clap::Args;
+use meta::date::date;
+use s3_protocol::{Condition, DeletedVersion, Error as Refusal, EtagMatch, Op, Versioning};
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+/// Deletes an object. In a bucket with versioning its data stays, unless a version is named.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Remove {
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub path: ObjectPath,
+    /// Destroy this version, or remove this delete marker.
+    #[arg(long = "version-id", value_name = "ID")]
+    pub version: Option<String>,
+}
+
+/// Describes the deletion of a named version, and refuses one that is locked.
+fn version_effect(found: &ObjectLookup, what: &str) -> Result<String, Error> {
+    let object = found.reply.object.as_ref().ok_or_else(|| found.not_found())?;
+    if object.entry.is_marker {
+        return Ok("this delete marker goes; the newest version that remains is the current one".to_owned());
+    }
+
+    require(object.details.legal_hold != Some(true), what, "it is under a legal hold")?;
+    if let Some(retention) = object.details.retention
+        && retention.until_ms > found.reply.now_ms
+    {
+        return Err(Error::refused(what, format!("it is locked until {}", date(retention.until_ms))));
+    }
+    Ok(destruction(object.entry.size))
+}
+
+fn object_effect(found: &ObjectLookup) -> Result<String, Error> {
+    let entry = found.entry()?;
+    Ok(match found.bucket.versioning {
+        Versioning::Off => destruction(entry.size),
+        Versioning::Enabled => "a delete marker hides it; its versions stay".to_owned(),
+        Versioning::Suspended => {
+            "a delete marker hides it; a version that was stored without versioning is destroyed".to_owned()
+        }
+    })
+}
+
+fn destruction(size_bytes: u64) -> String {
+    format!("its data ({}) is destroyed; that cannot be undone", ByteSize(size_bytes))
+}
+
+impl Operation for Remove {
+    const ROLE: RequiredRole = RequiredRole::Client;
+    type Subject = ObjectLookup;
+    type Reply = Done;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        let store = Store::to_change(cluster, self.path.store.as_deref(), "delete an object of")?;
+        let found = self.path.look_up(store, self.version.as_deref())?;
+
+        let what = format!("delete {}", found.label());
+        let effect =
+            if found.version.is_some() { version_effect(&found, &what)? } else { object_effect(&found)? };
+        Ok(Planned::Confirm(found, Plan::new(what, effect)))
+    }
+
+    fn apply(&self, _: &mut Cluster, _: &dyn Context, found: ObjectLookup) -> ApplyResult<Self> {
+        // A client may have replaced the object while a person read the plan.
+        let matches = found.entry().ok().map(|entry| EtagMatch::OneOf(vec![entry.etag.to_string()]));
+        let op = Op::Delete {
+            name: found.name.clone(),
+            version: found.version,
+            condition: Condition { matches, ..Condition::default() },
+            bypasses_governance: false,
+        };
+
+        match found.store.client.call::<DeletedVersion>(op) {
+            Ok(_) => done(format!("{} deleted", found.label())),
+            Err(Refusal::PreconditionFailed | Refusal::NoSuchKey) => {
+                Err(Error::Changed { what: found.label() })
+            }
+            Err(why) => Err(found.store.error_for(why)),
+        }
+    }
+}

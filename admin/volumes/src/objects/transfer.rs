@@ -1,0 +1,353 @@
+//! Streams an object's data from or to a file. A pipe may block for long, so a thread of its own serves the file, while the
+//! caller's thread keeps the gateway's connections and reservations alive.
+
+use super::{ObjectLookup, ObjectPath, ObjectSummary};
+use crate::store::Store;
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::context::Context;
+use admin::context::{Bar, ProgressEvent};
+use admin::error::{at, doing};
+use admin::operations::{ApplyResult, Operation, Outcome, PlanResult, Planned, RequiredRole, require};
+use admin::plan::Plan;
+use admin::units::ByteSize;
+use clap::Args;
+use md5::{Digest, Md5};
+use meta::txn::AdminError;
+use placement::files::Kind;
+use s3_gateway::ObjectWriter;
+use s3_protocol::{
+    Condition, Details, Entry, Error as Refusal, Etag, EtagMatch, ObjectData, Op, PART_BYTES_MAX,
+    StoredVersion, VersionId, Versioning,
+};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::time::Duration;
+use support_os::Stop;
+use support_os::process::spawn_thread;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+const CHUNK_BYTES: usize = 256 << 10;
+const QUEUED_CHUNKS_MAX: usize = 4;
+/// How often a transfer looks whether it is cancelled.
+const CANCEL_INTERVAL: Duration = Duration::from_millis(100);
+const CONTENT_TYPE_BYTES_MAX: usize = 255;
+
+fn standard_stream() -> PathBuf {
+    "-".into()
+}
+
+/// Runs a transfer until it ends or is cancelled.
+fn run<T>(
+    store: &Store,
+    stop: &Stop,
+    work: impl AsyncFnOnce(s3_gateway::Store) -> Result<T, Error>,
+) -> Result<T, Error> {
+    store.client.block_on(async |gateway| {
+        let mut work = pin!(work(gateway));
+        loop {
+            let slice = timeout(CANCEL_INTERVAL, &mut work).await;
+            // Ctrl-C also ends the program that feeds a pipe, which must not pass for the end of the data.
+            stop.check()?;
+            if let Ok(result) = slice {
+                return result;
+            }
+        }
+    })
+}
+
+/// Reads a file on another thread. An empty chunk is its end.
+fn read_in_background(file: File) -> Result<mpsc::Receiver<io::Result<Vec<u8>>>, Error> {
+    let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    spawn_thread("object-source", move || {
+        loop {
+            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+            let result = (&file).take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
+
+            let is_last = !matches!(result, Ok(1..));
+            if sender.blocking_send(result.map(|_| chunk)).is_err() || is_last {
+                return;
+            }
+        }
+    })?;
+    Ok(chunks)
+}
+
+/// Stores an object of at most 5 GiB. Over HTTP its data is the request's body.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Put {
+    /// The file, or - for standard input.
+    #[serde(skip, default = "standard_stream")]
+    pub source: PathBuf,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub path: ObjectPath,
+    /// The data's exact length. Nothing is stored if another amount arrives.
+    #[arg(long, value_name = "BYTES")]
+    pub size: Option<u64>,
+    /// The media type that S3's clients get with the object.
+    #[arg(long, value_name = "TYPE")]
+    pub content_type: Option<String>,
+    /// Fail if the object exists.
+    #[arg(long)]
+    #[serde(default)]
+    pub no_replace: bool,
+}
+
+pub struct PlannedUpload {
+    found: ObjectLookup,
+    size: Option<u64>,
+}
+
+/// Data that is written, and not yet visible.
+struct StagedData {
+    writer: ObjectWriter,
+    size: u64,
+    md5: [u8; 16],
+}
+
+impl PlannedUpload {
+    /// The leader checks the quotas at the commit. This spares the transfer, and bounds what is staged.
+    fn check_fits(&self, size: u64) -> Result<(), Error> {
+        let ObjectLookup { store, reply, .. } = &self.found;
+        require(size <= PART_BYTES_MAX, "upload more than 5 GiB at once", "use an S3 client")?;
+
+        if reply.room_bytes.is_some_and(|room| room < size) {
+            return Err(store.error_for(Refusal::QuotaExceeded));
+        }
+        if reply.is_pool_full && size > 0 {
+            return Err(store.error_for(Refusal::NoSpace));
+        }
+        Ok(())
+    }
+
+    async fn stage(&self, gateway: s3_gateway::Store, source: File, bar: &Bar) -> Result<StagedData, Error> {
+        let failed = |why| self.found.store.error_for(why);
+        let mut writer = gateway.writer(self.size.unwrap_or(PART_BYTES_MAX)).await.map_err(failed)?;
+        let mut chunks = read_in_background(source)?;
+        let mut md5 = Md5::new();
+        let mut size = 0;
+
+        loop {
+            let chunk = chunks.recv().await.ok_or(Error::Interrupted)?.map_err(doing("read the data"))?;
+            size += chunk.len() as u64;
+            if let Some(expected) = self.size
+                && (size > expected || (chunk.is_empty() && size < expected))
+            {
+                let why = format!("{size} bytes came, but its size is {expected}");
+                return Err(Error::refused(format!("store {}", self.found.label()), why));
+            }
+            if chunk.is_empty() {
+                return Ok(StagedData { writer, size, md5: md5.finalize().into() });
+            }
+
+            self.check_fits(size)?;
+            md5.update(&chunk);
+            writer.write(&chunk).await.map_err(failed)?;
+            bar.report(ProgressEvent::Position(size));
+        }
+    }
+}
+
+fn exists(found: &ObjectLookup) -> Error {
+    AdminError::Exists { kind: "object", name: found.label() }.into()
+}
+
+impl Put {
+    fn known_size(&self) -> Result<Option<u64>, Error> {
+        if self.source == standard_stream() {
+            return Ok(self.size);
+        }
+
+        let metadata = self.source.metadata().map_err(at("read", &self.source))?;
+        require(!metadata.is_dir(), "upload a directory", "name a file, or use an S3 client")?;
+        Ok(self.size.or(metadata.is_file().then_some(metadata.len())))
+    }
+
+    fn open(&self, context: &dyn Context) -> io::Result<File> {
+        if self.source == standard_stream() {
+            context.input()
+        } else {
+            File::options().read(true).open(&self.source)
+        }
+    }
+
+    fn commit(
+        &self,
+        found: &ObjectLookup,
+        StagedData { writer, size, md5 }: StagedData,
+    ) -> Result<Entry, Error> {
+        let headers = self.content_type.iter().map(|text| ("content-type".to_owned(), text.clone().into()));
+        let put = |extent| Op::Put {
+            name: found.name.clone(),
+            data: ObjectData { extent, md5, checksum: None },
+            details: Details { headers: headers.collect(), ..Details::default() },
+            condition: Condition {
+                matches_not: self.no_replace.then_some(EtagMatch::Any),
+                ..Condition::default()
+            },
+        };
+
+        match found.store.client.block_on(async |_| writer.commit(put).await) {
+            Ok(StoredVersion { version, modified_ms, .. }) => Ok(Entry {
+                key: found.name.key.clone(),
+                version,
+                is_latest: true,
+                size,
+                modified_ms,
+                etag: Etag { md5, parts: 0 },
+                ..Entry::default()
+            }),
+            Err(Refusal::PreconditionFailed) => Err(exists(found)),
+            Err(why) => Err(found.store.error_for(why)),
+        }
+    }
+}
+
+impl Operation for Put {
+    const ROLE: RequiredRole = RequiredRole::Client;
+    type Subject = PlannedUpload;
+    type Reply = ObjectSummary;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        if let Some(text) = &self.content_type {
+            let is_valid = text.len() <= CONTENT_TYPE_BYTES_MAX
+                && text.contains('/')
+                && text.chars().all(|c| c == ' ' || c.is_ascii_graphic());
+            require(is_valid, "use that content type", "write it like image/png")?;
+        }
+
+        let store = Store::to_change(cluster, self.path.store.as_deref(), "put an object into")?;
+        let upload = PlannedUpload { found: self.path.look_up(store, None)?, size: self.known_size()? };
+        upload.check_fits(upload.size.unwrap_or(0))?;
+
+        let found = &upload.found;
+        let mut plan =
+            Plan::with(format!("store {}", found.label()), ["it appears when all its data has arrived"]);
+        match found.entry() {
+            Err(_) => {}
+            Ok(_) if self.no_replace => return Err(exists(found)),
+            Ok(old) if found.bucket.versioning == Versioning::Enabled || old.version != VersionId::NULL => {
+                plan.extend(["the present object stays as an old version"]);
+            }
+            Ok(old) => plan.warn(format!("the present object of {} is replaced", ByteSize(old.size))),
+        }
+        Ok(Planned::Proceed(upload, plan))
+    }
+
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        upload: PlannedUpload,
+    ) -> ApplyResult<Self> {
+        let found = &upload.found;
+        let source = self.open(context).map_err(at("read", &self.source))?;
+        let stop = context.stop()?;
+
+        let bar = context.bar("uploading", upload.size);
+        let staged = run(&found.store, &stop, async |gateway| upload.stage(gateway, source, &bar).await);
+        bar.report(ProgressEvent::End);
+
+        // The caller's key may have lost its right meanwhile. That is also the better reason for a transfer that has failed.
+        let permitted = cluster.volume_to_change(Kind::Store, &found.store.name);
+        let stored = permitted.and(staged).and_then(|staged| self.commit(found, staged));
+        found.store.client.release();
+
+        let entry = stored?;
+        let text = format!("{} stored: {}", found.label(), ByteSize(entry.size));
+        Ok(Outcome::new(entry.into(), text))
+    }
+}
+
+/// Copies an object out of its bucket. Over HTTP its data is the answer's body.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Get {
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub path: ObjectPath,
+    /// A new file, or - for standard output.
+    #[serde(skip, default = "standard_stream")]
+    pub target: PathBuf,
+    /// The version [default: the latest].
+    #[arg(long = "version-id", value_name = "ID")]
+    pub version: Option<String>,
+}
+
+async fn copy_out(found: &ObjectLookup, gateway: s3_gateway::Store, mut target: File) -> Result<(), Error> {
+    let failed = |why| found.store.error_for(why);
+    let mut reader = gateway.reader(&found.reply, 0..found.entry()?.size).map_err(failed)?;
+
+    let (sender, mut chunks) = mpsc::channel::<Vec<u8>>(QUEUED_CHUNKS_MAX);
+    let (report, outcome) = oneshot::channel();
+    let mut write_all = move || {
+        while let Some(chunk) = chunks.blocking_recv() {
+            target.write_all(&chunk)?;
+        }
+        io::Result::Ok(())
+    };
+    spawn_thread("object-target", move || report.send(write_all()))?;
+
+    while let Some(chunk) = reader.next().await.map_err(failed)? {
+        // If the thread has ended, its outcome says why.
+        if sender.send(chunk.as_ref().to_vec()).await.is_err() {
+            break;
+        }
+    }
+
+    drop(sender);
+    outcome.await.map_err(|_| Error::Interrupted)?.map_err(doing("write the data"))
+}
+
+impl Get {
+    /// The target, unless that is standard output.
+    pub fn file(&self) -> Option<&Path> {
+        (self.target != standard_stream()).then_some(&self.target)
+    }
+}
+
+impl Operation for Get {
+    const ROLE: RequiredRole = RequiredRole::ClientReader;
+    type Subject = ObjectLookup;
+    type Reply = ObjectSummary;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+        if self.file().is_some_and(Path::exists) {
+            return Err(at("create", &self.target)(io::ErrorKind::AlreadyExists.into()));
+        }
+
+        let store = Store::to_read(cluster, self.path.store.as_deref(), "read an object of")?;
+        let found = self.path.look_up(store, self.version.as_deref())?;
+        let plan = Plan::new(
+            format!("download {}", found.label()),
+            format!("it has {}", ByteSize(found.entry()?.size)),
+        );
+        Ok(Planned::Proceed(found, plan))
+    }
+
+    fn apply(&self, _: &mut Cluster, context: &dyn Context, found: ObjectLookup) -> ApplyResult<Self> {
+        let stop = context.stop()?;
+        let target = self
+            .file()
+            .map_or_else(|| context.output(), File::create_new)
+            .map_err(at("create", &self.target))?;
+
+        if let Err(error) = run(&found.store, &stop, async |gateway| copy_out(&found, gateway, target).await)
+        {
+            if let Some(path) = self.file()
+                && let Err(why) = std::fs::remove_file(path)
+            {
+                context.note(&format!("{} is incomplete, and cannot be removed: {why}", path.display()));
+            }
+            return Err(error);
+        }
+        Ok(Outcome::new(found.entry()?.clone().into(), format!("{} downloaded", found.label())))
+    }
+}

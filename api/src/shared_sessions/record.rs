@@ -1,0 +1,126 @@
+//! A ticket in the metadata. Its name is the token's digest, and its value is encrypted with the token, so it tells nothing to
+//! those who can read the metadata. It is bound to a lease of its own, and so reaches no disk, backup or audit trail.
+
+use crate::sessions::{Digest, TokenKind};
+use admin::Error;
+use admin::cluster::Cluster;
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::time::Duration;
+use wire::access::{Key, KeyRole};
+use wire::control::{MetaRequest, Write};
+
+const PREFIX: &str = "/api-tickets/";
+/// How long a record outlives the last service that renews it.
+pub(super) const LEASE_TTL: Duration = Duration::from_secs(180);
+/// How many records a cluster keeps. Nodes need leases too.
+const RECORDS_MAX: usize = 960;
+/// The part of them that tenants cannot take.
+const RESERVED_RECORDS: usize = RECORDS_MAX / 8;
+/// Each token encrypts only one value.
+const NONCE: [u8; NONCE_LEN] = [0; NONCE_LEN];
+
+/// Services of different releases read this.
+#[derive(Serialize, Deserialize)]
+struct Contents {
+    kind: TokenKind,
+    key: Option<String>,
+    /// By the cluster's clock.
+    issued_ms: u64,
+}
+
+pub(super) struct SharedTicket {
+    pub key: Option<Key>,
+    pub remaining: Duration,
+}
+
+fn name(token: Digest) -> String {
+    format!("{PREFIX}{}", token.to_base64())
+}
+
+fn lease(token: Digest) -> u64 {
+    u64::from_le_bytes(std::array::from_fn(|index| token.0[index]))
+}
+
+fn cipher(token: &str) -> Option<LessSafeKey> {
+    let secret = Digest::of(&format!("encrypt {token}"));
+    UnboundKey::new(&CHACHA20_POLY1305, &secret.0).ok().map(LessSafeKey::new)
+}
+
+fn encrypt(token: &str, contents: &Contents) -> Option<String> {
+    let mut bytes = serde_json::to_vec(contents).ok()?;
+    cipher(token)?
+        .seal_in_place_append_tag(Nonce::assume_unique_for_key(NONCE), Aad::empty(), &mut bytes)
+        .ok()?;
+    Some(BASE64_URL_SAFE_NO_PAD.encode(bytes))
+}
+
+fn decrypt(token: &str, text: &str) -> Option<Contents> {
+    let mut bytes = BASE64_URL_SAFE_NO_PAD.decode(text).ok()?;
+    let plain =
+        cipher(token)?.open_in_place(Nonce::assume_unique_for_key(NONCE), Aad::empty(), &mut bytes).ok()?;
+    serde_json::from_slice(plain).ok()
+}
+
+pub(super) fn publish(
+    cluster: &mut Cluster,
+    token: &str,
+    kind: TokenKind,
+    key: Option<Key>,
+    role: KeyRole,
+) -> Result<(), Error> {
+    let refused = |why| Error::refused("share a session", why);
+    let limit = if role.is_tenant() { RECORDS_MAX - RESERVED_RECORDS } else { RECORDS_MAX };
+    if cluster.range(PREFIX)?.len() >= limit {
+        return Err(refused("the cluster has too many"));
+    }
+
+    let contents = Contents { kind, key: key.map(|key| key.reveal()), issued_ms: cluster.clock()?.date_ms };
+    let text = encrypt(token, &contents).ok_or_else(|| refused("it cannot be encrypted"))?;
+
+    let token = Digest::of(token);
+    keep(cluster, token, kind)?;
+    let put = Write::Put { key: name(token), value: json!(text).to_string(), lease: Some(lease(token)) };
+    cluster.txn(Vec::new(), vec![put]).map(drop)
+}
+
+pub(super) fn exists(cluster: &mut Cluster, token: Digest) -> Result<bool, Error> {
+    Ok(cluster.value::<String>(&name(token))?.is_some())
+}
+
+/// Returns the token's ticket, if that is of this kind and has not expired.
+pub(super) fn fetch(
+    cluster: &mut Cluster,
+    token: &str,
+    kind: TokenKind,
+) -> Result<Option<SharedTicket>, Error> {
+    let text = cluster.value::<String>(&name(Digest::of(token)))?;
+    let contents = text.and_then(|text| decrypt(token, &text));
+    let Some(contents) = contents.filter(|contents| contents.kind == kind) else { return Ok(None) };
+    let Ok(key) = contents.key.map(|text| text.parse()).transpose() else { return Ok(None) };
+
+    // The lease alone ends a download's ticket. The cluster's clock is too coarse for that.
+    if kind != TokenKind::Session {
+        return Ok(Some(SharedTicket { key, remaining: Duration::ZERO }));
+    }
+
+    let age = Duration::from_millis(cluster.clock()?.date_ms.saturating_sub(contents.issued_ms));
+    let Some(remaining) = kind.lifetime().checked_sub(age) else { return Ok(None) };
+    keep(cluster, Digest::of(token), kind)?;
+    Ok(Some(SharedTicket { key, remaining }))
+}
+
+/// Creates or renews the lease. That never brings back a record which is gone.
+pub(super) fn keep(cluster: &mut Cluster, token: Digest, kind: TokenKind) -> Result<(), Error> {
+    let ttl_ms = LEASE_TTL.min(kind.lifetime()).as_millis() as u64;
+    cluster.attempt(MetaRequest::LeaseKeep { lease: lease(token), ttl_ms })
+}
+
+/// Returns whether the record is gone.
+pub(super) fn withdraw(cluster: &mut Cluster, token: Digest) -> Result<bool, Error> {
+    cluster.attempt(MetaRequest::LeaseRevoke { lease: lease(token) })?;
+    Ok(!exists(cluster, token)?)
+}

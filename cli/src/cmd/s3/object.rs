@@ -1,0 +1,62 @@
+//! `drystone s3 object`.
+
+use crate::cmd::{Global, Table, or_dash};
+use crate::consent::WithConsent;
+use admin::Error;
+use admin::audit::escape_controls;
+use admin::cluster::Cluster;
+use admin::operations::Operation;
+use admin::units::ByteSize;
+use admin_volumes::objects::{self, ObjectQuery};
+use clap::Subcommand;
+use meta::date::date;
+
+/// What to do with objects.
+#[derive(Subcommand, Debug)]
+pub enum ObjectCommand {
+    /// List the folders and objects of a bucket, a page at a time
+    #[command(visible_alias = "list")]
+    Ls(ObjectQuery),
+    /// Upload a file of at most 5 GiB
+    Put(WithConsent<objects::Put>),
+    /// Download an object
+    Get(WithConsent<objects::Get>),
+    /// Print a link with which anybody can download an object for a while
+    Share(WithConsent<objects::Share>),
+    /// Delete an object, or one of its versions
+    #[command(visible_alias = "remove")]
+    Rm(WithConsent<objects::Remove>),
+}
+
+pub(super) fn run(global: &Global, cluster: &mut Cluster, command: ObjectCommand) -> Result<(), Error> {
+    match command {
+        ObjectCommand::Ls(query) => list(global, cluster, query),
+        ObjectCommand::Put(change) => global.change(cluster, change),
+        // Standard output belongs to the data.
+        ObjectCommand::Get(change) if change.request.file().is_none() && !change.consent.dry_run => {
+            change.request.run(cluster, global).map(drop)
+        }
+        ObjectCommand::Get(change) => global.change(cluster, change),
+        ObjectCommand::Share(change) => global.change(cluster, change),
+        ObjectCommand::Rm(change) => global.change(cluster, change),
+    }
+}
+
+fn list(global: &Global, cluster: &mut Cluster, query: ObjectQuery) -> Result<(), Error> {
+    let page = objects::list(cluster, query)?;
+    let folders = page.folders.iter().map(|folder| (folder, None));
+    let rows = Vec::from_iter(folders.chain(page.objects.iter().map(|object| (&object.key, Some(object)))));
+
+    let table = Table::of(&rows)
+        .with("MODIFIED", |(_, object)| or_dash(object.map(|object| date(object.modified_ms))))
+        .with(">SIZE", |(_, object)| match object {
+            None => "folder".to_owned(),
+            Some(object) if object.delete_marker => "deleted".to_owned(),
+            Some(object) => ByteSize(object.size_bytes).to_string(),
+        })
+        .with("VERSION", |(_, object)| or_dash(object.map(|object| &object.version)))
+        .with("KEY", |(key, _)| escape_controls(key));
+    global.either(&page, &table.text())?;
+    global.remark(page.next.iter().map(|next| format!("there are more: add --after {next}")));
+    Ok(())
+}
