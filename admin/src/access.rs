@@ -1,5 +1,6 @@
 //! Reports the access policy and the connected clients, and redacts secrets from metadata that is shown.
 
+pub mod growth;
 pub(crate) mod key_file;
 
 use crate::Error;
@@ -15,7 +16,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use support_os::process::parallel_map;
-use wire::access::{Clients, Denial, KeyRole, Rights, SECRET_BYTES, Secret};
+use wire::access::{Clients, Denial, SECRET_BYTES, Secret};
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
 use wire::{NodeId, Revision};
 
@@ -95,32 +96,6 @@ fn redact_verifiers(value: &mut Value) {
         }
         _ => {}
     }
-}
-
-/// Describes what a key allows.
-pub fn describe_rights(rights: &Rights) -> String {
-    match rights.role {
-        KeyRole::Admin => "everything".to_owned(),
-        KeyRole::Monitor => "sees the cluster's state".to_owned(),
-        _ => describe_user_rights(rights),
-    }
-}
-
-fn describe_user_rights(rights: &Rights) -> String {
-    let verb = if rights.read_only { "reads" } else { "reads and changes" };
-    let images = if rights.images.is_empty() { "all images".to_owned() } else { rights.images.join(", ") };
-    let pools = if rights.pools.is_empty() {
-        "all pools".to_owned()
-    } else {
-        format!("pool {}", rights.pools.join(", "))
-    };
-
-    let mut text = format!("{verb} {images} in {pools}");
-    if !rights.also_read.is_empty() {
-        text.push_str("; reads ");
-        text.push_str(&rights.also_read.join(", "));
-    }
-    text
 }
 
 /// Which clients the cluster admits.
@@ -289,7 +264,7 @@ impl ConnectedClients {
     }
 
     /// Asks every node that is up for the clients that use the key `name`.
-    pub(crate) fn with_key(cluster: &mut Cluster, name: &str) -> Result<Self, Error> {
+    pub fn with_key(cluster: &mut Cluster, name: &str) -> Result<Self, Error> {
         let mut callers = Self::query(cluster)?;
         callers.connected.retain(|client| client.key.as_deref() == Some(name));
         Ok(callers)

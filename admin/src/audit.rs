@@ -112,6 +112,9 @@ impl LogEntry {
         if let Some(client) = &self.entry.program {
             origin += &format!(" ({} on {})", client.program, client.host);
         }
+        if let Some(caller) = self.entry.caller {
+            origin = format!("{caller} via {origin}");
+        }
         Some(escape_controls(&origin))
     }
 }

@@ -54,6 +54,9 @@ pub trait Context {
     /// Reports something unusual that is no failure.
     fn note(&self, _text: &str) {}
 
+    /// Reports a plan's warnings, if `agrees` would not.
+    fn note_warnings(&self, _plan: &Plan) {}
+
     /// A line that a service gives to whoever has started it.
     fn announce(&self, _line: &str) -> Result<(), Error> {
         Ok(())

@@ -181,6 +181,14 @@ impl Context for Global {
         output::aside(text);
     }
 
+    fn note_warnings(&self, plan: &Plan) {
+        if self.json && !self.consent.dry_run {
+            for warning in &plan.warnings {
+                output::aside(warning);
+            }
+        }
+    }
+
     fn announce(&self, line: &str) -> Result<(), Error> {
         output::line(line)
     }

@@ -280,7 +280,19 @@ impl Control {
 
     /// Sets what nodes are told of this program.
     pub(crate) fn set_program(&mut self, program: Program) {
-        self.introduction = Some(Introduction { program, images: Vec::new(), handles: Vec::new() });
+        self.introduction =
+            Some(Introduction { program, images: Vec::new(), handles: Vec::new(), caller: None });
+    }
+
+    /// Tells the node on whose behalf the following requests are made.
+    pub(crate) fn set_caller(&mut self, env: &mut dyn Env, caller: Option<std::net::IpAddr>) {
+        if let Some(introduction) = &mut self.introduction
+            && introduction.caller != caller
+        {
+            introduction.caller = caller;
+            self.introduced = false;
+            self.subscribe(env);
+        }
     }
 
     /// This program, as nodes are told.

@@ -109,6 +109,11 @@ impl ClientCore {
         self.control.set_program(program);
     }
 
+    /// Has the audit trail record on whose behalf the following changes are made. It needs `set_program`.
+    pub fn set_caller(&mut self, env: &mut dyn Env, caller: Option<std::net::IpAddr>) {
+        self.control.set_caller(env, caller);
+    }
+
     /// Has the client prove the key that this gives, for a cluster that may not have named itself yet. It is asked for each new
     /// connection and twice a second; when the key has changed, the connections are replaced.
     pub fn set_key(&mut self, key_of: impl Fn(Option<ClusterId>) -> Option<Key> + 'static) {

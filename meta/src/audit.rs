@@ -23,7 +23,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use wire::control::Write;
 use wire::{NodeId, Revision};
 
@@ -50,6 +50,8 @@ pub struct Actor {
     pub address: SocketAddr,
     /// The host and process, as the client itself reports them.
     pub program: Option<Program>,
+    /// On whose behalf the client says it acts.
+    pub caller: Option<IpAddr>,
 }
 
 /// One recorded action. docs/operate/audit.md lists the actions and kinds; they are text, so that entries of later versions can be read.
@@ -80,6 +82,9 @@ pub struct Entry {
     /// The address that the request came from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<SocketAddr>,
+    /// The address of the API's caller, as the service at `address` reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub caller: Option<IpAddr>,
     /// The host and process, as the client itself reports them.
     #[serde(default, flatten)]
     pub program: Option<Program>,
@@ -200,6 +205,7 @@ impl Entry {
             at_ms,
             key: truncate(&actor.key, ACTOR_BYTES_MAX),
             address: Some(actor.address),
+            caller: actor.caller,
             program,
             ..Self::default()
         }

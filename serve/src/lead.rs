@@ -51,6 +51,9 @@ pub(crate) trait Lead: 'static {
     /// The volume that a call is for, and whether the call needs the right to write.
     fn needs(call: &CallOf<Self>) -> (ImageId, bool);
 
+    /// Whether the call administers the volume, which a key with the role `client` may not.
+    fn is_administrative(call: &CallOf<Self>) -> bool;
+
     /// The supervisor describes every volume as a store. This takes what applies to the kind.
     fn config(config: StoreConfig) -> <Self::Kind as VolumeKind>::Config;
 
@@ -76,6 +79,10 @@ impl Lead for files::Leader {
 
     fn needs(call: &CallOf<Self>) -> (ImageId, bool) {
         (call.handle.image, call.op.is_write())
+    }
+
+    fn is_administrative(call: &CallOf<Self>) -> bool {
+        matches!(call.op, Op::SetQuota { .. } | Op::Evict(_) | Op::Free { .. })
     }
 
     fn config(config: StoreConfig) -> FileSystemConfig {
@@ -113,6 +120,16 @@ impl Lead for s3::Leader {
 
     fn needs(call: &CallOf<Self>) -> (ImageId, bool) {
         (call.store, call.op.is_write())
+    }
+
+    fn is_administrative(call: &CallOf<Self>) -> bool {
+        use s3_protocol::{BucketSetting, Op};
+
+        matches!(
+            call.op,
+            Op::Free { .. }
+                | Op::SetBucket { setting: BucketSetting::Quota(_) | BucketSetting::Owner(_), .. }
+        )
     }
 
     fn config(config: StoreConfig) -> StoreConfig {

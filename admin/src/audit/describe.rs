@@ -83,6 +83,7 @@ fn describe_action(action: &str, object: &str) -> String {
         "trashed" => format!("moved {object} to the trash"),
         "restored" => format!("took {object} out of the trash"),
         "purged" => format!("removed {object} from the trash"),
+        "changed_quota" => format!("changed the quotas of {object}"),
         "began_removal" => format!("began to remove {object}"),
         "began_import" => format!("began an import into {object}"),
         "undid_import" => format!("undid an import into {object}"),
@@ -127,6 +128,7 @@ fn describe_detail(name: &str, value: &Value) -> String {
     match value {
         Value::Bool(true) => label,
         Value::Bool(false) => format!("{label} off"),
+        Value::String(text) if name.ends_with("rights") => format!("{label}: \"{text}\""),
         Value::String(text) => format!("{label} {text}"),
         other => format!("{label} {other}"),
     }

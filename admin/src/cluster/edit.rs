@@ -62,7 +62,7 @@ impl Cluster {
     /// Whether no image of any pool is hidden from the caller.
     pub fn sees_all_images(&mut self) -> Result<bool, Error> {
         let Rights { role, pools, images, .. } = self.rights()?;
-        Ok(role != KeyRole::User || (pools.is_empty() && images.is_empty()))
+        Ok(!role.is_tenant() || (pools.is_empty() && images.is_empty()))
     }
 
     /// Commits an edit. The documentation of each [`Edit`] gives the type of its result.

@@ -49,7 +49,7 @@ fn fixed_hint(error: &Error) -> Option<&'static str> {
         }
         Error::Address { .. } => "write HOST:PORT, like 10.0.0.1:7700 or node1:7700",
         Error::Admin { source, .. } => request_hint(source)?,
-        Error::NoRoom { .. } => "see `drystone explain full`",
+        Error::NoRoom { .. } => "see `drystone usage` and `drystone explain full`",
         Error::Full { .. } => "see `drystone explain full`; the cluster continues when there is room",
         Error::ImageIo { cause: Some(cause), .. } | Error::Scan(cause) => image_hint(*cause)?,
         Error::TimedOut { .. } => {
@@ -115,6 +115,9 @@ fn plan_hint(refusal: &PlanError) -> Option<String> {
         PlanError::NotEmpty { .. } => {
             "`drystone image ls --all` shows them, with those in the trash, \
              `drystone fs ls` the file systems, and `drystone s3 ls` the stores"
+        }
+        PlanError::OverQuota(_) => {
+            "`drystone usage` shows what is used. Remove something, also from the trash, or ask an administrator for more"
         }
         PlanError::Shrinks { .. } => "--shrink allows a smaller size",
         PlanError::NoRoom { .. } | PlanError::TooFull { .. } => {
@@ -183,7 +186,9 @@ fn listing_of(kind: &str) -> Option<&'static str> {
 
 fn image_hint(cause: IoError) -> Option<&'static str> {
     Some(match cause {
-        IoError::NoSpace => "`drystone explain full` says what takes the space",
+        IoError::NoSpace => {
+            "`drystone usage` shows whether a quota is reached, and `drystone explain full` what takes the space"
+        }
         IoError::Corrupt | IoError::Device => {
             "no copy of this block could be read: `drystone status` names what is damaged, and the way out. \
              `drystone image export … --skip-lost` saves the rest"
@@ -192,6 +197,7 @@ fn image_hint(cause: IoError) -> Option<&'static str> {
             "`drystone snap ls` and `drystone image ls --all` show what is left"
         }
         IoError::FENCED => "another host has taken the image: `drystone image ls` says who has it open",
+        IoError::DENIED => "`drystone key ls` shows an administrator what became of the key",
         IoError::Invalid | IoError::TOO_MANY_FINDINGS => return None,
         IoError::TimedOut | IoError::Refused(_) => {
             "`drystone status` says what does not serve; repeat the command when all does"

@@ -195,7 +195,7 @@ impl Export {
 }
 
 impl Operation for Export {
-    const ROLE: RequiredRole = RequiredRole::Reader;
+    const ROLE: RequiredRole = RequiredRole::ClientReader;
     type Subject = ExportRange;
     type Reply = Exported;
 

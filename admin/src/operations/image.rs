@@ -1,5 +1,6 @@
 //! Images are made, named, labelled, limited and removed.
 
+use super::io_limits::BURST_MAX_S;
 use super::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, Removal, RequiredRole, done,
     fields, image_outcome, removed, require, validate_in_dry_run,
@@ -40,8 +41,6 @@ const ERASE_LIMIT: Duration = Duration::from_secs(5);
 /// What it erases between two checks of the clock.
 const ERASE_STEP_BYTES: u64 = 1 << 30;
 
-/// The longest burst, in seconds.
-pub const BURST_MAX_S: u32 = 3600;
 /// How long a migration may take to begin.
 const ADMIT_MINUTES_DEFAULT: u64 = 60;
 const ADMIT_MINUTES_MAX: u64 = 7 * 24 * 60;
@@ -283,7 +282,7 @@ pub struct Admit {
 }
 
 impl Operation for Admit {
-    const ROLE: RequiredRole = RequiredRole::User;
+    const ROLE: RequiredRole = RequiredRole::Client;
     type Subject = Image;
     type Reply = Done;
 

@@ -1,23 +1,29 @@
-//! Clients' keys are made, listed, changed and removed. A secret is shown once, by the operation that draws it.
+//! Clients' keys are made, listed and changed; `admin_volumes` removes them. A secret is shown once, by the operation that draws it.
 
-use super::{
-    ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, require,
-};
+mod edit;
+mod rights;
+
+pub use edit::Edit;
+pub use rights::{RightsArgs, Set, read_keys};
+
+use super::{ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done};
 use crate::Error;
 use crate::access::key_file::{KeyFile, KeyFileContents};
 use crate::access::{
-    ConnectedClients, KEY_RELOAD_TIMEOUT, check_administrator, describe_rights, new_secret, summarize_clients,
+    ConnectedClients, KEY_RELOAD_TIMEOUT, check_administrator, new_secret, summarize_clients,
 };
 use crate::cluster::{Cluster, decode};
 use crate::context::Context;
+use crate::operations::quota_settings::{QuotaSettings, note_warnings};
 use crate::plan::{Plan, warning};
 use clap::Args;
-use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use meta::txn::access::{self, AccessRefusal, find_key, reads_keys};
-use meta::txn::{AdminError, Keys, counted};
+use meta::txn::{AdminError, Keys, counted, quotas};
+use placement::Limits;
 use placement::access::{
     ACCESS, Connected, KEY_SECRETS_MAX, KEY_USES, KEYS, KeyRecord, KeySecret, KeyUse, use_of,
 };
+use placement::quotas::{Account, KEY_QUOTAS, Quota, QuotaRecord};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -30,13 +36,8 @@ pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<Change>("key/change"),
     Definition::of::<Finish>("key/finish").command("key change --finish"),
     Definition::of::<Set>("key/set"),
-    Definition::of::<Remove>("key/rm"),
+    Definition::of::<Edit>("key/edit"),
 ];
-
-fn read_keys(cluster: &mut Cluster) -> Result<Keys, Error> {
-    check_administrator(cluster)?;
-    cluster.keys(&reads_keys())
-}
 
 /// A secret of a key, by its public name.
 #[derive(Serialize, JsonSchema)]
@@ -56,6 +57,10 @@ pub struct ListedKey {
     /// What it allows.
     #[serde(flatten)]
     pub rights: Rights,
+    /// Its quotas.
+    pub quota: Quota,
+    /// The I/O limits of its new images.
+    pub limits: Limits,
     /// The secrets that hold, the newest last. A record that cannot be read has none.
     pub secrets: Vec<ListedSecret>,
     /// Its last use.
@@ -67,7 +72,7 @@ pub struct ListedKey {
 /// All keys. What the list may lack is a note to the context.
 pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<ListedKey>, Error> {
     check_administrator(cluster)?;
-    let keys = cluster.keys(&[ACCESS, KEY_USES].map(str::to_owned))?;
+    let keys = cluster.keys(&[ACCESS, KEY_USES, KEY_QUOTAS].map(str::to_owned))?;
     let items = cluster.range(KEYS)?;
     if let Err(open) = access::policy(&keys) {
         context.note(&open.to_string());
@@ -87,13 +92,15 @@ pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<ListedKe
         let (rights, secrets) =
             decode::<KeyRecord>(item).map(|key| (key.rights, key.secrets)).unwrap_or_default();
         let last_use = keys.get(&use_of(&name)).ok().flatten();
+        let QuotaRecord { quota, limits } =
+            keys.get(&Account::Key(name.clone()).key()).ok().flatten().unwrap_or_default();
 
         let secrets = secrets
             .iter()
             .map(|secret| ListedSecret { id: secret.verifier.id, created_ms: secret.created_ms })
             .collect();
         let connected = clients.other_processes(|client| client.key.as_ref() == Some(&name));
-        listed.push(ListedKey { name, rights, secrets, last_use, connected });
+        listed.push(ListedKey { name, rights, quota, limits, secrets, last_use, connected });
     }
     Ok(listed)
 }
@@ -186,7 +193,7 @@ impl NewSecret {
         }
 
         let file = self.output.map(|output| output.path.display().to_string());
-        let mut notes = vec![format!("key {name}: {}", describe_rights(&rights))];
+        let mut notes = vec![format!("key {name}: {rights}")];
         let (key, text) = match &file {
             Some(file) => (None, format!("key {name} is in {file}")),
             None => {
@@ -195,55 +202,6 @@ impl NewSecret {
             }
         };
         Ok(Outcome { reply: IssuedKey { name, key, file, id: self.record.verifier.id, rights }, text, notes })
-    }
-}
-
-fn role_parser() -> impl TypedValueParser<Value = KeyRole> {
-    let roles = [
-        PossibleValue::new("user").help("Its images"),
-        PossibleValue::new("admin").help("Everything"),
-        PossibleValue::new("monitor").help("Sees the cluster's state but no contents, and changes nothing"),
-    ];
-    PossibleValuesParser::new(roles).try_map(|name| serde_json::from_value::<KeyRole>(name.into()))
-}
-
-/// What a key allows.
-#[derive(Debug, Args, Deserialize, JsonSchema)]
-pub struct RightsArgs {
-    /// What it is for. A new key is a user's by default, and another keeps its role.
-    #[arg(long, value_parser = role_parser())]
-    pub role: Option<KeyRole>,
-    /// A pool that its images are in; once for each [default: all].
-    #[arg(short, long = "pool", value_name = "POOL")]
-    #[serde(default)]
-    pub pools: Vec<String>,
-    /// The names of its images, with * and ?; once for each pattern [default: all].
-    #[arg(long = "image", value_name = "PATTERN")]
-    #[serde(default)]
-    pub images: Vec<String>,
-    /// It only reads them.
-    #[arg(long)]
-    #[serde(default)]
-    pub read_only: bool,
-    /// Further images that it may read, such as the parents of its clones.
-    #[arg(long, value_name = "[POOL/]PATTERN")]
-    #[serde(default)]
-    pub also_read: Vec<String>,
-}
-
-impl RightsArgs {
-    fn to_rights(&self, default_role: KeyRole) -> Rights {
-        Rights {
-            role: self.role.unwrap_or(default_role),
-            pools: self.pools.clone(),
-            images: self.images.clone(),
-            read_only: self.read_only,
-            also_read: self.also_read.clone(),
-        }
-    }
-
-    fn is_empty(&self) -> bool {
-        self.role.is_none() && self.to_rights(KeyRole::default()) == Rights::default()
     }
 }
 
@@ -256,10 +214,23 @@ pub struct Create {
     #[command(flatten)]
     #[serde(flatten)]
     pub rights: RightsArgs,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub quotas: QuotaSettings,
     /// Write it to this new file instead, readable by its owner alone.
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
     pub output: Option<PathBuf>,
+}
+
+impl Create {
+    fn txn(&self, keys: &Keys, secret: KeySecret) -> Result<(KeyRecord, MetaRequest), AdminError> {
+        let (record, creation) =
+            access::create_key(keys, &self.name, &self.rights.to_rights(KeyRole::User), secret)?;
+        let is_new = true;
+        let limiting = self.quotas.txn(keys, &Account::Key(self.name.clone()), is_new)?;
+        Ok((record, quotas::join(creation, limiting)))
+    }
 }
 
 impl Operation for Create {
@@ -267,21 +238,22 @@ impl Operation for Create {
     type Subject = NewSecret;
     type Reply = IssuedKey;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        let rights = self.rights.to_rights(KeyRole::User);
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let new_secret = NewSecret::new(cluster, self.output.as_ref())?;
-        access::create_key(&read_keys(cluster)?, &self.name, &rights, new_secret.record)?;
+        let (KeyRecord { rights, .. }, _) = self.txn(&read_keys(cluster)?, new_secret.record)?;
         if !matches!(new_secret.file_contents(), KeyFileContents::Nothing) {
             return Err(new_secret.overwrite_refusal("it exists"));
         }
 
-        let effect = format!("its rights: {}", describe_rights(&rights));
-        Ok(Planned::Proceed(new_secret, Plan::new(format!("create key {}", self.name), effect)))
+        let effect = format!("its rights: {rights}");
+        let mut plan = Plan::new(format!("create key {}", self.name), effect);
+        self.quotas.describe(cluster, &Account::Key(self.name.clone()), Some(&rights), &mut plan)?;
+        note_warnings(context, &plan);
+        Ok(Planned::Proceed(new_secret, plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, new_secret: NewSecret) -> ApplyResult<Self> {
-        let rights = self.rights.to_rights(KeyRole::User);
-        new_secret.commit(cluster, |keys, secret| access::create_key(keys, &self.name, &rights, secret))
+        new_secret.commit(cluster, |keys, secret| self.txn(keys, secret))
     }
 }
 
@@ -435,87 +407,5 @@ impl Operation for Finish {
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, newest: SecretId) -> ApplyResult<Self> {
         cluster.change("the key", &reads_keys(), |keys| access::keep_newest(keys, &self.name, newest))?;
         done(format!("key {} has only its newest secret", self.name))
-    }
-}
-
-/// Gives a key other rights in place of all that it has.
-#[derive(Debug, Args, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-#[command(mut_group("RightsArgs", |group| group.required(true)))]
-pub struct Set {
-    /// Its name.
-    pub name: String,
-    #[command(flatten)]
-    #[serde(flatten)]
-    pub rights: RightsArgs,
-}
-
-impl Operation for Set {
-    const ROLE: RequiredRole = RequiredRole::Administrator;
-    type Subject = Rights;
-    type Reply = Done;
-
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        // A request that has lost its fields would give a user everything.
-        require(!self.rights.is_empty(), "replace a key's rights", "give some, or a role")?;
-
-        let keys = read_keys(cluster)?;
-        let name = &self.name;
-        let before = find_key(&keys, name)?.rights;
-        let rights = self.rights.to_rights(before.role);
-        access::set_rights(&keys, name, &rights)?;
-        if rights == before {
-            return done(format!("key {name} has these rights already")).map(Planned::unchanged);
-        }
-
-        let mut effects = vec![
-            format!("until now: {}", describe_rights(&before)),
-            format!("from now on: {}", describe_rights(&rights)),
-        ];
-        let users =
-            ConnectedClients::query(cluster)?.other_processes(|client| client.key.as_ref() == Some(name));
-        if !users.is_empty() {
-            effects.push(format!(
-                "connected with it: {}. An image that is open with a right that the key loses fails until it is opened again",
-                summarize_clients(&users)
-            ));
-        }
-        Ok(Planned::Confirm(rights, Plan::with(format!("replace the rights of key {name}"), effects)))
-    }
-
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, rights: Rights) -> ApplyResult<Self> {
-        cluster.change("the key", &reads_keys(), |keys| access::set_rights(keys, &self.name, &rights))?;
-        done(format!("key {}: {}", self.name, describe_rights(&rights)))
-    }
-}
-
-/// Removes a key. Nodes close its connections.
-#[derive(Debug, Args, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Remove {
-    /// Its name.
-    pub name: String,
-}
-
-impl Operation for Remove {
-    const ROLE: RequiredRole = RequiredRole::Administrator;
-    type Subject = ();
-    type Reply = Done;
-
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        access::remove_key(&read_keys(cluster)?, &self.name)?;
-        let clients = ConnectedClients::with_key(cluster, &self.name)?;
-        let effect = match clients.connected.as_slice() {
-            [] => "nobody is connected with it".into(),
-            users => warning(format!("these are cut off, and get errors: {}", summarize_clients(users))),
-        };
-
-        let effects = std::iter::once(effect).chain(clients.incomplete_note().map(Into::into));
-        Ok(Planned::Confirm((), Plan::with(format!("remove key {}", self.name), effects)))
-    }
-
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Result<Outcome<Done>, Error> {
-        cluster.apply("the key", &reads_keys(), |keys| access::remove_key(keys, &self.name))?;
-        done(format!("key {} is removed", self.name))
     }
 }

@@ -274,7 +274,7 @@ impl Allow {
 }
 
 impl Operation for Allow {
-    const ROLE: RequiredRole = RequiredRole::User;
+    const ROLE: RequiredRole = RequiredRole::Client;
     type Subject = PolicyEdit;
     type Reply = Done;
 
@@ -336,7 +336,7 @@ pub struct Disallow {
 }
 
 impl Operation for Disallow {
-    const ROLE: RequiredRole = RequiredRole::User;
+    const ROLE: RequiredRole = RequiredRole::Client;
     type Subject = PolicyEdit;
     type Reply = Done;
 

@@ -9,14 +9,15 @@ use admin::operations::fields::{self, OrNone, QuotaChange};
 use admin::operations::{
     ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole, require,
 };
-use admin::plan::Plan;
+use admin::plan::{Plan, warning};
 use admin::units::ByteSize;
 use clap::{ArgGroup, Args};
 use files_protocol::{Account, Body, FileKind, Handle, Op, Quota, Reply};
 use meta::note::{Note, NoteAction};
-use meta::txn::counted;
+use meta::txn::{counted, some_of};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
@@ -154,6 +155,8 @@ struct QuotaTarget {
     account: Account,
     /// The top of the tree, or else the root.
     directory: Handle,
+    /// The path of a tree.
+    path: Option<PathBuf>,
     /// What the plan calls the account.
     name: String,
 }
@@ -165,6 +168,7 @@ impl Set {
             return Ok(QuotaTarget {
                 account: Account::User(id),
                 directory: leader.root,
+                path: None,
                 name: format!("user {id}"),
             });
         }
@@ -174,6 +178,7 @@ impl Set {
             return Ok(QuotaTarget {
                 account: Account::Group(id),
                 directory: leader.root,
+                path: None,
                 name: format!("group {id}"),
             });
         }
@@ -188,6 +193,7 @@ impl Set {
         Ok(QuotaTarget {
             account: Account::Tree(directory.inode),
             directory,
+            path: Some(normalize(path)),
             name: format!("tree {}", path.display()),
         })
     }
@@ -213,6 +219,68 @@ impl Set {
     }
 }
 
+/// A file counts only against the nearest tree with a quota. Says which limits of other trees this change makes ineffective, and
+/// which trees it does not reach.
+fn nesting_warnings(
+    leader: &Leader,
+    target: &QuotaTarget,
+    change: &QuotaChange,
+) -> Result<Vec<String>, Error> {
+    let Some(path) = &target.path else { return Ok(Vec::new()) };
+    let mut trees = all_quotas(leader)?;
+    trees.retain(|quota| {
+        matches!(quota.account, Account::Tree(_)) && (quota.bytes.is_some() || quota.files.is_some())
+    });
+
+    let old = trees.iter().find(|quota| quota.account == target.account);
+    let bytes = change.bytes_after(old.and_then(|old| old.bytes));
+    let files = change.count_after(old.and_then(|old| old.files));
+    if bytes.is_none() && files.is_none() {
+        return Ok(Vec::new());
+    }
+    trees.retain(|quota| quota.account != target.account && !quota.path.is_empty());
+
+    let mut warnings = Vec::new();
+    let outer =
+        trees.iter().filter(|quota| path.starts_with(path_of(quota))).max_by_key(|quota| quota.path.len());
+    if let Some(outer) = outer {
+        warnings.push(format!(
+            "the quota of {} ({}) does not apply within {}, which has only its own ({})",
+            printable(&outer.path),
+            describe_fs_quota(outer.bytes, outer.files),
+            printable(path.as_os_str().as_bytes()),
+            describe_fs_quota(bytes, files)
+        ));
+    }
+
+    let inner = trees.iter().filter(|quota| path_of(quota).starts_with(path));
+    let inner = Vec::from_iter(inner.map(|quota| printable(&quota.path)));
+    if !inner.is_empty() {
+        warnings.push(format!(
+            "this quota does not apply within directories that have their own: {}",
+            some_of(&inner)
+        ));
+    }
+    Ok(warnings)
+}
+
+fn path_of(quota: &Quota) -> &Path {
+    Path::new(OsStr::from_bytes(&quota.path))
+}
+
+/// The path from the root without `.` and `..`. This is exact, as `resolve_directory` follows no symbolic link.
+fn normalize(path: &Path) -> PathBuf {
+    let mut normal = PathBuf::from("/");
+    for component in path.components() {
+        if let Component::Normal(name) = component {
+            normal.push(name);
+        } else if component == Component::ParentDir {
+            normal.pop();
+        }
+    }
+    normal
+}
+
 pub struct PlannedQuota {
     leader: Leader,
     target: QuotaTarget,
@@ -224,7 +292,7 @@ impl Operation for Set {
     type Subject = PlannedQuota;
     type Reply = QuotaUsage;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let accounts = self.user.iter().len() + self.group.iter().len() + self.tree.iter().len();
         require(accounts == 1, "set a quota", "give one of user, group and tree")?;
         let change = QuotaChange::new(self.bytes, self.files)?;
@@ -235,7 +303,13 @@ impl Operation for Set {
         let target = self.target(&leader)?;
 
         let what = format!("set the quota of {} in file system {}", target.name, self.name);
-        let plan = Plan::with(what, ["writes beyond it fail; no file is removed"]);
+        let mut plan = Plan::with(what, ["writes beyond it fail; no file is removed"]);
+        plan.extend(nesting_warnings(&leader, &target, &change)?.into_iter().map(warning));
+        if !context.is_dry_run() {
+            for warning in &plan.warnings {
+                context.note(warning);
+            }
+        }
         Ok(Planned::Proceed(PlannedQuota { leader, target, change }, plan))
     }
 

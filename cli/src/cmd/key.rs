@@ -3,8 +3,9 @@
 use super::{Global, Table, or_dash};
 use crate::consent::WithConsent;
 use admin::Error;
-use admin::access::describe_rights;
-use admin::operations::key::{self, Change, Create, Finish, ListedKey, Remove, Set};
+use admin::operations::image::describe_limits;
+use admin::operations::key::{self, Change, Create, Edit, Finish, ListedKey, Set};
+use admin_volumes::key_removal::Remove;
 use clap::Subcommand;
 use meta::date::date;
 use meta::txn::first_of;
@@ -44,7 +45,14 @@ Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE
         #[arg(long, requires = "finish")]
         force: bool,
     },
-    /// Replace all rights of a key. Its secrets stay, and its role unless --role is given
+    /// Change a key's rights, quotas or limits, or suspend it. What is not named stays as it is
+    #[command(after_help = "Examples:
+  drystone key edit anna --read-only
+  drystone key edit anna --pool hdd --also-read ssd/debian     adds to what it has
+  drystone key edit anna --iops 2000 --bandwidth 200MiB
+  drystone key edit anna --suspend")]
+    Edit(WithConsent<Edit>),
+    /// Replace all rights of a key: without --pool and --image it gets all images. Its secrets stay, and its role unless --role is given
     #[command(after_help = "Example:
   drystone key set backup --pool ssd --pool hdd --read-only")]
     Set(WithConsent<Set>),
@@ -66,6 +74,7 @@ pub fn run(global: &Global, command: KeyCommand) -> Result<(), Error> {
         }
         KeyCommand::Change { change, .. } => global.change(cluster, change),
         KeyCommand::Create(change) => global.change(cluster, change),
+        KeyCommand::Edit(change) => global.change(cluster, change),
         KeyCommand::Set(change) => global.change(cluster, change),
         KeyCommand::Rm(change) => global.change(cluster, change),
     }
@@ -92,8 +101,10 @@ fn table(keys: &[ListedKey]) -> String {
         .with("RIGHTS", |key| {
             if key.secrets.is_empty() {
                 "none: its record cannot be read".to_owned()
+            } else if key.limits.is_none() {
+                key.rights.to_string()
             } else {
-                describe_rights(&key.rights)
+                format!("{}; new images get {}", key.rights, describe_limits(&key.limits))
             }
         })
         .with(">SECRETS", |key| key.secrets.len())

@@ -132,6 +132,12 @@ impl Client {
         self.core.service().is_restricted()
     }
 
+    /// Has the audit trail record on whose behalf the following changes are made.
+    #[doc(hidden)]
+    pub fn set_caller(&mut self, caller: Option<std::net::IpAddr>) {
+        self.core.with(|client, env| client.set_caller(env, caller));
+    }
+
     /// The time of the loop's clock, for deadlines around `poll`.
     pub fn now(&mut self) -> Mono {
         self.core.now()

@@ -143,8 +143,15 @@ fn statistics_are_written_and_leave_with_their_pool() {
     rig.until(500, "PGs", |rig| fed(rig, nodes[0]).len() == 16);
     let pg = PgId { pool, index: 3 };
     let core = fed(&rig, nodes[0]).keys().find(|(_, p)| *p == pg).unwrap().0;
-    let report =
-        PgReport { pg, epoch: Epoch(1), state: "active+clean".into(), objects: 7, bytes: 0, missing: 0 };
+    let report = PgReport {
+        pg,
+        epoch: Epoch(1),
+        state: "active+clean".into(),
+        objects: 7,
+        bytes: 0,
+        missing: 0,
+        images: None,
+    };
     rig.tell(nodes[0], core.0, CoreMsg::PgReport(report));
     let stat = SliceStat {
         size_bytes: 1 << 30,
@@ -365,8 +372,15 @@ fn a_killed_node_returns_recovers_and_gets_its_primaries_back() {
                     continue;
                 }
                 let epoch = record.epoch;
-                let report =
-                    PgReport { pg, epoch, state: "peering".into(), objects: 0, bytes: 0, missing: 0 };
+                let report = PgReport {
+                    pg,
+                    epoch,
+                    state: "peering".into(),
+                    objects: 0,
+                    bytes: 0,
+                    missing: 0,
+                    images: None,
+                };
                 rig.tell(*node, core.0, CoreMsg::PgReport(report));
                 for slice in record.acting.iter().filter(|s| !record.in_sync.contains(s)) {
                     rig.tell(*node, core.0, CoreMsg::InSync { pg, epoch, slice: *slice });
@@ -731,7 +745,8 @@ fn a_node_says_who_is_connected_to_it_and_has_an_image_open() {
     let mut new = rig.client();
     new.open(&mut rig, 1);
     for (images, count) in [(vec![image.id], 1), (vec![], 0)] {
-        let said = placement::Introduction { program: program.clone(), images, handles: Vec::new() };
+        let said =
+            placement::Introduction { program: program.clone(), images, handles: Vec::new(), caller: None };
         new.tell(&mut rig, &ControlMsg::Stats { json: serde_json::to_string(&said).unwrap() });
         new.tell(&mut rig, &subscribe(&[&id]));
         let found = users(&mut rig, &mut admin);

@@ -1,4 +1,4 @@
-//! What a transaction does to pools, nodes, disks, settings and keys. Nothing is taken from the value of a key or of a token.
+//! What a transaction does to pools, nodes, disks, settings and keys. No secret or verifier is ever recorded.
 
 use super::AuditEvent;
 use super::classifier::Classifier;
@@ -7,15 +7,17 @@ use crate::restored::LEFT_OUT;
 use crate::txn::Source;
 use crate::txn::disks::LOSSES;
 use crate::txn::join::{Grant, HostIdentity};
+use crate::usage::Resource;
 use placement::access::{self, KeyRecord, SecretChange, SecretStep};
 use placement::files::{self, Network};
 use placement::layout;
+use placement::quotas::{Account, QUOTAS, QuotaRecord};
 use placement::restored::{HELD, RESTORED, Restored};
 use placement::{DiskRecord, Drain, NewDisk, Node, PgRecord, Pool, ScrubRecord, Settings, key};
 use serde::Serialize;
 use serde_json::Value;
 use wire::NodeId;
-use wire::access::Policy;
+use wire::access::{Policy, Rights};
 
 pub(super) const SCRUB: &str = "asked_scrub";
 
@@ -44,7 +46,7 @@ impl AuditEvent {
 
 impl<'a, S: Source> Classifier<'a, S> {
     /// The rule for each prefix or single key. A change that includes others comes before them.
-    const RULES: [(&'static str, Rule<'a, S>); 18] = [
+    const RULES: [(&'static str, Rule<'a, S>); 19] = [
         (key::POOLS, Self::classify_pool),
         (key::NODES, Self::classify_node),
         (key::JOINED, Self::classify_join),
@@ -59,6 +61,7 @@ impl<'a, S: Source> Classifier<'a, S> {
         (key::SETTINGS, Self::classify_settings),
         (RESTORED, Self::classify_confirmation),
         (access::KEYS, Self::classify_key),
+        (QUOTAS, Self::classify_quota),
         (key::JOIN_TOKENS, Self::classify_token),
         (access::SECRET_CHANGE, Self::classify_secret),
         (access::ACCESS, Self::classify_policy),
@@ -86,6 +89,27 @@ impl<'a, S: Source> Classifier<'a, S> {
                 self.events[first].details.insert("loss_accepted".into(), true.into());
             }
         }
+    }
+
+    fn classify_quota(&mut self, name: &str) -> Option<AuditEvent> {
+        let old: QuotaRecord = self.old_value(name).unwrap_or_default();
+        let new = if self.deletes(name) { QuotaRecord::default() } else { self.new_value(name)? };
+        if new == old {
+            self.claim(name);
+            return None;
+        }
+
+        let mut event = match Account::parse(name)? {
+            Account::Key(key) => AuditEvent::new("changed_quota", "key", key),
+            Account::Pool(pool) => AuditEvent::new("changed_quota", "pool", self.pool_name(pool)),
+        };
+        for resource in Resource::ALL {
+            let limit = resource.limit(&new.quota);
+            if limit != resource.limit(&old.quota) {
+                event = event.with(resource.name(), limit.map_or(Value::from("none"), Value::from));
+            }
+        }
+        Some(event.with_changes(&old.limits, &new.limits))
     }
 
     /// What services write in normal operation is not administration.
@@ -290,18 +314,28 @@ impl<'a, S: Source> Classifier<'a, S> {
         let key_name = name.strip_prefix(access::KEYS)?;
         let event = |action| AuditEvent::new(action, "key", key_name);
         self.claim(&access::use_of(key_name));
+        let old = self.old_value::<KeyRecord>(name);
         if self.deletes(name) {
-            return Some(event("removed"));
+            return Some(event("removed").with("old_rights", old.map(|old| old.rights.to_string())));
         }
 
         let new: KeyRecord = self.new_value(name)?;
-        let Some(old) = self.old_value::<KeyRecord>(name) else { return Some(event("created")) };
+        let Some(old) = old else { return Some(event("created").with("rights", new.rights.to_string())) };
+
+        let toggled = Rights { suspended: !old.rights.suspended, ..old.rights.clone() };
+        let rights_event = if new.rights == toggled {
+            event(if new.rights.suspended { "suspended" } else { "resumed" })
+        } else {
+            event("set_rights")
+                .with("old_rights", old.rights.to_string())
+                .with("rights", new.rights.to_string())
+        };
         if old.secrets == new.secrets {
-            return Some(event("set_rights"));
+            return Some(rights_event);
         }
 
         if old.rights != new.rights {
-            self.events.push(event("set_rights"));
+            self.events.push(rights_event);
         }
         let has_new_secret = new.secrets.iter().any(|secret| !old.secrets.contains(secret));
         Some(event(if has_new_secret { "changed" } else { "finished_change" }))

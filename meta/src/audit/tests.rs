@@ -37,7 +37,7 @@ impl Source for Store {
 
 fn actor(key: &str) -> Actor {
     let program = Some(Program { host: "h".into(), pid: 7, program: "drystone".into() });
-    Actor { key: key.into(), address: "127.0.0.1:5".parse().unwrap(), program }
+    Actor { key: key.into(), address: "127.0.0.1:5".parse().unwrap(), program, caller: None }
 }
 
 fn put(key: impl Into<String>, value: Value) -> Write {
@@ -365,12 +365,19 @@ fn keys_and_tokens_leave_nothing_of_their_secrets() {
             Vec::from_iter(secrets.iter().map(|id| json!({"verifier": verifier(id), "created_ms": 0})));
         vec![put("/keys/a", json!({"name": "a", "rights": {"role": role}, "secrets": secrets}))]
     };
-    store.logs_raw("created key a", key("user", &[1]));
+    let user = "reads and changes all images in all pools";
+    store.logs_raw(&format!("created key a rights={user}"), key("user", &[1]));
     store.logs_raw("changed key a", key("user", &[1, 2]));
     store.logs_raw("finished_change key a", key("user", &[2]));
-    store.logs_raw("set_rights key a", key("admin", &[2]));
-    store.logs_raw("set_rights key a, changed key a", key("user", &[3]));
-    store.logs_raw("removed key a", vec![delete("/keys/a"), delete("/key-uses/a")]);
+    store.logs_raw(&format!("set_rights key a old_rights={user} rights=everything"), key("admin", &[2]));
+    store.logs_raw(
+        &format!("set_rights key a old_rights=everything rights={user}, changed key a"),
+        key("user", &[3]),
+    );
+    store.logs_raw(
+        &format!("removed key a old_rights={user}"),
+        vec![delete("/keys/a"), delete("/key-uses/a")],
+    );
 
     let secure =
         vec![put("/access", json!({"clients": "both"})), put("/secret-change", json!({"step": "asked"}))];
@@ -407,7 +414,7 @@ fn no_text_makes_an_entry_longer_than_its_bound() {
         store.now_ms = u64::MAX;
         let program = Some(Program { host: long.clone(), pid: u32::MAX, program: long.clone() });
         let address = "[1111:2222:3333:4444:5555:6666:7777:8888%4294967295]:65535".parse().unwrap();
-        let actor = Actor { key: long.clone(), address, program };
+        let actor = Actor { key: long.clone(), address, program, caller: Some([0xffff_u16; 8].into()) };
 
         parse(&note(&actor, &long, &long, u64::MAX, (Revision(1), NodeId(1), 1)));
         let raw = store

@@ -6,6 +6,7 @@ use placement::access::{
     ACCESS, KEY_PATTERNS_MAX, KEY_SECRETS_MAX, KEYS, KEYS_MAX, KeyRecord, KeySecret, SECRET_CHANGE,
     SECRETS_KEPT, SecretChange, SecretStep, key_of, use_of,
 };
+use placement::quotas::Account;
 use placement::{files, key};
 use std::collections::BTreeSet;
 use thiserror::Error;
@@ -40,7 +41,9 @@ pub enum AccessRefusal {
     )]
     Pattern(String),
     /// Limits were given with another role.
-    #[error("only the role user has pools, images and --read-only: leave those out, or give --role user")]
+    #[error(
+        "only the roles user and client have pools, images and --read-only: leave those out, or give --role user"
+    )]
     OnlyUsers,
     #[error("a key has at most {KEY_PATTERNS_MAX} pools and patterns")]
     TooManyPatterns,
@@ -75,7 +78,7 @@ pub enum AccessRefusal {
 
 /// What the transactions on keys need to know.
 pub fn reads_keys() -> Vec<String> {
-    [ACCESS, KEYS, key::POOLS].map(str::to_owned).to_vec()
+    [ACCESS, KEYS, key::POOLS].into_iter().chain(super::quotas::READS).map(str::to_owned).collect()
 }
 
 /// The prefixes that hold the policy and the progress of a change of the secret.
@@ -101,19 +104,26 @@ fn check_key_name(name: &str) -> Result<(), AccessRefusal> {
     if is_valid { Ok(()) } else { Err(AccessRefusal::Name) }
 }
 
-fn check_rights(keys: &Keys, rights: &Rights) -> Result<(), AdminError> {
+/// What the `former` rights have is not checked again, so a key can be changed after one of its pools was removed.
+fn check_rights(keys: &Keys, rights: &Rights, former: &Rights) -> Result<(), AdminError> {
     let Rights { role, pools, images, also_read, .. } = rights;
-    if *role != KeyRole::User && *rights != Rights::of(*role) {
+    let unconfined = Rights { suspended: rights.suspended, ..Rights::of(*role) };
+    if !role.is_tenant() && *rights != unconfined {
         return Err(AccessRefusal::OnlyUsers.into());
     }
     if pools.len() + images.len() + also_read.len() > KEY_PATTERNS_MAX {
         return Err(AccessRefusal::TooManyPatterns.into());
     }
 
+    // An older node would refuse the key.
+    if *role == KeyRole::Client && former.role != KeyRole::Client {
+        super::quotas::check_nodes(keys)?;
+    }
+
     for pattern in images {
         check_pattern(pattern)?;
     }
-    for text in also_read {
+    for text in also_read.iter().filter(|text| !former.also_read.contains(text)) {
         match text.split_once('/') {
             Some((pool, pattern)) if !files::is_volume(text) => {
                 check_pattern(pattern)?;
@@ -122,7 +132,7 @@ fn check_rights(keys: &Keys, rights: &Rights) -> Result<(), AdminError> {
             _ => check_pattern(text)?,
         }
     }
-    for pool in pools {
+    for pool in pools.iter().filter(|pool| !former.pools.contains(pool)) {
         find_pool(keys, pool)?;
     }
     Ok(())
@@ -150,7 +160,7 @@ pub fn find_key(keys: &Keys, name: &str) -> Result<KeyRecord, AdminError> {
 }
 
 /// The keys whose records can be read. A damaged record admits nobody, and must not block work on the others.
-fn records(keys: &Keys) -> impl Iterator<Item = KeyRecord> {
+pub fn records(keys: &Keys) -> impl Iterator<Item = KeyRecord> {
     keys.names(KEYS).filter_map(|name| keys.get(name).ok().flatten())
 }
 
@@ -208,7 +218,7 @@ pub fn create_key(
 ) -> Result<(KeyRecord, MetaRequest), AdminError> {
     check_key_name(name)?;
     policy(keys)?;
-    check_rights(keys, rights)?;
+    check_rights(keys, rights, &Rights::default())?;
     if keys.contains(&key_of(name)) {
         return Err(AdminError::Exists { kind: CLIENT_KEY, name: name.to_owned() });
     }
@@ -222,7 +232,7 @@ pub fn create_key(
 /// Gives a key other rights.
 pub fn set_rights(keys: &Keys, name: &str, rights: &Rights) -> Result<(KeyRecord, MetaRequest), AdminError> {
     let record = find_key(keys, name)?;
-    check_rights(keys, rights)?;
+    check_rights(keys, rights, &record.rights)?;
     store(keys, KeyRecord { rights: rights.clone(), ..record })
 }
 
@@ -260,10 +270,12 @@ pub fn keep_newest(
     }
 }
 
-/// Removes a key, and its last use.
+/// Removes a key with its last use and its quotas.
 pub fn remove_key(keys: &Keys, name: &str) -> Result<MetaRequest, AdminError> {
     check_exists(keys, name)?;
-    let writes = [key_of(name), use_of(name)].map(|key| Write::Delete { key }).to_vec();
+    let writes = [key_of(name), use_of(name), Account::Key(name.to_owned()).key()]
+        .map(|key| Write::Delete { key })
+        .to_vec();
     Ok(MetaRequest::Txn { compares: vec![keys.unchanged(key_of(name))], writes })
 }
 

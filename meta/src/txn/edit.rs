@@ -7,7 +7,7 @@ mod serve;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use serve::{EditPlan, EditRequest, EditResponse, PlanSeal, answer};
+pub use serve::{EditPlan, EditRequest, EditResponse, PlanSeal, Purpose, answer};
 
 use super::clones::NewClone;
 use super::files::{self, FsChange};
@@ -229,9 +229,23 @@ impl Edit {
         }
     }
 
+    fn may_create_disk(&self) -> bool {
+        matches!(
+            self,
+            Self::Create { .. }
+                | Self::BeginImport { .. }
+                | Self::Clone { .. }
+                | Self::CreateClaimed { .. }
+                | Self::BeginMove { .. }
+        )
+    }
+
     /// The prefixes that `plan` needs to know.
     pub fn reads(&self) -> Vec<String> {
         let mut reads = self.own_reads();
+        if self.may_create_disk() {
+            reads.extend(super::io_limits::READS.map(str::to_owned));
+        }
         if self.names_pool().is_some() {
             reads.extend(names_pools::READS.map(str::to_owned));
         }

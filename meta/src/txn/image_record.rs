@@ -1,6 +1,6 @@
 //! An image's own record: creating, finding, resizing and deleting it.
 
-use super::{AdminError, IMAGE_BYTES_MAX, Keys, absent, files, find_pool, put, snapshots};
+use super::{AdminError, IMAGE_BYTES_MAX, Keys, absent, files, find_pool, io_limits, put, snapshots};
 use placement::files::is_volume;
 use placement::layers::{self, Layers};
 use placement::{Image, ImageState, Limits, NextId, key};
@@ -89,7 +89,7 @@ pub(super) fn new_image(
         removing: importing,
         importing,
         created_ms: now_ms,
-        limits: Limits::default(),
+        limits: io_limits::of_new_image(keys, &pool, name)?,
         shrinking_from: None,
         exact_bytes,
         damaged: None,

@@ -210,6 +210,8 @@ fn switch_over(
         names_pool: staging.names_pool,
         removing: false,
         importing: false,
+        // Otherwise a tenant could avoid a pool's limits by moving its image there.
+        limits: super::io_limits::strictest(source.limits, staging.limits),
         ..source
     };
     txn.put(key::image(image.id), &image)

@@ -46,7 +46,8 @@ impl AccessMap {
             return Some(ViewChange::Other);
         } else if name.starts_with(access::KEYS) {
             let key = item.and_then(parse).map(|KeyRecord { name, rights, secrets }| {
-                let verifiers = secrets.iter().map(|secret| secret.verifier).collect();
+                let valid = if rights.suspended { Vec::new() } else { secrets };
+                let verifiers = valid.iter().map(|secret| secret.verifier).collect();
                 Principal { verifiers, caller: Caller::Key(Arc::new(NamedRights { name, rights })) }
             });
             set(&mut self.principals, name.to_owned(), key);

@@ -3,7 +3,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use wire::{ImageId, Layer, NodeId, SessionId};
 
 /// Prefix of [`ImageUser`] keys. Every answer begins with this very key, whose value is the number of the node that
@@ -43,6 +43,9 @@ pub struct Introduction {
     /// How it has them open. Clients before 0.4.0 do not say.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub handles: Vec<Handle>,
+    /// The address of the API's caller on whose behalf it acts, for the audit trail.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub caller: Option<IpAddr>,
 }
 
 /// An open image, the snapshot if it is one, and whether it may be written. A tuple, as a thousand must fit into one message.

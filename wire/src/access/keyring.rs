@@ -155,8 +155,8 @@ pub enum Denial {
     /// It has none, and the cluster is closed.
     #[error("the cluster lets nobody in without a key")]
     NoKey = 1,
-    /// Its secret was revoked or replaced, or never was this cluster's.
-    #[error("the cluster does not know this key: it was removed or changed")]
+    /// Its secret was revoked, replaced or suspended, or never was this cluster's.
+    #[error("the cluster does not know this key: it was removed or changed, or is suspended")]
     UnknownKey = 2,
     /// Its key does not allow this.
     #[error("this key does not allow that")]

@@ -2,6 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::fmt;
 
 /// What a key is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -14,6 +15,15 @@ pub enum KeyRole {
     User,
     /// Sees the cluster's state, and no image's contents. Changes nothing.
     Monitor,
+    /// Uses some images, but cannot create, remove or configure any.
+    Client,
+}
+
+impl KeyRole {
+    /// Whether the key is confined to its pools and patterns.
+    pub fn is_tenant(self) -> bool {
+        matches!(self, Self::User | Self::Client)
+    }
 }
 
 /// What may be done with an image. Each includes those before it.
@@ -26,12 +36,12 @@ pub enum Right {
     See,
     /// Read it and its snapshots.
     Read,
-    /// Change and remove it.
+    /// Write it. All roles but `KeyRole::Client` may then also configure and remove it.
     Write,
 }
 
-/// What a key allows. All but the role is about users. A field that this version does not know might restrict the key, so
-/// such a record opens nothing.
+/// What a key allows. Only users and clients have pools and patterns. A field that this version does not know might restrict
+/// the key, so such a record opens nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Rights {
@@ -49,6 +59,39 @@ pub struct Rights {
     /// Further images that it may read, such as the parents of its clones: `PATTERN` in any pool, or `POOL/PATTERN`.
     #[serde(default)]
     pub also_read: Vec<String>,
+    /// The key is refused until it is resumed. The field is absent unless it is true.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub suspended: bool,
+}
+
+impl fmt::Display for Rights {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.suspended {
+            f.write_str("suspended; otherwise ")?;
+        }
+
+        let verb = match self.role {
+            KeyRole::Admin => return f.write_str("everything"),
+            KeyRole::Monitor => return f.write_str("sees the cluster's state"),
+            KeyRole::User if self.read_only => "reads",
+            KeyRole::User => "reads and changes",
+            KeyRole::Client if self.read_only => "as a client, reads",
+            KeyRole::Client => "as a client, reads and writes",
+        };
+        match self.images.as_slice() {
+            [] => write!(f, "{verb} all images")?,
+            patterns => write!(f, "{verb} {}", patterns.join(", "))?,
+        }
+        match self.pools.as_slice() {
+            [] => f.write_str(" in all pools")?,
+            pools => write!(f, " in pool {}", pools.join(", "))?,
+        }
+
+        if !self.also_read.is_empty() {
+            write!(f, "; reads {}", self.also_read.join(", "))?;
+        }
+        Ok(())
+    }
 }
 
 /// Whether a name fits a pattern, in time that is at most the product of their lengths.
@@ -98,20 +141,20 @@ impl Rights {
         match self.role {
             KeyRole::Admin => Right::Write,
             KeyRole::Monitor => Right::See,
-            KeyRole::User if is_own && !self.read_only => Right::Write,
-            KeyRole::User if is_own || self.also_read_in(pool).any(fit) => Right::Read,
-            KeyRole::User => Right::None,
+            KeyRole::User | KeyRole::Client if is_own && !self.read_only => Right::Write,
+            KeyRole::User | KeyRole::Client if is_own || self.also_read_in(pool).any(fit) => Right::Read,
+            KeyRole::User | KeyRole::Client => Right::None,
         }
     }
 
     /// Whether it sees every image of a pool.
     pub fn sees_all_of(&self, pool: &str) -> bool {
-        self.role != KeyRole::User || self.images.is_empty() && self.has_pool(pool)
+        !self.role.is_tenant() || self.images.is_empty() && self.has_pool(pool)
     }
 
     /// Whether an image that it may use can be in this pool.
     pub fn sees_pool(&self, pool: &str) -> bool {
-        self.role != KeyRole::User || self.has_pool(pool) || self.also_read_in(pool).next().is_some()
+        !self.role.is_tenant() || self.has_pool(pool) || self.also_read_in(pool).next().is_some()
     }
 }
 

@@ -9,7 +9,7 @@ use placement::split::{NAMED_MAX, OldClient};
 use placement::{Access, Handle, ImageUser, Introduction, Program, USERS, key, user_key};
 use reactor::WallMs;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use wire::control::{KeyValue, MetaReply, Role};
 use wire::{ImageId, Layer, NodeId, PoolId, Revision, SessionId};
 
@@ -23,6 +23,8 @@ pub(super) struct Uses {
     from: SocketAddr,
     session: SessionId,
     pub(super) program: Option<Program>,
+    /// On whose behalf it says it acts.
+    pub(super) caller: Option<IpAddr>,
     /// The images that it says it has open, and since when; `None` if it says nothing.
     images: Option<BTreeMap<ImageId, WallMs>>,
     /// Keys of single images that it follows, or of their names, and since when. As bounded as subscriptions are.
@@ -43,6 +45,7 @@ impl Uses {
             from,
             session: SessionId(0),
             program: None,
+            caller: None,
             images: None,
             keys: BTreeMap::new(),
             by_name: false,
@@ -58,12 +61,13 @@ impl Uses {
 
     pub(super) fn introduced(&mut self, json: &str, now: WallMs) {
         if json.len() <= INTRODUCTION_BYTES_MAX
-            && let Ok(Introduction { program, images, handles }) = serde_json::from_str(json)
+            && let Ok(Introduction { program, images, handles, caller }) = serde_json::from_str(json)
         {
             let before = self.images.take().unwrap_or_default();
             let since = |id: &ImageId| before.get(id).copied().unwrap_or(now);
             self.images = Some(images.iter().map(|id| (*id, since(id))).collect());
             self.program = Some(program);
+            self.caller = caller;
             (self.access, self.snapshots) = Default::default();
             for Handle(image, snapshot, writes) in handles {
                 let head = if writes { Access::Write } else { Access::Read };

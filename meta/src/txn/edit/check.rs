@@ -3,8 +3,8 @@
 
 use super::{Edit, REPAIR_TARGET, SENDING, SnapshotPurpose, sending_key};
 use crate::key::SEND_HISTORY;
-use crate::rights::{image_of_key, reads_ancestors};
-use crate::txn::files::check_image_name;
+use crate::rights::{CLIENT_DENIED, image_of_key, reads_ancestors};
+use crate::txn::files::{FsChange, check_image_name};
 use crate::txn::snapshots::{GROUP_MAX, LayerError};
 use crate::txn::{AdminError, Keys, Source};
 use crate::view::View;
@@ -130,6 +130,11 @@ impl<'a, S: Source> RightsChecker<'a, S> {
             }
         };
 
+        self.allow_readers_snapshot(image)?;
+        if has_reserved_name { Ok(()) } else { Err(write_denied) }
+    }
+
+    fn allow_readers_snapshot(&mut self, image: ImageId) -> Result<(), AdminError> {
         let is_of_command =
             |snapshot: &&Snapshot| !snapshot.hidden && (snapshot.temporary || snapshot.sent_to.is_some());
         if self.view.layers.snapshots_of(image).filter(is_of_command).count() >= READERS_SNAPSHOTS_MAX {
@@ -139,7 +144,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         }
 
         self.read_only_image = Some(image);
-        if has_reserved_name { Ok(()) } else { Err(write_denied) }
+        Ok(())
     }
 
     fn require_remove_snapshot(&mut self, image: ImageId, layer: Layer) -> Result<(), AdminError> {
@@ -155,10 +160,41 @@ impl<'a, S: Source> RightsChecker<'a, S> {
         }
     }
 
+    /// A client's key makes only the edits that using an image involves: a live migration, an export, and the audit trail's
+    /// note of what a leader has done. Any edit that is not listed here is denied.
+    fn check_client_edit(&mut self, edit: &Edit) -> Result<(), AdminError> {
+        let is_of_export = |image: ImageId, layer: Layer| {
+            let snapshot = self.view.layers.snapshots.get(&(image, layer));
+            snapshot.is_none_or(|snapshot| snapshot.temporary)
+        };
+
+        match edit {
+            Edit::Nothing { image }
+            | Edit::Admit { image, .. }
+            | Edit::FileSystem { image, change: FsChange::Note(_) } => self.require(*image, Right::Write),
+            Edit::FindDamage { image } => self.require(*image, Right::Read),
+            Edit::SnapshotFor { image, name, purpose: SnapshotPurpose::Temporary, .. }
+                if name.starts_with("export-") =>
+            {
+                self.require(*image, Right::Read)?;
+                self.allow_readers_snapshot(*image)
+            }
+            Edit::RemoveSnapshot { image, layer }
+                if self.names(*image).is_err() || is_of_export(*image, *layer) =>
+            {
+                self.require_remove_snapshot(*image, *layer)
+            }
+            _ => denied(format!("do that: {CLIENT_DENIED}")),
+        }
+    }
+
     /// The first check: the key has the rights that the edit declares.
     pub(super) fn check_edit(&mut self, edit: &Edit) -> Result<(), AdminError> {
         if self.rights.role == KeyRole::Monitor {
             return denied("change anything: it is a monitor's");
+        }
+        if self.rights.role == KeyRole::Client {
+            return self.check_client_edit(edit);
         }
 
         if let Some((name, pool)) = edit.names_pool() {

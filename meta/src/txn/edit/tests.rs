@@ -86,7 +86,7 @@ fn ask(
     rights: &Rights,
     ask: &EditRequest,
 ) -> (Result<EditPlan, AdminError>, Option<MetaRequest>) {
-    let EditResponse { txn, reply } =
+    let EditResponse { txn, reply, .. } =
         answer(keys, &keys.view().unwrap(), rights, &json!(ask).to_string(), NOW);
     (serde_json::from_str(&reply).unwrap(), txn)
 }
@@ -153,6 +153,16 @@ fn a_user_changes_its_own_images_and_finds_no_others() {
     let limit =
         Edit::Limit { image: VM, name: "vm1".into(), iops: Some(0), bytes_per_second: None, burst_s: None };
     assert!(is_denied(&user(), limit));
+}
+
+#[test]
+fn a_client_makes_only_the_edits_that_use_involves() {
+    let client = Rights { role: KeyRole::Client, ..user() };
+    let further = [create("ssd", "vm2"), snapshot_for(VM, "send-1", send())];
+    for edit in changes_of(VM).into_iter().chain(further) {
+        let is_use = matches!(edit, Edit::Nothing { .. } | Edit::Admit { .. });
+        assert_eq!(is_denied(&client, edit.clone()), !is_use, "{edit:?}");
+    }
 }
 
 #[test]
@@ -259,7 +269,7 @@ fn what_is_no_edit_is_refused() {
     let long = json!(EditRequest::Plan(Edit::Prune { image: VM, layer: FIRST, source: "x".repeat(9000) }))
         .to_string();
     for text in ["", "{}", r#"{"plan":{"nothing":{"image":1,"more":1}}}"#, &"[".repeat(200_000), &long] {
-        let EditResponse { txn, reply } = answer(&keys, &keys.view().unwrap(), &user(), text, NOW);
+        let EditResponse { txn, reply, .. } = answer(&keys, &keys.view().unwrap(), &user(), text, NOW);
         let reply: Result<Value, AdminError> = serde_json::from_str(&reply).unwrap();
         assert!(txn.is_none() && matches!(reply, Err(AdminError::Unreadable(_))), "{reply:?}");
     }

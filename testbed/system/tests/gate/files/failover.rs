@@ -200,14 +200,14 @@ fn the_leader_gives_each_key_its_rights_and_drops_a_removed_one() {
     for line in ["pool create p --copies 1 --pgs 4", "status --wait-clean 60", "fs create home"] {
         root(&cluster, line);
     }
-    for (name, flags) in [("writer", ""), ("reader", " --read-only")] {
+    for (name, flags) in [("writer", ""), ("reader", " --read-only"), ("client", " --role client")] {
         root(
             &cluster,
             &format!("key create {name} --image fs/home --output {}{flags}", dir.join(name).display()),
         );
     }
     let rig = Rig::on(cluster, Some(secret), 1);
-    let [writer, reader] = ["writer", "reader"].map(|name| {
+    let [writer, reader, client] = ["writer", "reader", "client"].map(|name| {
         User::of(rig.cluster.fleet.controls(), "home", drystone::KeySource::file(dir.join(name)))
     });
     let file = writer.put("file", &contents(8)).unwrap();
@@ -221,6 +221,13 @@ fn the_leader_gives_each_key_its_rights_and_drops_a_removed_one() {
     ask(&writer, Op::Join { verifier: 1, label: "writer".into() }).unwrap();
     ask(&reader, Op::Join { verifier: 2, label: "reader".into() }).unwrap();
     ask(&writer, Op::Renew).unwrap();
+
+    client.put("own", &contents(8)).unwrap();
+    let quota = || Op::SetQuota { account: files_protocol::Account::User(5), bytes: None, files: Some(9) };
+    for op in [quota(), Op::Evict(ClientId(7)), Op::Free { generation: 0, ranges: Vec::new() }] {
+        assert_eq!(ask(&client, op).err(), Some(Error::Denied));
+    }
+    ask(&writer, quota()).unwrap();
 
     root(&rig.cluster, "key rm reader --yes");
     wait_until("the reader to be out", || {

@@ -2,6 +2,10 @@
 
 mod audit;
 mod closed;
+mod key_changes;
 mod keys;
 mod metrics_token;
+mod quotas;
 mod rights;
+mod shares;
+mod tenants;

@@ -65,6 +65,27 @@ fn a_served_file_system_is_stopped_rolled_back_and_removed() {
 }
 
 #[test]
+fn a_quota_that_lifts_another_says_so() {
+    let rig = Rig::start(1);
+    let (gateway, root) = rig.gateway();
+    let mkdir = |parent, name| make(&gateway, &Credentials::default(), parent, name, FileKind::Directory);
+    mkdir(mkdir(root, "dept"), "project");
+    mkdir(root, "dept2");
+
+    let warnings = |tree: &str, files: &str| {
+        let args = ["fs", "quota", "set", "home", "--tree", tree, "--files", files];
+        let output = rig.cluster.command(&args).output().unwrap();
+        assert!(output.status.success());
+        String::from_utf8(output.stderr).unwrap()
+    };
+    assert_eq!(warnings("/dept", "10"), "");
+    assert_eq!(warnings("/dept2", "10"), "");
+    assert!(warnings("dept2/../dept/project", "100").contains("quota of /dept ("));
+    assert!(warnings("/dept", "20").contains("/dept/project"));
+    assert_eq!(warnings("/dept/project", "none"), "");
+}
+
+#[test]
 fn quotas_and_locks_are_listed_and_changed_and_a_check_counts_files() {
     let rig = Rig::start(1);
     let (cluster, (gateway, root)) = (&rig.cluster, rig.gateway());

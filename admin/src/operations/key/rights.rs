@@ -1,0 +1,158 @@
+//! The flags for a key's rights, what a plan says about a change of them, and `key set`, which replaces them all.
+
+use crate::Error;
+use crate::access::growth::gains;
+use crate::access::{ConnectedClients, check_administrator, summarize_clients};
+use crate::cluster::Cluster;
+use crate::context::Context;
+use crate::operations::{ApplyResult, Done, Operation, PlanResult, Planned, RequiredRole, done, require};
+use crate::plan::{Effect, Plan, warning};
+use clap::Args;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use meta::txn::Keys;
+use meta::txn::access::{self, find_key, reads_keys};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use wire::access::{KeyRole, Rights};
+
+/// The most gains that a warning names.
+const GAINS_MAX: usize = 8;
+
+/// Reads what the transactions on keys need, and refuses a caller who may not see it.
+pub fn read_keys(cluster: &mut Cluster) -> Result<Keys, Error> {
+    check_administrator(cluster)?;
+    cluster.keys(&reads_keys())
+}
+
+pub(super) fn role_parser() -> impl TypedValueParser<Value = KeyRole> {
+    let roles = [
+        PossibleValue::new("user").help("Its images"),
+        PossibleValue::new("client").help("Uses its images, but cannot create, remove or configure any"),
+        PossibleValue::new("admin").help("Everything"),
+        PossibleValue::new("monitor").help("Sees the cluster's state but no contents, and changes nothing"),
+    ];
+    PossibleValuesParser::new(roles).try_map(|name| serde_json::from_value::<KeyRole>(name.into()))
+}
+
+/// What a key allows.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+pub struct RightsArgs {
+    /// What it is for. A new key is a user's by default, and another keeps its role.
+    #[arg(long, value_parser = role_parser())]
+    pub role: Option<KeyRole>,
+    /// A pool that its images are in; once for each [default: all].
+    #[arg(short, long = "pool", value_name = "POOL")]
+    #[serde(default)]
+    pub pools: Vec<String>,
+    /// The names of its images, with * and ?; once for each pattern [default: all].
+    #[arg(long = "image", value_name = "PATTERN")]
+    #[serde(default)]
+    pub images: Vec<String>,
+    /// It only reads them.
+    #[arg(long)]
+    #[serde(default)]
+    pub read_only: bool,
+    /// Further images that it may read, such as the parents of its clones.
+    #[arg(long, value_name = "[POOL/]PATTERN")]
+    #[serde(default)]
+    pub also_read: Vec<String>,
+}
+
+impl RightsArgs {
+    pub(super) fn to_rights(&self, default_role: KeyRole) -> Rights {
+        Rights {
+            role: self.role.unwrap_or(default_role),
+            pools: self.pools.clone(),
+            images: self.images.clone(),
+            read_only: self.read_only,
+            also_read: self.also_read.clone(),
+            suspended: false,
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.role.is_none() && self.to_rights(KeyRole::default()) == Rights::default()
+    }
+}
+
+/// What follows when a key's rights change.
+pub(super) fn effects(
+    cluster: &mut Cluster,
+    name: &str,
+    before: &Rights,
+    after: &Rights,
+) -> Result<Vec<Effect>, Error> {
+    let mut effects = vec![format!("until now: {before}").into(), format!("from now on: {after}").into()];
+
+    let mut gained = gains(before, after);
+    if gained.len() > GAINS_MAX {
+        gained.truncate(GAINS_MAX);
+        gained.push("and more".to_owned());
+    }
+    if !gained.is_empty() {
+        effects.push(warning(format!("key {name} gains rights. It can then {}", gained.join("; "))));
+    }
+
+    let users =
+        ConnectedClients::query(cluster)?.other_processes(|client| client.key.as_deref() == Some(name));
+    if !users.is_empty() {
+        let users = summarize_clients(&users);
+        effects.push(if after.suspended {
+            warning(format!("these are cut off, and get errors: {users}"))
+        } else {
+            format!("connected with it: {users}. An image that is open with a right that the key loses fails until it is opened again").into()
+        });
+    }
+    Ok(effects)
+}
+
+/// Gives a key other rights in place of all that it has.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[command(mut_group("RightsArgs", |group| group.required(true)))]
+pub struct Set {
+    /// Its name.
+    pub name: String,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub rights: RightsArgs,
+}
+
+impl Operation for Set {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = Rights;
+    type Reply = Done;
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        // A request that has lost its fields would give a user everything.
+        require(!self.rights.is_empty(), "replace a key's rights", "give some, or a role")?;
+
+        let keys = read_keys(cluster)?;
+        let name = &self.name;
+        let before = find_key(&keys, name)?.rights;
+        let rights = Rights { suspended: before.suspended, ..self.rights.to_rights(before.role) };
+        access::set_rights(&keys, name, &rights)?;
+        if rights == before {
+            return done(format!("key {name} has these rights already")).map(Planned::unchanged);
+        }
+
+        let mut plan = Plan::with(
+            format!("replace the rights of key {name}"),
+            effects(cluster, name, &before, &rights)?,
+        );
+        if !plan.warnings.is_empty() {
+            plan.extend([format!("to change only what you name, use `drystone key edit {name}`")]);
+        }
+        context.note_warnings(&plan);
+        Ok(Planned::Confirm(rights, plan))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, rights: Rights) -> ApplyResult<Self> {
+        let record = cluster.change("the key", &reads_keys(), |keys| {
+            // The key may have been suspended while the plan waited for its confirmation.
+            let suspended = find_key(keys, &self.name)?.rights.suspended;
+            access::set_rights(keys, &self.name, &Rights { suspended, ..rights.clone() })
+        })?;
+        done(format!("key {}: {}", self.name, record.rights))
+    }
+}

@@ -1,0 +1,270 @@
+//! Removes a client's key. NFS and S3 clients do not use it, so the exports and access keys of its volumes outlive it unless they
+//! are revoked too. Nothing records who created them: they go by the volumes that the key owns.
+
+use crate::access_keys;
+use crate::store::Store;
+use admin::Error;
+use admin::access::growth::owns_more;
+use admin::access::{ConnectedClients, summarize_clients};
+use admin::audit::escape_controls;
+use admin::cluster::Cluster;
+use admin::context::Context;
+use admin::files::{FsDetails, VolumeState, display_name};
+use admin::operations::key::read_keys;
+use admin::operations::{
+    ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, done, require,
+};
+use admin::plan::{Plan, warning};
+use clap::Args;
+use meta::txn::access::{self, find_key, reads_keys};
+use meta::txn::edit::Edit;
+use meta::txn::files::FsChange;
+use meta::txn::{Keys, some_of};
+use placement::access::KeyRecord;
+use placement::files::{Export, FsOptions, Kind};
+use placement::layers::{ImageOptions, OPTIONS, key_of};
+use placement::quotas::owns;
+use placement::{Image, ImageState, Pool, key};
+use s3_protocol::AccessKey;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use std::time::Duration;
+use support_os::deadline::Deadline;
+use wire::access::{KeyRole, Right, Rights};
+
+pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<Remove>("key/rm")];
+
+/// After this time no further leader is asked for the names of access keys.
+const LISTING_LIMIT: Duration = Duration::from_secs(5);
+
+/// A store, or a file system with exports, that the key owns.
+pub struct OwnedVolume {
+    image: Image,
+    options: FsOptions,
+    /// Another tenant's key that owns it too, and for which nothing is revoked.
+    shared_with: Option<String>,
+}
+
+/// A key that is read-only owns volumes too: it may have created access before, and can read the secrets of access keys.
+fn owned_volumes(cluster: &mut Cluster, keys: &Keys, owner: &KeyRecord) -> Result<Vec<OwnedVolume>, Error> {
+    if !owner.rights.role.is_tenant() {
+        return Ok(Vec::new());
+    }
+
+    // A key that spans several tenants, such as a hypervisor's, does not make their volumes shared.
+    let peers = Vec::from_iter(
+        access::records(keys)
+            .filter(|other| other.name != owner.name && !owns_more(&other.rights, &owner.rights)),
+    );
+
+    let mut volumes = Vec::new();
+    for image in cluster.images()? {
+        let Some(kind) = Kind::of(&image.name) else { continue };
+        let Some(pool) = keys.get::<Pool>(&key::pool(image.pool))? else { continue };
+        if image.state() != ImageState::Ready || !owns(&owner.rights, &pool.name, &image.name) {
+            continue;
+        }
+
+        let options = cluster.value::<ImageOptions>(&key_of(OPTIONS, image.id))?.unwrap_or_default().fs;
+        if kind == Kind::Store || options.is_exported() {
+            let peer = peers.iter().find(|peer| {
+                peer.rights.role.is_tenant() && peer.rights.to_image(&pool.name, &image.name) == Right::Write
+            });
+            volumes.push(OwnedVolume { image, options, shared_with: peer.map(|peer| peer.name.clone()) });
+        }
+    }
+    Ok(volumes)
+}
+
+impl OwnedVolume {
+    fn is_store(&self) -> bool {
+        Kind::of(&self.image.name) == Some(Kind::Store)
+    }
+
+    /// `None` if no leader tells them.
+    fn access_keys(&self, cluster: &mut Cluster) -> Option<Vec<AccessKey>> {
+        if FsDetails::read(cluster, self.image.id).ok()?.status.state != VolumeState::Served {
+            return None;
+        }
+        Store::to_read(cluster, Some(&self.image.name), "list the access keys of").ok()?.keys(None).ok()
+    }
+
+    /// Names its exports or access keys, unless it is known to have none. The leader is asked only before the deadline.
+    fn describe_access(&self, cluster: &mut Cluster, deadline: &Deadline) -> Option<String> {
+        let volume = display_name(&self.image.name);
+        if !self.is_store() {
+            let exports = self.options.all_exports().map(|(path, export)| match path {
+                Some(path) => format!("{path} to {}", export.to),
+                None => format!("to {}", export.to),
+            });
+            return Some(format!("the exports of {volume} ({})", some_of(&Vec::from_iter(exports))));
+        }
+
+        let listed = if deadline.passed() { None } else { self.access_keys(cluster) };
+        let Some(keys) = listed else { return Some(format!("any access keys of {volume}")) };
+        let names = Vec::from_iter(keys.iter().map(|key| format!("{} of user {}", key.id, key.user)));
+        (!names.is_empty()).then(|| format!("the access keys of {volume} ({})", some_of(&names)))
+    }
+
+    fn revoke(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<(), Error> {
+        if self.is_store() {
+            let store = Store::to_change(cluster, Some(&self.image.name), "remove the access keys of")?;
+            for key in store.keys(None)? {
+                access_keys::revoke(cluster, context, &store, &key)?;
+            }
+            return Ok(());
+        }
+
+        let networks = |exports: &[Export]| exports.iter().map(|export| export.to).collect();
+        let mut changes = Vec::new();
+        if !self.options.exports.is_empty() {
+            changes.push(FsChange::Unexport(networks(&self.options.exports)));
+        }
+        for directory in &self.options.directories {
+            changes.push(FsChange::UnexportDirectory(directory.path.clone(), networks(&directory.exports)));
+        }
+
+        for change in changes {
+            cluster.edit::<FsOptions>(Edit::FileSystem { image: self.image.id, change })?;
+        }
+        Ok(())
+    }
+}
+
+/// Removes a key. Nodes close its connections.
+#[derive(Debug, Args, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Remove {
+    /// Its name.
+    pub name: String,
+    /// Also remove all exports and access keys of its file systems and stores. No data is removed.
+    #[arg(long)]
+    #[serde(default)]
+    pub revoke_access: bool,
+}
+
+impl Remove {
+    /// What becomes of each volume's exports or access keys. Leaders are asked for at most about `limit`.
+    fn consequences(&self, cluster: &mut Cluster, volumes: &[OwnedVolume], limit: Duration) -> Vec<String> {
+        let deadline = Deadline::after(limit);
+        let mut sentences = Vec::new();
+        for volume in volumes {
+            let Some(access) = volume.describe_access(cluster, &deadline) else { continue };
+            let command = if volume.is_store() { "s3 key rm" } else { "fs unexport" };
+            let fate = match &volume.shared_with {
+                Some(peer) => {
+                    format!("stay valid, as key {peer} owns it too; `drystone {command}` removes them")
+                }
+                None if self.revoke_access => "are removed".to_owned(),
+                None => format!("stay valid; `drystone {command}` removes them"),
+            };
+            sentences.push(escape_controls(&format!("{access} {fate}")));
+        }
+        sentences
+    }
+
+    /// Suspends the key first, so that it creates no new access, and so that the command can be repeated after a failure.
+    fn revoke_all(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        planned: &Rights,
+    ) -> Result<(), Error> {
+        let record = cluster.change("the key", &reads_keys(), |keys| {
+            if find_key(keys, &self.name)?.rights != *planned {
+                return Err(access::AccessRefusal::Changed(self.name.clone()).into());
+            }
+            access::set_rights(keys, &self.name, &Rights { suspended: true, ..planned.clone() })
+        })?;
+
+        let keys = read_keys(cluster)?;
+        let mut result = Ok(());
+        for volume in owned_volumes(cluster, &keys, &record)? {
+            if volume.shared_with.is_none() {
+                // One volume without a leader must not keep the others open.
+                result = result.and(volume.revoke(cluster, context));
+            }
+        }
+
+        if result.is_err() {
+            context.note(&format!("key {} is suspended, but not removed: run this command again", self.name));
+        }
+        result
+    }
+}
+
+#[derive(Default)]
+pub struct PlannedRemoval {
+    /// The rights by which access is revoked, if it is.
+    revoked: Option<Rights>,
+    /// The volumes whose exports or access keys stay.
+    remaining: Vec<OwnedVolume>,
+}
+
+impl Operation for Remove {
+    const ROLE: RequiredRole = RequiredRole::Administrator;
+    type Subject = PlannedRemoval;
+    type Reply = Done;
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
+        let keys = read_keys(cluster)?;
+        access::remove_key(&keys, &self.name)?;
+
+        let clients = ConnectedClients::with_key(cluster, &self.name)?;
+        let effect = match clients.connected.as_slice() {
+            [] => "nobody is connected with it".into(),
+            users => warning(format!("these are cut off, and get errors: {}", summarize_clients(users))),
+        };
+        let mut plan = Plan::with(format!("remove key {}", self.name), [effect]);
+        plan.extend(clients.incomplete_note());
+
+        let found = find_key(&keys, &self.name)
+            .map_err(Error::from)
+            .and_then(|record| Ok((owned_volumes(cluster, &keys, &record)?, record.rights)));
+        let (mut volumes, rights) = match found {
+            Ok(found) => found,
+            Err(error) if self.revoke_access => return Err(error),
+            // A damaged record must not keep a key valid.
+            Err(error) => {
+                plan.warn(format!("its exports and access keys stay valid, and cannot be listed: {error}"));
+                return Ok(Planned::Confirm(PlannedRemoval::default(), plan));
+            }
+        };
+
+        if rights.role == KeyRole::Admin {
+            let log = format!("`drystone log --key {}` shows what it has created", self.name);
+            let why = format!("that would cut off the clients of all file systems and stores; {log}");
+            require(!self.revoke_access, "revoke the access of an administrator's key", &why)?;
+            plan.extend([format!("keys, exports and access keys stay valid; {log}")]);
+        }
+
+        // A leader that hangs must not delay the removal of a stolen key, so `apply` names the access keys afterwards.
+        let limit = if self.revoke_access || context.is_dry_run() { LISTING_LIMIT } else { Duration::ZERO };
+        plan.extend(self.consequences(cluster, &volumes, limit).into_iter().map(warning));
+
+        if self.revoke_access {
+            volumes.retain(|volume| volume.shared_with.is_some());
+        } else if volumes.iter().any(|volume| volume.shared_with.is_none()) {
+            plan.extend(["--revoke-access removes exports and access keys together with the key"]);
+        }
+        let revoked = self.revoke_access.then_some(rights);
+        Ok(Planned::Confirm(PlannedRemoval { revoked, remaining: volumes }, plan))
+    }
+
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        planned: PlannedRemoval,
+    ) -> ApplyResult<Self> {
+        if let Some(rights) = &planned.revoked {
+            self.revoke_all(cluster, context, rights)?;
+        }
+        cluster.apply("the key", &reads_keys(), |keys| access::remove_key(keys, &self.name))?;
+
+        for sentence in self.consequences(cluster, &planned.remaining, LISTING_LIMIT) {
+            context.note(&sentence);
+        }
+        done(format!("key {} is removed", self.name))
+    }
+}
