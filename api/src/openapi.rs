@@ -131,7 +131,8 @@ fn success_response(route: &Route, generator: &mut SchemaGenerator) -> Value {
     let content = if flow == Flow::Out {
         json!({ "application/json": { "schema": plan }, "application/octet-stream": binary_content() })
     } else {
-        json_content(json!({ "anyOf": [reply, plan] }))
+        // Generated clients take the first that fits, and a plan also fits a reply that has no required fields.
+        json_content(json!({ "anyOf": [plan, reply] }))
     };
 
     let note = json!({ "description": "A warning or a note; there may be several.", "schema": { "type": "string" } });

@@ -256,7 +256,13 @@ impl Operation for Put {
         bar.report(ProgressEvent::End);
 
         // The caller's key may have lost its right meanwhile. That is also the better reason for a transfer that has failed.
-        let permitted = cluster.volume_to_change(Kind::Store, &found.store.name);
+        let permitted =
+            cluster.volume_to_change(Kind::Store, &found.store.name).map_err(|error| match error {
+                Error::Admin { source, .. } => {
+                    Error::Admin { what: format!("store {}", found.label()), source }
+                }
+                other => other,
+            });
         let stored = permitted.and(staged).and_then(|staged| self.commit(found, staged));
         found.store.client.release();
 

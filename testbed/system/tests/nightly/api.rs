@@ -7,8 +7,7 @@ use testbed_system::api::ApiRig;
 const OUTWARD: &str = "image/send";
 /// These could end the cluster or the run's key, have a node open a made-up path, take an address or a port, or answer a petabyte.
 /// They go to a cluster without keys, where the service plans them and changes nothing.
-const ONLY_PLANNED: &str =
-    "(meta|node|disk|cluster|pool|settings)/.*|key/(rm|set|finish)|fs/address|s3/(create|set)|image/export";
+const ONLY_PLANNED: &str = "(meta|node|disk|cluster|pool|settings)/.*|key/(rm|set|edit|finish)|fs/address|s3/(create|set)|image/export";
 
 fn schemathesis(rig: &ApiRig, flags: &[&str]) {
     for line in [

@@ -152,7 +152,7 @@ fn rights_and_quotas_hold_and_a_failed_upload_leaves_nothing() {
     rig.ok("key rm tenant --yes");
     wait_until("the key to be refused", || tenant.get("session").status == 401);
     upload.write_all(&half).unwrap();
-    Answer::read(upload).refuses(401, "denied", "key");
+    Answer::read(upload).refuses(401, "denied", "cannot store photos/a");
     rig.client("").get(&format!("/{}", ticket["url"].as_str().unwrap())).refuses(401, "denied", "");
 
     assert_eq!(reader.post("s3/object-get", object("a")).body, b"old");
