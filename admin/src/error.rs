@@ -88,7 +88,7 @@ pub enum Error {
     },
 
     /// Flattening waits for space.
-    #[error("image {image} still depends on its parent: its pool is full")]
+    #[error("image {image} still depends on its parent: its pool is full, or a quota is reached")]
     Full { image: String },
 
     /// A copy does not fit below `backfillfull`.

@@ -29,6 +29,7 @@ pub mod listings;
 pub mod operations;
 mod pg_capacity;
 pub mod plan;
+pub mod quotas;
 pub mod rates;
 pub mod repair_lock;
 pub mod restored;

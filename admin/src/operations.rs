@@ -17,7 +17,6 @@ pub mod fields;
 pub mod files;
 pub mod image;
 pub mod import;
-pub mod io_limits;
 pub mod join;
 pub mod key;
 pub mod layout;

@@ -19,7 +19,6 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
-use wire::access::KeyRole;
 use wire::{DiskUuid, NodeId, PgId, SliceId};
 
 /// The metadata and the nodes' reports, read at one moment.
@@ -85,7 +84,7 @@ impl ClusterState {
     }
 
     fn read_with(cluster: &mut Cluster, extra_prefixes: Vec<String>) -> Result<Self, Error> {
-        if cluster.rights()?.role == KeyRole::User {
+        if cluster.rights()?.role.is_tenant() {
             let what = "see the state of the cluster: that takes a monitor's key";
             return Err(AdminError::Denied(what.to_owned()).into());
         }

@@ -211,6 +211,9 @@ fn refused(at: &str, status: Status) -> String {
     match denial_of(status) {
         Some(denial @ (Denial::NoRight | Denial::NoRightToParent)) => denial.to_string(),
         Some(denial) => format!("refused at {at}: {denial}{}", advice(denial)),
+        None if status == Status::Busy => {
+            format!("the node at {at} refused the connection: this key has used up its share of connections")
+        }
         None => format!("the node at {at} refused the connection: {status}"),
     }
 }

@@ -94,6 +94,8 @@ pub const CLIENT_OPS_MAX: usize = 2048;
 /// Share of the core's buffer memory up to which client writes are accepted: half. The rest is for what
 /// members are sent.
 pub const CLIENT_BUFFER_PARTS: (usize, usize) = (1, 2);
+/// The same for images within their windows on a contended core: writes that others have queued must not keep them out.
+pub const CONTENDED_BUFFER_PARTS: (usize, usize) = (5, 8);
 /// Sub-operations in flight on one core as a member: what several peers with full queues can send. A
 /// peer that exceeds it is disconnected and sends again later.
 pub const SUB_OPS_MAX: usize = 16_384;
@@ -102,6 +104,8 @@ pub const SUB_OPS_MAX: usize = 16_384;
 pub const ECHOES_MAX: usize = 64;
 /// Connections a core accepts: bounds the memory of unknown peers.
 pub const CONNS_MAX: usize = 16_384;
+/// The connections of which a key gets its share: as many as the TCP transport takes.
+pub const SHARED_CONNS_MAX: usize = 4_096;
 /// Sessions whose last incarnation is remembered after their connection is gone: a delayed frame of an
 /// older connection must find it.
 pub const SESSIONS_MAX: usize = 32_768;
@@ -235,6 +239,8 @@ pub const ORPHANS_RETRY_MS: u64 = 10_000;
 pub const ORPHANS_RETRY_MAX_MS: u64 = 60_000;
 /// Shortest time between two reports of a PG whose counts change, in milliseconds.
 pub const REPORT_INTERVAL_MS: u64 = 200;
+/// The same while the cluster has a quota of bytes. A writer passes its quota by what it writes until it is counted.
+pub const QUOTA_REPORT_INTERVAL_MS: u64 = 50;
 /// Housekeeping: statistics, forgotten peers, repeated reports, in milliseconds.
 pub const TICK_MS: u64 = 1_000;
 /// Ticks that a primary waits for the record of a newer epoch that a member has shown: records come within

@@ -35,6 +35,8 @@ pub(crate) struct Images {
     pub(crate) complete_below: ImageId,
     /// Some image has had a names pool since this core started.
     pub(crate) has_names_pools: bool,
+    /// See `CoreMsg::OverQuota`.
+    pub(crate) over_quota: Option<std::sync::Arc<std::collections::BTreeSet<ImageId>>>,
     /// The volumes that may have lost data.
     pub(crate) with_losses: std::collections::BTreeSet<ImageId>,
 }
@@ -42,6 +44,11 @@ pub(crate) struct Images {
 impl Images {
     pub(crate) fn was_removed(&self, image: ImageId) -> bool {
         image < self.complete_below && !self.ends.contains_key(&image)
+    }
+
+    #[inline]
+    pub(crate) fn is_over_quota(&self, image: ImageId) -> bool {
+        self.over_quota.as_ref().is_some_and(|images| images.contains(&image.base()))
     }
 
     /// Whether the records are more than hints: see `View::all_images_below`.

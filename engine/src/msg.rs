@@ -75,6 +75,8 @@ pub struct PgReport {
     pub bytes: u64,
     /// Object copies still to be recovered.
     pub missing: u64,
+    /// The blocks of each image, ordered by image, once the primary has counted them.
+    pub images: Option<Vec<(ImageId, u64)>>,
 }
 
 /// What a scrub of a PG found.
@@ -161,6 +163,8 @@ pub enum CoreMsg {
         /// All of them; replaces what was said before.
         slices: BTreeSet<SliceId>,
     },
+    /// The images that are at a quota, and get no more space. `None` while the cluster has no quota of bytes.
+    OverQuota(Option<Arc<BTreeSet<ImageId>>>),
     /// The volumes that may have lost data.
     Losses {
         /// All of them; replaces what was said before.

@@ -35,7 +35,7 @@ pub(crate) struct Inbound {
     pub(crate) accepted: Accepted,
     /// Of a restricted caller.
     pub(crate) scope: Option<Box<Scope>>,
-    /// Its client operations in flight.
+    /// Its client operations that are in flight or throttled.
     pub(crate) ops: u32,
     pub(crate) reads: Reads,
 }
@@ -118,6 +118,7 @@ impl Shared {
         };
         let status = match status {
             Status::Ok if self.life != ShutdownStage::Running => Status::ShuttingDown,
+            Status::Ok if !self.is_within_share(conn) => Status::Busy,
             Status::Ok if !self.fence(env, conn, &caller.hello) => Status::StaleEpoch,
             status => status,
         };
@@ -126,6 +127,16 @@ impl Shared {
         if !self.gate.answer(env, &mut inbound.accepted, &me, &caller, 0, status) {
             self.drop_inbound(env, conn, true);
         }
+    }
+
+    /// Whether the key of a new connection leaves enough connections to others.
+    fn is_within_share(&self, conn: ConnId) -> bool {
+        let Some(Conn::Inbound(new)) = self.conns.get(&conn) else { return false };
+        let holders = self.conns.values().filter_map(|conn| match conn {
+            Conn::Inbound(inbound) => Some((inbound.accepted.caller(), 1)),
+            Conn::Peer(_) => None,
+        });
+        wire::access::share::admits_caller(new.accepted.caller(), SHARED_CONNS_MAX, self.conns.len(), holders)
     }
 
     /// Closes the session's older connection. False when this one is not the newest.
@@ -182,6 +193,7 @@ impl Shared {
             for (_, op) in self.ops.iter_mut() {
                 if op.client.is_some_and(|client| client.conn == conn) {
                     op.client = None;
+                    self.fairness.refund(op.charge);
                     if op.stage != Stage::Started {
                         op.payload = None;
                     }
@@ -239,8 +251,10 @@ impl Shared {
         data: Option<(IoBuf, BlockCrcs)>,
     ) {
         let now = env.now();
+        let core_ops = self.ops.len();
         let Some(op) = self.ops.get_mut(key) else { return };
         let Some(client) = op.client.take() else { return };
+        self.fairness.answered(now, op, status, core_ops);
         let Some(kind) = FrameKind::from_u8(op.header.kind as u8 + 1).or_bug() else { return };
         let mut header = op.header.reply(kind, status);
         (header.version, header.object.image) = (op.version, header.object.image.base());

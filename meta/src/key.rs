@@ -3,6 +3,9 @@
 /// Key of the `clock::Time` that the leader stored last.
 pub const CLOCK: &str = "/clock";
 
+/// Key of the name that people know the cluster by, as a JSON string.
+pub const CLUSTER_NAME: &str = "/name";
+
 /// Key of a count that rises whenever a person gives data up. Snapshots may have changed then, so no difference may build on them.
 pub const LOSSES: &str = "/losses";
 

@@ -4,7 +4,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::key::{CLOCK, LOSSES, NOTES, SEND_HISTORY, SENDING};
+use crate::key::{CLOCK, CLUSTER_NAME, LOSSES, NOTES, SEND_HISTORY, SENDING};
 use crate::view::View;
 use placement::access::{self, MayOpen};
 use placement::key::{self, Key};
@@ -16,11 +16,16 @@ use wire::access::{KeyRole, Right, Rights};
 use wire::control::{Compare, Write};
 use wire::{HoldNumber, ImageId, PoolId, SessionId};
 
+/// Why a key with the role `client` is denied a change.
+pub const CLIENT_DENIED: &str =
+    "the role client only uses disks, file systems and stores, and cannot manage them";
+
 /// What a monitor does not see.
 const SECRET: [&str; 4] = [access::KEYS, access::KEY_USES, key::JOIN_TOKENS, access::SECRETS];
 /// The keys that every user sees.
-const COMMON_KEYS: [&str; 9] = [
+const COMMON_KEYS: [&str; 10] = [
     key::CLUSTER,
+    CLUSTER_NAME,
     key::SETTINGS,
     CLOCK,
     LOSSES,

@@ -87,7 +87,7 @@ pub enum ViewChange {
     Drain(NodeId),
     /// A location, the traits of a disk, or the spread of a pool.
     Layout,
-    /// `/settings`, or the losses of volumes.
+    /// `/settings`, a quota, or the losses of volumes.
     Settings,
     /// The metadata was restored, every slice has been heard since, or a person has confirmed it.
     Restored,

@@ -14,6 +14,7 @@
 //! - `hold`: who has an image for itself.
 //! - `users`: who has an image open, as the nodes say.
 //! - `access`: clients' keys, and changes of the cluster's secret.
+//! - `quotas`: what the images of a key or a pool may take, and what they do take.
 //! - `memory`: the memory budget that a node publishes.
 
 pub mod access;
@@ -29,6 +30,7 @@ pub mod map;
 pub mod memory;
 mod network;
 mod pg_record;
+pub mod quotas;
 pub mod restored;
 pub mod split;
 pub mod state;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use volume::ReplyTo;
 use volume::codec::decode;
 use volume_client::{AnswerOf, EventLoop, IN_FLIGHT_MAX, Protocol, send_message};
-use wire::access::{Caller, Keyring, Right};
+use wire::access::{Caller, KeyRole, Keyring, Right, share};
 use wire::control::Role;
 use wire::frame::FLAG_NAMES_POOLS;
 use wire::{FrameKind, ImageId};
@@ -180,15 +180,21 @@ impl<L: Lead> Frontend<L> {
     fn on_handshake_frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: &Frame) {
         let Some(GatewayConnection { accepted, .. }) = self.connections.get_mut(&conn) else { return };
 
-        let is_admitted = match self.gate.hear(env, accepted, &self.identity, frame) {
+        let (greeting, status) = match self.gate.hear(env, accepted, &self.identity, frame) {
             HandshakeEvent::More => return,
-            HandshakeEvent::Refused | HandshakeEvent::Garbage => false,
-            HandshakeEvent::Hello(greeting, status) => {
-                // Only nodes have incarnations.
-                let incarnation = 0;
-                self.gate.answer(env, accepted, &self.identity, &greeting, incarnation, status)
-            }
+            HandshakeEvent::Refused | HandshakeEvent::Garbage => return self.close_after_flush(env, conn),
+            HandshakeEvent::Hello(greeting, status) => (greeting, status),
         };
+
+        let caller = accepted.caller().clone();
+        let holders = self.connections.values().map(|connection| (connection.accepted.caller(), 1));
+        let fits = share::admits_caller(&caller, CONNECTIONS_MAX, self.connections.len(), holders);
+        let status = if fits { status } else { wire::Status::Busy };
+
+        // Only nodes have incarnations.
+        let incarnation = 0;
+        let Some(GatewayConnection { accepted, .. }) = self.connections.get_mut(&conn) else { return };
+        let is_admitted = self.gate.answer(env, accepted, &self.identity, &greeting, incarnation, status);
         if !is_admitted {
             self.close_after_flush(env, conn);
             return;
@@ -221,12 +227,17 @@ impl<L: Lead> Frontend<L> {
         };
 
         let right = self.admission.right_of(&connection.accepted);
+        let is_client =
+            matches!(connection.accepted.caller(), Caller::Key(key) if key.rights.role == KeyRole::Client);
         let session = connection.accepted.session();
         let reply_to = ReplyTo { connection: conn.0, request: frame.header.request };
         let is_too_old = self.admission.has_names_pool && !connection.accepted.knows(FLAG_NAMES_POOLS);
         match self.check_call(bytes, right) {
             CallVerdict::Accept(_) if is_too_old => {
                 self.answer(env, reply_to, &Err(L::Protocol::UNSUPPORTED))
+            }
+            CallVerdict::Accept(call) if is_client && L::is_administrative(&call) => {
+                self.answer(env, reply_to, &Err(L::Protocol::DENIED))
             }
             CallVerdict::Accept(call) => {
                 let origin = CallOrigin { reply_to, gateway: session.0, is_reader: right < Right::Write };

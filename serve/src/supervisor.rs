@@ -50,13 +50,14 @@ const HTTP_NOT_FOUND: u16 = 404;
 const HTTP_INTERNAL_SERVER_ERROR: u16 = 500;
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-const WATCHED_PREFIXES: [&str; 14] = [
+const WATCHED_PREFIXES: [&str; 15] = [
     key::IMAGES,
     key::HOLDS,
     key::POOLS,
     key::PGS,
     key::NODES,
     key::LIVE,
+    placement::quotas::OVER_QUOTA,
     key::SETTINGS,
     layers::OPTIONS,
     access::ACCESS,
@@ -433,7 +434,8 @@ impl Supervisor {
             bytes: options.quota_bytes,
             files: options.quota_files,
             pool_free_bytes: self.pool_free_bytes(image.pool),
-            is_pool_full: image.pools().iter().any(|pool| self.is_pool_full(pool)),
+            is_pool_full: image.pools().iter().any(|pool| self.is_pool_full(pool))
+                || self.view.files.is_over_quota(image.id),
         }
     }
 

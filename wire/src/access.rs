@@ -6,6 +6,7 @@
 mod keyring;
 mod rights;
 mod secret;
+pub mod share;
 
 pub use keyring::{Caller, Clients, Denial, Keyring, NamedRights, NodeSecrets, Policy};
 pub use rights::{KeyRole, Right, Rights};

@@ -77,6 +77,8 @@ fn of_plan(refusal: &PlanError) -> Kind {
     match refusal {
         PlanError::NotFound { .. } => Kind::NotFound,
         PlanError::Denied(_) => Kind::Denied,
+        PlanError::OverQuota(_) => Kind::Full,
+        PlanError::KnowsNoTenants(_) => Kind::OldNode,
         PlanError::Exists { .. } => Kind::Exists,
         PlanError::NotEmpty { .. }
         | PlanError::Layers(LayerError::InUse(_) | LayerError::PoolOfParent { .. }) => Kind::InUse,

@@ -2,10 +2,10 @@
 
 use super::{Explainer, LISTED_MAX};
 use crate::cluster::Cluster;
-use crate::layout;
 use crate::state::ClusterState;
 use crate::units::{ByteSize, Seconds};
 use crate::usage::{self, ImageLifecycle, SpaceUsage};
+use crate::{layout, quotas};
 use meta::problems::{ClusterProblemKind, ImageProblemKind};
 use meta::txn::codes::Protection;
 use meta::txn::{counted, last_word};
@@ -90,6 +90,10 @@ impl Explainer<'_> {
         let slices = slices_fullest_first(self.state);
         self.report_fullest_slices(&slices);
         self.report_class_fullness();
+        // Nodes of older releases cannot answer, and have no quotas.
+        for sentence in quotas::usage(cluster).iter().flat_map(quotas::reached_quotas) {
+            self.report(sentence);
+        }
         self.findings.extend(layout::placement_notes(self.state));
 
         let nearfull_percent = u64::from(view.settings().nearfull_percent);

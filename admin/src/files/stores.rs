@@ -191,7 +191,8 @@ mod tests {
 
     #[test]
     fn clients_are_sent_to_the_address_that_lasts_and_that_the_certificate_names() {
-        let mut map = FileMap { address: "10.0.0.9/24".parse().ok(), ..FileMap::default() };
+        let mut map = FileMap::default();
+        map.address = "10.0.0.9/24".parse().ok();
         let mut records = ServiceRecords::new();
         let mut best_with = |host: &str, bound: Option<&str>, s3: Value| {
             let record = json!({"host": host, "version": "", "s3": s3, "details": {"s3_bound": bound}});

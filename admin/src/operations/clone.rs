@@ -240,7 +240,7 @@ impl Duplicate {
         match wait_until_flat(context, cluster, image, "copying") {
             Err(Error::Full { .. }) => {
                 let cleanup = abort_copy(cluster, image)?;
-                let why = format!("the pool is full up to backfillfull; {cleanup}");
+                let why = format!("the pool is full up to backfillfull, or a quota is reached; {cleanup}");
                 Err(Error::NoRoom { what: self.what(), why })
             }
             result => result,

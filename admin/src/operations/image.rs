@@ -1,6 +1,6 @@
 //! Images are made, named, labelled, limited and removed.
 
-use super::io_limits::BURST_MAX_S;
+use super::quota_settings::BURST_MAX_S;
 use super::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, Removal, RequiredRole, done,
     fields, image_outcome, removed, require, validate_in_dry_run,

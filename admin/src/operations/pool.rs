@@ -1,5 +1,6 @@
 //! Pools are made, changed and removed.
 
+use super::quota_settings::{QuotaSettings, note_warnings};
 use super::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, require,
 };
@@ -14,13 +15,14 @@ use meta::space::PoolSpace;
 use meta::txn::change::{PoolChange, change_pool, reads_change_pool};
 use meta::txn::codes::{self, Protection};
 use meta::txn::spread::{Domain, SpreadChange};
-use meta::txn::{self, COPIES_MAX, PoolSpec, counted, last_word};
+use meta::txn::{self, COPIES_MAX, PoolSpec, counted, last_word, quotas};
 use placement::access::KEYS;
 use placement::layout::{self, Level, Spread};
+use placement::quotas::Account;
 use placement::{FailureDomain, PlacementError, Pool, ScrubPlan};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use wire::access::KeyRole;
+use wire::control::MetaRequest;
 use wire::shard::Code;
 
 pub(super) const OPERATIONS: &[Definition] = &[
@@ -78,7 +80,7 @@ fn spread_of(cluster: &mut Cluster, pool: &Pool) -> Result<Spread, Error> {
 /// All pools.
 pub fn list(cluster: &mut Cluster) -> Result<Vec<ListedPool>, Error> {
     let mut listed = Vec::new();
-    if cluster.rights()?.role == KeyRole::User {
+    if cluster.rights()?.role.is_tenant() {
         for pool in cluster.pools()? {
             let spread = spread_of(cluster, &pool)?;
             listed.push(ListedPool::of(pool, spread, None));
@@ -172,6 +174,23 @@ impl PoolSettings {
     }
 }
 
+/// Adds what `with_quotas` reads.
+fn with_quota_reads(settings: &QuotaSettings, mut reads: Vec<String>) -> Vec<String> {
+    if !settings.is_empty() {
+        reads.extend(quotas::READS.map(str::to_owned));
+    }
+    reads
+}
+
+fn with_quotas(
+    settings: &QuotaSettings,
+    keys: &txn::Keys,
+    (pool, request): (Pool, MetaRequest),
+) -> Result<(Pool, MetaRequest), txn::AdminError> {
+    let limiting = settings.txn(keys, &Account::Pool(pool.id), false)?;
+    Ok((pool, quotas::join(request, limiting)))
+}
+
 fn scrub_secs(hours: Option<u64>) -> Result<Option<u64>, Error> {
     let Some(hours) = hours else { return Ok(None) };
     require(hours <= SCRUB_HOURS_MAX, "scrub so seldom", "give ten years at most, or 0 for never")?;
@@ -197,6 +216,9 @@ pub struct Create {
     #[command(flatten)]
     #[serde(flatten)]
     pub settings: PoolSettings,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub quotas: QuotaSettings,
 }
 
 pub struct NewPool {
@@ -280,14 +302,17 @@ impl Operation for Create {
             pool.kept(),
             counted(pool.pg_count, "placement group", "placement groups")
         );
-        let plan = Plan::with(what, [describe_spread(&pool, &spread), tolerance(&pool, &spread)]);
+        let mut plan = Plan::with(what, [describe_spread(&pool, &spread), tolerance(&pool, &spread)]);
+        self.quotas.describe(cluster, &Account::Pool(pool.id), None, &mut plan)?;
         Ok(Planned::Proceed(new, plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, new: NewPool) -> ApplyResult<Self> {
-        let pool = cluster.change("the list of pools", &txn::reads_create_pool(), |keys| {
-            txn::create_pool_on(keys, &new.spec, &new.spread)
-        })?;
+        let pool = cluster.change(
+            "the list of pools",
+            &with_quota_reads(&self.quotas, txn::reads_create_pool()),
+            |keys| with_quotas(&self.quotas, keys, txn::create_pool_on(keys, &new.spec, &new.spread)?),
+        )?;
 
         // The state only adds advice, so a failure to read it must not hide that the pool exists.
         let current = ClusterState::read(cluster).unwrap_or_default();
@@ -453,6 +478,9 @@ pub struct Change {
     #[command(flatten)]
     #[serde(flatten)]
     pub settings: PoolSettings,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub quotas: QuotaSettings,
 }
 
 impl Change {
@@ -462,7 +490,7 @@ impl Change {
 
     /// Whether the request names nothing but the pool.
     pub fn is_empty(&self) -> Result<bool, Error> {
-        Ok(self.ec.is_none() && self.to_change()? == PoolChange::default())
+        Ok(self.ec.is_none() && self.quotas.is_empty() && self.to_change()? == PoolChange::default())
     }
 }
 
@@ -471,7 +499,7 @@ impl Operation for Change {
     type Subject = PoolChange;
     type Reply = ListedPool;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         require(!self.is_empty()?, "change the pool", "say what is to be different")?;
         let change = self.to_change()?;
         let code = self.ec.as_deref().map(parse_code).transpose()?;
@@ -503,18 +531,28 @@ impl Operation for Change {
             }
         }
 
-        let before = current.view.pools().get(&pool.id).map_or(0, |before| before.copies);
-        describe_lost_redundancy(&mut plan, &pool, before);
+        if change == PoolChange::default() {
+            plan = Plan::with(format!("change the quotas and limits of pool {}", pool.name), None::<String>);
+        } else {
+            let before = current.view.pools().get(&pool.id).map_or(0, |before| before.copies);
+            describe_lost_redundancy(&mut plan, &pool, before);
+        }
+        self.quotas.describe(cluster, &Account::Pool(pool.id), None, &mut plan)?;
 
         if change.copies.is_some() || change.min_copies.is_some() || changes_spread {
             return Ok(Planned::Confirm(change, plan));
+        }
+        if !self.quotas.is_empty() {
+            note_warnings(context, &plan);
         }
         Ok(Planned::Proceed(change, plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, change: PoolChange) -> ApplyResult<Self> {
-        let pool = cluster
-            .change("the pool", &reads_change_pool(), |keys| change_pool(keys, &self.pool, &change))?;
+        let pool =
+            cluster.change("the pool", &with_quota_reads(&self.quotas, reads_change_pool()), |keys| {
+                with_quotas(&self.quotas, keys, change_pool(keys, &self.pool, &change)?)
+            })?;
         let light = interval(pool.scrub.light_secs);
         let deep = interval(pool.scrub.deep_secs);
         let spread = spread_of(cluster, &pool)?;
@@ -526,6 +564,7 @@ impl Operation for Change {
             pool.min_copies,
             describe_spread(&pool, &spread)
         );
+        let text = self.quotas.lines().fold(text, |text, line| format!("{text}; {line}"));
         Ok(Outcome::new(ListedPool::of(pool, spread, None), text))
     }
 }

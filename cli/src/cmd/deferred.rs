@@ -30,7 +30,7 @@ fn parse_with_all_commands() -> ArgMatches {
     };
 
     if error.use_stderr() {
-        for note in values::variable_notes(&root, &error) {
+        for note in values::variable_notes(&root, &error).into_iter().chain(values::unit_note(&error)) {
             output::aside(&note);
         }
     }

@@ -9,7 +9,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Get started", &["start", "demo", "cluster", "console"]),
     ("Store data", &["pool", "image", "fs", "s3", "snap", "trash"]),
     ("Serve it to clients", &["serve", "attach", "map", "unmap", "key"]),
-    ("Monitor and diagnose", &["status", "explain", "top", "tasks", "log", "doctor", "bench"]),
+    ("Monitor and diagnose", &["status", "explain", "top", "usage", "tasks", "log", "doctor", "bench"]),
     ("Maintain the cluster", &["node", "disk", "pg", "set", "unset", "meta"]),
     ("Other commands", &[]),
 ];

@@ -29,6 +29,7 @@ mod start;
 pub mod status;
 mod top;
 pub mod trash;
+mod usage;
 mod values;
 mod volume;
 pub mod voters;
@@ -92,6 +93,8 @@ pub enum Command {
     /// Show operations, bandwidth and latency of the cluster, and its busiest images, again and again
     #[command(alias = "iostat")]
     Top(top::TopArgs),
+    /// Show what each key and each pool uses, and their quotas
+    Usage(usage::UsageArgs),
     /// Measure latency, operations and bandwidth of a pool, and where a write's time goes
     Bench(bench::BenchArgs),
     /// Say in plain words why something is not clean, where an image lives, what is slow or full, and what to do
@@ -238,6 +241,7 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::Bench(args) => bench::run(&global, &args)?,
         Command::Top(args) => top::run(&global, &args)?,
         Command::Explain(Deferred(subject)) => explain::run(&global, subject)?,
+        Command::Usage(args) => usage::run(&global, &args)?,
         Command::Tasks => status::tasks(&global)?,
         Command::Log(args) => log::run(&global, args)?,
         Command::Set(args) => settings::set(&global, args)?,

@@ -19,10 +19,11 @@ pub enum PoolCommand {
   drystone pool create safe --failure-domain rack
   drystone pool create scratch --copies 2 --failure-domain disk")]
     Create(WithConsent<Create>),
-    /// Change a pool in use: copies, minimum, scrubs, name
+    /// Change a pool in use: copies, minimum, scrubs, quotas, name
     #[command(after_help = "Examples:
   drystone pool set ssd --deep-scrub 24
   drystone pool set scratch --copies 3
+  drystone pool set scratch --quota 10TiB
   drystone pool set ssd --pgs 1024 --dry-run
 
 Copies are added and removed in the background while the pool is in use; `drystone status` shows how far it is.")]
@@ -39,6 +40,7 @@ Copies are added and removed in the background while the pool is in use; `drysto
 #[derive(Args, Debug)]
 #[group(required = true, multiple = true, args = [
     "name", "pgs", "ec", "copies", "min_copies", "failure_domain", "per_domain", "class", "primary_class", "light_scrub", "deep_scrub",
+    "quota", "max_images", "max_snapshots", "max_volumes", "max_metadata", "iops", "bandwidth", "burst",
 ])]
 pub struct SetArgs {
     #[command(flatten)]

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
 /// The arguments that take the size of a disk or of a quota.
-const SIZE_ARGUMENTS: [&str; 4] = ["size", "quota", "create", "fast_size"];
+const SIZE_ARGUMENTS: [&str; 5] = ["size", "quota", "max_metadata", "create", "fast_size"];
 
 /// Lets a variable that is empty, or that switches a flag off, count as not set.
 ///
@@ -85,6 +85,14 @@ pub(super) fn variable_notes(root: &Command, error: &clap::Error) -> Vec<String>
         }
     }
     notes
+}
+
+/// Explains the error that a space before a size's unit gives.
+pub(super) fn unit_note(error: &clap::Error) -> Option<String> {
+    let word = error.get(clap::error::ContextKind::InvalidArg)?.to_string();
+    let is_unit =
+        word.starts_with(char::is_alphabetic) && format!("1{word}").parse::<admin::units::ByteSize>().is_ok();
+    is_unit.then(|| format!("note: write a size without a space before its unit, like 10{word}"))
 }
 
 /// Warns of sizes whose unit was most likely forgotten. Programs give sizes in bytes, so none is refused.

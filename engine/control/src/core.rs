@@ -75,6 +75,7 @@ pub struct ControlCore {
     pub(crate) reporter: crate::splits::Reporter,
     pub(crate) pg_requests: PgRequests,
     pub(crate) stats: Stats,
+    pub(crate) quotas: crate::quotas::Quotas,
     pub(crate) scrubs: Scrubs,
     pub(crate) slow_disks: SlowDisks,
     pub(crate) spindles: Spindles,
@@ -133,6 +134,7 @@ impl ControlCore {
             incoming: VecDeque::new(),
             pg_requests: PgRequests::default(),
             stats: Stats::default(),
+            quotas: Default::default(),
             scrubs: Scrubs::default(),
             slow_disks: SlowDisks::default(),
             spindles: Spindles::default(),
@@ -401,12 +403,14 @@ impl ControlCore {
                 }
                 self.check_ready();
             }
-            CoreMsg::PgReport(report) => {
+            CoreMsg::PgReport(mut report) => {
                 let session = self.registrar.session();
                 self.pg_requests.reported(&self.view, session, from, &report);
                 let entry = self.view.pgs().get(&report.pg);
                 let home = entry.and_then(|e| e.record.primary).and_then(|slice| self.view.home(slice));
                 if home.is_some_and(|home| home.node == self.config.node) {
+                    self.mirror.accounts.count_pg(report.pg, report.images.take());
+                    self.quotas.is_stale = true;
                     self.stats.report(report);
                 }
             }
@@ -461,6 +465,7 @@ impl ControlCore {
             | CoreMsg::Names(_)
             | CoreMsg::Settings(_)
             | CoreMsg::Full { .. }
+            | CoreMsg::OverQuota(_)
             | CoreMsg::Losses { .. }
             | CoreMsg::Hold { .. }
             | CoreMsg::Image { .. }

@@ -52,6 +52,8 @@ pub enum Requester {
     PgRequests(u64),
     /// The statistics of this session.
     Stats(SessionId),
+    /// Its part of the usage of keys and pools.
+    Usage,
     /// What this node has seen of layers.
     Barrier,
     /// What it says to a split.
@@ -251,6 +253,8 @@ impl ControlCore {
         if to == changes.len() {
             self.incoming.pop_front();
             self.mirror.finish(revision);
+            self.mirror.accounts.assign(&self.view);
+            self.quotas.is_stale = true;
             self.pass_on_access(env);
             self.barrier.pass_on(&mut self.view, &mut self.feed, revision);
             let lifted = self.feed.fence.lift(&self.view);
@@ -292,6 +296,7 @@ impl ControlCore {
                 let home = primary.and_then(|slice| self.view.home(slice));
                 if home.is_none_or(|home| home.node != self.config.node) {
                     self.stats.forget(pg);
+                    self.mirror.accounts.count_pg(pg, None);
                 }
             }
             ViewChange::Live { node, .. } => {
@@ -377,6 +382,7 @@ impl ControlCore {
         self.plan_new_disks(env);
         if self.mirror.is_ready() {
             self.plan_access(env);
+            self.plan_quotas(env);
         }
         let plans = if direct { self.director.plan(&self.view, now) } else { Vec::new() };
         for plan in plans {
@@ -396,7 +402,8 @@ impl ControlCore {
                 self.ask(env, Requester::Reconciler, request);
             }
             let works = leads && !self.view.holdings().are_hints();
-            let jobs = if works { crate::problems::jobs(&self.view) } else { Default::default() };
+            let mut jobs = if works { crate::problems::jobs(&self.view) } else { Default::default() };
+            meta::usage::share_workers(&self.mirror.accounts, &mut jobs);
             self.config.status.set(|status| status.jobs = jobs);
         }
         if self.registrar.is_registered() {
@@ -502,6 +509,7 @@ impl ControlCore {
             Requester::SplitReport => self.reporter.in_flight = self.reporter.in_flight.saturating_sub(1),
             Requester::Salvage => self.damaged.in_flight = self.damaged.in_flight.saturating_sub(1),
             Requester::Marks => self.marks.on_reply(),
+            Requester::Usage => self.quotas.in_flight = false,
             Requester::NewDisk(disk) => self.new_disks.on_reply(disk, &reply, now),
             Requester::OpenedDisk => self.opening.on_reply(now),
             Requester::Inventory => self.inventories.on_reply(now),

@@ -140,7 +140,7 @@ impl Feed {
     }
 
     /// A message to all cores, in place of one of its kind that still waits.
-    fn replace(&mut self, msg: impl Fn() -> CoreMsg) {
+    pub(crate) fn replace(&mut self, msg: impl Fn() -> CoreMsg) {
         for core in &mut self.cores {
             let msg = msg();
             core.backlog.retain(|waiting| discriminant(waiting) != discriminant(&msg));

@@ -5,6 +5,7 @@ use crate::mirror::Mirror;
 use crate::view::View;
 use meta::placing::classes_under;
 use placement::layout::{self, DiskTraits};
+use placement::quotas::{Account, POOL_QUOTAS};
 use placement::{Pool, key};
 use serde::Serialize;
 use wire::control::{Compare, MetaRequest, Write};
@@ -82,7 +83,12 @@ fn end_records(view: &View, mirror: &Mirror) -> Option<MetaRequest> {
     let disks = disks.map(|disk| (key::disk(*disk), layout::disk_key(*disk)));
     let pools = view.layout.pools.keys().filter(|pool| view.was_removed(**pool));
     let pools = pools.map(|pool| (key::pool(*pool), layout::pool_key(*pool)));
+    let quotas = mirror.range(POOL_QUOTAS).filter_map(|item| match Account::parse(&item.key)? {
+        Account::Pool(pool) if view.was_removed(pool) => Some((key::pool(pool), item.key.clone())),
+        _ => None,
+    });
     let end = |(owner, key): (String, String)| (unchanged(mirror, &owner), Write::Delete { key });
-    let (compares, writes): (Vec<_>, Vec<_>) = disks.chain(pools).take(ENDS_MAX).map(end).unzip();
+    let (compares, writes): (Vec<_>, Vec<_>) =
+        disks.chain(pools).chain(quotas).take(ENDS_MAX).map(end).unzip();
     (!writes.is_empty()).then_some(MetaRequest::Txn { compares, writes })
 }

@@ -312,8 +312,13 @@ impl Registrar {
     }
 
     fn live_now(&self) -> Live {
-        let mut live =
-            Live { session: self.session, knows_opening: true, knows_names_pools: true, ..self.news.clone() };
+        let mut live = Live {
+            session: self.session,
+            knows_opening: true,
+            knows_names_pools: true,
+            knows_tenants: true,
+            ..self.news.clone()
+        };
         live.opening.retain(|slice| !live.failed.contains(slice));
         live.failed.extend(&live.opening);
         live.opening.extend(&self.salvaging);

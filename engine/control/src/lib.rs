@@ -42,6 +42,7 @@ mod own_slices;
 mod pages;
 mod pg_requests;
 mod problem_metrics;
+mod quotas;
 mod readers;
 pub mod reconciler;
 mod registration;

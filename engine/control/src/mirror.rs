@@ -14,6 +14,8 @@ pub struct Mirror {
     items: BTreeMap<String, Rc<KeyValue>>,
     revision: Revision,
     ready: bool,
+    /// What the images of each key and pool take.
+    pub(crate) accounts: meta::usage::Accounts,
 }
 
 impl Mirror {
@@ -48,10 +50,12 @@ impl Mirror {
         for change in changes {
             match change {
                 Change::Put(item) => {
-                    self.items.insert(item.key.clone(), Rc::new(item.clone()));
+                    let old = self.items.insert(item.key.clone(), Rc::new(item.clone()));
+                    self.accounts.replace(&item.key, old.as_deref(), Some(item));
                 }
                 Change::Delete { key } => {
-                    self.items.remove(key);
+                    let old = self.items.remove(key);
+                    self.accounts.replace(key, old.as_deref(), None);
                 }
             }
         }

@@ -12,7 +12,8 @@ use crate::txn::{Keys, put};
 use crate::view::View;
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
 use placement::{Image, key};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::access::share;
 use wire::control::{MetaRequest, Write};
 use wire::{ImageId, Layer};
 
@@ -30,12 +31,23 @@ pub(crate) fn plan(
     planted: Planted,
 ) -> Vec<CleanupTxn> {
     let map = view.layers();
-    let mut requests: Vec<CleanupTxn> = map
-        .options
-        .values()
-        .filter_map(|options| follow(view, mirror, readers, options, time))
-        .take(REQUESTS_MAX)
-        .collect();
+    let mut requests: Vec<CleanupTxn> = Vec::new();
+    let mut by_owners: BTreeMap<_, u64> = BTreeMap::new();
+    for options in map.options.values() {
+        // One tenant's many schedules must not take every turn.
+        let owners = mirror.accounts.owners(options.image);
+        let own = by_owners.entry(owners).or_default();
+        let has_turn =
+            owners.is_empty() || share::admits(REQUESTS_MAX as u64, requests.len() as u64 + 1, *own + 1);
+        if has_turn && let Some(request) = follow(view, mirror, readers, options, time, *own) {
+            requests.push(request);
+            *own += 1;
+        }
+        if requests.len() == REQUESTS_MAX {
+            break;
+        }
+    }
+
     requests.extend(readers.abandoned(view, mirror).into_iter().map(CleanupTxn::from));
     // A damaged record may be that of a clone.
     if map.images.values().all(Option::is_some) {
@@ -88,13 +100,14 @@ fn collect(
     })
 }
 
-/// The next step that an image's options ask for.
+/// The next step that an image's options ask for. Its owners have `pending` other steps in this look.
 fn follow(
     view: &View,
     mirror: &Mirror,
     readers: &Readers,
     options: &ImageOptions,
     time: ClusterTime,
+    pending: u64,
 ) -> Option<CleanupTxn> {
     let image = options.image;
     if view.is_gone(image) {
@@ -126,6 +139,9 @@ fn follow(
         let begin_ms = period.begin_ms(time.date_ms);
         let mut recent = own.take_while(|snapshot| age_ms(snapshot, time) <= seconds.saturating_mul(1250));
         if recent.any(|snapshot| period.begin_ms(snapshot.created_ms) == begin_ms) {
+            return None;
+        }
+        if !mirror.accounts.admits_scheduled_snapshot(view, image, pending) {
             return None;
         }
         take(view, mirror, image, period, time)

@@ -6,6 +6,7 @@
 mod key_uses;
 mod rates;
 mod requests;
+mod shares;
 mod users;
 mod visibility;
 pub use requests::Scene;
@@ -113,6 +114,8 @@ pub struct Server {
     pub(crate) key_uses: KeyUses,
     key_uses_at: Mono,
     readers: Readers,
+    pub(crate) leases: shares::Leases,
+    growth: Vec<shares::PendingGrowth>,
     /// Requests that the store has, by number. These and the next two count in `requests`.
     calls: BTreeMap<u64, Call>,
     /// Those that it is to be given.
@@ -272,8 +275,10 @@ impl Server {
         let status = match caller.hello.role {
             role if role == identity.role && status != Status::WrongCluster => Status::Invalid,
             Role::Client if me.waits && status == Status::Ok => Status::NoMetadata,
+            Role::Client if status == Status::Ok && !self.admits_connection(conn) => Status::Busy,
             _ => status,
         };
+        let Some(session) = self.sessions.get_mut(&conn) else { return };
         if !self.gate.answer(env, &mut session.accepted, &identity, &caller, caller.hello.incarnation, status)
         {
             self.counters.refused += 1;
@@ -330,6 +335,10 @@ impl Server {
         conn: ConnId,
         prefixes: Vec<String>,
     ) {
+        if !self.admits_subscription(conn) {
+            return self.garbage(env, conn, &"its key watches too much");
+        }
+
         let Some(session) = self.sessions.get_mut(&conn) else { return };
         let too_long = prefixes.iter().any(|prefix| prefix.len() > PREFIX_BYTES_MAX);
         if prefixes.len() > PREFIXES_MAX || too_long || session.snapshots >= SNAPSHOTS_MAX {
@@ -458,6 +467,11 @@ impl Server {
             } else if done {
                 self.pending.remove(&conn);
             }
+        }
+
+        for conn in self.surplus_outboxes() {
+            self.counters.slow += 1;
+            self.close(env, conn, false);
         }
     }
 

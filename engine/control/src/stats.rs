@@ -39,7 +39,7 @@ impl Stats {
 
     /// A primary's report.
     pub fn report(&mut self, report: PgReport) {
-        let PgReport { pg, epoch, state, objects, bytes, missing } = report;
+        let PgReport { pg, epoch, state, objects, bytes, missing, .. } = report;
         let stat = PgStat { state, epoch, objects, bytes: Some(bytes), missing };
         if self.pgs.get(&pg) == Some(&stat) {
             return;

@@ -168,7 +168,7 @@ impl DataCore {
                 {
                     let (pg, epoch) = (update.pg, record.epoch);
                     let (state, objects, bytes, missing) = ("handed-over".into(), 0, 0, 0);
-                    let report = PgReport { pg, epoch, state, objects, bytes, missing };
+                    let report = PgReport { pg, epoch, state, objects, bytes, missing, images: None };
                     self.shared.tell(CoreMsg::PgReport(report));
                 }
             }

@@ -5,6 +5,7 @@ mod compaction;
 mod config_change;
 mod dedup;
 mod disk_health;
+mod fairness;
 mod gather;
 mod images;
 mod inventory;
@@ -137,6 +138,7 @@ impl DataCore {
         self.forget_peers(env);
         self.shared.rest_stores(env);
         self.shared.just_full.expire(env.now());
+        self.shared.fairness.tick(env.now());
         self.watch_disks(env);
         self.shared.slice_stats();
         self.repeat_reports(env);
@@ -164,6 +166,7 @@ impl DataCore {
             CoreMsg::Names(names) => self.shared.told_names(&names),
             CoreMsg::Settings(settings) => self.shared.cluster_settings.settings = settings,
             CoreMsg::Losses { volumes } => self.shared.cluster_settings.images.with_losses = volumes,
+            CoreMsg::OverQuota(images) => self.shared.cluster_settings.images.over_quota = images,
             CoreMsg::Full { slices } => self.shared.cluster_settings.full = slices,
             CoreMsg::Hold { image, hold } => self.shared.told_hold(image, hold),
             CoreMsg::Image { image, end } => self.told_image(env, image, end),
@@ -275,6 +278,9 @@ impl Service for DataCore {
 
     fn flush(&mut self, env: &mut dyn Env) {
         self.resume_reads(env);
+        if self.shared.fairness.held() > 0 {
+            self.resume_throttled(env);
+        }
         if self.shared.has_spindles {
             self.open_pieces(env);
         }
@@ -304,6 +310,7 @@ impl Service for DataCore {
         // Whatever the last round left in the stores must not wait for the next packet.
         if self.shared.slices.iter().any(|slice| slice.has_unflushed)
             || !self.shared.rounds.decoded.is_empty()
+            || self.shared.fairness.is_due()
         {
             self.shared.wake_in(env, 0);
         }

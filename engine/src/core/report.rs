@@ -15,7 +15,11 @@ impl DataCore {
     pub(crate) fn send_reports(&mut self, env: &mut dyn Env) -> Option<Mono> {
         let mut due = std::mem::take(&mut self.shared.rounds.reports);
         due.retain(|&key| self.step(env, key, PgEvent::Turn(Job::Report)));
-        let next = due.iter().filter_map(|key| self.primary(*key)).map(|primary| primary.report_at()).min();
+        let next = due
+            .iter()
+            .filter_map(|key| self.primary(*key))
+            .map(|primary| primary.report_at(&self.shared))
+            .min();
         self.shared.rounds.reports = due;
         next
     }
@@ -81,14 +85,14 @@ impl DataCore {
         metrics.pg_flags.iter().zip(flagged).for_each(|(cell, count)| cell.set(count));
         metrics.pgs_followed.set(followed);
         metrics.missing.set(missing);
-        metrics.client_ops.set(self.shared.ops.len() as u64);
+        metrics.client_ops.set((self.shared.ops.len() + self.shared.fairness.held()) as u64);
         let waiting = self
             .shared
             .ops
             .iter()
             .filter(|(_, op)| matches!(op.stage, Stage::Queued | Stage::Waiting))
             .count();
-        metrics.client_ops_waiting.set(waiting as u64);
+        metrics.client_ops_waiting.set((waiting + self.shared.fairness.held()) as u64);
         metrics.sub_ops.set(self.subs.len() as u64);
         let (used, all) = env.arena().usage();
         metrics.buffer_used_bytes.set(used as u64);

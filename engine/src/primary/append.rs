@@ -206,7 +206,7 @@ impl Primary {
             return self.fail(cx, key, status);
         }
         let may_pass = op.client.is_some() && op.header.flags & FLAG_FULL != 0;
-        if self.is_full_for(cx, kind, object, op.mask) && !may_pass {
+        if self.lacks_space_for(cx, kind, object, op.mask) && !may_pass {
             return self.fail(cx, key, Status::NoSpace);
         }
         let makes_whiteouts = object.layer() != Layer::BASE
@@ -234,6 +234,7 @@ impl Primary {
         if makes_whiteouts {
             Self::compact_if_empty(cx, object);
         }
+        self.report_for_quotas(cx);
         self.seq += 1;
         let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
         let Some(obj) = cx.shared.objs.get_mut(obj_key).or_bug() else { return };

@@ -49,13 +49,23 @@ impl Primary {
     /// Whether a change needs new blocks or a new record while one of the copies lies on a full slice.
     pub(super) fn is_full_for(&self, cx: &Context, kind: OpKind, object: ObjectId, mask: u32) -> bool {
         let copies = self.members.iter().map(|member| member.slice).chain([self.slice]);
-        cx.shared.is_any_full(copies)
-            && cx.store_ref().is_some_and(|store| match kind {
-                OpKind::Write => mask & !store.data_mask(object) != 0,
-                // Whiteouts take no block, but their object takes a record.
-                OpKind::Zero => store.lookup(object) == Presence::Absent && !cx.bug(Bug::WhiteoutsIgnoreFull),
-                _ => false,
-            })
+        cx.shared.is_any_full(copies) && Self::takes_space(cx, kind, object, mask)
+    }
+
+    /// The same, or while its image is at a quota. Compaction does not ask this, as it is how removed snapshots make room.
+    #[inline]
+    pub(super) fn lacks_space_for(&self, cx: &Context, kind: OpKind, object: ObjectId, mask: u32) -> bool {
+        let is_over_quota = cx.shared.cluster_settings.images.is_over_quota(object.image);
+        self.is_full_for(cx, kind, object, mask) || is_over_quota && Self::takes_space(cx, kind, object, mask)
+    }
+
+    fn takes_space(cx: &Context, kind: OpKind, object: ObjectId, mask: u32) -> bool {
+        cx.store_ref().is_some_and(|store| match kind {
+            OpKind::Write => mask & !store.data_mask(object) != 0,
+            // Whiteouts take no block, but their object takes a record.
+            OpKind::Zero => store.lookup(object) == Presence::Absent && !cx.bug(Bug::WhiteoutsIgnoreFull),
+            _ => false,
+        })
     }
 
     /// Whether a change may leave out these members because it gives space back, and they have no room for its object.

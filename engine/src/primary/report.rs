@@ -1,9 +1,10 @@
 //! What a primary tells the control core about its PG and members. `crate::pg_state` lists the states.
 
 use super::{Context, Link, Phase, Primary};
-use crate::config::REPORT_INTERVAL_MS;
+use crate::config::{QUOTA_REPORT_INTERVAL_MS, REPORT_INTERVAL_MS};
 use crate::msg::{CoreMsg, PgReport};
 use crate::pg_state::{PG_FLAGS, PgFlags, PgState};
+use crate::shared::Shared;
 use placement::PgWord;
 use reactor::Mono;
 use wire::{BLOCK_BYTES, Epoch};
@@ -17,6 +18,7 @@ pub(crate) struct Reported {
     objects: u64,
     bytes: u64,
     missing: u64,
+    images_digest: Option<u64>,
 }
 
 impl Reported {
@@ -67,6 +69,15 @@ impl Primary {
         }
     }
 
+    /// A change has begun. Quotas cannot wait for the next tick to count it.
+    #[inline]
+    pub(super) fn report_for_quotas(&mut self, cx: &mut Context) {
+        if cx.shared.cluster_settings.images.over_quota.is_some() && !self.report_due {
+            self.report_counts(cx);
+            cx.shared.wake_in(cx.env, QUOTA_REPORT_INTERVAL_MS);
+        }
+    }
+
     /// The primary of a PG gives it away, and reports nothing more: what it said last must not stand until there is
     /// another.
     pub(super) fn report_stopping(&mut self, cx: &mut Context) {
@@ -74,7 +85,7 @@ impl Primary {
         let (objects, bytes, missing) =
             self.reported.map_or((0, 0, 0), |last| (last.objects, last.bytes, last.missing));
         let state = PgState::Stopping.name();
-        cx.tell(CoreMsg::PgReport(PgReport { pg: id, epoch, state, objects, bytes, missing }));
+        cx.tell(CoreMsg::PgReport(PgReport { pg: id, epoch, state, objects, bytes, missing, images: None }));
     }
 
     /// Tells the control core of members that have caught up.
@@ -100,20 +111,29 @@ impl Primary {
     }
 
     /// When changed counts may be reported next.
-    pub(crate) fn report_at(&self) -> Mono {
-        self.reported_at.plus_ms(REPORT_INTERVAL_MS)
+    pub(crate) fn report_at(&self, shared: &Shared) -> Mono {
+        let has_quotas = shared.cluster_settings.images.over_quota.is_some();
+        self.reported_at.plus_ms(if has_quotas { QUOTA_REPORT_INTERVAL_MS } else { REPORT_INTERVAL_MS })
     }
 
     /// Reports what has changed, or waits for its interval.
     pub(super) fn report_turn(&mut self, cx: &mut Context) {
         let (objects, blocks) = self.held(cx).map_or((0, 0), |group| (group.objects, group.blocks));
         let (epoch, bytes, missing) = (self.epoch, blocks * BLOCK_BYTES as u64, self.missing());
-        let report =
-            Reported { state: self.state_of(cx), flags: self.flags_of(cx), epoch, objects, bytes, missing };
+        let images_digest = self.held(cx).map(|group| group.images_digest);
+        let report = Reported {
+            state: self.state_of(cx),
+            flags: self.flags_of(cx),
+            epoch,
+            objects,
+            bytes,
+            missing,
+            images_digest,
+        };
         let condition = |report: Reported| (report.state, report.flags, report.epoch);
         let urgent = self.reported.is_none_or(|was| condition(was) != condition(report));
         let changed = self.reported != Some(report);
-        if changed && !urgent && cx.now() < self.report_at() {
+        if changed && !urgent && cx.now() < self.report_at(cx.shared) {
             cx.outcome.again = true;
             return;
         }
@@ -124,7 +144,16 @@ impl Primary {
         if changed {
             (self.reported, self.reported_at) = (Some(report), cx.now());
             let state = report.name();
-            cx.tell(CoreMsg::PgReport(PgReport { pg: self.id, epoch, state, objects, bytes, missing }));
+            let images = self.held(cx).map(|group| group.images.clone());
+            cx.tell(CoreMsg::PgReport(PgReport {
+                pg: self.id,
+                epoch,
+                state,
+                objects,
+                bytes,
+                missing,
+                images,
+            }));
         }
     }
 

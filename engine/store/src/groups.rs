@@ -13,7 +13,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use wire::shard::Shard;
-use wire::{Epoch, Layer, ObjectId, PoolId};
+use wire::{Epoch, ImageId, Layer, ObjectId, PoolId};
 
 use crate::index::mix;
 use crate::since::{NOTE_BYTES, Notes, Touched};
@@ -43,7 +43,11 @@ pub struct Group {
     pub objects: u64,
     /// Their blocks of data: of coded objects those of the whole, not of the shard.
     pub blocks: u64,
-    /// Those of the base layer that have no block. Releases before 0.4.0 leave them after a discard.
+    /// The blocks of each image, with all its layers, ordered by image. An object without data counts as one, since it takes a record.
+    pub images: Vec<(ImageId, u64)>,
+    /// Changes with `images`.
+    pub images_digest: u64,
+    /// Objects of the base layer that have no block. Releases before 0.4.0 leave them after a discard.
     pub empty: u64,
     /// Objects that were deleted and not purged yet.
     pub tombstones: BTreeSet<ObjectId>,
@@ -62,6 +66,8 @@ impl Group {
             shards: [0; wire::shard::WIDTH_MAX],
             objects: 0,
             blocks: 0,
+            images: Vec::new(),
+            images_digest: 0,
             empty: 0,
             tombstones: BTreeSet::new(),
             stamped: Epoch(0),
@@ -78,7 +84,31 @@ impl Group {
         }
     }
 
+    fn change_image(&mut self, image: ImageId, blocks: i64) {
+        if blocks == 0 {
+            return;
+        }
+        self.images_digest = self.images_digest.wrapping_add(mix(image.0).wrapping_mul(blocks as u64));
+
+        let at = self.images.partition_point(|(other, _)| *other < image);
+        match self.images.get_mut(at).filter(|(found, _)| *found == image) {
+            Some((_, sum)) => {
+                *sum = sum.saturating_add_signed(blocks);
+                if *sum == 0 {
+                    self.images.remove(at);
+                }
+            }
+            None => self.images.insert(at, (image, blocks.max(0) as u64)),
+        }
+    }
+
     fn change(&mut self, object: ObjectId, before: Presence, after: Presence, [had, has]: [u32; 2]) {
+        if had != has || has == 0 {
+            let counted = |presence, data: u32| {
+                i64::from(data.count_ones().max(matches!(presence, Presence::Live(_)).into()))
+            };
+            self.change_image(object.image.base(), counted(after, has) - counted(before, had));
+        }
         if had != has {
             self.blocks = (self.blocks + u64::from(has.count_ones())).saturating_sub(had.count_ones().into());
         }
@@ -173,7 +203,11 @@ impl Groups {
     /// Bytes allocated.
     pub(crate) fn bytes(&self) -> usize {
         let groups = self.pools.iter().flat_map(|pool| pool.groups.iter().flatten());
-        groups.map(|group| size_of::<Group>() + group.tombstones.len() * size_of::<ObjectId>()).sum::<usize>()
+        let lists = |group: &Group| {
+            group.tombstones.len() * size_of::<ObjectId>()
+                + group.images.capacity() * size_of::<(ImageId, u64)>()
+        };
+        groups.map(|group| size_of::<Group>() + lists(group)).sum::<usize>()
             + self.noted * NOTE_BYTES
             + self.pools.iter().map(|pool| pool.groups.capacity() * 8).sum::<usize>()
             + self.history.capacity() * 8

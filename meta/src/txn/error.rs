@@ -110,6 +110,11 @@ pub enum AdminError {
     /// The caller's key lacks a right. The text begins with a verb.
     #[error("this key may not {0}")]
     Denied(String),
+    /// A key or a pool has reached a quota, or a key its share of something.
+    #[error("{0}")]
+    OverQuota(String),
+    #[error("node {0} runs a release that cannot restrict tenants in this way: upgrade and restart it first")]
+    KnowsNoTenants(NodeId),
     /// A node and a client do not understand each other.
     #[error("the request or its answer cannot be read: {0}")]
     Unreadable(String),

@@ -15,6 +15,8 @@ use wire::{ImageId, PgId};
 const RECORD_BYTES_MAX: usize = 120 << 10;
 /// Beyond this many marked volumes, older programs are admitted to the oldest again.
 const MARKED_MAX: usize = 4096;
+/// A volume and its clones keep their description as long as other volumes do, if they are at most this many.
+const SMALL_FAMILY_MAX: usize = 16;
 
 /// The verdict on a volume whose damaged files cannot be counted, because it lacks a part of its names.
 pub const LACKS_NAMES: Verdict = Verdict::Damaged(0);
@@ -43,10 +45,31 @@ impl Records {
         Ok(Self::of(&known))
     }
 
-    /// Drops the oldest descriptions, and joins entries of the index under new ids. Either only makes more addresses suspect.
+    /// Drops the newer half of the largest family of clones from one description, so that they displace no other volumes. Returns
+    /// whether there was a large one.
+    fn halve_largest_family(&mut self) -> bool {
+        let mut families: BTreeMap<(usize, Option<ImageId>), Vec<ImageId>> = BTreeMap::new();
+        for (at, accepted) in self.record.accepted.iter().enumerate() {
+            for (volume, images) in &accepted.volumes {
+                families.entry((at, images.iter().min().copied())).or_default().push(*volume);
+            }
+        }
+
+        let large = families.into_iter().filter(|(_, family)| family.len() > SMALL_FAMILY_MAX);
+        let Some(((at, _), family)) = large.max_by_key(|(_, family)| family.len()) else { return false };
+        for volume in &family[family.len() / 2..] {
+            self.record.accepted[at].volumes.remove(volume);
+        }
+        true
+    }
+
+    /// Drops the descriptions for large families and then the oldest ones, and joins entries of the index under new ids. Each
+    /// only makes more addresses suspect.
     fn bounded(mut self) -> Self {
         while !self.record.accepted.is_empty() && is_too_long(&self.record) {
-            self.record.accepted.remove(0);
+            if !self.halve_largest_family() {
+                self.record.accepted.remove(0);
+            }
         }
 
         while self.index.marked.len() > MARKED_MAX {

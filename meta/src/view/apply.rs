@@ -73,6 +73,8 @@ impl View {
         } else if name == key::SETTINGS {
             self.settings = item.and_then(parse).unwrap_or_default();
             ViewChange::Settings
+        } else if name.starts_with(placement::quotas::QUOTAS) {
+            ViewChange::Settings
         } else if name == restored::RESTORED {
             self.holdings.restored = parse_with_revision(item);
             ViewChange::Restored

@@ -1,12 +1,12 @@
 //! The records of `placement::files`, parsed: a part of the `View`.
 
-use super::{View, ViewChange, parse, set};
+use super::{View, ViewChange, id_after, parse, set};
 use placement::Image;
 use placement::files::{self, FsOptions, Kind, Leader, Network, S3Service, Service, ServiceRecord};
 use placement::losses::KnownLosses;
-use std::collections::BTreeMap;
-use wire::ImageId;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::KeyValue;
+use wire::{ImageId, NodeId};
 
 #[derive(Debug, Default)]
 pub struct FileMap {
@@ -21,6 +21,8 @@ pub struct FileMap {
     /// The session of the service that has it.
     pub address_holder: Option<String>,
     pub losses: KnownLosses,
+    /// The volumes that each node gives no more space.
+    over_quota: BTreeMap<NodeId, BTreeSet<ImageId>>,
 }
 
 impl FileMap {
@@ -33,6 +35,8 @@ impl FileMap {
             let (service, s3) = record.map(|record| (record.service, record.s3)).unzip();
             set(&mut self.services, session.to_owned(), service);
             set(&mut self.s3, session.to_owned(), s3.flatten());
+        } else if let Some(node) = id_after(name, placement::quotas::OVER_QUOTA) {
+            set(&mut self.over_quota, node, item.and_then(parse));
         } else if name == files::ADDRESS {
             self.address = item.and_then(parse);
         } else if name == files::ADDRESS_HOLDER {
@@ -43,6 +47,11 @@ impl FileMap {
             return None;
         }
         Some(ViewChange::Other)
+    }
+
+    /// Whether a volume's pool, or a key that owns it, has reached its quota of bytes.
+    pub fn is_over_quota(&self, volume: ImageId) -> bool {
+        self.over_quota.values().any(|volumes| volumes.contains(&volume))
     }
 
     /// The services that answer S3.

@@ -31,6 +31,9 @@ pub const SINCE_VERSION: (u32, u32) = (0, 5);
 /// Exports of one file system, with those of its directories.
 pub const EXPORTS_MAX: usize = 64;
 
+/// The most volumes that one service leads.
+pub const LEADS_MAX: usize = 64;
+
 /// The port of the first store.
 pub const STORE_PORT: u16 = 9000;
 /// How long a store keeps the data of a deleted object for downloads in flight, by default.

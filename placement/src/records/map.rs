@@ -619,6 +619,9 @@ pub struct Live {
     /// The process knows `Image::names_pool`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_names_pools: bool,
+    /// The process enforces quotas, and knows the role `client` and suspended keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub knows_tenants: bool,
     /// Slices of the node that may hold the only copy of something, and will soon be of no use: copies leave them first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing: Vec<SliceId>,

@@ -6,8 +6,8 @@ use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 
-/// The most volumes that one service leads.
-pub const LEADS_MAX: usize = 64;
+pub use placement::files::LEADS_MAX;
+
 /// How long a service waits for each one that is less busy, in milliseconds.
 const RANK_MS: u64 = 200;
 /// The pause after a failure to lead.

@@ -217,7 +217,9 @@ pub(super) fn apply(
     if sent.is_some_and(|sent| sent.frees_space) {
         cluster.wait_until(RECLAIM_TIMEOUT, |cluster, timed_out| {
             pace.stop.check()?;
-            Ok((timed_out || !cluster.is_any_full(claim.image.pools())?).then_some(()))
+            let lacks_room = cluster.is_any_full(claim.image.pools())?
+                || crate::quotas::is_at_quota(cluster, &claim.image)?;
+            Ok((timed_out || !lacks_room).then_some(()))
         })?;
     }
 

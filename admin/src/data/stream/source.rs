@@ -279,6 +279,8 @@ impl ExportSource {
             "nobody writes it, and the cluster's first snapshot rules out a downgrade below 0.3.0".to_owned()
         } else if cluster.is_any_full(image.pools())? {
             "its pool is full, and after a snapshot overwrites need space".to_owned()
+        } else if crate::quotas::is_at_quota(cluster, image)? {
+            "it is at a quota, and after a snapshot overwrites need space".to_owned()
         } else {
             match take_temporary(cluster, image.id, "export") {
                 Ok(snapshot) => {

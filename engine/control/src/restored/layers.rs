@@ -5,9 +5,12 @@
 
 use super::merge::record_json;
 use super::{Backup, LEFT_OUT, OmittedRecords};
+use placement::access::{KEYS, KeyRecord};
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
-
+use placement::quotas::ownership;
+use placement::{Image, Pool, key};
 use std::collections::{BTreeMap, BTreeSet};
+use wire::access::Right;
 use wire::{ImageId, Layer};
 
 /// Layers in one key of restored metadata, whose values are bounded.
@@ -82,7 +85,36 @@ pub fn spares(backup: &Backup) -> Vec<Spare> {
         .into_iter()
         .filter(|options| options.receiving.is_none())
         .map(|options| (options.image, None));
-    options.chain(snapshots.iter().map(|snapshot| (snapshot.image, Some(snapshot.lineage.layer)))).collect()
+    let snapshots = snapshots.iter().map(|snapshot| (snapshot.image, Some(snapshot.lineage.layer)));
+    interleave_tenants(backup, options.chain(snapshots))
+}
+
+/// Orders records so that those of the tenant with the most bytes are left out first. Each tenant's keep their order.
+fn interleave_tenants(backup: &Backup, spares: impl Iterator<Item = Spare>) -> Vec<Spare> {
+    let keys: Vec<KeyRecord> = backup.all(KEYS);
+    let tenants: Vec<_> = keys.iter().filter_map(|record| ownership(&record.rights)).collect();
+    let owners_of = |id: ImageId| -> Option<Vec<usize>> {
+        let image: Image = backup.get(&key::image(id))?;
+        let pool: Pool = backup.get(&key::pool(image.pool))?;
+        let owners = tenants
+            .iter()
+            .enumerate()
+            .filter(|(_, own)| own.to_image(&pool.name, &image.name) == Right::Write);
+        Some(owners.map(|(index, _)| index).collect())
+    };
+
+    let mut owners_by_image = BTreeMap::new();
+    let mut bytes_by_owners: BTreeMap<Vec<usize>, usize> = BTreeMap::new();
+    let mut ranked = Vec::new();
+    for spare @ (image, _) in spares {
+        let owners = owners_by_image.entry(image).or_insert_with(|| owners_of(image).unwrap_or_default());
+        let bytes = bytes_by_owners.entry(owners.clone()).or_default();
+        *bytes += backup.keys.get(&key_of_spare(spare)).map_or(0, String::len);
+        ranked.push((*bytes, spare));
+    }
+
+    ranked.sort_by_key(|(bytes, _)| *bytes);
+    ranked.into_iter().map(|(_, spare)| spare).collect()
 }
 
 /// Without these records, and with a note of them.

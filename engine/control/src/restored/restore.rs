@@ -39,8 +39,8 @@ pub(super) const NOT_TAKEN: [&str; 12] = [
     access::SECRETS_KEPT,
 ];
 /// Only the newest state knows which hosts and disks there are and how they stand, which blocks are lost, how long the cluster has run, and which
-/// keys and tokens were removed.
-const OF_THE_NEWEST: [&str; 12] = [
+/// keys and tokens were removed. Quotas go with the keys.
+const OF_THE_NEWEST: [&str; 13] = [
     placement::layout::NODES,
     placement::layout::DISKS,
     key::NODES,
@@ -52,6 +52,7 @@ const OF_THE_NEWEST: [&str; 12] = [
     crate::clock::CLOCK,
     access::KEYS,
     access::KEY_USES,
+    placement::quotas::QUOTAS,
     key::JOIN_TOKENS,
 ];
 

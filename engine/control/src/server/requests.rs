@@ -17,7 +17,7 @@ use placement::access::{ASK_CALLERS, ASK_EDIT, ASK_IMAGE, ASK_SECRETS, Connected
 use placement::{USERS, key};
 use reactor::{ConnId, Mono, WallMs};
 use serde::de::IgnoredAny;
-use wire::access::{Caller, Denial, KeyRole, NodeSecrets};
+use wire::access::{Caller, Denial, NodeSecrets};
 use wire::control::{ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::frame::FLAG_NAMES_POOLS;
 use wire::{NodeId, Revision, Status};
@@ -98,6 +98,7 @@ impl Session {
             key: key.to_owned(),
             address: self.accepted.from(),
             program: self.uses.program.clone(),
+            caller: self.uses.caller,
         }
     }
 }
@@ -115,11 +116,21 @@ impl Server {
                 Caller::Token => Next::Deny,
                 _ => return self.readers.ask(scene, conn, ticket),
             },
-            _ if session.requests >= CONN_REQUESTS_MAX || self.requests >= CLIENT_REQUESTS_MAX => {
+            _ if session.requests >= CONN_REQUESTS_MAX
+                || self.requests >= CLIENT_REQUESTS_MAX
+                || !self.admits_request(session) =>
+            {
                 Next::Answer(MetaReply::failed(Status::Busy))
             }
             _ => self.judge(scene, session, request),
         };
+        let next = match next {
+            Next::Ask(request, _) if !self.admits_direct(scene, conn, ticket, &request) => {
+                Next::Answer(MetaReply::failed(Status::NoSpace))
+            }
+            next => next,
+        };
+
         self.requests += 1;
         self.sessions.entry(conn).and_modify(|session| session.requests += 1);
         self.go_on(conn, ticket, next);
@@ -129,15 +140,23 @@ impl Server {
         let peer = &session.accepted;
         let (visibility, own_lease) = (Visibility::of(peer, scene.view), peer.session().0);
         let rights = if let Caller::Key(key) = peer.caller() { Some(&key.rights) } else { None };
-        let has_lease = rights.is_some_and(|rights| rights.role == KeyRole::User);
+        let has_lease = rights.is_some_and(|rights| rights.role.is_tenant());
         match (&request, visibility, rights) {
             (_, Some(Visibility::Node), _) => Next::Ask(request, Continuation::Pass),
             (MetaRequest::Range { prefix, .. }, ..) if prefix == ASK_SECRETS => {
                 self.give_secrets(scene, session)
             }
             (_, None, None) => Next::Deny,
+            (MetaRequest::Range { prefix, .. }, ..) if prefix == placement::quotas::ASK_USAGE => {
+                let key = if let Caller::Key(key) = peer.caller() { Some(&**key) } else { None };
+                let mut report = scene.mirror.accounts.report(scene.view, key);
+                if visibility == Some(Visibility::Keyless) {
+                    report.keys.clear();
+                }
+                Next::Answer(one_item(prefix, json(&report), scene.mirror.revision()))
+            }
             (MetaRequest::Range { prefix, .. }, ..) if prefix == ASK_CALLERS => match rights {
-                Some(rights) if rights.role == KeyRole::User => Next::Deny,
+                Some(rights) if rights.role.is_tenant() => Next::Deny,
                 _ => Next::Answer(self.callers(scene)),
             },
             (MetaRequest::Range { prefix, .. }, Some(_), _) if prefix == pg_count::ASK_ROOM => {
@@ -296,6 +315,7 @@ impl Server {
                 MetaReply::failed(Status::DENIED)
             }
         };
+        self.forget_growth(conn, ticket);
         self.requests = self.requests.saturating_sub(1);
         if let Some(session) = self.sessions.get_mut(&conn) {
             session.requests = session.requests.saturating_sub(1);
@@ -362,7 +382,16 @@ impl Server {
                 if is_denied {
                     self.deny(call.conn);
                 }
-                next
+
+                let admitted = answer.planned.map_or(Ok(()), |(purpose, writes)| {
+                    self.admit_writes(scene, call.conn, call.ticket, purpose, &writes)
+                });
+                match admitted {
+                    Ok(()) => next,
+                    refusal => {
+                        Next::Answer(one_item(ASK_EDIT, self::json(&refusal), scene.mirror.revision()))
+                    }
+                }
             }
             // Nothing has been done, whatever became of the read.
             (Continuation::Plan(_), ..) => Next::Answer(MetaReply::failed(Status::NotActive)),

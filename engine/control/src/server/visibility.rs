@@ -9,7 +9,7 @@ use wire::access::Caller;
 use wire::control::{Change, Role, Write};
 
 /// What a caller without a key does not see once the cluster has a secret.
-const NOT_WITHOUT_KEY: [&str; 3] = [KEYS, KEY_USES, JOIN_TOKENS];
+const NOT_WITHOUT_KEY: [&str; 4] = [KEYS, KEY_USES, JOIN_TOKENS, placement::quotas::KEY_QUOTAS];
 
 /// Peers that are not restricted, by what they see. Those of one kind can share a message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -68,6 +68,10 @@ pub(super) fn sees(peer: &Accepted, view: &View, key: &str) -> bool {
 pub(super) struct Shown(BTreeSet<String>);
 
 impl Shown {
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub(super) fn add(&mut self, key: &str) {
         if !key.starts_with(PGS) && !self.0.contains(key) {
             self.0.insert(key.to_owned());

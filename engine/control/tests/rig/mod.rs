@@ -352,7 +352,15 @@ impl Rig {
             records.filter(|(_, r)| r.primary.is_none() && r.primary_session == session).collect();
         for (pg, record) in &asked {
             let state = "handed-over".into();
-            let report = PgReport { pg: *pg, epoch: record.epoch, state, objects: 0, bytes: 0, missing: 0 };
+            let report = PgReport {
+                pg: *pg,
+                epoch: record.epoch,
+                state,
+                objects: 0,
+                bytes: 0,
+                missing: 0,
+                images: None,
+            };
             self.tell(node, (record.acting[0].0 % 10) as u16, CoreMsg::PgReport(report));
         }
         asked.len()

@@ -49,7 +49,7 @@ impl Primary {
             && cx.shared.refusal(op).is_none()
             && (cx.shared.cluster_settings.is_plain(&op.header)
                 || self.route_of(cx, key) == Ok(Route::Change(layer, layer)))
-            && !self.is_full_for(cx, op.kind, op.object(), op.mask)
+            && !self.lacks_space_for(cx, op.kind, op.object(), op.mask)
             && op.piece().is_sound()
     }
 

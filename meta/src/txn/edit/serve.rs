@@ -7,6 +7,7 @@ use super::check::RightsChecker;
 use super::{Edit, unreadable};
 use crate::date::OFF_MAX_MS;
 use crate::rights::sees;
+use crate::txn::files::FsChange;
 use crate::txn::{AdminError, Keys, Source};
 use crate::view::View;
 use placement::key;
@@ -57,13 +58,50 @@ pub struct EditResponse {
     pub txn: Option<MetaRequest>,
     /// The JSON for the client.
     pub reply: String,
+    /// What the edit would write, also if it is only planned. The node checks that against quotas.
+    pub planned: Option<(Purpose, Vec<Write>)>,
+}
+
+/// What a change is for. It decides whether a key may still make it at a quota.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Purpose {
+    /// It adds or configures something.
+    Growth,
+    /// It belongs to using, copying out or giving up what exists, or finishes what has begun.
+    Upkeep,
+    /// It removes something, and is never refused.
+    Removal,
+}
+
+impl Purpose {
+    fn of(edit: &Edit) -> Self {
+        match edit {
+            Edit::Remove { .. }
+            | Edit::RemoveSnapshot { .. }
+            | Edit::RemoveClaimed { .. }
+            | Edit::Prune { .. } => Self::Removal,
+            Edit::Trash { .. }
+            | Edit::Resize { .. }
+            | Edit::RollBack { .. }
+            | Edit::Admit { .. }
+            | Edit::SnapshotFor { .. }
+            | Edit::TakeTurn { .. }
+            | Edit::RecordSend { .. }
+            | Edit::GrowImport { .. }
+            | Edit::FinishImport { .. }
+            | Edit::FinishMove { .. }
+            | Edit::Receive { .. }
+            | Edit::FileSystem { change: FsChange::Stopped(_), .. } => Self::Upkeep,
+            _ => Self::Growth,
+        }
+    }
 }
 
 /// Answers an [`EditRequest`] of a key with these rights. `view` is that of `source`.
 pub fn answer(source: &impl Source, view: &View, rights: &Rights, json: &str, now_ms: u64) -> EditResponse {
     match handle(source, view, rights, json, now_ms) {
         Ok(response) => response,
-        Err(error) => EditResponse { txn: None, reply: encode_error(error) },
+        Err(error) => EditResponse { txn: None, reply: encode_error(error), planned: None },
     }
 }
 
@@ -75,7 +113,7 @@ fn handle(
     now_ms: u64,
 ) -> Result<EditResponse, AdminError> {
     match decode(json)? {
-        EditRequest::Rights => Ok(EditResponse { txn: None, reply: encode_success(rights)? }),
+        EditRequest::Rights => Ok(EditResponse { txn: None, reply: encode_success(rights)?, planned: None }),
         EditRequest::Plan(edit) => plan(source, view, rights, &edit, None, now_ms),
         EditRequest::Commit(edit, seal) => plan(source, view, rights, &edit, Some(seal), now_ms),
     }
@@ -149,7 +187,9 @@ fn plan(
     };
     let (result, mut txn) = edit.plan(&keys, now_ms)?;
 
-    let writes = visible_writes(checker.check_writes(&mut txn)?);
+    let writes = checker.check_writes(&mut txn)?;
+    let planned = Some((Purpose::of(edit), writes.to_vec()));
+    let writes = visible_writes(writes);
     let checksum = wire::block_crc(&serde_json::to_vec(&writes).map_err(unreadable)?);
     let seal = PlanSeal { now_ms, checksum };
 
@@ -157,9 +197,10 @@ fn plan(
         Ok(EditResponse {
             txn: Some(txn),
             reply: encode_success(&EditPlan { result, seal, writes: Vec::new() })?,
+            planned,
         })
     } else {
-        Ok(EditResponse { txn: None, reply: encode_success(&EditPlan { result, seal, writes })? })
+        Ok(EditResponse { txn: None, reply: encode_success(&EditPlan { result, seal, writes })?, planned })
     }
 }
 

@@ -23,6 +23,7 @@ mod restore;
 mod s3;
 mod s3_clients;
 mod sending;
+mod shares;
 mod snapshots;
 mod stalls;
 mod year;

@@ -32,7 +32,10 @@ fn limits_hold_in_the_transaction() {
     let settings = pool::PoolSettings { copies: Some(8), ..Default::default() };
     for error in [
         refusal(&cluster, new_pool("q", 8)),
-        refusal(&cluster, pool::Change { pool: "p".into(), name: None, ec: None, settings }),
+        refusal(
+            &cluster,
+            pool::Change { pool: "p".into(), name: None, ec: None, settings, quotas: Default::default() },
+        ),
     ] {
         assert!(matches!(error, Error::Plan(AdminError::TooManyCopies(8))), "{error}");
     }

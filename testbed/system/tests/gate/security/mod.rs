@@ -2,6 +2,7 @@
 
 mod audit;
 mod closed;
+mod crowd;
 mod key_changes;
 mod keys;
 mod metrics_token;

@@ -1,0 +1,102 @@
+//! What the images of each key and pool take, as the nodes count it for quotas.
+
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::state::ClusterState;
+use crate::units::ByteSize;
+use meta::space::PoolSpace;
+use meta::txn::quotas;
+use meta::usage::{AccountUsage, Resource, UsageReport};
+use placement::access::{KeyRecord, key_of};
+use placement::quotas::{ASK_USAGE, USAGE, owns};
+use placement::{Image, Pool, key};
+
+/// The usage of all keys and pools that the caller may see.
+pub fn usage(cluster: &mut Cluster) -> Result<UsageReport, Error> {
+    let Some(mut report) = cluster.value::<UsageReport>(ASK_USAGE)? else {
+        quotas::check_nodes(&cluster.keys(&quotas::READS.map(str::to_owned))?)?;
+        return Err(Error::refused("show the usage", "the node that was asked runs an older release"));
+    };
+
+    // Without a quota or a tenant's key, nodes report the bytes of whole placement groups only.
+    if report.keys.is_empty() && cluster.range(USAGE)?.is_empty() {
+        let ClusterState { view, reports, .. } = ClusterState::read(cluster)?;
+        for (pool, space) in view.pools().values().zip(PoolSpace::of_all(&view, &reports).into_values()) {
+            if let Some(row) = report.pools.iter_mut().find(|row| row.name == pool.name) {
+                row.used.bytes = space.used_bytes;
+            }
+        }
+        report.complete = view.pgs().keys().all(|pg| reports.latest(*pg).is_some());
+    }
+    Ok(report)
+}
+
+/// Like [`usage`]. If a key or a pool is named, all others are left out.
+pub fn usage_of(cluster: &mut Cluster, key: Option<&str>, pool: Option<&str>) -> Result<UsageReport, Error> {
+    let mut report = usage(cluster)?;
+    if key.is_none() && pool.is_none() {
+        return Ok(report);
+    }
+
+    for (kind, name, rows) in [("tenant's key", key, &mut report.keys), ("pool", pool, &mut report.pools)] {
+        rows.retain(|row| Some(row.name.as_str()) == name);
+        if let Some(name) = name.filter(|_| rows.is_empty()) {
+            return Err(Error::not_found(kind, name));
+        }
+    }
+    Ok(report)
+}
+
+/// Whether an image's pool, or a key that owns it, has reached its quota of bytes, as far as the caller can see.
+pub fn is_at_quota(cluster: &mut Cluster, image: &Image) -> Result<bool, Error> {
+    let UsageReport { keys, pools, .. } = cluster.value(ASK_USAGE)?.unwrap_or_default();
+    let is_reached = |row: &&AccountUsage| row.reached.contains(&Resource::Bytes);
+    let Some(pool) = cluster.value::<Pool>(&key::pool(image.pool))? else { return Ok(false) };
+
+    for row in keys.iter().filter(is_reached) {
+        // A tenant cannot read its key's record.
+        let rights = match cluster.value::<KeyRecord>(&key_of(&row.name))? {
+            Some(record) => record.rights,
+            None => cluster.rights()?,
+        };
+        if owns(&rights, &pool.name, &image.name) {
+            return Ok(true);
+        }
+    }
+    Ok(pools.iter().filter(is_reached).any(|row| row.name == pool.name))
+}
+
+/// `10GiB` or `25`.
+pub fn amount(resource: Resource, value: u64) -> String {
+    match resource {
+        Resource::Bytes | Resource::MetadataBytes => ByteSize(value).to_string(),
+        Resource::Images | Resource::Snapshots | Resource::Volumes => value.to_string(),
+    }
+}
+
+/// `2GiB of 10GiB`, or without a quota `2GiB`.
+pub fn used_of_limit(row: &AccountUsage, resource: Resource) -> String {
+    let used = amount(resource, resource.used(&row.used));
+    match resource.limit(&row.quota) {
+        Some(limit) => format!("{used} of {}", amount(resource, limit)),
+        None => used,
+    }
+}
+
+/// A sentence for each quota that is used up.
+pub fn reached_quotas(report: &UsageReport) -> Vec<String> {
+    let mut sentences = Vec::new();
+    for (kind, rows) in [("key", &report.keys), ("pool", &report.pools)] {
+        for row in rows {
+            sentences.extend(row.reached.iter().map(|resource| {
+                format!(
+                    "{kind} {} has reached its quota of {}: {}",
+                    row.name,
+                    resource.noun(),
+                    used_of_limit(row, *resource)
+                )
+            }));
+        }
+    }
+    sentences
+}

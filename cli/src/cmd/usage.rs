@@ -1,0 +1,51 @@
+//! `drystone usage`: what each key and each pool uses, against its quotas.
+
+use super::{Global, Table};
+use admin::Error;
+use admin::quotas::{self, used_of_limit};
+use meta::usage::{AccountUsage, Resource};
+
+/// Which keys and pools.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  drystone usage
+  drystone usage --key anna --json
+
+A tenant sees its own key. `drystone image du` shows single images.")]
+pub struct UsageArgs {
+    /// Only the key of this name
+    #[arg(long, value_name = "NAME")]
+    key: Option<String>,
+    /// Only this pool
+    #[arg(long, value_name = "NAME")]
+    pool: Option<String>,
+}
+
+fn table(heading: &str, rows: &[AccountUsage]) -> Option<String> {
+    let table = Table::of(rows)
+        .with(heading, |row| &row.name)
+        .with(">STORED", |row| used_of_limit(row, Resource::Bytes))
+        .with(">IMAGES", |row| used_of_limit(row, Resource::Images))
+        .with(">SNAPSHOTS", |row| used_of_limit(row, Resource::Snapshots))
+        .with(">VOLUMES", |row| used_of_limit(row, Resource::Volumes))
+        .with(">METADATA", |row| used_of_limit(row, Resource::MetadataBytes));
+    (!rows.is_empty()).then(|| table.text())
+}
+
+/// Runs the command.
+pub fn run(global: &Global, args: &UsageArgs) -> Result<(), Error> {
+    let report = quotas::usage_of(&mut global.connect()?, args.key.as_deref(), args.pool.as_deref())?;
+
+    let mut notes = quotas::reached_quotas(&report);
+    if !report.complete {
+        notes.push(
+            "the stored bytes are not exact: not every placement group is counted at the moment".to_owned(),
+        );
+    }
+
+    let notes = (!notes.is_empty()).then(|| notes.join("\n"));
+    let parts = Vec::from_iter(
+        [table("KEY", &report.keys), table("POOL", &report.pools), notes].into_iter().flatten(),
+    );
+    global.either(&report, &if parts.is_empty() { "no pools".into() } else { parts.join("\n\n") })
+}

@@ -1,0 +1,192 @@
+//! The sums of each account. They follow every change, so that no check has to go over all images.
+
+use super::stored::Stored;
+use super::{AccountUsage, Resource, Usage, UsageReport, needs_leader};
+use crate::view::{View, parse};
+use placement::access::{KEYS, KeyRecord};
+use placement::key;
+use placement::quotas::{Account, Quota, QuotaRecord, USAGE, ownership};
+use std::collections::{BTreeMap, BTreeSet};
+use wire::access::{NamedRights, Right, Rights};
+use wire::control::KeyValue;
+use wire::{ImageId, PoolId};
+
+/// The work of one step of `Accounts::assign`, a few milliseconds. Matching an image against a key counts 1.
+const STEP_WORK: usize = 65_536;
+/// What an image counts besides.
+const IMAGE_WORK: usize = 64;
+
+#[derive(Debug, Default)]
+struct ImageEntry {
+    usage: Usage,
+    accounts: Vec<Account>,
+}
+
+/// Invariant: each of `sums` is the sum over the images that list its account. Their `bytes` are only this node's part.
+#[derive(Debug, Default)]
+pub struct Accounts {
+    images: BTreeMap<ImageId, ImageEntry>,
+    pub(super) sums: BTreeMap<Account, Usage>,
+    /// Of the whole cluster, with the metadata that belongs to no image.
+    pub(super) total: Usage,
+    /// The `ownership` of each tenant's key.
+    keys: BTreeMap<String, Rights>,
+    pub(super) records: BTreeMap<Account, QuotaRecord>,
+    /// The images whose own records have changed since they were assigned to accounts. They go before `stale`.
+    changed: BTreeSet<ImageId>,
+    /// The images that were assigned before a key or a pool changed.
+    stale: BTreeSet<ImageId>,
+    are_all_stale: bool,
+    /// Rises whenever an image gets other accounts.
+    generation: u64,
+    pub(super) stored: Stored,
+}
+
+impl Accounts {
+    /// Follows the change of one key of the metadata.
+    pub fn replace(&mut self, name: &str, old: Option<&KeyValue>, new: Option<&KeyValue>) {
+        let usage_of = |item: &KeyValue| Usage::of_key(name, &item.value, item.lease);
+        if let Some((image, usage)) = new.map(usage_of) {
+            self.update(image, |sum| sum.plus(usage));
+            self.changed.extend(image);
+        }
+        if let Some((image, usage)) = old.map(usage_of) {
+            self.update(image, |sum| sum.minus(usage));
+            self.changed.extend(image);
+        }
+
+        if let Some(account) = Account::parse(name) {
+            self.records.remove(&account);
+            self.records.extend(new.and_then(parse).map(|record| (account, record)));
+        } else if let Some(key) = name.strip_prefix(KEYS) {
+            let own = new.and_then(parse::<KeyRecord>).and_then(|record| ownership(&record.rights));
+            self.are_all_stale |= self.keys.remove(key) != own;
+            self.keys.extend(own.map(|own| (key.to_owned(), own)));
+        } else if name.starts_with(key::POOL_NAMES) {
+            self.are_all_stale = true;
+        } else if name.starts_with(USAGE)
+            && let Some(node) = key::parse_node(name)
+        {
+            self.stored.published(node, new.and_then(parse));
+        }
+    }
+
+    /// Applies the same addition or subtraction to an image and to all sums that include it.
+    pub(super) fn update(&mut self, image: Option<ImageId>, change: impl Fn(Usage) -> Usage) {
+        self.total = change(self.total);
+        let Some(image) = image else { return };
+
+        let entry = self.images.entry(image).or_default();
+        entry.usage = change(entry.usage);
+        for account in &entry.accounts {
+            if let Some(sum) = self.sums.get_mut(account) {
+                *sum = change(*sum);
+            } else {
+                self.sums.insert(account.clone(), change(Usage::default()));
+            }
+        }
+
+        if entry.usage == Usage::default() && entry.accounts.is_empty() {
+            self.images.remove(&image);
+        }
+    }
+
+    /// Finds the accounts of the images that may have others now, a bounded number at a time. The view is of a whole revision.
+    pub fn assign(&mut self, view: &View) {
+        if std::mem::take(&mut self.are_all_stale) {
+            self.stale = self.images.keys().copied().collect();
+        }
+
+        for _ in 0..STEP_WORK / (IMAGE_WORK + self.keys.len()) {
+            let Some(image) = self.changed.pop_last().or_else(|| self.stale.pop_last()) else { return };
+            let Some(old) = self.images.get(&image).map(|entry| entry.usage) else { continue };
+            self.update(Some(image), |sum| sum.minus(old));
+
+            let names = view.names_of(image);
+            let accounts = names.map_or_else(Vec::new, |(id, pool, name)| self.matching(id, pool, name));
+            let entry = self.images.entry(image).or_default();
+            self.generation += u64::from(entry.accounts != accounts);
+            for former in std::mem::replace(&mut entry.accounts, accounts) {
+                if self.sums.get(&former) == Some(&Usage::default()) {
+                    self.sums.remove(&former);
+                }
+            }
+
+            let leaders = needs_leader(view.image_records().get(&image), view.layers.options.get(&image));
+            self.update(Some(image), |sum| sum.plus(Usage { leaders: leaders.into(), ..old }));
+        }
+    }
+
+    /// The accounts of an image with these names. Its pool comes last.
+    pub(super) fn matching(&self, pool: PoolId, pool_name: &str, name: &str) -> Vec<Account> {
+        let owners = self.keys.iter().filter(|(_, own)| own.to_image(pool_name, name) == Right::Write);
+        owners.map(|(key, _)| Account::Key(key.clone())).chain([Account::Pool(pool)]).collect()
+    }
+
+    pub(super) fn of_image(&self, image: ImageId) -> &[Account] {
+        self.images.get(&image).map_or(&[], |entry| &entry.accounts)
+    }
+
+    /// The keys that own an image.
+    pub fn owners(&self, image: ImageId) -> &[Account] {
+        self.of_image(image).split_last().map_or(&[], |(_, owners)| owners)
+    }
+
+    /// Whether the cluster has a tenant's key or a quota. Only then do nodes publish their usage.
+    pub fn are_needed(&self) -> bool {
+        !self.keys.is_empty() || !self.records.is_empty()
+    }
+
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    pub(super) fn quota(&self, account: &Account) -> Quota {
+        self.records.get(account).map(|record| record.quota).unwrap_or_default()
+    }
+
+    /// What an account takes in the whole cluster.
+    pub fn used(&self, account: &Account) -> Usage {
+        Usage { bytes: self.stored.bytes(account), ..self.sums.get(account).copied().unwrap_or_default() }
+    }
+
+    /// The bytes that are left to each account with a quota of bytes.
+    pub fn bytes_left(&self) -> impl Iterator<Item = (&Account, u64)> {
+        self.records.iter().filter_map(|(account, record)| {
+            Some((account, record.quota.bytes?.saturating_sub(self.stored.bytes(account))))
+        })
+    }
+
+    /// The images that count for any of these accounts.
+    pub fn images_of(&self, accounts: &BTreeSet<Account>) -> BTreeSet<ImageId> {
+        if accounts.is_empty() {
+            return BTreeSet::new();
+        }
+
+        let counts = |entry: &ImageEntry| entry.accounts.iter().any(|account| accounts.contains(account));
+        self.images.iter().filter(|(_, entry)| counts(entry)).map(|(image, _)| *image).collect()
+    }
+
+    /// A tenant learns of its own key, and of the pools whose images are all its own.
+    pub fn report(&self, view: &View, caller: Option<&NamedRights>) -> UsageReport {
+        let tenant = caller.filter(|caller| caller.rights.role.is_tenant());
+        let keys = self.keys.keys().filter(|name| tenant.is_none_or(|tenant| tenant.name == **name));
+        let sees_pool = |name: &str| tenant.is_none_or(|tenant| tenant.rights.sees_all_of(name));
+        let pools = view.pools().values().filter(|pool| sees_pool(&pool.name));
+
+        UsageReport {
+            complete: self.stored.is_complete && self.changed.is_empty() && self.stale.is_empty(),
+            keys: keys.map(|name| self.row(name, &Account::Key(name.clone()))).collect(),
+            pools: pools.map(|pool| self.row(&pool.name, &Account::Pool(pool.id))).collect(),
+        }
+    }
+
+    fn row(&self, name: &str, account: &Account) -> AccountUsage {
+        let QuotaRecord { quota, limits } = self.records.get(account).copied().unwrap_or_default();
+        let used = self.used(account);
+
+        let mut reached = Resource::ALL.to_vec();
+        reached.retain(|resource| resource.limit(&quota).is_some_and(|limit| resource.used(&used) >= limit));
+        AccountUsage { name: name.to_owned(), used, quota, reached, limits }
+    }
+}

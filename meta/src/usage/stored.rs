@@ -1,0 +1,130 @@
+//! Stored bytes: this node's part from its primaries' reports, and the cluster's from what all nodes publish.
+
+use super::{Accounts, Usage};
+use crate::view::View;
+use placement::quotas::{Account, NodeUsage};
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use wire::{BLOCK_BYTES, ImageId, NodeId, PgId};
+
+/// While primaries change, a PG is counted twice or not at all. For this many milliseconds, sums do not move in the direction of that
+/// error. After that a PG that stays down must not keep a tenant from making room.
+const HANDOVER_MS: u64 = 10_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Stored {
+    /// The blocks of each image in the PGs that this node leads, ordered by image.
+    pgs: BTreeMap<PgId, Vec<(ImageId, u64)>>,
+    nodes: BTreeMap<NodeId, NodeUsage>,
+    /// The sums over `nodes`.
+    published: BTreeMap<Account, u64>,
+    /// The cluster's bytes, as of the last `sum_up`.
+    totals: BTreeMap<Account, u64>,
+    pub is_complete: bool,
+    complete_at_ms: Option<u64>,
+    /// That of the smallest region among the voters.
+    pub metadata_capacity: Option<u64>,
+}
+
+fn entries(usage: &NodeUsage) -> impl Iterator<Item = (Account, u64)> {
+    let keys = usage.keys.iter().map(|(name, bytes)| (Account::Key(name.clone()), *bytes));
+    keys.chain(usage.pools.iter().map(|(pool, bytes)| (Account::Pool(*pool), *bytes)))
+}
+
+/// Replaces one node's part of the sums.
+fn replace(sums: &mut BTreeMap<Account, u64>, old: Option<&NodeUsage>, new: Option<&NodeUsage>) {
+    for (account, bytes) in new.into_iter().flat_map(entries) {
+        let sum = sums.entry(account).or_default();
+        *sum = sum.saturating_add(bytes);
+    }
+    for (account, bytes) in old.into_iter().flat_map(entries) {
+        sums.entry(account).and_modify(|sum| *sum = sum.saturating_sub(bytes));
+    }
+    sums.retain(|_, sum| *sum > 0);
+}
+
+impl Stored {
+    pub fn published(&mut self, node: NodeId, usage: Option<NodeUsage>) {
+        replace(&mut self.published, self.nodes.remove(&node).as_ref(), usage.as_ref());
+        self.nodes.extend(usage.map(|usage| (node, usage)));
+    }
+
+    pub fn bytes(&self, account: &Account) -> u64 {
+        self.totals.get(account).copied().unwrap_or(0)
+    }
+}
+
+impl Accounts {
+    /// Takes the blocks of each image in a PG, ordered by image, or `None` if this node does not count the PG.
+    pub fn count_pg(&mut self, pg: PgId, images: Option<Vec<(ImageId, u64)>>) {
+        let mut before = self.stored.pgs.remove(&pg).unwrap_or_default().into_iter().peekable();
+        for &(image, blocks) in images.iter().flatten() {
+            while let Some((gone, had)) = before.next_if(|(other, _)| *other < image) {
+                self.change_blocks(gone, had, 0);
+            }
+            let had = before.next_if(|(other, _)| *other == image).map_or(0, |(_, had)| had);
+            self.change_blocks(image, had, blocks);
+        }
+        for (gone, had) in before {
+            self.change_blocks(gone, had, 0);
+        }
+
+        self.stored.pgs.extend(images.map(|images| (pg, images)));
+    }
+
+    fn change_blocks(&mut self, image: ImageId, had: u64, has: u64) {
+        let usage = |blocks| Usage { bytes: blocks * BLOCK_BYTES as u64, ..Usage::default() };
+        if had != has {
+            self.update(Some(image), |sum| sum.plus(usage(has)).minus(usage(had)));
+        }
+    }
+
+    /// The stored bytes in the PGs that this node leads.
+    pub fn own_part(&self) -> NodeUsage {
+        let mut own = NodeUsage { pgs: self.stored.pgs.len(), ..NodeUsage::default() };
+        for (account, sum) in self.sums.iter().filter(|(_, sum)| sum.bytes > 0) {
+            match account {
+                Account::Key(name) => own.keys.insert(name.clone(), sum.bytes),
+                Account::Pool(pool) => own.pools.insert(*pool, sum.bytes),
+            };
+        }
+        own
+    }
+
+    /// What each node has published.
+    pub fn published(&self) -> &BTreeMap<NodeId, NodeUsage> {
+        &self.stored.nodes
+    }
+
+    /// Adds up the cluster's bytes, with this node's newest part in the place of the one that it has published.
+    pub fn sum_up(&mut self, view: &View, node: NodeId, own: &NodeUsage, now_ms: u64) {
+        let stored = &mut self.stored;
+        let others = stored.nodes.iter().filter(|(other, _)| **other != node);
+        let parts = others.map(|(_, part)| part).chain([own]);
+        let coverage = parts.clone().map(|part| part.pgs).sum::<usize>().cmp(&view.pgs().len());
+        let capacity = parts.filter_map(|part| part.metadata_capacity).min();
+
+        let mut totals = stored.published.clone();
+        replace(&mut totals, stored.nodes.get(&node), Some(own));
+
+        match coverage {
+            Ordering::Equal => stored.complete_at_ms = Some(now_ms),
+            _ if stored.complete_at_ms.is_none_or(|at_ms| now_ms > at_ms + HANDOVER_MS) => {}
+            Ordering::Greater => {
+                for (account, total) in &mut totals {
+                    *total = stored.bytes(account).min(*total);
+                }
+            }
+            Ordering::Less => {
+                for (account, before) in std::mem::take(&mut stored.totals) {
+                    let total = totals.entry(account).or_default();
+                    *total = before.max(*total);
+                }
+            }
+        }
+
+        stored.totals = totals;
+        stored.is_complete = coverage == Ordering::Equal;
+        stored.metadata_capacity = capacity.or(stored.metadata_capacity);
+    }
+}

@@ -1,0 +1,119 @@
+//! The records of quotas. They have keys of their own, as older programs drop unknown fields of a pool's or a key's record.
+//!
+//! | key | value | written by |
+//! |---|---|---|
+//! | `/quotas/keys/NAME`, `/quotas/pools/ID` | [`QuotaRecord`] | the commands that create and change keys and pools |
+//! | `/usage/NODE` | [`NodeUsage`] | that node, under its lease |
+//! | `/over-quota/NODE` | the file systems and stores that it gives no more space | the same |
+
+use super::map::Limits;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use wire::PoolId;
+use wire::access::{Right, Rights};
+
+/// Prefix of all [`QuotaRecord`] keys.
+pub const QUOTAS: &str = "/quotas/";
+/// Prefix of those of clients' keys.
+pub const KEY_QUOTAS: &str = "/quotas/keys/";
+/// Prefix of those of pools.
+pub const POOL_QUOTAS: &str = "/quotas/pools/";
+/// Prefix of [`NodeUsage`] keys.
+pub const USAGE: &str = "/usage/";
+/// Prefix of the lists of volumes that are at a quota. Their leaders act as in a full pool.
+pub const OVER_QUOTA: &str = "/over-quota/";
+/// A range that the node answers by itself, with the accounts that the caller may see.
+pub const ASK_USAGE: &str = "/ask/usage";
+
+/// What usage is counted for. An image counts for its pool, and for every key that [`owns`] it.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Account {
+    /// A user's or a client's key, by its name.
+    Key(String),
+    /// A pool.
+    Pool(PoolId),
+}
+
+impl Account {
+    /// The key of its [`QuotaRecord`].
+    pub fn key(&self) -> String {
+        match self {
+            Self::Key(name) => format!("{KEY_QUOTAS}{name}"),
+            Self::Pool(pool) => format!("{POOL_QUOTAS}{:010}", pool.0),
+        }
+    }
+
+    /// The inverse of [`Account::key`].
+    pub fn parse(key: &str) -> Option<Self> {
+        match key.strip_prefix(KEY_QUOTAS) {
+            Some(name) => Some(Self::Key(name.to_owned())),
+            None => key.strip_prefix(POOL_QUOTAS)?.parse().ok().map(Self::Pool),
+        }
+    }
+}
+
+/// The rights that write exactly the images in a key's pools and patterns; `None` for a role that has neither.
+pub fn ownership(rights: &Rights) -> Option<Rights> {
+    let own = || Rights { pools: rights.pools.clone(), images: rights.images.clone(), ..Rights::default() };
+    rights.role.is_tenant().then(own)
+}
+
+/// Whether an image is in a key's pools and patterns. A key that is read-only or suspended still owns its images.
+pub fn owns(rights: &Rights, pool: &str, image: &str) -> bool {
+    ownership(rights).is_some_and(|own| own.to_image(pool, image) == Right::Write)
+}
+
+/// The most that the images of a key or a pool may take. Null is no limit of its own.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "AccountQuota")]
+pub struct Quota {
+    /// Stored bytes, before replication or erasure coding.
+    pub bytes: Option<u64>,
+    /// Disks, file systems and stores.
+    pub images: Option<u64>,
+    /// Snapshots.
+    pub snapshots: Option<u64>,
+    /// File systems and stores.
+    pub volumes: Option<u64>,
+    /// Bytes of the cluster's metadata.
+    pub metadata_bytes: Option<u64>,
+}
+
+/// What an administrator has set for an [`Account`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct QuotaRecord {
+    /// What its images may take together.
+    pub quota: Quota,
+    /// The I/O limits that its new images get.
+    #[serde(skip_serializing_if = "Limits::is_none")]
+    pub limits: Limits,
+}
+
+/// One node's part of the usage. Nodes publish it while the cluster has a quota or a tenant's key.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeUsage {
+    /// How many PGs it has counted, as their primary.
+    pub pgs: usize,
+    /// The stored bytes in those PGs, by key.
+    pub keys: BTreeMap<String, u64>,
+    /// The same by pool.
+    pub pools: BTreeMap<PoolId, u64>,
+    /// The leases that each key keeps through this node, rounded down.
+    pub leases: BTreeMap<String, u64>,
+    /// The bytes that its metadata region has for new keys when it is empty, if it votes.
+    pub metadata_capacity: Option<u64>,
+}
+
+impl NodeUsage {
+    /// The stored bytes of an account.
+    pub fn bytes_of(&self, account: &Account) -> u64 {
+        let bytes = match account {
+            Account::Key(name) => self.keys.get(name),
+            Account::Pool(pool) => self.pools.get(pool),
+        };
+        bytes.copied().unwrap_or(0)
+    }
+}
