@@ -99,11 +99,17 @@ fn an_idle_disk_that_is_cut_short_is_noticed_although_nobody_uses_it() {
 fn a_disk_whose_file_system_is_full_goes_out_and_its_node_serves_from_the_other() {
     need_mounts();
     let dir = testbed_system::temp_dir();
-    // Far less than the disk claims to have, and less than the client will write.
-    let small = Mount::tmpfs(&dir.path().join("small"), 4 << 20);
+    // Far less than the disk claims to have.
+    const SMALL_BYTES: usize = 4 << 20;
+    let small = Mount::tmpfs(&dir.path().join("small"), SMALL_BYTES as u64);
     let cluster =
         cluster_with(|index, c| if index == 1 { small.at.join("disk2") } else { ordinary(index, c) }, &[]);
     let load = Load::start(&cluster);
+    load.more(100);
+
+    // The client alone may need a minute to fill it: it pauses, and placement may give this disk only an eighth of its writes.
+    let filled = std::fs::write(small.at.join("ballast"), vec![1; SMALL_BYTES]);
+    assert_eq!(filled.unwrap_err().kind(), std::io::ErrorKind::StorageFull);
     goes_out(cluster, load, &small.at.join("disk2"), "no space left on the device");
 }
 
