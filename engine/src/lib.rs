@@ -18,6 +18,7 @@ mod config;
 mod core;
 mod dedup;
 mod disk_health;
+mod fairness;
 mod fullness;
 mod gather;
 mod hash;

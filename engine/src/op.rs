@@ -66,6 +66,13 @@ pub(crate) struct Client {
     pub(crate) conn: ConnId,
 }
 
+/// What an operation takes of its image's window (`fairness`), for as long as it has a client. The default is nothing.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Charge {
+    pub(crate) flow: Key,
+    pub(crate) bytes: u32,
+}
+
 /// One operation.
 pub(crate) struct Op {
     pub(crate) kind: OpKind,
@@ -75,6 +82,7 @@ pub(crate) struct Op {
     pub(crate) obj: Key,
     /// `None` once answered, or when the client has gone.
     pub(crate) client: Option<Client>,
+    pub(crate) charge: Charge,
     /// As requested; its epoch follows the PG's through contiguous epochs.
     pub(crate) header: Header,
     pub(crate) crcs: BlockCrcs,
@@ -120,6 +128,7 @@ impl Op {
             pg,
             obj,
             client: None,
+            charge: Charge::default(),
             header,
             crcs: BlockCrcs::default(),
             payload: None,

@@ -3,6 +3,7 @@
 
 use crate::compaction::Compactor;
 use crate::config::{CLIENT_OPS_MAX, DataCoreConfig, OUTBOX_MAX, PURGE_PARALLEL, SLICES_MAX};
+use crate::fairness::Fairness;
 use crate::fullness::JustFull;
 use crate::gather::Gather;
 use crate::hash::Table;
@@ -49,6 +50,7 @@ pub(crate) struct Shared {
     pub(crate) conns: Table<ConnId, Conn>,
     pub(crate) sessions: Sessions,
     pub(crate) read_quota: ReadQuota,
+    pub(crate) fairness: Fairness,
     pub(crate) peers: Vec<Peer>,
     pub(crate) peer_index: BTreeMap<SocketAddr, usize>,
     // Memory for all primaries, bounded per core. Each adds and removes its entries through `slab::Owned`.
@@ -124,6 +126,7 @@ impl Shared {
             conns: Table::default(),
             sessions: Sessions::default(),
             read_quota: ReadQuota::default(),
+            fairness: Fairness::new(),
             peers: Vec::new(),
             peer_index: BTreeMap::new(),
             ops: Slab::with_capacity(CLIENT_OPS_MAX + PURGE_PARALLEL),

@@ -1,9 +1,11 @@
-//! Admission of client operations: each is refused, waits in its PG's queue, or goes to the primary.
+//! Admission of client operations: each is refused, waits for its image's window or in its PG's queue, or goes to the primary.
 
 use super::DataCore;
 use super::pg::Pg;
-use crate::config::{CLIENT_BUFFER_PARTS, CLIENT_OP_COST_BYTES, CLIENT_OPS_MAX, CONN_OPS_MAX};
-use crate::op::{Client, Op, OpKind, Stage, class_of, range_mask};
+use crate::config::{
+    CLIENT_BUFFER_PARTS, CLIENT_OP_COST_BYTES, CLIENT_OPS_MAX, CONN_OPS_MAX, CONTENDED_BUFFER_PARTS,
+};
+use crate::op::{Charge, Client, Op, OpKind, Stage, class_of, range_mask};
 use crate::planted::Bug;
 use crate::primary::PgEvent;
 use crate::primary::merge::is_piece;
@@ -72,19 +74,35 @@ impl DataCore {
             }
             _ => return self.shared.drop_inbound(env, conn, false),
         };
-        let admission = self.admission_of(env, conn, kind, &frame);
+
+        let now = env.now();
+        let is_contended = self.shared.fairness.note(now, &header);
+        let must_wait = is_contended
+            && !self.shared.read_quota.resuming
+            && self.shared.fairness.must_wait(&header, self.shared.ops.len());
+        let buffer_parts =
+            if is_contended && !must_wait { CONTENDED_BUFFER_PARTS } else { CLIENT_BUFFER_PARTS };
+
+        let admission = self.admission_of(env, conn, kind, &frame, buffer_parts);
         let (pg, admission) = match admission {
             Ok((_, Admission::Refuse(status))) | Err(status) => {
-                if let Some(class) = class_of(kind) {
-                    self.shared.metrics.op(class).done(status, 0, env.now(), env.now());
-                }
-                return self.shared.answer_status(env, conn, &header, status);
+                return self.refuse(env, conn, kind, &header, status);
             }
             Ok(admitted) => admitted,
         };
+        if must_wait {
+            if !self.throttle(conn, frame) {
+                self.refuse(env, conn, kind, &header, Status::Busy);
+            }
+            return;
+        }
         if !self.shared.take_on(env, conn, kind, &header) {
             return;
         }
+
+        // What waits for its PG is in nobody's way.
+        let is_charged = is_contended && admission != Admission::Queue;
+        let charge = if is_charged { self.charge(now, pg, &header) } else { Charge::default() };
         let mask = if kind == OpKind::Delete { u32::MAX } else { range_mask(header.block, header.blocks) };
         // Not `..Op::own(…)`: that costs every operation 58 instructions.
         let key = self.shared.ops.insert(Op {
@@ -93,6 +111,7 @@ impl DataCore {
             pg,
             obj: Key::NONE,
             client: Some(Client { conn }),
+            charge,
             header,
             crcs: frame.crcs,
             payload: frame.payload,
@@ -101,7 +120,7 @@ impl DataCore {
             before: Version::default(),
             pending: 0,
             seq: 0,
-            arrived: env.now(),
+            arrived: now,
             next: Key::NONE,
             retries: 0,
             at: 0,
@@ -119,6 +138,13 @@ impl DataCore {
         } else if let Some((primary, mut cx)) = self.enter(env, pg) {
             primary.step(PgEvent::Admitted(key), &mut cx);
         }
+    }
+
+    fn refuse(&mut self, env: &mut dyn Env, conn: ConnId, kind: OpKind, request: &Header, status: Status) {
+        if let Some(class) = class_of(kind) {
+            self.shared.metrics.op(class).done(status, 0, env.now(), env.now());
+        }
+        self.shared.answer_status(env, conn, request, status);
     }
 
     fn scan_image(&mut self, env: &mut dyn Env, conn: ConnId, request: &Header) {
@@ -142,6 +168,7 @@ impl DataCore {
         conn: ConnId,
         kind: OpKind,
         frame: &Frame,
+        (part, whole): (usize, usize),
     ) -> Result<(Key, Admission), Status> {
         if self.shared.life != ShutdownStage::Running {
             return Err(Status::ShuttingDown);
@@ -154,7 +181,7 @@ impl DataCore {
         };
         // What members send must always find memory: else two primaries could wait for each other's.
         let (used, all) = env.arena().usage();
-        let full = kind == OpKind::Write && used / CLIENT_BUFFER_PARTS.0 > all / CLIENT_BUFFER_PARTS.1;
+        let full = kind == OpKind::Write && used * whole > all * part && !self.shared.fairness.resuming;
         if busy || full || self.shared.ops.len() >= CLIENT_OPS_MAX {
             return Err(Status::Busy);
         }

@@ -302,6 +302,11 @@ impl DataCore {
     ) {
         let header = frame.header;
         let sub = SubOp::new(conn, header, pg, at, env.now());
+        if matches!(header.kind, FrameKind::SubWrite | FrameKind::SubShard)
+            && header.flags & FLAG_RECOVERY == 0
+        {
+            self.shared.fairness.note(sub.arrived, &header);
+        }
         let key = self.subs.insert(sub);
         match self.store_sub(env, key, at, presence, &frame) {
             Ok(()) => {

@@ -137,6 +137,9 @@ const CORE_COUNTERS: &[(&str, &str, CoreNumber)] = &[
     ("copy_reads_refused_total", "Reads that a member has left to the primary.", |m| {
         m.copy_reads_refused.get()
     }),
+    ("throttled_ops_total", "Client operations that have waited for their image's window.", |m| {
+        m.throttled.get()
+    }),
     ("purged_tombstones_total", "Tombstones purged.", |m| m.purged.get()),
     ("erased_strays_total", "Objects erased that placement groups had left behind.", |m| m.erased.get()),
 ];

@@ -305,6 +305,8 @@ pub struct CoreMetrics {
     pub undone_changes: Cell64,
     /// Reads of either kind that a member has left to the primary.
     pub copy_reads_refused: Cell64,
+    /// Client operations that have waited for their image's window.
+    pub throttled: Cell64,
     /// Tombstones purged.
     pub purged: Cell64,
     /// Objects erased that PGs had left behind.

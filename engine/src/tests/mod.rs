@@ -8,6 +8,7 @@ mod dedup;
 mod differing;
 mod disks;
 mod failover;
+mod fairness;
 mod full;
 mod holds;
 mod images;
