@@ -190,6 +190,7 @@ scale: release
 FRESH ?= 300
 sim: everything
 	sim/fixed-seeds $(BUILT)
+	$(CARGO) test $(WORKSPACE) --test fairness -- --ignored --test-threads=1
 	$(BUILT)/sim --for $(FRESH)
 
 ## make conformance [SEEDS=200]: the environment conformance suite over the simulated environment, with many seeds.

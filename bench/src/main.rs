@@ -7,7 +7,7 @@
 //! is measured and what is to be reached, `setting` makes the cluster and pins everything, `report` prints and
 //! writes. `attached` and `front` measure the ways through `drystone attach`, `layers` and `storm` snapshots and clones,
 //! `aged` real size and age, `coded` erasure-coded pools, `keys` closed clusters, `files` a file system,
-//! `hypervisor` the threads of the attach service, `polling` what a node gains by not sleeping.
+//! `hypervisor` the threads of the attach service, `polling` what a node gains by not sleeping, `fairness` two images at once.
 //! `compare` runs another revision, or Ceph, in turn with this one, and `s3` other stores.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `run`.
@@ -17,6 +17,7 @@ mod attached;
 mod coded;
 mod compare;
 mod echo;
+mod fairness;
 mod files;
 mod front;
 mod hypervisor;
@@ -152,6 +153,7 @@ fn run(args: &Args) -> Result<(), Error> {
     if wanted("polling-") {
         polling::measure(&mut report, &args.large_dir, cpus.into_iter().find(|other| *other != cpu), effort)?;
     }
+    fairness::measure(&mut report, &wanted, &args.dir, effort)?;
     aged::measure(&mut report, &wanted, [&args.dir, &args.large_dir], effort)?;
     layers::measure(&mut report, &wanted, &args.dir, effort)?;
     coded::measure(&mut report, &wanted, args)?;

@@ -242,6 +242,7 @@ impl Report {
         output::line("R: plain fio; for attach-… fio with our engine. LOAD: fio, or our own front end")?;
         output::line(crate::hypervisor::YARDSTICKS)?;
         output::line(crate::polling::YARDSTICKS)?;
+        output::line(crate::fairness::YARDSTICKS)?;
         output::line(crate::aged::YARDSTICKS)?;
         output::line(crate::layers::YARDSTICKS)?;
         output::line(crate::coded::YARDSTICKS)?;

@@ -16,6 +16,7 @@ pub mod cluster;
 pub mod coded;
 pub mod corners;
 mod disks;
+pub mod fairness;
 pub mod faults;
 mod judge;
 mod keys;

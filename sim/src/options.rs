@@ -457,6 +457,7 @@ fn draw_sched(rng: &mut Stream) -> SchedOptions {
     SchedOptions {
         wake_ns: rng.weighted((2, 4 * US), &[(1, 60 * US)]),
         event_ns: rng.weighted((2, 700), &[(1, 5_000)]),
+        kib_ns: 0,
         batch_max: rng.weighted((2, 64), &[(1, 1), (1, 512)]),
         stall_ppm: rng.weighted((2, 0), &[(1, 500)]),
         stall_ns: 30 * MS,

@@ -129,6 +129,8 @@ pub struct SchedOptions {
     pub wake_ns: Nanos,
     /// Virtual time per event of a batch.
     pub event_ns: Nanos,
+    /// Virtual time per KiB of the payloads that a batch receives.
+    pub kib_ns: Nanos,
     /// Most events in a batch.
     pub batch_max: usize,
     /// Chance per batch that the operating system takes the core away, parts per million.
@@ -139,7 +141,7 @@ pub struct SchedOptions {
 
 impl Default for SchedOptions {
     fn default() -> Self {
-        Self { wake_ns: 4 * US, event_ns: 700, batch_max: 64, stall_ppm: 0, stall_ns: 10 * MS }
+        Self { wake_ns: 4 * US, event_ns: 700, kib_ns: 0, batch_max: 64, stall_ppm: 0, stall_ns: 10 * MS }
     }
 }
 
@@ -406,6 +408,13 @@ impl Universe {
             return;
         }
         core.depart = now + sched.event_ns * count as u64 + stall;
+        if sched.kib_ns > 0 {
+            for event in core.inbox.iter().take(count) {
+                if let Event::Frame { frame, .. } = event {
+                    core.depart += u64::from(frame.header.payload_len) * sched.kib_ns / 1024;
+                }
+            }
+        }
         core.busy_until = core.depart;
         let mut batch = std::mem::take(&mut self.batch);
         batch.extend(core.inbox.drain(..count));

@@ -163,6 +163,10 @@ pub struct SimDisk {
     pub hangs_until: Nanos,
     /// The drive has been pulled out: nothing reaches it.
     pub gone: bool,
+    /// Its bandwidth: blocks pass one after the other, and each takes this long. With 0, operations never wait for each other.
+    pub transfer_ns: Nanos,
+    /// When all that was submitted has passed.
+    transferred_at: Nanos,
     head: Option<Head>,
     /// The time that `alarm` named last.
     alarm: Option<Nanos>,
@@ -195,6 +199,8 @@ impl SimDisk {
             slow: (0, 1),
             hangs_until: 0,
             gone: false,
+            transfer_ns: 0,
+            transferred_at: 0,
             head: profile.spindle.map(|spindle| Head::new(spindle, info.size_bytes)),
             alarm: None,
             visible: IntMap::default(),
@@ -238,6 +244,10 @@ impl SimDisk {
             DiskOp::Discard { .. } => (self.profile.write_ns, 0),
         };
         let mut took = self.rng.latency(mean) + blocks * self.profile.block_ns;
+        if self.transfer_ns > 0 {
+            self.transferred_at = self.transferred_at.max(now) + blocks * self.transfer_ns;
+            took += self.transferred_at - now;
+        }
         if now < self.slow.0 {
             took = took.saturating_mul(self.slow.1);
         }
