@@ -1,48 +1,25 @@
-// What can be changed from the page: a question for each.
+// Changes of the cluster, its hardware and its images: a question for each.
 
 /** @import { Item } from "./api.js" */
 import { ask, operation } from "./dialog.js";
 import { h } from "./dom.js";
-import { bytes, moment } from "./format.js";
-import { command, prose } from "./parts.js";
-import { href } from "./route.js";
+import { nameField, poolField } from "./fields.js";
+import { bytes } from "./format.js";
+import { action, command, notice, prose } from "./parts.js";
+import { kindOf, shortName } from "./rights.js";
+import { go } from "./route.js";
 
 /** @typedef {Item<"disks">} Disk */
+/** @typedef {{about: string, done?: () => void}} Step What a question gets as one of several in a row. */
 
-/** @param {string[]} names @returns {[string, string][]} */
-const asOptions = (names) => names.map((name) => [name, name]);
-
-/** @param {string} view @param {Record<string, string>} [params] */
-const go = (view, params) => location.assign(href(view, params));
-
-export const createPool = () =>
+/** @param {string} old */
+export const renameCluster = (old) =>
   ask({
-    title: "Create a pool",
-    verb: "Create pool",
-    fields: {
-      name: { label: "Name" },
-      scheme: {
-        label: "Protection",
-        value: "3",
-        options: [
-          ["3", "3 copies"],
-          ["2", "2 copies"],
-          ["1", "1 copy: no protection"],
-          ...["2+1", "4+2", "6+2", "8+3"].map((code) => /** @type {[string, string]} */ ([code, `Erasure code ${code}`])),
-        ],
-      },
-      domain: {
-        label: "Failure domain",
-        hint: "What two copies or shards may not share.",
-        options: asOptions(["host", "disk", "rack", "room", "site"]),
-      },
-    },
-    request: ({ name, scheme, domain }) =>
-      operation("pool/create", {
-        name,
-        ...(scheme.includes("+") ? { ec: scheme } : { copies: Number(scheme) }),
-        ...(domain !== "host" && { failure_domain: /** @type {"disk" | "rack" | "room" | "site"} */ (domain) }),
-      }),
+    title: "Name the cluster",
+    verb: "Set name",
+    edits: true,
+    fields: { name: { label: "Name", value: old, ifEmpty: "None", hint: "Everybody who logs in sees it, tenants too." } },
+    request: (values) => operation("cluster/rename", values),
   });
 
 /** @param {string[]} pools @param {string} chosen */
@@ -51,9 +28,9 @@ export const createImage = (pools, chosen) =>
     title: "Create an image",
     verb: "Create image",
     fields: {
-      name: { label: "Name" },
-      size: { label: "Size", value: "10G", hint: "Like 500M, 20G or 2T." },
-      pool: { label: "Pool", value: chosen, options: asOptions(pools) },
+      name: nameField(""),
+      size: { label: "Size", value: "10G", hint: "Like 500M, 20G or 2T.", half: true },
+      pool: poolField(pools, chosen),
     },
     request: (values) => operation("image/create", values),
     done: ({ name }) => go("image", { name }),
@@ -72,47 +49,30 @@ export const resize = (name, size) =>
     destroys: ({ shrink }) => Boolean(shrink) && name,
   });
 
-/** @param {string} image */
-export const takeSnapshot = (image) =>
+/** @param {string} image @param {Step} [step] */
+export function stopVolume(image, step) {
+  const name = shortName(image);
   ask({
-    title: `Take a snapshot of ${image}`,
-    verb: "Take snapshot",
-    fields: { name: { label: "Name", value: moment(Date.now()).replace(" ", "-").replaceAll(":", "") } },
-    request: ({ name }) => operation("snap/create", { snapshots: [`${image}@${name}`] }),
+    title: `Stop ${name}`,
+    verb: "Stop",
+    request: () => operation(kindOf(image) === "fs/" ? "fs/stop" : "s3/stop", { name }),
+    ...step,
   });
+}
 
-/** @param {string} snapshot @param {string[]} pools its own first */
-export const clone = (snapshot, pools) =>
+/** @param {string} image @param {Step} [step] */
+export function startVolume(image, step) {
+  const name = shortName(image);
   ask({
-    title: `Clone ${snapshot}`,
-    verb: "Clone",
-    fields: {
-      name: { label: "Name of the clone" },
-      pool: { label: "Pool", options: asOptions(pools) },
-    },
-    request: (values) => operation("image/clone", { snapshot, ...values }),
+    title: `Start ${name}`,
+    verb: "Start",
+    request: () => operation(kindOf(image) === "fs/" ? "fs/start" : "s3/start", { name }),
+    ...step,
   });
-
-/** @param {string} image @param {string} snapshot */
-export const rollBack = (image, snapshot) =>
-  ask({
-    title: `Roll back to ${snapshot}`,
-    verb: "Roll back",
-    request: () => operation("snap/rollback", { snapshot }),
-    destroys: () => image,
-  });
-
-/** @param {string} snapshot */
-export const removeSnapshot = (snapshot) =>
-  ask({
-    title: `Remove ${snapshot}`,
-    verb: "Remove snapshot",
-    request: () => operation("snap/rm", { snapshots: [snapshot] }),
-    destroys: () => snapshot,
-  });
+}
 
 /** @param {string} name */
-export const moveToTrash = (name) =>
+const moveToTrash = (name) =>
   ask({
     title: `Move ${name} to the trash`,
     verb: "Move to trash",
@@ -125,14 +85,20 @@ export const moveToTrash = (name) =>
           ["30d", "for 30 days"],
         ],
       },
+      force: {
+        label: "Also while it is exported or mounted",
+        hint: "Whoever uses it gets errors.",
+        check: true,
+        when: () => kindOf(name) === "fs/",
+      },
     },
-    request: ({ expires }) => operation("trash/move", { name, ...(expires && { expires }) }),
-    destroys: ({ expires }) => Boolean(expires) && name,
+    request: ({ expires, force }) => operation("trash/move", { name, force: Boolean(force), ...(expires && { expires }) }),
+    destroys: ({ expires, force }) => Boolean(expires || force) && shortName(name),
     done: () => go("trash"),
   });
 
 /** For an unfinished import, which the trash does not take. @param {string} name */
-export const removeImage = (name) =>
+const removeImage = (name) =>
   ask({
     title: `Remove ${name}`,
     verb: "Remove",
@@ -141,9 +107,20 @@ export const removeImage = (name) =>
     done: () => go("images"),
   });
 
-/** @param {string} entry @param {string} name */
-export const restore = (entry, name) =>
-  ask({ title: `Restore ${name}`, verb: "Restore", request: () => operation("trash/restore", { entry }) });
+/** @param {string} image @param {string} state */
+export const removalAction = (image, state) =>
+  state === "importing"
+    ? action("image/rm", "Remove", () => removeImage(image))
+    : action("trash/move", "Move to trash", () => moveToTrash(image));
+
+/** @param {string} entry @param {string} former */
+export const restore = (entry, former) =>
+  ask({
+    title: `Restore ${former}`,
+    verb: "Restore",
+    fields: { name: nameField(kindOf(former), "Restore it as", shortName(former)) },
+    request: (_, { name }) => operation("trash/restore", { entry, name: name && kindOf(former) + shortName(name) }),
+  });
 
 /** @param {string} entry @param {string} name */
 export const removeForGood = (entry, name) =>
@@ -207,7 +184,8 @@ export const replaceDisk = (disk) =>
     },
     request: ({ force }) => operation("disk/retire", { disk: disk.disk, force: Boolean(force), for_replacement: true }),
     destroys: () => diskName(disk),
-    afterwards: [
+    afterwards: () => [
+      notice("ok", "The old disk is retired."),
       h("p", {}, prose("Put the new disk in. Then run this, with its path in place of `NEW`, on "), h("b", {}, disk.host), ":"),
       command(`drystone disk replace ${disk.disk} NEW${disk.behind ? " --fast SSD" : ""}`),
       Boolean(disk.behind) && h("p", {}, prose("`SSD` is the path of the SSD that was in front of it.")),

@@ -3,37 +3,36 @@
 /** @import { components } from "openapi" */
 /** @import { Answer, Body, Change } from "./api.js" */
 /** @import { Child } from "./dom.js" */
-import { account, call, Failure } from "./api.js";
+/** @import { Field } from "./fields.js" */
+import { account, call, Failure, sendData } from "./api.js";
 import { find, h, patch } from "./dom.js";
+import { input, VERBATIM } from "./fields.js";
 import { share } from "./format.js";
 import { refresh } from "./live.js";
 import { command, meter, notice, prose, sentences, toast } from "./parts.js";
 
-/**
- * @typedef {object} Field
- * @property {string} label
- * @property {string} [value] at first
- * @property {string} [hint]
- * @property {[string, string][]} [options] values with their words
- * @property {boolean} [check] a box, whose value is `on` or empty
- */
-/** @typedef {{path: Change, body: unknown}} Request */
+/** @typedef {{path: Change, body: unknown, data?: Blob}} Request With `data`, the fields of `body` go into the query. */
 /**
  * @template {string} F
  * @typedef {object} Question
  * @property {string} title
  * @property {string} verb on the button
  * @property {Record<F, Field>} [fields]
- * @property {(values: Record<F, string>) => Request} request
+ * @property {boolean} [edits] the fields show present values, so there is no plan until one is edited
+ * @property {(values: Record<F, string>, edited: Partial<Record<F, string>>) => Request} request
  * @property {(values: Record<F, string>) => string | false} [destroys] the name that has to be typed
  * @property {Child} [about] shown above the fields
- * @property {Child} [afterwards] what is left to do: the dialog stays open with it
+ * @property {(result: any) => Child} [afterwards] a secret, or what is left to do: the dialog stays open with it
  * @property {(values: Record<F, string>) => void} [done]
  */
 /** @typedef {Answer<"tasks/own/{id}">} Task */
 
 const TYPING_MS = 250;
 const TASK_POLL_MS = 300;
+/** Most changes end within their first request, so that a balancer cannot come between a task and its result. */
+const TASK_WAIT_S = 20;
+/** Behind a balancer only one service knows a task. This many others in a row may be asked. */
+const TASK_MISSES_MAX = 100;
 const dialog = /** @type {HTMLDialogElement} */ (find("#dialog"));
 
 /** @template {Change} P @param {P} path @param {Body<P>} body @returns {Request} */
@@ -43,7 +42,7 @@ export const closeDialog = () => dialog.close();
 
 dialog.addEventListener("keydown", (event) => {
   if (event.key !== "Tab") return;
-  const stops = /** @type {HTMLElement[]} */ ([...dialog.querySelectorAll(":is(input, select, button):enabled")]);
+  const stops = /** @type {HTMLElement[]} */ ([...dialog.querySelectorAll(":is(input, select, textarea, button):enabled")]);
   const [from, to] = event.shiftKey ? [stops[0], stops.at(-1)] : [stops.at(-1), stops[0]];
   if (document.activeElement !== from) return;
   event.preventDefault();
@@ -55,37 +54,48 @@ dialog.addEventListener("close", () => {
   if (document.activeElement === document.body) find("h1")?.focus({ preventScroll: true });
 });
 
-/** @param {[string, Field]} field */
-function input([name, { label, value = "", hint, options, check }]) {
-  const props = { name, id: `field-${name}`, "aria-describedby": hint && `hint-${name}` };
-  const words = h("label", { for: props.id }, label);
-  const small = hint && h("small", { id: `hint-${name}` }, hint);
-  if (check) return h("div.field.check", {}, h("input", { ...props, type: "checkbox" }), words, small);
-  const control = options
-    ? h(
-        "select",
-        props,
-        options.map(([own, text]) => h("option", { value: own, selected: own === value }, text)),
-      )
-    : h("input", { ...props, value, required: true, autocomplete: "off", autocapitalize: "off", spellcheck: "false" });
-  return h("div.field", {}, words, control, small);
-}
+/**
+ * Runs a change to its end.
+ * @param {Request} request @param {string} once @param {string} seal @param {(task: Task) => void} tell
+ * @returns {Promise<Pick<Task, "text" | "notes" | "result">>}
+ */
+async function carryOut({ path, body, data }, once, seal, tell) {
+  if (data) return { result: await sendData(path, Object(body), data), text: null, notes: [] };
 
-/** Runs a change to its end. @param {Request} request @param {string} once @param {string} seal @param {(task: Task) => void} tell */
-async function carryOut({ path, body }, once, seal, tell) {
   /** @type {Task} */
-  let task = await call(path, { body, once, query: { wait: 0, seal } });
+  let task = await call(path, { body, once, query: { wait: TASK_WAIT_S, as_task: true, seal } });
+  let misses = 0;
   while (task.state === "running") {
     tell(task);
     await new Promise((resolve) => setTimeout(resolve, TASK_POLL_MS));
-    task = await call(`tasks/own/${task.id}`);
+    try {
+      task = await call(`tasks/own/${task.id}`);
+      misses = 0;
+    } catch (error) {
+      if (Failure.of(error).kind !== "not_found") throw error;
+      misses += 1;
+      if (misses > TASK_MISSES_MAX) throw new Failure({ kind: "offline", message: "No service knows the task." });
+    }
   }
+
   if (task.state !== "done") throw new Failure(task.error ?? { kind: "failed", message: "It was cancelled." });
   return task;
 }
 
+/** @param {Request} request */
+const dryRun = ({ path, body, data }) =>
+  data ? sendData(path, { ...Object(body), dry_run: true }, data) : call(path, { body, query: { dry_run: true } });
+
+/** Opens the dialog again if it was closed meanwhile, since a secret is shown only once. @param {Element} title @param {Child} content */
+function showResult(title, content) {
+  const close = h("button.primary", { type: "button", onclick: closeDialog }, "Close");
+  dialog.replaceChildren(h("form", {}, title, h("div.outcome", {}, content), h("footer", {}, close)));
+  dialog.showModal();
+  close.focus();
+}
+
 /** @template {string} F @param {Question<F>} question */
-export function ask({ title, verb, fields, request, destroys, about, afterwards, done }) {
+export function ask({ title, verb, fields, edits, request, destroys, about, afterwards, done }) {
   const [inputs, outcome, buttons] = [h("fieldset"), h("div.outcome", { "aria-live": "polite" }), h("footer")];
   const form = /** @type {HTMLFormElement} */ (h("form", { novalidate: true, onsubmit }));
   const { why_not: whyNot, role, read_only: readOnly } = account.session ?? {};
@@ -95,11 +105,30 @@ export function ask({ title, verb, fields, request, destroys, about, afterwards,
   let typed = "";
   let timer = 0;
 
+  const definitions = /** @type {Record<string, Field>} */ (fields ?? {});
+  const controls = () => /** @type {HTMLInputElement[]} */ ([...inputs.querySelectorAll("[name]")]);
+
+  /** A field that does not apply is empty. */
   function values() {
-    const all = /** @type {HTMLInputElement[]} */ ([...inputs.querySelectorAll("[name]")]);
-    const pairs = all.map((each) => [each.name, each.type === "checkbox" && !each.checked ? "" : each.value.trim()]);
+    const pairs = controls().map((each) => [
+      each.name,
+      each.disabled || (each.type === "checkbox" && !each.checked) ? "" : each.value.trim(),
+    ]);
     return /** @type {Record<F, string>} */ (Object.fromEntries(pairs));
   }
+
+  function edited() {
+    const pairs = Object.entries(values()).filter(([name, value]) => value !== initial[name]);
+    return /** @type {Partial<Record<F, string>>} */ (Object.fromEntries(pairs));
+  }
+
+  function hideInapplicable() {
+    for (const control of controls()) {
+      control.disabled = definitions[control.name]?.when?.(values()) === false;
+      control.parentElement?.toggleAttribute("hidden", control.disabled);
+    }
+  }
+
   const doomed = () => destroys?.(values());
   const isReady = () => state.plan && !state.running && !whyNot && (!doomed() || typed === doomed());
 
@@ -126,7 +155,7 @@ export function ask({ title, verb, fields, request, destroys, about, afterwards,
           "div.field.confirm",
           {},
           h("label", { for: "confirm" }, "This cannot be undone. To go on, type ", h("code", {}, name)),
-          h("input", { id: "confirm", value: typed, oninput, autocomplete: "off", autocapitalize: "off", spellcheck: "false" }),
+          h("input", { id: "confirm", value: typed, oninput, ...VERBATIM }),
         ),
       progress?.total ? meter(share(progress.done, progress.total), progress.verb) : null,
     );
@@ -144,8 +173,7 @@ export function ask({ title, verb, fields, request, destroys, about, afterwards,
 
   async function askForPlan() {
     const asked = state;
-    const { path, body } = request(values());
-    const answer = await call(path, { body, query: { dry_run: true } }).catch(Failure.of);
+    const answer = await dryRun(request(values(), edited())).catch(Failure.of);
     if (state !== asked) return;
     const once = crypto.getRandomValues(new BigUint64Array(2)).join("-");
     state = answer instanceof Failure ? { error: answer } : { plan: answer, once };
@@ -155,7 +183,9 @@ export function ask({ title, verb, fields, request, destroys, about, afterwards,
 
   function replan(delay = 0) {
     clearTimeout(timer);
-    state = mayPlan && form.checkValidity() ? { waits: true } : {};
+    hideInapplicable();
+    const isUnchanged = edits && Object.keys(edited()).length === 0;
+    state = mayPlan && !isUnchanged && form.checkValidity() ? { waits: true } : {};
     if (state.waits) timer = setTimeout(askForPlan, delay);
     draw();
   }
@@ -173,29 +203,37 @@ export function ask({ title, verb, fields, request, destroys, about, afterwards,
     };
     find("#dialog [type=submit]")?.focus();
     tell(true);
-    const task = await carryOut(request(chosen), once, plan.seal, tell).catch(Failure.of);
+    const task = await carryOut(request(chosen, edited()), once, plan.seal, tell).catch(Failure.of);
+    // The result may hold a secret, which must not appear after a logout.
+    if (!account.session) return;
+
     refresh();
     if (task instanceof Failure) {
       const isUnsure = task.isLoss || task.status === 429;
-      if (task.isLoss) task.message = "No answer came, so the change may have been made. Trying again does not make it twice.";
+      if (task.isLoss)
+        task.message =
+          "No answer came, so the change may have been made. If you try again, the same service does not make it twice.";
       state = isUnsure ? { plan, once, error: task } : { error: task };
       return form.isConnected ? draw() : toast(notice("error", `${title}: `, prose(task.message)));
     }
-    const said = notice("ok", prose(task.text || "Done."), sentences(task.notes));
-    if (!form.isConnected) return toast([said, afterwards]);
+
     if (afterwards) {
-      const close = h("button.primary", { type: "button", onclick: closeDialog }, "Close");
-      form.replaceChildren(heading, said, h("div.outcome", {}, afterwards), h("footer", {}, close));
-      return close.focus();
+      showResult(heading, afterwards(task.result));
+    } else {
+      // Further lines are for a terminal, and the views show the same.
+      toast(notice("ok", prose(task.text?.split("\n")[0] || "Done."), sentences(task.notes)));
+      if (!form.isConnected) return;
+      closeDialog();
     }
-    closeDialog();
-    toast(said);
     done?.(chosen);
   }
 
   const mayPlan = role !== "monitor" && !readOnly;
   const heading = h("h2", { id: "dialog-title" }, title);
-  patch(inputs, Object.entries(/** @type {Record<string, Field>} */ (fields ?? {})).map(input));
+  patch(inputs, Object.entries(definitions).map(input));
+  hideInapplicable();
+  /** @type {Record<string, string>} */
+  const initial = values();
   inputs.oninput = () => replan(TYPING_MS);
   patch(
     form,

@@ -12,6 +12,8 @@ const HANDLERS = /** @type {const} */ ([
   "onsubmit",
   "onkeydown",
   "onblur",
+  "ondragover",
+  "ondrop",
   "onpointermove",
   "onpointerleave",
 ]);

@@ -55,3 +55,21 @@ export function moment(ms) {
   const local = new Date(ms - new Date(ms).getTimezoneOffset() * 60_000);
   return ms > 0 && Number.isFinite(local.getTime()) ? local.toISOString().slice(0, 19).replace("T", " ") : NONE;
 }
+
+/** A size as it can be typed, without rounding. @param {number} value */
+export function exactBytes(value) {
+  const power = BYTE_UNITS.findLastIndex((_, at) => value % 1024 ** at === 0);
+  return `${value / 1024 ** power}${BYTE_UNITS[power]}`;
+}
+
+/** A period as it can be typed, without rounding. @param {number} seconds */
+export function exactDuration(seconds) {
+  const [unit, length] = Object.entries({ d: 86_400, h: 3600, m: 60 }).find(([, each]) => seconds % each === 0) ?? ["s", 1];
+  return `${seconds / length}${unit}`;
+}
+
+/** One word for a shell. @param {string} text */
+export const quoted = (text) => (/^[\w./:+,%@=-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
+
+/** A name after the last flag of a command. @param {string} name */
+export const lastWord = (name) => `${name.startsWith("-") ? "-- " : ""}${quoted(name)}`;

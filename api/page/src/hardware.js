@@ -5,12 +5,13 @@
 /** @import { Tone } from "./parts.js" */
 import { diskName, drainDisk, drainNode, replaceDisk, undrainDisk, undrainNode } from "./actions.js";
 import { h } from "./dom.js";
-import { bandwidth, bytes, counted, millis, NONE, percent, perSecond, share } from "./format.js";
+import { bandwidth, bytes, count, counted, duration, millis, moment, NONE, percent, perSecond, share } from "./format.js";
 import { live, status } from "./live.js";
 import {
   action,
   badge,
   card,
+  countOf,
   empty,
   facts,
   fullness,
@@ -19,8 +20,12 @@ import {
   loaded,
   meter,
   muted,
+  none,
+  prose,
+  rowAction,
   section,
   sentences,
+  tag,
   usage,
 } from "./parts.js";
 import { href, param } from "./route.js";
@@ -51,7 +56,8 @@ export function diskState(disk) {
 /** @param {Host} host @returns {State} */
 function hostState({ node, disks }) {
   const ill = disks.map(diskState).filter(({ tone }) => tone === "warning" || tone === "error");
-  if (!node.up) return { tone: "error", word: node.out ? "down and out" : "down" };
+  const since = node.down_since_ms ? ` for ${duration(Date.now() - node.down_since_ms)}` : "";
+  if (!node.up) return { tone: "error", word: `down${since}${node.out ? ", and out" : ""}` };
   if (ill.length > 0) return { tone: "warning", word: `check ${counted(ill.length, "disk")}` };
   return node.drain ? { tone: "idle", word: "drained" } : { tone: "ok", word: "up" };
 }
@@ -155,6 +161,36 @@ function picture(now, tree) {
   ];
 }
 
+/** @param {Answer<"status">} now */
+function services({ files }) {
+  if (files.services.length === 0)
+    return empty("No service is registered", prose("File systems and stores need `drystone serve` on a node."));
+  return [
+    table("Services", files.services, (each) => `${each.host} ${each.nfs}`, [
+      {
+        title: "Host",
+        look: "name",
+        cell: (each) => [
+          h("b", {}, each.host),
+          " ",
+          each.has_address && tag(files.address),
+          h("small", {}, each.address_failure),
+        ],
+      },
+      { title: "NFS", cell: (each) => each.nfs ?? none() },
+      { title: "S3", cell: (each) => each.s3 ?? none() },
+      { title: "Version", look: "minor", cell: (each) => each.version },
+      { title: "Leads", look: "number", cell: (each) => count(each.leads) },
+    ]),
+    files.file_systems + files.stores > 0 &&
+      h(
+        "p.outlook",
+        {},
+        `They serve ${count(files.served)} of ${counted(files.file_systems, "file system")} and ${count(files.stores_served)} of ${counted(files.stores, "store")}.`,
+      ),
+  ];
+}
+
 export function hardware() {
   const [now, tree] = [status(), live("tree", undefined, 10_000)];
   const { nodes = [], disks = [] } = now.data ?? {};
@@ -170,19 +206,19 @@ export function hardware() {
       ]),
     ),
     loaded(now, (data) => (tree.data ? picture(data, tree.data) : loaded(tree, () => null))),
+    card("Services", null, loaded(now, services)),
   ];
 }
 
 /** @param {Disk[]} disks */
 function diskTable(disks) {
   if (disks.length === 0) return empty("No disks");
-  const buttons = (/** @type {Disk} */ disk) => {
-    const how = /** @type {const} */ ({ of: diskName(disk), look: "quiet" });
-    return [
-      disk.weight === 0 ? action("Undrain", () => undrainDisk(disk), how) : action("Drain", () => drainDisk(disk), how),
-      action("Replace", () => replaceDisk(disk), how),
-    ];
-  };
+  const buttons = (/** @type {Disk} */ disk) => [
+    disk.weight === 0
+      ? rowAction("disk/undrain", "Undrain", diskName(disk), () => undrainDisk(disk))
+      : rowAction("disk/drain", "Drain", diskName(disk), () => drainDisk(disk)),
+    rowAction("disk/retire", "Replace", diskName(disk), () => replaceDisk(disk)),
+  ];
   return table("Disks", disks, ({ disk }) => disk, [
     { title: "Disk", look: "name", cell: (disk) => [h("b", {}, diskName(disk)), h("small.minor", {}, disk.path)] },
     { title: "State", cell: (disk) => [stateBadge(diskState(disk)), h("small", {}, disk.reason ?? disk.failing)] },
@@ -204,14 +240,20 @@ export function host() {
     own ? `${perSecond(own[kind].operations)}, ${bandwidth(own[kind].bytes)}` : NONE;
   const explained = live("explain", { subject: "node", name: `${node.id}` });
   const button = node.drain
-    ? action("Undrain", () => undrainNode(node), { of: node.host })
-    : action("Drain", () => drainNode(node), { of: node.host });
+    ? action("node/undrain", "Undrain", () => undrainNode(node), { of: node.host })
+    : action("node/drain", "Drain", () => drainNode(node), { of: node.host });
   /** @type {[string, Child][]} */
   const about = [
     ["State", stateBadge(hostState(found))],
+    ["Down since", node.down_since_ms ? moment(node.down_since_ms) : null],
     ["Address", node.control],
     ["Version", node.version],
     ["Keeps metadata", now.data?.voters.includes(node.id) ? "yes" : "no"],
+    ["Open slices", countOf(node.slices_open, node.slices)],
+    [
+      "Memory",
+      node.memory && [bytes(node.memory.index_bytes + node.memory.maps_bytes), muted(` of ${bytes(node.memory.budget_bytes)}`)],
+    ],
     ["Reads", rate("reads")],
     ["Writes", rate("writes")],
     ["Used", usage(node.up ? node.used_bytes : null, node.size_bytes)],

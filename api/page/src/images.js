@@ -1,23 +1,17 @@
 // Images: the list, one with its family, and the trash.
 
 /** @import { Answer, Item } from "./api.js" */
-/** @import { Child } from "./dom.js" */
-import {
-  clone,
-  createImage,
-  moveToTrash,
-  removeForGood,
-  removeImage,
-  removeSnapshot,
-  resize,
-  restore,
-  rollBack,
-  takeSnapshot,
-} from "./actions.js";
+/** @import { Fact } from "./parts.js" */
+import { createImage, removalAction, removeForGood, resize, restore } from "./actions.js";
+import { Failure, get } from "./api.js";
+import { operation } from "./dialog.js";
 import { h } from "./dom.js";
-import { bandwidth, bytes, count, counted, duration, millis, moment, NONE, percent, perSecond, share } from "./format.js";
-import { live, RARELY_MS } from "./live.js";
+import { asOptions } from "./fields.js";
+import { bandwidth, bytes, count, lastWord, millis, moment, NONE, percent, perSecond, share } from "./format.js";
+import { describeLimits, setLimits } from "./limits.js";
+import { existing, LIST_MAX, live, RARELY_MS, watch } from "./live.js";
 import {
+  absent,
   action,
   ago,
   badge,
@@ -25,25 +19,23 @@ import {
   empty,
   facts,
   heading,
-  icon,
   imageLink,
   labels,
   loaded,
   muted,
   none,
   notice,
+  rowAction,
+  snippet,
   tag,
 } from "./parts.js";
+import { createAction, poolFirst, poolNames } from "./pools.js";
+import { isTenant, owns } from "./rights.js";
 import { href, param } from "./route.js";
+import { commonFacts, parentLink, snapshotCard } from "./snapshots.js";
 import { filter, listing, table } from "./table.js";
 
 /** @typedef {Item<"images">} Image */
-/** @typedef {Answer<"image/family">} Family */
-
-/** Of snapshots and of clones, this many are shown until the reader asks for all. */
-const BRANCHES_MAX = 12;
-
-const poolNames = () => live("pools", { limit: 1000, sort: "id" }, 10_000).data?.items.map(({ name }) => name);
 
 /** @param {Pick<Image, "state" | "flattening">} image */
 function unusual({ state, flattening }) {
@@ -51,45 +43,74 @@ function unusual({ state, flattening }) {
   return state !== "ready" && badge(state === "damaged" ? "error" : "idle", state);
 }
 
-/** @param {Image["parent"]} parent */
-function parentLink(parent) {
-  if (!parent) return null;
-  return parent.hidden ? muted(`${parent.image}@${parent.name} (hidden)`) : [imageLink(parent.image), muted(`@${parent.name}`)];
-}
-
 /** @param {NonNullable<Image["users"]>[number]} user */
 const hostOf = (user) => user.host ?? user.address;
 
-export function images() {
-  const [pools, pool] = [poolNames(), param("pool")];
-  const create = () => createImage(pools ?? [], pool);
+const RECOUNT_MS = 10_000;
+/** Counting makes the nodes go through their objects, so a count is kept this many times as long as it took. */
+const COUNT_KEPT_FACTOR = 100;
+/** @type {{expires: number, used: Map<number, number>} | undefined} */
+let lastCount;
+
+/** The used space of all images, by their IDs. @param {unknown} _ @param {AbortSignal} signal */
+async function usedSpace(_, signal) {
+  if (lastCount && Date.now() < lastCount.expires) return lastCount.used;
+
+  const began = Date.now();
+  /** @type {Map<number, number>} */
+  const used = new Map();
+  /** @type {string | undefined} */
+  let after;
+  do {
+    const page = await get("usage", { limit: LIST_MAX, after }, signal).catch(Failure.of);
+    signal.throwIfAborted();
+    // A count that fails has cost as much, and is kept with its gaps.
+    if (page instanceof Failure) break;
+
+    for (const each of page.items) used.set(each.id, each.used_bytes);
+    after = page.next ?? undefined;
+  } while (after);
+
+  lastCount = { expires: began + Math.min(RARELY_MS, COUNT_KEPT_FACTOR * (Date.now() - began)), used };
+  return used;
+}
+
+addEventListener("session", () => {
+  lastCount = undefined;
+});
+
+export function imageList() {
+  const pool = param("pool");
+  const used = watch("used space", RECOUNT_MS, usedSpace).data;
   return [
     heading(
       "Images",
       "Virtual disks. They take space only for what is written.",
-      Boolean(pools?.length) && action("Create image", create, { look: "primary" }),
+      createAction("image/create", "Create image", "", (pools) => createImage(pools, pool)),
     ),
     listing("images", {
       nouns: "images",
       query: { pool },
-      filters: filter("Pool", "pool", [
-        ["", "All pools"],
-        ...(pools ?? []).map((name) => /** @type {[string, string]} */ ([name, name])),
-      ]),
-      hint:
-        pools?.length === 0
-          ? ["An image lives in a pool. ", h("a", { href: href("pools") }, "Create one first")]
-          : "Create one, and attach it to a virtual machine or a host.",
+      filters: filter("Pool", "pool", [["", "All pools"], ...asOptions(poolNames() ?? [])]),
+      hint: poolFirst() || "An image is attached to a virtual machine or a host.",
       key: ({ id }) => id,
       columns: [
         {
           title: "Name",
           sort: "name",
           look: "name",
-          cell: (image) => [imageLink(image.name), " ", unusual(image), h("span.minor", {}, labels(image.labels))],
+          cell: (image) => [
+            imageLink(image.name),
+            " ",
+            unusual(image),
+            !owns(image.pool_name, image.name) && tag("read-only"),
+            h("span.minor", {}, labels(image.labels)),
+            h("small", {}, describeLimits(image.limits)),
+          ],
         },
         { title: "Pool", sort: "pool_name", cell: (image) => image.pool_name },
         { title: "Size", sort: "disk_bytes", look: "number", cell: (image) => bytes(image.disk_bytes) },
+        { title: "Used", look: "number", cell: (image) => bytes(used?.get(image.id)) },
         {
           title: "Snapshots",
           sort: "snapshot_count",
@@ -102,62 +123,6 @@ export function images() {
       ],
     }),
   ];
-}
-
-/** A list of a tree, with its end folded away if it is long. @param {Child[]} items */
-function branches(items) {
-  const rest = items.slice(BRANCHES_MAX);
-  const more =
-    rest.length > 0 &&
-    h("li", { "data-key": "more" }, h("details", {}, h("summary", {}, `${count(rest.length)} more`), h("ul", {}, rest)));
-  return items.length > 0 && h("ul", {}, items.slice(0, BRANCHES_MAX), more);
-}
-
-/** An image, below it its snapshots, the newest first, and below each its clones. @param {Family} family @param {string} current @param {string[]} pools @returns {Child} */
-function tree(family, current, pools) {
-  const isCurrent = family.name === current;
-  const snapshot = (/** @type {Family["snapshots"][number]} */ each) => {
-    const name = `${family.name}@${each.name}`;
-    const how = /** @type {const} */ ({ of: name, look: "quiet" });
-    const buttons = isCurrent &&
-      !each.hidden && [
-        action("Clone", () => clone(name, pools), how),
-        action("Roll back", () => rollBack(family.name, name), { ...how, of: `to ${name}` }),
-        action("Remove", () => removeSnapshot(name), how),
-      ];
-    const marks = [
-      each.protected && tag("protected"),
-      each.hidden && tag("removed, kept for its clones"),
-      Boolean(each.period_s) && tag("scheduled"),
-    ];
-    const line = h(
-      "div.twig",
-      {},
-      icon("snapshot"),
-      h("span.name", {}, `@${each.name}`, marks),
-      muted(ago(each.created_ms)),
-      h("span.buttons", {}, buttons),
-    );
-    return h(
-      "li",
-      { "data-key": each.id },
-      line,
-      branches([
-        ...each.children.map((child) => tree(child, current, pools)),
-        ...(each.more > 0 ? [h("li", {}, h("div.twig", {}, muted(`and ${counted(each.more, "clone")} more`)))] : []),
-      ]),
-    );
-  };
-  const gone = family.state === null ? "removed" : family.state === "trashed" && "in the trash";
-  const name = isCurrent ? h("b", {}, family.name) : gone ? [family.name, tag(gone)] : imageLink(family.name);
-  const line = h(
-    "div.twig",
-    { "aria-current": isCurrent },
-    icon("images"),
-    h("span.name", {}, name),
-    !family.name.includes("/") && !gone && muted(bytes(family.disk_bytes)),
-  );
-  return h("li", { "data-key": family.id }, line, branches(family.snapshots.toReversed().map(snapshot)));
 }
 
 /** @param {Answer<"image">} image */
@@ -195,51 +160,46 @@ function load({ items: [own] }) {
   );
 }
 
-export function image() {
+/** @param {string} name */
+const attachLines = (name) =>
+  h(
+    "div.columns",
+    {},
+    snippet("As a block device of a host", `drystone map ${lastWord(name)}`),
+    snippet("As a disk for libvirt", `drystone attach show --for libvirt ${lastWord(name)}`),
+  );
+
+export function imageView() {
   const name = param("name");
   const source = live("image", { name, no_space: true });
-  const found = source.error?.kind === "not_found" ? undefined : source.data;
-  if (!found)
-    return [
-      heading(name || "Image", null),
-      h(
-        "section.card",
-        {},
-        loaded(source, () => null),
-      ),
-    ];
+  const found = existing(source);
+  if (!found) return absent(name || "Image", source);
 
   const space = live("image", { name, no_users: true }, RARELY_MS).data?.space;
-  const [family, pools] = [live("image/family", { name }), [...new Set([found.pool_name, ...(poolNames() ?? [])])]];
-  const isVolume = name.includes("/");
-  const schedule = found.schedule
-    .map(({ period_s: period, keep }) => `every ${duration(period * 1000)}, keeping ${keep}`)
-    .join("; ");
-  /** @type {[string, Child][]} */
+  const editLimits = () => setLimits(name, found.limits, "", (fields) => operation("image/set", { name, ...fields }));
+  /** @type {Fact[]} */
   const about = [
     ["State", unusual(found) || badge("ok", "ready")],
-    ["Size", !isVolume && bytes(found.disk_bytes)],
+    ["Size", bytes(found.disk_bytes)],
     [
-      "Stored",
+      "Used",
       space
         ? [bytes(space.used_bytes), space.snapshot_bytes > 0 && muted(`, ${bytes(space.snapshot_bytes)} of it only in snapshots`)]
         : NONE,
     ],
     ["Inherited", Boolean(found.parent) && bytes(space?.inherited_bytes)],
     ["Pool", h("a", { href: href("images", { pool: found.pool_name }) }, found.pool_name)],
-    ["Clone of", parentLink(found.parent)],
-    ["Snapshots", schedule || null],
-    ["Created", moment(found.created_ms ?? 0)],
-    ["Labels", Object.keys(found.labels).length > 0 && labels(found.labels)],
+    [
+      "I/O limits",
+      describeLimits(found.limits) || muted("none"),
+      !isTenant() && rowAction("image/set", "Edit", "limits", editLimits),
+    ],
+    ...commonFacts(name, found),
   ];
+  const buttons = [action("image/resize", "Resize", () => resize(name, found.disk_bytes)), removalAction(name, found.state)];
+
   return [
-    heading(
-      name,
-      null,
-      action("Take snapshot", () => takeSnapshot(name)),
-      !isVolume && action("Resize", () => resize(name, found.disk_bytes)),
-      found.state === "importing" ? action("Remove", () => removeImage(name)) : action("Move to trash", () => moveToTrash(name)),
-    ),
+    heading(name, null, owns(found.pool_name, name) && buttons),
     h(
       "div.columns",
       {},
@@ -255,27 +215,18 @@ export function image() {
         card("Load", null, loaded(live("rates/images", { image: name }), load)),
       ),
     ),
-    card(
-      "Snapshots and clones",
-      null,
-      loaded(family, (root) =>
-        root.snapshots.length > 0
-          ? h("ul.tree", {}, tree(root, name, pools))
-          : empty("No snapshots", "A snapshot keeps this instant. Clones are made from snapshots."),
-      ),
-    ),
+    snapshotCard(name, found),
+    card("Attach it", null, attachLines(name)),
   ];
 }
 
 export function trash() {
   const former = (/** @type {Item<"trash">} */ image) => image.trashed?.name ?? image.name;
-  const buttons = (/** @type {Item<"trash">} */ image) => {
-    const how = /** @type {const} */ ({ of: former(image), look: "quiet" });
-    return [
-      action("Restore", () => restore(image.name, former(image)), how),
-      action("Remove", () => removeForGood(image.name, former(image)), how),
+  const buttons = (/** @type {Item<"trash">} */ image) =>
+    owns(image.pool_name, former(image)) && [
+      rowAction("trash/restore", "Restore", former(image), () => restore(image.name, former(image))),
+      rowAction("trash/rm", "Remove", former(image), () => removeForGood(image.name, former(image))),
     ];
-  };
   return [
     heading("Trash", "These keep their data and snapshots, and can be restored."),
     listing("trash", {

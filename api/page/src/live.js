@@ -137,4 +137,12 @@ export function live(path, query, every = 2000) {
 /** For what has the nodes go through their objects. */
 export const RARELY_MS = 300_000;
 
+/** For what only the leader of a file system or a store knows. */
+export const LEADER_MS = 5000;
+/** The most items that the service puts into one answer. */
+export const LIST_MAX = 1000;
+
+/** The last answer, unless its subject has gone since. @template T @param {Live<T>} source */
+export const existing = ({ data, error }) => (error?.kind === "not_found" ? undefined : data);
+
 export const status = () => live("status", undefined, 1000);

@@ -4,41 +4,58 @@
 /** @import { Child } from "./dom.js" */
 /** @import { Live } from "./live.js" */
 /** @import { Icon } from "./parts.js" */
-import { account, canLogOut, Failure, logIn, logOut, resume } from "./api.js";
+import { log, tasks } from "./activity.js";
+import { account, canLogOut, Failure, logIn, logOut, renew, resume } from "./api.js";
+import { bucketList, bucketView } from "./buckets.js";
 import { closeDialog } from "./dialog.js";
 import { find, h, patch } from "./dom.js";
+import { fileSystemList, fileSystemView } from "./files.js";
 import { duration } from "./format.js";
 import { hardware, host } from "./hardware.js";
-import { image, images, trash } from "./images.js";
-import { buckets, fileSystems, keys, log, pools, tasks } from "./lists.js";
+import { imageList, imageView, trash } from "./images.js";
+import { keyList, keyView } from "./keys.js";
+import { accounts } from "./limits.js";
 import { forget, live, redraw, start, status, watch } from "./live.js";
 import { overview } from "./overview.js";
-import { badge, command, empty, heading, icon, loaded, notice, prose } from "./parts.js";
+import { badge, card, command, empty, heading, IMAGE_VIEWS, icon, loaded, notice, prose, sentences } from "./parts.js";
+import { poolList } from "./pools.js";
+import { isTenant, kindOf, shortName } from "./rights.js";
 import { href, param, route } from "./route.js";
+import { storeList, storeView } from "./stores.js";
+import { uploadCard } from "./uploads.js";
+import { allUsage, tenantOverview } from "./usage.js";
 
 /** @typedef {{title: string, show: () => Child, group?: string, below?: string, roles?: Session["role"][]}} View */
 
 /** @type {Session["role"][]} */
 const WATCHERS = ["admin", "monitor"];
+/** @type {Session["role"][]} */
+const READERS = ["admin", "user", "client"];
 /** @type {Map<string, View>} */
 const VIEWS = new Map([
-  ["overview", { title: "Overview", show: overview, group: "Cluster", roles: WATCHERS }],
+  ["overview", { title: "Overview", show: () => (isTenant() ? tenantOverview() : overview()), group: "Cluster" }],
   ["hardware", { title: "Hardware", show: hardware, group: "Cluster", roles: WATCHERS }],
   ["host", { title: "Host", show: host, below: "hardware", roles: WATCHERS }],
   ["tasks", { title: "Tasks", show: tasks, group: "Cluster", roles: WATCHERS }],
-  ["images", { title: "Images", show: images, group: "Storage" }],
-  ["image", { title: "Image", show: image, below: "images" }],
-  ["pools", { title: "Pools", show: pools, group: "Storage" }],
-  ["file-systems", { title: "File systems", show: fileSystems, group: "Storage" }],
-  ["buckets", { title: "Buckets", show: buckets, group: "Storage" }],
+  ["pools", { title: "Pools", show: poolList, group: "Cluster" }],
+  ["images", { title: "Images", show: imageList, group: "Storage" }],
+  ["image", { title: "Image", show: imageView, below: "images" }],
+  ["file-systems", { title: "File systems", show: fileSystemList, group: "Storage" }],
+  ["file-system", { title: "File system", show: fileSystemView, below: "file-systems" }],
+  ["stores", { title: "Stores", show: storeList, group: "Storage" }],
+  ["store", { title: "Store", show: storeView, below: "stores" }],
+  ["buckets", { title: "Buckets", show: bucketList, group: "Storage", roles: READERS }],
+  ["bucket", { title: "Bucket", show: bucketView, below: "buckets", roles: READERS }],
   ["trash", { title: "Trash", show: trash, group: "Storage" }],
-  ["keys", { title: "Keys", show: keys, group: "Access", roles: ["admin"] }],
+  ["keys", { title: "Keys", show: keyList, group: "Access", roles: ["admin"] }],
+  ["key", { title: "Key", show: keyView, below: "keys", roles: ["admin"] }],
+  ["usage", { title: "Usage", show: allUsage, group: "Access", roles: WATCHERS }],
   ["log", { title: "Audit trail", show: log, group: "Access", roles: WATCHERS }],
 ]);
-const VOLUME_VIEWS = new Map([
-  ["fs/", "file-systems"],
-  ["s3/", "buckets"],
-]);
+/** How often the key's rights and the cluster's name are read again. */
+const SESSION_MS = 10_000;
+/** How much of its ID stands for a cluster without a name. */
+const SHORT_ID_LENGTH = 8;
 const THEME_KEY = "drystone.theme";
 const THEMES = ["system", "light", "dark"];
 const HEALTH_WORDS = { ok: "Healthy", warning: "Warning", error: "Error" };
@@ -46,12 +63,19 @@ const HEALTH_WORDS = { ok: "Healthy", warning: "Warning", error: "Error" };
 const page = /** @type {HTMLElement} */ (find("#page"));
 let isMenuOpen = false;
 let isLoggingIn = false;
-let loginError = "";
+/** @type {Failure | undefined} */
+let loginError;
 /** Which view of what is on the screen. */
 let shown = "";
 
 const theme = () => localStorage.getItem(THEME_KEY) ?? "system";
 const brand = () => h("span.brand", {}, h("img", { src: "assets/icon.svg", alt: "" }), "Drystone");
+
+/** @param {Session} session */
+const clusterName = (session) => session.cluster_name ?? `Cluster ${session.cluster.slice(0, SHORT_ID_LENGTH)}`;
+
+/** @param {Session} session */
+const keyName = (session) => session.key ?? (isTenant() ? accounts().data?.keys[0]?.name : null) ?? "Your key";
 
 function nextTheme() {
   localStorage.setItem(THEME_KEY, THEMES[THEMES.indexOf(theme()) + 1] ?? "system");
@@ -61,9 +85,9 @@ function nextTheme() {
 /** @param {Parameters<typeof logIn>[0]} proof */
 async function enter(proof) {
   isLoggingIn = true;
-  loginError = "";
+  loginError = undefined;
   await logIn(proof).catch((error) => {
-    loginError = Failure.of(error).message;
+    loginError = Failure.of(error);
   });
   isLoggingIn = false;
   redraw();
@@ -90,7 +114,9 @@ function login() {
     h(
       "div.said",
       { role: "alert" },
-      loginError ? notice("error", prose(loginError)) : account.ended && notice("idle", account.ended),
+      loginError
+        ? notice("error", prose(loginError.message), sentences(loginError.findings))
+        : account.ended && notice("idle", account.ended),
     ),
     h("p", {}, "Run this on the service's host. It prints a link that logs in once."),
     command("drystone console"),
@@ -102,16 +128,22 @@ function login() {
 /** Why what is shown may be out of date. @param {Live<unknown>} pulse */
 function loss({ data, error, age, hangs }) {
   if (!error && !hangs) return null;
+  if (error?.kind === "proxy") return notice("error", error.message);
+
   const [what, why] =
     !error || error.kind === "offline"
-      ? ["The service does not answer.", prose("Look at `drystone serve`, and at the network.")]
+      ? ["The service does not answer.", !isTenant() && prose("Look at `drystone serve`, and at the network.")]
       : [
           error.kind === "unreachable" ? "The service has lost the cluster." : "The cluster cannot be read.",
-          h("small", {}, prose(error.message)),
+          !isTenant() && h("small", {}, prose(error.message)),
         ];
   const old = h("span", { "aria-live": "off" }, data !== undefined && ` What you see is ${duration(age)} old.`);
   return notice("error", h("b", {}, what), old, " The page keeps trying. ", why);
 }
+
+/** What the service has found out about a cluster that does not answer. @param {Live<unknown>} pulse */
+const findings = ({ error }) =>
+  Boolean(error?.findings.length) && card("Why the cluster does not answer", null, sentences(error?.findings ?? []));
 
 /** @param {Session} session @param {string} current */
 function sidebar(session, current) {
@@ -119,7 +151,7 @@ function sidebar(session, current) {
   const link = (/** @type {[string, View]} */ [name, { title }]) =>
     h("a", { href: href(name), "aria-current": name === current && "page" }, icon(/** @type {Icon} */ (name)), title);
   const groups = [...Map.groupBy(open, ([, { group }]) => group)];
-  const now = session.role === "user" ? undefined : status();
+  const now = isTenant() ? undefined : status();
   const health = now?.data && !now.old ? badge(now.data.health, HEALTH_WORDS[now.data.health]) : badge("idle", "Unknown");
   const toggle = () => {
     isMenuOpen = !isMenuOpen;
@@ -131,7 +163,7 @@ function sidebar(session, current) {
     h(
       "div.top",
       {},
-      brand(),
+      h("div", {}, brand(), h("p.cluster", { title: session.cluster }, clusterName(session))),
       now && h("a.pulse", { href: href("overview"), "aria-live": "polite" }, h("span.unseen", {}, "Health: "), health),
       h(
         "button.quiet.menu",
@@ -147,11 +179,7 @@ function sidebar(session, current) {
     h(
       "footer",
       {},
-      h(
-        "p.who",
-        {},
-        canLogOut() ? [h("b", {}, session.key ?? "A user's key"), h("small", {}, session.role)] : h("b", {}, "No key"),
-      ),
+      h("p.who", {}, canLogOut() ? [h("b", {}, keyName(session)), h("small", {}, session.role)] : h("b", {}, "No key")),
       h("button.quiet", { type: "button", onclick: nextTheme }, icon("theme"), `Theme: ${theme()}`),
       canLogOut() && h("button.quiet", { type: "button", onclick: logOut }, icon("leave"), "Log out"),
     ),
@@ -170,12 +198,12 @@ function attempt(view) {
 
 /** @param {Session} session */
 function frame(session) {
-  const isUser = session.role === "user";
-  const name = route().view || (isUser ? "images" : "overview");
+  watch("rights", SESSION_MS, renew);
+  const name = route().view || "overview";
   const view = VIEWS.get(name);
-  const below = VOLUME_VIEWS.get(param("name").slice(0, 3)) ?? view?.below;
+  const below = view?.below;
   const above = below && VIEWS.get(below);
-  const pulse = isUser ? live("pools", { limit: 1 }, 1000) : status();
+  const pulse = isTenant() ? live("pools", { limit: 1 }, 1000) : status();
   const lost = loss(pulse);
   const content = !view
     ? [heading("Not found", null), empty("There is no such view")]
@@ -188,12 +216,14 @@ function frame(session) {
     "main",
     { "data-key": id, class: Boolean(lost) && "lost" },
     h("div.loss", { role: "alert" }, lost),
+    findings(pulse),
+    uploadCard(),
     session.why_not &&
       h("p.locked", {}, icon("lock"), h("span", {}, h("b", {}, "Nothing can be changed here: "), prose(session.why_not))),
-    above && h("a.back", { href: href(below ?? "") }, above.title),
+    above && h("a.back", { href: href(below ?? "", { store: param("store") }) }, above.title),
     content,
   );
-  const title = `${lost ? "No contact · " : ""}${param("name") || view?.title || "Not found"}`;
+  const title = `${lost ? "No contact · " : ""}${param("name") || view?.title || "Not found"} · ${clusterName(session)}`;
   return { id, title, content: h("div.frame", {}, skip, sidebar(session, below ?? name), main) };
 }
 
@@ -201,7 +231,13 @@ function screen() {
   if (account.session && !isLoggingIn) return frame(account.session);
   if (account.ended !== undefined || loginError) return { id: "login", title: "Log in", content: h("main.alone", {}, login()) };
   const first = isLoggingIn ? undefined : watch("session", 2000, resume);
-  return { id: "", title: "Connecting", content: h("main.alone", {}, first && (loss(first) ?? loaded(first, () => null))) };
+  // A service that has started without a quorum knows no session, but tells its findings to a key.
+  const needsKey = first?.error?.kind === "unreachable" && first.error.findings.length === 0;
+  return {
+    id: "",
+    title: "Connecting",
+    content: h("main.alone", {}, first && [loss(first) ?? loaded(first, () => null), findings(first), needsKey && login()]),
+  };
 }
 
 function draw() {
@@ -226,13 +262,18 @@ function navigate() {
       if (loginError && canLogOut()) resume().catch(() => {});
     });
   }
+
+  // A bookmark may name a file system or a store as an image.
+  const name = param("name");
+  if (route().view === "image" && kindOf(name)) location.replace(href(IMAGE_VIEWS[kindOf(name)], { name: shortName(name) }));
+
   isMenuOpen = false;
   redraw();
 }
 
 addEventListener("hashchange", navigate);
 addEventListener("session", () => {
-  if (account.session) loginError = "";
+  if (account.session) loginError = undefined;
   closeDialog();
   forget();
 });

@@ -1,14 +1,30 @@
 // At a glance: health, load and capacity.
 
 /** @import { Answer } from "./api.js" */
+/** @import { Child } from "./dom.js" */
 /** @import { Tone } from "./parts.js" */
+import { renameCluster } from "./actions.js";
+import { taskTable } from "./activity.js";
 import { get } from "./api.js";
 import { h } from "./dom.js";
 import { bandwidth, bytes, count, counted, duration, millis, perSecond, share } from "./format.js";
 import { diskState, space } from "./hardware.js";
-import { taskTable } from "./lists.js";
 import { live, RARELY_MS, status, watch } from "./live.js";
-import { card, empty, fullness, heading, icon, imageLink, loaded, muted, notice, section, sentences, usage } from "./parts.js";
+import {
+  card,
+  empty,
+  fullness,
+  heading,
+  icon,
+  imageLink,
+  loaded,
+  muted,
+  notice,
+  rowAction,
+  section,
+  sentences,
+  usage,
+} from "./parts.js";
 import { plot } from "./plot.js";
 import { choose, href, param } from "./route.js";
 import { table } from "./table.js";
@@ -39,6 +55,7 @@ function health(now, isOld) {
   const tone = isOld ? "idle" : now.health;
 
   const said = now.health === "ok" ? [] : explanations(now);
+  const reasons = said.flatMap((each) => each.findings).filter((text) => !now.problems.some((known) => known.startsWith(text)));
   const advice = [...said.flatMap((each) => each.advice), ...now.image_problems.slice(0, 5).map((each) => each.advice)];
   const tile = (/** @type {string} */ view, /** @type {string} */ label, /** @type {number} */ good, all = good) =>
     h(
@@ -48,12 +65,13 @@ function health(now, isOld) {
       " ",
       h("span", {}, label),
     );
+  const unserved = now.files.file_systems + now.files.stores - now.files.served - now.files.stores_served;
   const about = {
     ok:
       now.pools.length > 0
         ? "Everything is served, with all its copies."
         : ["There is no pool yet. ", h("a", { href: href("pools") }, "Create one")],
-    warning: "Everything is served.",
+    warning: unserved > 0 ? "Some file systems or stores are not served." : "Everything is served.",
     error: "Clients wait, or get errors.",
     idle: `When last seen: ${HEADLINES[now.health].toLowerCase()}.`,
   };
@@ -82,12 +100,7 @@ function health(now, isOld) {
         {},
         section("What is wrong", now.problems),
         said.length + advice.length > 0 &&
-          h(
-            "div.stack",
-            {},
-            section("What to do", [...new Set(advice)]),
-            section("Why", [...new Set(said.flatMap((each) => each.findings))]),
-          ),
+          h("div.stack", {}, section("What to do", [...new Set(advice)]), section("Why", [...new Set(reasons)])),
       ),
     now.notes.length > 0 && h("details.notes", {}, h("summary", {}, counted(now.notes.length, "note")), sentences(now.notes)),
   ];
@@ -161,7 +174,7 @@ function capacity(now) {
     growth != null && `${growth < 0 ? "Shrinks" : "Grows"} by ${bytes(Math.abs(growth))} a day.`,
     days != null && ` At this rate it is full in ${counted(Math.round(days), "day")}.`,
   ];
-  const row = (/** @type {import("./dom.js").Child} */ name, /** @type {number} */ used, /** @type {number} */ size) =>
+  const row = (/** @type {Child} */ name, /** @type {number} */ used, /** @type {number} */ size) =>
     h("div.share", {}, h("span", {}, name), usage(used, size));
   const fullest = now.pools.toSorted((a, b) => share(b.used_bytes, b.capacity_bytes) - share(a.used_bytes, a.capacity_bytes));
   return [
@@ -173,7 +186,7 @@ function capacity(now) {
 }
 
 /** @param {Answer<"rates/images">} answer */
-function busiest({ items }) {
+export function busiest({ items }) {
   if (items.length === 0) return empty("No image is being read or written");
   return table("Busiest images", items, ({ id }) => id, [
     { title: "Image", look: "name", cell: ({ image }) => imageLink(image) },
@@ -183,11 +196,19 @@ function busiest({ items }) {
   ]);
 }
 
+/** @param {Status} now */
+const identity = ({ cluster, name }) => [
+  "Cluster ",
+  name ? [h("b", {}, name), " "] : null,
+  h("code", {}, cluster),
+  rowAction("cluster/rename", "Rename", "the cluster", () => renameCluster(name ?? "")),
+];
+
 export function overview() {
   const [now, tasks, { spans, plots }] = [status(), live("tasks", { limit: 5 }), load()];
   const more = (/** @type {string} */ view, /** @type {string} */ text) => h("a", { href: href(view) }, text);
   return [
-    heading("Overview", null, spans),
+    heading("Overview", now.data && identity(now.data), spans),
     h(
       "section.card.health",
       { "aria-label": "Health", "data-key": "health" },

@@ -1,11 +1,14 @@
 // The pieces that views are made of.
 
+/** @import { Change } from "./api.js" */
 /** @import { Child, Children } from "./dom.js" */
 /** @import { Live } from "./live.js" */
+/** @import { Params } from "./route.js" */
 import { account } from "./api.js";
 import { find, h } from "./dom.js";
-import { bytes, duration, moment, NONE, percent, share } from "./format.js";
+import { bytes, count, duration, moment, NONE, percent, share } from "./format.js";
 import { live } from "./live.js";
+import { isOffered, isTenant, kindOf, shortName } from "./rights.js";
 import { href } from "./route.js";
 
 /** @typedef {"ok" | "warning" | "error" | "idle"} Tone */
@@ -34,6 +37,10 @@ const ICONS = {
   menu: "M4 6h16M4 12h16M4 18h16",
   search: "M10.5 4a6.5 6.5 0 1 0 0 13 6.5 6.5 0 0 0 0-13M15.5 15.5l5 5",
   copy: "M9 9h11v11H9zM5 15H4V4h11v1",
+  file: "M6 3h8l4 4v14H6zM14 3v4h4",
+  public: `${RING}c-5 5-5 13 0 18 5-5 5-13 0-18M3 12h18`,
+  stores: "M7 19a4.5 4.5 0 0 1-.6-9 6 6 0 0 1 11.6.5 4.3 4.3 0 0 1-.5 8.5z",
+  usage: `${RING}v9l6.4 6.4`,
   plus: "M12 5v14M5 12h14",
 };
 /** @typedef {keyof typeof ICONS} Icon */
@@ -79,17 +86,22 @@ export const empty = (title, hint) => h("div.empty", {}, h("strong", {}, title),
 /** @param {number | null | undefined} ms */
 export const ago = (ms) => (ms ? h("time", { title: moment(ms) }, `${duration(Date.now() - ms)} ago`) : NONE);
 
-/** @param {string} name */
-export const imageLink = (name) => h("a", { href: href("image", { name }) }, name);
+/** @param {string} view @param {Params} params @param {Child} text */
+export const link = (view, params, text) => h("a", { href: href(view, params) }, text);
 
-/** @param {[string, Child][]} pairs */
-export function facts(pairs) {
-  const shown = pairs.filter(([, value]) => value != null && value !== false);
-  return h(
-    "dl.facts",
-    {},
-    shown.map(([name, value]) => h("div", { "data-key": name }, h("dt", {}, name), h("dd", {}, value))),
-  );
+/** The view for each kind of image. */
+export const IMAGE_VIEWS = { "": "image", "fs/": "file-system", "s3/": "store" };
+
+/** @param {string} name */
+export const imageLink = (name, text = name) => link(IMAGE_VIEWS[kindOf(name)], { name: shortName(name) }, text);
+
+/** @typedef {[name: string, value: Child, button?: Child]} Fact */
+
+/** @param {Fact[]} all */
+export function facts(all) {
+  const row = (/** @type {Fact} */ [name, value, button]) =>
+    h("div", { "data-key": name }, h("dt", {}, name), h("dd", {}, h("div", {}, value), button));
+  return h("dl.facts", {}, all.filter(([, value]) => value != null && value !== false).map(row));
 }
 
 /** @param {number} value in per cent @param {string} label @param {Tone} tone */
@@ -100,18 +112,38 @@ export function meter(value, label, tone = "idle") {
 
 /** How bad it is to be this full, by the cluster's thresholds. @param {number} value @returns {Tone} */
 export function fullness(value) {
-  const limits = account.session?.role === "user" ? undefined : live("settings", undefined, 30_000).data;
+  const limits = isTenant() ? undefined : live("settings", undefined, 30_000).data;
   if (value >= (limits?.full_percent ?? 95)) return "error";
   return value >= (limits?.nearfull_percent ?? 85) ? "warning" : "idle";
 }
 
 /** @param {number | null | undefined} used @param {number | null | undefined} size */
 export function usage(used, size) {
-  if (used == null || !size) return bytes(used);
+  if (!size) return bytes(used);
+  if (used == null) return muted(`unknown, of ${bytes(size)}`);
   const value = share(used, size);
-  const figures = h("span", {}, h("span", {}, bytes(used), muted(` of ${bytes(size)}`)), " ", h("b", {}, percent(value)));
+  const figures = h(
+    "span",
+    {},
+    h("span", {}, bytes(used), muted(` of ${bytes(size)}`)),
+    " ",
+    h("b", {}, percent((100 * used) / size)),
+  );
   return h("div.usage", {}, figures, meter(value, "Used", fullness(value)));
 }
+
+/** @param {number} done @param {number} all @param {string} words */
+export function progress(done, all, words = "") {
+  const value = share(done, all);
+  return h("div.usage", {}, h("span", {}, muted(words), " ", h("b", {}, percent(value))), meter(value, "Progress"));
+}
+
+/** @param {number | null | undefined} used @param {number | null | undefined} quota */
+export const countOf = (used, quota) => [count(used), Boolean(quota) && muted(` of ${count(quota)}`)];
+
+/** Points at the command for a list that is shown only in part. @param {{items: unknown[], total: number}} page @param {string} line */
+export const truncated = ({ items, total }, line) =>
+  total > items.length && h("p.muted", {}, h("code", {}, line), ` lists all ${count(total)}.`);
 
 /** What a source has answered, or why it has not. Old figures are grey, and tell their age.
  * @template T @param {Live<T>} source @param {(data: T) => Child} show
@@ -143,17 +175,32 @@ export function heading(title, about, ...actions) {
   );
 }
 
+/** A view whose subject is being loaded, or does not exist. @param {string} title @param {Live<unknown>} source @param {Child} [hint] */
+export const absent = (title, source, words = "", hint = null) => [
+  heading(title, null),
+  h(
+    "section.card",
+    {},
+    loaded(source, () => empty(words, hint)),
+  ),
+];
+
 /**
- * A button that leads to a change.
- * @param {string} label @param {() => void} onclick
+ * A button that leads to a change, unless the key is not offered that operation.
+ * @param {Change} path @param {string} label @param {() => void} onclick
  * @param {{of?: string, look?: "primary" | "quiet"}} how `of` tells the buttons of a list apart, for screen readers
  */
-export function action(label, onclick, { of, look } = {}) {
+export function action(path, label, onclick, { of, look } = {}) {
+  if (!isOffered(path)) return null;
+
   const why = account.session?.why_not;
   const props = { type: "button", onclick, class: !(why && look === "primary") && look, title: why, "data-key": label };
   const sign = why ? icon("lock") : look === "primary" && icon("plus");
   return h("button", { ...props, "aria-label": of && `${label} ${of}` }, sign, label);
 }
+
+/** An action in a row. @param {Change} path @param {string} label @param {string} of @param {() => void} onclick */
+export const rowAction = (path, label, of, onclick) => action(path, label, onclick, { of, look: "quiet" });
 
 /** @param {Child} content */
 export function toast(content) {
@@ -163,12 +210,16 @@ export function toast(content) {
 }
 
 /** A line for a shell, to be copied. @param {string} line */
-export function command(line) {
+export function command(line, label = "Copy the command") {
   const onclick = async (/** @type {{currentTarget: HTMLElement}} */ { currentTarget: button }) => {
     if (button.previousSibling) getSelection()?.selectAllChildren(button.previousSibling);
     // Without TLS a browser may keep its clipboard closed: the line is selected then.
     await navigator.clipboard?.writeText(line).catch(() => {});
   };
-  const copy = h("button.quiet", { type: "button", onclick, "aria-label": "Copy the command", title: "Copy" }, icon("copy"));
+  const copy = h("button.quiet", { type: "button", onclick, "aria-label": label, title: "Copy" }, icon("copy"));
   return h("div.command", {}, h("code", {}, line), copy);
 }
+
+/** Text to be pasted, below its title. @param {string} title @param {string} text */
+export const snippet = (title, text) =>
+  h("figure.snippet", { "aria-label": title }, h("figcaption", {}, title), command(text, `Copy: ${title}`));

@@ -20,3 +20,6 @@ export function href(view, params = {}) {
 export function choose(params) {
   location.replace(href(route().view, { ...Object.fromEntries(route().params), ...params }));
 }
+
+/** @param {string} view @param {Params} [params] */
+export const go = (view, params) => location.assign(href(view, params));

@@ -14,11 +14,12 @@ import { choose, param, route } from "./route.js";
  * @typedef {object} Column
  * @property {string} title none for a column of buttons
  * @property {(row: T) => Child} cell
- * @property {string} [look] `number`, `wide`, `name`, and `minor` for what a screen of middle width does without
+ * @property {string} [look] `number`, `wide`, `name`, `roomy`, and `minor` for what a screen of middle width does without
+ * @property {boolean} [omit]
  * @property {keyof T & string} [sort] the field that the service sorts by
  */
 
-const PAGE_ROWS = 50;
+export const PAGE_ROWS = 50;
 const TYPING_MS = 150;
 let typing = 0;
 
@@ -31,8 +32,9 @@ function head({ title, look = "", sort }, order) {
   return h("th", { scope: "col", class: look, "aria-sort": way }, h("button", { type: "button", onclick }, title));
 }
 
-/** @template T @param {string} label @param {T[]} rows @param {(row: T) => string | number} key @param {Column<T>[]} columns */
-export function table(label, rows, key, columns, order = "") {
+/** @template T @param {string} label @param {T[]} rows @param {(row: T) => string | number} key @param {Column<T>[]} all */
+export function table(label, rows, key, all, order = "") {
+  const columns = all.filter(({ omit }) => !omit);
   const cells = (/** @type {T} */ row) =>
     columns.map(({ title, cell, look }) => h("td", { class: title ? look : "buttons", "data-title": title }, cell(row)));
   return h(
@@ -74,9 +76,11 @@ export function filter(label, name, options, value = param(name)) {
   return h("select", { "aria-label": label, value, oninput }, options.map(option));
 }
 
-/** @param {string[]} before the cursors that have led here @param {{items: unknown[], total: number, next?: string | null}} page */
-function pager(before, { items, total, next }) {
-  const first = before.length * PAGE_ROWS;
+/** The cursors that have led to this page of a list. */
+export const cursors = () => param("after").split("\n").filter(Boolean);
+
+/** @param {string[]} before @param {string | null | undefined} next @param {string} position */
+export function pager(before, next, position) {
   const turn = (/** @type {string} */ label, /** @type {string[] | false} */ to) => {
     const onclick = () => to && choose({ after: to.join("\n") });
     return h("button", { type: "button", "aria-disabled": !to, onclick }, label);
@@ -86,7 +90,7 @@ function pager(before, { items, total, next }) {
     h(
       "footer.pager",
       {},
-      h("span", {}, `${count(first + 1)}–${count(first + items.length)} of ${count(total)}`),
+      h("span", {}, position),
       turn("Previous", before.length > 0 && before.slice(0, -1)),
       turn("Next", next ? [...before, next] : false),
     )
@@ -106,7 +110,8 @@ function pager(before, { items, total, next }) {
  * @param {Child} [how.filters]
  */
 export function listing(path, { nouns, key, columns, hint, order = "name", query, filters }) {
-  const before = param("after").split("\n").filter(Boolean);
+  const before = cursors();
+  const first = before.length * PAGE_ROWS;
   const asked = { search: param("search"), sort: param("sort") || order, after: before.at(-1), limit: PAGE_ROWS };
   const source = /** @type {Live<{items: Item<P>[], total: number, next?: string | null}>} */ (
     live(path, /** @type {Query<P>} */ ({ ...query, ...asked }))
@@ -118,7 +123,7 @@ export function listing(path, { nouns, key, columns, hint, order = "name", query
     h("div.tools", {}, search(nouns), filters, h("span.total", {}, source.data && `${count(source.data.total)} in all`)),
     loaded(source, (page) => [
       page.items.length > 0 ? table(nouns, page.items, key, columns, asked.sort) : nothing,
-      pager(before, page),
+      pager(before, page.next, `${count(first + 1)}–${count(first + page.items.length)} of ${count(page.total)}`),
     ]),
   );
 }

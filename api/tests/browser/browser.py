@@ -8,14 +8,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from urllib.parse import urlencode
 
-from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
+from playwright.sync_api import Browser, FilePayload, Locator, Page, expect, sync_playwright
 
 from rig import PATIENCE_S
 
 expect.set_options(timeout=PATIENCE_S * 1000)
 
 WIDE, PHONE = (1360, 860), (380, 760)
-LISTS = ("overview", "hardware", "tasks", "images", "pools", "file-systems", "buckets", "trash", "keys", "log")
+TENANT_LISTS = ("overview", "pools", "images", "file-systems", "stores", "buckets", "trash")
+LISTS = (*TENANT_LISTS, "hardware", "tasks", "keys", "usage", "log")
 
 
 @contextmanager
@@ -66,9 +67,49 @@ def open_dialog(page: Page, label: str, **fields: str) -> Locator:
         control = dialog.locator(f"[name={field}]")
         match control.evaluate("(control) => control.type"):
             case "checkbox":
-                control.check()
+                control.set_checked(bool(value))
             case "select-one":
                 control.select_option(value)
             case _:
                 control.fill(value)
     return dialog
+
+
+def planned(dialog: Locator, words: str) -> Locator:
+    """Waits for a plan whose command begins with these words, and returns the button that agrees."""
+    expect(dialog.locator(".command")).to_contain_text(f"drystone {words}")
+    expect(dialog.locator(".plan .what")).not_to_be_empty()
+    return dialog.locator("[type=submit]")
+
+
+def confirm(dialog: Locator, words: str, destroys: str | None = None) -> None:
+    agree = planned(dialog, words)
+    if destroys:
+        for wrong in ("", destroys[:-1]):
+            dialog.get_by_label("To go on, type").fill(wrong)
+            dialog.get_by_label("To go on, type").press("Enter")
+            expect(agree).to_be_disabled()
+        dialog.get_by_label("To go on, type").fill(destroys)
+    agree.click()
+
+
+def act(page: Page, label: str, words: str, destroys: str | None = None, **fields: str) -> None:
+    """Makes a change, from its button to its end."""
+    dialog = open_dialog(page, label, **fields)
+    confirm(dialog, words, destroys)
+    expect(dialog.locator("[type=submit]")).to_be_hidden()
+
+
+def snippet(page: Page, title: str) -> str:
+    return page.get_by_role("figure", name=title, exact=True).locator("code").inner_text()
+
+
+def region(page: Page, name: str) -> Locator:
+    return page.get_by_role("region", name=name, exact=True)
+
+
+def upload(page: Page, files: dict[str, bytes], media_type: str = "text/html") -> None:
+    with page.expect_file_chooser() as chooser:
+        button(page, "Upload files").click()
+    payloads = [FilePayload(name=name, mimeType=media_type, buffer=data) for name, data in files.items()]
+    chooser.value.set_files(payloads)

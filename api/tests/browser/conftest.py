@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import Browser, Page
 
 from browser import chromium, log_in, new_page
-from rig import Cluster
+from rig import MARKUP, Cluster
 
 
 @pytest.fixture(scope="session")
@@ -20,6 +20,15 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster.call("image create busy --pool ssd --size 16M")
         cluster.load("busy", 20)
         yield cluster
+
+
+@pytest.fixture(scope="session")
+def store(cluster: Cluster) -> str:
+    """The name of a store that has the user ann. It sorts before those of other tests."""
+    name = f"main{MARKUP}"
+    cluster.call("s3 create -p ssd", name)
+    cluster.call("s3 key create ann --store", name)
+    return name
 
 
 @pytest.fixture(scope="session")
@@ -39,7 +48,9 @@ def tab(browser: Browser, request: pytest.FixtureRequest) -> Iterator[Page]:
     page.on("dialog", lambda alert: errors.append(f"a script has opened {alert.message}"))
     page.on("request", lambda sent: asked.add("/".join(sent.url.split("/")[:3])))
     yield page
+    injected = page.locator("img[src=x]").count()
     page.context.close()
+    assert injected == 0
     # No fault of the page: a busy service, an image that has just gone, and the plan for a form that is half filled.
     allowed = ["status of 429", "status of 503", "dry_run=true", "/api/v1/image?", "/api/v1/image/family?"]
     allowed += ["Failed to load resource"] if request.node.get_closest_marker("refused") else []

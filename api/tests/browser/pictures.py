@@ -10,7 +10,20 @@ from pathlib import Path
 
 from playwright.sync_api import Page, expect
 
-from browser import LISTS, PHONE, WIDE, chromium, log_in, new_page, open_dialog, resize, visit
+from browser import (
+    LISTS,
+    PHONE,
+    TENANT_LISTS,
+    WIDE,
+    button,
+    chromium,
+    log_in,
+    new_page,
+    open_dialog,
+    resize,
+    upload,
+    visit,
+)
 from rig import Cluster
 
 README = (1280, 770)
@@ -36,7 +49,32 @@ s3 create main -p cold
 s3 key create backup
 s3 bucket create nightly --owner backup --lock
 s3 bucket create photos --owner backup
+s3 bucket set photos --versioning enabled --quota 20M
+s3 allow photos/web/ --public
+fs quota set home --user 1000 --bytes 20M
+snap schedule fs/home --daily 7
+image set mail --iops 5000 --bandwidth 200M
+pool set cold --quota 1G
+cluster rename Frankfurt
 """
+TENANT = "--image=web-* --image=mail --image=fs/home --image=s3/main --also-read=debian-* --quota=400M --max-images=10"
+DETAILS = {
+    "image": {"name": "debian-13"},
+    "file-system": {"name": "home"},
+    "store": {"name": "main"},
+    "bucket": {"store": "main", "name": "photos"},
+}
+PARAMS = DETAILS | {"host": {"node": "4"}, "key": {"name": "acme"}}
+DIALOGS = [
+    ("image", "Roll back to debian-13@v2", {}),
+    ("image", "Edit schedule", {"daily": "7"}),
+    ("images", "Create image", {"name": "web-3"}),
+    ("file-system", "Add export", {"to": "10.0.1.0/24"}),
+    ("bucket", "Share harbour.jpg", {}),
+    ("keys", "Create key", {"name": "anna", "images": "anna-*", "quota": "10G"}),
+    ("key", "Edit rights", {"images": ""}),
+    ("key", "Quota of key acme", {"quota": "1G"}),
+]
 LOADS = {
     "postgres-1": (4000, "--bs=8k --iodepth=4"),
     "web-1": (600, "--bs=16k"),
@@ -76,31 +114,53 @@ def shoot(page: Page, folder: Path, name: str) -> None:
 
 def tour(page: Page, folder: Path, state: str, *views: str) -> None:
     for view in views:
-        params = {"host": {"node": "4"}, "image": {"name": "debian-13"}}
-        visit(page, view, **params.get(view, {}))
+        visit(page, view, **PARAMS.get(view, {}))
         shoot(page, folder, f"{state}-{view}")
 
 
-def every_view(page: Page, cluster: Cluster, folder: Path) -> None:
+def add_photos(page: Page) -> None:
+    for prefix in ("web/", "2031/", ""):
+        visit(page, "bucket", **DETAILS["bucket"], prefix=prefix)
+        upload(page, {"harbour.jpg": bytes(840_000), "team at the lake.jpg": bytes(310_000)}, "image/jpeg")
+        expect(button(page, f"Download {prefix}team at the lake.jpg")).to_be_visible()
+
+
+def dialogs(page: Page, folder: Path) -> None:
+    for view, label, fields in DIALOGS:
+        visit(page, view, **PARAMS.get(view, {}))
+        expect(open_dialog(page, label, **fields).locator(".command")).to_be_visible()
+        shoot(page, folder, "-".join(["dialog", *label.lower().split()[:2]]))
+        page.keyboard.press("Escape")
+
+
+def every_view(page: Page, tenant: Page, cluster: Cluster, folder: Path) -> None:
+    log_in(tenant, cluster.link(cluster.key("acme", *TENANT.split())))
     tour(page, folder, "empty", *LISTS)
+    tour(tenant, folder, "tenant-empty", *TENANT_LISTS)
+
     furnish(cluster)
-    tour(page, folder, "busy", *LISTS, "host", "image")
-    expect(open_dialog(page, "Roll back to debian-13@v2").locator(".command")).to_be_visible()
-    shoot(page, folder, "dialog-roll-back")
-    page.keyboard.press("Escape")
-    visit(page, "images")
-    expect(open_dialog(page, "Create image", name="web-3").locator(".command")).to_be_visible()
-    shoot(page, folder, "dialog-create")
-    page.keyboard.press("Escape")
+    add_photos(page)
+    tour(page, folder, "busy", *LISTS, *PARAMS)
+    tour(tenant, folder, "tenant-busy", *TENANT_LISTS, *DETAILS)
+    button(tenant, "Settings and access").click()
+    expect(button(tenant, "Grant access")).to_be_visible()
+    shoot(tenant, folder, "tenant-busy-bucket-settings")
+    dialogs(page, folder)
+
+    for line in ("key edit acme --quota 50M", "fs stop home", "s3 stop main"):
+        cluster.call(line)
     cluster.call("disk drain", cluster.call("disk ls")[0]["disk"])
     cluster.kill("host4")
     visit(page, "overview")
     expect(page.get_by_role("region", name="Health")).to_contain_text("start node 4")
-    tour(page, folder, "broken", "overview", "hardware", "host", "tasks", "pools")
+    tour(page, folder, "broken", *LISTS, *PARAMS)
+    tour(tenant, folder, "tenant-broken", "overview")
+
     visit(page, "overview")
     cluster.kill("host1", "host2", "host3")
     expect(page.get_by_role("alert")).to_contain_text("lost the cluster")
     shoot(page, folder, "lost-overview")
+    shoot(tenant, folder, "tenant-lost-overview")
     page.get_by_role("button", name="Log out").click()
     expect(page.get_by_role("heading", name="Log in")).to_be_visible()
     shoot(page, folder, "login")
@@ -116,7 +176,7 @@ def main(what: str, to: str) -> None:
         page = new_page(browser)
         if what == "all":
             log_in(page, cluster.link())
-            return every_view(page, cluster, Path(to))
+            return every_view(page, new_page(browser), cluster, Path(to))
         furnish(cluster)
         resize(page, README)
         log_in(page, cluster.link(cluster.key("ops", "--role=admin")))

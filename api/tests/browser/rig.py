@@ -13,10 +13,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, build_opener
 
 #: Only ends what hangs.
 PATIENCE_S = 120
 API_PORT = 7790
+#: A name that is dangerous in HTML, in a URL and in a shell. No name has a slash.
+MARKUP = "<img src=x onerror=alert(1)>\"'&amp;#?%`$(id)"
 SMALL = ("cores=1", "cpus=[]", "spin_us=0", "meta_bytes='16M'", "buffer_bytes='16M'")
 
 
@@ -46,6 +50,15 @@ def free_net() -> tuple[str, socket.socket]:
         net = f"127.73.{random.randrange(256)}"
         with suppress(OSError):
             return net, socket.create_server((f"{net}.254", API_PORT))
+
+
+def fetch(url: str) -> bytes | int:
+    """What somebody without a key gets: the contents, or the status of the refusal."""
+    try:
+        with build_opener(ProxyHandler({})).open(url, timeout=PATIENCE_S) as response:
+            return bytes(response.read())
+    except HTTPError as refusal:
+        return refusal.code
 
 
 class Cluster:
@@ -81,6 +94,7 @@ class Cluster:
             until(lambda: all(node["slices_open"] for node in self.call("status")["nodes"]))
         until(lambda: len(self.call("status")["voters"]) == min(3, len(self.hosts)))
         self.serve()
+        until(self.link)
 
     def home(self, host: int) -> Path:
         return self.folder / f"host{host}"
@@ -123,11 +137,13 @@ class Cluster:
     def start(self, host: int) -> None:
         self.spawn(f"host{host}", program(), "node", "--config=node.toml", host=host)
 
-    def serve(self) -> None:
-        address = f"{self.net}.1"
+    def serve(self, host: int = 1, name: str = "serve") -> None:
+        address = f"{self.net}.{host}"
         flags = [f"--api={address}:{API_PORT}", f"--s3={address}", f"--listen={address}:0", f"--nfs={address}:12049"]
-        self.spawn("serve", program(), "serve", *flags, "--portmap=none", "--s3-threads=1", "--host=host1")
-        until(self.link)
+        self.spawn(
+            name, program(), "serve", *flags, "--portmap=none", "--s3-threads=1", f"--host=host{host}", host=host
+        )
+        until(lambda: fetch(f"http://{address}:{API_PORT}/healthz"))
 
     def settle(self) -> None:
         until(lambda: self.call("status")["health"] == "ok")

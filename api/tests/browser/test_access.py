@@ -3,8 +3,9 @@
 import pytest
 from playwright.sync_api import expect
 
-from browser import button, log_in, open_dialog, visit
-from rig import Cluster
+from browser import act, button, log_in, open_dialog, upload, visit
+from proxy import PASSWORD, USER, balancer
+from rig import API_PORT, Cluster, until
 
 pytestmark = pytest.mark.refused
 
@@ -54,17 +55,6 @@ def test_a_monitor_sees_the_cluster_and_why_it_can_change_nothing(tab, cluster):
 
 
 @pytest.mark.nightly
-def test_a_user_sees_only_its_images_and_is_told_what_it_lacks(tab, cluster):
-    cluster.call("image create own1 --pool ssd --size 1M")
-    log_in(tab, cluster.link(cluster.key("tenant", "--image=own*")))
-    expect(tab.get_by_role("table").get_by_role("link")).to_have_text(["own1"])
-    expect(tab.get_by_role("link", name="Hardware")).to_have_count(0)
-    visit(tab, "pools")
-    expect(open_dialog(tab, "Create pool", name="mine")).to_contain_text("administrator")
-    expect(tab.locator(".loss")).to_be_empty()
-
-
-@pytest.mark.nightly
 def test_a_cluster_without_keys_shows_plans_and_changes_nothing(tab, tmp_path):
     with Cluster(tmp_path, hosts=1) as cluster:
         cluster.found("--open")
@@ -76,3 +66,37 @@ def test_a_cluster_without_keys_shows_plans_and_changes_nothing(tab, tmp_path):
         expect(button(dialog, "Create pool")).to_be_disabled()
         button(dialog, "Create pool").click(force=True)
         assert cluster.call("pool ls") == []
+
+
+@pytest.mark.nightly
+def test_it_works_behind_a_balancer_with_basic_authentication(browser, cluster, store):
+    cluster.call("s3 bucket create balanced --owner ann --store", store)
+    cluster.serve(2, "second")
+    try:
+        until(lambda: len(cluster.call("status")["files"]["services"]) == 2)
+        with (
+            balancer([f"{cluster.net}.{host}:{API_PORT}" for host in (1, 2)]) as proxy,
+            browser.new_context(http_credentials={"username": USER, "password": PASSWORD}) as context,
+        ):
+            page = context.new_page()
+            page.goto(f"{proxy.origin}/#/images")
+            page.get_by_label("Or give a key").fill(cluster.key("remote", "--role=admin").read_text())
+            page.keyboard.press("Enter")
+            act(page, "Create image", "image create", name="balanced", size="1M", pool="ssd")
+            act(page, "Take snapshot", "snap create", name="one")
+            expect(button(page, "Clone balanced@one")).to_be_visible()
+
+            visit(page, "bucket", store=store, name="balanced")
+            upload(page, {"a": b"data"})
+            with page.expect_download() as download:
+                button(page, "Download a").click()
+            assert download.value.path().read_bytes() == b"data"
+
+            proxy.password = "changed"
+            expect(page.get_by_role("alert")).to_contain_text("A proxy in front of the service")
+            proxy.password = PASSWORD
+            page.reload()
+            expect(button(page, "Download a")).to_be_visible()
+    finally:
+        cluster.processes["second"].terminate()
+        cluster.processes.pop("second").wait()

@@ -6,29 +6,10 @@ import shlex
 import pytest
 from playwright.sync_api import expect
 
-from browser import button, open_dialog, visit
-from rig import program, until
+from browser import act, button, open_dialog, planned, visit
+from rig import MARKUP, program, until
 
 MIB = 1 << 20
-
-
-def planned(dialog, words):
-    expect(dialog.locator(".plan .what")).not_to_be_empty()
-    expect(dialog.locator(".command")).to_contain_text(f"drystone {words}")
-    return dialog.locator("[type=submit]")
-
-
-def act(page, label, words, destroys=None, **fields):
-    dialog = open_dialog(page, label, **fields)
-    agree = planned(dialog, words)
-    if destroys:
-        for wrong in ("", destroys[:-1]):
-            dialog.get_by_label("To go on, type").fill(wrong)
-            dialog.get_by_label("To go on, type").press("Enter")
-            expect(agree).to_be_disabled()
-        dialog.get_by_label("To go on, type").fill(destroys)
-    agree.click()
-    expect(agree).to_be_hidden()
 
 
 def names(cluster, line):
@@ -56,6 +37,40 @@ def test_an_image_from_its_creation_to_the_trash_and_back(page, cluster):
     assert "twin" not in names(cluster, "image ls")
     act(page, "Restore twin", "trash restore")
     assert info("twin")["state"] == "ready"
+
+
+@pytest.mark.nightly
+def test_limits_a_schedule_and_a_restore_under_another_name(page, cluster):
+    name = f"limited{MARKUP}"
+    cluster.call("image create -p ssd -s 1M", name)
+    visit(page, "image", name=name)
+    about = page.get_by_role("region", name="Image")
+    act(page, "Edit limits", "image set", iops="500", bandwidth="20M")
+    expect(about).to_contain_text("500 IOPS, 20 MiB/s")
+    act(page, "Edit limits", "image set", iops="")
+    limits = cluster.call("image info", name)["limits"]
+    assert (limits["iops"], limits["bytes_per_second"]) == (0, 20 * MIB)
+
+    act(page, "Edit schedule", "snap schedule", daily="7", monthly="2", at="02:30", every="90m", keep="3")
+    expect(about).to_contain_text("keeps 3 at intervals of 90m, 7 daily, 2 monthly, from 02:30 UTC")
+    act(page, "Edit schedule", "snap schedule", daily="")
+    assert [rule["keep"] for rule in cluster.call("snap schedule", name)] == [3, 2]
+    act(page, "Edit schedule", "snap schedule", off="on")
+    assert cluster.call("snap schedule", name) == []
+
+    act(page, "Move to trash", "trash move")
+    cluster.call("image create -p ssd -s 2M", name)
+    act(page, f"Restore {name}", "trash restore", name=f"{name}2")
+    assert cluster.call("image info", f"{name}2")["disk_bytes"] == MIB
+
+
+@pytest.mark.nightly
+def test_every_view_names_the_cluster(page, cluster):
+    expect(page.locator(".cluster")).to_contain_text(cluster.call("status")["cluster"][:8])
+    act(page, "Rename the cluster", "cluster rename", name=MARKUP)
+    visit(page, "trash")
+    expect(page.locator(".cluster")).to_have_text(MARKUP)
+    expect(page).to_have_title(f"Trash · {MARKUP} · Drystone")
 
 
 @pytest.mark.nightly
@@ -98,11 +113,16 @@ def test_an_import_that_was_cut_off_is_removed(page, cluster):
     assert "half" not in names(cluster, "image ls")
 
 
-def test_a_pool_is_created(page, cluster):
+def test_a_pool_is_created_bounded_and_removed(page, cluster):
     visit(page, "pools")
-    act(page, "Create pool", "pool create cold", name="cold", scheme="2+1")
-    expect(page.get_by_role("row").filter(has_text="cold")).to_contain_text("erasure code 2+1")
-    cluster.call("pool rm cold")
+    act(page, "Create pool", "pool create 'cold<i>'", name="cold<i>", scheme="2+1")
+    row = page.get_by_role("row").filter(has_text="cold<i>")
+    expect(row).to_contain_text("erasure code 2+1")
+    act(page, "Quota of pool cold<i>", "pool set 'cold<i>'", quota="77M")
+    act(page, "Limits of pool cold<i>", "pool set 'cold<i>'", iops="300")
+    expect(row).to_contain_text("77 MiB300 IOPS")
+    act(page, "Remove pool cold<i>", "pool rm 'cold<i>'", destroys="cold<i>")
+    expect(row).to_have_count(0)
     cluster.settle()
 
 
@@ -118,7 +138,7 @@ def test_neither_a_second_click_nor_a_lost_answer_makes_a_change_twice(page, clu
     agree.evaluate("(button) => { button.click(); button.click(); }")
     expect(agree).to_be_hidden()
     agree = planned(open_dialog(page, "Resize", size="+2M"), "image resize")
-    page.route("**/image/resize?wait=0&*", lose_the_answer, times=1)
+    page.route("**/image/resize?wait=*", lose_the_answer, times=1)
     agree.click()
     expect(page.get_by_role("dialog")).to_contain_text("may have been made")
     until(lambda: cluster.call("image info once")["disk_bytes"] == 4 * MIB)

@@ -6,7 +6,8 @@ import time
 import pytest
 from playwright.sync_api import expect
 
-from browser import visit
+from browser import log_in, region, visit
+from rig import Cluster
 
 pytestmark = pytest.mark.refused
 
@@ -22,7 +23,7 @@ def seconds_until_a_kill_is_seen(page, cluster):
         expect(health).to_contain_text("2 of 3 hosts up")
         expect(health).to_contain_text("start node 3")
         visit(page, "hardware")
-        expect(page.get_by_role("link", name="host3: down")).to_be_visible()
+        expect(page.get_by_role("link", name="host3: down for")).to_be_visible()
     finally:
         cluster.start(3)
     expect(page.get_by_role("link", name="host3: up")).to_be_visible()
@@ -60,6 +61,7 @@ def test_a_lost_cluster_is_told_and_old_figures_are_grey(page, cluster):
     cluster.kill("host1", "host2", "host3")
     try:
         is_told(page, "The service has lost the cluster")
+        expect(region(page, "Why the cluster does not answer")).to_contain_text("host2")
     finally:
         for host in cluster.hosts:
             cluster.start(host)
@@ -81,3 +83,35 @@ def test_a_service_that_hangs_or_dies_is_told(page, cluster):
     finally:
         cluster.serve()
     expect(page.get_by_role("alert")).to_contain_text("Your session has ended")
+
+
+@pytest.mark.nightly
+def test_a_key_gets_the_findings_of_a_service_that_started_without_a_quorum(tab, tmp_path):
+    with Cluster(tmp_path) as cluster:
+        cluster.found()
+        key = cluster.key("ops", "--role=admin")
+        log_in(tab, cluster.link(key))
+        cluster.kill("serve", "host2", "host3")
+        cluster.serve()
+        tab.reload()
+        tab.get_by_label("Or give a key").fill(key.read_text())
+        tab.keyboard.press("Enter")
+        expect(tab.get_by_role("alert")).to_contain_text(f"{cluster.net}.2:7700")
+
+
+@pytest.mark.nightly
+def test_a_full_pool_is_not_shown_as_clean(tab, tmp_path):
+    with Cluster(tmp_path, hosts=1, disk_bytes=256 << 20) as cluster:
+        cluster.found()
+        cluster.call("pool create small --copies 1 --pgs 4")
+        cluster.call("image create hog --size 1G")
+        cluster.load("hog", 10_000, "--rw=write", "--bs=1M", "--size=1G")
+        log_in(tab, cluster.link())
+        visit(tab, "pools")
+        expect(tab.get_by_role("table").locator(".badge.error")).to_have_text("full")
+
+        visit(tab, "overview")
+        problems = cluster.call("status")["problems"]
+        assert problems
+        for problem in problems:
+            expect(region(tab, "Health")).to_contain_text(problem.replace("`", ""))

@@ -7,15 +7,14 @@ import pytest
 from playwright.sync_api import expect
 
 from browser import LISTS, PHONE, button, open_dialog, resize, visit
+from rig import MARKUP
 
-#: No name has a slash.
-MARKUP = "<img src=x onerror=alert(1)>\"'&amp;#?%`$(id)"
 SCRIPT = "<script>alert(2)</script>"
 LONG = "x" * 100
 
 
 @pytest.fixture(scope="module")
-def views(cluster):
+def views(cluster, store):
     """All of them, with something in each."""
     cluster.call("image create -p ssd -s 1M", MARKUP, "--label", f"note={SCRIPT}")
     cluster.call("snap create", f"{MARKUP}@<b>{LONG[:40]}")
@@ -23,14 +22,11 @@ def views(cluster):
     cluster.call("image create -p ssd -s 1M", "<i>binned")
     cluster.call("trash move", "<i>binned")
     cluster.key("reader", "--image", "<u>*", "--read-only")
-    for line in (
-        "fs create home -p ssd",
-        "s3 create main -p ssd",
-        "s3 key create ann",
-        "s3 bucket create photos --owner ann",
-    ):
-        cluster.call(line)
-    return [(view, {}) for view in LISTS] + [("host", {"node": 1}), *(("image", {"name": n}) for n in (MARKUP, LONG))]
+    cluster.call("fs create home -p ssd")
+    cluster.call("s3 bucket create photos --owner ann --store", store)
+    details = [("host", {"node": 1}), ("file-system", {"name": "home"}), ("store", {"name": store})]
+    details += [("bucket", {"store": store, "name": "photos"}), ("key", {"name": "reader"})]
+    return [(view, {}) for view in LISTS] + details + [("image", {"name": name}) for name in (MARKUP, LONG)]
 
 
 def test_the_overview_plots_the_load_and_names_its_image(page):
@@ -45,6 +41,7 @@ def test_the_overview_plots_the_load_and_names_its_image(page):
 def test_every_view_shows_its_things_as_text_and_fits_a_phone(page, views):
     shown = {"images": SCRIPT, "trash": "<i>binned", "keys": "<u>*", "log": "<img src=x", "image": MARKUP}
     shown |= {"file-systems": "home", "buckets": "photos", "hardware": "host3", "host": "ssd2", "pools": "3 copies"}
+    shown |= {"bucket": "No objects", "key": "<u>*"}
     resize(page, PHONE)
     for view, params in views:
         visit(page, view, **params)
