@@ -118,7 +118,7 @@ fn closed() -> TestCluster {
     cluster
 }
 
-/// For each route, a request that works for the right key after those before it. Those about nodes and disks name none that exists.
+/// For each route, a request that works for the right key after those before it. Those about nodes and disks name a missing one.
 const REQUESTS: &str = r#"
 pool/create {"name": "r", "copies": 1}
 pool/set {"pool": "p", "light_scrub": 24}
@@ -192,7 +192,7 @@ cluster/allow-keyless {}
 cluster/finish-secure {"force": true}
 cluster/encrypt {"encrypt": "on"}
 cluster/new-secret {"wait": 30}
-disk/add {"node": 9, "disk": "00000000000000000000000000000000", "path": "none"}
+disk/add {"node": 1, "disk": "00000000000000000000000000000000", "path": "/nonexistent/disk"}
 disk/retire {"disk": "none"}
 pg/scrub {"pgs": ["9.0"]}
 pg/repair {"pgs": ["9.0"]}
