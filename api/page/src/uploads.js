@@ -19,6 +19,8 @@ import { card, notice, progress, prose, toast } from "./parts.js";
 
 const QUEUE_MAX = 10_000;
 const FAILURES_SHOWN = 5;
+/** A file up to this size is sent without a dry run before it, which would take as long. */
+const UNCHECKED_BYTES_MAX = 65_536;
 
 /** @type {Upload[]} */
 let queue = [];
@@ -36,7 +38,7 @@ async function transfer(upload, signal) {
   const check = () => sendData("s3/object-put", { ...query, dry_run: true }, new Blob(), { signal });
 
   // A browser reports a refusal that comes while it sends as a lost connection. A dry run gives the reason.
-  await check();
+  if (file.size > UNCHECKED_BYTES_MAX) await check();
   try {
     await sendData("s3/object-put", query, file, { signal, onprogress });
   } catch (error) {

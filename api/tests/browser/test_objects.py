@@ -49,6 +49,7 @@ def test_an_object_is_uploaded_downloaded_shared_and_never_run(page, cluster, st
 
 
 @pytest.mark.nightly
+@pytest.mark.refused
 def test_replacing_asks_first_and_old_versions_come_back(page, cluster, store):
     def buttons(verb):
         return page.get_by_role("button", name=re.compile(f"^{verb} <i>, version"))
