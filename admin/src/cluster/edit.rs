@@ -164,7 +164,8 @@ impl Cluster {
 
         match self.request("change metadata", MetaRequest::Txn { compares: Vec::new(), writes })? {
             MetaReply::Range { revision, items, .. } if items.len() == 1 => {
-                Ok(Some(NodeReply { revision, result: decode(&items[0])? }))
+                let result: Result<T, AdminError> = decode(&items[0])?;
+                Ok(Some(NodeReply { revision, result: result.map_err(AdminError::decode_quota) }))
             }
             MetaReply::CompareFailed { .. } => Ok(None),
             _ => Err(malformed("change metadata", ASK_EDIT)),

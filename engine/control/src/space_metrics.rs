@@ -1,10 +1,11 @@
-//! The space of pools, for Prometheus.
+//! The space of pools and the quotas that are reached, for Prometheus.
 
 use crate::metrics::registered;
 use crate::mirror::Mirror;
 use crate::space::available;
 use crate::stats::Stats;
 use crate::view::{View, parse};
+use meta::usage::Resource;
 use placement::{NodeStats, key};
 use prometheus::{GaugeVec, Opts, Registry};
 use std::cell::RefCell;
@@ -32,6 +33,7 @@ fn digest(view: &View, report: &NodeStats) -> Digest {
 /// A node's part of the same figures, for Prometheus to add up; and the overcommitment, which takes the reports of all.
 pub(crate) struct SpaceMetrics {
     gauges: [GaugeVec; 4],
+    quotas_reached: GaugeVec,
     /// By the reports' keys, each with its place in the order in which they were made.
     digests: RefCell<BTreeMap<String, (u64, Digest)>>,
 }
@@ -55,7 +57,21 @@ impl SpaceMetrics {
                 "By how much the images' sizes exceed what fits. The same on all nodes.",
             )?,
         ];
-        Ok(Self { gauges, digests: RefCell::default() })
+
+        let opts = Opts::new("drystone_quotas_reached", "Keys and pools at a quota. The same on all nodes.");
+        let quotas_reached = registered(registry, GaugeVec::new(opts, &["kind", "resource"])?)?;
+        Ok(Self { gauges, quotas_reached, digests: RefCell::default() })
+    }
+
+    /// It names no key, as the endpoint may be open to tenants.
+    fn set_quotas(&self, view: &View, mirror: &Mirror) {
+        let report = mirror.accounts.report(view, None);
+        for (kind, rows) in [("key", &report.keys), ("pool", &report.pools)] {
+            for resource in Resource::ALL {
+                let count = rows.iter().filter(|row| row.reached.contains(&resource)).count();
+                self.quotas_reached.with_label_values(&[kind, resource.name()]).set(count as f64);
+            }
+        }
     }
 
     /// Renews the oldest digests; whether every report has one.
@@ -82,6 +98,8 @@ impl SpaceMetrics {
     }
 
     pub(crate) fn set(&self, view: &View, own: &Stats, mirror: &Mirror) {
+        self.set_quotas(view, mirror);
+
         self.gauges.iter().for_each(GaugeVec::reset);
         let knows_all = self.refresh(view, mirror);
         let provisioned = view.provisioned();

@@ -2,6 +2,7 @@
 
 use super::AuditEvent;
 use super::classifier::Classifier;
+use crate::key::CLUSTER_NAME;
 use crate::rates::CAPACITY_HISTORY;
 use crate::restored::LEFT_OUT;
 use crate::txn::Source;
@@ -46,7 +47,7 @@ impl AuditEvent {
 
 impl<'a, S: Source> Classifier<'a, S> {
     /// The rule for each prefix or single key. A change that includes others comes before them.
-    const RULES: [(&'static str, Rule<'a, S>); 19] = [
+    const RULES: [(&'static str, Rule<'a, S>); 20] = [
         (key::POOLS, Self::classify_pool),
         (key::NODES, Self::classify_node),
         (key::JOINED, Self::classify_join),
@@ -59,6 +60,7 @@ impl<'a, S: Source> Classifier<'a, S> {
         (key::PGS, Self::classify_pg),
         (key::SCRUBS, Self::classify_scrub),
         (key::SETTINGS, Self::classify_settings),
+        (CLUSTER_NAME, Self::classify_name),
         (RESTORED, Self::classify_confirmation),
         (access::KEYS, Self::classify_key),
         (QUOTAS, Self::classify_quota),
@@ -284,6 +286,15 @@ impl<'a, S: Source> Classifier<'a, S> {
         let old: Settings = self.old_value(name).unwrap_or_default();
         let new: Settings = self.new_value(name)?;
         Some(AuditEvent::new("changed", "settings", "").with_changes(&old, &new))
+    }
+
+    fn classify_name(&mut self, name: &str) -> Option<AuditEvent> {
+        if self.deletes(name) {
+            return Some(AuditEvent::new("removed", "cluster", "the cluster's name"));
+        }
+
+        let new: String = self.new_value(name)?;
+        Some(AuditEvent::new("renamed", "cluster", "the cluster").with("to", new))
     }
 
     fn classify_service_address(&mut self, name: &str) -> Option<AuditEvent> {

@@ -379,6 +379,9 @@ fn keys_and_tokens_leave_nothing_of_their_secrets() {
         vec![delete("/keys/a"), delete("/key-uses/a")],
     );
 
+    store.logs_raw("renamed cluster the cluster to=east", vec![put("/name", json!("east"))]);
+    store.logs_raw("removed cluster the cluster's name", vec![delete("/name")]);
+
     let secure =
         vec![put("/access", json!({"clients": "both"})), put("/secret-change", json!({"step": "asked"}))];
     store.logs_raw("asked_secret access, changed access clients=both encrypt=false", secure);

@@ -73,7 +73,9 @@ impl std::fmt::Display for JobBlocker {
                 listed(pgs, "placement group", "placement groups"),
                 plural(pgs.len(), "does", "do")
             ),
-            Self::Stall(Stall::Full) => write!(f, "its pool is full up to backfillfull"),
+            Self::Stall(Stall::Full) => {
+                write!(f, "its pool is full up to backfillfull, or a quota is reached")
+            }
             Self::Stall(Stall::Lost { offset, objects }) => write!(
                 f,
                 "it inherits lost blocks in {}, the first from byte {offset}; the rest is copied",

@@ -12,6 +12,9 @@ use wire::{NodeId, PgId, SECTOR_BYTES, Status};
 /// Most existing names that [`AdminError::NotFound`] suggests.
 pub(super) const KNOWN_LISTED_MAX: usize = 10;
 
+/// How the denial begins that stands for [`AdminError::OverQuota`] on the wire. Programs of all releases must agree on it.
+const OVER_QUOTA_PREFIX: &str = "exceed a quota: ";
+
 /// The kind of thing that an error is about, such as `pool` or `image`.
 type Noun = &'static str;
 
@@ -157,6 +160,26 @@ impl AdminError {
     /// An [`AdminError::NotFound`] that suggests no other names.
     pub fn not_found(kind: &'static str, name: impl ToString) -> Self {
         Self::NotFound { kind, name: name.to_string(), known: Vec::new() }
+    }
+
+    /// The form that a node sends. Commands of 0.7.0 cannot decode `OverQuota`, but can show a denial.
+    #[must_use]
+    pub fn encode_quota(self) -> Self {
+        match self {
+            Self::OverQuota(why) => Self::Denied(format!("{OVER_QUOTA_PREFIX}{why}")),
+            other => other,
+        }
+    }
+
+    /// The inverse of [`AdminError::encode_quota`].
+    #[must_use]
+    pub fn decode_quota(self) -> Self {
+        if let Self::Denied(text) = &self
+            && let Some(why) = text.strip_prefix(OVER_QUOTA_PREFIX)
+        {
+            return Self::OverQuota(why.to_owned());
+        }
+        self
     }
 }
 

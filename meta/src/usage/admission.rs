@@ -129,7 +129,15 @@ impl Accounts {
         }
 
         match self.exceeded_share(view, &Account::Key(key.to_owned()), purpose, demand.total, pending) {
-            Some(what) => Err(AdminError::OverQuota(format!("key {key} has used up its share of {what}"))),
+            Some((what, quota)) => {
+                let remedy = quota.map(|quota| {
+                    format!("; an administrator grants more with `drystone key edit {key} {}`", quota.flag())
+                });
+                Err(AdminError::OverQuota(format!(
+                    "key {key} has used up its share of {what}{}",
+                    remedy.unwrap_or_default()
+                )))
+            }
             None => Ok(()),
         }
     }
@@ -171,7 +179,7 @@ impl Accounts {
         })
     }
 
-    /// A quota of volumes or of metadata takes the place of the key's default share.
+    /// What the key would have too much of, and the quota that can take the place of that default share.
     fn exceeded_share(
         &self,
         view: &View,
@@ -179,7 +187,7 @@ impl Accounts {
         purpose: Purpose,
         added: Usage,
         pending: Usage,
-    ) -> Option<&'static str> {
+    ) -> Option<(&'static str, Option<Resource>)> {
         let quota = self.quota(key);
         let own = self.used(key).plus(pending).plus(added);
         let all = self.total.plus(pending).plus(added);
@@ -190,22 +198,25 @@ impl Accounts {
                 quota.metadata_bytes.is_some_and(|limit| own.metadata_bytes <= limit.saturating_add(grace));
             let held = if is_granted { 0 } else { own.metadata_bytes };
             if !share::admits(capacity, all.metadata_bytes.saturating_sub(grace), held) {
-                return Some("the cluster's metadata (--max-metadata)");
+                return Some(("the cluster's metadata", Some(Resource::MetadataBytes)));
             }
         }
 
         if quota.volumes.is_none() {
             let capacity = (LEADS_MAX * view.files.services.len().max(1)) as u64;
             if added.leaders > 0 && !share::admits(capacity, all.leaders, own.leaders) {
-                return Some("the file systems and stores that the services can lead (--max-volumes)");
+                return Some((
+                    "the file systems and stores that the services can lead",
+                    Some(Resource::Volumes),
+                ));
             }
             if added.volumes > 0 && own.volumes > DEFAULT_VOLUMES_MAX {
-                return Some("file systems and stores (--max-volumes)");
+                return Some(("file systems and stores", Some(Resource::Volumes)));
             }
         }
 
         let sends_too_much = added.sending_bytes > 0 && own.sending_bytes > SENDING_BYTES_MAX;
-        sends_too_much.then_some("the runs of `image send` at one time")
+        sends_too_much.then_some(("the runs of `image send` at one time", None))
     }
 }
 

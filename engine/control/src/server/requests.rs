@@ -386,7 +386,7 @@ impl Server {
                 let admitted = answer.planned.map_or(Ok(()), |(purpose, writes)| {
                     self.admit_writes(scene, call.conn, call.ticket, purpose, &writes)
                 });
-                match admitted {
+                match admitted.map_err(AdminError::encode_quota) {
                     Ok(()) => next,
                     refusal => {
                         Next::Answer(one_item(ASK_EDIT, self::json(&refusal), scene.mirror.revision()))

@@ -183,6 +183,8 @@ fn counts_bind_tenants_and_their_schedules() {
 
     tenants.ok("bob", "image create bob-1 --size 1M");
     tenants.refuses("bob", "image create bob-2 --size 1M", "pool p has reached its quota of images");
+    let reached = r#"drystone_quotas_reached{kind="key",resource="images"} 1"#;
+    wait_until("the metric", || tenants.cluster.metrics(0).contains(reached));
     tenants.ok("root", "image create spare --size 1M");
 
     for name in ["anna", "bob"] {
