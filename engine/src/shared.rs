@@ -126,7 +126,7 @@ impl Shared {
             conns: Table::default(),
             sessions: Sessions::default(),
             read_quota: ReadQuota::default(),
-            fairness: Fairness::new(),
+            fairness: Fairness::new(CLIENT_OPS_MAX),
             peers: Vec::new(),
             peer_index: BTreeMap::new(),
             ops: Slab::with_capacity(CLIENT_OPS_MAX + PURGE_PARALLEL),

@@ -9,7 +9,6 @@
 
 mod window;
 
-use crate::config::CLIENT_OPS_MAX;
 use crate::hash::Table;
 use crate::op::{Charge, Op, OpKind};
 use crate::slab::{Key, Slab};
@@ -28,8 +27,8 @@ const SAMPLE_DEPTH_MAX: u32 = 4;
 const HARD_DISK_FACTOR: u32 = 16;
 /// A flow is dissolved when nothing of it has ended for this long, in milliseconds: a PG that hangs must not hold up the others.
 const STALL_MS: u64 = 100;
-/// With this many operations in flight, a core keeps the rest of its table for flows that have none.
-const CROWDED_OPS: usize = CLIENT_OPS_MAX / 8 * 7;
+/// A core keeps this part of its table of operations for flows that have none in flight.
+const RESERVED_OPS_PART: usize = 8;
 /// Frames that one core may hold: sixteen clients with all they can send. Further ones are refused.
 const HELD_MAX: usize = 16_384;
 /// Flows of one core. Only those of the last tick are kept, and further ones are not throttled.
@@ -62,6 +61,8 @@ struct Flow {
 
 /// The flows of one core.
 pub(crate) struct Fairness {
+    /// With this many operations in flight, only the reserved ones are left.
+    crowded_ops: usize,
     last_image: ImageId,
     /// Until when a request for another image than `last_image` would meet that one.
     last_until: Mono,
@@ -81,8 +82,9 @@ pub(crate) struct Fairness {
 }
 
 impl Fairness {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(ops_max: usize) -> Self {
         Self {
+            crowded_ops: ops_max - ops_max / RESERVED_OPS_PART,
             last_image: ImageId(0),
             last_until: Mono(0),
             contended_until: Mono(0),
@@ -127,7 +129,7 @@ impl Fairness {
             // Reads have no baseline: holes and a drive's cache answer at once.
             _ => DEFAULT_BYTES,
         };
-        flow.in_flight == 0 || core_ops < CROWDED_OPS && flow.in_flight < window()
+        flow.in_flight == 0 || core_ops < self.crowded_ops && flow.in_flight < window()
     }
 
     /// Whether a request has to wait, on a core with this many operations in flight.
