@@ -16,24 +16,14 @@ const EX_FAIL: u8 = 32;
 
 /// This ends before the 90 s that systemd gives a mount.
 const DEFAULT_WAIT_S: u32 = 60;
-const OPTIONS: &str =
-    "ro, rw, noexec, exec, allow_other, cluster=HOST:PORT, key_file=FILE, transport=NAME and wait=SECONDS";
+const OPTIONS: &str = "writeback, nocache, ro, rw, noexec, exec, allow_other, cluster=HOST:PORT, key_file=FILE, transport=NAME and wait=SECONDS";
 /// Options for mount(8) and systemd, beside those that begin with `x-`.
 const USERSPACE: &[&str] = &[
     "defaults", "_netdev", "auto", "noauto", "nofail", "user", "nouser", "users", "owner", "group", "comment",
 ];
 /// Options that ask for no more than every mount does.
-const IMPLIED: &[&str] = &[
-    "nosuid",
-    "nodev",
-    "noatime",
-    "nodiratime",
-    "relatime",
-    "sync",
-    "dirsync",
-    "async",
-    "default_permissions",
-];
+const IMPLIED: &[&str] =
+    &["nosuid", "nodev", "noatime", "nodiratime", "relatime", "async", "default_permissions"];
 
 /// Mount a Drystone file system. This is run by `mount -t drystone`.
 #[derive(Parser)]
@@ -129,6 +119,7 @@ impl HelperArgs {
         let mut switches = BTreeMap::from([("--verbose", self.verbose)]);
         let mut values = BTreeMap::from([("--wait", DEFAULT_WAIT_S.to_string())]);
         let mut addresses = Vec::new();
+        let mut is_sync = false;
 
         for option in self.options.iter().filter(|option| !option.is_empty()) {
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
@@ -147,6 +138,10 @@ impl HelperArgs {
                 ("noexec" | "exec", "") => {
                     switches.insert("--no-exec", name == "noexec");
                 }
+                ("writeback" | "nocache", "") => {
+                    values.insert("--options", name.to_owned());
+                }
+                ("sync" | "dirsync", "") => is_sync = true,
                 ("allow_other", "") => {
                     switches.insert("--allow-other", true);
                 }
@@ -176,6 +171,10 @@ impl HelperArgs {
             }
         }
 
+        // mount(8) may reorder these, so neither can be taken for the later one.
+        if is_sync && values.get("--options").is_some_and(|option| option == "writeback") {
+            return Err("bad option 'writeback': it contradicts sync and dirsync".into());
+        }
         if !addresses.is_empty() {
             values.insert("--cluster", addresses.join(","));
         }

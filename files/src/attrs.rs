@@ -4,8 +4,8 @@ use crate::Bug;
 use crate::inode::{InodeRow, MAY_READ, MAY_WRITE, S_IALLUGO, S_ISGID, is_in_group, is_root};
 use crate::state::{Outcome, Progress, STEP_ROWS, State};
 use files_protocol::{
-    AclKind, AttrChanges, Body, Credentials, Error, FILE_BYTES_MAX, FileKind, NAME_BYTES_MAX, Reply, SetTime,
-    Time, XATTR_BYTES_MAX, XattrMode,
+    AclKind, AttrChanges, Body, Credentials, Error, FILE_BYTES_MAX, FileKind, Inode, NAME_BYTES_MAX, Reply,
+    SetTime, Time, XATTR_BYTES_MAX, XattrMode,
 };
 use volume::{Database, params, require};
 
@@ -175,6 +175,12 @@ impl State {
 
         file.require_access(&self.db, caller, MAY_READ)?;
         Ok(Body::Bytes(self.xattr(file, name)?.ok_or(Error::NoAttribute)?))
+    }
+
+    /// This is false if a lost page leaves it open.
+    pub(crate) fn lacks_xattrs(&self, inode: Inode) -> volume::Result<bool> {
+        let sql = "SELECT 1 FROM xattrs WHERE inode = ? LIMIT 1";
+        Ok(self.db.attempt(|| self.db.query_u64(sql, [inode.0]))? == Some(None))
     }
 
     pub(crate) fn list_xattrs(&self, file: &InodeRow) -> Outcome<Body> {

@@ -1,6 +1,6 @@
 //! Clients, their leases, and the files that they have open.
 //!
-//! A lease lives in the leader's memory, and a new leader gives each its whole time. So there is no grace period.
+//! A lease lives in the leader's memory, and a new leader gives each its whole time. So locks need not be reclaimed.
 
 use crate::inode::InodeRow;
 use crate::state::{Outcome, STEP_ROWS, State};
@@ -16,7 +16,7 @@ const OPENS_MAX: u64 = 1 << 20;
 /// A close may destroy its file, which touches many rows.
 pub(crate) const CLOSES_PER_STEP: u64 = STEP_ROWS / 10;
 
-/// The lease of a client that has joined. `opens` and `locks` equal the numbers of its rows in those tables.
+/// The lease of a client that has joined. `opens` and `locks` count its rows in those tables, and its deferred opens.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientLease {
     /// The id of the client's row. A client gets another when it has lost what it held.
@@ -24,7 +24,7 @@ pub(crate) struct ClientLease {
     /// A client that joins with another verifier has restarted.
     verifier: i64,
     /// The gateway through which the client has joined last. Requests that another still brings are older.
-    gateway: i64,
+    pub gateway: i64,
     expires: Mono,
     opens: u64,
     pub locks: u64,
@@ -128,6 +128,7 @@ impl State {
         let locks = self.db.execute("DELETE FROM locks WHERE client = ?", [lease.id])?;
         self.holds(locks as u64 == lease.locks || self.are_counts_partial);
 
+        self.deferred_opens.remove_client(lease.id);
         self.db.execute("INSERT INTO leaving VALUES (?)", [lease.id])?;
         self.has_background_work = true;
 
@@ -185,11 +186,12 @@ impl State {
 
         let lease = self.lease(caller.client)?;
         require(lease.opens < OPENS_MAX, Error::TooMany)?;
-        let added = self.db.execute("INSERT OR IGNORE INTO opens VALUES (?, ?)", [file.id.0, lease.id])?;
-        self.lease_mut(caller.client)?.opens += added as u64;
+        let added = self.defer_open(file.id, lease.id)?;
+        self.lease_mut(caller.client)?.opens += u64::from(added);
 
         // The next leader would hide a revived file, and refuse the gateway's repetition of this open.
         if file.links == 0 {
+            self.store_opens_of(file.id)?;
             self.must_commit = true;
         }
         Ok(())
@@ -206,6 +208,9 @@ impl State {
 
     /// Returns whether the client had the file open.
     pub(crate) fn remove_open(&mut self, inode: Inode, client: u64) -> Result<bool> {
+        if self.deferred_opens.remove(inode, client) {
+            return Ok(true);
+        }
         if self.db.execute("DELETE FROM opens WHERE inode = ? AND client = ?", [inode.0, client])? == 0 {
             return Ok(false);
         }

@@ -5,7 +5,7 @@
 
 use crate::extents::{self, BLOCK, Extent, block_bytes, blocks};
 use crate::inode::{InodeRow, is_root};
-use crate::state::{Outcome, Progress, STEP_ROWS, State, clamp_to_sql};
+use crate::state::{Outcome, Progress, ReplayedChange, STEP_ROWS, State, clamp_to_sql};
 use files_protocol::{
     Body, Credentials, Error, FILE_BYTES_MAX, IO_BYTES_MAX, IdempotencyKey, Inode, MappedExtent, Reply,
 };
@@ -15,13 +15,23 @@ use volume::{Fault, Io, Range, ReplyTo, Result, Steps, require};
 const PREALLOCATION_BYTES_MAX: u64 = 64 << 20;
 /// A write that begins this near to the end counts as growth, because clients send theirs out of order.
 const NEAR_END_BYTES: u64 = 16 << 20;
+/// A write that is no append allocates the holes of this aligned part of its file, so that a file that is filled in any order ends up
+/// contiguous. Unwritten addresses take no space, but have to be discarded with the file.
+const EXTENT_HINT_BYTES: u64 = 512 << 10;
 /// The bounds of the writes in flight. The database's own I/O is never behind more.
 const IN_FLIGHT_WRITES_MAX: usize = 256;
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
 
+#[derive(Clone, Copy, Default)]
+pub(crate) struct WriteOrigin {
+    pub gateway: u64,
+    pub replayed: Option<ReplayedChange>,
+}
+
 #[derive(Clone)]
 pub(crate) struct InFlightWrite {
     pub reply_to: ReplyTo,
+    pub origin: WriteOrigin,
     pub key: Option<IdempotencyKey>,
     /// The file as it was when the write began.
     pub file: InodeRow,
@@ -227,7 +237,7 @@ impl State {
 
         let mut new = old.clone();
         for gap in gaps {
-            new.push(self.allocate_extent(&file, gap, file_end)?);
+            new.push(self.allocate_extent(&file, &old, gap, file_end)?);
         }
         let new = extents::joined(new);
         self.replace_extents(file.id, &old, &new)?;
@@ -235,8 +245,9 @@ impl State {
 
         let pieces = split_write(&new, &range, bytes);
         let write = InFlightWrite {
-            // The leader fills this in when it queues the write.
+            // The leader fills these two in when it queues the write.
             reply_to: ReplyTo::default(),
+            origin: WriteOrigin::default(),
             key: caller.idempotency_key,
             file,
             range,
@@ -263,23 +274,34 @@ impl State {
         writes.map(|write| write.range.end).fold(file.size, u64::max)
     }
 
-    /// Returns an unwritten extent for a gap. At the end of the file it reaches further, so that the next writes continue it.
-    fn allocate_extent(&mut self, file: &InodeRow, gap: Range, file_end: u64) -> Result<Extent> {
+    /// Returns an unwritten extent for a gap. It reaches further, so that later writes continue it.
+    fn allocate_extent(
+        &mut self,
+        file: &InodeRow,
+        neighbours: &[Extent],
+        gap: Range,
+        file_end: u64,
+    ) -> Result<Extent> {
         let sql = "SELECT min(offset) FROM extents WHERE inode = ? AND offset > ?";
         let next_extent = self.db.query_u64(sql, [file.id.0, gap.start])?.unwrap_or(FILE_BYTES_MAX);
 
         let is_growing = gap.end >= file_end && gap.start <= file_end + NEAR_END_BYTES;
         let preallocation = if is_growing { file.used.min(PREALLOCATION_BYTES_MAX) } else { 0 };
-        let wanted_end = gap.end.max(gap.start + preallocation);
+        let hinted_end = gap.end.next_multiple_of(EXTENT_HINT_BYTES);
+        let hinted_end = if gap.start > file_end { hinted_end } else { hinted_end.min(file_end) };
+        let wanted_end = gap.end.max(gap.start + preallocation).max(hinted_end);
         let end = wanted_end.next_multiple_of(BLOCK).min(next_extent);
 
-        let allocation = self.space.allocate(&self.db, block_bytes(gap.start..end))?;
+        let previous_ends = neighbours.iter().map(Extent::allocated_end).filter(|end| *end <= gap.start);
+        let start = previous_ends.fold(gap.start - gap.start % EXTENT_HINT_BYTES, u64::max);
+
+        let allocation = self.space.allocate(&self.db, block_bytes(start..end))?;
         self.has_uncommitted_reservation |= allocation.is_newly_reserved;
         Ok(Extent {
-            offset: gap.start,
+            offset: start,
             len: 0,
-            allocated: end - gap.start,
-            address: allocation.address + gap.start % BLOCK,
+            allocated: end - start,
+            address: allocation.address + start % BLOCK,
         })
     }
 

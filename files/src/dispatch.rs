@@ -1,5 +1,6 @@
 //! From an operation to the function that does it.
 
+use crate::Bug;
 use crate::inode::{MAY_WRITE, is_root};
 use crate::state::{Outcome, Progress, State};
 use files_protocol::{Body, Call, Error, Handle, MappedExtent, Op, XattrMode};
@@ -9,7 +10,11 @@ impl State {
     /// Executes a call within a step, so that it leaves nothing behind if it is refused.
     pub(crate) fn execute(&mut self, call: &Call, gateway: u64) -> Outcome<Progress> {
         // These are refused before they change anything, and decide themselves whether they need a commit.
-        if !call.op.is_write() || matches!(call.op, Op::Open { .. } | Op::Lock { .. } | Op::Write { .. }) {
+        let skips_commit = call.op == Op::Sync && self.has_bug(Bug::SyncWithoutCommit);
+        if skips_commit
+            || !call.op.is_write()
+            || matches!(call.op, Op::Open { .. } | Op::Lock { .. } | Op::Write { .. })
+        {
             return self.dispatch(call, gateway);
         }
 
@@ -108,6 +113,7 @@ impl State {
             Op::AddShare(share) => self.add_share(caller, &file, *share)?,
             Op::DowngradeShare(kept) => self.downgrade_share(caller, &file, *kept)?,
             Op::TestShare(share) => self.test_share(caller, &file, *share)?,
+            Op::TestDelegation => self.test_delegation(caller, &file)?,
             Op::ListShares { after } => self.list_shares(caller, *after)?,
 
             Op::Join { .. } if self.is_snapshot() => Body::Joined { kept: true },
@@ -130,10 +136,23 @@ impl State {
                 Body::None
             }
 
+            // Like any change, this ends with a commit.
+            Op::Sync => Body::None,
+
             // Whatever these do has been done on the way here.
-            Op::GetAttr | Op::Renew | Op::Close | Op::Revive | Op::Recall(_) | Op::Mount | Op::Cancel(_) => {
-                Body::None
-            }
+            Op::AwaitLock(_) => Body::None,
+            Op::GetAttr
+            | Op::Renew
+            | Op::Close
+            | Op::Revive
+            | Op::Recall(_)
+            | Op::Mount
+            | Op::Cancel(_)
+            | Op::Subscribe(_)
+            | Op::Delegate { .. }
+            | Op::AwaitRecalls
+            | Op::Return(_)
+            | Op::Replay { .. } => Body::None,
         };
         Ok(Progress::Done(self.reply(&file, body)))
     }

@@ -287,6 +287,7 @@ impl State {
         if self.is_cached(file.id) {
             self.cached_inode.set(Some(*file));
         }
+        self.note_changed(file);
 
         let sql = "INSERT INTO inodes VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15, ?16, NULL)
             ON CONFLICT DO UPDATE SET mode = ?4, links = ?5, uid = ?6, gid = ?7, size = ?8, used = ?9, atime = ?10, mtime = ?11,

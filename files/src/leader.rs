@@ -1,7 +1,7 @@
 //! A file system's part in the turns of [`volume::Leader`]: the order of requests, their repetitions, and when to commit.
 //!
-//! What a crash may lose does not wait for a commit: the times of a file that is being overwritten, who has a file open, and the
-//! progress of work in the background. The transaction then stays open for a moment.
+//! What a crash may lose does not wait for a commit: the times of a file that is being overwritten, who has a file open, the
+//! progress of work in the background, and `volatile` changes. The transaction then stays open for a moment.
 //!
 //! The invariants, besides the driver's:
 //!
@@ -9,10 +9,20 @@
 //! - A change that is refused, or meets a lost page, leaves nothing behind.
 //! - The changes of one file's data start in the order of their arrival, and its writes finish in the order of their start.
 //! - A write counts in the extents and in the size only when its data is durable.
+//! - No file changes, or is read, against another gateway's lease: see `coherence` and `holders`.
 
+mod coherence;
+mod holders;
+mod order;
+mod volatile;
+
+use self::holders::Grace;
+use self::order::Waiting;
 use crate::acl::use_plain_modes;
 use crate::data::{InFlightWrite, error_of};
-use crate::inode::NO_TREE;
+use crate::delegations::{DelegationWaits, Delegations, conflicts_with_delegations};
+use crate::inode::{NO_TREE, is_root};
+use crate::leases::Leases;
 use crate::recall::Recalls;
 use crate::replay::{self, StoredReply};
 use crate::state::{FileSystemConfig, NEXT_INODE, Outcome, Progress, State};
@@ -51,6 +61,11 @@ pub struct Request {
 pub struct FileSystemVolume {
     state: State,
     recalls: Recalls,
+    leases: Leases,
+    delegation_waits: DelegationWaits,
+    grace: Option<Grace>,
+    /// The open transaction has changes that have been answered.
+    has_volatile_changes: bool,
     /// The requests that have to be tried again, followed by the new ones.
     queue: VecDeque<Request>,
     /// There is work that needs no completion, so the next turn is due at once.
@@ -60,6 +75,8 @@ pub struct FileSystemVolume {
     last_write_tag: u64,
     /// The stored bound of `State::next_inode`, at which the next leader goes on.
     inodes_reserved_below: u64,
+    /// That bound as of the last commit.
+    inodes_durable_below: u64,
     lazy_commit_at: Option<Mono>,
 }
 
@@ -77,8 +94,13 @@ impl VolumeKind for FileSystemVolume {
 
         Ok(Self {
             inodes_reserved_below: state.next_inode,
+            inodes_durable_below: state.next_inode,
             state,
             recalls: Recalls::default(),
+            leases: Leases::new(config.holder_leases_max),
+            delegation_waits: DelegationWaits::default(),
+            grace: None,
+            has_volatile_changes: false,
             queue: VecDeque::new(),
             is_runnable: false,
             unsent: Vec::new(),
@@ -94,7 +116,10 @@ impl VolumeKind for FileSystemVolume {
 
         let claim = state.step(|state| {
             let has_new_identity = claim_volume(&state.db, &state.identity)?;
-            if has_new_identity { state.evict_all() } else { Ok(()) }
+            if has_new_identity {
+                state.evict_all()?;
+            }
+            Ok(has_new_identity)
         })?;
 
         // The schema creates the root without times.
@@ -103,6 +128,7 @@ impl VolumeKind for FileSystemVolume {
         state.step(|state| state.db.execute(sql, [now.0]))?;
 
         state.step(|state| state.recover_hot_files(now))?;
+        self.load_holders(claim == Some(true))?;
         Ok(has_leases && claim.is_some())
     }
 
@@ -142,6 +168,7 @@ impl VolumeKind for FileSystemVolume {
 
     fn forget(&mut self, connection: u64) {
         self.queue.retain(|request| request.reply_to.connection != connection);
+        self.leases.disconnect(connection);
     }
 
     fn backlog(&self) -> usize {
@@ -152,7 +179,16 @@ impl VolumeKind for FileSystemVolume {
         if self.is_runnable || self.state.has_background_work {
             return Mono(0);
         }
-        self.lazy_commit_at.map_or(tick_at, |commit_at| commit_at.min(tick_at))
+
+        let grace_end = self.grace.as_ref().and_then(|grace| grace.end);
+        let deadlines = [
+            self.lazy_commit_at,
+            self.leases.due(),
+            grace_end,
+            self.state.deferred_opens.due,
+            self.state.lock_queue.due(),
+        ];
+        deadlines.into_iter().flatten().fold(tick_at, Mono::min)
     }
 
     fn begin_turn(&mut self, now: Now, tick_at: Mono) {
@@ -164,6 +200,8 @@ impl VolumeKind for FileSystemVolume {
             self.state.extend_leases(now.mono.since(tick_at));
         }
         self.state.now = now;
+        self.state.changed.get_mut().clear();
+        self.leases.begin_turn(now.mono, self.state.bug);
     }
 
     fn apply(&mut self, outbox: &mut Outbox<Answer>) -> Result {
@@ -176,17 +214,24 @@ impl VolumeKind for FileSystemVolume {
         self.finish_writes(outbox)?;
 
         self.reserve_inode_numbers()?;
-        self.serve_queue(outbox)
+        self.serve_queue(outbox)?;
+        self.maintain_holders(outbox)
     }
 
     fn tick(&mut self, replies: &Replies) -> Result {
         self.state.evict_expired()?;
         self.state.step(State::unmark_idle_hot_files)?;
         self.recalls.tick(replies);
+        self.delegation_waits.tick(self.state.now.mono);
         Ok(())
     }
 
     fn do_background_work(&mut self) -> Result {
+        self.state.store_due_opens()?;
+        for request in self.state.wake_lock_waiters()? {
+            self.enqueue(request);
+        }
+
         let state = &mut self.state;
         if state.db.is_read_only() {
             state.has_background_work = false;
@@ -247,6 +292,8 @@ impl VolumeKind for FileSystemVolume {
     fn after_commit(&mut self) {
         self.state.must_commit = false;
         self.state.has_uncommitted_reservation = false;
+        self.has_volatile_changes = false;
+        self.inodes_durable_below = self.inodes_reserved_below;
         self.lazy_commit_at = None;
     }
 }
@@ -270,6 +317,11 @@ impl FileSystemVolume {
     /// The number of clients that have a lease.
     pub fn client_count(&self) -> u64 {
         self.state.leases.len() as u64
+    }
+
+    /// The number of cache leases.
+    pub fn lease_count(&self) -> u64 {
+        self.leases.count() as u64
     }
 
     pub fn lock_count(&self) -> u64 {
@@ -312,14 +364,44 @@ impl FileSystemVolume {
     }
 
     fn finish_write(&mut self, write: &InFlightWrite, replies: &mut Replies) -> Result<Answer> {
-        let mut answer = OpError::into_answer(self.state.finish_write(write))?;
+        let origin = write.origin;
+        self.state.must_commit |= origin.replayed.is_some();
+        let may_be_volatile = !self.state.must_commit && write.key.is_some();
+
+        self.state.changed.get_mut().clear();
+        self.state.replayed = origin.replayed;
+        let outcome = self.state.finish_write(write);
+        self.state.replayed = None;
+
+        let mut answer = OpError::into_answer(outcome)?;
         if let Ok(reply) = &mut answer {
             self.record(replies, write.key, reply)?;
-            if !write.is_kernel_checked {
+            if write.is_kernel_checked {
+                self.complete_for_cache(origin.gateway, reply, may_be_volatile, replies)?;
+            } else {
                 use_plain_modes(reply);
             }
         }
         Ok(answer)
+    }
+
+    /// Adds to the reply of the request that has just been executed what a gateway needs if it caches.
+    fn complete_for_cache(
+        &mut self,
+        gateway: u64,
+        reply: &mut Reply,
+        may_be_volatile: bool,
+        replies: &Replies,
+    ) -> Result {
+        if !self.leases.is_cache(gateway) {
+            return Ok(());
+        }
+
+        if reply.before.is_some() {
+            let receipt = if may_be_volatile { self.make_volatile(gateway, reply, replies) } else { None };
+            self.describe_change(gateway, reply, receipt);
+        }
+        self.attach_grants(gateway, reply)
     }
 
     /// Ends the step of a request that has succeeded. With a key, the reply is stored for repetitions of the change.
@@ -349,60 +431,84 @@ impl FileSystemVolume {
 
     fn serve_queue(&mut self, outbox: &mut Outbox<Answer>) -> Result {
         let mut deferred = VecDeque::new();
-        let mut blocked_files = BTreeSet::new();
         let mut served = 0;
         self.is_runnable = false;
 
+        let mut waiting = Waiting::default();
+        for write in self.state.writes.values().filter(|write| write.origin.replayed.is_some()) {
+            waiting.add_replay(write.origin.gateway);
+        }
+
         while let Some(mut request) = self.queue.pop_front() {
-            let key = self.idempotency_key(&request, &outbox.replies);
-            request.call.credentials.idempotency_key = key;
-            let inode = request.call.handle.inode;
-            let reply_to = request.reply_to;
-
+            request.call.credentials.idempotency_key = self.idempotency_key(&request, &outbox.replies);
             let is_turn_full = served == TURN_REQUESTS_MAX;
-            if is_turn_full || (keeps_order(&request.call.op) && blocked_files.contains(&inode)) {
-                self.is_runnable |= is_turn_full;
+            self.is_runnable |= is_turn_full;
+
+            if !is_turn_full && !waiting.holds_up(&request) && self.serve(&request, &mut waiting, outbox)? {
+                served += 1;
+            } else {
+                waiting.add(&request);
                 deferred.push_back(request);
-                continue;
             }
-
-            let progress = self.step(|volume| {
-                let progress = OpError::into_answer(volume.attempt(&request, outbox))?;
-                if let Ok(Progress::Done(reply)) = &progress {
-                    volume.record(&mut outbox.replies, key, reply)?;
-                }
-                Ok(progress)
-            })?;
-
-            match progress.unwrap_or(Err(Error::Io)) {
-                Ok(progress @ (Progress::Blocked | Progress::Partial)) => {
-                    self.is_runnable |= matches!(progress, Progress::Partial);
-                    blocked_files.insert(inode);
-                    deferred.push_back(request);
-                    continue;
-                }
-                Ok(Progress::Writing { write, pieces }) => {
-                    self.queue_write(InFlightWrite { reply_to, ..write }, pieces)
-                }
-                Ok(Progress::Done(mut reply) | Progress::Replayed(mut reply)) => {
-                    let is_volatile = outbox.write_fault.is_some()
-                        && request.call.op.changes_client_state()
-                        && !must_be_durable(&request.call.op);
-                    if is_volatile && reply.body == Body::None {
-                        reply.body = Body::Applied(false);
-                    }
-                    if !request.call.credentials.is_kernel_checked {
-                        use_plain_modes(&mut reply);
-                    }
-                    outbox.push(reply_to, Ok(reply));
-                }
-                Err(error) => outbox.push(reply_to, Err(error)),
-            }
-            served += 1;
         }
 
         self.queue = deferred;
         Ok(())
+    }
+
+    /// Returns false if the request has to be tried again.
+    fn serve(
+        &mut self,
+        request: &Request,
+        waiting: &mut Waiting,
+        outbox: &mut Outbox<Answer>,
+    ) -> Result<bool> {
+        let Request { reply_to, gateway, ref call } = *request;
+        let key = call.credentials.idempotency_key;
+        let may_be_volatile = !self.state.must_commit && key.is_some() && call.op.may_be_volatile();
+
+        let progress = self.step(|volume| {
+            let progress = OpError::into_answer(volume.attempt(request, waiting, outbox))?;
+            if let Ok(Progress::Done(reply)) = &progress {
+                volume.record(&mut outbox.replies, key, reply)?;
+            }
+            Ok(progress)
+        })?;
+
+        match progress.unwrap_or(Err(Error::Io)) {
+            Ok(progress @ (Progress::Blocked | Progress::Partial)) => {
+                self.is_runnable |= matches!(progress, Progress::Partial);
+                waiting.add_file(call.handle.inode);
+                return Ok(false);
+            }
+            Ok(Progress::AwaitsLeases) => return Ok(false),
+            Ok(Progress::Parked) => {}
+            Ok(Progress::Writing { mut write, pieces }) => {
+                if write.origin.replayed.is_some() {
+                    waiting.add_replay(gateway);
+                }
+                write.origin.gateway = gateway;
+                self.queue_write(InFlightWrite { reply_to, ..write }, pieces);
+            }
+            Ok(Progress::Done(mut reply)) if call.credentials.is_kernel_checked && call.op.uses_leases() => {
+                self.complete_for_cache(gateway, &mut reply, may_be_volatile, &outbox.replies)?;
+                outbox.push(reply_to, Ok(reply));
+            }
+            Ok(Progress::Done(mut reply) | Progress::Replayed(mut reply)) => {
+                let is_unstored = outbox.write_fault.is_some()
+                    && call.op.changes_client_state()
+                    && !must_be_durable(&call.op);
+                if is_unstored && reply.body == Body::None {
+                    reply.body = Body::Applied(false);
+                }
+                if !call.credentials.is_kernel_checked {
+                    use_plain_modes(&mut reply);
+                }
+                outbox.push(reply_to, Ok(reply));
+            }
+            Err(error) => outbox.push(reply_to, Err(error)),
+        }
+        Ok(true)
     }
 
     /// The key under which a request's reply is looked up and stored, if it needs one.
@@ -414,6 +520,16 @@ impl FileSystemVolume {
         Some(self.recalls.resolve(replies, key, request.gateway))
     }
 
+    fn delegations(&mut self) -> Delegations<'_> {
+        let is_in_grace = self.grace.is_some();
+        Delegations {
+            state: &mut self.state,
+            leases: &mut self.leases,
+            waits: &mut self.delegation_waits,
+            is_in_grace,
+        }
+    }
+
     fn queue_write(&mut self, write: InFlightWrite, pieces: Vec<Io>) {
         self.last_write_tag += 1;
         let tag = self.last_write_tag;
@@ -422,7 +538,12 @@ impl FileSystemVolume {
     }
 
     /// Takes a request as far as it can go in this turn.
-    fn attempt(&mut self, request: &Request, outbox: &mut Outbox<Answer>) -> Outcome<Progress> {
+    fn attempt(
+        &mut self,
+        request: &Request,
+        waiting: &Waiting,
+        outbox: &mut Outbox<Answer>,
+    ) -> Outcome<Progress> {
         let knows_all_replies = outbox.knows_all_replies();
         let replies = &mut outbox.replies;
         let call = &request.call;
@@ -442,6 +563,8 @@ impl FileSystemVolume {
                 return Ok(Progress::Blocked);
             }
             if let Some(stored) = replies.get(&key.0) {
+                // The first answer may have had a receipt, which this one lacks.
+                state.must_commit |= self.has_volatile_changes;
                 return state.replay(call, StoredReply(stored)).map(Progress::Replayed);
             }
             require(knows_all_replies, Error::Io)?;
@@ -456,12 +579,40 @@ impl FileSystemVolume {
                 require(knows_all_replies || replies.get(&key.0).is_some(), Error::Io)?;
                 state.cancel(replies, call.handle, key)
             }
+            Op::AwaitLock(ref lock) => state.await_lock(request, lock),
             Op::Recall(key) => self.recall(replies, call.handle, key, gateway),
             Op::Mount => {
                 self.recalls.note_mount(gateway);
                 state.execute(call, gateway)
             }
-            _ => state.execute(call, gateway),
+            Op::Evict(client) if is_root(&call.credentials) => {
+                // A mount that answers from its cache would not notice that its locks are gone.
+                if let Ok(lease) = state.lease(Some(client)) {
+                    self.leases.suspend(lease.gateway.cast_unsigned());
+                }
+                state.execute(call, gateway)
+            }
+
+            Op::Subscribe(mode) => self.subscribe(request, mode, waiting.has_change_of(gateway), outbox),
+            Op::AwaitRecalls => {
+                self.leases.renew(gateway, request.reply_to, state.attr(&state.resolve(call.handle)?))?;
+                Ok(Progress::Parked)
+            }
+            Op::Return(ref inodes) => {
+                self.leases.take_back(gateway, inodes);
+                self.after_leases_ended();
+                self.state.execute(call, gateway)
+            }
+            Op::Replay { ref receipt, ref op } => self.replay_change(call, gateway, receipt, op, replies),
+
+            Op::Delegate { ctime } => self.delegations().delegate(call, gateway, ctime),
+            _ if conflicts_with_delegations(&call.op) => {
+                self.delegations().execute_conflicting(call, gateway)
+            }
+
+            _ if !call.op.uses_leases() => state.execute(call, gateway),
+            _ if self.grace.is_some() => Ok(Progress::AwaitsLeases),
+            _ => self.execute_among_leases(call, gateway),
         }
     }
 
@@ -490,9 +641,4 @@ fn must_be_durable(op: &Op) -> bool {
         Op::AddShare(share) => share.deny != 0,
         _ => op.is_write(),
     }
-}
-
-/// Whether an operation concerns a file's data, and so must not overtake a request for that file which waits.
-fn keeps_order(op: &Op) -> bool {
-    matches!(op, Op::Write { .. } | Op::Adopt { .. } | Op::SetAttr { .. } | Op::Punch { .. } | Op::Recall(_))
 }

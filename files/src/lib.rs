@@ -3,6 +3,8 @@
 //! Start reading at `leader`, which orders the requests of a turn. `dispatch` hands each to `names`, `attrs`, `acl`, `data`, `reserved`,
 //! `clients`, `locks`, `shares` or `quota`. `replay` answers changes that come again, and `recall` finds those that come under
 //! another key. `retention` keeps removed files for a moment, and `hot` spares overwrites their commit.
+//! `lock_queue` orders those who wait for locks, and `opens` spares short opens their rows.
+//! `leases` says what gateways may cache, and `delegations` what NFS clients may.
 //! `extents` is the arithmetic of file data. `check` reads a snapshot.
 
 mod acl;
@@ -10,16 +12,20 @@ mod attrs;
 mod check;
 mod clients;
 mod data;
+mod delegations;
 mod dispatch;
 mod extents;
 mod extract;
 mod hot;
 mod inode;
 mod leader;
+mod leases;
 mod locate;
+mod lock_queue;
 mod locks;
 mod lost;
 mod names;
+mod opens;
 mod planted;
 mod quota;
 mod recall;
@@ -77,6 +83,11 @@ const CONTENTS: volume::Contents = volume::Contents {
     }, volume::Migration {
         // This only permits ACLs. The first one makes the format required.
         sql: "",
+        is_compatible: true,
+    }, volume::Migration {
+        // The gateways that may have cache leases, and the entries of a file other than the one that its inode names.
+        sql: "CREATE TABLE holders (gateway INTEGER PRIMARY KEY);
+        CREATE TABLE links (inode INT, dir INT, cookie INT, PRIMARY KEY (inode, dir, cookie)) WITHOUT ROWID;",
         is_compatible: true,
     }],
     vital_tables: &[("inodes", volume::VitalPages::FirstRow), ("accounts", volume::VitalPages::All), ("clients", volume::VitalPages::All)],

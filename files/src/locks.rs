@@ -91,16 +91,29 @@ fn split_and_merge(touched: &[HeldLock], new: &Lock) -> Vec<Lock> {
     locks
 }
 
+pub(crate) fn validate(lock: &Lock) -> Outcome {
+    require(lock.first <= lock.last && lock.owner.len() <= OWNER_BYTES_MAX, Error::Invalid)
+}
+
 impl State {
     /// Returns the first lock of another owner that conflicts with this one.
     pub(crate) fn test_lock(&self, caller: &Credentials, file: &InodeRow, lock: &Lock) -> Outcome<Body> {
-        require(lock.first <= lock.last && lock.owner.len() <= OWNER_BYTES_MAX, Error::Invalid)?;
+        validate(lock)?;
         if lock.kind == LockKind::None || self.is_snapshot() {
             return Ok(Body::None);
         }
 
+        Ok(self.find_conflict(caller.client, file.id, lock)?.map_or(Body::None, Body::Conflict))
+    }
+
+    pub(crate) fn find_conflict(
+        &self,
+        client: Option<ClientId>,
+        inode: Inode,
+        lock: &Lock,
+    ) -> Result<Option<HeldLock>> {
         // A test needs no lease.
-        let client = self.lease(caller.client).map_or(NO_CLIENT, |lease| lease.id);
+        let client = self.lease(client).map_or(NO_CLIENT, |lease| lease.id);
         let is_write = lock.kind == LockKind::Write;
         let first = encode_offset(lock.first);
         let last = encode_offset(lock.last);
@@ -109,12 +122,7 @@ impl State {
             "WHERE l.inode = ? AND l.first <= ? AND l.last >= ? AND (l.writes OR ?) AND NOT (l.client = ? AND l.owner = ?)
              ORDER BY l.first LIMIT 1"
         );
-        let conflict = self.db.query_row(
-            sql,
-            params![file.id.0, last, first, is_write, client, lock.owner],
-            read_lock,
-        )?;
-        Ok(conflict.map_or(Body::None, Body::Conflict))
+        self.db.query_row(sql, params![inode.0, last, first, is_write, client, lock.owner], read_lock)
     }
 
     /// The locks of the same owner that overlap or adjoin this one, in order.
@@ -147,7 +155,17 @@ impl State {
 
     /// Takes, changes or ends a lock, or returns the conflict.
     pub(crate) fn lock(&mut self, caller: &Credentials, file: &InodeRow, lock: &Lock) -> Outcome<Body> {
-        let conflict = self.test_lock(caller, file, lock)?;
+        let mut conflict = self.test_lock(caller, file, lock)?;
+        if let Some(client) = caller.client {
+            if conflict == Body::None && lock.kind != LockKind::None {
+                conflict =
+                    self.find_earlier_waiter(file.id, client, lock)?.map_or(Body::None, Body::Conflict);
+            }
+            match conflict {
+                Body::None => self.lock_queue.withdraw(file.id, client, lock),
+                _ => self.lock_queue.note_conflict(file.id, client, lock, self.now.mono),
+            }
+        }
         if self.is_snapshot() || conflict != Body::None {
             return Ok(conflict);
         }

@@ -4,7 +4,7 @@
 //! and written zeroes would pass for lost. Such a write is *relocated*: it goes to new addresses, which replace the old ones once
 //! it is durable. Meanwhile its file takes no other write.
 
-use crate::data::InFlightWrite;
+use crate::data::{InFlightWrite, WriteOrigin};
 use crate::extents::{self, BLOCK, Extent, block_bytes, blocks};
 use crate::inode::{InodeRow, is_root};
 use crate::state::{Outcome, Progress, State};
@@ -86,6 +86,7 @@ impl State {
 
         let write = InFlightWrite {
             reply_to: ReplyTo::default(),
+            origin: WriteOrigin::default(),
             key: caller.idempotency_key,
             file,
             range,

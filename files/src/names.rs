@@ -151,6 +151,10 @@ impl State {
         replaced: Option<i64>,
     ) -> Result {
         self.holds(dir.is_dir() && file.links > 0);
+        if file.links > 1 && !file.is_dir() {
+            self.remember_link(file)?;
+        }
+
         let cookie = replaced.unwrap_or(dir.extra);
         self.db
             .execute("INSERT INTO entries VALUES (?, ?, ?, ?)", params![dir.id.0, name, cookie, file.id.0])?;
@@ -171,7 +175,12 @@ impl State {
         }
 
         let sql = "DELETE FROM entries WHERE dir = ? AND name = ? RETURNING cookie";
-        Ok(self.db.query_all(sql, params![dir.id.0, name], |row| row.get(0))?.pop().or_bug())
+        let cookie: Option<i64> =
+            self.db.query_all(sql, params![dir.id.0, name], |row| row.get(0))?.pop().or_bug();
+        if let Some(cookie) = cookie {
+            self.forget_link(file, dir.id, cookie as u64)?;
+        }
+        Ok(cookie)
     }
 
     pub(crate) fn create(
@@ -252,6 +261,11 @@ impl State {
             extra: 0,
         };
 
+        if let Some(created) = self.replayed.and_then(|replayed| replayed.created) {
+            file.id = created.inode;
+            file.generation = created.generation.max(1);
+        }
+
         match (create.kind, create.existing) {
             (FileKind::Directory, _) => {
                 file.size = DIRECTORY_BYTES;
@@ -326,8 +340,8 @@ impl State {
 
         let before = dir.stamp();
         let now = self.next_timestamp();
-        self.add_entry(&mut dir, name, &mut file, None)?;
         file.links += 1;
+        self.add_entry(&mut dir, name, &mut file, None)?;
         file.update_ctime(now);
         dir.update_mtime(now);
 
@@ -348,10 +362,13 @@ impl State {
         file.links = if file.is_dir() { 0 } else { file.links.saturating_sub(1) };
         file.update_ctime(now);
 
-        if !file.is_dir() {
+        if file.is_dir() {
+            self.note_changed(&file);
+        } else {
             self.store(&file)?;
         }
         if file.links == 0 {
+            self.store_opens_of(file.id)?;
             self.retain(&file)?;
         }
         self.destroy_if_unused(&file)

@@ -20,9 +20,38 @@ pub enum Bug {
     TruncateBesideWrites,
     /// A new leader leaves the times of overwritten files as it finds them.
     ForgetHotFiles,
+    /// A request does not wait for the leases that it has recalled.
+    AnswerBeforeReturn,
+    /// A silent holder is ignored while it still trusts its cache.
+    ExpireHolderEarly,
+    /// A holder that returns no lease is renewed for ever.
+    RenewPastRecall,
+    /// A new leader does not wait for the last one's holders.
+    ForgetHolders,
+    /// Leases are granted beyond their bound.
+    UnboundedLeases,
+    /// Other gateways see volatile changes before their commit.
+    ShareVolatileChanges,
+    /// `Op::Sync` does nothing.
+    SyncWithoutCommit,
+    /// A replay gets a new time and inode number.
+    ReplayAsNew,
 }
 
 impl Bug {
+    /// The bugs that only holders of leases can notice.
+    pub const OF_LEASES: [Self; 8] = [
+        Self::AnswerBeforeReturn,
+        Self::ExpireHolderEarly,
+        Self::RenewPastRecall,
+        Self::ForgetHolders,
+        Self::UnboundedLeases,
+        Self::ShareVolatileChanges,
+        Self::SyncWithoutCommit,
+        Self::ReplayAsNew,
+    ];
+
+    /// All others.
     pub const ALL: [Self; 8] = [
         Self::ReplyBeforeCommit,
         Self::CommitBeforeData,

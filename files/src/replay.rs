@@ -33,7 +33,9 @@ pub(crate) fn is_idempotent(op: &Op) -> bool {
     match op {
         Op::Open { .. }
         | Op::Lock { .. }
+        | Op::AwaitLock(_)
         | Op::Reserve
+        | Op::Sync
         | Op::Abandon { .. }
         | Op::SetQuota { .. }
         | Op::Cancel(_) => true,
@@ -50,7 +52,10 @@ impl State {
             self.abandon(Some(owner), address, len.into())?;
         }
 
-        let mut reply = self.reply(&self.resolve(call.handle)?, Body::None);
+        // A later change of the same mount may have removed the file of a volatile one.
+        let handle =
+            if matches!(call.op, Op::Replay { .. }) { Handle::root(call.handle.image) } else { call.handle };
+        let mut reply = self.reply(&self.resolve(handle)?, Body::None);
         match &call.op {
             Op::Create(create) => {
                 let child = self.find(stored.inode())?.ok_or(Error::Stale)?;

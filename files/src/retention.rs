@@ -118,7 +118,8 @@ impl State {
 
     /// The newest client that has a file open. That is `RETAINER` only if there is no other.
     pub(crate) fn last_opener(&self, inode: Inode) -> Result<Option<u64>> {
-        self.db.query_u64("SELECT max(client) FROM opens WHERE inode = ?", [inode.0])
+        let stored = self.db.query_u64("SELECT max(client) FROM opens WHERE inode = ?", [inode.0])?;
+        Ok(stored.max(self.deferred_opens.clients_of(inode).max()))
     }
 
     /// Retains a file that has lost its last name.

@@ -11,7 +11,7 @@ impl State {
     }
 
     /// The number of the client that asks about share reservations.
-    fn share_holder(&self, caller: &Credentials) -> Outcome<u64> {
+    pub(crate) fn share_holder(&self, caller: &Credentials) -> Outcome<u64> {
         require(self.has_second_format() && !self.is_snapshot(), Error::Unsupported)?;
         Ok(self.lease(caller.client)?.id)
     }
@@ -32,6 +32,7 @@ impl State {
             return Ok(Body::ShareConflict);
         }
         self.add_open(caller, file)?;
+        self.store_opens_of(file.id)?;
 
         let client = self.share_holder(caller)?;
         let sql = "INSERT INTO shares VALUES (?1, ?2, ?3, ?4)

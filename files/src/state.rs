@@ -4,11 +4,13 @@ use crate::Bug;
 use crate::clients::ClientLease;
 use crate::data::InFlightWrite;
 use crate::inode::InodeRow;
+use crate::lock_queue::LockQueue;
+use crate::opens::DeferredOpens;
 use crate::retention::Retention;
-use files_protocol::{ClientId, Error, IdempotencyKey, Inode, Reply, Time};
+use files_protocol::{ClientId, Error, Handle, IdempotencyKey, Inode, Receipt, Reply, Time};
 use placement::losses::Ledger;
 use reactor::Mono;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use volume::lost::Losses;
 use volume::{Database, Io, Limits, Now, OpError, Result, Settlement, Space, Steps, UndoMap, VolumeIdentity};
@@ -27,6 +29,8 @@ const CLOCK_SETBACK_NS_MAX: i64 = 1_000_000_000;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FileSystemConfig {
     pub limits: Limits,
+    /// The simulator lowers the bound on cache leases, so that it is reached.
+    pub holder_leases_max: Option<usize>,
     /// Only the simulator plants a bug.
     pub bug: Option<Bug>,
 }
@@ -47,6 +51,10 @@ pub(crate) enum Progress {
     Replayed(Reply),
     /// The operation waits for writes in flight.
     Blocked,
+    /// The operation waits for cache leases to end.
+    AwaitsLeases,
+    /// The table of leases or the queue of a lock has taken the request over.
+    Parked,
     /// The operation has done a part, and goes on in the next turn.
     Partial,
     /// The operation's data is to be written, each piece at its address.
@@ -54,6 +62,19 @@ pub(crate) enum Progress {
         write: InFlightWrite,
         pieces: Vec<Io>,
     },
+}
+
+/// What a change takes over from the first time that it was made.
+#[derive(Clone, Copy)]
+pub(crate) struct ReplayedChange {
+    time: Time,
+    pub created: Option<Handle>,
+}
+
+impl From<&Receipt> for ReplayedChange {
+    fn from(receipt: &Receipt) -> Self {
+        Self { time: receipt.time, created: receipt.created }
+    }
 }
 
 pub(crate) struct State {
@@ -66,7 +87,11 @@ pub(crate) struct State {
     pub limits: Limits,
     pub bug: Option<Bug>,
     pub now: Now,
-    last_timestamp: Time,
+    pub last_timestamp: Time,
+    /// This is set while a change is replayed.
+    pub replayed: Option<ReplayedChange>,
+    /// The rows of `inodes` that the current request has changed, in the order of their numbers.
+    pub changed: RefCell<Vec<InodeRow>>,
     pub next_inode: u64,
     /// The row of `inodes` that was found last, as it is stored now. Most requests begin at the same file as the one before.
     pub cached_inode: Cell<Option<InodeRow>>,
@@ -74,6 +99,8 @@ pub(crate) struct State {
     /// A lost page has kept the takeover from counting all open files and locks.
     pub are_counts_partial: bool,
     pub retention: Retention,
+    pub deferred_opens: DeferredOpens,
+    pub lock_queue: LockQueue,
     /// The writes in flight by their tags, and so in the order of their start.
     pub writes: BTreeMap<u64, InFlightWrite>,
     /// The rows of the table `hot`, each with the time of the file's last write.
@@ -101,6 +128,7 @@ impl Steps for State {
         self.leases.settle(settlement);
         self.retention.settle(settlement);
         self.hot.settle(settlement);
+        self.deferred_opens.settle(settlement);
         if settlement == Settlement::Undo {
             self.cached_inode.set(None);
         }
@@ -125,11 +153,15 @@ impl State {
             bug: config.bug,
             now,
             last_timestamp: Time::default(),
+            replayed: None,
+            changed: RefCell::default(),
             next_inode,
             cached_inode: Cell::new(None),
             leases: UndoMap::default(),
             are_counts_partial: false,
             retention: Retention::default(),
+            deferred_opens: DeferredOpens::default(),
+            lock_queue: LockQueue::default(),
             writes: BTreeMap::new(),
             hot: UndoMap::default(),
             must_commit: false,
@@ -148,6 +180,10 @@ impl State {
     /// The time of a change. It differs from the last one, however coarse the clock. The clock counts milliseconds, and the
     /// microseconds are the hold's: so a leader whose clock is behind repeats no time that the last one gave and never committed.
     pub(crate) fn next_timestamp(&mut self) -> Time {
+        if let Some(replayed) = self.replayed {
+            return replayed.time;
+        }
+
         let hold_ns = (self.identity.hold.0 % US_PER_MS) as i64 * NS_PER_US;
         let wall_ns = self.now.wall.0.saturating_sub(hold_ns);
         let last_ns = self.last_timestamp.0;
@@ -161,6 +197,17 @@ impl State {
     #[track_caller]
     pub(crate) fn holds(&self, is_true: bool) {
         reactor::invariant::holds(is_true || self.bug.is_some());
+    }
+
+    pub(crate) fn note_changed(&self, file: &InodeRow) {
+        let mut changed = self.changed.borrow_mut();
+        changed.retain(|other| other.id != file.id);
+        let place = changed.partition_point(|other| other.id < file.id);
+        changed.insert(place, *file);
+    }
+
+    pub(crate) fn changed_inodes(&self) -> Vec<Inode> {
+        self.changed.borrow().iter().map(|file| file.id).collect()
     }
 
     pub(crate) fn is_being_written(&self, inode: Inode) -> bool {

@@ -26,6 +26,7 @@ pub(crate) struct LeaderStats {
     pub backlog: u64,
     pub clients: u64,
     pub locks: u64,
+    pub leases: u64,
     pub has_damaged_names: bool,
     /// These are all zero for a file system.
     pub store: StoreStats,
@@ -86,7 +87,7 @@ impl Lead for files::Leader {
     }
 
     fn config(config: StoreConfig) -> FileSystemConfig {
-        FileSystemConfig { limits: config.limits, bug: None }
+        FileSystemConfig { limits: config.limits, ..FileSystemConfig::default() }
     }
 
     fn request(origin: CallOrigin, mut call: CallOf<Self>) -> files::Request {
@@ -107,6 +108,7 @@ impl Lead for files::Leader {
             files: space.files,
             clients: file_system.client_count(),
             locks: file_system.lock_count(),
+            leases: file_system.lease_count(),
             ..LeaderStats::default()
         })
     }

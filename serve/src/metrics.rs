@@ -15,7 +15,7 @@ struct Series<T> {
     value: fn(&T) -> u64,
 }
 
-const FILE_SYSTEM_SERIES: [Series<LeaderStats>; 8] = [
+const FILE_SYSTEM_SERIES: [Series<LeaderStats>; 9] = [
     Series {
         name: "fs_used_bytes",
         help: "File data in a file system that this service leads.",
@@ -54,6 +54,12 @@ const FILE_SYSTEM_SERIES: [Series<LeaderStats>; 8] = [
         value: |stats| stats.clients,
     },
     Series { name: "fs_locks", help: "Locks that they hold.", kind: GAUGE, value: |stats| stats.locks },
+    Series {
+        name: "fs_leases",
+        help: "Cache leases that they hold.",
+        kind: GAUGE,
+        value: |stats| stats.leases,
+    },
 ];
 
 const STORE_SERIES: [Series<LeaderStats>; 10] = [

@@ -9,7 +9,7 @@ mod rpcbind;
 use connection::{Connection, RequestTask, send_reply};
 use files_gateway::{Gateway, TaskId};
 use files_nfs::xdr::Writer;
-use files_nfs::{Peer, Request, Server};
+use files_nfs::{Callback, Peer, Request, Server};
 use host::NfsHost;
 use reactor::{ConnId, Event, Framing, Mono, NetError, Token};
 use std::cell::RefCell;
@@ -38,6 +38,8 @@ pub(crate) struct NfsStats {
     pub refused: u64,
     pub read_bytes: u64,
     pub written_bytes: u64,
+    /// There are unstable writes or delegations.
+    pub needs_draining: bool,
 }
 
 #[derive(Default)]
@@ -150,6 +152,11 @@ impl NfsListener {
         self.state.flush();
     }
 
+    /// Begins to write out unstable data, and to take delegations back.
+    pub(crate) fn start_draining(&self) {
+        self.state.server.start_draining();
+    }
+
     /// Closes all connections and accepts no more. Clients send their unanswered requests again, to whoever has the address then.
     pub(crate) fn stop(&mut self) {
         let table = &mut *self.state.table.borrow_mut();
@@ -172,6 +179,7 @@ impl NfsListener {
             refused: counts.refused + table.refused_connections,
             read_bytes: counts.read_bytes,
             written_bytes: counts.written_bytes,
+            needs_draining: !self.state.server.is_drained(),
         }
     }
 }
@@ -255,9 +263,9 @@ impl NfsState {
     }
 
     fn spawn_background_work(self: &Rc<Self>) {
-        while let Some(work) = self.server.next_lease_task() {
+        while let Some(work) = self.server.next_task() {
             let state = self.clone();
-            self.gateway.spawn(async move { state.server.run_lease_task(work).await });
+            self.gateway.spawn(async move { state.server.run_task(work).await });
         }
     }
 
@@ -284,9 +292,22 @@ impl NfsState {
             needs_retry |= is_blocked && has_unsent;
         }
 
+        self.send_callbacks(table);
+
         if needs_retry && !table.is_retry_scheduled {
             table.is_retry_scheduled = true;
             self.gateway.spawn(self.clone().flush_later());
+        }
+    }
+
+    fn send_callbacks(&self, table: &mut ConnectionTable) {
+        while let Some(Callback { peer, record }) = self.server.next_callback() {
+            let found = table.open.iter().find(|(_, connection)| Rc::ptr_eq(&connection.peer, &peer));
+            if let Some((&conn, _)) = found
+                && self.gateway.with_env(|env| send_reply(env, conn, &record)).is_err()
+            {
+                self.close(table, conn);
+            }
         }
     }
 

@@ -20,6 +20,7 @@ pub(crate) struct NfsServer {
     pub gateway: LocalGateway<FilesProtocol>,
     pub address: SocketAddr,
     pub stats: Arc<Mutex<NfsStats>>,
+    drain: Stop,
     stop: Stop,
     thread: PartThread,
 }
@@ -31,31 +32,49 @@ impl NfsServer {
         address: SocketAddr,
         portmap: Option<SocketAddr>,
     ) -> Result<Self, Error> {
+        let drain = Stop::never();
         let stop = Stop::never();
         let stats = Arc::new(Mutex::new(NfsStats::default()));
         let (ready_sender, ready) = mpsc::channel();
 
-        let worker = NfsThread { setup, address, portmap, stats: stats.clone(), stop: stop.clone() };
+        let worker = NfsThread {
+            setup,
+            address,
+            portmap,
+            stats: stats.clone(),
+            drain: drain.clone(),
+            stop: stop.clone(),
+        };
         let thread = support_os::process::spawn_thread("nfs", move || worker.run(&ready_sender))?;
 
         let Ok(NfsReady { gateway, address }) = ready.recv() else {
             join_all([thread])?;
             return Err(client_error("NFS has not started"));
         };
-        Ok(Self { gateway, address, stats, stop, thread })
+        Ok(Self { gateway, address, stats, drain, stop, thread })
     }
 
     pub(crate) fn has_ended(&self) -> bool {
         self.thread.is_finished()
     }
 
+    /// Asks the thread to write out unstable data and to take delegations back. Returns whether that is done.
+    pub(crate) fn drain(&self) -> bool {
+        self.drain.request();
+        self.wake();
+        !locked(&self.stats).needs_draining
+    }
+
     /// Asks the thread to close all connections and end.
     pub(crate) fn stop(self) -> Vec<PartThread> {
         self.stop.request();
+        self.wake();
+        vec![self.thread]
+    }
 
+    fn wake(&self) {
         // No call has the id 0, so this answer only wakes the thread.
         self.gateway.answers.put(vec![(0, Err(files_protocol::Error::Io))]);
-        vec![self.thread]
     }
 }
 
@@ -69,6 +88,7 @@ struct NfsThread {
     address: SocketAddr,
     portmap: Option<SocketAddr>,
     stats: Arc<Mutex<NfsStats>>,
+    drain: Stop,
     stop: Stop,
 }
 
@@ -83,6 +103,10 @@ impl NfsThread {
         while !self.stop.is_requested() {
             for (image, leader) in local.leaders.take() {
                 gateway.set_local_leader(image, leader);
+            }
+
+            if self.drain.is_requested() {
+                listener.start_draining();
             }
 
             gateway.turn(POLL_TIMEOUT).map_err(client_error)?;

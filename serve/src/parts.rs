@@ -262,6 +262,11 @@ impl Parts {
         self.api.stop(stop_api);
     }
 
+    /// Returns whether NFS has no unstable writes and no delegations left.
+    pub(crate) fn drain_nfs(&self) -> bool {
+        self.nfs.running.as_ref().is_none_or(NfsServer::drain)
+    }
+
     /// Closes S3's ports, and waits until NFS has closed its connections.
     pub(crate) fn close_gateways(&mut self) -> Result<(), Error> {
         self.s3.stop(S3Server::stop);

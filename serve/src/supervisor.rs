@@ -38,6 +38,8 @@ use wire::{ImageId, PoolId, Status};
 
 /// How long the start waits for the cluster. A boot must go on without one.
 const REGISTRATION_MS: u64 = 3_000;
+/// How long a stop waits for unstable NFS writes and delegations.
+const NFS_DRAIN_MS: u64 = 2_000;
 /// How often the pools' space is read, in milliseconds.
 const SPACE_POLL_MS: u64 = 3_000;
 /// How often a service that leads nothing reads the date.
@@ -589,6 +591,13 @@ impl Supervisor {
     fn leave(mut self, election: &mut Election) -> Result<(), Error> {
         self.parts.close_api();
         self.rechecks.cancel();
+
+        // This needs the leaders and the address.
+        let deadline = self.event_loop.mono().plus_ms(NFS_DRAIN_MS);
+        while !self.parts.drain_nfs() && self.event_loop.mono() < deadline {
+            self.poll(election)?;
+        }
+
         election.leave(self.event_loop.mono(), &mut self);
         while !election.has_left(self.event_loop.mono()) {
             self.poll(election)?;

@@ -153,11 +153,8 @@ impl FsDetails {
 
     /// The exports of the whole file system, and then those of its directories.
     pub fn all_exports(&self) -> impl Iterator<Item = (Option<&ExportPath>, &Export)> {
-        let of_directories = self
-            .directories
-            .iter()
-            .flat_map(|directory| directory.exports.iter().map(|export| (Some(&directory.path), export)));
-        self.exports.iter().map(|export| (None, export)).chain(of_directories)
+        let directories = self.directories.iter().map(|each| (&each.path, &each.exports[..]));
+        files::flatten_exports(&self.exports, directories)
     }
 
     /// How to mount the whole file system, and then each exported directory.
@@ -278,6 +275,12 @@ pub fn export_flags(export: &Export) -> Vec<&'static str> {
     }
     if export.any_port {
         flags.push("any-port");
+    }
+    if export.unstable_writes {
+        flags.push("unstable-writes");
+    }
+    if export.no_delegations {
+        flags.push("no-delegations");
     }
     flags
 }

@@ -316,6 +316,14 @@ pub struct AddExports {
     #[arg(long)]
     #[serde(default)]
     pub any_port: bool,
+    /// Acknowledge writes before they are durable; clients commit them at `fsync` and `close`.
+    #[arg(long)]
+    #[serde(default)]
+    pub unstable_writes: bool,
+    /// Grant no read delegations, so that NFS 4 clients ask the server at every open.
+    #[arg(long)]
+    #[serde(default)]
+    pub no_delegations: bool,
 }
 
 /// Names what is exported.
@@ -358,8 +366,16 @@ impl AddExports {
     }
 
     fn exports(&self) -> Vec<Export> {
-        let Self { read_only, no_root_squash, look_up_groups, any_port, .. } = *self;
-        self.to.iter().map(|&to| Export { to, read_only, no_root_squash, look_up_groups, any_port }).collect()
+        let export = |&to| Export {
+            to,
+            read_only: self.read_only,
+            no_root_squash: self.no_root_squash,
+            look_up_groups: self.look_up_groups,
+            any_port: self.any_port,
+            unstable_writes: self.unstable_writes,
+            no_delegations: self.no_delegations,
+        };
+        self.to.iter().map(export).collect()
     }
 
     fn describe(&self, file_system: &FsDetails) -> String {

@@ -1,17 +1,21 @@
 //! The mount as a client of the leader: its lease, its open files, and who holds locks.
 
-use crate::convert::NodeIds;
+use crate::buffers::WriteBuffers;
+use crate::convert::{NodeIds, is_sync};
 use crate::inodes::InodeTable;
 use crate::notify::Notifications;
 use crate::permissions::RecentModes;
-use files_gateway::Gateway;
+use crate::timeouts::Timeouts;
+use files_gateway::{Cache, Gateway};
 use files_protocol::{
-    Answer, ClientId, Credentials, Error, Files, Handle, IdempotencyKey, LEASE_S, Lock, LockKind, Op,
+    Answer, ClientId, Credentials, Error, Files, Handle, IdempotencyKey, LEASE_S, LeaseMode, Lock, LockKind,
+    Op,
 };
-use fuser::{FileHandle, OpenAccMode};
+use fuser::{FileHandle, OpenAccMode, OpenFlags};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use tokio::sync::Notify;
 
 /// How often a request checks whether the mount has joined again, or abandoned writes have ended, in milliseconds.
 const POLL_MS: u64 = 10;
@@ -38,12 +42,33 @@ struct LockOwnerState {
     was_exclusive: bool,
 }
 
+/// An open file description.
+pub struct Open {
+    pub mode: OpenAccMode,
+    pub is_sync: bool,
+    /// It reads through the page cache, and relies on the pages of earlier opens.
+    pub is_cached: bool,
+    /// A late error that the next write reports.
+    pub write_error: Option<Error>,
+    /// A late error that each `close` reports, until an `fsync` has. A child process must not take it from its parent.
+    pub sync_error: Option<Error>,
+}
+
+/// What is true of at least one open of a file.
+#[derive(Clone, Copy, Default)]
+pub struct OpenSummary {
+    pub is_readable: bool,
+    pub is_writable: bool,
+    pub is_cached: bool,
+    pub is_unregistered: bool,
+}
+
 /// A file that is open here, or is being opened.
 #[derive(Default)]
 struct OpenFile {
-    opens: BTreeSet<FileHandle>,
-    /// The opens that a writable shared mapping can be made of.
-    read_write: BTreeSet<FileHandle>,
+    opens: BTreeMap<FileHandle, Open>,
+    /// The leader has been told: see `opens`.
+    is_registered: bool,
     /// The opens that existed when locks on the file were lost.
     lost: BTreeSet<FileHandle>,
     lockers: BTreeMap<OwnerId, LockOwnerState>,
@@ -66,6 +91,13 @@ pub struct MountClient {
     pub inodes: InodeTable,
     pub recent_modes: RecentModes,
     pub notifications: Notifications,
+    /// `None` if the mount caches nothing.
+    pub lease_mode: Option<LeaseMode>,
+    pub cache: RefCell<Cache>,
+    /// Signals that the cache has missed a change, and was reset.
+    pub out_of_step: Notify,
+    pub timeouts: RefCell<Timeouts>,
+    pub buffers: RefCell<WriteBuffers>,
     label: String,
     state: RefCell<ClientState>,
 }
@@ -74,7 +106,7 @@ pub struct MountClient {
 pub struct PendingOpen {
     client: Option<Rc<MountClient>>,
     handle: Handle,
-    fh: FileHandle,
+    pub fh: FileHandle,
 }
 
 impl PendingOpen {
@@ -96,13 +128,18 @@ impl Drop for PendingOpen {
 }
 
 impl MountClient {
-    pub fn new(gateway: Gateway, nodes: NodeIds, label: String) -> Rc<Self> {
+    pub fn new(gateway: Gateway, nodes: NodeIds, label: String, lease_mode: Option<LeaseMode>) -> Rc<Self> {
         Rc::new(Self {
             gateway,
             nodes,
             inodes: InodeTable::default(),
             recent_modes: RecentModes::default(),
             notifications: Notifications::default(),
+            lease_mode,
+            cache: RefCell::default(),
+            out_of_step: Notify::new(),
+            timeouts: RefCell::default(),
+            buffers: RefCell::default(),
             label,
             state: RefCell::default(),
         })
@@ -121,6 +158,7 @@ impl MountClient {
         }
 
         for handle in self.open_files() {
+            self.mark_registered(handle);
             // This fails for a file that has lost its last name meanwhile, which is stale from now on.
             let _ = self.gateway.call(&credentials, handle, Op::Open { read: false, write: false }).await;
         }
@@ -162,7 +200,7 @@ impl MountClient {
         for file in state.files.values_mut() {
             let lockers = std::mem::take(&mut file.lockers);
             if lockers.values().any(|locker| locker.may_hold) {
-                file.lost.clone_from(&file.opens);
+                file.lost = file.opens.keys().copied().collect();
                 lost += 1;
             }
         }
@@ -211,6 +249,7 @@ impl MountClient {
         }
     }
 
+    /// Answers from the cache, or asks the leader.
     pub async fn call(
         self: &Rc<Self>,
         credentials: &Credentials,
@@ -218,8 +257,65 @@ impl MountClient {
         fh: Option<FileHandle>,
         op: Op,
     ) -> Answer {
-        let request = async |leased: &Credentials| self.gateway.call(leased, handle, op.clone()).await;
+        if op.uses_leases() {
+            self.flush(handle).await;
+        }
+        self.check_locks_intact(handle, fh)?;
+        if let Some(answer) = self.cache.borrow().answer(handle, &op, self.gateway.now()) {
+            return answer;
+        }
+
+        // Boxing keeps the futures of cache hits small.
+        Box::pin(async {
+            if op.may_be_volatile() {
+                self.limit_unsynced().await?;
+            }
+            self.register_before_removal(handle, &op).await;
+            let reply = self.call_leader(credentials, handle, fh, &op).await?;
+            self.register_after_removal(&reply).await;
+            Ok(reply)
+        })
+        .await
+    }
+
+    pub async fn call_leader(
+        self: &Rc<Self>,
+        credentials: &Credentials,
+        handle: Handle,
+        fh: Option<FileHandle>,
+        op: &Op,
+    ) -> Answer {
+        let request = async |leased: &Credentials| {
+            self.learn_from(handle, op, self.gateway.call(leased, handle, op.clone())).await
+        };
         self.with_lease(credentials, handle, fh, request).await
+    }
+
+    /// Sends bytes to the cluster. Without an offset they are appended.
+    pub async fn write(
+        self: &Rc<Self>,
+        credentials: &Credentials,
+        handle: Handle,
+        fh: Option<FileHandle>,
+        offset: Option<u64>,
+        bytes: &[u8],
+    ) -> Answer {
+        self.limit_unsynced().await?;
+        let op = Op::Write { offset, bytes: Vec::new() };
+        let request = async |leased: &Credentials| {
+            self.learn_from(handle, &op, self.gateway.write(leased, handle, offset, bytes)).await
+        };
+        let reply = self.with_lease(credentials, handle, fh, request).await?;
+
+        let start = offset.or(reply.before.map(|before| before.size));
+        let ends_file = start.is_some_and(|start| start + bytes.len() as u64 == reply.attr.size);
+        if let Some(inode) = self.inodes.get(handle)
+            && inode.observe(&reply.attr)
+            && ends_file
+        {
+            inode.last_byte.set(bytes.last().copied());
+        }
+        Ok(reply)
     }
 
     /// Fails if the open file has lost its locks.
@@ -237,32 +333,71 @@ impl MountClient {
         self.state.borrow().files.contains_key(&handle)
     }
 
+    pub fn opens_of(&self, handle: Handle) -> OpenSummary {
+        let summarize = |file: &mut OpenFile| OpenSummary {
+            is_readable: file.opens.values().any(|open| open.mode != OpenAccMode::O_WRONLY),
+            is_writable: file.opens.values().any(|open| open.mode != OpenAccMode::O_RDONLY),
+            is_cached: file.opens.values().any(|open| open.is_cached),
+            is_unregistered: !file.is_registered,
+        };
+        self.with_file(handle, summarize).unwrap_or_default()
+    }
+
+    pub fn with_open<T>(
+        &self,
+        handle: Handle,
+        fh: Option<FileHandle>,
+        change: impl FnOnce(&mut Open) -> T,
+    ) -> Option<T> {
+        self.with_file(handle, |file| file.opens.get_mut(&fh?).map(change)).flatten()
+    }
+
+    /// Notes that the leader is told of an open file. Returns whether that is news.
+    pub fn mark_registered(&self, handle: Handle) -> bool {
+        self.with_file(handle, |file| std::mem::replace(&mut file.is_registered, true)) == Some(false)
+    }
+
+    /// Gives a late error to all opens of a file.
+    pub fn fail_opens(&self, handle: Handle, error: Error) {
+        self.with_file(handle, |file| {
+            for open in file.opens.values_mut() {
+                open.write_error = Some(error);
+                open.sync_error = Some(error);
+            }
+        });
+    }
+
     /// The open files outside snapshots.
     pub fn open_files(&self) -> Vec<Handle> {
         self.state.borrow().files.keys().copied().collect()
     }
 
+    /// The files that a writable shared mapping can be made of.
     pub fn read_write_files(&self) -> Vec<Handle> {
         let state = self.state.borrow();
         state
             .files
             .iter()
-            .filter(|(_, file)| !file.read_write.is_empty())
+            .filter(|(_, file)| file.opens.values().any(|open| open.mode == OpenAccMode::O_RDWR))
             .map(|(handle, _)| *handle)
             .collect()
     }
 
-    /// Registers an open. This precedes the request to the leader, so that no concurrent release closes the file behind it.
-    pub fn begin_open(self: &Rc<Self>, handle: Handle, mode: OpenAccMode) -> PendingOpen {
+    /// Notes an open. This precedes the request to the leader, so that no concurrent release closes the file behind it.
+    pub fn begin_open(self: &Rc<Self>, handle: Handle, flags: OpenFlags) -> PendingOpen {
+        let mode = flags.acc_mode();
         let mut state = self.state.borrow_mut();
         state.last_fh += 1;
         let fh = FileHandle(state.last_fh);
 
         if handle.snapshot.is_none() {
             let file = state.files.entry(handle).or_default();
-            file.opens.insert(fh);
-            if mode == OpenAccMode::O_RDWR {
-                file.read_write.insert(fh);
+            file.opens.insert(
+                fh,
+                Open { mode, is_sync: is_sync(flags), is_cached: false, write_error: None, sync_error: None },
+            );
+            if mode != OpenAccMode::O_RDONLY {
+                self.invalidate_attr(handle.inode);
             }
         }
         PendingOpen { client: Some(self.clone()), handle, fh }
@@ -270,13 +405,13 @@ impl MountClient {
 
     /// Ends an open, with the locks that belong to it.
     pub async fn release(self: &Rc<Self>, handle: Handle, fh: FileHandle) {
+        self.flush(handle).await;
         while let Some(owner) = self.find_lock_owner(handle, fh) {
             self.unlock(handle, owner).await;
         }
 
         let was_last = self.with_file(handle, |file| {
             file.opens.remove(&fh);
-            file.read_write.remove(&fh);
             file.lost.remove(&fh);
             file.opens.is_empty()
         });
@@ -284,12 +419,16 @@ impl MountClient {
             return;
         }
 
-        self.state.borrow_mut().files.remove(&handle);
+        let file = self.state.borrow_mut().files.remove(&handle);
         if let Some(inode) = self.inodes.get(handle) {
-            // The kernel drops the cached pages at the next open.
+            // The next open drops the cached pages, or checks them.
             inode.has_pages.set(false);
+            inode.raise_size(inode.written_size());
         }
-        self.release_at_leader(handle, Op::Close, || !self.is_open(handle)).await;
+        if file.is_some_and(|file| file.is_registered) {
+            let is_due = || self.with_file(handle, |file| file.is_registered) != Some(true);
+            self.release_at_leader(handle, Op::Close, is_due).await;
+        }
     }
 
     /// An owner whose last request for a lock came through this open.
@@ -331,9 +470,10 @@ impl MountClient {
         });
     }
 
-    /// Waits for dirty pages and abandoned writes. This must precede the release of an exclusive lock,
+    /// Waits for dirty pages, buffers and abandoned writes. This must precede the release of an exclusive lock,
     /// so that no write of its holder lands under the next one.
-    pub async fn finish_writes(&self) {
+    pub async fn finish_writes(self: &Rc<Self>) {
+        self.flush_all().await;
         self.write_back_mappings().await;
         while self.state.borrow().abandoned_writes > 0 {
             self.gateway.sleep(POLL_MS).await;
@@ -350,6 +490,8 @@ impl MountClient {
         let unlocked = self.run_detached(async move |client| {
             if locker.was_exclusive {
                 client.finish_writes().await;
+            } else {
+                client.flush(handle).await;
             }
 
             let op = Op::Lock { lock: owner.lock(LockKind::None, 0, u64::MAX, 0), reclaim: false };
@@ -395,6 +537,11 @@ impl MountClient {
     }
 }
 
+/// The credentials of the mount's own requests. Replies to others have no grants.
+pub fn kernel_credentials() -> Credentials {
+    Credentials { is_kernel_checked: true, ..Credentials::default() }
+}
+
 fn root_credentials(id: ClientId) -> Credentials {
-    Credentials { is_kernel_checked: true, client: Some(id), ..Credentials::default() }
+    Credentials { client: Some(id), ..kernel_credentials() }
 }

@@ -1,19 +1,21 @@
 //! Keeps what the kernel caches of open files in step with other hosts.
 //!
-//! Names and attributes are not cached, and reads and writes bypass the page cache. Two things remain that the kernel uses
-//! without asking: the pages of mappings (on some kernels also of `splice` and `read`), and the size, at which it ends mappings
-//! and asynchronous reads. For those:
+//! Without a lease the kernel asks for attributes before each use, and before each read from the page cache. Two things remain
+//! that it uses without asking: the pages of mappings and of `splice`, and the size, at which it ends mappings and asynchronous
+//! reads. So:
 //!
+//! - No attributes of a file that is read through the page cache reach the kernel before it has dropped older pages.
 //! - No program learns that an open file has grown before the kernel has dropped its pages and then raised its size. Left to
 //!   itself, the kernel does it in the other order, and readers get the zeroes behind the old end.
 //! - A lock is granted after all open files are revalidated, since a lock on one file may protect others.
 //! - An exclusive lock is released after all dirty pages are written back.
 //! - Open files are revalidated from time to time, for programs that take no locks.
 
-use crate::client::MountClient;
+use crate::client::{MountClient, kernel_credentials};
 use crate::inodes::KernelInode;
 use crate::notify::Notification;
 use files_protocol::{Attr, Credentials, Error, Files, Handle, Op, Reply};
+use fuser::FileHandle;
 use futures_util::{StreamExt, stream};
 use std::rc::Rc;
 use tokio::sync::OwnedMutexGuard;
@@ -30,6 +32,8 @@ const CONCURRENT_FILES_MAX: usize = 64;
 enum RefreshCause {
     /// The kernel is about to get the attributes.
     Reply,
+    /// The same, or the file is being opened, and its reads use the page cache.
+    CachedRead,
     Poll,
     Lock,
 }
@@ -41,9 +45,42 @@ impl MountClient {
         let Some(inode) = self.inodes.get(handle) else { return };
 
         inode.observe(attr);
+        let has_shrunk = attr.size < inode.size_floor();
         inode.lower_size(attr.size);
-        if self.is_open(handle) {
-            self.refresh(handle, &inode, RefreshCause::Reply).await;
+
+        let opens = self.opens_of(handle);
+        let has_old_pages = opens.is_cached && inode.pages_ctime.get() < inode.attr().ctime;
+        if has_old_pages || (opens.is_readable && inode.size_floor() < inode.attr().size) {
+            let cause =
+                if has_old_pages && !has_shrunk { RefreshCause::CachedRead } else { RefreshCause::Reply };
+            Box::pin(self.refresh(handle, &inode, cause)).await;
+        }
+    }
+
+    /// Lets an open rely on the pages of earlier ones, as far as they have these attributes.
+    pub async fn prepare_cached_open(self: &Rc<Self>, handle: Handle, fh: FileHandle, attr: &Attr) {
+        self.with_open(handle, Some(fh), |open| open.is_cached = true);
+        if let Some(inode) = self.inodes.get(handle) {
+            inode.has_pages.set(inode.has_pages.get() || inode.is_populated.get());
+            inode.lower_size(attr.size);
+        }
+        self.prepare_reply(attr).await;
+    }
+
+    /// Drops the pages of a file whose lease ends, for the programs that use them without asking for attributes.
+    pub async fn drop_cached_pages(self: &Rc<Self>, handle: Handle) {
+        if self.opens_of(handle).is_cached {
+            self.run_detached(async move |client| client.drop_pages(handle).await).await;
+        }
+    }
+
+    async fn drop_pages(&self, handle: Handle) {
+        if let Some(inode) = self.inodes.get(handle).filter(|inode| inode.has_pages.get()) {
+            let guard = inode.refreshing.clone().lock_owned().await;
+            // A needless notification could keep a smaller size from the holder of a lock.
+            if inode.is_populated.get() {
+                self.notify(handle, &inode, inode.attr(), Notification::InvalidateAll, guard).await;
+            }
         }
     }
 
@@ -73,15 +110,7 @@ impl MountClient {
 
     /// Sends the cluster what programs have stored in shared mappings.
     pub async fn write_back_mappings(&self) {
-        let write_back = async |handle: Handle| {
-            if let Some(inode) = self.inodes.get(handle).filter(|inode| inode.has_pages.get()) {
-                let guard = inode.refreshing.clone().lock_owned().await;
-                // A needless notification could keep a smaller size from the holder of another lock.
-                if inode.may_be_dirty.get() {
-                    self.notify(handle, &inode, inode.attr(), Notification::InvalidateAll, guard).await;
-                }
-            }
-        };
+        let write_back = |handle| self.drop_pages(handle);
         stream::iter(self.read_write_files()).for_each_concurrent(CONCURRENT_FILES_MAX, write_back).await;
     }
 
@@ -104,9 +133,7 @@ impl MountClient {
         let Some(inode) = self.inodes.get(handle) else { return };
         let attr = match known {
             Some(attr) => Ok(attr),
-            None => {
-                self.call(&Credentials::default(), handle, None, Op::GetAttr).await.map(|reply| reply.attr)
-            }
+            None => self.call(&kernel_credentials(), handle, None, Op::GetAttr).await.map(|reply| reply.attr),
         };
 
         match attr {
@@ -126,7 +153,12 @@ impl MountClient {
         // Using the attributes that are known by now also serves the tasks that wait behind this one.
         let attr = inode.attr();
 
-        if needed.size > inode.size_floor()
+        // Only a reply can tell a program of a write whose system call has not ended.
+        let kernel_size = match cause {
+            RefreshCause::Reply | RefreshCause::CachedRead => inode.size_floor(),
+            RefreshCause::Poll | RefreshCause::Lock => inode.written_size(),
+        };
+        if needed.size > kernel_size
             && let Some(extension) = self.prepare_extension(handle, inode, attr.size).await
         {
             return self.notify(handle, inode, attr, extension, guard).await;
@@ -135,12 +167,16 @@ impl MountClient {
         let is_affected = match cause {
             // The kernel sees the change itself. A notification would make it discard the reply, and keep too large a size.
             RefreshCause::Reply => false,
+            // The kernel might discard this reply for an older one, or let another thread read before it has dropped the pages.
+            RefreshCause::CachedRead => inode.is_populated.get(),
             RefreshCause::Poll => inode.has_pages.get(),
             // A reply from before a truncation may be in flight, and must not displace the one that the lock's holder asks for.
-            RefreshCause::Lock => inode.has_pages.get() || attr.size < inode.size_floor(),
+            RefreshCause::Lock => inode.has_pages.get() || attr.size < kernel_size,
         };
         if is_affected && needed.ctime > inode.pages_ctime.get() {
             self.notify(handle, inode, attr, Notification::InvalidateAll, guard).await;
+        } else if matches!(cause, RefreshCause::CachedRead) {
+            inode.pages_ctime.set(inode.pages_ctime.get().max(needed.ctime));
         }
     }
 
@@ -179,13 +215,13 @@ impl MountClient {
         guard: OwnedMutexGuard<()>,
     ) {
         if !matches!(notification, Notification::InvalidateRange { .. }) {
-            inode.may_be_dirty.set(false);
+            inode.is_populated.set(false);
         }
 
         let sent = self.notifications.send(&self.gateway, self.nodes.node(handle), notification, guard).await;
         if let Err(error) = sent {
             tracing::warn!("cannot refresh the kernel's cache of inode {}: {error}", handle.inode.0);
-            inode.may_be_dirty.set(true);
+            inode.is_populated.set(true);
             return;
         }
 

@@ -1,7 +1,9 @@
 //! Conversions between the types of the file system's protocol and those of FUSE.
 
-use files_protocol::{Attr, Error, ExtendedMode, FileKind, Handle, SetTime, Time};
-use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
+use files_protocol::{
+    Attr, Error, ExtendedMode, FileKind, Handle, Inode, LEADER_WRITE_BYTES_MAX, SetTime, Time,
+};
+use fuser::{Errno, FileAttr, FileType, INodeNo, OpenFlags, TimeOrNow};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The bits of a mode other than the file's type.
@@ -10,8 +12,10 @@ pub const MODE_BITS: u32 = 0o7777;
 pub const OFFSET_MAX: u64 = i64::MAX as u64;
 /// The unit of `st_blocks`.
 const SECTOR_BYTES: u64 = 512;
-/// The `st_blksize` of all files. It is large because each write waits for the cluster.
-const PREFERRED_IO_BYTES: u32 = 128 << 10;
+/// The `st_blksize` of regular files. Writes of this size bypass the leader, and appends of this size are atomic.
+const FILE_IO_BYTES: u32 = LEADER_WRITE_BYTES_MAX as u32;
+/// The `st_blksize` of all others. The C library allocates as much for each listing.
+const DIRECTORY_IO_BYTES: u32 = 32 << 10;
 
 /// Maps between FUSE's node ids and handles. A node id is the handle's number, XORed with a mask that gives the root the id 1.
 /// The kernel wants that id for the mounted directory, so the two swap theirs.
@@ -40,6 +44,11 @@ impl NodeIds {
         Handle::from_file_id(self.root.image, self.swap_top(node.0 ^ self.mask()))
     }
 
+    /// The handle of a file outside snapshots.
+    pub fn live(self, inode: Inode) -> Handle {
+        Handle { inode, ..Handle::root(self.root.image) }
+    }
+
     pub fn node(self, handle: Handle) -> INodeNo {
         INodeNo(self.swap_top(handle.file_id()) ^ self.mask())
     }
@@ -59,7 +68,7 @@ impl NodeIds {
             uid: attr.uid,
             gid: attr.gid,
             rdev: encode_dev(attr.device),
-            blksize: PREFERRED_IO_BYTES,
+            blksize: if attr.kind == FileKind::File { FILE_IO_BYTES } else { DIRECTORY_IO_BYTES },
             flags: 0,
         }
     }
@@ -98,6 +107,11 @@ pub fn kind_of(mode: u32) -> FileKind {
         libc::S_IFIFO => FileKind::Fifo,
         _ => FileKind::File,
     }
+}
+
+/// Whether writes with these flags are exempt from write-back. `O_SYNC` includes `O_DSYNC`.
+pub fn is_sync(flags: OpenFlags) -> bool {
+    flags.0 & (libc::O_DSYNC | libc::O_DIRECT) != 0
 }
 
 fn system_time(time: Time) -> SystemTime {

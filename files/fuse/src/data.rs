@@ -5,7 +5,7 @@ use crate::inodes::{FailedAppend, KernelInode};
 use crate::interrupt::abort_on;
 use crate::overlay::Patch;
 use crate::request::{FuseResult, RequestContext};
-use files_protocol::{Attr, Credentials, Files, LEADER_WRITE_BYTES_MAX, Reply};
+use files_protocol::{Attr, Credentials, Files, IO_BYTES_MAX, LEADER_WRITE_BYTES_MAX, Reply};
 use fuser::{Errno, LockOwner};
 use reactor::IoBuf;
 use std::rc::Rc;
@@ -13,6 +13,8 @@ use std::rc::Rc;
 /// How long a write waits for the invalidation of its pages, in milliseconds. Asynchronous writes can fill the kernel's queue
 /// of background requests, and so hold up a read-ahead that the invalidation waits for.
 const INVALIDATION_WAIT_MS: u64 = 1_000;
+/// The most bytes that one `copy_file_range` copies.
+const COPY_BYTES_MAX: u32 = 1 << 30;
 
 /// The path that data takes through the kernel.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,6 +39,8 @@ pub struct WriteRequest {
     pub bytes: Vec<u8>,
     pub path: IoPath,
     pub is_append: bool,
+    /// The write has to be durable when it returns, even with write-back.
+    pub is_sync: bool,
     /// The kernel leaves the set-user-ID bits to us in direct I/O.
     pub kill_suidgid: bool,
 }
@@ -57,14 +61,19 @@ impl RequestContext {
         let inode = self.client.inodes.get(self.handle).ok_or(Errno::ESTALE)?;
         if path != IoPath::Direct {
             inode.has_pages.set(true);
-            inode.may_be_dirty.set(true);
+            inode.is_populated.set(true);
         }
         Ok(inode)
     }
 
     pub async fn read(&self, offset: u64, len: u32, path: IoPath) -> FuseResult<IoBuf> {
         let inode = self.begin_io(path)?;
+        self.client.flush(self.handle).await;
         if path == IoPath::PageCache {
+            // The kernel has taken the size of this host's writes if it asks for their last page.
+            if offset + u64::from(len) >= inode.written_size() {
+                inode.raise_size(inode.written_size());
+            }
             inode.overlay.wait_for_unpatched().await;
         }
 
@@ -85,15 +94,89 @@ impl RequestContext {
     pub async fn write(&self, request: &WriteRequest) -> FuseResult<u32> {
         let inode = self.begin_io(request.path)?;
         self.interrupt.note_change();
+        if !self.client.is_write_back() {
+            return Box::pin(self.write_through(&inode, request)).await;
+        }
+        if self.try_buffer(&inode, request)? {
+            return Ok(request.bytes.len() as u32);
+        }
+
+        // That makes room, and keeps the order if the write cannot be buffered at all.
+        self.client.flush(self.handle).await;
+        if self.try_buffer(&inode, request)? {
+            return Ok(request.bytes.len() as u32);
+        }
+
+        let stored = Box::pin(self.write_through(&inode, request)).await?;
+        if request.is_sync {
+            self.client.fsync(self.handle, self.fh).await.map_err(errno)?;
+        }
+        Ok(stored)
+    }
+
+    /// Fails with the late error of an earlier write.
+    fn try_buffer(&self, inode: &KernelInode, request: &WriteRequest) -> FuseResult<bool> {
+        if request.path == IoPath::WriteBack {
+            return Ok(false);
+        }
+        self.client.check_locks_intact(self.handle, self.fh).map_err(errno)?;
+        if let Some(error) =
+            self.client.with_open(self.handle, self.fh, |open| open.write_error.take()).flatten()
+        {
+            return Err(errno(error));
+        }
+
+        let offset = if request.is_append { None } else { Some(request.offset) };
+        let is_buffered = !request.is_sync
+            && !inode.has_pages.get()
+            && self.client.try_buffer(self.handle, self.fh, offset, &request.bytes);
+        if is_buffered {
+            inode.note_written(request.end());
+        }
+        Ok(is_buffered)
+    }
+
+    async fn write_through(&self, inode: &KernelInode, request: &WriteRequest) -> FuseResult<u32> {
         if request.is_append {
-            return self.append(&inode, request).await;
+            return self.append(inode, request).await;
         }
 
         // If a later part overtook this one, readers would find a hole in its place.
-        let extends = request.path != IoPath::WriteBack && request.end() > inode.size_floor();
+        let extends = request.path != IoPath::WriteBack && request.end() > inode.written_size();
         let _guard = if extends { Some(inode.extending.lock().await) } else { None };
-        self.write_part(&inode, request, request.offset, &request.bytes).await?;
+        self.write_part(inode, request, request.offset, &request.bytes).await?;
         Ok(request.bytes.len() as u32)
+    }
+
+    /// Copies from another open file of this mount, and returns how many bytes are stored. The kernel would do that in pieces
+    /// that are too small to bypass the leader.
+    pub async fn copy_from(
+        &self,
+        source: &Self,
+        source_offset: u64,
+        offset: u64,
+        len: u64,
+    ) -> FuseResult<u32> {
+        let len = len.min(COPY_BYTES_MAX.into()) as u32;
+        let mut copied = 0;
+        while copied < len {
+            let part_len = (len - copied).min(IO_BYTES_MAX as u32);
+            let bytes = source.read(source_offset + u64::from(copied), part_len, IoPath::Direct).await?;
+            if bytes.is_empty() {
+                break;
+            }
+
+            let request = WriteRequest {
+                offset: offset + u64::from(copied),
+                bytes: bytes.as_slice().to_vec(),
+                path: IoPath::Direct,
+                is_append: false,
+                is_sync: self.client.with_open(self.handle, self.fh, |open| open.is_sync) == Some(true),
+                kill_suidgid: false,
+            };
+            copied += self.write(&request).await?;
+        }
+        Ok(copied)
     }
 
     async fn append(&self, inode: &KernelInode, request: &WriteRequest) -> FuseResult<u32> {
@@ -134,17 +217,17 @@ impl RequestContext {
         // An append has no offset, since only the leader knows where the file ends.
         let offset = if request.is_append { None } else { Some(kernel_offset) };
         let (reply, patch) = self.write_through_overlay(inode, request, offset, bytes).await?;
-        let start = offset.or(reply.before.map(|before| before.size));
-        let ends_file = start.is_some_and(|start| start + bytes.len() as u64 == reply.attr.size);
-        if inode.observe(&reply.attr) && ends_file {
-            inode.last_byte.set(bytes.last().copied());
-        }
+        let kernel_end = kernel_offset + bytes.len() as u64;
 
-        if request.path == IoPath::Direct {
-            self.extend_kernel_size(inode, reply.attr).await;
-        }
-        if request.path != IoPath::WriteBack {
-            inode.raise_size(kernel_offset + bytes.len() as u64);
+        match request.path {
+            IoPath::Direct if self.client.opens_of(self.handle).is_readable => {
+                self.extend_kernel_size(inode, reply.attr).await;
+                inode.raise_size(kernel_end);
+            }
+            // Nobody can have the file mapped. Whoever opens it gets the size then.
+            IoPath::Direct => inode.note_written(kernel_end),
+            IoPath::PageCache => inode.raise_size(kernel_end),
+            IoPath::WriteBack => {}
         }
 
         if request.bypasses_pages(inode) {
@@ -165,7 +248,9 @@ impl RequestContext {
         offset: Option<u64>,
         bytes: &[u8],
     ) -> FuseResult<(Reply, Option<Rc<Patch>>)> {
-        let write = async |bytes: &[u8]| self.write_to_cluster(offset, bytes).await;
+        let write = async |bytes: &[u8]| {
+            self.client.write(&self.credentials, self.handle, self.fh, offset, bytes).await.map_err(errno)
+        };
 
         let reply = match (request.path, offset) {
             (IoPath::Direct, Some(offset)) if inode.has_pages.get() => {
@@ -178,13 +263,6 @@ impl RequestContext {
             (IoPath::PageCache, _) | (_, None) => write(bytes).await?,
         };
         Ok((reply, None))
-    }
-
-    async fn write_to_cluster(&self, offset: Option<u64>, bytes: &[u8]) -> FuseResult<Reply> {
-        let attempt = async |credentials: &Credentials| {
-            self.client.gateway.write(credentials, self.handle, offset, bytes).await
-        };
-        self.client.with_lease(&self.credentials, self.handle, self.fh, attempt).await.map_err(errno)
     }
 
     /// Raises the kernel's size before the reply to a request that has extended the file.

@@ -63,7 +63,11 @@ impl Dispatcher {
                 }
             }
             Message::Forget { node, lookups } => {
-                self.client.inodes.forget(self.client.nodes.handle(node), lookups);
+                let handle = self.client.nodes.handle(node);
+                self.client.inodes.forget(handle, lookups);
+                if handle.snapshot.is_none() && self.client.inodes.get(handle).is_none() {
+                    self.client.timeouts.borrow_mut().forget(handle.inode);
+                }
             }
             Message::Unmounted => self.is_unmounted = true,
         }

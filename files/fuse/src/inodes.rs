@@ -27,10 +27,12 @@ pub struct KernelInode {
     /// The kernel's size of the file is at least this. It discards attributes that race with others, so a reply with attributes
     /// can lower this bound, but never raises it.
     size_floor: Cell<u64>,
+    /// The same, once the system calls have ended whose writes were answered.
+    written_size: Cell<u64>,
     /// The page cache has been used since the file was last closed.
     pub has_pages: Cell<bool>,
-    /// The page cache has been used since all pages were last dropped, so some may be dirty.
-    pub may_be_dirty: Cell<bool>,
+    /// The page cache has been used since all pages were last dropped, so there may be some, and they may be dirty.
+    pub is_populated: Cell<bool>,
     /// No cached page is older than this `ctime`.
     pub pages_ctime: Cell<Time>,
     /// Held while the kernel's cache is brought up to date.
@@ -47,8 +49,9 @@ impl KernelInode {
             attr: Cell::new(attr),
             last_byte: Cell::new(None),
             size_floor: Cell::new(attr.size),
+            written_size: Cell::new(attr.size),
             has_pages: Cell::new(false),
-            may_be_dirty: Cell::new(false),
+            is_populated: Cell::new(false),
             pages_ctime: Cell::new(attr.ctime),
             refreshing: Arc::default(),
             extending: Mutex::default(),
@@ -76,11 +79,22 @@ impl KernelInode {
     /// Notes that the kernel may take this size.
     pub fn lower_size(&self, size: u64) {
         self.size_floor.set(self.size_floor().min(size));
+        self.written_size.set(self.written_size().min(size));
     }
 
     /// Notes that the kernel is sure to take this size, unless it has a larger one.
     pub fn raise_size(&self, size: u64) {
         self.size_floor.set(self.size_floor().max(size));
+        self.note_written(size);
+    }
+
+    pub fn written_size(&self) -> u64 {
+        self.written_size.get()
+    }
+
+    /// Notes that the kernel takes this size when a write's system call ends, unless it has a larger one.
+    pub fn note_written(&self, end: u64) {
+        self.written_size.set(self.written_size().max(end));
     }
 }
 

@@ -1,21 +1,21 @@
 //! The thread that reads the kernel's requests. It hands each to the gateway's thread, which answers it.
 
 use crate::client::OwnerId;
-use crate::convert::{MODE_BITS, OFFSET_MAX, decode_dev, errno, from_time_or_now, kind_of};
+use crate::convert::{MODE_BITS, OFFSET_MAX, decode_dev, errno, from_time_or_now, is_sync, kind_of};
 use crate::data::{IoPath, WriteRequest};
 use crate::interrupt::abort_on;
 use crate::lock::LockRequest;
 use crate::reply;
-use crate::request::{FuseResult, RequestContext};
+use crate::request::{FuseResult, Opened, RequestContext};
 use files_protocol::{
     AclKind, AttrChanges, Create, Credentials, ExtendedMode, FileKind, IO_BYTES_MAX, Lock, LockKind, Op,
     RemoveMode, RenameMode, SetTime, XattrMode,
 };
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner,
-    OpenAccMode, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
-    ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
-    TimeOrNow, WriteFlags,
+    BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags,
+    KernelConfig, LockOwner, OpenAccMode, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen,
+    ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, TimeOrNow, WriteFlags,
 };
 use reactor::IoBuf;
 use reactor::backend::Poster;
@@ -29,10 +29,6 @@ use support_os::Stop;
 /// The most read-aheads, asynchronous writes and releases in flight.
 const BACKGROUND_MAX: u16 = 64;
 const QUEUE_FULL_PAUSE: Duration = Duration::from_millis(1);
-/// How long `close` waits for its locks to be released, in milliseconds. Nothing can interrupt a process that exits.
-const CLOSE_WAIT_MS: u64 = 5_000;
-/// The smallest `fuse_dirent`.
-const DIRENT_BYTES_MIN: usize = 32;
 /// Stands for the user or group of a request that names none.
 const FUSE_INVALID_UIDGID: u32 = u32::MAX;
 /// This attribute is not stored: the kernel asks for it before each write, and it would have no effect on a `nosuid` mount.
@@ -136,13 +132,40 @@ impl RequestReader {
         });
     }
 
+    /// Like `spawn_killable`, for work that may still land after its caller was killed.
+    fn spawn_write(
+        &self,
+        request: &Request,
+        target: Target,
+        work: impl AsyncFnOnce(&RequestContext) -> FuseResult<u32> + Send + 'static,
+        reply: ReplyWrite,
+    ) {
+        self.spawn(request, target, async move |cx| {
+            let killed = cx.interrupt.wait_for_kill(&cx.client.gateway, cx.thread);
+            match abort_on(killed, work(&cx)).await {
+                Some(Ok(len)) => reply.written(len),
+                Some(Err(error)) => reply.error(error),
+                None => {
+                    cx.client.abandon_write(cx.handle);
+                    reply.error(Errno::EINTR);
+                }
+            }
+        });
+    }
+
+    fn spawn_fsync(&self, request: &Request, target: Target, reply: ReplyEmpty) {
+        let work = async |cx: &RequestContext| cx.client.fsync(cx.handle, cx.fh).await.map_err(errno);
+        self.spawn_killable(request, target, work, reply::empty(reply));
+    }
+
     fn spawn_change(&self, request: &Request, node: INodeNo, op: Op, reply: ReplyEmpty) {
         let work = async |cx: &RequestContext| cx.call_for_body(op).await;
         self.spawn_killable(request, Target::node(node), work, reply::empty(reply));
     }
 
     fn spawn_create(&self, request: &Request, parent: INodeNo, create: Create, reply: ReplyEntry) {
-        let work = async |cx: &RequestContext| cx.call_for_entry(Op::Create(create)).await;
+        let work =
+            async |cx: &RequestContext| cx.call_for_entry(&create.name.clone(), Op::Create(create)).await;
         self.spawn_killable(request, Target::node(parent), work, reply::entry(reply));
     }
 
@@ -168,7 +191,7 @@ fn kernel_lacks(feature: impl std::fmt::Debug) -> std::io::Error {
     std::io::Error::other(format!("this kernel lacks {feature:?}"))
 }
 
-/// Files bypass the page cache. It pads a file that another host extends or truncates with zeroes, and cuts writes at its pages, so
+/// Files that change bypass the page cache. It pads a file that another host extends or truncates with zeroes, and cuts writes at its pages, so
 /// that another host's bytes could get into an appended line. But before Linux 6.6 only a cached file can have a shared mapping.
 fn cache_flags(capabilities: InitFlags, flags: OpenFlags) -> FopenFlags {
     let can_be_mapped = flags.acc_mode() != OpenAccMode::O_WRONLY;
@@ -205,6 +228,8 @@ impl Filesystem for RequestReader {
             | InitFlags::FUSE_DONT_MASK;
         let optional = InitFlags::FUSE_ASYNC_DIO
             | InitFlags::FUSE_PARALLEL_DIROPS
+            | InitFlags::FUSE_DO_READDIRPLUS
+            | InitFlags::FUSE_READDIRPLUS_AUTO
             | InitFlags::FUSE_CACHE_SYMLINKS
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
 
@@ -224,8 +249,8 @@ impl Filesystem for RequestReader {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let op = Op::Lookup { name: bytes(name) };
-        let work = async |cx: &RequestContext| cx.call_for_entry(op).await;
+        let name = bytes(name);
+        let work = async move |cx: &RequestContext| cx.lookup(&name).await;
         self.spawn_killable(request, Target::node(parent), work, reply::entry(reply));
     }
 
@@ -367,7 +392,8 @@ impl Filesystem for RequestReader {
     fn link(&self, request: &Request, node: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = bytes(name);
         let work = async move |cx: &RequestContext| {
-            cx.call_for_entry(Op::Link { name, file: cx.client.nodes.handle(node) }).await
+            cx.call_for_entry(&name, Op::Link { name: name.clone(), file: cx.client.nodes.handle(node) })
+                .await
         };
         self.spawn_killable(request, Target::node(parent), work, reply::entry(reply));
     }
@@ -375,7 +401,11 @@ impl Filesystem for RequestReader {
     fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let live_flags = cache_flags(self.capabilities, flags);
         let work = async move |cx: &RequestContext| {
-            let fh = cx.open(flags).await?;
+            let Opened { fh, is_cached } = cx.open(flags).await?;
+            if is_cached {
+                return Ok((fh, FopenFlags::FOPEN_KEEP_CACHE));
+            }
+
             // Nothing changes in a snapshot, so its files can use the page cache.
             let cache_flags = if cx.handle.snapshot.is_some() { FopenFlags::empty() } else { live_flags };
             Ok((fh, cache_flags))
@@ -447,27 +477,38 @@ impl Filesystem for RequestReader {
             path: if is_write_back { IoPath::WriteBack } else { IoPath::of(owner) },
             // Mapped pages are written at their own offset, however the file was opened.
             is_append: flags.0 & libc::O_APPEND != 0 && !is_write_back,
+            is_sync: is_sync(flags) && !is_write_back,
             kill_suidgid: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
         };
 
-        let thread = request.pid();
-        self.spawn(request, Target::open(node, fh), async move |cx| {
-            let killed = cx.interrupt.wait_for_kill(&cx.client.gateway, thread);
-            match abort_on(killed, cx.write(&write)).await {
-                Some(Ok(len)) => reply.written(len),
-                Some(Err(error)) => reply.error(error),
-                None => {
-                    cx.client.abandon_write(cx.handle);
-                    reply.error(Errno::EINTR);
-                }
-            }
-        });
+        let work = async move |cx: &RequestContext| cx.write(&write).await;
+        self.spawn_write(request, Target::open(node, fh), work, reply);
     }
 
-    fn flush(&self, request: &Request, node: INodeNo, _: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
-        self.spawn(request, Target::node(node), async move |RequestContext { client, handle, .. }| {
-            abort_on(client.gateway.sleep(CLOSE_WAIT_MS), client.unlock(handle, OwnerId(owner.0))).await;
-            reply.ok();
+    fn copy_file_range(
+        &self,
+        request: &Request,
+        source: INodeNo,
+        source_fh: FileHandle,
+        source_offset: u64,
+        node: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        len: u64,
+        _: CopyFileRangeFlags,
+        reply: ReplyWrite,
+    ) {
+        let work = async move |cx: &RequestContext| {
+            let source =
+                RequestContext { handle: cx.client.nodes.handle(source), fh: Some(source_fh), ..cx.clone() };
+            cx.copy_from(&source, source_offset, offset, len).await
+        };
+        self.spawn_write(request, Target::open(node, fh), work, reply);
+    }
+
+    fn flush(&self, request: &Request, node: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+        self.spawn(request, Target::open(node, fh), async move |cx| {
+            reply::empty(reply)(cx.close(OwnerId(owner.0)).await);
         });
     }
 
@@ -488,20 +529,31 @@ impl Filesystem for RequestReader {
         });
     }
 
-    /// Every change is durable before its answer, so this only reports lost locks.
     fn fsync(&self, request: &Request, node: INodeNo, fh: FileHandle, _: bool, reply: ReplyEmpty) {
-        let work = async |cx: &RequestContext| cx.client.check_locks_intact(cx.handle, cx.fh).map_err(errno);
-        self.spawn_killable(request, Target::open(node, fh), work, reply::empty(reply));
+        self.spawn_fsync(request, Target::open(node, fh), reply);
     }
 
-    fn fsyncdir(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        reply.ok();
+    fn fsyncdir(&self, request: &Request, node: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
+        self.spawn_fsync(request, Target::node(node), reply);
     }
 
     fn readdir(&self, request: &Request, node: INodeNo, _: FileHandle, cookie: u64, reply: ReplyDirectory) {
-        let limit = reply.remaining_capacity() / DIRENT_BYTES_MIN;
-        let work = async move |cx: &RequestContext| cx.readdir(cookie, limit).await;
+        let buffer_bytes = reply.remaining_capacity();
+        let work = async move |cx: &RequestContext| cx.readdir(cookie, buffer_bytes).await;
         self.spawn_killable(request, Target::node(node), work, reply::directory(reply));
+    }
+
+    fn readdirplus(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        _: FileHandle,
+        cookie: u64,
+        reply: ReplyDirectoryPlus,
+    ) {
+        let buffer_bytes = reply.remaining_capacity();
+        let work = async move |cx: &RequestContext| cx.readdir_plus(cookie, buffer_bytes).await;
+        self.spawn_killable(request, Target::node(node), work, reply::directory_plus(reply));
     }
 
     fn statfs(&self, request: &Request, node: INodeNo, reply: ReplyStatfs) {

@@ -7,7 +7,7 @@ use crate::request::{FuseResult, RequestContext};
 use files_protocol::{Attr, Body, Credentials, Error, Files, Lock, LockKind, Op, Reply};
 use fuser::{Errno, FileHandle};
 
-// The pause before a contended lock is asked for again doubles from the first value to the second.
+// If the leader does not queue a waiter, the pause before it asks again doubles from the first value to the second.
 const BACKOFF_FIRST_MS: u64 = 2;
 const BACKOFF_MAX_MS: u64 = 200;
 
@@ -65,7 +65,7 @@ impl RequestContext {
         Ok(())
     }
 
-    /// Polls the leader until it grants a lock, and returns the file's attributes. Any signal ends the wait.
+    /// Asks the leader until it grants a lock, and returns the file's attributes. Any signal ends the wait.
     async fn acquire(&self, request: &LockRequest, fh: FileHandle) -> FuseResult<Attr> {
         let client = &self.client;
         let attempt = async |credentials: &Credentials| {
@@ -92,10 +92,26 @@ impl RequestContext {
                 return Err(Errno::EAGAIN);
             }
 
-            abort_on(self.interrupt.wait_for_signal(), client.gateway.sleep(backoff_ms))
-                .await
-                .ok_or(Errno::EINTR)?;
+            self.wait_for_turn(&request.lock, backoff_ms).await?;
             backoff_ms = (backoff_ms * 2).min(BACKOFF_MAX_MS);
         }
+    }
+
+    /// Waits in the leader's queue. If that is full, or the leader is too old to have one, it only pauses.
+    async fn wait_for_turn(&self, lock: &Lock, backoff_ms: u64) -> FuseResult<()> {
+        let call = |lock| self.client.call(&self.credentials, self.handle, self.fh, Op::AwaitLock(lock));
+        let turn = async {
+            if call(lock.clone()).await.is_err() {
+                self.client.gateway.sleep(backoff_ms).await;
+            }
+        };
+        if abort_on(self.interrupt.wait_for_signal(), turn).await.is_some() {
+            return Ok(());
+        }
+
+        // The place expires by itself, so the signal need not wait for a leader that is away.
+        let withdrawal = call(Lock { kind: LockKind::None, ..lock.clone() });
+        abort_on(self.client.gateway.sleep(BACKOFF_MAX_MS), withdrawal).await;
+        Err(Errno::EINTR)
     }
 }

@@ -8,10 +8,10 @@ use crate::error::Error;
 use crate::kernel::RequestReader;
 use crate::mount_point::{MountPoint, SUBTYPE};
 use drystone::AdminError;
-use files_gateway::{ClientConfig, Gateway};
-use files_protocol::{Credentials, FileKind, Files, Handle, OWNER_BYTES_MAX, Op};
+use files_gateway::{ClientConfig, Gateway, TaskId};
+use files_protocol::{Credentials, FileKind, Files, Handle, LeaseMode, OWNER_BYTES_MAX, Op};
 use fuser::{Config, InitFlags, MountOption, Session, SessionACL, SessionUnmounter};
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::Duration;
 use support_os::deadline::Deadline;
@@ -23,11 +23,24 @@ use support_os::{Stop, host_name, notify};
 pub const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long programs are still served after a signal, and how long the leader may take to end the lease.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a mount that ends waits for a leader to take its last changes. systemd waits 90 s for a process to end.
+const FINAL_SYNC_TIMEOUT: Duration = Duration::from_secs(80);
 const LABEL_CHARS_MAX: usize = OWNER_BYTES_MAX / char::MAX.len_utf8();
 
 /// Splits `NAME[@SNAPSHOT][:/PATH]` into what precedes the path, and the path. No name has a slash.
 pub fn split_source(source: &str) -> (&str, &str) {
     source.split_once(":/").unwrap_or((source, ""))
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Caching {
+    /// Every call asks the leader.
+    None,
+    /// Reads are cached under leases, and every change is durable when it returns.
+    #[default]
+    WriteThrough,
+    /// Changes are durable only after `fsync`.
+    WriteBack,
 }
 
 #[derive(Clone, Debug)]
@@ -40,6 +53,7 @@ pub struct MountOptions {
     pub allow_other: bool,
     /// Programs cannot be run from the mount.
     pub no_exec: bool,
+    pub caching: Caching,
     /// A stop leaves the dead mount in place.
     pub keep_mounted: bool,
     /// Once mounted, the process logs to the journal.
@@ -52,6 +66,8 @@ pub struct MountOptions {
 pub struct Mount {
     options: MountOptions,
     client: Rc<MountClient>,
+    /// The task that holds the cache leases, once the file system is served.
+    holder: Cell<Option<TaskId>>,
     /// This is set when the cluster no longer accepts the client.
     rejection: Rc<OnceCell<AdminError>>,
     /// Tells the thread that reads the kernel's requests that nobody takes them any longer.
@@ -81,10 +97,16 @@ impl Mount {
 
         let label =
             format!("{}:{} (process {})", host_name(), mount_point.path.display(), std::process::id());
+        let lease_mode = match options.caching {
+            Caching::WriteThrough if root.snapshot.is_none() => Some(LeaseMode::Cache),
+            Caching::WriteBack if root.snapshot.is_none() => Some(LeaseMode::WriteBack),
+            _ => None,
+        };
         let client = MountClient::new(
             gateway.clone(),
             NodeIds { root, top },
             label.chars().take(LABEL_CHARS_MAX).collect(),
+            lease_mode,
         );
         ask_leader(&gateway, &options, client.join(mount_point.client_id))?;
 
@@ -93,7 +115,7 @@ impl Mount {
         let rejection = watch_for_rejection(&gateway);
 
         options.read_only = options.read_only || !gateway.is_writable(top);
-        Ok(Self { options, client, rejection, ended: Stop::never(), mount_point })
+        Ok(Self { options, client, holder: Cell::new(None), rejection, ended: Stop::never(), mount_point })
     }
 
     /// Mounts the file system, and passes `announce` a line that says so. Returns when it is unmounted, or
@@ -105,6 +127,7 @@ impl Mount {
     ) -> Result<(), E> {
         let unmounter = self.start_session()?;
         let mut dispatcher = Dispatcher::new(self.client.clone());
+        self.start_caching();
 
         let suffix = if self.options.read_only { ", read-only" } else { "" };
         let announcement =
@@ -114,7 +137,8 @@ impl Mount {
             served = self.serve_until_stopped(&mut dispatcher, stop).map_err(E::from);
         }
 
-        self.end_session(unmounter, dispatcher)?;
+        self.end_session(unmounter, &mut dispatcher)?;
+        self.end_caching(dispatcher.is_unmounted())?;
         served
     }
 
@@ -146,6 +170,41 @@ impl Mount {
         Ok(unmounter)
     }
 
+    fn start_caching(&self) {
+        let client = &self.client;
+        let Some(mode) = client.lease_mode else { return };
+
+        self.holder.set(Some(client.gateway.spawn(client.clone().hold_leases(mode))));
+        client.gateway.spawn(client.clone().register_opens_periodically());
+        if client.is_write_back() {
+            client.gateway.spawn(client.clone().sync_periodically());
+        }
+        if let Err(error) = self.mount_point.set_read_ahead() {
+            tracing::info!("large files are read in small pieces: {error}");
+        }
+    }
+
+    /// Makes all changes durable, and gives the leases back.
+    fn end_caching(&self, is_unmounted: bool) -> Result<(), Error> {
+        let client = &self.client;
+        let Some(holder) = self.holder.take() else { return Ok(()) };
+
+        let synced = client.gateway.block_on(FINAL_SYNC_TIMEOUT, async {
+            client.flush_all().await;
+            client.sync().await
+        });
+        client.gateway.cancel(holder);
+        // If no leader answers, the leases expire.
+        let _ = client.gateway.block_on(SHUTDOWN_TIMEOUT, client.unsubscribe(is_unmounted));
+
+        let why = match synced {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        Err(Error::refused(format!("make the last changes to {} durable", self.options.name), why))
+    }
+
     fn serve_until_stopped(&self, dispatcher: &mut Dispatcher, stop: &Stop) -> Result<(), Error> {
         redirect_output_if_detached()?;
         if self.options.journal
@@ -167,7 +226,7 @@ impl Mount {
         }
     }
 
-    fn end_session(&self, mut unmounter: SessionUnmounter, mut dispatcher: Dispatcher) -> Result<(), Error> {
+    fn end_session(&self, mut unmounter: SessionUnmounter, dispatcher: &mut Dispatcher) -> Result<(), Error> {
         // The dead mount stays, so that programs get errors and do not write into the directory below it.
         if let Some(source) = self.rejection.get().cloned() {
             return Err(Error::Rejected { what: format!("keep {} mounted", self.options.name), source });

@@ -1,8 +1,8 @@
 //! The directory that a file system is mounted on.
 
 use crate::error::Error;
-use files_protocol::ClientId;
-use rustix::fs::{FlockOperation, Mode, OFlags};
+use files_protocol::{ClientId, IO_BYTES_MAX};
+use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 use std::ffi::CString;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -67,6 +67,14 @@ impl MountPoint {
             None => ClientId(u64::from_le_bytes(random_bytes()?)),
         };
         Ok(Self { path, client_id, _lock: lock })
+    }
+
+    /// Lets the page cache of this mount read in the largest requests. FUSE itself can only lower that, and only root may raise it.
+    pub(crate) fn set_read_ahead(&self) -> io::Result<()> {
+        // This must not ask the file system, which nobody serves yet.
+        let stat = rustix::fs::statx(CWD, &self.path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
+        let setting = format!("/sys/class/bdi/{}:{}/read_ahead_kb", stat.stx_dev_major, stat.stx_dev_minor);
+        std::fs::write(setting, (IO_BYTES_MAX >> 10).to_string())
     }
 }
 

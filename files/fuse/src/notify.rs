@@ -1,6 +1,6 @@
 //! Notifications that change the kernel's cache.
 //!
-//! A notification blocks until the reads and write-backs of its pages are answered, which the gateway's thread does. So each has
+//! A notification about pages blocks until the reads and write-backs of its pages are answered, which the gateway's thread does. So each has
 //! a thread of its own, at most one for each open file, and the answer to I/O of the page cache never waits for a notification.
 
 use files_gateway::Gateway;
@@ -13,6 +13,8 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 
 /// The length that stands for the rest of the file.
 const TO_THE_END: i64 = 0;
+/// The offset that leaves all pages alone.
+const NO_PAGES: i64 = -1;
 
 /// Each notification writes back the dirty pages that it drops, and makes the kernel discard the file's attributes that are in flight.
 #[derive(Clone, Copy)]
@@ -59,6 +61,16 @@ impl Notifications {
         match self.0.take() {
             Some(notifier) => Arc::downgrade(&notifier),
             None => Weak::new(),
+        }
+    }
+
+    /// Makes the kernel ask for a file's attributes, and discard those in flight. This waits for no request, and so needs no thread.
+    pub fn invalidate_attr(&self, node: INodeNo) {
+        if let Some(notifier) = self.0.borrow().as_ref()
+            && let Err(error) = notifier.inval_inode(node, NO_PAGES, 0)
+        {
+            // The kernel has dropped the inode, or the whole mount.
+            tracing::debug!("cannot invalidate node {}: {error}", node.0);
         }
     }
 

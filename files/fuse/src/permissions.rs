@@ -1,7 +1,7 @@
 //! ACLs and set-ID bits.
 //!
-//! The kernel enforces ACLs. It drops its copy of one whenever it asks for the file's attributes, which it does before each check
-//! because they are not cached. It then asks for the ACL again, and those attributes tell whether the leader has one.
+//! The kernel enforces ACLs. It drops its copy of one whenever it asks for the file's attributes, or is told that they are invalid.
+//! It then asks for the ACL again, and those attributes tell whether the leader has one.
 
 use crate::convert::errno;
 use crate::request::{FuseResult, RequestContext};

@@ -1,18 +1,17 @@
 //! Replies to the kernel. Each function here wraps one of `fuser`'s reply objects into a callback for a request's result.
 
 use crate::convert::OFFSET_MAX;
-use crate::request::{DirEntry, FuseResult, OpenedEntry};
+use crate::listing::DirEntry;
+use crate::request::{FuseResult, OpenedEntry, TimedAttr};
 use files_protocol::{Body, Lock, LockKind, NAME_BYTES_MAX};
 use fuser::{
-    Errno, FileAttr, FopenFlags, Generation, ReplyAttr, ReplyCreate, ReplyDirectory, ReplyEmpty, ReplyEntry,
-    ReplyLock, ReplyLseek, ReplyStatfs, ReplyXattr,
+    Errno, FopenFlags, Generation, ReplyAttr, ReplyCreate, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
+    ReplyEntry, ReplyLock, ReplyLseek, ReplyStatfs, ReplyXattr,
 };
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-/// How long the kernel keeps names and attributes: not at all, as nothing tells it when another host changes them.
-const TTL: Duration = Duration::ZERO;
 /// Inode numbers are not reused while a mount lasts.
 const GENERATION: Generation = Generation(0);
 /// The unit of `statfs`.
@@ -25,23 +24,23 @@ pub fn empty<T>(reply: ReplyEmpty) -> impl FnOnce(FuseResult<T>) + Send {
     }
 }
 
-pub fn entry(reply: ReplyEntry) -> impl FnOnce(FuseResult<FileAttr>) + Send {
+pub fn entry(reply: ReplyEntry) -> impl FnOnce(FuseResult<TimedAttr>) + Send {
     move |result| match result {
-        Ok(attr) => reply.entry_with_ttls(&TTL, &TTL, &attr, GENERATION),
+        Ok(file) => reply.entry_with_ttls(&file.attr_timeout, &file.name_timeout, &file.attr, GENERATION),
         Err(error) => reply.error(error),
     }
 }
 
-pub fn attr(reply: ReplyAttr) -> impl FnOnce(FuseResult<FileAttr>) + Send {
+pub fn attr(reply: ReplyAttr) -> impl FnOnce(FuseResult<TimedAttr>) + Send {
     move |result| match result {
-        Ok(attr) => reply.attr(&TTL, &attr),
+        Ok(file) => reply.attr(&file.attr_timeout, &file.attr),
         Err(error) => reply.error(error),
     }
 }
 
 pub fn created(reply: ReplyCreate, flags: FopenFlags) -> impl FnOnce(FuseResult<OpenedEntry>) + Send {
     move |result| match result {
-        Ok(entry) => reply.created_with_ttls(&TTL, &TTL, &entry.attr, GENERATION, entry.fh, flags),
+        Ok(entry) => reply.created(&Duration::ZERO, &entry.attr, GENERATION, entry.fh, flags),
         Err(error) => reply.error(error),
     }
 }
@@ -59,11 +58,31 @@ pub fn xattr(reply: ReplyXattr, buffer_size: u32) -> impl FnOnce(FuseResult<Vec<
 pub fn directory(mut reply: ReplyDirectory) -> impl FnOnce(FuseResult<Vec<DirEntry>>) + Send {
     move |result| match result {
         Ok(entries) => {
-            for DirEntry { cookie, name, attr } in entries {
-                let is_full = reply.add(attr.ino, cookie, attr.kind, OsStr::from_bytes(&name));
-                if is_full {
-                    break;
-                }
+            for DirEntry { cookie, name, file } in entries {
+                let is_full = reply.add(file.attr.ino, cookie, file.attr.kind, OsStr::from_bytes(&name));
+                reactor::invariant::holds(!is_full);
+            }
+            reply.ok();
+        }
+        Err(error) => reply.error(error),
+    }
+}
+
+pub fn directory_plus(mut reply: ReplyDirectoryPlus) -> impl FnOnce(FuseResult<Vec<DirEntry>>) + Send {
+    move |result| match result {
+        Ok(entries) => {
+            for DirEntry { cookie, name, file: TimedAttr { attr, attr_timeout, name_timeout } } in entries {
+                let name = OsStr::from_bytes(&name);
+                let is_full = reply.add_with_ttls(
+                    attr.ino,
+                    cookie,
+                    name,
+                    &attr_timeout,
+                    &name_timeout,
+                    &attr,
+                    GENERATION,
+                );
+                reactor::invariant::holds(!is_full);
             }
             reply.ok();
         }

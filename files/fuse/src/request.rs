@@ -1,29 +1,37 @@
 //! The kernel's requests about names, attributes and opens, as they run on the gateway's thread.
 
-use crate::client::{MountClient, PendingOpen};
+use crate::client::{MountClient, OwnerId, PendingOpen};
 use crate::convert::errno;
-use crate::interrupt::Interrupt;
+use crate::interrupt::{Interrupt, abort_on};
 use files_protocol::{
-    AclKind, Answer, Attr, AttrChanges, Body, Create, Credentials, ENTRIES_MAX, Entry, Error, ExtendedMode,
-    FileKind, Handle, Op, Reply, SetTime,
+    AclKind, Answer, Attr, AttrChanges, Body, Create, Credentials, Error, ExtendedMode, FileKind, Handle, Op,
+    Reply, SetTime,
 };
-use fuser::{Errno, FileAttr, FileHandle, OpenAccMode, OpenFlags};
+use fuser::{Errno, FileAttr, FileHandle, INodeNo, OpenAccMode, OpenFlags};
 use std::rc::Rc;
+use std::time::Duration;
 
 /// How often a step is tried while other hosts change the file in between.
 const RACES_MAX: usize = 64;
-const DOT_COOKIE: u64 = 1;
-const DOT_DOT_COOKIE: u64 = 2;
+/// How long `close` waits for its locks to be released, in milliseconds. Nothing can interrupt a process that exits.
+const CLOSE_WAIT_MS: u64 = 5_000;
 /// Only root may see the extended attributes of this namespace.
 const XATTR_TRUSTED_PREFIX: &[u8] = b"trusted.";
 
 pub type FuseResult<T> = Result<T, Errno>;
 
-pub struct DirEntry {
-    /// The offset at which a listing continues after this entry.
-    pub cookie: u64,
-    pub name: Vec<u8>,
+/// A file or a missing name, and how long the kernel may use it without asking.
+pub struct TimedAttr {
     pub attr: FileAttr,
+    pub attr_timeout: Duration,
+    pub name_timeout: Duration,
+}
+
+/// The result of FUSE_OPEN.
+pub struct Opened {
+    pub fh: FileHandle,
+    /// Reads use the page cache, with the pages of earlier opens.
+    pub is_cached: bool,
 }
 
 /// The result of FUSE_CREATE.
@@ -33,6 +41,7 @@ pub struct OpenedEntry {
 }
 
 /// The caller and the file of one request.
+#[derive(Clone)]
 pub struct RequestContext {
     pub client: Rc<MountClient>,
     pub interrupt: Rc<Interrupt>,
@@ -45,7 +54,7 @@ pub struct RequestContext {
 }
 
 impl RequestContext {
-    async fn call(&self, op: Op) -> Answer {
+    pub async fn call(&self, op: Op) -> Answer {
         self.call_as(&self.credentials, op).await
     }
 
@@ -90,7 +99,8 @@ impl RequestContext {
         Ok(bytes)
     }
 
-    pub async fn call_for_attr(&self, op: Op) -> FuseResult<FileAttr> {
+    pub async fn call_for_attr(&self, op: Op) -> FuseResult<TimedAttr> {
+        let is_stat = op == Op::GetAttr;
         let truncates = matches!(&op, Op::SetAttr { changes, .. } if changes.size.is_some());
         let attr = self.call(op).await.map_err(errno)?.attr;
 
@@ -98,14 +108,17 @@ impl RequestContext {
             self.client.prepare_reply(&attr).await;
         } else if let Some(inode) = self.client.inodes.get(self.handle) {
             // The kernel always takes this size. It suspends write-back until then, which a notification would wait for.
-            if !inode.may_be_dirty.get() {
+            if !inode.is_populated.get() {
                 self.extend_kernel_size(&inode, attr).await;
             }
             inode.observe(&attr);
             inode.lower_size(attr.size);
             inode.raise_size(attr.size);
         }
-        Ok(self.client.nodes.stat(&attr))
+
+        // A notification does not make the kernel discard the reply to a `SETATTR`.
+        let attr_timeout = if is_stat { self.client.attr_timeout(&attr) } else { Duration::ZERO };
+        Ok(TimedAttr { attr: self.client.nodes.stat(&attr), attr_timeout, name_timeout: Duration::ZERO })
     }
 
     async fn call_for_child(&self, op: Op) -> FuseResult<Attr> {
@@ -113,38 +126,58 @@ impl RequestContext {
     }
 
     /// Returns the directory entry that an operation finds or creates. It counts as a lookup, so it must go to the kernel.
-    pub async fn call_for_entry(&self, op: Op) -> FuseResult<FileAttr> {
+    pub async fn call_for_entry(&self, name: &[u8], op: Op) -> FuseResult<TimedAttr> {
         let child = self.call_for_child(op).await?;
-        Ok(self.register_entry(&child).await)
+        let child = self.prepare_entry(child).await?;
+        Ok(self.register_entry(name, &child))
     }
 
-    async fn register_entry(&self, child: &Attr) -> FileAttr {
-        self.client.prepare_reply(child).await;
+    pub async fn lookup(&self, name: &[u8]) -> FuseResult<TimedAttr> {
+        match self.call_for_entry(name, Op::Lookup { name: name.to_vec() }).await {
+            Err(Errno::ENOENT) => {}
+            result => return result,
+        }
+
+        // The node 0 makes an entry stand for a missing name, whatever its other attributes.
+        let name_timeout = self.client.name_timeout(self.handle, name, None);
+        let directory = self.client.leased_attr(self.handle).ok_or(Errno::ENOENT)?;
+        let attr = FileAttr { ino: INodeNo(0), ..self.client.nodes.stat(&directory) };
+        Ok(TimedAttr { attr, attr_timeout: Duration::ZERO, name_timeout })
+    }
+
+    /// Returns the attributes that the kernel can be given for a directory's entry.
+    pub async fn prepare_entry(&self, mut child: Attr) -> FuseResult<Attr> {
+        let handle = Handle { generation: 0, ..child.handle };
+        // The attributes may lack writes that were answered before the request, and are still buffered or have landed since.
+        if self.client.is_write_back() && self.client.opens_of(handle).is_writable {
+            child = self.client.call(&self.credentials, handle, None, Op::GetAttr).await.map_err(errno)?.attr;
+        }
+
+        self.client.prepare_reply(&child).await;
+        Ok(child)
+    }
+
+    /// Counts an entry as a lookup. Nothing may be awaited between this and the reply.
+    pub fn register_entry(&self, name: &[u8], child: &Attr) -> TimedAttr {
         self.client.inodes.count_lookup(child);
-        self.client.nodes.stat(child)
+        self.client.recent_modes.observe(child);
+
+        let name_timeout = self.client.name_timeout(self.handle, name, Some(child.handle));
+        let attr_timeout = if self.client.may_keep_attr(child) { name_timeout } else { Duration::ZERO };
+        TimedAttr { attr: self.client.nodes.stat(child), attr_timeout, name_timeout }
     }
 
     async fn register_opened_entry(&self, child: &Attr, open: PendingOpen) -> OpenedEntry {
-        let attr = self.register_entry(child).await;
-        OpenedEntry { attr, fh: open.commit() }
+        self.client.prepare_reply(child).await;
+        self.client.inodes.count_lookup(child);
+        OpenedEntry { attr: self.client.nodes.stat(child), fh: open.commit() }
     }
 
-    /// Lists at most `limit` entries after `cookie`, preceded by `.` and `..` where they are due.
-    pub async fn readdir(&self, cookie: u64, limit: usize) -> FuseResult<Vec<DirEntry>> {
-        let op = Op::List { cookie, limit: limit.clamp(1, ENTRIES_MAX as usize) as u32 };
-        let reply = self.call(op).await.map_err(errno)?;
-        let Body::Entries { entries, .. } = reply.body else { return Err(Errno::EIO) };
-
-        let parent = reply.child.unwrap_or(reply.attr);
-        let dots = [
-            Entry { cookie: DOT_COOKIE, name: b".".to_vec(), attr: reply.attr },
-            Entry { cookie: DOT_DOT_COOKIE, name: b"..".to_vec(), attr: parent },
-        ];
-
-        let listed = dots.into_iter().filter(|dot| dot.cookie > cookie).chain(entries).map(
-            |Entry { cookie, name, attr }| DirEntry { cookie, name, attr: self.client.nodes.stat(&attr) },
-        );
-        Ok(listed.collect())
+    /// Notes an open that the leader is told of.
+    fn begin_registered_open(&self, handle: Handle, flags: OpenFlags) -> PendingOpen {
+        let open = self.client.begin_open(handle, flags);
+        self.client.mark_registered(handle);
+        open
     }
 
     /// The names of the extended attributes that the caller may see, each followed by a zero byte.
@@ -169,16 +202,44 @@ impl RequestContext {
         Ok(visible)
     }
 
-    pub async fn open(&self, flags: OpenFlags) -> FuseResult<FileHandle> {
-        let open = self.client.begin_open(self.handle, flags.acc_mode());
+    pub async fn open(&self, flags: OpenFlags) -> FuseResult<Opened> {
         let op = open_op(flags);
+        let leased = self.client.leased_attr(self.handle).filter(|attr| attr.links > 0);
+        if let Some(attr) = leased
+            && !op.is_write()
+            && flags.0 & libc::O_DIRECT == 0
+            && !self.client.opens_of(self.handle).is_writable
+        {
+            let open = self.client.begin_open(self.handle, flags);
+            self.client.prepare_cached_open(self.handle, open.fh, &attr).await;
+            return Ok(Opened { fh: open.commit(), is_cached: true });
+        }
+
+        self.client.flush(self.handle).await;
+        let open = self.begin_registered_open(self.handle, flags);
 
         // Nothing in a snapshot goes away by itself, so its readers need not be known.
         if self.handle.snapshot.is_none() || op.is_write() {
             let attr = self.call(op).await.map_err(errno)?.attr;
             self.client.prepare_reply(&attr).await;
         }
-        Ok(open.commit())
+        Ok(Opened { fh: open.commit(), is_cached: false })
+    }
+
+    /// Handles the `close` of one descriptor: it hands buffered writes over, and ends the locks of their owner.
+    pub async fn close(&self, owner: OwnerId) -> FuseResult<()> {
+        let client = &self.client;
+        let killed = self.interrupt.wait_for_kill(&client.gateway, self.thread);
+        let flushed = abort_on(killed, client.flush(self.handle)).await;
+        abort_on(client.gateway.sleep(CLOSE_WAIT_MS), client.unlock(self.handle, owner)).await;
+
+        let error = client.with_open(self.handle, self.fh, |open| {
+            open.sync_error.filter(|_| open.mode != OpenAccMode::O_RDONLY)
+        });
+        match error.flatten() {
+            Some(error) => Err(errno(error)),
+            None => flushed.ok_or(Errno::EINTR),
+        }
     }
 
     /// Creates a file and opens it. The kernel has just found the name free, but another host may have been faster.
@@ -188,8 +249,7 @@ impl RequestContext {
         for _ in 0..RACES_MAX {
             match self.call_for_child(Op::Create(create.clone())).await {
                 Ok(attr) => {
-                    let open =
-                        self.client.begin_open(Handle { generation: 0, ..attr.handle }, flags.acc_mode());
+                    let open = self.begin_registered_open(Handle { generation: 0, ..attr.handle }, flags);
                     return Ok(self.register_opened_entry(&attr, open).await);
                 }
                 Err(Errno::EEXIST) if flags.0 & libc::O_EXCL == 0 => {}
@@ -215,7 +275,7 @@ impl RequestContext {
         }
 
         let handle = Handle { generation: 0, ..found.handle };
-        let open = self.client.begin_open(handle, flags.acc_mode());
+        let open = self.begin_registered_open(handle, flags);
 
         let unchecked = Credentials { is_kernel_checked: false, ..self.credentials.clone() };
         let mut answer = self.client.call(&unchecked, handle, None, open_op(flags)).await;

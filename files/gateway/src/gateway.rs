@@ -6,7 +6,8 @@ use crate::protocol::volume_of;
 use crate::snapshot_reader::SnapshotReader;
 use client::{AdminDone, AdminError, AdminTicket, ClientCore};
 use files_protocol::{
-    Answer, Attr, Call, Credentials, Error, FileSystem, Files, Handle, IO_BYTES_MAX, IdempotencyKey, Op,
+    Answer, Attr, Call, Credentials, Error, FileSystem, Files, Handle, IO_BYTES_MAX, IdempotencyKey, Inode,
+    Op,
 };
 use reactor::backend::Poster;
 use reactor::{Env, Event, IoBuf, Mono};
@@ -16,8 +17,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use volume_client::{
-    AnswerMailbox, CallMailbox, ClientConfig, Executor, Hub, METADATA_PING_MS, Promise, TaskId, VolumeInfo,
-    VolumeRef, promise,
+    AnswerMailbox, CallMailbox, ChangeLog, ClientConfig, Executor, Hub, METADATA_PING_MS, Promise, TaskId,
+    VolumeInfo, VolumeRef, promise,
 };
 use wire::{ClusterId, ImageId, SessionId};
 
@@ -253,6 +254,25 @@ impl Gateway {
     /// Sends a file system's calls to a leader in this process, or with `None` over the network again.
     pub fn set_local_leader(&self, image: ImageId, leader: Option<CallMailbox<FilesProtocol>>) {
         self.state().hub.set_local_leader(VolumeRef::live(image), leader);
+    }
+
+    /// The memory of the volatile changes since the last `Op::Sync`, or `None` if the file system is gone.
+    pub fn unsynced_bytes(&self, image: ImageId) -> Option<usize> {
+        self.state().hub.change_log(VolumeRef::live(image)).map(|log| log.bytes())
+    }
+
+    /// Takes the files whose volatile changes could not be replayed, each with the reason.
+    pub fn take_failed_changes(&self, image: ImageId) -> BTreeMap<Inode, Error> {
+        let failures = self.state().hub.change_log(VolumeRef::live(image)).map(ChangeLog::take_failures);
+
+        let mut files = BTreeMap::new();
+        for (call, error) in failures.into_iter().flatten() {
+            let Op::Replay { receipt, .. } = call.op else { continue };
+            for inode in receipt.inodes {
+                files.entry(inode).or_insert(error);
+            }
+        }
+        files
     }
 
     /// Starts the client's `open` or `meta`, and waits for the result.

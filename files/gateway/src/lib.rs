@@ -2,8 +2,9 @@
 //!
 //! Start reading at `gateway`. Calls go to each file system's leader through the hub of `volume_client`. Reads (`read`) and large
 //! writes (`write`) go directly to the primaries of its image (`images`). Snapshots (`snapshots`) are read by threads of the
-//! gateway's own (`snapshot_reader`).
+//! gateway's own (`snapshot_reader`). A mount keeps what it has leases for in a `cache`.
 
+mod cache;
 mod gateway;
 mod images;
 mod protocol;
@@ -12,6 +13,7 @@ mod snapshot_reader;
 mod snapshots;
 mod write;
 
+pub use cache::{Cache, CacheMiss, OutOfStep};
 pub use gateway::Gateway;
 pub use protocol::FilesProtocol;
 pub use volume::Findings;

@@ -1,8 +1,9 @@
 //! The protocol of file systems, as the hub needs it.
 
-use files_protocol::{Answer, Body, Call, Create, Error, Handle, Op, Reply};
+use files_protocol::{Answer, Body, Call, Change, Create, Credentials, Error, Handle, Op, Reply};
 use placement::files::Kind;
-use volume_client::{Durability, Protocol, Replay, ReplayKey, VolumeRef, WaitMode};
+use reactor::invariant::OrBug;
+use volume_client::{Durability, LogEvent, Protocol, Replay, ReplayKey, VolumeRef, WaitMode};
 
 /// The permissions were checked when the file was first opened.
 const REOPEN: Op = Op::Open { read: false, write: false };
@@ -34,6 +35,28 @@ impl Protocol for FilesProtocol {
         }
     }
 
+    fn log_event(call: &Call, answer: &Answer) -> Option<LogEvent<Call, Error>> {
+        match (&call.op, answer) {
+            // An older leader has refused the replays, and commits all else.
+            (Op::Sync, Ok(_) | Err(Error::Unsupported)) => Some(LogEvent::Synced),
+            (Op::Replay { .. }, Err(error)) => Some(LogEvent::ReplayFailed(*error)),
+            (_, Ok(Reply { body: Body::Changed(Change { receipt: Some(receipt), .. }), .. })) => {
+                let op = volume::codec::encode(&call.op).ok().or_bug()?;
+                let bytes = op.capacity();
+
+                // The change counts even if its client has expired by then.
+                let credentials = Credentials { client: None, ..call.credentials.clone() };
+                let replay = Call {
+                    credentials,
+                    handle: call.handle,
+                    op: Op::Replay { receipt: receipt.clone(), op },
+                };
+                Some(LogEvent::Uncommitted { replay, bytes })
+            }
+            _ => None,
+        }
+    }
+
     /// Opens and closes are replayed, and only a client's last one for each file: an earlier close could destroy an unlinked file
     /// that is open again.
     fn replay_of(call: Call, answer: &Answer) -> Option<Replay<Call>> {
@@ -43,6 +66,7 @@ impl Protocol for FilesProtocol {
             Op::Open { .. } => Call { op: REOPEN, ..call },
             Op::Create(Create { open: true, .. }) => Call { handle: reply.child?.handle, op: REOPEN, ..call },
             Op::AddShare(_) | Op::DowngradeShare(_) if reply.body == Body::None => call,
+            Op::Delegate { .. } if reply.body == Body::Applied(true) => call,
             Op::Close => call,
             _ => return None,
         };

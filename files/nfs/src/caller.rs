@@ -55,6 +55,8 @@ pub(crate) struct FsAccess<'a, H> {
     pub(crate) format: HandleFormat,
     pub(crate) credentials: Credentials,
     pub(crate) is_read_only: bool,
+    pub(crate) allows_unstable_writes: bool,
+    pub(crate) allows_delegations: bool,
     /// The request can safely be made again from its start, so it may end with `Status::DELAY`.
     pub(crate) may_delay: bool,
 }
@@ -63,12 +65,6 @@ pub(crate) struct ReadResult {
     pub(crate) attr: Attr,
     pub(crate) data: IoBuf,
     pub(crate) eof: bool,
-}
-
-pub(crate) struct WriteResult {
-    pub(crate) reply: Reply,
-    /// The number of bytes written, which may be fewer than were sent.
-    pub(crate) count: u32,
 }
 
 pub(crate) struct AccessResult {
@@ -192,6 +188,8 @@ impl<'a, H: Host> Caller<'a, H> {
             format: self.handle_format.get(),
             credentials: Credentials { uid, gid, groups, ..Credentials::default() },
             is_read_only: export.read_only || file.snapshot.is_some(),
+            allows_unstable_writes: export.unstable_writes,
+            allows_delegations: !export.no_delegations,
             may_delay: true,
         })
     }
@@ -213,7 +211,7 @@ pub(crate) fn is_non_idempotent(op: &Op) -> bool {
 
 impl<H: Host> FsAccess<'_, H> {
     /// The connection on which this request may be answered with `Status::DELAY`, if it may.
-    fn delay_peer(&self) -> Option<&Rc<Peer>> {
+    pub(crate) fn delay_peer(&self) -> Option<&Rc<Peer>> {
         if self.may_delay { Some(self.caller.peer) } else { None }
     }
 
@@ -232,21 +230,25 @@ impl<H: Host> FsAccess<'_, H> {
         let Some(result) = answer else { return Err(Status::DELAY) };
 
         if matches!(result, Err(Error::Unsupported)) {
-            self.caller.server.migrated.borrow_mut().remove(&file.image);
+            self.caller.server.formats.borrow_mut().remove(&file.image);
         }
         result.map_err(Status::from)
     }
 
     /// Whether a file system has the second format, which says that no service of release 0.7.0 is left.
     pub(crate) async fn is_migrated(&self, image: ImageId) -> Result<bool, Status> {
-        if self.caller.server.migrated.borrow().contains(&image) {
+        self.has_format(image, SECOND_FORMAT).await
+    }
+
+    pub(crate) async fn has_format(&self, image: ImageId, wanted: u32) -> Result<bool, Status> {
+        if self.caller.server.formats.borrow().get(&image).is_some_and(|format| *format >= wanted) {
             return Ok(true);
         }
 
         match self.call(Handle::root(image), Op::Format).await.map(|reply| reply.body) {
-            Ok(Body::Format(SECOND_FORMAT..)) => {
-                self.caller.server.migrated.borrow_mut().insert(image);
-                Ok(true)
+            Ok(Body::Format(format)) => {
+                self.caller.server.formats.borrow_mut().insert(image, format);
+                Ok(format >= wanted)
             }
             Ok(_) | Err(Status::NOTSUPP) => Ok(false),
             Err(status) => Err(status),
@@ -282,12 +284,21 @@ impl<H: Host> FsAccess<'_, H> {
         op: Op,
         delay_peer: Option<&Rc<Peer>>,
     ) -> Result<Reply, Status> {
+        let buffers = &self.caller.server.buffers;
+        if buffers.borrow().is_in_use() {
+            Box::pin(self.flush_before(file, &op)).await?;
+        }
+
         let call = pin!(self.caller.server.host.files().call(&self.credentials, file, op));
-        self.wait(file, delay_peer, call).await
+        let mut reply = self.wait(file, delay_peer, call).await?;
+        if !buffers.borrow().is_empty() {
+            self.adjust_sizes(&mut reply);
+        }
+        Ok(reply)
     }
 
     /// Refuses to read or write a file that is not part of the export.
-    async fn check_data_access(&self, file: Handle) -> Result<(), Status> {
+    pub(crate) async fn check_data_access(&self, file: Handle) -> Result<(), Status> {
         match self.format {
             HandleFormat::Unbound | HandleFormat::Bound(_) => Ok(()),
             HandleFormat::Subtree(_) => Box::pin(self.check_subtree(file, self.delay_peer())).await.map(drop),
@@ -297,6 +308,7 @@ impl<H: Host> FsAccess<'_, H> {
 
     pub(crate) async fn read(&self, file: Handle, offset: u64, len: usize) -> Result<ReadResult, Status> {
         self.check_data_access(file).await?;
+        self.flush(file).await?;
 
         let len = len.min(IO_BYTES_MAX) as u32;
         let read = self.caller.server.host.files().read(&self.credentials, file, offset, len);
@@ -305,22 +317,6 @@ impl<H: Host> FsAccess<'_, H> {
 
         let eof = offset.saturating_add(data.len() as u64) >= attr.size;
         Ok(ReadResult { attr, data, eof })
-    }
-
-    /// Writes without a copy, so `bytes` must be part of the request's record.
-    pub(crate) async fn write(&self, file: Handle, offset: u64, bytes: &[u8]) -> Result<WriteResult, Status> {
-        if self.is_read_only {
-            return Err(Status::ROFS);
-        }
-        self.check_data_access(file).await?;
-
-        let bytes = bytes.get(..IO_BYTES_MAX).unwrap_or(bytes);
-        let buf = self.caller.record.slice_of(bytes).ok_or(Status::SERVERFAULT)?;
-        let write = self.caller.server.host.files().write_from(&self.credentials, file, Some(offset), buf);
-        let reply = self.wait(file, self.delay_peer(), pin!(write)).await?;
-
-        self.caller.server.count(|counts| counts.written_bytes += bytes.len() as u64);
-        Ok(WriteResult { reply, count: bytes.len() as u32 })
     }
 
     pub(crate) async fn access(&self, file: Handle) -> Result<AccessResult, Status> {

@@ -2,7 +2,8 @@
 //!
 //! There is no socket, clock or thread here. The embedding program cuts a connection's bytes into [`RecordDecoder`], makes a [`Request`] of
 //! each, and awaits [`Server::answer`] for as many at a time as it likes. It may drop any of these futures. It calls
-//! [`Server::tick`] every second, and runs each of [`Server::next_chore`] as a task of its own.
+//! [`Server::tick`] every second, and runs each of [`Server::next_task`] on its own. It sends each of [`Server::next_callback`], and
+//! offers every record to [`Server::accept_reply`] first.
 
 mod caller;
 mod handle;
@@ -15,16 +16,19 @@ mod retransmit;
 pub mod rpc;
 mod status;
 mod subtree;
+mod unstable;
 mod v3;
 mod v4;
 mod wait_queues;
+mod wakers;
+mod write_buffers;
 pub mod xdr;
 
 pub use peer::Peer;
 pub use record::{BadRecord, FRAGMENTS_MAX, RECORD_BYTES_MAX, RecordDecoder};
 pub use status::Status;
 pub use v3::procedure;
-pub use v4::{LeaseTask, operation};
+pub use v4::{Callback, operation};
 
 use caller::Caller;
 use files_protocol::{Files, IO_BYTES_MAX};
@@ -36,6 +40,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::{Rc, Weak};
 use wait_queues::WaitQueues;
+use write_buffers::{Chunk, WriteBuffers};
 use xdr::{Reader, Writer};
 
 /// Roughly the most that a reply takes beside the data of a read. It bounds listings.
@@ -124,6 +129,17 @@ pub struct Counts {
     pub written_bytes: u64,
 }
 
+/// Background work, which belongs to no request.
+#[derive(Debug)]
+pub struct Task(TaskKind);
+
+#[derive(Debug)]
+enum TaskKind {
+    WriteBack(Chunk),
+    Lease(v4::LeaseTask),
+    Delegation(v4::DelegationTask),
+}
+
 /// Lets one warning through in each `WARNING_INTERVAL_MS`.
 #[derive(Default)]
 struct WarningLimiter {
@@ -147,10 +163,13 @@ pub struct Server<H> {
     counts: Cell<Counts>,
     refusal_warnings: WarningLimiter,
     duplicate_name_warnings: WarningLimiter,
+    write_back_warnings: WarningLimiter,
     wait_queues: WaitQueues,
+    buffers: RefCell<WriteBuffers>,
+    is_draining: Cell<bool>,
     peers: RefCell<BTreeMap<ConnectionTag, Weak<Peer>>>,
-    /// The file systems that are known to have the second format.
-    migrated: RefCell<BTreeSet<wire::ImageId>>,
+    /// The format that each file system is known to have reached.
+    formats: RefCell<BTreeMap<wire::ImageId, u32>>,
     mounts: RefCell<BTreeSet<mount::MountEntry>>,
     /// This is never borrowed across an `await`.
     state: RefCell<v4::StateTable>,
@@ -165,9 +184,12 @@ impl<H: Host> Server<H> {
             counts: Cell::default(),
             refusal_warnings: WarningLimiter::default(),
             duplicate_name_warnings: WarningLimiter::default(),
+            write_back_warnings: WarningLimiter::default(),
             wait_queues: WaitQueues::default(),
+            buffers: RefCell::new(WriteBuffers::new(u64::from_be_bytes(digest(&[&seed.to_be_bytes()])))),
+            is_draining: Cell::new(false),
             peers: RefCell::default(),
-            migrated: RefCell::default(),
+            formats: RefCell::default(),
             mounts: RefCell::default(),
             state: RefCell::new(v4::StateTable::new(seed)),
         }
@@ -214,12 +236,44 @@ impl<H: Host> Server<H> {
     /// Expires and renews leases, and sends back calls that wait for an unresponsive file system.
     pub fn tick(&self) {
         self.wait_queues.tick(self.now());
+        self.buffers.borrow_mut().tick(self.now());
         self.state.borrow_mut().tick(self.now());
 
         self.peers.borrow_mut().retain(|_, peer| peer.strong_count() > 0);
         if let Some(file_systems) = self.host.files().file_systems() {
-            self.migrated.borrow_mut().retain(|image| file_systems.iter().any(|fs| fs.image == *image));
+            self.formats.borrow_mut().retain(|image, _| file_systems.iter().any(|fs| fs.image == *image));
         }
+    }
+
+    /// Tasks must be started in this order, and before any request that arrives later.
+    pub fn next_task(&self) -> Option<Task> {
+        let chunk = self.buffers.borrow_mut().next_chunk();
+        chunk
+            .map(TaskKind::WriteBack)
+            .or_else(|| self.next_lease_task().map(TaskKind::Lease))
+            .or_else(|| self.next_delegation_task().map(TaskKind::Delegation))
+            .map(Task)
+    }
+
+    /// Runs a task, which must not be dropped while the server is in use.
+    pub async fn run_task(&self, task: Task) {
+        match task.0 {
+            TaskKind::WriteBack(chunk) => self.write_back(chunk).await,
+            TaskKind::Lease(task) => self.run_lease_task(task).await,
+            TaskKind::Delegation(task) => self.run_delegation_task(task).await,
+        }
+    }
+
+    /// Prepares an orderly stop: from now on writes are stable, and all delegations are recalled.
+    pub fn start_draining(&self) {
+        if !self.is_draining.replace(true) {
+            self.wake_subscriptions();
+        }
+    }
+
+    /// Whether a stop would lose no unstable data, and leave no lease for others to wait out.
+    pub fn is_drained(&self) -> bool {
+        self.buffers.borrow().is_empty() && !self.has_subscriptions()
     }
 
     /// Executes a request, and returns its reply as a record.

@@ -3,7 +3,9 @@
 use crate::retransmit::ConnectionHistory;
 use files_protocol::FileSystem;
 use placement::files::{Export, ExportedDirectory};
-use std::cell::Cell;
+use reactor::Mono;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use wire::ImageId;
 
@@ -32,6 +34,10 @@ pub struct Peer {
     pub(crate) history: ConnectionHistory,
     /// The client has named NFSv4.2 state that another gateway or an earlier process has given it.
     pub(crate) is_resuming_v4_2: Cell<bool>,
+    /// The connection has been bound to a back channel, so it may carry replies.
+    pub(crate) has_back_channel: Cell<bool>,
+    /// When this connection has last made its NFSv3 host a client of each leader.
+    pub(crate) joined: RefCell<BTreeMap<ImageId, Mono>>,
     traffic: Cell<Traffic>,
     is_congested: Cell<bool>,
 }
@@ -49,6 +55,8 @@ impl Peer {
             host,
             history,
             is_resuming_v4_2: Cell::new(false),
+            has_back_channel: Cell::new(false),
+            joined: RefCell::default(),
             traffic: Cell::new(Traffic::None),
             is_congested: Cell::new(false),
         }

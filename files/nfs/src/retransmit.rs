@@ -86,6 +86,10 @@ impl ConnectionHistory {
         if self.phase.get() == ConnectionPhase::Unused {
             self.phase.set(ConnectionPhase::Resumed { seconds: 0, until: Mono(0) });
         }
+        self.expects_retransmissions()
+    }
+
+    pub(crate) fn expects_retransmissions(&self) -> bool {
         matches!(self.phase.get(), ConnectionPhase::Resumed { seconds: ..=EARLY_SECONDS, .. })
     }
 

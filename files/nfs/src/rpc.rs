@@ -205,6 +205,13 @@ pub fn call(
     out.to_vec()
 }
 
+/// Returns `None` if the message is no reply.
+pub(crate) fn reply_xid(message: &[u8]) -> Option<u32> {
+    let mut reader = Reader(message);
+    let xid = reader.u32().ok()?;
+    (reader.u32() == Ok(REPLY)).then_some(xid)
+}
+
 /// The results in a reply. Returns `None` unless the reply is well-formed and says that the call `xid` was executed.
 pub fn results(xid: u32, reply: &[u8]) -> Option<Reader<'_>> {
     let mut reader = Reader(reply);

@@ -72,6 +72,7 @@ impl Status {
     pub const ENCR_ALG_UNSUPP: Self = Self(10079);
     pub const NOT_ONLY_OP: Self = Self(10081);
     pub const WRONG_TYPE: Self = Self(10083);
+    pub const DELEG_REVOKED: Self = Self(10087);
     pub const UNION_NOTSUPP: Self = Self(10090);
     pub const NOXATTR: Self = Self(10095);
     pub const XATTR2BIG: Self = Self(10096);

@@ -1,10 +1,9 @@
 //! NFS version 3 (RFC 1813).
 
-use crate::caller::{
-    Caller, FsAccess, MODE_MASK, ReadResult, WriteResult, checked_name, checked_target, new_file,
-};
+use crate::caller::{Caller, FsAccess, MODE_MASK, ReadResult, checked_name, checked_target, new_file};
 use crate::handle::HandleFormat;
 use crate::rpc::{NO_ID, RpcError};
+use crate::unstable::{FILE_SYNC, UNSTABLE, WriteResult};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, SMALL_REPLY_BYTES, Status};
 use files_protocol::{
@@ -60,10 +59,6 @@ const FSF3_SYMLINK: u32 = 0x02;
 const FSF3_HOMOGENEOUS: u32 = 0x08;
 const FSF3_CANSETTIME: u32 = 0x10;
 
-/// The highest `stable_how`: data and attributes are durable. Every write is answered with it.
-pub(crate) const FILE_SYNC: u32 = 2;
-/// Clients write again when the verifier changes. It never does, since nothing that was acknowledged is ever lost.
-pub(crate) const WRITE_VERIFIER: u64 = 0;
 /// Cookies stay valid for good, so their verifier says nothing.
 pub(crate) const COOKIE_VERIFIER: u64 = 0;
 pub(crate) const DOT_COOKIE: u64 = 1;
@@ -282,6 +277,9 @@ impl<H: Host> Caller<'_, H> {
         let file = self.read_handle(args)?;
         let mut fs = self.authorize(file).await?;
 
+        if fs.allows_unstable_writes && !fs.is_read_only && matches!(procedure, WRITE | SETATTR | CREATE) {
+            Box::pin(fs.fence_other_gateways(file.image)).await?;
+        }
         if matches!(procedure, SETATTR | CREATE | MKDIR | SYMLINK | MKNOD | REMOVE | RMDIR | RENAME | LINK) {
             self.assign_idempotency_key(&mut fs, file, procedure, all_arguments, &[]).await?;
         }
@@ -297,16 +295,29 @@ impl<H: Host> Caller<'_, H> {
             WRITE => {
                 let offset = args.u64()?;
                 let count = args.u32()?;
-                let _stable = args.up_to(FILE_SYNC)?;
+                let requested = args.up_to(FILE_SYNC)?;
                 let before_data = &all_arguments[..all_arguments.len() - args.0.len()];
                 let data = args.bytes()?.get(..count as usize).ok_or(Status::BADXDR)?;
 
                 self.assign_idempotency_key(&mut fs, file, procedure, before_data, data).await?;
-                let WriteResult { reply, count } = fs.write(file, offset, data).await?;
-                out.wcc_data(reply.before, &reply.attr).words(&[count, FILE_SYNC]).u64(WRITE_VERIFIER);
+                // Only a stable write leaves its key at the leader, which keeps the original from being applied late.
+                let stable_how =
+                    if self.peer.history.expects_retransmissions() { FILE_SYNC } else { requested };
+                let WriteResult { before, attr, count, committed } =
+                    fs.write(file, offset, data, stable_how).await?;
+
+                match committed {
+                    UNSTABLE => out.empty_wcc_data(),
+                    _ => out.wcc_data(before, &attr),
+                };
+                out.words(&[count, committed]).u64(self.server.write_verifier(file.image));
             }
             COMMIT => {
-                out.empty_wcc_data().u64(WRITE_VERIFIER);
+                match fs.commit(file).await? {
+                    Some(attr) => out.wcc_data(None, &attr),
+                    None => out.empty_wcc_data(),
+                };
+                out.u64(self.server.write_verifier(file.image));
             }
             ACCESS => {
                 let requested = args.u32()?;

@@ -72,7 +72,7 @@ pub enum Error {
     /// The client has not joined, its lease has ended, or it has joined through another gateway since. After `Op::Join` it can go on.
     #[error("the client's lease has ended")]
     Expired,
-    /// The client does not hold the lock that it reclaims.
+    /// The client does not hold the lock that it reclaims, or the gateway the leases that it renews.
     #[error("the lock is lost")]
     NotHeld,
     /// The addresses are not reserved for this gateway. Only gateways see this error.

@@ -6,6 +6,7 @@
 
 mod attr;
 mod error;
+mod lease;
 mod mode;
 mod op;
 #[cfg(test)]
@@ -14,6 +15,7 @@ mod reply;
 
 pub use attr::{Attr, AttrChanges, ChangeStamp, FileKind, Handle, Inode, SetTime, Time};
 pub use error::Error;
+pub use lease::{Change, Grant, HOLDER_LEASES_MAX, LEASE_TERM_MS, LeaseMode, Receipt};
 pub use mode::{ACL_BYTES_MAX, AclKind, ExtendedMode};
 pub use op::{
     Account, ClientId, Create, Credentials, IdempotencyKey, IfExists, Lock, LockKind, Op, RemoveMode,
@@ -63,6 +65,8 @@ pub const RETRANSMISSION_S: u64 = 120;
 pub const SECOND_FORMAT: u32 = 2;
 /// A volume gets this format when all services know ACLs and NFS 4.2. Until then no ACL can be stored.
 pub const THIRD_FORMAT: u32 = 3;
+/// A volume gets this format when all services know cache leases. Until then none is granted.
+pub const FOURTH_FORMAT: u32 = 4;
 /// The name of the hidden directory of snapshots, which is in the root.
 pub const SNAPSHOTS: &[u8] = b".snapshots";
 

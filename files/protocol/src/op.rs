@@ -1,6 +1,6 @@
 //! Requests.
 
-use crate::{AclKind, AttrChanges, FileKind, Handle, Inode, Time};
+use crate::{AclKind, AttrChanges, FileKind, Handle, Inode, LeaseMode, Receipt, Time};
 use serde::{Deserialize, Serialize};
 
 /// A holder of locks, open files or reserved space under a lease: a mount, an NFSv4.1 client or a gateway.
@@ -31,6 +31,12 @@ pub struct Share {
 }
 
 impl Share {
+    pub const READ: u32 = 1;
+    pub const WRITE: u32 = 2;
+    /// This further bit of `access` says that the client has a delegation.
+    pub const DELEGATED: u32 = 4;
+    pub const DELEGATION: Self = Self { access: Self::READ | Self::DELEGATED, deny: 0 };
+
     /// Whether either denies what the other does.
     pub fn conflicts_with(self, other: Self) -> bool {
         self.deny & other.access != 0 || self.access & other.deny != 0
@@ -361,9 +367,75 @@ pub enum Op {
         #[serde(with = "serde_bytes")]
         path: Vec<u8>,
     },
+    /// Queues the owner for a lock, and is answered when it is the owner's turn, or after about a second. It grants nothing: the
+    /// owner keeps its place by sending `Op::Lock` at once, and this again after a conflict. `LockKind::None` gives the place up.
+    /// It fails with `Error::TooMany` if the queue is full.
+    AwaitLock(Lock),
+    /// Ends all cache leases of this gateway, which relies on none any more. With a mode it can get new ones, and this returns
+    /// `Body::Recalls`. The operations on leases need no client.
+    Subscribe(Option<LeaseMode>),
+    /// Renews the gateway's leases, waits for a moment unless some are recalled, and returns `Body::Recalls`. After
+    /// `Error::NotHeld` the gateway has to drop its caches and subscribe again, and other gateways may be waiting for that.
+    AwaitRecalls,
+    /// Gives back leases that were recalled, and in `LeaseMode::Delegations` also others.
+    Return(Vec<Inode>),
+    /// Makes all changes durable that have been answered.
+    Sync,
+    /// Makes a volatile change again under its old key, unless it was committed. The gateway's later calls wait for it.
+    Replay {
+        receipt: Box<Receipt>,
+        /// The encoded operation. A nested one would let a message exhaust the decoder's stack.
+        #[serde(with = "serde_bytes")]
+        op: Vec<u8>,
+    },
+    /// Asks for a shared lease on a file that the client has open, and adds [`Share::DELEGATION`] to its reservation. Returns
+    /// whether they are granted as `Body::Applied`. They are not if the file has another `ctime`, or may have a writer.
+    Delegate {
+        ctime: Time,
+    },
+    /// Returns whether the client's reservation still has [`Share::DELEGATED`] as `Body::Applied`.
+    TestDelegation,
 }
 
 impl Op {
+    /// Whether the operation changes what caches hold.
+    pub fn changes_files(&self) -> bool {
+        self.may_be_volatile()
+            || matches!(self, Self::Create(_) | Self::Punch { .. } | Self::Adopt { .. } | Self::SetAcl { .. })
+    }
+
+    /// Whether the operation can be replayed.
+    pub fn may_be_volatile(&self) -> bool {
+        matches!(
+            self,
+            Self::SetAttr { .. }
+                | Self::Create(Create { existing: IfExists::Refuse, .. })
+                | Self::Link { .. }
+                | Self::Remove { .. }
+                | Self::Rename { .. }
+                | Self::SetXattr { .. }
+                | Self::RemoveXattr { .. }
+                | Self::Write { .. }
+        )
+    }
+
+    /// Whether the operation reads or changes what caches hold. These wait for conflicting leases, and only their replies have grants.
+    pub fn uses_leases(&self) -> bool {
+        self.changes_files()
+            || matches!(
+                self,
+                Self::GetAttr
+                    | Self::Lookup { .. }
+                    | Self::Access
+                    | Self::ReadLink
+                    | Self::List { .. }
+                    | Self::Seek { .. }
+                    | Self::GetXattr { .. }
+                    | Self::ListXattrs
+                    | Self::Map { .. }
+            )
+    }
+
     /// Whether the operation changes files or quotas. Read-only exports, keys and snapshots refuse these.
     pub fn is_write(&self) -> bool {
         match self {
@@ -381,11 +453,13 @@ impl Op {
             | Self::Free { .. }
             | Self::Write { .. }
             | Self::Cancel(_)
+            | Self::Sync
+            | Self::Replay { .. }
             | Self::Reserve
             | Self::Adopt { .. }
             | Self::Abandon { .. } => true,
             Self::Open { write, .. } => *write,
-            Self::Lock { lock, .. } => lock.kind == LockKind::Write,
+            Self::Lock { lock, .. } | Self::AwaitLock(lock) => lock.kind == LockKind::Write,
             _ => false,
         }
     }

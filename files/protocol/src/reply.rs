@@ -1,6 +1,6 @@
 //! Answers.
 
-use crate::{Account, Attr, ChangeStamp, ClientId, IdempotencyKey, Inode, Lock, Share};
+use crate::{Account, Attr, Change, ChangeStamp, ClientId, IdempotencyKey, Inode, Lock, Share};
 use serde::{Deserialize, Serialize};
 use wire::HoldNumber;
 
@@ -21,6 +21,19 @@ pub struct Reply {
 impl Reply {
     pub fn new(attr: Attr, body: Body) -> Self {
         Self { attr, before: None, child: None, target: None, body }
+    }
+
+    /// The attributes that can have a [`Grant`](crate::Grant): all but those of a listed directory's parent.
+    pub fn attrs_mut(&mut self) -> impl Iterator<Item = &mut Attr> {
+        let (child, entries, others): (_, &mut [Entry], &mut [Attr]) = match &mut self.body {
+            Body::Entries { entries, .. } => (None, entries, &mut []),
+            Body::Changed(change) => (self.child.as_mut(), &mut [], &mut change.others),
+            _ => (self.child.as_mut(), &mut [], &mut []),
+        };
+
+        let target = self.target.as_mut().map(|(_, attr)| attr);
+        let listed = entries.iter_mut().map(|entry| &mut entry.attr);
+        [&mut self.attr].into_iter().chain(child).chain(target).chain(listed).chain(others)
     }
 }
 
@@ -73,6 +86,13 @@ pub enum Body {
     /// A page of share reservations in the order of their files, which is empty at the end.
     Shares(Vec<(Inode, Share)>),
     Location(Location),
+    /// The gateway's leases last this long from when it has sent the call. It has to return those of these files.
+    Recalls {
+        valid_ms: u64,
+        inodes: Vec<Inode>,
+    },
+    /// This replaces the body of a change for a gateway that caches. A stored reply lacks it.
+    Changed(Change),
 }
 
 /// Where a file is in relation to a directory.
@@ -82,7 +102,7 @@ pub enum Location {
     Same,
     Below,
     Outside,
-    /// It may have a hard link below the directory: only its newest one is known. This is never said of a directory.
+    /// It may have a hard link below the directory: not all of them are known. This is never said of a directory.
     Unknown,
 }
 

@@ -6,7 +6,7 @@ use crate::rights::image_of_key;
 use crate::view::parse;
 use placement::files::is_volume;
 use placement::key::{self, Key};
-use placement::layers::{LAYERS, Layers, key_of};
+use placement::layers::{ImageOptions, LAYERS, Layers, OPTIONS, key_of};
 use placement::{Image, Live, Node, Pool};
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{ImageId, PoolId, Revision};
@@ -66,17 +66,19 @@ fn check_nodes(keys: &Keys) -> Result<(), AdminError> {
     Ok(())
 }
 
-/// Whether a transaction was planned from the record of an image that is newer than this revision. [`needs_support`] cannot judge it
+/// Whether a transaction was planned from a record of an image that is newer than this revision. [`needs_support`] cannot judge it
 /// by a copy of that revision.
 pub fn depends_on_later_image(compares: &[Compare], known: Revision) -> bool {
     compares.iter().any(|compare| match compare {
-        Compare::ModRevision { key: name, revision } => name.starts_with(key::IMAGES) && *revision > known,
+        Compare::ModRevision { key: name, revision } => {
+            (name.starts_with(key::IMAGES) || name.starts_with(OPTIONS)) && *revision > known
+        }
         _ => false,
     })
 }
 
 /// Whether a write must not come from a program that knows no names pools. It would write a record back without the field, lead a
-/// volume that it cannot read, or take a pool of names for an empty one.
+/// volume that it cannot read, or take a pool of names for an empty one. Such a program would also drop the newer kinds of export.
 pub fn needs_support(write: &Write, mirror: &impl Source) -> bool {
     let (Write::Put { key: name, .. } | Write::Delete { key: name } | Write::DeletePrefix { prefix: name }) =
         write;
@@ -85,6 +87,10 @@ pub fn needs_support(write: &Write, mirror: &impl Source) -> bool {
     }
 
     let Write::Put { value, .. } = write else { return false };
+    if name.starts_with(OPTIONS) {
+        let stored = mirror.item(name).and_then(parse::<ImageOptions>);
+        return stored.is_some_and(|options| options.fs.has_extended_exports());
+    }
     if name.starts_with(LAYERS) {
         let parent = serde_json::from_str::<Layers>(value).ok().and_then(|record| record.parent);
         return parent.is_some_and(|parent| mentions_names_pool(mirror, parent.image));

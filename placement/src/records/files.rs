@@ -165,11 +165,7 @@ impl FsOptions {
 
     /// The exports of the whole file system, and then those of its directories.
     pub fn all_exports(&self) -> impl Iterator<Item = (Option<&ExportPath>, &Export)> {
-        let of_directories = self
-            .directories
-            .iter()
-            .flat_map(|directory| directory.exports.iter().map(|export| (Some(&directory.path), export)));
-        self.exports.iter().map(|export| (None, export)).chain(of_directories)
+        flatten_exports(&self.exports, self.directories.iter().map(|each| (&each.path, &each.exports[..])))
     }
 
     /// The exports of a directory, or with `None` those of the whole file system.
@@ -183,6 +179,22 @@ impl FsOptions {
     pub fn is_exported(&self) -> bool {
         self.all_exports().next().is_some()
     }
+
+    /// Whether release 0.7.0 would lose an export, or one of its options, if it wrote this record back.
+    pub fn has_extended_exports(&self) -> bool {
+        self.all_exports()
+            .any(|(path, export)| path.is_some() || export.unstable_writes || export.no_delegations)
+    }
+}
+
+/// The exports of a whole file system, and then those of its directories with their paths.
+pub fn flatten_exports<'a>(
+    whole: &'a [Export],
+    directories: impl Iterator<Item = (&'a ExportPath, &'a [Export])>,
+) -> impl Iterator<Item = (Option<&'a ExportPath>, &'a Export)> {
+    let of_directories =
+        directories.flat_map(|(path, exports)| exports.iter().map(move |export| (Some(path), export)));
+    whole.iter().map(|export| (None, export)).chain(of_directories)
 }
 
 /// What some hosts may do with a file system by NFS.
@@ -202,6 +214,12 @@ pub struct Export {
     /// Clients may connect from any port. Otherwise they need a port below 1024, as kernels use.
     #[serde(default)]
     pub any_port: bool,
+    /// A write may be acknowledged before it is durable. The client then commits it at `fsync` and `close`.
+    #[serde(default)]
+    pub unstable_writes: bool,
+    /// NFS 4 clients get no read delegations.
+    #[serde(default)]
+    pub no_delegations: bool,
 }
 
 impl Export {
@@ -212,7 +230,15 @@ impl Export {
 
     /// An export to a network, with the default options.
     pub fn to(to: Network) -> Self {
-        Self { to, read_only: false, no_root_squash: false, look_up_groups: false, any_port: false }
+        Self {
+            to,
+            read_only: false,
+            no_root_squash: false,
+            look_up_groups: false,
+            any_port: false,
+            unstable_writes: false,
+            no_delegations: false,
+        }
     }
 }
 

@@ -105,7 +105,9 @@ impl Connection {
             }
             self.last_active = now;
 
-            if let Some(record) = record {
+            if let Some(record) = record
+                && !server.accept_reply(&self.peer, &record)
+            {
                 let request = Request::parse(record).ok_or("a message is no RPC call")?;
                 return Ok(Some(request));
             }

@@ -5,8 +5,9 @@ use files_nfs::rpc::{self, User};
 use files_nfs::xdr::{Reader, Writer};
 use files_nfs::{Host, Peer, RECORD_BYTES_MAX, RecordDecoder, Request, Server, operation};
 use files_protocol::{
-    Answer, Attr, Body, ClientId, Credentials, Entry, Error, FileKind, FileSystem, Files, Handle, HeldLock,
-    IdempotencyKey, Inode, Lock, LockKind, Op, RecalledChange, Reply, Share, SpaceUsage, THIRD_FORMAT, Time,
+    Answer, Attr, Body, ClientId, Credentials, Entry, Error, FOURTH_FORMAT, FileKind, FileSystem, Files,
+    Handle, HeldLock, IdempotencyKey, Inode, Lock, LockKind, Op, RecalledChange, Reply, Share, SpaceUsage,
+    Time,
 };
 use placement::files::{Export, FsOptions};
 use reactor::{IoBuf, Mono};
@@ -83,7 +84,7 @@ impl Files for &World {
             Op::ListXattrs => Body::Bytes(b"user.a\0trusted.b\0".repeat(fate.into())),
             Op::Seek { offset, .. } => Body::Offset(offset),
             Op::Cancel(_) => Body::Applied(fate != 7),
-            Op::Format => Body::Format(THIRD_FORMAT),
+            Op::Format => Body::Format(FOURTH_FORMAT),
             Op::Recall(once) => Body::Recalled(vec![RecalledChange {
                 idempotency_key: IdempotencyKey(once.0.map(|byte| byte ^ fate)),
                 is_recent: true,
@@ -108,7 +109,7 @@ impl Files for &World {
 
     fn file_systems(&self) -> Option<Rc<[FileSystem]>> {
         let mut options = FsOptions::default();
-        options.exports.push(Export::to("10.0.0.0/8".parse().unwrap()));
+        options.exports.push(Export { unstable_writes: true, ..Export::to("10.0.0.0/8".parse().unwrap()) });
         Some(
             [FileSystem::new(IMAGE, "a", options), FileSystem::new(ImageId(2), "b", FsOptions::default())]
                 .into(),
@@ -139,7 +140,10 @@ impl Host for &World {
         None
     }
 
-    async fn sleep(&self, _: u64) {}
+    /// The clock stands still, so a task that sleeps in a loop would never end.
+    async fn sleep(&self, _: u64) {
+        std::future::pending().await
+    }
 }
 
 /// What is not ready at once is dropped, as when its connection ends.
@@ -162,6 +166,9 @@ impl Client<'_> {
         let (mut records, mut results) = (RecordDecoder::default(), Vec::new());
         while let Ok(Some(record)) = records.take(&mut stream, RECORD_BYTES_MAX) {
             let xid = Reader(&record).u32().unwrap_or(0);
+            if self.server.accept_reply(&self.peer, &record) {
+                continue;
+            }
             let Some(request) = Request::parse(record) else { break };
             let weight = request.weight();
             self.world.fate.set(xid);
@@ -175,8 +182,8 @@ impl Client<'_> {
                 assert!(reply.len() % 4 == 0 && reply.len() <= weight + SLACK_BYTES, "{} bytes", reply.len());
                 results = rpc::results(xid, &reply[4..]).map_or(Vec::new(), |results| results.0.to_vec());
             }
-            while let Some(chore) = self.server.next_lease_task() {
-                at_once(self.server.run_lease_task(chore));
+            while let Some(chore) = self.server.next_task() {
+                at_once(self.server.run_task(chore));
             }
         }
         results

@@ -1,5 +1,8 @@
 //! Single cases for a file system's leader that the model of a tree does not cover.
 
+mod costs;
+mod lock_queue;
+
 use crate::cuts;
 use crate::image::{BLOCK, Blocks, Shared, device};
 use crate::world::ask;
@@ -136,7 +139,7 @@ fn a_removed_file_can_be_revived_and_opened_across_takeovers_until_its_time_is_o
 fn retained_files_hold_up_neither_a_quota_nor_a_full_pool() {
     let mut volume = Volume::new(1);
     let limits = Limits { bytes: Some(BLOCK), files: Some(2), ..Limits::default() };
-    volume.leader.set_config(FileSystemConfig { limits, bug: None });
+    volume.leader.set_config(FileSystemConfig { limits, ..Default::default() });
     let first = volume.put("a");
     volume.remove("a");
     assert_eq!(volume.leader.kind().space().unwrap().used_bytes, 0);
@@ -144,7 +147,7 @@ fn retained_files_hold_up_neither_a_quota_nor_a_full_pool() {
     assert_eq!(volume.call(1, first, Op::Revive), Err(Error::NoSpace));
 
     let limits = Limits { is_pool_full: true, ..Limits::default() };
-    volume.leader.set_config(FileSystemConfig { limits, bug: None });
+    volume.leader.set_config(FileSystemConfig { limits, ..Default::default() });
     volume.remove("b");
     for file in [first, second] {
         assert_eq!(volume.call(1, file, Op::Revive), Err(Error::Stale));

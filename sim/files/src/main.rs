@@ -3,6 +3,7 @@
 //! Start reading at `world`, which is one seed. `image` is the device, `work` draws requests, `model` says what they should do,
 //! `group` judges the answers, and `cuts` judges copies of the image. `store` is the same for an S3 store.
 //! `services` simulates who leads, and who holds the service address. `sweep` loses each block of a volume in turn.
+//! `leases` adds mounts that cache and write back.
 
 /// Ends with a [`Verdict`] against the leader, unless something holds.
 macro_rules! ensure {
@@ -18,6 +19,7 @@ mod cases;
 mod cuts;
 mod group;
 mod image;
+mod leases;
 mod model;
 mod services;
 mod store;
@@ -57,6 +59,9 @@ struct Options {
     /// The services' choice of leaders and of the holder of their address.
     #[arg(long, conflicts_with = "store")]
     services: bool,
+    /// Mounts that cache under leases, and write back.
+    #[arg(long, conflicts_with_all = ["store", "services", "sweep", "measure_repair"])]
+    leases: bool,
     /// Lose each block and each placement group of a small volume in turn, and repair it.
     #[arg(long, conflicts_with_all = ["services", "planted", "seeds"])]
     sweep: bool,
@@ -134,6 +139,8 @@ fn main() -> ExitCode {
     let options = Options::parse();
     let has_passed = if options.services {
         passes::<services::World>(&options)
+    } else if options.leases {
+        passes::<leases::World>(&options)
     } else if options.sweep || options.measure_repair.is_some() {
         if options.store {
             survives_damage::<sweep::Store>(&options)
@@ -167,6 +174,7 @@ mod tests {
     fn some_seeds_pass_and_repeat_themselves() {
         repeat_some_seeds::<world::World>();
         repeat_some_seeds::<store::World>();
+        repeat_some_seeds::<leases::World>();
     }
 
     #[test]

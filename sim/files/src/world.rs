@@ -40,7 +40,7 @@ pub fn ask(leader: &mut Leader, now: Now, call: Call) -> Verdict<Answer> {
     Err("a call gets no answer".into())
 }
 
-fn words(call: &Call) -> String {
+pub fn words(call: &Call) -> String {
     let op = match &call.op {
         Op::Write { offset, bytes } => format!("Write {} at {offset:?}", bytes.len()),
         Op::SetXattr { mode, .. } => format!("SetXattr {mode:?}"),
@@ -48,6 +48,11 @@ fn words(call: &Call) -> String {
         Op::Create(new) => {
             format!("Create {:?} {:?}, {:?}, open {}", new.kind, new.name, new.existing, new.open)
         }
+        Op::Link { name, file } => format!("Link {name:?} to {:?}", file.inode),
+        Op::Rename { name, to, to_name, mode } => {
+            format!("Rename {name:?} to {:?} {to_name:?}, {mode:?}", to.inode)
+        }
+        Op::Replay { receipt, .. } => format!("Replay on {:?}", receipt.inodes),
         op => format!("{op:?}"),
     };
     format!(
@@ -210,7 +215,7 @@ impl World {
             seed: self.rng.bits(),
             ..VolumeIdentity::default()
         };
-        let config = FileSystemConfig { limits: Limits::default(), bug: self.bug };
+        let config = FileSystemConfig { bug: self.bug, ..FileSystemConfig::default() };
         self.leader = self.survived(Leader::open_with(device(&self.image), identity, config, self.now))?;
         self.wary.extend(0..GROUPS);
         if self.leader.is_some() && !self.groups.is_empty() {
@@ -421,7 +426,7 @@ impl World {
 
     fn turn(&mut self) -> Verdict {
         let Some(mut leader) = self.leader.take() else { return self.take_over() };
-        leader.set_config(FileSystemConfig { limits: self.limits, bug: self.bug });
+        leader.set_config(FileSystemConfig { limits: self.limits, bug: self.bug, holder_leases_max: None });
         let turned = leader.migrate(self.format).and_then(|()| leader.turn(self.now));
         let is_alive = self.survived(turned)?.is_some();
         let cut = self.image.borrow_mut().cut.take();

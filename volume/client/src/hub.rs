@@ -3,8 +3,8 @@
 use crate::mailbox::Wakeup;
 use crate::route::{IdCounter, Route};
 use crate::{
-    AnswerMailbox, AnswerOf, CallMailbox, Catalog, ClientConfig, Error, EventLoop, Mailbox, Promise,
-    Protocol, VolumeRef, follow_losses, promise,
+    AnswerMailbox, AnswerOf, CallMailbox, Catalog, ChangeLog, ClientConfig, Error, EventLoop, Mailbox,
+    Promise, Protocol, VolumeRef, follow_losses, promise,
 };
 use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, IoError};
 use placement::losses::Ledger;
@@ -136,6 +136,11 @@ impl<P: Protocol> Hub<P> {
 
     fn route(&mut self, volume: VolumeRef) -> &mut Route<P> {
         self.routes.entry(volume).or_insert_with(Route::new)
+    }
+
+    /// `None` before the first call, and when the volume is gone.
+    pub fn change_log(&mut self, volume: VolumeRef) -> Option<&mut ChangeLog<P>> {
+        self.routes.get_mut(&volume).map(|route| &mut route.changes)
     }
 
     pub fn has_pending_calls(&self, volume: VolumeRef) -> bool {

@@ -5,6 +5,7 @@
 //! Leaders and checks use the same [`EventLoop`], and reach their image through an [`ImageDevice`].
 
 mod catalog;
+mod change_log;
 mod check;
 mod device;
 mod event_loop;
@@ -18,6 +19,7 @@ mod repair;
 mod route;
 
 pub use catalog::{Catalog, VolumeInfo, VolumeRef, follow_losses};
+pub use change_log::ChangeLog;
 pub use check::{check_volume, stored_ranges};
 pub use device::ImageDevice;
 pub use event_loop::{ClientConfig, EventLoop, WaitMode};
@@ -26,7 +28,7 @@ pub use hub::{Hub, METADATA_PING_MS};
 pub use losses::{LedgerFile, verify_zeroes, zero_blocks};
 pub use mailbox::{AnswerMailbox, CallMailbox, Mailbox};
 pub use promise::{Promise, promise};
-pub use protocol::{AnswerOf, Durability, Protocol, Replay, ReplayKey, send_message};
+pub use protocol::{AnswerOf, Durability, LogEvent, Protocol, Replay, ReplayKey, send_message};
 pub use repair::{RepairRequest, Repairer};
 pub use route::IN_FLIGHT_MAX;
 

@@ -35,6 +35,22 @@ pub trait Protocol: 'static {
     fn replay_of(_call: Self::Call, _answer: &AnswerOf<Self>) -> Option<Replay<Self::Call>> {
         None
     }
+
+    /// What an answer means for the [`ChangeLog`](crate::ChangeLog).
+    fn log_event(_call: &Self::Call, _answer: &AnswerOf<Self>) -> Option<LogEvent<Self::Call, Self::Error>> {
+        None
+    }
+}
+
+pub enum LogEvent<C, E> {
+    /// This call makes the change again. It has that many bytes on the heap.
+    Uncommitted {
+        replay: C,
+        bytes: usize,
+    },
+    /// All changes that were answered earlier are durable.
+    Synced,
+    ReplayFailed(E),
 }
 
 pub type AnswerOf<P> = Result<<P as Protocol>::Reply, <P as Protocol>::Error>;

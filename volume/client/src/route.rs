@@ -1,7 +1,8 @@
 //! The connection to the leader of one volume or snapshot, and the calls that wait for its answers.
 
 use crate::{
-    AnswerOf, CallMailbox, Durability, EventLoop, Promise, Protocol, Replay, ReplayKey, send_message,
+    AnswerOf, CallMailbox, ChangeLog, Durability, EventLoop, Promise, Protocol, Replay, ReplayKey,
+    send_message,
 };
 use reactor::session::{Backoff, Identity, Link, Refusal, Stage};
 use reactor::{ConnId, Event, Frame, Mono, frames};
@@ -54,7 +55,8 @@ pub(crate) struct Route<P: Protocol> {
     link: Link,
     link_address: Option<SocketAddr>,
     denied_since: Option<Mono>,
-    /// What the leader has answered lately, and may not have made durable. The next leader gets it again.
+    pub changes: ChangeLog<P>,
+    /// The opens and closes that the leader has answered lately, and may not have made durable. The next leader gets them again.
     replay_log: VecDeque<ReplayEntry<P>>,
     /// The replays of what a leader that only reads has answered. They do not expire.
     volatile_replays: BTreeMap<ReplayKey, P::Call>,
@@ -74,6 +76,7 @@ impl<P: Protocol> Route<P> {
             link: Link::default(),
             link_address: None,
             denied_since: None,
+            changes: ChangeLog::default(),
             replay_log: VecDeque::new(),
             volatile_replays: BTreeMap::new(),
             volatile_releases: BTreeMap::new(),
@@ -165,7 +168,8 @@ impl<P: Protocol> Route<P> {
             self.disconnect(event_loop);
         }
 
-        let has_replays = !(self.replay_log.is_empty()
+        let has_replays = !(self.changes.replays().is_empty()
+            && self.replay_log.is_empty()
             && self.volatile_replays.is_empty()
             && self.volatile_releases.is_empty());
         let needs_link = !is_local && (self.has_pending_calls() || has_replays);
@@ -202,10 +206,12 @@ impl<P: Protocol> Route<P> {
         self.send_queue.clear();
         let awaited: Vec<u64> = self.pending.keys().copied().collect();
 
+        let changes = self.changes.replays().to_vec();
+        for call in changes {
+            self.queue_replay(ids, call);
+        }
         for call in std::mem::take(&mut self.volatile_releases).into_values() {
-            let id = ids.allocate();
-            self.pending.insert(id, PendingCall { call: call.clone(), promise: None, is_sent: false });
-            self.send_queue.push_back(id);
+            let id = self.queue_replay(ids, call.clone());
             self.volatile_releases.insert(id, call);
         }
         for (key, call) in std::mem::take(&mut self.volatile_replays) {
@@ -219,15 +225,20 @@ impl<P: Protocol> Route<P> {
                 continue;
             }
 
-            let id = ids.allocate();
-            self.pending.insert(id, PendingCall { call: replay.call.clone(), promise: None, is_sent: false });
-            self.send_queue.push_back(id);
+            self.queue_replay(ids, replay.call.clone());
 
             // This leader, too, may fail before it has made the call durable.
             self.replay_log.push_back(ReplayEntry { logged_at: now, replay });
         }
 
         self.send_queue.extend(awaited);
+    }
+
+    fn queue_replay(&mut self, ids: &mut IdCounter, call: P::Call) -> u64 {
+        let id = ids.allocate();
+        self.pending.insert(id, PendingCall { call, promise: None, is_sent: false });
+        self.send_queue.push_back(id);
+        id
     }
 
     fn send_queued(&mut self, event_loop: &mut EventLoop) {
@@ -337,6 +348,7 @@ impl<P: Protocol> Route<P> {
             self.in_flight -= 1;
         }
 
+        self.changes.on_answer(&call, &answer);
         self.volatile_releases.remove(&id);
         match P::take_durability(&call, &mut answer) {
             Some(Durability::Volatile) => self.keep_volatile(id, &call, &answer),

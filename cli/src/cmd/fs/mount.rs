@@ -7,7 +7,9 @@ use admin::context::Context;
 use admin::error::doing;
 use admin::files::{MOUNT_PROGRAM, fs_image_name, strip_volume_prefix, wait_until_served};
 use admin::plan::Plan;
-use files_fuse::{ClientConfig, LEADER_TIMEOUT, Mount, MountOptions, MountPoint, UnmountMode, split_source};
+use files_fuse::{
+    Caching, ClientConfig, LEADER_TIMEOUT, Mount, MountOptions, MountPoint, UnmountMode, split_source,
+};
 use placement::files::{Kind, SERVICES, Service};
 use std::path::PathBuf;
 use std::process::Command;
@@ -19,12 +21,12 @@ const NO_SERVICE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Mount a file system on this host through FUSE
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
-  drystone fs mount home /mnt --allow-other
+  drystone fs mount home /mnt -o writeback
   drystone fs mount home@monday /mnt/monday
   drystone fs mount home:/alice /home/alice
 
 It returns when the file system is mounted, and a process stays until `drystone fs unmount`.
-In /etc/fstab:  home:/  /mnt  drystone  _netdev  0 0")]
+In /etc/fstab:  home:/  /mnt  drystone  _netdev,writeback  0 0")]
 pub struct MountArgs {
     /// The file system, or a snapshot of it, which can only be read; append :/PATH for a directory
     #[arg(value_name = "NAME[@SNAPSHOT]")]
@@ -40,6 +42,9 @@ pub struct MountArgs {
     /// Let nobody run programs from this mount
     #[arg(long)]
     no_exec: bool,
+    /// How much to cache. Of several, the last counts
+    #[arg(short, long, value_name = "OPTION", value_delimiter = ',')]
+    options: Vec<CacheOption>,
     /// Do not unmount on SIGTERM or SIGINT: programs get errors, and cannot write into the directory below
     #[arg(long)]
     keep_mounted: bool,
@@ -52,6 +57,16 @@ pub struct MountArgs {
     /// Do not go to the background
     #[arg(short, long)]
     foreground: bool,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum CacheOption {
+    /// Changes are durable after fsync, as on a local disk. Small files and writes are much faster
+    Writeback,
+    /// Every change is durable when it returns. This is the default
+    Sync,
+    /// Like sync, and nothing is cached for reading
+    Nocache,
 }
 
 pub(super) fn mount(global: &Global, args: MountArgs) -> Result<(), Error> {
@@ -101,6 +116,11 @@ fn mount_in_foreground(global: &Global, args: &MountArgs) -> Result<(), Error> {
         read_only: args.read_only,
         allow_other: args.allow_other,
         no_exec: args.no_exec,
+        caching: match args.options.last() {
+            Some(CacheOption::Writeback) => Caching::WriteBack,
+            Some(CacheOption::Sync) | None => Caching::WriteThrough,
+            Some(CacheOption::Nocache) => Caching::None,
+        },
         keep_mounted: args.keep_mounted,
         journal: args.journal,
         leader_timeout,

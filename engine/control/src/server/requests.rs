@@ -231,7 +231,7 @@ impl Server {
             if writes.iter().any(|write| {
                 names_pools::needs_support(write, scene.mirror) || losses::needs_support(write, scene.mirror)
             }) {
-                tracing::warn!(from = %session.accepted.from(), "refused: this program is too old for a volume with a names pool or with lost data");
+                tracing::warn!(from = %session.accepted.from(), "refused: this program is too old for a volume with a names pool, lost data or newer kinds of export");
                 return Next::Answer(MetaReply::failed(Status::WrongVersion));
             }
         }

@@ -231,6 +231,15 @@ pub(super) fn mount_point_id(image: ImageId) -> u64 {
     image.0.saturating_add(DOT_DOT_COOKIE + 1)
 }
 
+/// All that the values of a file's attributes depend on.
+#[derive(Clone, Copy)]
+pub(super) struct AttrSource<'a> {
+    attr: &'a Attr,
+    space: &'a SpaceUsage,
+    minor: MinorVersion,
+    format: HandleFormat,
+}
+
 impl Writer {
     pub(super) fn bitmap4(&mut self, bitmap: Bitmap) -> &mut Self {
         let word_count = (Bitmap::BITS - bitmap.leading_zeros()).div_ceil(u32::BITS);
@@ -246,42 +255,22 @@ impl Writer {
         self.u64(seconds as u64).u32(nanoseconds)
     }
 
-    pub(super) fn fattr4(
-        &mut self,
-        requested: Bitmap,
-        attr: &Attr,
-        space: &SpaceUsage,
-        minor: MinorVersion,
-        format: HandleFormat,
-    ) {
-        self.bitmap4(requested).length_prefixed(|out| out.attr_values(requested, attr, space, minor, format));
+    pub(super) fn fattr4(&mut self, requested: Bitmap, source: AttrSource<'_>) {
+        self.bitmap4(requested).length_prefixed(|out| out.attr_values(requested, source));
     }
 
-    fn attr_values(
-        &mut self,
-        requested: Bitmap,
-        attr: &Attr,
-        space: &SpaceUsage,
-        minor: MinorVersion,
-        format: HandleFormat,
-    ) {
+    fn attr_values(&mut self, requested: Bitmap, source: AttrSource<'_>) {
         let mut remaining = requested;
         while remaining != 0 {
-            self.attr_value(remaining.trailing_zeros(), attr, space, minor, format);
+            self.attr_value(remaining.trailing_zeros(), source);
             // This clears the lowest bit.
             remaining &= remaining - 1;
         }
     }
 
     #[inline]
-    fn attr_value(
-        &mut self,
-        attribute: u32,
-        attr: &Attr,
-        space: &SpaceUsage,
-        minor: MinorVersion,
-        format: HandleFormat,
-    ) {
+    fn attr_value(&mut self, attribute: u32, source: AttrSource<'_>) {
+        let AttrSource { attr, space, minor, format } = source;
         let file = attr.handle;
         let is_pseudo_root = file.image == PSEUDO_IMAGE;
 
@@ -363,6 +352,10 @@ impl<H: Host> Compound<'_, H> {
         Ok(attr)
     }
 
+    pub(super) fn attr_source<'s>(&self, attr: &'s Attr, space: &'s SpaceUsage) -> AttrSource<'s> {
+        AttrSource { attr, space, minor: self.minor, format: self.caller.handle_format.get() }
+    }
+
     /// The space of the current file system, or zeroes if none of the requested attributes needs it.
     pub(super) async fn fetch_space(&mut self, requested: Bitmap) -> Result<SpaceUsage, Status> {
         let Some(file) = self.require_current()?.file else { return Ok(SpaceUsage::default()) };
@@ -381,7 +374,7 @@ impl<H: Host> Compound<'_, H> {
 
         let space = self.fetch_space(requested).await?;
         let attr = self.fetch_attr().await?;
-        out.fattr4(requested, &attr, &space, self.minor, self.caller.handle_format.get());
+        out.fattr4(requested, self.attr_source(&attr, &space));
         Ok(())
     }
 
@@ -400,7 +393,7 @@ impl<H: Host> Compound<'_, H> {
 
         let attr = self.fetch_attr().await?;
         let mut actual = Writer::new();
-        actual.attr_values(bitmap, &attr, &space, self.minor, self.caller.handle_format.get());
+        actual.attr_values(bitmap, self.attr_source(&attr, &space));
 
         let is_same = actual.to_vec() == expected;
         match opcode {

@@ -5,6 +5,7 @@
 //! is answered instead, as a persistent session does (RFC 8881, section 2.10.6.5).
 
 use super::Compound;
+use super::callback::SEQ4_STATUS_BACKCHANNEL_FAULT;
 use super::lease::LeasedFile;
 use super::operation::{
     ACCESS, COMMIT, CREATE, DEALLOCATE, GETATTR, GETFH, LINK, LOOKUP, LOOKUPP, OPEN, PUTFH, PUTPUBFH,
@@ -14,9 +15,6 @@ use super::session::RequestId;
 use crate::xdr::Writer;
 use crate::{Host, Status};
 use files_protocol::{Body, Handle, Op, Reply};
-
-/// A flag of SEQUENCE, which obliges the client to replace its session. An idle one would otherwise reclaim its locks too late.
-const SEQ4_STATUS_BACKCHANNEL_FAULT: u32 = 0x400;
 
 /// The state of a request on an unknown session. It changes no file and grants nothing.
 #[derive(Clone, Copy)]
@@ -37,6 +35,7 @@ pub(super) enum ChangeKind {
 impl DeadSession {
     /// Writes the result of SEQUENCE, which is kept only if a change turns out to have been executed.
     pub(super) fn begin(request: &RequestId, highest_slot: u32, cache_this: bool, out: &mut Writer) -> Self {
+        // Without the flag, an idle client would reclaim its locks too late.
         request.write_sequence_result(highest_slot.max(request.slot), SEQ4_STATUS_BACKCHANNEL_FAULT, out);
         Self { cache_this, was_executed: false }
     }

@@ -6,7 +6,7 @@ use super::lease::LeasedFile;
 use super::share::{OPEN4_SHARE_ACCESS_READ, OPEN4_SHARE_ACCESS_WRITE, OPEN4_SHARE_DENY_NONE};
 use super::stateid::StateId;
 use crate::caller::ReadResult;
-use crate::v3::{FILE_SYNC, WRITE_VERIFIER};
+use crate::unstable::FILE_SYNC;
 use crate::xdr::{Reader, Writer};
 use crate::{Host, Status};
 use files_protocol::{IO_BYTES_MAX, Op, Share};
@@ -27,6 +27,11 @@ impl<'a, H: Host> Compound<'a, H> {
                     || self.conflicts_at_leader(target, Op::TestShare(share)).await?
                 {
                     return Err(Status::LOCKED);
+                }
+            }
+            _ if self.check_delegation(stateid).is_ok() => {
+                if access != OPEN4_SHARE_ACCESS_READ {
+                    return Err(Status::OPENMODE);
                 }
             }
             _ => {
@@ -63,36 +68,44 @@ impl<'a, H: Host> Compound<'a, H> {
     pub(super) async fn write(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
         let stateid = self.read_stateid(args)?;
         let offset = args.u64()?;
-        let _stable = args.up_to(FILE_SYNC)?;
+        let stable_how = args.up_to(FILE_SYNC)?;
         let data = args.bytes()?;
 
         let mut target = self.ensure_lease(self.current_file_or(Status::ISDIR)?).await?;
-        let count = if self.dead_session.is_some() {
+        let count_and_committed = if self.dead_session.is_some() {
             if self.cancel(&mut target, ChangeKind::Modify).await?.is_none() {
                 return Err(Status::DELAY);
             }
-            data.len().min(IO_BYTES_MAX) as u32
+            [data.len().min(IO_BYTES_MAX) as u32, FILE_SYNC]
         } else {
             self.check_io(&target, stateid, OPEN4_SHARE_ACCESS_WRITE).await?;
             self.assign_idempotency_key(&mut target, ChangeKind::Modify);
 
-            let result = target.fs.write(target.file, offset, data).await;
+            let result = target.fs.write(target.file, offset, data, stable_how).await;
             let written = self.handle_expiry(&target, result)?;
-            self.cache_attr(written.reply.attr);
-            written.count
+            self.cache_attr(written.attr);
+            [written.count, written.committed]
         };
 
-        out.words(&[count, FILE_SYNC]).u64(WRITE_VERIFIER);
+        out.words(&count_and_committed).u64(self.caller.server.write_verifier(target.file.image));
         Ok(())
     }
 
-    /// There is nothing to commit, since every write is durable when it is answered.
-    pub(super) fn commit(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
+    /// Commits the whole file, whatever the range.
+    pub(super) async fn commit(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
         let _offset = args.u64()?;
         let _count = args.u32()?;
-        self.current_file_or(Status::ISDIR)?;
+        let file = self.current_file_or(Status::ISDIR)?;
 
-        out.u64(WRITE_VERIFIER);
+        let mut fs = self.caller.authorize(file).await?;
+        fs.may_delay = !self.has_changed;
+        fs.commit(file).await?;
+
+        // A write in this request may have left provisional attributes.
+        if let Some(current) = &mut self.current {
+            current.attr = None;
+        }
+        out.u64(self.caller.server.write_verifier(file.image));
         Ok(())
     }
 }

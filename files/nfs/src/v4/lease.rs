@@ -28,7 +28,7 @@ pub(super) enum LeaseAction {
 
 /// Background work at a leader, which no client waits for.
 #[derive(Clone, Copy, Debug)]
-pub struct LeaseTask {
+pub(crate) struct LeaseTask {
     pub(super) clientid: u64,
     pub(super) id_at_leader: Option<ClientId>,
     pub(super) image: ImageId,
@@ -48,13 +48,12 @@ impl LeaseTask {
 }
 
 impl<H: Host> Server<H> {
-    /// Tasks must be started in this order, and before any request that arrives later.
-    pub fn next_lease_task(&self) -> Option<LeaseTask> {
+    pub(crate) fn next_lease_task(&self) -> Option<LeaseTask> {
         self.state.borrow_mut().tasks.pop_front()
     }
 
     /// Runs a task. This waits for as long as the file system has no leader.
-    pub async fn run_lease_task(&self, task: LeaseTask) {
+    pub(crate) async fn run_lease_task(&self, task: LeaseTask) {
         let files = self.host.files();
         let root = Handle::root(task.image);
         let credentials = task.credentials();

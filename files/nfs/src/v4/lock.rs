@@ -175,11 +175,22 @@ impl<'a, H: Host> Compound<'a, H> {
             return Err(Status::OPENMODE);
         }
 
+        let delegation = self.state().find_delegation(target.clientid, target.file);
         let lock = new_lock(owner.name.clone(), kind, range);
         if is_reclaim {
             self.reclaim_lock(&mut target, lock, out).await?;
         } else {
             self.try_lock(&mut target, Op::Lock { lock, reclaim: false }, out).await?;
+        }
+
+        // The client may have held this lock by itself so far, and must learn if a writer has come in between.
+        if let Some(id) = delegation
+            && kind == LockKind::Read
+            && !is_reclaim
+            && !Box::pin(self.verify_delegation(&target, id)).await
+        {
+            self.unlock_at_leader(&mut target, owner.name, range).await?;
+            return Err(Status::DELEG_REVOKED);
         }
 
         // The lease or the open may have ended while the leader was asked.

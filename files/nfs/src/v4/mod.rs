@@ -1,27 +1,33 @@
-//! NFS versions 4.1 (RFC 8881) and 4.2 (RFC 7862), without delegations, layouts and ACLs.
+//! NFS versions 4.1 (RFC 8881) and 4.2 (RFC 7862), without write delegations, layouts and ACLs.
 //!
 //! Sessions live here; locks, open files and share reservations are rows at each file system's leader. That is why there is no
 //! grace period: a client that comes from another gateway reclaims what the leader has kept for it, and nobody else waits.
 
 mod attr;
+mod callback;
 mod client;
+mod delegation;
 mod failover;
 mod io;
 mod lease;
 mod lock;
 mod names;
 mod open;
+mod recall;
 mod session;
 mod share;
 mod sparse;
 mod state;
 mod stateid;
+mod subscription;
 mod version;
 mod xattr;
 
 pub(crate) use attr::synthetic_directory;
-pub use lease::LeaseTask;
+pub use callback::Callback;
+pub(crate) use lease::LeaseTask;
 pub(crate) use state::StateTable;
+pub(crate) use subscription::DelegationTask;
 
 use crate::caller::Caller;
 use crate::handle::HandleFormat;
@@ -41,6 +47,7 @@ pub mod operation {
     pub const CLOSE: u32 = 4;
     pub const COMMIT: u32 = 5;
     pub const CREATE: u32 = 6;
+    pub const DELEGRETURN: u32 = 8;
     pub const GETATTR: u32 = 9;
     pub const GETFH: u32 = 10;
     pub const LINK: u32 = 11;
@@ -332,7 +339,7 @@ impl<'a, H: Host> Compound<'a, H> {
             operation::DESTROY_SESSION => self.destroy_session(args),
             operation::DESTROY_CLIENTID => self.destroy_clientid(args),
             operation::BIND_CONN_TO_SESSION => self.bind_conn_to_session(args, out),
-            operation::BACKCHANNEL_CTL => session::skip_callback_params(args),
+            operation::BACKCHANNEL_CTL => self.backchannel_ctl(args),
             operation::RECLAIM_COMPLETE => self.reclaim_complete(args),
 
             operation::PUTFH => self.putfh(args),
@@ -359,9 +366,10 @@ impl<'a, H: Host> Compound<'a, H> {
             operation::OPEN => self.open(args, out).await,
             operation::OPEN_DOWNGRADE => self.open_downgrade(args, out).await,
             operation::CLOSE => self.close(args, out).await,
+            operation::DELEGRETURN => self.delegreturn(args),
             operation::READ => self.read(args, out).await,
             operation::WRITE => self.write(args, out).await,
-            operation::COMMIT => self.commit(args, out),
+            operation::COMMIT => self.commit(args, out).await,
             operation::SEEK => self.seek(args, out).await,
             operation::DEALLOCATE => self.deallocate(args).await,
 

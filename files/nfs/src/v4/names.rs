@@ -245,16 +245,9 @@ impl<H: Host> Compound<'_, H> {
         let Body::Entries { entries, is_end } = listing else { return Err(Status::SERVERFAULT) };
 
         let size_limit = out.size() + max_bytes;
-        let format = self.caller.handle_format.get();
         out.u64(COOKIE_VERIFIER);
         out.dirlist(&entries, is_end, size_limit, |out, entry| {
-            out.u64(entry.cookie).bytes(&entry.name).fattr4(
-                requested,
-                &entry.attr,
-                &space,
-                self.minor,
-                format,
-            );
+            out.u64(entry.cookie).bytes(&entry.name).fattr4(requested, self.attr_source(&entry.attr, &space));
         })
     }
 
@@ -262,7 +255,7 @@ impl<H: Host> Compound<'_, H> {
     fn usual_entry_bytes(&self, directory: Handle, requested: Bitmap, space: &SpaceUsage) -> usize {
         let attr = synthetic_directory(directory.image, Time(0));
         let mut sample = Writer::new();
-        sample.fattr4(requested, &attr, space, self.minor, self.caller.handle_format.get());
+        sample.fattr4(requested, self.attr_source(&attr, space));
         USUAL_ENTRY_BYTES + sample.size()
     }
 

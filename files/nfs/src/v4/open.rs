@@ -1,11 +1,15 @@
 //! OPEN, OPEN_DOWNGRADE and CLOSE.
 
 use super::attr::{Bitmap, NewAttrs, SIZE, read_new_attrs};
+use super::delegation::{
+    OPEN_DELEGATE_READ, OPEN4_SHARE_ACCESS_WANT_DELEG_MASK, accepts_read_delegation, write_delegation,
+};
 use super::failover::ChangeKind;
 use super::lease::LeasedFile;
 use super::names::{ChangeInfo, read_name};
 use super::share::{
     OPEN4_SHARE_ACCESS_BOTH, OPEN4_SHARE_ACCESS_READ, OPEN4_SHARE_ACCESS_WRITE, OPEN4_SHARE_DENY_BOTH,
+    PLAIN_READ,
 };
 use super::state::{ByteRange, Grant, GrantKind};
 use super::stateid::{GrantId, StateId};
@@ -18,10 +22,6 @@ use files_protocol::{Attr, AttrChanges, Create, FileKind, Handle, IfExists, Op, 
 
 // The low byte of `share_access` is the access itself, and the next one says which delegation the client wants.
 const SHARE_ACCESS_MASK: u32 = 0x00ff;
-const OPEN4_SHARE_ACCESS_WANT_DELEG_MASK: u32 = 0xff00;
-const OPEN4_SHARE_ACCESS_WANT_NO_PREFERENCE: u32 = 0x0000;
-const OPEN4_SHARE_ACCESS_WANT_NO_DELEG: u32 = 0x0400;
-const OPEN4_SHARE_ACCESS_WANT_CANCEL: u32 = 0x0500;
 
 // enum createmode4
 const UNCHECKED4: u32 = 0;
@@ -38,15 +38,6 @@ const CLAIM_FH: u32 = 4;
 const CLAIM_DELEG_CUR_FH: u32 = 5;
 const CLAIM_DELEG_PREV_FH: u32 = 6;
 
-// enum open_delegation_type4
-const OPEN_DELEGATE_NONE: u32 = 0;
-const OPEN_DELEGATE_NONE_EXT: u32 = 3;
-
-// enum why_no_delegation4
-const WND4_NOT_WANTED: u32 = 0;
-const WND4_NOT_SUPP_FTYPE: u32 = 3;
-const WND4_CANCELLED: u32 = 7;
-
 /// Without this flag in the result of OPEN, Linux takes no locks.
 const OPEN4_RESULT_LOCKTYPE_POSIX: u32 = 4;
 
@@ -58,7 +49,11 @@ enum OpenClaim {
     Name(Vec<u8>),
     CurrentFile,
     /// The client had the current file open at another gateway.
-    Previous,
+    Previous {
+        was_delegated: bool,
+    },
+    /// The client has opened the file by itself, under this delegation. Without a name it is the current file.
+    Delegated(StateId, Option<Vec<u8>>),
 }
 
 /// A `createhow4`.
@@ -111,14 +106,11 @@ fn read_create_how(args: &mut Reader<'_>, minor: MinorVersion) -> Result<CreateH
 fn read_claim(args: &mut Reader<'_>) -> Result<OpenClaim, Status> {
     match args.u32()? {
         CLAIM_NULL => Ok(OpenClaim::Name(read_name(args)?)),
-        CLAIM_PREVIOUS => {
-            let _delegation_type = args.u32()?;
-            Ok(OpenClaim::Previous)
-        }
+        CLAIM_PREVIOUS => Ok(OpenClaim::Previous { was_delegated: args.u32()? == OPEN_DELEGATE_READ }),
         CLAIM_FH => Ok(OpenClaim::CurrentFile),
-        CLAIM_DELEGATE_CUR | CLAIM_DELEGATE_PREV | CLAIM_DELEG_CUR_FH | CLAIM_DELEG_PREV_FH => {
-            Err(Status::NOTSUPP)
-        }
+        CLAIM_DELEGATE_CUR => Ok(OpenClaim::Delegated(StateId::read(args)?, Some(read_name(args)?))),
+        CLAIM_DELEG_CUR_FH => Ok(OpenClaim::Delegated(StateId::read(args)?, None)),
+        CLAIM_DELEGATE_PREV | CLAIM_DELEG_PREV_FH => Err(Status::NOTSUPP),
         _ => Err(Status::BADXDR),
     }
 }
@@ -128,18 +120,10 @@ fn just_before(after: Time) -> Time {
     Time(after.0.wrapping_sub(1))
 }
 
-/// Writes the part of an `OPEN4resok` that follows the stateid.
-fn write_open_result(change: &ChangeInfo, attrs_set: Bitmap, wanted_delegation: u32, out: &mut Writer) {
+/// Writes the part of an `OPEN4resok` between the stateid and the delegation.
+fn write_open_result(change: &ChangeInfo, attrs_set: Bitmap, out: &mut Writer) {
     change.write(out);
     out.u32(OPEN4_RESULT_LOCKTYPE_POSIX).bitmap4(attrs_set);
-
-    // There are no delegations. A client that has said whether it wants one is told why it gets none.
-    match wanted_delegation {
-        OPEN4_SHARE_ACCESS_WANT_NO_PREFERENCE => out.u32(OPEN_DELEGATE_NONE),
-        OPEN4_SHARE_ACCESS_WANT_NO_DELEG => out.words(&[OPEN_DELEGATE_NONE_EXT, WND4_NOT_WANTED]),
-        OPEN4_SHARE_ACCESS_WANT_CANCEL => out.words(&[OPEN_DELEGATE_NONE_EXT, WND4_CANCELLED]),
-        _ => out.words(&[OPEN_DELEGATE_NONE_EXT, WND4_NOT_SUPP_FTYPE]),
-    };
 }
 
 fn check_regular_file(kind: FileKind) -> Result<(), Status> {
@@ -165,7 +149,7 @@ impl<'a, H: Host> Compound<'a, H> {
             return self.replay_open(&create_how, wanted_delegation, out).await;
         }
 
-        let is_reclaim = matches!(claim, OpenClaim::Previous);
+        let is_reclaim = matches!(claim, OpenClaim::Previous { .. });
         let is_by_name = matches!(claim, OpenClaim::Name(_));
         if is_reclaim {
             self.check_may_reclaim()?;
@@ -175,12 +159,21 @@ impl<'a, H: Host> Compound<'a, H> {
         self.state().check_grant_limits(self.clientid()?)?;
 
         let serial_at_start = self.state().serial;
-        let OpenLookup { change, created } = match (claim, &create_how) {
-            (OpenClaim::Name(name), Some(create_how)) => self.create_for_open(name, create_how).await?,
-            (OpenClaim::Name(name), None) => self.lookup_for_open(name).await?,
-            (OpenClaim::CurrentFile, Some(_)) => return Err(Status::INVAL),
+        let OpenLookup { change, created } = match (&claim, &create_how) {
+            (OpenClaim::Name(name), Some(create_how)) => {
+                self.create_for_open(name.clone(), create_how).await?
+            }
+            (OpenClaim::Name(name) | OpenClaim::Delegated(_, Some(name)), None) => {
+                self.lookup_for_open(name.clone()).await?
+            }
+            (OpenClaim::CurrentFile | OpenClaim::Delegated(..), Some(_)) => return Err(Status::INVAL),
             _ => OpenLookup { change: ChangeInfo::default(), created: None },
         };
+
+        let found = self.require_current()?.attr;
+        if let OpenClaim::Delegated(delegation, _) = claim {
+            self.check_delegation(delegation)?;
+        }
 
         // The mode may have changed since a reclaimed file was opened. Reads and writes are still checked each time.
         let checked_access = if is_reclaim { 0 } else { share.access };
@@ -212,8 +205,20 @@ impl<'a, H: Host> Compound<'a, H> {
             _ = self.call_leased(&mut target, UNCHECKED_OPEN).await;
         }
 
+        let may_delegate = share == PLAIN_READ && accepts_read_delegation(wanted_delegation);
+        let delegation = match (claim, found.or(self.require_current()?.attr)) {
+            (OpenClaim::Previous { was_delegated: true }, _) => {
+                Box::pin(self.reclaim_delegation(&target)).await
+            }
+            (OpenClaim::Name(_) | OpenClaim::CurrentFile, Some(attr)) if may_delegate => {
+                Box::pin(self.delegate(&target, attr.ctime)).await
+            }
+            _ => None,
+        };
+
         self.return_stateid(stateid, out);
-        write_open_result(&change, attrs_set, wanted_delegation, out);
+        write_open_result(&change, attrs_set, out);
+        write_delegation(delegation, wanted_delegation, out);
         Ok(())
     }
 
@@ -280,7 +285,8 @@ impl<'a, H: Host> Compound<'a, H> {
         let stateid = StateId { seqid: 1, other: self.state().generate_id() };
         self.current = Some(FileContext::from_attr(reply.child.ok_or(Status::STALE)?));
         self.return_stateid(stateid, out);
-        write_open_result(&ChangeInfo { atomic: false, before, after }, attrs_set, wanted_delegation, out);
+        write_open_result(&ChangeInfo { atomic: false, before, after }, attrs_set, out);
+        write_delegation(None, wanted_delegation, out);
         Ok(())
     }
 

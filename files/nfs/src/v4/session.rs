@@ -1,10 +1,10 @@
 //! Sessions, their slots, and the reply cache.
 
+use super::callback::{BackChannel, CallbackParams, RECALL_BYTES_MAX, RECALL_OPERATIONS};
 use super::failover::{ChangeKind, DeadSession};
 use super::state::{ChannelAttrs, Session, SessionId, Slot, SlotState, StateTable};
 use super::{Compound, Replay};
 use crate::record::RECORD_MARK_BYTES;
-use crate::rpc::{AUTH_NONE, AUTH_SYS, RPCSEC_GSS, User};
 use crate::xdr::{Reader, Writer};
 use crate::{Host, RECORD_BYTES_MAX, Server, Status, digest};
 use files_protocol::IdempotencyKey;
@@ -25,20 +25,25 @@ const SEQUENCE_RESULT_BYTES: usize = 36;
 const CHECKSUM_BYTES_MAX: usize = 1024;
 
 const SEQ4_STATUS_EXPIRED_SOME_STATE_REVOKED: u32 = 0x10;
+const SEQ4_STATUS_RECALLABLE_STATE_REVOKED: u32 = 0x40;
 
 const CREATE_SESSION4_FLAG_PERSIST: u32 = 0x1;
 const CREATE_SESSION4_FLAG_CONN_BACK_CHAN: u32 = 0x2;
 const CREATE_SESSION4_FLAG_CONN_RDMA: u32 = 0x4;
-/// The flags that a client may ask for. None of them is granted.
+/// The flags that a client may ask for. Only the back channel is granted.
 const CREATE_SESSION_FLAGS: u32 =
     CREATE_SESSION4_FLAG_PERSIST | CREATE_SESSION4_FLAG_CONN_BACK_CHAN | CREATE_SESSION4_FLAG_CONN_RDMA;
 
 // enum channel_dir_from_client4
 const CDFC4_FORE: u32 = 0x1;
+const CDFC4_BACK: u32 = 0x2;
 const CDFC4_FORE_OR_BOTH: u32 = 0x3;
+const CDFC4_BACK_OR_BOTH: u32 = 0x7;
 
 // enum channel_dir_from_server4
 const CDFS4_FORE: u32 = 0x1;
+const CDFS4_BACK: u32 = 0x2;
+const CDFS4_BOTH: u32 = 0x3;
 
 // How far the sequence number of a request is ahead of the last one.
 const RETRY: u32 = 0;
@@ -92,6 +97,10 @@ impl ChannelAttrs {
         self.request_bytes.min(self.reply_bytes) < MESSAGE_BYTES_MIN
     }
 
+    fn can_carry_recalls(self) -> bool {
+        self.slots > 0 && self.operations >= RECALL_OPERATIONS && self.request_bytes >= RECALL_BYTES_MAX
+    }
+
     /// `record_bytes` includes the record mark, which the limits do not count.
     fn check_reply_size(self, record_bytes: usize, cache_this: bool) -> Result<(), Status> {
         let size = record_bytes - RECORD_MARK_BYTES;
@@ -109,7 +118,7 @@ impl ChannelAttrs {
 pub(super) struct SlotGuard<'a, H: Host> {
     server: &'a Server<H>,
     pub(super) clientid: u64,
-    session: SessionId,
+    pub(super) session: SessionId,
     slot: u32,
     limits: ChannelAttrs,
     cache_this: bool,
@@ -147,26 +156,6 @@ impl<H: Host> Drop for SlotGuard<'_, H> {
             slot.losses = client.losses;
         }
     }
-}
-
-/// Skips the callback's program and security parameters. The server never calls a client.
-pub(super) fn skip_callback_params(args: &mut Reader<'_>) -> Result<(), Status> {
-    let _program = args.u32()?;
-    for _ in 0..args.u32()? {
-        match args.u32()? {
-            AUTH_NONE => {}
-            AUTH_SYS => {
-                User::read(args)?;
-            }
-            RPCSEC_GSS => {
-                let _service = args.u32()?;
-                let _handle_from_server = args.bytes()?;
-                let _handle_from_client = args.bytes()?;
-            }
-            _ => return Err(Status::BADXDR),
-        }
-    }
-    Ok(())
 }
 
 /// Cuts what a client asks for a new session down to what it gets. Fails if it gets no further session.
@@ -252,12 +241,18 @@ impl<H: Host> Compound<'_, H> {
         }
 
         let mut status_flags = 0;
-        if client.revoked.is_empty() {
+        if !client.revoked.is_empty() {
+            status_flags |= SEQ4_STATUS_EXPIRED_SOME_STATE_REVOKED;
+        }
+        if !client.revoked_delegations.is_empty() {
+            status_flags |= SEQ4_STATUS_RECALLABLE_STATE_REVOKED;
+        }
+        if status_flags == 0 {
             client.notified_at = None;
         } else {
             client.notified_at.get_or_insert(client.last_seen);
-            status_flags = SEQ4_STATUS_EXPIRED_SOME_STATE_REVOKED;
         }
+        status_flags |= session.back_channel.as_ref().map_or(0, BackChannel::status_flags);
 
         request.write_sequence_result(limits.slots - 1, status_flags, out);
         Ok(())
@@ -269,7 +264,7 @@ impl<H: Host> Compound<'_, H> {
         let flags = args.u32()?;
         let fore_channel = ChannelAttrs::read(args)?;
         let back_channel = ChannelAttrs::read(args)?;
-        skip_callback_params(args)?;
+        let callback = CallbackParams::read(args)?.filter(|_| back_channel.can_carry_recalls());
 
         let state = &mut *self.state();
         let Some(client) = state.clients.get(&clientid) else {
@@ -310,7 +305,7 @@ impl<H: Host> Compound<'_, H> {
         }
 
         let session_id: SessionId = state.generate_id();
-        let granted_flags = 0;
+        let granted_flags = if callback.is_some() { flags & CREATE_SESSION4_FLAG_CONN_BACK_CHAN } else { 0 };
         let mut result = Writer::new();
         result.raw(&session_id).words(&[sequence, granted_flags]);
         limits.write(&mut result);
@@ -326,7 +321,11 @@ impl<H: Host> Compound<'_, H> {
 
         let unused = Slot { sequence: 0, state: SlotState::Unused, losses: client.losses };
         let slots = vec![unused; limits.slots as usize];
-        state.sessions.insert(session_id, Session { clientid, limits, slots });
+        let back_channel = callback.map(|params| BackChannel::new(params, self.minor));
+        state.sessions.insert(session_id, Session { clientid, limits, slots, back_channel });
+        if granted_flags != 0 {
+            self.bind_back_channel(state, session_id);
+        }
         Ok(())
     }
 
@@ -339,11 +338,13 @@ impl<H: Host> Compound<'_, H> {
             return Err(Status::NOT_ONLY_OP);
         }
 
-        self.state().sessions.remove(&session_id).ok_or(Status::BADSESSION)?;
+        let session = self.state().sessions.remove(&session_id).ok_or(Status::BADSESSION)?;
+        let interrupted = session.back_channel.and_then(|mut channel| channel.abandon_call());
+        self.state().resume_callbacks(session.clientid, interrupted);
         Ok(())
     }
 
-    /// Any connection may carry any session's requests, and none carries calls to the client.
+    /// Any connection may carry any session's requests. Callbacks take the one that was bound for them last.
     pub(super) fn bind_conn_to_session(
         &mut self,
         args: &mut Reader<'_>,
@@ -353,15 +354,42 @@ impl<H: Host> Compound<'_, H> {
         let direction = args.u32()?;
         let _use_rdma = args.bool()?;
 
-        if !self.state().sessions.contains_key(&session_id) {
-            return Err(Status::BADSESSION);
-        }
-        if !matches!(direction, CDFC4_FORE | CDFC4_FORE_OR_BOTH) {
-            return Err(Status::INVAL);
+        let mut state = self.state();
+        let can_call = state.sessions.get(&session_id).ok_or(Status::BADSESSION)?.back_channel.is_some();
+        let granted = match direction {
+            CDFC4_BACK if can_call => CDFS4_BACK,
+            CDFC4_FORE_OR_BOTH | CDFC4_BACK_OR_BOTH if can_call => CDFS4_BOTH,
+            CDFC4_FORE | CDFC4_FORE_OR_BOTH => CDFS4_FORE,
+            _ => return Err(Status::INVAL),
+        };
+        if granted != CDFS4_FORE {
+            self.bind_back_channel(&mut state, session_id);
         }
 
-        out.raw(&session_id).u32(CDFS4_FORE);
+        out.raw(&session_id).u32(granted);
         out.bool(false); // bctsr_use_conn_in_rdma_mode
+        Ok(())
+    }
+
+    fn bind_back_channel(&self, state: &mut StateTable, session_id: SessionId) {
+        let Some(session) = state.sessions.get_mut(&session_id) else { return };
+        let clientid = session.clientid;
+        let interrupted = session.back_channel.as_mut().and_then(|channel| channel.bind(self.caller.peer));
+
+        self.caller.peer.has_back_channel.set(true);
+        state.resume_callbacks(clientid, interrupted);
+    }
+
+    pub(super) fn backchannel_ctl(&mut self, args: &mut Reader<'_>) -> Result<(), Status> {
+        let params = CallbackParams::read(args)?;
+
+        let mut state = self.state();
+        let session = self.slot.as_ref().and_then(|slot| state.sessions.get_mut(&slot.session));
+        if let Some(channel) = session.and_then(|session| session.back_channel.as_mut())
+            && let Some(params) = params
+        {
+            channel.params = params;
+        }
         Ok(())
     }
 }

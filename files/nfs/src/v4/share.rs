@@ -13,6 +13,8 @@ pub(super) const OPEN4_SHARE_ACCESS_BOTH: u32 = 3;
 pub(super) const OPEN4_SHARE_DENY_NONE: u32 = 0;
 pub(super) const OPEN4_SHARE_DENY_BOTH: u32 = 3;
 
+pub(super) const PLAIN_READ: Share = Share { access: OPEN4_SHARE_ACCESS_READ, deny: OPEN4_SHARE_DENY_NONE };
+
 /// An open that the leader may know, and that is not granted yet.
 pub(super) struct PendingOpen {
     clientid: u64,
@@ -46,12 +48,12 @@ impl Drop for OpenGuard<'_> {
 }
 
 impl StateTable {
-    /// The union of a client's opens of a file, granted or pending, if it has any.
+    /// The union of a client's opens of a file, granted or pending, and of its delegation, if it has any.
     fn share_of(&self, clientid: u64, file: Handle) -> Option<Share> {
-        let granted = self
-            .grants_of(file)
-            .filter(|(_, grant)| grant.clientid == clientid)
-            .filter_map(|(_, grant)| grant.share());
+        let granted =
+            self.grants_of(file).filter(|(_, grant)| grant.clientid == clientid).filter_map(|(_, grant)| {
+                if grant.is_delegation() { Some(Share::DELEGATION) } else { grant.share() }
+            });
         // The generation is not compared, since a sweep does not know it.
         let pending = self
             .pending_opens
@@ -64,7 +66,7 @@ impl StateTable {
     }
 
     /// Returns the task that was queued, if a leader has to be told.
-    fn queue_release(&mut self, clientid: u64, file: Handle) -> Option<LeaseTask> {
+    pub(super) fn queue_release(&mut self, clientid: u64, file: Handle) -> Option<LeaseTask> {
         if file.snapshot.is_some() {
             return None;
         }
@@ -175,6 +177,11 @@ impl<'a, H: Host> Compound<'a, H> {
 
     /// Tells the leader that an open with the reservation `held` has ended or was downgraded.
     pub(super) async fn release_share(&self, clientid: u64, file: Handle, held: Share) {
+        // A delegation keeps the file open for reading.
+        if held == PLAIN_READ && self.state().find_delegation(clientid, file).is_some() {
+            return;
+        }
+
         // The task is queued even if it also runs here, because this request ends with its connection.
         let task = self.state().queue_release(clientid, file);
 

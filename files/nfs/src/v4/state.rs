@@ -1,13 +1,18 @@
 //! A gateway's NFSv4 state: its clients, with their sessions, leases, opens and locks.
 
 use super::Replay;
+use super::callback::BackChannel;
 use super::lease::{LeaseAction, LeaseTask, NO_LEASE};
+use super::recall::Delegations;
 use super::share::PendingOpen;
 use super::stateid::{ALL_ONES, ALL_ZEROS, GrantId, LATEST_SEQID, StateId};
+use super::subscription::DelegationTask;
+use crate::handle::HandleFormat;
 use crate::{Peer, Status, digest};
 use files_protocol::{ClientId, Handle, LEASE_S, Share};
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem::discriminant;
 use std::net::SocketAddr;
 use std::rc::Weak;
 use wire::ImageId;
@@ -70,10 +75,15 @@ impl RangeSet {
 
 pub(super) enum GrantKind {
     Open(Share),
-    Locks { open: GrantId, ranges: RangeSet },
+    Locks {
+        open: GrantId,
+        ranges: RangeSet,
+    },
+    /// A read delegation, with the format of the handle by which the client knows the file.
+    Delegation(HandleFormat),
 }
 
-/// What a stateid stands for: one owner's open of a file, or its locks on that file.
+/// What a stateid stands for: one owner's open of a file, its locks on that file, or a client's delegation.
 pub(super) struct Grant {
     pub(super) clientid: u64,
     pub(super) file: Handle,
@@ -87,16 +97,20 @@ impl Grant {
         matches!(self.kind, GrantKind::Open(_))
     }
 
+    pub(super) fn is_delegation(&self) -> bool {
+        matches!(self.kind, GrantKind::Delegation(_))
+    }
+
     pub(super) fn share(&self) -> Option<Share> {
         match self.kind {
             GrantKind::Open(share) => Some(share),
-            GrantKind::Locks { .. } => None,
+            GrantKind::Locks { .. } | GrantKind::Delegation(_) => None,
         }
     }
 
     pub(super) fn ranges(&self) -> &[ByteRange] {
         match &self.kind {
-            GrantKind::Open(_) => &[],
+            GrantKind::Open(_) | GrantKind::Delegation(_) => &[],
             GrantKind::Locks { ranges, .. } => &ranges.0,
         }
     }
@@ -149,7 +163,11 @@ pub(super) struct Client {
     pub(super) grants: BTreeSet<GrantId>,
     /// The grants that the client has lost and not freed yet.
     pub(super) revoked: BTreeSet<GrantId>,
-    /// When SEQUENCE first told the client of `revoked`.
+    /// The same for the delegations that it has not returned in time.
+    pub(super) revoked_delegations: BTreeSet<GrantId>,
+    pub(super) delegation_count: usize,
+    pub(super) unsent_recalls: BTreeSet<GrantId>,
+    /// When SEQUENCE first told the client of revoked grants.
     pub(super) notified_at: Option<Mono>,
     /// The number of leases that the client has lost.
     pub(super) losses: u32,
@@ -217,6 +235,8 @@ pub(super) struct Session {
     pub(super) clientid: u64,
     pub(super) limits: ChannelAttrs,
     pub(super) slots: Vec<Slot>,
+    /// This is `None` if the client cannot be called on its terms.
+    pub(super) back_channel: Option<BackChannel>,
 }
 
 #[derive(Default)]
@@ -236,6 +256,7 @@ pub(crate) struct StateTable {
     pub(super) pending_opens: BTreeMap<u64, PendingOpen>,
     /// There is at most one task for each lease and each file that was open.
     pub(super) tasks: VecDeque<LeaseTask>,
+    pub(super) delegations: Delegations,
 }
 
 impl StateTable {
@@ -291,8 +312,8 @@ impl StateTable {
     /// Fails if a client cannot have another grant now.
     pub(super) fn check_grant_limits(&self, clientid: u64) -> Result<(), Status> {
         let client = self.clients.get(&clientid).ok_or(Status::BADSESSION)?;
-        if self.grants.len() >= GRANTS_MAX || client.grants.len() + client.revoked.len() >= CLIENT_GRANTS_MAX
-        {
+        let revoked = client.revoked.len() + client.revoked_delegations.len();
+        if self.grants.len() >= GRANTS_MAX || client.grants.len() + revoked >= CLIENT_GRANTS_MAX {
             return Err(Status::DELAY);
         }
         Ok(())
@@ -307,7 +328,7 @@ impl StateTable {
         let existing = self.grants_of(initial.file).find(|(_, grant)| {
             grant.clientid == initial.clientid
                 && grant.owner == initial.owner
-                && grant.is_open() == initial.is_open()
+                && discriminant(&grant.kind) == discriminant(&initial.kind)
         });
         let id = match existing {
             Some((id, _)) => id,
@@ -336,8 +357,12 @@ impl StateTable {
 
     /// The grant that a client means by a stateid.
     pub(super) fn resolve(&self, clientid: u64, stateid: StateId) -> Result<&Grant, Status> {
-        if self.clients.get(&clientid).is_some_and(|client| client.revoked.contains(&stateid.other)) {
-            return Err(Status::EXPIRED);
+        match self.clients.get(&clientid) {
+            Some(client) if client.revoked.contains(&stateid.other) => return Err(Status::EXPIRED),
+            Some(client) if client.revoked_delegations.contains(&stateid.other) => {
+                return Err(Status::DELEG_REVOKED);
+            }
+            _ => {}
         }
 
         let grant = self.grants.get(&stateid.other).ok_or(Status::BAD_STATEID)?;
@@ -354,8 +379,16 @@ impl StateTable {
         let Some(grant) = self.grants.remove(&id) else { return };
 
         self.grants_by_file.remove(&(grant.file, id));
+        let was_delegation = self.delegations.all.remove(&(grant.file.image, id));
+        if was_delegation {
+            self.delegations.recalls.remove(&id);
+            self.delegations.tasks.push_back(DelegationTask::ReturnLease(grant.file));
+        }
+
         if let Some(client) = self.clients.get_mut(&grant.clientid) {
             client.grants.remove(&id);
+            client.unsent_recalls.remove(&id);
+            client.delegation_count -= usize::from(was_delegation);
         }
     }
 
@@ -426,6 +459,7 @@ impl StateTable {
             if client.notified_at.is_some_and(|since| now >= since.plus_ms(REVOCATION_NOTICE_MS)) {
                 client.notified_at = None;
                 client.revoked.clear();
+                client.revoked_delegations.clear();
             }
             client.queue_renewals(*clientid, now, &mut self.tasks);
         }

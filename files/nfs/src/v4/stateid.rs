@@ -76,6 +76,7 @@ impl<H: Host> Compound<'_, H> {
         let open = self.with_grant(stateid, |grant| match grant.kind {
             GrantKind::Open(_) => Some(stateid.other),
             GrantKind::Locks { open, .. } => Some(open),
+            GrantKind::Delegation(_) => None,
         })?;
 
         let share = self.with_grant(StateId { seqid: LATEST_SEQID, other: open }, Grant::share)?;
@@ -103,13 +104,15 @@ impl<H: Host> Compound<'_, H> {
         let clientid = self.clientid()?;
 
         let mut state = self.state();
-        let was_revoked = state.client_mut(clientid)?.revoked.remove(&stateid.other);
+        let client = state.client_mut(clientid)?;
+        let was_revoked =
+            client.revoked.remove(&stateid.other) || client.revoked_delegations.remove(&stateid.other);
         if was_revoked {
             return Ok(());
         }
 
         let grant = state.resolve(clientid, stateid)?;
-        if grant.is_open() || !grant.ranges().is_empty() {
+        if grant.is_open() || grant.is_delegation() || !grant.ranges().is_empty() {
             return Err(Status::LOCKS_HELD);
         }
         state.remove_grant(stateid.other);

@@ -15,8 +15,8 @@ const FORMAT_TIMEOUT_MS: u64 = 2_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum MinorVersion {
-    V1,
-    V2,
+    V1 = 1,
+    V2 = 2,
 }
 
 impl MinorVersion {

@@ -110,7 +110,7 @@ pub(super) fn judge_reserve() -> Verdict {
         ask(&mut driver, &op)??;
     }
     let limits = Limits { is_pool_full: true, ..Limits::default() };
-    driver.leader.set_config(files::FileSystemConfig { limits, bug: None });
+    driver.leader.set_config(files::FileSystemConfig { limits, ..Default::default() });
 
     let refused = [
         rename("a", "longer", RenameMode::Replace),

@@ -1,0 +1,152 @@
+//! The data that a write-back mount has answered and not sent, and the errors that it has yet to report.
+
+use files_protocol::{Error, Handle, IO_BYTES_MAX, LEADER_WRITE_BYTES_MAX};
+use fuser::FileHandle;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use tokio::sync::Mutex;
+
+/// The most buffered bytes of a mount, and of one file. Those of a file have to be written within a recall.
+const MOUNT_BYTES_MAX: usize = 64 << 20;
+const FILE_BYTES_MAX: usize = 8 << 20;
+/// What each run counts beside its bytes, so that the bounds also limit the number of requests.
+const RUN_OVERHEAD_BYTES: usize = 128 << 10;
+/// The most files whose errors are kept apart.
+const FAILED_FILES_MAX: usize = 1 << 16;
+
+/// Writes through one open that continue each other. They become one request.
+pub struct Run {
+    /// `None` for appends.
+    pub offset: Option<u64>,
+    pub bytes: Vec<u8>,
+    pub fh: Option<FileHandle>,
+}
+
+impl Run {
+    fn len_max(offset: Option<u64>) -> usize {
+        if offset.is_some() { IO_BYTES_MAX } else { LEADER_WRITE_BYTES_MAX }
+    }
+
+    fn end(&self) -> Option<u64> {
+        self.offset.map(|offset| offset + self.bytes.len() as u64)
+    }
+
+    /// Whether the order of the two makes no difference, in a file of this size.
+    fn is_independent_of(&self, other: &Self, size: u64) -> bool {
+        let is_within_file = |run: &Self| run.end().is_some_and(|end| end <= size);
+        is_within_file(self)
+            && is_within_file(other)
+            && (self.end() <= other.offset || other.end() <= self.offset)
+    }
+}
+
+#[derive(Default)]
+pub struct FileBuffer {
+    runs: RefCell<VecDeque<Run>>,
+    /// What the runs count, including those in flight.
+    bytes: Cell<usize>,
+    /// Held while runs are sent.
+    pub flushing: Mutex<()>,
+}
+
+impl FileBuffer {
+    pub fn run_count(&self) -> usize {
+        self.runs.borrow().len()
+    }
+
+    /// Takes up to `limit` of the oldest runs, as far as they can be in flight together.
+    pub fn take_batch(&self, limit: usize, size: u64) -> Vec<Run> {
+        let mut runs = self.runs.borrow_mut();
+        let mut batch: Vec<Run> = Vec::new();
+        while batch.len() < limit
+            && runs.front().is_some_and(|next| batch.iter().all(|run| run.is_independent_of(next, size)))
+        {
+            batch.extend(runs.pop_front());
+        }
+        batch
+    }
+
+    pub fn take_all(&self) -> Vec<Run> {
+        self.runs.take().into()
+    }
+}
+
+#[derive(Default)]
+pub struct WriteBuffers {
+    /// The files that have runs, also in flight.
+    files: BTreeMap<Handle, Rc<FileBuffer>>,
+    bytes: usize,
+    /// The errors that no `fsync` has reported. As in Linux, they also reach a program that opens the file later.
+    unreported: BTreeMap<Handle, Error>,
+    /// An error for which there was no room. It stands for all files, until the unmount.
+    overflow: Option<Error>,
+}
+
+impl WriteBuffers {
+    pub fn get(&self, file: Handle) -> Option<Rc<FileBuffer>> {
+        self.files.get(&file).cloned()
+    }
+
+    pub fn files(&self) -> Vec<Handle> {
+        self.files.keys().copied().collect()
+    }
+
+    pub fn has_room(&self, file: Handle, offset: Option<u64>, len: usize) -> bool {
+        let file_bytes = self.files.get(&file).map_or(0, |buffer| buffer.bytes.get());
+        len <= Run::len_max(offset)
+            && file_bytes + len <= FILE_BYTES_MAX
+            && self.bytes + len <= MOUNT_BYTES_MAX
+    }
+
+    /// Adds a write, and returns whether that has completed an earlier run.
+    pub fn add(&mut self, file: Handle, fh: Option<FileHandle>, offset: Option<u64>, bytes: &[u8]) -> bool {
+        let buffer = self.files.entry(file).or_default();
+        let mut runs = buffer.runs.borrow_mut();
+        let mut added = bytes.len();
+        let mut has_completed = false;
+
+        match runs.back_mut() {
+            Some(last)
+                if last.fh == fh
+                    && last.end() == offset
+                    && last.bytes.len() + added <= Run::len_max(offset) =>
+            {
+                last.bytes.extend_from_slice(bytes);
+            }
+            last => {
+                has_completed = last.is_some();
+                added += RUN_OVERHEAD_BYTES;
+                runs.push_back(Run { offset, bytes: bytes.to_vec(), fh });
+            }
+        }
+
+        buffer.bytes.update(|bytes| bytes + added);
+        self.bytes += added;
+        has_completed
+    }
+
+    /// Frees runs that have been sent or given up.
+    pub fn retire(&mut self, file: Handle, runs: &[Run]) {
+        let Some(buffer) = self.files.get(&file) else { return };
+        let freed: usize = runs.iter().map(|run| run.bytes.len() + RUN_OVERHEAD_BYTES).sum();
+        self.bytes -= freed;
+
+        buffer.bytes.update(|bytes| bytes - freed);
+        if buffer.bytes.get() == 0 {
+            self.files.remove(&file);
+        }
+    }
+
+    pub fn record_error(&mut self, file: Handle, error: Error) {
+        if self.unreported.len() < FAILED_FILES_MAX {
+            self.unreported.insert(file, error);
+        } else {
+            self.overflow = Some(error);
+        }
+    }
+
+    pub fn take_error(&mut self, file: Handle) -> Option<Error> {
+        self.unreported.remove(&file).or(self.overflow)
+    }
+}

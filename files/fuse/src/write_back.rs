@@ -1,0 +1,160 @@
+//! Write-back: writes are buffered under an exclusive lease, and the leader answers changes before their commit.
+//!
+//! Every other request about a file *flushes* its buffer first, so nothing else has to know of buffered data. A *sync* makes durable
+//! what the leader has answered. The kernel's own write-back cache is not used, since it ignores the sizes that other hosts set.
+
+use crate::buffers::{FileBuffer, Run};
+use crate::client::{MountClient, kernel_credentials};
+use files_protocol::{Error, FILE_BYTES_MAX, Files, Handle, LeaseMode, Op};
+use fuser::FileHandle;
+use futures_util::future::join_all;
+use std::rc::Rc;
+
+/// The interval at which everything is flushed and synced, in milliseconds.
+const SYNC_INTERVAL_MS: u64 = 1_000;
+/// A change waits for a sync while this much is kept for replays.
+const UNSYNCED_BYTES_MAX: usize = 16 << 20;
+/// The most runs of one file in flight.
+const BATCH_RUNS_MAX: usize = 32;
+
+/// Whether a flush leaves the last run, which further writes may continue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FlushScope {
+    CompletedRuns,
+    All,
+}
+
+impl MountClient {
+    pub fn is_write_back(&self) -> bool {
+        self.lease_mode == Some(LeaseMode::WriteBack)
+    }
+
+    /// Buffers a write, or returns false if it has to be made at once.
+    pub fn try_buffer(
+        self: &Rc<Self>,
+        file: Handle,
+        fh: Option<FileHandle>,
+        offset: Option<u64>,
+        bytes: &[u8],
+    ) -> bool {
+        let Some((attr, grant)) = self.cache.borrow().lease(file, self.gateway.now()) else { return false };
+        let has_privileges = attr.mode & (libc::S_ISUID | libc::S_ISGID) != 0;
+        let is_too_large = offset.unwrap_or(attr.size).saturating_add(bytes.len() as u64) > FILE_BYTES_MAX;
+
+        let mut buffers = self.buffers.borrow_mut();
+        if !grant.is_exclusive
+            || has_privileges
+            || is_too_large
+            || !buffers.has_room(file, offset, bytes.len())
+        {
+            return false;
+        }
+
+        if buffers.add(file, fh, offset, bytes) {
+            let client = self.clone();
+            self.gateway.spawn(async move { client.send_runs(file, FlushScope::CompletedRuns).await });
+        }
+        true
+    }
+
+    pub fn has_buffered(&self, file: Handle) -> bool {
+        self.buffers.borrow().get(file).is_some()
+    }
+
+    /// Waits until the leader has all that is buffered of a file now. A failure becomes a late error.
+    pub async fn flush(self: &Rc<Self>, file: Handle) {
+        if self.has_buffered(file) {
+            self.run_detached(async move |client| client.send_runs(file, FlushScope::All).await).await;
+        }
+    }
+
+    pub async fn flush_all(self: &Rc<Self>) {
+        let files = self.buffers.borrow().files();
+        join_all(files.into_iter().map(|file| self.flush(file))).await;
+    }
+
+    async fn send_runs(self: &Rc<Self>, file: Handle, scope: FlushScope) {
+        let Some(buffer) = self.buffers.borrow().get(file) else { return };
+        let _flushing = buffer.flushing.lock().await;
+
+        let mut left = buffer.run_count().saturating_sub(usize::from(scope == FlushScope::CompletedRuns));
+        while left > 0 {
+            let size = self.leased_attr(file).map_or(0, |attr| attr.size);
+            let batch = buffer.take_batch(left.min(BATCH_RUNS_MAX), size);
+            left -= batch.len();
+
+            let results = join_all(batch.iter().map(|run| self.send_run(file, run))).await;
+            if let Some(error) = results.into_iter().find_map(Result::err) {
+                self.discard_runs(file, &buffer, error);
+                left = 0;
+            }
+            self.buffers.borrow_mut().retire(file, &batch);
+        }
+    }
+
+    async fn send_run(self: &Rc<Self>, file: Handle, run: &Run) -> Result<(), Error> {
+        self.write(&kernel_credentials(), file, run.fh, run.offset, &run.bytes).await.map(drop)
+    }
+
+    /// Nothing is stored behind a part that is missing.
+    fn discard_runs(&self, file: Handle, buffer: &FileBuffer, error: Error) {
+        self.buffers.borrow_mut().retire(file, &buffer.take_all());
+        self.report_late(file, error);
+    }
+
+    fn report_late(&self, file: Handle, error: Error) {
+        tracing::warn!("changes of inode {} that were not synced have failed: {error}", file.inode.0);
+        let error =
+            if matches!(error, Error::NoSpace | Error::Quota | Error::TooLarge) { error } else { Error::Io };
+
+        self.buffers.borrow_mut().record_error(file, error);
+        self.fail_opens(file, error);
+    }
+
+    /// Makes durable all that the leader has answered.
+    pub async fn sync(&self) -> Result<(), Error> {
+        let image = self.nodes.root.image;
+        let mut result = Ok(());
+        if self.is_write_back() && self.gateway.unsynced_bytes(image) != Some(0) {
+            result = self.call_as_holder(Op::Sync).await.map(drop);
+        }
+
+        for (inode, error) in self.gateway.take_failed_changes(image) {
+            self.report_late(self.nodes.live(inode), error);
+        }
+        // Programs take the errno of an unsupported call for a success.
+        result.map_err(|error| if error == Error::Unsupported { Error::Io } else { error })
+    }
+
+    /// This precedes each change, and bounds what is kept for replays.
+    pub async fn limit_unsynced(&self) -> Result<(), Error> {
+        if self.gateway.unsynced_bytes(self.nodes.root.image) > Some(UNSYNCED_BYTES_MAX) {
+            self.sync().await?;
+        }
+        Ok(())
+    }
+
+    /// Makes a file or directory durable, and reports its late errors.
+    pub async fn fsync(self: &Rc<Self>, file: Handle, fh: Option<FileHandle>) -> Result<(), Error> {
+        self.flush(file).await;
+        self.sync().await?;
+        self.check_locks_intact(file, fh)?;
+
+        let of_file = self.buffers.borrow_mut().take_error(file);
+        let of_open = self.with_open(file, fh, |open| {
+            open.write_error = None;
+            open.sync_error.take()
+        });
+        of_open.flatten().or(of_file).map_or(Ok(()), Err)
+    }
+
+    /// Never returns.
+    pub async fn sync_periodically(self: Rc<Self>) {
+        loop {
+            self.gateway.sleep(SYNC_INTERVAL_MS).await;
+            self.flush_all().await;
+            // The changes are kept, and the next round tries again.
+            let _ = self.sync().await;
+        }
+    }
+}

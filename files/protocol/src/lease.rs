@@ -1,0 +1,78 @@
+//! Cache leases, under which a gateway answers for files without asking, and volatile changes, which are answered before their commit.
+//!
+//! A lease covers an inode's attributes, data and names. All leases of a gateway are renewed and expire together.
+
+use crate::{Attr, Handle, Inode, Time};
+use serde::{Deserialize, Serialize};
+
+/// How long leases last after the gateway has sent their renewal, in milliseconds.
+pub const LEASE_TERM_MS: u64 = 4_000;
+/// The most leases of one gateway. Beyond that its oldest are recalled.
+pub const HOLDER_LEASES_MAX: usize = 1 << 17;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum LeaseMode {
+    /// The gateway asks for each lease, and its own changes recall them, too.
+    Delegations,
+    /// Replies to callers with `is_kernel_checked` bring a [`Grant`]. The gateway's own changes make its leases exclusive.
+    Cache,
+    /// Like `Cache`, and changes under exclusive leases may be volatile.
+    WriteBack,
+}
+
+/// The lease that comes with a file's attributes. It travels in the bits of [`Attr::mode`] above an
+/// [`ExtendedMode`](crate::ExtendedMode), since a reply cannot get new fields.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Grant {
+    /// Reads of other gateways recall the lease, and not only their changes.
+    pub is_exclusive: bool,
+    /// The file is known to have no extended attributes.
+    pub lacks_xattrs: bool,
+}
+
+impl Grant {
+    const GRANTED: u32 = 1 << 31;
+    const EXCLUSIVE: u32 = 1 << 30;
+    const LACKS_XATTRS: u32 = 1 << 29;
+
+    pub fn attach(self, attr: &mut Attr) {
+        attr.mode |= Self::GRANTED;
+        if self.is_exclusive {
+            attr.mode |= Self::EXCLUSIVE;
+        }
+        if self.lacks_xattrs {
+            attr.mode |= Self::LACKS_XATTRS;
+        }
+    }
+
+    pub fn detach(attr: &mut Attr) -> Option<Self> {
+        let mode = attr.mode;
+        attr.mode &= !(Self::GRANTED | Self::EXCLUSIVE | Self::LACKS_XATTRS);
+
+        let grant =
+            Self { is_exclusive: mode & Self::EXCLUSIVE != 0, lacks_xattrs: mode & Self::LACKS_XATTRS != 0 };
+        (mode & Self::GRANTED != 0).then_some(grant)
+    }
+}
+
+/// What a gateway that caches has to know about its own change.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Change {
+    /// The files that have changed beside those of the reply, such as a removed one.
+    pub others: Vec<Attr>,
+    /// The change is volatile. Until an `Op::Sync` is answered, the gateway has to replay it on every new connection.
+    pub receipt: Option<Box<Receipt>>,
+}
+
+/// What another leader needs to make a volatile change again, with the same result.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Receipt {
+    pub time: Time,
+    /// The number of the next stored reply, which tells whether a leader would still know of the change.
+    pub next_reply: u64,
+    /// The `mtime` that the call's file had before.
+    pub old_mtime: Time,
+    /// All files that have changed, in the order of their numbers.
+    pub inodes: Vec<Inode>,
+    pub created: Option<Handle>,
+}
