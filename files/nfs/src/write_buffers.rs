@@ -321,6 +321,9 @@ impl WriteBuffers {
 
     pub(crate) fn tick(&mut self, now: Mono) {
         self.files.retain(|_, buffer| {
+            // Without a leader, the wakers of requests that were given up would pile up.
+            buffer.waiters.wake_all();
+
             let kept_ms = if buffer.error.is_some() { ERROR_KEPT_MS } else { CONFIRMED_MS };
             buffer.is_dirty() || now < buffer.confirmed.plus_ms(kept_ms)
         });
