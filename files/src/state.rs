@@ -67,7 +67,7 @@ pub(crate) enum Progress {
 /// What a change takes over from the first time that it was made.
 #[derive(Clone, Copy)]
 pub(crate) struct ReplayedChange {
-    time: Time,
+    pub time: Time,
     pub created: Option<Handle>,
 }
 

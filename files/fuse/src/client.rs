@@ -60,15 +60,12 @@ pub struct OpenSummary {
     pub is_readable: bool,
     pub is_writable: bool,
     pub is_cached: bool,
-    pub is_unregistered: bool,
 }
 
 /// A file that is open here, or is being opened.
 #[derive(Default)]
 struct OpenFile {
     opens: BTreeMap<FileHandle, Open>,
-    /// The leader has been told: see `opens`.
-    is_registered: bool,
     /// The opens that existed when locks on the file were lost.
     lost: BTreeSet<FileHandle>,
     lockers: BTreeMap<OwnerId, LockOwnerState>,
@@ -80,6 +77,8 @@ struct ClientState {
     id: Option<ClientId>,
     /// The kernel's limit on open files bounds these.
     files: BTreeMap<Handle, OpenFile>,
+    /// Those of them that the leader has not been told of: see `opens`.
+    unregistered: BTreeSet<Handle>,
     last_fh: u64,
     /// Writes of killed programs that may still land.
     abandoned_writes: usize,
@@ -271,7 +270,12 @@ impl MountClient {
                 self.limit_unsynced().await?;
             }
             self.register_before_removal(handle, &op).await;
-            let reply = self.call_leader(credentials, handle, fh, &op).await?;
+            let mut reply = self.call_leader(credentials, handle, fh, &op).await?;
+            if op.changes_files() {
+                // The kernel drops these attributes itself, but would still take those of an older `GETATTR`, with their timeout.
+                reply.attrs_mut().for_each(|attr| self.invalidate_attr(attr.handle.inode));
+            }
+            self.clear_obsolete_errors(&op, &reply);
             self.register_after_removal(&reply).await;
             Ok(reply)
         })
@@ -338,7 +342,6 @@ impl MountClient {
             is_readable: file.opens.values().any(|open| open.mode != OpenAccMode::O_WRONLY),
             is_writable: file.opens.values().any(|open| open.mode != OpenAccMode::O_RDONLY),
             is_cached: file.opens.values().any(|open| open.is_cached),
-            is_unregistered: !file.is_registered,
         };
         self.with_file(handle, summarize).unwrap_or_default()
     }
@@ -354,7 +357,15 @@ impl MountClient {
 
     /// Notes that the leader is told of an open file. Returns whether that is news.
     pub fn mark_registered(&self, handle: Handle) -> bool {
-        self.with_file(handle, |file| std::mem::replace(&mut file.is_registered, true)) == Some(false)
+        self.state.borrow_mut().unregistered.remove(&handle)
+    }
+
+    pub fn is_unregistered(&self, handle: Handle) -> bool {
+        self.state.borrow().unregistered.contains(&handle)
+    }
+
+    pub fn unregistered_files(&self) -> Vec<Handle> {
+        self.state.borrow().unregistered.iter().copied().collect()
     }
 
     /// Gives a late error to all opens of a file.
@@ -391,6 +402,10 @@ impl MountClient {
         let fh = FileHandle(state.last_fh);
 
         if handle.snapshot.is_none() {
+            if !state.files.contains_key(&handle) {
+                state.unregistered.insert(handle);
+            }
+
             let file = state.files.entry(handle).or_default();
             file.opens.insert(
                 fh,
@@ -419,14 +434,15 @@ impl MountClient {
             return;
         }
 
-        let file = self.state.borrow_mut().files.remove(&handle);
+        self.state.borrow_mut().files.remove(&handle);
+        let was_registered = !self.state.borrow_mut().unregistered.remove(&handle);
         if let Some(inode) = self.inodes.get(handle) {
             // The next open drops the cached pages, or checks them.
             inode.has_pages.set(false);
             inode.raise_size(inode.written_size());
         }
-        if file.is_some_and(|file| file.is_registered) {
-            let is_due = || self.with_file(handle, |file| file.is_registered) != Some(true);
+        if was_registered {
+            let is_due = || !self.is_open(handle) || self.is_unregistered(handle);
             self.release_at_leader(handle, Op::Close, is_due).await;
         }
     }

@@ -72,6 +72,13 @@ impl KernelInode {
         is_newest
     }
 
+    /// Notes that changes were lost, so that attributes with an older `ctime` are the newest, and no page is current.
+    pub fn forget_version(&self) {
+        self.attr.set(Attr { ctime: Time::default(), ..self.attr() });
+        self.pages_ctime.set(Time::default());
+        self.last_byte.set(None);
+    }
+
     pub fn size_floor(&self) -> u64 {
         self.size_floor.get()
     }

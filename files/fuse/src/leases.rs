@@ -13,6 +13,8 @@ use std::time::Duration;
 const RETRY_MS: u64 = 1_000;
 /// How long a recall waits for the kernel to drop pages. Reads do not depend on that.
 const PAGES_WAIT_MS: u64 = 500;
+/// How long a mount that gives up its leases waits for its buffered writes. A new leader would take none.
+const FLUSH_WAIT_MS: u64 = 1_000;
 
 /// A change whose answer the cache has not seen. If its caller is killed first, the mount gives up its leases.
 struct PendingChange<'a>(Option<&'a MountClient>);
@@ -101,8 +103,13 @@ impl MountClient {
             };
 
             self.cache.borrow_mut().reset(Some(valid_until));
-            abort_on(self.out_of_step.notified(), self.follow_recalls()).await;
-            self.drop_caches().await;
+            if abort_on(self.out_of_step.notified(), self.follow_recalls()).await.is_none() {
+                // No recall will fetch buffered writes once the leases are gone.
+                let flush = abort_on(self.gateway.sleep(FLUSH_WAIT_MS), self.flush_all());
+                future::join(self.drop_caches(), flush).await;
+            } else {
+                self.drop_caches().await;
+            }
         }
     }
 
@@ -172,7 +179,7 @@ impl MountClient {
 
         // The cause may be that the mount was evicted, which this call deals with.
         let _ = self.call(&Credentials::default(), self.nodes.root, None, Op::Renew).await;
-        self.register_opens(&self.open_files()).await;
+        self.register_opens(&self.unregistered_files()).await;
     }
 
     async fn take_from_kernel(&self, inodes: &[Inode]) {

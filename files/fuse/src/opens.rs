@@ -2,7 +2,7 @@
 //! without a recall. The open is *registered* before the lease ends, and soon in any case, as the mount may be cut off.
 
 use crate::client::{MountClient, kernel_credentials};
-use files_protocol::{Body, Files, Handle, Op, Reply};
+use files_protocol::{Files, Handle, Op, Reply};
 use futures_util::{StreamExt, stream};
 use std::rc::Rc;
 
@@ -15,7 +15,7 @@ impl MountClient {
     pub async fn register_opens(self: &Rc<Self>, files: &[Handle]) {
         let register = async |file: &Handle| {
             let file = *file;
-            if self.opens_of(file).is_unregistered {
+            if self.is_unregistered(file) {
                 self.run_detached(async move |client| client.register_open(file).await).await;
             }
         };
@@ -35,7 +35,7 @@ impl MountClient {
     pub async fn register_opens_periodically(self: Rc<Self>) {
         loop {
             // Most opens have ended before their turn comes.
-            let files = self.open_files();
+            let files = self.unregistered_files();
             self.gateway.sleep(REGISTRATION_MS).await;
             self.register_opens(&files).await;
         }
@@ -52,17 +52,15 @@ impl MountClient {
         let found = self.cache.borrow().find(directory, name, self.gateway.now());
         let candidates = match found {
             Some(inode) => inode.map(|inode| self.nodes.live(inode)).into_iter().collect(),
-            None => self.open_files(),
+            None => self.unregistered_files(),
         };
         self.register_opens(&candidates).await;
     }
 
     /// A removed file loses its lease without a recall. If it was opened meanwhile, the leader still retains it.
     pub async fn register_after_removal(self: &Rc<Self>, reply: &Reply) {
-        let Body::Changed(change) = &reply.body else { return };
-        for attr in change.others.iter().filter(|attr| attr.links == 0) {
-            self.invalidate_attr(attr.handle.inode);
-            self.register_opens(&[self.nodes.live(attr.handle.inode)]).await;
+        for inode in reply.removed_files() {
+            self.register_opens(&[self.nodes.live(inode)]).await;
         }
     }
 }

@@ -216,6 +216,8 @@ impl RequestContext {
         }
 
         self.client.flush(self.handle).await;
+        // Earlier opens must not depend on this one, which may be refused.
+        self.client.register_opens(&[self.handle]).await;
         let open = self.begin_registered_open(self.handle, flags);
 
         // Nothing in a snapshot goes away by itself, so its readers need not be known.

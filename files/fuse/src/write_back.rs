@@ -5,7 +5,7 @@
 
 use crate::buffers::{FileBuffer, Run};
 use crate::client::{MountClient, kernel_credentials};
-use files_protocol::{Error, FILE_BYTES_MAX, Files, Handle, LeaseMode, Op};
+use files_protocol::{Error, FILE_BYTES_MAX, Files, Handle, LeaseMode, Op, Reply};
 use fuser::FileHandle;
 use futures_util::future::join_all;
 use std::rc::Rc;
@@ -111,6 +111,17 @@ impl MountClient {
         self.fail_opens(file, error);
     }
 
+    /// A file that is emptied or removed no longer lacks anything that a later open should hear of.
+    pub fn clear_obsolete_errors(&self, op: &Op, reply: &Reply) {
+        let mut buffers = self.buffers.borrow_mut();
+        if matches!(op, Op::SetAttr { changes, .. } if changes.size == Some(0)) {
+            buffers.take_error(self.nodes.live(reply.attr.handle.inode));
+        }
+        for inode in reply.removed_files() {
+            buffers.take_error(self.nodes.live(inode));
+        }
+    }
+
     /// Makes durable all that the leader has answered.
     pub async fn sync(&self) -> Result<(), Error> {
         let image = self.nodes.root.image;
@@ -120,7 +131,12 @@ impl MountClient {
         }
 
         for (inode, error) in self.gateway.take_failed_changes(image) {
-            self.report_late(self.nodes.live(inode), error);
+            let file = self.nodes.live(inode);
+            if let Some(known) = self.inodes.get(file) {
+                known.forget_version();
+            }
+            self.invalidate_attr(inode);
+            self.report_late(file, error);
         }
         // Programs take the errno of an unsupported call for a success.
         result.map_err(|error| if error == Error::Unsupported { Error::Io } else { error })

@@ -23,6 +23,12 @@ impl Reply {
         Self { attr, before: None, child: None, target: None, body }
     }
 
+    /// The files that have lost their last name, as far as `Body::Changed` tells.
+    pub fn removed_files(&self) -> impl Iterator<Item = Inode> {
+        let others = if let Body::Changed(change) = &self.body { change.others.as_slice() } else { &[] };
+        others.iter().filter(|attr| attr.links == 0).map(|attr| attr.handle.inode)
+    }
+
     /// The attributes that can have a [`Grant`](crate::Grant): all but those of a listed directory's parent.
     pub fn attrs_mut(&mut self) -> impl Iterator<Item = &mut Attr> {
         let (child, entries, others): (_, &mut [Entry], &mut [Attr]) = match &mut self.body {

@@ -19,6 +19,13 @@ pub(super) struct Grace {
     pub end: Option<Mono>,
 }
 
+impl Grace {
+    /// Whether a gateway has missed an earlier grace period, so that others may have cached or changed its files since.
+    pub(super) fn excludes(&self, gateway: u64) -> bool {
+        self.awaited.as_ref().is_some_and(|awaited| !awaited.contains(&gateway))
+    }
+}
+
 impl FileSystemVolume {
     /// The holders in a clone, or in a volume that was rolled back, are not its own.
     pub(super) fn load_holders(&mut self, has_new_identity: bool) -> Result {
@@ -105,6 +112,8 @@ impl FileSystemVolume {
         if let Some(grace) = self.grace.take_if(is_over) {
             self.is_runnable = true;
             for gateway in grace.awaited.into_iter().flatten() {
+                // The next leader must not take its replays for timely ones.
+                self.state.must_commit = true;
                 self.forget_holder(gateway)?;
             }
         }

@@ -6,10 +6,10 @@
 use super::FileSystemVolume;
 use crate::Bug;
 use crate::inode::InodeRow;
-use crate::state::{Outcome, Progress};
-use files_protocol::{AttrChanges, Call, Error, Inode, LeaseMode, Op, Receipt, Reply};
+use crate::state::{Outcome, Progress, ReplayedChange};
+use files_protocol::{AttrChanges, Call, Error, Handle, Inode, LeaseMode, Op, Receipt, Reply};
 use volume::codec::decode;
-use volume::{REPLIES_MAX, Replies, Steps, require};
+use volume::{OpError, REPLIES_MAX, Replies, Steps, require};
 
 /// Each takeover raises the `mtime` of a hot file by a nanosecond, which is no change by another host.
 const MTIME_TOLERANCE_NS: i64 = 100;
@@ -62,8 +62,27 @@ impl FileSystemVolume {
         is_exclusive && !is_moved_directory && !is_removed_while_open && !lacks_durable_number
     }
 
-    /// Makes a change again that has no stored reply.
+    /// Makes a change again that has no stored reply. A refusal is final, since other hosts go on without the change.
     pub(super) fn replay_change(
+        &mut self,
+        call: &Call,
+        gateway: u64,
+        receipt: &Receipt,
+        op: &[u8],
+        replies: &mut Replies,
+    ) -> Outcome<Progress> {
+        if self.grace.as_ref().is_some_and(|grace| grace.excludes(gateway)) {
+            return Ok(Progress::AwaitsLeases);
+        }
+
+        let outcome = self.try_replay(call, gateway, receipt, op, replies);
+        if let (Err(OpError::Refused(_)), Some(key)) = (&outcome, call.credentials.idempotency_key) {
+            self.state.cancel(replies, Handle::root(call.handle.image), key)?;
+        }
+        outcome
+    }
+
+    fn try_replay(
         &mut self,
         call: &Call,
         gateway: u64,
@@ -74,9 +93,18 @@ impl FileSystemVolume {
         // The change may have been made, and forgotten since.
         require(replies.next_number().saturating_sub(receipt.next_reply) < REPLIES_MAX, Error::Io)?;
         let mut op = decode(op).filter(Op::may_be_volatile).ok_or(Error::Invalid)?;
+        if self.state.is_being_written(call.handle.inode) {
+            return Ok(Progress::Blocked);
+        }
         self.prepare_replay(call, receipt, &mut op)?;
 
-        self.state.replayed = Some(receipt.into()).filter(|_| !self.state.has_bug(Bug::ReplayAsNew));
+        // With its old time a late append would hide another host's write from the replays that follow.
+        let mut change = ReplayedChange::from(receipt);
+        if matches!(op, Op::Write { .. }) && self.is_written_since(call, receipt)? {
+            change.time = self.state.next_timestamp();
+        }
+
+        self.state.replayed = Some(change).filter(|_| !self.state.has_bug(Bug::ReplayAsNew));
         let call = Call { credentials: call.credentials.clone(), handle: call.handle, op };
         let outcome = self.execute_among_leases(&call, gateway);
         let replayed = self.state.replayed.take();
@@ -86,13 +114,32 @@ impl FileSystemVolume {
                 write.origin.replayed = replayed;
                 Ok(Progress::Writing { write, pieces })
             }
-            // The mount has missed the grace period, and a name leads to another host's file by now.
-            Progress::Done(_) if self.state.changed_inodes() != receipt.inodes => {
+            Progress::Done(_) if self.is_superseded(receipt) => {
                 self.state.undo_step()?;
                 Err(Error::Changed.into())
             }
             progress => Ok(progress),
         }
+    }
+
+    fn is_written_since(&self, call: &Call, receipt: &Receipt) -> Outcome<bool> {
+        let mtime = self.state.resolve(call.handle)?.mtime;
+        Ok(self.grace.is_none() && mtime.0.saturating_sub(receipt.old_mtime.0) > MTIME_TOLERANCE_NS)
+    }
+
+    /// Whether the replay that has just been executed came too late: a name leads to another host's file by now, or it has removed
+    /// a file that was written since.
+    fn is_superseded(&self, receipt: &Receipt) -> bool {
+        let changed = self.state.changed.borrow();
+        let has_lost_newer_data = |file: &InodeRow| {
+            file.links == 0
+                && !file.is_dir()
+                && file.mtime.0.saturating_sub(receipt.time.0) > MTIME_TOLERANCE_NS
+        };
+        let is_late_change_of_names = self.grace.is_none() && changed.iter().any(InodeRow::is_dir);
+
+        self.state.changed_inodes() != receipt.inodes
+            || (is_late_change_of_names && changed.iter().any(has_lost_newer_data))
     }
 
     fn prepare_replay(&self, call: &Call, receipt: &Receipt, op: &mut Op) -> Outcome {
@@ -104,10 +151,7 @@ impl FileSystemVolume {
             Op::Write { offset: Some(_), .. }
                 | Op::SetAttr { changes: AttrChanges { size: Some(_), .. }, .. }
         );
-        if changes_data && self.grace.is_none() {
-            let mtime = state.resolve(call.handle)?.mtime;
-            require(mtime.0.saturating_sub(receipt.old_mtime.0) <= MTIME_TOLERANCE_NS, Error::Changed)?;
-        }
+        require(!changes_data || !self.is_written_since(call, receipt)?, Error::Changed)?;
 
         match op {
             Op::Create(create) => {
