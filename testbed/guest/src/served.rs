@@ -77,6 +77,10 @@ impl Served {
             return self.lose_replies();
         }
 
+        if order.starts_with("fs ") {
+            return program::run(&mut self.command(order)).map(drop);
+        }
+
         let unknown = || GuestError::Missing(format!("the meaning of '{order}'"));
         let (verb, number) = order.split_once(' ').ok_or_else(unknown)?;
         let mut command =

@@ -1,5 +1,6 @@
 //! `testbed_nfs_client`: a small blocking client of NFS 3 and 4, for tests and the benchmark. It needs no kernel and no privilege.
 
+pub mod delegations;
 pub mod v3;
 pub mod v4;
 pub mod v4_2;
@@ -9,6 +10,7 @@ pub use files_nfs::{Status, operation, procedure, rpc};
 
 use rpc::User;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
+use std::collections::VecDeque;
 use std::io::{self, BufReader, IoSlice, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -70,6 +72,8 @@ impl Call<'_> {
 pub struct Connection {
     stream: BufReader<TcpStream>,
     reply: Vec<u8>,
+    /// The server's calls that have come between replies.
+    pub callbacks: VecDeque<Vec<u8>>,
     /// The number of the last call.
     pub xid: u32,
     /// Who makes the calls: root at first. `None` is AUTH_NONE.
@@ -96,7 +100,7 @@ impl Connection {
         // Servers tell calls apart by their numbers, also those of different connections.
         let xid = std::hash::BuildHasher::hash_one(&random_state(), 0) as u32;
         let user = Some(User { uid: 0, gid: 0, groups: Vec::new() });
-        Ok(Self { stream: BufReader::new(stream), reply: Vec::new(), xid, user })
+        Ok(Self { stream: BufReader::new(stream), reply: Vec::new(), callbacks: VecDeque::new(), xid, user })
     }
 
     /// The calls that follow are this user's.
@@ -135,7 +139,12 @@ impl Connection {
 
     /// The results in the next reply, to whichever call.
     pub fn receive_results(&mut self) -> Result<Reader<'_>, Error> {
-        let reply = self.receive_record()?;
+        const CALL: &[u8] = &[0; 4];
+        while self.receive_record()?.get(4..8) == Some(CALL) {
+            self.callbacks.push_back(self.reply.clone());
+        }
+
+        let reply = &self.reply;
         rpc::results(Reader(reply).u32()?, reply).ok_or(Error::Rejected)
     }
 

@@ -90,7 +90,32 @@ pub fn listed(mut results: Reader<'_>) -> Result<(Vec<Entry<'_>>, bool), Status>
     Ok((entries, results.bool()?))
 }
 
+/// What a server says of a write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Written {
+    pub is_stable: bool,
+    pub verifier: u64,
+}
+
+fn skip_wcc_data(mut results: Reader<'_>) -> Result<Reader<'_>, Status> {
+    results.option(Reader::array::<24>)?;
+    results.option(Stat::read)?;
+    Ok(results)
+}
+
 impl Connection {
+    /// Asks for an unstable write.
+    pub fn write(&mut self, file: &[u8], offset: u64, data: &[u8]) -> Result<Written, Error> {
+        let mut results = skip_wcc_data(self.ask(&write(file, offset, data))?)?;
+        let _count = results.u32()?;
+        Ok(Written { is_stable: results.u32()? != 0, verifier: results.u64()? })
+    }
+
+    /// Returns the verifier.
+    pub fn commit(&mut self, file: &[u8]) -> Result<u64, Error> {
+        Ok(skip_wcc_data(self.ask(&on(COMMIT, file, |out| out.u64(0).u32(0)))?)?.u64()?)
+    }
+
     /// The directory at a path.
     pub fn mount(&mut self, path: &str) -> Result<File, Error> {
         Ok(self.ask(&Call::new([rpc::MOUNT, 3, 1], |out| out.bytes(path.as_bytes())))?.bytes()?.to_vec())

@@ -3,6 +3,10 @@
 use crate::operation::*;
 use crate::{Call, Connection, Error, File, PAUSE, Reader, Status, TIMEOUT, Writer, rpc};
 
+const CONN_BACK_CHAN: u32 = 2;
+const CALLBACK_PROGRAM: u32 = 0x4000_0000;
+const AUTH_NONE: u32 = 0;
+
 /// What names an open file or an owner's locks.
 pub type StateId = [u8; 16];
 
@@ -71,10 +75,10 @@ impl Session {
         let results = alone(&mut connection, minor, |out| {
             out.u32(CREATE_SESSION)
                 .u64(client)
-                .words(&[sequence, 0])
+                .words(&[sequence, CONN_BACK_CHAN])
                 .words(&limits)
                 .words(&limits)
-                .words(&[0, 0])
+                .words(&[CALLBACK_PROGRAM, 1, AUTH_NONE])
         })?;
         Ok(Self { connection, scope, flags: 0, id: Reader(&results).array()?, sequence: 0, client, minor })
     }
@@ -106,7 +110,7 @@ impl Session {
     }
 
     /// The results of such a request, from those of its first operation on. It is repeated while the server says "later".
-    fn run(&mut self, file: &[u8], count: u32, operations: &[u8]) -> Result<Vec<u8>, Error> {
+    pub(crate) fn run(&mut self, file: &[u8], count: u32, operations: &[u8]) -> Result<Vec<u8>, Error> {
         for _ in 0..TIMEOUT.as_millis() / PAUSE.as_millis() {
             let request = self.request(file, count, operations);
             self.connection.send(&request)?;

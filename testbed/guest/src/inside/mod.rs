@@ -247,6 +247,30 @@ pub const TESTS: &[Test] = &[
         run: |context| nfs::run(context, "default_version"),
     },
     Test {
+        name: "nfs4_exports_grant_delegations",
+        about: "only by name: cached opens cost no request, and read locks outlast the services",
+        phases: NFS,
+        run: |context| nfs::run(context, "delegations"),
+    },
+    Test {
+        name: "nfs3_exports_take_unstable_writes",
+        about: "only by name: fsync after the death of a gateway, and beyond a quota",
+        phases: NFS,
+        run: |context| nfs::run(context, "unstable 3"),
+    },
+    Test {
+        name: "nfs4_exports_take_unstable_writes",
+        about: "only by name: the same with NFS 4.2",
+        phases: NFS,
+        run: |context| nfs::run(context, "unstable 4.2"),
+    },
+    Test {
+        name: "nfs_exports_confine_to_a_directory",
+        about: "only by name: both versions mount a directory, and no other",
+        phases: NFS,
+        run: |context| nfs::run(context, "directory"),
+    },
+    Test {
         name: "nfs3_makes_changes_once",
         about: "only by name: a gateway of NFS 3 dies with changes that the leader then makes",
         phases: NFS,

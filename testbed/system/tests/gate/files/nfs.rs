@@ -2,7 +2,9 @@
 
 mod addresses;
 mod clients;
+mod delegations;
 mod directories;
+mod unstable;
 mod v4_2;
 
 use std::collections::BTreeSet;
@@ -23,8 +25,13 @@ fn refused<T>(status: Status) -> Result<T, Error> {
 
 fn exported(services: usize) -> Rig {
     let rig = Rig::start(services);
-    rig.cluster.run("fs export home --to 127.0.0.0/8 --any-port --no-root-squash");
+    export_with(&rig, "");
     rig
+}
+
+fn export_with(rig: &Rig, flags: &str) {
+    rig.cluster
+        .run(format!("fs export home --to 127.0.0.0/8 --any-port --no-root-squash {flags}").trim_end());
 }
 
 /// From 127.0.0.`host`.

@@ -2,7 +2,7 @@
 
 use super::{CREATE, refused, run, two_pools, with_home};
 use meta::txn::put;
-use placement::layers::{LAYERS, Layers, Parent, key_of};
+use placement::layers::{LAYERS, Layers, OPTIONS, Parent, key_of};
 use placement::{Image, Live, Node, Pool, key, pg_of};
 use reactor::{Frame, frames};
 use serde_json::{Value, json};
@@ -59,6 +59,22 @@ impl OlderPeer {
             ControlMsg::MetaReply { reply: MetaReply::Failed { status }, .. } => Status::from_u8(status),
             other => panic!("{other:?}"),
         }
+    }
+}
+
+#[test]
+fn older_programs_do_not_drop_the_exports_that_they_do_not_know() {
+    let rig = testbed_system::files::rig::Rig::small(0);
+    let cluster = &rig.cluster;
+    let image = cluster.admin().image("fs/home").unwrap().id;
+    let mut control = OlderPeer::greet(cluster, cluster.fleet.controls()[0], Role::Client).unwrap();
+    let mut write_back = || control.put(key_of(OPTIONS, image), &json!({ "image": image }));
+
+    for flag in ["--directory /a", "--no-delegations", "--unstable-writes"] {
+        run(cluster, &format!("fs export home --to 127.0.0.1 {flag}; fs exports"));
+        assert_eq!(write_back(), Status::WrongVersion, "{flag}");
+        run(cluster, "fs unexport home --all --yes; fs export home --to 127.0.0.1");
+        assert_eq!(write_back(), Status::Ok);
     }
 }
 

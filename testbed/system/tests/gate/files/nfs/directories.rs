@@ -51,7 +51,6 @@ fn the_hosts_of_a_directory_reach_nothing_outside_it() {
     assert_eq!(dots[0].number, dots[1].number);
     assert_eq!(connect(&rig, 0, 3).stat(&top), refused(Status::ACCESS));
 
-    // With two links, only the signature protects this file.
     let secret = owner.make(&v3::create(&root, b"secret", 0o666)).unwrap();
     owner.run(&link(&secret, &root, b"again")).unwrap();
     let in_snapshot = owner.mount("/home/.snapshots/one/p/a").unwrap();
@@ -81,7 +80,7 @@ fn what_is_moved_out_is_stale_at_every_service_and_what_stays_is_not() {
     let top = client.mount("/home/p/a").unwrap();
     let directory = client.make(&v3::mkdir(&top, b"directory", 0o777)).unwrap();
     let deep = client.make(&v3::create(&directory, b"deep", 0o666)).unwrap();
-    let [moved, linked, stays] = ["moved", "linked", "stays"]
+    let [moved, linked, stays, twice] = ["moved", "linked", "stays", "twice"]
         .map(|name| client.make(&v3::create(&top, name.as_bytes(), 0o666)).unwrap());
 
     let inside = owner.mount("/home/p/a").unwrap();
@@ -96,12 +95,21 @@ fn what_is_moved_out_is_stale_at_every_service_and_what_stays_is_not() {
         owner.run(&v3::named(REMOVE, removed_from, name)).unwrap();
     }
 
+    let file = owner.lookup(&inside, b"twice").unwrap();
+    for name in [b"1", b"2", b"3"] {
+        owner.run(&link(&file, &root, name)).unwrap();
+    }
+    owner.run(&v3::rename(&root, b"1", &root, b"4")).unwrap();
+    owner.run(&v3::named(REMOVE, &root, b"4")).unwrap();
+    assert_eq!(client.stat(&twice).unwrap().links, 3);
+    owner.run(&v3::named(REMOVE, &inside, b"twice")).unwrap();
+
     rig.stop(0);
     rig.cluster.run("fs export home --directory /p/a --to 127.0.0.4 --any-port");
     let mut client = connect(&rig, 1, 4);
     wait_until("the further host", || client.stat(&top).is_ok());
     assert_eq!(client.contents(&stays).unwrap(), b"both");
-    for file in [&deep, &moved, &linked] {
+    for file in [&deep, &moved, &linked, &twice] {
         assert_eq!(client.contents(file), refused(Status::STALE));
         assert_eq!(client.run(&v3::write(file, 0, b"x")), refused(Status::STALE));
         assert_eq!(client.run(&link(file, &top, b"back")), refused(Status::STALE));

@@ -1,0 +1,127 @@
+//! Unstable writes and COMMIT.
+
+use super::{export_with, mounted, refused, session};
+use rustix::process::Signal;
+use testbed_nfs_client::procedure::{FSINFO, SETATTR};
+use testbed_nfs_client::{Connection, File, Reader, Status, operation, v3};
+use testbed_system::files::rig::Rig;
+use testbed_system::files::user::User;
+use testbed_system::{pattern, wait_until};
+
+/// Without FSINFO a connection counts as a reconnection, whose first writes are stable.
+fn mount(rig: &Rig, service: usize) -> (Connection, File) {
+    let (mut client, root) = mounted(rig, service);
+    client.run(&v3::on(FSINFO, &root, |out| out)).unwrap();
+    (client, root)
+}
+
+/// Creates a file that takes unstable writes, and returns it with the verifier.
+fn buffered_file(client: &mut Connection, root: &[u8], name: &str) -> (File, u64) {
+    let file = client.make(&v3::create(root, name.as_bytes(), 0o644)).unwrap();
+    wait_until("an unstable write", || !client.write(&file, 0, b"-").unwrap().is_stable);
+    let verifier = client.commit(&file).unwrap();
+    (file, verifier)
+}
+
+#[test]
+fn only_the_export_makes_writes_unstable_and_nothing_overtakes_them() {
+    let mut rig = Rig::small(1);
+    export_with(&rig, "");
+    let (mut client, root) = mount(&rig, 0);
+    let file = client.make(&v3::create(&root, b"stable", 0o644)).unwrap();
+    assert!((0..5).all(|offset| client.write(&file, offset, b"x").unwrap().is_stable));
+
+    export_with(&rig, "--unstable-writes");
+    let (file, verifier) = buffered_file(&mut client, &root, "file");
+    assert_eq!(client.be(7, 7, &[]).write(&file, 0, b"x"), refused(Status::ACCESS));
+    client.be(0, 0, &[]);
+
+    // Large writes take a slower way than the small ones that overwrite them.
+    let mut expected = Vec::new();
+    for round in 0..6 {
+        for (offset, len) in
+            [(round * 1000, 1 << 20), (9000, 100), (9100, 5000), (9050, 70), (1 << 20, 300_000)]
+        {
+            let data = pattern((round + offset) as u64, 1 << 20);
+            assert_eq!(client.write(&file, offset as u64, &data[..len]).unwrap().verifier, verifier);
+            expected.resize(expected.len().max(offset + len), 0);
+            expected[offset..offset + len].copy_from_slice(&data[..len]);
+        }
+        match round % 3 {
+            0 => assert!(client.contents(&file).unwrap() == expected),
+            1 => {
+                client
+                    .run(&v3::on(SETATTR, &file, |out| out.words(&[0, 0, 0, 1]).u64(9500).words(&[0; 3])))
+                    .unwrap();
+                expected.truncate(9500);
+                assert_eq!(client.stat(&file).unwrap().size, 9500);
+            }
+            _ => assert_eq!(client.commit(&file), Ok(verifier)),
+        }
+    }
+
+    let (mut session, _) = session(&rig, 0, "writer");
+    let open = session.open(&root, "v4", 0o644, 0).unwrap();
+    wait_until("an unstable write", || {
+        let results =
+            session.on(&open.file, operation::WRITE, |out| out.raw(&open.state).u64(0).u32(0).bytes(b"v"));
+        Reader(&results.unwrap()[4..]).u32() == Ok(0)
+    });
+    session.write(&open, 1, b"4").unwrap();
+    assert_eq!(
+        session.on(&open.file, operation::COMMIT, |out| out.u64(0).u32(0)).unwrap(),
+        verifier.to_be_bytes()
+    );
+
+    rig.kill(0);
+    rig.start_service(0);
+    let (mut client, _) = mount(&rig, 0);
+    assert_ne!(client.commit(&file).unwrap(), verifier);
+    assert!(client.contents(&file).unwrap() == expected);
+    assert_eq!(client.contents(&open.file).unwrap(), b"v4");
+}
+
+#[test]
+fn a_quota_stays_hard_and_its_late_error_reaches_the_commit() {
+    let mut rig = Rig::small(1);
+    rig.stop(0);
+    rig.cluster.run("fs set home --quota 512KiB");
+    export_with(&rig, "--unstable-writes");
+    rig.start_service(0);
+    let (mut client, root) = mount(&rig, 0);
+    let (file, verifier) = buffered_file(&mut client, &root, "file");
+
+    let too_much = pattern(1, 1 << 20);
+    wait_until("the buffer", || {
+        client.write(&file, 0, b"-").is_ok() && client.write(&file, 1, &too_much).is_ok()
+    });
+    assert_eq!(client.commit(&file), refused(Status::NOSPC));
+    assert_ne!(client.commit(&file).unwrap(), verifier);
+    assert_eq!(client.write(&file, 1, &too_much), refused(Status::NOSPC));
+    assert_eq!(client.contents(&file).unwrap(), b"-");
+}
+
+#[test]
+fn a_gateway_that_has_hung_does_not_overwrite_what_its_client_has_written_since() {
+    let rig = Rig::small(2);
+    export_with(&rig, "--unstable-writes");
+    let leader = rig.leader("home");
+    let (mut client, root) = mount(&rig, 1 - leader);
+    let (file, verifier) = buffered_file(&mut client, &root, "file");
+
+    // The second write waits in the gateway for the first.
+    rig.signal(leader, Signal::STOP);
+    for data in [b"one", b"two"] {
+        client.send(&v3::write(&file, 0, data)).unwrap();
+    }
+    (0..2).for_each(|_| _ = client.receive().unwrap());
+    rig.signal(1 - leader, Signal::STOP);
+    rig.signal(leader, Signal::CONT);
+
+    let (mut moved, _) = mounted(&rig, leader);
+    assert_ne!(moved.write(&file, 0, b"new").unwrap().verifier, verifier);
+    rig.signal(1 - leader, Signal::CONT);
+
+    client.commit(&file).unwrap();
+    assert_eq!(User::keyless(&rig, "home").get("file").unwrap(), b"new");
+}
