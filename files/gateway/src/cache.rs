@@ -7,8 +7,10 @@
 //! - The cache learns the answer to each of the mount's changes, or is reset.
 
 mod contents;
+mod tombstones;
 
 use self::contents::Contents;
+use self::tombstones::Tombstones;
 use files_protocol::{
     Answer, Attr, Body, ChangeStamp, ENTRIES_MAX, Error, FileKind, Grant, Handle, Inode, NAME_BYTES_MAX, Op,
     RenameMode, Reply, SNAPSHOTS, Time,
@@ -41,8 +43,7 @@ pub struct OutOfStep;
 pub struct Cache {
     /// `None` while the mount is not subscribed.
     valid_until: Option<Mono>,
-    /// This rises whenever leases end, so that a grant which was on its way is not taken for a new one.
-    epoch: u64,
+    tombstones: Tombstones,
     files: BTreeMap<Inode, CachedFile>,
     contents_bytes: usize,
 }
@@ -59,7 +60,8 @@ fn is_memoized(op: &Op) -> bool {
 impl Cache {
     /// Starts afresh: with the term of a new subscription, or without leases.
     pub fn reset(&mut self, valid_until: Option<Mono>) {
-        *self = Self { valid_until, epoch: self.epoch + 1, ..Self::default() };
+        self.tombstones.end_all_leases();
+        *self = Self { valid_until, tombstones: std::mem::take(&mut self.tombstones), ..Self::default() };
     }
 
     /// Takes the answer to `Op::AwaitRecalls`.
@@ -67,7 +69,7 @@ impl Cache {
         self.valid_until = self.valid_until.map(|earlier| earlier.max(valid_until));
         for inode in recalled {
             self.files.remove(inode);
-            self.epoch += 1;
+            self.tombstones.end_lease(*inode);
         }
     }
 
@@ -119,7 +121,11 @@ impl Cache {
 
     /// This precedes a call to the leader, and goes to `learn` with the answer.
     pub fn miss(&self, handle: Handle) -> CacheMiss {
-        CacheMiss { handle, epoch: self.epoch, ctime: self.file(handle).map(|file| file.attr.ctime) }
+        CacheMiss {
+            handle,
+            epoch: self.tombstones.epoch(),
+            ctime: self.file(handle).map(|file| file.attr.ctime),
+        }
     }
 
     /// Learns from an answer, and takes the grants out of it.
@@ -151,7 +157,7 @@ impl Cache {
         // A part of these may have been made all the same.
         if matches!(op, Op::Write { .. } | Op::SetAttr { .. } | Op::Punch { .. }) {
             self.files.remove(&miss.handle.inode);
-            self.epoch += 1;
+            self.tombstones.end_lease(miss.handle.inode);
         }
 
         // A refusal has no attributes, so it counts only if the file has stayed as it was.
@@ -175,17 +181,19 @@ impl Cache {
 
             match Grant::detach(attr) {
                 Some(grant) => self.learn_attr(miss, *attr, grant, before.and_then(|(before, _)| *before)),
-                None if self.files.remove(&inode).is_some() => self.epoch += 1,
-                None => {}
+                None if self.files.remove(&inode).is_some() => self.tombstones.end_lease(inode),
+                None => self.tombstones.note_version(attr),
             }
         }
     }
 
     fn learn_attr(&mut self, miss: CacheMiss, attr: Attr, grant: Grant, before: Option<ChangeStamp>) {
         let Some(file) = self.files.get_mut(&attr.handle.inode) else {
-            if miss.epoch == self.epoch && self.valid_until.is_some() {
+            if self.tombstones.admit(&attr, miss.epoch) && self.valid_until.is_some() {
                 self.files
                     .insert(attr.handle.inode, CachedFile { attr, grant, contents: Contents::default() });
+            } else {
+                self.tombstones.note_version(&attr);
             }
             return;
         };
