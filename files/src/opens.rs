@@ -10,15 +10,17 @@ use files_protocol::Inode;
 use reactor::Mono;
 use volume::{Result, Settlement, Steps, UndoMap};
 
-/// An open is durable after this time at the latest.
-const DEFERRAL_MS: u64 = 100;
+/// An open gets its row after this time, which the next commit takes along.
+const DEFERRAL_MS: u64 = 200;
+/// If the leader is this late with a row, no answer leaves before the commit, since gateways would take the open for durable.
+const OVERDUE_MS: u64 = 100;
 const DEFERRED_MAX: usize = 256;
 
 #[derive(Default)]
 pub(crate) struct DeferredOpens {
-    /// Each is a file and the id of a client's row.
-    opens: UndoMap<(Inode, u64), ()>,
-    /// When all of them get their rows.
+    /// Each is a file and the id of a client's row, with the time at which it is to be stored.
+    opens: UndoMap<(Inode, u64), Mono>,
+    /// No open is to be stored before this time.
     pub due: Option<Mono>,
 }
 
@@ -28,7 +30,7 @@ impl DeferredOpens {
     }
 
     pub(crate) fn clients_of(&self, inode: Inode) -> impl Iterator<Item = u64> {
-        self.opens.range((inode, 0)..=(inode, u64::MAX)).map(|((_, client), ())| *client)
+        self.opens.range((inode, 0)..=(inode, u64::MAX)).map(|((_, client), _)| *client)
     }
 
     /// Returns whether the open was deferred.
@@ -54,8 +56,9 @@ impl State {
             return Ok(false);
         }
 
-        deferred.opens.insert((inode, client), ());
-        deferred.due.get_or_insert(self.now.mono.plus_ms(DEFERRAL_MS));
+        let due = self.now.mono.plus_ms(DEFERRAL_MS);
+        deferred.opens.insert((inode, client), due);
+        deferred.due.get_or_insert(due);
         if deferred.opens.len() > DEFERRED_MAX {
             self.store_opens_of(inode)?;
         }
@@ -78,12 +81,17 @@ impl State {
 
     /// An open whose row would be on a lost page stays in memory.
     pub(crate) fn store_due_opens(&mut self) -> Result {
-        if self.deferred_opens.due.take_if(|due| *due <= self.now.mono).is_none() {
+        let now = self.now.mono;
+        let deferred = &mut self.deferred_opens;
+        if deferred.due.is_none_or(|due| now < due) {
             return Ok(());
         }
+        deferred.due = deferred.opens.values().copied().filter(|due| now < *due).min();
 
-        for (inode, _) in Vec::from_iter(self.deferred_opens.opens.keys().copied()) {
-            self.must_commit |= self.step(|state| state.store_opens_of(inode))?.is_some();
+        let opens = deferred.opens.iter().map(|((inode, _), due)| (*inode, *due));
+        for (inode, due) in Vec::from_iter(opens.filter(|(_, due)| *due <= now)) {
+            let is_stored = self.step(|state| state.store_opens_of(inode))?.is_some();
+            self.must_commit |= is_stored && due.plus_ms(OVERDUE_MS) <= now;
         }
         Ok(())
     }
