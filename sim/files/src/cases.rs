@@ -1,6 +1,7 @@
 //! Single cases for a file system's leader that the model of a tree does not cover.
 
 mod costs;
+mod late_replays;
 mod lock_queue;
 
 use crate::cuts;

@@ -18,8 +18,8 @@ struct MadeChange {
     /// What the mount was told. Cached pages depend on it.
     ctime: Time,
     is_volatile: bool,
-    /// Another host has had an answer that depends on it.
-    is_shared: bool,
+    /// It has been synced, or another host has had an answer that depends on it.
+    is_relied_on: bool,
 }
 
 #[derive(Default)]
@@ -27,10 +27,14 @@ pub struct History {
     first_tree: Tree,
     pub tree: Tree,
     made: Vec<MadeChange>,
+    /// How many of them were made before the last commit.
+    committed: usize,
     /// The answered changes that a leader has taken with it, until their replay.
     owed: BTreeMap<IdempotencyKey, MadeChange>,
     /// The changes whose mounts have missed a grace period. Their replays may be refused.
     late: BTreeSet<IdempotencyKey>,
+    /// Those of them that have been refused, or would overwrite what another host has written since.
+    superseded: BTreeSet<IdempotencyKey>,
     /// The files with an overwrite that has no known outcome.
     blurred: BTreeSet<Inode>,
 }
@@ -64,6 +68,17 @@ impl History {
         self.late.extend(self.owed.keys());
     }
 
+    /// Judges what would be lost if the leader died now.
+    pub fn end_turn(&mut self, has_committed: bool) -> Verdict {
+        if has_committed {
+            self.committed = self.made.len();
+        }
+        for change in self.made[self.committed..].iter().filter(|change| change.is_volatile) {
+            ensure!(!change.is_relied_on, "{:?} is synced or seen before its commit", change.op);
+        }
+        Ok(())
+    }
+
     /// Takes back the changes whose replies a new leader does not find.
     pub fn take_over(&mut self, stored: &BTreeSet<IdempotencyKey>, mounts: &[Mount]) -> Verdict {
         self.tree = self.first_tree.clone();
@@ -81,13 +96,14 @@ impl History {
             }
 
             ensure!(
-                needs_no_commit || !change.is_shared,
-                "another host has seen {op:?} of {inode:?}, which is lost"
+                needs_no_commit || !change.is_relied_on,
+                "{op:?} of {inode:?} was synced or seen, and is lost"
             );
             if is_answered {
                 self.owed.insert(key, change);
             }
         }
+        self.committed = self.made.len();
         Ok(())
     }
 
@@ -114,6 +130,11 @@ impl History {
         let key = call.credentials.idempotency_key.ok_or("a call has no key")?;
         let inode = call.handle.inode;
         let is_replay = matches!(call.op, Op::Replay { .. });
+        if leaves && call.op == Op::Sync {
+            self.made[self.committed..]
+                .iter_mut()
+                .for_each(|change| change.is_relied_on |= change.host == host);
+        }
         if !is_replay && !call.op.uses_leases() {
             ensure!(
                 matches!((&call.op, answer), (_, Ok(_)) | (Op::AwaitRecalls, Err(Error::NotHeld))),
@@ -133,7 +154,7 @@ impl History {
             return Ok(());
         }
         if is_replay {
-            return self.judge_replay(host, key, call, answer, mounts);
+            return self.judge_replay(host, key, call, answer, leaves, mounts);
         }
 
         let is_overtaken = |change: &MadeChange| change.host == host || !self.late.contains(&change.key);
@@ -170,6 +191,7 @@ impl History {
         key: IdempotencyKey,
         call: &Call,
         answer: &Answer,
+        leaves: bool,
         mounts: &[Mount],
     ) -> Verdict {
         let Op::Replay { receipt, op } = &call.op else { return Ok(()) };
@@ -179,6 +201,7 @@ impl History {
         let Ok(reply) = answer else {
             ensure!(self.late.contains(&key), "the timely replay of {op:?} fails");
             self.note_abandoned(call.handle.inode, &op);
+            self.superseded.extend(leaves.then_some(key));
             return Ok(());
         };
         ensure!(
@@ -204,6 +227,13 @@ impl History {
                 );
             }
         }
+
+        ensure!(!self.superseded.contains(&change.key), "a replay is made after other hosts have gone on");
+        if matches!(change.op, Op::Write { .. }) && !change.is_volatile {
+            let older =
+                self.owed.values().filter(|owed| owed.host != change.host && owed.inode == change.inode);
+            self.superseded.extend(older.filter(|owed| is_overwrite(&owed.op)).map(|owed| owed.key));
+        }
         self.made.push(change);
         Ok(())
     }
@@ -219,7 +249,7 @@ impl History {
         }
 
         if let Some(last) = self.made.iter_mut().rfind(|change| change.touched.contains(&inode)) {
-            last.is_shared |= last.host != host;
+            last.is_relied_on |= last.host != host;
         }
         Ok(())
     }
@@ -291,7 +321,7 @@ impl MadeChange {
             touched: Vec::new(),
             ctime: reply.attr.ctime,
             is_volatile: matches!(reply.body, Body::Changed(Change { receipt: Some(_), .. })),
-            is_shared: false,
+            is_relied_on: false,
         }
     }
 }

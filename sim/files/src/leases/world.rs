@@ -62,6 +62,8 @@ pub struct World {
     /// How many requests the programs of each host still make, and how many at once.
     jobs: [(u64, usize); HOSTS],
     episodes: Vec<Episode>,
+    /// The only fault is one mount that never returns a lease. No other can excuse a delay then.
+    has_one_fault: bool,
     last_connection: u64,
     /// The lost connection of each host, which the leader notices at the latest when the host connects again.
     half_open: [Option<u64>; HOSTS],
@@ -91,6 +93,7 @@ impl Simulation for World {
             mounts: Vec::new(),
             jobs: [(0, 0); HOSTS],
             episodes: Vec::new(),
+            has_one_fault: seed % 8 == 1,
             last_connection: 0,
             half_open: [None; HOSTS],
             submitted: BTreeMap::new(),
@@ -158,6 +161,10 @@ impl World {
             self.inodes.insert(top);
         }
 
+        if self.has_one_fault {
+            self.episodes.push(Episode { host: 1, trouble: Trouble::Stubborn, span_ms: 0..RUN_MS });
+        }
+
         let tops = Vec::from_iter(self.inodes.iter().copied());
         for host in 0..HOSTS {
             let mode = self.rng.weighted((1, LeaseMode::Cache), &[(2, LeaseMode::WriteBack)]);
@@ -193,9 +200,9 @@ impl World {
             (1, Trouble::Hung),
             &[(1, Trouble::CutOff), (1, Trouble::Deaf), (1, Trouble::Stubborn)],
         );
-        let longest_ms = if self.rng.coin() { 500 } else { 12_000 };
+        let len_ms = if self.rng.coin() { self.rng.below(500) } else { self.rng.between(3_000, 10_000) };
         let now_ms = self.now.mono_ms();
-        let span_ms = now_ms..RUN_MS.min(now_ms + self.rng.below(longest_ms));
+        let span_ms = now_ms..RUN_MS.min(now_ms + len_ms);
 
         self.log(format!("host {host} is {trouble:?} until {}", span_ms.end));
         self.count("mounts that hang, are cut off or return nothing", 1);
@@ -209,12 +216,23 @@ impl World {
             self.mounts[any_host].programs.begin_job(&mut self.rng);
         }
 
+        if self.has_one_fault {
+            return Ok(());
+        }
+
+        // A mount that comes back may have missed more than one leader.
+        let is_one_back =
+            self.episodes.iter().any(|episode| episode.span_ms.end / STEP_MS == self.now.mono_ms() / STEP_MS);
+        if is_one_back && self.rng.below(3) == 0 {
+            self.take_over()?;
+        }
+
         let (host, odds) = self.exposed.take().map_or((any_host, 6000), |host| (host, 150));
         match self.rng.below(odds) {
             0 => self.take_over()?,
             1 => self.image.borrow_mut().dies_in = Some(self.rng.below(12)),
             2 => self.begin_episode(host),
-            3 if self.rng.coin() => {
+            3 if self.mounts[host].log.bytes() > 0 => {
                 self.begin_episode(host);
                 self.take_over()?;
             }
@@ -332,10 +350,12 @@ impl World {
                 return Ok(());
             }
 
+            let commits = leader.commits();
             let is_alive = match leader.turn(self.now) {
                 Err(volume::Error::Device(Fault::Lost)) if self.image.borrow().dies_in == Some(0) => false,
                 result => result.map(|()| true)?,
             };
+            let has_committed = leader.commits() > commits;
             let leases = leader.kind().lease_count() as usize;
             let bound = FULL_HOLDERS_MAX * self.config.holder_leases_max.unwrap_or(HOLDER_LEASES_MAX);
             ensure!(leases <= bound, "there are {leases} leases, where {bound} are allowed");
@@ -344,6 +364,7 @@ impl World {
             for (reply_to, answer) in Vec::from_iter(leader.answers(self.now.mono, Mono(u64::MAX))) {
                 self.take_answer(reply_to, answer, is_alive)?;
             }
+            self.history.end_turn(has_committed)?;
             if !is_alive {
                 self.take_over()?;
             }
