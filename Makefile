@@ -146,18 +146,23 @@ licences:
 ## make bench: the one-core figures; writes target/bench/results.json. Before them the longest steps of a core that compares a
 ## million objects, the time to place 100,000 PGs, and what `make counts` counts; after them the figures of block devices,
 ## from the guest.
-## make bench AGAINST=REVISION, make bench-peers: this build in turn with a former one, or with Ceph, MinIO and SeaweedFS. Both take
-## [DISKS=/dev/shm] [FLAGS="--runs 9 --only 1m"]; docs/reference/performance.md has the method. bench-ceph and bench-s3 are the halves of bench-peers.
-.PHONY: bench bench-peers bench-ceph bench-s3 bench-programs
+## make bench AGAINST=REVISION, make bench-peers: this build in turn with a former one, or with Ceph, MinIO, SeaweedFS and MooseFS. Both take
+## [DISKS=/dev/shm] [FLAGS="--runs 9 --only 1m"]; docs/reference/performance.md has the method. bench-ceph, bench-s3 and bench-files are the
+## parts of bench-peers; the last needs root.
+.PHONY: bench bench-peers bench-ceph bench-s3 bench-files bench-programs
 bench-programs: tools-package
 	CARGO=$(CARGO) deploy/package/optimise $(SHIPPED) -p cli -p drystone_fio
 	$(CARGO) build --release -p bench
-bench-peers: bench-ceph bench-s3
+bench-peers: bench-ceph bench-s3 bench-files
 bench-ceph: bench-programs
 	bench/ceph $(TARGET)/release/bench $(FLAGS)
 SYSTEMS ?= drystone,minio,seaweedfs,seaweedfs-unsynced
 bench-s3: tools-s3-peers bench-programs
 	PATH="$$PATH:$(abspath $(TARGET))/s3-tools/peers/conda/bin" $(TARGET)/release/bench --s3 $(SYSTEMS) $(DISKS:%=--large-dir %) $(FLAGS)
+# It only starts other programs, so the development build will do.
+EVERYDAY := $(BUILT)/everyday --drystone $(TARGET)/release/drystone
+bench-files: tools-files-peers bench-programs everything
+	$(EVERYDAY) compare $(DISKS:%=--dir %) $(FLAGS)
 ifdef AGAINST
 bench: bench-programs
 	bench/against "$$AGAINST" $(TARGET)/release/bench $(FLAGS)
@@ -171,13 +176,14 @@ bench: tools-test counts bench-programs
 endif
 
 ## make counts: instructions of a write and a read, allocations and system calls of nodes, device operations and memory of a
-## large slice and an aged one; fails when they have grown.
+## large slice and an aged one, and requests, commits and written bytes of work on mounts; fails when they have grown.
 .PHONY: counts
 # Together these ask for the features that `release` has, so nothing is compiled twice.
 COUNTED := -p bench-instructions -p testbed-system -p engine-store
-counts: tools-nightly release
+counts: tools-nightly release everything
 	$(CARGO) test --release $(COUNTED) --test limits --test counted -- --ignored --nocapture --test-threads=1
 	$(CARGO) test --release $(COUNTED) --test it -- --include-ignored --nocapture --test-threads=1 memory:: order::
+	$(if $(filter files::mount,$(SKIP)),@echo "counts: FUSE is SKIPPED on this machine",$(EVERYDAY) count)
 
 ## make scale: the time of every route of the API, with 10,000 images and 100 nodes.
 .PHONY: scale
@@ -209,7 +215,7 @@ chaos: tools-chaos everything
 CONSISTENCY = $(or $(PROGRAMS),$(BUILT))/consistency --histories $(TARGET)/consistency $(or $(FLAGS),--seed 1 --rounds 1)
 consistency: $(if $(PROGRAMS),,everything)
 	$(CONSISTENCY) local
-	$(if $(filter files::mount,$(SKIP)),@echo "consistency: FUSE is SKIPPED on this machine",$(CONSISTENCY) fuse)
+	$(if $(filter files::mount,$(SKIP)),@echo "consistency: FUSE is SKIPPED on this machine",$(CONSISTENCY) fuse && $(CONSISTENCY) fuse --writeback)
 	$(CONSISTENCY) s3
 
 ## make failover [TRIALS=50]: the longest pause that a client sees when a node dies, hangs, is cut off, or stops.
@@ -278,7 +284,7 @@ surface: everything
 	DRYSTONE_WRITE_SURFACE=1 $(CARGO) test $(WORKSPACE) --test gate -- --test-threads=1 released::surface
 	DRYSTONE_BLESS=1 DRYSTONE_WRITE_SURFACE=1 $(CARGO) test $(WORKSPACE) --lib -- openapi::
 
-TOOLS := $(addprefix tools-,build demo test chaos nightly s3-clients s3-peers rdma page nightly-page lint-page lint package hosts)
+TOOLS := $(addprefix tools-,build demo test chaos nightly s3-clients s3-peers files-peers rdma page nightly-page lint-page lint package hosts)
 .PHONY: $(TOOLS)
 $(TOOLS): tools-%:
 	@deploy/install-tools $*

@@ -1,0 +1,78 @@
+//! What the rows cost the cluster, and the most that they may cost.
+
+use crate::systems::Drystone;
+use crate::work::Work;
+use admin::scrape::data_core_sum;
+use cli_output::Table;
+use support_os::deadline::Stopwatch;
+use testbed_system::binary;
+use testbed_system::files::mounted::{IDLE_REQUESTS_PER_SECOND, WRITE_BACK};
+use testbed_system::files::rig::Rig;
+
+/// Requests that the leader answers, its commits, and megabytes written to all disks.
+type Counts = [f64; 3];
+
+/// What two mounts and their cluster may cost in a second, whatever the work.
+const IDLE: Counts = [2.0 * IDLE_REQUESTS_PER_SECOND, 2.0, 0.5];
+const NOTHING: Counts = [0.0; 3];
+
+/// For the full work, without and with write-back.
+const LIMITS: &[(&str, [Counts; 2])] = &[
+    ("untar", [[30_000.0, 20_000.0, 700.0], [30_000.0, 1_000.0, 150.0]]),
+    ("grep-again", [NOTHING; 2]),
+    ("rm-r", [[7_000.0, 3_500.0, 200.0], [7_000.0, 300.0, 30.0]]),
+    ("write-4k", [[4_400.0, 4_400.0, 250.0], [100.0, 50.0, 60.0]]),
+    ("write-lines", [[3_300.0, 3_300.0, 200.0], [20.0, 10.0, 3.0]]),
+    ("reread-4k", [NOTHING; 2]),
+    ("reread-1m", [NOTHING; 2]),
+    ("import-again", [NOTHING; 2]),
+];
+
+/// Returns whether all counts are within their limits.
+pub fn run(work: &Work) -> bool {
+    let mut table =
+        Table::new(&["WORK", "MODE", ">REQUESTS", ">LIMIT", ">COMMITS", ">LIMIT", ">DISK MB", ">LIMIT", ""]);
+    let mut has_passed = true;
+
+    for (index, (mode, flags)) in [("default", &[][..]), ("writeback", WRITE_BACK)].into_iter().enumerate() {
+        let system = Drystone::start(&work.scratch, &binary(), flags);
+        let count_after = |script| {
+            work.run(&system.paths(), script);
+            // Nodes publish their counters once a second.
+            work.run(&system.paths(), "sync .; sleep 1.2");
+            read_counters(&system.rig)
+        };
+
+        for row in &work.rows {
+            let before = count_after(row.setup);
+            let watch = Stopwatch::start();
+            let after = count_after(row.script);
+            let seconds = watch.elapsed().as_secs_f64().ceil();
+
+            let limits = LIMITS.iter().find(|(name, _)| *name == row.name).map(|(_, limits)| limits[index]);
+            let mut cells = vec![row.name.to_owned(), mode.to_owned()];
+            let mut is_over = false;
+            for (kind, idle) in IDLE.into_iter().enumerate() {
+                let count = after[kind] - before[kind];
+                let limit = limits.map(|limits| limits[kind] * work.tenths as f64 / 10.0 + idle * seconds);
+                is_over |= limit.is_some_and(|limit| count > limit);
+                cells.extend([format!("{count:.0}"), cli_output::or_dash(limit.map(f64::round))]);
+            }
+
+            cells.push(if is_over { "TOO MANY" } else { "" }.to_owned());
+            table.row(cells);
+            has_passed &= !is_over;
+        }
+    }
+
+    println!("{}", table.text().trim_end());
+    has_passed
+}
+
+fn read_counters(rig: &Rig) -> Counts {
+    let written_by =
+        |node| data_core_sum(&rig.cluster.metrics(node), "drystone_slice_device_written_bytes_total");
+    let written: f64 = (0..rig.cluster.fleet.nodes.len()).map(written_by).sum();
+    assert!(written > 0.0, "the nodes count no written bytes");
+    [rig.counter("drystone_fs_requests_total"), rig.counter("drystone_fs_commits_total"), written / 1e6]
+}
