@@ -2,6 +2,7 @@
 
 mod access;
 mod counter;
+mod crash;
 mod listing;
 mod log;
 mod maildir;
@@ -9,6 +10,7 @@ pub mod promises;
 mod save;
 pub mod targets;
 mod turns;
+mod warm;
 
 use crate::finding::Checked;
 use crate::history::Evidence;
@@ -49,6 +51,9 @@ fn workloads(mounts: &[PathBuf], promises: Promises, seed: u64) -> Vec<Workload>
         add("save", save::run);
         add("rotate", log::rotate);
         add("lock-file", counter::saved_under_lock_file);
+    }
+    if promises.fresh_names && promises.fresh_reads {
+        add("warm", warm::run);
     }
     if promises.locks {
         add("lock-in-place", counter::in_place);

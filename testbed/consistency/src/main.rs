@@ -64,7 +64,11 @@ enum Subject {
     /// A directory in TMPDIR, to show that the judges accept a correct file system
     Local,
     /// Three FUSE mounts of a cluster that is started for them; needs root
-    Fuse,
+    Fuse {
+        /// Mount with -o writeback
+        #[arg(long)]
+        writeback: bool,
+    },
     /// Two S3 gateways of a cluster that is started for them
     S3,
     /// Existing mounts of one file system
@@ -88,7 +92,7 @@ impl Subject {
     fn start(&self) -> Checked<Box<dyn Target>> {
         Ok(match self {
             Self::Local => Box::new(Local::new()?),
-            Self::Fuse => Box::new(Fuse::start()),
+            Self::Fuse { writeback } => Box::new(Fuse::start(*writeback)),
             Self::S3 => Box::new(s3::Store::start()),
             Self::Mounted { protocol, cached_names, failover, dirs } => Box::new(Given {
                 mounts: dirs.clone(),
@@ -117,7 +121,7 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: &Cli, tally: &mut Tally) -> Checked {
-    if matches!(cli.subject, Subject::Fuse | Subject::S3) {
+    if matches!(cli.subject, Subject::Fuse { .. } | Subject::S3) {
         let beside = std::env::current_exe()?.with_file_name("drystone");
         testbed_system::choose_binary(cli.drystone.clone().unwrap_or(beside));
     }

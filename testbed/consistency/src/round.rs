@@ -2,10 +2,10 @@
 //!
 //! Steps decide when the leader dies and when the round ends, so a slow machine does the same work as a fast one.
 
-use crate::history::Time;
+use crate::history::{Time, lock};
 use sim_env::rng::Stream;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 use support_os::deadline::Stopwatch;
 
 /// The leader is killed when the fastest client has done a share of its steps that is drawn between these.
@@ -20,6 +20,7 @@ pub struct Round {
     pub hosts: usize,
     kill_percent: u64,
     clock: Stopwatch,
+    preparation: Mutex<()>,
     ids: AtomicU32,
     steps: AtomicU64,
     furthest_percent: AtomicU64,
@@ -34,6 +35,7 @@ impl Round {
             hosts,
             kill_percent: Stream::new(seed, "kill").between(KILL_PERCENT_MIN, KILL_PERCENT_MAX),
             clock: Stopwatch::start(),
+            preparation: Mutex::new(()),
             ids: AtomicU32::new(0),
             steps: AtomicU64::new(0),
             furthest_percent: AtomicU64::new(0),
@@ -50,8 +52,14 @@ impl Round {
         self.ids.fetch_add(1, SeqCst)
     }
 
+    /// Keeps all clients from their next step, so that a workload with a long preparation does not miss the failover.
+    pub fn hold(&self) -> MutexGuard<'_, ()> {
+        lock(&self.preparation)
+    }
+
     /// Whether a client may begin the step that is this far into its program.
     pub fn admit_step(&self, percent: u64) -> bool {
+        drop(self.hold());
         self.furthest_percent.fetch_max(percent, SeqCst);
         if percent >= HOLD_PERCENT && self.failover_ended.get().is_none() {
             return false;

@@ -29,8 +29,8 @@ pub trait Target {
     /// They use names that no round with another seed uses.
     fn workloads(&self, seed: u64) -> Vec<Workload>;
 
-    /// Kills the leader's service and starts it again. Returns false if the target has no leader.
-    fn fail_over(&mut self) -> Checked<bool>;
+    /// Kills the leader's service and starts it again; the seed may add other faults. Returns false if the target has no leader.
+    fn fail_over(&mut self, seed: u64) -> Checked<bool>;
 
     /// Runs the product's own check of what is stored.
     fn check_volume(&self) {}
@@ -71,7 +71,7 @@ pub fn run(target: &mut dyn Target, workloads: Vec<Workload>, seed: u64, stop: &
 
         if round.is_failover_due() {
             let began = round.begin_failover();
-            killed_at = target.fail_over()?.then_some(began);
+            killed_at = target.fail_over(seed)?.then_some(began);
             round.end_failover();
         }
 

@@ -47,7 +47,7 @@ impl Target for Store {
         ]
     }
 
-    fn fail_over(&mut self) -> Checked<bool> {
+    fn fail_over(&mut self, _seed: u64) -> Checked<bool> {
         let leader = self.0.leader(STORE);
         self.0.kill(leader);
         self.0.start_service(leader);

@@ -5,7 +5,7 @@ use super::access::{self, ReadBy};
 use crate::finding::Checked;
 use crate::history::{Evidence, History, Time, lock};
 use crate::judge::log::{self, Contents, Inode, Op};
-use crate::kernel::retry;
+use crate::kernel::{close, retry};
 use crate::record::Bytes;
 use crate::stage::Client;
 use std::fs::{File, OpenOptions};
@@ -177,6 +177,8 @@ impl Log<'_> {
         access::append(client, &opened.file, record)?;
         if !self.dir.promises.fresh_reads {
             opened.file.sync_data()?;
+        } else if !self.dir.promises.write_through {
+            close(opened.file.try_clone()?)?;
         }
         client.note(&self.history, begin, Op::Appended(opened.inode, record));
         Ok(())

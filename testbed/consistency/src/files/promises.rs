@@ -5,8 +5,10 @@
 pub struct Promises {
     /// An open finds the file that has the name now.
     pub fresh_names: bool,
-    /// Each read checks its file, and each write is visible when it returns.
+    /// Each read checks its file.
     pub fresh_reads: bool,
+    /// Each write is visible when it returns, and not only after a close.
+    pub write_through: bool,
     /// Appends of up to 512 KiB are atomic between hosts.
     pub atomic_appends: bool,
     /// Locks hold between hosts.
@@ -21,13 +23,14 @@ pub struct Promises {
 pub const POSIX: Promises = Promises {
     fresh_names: true,
     fresh_reads: true,
+    write_through: true,
     atomic_appends: true,
     locks: true,
     open_files_persist: true,
     stable_cookies: true,
 };
 
-const NFS: Promises = Promises { fresh_reads: false, atomic_appends: false, ..POSIX };
+const NFS: Promises = Promises { fresh_reads: false, write_through: false, atomic_appends: false, ..POSIX };
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum Protocol {

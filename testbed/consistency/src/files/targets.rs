@@ -3,14 +3,19 @@
 use super::promises::{POSIX, Promises};
 use crate::finding::{Anomaly, Checked};
 use crate::runner::{Target, Workload};
+use crate::stage::Stage;
+use rustix::process::Signal;
 use std::path::PathBuf;
 use std::process::Command;
-use testbed_system::files::mounted::Mounted;
+use std::time::Duration;
+use testbed_system::files::mounted::{Mounted, WRITE_BACK};
 use testbed_system::files::rig::Rig;
 
 const HOSTS: usize = 3;
 const SERVICES: usize = 2;
 const FILE_SYSTEM: &str = "home";
+/// A mount that is stopped for this long loses its leases, and keeps its locks.
+const STOP: Duration = Duration::from_secs(6);
 
 /// One local directory stands for all mounts. A finding here is a fault of the checker.
 pub struct Local {
@@ -37,7 +42,7 @@ impl Target for Local {
         super::workloads(&vec![self.dir.path().to_owned(); HOSTS], self.promises, seed)
     }
 
-    fn fail_over(&mut self) -> Checked<bool> {
+    fn fail_over(&mut self, _seed: u64) -> Checked<bool> {
         Ok(false)
     }
 }
@@ -46,14 +51,13 @@ impl Target for Local {
 pub struct Fuse {
     mounts: [Mounted; HOSTS],
     rig: Rig,
+    flags: &'static [&'static str],
 }
 
 impl Fuse {
-    pub fn start() -> Self {
-        let cluster = testbed_system::s3::http_client::small_cluster();
-        cluster.wait_clean();
-        cluster.ok(&["fs", "create", FILE_SYSTEM, "--pool", "p"]);
-        let rig = Rig::on(cluster, None, SERVICES);
+    pub fn start(is_write_back: bool) -> Self {
+        let rig = Rig::small(SERVICES);
+        let flags = if is_write_back { WRITE_BACK } else { &[] };
 
         // As in a container, this mount cannot see the processes that use it.
         let mut contained = Command::new("unshare");
@@ -61,11 +65,18 @@ impl Fuse {
         contained.env("DRYSTONE_CLUSTER", rig.cluster.fleet.cluster_flag());
 
         let mounts = [
-            Mounted::new(&rig.cluster, FILE_SYSTEM, "host0", &[]),
-            Mounted::new(&rig.cluster, FILE_SYSTEM, "host1", &[]),
-            Mounted::by(contained, FILE_SYSTEM, rig.cluster.dir.path().join("host2"), &[]),
+            Mounted::new(&rig.cluster, FILE_SYSTEM, "host0", flags),
+            Mounted::new(&rig.cluster, FILE_SYSTEM, "host1", flags),
+            Mounted::by(contained, FILE_SYSTEM, rig.cluster.dir.path().join("host2"), flags),
         ];
-        Self { mounts, rig }
+        Self { mounts, rig, flags }
+    }
+
+    fn kill_leader(&mut self) {
+        let leader = self.rig.leader(FILE_SYSTEM);
+        self.rig.kill(leader);
+        self.rig.start_service(leader);
+        self.rig.leader(FILE_SYSTEM);
     }
 }
 
@@ -75,14 +86,34 @@ impl Target for Fuse {
     }
 
     fn workloads(&self, seed: u64) -> Vec<Workload> {
-        super::workloads(&self.mounts.each_ref().map(|mount| mount.path.clone()), POSIX, seed)
+        let paths = self.mounts.each_ref().map(|mount| mount.path.clone());
+        let is_write_back = self.flags == WRITE_BACK;
+        let mut all = super::workloads(&paths, Promises { write_through: !is_write_back, ..POSIX }, seed);
+
+        let victim = Mounted::new(&self.rig.cluster, FILE_SYSTEM, "victim", self.flags);
+        let program = Box::new(move |stage: &Stage| super::crash::run(stage, &victim, &paths, is_write_back));
+        all.push(Workload { name: "crash", program });
+        all
     }
 
-    fn fail_over(&mut self) -> Checked<bool> {
-        let leader = self.rig.leader(FILE_SYSTEM);
-        self.rig.kill(leader);
-        self.rig.start_service(leader);
-        self.rig.leader(FILE_SYSTEM);
+    fn fail_over(&mut self, seed: u64) -> Checked<bool> {
+        if !seed.is_multiple_of(2) {
+            self.kill_leader();
+            return Ok(true);
+        }
+
+        // With write-back, others do not see the unsynced changes of a mount that misses a takeover until it is back.
+        let misses_takeover = seed.is_multiple_of(4) && self.flags != WRITE_BACK;
+        self.mounts[0].signal(Signal::STOP);
+        if misses_takeover {
+            self.kill_leader();
+        }
+        std::thread::park_timeout(STOP);
+        self.mounts[0].signal(Signal::CONT);
+
+        if !misses_takeover {
+            self.kill_leader();
+        }
         Ok(true)
     }
 
@@ -108,7 +139,7 @@ impl Target for Given {
         super::workloads(&self.mounts, self.promises, seed)
     }
 
-    fn fail_over(&mut self) -> Checked<bool> {
+    fn fail_over(&mut self, _seed: u64) -> Checked<bool> {
         let status = Command::new("bash").args(["-ec", &self.failover_command]).status()?;
         if !status.success() {
             return Anomaly::Inconclusive.found(format!("the failover command has ended with {status}"));

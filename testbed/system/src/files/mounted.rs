@@ -9,6 +9,11 @@ use std::process::{Child, Command, Stdio};
 use support_os::deadline::Deadline;
 use support_os::process::wait_for_exit;
 
+pub const WRITE_BACK: &[&str] = &["-o", "writeback"];
+pub const NO_CACHE: &[&str] = &["-o", "nocache"];
+/// The most that a mount sends to keep its leases and locks.
+pub const IDLE_REQUESTS_PER_SECOND: f64 = 2.0;
+
 /// Killed and unmounted when dropped.
 pub struct Mounted {
     pub path: PathBuf,
@@ -35,9 +40,13 @@ impl Mounted {
 
     /// Two of `home`, where other users can reach them.
     pub fn two(cluster: &TestCluster) -> [Self; 2] {
+        Self::two_with(cluster, &[])
+    }
+
+    pub fn two_with(cluster: &TestCluster, flags: &[&str]) -> [Self; 2] {
         std::fs::set_permissions(cluster.dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))
             .unwrap();
-        ["a", "b"].map(|dir| Self::new(cluster, "home", dir, &[]))
+        ["a", "b"].map(|dir| Self::new(cluster, "home", dir, flags))
     }
 
     pub fn at(&self, name: impl AsRef<Path>) -> PathBuf {

@@ -57,6 +57,15 @@ impl Rig {
         Self::on(cluster, None, services)
     }
 
+    /// With one node, for tests that are about services and their clients.
+    pub fn small(services: usize) -> Self {
+        let cluster = TestCluster::start(1);
+        cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "2"]);
+        cluster.wait_clean();
+        cluster.ok(&["fs", "create", "home", "--pool", "p"]);
+        Self::on(cluster, None, services)
+    }
+
     /// On a cluster that has its file systems.
     pub fn on(cluster: TestCluster, key_file: Option<std::path::PathBuf>, services: usize) -> Self {
         let mut rig = Self::unstarted(cluster, key_file, services);
@@ -150,6 +159,18 @@ impl Rig {
             found.is_some()
         });
         found.unwrap()
+    }
+
+    /// A metric of `home`, as its leader has last published it.
+    pub fn counter(&self, family: &str) -> f64 {
+        let prefix = format!("{family}{{fs=\"home\"}} ");
+        let mut value = None;
+        wait_until(family, || {
+            let page = admin::scrape::scrape(self.services[self.leader("home")].metrics).unwrap();
+            value = page.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());
+            value.is_some()
+        });
+        value.unwrap()
     }
 
     /// A gateway in this thread, and the root of `home`.

@@ -1,4 +1,4 @@
-//! Outside suites and real programs on two FUSE mounts, while leaders are killed. They need root, and `pjdfstest` and `fsx` in the
+//! Outside suites and real programs on two FUSE mounts, while leaders and mounts are killed. They need root, and `pjdfstest` and `fsx` in the
 //! `PATH`; testbed/guest/suites has the commands.
 
 mod clients;
@@ -6,68 +6,135 @@ mod hosts;
 mod network;
 
 use files_protocol::{Create, Credentials, FileKind, Files, Op};
-use std::process::Command;
+use rustix::process::Signal;
+use std::process::{Child, Command};
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use support_os::process::wait_for_exit;
-use testbed_system::files::mounted::Mounted;
+use testbed_system::files::mounted::{Mounted, WRITE_BACK};
 use testbed_system::files::rig::Rig;
 use testbed_system::{LIMIT, TestCluster};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../guest/suites");
-/// How long the first leader lives, and the most that a later one does.
-const LIFE: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(5));
+/// The time before the first kill, and the most between two later ones.
+const LIFE: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(15));
 const SUITE_LIMIT: Duration = Duration::from_secs(900);
 
-fn passes(suite: &str) {
+/// A third host, which takes leases on all that a suite makes. Dropping it kills its mount.
+struct Bystander {
+    lister: Child,
+    mount: Mounted,
+}
+
+impl Bystander {
+    fn start(rig: &Rig, flags: &[&str]) -> Self {
+        let mount = Mounted::new(&rig.cluster, "home", "bystander", flags);
+        let mut command = Command::new("sh");
+        command.args(["-c", "while sleep 0.5; do ls -lR; done >/dev/null 2>&1"]).current_dir(&mount.path);
+        Self { lister: command.spawn().unwrap(), mount }
+    }
+}
+
+impl Drop for Bystander {
+    fn drop(&mut self) {
+        self.mount.signal(Signal::KILL);
+        let _ = self.lister.kill().and_then(|()| self.lister.wait());
+    }
+}
+
+fn passes(suite: &str, flags: &[&str]) {
     let mut rig = Rig::start(2);
-    let [a, b] = Mounted::two(&rig.cluster);
+    let [a, b] = Mounted::two_with(&rig.cluster, flags);
+    let mut bystander = Some(Bystander::start(&rig, flags));
+
     let mut command = Command::new("bash");
     command.args([SCRIPT, suite]).args([&a.path, &b.path]).envs([("OPERATIONS", "10000"), ("ROWS", "300")]);
-    let (mut child, deadline) = (command.spawn().unwrap(), Deadline::after(SUITE_LIMIT));
-    let (mut kills, mut life) = (0, LIFE.0);
+    if suite == "postgres" {
+        command.arg(a.process.id().to_string());
+    }
+    let mut child = command.spawn().unwrap();
+
+    let deadline = Deadline::after(SUITE_LIMIT);
+    let mut kills = 0;
+    let mut life = LIFE.0;
     let status = loop {
-        let leader = rig.leader("home");
         if let Some(status) = wait_for_exit(&mut child, Deadline::after(life)).unwrap() {
             break status;
         }
         if deadline.passed() {
             child.kill().unwrap();
         }
-        rig.kill(leader);
-        rig.start_service(leader);
+
+        // In turn: a mount and the leader, the leader alone, and a mount alone.
+        if kills % 3 != 1 {
+            bystander = None;
+        }
+        if kills % 3 != 2 {
+            let leader = rig.leader("home");
+            rig.kill(leader);
+            rig.start_service(leader);
+        }
         // It is answered by the next leader.
-        rustix::fs::statvfs(&a.path).unwrap();
-        (kills, life) = (kills + 1, LIFE.1.min(life * 2));
+        rustix::fs::statvfs(&b.path).unwrap();
+        bystander.get_or_insert_with(|| Bystander::start(&rig, flags));
+
+        kills += 1;
+        life = LIFE.1.min(life * 2);
     };
-    println!("{suite}: {kills} leaders were killed");
+
+    println!("{suite} {flags:?}: {kills} kills");
     assert!(status.success() && kills > 0, "{status} after {kills} kills");
     rig.cluster.ok(&["fs", "check", "home"]);
 }
 
 #[test]
 fn mounts_pass_pjdfstest() {
-    passes("posix");
+    passes("posix", &[]);
+}
+
+#[test]
+fn mounts_pass_pjdfstest_with_write_back() {
+    passes("posix", WRITE_BACK);
 }
 
 #[test]
 fn mounts_pass_fsx() {
-    passes("exercise");
+    passes("exercise", &[]);
+}
+
+#[test]
+fn mounts_pass_fsx_with_write_back() {
+    passes("exercise", WRITE_BACK);
 }
 
 #[test]
 fn mounts_carry_git_a_build_tar_and_rsync() {
-    passes("programs");
+    passes("programs", &[]);
+}
+
+#[test]
+fn mounts_carry_git_a_build_tar_and_rsync_with_write_back() {
+    passes("programs", WRITE_BACK);
 }
 
 #[test]
 fn mounts_carry_sqlite_on_two_hosts() {
-    passes("sqlite");
+    passes("sqlite", &[]);
+}
+
+#[test]
+fn mounts_carry_sqlite_on_two_hosts_with_write_back() {
+    passes("sqlite", WRITE_BACK);
 }
 
 #[test]
 fn mounts_carry_postgres_from_one_host_to_the_other() {
-    passes("postgres");
+    passes("postgres", &[]);
+}
+
+#[test]
+fn mounts_carry_postgres_from_one_host_to_the_other_with_write_back() {
+    passes("postgres", WRITE_BACK);
 }
 
 /// No leader is killed here: each takeover would count the dead host's lease again.

@@ -7,7 +7,9 @@ use std::fs::{self, File, TryLockError};
 use std::io::Write;
 use std::path::PathBuf;
 use std::rc::Rc;
-use testbed_system::files::mounted::Mounted;
+use testbed_system::files::caches::Case;
+use testbed_system::files::mounted::{Mounted, WRITE_BACK};
+use testbed_system::files::rig::Rig;
 use testbed_system::s3::http_client::S3;
 use testbed_system::s3::rig::S3Rig;
 use testbed_system::{TestCluster, binary, pattern, temp_dir, wait_until};
@@ -79,8 +81,11 @@ fn an_old_mount_works_through_a_rolling_upgrade_and_its_migrations() {
     let old_mount = Mounted::by(command, "home", rig.cluster.dir.path().join("old"), &[]);
     let log = File::options().create(true).append(true).open(old_mount.at("log")).unwrap();
     log.lock().unwrap();
-    let mut clients =
-        Clients { log, mounts: [old_mount, Mounted::new(&rig.cluster, "home", "new", &[])], rounds: 0 };
+    let mut clients = Clients {
+        log,
+        mounts: [old_mount, Mounted::new(&rig.cluster, "home", "new", WRITE_BACK)],
+        rounds: 0,
+    };
     clients.work(&rig);
 
     install(&binary(), &installed);
@@ -125,5 +130,35 @@ fn an_old_mount_works_through_a_rolling_upgrade_and_its_migrations() {
     }
     for line in ["fs check home", "fs check home@before", "s3 check main", "s3 check main@before"] {
         rig.cluster.run(line);
+    }
+}
+
+#[test]
+#[ignore = "needs the program of 0.7.0 in OLD_PROGRAMS_0_7: `make upgrade-test` builds it and runs this"]
+fn an_old_mount_recalls_the_leases_of_new_ones() {
+    let program = PathBuf::from(std::env::var_os("OLD_PROGRAMS_0_7").unwrap()).join("drystone");
+    for flags in [&[], WRITE_BACK] {
+        let rig = Rig::small(1);
+        let old = Mounted::by(
+            rig.cluster.command_of(&program, &[]),
+            "home",
+            rig.cluster.dir.path().join("old"),
+            &[],
+        );
+        let new = Mounted::new(&rig.cluster, "home", "new", flags);
+
+        // 0.7.0 has no ACLs.
+        for case in Case::all().unwrap().iter().filter(|case| !case.change.0.starts_with("acl")) {
+            case.create(&new.path).unwrap();
+            let observer = case.observer(&new.path).unwrap();
+            assert_eq!(observer.look(), case.before, "{} {flags:?}", case.name);
+            case.apply(&old.path).unwrap();
+            assert_eq!(observer.look(), case.after, "{} {flags:?}", case.name);
+        }
+
+        let mut unclosed = File::create_new(new.at("unclosed")).unwrap();
+        unclosed.write_all(b"buffered").unwrap();
+        assert_eq!(fs::read(old.at("unclosed")).unwrap(), b"buffered");
+        rig.cluster.run("fs check home");
     }
 }

@@ -2,9 +2,11 @@
 
 #![allow(clippy::disallowed_methods, reason = "these tests are about files")]
 
+mod caches;
 mod coherence;
 mod helper;
 mod syscalls;
+mod write_back;
 
 use super::failover::{before_a_rebuild, rebuild};
 use rustix::fs::{CWD, FallocateFlags, FileType, FlockOperation, Mode, RenameFlags, SeekFrom, XattrFlags};
@@ -325,6 +327,32 @@ fn locks_hold_between_hosts_and_end_with_their_owner() {
 }
 
 #[test]
+fn those_who_wait_for_a_lock_take_turns() {
+    const TURNS: usize = 80;
+    let (_rig, mounts) = &two_hosts(1);
+    let files = [0, 1, 0, 1].map(|host| open(mounts[host].at("file")));
+    let order = std::sync::Mutex::new(Vec::new());
+
+    std::thread::scope(|scope| {
+        for file in &files {
+            scope.spawn(|| {
+                while order.lock().unwrap().len() < TURNS {
+                    file.lock().unwrap();
+                    order.lock().unwrap().push(file.as_raw_fd());
+                    std::thread::sleep(Duration::from_millis(20));
+                    file.unlock().unwrap();
+                }
+            });
+        }
+    });
+
+    // A thread that the machine holds up may miss some turns.
+    let order = order.into_inner().unwrap();
+    let repeats = order.windows(2).filter(|pair| pair[0] == pair[1]).count();
+    assert!(repeats < TURNS / 4, "{order:?}");
+}
+
+#[test]
 fn a_dead_hosts_locks_are_listed_and_broken_and_a_restarted_mount_ends_its_own() {
     let (rig, [a, b]) = &mut two_hosts(1);
     let (locked, other, there) = (open(a.at("db")), open(a.at("other")), open(b.at("db")));
@@ -437,7 +465,8 @@ fn after_a_rebuild_of_the_metadata_a_mount_gives_errors_until_it_is_made_again()
     mount.signal(Signal::STOP);
     rebuild(&mut rig);
     mount.signal(Signal::CONT);
-    let mut waiter = Command::new("cksum").arg(mount.at("file")).spawn().unwrap();
+    // A read may still be answered under the lease.
+    let mut waiter = Command::new("touch").arg(mount.at("file")).spawn().unwrap();
     assert!(!mount.ends() && !waiter.wait().unwrap().success() && !rig.ends(0));
     assert_eq!(errno(fs::write(mount.at("new"), "")), Errno::NOTCONN);
     rig.start_service(0);

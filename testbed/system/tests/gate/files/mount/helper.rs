@@ -45,6 +45,7 @@ fn mount_takes_options_and_directories_and_explains_what_it_refuses() {
     let rig = Rig::start(1);
     let script = r#"
         fails 1 "unknown option 'colour'" mount -t drystone -o colour home:/ a
+        fails 1 "contradicts" mount -t drystone -o writeback,sync home:/ a
         fails 1 "number of seconds" mount -t drystone -o wait=long home:/ a
         fails 32 "no file system named" mount -t drystone other a
         fails 32 "no such file" mount -t drystone home:/missing a
@@ -59,7 +60,7 @@ fn mount_takes_options_and_directories_and_explains_what_it_refuses() {
         fails 32 "not a directory" mount -t drystone home:/link b
         fails 1 "mount it again" mount -o remount,ro a
 
-        mount -t fuse.drystone home:/x/y b
+        mount -t fuse.drystone -o writeback home:/x/y b
         echo new >b/file
         mv b/file b/z
         [ "$(ls -A b) $(cat a/x/y/z/file)" = "z new" ]
@@ -71,7 +72,7 @@ fn mount_takes_options_and_directories_and_explains_what_it_refuses() {
         [ $(cat b/y/file) = old ]
         umount b
 
-        mount -t drystone -o ro,noexec home:/x b
+        mount -t drystone -o ro,noexec,nocache home:/x b
         grep "^home:/x .* fuse.drystone ro,nosuid,nodev,noexec" /proc/mounts
         fails 1 "Read-only" touch b/file
     "#;
