@@ -84,6 +84,11 @@ pub(crate) fn checked_range(offset: u64, len: u64) -> Outcome<Range> {
     Ok(offset..end)
 }
 
+/// A file's first write fills its last block with zeroes, since a part of a block would cost the nodes a write of its own.
+fn may_be_padded(file: &InodeRow, range: &Range) -> bool {
+    file.size == 0 && range.start == 0 && !range.end.is_multiple_of(BLOCK)
+}
+
 /// Splits the bytes of a range into one device write for each extent.
 fn split_write(extents: &[Extent], range: &Range, bytes: &[u8]) -> Vec<Io> {
     let mut pieces = Vec::new();
@@ -216,7 +221,7 @@ impl State {
         if bytes.is_empty() {
             return Ok(Progress::Done(self.reply(&file, Body::None)));
         }
-        if self.is_write_window_full() || self.is_relocating(file.id) {
+        if self.is_write_window_full() || self.is_relocating(file.id) || self.has_padded_write(file.id) {
             return Ok(Progress::Blocked);
         }
 
@@ -243,7 +248,14 @@ impl State {
         self.replace_extents(file.id, &old, &new)?;
         self.holds(extents::gaps(&new, &range).is_empty());
 
-        let pieces = split_write(&new, &range, bytes);
+        let pieces = if old.is_empty() && may_be_padded(&file, &range) {
+            let padded = blocks(range.clone());
+            let mut bytes = bytes.to_vec();
+            bytes.resize(padded.end as usize, 0);
+            split_write(&new, &padded, &bytes)
+        } else {
+            split_write(&new, &range, bytes)
+        };
         let write = InFlightWrite {
             // The leader fills these two in when it queues the write.
             reply_to: ReplyTo::default(),
@@ -261,6 +273,11 @@ impl State {
             fault: None,
         };
         Ok(Progress::Writing { write, pieces })
+    }
+
+    /// Its zeroes must not land on a later write.
+    fn has_padded_write(&self, inode: Inode) -> bool {
+        self.writes.values().any(|write| write.file.id == inode && may_be_padded(&write.file, &write.range))
     }
 
     fn is_write_window_full(&self) -> bool {

@@ -96,7 +96,7 @@ fn writers_meet_the_locks_that_were_taken_under_a_delegation_and_prevent_new_one
     let mount = Mounted::new(&rig.cluster, "home", "mount", &[]);
     let is_denied = |name| match name {
         "nfs" => lock_exclusively(&rig, 0, name) == refused(Status::DENIED),
-        _ => std::fs::File::open(mount.at(name)).unwrap().try_lock().is_err(),
+        _ => std::fs::File::options().read(true).open(mount.at(name)).unwrap().try_lock().is_err(),
     };
     for name in ["nfs", "fuse"] {
         let (file, delegation) = delegated(&mut holder, &root, name);
