@@ -22,8 +22,17 @@ const USERSPACE: &[&str] = &[
     "defaults", "_netdev", "auto", "noauto", "nofail", "user", "nouser", "users", "owner", "group", "comment",
 ];
 /// Options that ask for no more than every mount does.
-const IMPLIED: &[&str] =
-    &["nosuid", "nodev", "noatime", "nodiratime", "relatime", "async", "default_permissions"];
+const IMPLIED: &[&str] = &[
+    "nosuid",
+    "nodev",
+    "noatime",
+    "nodiratime",
+    "relatime",
+    "async",
+    "default_permissions",
+    "acl",
+    "user_xattr",
+];
 
 /// Mount a Drystone file system. This is run by `mount -t drystone`.
 #[derive(Parser)]

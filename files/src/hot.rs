@@ -29,6 +29,7 @@ impl State {
     /// From the next commit on, the file's times are as they are stored.
     pub(crate) fn unmark_hot(&mut self, inode: Inode) -> Result {
         if self.hot.remove(&inode).is_some() {
+            self.has_uncommitted_unmark = true;
             self.db.execute("DELETE FROM hot WHERE inode = ?", [inode.0])?;
         }
         Ok(())

@@ -55,6 +55,8 @@ pub(crate) struct InodeRow {
     pub atime: Time,
     pub mtime: Time,
     pub ctime: Time,
+    /// What `update_ctime` has replaced. It is not stored.
+    pub old_ctime: Option<Time>,
     /// The directory and the cookie of the entry that the file got last.
     pub parent: Inode,
     pub cookie: u64,
@@ -105,6 +107,7 @@ impl InodeRow {
             atime: Time(row.get(9)?),
             mtime: Time(row.get(10)?),
             ctime: Time(row.get(11)?),
+            old_ctime: None,
             parent: Inode(row.get(12)?),
             cookie: row.get(13)?,
             tree: row.get(14)?,
@@ -222,6 +225,7 @@ impl InodeRow {
 
     /// Each change raises the ctime, whatever the clock says.
     pub(crate) fn update_ctime(&mut self, now: Time) {
+        self.old_ctime = Some(self.ctime);
         self.ctime = now.max(Time(self.ctime.0.saturating_add(1)));
     }
 

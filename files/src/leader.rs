@@ -292,6 +292,7 @@ impl VolumeKind for FileSystemVolume {
     fn after_commit(&mut self) {
         self.state.must_commit = false;
         self.state.has_uncommitted_reservation = false;
+        self.state.has_uncommitted_unmark = false;
         self.has_volatile_changes = false;
         self.inodes_durable_below = self.inodes_reserved_below;
         self.lazy_commit_at = None;

@@ -255,6 +255,7 @@ impl State {
             atime: now,
             mtime: now,
             ctime: now,
+            old_ctime: None,
             parent: dir.id,
             cookie: 0,
             tree: dir.tree,

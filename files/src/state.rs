@@ -105,6 +105,8 @@ pub(crate) struct State {
     pub writes: BTreeMap<u64, InFlightWrite>,
     /// The rows of the table `hot`, each with the time of the file's last write.
     pub hot: UndoMap<Inode, Mono>,
+    /// The next leader may take a file for hot that no longer is.
+    pub has_uncommitted_unmark: bool,
     /// No answer may leave before the next commit.
     pub must_commit: bool,
     /// No data may be written before the next commit.
@@ -164,6 +166,7 @@ impl State {
             lock_queue: LockQueue::default(),
             writes: BTreeMap::new(),
             hot: UndoMap::default(),
+            has_uncommitted_unmark: false,
             must_commit: false,
             has_uncommitted_reservation: false,
             has_background_work: identity.snapshot.is_none(),

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 /// How often a request checks whether the mount has joined again, or abandoned writes have ended, in milliseconds.
 const POLL_MS: u64 = 10;
 const RENEWAL_INTERVAL_MS: u64 = LEASE_S * 1000 / 3;
-/// The pause after the leader has refused to let the mount join.
+/// The pause after the leader has refused the mount or its key.
 const REJOIN_PAUSE_MS: u64 = 1_000;
 
 /// The owner of a lock: the kernel's id of a process or of an open file.
@@ -540,7 +540,14 @@ impl MountClient {
             Ok(())
         };
 
-        match self.with_lease(&Credentials::default(), handle, None, request).await {
+        // A key that is suspended may be resumed within the lease.
+        let mut result = self.with_lease(&Credentials::default(), handle, None, &request).await;
+        while result == Err(Error::Denied) {
+            self.gateway.sleep(REJOIN_PAUSE_MS).await;
+            result = self.with_lease(&Credentials::default(), handle, None, &request).await;
+        }
+
+        match result {
             Ok(()) | Err(Error::Stale) => {}
             Err(error) => {
                 tracing::warn!("inode {} stays open or locked until the unmount: {error}", handle.inode.0)

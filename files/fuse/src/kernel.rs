@@ -5,6 +5,7 @@ use crate::convert::{MODE_BITS, OFFSET_MAX, decode_dev, errno, from_time_or_now,
 use crate::data::{IoPath, WriteRequest};
 use crate::interrupt::abort_on;
 use crate::lock::LockRequest;
+use crate::mount_point::XATTR_NAME_SYNC;
 use crate::reply;
 use crate::request::{FuseResult, Opened, RequestContext};
 use files_protocol::{
@@ -29,6 +30,8 @@ use support_os::Stop;
 /// The most read-aheads, asynchronous writes and releases in flight.
 const BACKGROUND_MAX: u16 = 64;
 const QUEUE_FULL_PAUSE: Duration = Duration::from_millis(1);
+/// How long an unmount waits for the last changes to be durable, in milliseconds: longer than a takeover lasts.
+const SYNC_WAIT_MS: u64 = 15_000;
 /// Stands for the user or group of a request that names none.
 const FUSE_INVALID_UIDGID: u32 = u32::MAX;
 /// This attribute is not stored: the kernel asks for it before each write, and it would have no effect on a `nosuid` mount.
@@ -592,6 +595,19 @@ impl Filesystem for RequestReader {
         let name = bytes(name);
         if name == XATTR_NAME_CAPS {
             return reply.error(Errno::ENODATA);
+        }
+        if name == XATTR_NAME_SYNC.as_bytes() {
+            let work = async |cx: &RequestContext| match abort_on(
+                cx.client.gateway.sleep(SYNC_WAIT_MS),
+                cx.client.sync_all(),
+            )
+            .await
+            {
+                // Nothing can be saved of a file system that is gone.
+                Some(Ok(()) | Err(files_protocol::Error::Stale)) => Ok(Vec::new()),
+                _ => Err(Errno::ETIMEDOUT),
+            };
+            return self.spawn_killable(request, Target::node(node), work, reply::xattr(reply, buffer_size));
         }
         if name.starts_with(XATTR_SYSTEM_PREFIX) && AclKind::of_xattr(&name).is_none() {
             return reply.error(Errno::EOPNOTSUPP);

@@ -189,10 +189,7 @@ impl Mount {
         let client = &self.client;
         let Some(holder) = self.holder.take() else { return Ok(()) };
 
-        let synced = client.gateway.block_on(FINAL_SYNC_TIMEOUT, async {
-            client.flush_all().await;
-            client.sync().await
-        });
+        let synced = client.gateway.block_on(FINAL_SYNC_TIMEOUT, client.sync_all());
         client.gateway.cancel(holder);
         // If no leader answers, the leases expire.
         let _ = client.gateway.block_on(SHUTDOWN_TIMEOUT, client.unsubscribe(is_unmounted));

@@ -19,6 +19,8 @@ use support_os::{host_name, procfs, random_bytes};
 
 /// The kernel lists our mounts as `fuse.drystone`.
 pub const SUBTYPE: &str = "drystone";
+/// To read this attribute makes a mount's changes durable. Linux passes no `syncfs` on, and an `fsync` could wait for ever.
+pub const XATTR_NAME_SYNC: &str = "system.drystone.sync";
 const FUSE_DEVICE: &str = "/dev/fuse";
 /// How long an unmount waits for the mount's process to let go of the file system.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -93,6 +95,13 @@ pub fn unmount(dir: &Path, mut mode: UnmountMode) -> Result<(), Error> {
     let path = find_mount(dir)?;
     if mode == UnmountMode::IfIdle && is_dead(&path) {
         mode = UnmountMode::Force;
+    }
+    if mode == UnmountMode::IfIdle
+        && rustix::fs::getxattr(&path, XATTR_NAME_SYNC, &mut [0_u8; 0]) == Err(Errno::TIMEDOUT)
+    {
+        let why =
+            "its last changes are not durable, since no leader takes them; with --force they may be lost";
+        return Err(Error::refused(format!("unmount {}", path.display()), why));
     }
     umount(&path, mode)?;
 

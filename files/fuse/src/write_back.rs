@@ -164,13 +164,17 @@ impl MountClient {
         of_open.flatten().or(of_file).map_or(Ok(()), Err)
     }
 
+    pub async fn sync_all(self: &Rc<Self>) -> Result<(), Error> {
+        self.flush_all().await;
+        self.sync().await
+    }
+
     /// Never returns.
     pub async fn sync_periodically(self: Rc<Self>) {
         loop {
             self.gateway.sleep(SYNC_INTERVAL_MS).await;
-            self.flush_all().await;
             // The changes are kept, and the next round tries again.
-            let _ = self.sync().await;
+            let _ = self.sync_all().await;
         }
     }
 }

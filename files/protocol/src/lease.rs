@@ -70,8 +70,8 @@ pub struct Receipt {
     pub time: Time,
     /// The number of the next stored reply, which tells whether a leader would still know of the change.
     pub next_reply: u64,
-    /// The `mtime` that the call's file had before.
-    pub old_mtime: Time,
+    /// The `ctime` before the change, of each file in which it has replaced something.
+    pub old_ctimes: Vec<(Inode, Time)>,
     /// All files that have changed, in the order of their numbers.
     pub inodes: Vec<Inode>,
     pub created: Option<Handle>,

@@ -2,17 +2,17 @@
 //!
 //! They are made only under exclusive leases, and committed before one of those ends. So no other gateway depends on them, and the
 //! replays of different mounts need no order.
+//!
+//! A mount that misses the grace period replays *late*. Each change raises a `ctime`, whatever the clocks say, and a replay gives the
+//! same one again. So that tells whether another host has changed a file meanwhile, and then that host's change stays.
 
 use super::FileSystemVolume;
 use crate::Bug;
 use crate::inode::InodeRow;
 use crate::state::{Outcome, Progress, ReplayedChange};
-use files_protocol::{AttrChanges, Call, Error, Handle, Inode, LeaseMode, Op, Receipt, Reply};
+use files_protocol::{Call, Error, Handle, Inode, LeaseMode, Op, Receipt, Reply, Time};
 use volume::codec::decode;
 use volume::{OpError, REPLIES_MAX, Replies, Steps, require};
-
-/// Each takeover raises the `mtime` of a hot file by a nanosecond, which is no change by another host.
-const MTIME_TOLERANCE_NS: i64 = 100;
 
 impl FileSystemVolume {
     /// Spares the change that has just been made its commit, if it can be replayed. No commit may have been due before it.
@@ -26,8 +26,6 @@ impl FileSystemVolume {
             return None;
         }
 
-        // The overwrite of a hot file needs no commit, but the replay of an earlier write would undo it.
-        self.state.must_commit |= self.has_volatile_changes;
         let is_replayable =
             self.state.changed.borrow().iter().all(|file| self.is_replayable(gateway, file, reply));
         if !self.state.must_commit || !is_replayable {
@@ -37,13 +35,20 @@ impl FileSystemVolume {
         let receipt = Receipt {
             time: self.state.last_timestamp,
             next_reply: replies.next_number(),
-            old_mtime: reply.before?.mtime,
+            old_ctimes: self.old_ctimes(),
             inodes: self.state.changed_inodes(),
             created: reply.child.map(|child| child.handle),
         };
         self.state.must_commit = false;
         self.has_volatile_changes = true;
         Some(Box::new(receipt))
+    }
+
+    /// A change of names leaves out its directories: other hosts' names in them are not in its way.
+    fn old_ctimes(&self) -> Vec<(Inode, Time)> {
+        let changed = self.state.changed.borrow();
+        let replaced = changed.iter().filter(|file| changed.len() == 1 || !file.is_dir());
+        replaced.filter_map(|file| Some((file.id, file.old_ctime?))).collect()
     }
 
     fn is_replayable(&self, gateway: u64, file: &InodeRow, reply: &Reply) -> bool {
@@ -58,8 +63,10 @@ impl FileSystemVolume {
         let is_removed_while_open = file.links == 0 && !is_subject && !self.is_gone(file);
         // The next leader might give the number to another file.
         let lacks_durable_number = file.id.0 >= self.inodes_durable_below;
+        // A takeover changes a hot file's times, and a replay would undo the overwrites that need no commit.
+        let may_be_hot = self.state.hot.contains_key(&file.id) || self.state.has_uncommitted_unmark;
 
-        is_exclusive && !is_moved_directory && !is_removed_while_open && !lacks_durable_number
+        is_exclusive && !may_be_hot && !is_moved_directory && !is_removed_while_open && !lacks_durable_number
     }
 
     /// Makes a change again that has no stored reply. A refusal is final, since other hosts go on without the change.
@@ -93,14 +100,15 @@ impl FileSystemVolume {
         // The change may have been made, and forgotten since.
         require(replies.next_number().saturating_sub(receipt.next_reply) < REPLIES_MAX, Error::Io)?;
         let mut op = decode(op).filter(Op::may_be_volatile).ok_or(Error::Invalid)?;
-        if self.state.is_being_written(call.handle.inode) {
+        if receipt.inodes.iter().any(|inode| self.state.is_being_written(*inode)) {
             return Ok(Progress::Blocked);
         }
-        self.prepare_replay(call, receipt, &mut op)?;
+        self.prepare_replay(receipt, &mut op)?;
 
-        // With its old time a late append would hide another host's write from the replays that follow.
         let mut change = ReplayedChange::from(receipt);
-        if matches!(op, Op::Write { .. }) && self.is_written_since(call, receipt)? {
+        if self.grace.is_none() && self.is_superseded(receipt)? {
+            // An append replaces nothing. With its old time it would hide the other host's change from the replays that follow.
+            require(matches!(op, Op::Write { offset: None, .. }), Error::Changed)?;
             change.time = self.state.next_timestamp();
         }
 
@@ -114,7 +122,8 @@ impl FileSystemVolume {
                 write.origin.replayed = replayed;
                 Ok(Progress::Writing { write, pieces })
             }
-            Progress::Done(_) if self.is_superseded(receipt) => {
+            // A name leads to another host's file by now.
+            Progress::Done(_) if self.state.changed_inodes() != receipt.inodes => {
                 self.state.undo_step()?;
                 Err(Error::Changed.into())
             }
@@ -122,37 +131,18 @@ impl FileSystemVolume {
         }
     }
 
-    fn is_written_since(&self, call: &Call, receipt: &Receipt) -> Outcome<bool> {
-        let mtime = self.state.resolve(call.handle)?.mtime;
-        Ok(self.grace.is_none() && mtime.0.saturating_sub(receipt.old_mtime.0) > MTIME_TOLERANCE_NS)
+    /// Whether another host has changed one of the files since.
+    fn is_superseded(&self, receipt: &Receipt) -> Outcome<bool> {
+        for (inode, old_ctime) in &receipt.old_ctimes {
+            if self.state.find(*inode)?.is_some_and(|file| file.ctime != *old_ctime) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
-    /// Whether the replay that has just been executed came too late: a name leads to another host's file by now, or it has removed
-    /// a file that was written since.
-    fn is_superseded(&self, receipt: &Receipt) -> bool {
-        let changed = self.state.changed.borrow();
-        let has_lost_newer_data = |file: &InodeRow| {
-            file.links == 0
-                && !file.is_dir()
-                && file.mtime.0.saturating_sub(receipt.time.0) > MTIME_TOLERANCE_NS
-        };
-        let is_late_change_of_names = self.grace.is_none() && changed.iter().any(InodeRow::is_dir);
-
-        self.state.changed_inodes() != receipt.inodes
-            || (is_late_change_of_names && changed.iter().any(has_lost_newer_data))
-    }
-
-    fn prepare_replay(&self, call: &Call, receipt: &Receipt, op: &mut Op) -> Outcome {
+    fn prepare_replay(&self, receipt: &Receipt, op: &mut Op) -> Outcome {
         let state = &self.state;
-
-        // After the grace period another host may have written, and its data is the newer.
-        let changes_data = matches!(
-            op,
-            Op::Write { offset: Some(_), .. }
-                | Op::SetAttr { changes: AttrChanges { size: Some(_), .. }, .. }
-        );
-        require(!changes_data || !self.is_written_since(call, receipt)?, Error::Changed)?;
-
         match op {
             Op::Create(create) => {
                 let inode = receipt.created.ok_or(Error::Invalid)?.inode;

@@ -5,6 +5,8 @@ use files_gateway::FilesProtocol;
 use volume_client::ChangeLog;
 
 const MOUNT: u64 = 7;
+/// A write of this length grows the file. A mere overwrite would make it hot, and be committed.
+const LONGER: usize = 20_000;
 
 #[test]
 fn an_overwrite_is_refused_also_behind_an_append_and_by_the_next_leader() {
@@ -18,7 +20,7 @@ fn an_overwrite_is_refused_also_behind_an_append_and_by_the_next_leader() {
         };
         (MOUNT, Call { credentials, handle: file, op })
     };
-    let write = |offset| Op::Write { offset, bytes: vec![1] };
+    let write = |offset| Op::Write { offset, bytes: vec![1; if offset.is_some() { LONGER } else { 1 }] };
     let subscribe = [call(0, Op::Subscribe(Some(LeaseMode::WriteBack)))];
     volume.together(&subscribe).remove(0).unwrap();
 
@@ -33,6 +35,10 @@ fn an_overwrite_is_refused_also_behind_an_append_and_by_the_next_leader() {
     volume.pass(6);
     volume.now.wall = volume::WallTime::new(6, 0);
     volume.call(2, file, write(Some(0))).unwrap();
+    // As `cp -p` does.
+    let mtime = Some(files_protocol::SetTime::At(files_protocol::Time(-1)));
+    let changes = files_protocol::AttrChanges { mtime, ..Default::default() };
+    volume.call(2, file, Op::SetAttr { changes, ctime: None }).unwrap();
     assert_eq!(replay(&mut volume), [None, Some(Error::Changed)]);
 
     volume.together(&subscribe).remove(0).unwrap();

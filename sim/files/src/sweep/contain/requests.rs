@@ -112,6 +112,11 @@ pub(super) fn judge_reserve() -> Verdict {
     let limits = Limits { is_pool_full: true, ..Limits::default() };
     driver.leader.set_config(files::FileSystemConfig { limits, ..Default::default() });
 
+    // A full pool still allows 256 locks.
+    for index in 1..256 {
+        ask(&mut driver, &lock(LockKind::Read, 100 * index, 100 * index))??;
+    }
+
     let refused = [
         rename("a", "longer", RenameMode::Replace),
         rename("a", "b", RenameMode::Exchange),
