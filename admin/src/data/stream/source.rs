@@ -101,8 +101,8 @@ pub(crate) fn has_writer(cluster: &mut Cluster, image: ImageId) -> Result<bool, 
 struct WriterWatch {
     hold: HoldNumber,
     written: Arc<Mutex<WriterStatus>>,
-    /// Whether a snapshot could have been taken. If so, a writer fails the export, because repeating it then takes one.
-    by_choice: bool,
+    /// Whether a writer fails the export: if repeating it would take a snapshot, and always for a volume.
+    is_strict: bool,
 }
 
 impl WriterWatch {
@@ -144,7 +144,7 @@ impl WriterWatch {
         let name = &image.name;
         let doubt = match written {
             WriterStatus::No => return Ok(true),
-            WriterStatus::Yes if self.by_choice => return Err(StreamError::Disturbed(name.clone()).into()),
+            WriterStatus::Yes if self.is_strict => return Err(StreamError::Disturbed(name.clone()).into()),
             WriterStatus::Yes => "was open for writing",
             WriterStatus::Perhaps | WriterStatus::Unknown => "may have been open for writing",
         };
@@ -275,11 +275,14 @@ impl ExportSource {
             !cluster.is_restricted()? && cluster.first_page(layers::LAYERS)?.items.is_empty();
         let by_choice = is_first_snapshot && WriterStatus::query(cluster, image.id)? < WriterStatus::Perhaps;
 
+        // A leader frees the data of deleted files, so names that were read earlier would point at zeroes.
+        let is_volume = placement::files::is_volume(name);
+
         let why_not = if by_choice {
             "nobody writes it, and the cluster's first snapshot rules out a downgrade below 0.3.0".to_owned()
-        } else if cluster.is_any_full(image.pools())? {
+        } else if !is_volume && cluster.is_any_full(image.pools())? {
             "its pool is full, and after a snapshot overwrites need space".to_owned()
-        } else if crate::quotas::is_at_quota(cluster, image)? {
+        } else if !is_volume && crate::quotas::is_at_quota(cluster, image)? {
             "it is at a quota, and after a snapshot overwrites need space".to_owned()
         } else {
             match take_temporary(cluster, image.id, "export") {
@@ -293,13 +296,20 @@ impl ExportSource {
                     cluster.close(live.open);
                     return Ok(Self { owns_snapshot: true, ..opened? });
                 }
+                Err(error) if is_volume && has_writer(cluster, image.id)? => {
+                    context.note(&format!(
+                        "note: {name} is exported without a snapshot only while it is stopped"
+                    ));
+                    return Err(error);
+                }
                 Err(error) => refusal_reason(error)?,
             }
         };
         context.note(&format!("note: image {name} is read without a snapshot: {why_not}"));
 
         let initial = if by_choice { WriterStatus::No } else { WriterStatus::query(cluster, image.id)? };
-        let watch = WriterWatch { hold, written: Arc::new(Mutex::new(initial)), by_choice };
+        let watch =
+            WriterWatch { hold, written: Arc::new(Mutex::new(initial)), is_strict: by_choice || is_volume };
         let watcher = watch.spawn(cluster.contact.clone(), image.id)?;
         Ok(Self { background: Some(watcher), watch: Some(watch), ..live })
     }

@@ -92,6 +92,9 @@ fn files_are_removed_in_a_full_pool_with_a_snapshot_and_their_space_comes_back()
     wait_until("the leader to know", || {
         user.put("new", b"x").inspect(|_| drop(user.remove("new"))) == Err(Error::NoSpace)
     });
+    let export = cluster.command(&["image", "export", "fs/home", "-", "--stream"]).output().unwrap();
+    let notes = String::from_utf8_lossy(&export.stderr);
+    assert!(export.status.success() && !notes.contains("without a snapshot"), "{notes}");
     cluster.ok(&["fs", "snap", "create", "home@full"]);
     (0..count).for_each(|number| drop(user.remove(&number.to_string()).unwrap()));
     assert_eq!(user.get(".snapshots/full/0").unwrap(), bytes);
