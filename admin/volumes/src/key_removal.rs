@@ -30,7 +30,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use std::time::Duration;
 use support_os::deadline::Deadline;
-use wire::access::{KeyRole, Right, Rights};
+use wire::access::{KeyRole, Rights};
 
 pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<Remove>("key/rm")];
 
@@ -41,20 +41,30 @@ const LISTING_LIMIT: Duration = Duration::from_secs(5);
 pub struct OwnedVolume {
     image: Image,
     options: FsOptions,
-    /// Another tenant's key that owns it too, and for which nothing is revoked.
-    shared_with: Option<String>,
+    /// Why its exports or access keys are not this key's to revoke.
+    exemption: Option<String>,
 }
 
-/// A key that is read-only owns volumes too: it may have created access before, and can read the secrets of access keys.
+/// Whether the volumes of a remaining key keep their access when another key is removed.
+fn retains_access(remaining: &Rights, removed: &Rights) -> bool {
+    let is_reader = remaining.role == KeyRole::Client && remaining.read_only;
+
+    // A key for the whole cluster, such as a hypervisor's, does not make every user's volumes shared.
+    let is_unconfined = remaining.pools.is_empty() && remaining.images.is_empty();
+    let is_platform = is_unconfined && removed.role == KeyRole::User && owns_more(remaining, removed);
+
+    remaining.role.is_tenant() && !is_reader && !is_platform
+}
+
+/// The volumes of a read-only key are listed too: it may have created access before, and can read the secrets of access keys.
 fn owned_volumes(cluster: &mut Cluster, keys: &Keys, owner: &KeyRecord) -> Result<Vec<OwnedVolume>, Error> {
     if !owner.rights.role.is_tenant() {
         return Ok(Vec::new());
     }
 
-    // A key that spans several tenants, such as a hypervisor's, does not make their volumes shared.
     let peers = Vec::from_iter(
         access::records(keys)
-            .filter(|other| other.name != owner.name && !owns_more(&other.rights, &owner.rights)),
+            .filter(|other| other.name != owner.name && retains_access(&other.rights, &owner.rights)),
     );
 
     let mut volumes = Vec::new();
@@ -67,10 +77,11 @@ fn owned_volumes(cluster: &mut Cluster, keys: &Keys, owner: &KeyRecord) -> Resul
 
         let options = cluster.value::<ImageOptions>(&key_of(OPTIONS, image.id))?.unwrap_or_default().fs;
         if kind == Kind::Store || options.is_exported() {
-            let peer = peers.iter().find(|peer| {
-                peer.rights.role.is_tenant() && peer.rights.to_image(&pool.name, &image.name) == Right::Write
-            });
-            volumes.push(OwnedVolume { image, options, shared_with: peer.map(|peer| peer.name.clone()) });
+            let exemption = match peers.iter().find(|peer| owns(&peer.rights, &pool.name, &image.name)) {
+                Some(peer) => Some(format!("key {} owns it too", peer.name)),
+                None => owner.rights.read_only.then(|| format!("key {} could only read it", owner.name)),
+            };
+            volumes.push(OwnedVolume { image, options, exemption });
         }
     }
     Ok(volumes)
@@ -151,9 +162,9 @@ impl Remove {
         for volume in volumes {
             let Some(access) = volume.describe_access(cluster, &deadline) else { continue };
             let command = if volume.is_store() { "s3 key rm" } else { "fs unexport" };
-            let fate = match &volume.shared_with {
-                Some(peer) => {
-                    format!("stay valid, as key {peer} owns it too; `drystone {command}` removes them")
+            let fate = match &volume.exemption {
+                Some(reason) => {
+                    format!("stay valid, as {reason}; `drystone {command}` removes them")
                 }
                 None if self.revoke_access => "are removed".to_owned(),
                 None => format!("stay valid; `drystone {command}` removes them"),
@@ -180,7 +191,7 @@ impl Remove {
         let keys = read_keys(cluster)?;
         let mut result = Ok(());
         for volume in owned_volumes(cluster, &keys, &record)? {
-            if volume.shared_with.is_none() {
+            if volume.exemption.is_none() {
                 // One volume without a leader must not keep the others open.
                 result = result.and(volume.revoke(cluster, context));
             }
@@ -243,8 +254,9 @@ impl Operation for Remove {
         plan.extend(self.consequences(cluster, &volumes, limit).into_iter().map(warning));
 
         if self.revoke_access {
-            volumes.retain(|volume| volume.shared_with.is_some());
-        } else if volumes.iter().any(|volume| volume.shared_with.is_none()) {
+            plan.extend(["whatever is in the trash keeps its exports and access keys"]);
+            volumes.retain(|volume| volume.exemption.is_some());
+        } else if volumes.iter().any(|volume| volume.exemption.is_none()) {
             plan.extend(["--revoke-access removes exports and access keys together with the key"]);
         }
         let revoked = self.revoke_access.then_some(rights);

@@ -238,6 +238,11 @@ fn a_removal_names_the_access_that_outlives_the_key_or_revokes_it() {
     let access_keys = |name: &str| rig.json(&format!("s3 key ls --store {name}"));
     failure(rig.command("key rm boss --revoke-access"));
 
+    root(&rig, "key create app --image fs/bob --image s3/bob; key rm app --revoke-access");
+    root(&rig, "fs create common --export 127.0.0.7; key create reader --read-only --image fs/common");
+    root(&rig, "key rm reader --revoke-access");
+    assert!(is_exported("bob") && is_exported("common"));
+
     root(&rig, "s3 stop anna");
     assert!(!rig.command("key rm anna --revoke-access").output().unwrap().status.success());
     assert_eq!(listed(&rig, "key ls", "anna")["suspended"], true);
