@@ -33,10 +33,6 @@ pub(crate) struct WriteResult {
 }
 
 impl<H: Host> Server<H> {
-    pub(crate) fn write_verifier(&self, image: ImageId) -> u64 {
-        self.buffers.borrow().verifier(image)
-    }
-
     pub(crate) async fn write_back(&self, mut chunk: Chunk) {
         let answer = match chunk.take_data() {
             Ok(data) => {
@@ -58,6 +54,18 @@ impl<H: Host> Server<H> {
 }
 
 impl<H: Host> FsAccess<'_, H> {
+    /// An export without unstable writes loses nothing, so its verifier is the same on all services and in all releases. No unstable
+    /// write is acknowledged with that one, so clients also write again when an export stops allowing them.
+    pub(crate) fn write_verifier(&self, image: ImageId) -> u64 {
+        const STABLE_VERIFIER: u64 = 0;
+
+        if self.allows_unstable_writes {
+            self.caller.server.buffers.borrow().verifier(image)
+        } else {
+            STABLE_VERIFIER
+        }
+    }
+
     /// Writes without a copy, so `bytes` must be part of the request's record. The caller reads the verifier before it awaits anything.
     pub(crate) async fn write(
         &self,

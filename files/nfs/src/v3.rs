@@ -310,14 +310,14 @@ impl<H: Host> Caller<'_, H> {
                     UNSTABLE => out.empty_wcc_data(),
                     _ => out.wcc_data(before, &attr),
                 };
-                out.words(&[count, committed]).u64(self.server.write_verifier(file.image));
+                out.words(&[count, committed]).u64(fs.write_verifier(file.image));
             }
             COMMIT => {
                 match fs.commit(file).await? {
                     Some(attr) => out.wcc_data(None, &attr),
                     None => out.empty_wcc_data(),
                 };
-                out.u64(self.server.write_verifier(file.image));
+                out.u64(fs.write_verifier(file.image));
             }
             ACCESS => {
                 let requested = args.u32()?;

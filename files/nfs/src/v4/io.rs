@@ -87,7 +87,7 @@ impl<'a, H: Host> Compound<'a, H> {
             [written.count, written.committed]
         };
 
-        out.words(&count_and_committed).u64(self.caller.server.write_verifier(target.file.image));
+        out.words(&count_and_committed).u64(target.fs.write_verifier(target.file.image));
         Ok(())
     }
 
@@ -105,7 +105,7 @@ impl<'a, H: Host> Compound<'a, H> {
         if let Some(current) = &mut self.current {
             current.attr = None;
         }
-        out.u64(self.caller.server.write_verifier(file.image));
+        out.u64(fs.write_verifier(file.image));
         Ok(())
     }
 }
