@@ -423,7 +423,8 @@ impl Repair<'_> {
             "set the top directory's owner and mode, which are lost too".to_owned()
         };
         self.note(format!(
-            "recent changes are lost, and may have taken rights away, so only root can enter: repeat such changes, then {reopen}"
+            "recent changes are lost, and may have taken rights away, so only root can enter the top directory. Directories that are \
+             mounted or exported on their own stay open. Repeat such changes, then {reopen}"
         ));
         Ok(())
     }

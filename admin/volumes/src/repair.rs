@@ -375,7 +375,13 @@ impl VolumeRepair {
             plan.warn(BACKUP_CHANGES);
         }
         if damage.has_lost_commits {
-            plan.warn("recent changes are lost, and may have taken rights away: all users are shut out until you let them in again");
+            let closed = match placement::files::Kind::of(&self.image.name) {
+                Some(placement::files::Kind::Store) => "all users are shut out until you let them in again",
+                _ => {
+                    "the top directory is closed to all but root. Directories that are mounted or exported on their own stay open"
+                }
+            };
+            plan.warn(format!("recent changes are lost, and may have taken rights away: {closed}"));
         }
         Ok(Planned::Confirm(self, plan))
     }
