@@ -38,7 +38,9 @@ pub fn usage_of(cluster: &mut Cluster, key: Option<&str>, pool: Option<&str>) ->
         return Ok(report);
     }
 
-    for (kind, name, rows) in [("tenant's key", key, &mut report.keys), ("pool", pool, &mut report.pools)] {
+    let pool_kind = if cluster.is_restricted()? { "wholly owned pool" } else { "pool" };
+    for (kind, name, rows) in [("tenant's key", key, &mut report.keys), (pool_kind, pool, &mut report.pools)]
+    {
         rows.retain(|row| Some(row.name.as_str()) == name);
         if let Some(name) = name.filter(|_| rows.is_empty()) {
             return Err(Error::not_found(kind, name));
@@ -49,21 +51,26 @@ pub fn usage_of(cluster: &mut Cluster, key: Option<&str>, pool: Option<&str>) ->
 
 /// Whether an image's pool, or a key that owns it, has reached its quota of bytes, as far as the caller can see.
 pub fn is_at_quota(cluster: &mut Cluster, image: &Image) -> Result<bool, Error> {
-    let UsageReport { keys, pools, .. } = cluster.value(ASK_USAGE)?.unwrap_or_default();
-    let is_reached = |row: &&AccountUsage| row.reached.contains(&Resource::Bytes);
     let Some(pool) = cluster.value::<Pool>(&key::pool(image.pool))? else { return Ok(false) };
+    Ok(bytes_left(cluster, &pool, &image.name)? == Some(0))
+}
 
-    for row in keys.iter().filter(is_reached) {
+/// What the tightest quota that the caller can see leaves to an image of this name in this pool.
+pub(crate) fn bytes_left(cluster: &mut Cluster, pool: &Pool, image: &str) -> Result<Option<u64>, Error> {
+    let UsageReport { keys, pools, .. } = cluster.value(ASK_USAGE)?.unwrap_or_default();
+    let mut accounts = Vec::from_iter(pools.iter().filter(|row| row.name == pool.name));
+
+    for row in keys.iter().filter(|row| row.quota.bytes.is_some()) {
         // A tenant cannot read its key's record.
         let rights = match cluster.value::<KeyRecord>(&key_of(&row.name))? {
             Some(record) => record.rights,
             None => cluster.rights()?,
         };
-        if owns(&rights, &pool.name, &image.name) {
-            return Ok(true);
+        if owns(&rights, &pool.name, image) {
+            accounts.push(row);
         }
     }
-    Ok(pools.iter().filter(is_reached).any(|row| row.name == pool.name))
+    Ok(accounts.into_iter().filter_map(AccountUsage::bytes_left).min())
 }
 
 /// `10GiB` or `25`.

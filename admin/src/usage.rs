@@ -109,7 +109,9 @@ impl SpaceUsage {
             ImageLifecycle::Trashed => {
                 Some(format!("in the trash, was {}", self.was.as_deref().unwrap_or("?")))
             }
-            ImageLifecycle::Removed if self.kept_by.is_empty() => Some("removed, being erased".into()),
+            ImageLifecycle::Removed if self.kept_by.is_empty() => {
+                Some("removed, being erased unless another key's clone needs it".into())
+            }
             ImageLifecycle::Removed => Some(format!("removed, kept by {}", some_of(&self.kept_by))),
         }
     }

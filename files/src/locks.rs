@@ -9,6 +9,8 @@ use volume::{Result, Row, params, require};
 
 /// The most locks of one client.
 const LOCKS_MAX: u64 = 10_000;
+/// The most locks of all clients in a full pool. Readers such as SQLite need a few, but their rows take the space that deletions need.
+const FULL_POOL_LOCKS_MAX: u64 = 256;
 /// The most locks in one answer.
 const LISTED_MAX: u64 = 100;
 /// Offsets are stored with this bit flipped, so that they sort as signed numbers.
@@ -177,7 +179,11 @@ impl State {
         require(count <= LOCKS_MAX, Error::TooMany)?;
         // A release is never refused, even if it splits a lock.
         let needs_space = lock.kind != LockKind::None && count > lease.locks;
-        require(!needs_space || !self.limits.is_pool_full, Error::NoSpace)?;
+        if needs_space && self.limits.is_pool_full {
+            let sql = "SELECT count(*) FROM (SELECT 1 FROM locks LIMIT ?)";
+            let held = self.db.query_u64(sql, [FULL_POOL_LOCKS_MAX])?.unwrap_or(0);
+            require(held + (count - lease.locks) <= FULL_POOL_LOCKS_MAX, Error::NoSpace)?;
+        }
 
         for old in &touched {
             self.db.execute("DELETE FROM locks WHERE id = ?", [old.number])?;

@@ -151,6 +151,13 @@ pub struct AccountUsage {
     pub limits: Limits,
 }
 
+impl AccountUsage {
+    /// What its quota of bytes leaves, if it has one.
+    pub fn bytes_left(&self) -> Option<u64> {
+        Some(self.quota.bytes?.saturating_sub(self.used.bytes))
+    }
+}
+
 /// The usage of the keys and pools that the caller may see.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct UsageReport {

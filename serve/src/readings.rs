@@ -1,13 +1,17 @@
-//! What a service polls from the metadata, since no watch reports it: the pools' space, and the cluster's date.
+//! What a service polls from the metadata, since no watch reports it: the pools' space, what quotas leave, and the cluster's date.
 
 use client::AdminTicket;
 use meta::clock::{CLOCK, CLOCK_INTERVAL_MS, ClockReading, ClusterTime};
 use meta::txn::{Keys, forecast::NodeReports};
+use meta::usage::{AccountUsage, UsageReport};
+use meta::view::View;
+use placement::quotas::{ASK_USAGE, owns};
 use reactor::Mono;
 use s3::RunningTime;
 use std::collections::{BTreeMap, BTreeSet};
 use volume::Now;
 use volume_client::EventLoop;
+use wire::ImageId;
 use wire::control::{MetaReply, MetaRequest};
 
 /// One reading of the cluster's clock.
@@ -30,6 +34,18 @@ fn running_ms(stored: ClusterTime, date_ms: u64) -> u64 {
     stored.running_ms.saturating_add(date_ms).saturating_sub(stored.date_ms)
 }
 
+/// The bytes that the tightest quota of its pool and its owners leaves to a volume.
+fn quota_left(report: &UsageReport, view: &View, volume: ImageId) -> Option<u64> {
+    let image = view.image_records().get(&volume)?;
+    let pool = &view.pools().get(&image.pool)?.name;
+    let is_owner =
+        |key: &str| view.access.rights_of(key).is_some_and(|rights| owns(rights, pool, &image.name));
+
+    let keys = report.keys.iter().filter(|row| row.quota.bytes.is_some() && is_owner(&row.name));
+    let pools = report.pools.iter().filter(|row| row.name == *pool);
+    keys.chain(pools).filter_map(AccountUsage::bytes_left).min()
+}
+
 /// The requests of one poll, and their replies so far.
 struct PollRound {
     started_at: Mono,
@@ -41,12 +57,22 @@ struct PollRound {
 pub(crate) struct ClusterReadings {
     pub reports: NodeReports,
     pub date: Option<ClusterDate>,
+    /// The bytes that quotas of keys and pools leave to the volumes that this service leads.
+    pub quota_left: BTreeMap<ImageId, u64>,
     round: Option<PollRound>,
+    /// This request is not part of the round, so that the date never waits for it.
+    usage_request: Option<AdminTicket>,
 }
 
 impl ClusterReadings {
     pub(crate) fn new() -> Self {
-        Self { reports: NodeReports(BTreeMap::new()), date: None, round: None }
+        Self {
+            reports: NodeReports(BTreeMap::new()),
+            date: None,
+            quota_left: BTreeMap::new(),
+            round: None,
+            usage_request: None,
+        }
     }
 
     /// Starts a round, unless the last one began less than `interval_ms` ago.
@@ -61,6 +87,26 @@ impl ClusterReadings {
             pending.insert(event_loop.with(|client, env| client.meta(env, request)));
         }
         self.round = Some(PollRound { started_at: now, pending, keys: Keys::default() });
+
+        let request = MetaRequest::Range { prefix: ASK_USAGE.to_owned(), limit: 1 };
+        self.usage_request = Some(event_loop.with(|client, env| client.meta(env, request)));
+    }
+
+    pub(crate) fn is_usage_request(&self, ticket: AdminTicket) -> bool {
+        self.usage_request == Some(ticket)
+    }
+
+    /// Takes the usage of keys and pools. A node of an older release reports none.
+    pub(crate) fn on_usage(&mut self, reply: MetaReply, view: &View, led: impl Iterator<Item = ImageId>) {
+        let mut keys = Keys::default();
+        if keys.add(reply).is_err() {
+            return;
+        }
+        let Ok(report) = keys.get::<UsageReport>(ASK_USAGE) else { return };
+
+        let report = report.unwrap_or_default();
+        self.quota_left =
+            led.filter_map(|volume| Some((volume, quota_left(&report, view, volume)?))).collect();
     }
 
     /// Takes a reply of the metadata. Those to other requests are ignored.

@@ -272,6 +272,10 @@ impl Supervisor {
     ) -> Result<(), Error> {
         let is_renewal = self.renewals.remove(&ticket);
         match result {
+            Ok(reply) if self.readings.is_usage_request(ticket) => {
+                self.readings.on_usage(reply, &self.view, self.leaders.keys().copied());
+                Ok(())
+            }
             Ok(reply) => {
                 election.on_reply(self.event_loop.mono(), Ticket(ticket.0), &reply);
                 self.readings.on_reply(&mut self.event_loop, ticket, reply);
@@ -432,10 +436,11 @@ impl Supervisor {
     }
 
     fn limits(&self, image: &Image, options: &FsOptions) -> Limits {
+        let quota_left = self.readings.quota_left.get(&image.id).copied();
         Limits {
             bytes: options.quota_bytes,
             files: options.quota_files,
-            pool_free_bytes: self.pool_free_bytes(image.pool),
+            pool_free_bytes: self.pool_free_bytes(image.pool).into_iter().chain(quota_left).min(),
             is_pool_full: image.pools().iter().any(|pool| self.is_pool_full(pool))
                 || self.view.files.is_over_quota(image.id),
         }

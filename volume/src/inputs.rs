@@ -49,7 +49,7 @@ pub struct Limits {
     pub bytes: Option<u64>,
     /// The quota on files or objects.
     pub files: Option<u64>,
-    /// What the pool can still take, if that is known.
+    /// What the pool can still take within the quotas of keys and pools, if that is known.
     pub pool_free_bytes: Option<u64>,
     /// In a full pool only the database may still be written, so that files can be removed.
     pub is_pool_full: bool,

@@ -9,6 +9,8 @@ use placement::files::Kind;
 use std::io::ErrorKind;
 use wire::Status;
 
+const NO_SPACE_HINT: &str = "`drystone usage` shows whether a quota is reached; an administrator sees what takes the space with `drystone explain full`";
+
 const IMPORTING: &str =
     "`drystone image ls` shows whether the import is still running, and what to do if not";
 
@@ -49,7 +51,7 @@ fn fixed_hint(error: &Error) -> Option<&'static str> {
         }
         Error::Address { .. } => "write HOST:PORT, like 10.0.0.1:7700 or node1:7700",
         Error::Admin { source, .. } => request_hint(source)?,
-        Error::NoRoom { .. } => "see `drystone usage` and `drystone explain full`",
+        Error::NoRoom { .. } => NO_SPACE_HINT,
         Error::Full { .. } => "see `drystone explain full`; the cluster continues when there is room",
         Error::ImageIo { cause: Some(cause), .. } | Error::Scan(cause) => image_hint(*cause)?,
         Error::TimedOut { .. } => {
@@ -186,9 +188,7 @@ fn listing_of(kind: &str) -> Option<&'static str> {
 
 fn image_hint(cause: IoError) -> Option<&'static str> {
     Some(match cause {
-        IoError::NoSpace => {
-            "`drystone usage` shows whether a quota is reached, and `drystone explain full` what takes the space"
-        }
+        IoError::NoSpace => NO_SPACE_HINT,
         IoError::Corrupt | IoError::Device => {
             "no copy of this block could be read: `drystone status` names what is damaged, and the way out. \
              `drystone image export … --skip-lost` saves the rest"

@@ -91,7 +91,13 @@ impl Explainer<'_> {
         self.report_fullest_slices(&slices);
         self.report_class_fullness();
         // Nodes of older releases cannot answer, and have no quotas.
-        for sentence in quotas::usage(cluster).iter().flat_map(quotas::reached_quotas) {
+        let reached = Vec::from_iter(quotas::usage(cluster).iter().flat_map(quotas::reached_quotas));
+        if !reached.is_empty() {
+            self.advise(
+                "remove something, or raise the quota with `drystone key edit` or `drystone pool set`",
+            );
+        }
+        for sentence in reached {
             self.report(sentence);
         }
         self.findings.extend(layout::placement_notes(self.state));

@@ -385,6 +385,9 @@ impl Operation for Remove {
             plan.effects
                 .push(format!("its {} with it", counted(snapshots.len(), "snapshot goes", "snapshots go")));
             plan.effects.extend(hidden.iter().map(SnapshotDetails::retention_note));
+            if cluster.is_restricted()? {
+                plan.extend(["a snapshot that another key has cloned stays for that clone, and still counts for your quota"]);
+            }
         }
         Ok(Planned::Confirm(ImageRemoval { image, hidden }, plan))
     }

@@ -168,7 +168,14 @@ impl Operation for MoveImage {
         }
 
         let images = MoveImages { source, staging, pool };
-        let plan = self.describe(cluster, &images)?;
+        let mut plan = self.describe(cluster, &images)?;
+        if let Some(needed) = plan.cost.and_then(|cost| cost.copy_bytes)
+            && let Some(left) = crate::quotas::bytes_left(cluster, &images.pool, &images.source.name)?
+            && left < needed
+        {
+            let left = crate::units::ByteSize(left);
+            plan.warn(format!("a quota leaves only {left}, and the image counts twice until it has moved"));
+        }
         if !context.is_dry_run()
             && let Some(why) = plan.cost.and_then(cost::shortfall)
         {

@@ -59,7 +59,10 @@ impl Store {
         match why {
             Refusal::Denied | Refusal::ReadOnly => AdminError::Denied(what).into(),
             Refusal::Unavailable => leader_timeout(what, CALL_LIMIT),
-            Refusal::NoSpace | Refusal::QuotaExceeded => Error::NoRoom { what, why: why.to_string() },
+            Refusal::NoSpace => {
+                Error::NoRoom { what, why: format!("{why}, or a key or the pool is at its quota") }
+            }
+            Refusal::QuotaExceeded => Error::NoRoom { what, why: why.to_string() },
             Refusal::Changed => Error::Changed { what: "the bucket".to_owned() },
             Refusal::Io | Refusal::Unsupported | Refusal::Freed | Refusal::ReservationLost => {
                 Error::Volume { what, why: why.to_string() }

@@ -139,7 +139,7 @@ pub enum Command {
     /// Create stores for S3's clients; their keys, buckets, rights and snapshots
     #[command(subcommand)]
     #[command(
-        after_help = "Objects are put, listed and removed with any S3 client. `drystone s3 bucket` is for buckets."
+        after_help = "Objects are put, listed and removed with `drystone s3 object` or any S3 client. `drystone s3 bucket` is for buckets."
     )]
     S3(Deferred<s3::S3Command>),
     /// Lead file systems and stores, and serve them by NFS and S3; answer the HTTP API

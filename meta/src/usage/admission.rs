@@ -131,7 +131,10 @@ impl Accounts {
         match self.exceeded_share(view, &Account::Key(key.to_owned()), purpose, demand.total, pending) {
             Some((what, quota)) => {
                 let remedy = quota.map(|quota| {
-                    format!("; an administrator grants more with `drystone key edit {key} {}`", quota.flag())
+                    format!(
+                        "; an administrator grants more with {} of `drystone key edit {key}`",
+                        quota.flag()
+                    )
                 });
                 Err(AdminError::OverQuota(format!(
                     "key {key} has used up its share of {what}{}",

@@ -69,6 +69,14 @@ impl AccessMap {
             .any(|Principal { caller, .. }| matches!(caller, Caller::Key(_)) && caller.is_restricted())
     }
 
+    /// The rights of the key with this name.
+    pub fn rights_of(&self, name: &str) -> Option<&wire::access::Rights> {
+        match &self.principals.get(&access::key_of(name))?.caller {
+            Caller::Key(key) => Some(&key.rights),
+            _ => None,
+        }
+    }
+
     /// All secrets of keys and tokens.
     pub fn secrets(&self) -> impl Iterator<Item = (SecretId, (Verifier, Caller))> {
         self.principals.values().flat_map(|Principal { verifiers, caller }| {

@@ -326,6 +326,8 @@ impl Operation for Get {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         if self.file().is_some_and(Path::exists) {
+            let what = format!("write to {}", self.target.display());
+            require(self.target.is_file(), &what, "name a new file, or - for standard output")?;
             return Err(at("create", &self.target)(io::ErrorKind::AlreadyExists.into()));
         }
 

@@ -2,7 +2,9 @@
 
 use super::tenants::Tenants;
 use drystone::{IoError, OpenMode, blocking};
+use files_protocol::{ClientId, Credentials, Files, Lock, LockKind, Op};
 use meta::usage::{Resource, UsageReport};
+use std::time::Duration;
 use testbed_system::files::user::User;
 use testbed_system::hosts::assert_says;
 use testbed_system::s3::rig as s3;
@@ -63,6 +65,7 @@ fn a_key_at_its_quota_reads_overwrites_and_deletes_also_after_a_node_has_died() 
     assert!(tenants.command("anna", "image export anna-old -").output().unwrap().stdout.starts_with(&data));
     tenants.refuses("anna", "image create anna-2 --size 1M", "key anna has reached its quota of space");
     assert_says(&tenants.ok("root", "explain full"), "key anna has reached its quota");
+    assert_says(&tenants.ok("root", "explain full"), "raise the quota");
 
     let used = tenants.usage("anna").used.bytes;
     tenants.cluster.fleet.kill(0).unwrap();
@@ -90,6 +93,7 @@ fn a_pools_quota_holds_for_everybody_and_outlives_a_restart() {
     assert_says(&tenants.ok("root", "pool set p --quota 3.5M"), "with 4MiB in use: nothing is deleted");
     vm.wait_for(false);
     assert!(Prober::new(&tenants, "root", "other").has_room());
+    assert_says(&tenants.ok("root", "image move other --pool p --dry-run"), "a quota leaves only 0B");
 
     tenants.cluster.fleet.kill(0).unwrap();
     tenants.cluster.start_node(0);
@@ -158,6 +162,23 @@ fn files_and_objects_are_read_and_deleted_at_the_quota() {
     assert_eq!(put("more", b"x").err(), Some(s3_protocol::Error::NoSpace));
     bob.put("more", b"x").unwrap();
     assert!(anna.get("large").unwrap() == piece);
+
+    for volume in ["fs/anna", "s3/anna"] {
+        let backup = tenants.file(&volume.replace('/', "-"));
+        let printed = tenants.ok("anna", &format!("image export {volume} {} --stream", backup.display()));
+        assert!(!printed.contains("without a snapshot"), "{printed}");
+    }
+
+    let locker = Credentials { client: Some(ClientId(1)), ..Credentials::default() };
+    let call =
+        |at, op| anna.gateway.block_on(Duration::from_secs(60), anna.gateway.call(&locker, at, op)).unwrap();
+    call(anna.root, Op::Join { verifier: 1, label: String::new() }).unwrap();
+    let granted = (0..300).take_while(|index| {
+        let lock = Lock { owner: vec![1], pid: 1, kind: LockKind::Read, first: 2 * index, last: 2 * index };
+        call(file, Op::Lock { lock, reclaim: false }).is_ok()
+    });
+    assert_eq!(granted.count(), 256);
+
     anna.remove("large").unwrap();
     wait_for(true);
 
@@ -166,6 +187,14 @@ fn files_and_objects_are_read_and_deleted_at_the_quota() {
     assert!(client.block_on(async |store| s3::get(&store, "one", "large").await).unwrap() == data);
     client.block_on(async |store| s3::delete(&store, bucket, "large").await).unwrap();
     wait_for(true);
+
+    // Deleted data is freed before the quota is reached.
+    tenants.ok("root", "key edit anna --quota 30M");
+    wait_until("room", || tenants.usage("anna").used.bytes < 12 * MIB);
+    put("large", &data).unwrap();
+    wait_until("the count", || tenants.usage("anna").used.bytes > 16 * MIB);
+    client.block_on(async |store| s3::delete(&store, bucket, "large").await).unwrap();
+    wait_until("the space", || tenants.usage("anna").used.bytes < 12 * MIB);
 }
 
 #[test]

@@ -43,7 +43,7 @@ fn one_key_cannot_use_up_the_metadata() {
         exhaust(&tenants, "anna", "share of the cluster's metadata", |n| labelled(format!("anna-{n}"), 4))
             > 200
     );
-    exhaust(&tenants, "anna", "key edit anna --max-metadata", |n| labelled(format!("anna-small{n}"), 0));
+    exhaust(&tenants, "anna", "grants more with --max-metadata", |n| labelled(format!("anna-small{n}"), 0));
     tenants.ok("bob", "image create bob-vm --size 1M; snap create bob-vm@a; snap create bob-vm@b");
 
     tenants.open("anna", "anna-0", OpenMode::Exclusive).write_at(0, &pattern(1, 4096)).unwrap();
