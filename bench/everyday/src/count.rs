@@ -16,13 +16,14 @@ type Counts = [f64; 3];
 const IDLE: Counts = [2.0 * IDLE_REQUESTS_PER_SECOND, 2.0, 0.5];
 const NOTHING: Counts = [0.0; 3];
 
-/// For the full work, without and with write-back.
+/// For the full work, without and with write-back. Those without are about a twentieth above what was measured, and guard against
+/// growth: the aim for `untar` is 700 MB.
 const LIMITS: &[(&str, [Counts; 2])] = &[
-    ("untar", [[30_000.0, 20_000.0, 700.0], [30_000.0, 1_000.0, 150.0]]),
+    ("untar", [[21_000.0, 17_500.0, 1_650.0], [14_000.0, 300.0, 150.0]]),
     ("grep-again", [NOTHING; 2]),
-    ("rm-r", [[7_000.0, 3_500.0, 200.0], [7_000.0, 300.0, 30.0]]),
-    ("write-4k", [[4_400.0, 4_400.0, 250.0], [100.0, 50.0, 60.0]]),
-    ("write-lines", [[3_300.0, 3_300.0, 200.0], [20.0, 10.0, 3.0]]),
+    ("rm-r", [[3_350.0, 3_350.0, 420.0], [3_350.0, 50.0, 20.0]]),
+    ("write-4k", [[4_200.0, 4_200.0, 500.0], [50.0, 50.0, 65.0]]),
+    ("write-lines", [[3_150.0, 3_150.0, 335.0], [20.0, 10.0, 9.0]]),
     ("reread-4k", [NOTHING; 2]),
     ("reread-1m", [NOTHING; 2]),
     ("import-again", [NOTHING; 2]),

@@ -1,6 +1,6 @@
 //! The data that a write-back mount has answered and not sent, and the errors that it has yet to report.
 
-use files_protocol::{Error, Handle, IO_BYTES_MAX, LEADER_WRITE_BYTES_MAX};
+use files_protocol::{Attr, AttrChanges, Error, Handle, IO_BYTES_MAX, LEADER_WRITE_BYTES_MAX};
 use fuser::FileHandle;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -41,8 +41,19 @@ impl Run {
     }
 }
 
+/// Changes of attributes that follow a file's runs.
+#[derive(Clone, Copy)]
+pub struct BufferedAttr {
+    pub changes: AttrChanges,
+    /// The attributes after the runs and the changes. Only the leader knows the exact `ctime` and space.
+    pub expected: Attr,
+    pub is_in_flight: bool,
+}
+
 #[derive(Default)]
 pub struct FileBuffer {
+    /// No run is added behind these.
+    pub attr: Cell<Option<BufferedAttr>>,
     runs: RefCell<VecDeque<Run>>,
     /// What the runs count, including those in flight.
     bytes: Cell<usize>,
@@ -53,6 +64,13 @@ pub struct FileBuffer {
 impl FileBuffer {
     pub fn run_count(&self) -> usize {
         self.runs.borrow().len()
+    }
+
+    /// The size that a file has after the runs, unless some are in flight.
+    pub fn size_after(&self, size: u64) -> Option<u64> {
+        let _idle = self.flushing.try_lock().ok()?;
+        let grow = |size: u64, run: &Run| size.max(run.end().unwrap_or(size + run.bytes.len() as u64));
+        Some(self.runs.borrow().iter().fold(size, grow))
     }
 
     /// Takes up to `limit` of the oldest runs, as far as they can be in flight together.
@@ -74,7 +92,7 @@ impl FileBuffer {
 
 #[derive(Default)]
 pub struct WriteBuffers {
-    /// The files that have runs, also in flight.
+    /// The files that have runs or attributes, also in flight.
     files: BTreeMap<Handle, Rc<FileBuffer>>,
     bytes: usize,
     /// The errors that no `fsync` has reported. As in Linux, they also reach a program that opens the file later.
@@ -93,6 +111,10 @@ impl WriteBuffers {
     }
 
     pub fn has_room(&self, file: Handle, offset: Option<u64>, len: usize) -> bool {
+        if self.files.get(&file).is_some_and(|buffer| buffer.attr.get().is_some()) {
+            return false;
+        }
+
         let file_bytes = self.files.get(&file).map_or(0, |buffer| buffer.bytes.get());
         len <= Run::len_max(offset)
             && file_bytes + len <= FILE_BYTES_MAX
@@ -126,14 +148,14 @@ impl WriteBuffers {
         has_completed
     }
 
-    /// Frees runs that have been sent or given up.
+    /// Frees runs that have been sent or given up, and the buffer if nothing is left.
     pub fn retire(&mut self, file: Handle, runs: &[Run]) {
         let Some(buffer) = self.files.get(&file) else { return };
         let freed: usize = runs.iter().map(|run| run.bytes.len() + RUN_OVERHEAD_BYTES).sum();
         self.bytes -= freed;
 
         buffer.bytes.update(|bytes| bytes - freed);
-        if buffer.bytes.get() == 0 {
+        if buffer.bytes.get() == 0 && buffer.attr.get().is_none() {
             self.files.remove(&file);
         }
     }

@@ -10,6 +10,7 @@
 //! also keeps data in `buffers`.
 
 mod background;
+mod buffered_attrs;
 mod buffers;
 mod client;
 mod coherence;

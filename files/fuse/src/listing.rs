@@ -2,9 +2,8 @@
 
 use crate::convert::errno;
 use crate::request::{FuseResult, RequestContext, TimedAttr};
-use files_protocol::{Attr, Body, ENTRIES_MAX, Entry, Op};
+use files_protocol::{Body, ENTRIES_MAX, Entry, Op};
 use fuser::Errno;
-use std::time::Duration;
 
 const DOT_COOKIE: u64 = 1;
 const DOT_DOT_COOKIE: u64 = 2;
@@ -44,14 +43,6 @@ impl RequestContext {
             DirEntry { cookie, name, file }
         };
         Ok(entries.into_iter().map(register).collect())
-    }
-
-    fn without_timeouts(&self, attr: &Attr) -> TimedAttr {
-        TimedAttr {
-            attr: self.client.nodes.stat(attr),
-            attr_timeout: Duration::ZERO,
-            name_timeout: Duration::ZERO,
-        }
     }
 
     /// The entries after a cookie that fit into a buffer, preceded by `.` and `..` where they are due.

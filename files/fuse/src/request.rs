@@ -100,6 +100,10 @@ impl RequestContext {
     }
 
     pub async fn call_for_attr(&self, op: Op) -> FuseResult<TimedAttr> {
+        if let Some(attr) = self.client.answer_from_buffer(self.handle, &op) {
+            return Ok(self.without_timeouts(&attr));
+        }
+
         let is_stat = op == Op::GetAttr;
         let truncates = matches!(&op, Op::SetAttr { changes, .. } if changes.size.is_some());
         let attr = self.call(op).await.map_err(errno)?.attr;
@@ -119,6 +123,14 @@ impl RequestContext {
         // A notification does not make the kernel discard the reply to a `SETATTR`.
         let attr_timeout = if is_stat { self.client.attr_timeout(&attr) } else { Duration::ZERO };
         Ok(TimedAttr { attr: self.client.nodes.stat(&attr), attr_timeout, name_timeout: Duration::ZERO })
+    }
+
+    pub fn without_timeouts(&self, attr: &Attr) -> TimedAttr {
+        TimedAttr {
+            attr: self.client.nodes.stat(attr),
+            attr_timeout: Duration::ZERO,
+            name_timeout: Duration::ZERO,
+        }
     }
 
     async fn call_for_child(&self, op: Op) -> FuseResult<Attr> {

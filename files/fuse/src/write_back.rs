@@ -1,9 +1,9 @@
 //! Write-back: writes are buffered under an exclusive lease, and the leader answers changes before their commit.
 //!
-//! Every other request about a file *flushes* its buffer first, so nothing else has to know of buffered data. A *sync* makes durable
+//! Except in `buffered_attrs`, every other request about a file *flushes* its buffer first. A *sync* makes durable
 //! what the leader has answered. The kernel's own write-back cache is not used, since it ignores the sizes that other hosts set.
 
-use crate::buffers::{FileBuffer, Run};
+use crate::buffers::{BufferedAttr, FileBuffer, Run};
 use crate::client::{MountClient, kernel_credentials};
 use files_protocol::{Error, FILE_BYTES_MAX, Files, Handle, LeaseMode, Op, Reply};
 use fuser::FileHandle;
@@ -17,10 +17,12 @@ const UNSYNCED_BYTES_MAX: usize = 16 << 20;
 /// The most runs of one file in flight.
 const BATCH_RUNS_MAX: usize = 32;
 
-/// Whether a flush leaves the last run, which further writes may continue.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum FlushScope {
+pub enum FlushScope {
+    /// This leaves the last run, which further writes may continue.
     CompletedRuns,
+    /// This leaves the attributes, which further changes may join.
+    Runs,
     All,
 }
 
@@ -51,10 +53,14 @@ impl MountClient {
         }
 
         if buffers.add(file, fh, offset, bytes) {
-            let client = self.clone();
-            self.gateway.spawn(async move { client.send_runs(file, FlushScope::CompletedRuns).await });
+            self.start_flush(file, FlushScope::CompletedRuns);
         }
         true
+    }
+
+    pub fn start_flush(self: &Rc<Self>, file: Handle, scope: FlushScope) {
+        let client = self.clone();
+        self.gateway.spawn(async move { client.send_buffered(file, scope).await });
     }
 
     pub fn has_buffered(&self, file: Handle) -> bool {
@@ -64,7 +70,7 @@ impl MountClient {
     /// Waits until the leader has all that is buffered of a file now. A failure becomes a late error.
     pub async fn flush(self: &Rc<Self>, file: Handle) {
         if self.has_buffered(file) {
-            self.run_detached(async move |client| client.send_runs(file, FlushScope::All).await).await;
+            self.run_detached(async move |client| client.send_buffered(file, FlushScope::All).await).await;
         }
     }
 
@@ -73,7 +79,7 @@ impl MountClient {
         join_all(files.into_iter().map(|file| self.flush(file))).await;
     }
 
-    async fn send_runs(self: &Rc<Self>, file: Handle, scope: FlushScope) {
+    async fn send_buffered(self: &Rc<Self>, file: Handle, scope: FlushScope) {
         let Some(buffer) = self.buffers.borrow().get(file) else { return };
         let _flushing = buffer.flushing.lock().await;
 
@@ -89,6 +95,20 @@ impl MountClient {
                 left = 0;
             }
             self.buffers.borrow_mut().retire(file, &batch);
+        }
+
+        if scope == FlushScope::All
+            && buffer.run_count() == 0
+            && let Some(attr) = buffer.attr.get()
+        {
+            buffer.attr.set(Some(BufferedAttr { is_in_flight: true, ..attr }));
+            let op = Op::SetAttr { changes: attr.changes, ctime: None };
+            if let Err(error) = self.call_leader(&kernel_credentials(), file, None, &op).await {
+                self.report_late(file, error);
+            }
+
+            buffer.attr.set(None);
+            self.buffers.borrow_mut().retire(file, &[]);
         }
     }
 

@@ -146,6 +146,31 @@ fn an_unmount_and_sigterm_leave_everything_durable() {
 }
 
 #[test]
+fn times_and_modes_behind_buffered_writes_keep_their_order() {
+    let rig = Rig::small(1);
+    let [a, b] = Mounted::two_with(&rig.cluster, WRITE_BACK);
+    let shown =
+        |stat: fs::Metadata| (stat.len() as usize / DATA.len(), stat.mtime() == 7, stat.mode() & 0o777);
+
+    for way in ["close", "recall", "write", "rename"] {
+        let mut file = written(&a.at(way), 0);
+        file.set_modified(std::time::UNIX_EPOCH + Duration::from_secs(7)).unwrap();
+        rustix::fs::fchmod(&file, rustix::fs::Mode::RUSR).unwrap();
+        assert_eq!(shown(file.metadata().unwrap()), (1, true, 0o400), "{way}");
+
+        match way {
+            "close" => close(file).unwrap(),
+            "write" => file.write_all(DATA).unwrap(),
+            "rename" => fs::rename(a.at(way), a.at("renamed")).unwrap(),
+            _ => {}
+        }
+        let name = if way == "rename" { "renamed" } else { way };
+        let expected = if way == "write" { (2, false, 0o400) } else { (1, true, 0o400) };
+        assert_eq!([&b, &a].map(|host| shown(fs::metadata(host.at(name)).unwrap())), [expected; 2], "{way}");
+    }
+}
+
+#[test]
 fn the_death_of_a_leader_loses_no_unsynced_change() {
     const FILES: usize = 8;
     let mut rig = Rig::small(2);
