@@ -88,6 +88,8 @@ function setExport(name, old) {
       no_root_squash: box("No root squash", old?.no_root_squash, "Their root is root here, too."),
       any_port: box("Any port", old?.any_port, "Admits any user's own NFS client."),
       look_up_groups: box("Look up groups", old?.look_up_groups, "For users in more than 16 groups."),
+      unstable_writes: box("Unstable writes", old?.unstable_writes, "Writes are durable after fsync or close."),
+      no_delegations: box("No delegations", old?.no_delegations, "Clients ask at every open."),
     },
     request: (values, edited) =>
       operation("fs/export", {
@@ -98,6 +100,8 @@ function setExport(name, old) {
         no_root_squash: Boolean(values.no_root_squash),
         any_port: Boolean(values.any_port),
         look_up_groups: Boolean(values.look_up_groups),
+        unstable_writes: Boolean(values.unstable_writes),
+        no_delegations: Boolean(values.no_delegations),
       }),
   });
 }
@@ -204,6 +208,8 @@ function exportTable(fs, isOwn) {
     each.no_root_squash && tag("no root squash"),
     each.any_port && tag("any port"),
     each.look_up_groups && tag("looks up groups"),
+    each.unstable_writes && tag("unstable writes"),
+    each.no_delegations && tag("no delegations"),
   ];
   /** @param {Export} each */
   const buttons = (each) => [
