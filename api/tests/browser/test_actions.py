@@ -79,7 +79,8 @@ def test_destroying_asks_for_the_name(page, cluster):
         cluster.call(line)
     visit(page, "image", name="gone")
     act(page, "Remove gone@old", "snap rm gone@old", destroys="gone@old")
-    assert cluster.call("snap ls gone") == []
+    # It is listed as being removed until the nodes have merged its layer.
+    until(lambda: cluster.call("snap ls gone") == [])
     act(page, "Resize", "image resize gone", destroys="gone", size="4M", shrink="on")
     assert cluster.call("image info gone")["disk_bytes"] == 4 * MIB
     act(page, "Move to trash", "trash move gone", destroys="gone", expires="7d")
