@@ -31,6 +31,11 @@ pub trait Context {
         Err(std::io::ErrorKind::Unsupported.into())
     }
 
+    /// The file with the master keys of S3, if the request names none.
+    fn master_key_file(&self) -> Option<&std::path::Path> {
+        None
+    }
+
     /// From now on the work ends in order when it is cancelled. Before this call it may be cut off at any point.
     fn stop(&self) -> Result<Stop, Error> {
         Ok(Stop::never())

@@ -36,7 +36,8 @@ pub(crate) fn verify_and_run(
     change: Work<Completion>,
 ) -> Work<Completion> {
     Box::new(move |cluster, context| {
-        let dry_run_context = TaskContext::dry_run(Default::default());
+        let dry_run_context = TaskContext::dry_run(Default::default())
+            .with_master_key_file(context.master_key_file().map(Into::into));
         let (_, resolved) =
             cluster.tracking_names(ResolvedNames::default(), |cluster| dry_run(cluster, &dry_run_context))?;
         if compute_seal(&resolved) != seal {

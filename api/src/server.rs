@@ -41,6 +41,8 @@ pub struct Settings {
     pub without_tls: bool,
     /// The names that clients may call the service by, besides `localhost` and its addresses.
     pub hosts: Vec<String>,
+    /// The file with the master keys for objects that are uploaded or downloaded.
+    pub s3_master_key: Option<PathBuf>,
 }
 
 impl Settings {
@@ -155,10 +157,11 @@ impl Server {
         let (shutdown, shutdown_signal) = watch::channel(());
         let contact = contact.clone();
         let hosts = settings.hosts.clone();
+        let master_key_file = settings.s3_master_key.clone();
         let thread_tls = tls.clone();
         let thread = support_os::process::spawn_thread("api", move || {
             let server = async {
-                let api = Api::new(Service::new(&contact, sampler), thread_tls, hosts);
+                let api = Api::new(Service::new(&contact, sampler, master_key_file), thread_tls, hosts);
                 serve(Rc::new(api), listeners, shutdown_signal).await
             };
             block_on(server).map_err(doing("answer the API"))

@@ -19,6 +19,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -102,6 +103,7 @@ pub(crate) struct Service {
     outage: OutageProbe,
     /// How the service itself reaches the cluster. No request runs with its key.
     own: Contact,
+    master_key_file: Option<PathBuf>,
     /// The addresses of nodes that were up recently. Those that the service was started with may be gone.
     live_nodes: RefCell<Option<String>>,
     active_keys: RefCell<BTreeMap<Digest, Rc<KeyState>>>,
@@ -154,13 +156,14 @@ fn run_operation<T>(contact: &Contact, context: &TaskContext, work: Work<T>) -> 
 }
 
 impl Service {
-    pub fn new(own: &Contact, sampler: Sampler) -> Self {
+    pub fn new(own: &Contact, sampler: Sampler, master_key_file: Option<PathBuf>) -> Self {
         Self {
             sessions: SharedSessions::new(),
             tasks: RefCell::default(),
             sampler,
             outage: OutageProbe::default(),
             own: own.clone(),
+            master_key_file,
             live_nodes: RefCell::default(),
             active_keys: RefCell::default(),
             accepted_keys: RefCell::default(),
@@ -366,7 +369,8 @@ impl Service {
         let control = Arc::new(TaskControl::default());
         let _cancel_on_drop = CancelOnDrop(control.clone());
 
-        let context = TaskContext::dry_run(control.clone());
+        let context =
+            TaskContext::dry_run(control.clone()).with_master_key_file(self.master_key_file.clone());
         let worker = spawn_worker(permits, move || run_operation(&contact, &context, work));
         let result = with_read_timeout(worker).await?;
         Ok(DryRunOutput { result, notes: control.notes() })
@@ -414,7 +418,8 @@ impl Service {
             cluster.set_caller(Some(peer));
             work(cluster, context)
         });
-        let context = TaskContext::change(task.control.clone(), pipe);
+        let context = TaskContext::change(task.control.clone(), pipe)
+            .with_master_key_file(self.master_key_file.clone());
         let worker = spawn_worker(permits, move || run_operation(&contact, &context, work));
         let service = self.clone();
         let running_task = task.clone();

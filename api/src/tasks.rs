@@ -14,6 +14,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -115,15 +116,21 @@ pub(crate) struct TaskContext {
     is_dry_run: bool,
     /// The pipe from the request's body, or to the response's.
     pipe: Option<File>,
+    master_key_file: Option<PathBuf>,
 }
 
 impl TaskContext {
+    /// Lets the work use the service's master keys.
+    pub fn with_master_key_file(self, master_key_file: Option<PathBuf>) -> Self {
+        Self { master_key_file, ..self }
+    }
+
     pub fn change(control: Arc<TaskControl>, pipe: Option<File>) -> Self {
-        Self { control, is_dry_run: false, pipe }
+        Self { control, is_dry_run: false, pipe, master_key_file: None }
     }
 
     pub fn dry_run(control: Arc<TaskControl>) -> Self {
-        Self { control, is_dry_run: true, pipe: None }
+        Self { control, is_dry_run: true, pipe: None, master_key_file: None }
     }
 
     fn start_progress(&self, verb: &'static str, unit: &'static str, total: Option<u64>) -> Bar {
@@ -134,6 +141,10 @@ impl TaskContext {
 }
 
 impl Context for TaskContext {
+    fn master_key_file(&self) -> Option<&Path> {
+        self.master_key_file.as_deref()
+    }
+
     fn agrees(&self, plan: &Plan) -> Result<bool, Error> {
         for warning in &plan.warnings {
             self.note(warning);

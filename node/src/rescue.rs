@@ -6,6 +6,7 @@
 mod data;
 mod devices;
 mod disks;
+mod keys;
 mod manifest;
 mod target;
 mod tree;

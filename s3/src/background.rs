@@ -1,9 +1,9 @@
 //! Work that nobody waits for, in steps of a bounded number of rows: parts that are pending deletion, removed buckets, and `lifecycle`.
 
-use crate::reserved::data_blocks;
+use crate::extents::DataRef;
 use crate::rows::{Columns, Cursor, Table};
 use crate::state::{STEP_ROWS, State};
-use s3_protocol::BucketId;
+use s3_protocol::{BucketId, UploadId};
 use volume::{Result, Steps};
 
 /// The parts of a deleted version stay listed this long, for a download that is about to ask for them.
@@ -20,6 +20,11 @@ impl State {
             return Ok(false);
         }
         Ok(self.step(Self::expire_uploads)? == Some(true) || self.continue_lifecycle_scan()?)
+    }
+
+    pub(crate) fn delete_parts_later(&self, upload: UploadId) -> Result {
+        self.db.execute("INSERT INTO doomed VALUES (NULL, ?, ?)", [upload.0, self.now_ms()])?;
+        Ok(())
     }
 
     fn free_pending_deletions(&mut self) -> Result<bool> {
@@ -50,14 +55,15 @@ impl State {
     fn free_parts(&mut self, id: u64, upload: u64, limit: u64) -> Result<u64> {
         let sql = "DELETE FROM parts WHERE upload = ?1 AND number IN (SELECT number FROM parts WHERE upload = ?1 LIMIT ?2)
             RETURNING address, size";
-        let ranges =
-            self.db.query_all(sql, [upload, limit], |row| Ok(data_blocks(row.get(0)?, row.get(1)?)))?;
-        let deleted_parts = ranges.len() as u64;
+        let parts = self
+            .db
+            .query_all(sql, [upload, limit], |row| Ok(DataRef { address: row.get(0)?, size: row.get(1)? }))?;
+        self.release(&parts)?;
+
+        let deleted_parts = parts.len() as u64;
         if deleted_parts < limit {
             self.db.execute("DELETE FROM doomed WHERE id = ?", [id])?;
         }
-
-        self.space.free(&self.db, ranges)?;
         Ok(deleted_parts)
     }
 

@@ -5,8 +5,8 @@ use crate::state::{Outcome, State};
 use crate::stored::encode;
 use reactor::invariant::{OrBug, holds};
 use s3_protocol::{
-    BUCKETS_MAX, Bucket, BucketId, BucketSetting, DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, Error, NAME_BYTES_MAX,
-    PAGE_MAX, Quota, RULES_MAX, Rule, Usage, Versioning, is_bucket_name,
+    ACL, BUCKETS_MAX, Bucket, BucketId, BucketSetting, DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, ENCRYPTION, Error,
+    NAME_BYTES_MAX, PAGE_MAX, Quota, RULES_MAX, Rule, Usage, Versioning, is_bucket_name,
 };
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -298,6 +298,10 @@ impl State {
 
         require(is_valid_name(name) && text.len() <= DOCUMENT_BYTES_MAX, Error::TooLarge)?;
         require(names.contains(name) || (names.len() as u64) < DOCUMENTS_MAX, Error::TooMany)?;
+        if [ACL, ENCRYPTION].contains(&name) {
+            self.require_third_format()?;
+            self.use_third_format()?;
+        }
 
         self.db.execute("REPLACE INTO documents VALUES (?, ?, ?)", params![id.0, name, text])?;
         Rc::make_mut(&mut self.buckets.modify(id)?.document_names).insert(name.to_owned());

@@ -1,9 +1,11 @@
 //! The invariants of a store's tables, as the queries of its consistency check.
 
+use crate::extents::{OwnerCensus, SharedRange, all_extents, all_piece_lists};
 use crate::rows::read_record;
+use placement::files::VOLUME_BYTES;
 use s3_protocol::{Bucket, POLICY};
 use volume::lost::Probe;
-use volume::{Device, Findings, Soundness};
+use volume::{Database, Device, Findings, Soundness};
 
 const STORE: Soundness = Soundness {
     contents: &crate::CONTENTS,
@@ -21,10 +23,11 @@ const STORE: Soundness = Soundness {
         "SELECT format('a key of bucket %d has two versions null', bucket) FROM history h WHERE is_null AND (
             EXISTS (SELECT 1 FROM objects o WHERE (o.bucket, o.key) = (h.bucket, h.key) AND o.is_null) OR EXISTS (SELECT 1
             FROM history n INDEXED BY null_versions WHERE (n.bucket, n.key) = (h.bucket, h.key) AND n.is_null AND n.rank != h.rank))",
-        "SELECT format('upload %016x has %d owners, or %d bytes more than its parts', upload, sum(owners), sum(size)) FROM
+        concat!("SELECT format('upload %016x has %d owners, or %d bytes more than its parts', upload, sum(owners), sum(size)) FROM
             (SELECT upload, 1 AS owners, size FROM objects WHERE upload UNION ALL SELECT upload, 1, size FROM history WHERE upload
-            UNION ALL SELECT upload, 1, size FROM uploads UNION ALL SELECT upload, 0, -sum(size) FROM parts GROUP BY 1)
-            GROUP BY upload HAVING iif(upload IN (SELECT upload FROM doomed), sum(owners), sum(owners) != 1 OR sum(size))",
+            UNION ALL SELECT upload, 1, size FROM uploads UNION ALL SELECT list, 1, size FROM (", all_piece_lists!(), ")
+            UNION ALL SELECT upload, 0, -sum(size) FROM parts GROUP BY 1)
+            GROUP BY upload HAVING iif(upload IN (SELECT upload FROM doomed), sum(owners), sum(owners) != 1 OR sum(size))"),
         "SELECT format('part %d of upload %016x is not where the parts before it end', number, upload) FROM
             (SELECT upload, number, offset, lag(offset + size, 1, 0) OVER (PARTITION BY upload ORDER BY number) AS before FROM parts)
             WHERE offset != before",
@@ -33,10 +36,28 @@ const STORE: Soundness = Soundness {
             coalesce((SELECT max(-rank) FROM history), 0), coalesce((SELECT max(rank) FROM uploads), 0))",
     ],
     counts: "SELECT coalesce(sum(objects), 0), count(*), coalesce(sum(bytes), 0) FROM buckets",
-    owned_ranges: "SELECT address, address + (size + 4095) / 4096 * 4096, 0 FROM (SELECT address, size FROM parts
-        UNION ALL SELECT address, size FROM objects WHERE upload IS NULL
-        UNION ALL SELECT address, size FROM history WHERE upload IS NULL) WHERE size",
+    owned_ranges: concat!("SELECT start / 4096 * 4096, (stop + 4095) / 4096 * 4096, 2 FROM (", all_extents!(), ")"),
 };
+
+/// Compares the table `shared` with the extents.
+fn check_shared(db: &Database, findings: &mut Findings) -> volume::Result {
+    let mut census = OwnerCensus::default();
+    db.for_each_row(all_extents!(), [], |row| {
+        census.add(row.get(0)?..row.get(1)?);
+        Ok(())
+    })?;
+
+    let actual = census.into_shared();
+    let counted = SharedRange::near(db, &(0..VOLUME_BYTES))?;
+    let agreeing = actual.iter().zip(&counted).take_while(|(actual, counted)| actual == counted).count();
+    let differing = [actual.get(agreeing), counted.get(agreeing)].into_iter().flatten();
+    if let Some(address) = differing.map(|range| range.blocks.start).min() {
+        findings.problems.push(format!(
+            "data has two owners or more that are not counted, or fewer than are counted, first at address {address:#x}"
+        ));
+    }
+    Ok(())
+}
 
 /// Checks the database of a snapshot. `files` counts objects, and `directories` buckets.
 pub fn check(device: Box<dyn Device>) -> volume::Result<Findings> {
@@ -57,6 +78,7 @@ pub fn check_with_policies(
             let policy = row.get_ref(1)?.as_str()?;
             visit(&bucket.name, policy);
             Ok(())
-        })
+        })?;
+        check_shared(db, findings)
     })
 }

@@ -1,7 +1,8 @@
 //! The walk through all objects, for a rescue. A bucket is a directory, and so is each part of a key before a slash.
 
 use crate::rows::{Columns, Cursor, ObjectRow, Table, read_record};
-use s3_protocol::{Bucket, BucketId, LockMode, Object};
+use crate::uploads::{extents_from, parts_after};
+use s3_protocol::{Bucket, BucketId, Details, LockMode, Object, PARTS_MAX, Part, Placement};
 use volume::extract::{Claim, Content, ExtractError, Extractor, Metadata, PAGE_ROWS, Piece, Sink};
 use volume::{Database, Result, WallTime, params};
 
@@ -106,33 +107,62 @@ fn show(
     claim: Claim,
     object: &Object,
 ) -> Result<(), ExtractError> {
+    let size = object.entry.size;
     let pieces = |from: u64| Ok(Vec::from_iter(piece_at(db, object, from)?));
-    let content = Content::Regular { size: object.entry.size, pieces: &pieces };
+    let content = match object.details.header(Details::SEALED_KEY) {
+        Some(sealed_key) => Content::Encrypted { size, sealed_key, parts: encrypted_parts(db, object)? },
+        None => Content::Regular { size, pieces: &pieces },
+    };
     sink.file(name.as_bytes(), claim, &metadata(object), &content)
 }
 
-/// An object has no holes: bytes without a part are lost.
+/// An object without parts, as the part with the number 0.
+fn as_part(object: &Object) -> Part {
+    Part { address: object.content.address, size: object.entry.size, ..Part::default() }
+}
+
+fn encrypted_parts(db: &Database, object: &Object) -> Result<Vec<(u32, Piece)>> {
+    let parts = match object.entry.upload {
+        Some(upload) => parts_after(db, upload, 0, PARTS_MAX)?,
+        None => vec![as_part(object)],
+    };
+
+    let located = parts.into_iter().map(|part| {
+        let address =
+            if let Placement::Encrypted(start) = Placement::of(part.address) { Some(start) } else { None };
+        (part.number, Piece { offset: part.offset, len: part.size, address })
+    });
+    Ok(located.collect())
+}
+
+/// An object has no holes: bytes without a part are lost, and so is ciphertext whose key is.
 fn piece_at(db: &Database, object: &Object, offset: u64) -> Result<Option<Piece>> {
     let size = object.entry.size;
     if offset >= size {
         return Ok(None);
     }
-    let Some(upload) = object.entry.upload else {
-        return Ok(Some(Piece {
-            offset,
-            len: size - offset,
-            address: Some(object.content.address + offset),
-        }));
+
+    let extent = match object.entry.upload {
+        Some(upload) => extents_from(db, upload, offset, 1)?.pop(),
+        None => Some(as_part(object)),
+    };
+    let Some(extent) = extent.filter(|extent| (extent.offset..extent.offset + extent.size).contains(&offset))
+    else {
+        return Ok(Some(Piece { offset, len: size - offset, address: None }));
     };
 
-    let sql = "SELECT offset, size, address FROM parts WHERE upload = ? AND offset >= ? AND size > 0 ORDER BY offset LIMIT 1";
-    let next = Piece::query(db, sql, [upload.0, offset])?.pop();
-    let gap = next.map_or(size, |part| part.offset) - offset;
-    Ok(if gap == 0 { next } else { Some(Piece { offset, len: gap, address: None }) })
+    let skipped = offset - extent.offset;
+    let address = if let Placement::Plain(start) = Placement::of(extent.address) {
+        Some(start + skipped)
+    } else {
+        None
+    };
+    Ok(Some(Piece { offset, len: extent.size - skipped, address }))
 }
 
 fn metadata(Object { entry, details, .. }: &Object) -> Metadata {
     let mut properties = details.headers.clone();
+    properties.retain(|(name, _)| name != Details::SEALED_KEY);
     let mut add = |name: &str, value: &str| properties.push((name.to_owned(), value.into()));
     add("etag", &entry.etag.to_string());
     add("version", &entry.version.to_string());

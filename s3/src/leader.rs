@@ -9,15 +9,17 @@
 //! - The clock is advanced before anything is dated or expired by it.
 
 use crate::buckets::Buckets;
+use crate::copies::BYTES_PER_PIECE_MIN;
 use crate::objects::Governance;
 use crate::replay::{is_idempotent, stored_reply};
+use crate::rows::Columns;
 use crate::state::{KEEP_DELETED_MS_MAX, Outcome, State, StoreConfig};
 use crate::uploads::Manifest;
 use crate::{Bug, CONTENTS};
 use placement::losses::Ledger;
 use reactor::Mono;
 use reactor::invariant::holds;
-use s3_protocol::{Answer, Call, Error, ListQuery, Op, PAGE_MAX, Reply, Usage};
+use s3_protocol::{Answer, Call, Error, ListDetail, ListQuery, Op, PAGE_MAX, PartCopy, Reply, Usage};
 use std::collections::VecDeque;
 use volume::lost::Losses;
 use volume::{
@@ -227,9 +229,13 @@ impl StoreVolume {
 fn cost(op: &Op) -> usize {
     let rows = match op {
         Op::List(ListQuery { limit: most, .. })
+        | Op::ListDetailed(ListQuery { limit: most, .. }, _)
         | Op::Parts { limit: most, .. }
         | Op::Buckets { limit: most, .. } => (*most).min(PAGE_MAX) as usize,
         Op::Complete { parts, .. } => parts.len(),
+        Op::Copy { source, .. } | Op::CopyPart { copy: PartCopy { source, .. }, .. } => {
+            (source.size / BYTES_PER_PIECE_MIN) as usize
+        }
         _ => 0,
     };
     1 + rows / ROWS_PER_COST_UNIT
@@ -287,9 +293,18 @@ impl State {
     fn dispatch(&mut self, op: &Op) -> Outcome<Reply> {
         let reply = match op {
             Op::Begin(begin) => Reply::Begun(Box::new(self.begin(begin)?)),
-            Op::List(listing) => Reply::Page(self.list(listing)?),
+            Op::List(listing) => Reply::Page(self.list(listing, Columns::WithoutDetails)?.page),
+            Op::ListDetailed(listing, ListDetail::StorageClass) => {
+                Reply::DetailedPage(self.list(listing, Columns::StorageClass)?)
+            }
+            Op::ListDetailed(listing, ListDetail::All) => {
+                Reply::DetailedPage(self.list(listing, Columns::All)?)
+            }
             Op::Put { name, data, details, condition } => {
                 Reply::Stored(self.put(name, data, details, condition)?)
+            }
+            Op::Copy { source, name, details, checksum, condition } => {
+                Reply::Stored(self.copy(source, name, details, checksum.as_ref(), condition)?)
             }
             Op::Delete { name, version, condition, bypasses_governance } => {
                 let governance = Governance::bypassed_if(*bypasses_governance);
@@ -302,6 +317,10 @@ impl State {
             }
             Op::PutPart { name, upload, number, data } => {
                 self.put_part(name, *upload, *number, data)?;
+                Reply::Done
+            }
+            Op::CopyPart { name, upload, number, copy } => {
+                self.copy_part(name, *upload, *number, copy)?;
                 Reply::Done
             }
             Op::Parts { upload, from, limit: most } => {
@@ -344,6 +363,11 @@ impl State {
             }
             Op::RemoveAccessKey(id) => {
                 self.remove_access_key(id)?;
+                Reply::Done
+            }
+            Op::StoreKeys(selection) => Reply::StoreKeys(self.store_keys(*selection)?),
+            Op::SetStoreKeys(keys) => {
+                self.set_store_keys(keys)?;
                 Reply::Done
             }
 

@@ -1,14 +1,18 @@
 //! `s3`: the leader of a store, as a state machine on a [`volume`]. It names no clock, thread or socket, and sees no data.
 //!
 //! Start reading at `leader`, which orders the calls of a turn. `access_keys`, `buckets`, `objects`, `uploads`, `listing` and `reserved`
-//! do them, on the tables of `rows`, and `replay` answers those that come again. `background` and `lifecycle` work in steps between
-//! the calls. `check` reads a snapshot.
+//! do them, on the tables of `rows`, and `replay` answers those that come again. `copies` makes versions and parts that share data,
+//! which `extents` counts. `encryption` keeps sealed keys. `background` and `lifecycle` work in steps between the calls. `check` reads
+//! a snapshot.
 
 mod access_keys;
 mod background;
 mod buckets;
 mod check;
 mod clock;
+mod copies;
+mod encryption;
+mod extents;
 mod extract;
 mod leader;
 mod lifecycle;
@@ -28,6 +32,7 @@ mod stored;
 mod uploads;
 
 pub use check::{check, check_with_policies};
+pub use encryption::read_store_keys;
 pub use extract::EXTRACTOR;
 pub use leader::{Leader, Request, StoreStats, StoreVolume};
 pub use planted::Bug;
@@ -36,6 +41,10 @@ pub use state::{KEEP_DELETED_MS_MAX, RunningTime, StoreConfig};
 
 /// The newest format that this release can lead.
 pub const FORMAT: u32 = CONTENTS.format();
+
+/// The format with shared data, encryption and canned ACLs. Older releases would free data that is in use, and store plaintext. So
+/// its first use keeps them out.
+const THIRD_FORMAT: u32 = 3;
 
 /// Times are milliseconds since 1970, and blobs are records of `stored`.
 const CONTENTS: volume::Contents = volume::Contents {
@@ -76,6 +85,16 @@ const CONTENTS: volume::Contents = volume::Contents {
         // See `clock`.
         sql: "CREATE TABLE periods (id INTEGER PRIMARY KEY, cluster INT, first INT, last INT, lag INT);",
         is_compatible: true,
+    }, volume::Migration {
+        // See `extents` and `encryption`. The columns differ from those of all other tables, so that a repair can tell pages apart.
+        sql: "CREATE TABLE shared (address INT PRIMARY KEY, len INT, copies INT) WITHOUT ROWID;
+        CREATE TABLE store_keys (position INTEGER PRIMARY KEY, id BLOB, master BLOB, sealed BLOB);",
+        is_compatible: true,
     }],
-    vital_tables: &[("access_keys", volume::VitalPages::All), ("buckets", volume::VitalPages::All), ("periods", volume::VitalPages::All)],
+    vital_tables: &[
+        ("access_keys", volume::VitalPages::All),
+        ("buckets", volume::VitalPages::All),
+        ("periods", volume::VitalPages::All),
+        ("store_keys", volume::VitalPages::All),
+    ],
 };

@@ -1,16 +1,19 @@
 //! Lifecycle rules: when versions and uploads expire, and the steps of background work that delete them.
 //!
-//! Each bucket with rules is scanned after midnight, when days end, and when its rules change.
+//! Each bucket with rules is scanned after midnight, when days end, and when its rules change. A rule that only limits the number of
+//! versions also acts whenever a key gets a new one.
 
 use crate::Bug;
 use crate::objects::Governance;
 use crate::rows::{Columns, Cursor, ObjectRow, Table};
 use crate::state::{STEP_ROWS, State};
-use s3_protocol::{BucketId, Condition, DAY_MS, Expiry, Rule};
+use s3_protocol::{BucketId, Condition, DAY_MS, Expiry, ObjectName, Rule};
 use volume::{OpError, Result, Steps, params};
 
 /// How often an upload that is older than a day is checked.
 const UPLOAD_RECHECK_MS: u64 = DAY_MS / 24;
+/// How many surplus versions one write deletes at most. The daily scan takes the rest.
+const TRIMMED_VERSIONS_MAX: u64 = 16;
 
 /// A row of the table `walks`.
 struct LifecycleScan {
@@ -173,7 +176,33 @@ impl State {
     }
 
     fn have_days_passed(&self, since_ms: u64, days: Option<u32>) -> bool {
-        days.is_some_and(|days| self.is_past_deadline(since_ms, Rule::days_after(since_ms, days)))
+        days.is_some_and(|days| {
+            days == 0 || self.is_past_deadline(since_ms, Rule::days_after(since_ms, days))
+        })
+    }
+
+    /// Deletes the noncurrent versions of a key that exceed the number that a rule without an age keeps.
+    pub(crate) fn trim_noncurrent(&mut self, name: &ObjectName) -> Result {
+        let rules = self.buckets.rules(name.bucket).iter();
+        let counting = rules.filter(|rule| rule.old_days == Some(0) && name.key.starts_with(&rule.prefix));
+        let kept = counting.map(|rule| u64::from(rule.old_kept)).filter(|kept| *kept < STEP_ROWS).max();
+        let Some(kept) = kept else { return Ok(()) };
+
+        let keys = Cursor::before(&name.key)..Cursor::before(&format!("{}\0", name.key));
+        let limit = kept + TRIMMED_VERSIONS_MAX;
+        let rows =
+            self.db.attempt(|| self.scan(&[Table::History], name.bucket, &keys, limit, Columns::All))?;
+
+        let noncurrent = rows.iter().flatten().filter(|row| row.since_ms.is_some());
+        for (position, row) in (1..).zip(noncurrent) {
+            let is_surplus = self
+                .rules_for(row)
+                .any(|rule| rule.old_days == Some(0) && position > u64::from(rule.old_kept));
+            if is_surplus && !self.is_locked(row, Governance::Enforced) {
+                self.remove_version(row)?;
+            }
+        }
+        Ok(())
     }
 
     fn has_noncurrent_expired(&self, row: &ObjectRow, replaced_ms: u64, position: u64) -> bool {

@@ -2,17 +2,20 @@
 
 use crate::rows::{Columns, Cursor, ObjectRow, Table, upload_rank, version_rank};
 use crate::state::{Outcome, State};
-use s3_protocol::{Entry, ListPage, ListQuery, ListScope, ObjectName, PAGE_MAX, VersionId};
+use s3_protocol::{
+    DetailedPage, Details, ListPage, ListQuery, ListScope, Object, ObjectName, PAGE_MAX, VersionId,
+};
 use volume::Result;
 
-/// The bytes of keys after which a page ends. It has to fit in one message.
-const KEYS_BYTES_MAX: usize = 384 << 10;
+/// The bytes of keys, headers and tags after which a page ends. It has to fit in one message.
+const TEXT_BYTES_MAX: usize = 384 << 10;
 
 struct PageBuilder {
     page: ListPage,
+    details: Vec<Details>,
     /// How many more entries and common prefixes fit.
     slots_left: u32,
-    key_bytes: usize,
+    text_bytes: usize,
     ends_with_entry: bool,
 }
 
@@ -21,31 +24,36 @@ impl PageBuilder {
         Self {
             page: ListPage::default(),
             slots_left: limit.min(PAGE_MAX),
-            key_bytes: 0,
+            text_bytes: 0,
+            details: Vec::new(),
             ends_with_entry: false,
         }
     }
 
     fn is_full(&self) -> bool {
-        self.slots_left == 0 || self.key_bytes > KEYS_BYTES_MAX
+        self.slots_left == 0 || self.text_bytes > TEXT_BYTES_MAX
     }
 
-    fn push_entry(&mut self, entry: Entry) {
+    fn push_entry(&mut self, Object { entry, details, .. }: Object) {
+        let header_bytes: usize = details.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+        let tag_bytes: usize = details.tags.iter().map(|(name, value)| name.len() + value.len()).sum();
+
         self.slots_left -= 1;
-        self.key_bytes += entry.key.len();
+        self.text_bytes += entry.key.len() + header_bytes + tag_bytes;
         self.ends_with_entry = true;
         self.page.entries.push(entry);
+        self.details.push(details);
     }
 
     fn push_prefix(&mut self, prefix: &str, first_key: &str) {
         self.slots_left -= 1;
-        self.key_bytes += first_key.len();
+        self.text_bytes += first_key.len();
         self.ends_with_entry = false;
         self.page.prefixes.push(prefix.to_owned());
     }
 
     /// Returns the page with the position at which the next one begins.
-    fn into_truncated(self, listed: ListScope) -> ListPage {
+    fn into_truncated(self, listed: ListScope) -> DetailedPage {
         let mut page = self.page;
         let last_entry = if self.ends_with_entry { page.entries.last() } else { None };
         let last_key = last_entry.map(|entry| &entry.key).or(page.prefixes.last());
@@ -56,7 +64,7 @@ impl PageBuilder {
         };
 
         page.next = last_key.map(|key| (key.clone(), position));
-        page
+        DetailedPage { page, details: self.details }
     }
 }
 
@@ -88,7 +96,7 @@ impl State {
         Ok(after.max(Cursor::before(&listing.prefix)))
     }
 
-    pub(crate) fn list(&self, listing: &ListQuery) -> Outcome<ListPage> {
+    pub(crate) fn list(&self, listing: &ListQuery, columns: Columns) -> Outcome<DetailedPage> {
         self.buckets.get(listing.bucket)?;
         let tables = match listing.scope {
             ListScope::Versions(_) => Table::VERSIONS,
@@ -103,12 +111,12 @@ impl State {
         'batches: loop {
             // One row more than fits shows whether the page is truncated.
             let limit = batch_size.min(builder.slots_left + 1);
-            let rows = self.scan(tables, listing.bucket, &keys, limit.into(), Columns::WithoutDetails)?;
+            let rows = self.scan(tables, listing.bucket, &keys, limit.into(), columns)?;
             let end_of_full_batch = rows.get(limit as usize - 1).map(ObjectRow::cursor);
 
             for row in rows {
-                let entry = row.object.entry;
-                let prefix = common_prefix(listing, &entry.key);
+                let key = &row.entry().key;
+                let prefix = common_prefix(listing, key);
                 let was_listed_before = prefix.is_some_and(|prefix| prefix <= listing.after.as_str());
                 if !was_listed_before && builder.is_full() {
                     return Ok(builder.into_truncated(listing.scope));
@@ -116,16 +124,18 @@ impl State {
 
                 if let Some(prefix) = prefix {
                     if !was_listed_before {
-                        builder.push_prefix(prefix, &entry.key);
+                        builder.push_prefix(prefix, key);
                     }
                     keys.start = Cursor::past(prefix);
                     batch_size = 1;
                     continue 'batches;
                 }
-                builder.push_entry(entry);
+                builder.push_entry(row.object);
             }
 
-            let Some(cursor) = end_of_full_batch else { return Ok(builder.page) };
+            let Some(cursor) = end_of_full_batch else {
+                return Ok(DetailedPage { page: builder.page, details: builder.details });
+            };
             keys.start = cursor;
             batch_size = batch_size.saturating_mul(2);
         }

@@ -1,15 +1,13 @@
 //! Objects that have lost data.
 
+use crate::extents::{DataRef, all_extents, all_piece_lists};
 use crate::rows::read_record;
 use crate::state::State;
+use crate::uploads::{data_of, extents_from};
 use s3_protocol::{Bucket, Details, LockMode, Object, UploadId, VersionId};
 use std::collections::BTreeMap;
 use volume::lost::{Damaged, Losses, Probe};
 use volume::{Database, Findings, Result};
-
-const WRITTEN: &str = "SELECT address, address + size FROM (SELECT address, size FROM parts
-    UNION ALL SELECT address, size FROM objects WHERE upload IS NULL
-    UNION ALL SELECT address, size FROM history WHERE upload IS NULL) WHERE size";
 
 /// All versions and uploads with data. The last columns are the ids of the version and of the upload, where they are shown, and the
 /// details of a version that is no longer current.
@@ -24,13 +22,12 @@ impl State {
             return Ok(false);
         }
         let Some(upload) = object.entry.upload else {
-            let address = object.content.address;
-            return Ok(self.losses.touches(&(address..address + object.entry.size)));
+            let data = DataRef { address: object.content.address, size: object.entry.size };
+            return Ok(self.losses.touches(&data.stored_range()));
         };
 
-        let sql = "SELECT address, address + size FROM parts WHERE upload = ?";
-        let parts = self.db.query_all(sql, [upload.0], |row| Ok(row.get(0)?..row.get(1)?))?;
-        Ok(parts.iter().any(|part| self.losses.touches(part)))
+        let extents = extents_from(&self.db, upload, 0, u32::MAX)?;
+        Ok(extents.iter().any(|extent| self.losses.touches(&data_of(extent).stored_range())))
     }
 }
 
@@ -45,16 +42,23 @@ fn locked_until_ms(details: &Details) -> u64 {
 
 /// Lists the versions and uploads that have lost data.
 pub(crate) fn list_damaged(db: &Database, probe: Probe<'_>, findings: &mut Findings) -> Result {
-    let losses = Losses::find(db, WRITTEN, probe)?;
+    let losses = Losses::find(db, all_extents!(), probe)?;
     if losses.is_empty() {
         return Ok(());
     }
 
+    let lost_bytes_of = |data: DataRef| losses.bytes_within(&data.stored_range()).min(data.size);
     let mut lost_by_upload: BTreeMap<u64, u64> = BTreeMap::new();
-    db.for_each_row("SELECT address, address + size, upload FROM parts", [], |row| {
-        let lost_bytes = losses.bytes_within(&(row.get(0)?..row.get(1)?));
+    db.for_each_row("SELECT address, size, upload FROM parts", [], |row| {
+        let lost_bytes = lost_bytes_of(DataRef { address: row.get(0)?, size: row.get(1)? });
         if lost_bytes > 0 {
             *lost_by_upload.entry(row.get(2)?).or_default() += lost_bytes;
+        }
+        Ok(())
+    })?;
+    db.for_each_row(all_piece_lists!(), [], |row| {
+        if let Some(lost_bytes) = lost_by_upload.remove(&row.get("list")?) {
+            *lost_by_upload.entry(row.get("upload")?).or_default() += lost_bytes;
         }
         Ok(())
     })?;
@@ -68,10 +72,7 @@ pub(crate) fn list_damaged(db: &Database, probe: Probe<'_>, findings: &mut Findi
     db.for_each_row(OWNERS, [], |row| {
         let lost_bytes = match row.get::<_, Option<u64>>(4)? {
             Some(upload) => lost_by_upload.get(&upload).copied().unwrap_or(0),
-            None => {
-                let address: u64 = row.get(2)?;
-                losses.bytes_within(&(address..address + row.get::<_, u64>(3)?))
-            }
+            None => lost_bytes_of(DataRef { address: row.get(2)?, size: row.get(3)? }),
         };
 
         // The rows of a removed bucket are on their way out.

@@ -3,6 +3,7 @@
 //! Of a key's versions exactly the newest has no `since_ms`, and at most one is the version `null`.
 
 use crate::Bug;
+use crate::extents::DataRef;
 use crate::quota::QuotaCharge;
 use crate::rows::{ObjectRow, Table, version_rank};
 use crate::state::{Outcome, State, clamp_to_sql};
@@ -10,9 +11,9 @@ use crate::stored::encode;
 use reactor::invariant::holds;
 use s3_protocol::{
     BeginReply, BeginRequest, Bucket, Checksum, Condition, DAY_MS, DETAILS_BYTES_MAX, DOCUMENTS_MAX,
-    DataLocation, DefaultRetention, DeletedVersion, Details, Entry, Error, Etag, KEY_BYTES_MAX, LockMode,
-    NAME_BYTES_MAX, Object, ObjectData, ObjectName, Retention, StoredVersion, UploadId, VersionChange,
-    VersionId, Versioning,
+    DataLocation, DefaultRetention, DeletedVersion, Details, ENCRYPTION, Entry, Error, Etag, KEY_BYTES_MAX,
+    LockMode, NAME_BYTES_MAX, Object, ObjectData, ObjectName, Placement, Retention, StoredVersion, UploadId,
+    VersionChange, VersionId, Versioning,
 };
 use volume::{Result, require};
 
@@ -42,7 +43,7 @@ pub(crate) struct VersionPlan {
 }
 
 impl VersionPlan {
-    fn freed(&self) -> QuotaCharge {
+    pub(crate) fn freed(&self) -> QuotaCharge {
         match &self.replaced {
             Some(row) => QuotaCharge::object(row.entry().size),
             None => QuotaCharge::NONE,
@@ -109,7 +110,7 @@ fn retention_from(default: DefaultRetention, now_ms: u64) -> Retention {
 
 impl State {
     /// Looks up all that a gateway needs to authorise and start a request.
-    pub(crate) fn begin(&self, begin: &BeginRequest) -> Result<BeginReply> {
+    pub(crate) fn begin(&self, begin: &BeginRequest) -> Outcome<BeginReply> {
         let mut begun = BeginReply {
             access_key: None,
             bucket: None,
@@ -144,6 +145,9 @@ impl State {
             freed_bytes = self.quota_freed_by_put(bucket, &name)?;
             if let Some(upload) = begin.upload {
                 begun.upload = self.describe_upload(&name, upload)?;
+            }
+            if !begin.documents.iter().any(|name| name == ENCRYPTION) {
+                self.restrict_for_older_gateway(bucket.id, &mut begun)?;
             }
         }
 
@@ -266,6 +270,7 @@ impl State {
             retained_since_ms: None,
         };
         self.insert(&row)?;
+        self.trim_noncurrent(name)?;
         Ok(row)
     }
 
@@ -277,12 +282,10 @@ impl State {
         }
 
         self.delete_row(row)?;
-        if let Some(upload) = row.entry().upload {
-            self.db.execute("INSERT INTO doomed VALUES (NULL, ?, ?)", [upload.0, self.now_ms()])?;
-        } else {
-            self.free_data(row.object.content.address, row.entry().size)?;
+        match row.entry().upload {
+            Some(upload) => self.delete_parts_later(upload),
+            None => self.release(&[DataRef { address: row.object.content.address, size: row.entry().size }]),
         }
-        Ok(())
     }
 
     /// Destroys a version. If it was the latest, the one before it becomes the latest.
@@ -313,6 +316,8 @@ impl State {
         let bucket = &self.buckets.get(name.bucket)?.bucket;
         let plan = self.plan_version(name, condition)?;
         check_new(bucket, name, details, data.checksum.as_ref())?;
+        require(details.is_encrypted() == Placement::of(data.extent.address).is_encrypted(), Error::Invalid)?;
+        self.check_encryption(name.bucket, details)?;
         self.require_space(bucket, QuotaCharge::object(data.extent.size), plan.freed())?;
         self.adopt(data.extent)?;
 
@@ -357,7 +362,7 @@ impl State {
         Ok(DeletedVersion { version, is_marker: row.entry().is_marker })
     }
 
-    /// Changes the tags or the lock of a version.
+    /// Changes the tags, the lock or the ACL of a version.
     pub(crate) fn change(
         &mut self,
         name: &ObjectName,
@@ -365,7 +370,8 @@ impl State {
         change: &VersionChange,
     ) -> Outcome<StoredVersion> {
         let is_lockable = self.buckets.get(name.bucket)?.bucket.is_lockable;
-        require(is_lockable || matches!(change, VersionChange::Tags(_)), Error::NotLockable)?;
+        let changes_lock = matches!(change, VersionChange::LegalHold(_) | VersionChange::Retention(..));
+        require(is_lockable || !changes_lock, Error::NotLockable)?;
 
         let missing = if version.is_some() { Error::NoSuchVersion } else { Error::NoSuchKey };
         let mut row = self.find(name, version)?.ok_or(missing)?;
@@ -377,6 +383,13 @@ impl State {
                     self.require_free_pool()?;
                 }
                 row.object.details.tags.clone_from(tags);
+            }
+            VersionChange::PublicRead(is_public) => {
+                if *is_public {
+                    self.require_third_format()?;
+                    self.require_free_pool()?;
+                }
+                row.object.details.set_public(*is_public);
             }
             VersionChange::LegalHold(is_on) => row.object.details.legal_hold = Some(*is_on),
             VersionChange::Retention(retention, bypasses_governance) => {

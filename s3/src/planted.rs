@@ -22,6 +22,8 @@ pub enum Bug {
     ExpireLocked,
     /// Completing an upload ignores its condition.
     CompleteUnconditionally,
+    /// A copy is not counted among the owners of its data.
+    CopyUncounted,
 }
 
 impl Bug {
@@ -35,6 +37,7 @@ impl Bug {
         Self::AbortAfterComplete,
         Self::ExpireLocked,
         Self::CompleteUnconditionally,
+        Self::CopyUncounted,
     ];
 }
 

@@ -54,7 +54,11 @@ impl State {
         if added.bytes == 0 {
             self.require_free_pool()?;
         }
+        self.require_quota(bucket, added, freed)
+    }
 
+    /// Shared data counts for each of its owners.
+    pub(crate) fn require_quota(&self, bucket: &Bucket, added: QuotaCharge, freed: QuotaCharge) -> Outcome {
         if let Some(allowed) = self.bytes_allowed(bucket, freed.bytes) {
             require(added.bytes <= allowed, Error::QuotaExceeded)?;
         }

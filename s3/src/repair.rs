@@ -10,6 +10,9 @@
 //! | a version's tags and locks | The version moves to a quarantine bucket, which has no owner, and is locked: see `locks`. |
 //! | the history of the running time | Retentions and lifecycle count their whole length again. |
 //! | a part | Its bytes are an error. An upload in progress lacks it. |
+//! | counts of shared data | Nothing: every repair counts again. |
+//! | a bucket's default encryption | The bucket encrypts, if the store has a master key. |
+//! | a store key, or a version's sealed key | The objects that need it cannot be read. |
 //! | commits | Any right may have been revoked, and any lock set. All keys go, all buckets are closed, and versions are locked. |
 //!
 //! Rows that were waiting for their deletion are left out, so their data is unclaimed like that of lost rows.
@@ -21,9 +24,11 @@ mod parts;
 mod versions;
 
 use crate::clock::{Clock, PERIODS_FORMAT};
+use crate::extents::{OwnerCensus, SharedRange, all_extents};
 use crate::rows::column;
 use crate::state::{NEXT_NUMBER, NUMBERS_PER_MS};
 use crate::stored::{Record, decode};
+use crate::{CONTENTS, THIRD_FORMAT};
 use buckets::RepairedBucket;
 use parts::MultipartVersion;
 use s3_protocol::DAY_MS;
@@ -35,14 +40,7 @@ const BLOCK: u64 = wire::BLOCK_BYTES as u64;
 /// How far the numbers skip ahead if their bound is lost.
 const NUMBERS_JUMP: u64 = DAY_MS * NUMBERS_PER_MS;
 
-pub const REPAIR_RULES: Rules = Rules {
-    contents: &crate::CONTENTS,
-    fits,
-    data_ranges: "SELECT address, address + size FROM (SELECT address, size FROM parts
-        UNION ALL SELECT address, size FROM objects WHERE upload IS NULL
-        UNION ALL SELECT address, size FROM history WHERE upload IS NULL) WHERE size",
-    rebuild,
-};
+pub const REPAIR_RULES: Rules = Rules { contents: &CONTENTS, fits, data_ranges: all_extents!(), rebuild };
 
 /// Builds a sound database on `target` from all that can be read of the store on `source`.
 pub fn repair(source: Box<dyn Device>, target: Box<dyn Device>, options: Options<'_>) -> Result<Report> {
@@ -84,6 +82,7 @@ struct Repair<'a, 'b> {
     multipart_versions: Vec<MultipartVersion>,
     /// A row of `objects` has lost its overflow pages.
     has_incomplete_objects: bool,
+    has_store_keys: bool,
     /// This is above the number of each bucket, version and upload that was seen so far.
     next_number: u64,
 }
@@ -98,11 +97,13 @@ fn rebuild(rebuild: &Rebuild<'_>, report: &mut Report) -> Result {
         removed_buckets: BTreeSet::new(),
         multipart_versions: Vec::new(),
         has_incomplete_objects: false,
+        has_store_keys: false,
         next_number: now_ms * NUMBERS_PER_MS,
     };
 
     repair.copy_access_keys()?;
     repair.copy_periods()?;
+    repair.copy_store_keys()?;
     repair.load_buckets()?;
     let needs_quarantine = repair.copy_versions()?;
     let uploads = repair.copy_uploads()?;
@@ -117,6 +118,7 @@ fn rebuild(rebuild: &Rebuild<'_>, report: &mut Report) -> Result {
     // The same now holds for addresses.
     repair.fill_missing_parts()?;
     repair.order_versions()?;
+    repair.count_shared_data()?;
 
     repair.name_buckets();
     repair.copy_documents()?;
@@ -152,6 +154,48 @@ impl Repair<'_, '_> {
             self.note("Access keys are lost. `drystone s3 key ls` lists those that are left.");
         }
         self.rebuild.copy("access_keys")
+    }
+
+    fn copy_store_keys(&mut self) -> Result {
+        let rebuild = self.rebuild;
+        if rebuild.db().format() < THIRD_FORMAT {
+            return Ok(());
+        }
+        if !rebuild.is_whole("store_keys") {
+            self.note("Keys of the store are lost, so encrypted objects may be unreadable. Snapshots and backups still have those keys.");
+        }
+
+        // An outdated row has the same key under a former master key, which is better than none.
+        rebuild.copy("store_keys")?;
+        rebuild.rows("store_keys", |row| {
+            self.has_store_keys = true;
+            if row.is_doubtful && !row.is_partial() {
+                rebuild.insert("store_keys", &row.values)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn count_shared_data(&self) -> Result {
+        let rebuild = self.rebuild;
+        if rebuild.db().format() < THIRD_FORMAT {
+            return Ok(());
+        }
+
+        let mut census = OwnerCensus::default();
+        rebuild.for_each_data_range(|range| {
+            census.add(range);
+            Ok(())
+        })?;
+        for range in census.into_shared() {
+            rebuild.execute(SharedRange::INSERT, range.values())?;
+        }
+
+        // The setting that keeps older releases out may be lost.
+        if !rebuild.is_whole("settings") || rebuild.has_lost_commits() {
+            rebuild.db().require_format(&CONTENTS, THIRD_FORMAT)?;
+        }
+        Ok(())
     }
 
     fn copy_periods(&mut self) -> Result {

@@ -40,7 +40,9 @@ impl State {
     pub(crate) fn replay(&self, op: &Op, stored: u64) -> Result<Reply> {
         let version = VersionId(stored & VERSION_MASK);
         let reply = match op {
-            Op::Put { name, .. } | Op::Change { name, .. } => match self.find(name, Some(version))? {
+            Op::Put { name, .. } | Op::Copy { name, .. } | Op::Change { name, .. } => match self
+                .find(name, Some(version))?
+            {
                 Some(row) => Reply::Stored(self.receipt(&row)),
                 // The version has been deleted since.
                 None => Reply::Stored(StoredVersion { version, modified_ms: self.now_ms(), expiry: None }),

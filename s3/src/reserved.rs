@@ -1,12 +1,12 @@
 //! Addresses: those that gateways have reserved, and garbage. Reservations outlive leaders, and end when nobody renews them.
 
 use crate::Bug;
-use crate::rows::{Table, version_rank};
+use crate::extents::whole_blocks;
 use crate::state::{Outcome, State};
 use placement::files::{DATA_AT, VOLUME_BYTES};
 use reactor::Mono;
 use s3_protocol::{
-    Error, Extent, GarbageMark, LEASE_MS, ObjectName, PAGE_MAX, PART_BYTES_MAX, ReservationId,
+    Error, Extent, GarbageMark, LEASE_MS, ObjectName, PAGE_MAX, PART_BYTES_MAX, Placement, ReservationId,
 };
 use volume::{Owner, Range, Result, Space, Steps, require};
 
@@ -24,11 +24,6 @@ fn checked_blocks(address: u64, len: u64) -> Outcome<Range> {
     Ok(address..address + len)
 }
 
-/// The whole blocks that an object or a part takes.
-pub(crate) fn data_blocks(address: u64, size: u64) -> Range {
-    address..address + size.next_multiple_of(BLOCK)
-}
-
 impl State {
     /// The present moment, as `require_intact` takes it.
     pub(crate) fn mark(&self) -> GarbageMark {
@@ -37,11 +32,6 @@ impl State {
             hold: self.identity.hold,
             garbage: self.space.next_garbage_id(),
         }
-    }
-
-    /// Makes garbage of the data of an object or a part.
-    pub(crate) fn free_data(&mut self, address: u64, size: u64) -> Result {
-        self.space.free(&self.db, vec![data_blocks(address, size)])
     }
 
     fn lease_end(&self) -> Mono {
@@ -124,12 +114,15 @@ impl State {
 
     /// Takes over the data that a gateway has written. This writes if it succeeds, so it must be an operation's last check.
     pub(crate) fn adopt(&mut self, extent: Extent) -> Outcome {
-        require(extent.size <= extent.span && extent.address <= VOLUME_BYTES, Error::Invalid)?;
+        let placement = Placement::of(extent.address);
+        let stored = placement.stored_range(extent.size);
+        require(!matches!(placement, Placement::Pieces(_)), Error::Invalid)?;
+        require(stored.end - stored.start <= extent.span, Error::Invalid)?;
         if extent.span == 0 {
             return Ok(());
         }
 
-        let was_reserved = self.take_reserved(extent)?;
+        let was_reserved = self.take_reserved(Extent { address: stored.start, ..extent })?;
         if self.has_bug(Bug::AdoptUnreserved) {
             return Ok(());
         }
@@ -138,7 +131,8 @@ impl State {
 
     pub(crate) fn abandon(&mut self, extent: Extent) -> Outcome {
         if self.take_reserved(extent)? {
-            self.free_data(extent.address, extent.size.min(extent.span))?;
+            let written = extent.address..extent.address + extent.size.min(extent.span);
+            self.space.free(&self.db, vec![whole_blocks(written)])?;
         }
         Ok(())
     }
@@ -169,10 +163,8 @@ impl State {
         {
             return Ok(());
         }
-        for table in Table::VERSIONS {
-            if let Some(row) = self.find_by_rank(*table, name, version_rank(number))? {
-                return require(!self.has_marked_data(&row.object)?, Error::Io);
-            }
+        if let Some(row) = self.find_by_number(name, number)? {
+            return require(!self.has_marked_data(&row.object)?, Error::Io);
         }
 
         if self.has_bug(Bug::AlwaysIntact) {

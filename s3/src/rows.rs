@@ -5,7 +5,8 @@ use crate::stored::{Record, decode, encode};
 use reactor::invariant::holds;
 use rusqlite::types::{Type, ValueRef};
 use s3_protocol::{
-    BucketId, DAY_MS, DataLocation, Details, Entry, Etag, Object, ObjectName, UploadId, Usage, VersionId,
+    BucketId, Checksum, DAY_MS, DataLocation, Details, Entry, Etag, Object, ObjectName, UploadId, Usage,
+    VersionId,
 };
 use std::ops::Range;
 use volume::{Result, Row, params};
@@ -45,6 +46,8 @@ pub(crate) enum Columns {
     All,
     /// Headers, tags and locks stay empty.
     WithoutDetails,
+    /// Of those only the storage class is read. It has a copy in the column `facts`, so no overflow page is needed.
+    StorageClass,
 }
 
 /// A statement with a table's name between its two halves.
@@ -108,6 +111,25 @@ pub(crate) fn read_record<T: Record>(row: &Row<'_>, column: usize) -> rusqlite::
     Err(rusqlite::Error::InvalidColumnType(column, "record".into(), Type::Blob))
 }
 
+/// Details that have only the storage class, which may follow the ETag and the checksum.
+fn read_storage_class(row: &Row<'_>) -> rusqlite::Result<Details> {
+    let mut details = Details::default();
+    if let ValueRef::Blob(facts) = row.get_ref(column::FACTS)?
+        && let Some((_, class)) = decode::<((Etag, Option<Checksum>), Vec<u8>)>(facts)
+    {
+        details.set_header(Details::STORAGE_CLASS, Some(&class));
+    }
+    Ok(details)
+}
+
+fn encode_facts(entry: &Entry, details: &Details) -> Result<Vec<u8>> {
+    let mut facts = encode(&(entry.etag, entry.checksum.clone()))?;
+    if let Some(class) = details.header(Details::STORAGE_CLASS) {
+        facts.extend(encode(&class.to_vec())?);
+    }
+    Ok(facts)
+}
+
 impl ObjectRow {
     pub(crate) fn read(row: &Row<'_>, table: Table, columns: Columns) -> rusqlite::Result<Self> {
         let number = row.get::<_, i64>(column::RANK)?.unsigned_abs();
@@ -131,6 +153,7 @@ impl ObjectRow {
         let details = match columns {
             Columns::All => read_record(row, column::DETAILS)?,
             Columns::WithoutDetails => Details::default(),
+            Columns::StorageClass => read_storage_class(row)?,
         };
 
         // The date after the details is optional, so a failure to decode it means that there is none.
@@ -204,7 +227,11 @@ impl State {
         // No number is given out twice.
         holds(content.number < self.numbers.start);
 
-        let facts = if entry.is_marker { None } else { Some(encode(&(entry.etag, entry.checksum.clone()))?) };
+        if details.has_internal_headers() {
+            self.use_third_format()?;
+        }
+
+        let facts = if entry.is_marker { None } else { Some(encode_facts(entry, details)?) };
         let mut details = encode(details)?;
         if let Some(since_ms) = &row.retained_since_ms {
             details.extend(encode(since_ms)?);
@@ -272,6 +299,16 @@ impl State {
         rank: i64,
     ) -> Result<Option<ObjectRow>> {
         Ok(self.first_from(table, name, rank)?.filter(|row| row.rank() == rank))
+    }
+
+    /// Finds a version by its internal number.
+    pub(crate) fn find_by_number(&self, name: &ObjectName, number: u64) -> Result<Option<ObjectRow>> {
+        for table in Table::VERSIONS {
+            if let Some(row) = self.find_by_rank(*table, name, version_rank(number))? {
+                return Ok(Some(row));
+            }
+        }
+        Ok(None)
     }
 
     pub(crate) fn null_in_history(&self, name: &ObjectName) -> Result<Option<ObjectRow>> {

@@ -1,12 +1,14 @@
 //! The state that all operations work on.
 
-use crate::Bug;
 use crate::buckets::Buckets;
 use crate::clock::Clock;
+use crate::{Bug, CONTENTS, THIRD_FORMAT};
 use reactor::Mono;
 use s3_protocol::{DAY_MS, Error, ReservationId};
 use volume::lost::Losses;
-use volume::{Database, Limits, Now, OpError, Result, Settlement, Space, Steps, UndoMap, VolumeIdentity};
+use volume::{
+    Database, Limits, Now, OpError, Result, Settlement, Space, Steps, UndoMap, VolumeIdentity, require,
+};
 
 /// The most rows that one step of longer work touches.
 pub(crate) const STEP_ROWS: u64 = 1000;
@@ -109,6 +111,16 @@ impl State {
 
         self.clock = Clock::load(&self.db, self.identity.cluster)?;
         Ok(())
+    }
+
+    /// Refuses until the store has been migrated, which waits for the last older service.
+    pub(crate) fn require_third_format(&self) -> Outcome {
+        require(self.db.format() >= THIRD_FORMAT, Error::Unsupported)
+    }
+
+    /// Keeps older releases from leading the store.
+    pub(crate) fn use_third_format(&self) -> Result {
+        self.db.require_format(&CONTENTS, THIRD_FORMAT)
     }
 
     pub(crate) fn now_ms(&self) -> u64 {

@@ -73,7 +73,7 @@ stored! {
 }
 
 stored! {
-    // The column `facts` has an ETag and an optional checksum.
+    // The column `facts` has an ETag and an optional checksum. The bytes of a storage class may follow.
     struct Etag { md5: [u8; 16], parts: u32 }
     struct Checksum { algorithm: Algorithm, is_composite: bool, value: Vec<u8> }
 

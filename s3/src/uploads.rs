@@ -4,17 +4,18 @@
 
 use crate::Bug;
 use crate::buckets::subtract;
+use crate::extents::DataRef;
 use crate::objects::{NewVersion, check_new};
 use crate::quota::QuotaCharge;
-use crate::reserved::data_blocks;
 use crate::rows::{ObjectRow, Table, read_record, upload_rank};
 use crate::state::{Outcome, State, clamp_to_sql};
 use crate::stored::encode;
 use s3_protocol::{
     Checksum, Condition, DAY_MS, DataLocation, Details, Entry, Error, Etag, Extent, OBJECT_BYTES_MAX, Object,
-    ObjectData, ObjectName, PARTS_MAX, Part, PartsFrom, StoredVersion, Upload, UploadId, VersionId,
+    ObjectData, ObjectName, PARTS_MAX, Part, PartsFrom, Placement, StoredVersion, Upload, UploadId,
+    VersionId,
 };
-use volume::{Result, Row, params, require};
+use volume::{Database, Result, Row, params, require};
 
 /// What `Op::Complete` says of the new version.
 pub(crate) struct Manifest<'a> {
@@ -30,6 +31,23 @@ struct PartSelection {
     unused: Vec<Part>,
 }
 
+/// The rows that a new part changes.
+pub(crate) struct PartPlan {
+    upload: ObjectRow,
+    /// The part with the same number.
+    replaced: Option<Part>,
+}
+
+impl PartPlan {
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.upload.object.details.is_encrypted()
+    }
+}
+
+pub(crate) fn data_of(part: &Part) -> DataRef {
+    DataRef { address: part.address, size: part.size }
+}
+
 fn read_part(row: &Row<'_>) -> rusqlite::Result<Part> {
     let (etag, checksum) = read_record(row, 6)?;
     Ok(Part {
@@ -42,6 +60,45 @@ fn read_part(row: &Row<'_>) -> rusqlite::Result<Part> {
         etag,
         checksum,
     })
+}
+
+pub(crate) fn insert_part(db: &Database, upload: UploadId, part: &Part, offset: Option<u64>) -> Result {
+    let facts = encode(&(part.etag, part.checksum.clone()))?;
+    let values = params![upload.0, part.number, offset, part.size, part.address, part.modified_ms, facts];
+    db.execute("REPLACE INTO parts VALUES (?, ?, ?, ?, ?, ?, ?)", values)?;
+    Ok(())
+}
+
+pub(crate) fn parts_after(db: &Database, upload: UploadId, number: u32, limit: u32) -> Result<Vec<Part>> {
+    let sql = "SELECT * FROM parts WHERE upload = ? AND number > ? ORDER BY number LIMIT ?";
+    db.query_all(sql, params![clamp_to_sql(upload.0), number, limit], read_part)
+}
+
+/// The parts of a version, beginning with the one that holds a byte.
+fn parts_from(db: &Database, upload: UploadId, offset: u64, limit: u32) -> Result<Vec<Part>> {
+    let sql = "SELECT * FROM parts WHERE upload = ?1 AND number >=
+        (SELECT number FROM parts WHERE upload = ?1 AND offset <= ?2 ORDER BY offset DESC LIMIT 1) ORDER BY number LIMIT ?3";
+    db.query_all(sql, params![clamp_to_sql(upload.0), clamp_to_sql(offset), limit], read_part)
+}
+
+/// The same, with its pieces in place of each part that was copied.
+pub(crate) fn extents_from(db: &Database, upload: UploadId, offset: u64, limit: u32) -> Result<Vec<Part>> {
+    let mut extents = Vec::new();
+    for part in parts_from(db, upload, offset, limit)? {
+        let slots_left = limit - extents.len() as u32;
+        if slots_left == 0 {
+            break;
+        }
+
+        let Placement::Pieces(list) = Placement::of(part.address) else {
+            extents.push(part);
+            continue;
+        };
+        for piece in parts_from(db, list, offset.saturating_sub(part.offset), slots_left)? {
+            extents.push(Part { number: part.number, offset: part.offset + piece.offset, ..piece });
+        }
+    }
+    Ok(extents)
 }
 
 impl State {
@@ -79,6 +136,7 @@ impl State {
     ) -> Outcome<UploadId> {
         let bucket = &self.buckets.get(name.bucket)?.bucket;
         check_new(bucket, name, details, checksum)?;
+        self.check_encryption(name.bucket, details)?;
         // An upload replaces nothing yet, and a key may have any number of them.
         self.require_space(bucket, QuotaCharge::object(0), QuotaCharge::NONE)?;
 
@@ -108,6 +166,40 @@ impl State {
         Ok(UploadId(number))
     }
 
+    /// Refuses if an upload may get no such part. It changes nothing.
+    pub(crate) fn plan_part(
+        &self,
+        name: &ObjectName,
+        upload: UploadId,
+        number: u32,
+        size: u64,
+        checksum: Option<&Checksum>,
+    ) -> Outcome<PartPlan> {
+        let row = self.active_upload(name, upload)?;
+        let bucket = &self.buckets.get(name.bucket)?.bucket;
+        check_new(bucket, name, &Details::default(), checksum)?;
+        require((1..=PARTS_MAX).contains(&number), Error::Invalid)?;
+
+        let next_part = parts_after(&self.db, upload, number - 1, 1)?.pop();
+        let replaced = next_part.filter(|part| part.number == number);
+        let replaced_size = replaced.as_ref().map_or(0, |part| part.size);
+        self.require_space(bucket, QuotaCharge::part(size), QuotaCharge::part(replaced_size))?;
+        Ok(PartPlan { upload: row, replaced })
+    }
+
+    pub(crate) fn add_part(&mut self, upload: UploadId, plan: PartPlan, part: &Part) -> Result {
+        let replaced = plan.replaced.as_ref().map(data_of);
+        self.release(replaced.as_slice())?;
+        insert_part(&self.db, upload, part, None)?;
+
+        let replaced_size = replaced.map_or(0, |data| data.size);
+        self.update(plan.upload, |row| {
+            row.object.entry.size = subtract(row.object.entry.size, replaced_size) + part.size;
+            row.since_ms = Some(part.modified_ms);
+        })?;
+        Ok(())
+    }
+
     pub(crate) fn put_part(
         &mut self,
         name: &ObjectName,
@@ -115,46 +207,28 @@ impl State {
         number: u32,
         data: &ObjectData,
     ) -> Outcome {
-        let row = self.active_upload(name, upload)?;
-        let bucket = &self.buckets.get(name.bucket)?.bucket;
-        check_new(bucket, name, &Details::default(), data.checksum.as_ref())?;
-        require((1..=PARTS_MAX).contains(&number), Error::Invalid)?;
-
         let Extent { size, address, .. } = data.extent;
-        let next_part = self.parts(upload, PartsFrom::After(number - 1), 1)?.pop();
-        let replaced = next_part.filter(|part| part.number == number);
-        let replaced_size = replaced.as_ref().map_or(0, |part| part.size);
-        self.require_space(bucket, QuotaCharge::part(size), QuotaCharge::part(replaced_size))?;
+        let plan = self.plan_part(name, upload, number, size, data.checksum.as_ref())?;
+        require(plan.is_encrypted() == Placement::of(address).is_encrypted(), Error::Invalid)?;
         self.adopt(data.extent)?;
 
-        if let Some(part) = replaced {
-            self.free_data(part.address, part.size)?;
-        }
-        let now_ms = self.now_ms();
-        let facts = encode(&(Etag { md5: data.md5, parts: 0 }, data.checksum.clone()))?;
-        let values = params![upload.0, number, size, address, now_ms, facts];
-        self.db.execute("REPLACE INTO parts VALUES (?, ?, NULL, ?, ?, ?, ?)", values)?;
-
-        self.update(row, |row| {
-            row.object.entry.size = subtract(row.object.entry.size, replaced_size) + size;
-            row.since_ms = Some(now_ms);
-        })?;
-        Ok(())
+        let part = Part {
+            number,
+            offset: 0,
+            size,
+            address,
+            modified_ms: self.now_ms(),
+            etag: Etag { md5: data.md5, parts: 0 },
+            checksum: data.checksum.clone(),
+        };
+        Ok(self.add_part(upload, plan, &part)?)
     }
 
     pub(crate) fn parts(&self, upload: UploadId, from: PartsFrom, limit: u32) -> Result<Vec<Part>> {
-        let upload = clamp_to_sql(upload.0);
-        let first_number = match from {
-            PartsFrom::After(number) => Some(u64::from(number) + 1),
-            PartsFrom::Offset(offset) => {
-                let sql =
-                    "SELECT number FROM parts WHERE upload = ? AND offset <= ? ORDER BY offset DESC LIMIT 1";
-                self.db.query_u64(sql, [upload, clamp_to_sql(offset)])?
-            }
-        };
-
-        let sql = "SELECT * FROM parts WHERE upload = ? AND number >= ? ORDER BY number LIMIT ?";
-        self.db.query_all(sql, params![upload, first_number, limit], read_part)
+        match from {
+            PartsFrom::After(number) => parts_after(&self.db, upload, number, limit),
+            PartsFrom::Offset(offset) => extents_from(&self.db, upload, offset, limit),
+        }
     }
 
     pub(crate) fn complete(
@@ -185,10 +259,12 @@ impl State {
 
         self.assemble_parts(upload, &parts)?;
         self.delete_row(&upload_row)?;
+        let is_encrypted = upload_row.object.details.is_encrypted();
+        let placement = if is_encrypted { Placement::Encrypted(0) } else { Placement::Plain(0) };
         let version = NewVersion {
             is_marker: false,
             upload: Some(upload),
-            address: 0,
+            address: placement.to_address(),
             size,
             etag: manifest.etag,
             checksum: manifest.checksum.cloned(),
@@ -232,8 +308,7 @@ impl State {
         }
 
         self.db.execute("DELETE FROM parts WHERE upload = ? AND offset IS NULL", [upload.0])?;
-        let ranges = parts.unused.iter().map(|part| data_blocks(part.address, part.size)).collect();
-        self.space.free(&self.db, ranges)
+        self.release(&Vec::from_iter(parts.unused.iter().map(data_of)))
     }
 
     pub(crate) fn abort(&mut self, name: &ObjectName, upload: UploadId) -> Outcome {

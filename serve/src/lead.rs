@@ -127,11 +127,13 @@ impl Lead for s3::Leader {
     fn is_administrative(call: &CallOf<Self>) -> bool {
         use s3_protocol::{BucketSetting, Op};
 
-        matches!(
-            call.op,
+        match &call.op {
             Op::Free { .. }
-                | Op::SetBucket { setting: BucketSetting::Quota(_) | BucketSetting::Owner(_), .. }
-        )
+            | Op::SetBucket { setting: BucketSetting::Quota(_) | BucketSetting::Owner(_), .. } => true,
+            // Any gateway may create a store's first key.
+            Op::SetStoreKeys(keys) => keys.len() > 1,
+            _ => false,
+        }
     }
 
     fn config(config: StoreConfig) -> StoreConfig {

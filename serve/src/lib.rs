@@ -5,11 +5,13 @@
 //! several are for S3 (`s3_server`, `s3_worker`). One answers the API (the crate `api`). `parts` keeps those three running.
 //! `address` is the address that moves between services.
 
+mod access_log;
 mod address;
 mod front;
 mod lead;
 mod leader_thread;
 mod losses;
+mod master_key;
 mod metrics;
 mod nfs;
 mod nfs_server;
@@ -56,6 +58,10 @@ pub struct Settings {
     pub s3_cert: Option<PathBuf>,
     /// The certificate's private key.
     pub s3_key: Option<PathBuf>,
+    /// The file with the master keys of server-side encryption. It is read again when it changes.
+    pub s3_master_key: Option<PathBuf>,
+    /// The file to which a line of JSON is appended for each S3 request.
+    pub s3_access_log: Option<PathBuf>,
     /// The number of threads that serve S3. The default is one for each core, and at most 8.
     pub s3_threads: Option<usize>,
     /// The settings of the API and its page.
@@ -81,6 +87,8 @@ impl Default for Settings {
             s3: Some(wildcard),
             s3_cert: None,
             s3_key: None,
+            s3_master_key: None,
+            s3_access_log: None,
             s3_threads: None,
             api: None,
             migrate_after: MIGRATE_AFTER,

@@ -33,6 +33,15 @@ pub(crate) fn join_all(threads: impl IntoIterator<Item = PartThread>) -> Result<
     result
 }
 
+fn reload_certificate(tls: Option<&Tls>, part: &str, now_s: u64) -> Result<(), String> {
+    match tls.map_or(Ok(false), |tls| tls.reload(now_s)) {
+        Ok(true) => tracing::info!("{part} has a new certificate"),
+        Ok(false) => {}
+        Err(why) => return Err(format!("keeps its old {part} certificate until it restarts: {why}")),
+    }
+    Ok(())
+}
+
 /// A server that is restarted whenever it is not running, and its latest failure.
 pub(crate) struct Part<T> {
     name: &'static str,
@@ -95,20 +104,12 @@ impl<T> Part<T> {
         }
     }
 
-    /// Files that cannot be used are reported while the old certificate still serves, since the next start would fail.
-    fn reload_certificate(&mut self, now_s: u64, tls_of: fn(&T) -> Option<&Tls>) {
-        let Some(tls) = self.running.as_ref().and_then(tls_of) else { return };
-
-        match tls.reload(now_s) {
-            Ok(is_new) => {
-                self.failure = None;
-                if is_new {
-                    tracing::info!("{} has a new certificate", self.name);
-                }
-            }
-            Err(why) => {
-                self.report(format!("keeps its old {} certificate until it restarts: {why}", self.name));
-            }
+    /// Reports the files that cannot be used while what was read before still serves, since the next start would fail.
+    fn reload_files(&mut self, reload: impl FnOnce(&T, &str) -> Result<(), String>) {
+        match self.running.as_ref().map(|running| reload(running, self.name)) {
+            Some(Ok(())) => self.failure = None,
+            Some(Err(sentence)) => self.report(sentence),
+            None => {}
         }
     }
 
@@ -195,8 +196,10 @@ impl Parts {
         self.retry_at = now.plus_ms(RETRY_MS);
 
         let now_s = support_os::deadline::wall_ms() / 1000;
-        self.s3.reload_certificate(now_s, |s3| s3.tls.as_ref());
-        self.api.reload_certificate(now_s, api::Server::tls);
+        self.s3.reload_files(|s3, name| {
+            reload_certificate(s3.config.tls.as_ref(), name, now_s).and(s3.check_files())
+        });
+        self.api.reload_files(|api, name| reload_certificate(api.tls(), name, now_s));
 
         self.start_missing(event_loop, setup, view);
     }

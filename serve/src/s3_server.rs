@@ -5,13 +5,16 @@ use crate::parts::PartThread;
 use crate::s3_worker::{
     CONNECTIONS_MAX, PortContext, S3Worker, WorkerCommand, WorkerHandle, total_connections,
 };
-use crate::{Settings, client_error};
+use crate::{Settings, access_log, client_error};
 use admin::Error;
 use admin::files::ReservedPorts;
 use placement::files::{FsOptions, ListenFailure, S3Service};
+use s3_crypto::MasterKeyFile;
 use s3_gateway::StoreProtocol;
+use s3_http::EndpointConfig;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use support_http::Tls;
 use tokio::sync::watch;
@@ -34,7 +37,9 @@ struct StorePort {
 
 pub(crate) struct S3Server {
     pub ip: IpAddr,
-    pub tls: Option<Tls>,
+    pub config: EndpointConfig,
+    access_log_path: Option<PathBuf>,
+    access_log_thread: Option<PartThread>,
     /// The gateway of each worker.
     pub gateways: Vec<LocalGateway<StoreProtocol>>,
     /// Why a store's port is not open.
@@ -57,6 +62,11 @@ impl S3Server {
     /// The workers start only with the first store.
     pub(crate) fn new(ip: IpAddr, settings: &Settings) -> Result<Self, Error> {
         let tls = load_tls(settings).map_err(|why| Error::refused("answer S3 with TLS", why))?;
+        let (access_log, access_log_thread) =
+            settings.s3_access_log.as_deref().map(access_log::start).transpose()?.unzip();
+        let master_keys = MasterKeyFile::new(settings.s3_master_key.clone());
+        // Objects that are not encrypted are served without it, and `check_files` reports the error.
+        let _ = master_keys.reload();
 
         // Where the number of cores is unknown, one worker is safe.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -64,7 +74,9 @@ impl S3Server {
 
         Ok(Self {
             ip,
-            tls,
+            config: EndpointConfig { tls, master_keys, access_log },
+            access_log_path: settings.s3_access_log.clone(),
+            access_log_thread,
             gateways: Vec::new(),
             failures: BTreeMap::new(),
             ports: BTreeMap::new(),
@@ -72,6 +84,25 @@ impl S3Server {
             workers: Vec::new(),
             threads: Vec::new(),
         })
+    }
+
+    /// Reads the master keys again, and says what is wrong with them or with the access log. S3 goes on in either case.
+    pub(crate) fn check_files(&self) -> Result<(), String> {
+        let mut failures = Vec::from_iter(
+            self.config.master_keys.reload().err().map(|why| format!("cannot load its master key: {why}")),
+        );
+
+        let keys = self.config.master_keys.keys();
+        failures
+            .extend(self.ports.values().find_map(|port| port.context.needed_master_key.check(&keys).err()));
+
+        if let Some(path) = &self.access_log_path
+            && let Err(why) = access_log::open(path)
+        {
+            failures.push(format!("cannot write the access log {}: {why}", path.display()));
+        }
+
+        if failures.is_empty() { Ok(()) } else { Err(failures.join("; it ")) }
     }
 
     fn start_worker(&mut self, setup: ClientConfig) -> Result<(), Error> {
@@ -154,7 +185,8 @@ impl S3Server {
         let context = Arc::new(PortContext {
             image,
             domains: domains.to_vec(),
-            tls: self.tls.clone(),
+            config: self.config.clone(),
+            needed_master_key: Default::default(),
             counts,
             connections: 0.into(),
             shutdown,
@@ -175,7 +207,7 @@ impl S3Server {
     pub(crate) fn record(&self, address: Option<IpAddr>) -> S3Service {
         S3Service {
             address,
-            is_tls: self.tls.is_some(),
+            is_tls: self.config.tls.is_some(),
             stores: self.ports.keys().copied().collect(),
             failures: self.failures.clone(),
         }
@@ -199,6 +231,7 @@ impl S3Server {
         for worker in &self.workers {
             worker.send(WorkerCommand::Stop);
         }
+        self.threads.extend(self.access_log_thread);
         self.threads
     }
 }

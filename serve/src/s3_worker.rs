@@ -4,11 +4,12 @@
 
 use crate::client_error;
 use crate::leader_thread::LocalGateway;
+use crate::master_key::NeededMasterKey;
 use admin::Error;
 use admin::error::doing;
 use futures_util::future::{Either, select};
 use s3_gateway::{Gateway, StoreProtocol};
-use s3_http::{Endpoint, EndpointCounters};
+use s3_http::{Endpoint, EndpointConfig, EndpointCounters};
 use std::net::{TcpListener, TcpStream};
 use std::pin::pin;
 use std::rc::Rc;
@@ -16,7 +17,6 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
-use support_http::Tls;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
 use tokio::task::{LocalSet, spawn_local};
@@ -38,7 +38,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 pub(crate) struct PortContext {
     pub image: ImageId,
     pub domains: Vec<String>,
-    pub tls: Option<Tls>,
+    pub config: EndpointConfig,
+    pub needed_master_key: NeededMasterKey,
     pub counts: Arc<EndpointCounters>,
     pub connections: AtomicUsize,
     /// Nothing is ever sent on this channel. Its sender is dropped when the port is closed.
@@ -125,7 +126,7 @@ impl EndpointCache {
 
         let store = gateway.store(port.image);
         let endpoint =
-            Rc::new(Endpoint::new(store, port.domains.clone(), port.tls.clone(), port.counts.clone()));
+            Rc::new(Endpoint::new(store, port.domains.clone(), port.config.clone(), port.counts.clone()));
         self.0.push(CachedEndpoint { port: port.clone(), endpoint: endpoint.clone() });
         endpoint
     }
@@ -178,6 +179,7 @@ impl S3Worker {
                     // An error ends the worker, which the supervisor reports and restarts.
                     let listener = tokio::net::TcpListener::from_std(listener)
                         .map_err(doing("accept S3 connections"))?;
+                    spawn_local(follow_master_key(port.clone(), gateway.store(port.image)));
                     spawn_local(async move {
                         select(pin!(accept_loop(&port, listener, &workers)), pin!(port.closed())).await;
                     });
@@ -214,6 +216,10 @@ async fn drive_gateway(gateway: Gateway, local: LocalGateway<StoreProtocol>) -> 
         }
     };
     gateway.drive(update_local_leaders).await.map_err(client_error)
+}
+
+async fn follow_master_key(port: Arc<PortContext>, store: s3_gateway::Store) {
+    select(pin!(port.needed_master_key.follow(store)), pin!(port.closed())).await;
 }
 
 async fn accept_loop(port: &Arc<PortContext>, listener: tokio::net::TcpListener, workers: &[WorkerHandle]) {

@@ -564,7 +564,7 @@ impl Supervisor {
                 }
             }
             metrics.s3_connections = Some(s3.connections() as u64);
-            metrics.certificate_expires_s = s3.tls.as_ref().and_then(|tls| tls.expires_s());
+            metrics.certificate_expires_s = s3.config.tls.as_ref().and_then(|tls| tls.expires_s());
         }
         metrics
     }

@@ -7,6 +7,9 @@ use placement::files::DATA_AT;
 /// The most problems that are reported for one rule.
 const PROBLEMS_PER_RULE_MAX: u64 = 10;
 const BLOCK: u64 = wire::BLOCK_BYTES as u64;
+// The kinds of ranges that may overlap others of their own kind. Garbage may be listed twice after a check has freed it.
+const GARBAGE: u8 = 1;
+const SHAREABLE: u8 = 2;
 
 /// The result of a check.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -78,7 +81,8 @@ pub struct Soundness {
     pub rules: &'static [&'static str],
     /// Returns `files`, `directories` and `used_bytes` of the findings.
     pub counts: &'static str,
-    /// Returns the start, the end and a 0 ("not garbage") for each range of addresses that the contents own.
+    /// Returns the start and the end of each range of addresses that the contents own. The third column is 0, or 2 if the range may
+    /// overlap others with a 2, which the kind then has to account for.
     pub owned_ranges: &'static str,
 }
 
@@ -142,23 +146,30 @@ impl Soundness {
         let reserved_and_garbage = "SELECT address, address + len, 0 FROM reserved UNION ALL SELECT address, address + len, 1 FROM garbage";
         let sql = format!("{} UNION ALL {reserved_and_garbage} ORDER BY 1", self.owned_ranges);
 
-        // The end of all ranges so far, and of those that are not garbage.
+        // The end of all ranges so far, of those that are not garbage, and of those that are not shareable.
         let mut owned_end = DATA_AT;
         let mut live_end = DATA_AT;
+        let mut exclusive_end = DATA_AT;
         let mut conflicts = 0_u64;
         db.for_each_row(&sql, [], |row| {
-            let (start, end, is_garbage): (u64, u64, bool) = row.try_into()?;
+            let (start, end, kind): (u64, u64, u8) = row.try_into()?;
 
-            // Garbage may be listed twice after a check has freed it.
-            let earliest_start = if is_garbage { live_end } else { owned_end };
+            let earliest_start = match kind {
+                GARBAGE => live_end,
+                SHAREABLE => exclusive_end,
+                _ => owned_end,
+            };
             if start < earliest_start || end > reserved_end {
                 conflicts += 1;
             }
 
             findings.add_unowned(owned_end..start);
             owned_end = owned_end.max(end);
-            if !is_garbage {
+            if kind != GARBAGE {
                 live_end = live_end.max(end);
+            }
+            if kind != SHAREABLE {
+                exclusive_end = exclusive_end.max(end);
             }
             Ok(())
         })?;

@@ -31,6 +31,13 @@ pub enum Content<'a> {
         /// Returns the next few pieces that begin at or after an offset, in order. None of them is empty.
         pieces: &'a dyn Fn(u64) -> Result<Vec<Piece>>,
     },
+    /// An object that a gateway has encrypted.
+    Encrypted {
+        size: u64,
+        sealed_key: &'a [u8],
+        /// The number and the place of each part, in order. The address is that of its ciphertext, and the length that of its data.
+        parts: Vec<(u32, Piece)>,
+    },
     Symlink(Vec<u8>),
     Fifo,
     /// A device or a socket, in words.

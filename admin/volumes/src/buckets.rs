@@ -2,6 +2,7 @@
 
 use crate::grants::{self, GrantSummary, PolicySummary};
 use crate::leader::{audit, printable};
+use crate::master_key::MasterKeySource;
 use crate::store::Store;
 use admin::Error;
 use admin::cluster::Cluster;
@@ -16,8 +17,10 @@ use admin::units::ByteSize;
 use clap::{ArgGroup, Args, ValueEnum};
 use meta::note::{Note, NoteAction};
 use meta::txn::{AdminError, counted};
+use s3_http::AclSettings;
 use s3_protocol::{
-    Bucket, BucketSetting, ListPage, ListQuery, ListScope, Op, PAGE_MAX, Quota, Versioning, is_bucket_name,
+    BeginReply, Bucket, BucketSetting, DEFAULT_ENCRYPTION, ENCRYPTION, ListPage, ListQuery, ListScope, Op,
+    PAGE_MAX, POLICY, Quota, Versioning, is_bucket_name,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -132,6 +135,10 @@ pub struct BucketInfo {
     pub allowed: Vec<GrantSummary>,
     /// How many statements others have written there.
     pub other_statements: usize,
+    /// Whether new objects are encrypted without being asked to.
+    pub encrypts_by_default: bool,
+    /// Whether the canned ACL `public-read` takes effect.
+    pub acls: bool,
     /// The first of its uploads.
     pub open_uploads: Vec<UploadSummary>,
 }
@@ -139,7 +146,7 @@ pub struct BucketInfo {
 /// Describes one bucket.
 pub fn info(cluster: &mut Cluster, store: Option<&str>, name: &str) -> Result<BucketInfo, Error> {
     let store = Store::to_read(cluster, store, "look at a bucket of")?;
-    let (bucket, policy) = store.bucket(name)?;
+    let (bucket, found) = store.look_up_bucket(name)?;
     let query = ListQuery {
         bucket: bucket.id,
         scope: ListScope::Uploads(None),
@@ -155,11 +162,13 @@ pub fn info(cluster: &mut Cluster, store: Option<&str>, name: &str) -> Result<Bu
         used_bytes: entry.size,
     });
 
-    let PolicySummary { grants: allowed, other_statements } = grants::summarize(policy.as_deref())?;
+    let PolicySummary { grants: allowed, other_statements } = grants::summarize(found.document(POLICY))?;
     Ok(BucketInfo {
         bucket: BucketSummary::read(&store, bucket)?,
         allowed,
         other_statements,
+        encrypts_by_default: found.document(ENCRYPTION).is_some(),
+        acls: AclSettings::of(&found).are_enabled(),
         open_uploads: uploads.collect(),
     })
 }
@@ -245,10 +254,19 @@ pub enum VersioningChange {
     Suspended,
 }
 
-/// Limits a bucket, sets its versioning, or gives it to another user. What is not given stays as it is.
+/// A setting that is on or off.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(rename = "BucketSwitch")]
+pub enum Switch {
+    On,
+    Off,
+}
+
+/// Limits a bucket, sets its versioning, encryption or ACLs, or gives it to another user. What is not given stays as it is.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[command(group = ArgGroup::new("setting").args(["quota", "max_objects", "owner", "versioning"]).required(true).multiple(true))]
+#[command(group = ArgGroup::new("setting").args(["quota", "max_objects", "owner", "versioning", "encryption", "acls"]).required(true).multiple(true))]
 pub struct Change {
     /// Its name.
     #[arg(value_parser = bucket_name)]
@@ -265,6 +283,15 @@ pub struct Change {
     /// Whether objects that are replaced or deleted stay as old versions.
     #[arg(long)]
     pub versioning: Option<VersioningChange>,
+    /// Whether new objects are encrypted with the master key without being asked to.
+    #[arg(long)]
+    pub encryption: Option<Switch>,
+    /// Whether the canned ACL public-read makes an object public.
+    #[arg(long)]
+    pub acls: Option<Switch>,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub keys: MasterKeySource,
     /// The store [default: the only one].
     #[arg(long, value_name = "NAME")]
     pub store: Option<String>,
@@ -273,8 +300,47 @@ pub struct Change {
 pub struct BucketChange {
     store: Store,
     bucket: Bucket,
+    found: BeginReply,
     /// The whole quota from now on.
     quota: Quota,
+}
+
+impl Change {
+    fn set_encryption(&self, change: &BucketChange, context: &dyn Context) -> Result<(), Error> {
+        let BucketChange { store, bucket, found, .. } = change;
+        let is_on = found.document(ENCRYPTION).is_some();
+        let text = match self.encryption {
+            Some(Switch::On) if !is_on => Some(DEFAULT_ENCRYPTION.to_owned()),
+            Some(Switch::Off) if is_on => None,
+            _ => return Ok(()),
+        };
+
+        // A default without a master key would stop all uploads. Once the store has one, this command does not need it.
+        if text.is_some() {
+            let present = store.client.block_on(async |gateway| gateway.master_key_id().await);
+            if present.map_err(|why| store.error_for(why))?.is_none() {
+                let masters = self.keys.read(context)?;
+                let created =
+                    store.client.block_on(async |gateway| gateway.current_store_key(&masters).await);
+                created.map_err(|why| store.key_error(why))?;
+            }
+        }
+
+        let setting = BucketSetting::Document { name: ENCRYPTION.to_owned(), text, was: None };
+        store.call(Op::SetBucket { bucket: bucket.id, setting })
+    }
+
+    fn set_acls(&self, BucketChange { store, bucket, found, .. }: &BucketChange) -> Result<(), Error> {
+        let present = AclSettings::of(found);
+        let wanted = self.acls.map_or(present, |switch| present.with_enabled(switch == Switch::On));
+        if wanted == present {
+            return Ok(());
+        }
+
+        let supported = store.client.block_on(async |gateway| gateway.require_third_format().await);
+        supported.map_err(|why| store.error_for(why))?;
+        store.call(Op::SetBucket { bucket: bucket.id, setting: wanted.to_setting(found) })
+    }
 }
 
 impl Operation for Change {
@@ -284,14 +350,11 @@ impl Operation for Change {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let change = QuotaChange::new(self.quota, self.max_objects)?;
-        require(
-            self.owner.is_some() || self.versioning.is_some() || !change.is_empty(),
-            "set no limit",
-            "give one",
-        )?;
+        let has_switch = self.versioning.is_some() || self.encryption.is_some() || self.acls.is_some();
+        require(self.owner.is_some() || has_switch || !change.is_empty(), "set no limit", "give one")?;
 
         let store = Store::to_change(cluster, self.store.as_deref(), "change a bucket of")?;
-        let (bucket, _) = store.bucket(&self.name)?;
+        let (bucket, found) = store.look_up_bucket(&self.name)?;
         if let Some(owner) = &self.owner {
             store.check_user(owner)?;
         }
@@ -317,15 +380,28 @@ impl Operation for Change {
             }
             None => {}
         }
-        Ok(Planned::Proceed(BucketChange { store, bucket, quota }, plan))
+        plan.extend(self.encryption.map(|switch| match switch {
+            Switch::On => "new objects are encrypted, and are lost if the master key is; those that exist stay as they are",
+            Switch::Off => "new objects are encrypted only if their clients ask for it",
+        }));
+        plan.extend(self.acls.map(|switch| match switch {
+            Switch::On => "everybody may read the objects that have the ACL public-read",
+            Switch::Off => "no ACL makes anything public",
+        }));
+        Ok(Planned::Proceed(BucketChange { store, bucket, found, quota }, plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, change: BucketChange) -> ApplyResult<Self> {
-        let BucketChange { store, bucket, quota } = change;
+        self.set_encryption(&change, context)?;
+        self.set_acls(&change)?;
+
+        let BucketChange { store, bucket, quota, .. } = change;
         let note = Note::new(NoteAction::ChangedBucket)
             .with("bucket", &bucket.name)
             .with("owner", &self.owner)
             .with("versioning", self.versioning)
+            .with("encryption", self.encryption)
+            .with("acls", self.acls)
             .with("quota_bytes", quota.bytes)
             .with("objects", quota.objects);
 

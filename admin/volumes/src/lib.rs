@@ -12,6 +12,7 @@ pub mod grants;
 pub mod key_removal;
 mod leader;
 pub mod locks;
+pub mod master_key;
 pub mod objects;
 pub mod quota;
 pub mod repair;
@@ -29,6 +30,7 @@ pub fn all_operations() -> impl Iterator<Item = &'static Definition> {
         access_keys::OPERATIONS,
         buckets::OPERATIONS,
         grants::OPERATIONS,
+        master_key::OPERATIONS,
         objects::OPERATIONS,
         key_removal::OPERATIONS,
     ];

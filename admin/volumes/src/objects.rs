@@ -18,7 +18,9 @@ use crate::store::Store;
 use admin::Error;
 use admin::operations::{Definition, Flow};
 use clap::Args;
-use s3_protocol::{BeginReply, BeginRequest, Bucket, Entry, KEY_BYTES_MAX, ObjectName, Op, VersionId};
+use s3_protocol::{
+    BeginReply, BeginRequest, Bucket, ENCRYPTION, Entry, KEY_BYTES_MAX, ObjectName, Op, VersionId,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -86,6 +88,7 @@ impl ObjectPath {
 
         let reply: BeginReply = store.call(Op::Begin(BeginRequest {
             bucket: Some(self.bucket.clone()),
+            documents: vec![ENCRYPTION.to_owned()],
             key: Some(self.key.clone()),
             version,
             ..BeginRequest::default()

@@ -8,7 +8,7 @@ use futures_util::future::try_join_all;
 use meta::txn::AdminError;
 use placement::files::Kind;
 use s3_gateway::BlockingClient;
-use s3_http::PUBLIC_ACCESS_BLOCK;
+use s3_http::access_documents;
 use s3_protocol::{AccessKey, BeginReply, BeginRequest, Bucket, Error as Refusal, Op, POLICY, Reply};
 use wire::ImageId;
 
@@ -23,7 +23,7 @@ pub struct Store {
     /// The store's name, without `s3/`.
     pub(crate) name: String,
     /// What the calls are for, in errors.
-    what: String,
+    pub(crate) what: String,
 }
 
 impl Store {
@@ -110,7 +110,7 @@ impl Store {
         let lookup = |bucket: &Bucket| {
             Op::Begin(BeginRequest {
                 bucket: Some(bucket.name.clone()),
-                documents: vec![POLICY.to_owned(), PUBLIC_ACCESS_BLOCK.to_owned()],
+                documents: access_documents(),
                 ..BeginRequest::default()
             })
         };
@@ -125,17 +125,22 @@ impl Store {
         Ok(flags)
     }
 
-    /// A bucket and its policy.
-    pub(crate) fn bucket(&self, name: &str) -> Result<(Bucket, Option<String>), Error> {
+    /// A bucket, and the reply that has its documents on access and encryption.
+    pub(crate) fn look_up_bucket(&self, name: &str) -> Result<(Bucket, BeginReply), Error> {
         let request = BeginRequest {
             bucket: Some(name.to_owned()),
-            documents: vec![POLICY.to_owned()],
+            documents: access_documents(),
             ..BeginRequest::default()
         };
         let reply: BeginReply = self.call(Op::Begin(request))?;
 
-        let policy = reply.document(POLICY).map(str::to_owned);
-        let bucket = reply.bucket.ok_or_else(|| Error::not_found("bucket", name))?;
-        Ok((bucket, policy))
+        let bucket = reply.bucket.clone().ok_or_else(|| Error::not_found("bucket", name))?;
+        Ok((bucket, reply))
+    }
+
+    /// A bucket and its policy.
+    pub(crate) fn bucket(&self, name: &str) -> Result<(Bucket, Option<String>), Error> {
+        let (bucket, reply) = self.look_up_bucket(name)?;
+        Ok((bucket, reply.document(POLICY).map(str::to_owned)))
     }
 }

@@ -18,6 +18,7 @@ use admin_volumes::buckets::bucket_name;
 use admin_volumes::check::CheckStore;
 use admin_volumes::first_user::CreateWithUser;
 use admin_volumes::grants;
+use admin_volumes::master_key;
 use admin_volumes::repair::RepairStore;
 use clap::Subcommand;
 use meta::txn::counted;
@@ -58,6 +59,9 @@ pub enum S3Command {
     /// Create, list, limit and remove buckets
     #[command(subcommand)]
     Bucket(inside::BucketCommand),
+    /// Create and rotate the key with which the gateways encrypt objects
+    #[command(subcommand)]
+    MasterKey(MasterKeyCommand),
     /// List, upload, download, share and delete objects, without an access key
     #[command(subcommand)]
     Object(object::ObjectCommand),
@@ -124,8 +128,33 @@ S3 and NFS share this address. Clients that use it continue when a service's hos
     Address(WithConsent<SetAddress>),
 }
 
+/// What to do with the master key.
+#[derive(Subcommand, Debug)]
+pub enum MasterKeyCommand {
+    /// Write a new master key into a file. Whoever loses it loses the objects that it has encrypted
+    #[command(after_help = "Examples:
+  drystone s3 master-key create /etc/drystone/s3-master.key
+  drystone s3 master-key create /etc/drystone/s3-master.key --append")]
+    Create(master_key::Create),
+    /// Put a store under the last key of the file, without rewriting its objects
+    #[command(after_help = "Example:
+  drystone s3 master-key rotate --master-key /etc/drystone/s3-master.key
+
+Copy the file to every gateway first. Earlier snapshots and backups still need the former key.")]
+    Rotate(WithConsent<master_key::Rotate>),
+}
+
 /// Runs the command.
 pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
+    let create_master_key = |create: &master_key::Create| {
+        let outcome = create.run()?;
+        global.either(&outcome.reply, &outcome.text)
+    };
+    // This one needs no cluster.
+    if let S3Command::MasterKey(MasterKeyCommand::Create(create)) = &command {
+        return create_master_key(create);
+    }
+
     let cluster = &mut global.connect()?;
     let volumes = Volumes { global, cluster, kind: Kind::Store };
     match command {
@@ -133,6 +162,8 @@ pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
         S3Command::Info { name } => info(global, cluster, name.as_deref()),
         S3Command::Key(command) => inside::key(global, cluster, command),
         S3Command::Bucket(command) => inside::bucket(global, cluster, command),
+        S3Command::MasterKey(MasterKeyCommand::Create(create)) => create_master_key(&create),
+        S3Command::MasterKey(MasterKeyCommand::Rotate(change)) => global.change(cluster, change),
         S3Command::Object(command) => object::run(global, cluster, command),
         S3Command::Create { change, user: None, .. } => global.change(cluster, change),
         S3Command::Create { change, user: Some(user), buckets } => {

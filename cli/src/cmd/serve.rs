@@ -35,6 +35,12 @@ pub struct ServeArgs {
     /// The private key of that certificate, in a PEM file
     #[arg(long, env = "DRYSTONE_SERVE_S3_KEY", value_name = "FILE", requires = "s3_cert")]
     s3_key: Option<PathBuf>,
+    /// Encrypt objects on request with the master key in this file, which `drystone s3 master-key create` makes; it is read again when it changes
+    #[arg(long, env = "DRYSTONE_SERVE_S3_MASTER_KEY", value_name = "FILE")]
+    s3_master_key: Option<PathBuf>,
+    /// Append a line of JSON for each S3 request to this file
+    #[arg(long, env = "DRYSTONE_SERVE_S3_ACCESS_LOG", value_name = "FILE")]
+    s3_access_log: Option<PathBuf>,
     /// Threads that answer S3 [default: by the number of cores]
     #[arg(long, env = "DRYSTONE_SERVE_S3_THREADS", value_name = "N")]
     s3_threads: Option<NonZeroU16>,
@@ -79,6 +85,8 @@ pub fn run(global: &Global, args: ServeArgs) -> Result<(), Error> {
     settings.s3 = args.s3.map_or(settings.s3, |given| given.0);
     settings.s3_cert = args.s3_cert;
     settings.s3_key = args.s3_key;
+    settings.s3_master_key = args.s3_master_key;
+    settings.s3_access_log = args.s3_access_log;
     settings.s3_threads = args.s3_threads.map(|count| count.get().into());
     settings.listen = args.listen;
     settings.host = args.host;
@@ -89,6 +97,7 @@ pub fn run(global: &Global, args: ServeArgs) -> Result<(), Error> {
     let api = api::Settings {
         certificate: args.api_cert.zip(args.api_key),
         without_tls: args.api_without_tls,
+        s3_master_key: settings.s3_master_key.clone(),
         hosts: args.api_host.into_iter().filter(|name| !name.is_empty()).collect(),
         listen: args.api.and_then(|given| given.0),
     };

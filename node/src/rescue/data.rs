@@ -1,7 +1,9 @@
 //! Copies a rescued file's data, and finds what is lost of it.
 
 use super::devices::Source;
+use super::keys::Keys;
 use engine_rescue::BlockState;
+use s3_crypto::{DataKey, PackageSpan};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use volume::Range;
@@ -16,6 +18,7 @@ const LOST_RANGES_MAX: usize = 10_000;
 pub struct Data<'a> {
     pub source: &'a Source,
     pub losses: Losses,
+    pub keys: Keys,
 }
 
 /// A file that is being filled, and its lost ranges so far.
@@ -52,6 +55,50 @@ impl Data<'_> {
             }
         }
         Ok(output.lost)
+    }
+
+    /// The same for an encrypted object. A package is lost unless it proves to be authentic.
+    pub fn decrypt(
+        &self,
+        file: &File,
+        size: u64,
+        key: &DataKey,
+        parts: &[(u32, Piece)],
+    ) -> std::io::Result<Vec<Range>> {
+        file.set_len(size)?;
+
+        let mut lost = Vec::new();
+        for (part, Piece { offset, len, address }) in parts.iter().copied() {
+            let Some(address) = address else {
+                add_lost(&mut lost, offset..offset + len);
+                continue;
+            };
+
+            let mut rest = PackageSpan { part, size: len, wanted: 0..len };
+            while !rest.wanted.is_empty() {
+                let package = rest.split_off_front(1);
+                let in_file = offset + package.wanted.start..offset + package.wanted.end;
+                match self.open_package(key, address, &package)? {
+                    Some(data) => file.write_all_at(&data, in_file.start)?,
+                    None => add_lost(&mut lost, in_file),
+                }
+            }
+        }
+        Ok(lost)
+    }
+
+    fn open_package(
+        &self,
+        key: &DataKey,
+        address: u64,
+        package: &PackageSpan,
+    ) -> std::io::Result<Option<Vec<u8>>> {
+        // Packages begin at the borders of blocks.
+        let stored = package.stored_range();
+        let mut bytes = self.source.read(&(address + stored.start..address + stored.end))?.bytes;
+        bytes.truncate((stored.end - stored.start) as usize);
+
+        Ok(package.open(key, &mut bytes).ok().map(|wanted| bytes[wanted].to_vec()))
     }
 
     fn copy_piece(&self, output: &mut Output<'_>, offset: u64, addresses: Range) -> std::io::Result<()> {

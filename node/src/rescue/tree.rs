@@ -125,6 +125,16 @@ impl<'a> TreeWriter<'a> {
             Content::Regular { size, pieces } => {
                 line.lost = self.data.copy(&self.target.create_file(&partial)?, *size, pieces)?
             }
+            Content::Encrypted { size, sealed_key, parts } => match self.data.keys.open(sealed_key) {
+                Ok(key) => {
+                    line.lost = self.data.decrypt(&self.target.create_file(&partial)?, *size, &key, parts)?
+                }
+                Err(why) => {
+                    line.state = State::Failed;
+                    line.add("error", why);
+                    return Ok(());
+                }
+            },
             Content::Symlink(target) => self.target.create_symlink(&partial, target)?,
             Content::Fifo => self.target.create_fifo(&partial)?,
             Content::Special(kind) => {

@@ -3,6 +3,7 @@
 use super::data::Data;
 use super::devices::{Scratch, Source};
 use super::disks::{LockedDisks, refused};
+use super::keys::Keys;
 use super::target::{Location, OWN_DIRECTORY, Target};
 use super::tree::{MANIFEST, TreeOutcome, TreeWriter};
 use crate::Error;
@@ -10,6 +11,8 @@ use engine_rescue::OpenImage;
 use placement::files::{DATA_AT, Kind, VOLUME_BYTES};
 use placement::losses::LEDGER_AT;
 use rustix::time::{ClockId, clock_gettime};
+use s3_crypto::MasterKeys;
+use s3_protocol::KeySelection;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -19,7 +22,17 @@ use volume::repair::{Options, Report};
 use volume::{Database, Device, WallTime};
 
 /// Writes the files or objects of a volume, or of its snapshot, into an empty directory. What is lost of them is no failure.
-pub fn extract(paths: &[PathBuf], name: &str, to: &Path) -> Result<TreeOutcome, Error> {
+pub fn extract(
+    paths: &[PathBuf],
+    name: &str,
+    to: &Path,
+    master_key: Option<&Path>,
+) -> Result<TreeOutcome, Error> {
+    let master_keys = master_key.map(MasterKeys::read).transpose();
+    let master_keys = master_keys
+        .map_err(|why| Error::refused("load the master key", why.to_string()))?
+        .unwrap_or_default();
+
     let failed = |source| Error::io(format!("write {}", to.display()), source);
     let target = Target::open(to).map_err(failed)?;
 
@@ -37,7 +50,7 @@ pub fn extract(paths: &[PathBuf], name: &str, to: &Path) -> Result<TreeOutcome, 
         return Err(failed(io::Error::new(io::ErrorKind::AlreadyExists, why)));
     };
 
-    write_tree(kind, &source, target, outcome).map_err(|error| match error {
+    write_tree(kind, &source, target, master_keys, outcome).map_err(|error| match error {
         ExtractError::Sink(source) => failed(source),
         ExtractError::Volume(volume::Error::Repairing) => Error::refused(
             format!("rescue {name}"),
@@ -64,6 +77,7 @@ fn write_tree(
     kind: Kind,
     source: &Rc<Source>,
     target: Target,
+    master_keys: MasterKeys,
     mut outcome: TreeOutcome,
 ) -> Result<TreeOutcome, ExtractError> {
     outcome.repaired = !has_sound_names(kind, source)?;
@@ -73,7 +87,20 @@ fn write_tree(
 
     let Extractor { contents, walk } = extractor(kind);
     let db = Database::open_snapshot(names, contents)?;
-    let data = Data { source, losses: Losses::load(&db)? };
+    let store_keys = match kind {
+        Kind::FileSystem => Vec::new(),
+        Kind::Store => s3::read_store_keys(&db, KeySelection::All)?,
+    };
+    if let Some(needed) = store_keys.last()
+        && master_keys.find(needed.master).is_err()
+    {
+        outcome.notes.push(format!(
+            "encrypted objects need --master-key with the file that has key {}",
+            needed.master
+        ));
+    }
+
+    let data = Data { source, losses: Losses::load(&db)?, keys: Keys { given: master_keys, store_keys } };
     let mut writer = TreeWriter::new(target, data, outcome)?;
     walk(&db, &mut writer)?;
     Ok(writer.finish()?)

@@ -2,12 +2,13 @@
 //!
 //! A [`Gateway`] drives the thread's hub, through which a [`Store`] calls its leader. A [`ObjectWriter`] and a [`ObjectReader`] move an object's
 //! data to and from the primaries of the store's image (`image`), in chunks from one arena (`buffers`). New data goes to addresses
-//! that the thread has reserved (`reservations`).
+//! that the thread has reserved (`reservations`). Both encrypt or decrypt if they are given an object's key (`keys`).
 
 mod blocking;
 mod buffers;
 mod gateway;
 mod image;
+mod keys;
 mod reader;
 mod reservations;
 mod store;
@@ -15,6 +16,7 @@ mod writer;
 
 pub use blocking::BlockingClient;
 pub use gateway::{Gateway, StoreProtocol};
+pub use keys::KeyError;
 pub use reader::{ObjectChunk, ObjectReader};
 pub use s3::REPAIR_RULES;
 pub use store::Store;

@@ -7,8 +7,10 @@ use crate::Store;
 use crate::image::{IoDirection, IoOutcome};
 use crate::store::{join, with_timeout};
 use reactor::IoBuf;
+use s3_crypto::{DataKey, PackageSpan};
 use s3_protocol::{
-    BeginReply, Error, GarbageMark, ObjectName, Op, PAGE_MAX, PART_BYTES_MIN, Part, PartsFrom, UploadId,
+    BeginReply, Error, GarbageMark, ObjectName, Op, PACKAGE_BYTES, PAGE_MAX, PART_BYTES_MIN, Part, PartsFrom,
+    Placement, UploadId,
 };
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -43,17 +45,80 @@ impl bytes::Buf for ObjectChunk {
     }
 }
 
+/// Stored bytes that lie in one piece. It is never empty while it waits to be read.
+enum Segment {
+    Plain(Range),
+    /// The first package of the object or the part is at `start`.
+    Encrypted {
+        start: u64,
+        span: PackageSpan,
+    },
+}
+
+impl Segment {
+    fn addresses(&self) -> Range {
+        match self {
+            Self::Plain(range) => range.clone(),
+            Self::Encrypted { start, span } => {
+                let range = span.stored_range();
+                start + range.start..start + range.end
+            }
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        match self {
+            Self::Plain(range) => range.is_empty(),
+            Self::Encrypted { span, .. } => span.wanted.is_empty(),
+        }
+    }
+
+    /// Splits it at the border of a block or a package, so that none is read twice.
+    fn split(&self, chunk_bytes: u64) -> (Self, Self) {
+        match self {
+            Self::Plain(range) => {
+                let chunk_end = range.start + chunk_bytes;
+                let end = range.end.min(chunk_end - chunk_end % BLOCK_BYTES as u64);
+                (Self::Plain(range.start..end), Self::Plain(end..range.end))
+            }
+            Self::Encrypted { start, span } => {
+                let mut rest = span.clone();
+                let front = rest.split_off_front(chunk_bytes.div_ceil(PACKAGE_BYTES));
+                (
+                    Self::Encrypted { start: *start, span: front },
+                    Self::Encrypted { start: *start, span: rest },
+                )
+            }
+        }
+    }
+}
+
 /// The version that is read, as it was when the leader found it.
 struct SourceVersion {
     store: Store,
     name: ObjectName,
     number: u64,
     mark: GarbageMark,
+    key: Option<DataKey>,
 }
 
 impl SourceVersion {
-    async fn read_chunk(self: Rc<Self>, address: u64, buf: IoBuf) -> Result<ObjectChunk, Error> {
+    /// Finds some bytes of a part. A part without a number stands for a whole object.
+    fn locate(&self, part: &Part, wanted: Range) -> Result<Segment, Error> {
+        match (Placement::of(part.address), &self.key) {
+            (Placement::Plain(start), None) => Ok(Segment::Plain(start + wanted.start..start + wanted.end)),
+            (Placement::Encrypted(start), Some(_)) => Ok(Segment::Encrypted {
+                start,
+                span: PackageSpan { part: part.number, size: part.size, wanted },
+            }),
+            // A repair has found the object's key lost, or the part.
+            _ => Err(Error::Io),
+        }
+    }
+
+    async fn read_chunk(self: Rc<Self>, segment: Segment, mut buf: IoBuf) -> Result<ObjectChunk, Error> {
         let store = &self.store;
+        let address = segment.addresses().start;
         loop {
             let image =
                 store.ensure_open(self.mark.generation, IoDirection::Read).await?.ok_or(Error::Freed)?;
@@ -66,7 +131,16 @@ impl SourceVersion {
             let op = Op::IsIntact { name: self.name.clone(), number: self.number, mark: self.mark };
             store.call::<()>(op).await?;
         }
-        Ok(ObjectChunk { buf, consumed: 0 })
+
+        let (Segment::Encrypted { span, .. }, Some(key)) = (segment, &self.key) else {
+            return Ok(ObjectChunk { buf, consumed: 0 });
+        };
+        let Ok(wanted) = span.open(key, buf.as_mut_slice().ok_or(Error::Io)?) else {
+            tracing::warn!(key = ?self.name.key, address, "the ciphertext of an object has been altered");
+            return Err(Error::Io);
+        };
+        buf.truncate(wanted.end);
+        Ok(ObjectChunk { buf, consumed: wanted.start })
     }
 }
 
@@ -80,14 +154,24 @@ struct UnmappedRange {
 pub struct ObjectReader {
     source: Rc<SourceVersion>,
     unmapped: Option<UnmappedRange>,
-    /// The addresses that are still to be read. No range is empty.
-    addresses: VecDeque<Range>,
+    /// What is still to be read.
+    segments: VecDeque<Segment>,
     in_flight: VecDeque<JoinHandle<Result<ObjectChunk, Error>>>,
 }
 
 impl Store {
     /// Returns a reader for these bytes of the object that the leader has found.
     pub fn reader(&self, lookup: &BeginReply, range: Range) -> Result<ObjectReader, Error> {
+        self.reader_with_key(lookup, range, None)
+    }
+
+    /// Reading fails with `Io` unless there is a key exactly if the object is encrypted.
+    pub fn reader_with_key(
+        &self,
+        lookup: &BeginReply,
+        range: Range,
+        key: Option<DataKey>,
+    ) -> Result<ObjectReader, Error> {
         let bucket = lookup.bucket.as_ref().ok_or(Error::NoSuchKey)?;
         let object = lookup.object.as_ref().ok_or(Error::NoSuchKey)?;
         if range.end > object.entry.size {
@@ -99,19 +183,20 @@ impl Store {
             name: ObjectName::new(bucket.id, &object.entry.key),
             number: object.content.number,
             mark: lookup.mark,
+            key,
         };
         let mut reader = ObjectReader {
             source: Rc::new(source),
             unmapped: None,
-            addresses: VecDeque::new(),
+            segments: VecDeque::new(),
             in_flight: VecDeque::new(),
         };
 
         if let Some(upload) = object.entry.upload {
             reader.unmapped = Some(UnmappedRange { upload, range });
         } else if !range.is_empty() {
-            let base = object.content.address;
-            reader.addresses.push_back(base + range.start..base + range.end);
+            let whole = Part { address: object.content.address, size: object.entry.size, ..Part::default() };
+            reader.segments.push_back(reader.source.locate(&whole, range)?);
         }
         Ok(reader)
     }
@@ -144,8 +229,8 @@ impl ObjectReader {
             for part in self.source.store.call::<Vec<Part>>(op).await? {
                 let end = range.end.min(part.offset + part.size);
                 if (part.offset..end).contains(&range.start) {
-                    let address = part.address + (range.start - part.offset);
-                    self.addresses.push_back(address..address + (end - range.start));
+                    let wanted = range.start - part.offset..end - part.offset;
+                    self.segments.push_back(self.source.locate(&part, wanted)?);
                     range.start = end;
                 }
             }
@@ -161,23 +246,21 @@ impl ObjectReader {
     async fn read_ahead(&mut self) -> Result<(), Error> {
         let buffers = &self.source.store.thread().buffers;
 
-        while let Some(range) = self.addresses.front_mut() {
+        while let Some(segment) = self.segments.front_mut() {
             let window = buffers.window();
             if self.in_flight.len() >= window.chunks_in_flight {
                 break;
             }
 
-            // Chunks end at the borders of blocks, so that no block is read twice.
-            let start = range.start;
-            let chunk_end = start + window.chunk_bytes;
-            let end = range.end.min(chunk_end - chunk_end % BLOCK_BYTES as u64);
-            let buf = buffers.allocate(end - start).await?;
+            let (front, rest) = segment.split(window.chunk_bytes);
+            let addresses = front.addresses();
+            let buf = buffers.allocate(addresses.end - addresses.start).await?;
 
-            range.start = end;
-            if range.is_empty() {
-                self.addresses.pop_front();
+            *segment = rest;
+            if segment.is_empty() {
+                self.segments.pop_front();
             }
-            self.in_flight.push_back(spawn_local(with_timeout(self.source.clone().read_chunk(start, buf))));
+            self.in_flight.push_back(spawn_local(with_timeout(self.source.clone().read_chunk(front, buf))));
         }
         Ok(())
     }

@@ -56,6 +56,11 @@ impl Store {
         Self { state: Rc::new(state) }
     }
 
+    /// The store's name, unless it is stopped or gone.
+    pub fn name(&self) -> Option<String> {
+        self.thread().name_if_running(self.state.image_id)
+    }
+
     pub(crate) fn thread(&self) -> &ThreadState {
         &self.state.thread
     }
@@ -120,7 +125,7 @@ impl Store {
         let store = self.clone();
         spawn_local(async move {
             // A stopped store may be rolled back, which waits for all who have its image open.
-            if is_idle || store.thread().name_if_running(store.state.image_id).is_none() {
+            if is_idle || store.name().is_none() {
                 store.release().await;
             }
             if should_renew {

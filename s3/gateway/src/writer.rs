@@ -5,7 +5,8 @@ use crate::image::{IoDirection, IoOutcome};
 use crate::reservations::{Allocation, ReservationLease};
 use crate::store::{join, with_timeout};
 use reactor::IoBuf;
-use s3_protocol::{Error, Extent, Op, PART_BYTES_MAX, Reply};
+use s3_crypto::{DataKey, PackageSealer};
+use s3_protocol::{Error, Extent, Op, PART_BYTES_MAX, Placement, Reply, encrypted_size};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use tokio::task::{JoinHandle, spawn_local};
@@ -47,9 +48,14 @@ pub struct ObjectWriter {
     store: Store,
     /// `None` for an empty object, and after the commit.
     allocation: Option<Allocation>,
-    bytes_max: u64,
-    /// The bytes that are written or in flight.
+    /// The size of the caller's data so far, and its bound.
+    size: u64,
+    size_max: u64,
+    /// Encrypts the data, if it is to be.
+    sealer: Option<PackageSealer>,
+    /// The stored bytes that are written or in flight, and their bound.
     submitted_bytes: u64,
+    stored_bytes_max: u64,
     chunk: Option<PartialChunk>,
     in_flight: VecDeque<JoinHandle<Result<(), Error>>>,
     /// Once a chunk is missing, the object can never be committed.
@@ -58,18 +64,33 @@ pub struct ObjectWriter {
 
 impl Store {
     /// Returns a writer for at most this many bytes.
-    pub async fn writer(&self, bytes_max: u64) -> Result<ObjectWriter, Error> {
-        let allocation = match bytes_max {
+    pub async fn writer(&self, size_max: u64) -> Result<ObjectWriter, Error> {
+        self.writer_with_key(size_max, None, 0).await
+    }
+
+    /// With a key it encrypts the data as the part with this number, or with 0 as an object without parts.
+    pub async fn writer_with_key(
+        &self,
+        size_max: u64,
+        key: Option<DataKey>,
+        part: u32,
+    ) -> Result<ObjectWriter, Error> {
+        let sealer = key.map(|key| PackageSealer::new(key, part)).transpose().map_err(|_| Error::Io)?;
+        let stored_bytes_max = if sealer.is_some() { encrypted_size(size_max) } else { size_max };
+        let allocation = match size_max {
             0 => None,
-            1..=PART_BYTES_MAX => Some(self.allocate(bytes_max).await?),
+            1..=PART_BYTES_MAX => Some(self.allocate(stored_bytes_max).await?),
             _ => return Err(Error::TooLarge),
         };
 
         Ok(ObjectWriter {
             store: self.clone(),
             allocation,
-            bytes_max,
+            size: 0,
+            size_max,
+            sealer,
             submitted_bytes: 0,
+            stored_bytes_max,
             chunk: None,
             in_flight: VecDeque::new(),
             first_error: None,
@@ -102,11 +123,28 @@ async fn write_chunk(
 impl ObjectWriter {
     /// Copies the next bytes. It waits only while too much is in flight.
     pub async fn write(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
-        let buffered = self.chunk.as_ref().map_or(0, |chunk| chunk.filled);
-        if self.submitted_bytes + (buffered + bytes.len()) as u64 > self.bytes_max {
+        if self.size + bytes.len() as u64 > self.size_max {
             return Err(Error::TooLarge);
         }
+        self.size += bytes.len() as u64;
 
+        while let Some(sealer) = &mut self.sealer {
+            bytes = sealer.append(bytes);
+            if !sealer.is_full() {
+                return Ok(());
+            }
+            self.seal_package().await?;
+        }
+        self.write_stored(bytes).await
+    }
+
+    async fn seal_package(&mut self) -> Result<(), Error> {
+        let Some(sealer) = &mut self.sealer else { return Ok(()) };
+        let package = sealer.seal().map_err(|_| Error::Io)?;
+        self.write_stored(&package).await
+    }
+
+    async fn write_stored(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
         while !bytes.is_empty() {
             let chunk = match &mut self.chunk {
                 Some(chunk) => chunk,
@@ -126,13 +164,17 @@ impl ObjectWriter {
         mut self,
         make_op: impl FnOnce(Extent) -> Op,
     ) -> Result<T, Error> {
+        self.seal_package().await?;
         self.submit_chunk();
         self.drain_to(0).await?;
 
-        let extent = match &self.allocation {
-            Some(allocation) => allocation.to_extent(self.submitted_bytes),
+        let mut extent = match &self.allocation {
+            Some(allocation) => allocation.to_extent(self.size),
             None => Extent::default(),
         };
+        if self.sealer.is_some() {
+            extent.address = Placement::Encrypted(extent.address).to_address();
+        }
         let answer = self.store.call(make_op(extent)).await;
 
         if answer.is_ok() {
@@ -151,7 +193,7 @@ impl ObjectWriter {
 
         // The window may have changed during the wait.
         let buffers = &self.store.thread().buffers;
-        let remaining = (self.bytes_max - self.submitted_bytes).next_multiple_of(BLOCK_BYTES as u64);
+        let remaining = (self.stored_bytes_max - self.submitted_bytes).next_multiple_of(BLOCK_BYTES as u64);
         let buf = buffers.allocate(buffers.window().chunk_bytes.min(remaining)).await?;
         Ok(self.chunk.insert(PartialChunk { buf, filled: 0 }))
     }

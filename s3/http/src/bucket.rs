@@ -1,71 +1,136 @@
 //! Buckets, and their simple settings.
 
-use crate::access::check_acl;
+use crate::acl::AclSettings;
 use crate::context::RequestContext;
 use crate::error::{ErrorCode, Result, S3Error, access_denied, ensure};
 use crate::response::Response;
+use crate::tags;
 use crate::xml::{Element, XmlWriter};
 use s3_protocol::{
-    BeginRequest, BucketSetting, DOCUMENT_BYTES_MAX, Error, Op, POLICY, Versioning, is_bucket_name,
+    BeginReply, BucketSetting, DOCUMENT_BYTES_MAX, Error, Op, POLICY, Tag, Versioning, is_bucket_name,
 };
 
-/// Refuses every setting of a new bucket but its location. A store has one location, whatever clients call it.
-fn check_configuration(configuration: &Element) -> Result<()> {
+/// What `CreateBucket` asks for.
+struct NewBucket {
+    owner: String,
+    is_lockable: bool,
+    acl: AclSettings,
+    tags: Vec<Tag>,
+}
+
+/// Returns the tags of a new bucket, and refuses every other setting but its location. A store has one location, whatever clients
+/// call it.
+fn parse_configuration(configuration: &Element) -> Result<Vec<Tag>> {
+    let mut bucket_tags = Vec::new();
     for setting in &configuration.children {
         let is_empty = setting.children.is_empty() && setting.text.is_empty();
-        if setting.name != "LocationConstraint" && !is_empty {
-            return Err(S3Error::not_implemented("another setting of a new bucket than LocationConstraint"));
+        match setting.name.as_str() {
+            "Tags" => bucket_tags = tags::from_children(setting, tags::BUCKET_TAGS_MAX)?,
+            "LocationConstraint" => {}
+            _ if is_empty => {}
+            _ => {
+                return Err(S3Error::not_implemented(
+                    "another setting of a new bucket than its location and tags",
+                ));
+            }
         }
     }
-    Ok(())
+    Ok(bucket_tags)
+}
+
+impl NewBucket {
+    async fn receive(ctx: &mut RequestContext, owner: String) -> Result<Self> {
+        let acl = AclSettings::of_new_bucket(ctx)?;
+        let tags = match ctx.read_optional_xml().await? {
+            Some(configuration) => parse_configuration(&configuration)?,
+            None => Vec::new(),
+        };
+        Ok(Self { owner, is_lockable: ctx.request.flag("x-amz-bucket-object-lock-enabled")?, acl, tags })
+    }
+
+    fn has_acl(&self) -> bool {
+        self.acl != AclSettings::default()
+    }
+
+    /// Creating a bucket again changes nothing. So it succeeds only if the bucket has what is asked for.
+    fn check_existing(&self, found: &BeginReply) -> Result<()> {
+        let bucket =
+            found.bucket.as_ref().filter(|bucket| bucket.owner == self.owner).ok_or(Error::Exists)?;
+
+        let has_lock = bucket.is_lockable || !self.is_lockable;
+        ensure(has_lock, ErrorCode::BucketAlreadyOwnedByYou, "the bucket is there, without object lock")?;
+        let has_acl = !self.has_acl() || self.acl == AclSettings::of(found);
+        ensure(has_acl, ErrorCode::BucketAlreadyOwnedByYou, "the bucket is there, with other ACL settings")?;
+        ensure(
+            self.tags.is_empty(),
+            ErrorCode::BucketAlreadyOwnedByYou,
+            "the bucket is there, and keeps its tags",
+        )
+    }
+
+    async fn create(&self, ctx: &mut RequestContext) -> Result<()> {
+        if self.has_acl() {
+            ctx.endpoint.store.require_third_format().await?;
+        }
+
+        let name = ctx.request.bucket.clone();
+        let op = Op::CreateBucket { name, owner: self.owner.clone(), is_lockable: self.is_lockable };
+        match ctx.endpoint.store.call(op).await {
+            Ok(()) => self.configure(ctx).await,
+            // Another request won the race, perhaps from another thread of the same client.
+            Err(Error::Exists) => self.check_existing(&ctx.look_up_bucket().await?),
+            Err(Error::TooMany) => {
+                Err(ErrorCode::TooManyBuckets.error("the store has as many buckets as it can have"))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// If this fails, the bucket stays private and without tags.
+    async fn configure(&self, ctx: &mut RequestContext) -> Result<()> {
+        if !self.has_acl() && self.tags.is_empty() {
+            return Ok(());
+        }
+
+        ctx.begin_reply = ctx.look_up_bucket().await?;
+        if ctx.bucket()?.owner != self.owner {
+            return Err(Error::Changed.into());
+        }
+
+        if self.has_acl() {
+            apply_setting(ctx, self.acl.to_setting(&ctx.begin_reply)).await?;
+        }
+        if !self.tags.is_empty() {
+            tags::store_on_bucket(ctx, &self.tags).await?;
+        }
+        Ok(())
+    }
 }
 
 pub(crate) async fn create(ctx: &mut RequestContext) -> Result<Response> {
     let key = ctx.signer.as_ref().ok_or_else(access_denied)?.key.clone();
-    let name = ctx.request.bucket.clone();
 
     ensure(
-        is_bucket_name(&name),
+        is_bucket_name(&ctx.request.bucket),
         ErrorCode::InvalidBucketName,
         "a bucket's name has 3 to 63 of a-z, 0-9, dots and hyphens",
     )?;
     if ctx.begin_reply.bucket.as_ref().is_some_and(|bucket| bucket.owner != key.user) {
         return Err(ErrorCode::BucketAlreadyExists.error("another user has a bucket of this name"));
     }
-    check_acl(ctx)?;
-    if let Some(configuration) = ctx.read_optional_xml().await? {
-        check_configuration(&configuration)?;
+
+    let new = NewBucket::receive(ctx, key.user).await?;
+    if new.has_acl() && !ctx.session_allows("PutBucketAcl", ctx.target()) {
+        return Err(access_denied());
     }
 
-    let is_lockable = ctx.request.flag("x-amz-bucket-object-lock-enabled")?;
-    let response = Response::ok().header("location", format_args!("/{name}"));
-    if let Some(existing) = &ctx.begin_reply.bucket {
-        if is_lockable && !existing.is_lockable {
-            return Err(ErrorCode::BucketAlreadyOwnedByYou.error("the bucket is there, without object lock"));
-        }
-        return Ok(response);
+    if ctx.begin_reply.bucket.is_some() {
+        new.check_existing(&ctx.begin_reply)?;
+    } else {
+        ensure(key.may_create_buckets, ErrorCode::AccessDenied, "this access key may not create buckets")?;
+        new.create(ctx).await?;
     }
-
-    ensure(key.may_create_buckets, ErrorCode::AccessDenied, "this access key may not create buckets")?;
-    let op = Op::CreateBucket { name: name.clone(), owner: key.user.clone(), is_lockable };
-    match ctx.endpoint.store.call(op).await {
-        Ok(()) => Ok(response),
-        // Another request won the race, perhaps from another thread of the same client.
-        Err(Error::Exists) => {
-            let begin_reply =
-                ctx.endpoint.begin(BeginRequest { bucket: Some(name), ..BeginRequest::default() }).await?;
-            match begin_reply.bucket {
-                Some(bucket) if bucket.owner == key.user && (bucket.is_lockable || !is_lockable) => {
-                    Ok(response)
-                }
-                _ => Err(Error::Exists.into()),
-            }
-        }
-        Err(Error::TooMany) => {
-            Err(ErrorCode::TooManyBuckets.error("the store has as many buckets as it can have"))
-        }
-        Err(error) => Err(error.into()),
-    }
+    Ok(Response::ok().header("location", format_args!("/{}", ctx.request.bucket)))
 }
 
 pub(crate) async fn delete(ctx: &RequestContext) -> Result<Response> {
@@ -111,9 +176,24 @@ pub(crate) async fn put_versioning(ctx: &mut RequestContext) -> Result<Response>
     Ok(Response::ok())
 }
 
+pub(crate) fn no_setting(code: ErrorCode) -> S3Error {
+    code.error("the bucket has no such setting")
+}
+
+/// The configuration of a feature that no bucket can have. Tools such as Terraform read them all.
+pub(crate) fn empty_setting(root: &'static str) -> Response {
+    Response::xml(XmlWriter::new(root))
+}
+
+pub(crate) fn request_payment() -> Response {
+    let mut xml = XmlWriter::new("RequestPaymentConfiguration");
+    xml.element("Payer", "BucketOwner");
+    Response::xml(xml)
+}
+
 pub(crate) fn get_document(ctx: &RequestContext, name: &str, if_missing: ErrorCode) -> Result<Response> {
     let Some(text) = ctx.begin_reply.document(name) else {
-        return Err(if_missing.error("the bucket has no such setting"));
+        return Err(no_setting(if_missing));
     };
 
     let content_type = if name == POLICY { "application/json" } else { "application/xml" };

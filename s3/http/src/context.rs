@@ -2,19 +2,25 @@
 
 use crate::bounds::{MemoryReservation, XML_BYTES_MAX};
 use crate::checksum::Digests;
+use crate::credentials::Session;
 use crate::endpoint::Endpoint;
 use crate::error::{ErrorCode, Result, S3Error, access_denied, ensure};
 use crate::payload::{Payload, RequestBody};
+use crate::permissions::access_documents;
 use crate::request::Request;
 use crate::signature::SignatureChain;
 use crate::xml::{Element, malformed};
-use s3_protocol::{AccessKey, BeginReply, Bucket, Details, Error, Object, ObjectName, Op, Reply, VersionId};
+use s3_protocol::{
+    AccessKey, BeginReply, BeginRequest, Bucket, Details, Error, Object, ObjectName, Op, Reply, VersionId,
+};
 use std::rc::Rc;
 use support_http::ConnectionState;
 
 /// The sender of a request whose signature has been verified.
 pub(crate) struct Signer {
+    /// The stored access key. For a temporary key that is its parent.
     pub key: AccessKey,
+    pub session: Option<Session>,
     /// The value of the condition key `s3:authType`.
     pub auth_type: &'static str,
     pub is_v4: bool,
@@ -88,6 +94,13 @@ impl RequestContext {
     /// Sends an operation to the store's leader.
     pub async fn call<T: TryFrom<Reply, Error = Error>>(&self, op: Op) -> Result<T> {
         Ok(self.endpoint.store.call(op).await?)
+    }
+
+    /// Looks up the request's bucket again.
+    pub async fn look_up_bucket(&self) -> Result<BeginReply> {
+        let bucket = Some(self.request.bucket.clone());
+        let begin = BeginRequest { bucket, documents: access_documents(), ..BeginRequest::default() };
+        Ok(self.endpoint.begin(begin).await?)
     }
 
     /// Reads the whole body into memory and verifies it. This is for documents, not for objects' data.

@@ -1,6 +1,6 @@
 //! An object's metadata and conditions in the headers of requests and responses.
 
-use crate::access::check_acl;
+use crate::acl;
 use crate::context::RequestContext;
 use crate::error::{ErrorCode, Result};
 use crate::lock::{self, parse_hold, parse_mode};
@@ -8,9 +8,7 @@ use crate::request::{Request, encode};
 use crate::response::Response;
 use crate::tags;
 use crate::time::{self, parse_http, parse_iso};
-use s3_protocol::{
-    BeginReply, Condition, Details, Etag, EtagMatch, Expiry, StoredVersion, VersionId, Versioning,
-};
+use s3_protocol::{BeginReply, Condition, Details, Etag, EtagMatch, Expiry, StoredVersion, VersionId};
 use std::fmt;
 
 /// The headers that are stored with an object, besides `x-amz-meta-*`. A download can override each.
@@ -22,6 +20,10 @@ pub(crate) const STORED_HEADERS: [&str; 6] = [
     "cache-control",
     "expires",
 ];
+pub(crate) const STANDARD: &str = "STANDARD";
+/// These are only labels. Those that make clients restore an object before they read it are not among them.
+pub(crate) const STORAGE_CLASSES: [&str; 6] =
+    [STANDARD, "REDUCED_REDUNDANCY", "STANDARD_IA", "ONEZONE_IA", "INTELLIGENT_TIERING", "GLACIER_IR"];
 /// The limit on the names and values of all `x-amz-meta-*` together.
 const METADATA_BYTES_MAX: usize = 2 << 10;
 /// The limit on all stored headers together.
@@ -76,7 +78,16 @@ fn headers_to_store(request: &Request) -> Result<Vec<(String, Vec<u8>)>> {
     Ok(headers)
 }
 
-/// Reads the metadata, tags and locks of a new object.
+/// Whether a stored header is the client's description of the data, which a copy inherits.
+pub(crate) fn is_metadata(name: &str) -> bool {
+    name != Details::STORAGE_CLASS && !Details::is_internal(name)
+}
+
+pub(crate) fn storage_class(details: &Details) -> &str {
+    details.header(Details::STORAGE_CLASS).and_then(|class| str::from_utf8(class).ok()).unwrap_or(STANDARD)
+}
+
+/// Reads the metadata, storage class, tags and locks of a new object.
 pub(crate) fn from_headers(ctx: &RequestContext) -> Result<Details> {
     let request = &ctx.request;
     let mode = request.parse_header("x-amz-object-lock-mode", parse_mode)?;
@@ -90,10 +101,14 @@ pub(crate) fn from_headers(ctx: &RequestContext) -> Result<Details> {
     let retention = lock::validate_retention(ctx, mode, until_ms)?;
     let legal_hold = request.parse_header("x-amz-object-lock-legal-hold", parse_hold)?;
 
-    Ok(Details { headers, tags, retention, legal_hold })
+    let mut details = Details { headers, tags, retention, legal_hold };
+    let class =
+        request.header(Details::STORAGE_CLASS).filter(|class| !class.is_empty() && *class != STANDARD);
+    details.set_header(Details::STORAGE_CLASS, class.map(str::as_bytes));
+    Ok(details)
 }
 
-/// Checks that the sender may create an object with these details, and returns them.
+/// Checks that the sender may create an object with these details, and returns them with its ACL.
 pub(crate) fn authorize(ctx: &mut RequestContext, details: Details) -> Result<Details> {
     let has_tags = !details.tags.is_empty();
     let has_retention = details.retention.is_some();
@@ -112,7 +127,8 @@ pub(crate) fn authorize(ctx: &mut RequestContext, details: Details) -> Result<De
         ctx.authorize("PutObjectLegalHold")?;
     }
 
-    check_acl(ctx)?;
+    let is_public = acl::is_new_object_public(ctx)?;
+    ctx.requested.set_public(is_public);
     if has_retention || has_hold {
         lock::check_lockable(ctx)?;
     }
@@ -149,9 +165,7 @@ pub(crate) fn write_condition(request: &Request) -> Result<Condition> {
 impl Response {
     /// Names the version that was read, unless the bucket has never had versioning.
     pub fn version(self, header: &'static str, begin_reply: &BeginReply, version: VersionId) -> Self {
-        let has_versions =
-            begin_reply.bucket.as_ref().is_some_and(|bucket| bucket.versioning != Versioning::Off);
-        if has_versions { self.header(header, version) } else { self }
+        self.optional_header(header, begin_reply.shown_version(version))
     }
 
     pub fn expiry(self, expiry: Option<&Expiry>) -> Self {

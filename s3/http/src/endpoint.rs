@@ -1,45 +1,55 @@
 //! The steps of every request: routing, authentication, authorization and the operation itself.
 
+use crate::access_log::{AccessLogEntry, AccessLogSink, RequestOutcome};
 use crate::bounds::{MemoCache, MemoryReservation};
-use crate::context::{RequestContext, Signer};
+use crate::context::RequestContext;
+use crate::credentials::{Credentials, TOKEN_HEADER};
 use crate::error::{ErrorCode, Result, S3Error};
+use crate::health::Probe;
 use crate::metrics::EndpointCounters;
 use crate::payload::RequestBody;
-use crate::permissions::PUBLIC_ACCESS_BLOCK;
+use crate::permissions::access_documents;
 use crate::policy::Policy;
 use crate::request::Request;
 use crate::response::{Body, Response};
 use crate::route::{Operation, check_headers, route};
 use crate::signature::Authorization;
-use crate::{access, bucket, copy, cors, delete, form, lifecycle, list, lock, multipart, read, tags, write};
+use crate::{
+    access, acl, bucket, copy, cors, delete, encryption, form, lifecycle, list, lock, multipart, read, sts,
+    tags, write,
+};
 use hyper::Method;
 use hyper::body::Incoming;
 use ring::rand::{SystemRandom, generate};
+use s3_crypto::MasterKeyFile;
 use s3_gateway::Store;
-use s3_protocol::{BeginReply, BeginRequest, Error, Op, POLICY};
+use s3_protocol::{BeginReply, BeginRequest, Error, Op, VersionId};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 use support_http::{ConnectionState, RejectReason, RequestHandler, Tls};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
-/// No bucket can have this name.
-const HEALTH_PATH: &str = "/_health";
-/// A gateway is healthy if its leader has replied this recently, or replies within this time.
-const HEALTH_TIME: Duration = Duration::from_secs(8);
+/// What the endpoints of all stores and threads of a service share.
+#[derive(Clone, Default)]
+pub struct EndpointConfig {
+    pub tls: Option<Tls>,
+    pub master_keys: MasterKeyFile,
+    pub access_log: Option<AccessLogSink>,
+}
 
 /// Serves the S3 requests for one store on one thread.
 pub struct Endpoint {
     pub(crate) store: Store,
-    pub(crate) tls: Option<Tls>,
+    pub(crate) config: EndpointConfig,
     pub(crate) counters: Arc<EndpointCounters>,
     pub(crate) signing_keys: MemoCache<ring::hmac::Key>,
     pub(crate) policies: MemoCache<Result<Policy>>,
+    pub(crate) session_policies: MemoCache<Result<Policy>>,
     pub(crate) cors: MemoCache<Result<Vec<cors::CorsRule>>>,
+    pub(crate) last_leader_reply: Cell<Option<Instant>>,
     domains: Vec<String>,
     last_request_id: Cell<u64>,
-    last_leader_reply: Cell<Option<Instant>>,
 }
 
 impl Endpoint {
@@ -47,7 +57,7 @@ impl Endpoint {
     pub fn new(
         store: Store,
         domains: Vec<String>,
-        tls: Option<Tls>,
+        config: EndpointConfig,
         counters: Arc<EndpointCounters>,
     ) -> Self {
         let first_request_id = match generate(&SystemRandom::new()) {
@@ -58,14 +68,15 @@ impl Endpoint {
 
         Self {
             store,
-            tls,
+            config,
             counters,
             signing_keys: MemoCache::default(),
             policies: MemoCache::default(),
+            session_policies: MemoCache::default(),
             cors: MemoCache::default(),
+            last_leader_reply: Cell::new(None),
             domains,
             last_request_id: Cell::new(first_request_id),
-            last_leader_reply: Cell::new(None),
         }
     }
 
@@ -73,14 +84,6 @@ impl Endpoint {
         let begin_reply = self.store.call(Op::Begin(begin)).await?;
         self.last_leader_reply.set(Some(Instant::now()));
         Ok(begin_reply)
-    }
-
-    async fn health(&self) -> Result<Response> {
-        if self.last_leader_reply.get().is_none_or(|time| time.elapsed() > HEALTH_TIME) {
-            let probe = self.begin(BeginRequest::default());
-            timeout(HEALTH_TIME, probe).await.map_err(|_| Error::Unavailable)??;
-        }
-        Ok(Response::text("text/plain", "ok\n".into()))
     }
 
     fn next_request_id(&self) -> String {
@@ -94,7 +97,7 @@ impl RequestHandler for Endpoint {
     type Body = Body;
 
     fn tls(&self) -> Option<&Tls> {
-        self.tls.as_ref()
+        self.config.tls.as_ref()
     }
 
     async fn respond(
@@ -103,22 +106,22 @@ impl RequestHandler for Endpoint {
         link: Rc<ConnectionState>,
     ) -> hyper::Response<Body> {
         let id = self.next_request_id();
+        let access_log = self.config.access_log.clone().map(|sink| (sink, Instant::now()));
         let (head, body) = request.into_parts();
         let request = Request::new(head.method, head.uri, head.headers);
         let mut ctx = RequestContext::new(self, link, id, request, RequestBody::new(body));
 
-        let mut operation_name = "Unknown";
+        let mut operation = "Unknown";
         let mut reservation = MemoryReservation::default();
-        let response = match handle(&mut ctx, &mut operation_name).await {
-            Ok(response) => match reservation.grow_to(response.text.len()) {
+        let result = handle(&mut ctx, &mut operation).await.and_then(|response| {
+            match reservation.grow_to(response.text.len()) {
                 // Only a read fails for lack of memory. A change has been made, and must not be reported as refused.
-                Err(error) if ctx.request.method.is_safe() => {
-                    report_error(&ctx, operation_name, error.into())
-                }
-                _ => response,
-            },
-            Err(error) => report_error(&ctx, operation_name, error),
-        };
+                Err(error) if ctx.request.method.is_safe() => Err(error.into()),
+                _ => Ok(response),
+            }
+        });
+        let error = result.as_ref().err().map(|error| error.code);
+        let response = result.unwrap_or_else(|error| report_error(&ctx, operation, error));
 
         let mut response = cors::add_headers(&ctx, response)
             .header("x-amz-request-id", &ctx.id)
@@ -128,7 +131,12 @@ impl RequestHandler for Endpoint {
             response = response.static_header("connection", "close");
         }
 
-        ctx.endpoint.counters.record_request(operation_name, response.status.as_u16());
+        let status = response.status.as_u16();
+        ctx.endpoint.counters.record_request(operation, status);
+        if let Some((sink, started)) = access_log {
+            let outcome = RequestOutcome { operation, status, error };
+            response.body.log_entry = Some(Box::new(AccessLogEntry::new(sink, &ctx, started, &outcome)));
+        }
         response.into_http(reservation)
     }
 }
@@ -144,6 +152,9 @@ fn report_error(ctx: &RequestContext, operation: &str, error: S3Error) -> Respon
         tracing::debug!(request = ctx.id, operation, ?path, ?code, ?why, "an S3 request is refused");
     }
 
+    if operation == sts::OPERATION {
+        return sts::error_response(&error, &ctx.id);
+    }
     error.field("Resource", path).into_response(&ctx.id)
 }
 
@@ -152,9 +163,9 @@ async fn handle(ctx: &mut RequestContext, operation_name: &mut &'static str) -> 
     ctx.request.parse_target(&ctx.endpoint.domains)?;
     let request = &ctx.request;
 
-    if request.uri.path() == HEALTH_PATH && !request.is_host_style && request.method.is_safe() {
+    if let Some(probe) = Probe::of(request) {
         *operation_name = "Health";
-        return Box::pin(ctx.endpoint.health()).await;
+        return Box::pin(probe.answer(ctx)).await;
     }
 
     match ctx.link.reject_reason {
@@ -169,11 +180,25 @@ async fn handle(ctx: &mut RequestContext, operation_name: &mut &'static str) -> 
         *operation_name = "Preflight";
         return Box::pin(cors::preflight(ctx)).await;
     }
+    if request.method == Method::POST && request.bucket.is_empty() {
+        *operation_name = sts::OPERATION;
+        return Box::pin(sts::assume_role(ctx)).await;
+    }
 
     let operation = route(request)?;
     *operation_name = operation.name();
 
-    authenticate(ctx, operation).await?;
+    ctx.version = requested_version(request, operation)?;
+    let begin = BeginRequest {
+        access_key: None,
+        bucket: non_empty(&request.bucket),
+        documents: needed_documents(request, operation),
+        key: if operation == Operation::DeleteObject { None } else { non_empty(&request.key) },
+        version: ctx.version,
+        upload: multipart::upload_id(request),
+    };
+    authenticate(ctx, begin).await?;
+
     ctx.request.restore_headers()?;
     check_headers(&ctx.request, operation)?;
     ctx.preauthorize(operation)?;
@@ -186,39 +211,39 @@ async fn handle(ctx: &mut RequestContext, operation_name: &mut &'static str) -> 
     }
 }
 
-/// Fetches all that the request depends on from the leader, and verifies the request's signature.
-async fn authenticate(ctx: &mut RequestContext, operation: Operation) -> Result<()> {
-    let request = &ctx.request;
-    let authorization = Authorization::parse(request)?;
-
+fn requested_version(request: &Request, operation: Operation) -> Result<Option<VersionId>> {
     // If an empty id counted as absent, it would name the current version.
     if request.parameter("versionId") == Some("") {
         return Err(ErrorCode::InvalidArgument.error("the versionId is empty"));
     }
-    ctx.version = request.parse_parameter("versionId")?;
+
+    let version = request.parse_parameter("versionId")?;
     let is_upload = matches!(operation, Operation::PutObject | Operation::CopyObject)
         || operation.subresource().starts_with("upload");
-    if is_upload && ctx.version.is_some() {
+    if is_upload && version.is_some() {
         return Err(ErrorCode::InvalidArgument.error("this operation takes no versionId"));
     }
+    Ok(version)
+}
 
-    let begin = BeginRequest {
-        access_key: authorization.as_ref().map(|authorization| authorization.access_key.to_owned()),
-        bucket: non_empty(&request.bucket),
-        documents: needed_documents(request, operation),
-        key: if operation == Operation::DeleteObject { None } else { non_empty(&request.key) },
-        version: ctx.version,
-        upload: multipart::upload_id(request),
+/// Fetches the request's access key from the leader together with all else that it depends on, and verifies its signature.
+pub(crate) async fn authenticate(ctx: &mut RequestContext, mut begin: BeginRequest) -> Result<()> {
+    let request = &ctx.request;
+    let Some(authorization) = Authorization::parse(request)? else {
+        ctx.begin_reply = ctx.endpoint.begin(begin).await?;
+        return Ok(());
     };
+
+    let credentials = Credentials::new(authorization.access_key, request.header_or_hoisted(TOKEN_HEADER))?;
+    begin.access_key = Some(credentials.stored_key());
     ctx.begin_reply = ctx.endpoint.begin(begin).await?;
 
-    let Some(authorization) = authorization else { return Ok(()) };
-    let key = ctx.begin_reply.access_key.take().ok_or(Error::NoSuchAccessKey)?;
+    let known = credentials.resolve(&mut ctx.begin_reply)?;
     ctx.chain =
-        authorization.verify(request, &key.secret, ctx.begin_reply.now_ms, &ctx.endpoint.signing_keys)?;
+        authorization.verify(request, &known.secret, ctx.begin_reply.now_ms, &ctx.endpoint.signing_keys)?;
 
     let auth_type = if authorization.is_presigned() { "REST-QUERY-STRING" } else { "REST-HEADER" };
-    ctx.signer = Some(Signer { key, auth_type, is_v4: authorization.is_v4() });
+    ctx.signer = Some(known.into_signer(auth_type, authorization.is_v4()));
     Ok(())
 }
 
@@ -228,7 +253,7 @@ fn non_empty(name: &str) -> Option<String> {
 
 /// The names of the bucket's documents that the request is checked against, or returns.
 fn needed_documents(request: &Request, operation: Operation) -> Vec<String> {
-    let mut documents = vec![POLICY.to_owned(), PUBLIC_ACCESS_BLOCK.to_owned()];
+    let mut documents = access_documents();
     if request.headers.contains_key("origin") {
         documents.push(cors::DOCUMENT.to_owned());
     }
@@ -279,10 +304,13 @@ async fn dispatch(ctx: &mut RequestContext, operation: Operation) -> Result<Resp
         Operation::GetObjectLockConfiguration => lock::get_configuration(ctx),
         Operation::PutObjectLockConfiguration => lock::put_configuration(ctx).await,
 
-        Operation::GetObjectAcl | Operation::GetBucketAcl => access::get_acl(ctx),
-        Operation::PutObjectAcl | Operation::PutBucketAcl => access::put_acl(ctx).await,
-        Operation::GetBucketOwnershipControls => Ok(access::get_ownership()),
-        Operation::PutBucketOwnershipControls => access::put_ownership(ctx).await,
+        Operation::GetObjectAcl => acl::get_of_object(ctx),
+        Operation::PutObjectAcl => acl::put_on_object(ctx).await,
+        Operation::GetBucketAcl => acl::get_of_bucket(ctx),
+        Operation::PutBucketAcl => acl::put_on_bucket(ctx).await,
+        Operation::GetBucketOwnershipControls => acl::get_ownership(ctx),
+        Operation::PutBucketOwnershipControls => acl::put_ownership(ctx).await,
+        Operation::DeleteBucketOwnershipControls => acl::delete_ownership(ctx).await,
         Operation::PutBucketPolicy => access::put_policy(ctx).await,
         Operation::GetBucketPolicyStatus => Ok(access::policy_status(ctx)),
         Operation::PutPublicAccessBlock => access::put_public_block(ctx).await,
@@ -306,7 +334,24 @@ async fn dispatch(ctx: &mut RequestContext, operation: Operation) -> Result<Resp
             bucket::get_document(ctx, subresource, ErrorCode::NoSuchCORSConfiguration)
         }
         Operation::GetBucketLifecycleConfiguration => lifecycle::get(ctx),
+        Operation::PutBucketEncryption => encryption::put_default(ctx).await,
+        Operation::GetBucketEncryption => {
+            bucket::get_document(ctx, subresource, ErrorCode::ServerSideEncryptionConfigurationNotFoundError)
+        }
+
+        Operation::GetBucketAccelerateConfiguration => Ok(bucket::empty_setting("AccelerateConfiguration")),
+        Operation::GetBucketLogging => Ok(bucket::empty_setting("BucketLoggingStatus")),
+        Operation::GetBucketNotificationConfiguration => {
+            Ok(bucket::empty_setting("NotificationConfiguration"))
+        }
+        Operation::GetBucketRequestPayment => Ok(bucket::request_payment()),
+        Operation::GetBucketWebsite => Err(bucket::no_setting(ErrorCode::NoSuchWebsiteConfiguration)),
+        Operation::GetBucketReplication => {
+            Err(bucket::no_setting(ErrorCode::ReplicationConfigurationNotFoundError))
+        }
+
         Operation::DeleteBucketPolicy
+        | Operation::DeleteBucketEncryption
         | Operation::DeletePublicAccessBlock
         | Operation::DeleteBucketTagging
         | Operation::DeleteBucketCors => {

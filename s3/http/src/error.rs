@@ -29,14 +29,16 @@ macro_rules! codes {
 
 codes! {
     BAD_REQUEST: AccessControlListNotSupported AuthorizationHeaderMalformed AuthorizationQueryParametersError BadDigest BadRequest
-        EntityTooLarge EntityTooSmall IncompleteBody InvalidArgument InvalidBucketName InvalidDigest InvalidPart
-        InvalidPartOrder InvalidPolicyDocument InvalidRequest InvalidRetentionPeriod InvalidTag InvalidURI KeyTooLongError
-        MalformedPOSTRequest MalformedPolicy MalformedTrailerError MalformedXML MaxMessageLengthExceeded MetadataTooLarge
-        RequestTimeout TooManyBuckets XAmzContentSHA256Mismatch;
+        EntityTooLarge EntityTooSmall ExpiredToken IncompleteBody InvalidAction InvalidArgument InvalidBucketAclWithObjectOwnership
+        InvalidBucketName InvalidDigest InvalidEncryptionAlgorithmError InvalidParameterValue InvalidPart InvalidPartOrder
+        InvalidPolicyDocument InvalidRequest InvalidRetentionPeriod InvalidTag InvalidToken InvalidURI KeyTooLongError
+        MalformedPOSTRequest MalformedPolicy MalformedPolicyDocument MalformedTrailerError MalformedXML MaxMessageLengthExceeded
+        MetadataTooLarge PackedPolicyTooLarge RequestTimeout TooManyBuckets XAmzContentSHA256Mismatch;
     FORBIDDEN: AccessDenied AccessForbidden InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed SignatureDoesNotMatch;
     NOT_FOUND: NoSuchBucket NoSuchBucketPolicy NoSuchCORSConfiguration NoSuchKey NoSuchLifecycleConfiguration
         NoSuchObjectLockConfiguration NoSuchPublicAccessBlockConfiguration NoSuchTagSet NoSuchUpload NoSuchVersion
-        ObjectLockConfigurationNotFoundError;
+        NoSuchWebsiteConfiguration ObjectLockConfigurationNotFoundError OwnershipControlsNotFoundError
+        ReplicationConfigurationNotFoundError ServerSideEncryptionConfigurationNotFoundError;
     METHOD_NOT_ALLOWED: MethodNotAllowed;
     CONFLICT: BucketAlreadyExists BucketAlreadyOwnedByYou BucketNotEmpty InvalidBucketState OperationAborted;
     LENGTH_REQUIRED: MissingContentLength;
@@ -109,7 +111,10 @@ impl S3Error {
 impl From<Error> for S3Error {
     fn from(error: Error) -> Self {
         let code = match error {
-            Error::Unsupported => ErrorCode::NotImplemented,
+            Error::Unsupported => {
+                return ErrorCode::NotImplemented
+                    .error("the store cannot do this until some minutes after all of its services have been upgraded");
+            }
             Error::Denied | Error::ReadOnly | Error::Locked => ErrorCode::AccessDenied,
             Error::NoSuchBucket => ErrorCode::NoSuchBucket,
             Error::NoSuchKey => ErrorCode::NoSuchKey,

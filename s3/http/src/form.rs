@@ -1,7 +1,8 @@
 //! `PostObject`: uploads from a browser's form, under a signed policy.
 
 use crate::checksum::{Digests, VerifiedDigests};
-use crate::context::{RequestContext, Signer};
+use crate::context::RequestContext;
+use crate::credentials::{Credentials, TOKEN_HEADER};
 use crate::details::{self, STORED_HEADERS};
 use crate::error::{ErrorCode, Result, S3Error};
 use crate::form_data::{FIELDS_BYTES_MAX, Fields, FormDecoder, FormHead, malformed};
@@ -11,12 +12,13 @@ use crate::request::{check_key, encode, header};
 use crate::response::Response;
 use crate::route::{Operation, check_headers};
 use crate::signature::{ALGORITHM, Credential, constant_time_eq, mismatch, sign_v2, sign_v4, signing_key};
+use crate::tags;
+use crate::write::Destination;
 use crate::xml::{Element, XmlWriter};
-use crate::{tags, write};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use hyper::StatusCode;
 use s3_gateway::ObjectWriter;
-use s3_protocol::{BeginRequest, Condition, Error, Op, StoredVersion};
+use s3_protocol::{BeginRequest, Condition, Op, StoredVersion};
 use std::ops::RangeInclusive;
 
 const SIGNATURE_FIELDS: [&str; 4] = ["x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-signature"];
@@ -66,13 +68,14 @@ async fn authenticate(ctx: &mut RequestContext, fields: &Fields) -> Result<Range
         );
     };
 
-    let begin = BeginRequest { access_key: Some(access_key.to_owned()), ..BeginRequest::default() };
-    let begin_reply = ctx.endpoint.begin(begin).await?;
-    let key = begin_reply.access_key.ok_or(Error::NoSuchAccessKey)?;
+    let credentials = Credentials::new(access_key, fields.get(TOKEN_HEADER).map(String::as_str))?;
+    let begin = BeginRequest { access_key: Some(credentials.stored_key()), ..BeginRequest::default() };
+    let mut begin_reply = ctx.endpoint.begin(begin).await?;
+    let known = credentials.resolve(&mut begin_reply)?;
 
     let expected = match scope {
-        Some(scope) => sign_v4(&signing_key(&key.secret, scope), policy),
-        None => sign_v2(&key.secret, policy),
+        Some(scope) => sign_v4(&signing_key(&known.secret, scope), policy),
+        None => sign_v2(&known.secret, policy),
     };
     if !constant_time_eq(&expected, signature) {
         return Err(mismatch());
@@ -82,7 +85,7 @@ async fn authenticate(ctx: &mut RequestContext, fields: &Fields) -> Result<Range
         BASE64_STANDARD.decode(policy.replace(['\r', '\n'], "")).map_err(|_| form_policy::invalid())?;
     let sizes = form_policy::check(&policy, fields, begin_reply.now_ms)?;
 
-    ctx.signer = Some(Signer { key, auth_type: "POST", is_v4: scope.is_some() });
+    ctx.signer = Some(known.into_signer("POST", scope.is_some()));
     Ok(sizes)
 }
 
@@ -190,7 +193,7 @@ pub(crate) async fn post(ctx: &mut RequestContext) -> Result<Response> {
     if let Some(text) = fields.get("tagging") {
         details.tags = tags::from_xml(Element::parse(text.as_bytes())?, tags::OBJECT_TAGS_MAX)?;
     }
-    let details = details::authorize(ctx, details)?;
+    let mut details = details::authorize(ctx, details)?;
     let mut digests = Digests::from_headers(&ctx.request, None)?;
 
     // The file is the body without the fields before and after it.
@@ -199,17 +202,19 @@ pub(crate) async fn post(ctx: &mut RequestContext) -> Result<Response> {
         length => length.saturating_sub(2 * FIELDS_BYTES_MAX as u64),
     };
     let max_size = body_length.min(*sizes.end());
-    let mut writer = write::open_writer(ctx, min_size, max_size).await?;
+    let destination = Destination::new_object(ctx, &mut details).await?;
+    let mut writer =
+        destination.open_writer(&ctx.endpoint.store, &ctx.begin_reply, min_size..=max_size).await?;
     receive_file(ctx, &mut form, &sizes, &mut digests, &mut writer).await?;
     discard_rest(ctx).await?;
 
     let name = ctx.object_name()?;
-    let digests = digests.finish()?;
+    let digests = destination.finish(digests.finish()?);
     let condition = Condition::default();
     let stored =
         writer.commit(|extent| Op::Put { name, data: digests.data(extent), details, condition }).await?;
 
-    Ok(success_response(ctx, &fields, &digests, &stored))
+    Ok(success_response(ctx, &fields, &digests, &stored).encryption(&destination.encryption))
 }
 
 /// Builds the response that the form's `success_action_*` fields ask for.

@@ -2,9 +2,11 @@
 //!
 //! `support_http` runs HTTP and TLS. `endpoint` routes, authenticates and authorizes each request, and hands it to one of the
 //! operations, which reach the store through `s3_gateway`. Nothing about a key or a bucket is remembered between requests.
-//! `bounds` limits what a client can make a gateway keep. What is not implemented is refused, and never ignored.
+//! `bounds` limits what a client can make a gateway keep. What would change something and is not implemented is refused, and never ignored.
 
 mod access;
+mod access_log;
+mod acl;
 mod bounds;
 mod bucket;
 mod checksum;
@@ -12,13 +14,16 @@ mod chunked;
 mod context;
 mod copy;
 mod cors;
+mod credentials;
 mod delete;
 mod details;
+mod encryption;
 mod endpoint;
 mod error;
 mod form;
 mod form_data;
 mod form_policy;
+mod health;
 mod lifecycle;
 mod list;
 mod lock;
@@ -33,14 +38,17 @@ mod request;
 mod response;
 mod route;
 mod signature;
+mod sts;
 mod tags;
 mod time;
 mod write;
 mod xml;
 
-pub use endpoint::Endpoint;
+pub use access_log::AccessLogSink;
+pub use acl::AclSettings;
+pub use endpoint::{Endpoint, EndpointConfig};
 pub use metrics::{EndpointCounters, EndpointStats};
-pub use permissions::{PUBLIC_ACCESS_BLOCK, is_public};
+pub use permissions::{PUBLIC_ACCESS_BLOCK, access_documents, is_public};
 pub use policy::policy_error;
 pub use presign::{PresignedGet, attachment};
 pub use signature::PRESIGNED_S_MAX;
@@ -51,6 +59,7 @@ pub mod internals {
     pub use crate::checksum::Digests;
     pub use crate::chunked::ChunkDecoder;
     pub use crate::cors::parse as parse_cors;
+    pub use crate::credentials::SessionToken;
     pub use crate::delete::parse as parse_delete;
     pub use crate::form_data::FormDecoder;
     pub use crate::form_policy::check as check_form_policy;

@@ -81,9 +81,13 @@ fn read_actions(element: &Element, rule: &mut Rule) -> Result<()> {
 
     if let Some(noncurrent) = element.child("NoncurrentVersionExpiration") {
         noncurrent.check_children(&["NoncurrentDays", "NewerNoncurrentVersions"])?;
-        noncurrent.required("NoncurrentDays")?;
-        rule.old_days = parse_days(noncurrent, "NoncurrentDays")?;
         rule.old_kept = noncurrent.value("NewerNoncurrentVersions")?.unwrap_or(0);
+
+        // As with MinIO, a rule may keep a number of versions whatever their age.
+        if rule.old_kept == 0 {
+            noncurrent.required("NoncurrentDays")?;
+        }
+        rule.old_days = Some(parse_days(noncurrent, "NoncurrentDays")?.unwrap_or(0));
     }
 
     if let Some(abort) = element.child("AbortIncompleteMultipartUpload") {

@@ -1,13 +1,17 @@
 //! Listings of objects, versions, uploads and buckets.
 
-use crate::context::RequestContext;
+use crate::context::{RequestContext, Target};
+use crate::details::{is_metadata, storage_class};
 use crate::error::{ErrorCode, Result, access_denied};
-use crate::request::{Request, encode_path};
+use crate::request::{Request, encode, encode_path};
 use crate::response::Response;
 use crate::time::Iso;
-use crate::xml::{XmlWriter, is_forbidden};
+use crate::xml::{XmlWriter, is_forbidden, replace_forbidden};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use s3_protocol::{BUCKETS_MAX, Bucket, Entry, ListPage, ListQuery, ListScope, Op, PAGE_MAX};
+use s3_protocol::{
+    BUCKETS_MAX, Bucket, DetailedPage, Details, Entry, Error, ListDetail, ListPage, ListQuery, ListScope,
+    Object, Op, PAGE_MAX,
+};
 
 /// A continuation token holds the name after which the next page begins.
 fn encode_token(after: &str) -> String {
@@ -26,11 +30,76 @@ fn decode_token(request: &Request) -> Result<Option<String>> {
     Ok(Some(after))
 }
 
+async fn fetch_page(ctx: &RequestContext, query: ListQuery, detail: ListDetail) -> Result<DetailedPage> {
+    match ctx.endpoint.store.call(Op::ListDetailed(query.clone(), detail)).await {
+        // An older leader tells no details.
+        Err(Error::Unsupported) => {
+            let page: ListPage = ctx.call(Op::List(query)).await?;
+            Ok(DetailedPage { details: vec![Details::default(); page.entries.len()], page })
+        }
+        result => Ok(result?),
+    }
+}
+
+/// Leaves a sender only the metadata and the tags that it could get from each object itself.
+fn withhold_details(ctx: &RequestContext, listed: &mut DetailedPage, scope: ListScope) {
+    let mut begin_reply = ctx.begin_reply.clone();
+    for (entry, details) in listed.page.entries.iter().zip(&mut listed.details) {
+        // Conditions on tags and the ACL refer to the object.
+        begin_reply.object = Some(Object { details: details.clone(), ..Object::default() });
+        let version = if scope == ListScope::Objects { None } else { Some(entry.version) };
+        let target = Target { begin_reply: &begin_reply, key: &entry.key, version };
+
+        if !ctx.is_allowed("GetObject", target) {
+            details.headers.retain(|(name, _)| !is_metadata(name));
+        }
+        if !ctx.is_allowed("GetObjectTagging", target) {
+            details.tags.clear();
+        }
+    }
+}
+
+/// MinIO's clients look for `X-Amz-Meta-Name` in this spelling. A name that no element can have gives `None`.
+fn metadata_element(header: &str) -> Option<String> {
+    if !header.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
+        return None;
+    }
+    if !header.starts_with("x-amz-meta-") {
+        return Some(header.to_owned());
+    }
+
+    let mut name = String::with_capacity(header.len());
+    for c in header.chars() {
+        let begins_word = name.is_empty() || name.ends_with('-');
+        name.push(if begins_word { c.to_ascii_uppercase() } else { c });
+    }
+    Some(name)
+}
+
+/// Writes what MinIO adds to an entry for `metadata=true`.
+fn write_metadata(xml: &mut XmlWriter, details: &Details) {
+    if details.headers.iter().any(|(name, _)| is_metadata(name)) {
+        xml.open("UserMetadata");
+        for (name, value) in details.headers.iter().filter(|(name, _)| is_metadata(name)) {
+            if let Some(element) = metadata_element(name) {
+                xml.element(&element, replace_forbidden(&String::from_utf8_lossy(value)));
+            }
+        }
+        xml.close("UserMetadata");
+    }
+
+    if !details.tags.is_empty() {
+        let pairs = details.tags.iter().map(|(name, value)| format!("{}={}", encode(name), encode(value)));
+        xml.element("UserTags", Vec::from_iter(pairs).join("&"));
+    }
+}
+
 /// One page of a listing of keys. Its methods write the elements that all such listings share.
 struct KeyListing<'a> {
     request: &'a Request,
     is_url_encoded: bool,
     page: ListPage,
+    details: Vec<Details>,
     limit: u32,
 }
 
@@ -60,9 +129,19 @@ impl<'a> KeyListing<'a> {
             after: after.to_owned(),
             limit,
         };
-        let page = if limit > 0 { ctx.call(Op::List(listing)).await? } else { ListPage::default() };
+        let wants_metadata = request.parameter("metadata") == Some("true");
+        let detail = if wants_metadata { ListDetail::All } else { ListDetail::StorageClass };
 
-        Ok(Self { request, is_url_encoded, page, limit })
+        let mut listed =
+            if limit > 0 { fetch_page(ctx, listing, detail).await? } else { DetailedPage::default() };
+        if wants_metadata {
+            withhold_details(ctx, &mut listed, what);
+        }
+        Ok(Self { request, is_url_encoded, page: listed.page, details: listed.details, limit })
+    }
+
+    fn entries(&self) -> impl Iterator<Item = (&Entry, &Details)> {
+        self.page.entries.iter().zip(&self.details)
     }
 
     fn next_marker(&self) -> Option<&str> {
@@ -94,7 +173,7 @@ impl<'a> KeyListing<'a> {
         xml.element("IsTruncated", self.page.next.is_some());
     }
 
-    fn write_object(&self, xml: &mut XmlWriter, entry: &Entry, owner: Option<&str>) {
+    fn write_object(&self, xml: &mut XmlWriter, entry: &Entry, details: &Details, owner: Option<&str>) {
         self.write_key(xml, "Key", &entry.key);
         xml.element("LastModified", Iso(entry.modified_ms));
 
@@ -102,7 +181,8 @@ impl<'a> KeyListing<'a> {
             xml.raw("<ETag>&quot;").text(entry.etag).raw("&quot;</ETag>");
             xml.checksum_algorithm_and_type(entry.checksum.as_ref());
             xml.element("Size", entry.size);
-            xml.raw("<StorageClass>STANDARD</StorageClass>");
+            xml.element("StorageClass", storage_class(details));
+            write_metadata(xml, details);
         }
         if let Some(owner) = owner {
             xml.user("Owner", owner);
@@ -110,9 +190,9 @@ impl<'a> KeyListing<'a> {
     }
 
     fn write_contents(&self, xml: &mut XmlWriter, owner: Option<&str>) {
-        for entry in &self.page.entries {
+        for (entry, details) in self.entries() {
             xml.open("Contents");
-            self.write_object(xml, entry, owner);
+            self.write_object(xml, entry, details, owner);
             xml.close("Contents");
         }
     }
@@ -203,10 +283,10 @@ pub(crate) async fn versions(ctx: &RequestContext) -> Result<Response> {
     xml.element("MaxKeys", listing.limit);
     listing.write_page_info(&mut xml);
 
-    for entry in &listing.page.entries {
+    for (entry, details) in listing.entries() {
         let element = if entry.is_marker { "DeleteMarker" } else { "Version" };
         xml.open(element);
-        listing.write_object(&mut xml, entry, Some(&bucket.owner));
+        listing.write_object(&mut xml, entry, details, Some(&bucket.owner));
         xml.element("VersionId", entry.version);
         xml.element("IsLatest", entry.is_latest);
         xml.close(element);
@@ -235,13 +315,13 @@ pub(crate) async fn uploads(ctx: &RequestContext) -> Result<Response> {
     xml.element("MaxUploads", listing.limit);
     listing.write_page_info(&mut xml);
 
-    for entry in &listing.page.entries {
+    for (entry, details) in listing.entries() {
         xml.open("Upload");
         listing.write_key(&mut xml, "Key", &entry.key);
         xml.optional("UploadId", entry.upload);
         xml.user("Initiator", &bucket.owner);
         xml.user("Owner", &bucket.owner);
-        xml.element("StorageClass", "STANDARD");
+        xml.element("StorageClass", storage_class(details));
         xml.element("Initiated", Iso(entry.modified_ms));
         xml.checksum_algorithm_and_type(entry.checksum.as_ref());
         xml.close("Upload");

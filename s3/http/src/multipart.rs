@@ -6,6 +6,7 @@ use crate::checksum::{
 };
 use crate::context::RequestContext;
 use crate::details::{self, QuotedEtag};
+use crate::encryption::Encryption;
 use crate::error::{ErrorCode, Result, ensure};
 use crate::request::{Request, encode_path};
 use crate::response::{Response, with_keepalive};
@@ -53,7 +54,7 @@ pub(crate) fn write_bucket_and_key(xml: &mut XmlWriter, request: &Request) {
 
 pub(crate) fn object_url(ctx: &RequestContext) -> String {
     let request = &ctx.request;
-    let scheme = if ctx.endpoint.tls.is_some() { "https" } else { "http" };
+    let scheme = if ctx.endpoint.config.tls.is_some() { "https" } else { "http" };
     let host = request.header("host").unwrap_or("");
     let key = encode_path(&request.key);
 
@@ -85,9 +86,12 @@ fn announced_checksum(
 
 pub(crate) async fn create(ctx: &mut RequestContext) -> Result<Response> {
     let details = details::from_headers(ctx)?;
-    let details = details::authorize(ctx, details)?;
+    let mut details = details::authorize(ctx, details)?;
     let kind = ChecksumKind::named_in(&ctx.request, "x-amz-checksum-algorithm")?;
     let checksum = announced_checksum(kind, ChecksumType::requested(&ctx.request)?)?;
+
+    let encryption = Encryption::of_new_object(ctx)?;
+    encryption.create_key(&ctx.endpoint, &mut details).await?;
 
     let op = Op::CreateUpload { name: ctx.object_name()?, details, checksum: checksum.clone() };
     let id: UploadId = ctx.call(op).await?;
@@ -97,7 +101,8 @@ pub(crate) async fn create(ctx: &mut RequestContext) -> Result<Response> {
     xml.element("UploadId", id);
     Ok(Response::xml(xml)
         .optional_header("x-amz-checksum-algorithm", kind.map(|kind| kind.name))
-        .checksum_type(checksum.as_ref()))
+        .checksum_type(checksum.as_ref())
+        .encryption(&encryption))
 }
 
 pub(crate) async fn abort(ctx: &RequestContext) -> Result<Response> {
@@ -149,7 +154,7 @@ pub(crate) async fn list_parts(ctx: &RequestContext) -> Result<Response> {
     xml.element("UploadId", id);
     xml.user("Initiator", owner);
     xml.user("Owner", owner);
-    xml.element("StorageClass", "STANDARD");
+    xml.element("StorageClass", details::storage_class(&upload.details));
     xml.checksum_algorithm_and_type(upload.entry.checksum.as_ref());
 
     let parts = begin_parts_page(ctx, &mut xml, id, after, limit).await?;
@@ -316,6 +321,7 @@ pub(crate) async fn complete(ctx: &mut RequestContext) -> Result<Response> {
         return Ok(Response::xml(xml).stored(stored));
     }
 
+    let encryption = Encryption::of_completion(&ctx.request, &upload.details)?;
     let uploaded = ctx.endpoint.store.parts(id).await?;
     let parts = select_parts(&listed, &uploaded)?;
     check_sizes(&ctx.request, &parts)?;
@@ -336,5 +342,5 @@ pub(crate) async fn complete(ctx: &mut RequestContext) -> Result<Response> {
         let stored: StoredVersion = store.call(op).await?;
         Ok(Response::xml(xml).stored(&stored))
     };
-    with_keepalive(ctx.id.clone(), completion).await
+    Ok(with_keepalive(ctx.id.clone(), completion).await?.encryption(&encryption))
 }

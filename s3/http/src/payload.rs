@@ -22,6 +22,7 @@ const SHA256_HEX_DIGITS: usize = 64;
 pub(crate) struct RequestBody {
     body: Incoming,
     has_ended: bool,
+    received_bytes: u64,
     progress: Progress,
 }
 
@@ -34,7 +35,11 @@ struct Progress {
 
 impl RequestBody {
     pub fn new(body: Incoming) -> Self {
-        Self { body, has_ended: false, progress: Progress::default() }
+        Self { body, has_ended: false, received_bytes: 0, progress: Progress::default() }
+    }
+
+    pub fn received_bytes(&self) -> u64 {
+        self.received_bytes
     }
 
     pub fn has_ended(&self) -> bool {
@@ -67,6 +72,7 @@ impl RequestBody {
         let data =
             frame.into_data().map_err(|_| S3Error::not_implemented("a trailer outside of aws-chunked"))?;
 
+        self.received_bytes += data.len() as u64;
         self.progress.received_bytes += data.len();
         if self.progress.received_bytes >= PROGRESS_BYTES {
             self.progress = Progress::default();

@@ -1,5 +1,7 @@
-//! Decides what the sender of a request may do, from the bucket's owner, policy and public access block.
+//! Decides what the sender of a request may do, from the bucket's owner, policy, ACLs and public access block, and from the
+//! policy of a temporary key.
 
+use crate::acl;
 use crate::context::{RequestContext, Target};
 use crate::error::{Result, access_denied};
 use crate::lock::{hold_name, mode_name};
@@ -8,22 +10,36 @@ use crate::request::decode;
 use crate::route::Operation;
 use crate::signature::ALGORITHM;
 use crate::time::Iso;
-use s3_protocol::{BeginReply, DAY_MS, POLICY, Tag};
+use s3_protocol::{ACL, BeginReply, DAY_MS, ENCRYPTION, POLICY, Tag};
 use std::borrow::Cow;
 use std::rc::Rc;
 
 /// A bucket's documents are named after their subresources.
 pub const PUBLIC_ACCESS_BLOCK: &str = "publicAccessBlock";
 
+/// The names of the documents that every request to a bucket depends on.
+pub fn access_documents() -> Vec<String> {
+    [POLICY, PUBLIC_ACCESS_BLOCK, ACL, ENCRYPTION].map(str::to_owned).into()
+}
+
 /// Whether a setting of the bucket's public access block is on.
 pub(crate) fn is_block_enabled(begin_reply: &BeginReply, setting: &str) -> bool {
     begin_reply.document(PUBLIC_ACCESS_BLOCK).is_some_and(|text| text.contains(&format!("<{setting}>true<")))
 }
 
-/// Whether a bucket's policy lets anonymous clients do something, and its public access block does not prevent that.
+/// Whether a bucket's policy or its own ACL lets anonymous clients do something, and its public access block does not prevent that.
 pub fn is_public(begin_reply: &BeginReply) -> bool {
+    if acl::is_listable(begin_reply) {
+        return true;
+    }
+
     let Some(Ok(policy)) = begin_reply.document(POLICY).map(Policy::parse) else { return false };
-    policy.is_public() && !is_block_enabled(begin_reply, "RestrictPublicBuckets")
+    policy.is_public() && !is_restricted(&policy, begin_reply)
+}
+
+/// Whether the public access block keeps a policy from allowing anything.
+fn is_restricted(policy: &Policy, begin_reply: &BeginReply) -> bool {
+    is_block_enabled(begin_reply, "RestrictPublicBuckets") && policy.is_public()
 }
 
 /// Some actions have another name when they are on a specific version, such as `GetObjectVersion`.
@@ -39,6 +55,12 @@ fn action_name<'a>(action: &'a str, target: Target<'_>) -> Cow<'a, str> {
     }
 }
 
+/// `BUCKET` or `BUCKET/KEY`.
+fn resource_name(bucket: &str, action: &str, key: &str) -> String {
+    let is_on_bucket = key.is_empty() || action == "ListBucket";
+    if is_on_bucket { bucket.to_owned() } else { [bucket, "/", key].concat() }
+}
+
 fn tag_value(tags: &[Tag], wanted: &str) -> Option<String> {
     let (_, value) = tags.iter().find(|(name, _)| name == wanted)?;
     Some(value.clone())
@@ -49,7 +71,8 @@ impl RequestContext {
     /// itself has to complete it.
     pub fn preauthorize(&self, operation: Operation) -> Result<()> {
         if matches!(operation, Operation::ListBuckets | Operation::CreateBucket) {
-            return Ok(());
+            let is_allowed = self.session_allows(operation.action(), self.target());
+            return if is_allowed { Ok(()) } else { Err(access_denied()) };
         }
 
         let owner = self.bucket()?.owner.as_str();
@@ -63,7 +86,7 @@ impl RequestContext {
             Operation::GetBucketPolicy | Operation::PutBucketPolicy | Operation::DeleteBucketPolicy
                 if is_owner =>
             {
-                true
+                self.session_allows(operation.action(), self.target())
             }
             // These depend on keys, tags or locks that have not been parsed yet.
             Operation::PutObject
@@ -104,34 +127,58 @@ impl RequestContext {
         Ok(())
     }
 
-    pub fn is_allowed(&self, action: &str, target: Target<'_>) -> bool {
-        let Some(bucket) = &target.begin_reply.bucket else { return false };
-        let is_owner = self.user() == Some(&bucket.owner);
-
-        let Some(policy) = self.policy(target.begin_reply) else { return is_owner };
-        // A policy that this release cannot parse might deny anything.
-        let Ok(policy) = &*policy else { return false };
-
-        let is_on_bucket = target.key.is_empty() || action == "ListBucket";
-        let resource =
-            if is_on_bucket { bucket.name.clone() } else { [&bucket.name, "/", target.key].concat() };
-        let request = AccessRequest {
+    fn evaluate(&self, policy: &Policy, action: &str, target: Target<'_>) -> Option<Effect> {
+        let bucket = target.begin_reply.bucket.as_ref().map_or(&self.request.bucket, |bucket| &bucket.name);
+        policy.evaluate(&AccessRequest {
             user: self.user(),
             action: &action_name(action, target),
-            resource: &resource,
+            resource: &resource_name(bucket, action, target.key),
             values_of: &|key| self.condition_values(key, action, target),
-        };
+        })
+    }
 
-        match policy.evaluate(&request) {
-            Some(Effect::Deny) => false,
-            _ if is_owner => true,
-            Some(Effect::Allow) => {
-                let is_restricted =
-                    is_block_enabled(target.begin_reply, "RestrictPublicBuckets") && policy.is_public();
-                !is_restricted
-            }
-            None => false,
+    /// Whether the policy of a temporary key allows an action. Without such a policy nothing is narrowed.
+    pub fn session_allows(&self, action: &str, target: Target<'_>) -> bool {
+        let session = self.signer.as_ref().and_then(|signer| signer.session.as_ref());
+        let Some(text) = session.and_then(|session| session.policy.as_ref()) else { return true };
+
+        match &*self.endpoint.session_policies.get_or_insert_with(text, Policy::parse_session) {
+            Ok(policy) => self.evaluate(policy, action, target) == Some(Effect::Allow),
+            Err(_) => false,
         }
+    }
+
+    pub fn is_allowed(&self, action: &str, target: Target<'_>) -> bool {
+        let Some(bucket) = &target.begin_reply.bucket else { return false };
+        if !self.session_allows(action, target) {
+            return false;
+        }
+
+        let is_allowed_by_policy = match self.policy(target.begin_reply).as_deref() {
+            None => false,
+            // A policy that this release cannot parse might deny anything.
+            Some(Err(_)) => return false,
+            Some(Ok(policy)) => match self.evaluate(policy, action, target) {
+                Some(Effect::Deny) => return false,
+                Some(Effect::Allow) => !is_restricted(policy, target.begin_reply),
+                None => false,
+            },
+        };
+        is_allowed_by_policy || self.user() == Some(&bucket.owner) || acl::allows(action, target)
+    }
+
+    /// Whether the bucket's policy lets any anonymous client perform an action on the request's bucket or key.
+    pub fn policy_allows_everybody(&self, action: &str) -> bool {
+        let policy = self.policy(&self.begin_reply);
+        let Some(Ok(policy)) = policy.as_deref() else { return false };
+
+        let request = AccessRequest {
+            user: None,
+            action,
+            resource: &resource_name(&self.request.bucket, action, &self.request.key),
+            values_of: &|_| Vec::new(),
+        };
+        policy.evaluate(&request) == Some(Effect::Allow) && !is_restricted(policy, &self.begin_reply)
     }
 
     pub fn bypasses_governance(&self, target: Target<'_>) -> Result<bool> {
@@ -149,7 +196,7 @@ impl RequestContext {
 
         let value = match key {
             ConditionKey::SourceIp => Some(self.link.peer.to_string()),
-            ConditionKey::SecureTransport => Some(self.endpoint.tls.is_some().to_string()),
+            ConditionKey::SecureTransport => Some(self.endpoint.config.tls.is_some().to_string()),
             ConditionKey::Time => Some((target.begin_reply.now_ms / 1000).to_string()),
             ConditionKey::User => self.user().map(str::to_owned),
             ConditionKey::UserArn => self.user().map(|user| format!("arn:aws:iam:::user/{user}")),

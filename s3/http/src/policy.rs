@@ -1,4 +1,4 @@
-//! Bucket policies. A policy with anything that is not understood is refused when it is put.
+//! The policies of buckets and of temporary keys. A policy with anything that is not understood is refused when it is put.
 
 mod condition;
 mod pattern;
@@ -47,6 +47,13 @@ pub enum Effect {
 struct PatternSet {
     patterns: Vec<String>,
     is_negated: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PolicyKind {
+    Bucket,
+    /// It names no principal, and holds for whoever uses the temporary key.
+    Session,
 }
 
 #[derive(Debug)]
@@ -152,6 +159,31 @@ fn parse_patterns(value: &Value, prefix: &str) -> Result<Vec<String>> {
     Ok(patterns)
 }
 
+/// A session policy may also name the actions and resources of other services. They match no request, and are left out.
+fn parse_session_patterns(value: &Value, prefix: &str, is_foreign: fn(&str) -> bool) -> Result<Vec<String>> {
+    let mut patterns = Vec::new();
+    for item in as_list(value) {
+        if !item.as_str().is_some_and(is_foreign) {
+            patterns.extend(parse_patterns(item, prefix)?);
+        }
+    }
+    Ok(patterns)
+}
+
+fn is_other_service(name: &str) -> bool {
+    !name.eq_ignore_ascii_case("s3") && !name.contains(['*', '?'])
+}
+
+/// An action has the form `SERVICE:NAME`.
+fn is_foreign_action(action: &str) -> bool {
+    action.split_once(':').is_some_and(|(service, _)| is_other_service(service))
+}
+
+/// A resource has the form `arn:PARTITION:SERVICE:…`.
+fn is_foreign_resource(resource: &str) -> bool {
+    resource.strip_prefix("arn:").and_then(|rest| rest.split(':').nth(1)).is_some_and(is_other_service)
+}
+
 fn parse_conditions(statement: &Value) -> Result<Vec<Condition>> {
     let Some(operators) = statement.get("Condition") else { return Ok(Vec::new()) };
 
@@ -179,7 +211,7 @@ impl PatternSet {
 }
 
 impl Statement {
-    fn parse(value: &Value) -> Result<Self> {
+    fn parse(value: &Value, kind: PolicyKind) -> Result<Self> {
         check_keys(value, STATEMENT_KEYS)?;
 
         let effect = match value.get("Effect").and_then(Value::as_str) {
@@ -188,17 +220,31 @@ impl Statement {
             _ => return Err(malformed("Effect is neither Allow nor Deny")),
         };
 
-        let users = PatternSet::parse(value, "Principal", parse_principals)?;
+        let has_principal = value.get("Principal").or(value.get("NotPrincipal")).is_some();
+        let users = match kind {
+            PolicyKind::Session if !has_principal => {
+                PatternSet { patterns: vec!["*".into()], is_negated: false }
+            }
+            PolicyKind::Session => return Err(malformed("a session policy names no principal")),
+            PolicyKind::Bucket => PatternSet::parse(value, "Principal", parse_principals)?,
+        };
         if effect == Effect::Allow && users.is_negated {
             return Err(malformed("NotPrincipal goes only with Deny"));
         }
 
-        let mut actions = PatternSet::parse(value, "Action", |value| parse_patterns(value, "s3:"))?;
+        let patterns = |name, prefix, is_foreign: fn(&str) -> bool| {
+            PatternSet::parse(value, name, |value| match kind {
+                PolicyKind::Bucket => parse_patterns(value, prefix),
+                PolicyKind::Session => parse_session_patterns(value, prefix, is_foreign),
+            })
+        };
+
+        let mut actions = patterns("Action", "s3:", is_foreign_action)?;
         for action in &mut actions.patterns {
             action.make_ascii_lowercase();
         }
 
-        let resources = PatternSet::parse(value, "Resource", |value| parse_patterns(value, ARN))?;
+        let resources = patterns("Resource", ARN, is_foreign_resource)?;
         let conditions = parse_conditions(value)?;
         Ok(Self { effect, users, actions, resources, conditions })
     }
@@ -225,6 +271,14 @@ pub fn policy_error(bucket: &str, text: &str) -> Option<String> {
 
 impl Policy {
     pub fn parse(json: &str) -> Result<Self> {
+        Self::parse_as(json, PolicyKind::Bucket)
+    }
+
+    pub fn parse_session(json: &str) -> Result<Self> {
+        Self::parse_as(json, PolicyKind::Session)
+    }
+
+    fn parse_as(json: &str, kind: PolicyKind) -> Result<Self> {
         let policy: Value = serde_json::from_str(json)
             .map_err(|error| malformed(format_args!("the policy is no JSON: {error}")))?;
         check_keys(&policy, &["Version", "Id", "Statement"])?;
@@ -237,7 +291,8 @@ impl Policy {
         }
 
         let statements = policy.get("Statement").ok_or_else(|| malformed("the policy has no Statement"))?;
-        let statements = as_list(statements).iter().map(Statement::parse).collect::<Result<_>>()?;
+        let statements =
+            as_list(statements).iter().map(|value| Statement::parse(value, kind)).collect::<Result<_>>()?;
         Ok(Self { statements })
     }
 

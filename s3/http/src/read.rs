@@ -2,7 +2,8 @@
 
 use crate::checksum::{NO_PARTS, type_name};
 use crate::context::RequestContext;
-use crate::details::{QuotedEtag, STORED_HEADERS, parse_match};
+use crate::details::{QuotedEtag, STORED_HEADERS, parse_match, storage_class};
+use crate::encryption::Encryption;
 use crate::endpoint::Endpoint;
 use crate::error::{ErrorCode, Result, S3Error, ensure};
 use crate::lock::{hold_name, mode_name};
@@ -15,6 +16,7 @@ use bytes::Buf;
 use futures_util::stream::{self, StreamExt};
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{Method, StatusCode};
+use s3_crypto::DataKey;
 use s3_gateway::ObjectReader;
 use s3_protocol::{Checksum, Details, Entry, Error, Object, PAGE_MAX, UploadId};
 use std::collections::BTreeSet;
@@ -181,7 +183,7 @@ fn describe(ctx: &RequestContext, object: &Object) -> Result<Response> {
         .static_header("content-type", "binary/octet-stream");
 
     for (name, value) in &object.details.headers {
-        // A stored header that HTTP cannot carry is left out, so that the object stays readable.
+        // A stored header that HTTP cannot carry is left out, so that the object stays readable. That includes the internal ones.
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::from_bytes(value)) {
             response.headers.insert(name, value);
         }
@@ -241,7 +243,8 @@ pub(crate) async fn get(ctx: &RequestContext) -> Result<Response> {
     let object = ctx.object()?;
     let entry = &object.entry;
 
-    let mut response = describe(ctx, object)?;
+    let encryption = Encryption::of_download(request, &object.details)?;
+    let mut response = describe(ctx, object)?.encryption(&encryption);
     if check_preconditions(request, &DOWNLOAD_CONDITIONS, entry)? == Freshness::NotModified {
         response.headers.remove("content-type");
         return Ok(response.status(StatusCode::NOT_MODIFIED));
@@ -275,7 +278,8 @@ pub(crate) async fn get(ctx: &RequestContext) -> Result<Response> {
     let range = range.unwrap_or(0..entry.size);
     response.headers.insert("content-length", (range.end - range.start).into());
     if request.method == Method::GET && !range.is_empty() {
-        response.body = start_download(ctx, range).await?;
+        let key = encryption.open_key(&ctx.endpoint, &object.details).await?;
+        response.body = start_download(ctx, range, key).await?;
     }
     Ok(response)
 }
@@ -305,14 +309,14 @@ impl Download {
 }
 
 /// Reads the first piece, so that an object that cannot be read gets an error and no `200`.
-async fn start_download(ctx: &RequestContext, range: Range<u64>) -> Result<Body> {
+async fn start_download(ctx: &RequestContext, range: Range<u64>, key: Option<DataKey>) -> Result<Body> {
     let length = range.end - range.start;
-    let mut reader = ctx.endpoint.store.reader(&ctx.begin_reply, range)?;
+    let mut reader = ctx.endpoint.store.reader_with_key(&ctx.begin_reply, range, key)?;
 
     let first = reader.next().await?.ok_or(Error::Io)?;
     ctx.endpoint.counters.record_sent(first.remaining());
     if first.remaining() as u64 >= length {
-        return Ok(Body { first: Some(Chunk::Data(first)), rest: None });
+        return Ok(Body { first: Some(Chunk::Data(first)), rest: None, log_entry: None });
     }
 
     let download = Download { reader, endpoint: ctx.endpoint.clone(), request_id: ctx.id.clone() };
@@ -320,7 +324,7 @@ async fn start_download(ctx: &RequestContext, range: Range<u64>) -> Result<Body>
         let chunk = download.next().await?;
         Some((chunk, download))
     });
-    Ok(Body { first: Some(Chunk::Data(first)), rest: Some(rest.boxed_local()) })
+    Ok(Body { first: Some(Chunk::Data(first)), rest: Some(rest.boxed_local()), log_entry: None })
 }
 
 async fn write_object_parts(
@@ -349,7 +353,8 @@ async fn write_object_parts(
 }
 
 pub(crate) async fn attributes(ctx: &RequestContext) -> Result<Response> {
-    let entry = &ctx.object()?.entry;
+    let Object { entry, details, .. } = ctx.object()?;
+    Encryption::of_download(&ctx.request, details)?;
 
     let mut names = BTreeSet::new();
     for line in ctx.request.headers.get_all("x-amz-object-attributes") {
@@ -368,7 +373,7 @@ pub(crate) async fn attributes(ctx: &RequestContext) -> Result<Response> {
                 xml.element(name, entry.size);
             }
             "StorageClass" => {
-                xml.element(name, "STANDARD");
+                xml.element(name, storage_class(details));
             }
             "Checksum" => {
                 if let Some(checksum) = &entry.checksum {

@@ -173,6 +173,16 @@ impl Request {
         self.parameter(name).is_some()
     }
 
+    pub(crate) fn has_signed_query(&self) -> bool {
+        self.has_parameter("X-Amz-Signature") || self.has_parameter("Signature")
+    }
+
+    /// A header, or the parameter that stands for it, before [`Self::restore_headers`].
+    pub(crate) fn header_or_hoisted(&self, name: &str) -> Option<&str> {
+        let hoisted = || self.query.iter().find(|(parameter, _)| parameter.eq_ignore_ascii_case(name));
+        self.header(name).or_else(|| hoisted().map(|(_, value)| value.as_str()))
+    }
+
     pub(crate) fn parameter_or_empty(&self, name: &str) -> &str {
         self.parameter(name).unwrap_or("")
     }

@@ -1,5 +1,6 @@
 //! Responses and their bodies.
 
+use crate::access_log::AccessLogEntry;
 use crate::bounds::{KEEPALIVE_INTERVAL, MemoryReservation};
 use crate::error::Result;
 use crate::xml::{DECLARATION, XmlWriter};
@@ -11,7 +12,7 @@ use hyper::header::{HeaderMap, HeaderValue};
 use s3_gateway::ObjectChunk;
 use s3_protocol::Error;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use tokio::time::timeout;
 
 /// Enough for an object's headers, so that their map does not grow.
@@ -122,7 +123,11 @@ pub(crate) async fn with_keepalive(
         Some((Ok(Chunk::Text(document.into())), None))
     });
 
-    let body = Body { first: Some(Chunk::Text(DECLARATION.into())), rest: Some(rest.boxed_local()) };
+    let body = Body {
+        first: Some(Chunk::Text(DECLARATION.into())),
+        rest: Some(rest.boxed_local()),
+        log_entry: None,
+    };
     Ok(Response { body, ..Response::ok() }.static_header("content-type", "application/xml"))
 }
 
@@ -160,6 +165,7 @@ impl Buf for Chunk {
 pub struct Body {
     pub first: Option<Chunk>,
     pub rest: Option<LocalBoxStream<'static, Result<Chunk, Error>>>,
+    pub(crate) log_entry: Option<Box<AccessLogEntry>>,
 }
 
 impl hyper::body::Body for Body {
@@ -168,14 +174,18 @@ impl hyper::body::Body for Body {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Chunk>, Error>>> {
         let body = self.get_mut();
-        if let Some(first) = body.first.take() {
-            return Poll::Ready(Some(Ok(Frame::data(first))));
-        }
+        let next = match (body.first.take(), &mut body.rest) {
+            (Some(first), _) => Some(Ok(first)),
+            (None, Some(rest)) => ready!(rest.poll_next_unpin(cx)),
+            (None, None) => None,
+        };
 
-        match &mut body.rest {
-            Some(rest) => rest.poll_next_unpin(cx).map_ok(Frame::data),
-            None => Poll::Ready(None),
+        match (&mut body.log_entry, &next) {
+            (Some(entry), Some(Ok(chunk))) => entry.sent_bytes += chunk.remaining() as u64,
+            (Some(entry), Some(Err(_))) => entry.is_cut = true,
+            _ => {}
         }
+        Poll::Ready(next.map(|chunk| chunk.map(Frame::data)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -204,7 +214,7 @@ mod tests {
             let (sender, receiver) = tokio::sync::oneshot::channel();
             let text = runtime.block_on(async {
                 let work = async { receiver.await.unwrap() };
-                let Body { first, rest } = with_keepalive("id".into(), work).await.unwrap().body;
+                let Body { first, rest, .. } = with_keepalive("id".into(), work).await.unwrap().body;
                 let mut chunks = stream::iter(first.map(Ok))
                     .chain(rest.unwrap())
                     .map(|chunk| chunk.unwrap().chunk().to_vec());

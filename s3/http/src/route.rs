@@ -1,5 +1,6 @@
 //! Which operation a request asks for, and whether all that it asks for is implemented.
 
+use crate::details::STORAGE_CLASSES;
 use crate::error::{ErrorCode, Result, S3Error};
 use crate::request::Request;
 
@@ -110,6 +111,16 @@ operations! {
         PutBucketAcl: PUT "acl" "PutBucketAcl",
         GetBucketOwnershipControls: GET "ownershipControls" "GetBucketOwnershipControls",
         PutBucketOwnershipControls: PUT "ownershipControls" "PutBucketOwnershipControls",
+        DeleteBucketOwnershipControls: DELETE "ownershipControls" "PutBucketOwnershipControls",
+        GetBucketEncryption: GET "encryption" "GetEncryptionConfiguration",
+        PutBucketEncryption: PUT "encryption" "PutEncryptionConfiguration",
+        DeleteBucketEncryption: DELETE "encryption" "PutEncryptionConfiguration",
+        GetBucketAccelerateConfiguration: GET "accelerate" "GetAccelerateConfiguration",
+        GetBucketLogging: GET "logging" "GetBucketLogging",
+        GetBucketNotificationConfiguration: GET "notification" "GetBucketNotification",
+        GetBucketRequestPayment: GET "requestPayment" "GetBucketRequestPayment",
+        GetBucketWebsite: GET "website" "GetBucketWebsite",
+        GetBucketReplication: GET "replication" "GetReplicationConfiguration",
     }
     Store {
         ListBuckets: GET "" "ListAllMyBuckets",
@@ -124,9 +135,22 @@ const PARAMETERS: &[&str] = &[
     "part-number-marker", "max-buckets", "bucket-region", "AWSAccessKeyId", "Signature", "Expires", "content-type", "content-md5",
 ];
 
-/// A download may have parameters of the client's own, for example to bypass caches. These are subresources of AWS instead.
-const UNSUPPORTED_OBJECT_SUBRESOURCES: &[&str] =
-    &["torrent", "restore", "select", "encryption", "annotation", "renameObject"];
+/// The unknown parameters that a read must not ignore, because they select another operation of AWS, MinIO or STS.
+const UNSUPPORTED_OPERATIONS: &[&str] = &[
+    "torrent",
+    "restore",
+    "select",
+    "encryption",
+    "annotation",
+    "renameObject",
+    "events",
+    "lambdaArn",
+    "Action",
+];
+
+/// The subresources that only say that a bucket lacks a feature. In a download these are parameters of the client's own.
+const ABSENT_FEATURES: &[&str] =
+    &["accelerate", "logging", "notification", "requestPayment", "website", "replication"];
 
 /// The names that may follow `x-amz-`, besides `meta-*` and `grant-*`. Any other might ask for a guarantee that is not given.
 #[rustfmt::skip]
@@ -138,6 +162,10 @@ const HEADERS: &[&str] = &[
     "object-lock-retain-until-date", "object-lock-legal-hold", "bucket-object-lock-enabled", "bypass-governance-retention",
     "expected-bucket-owner", "source-expected-bucket-owner", "object-attributes", "max-parts", "part-number-marker",
     "mp-object-size", "if-match-size", "if-match-last-modified-time", "transition-default-minimum-object-size",
+    "security-token", "object-ownership", "server-side-encryption", "server-side-encryption-aws-kms-key-id",
+    "server-side-encryption-bucket-key-enabled", "server-side-encryption-customer-algorithm", "server-side-encryption-customer-key",
+    "server-side-encryption-customer-key-md5", "copy-source-server-side-encryption-customer-algorithm",
+    "copy-source-server-side-encryption-customer-key", "copy-source-server-side-encryption-customer-key-md5",
     // These ask for nothing that could be missed.
     "user-agent", "api-version", "te", "cf-id", "request-payer", "optional-object-attributes", "bucket-object-lock-token",
     "object-annotation-directive",
@@ -149,15 +177,17 @@ pub(crate) fn is_subresource(name: &str) -> bool {
     !name.is_empty() && ROUTES.iter().any(|route| route.subresource == name)
 }
 
-/// Finds the request's subresource, which may be empty, and refuses unknown parameters.
+/// Finds the request's subresource, which may be empty, and refuses unknown parameters that could change what happens.
 fn find_subresource(request: &Request, level: ResourceLevel) -> Result<&str> {
-    let is_download = level == ResourceLevel::Object && matches!(request.method.as_str(), "GET" | "HEAD");
+    let is_read = matches!(request.method.as_str(), "GET" | "HEAD");
+    let is_download = is_read && level == ResourceLevel::Object;
 
     let mut subresource = "";
-    for (name, _) in &request.query {
+    for (name, value) in &request.query {
         let name = name.as_str();
         if PARAMETERS.contains(&name)
             || ["x-", "X-", "response-"].iter().any(|prefix| name.starts_with(prefix))
+            || (is_download && ABSENT_FEATURES.contains(&name))
         {
             continue;
         }
@@ -167,7 +197,12 @@ fn find_subresource(request: &Request, level: ResourceLevel) -> Result<&str> {
                 return Err(ErrorCode::InvalidArgument.error("there are two subresources"));
             }
             subresource = name;
-        } else if !is_download || UNSUPPORTED_OBJECT_SUBRESOURCES.contains(&name) {
+            continue;
+        }
+
+        // In a read, such a parameter can only ask for more in the answer, or bypass a cache. A bucket's subresources have no value.
+        let is_harmless = is_download || (is_read && !value.is_empty());
+        if !is_harmless || UNSUPPORTED_OPERATIONS.contains(&name) {
             return Err(S3Error::not_implemented(format_args!("?{name}")));
         }
     }
@@ -175,8 +210,7 @@ fn find_subresource(request: &Request, level: ResourceLevel) -> Result<&str> {
 }
 
 fn has_copy_source(request: &Request) -> bool {
-    request.headers.contains_key("x-amz-copy-source")
-        || request.hoisted_headers().any(|(name, _)| name == "x-amz-copy-source")
+    request.header_or_hoisted("x-amz-copy-source").is_some()
 }
 
 pub fn route(request: &Request) -> Result<Operation> {
@@ -227,9 +261,10 @@ pub fn check_headers(request: &Request, operation: Operation) -> Result<()> {
             "if-match" | "if-none-match" => is_read || is_conditional_write,
             "if-unmodified-since" | "content-range" => is_read,
             "transfer-encoding" => value.as_bytes().eq_ignore_ascii_case(b"chunked"),
-            "x-amz-storage-class" => value == "STANDARD" || value.is_empty(),
-            "x-amz-object-ownership" => value == "BucketOwnerEnforced",
-            "x-amz-security-token" => value.is_empty(),
+            "x-amz-storage-class" => value.is_empty() || STORAGE_CLASSES.iter().any(|class| value == class),
+            // MinIO unpacks an archive or deletes a whole prefix for these. A bucket that is not empty is refused anyway.
+            "x-amz-meta-snowball-auto-extract" | "x-minio-extract" => value != "true",
+            "x-minio-force-delete" => value != "true" || operation != Operation::DeleteObject,
             "x-amz-if-match-size" | "x-amz-if-match-last-modified-time" => {
                 operation == Operation::DeleteObject
             }
@@ -262,10 +297,15 @@ mod tests {
             "PUT /b/k?renameObject",
             "GET /b/k?torrent",
             "PUT /b/k?cors",
+            "GET /b?inventory&id=1",
+            "GET /b?events=s3:ObjectCreated:*",
+            "PUT /b?lifecycle&new=true",
         ] {
             assert_eq!(route(&request(line, &[])).unwrap_err().code, ErrorCode::NotImplemented, "{line}");
         }
         assert_eq!(route(&request("GET /b/k?v=3&x-id=GetObject", &[])), Ok(Operation::GetObject));
+        assert_eq!(route(&request("GET /b/k?website=1", &[])), Ok(Operation::GetObject));
+        assert_eq!(route(&request("GET /b?cors&withUpdatedAt=true", &[])), Ok(Operation::GetBucketCors));
     }
 
     #[test]

@@ -58,7 +58,7 @@ pub fn signing_key(secret: &str, scope: &str) -> Key {
     key
 }
 
-/// A credential of version 4: `ACCESS_KEY/DAY/REGION/s3/aws4_request`. Any region is accepted.
+/// A credential of version 4: `ACCESS_KEY/DAY/REGION/SERVICE/aws4_request`, for `s3` or `sts`. Any region is accepted.
 pub(crate) struct Credential<'a> {
     pub access_key: &'a str,
     /// All that follows the access key.
@@ -67,11 +67,12 @@ pub(crate) struct Credential<'a> {
 
 impl<'a> Credential<'a> {
     pub fn parse(credential: &'a str) -> Option<Self> {
-        let (rest, _region) = credential.strip_suffix("/s3/aws4_request")?.rsplit_once('/')?;
+        let (rest, service) = credential.strip_suffix("/aws4_request")?.rsplit_once('/')?;
+        let (rest, _region) = rest.rsplit_once('/')?;
         let (access_key, day) = rest.rsplit_once('/')?;
         let scope = credential.get(access_key.len() + 1..)?;
 
-        if day.len() != DAY_LENGTH || scope.len() > SCOPE_BYTES_MAX {
+        if !matches!(service, "s3" | "sts") || day.len() != DAY_LENGTH || scope.len() > SCOPE_BYTES_MAX {
             return None;
         }
         Some(Self { access_key, scope })

@@ -11,7 +11,7 @@ use hyper::StatusCode;
 use s3_protocol::{Tag, VersionChange};
 
 pub const OBJECT_TAGS_MAX: usize = 10;
-const BUCKET_TAGS_MAX: usize = 50;
+pub(crate) const BUCKET_TAGS_MAX: usize = 50;
 const NAME_CHARS_MAX: usize = 128;
 const VALUE_CHARS_MAX: usize = 256;
 
@@ -94,6 +94,10 @@ pub(crate) async fn delete(ctx: &RequestContext) -> Result<Response> {
 pub(crate) async fn put_on_bucket(ctx: &mut RequestContext) -> Result<Response> {
     let tags = from_xml(ctx.read_xml().await?, BUCKET_TAGS_MAX)?;
 
-    set_document(ctx, "tagging", Some(to_xml(&tags).finish())).await?;
+    store_on_bucket(ctx, &tags).await?;
     Ok(Response::no_content())
+}
+
+pub(crate) async fn store_on_bucket(ctx: &RequestContext, tags: &[Tag]) -> Result<()> {
+    set_document(ctx, "tagging", Some(to_xml(tags).finish())).await
 }

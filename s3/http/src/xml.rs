@@ -59,8 +59,11 @@ pub struct XmlWriter {
 impl XmlWriter {
     /// Opens the root element, in S3's namespace.
     pub fn new(root: &'static str) -> Self {
-        let text = [DECLARATION, "<", root, " xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">"].concat();
-        Self { text, root }
+        Self::in_namespace(root, "http://s3.amazonaws.com/doc/2006-03-01/")
+    }
+
+    pub(crate) fn in_namespace(root: &'static str, namespace: &str) -> Self {
+        Self { text: [DECLARATION, "<", root, " xmlns=\"", namespace, "\">"].concat(), root }
     }
 
     pub(crate) fn without_namespace(root: &'static str) -> Self {

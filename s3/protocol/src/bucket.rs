@@ -24,6 +24,25 @@ impl std::fmt::Debug for AccessKey {
     }
 }
 
+/// Identifies a store key or a master key, and reveals nothing of it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub struct KeyId(pub [u8; 8]);
+
+impl std::fmt::Display for KeyId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:016x}", u64::from_be_bytes(self.0))
+    }
+}
+
+/// A key that seals the keys of a store's objects. It is itself sealed with a master key, which the leader never sees.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SealedStoreKey {
+    pub id: KeyId,
+    pub master: KeyId,
+    #[serde(with = "serde_bytes")]
+    pub sealed: Vec<u8>,
+}
+
 /// Identifies a bucket. A later bucket of the same name has another id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct BucketId(pub u64);
@@ -128,7 +147,7 @@ pub struct Rule {
     pub expire_at_ms: Option<u64>,
     /// A delete marker is removed when it is its key's last version: S3's `ExpiredObjectDeleteMarker`.
     pub removes_lone_markers: bool,
-    /// A noncurrent version is deleted this long after it was replaced: S3's `NoncurrentDays`.
+    /// A noncurrent version is deleted this long after it was replaced: S3's `NoncurrentDays`. With 0 only `old_kept` keeps it.
     pub old_days: Option<u32>,
     /// This many of the newest noncurrent versions are kept regardless: S3's `NewerNoncurrentVersions`.
     pub old_kept: u32,

@@ -10,10 +10,12 @@ mod bucket;
 mod error;
 mod object;
 mod op;
+mod placement;
 mod reply;
 
 pub use bucket::{
-    AccessKey, Bucket, BucketId, BucketSetting, DefaultRetention, Quota, Rule, Usage, Versioning,
+    AccessKey, Bucket, BucketId, BucketSetting, DefaultRetention, KeyId, Quota, Rule, SealedStoreKey, Usage,
+    Versioning,
 };
 pub use error::Error;
 pub use object::{
@@ -21,9 +23,11 @@ pub use object::{
     Part, Retention, Tag, Upload, UploadId, VersionChange, VersionId,
 };
 pub use op::{
-    BeginRequest, Extent, ListQuery, ListScope, ObjectData, ObjectName, Op, PartsFrom, ReservationId,
+    BeginRequest, CopySource, Extent, KeySelection, ListDetail, ListQuery, ListScope, ObjectData, ObjectName,
+    Op, PartCopy, PartsFrom, ReservationId,
 };
-pub use reply::{BeginReply, DeletedVersion, GarbageMark, ListPage, Reply, StoredVersion};
+pub use placement::{NONCE_BYTES, PACKAGE_BYTES, PACKAGE_DATA_BYTES, Placement, TAG_BYTES, encrypted_size};
+pub use reply::{BeginReply, DeletedVersion, DetailedPage, GarbageMark, ListPage, Reply, StoredVersion};
 
 use serde::{Deserialize, Serialize};
 use std::net::Ipv4Addr;
@@ -61,12 +65,24 @@ pub const DOCUMENT_BYTES_MAX: usize = 256 << 10;
 pub const RULES_MAX: usize = 1000;
 /// The most that the headers and tags of an object may take.
 pub const DETAILS_BYTES_MAX: usize = 32 << 10;
+/// Most keys of one store. Each change of the master key adds one.
+pub const STORE_KEYS_MAX: usize = 1000;
 
 /// How long the reservations of a silent gateway last.
 pub const LEASE_MS: u64 = 10 * 60 * 1000;
 pub const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// The name of the document that holds a bucket's policy, as JSON.
 pub const POLICY: &str = "policy";
+/// The name of the document that says which canned ACLs take effect in a bucket.
+pub const ACL: &str = "acl";
+/// The name of the document whose presence makes a bucket refuse new objects that are not encrypted.
+///
+/// A caller that does not ask for it in `Op::Begin` does not know encryption. It is refused whatever is encrypted, or has to be.
+pub const ENCRYPTION: &str = "encryption";
+/// The text of that document, unless a client has given another.
+pub const DEFAULT_ENCRYPTION: &str = "<ServerSideEncryptionConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Rule>\
+    <ApplyServerSideEncryptionByDefault><SSEAlgorithm>AES256</SSEAlgorithm></ApplyServerSideEncryptionByDefault>\
+    </Rule></ServerSideEncryptionConfiguration>";
 
 /// Identifies a change. A call that repeats a key gets the stored reply, and changes nothing.
 pub type IdempotencyKey = [u8; 16];

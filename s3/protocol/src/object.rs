@@ -132,6 +132,47 @@ pub struct Details {
     pub legal_hold: Option<bool>,
 }
 
+impl Details {
+    /// The header with the label of the storage class, unless that is `STANDARD`.
+    pub const STORAGE_CLASS: &str = "x-amz-storage-class";
+    /// An internal header with the object's key, which is sealed with a store key or with the client's.
+    pub const SEALED_KEY: &str = "sealed key";
+    /// An internal header without a value: the object has the canned ACL `public-read`.
+    pub const PUBLIC_READ: &str = "public read";
+
+    /// Internal headers have a space in their names, so no client can send them and no gateway can return them.
+    pub fn is_internal(header: &str) -> bool {
+        header.contains(' ')
+    }
+
+    pub fn has_internal_headers(&self) -> bool {
+        self.headers.iter().any(|(name, _)| Self::is_internal(name))
+    }
+
+    pub fn header(&self, wanted: &str) -> Option<&[u8]> {
+        let (_, value) = self.headers.iter().find(|(name, _)| name == wanted)?;
+        Some(value)
+    }
+
+    /// Replaces a header, or removes it if there is no value.
+    pub fn set_header(&mut self, name: &str, value: Option<&[u8]>) {
+        self.headers.retain(|(other, _)| other != name);
+        self.headers.extend(value.map(|value| (name.to_owned(), value.to_vec())));
+    }
+
+    pub fn is_encrypted(&self) -> bool {
+        self.header(Self::SEALED_KEY).is_some()
+    }
+
+    pub fn is_public(&self) -> bool {
+        self.header(Self::PUBLIC_READ).is_some()
+    }
+
+    pub fn set_public(&mut self, is_public: bool) {
+        self.set_header(Self::PUBLIC_READ, is_public.then_some(&[]));
+    }
+}
+
 /// A change of a version's metadata. Its data and its modification time stay.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum VersionChange {
@@ -141,6 +182,8 @@ pub enum VersionChange {
     Retention(Option<Retention>, bool),
     /// Sets or ends its legal hold.
     LegalHold(bool),
+    /// Gives it the canned ACL `public-read`, or `private`.
+    PublicRead(bool),
 }
 
 /// A version, delete marker or upload, as a listing shows it.
@@ -166,7 +209,7 @@ pub struct Entry {
 pub struct DataLocation {
     /// The version's internal number. The version `null` has one too.
     pub number: u64,
-    /// The address of the data in the volume, unless the version has parts.
+    /// The [`Placement`](crate::Placement) of the data. If the version has parts, it only says whether they are encrypted.
     pub address: u64,
 }
 
@@ -208,7 +251,7 @@ pub struct Part {
     /// The position of the part's first byte in the version.
     pub offset: u64,
     pub size: u64,
-    /// The address of the data in the volume. A part that replaces this one has another address.
+    /// The [`Placement`](crate::Placement) of the data. A part that replaces this one has another address.
     pub address: u64,
     pub modified_ms: u64,
     pub etag: Etag,

@@ -1,8 +1,8 @@
 //! Requests.
 
 use crate::{
-    AccessKey, BucketId, BucketSetting, Checksum, Condition, Details, Etag, GarbageMark, UploadId,
-    VersionChange, VersionId,
+    AccessKey, BucketId, BucketSetting, Checksum, Condition, Details, Etag, GarbageMark, KeyId,
+    SealedStoreKey, UploadId, VersionChange, VersionId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -69,7 +69,7 @@ pub struct ListQuery {
 pub enum PartsFrom {
     /// After the part with this number.
     After(u32),
-    /// With the part of a version that holds this byte.
+    /// With the part of a version that holds this byte. A copied part is replaced by its pieces, each of which looks like a part.
     Offset(u64),
 }
 
@@ -82,8 +82,9 @@ pub struct ReservationId(pub u64);
 pub struct Extent {
     /// The reservation that the addresses come from.
     pub reservation: ReservationId,
+    /// The [`Placement`](crate::Placement) of what was written.
     pub address: u64,
-    /// The number of bytes that were written.
+    /// The size of the client's data.
     pub size: u64,
     /// The length of the range that is taken out of the reservation, in whole blocks.
     pub span: u64,
@@ -95,6 +96,42 @@ pub struct ObjectData {
     pub extent: Extent,
     pub md5: [u8; 16],
     pub checksum: Option<Checksum>,
+}
+
+/// The version whose data a copy shares.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct CopySource {
+    pub name: ObjectName,
+    /// The version's internal number, so that a later version `null` is not taken for it.
+    pub number: u64,
+    /// The first byte to copy.
+    pub offset: u64,
+    pub size: u64,
+}
+
+/// A part that shares a range of a version. Neither may be encrypted, since they would have different keys.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct PartCopy {
+    pub source: CopySource,
+    pub md5: [u8; 16],
+    pub checksum: Option<Checksum>,
+}
+
+/// What a listing tells of each entry's [`Details`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ListDetail {
+    StorageClass,
+    All,
+}
+
+/// Which of a store's keys are wanted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum KeySelection {
+    /// The one for new objects.
+    Newest,
+    Only(KeyId),
+    /// All of them, the oldest first.
+    All,
 }
 
 /// An operation on a store. The comments name the variant of [`Reply`](crate::Reply) that it returns, unless that is `Done`.
@@ -217,6 +254,33 @@ pub enum Op {
         number: u64,
         mark: GarbageMark,
     },
+
+    /// Like `List`, but returns `Reply::DetailedPage`.
+    ListDetailed(ListQuery, ListDetail),
+
+    /// Creates a version that shares all data of another, and has its ETag. Returns `Reply::Stored`. If the source is encrypted,
+    /// the details have its sealed key.
+    ///
+    /// This and the next fail with `Freed` if the source is gone, and with `TooMany` if it is in too many pieces. They and the two
+    /// after them are `Unsupported` until the store has format 3.
+    Copy {
+        source: CopySource,
+        name: ObjectName,
+        details: Details,
+        checksum: Option<Checksum>,
+        condition: Condition,
+    },
+    /// Adds or replaces a part without new data.
+    CopyPart {
+        name: ObjectName,
+        upload: UploadId,
+        number: u32,
+        copy: PartCopy,
+    },
+    /// Returns `Reply::StoreKeys`.
+    StoreKeys(KeySelection),
+    /// Adds the last of these keys, and replaces the others. Fails with `Changed` unless those are exactly the ones that exist.
+    SetStoreKeys(Vec<SealedStoreKey>),
 }
 
 impl Op {
@@ -231,6 +295,8 @@ impl Op {
                 | Self::AccessKeys { .. }
                 | Self::Usage
                 | Self::IsIntact { .. }
+                | Self::ListDetailed(..)
+                | Self::StoreKeys(_)
         )
     }
 }

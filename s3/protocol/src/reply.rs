@@ -1,8 +1,8 @@
 //! Replies.
 
 use crate::{
-    AccessKey, Bucket, Entry, Error, Expiry, ListScope, Object, Part, ReservationId, Upload, UploadId, Usage,
-    VersionId,
+    AccessKey, Bucket, Details, Entry, Error, Expiry, ListScope, Object, Part, ReservationId, SealedStoreKey,
+    Upload, UploadId, Usage, VersionId, Versioning,
 };
 use serde::{Deserialize, Serialize};
 use wire::HoldNumber;
@@ -44,6 +44,12 @@ impl BeginReply {
         let (_, text) = self.documents.iter().find(|(candidate, _)| candidate == name)?;
         Some(text)
     }
+
+    /// A version's id, unless the bucket has never had versioning.
+    pub fn shown_version(&self, version: VersionId) -> Option<VersionId> {
+        let has_versions = self.bucket.as_ref().is_some_and(|bucket| bucket.versioning != Versioning::Off);
+        has_versions.then_some(version)
+    }
 }
 
 /// One page of a listing, in order.
@@ -54,6 +60,13 @@ pub struct ListPage {
     pub prefixes: Vec<String>,
     /// The key and the scope with which to ask for the next page, if there is one.
     pub next: Option<(String, ListScope)>,
+}
+
+/// A page with the details of its entries, in the same order.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct DetailedPage {
+    pub page: ListPage,
+    pub details: Vec<Details>,
 }
 
 /// A version that was created or changed.
@@ -97,6 +110,8 @@ pub enum Reply {
         lost: Vec<ReservationId>,
         mark: GarbageMark,
     },
+    DetailedPage(DetailedPage),
+    StoreKeys(Vec<SealedStoreKey>),
 }
 
 /// Converts a reply into the type that its operation returns. Any other variant comes from a leader of another release.
@@ -126,4 +141,6 @@ impl_try_from_reply! {
     Vec<Bucket>: Reply::Buckets(buckets) => buckets,
     Vec<AccessKey>: Reply::AccessKeys(keys) => keys,
     Usage: Reply::Usage(usage) => usage,
+    DetailedPage: Reply::DetailedPage(page) => page,
+    Vec<SealedStoreKey>: Reply::StoreKeys(keys) => keys,
 }

@@ -31,6 +31,7 @@ pub(super) enum Notice {
     Quarantine,
     Closed,
     PublicAccessBlocked,
+    Encrypting,
     LifecycleDisabled,
     DocumentLost,
     VersionsLost,
@@ -58,10 +59,11 @@ impl Notice {
             Self::PublicAccessBlocked => {
                 "These buckets may have lost a public access block, and now block all public access"
             }
+            Self::Encrypting => "These buckets may have lost their default encryption, and now have one",
             Self::LifecycleDisabled => {
                 "These buckets expire nothing until their lifecycle rules are put again"
             }
-            Self::DocumentLost => "These buckets have lost a setting such as their CORS rules or tags",
+            Self::DocumentLost => "These buckets have lost a setting such as their CORS rules, tags or ACL",
             Self::VersionsLost => "These buckets have lost objects or versions",
             Self::LatestLost => {
                 "In these buckets an unreadable version or a delete marker replaces the lost latest version of a key. Delete \

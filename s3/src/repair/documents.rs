@@ -3,7 +3,7 @@
 use super::buckets::{Notice, Origin, RepairedBucket};
 use super::{Repair, record};
 use crate::state::clamp_to_sql;
-use s3_protocol::{POLICY, Rule};
+use s3_protocol::{DEFAULT_ENCRYPTION, ENCRYPTION, POLICY, Rule};
 use serde_json::json;
 use std::collections::BTreeSet;
 use volume::repair::{Rebuild, Salvaged, Value};
@@ -88,7 +88,7 @@ impl Repair<'_, '_> {
 
         for (id, repaired) in &mut self.buckets {
             if repaired.origin != Origin::Quarantine {
-                let lost = lost_documents(rebuild, *id, &known)?;
+                let lost = lost_documents(rebuild, *id, &known, self.has_store_keys)?;
                 restrict(rebuild, repaired, lost)?;
             }
         }
@@ -102,9 +102,12 @@ fn lost_documents<'a>(
     rebuild: &Rebuild<'_>,
     bucket: u64,
     known: &'a BTreeSet<DocumentName>,
+    may_encrypt: bool,
 ) -> Result<BTreeSet<&'a str>> {
     let of_bucket = known.range((bucket, String::new())..(bucket + 1, String::new()));
-    let possible = [POLICY, PUBLIC_ACCESS_BLOCK, LIFECYCLE].into_iter().filter(|name| {
+    let protective =
+        [POLICY, PUBLIC_ACCESS_BLOCK, LIFECYCLE].into_iter().chain(may_encrypt.then_some(ENCRYPTION));
+    let possible = protective.filter(|name| {
         let key = [Value::Int(clamp_to_sql(bucket)), Value::Text((*name).to_owned())];
         !rebuild.is_whole("documents") && rebuild.may_lack(INDEX, &key)
     });
@@ -131,6 +134,10 @@ fn restrict(rebuild: &Rebuild<'_>, repaired: &mut RepairedBucket, mut lost: BTre
     if lost.remove(PUBLIC_ACCESS_BLOCK) {
         write(rebuild, id, PUBLIC_ACCESS_BLOCK, BLOCK_ALL)?;
         notices.insert(Notice::PublicAccessBlocked);
+    }
+    if lost.remove(ENCRYPTION) {
+        write(rebuild, id, ENCRYPTION, DEFAULT_ENCRYPTION)?;
+        notices.insert(Notice::Encrypting);
     }
 
     // The document has to show the rules that run. And where the latest version is lost, a noncurrent one is the best copy left.

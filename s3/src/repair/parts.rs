@@ -1,16 +1,17 @@
 //! Uploads and parts. A version keeps its size and the places of its parts, and those that are lost cannot be read.
 
 use super::{BLOCK, Repair};
+use crate::extents::all_piece_lists;
 use crate::rows::column;
 use crate::stored::encode;
-use s3_protocol::{Checksum, Etag, PARTS_MAX};
+use s3_protocol::{Checksum, Etag, PARTS_MAX, Placement, UploadId};
 use std::collections::BTreeSet;
 use volume::{Range, Result, params};
 
 const UPLOAD_COLUMN: usize = 0;
 const OFFSET_COLUMN: usize = 2;
 
-/// What a version's row says of its parts.
+/// What a version's row says of its parts, or a copied part's row of its pieces.
 pub(super) struct MultipartVersion {
     pub upload: u64,
     pub size: u64,
@@ -69,9 +70,44 @@ impl Repair<'_, '_> {
             }
             Ok(())
         })?;
+        self.copy_pieces(uploads)?;
 
         let sum = "(SELECT coalesce(sum(size), 0) FROM parts WHERE parts.upload = uploads.upload)";
         self.rebuild.execute(&format!("UPDATE uploads SET size = {sum} WHERE size != {sum}"), [])?;
+        Ok(())
+    }
+
+    /// Copies the pieces of the parts that were copied. Those of an upload in progress are all there, or their part is left out.
+    fn copy_pieces(&mut self, uploads: &BTreeSet<u64>) -> Result {
+        let rebuild = self.rebuild;
+        let lists: Vec<(u64, u64, u64)> =
+            rebuild.db().query_all(all_piece_lists!(), [], |row| row.try_into())?;
+        if lists.is_empty() {
+            return Ok(());
+        }
+
+        let ids: BTreeSet<u64> = lists.iter().map(|(list, ..)| *list).collect();
+        rebuild.rows("parts", |row| {
+            // A piece never changes, so even a doubtful row is right.
+            if row.uint(UPLOAD_COLUMN).is_some_and(|list| ids.contains(&list)) && !row.is_partial() {
+                rebuild.insert("parts", &row.values)?;
+            }
+            Ok(())
+        })?;
+
+        for (list, size, upload) in lists {
+            self.observe_number(list);
+
+            if !uploads.contains(&upload) {
+                self.multipart_versions.push(MultipartVersion { upload: list, size, parts: 0 });
+            } else if rebuild.db().query_u64("SELECT sum(size) FROM parts WHERE upload = ?", [list])?
+                != Some(size)
+            {
+                let address = Placement::Pieces(UploadId(list)).to_address();
+                rebuild.execute("DELETE FROM parts WHERE upload = ?", [list])?;
+                rebuild.execute("DELETE FROM parts WHERE upload = ? AND address = ?", [upload, address])?;
+            }
+        }
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 //! Start reading at `world`, which is one seed. `work` draws requests, and `gateway` carries them and their data. `model` is what
 //! the store holds; `refusals`, `replies` and `lifecycle` say what may become of that. `cuts` judges copies of the image.
 
+mod copies;
 mod cuts;
 mod gateway;
 mod lifecycle;

@@ -256,7 +256,8 @@ impl<'a> Rebuild<'a> {
         Ok(merged(ranges))
     }
 
-    fn for_each_data_range(&self, mut visit: impl FnMut(Range) -> Result) -> Result {
+    /// Visits the blocks of each range that the new database's contents own so far.
+    pub fn for_each_data_range(&self, mut visit: impl FnMut(Range) -> Result) -> Result {
         let mut outcome = Ok(());
         self.db().for_each_row(self.rules.data_ranges, [], |row| {
             self.heartbeat();

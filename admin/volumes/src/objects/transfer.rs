@@ -2,6 +2,7 @@
 //! caller's thread keeps the gateway's connections and reservations alive.
 
 use super::{ObjectLookup, ObjectPath, ObjectSummary};
+use crate::master_key::MasterKeySource;
 use crate::store::Store;
 use admin::Error;
 use admin::cluster::Cluster;
@@ -15,9 +16,10 @@ use clap::Args;
 use md5::{Digest, Md5};
 use meta::txn::AdminError;
 use placement::files::Kind;
-use s3_gateway::ObjectWriter;
+use s3_crypto::{DataKey, KeyWrapper};
+use s3_gateway::{KeyError, ObjectWriter};
 use s3_protocol::{
-    Condition, Details, Entry, Error as Refusal, Etag, EtagMatch, ObjectData, Op, PART_BYTES_MAX,
+    Condition, Details, ENCRYPTION, Entry, Error as Refusal, Etag, EtagMatch, ObjectData, Op, PART_BYTES_MAX,
     StoredVersion, VersionId, Versioning,
 };
 use schemars::JsonSchema;
@@ -98,6 +100,9 @@ pub struct Put {
     #[arg(long)]
     #[serde(default)]
     pub no_replace: bool,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub keys: MasterKeySource,
 }
 
 pub struct PlannedUpload {
@@ -105,11 +110,46 @@ pub struct PlannedUpload {
     size: Option<u64>,
 }
 
+/// The key of a new object, and its sealed form.
+struct NewKey {
+    key: DataKey,
+    sealed: Vec<u8>,
+}
+
+impl ObjectLookup {
+    /// Creates a key if the bucket encrypts by default.
+    fn create_key(&self, source: &MasterKeySource, context: &dyn Context) -> Result<Option<NewKey>, Error> {
+        if self.reply.document(ENCRYPTION).is_none() {
+            return Ok(None);
+        }
+
+        let masters = source.read(context)?;
+        let created = self.store.client.block_on(async |gateway| -> Result<NewKey, KeyError> {
+            let store_key = gateway.current_store_key(&masters).await?;
+            let key = DataKey::generate()?;
+            Ok(NewKey { sealed: key.seal(KeyWrapper::Store(&store_key))?, key })
+        });
+        created.map(Some).map_err(|why| self.store.key_error(why))
+    }
+
+    /// Opens the object's key if it has one.
+    fn open_key(&self, source: &MasterKeySource, context: &dyn Context) -> Result<Option<DataKey>, Error> {
+        let sealed = self.reply.object.as_ref().and_then(|object| object.details.header(Details::SEALED_KEY));
+        let Some(sealed) = sealed else { return Ok(None) };
+
+        let masters = source.read(context)?;
+        let opened =
+            self.store.client.block_on(async |gateway| gateway.open_data_key(sealed, &masters).await);
+        opened.map(Some).map_err(|why| self.store.key_error(why))
+    }
+}
+
 /// Data that is written, and not yet visible.
 struct StagedData {
     writer: ObjectWriter,
     size: u64,
     md5: [u8; 16],
+    sealed_key: Option<Vec<u8>>,
 }
 
 impl PlannedUpload {
@@ -127,9 +167,17 @@ impl PlannedUpload {
         Ok(())
     }
 
-    async fn stage(&self, gateway: s3_gateway::Store, source: File, bar: &Bar) -> Result<StagedData, Error> {
+    async fn stage(
+        &self,
+        gateway: s3_gateway::Store,
+        source: File,
+        key: Option<NewKey>,
+        bar: &Bar,
+    ) -> Result<StagedData, Error> {
         let failed = |why| self.found.store.error_for(why);
-        let mut writer = gateway.writer(self.size.unwrap_or(PART_BYTES_MAX)).await.map_err(failed)?;
+        let (key, sealed_key) = key.map(|new| (new.key, new.sealed)).unzip();
+        let mut writer =
+            gateway.writer_with_key(self.size.unwrap_or(PART_BYTES_MAX), key, 0).await.map_err(failed)?;
         let mut chunks = read_in_background(source)?;
         let mut md5 = Md5::new();
         let mut size = 0;
@@ -144,7 +192,7 @@ impl PlannedUpload {
                 return Err(Error::refused(format!("store {}", self.found.label()), why));
             }
             if chunk.is_empty() {
-                return Ok(StagedData { writer, size, md5: md5.finalize().into() });
+                return Ok(StagedData { writer, size, md5: md5.finalize().into(), sealed_key });
             }
 
             self.check_fits(size)?;
@@ -181,13 +229,16 @@ impl Put {
     fn commit(
         &self,
         found: &ObjectLookup,
-        StagedData { writer, size, md5 }: StagedData,
+        StagedData { writer, size, md5, sealed_key }: StagedData,
     ) -> Result<Entry, Error> {
-        let headers = self.content_type.iter().map(|text| ("content-type".to_owned(), text.clone().into()));
+        let mut details = Details::default();
+        details.set_header("content-type", self.content_type.as_deref().map(str::as_bytes));
+        details.set_header(Details::SEALED_KEY, sealed_key.as_deref());
+
         let put = |extent| Op::Put {
             name: found.name.clone(),
             data: ObjectData { extent, md5, checksum: None },
-            details: Details { headers: headers.collect(), ..Details::default() },
+            details,
             condition: Condition {
                 matches_not: self.no_replace.then_some(EtagMatch::Any),
                 ..Condition::default()
@@ -249,10 +300,11 @@ impl Operation for Put {
     ) -> ApplyResult<Self> {
         let found = &upload.found;
         let source = self.open(context).map_err(at("read", &self.source))?;
+        let key = found.create_key(&self.keys, context)?;
         let stop = context.stop()?;
 
         let bar = context.bar("uploading", upload.size);
-        let staged = run(&found.store, &stop, async |gateway| upload.stage(gateway, source, &bar).await);
+        let staged = run(&found.store, &stop, async |gateway| upload.stage(gateway, source, key, &bar).await);
         bar.report(ProgressEvent::End);
 
         // The caller's key may have lost its right meanwhile. That is also the better reason for a transfer that has failed.
@@ -285,11 +337,19 @@ pub struct Get {
     /// The version [default: the latest].
     #[arg(long = "version-id", value_name = "ID")]
     pub version: Option<String>,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub keys: MasterKeySource,
 }
 
-async fn copy_out(found: &ObjectLookup, gateway: s3_gateway::Store, mut target: File) -> Result<(), Error> {
+async fn copy_out(
+    found: &ObjectLookup,
+    gateway: s3_gateway::Store,
+    key: Option<DataKey>,
+    mut target: File,
+) -> Result<(), Error> {
     let failed = |why| found.store.error_for(why);
-    let mut reader = gateway.reader(&found.reply, 0..found.entry()?.size).map_err(failed)?;
+    let mut reader = gateway.reader_with_key(&found.reply, 0..found.entry()?.size, key).map_err(failed)?;
 
     let (sender, mut chunks) = mpsc::channel::<Vec<u8>>(QUEUED_CHUNKS_MAX);
     let (report, outcome) = oneshot::channel();
@@ -324,7 +384,7 @@ impl Operation for Get {
     type Subject = ObjectLookup;
     type Reply = ObjectSummary;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         if self.file().is_some_and(Path::exists) {
             let what = format!("write to {}", self.target.display());
             require(self.target.is_file(), &what, "name a new file, or - for standard output")?;
@@ -333,6 +393,9 @@ impl Operation for Get {
 
         let store = Store::to_read(cluster, self.path.store.as_deref(), "read an object of")?;
         let found = self.path.look_up(store, self.version.as_deref())?;
+        // A browser is told of a missing key before its download begins.
+        found.open_key(&self.keys, context)?;
+
         let plan = Plan::new(
             format!("download {}", found.label()),
             format!("it has {}", ByteSize(found.entry()?.size)),
@@ -341,13 +404,15 @@ impl Operation for Get {
     }
 
     fn apply(&self, _: &mut Cluster, context: &dyn Context, found: ObjectLookup) -> ApplyResult<Self> {
+        let key = found.open_key(&self.keys, context)?;
         let stop = context.stop()?;
         let target = self
             .file()
             .map_or_else(|| context.output(), File::create_new)
             .map_err(at("create", &self.target))?;
 
-        if let Err(error) = run(&found.store, &stop, async |gateway| copy_out(&found, gateway, target).await)
+        if let Err(error) =
+            run(&found.store, &stop, async |gateway| copy_out(&found, gateway, key, target).await)
         {
             if let Some(path) = self.file()
                 && let Err(why) = std::fs::remove_file(path)

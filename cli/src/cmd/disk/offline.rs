@@ -169,6 +169,9 @@ pub struct RescueArgs {
     /// A new file for its bytes, or an empty directory for the files of fs/NAME or the objects of s3/NAME
     #[arg(long, value_name = "PATH", requires = "image")]
     pub to: Option<PathBuf>,
+    /// The file with the master key of a store's encrypted objects; further lines may have the keys of clients
+    #[arg(long, value_name = "FILE", requires = "image")]
+    pub master_key: Option<PathBuf>,
 }
 
 /// `disk rescue` lists or exports; anything that is lost of an export is an error.
@@ -177,7 +180,7 @@ pub fn rescue(global: &Global, args: &RescueArgs) -> Result<(), Error> {
         return list_rescuable(global, &args.disks);
     };
     if to.is_dir() {
-        return rescue_tree(global, &args.disks, image, to);
+        return rescue_tree(global, args, image, to);
     }
     if placement::files::is_volume(image) && !global.json {
         cli_output::aside(
@@ -202,8 +205,8 @@ pub fn rescue(global: &Global, args: &RescueArgs) -> Result<(), Error> {
     if outcome.lost.is_empty() { Ok(()) } else { Err(Error::Admin(admin::Error::Reported)) }
 }
 
-fn rescue_tree(global: &Global, disks: &[PathBuf], image: &str, to: &Path) -> Result<(), Error> {
-    let outcome = rescue::extract(disks, image, to)?;
+fn rescue_tree(global: &Global, args: &RescueArgs, image: &str, to: &Path) -> Result<(), Error> {
+    let outcome = rescue::extract(&args.disks, image, to, args.master_key.as_deref())?;
     let mut lines = noted(&outcome.notes);
     lines.extend(outcome.damaged_names.iter().map(|name| format!("damaged: {name}")));
     let whole = meta::txn::counted(outcome.whole, "whole file is", "whole files are");

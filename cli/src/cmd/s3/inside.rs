@@ -135,6 +135,12 @@ fn in_words(info: &BucketInfo) -> String {
         ),
         format!("quota      {}", about.quota()),
     ];
+    if info.encrypts_by_default {
+        lines.push("encryption on, for all new objects".to_owned());
+    }
+    if info.acls {
+        lines.push("acls       on, so public-read makes an object public".to_owned());
+    }
     lines.extend(info.allowed.iter().map(|grant| format!("allowed    {grant}")));
     if others > 0 {
         lines.push(format!(

@@ -87,7 +87,8 @@ impl ConditionKey {
             | "x-amz-metadata-directive"
             | "x-amz-storage-class"
             | "x-amz-content-sha256"
-            | "x-amz-server-side-encryption" => Self::Header(name.into()),
+            | "x-amz-server-side-encryption"
+            | "x-amz-server-side-encryption-customer-algorithm" => Self::Header(name.into()),
             _ => return None,
         })
     }

@@ -100,14 +100,17 @@ impl Condition {
 }
 
 impl Statement {
-    fn validate(&self, bucket: &str, known: &[Action]) -> Result<()> {
+    fn validate_resources(&self, bucket: &str) -> Result<()> {
         for resource in &self.resources.patterns {
             let bucket_pattern = resource.split('/').next().unwrap_or(resource);
             if !bucket_pattern.contains('$') && !wildcard_match(bucket_pattern, bucket) {
                 return Err(malformed(format_args!("{ARN}{resource} is not in this bucket")));
             }
         }
+        Ok(())
+    }
 
+    fn validate(&self, known: &[Action]) -> Result<()> {
         if self.effect == Effect::Deny && !self.users.is_negated && self.users.patterns.is_empty() {
             return Err(malformed("a Deny names no principal"));
         }
@@ -163,9 +166,16 @@ impl Policy {
     pub fn validate(&self, bucket: &str) -> Result<()> {
         let known = known_actions();
         for statement in &self.statements {
-            statement.validate(bucket, &known)?;
+            statement.validate_resources(bucket)?;
+            statement.validate(&known)?;
         }
         Ok(())
+    }
+
+    /// The same for a session policy, which may name any bucket.
+    pub fn validate_session(&self) -> Result<()> {
+        let known = known_actions();
+        self.statements.iter().try_for_each(|statement| statement.validate(&known))
     }
 }
 

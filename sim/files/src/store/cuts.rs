@@ -1,6 +1,7 @@
 //! Compares all that a leader shows with the model: the leader at work, and one that is opened on a copy of the image.
 
-use super::model::{Model, Moment, data_of, usage};
+use super::copies::StoredExtent;
+use super::model::{Model, Moment, usage};
 use crate::Verdict;
 use crate::cuts::image_of;
 use crate::image::{Blocks, device, overlap};
@@ -53,6 +54,8 @@ impl View<'_> {
     pub fn follow(&mut self) -> Verdict<Vec<&'static str>> {
         let mut done = Vec::new();
         let at = self.at;
+        self.model.learn_lists(|op| Ok(ask(self.leader, &op, at)??))?;
+
         let due =
             self.model.buckets.values().filter(|it| at.config.may_expire && !it.due(at.date_ms).is_empty());
         for bucket in Vec::from_iter(due.map(|it| it.bucket.id)) {
@@ -133,8 +136,9 @@ pub fn judge(blocks: &Blocks, possible: &[&Model], at: &Moment) -> Verdict<Model
         "the check counts {found:?}, not {counted:?}"
     );
     for it in model.buckets.values().flat_map(|held| held.all_versions().chain(held.uploads.values())) {
-        for &Part { address, size, etag, .. } in it.parts.iter().filter(|part| part.size > 0) {
-            let is_there = blocks.read(address, size as usize) == data_of(etag.md5, size);
+        for StoredExtent { shown, bytes } in it.extents().into_iter().filter(|extent| extent.shown.size > 0) {
+            let Part { address, size, .. } = shown;
+            let is_there = blocks.read(address, size as usize) == bytes;
             ensure!(is_there, "a cut has lost data of {:?}", it.entry.key);
             let is_unowned = found.unowned.iter().any(|range| overlap(range, &(address..address + size)));
             ensure!(!is_unowned, "the check would free data of {:?}", it.entry.key);

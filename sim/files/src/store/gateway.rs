@@ -85,7 +85,7 @@ impl Reading {
         while (offset..self.unmapped.end.min(offset + size)).contains(&self.unmapped.start) {
             let start = self.unmapped.start;
             let inside = self.unmapped.start - offset;
-            let len = (BLOCK - inside % BLOCK).min(size - inside).min(self.unmapped.end - start);
+            let len = (BLOCK - (address + inside) % BLOCK).min(size - inside).min(self.unmapped.end - start);
             self.pieces.push_back((start, address + inside..address + inside + len));
             self.unmapped.start += len;
         }
@@ -105,10 +105,9 @@ impl Reading {
         }
         if around.at.config.limits.pool_free_bytes.is_none() {
             let until_ms = around.at.mono_ms + around.at.config.keep_deleted_ms;
-            around
-                .image
-                .mapped
-                .extend(version.parts.iter().map(|it| (numbers(it.address, it.size), until_ms)));
+            around.image.mapped.extend(
+                version.extents().iter().map(|it| (numbers(it.shown.address, it.shown.size), until_ms)),
+            );
         }
         Some(reading)
     }

@@ -1,5 +1,6 @@
 //! What a store should hold.
 
+use super::copies::StoredExtent;
 use crate::Verdict;
 use crate::image::BLOCK;
 use files_protocol::Inode;
@@ -15,6 +16,8 @@ pub struct Moment {
     pub mono_ms: u64,
     pub date_ms: u64,
     pub config: StoreConfig,
+    /// The store is known to have the newest format.
+    pub is_migrated: bool,
 }
 
 impl Moment {
@@ -39,6 +42,10 @@ pub struct Version {
     pub details: Details,
     /// What was put at once has one.
     pub parts: Vec<Part>,
+    /// The data of the parts that were copied, by their numbers. Offsets count from the part's start.
+    pub pieces: BTreeMap<u32, Vec<StoredExtent>>,
+    /// The leader's number for it, once a lookup has shown that.
+    pub number: Option<u64>,
     /// When it was replaced, or an upload was last added to.
     pub since_ms: u64,
     /// The highest id so far when it was made, and a count. So `null` has its place too, and no two are alike.
@@ -47,7 +54,7 @@ pub struct Version {
 
 impl Version {
     pub fn bytes(&self) -> Vec<u8> {
-        Vec::from_iter(self.parts.iter().map(|part| data_of(part.etag.md5, part.size))).concat()
+        self.extents().into_iter().flat_map(|extent| extent.bytes).collect()
     }
 
     pub fn is_retained(&self, date_ms: u64, bypasses_governance: bool) -> bool {

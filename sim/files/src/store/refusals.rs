@@ -85,6 +85,28 @@ impl Refusals {
         self.perhaps(limits.is_pool_full, Error::NoSpace);
     }
 
+    /// The growth by a new version of this size.
+    fn growth_by_version(&mut self, model: &Model, held: &Held, at: &Moment, key: &str, size: u64) {
+        let old = held.replaced(key).map(|it| it.entry.size);
+        self.growth(model, held, at, size.saturating_sub(old.unwrap_or(0)), old.is_none().into());
+    }
+
+    fn new_part(
+        &mut self,
+        model: &Model,
+        held: &Held,
+        at: &Moment,
+        open: Option<&Version>,
+        number: u32,
+        size: u64,
+    ) {
+        self.when(open.is_none(), Error::NoSuchUpload);
+        self.when(number == 0 || number > PARTS_MAX, Error::Invalid);
+
+        let old = open.and_then(|it| it.parts.iter().find(|part| part.number == number));
+        self.growth(model, held, at, size.saturating_sub(old.map_or(0, |it| it.size)), 0);
+    }
+
     fn document(&mut self, held: &Held, name: &str, text: Option<&String>) {
         let Some(text) = text else { return };
         self.when(!is_name(name), Error::Invalid);
@@ -138,14 +160,20 @@ impl Refusals {
                 self.new_version(held, &name.key, details);
                 self.condition(condition, held.find(&name.key, None));
                 self.extent(model, &data.extent);
-                let old = held.replaced(&name.key).map(|it| it.entry.size);
-                self.growth(
-                    model,
-                    held,
-                    at,
-                    data.extent.size.saturating_sub(old.unwrap_or(0)),
-                    old.is_none().into(),
-                );
+                self.growth_by_version(model, held, at, &name.key, data.extent.size);
+            }
+            Op::Copy { source, name, details, condition, .. } => {
+                self.when(at.config.limits.is_pool_full, Error::NoSpace);
+                self.new_version(held, &name.key, details);
+                self.condition(condition, held.find(&name.key, None));
+                self.growth_by_version(model, held, at, &name.key, source.size);
+            }
+            Op::CopyPart { name, upload, number, copy: PartCopy { source, .. } } => {
+                // A part of less than a mebibyte may have two pieces.
+                let pieces = model.source(source).map_or(0, |it| it.cut(source, *number, 0).len());
+                self.when(pieces > 2, Error::TooMany);
+                self.when(at.config.limits.is_pool_full, Error::NoSpace);
+                self.new_part(model, held, at, open(name, upload), *number, source.size);
             }
             Op::Delete { name, version, condition, bypasses_governance } => {
                 let found = held.find(&name.key, *version);
@@ -173,12 +201,8 @@ impl Refusals {
                 self.growth(model, held, at, 0, 1);
             }
             Op::PutPart { name, upload, number, data } => {
-                self.when(open(name, upload).is_none(), Error::NoSuchUpload);
-                self.when(*number == 0 || *number > PARTS_MAX, Error::Invalid);
                 self.extent(model, &data.extent);
-                let old =
-                    open(name, upload).and_then(|it| it.parts.iter().find(|part| part.number == *number));
-                self.growth(model, held, at, data.extent.size.saturating_sub(old.map_or(0, |it| it.size)), 0);
+                self.new_part(model, held, at, open(name, upload), *number, data.extent.size);
             }
             Op::Complete { name, upload, parts, etag, condition, .. } => {
                 let Some(open) = open(name, upload) else {
@@ -247,6 +271,8 @@ impl Refusals {
             | Op::DeleteBucket { bucket, .. }
             | Op::SetBucket { bucket, .. } => Some(*bucket),
             Op::Put { name, .. }
+            | Op::Copy { name, .. }
+            | Op::CopyPart { name, .. }
             | Op::Delete { name, .. }
             | Op::Change { name, .. }
             | Op::CreateUpload { name, .. }
@@ -256,6 +282,11 @@ impl Refusals {
             _ => None,
         };
         let mut all = Self::default();
+        if let Op::Copy { source, .. } | Op::CopyPart { copy: PartCopy { source, .. }, .. } = op {
+            all.perhaps(!at.is_migrated, Error::Unsupported);
+            all.when(model.source(source).is_none(), Error::Freed);
+        }
+
         let may_only_grow =
             matches!(op, Op::Change { change: VersionChange::Tags(_), .. } | Op::AddAccessKey(_));
         let is_versioned = bucket

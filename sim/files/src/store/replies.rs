@@ -1,5 +1,6 @@
 //! What a call does, and what its reply has to be. Only the numbers that the leader chooses are taken from the reply.
 
+use super::copies::UNKNOWN_LIST;
 use super::model::{Completed, Held, Model, Moment, Reserved, Version, usage};
 use super::refusals::Refusals;
 use crate::Verdict;
@@ -155,6 +156,30 @@ impl Model {
         Ok(())
     }
 
+    fn learn_number(&mut self, seen: &BeginReply) {
+        if let (Some(bucket), Some(object)) = (&seen.bucket, &seen.object)
+            && let Some(versions) =
+                self.buckets.get_mut(&bucket.name).and_then(|it| it.versions.get_mut(&object.entry.key))
+            && let Some(version) = versions.iter_mut().find(|it| it.entry.version == object.entry.version)
+        {
+            version.number = Some(object.content.number);
+        }
+    }
+
+    /// Adds or replaces a part of an upload, which it returns.
+    fn add_part(&mut self, name: ObjectName, upload: UploadId, part: Part) -> Verdict<&mut Version> {
+        let open = self.held_mut(name.bucket)?.uploads.get_mut(&(name.key, upload));
+        let open = open.ok_or("the upload is gone")?;
+
+        open.since_ms = part.modified_ms;
+        open.pieces.remove(&part.number);
+        open.parts.retain(|it| it.number != part.number);
+        open.parts.push(part);
+        open.parts.sort_by_key(|it| it.number);
+        open.entry.size = open.parts.iter().map(|it| it.size).sum();
+        Ok(open)
+    }
+
     fn begin(&self, begin: &BeginRequest, seen: &BeginReply, at: &Moment) -> BeginReply {
         let mut begun = BeginReply {
             access_key: begin.access_key.as_ref().and_then(|id| self.access_keys.get(id)).cloned(),
@@ -194,12 +219,18 @@ impl Model {
     /// `None` if it is gone: readers may go on for a while.
     fn parts(&self, upload: UploadId, from: PartsFrom, most: u32) -> Option<Vec<Part>> {
         let mut all = self.buckets.values().flat_map(|held| held.all_versions().chain(held.uploads.values()));
-        let parts = &all.find(|it| it.entry.upload == Some(upload))?.parts;
-        let first = match from {
-            PartsFrom::After(number) => parts.partition_point(|it| it.number <= number),
-            PartsFrom::Offset(offset) => parts.iter().position(|it| offset < it.offset + it.size)?,
+        let version = all.find(|it| it.entry.upload == Some(upload))?;
+
+        let parts: Vec<Part> = match from {
+            PartsFrom::After(number) => {
+                version.parts.iter().filter(|it| it.number > number).cloned().collect()
+            }
+            PartsFrom::Offset(offset) => {
+                let mut extents = Vec::from_iter(version.extents().into_iter().map(|extent| extent.shown));
+                extents.split_off(extents.iter().position(|it| offset < it.offset + it.size)?)
+            }
         };
-        Some(parts[first..].iter().take(most as usize).cloned().collect())
+        Some(parts.into_iter().take(most as usize).collect())
     }
 
     /// Makes a version, with the id that the reply gives it.
@@ -257,6 +288,7 @@ impl Model {
         Ok(match (op, seen) {
             (Op::Begin(begin), Reply::Begun(seen)) => {
                 self.learn_ids(seen.bucket.as_slice())?;
+                self.learn_number(seen);
                 Reply::Begun(Box::new(self.begin(begin, seen, at)))
             }
             (Op::List(listing), _) => Reply::Page(self.held_mut(listing.bucket)?.list(listing)),
@@ -305,6 +337,10 @@ impl Model {
                     Version { entry, details: details.clone(), parts: vec![part], ..Version::default() };
                 Reply::Stored(self.add(name, new, seen, at)?)
             }
+            (Op::Copy { source, name, details, checksum, .. }, _) => {
+                let copy = self.source(source).ok_or("the source is gone")?.copy(details, checksum.as_ref());
+                Reply::Stored(self.add(name, copy, seen, at)?)
+            }
             (Op::Delete { name, version, .. }, _) => {
                 let held = self.held_mut(name.bucket)?;
                 if version.is_none() && held.bucket.versioning != Versioning::Off {
@@ -338,6 +374,7 @@ impl Model {
                     VersionChange::Tags(tags) => details.tags = tags,
                     VersionChange::Retention(retention, _) => details.retention = retention,
                     VersionChange::LegalHold(is_on) => details.legal_hold = Some(is_on),
+                    VersionChange::PublicRead(is_public) => details.set_public(is_public),
                 }
                 Reply::Stored(held.stored(&name.key, *version)?)
             }
@@ -392,13 +429,20 @@ impl Model {
         match op.clone() {
             Op::PutPart { name, upload, number, data } => {
                 self.take(&data.extent);
-                let open = self.held_mut(name.bucket)?.uploads.get_mut(&(name.key, upload));
-                let open = open.ok_or("the upload is gone")?;
-                open.parts.retain(|it| it.number != number);
-                open.parts.push(part_of(&data, number, at.date_ms));
-                open.parts.sort_by_key(|it| it.number);
-                open.entry.size = open.parts.iter().map(|it| it.size).sum();
-                open.since_ms = at.date_ms;
+                self.add_part(name, upload, part_of(&data, number, at.date_ms))?;
+            }
+            Op::CopyPart { name, upload, number, copy: PartCopy { source, md5, checksum } } => {
+                let pieces =
+                    self.source(&source).ok_or("the source is gone")?.cut(&source, number, at.date_ms);
+                let address = Placement::Pieces(UNKNOWN_LIST).to_address();
+                let data = ObjectData {
+                    extent: Extent { address, size: source.size, ..Extent::default() },
+                    md5,
+                    checksum,
+                };
+                self.add_part(name, upload, part_of(&data, number, at.date_ms))?
+                    .pieces
+                    .insert(number, pieces);
             }
             Op::Abort { name, upload } => {
                 drop(self.held_mut(name.bucket)?.uploads.remove(&(name.key, upload)))

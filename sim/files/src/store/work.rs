@@ -249,6 +249,46 @@ impl<'a> Work<'a> {
         })
     }
 
+    /// A copy of a version that has been looked up, in any bucket: as a whole, or a range of it as a part.
+    fn copy(&mut self, held: &Held, name: ObjectName) -> Option<Op> {
+        let versions = self
+            .model
+            .buckets
+            .values()
+            .flat_map(|it| it.all_versions().map(|version| (it.bucket.id, version)));
+        let (bucket, version) =
+            self.any(versions.filter(|(_, it)| it.number.is_some() && !it.entry.is_marker))?;
+        let size = version.entry.size;
+        let mut source = CopySource {
+            name: ObjectName::new(bucket, &version.entry.key),
+            number: version.number?,
+            offset: 0,
+            size,
+        };
+
+        let Some((key, upload)) = self.any(held.uploads.keys()).filter(|_| size > 0 && self.rng.coin())
+        else {
+            let condition = self.condition(held.find(&name.key, None));
+            return Some(Op::Copy {
+                source,
+                name,
+                details: self.details(held),
+                checksum: self.checksum(),
+                condition,
+            });
+        };
+
+        source.offset = self.rng.below(2) * self.rng.below(size);
+        source.size = size - source.offset - self.rng.below(2) * self.rng.below(size - source.offset);
+        let copy = PartCopy { source, md5: self.data().md5, checksum: self.checksum() };
+        Some(Op::CopyPart {
+            name: ObjectName::new(name.bucket, key),
+            upload: *upload,
+            number: self.small(1, 3),
+            copy,
+        })
+    }
+
     fn about_store(&mut self) -> Op {
         let user = self.text(&USERS);
         let id = self.text(&["K1", "K2", "K\0"]);
@@ -310,6 +350,10 @@ impl<'a> Work<'a> {
         };
         let name = ObjectName::new(bucket, &key);
         let found = held.find(&key, version);
+        if let Some(copy) = self.rarely(6, |it| it.copy(held, name.clone())).flatten() {
+            return Request::Call(copy);
+        }
+
         Request::Call(match self.rng.below(200) {
             0..45 => {
                 let data = self.data();

@@ -58,7 +58,8 @@ impl Simulation for World {
         keys.truncate(rng.weighted((2, 2), &[(2, 5), (1, KEYS.len())]));
         let keep_deleted_ms = rng.weighted((3, 0), &[(1, 2_000), (1, 30_000), (1, 5 * 60_000)]);
         let config = StoreConfig { keep_deleted_ms, may_expire: true, bug, ..StoreConfig::default() };
-        let at = Moment { mono_ms: 0, date_ms: 20_000 * DAY_MS + rng.below(DAY_MS), config };
+        let at =
+            Moment { mono_ms: 0, date_ms: 20_000 * DAY_MS + rng.below(DAY_MS), config, is_migrated: false };
         Self {
             steps: Vec::new(),
             rng,
@@ -103,6 +104,8 @@ impl Simulation for World {
 fn kind_of(op: &Op, answer: &Answer) -> &'static str {
     match (op, answer) {
         (Op::Put { .. }, Ok(_)) => "answers: objects put",
+        (Op::Copy { .. }, Ok(_)) => "answers: objects copied",
+        (Op::CopyPart { .. }, Ok(_)) => "answers: parts copied",
         (Op::Complete { .. }, Ok(_)) => "answers: uploads completed",
         (Op::DeleteBucket { .. }, Ok(_)) => "answers: buckets removed",
         (Op::List(_), Ok(_)) => "answers: pages",
@@ -146,6 +149,11 @@ impl World {
     fn set_up(&mut self) -> Verdict {
         self.is_calm = true;
         self.image.borrow_mut().dies_in = None;
+        if self.rng.below(4) > 0 {
+            self.leader.as_mut().ok_or("there is no leader")?.migrate(s3::FORMAT)?;
+            self.at.is_migrated = true;
+        }
+
         let create = |name: &str, is_lockable| Op::CreateBucket {
             name: name.into(),
             owner: "ann".into(),

@@ -190,8 +190,7 @@ impl Store {
                 missing += 1;
                 continue;
             };
-            let lacks_parts =
-                original.object.entry.upload.is_some_and(|upload| impact.touches("parts", upload.0));
+            let lacks_parts = original.lists.iter().any(|list| impact.touches("parts", list.0));
             ensure!(
                 seen.bytes.is_some() || lacks_parts || pieces.contains(&None),
                 "version {number} cannot be read"

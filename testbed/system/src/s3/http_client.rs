@@ -134,10 +134,31 @@ impl S3 {
 
     /// The target of its parts and of its completion.
     pub fn begin_upload(&self, path: &str, headers: &[(&str, &str)]) -> String {
-        let request = headers
-            .iter()
-            .fold(self.post(&format!("{path}?uploads")), |it, (name, value)| it.with(name, value));
+        let request = self.post(&format!("{path}?uploads")).with_all(headers);
         format!("{path}?uploadId={}", request.ok().all("UploadId")[0])
+    }
+
+    pub fn copy(&self, source: &str, target: &str) -> Request {
+        self.put(target).with("x-amz-copy-source", source)
+    }
+
+    /// Uploads an object in these parts.
+    pub fn upload(&self, path: &str, headers: &[(&str, &str)], parts: &[&[u8]]) {
+        let upload = self.begin_upload(path, headers);
+        self.post(&upload).body(self.put_parts(&upload, parts)).ok();
+    }
+
+    /// Copies an object in parts of this size, as awscli does.
+    pub fn copy_in_parts(&self, source: &str, target: &str, size: usize, part_bytes: usize) -> Response {
+        let upload = self.begin_upload(target, &[]);
+        let mut parts = String::new();
+        for (start, number) in (0..size).step_by(part_bytes).zip(1..) {
+            let range = format!("bytes={start}-{}", size.min(start + part_bytes) - 1);
+            let copy = self.copy(source, &format!("{upload}&partNumber={number}"));
+            let etag = copy.with("x-amz-copy-source-range", range).ok().all("ETag").remove(0);
+            parts += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
+        }
+        self.post(&upload).body(format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>")).ok()
     }
 
     /// Gives the XML that completes the upload with them. It has no namespace.
@@ -164,6 +185,10 @@ impl Request {
     pub fn with(mut self, name: &str, value: impl ToString) -> Self {
         self.headers.insert(name.into(), value.to_string());
         self
+    }
+
+    pub fn with_all(self, headers: &[(&str, &str)]) -> Self {
+        headers.iter().fold(self, |request, (name, value)| request.with(name, value))
     }
 
     pub fn body(self, bytes: impl AsRef<[u8]>) -> Self {

@@ -7,7 +7,7 @@ use placement::files::Kind;
 use s3_gateway::{BlockingClient, Store};
 use s3_protocol::*;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 pub struct S3Rig {
@@ -113,6 +113,21 @@ impl S3Rig {
     pub fn start_service(&mut self, index: usize) {
         self.rig.start_service(index);
         wait_until("the store's port", || TcpStream::connect(self.address(index)).is_ok());
+    }
+
+    /// Starts a service again with a further flag.
+    pub fn restart_with(&mut self, index: usize, flag: &str, file: &Path) {
+        self.stop(index);
+        self.services[index].flags.extend([flag.to_owned(), file.display().to_string()]);
+        self.start_service(index);
+    }
+
+    /// Makes a master key, and gives its file to all services.
+    pub fn add_master_key(&mut self) -> PathBuf {
+        let file = self.cluster.dir.path().join("master.key");
+        self.cluster.ok(&["s3", "master-key", "create", file.to_str().unwrap()]);
+        (0..self.services.len()).for_each(|index| self.restart_with(index, "--s3-master-key", &file));
+        file
     }
 
     pub fn address(&self, index: usize) -> SocketAddr {

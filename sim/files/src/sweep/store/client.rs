@@ -16,6 +16,8 @@ pub const LIFECYCLE: &str = "lifecycle";
 pub struct Version {
     pub bucket: BucketId,
     pub object: Object,
+    /// The ids under which its parts and their pieces are stored.
+    pub lists: Vec<UploadId>,
     /// The address and the length of each part.
     pub extents: Vec<(u64, u64)>,
     /// The data, unless reading it fails.
@@ -133,7 +135,16 @@ impl Driver<Store> {
         let object = reply.object.ok_or_else(|| format!("{:.20} is not found", entry.key))?;
 
         let mut extents = vec![(object.content.address, object.entry.size)];
+        let mut lists = Vec::from_iter(object.entry.upload);
         if let Some(upload) = object.entry.upload {
+            let op = Op::Parts { upload, from: PartsFrom::After(0), limit: PAGE_MAX };
+            let Some(parts) = self.ask::<Vec<Part>>(op)? else { return Ok(None) };
+            for part in parts {
+                if let Placement::Pieces(list) = Placement::of(part.address) {
+                    lists.push(list);
+                }
+            }
+
             let op = Op::Parts { upload, from: PartsFrom::Offset(0), limit: PAGE_MAX };
             let Some(parts) = self.ask::<Vec<Part>>(op)? else { return Ok(None) };
             ensure!(parts.len() == object.entry.etag.parts as usize, "{upload} has {} parts", parts.len());
@@ -149,7 +160,7 @@ impl Driver<Store> {
                 .ask::<()>(Op::IsIntact { name, number: object.content.number, mark: reply.mark })?
                 .and(bytes);
         }
-        Ok(Some(Version { bucket: bucket.id, object, extents, bytes }))
+        Ok(Some(Version { bucket: bucket.id, object, lists, extents, bytes }))
     }
 
     pub fn view(&mut self, medium: &Medium) -> Verdict<View> {

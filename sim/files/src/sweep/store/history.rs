@@ -14,6 +14,7 @@ pub const NONCURRENT_DAYS: u32 = 2;
 /// These fill pages of `buckets` that no later commit puts into the log.
 const IDLE_BUCKETS: usize = 30;
 const ACCESS_KEYS: usize = 70;
+const COPIED_PARTS: u32 = 20;
 
 /// Long keys give the trees three levels, and a few reach into overflow pages.
 fn name(bucket: BucketId, index: usize) -> ObjectName {
@@ -95,6 +96,52 @@ impl Builder<'_> {
         Ok(Op::Complete { name, upload, parts, etag, checksum: None, condition: Condition::default() })
     }
 
+    fn source(&mut self, bucket: &str, name: ObjectName) -> Verdict<CopySource> {
+        let begin = BeginRequest {
+            bucket: Some(bucket.into()),
+            key: Some(name.key.clone()),
+            ..BeginRequest::default()
+        };
+        let found: BeginReply = self.driver.ask(Op::Begin(begin))?.ok_or(Error::Io)?;
+
+        let object = found.object.ok_or(Error::NoSuchKey)?;
+        Ok(CopySource { name, number: object.content.number, offset: 0, size: object.entry.size })
+    }
+
+    /// Makes copies in `plain` of objects that stay and of some that are deleted later, and one that consists of copied parts.
+    fn add_copies(&mut self, plain: BucketId) -> Verdict {
+        for index in [0, 1, 29, 30, 31, 100, 102] {
+            let source = self.source("plain", name(plain, index))?;
+            self.driver.change([Op::Copy {
+                source,
+                name: name(plain, 200 + index),
+                details: Details::default(),
+                checksum: None,
+                condition: Condition::default(),
+            }])?;
+        }
+
+        let target = name(plain, 400);
+        let op = Op::CreateUpload { name: target.clone(), details: Details::default(), checksum: None };
+        let upload = self.driver.ask(op)?.ok_or(Error::Io)?;
+        for number in 1..=COPIED_PARTS {
+            let source = self.source("plain", name(plain, 20 + number as usize))?;
+            let copy = PartCopy { source, ..PartCopy::default() };
+            self.driver.change([Op::CopyPart { name: target.clone(), upload, number, copy }])?;
+        }
+
+        let op = Op::Parts { upload, from: PartsFrom::After(0), limit: PAGE_MAX };
+        let parts: Vec<Part> = self.driver.ask(op)?.ok_or(Error::Io)?;
+        self.driver.change([Op::Complete {
+            name: target,
+            upload,
+            parts: parts.iter().map(|part| (part.number, part.address)).collect(),
+            etag: Etag { md5: [7; 16], parts: COPIED_PARTS },
+            checksum: None,
+            condition: Condition::default(),
+        }])
+    }
+
     fn restart_log(&mut self) -> Verdict {
         self.driver.restart_log(self.medium)
     }
@@ -163,6 +210,8 @@ pub fn build(medium: &Medium) -> Verdict<Store> {
             store.upload(name([plain, versioned][index % 2], 100 + index), if index < 4 { 60 } else { 2 })?;
         store.driver.change((index < 4).then_some(complete))?;
     }
+    store.restart_log()?;
+    store.add_copies(plain)?;
     store.driver.change([
         policy(versioned, "Deny", 9000),
         lifecycle(versioned, 30),

@@ -187,7 +187,8 @@ fn what_is_not_implemented_is_refused() {
     let (_rig, s3) = start(1);
     for (name, value) in [
         ("x-amz-server-side-encryption", "AES256"),
-        ("x-amz-server-side-encryption-customer-algorithm", "AES256"),
+        ("x-amz-server-side-encryption", "aws:kms"),
+        ("x-amz-meta-snowball-auto-extract", "true"),
         ("x-amz-storage-class", "GLACIER"),
         ("x-amz-write-offset-bytes", "0"),
         ("x-amz-checksum-algorithm", "XXHASH3"),

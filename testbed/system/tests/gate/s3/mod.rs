@@ -1,7 +1,13 @@
 //! S3 stores on real clusters, with real services.
 
+mod access_log;
+mod acls;
 mod clients;
 mod commands;
+mod copies;
+mod encryption;
 mod failover;
+mod habits;
 mod http;
 mod http_bad_input;
+mod temporary_keys;

@@ -1,0 +1,82 @@
+//! The leader's part in encryption: it keeps the store's sealed keys, and refuses plaintext where ciphertext belongs.
+//!
+//! Gateways encrypt and decrypt. The leader never has a key that it could use.
+
+use crate::state::{Outcome, State};
+use s3_protocol::{
+    BeginReply, BucketId, Details, ENCRYPTION, Error, KeyId, KeySelection, NAME_BYTES_MAX, Placement,
+    STORE_KEYS_MAX, SealedStoreKey,
+};
+use volume::{Database, Result, Row, params, require};
+
+fn read_store_key(row: &Row<'_>) -> rusqlite::Result<SealedStoreKey> {
+    Ok(SealedStoreKey { id: KeyId(row.get(1)?), master: KeyId(row.get(2)?), sealed: row.get(3)? })
+}
+
+/// Reads the sealed keys of a store that has format 3.
+pub fn read_store_keys(db: &Database, selection: KeySelection) -> Result<Vec<SealedStoreKey>> {
+    match selection {
+        KeySelection::Newest => {
+            db.query_all("SELECT * FROM store_keys ORDER BY position DESC LIMIT 1", [], read_store_key)
+        }
+        KeySelection::Only(id) => {
+            db.query_all("SELECT * FROM store_keys WHERE id = ?", [id.0], read_store_key)
+        }
+        KeySelection::All => db.query_all("SELECT * FROM store_keys ORDER BY position", [], read_store_key),
+    }
+}
+
+impl State {
+    pub(crate) fn store_keys(&self, selection: KeySelection) -> Outcome<Vec<SealedStoreKey>> {
+        self.require_third_format()?;
+        Ok(read_store_keys(&self.db, selection)?)
+    }
+
+    pub(crate) fn set_store_keys(&mut self, keys: &[SealedStoreKey]) -> Outcome {
+        let existing = self.store_keys(KeySelection::All)?;
+        let (_, resealed) = keys.split_last().ok_or(Error::Invalid)?;
+        require(keys.len() <= STORE_KEYS_MAX, Error::TooMany)?;
+        require(keys.iter().all(|key| key.sealed.len() <= NAME_BYTES_MAX), Error::Invalid)?;
+        // No key is ever dropped, since its objects would go with it.
+        require(resealed.iter().map(|key| key.id).eq(existing.iter().map(|key| key.id)), Error::Changed)?;
+
+        self.use_third_format()?;
+        self.db.execute("DELETE FROM store_keys", [])?;
+        for key in keys {
+            let values = params![key.id.0, key.master.0, key.sealed];
+            self.db.execute("INSERT INTO store_keys VALUES (NULL, ?, ?, ?)", values)?;
+        }
+
+        // The former master key may be destroyed next, so the loss of the log must not undo this.
+        self.db.request_checkpoint();
+        Ok(())
+    }
+
+    fn encrypts_by_default(&self, bucket: BucketId) -> Result<bool> {
+        let Ok(cached) = self.buckets.get(bucket) else { return Ok(false) };
+        Ok(self.document(cached, ENCRYPTION)?.is_some())
+    }
+
+    /// Refuses a new version or upload that the store's format cannot hold, or that began before its bucket got a default.
+    pub(crate) fn check_encryption(&self, bucket: BucketId, details: &Details) -> Outcome {
+        if details.has_internal_headers() {
+            self.require_third_format()?;
+        }
+        require(details.is_encrypted() || !self.encrypts_by_default(bucket)?, Error::Changed)
+    }
+
+    /// Adapts what was found for a key to a caller that knows neither encryption nor ACLs.
+    pub(crate) fn restrict_for_older_gateway(&self, bucket: BucketId, begun: &mut BeginReply) -> Outcome {
+        require(!self.encrypts_by_default(bucket)?, Error::Unsupported)?;
+
+        if let Some(object) = &mut begun.object {
+            require(!Placement::of(object.content.address).is_encrypted(), Error::Unsupported)?;
+            // Its copies would inherit the ACL.
+            object.details.set_public(false);
+        }
+        if let Some(upload) = &begun.upload {
+            require(!upload.details.is_encrypted(), Error::Unsupported)?;
+        }
+        Ok(())
+    }
+}
