@@ -112,6 +112,32 @@ fn the_libraries_of_other_languages_get_back_what_they_put() {
     works_with_and_without_tls(&["with_node sdk3.mjs", "with_node sdk2.mjs", "with_ruby", "with_cpp"]);
 }
 
+/// MinIO's clients send a customer key only over TLS.
+fn works_with_a_master_key(scenes: &[&str]) {
+    let mut rig = S3Rig::with_tls(1);
+    rig.add_master_key();
+
+    let user = User::of(&rig);
+    scenes.iter().for_each(|scene| user.run(scene));
+    rig.cluster.ok(&["s3", "check", "main"]);
+}
+
+#[test]
+fn the_clients_of_minio_work() {
+    works_with_a_master_key(&["with_mc", "with_minio_sdk"]);
+}
+
+#[test]
+fn opentofu_keeps_its_state_encrypted_and_manages_a_bucket() {
+    works_with_a_master_key(&["with_opentofu"]);
+}
+
+#[test]
+fn the_manual_gets_a_temporary_key() {
+    let rig = S3Rig::start(1);
+    User::of(&rig).run("with_temporary_key");
+}
+
 #[test]
 fn nginx_passes_everything_on() {
     let (_rig, user, _nginx) = behind_nginx();
