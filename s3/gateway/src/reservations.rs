@@ -63,6 +63,8 @@ pub(crate) struct Reservations {
     aligned: SharedReservation,
     leases: RefCell<Vec<Weak<ReservationLease>>>,
     next_renewal: Cell<Option<Instant>>,
+    /// The generation that the leader has named last.
+    generation: Cell<Option<u64>>,
 }
 
 impl Reservations {
@@ -73,6 +75,17 @@ impl Reservations {
             self.next_renewal.set(Some(now + RENEW_INTERVAL));
         }
         is_due
+    }
+
+    /// Gives up what was reserved in other generations, so that the next upload does not fail on it.
+    pub(crate) fn follow_generation(&self, generation: u64) {
+        if self.generation.replace(Some(generation)) == Some(generation) {
+            return;
+        }
+
+        for lease in self.prune_leases().iter().filter(|lease| lease.generation != generation) {
+            lease.is_lost.set(true);
+        }
     }
 
     /// Forgets the leases that nothing refers to, and returns the others.

@@ -79,7 +79,12 @@ impl Store {
             }
             Ok(hub.forward(VolumeRef::live(image), call))
         })?;
-        with_timeout(answer).await
+
+        let reply = with_timeout(answer).await?;
+        if let Reply::Begun(begun) = &reply {
+            self.state.reservations.follow_generation(begun.mark.generation);
+        }
+        Ok(reply)
     }
 
     /// Lists all parts of an upload, or of the version that it became.
