@@ -7,6 +7,8 @@
 mod data_key;
 mod master;
 mod packages;
+#[cfg(test)]
+mod released;
 mod secret;
 mod store_key;
 

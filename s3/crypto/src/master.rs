@@ -78,7 +78,7 @@ impl MasterKeys {
         Self::parse(&String::from_utf8_lossy(&bytes), path)
     }
 
-    fn parse(text: &str, path: &Path) -> Result<Self, MasterKeyError> {
+    pub(crate) fn parse(text: &str, path: &Path) -> Result<Self, MasterKeyError> {
         let mut keys = Vec::new();
         for (number, line) in (1..).zip(text.trim_start_matches(BYTE_ORDER_MARK).lines()) {
             let line = line.trim();
