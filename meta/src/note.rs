@@ -55,6 +55,7 @@ pub enum NoteAction {
     RemovedBucket,
     Allowed,
     Disallowed,
+    RotatedMasterKey,
 }
 
 /// An action and its details. It is serialised as an array of the two.

@@ -112,6 +112,7 @@ fn describe_action(action: &str, object: &str) -> String {
         "removed_bucket" => format!("removed a bucket of {object}"),
         "allowed" => format!("allowed access in {object}"),
         "disallowed" => format!("ended access in {object}"),
+        "rotated_master_key" => format!("rotated the master key of {object}"),
         "set_rights" => format!("set the rights of {object}"),
         "finished_change" => format!("dropped the older secrets of {object}"),
         "deleted_below" => format!("deleted all keys that begin with {object}"),

@@ -1,5 +1,6 @@
 //! The master key of server-side encryption: its file, and its rotation.
 
+use crate::leader::audit;
 use crate::store::Store;
 use admin::Error;
 use admin::cluster::Cluster;
@@ -8,6 +9,7 @@ use admin::error::at;
 use admin::operations::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, RequiredRole};
 use admin::plan::Plan;
 use clap::Args;
+use meta::note::{Note, NoteAction};
 use s3_crypto::{MasterKey, MasterKeys};
 use s3_gateway::KeyError;
 use schemars::JsonSchema;
@@ -50,7 +52,7 @@ impl Store {
         let advice = match error {
             KeyError::Store(why) => return self.error_for(why),
             KeyError::Crypto(s3_crypto::Error::NoMasterKey | s3_crypto::Error::LacksMasterKey(_)) => {
-                "; name its file with --master-key, or give the service --s3-master-key"
+                "; name its file with --master-key, or for the API with `drystone serve --s3-master-key FILE`"
             }
             KeyError::NeedsCustomerKey => "; use an S3 client",
             KeyError::Crypto(_) | KeyError::StoreKeyLost => "",
@@ -170,10 +172,13 @@ impl Operation for Rotate {
         Ok(Planned::Proceed(Rotation { store, keys, summary }, plan))
     }
 
-    fn apply(&self, _: &mut Cluster, _: &dyn Context, rotation: Rotation) -> ApplyResult<Self> {
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, rotation: Rotation) -> ApplyResult<Self> {
         let Rotation { store, keys, summary } = rotation;
         let rotated = store.client.block_on(async |gateway| gateway.rotate_master_key(&keys).await);
         rotated.map_err(|why| store.key_error(why))?;
+
+        let note = Note::new(NoteAction::RotatedMasterKey).with("master_key", &summary.master_key);
+        audit(cluster, context, store.id, note);
 
         let text = format!("store {} has master key {}", store.name, summary.master_key);
         Ok(Outcome::new(summary, text))

@@ -18,7 +18,7 @@ fn public_read_is_accepted_where_the_policy_says_the_same_and_outlasts_nothing()
     assert_eq!(s3.put("/box/k").with_all(&PUBLIC).code(), "AccessControlListNotSupported");
     assert_eq!(s3.put("/box?acl").with_all(&PUBLIC).code(), "AccessControlListNotSupported");
 
-    rig.cluster.ok(&["s3", "disallow", "box", "--public"]);
+    rig.cluster.ok(&["s3", "disallow", "box/web/", "--public"]);
     rig.cluster.ok(&["s3", "bucket", "set", "box", "--acls", "on"]);
     assert_eq!(anybody.get("/box/web/k").code(), "AccessDenied");
 }

@@ -22,13 +22,13 @@ fn blocks_of(rig: &S3Rig, key: &str) -> BTreeSet<u64> {
 fn pool_bytes(rig: &S3Rig) -> u64 {
     let image: serde_json::Value =
         serde_json::from_str(&rig.cluster.ok(&["--json", "image", "info", "s3/main"])).unwrap();
-    image["used_bytes"].as_u64().unwrap_or(u64::MAX)
+    image["space"]["used_bytes"].as_u64().unwrap()
 }
 
 #[test]
 fn copies_of_every_kind_share_their_data_until_the_last_is_deleted() {
     let (rig, s3) = start(1);
-    rig.cluster.ok(&["s3", "set", "main", "--keep-deleted", "0s"]);
+    rig.cluster.ok(&["s3", "set", "main", "--keep-deleted", "1s"]);
     let data = pattern(1, 3 * PART + 12_345);
     s3.put("/box/whole").body(&data).ok();
     s3.upload("/box/parts", &[], &[&data[..PART + 1], &data[PART + 1..2 * PART + 7], &data[2 * PART + 7..]]);

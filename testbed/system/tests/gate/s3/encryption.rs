@@ -56,7 +56,7 @@ fn contains(file: &Path, text: &str) -> bool {
 }
 
 fn warnings(rig: &S3Rig) -> String {
-    testbed_system::said(&rig.cluster.command(&["status"]).output().unwrap())
+    String::from_utf8(rig.cluster.command(&["status"]).output().unwrap().stdout).unwrap()
 }
 
 #[test]
@@ -282,6 +282,7 @@ fn the_master_key_changes_without_new_data_and_a_gateway_without_it_says_so() {
     assert!(said.contains("if this key is lost"), "{said}");
     let second_key = fs::read_to_string(&master_key).unwrap().replace(&first_key, "");
     rig.cluster.ok(&["s3", "master-key", "rotate", "--master-key", &master_key]);
+    assert!(rig.cluster.ok(&["--json", "audit"]).contains("rotated_master_key"));
 
     let serves = || s3.get("/box/old").code() == "200";
     fs::write(&master_key, &first_key).unwrap();

@@ -74,7 +74,7 @@ fn a_temporary_key_has_only_what_its_policy_and_its_parent_both_allow() {
     let whole = Session::start(&rig, &s3, None);
     assert_eq!([whole.code("GET", "/box/secret"), whole.code("GET", "/theirs/k")], ["200", "AccessDenied"]);
     let presigned = whole.s3.get(&format!("/box/secret?X-Amz-Security-Token={}", whole.token)).presign(60);
-    S3::new(&rig, 0, None).get(&presigned).ok();
+    S3::new(&rig, 1, None).get(&presigned).ok();
 
     // No key gets the rights of another token, or a new lease of life.
     assert_eq!(
