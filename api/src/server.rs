@@ -15,14 +15,14 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::thread::JoinHandle;
 use std::time::Duration;
-use support_http::Tls;
+use support_http::{ConnectionGroup, ConnectionTable, Tls};
 use tokio::sync::watch;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{sleep, timeout};
 
 const DEFAULT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7790);
-/// How many connections are served. As many again are told that they are too many, and further ones are closed.
-const CONNECTIONS_MAX: usize = 256;
+/// How many connections may have a request in flight.
+const REQUESTS_MAX: usize = 256;
 /// How many commands may ask for a link at a time.
 const CONSOLES_MAX: usize = 32;
 /// How long requests and cancelled tasks may take when the service stops.
@@ -241,19 +241,11 @@ async fn accept_http(
     connections: &ConnectionCounter,
     shutdown: &watch::Receiver<()>,
 ) {
+    let table = ConnectionTable::new(REQUESTS_MAX);
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
-            // This happens, for example, while the process has too many files open.
-            sleep(RETRY_INTERVAL).await;
-            continue;
-        };
-        if connections.count() >= 2 * CONNECTIONS_MAX {
-            continue;
-        }
-
-        let is_over_limit = connections.count() >= CONNECTIONS_MAX;
+        let (stream, slot) = table.accept(listener, ConnectionGroup::default()).await;
         let closing = wait_for_shutdown(shutdown.clone());
-        connections.spawn(support_http::serve_connection(stream, api.clone(), is_over_limit, closing));
+        connections.spawn(support_http::serve_connection(stream, slot, api.clone(), closing));
     }
 }
 

@@ -2,13 +2,12 @@
 
 use crate::leader_thread::LocalGateway;
 use crate::parts::PartThread;
-use crate::s3_worker::{
-    CONNECTIONS_MAX, PortContext, S3Worker, WorkerCommand, WorkerHandle, total_connections,
-};
+use crate::s3_worker::{PortContext, S3Worker, WorkerCommand, WorkerHandle, total_connections};
 use crate::{Settings, access_log, client_error};
 use admin::Error;
 use admin::files::ReservedPorts;
 use placement::files::{FsOptions, ListenFailure, S3Service};
+use rustix::process::{Resource, getrlimit};
 use s3_crypto::MasterKeyFile;
 use s3_gateway::StoreProtocol;
 use s3_http::EndpointConfig;
@@ -16,7 +15,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
-use support_http::Tls;
+use support_http::{ConnectionTable, Tls};
 use tokio::sync::watch;
 use volume_client::ClientConfig;
 use wire::ImageId;
@@ -25,7 +24,12 @@ use wire::ImageId;
 const BUFFER_BYTES: usize = 384 << 20;
 const DEFAULT_WORKERS_MAX: usize = 8;
 const WORKERS_MAX: usize = 64;
-const LISTEN_BACKLOG: i32 = 4 * CONNECTIONS_MAX as i32;
+/// How many connections to one store may have a request in flight, if the process has enough file descriptors.
+const REQUESTS_MAX: usize = 10_000;
+/// For this many file descriptors that S3 takes, it leaves one to the rest of the service: nodes, leaders, NFS and the API.
+const DESCRIPTORS_PER_RESERVED: usize = 3;
+/// The kernel lowers it to `net.core.somaxconn`.
+const LISTEN_BACKLOG: i32 = REQUESTS_MAX as i32;
 
 /// Dropping it ends the accept loop, and asks the port's connections to close.
 struct StorePort {
@@ -45,6 +49,8 @@ pub(crate) struct S3Server {
     /// Why a store's port is not open.
     failures: BTreeMap<ImageId, String>,
     ports: BTreeMap<ImageId, StorePort>,
+    /// The connections of all ports, from the first port on.
+    table: Option<ConnectionTable>,
     worker_count: usize,
     workers: Vec<WorkerHandle>,
     threads: Vec<PartThread>,
@@ -56,6 +62,24 @@ fn load_tls(settings: &Settings) -> Result<Option<Tls>, String> {
         (Some(cert), Some(key)) => Tls::load(cert, key).map(Some).map_err(|why| why.to_string()),
         _ => Err("it needs both a certificate and its key".to_owned()),
     }
+}
+
+/// Sizes the table by the process's limit on open files, and warns if that is too low.
+fn new_connection_table() -> ConnectionTable {
+    let wanted = ConnectionTable::descriptors_for(REQUESTS_MAX);
+    let needed = wanted + wanted.div_ceil(DESCRIPTORS_PER_RESERVED);
+    let limit = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |limit| limit as usize);
+    if limit >= needed {
+        return ConnectionTable::new(REQUESTS_MAX);
+    }
+
+    let reserved = limit.div_ceil(DESCRIPTORS_PER_RESERVED + 1);
+    let requests_max = ConnectionTable::requests_for(limit - reserved);
+    tracing::warn!(
+        "S3 serves {requests_max} connections at once instead of {REQUESTS_MAX}, because this process may open only {limit} files: \
+         raise the hard limit to {needed} (LimitNOFILE= in a unit, or `ulimit -n`)"
+    );
+    ConnectionTable::new(requests_max)
 }
 
 impl S3Server {
@@ -80,6 +104,7 @@ impl S3Server {
             gateways: Vec::new(),
             failures: BTreeMap::new(),
             ports: BTreeMap::new(),
+            table: None,
             worker_count: worker_count.clamp(1, WORKERS_MAX),
             workers: Vec::new(),
             threads: Vec::new(),
@@ -188,13 +213,13 @@ impl S3Server {
             config: self.config.clone(),
             needed_master_key: Default::default(),
             counts,
-            connections: 0.into(),
             shutdown,
         });
         if let Some(acceptor) = self.workers.first() {
             acceptor.send(WorkerCommand::Accept {
                 port: context.clone(),
                 listener: listener.try_clone()?,
+                table: self.table.get_or_insert_with(new_connection_table).clone(),
                 workers: self.workers.clone(),
             });
         }

@@ -17,6 +17,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
+use support_http::{ConnectionGroup, ConnectionSlot, ConnectionTable};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
 use tokio::task::{LocalSet, spawn_local};
@@ -24,10 +25,6 @@ use tokio::time::{sleep, timeout};
 use volume_client::{ClientConfig, Hub, VolumeRef};
 use wire::ImageId;
 
-/// The most connections that one service serves. As many again are told to slow down, and further ones are closed.
-pub(crate) const CONNECTIONS_MAX: usize = 1024;
-/// A store with fewer connections than this is served beyond `CONNECTIONS_MAX`, so that other stores' clients cannot lock it out.
-const STORE_RESERVE: usize = 32;
 /// How long requests in flight may take when the service stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a worker then tries to give back its reservations.
@@ -41,7 +38,6 @@ pub(crate) struct PortContext {
     pub config: EndpointConfig,
     pub needed_master_key: NeededMasterKey,
     pub counts: Arc<EndpointCounters>,
-    pub connections: AtomicUsize,
     /// Nothing is ever sent on this channel. Its sender is dropped when the port is closed.
     pub shutdown: watch::Receiver<()>,
 }
@@ -63,13 +59,17 @@ impl PortContext {
 pub(crate) struct AcceptedConnection {
     port: Arc<PortContext>,
     stream: TcpStream,
-    /// The service has too many connections, so this one is only told to slow down.
-    is_surplus: bool,
+    slot: ConnectionSlot,
 }
 
 /// The bound on connections also bounds the commands that wait for a worker.
 pub(crate) enum WorkerCommand {
-    Accept { port: Arc<PortContext>, listener: TcpListener, workers: Vec<WorkerHandle> },
+    Accept {
+        port: Arc<PortContext>,
+        listener: TcpListener,
+        table: ConnectionTable,
+        workers: Vec<WorkerHandle>,
+    },
     Serve(AcceptedConnection),
     Stop,
 }
@@ -95,16 +95,12 @@ pub(crate) fn total_connections(workers: &[WorkerHandle]) -> usize {
     workers.iter().map(WorkerHandle::connections).sum()
 }
 
-/// Takes a connection off the counts of its worker and its port when it is dropped, also by a panic.
-struct ConnectionGuard {
-    of_worker: Arc<AtomicUsize>,
-    port: Arc<PortContext>,
-}
+/// Takes a connection off its worker's count when it is dropped, also by a panic.
+struct ConnectionGuard(Arc<AtomicUsize>);
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.of_worker.fetch_sub(1, Relaxed);
-        self.port.connections.fetch_sub(1, Relaxed);
+        self.0.fetch_sub(1, Relaxed);
     }
 }
 
@@ -175,21 +171,19 @@ impl S3Worker {
 
         while let Some(command) = self.commands.recv().await {
             match command {
-                WorkerCommand::Accept { port, listener, workers } => {
+                WorkerCommand::Accept { port, listener, table, workers } => {
                     // An error ends the worker, which the supervisor reports and restarts.
                     let listener = tokio::net::TcpListener::from_std(listener)
                         .map_err(doing("accept S3 connections"))?;
                     spawn_local(follow_master_key(port.clone(), gateway.store(port.image)));
                     spawn_local(async move {
-                        select(pin!(accept_loop(&port, listener, &workers)), pin!(port.closed())).await;
+                        let accepting = accept_loop(&port, listener, &table, &workers);
+                        select(pin!(accepting), pin!(port.closed())).await;
                     });
                 }
                 WorkerCommand::Serve(connection) => {
                     let endpoint = endpoints.get_or_create(&connection.port, &gateway);
-                    let guard = ConnectionGuard {
-                        of_worker: self.connections.clone(),
-                        port: connection.port.clone(),
-                    };
+                    let guard = ConnectionGuard(self.connections.clone());
                     spawn_local(serve_connection(connection, endpoint, guard));
                 }
                 WorkerCommand::Stop => break,
@@ -222,38 +216,30 @@ async fn follow_master_key(port: Arc<PortContext>, store: s3_gateway::Store) {
     select(pin!(port.needed_master_key.follow(store)), pin!(port.closed())).await;
 }
 
-async fn accept_loop(port: &Arc<PortContext>, listener: tokio::net::TcpListener, workers: &[WorkerHandle]) {
+async fn accept_loop(
+    port: &Arc<PortContext>,
+    listener: tokio::net::TcpListener,
+    table: &ConnectionTable,
+    workers: &[WorkerHandle],
+) {
     loop {
-        let Ok(stream) = listener.accept().await.and_then(|(stream, _)| stream.into_std()) else {
-            // Such errors pass, as when the process has too many files open.
-            sleep(RETRY_DELAY).await;
-            continue;
-        };
+        let (stream, slot) = table.accept(&listener, ConnectionGroup(port.image.0)).await;
 
-        let total = total_connections(workers);
-        let has_reserve = port.connections.load(Relaxed) < STORE_RESERVE && total < 3 * CONNECTIONS_MAX;
-        if total >= 2 * CONNECTIONS_MAX && !has_reserve {
-            continue;
-        }
-
-        if let Some(worker) = workers.iter().min_by_key(|worker| worker.connections()) {
-            let connection = AcceptedConnection {
-                port: port.clone(),
-                stream,
-                is_surplus: total >= CONNECTIONS_MAX && !has_reserve,
-            };
-            port.connections.fetch_add(1, Relaxed);
+        // A connection that Tokio cannot hand over is closed, and its client tries again.
+        if let Ok(stream) = stream.into_std()
+            && let Some(worker) = workers.iter().min_by_key(|worker| worker.connections())
+        {
             worker.connections.fetch_add(1, Relaxed);
-            worker.send(WorkerCommand::Serve(connection));
+            worker.send(WorkerCommand::Serve(AcceptedConnection { port: port.clone(), stream, slot }));
         }
     }
 }
 
 async fn serve_connection(connection: AcceptedConnection, endpoint: Rc<Endpoint>, _guard: ConnectionGuard) {
-    let AcceptedConnection { port, stream, is_surplus } = connection;
+    let AcceptedConnection { port, stream, slot } = connection;
 
     // A connection that Tokio cannot register is closed, and its client tries again.
     if let Ok(stream) = tokio::net::TcpStream::from_std(stream) {
-        support_http::serve_connection(stream, endpoint, is_surplus, port.closed()).await;
+        support_http::serve_connection(stream, slot, endpoint, port.closed()).await;
     }
 }

@@ -8,5 +8,5 @@ pub const BUFFER_BYTES: usize = 64 << 10;
 pub const RECEIVE_TIME: Duration = Duration::from_secs(30);
 /// How long a client may leave a response unread.
 pub const SEND_TIME: Duration = Duration::from_secs(60);
-/// How long a connection is kept that is only there to deliver an error.
+/// How long input is discarded after an error, so that the response reaches the client.
 pub const LINGER_TIME: Duration = Duration::from_secs(5);

@@ -1,20 +1,23 @@
 //! Serves one HTTP connection, from its handshake to its end.
 
 use crate::bounds::{BUFFER_BYTES, LINGER_TIME, RECEIVE_TIME, SEND_TIME};
+use crate::evictable::EvictableStream;
+use crate::table::ConnectionSlot;
 use crate::tls::Tls;
 use futures_util::future::{Either, select};
-use hyper::body::{Body, Incoming};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::cell::Cell;
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep, timeout};
@@ -24,9 +27,10 @@ const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 /// The content type of a TLS record that belongs to the handshake. It is the first byte that a TLS client sends.
 const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
-/// Why the requests of a connection are to be refused. Such a connection ends after its first request.
+/// Why a request is to be refused. Its connection ends after the response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RejectReason {
+    /// Too many connections have a request in flight.
     TooManyConnections,
     /// The port speaks TLS, and the client does not.
     NotTls,
@@ -35,7 +39,7 @@ pub enum RejectReason {
 /// Handles the requests of connections.
 pub trait RequestHandler {
     /// The body of a response.
-    type Body: Body<Error: std::error::Error + Send + Sync> + 'static;
+    type Body: Body<Error: std::error::Error + Send + Sync> + Unpin + 'static;
 
     /// The server's certificate, if it speaks TLS.
     fn tls(&self) -> Option<&Tls>;
@@ -47,7 +51,7 @@ pub trait RequestHandler {
     ) -> impl Future<Output = hyper::Response<Self::Body>>;
 }
 
-/// The state that a connection's requests share with its socket.
+/// What a request's handler knows of the connection.
 pub struct ConnectionState {
     /// The client's address.
     pub peer: IpAddr,
@@ -56,29 +60,92 @@ pub struct ConnectionState {
     pub reject_reason: Option<RejectReason>,
     /// A handler sets this if it responds before the end of the request's body, so that the client may still be sending.
     pub has_unread: Cell<bool>,
+}
+
+impl ConnectionState {
+    fn rejecting(&self, reason: RejectReason) -> Self {
+        Self { reject_reason: Some(reason), has_unread: Cell::new(false), ..*self }
+    }
+}
+
+/// The state that a connection's responses share with its socket.
+#[derive(Default)]
+struct SendState {
     /// The rest of a `100 Continue` that has to be sent before the next response.
     pending_continue: Cell<&'static [u8]>,
     /// Whether a response is waiting for the client to read.
     is_stalled: Cell<bool>,
+    /// The requests whose responses hyper has not taken in full. With pipelining there can be two.
+    unanswered: Cell<usize>,
 }
 
-/// Serves requests until the connection ends. When `closing` resolves, it finishes the request in flight and closes.
+impl SendState {
+    fn has_sent_all(&self) -> bool {
+        self.unanswered.get() == 0 && !self.is_stalled.get()
+    }
+}
+
+/// Counts a request as unanswered until it is dropped.
+struct RequestGuard(Rc<SendState>);
+
+impl RequestGuard {
+    fn new(sending: &Rc<SendState>) -> Self {
+        sending.unanswered.set(sending.unanswered.get() + 1);
+        Self(sending.clone())
+    }
+}
+
+impl Drop for RequestGuard {
+    fn drop(&mut self) {
+        self.0.unanswered.set(self.0.unanswered.get() - 1);
+    }
+}
+
+/// A response's body, which hyper drops when it has taken the last frame.
+struct GuardedBody<B> {
+    body: B,
+    _request: RequestGuard,
+}
+
+impl<B: Body + Unpin> Body for GuardedBody<B> {
+    type Data = B::Data;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// Serves requests until the connection ends or is evicted. When `closing` resolves, it finishes the request in flight and closes.
 pub async fn serve_connection(
     stream: TcpStream,
+    slot: ConnectionSlot,
     handler: Rc<impl RequestHandler>,
-    is_over_limit: bool,
     closing: impl Future<Output = ()>,
 ) {
-    let reject_reason = if is_over_limit { Some(RejectReason::TooManyConnections) } else { None };
     // The setup fails if the client has already gone, and then there is nobody to tell.
-    let Ok(mut link) = set_up(&stream, reject_reason) else { return };
+    let Ok(link) = set_up(&stream) else { return };
+    let slot = Rc::new(slot);
+    let stream = EvictableStream { stream, slot: slot.clone() };
 
     let mut closing = pin!(closing);
     let Some(tls) = handler.tls().cloned() else {
-        return serve_http(stream, handler, link, closing).await;
+        return serve_http(stream, &slot, handler, link, closing).await;
     };
 
-    let handshake = pin!(timeout(receive_timeout(&link), accept_tls(stream, &tls)));
+    // The state of TLS is large, and is boxed so that plain connections do not have to carry it.
+    let handshake = Box::pin(timeout(RECEIVE_TIME, accept_tls(stream, &tls)));
     let transport = match select(handshake, &mut closing).await {
         Either::Left((Ok(Ok(transport)), _)) => transport,
         // The handshake has failed or timed out, or the server is closing.
@@ -86,48 +153,33 @@ pub async fn serve_connection(
     };
 
     match transport {
-        Transport::Tls(stream) => serve_http(stream, handler, link, closing).await,
+        Transport::Tls(stream) => serve_http(stream, &slot, handler, link, closing).await,
         Transport::Plain(stream) => {
-            link.reject_reason = Some(RejectReason::NotTls);
-            serve_http(stream, handler, link, closing).await;
+            serve_http(stream, &slot, handler, link.rejecting(RejectReason::NotTls), closing).await;
         }
     }
 }
 
-fn set_up(stream: &TcpStream, reject_reason: Option<RejectReason>) -> io::Result<ConnectionState> {
+fn set_up(stream: &TcpStream) -> io::Result<ConnectionState> {
     let peer = stream.peer_addr()?.ip().to_canonical();
     let local = stream.local_addr()?.ip().to_canonical();
     stream.set_nodelay(true)?;
 
-    Ok(ConnectionState {
-        peer,
-        local,
-        reject_reason,
-        has_unread: Cell::new(false),
-        pending_continue: Cell::new(&[]),
-        is_stalled: Cell::new(false),
-    })
+    Ok(ConnectionState { peer, local, reject_reason: None, has_unread: Cell::new(false) })
 }
 
-fn receive_timeout(link: &ConnectionState) -> Duration {
-    if link.reject_reason.is_some() { LINGER_TIME } else { RECEIVE_TIME }
-}
-
-#[allow(clippy::large_enum_variant, reason = "it is only returned, and unpacked at once")]
 enum Transport {
-    Tls(TlsStream<TcpStream>),
-    Plain(TcpStream),
+    Tls(Box<TlsStream<EvictableStream>>),
+    Plain(EvictableStream),
 }
 
 /// Performs the handshake. A client that does not begin one keeps its plain stream, so that it can be told of its mistake.
-async fn accept_tls(stream: TcpStream, tls: &Tls) -> io::Result<Transport> {
-    let mut first_byte = [0];
-    stream.peek(&mut first_byte).await?;
-    if first_byte != [TLS_HANDSHAKE_RECORD] {
+async fn accept_tls(stream: EvictableStream, tls: &Tls) -> io::Result<Transport> {
+    if stream.peek().await? != Some(TLS_HANDSHAKE_RECORD) {
         return Ok(Transport::Plain(stream));
     }
 
-    Ok(Transport::Tls(tls.acceptor().accept(stream).await?))
+    Ok(Transport::Tls(Box::new(tls.acceptor().accept(stream).await?)))
 }
 
 /// hyper sends no `100 Continue` for an empty body. Clients that wait for it then misread the next response.
@@ -141,23 +193,32 @@ fn needs_own_continue(request: &hyper::Request<Incoming>) -> bool {
 
 async fn serve_http<S>(
     stream: S,
+    slot: &ConnectionSlot,
     handler: Rc<impl RequestHandler>,
     link: ConnectionState,
-    closing: impl Future<Output = ()> + Unpin,
+    mut closing: impl Future<Output = ()> + Unpin,
 ) where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let link = Rc::new(link);
-    let mut socket = Socket { stream, link: link.clone(), send_deadline: None };
+    let sending = Rc::new(SendState::default());
+    let mut socket = Socket { stream, sending: sending.clone(), send_deadline: None };
 
     let service = service_fn(|request: hyper::Request<Incoming>| {
-        if needs_own_continue(&request) && !link.is_stalled.get() {
-            link.pending_continue.set(CONTINUE);
+        if needs_own_continue(&request) && !sending.is_stalled.get() {
+            sending.pending_continue.set(CONTINUE);
         }
 
-        let handler = handler.clone();
-        let link = link.clone();
-        async move { Ok::<_, Infallible>(handler.respond(request, link).await) }
+        let request_link = if slot.try_set_busy() {
+            link.clone()
+        } else {
+            // The request's body will not be read.
+            link.has_unread.set(true);
+            Rc::new(link.rejecting(RejectReason::TooManyConnections))
+        };
+
+        // hyper keeps the memory of this future for as long as the connection is open. With the box, an idle one has little.
+        Box::pin(respond(handler.clone(), request, request_link, RequestGuard::new(&sending)))
     });
 
     let mut builder = http1::Builder::new();
@@ -165,18 +226,27 @@ async fn serve_http<S>(
         .timer(TokioTimer::new())
         .max_buf_size(BUFFER_BYTES)
         .half_close(true)
-        .keep_alive(link.reject_reason.is_none())
-        .header_read_timeout(receive_timeout(&link));
+        .header_read_timeout(RECEIVE_TIME);
 
     let result = {
         let mut connection = pin!(builder.serve_connection(TokioIo::new(&mut socket), service));
-        match select(&mut connection, closing).await {
-            Either::Left((result, _)) => result,
-            Either::Right(_) => {
+        let mut is_closing = false;
+
+        poll_fn(|cx| {
+            let mut progress = connection.as_mut().poll(cx);
+            if progress.is_pending() && !is_closing && Pin::new(&mut closing).poll(cx).is_ready() {
+                is_closing = true;
                 connection.as_mut().graceful_shutdown();
-                connection.await
+                progress = connection.as_mut().poll(cx);
             }
-        }
+
+            // hyper tries to write all that it has taken before it waits.
+            if slot.is_busy() && (progress.is_ready() || sending.has_sent_all()) {
+                slot.set_idle();
+            }
+            progress
+        })
+        .await
     };
 
     let may_still_send = match result {
@@ -189,6 +259,21 @@ async fn serve_http<S>(
     }
 }
 
+async fn respond<H: RequestHandler>(
+    handler: Rc<H>,
+    request: hyper::Request<Incoming>,
+    link: Rc<ConnectionState>,
+    guard: RequestGuard,
+) -> Result<hyper::Response<GuardedBody<H::Body>>, Infallible> {
+    let is_rejected = link.reject_reason.is_some();
+    let mut response = handler.respond(request, link).await;
+    if is_rejected {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+
+    Ok(response.map(|body| GuardedBody { body, _request: guard }))
+}
+
 /// Discards the client's input. Closing while data arrives would reset the connection, and the client would lose the response.
 async fn drain(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
     stream.shutdown().await?;
@@ -199,7 +284,7 @@ async fn drain(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result
 /// A stream that gives up on a client that does not read.
 struct Socket<S> {
     stream: S,
-    link: Rc<ConnectionState>,
+    sending: Rc<SendState>,
     /// This timer runs only while a write is blocked.
     send_deadline: Option<Pin<Box<Sleep>>>,
 }
@@ -207,14 +292,14 @@ struct Socket<S> {
 impl<S: AsyncWrite + Unpin> Socket<S> {
     fn poll_send_continue(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
-            let pending = self.link.pending_continue.get();
+            let pending = self.sending.pending_continue.get();
             if pending.is_empty() {
                 return Poll::Ready(Ok(()));
             }
 
             let sent = ready!(Pin::new(&mut self.stream).poll_write(cx, pending))?;
             match pending.get(sent..) {
-                Some(rest) if sent > 0 => self.link.pending_continue.set(rest),
+                Some(rest) if sent > 0 => self.sending.pending_continue.set(rest),
                 _ => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
             }
         }
@@ -232,7 +317,7 @@ impl<S: AsyncWrite + Unpin> Socket<S> {
             Poll::Pending => Poll::Pending,
         };
 
-        self.link.is_stalled.set(outcome.is_pending());
+        self.sending.is_stalled.set(outcome.is_pending());
         if outcome.is_ready() {
             self.send_deadline = None;
             return outcome;

@@ -283,3 +283,11 @@ pub fn libfaketime() -> PathBuf {
     let mut paths = dirs.map(|dir| dir.join("faketime/libfaketimeMT.so.1"));
     paths.find(|path| path.exists()).expect("libfaketime: run deploy/install-tools")
 }
+
+/// Lets this process open as many files as its hard limit allows.
+pub fn raise_open_file_limit() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+    let hard_limit = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: hard_limit, maximum: hard_limit }).unwrap();
+}

@@ -122,6 +122,10 @@ impl Rig {
         self.services[index].kill();
     }
 
+    pub fn pid(&self, index: usize) -> u32 {
+        self.services[index].child.as_ref().unwrap().id()
+    }
+
     pub fn signal(&self, index: usize, signal: Signal) {
         send_signal(Pid::from_child(self.services[index].child.as_ref().unwrap()), signal).unwrap();
     }

@@ -1,4 +1,5 @@
 //! S3 stores under outside suites and slow misfortunes.
 
+mod connections;
 mod http;
 mod suite;

@@ -13,15 +13,13 @@ use meta::txn::edit::Edit;
 use placement::{Image, Node, key};
 use reactor::frames;
 use reactor::session::Refusal;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tenants::Tenants;
 use testbed_system::pattern;
 use wire::Status;
 use wire::control::{ControlMsg, Write};
 
 fn allow_many_files() {
-    let most = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most }).unwrap();
+    testbed_system::raise_open_file_limit();
 }
 
 #[test]

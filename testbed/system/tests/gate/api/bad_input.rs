@@ -1,9 +1,10 @@
 //! What is wrong with a request, or with the service's flags, is said in words.
 
 use serde_json::json;
+use std::io::Read;
 use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
-use testbed_system::api::{Answer, ApiRig, Service, serve};
+use testbed_system::api::{ApiRig, Service, serve};
 use testbed_system::hosts::isolated;
 use testbed_system::{TestCluster, failure, said, wait_until};
 
@@ -79,9 +80,22 @@ fn bad_requests_are_refused_in_words_and_change_nothing() {
     );
     assert_eq!(rig.json("log"), entries);
 
-    let idle = Vec::from_iter((0..256).map(|_| TcpStream::connect(api.address).unwrap()));
-    Answer::read(api.begin("GET", "status", &[])).refuses(429, "busy", "too many connections");
-    drop(idle);
+    // Idle connections yield. Only those with a request in flight fill the service.
+    testbed_system::raise_open_file_limit();
+    let _idle = Vec::from_iter((0..512).map(|_| TcpStream::connect(api.address).unwrap()));
+    assert_eq!(api.get("status").status, 200);
+
+    let begin_login = |_| {
+        let mut stream = api.begin("POST", "session/login", &["Content-Length: 2", "Expect: 100-continue"]);
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).unwrap();
+        (&status == b"HTTP/1.1 100").then_some(stream)
+    };
+    let busy = Vec::from_iter((0..512).filter_map(begin_login).take(256));
+    assert_eq!(busy.len(), 256);
+    api.get("status").refuses(429, "busy", "too many connections");
+    assert_eq!(api.get("/healthz").status, 429);
+    drop(busy);
     wait_until("room for connections", || api.get("status").status == 200);
 }
 

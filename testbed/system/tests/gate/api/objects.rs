@@ -1,6 +1,5 @@
 //! Browsing a bucket.
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use std::io::Write;
 use std::net::TcpStream;
@@ -157,22 +156,4 @@ fn rights_and_quotas_hold_and_a_failed_upload_leaves_nothing() {
 
     assert_eq!(reader.post("s3/object-get", object("a")).body, b"old");
     rig.ok("s3 check main");
-}
-
-#[test]
-#[allow(clippy::disallowed_methods, reason = "as clients would")]
-fn the_connections_of_one_store_do_not_lock_out_another() {
-    isolated(|| {
-        let rig = with_bucket("9000");
-        rig.ok("s3 create other --port 9001");
-        let [busy, other] =
-            [9000, 9001].map(|port| Client { address: ([127, 0, 0, 1], port).into(), key: String::new() });
-
-        let limit = getrlimit(Resource::Nofile).maximum;
-        setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit }).unwrap();
-        let _idle = Vec::from_iter((0..1024).map(|_| TcpStream::connect(busy.address).unwrap()));
-
-        assert_eq!(busy.get("/missing").status, 503);
-        assert_eq!(other.get("/missing").status, 404);
-    });
 }

@@ -234,25 +234,6 @@ fn a_lock_holds_against_every_deletion_and_lets_new_versions_come() {
 }
 
 #[test]
-fn the_health_path_answers_when_all_connections_are_taken() {
-    let (_rig, s3) = start(1);
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
-    rustix::process::setrlimit(
-        rustix::process::Resource::Nofile,
-        rustix::process::Rlimit { current: limit.maximum, ..limit },
-    )
-    .unwrap();
-    let (anybody, mut held) = (S3 { key: None, ..s3.clone() }, Vec::new());
-    wait_until("a refusal", || {
-        held.extend((0..64).map(|_| s3.socket()));
-        s3.get("/box").code() == "SlowDown"
-    });
-    assert_eq!(anybody.get("/_health").ok().text(), "ok\n");
-    drop(held);
-    wait_until("room", || s3.get("/box").send().status == 200);
-}
-
-#[test]
 #[allow(deprecated, reason = "the service's own provider")]
 fn a_new_certificate_is_taken_without_a_refusal_or_a_cut_connection() {
     let rig = S3Rig::on(small_cluster(), 1, true);

@@ -4,6 +4,7 @@ mod access_log;
 mod acls;
 mod clients;
 mod commands;
+mod connections;
 mod copies;
 mod encryption;
 mod failover;
