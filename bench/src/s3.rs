@@ -1,6 +1,9 @@
 //! A store beside MinIO and SeaweedFS. One system runs at a time, and has all processors but for what `client` takes.
 
 mod client;
+mod floor;
+mod objects;
+mod report;
 mod servers;
 
 use crate::report::median;
@@ -8,13 +11,13 @@ use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{LIMIT, Shape, cpu_of, io};
 use crate::{Args, on_cluster, progress};
 use admin::Error;
-use cli_output::{self as output, Table};
 use client::{Connection, From, Pattern};
+use floor::Route;
 use futures_util::future::try_join_all;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use serde_json::{Map, json};
+use serde_json::Map;
 use servers::{Server, System, fill};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -22,9 +25,6 @@ use support_os::deadline::{Deadline, Stopwatch};
 
 const MIB: usize = 1 << 20;
 const START_LIMIT: Duration = Duration::from_secs(120);
-/// Names of scenes, bytes of an object, connections, and the most objects that one run puts.
-const SIZES: [(&str, &str, usize, usize, u64); 2] =
-    [("put-4k", "get-4k", 4096, 32, 200_000), ("put-64m", "get-64m", 64 * MIB, 4, 16)];
 /// 64 MiB of an image, read by fio. Its CPU includes fio's, which holds Drystone's client.
 const IMAGE: &str = "image-64m";
 const IMAGE_BYTES: u64 = 256 << 20;
@@ -43,7 +43,8 @@ const KEY_BYTES: u64 = 600;
 #[derive(clap::Args, Debug)]
 #[command(next_help_heading = "S3")]
 pub struct Flags {
-    /// Measure S3 with these systems. Scenes: put-4k, get-4k, put-64m, get-64m, list, page-many, page-deleted, memory
+    /// Measure S3 with these systems. Scenes: put-4k, get-4k, put-4k-serial, get-4k-serial, get-4k-serial-cold, put-64m, get-64m,
+    /// get-64m-cold, put-64m-sse, get-64m-sse, copy-256m, list, page-many, page-deleted, memory
     #[arg(long = "s3", value_name = "SYSTEM", value_delimiter = ',')]
     pub systems: Vec<System>,
     /// Keys of the scene list
@@ -73,8 +74,28 @@ struct Run {
     cpu_us: f64,
     /// The same of this process.
     load_cpu_us: f64,
+    /// Of a step, as the client sees it.
+    p50_us: f64,
+    p99_us: f64,
+    /// What the server's processes have read from the disk, for each operation.
+    disk_read_kib: f64,
     peak_mib: f64,
 }
+
+/// How long each step of a run has taken.
+#[derive(Default)]
+struct Timings(Vec<Duration>);
+
+impl Timings {
+    fn percentile_us(&mut self, percent: usize) -> f64 {
+        self.0.sort_unstable();
+        let rank = (self.0.len() * percent).div_ceil(100);
+        self.0.get(rank.saturating_sub(1)).map_or(0.0, |time| time.as_secs_f64() * 1e6)
+    }
+}
+
+/// The runs of each scene and system.
+type Measured = BTreeMap<(&'static str, System), Vec<Run>>;
 
 /// Numbers in no order.
 fn scattered(index: u64, below: u64) -> u64 {
@@ -89,7 +110,7 @@ struct Load<'a> {
     pattern: Pattern,
     runs: usize,
     length: Duration,
-    measured: &'a mut BTreeMap<(&'static str, System), Vec<Run>>,
+    measured: &'a mut Measured,
 }
 
 impl Load<'_> {
@@ -106,11 +127,16 @@ impl Load<'_> {
         let mut connections = self.runtime.block_on(try_join_all(connect)).map_err(failed)?;
         let cpu = || Ok::<_, Error>([cpu_of(&self.server.pids())?, cpu_of(&[std::process::id()])?]);
         self.server.take_peak_bytes()?;
+        let disk_read_before = self.server.disk_read_bytes()?;
+        let timings = RefCell::new(Timings::default());
+
         let (before, watch, end, taken) = (cpu()?, Stopwatch::start(), Deadline::after(time), Cell::new(0));
         let work = connections.iter_mut().map(async |connection| {
             let mut count = 0;
             while taken.get() < most && !end.passed() {
+                let step_watch = Stopwatch::start();
                 count += step(connection, taken.replace(taken.get() + 1)).await?;
+                timings.borrow_mut().0.push(step_watch.elapsed());
             }
             Ok::<_, std::io::Error>(count)
         });
@@ -120,8 +146,18 @@ impl Load<'_> {
         let (per_second, after) = (operations / watch.elapsed().as_secs_f64(), cpu()?);
         let [cpu_us, load_cpu_us] =
             [0, 1].map(|at| (after[at] - before[at]).as_secs_f64() * 1e6 / operations);
-        let peak_mib = self.server.take_peak_bytes()? as f64 / MIB as f64;
-        Ok(Run { operations, per_second, cpu_us, load_cpu_us, peak_mib })
+
+        let mut timings = timings.into_inner();
+        Ok(Run {
+            operations,
+            per_second,
+            cpu_us,
+            load_cpu_us,
+            p50_us: timings.percentile_us(50),
+            p99_us: timings.percentile_us(99),
+            disk_read_kib: (self.server.disk_read_bytes()? - disk_read_before) as f64 / 1024.0 / operations,
+            peak_mib: self.server.take_peak_bytes()? as f64 / MIB as f64,
+        })
     }
 
     fn repeat(
@@ -155,34 +191,6 @@ impl Load<'_> {
                 Err(_) => std::thread::park_timeout(Duration::from_secs(1)),
             }
         }
-    }
-
-    fn objects(&mut self) -> Result<(), Error> {
-        for (put, get, size, connections, most) in SIZES {
-            if !is_wanted(self.args, put) && !is_wanted(self.args, get) {
-                continue;
-            }
-            self.create_bucket(put)?;
-            let mut made = 0;
-            let mut put_more = |load: &mut Self, most| {
-                let step =
-                    async |it: &mut Connection, index| it.put(put, made + index, size).await.map(|()| 1);
-                load.run(connections, most, load.length, step).inspect(|run| made += run.operations as u64)
-            };
-            // Buffers and connections inside the server are made now.
-            put_more(self, connections as u64)?;
-            self.repeat(put, if is_wanted(self.args, put) { self.runs } else { 1 }, |load| {
-                put_more(load, most)
-            })?;
-            if !is_wanted(self.args, get) {
-                continue;
-            }
-            let step = async |it: &mut Connection, index| {
-                it.get(put, scattered(index, made), size).await.map(|()| 1)
-            };
-            self.repeat(get, self.runs, |load| load.run(connections, u64::MAX, load.length, step))?;
-        }
-        Ok(())
     }
 
     fn image(&mut self) -> Result<(), Error> {
@@ -281,7 +289,7 @@ impl Load<'_> {
 
     fn all(&mut self) -> Result<(), Error> {
         self.objects()?;
-        if is_wanted(self.args, "get-64m") {
+        if is_wanted(self.args, objects::LARGE.get) {
             self.image()?;
         }
         self.listings()?;
@@ -296,12 +304,8 @@ fn is_wanted(args: &Args, scene: &str) -> bool {
 /// Drystone's node, with a disk that holds all that the scenes put.
 fn shape(args: &Args, runs: usize) -> Shape {
     let if_wanted = |scene, bytes: u64| if is_wanted(args, scene) { bytes } else { 0 };
-    let objects = SIZES.map(|(put, get, size, connections, most)| {
-        let bytes = |runs| (runs * most + connections as u64) * size as u64;
-        if_wanted(put, bytes(runs as u64)).max(if_wanted(get, bytes(1)))
-    });
     let keys = if_wanted(LIST, args.s3.keys).max(if_wanted("page-many", args.s3.many_keys));
-    let bytes = objects.iter().sum::<u64>()
+    let bytes = objects::stored_bytes(args, runs)
         + keys * KEY_BYTES
         + if_wanted(MEMORY, (UPLOADS * args.s3.upload_mib * MIB) as u64);
     Shape {
@@ -311,11 +315,42 @@ fn shape(args: &Args, runs: usize) -> Shape {
     }
 }
 
+fn measure_floors(
+    args: &Args,
+    runs: usize,
+    length: Duration,
+    measured: &mut Measured,
+) -> std::io::Result<()> {
+    let floors = Vec::from_iter(floor::FLOORS.into_iter().filter(|floor| is_wanted(args, floor.scene)));
+    if floors.is_empty() {
+        return Ok(());
+    }
+
+    let file = floor::create_file(&args.large_dir)?;
+    for floor in floors {
+        progress(&format!("the floor of {}", floor.scene));
+        for _ in 0..runs {
+            for route in [Route::Direct, Route::Relayed] {
+                let run = floor.measure(route, &file, length)?;
+                measured.entry((floor.scene, route.system())).or_default().push(run);
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Measures and prints; returns the same for programs.
 pub fn run(args: &Args, runs: usize, seconds: u32) -> Result<Map<String, serde_json::Value>, Error> {
     let most = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most }).map_err(failed)?;
-    let mut measured = BTreeMap::new();
+    let length = Duration::from_secs(seconds.into());
+    let mut measured = Measured::new();
+
+    // Some file systems have no direct I/O, and the comparison does not depend on the floors.
+    if let Err(error) = measure_floors(args, runs, length, &mut measured) {
+        progress(&format!("the floors cannot be measured: {error}"));
+    }
+
     let outcome = args.s3.systems.iter().try_for_each(|&system| {
         let mut load = Load {
             args,
@@ -327,7 +362,7 @@ pub fn run(args: &Args, runs: usize, seconds: u32) -> Result<Map<String, serde_j
                 .map_err(io("start a runtime"))?,
             pattern: Pattern::new(),
             runs,
-            length: Duration::from_secs(seconds.into()),
+            length,
             measured: &mut measured,
         };
         load.all().inspect_err(|_| progress(&support_os::process::last_lines(&load.server.log)))
@@ -338,85 +373,13 @@ pub fn run(args: &Args, runs: usize, seconds: u32) -> Result<Map<String, serde_j
             per_second: median(&runs, |run| run.per_second),
             cpu_us: median(&runs, |run| run.cpu_us),
             load_cpu_us: median(&runs, |run| run.load_cpu_us),
+            p50_us: median(&runs, |run| run.p50_us),
+            p99_us: median(&runs, |run| run.p99_us),
+            disk_read_kib: median(&runs, |run| run.disk_read_kib),
             peak_mib: median(&runs, |run| run.peak_mib),
         };
         (name, run)
     });
     // What was measured before a failure is shown all the same.
-    outcome.and(tabulate(&medians.collect()))
-}
-
-/// What is to be reached, as far as it was measured: its name, Drystone's figure, and the bounds of that.
-fn goals(medians: &BTreeMap<(&str, System), Run>) -> Vec<(String, f64, std::ops::RangeInclusive<f64>)> {
-    let of = |scene, system| medians.get(&(scene, system));
-    let own = |scene| of(scene, System::Drystone);
-    let rate = |scene, least: f64| {
-        let peers = [System::Minio, System::Seaweedfs].map(|peer| of(scene, peer));
-        let best = peers.into_iter().flatten().map(|run| run.per_second).reduce(f64::max)?;
-        Some((
-            format!("{scene}: rate, to the faster peer's"),
-            own(scene)?.per_second / best,
-            least..=f64::INFINITY,
-        ))
-    };
-    let cpu = |scene, other, most: f64| {
-        Some((
-            format!("{scene}: CPU, to that of {other}"),
-            own(scene)?.cpu_us / own(other)?.cpu_us,
-            0.0..=most,
-        ))
-    };
-    let listing =
-        own(LIST).zip(of(LIST, System::Minio)).map(|(own, minio)| minio.per_second / own.per_second);
-    let [few, many, deleted] = PAGES;
-    let goals = [
-        rate("put-4k", 2.0),
-        rate("get-4k", 2.0),
-        rate("put-64m", 1.0),
-        rate("get-64m", 1.0),
-        cpu("get-64m", IMAGE, 1.5),
-        listing.map(|ratio| (format!("{LIST}: time for a key, to MinIO's"), ratio, 0.0..=0.2)),
-        cpu(many, few, 1.25),
-        cpu(deleted, few, 1.25),
-        own(MEMORY).map(|run| (format!("{MEMORY}: MiB"), run.peak_mib, 0.0..=1024.0)),
-    ];
-    goals.into_iter().flatten().collect()
-}
-
-fn tabulate(medians: &BTreeMap<(&str, System), Run>) -> Result<Map<String, serde_json::Value>, Error> {
-    let mut table = Table::new(&[
-        "SCENE",
-        "SYSTEM",
-        ">OPERATIONS",
-        ">PER SECOND",
-        ">CPU us/op",
-        ">LOAD us/op",
-        ">PEAK MiB",
-    ]);
-    let mut root = Map::new();
-    for ((scene, system), run) in medians {
-        table.row([
-            (*scene).to_owned(),
-            format!("{system:?}"),
-            format!("{:.0}", run.operations),
-            format!("{:.1}", run.per_second),
-            format!("{:.1}", run.cpu_us),
-            format!("{:.1}", run.load_cpu_us),
-            format!("{:.0}", run.peak_mib),
-        ]);
-        root.entry(*scene).or_insert(serde_json::Value::Null)[format!("{system:?}").to_lowercase()] =
-            json!(run);
-    }
-    table.print()?;
-    output::line("CPU: all the server's processes. LOAD: the client. PEAK: the process that answers S3")?;
-    for (name, figure, bounds) in goals(medians) {
-        let bound = if bounds.end().is_finite() {
-            format!("<= {}", bounds.end())
-        } else {
-            format!(">= {}", bounds.start())
-        };
-        let verdict = if bounds.contains(&figure) { "reached" } else { "MISSED" };
-        output::line(&format!("{name:<46} {figure:>8.2}  {bound:<8} {verdict}"))?;
-    }
-    Ok(root)
+    outcome.and(report::tabulate(&medians.collect()))
 }

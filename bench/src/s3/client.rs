@@ -13,7 +13,10 @@ pub const SECRET: &str = "only-for-servers-that-bench-has-started";
 const PERIOD: usize = 262_139;
 const BUFFER_BYTES: usize = 256 << 10;
 const HEAD_BYTES_MAX: usize = 16 << 10;
-const SIGNED: &str = "host;x-amz-content-sha256;x-amz-date";
+const ENCRYPTION: Header = ("x-amz-server-side-encryption", "AES256");
+
+/// A name in lower case, and its value.
+type Header<'a> = (&'a str, &'a str);
 
 /// Formats seconds since 1970 as `20310131T235959Z`.
 fn stamp(seconds: u64) -> String {
@@ -30,6 +33,12 @@ impl Pattern {
     pub fn new() -> Self {
         let hashed = |index: usize| digest::digest(&digest::SHA256, &index.to_le_bytes()).as_ref().to_vec();
         Self((0..).flat_map(hashed).take(PERIOD).collect())
+    }
+
+    pub fn fill(&self, bytes: &mut [u8]) {
+        for piece in bytes.chunks_mut(PERIOD) {
+            piece.copy_from_slice(&self.0[..piece.len()]);
+        }
     }
 
     /// At most this many bytes of an object, from an offset.
@@ -86,7 +95,7 @@ impl Connection {
     }
 
     /// The query has to be sorted and encoded.
-    fn head(&mut self, method: &str, path: &str, query: &str, size: usize) -> Vec<u8> {
+    fn head(&mut self, method: &str, path: &str, query: &str, extra: Option<Header>, size: usize) -> Vec<u8> {
         let (host, now) = (&self.host, stamp(support_os::deadline::wall_ms() / 1000));
         self.signer.take_if(|(scope, _)| scope[..8] != now[..8]);
         let (scope, key) = self.signer.get_or_insert_with(|| {
@@ -96,18 +105,23 @@ impl Connection {
             let derived = scope.split('/').fold(key(format!("AWS4{SECRET}").as_bytes()), next);
             (scope, derived)
         });
-        let canonical = format!(
-            "{method}\n{path}\n{query}\nhost:{host}\nx-amz-content-sha256:UNSIGNED-PAYLOAD\nx-amz-date:{now}\n\n\
-             {SIGNED}\nUNSIGNED-PAYLOAD"
-        );
+
+        let usual = [("host", &**host), ("x-amz-content-sha256", "UNSIGNED-PAYLOAD"), ("x-amz-date", &*now)];
+        let mut headers = Vec::from_iter(usual.into_iter().chain(extra));
+        headers.sort_unstable();
+        let signed = Vec::from_iter(headers.iter().map(|(name, _)| *name)).join(";");
+        let lines =
+            |end| headers.iter().flat_map(|(name, value)| [*name, ":", *value, end]).collect::<String>();
+
+        let canonical = format!("{method}\n{path}\n{query}\n{}\n{signed}\nUNSIGNED-PAYLOAD", lines("\n"));
         let hashed = hex::encode(digest::digest(&digest::SHA256, canonical.as_bytes()).as_ref());
         let signature = hmac::sign(key, format!("AWS4-HMAC-SHA256\n{now}\n{scope}\n{hashed}").as_bytes());
         let signature = hex::encode(signature);
         let mark = if query.is_empty() { "" } else { "?" };
         let head = format!(
-            "{method} {path}{mark}{query} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {size}\r\n\
-             X-Amz-Content-Sha256: UNSIGNED-PAYLOAD\r\nX-Amz-Date: {now}\r\nAuthorization: AWS4-HMAC-SHA256 \
-             Credential={ACCESS_KEY}/{scope}, SignedHeaders={SIGNED}, Signature={signature}\r\n\r\n"
+            "{method} {path}{mark}{query} HTTP/1.1\r\n{}Content-Length: {size}\r\nAuthorization: AWS4-HMAC-SHA256 \
+             Credential={ACCESS_KEY}/{scope}, SignedHeaders={signed}, Signature={signature}\r\n\r\n",
+            lines("\r\n")
         );
         head.into_bytes()
     }
@@ -126,8 +140,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Reads an answer. Any status but 200 is an error, and 503 is `ResourceBusy`.
-    async fn answer(&mut self, mut sink: impl FnMut(&[u8])) -> Result<()> {
+    /// Reads an answer, and returns its head in lower case. Any status but 200 is an error, and 503 is `ResourceBusy`.
+    async fn answer(&mut self, mut sink: impl FnMut(&[u8])) -> Result<String> {
         let mut head = String::with_capacity(1024);
         while !head.ends_with("\r\n\r\n") {
             if self.stream.read_line(&mut head).await? == 0 || head.len() > HEAD_BYTES_MAX {
@@ -150,7 +164,7 @@ impl Connection {
             }
         }
         if is_good {
-            return Ok(());
+            return Ok(head);
         }
         let kind =
             if head.starts_with("http/1.1 503") { ErrorKind::ResourceBusy } else { ErrorKind::InvalidData };
@@ -159,13 +173,43 @@ impl Connection {
     }
 
     pub async fn create_bucket(&mut self, bucket: &str) -> Result<()> {
-        let head = self.head("PUT", &format!("/{bucket}"), "", 0);
+        let head = self.head("PUT", &format!("/{bucket}"), "", None, 0);
         self.stream.write_all(&head).await?;
-        self.answer(|_| {}).await
+        self.answer(|_| {}).await.map(drop)
     }
 
     pub async fn put(&mut self, bucket: &str, object: u64, size: usize) -> Result<()> {
-        let mut first = self.head("PUT", &format!("/{bucket}/{}", key_of(object)), "", size);
+        self.upload(bucket, object, size, None).await.map(drop)
+    }
+
+    /// Fails unless the server confirms that it has encrypted the object.
+    pub async fn put_encrypted(&mut self, bucket: &str, object: u64, size: usize) -> Result<()> {
+        let head = self.upload(bucket, object, size, Some(ENCRYPTION)).await?;
+        if head.contains(ENCRYPTION.0) { Ok(()) } else { Err(Error::other("an object was not encrypted")) }
+    }
+
+    /// Copies an object to another key of its bucket.
+    pub async fn copy(&mut self, bucket: &str, object: u64, to_key: &str) -> Result<()> {
+        let source = format!("/{bucket}/{}", key_of(object));
+        let head =
+            self.head("PUT", &format!("/{bucket}/{to_key}"), "", Some(("x-amz-copy-source", &source)), 0);
+        self.stream.write_all(&head).await?;
+
+        // A copy can fail after its status has been sent.
+        let mut body = Vec::new();
+        self.answer(|bytes| body.extend_from_slice(bytes)).await?;
+        let xml = String::from_utf8_lossy(&body);
+        if xml.contains("<CopyObjectResult") { Ok(()) } else { Err(Error::other(xml)) }
+    }
+
+    async fn upload(
+        &mut self,
+        bucket: &str,
+        object: u64,
+        size: usize,
+        extra: Option<Header<'_>>,
+    ) -> Result<String> {
+        let mut first = self.head("PUT", &format!("/{bucket}/{}", key_of(object)), "", extra, size);
         let piece = self.pattern.piece(object, 0, size.min(4096));
         let mut sent = piece.len();
         first.extend_from_slice(piece);
@@ -182,7 +226,12 @@ impl Connection {
 
     /// Compares every byte with what `put` sends.
     pub async fn get(&mut self, bucket: &str, object: u64, size: usize) -> Result<()> {
-        let head = self.head("GET", &format!("/{bucket}/{}", key_of(object)), "", 0);
+        self.get_key(bucket, &key_of(object), object, size).await
+    }
+
+    /// The same for a key that holds a copy of the object.
+    pub async fn get_key(&mut self, bucket: &str, key: &str, object: u64, size: usize) -> Result<()> {
+        let head = self.head("GET", &format!("/{bucket}/{key}"), "", None, 0);
         self.stream.write_all(&head).await?;
         let (pattern, mut offset, mut is_same) = (self.pattern.clone(), 0, true);
         let compare = |bytes: &[u8]| {
@@ -192,7 +241,7 @@ impl Connection {
         self.answer(compare).await?;
         match is_same && offset == size {
             true => Ok(()),
-            false => Err(Error::other(format!("{bucket}/{} is not what was put", key_of(object)))),
+            false => Err(Error::other(format!("{bucket}/{key} is not what was put"))),
         }
     }
 
@@ -210,7 +259,7 @@ impl Connection {
             }
             From::Token(token) => format!("continuation-token={}&list-type=2&max-keys=1000", encoded(&token)),
         };
-        let (head, mut body) = (self.head("GET", &format!("/{bucket}"), &query, 0), Vec::new());
+        let (head, mut body) = (self.head("GET", &format!("/{bucket}"), &query, None, 0), Vec::new());
         self.stream.write_all(&head).await?;
         self.answer(|bytes| body.extend_from_slice(bytes)).await?;
         let (xml, mut expected, mut count) = (String::from_utf8(body).map_err(Error::other)?, expected, 0);

@@ -14,6 +14,9 @@ use support_os::process::run_to_end;
 
 const TMPFS: rustix::fs::FsWord = 0x0102_1994;
 const STORE: &str = "bench";
+/// Where a peer keeps its files, within its directory.
+const DATA_DIR: &str = "data";
+const MASTER_KEY_FILE: &str = "master.key";
 /// Calls in flight while a store is filled with keys.
 const FILLERS: usize = 1000;
 
@@ -24,6 +27,11 @@ pub enum System {
     Seaweedfs,
     /// As it comes: it answers before anything is on the disk
     SeaweedfsUnsynced,
+    /// These two are the yardsticks in `floor`.
+    #[value(skip)]
+    Floor,
+    #[value(skip)]
+    RelayFloor,
 }
 
 /// Dropping it kills it.
@@ -34,7 +42,7 @@ pub struct Server {
     pub log: PathBuf,
     /// Drystone's node, and a way to the leader of its store.
     pub own: Option<(BlockingClient, Setting)>,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 /// A program that ends with this one, and finds no settings of the user's.
@@ -43,6 +51,23 @@ fn alone(program: &Path, dir: &Path) -> Command {
     command.args(["--pdeathsig", "KILL"]).arg(program).current_dir(dir);
     command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path))).env("HOME", dir);
     command
+}
+
+#[allow(clippy::disallowed_methods, reason = "these are a peer's files")]
+fn evict_tree(dir: &Path) -> std::io::Result<()> {
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        let kind = entry.file_type()?;
+        if kind.is_dir() {
+            evict_tree(&entry.path())?;
+        } else if kind.is_file() {
+            // The kernel drops only clean pages.
+            let file = std::fs::File::open(entry.path())?;
+            file.sync_data()?;
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+        }
+    }
+    Ok(())
 }
 
 impl Server {
@@ -70,6 +95,8 @@ impl Server {
                     BlockingClient::connect(&files_gateway::ClientConfig::new(controls, "bench"), image)
                         .map_err(failed)?;
                 own = Some((client, setting));
+
+                run_to_end(&mut drystone(&["s3", "master-key", "create", MASTER_KEY_FILE]))?;
                 drystone(&[
                     "serve",
                     "--nfs",
@@ -80,12 +107,15 @@ impl Server {
                     "none",
                     "--s3",
                     &address.ip().to_string(),
+                    "--s3-master-key",
+                    MASTER_KEY_FILE,
                 ])
             }
+            System::Floor | System::RelayFloor => return Err(failed("a floor is no server")),
             // It flushes data and metadata before it answers.
             System::Minio => {
                 let mut command = alone(Path::new("minio"), dir.path());
-                command.args(["server", "--quiet", "--address", &address.to_string(), "data"]);
+                command.args(["server", "--quiet", "--address", &address.to_string(), DATA_DIR]);
                 command.envs([("MINIO_ROOT_USER", ACCESS_KEY), ("MINIO_ROOT_PASSWORD", SECRET)]);
                 command.envs(
                     ["MINIO_UPDATE", "MINIO_BROWSER", "MINIO_CALLHOME_ENABLE"].map(|name| (name, "off")),
@@ -94,7 +124,7 @@ impl Server {
                 command
             }
             System::Seaweedfs | System::SeaweedfsUnsynced => {
-                let data = dir.path().join("data");
+                let data = dir.path().join(DATA_DIR);
                 std::fs::create_dir(&data).map_err(io("make a directory"))?;
                 // No setting of its own makes it flush what comes by S3, so the file system has to.
                 let is_memory = rustix::fs::statfs(&data).map_err(failed)?.f_type == TMPFS;
@@ -102,7 +132,13 @@ impl Server {
                     run_to_end(Command::new("chattr").arg("+S").arg(&data))?;
                 }
                 let (mut command, ip) = (alone(Path::new("weed"), dir.path()), address.ip());
-                command.args(["server", "-dir=data", "-s3", &format!("-ip={ip}"), &format!("-ip.bind={ip}")]);
+                command.args([
+                    "server",
+                    &format!("-dir={DATA_DIR}"),
+                    "-s3",
+                    &format!("-ip={ip}"),
+                    &format!("-ip.bind={ip}"),
+                ]);
                 command.args(["-master.telemetry=false", "-s3.port.iceberg=0", "-volume.max=100"]);
                 command.args(["-filer.localSocket=filer.socket", "-s3.localSocket=s3.socket"]);
                 for (part, at) in ["s3", "master", "volume", "filer"].into_iter().zip(ports.chunks(2)) {
@@ -116,7 +152,7 @@ impl Server {
         let log = dir.path().join("log");
         let open = || std::fs::File::options().create(true).append(true).open(&log).map_err(io("make a log"));
         let child = command.stdout(open()?).stderr(open()?).spawn().map_err(io("start a server"))?;
-        let server = Self { child, address, log, own, _dir: dir };
+        let server = Self { child, address, log, own, dir };
         if let Some((client, _)) = &server.own {
             let key = AccessKey {
                 id: ACCESS_KEY.into(),
@@ -137,6 +173,31 @@ impl Server {
     /// All its processes.
     pub fn pids(&self) -> Vec<u32> {
         self.own.iter().flat_map(|(_, setting)| setting.pids()).chain([self.child.id()]).collect()
+    }
+
+    /// What all its processes have read from disks so far, and not from the page cache.
+    pub fn disk_read_bytes(&self) -> Result<u64, Error> {
+        let mut bytes = 0;
+        for pid in self.pids() {
+            let counters =
+                std::fs::read_to_string(format!("/proc/{pid}/io")).map_err(io("read a server's I/O"))?;
+            let read = counters.lines().find_map(|line| line.strip_prefix("read_bytes: "));
+            bytes += read.unwrap_or_default().parse::<u64>().map_err(failed)?;
+        }
+        Ok(bytes)
+    }
+
+    /// Drops the files that hold a bucket's objects from the page cache. Their inodes and names stay cached.
+    pub fn evict_from_page_cache(&self, bucket: &str) -> Result<(), Error> {
+        // Drystone's node uses direct I/O.
+        if self.own.is_some() {
+            return Ok(());
+        }
+
+        // MinIO has a directory for each bucket, and SeaweedFS has not.
+        let data = self.dir.path().join(DATA_DIR);
+        let of_bucket = data.join(bucket);
+        evict_tree(if of_bucket.is_dir() { &of_bucket } else { &data }).map_err(io("evict a peer's files"))
     }
 
     /// The most memory that the process which answers S3 has had since the last call.
