@@ -9,7 +9,7 @@ use crate::{Error, disks};
 use admin::health::probes::{probe_all, wait_reason};
 use admin::scrape::PageClient;
 use net_rdma::Plan;
-use reactor::backend::{Ring, allowed_cpus};
+use reactor::backend::{allowed_cpus, probe_io_uring};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -53,7 +53,7 @@ pub fn host(config: &NodeConfig) -> Result<(), Error> {
 /// io_uring, and the RDMA device if one is demanded.
 pub(crate) fn kernel(config: &NodeConfig) -> Result<(), Error> {
     let failed = |why: String| Error::cannot_run(config.id, why);
-    Ring::probe().map_err(|error| failed(error.to_string()))?;
+    probe_io_uring().map_err(|error| failed(error.to_string()))?;
     network(config).check().map(drop).map_err(|error| failed(error.to_string()))
 }
 

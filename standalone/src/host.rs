@@ -99,7 +99,7 @@ pub fn prepare_io_uring() -> Result<(), Error> {
 
     let raised = setrlimit(Resource::Memlock, Rlimit { current: maximum, maximum });
     raised.map_err(|errno| Error::io("raise the limit on locked memory", errno.into()))?;
-    reactor::backend::Ring::probe().map_err(|error| admin::Error::NoRing(error.to_string()))?;
+    reactor::backend::probe_io_uring().map_err(|error| admin::Error::NoRing(error.to_string()))?;
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! What hosts that use images need: the service for programs that speak NBD, and what makes block devices of images.
 
-use super::{Finding, Host, kernel};
+use super::{Finding, Host};
 use std::process::Command;
 use support_os::kernel::{UblkSupport, ublk_support, upstream_version};
 
@@ -9,8 +9,6 @@ const SOCKET: &str = "/run/drystone/nbd.sock";
 const SETTINGS: &str = "etc/drystone/attach.env";
 /// Images that are mapped, now and after each restart.
 const MAPPED: [&str; 2] = ["run/drystone/maps", "etc/drystone/maps"];
-/// The oldest kernel whose NBD client can tell its devices apart.
-const NBD_MIN: (u32, u32) = (5, 14);
 /// What the paths of mapped images begin with.
 const DEVICES: [&str; 3] = ["/dev/nbd", "/dev/ublkb", "/dev/drystone/"];
 const LVM: &str = "LVM and mapped images";
@@ -59,7 +57,7 @@ fn has_module(host: &Host, name: &str) -> bool {
 /// Whether images can be block devices.
 fn devices(host: &Host) -> Finding {
     const CHECK: &str = "drystone map";
-    let nbd = has_module(host, "nbd") && kernel::release(host).is_some_and(|release| release >= NBD_MIN);
+    let nbd = has_module(host, "nbd");
     let ublk = match upstream_version(&host.root).map_or(UblkSupport::Unusable, ublk_support) {
         UblkSupport::Unusable => None,
         fitness => has_module(host, "ublk_drv").then_some(fitness),

@@ -60,11 +60,8 @@ pub(super) fn poll_queues(host: &Host) -> Finding {
     Finding::note(CHECK, found, WHY, fix)
 }
 
-/// The kernel that can discard beside other work.
-const DISCARDS_FROM: (u32, u32) = (6, 12);
-
 /// Whether a node can tell SSDs what is free, which it does when `node.discard` is true.
-pub(super) fn discards(host: &Host, kernel: Option<(u32, u32)>) -> Finding {
+pub(super) fn discards(host: &Host) -> Finding {
     const CHECK: &str = "discards (TRIM)";
     const WHY: &str = "an SSD that is not told what is free takes it for data, and gets slower as it ages";
     let of = |drive: &str, attribute: &str| host.text(&format!("sys/block/{drive}/queue/{attribute}"));
@@ -78,7 +75,10 @@ pub(super) fn discards(host: &Host, kernel: Option<(u32, u32)>) -> Finding {
     }
     let takes = |name: &&String| of(name, "discard_max_bytes").is_some_and(|max| max != "0");
     let (able, unable): (Vec<&String>, Vec<&String>) = ssds.iter().partition(takes);
-    if !able.is_empty() && kernel.is_some_and(|version| version < DISCARDS_FROM) {
+    // The answer is the same for all drives. Who may open none of them gets no answer.
+    let ask_kernel = |drive: &&String| (host.probe_block_commands)(&host.path(&format!("dev/{drive}"))).ok();
+    let takes_commands = able.iter().find_map(ask_kernel);
+    if takes_commands == Some(false) {
         let fix = "a kernel from 6.12 on (Debian 13 has it)";
         return Finding::note(CHECK, "this kernel cannot do it beside other work", WHY, fix);
     }
@@ -95,7 +95,9 @@ pub(super) fn discards(host: &Host, kernel: Option<(u32, u32)>) -> Finding {
         );
     }
     if unable.is_empty() {
-        return Finding::ok(CHECK, format!("taken by all {} SSD(s)", able.len()));
+        let caveat =
+            if takes_commands.is_none() { "; only root can ask whether the kernel sends them" } else { "" };
+        return Finding::ok(CHECK, format!("taken by all {} SSD(s){caveat}", able.len()));
     }
     let names = unable.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
     let fix = "a RAID controller or virtual machine in between may hide it: give the drive through as it is";
@@ -165,23 +167,28 @@ mod tests {
         };
         let tree = Tree::new();
         let put = |files: [(String, String); 3]| files.iter().for_each(|(path, text)| tree.put(path, text));
-        let look = |version| discards(&tree.host(), Some(version));
-        assert_eq!(look((6, 1)).found, "no SSDs here");
+        let look = || discards(&tree.host());
+        assert_eq!(look().found, "no SSDs here");
         put(ssd("nvme0n1", "2199023255040"));
         tree.put("sys/block/loop0/queue/rotational", "0");
         tree.put("sys/block/sdb/device/model", "a disk with moving parts");
         tree.put("sys/block/sdb/queue/rotational", "1");
-        assert_eq!(look((6, 12)).found, "taken by all 1 SSD(s)");
-        let old = look((6, 1));
+        assert_eq!(look().found, "taken by all 1 SSD(s)");
+        let denied = Host {
+            probe_block_commands: |_| Err(std::io::ErrorKind::PermissionDenied.into()),
+            ..tree.host()
+        };
+        assert!(discards(&denied).found.contains("only root"));
+        let old = discards(&Host { probe_block_commands: |_| Ok(false), ..tree.host() });
         assert!(old.verdict == Verdict::Note && old.fix.unwrap().contains("6.12"));
         tree.put("sys/block/nvme0n1/holders/dm-0", "");
         tree.put("sys/block/dm-0/dm/name", "drystone1");
         tree.put("sys/block/dm-0/queue/discard_max_bytes", "0");
-        assert_eq!(look((6, 12)).found, "not let through by the mapping drystone1");
+        assert_eq!(look().found, "not let through by the mapping drystone1");
         tree.put("sys/block/dm-0/queue/discard_max_bytes", "2199023255040");
-        assert_eq!(look((6, 12)).verdict, Verdict::Ok);
+        assert_eq!(look().verdict, Verdict::Ok);
         put(ssd("sda", "0"));
-        assert_eq!(look((6, 12)).found, "not taken by sda");
+        assert_eq!(look().found, "not taken by sda");
     }
 
     #[test]

@@ -1,78 +1,32 @@
-//! What every node needs of the kernel: its version, io_uring, locked memory, and CPUs and a clock that do not doze.
+//! What every node needs of the kernel: a release without known faults, locked memory, and CPUs and a clock that do not doze.
 
 use super::{Finding, Host};
 use crate::run::locked_besides_buffers;
 use admin::units::ByteSize;
 use meta::txn::counted;
-use support_os::kernel::{parse_release, upstream_version};
+use std::ops::Range;
+use support_os::kernel::{KernelVersion, upstream_version};
 
-/// The oldest kernel whose io_uring has what the loop uses.
-const KERNEL_MIN: (u32, u32) = (6, 1);
-/// The stable release that no longer tells programs that a drive's queue is full, but waits for room itself.
-const WAITS_FOR_ROOM: (u32, u32, u32) = (6, 1, 16);
+/// These releases tell programs that a drive's queue is full, instead of waiting for room. The kernel cannot be asked for that.
+const REPORT_FULL_QUEUES: Range<KernelVersion> = (6, 1, 0)..(6, 1, 16);
 
-/// Whether the kernel is new enough.
+/// Names the kernel. Its number does not tell what it can do, so only releases with a known fault get a note.
 pub(super) fn version(host: &Host) -> Finding {
     const CHECK: &str = "kernel version";
-    let text = host.text("proc/sys/kernel/osrelease").unwrap_or_default();
-    match parse_release(&text) {
-        Some(version) if version >= KERNEL_MIN => match upstream_version(&host.root) {
-            Some((major, minor, patch)) if (major, minor, patch) < WAITS_FOR_ROOM => Finding::note(
-                CHECK,
-                format!("{text}, made from {major}.{minor}.{patch}"),
-                "operations that find a drive's queue full come back, and the node has to try them again and again",
-                "install 6.1.16 or later (every kernel of Debian 12 is)",
-            ),
-            Some((major, minor, patch)) => {
-                Finding::ok(CHECK, format!("{text}, made from {major}.{minor}.{patch}"))
-            }
-            None => Finding::ok(CHECK, text),
-        },
-        Some(_) => Finding::problem(
-            CHECK,
-            text,
-            "the loop of each core needs an io_uring that came with 6.1; a node does not start",
-            "install a newer kernel (Debian 12 has 6.1)",
-        ),
-        None => Finding::note(
-            CHECK,
-            format!("'{text}' cannot be understood"),
-            "a node needs 6.1 or later",
-            "look at `uname -r`",
-        ),
-    }
-}
+    let name = host.text("proc/sys/kernel/osrelease").unwrap_or_else(|| "unknown".to_owned());
+    let Some(upstream) = upstream_version(&host.root) else { return Finding::ok(CHECK, name) };
 
-/// The kernel's version, if it can be understood.
-pub(super) fn release(host: &Host) -> Option<(u32, u32)> {
-    parse_release(&host.text("proc/sys/kernel/osrelease")?)
-}
-
-/// Whether processes may use io_uring.
-pub(super) fn io_uring(host: &Host) -> Finding {
-    const CHECK: &str = "io_uring";
-    const WHY: &str = "a node does all its I/O with io_uring and does not start without it";
-    const FIX: &str =
-        "sysctl -w kernel.io_uring_disabled=0, and the same in /etc/sysctl.d/ for the next boot";
-    let switch = host.text("proc/sys/kernel/io_uring_disabled");
-    if let (None | Some("0"), Err(error)) = (switch.as_deref(), reactor::backend::Ring::probe()) {
-        let fix =
-            "allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile";
-        return Finding::problem(CHECK, error.to_string(), WHY, fix);
+    let (major, minor, patch) = upstream;
+    let found = format!("{name}, made from {major}.{minor}.{patch}");
+    if !REPORT_FULL_QUEUES.contains(&upstream) {
+        return Finding::ok(CHECK, found);
     }
-    match switch.as_deref() {
-        Some("0") => Finding::ok(CHECK, "allowed"),
-        Some("1") => {
-            let group = host.text("proc/sys/kernel/io_uring_group").unwrap_or_else(|| "-1".to_owned());
-            let found = format!("allowed to group {group} only (kernel.io_uring_disabled is 1)");
-            Finding::problem(CHECK, found, WHY, format!("{FIX}; or put the node's user in that group"))
-        }
-        Some(other) => {
-            Finding::problem(CHECK, format!("disabled: kernel.io_uring_disabled is {other}"), WHY, FIX)
-        }
-        // Before 6.6 there is no such switch.
-        None => Finding::ok(CHECK, "this kernel has no switch to forbid it"),
-    }
+    Finding::note(
+        CHECK,
+        found,
+        "operations that find a drive's queue full come back, and the node has to try them again and again",
+        "install 6.1.16 or later (every kernel of Debian 12 is)",
+    )
 }
 
 /// Whether a node may lock as much memory as it registers.
@@ -143,7 +97,7 @@ pub(super) fn time_service(host: &Host) -> Finding {
             CHECK,
             "no time service runs",
             "data does not depend on the wall clock; logs, scrub dates and the expiry of tokens do",
-            "apt install chrony",
+            "install chrony, with apt or dnf",
         ),
     }
 }
@@ -178,17 +132,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kernels_before_6_1_are_too_old() {
-        let verdict = |release: &str| {
+    fn a_kernel_is_not_judged_by_its_number() {
+        for release in ["6.1.16\n", "6.12", "7.0-rc1", "5.14.0-570.12.1.el9_6.x86_64", "hurd"] {
             let tree = Tree::with(&[("proc/sys/kernel/osrelease", release)]);
-            version(&tree.host()).verdict
-        };
-        assert_eq!(verdict("6.1.16\n"), Verdict::Ok);
-        assert_eq!(verdict("6.12"), Verdict::Ok);
-        assert_eq!(verdict("7.0-rc1"), Verdict::Ok);
-        assert_eq!(verdict("5.15.0-100-generic"), Verdict::Problem);
-        assert_eq!(verdict("6.0.19"), Verdict::Problem);
-        assert_eq!(verdict("hurd"), Verdict::Note);
+            assert_eq!(version(&tree.host()).verdict, Verdict::Ok, "{release}");
+        }
     }
 
     #[test]
@@ -204,18 +152,6 @@ mod tests {
             assert_eq!(finding.verdict, verdict, "{text}");
             assert_eq!(finding.found, format!("6.1.0-13-amd64, made from {found}"));
         }
-    }
-
-    #[test]
-    fn io_uring_must_not_be_disabled() {
-        let verdict = |value: &str| {
-            let tree = Tree::with(&[("proc/sys/kernel/io_uring_disabled", value)]);
-            io_uring(&tree.host()).verdict
-        };
-        assert_eq!(verdict("0\n"), Verdict::Ok);
-        assert_eq!(verdict("1\n"), Verdict::Problem);
-        assert_eq!(verdict("2\n"), Verdict::Problem);
-        assert_eq!(io_uring(&Tree::new().host()).verdict, Verdict::Ok);
     }
 
     #[test]

@@ -2,11 +2,12 @@
 //! says what it found; nothing is changed.
 //!
 //! A check is a function of a `Host`: a directory that is `/` but in tests, and what cannot be read from files.
-//! `kernel`, `memory` and `drives` are about every node, `attach` about hosts that use images, `rdma` about hosts with a device for it,
-//! which it describes.
+//! `kernel`, `io_uring`, `memory` and `drives` are about every node, `attach` about hosts that use images, `rdma` about hosts with a
+//! device for it, which it describes.
 
 mod attach;
 mod drives;
+mod io_uring;
 mod kernel;
 mod memory;
 mod network;
@@ -18,9 +19,12 @@ use crate::config::{self, ConfigFile, DEFAULT_BUFFER_BYTES, host_allows_locking}
 use crate::systemd;
 use admin::Failure;
 use admin::units::ByteSize;
-use reactor::backend::allowed_cpus;
+use reactor::backend::{CoreError, allowed_cpus, probe_block_commands, probe_io_uring};
 use rustix::fs::{Access, access};
 use serde::Serialize;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use support_os::kernel::read_trimmed;
 
@@ -104,6 +108,10 @@ pub struct Host {
     pub rdma_built: bool,
     /// Whether this user may read and write a file.
     pub may_use: fn(&Path) -> bool,
+    /// Asks the kernel for a ring with all that a core uses.
+    pub probe_io_uring: fn() -> Result<(), CoreError>,
+    /// Asks the kernel whether it takes commands for this block device through io_uring.
+    pub probe_block_commands: fn(&Path) -> io::Result<bool>,
 }
 
 impl Host {
@@ -135,13 +143,13 @@ pub fn examine(host: &Host) -> Vec<Finding> {
     let devices = rdma::devices(host);
     let mut findings = vec![
         kernel::version(host),
-        kernel::io_uring(host),
+        io_uring::examine(host),
         kernel::memlock(host, !devices.is_empty(), drives::any_polls(host)),
         kernel::governor(host),
         kernel::clock(host),
         kernel::time_service(host),
         drives::poll_queues(host),
-        drives::discards(host, kernel::release(host)),
+        drives::discards(host),
         drives::leftovers(host),
     ];
     findings.extend(memory::examine(host));
@@ -212,7 +220,14 @@ pub fn host(cores: Option<u16>, buffer_bytes: u64, disks: Vec<PathBuf>) -> Host 
         disks,
         rdma_built: cfg!(feature = "rdma"),
         may_use,
+        probe_io_uring,
+        probe_block_commands: probe_device,
     }
+}
+
+#[allow(clippy::disallowed_methods, reason = "a device file, from which nothing is read")]
+fn probe_device(device: &Path) -> io::Result<bool> {
+    probe_block_commands(File::open(device)?.as_fd())
 }
 
 fn may_use(path: &Path) -> bool {
@@ -229,7 +244,7 @@ mod tests {
         let tree = Tree::new();
         let findings = examine(&tree.host());
         assert!(findings.len() >= 7, "{findings:?}");
-        // Without a kernel version nobody can tell; without RDMA devices that is no problem.
+        // Without RDMA devices that is no problem.
         assert_eq!(problems(&findings), 0, "{findings:?}");
     }
 

@@ -43,6 +43,8 @@ impl Tree {
             disks: Vec::new(),
             rdma_built: true,
             may_use: anything,
+            probe_io_uring: || Ok(()),
+            probe_block_commands: |_| Ok(true),
         }
     }
 }

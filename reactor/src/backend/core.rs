@@ -56,7 +56,9 @@ fn setup_hint(error: &io::Error) -> &'static str {
             "is it disabled by sysctl kernel.io_uring_disabled, or by the container's seccomp profile?"
         }
         io::ErrorKind::OutOfMemory => "too little locked memory: raise `ulimit -l` or LimitMEMLOCK=",
-        io::ErrorKind::Unsupported => "the kernel has no io_uring",
+        io::ErrorKind::Unsupported => {
+            "the kernel has no io_uring, or the container's seccomp profile hides it"
+        }
         io::ErrorKind::InvalidInput => "the kernel is too old: 6.1 or later",
         _ => "see the kernel's log",
     }

@@ -1,10 +1,10 @@
 //! The production environment: one loop per core on one io_uring.
 //!
-//! `core` is the loop, `ring` its io_uring, `polled` a second one for drives that are polled, `disk_file` and `disk`
-//! the drives, `device` what the kernel says of them, `links` which connections there are, `mesh` the rings between
-//! cores, `transport` the seam behind which `net-tcp` and `net-rdma` live. `launch` starts a node's cores on threads that
-//! glommio pins; `foreign` drives the same loop from somebody else's thread (fio, QEMU), for which `host_thread` can make
-//! one.
+//! `core` is the loop, `ring` its io_uring, `polled` a second one for drives that are polled, `probe` what the kernel
+//! offers for them, `disk_file` and `disk` the drives, `device` what the kernel says of them, `links` which connections
+//! there are, `mesh` the rings between cores, `transport` the seam behind which `net-tcp` and `net-rdma` live. `launch`
+//! starts a node's cores on threads that glommio pins; `foreign` drives the same loop from somebody else's thread (fio,
+//! QEMU), for which `host_thread` can make one.
 //!
 //! Nothing outside this module and the transports names io_uring, glommio, sockets or threads. Start
 //! reading at `core`.
@@ -25,6 +25,7 @@ mod links;
 mod memory;
 mod mesh;
 mod polled;
+mod probe;
 mod ring;
 mod rng;
 pub mod spsc;
@@ -47,6 +48,7 @@ pub use self::launch::{
 pub use self::links::{Link, LinkLoss, LinkSocket, LinkState, LinkTable, SocketRef};
 pub use self::mesh::{OUTSIDE, Poster};
 pub use self::polled::Polling;
+pub use self::probe::{probe_block_commands, probe_io_uring};
 pub use self::ring::Ring;
 pub use self::stats::{CoreStats, Counter, STALL_NS};
 pub use self::transport::{NoTransport, Polled, Transport, TransportIo};

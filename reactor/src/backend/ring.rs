@@ -82,11 +82,6 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// Whether the kernel gives this process a ring. glommio panics where it does not, and blames the kernel's age.
-    pub fn probe() -> Result<(), CoreError> {
-        IoUring::new(1).map(drop).map_err(CoreError::RingSetup)
-    }
-
     pub(crate) fn new(entries: u32, kind: RingKind, stats: Arc<CoreStats>) -> Result<Self, CoreError> {
         let common = || {
             let mut builder = IoUring::builder();
