@@ -1,4 +1,8 @@
 //! A core's completion queue and the channel that wakes the core.
+//!
+//! Memory that the device writes is read only after `ibv_poll_cq` has returned its completion, and memory that it reads is written
+//! before the request is posted. The provider has the processor's barriers in those calls. Nothing polls a buffer's contents, and no
+//! region is registered with relaxed ordering.
 
 use crate::{Device, RdmaError};
 use rdma_sys as sys;

@@ -1,6 +1,9 @@
 //! The threads of a process to which clients offload, and the rings between them. `client::offload` has the rules.
 //!
 //! An owner and a worker share two rings, made with the first job. Only that takes a lock.
+//!
+//! The rings also hand over a job's memory: pushing the job releases it to the worker, and pushing the outcome releases it back. A
+//! worker that ends releases it by `has_ended`. Each side wakes the other after its pushes, never before.
 
 use client::offload::{Channels, JOBS_MAX, Job, Message, Outcome, OwnerId};
 use reactor::backend::Poster;

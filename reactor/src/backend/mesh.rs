@@ -2,6 +2,10 @@
 //!
 //! A sender pushes and then marks the receiver's `Waker`. Only when the receiver is parked does it pay for
 //! a write to the receiver's eventfd, which the receiver keeps armed in its io_uring.
+//!
+//! No wake-up is lost on any processor, because the news and `PARKED` share one atomic, which both sides change only by
+//! read-modify-writes. Those have a single order: either `park` sees the news, or `notify` sees `PARKED`. Two flags would need a full
+//! fence on each side. For the same reason `notify` must write even if the news is set already: only that write releases the push.
 
 use super::spsc::{self, Consumer, Producer};
 use crate::env::{Full, MESH_RING_MESSAGES, MeshMsg};
@@ -71,6 +75,7 @@ impl Waker {
         if self.pending() { self.state.fetch_and(!NEWS, Ordering::AcqRel) } else { 0 }
     }
 
+    /// Only a hint, which orders nothing: `take` acquires the pushes, and `park` sees news that this has missed.
     pub(crate) fn pending(&self) -> bool {
         self.state.load(Ordering::Relaxed) & NEWS != 0
     }

@@ -1,4 +1,8 @@
 //! A bounded ring between two threads: one pushes, one pops, neither waits.
+//!
+//! Each counter hands slots over in one direction, by a release store and an acquire load. `tail` makes a written value visible to
+//! the consumer. `head` keeps the producer from overwriting a value that is still being read, which processors with weak ordering
+//! would otherwise allow. A stale copy of the other end's counter only shows fewer slots. The ring wakes nobody; `mesh` does that.
 
 use std::cell::UnsafeCell;
 use std::mem::MaybeUninit;

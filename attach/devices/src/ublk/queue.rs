@@ -133,7 +133,8 @@ impl Queues {
             let Some(place) = descriptions.at(place, size_of::<Description>()) else {
                 continue;
             };
-            // SAFETY: within the shared memory and aligned; the driver has written it before it said so.
+            // SAFETY: within the shared memory and aligned; the driver has written it before the completion, which the ring has
+            // acquired, and does not write it again before the tag is answered.
             let Description { operation, sectors, first_sector, .. } =
                 unsafe { place.cast::<Description>().read_volatile() };
             let wanted = match operation as u8 {

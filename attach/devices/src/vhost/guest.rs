@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use vhost::vhost_user::message::VhostUserMemoryRegion;
 
-/// Bytes that a bit of the log stands for.
+/// Bytes that a bit of the log stands for. The protocol fixes this, whatever the size of the host's pages.
 const PAGE_BYTES: u64 = 4096;
 
 /// Regions that QEMU is told it may add.
@@ -144,7 +144,7 @@ impl Guest {
         Ok(())
     }
 
-    /// These bytes have been written.
+    /// These bytes have been written. The bit is released after them, so QEMU cannot clear it and then copy the old bytes.
     pub fn mark(&self, address: u64, len: u64) {
         let Some(log) = self.log.as_ref().filter(|_| len > 0) else { return };
         for page in address / PAGE_BYTES..=(address + len - 1) / PAGE_BYTES {

@@ -1,4 +1,11 @@
 //! A queue of the machine's: a table of buffers, a ring of those that it has made available, and one of those that were used.
+//!
+//! The machine runs on other processors, so the order of accesses matters:
+//!
+//! - A request's entries and data are read only after an acquire load of the available index.
+//! - Its data, status and used entry are written, and its buffers read, before the release store of the used index.
+//! - Each side stores its own word and then loads the other's, to decide on a kick or an interrupt. Only a full fence keeps a load
+//!   behind a store. Without it both could see the old word, and the queue would stall.
 
 use super::guest::Guest;
 use std::ptr::NonNull;
