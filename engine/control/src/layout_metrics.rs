@@ -56,7 +56,11 @@ impl LayoutMetrics {
             let (class, paired) =
                 disk.map(|disk| crate::slow_disks::kind_of(view, disk.uuid)).unwrap_or_default();
             self.classes
-                .with_label_values(&[&slice.to_string(), class.unwrap_or_default(), &paired.to_string()])
+                .with_label_values::<&str>(&[
+                    &slice.to_string(),
+                    class.unwrap_or_default(),
+                    &paired.to_string(),
+                ])
                 .set(1);
         }
         let dark = meta::domains::down_domains(view);
