@@ -12,7 +12,7 @@ drystone_site: ""
 # Pools, the same for all hosts: name, and any of copies, ec, min_copies, class, primary_class, failure_domain, per_domain and pgs.
 # `ec` counts only for a new pool. A `pgs` above the pool's number splits it. Taking a pool off the list does not remove it.
 drystone_pools: []
-# The package on the controlling machine (`make package`). Without one, drystone_binary and the unit are copied.
+# The deb or the rpm on the controlling machine (`make package`); hosts may differ. Without one, drystone_binary and the unit are copied.
 drystone_package: ""
 drystone_binary: ../../target/release/drystone
 

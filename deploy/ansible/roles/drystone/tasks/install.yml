@@ -1,17 +1,28 @@
 - name: Install by package
   when: drystone_package | length > 0
+  vars:
+    drystone_is_rpm: "{{ drystone_package.endswith('.rpm') }}"
+    drystone_package_copy: /var/cache/drystone.{{ 'rpm' if drystone_is_rpm | bool else 'deb' }}
   block:
     - name: Copy the package
       ansible.builtin.copy:
         src: "{{ drystone_package }}"
-        dest: /var/cache/drystone.deb
+        dest: "{{ drystone_package_copy }}"
         mode: "0644"
       register: drystone_copied
-    - name: Install the package
+    - name: Install the package with apt
       ansible.builtin.apt:
-        deb: /var/cache/drystone.deb
+        deb: "{{ drystone_package_copy }}"
         allow_downgrade: true
-      when: not (ansible_check_mode and drystone_copied is changed)
+      when: not drystone_is_rpm | bool and not (ansible_check_mode and drystone_copied is changed)
+    - name: Install the package with dnf
+      ansible.builtin.dnf:
+        name: "{{ drystone_package_copy }}"
+        state: present
+        allow_downgrade: true
+        # The file comes from the controlling machine, and `make package` does not sign it.
+        disable_gpg_check: true
+      when: drystone_is_rpm | bool and not (ansible_check_mode and drystone_copied is changed)
 
 - name: Install without a package
   when: drystone_package | length == 0
