@@ -40,15 +40,30 @@ release: tools-demo
 demo: tools-demo $(if $(PROGRAMS),,release)
 	$(or $(PROGRAMS),$(TARGET)/release)/drystone demo $(if $(KEEP),--keep) $(FLAGS)
 
-## make package: target/drystone_VERSION_ARCH.deb, with RDMA. Built on Debian 12, it installs on 12 and 13.
-.PHONY: package
-package: tools-package
+## make package [PROGRAMS=DIR]: a deb, an rpm, a tar file and an OCI image in target, with RDMA, all from one build. Build on Debian 12.
+## make package-test [PROGRAMS=DIR]: they have the same programs, within glibc 2.34, and the image runs. Needs root.
+.PHONY: package package-test package-programs
+KUBE := deploy/kubernetes
+package-programs: tools-package
 	CARGO=$(CARGO) deploy/package/optimise $(SHIPPED) --locked -p cli -p drystone -p drystone_fio --features cli/rdma,drystone_fio/rdma
-	deploy/package/build $(TARGET)/release $(TARGET)
+	$(CARGO) build --release --locked --manifest-path $(KUBE)/Cargo.toml --target-dir $(KUBE)/target
+	cp $(KUBE)/target/release/drystone-kube $(TARGET)/release
+package: tools-package $(if $(PROGRAMS),,package-programs)
+	mkdir -p $(TARGET)
+	CARGO=$(CARGO) deploy/package/build $(or $(PROGRAMS),$(TARGET)/release) $(TARGET)
+package-test: tools-package-test package
+	deploy/package/test $(TARGET)
+
+## make arm64-test [CHECK=SCRIPT FOLDERS="DIR..."] [FILTER=name] [PROGRAMS=DIR]: a cross build opens the stored clusters in an emulated
+## arm64 machine. There the script is also run on each of the folders.
+.PHONY: arm64-test
+arm64-test: tools-arm64
+	$(if $(PROGRAMS),,CARGO=$(CARGO) testbed/arm64/build)
+	testbed/arm64/run $(or $(PROGRAMS),$(TARGET)/arm64/programs) $(CHECK) $(FOLDERS)
 
 ## make install-test [PARTS="package role"] [PROGRAMS=DIR] [OLD_PROGRAMS=DIR]: the task pages, on hosts with systemd. Needs root.
 .PHONY: install-test
-install-test: tools-package tools-hosts $(if $(PROGRAMS),,package)
+install-test: tools-package tools-hosts $(if $(PROGRAMS),,package-programs)
 	PROGRAMS=$(or $(PROGRAMS),$(TARGET)/release) deploy/test/run $(PARTS)
 
 # Libraries that only a process under test loads are not built by running tests, and building them apart would build most
@@ -284,7 +299,7 @@ surface: everything
 	DRYSTONE_WRITE_SURFACE=1 $(CARGO) test $(WORKSPACE) --test gate -- --test-threads=1 released::surface
 	DRYSTONE_BLESS=1 DRYSTONE_WRITE_SURFACE=1 $(CARGO) test $(WORKSPACE) --lib -- openapi::
 
-TOOLS := $(addprefix tools-,build demo test chaos nightly s3-clients s3-peers files-peers rdma page nightly-page lint-page lint package hosts)
+TOOLS := $(addprefix tools-,build demo test chaos nightly s3-clients s3-peers files-peers rdma page nightly-page lint-page lint package package-test arm64 hosts)
 .PHONY: $(TOOLS)
 $(TOOLS): tools-%:
 	@deploy/install-tools $*
