@@ -2,6 +2,7 @@
 //!
 //! This file sets the connection up. `metadata` reads and changes keys, `edit` changes images, and `image_io` opens them.
 
+mod addresses;
 mod clock;
 mod edit;
 mod image_io;
@@ -11,6 +12,7 @@ mod mirror;
 pub mod names;
 mod resolved_names;
 
+pub use addresses::{addresses, service_addresses};
 pub use clock::Validity;
 pub use image_io::OpenImage;
 pub use metadata::{KeyPage, Members, decode};
@@ -19,11 +21,11 @@ pub use resolved_names::ResolvedNames;
 
 use crate::Error;
 use client::{AdminDone, Options};
-use drystone::{Client, Hosting, KeySource};
+use drystone::{Client, Hosting, KeySource, NodeAddresses};
 use meta::txn::edit::Edit;
 use meta::txn::{self, PoolSpec};
 use placement::{Image, ImagePools, ImageState, PgRecord, Pool, Settings, key};
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -73,6 +75,11 @@ impl Contact {
     /// Resolves the control addresses.
     pub fn addresses(&self) -> Result<Vec<SocketAddr>, Error> {
         addresses(self.cluster.as_deref().ok_or(Error::NoCluster)?)
+    }
+
+    /// Resolves the control addresses for a service, which keeps them: see [`service_addresses`].
+    pub fn service_addresses(&self) -> Result<NodeAddresses, Error> {
+        service_addresses(self.cluster.as_deref().ok_or(Error::NoCluster)?)
     }
 
     /// Creates a client, which connects with its first request.
@@ -141,23 +148,6 @@ pub struct Cluster {
     mirror_source: Option<mirror::MirrorSource>,
     cancelled: Arc<AtomicBool>,
     tracking: Option<resolved_names::NameTracking>,
-}
-
-/// Resolves `HOST[:PORT][,…]`.
-pub fn addresses(text: &str) -> Result<Vec<SocketAddr>, Error> {
-    let mut all = Vec::new();
-    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let resolved = match ip_address(part) {
-            Ok(ip) => Ok(vec![SocketAddr::new(ip, DEFAULT_CONTROL_PORT)].into_iter()),
-            Err(_) if part.contains(':') => part.to_socket_addrs(),
-            Err(_) => (part, DEFAULT_CONTROL_PORT).to_socket_addrs(),
-        };
-        let resolved =
-            resolved.map_err(|error| Error::Address { text: part.to_string(), why: error.to_string() })?;
-        all.extend(resolved);
-    }
-
-    if all.is_empty() { Err(Error::NoCluster) } else { Ok(all) }
 }
 
 impl Cluster {
@@ -289,23 +279,5 @@ impl Cluster {
             Err(Error::Plan(txn::AdminError::NotFound { .. })) => Ok(()),
             result => result,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn addresses_are_resolved_or_named_in_the_error() {
-        let two = addresses("127.0.0.1:7700, localhost:7701").unwrap();
-        assert!(two.contains(&"127.0.0.1:7700".parse().unwrap()) && two.len() >= 2);
-        assert_eq!(
-            addresses("10.0.0.1,fd00::1").unwrap(),
-            addresses("10.0.0.1:7700,[fd00::1]:7700").unwrap()
-        );
-        assert!(matches!(addresses(""), Err(Error::NoCluster)));
-        let error = addresses("127.0.0.1:7700,nonsense:x").unwrap_err();
-        assert!(error.to_string().contains("nonsense"), "{error}");
     }
 }

@@ -70,8 +70,10 @@ pub(crate) enum ControlEvent {
 }
 
 pub(crate) struct Control {
-    /// Given at creation.
+    /// Given at creation, or by `address_source`.
     addrs: Vec<SocketAddr>,
+    /// See `ClientCore::set_address_source`.
+    pub(crate) address_source: Option<Box<dyn Fn() -> Vec<SocketAddr>>>,
     /// Learned from the map.
     learned: Vec<SocketAddr>,
     cursor: usize,
@@ -103,6 +105,7 @@ impl Control {
     pub(crate) fn new(addrs: Vec<SocketAddr>) -> Self {
         Self {
             addrs,
+            address_source: None,
             learned: Vec::new(),
             cursor: 0,
             link: Link::default(),
@@ -169,6 +172,8 @@ impl Control {
         self.wake_by(retry_at);
         if pause == 0 {
             self.connect(env);
+        } else if let Some(source) = &self.address_source {
+            self.addrs = source();
         }
         lost.into_iter().filter_map(|ticket| self.end_call(ticket, Err(AdminError::OutcomeUnknown))).collect()
     }

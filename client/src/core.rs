@@ -40,6 +40,8 @@ pub(crate) enum Requester {
     Caller(AdminTicket),
     /// An image being opened.
     Opening(AdminTicket),
+    /// The labels of an image that was opened.
+    Labels(ImageHandle),
     /// An image being taken.
     Taking(AdminTicket),
     /// The lease of whoever holds images, asked for at this time.
@@ -68,6 +70,8 @@ pub struct ClientCore {
     pub(crate) openings: Vec<Opening>,
     pub(crate) takings: Vec<Taking>,
     pub(crate) is_former: IsFormer,
+    /// See `zeroes`.
+    pub(crate) may_detect_zeroes: bool,
     /// When the lease of whoever holds images is renewed.
     pub(crate) lease_due: Mono,
     /// Subscriptions of open images, each with the image that this client counts as a user of.
@@ -93,6 +97,7 @@ impl ClientCore {
             openings: Vec::new(),
             takings: Vec::new(),
             is_former: Box::new(|_, _| false),
+            may_detect_zeroes: false,
             lease_due: Mono(0),
             open_keys: BTreeMap::new(),
             watch: None,
@@ -118,6 +123,12 @@ impl ClientCore {
     /// connection and twice a second; when the key has changed, the connections are replaced.
     pub fn set_key(&mut self, key_of: impl Fn(Option<ClusterId>) -> Option<Key> + 'static) {
         self.me.key_of = Box::new(key_of);
+    }
+
+    /// Has the client replace the addresses that it was created with by those that this gives, each time that it has tried all in
+    /// vain. The source must not block.
+    pub fn set_address_source(&mut self, source: impl Fn() -> Vec<SocketAddr> + 'static) {
+        self.control.address_source = Some(Box::new(source));
     }
 
     /// Whether the key is less than an administrator's, once a node has answered.
@@ -399,6 +410,11 @@ impl ClientCore {
                 }
                 Some(Requester::Opening(opening)) => self.opening_answered(env, opening, result),
                 Some(Requester::Taking(opening)) => self.taking_answered(env, opening, result),
+                Some(Requester::Labels(handle)) => {
+                    if let Ok(reply) = result {
+                        self.labels_answered(handle, &reply);
+                    }
+                }
                 Some(Requester::Returning(image)) => self.returned(env, image),
                 Some(Requester::Lease(asked)) if result.is_ok() => {
                     self.lease_kept(env);

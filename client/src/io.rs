@@ -20,6 +20,7 @@ use crate::throttle::Throttle;
 use crate::usage::Usage;
 use crate::volume::Volume;
 use crate::window::Window;
+use crate::zeroes::is_blocks_of_zeroes;
 use placement::{FIRST_DATA_OBJECT, ImagePools, pg_of};
 use reactor::{Env, IoBuf, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -46,6 +47,8 @@ pub(crate) struct ImageState {
     /// It is a file system's: see `volume`.
     pub volume: Option<Volume>,
     pub throttle: Throttle,
+    /// See `zeroes`.
+    pub detects_zeroes: bool,
     pub window: Window,
     /// How this client holds it.
     pub held: Held,
@@ -243,6 +246,7 @@ impl Io {
             mode,
             volume: placement::files::is_volume(&image.name).then(Volume::default),
             throttle,
+            detects_zeroes: false,
             window: Window::default(),
             held: Held::default(),
             is_lent: false,
@@ -289,6 +293,10 @@ impl Io {
         let object_bytes = OBJECT_BYTES as u64;
         let (kind, offset, len) = match op {
             Op::Read { offset, buf } => (IoKind::Read, *offset, buf.len() as u64),
+            // The operation keeps its buffer, which goes back to the caller as after any write.
+            Op::Write { offset, buf } if image.detects_zeroes && is_blocks_of_zeroes(*offset, buf) => {
+                (IoKind::Zero, *offset, buf.len() as u64)
+            }
             Op::Write { offset, buf } => (IoKind::Write, *offset, buf.len() as u64),
             Op::Discard { offset, len } | Op::WriteZeroes { offset, len } => (IoKind::Zero, *offset, *len),
             Op::Written { offset, buf } | Op::Changed { offset, buf, .. } => {

@@ -47,6 +47,7 @@ mod volume;
 mod watch;
 mod window;
 mod worker;
+mod zeroes;
 
 pub use self::core::ClientCore;
 pub use error::{AdminError, IoError, SubmitError, parse_refusal};

@@ -268,6 +268,9 @@ impl ClientCore {
             let opened = result.as_ref().ok().map(|(handle, aim)| (*handle, *aim));
             if let Some((handle, aim)) = opened {
                 self.open_keys.insert(handle, (used(id, snapshot, mode), keys));
+                if self.may_detect_zeroes && mode.writes() {
+                    self.ask_for_labels(env, id, handle);
+                }
                 if let Some(aim) = aim {
                     self.start_taking(env, ticket, (id, handle), aim, deadline, token);
                     continue;

@@ -96,7 +96,7 @@ pub fn serve(contact: &Contact, settings: &Settings, context: &dyn Context) -> R
     }
     raise_open_file_limit();
 
-    let mut setup = ClientConfig::new(contact.addresses()?, admin::files::SERVICE_PROGRAM);
+    let mut setup = ClientConfig::new(contact.service_addresses()?, admin::files::SERVICE_PROGRAM);
     setup.key = contact.key.clone();
     if let Some(transport) = contact.transport {
         setup.transport = transport;

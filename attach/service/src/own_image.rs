@@ -2,11 +2,10 @@
 
 use crate::Error;
 use attach_nbd::tokens::why_refused;
-use drystone::{AdminDone, Client, FencingToken, Hosting, ImageHandle, OpenMode, Options};
+use drystone::{AdminDone, Client, FencingToken, Hosting, ImageHandle, NodeAddresses, OpenMode, Options};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use support_os::host_name;
@@ -30,7 +29,7 @@ pub fn is_over(pid: Pid) -> bool {
 
 /// Opens an image in this mode, or a snapshot for reading. Ends early when `stop` is set.
 pub fn open(
-    addresses: &[SocketAddr],
+    addresses: &NodeAddresses,
     hosting: Hosting,
     name: &str,
     mode: OpenMode,
@@ -40,8 +39,10 @@ pub fn open(
 ) -> Result<(Client, ImageHandle), Error> {
     let failed = |error: drystone::CoreError| Error::Admin(admin::Error::Client(error.to_string()));
     let refused = |why: String| Error::refused(format!("use image '{name}'"), why);
-    let mut client = Client::hosted(addresses, Options::default(), hosting).map_err(failed)?;
+    let mut client = Client::hosted(&addresses.current(), Options::default(), hosting).map_err(failed)?;
+    client.follow(addresses);
     client.set_former(is_former);
+    client.enable_zero_detection();
     client.reopen(name, mode.for_name(name), token);
     loop {
         client.poll(Some(TURN)).map_err(failed)?;

@@ -108,7 +108,7 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     let inherited = stored::take();
     // Only mapped images need it, and anybody may serve virtual machines.
     process::become_io_flusher().unwrap_or_else(|why| tracing::info!("{why}"));
-    let cluster = contact.addresses()?;
+    let cluster = contact.service_addresses()?;
     let stop = context.stop()?;
     // Before a service that runs is replaced.
     let (keys, tls) = tls(args)?.unzip();
@@ -139,11 +139,14 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
         let cluster = cluster.clone();
         let tokens = tokens.clone();
         move || {
-            let mut service = Attach::new(cluster.clone(), Options::default(), mode);
+            let mut service = Attach::new(cluster.current(), Options::default(), mode);
+            let addresses = cluster.clone();
+            service.client().set_address_source(move || addresses.current());
             service.client().set_program(this_program());
             service.client().set_host(drystone::this_host());
             service.client().set_key(key_of.clone());
             service.client().set_former(own_image::has_ended());
+            service.client().enable_zero_detection();
             service.set_token_store(tokens.clone());
             core_for(Front::new(service, token.clone()), choice, threading.spin)
         }

@@ -1,11 +1,11 @@
 //! One fio job: a client with one open image, and the operations in flight.
 
 use drystone::{
-    AdminDone, AdminError, Client, CoreError, Hosting, ImageHandle, IoBuf, IoDone, IoError, OnNoSpace, Op,
-    OpenMode, Options, SubmitError, TransportChoice,
+    AdminDone, AdminError, Client, CoreError, Hosting, ImageHandle, IoBuf, IoDone, IoError, NodeAddresses,
+    OnNoSpace, Op, OpenMode, Options, SubmitError, TransportChoice,
 };
 use std::fmt;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::ptr::NonNull;
 use std::time::Duration;
 
@@ -102,11 +102,11 @@ pub struct Job {
 }
 
 fn addresses(text: &str) -> Result<Vec<SocketAddr>, JobError> {
-    let mut all = Vec::new();
-    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        all.extend(part.to_socket_addrs().map_err(|_| JobError::Address(text.to_string()))?);
+    let addresses = NodeAddresses::resolve(text).map_err(|_| JobError::Address(text.to_string()))?;
+    for error in addresses.skipped() {
+        eprintln!("drystone: {error}; using the other addresses");
     }
-    if all.is_empty() { Err(JobError::Address(text.to_string())) } else { Ok(all) }
+    Ok(addresses.current())
 }
 
 /// The image's size in bytes, asked through a client that is gone afterwards.

@@ -68,7 +68,8 @@ extern "C" {
 
 // Makes a client. `addresses` is `HOST:PORT[,HOST:PORT...]`, control addresses of any nodes; `options`
 // may be NULL. On success `*client` is set. Connecting itself happens later: an unreachable cluster shows
-// in `drystone_open`.
+// in `drystone_open`. A name that does not resolve is skipped, and `drystone_last_error` then names it.
+// If none resolves, the result is `-EINVAL`.
 //
 // # Safety
 // `addresses` is NUL-terminated; `options` and `client` point to what they say or are NULL.

@@ -6,12 +6,11 @@
 #![allow(non_camel_case_types, reason = "names as C programs write them")]
 
 use crate::nonblocking::{Client, Hosting};
-use crate::{KeySource, errno};
+use crate::{KeySource, NodeAddresses, errno};
 use client::{AdminDone, AdminTicket, ImageHandle, OnNoSpace, Op, OpenMode, Options};
 use reactor::IoBuf;
 use std::collections::VecDeque;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
-use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::fd::AsRawFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr::NonNull;
@@ -129,20 +128,6 @@ fn text_of<'a>(text: *const c_char, what: &str) -> Result<&'a str, Failure> {
         .map_err(|_| Failure::new(libc::EINVAL, format!("{what} is not UTF-8")))
 }
 
-fn addresses_of(text: &str) -> Result<Vec<SocketAddr>, Failure> {
-    let mut all = Vec::new();
-    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let found = part.to_socket_addrs().map_err(|error| {
-            Failure::new(libc::EINVAL, format!("address {part}: {error} (want HOST:PORT)"))
-        })?;
-        all.extend(found);
-    }
-    if all.is_empty() {
-        return Err(Failure::new(libc::EINVAL, "no address given"));
-    }
-    Ok(all)
-}
-
 fn mode_of(mode: u32) -> Result<OpenMode, Failure> {
     match mode {
         DRYSTONE_READ_WRITE => Ok(OpenMode::ReadWrite),
@@ -156,7 +141,8 @@ fn connect(
     key_file: *const c_char,
     options: drystone_options,
 ) -> Result<drystone_client, Failure> {
-    let addresses = addresses_of(text_of(addresses, "addresses")?)?;
+    let addresses = NodeAddresses::resolve(text_of(addresses, "addresses")?)
+        .map_err(|error| Failure::new(libc::EINVAL, error.to_string()))?;
     if options.flags & !(DRYSTONE_MOVABLE | DRYSTONE_WAIT_FOR_SPACE) != 0 || options.reserved != 0 {
         return Err(Failure::new(libc::EINVAL, "unknown option flags"));
     }
@@ -176,12 +162,14 @@ fn connect(
         false => KeySource::file(text_of(key_file, "key_file")?),
     };
     key.check().map_err(|error| Failure::new(libc::ENOKEY, error.to_string()))?;
-    let client = Client::with_key(&addresses, choices, Hosting { movable, ..Hosting::default() }, key)
-        .map_err(|error| Failure::new(libc::EIO, error.to_string()))?;
+    let client =
+        Client::with_key(&addresses.current(), choices, Hosting { movable, ..Hosting::default() }, key)
+            .map_err(|error| Failure::new(libc::EIO, error.to_string()))?;
+    let warnings = Vec::from_iter(addresses.skipped().iter().map(ToString::to_string));
     Ok(drystone_client {
         client,
         dead: false,
-        error: CString::default(),
+        error: c_string(warnings.join("; ")),
         opens: Vec::new(),
         opened: VecDeque::new(),
     })
@@ -189,7 +177,8 @@ fn connect(
 
 /// Makes a client. `addresses` is `HOST:PORT[,HOST:PORT...]`, control addresses of any nodes; `options`
 /// may be NULL. On success `*client` is set. Connecting itself happens later: an unreachable cluster shows
-/// in `drystone_open`.
+/// in `drystone_open`. A name that does not resolve is skipped, and `drystone_last_error` then names it.
+/// If none resolves, the result is `-EINVAL`.
 ///
 /// # Safety
 /// `addresses` is NUL-terminated; `options` and `client` point to what they say or are NULL.

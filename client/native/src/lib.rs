@@ -9,12 +9,14 @@
 
 #![warn(missing_docs)]
 
+mod addresses;
 pub mod blocking;
 pub mod capi;
 mod errno;
 mod key;
 mod nonblocking;
 
+pub use addresses::{AddressError, NodeAddresses};
 pub use client::{
     AdminDone, AdminError, AdminTicket, Counters, FencingToken, IMAGES_MAX, ImageHandle, ImageInfo,
     ImageScan, ImageUsage, IoDone, IoError, MAX_IO_BYTES, OPS_MAX, OnNoSpace, Op, OpenMode, Options,

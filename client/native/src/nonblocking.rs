@@ -1,6 +1,6 @@
 //! The client in the caller's thread.
 
-use crate::KeySource;
+use crate::{KeySource, NodeAddresses};
 use client::{
     AdminDone, AdminTicket, ClientCore, Counters, FencingToken, Host, ImageHandle, ImageInfo, ImageScan,
     ImageUsage, IoDone, IoError, Op, OpenMode, Options, Program, ScanResult, ScanWindow, SubmitError, Ticket,
@@ -100,6 +100,18 @@ impl Client {
             .transport(TcpTransport::boxed, TcpTransport::beneath)
             .map_err(|error| CoreError::Transport(Box::new(error)))?;
         Ok(Self { core: ForeignCore::new(core, transport, service)?, stats })
+    }
+
+    /// Whenever no node answers, the client takes the addresses that these have by then.
+    pub fn follow(&mut self, addresses: &NodeAddresses) {
+        let addresses = addresses.clone();
+        self.core.service_mut().set_address_source(move || addresses.current());
+    }
+
+    /// See `ClientCore::enable_zero_detection`.
+    #[doc(hidden)]
+    pub fn enable_zero_detection(&mut self) {
+        self.core.service_mut().enable_zero_detection();
     }
 
     /// One turn: sends what is queued and takes what has come. `None` never sleeps; `Some(wait)` sleeps

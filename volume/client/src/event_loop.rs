@@ -4,12 +4,11 @@ use crate::Error;
 use client::{
     AdminDone, ClientCore, ImageHandle, IoDone, IoError, Op, OpenMode, Options, Program, SubmitError,
 };
-use drystone::{KeySource, TransportChoice};
+use drystone::{KeySource, NodeAddresses, TransportChoice};
 use net_tcp::TcpTransport;
 use reactor::backend::{CoreOptions, ForeignCore, Poster};
 use reactor::{ConnId, Env, Event, Mono, Service};
 use std::collections::{BTreeSet, VecDeque};
-use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, SystemTime};
 use volume::{Now, WallTime};
@@ -25,7 +24,7 @@ pub(crate) const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
     /// The control addresses of any of the cluster's nodes.
-    pub addresses: Vec<SocketAddr>,
+    pub addresses: NodeAddresses,
     /// The transport for data.
     pub transport: TransportChoice,
     /// The name under which this program is listed as a user of images.
@@ -35,9 +34,9 @@ pub struct ClientConfig {
 
 impl ClientConfig {
     /// Takes the transport and the key from the environment.
-    pub fn new(addresses: Vec<SocketAddr>, program: impl Into<String>) -> Self {
+    pub fn new(addresses: impl Into<NodeAddresses>, program: impl Into<String>) -> Self {
         Self {
-            addresses,
+            addresses: addresses.into(),
             transport: TransportChoice::from_environment(),
             program: program.into(),
             key: KeySource::default(),
@@ -108,7 +107,9 @@ pub struct EventLoop {
 fn new_client(setup: &ClientConfig) -> Result<ClientCore, Error> {
     setup.key.check().map_err(Error::transport)?;
 
-    let mut client = ClientCore::new(setup.addresses.clone(), Options::default());
+    let addresses = setup.addresses.clone();
+    let mut client = ClientCore::new(addresses.current(), Options::default());
+    client.set_address_source(move || addresses.current());
     client.set_program(Program { program: setup.program.clone(), ..drystone::this_program() });
     client.set_host(drystone::this_host());
 

@@ -4,7 +4,7 @@
 use crate::Error;
 use crate::device::Backend;
 use crate::record::Store;
-use admin::cluster::addresses;
+use admin::cluster::service_addresses;
 use drystone::{AdminDone, Change, Client, Options};
 use placement::{Image, ImageState, key};
 use std::collections::BTreeMap;
@@ -73,7 +73,9 @@ impl Monitor {
 }
 
 fn watch(cluster: &str) -> Option<Client> {
-    let mut client = Client::new(&addresses(cluster).ok()?, Options::default()).ok()?;
+    let addresses = service_addresses(cluster).ok()?;
+    let mut client = Client::new(&addresses.current(), Options::default()).ok()?;
+    client.follow(&addresses);
     client.watch(&[key::IMAGES]);
     Some(client)
 }

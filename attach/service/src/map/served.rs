@@ -13,9 +13,8 @@ use crate::threading::Threading;
 use crate::{Error, own_image};
 use admin::cluster::Cluster;
 use attach_devices::ublk::{Control, DEPTH, Served, State, UblkError};
-use drystone::{Client, ImageHandle, OpenMode};
+use drystone::{Client, ImageHandle, NodeAddresses, OpenMode};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Sender, channel};
@@ -69,7 +68,7 @@ struct Order {
     backend: Backend,
     record: Record,
     cluster: ClusterId,
-    addresses: Vec<SocketAddr>,
+    addresses: NodeAddresses,
     pool: Arc<WorkerPool>,
 }
 
@@ -113,7 +112,7 @@ impl Servers {
         store: &Store,
         (backend, record): (&Backend, &Record),
         cluster: ClusterId,
-        addresses: Vec<SocketAddr>,
+        addresses: NodeAddresses,
     ) -> Result<(), Error> {
         let pool =
             match self.running.values().find(|server| server.cluster == cluster && !server.pool.has_failed())
@@ -285,7 +284,7 @@ impl Order {
     /// Opens the image for this host only; for a fenced device, to read it, unless its contents were replaced.
     fn open(&self, served: &Served) -> Result<(Client, ImageHandle), Error> {
         let Self { store, backend, record, .. } = self;
-        let mut directory = Directory { cluster: Cluster::at(&self.addresses)?, id: self.cluster };
+        let mut directory = Directory { cluster: Cluster::at(&self.addresses.current())?, id: self.cluster };
         if directory.is_fenced(store, backend)? {
             tracing::warn!("{}", MapError::Fenced(record.image.clone()));
             let (mut client, image) = self.open_as(served, OpenMode::ReadOnly)?;

@@ -13,7 +13,7 @@ use crate::error::MapError;
 use crate::record::{Record, Store};
 use crate::threading::Threading;
 use crate::{Error, process};
-use admin::cluster::{Contact, addresses};
+use admin::cluster::{Contact, service_addresses};
 use admin::context::Context;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -250,7 +250,7 @@ impl Watch<'_> {
             task.since = Stopwatch::start();
             let cluster = self.contact.cluster.clone().or_else(|| self.store.service_cluster());
             let started = Directory::connect(self.contact, self.store).and_then(|directory| {
-                let addresses = addresses(&cluster.unwrap_or_default())?;
+                let addresses = service_addresses(&cluster.unwrap_or_default())?;
                 self.servers.start(self.store, (backend, record), directory.id, addresses)
             });
             if let Err(error) = started {

@@ -3,8 +3,7 @@
 use crate::Error;
 use crate::threading::Threading;
 use attach_devices::Workers;
-use drystone::{Client, CoreError, Hosting, Options};
-use std::net::SocketAddr;
+use drystone::{Client, CoreError, Hosting, NodeAddresses, Options};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -24,7 +23,7 @@ pub struct WorkerPool {
 }
 
 impl WorkerPool {
-    pub fn start(addresses: &[SocketAddr], threading: Threading) -> Result<Self, Error> {
+    pub fn start(addresses: &NodeAddresses, threading: Threading) -> Result<Self, Error> {
         // Each device has a thread of its own.
         let count = if threading.threads > 1 { threading.threads } else { 0 };
         let hosting = Hosting { spin: threading.spin, ..Hosting::default() };
@@ -32,11 +31,12 @@ impl WorkerPool {
             Self { workers: Workers::new(count), hosting, threads: Vec::new(), exit: Arc::default() };
 
         for place in 0..count {
-            let addresses = addresses.to_vec();
+            let addresses = addresses.clone();
             let workers = pool.workers.clone();
             let exit = pool.exit.clone();
             let work = move || -> Result<(), CoreError> {
-                let mut client = Client::hosted(&addresses, Options::default(), hosting)?;
+                let mut client = Client::hosted(&addresses.current(), Options::default(), hosting)?;
+                client.follow(&addresses);
                 client.set_channels(Box::new(workers.channels(client.poster(), Some(place))));
                 while !exit.load(Ordering::Relaxed) {
                     client.poll(Some(TURN))?;

@@ -8,12 +8,11 @@ use crate::{Error, own_image};
 use attach_devices::Workers;
 use attach_devices::vhost::{self, DiskOptions};
 use attach_nbd::tokens::{TokenStore, User};
-use drystone::{AdminDone, Change, Client, Hosting, ImageHandle, OpenMode, Options};
+use drystone::{AdminDone, Change, Client, Hosting, ImageHandle, NodeAddresses, OpenMode, Options};
 use placement::layers::{self, ImageOptions, Snapshot};
 use placement::{Image, ImageState, files, key};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
@@ -90,7 +89,7 @@ pub struct Machines {
 /// What each machine's thread needs.
 #[derive(Clone)]
 pub struct Setup {
-    pub addresses: Vec<SocketAddr>,
+    pub addresses: NodeAddresses,
     pub tokens: TokenFiles,
     pub hosting: Hosting,
     pub workers: Workers,
@@ -124,7 +123,9 @@ impl Machines {
 impl Setup {
     fn listen(&self, dir: &Path) -> Result<(), Error> {
         let failed = |error: drystone::CoreError| Error::Admin(admin::Error::Client(error.to_string()));
-        let mut client = Client::hosted(&self.addresses, Options::default(), self.hosting).map_err(failed)?;
+        let mut client =
+            Client::hosted(&self.addresses.current(), Options::default(), self.hosting).map_err(failed)?;
+        client.follow(&self.addresses);
         client.watch(&[key::IMAGES, layers::SNAPSHOTS]);
         let mut image_sockets: BTreeMap<String, ImageSocket> = BTreeMap::new();
         let mut protected: BTreeMap<String, Snapshot> = BTreeMap::new();

@@ -125,7 +125,7 @@ fn mount_in_foreground(global: &Global, args: &MountArgs) -> Result<(), Error> {
         journal: args.journal,
         leader_timeout,
     };
-    let mut setup = ClientConfig::new(contact.addresses()?, MOUNT_PROGRAM);
+    let mut setup = ClientConfig::new(contact.service_addresses()?, MOUNT_PROGRAM);
     setup.transport = contact.transport.unwrap_or(setup.transport);
     setup.key = contact.key.clone();
 

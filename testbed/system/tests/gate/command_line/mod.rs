@@ -5,5 +5,6 @@ mod doctor;
 mod dry_runs;
 mod first_steps;
 mod habits;
+mod host_names;
 mod messages;
 mod operations;

@@ -9,3 +9,4 @@ mod moves;
 mod snapshots;
 mod streams;
 mod windows;
+mod zeroes;
