@@ -10,6 +10,7 @@ from typing import Any
 from cinder import coordination, exception, interface
 from cinder.context import RequestContext
 from cinder.image import image_utils
+from cinder.objects.fields import VolumeAttachStatus, VolumeStatus
 from cinder.objects.snapshot import Snapshot
 from cinder.objects.volume import Volume
 from cinder.volume import configuration, driver, volume_utils
@@ -35,6 +36,12 @@ ATTACHED = "attached"
 STALE = "stale"
 #: The label of the address that is used instead of a host's name. Cinder does not give it again for a stale host.
 ADDRESS = "cinder.address."
+#: With this label, the attach service stores no blocks of zeroes.
+DETECT_ZEROES = "detect-zeroes"
+NOVA_CANNOT_RESIZE = (
+    "%s and its device have grown, but Nova cannot tell an instance the new size of a local device. "
+    "The instance sees it after a hard reboot, a new attachment, or `virsh blockresize` on its host."
+)
 
 Fields = Mapping[str, Any]
 
@@ -90,7 +97,9 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
     def check_for_setup_error(self) -> None:
         if not self._pool:
             raise exception.InvalidConfigurationValue(option="drystone_pool", value=self._pool)
-        self._cluster.pool(self._pool)
+        # Cinder gives a driver up for good after a few failed starts. The statistics say that the back end is down.
+        with tolerating(Kind.UNREACHABLE):
+            self._cluster.pool(self._pool)
 
     def _update_volume_stats(self) -> None:
         self._stats = {
@@ -104,8 +113,7 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
             "sparse_copy_volume": True,
             "shared_targets": False,
             "multiattach": False,
-            # Nova cannot tell a guest the new size of a `local` device.
-            "online_extend_support": False,
+            "online_extend_support": True,
             "backend_state": "down",
             "total_capacity_gb": 0,
             "free_capacity_gb": 0,
@@ -139,6 +147,8 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
     @_translated()
     def extend_volume(self, volume: Volume, new_size: int) -> None:
         self._cluster.grow(volume.name, new_size * GIB)
+        if volume.attach_status == VolumeAttachStatus.ATTACHED:
+            LOG.warning(NOVA_CANNOT_RESIZE, volume.name)
 
     def retype(self, context: RequestContext, volume: Volume, new_type: object, diff: Fields, host: Fields) -> bool:
         """Images are the same for all types. Cinder asks only within one back end, and not to change encryption."""
@@ -201,6 +211,9 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
             if hosts.get(host) != ATTACHED:
                 # If this call is cut off, the device is found and unmapped later.
                 self._cluster.label(volume.name, {HOST + host: STALE, ADDRESS + host: address})
+            if volume.status == VolumeStatus.RESTORING_BACKUP:
+                # A restore writes the whole volume, with all its zeroes.
+                self._cluster.label(volume.name, {DETECT_ZEROES: "on"})
             path = remote.device("attach", "--persist", *admit, volume.name)
             self._cluster.label(volume.name, {HOST + host: ATTACHED, ADDRESS + host: address})
         return {"driver_volume_type": "local", "data": {"device_path": path, "discard": True}}
@@ -216,6 +229,8 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
             for host in _hosts(self._cluster.image(volume.name)):
                 if not connector or connector["host"] == host:
                     self._unmap(volume.name, host)
+            if volume.status == VolumeStatus.RESTORING_BACKUP:
+                self._cluster.label(volume.name, {DETECT_ZEROES: None})
 
     def _remote(self, host: str) -> Remote:
         return Remote(host, shlex.split(self.configuration.drystone_ssh_options))

@@ -44,14 +44,14 @@ def sh(*words: object, stdin: str = "") -> str:
     return done.stdout.strip()
 
 
-def until(condition: Callable[[], object]) -> None:
+def until(condition: Callable[[], object], pause_s: float = 0.1) -> None:
     deadline = time.monotonic() + PATIENCE_S
     while True:
         with suppress(CommandError):
             if condition():
                 return
         assert time.monotonic() < deadline
-        time.sleep(0.1)
+        time.sleep(pause_s)
 
 
 def spawn(*words: object) -> subprocess.Popen[bytes]:
@@ -77,7 +77,7 @@ def lacking(variable: str) -> NoReturn:
     """Fails a test that needs what a variable names, unless the caller has chosen to do without."""
     if variable in os.environ.get("WITHOUT", "").split():
         pytest.skip(f"NOT RUN: without {variable}")
-    pytest.fail(f"set {variable} (docs/use/platforms.md), or WITHOUT={variable} to skip its tests", pytrace=False)
+    pytest.fail(f"set {variable} (docs/internals/testing.md), or WITHOUT={variable} to skip its tests", pytrace=False)
 
 
 class Nodes:
@@ -136,11 +136,8 @@ class Nodes:
 
 class Host:
     def __init__(self, name: str, addresses: str) -> None:
-        self.name, self.pid = name, os.getpid()
-        if name != "a":
-            self.pid = spawn("unshare", "--mount", "--uts", "sleep", "infinity").pid
-            until(lambda: Path(f"/proc/{self.pid}/comm").read_text() == "sleep\n")
-        self.enter = ("nsenter", "--mount", "--uts", f"--target={self.pid}")
+        self.name = name
+        self._make_namespaces()
         self.run("hostname", name)
         self.run("sh", "-ec", 'for d; do mkdir -p "$d"; mount -t tmpfs -o mode=755 own "$d"; done', "sh", *OWN)
         self.path("/etc/drystone/attach.env").write_text(f"DRYSTONE_CLUSTER={addresses}\n")
@@ -152,6 +149,14 @@ class Host:
         if HAS_NBD and name == "a":
             self.path("/run/real-map").touch()
             spawn(*self._program, "map", "watch")
+
+    def _make_namespaces(self) -> None:
+        """Sets `pid`, a process in them, and `enter`, the words that run a command there."""
+        self.pid = os.getpid()
+        if self.name != "a":
+            self.pid = spawn("unshare", "--mount", "--uts", "sleep", "infinity").pid
+            until(lambda: Path(f"/proc/{self.pid}/comm").read_text() == "sleep\n")
+        self.enter: tuple[str, ...] = ("nsenter", "--mount", "--uts", f"--target={self.pid}")
 
     def boot(self, *, remap: bool = True) -> None:
         attach = (*self._program, "attach", "--vhost-user")

@@ -285,6 +285,8 @@ def test_key_refused(rig: Rig, cloud: Cloud) -> None:
 def test_cluster_away(rig: Rig, cloud: Cloud) -> None:
     volume = cloud.volume()
     with rig.hung(3):
+        # cinder-volume may start before the cluster does.
+        cloud.driver.check_for_setup_error()
         stats = cloud.driver.get_volume_stats(refresh=True)
         assert (stats["backend_state"], stats["free_capacity_gb"]) == ("down", 0)
         with pytest.raises(cloud.errors.VolumeBackendAPIException):
