@@ -103,7 +103,7 @@ lint: lint-scripts
 	$(CARGO) clippy --workspace --exclude sim --all-targets -- -D warnings
 
 ## make lint-platforms: ruff, mypy, perlcritic and shellcheck on the drivers for Proxmox VE, OpenNebula, OpenStack and libvirt.
-## make platform-test [FILTER=name] [GUEST=1] [PROGRAMS=DIR]: their tests. Needs root, and some need sources: docs/use/platforms.md.
+## make platform-test [FILTER=name] [GUEST=1] [PROGRAMS=DIR]: their tests. Needs root, and some need sources: docs/internals/testing.md.
 .PHONY: lint-platforms platform-test
 lint-platforms:
 	@deploy/install-tools lint-platforms
