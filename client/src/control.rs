@@ -69,11 +69,13 @@ pub(crate) enum ControlEvent {
     Meta { ticket: u64, result: Result<MetaReply, AdminError> },
 }
 
+/// See `ClientCore::set_address_source`.
+type AddressSource = Box<dyn Fn() -> Vec<SocketAddr>>;
+
 pub(crate) struct Control {
     /// Given at creation, or by `address_source`.
     addrs: Vec<SocketAddr>,
-    /// See `ClientCore::set_address_source`.
-    pub(crate) address_source: Option<Box<dyn Fn() -> Vec<SocketAddr>>>,
+    pub(crate) address_source: Option<AddressSource>,
     /// Learned from the map.
     learned: Vec<SocketAddr>,
     cursor: usize,
