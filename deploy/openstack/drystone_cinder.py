@@ -38,6 +38,8 @@ STALE = "stale"
 ADDRESS = "cinder.address."
 #: With this label, the attach service stores no blocks of zeroes.
 DETECT_ZEROES = "detect-zeroes"
+#: A volume that is created from a backup never has the status `restoring-backup`.
+BEING_FILLED = (VolumeStatus.RESTORING_BACKUP, VolumeStatus.CREATING)
 NOVA_CANNOT_RESIZE = (
     "%s and its device have grown, but Nova cannot tell an instance the new size of a local device. "
     "The instance sees it after a hard reboot, a new attachment, or `virsh blockresize` on its host."
@@ -211,7 +213,7 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
             if hosts.get(host) != ATTACHED:
                 # If this call is cut off, the device is found and unmapped later.
                 self._cluster.label(volume.name, {HOST + host: STALE, ADDRESS + host: address})
-            if volume.status == VolumeStatus.RESTORING_BACKUP:
+            if volume.status in BEING_FILLED:
                 # A restore writes the whole volume, with all its zeroes.
                 self._cluster.label(volume.name, {DETECT_ZEROES: "on"})
             path = remote.device("attach", "--persist", *admit, volume.name)
@@ -229,7 +231,7 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
             for host in _hosts(self._cluster.image(volume.name)):
                 if not connector or connector["host"] == host:
                     self._unmap(volume.name, host)
-            if volume.status == VolumeStatus.RESTORING_BACKUP:
+            if volume.status in BEING_FILLED:
                 self._cluster.label(volume.name, {DETECT_ZEROES: None})
 
     def _remote(self, host: str) -> Remote:
