@@ -69,9 +69,13 @@ pub(crate) enum ControlEvent {
     Meta { ticket: u64, result: Result<MetaReply, AdminError> },
 }
 
+/// See `ClientCore::set_address_source`.
+type AddressSource = Box<dyn Fn() -> Vec<SocketAddr>>;
+
 pub(crate) struct Control {
-    /// Given at creation.
+    /// Given at creation, or by `address_source`.
     addrs: Vec<SocketAddr>,
+    pub(crate) address_source: Option<AddressSource>,
     /// Learned from the map.
     learned: Vec<SocketAddr>,
     cursor: usize,
@@ -103,6 +107,7 @@ impl Control {
     pub(crate) fn new(addrs: Vec<SocketAddr>) -> Self {
         Self {
             addrs,
+            address_source: None,
             learned: Vec::new(),
             cursor: 0,
             link: Link::default(),
@@ -169,6 +174,8 @@ impl Control {
         self.wake_by(retry_at);
         if pause == 0 {
             self.connect(env);
+        } else if let Some(source) = &self.address_source {
+            self.addrs = source();
         }
         lost.into_iter().filter_map(|ticket| self.end_call(ticket, Err(AdminError::OutcomeUnknown))).collect()
     }
