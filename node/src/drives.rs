@@ -250,7 +250,7 @@ pub fn retire(cluster: &mut Cluster, context: &dyn Context, args: &Retire) -> Re
     let old = retirement::resolve_disk(&current, &args.disk, args.node)?;
     let Some(outcome) = exactly(args, &old, None).run(cluster, context)? else { return Ok(None) };
     let loss = wait_for_salvage(cluster, &outcome.reply.lost)?;
-    let edit = record(None, cluster.id()?, old.node, own_path(&old, &current), None);
+    let edit = record(None, cluster.id()?, old.node, RetiredDisk::of(&old, &current), None);
     Ok(Some(format!("{}. {edit}{loss}", outcome.text)))
 }
 
@@ -323,7 +323,7 @@ pub fn replace(
     let (node, path) = (old.node, args.disk.display());
     let up = is_up(cluster, node)?;
     let taken = if up { take_up(cluster, node, disk, &new_path) } else { Ok(()) };
-    let edit = record(args.config.as_deref(), id, node, own_path(&old, &current), Some(&new_path));
+    let edit = record(args.config.as_deref(), id, node, RetiredDisk::of(&old, &current), Some(&new_path));
     let (name, loss) = (old.name(), wait_for_salvage(cluster, &lost)?);
     if let Err(error) = taken {
         let why =
@@ -355,13 +355,23 @@ pub(crate) fn take_up(
     Add { node, disk, path: path.to_owned() }.run(cluster, &Unattended).map(drop)
 }
 
-/// A disk's path, unless another disk of its node has that by now.
-fn own_path<'a>(old: &'a ResolvedDisk, current: &ClusterState) -> Option<&'a Path> {
-    let path = Path::new(&old.disk.path);
-    let shares = |other: &DiskStatus| {
-        other.node == old.node && other.disk != old.disk.uuid && is_same_path(other.path.as_ref(), path)
-    };
-    (!old.disk.path.is_empty() && !current.disks().iter().any(shares)).then_some(path)
+/// A disk that leaves its node's configuration.
+#[derive(Clone, Copy)]
+struct RetiredDisk<'a> {
+    uuid: DiskUuid,
+    path: &'a Path,
+}
+
+impl<'a> RetiredDisk<'a> {
+    /// `None` if it has no path, or another disk of its node has that by now.
+    fn of(old: &'a ResolvedDisk, current: &ClusterState) -> Option<Self> {
+        let path = Path::new(&old.disk.path);
+        let shares = |other: &DiskStatus| {
+            other.node == old.node && other.disk != old.disk.uuid && is_same_path(other.path.as_ref(), path)
+        };
+        let has_own_path = !old.disk.path.is_empty() && !current.disks().iter().any(shares);
+        has_own_path.then_some(Self { uuid: old.disk.uuid, path })
+    }
 }
 
 /// For a forecast only: the transaction that gives a node a disk like this one. Whether the disk can be used shows when it is prepared.
@@ -477,9 +487,10 @@ fn record(
     config: Option<&Path>,
     cluster: ClusterId,
     node: NodeId,
-    old: Option<&Path>,
+    retired: Option<RetiredDisk<'_>>,
     new: Option<&Path>,
 ) -> String {
+    let old = retired.map(|disk| disk.path);
     let by_hand = match (old.map(Path::display), new.map(Path::display)) {
         (Some(from), Some(to)) if old != new => {
             format!("Put {to} in the place of {from} in node.disks of node {node}.")
@@ -500,6 +511,9 @@ fn record(
     let Some(file) = config::find(config).filter(is_own) else { return by_hand };
     let changed = edit::change(&file, |document| {
         document.swap_disk(old, new);
+        if let Some(disk) = retired.filter(|_| old != new) {
+            document.note_retired(disk.path, disk.uuid);
+        }
         Ok(())
     });
     match (changed, new) {

@@ -1,7 +1,8 @@
 //! Makes this host a node. `draft` works out its configuration, `secret` gets the cluster's secret, `steps` carries that out.
 //!
 //! Nothing is changed until everything has been checked, and the configuration file gets its name last: a command that is cut off
-//! leaves no node, and can be repeated. On a host that is a node already, both commands apply what their flags name.
+//! leaves no node, and can be repeated. On a host that is a node already, both commands apply what their flags name. A storage pod
+//! repeats them at each start, so there they never fail for a disk that the node has had.
 
 mod draft;
 mod secret;

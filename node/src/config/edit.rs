@@ -8,9 +8,14 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use support_os::paths::{open_directory_of, write_durably};
 use toml_edit::{Array, DocumentMut, InlineTable, Item, TableLike, Value};
+use wire::DiskUuid;
 
 /// Allows the node to write to its file. A comment, because older versions refuse keys that they do not know.
 const FOLLOWS: &str = "# The running node keeps cluster.voters up to date while this line is here.";
+/// Begins the comment on a disk that was retired. Its identity and its path follow.
+const RETIRED: &str = "# Retired, and skipped by `drystone cluster join`: ";
+/// How many of those comments are kept.
+const RETIRED_MAX: usize = 256;
 
 /// The text of a configuration.
 #[derive(Clone)]
@@ -94,6 +99,31 @@ impl Document {
         }
     }
 
+    /// Notes that a disk was retired. Whoever repeats `cluster join` at each start still names it, and cannot ask the cluster then.
+    pub fn note_retired(&mut self, path: &Path, disk: DiskUuid) {
+        let trailing = self.toml.trailing().as_str().unwrap_or_default();
+        let (mut notes, others): (Vec<&str>, Vec<&str>) =
+            trailing.lines().partition(|line| line.starts_with(RETIRED));
+
+        // As JSON, the path stays on one line.
+        let note = format!("{RETIRED}{disk} {}", serde_json::json!(path.to_string_lossy()));
+        notes.push(&note);
+
+        let latest = notes.iter().skip(notes.len().saturating_sub(RETIRED_MAX));
+        let text: String = others.iter().chain(latest).flat_map(|line| [line, "\n"]).collect();
+        self.toml.set_trailing(text);
+    }
+
+    /// The disks that were retired under this path.
+    pub fn retired_at(&self, path: &Path) -> Vec<DiskUuid> {
+        let parse = |line: &str| {
+            let (disk, noted) = line.strip_prefix(RETIRED)?.split_once(' ')?;
+            let noted: PathBuf = serde_json::from_str(noted).ok()?;
+            disk.parse().ok().filter(|_| is_same_path(&noted, path))
+        };
+        self.text().lines().filter_map(parse).collect()
+    }
+
     /// Whether the node may write the voters into it.
     pub fn follows_voters(&self) -> bool {
         self.text().contains(FOLLOWS)
@@ -153,6 +183,7 @@ mod tests {
         let how = |document: &mut Document| {
             document.swap_disk(Some("/a".as_ref()), Some(odd));
             document.swap_disk(Some("/b".as_ref()), Some("/b".as_ref()));
+            document.note_retired("/two\nlines".as_ref(), DiskUuid(7));
             document.set_voters(std::slice::from_ref(&voter));
             Ok(document.follow_voters()?)
         };
@@ -161,6 +192,7 @@ mod tests {
         assert_eq!(now.node.disks.unwrap(), [odd, "/b".as_ref()]);
         assert_eq!(now.cluster.voters.unwrap(), [voter]);
         assert!(text.contains("# rack 2\ndisks") && text.contains("] # front"), "{text}");
+        assert_eq!(Document::read(&path).unwrap().retired_at("/two\nlines".as_ref()), [DiskUuid(7)]);
         assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o640);
     }
 }

@@ -3,12 +3,13 @@
 use super::refused;
 use crate::config::edit::Document;
 use crate::config::{self, DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT, DEFAULT_HTTP_PORT, Voter};
+use crate::error::DiskProblem;
 use crate::systemd::output_of;
-use crate::{Error, check};
+use crate::{Error, check, disks};
 use meta::txn::join::HostIdentity;
 use meta::txn::some_of;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use support_os::paths::absolute;
 use wire::{ClusterId, NodeId};
 
@@ -80,6 +81,21 @@ fn only_address() -> Result<IpAddr, Error> {
     }
 }
 
+/// Whether a disk was retired under this path, and no other has taken its place.
+fn is_retired(document: &Document, path: &Path) -> bool {
+    let retired = document.retired_at(path);
+    if retired.is_empty() {
+        return false;
+    }
+
+    match disks::peek(path) {
+        Ok(found) => retired.contains(&found.disk),
+        Err(Error::Disk { problem: DiskProblem::Blank, .. }) => false,
+        // It is dead, gone, or put to another use.
+        Err(_) => true,
+    }
+}
+
 impl Options {
     pub(super) fn file(&self) -> PathBuf {
         self.config.clone().unwrap_or_else(config::default_path)
@@ -97,9 +113,8 @@ impl Options {
 
     /// Whether one of the disks has an SSD in front, or gets one.
     pub(super) fn has_pairs(&self) -> bool {
-        let is_pair = |path: &PathBuf| crate::disks::peek(path).is_ok_and(|disk| disk.fast.is_some());
-        self.fast.is_some()
-            || self.disks.iter().filter(|path| crate::disks::size_of(path).is_some()).any(is_pair)
+        let is_pair = |path: &PathBuf| disks::peek(path).is_ok_and(|disk| disk.fast.is_some());
+        self.fast.is_some() || self.disks.iter().filter(|path| disks::size_of(path).is_some()).any(is_pair)
     }
 
     pub(super) fn waits(&self) -> bool {
@@ -172,7 +187,10 @@ impl Options {
         check::distinct(&self.disks)?;
         for disk in &self.disks {
             config::check_tilde("--disk", disk)?;
-            document.swap_disk(None, Some(&absolute(disk)?));
+            let disk = absolute(disk)?;
+            if !is_retired(document, &disk) {
+                document.swap_disk(None, Some(&disk));
+            }
         }
         if !self.set.is_empty() {
             self.set_further_keys(document)?;

@@ -46,6 +46,8 @@ struct Disk {
     prepare: Option<usize>,
     /// What is on it and what becomes of it.
     sentence: String,
+    /// The node has had a disk under this path before this command.
+    is_known: bool,
 }
 
 /// The setup of a host.
@@ -85,14 +87,33 @@ fn check_room(dir: &Path, bytes: u64) -> Result<(), Error> {
     }
 }
 
+/// Whether this process sees those of its host. In a container it does not, and cannot tell whether a time service runs.
+fn sees_all_processes() -> bool {
+    /// The kernel gives its first PID namespace this inode number.
+    const PROC_PID_INIT_INO: u64 = 0xefff_fffc;
+    rustix::fs::stat("/proc/self/ns/pid").ok().is_none_or(|namespace| namespace.st_ino == PROC_PID_INIT_INO)
+}
+
+/// The warning about a known disk that cannot be used. As at a start of the node, it stops nothing else.
+fn left_out(error: &Error) -> String {
+    format!("the node does without a disk: {error}")
+}
+
 impl Disk {
-    fn inspect(path: &Path, args: &Options, config: &NodeConfig, founds: bool) -> Result<Self, Error> {
+    fn inspect(
+        path: &Path,
+        is_known: bool,
+        args: &Options,
+        config: &NodeConfig,
+        founds: bool,
+    ) -> Result<Self, Error> {
         let bytes =
             disks::size_of(path).map_or_else(|| disks::lock(path).map(|file| file.info().size_bytes), Ok)?;
         let disk = |prepare, what| Self {
             path: path.into(),
             prepare,
             sentence: format!("{} ({}): {what}", path.display(), ByteSize(bytes)),
+            is_known,
         };
         let contents = match disks::peek(path)
             .and_then(|found| disks::check_owner(path, &found, config.cluster, config.id))
@@ -135,17 +156,24 @@ fn existing(args: &Options) -> Existing {
 }
 
 /// Whether the SSD has a share for each new disk. Returns warnings about disks that stay without it.
-fn check_ssd(disks: &mut [Disk], args: &Options, config: &NodeConfig) -> Result<Vec<String>, Error> {
+fn check_ssd(disks: &mut Vec<Disk>, args: &Options, config: &NodeConfig) -> Result<Vec<String>, Error> {
     let Some(fast) = &args.fast else { return Ok(Vec::new()) };
     if config.disks.iter().any(|disk| config::is_same_path(disk, &fast.ssd)) {
         return Err(disks::problem(&fast.ssd, DiskProblem::OwnSsd));
     }
     let (mut table, mut warnings) = (None, Vec::new());
-    for Disk { path, prepare, sentence } in disks {
-        if let Some(slices) = *prepare {
-            let share = Pairing::new(path, fast, (config.cluster, None), slices, existing(args))?
-                .check(&mut table)?;
-            *sentence += &format!(
+    for mut disk in std::mem::take(disks) {
+        let path = &disk.path;
+        if let Some(slices) = disk.prepare {
+            let pairing = Pairing::new(path, fast, (config.cluster, None), slices, existing(args));
+            let share = match pairing.and_then(|pairing| pairing.check(&mut table)) {
+                Err(error) if disk.is_known => {
+                    warnings.push(left_out(&error));
+                    continue;
+                }
+                share => share?,
+            };
+            disk.sentence += &format!(
                 "; with a share of {share}, {}",
                 pairs::effect(fast, Some(config.cluster), args.force)
             );
@@ -156,6 +184,7 @@ fn check_ssd(disks: &mut [Disk], args: &Options, config: &NodeConfig) -> Result<
                 "{path} is kept as it is, and does not lie behind {ssd}: see `drystone disk replace`"
             ));
         }
+        disks.push(disk);
     }
     Ok(warnings)
 }
@@ -193,8 +222,10 @@ impl<'a> Setup<'a> {
         }));
         let findings =
             doctor::examine(&doctor::host(config.cores, config.buffer_bytes, Vec::new())).into_iter();
-        let urgent = findings
-            .filter(|finding| finding.verdict == Verdict::Problem || finding.check == doctor::TIME_SERVICE);
+        let urgent = findings.filter(|finding| {
+            finding.verdict == Verdict::Problem
+                || finding.check == doctor::TIME_SERVICE && sees_all_processes()
+        });
         setup.warnings.extend(
             urgent.filter_map(|finding| {
                 Some(format!("{} ({}): {}", finding.found, finding.why?, finding.fix?))
@@ -293,10 +324,33 @@ impl<'a> Setup<'a> {
                 .iter()
                 .any(|named| absolute(named).is_ok_and(|named| config::is_same_path(&named, path)))
         };
-        let disks =
-            config.disks.iter().filter(is_named).map(|path| Disk::inspect(path, args, &config, founds));
-        let mut disks: Vec<Disk> = disks.collect::<Result<_, _>>()?;
-        let warnings = check_ssd(&mut disks, args, &config)?;
+        let known = match &before {
+            Some(before) => before.values()?.resolve()?.disks,
+            None => Vec::new(),
+        };
+
+        let mut disks = Vec::new();
+        let mut warnings = Vec::new();
+        for path in config.disks.iter().filter(is_named) {
+            let is_known = known.contains(path) || !document.retired_at(path).is_empty();
+            match Disk::inspect(path, is_known, args, &config, founds) {
+                Err(error) if is_known => warnings.push(left_out(&error)),
+                disk => disks.push(disk?),
+            }
+        }
+        warnings.extend(check_ssd(&mut disks, args, &config)?);
+
+        // `Options::apply` has entered every named disk but the retired ones.
+        for named in &args.disks {
+            let named = absolute(named)?;
+            if !config.disks.iter().any(|path| config::is_same_path(&named, path)) {
+                warnings.push(format!(
+                    "{} is retired, and is skipped. `drystone disk add --overwrite` uses it again",
+                    named.display()
+                ));
+            }
+        }
+
         let changed = before.as_ref().is_none_or(|before| before.text() != document.text())
             || disks.iter().any(|disk| disk.prepare.is_some())
             || !args.no_start && !systemd::runs();
@@ -404,8 +458,13 @@ impl<'a> Setup<'a> {
             document.write(&self.args.pending_file())?;
         }
         let existing = existing(self.args);
-        for (path, slices) in self.disks.iter().filter_map(|disk| Some((&disk.path, disk.prepare?))) {
-            pairs::prepare(path, self.args.fast.as_ref(), config.cluster, slices, existing)?;
+        for disk in &self.disks {
+            let Some(slices) = disk.prepare else { continue };
+            match pairs::prepare(&disk.path, self.args.fast.as_ref(), config.cluster, slices, existing) {
+                // A dead drive may read as blank, and take no writes.
+                Err(error) if disk.is_known => tracing::warn!("{}", left_out(&error)),
+                prepared => drop(prepared?),
+            }
         }
         self.keep_secret()?;
         if let Some(keys) = founding {
@@ -537,6 +596,9 @@ impl<'a> Setup<'a> {
             }
             None => String::new(),
         };
-        format!("{} {state}{access}{}", self.name(), self.token.map(next).unwrap_or_default())
+        // Where something changes, the plan has shown them.
+        let unshown = self.warnings.iter().filter(|why| !self.changed && Some(why.as_str()) != self.unheeded);
+        let warnings: String = unshown.map(|why| format!("\nWARNING: {why}")).collect();
+        format!("{} {state}{access}{warnings}{}", self.name(), self.token.map(next).unwrap_or_default())
     }
 }

@@ -147,6 +147,41 @@ fn a_repeated_command_adds_disks_and_neither_drops_nor_wipes_one() {
 }
 
 #[test]
+fn a_repeated_join_does_without_dead_disks_and_skips_retired_ones() {
+    isolated(|| {
+        let mut host = Host::new(1);
+        host.blank("c", 512);
+        host.create("--disk a b c");
+        host.start();
+        host.kill();
+        let join = host.setup("join 127.0.0.1 --disk a b c");
+        let configured = |host: &Host| host.config().node.disks.unwrap();
+
+        let file = std::fs::OpenOptions::new().write(true).open(host.path("b")).unwrap();
+        file.set_len(0).and_then(|()| file.set_len(512 << 20)).unwrap();
+        file.write_all_at(b"\x53\xef", 1080).unwrap();
+        assert_says(&host.ok(&join), "ext4");
+        std::fs::remove_file(host.path("b")).unwrap();
+        assert_says(&host.ok(&join), "does without a disk");
+        host.refuses(&host.setup("join 127.0.0.1 --disk a b mistyped"), "does not exist");
+        assert_eq!(configured(&host), ["a", "b", "c"].map(|name| host.path(name)));
+
+        host.start();
+        for name in ["b", "c"] {
+            host.ok(&format!("disk retire --force {}", host.path(name).display()));
+        }
+        host.kill();
+        assert_eq!(host.ok(&join).matches("is retired, and is skipped").count(), 2);
+        assert_eq!(configured(&host), [host.path("a")]);
+
+        // A new drive in the slot of a retired one.
+        host.blank("b", 512);
+        host.ok(&join);
+        assert_eq!(configured(&host), ["a", "b"].map(|name| host.path(name)));
+    });
+}
+
+#[test]
 fn a_host_that_was_reinstalled_founds_nothing_and_comes_back_with_its_data() {
     isolated(|| {
         let ([mut first, second, _third], token) = Host::cluster([512; 3]);
