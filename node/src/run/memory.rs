@@ -12,10 +12,14 @@ use support_os::deadline::Deadline;
 const LOOK: Duration = Duration::from_secs(1);
 /// Looks after the budget has fallen during which freed memory is given to the kernel: a slice frees 32 MiB for each.
 const SHRINKING_LOOKS: u32 = 120;
+/// The variable with the bytes that a scheduler has reserved for this process without limiting it, as Kubernetes does for a request.
+const REQUEST_VARIABLE: &str = "DRYSTONE_MEMORY_REQUEST";
 
 pub struct Memory {
     pub budget: Arc<MemoryBudget>,
     asked: Option<u64>,
+    /// What the default budget keeps within.
+    request: Option<u64>,
     buffers: u64,
     next: Deadline,
     shrinking: u32,
@@ -25,7 +29,11 @@ impl Memory {
     pub fn new(config: &NodeConfig, cores: u16) -> Self {
         let buffers = config.buffer_bytes * u64::from(cores);
         let next = Deadline::after(Duration::ZERO);
-        let mut memory = Self { budget: Arc::default(), asked: config.memory, buffers, next, shrinking: 0 };
+        // A pod without a request is told 0.
+        let request = std::env::var(REQUEST_VARIABLE).ok().and_then(|bytes| bytes.parse().ok());
+        let request = request.filter(|bytes| *bytes > 0 && config.memory.is_none());
+        let mut memory =
+            Self { budget: Arc::default(), asked: config.memory, request, buffers, next, shrinking: 0 };
         memory.look();
         memory
     }
@@ -38,6 +46,7 @@ impl Memory {
         self.next = Deadline::after(LOOK);
         // Where the kernel does not say, the configuration is believed.
         let available = available_memory(Path::new("/")).unwrap_or(self.asked.map_or(4 << 30, |_| u64::MAX));
+        let available = available.min(self.request.unwrap_or(u64::MAX));
         let bytes = placement::memory_budget(self.asked, available, self.buffers);
         if bytes != before {
             let (budget, available) = (ByteSize(bytes), ByteSize(available));
