@@ -55,6 +55,8 @@ drystone_s3: true
 # For S3 over TLS: the text of the certificate with its chain, and of its key, in PEM; keep the key in a vault. New ones restart nothing.
 drystone_s3_cert: ""
 drystone_s3_key: ""
+# For encrypted objects: the text of the file that `drystone s3 master-key create` has written. It replaces the file on the hosts.
+drystone_s3_master_key: ""
 # Where that service answers the HTTP API and its page, as IP:PORT or none. Left empty, that is 127.0.0.1:7790.
 drystone_api: ""
 # Beyond loopback it needs TLS: the text of a certificate and of its key, as for S3, and the names by which clients call the host.

@@ -23,6 +23,13 @@
     loop_var: drystone_secret_file
   when: drystone_s3 | bool and drystone_s3_cert | length > 0
 
+- name: Install the master keys of S3
+  ansible.builtin.include_tasks: secret.yml
+  vars:
+    drystone_secret_file: s3-master.key
+    drystone_secret_text: "{{ drystone_s3_master_key }}"
+  when: drystone_s3_master_key | length > 0
+
 - name: Check that a certificate for the API comes with its key
   ansible.builtin.assert:
     that: (drystone_api_cert | length > 0) == (drystone_api_key | length > 0)
