@@ -15,6 +15,11 @@ const UPLOAD_RECHECK_MS: u64 = DAY_MS / 24;
 /// How many surplus versions one write deletes at most. The daily scan takes the rest.
 const TRIMMED_VERSIONS_MAX: u64 = 16;
 
+/// Whether a rule keeps a number of noncurrent versions, whatever their age.
+fn is_ageless(rule: &Rule) -> bool {
+    rule.old_days == Some(0)
+}
+
 /// A row of the table `walks`.
 struct LifecycleScan {
     bucket: BucketId,
@@ -163,7 +168,7 @@ impl State {
     /// `position` is the row's place among the noncurrent versions of its key, where the newest has 1.
     fn apply_rules(&mut self, row: &ObjectRow, position: u64) -> Result {
         let has_expired = match row.since_ms {
-            Some(replaced_ms) => self.has_noncurrent_expired(row, replaced_ms, position),
+            Some(replaced_ms) => self.has_noncurrent_expired(row, replaced_ms, position)?,
             None if row.entry().is_marker => self.has_marker_expired(row)?,
             None => return self.expire_current(row),
         };
@@ -176,43 +181,57 @@ impl State {
     }
 
     fn have_days_passed(&self, since_ms: u64, days: Option<u32>) -> bool {
-        days.is_some_and(|days| {
-            days == 0 || self.is_past_deadline(since_ms, Rule::days_after(since_ms, days))
-        })
+        days.is_some_and(|days| self.is_past_deadline(since_ms, Rule::days_after(since_ms, days)))
     }
 
     /// Deletes the noncurrent versions of a key that exceed the number that a rule without an age keeps.
     pub(crate) fn trim_noncurrent(&mut self, name: &ObjectName) -> Result {
         let rules = self.buckets.rules(name.bucket).iter();
-        let counting = rules.filter(|rule| rule.old_days == Some(0) && name.key.starts_with(&rule.prefix));
+        let counting = rules.filter(|rule| is_ageless(rule) && name.key.starts_with(&rule.prefix));
         let kept = counting.map(|rule| u64::from(rule.old_kept)).filter(|kept| *kept < STEP_ROWS).max();
         let Some(kept) = kept else { return Ok(()) };
 
+        // As many delete markers may lie among the versions that are kept.
         let keys = Cursor::before(&name.key)..Cursor::before(&format!("{}\0", name.key));
-        let limit = kept + TRIMMED_VERSIONS_MAX;
+        let limit = 2 * kept + TRIMMED_VERSIONS_MAX;
         let rows =
             self.db.attempt(|| self.scan(&[Table::History], name.bucket, &keys, limit, Columns::All))?;
 
         let noncurrent = rows.iter().flatten().filter(|row| row.since_ms.is_some());
         for (position, row) in (1..).zip(noncurrent) {
-            let is_surplus = self
-                .rules_for(row)
-                .any(|rule| rule.old_days == Some(0) && position > u64::from(rule.old_kept));
-            if is_surplus && !self.is_locked(row, Governance::Enforced) {
+            if self.is_surplus(row, position)? && !self.is_locked(row, Governance::Enforced) {
                 self.remove_version(row)?;
             }
         }
         Ok(())
     }
 
-    fn has_noncurrent_expired(&self, row: &ObjectRow, replaced_ms: u64, position: u64) -> bool {
-        let is_due = self
-            .rules_for(row)
-            .any(|rule| position > rule.old_kept.into() && self.have_days_passed(replaced_ms, rule.old_days));
-        if self.has_bug(Bug::ExpireLocked) {
-            return is_due;
+    /// Whether a rule without an age ends a noncurrent version. Delete markers do not push out data under such a rule, or a
+    /// deletion that is merely repeated would destroy the last version at once.
+    fn is_surplus(&self, row: &ObjectRow, position: u64) -> Result<bool> {
+        let kept = self.rules_for(row).filter(|rule| is_ageless(rule)).map(|rule| u64::from(rule.old_kept));
+        let Some(kept) = kept.min().filter(|kept| position > *kept) else { return Ok(false) };
+        if row.entry().is_marker {
+            return Ok(true);
         }
-        is_due && !self.is_locked(row, Governance::Enforced)
+
+        let sql = "SELECT count(*) FROM (SELECT 1 FROM history
+            WHERE bucket = ? AND key = ? AND rank < ? AND since IS NOT NULL AND facts IS NOT NULL LIMIT ?)";
+        let name = row.name();
+        let newer = self.db.query_u64(sql, params![name.bucket.0, name.key.as_bytes(), row.rank(), kept])?;
+        Ok(newer == Some(kept))
+    }
+
+    fn has_noncurrent_expired(&self, row: &ObjectRow, replaced_ms: u64, position: u64) -> Result<bool> {
+        let is_old = self
+            .rules_for(row)
+            .filter(|rule| !is_ageless(rule))
+            .any(|rule| position > rule.old_kept.into() && self.have_days_passed(replaced_ms, rule.old_days));
+        let is_due = is_old || self.is_surplus(row, position)?;
+        if self.has_bug(Bug::ExpireLocked) {
+            return Ok(is_due);
+        }
+        Ok(is_due && !self.is_locked(row, Governance::Enforced))
     }
 
     /// A current delete marker expires only when it hides no older version.

@@ -226,9 +226,9 @@ impl Request {
     }
 }
 
-/// Refuses a name or a value that no header can have.
+/// Refuses a name or a value that no header can have. A value may be in any script, but has no control characters.
 pub fn header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue)> {
-    match (HeaderName::try_from(name), HeaderValue::try_from(value)) {
+    match (HeaderName::try_from(name), HeaderValue::from_bytes(value.as_bytes())) {
         (Ok(name), Ok(value)) => Ok((name, value)),
         _ => Err(ErrorCode::InvalidArgument.error(format!("{name} cannot be a header with this value"))),
     }

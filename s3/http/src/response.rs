@@ -67,7 +67,7 @@ impl Response {
 
     /// Sets a header. A value that no header can hold is left out.
     pub fn header(mut self, name: &'static str, value: impl ToString) -> Self {
-        if let Ok(value) = HeaderValue::try_from(value.to_string()) {
+        if let Ok(value) = HeaderValue::from_bytes(value.to_string().as_bytes()) {
             self.headers.insert(name, value);
         }
         self

@@ -76,5 +76,22 @@ fn a_rule_without_an_age_keeps_the_newest_versions_and_the_locked_ones() {
 
     put("666666").ok();
     assert_eq!(sizes(), ["6", "5", "4", "1"]);
+
+    for _ in 0..6 {
+        s3.delete("/vault/k").ok();
+    }
+    assert_eq!(sizes(), ["6", "5", "1"]);
+    assert_eq!(s3.get("/vault?versions").ok().text().matches("<DeleteMarker>").count(), 3);
     assert_eq!(s3.put("/vault?lifecycle").body(rule.replace(">2<", ">0<")).code(), "MalformedXML");
+}
+
+#[test]
+fn a_parameter_in_any_script_becomes_a_header_but_no_line_of_its_own() {
+    let (_rig, s3) = start(1);
+    s3.put("/box/k").body("x").ok();
+    let get = |value: &str| s3.get(&format!("/box/k?response-content-disposition={}", escape(value, "")));
+
+    let value = "attachment; filename=\"日本.txt\"";
+    assert_eq!(get(value).ok().header("content-disposition"), value);
+    assert_eq!(get("inline\r\nx-other: 1").code(), "InvalidArgument");
 }
