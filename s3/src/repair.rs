@@ -162,7 +162,7 @@ impl Repair<'_, '_> {
             return Ok(());
         }
         if !rebuild.is_whole("store_keys") {
-            self.note("Keys of the store are lost, so encrypted objects may be unreadable. Snapshots and backups still have those keys.");
+            self.note("Keys of the store may be lost, and encrypted objects would then be unreadable. Snapshots and backups still have those keys.");
         }
 
         // An outdated row has the same key under a former master key, which is better than none.

@@ -87,6 +87,10 @@ impl Create {
         if self.append {
             read_file(&self.file)?;
             options.append(true);
+        } else if self.file.exists() {
+            // The usual hint, to remove the file, would destroy the key in it.
+            let why = format!("{} exists: keep it, and add a key to it with --append", self.file.display());
+            return Err(Error::refused("make a master key", why));
         } else {
             options.write(true).create_new(true).mode(FILE_MODE);
         }

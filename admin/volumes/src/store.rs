@@ -64,7 +64,13 @@ impl Store {
             }
             Refusal::QuotaExceeded => Error::NoRoom { what, why: why.to_string() },
             Refusal::Changed => Error::Changed { what: "the bucket".to_owned() },
-            Refusal::Io | Refusal::Unsupported | Refusal::Freed | Refusal::ReservationLost => {
+            Refusal::Unsupported => Error::Volume {
+                what,
+                why:
+                    "the store cannot do this until ten minutes after all of its services have been upgraded"
+                        .to_owned(),
+            },
+            Refusal::Io | Refusal::Freed | Refusal::ReservationLost => {
                 Error::Volume { what, why: why.to_string() }
             }
             _ => Error::refused(what, why.to_string()),

@@ -132,7 +132,8 @@ pub(crate) fn is_listable(begin_reply: &BeginReply) -> bool {
 pub(crate) fn allows(action: &str, target: Target<'_>) -> bool {
     let object = target.begin_reply.object.as_ref();
     match action {
-        "GetObject" => {
+        // Whoever deletes or replaces a public object means to withdraw it, so its versions are not public.
+        "GetObject" if target.version.is_none() => {
             object.is_some_and(|object| object.details.is_public()) && are_in_force(target.begin_reply)
         }
         "ListBucket" => is_listable(target.begin_reply),

@@ -416,6 +416,13 @@ pub(crate) async fn part(ctx: &RequestContext) -> Result<Response> {
     let part = NewPart::from_request(ctx).await?;
     let mut source = open_source(ctx).await?;
 
+    // Clients copy large objects in parts unasked, and an upload cannot become encrypted after its creation.
+    ensure(
+        !matches!((&source.encryption, &part.destination.encryption), (Encryption::Server, Encryption::None)),
+        ErrorCode::InvalidRequest,
+        "the source is encrypted and the upload is not: ask for AES256, or give the bucket a default encryption",
+    )?;
+
     if let Some(range) = ctx.request.parse_header("x-amz-copy-source-range", parse_source_range)? {
         ensure(range.end <= source.range.end, ErrorCode::InvalidRange, "the range is beyond the source")?;
         source.range = range;

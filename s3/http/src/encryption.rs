@@ -80,6 +80,15 @@ pub(crate) fn is_requested(request: &Request) -> bool {
     request.headers.contains_key(SERVER_HEADER) || request.headers.contains_key(OBJECT_KEY.algorithm)
 }
 
+/// The value that a header which chooses the encryption had when an upload was created. Its later requests do not repeat it.
+pub(crate) fn header_of_upload(name: &str, upload: &Details) -> Option<&'static str> {
+    let header = match SealedBy::of(upload.header(Details::SEALED_KEY)?).ok()? {
+        SealedBy::Store(_) => SERVER_HEADER,
+        SealedBy::Customer => OBJECT_KEY.algorithm,
+    };
+    (name == header).then_some(ALGORITHM)
+}
+
 impl Encryption {
     /// What the request asks for, or else the bucket's default.
     pub fn of_new_object(ctx: &RequestContext) -> Result<Self> {

@@ -3,6 +3,7 @@
 
 use crate::acl;
 use crate::context::{RequestContext, Target};
+use crate::encryption::header_of_upload;
 use crate::error::{Result, access_denied};
 use crate::lock::{hold_name, mode_name};
 use crate::policy::{AccessRequest, ConditionKey, Effect, Policy};
@@ -206,7 +207,10 @@ impl RequestContext {
                 None => None,
             },
             ConditionKey::AuthType => self.signer.as_ref().map(|signer| signer.auth_type.to_owned()),
-            ConditionKey::Header(name) => self.request.header(name).map(str::to_owned),
+            ConditionKey::Header(name) => {
+                let of_upload = || header_of_upload(name, &self.begin_reply.upload.as_ref()?.details);
+                self.request.header(name).or_else(of_upload).map(str::to_owned)
+            }
             ConditionKey::CopySource => self.copy_source(),
             ConditionKey::Parameter(name) => self.listing_parameter(name, action, target),
             ConditionKey::Version => target.version.map(|version| version.to_string()),

@@ -70,6 +70,18 @@ fn public_read_opens_one_object_while_the_owner_has_acls_on() {
 }
 
 #[test]
+fn a_public_object_that_is_deleted_is_not_public_by_its_version_id() {
+    let (rig, s3) = start(1);
+    rig.cluster.ok(&["s3", "bucket", "set", "box", "--acls", "on", "--versioning", "enabled"]);
+    let put = s3.put("/box/k").with_all(&PUBLIC).body("x").ok();
+    s3.delete("/box/k").ok();
+
+    let version = format!("/box/k?versionId={}", put.header("x-amz-version-id"));
+    s3.get(&version).ok();
+    assert_eq!(S3::new(&rig, 0, None).get(&version).code(), "AccessDenied");
+}
+
+#[test]
 fn a_bucket_that_is_created_public_can_be_listed_and_an_existing_one_stays_private() {
     let (rig, s3) = start(1);
     let anybody = S3::new(&rig, 0, None);

@@ -302,3 +302,23 @@ fn the_master_key_changes_without_new_data_and_a_gateway_without_it_says_so() {
     wait_until("the warning of the file", || warnings(&rig).contains("cannot load its master key"));
     assert!(serves());
 }
+
+#[test]
+fn uploads_in_parts_keep_their_encryption_and_pass_a_policy_that_demands_it() {
+    let (rig, s3, master_key) = start_with_master_key(1);
+    assert!(!rig.cluster.fails(&["s3", "master-key", "create", &master_key]).contains("remove"));
+
+    s3.put("/box/source").with_all(&SERVER).body("secret").ok();
+    let plain = s3.begin_upload("/box/plain", &[]);
+    assert_eq!(s3.copy("/box/source", &format!("{plain}&partNumber=1")).code(), "InvalidRequest");
+
+    let policy = serde_json::json!({ "Statement": [{
+        "Effect": "Deny", "Principal": "*", "Action": "s3:PutObject", "Resource": "arn:aws:s3:::box/*",
+        "Condition": { "Null": { "s3:x-amz-server-side-encryption": "true" } },
+    }]});
+    s3.put("/box?policy").body(policy.to_string()).ok();
+    assert_eq!(s3.put(&format!("{plain}&partNumber=1")).body("x").code(), "AccessDenied");
+
+    let encrypted = s3.begin_upload("/box/k", &SERVER);
+    s3.post(&encrypted).body(s3.put_parts(&encrypted, &[b"x"])).ok();
+}
