@@ -206,7 +206,7 @@ impl ObjectReader {
     /// Returns the next bytes, or `None` after the last. After an error, further bytes must not be taken for the object's.
     pub async fn next(&mut self) -> Result<Option<ObjectChunk>, Error> {
         self.map_parts().await?;
-        self.read_ahead().await?;
+        self.read_ahead()?;
 
         // The task leaves the queue only when it has ended, so that no chunk is lost if this future is dropped.
         let Some(oldest) = self.in_flight.front_mut() else { return Ok(None) };
@@ -243,7 +243,7 @@ impl ObjectReader {
     }
 
     /// Starts reads until the window is full.
-    async fn read_ahead(&mut self) -> Result<(), Error> {
+    fn read_ahead(&mut self) -> Result<(), Error> {
         let buffers = &self.source.store.thread().buffers;
 
         while let Some(segment) = self.segments.front_mut() {
@@ -254,7 +254,7 @@ impl ObjectReader {
 
             let (front, rest) = segment.split(window.chunk_bytes);
             let addresses = front.addresses();
-            let buf = buffers.allocate(addresses.end - addresses.start).await?;
+            let buf = buffers.allocate(addresses.end - addresses.start)?;
 
             *segment = rest;
             if segment.is_empty() {

@@ -194,7 +194,7 @@ impl ObjectWriter {
         // The window may have changed during the wait.
         let buffers = &self.store.thread().buffers;
         let remaining = (self.stored_bytes_max - self.submitted_bytes).next_multiple_of(BLOCK_BYTES as u64);
-        let buf = buffers.allocate(buffers.window().chunk_bytes.min(remaining)).await?;
+        let buf = buffers.allocate(buffers.window().chunk_bytes.min(remaining))?;
         Ok(self.chunk.insert(PartialChunk { buf, filled: 0 }))
     }
 

@@ -60,8 +60,10 @@ fn idle_connections_yield() {
 
 fn busy_connections_are_all_served() {
     let (rig, s3) = start(1);
-    let data = pattern(1, 16 << 10);
-    let put = s3.put("/box/k").body(&data).with("expect", "100-continue");
+    // Together these are more than the service's arena holds.
+    let data = pattern(1, 40 << 10);
+    let put =
+        s3.put("/box/k").body(&data).with("x-amz-content-sha256", UNSIGNED).with("expect", "100-continue");
 
     let mut connections = open_all(&s3, &put, CONNECTIONS);
     assert!(connections.iter_mut().all(|connection| connection.head().status == 100));
@@ -84,6 +86,6 @@ fn busy_connections_are_all_served() {
     assert!(connections.iter_mut().all(|connection| connection.response().body == data));
 
     let peak = memory_mib(&rig, "VmHWM:");
-    println!("at most {peak} MiB with {CONNECTIONS} uploads and then downloads of 16 KiB");
-    assert!(peak < 1024);
+    println!("at most {peak} MiB with {CONNECTIONS} uploads and then downloads of 40 KiB");
+    assert!(peak < 2048);
 }
