@@ -18,11 +18,13 @@ mod workers;
 use crate::Error;
 use crate::device::{self, Backend, Device, Driver};
 use crate::error::MapError;
-use crate::record::{DEFAULT_DRIVER, Record, Store};
+use crate::record::{DEFAULT_DRIVER, RECONNECT_TIMEOUT, Record, Store};
 use admin::cluster::{Cluster, Contact};
 use admin::context::Context;
+use admin::operations::fields::OrNone;
+use admin::units::Seconds;
 use client::parse_refusal;
-use kernel::Kernel;
+use kernel::{Kernel, ReconnectTimeout};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -52,7 +54,7 @@ pub fn map(
     only_root("map images")?;
     let store = &Store::of_host();
     let socket = absolute(socket)?;
-    let setting = || std::env::var(DEFAULT_DRIVER).ok().or_else(|| store.service_driver());
+    let setting = || store.device_setting(DEFAULT_DRIVER);
     let driver = driver.map_or_else(|| default_driver(setting().as_deref(), &socket), Ok)?;
     let driver = choose(store, driver)?;
     let mut directory = Directory::connect(contact, store)?;
@@ -80,6 +82,25 @@ fn default_driver(setting: Option<&str>, socket: &Path) -> Result<Driver, Error>
             Err(Error::refused("map", format!("{DEFAULT_DRIVER} is '{other}', and must be nbd or ublk")))
         }
     }
+}
+
+/// How long requests wait for the service, by the text of the host's setting.
+fn reconnect_timeout(setting: Option<&str>) -> Result<Option<ReconnectTimeout>, Error> {
+    let Some(text) = setting.filter(|text| !text.is_empty()) else { return Ok(None) };
+    match text.parse::<OrNone<Seconds>>() {
+        Ok(OrNone(None)) => Ok(Some(ReconnectTimeout::NONE)),
+        Ok(OrNone(Some(Seconds(seconds)))) if seconds > 0 => Ok(Some(ReconnectTimeout::of_seconds(seconds))),
+        _ => Err(Error::refused(
+            "connect devices",
+            format!("{RECONNECT_TIMEOUT} is '{text}', and must be a time such as 30m, or none"),
+        )),
+    }
+}
+
+/// The kernel's NBD client, with this host's settings for the devices that it connects.
+fn open_kernel(store: &Store) -> Result<Kernel, Error> {
+    let timeout = reconnect_timeout(store.device_setting(RECONNECT_TIMEOUT).as_deref())?;
+    Ok(Kernel::open()?.with_reconnect_timeout(timeout))
 }
 
 /// The driver for a new device, if it can be used.
@@ -163,7 +184,7 @@ impl Directory {
             return wait_for_server(store, &backend, record)
                 .map_err(|error| self.explain(&backend, name, error));
         }
-        let mut kernel = Kernel::open()?;
+        let mut kernel = open_kernel(store)?;
         let export = export::open(export::connect(socket)?, socket, name)
             .map_err(|error| self.explain(&backend, name, error.into()))?;
         self.check_name(&backend, name)?;
@@ -190,6 +211,7 @@ impl Directory {
                 }
             },
         };
+        store.tell(&backend, None)?;
         let path = store.link(&record, device)?;
         device::announce(device);
         Ok(Mapped { record, device, path })
@@ -229,6 +251,8 @@ pub struct Line {
     pub persist: bool,
     /// Who uses the device; `None` if nobody has looked.
     pub used: Option<Vec<String>>,
+    /// Why the device does not serve, as `drystone map watch` has last found.
+    pub problem: Option<String>,
 }
 
 /// Lists all images, or one. Finding their users reads the open files and mounts of every process.
@@ -246,13 +270,22 @@ pub fn list(only: Option<&str>, no_users: bool) -> Vec<Line> {
             size_bytes: device::size_bytes(device),
             persist: store.is_lasting(&image),
             used: None,
+            problem: store.told(&backend),
             image,
         });
     }
     for record in store.all_lasting() {
         if !lines.iter().any(|line| line.image == record.image) {
             let (image, path) = (record.image, None);
-            lines.push(Line { image, path, device: None, size_bytes: 0, persist: true, used: None });
+            lines.push(Line {
+                image,
+                path,
+                device: None,
+                size_bytes: 0,
+                persist: true,
+                used: None,
+                problem: None,
+            });
         }
     }
     lines.retain(|line| only.is_none_or(|only| line.image == only));
@@ -278,5 +311,13 @@ mod tests {
         assert_eq!(driver(Some("ublk"), SOCKET), Some(Driver::Ublk));
         assert_eq!(driver(Some("ublk"), "/run/drystone/shared.sock"), Some(Driver::Nbd));
         assert_eq!(driver(Some("fast"), SOCKET), None);
+    }
+
+    #[test]
+    fn requests_wait_for_a_time_or_without_a_limit() {
+        assert_eq!(reconnect_timeout(Some("")).unwrap(), None);
+        assert_eq!(reconnect_timeout(Some("30m")).unwrap(), Some(ReconnectTimeout::of_seconds(1800)));
+        assert_eq!(reconnect_timeout(Some("none")).unwrap(), Some(ReconnectTimeout::of_seconds(u64::MAX)));
+        assert!(reconnect_timeout(Some("0s")).is_err() && reconnect_timeout(Some("long")).is_err());
     }
 }

@@ -51,6 +51,8 @@ const DRIVER: &str = "DRYSTONE_DRIVER";
 const UBLK: &str = "ublk";
 /// The setting, and the variable, that names the driver for new devices.
 pub const DEFAULT_DRIVER: &str = "DRYSTONE_MAP_DRIVER";
+/// The setting, and the variable, that says how long requests of NBD devices wait for the service.
+pub const RECONNECT_TIMEOUT: &str = "DRYSTONE_MAP_RECONNECT_TIMEOUT";
 /// Why an image could not be served, beside its record.
 const WHY: &str = ".why";
 
@@ -407,9 +409,9 @@ impl Store {
         self.service_setting(KEY_FILE).map(PathBuf::from)
     }
 
-    /// The driver that its settings name for new devices.
-    pub fn service_driver(&self) -> Option<String> {
-        self.service_setting(DEFAULT_DRIVER)
+    /// A setting for devices: from the environment, or else from the settings of the service.
+    pub fn device_setting(&self, name: &str) -> Option<String> {
+        std::env::var(name).ok().or_else(|| self.service_setting(name))
     }
 
     fn service_setting(&self, name: &str) -> Option<String> {

@@ -93,7 +93,11 @@ pub fn run(global: &Global, args: &MapArgs) -> Result<(), Error> {
     match (&args.command, &args.image) {
         (Some(MapCommand::Ls { image, no_users }), _) => {
             let lines = map::list(image.as_deref(), *no_users);
-            Ok(global.either(&lines, &table(&lines))?)
+            global.either(&lines, &table(&lines))?;
+
+            let problem = |line: &Line| Some(format!("{}: {}", line.image, line.problem.as_ref()?));
+            global.remark(lines.iter().filter_map(problem));
+            Ok(())
         }
         (Some(MapCommand::Watch { replace, threads }), _) => {
             map::watch::run(&global.contact(), *replace, threads.threading(), global)

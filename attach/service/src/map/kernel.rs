@@ -41,14 +41,29 @@ const LOOK_MS: u64 = 750;
 /// The driver's own time limit in seconds, where `/sys` cannot be written: after it, the kernel gives the connection up and sends
 /// the request again.
 const REQUEST_LIMIT_S: u64 = 5;
-/// How long requests wait for a new connection, in seconds; then they fail. The same as QEMU's, see `attach show`.
-const SERVICE_LIMIT_S: u64 = 300;
+
+/// How long requests wait for a new connection, in seconds; then they fail.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReconnectTimeout(u64);
+
+impl ReconnectTimeout {
+    /// The same as QEMU's, see `attach show`.
+    const DEFAULT: Self = Self(300);
+    /// The kernel has no value for "never". This is 136 years, and does not overflow when the kernel converts it to ticks.
+    pub const NONE: Self = Self(u32::MAX as u64);
+
+    pub fn of_seconds(seconds: u64) -> Self {
+        Self(seconds.min(Self::NONE.0))
+    }
+}
 
 /// A way to ask the kernel.
 pub struct Kernel {
     socket: Socket,
     family: Family,
     group: Option<u32>,
+    /// Without one, new devices get the default and others keep theirs.
+    reconnect_timeout: Option<ReconnectTimeout>,
 }
 
 fn failed(what: impl Into<String>) -> impl FnOnce(io::Error) -> MapError {
@@ -62,13 +77,13 @@ fn sockets(export: &Export) -> Attributes {
 }
 
 /// How a new device is ordered.
-fn order(export: &Export, backend: &Backend) -> Attributes {
+fn order(export: &Export, backend: &Backend, timeout: ReconnectTimeout) -> Attributes {
     Attributes::default()
         .u64(SIZE_BYTES, export.size_bytes)
         .u64(BLOCK_BYTES, u64::from(attach_nbd::limits::SECTOR_BYTES))
         .u64(SERVER_FLAGS, u64::from(export.flags))
         .u64(TIMEOUT, 0)
-        .u64(DEAD_CONN_TIMEOUT, SERVICE_LIMIT_S)
+        .u64(DEAD_CONN_TIMEOUT, timeout.0)
         .text(BACKEND_IDENTIFIER, backend.as_str())
         .nested(SOCKETS, &sockets(export))
 }
@@ -85,12 +100,18 @@ impl Kernel {
             found = find()?;
         }
         let (family, group) = found.ok_or(MapError::NoModule { said })?;
-        Ok(Self { socket, family, group })
+        Ok(Self { socket, family, group, reconnect_timeout: None })
+    }
+
+    /// Gives this timeout to the devices that it connects, also again.
+    pub fn with_reconnect_timeout(self, reconnect_timeout: Option<ReconnectTimeout>) -> Self {
+        Self { reconnect_timeout, ..self }
     }
 
     /// A new device for an image. The kernel keeps the connection.
     pub fn connect(&mut self, export: &Export, backend: &Backend) -> Result<Device, MapError> {
-        let answer = self.socket.call(self.family, CONNECT, &order(export, backend));
+        let timeout = self.reconnect_timeout.unwrap_or(ReconnectTimeout::DEFAULT);
+        let answer = self.socket.call(self.family, CONNECT, &order(export, backend, timeout));
         let answer = answer.map_err(failed("make a device"))?;
         let index = AttributeReader(&answer).get(INDEX).and_then(|index| u32_at(index, 0));
         let none = || failed("name the device it made")(io::ErrorKind::InvalidData.into());
@@ -123,6 +144,9 @@ impl Kernel {
     /// requests in flight.
     pub fn reconnect(&mut self, device: Device, export: &Export, backend: &Backend) -> Result<(), MapError> {
         self.change(device, backend, "connection", |to| to.nested(SOCKETS, &sockets(export)))?;
+        if let Some(ReconnectTimeout(seconds)) = self.reconnect_timeout {
+            self.change(device, backend, "reconnect timeout", |to| to.u64(DEAD_CONN_TIMEOUT, seconds))?;
+        }
         if device::size_bytes(device) != export.size_bytes {
             self.change(device, backend, "size", |to| to.u64(SIZE_BYTES, export.size_bytes))?;
         }

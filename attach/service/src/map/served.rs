@@ -214,6 +214,7 @@ impl Order {
             false => driver.start(ready.number).map(|()| tune(device)),
         };
         started.map_err(MapError::Ublk)?;
+        self.store.tell(&self.backend, None)?;
         self.store.link(&self.record, device)?;
         device::announce(device);
         tracing::info!(image = self.record.image, %device, orphaned = ready.orphaned, "served");

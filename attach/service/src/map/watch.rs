@@ -7,7 +7,7 @@
 use super::kernel::{Dead, Kernel};
 use super::monitor::Monitor;
 use super::served::Servers;
-use super::{Directory, choose, export, fence, only_root};
+use super::{Directory, choose, export, fence, only_root, open_kernel};
 use crate::device::{self, Backend, Device, Driver, Progress};
 use crate::error::MapError;
 use crate::record::{Record, Store};
@@ -119,7 +119,7 @@ pub fn run(
 ) -> Result<(), Error> {
     let store = &Store::of_host();
     only_root("connect devices")?;
-    let (serves, kernel) = (has_ublk(), Kernel::open()?);
+    let (serves, kernel) = (has_ublk(), open_kernel(store)?);
     if let Some(former) = replace.then(|| store.watching()).flatten() {
         process::replace(former)?;
     }
@@ -270,7 +270,9 @@ impl Watch<'_> {
             let Some(record) = records.get(backend).filter(is_nbd).filter(|_| !stop.is_requested()) else {
                 continue;
             };
-            match connect_one(contact, store, kernel, &mut directory, backend, record) {
+            let connected = connect_one(contact, store, kernel, &mut directory, backend, record);
+            note_problem(store, backend, connected.as_ref().err());
+            match connected {
                 Ok(device) => {
                     tracing::info!(image = record.image, %device, "connected");
                     if !task.told.is_empty() {
@@ -293,6 +295,17 @@ impl Watch<'_> {
             }
         }
         wait
+    }
+}
+
+/// Notes for `drystone map ls` why a device has no connection, or that it has one.
+fn note_problem(store: &Store, backend: &Backend, error: Option<&Error>) {
+    // A note must not outlast its device.
+    let problem = error.filter(|_| device::find(backend).is_some()).map(ToString::to_string);
+    if store.told(backend) != problem
+        && let Err(error) = store.tell(backend, problem.as_deref())
+    {
+        tracing::warn!("{error}");
     }
 }
 
