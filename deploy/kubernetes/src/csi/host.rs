@@ -82,6 +82,14 @@ impl Mount {
         matches!(&*self.kind, "devtmpfs" | "tmpfs")
     }
 
+    /// How many errors ext4 has met since it was last checked. After one it may refuse writes although the mount still says `rw`.
+    /// XFS has no such count, and fails every call instead.
+    pub fn error_count(&self) -> Option<u64> {
+        let device = std::fs::read_link(format!("/sys/dev/block/{}", self.number)).ok()?;
+        let count = Path::new("/sys/fs/ext4").join(device.file_name()?).join("errors_count");
+        std::fs::read_to_string(count).ok()?.trim().parse().ok()
+    }
+
     /// Whether it is this file system of Drystone's.
     pub fn is_share(&self, name: &str) -> bool {
         self.kind == "nfs4" && self.source.split_once(":/").is_some_and(|(_, path)| path == name)

@@ -39,6 +39,8 @@ impl Turns {
 #[derive(Deserialize)]
 struct Mapping {
     path: Option<String>,
+    /// Why its device does not serve.
+    problem: Option<String>,
 }
 
 /// A volume on this host. Its methods block.
@@ -69,12 +71,16 @@ impl Driver {
 }
 
 impl Local {
-    fn device(&self) -> Result<Option<String>> {
+    fn mapping(&self) -> Result<Option<Mapping>> {
         if names::share(&self.id).is_some() {
             return Ok(None);
         }
         let all: Vec<Mapping> = wait(self.driver.drystone.ask(&["map", "ls", "--no-users", "--", &self.id]))?;
-        Ok(all.into_iter().find_map(|mapping| mapping.path))
+        Ok(all.into_iter().find(|mapping| mapping.path.is_some()))
+    }
+
+    fn device(&self) -> Result<Option<String>> {
+        Ok(self.mapping()?.and_then(|mapping| mapping.path))
     }
 
     fn map(&self, sharing: Sharing) -> Result<String> {
@@ -279,9 +285,14 @@ impl Local {
             let mount = Mount::at(path)?.filter(|mount| mount.is_share(name));
             mount.ok_or_else(|| Status::not_found(format!("volume {} is not at {path}", self.id)))?
         } else {
-            if Mount::at(path)?.is_some() && self.device()?.is_none() {
-                wait(self.driver.volume(&self.id))?;
-                return answer(Vec::new(), Some("its device was taken away".into()));
+            if Mount::at(path)?.is_some() {
+                let Some(mapping) = self.mapping()? else {
+                    wait(self.driver.volume(&self.id))?;
+                    return answer(Vec::new(), Some("its device was taken away".into()));
+                };
+                if let Some(why) = mapping.problem {
+                    return answer(Vec::new(), Some(format!("its device does not serve: {why}")));
+                }
             }
             let (device, mount) = self.mounted(path)?;
             if mount.is_raw() {
@@ -306,10 +317,15 @@ impl Local {
         };
         let bytes = usage(Unit::Bytes, found.f_frsize, [found.f_blocks, found.f_bfree, found.f_bavail]);
         let inodes = usage(Unit::Inodes, 1, [found.f_files, found.f_ffree, found.f_favail]);
-        answer(
-            vec![bytes, inodes],
-            (mount.frozen && !mount.read_only).then(|| "its file system has become read-only".into()),
-        )
+        let problem = if mount.frozen && !mount.read_only {
+            Some("its file system has become read-only".into())
+        } else {
+            let errors = mount.error_count().filter(|count| *count > 0);
+            errors.map(|count| {
+                format!("its file system has errors ({count}), and is checked when it is staged again")
+            })
+        };
+        answer(vec![bytes, inodes], problem)
     }
 }
 

@@ -135,3 +135,24 @@ fn ext4_trusts_the_zeroes_of_an_empty_image_only() {
         host.0.down(id);
     }
 }
+
+#[test]
+fn errors_of_ext4_make_a_volume_abnormal_until_it_is_staged_again() {
+    let host = Host::new();
+    let worker = &host.0;
+    let id = &worker.rig.create(blank("v", 256 * MIB));
+    // The mount then says `rw` on every kernel.
+    let flags = message!(MountVolume { mount_flags: ["errors=continue".to_owned()] });
+    let how = &VolumeCapability { access_type: Some(AccessType::Mount(flags)), ..block() };
+    let is_abnormal = || worker.statistics(id).volume_condition.unwrap().abnormal;
+
+    worker.up(id, how);
+    assert!(!is_abnormal());
+    sh(&format!("echo test >/sys/fs/ext4/$(basename {})/trigger_fs_error", host.device(id)));
+    until(is_abnormal);
+
+    worker.down(id);
+    worker.up(id, how);
+    assert!(!is_abnormal());
+    worker.down(id);
+}
