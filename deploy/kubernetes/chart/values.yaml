@@ -1,4 +1,4 @@
-# Required: the image built from ../Containerfile.
+# Required: the image that `make package` builds, in your registry.
 image: ""
 imagePullSecrets: []
 # Required: addresses of some storage nodes, as HOST or HOST:PORT.
@@ -39,6 +39,10 @@ node:
   ublk: false
   # The image of the drystone-attach pods, which carry the I/O; empty: `image`. Set it, so that upgrades can leave them alone.
   attachImage: ""
+  # How long the I/O of a volume waits for an attach pod before it fails, like 30m. With `none` it waits without a limit.
+  reconnectTimeout: none
+  # Ports of the host at which the containers of drystone-attach serve metrics. They must be free. With null there are no metrics.
+  metricsPorts: {exclusive: 7781, shared: 7783, read-only: 7784}
   # Label volumes for SELinux by a mount option, not file by file. Every worker must have /etc/selinux.
   seLinuxMount: false
 
@@ -48,6 +52,8 @@ resources:
   exclusive: {requests: {cpu: 500m, memory: 256Mi}}
   shared: {requests: {cpu: 100m, memory: 128Mi}}
   read-only: {requests: {cpu: 100m, memory: 128Mi}}
+  map: {requests: {cpu: 100m, memory: 64Mi}}
+  node: {requests: {cpu: 100m, memory: 64Mi}}
 
 sidecars:
   # Required: the prefix of the images of Kubernetes' SIG Storage, or of your mirror.

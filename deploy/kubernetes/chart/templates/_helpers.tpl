@@ -2,13 +2,20 @@
 {{- define "drystone.container" -}}
 {{- $values := (first .).Values -}}
 {{- $small := dict "requests" (dict "cpu" "10m" "memory" "64Mi") -}}
-image: {{ index . 2 | default $values.image | required "set image to the one built from the Containerfile" | quote }}
+image: {{ index . 2 | default $values.image | required "set image to the name of Drystone's image in your registry" | quote }}
 resources: {{ get ($values.resources | default dict) (index . 1) | default $small | toJson }}
 env:
   - name: DRYSTONE_CLUSTER
     value: {{ join "," $values.cluster | required "set cluster to the addresses of storage nodes" | quote }}
   - name: NODE
     valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+  {{- if has (index . 1) (list "node" "map") }}
+  - {name: DRYSTONE_MAP_RECONNECT_TIMEOUT, value: {{ $values.node.reconnectTimeout | default "none" | quote }}}
+  {{- end }}
+  {{- if hasKey ($values.node.metricsPorts | default dict) (index . 1) }}
+  - name: HOST_IP
+    valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+  {{- end }}
   {{- if and $values.node.ublk (eq (index . 1) "node") }}
   - {name: DRYSTONE_MAP_DRIVER, value: ublk}
   {{- end }}

@@ -11,6 +11,14 @@ spec:
   {{- include "drystone.pod" (list . "controller" .Values.controller) | nindent 2 }}
       serviceAccountName: drystone-controller
       priorityClassName: system-cluster-critical
+      # One on each host, as long as there are hosts.
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector: {matchLabels: {app.kubernetes.io/name: drystone, app.kubernetes.io/component: controller}}
+          matchLabelKeys: [pod-template-hash]
       securityContext: {runAsUser: 65534, runAsGroup: 65534}
       volumes:
         - {name: socket, emptyDir: {}}

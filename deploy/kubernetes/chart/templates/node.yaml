@@ -4,6 +4,7 @@ automountServiceAccountToken: false
 # The kernel's NBD client listens in the host's network, and an image's holder is known by host name and process number.
 hostNetwork: true
 hostPID: true
+dnsPolicy: ClusterFirstWithHostNet
 volumes:
   - {name: dev, hostPath: {path: /dev}}
   - {name: modules, hostPath: {path: /lib/modules}}
@@ -38,6 +39,24 @@ spec:
       containers:
         {{- range $name, $args := $services }}
         - name: {{ $name }}
+          {{- with get ($.Values.node.metricsPorts | default dict) $name }}
+          {{- $args = append $args (printf "--metrics=$(HOST_IP):%d" (int .)) }}
+          ports: [{name: {{ $name }}, containerPort: {{ . }}}]
+          readinessProbe: {httpGet: {path: /healthz, port: {{ . }}}, timeoutSeconds: 5}
+          {{- end }}
+          {{- if eq $name "map" }}
+          # Ready while every device serves. The image may be older than this chart, so the probe uses no new flag.
+          readinessProbe:
+            exec:
+              command:
+                - sh
+                - -c
+                - |
+                  all=$(drystone --json map ls --no-users) && ! echo "$all" | grep '"problem": *"'
+            periodSeconds: 60
+            timeoutSeconds: 30
+            failureThreshold: 1
+          {{- end }}
           command: {{ prepend $args "drystone" | toJson }}
           {{- include "drystone.privileged" (list $ $name $.Values.node.attachImage) | nindent 10 }}
         {{- end }}
@@ -74,3 +93,11 @@ spec:
           # SELinux keeps other containers from the socket of a privileged one.
           securityContext: {privileged: true}
           volumeMounts: [{name: socket, mountPath: /csi}, {name: registration, mountPath: /registration}]
+        {{- if and .Values.node.attachImage (ne .Values.node.attachImage .Values.image) }}
+        # Has each worker pull that image before an attach pod is deleted for it. If it cannot, this rollout stops, and the driver runs on.
+        - name: attach-image
+          image: {{ quote .Values.node.attachImage }}
+          command: [sleep, infinity]
+          resources: {requests: {cpu: 1m, memory: 4Mi}}
+          securityContext: {runAsUser: 65534, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+        {{- end }}

@@ -66,6 +66,19 @@ fn an_upgrade_can_leave_the_attach_pods_alone() {
 }
 
 #[test]
+fn values_of_an_older_chart_give_attach_pods_no_ports_and_devices_no_time_limit() {
+    let older = "--set node.metricsPorts=null,node.reconnectTimeout=null";
+    assert!(pod("", "drystone-attach").to_string().contains("--metrics="));
+    assert!(!pod(older, "drystone-attach").to_string().contains("--metrics="));
+
+    let setting = json!({"name": "DRYSTONE_MAP_RECONNECT_TIMEOUT", "value": "none"});
+    for (name, container) in [("drystone-node", "driver"), ("drystone-attach", "map")] {
+        let pod = pod(older, name);
+        assert!(named(&pod["containers"], &json!(container))["env"].as_array().unwrap().contains(&setting));
+    }
+}
+
+#[test]
 fn the_containers_that_carry_io_get_a_share_of_the_processors() {
     let cpu = |flags| {
         named(&pod(flags, "drystone-attach")["containers"], &json!("exclusive"))["resources"]["requests"]["cpu"].clone()
