@@ -5,6 +5,10 @@ spec:
   image: IMAGE
   closed: true
   config: {cores: 1}
+  resources: {requests: {cpu: "1", memory: 4Gi}}
+  serve:
+    address: 10.0.0.50/24
+    stores: {main: {pool: ssd}}
 ---
 apiVersion: drystone.io/v1alpha1
 kind: Node

@@ -69,6 +69,7 @@ pub struct Snapshot {
 
 #[derive(Deserialize)]
 pub struct Pool {
+    pub id: u64,
     pub name: String,
     pub copies: u8,
     pub code: Option<Code>,

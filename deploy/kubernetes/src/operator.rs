@@ -1,10 +1,12 @@
 //! The operator. Each round reads the resources and the storage cluster again and takes the next step, so it can be killed anywhere.
 //! It polls, because most of what it waits for happens in Drystone, where Kubernetes has no events.
 
+mod degraded;
 pub mod keys;
 mod layout;
 mod objects;
 mod resources;
+mod services;
 
 use crate::drystone::{self, Clients, Drystone, Failure, Health, Member};
 use k8s_openapi::api::core::v1::{Node as Host, Pod, Secret};
@@ -23,6 +25,8 @@ use std::time::Duration;
 const TOKEN_RENEWAL_S: i64 = 12 * 3600;
 /// Volumes that a condition names.
 const NAMED_MAX: usize = 5;
+/// How long a running pod must have been unready before it counts as stuck. All pods are unready during a short loss of the quorum.
+const STUCK_S: i64 = 120;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -170,6 +174,23 @@ fn is_ready(pod: &Pod) -> bool {
     !is_deleted(pod) && conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
+fn phase(pod: &Pod) -> Option<&str> {
+    pod.status.as_ref()?.phase.as_deref()
+}
+
+fn has_ended(pod: &Pod) -> bool {
+    matches!(phase(pod), Some("Failed" | "Succeeded"))
+}
+
+/// Whether a pod does not run, or has been unready for long.
+fn is_stuck(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let unready = conditions.find(|condition| condition.type_ == "Ready" && condition.status != "True");
+    let since = unready.and_then(|condition| condition.last_transition_time.as_ref());
+    phase(pod) != Some("Running")
+        || since.is_some_and(|since| Timestamp::now().as_second() - since.0.as_second() > STUCK_S)
+}
+
 /// Why a pod is not ready: what a failed container has said, what a container waits for, or what the scheduler says.
 fn obstacle(pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
@@ -267,6 +288,7 @@ impl Round<'_> {
         for pool in &self.pools {
             conclude(&self.api.pools, pool, self.pool(pool, known)).await?;
         }
+        let served = self.serve(known).await;
         let health = match renewed.and(health) {
             // What is being done about that says more.
             Err(Error::Drystone(failure)) if failure.kind == drystone::Kind::Denied => {
@@ -275,19 +297,32 @@ impl Round<'_> {
             health => health?,
         };
         if !can_spare {
+            // The budget is closed, so no drain takes another node meanwhile.
+            if all_run && let Some(node) = self.node_with_new_disk(&health).await? {
+                self.api.pods.delete(&objects::pod_name(node), &Default::default()).await?;
+                return waiting(format!("Node {} restarts with its new disk", node.name_any()));
+            }
             return Err(Error::Degraded(self.shortfall(&health).await?));
         }
         if let Some(pod) =
             members.iter().find_map(|node| self.pod(node).filter(|pod| self.is_outdated(node, pod)))
         {
-            // An eviction takes turns with those of `kubectl drain`.
-            return match self.api.pods.evict(&pod.name_any(), &Default::default()).await {
-                Err(kube::Error::Api(refusal)) if refusal.code == 429 => waiting(refusal.message),
-                Err(error) => Err(error.into()),
-                Ok(_) => waiting(format!("pod {} is being replaced", pod.name_any())),
-            };
+            return self.evict(pod).await;
         }
-        if members.len() < self.nodes.len() { waiting("not every Node has joined") } else { closed }
+        if members.len() < self.nodes.len() {
+            waiting("not every Node has joined")
+        } else {
+            closed.and(served)
+        }
+    }
+
+    /// Has an outdated pod replaced. An eviction takes turns with those of `kubectl drain`.
+    async fn evict(&self, pod: &Pod) -> Result<(), Error> {
+        match self.api.pods.evict(&pod.name_any(), &Default::default()).await {
+            Err(kube::Error::Api(refusal)) if refusal.code == 429 => waiting(refusal.message),
+            Err(error) => Err(error.into()),
+            Ok(_) => waiting(format!("pod {} is being replaced", pod.name_any())),
+        }
     }
 
     /// What is missing, and which volumes that puts at risk.
@@ -330,8 +365,7 @@ impl Round<'_> {
             apply(&self.api.pods, objects::pod(self.cluster, node, &self.drystone.cluster)).await?;
             return waiting("its pod is starting");
         };
-        let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-        if matches!(phase, Some("Failed" | "Succeeded")) || !is_ready(pod) && self.is_outdated(node, pod) {
+        if has_ended(pod) || is_stuck(pod) && self.is_outdated(node, pod) {
             return self.stop(node).await;
         }
         match is_ready(pod) {
@@ -354,7 +388,7 @@ impl Round<'_> {
     async fn node(&self, node: &Node, health: Option<&Health>) -> Result<(), Error> {
         let member = health.and_then(|health| member(health, node));
         if !is_deleted(node) || health.is_none() {
-            // A node's port opens before it serves, so its pod may be ready although an upgrade has broken it.
+            // The cluster knows sooner than the pod's probe that an upgrade has broken a node.
             if member.is_some_and(|member| !member.up)
                 && self.pod(node).is_some_and(|pod| self.is_outdated(node, pod))
             {

@@ -38,7 +38,7 @@ spec:
                   default: false
                 config: {description: Further keys of node.toml., type: object, default: {}, x-kubernetes-preserve-unknown-fields: true}
                 resources:
-                  description: Of each node's pod.
+                  description: Of each node's pod. A node keeps within its limit of memory, or without one within its request.
                   type: object
                   default: {requests: {cpu: "1", memory: 512Mi}}
                   x-kubernetes-preserve-unknown-fields: true
@@ -51,3 +51,31 @@ spec:
                   description: Secrets of this namespace for pulling the image. Changing them restarts one node at a time.
                   type: array
                   items: {type: object, required: [name], properties: {name: {type: string}}}
+                serve:
+                  description: Runs `drystone serve` on the nodes' hosts, for shared file systems, S3 and the console.
+                  type: object
+                  properties:
+                    address:
+                      description: The service address, such as 10.0.0.50/24, which shared file systems need. Unsetting it removes nothing.
+                      type: string
+                      maxLength: 49
+                      pattern: ^[0-9A-Fa-f.:]+/[0-9]+$
+                    stores:
+                      description: S3 stores by name. Those that are missing are created, and none is changed or removed.
+                      type: object
+                      default: {}
+                      additionalProperties: {type: object, required: [pool], properties: {pool: {type: string, minLength: 1}}}
+                    s3CertificateSecret: {description: A TLS Secret. S3 is then spoken only over TLS., type: string, minLength: 1}
+                    s3MasterKeySecret: {description: A Secret whose entry `key` is the master key of server-side encryption., type: string, minLength: 1}
+                    consoleCertificateSecret: {description: A TLS Secret. With it the console and the API listen on all addresses., type: string, minLength: 1}
+                    args: {description: Further flags of `drystone serve`., type: array, default: [], items: {type: string}}
+                    resources:
+                      description: Of each service's pod.
+                      type: object
+                      default: {requests: {cpu: 250m, memory: 512Mi}}
+                      x-kubernetes-preserve-unknown-fields: true
+                    capabilities:
+                      description: For ports below 1024, for adding and announcing the address, and for mounts on the service's own host.
+                      type: array
+                      default: [NET_BIND_SERVICE, NET_ADMIN, NET_RAW, SYS_RESOURCE]
+                      items: {type: string}

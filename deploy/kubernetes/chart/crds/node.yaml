@@ -64,3 +64,4 @@ spec:
                   x-kubernetes-list-type: set
                   items: {type: string, minLength: 1}
                 config: {description: Overrides keys of the Cluster's., type: object, default: {}, x-kubernetes-preserve-unknown-fields: true}
+                serve: {description: With false this host runs no service although the Cluster has some., type: boolean}

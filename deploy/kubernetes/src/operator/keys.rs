@@ -2,7 +2,7 @@
 //! nodes. So the operator starts a pod on a node's host, which runs `make`.
 
 use super::resources::Cluster;
-use super::{Error, Round, apply, is_ready, objects, obstacle, waiting};
+use super::{Error, Round, apply, has_ended, is_ready, objects, obstacle, waiting};
 use crate::drystone::{Clients, Drystone, Failure, Health, Kind, except};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -93,9 +93,8 @@ impl Round<'_> {
         let name = node.map(|node| objects::maker_name(node));
         let mut said = None;
         for pod in &makers {
-            let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
             said = said.or(obstacle(pod));
-            if name != pod.metadata.name || matches!(phase, Some("Failed" | "Succeeded")) {
+            if name != pod.metadata.name || has_ended(pod) {
                 self.api.pods.delete(&pod.name_any(), &Default::default()).await?;
             }
         }

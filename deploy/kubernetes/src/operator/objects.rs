@@ -1,13 +1,17 @@
-//! What the operator makes: a pod for each node, and a disruption budget, a join token and keys for each cluster.
+//! What the operator makes: a pod for each node and service, and disruption budgets, a join token and keys for each cluster.
 
-use super::resources::{Cluster, GROUP, Node, VERSION, noted};
+use super::resources::{Cluster, GROUP, Node, ServeSpec, VERSION, noted};
+use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 pub const CLUSTER_LABEL: &str = "drystone.io/cluster";
 /// On the pod that makes a cluster's keys.
 pub const KEYS_LABEL: &str = "drystone.io/keys";
+/// On the pods of `drystone serve`.
+pub const SERVICES_LABEL: &str = "drystone.io/services";
 /// The operator's own, as the chart names it.
 const ACCOUNT: &str = "drystone-operator";
 /// On a pod: the `inputs` that it was made from.
@@ -17,6 +21,12 @@ pub const ISSUED: &str = "drystone.io/issued";
 /// On the token: whether the cluster had a secret then. One from before opens nothing.
 pub const SECURED: &str = "drystone.io/secured";
 const METRICS_PORT: u16 = 7780;
+const SERVICE_METRICS_PORT: u16 = 7782;
+const CONSOLE_PORT: u16 = 7790;
+/// A node's `/healthz` answers 200 also after it has lost the quorum, and says so only in a second line. The probe must work with
+/// the image of any release, so it is a script for bash.
+const NODE_PROBE: &str = r#"exec 3<>"/dev/tcp/$0/$1" && printf 'GET /healthz HTTP/1.0\r\n\r\n' >&3 &&
+last=$(tail -n1 <&3) && echo "$last" && [ "$last" = ok ]"#;
 /// Taints that say nothing about a storage node's health. They would stop several nodes at once, whatever the budget says.
 const TOLERATED: [&str; 5] = ["not-ready", "unreachable", "disk-pressure", "memory-pressure", "pid-pressure"];
 
@@ -26,6 +36,10 @@ pub fn pod_name(node: &Node) -> String {
 
 pub fn maker_name(node: &Node) -> String {
     format!("{}.keys", pod_name(node))
+}
+
+pub fn service_name(node: &Node) -> String {
+    format!("{}.serve", pod_name(node))
 }
 
 pub fn token_name(cluster: &Cluster) -> String {
@@ -62,6 +76,39 @@ fn unprivileged() -> Value {
     json!({"capabilities": {"drop": ["ALL"]}, "allowPrivilegeEscalation": false, "seccompProfile": {"type": "Unconfined"}})
 }
 
+/// The path of a claim's device in a node's pod.
+fn claim_path(claim: &str) -> String {
+    format!("/disks/{claim}")
+}
+
+/// Whether a Node names a disk that its pod was not given.
+pub fn lacks_disk(pod: &Pod, node: &Node) -> bool {
+    let setups = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
+    let args = setups.flat_map(|setup| setup.args.iter().flatten());
+    let given: Vec<&str> = args.filter_map(|arg| arg.strip_prefix("--disk=")).collect();
+
+    let behind = node.spec.fast.iter().flat_map(|fast| &fast.disks);
+    let claimed = node.spec.claims.iter().map(|claim| claim_path(claim));
+    node.spec.disks.iter().chain(behind).cloned().chain(claimed).any(|disk| !given.contains(&disk.as_str()))
+}
+
+/// The spec of a pod in the network of a node's host, without containers and volumes.
+fn on_host(cluster: &Cluster, node: &Node) -> Value {
+    // Through the scheduler, so that an evicted pod stays away from its cordoned host.
+    let by_name = json!({"key": "metadata.name", "operator": "In", "values": [node.name_any()]});
+    let place = json!({"nodeSelectorTerms": [{"matchFields": [by_name]}]});
+    let always =
+        TOLERATED.map(|taint| json!({"key": format!("node.kubernetes.io/{taint}"), "operator": "Exists"}));
+    let tolerations = [&cluster.spec.tolerations[..], &always].concat();
+    json!({
+        "hostNetwork": true, "dnsPolicy": "ClusterFirstWithHostNet",
+        "automountServiceAccountToken": false, "enableServiceLinks": false,
+        "priorityClassName": "system-node-critical", "tolerations": tolerations,
+        "imagePullSecrets": cluster.spec.image_pull_secrets,
+        "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": place}},
+    })
+}
+
 pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
     let (own, host) = (&node.spec, node.name_any());
     let config = format!("--config={}/node.toml", own.data_dir);
@@ -84,7 +131,7 @@ pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
         vec![json!({"name": "data", "hostPath": {"path": own.data_dir, "type": "DirectoryOrCreate"}})];
     let (mut mounts, mut devices) = (vec![json!({"name": "data", "mountPath": own.data_dir})], Vec::new());
     for (number, claim) in own.claims.iter().enumerate() {
-        let (name, path) = (format!("disk{number}"), format!("/disks/{claim}"));
+        let (name, path) = (format!("disk{number}"), claim_path(claim));
         volumes.push(json!({"name": name, "persistentVolumeClaim": {"claimName": claim}}));
         devices.push(json!({"name": name, "devicePath": path}));
         setup.push(format!("--disk={path}"));
@@ -113,10 +160,17 @@ pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
         (container("setup", json!(setup)), container("node", json!(["node", config])));
     let token = json!({"name": token_name(cluster), "key": "token", "optional": true});
     setup["env"] = json!([{"name": "DRYSTONE_TOKEN", "valueFrom": {"secretKeyRef": token}}]);
-    serve["env"] = json!([{"name": "DRYSTONE_CONFIG", "value": format!("{}/node.toml", own.data_dir)}]);
+    let mut variables =
+        vec![json!({"name": "DRYSTONE_CONFIG", "value": format!("{}/node.toml", own.data_dir)})];
+    // A node finds a limit in its cgroup. Without one it would budget half of the host's memory, whatever it has requested.
+    if cluster.spec.resources["limits"]["memory"].is_null() {
+        let request = json!({"resourceFieldRef": {"resource": "requests.memory"}});
+        variables.push(json!({"name": "DRYSTONE_MEMORY_REQUEST", "valueFrom": request}));
+    }
+    serve["env"] = json!(variables);
     serve["ports"] = json!([{"name": "metrics", "containerPort": METRICS_PORT}]);
-    serve["readinessProbe"] =
-        json!({"tcpSocket": {"host": own.address, "port": METRICS_PORT}, "periodSeconds": 2});
+    let probe = json!(["bash", "-c", NODE_PROBE, own.address, METRICS_PORT.to_string()]);
+    serve["readinessProbe"] = json!({"exec": {"command": probe}, "periodSeconds": 5, "timeoutSeconds": 5});
     // The host is a node by then, so these found nothing. They only prepare disks and name them in its configuration.
     let pairs = own.fast.iter().enumerate().map(|(number, fast)| {
         let mut args = ["cluster", "join", contacts, "--no-start", &config].map(String::from).to_vec();
@@ -126,32 +180,96 @@ pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
         container(&format!("fast{number}"), json!(args))
     });
     let setup: Vec<Value> = [setup].into_iter().chain(pairs).collect();
-    // Through the scheduler, so that an evicted pod stays away from its cordoned host.
-    let place = json!({"nodeSelectorTerms": [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [host]}]}]});
-    let always =
-        TOLERATED.map(|taint| json!({"key": format!("node.kubernetes.io/{taint}"), "operator": "Exists"}));
-    let tolerations = [&cluster.spec.tolerations[..], &always].concat();
+
+    let mut spec = on_host(cluster, node);
+    spec["initContainers"] = json!(setup);
+    spec["containers"] = json!([serve]);
+    spec["volumes"] = json!(volumes);
+    let metadata = metadata(cluster, pod_name(node), json!({INPUTS: inputs(cluster, node)}));
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
+}
+
+/// Everything whose change restarts a service.
+pub fn service_inputs(Cluster { spec: all, .. }: &Cluster, serve: &ServeSpec) -> String {
+    let secrets =
+        [&serve.s3_certificate_secret, &serve.s3_master_key_secret, &serve.console_certificate_secret];
+    let of_cluster = json!([all.image, all.tolerations, all.image_pull_secrets]);
+    json!([of_cluster, secrets, serve.args, serve.resources, serve.capabilities]).to_string()
+}
+
+/// The pod of `drystone serve` on a node's host.
+pub fn service(cluster: &Cluster, serve: &ServeSpec, node: &Node) -> Value {
+    let data_dir = &node.spec.data_dir;
+    let mut volumes = vec![json!({"name": "data", "hostPath": {"path": data_dir}})];
+    let mut mounts = vec![json!({"name": "data", "mountPath": data_dir, "readOnly": true})];
+    // The node's configuration leads to today's voters and to the cluster's secret. All settings are variables, so that a flag in
+    // `args` can override each.
+    let mut variables = vec![json!({"name": "DRYSTONE_CONFIG", "value": format!("{data_dir}/node.toml")})];
+
+    let secrets = [
+        ("s3", &serve.s3_certificate_secret, vec![("S3_CERT", "tls.crt"), ("S3_KEY", "tls.key")]),
+        ("master-key", &serve.s3_master_key_secret, vec![("S3_MASTER_KEY", "key")]),
+        ("console", &serve.console_certificate_secret, vec![("API_CERT", "tls.crt"), ("API_KEY", "tls.key")]),
+    ];
+    for (name, secret, files) in secrets {
+        let Some(secret) = secret else { continue };
+        let dir = format!("/run/secrets/drystone/{name}");
+        volumes.push(json!({"name": name, "secret": {"secretName": secret, "defaultMode": 0o400}}));
+        mounts.push(json!({"name": name, "mountPath": dir, "readOnly": true}));
+        for (setting, entry) in files {
+            let variable = format!("DRYSTONE_SERVE_{setting}");
+            variables.push(json!({"name": variable, "value": format!("{dir}/{entry}")}));
+        }
+    }
+
+    // Without a certificate the console stays on loopback.
+    if serve.console_certificate_secret.is_some() {
+        let any = if node.spec.address.is_ipv4() { "0.0.0.0" } else { "[::]" };
+        variables.push(json!({"name": "DRYSTONE_SERVE_API", "value": format!("{any}:{CONSOLE_PORT}")}));
+    }
+
+    let metrics = SocketAddr::new(node.spec.address, SERVICE_METRICS_PORT);
+    let own_args =
+        ["serve".to_owned(), format!("--host={}", node.name_any()), format!("--metrics={metrics}")];
+    let args = [&own_args[..], &serve.args].concat();
+    let mut security = unprivileged();
+    security["capabilities"]["add"] = json!(serve.capabilities);
+    let probe = json!({"host": metrics.ip(), "port": metrics.port(), "path": "/healthz"});
+
+    let mut spec = on_host(cluster, node);
+    spec["volumes"] = json!(volumes);
+    spec["containers"] = json!([{
+        "name": "serve", "image": cluster.spec.image, "command": ["drystone"], "args": args, "env": variables,
+        "securityContext": security, "volumeMounts": mounts, "resources": serve.resources,
+        "ports": [{"name": "metrics", "containerPort": SERVICE_METRICS_PORT}],
+        "readinessProbe": {"httpGet": probe, "periodSeconds": 5, "timeoutSeconds": 5},
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+    }]);
+
+    let mut metadata = metadata(cluster, service_name(node), json!({INPUTS: service_inputs(cluster, serve)}));
+    // With the nodes' label it would count for their budget.
+    metadata["labels"] = json!({SERVICES_LABEL: cluster.name_any()});
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
+}
+
+fn disruption_budget(cluster: &Cluster, name: String, label: &str, needed: usize) -> Value {
     json!({
-        "apiVersion": "v1", "kind": "Pod",
-        "metadata": metadata(cluster, pod_name(node), json!({INPUTS: inputs(cluster, node)})),
+        "apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata(cluster, name, json!({})),
         "spec": {
-            "hostNetwork": true, "automountServiceAccountToken": false, "enableServiceLinks": false,
-            "priorityClassName": "system-node-critical", "tolerations": tolerations,
-            "imagePullSecrets": cluster.spec.image_pull_secrets,
-            "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": place}},
-            "initContainers": setup, "containers": [serve], "volumes": volumes,
+            "minAvailable": needed, "selector": {"matchLabels": {label: cluster.name_any()}},
+            "unhealthyPodEvictionPolicy": "AlwaysAllow",
         },
     })
 }
 
 pub fn budget(cluster: &Cluster, needed: usize) -> Value {
-    json!({
-        "apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata(cluster, cluster.name_any(), json!({})),
-        "spec": {
-            "minAvailable": needed, "selector": {"matchLabels": {CLUSTER_LABEL: cluster.name_any()}},
-            "unhealthyPodEvictionPolicy": "AlwaysAllow",
-        },
-    })
+    disruption_budget(cluster, cluster.name_any(), CLUSTER_LABEL, needed)
+}
+
+/// Of several services one stays. If more had to, two drains could each hold the budget that the other waits for.
+pub fn service_budget(cluster: &Cluster, services: usize) -> Value {
+    let name = format!("{}.serve", cluster.name_any());
+    disruption_budget(cluster, name, SERVICES_LABEL, usize::from(services > 1))
 }
 
 pub fn token(cluster: &Cluster, token: &Value, now_s: i64, secured: bool) -> Value {

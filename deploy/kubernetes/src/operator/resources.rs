@@ -33,6 +33,26 @@ pub struct ClusterSpec {
     /// Nor this one.
     #[serde(default)]
     pub closed: bool,
+    pub serve: Option<ServeSpec>,
+}
+
+/// The settings of `drystone serve`.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ServeSpec {
+    pub address: Option<String>,
+    pub stores: BTreeMap<String, StoreSpec>,
+    pub s3_certificate_secret: Option<String>,
+    pub s3_master_key_secret: Option<String>,
+    pub console_certificate_secret: Option<String>,
+    pub args: Vec<String>,
+    pub resources: Value,
+    pub capabilities: Vec<String>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct StoreSpec {
+    pub pool: String,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -49,6 +69,8 @@ pub struct NodeSpec {
     pub fast: Vec<Fast>,
     #[serde(default)]
     pub disk_settings: BTreeMap<String, DiskSettings>,
+    /// With `false` its host runs no service although the cluster has some.
+    pub serve: Option<bool>,
 }
 
 /// An SSD and the disks behind it.

@@ -183,12 +183,8 @@ impl Kubelet {
         self.running.retain(|_, process| process.0.try_wait().unwrap().is_none());
         let (setups, node) = (spec.init_containers.as_ref().unwrap(), &spec.containers[0]);
         let status = if self.running.contains_key(&name) {
-            let probe = json!(node.readiness_probe)["tcpSocket"].take();
-            let ready = std::net::TcpStream::connect(format!(
-                "{}:{}",
-                probe["host"].as_str().unwrap(),
-                probe["port"]
-            ));
+            let probe = node.readiness_probe.clone().unwrap().exec.unwrap().command.unwrap();
+            let ready = output(Command::new(&probe[0]).args(&probe[1..]));
             json!({"phase": "Running", "conditions": [{"type": "Ready", "status": ready.map_or("False", |_| "True")}]})
         } else if let Some((setup, said)) = self.first_failure(setups).await {
             json!({"initContainerStatuses": [{"name": setup.name, "lastState": {"terminated": {"exitCode": 1, "message": said}}}]})
