@@ -267,7 +267,7 @@ upgrade-test: everything $(OLD_0_2)/drystone $(OLD_0_5)/drystone $(OLD_0_7)/drys
 	OLD_PROGRAMS=$(abspath $(OLD_0_2)) OLD_PROGRAMS_0_5=$(abspath $(OLD_0_5)) OLD_PROGRAMS_0_7=$(abspath $(OLD_0_7)) \
 		$(CARGO) test $(WORKSPACE) --test nightly -- --ignored snapshots:: old_layouts:: old_volumes::
 
-## make kubernetes-test [PARTS="lint csi host operator guest"] [PROGRAMS=DIR]: the CSI driver, the chart and the operator.
+## make kubernetes-test [PARTS="lint csi host operator guest kubelets"] [STEPS=...] [PROGRAMS=DIR]: the CSI driver, the chart and the operator.
 .PHONY: kubernetes-test
 kubernetes-test: $(if $(PROGRAMS),,everything)
 	@deploy/install-tools kubernetes
