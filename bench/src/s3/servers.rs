@@ -90,7 +90,7 @@ impl Server {
                 run_to_end(&mut drystone(&["s3", "create", STORE, "--pool", POOL, "--port", &port]))?;
                 let image = setting.cluster.image(&placement::files::Kind::Store.image_name(STORE))?.id;
                 let controls =
-                    cluster.split(',').map(str::parse).collect::<Result<_, _>>().map_err(failed)?;
+                    cluster.split(',').map(str::parse).collect::<Result<Vec<_>, _>>().map_err(failed)?;
                 let client =
                     BlockingClient::connect(&files_gateway::ClientConfig::new(controls, "bench"), image)
                         .map_err(failed)?;

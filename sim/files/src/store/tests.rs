@@ -58,6 +58,7 @@ impl Rig {
     /// A bucket with object lock has versioning.
     fn new(is_lockable: bool, bug: Option<Bug>) -> Self {
         let at = Moment {
+            is_migrated: true,
             mono_ms: 0,
             date_ms: 20_000 * DAY_MS + 1,
             config: StoreConfig {
