@@ -69,6 +69,9 @@ pub struct Create {
     /// Add the key to a file that has one, to prepare a rotation.
     #[arg(long)]
     pub append: bool,
+    /// Say what would happen, and change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 /// A master key, without its secret.
@@ -79,18 +82,28 @@ pub struct MasterKeySummary {
 }
 
 impl Create {
-    /// The key is durable when this returns.
-    pub fn run(&self) -> Result<Outcome<MasterKeySummary>, Error> {
-        let key =
-            MasterKey::generate().map_err(|why| Error::refused("make a master key", why.to_string()))?;
-        let mut options = File::options();
+    /// Refuses a file that cannot take a key, and otherwise says what `run` would do.
+    pub fn plan(&self) -> Result<Plan, Error> {
         if self.append {
             read_file(&self.file)?;
-            options.append(true);
         } else if self.file.exists() {
             // The usual hint, to remove the file, would destroy the key in it.
             let why = format!("{} exists: keep it, and add a key to it with --append", self.file.display());
             return Err(Error::refused("make a master key", why));
+        }
+
+        Ok(Plan::new(format!("write a new master key into {}", self.file.display()), LOSS_WARNING.to_owned()))
+    }
+
+    /// The key is durable when this returns.
+    pub fn run(&self) -> Result<Outcome<MasterKeySummary>, Error> {
+        self.plan()?;
+        let key =
+            MasterKey::generate().map_err(|why| Error::refused("make a master key", why.to_string()))?;
+
+        let mut options = File::options();
+        if self.append {
+            options.append(true);
         } else {
             options.write(true).create_new(true).mode(FILE_MODE);
         }

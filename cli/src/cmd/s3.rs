@@ -147,6 +147,10 @@ Copy the file to every gateway first. Earlier snapshots and backups still need t
 /// Runs the command.
 pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
     let create_master_key = |create: &master_key::Create| {
+        if create.dry_run {
+            return global.show_plan(&create.plan()?);
+        }
+
         let outcome = create.run()?;
         global.either(&outcome.reply, &outcome.text)
     };

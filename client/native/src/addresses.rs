@@ -145,7 +145,7 @@ mod tests {
     fn a_name_that_does_not_resolve_is_skipped() {
         let addresses = NodeAddresses::resolve("gone.invalid:7700, 127.0.0.1:7701,").unwrap();
 
-        assert_eq!(addresses.current(), ["127.0.0.1:7701".parse().unwrap()]);
+        assert_eq!(addresses.current(), [SocketAddr::from(([127, 0, 0, 1], 7701))]);
         let skipped = addresses.skipped();
         assert!(
             matches!(&skipped[..], [AddressError::Unresolved { item, .. }] if item == "gone.invalid:7700")

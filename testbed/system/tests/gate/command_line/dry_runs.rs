@@ -100,6 +100,7 @@ const CHANGES: &str = "image create b -p p -s 1M
     s3 clone main@s other
     s3 start main
     s3 key create carl
+    s3 master-key create NEW_FILE
     s3 bucket create other --owner anna
     s3 bucket set photos --owner bob
     s3 object put - photos a

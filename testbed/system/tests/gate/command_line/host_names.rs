@@ -78,6 +78,7 @@ fn serve_and_a_mount_skip_a_missing_name() {
 }
 
 #[test]
+#[allow(clippy::disallowed_methods, reason = "a node that accepts and never answers")]
 fn attach_uses_a_name_that_resolves_only_after_its_start() {
     let cluster = TestCluster::with_image(1, 1 << 20);
     let node = cluster.fleet.controls()[0];

@@ -174,8 +174,8 @@ fn a_copy_shares_ciphertext_unless_its_key_changes() {
     s3.put("/box/server").with_all(&SERVER).body(&data).ok();
     s3.put("/box/customer").with_all(&CUSTOMER).body(&data).ok();
 
-    let cases: [(&str, &[(&str, &str)], bool); 6] = [
-        ("server", &[], true),
+    let cases = [
+        ("server", &[][..], true),
         ("server", &SERVER, true),
         ("server", &CUSTOMER, false),
         ("customer", &CUSTOMER, true),

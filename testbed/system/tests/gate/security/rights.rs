@@ -220,6 +220,7 @@ s3/object-share {"store": "vm", "bucket": "one", "key": "a"}
 s3/object-rm {"store": "vm", "bucket": "one", "key": "a"}
 s3/allow {"store": "vm", "path": "one", "public": true, "read_only": true}
 s3/disallow {"store": "vm", "path": "one", "public": true}
+s3/master-key-rotate {"store": "vm"}
 "#;
 
 /// Every operation with its fields, in the order of `REQUESTS`.
