@@ -1,18 +1,11 @@
 //! One line of JSON for each request.
-//!
-//! A line has neither the query nor a header besides `User-Agent`, since they carry signatures, tokens and keys. It names only an
-//! access key whose signature was right: a client that has swapped its credentials sends the secret in that place.
 
-use crate::context::RequestContext;
 use crate::error::ErrorCode;
 use crate::time::Iso;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::fmt::Write;
 use std::sync::Arc;
 use tokio::time::Instant;
-
-/// The most characters that are kept of a text that no other limit bounds.
-const TEXT_CHARS_MAX: usize = 1024;
 
 /// Takes lines without their line feed. It is called on the threads that serve requests, so it must not block.
 pub type AccessLogSink = Arc<dyn Fn(String) + Send + Sync>;
@@ -27,45 +20,9 @@ pub(crate) struct AccessLogEntry {
     pub is_cut: bool,
 }
 
-/// How a request has ended.
-pub(crate) struct RequestOutcome {
-    pub operation: &'static str,
-    pub status: u16,
-    pub error: Option<ErrorCode>,
-}
-
-fn shortened(text: &str) -> Option<String> {
-    (!text.is_empty()).then(|| text.chars().take(TEXT_CHARS_MAX).collect())
-}
-
 impl AccessLogEntry {
-    pub fn new(
-        sink: AccessLogSink,
-        ctx: &RequestContext,
-        started: Instant,
-        outcome: &RequestOutcome,
-    ) -> Self {
-        let request = &ctx.request;
-        let signer = ctx.signer.as_ref();
-        let session = signer.and_then(|signer| signer.session.as_ref());
-
-        let fields = json!({
-            "store": ctx.endpoint.store.name(),
-            "request_id": ctx.id,
-            "client": ctx.link.peer.to_string(),
-            "user": ctx.user(),
-            "access_key": signer.map(|signer| &signer.key.id),
-            "temporary_key": session.map(|session| &session.access_key),
-            "method": shortened(request.method.as_str()),
-            "operation": outcome.operation,
-            "bucket": shortened(&request.bucket),
-            "key": shortened(&request.key),
-            "version_id": ctx.version.map(|version| version.to_string()),
-            "status": outcome.status,
-            "error": outcome.error.map(ErrorCode::name),
-            "received_bytes": ctx.body.received_bytes(),
-            "user_agent": request.header("user-agent").and_then(shortened),
-        });
+    /// The fields are a JSON object, to which the times and the bytes sent are added.
+    pub fn new(sink: AccessLogSink, fields: Value, started: Instant) -> Self {
         Self { sink, fields, started, sent_bytes: 0, is_cut: false }
     }
 }

@@ -1,6 +1,7 @@
 //! The steps of every request: routing, authentication, authorization and the operation itself.
 
-use crate::access_log::{AccessLogEntry, AccessLogSink, RequestOutcome};
+use crate::access_log::{AccessLogEntry, AccessLogSink};
+use crate::access_log_fields::{RequestOutcome, log_fields};
 use crate::bounds::{MemoCache, MemoryReservation};
 use crate::context::RequestContext;
 use crate::credentials::{Credentials, TOKEN_HEADER};
@@ -135,7 +136,8 @@ impl RequestHandler for Endpoint {
         ctx.endpoint.counters.record_request(operation, status);
         if let Some((sink, started)) = access_log {
             let outcome = RequestOutcome { operation, status, error };
-            response.body.log_entry = Some(Box::new(AccessLogEntry::new(sink, &ctx, started, &outcome)));
+            response.body.log_entry =
+                Some(Box::new(AccessLogEntry::new(sink, log_fields(&ctx, &outcome), started)));
         }
         response.into_http(reservation)
     }

@@ -6,6 +6,7 @@
 
 mod access;
 mod access_log;
+mod access_log_fields;
 mod acl;
 mod bounds;
 mod bucket;

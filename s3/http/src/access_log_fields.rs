@@ -1,0 +1,47 @@
+//! What the access log says of a request.
+//!
+//! A line has neither the query nor a header besides `User-Agent`, since they carry signatures, tokens and keys. It names only an
+//! access key whose signature was right: a client that has swapped its credentials sends the secret in that place.
+
+use crate::context::RequestContext;
+use crate::error::ErrorCode;
+use serde_json::{Value, json};
+
+/// The most characters that are kept of a text that no other limit bounds.
+const TEXT_CHARS_MAX: usize = 1024;
+
+/// How a request has ended.
+pub(crate) struct RequestOutcome {
+    pub operation: &'static str,
+    pub status: u16,
+    pub error: Option<ErrorCode>,
+}
+
+fn shortened(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.chars().take(TEXT_CHARS_MAX).collect())
+}
+
+/// A JSON object.
+pub(crate) fn log_fields(ctx: &RequestContext, outcome: &RequestOutcome) -> Value {
+    let request = &ctx.request;
+    let signer = ctx.signer.as_ref();
+    let session = signer.and_then(|signer| signer.session.as_ref());
+
+    json!({
+        "store": ctx.endpoint.store.name(),
+        "request_id": ctx.id,
+        "client": ctx.link.peer.to_string(),
+        "user": ctx.user(),
+        "access_key": signer.map(|signer| &signer.key.id),
+        "temporary_key": session.map(|session| &session.access_key),
+        "method": shortened(request.method.as_str()),
+        "operation": outcome.operation,
+        "bucket": shortened(&request.bucket),
+        "key": shortened(&request.key),
+        "version_id": ctx.version.map(|version| version.to_string()),
+        "status": outcome.status,
+        "error": outcome.error.map(ErrorCode::name),
+        "received_bytes": ctx.body.received_bytes(),
+        "user_agent": request.header("user-agent").and_then(shortened),
+    })
+}
