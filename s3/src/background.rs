@@ -27,6 +27,12 @@ impl State {
         Ok(())
     }
 
+    /// Queues parts or pieces that no reader can ask for any more, so that they need not wait.
+    pub(crate) fn delete_unread_parts(&self, upload: UploadId) -> Result {
+        self.db.execute("INSERT INTO doomed VALUES (NULL, ?, 0)", [upload.0])?;
+        Ok(())
+    }
+
     fn free_pending_deletions(&mut self) -> Result<bool> {
         let delay_ms = self.keep_deleted_ms().min(PENDING_DELETION_MS);
         let mut rows_left = STEP_ROWS;

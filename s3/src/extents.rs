@@ -199,7 +199,7 @@ impl State {
         for data in all {
             let blocks = data.blocks();
             if let Placement::Pieces(list) = data.placement() {
-                self.delete_parts_later(list)?;
+                self.delete_unread_parts(list)?;
             } else if self.db.format() < THIRD_FORMAT {
                 garbage.push(blocks);
             } else if !blocks.is_empty() {

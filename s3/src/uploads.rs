@@ -313,7 +313,7 @@ impl State {
 
     pub(crate) fn abort(&mut self, name: &ObjectName, upload: UploadId) -> Outcome {
         if self.has_bug(Bug::AbortAfterComplete) && self.completed_upload(name, upload)?.is_some() {
-            self.db.execute("INSERT INTO doomed VALUES (NULL, ?, 0)", [upload.0])?;
+            self.delete_unread_parts(upload)?;
         }
 
         let row = self.active_upload(name, upload)?;

@@ -292,7 +292,8 @@ impl Fixture for Store {
         ("DELETE FROM documents WHERE name = 'publicAccessBlock'", "is public"),
         ("UPDATE objects SET details = zeroblob(4)", "has changed"),
         (
-            "UPDATE parts SET size = size + 3 - 2 * number, offset = offset + number - 1 WHERE number < 3",
+            "UPDATE parts SET size = size + 3 - 2 * number, offset = offset + number - 1 WHERE number < 3
+                AND address < 3 << 61 AND upload NOT IN (SELECT address - (3 << 61) FROM parts)",
             "wrong bytes",
         ),
         ("DELETE FROM walks", "lifecycle has stopped"),
