@@ -1,5 +1,7 @@
 """minio_sdk.py BUCKET: MinIO's library for Python, at a gateway with TLS and a master key."""
 
+from __future__ import annotations
+
 import io
 import json
 import os
@@ -32,14 +34,14 @@ def put(client: Minio, name: str, data: bytes, **options: Any) -> None:
 
 
 def get(client: Minio, name: str, **options: Any) -> bytes:
-    return client.get_object(BUCKET, name, **options).read()
+    return bytes(client.get_object(BUCKET, name, **options).read())
 
 
 def refusal(request: Callable[[], object]) -> str | None:
     try:
         request()
     except S3Error as error:
-        return error.code
+        return str(error.code)
     return None
 
 
@@ -47,7 +49,8 @@ def copies() -> None:
     put(owner, NAME, NOISE)
     owner.copy_object(BUCKET, NAME, CopySource(BUCKET, NAME), metadata={"camera": "old"}, metadata_directive=REPLACE)
     [listed] = owner.list_objects(BUCKET, recursive=True, include_user_meta=True)
-    assert listed.metadata and listed.metadata["X-Amz-Meta-Camera"] == "old", listed.metadata
+    assert listed.metadata
+    assert listed.metadata["X-Amz-Meta-Camera"] == "old", listed.metadata
 
     sources = [ComposeSource(BUCKET, NAME, offset=7, length=6 * MIB), ComposeSource(BUCKET, NAME)]
     owner.compose_object(BUCKET, "composed", sources)
@@ -70,7 +73,8 @@ def encryption() -> None:
     owner.set_bucket_encryption(BUCKET, SSEConfig(Rule.new_sse_s3_rule()))
     put(owner, "default", b"data")
     headers = owner.stat_object(BUCKET, "default").metadata
-    assert headers and headers["x-amz-server-side-encryption"] == "AES256"
+    assert headers
+    assert headers["x-amz-server-side-encryption"] == "AES256"
 
 
 def temporary_key() -> None:

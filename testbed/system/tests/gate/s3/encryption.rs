@@ -133,7 +133,7 @@ fn no_disk_and_no_stream_has_the_contents_or_a_key_and_a_rescue_needs_the_keys()
 
     let stream = dir.join("stream");
     rig.cluster.ok(&["s3", "snap", "create", "main@now"]);
-    rig.cluster.ok(&["image", "export", "s3/main@now", stream.to_str().unwrap()]);
+    rig.cluster.ok(&["image", "export", "s3/main@now", stream.to_str().unwrap(), "--stream"]);
     rig.cluster.ok(&["s3", "check", "main"]);
     rig.stop(0);
     rig.cluster.fleet.stop(0).unwrap();
