@@ -156,7 +156,8 @@ fn no_disk_and_no_stream_has_the_contents_or_a_key_and_a_rescue_needs_the_keys()
         (output, to.join("box"))
     };
     let (output, objects) = rescue("without", &[]);
-    assert!(!output.status.success() && testbed_system::said(&output).contains("--master-key"));
+    assert!(!output.status.success());
+    assert!(String::from_utf8_lossy(&output.stdout).contains("need --master-key"), "{output:?}");
     assert_eq!(fs::read_dir(objects).unwrap().count(), 1);
 
     fs::write(&master_key, format!("{keys}{}\n", CUSTOMER[1].1)).unwrap();
