@@ -221,7 +221,12 @@ impl Control {
                     Refusal::Refused(status) => status,
                     Refusal::Denied(denial, cluster) => {
                         me.asking = cluster.or(me.asking);
-                        self.denied_since.get_or_insert(env.now());
+                        me.look_at_key_now(env.now());
+
+                        // A node's secret is used only once the cluster has named itself, which it does by refusing.
+                        if denial != Denial::NoKey || me.identity.key.is_none() {
+                            self.denied_since.get_or_insert(env.now());
+                        }
                         self.refusal = self.at.map(|at| (at, AdminError::denied(at, denial)));
                         return;
                     }

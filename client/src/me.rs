@@ -43,15 +43,18 @@ impl ClientIdentity {
     /// Takes a new key, if it is time to look. It never goes back to having none.
     pub(crate) fn look_at_key(&mut self, now: Mono) {
         if now >= self.look_at {
-            self.look_at = now.plus_ms(LOOK_MS);
-            self.identity.key = (self.key_of)(self.identity.cluster.or(self.asking)).or(self.identity.key);
+            self.look_at_key_now(now);
         }
+    }
+
+    pub(crate) fn look_at_key_now(&mut self, now: Mono) {
+        self.look_at = now.plus_ms(LOOK_MS);
+        self.identity.key = (self.key_of)(self.identity.cluster.or(self.asking)).or(self.identity.key);
     }
 
     /// Says hello on a link that has connected. The receiver refuses what still arrives on older connections.
     pub(crate) fn greet(&mut self, env: &mut dyn Env, link: &mut Link, is_control: bool) {
-        self.look_at = Mono(0);
-        self.look_at_key(env.now());
+        self.look_at_key_now(env.now());
         if link.connected(env, &Identity { encrypts: is_control, ..self.identity }, self.incarnation + 1) {
             self.incarnation += 1;
         }

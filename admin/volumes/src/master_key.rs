@@ -19,7 +19,8 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<Rotate>("s3/master-key-rotate")];
+pub(super) const OPERATIONS: &[Definition] =
+    &[Definition::of::<Rotate>("s3/master-key-rotate").command("s3 master-key rotate")];
 
 const FILE_MODE: u32 = 0o600;
 const LOSS_WARNING: &str = "if this key is lost, so are the objects that were encrypted with it, also in snapshots and backups: \

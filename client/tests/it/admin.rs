@@ -5,6 +5,7 @@ use crate::world::{World, addr, empty};
 use client::{AdminDone, AdminError, ClientCore, Op, OpenMode, Options};
 use placement::key;
 use reactor::Service;
+use wire::access::{Key, Secret};
 use wire::control::{Change, KeyValue, MetaReply, MetaRequest, Write};
 use wire::{PgId, Status};
 
@@ -81,6 +82,25 @@ fn a_refused_greeting_is_reported_with_its_reason() {
     world.cluster.refuse_hello = Some(Status::WrongCluster);
     let result = meta(&mut world, range("/"));
     assert!(matches!(result, Err(AdminError::Refused { status: Status::WrongCluster, .. })), "{result:?}");
+}
+
+#[test]
+fn the_refusal_that_tells_a_client_which_key_to_use_starts_no_countdown() {
+    const TIMEOUT_MS: u64 = 1500;
+    let waited_ms = |has_node_secret: bool| {
+        let mut world = World::new(4, Options { admin_timeout_ms: TIMEOUT_MS, ..Options::default() }, MIB);
+        world.cluster.wants_keys = true;
+        world.client.set_key(move |cluster| {
+            cluster.filter(|_| has_node_secret).map(|cluster| Key::new(cluster, Secret::new([1; 32])))
+        });
+
+        let start = world.now_ms();
+        meta(&mut world, range("/")).unwrap_err();
+        world.now_ms() - start
+    };
+
+    assert!(waited_ms(false) < TIMEOUT_MS);
+    assert!(waited_ms(true) >= TIMEOUT_MS);
 }
 
 #[test]

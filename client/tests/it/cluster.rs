@@ -86,6 +86,8 @@ pub struct FakeCluster {
     /// Control requests the metadata store answers with this instead.
     pub meta_misdeeds: Vec<Status>,
     pub refuse_hello: Option<Status>,
+    /// Nodes refuse callers without a key, and never get round to the handshakes of the others.
+    pub wants_keys: bool,
     /// The node at this control address does not hear the others: its map stays as it is, and it has no answers of
     /// the metadata store.
     pub deaf: Option<SocketAddr>,
@@ -151,6 +153,7 @@ impl FakeCluster {
             misdeeds: Vec::new(),
             meta_misdeeds: Vec::new(),
             refuse_hello: None,
+            wants_keys: false,
             deaf: None,
             code: None,
             versions: BTreeMap::new(),
@@ -357,7 +360,6 @@ impl FakeCluster {
             return Vec::new();
         }
         *newest = hello.incarnation;
-        self.greeted.insert(conn, Greeted { session: hello.session, incarnation: hello.incarnation });
         let answer = Hello {
             cluster: Some(self.id),
             role: Role::Node(NodeId(1)),
@@ -365,7 +367,14 @@ impl FakeCluster {
             incarnation: 1,
             refused: self.refuse_hello.map_or(0, |status| status as u8),
         };
-        vec![Packet::message(FrameKind::Hello, answer.encode())]
+
+        let mut answer = Packet::message(FrameKind::Hello, answer.encode());
+        if self.wants_keys {
+            answer.header.blocks = wire::access::Denial::NoKey as u16;
+        } else {
+            self.greeted.insert(conn, Greeted { session: hello.session, incarnation: hello.incarnation });
+        }
+        vec![answer]
     }
 
     fn items(&self, prefix: &str) -> Vec<KeyValue> {
