@@ -172,6 +172,13 @@ pub(crate) async fn put_versioning(ctx: &mut RequestContext) -> Result<Response>
     let is_enabled = configuration.switch("Status", "Enabled", "Suspended")?;
     drop(configuration);
 
+    // The leader refuses this too. Terraform can destroy such a bucket only if it finds AWS's own wording.
+    ensure(
+        is_enabled || !ctx.bucket()?.is_lockable,
+        ErrorCode::InvalidBucketState,
+        "An Object Lock configuration is present on this bucket, so the versioning state cannot be changed",
+    )?;
+
     apply_setting(ctx, BucketSetting::Versioning(is_enabled)).await?;
     Ok(Response::ok())
 }

@@ -80,7 +80,9 @@ def encryption() -> None:
 def temporary_key() -> None:
     statement = {"Effect": "Allow", "Action": ["s3:GetObject"], "Resource": [f"arn:aws:s3:::{BUCKET}/default"]}
     policy = json.dumps({"Version": "2012-10-17", "Statement": [statement]})
-    provider = AssumeRoleProvider(ENDPOINT, ACCESS_KEY, SECRET, policy=policy, region="us-east-1")
+    provider = AssumeRoleProvider(
+        sts_endpoint=ENDPOINT, access_key=ACCESS_KEY, secret_key=SECRET, policy=policy, region="us-east-1"
+    )
     guest = Minio(HOST, credentials=provider)
 
     assert get(guest, "default") == b"data"
