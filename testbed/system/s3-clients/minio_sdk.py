@@ -83,7 +83,8 @@ def temporary_key() -> None:
     provider = AssumeRoleProvider(
         sts_endpoint=ENDPOINT, access_key=ACCESS_KEY, secret_key=SECRET, policy=policy, region="us-east-1"
     )
-    guest = Minio(HOST, credentials=provider)
+    # Without a region it would ask for the location of the bucket, which this policy does not allow.
+    guest = Minio(HOST, credentials=provider, region="us-east-1")
 
     assert get(guest, "default") == b"data"
     assert refusal(lambda: get(guest, "sealed")) == "AccessDenied"
