@@ -4,6 +4,7 @@ use crate::acl::AclSettings;
 use crate::context::RequestContext;
 use crate::error::{ErrorCode, Result, S3Error, access_denied, ensure};
 use crate::response::Response;
+use crate::route::Operation;
 use crate::tags;
 use crate::xml::{Element, XmlWriter};
 use s3_protocol::{
@@ -50,6 +51,17 @@ impl NewBucket {
 
     fn has_acl(&self) -> bool {
         self.acl != AclSettings::default()
+    }
+
+    /// The actions that would give an existing bucket these settings. A temporary key needs them for a new one too.
+    fn implied_actions(&self) -> impl Iterator<Item = &'static str> {
+        let settings = [
+            (self.has_acl(), Operation::PutBucketAcl),
+            (self.is_lockable, Operation::PutObjectLockConfiguration),
+            (self.is_lockable, Operation::PutBucketVersioning),
+            (!self.tags.is_empty(), Operation::PutBucketTagging),
+        ];
+        settings.into_iter().filter_map(|(is_set, operation)| is_set.then_some(operation.action()))
     }
 
     /// Creating a bucket again changes nothing. So it succeeds only if the bucket has what is asked for.
@@ -120,7 +132,7 @@ pub(crate) async fn create(ctx: &mut RequestContext) -> Result<Response> {
     }
 
     let new = NewBucket::receive(ctx, key.user).await?;
-    if new.has_acl() && !ctx.session_allows("PutBucketAcl", ctx.target()) {
+    if !new.implied_actions().all(|action| ctx.session_allows(action, ctx.target())) {
         return Err(access_denied());
     }
 

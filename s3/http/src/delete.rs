@@ -1,5 +1,6 @@
 //! `DeleteObject` and `DeleteObjects`.
 
+use crate::access_log_fields::log_deletion;
 use crate::context::{RequestContext, Target};
 use crate::details::{self, parse_match, parse_time_s};
 use crate::error::{Result, S3Error, access_denied};
@@ -111,7 +112,12 @@ pub(crate) async fn many(ctx: &mut RequestContext) -> Result<Response> {
 
     let ctx = &*ctx;
     let mut results = stream::iter(&request.objects)
-        .map(async |object| (object, authorize_and_delete(ctx, object).await))
+        .map(async |object| {
+            let result = authorize_and_delete(ctx, object).await;
+            let error = result.as_ref().err().map(|error| error.code);
+            log_deletion(ctx, &object.key, object.version.as_deref(), error);
+            (object, result)
+        })
         .buffered(IN_FLIGHT_MAX);
 
     let mut xml = XmlWriter::new("DeleteResult");

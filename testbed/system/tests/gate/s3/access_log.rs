@@ -1,6 +1,6 @@
 //! The access log of a service.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;
 use testbed_system::s3::http_client::*;
@@ -48,4 +48,25 @@ fn each_request_is_a_line_of_json_without_secrets_also_after_a_rotation() {
     fs::rename(&file, file.with_extension("1")).unwrap();
     s3.delete(&target).ok();
     assert_eq!(wait_for_lines(&file, 1)[0]["operation"], "DeleteObject");
+}
+
+#[test]
+fn each_object_of_a_batch_of_deletions_has_a_line() {
+    let (mut rig, s3) = start(1);
+    s3.put("/box/kept").ok();
+    let file = rig.cluster.dir.path().join("access.log");
+    rig.restart_with(0, "--s3-access-log", &file);
+
+    let objects = "<Object><Key>表</Key></Object><Object><Key>kept</Key><ETag>other</ETag></Object>";
+    let batch = s3.post("/box?delete").body(format!("<Delete>{objects}<Quiet>true</Quiet></Delete>")).ok();
+
+    let lines = wait_for_lines(&file, 3);
+    let outcome = |key: Value| {
+        let line = lines.iter().find(|line| line["key"] == key).unwrap();
+        assert_eq!([&line["request_id"], &line["user"]], [batch.header("x-amz-request-id"), "owner"]);
+        json!([line["operation"], line["status"], line["error"]])
+    };
+    assert_eq!(outcome(json!("表")), json!(["DeleteObject", 204, null]));
+    assert_eq!(outcome(json!("kept")), json!(["DeleteObject", 412, "PreconditionFailed"]));
+    assert_eq!(outcome(Value::Null), json!(["DeleteObjects", 200, null]));
 }

@@ -92,6 +92,29 @@ fn a_temporary_key_has_only_what_its_policy_and_its_parent_both_allow() {
 }
 
 #[test]
+fn a_new_bucket_gets_no_setting_that_the_session_could_not_give_it_later() {
+    let (rig, s3) = start(1);
+    let tags = "<CreateBucketConfiguration><Tags><Tag><Key>k</Key><Value>v</Value></Tag></Tags></CreateBucketConfiguration>";
+    let lock = ["s3:PutBucketObjectLockConfiguration", "s3:PutBucketVersioning"];
+
+    for (bucket, headers, body, needed) in [
+        ("/locked", &[("x-amz-bucket-object-lock-enabled", "true")][..], "", &lock[..]),
+        ("/public", &[("x-amz-acl", "public-read")], "", &["s3:PutBucketAcl"]),
+        ("/tagged", &[], tags, &["s3:PutBucketTagging"]),
+    ] {
+        let create = |actions: &[&str]| {
+            let actions = [actions, &["s3:CreateBucket"]].concat();
+            let statement = json!({"Effect": "Allow", "Action": actions, "Resource": "arn:aws:s3:::*"});
+            let Session { s3, token } = Session::start(&rig, &s3, Some(statement));
+            s3.put(bucket).with_all(headers).with("x-amz-security-token", token).body(body).code()
+        };
+        assert_eq!(create(&needed[1..]), "AccessDenied", "{bucket}");
+        assert_eq!(s3.get(bucket).code(), "NoSuchBucket");
+        assert_eq!(create(needed), "200", "{bucket}");
+    }
+}
+
+#[test]
 fn what_cannot_be_honoured_gets_no_key() {
     let (rig, s3) = start(1);
     let large = json!({"Statement": {"Effect": "Allow", "Action": "s3:*", "Resource": format!("arn:aws:s3:::{}", "x".repeat(5000))}});
