@@ -100,6 +100,35 @@ pub struct Health {
     /// A program without keys does not say it.
     #[serde(default)]
     pub access: Access,
+    #[serde(default)]
+    pub disks: Vec<DiskHealth>,
+    /// The warnings, as sentences.
+    #[serde(default)]
+    pub problems: Vec<String>,
+    #[serde(default)]
+    pub files: FilesHealth,
+}
+
+#[derive(Deserialize)]
+pub struct DiskHealth {
+    pub path: String,
+    pub node: u64,
+    pub host: String,
+    pub slices_failed: usize,
+}
+
+#[derive(Default, Deserialize)]
+pub struct FilesHealth {
+    pub file_systems: usize,
+    pub services: Vec<Service>,
+    pub address: Option<String>,
+}
+
+#[derive(Deserialize)]
+pub struct Service {
+    pub host: String,
+    pub has_address: bool,
+    pub address_failure: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -142,6 +171,16 @@ impl Health {
         self.voters.iter().all(is_up) && self.pools.iter().all(|pool| pool.clean == pool.pgs)
     }
 
+    pub fn failed_disks(&self) -> impl Iterator<Item = &DiskHealth> {
+        self.disks.iter().filter(|disk| disk.slices_failed > 0)
+    }
+
+    /// The warning about a part of this host's service that does not work, such as S3 with a bad certificate.
+    pub fn service_problem(&self, host: &str) -> Option<&String> {
+        let subject = format!("the service on {host} ");
+        self.problems.iter().find(|problem| problem.starts_with(&subject))
+    }
+
     pub fn pool(&self, name: &str) -> Result<&PoolHealth, Failure> {
         let missing =
             || Failure { kind: Kind::NotFound, subject: None, message: format!("there is no pool {name:?}") };
@@ -159,6 +198,12 @@ impl PoolHealth {
             true => Some(format!("pool {} is full", self.name)),
             false => (self.clean < self.pgs).then(|| self.to_string()),
         }
+    }
+}
+
+impl fmt::Display for DiskHealth {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "the disk {}:{} has failed", self.host, self.path)
     }
 }
 

@@ -2,6 +2,7 @@
 //! It polls, because most of what it waits for happens in Drystone, where Kubernetes has no events.
 
 mod degraded;
+mod founding;
 pub mod keys;
 mod layout;
 mod objects;
@@ -182,13 +183,17 @@ fn has_ended(pod: &Pod) -> bool {
     matches!(phase(pod), Some("Failed" | "Succeeded"))
 }
 
+/// Whether a pod has been ready, or unready, for longer than this.
+fn is_unchanged_for(pod: &Pod, seconds: i64) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let readiness = conditions.find(|condition| condition.type_ == "Ready");
+    let since = readiness.and_then(|condition| condition.last_transition_time.as_ref());
+    since.is_some_and(|since| Timestamp::now().as_second() - since.0.as_second() > seconds)
+}
+
 /// Whether a pod does not run, or has been unready for long.
 fn is_stuck(pod: &Pod) -> bool {
-    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let unready = conditions.find(|condition| condition.type_ == "Ready" && condition.status != "True");
-    let since = unready.and_then(|condition| condition.last_transition_time.as_ref());
-    phase(pod) != Some("Running")
-        || since.is_some_and(|since| Timestamp::now().as_second() - since.0.as_second() > STUCK_S)
+    phase(pod) != Some("Running") || !is_ready(pod) && is_unchanged_for(pod, STUCK_S)
 }
 
 /// Why a pod is not ready: what a failed container has said, what a container waits for, or what the scheduler says.
@@ -223,35 +228,6 @@ impl Round<'_> {
 
     fn is_outdated(&self, node: &Node, pod: &Pod) -> bool {
         pod.annotations().get(objects::INPUTS) != Some(&objects::inputs(self.cluster, node))
-    }
-
-    /// Has one node create the cluster. It is recorded before its pod is made, so that there is never a second.
-    async fn found(&self) -> Result<(), Error> {
-        for node in self.nodes.iter().filter(|node| is_deleted(**node)) {
-            conclude(&self.api.nodes, node, self.stop(node)).await?;
-        }
-        match self.nodes.iter().find(|node| *noted(self.cluster, "founder") == node.name_any()) {
-            Some(founder) if is_deleted(*founder) => {}
-            Some(founder) => {
-                // The others can only join. They start at once, because the founder may be an old cluster's and need their votes.
-                for node in self.nodes.iter().filter(|node| !is_deleted(**node)) {
-                    conclude(&self.api.nodes, node, self.node(node, None)).await?;
-                }
-                if !self.pod(founder).is_some_and(is_ready) {
-                    return waiting(format!("Node {} is founding it", founder.name_any()));
-                }
-                let health = self.drystone.health().await;
-                if let Err(failure) = &health {
-                    self.close(Err(failure)).await?;
-                }
-                self.api.clusters.note(self.cluster, "id", &health?.cluster).await?;
-            }
-            None => {
-                let Some(first) = self.nodes.first() else { return waiting("it has no Node") };
-                self.api.clusters.note(self.cluster, "founder", &first.name_any()).await?;
-            }
-        }
-        waiting("it is being founded")
     }
 
     async fn maintain(&self) -> Result<(), Error> {
@@ -329,6 +305,7 @@ impl Round<'_> {
     async fn shortfall(&self, health: &Health) -> Result<String, Failure> {
         let down = health.nodes.iter().filter(|node| !node.up);
         let mut parts: Vec<String> = down.map(|node| format!("{} is down", node.host)).collect();
+        parts.extend(health.failed_disks().map(ToString::to_string));
         let images = self.drystone.images().await?;
         for pool in health.pools.iter().filter(|pool| pool.clean < pool.pgs) {
             let names: Vec<&str> = images
@@ -397,7 +374,11 @@ impl Round<'_> {
             self.keep_running(node).await?;
             let Some(member) = member.filter(|member| member.up) else { return waiting("it does not serve") };
             let host = self.api.hosts.get_opt(&node.name_any()).await?.unwrap_or_default();
-            return Ok(layout::apply(&self.drystone, node, member.id, host.labels()).await?);
+            layout::apply(&self.drystone, node, member.id, host.labels()).await?;
+
+            let failed =
+                health.into_iter().flat_map(Health::failed_disks).find(|disk| disk.node == member.id);
+            return failed.map_or(Ok(()), |disk| waiting(disk.to_string()));
         }
         let Some(member) = member else { return self.stop(node).await };
         let id = member.id.to_string();
@@ -459,6 +440,9 @@ impl Round<'_> {
             }
             Some(_) => {
                 let state = health.pool(&name)?;
+                if state.is_full() {
+                    return waiting("it is full");
+                }
                 return if state.active == state.pgs { Ok(()) } else { waiting(state.to_string()) };
             }
         };

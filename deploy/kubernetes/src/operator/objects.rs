@@ -197,6 +197,24 @@ pub fn service_inputs(Cluster { spec: all, .. }: &Cluster, serve: &ServeSpec) ->
     json!([of_cluster, secrets, serve.args, serve.resources, serve.capabilities]).to_string()
 }
 
+/// A Secret that the services read.
+pub struct ServiceSecret<'a> {
+    volume: &'static str,
+    pub secret: &'a str,
+    /// Settings of `drystone serve`, each with the entry that is its file.
+    pub files: &'static [(&'static str, &'static str)],
+}
+
+pub fn service_secrets(serve: &ServeSpec) -> impl Iterator<Item = ServiceSecret<'_>> {
+    let all: [(_, _, &[_]); 3] = [
+        ("s3", &serve.s3_certificate_secret, &[("S3_CERT", "tls.crt"), ("S3_KEY", "tls.key")]),
+        ("master-key", &serve.s3_master_key_secret, &[("S3_MASTER_KEY", "key")]),
+        ("console", &serve.console_certificate_secret, &[("API_CERT", "tls.crt"), ("API_KEY", "tls.key")]),
+    ];
+    all.into_iter()
+        .filter_map(|(volume, secret, files)| Some(ServiceSecret { volume, secret: secret.as_ref()?, files }))
+}
+
 /// The pod of `drystone serve` on a node's host.
 pub fn service(cluster: &Cluster, serve: &ServeSpec, node: &Node) -> Value {
     let data_dir = &node.spec.data_dir;
@@ -206,13 +224,7 @@ pub fn service(cluster: &Cluster, serve: &ServeSpec, node: &Node) -> Value {
     // `args` can override each.
     let mut variables = vec![json!({"name": "DRYSTONE_CONFIG", "value": format!("{data_dir}/node.toml")})];
 
-    let secrets = [
-        ("s3", &serve.s3_certificate_secret, vec![("S3_CERT", "tls.crt"), ("S3_KEY", "tls.key")]),
-        ("master-key", &serve.s3_master_key_secret, vec![("S3_MASTER_KEY", "key")]),
-        ("console", &serve.console_certificate_secret, vec![("API_CERT", "tls.crt"), ("API_KEY", "tls.key")]),
-    ];
-    for (name, secret, files) in secrets {
-        let Some(secret) = secret else { continue };
+    for ServiceSecret { volume: name, secret, files } in service_secrets(serve) {
         let dir = format!("/run/secrets/drystone/{name}");
         volumes.push(json!({"name": name, "secret": {"secretName": secret, "defaultMode": 0o400}}));
         mounts.push(json!({"name": name, "mountPath": dir, "readOnly": true}));

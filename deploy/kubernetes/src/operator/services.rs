@@ -2,8 +2,9 @@
 //!
 //! A service has a pod of its own, so that neither its settings nor its faults restart a storage node.
 
+use super::objects::ServiceSecret;
 use super::resources::{Node, ServeSpec, is_deleted};
-use super::{Error, Round, apply, has_ended, is_ready, objects, obstacle, waiting};
+use super::{Error, Round, apply, has_ended, is_ready, is_unchanged_for, objects, obstacle, waiting};
 use crate::drystone::Health;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
@@ -11,19 +12,8 @@ use kube::api::ListParams;
 use serde::Deserialize;
 use std::net::IpAddr;
 
-/// What `drystone fs address` says.
-#[derive(Deserialize)]
-struct ServiceList {
-    address: Option<String>,
-    services: Vec<Service>,
-}
-
-#[derive(Deserialize)]
-struct Service {
-    host: String,
-    has_address: bool,
-    address_failure: Option<String>,
-}
+/// How long a new service must have been ready before the next is replaced. By then it has checked its files, and reported on them.
+const TRIAL_S: i64 = 15;
 
 /// What `drystone s3 ls` says of one.
 #[derive(Deserialize)]
@@ -37,6 +27,17 @@ fn parse_network(text: &str) -> Option<(IpAddr, u8)> {
     Some((address.parse().ok()?, bits.parse().ok()?))
 }
 
+/// Why the service on a node's host cannot be said to work, although its pod may be ready.
+fn fault_of_service(health: Option<&Health>, node: &Node) -> Option<String> {
+    let host = node.name_any();
+    let Some(health) = health else { return Some("the cluster does not answer".to_owned()) };
+
+    if health.files.services.iter().all(|service| service.host != host) {
+        return Some("it has not reached the cluster".to_owned());
+    }
+    health.service_problem(&host).cloned()
+}
+
 impl Round<'_> {
     /// Takes the next step. Succeeds when the services are as the Cluster describes them, also if it describes none.
     pub(super) async fn serve(&self, health: Option<&Health>) -> Result<(), Error> {
@@ -46,6 +47,9 @@ impl Round<'_> {
 
         let own = format!("{}={}", objects::SERVICES_LABEL, self.cluster.name_any());
         let pods = self.api.pods.list(&ListParams::default().labels(&own)).await?.items;
+        if spec.is_some() || !pods.is_empty() {
+            apply(&self.api.budgets, objects::service_budget(self.cluster, nodes.len())).await?;
+        }
         for pod in &pods {
             if nodes.iter().all(|node| objects::service_name(node) != pod.name_any()) {
                 self.api.pods.delete(&pod.name_any(), &Default::default()).await?;
@@ -53,28 +57,58 @@ impl Round<'_> {
         }
 
         let Some(spec) = spec else { return Ok(()) };
-        apply(&self.api.budgets, objects::service_budget(self.cluster, nodes.len())).await?;
-        let running = self.run_services(spec, &nodes, &pods).await;
-        if health.is_none() {
-            return running;
-        }
+        let running = self.run_services(spec, &nodes, &pods, health).await;
+        let Some(health) = health else { return running };
 
         // One service that is missing holds up neither the address nor the stores.
-        let addressed = self.give_address(spec, &nodes).await;
+        let addressed = self.give_address(spec, health).await;
         let stored = self.make_stores(spec).await;
         running.and(addressed).and(stored)
     }
 
-    /// Succeeds when each of these nodes has a service of today's settings. Those that are ready are replaced one at a time.
-    async fn run_services(&self, spec: &ServeSpec, nodes: &[&Node], pods: &[Pod]) -> Result<(), Error> {
+    /// A pod that lacks a Secret would never start, and would not say why.
+    async fn check_secrets(&self, spec: &ServeSpec) -> Result<(), Error> {
+        for ServiceSecret { secret: name, files, .. } in objects::service_secrets(spec) {
+            let Some(secret) = self.api.secrets.get_opt(name).await? else {
+                return waiting(format!("the Secret {name} does not exist"));
+            };
+
+            let entries = secret.data.unwrap_or_default();
+            if let Some((_, entry)) = files.iter().find(|(_, entry)| !entries.contains_key(*entry)) {
+                return waiting(format!("the Secret {name} has no entry {entry}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Succeeds when each of these nodes has a service of today's settings, and all its parts work. Those that are ready are replaced one
+    /// at a time, and none while a new one does not work: so a wrong setting takes only one service away.
+    async fn run_services(
+        &self,
+        spec: &ServeSpec,
+        nodes: &[&Node],
+        pods: &[Pod],
+        health: Option<&Health>,
+    ) -> Result<(), Error> {
+        self.check_secrets(spec).await?;
         let inputs = objects::service_inputs(self.cluster, spec);
         let is_outdated = |pod: &Pod| pod.annotations().get(objects::INPUTS) != Some(&inputs);
 
         let mut awaited = None;
+        let mut outdated = Vec::new();
         for node in nodes {
             let name = objects::service_name(node);
+            let fault = fault_of_service(health, node);
             let why = match pods.iter().find(|pod| pod.name_any() == name) {
-                Some(pod) if is_ready(pod) => continue,
+                Some(pod) if is_ready(pod) && is_outdated(pod) => {
+                    outdated.push((fault.is_none(), pod));
+                    continue;
+                }
+                Some(pod) if is_ready(pod) => match fault {
+                    Some(fault) => fault,
+                    None if is_unchanged_for(pod, TRIAL_S) => continue,
+                    None => "it has only just started".to_owned(),
+                },
                 Some(pod) if has_ended(pod) || is_outdated(pod) => {
                     self.api.pods.delete(&name, &Default::default()).await?;
                     "it is stopping".to_owned()
@@ -93,32 +127,37 @@ impl Round<'_> {
             return waiting(why);
         }
 
-        match pods.iter().find(|pod| is_outdated(pod)) {
-            Some(pod) => self.evict(pod).await,
+        // One that does not work goes first.
+        match outdated.into_iter().min_by_key(|(works, _)| *works) {
+            Some((_, pod)) => self.evict(pod).await,
             None => Ok(()),
         }
     }
 
-    /// Succeeds when the cluster knows all services, and one of them has the address.
-    async fn give_address(&self, spec: &ServeSpec, nodes: &[&Node]) -> Result<(), Error> {
-        let ServiceList { address, services } = self.drystone.ask(&["fs", "address"]).await?;
-        if let Some(wanted) = &spec.address {
-            if address.as_deref().map(parse_network) != Some(parse_network(wanted)) {
-                self.drystone.run(&["fs", "address", "--yes", "--", wanted]).await?;
-            }
-            if !services.iter().any(|service| service.has_address) {
-                let failure = services.iter().find_map(|service| service.address_failure.as_deref());
+    /// Succeeds when a service has the address.
+    async fn give_address(&self, spec: &ServeSpec, health: &Health) -> Result<(), Error> {
+        let Some(wanted) = &spec.address else { return Ok(()) };
+        let files = &health.files;
+
+        match &files.address {
+            Some(address) if parse_network(address) == parse_network(wanted) => {}
+            Some(address) if files.file_systems > 0 => {
                 return waiting(format!(
-                    "no service has {wanted}: {}",
-                    failure.unwrap_or("it is being taken")
+                    "the service address stays {address}, because mounts of file systems would hang: \
+                     stop the pods that use them, and run `drystone fs address {wanted}` in a node's pod"
                 ));
+            }
+            _ => {
+                self.drystone.run(&["fs", "address", "--yes", "--", wanted]).await?;
+                return waiting(format!("the service address {wanted} is being taken"));
             }
         }
 
-        match nodes.iter().find(|node| services.iter().all(|service| service.host != node.name_any())) {
-            Some(node) => waiting(format!("the service of {} has not reached the cluster", node.name_any())),
-            None => Ok(()),
+        if files.services.iter().any(|service| service.has_address) {
+            return Ok(());
         }
+        let failure = files.services.iter().find_map(|service| service.address_failure.as_deref());
+        waiting(format!("no service has {wanted}: {}", failure.unwrap_or("it is being taken")))
     }
 
     /// Creates the stores that are missing. None is ever changed or removed.

@@ -202,6 +202,32 @@ fn disks_and_pools_change(plane: &ControlPlane) {
     plane.kubectl("delete dsnode/h9 --timeout=3m");
 }
 
+/// The first Node is the one that would found a new cluster.
+fn a_cluster_is_applied_again_without_its_first_host(plane: &ControlPlane) {
+    let id = plane.net.drystone("status")["cluster"].clone();
+    let apply_again_after = |change: &dyn Fn()| {
+        plane.kubectl("delete dscluster/main");
+        until(|| plane.pods("metadata.name").is_empty());
+        change();
+        plane.apply(cluster("v3", json!(1))).unwrap();
+        until(|| !plane.kubectl("get dscluster/main -ojsonpath={.status.id}").is_empty());
+        assert_eq!(plane.kubectl("get dscluster/main -ojsonpath={.status.id}"), id);
+        assert_eq!(plane.kubectl("get dscluster/main -ojsonpath={.status.founder}"), "");
+    };
+
+    apply_again_after(&|| drop(plane.kubectl("cordon h2")));
+    plane.kubectl("uncordon h2");
+    plane.settles();
+
+    // A blank host whose Node comes first in the list.
+    apply_again_after(&|| {
+        std::fs::remove_dir_all(plane.files.path("h1")).unwrap();
+        plane.add_host(1);
+    });
+    plane.settles();
+    assert_eq!(plane.hosts_up().len(), 4);
+}
+
 fn deleting_resources_loses_no_data(plane: &ControlPlane) {
     plane.kubectl("delete dscluster/main");
     until(|| plane.pods("metadata.name").is_empty());
@@ -279,6 +305,7 @@ fn a_cluster_lives_its_life() {
         a_bad_upgrade_stops_at_the_first_node(plane);
         a_host_leaves_once_another_has_its_copies(plane);
         disks_and_pools_change(plane);
+        a_cluster_is_applied_again_without_its_first_host(plane);
         deleting_resources_loses_no_data(plane);
     });
 }
