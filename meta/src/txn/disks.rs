@@ -287,7 +287,8 @@ pub fn unlist_retired(view: &View) -> Option<MetaRequest> {
 /// Says what to do with a disk that was taken out of the host of node `owner`.
 pub fn dead_host_advice(owner: wire::NodeId) -> String {
     format!(
-        "If the host of node {owner} is dead, join a host of the same name and address with its disks to keep their data. To \
-         reuse the disk here, run `drystone node rm {owner}`, and erase it with `drystone disk prepare --force`"
+        "If it was moved by mistake, put it back. If the host of node {owner} is dead, join a host of the same name and address \
+         with its disks to keep their data. To give up its data and reuse the disk here, run `drystone node rm {owner}`, and \
+         erase it with `drystone disk prepare --force`"
     )
 }
