@@ -1,7 +1,6 @@
 # The commands a person needs. Each installs what it needs and lacks, and no more, through `deploy/install-tools`
 # (Debian packages by name, in groups). docs/internals/testing.md says which tests run where.
 CARGO ?= cargo
-export CARGO_BUILD_JOBS ?= 2
 # One build of everything with all features: the tests, and the programs that `.ci/run` harms and simulates with.
 WORKSPACE := --workspace --all-features
 EVERYTHING := $(WORKSPACE) --all-targets
