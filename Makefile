@@ -25,6 +25,11 @@ SKIP = $(addprefix --skip ,$(shell \
 # `cargo clippy` sets the same variables.
 LINTED := RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings
 
+## make help: this list.
+.PHONY: help
+help:
+	@sed -n -e 's/^## \(make \)/\n\1/p' -e 's/^## /    /p' $(firstword $(MAKEFILE_LIST))
+
 ## make run [DIR=~/drystone-data] [PROGRAMS=DIR] [FLAGS="--size 20GiB"]: build, and run a cluster of one host whose data stays in DIR.
 .PHONY: run
 DIR = $(HOME)/drystone-data
