@@ -32,7 +32,9 @@ pub use records::map::*;
 pub use records::memory::{MEMORY_BYTES_MIN, Memory, memory_budget};
 pub use records::state::{PgWord, SliceCondition, SsdFailure};
 pub use records::users::{Access, Handle, ImageUser, Introduction, Program, USERS, user_key, users_of};
-pub use records::{access, files, gaps, layers, layout, losses, map, quotas, restored, split, trouble};
+pub use records::{
+    access, files, gaps, layers, layout, losses, map, quotas, restored, split, stalls, trouble,
+};
 pub use rule::{COPIES_MAX, PlacementError, Rule};
 pub use scheme::Scheme;
 pub use topology::{Spot, Topology};

@@ -13,6 +13,7 @@
 //! - `split`: the records of a pool that gets more PGs.
 //! - `hold`: who has an image for itself.
 //! - `users`: who has an image open, as the nodes say.
+//! - `stalls`: requests that have waited for long, as their clients say.
 //! - `access`: clients' keys, and changes of the cluster's secret.
 //! - `quotas`: what the images of a key or a pool may take, and what they do take.
 //! - `memory`: the memory budget that a node publishes.
@@ -33,6 +34,7 @@ mod pg_record;
 pub mod quotas;
 pub mod restored;
 pub mod split;
+pub mod stalls;
 pub mod state;
 pub mod trouble;
 pub mod users;
