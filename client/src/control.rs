@@ -268,7 +268,7 @@ impl Control {
     }
 
     /// The connection, if requests may be sent on it.
-    fn usable(&self) -> Option<ConnId> {
+    pub(crate) fn usable(&self) -> Option<ConnId> {
         self.link.ready().filter(|_| !self.id_check.blocks())
     }
 

@@ -11,6 +11,7 @@ use crate::op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Tick
 use crate::open::Opening;
 use crate::options::{OpenMode, Options};
 use crate::scan::{ImageScan, ScanResult, ScanWindow};
+use crate::stalls::Stalls;
 use crate::usage::ImageUsage;
 use crate::watch::Watch;
 use placement::Program;
@@ -80,6 +81,7 @@ pub struct ClientCore {
     pub(crate) requesters: BTreeMap<u64, Requester>,
     pub(crate) admin_done: VecDeque<AdminDone>,
     pub(crate) next_admin: u64,
+    pub(crate) stalls: Stalls,
     armed: Option<Mono>,
     /// It held a volume at the last tick.
     leads: bool,
@@ -104,6 +106,7 @@ impl ClientCore {
             requesters: BTreeMap::new(),
             admin_done: VecDeque::new(),
             next_admin: 1,
+            stalls: Stalls::default(),
             armed: None,
             leads: false,
         }
@@ -357,6 +360,8 @@ impl ClientCore {
         self.armed = None;
         let late = now.since(due) > LATE_MS * 1_000_000;
         self.follow_key(env);
+        // Before the tick, which takes parts from where they wait.
+        self.report_stalls(env);
         self.io.tick(env, late);
         self.leads = self.io.holds_volume();
         let busy =

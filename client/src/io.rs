@@ -65,6 +65,8 @@ pub(crate) struct ImageState {
     pub replaced: bool,
     /// This client is yet to take it.
     pub succession: Option<Succession>,
+    /// When a change that waits for space was last refused.
+    pub no_space_at: Option<Mono>,
     /// What was done with it.
     pub usage: Usage,
     /// Gone from the cluster or going, and not opened for that.
@@ -256,6 +258,7 @@ impl Io {
             generation: map.generation(id),
             replaced: false,
             succession: None,
+            no_space_at: None,
             usage: Usage::default(),
             removed: false,
             closing: false,

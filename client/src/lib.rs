@@ -40,6 +40,7 @@ mod scan;
 mod send;
 mod slab;
 mod spread;
+mod stalls;
 mod successor;
 mod throttle;
 mod usage;
@@ -62,5 +63,6 @@ pub use options::{
 pub use pin::Pin;
 pub use placement::Program;
 pub use scan::{ImageScan, ScanResult, ScanWindow, Space};
+pub use stalls::{StallNote, StallTimer};
 pub use usage::{CLASSES, ImageUsage, Usage, Work, class_end_ns};
 pub use wire::layers::Question;

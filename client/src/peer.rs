@@ -100,6 +100,10 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
+    pub(crate) fn get(&self, index: u32) -> Option<&Peer> {
+        self.list.get(index as usize)
+    }
+
     #[inline]
     pub(crate) fn get_mut(&mut self, index: u32) -> Option<&mut Peer> {
         self.list.get_mut(index as usize)

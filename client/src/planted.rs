@@ -23,11 +23,13 @@ pub enum Bug {
     WorkerVouchesForAll,
     /// A worker writes under the hold number that the next holder will get.
     WorkerTakesNextHold,
+    /// No node hears of stalled requests.
+    StallsNotReported,
 }
 
 impl Bug {
     /// Every bug of this room, with its name.
-    pub const ALL: [(Bug, &'static str); 9] = [
+    pub const ALL: [(Bug, &'static str); 10] = [
         (Bug::WriteNotRetriedReportedOk, "write-not-retried-reported-ok"),
         (Bug::OverlapOrderIgnored, "overlap-order-ignored"),
         (Bug::FlushedTakenForFailed, "flushed-taken-for-failed"),
@@ -37,6 +39,7 @@ impl Bug {
         (Bug::RetryOffloaded, "threads-retry-offloaded"),
         (Bug::WorkerVouchesForAll, "threads-worker-vouches-for-all"),
         (Bug::WorkerTakesNextHold, "threads-worker-takes-next-hold"),
+        (Bug::StallsNotReported, "stalls-not-reported"),
     ];
 }
 

@@ -98,7 +98,10 @@ impl Io {
             Verdict::Done => self.finish(index, Ok(())),
             Verdict::Failed(error) => self.finish(index, Err(error)),
             Verdict::Again => self.again(env, map, index),
-            Verdict::NoSpace => self.again_after(env, index, NO_SPACE_PAUSE_MS),
+            Verdict::NoSpace => {
+                self.note_no_space(index);
+                self.again_after(env, index, NO_SPACE_PAUSE_MS);
+            }
             Verdict::Fault(error) => {
                 let faults = self.parts.get_mut(index).map_or(u8::MAX, |part| {
                     part.faults = part.faults.saturating_add(1);

@@ -154,6 +154,10 @@ impl Storage for Attached<'_> {
         self.env.now().0
     }
 
+    fn note_space_wait(&mut self, count: u32, waited_ms: u64) {
+        self.client.note_space_wait(self.image, count, waited_ms);
+    }
+
     fn has_room(&self, len: usize, in_flight: usize) -> bool {
         let own = in_flight + self.env.unsent(self.conn);
         let (used, all) = self.env.arena().usage();

@@ -62,6 +62,13 @@ impl<T> SpaceWait<T> {
         std::mem::take(self).changes
     }
 
+    /// Passes on how many changes wait and for how many milliseconds, including the one that `due` has just returned.
+    pub fn report(&self, now_ns: u64, note: impl FnOnce(u32, u64)) {
+        if let Some(since_ns) = self.since_ns {
+            note(self.changes.len() as u32 + 1, now_ns.saturating_sub(since_ns) / 1_000_000);
+        }
+    }
+
     /// Counts the waiting changes among the image's operations in flight.
     pub fn show_in(&self, usage: &mut ImageUsage) {
         usage.under_way += self.changes.len() as u32;

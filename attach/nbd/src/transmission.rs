@@ -33,6 +33,8 @@ pub trait Storage {
     }
     /// The time, in nanoseconds.
     fn now_ns(&self) -> u64;
+    /// So many changes have been waiting for space for so long.
+    fn note_space_wait(&mut self, _count: u32, _waited_ms: u64) {}
     /// Whether there is room for one more read or write of `len` bytes of a client that has `in_flight` already.
     fn has_room(&self, len: usize, in_flight: usize) -> bool;
     /// A buffer; `None` when there is none at present.
@@ -511,6 +513,7 @@ impl Transmission {
         while self.waiting.is_active()
             && let Some((piece, data)) = self.waiting.due(storage.now_ns())
         {
+            self.waiting.report(storage.now_ns(), |count, ms| storage.note_space_wait(count, ms));
             self.waiting_bytes -= data.as_ref().map_or(0, IoBuf::len);
             let Some(Some(change)) = self.requests.get(usize::from(piece.request)) else { continue };
             match storage.submit(change.change(piece.part, data.clone()), piece) {

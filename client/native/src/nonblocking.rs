@@ -9,7 +9,7 @@ use net_rdma::{Choice, Plan};
 use net_tcp::TcpTransport;
 use reactor::Mono;
 use reactor::backend::{CoreError, CoreOptions, CoreStats, ForeignCore, Poster};
-use std::io;
+use std::io::{self, Write};
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::BorrowedFd;
 use std::ptr::NonNull;
@@ -94,6 +94,7 @@ impl Client {
         let mut service = ClientCore::new(addresses.to_vec(), options);
         service.set_program(this_program());
         service.set_host(this_host());
+        service.set_fallback_log(log_to_stderr);
         service.set_key(move |cluster| key.now(cluster));
         let plan = Plan { choice: hosting.transport, ..Plan::default() };
         let transport = plan
@@ -112,6 +113,12 @@ impl Client {
     #[doc(hidden)]
     pub fn enable_zero_detection(&mut self) {
         self.core.service_mut().enable_zero_detection();
+    }
+
+    /// See `ClientCore::note_space_wait`.
+    #[doc(hidden)]
+    pub fn note_space_wait(&mut self, image: ImageHandle, count: u32, waited_ms: u64) {
+        self.core.service_mut().note_space_wait(image, count, waited_ms);
     }
 
     /// One turn: sends what is queued and takes what has come. `None` never sleeps; `Some(wait)` sleeps
@@ -317,6 +324,14 @@ impl Client {
     /// Numbers since the start.
     pub fn counters(&self) -> Counters {
         self.core.service().counters()
+    }
+}
+
+/// A program in C cannot subscribe to `tracing`, and its user must still learn why it hangs.
+fn log_to_stderr(line: &str) {
+    if std::env::var_os("DRYSTONE_LOG_STALLS").is_none_or(|value| value != "0") {
+        // `eprintln!` would panic in a program that has closed its standard error.
+        let _ = io::stderr().write_all(format!("drystone: {line}\n").as_bytes());
     }
 }
 

@@ -83,6 +83,7 @@ pub struct FakeCluster {
     /// Data requests that were performed, in order.
     pub performed: Vec<Header>,
     pub misdeeds: Vec<Misdeed>,
+    pub stall_reports: Vec<placement::stalls::StallReport>,
     /// Control requests the metadata store answers with this instead.
     pub meta_misdeeds: Vec<Status>,
     pub refuse_hello: Option<Status>,
@@ -145,6 +146,7 @@ impl FakeCluster {
             keys: BTreeMap::new(),
             revision: Revision(10),
             pushed: Vec::new(),
+            stall_reports: Vec::new(),
             subscriptions: BTreeMap::new(),
             greeted: BTreeMap::new(),
             newest: BTreeMap::new(),
@@ -408,6 +410,10 @@ impl FakeCluster {
                     Packet::control(&ControlMsg::Snapshot { revision: self.revision, items, more })
                 };
                 vec![part(items, true), part(half, false)]
+            }
+            ControlMsg::Stats { json } => {
+                self.stall_reports.push(serde_json::from_str(&json).expect("a report of stalls"));
+                Vec::new()
             }
             other => panic!("a client does not send {other:?}"),
         }

@@ -10,4 +10,5 @@ mod coded;
 mod failover;
 mod property;
 mod rules;
+mod stalls;
 mod world;

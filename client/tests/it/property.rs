@@ -271,7 +271,7 @@ fn reads_of_shards_see_the_same() {
 fn planted_bugs_are_seen() {
     use client::planted::Bug;
     // A change that takes effect twice, or after a restart, shows only beside other clients: those are the simulator's to see.
-    // So does a read of two versions: see `coded`. Only the simulator's clients have workers.
+    // So does a read of two versions: see `coded`. Only the simulator's clients have workers, and only it has a list of problems.
     let elsewhere = [
         Bug::FlushedTakenForFailed,
         Bug::RestartKeepsHold,
@@ -279,6 +279,7 @@ fn planted_bugs_are_seen() {
         Bug::RetryOffloaded,
         Bug::WorkerVouchesForAll,
         Bug::WorkerTakesNextHold,
+        Bug::StallsNotReported,
     ];
     for (bug, name) in Bug::ALL.into_iter().filter(|(bug, _)| !elsewhere.contains(bug)) {
         let options = Options { bug: Some(bug), ..Options::default() };

@@ -2,6 +2,7 @@
 
 use crate::barrier::Barrier;
 use crate::claims::Marks;
+use crate::client_stalls::StallPublisher;
 use crate::config::*;
 use crate::copies::Copies;
 use crate::damaged::DamagedSlices;
@@ -79,6 +80,7 @@ pub struct ControlCore {
     pub(crate) scrubs: Scrubs,
     pub(crate) slow_disks: SlowDisks,
     pub(crate) spindles: Spindles,
+    pub(crate) stall_publisher: StallPublisher,
     pub(crate) registrar: Registrar,
     pub(crate) marks: Marks,
     pub(crate) damaged: DamagedSlices,
@@ -138,6 +140,7 @@ impl ControlCore {
             scrubs: Scrubs::default(),
             slow_disks: SlowDisks::default(),
             spindles: Spindles::default(),
+            stall_publisher: StallPublisher::default(),
             authority: Mono(0),
             fresh: SessionId(0),
             tickets: BTreeMap::new(),

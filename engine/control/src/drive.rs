@@ -58,6 +58,8 @@ pub enum Requester {
     Barrier,
     /// What it says to a split.
     SplitReport,
+    /// The stalled requests of its clients.
+    ClientStalls,
     /// What a scrub found.
     Scrubs,
     /// Generations of the node's slices.
@@ -416,6 +418,7 @@ impl ControlCore {
             if let Some(request) = self.barrier.plan(&self.view, node, session, now) {
                 self.ask(env, Requester::Barrier, request);
             }
+            self.publish_client_stalls(env);
             self.plan_split_reports(env);
             if let Some(request) = self.stats.plan(node, session, now, env.wall()) {
                 self.ask(env, Requester::Stats(session), request);
@@ -508,6 +511,7 @@ impl ControlCore {
             Requester::Barrier => self.barrier.in_flight = false,
             Requester::SplitReport => self.reporter.in_flight = self.reporter.in_flight.saturating_sub(1),
             Requester::Salvage => self.damaged.in_flight = self.damaged.in_flight.saturating_sub(1),
+            Requester::ClientStalls => self.stall_publisher.in_flight = false,
             Requester::Marks => self.marks.on_reply(),
             Requester::Usage => self.quotas.in_flight = false,
             Requester::NewDisk(disk) => self.new_disks.on_reply(disk, &reply, now),

@@ -17,6 +17,7 @@
 mod awaited;
 mod barrier;
 pub mod claims;
+mod client_stalls;
 mod config;
 mod copies;
 mod core;

@@ -7,6 +7,7 @@ mod key_uses;
 mod rates;
 mod requests;
 mod shares;
+mod stall_reports;
 mod users;
 mod visibility;
 pub use requests::Scene;
@@ -114,6 +115,7 @@ pub struct Server {
     pub(crate) key_uses: KeyUses,
     key_uses_at: Mono,
     readers: Readers,
+    stall_reports: BTreeMap<ConnId, stall_reports::AcceptedReport>,
     pub(crate) leases: shares::Leases,
     growth: Vec<shares::PendingGrowth>,
     /// Requests that the store has, by number. These and the next two count in `requests`.
@@ -178,6 +180,7 @@ impl Server {
             self.gate.closed(&session.accepted, reason);
         }
         self.readers.closed(conn);
+        self.stall_reports.remove(&conn);
         self.pending.remove(&conn);
     }
 
@@ -315,7 +318,10 @@ impl Server {
             }
             (ControlMsg::Refused { node }, _) => Some(Asked::Refused(node)),
             (ControlMsg::Stats { json }, Role::Client) => {
-                self.sessions.get_mut(&conn)?.uses.introduced(&json, env.wall());
+                match stall_reports::parse(&json) {
+                    Some(report) => self.accept_stall_report(view, conn, report, env.now()),
+                    None => self.sessions.get_mut(&conn)?.uses.introduced(&json, env.wall()),
+                }
                 None
             }
             // Statistics travel as keys; peers may still say so.

@@ -112,11 +112,13 @@ impl Gateway {
 
     /// Returns a volume's image, and opens it if necessary.
     pub(crate) async fn ensure_open(&self, volume: VolumeRef) -> Result<ImageHandle, Error> {
+        let mut opening = None;
         loop {
             if let Some(image) = self.state().touch_image(volume).handle {
                 return Ok(image);
             }
 
+            opening.get_or_insert_with(|| self.state().hub.begin_opening(volume.image));
             let gateway = self.clone();
             self.single_flight(volume, async move { gateway.try_open(volume).await }).await?;
         }

@@ -23,6 +23,10 @@ impl Protocol for FilesProtocol {
     const READ_ONLY: Error = Error::ReadOnly;
     const WAIT_MODE: WaitMode = WaitMode::Poll;
 
+    fn is_long_running(call: &Call) -> bool {
+        matches!(call.op, Op::SetQuota { .. })
+    }
+
     fn take_durability(call: &Call, answer: &mut Answer) -> Option<Durability> {
         let reply = answer.as_mut().ok().filter(|_| call.op.changes_client_state())?;
         match reply.body {

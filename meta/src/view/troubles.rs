@@ -1,13 +1,14 @@
-//! Lost blocks, background work and backups: a part of the `View`.
+//! Lost blocks, background work, backups and stalled requests: a part of the `View`.
 
 use super::{id_after, parse, set, track_presence};
 use crate::key::{SEND_HISTORY, SENDING};
 use crate::sends::Destination;
 use placement::layers::FLATTENING;
+use placement::stalls::{CLIENT_STALLS, NodeStalls};
 use placement::trouble::{self, Job, LostBlocks, Stall};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::KeyValue;
-use wire::{ImageId, PgId};
+use wire::{ImageId, NodeId, PgId};
 
 /// The records of `placement::trouble`, the clones that are being flattened and the runs of `image send`, parsed: a part of the `View`.
 #[derive(Debug, Default)]
@@ -18,6 +19,7 @@ pub struct Troubles {
     pub(crate) sends: BTreeMap<ImageId, Vec<Destination>>,
     /// The keys of the runs that have their turn.
     pub(crate) turns: BTreeSet<String>,
+    client_stalls: BTreeMap<NodeId, NodeStalls>,
 }
 
 impl Troubles {
@@ -34,6 +36,8 @@ impl Troubles {
             track_presence(&mut self.flattening, image, item);
         } else if let Some(image) = id_after(name, SEND_HISTORY) {
             set(&mut self.sends, image, item.and_then(parse));
+        } else if let Some(node) = id_after(name, CLIENT_STALLS) {
+            set(&mut self.client_stalls, node, item.and_then(parse));
         } else if name.starts_with(SENDING) {
             track_presence(&mut self.turns, name.to_owned(), item);
         }
@@ -48,6 +52,11 @@ impl Troubles {
     /// The PGs that have lost blocks.
     pub fn with_lost_blocks(&self) -> impl Iterator<Item = PgId> {
         self.lost.keys().copied()
+    }
+
+    /// The stalled requests that the clients of each node report.
+    pub fn client_stalls(&self) -> &BTreeMap<NodeId, NodeStalls> {
+        &self.client_stalls
     }
 
     /// The clones that are being flattened.

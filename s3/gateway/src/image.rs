@@ -121,6 +121,7 @@ impl Store {
 
     /// Waits for as long as the store is stopped or the cluster is unreachable.
     async fn open_image(&self) -> Result<OpenImage, Error> {
+        let _opening = self.thread().with_hub(|hub| hub.begin_opening(self.state.image_id));
         loop {
             if let Some(open) = self.try_open_image().await? {
                 return Ok(open);

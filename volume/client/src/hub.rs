@@ -1,6 +1,7 @@
 //! The core of every gateway: a client of images, the catalog of volumes, and a route to each of their leaders.
 
 use crate::mailbox::Wakeup;
+use crate::openings::{OpeningGuard, Openings};
 use crate::route::{IdCounter, Route};
 use crate::{
     AnswerMailbox, AnswerOf, CallMailbox, Catalog, ChangeLog, ClientConfig, Error, EventLoop, Mailbox,
@@ -16,7 +17,7 @@ use std::time::Duration;
 use wire::access::SessionClaim;
 use wire::control::{MetaRequest, Role};
 use wire::frame::FLAG_NAMES_POOLS;
-use wire::{SessionId, Status};
+use wire::{ImageId, SessionId, Status};
 
 /// The longest sleep while a call waits for a connection.
 const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -45,6 +46,7 @@ pub struct Hub<P: Protocol> {
     /// The ledgers of the open images in which zeroes were read: see `losses`.
     pub(crate) ledgers: BTreeMap<ImageHandle, Rc<Ledger>>,
     pending_admin: BTreeMap<AdminTicket, Promise<AdminDone>>,
+    openings: Openings,
     claim: SessionClaim,
     instance_id: u64,
     ids: IdCounter,
@@ -73,6 +75,7 @@ impl<P: Protocol> Hub<P> {
             pending_owned: BTreeMap::new(),
             ledgers: BTreeMap::new(),
             pending_admin: BTreeMap::new(),
+            openings: Openings::default(),
             claim,
             instance_id,
             ids: IdCounter::default(),
@@ -291,11 +294,34 @@ impl<P: Protocol> Hub<P> {
         }
     }
 
+    /// Times a request while it waits for an image to open, however often that is tried.
+    pub fn begin_opening(&mut self, image: ImageId) -> OpeningGuard {
+        self.openings.begin(self.ids.allocate(), image)
+    }
+
+    fn has_waiting_requests(&self) -> bool {
+        self.routes.values().any(Route::has_pending_calls) || !self.openings.is_empty()
+    }
+
+    /// Has the client log and report the stalled requests that it does not see by itself.
+    fn sample_stalls(&mut self, now: Mono) {
+        let mut notes = self.openings.sample_stalls(now);
+        for (volume, route) in &mut self.routes {
+            notes.extend(route.sample_stalls(volume.image, self.catalog.leader_address(*volume), now));
+        }
+
+        for mut note in notes {
+            note.name = self.catalog.find(note.image).map(|volume| P::KIND.image_name(&volume.name));
+            self.event_loop.with(|client, _| client.note_stall(now, note));
+        }
+    }
+
     /// Connects to leaders and sends the queued calls. Returns how long the event loop may sleep.
     pub fn flush(&mut self, now: Mono) -> Duration {
-        if now >= self.next_ping && self.routes.values().any(Route::has_pending_calls) {
+        if now >= self.next_ping && self.has_waiting_requests() {
             self.next_ping = now.plus_ms(METADATA_PING_MS);
             self.event_loop.with(|client, env| client.meta(env, MetaRequest::Voters));
+            self.sample_stalls(now);
         }
 
         let mut timeout = Duration::MAX;

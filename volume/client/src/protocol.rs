@@ -25,6 +25,11 @@ pub trait Protocol: 'static {
     /// How the threads of this protocol's gateways wait for events.
     const WAIT_MODE: WaitMode;
 
+    /// Whether a sound leader may work on this call for any time. Long polls are not among these: they are answered every second.
+    fn is_long_running(_call: &Self::Call) -> bool {
+        false
+    }
+
     /// Takes out of an answer what it says about the call's durability.
     fn take_durability(_call: &Self::Call, _answer: &mut AnswerOf<Self>) -> Option<Durability> {
         None

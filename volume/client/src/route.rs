@@ -4,11 +4,14 @@ use crate::{
     AnswerOf, CallMailbox, ChangeLog, Durability, EventLoop, Promise, Protocol, Replay, ReplayKey,
     send_message,
 };
+use client::{StallNote, StallTimer};
+use placement::stalls::Blocker;
 use reactor::session::{Backoff, Identity, Link, Refusal, Stage};
 use reactor::{ConnId, Event, Frame, Mono, frames};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use volume::codec::decode;
+use wire::ImageId;
 
 /// The most unanswered calls that one gateway has at one leader.
 pub const IN_FLIGHT_MAX: usize = 512;
@@ -64,6 +67,9 @@ pub(crate) struct Route<P: Protocol> {
     volatile_releases: BTreeMap<u64, P::Call>,
     /// The leader or the connection has changed, so all calls have to be sent again.
     needs_resend: bool,
+    stall_timer: StallTimer,
+    /// The newest call at the last sample. Ids rise, so calls need no timestamp.
+    last_sampled_id: u64,
 }
 
 impl<P: Protocol> Route<P> {
@@ -81,6 +87,8 @@ impl<P: Protocol> Route<P> {
             volatile_replays: BTreeMap::new(),
             volatile_releases: BTreeMap::new(),
             needs_resend: false,
+            stall_timer: StallTimer::default(),
+            last_sampled_id: 0,
         }
     }
 
@@ -108,6 +116,32 @@ impl<P: Protocol> Route<P> {
     /// Such a route has to be flushed periodically, since no event marks the end of a backoff or a timeout.
     pub(crate) fn is_waiting_for_connection(&self) -> bool {
         !self.can_send() && self.has_pending_calls()
+    }
+
+    /// Times the calls that somebody waits for, and returns those that are stalled. `leader` is the address that the metadata names.
+    pub(crate) fn sample_stalls(
+        &mut self,
+        image: ImageId,
+        leader: Option<SocketAddr>,
+        now: Mono,
+    ) -> Option<StallNote> {
+        let is_due = |pending: &PendingCall<P>| {
+            let is_in_progress = pending.is_sent && P::is_long_running(&pending.call);
+            pending.promise.as_ref().is_some_and(Promise::is_awaited) && !is_in_progress
+        };
+        let old_calls = self.pending.range(..=self.last_sampled_id).filter(|(_, pending)| is_due(pending));
+        self.stall_timer.sample(now, old_calls.map(|(id, _)| *id));
+        self.last_sampled_id = self.pending.last_key_value().map_or(0, |(id, _)| *id);
+
+        let waited_ms = self.stall_timer.stalled().map(|(_, waited_ms)| waited_ms).max()?;
+        let blocker = match leader {
+            _ if self.local_leader.is_some() => Blocker::Leader { address: None },
+            None => Blocker::NoLeader { volume: image },
+            Some(_) if self.is_connected() => Blocker::Leader { address: leader },
+            Some(address) => Blocker::UnreachableLeader { address },
+        };
+        let count = self.stall_timer.stalled().count() as u32;
+        Some(StallNote { image, name: None, blocker, count, waited_ms })
     }
 
     pub(crate) fn enqueue(&mut self, id: u64, call: P::Call, promise: Promise<AnswerOf<P>>) {

@@ -168,6 +168,8 @@ impl Device {
         while self.no_space.is_active()
             && let Some(request) = self.no_space.due(self.client.now().0)
         {
+            self.no_space
+                .report(self.client.now().0, |count, ms| self.client.note_space_wait(self.image, count, ms));
             self.waiting.push_back(request);
         }
         busy |= self.begin_waiting();
