@@ -3,13 +3,14 @@
 //! A partition has no queue of its own: its disk's, one directory above, is meant. A file that is not there (an
 //! older kernel, a container without sysfs) counts as the answer that promises least.
 
+use super::transfer::TransferLimits;
 use std::path::{Path, PathBuf};
 use thiserror::Error;
 use wire::BLOCK_BYTES;
 
 /// The kernel's file system of devices.
 pub(crate) const SYSFS: &str = "/sys";
-/// A drive's sector when it says nothing of it.
+/// The unit of sysfs, and a drive's sector when it says nothing of it.
 const SECTOR_BYTES: u32 = 512;
 
 /// Why a block device cannot serve as a disk.
@@ -52,6 +53,8 @@ pub struct Device {
     pub nvme: bool,
     /// It is made by the device mapper: LUKS, LVM, multipath.
     pub mapper: bool,
+    /// What one command can move, if the kernel says.
+    pub transfer: Option<TransferLimits>,
 }
 
 impl Device {
@@ -79,6 +82,7 @@ impl Device {
             polls: queue.number("io_poll") == Some(1) && !mapper,
             nvme: queue.drive().is_some_and(|name| name.starts_with("nvme")),
             mapper,
+            transfer: queue.transfer_limits(partition_start_bytes(root, major, minor)),
         })
     }
 
@@ -92,6 +96,13 @@ impl Device {
     pub(crate) fn discard_bytes(&self) -> u32 {
         if self.discard_max_bytes == 0 { 0 } else { self.discard_granularity_bytes.max(BLOCK_BYTES as u32) }
     }
+}
+
+/// Where a partition begins on its drive. A whole drive has no such attribute.
+fn partition_start_bytes(root: &Path, major: u32, minor: u32) -> u64 {
+    let text = std::fs::read_to_string(root.join(format!("dev/block/{major}:{minor}/start")));
+    let sectors = text.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0u64);
+    sectors * u64::from(SECTOR_BYTES)
 }
 
 /// The directory of a device's queue, if it is there.
@@ -109,6 +120,12 @@ impl Queue {
     /// The kernel's name of the drive.
     fn drive(&self) -> Option<&str> {
         self.0.as_deref()?.parent()?.file_name()?.to_str()
+    }
+
+    fn transfer_limits(&self, start_bytes: u64) -> Option<TransferLimits> {
+        let limits = TransferLimits::new(self.number("max_sectors_kb")?, self.number("max_segments")?);
+        let boundary_bytes = self.number::<u64>("chunk_sectors").unwrap_or(0) * u64::from(SECTOR_BYTES);
+        Some(TransferLimits { boundary_bytes, start_bytes, ..limits })
     }
 
     fn text(&self, attribute: &str) -> Option<String> {
@@ -179,11 +196,21 @@ mod tests {
                 polls: true,
                 nvme: true,
                 mapper: false,
+                transfer: None,
             }
         );
         assert!(device.writes_durably());
         assert_eq!(device.discard_bytes(), 65_536);
         assert_eq!(sysfs.read(1).unwrap(), device);
+    }
+
+    #[test]
+    fn a_partition_has_the_boundaries_of_its_drive() {
+        let sysfs =
+            Sysfs::with(&[("max_sectors_kb", "128"), ("max_segments", "33"), ("chunk_sectors", "256")]);
+        std::fs::write(sysfs.0.path().join("dev/block/259:1/start"), "40\n").unwrap();
+        let room = |minor| sysfs.read(minor).unwrap().transfer.unwrap().room_at(0);
+        assert_eq!([room(0), room(1)], [128 << 10, 108 << 10]);
     }
 
     #[test]

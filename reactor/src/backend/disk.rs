@@ -6,6 +6,7 @@ use super::late_disks::LateDisks;
 use super::polled::PollRing;
 use super::ring::{Class, Completion, Ring};
 use super::stats::CoreStats;
+use super::transfer::{Joined, PIECES_MAX, Pieces, TransferLimits};
 use crate::buf::IoBuf;
 use crate::env::{DiskError, DiskIndex, DiskInfo, DiskOp, Event, Full, IOV_MAX, Mono, Token};
 use io_uring::{opcode, squeue, types};
@@ -39,7 +40,7 @@ struct InFlight {
     op: DiskOp,
     /// Bytes done by earlier submissions of the same operation.
     done: usize,
-    /// Times it was submitted again after a pause.
+    /// Times it was submitted again after a pause or a short piece.
     retries: u32,
     /// Submitted to the ring that is polled.
     polled: bool,
@@ -50,6 +51,8 @@ struct Slot {
     op: Option<InFlight>,
     /// What the kernel reads while the operation is in flight. Kept for reuse.
     iovecs: Vec<libc::iovec>,
+    /// Empty unless the operation is too large for one command.
+    pieces: Pieces,
 }
 
 /// The disks of one core.
@@ -69,6 +72,13 @@ pub(crate) struct Disks {
     /// Pauses of one operation before it has failed.
     retries_max: u32,
     stats: Arc<CoreStats>,
+}
+
+/// How a ring names a disk.
+#[derive(Clone, Copy)]
+struct Target {
+    fd: types::Fd,
+    flags: squeue::Flags,
 }
 
 /// What to do with an operation after a completion.
@@ -181,17 +191,25 @@ impl Disks {
 
     fn push(&mut self, ring: &mut Ring, index: u32) {
         let Some(slot) = self.slots.get_mut(index as usize) else { return };
-        let Slot { op: Some(op), iovecs } = slot else { return };
+        let Slot { op: Some(op), iovecs, pieces } = slot else { return };
         let Some(file) = self.files.get(usize::from(op.disk.0)) else { return };
         let polled = self.polled.takes(usize::from(op.disk.0), &op.op);
         op.polled = polled.is_some();
         let ring = polled.unwrap_or(ring);
-        let entry = if ring.knows_files() && usize::from(op.disk.0) < self.registered {
-            let index = types::Fd(i32::from(op.disk.0));
-            build(op, iovecs, ring, index, file).flags(squeue::Flags::FIXED_FILE)
+        let target = if ring.knows_files() && usize::from(op.disk.0) < self.registered {
+            Target { fd: types::Fd(i32::from(op.disk.0)), flags: squeue::Flags::FIXED_FILE }
         } else {
-            build(op, iovecs, ring, types::Fd(file.fd()), file)
+            Target { fd: types::Fd(file.fd()), flags: squeue::Flags::empty() }
         };
+
+        if let Some(limits) = file.transfer_limits(op.polled)
+            && let Some((offset, bufs)) = transfer_of(&op.op)
+            && bufs.iter().map(IoBuf::len).sum::<usize>() > limits.room_at(offset)
+        {
+            return push_pieces(op, iovecs, pieces, limits, ring, target, index);
+        }
+
+        let entry = build(op, iovecs, ring, target.fd, file).flags(target.flags);
         // SAFETY: the buffers live in the slot's operation and the vector in the slot until the
         // completion has been taken; nobody else touches the memory of reads.
         unsafe { ring.push(entry, Class::Disk, u64::from(index)) }
@@ -210,12 +228,25 @@ impl Disks {
         if completion.data & WAITED != 0 {
             return self.push(ring, index);
         }
-        if op.polled && completion.result == -libc::EOPNOTSUPP {
+
+        let mut result = completion.result;
+        if slot.pieces.are_pending() {
+            match slot.pieces.complete(result) {
+                Joined::Pending => return,
+                Joined::Result(joined) => result = joined,
+                Joined::Short => {
+                    op.retries += 1;
+                    return self.push(ring, index);
+                }
+            }
+        }
+
+        if op.polled && result == -libc::EOPNOTSUPP {
             tracing::warn!(disk = op.disk.0, "the drive cannot be polled after all; it interrupts instead");
             self.polled.give_up(usize::from(op.disk.0));
             return self.push(ring, index);
         }
-        match judge(op, completion.result, self.retries_max) {
+        match judge(op, result, self.retries_max) {
             Next::Again => self.push(ring, index),
             Next::Later => {
                 let entry = opcode::Timeout::new(&raw const PAUSE_SPEC).build();
@@ -305,26 +336,119 @@ fn check(info: &DiskInfo, op: &DiskOp) -> Result<(), DiskError> {
     }
 }
 
-/// Appends what is left of `bufs` after `skip` bytes, joining neighbours in memory.
-fn gather(bufs: &[IoBuf], mut skip: usize, out: &mut Vec<libc::iovec>) {
-    out.clear();
-    for buf in bufs {
-        let part = skip.min(buf.len());
-        skip -= part;
-        if part == buf.len() {
-            continue;
-        }
-        let base = buf.as_ptr().wrapping_add(part);
-        let len = buf.len() - part;
-        match out.last_mut() {
-            Some(last) if last.iov_base.cast::<u8>().wrapping_add(last.iov_len) == base => {
-                last.iov_len += len;
-            }
-            _ => out.push(libc::iovec { iov_base: base.cast(), iov_len: len }),
+/// The offset and the buffers of a read or write.
+#[inline]
+fn transfer_of(op: &DiskOp) -> Option<(u64, &[IoBuf])> {
+    match op {
+        DiskOp::Read { offset, buf } => Some((*offset, std::slice::from_ref(buf))),
+        DiskOp::ReadParts { offset, bufs } | DiskOp::Write { offset, bufs, .. } => Some((*offset, bufs)),
+        DiskOp::Flush | DiskOp::Discard { .. } => None,
+    }
+}
+
+#[inline]
+fn part_of(buf: &IoBuf, skip: usize, len: usize) -> libc::iovec {
+    libc::iovec { iov_base: buf.as_ptr().wrapping_add(skip).cast(), iov_len: len }
+}
+
+/// Submits what is left of the operation in slot `index` as pieces that fit its drive.
+#[inline(never)]
+fn push_pieces(
+    op: &InFlight,
+    iovecs: &mut Vec<libc::iovec>,
+    pieces: &mut Pieces,
+    limits: &TransferLimits,
+    ring: &mut Ring,
+    target: Target,
+    index: u32,
+) {
+    let Some((offset, bufs)) = transfer_of(&op.op) else { return };
+    let total: usize = bufs.iter().map(IoBuf::len).sum();
+
+    // Each cut adds at most one entry, so the vector does not move under the pieces that point into it.
+    iovecs.clear();
+    if bufs.len() > 1 {
+        iovecs.reserve(bufs.len() + PIECES_MAX);
+    }
+
+    // One piece at a time makes progress also where the drive's queue is nearly full, or where transfers are short.
+    let count = if op.retries == 0 { PIECES_MAX } else { 1 };
+    let mut from = op.done;
+    for _ in 0..count {
+        let at = offset + from as u64;
+        let len = limits.room_at(at).min(total - from);
+        let entry = match bufs {
+            [buf] => transfer_entry(&op.op, at, &[part_of(buf, from, len)], ring, target.fd),
+            _ => transfer_entry(&op.op, at, gather(bufs, from, len, iovecs), ring, target.fd),
+        };
+        pieces.add(len);
+        // SAFETY: buffers and vector stay in the slot, untouched, until the last piece's completion has been taken.
+        unsafe { ring.push(entry.flags(target.flags), Class::Disk, u64::from(index)) };
+
+        from += len;
+        if from == total {
+            break;
         }
     }
 }
 
+/// Appends up to `len` bytes of `bufs` after `skip` bytes, joining neighbours in memory, and returns the new entries.
+#[inline]
+fn gather<'a>(
+    bufs: &[IoBuf],
+    mut skip: usize,
+    mut len: usize,
+    out: &'a mut Vec<libc::iovec>,
+) -> &'a [libc::iovec] {
+    let first = out.len();
+    for buf in bufs {
+        let skipped = skip.min(buf.len());
+        let part = part_of(buf, skipped, len.min(buf.len() - skipped));
+        skip -= skipped;
+        len -= part.iov_len;
+
+        match out[first..].last_mut() {
+            _ if part.iov_len == 0 => {}
+            Some(last) if last.iov_base.wrapping_byte_add(last.iov_len) == part.iov_base => {
+                last.iov_len += part.iov_len;
+            }
+            _ => out.push(part),
+        }
+    }
+    &out[first..]
+}
+
+/// The submission that moves `parts` of a read or write. It points to `parts` only if there are several.
+#[inline(always)]
+fn transfer_entry(op: &DiskOp, at: u64, parts: &[libc::iovec], ring: &Ring, fd: types::Fd) -> squeue::Entry {
+    let is_registered = |part: &libc::iovec| ring.is_registered(part.iov_base.cast(), part.iov_len);
+    let DiskOp::Write { durable, .. } = op else {
+        return match parts {
+            [one] if is_registered(one) => {
+                opcode::ReadFixed::new(fd, one.iov_base.cast(), one.iov_len as u32, 0).offset(at).build()
+            }
+            [one] => opcode::Read::new(fd, one.iov_base.cast(), one.iov_len as u32).offset(at).build(),
+            many => opcode::Readv::new(fd, many.as_ptr(), many.len() as u32).offset(at).build(),
+        };
+    };
+
+    // Also where the drive has no cache: it may come on later, and the kernel asks for no more than the drive needs.
+    let flags = if *durable { libc::RWF_DSYNC } else { 0 };
+    match parts {
+        [one] if is_registered(one) => {
+            opcode::WriteFixed::new(fd, one.iov_base.cast(), one.iov_len as u32, 0)
+                .offset(at)
+                .rw_flags(flags)
+                .build()
+        }
+        [one] => {
+            opcode::Write::new(fd, one.iov_base.cast(), one.iov_len as u32).offset(at).rw_flags(flags).build()
+        }
+        many => opcode::Writev::new(fd, many.as_ptr(), many.len() as u32).offset(at).rw_flags(flags).build(),
+    }
+}
+
+/// The submission for all that is left of an operation.
 fn build(
     op: &InFlight,
     iovecs: &mut Vec<libc::iovec>,
@@ -332,48 +456,15 @@ fn build(
     fd: types::Fd,
     file: &DiskFile,
 ) -> squeue::Entry {
-    let read = |offset: u64, base: *mut u8, len: usize| {
-        let at = offset + op.done as u64;
-        if ring.is_registered(base, len) {
-            opcode::ReadFixed::new(fd, base, len as u32, 0).offset(at).build()
-        } else {
-            opcode::Read::new(fd, base, len as u32).offset(at).build()
-        }
-    };
     match &op.op {
         DiskOp::Read { offset, buf } => {
-            read(*offset, buf.as_ptr().wrapping_add(op.done), buf.len() - op.done)
+            let rest = part_of(buf, op.done, buf.len() - op.done);
+            transfer_entry(&op.op, offset + op.done as u64, &[rest], ring, fd)
         }
-        DiskOp::ReadParts { offset, bufs } => {
-            gather(bufs, op.done, iovecs);
-            match iovecs.as_slice() {
-                [one] => read(*offset, one.iov_base.cast(), one.iov_len),
-                many => opcode::Readv::new(fd, many.as_ptr(), many.len() as u32)
-                    .offset(offset + op.done as u64)
-                    .build(),
-            }
-        }
-        DiskOp::Write { offset, bufs, durable } => {
-            let at = offset + op.done as u64;
-            // Also where the drive has no cache: it may come on later, and the kernel asks for no more than the drive needs.
-            let flags = if *durable { libc::RWF_DSYNC } else { 0 };
-            gather(bufs, op.done, iovecs);
-            match iovecs.as_slice() {
-                [one] if ring.is_registered(one.iov_base.cast(), one.iov_len) => {
-                    opcode::WriteFixed::new(fd, one.iov_base.cast(), one.iov_len as u32, 0)
-                        .offset(at)
-                        .rw_flags(flags)
-                        .build()
-                }
-                [one] => opcode::Write::new(fd, one.iov_base.cast(), one.iov_len as u32)
-                    .offset(at)
-                    .rw_flags(flags)
-                    .build(),
-                many => opcode::Writev::new(fd, many.as_ptr(), many.len() as u32)
-                    .offset(at)
-                    .rw_flags(flags)
-                    .build(),
-            }
+        DiskOp::ReadParts { offset, bufs } | DiskOp::Write { offset, bufs, .. } => {
+            iovecs.clear();
+            let rest = gather(bufs, op.done, usize::MAX, iovecs);
+            transfer_entry(&op.op, offset + op.done as u64, rest, ring, fd)
         }
         DiskOp::Flush => opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build(),
         DiskOp::Discard { offset, len } if file.device().is_some() => {
@@ -432,14 +523,74 @@ mod tests {
         let other = arena.alloc(4096).unwrap();
         let bufs = [whole.slice(0, 4096), whole.slice(4096, 4096), whole.slice(12288, 4096), other];
         let mut out = Vec::new();
-        gather(&bufs, 0, &mut out);
-        let lens = |out: &[libc::iovec]| out.iter().map(|v| v.iov_len).collect::<Vec<_>>();
-        assert!(matches!(lens(&out).as_slice(), [8192, 4096, 4096] | [8192, 8192]));
-        gather(&bufs, 6144, &mut out);
-        assert_eq!(lens(&out)[0], 2048);
+        let mut lens =
+            |skip, len| Vec::from_iter(gather(&bufs, skip, len, &mut out).iter().map(|v| v.iov_len));
+        assert_eq!(lens(6144, usize::MAX)[0], 2048);
+        assert!(matches!(lens(0, usize::MAX).as_slice(), [8192, 4096, 4096] | [8192, 8192]));
+        assert_eq!([lens(0, 4096), lens(4096, 4608)], [vec![4096], vec![4096, 512]]);
+        assert!(lens(16384, usize::MAX).is_empty());
         assert_eq!(out[0].iov_base as usize, whole.as_ptr() as usize + 6144);
-        gather(&bufs, 16384, &mut out);
-        assert!(out.is_empty());
+    }
+
+    /// Runs an operation on a drive that takes 8 KiB at a time. `second` replaces the result of the second piece that ends.
+    fn in_pieces(path: &std::path::Path, op: DiskOp, second: Option<i32>) -> Result<DiskOp, DiskError> {
+        let mut file = DiskFile::open(path).unwrap();
+        let limits = TransferLimits { boundary_bytes: 32 << 10, ..TransferLimits::new(8, 33) };
+        Arc::get_mut(&mut file).unwrap().limit_transfers(limits);
+        let mut ring = Ring::new(32, Default::default(), Arc::default()).unwrap();
+        let polled = PollRing::new(Default::default(), &[], || unreachable!());
+        let mut disks = Disks::new(vec![file], LateDisks::default(), polled, &mut ring, Arc::default());
+
+        let mut events = VecDeque::new();
+        disks.submit(&mut ring, &mut events, DiskIndex(0), op, Token(0)).unwrap();
+        assert_eq!(ring.outstanding(), PIECES_MAX);
+
+        let begun = mono();
+        let mut replaced = [None, second].into_iter();
+        while events.is_empty() {
+            assert!(mono().since(begun) < LIMIT_NS, "nothing ended");
+            ring.enter(1, Some(PAUSE)).unwrap();
+            let mut found = Vec::new();
+            ring.reap(&mut found, 1);
+            for completion in &mut found {
+                assert!(completion.result <= 8192);
+                completion.result = replaced.next().flatten().unwrap_or(completion.result);
+                disks.completed(&mut ring, &mut events, completion);
+            }
+        }
+
+        assert_eq!(ring.outstanding(), 0, "the kernel still has the buffers");
+        let Some(Event::DiskDone { result, op, .. }) = events.pop_front() else { panic!("not a disk's") };
+        result.map(|()| op)
+    }
+
+    #[test]
+    fn large_transfers_go_in_pieces_that_fit_the_drive() {
+        const PART_BYTES: usize = 12 << 10;
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let path = dir.path().join("disk");
+        let arena = Arena::new(4 << 20).unwrap();
+        let data: Vec<u8> = (0..20 * PART_BYTES).map(|at| (at % 251) as u8).collect();
+        let write = || {
+            let bufs = data.chunks(PART_BYTES).map(|part| {
+                let mut buf = arena.alloc(PART_BYTES + 4096).unwrap();
+                buf.as_mut_slice().unwrap()[..PART_BYTES].copy_from_slice(part);
+                buf.slice(0, PART_BYTES)
+            });
+            DiskOp::Write { offset: 4096, bufs: bufs.collect(), durable: true }
+        };
+
+        for second in [None, Some(512), Some(-libc::EAGAIN)] {
+            std::fs::write(&path, vec![0; 4096 + data.len()]).unwrap();
+            in_pieces(&path, write(), second).unwrap();
+            assert!(std::fs::read(&path).unwrap()[4096..] == data, "{second:?}");
+
+            let mut buf = arena.alloc(data.len()).unwrap();
+            buf.as_mut_slice().unwrap().fill(0);
+            let read = in_pieces(&path, DiskOp::Read { offset: 4096, buf }, second).unwrap();
+            assert!(matches!(read, DiskOp::Read { buf, .. } if buf.as_slice() == data), "{second:?}");
+        }
+        assert_eq!(in_pieces(&path, write(), Some(-libc::EIO)).err(), Some(DiskError::Io(libc::EIO)));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use super::device::{Device, DeviceError, SYSFS};
 use super::polled::Polling;
+use super::transfer::TransferLimits;
 use crate::env::DiskInfo;
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -146,6 +147,20 @@ impl DiskFile {
     /// Whether a core with this choice polls it.
     pub fn is_polled(&self, polling: Polling) -> bool {
         polling == Polling::Auto && self.direct && self.device().is_some_and(|device| device.polls)
+    }
+
+    /// The limits that the loop fits a read or write to. With other drives that is left to the kernel, as each durable piece might
+    /// cost a flush.
+    #[inline]
+    pub(super) fn transfer_limits(&self, is_polled: bool) -> Option<&TransferLimits> {
+        self.device().filter(|device| device.nvme || is_polled)?.transfer.as_ref()
+    }
+
+    /// Makes a file pass for an NVMe drive with these limits.
+    #[cfg(test)]
+    pub(super) fn limit_transfers(&mut self, limits: TransferLimits) {
+        let unknown = Device::read(Path::new("/nowhere"), 0, 0).unwrap();
+        self.device = Some(Device { nvme: true, transfer: Some(limits), ..unknown });
     }
 
     /// Whether it is a file that has lost its last name: its contents end with this process. May wait for the file system.

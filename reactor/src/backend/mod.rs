@@ -31,6 +31,7 @@ mod rng;
 pub mod spsc;
 mod stats;
 mod timers;
+mod transfer;
 mod transport;
 
 pub use self::black_holes::Delivery;
@@ -51,5 +52,6 @@ pub use self::polled::Polling;
 pub use self::probe::{probe_block_commands, probe_io_uring};
 pub use self::ring::Ring;
 pub use self::stats::{CoreStats, Counter, STALL_NS};
+pub use self::transfer::TransferLimits;
 pub use self::transport::{NoTransport, Polled, Transport, TransportIo};
 pub use memory::{available_memory, release_free_memory};

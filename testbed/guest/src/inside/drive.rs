@@ -45,6 +45,12 @@ impl Drive {
         text(Path::new(BLOCK_DEVICES).join(&self.name).join("queue").join(attribute))
     }
 
+    /// Changes an attribute of its queue.
+    pub fn set_queue(&self, attribute: &str, value: &str) -> Result<(), GuestError> {
+        let path = format!("/sys/block/{}/queue/{attribute}", self.name);
+        std::fs::write(&path, value).map_err(GuestError::io(format!("write {path}")))
+    }
+
     /// Hot removal: the kernel loses the device at once, whoever uses it.
     pub fn pull(&self) -> Result<(), GuestError> {
         let path = self.controller.join("device/remove");

@@ -349,6 +349,12 @@ pub const TESTS: &[Test] = &[
         run: polling::disks_pass_the_conformance_suite,
     },
     Test {
+        name: "transfers_fit_a_drive_with_small_commands",
+        about: "reads and writes of 1 MiB on NVMe that takes 128 KiB, interrupting and polled",
+        phases: ORDINARY,
+        run: polling::transfers_fit_a_drive_with_small_commands,
+    },
+    Test {
         name: "ways_to_a_drive_are_compared",
         about: "CPU per read and write, interrupting and polled, in one boot: figures, no limits",
         phases: ORDINARY,

@@ -154,6 +154,35 @@ fn said(error: impl std::fmt::Display) -> GuestError {
     GuestError::Demand(error.to_string())
 }
 
+/// Linux 6.1 never ends a polled transfer that it would have to split.
+pub fn transfers_fit_a_drive_with_small_commands(_: &Context) -> Result<(), GuestError> {
+    const LIMIT_FILE: &str = "max_sectors_kb";
+    const COMMAND_KIB: u64 = 128;
+    const TRANSFER_KIB: u64 = 1024;
+    const TRANSFERS: u64 = 4;
+
+    let drive = Drive::with_serial("loop")?;
+    let part = drive.partition(3)?;
+    let transfer = |polling: Polling, write: bool| {
+        let load = Load::of(write, TRANSFER_KIB as usize * 1024, 32 << 20);
+        let mut bench = Bench::start(&part, polling, load, 2)?;
+        bench.turn_until("large transfers", |load| load.done >= TRANSFERS)?;
+
+        let commands = bench.stats.completions.get();
+        let polled = bench.stats.polled_ops.get() > 0;
+        let is_split = commands >= TRANSFERS * TRANSFER_KIB / COMMAND_KIB;
+        demand(is_split && polled == (polling == Polling::Auto), || {
+            format!("{polling:?}: {commands} commands; polled: {polled}")
+        })
+    };
+
+    let before = drive.queue(LIMIT_FILE)?;
+    drive.set_queue(LIMIT_FILE, &COMMAND_KIB.to_string())?;
+    let outcome =
+        WAYS.into_iter().try_for_each(|way| transfer(way, true).and_then(|()| transfer(way, false)));
+    drive.set_queue(LIMIT_FILE, &before).and(outcome)
+}
+
 /// Not a test of speed: says what each way costs, in one boot, one after the other.
 pub fn ways_to_a_drive_are_compared(context: &Context) -> Result<(), GuestError> {
     let part = Drive::with_serial("loop")?.partition(3)?;
