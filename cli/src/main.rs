@@ -8,6 +8,9 @@ use std::process::ExitCode;
 static HEAP: reactor::backend::CountingHeap = reactor::backend::CountingHeap;
 
 fn main() -> ExitCode {
+    // Every client thread takes a descriptor for each data core of its cluster, and the usual soft limit is 1,024.
+    reactor::backend::open_files::raise_limit();
+
     if cli::mount_helper::is_invoked() {
         return cli::mount_helper::run();
     }

@@ -104,8 +104,8 @@ pub const SUB_OPS_MAX: usize = 16_384;
 pub const ECHOES_MAX: usize = 64;
 /// Connections a core accepts: bounds the memory of unknown peers.
 pub const CONNS_MAX: usize = 16_384;
-/// The connections of which a key gets its share: as many as the TCP transport takes.
-pub const SHARED_CONNS_MAX: usize = 4_096;
+/// The connections of which a key gets its share: as many as clients may have.
+pub const SHARED_CONNS_MAX: usize = reactor::ClientPriority::Data.ceiling(reactor::CORE_CONNECTIONS_MAX);
 /// Sessions whose last incarnation is remembered after their connection is gone: a delayed frame of an
 /// older connection must find it.
 pub const SESSIONS_MAX: usize = 32_768;

@@ -16,7 +16,7 @@ use crate::shared::{Shared, ShutdownStage};
 use crate::slab::Key;
 use reactor::invariant::OrBug;
 use reactor::session::{Accepted, HandshakeEvent, Identity};
-use reactor::{CloseReason, ConnId, Env, Frame, IoBuf};
+use reactor::{ClientPriority, CloseReason, ConnId, Env, Frame, IoBuf};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use wire::control::{Hello, Role};
@@ -116,9 +116,13 @@ impl Shared {
             HandshakeEvent::Garbage => return self.drop_inbound(env, conn, false),
             HandshakeEvent::Hello(caller, status) => (caller, status),
         };
+        let is_client = caller.hello.role == Role::Client;
         let status = match status {
             Status::Ok if self.life != ShutdownStage::Running => Status::ShuttingDown,
             Status::Ok if !self.is_within_share(conn) => Status::Busy,
+            Status::Ok if is_client && !env.admit_client(ClientPriority::Data, self.conns.len()) => {
+                Status::Busy
+            }
             Status::Ok if !self.fence(env, conn, &caller.hello) => Status::StaleEpoch,
             status => status,
         };

@@ -4,6 +4,7 @@ use crate::info::Info;
 use crate::recv::Receiver;
 use crate::send::Sender;
 use crate::socket::{self, RawAddr, Stream};
+use reactor::backend::open_files::ConnectionGuard;
 use reactor::backend::{SocketRef, TransportIo};
 use reactor::{CloseReason, ConnId, Frame, Framing, Mono};
 use std::net::SocketAddr;
@@ -50,6 +51,7 @@ pub(crate) struct Conn {
     pub(crate) slot: u32,
     /// Held by nobody else, but for moments by who asks about the connection.
     stream: Arc<Stream>,
+    _counted: ConnectionGuard,
     pub(crate) framing: Framing,
     /// The peer made it, not we.
     pub(crate) accepted: bool,
@@ -91,6 +93,7 @@ impl Conn {
             id,
             slot,
             stream: Arc::new(Stream(fd)),
+            _counted: ConnectionGuard::acquire(),
             framing,
             accepted: phase == Phase::Open,
             phase,

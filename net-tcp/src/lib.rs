@@ -21,4 +21,4 @@ mod socket;
 mod transport;
 
 pub use socket::peer_process;
-pub use transport::{MAX_CONNECTIONS, TcpTransport};
+pub use transport::TcpTransport;

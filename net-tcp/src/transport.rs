@@ -5,10 +5,10 @@ use crate::raw::RawStream;
 use crate::recv::Parsed;
 use crate::socket::{self, RawAddr};
 use io_uring::{cqueue, opcode, types};
-use reactor::backend::{Transport, TransportIo};
+use reactor::backend::{Transport, TransportIo, open_files};
 use reactor::{
-    CONNECT_TIMEOUT_MS, CloseReason, ConnId, Event, FRAME_STALL_MS, Frame, Framing, Full, IoBuf, Mono,
-    NetError, Protection, Token,
+    CONNECT_TIMEOUT_MS, CORE_CONNECTIONS_MAX, CloseReason, ConnId, Event, FRAME_STALL_MS, Frame, Framing,
+    Full, IoBuf, Mono, NetError, Protection, Shortage, Token,
 };
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -16,9 +16,6 @@ use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use wire::{BlockCrcs, FrameKind, Status};
 
-/// Connections of one core: bounds what unauthenticated peers can make us hold (one stream buffer
-/// and one partial payload each). Further ones are closed at once.
-pub const MAX_CONNECTIONS: usize = 4096;
 /// Low bits of a `ConnId` that hold the slot; the others count connections.
 const SLOT_BITS: u32 = 20;
 /// How long accepting pauses after an error such as too many open files, in milliseconds.
@@ -102,11 +99,14 @@ impl TcpTransport {
         let raw = if framing == Framing::Raw { Some(RawStream::new()?) } else { None };
         let slot = match self.free.pop() {
             Some(slot) => slot,
-            None if self.conns.len() < MAX_CONNECTIONS => {
+            None if self.conns.len() < CORE_CONNECTIONS_MAX => {
                 self.conns.push(None);
                 self.conns.len() as u32 - 1
             }
-            None => return None,
+            None => {
+                open_files::report(Shortage::Connections { limit: CORE_CONNECTIONS_MAX });
+                return None;
+            }
         };
         let id = self.number(slot);
         if let Some(place) = self.conns.get_mut(slot as usize) {
@@ -174,7 +174,11 @@ impl TcpTransport {
                 libc::ECANCELED => return,
                 libc::EINTR | libc::EAGAIN | libc::ECONNABORTED => {}
                 errno => {
-                    tracing::warn!(errno, "accepting pauses");
+                    if errno == libc::EMFILE {
+                        open_files::report_exhaustion();
+                    } else {
+                        tracing::warn!(error = %std::io::Error::from_raw_os_error(errno), "accepting pauses");
+                    }
                     listener.resume_at = Some(io.now.plus_ms(ACCEPT_PAUSE_MS));
                     return;
                 }
@@ -191,10 +195,7 @@ impl TcpTransport {
             tracing::debug!(errno, %from, "connection died before it was accepted");
             return;
         }
-        let Some(id) = self.insert(fd, framing, Phase::Open) else {
-            tracing::warn!(%from, MAX_CONNECTIONS, "too many connections; closing a new one");
-            return;
-        };
+        let Some(id) = self.insert(fd, framing, Phase::Open) else { return };
         io.events.push_back(Event::Accepted { conn: id, token, from });
         if let Some(conn) = self.get(id) {
             if framing == Framing::Frames {
@@ -453,8 +454,8 @@ impl Transport for TcpTransport {
     }
 
     fn connect(&mut self, io: &mut TransportIo<'_>, to: SocketAddr, framing: Framing) -> ConnId {
-        let fd = socket::stream(to).and_then(|fd| socket::tune(&fd).map(|()| fd));
-        let made = fd.and_then(|fd| self.insert(fd, framing, Phase::Connecting).ok_or(libc::EMFILE));
+        let fd = open_files::open_socket(|| socket::stream(to)).and_then(|fd| socket::tune(&fd).map(|()| fd));
+        let made = fd.and_then(|fd| self.insert(fd, framing, Phase::Connecting).ok_or(libc::ENOBUFS));
         let id = match made {
             Ok(id) => id,
             Err(errno) => {

@@ -31,7 +31,7 @@ pub(crate) use assemble::{locked_besides_buffers, meta_file};
 use engine::CoreMsg;
 use engine_control::{Awaited, Phase, StatusInner};
 use late::Opener;
-use reactor::backend::{LaunchError, Running};
+use reactor::backend::{LaunchError, Running, open_files};
 pub use region::take_space;
 use rustix::process::Signal;
 use stamp::Stamper;
@@ -87,6 +87,9 @@ pub fn run(
     let Assembled { plans, status, late, disks, mut missing, mut memory, mut secrets } =
         assemble::assemble(config)?;
     let running = reactor::backend::launch(plans).map_err(|error| failed(error.to_string()))?;
+    if let Err(error) = open_files::count_other_files() {
+        tracing::warn!(%error, "open files cannot be counted, so clients may use a part of the reserve");
+    }
     let poster = running.poster(CONTROL_CORE).ok_or_else(|| failed("it has no control core".into()))?;
     for disk in disks {
         late.opened.note(&disk);

@@ -14,6 +14,7 @@
 //! - `now` never goes backwards within a core and differs between nodes in origin and (slightly) in rate.
 
 use crate::buf::{Arena, IoBuf, NoBuffers};
+use crate::limits::{CORE_CONNECTIONS_MAX, ClientPriority, Shortage};
 use crate::session::Ciphers;
 use std::any::Any;
 use std::collections::VecDeque;
@@ -253,7 +254,7 @@ pub enum CloseReason {
     #[error("closed by the peer")]
     Peer,
     /// Reset or any other transport error (errno).
-    #[error("connection broke (errno {0})")]
+    #[error("connection broke (errno {0}){hint}", hint = errno_hint(*.0))]
     Broken(i32),
     /// The host is there and nothing listens.
     #[error("connection refused")]
@@ -264,6 +265,14 @@ pub enum CloseReason {
     /// The peer sent something that is not a frame.
     #[error("protocol violation: {0}")]
     Protocol(wire::HeaderError),
+}
+
+/// Explains the one errno whose cause lies neither in the network nor in the peer.
+fn errno_hint(errno: i32) -> &'static str {
+    match errno {
+        libc::EMFILE => ": this process has reached its limit on open files (`ulimit -n`, or LimitNOFILE=)",
+        _ => "",
+    }
 }
 
 /// What the session layer says of a connection.
@@ -310,6 +319,15 @@ pub trait Net {
     fn peer_process(&self, _conn: ConnId) -> Option<u32> {
         None
     }
+    /// Whether a client that has just said hello may keep its connection, which is one of `core_connections`. A refusal counts as
+    /// a shortage.
+    fn admit_client(&mut self, priority: ClientPriority, core_connections: usize) -> bool {
+        core_connections <= priority.ceiling(CORE_CONNECTIONS_MAX)
+    }
+    /// The limit that any core of this process has met in the last seconds. It takes a lock, so it is not for the data path.
+    fn shortage(&self) -> Option<Shortage> {
+        None
+    }
 }
 
 /// How long a transport waits for a connection to be established: the kernel repeats a lost SYN after one second.
@@ -328,7 +346,7 @@ pub enum NetError {
     #[error("address in use")]
     InUse,
     /// Any other failure (errno).
-    #[error("socket error (errno {0})")]
+    #[error("socket error (errno {0}){hint}", hint = errno_hint(*.0))]
     Os(i32),
 }
 

@@ -14,11 +14,13 @@ pub mod buf;
 pub mod env;
 pub mod frames;
 pub mod invariant;
+mod limits;
 mod planted;
 mod prefetch;
 pub mod session;
 
 pub use buf::{Arena, IoBuf, NoBuffers, RawBuf};
 pub use env::*;
+pub use limits::{CORE_CONNECTIONS_MAX, ClientPriority, Shortage};
 pub use planted::{BUGS_CAN_BE_PLANTED, Planted};
 pub use prefetch::{prefetch, prefetch_all};

@@ -25,7 +25,6 @@ mod supervisor;
 use admin::Error;
 use admin::cluster::Contact;
 use admin::context::Context;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -102,8 +101,6 @@ pub fn serve(contact: &Contact, settings: &Settings, context: &dyn Context) -> R
     if let Err(why) = support_os::process::become_io_flusher() {
         tracing::info!("{why}");
     }
-    raise_open_file_limit();
-
     let mut setup = ClientConfig::new(contact.service_addresses()?, admin::files::SERVICE_PROGRAM);
     setup.key = contact.key.clone();
     if let Some(transport) = contact.transport {
@@ -111,14 +108,6 @@ pub fn serve(contact: &Contact, settings: &Settings, context: &dyn Context) -> R
     }
 
     supervisor::run(setup, contact, settings, context)
-}
-
-/// The usual soft limit is lower than the number of connections that clients may have.
-fn raise_open_file_limit() {
-    let hard_limit = getrlimit(Resource::Nofile).maximum;
-
-    // If this fails the service still works, with fewer connections.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: hard_limit, maximum: hard_limit });
 }
 
 fn client_error(error: impl ToString) -> Error {

@@ -148,7 +148,7 @@ impl Server {
 
     /// A new connection.
     pub fn accept(&mut self, env: &mut dyn Env, conn: ConnId, from: SocketAddr) {
-        if self.sessions.len() >= CONNS_MAX {
+        if self.sessions.len() >= reactor::CORE_CONNECTIONS_MAX {
             self.counters.refused += 1;
             env.close(conn, false);
             return;
@@ -278,7 +278,7 @@ impl Server {
         let status = match caller.hello.role {
             role if role == identity.role && status != Status::WrongCluster => Status::Invalid,
             Role::Client if me.waits && status == Status::Ok => Status::NoMetadata,
-            Role::Client if status == Status::Ok && !self.admits_connection(conn) => Status::Busy,
+            Role::Client if status == Status::Ok && !self.admit_client(env, conn) => Status::Busy,
             _ => status,
         };
         let Some(session) = self.sessions.get_mut(&conn) else { return };

@@ -15,6 +15,7 @@ use super::disk_file::DiskFile;
 use super::idle::{Awaited, GAP_NS, SpinOutcome, SpinPolicy};
 use super::late_disks::LateDisks;
 use super::mesh::{MeshEnd, Poster};
+use super::open_files;
 use super::polled::{PollRing, Polling};
 use super::ring::{Class, Completion, Ring, RingKind};
 use super::rng::Stream;
@@ -23,6 +24,7 @@ use super::timers::TimerHeap;
 use super::transport::{Polled, Transport, TransportIo};
 use crate::buf::{Arena, IoBuf};
 use crate::env::*;
+use crate::limits::{ClientPriority, Shortage};
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
@@ -60,6 +62,7 @@ fn setup_hint(error: &io::Error) -> &'static str {
             "the kernel has no io_uring, or the container's seccomp profile hides it"
         }
         io::ErrorKind::InvalidInput => "the kernel is too old: 6.1 or later",
+        _ if error.raw_os_error() == Some(libc::EMFILE) => "raise `ulimit -n` or LimitNOFILE=",
         _ => "see the kernel's log",
     }
 }
@@ -620,6 +623,14 @@ impl Net for CoreEnv {
 
     fn unsent(&self, conn: ConnId) -> usize {
         self.transport.unsent(conn)
+    }
+
+    fn admit_client(&mut self, priority: ClientPriority, core_connections: usize) -> bool {
+        open_files::admit_client(priority, core_connections)
+    }
+
+    fn shortage(&self) -> Option<Shortage> {
+        open_files::shortage(self.now)
     }
 }
 

@@ -24,6 +24,7 @@ mod launch;
 mod links;
 mod memory;
 mod mesh;
+pub mod open_files;
 mod polled;
 mod probe;
 mod ring;

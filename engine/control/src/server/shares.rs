@@ -6,7 +6,7 @@ use consensus::bounds::LEASES_MAX;
 use meta::txn::AdminError;
 use meta::txn::edit::Purpose;
 use meta::usage::Usage;
-use reactor::{ConnId, Mono};
+use reactor::{ClientPriority, ConnId, Env, Mono};
 use std::collections::BTreeMap;
 use wire::access::share::{self, restricted_key};
 use wire::control::{MetaRequest, Write};
@@ -70,10 +70,15 @@ impl Session {
 }
 
 impl Server {
-    pub(super) fn admits_connection(&self, conn: ConnId) -> bool {
+    pub(super) fn admit_client(&self, env: &mut dyn Env, conn: ConnId) -> bool {
         let Some(new) = self.sessions.get(&conn) else { return false };
         let holders = self.sessions.values().map(|session| (session.accepted.caller(), 1));
-        share::admits_caller(new.accepted.caller(), CONNS_MAX, self.sessions.len(), holders)
+        let caller = new.accepted.caller();
+        let priority =
+            if caller.is_restricted() { ClientPriority::Control } else { ClientPriority::Administration };
+
+        share::admits_caller(caller, CONNS_MAX, self.sessions.len(), holders)
+            && env.admit_client(priority, self.sessions.len())
     }
 
     pub(super) fn admits_request(&self, asking: &Session) -> bool {

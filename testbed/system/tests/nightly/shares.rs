@@ -35,10 +35,10 @@ fn one_key_cannot_use_up_the_connections_of_a_core_or_a_leader() {
     let leader_key = placement::files::leader_key(root.image("fs/anna").unwrap().id);
     let leader: placement::files::Leader = root.value(&leader_key).unwrap().unwrap();
 
-    for at in [node.control, node.cores[0], leader.address] {
+    for (at, share) in [(node.control, 2_688), (node.cores[0], 4_032), (leader.address, 2_688)] {
         let mut anna = Crowd::of(&tenants, "anna", 0);
-        let (count, refusal) = (0..3_000).find_map(|count| Some((count, anna.connect(at).err()?))).unwrap();
-        assert!(count > 2_600 && refusal == Refusal::Refused(Status::Busy), "{count}: {refusal:?}");
+        let (count, refusal) = (0..=share).find_map(|count| Some((count, anna.connect(at).err()?))).unwrap();
+        assert!(count > share - 88 && refusal == Refusal::Refused(Status::Busy), "{count}: {refusal:?}");
         tenants.open("bob", "bob", OpenMode::ReadWrite).write_at(0, &pattern(1, 4096)).unwrap();
         tenants.ok("root", "fs quota ls anna");
     }
