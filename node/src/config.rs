@@ -24,6 +24,8 @@ use wire::{ClusterId, NodeId};
 
 /// Port of the first data core when the configuration names none.
 pub const DEFAULT_DATA_PORT: u16 = 7710;
+/// What the default data ports step over: the metrics of node, attach and services, the API, and the leaders of volumes.
+const SERVICE_PORTS: std::ops::Range<u16> = DEFAULT_HTTP_PORT..7900;
 /// Port of the metrics page when the configuration names none.
 pub use admin::cluster::DEFAULT_HTTP_PORT;
 /// Registered buffers of one data core: a client connection at full depth needs about 16 MiB, recovery
@@ -178,7 +180,8 @@ section! {
         #[default = "the address given for this node under `voters`"]
         control: SocketAddr,
         /// Where the data cores listen, for clients and other nodes: the first at this address, the next
-        /// at the next port, and so on, leaving out the node's other two ports. Port 0 lets the kernel choose for each.
+        /// at the next port, and so on, leaving out the node's other two ports. From 7710 they also leave out 7780 to 7899,
+        /// which are for Drystone's other services. Port 0 lets the kernel choose for each.
         #[example = "\"10.0.0.1:7710\""]
         #[default = "the control address's IP, from port 7710 on; ports chosen by the kernel if the control port is not 7700 or those are taken"]
         data: SocketAddr,
@@ -542,10 +545,11 @@ impl ConfigFile {
 }
 
 impl NodeConfig {
-    /// Where each data core listens, from this port on. A host with many cores reaches the HTTP port.
+    /// Where each data core listens, from this port on. Whoever has chosen another than the default has planned the ports.
     pub fn data_addresses(&self, first: u16) -> impl Iterator<Item = SocketAddr> {
         let ports = (0..=u16::MAX).map(move |core| if first == 0 { 0 } else { first.saturating_add(core) });
         ports
+            .filter(move |port| first != DEFAULT_DATA_PORT || !SERVICE_PORTS.contains(port))
             .map(|port| SocketAddr::new(self.data.ip(), port))
             .filter(|data| !collide(*data, self.control) && !collide(*data, self.http))
     }
@@ -765,6 +769,14 @@ mod tests {
         assert_eq!(config.control.to_string(), "127.0.0.1:7700");
         assert_eq!(config.data.to_string(), "127.0.0.1:0");
         assert_eq!(config.buffer_bytes, 16 << 20);
+    }
+
+    #[test]
+    fn default_data_ports_leave_those_of_other_services_alone() {
+        let config = resolve(GOOD).unwrap();
+        let ports = |first| Vec::from_iter(config.data_addresses(first).take(96).map(|at| at.port()));
+        assert_eq!(ports(DEFAULT_DATA_PORT), Vec::from_iter((7710..7780).chain(7900..7926)));
+        assert_eq!(ports(7800), Vec::from_iter(7800..7896));
     }
 
     #[test]

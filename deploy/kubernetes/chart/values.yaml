@@ -42,6 +42,7 @@ node:
   # How long the I/O of a volume waits for an attach pod before it fails, like 30m. With `none` it waits without a limit.
   reconnectTimeout: none
   # Ports of the host at which the containers of drystone-attach serve metrics. They must be free. With null there are no metrics.
+  # A node's default data ports step over 7780 to 7899.
   metricsPorts: {exclusive: 7781, shared: 7783, read-only: 7784}
   # Label volumes for SELinux by a mount option, not file by file. Every worker must have /etc/selinux.
   seLinuxMount: false

@@ -31,6 +31,7 @@ drystone_voter: false
 # Name of the host as a failure domain.
 drystone_host: "{{ inventory_hostname }}"
 drystone_control_port: 7700
+# Each data core takes one port. From 7710 they step over 7780 to 7899, so keep the other services' ports in that range.
 drystone_data_port: 7710
 drystone_http_port: 7780
 # All further lines of the [node] table of node.toml, such as `cores = 4`.
