@@ -10,12 +10,16 @@ use wire::{Revision, SliceId};
 
 /// Members of PGs that a new pool has on each slice, at least: with ten times the disks, six are left.
 const ROOMY_PER_SLICE: u64 = 64;
-/// Most PGs that a pool gets by default. Their records take a tenth of the default metadata region.
+/// Most PGs that a pool gets for the sake of growth. Their records take a tenth of the default metadata region.
 const ROOMY_MAX: u64 = 4096;
 /// PGs of all pools beyond which a new one gets no room to grow, so that many pools fit into that region.
 const ROOMY_TOTAL_MAX: u64 = 16_384;
 /// Members on each slice that are enough for an even spread.
 const EVEN_PER_SLICE: u64 = 16;
+/// Members on each slice of a cluster so large that `ROOMY_MAX` would give it fewer.
+const LARGE_PER_SLICE: u64 = 8;
+/// The part of a large cluster's slices that may fail before any other has to take a member more than planned, in percent.
+const LARGE_SLACK_PERCENT: u64 = 3;
 /// Fewest PGs of a new pool.
 const USUAL_MIN: u64 = 16;
 /// A loss of capacity above this is a fault, in percent.
@@ -67,8 +71,24 @@ fn pgs_for_members(members: u64, slices: usize, copies: u8) -> u64 {
     (slices as u64 * members / u64::from(copies.max(1))).next_power_of_two()
 }
 
+/// With few members for each slice, a power of two wastes space: at 5.1 on average, the slices with 6 are full when 15 % of the pool is
+/// still free. So this aims just below a whole number, the highest for which the metadata has room.
+fn pgs_for_large_cluster(slices: usize, copies: u8, others: u64) -> Option<u64> {
+    let places = slices as u64 * (100 - LARGE_SLACK_PERCENT) / 100;
+    let mut counts = (1..=LARGE_PER_SLICE)
+        .map(|members| places * members / u64::from(copies.max(1)))
+        .filter(|count| *count > ROOMY_MAX);
+
+    let least = counts.next()?.min(ROOMY_TOTAL_MAX);
+    Some(counts.rfind(|count| others + count <= ROOMY_TOTAL_MAX).unwrap_or(least))
+}
+
 /// The default number of PGs for a new pool on this many slices, beside pools that have `others` PGs.
 pub fn usual(slices: usize, copies: u8, others: u64) -> u32 {
+    if let Some(count) = pgs_for_large_cluster(slices, copies, others) {
+        return count as u32;
+    }
+
     let roomy = pgs_for_members(ROOMY_PER_SLICE, slices, copies).min(ROOMY_MAX);
     let even = pgs_for_members(EVEN_PER_SLICE, slices, copies).min(ROOMY_MAX);
     let count = if others + roomy <= ROOMY_TOTAL_MAX { roomy } else { even };
@@ -199,12 +219,16 @@ mod tests {
     }
 
     /// A pool of three copies on hosts that have this many slices of this many MiB.
-    fn shortage(hosts: &[(u64, u64)], pgs: u32) -> Option<PgShortage> {
+    fn placed(hosts: &[(u64, u64)], pgs: u32) -> (View, Pool) {
         let mut view = View::default();
         for (id, (count, mib)) in (1u64..).zip(hosts) {
             let slice = |at| json!({"id": SliceId(id * 1000 + at), "core": 0, "size_bytes": mib << 20});
-            let disk = json!({"uuid": DiskUuid(id.into()), "slices": Vec::from_iter((0..*count).map(slice))});
-            let node = json!({"id": id, "host": format!("h{id}"), "control": "127.0.0.1:1", "cores": [], "disks": [disk]});
+            let disk = |first: u64| {
+                let slices = Vec::from_iter((first..*count).take(8).map(slice));
+                json!({"uuid": DiskUuid((id + first * 1000).into()), "slices": slices})
+            };
+            let disks = Vec::from_iter((0..*count).step_by(8).map(disk));
+            let node = json!({"id": id, "host": format!("h{id}"), "control": "127.0.0.1:1", "cores": [], "disks": disks});
             put(&mut view, key::node(NodeId(id)), node);
         }
 
@@ -221,6 +245,11 @@ mod tests {
             let record = json!({"epoch": 1, "target": target, "acting": [], "in_sync": []});
             put(&mut view, key::pg(PgId { pool: id, index }), record);
         }
+        (view, pool)
+    }
+
+    fn shortage(hosts: &[(u64, u64)], pgs: u32) -> Option<PgShortage> {
+        let (view, pool) = placed(hosts, pgs);
         PgShortage::of(&view, &view.room(), &pool)
     }
 
@@ -244,9 +273,27 @@ mod tests {
             assert_eq!((shortage(&hosts, pgs), shortage(&hosts.repeat(10), pgs)), (None, None), "{hosts:?}");
         }
         assert_eq!(
-            [usual(3, 3, 0), usual(24, 3, 0), usual(24, 3, 16_000), usual(9999, 3, 0)],
+            [usual(3, 3, 0), usual(24, 3, 0), usual(24, 3, 16_000), usual(1500, 3, 0)],
             [64, 512, 128, 4096]
         );
+    }
+
+    #[test]
+    fn the_default_fills_fifty_hosts_of_twelve_drives_evenly() {
+        let hosts = [(96, 1_920_000); 50];
+        let first = usual(4800, 3, 0);
+        let second = usual(4800, 3, first.into());
+        assert_eq!([first, second], [12_416, 4656]);
+
+        for pgs in [first, second] {
+            let (view, pool) = placed(&hosts, pgs);
+            let mut loads: BTreeMap<SliceId, u32> = BTreeMap::new();
+            for slice in view.pgs_of_pool(pool.id).flat_map(|(_, entry)| &entry.record.target) {
+                *loads.entry(*slice).or_default() += 1;
+            }
+            let usable_percent = 100 * 3 * pgs / (4800 * loads.values().max().unwrap());
+            assert!(usable_percent >= 97, "{pgs} PGs: {usable_percent} %");
+        }
     }
 
     #[test]
