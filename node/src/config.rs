@@ -208,12 +208,12 @@ section! {
         disks: Vec<PathBuf>,
         /// Data cores. Slices are dealt out to them evenly; the number may change at any restart.
         #[example = "4"]
-        #[default = "the CPUs this process may use, at most one per slice"]
+        #[default = "as many as `cpus` names, or else [about one for each drive](../operate/sizing.md#cores); at most one per slice"]
         cores: u16,
         /// CPUs to pin the data cores to, one number per core; the control core is never pinned. An empty list
         /// leaves the choice to the kernel.
         #[example = "[2, 3, 4, 5]"]
-        #[default = "the first CPUs this process may use, when there are enough of them"]
+        #[default = "physical cores near the drives; if `cores` is set, the first CPUs this process may use, when there are enough of them"]
         cpus: Vec<u16>,
         /// How long a core polls for the next request before it sleeps, in microseconds. It polls eight times as long for the answer
         /// of a drive or a peer. It stops by itself while that finds nothing, or its CPU is shared. 0 never polls.

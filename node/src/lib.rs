@@ -15,6 +15,7 @@ pub mod doctor;
 pub mod drives;
 pub mod error;
 pub mod found;
+pub mod layout;
 mod mapper;
 pub mod note;
 pub mod rescue;

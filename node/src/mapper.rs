@@ -41,6 +41,31 @@ impl Block {
         self.linked("holders").next()
     }
 
+    /// The directory of the PCI function that it is reached through; of the first, if there are several.
+    pub fn controller(&self) -> Option<PathBuf> {
+        self.controller_within(DEPTH_MAX)
+    }
+
+    fn controller_within(&self, depth: usize) -> Option<PathBuf> {
+        let depth = depth.checked_sub(1)?;
+        let real = self.0.canonicalize().ok()?;
+        let is_pci = |dir: &&Path| dir.join("numa_node").exists() && dir.join("vendor").exists();
+        if let Some(function) = real.ancestors().find(is_pci) {
+            return Some(function.into());
+        }
+        if real.join("partition").exists() {
+            return Self(real.parent()?.into()).controller_within(depth);
+        }
+
+        // With NVMe multipath a namespace belongs to a subsystem, which has links to its controllers.
+        let is_controller = |entry: &Self| {
+            entry.0.is_symlink()
+                && entry.0.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"nvme"))
+        };
+        let mut beneath = self.linked("slaves").chain(self.linked("device").filter(is_controller));
+        beneath.find_map(|device| device.controller_within(depth))
+    }
+
     /// Whether it is a mapped image, or made of one.
     pub fn is_on_image(&self) -> bool {
         self.has_image_within(DEPTH_MAX)

@@ -1,6 +1,6 @@
 //! A node, put together: disks, metadata region, cores with their transports and services.
 //!
-//! `layout` decides which core owns which slice and where it runs, `metrics` publishes what the loops count
+//! `crate::layout` decides which core owns which slice and where it runs, `metrics` publishes what the loops count
 //! about themselves, `assemble` builds the cores' plans, and `run` here keeps the process alive until it is
 //! told to stop.
 
@@ -10,7 +10,6 @@ mod disk_watch;
 mod flatten;
 mod jobs;
 mod late;
-mod layout;
 pub(crate) mod memo;
 mod memory;
 mod metrics;

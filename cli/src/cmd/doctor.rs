@@ -19,7 +19,7 @@ use std::path::PathBuf;
 
 It changes nothing. The exit code is 1 when there is a problem; a note is something to know or to do better.")]
 pub struct DoctorArgs {
-    /// Data cores of the node [default: as in the configuration, or one for each CPU]
+    /// Data cores of the node [default: as in the configuration, or about one for each drive]
     #[arg(long, value_parser = RangedU64ValueParser::<u16>::new().range(1..=u64::from(node::config::CORES_MAX)))]
     pub cores: Option<u16>,
     /// Buffers of each core

@@ -26,7 +26,7 @@ fn mapping_on(host: &Host, drive: &str) -> Option<String> {
 }
 
 /// `nvme0n1`, and not `nvme0c0n1`: that is a hidden path to one.
-fn is_namespace(name: &str) -> bool {
+pub(super) fn is_namespace(name: &str) -> bool {
     let number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let numbers = name.strip_prefix("nvme").and_then(|rest| rest.split_once('n'));
     numbers.is_some_and(|(controller, namespace)| number(controller) && number(namespace))
@@ -52,10 +52,13 @@ pub(super) fn poll_queues(host: &Host) -> Finding {
         Some(number) => format!("none on {} (the driver's poll_queues is {number})", without.join(", ")),
         None => format!("none on {}", without.join(", ")),
     };
+    // Before the node has disks, it is likely to get a core for each of these.
+    let planned = host.layout.cores().len();
+    let cores = if host.drives.is_empty() { planned.max(all.len()) } else { planned };
     let fix = format!(
         "`options nvme poll_queues={}` in /etc/modprobe.d/nvme.conf, update-initramfs -u, and a reboot; one for each \
          data core. It is a trade: a core that polls keeps its CPU busy",
-        host.cores
+        cores
     );
     Finding::note(CHECK, found, WHY, fix)
 }

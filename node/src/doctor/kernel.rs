@@ -4,6 +4,8 @@ use super::{Finding, Host};
 use crate::run::locked_besides_buffers;
 use admin::units::ByteSize;
 use meta::txn::counted;
+use reactor::CORE_CONNECTIONS_MAX;
+use reactor::backend::open_files::WANTED_LIMIT;
 use std::ops::Range;
 use support_os::kernel::{KernelVersion, upstream_version};
 
@@ -35,9 +37,9 @@ pub(super) fn memlock(host: &Host, rdma: bool, polls: bool) -> Finding {
     let rings = if polls { 2 } else { 1 };
     // The kernel counts buffers for each ring, and for the RDMA device once more.
     let times = rings + u64::from(rdma);
-    let buffers = u64::from(host.cores).saturating_mul(host.buffer_bytes).saturating_mul(times);
-    let wanted = ByteSize(buffers.saturating_add(locked_besides_buffers(host.cores, rings)));
-    let demand = counted(host.cores, "core wants", "cores want");
+    let buffers = u64::from(host.layout.core_count()).saturating_mul(host.buffer_bytes).saturating_mul(times);
+    let wanted = ByteSize(buffers.saturating_add(locked_besides_buffers(host.layout.core_count(), rings)));
+    let demand = counted(host.layout.core_count(), "core wants", "cores want");
     let Some(limit) = host.memlock.map(ByteSize) else {
         return Finding::ok(CHECK, format!("unlimited; {demand} {wanted}"));
     };
@@ -59,6 +61,24 @@ pub(super) fn memlock(host: &Host, rdma: bool, polls: bool) -> Finding {
             fix,
         ),
     }
+}
+
+/// Whether a node may open a file for each connection that its cores take.
+pub(super) fn open_files(host: &Host) -> Finding {
+    const CHECK: &str = "open files";
+    let with_control_core = host.layout.cores().len() + 1;
+    let connections = with_control_core * CORE_CONNECTIONS_MAX;
+    let found =
+        format!("the limit is {}; the node's cores take up to {connections} connections", host.open_files);
+    if host.open_files >= connections.min(WANTED_LIMIT) {
+        return Finding::ok(CHECK, found);
+    }
+    Finding::note(
+        CHECK,
+        found,
+        "each client thread connects to each data core, and near the limit the node refuses further ones",
+        format!("LimitNOFILE={WANTED_LIMIT} in the unit of the node, or of its container runtime"),
+    )
 }
 
 /// Whether CPUs run at their full frequency.
@@ -130,6 +150,12 @@ mod tests {
     use super::super::Verdict;
     use super::super::tree::Tree;
     use super::*;
+
+    #[test]
+    fn the_limit_on_open_files_is_held_against_the_cores() {
+        let verdict = |limit| open_files(&Host { open_files: limit, ..Tree::new().host() }).verdict;
+        assert_eq!([4096, 65_536].map(verdict), [Verdict::Note, Verdict::Ok]);
+    }
 
     #[test]
     fn a_kernel_is_not_judged_by_its_number() {

@@ -17,7 +17,11 @@ fn size_of(host: &Host, disk: &Path) -> Option<u64> {
 
 pub(super) fn examine(host: &Host) -> Option<Finding> {
     let available = reactor::backend::available_memory(&host.root)?.min(host.memory_max.unwrap_or(u64::MAX));
-    let budget = memory_budget(host.memory, available, host.buffer_bytes.saturating_mul(host.cores.into()));
+    let budget = memory_budget(
+        host.memory,
+        available,
+        host.buffer_bytes.saturating_mul(host.layout.core_count().into()),
+    );
     let disks: u64 = host.disks.iter().filter_map(|disk| size_of(host, disk)).sum();
     let [ordered, scattered] = Memory::forecast(disks, budget);
     let all = ByteSize(scattered.needed_bytes());

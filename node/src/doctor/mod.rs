@@ -2,13 +2,17 @@
 //! says what it found; nothing is changed.
 //!
 //! A check is a function of a `Host`: a directory that is `/` but in tests, and what cannot be read from files.
-//! `kernel`, `io_uring`, `memory` and `drives` are about every node, `attach` about hosts that use images, `rdma` about hosts with a
+//! `kernel`, `io_uring`, `memory`, `layout`, `drives`, `dma` and `cards` are about every node,
+//! `attach` about hosts that use images, `rdma` about hosts with a
 //! device for it, which it describes.
 
 mod attach;
+mod cards;
+mod dma;
 mod drives;
 mod io_uring;
 mod kernel;
+mod layout;
 mod memory;
 mod network;
 mod rdma;
@@ -16,10 +20,11 @@ mod rdma;
 mod tree;
 
 use crate::config::{self, ConfigFile, DEFAULT_BUFFER_BYTES, host_allows_locking};
+use crate::layout::{CoreSettings, Drive, Layout, Processors};
 use crate::systemd;
 use admin::Failure;
 use admin::units::ByteSize;
-use reactor::backend::{CoreError, allowed_cpus, probe_block_commands, probe_io_uring};
+use reactor::backend::{CoreError, open_files, probe_block_commands, probe_io_uring};
 use rustix::fs::{Access, access};
 use serde::Serialize;
 use std::fs::File;
@@ -94,8 +99,14 @@ pub struct Host {
     pub root: PathBuf,
     /// Memory that a process may lock; `None`: any amount.
     pub memlock: Option<u64>,
+    /// Files that the node may open.
+    pub open_files: usize,
+    /// The CPUs that the node may use.
+    pub processors: Processors,
+    /// The drives that it will have.
+    pub drives: Vec<Drive>,
     /// Data cores that the node will have.
-    pub cores: u16,
+    pub layout: Layout,
     /// Buffers of each.
     pub buffer_bytes: u64,
     /// `node.memory`, if it is set.
@@ -112,6 +123,8 @@ pub struct Host {
     pub probe_io_uring: fn() -> Result<(), CoreError>,
     /// Asks the kernel whether it takes commands for this block device through io_uring.
     pub probe_block_commands: fn(&Path) -> io::Result<bool>,
+    /// What `ethtool -S` prints for a network card.
+    pub card_statistics: fn(&str) -> Option<String>,
 }
 
 impl Host {
@@ -126,6 +139,20 @@ impl Host {
 
     fn exists(&self, path: &str) -> bool {
         self.path(path).exists()
+    }
+
+    /// The network interfaces that are up and have a device of their own.
+    fn cards(&self) -> Vec<String> {
+        let is_up =
+            |name: &str| self.text(&format!("sys/class/net/{name}/operstate")).as_deref() == Some("up");
+        self.names("sys/class/net")
+            .into_iter()
+            .filter(|name| is_up(name) && self.card_device(name).exists())
+            .collect()
+    }
+
+    fn card_device(&self, card: &str) -> PathBuf {
+        self.path(&format!("sys/class/net/{card}/device"))
     }
 
     /// The names in a directory, in order; none where there is no such directory.
@@ -145,16 +172,22 @@ pub fn examine(host: &Host) -> Vec<Finding> {
         kernel::version(host),
         io_uring::examine(host),
         kernel::memlock(host, !devices.is_empty(), drives::any_polls(host)),
+        kernel::open_files(host),
+        layout::cores(host),
+        layout::numa(host),
         kernel::governor(host),
         kernel::clock(host),
         kernel::time_service(host),
         drives::poll_queues(host),
         drives::discards(host),
         drives::leftovers(host),
+        dma::iommu(host),
     ];
+    findings.extend(dma::largest_transfer(host));
     findings.extend(memory::examine(host));
     findings.extend(attach::examine(host));
     findings.extend(network::mtu(host));
+    findings.extend(cards::examine(host));
     findings.extend(rdma::examine(host, &devices));
     findings
 }
@@ -171,7 +204,8 @@ pub fn this_host(
         None => ConfigFile::read(&config::default_path()).unwrap_or_default().node,
     };
     let buffers = node.buffer_bytes.filter(|_| buffers == DEFAULT_BUFFER_BYTES).unwrap_or(buffers);
-    let host = host(cores.or(node.cores), buffers.0, node.disks.unwrap_or_default());
+    let settings = CoreSettings { cores: cores.or(node.cores), cpus: node.cpus.as_deref() };
+    let host = host(settings, buffers.0, node.disks.unwrap_or_default());
     let mut findings = examine(&Host { memory: node.memory.map(|size| size.0), ..host });
     findings.extend(config::find(file).iter().flat_map(|path| configuration(path)));
     Ok(findings)
@@ -207,13 +241,23 @@ pub fn problems(findings: &[Finding]) -> usize {
 }
 
 /// This host, for a node like that.
-pub fn host(cores: Option<u16>, buffer_bytes: u64, disks: Vec<PathBuf>) -> Host {
-    let cpus = u16::try_from(allowed_cpus().len().max(1)).unwrap_or(u16::MAX);
+pub fn host(settings: CoreSettings<'_>, buffer_bytes: u64, disks: Vec<PathBuf>) -> Host {
+    let processors = layout::within_unit(Processors::of_this_process(), systemd::property);
+    let drives: Vec<Drive> = disks.iter().map(|disk| Drive::peek(disk)).collect();
+
+    // A host that names no disks yet is judged with all the cores that it asks for.
+    let future = [Drive { slices: config::CORES_MAX.into(), ..Drive::UNKNOWN }];
+    let layout = Layout::plan(settings, &processors, if drives.is_empty() { &future } else { &drives });
+
     Host {
         root: "/".into(),
         memlock: systemd::property("LimitMEMLOCK")
             .map_or_else(host_allows_locking, |limit| limit.parse().ok()),
-        cores: cores.unwrap_or(cpus),
+        open_files: systemd::property("LimitNOFILE")
+            .map_or_else(open_files::limit, |limit| limit.parse().unwrap_or(open_files::WANTED_LIMIT)),
+        processors,
+        drives,
+        layout,
         buffer_bytes,
         memory: None,
         memory_max: systemd::property("MemoryMax").and_then(|limit| limit.parse().ok()),
@@ -222,6 +266,7 @@ pub fn host(cores: Option<u16>, buffer_bytes: u64, disks: Vec<PathBuf>) -> Host 
         may_use,
         probe_io_uring,
         probe_block_commands: probe_device,
+        card_statistics: |card| systemd::output_of("ethtool", &["-S", card]).ok(),
     }
 }
 

@@ -1,6 +1,8 @@
 //! A made-up root directory, for tests of the checks.
 
 use super::Host;
+use crate::layout::tests::{machine, ssds};
+use crate::layout::{CoreSettings, Layout};
 use std::path::Path;
 
 /// A directory that stands for `/`.
@@ -33,10 +35,15 @@ impl Tree {
         fn anything(_: &Path) -> bool {
             true
         }
+        let processors = machine(1, 8);
+        let drives = ssds(&[0]);
         Host {
             root: self.0.path().into(),
             memlock: None,
-            cores: 4,
+            open_files: 1 << 20,
+            layout: Layout::plan(CoreSettings { cores: Some(4), cpus: None }, &processors, &drives),
+            processors,
+            drives,
             buffer_bytes: 64 << 20,
             memory: None,
             memory_max: None,
@@ -45,6 +52,7 @@ impl Tree {
             may_use: anything,
             probe_io_uring: || Ok(()),
             probe_block_commands: |_| Ok(true),
+            card_statistics: |_| None,
         }
     }
 }

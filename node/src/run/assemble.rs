@@ -4,12 +4,13 @@ use super::late::LatePlan;
 use super::memo::Memo;
 use super::memory::Memory;
 use super::metrics::{DataCollector, LoopCollector};
-use super::{layout, region};
+use super::region;
 use crate::Error;
 use crate::check::{self, network};
 use crate::config::{NodeConfig, Poll, check_tilde, host_allows_locking};
-use crate::disks::{self, DEFAULT_SLICES, OwnDisk};
+use crate::disks::{self, OwnDisk};
 use crate::error::DiskProblem;
+use crate::layout::{CoreSettings, Drive, Layout, Processors};
 use crate::secrets::SecretFile;
 use admin::error::at;
 use admin::links;
@@ -26,13 +27,11 @@ use prometheus::Registry;
 use reactor::DiskIndex;
 use reactor::backend::{
     CoreOptions, CorePlan, CoreStats, Cpu, DiskFile, DiskOpenError, LateDisks, Polling, Transport,
-    allowed_cpus,
 };
 use std::fs::OpenOptions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use support_os::paths::write_durably;
 use support_os::{notify, procfs};
@@ -76,15 +75,14 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
         config.voters.iter().map(|voter| voter.node).chain(remembered).all(|node| node == config.id);
     let (meta, lack) = region::open(config, is_only_voter)?;
 
-    let allowed = allowed_cpus();
-    let slices: usize = disks.iter().map(|disk| disk.superblock.slices.len()).sum();
-    // Disks that may still come count as much as the others.
-    let expected = slices + missing.len() * slices.checked_div(disks.len()).unwrap_or(DEFAULT_SLICES);
-    let cores = layout::core_count(config.cores, allowed.len(), expected);
+    let drives: Vec<Drive> = disks.iter().map(|disk| Drive::of(disk.file.path(), &disk.superblock)).collect();
+    let slices: usize = drives.iter().map(|drive| drive.slices).sum();
+    let mut layout = plan_layout(config, &drives, missing.len());
+    let cores = layout.core_count();
     check::cpus(config.cpus.iter().flatten().copied().take(cores.into()))?;
     let config = &NodeConfig { data: check::data_address(config, cores), ..config.clone() };
-    let hands = layout::deal(&disks, cores);
-    let cpus = layout::cpus(config.cpus.as_deref(), &allowed, cores);
+    let hands = slices_by_core(&disks, &layout.deal(&drives), cores);
+    let cpus: Vec<Cpu> = layout.cores().iter().map(|core| core.cpu).collect();
     let polling = match config.poll {
         Poll::Auto => Polling::Auto,
         Poll::Never => Polling::Never,
@@ -116,8 +114,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
         disks: LateDisks::behind(files.len()),
         cluster: config.cluster,
         node: config.id,
-        cores: hands.len() as u16,
-        dealt: Arc::new(AtomicUsize::new(slices)),
+        layout: Arc::new(Mutex::new(layout)),
         status: status.clone(),
         opened: Default::default(),
     };
@@ -169,6 +166,33 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     control.links = Some(LinksPage::new(move || links::render_page(&linked)));
     plans.push(control_core(control, meta, stats, config.spin_us));
     Ok(Assembled { plans, status, late, disks, missing, memory, secrets })
+}
+
+/// Disks that may still come count as much as the others.
+fn plan_layout(config: &NodeConfig, present: &[Drive], missing: usize) -> Layout {
+    let models = if present.is_empty() { &[Drive::UNKNOWN] } else { present };
+    let expected: Vec<Drive> = models.iter().copied().cycle().take(present.len() + missing).collect();
+
+    let settings = CoreSettings { cores: config.cores, cpus: config.cpus.as_deref() };
+    Layout::plan(settings, &Processors::of_this_process(), &expected)
+}
+
+/// `owners` has the core of each slice, by disk.
+fn slices_by_core(disks: &[OwnDisk], owners: &[Vec<u16>], cores: u16) -> Vec<Vec<SliceConfig>> {
+    let mut hands = vec![Vec::new(); cores.into()];
+    for (index, (disk, owners)) in disks.iter().zip(owners).enumerate() {
+        for (entry, core) in disk.superblock.slices.iter().zip(owners) {
+            let geometry = disk.superblock.geometry(entry, disks::ssd_index(disks, index));
+            hands[usize::from(*core)].push(SliceConfig { disk: DiskIndex(index as u16), geometry });
+        }
+    }
+    hands
+}
+
+/// The core that owns a slice.
+fn owner(hands: &[Vec<SliceConfig>], slice: SliceId) -> u16 {
+    let at = hands.iter().position(|hand| hand.iter().any(|own| own.geometry.slice == slice));
+    at.and_then(|at| u16::try_from(at).ok()).unwrap_or(0)
 }
 
 /// The disks of the configuration, as a start finds them.
@@ -280,11 +304,7 @@ fn control_config(
             .superblock
             .slices
             .iter()
-            .map(|entry| Slice {
-                id: entry.slice,
-                core: layout::owner(hands, entry.slice),
-                size_bytes: entry.len,
-            })
+            .map(|entry| Slice { id: entry.slice, core: owner(hands, entry.slice), size_bytes: entry.len })
             .collect(),
     };
     ControlConfig {

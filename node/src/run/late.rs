@@ -1,5 +1,6 @@
 //! Disks that the node takes while it runs: opened here, outside its loops, because that may wait for the drive.
 
+use crate::layout::{Drive, Layout};
 use crate::{Error, disks};
 use engine::msg::OpenedDisk;
 use engine::{CoreMsg, SliceConfig};
@@ -7,8 +8,7 @@ use placement::{Disk, Slice};
 use reactor::backend::{LATE_DISKS_MAX, LateDisks, Poster};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use support_os::process::spawn_or_log;
 use wire::{ClusterId, CoreId, NodeId};
@@ -26,9 +26,7 @@ pub struct LatePlan {
     /// Likewise.
     pub node: NodeId,
     /// Data cores to deal slices to.
-    pub cores: u16,
-    /// Slices dealt, since the node started.
-    pub dealt: Arc<AtomicUsize>,
+    pub layout: Arc<Mutex<Layout>>,
     /// Gets each disk's copy of the metadata.
     pub status: Arc<engine_control::ControlStatus>,
     /// Is told where each disk is.
@@ -49,12 +47,11 @@ impl LatePlan {
         crate::backup::offer(path, &self.status);
         crate::disks::class::offer(&disk, &self.status);
         let entries = &disk.superblock.slices;
-        let first = self.dealt.fetch_add(entries.len(), Ordering::Relaxed);
+        let drive = Drive::of(path, &disk.superblock);
+        let owners = self.layout.lock().unwrap_or_else(PoisonError::into_inner).deal(&[drive]);
         let mut slices: BTreeMap<CoreId, Vec<SliceConfig>> = BTreeMap::new();
         let mut published = Vec::new();
-        for (at, entry) in entries.iter().enumerate() {
-            // Dealt on from where the last disk ended.
-            let core = ((first + at) % usize::from(self.cores.max(1))) as u16;
+        for (entry, core) in entries.iter().zip(owners.concat()) {
             slices
                 .entry(CoreId(core))
                 .or_default()

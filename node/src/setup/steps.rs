@@ -7,6 +7,7 @@ use crate::disks::pairs::{self, Pairing};
 use crate::disks::{self, Existing};
 use crate::doctor::{self, Verdict};
 use crate::error::DiskProblem;
+use crate::layout::CoreSettings;
 use crate::run::memo::Memo;
 use crate::{Error, check, found, own_secret, systemd};
 use admin::cluster::Cluster;
@@ -220,8 +221,8 @@ impl<'a> Setup<'a> {
         setup.warnings.extend(own_secret::read(&config).is_err().then(|| {
             format!("{} is not this cluster's secret, and is removed", own_secret::path(&config).display())
         }));
-        let findings =
-            doctor::examine(&doctor::host(config.cores, config.buffer_bytes, Vec::new())).into_iter();
+        let settings = CoreSettings { cores: config.cores, cpus: config.cpus.as_deref() };
+        let findings = doctor::examine(&doctor::host(settings, config.buffer_bytes, Vec::new())).into_iter();
         let urgent = findings.filter(|finding| {
             finding.verdict == Verdict::Problem
                 || finding.check == doctor::TIME_SERVICE && sees_all_processes()
