@@ -28,6 +28,7 @@ pub use fair::{DISK_TOLERANCE_PERCENT, TOLERANCE_PERCENT};
 pub use positions::{PgTarget, Positions};
 pub use records::hold::{Hold, Successor};
 pub use records::image_pools::{FIRST_DATA_OBJECT, ImagePools};
+pub use records::limits::LimitMet;
 pub use records::map::*;
 pub use records::memory::{MEMORY_BYTES_MIN, Memory, memory_budget};
 pub use records::state::{PgWord, SliceCondition, SsdFailure};

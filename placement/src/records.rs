@@ -16,6 +16,7 @@
 //! - `stalls`: requests that have waited for long, as their clients say.
 //! - `access`: clients' keys, and changes of the cluster's secret.
 //! - `quotas`: what the images of a key or a pool may take, and what they do take.
+//! - `limits`: the limit on connections that a node has met.
 //! - `memory`: the memory budget that a node publishes.
 
 pub mod access;
@@ -26,6 +27,7 @@ pub mod hold;
 pub mod image_pools;
 pub mod layers;
 pub mod layout;
+pub mod limits;
 pub mod losses;
 pub mod map;
 pub mod memory;

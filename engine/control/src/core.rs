@@ -245,6 +245,7 @@ impl ControlCore {
         self.look_at_secrets(env);
         self.tell_denials(now);
         self.http.on_tick(env);
+        self.stats.set_shortage(env.shortage());
         self.tell_free(env);
         if self.ticks.is_multiple_of(20) {
             self.pg_requests.retry();

@@ -5,8 +5,8 @@
 use crate::clock::{CLOCK_INTERVAL_MS, OFF_MAX_MS};
 use crate::config::{STATS_INTERVAL_MS, STATS_PGS_PER_KEY};
 use engine::msg::PgReport;
-use placement::{NodeStats, PgStat, Settings, SliceCondition, SliceStat, key};
-use reactor::{Mono, WallMs};
+use placement::{LimitMet, NodeStats, PgStat, Settings, SliceCondition, SliceStat, key};
+use reactor::{Mono, Shortage, WallMs};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{NodeId, PgId, PoolId, SessionId, SliceId};
@@ -19,6 +19,7 @@ pub struct Stats {
     slices: BTreeMap<SliceId, SliceStat>,
     /// Slices that are lost when the process ends, and why.
     failing: BTreeMap<SliceId, &'static str>,
+    limit_met: Option<LimitMet>,
     dirty: BTreeSet<u32>,
     written: BTreeSet<u32>,
     in_flight: Option<u32>,
@@ -83,6 +84,18 @@ impl Stats {
         }
         if self.slices.get(&slice) != Some(&stat) {
             self.slices.insert(slice, stat);
+            self.dirty.insert(0);
+        }
+    }
+
+    /// The limit that the node's process has met lately, if any.
+    pub fn set_shortage(&mut self, shortage: Option<Shortage>) {
+        let limit_met = shortage.map(|shortage| match shortage {
+            Shortage::OpenFiles { limit } => LimitMet::OpenFiles { limit },
+            Shortage::Connections { limit } => LimitMet::Connections { limit },
+        });
+        if self.limit_met != limit_met {
+            self.limit_met = limit_met;
             self.dirty.insert(0);
         }
     }
@@ -163,6 +176,7 @@ impl Stats {
                 BTreeMap::new()
             },
             wall_ms: (part == 0).then_some(wall.0),
+            limit_met: self.limit_met.filter(|_| part == 0),
         };
         if part == 0 {
             self.reported = Some((now, wall));

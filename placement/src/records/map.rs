@@ -737,6 +737,9 @@ pub struct NodeStats {
     /// Its wall clock when it said this, in milliseconds since 1970: see `control::clock`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wall_ms: Option<u64>,
+    /// Why it takes no further clients, if that is so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit_met: Option<super::limits::LimitMet>,
 }
 
 /// A PG as its primary sees it.

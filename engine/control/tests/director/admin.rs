@@ -144,7 +144,7 @@ fn a_drain_past_backfillfull_is_refused() {
             ..Default::default()
         };
         let slices = ["10", "11"].map(|slice| (slice.to_owned(), stat.clone())).into();
-        world.put(&key::stats(NodeId(1)), &placement::NodeStats { pgs, slices, wall_ms: None });
+        world.put(&key::stats(NodeId(1)), &placement::NodeStats { pgs, slices, ..Default::default() });
         let refusal = nodes::drain_node(&world.keys(), NodeId(2), DrainScope::Everything, 0).err();
         assert_eq!(
             refusal,
