@@ -9,7 +9,7 @@ use meta::txn::access::unfinished_change;
 use meta::txn::{Keys, listed, plural, some_of};
 use meta::view::View;
 use placement::access::{ASK_CALLERS, ASK_SECRETS, Connected, KEYS, SECRETS, SecretStep};
-use placement::{Node, key};
+use placement::{Feature, Node, key};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -248,7 +248,7 @@ impl ConnectedClients {
 
             // A node that supports the query lists at least this process.
             let lacks_query = reply.clients.is_empty() && reply.is_complete;
-            if !node.is_at_least(0, 4) || lacks_query {
+            if !node.supports(Feature::Keys) || lacks_query {
                 callers.old.push(node.id);
             } else if !reply.is_complete {
                 callers.silent.push(node.id);

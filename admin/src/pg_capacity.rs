@@ -6,7 +6,7 @@ use crate::cluster::{Cluster, decode};
 use crate::units::ByteSize;
 use meta::pg_count::{ASK_ROOM, PGS_PER_CORE_MAX, record_bytes};
 use meta::txn::{Keys, counted};
-use placement::{Node, Pool, key};
+use placement::{Feature, Node, Pool, key};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn free_metadata_bytes(cluster: &mut Cluster) -> Option<u64> {
     let nodes: Vec<Node> = cluster.list(key::NODES).ok()?;
     for node in nodes {
         let is_voter = voters.iter().any(|voter| voter.node == node.id);
-        if !is_voter || !node.is_at_least(0, 7) {
+        if !is_voter || !node.supports(Feature::Rates) {
             continue;
         }
 

@@ -9,12 +9,12 @@ use meta::txn::quotas;
 use meta::usage::{AccountUsage, Resource, UsageReport};
 use placement::access::{KeyRecord, key_of};
 use placement::quotas::{ASK_USAGE, USAGE, owns};
-use placement::{Image, Pool, key};
+use placement::{Feature, Image, Pool, key};
 
 /// The usage of all keys and pools that the caller may see.
 pub fn usage(cluster: &mut Cluster) -> Result<UsageReport, Error> {
     let Some(mut report) = cluster.value::<UsageReport>(ASK_USAGE)? else {
-        quotas::check_nodes(&cluster.keys(&quotas::READS.map(str::to_owned))?)?;
+        cluster.keys(&quotas::READS.map(str::to_owned))?.require(Feature::Tenants)?;
         return Err(Error::refused("show the usage", "the node that was asked runs an older release"));
     };
 

@@ -12,7 +12,7 @@ use crate::units::{Seconds, disk_size};
 use client::Space;
 use meta::txn::some_of;
 use placement::layers::{self, ALL_IMAGES, ImageOptions};
-use placement::{Image, ImageState, Pool};
+use placement::{Feature, Image, ImageState, Pool};
 use scanner::SpaceScanner;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -140,7 +140,7 @@ pub fn count(
     let options: Vec<ImageOptions> = cluster.list(layers::OPTIONS)?;
     let options_by_image: BTreeMap<ImageId, ImageOptions> =
         options.into_iter().map(|options| (options.image, options)).collect();
-    let scanner = SpaceScanner::start(cluster, any_image, pools, |node| node.is_at_least(0, 4), timeout)?;
+    let scanner = SpaceScanner::start(cluster, any_image, pools, Feature::PoolScans, timeout)?;
 
     let mut usage = Vec::new();
     for pool in cluster.pools()?.iter().filter(|pool| pools.contains(&pool.id)) {

@@ -1,10 +1,10 @@
 //! Who this client is, on every connection it makes.
 
+use placement::Feature;
 use reactor::session::{Identity, Link};
 use reactor::{Env, Mono};
 use wire::access::Key;
 use wire::control::Role;
-use wire::frame::{FLAG_CODES, FLAG_NAMES_POOLS, FLAG_SPLITS};
 use wire::{ClusterId, SessionId};
 
 /// Least time between two looks at the key while no connection is made, in milliseconds.
@@ -29,7 +29,7 @@ impl ClientIdentity {
         let plain = Identity::new(None, Role::Client, SessionId(0));
         let identity = Identity {
             predecessors: Some(&[]),
-            features: FLAG_CODES | FLAG_SPLITS | FLAG_NAMES_POOLS,
+            features: Feature::hello_bits([Feature::ErasureCodes, Feature::Splits, Feature::NamesPools]),
             ..plain
         };
         Self { identity, key_of: Box::new(|_| None), asking: None, look_at: Mono(0), incarnation: 0 }

@@ -8,7 +8,7 @@
 use crate::planted::{Bug, Planted};
 use crate::txn::{AdminError, Keys, Source, put};
 use crate::view::View;
-use placement::{Node, key};
+use placement::{Feature, Node, key};
 use reactor::Mono;
 use reactor::invariant::OrBug;
 use serde::{Deserialize, Serialize};
@@ -107,7 +107,7 @@ impl ClockReading {
         Ok(Self {
             date_ms,
             earliest_ms: if is_confirmed { date_ms } else { date_ms.min(own_ms) },
-            counts_down: nodes.iter().all(|node| node.is_at_least(0, 4)),
+            counts_down: nodes.iter().all(|node| node.supports(Feature::ClusterClock)),
         })
     }
 }

@@ -5,7 +5,7 @@ use crate::txn::{AdminError, Keys, counted, losses, some_of};
 use crate::view::View;
 use placement::losses::VOLUME_LOSSES;
 use placement::restored::{HELD, RESTORED, Restored};
-use placement::{FailureDomain, Node, Pool, key, layers};
+use placement::{FailureDomain, Feature, Node, Pool, key, layers};
 use reactor::invariant::OrBug;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -189,7 +189,7 @@ fn without_record(view: &View) -> Option<String> {
 /// Whether a node has just come up, and may be about to say that it knows more.
 fn is_about_to_report(view: &View, node: &Node) -> bool {
     view.live().contains_key(&node.id)
-        && node.is_at_least(0, 4)
+        && node.supports(Feature::RestoreReports)
         && !node.disks.is_empty()
         && node.slices().all(|slice| view.holdings().of(slice).is_none())
 }

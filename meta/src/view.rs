@@ -2,6 +2,7 @@
 
 mod access;
 mod apply;
+mod features;
 mod file_map;
 pub mod gone;
 mod holdings;

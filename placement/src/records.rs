@@ -2,6 +2,7 @@
 //!
 //! - `map`: the JSON values and their keys: the cluster's whole persistent state. Start reading there.
 //! - `state`: the words in which nodes publish the states of slices and PGs.
+//! - `features`: what a node of an earlier release may lack.
 //! - `restored`: keys that stand beside the map after metadata was restored.
 //! - `layout`: racks, classes and weights, and what pools ask of them.
 //! - `layers`: the records of snapshots and clones.
@@ -21,6 +22,7 @@
 
 pub mod access;
 mod directory_export;
+pub mod features;
 pub mod files;
 pub mod gaps;
 pub mod hold;

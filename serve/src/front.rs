@@ -1,6 +1,7 @@
 //! The connections of gateways to one leader: authentication, the check of each call's rights, and the way back for answers.
 
 use crate::lead::{CallOf, CallOrigin, Lead};
+use placement::Feature;
 use reactor::session::{Accepted, Gate, HandshakeEvent, Identity};
 use reactor::{CloseReason, ConnId, Env, Event, Frame, frames};
 use std::collections::BTreeMap;
@@ -11,7 +12,6 @@ use volume::codec::decode;
 use volume_client::{AnswerOf, EventLoop, IN_FLIGHT_MAX, Protocol, send_message};
 use wire::access::{Caller, KeyRole, Keyring, Right, share};
 use wire::control::Role;
-use wire::frame::FLAG_NAMES_POOLS;
 use wire::{FrameKind, ImageId};
 
 /// The most gateways of one volume.
@@ -231,7 +231,8 @@ impl<L: Lead> Frontend<L> {
             matches!(connection.accepted.caller(), Caller::Key(key) if key.rights.role == KeyRole::Client);
         let session = connection.accepted.session();
         let reply_to = ReplyTo { connection: conn.0, request: frame.header.request };
-        let is_too_old = self.admission.has_names_pool && !connection.accepted.knows(FLAG_NAMES_POOLS);
+        let is_too_old =
+            self.admission.has_names_pool && !connection.accepted.knows(Feature::NamesPools.hello_bit());
         match self.check_call(bytes, right) {
             CallVerdict::Accept(_) if is_too_old => {
                 self.answer(env, reply_to, &Err(L::Protocol::UNSUPPORTED))

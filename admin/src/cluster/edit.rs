@@ -4,7 +4,7 @@
 use super::Cluster;
 use super::metadata::{decode, malformed};
 use crate::Error;
-use meta::txn::edit::{Edit, EditPlan, EditRequest};
+use meta::txn::edit::{Edit, EditPlan, EditRefusal, EditRequest};
 use meta::txn::{AdminError, put};
 use placement::access::ASK_EDIT;
 use placement::{Image, key};
@@ -164,8 +164,8 @@ impl Cluster {
 
         match self.request("change metadata", MetaRequest::Txn { compares: Vec::new(), writes })? {
             MetaReply::Range { revision, items, .. } if items.len() == 1 => {
-                let result: Result<T, AdminError> = decode(&items[0])?;
-                Ok(Some(NodeReply { revision, result: result.map_err(AdminError::decode_quota) }))
+                let result: Result<T, EditRefusal> = decode(&items[0])?;
+                Ok(Some(NodeReply { revision, result: result.map_err(|refusal| refusal.0) }))
             }
             MetaReply::CompareFailed { .. } => Ok(None),
             _ => Err(malformed("change metadata", ASK_EDIT)),

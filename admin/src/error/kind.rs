@@ -8,6 +8,7 @@ use meta::txn::access::AccessRefusal;
 use meta::txn::files::FilesRefusal;
 use meta::txn::layout::LayoutRefusal;
 use meta::txn::snapshots::LayerError;
+use placement::Feature;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -78,7 +79,11 @@ fn of_plan(refusal: &PlanError) -> Kind {
         PlanError::NotFound { .. } => Kind::NotFound,
         PlanError::Denied(_) => Kind::Denied,
         PlanError::OverQuota(_) => Kind::Full,
-        PlanError::KnowsNoTenants(_) => Kind::OldNode,
+        PlanError::Unsupported(refusal) => match refusal.feature {
+            // Released programs give these two this kind, and scripts may rely on it.
+            Feature::MergedCopies | Feature::SsdPairs => Kind::Invalid,
+            _ => Kind::OldNode,
+        },
         PlanError::Exists { .. } => Kind::Exists,
         PlanError::NotEmpty { .. }
         | PlanError::Layers(LayerError::InUse(_) | LayerError::PoolOfParent { .. }) => Kind::InUse,
@@ -88,22 +93,11 @@ fn of_plan(refusal: &PlanError) -> Kind {
         | PlanError::Importing { .. }
         | PlanError::Shrinking { .. }
         | PlanError::Layers(LayerError::Shrinking(_) | LayerError::Restored) => Kind::Busy,
-        PlanError::Layers(LayerError::OldNode(..) | LayerError::OldSchedules(..)) => Kind::OldNode,
-        PlanError::Files(
-            FilesRefusal::OldNode(..)
-            | FilesRefusal::KnowsNoStores(..)
-            | FilesRefusal::KnowsNoNamesPools(_)
-            | FilesRefusal::MayKnowNoNamesPools(_),
-        ) => Kind::OldNode,
         PlanError::Files(FilesRefusal::PortTaken(_)) => Kind::InUse,
-        PlanError::Code(meta::txn::codes::CodeRefusal::OldNode(..)) => Kind::OldNode,
         PlanError::Access(AccessRefusal::InUse(_) | AccessRefusal::TooManySecrets(_)) => Kind::InUse,
         PlanError::Access(AccessRefusal::Changed(_) | AccessRefusal::Unfinished) => Kind::Busy,
-        PlanError::Access(AccessRefusal::OldNodes(_)) => Kind::OldNode,
         PlanError::Access(AccessRefusal::TooManyKeys) => Kind::Full,
-        PlanError::Layout(LayoutRefusal::OldNode(..)) => Kind::OldNode,
         PlanError::Layout(LayoutRefusal::TooFull { .. }) => Kind::Full,
-        PlanError::Split(SplitRefusal::OldNode(..)) => Kind::OldNode,
         PlanError::Split(SplitRefusal::Busy { .. } | SplitRefusal::Restored) => Kind::Busy,
         PlanError::Store(_) => Kind::Unreachable,
         PlanError::Damaged(_) | PlanError::Unreadable(_) => Kind::Failed,

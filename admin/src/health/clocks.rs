@@ -5,7 +5,7 @@
 
 use crate::units::Seconds;
 use meta::clock::OFF_MAX_MS;
-use placement::{Node, NodeStats};
+use placement::{Feature, Node, NodeStats};
 use std::collections::BTreeMap;
 use wire::NodeId;
 
@@ -27,7 +27,7 @@ pub(super) fn skew_warnings(nodes: &[Node], stats: &BTreeMap<NodeId, NodeStats>)
 
         let node = nodes.iter().find(|node| node.id == *id);
         let host = node.map_or("?", |node| node.host.as_str());
-        let effect = if node.is_some_and(|node| !node.is_at_least(0, 4)) {
+        let effect = if node.is_some_and(|node| !node.supports(Feature::ClusterClock)) {
             "when it leads, its version empties the trash by that clock: set the clock"
         } else {
             "harmless to data"

@@ -25,7 +25,7 @@ use meta::txn::snapshots::{self, LayerError};
 use placement::files::is_volume;
 use placement::layers::Snapshot;
 use placement::trouble::{Job, Stall};
-use placement::{Image, Node, Pool, key};
+use placement::{Feature, Image, Node, Pool, key};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -462,7 +462,8 @@ fn abort_copy(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
 
 /// Cancels flattening, and returns whether the image was being flattened.
 fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, Error> {
-    let has_old_node = cluster.list::<Node>(key::NODES)?.iter().any(|node| !node.is_at_least(0, 4));
+    let has_old_node =
+        cluster.list::<Node>(key::NODES)?.iter().any(|node| !node.supports(Feature::FlattenCancellation));
     let mut was_flattening = false;
     while cluster.edit(Edit::CancelFlatten { image })? {
         was_flattening = true;

@@ -14,7 +14,7 @@ use clap::{Args, ValueEnum};
 use meta::txn::access::{self, AccessRefusal, reads_access, reads_policy, unfinished_change};
 use meta::txn::{Keys, listed, plural, some_of};
 use placement::access::Connected;
-use placement::key;
+use placement::{Feature, Lack, Unsupported, key};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -209,8 +209,8 @@ impl Operation for Secure {
         }
 
         let ConnectedClients { silent, old, down, .. } = ConnectedClients::query(cluster)?;
-        if !old.is_empty() {
-            return Err(AccessRefusal::OldNodes(old).into());
+        if let Some(&node) = old.first() {
+            return Err(Unsupported { feature: Feature::Keys, node, lack: Lack::NotAnnounced }.into());
         }
 
         let missing = [down, silent].concat();

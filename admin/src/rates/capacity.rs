@@ -14,7 +14,7 @@ use meta::space::PoolSpace;
 use meta::txn::forecast::NodeReports;
 use meta::txn::{Keys, put};
 use meta::view::View;
-use placement::key;
+use placement::{Feature, key};
 use schemars::JsonSchema;
 use serde::Serialize;
 use series::{StoredHistory, StoredPoint};
@@ -197,7 +197,7 @@ pub fn record(cluster: &mut Cluster) -> Result<Duration, Error> {
     let is_still_due = time_until_next_point(&keys).is_none();
     // An older node would put each write into the audit log.
     let is_supported =
-        view.live().keys().all(|id| view.nodes().get(id).is_some_and(|node| node.is_at_least(0, 7)));
+        view.live().keys().all(|id| view.nodes().get(id).is_some_and(|node| node.supports(Feature::Rates)));
 
     if time.is_some() && is_complete && is_supported && is_still_due {
         history.trim();

@@ -7,7 +7,7 @@ use crate::cluster::{Cluster, Contact, decode};
 use client::{AdminDone, AdminTicket, Options};
 use drystone::{Client, Hosting, TransportChoice};
 use meta::rates::{ASK_RATES, LoadReport};
-use placement::{Node, key};
+use placement::{Feature, Node, key};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -93,7 +93,7 @@ impl RateMeter {
     fn reason_to_skip(&self, node: &Node) -> Option<MissingReason> {
         if !self.leases.contains_key(&node.id) {
             Some(MissingReason::Down)
-        } else if !node.is_at_least(0, 7) {
+        } else if !node.supports(Feature::Rates) {
             Some(MissingReason::Old)
         } else {
             None

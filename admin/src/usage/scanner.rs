@@ -4,7 +4,7 @@ use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use crate::units::Seconds;
 use client::{ImageScan, IoError, OpenMode, ScanResult};
-use placement::{Image, Node, PgRecord, key};
+use placement::{Feature, Image, Node, PgRecord, key};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use support_os::deadline::Deadline;
@@ -24,11 +24,11 @@ impl SpaceScanner {
         cluster: &mut Cluster,
         via: &Image,
         pools: &BTreeSet<PoolId>,
-        supports_scan: impl Fn(&Node) -> bool,
+        feature: Feature,
         timeout: Seconds,
     ) -> Result<Self, Error> {
         let nodes: Vec<Node> = cluster.list(key::NODES)?;
-        if let Some(old) = nodes.iter().find(|node| !supports_scan(node)) {
+        if let Some(old) = nodes.iter().find(|node| !node.supports(feature)) {
             return Err(cannot_count(format!("node {} has version {}", old.id, old.version)));
         }
 

@@ -173,11 +173,7 @@ impl ControlCore {
             belongs: self.belongs_to(),
             key: self.server.gate.keyring.own,
             waits: self.belongs.waits_long(now),
-            has_splits: self.view.splits.all().next().is_some(),
-            has_layers: !self.view.layers.images.is_empty(),
-            has_codes: self.view.pools().values().any(|pool| pool.code.is_some()),
-            has_layout: self.view.layout_matters(),
-            has_names_pools: !self.view.names_pools().is_empty(),
+            required_hello_bits: self.view.required_hello_bits(),
         }
     }
 

@@ -13,7 +13,7 @@ use crate::claims::{Answers, Generations, OldCopies, Refusal};
 use crate::config::{ControlConfig, ControlError, DRIFT_MARGIN_PERCENT};
 use crate::planted::Bug;
 use consensus::{GROUP_KEY, Group};
-use placement::{Cluster, Disk, Live, Node, key};
+use placement::{Announcement, Cluster, Disk, Live, Node, key};
 use reactor::{Mono, WallMs};
 use std::collections::BTreeMap;
 use wire::control::{Compare, KeyValue, MetaReply, MetaRequest, Write};
@@ -312,13 +312,8 @@ impl Registrar {
     }
 
     fn live_now(&self) -> Live {
-        let mut live = Live {
-            session: self.session,
-            knows_opening: true,
-            knows_names_pools: true,
-            knows_tenants: true,
-            ..self.news.clone()
-        };
+        let mut live =
+            Live { session: self.session, announcement: Announcement::of_this_build(), ..self.news.clone() };
         live.opening.retain(|slice| !live.failed.contains(slice));
         live.failed.extend(&live.opening);
         live.opening.extend(&self.salvaging);

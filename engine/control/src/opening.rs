@@ -14,7 +14,7 @@ use crate::claims;
 use crate::core::ControlCore;
 use crate::drive::Requester;
 use crate::lease::RETRY_MS;
-use placement::{Disk, key};
+use placement::{Disk, Feature, key};
 use reactor::{Env, Mono};
 use wire::SliceId;
 use wire::control::{Compare, MetaRequest};
@@ -79,8 +79,8 @@ impl ControlCore {
         }
 
         let mut others = self.view.live().iter().filter(|(node, _)| **node != self.config.node);
-        self.opening.is_deferring =
-            !self.view.holdings().are_hints() && others.all(|(_, live)| live.knows_opening);
+        self.opening.is_deferring = !self.view.holdings().are_hints()
+            && others.all(|(_, live)| live.supports(Feature::OpeningSlices));
         self.check_ready();
     }
 

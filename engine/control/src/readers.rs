@@ -8,6 +8,7 @@ use crate::mirror::Mirror;
 use crate::txn::{Keys, snapshots};
 use crate::view::LayerMap;
 use crate::view::View;
+use placement::Feature;
 use placement::layers::Snapshot;
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,7 +79,7 @@ impl Readers {
 
     /// The removals of temporary snapshots that are due. Nodes before 0.4.0 do not list their readers.
     pub(crate) fn abandoned(&self, view: &View, mirror: &Mirror) -> Vec<MetaRequest> {
-        if !view.nodes().values().all(|node| node.is_at_least(0, 4)) {
+        if !view.supports(Feature::SnapshotReaders) {
             return Vec::new();
         }
         let known = self.last_read.keys().filter_map(|id| view.layers().snapshots.get(id));

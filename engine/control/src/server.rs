@@ -19,6 +19,7 @@ use crate::mirror::Mirror;
 use crate::txn::codes;
 use crate::view::View;
 use key_uses::KeyUses;
+use placement::Feature;
 use rates::Readers;
 use reactor::session::{Accepted, Gate, HandshakeEvent};
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf, Mono, Net};
@@ -32,7 +33,7 @@ use users::Uses;
 use visibility::{Shown, Visibility};
 use wire::access::Keyring;
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
-use wire::frame::{CONTROL_PAYLOAD_BYTES_MAX, FLAG_CODES};
+use wire::frame::CONTROL_PAYLOAD_BYTES_MAX;
 use wire::subscription::{is_covered, key_and_item};
 use wire::{NodeId, Revision, Status};
 
@@ -241,7 +242,8 @@ impl Server {
             self.on_hello(env, me, conn, frame);
             return None;
         };
-        let misreads = me.has_codes && !session.accepted.knows(FLAG_CODES);
+        let misreads =
+            me.requires(Feature::ErasureCodes) && !session.accepted.knows(Feature::ErasureCodes.hello_bit());
         match frames::decode(frame) {
             Ok(Received::Control(ControlMsg::Meta { ticket, request }))
                 if misreads && codes::needs_code_support(&request, mirror) =>

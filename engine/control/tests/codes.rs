@@ -3,9 +3,8 @@
 use crate::core::{cluster, create_pool};
 use crate::rig::*;
 use engine_control::txn::change::{PoolChange, change_pool};
-use engine_control::txn::codes::CodeRefusal;
 use engine_control::txn::{self, AdminError, Keys, PoolSpec, disks};
-use placement::{FailureDomain, Node, Retired, key};
+use placement::{FailureDomain, Feature, Node, Retired, Unsupported, key};
 use reactor::Framing;
 use wire::control::{Hello, MetaReply, MetaRequest, Role, Write};
 use wire::frame::{FLAG_CODES, FLAG_LAYERS};
@@ -60,7 +59,13 @@ fn an_older_node_prevents_a_coded_pool_and_stays_out_once_there_is_one() {
         vec![Write::Put { key: key::node(old.id), value: serde_json::to_string(&old).unwrap(), lease: None }];
     let with_old = keys.after(&MetaRequest::Txn { compares: Vec::new(), writes });
     let refused = txn::create_pool(&with_old, &PoolSpec { name: "other".into(), ..spec() });
-    assert!(matches!(refused, Err(AdminError::Code(CodeRefusal::OldNode(NodeId(2), _)))), "{refused:?}");
+    assert!(
+        matches!(
+            refused,
+            Err(AdminError::Unsupported(Unsupported { feature: Feature::ErasureCodes, node: NodeId(2), .. }))
+        ),
+        "{refused:?}"
+    );
 
     for (flags, status) in [(FLAG_LAYERS, Status::WrongVersion), (FLAG_LAYERS | FLAG_CODES, Status::Ok)] {
         let (cluster, role) = (client.hellos(&rig)[0].cluster, Role::Node(NodeId(9)));

@@ -13,10 +13,10 @@ use crate::session::Conn;
 use crate::share::Turn;
 use crate::shared::ShutdownStage;
 use crate::slab::Key;
-use placement::pg_of;
+use placement::{Feature, pg_of};
 use reactor::invariant::OrBug;
 use reactor::{ConnId, Env, Frame, IoBuf};
-use wire::frame::{FLAG_BACKGROUND, FLAG_SPLITS};
+use wire::frame::FLAG_BACKGROUND;
 use wire::{
     BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, Layer, OBJECT_BLOCKS, SliceId, Status, Version,
 };
@@ -213,7 +213,7 @@ impl DataCore {
     /// map would ask the same PG for ever.
     #[cold]
     fn misfit(&self, conn: ConnId, admission: Admission) -> Status {
-        let follows = matches!(self.shared.conns.get(&conn), Some(Conn::Inbound(own)) if own.accepted.knows(FLAG_SPLITS));
+        let follows = matches!(self.shared.conns.get(&conn), Some(Conn::Inbound(own)) if own.accepted.knows(Feature::Splits.hello_bit()));
         if follows || admission != Admission::Start { Status::StaleEpoch } else { Status::Invalid }
     }
 

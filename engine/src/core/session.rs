@@ -2,9 +2,9 @@
 
 use super::DataCore;
 use crate::session::Conn;
+use placement::Feature;
 use reactor::{CloseReason, ConnId, Env, Frame};
 use wire::control::Role;
-use wire::frame::FLAG_NAMES_POOLS;
 use wire::{FrameKind, Header, Status};
 
 impl DataCore {
@@ -15,7 +15,7 @@ impl DataCore {
             Some(Conn::Inbound(inbound)) => match inbound.accepted.role() {
                 // Ledgers came in the same release as names pools, so one flag stands for both.
                 Some(Role::Client)
-                    if !inbound.accepted.knows(FLAG_NAMES_POOLS)
+                    if !inbound.accepted.knows(Feature::NamesPools.hello_bit())
                         && self.shared.misleads_older_clients(frame.header.object.image) =>
                 {
                     self.shared.answer_status(env, conn, &frame.header, Status::Invalid);

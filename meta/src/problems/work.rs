@@ -6,7 +6,7 @@ use crate::txn::{counted, last_word, listed, pgs_of_image, plural, quoted, with_
 use crate::view::View;
 use placement::layers::SNAPSHOTS_MAX;
 use placement::trouble::{Job, Stall};
-use placement::{Image, ImageState, PgRecord};
+use placement::{Feature, Image, ImageState, PgRecord};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, PgId};
 
@@ -140,7 +140,7 @@ fn wait_among(view: &View, down: &BTreeSet<PgId>, image: &Image, job: Job) -> Op
 
 /// A leader of version 0.3.0 records no stall, and stops only at `full`.
 fn is_full_for_old_leader(view: &View, image: &Image) -> bool {
-    let has_old_node = view.nodes().values().any(|node| !node.is_at_least(0, 4));
+    let has_old_node = !view.supports(Feature::StallRecords);
     let mut full_pgs = view.full().into_iter().flat_map(|slice| view.pgs_of_slice(slice));
     has_old_node && full_pgs.any(|pg| pg.pool == image.pool)
 }
@@ -224,7 +224,7 @@ fn obstacle(view: &View, image: &Image) -> Option<&'static str> {
         Some("its shrink has to finish first: see `drystone tasks`")
     } else if snapshots >= SNAPSHOTS_MAX {
         Some("it has the most snapshots that an image can have: remove some")
-    } else if view.nodes().values().any(|node| !node.knows_layers()) {
+    } else if !view.supports(Feature::Snapshots) {
         Some("upgrade the nodes that know no snapshots")
     } else {
         None

@@ -7,7 +7,7 @@ use placement::access::{
     SECRETS_KEPT, SecretChange, SecretStep, key_of, use_of,
 };
 use placement::quotas::Account;
-use placement::{files, key};
+use placement::{Feature, files, key};
 use std::collections::BTreeSet;
 use thiserror::Error;
 use wire::NodeId;
@@ -65,8 +65,6 @@ pub enum AccessRefusal {
          that is gone for good", some_of(.0)
     )]
     Down(Vec<NodeId>),
-    #[error("these nodes run a version without keys: {}. Upgrade and restart them first", some_of(.0))]
-    OldNodes(Vec<NodeId>),
     #[error("{0} keys name this pool, and at most {RENAMED_KEYS_MAX} can follow it to a new name")]
     TooManyToRename(usize),
     /// The first secret is still being handed out.
@@ -117,7 +115,7 @@ fn check_rights(keys: &Keys, rights: &Rights, former: &Rights) -> Result<(), Adm
 
     // An older node would refuse the key.
     if *role == KeyRole::Client && former.role != KeyRole::Client {
-        super::quotas::check_nodes(keys)?;
+        keys.require(Feature::Tenants)?;
     }
 
     for pattern in images {

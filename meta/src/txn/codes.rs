@@ -2,13 +2,13 @@
 
 use super::{AdminError, Keys, Source, find_pool};
 use crate::view::parse as value_of;
-use placement::{FailureDomain, Node, Pool, Topology, key};
+use placement::{FailureDomain, Pool, Topology, key};
 use schemars::JsonSchema;
 use serde::Serialize;
 use thiserror::Error;
 use wire::control::{MetaRequest, Write};
 use wire::shard::{Code, CodeError, DATA_SHARDS, PARITY_SHARDS};
-use wire::{NodeId, OBJECT_BLOCKS, PgId};
+use wire::{OBJECT_BLOCKS, PgId};
 
 /// Why a code cannot be had, or stands in the way.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -46,9 +46,6 @@ pub enum CodeRefusal {
         /// Its copies or its code.
         kept: String,
     },
-    /// A node would take shards for copies.
-    #[error("node {0} runs version {1}, which knows no erasure-coded pools: upgrade and restart it first")]
-    OldNode(NodeId, String),
     /// Only coded PGs have objects that cannot be decoded.
     #[error(
         "pool {pool:?} is replicated, and `pg accept` is for erasure-coded pools: `drystone explain pg {pg}` says what this \
@@ -129,17 +126,6 @@ pub fn needs_code_support(request: &MetaRequest, mirror: &impl Source) -> bool {
         Write::Delete { key: name } => name.starts_with(key::NODES),
         Write::DeletePrefix { .. } => false,
     })
-}
-
-/// Refuses a coded pool while a node would not know it for one.
-pub(super) fn check_nodes(keys: &Keys, pool: &Pool) -> Result<(), AdminError> {
-    let nodes: Vec<Node> = keys.all(key::NODES)?;
-    if pool.code.is_some()
-        && let Some(old) = nodes.into_iter().find(|node| !node.is_at_least(0, 4))
-    {
-        return Err(CodeRefusal::OldNode(old.id, old.version).into());
-    }
-    Ok(())
 }
 
 /// Refuses a code with more shards than there are failure domains, and names the widest that fit.

@@ -7,7 +7,7 @@ pub use failure::DiskFailure;
 use super::{AdminError, Keys, losses, put};
 use crate::view::View;
 use placement::losses::VOLUME_LOSSES;
-use placement::{Disk, DiskRecord, PgRecord, Retired, key};
+use placement::{Disk, DiskRecord, Feature, Live, PgRecord, Retired, key};
 use reactor::invariant::OrBug;
 use std::collections::BTreeSet;
 use wire::control::{Compare, MetaRequest, Write};
@@ -108,11 +108,10 @@ pub fn accept_disk(keys: &Keys, disk: DiskUuid) -> Result<(Vec<PgId>, MetaReques
     let view = keys.view()?;
     let (record, _) = view.disk(disk).ok_or_else(|| unknown(disk))?;
 
-    // An older version lets the accepted copy win over all others.
-    let mut involved =
-        view.nodes().values().filter(|node| node.id == record.node || view.live().contains_key(&node.id));
-    if let Some(old) = involved.find(|node| !node.is_at_least(0, 4)) {
-        return Err(AdminError::CannotMerge(old.id));
+    view.require(Feature::MergedCopies)?;
+    // The disk's own node counts as if it were up, since it merges when it next starts.
+    if let Some(owner) = view.nodes().get(&record.node) {
+        owner.require(Feature::MergedCopies, Some(&Live::default()))?;
     }
 
     let slices: BTreeSet<SliceId> = slices_of(&view, disk).collect();

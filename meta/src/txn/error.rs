@@ -4,16 +4,13 @@ use super::{
     COPIES_MAX, NAME_BYTES_MAX, access, codes, counted, edit, files, join, layout, listed, plural, snapshots,
     some_of, split,
 };
-use placement::PlacementError;
+use placement::{PlacementError, Unsupported};
 use serde::{Deserialize, Deserializer, Serialize};
 use thiserror::Error;
 use wire::{NodeId, PgId, SECTOR_BYTES, Status};
 
 /// Most existing names that [`AdminError::NotFound`] suggests.
 pub(super) const KNOWN_LISTED_MAX: usize = 10;
-
-/// How the denial begins that stands for [`AdminError::OverQuota`] on the wire. Programs of all releases must agree on it.
-const OVER_QUOTA_PREFIX: &str = "exceed a quota: ";
 
 /// The kind of thing that an error is about, such as `pool` or `image`.
 type Noun = &'static str;
@@ -86,11 +83,6 @@ pub enum AdminError {
         "{} {} no other complete copy that is up, or too few other shards. Images with parts there: {}. --accept-data-loss gives that up", listed(.pgs, "placement group", "placement groups"), plural(.pgs.len(), "has", "have"), some_of(.images))]
     #[serde(skip)]
     LastCopy { pgs: Vec<PgId>, images: Vec<String> },
-    /// A node's version is too old for `disk accept`.
-    #[error(
-        "node {0} runs a version that would erase newer copies instead of merging them: upgrade and restart it first"
-    )]
-    CannotMerge(NodeId),
     /// Restored metadata does not know yet where the copies are.
     #[error(
         "the metadata was restored, and not every disk has said what it holds, so this may be the last copy of something. Start \
@@ -116,8 +108,9 @@ pub enum AdminError {
     /// A key or a pool has reached a quota, or a key its share of something.
     #[error("{0}")]
     OverQuota(String),
-    #[error("node {0} runs a release that cannot restrict tenants in this way: upgrade and restart it first")]
-    KnowsNoTenants(NodeId),
+    /// A node lacks a feature.
+    #[error(transparent)]
+    Unsupported(#[from] Unsupported),
     /// A node and a client do not understand each other.
     #[error("the request or its answer cannot be read: {0}")]
     Unreadable(String),
@@ -160,26 +153,6 @@ impl AdminError {
     /// An [`AdminError::NotFound`] that suggests no other names.
     pub fn not_found(kind: &'static str, name: impl ToString) -> Self {
         Self::NotFound { kind, name: name.to_string(), known: Vec::new() }
-    }
-
-    /// The form that a node sends. Commands of 0.7.0 cannot decode `OverQuota`, but can show a denial.
-    #[must_use]
-    pub fn encode_quota(self) -> Self {
-        match self {
-            Self::OverQuota(why) => Self::Denied(format!("{OVER_QUOTA_PREFIX}{why}")),
-            other => other,
-        }
-    }
-
-    /// The inverse of [`AdminError::encode_quota`].
-    #[must_use]
-    pub fn decode_quota(self) -> Self {
-        if let Self::Denied(text) = &self
-            && let Some(why) = text.strip_prefix(OVER_QUOTA_PREFIX)
-        {
-            return Self::OverQuota(why.to_owned());
-        }
-        self
     }
 }
 

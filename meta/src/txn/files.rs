@@ -8,12 +8,12 @@ use placement::files::{
     VOLUME_BYTES, is_volume,
 };
 use placement::layers::{self, ImageOptions};
-use placement::{Image, Node, key};
+use placement::{Image, key};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use thiserror::Error;
+use wire::ImageId;
 use wire::control::{MetaRequest, Write};
-use wire::{ImageId, NodeId};
 
 /// What errors call a file system.
 pub const NOUN: &str = Kind::FileSystem.noun();
@@ -51,9 +51,6 @@ pub enum FilesRefusal {
          its ends, and is not '.' or '..'"
     )]
     Name(String),
-    /// A node cannot keep volumes.
-    #[error("node {0} has version {1}, which knows no file systems: upgrade or remove it first")]
-    OldNode(NodeId, String),
     /// A file system would get this name of a disk.
     #[error("a file system cannot become the disk {0:?}: among images, its name begins with fs/")]
     BecomesDisk(String),
@@ -67,9 +64,6 @@ pub enum FilesRefusal {
     HasNoSize(String),
     #[error("a file system has at most {EXPORTS_MAX} exports: name larger networks")]
     TooManyExports,
-    /// A node's release is older than stores.
-    #[error("node {0} has version {1}, which knows no stores: upgrade or remove it first")]
-    KnowsNoStores(NodeId, String),
     /// A volume of this kind would get a name of another.
     #[error("a {} cannot become {:?}: among images, its name begins with {}", .0.noun(), .1, .0.prefix())]
     ChangesKind(Kind, String),
@@ -90,12 +84,6 @@ pub enum FilesRefusal {
     KeptTooLong,
     #[error("a disk has no names: --names-pool is for file systems and stores")]
     HasNoNames,
-    #[error("node {0} runs a release that knows no names pools: upgrade and restart it first")]
-    KnowsNoNamesPools(NodeId),
-    #[error(
-        "node {0} is down, and may know no names pools: start or remove it before the cluster gets its first"
-    )]
-    MayKnowNoNamesPools(NodeId),
 }
 
 /// Refuses what is no name of a disk or of a volume.
@@ -147,15 +135,7 @@ pub(super) fn check_new(keys: &Keys, name: &str, size_bytes: u64) -> Result<(), 
         return Err(FilesRefusal::BecomesFileSystem(name.to_owned()).into());
     }
 
-    let kind = volume_kind(name);
-    let (major, minor) = kind.since_version();
-    let nodes: Vec<Node> = keys.all(key::NODES)?;
-    let Some(old) = nodes.into_iter().find(|node| !node.is_at_least(major, minor)) else { return Ok(()) };
-
-    match kind {
-        Kind::FileSystem => Err(FilesRefusal::OldNode(old.id, old.version).into()),
-        Kind::Store => Err(FilesRefusal::KnowsNoStores(old.id, old.version).into()),
-    }
+    keys.require(volume_kind(name).feature())
 }
 
 /// Whether two networks have the same addresses.

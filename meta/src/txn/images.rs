@@ -1,14 +1,14 @@
 //! An image's name, labels and schedule, the trash, and its removal with all its snapshots.
 
 use super::files::{Port, check_same_kind, find_port, guard_ports, kind_of};
-use super::snapshots::{LayerError, check_nodes, check_unprotected};
+use super::snapshots::{LayerError, check_unprotected};
 use super::{
     AdminError, Keys, TxnBuilder, finish_remove_image, image_of, layers_of, name_taken, require_ready,
 };
 use crate::date::months;
 use crate::key::SEND_HISTORY;
 use placement::layers::{self, ImageOptions, Layers, SNAPSHOTS_MAX, Snapshot, Trashed, key_of};
-use placement::{Image, Node, key};
+use placement::{Feature, Image, key};
 use wire::ImageId;
 use wire::control::MetaRequest;
 
@@ -65,7 +65,7 @@ fn check_schedule(keys: &Keys, old: &ImageOptions, new: &ImageOptions) -> Result
         return Err(LayerError::Schedule.into());
     }
     if kept > 0 {
-        check_nodes(keys)?;
+        keys.require(Feature::Snapshots)?;
     }
 
     let sets_time_of_day = new.at_s.is_some() && new.at_s != old.at_s;
@@ -74,10 +74,7 @@ fn check_schedule(keys: &Keys, old: &ImageOptions, new: &ImageOptions) -> Result
         .keys()
         .any(|period_s| months(*period_s).is_some() && !old.schedule.contains_key(period_s));
     if sets_time_of_day || adds_months {
-        let nodes: Vec<Node> = keys.all(key::NODES)?;
-        if let Some(node) = nodes.into_iter().find(|node| !node.is_at_least(0, 4)) {
-            return Err(LayerError::OldSchedules(node.id, node.version).into());
-        }
+        keys.require(Feature::CalendarSchedules)?;
     }
     Ok(())
 }

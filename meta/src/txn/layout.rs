@@ -9,8 +9,8 @@ use super::join::known_nodes;
 use super::{AdminError, Keys, TxnBuilder, some_of};
 use crate::placing::fits;
 use crate::view::View;
-use placement::PlacementError;
 use placement::layout::{self, DiskTraits, Level, Location, Weight};
+use placement::{Feature, PlacementError};
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 use wire::control::MetaRequest;
@@ -43,10 +43,6 @@ pub enum LayoutRefusal {
         "{0:?} is no weight: write a number from 0.001 to {WEIGHT_MAX}, such as 0.5. To move everything off a disk, use `drystone disk drain`"
     )]
     Weight(String),
-    #[error(
-        "node {0} runs version {1}, which knows no racks, classes and weights: upgrade and restart it first"
-    )]
-    OldNode(NodeId, String),
     #[error("one command changes at most {AT_ONCE_MAX} nodes or disks, not {0}")]
     TooMany(usize),
     #[error(
@@ -104,15 +100,6 @@ pub fn factor(weight: Weight) -> f64 {
     f64::from(weight.0) / f64::from(Weight::FULL.0)
 }
 
-/// Refuses while a node would not follow the layout.
-pub(super) fn check_nodes(view: &View) -> Result<(), LayoutRefusal> {
-    let (major, minor) = layout::RELEASE;
-    match view.nodes().values().find(|node| !node.is_at_least(major, minor)) {
-        Some(old) => Err(LayoutRefusal::OldNode(old.id, old.version.clone())),
-        None => Ok(()),
-    }
-}
-
 fn check_count(count: usize) -> Result<(), LayoutRefusal> {
     if count > AT_ONCE_MAX { Err(LayoutRefusal::TooMany(count)) } else { Ok(()) }
 }
@@ -139,7 +126,7 @@ fn finish_checked(
         return Ok(None);
     }
 
-    check_nodes(before)?;
+    before.require(Feature::Layout)?;
     let request = keys.guarded(compares, writes);
     let after = keys.after(&request).view()?;
     check_nesting(&after)?;

@@ -7,7 +7,7 @@ use crate::view::parse;
 use placement::files::is_volume;
 use placement::key::{self, Key};
 use placement::layers::{ImageOptions, LAYERS, Layers, OPTIONS, key_of};
-use placement::{Image, Live, Node, Pool};
+use placement::{Feature, Image, Lack, Pool};
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{ImageId, PoolId, Revision};
 
@@ -54,16 +54,11 @@ pub(super) fn assign(
 /// Refuses the cluster's first names pool unless every node says that it knows them. From then on no older node is let in.
 fn check_nodes(keys: &Keys) -> Result<(), AdminError> {
     let is_first = keys.all::<Image>(key::IMAGES)?.iter().all(|image| image.names_pool.is_none());
-    for node in keys.all::<Node>(key::NODES)? {
-        match keys.get::<Live>(&key::live(node.id))? {
-            Some(live) if !live.knows_names_pools => {
-                return Err(FilesRefusal::KnowsNoNamesPools(node.id).into());
-            }
-            None if is_first => return Err(FilesRefusal::MayKnowNoNamesPools(node.id).into()),
-            _ => {}
-        }
+    let mut refusals = keys.obstacles_to(Feature::NamesPools)?.into_iter();
+    match refusals.find(|refusal| is_first || refusal.lack != Lack::Down) {
+        Some(refusal) => Err(refusal.into()),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 /// Whether a transaction was planned from a record of an image that is newer than this revision. [`needs_support`] cannot judge it

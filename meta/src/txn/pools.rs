@@ -3,11 +3,11 @@
 use super::snapshots::LayerError;
 use super::spread::{self, SpreadChange};
 use super::{
-    AdminError, COPIES_MAX, KNOWN_LISTED_MAX, Keys, absent, check_name, clones, codes, layout, pg_count, put,
+    AdminError, COPIES_MAX, KNOWN_LISTED_MAX, Keys, absent, check_name, clones, codes, pg_count, put,
 };
 use placement::layout::Spread;
 use placement::{
-    FailureDomain, Image, NextId, PgRecord, Pool, ScrubDepth, ScrubPlan, ScrubRecord, key, layers,
+    FailureDomain, Feature, Image, NextId, PgRecord, Pool, ScrubDepth, ScrubPlan, ScrubRecord, key, layers,
 };
 use wire::control::{Compare, MetaRequest};
 use wire::{PgId, PoolId};
@@ -86,7 +86,7 @@ pub fn create_pool_on(
         scrub: spec.scrub,
     };
     let mut spread = asked.apply(&view, &mut pool, &Spread::default())?;
-    if asked.classes.is_none() && layout::check_nodes(&view).is_ok() {
+    if asked.classes.is_none() && view.supports(Feature::Layout) {
         spread = spread::avoid_mixed_classes(&room, &pool, spread)?;
     }
 
@@ -96,7 +96,9 @@ pub fn create_pool_on(
     pool.min_copies = spec.min_copies.unwrap_or_else(|| spread::default_min_copies(&pool, &spread));
 
     check_copies(&pool)?;
-    codes::check_nodes(keys, &pool)?;
+    if pool.code.is_some() {
+        keys.require(Feature::ErasureCodes)?;
+    }
     spread::check_room(&room, &pool, &spread)?;
 
     let name_key = key::pool_name(&pool.name);

@@ -5,12 +5,12 @@
 use super::{AdminError, ImageSize, Keys, TxnBuilder, check_name, image_of, layers_of, require_ready};
 use crate::planted::Bug;
 use placement::layers::{self, ANCESTORS_MAX, GAPS_MAX, Layers, SNAPSHOTS_MAX, Seen, Snapshot, key_of};
-use placement::{Hold, Image, Node, key, restored};
+use placement::{Feature, Hold, Image, key, restored};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use thiserror::Error;
 use wire::control::{MetaRequest, Write};
-use wire::{HoldNumber, ImageId, Layer, NodeId};
+use wire::{HoldNumber, ImageId, Layer};
 
 /// Longest name of a snapshot, in bytes.
 pub const SNAPSHOT_NAME_BYTES_MAX: usize = 255;
@@ -20,12 +20,6 @@ pub const GROUP_MAX: usize = 128;
 /// Why snapshots, clones or the trash do not allow something.
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum LayerError {
-    /// A node does not know layers.
-    #[error("node {0} has version {1}, which knows no snapshots: upgrade or remove it first")]
-    OldNode(NodeId, String),
-    /// A node would not follow this schedule.
-    #[error("node {0} has version {1}, whose schedules know no months and no time of day: upgrade it first")]
-    OldSchedules(NodeId, String),
     /// The disks may have layers that the records do not know yet.
     #[error("the metadata was restored: run `drystone meta confirm` first")]
     Restored,
@@ -103,7 +97,7 @@ pub fn create(
     group: &[NewSnapshot],
     now_ms: u64,
 ) -> Result<(Vec<Snapshot>, MetaRequest), AdminError> {
-    check_nodes(keys)?;
+    keys.require(Feature::Snapshots)?;
     let distinct: BTreeSet<ImageId> = group.iter().map(|new| new.image).collect();
     if distinct.len() != group.len() || !(1..=GROUP_MAX).contains(&group.len()) {
         return Err(LayerError::Group.into());
@@ -123,7 +117,7 @@ pub(super) fn create_one(
     new: &NewSnapshot,
     now_ms: u64,
 ) -> Result<(Snapshot, MetaRequest), AdminError> {
-    check_nodes(keys)?;
+    keys.require(Feature::Snapshots)?;
 
     let mut txn = TxnBuilder::new(keys);
     let snapshot = add_snapshot(&mut txn, new, now_ms)?;
@@ -185,14 +179,6 @@ fn free_name_key(keys: &Keys, image: &Image, name: &str) -> Result<String, Admin
         return Err(AdminError::Exists { kind: "snapshot", name: format!("{}@{name}", image.name) });
     }
     Ok(key)
-}
-
-pub(super) fn check_nodes(keys: &Keys) -> Result<(), AdminError> {
-    let nodes: Vec<Node> = keys.all(key::NODES)?;
-    match nodes.into_iter().find(|node| !node.knows_layers()) {
-        Some(old) => Err(LayerError::OldNode(old.id, old.version).into()),
-        None => Ok(()),
-    }
 }
 
 /// An image that may get a further layer.

@@ -10,9 +10,9 @@ pub use progress::{SplitBlocker, describe, wait_of};
 use super::pg_count::PGS_PER_CORE_MAX;
 use super::{AdminError, Keys, find_pool, last_word, put};
 use crate::view::View;
-use placement::split::{FACTOR_MAX, RELEASE, Split, Stage, split_key};
+use placement::split::{FACTOR_MAX, Split, Stage, split_key};
 use placement::trouble::{LostBlocks, LostObject, lost_key};
-use placement::{Node, PG_COUNT_MAX, PgRecord, Pool, key, pg_of};
+use placement::{Feature, PG_COUNT_MAX, PgRecord, Pool, key, pg_of};
 use reactor::invariant::OrBug;
 use std::collections::BTreeMap;
 use thiserror::Error;
@@ -35,8 +35,6 @@ pub enum SplitRefusal {
     TooMany { pool: String, has: u32, limit: u32, why: String },
     #[error("pool {pool:?} is being split into {to} placement groups: {way}")]
     Busy { pool: String, to: u32, way: String },
-    #[error("node {0} runs version {1}, which cannot split placement groups: upgrade and restart it first")]
-    OldNode(NodeId, String),
     #[error("the metadata was restored and is not confirmed yet: see `drystone meta confirm --help`")]
     Restored,
 }
@@ -80,6 +78,7 @@ pub fn ask(keys: &Keys, name: &str, to: u32) -> Result<((Pool, SplitOutcome), Me
         None if to == from => SplitOutcome::Nothing,
         None => {
             check(&view, &pool, to)?;
+            view.require(Feature::Splits)?;
             let split = Split { from, to, stage: Stage::Waiting, attempts: 0 };
             writes.push(put(split_key(pool.id), &split)?);
             SplitOutcome::Begins(split)
@@ -147,15 +146,7 @@ fn check(view: &View, pool: &Pool, asked: u32) -> Result<(), SplitRefusal> {
     if view.holdings().are_hints() {
         return Err(SplitRefusal::Restored);
     }
-    if let Some(node) = old_node(view) {
-        return Err(SplitRefusal::OldNode(node.id, node.version.clone()));
-    }
     Ok(())
-}
-
-fn old_node(view: &View) -> Option<&Node> {
-    let (major, minor) = RELEASE;
-    view.nodes().values().find(|node| !node.is_at_least(major, minor))
 }
 
 /// The record of a PG whose primary has stopped, or has lost its lease: nobody may act under it.

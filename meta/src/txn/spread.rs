@@ -2,12 +2,12 @@
 //!
 //! A pool's own record says `host` or `disk`, which is all that older programs know. The rest is in its [`Spread`].
 
-use super::layout::{ANY_CLASS, HARD_DISKS, LayoutRefusal, check_nodes, check_word};
+use super::layout::{ANY_CLASS, HARD_DISKS, LayoutRefusal, check_word};
 use super::{AdminError, codes, put};
 use crate::placing::fits_with;
 use crate::view::View;
 use placement::layout::{self, Level, Spread};
-use placement::{FailureDomain, Pool, Spot, Topology};
+use placement::{FailureDomain, Feature, Pool, Spot, Topology};
 use serde::{Serialize, Serializer};
 use wire::control::Write;
 
@@ -86,14 +86,9 @@ impl SpreadChange {
     }
 
     /// Sets the pool's `failure_domain`, and returns its new spread.
-    pub(super) fn apply(
-        &self,
-        view: &View,
-        pool: &mut Pool,
-        before: &Spread,
-    ) -> Result<Spread, LayoutRefusal> {
+    pub(super) fn apply(&self, view: &View, pool: &mut Pool, before: &Spread) -> Result<Spread, AdminError> {
         if self.needs_layout_support() {
-            check_nodes(view)?;
+            view.require(Feature::Layout)?;
         }
 
         let mut spread = before.clone();
@@ -207,6 +202,6 @@ pub(super) fn write_if_changed(
         return Ok(None);
     }
 
-    check_nodes(view)?;
+    view.require(Feature::Layout)?;
     Ok(Some(put(layout::pool_key(pool.id), spread)?))
 }

@@ -1,8 +1,8 @@
 //! What follows from the `View` for slices and nodes: which serve, and which may take copies.
 
 use super::{Drawback, View};
-use placement::layout::{self, Weight};
-use placement::{DrainScope, Topology};
+use placement::layout::Weight;
+use placement::{DrainScope, Feature, Topology};
 use std::collections::BTreeSet;
 use wire::{NodeId, SessionId, SliceId};
 
@@ -11,7 +11,7 @@ impl View {
     /// After a restore, see also `Holdings::holds_back`.
     pub fn up(&self, slice: SliceId) -> Option<SessionId> {
         let node = self.home(slice)?.node;
-        if self.holdings.holds_back(slice) && self.nodes.get(&node)?.is_at_least(0, 4) {
+        if self.holdings.holds_back(slice) && self.nodes.get(&node)?.supports(Feature::RestoreReports) {
             return None;
         }
 
@@ -56,15 +56,9 @@ impl View {
         if self.follows_layout() { all.with(&self.layout) } else { all }
     }
 
-    /// Whether all nodes know racks, classes and weights.
-    pub fn knows_layout(&self) -> bool {
-        let (major, minor) = layout::RELEASE;
-        self.nodes.values().all(|node| node.is_at_least(major, minor))
-    }
-
     /// Whether placement follows the layout: all nodes know it, or did when the first pool got its record.
     pub fn follows_layout(&self) -> bool {
-        !self.layout.pools.is_empty() || self.knows_layout()
+        !self.layout.pools.is_empty() || self.supports(Feature::Layout)
     }
 
     /// Whether the layout affects placement (`Layout::matters`). Older nodes are kept out then.

@@ -12,7 +12,7 @@ use admin::units::ByteSize;
 use engine_store::ssd::{Count, share_bytes};
 use engine_store::{DiskPlan, DiskSuper, Fast, PairError, PairWrites, PrepareError, SsdSuper, SuperError};
 use meta::txn::disks::DiskFailure;
-use placement::{NodeStats, key, layout};
+use placement::{Feature, NodeStats, key};
 use reactor::backend::{DiskFile, DiskOpenError};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use std::fs::{File, OpenOptions};
@@ -179,14 +179,7 @@ fn is_unused(path: &Path, disk: &DiskSuper) -> bool {
 
 /// Refuses a pair while a node would not know that its disks fail together.
 pub(crate) fn check_nodes(current: &ClusterState) -> Result<(), Error> {
-    let (major, minor) = layout::RELEASE;
-    let old = current.view.nodes().values().filter(|node| !node.is_at_least(major, minor));
-    let old: Vec<String> = old.map(|node| current.node_name(node.id)).collect();
-    if old.is_empty() {
-        return Ok(());
-    }
-    let why = format!("all nodes need version {major}.{minor} for that: first upgrade {}", old.join(", "));
-    Err(Error::refused("put an SSD in front of a disk", why))
+    current.view.require(Feature::SsdPairs).map_err(|refusal| Error::Admin(refusal.into()))
 }
 
 /// The retired disks among those that have a share of an SSD.

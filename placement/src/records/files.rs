@@ -12,6 +12,7 @@
 pub use super::directory_export::{ExportPath, ExportedDirectory, HandleKey, InvalidExportPath};
 pub use super::network::{Network, NotANetwork};
 
+use super::features::Feature;
 use super::map::key;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -26,8 +27,6 @@ pub const PREFIX: &str = "fs/";
 pub const VOLUME_BYTES: u64 = 1 << 62;
 /// Where a volume's file data begins. Writes before that may pass the threshold `full`, so that files can be removed.
 pub const DATA_AT: u64 = 16 << 40;
-/// The first release whose nodes can keep a file system.
-pub const SINCE_VERSION: (u32, u32) = (0, 5);
 /// Exports of one file system, with those of its directories.
 pub const EXPORTS_MAX: usize = 64;
 
@@ -81,11 +80,11 @@ impl Kind {
         }
     }
 
-    /// The major and minor version of the first release whose nodes can keep this kind.
-    pub const fn since_version(self) -> (u32, u32) {
+    /// What nodes need to keep this kind.
+    pub const fn feature(self) -> Feature {
         match self {
-            Self::FileSystem => SINCE_VERSION,
-            Self::Store => (0, 6),
+            Self::FileSystem => Feature::FileSystems,
+            Self::Store => Feature::Stores,
         }
     }
 

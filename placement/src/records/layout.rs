@@ -23,8 +23,6 @@ pub const DISKS: &str = "/layout/disks/";
 pub const POOLS: &str = "/layout/pools/";
 /// The class of hard disks.
 pub const HARD_DISK_CLASS: &str = "hdd";
-/// The first release whose nodes know these keys.
-pub const RELEASE: (u32, u32) = (0, 6);
 
 /// Key of a node's location.
 pub fn node_key(node: NodeId) -> String {

@@ -30,6 +30,7 @@
 //! `layers` has the keys of snapshots and clones.
 //! Numbers in keys are written with fixed width (`key::*`), so that key order is number order.
 
+use super::features::{Announcement, Feature, Unsupported};
 pub use super::pg_record::PgRecord;
 use super::state::SliceCondition;
 use schemars::JsonSchema;
@@ -584,15 +585,17 @@ impl Node {
         self.problems.iter().find_map(|problem| problem.strip_prefix(&disk.path)?.strip_prefix(": "))
     }
 
-    /// Whether its version knows snapshots and clones.
-    pub fn knows_layers(&self) -> bool {
-        self.is_at_least(0, 3)
+    /// Whether the version with which it has registered has a feature.
+    pub fn supports(&self, feature: Feature) -> bool {
+        feature.is_in(&self.version)
     }
 
-    /// Whether it runs this release or a later one. A version that is no number counts as later.
-    pub fn is_at_least(&self, major: u32, minor: u32) -> bool {
-        let mut numbers = self.version.split('.').map(|number| number.parse::<u32>().ok());
-        numbers.next().flatten().zip(numbers.next().flatten()).is_none_or(|own| own >= (major, minor))
+    /// Refuses a feature that this node prevents. `live` is `None` while the node is down.
+    pub fn require(&self, feature: Feature, live: Option<&Live>) -> Result<(), Unsupported> {
+        match feature.obstacle(&self.version, live.map(|live| &live.announcement)) {
+            Some(lack) => Err(Unsupported { feature, node: self.id, lack }),
+            None => Ok(()),
+        }
     }
 
     /// The slices of all its disks.
@@ -613,15 +616,9 @@ pub struct Live {
     /// `failed`, so that older programs do not count on them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub opening: Vec<SliceId>,
-    /// The process tells `opening` from `failed`. Not all builds of 0.7.0 do, so its version does not say.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub knows_opening: bool,
-    /// The process knows `Image::names_pool`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub knows_names_pools: bool,
-    /// The process enforces quotas, and knows the role `client` and suspended keys.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub knows_tenants: bool,
+    /// The features of the process.
+    #[serde(flatten)]
+    pub announcement: Announcement,
     /// Slices of the node that may hold the only copy of something, and will soon be of no use: copies leave them first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing: Vec<SliceId>,
@@ -643,6 +640,13 @@ pub struct Live {
     /// How full this voter's metadata store is, once it is nearly full.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata_percent: Option<u8>,
+}
+
+impl Live {
+    /// Whether the process has a feature of those that nodes announce.
+    pub fn supports(&self, feature: Feature) -> bool {
+        self.announcement.has(feature)
+    }
 }
 
 /// What a drained node gives away.

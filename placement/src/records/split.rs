@@ -15,8 +15,6 @@ use wire::{ImageId, NodeId, PgId, PoolId, Revision};
 
 /// Prefix of all these keys.
 pub const SPLITS: &str = "/splits/";
-/// The first release whose nodes and clients know splits.
-pub const RELEASE: (u32, u32) = (0, 6);
 /// Most PGs that one becomes in one split: their records are written in one transaction.
 pub const FACTOR_MAX: u32 = 64;
 /// Older clients that one report names, and images of each.
@@ -91,7 +89,7 @@ pub struct Report {
     pub has_count: bool,
 }
 
-/// A client of a release before [`RELEASE`].
+/// A client of a release that knows no splits.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct OldClient {
     /// Where it comes from.

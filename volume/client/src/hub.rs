@@ -8,6 +8,7 @@ use crate::{
     Promise, Protocol, VolumeRef, follow_losses, promise,
 };
 use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, IoError};
+use placement::Feature;
 use placement::losses::Ledger;
 use reactor::session::Identity;
 use reactor::{Env, Event, IoBuf, Mono};
@@ -16,7 +17,6 @@ use std::rc::Rc;
 use std::time::Duration;
 use wire::access::SessionClaim;
 use wire::control::{MetaRequest, Role};
-use wire::frame::FLAG_NAMES_POOLS;
 use wire::{ImageId, SessionId, Status};
 
 /// The longest sleep while a call waits for a connection.
@@ -267,8 +267,13 @@ impl<P: Protocol> Hub<P> {
         let cluster = self.event_loop.client().cluster();
         let key = if route.is_connected() { None } else { self.setup.key.now(cluster) };
         let keyless = Identity::new(cluster, Role::Client, self.claim.session());
-        let identity =
-            Identity { key, claim: self.claim, encrypts: true, features: FLAG_NAMES_POOLS, ..keyless };
+        let identity = Identity {
+            key,
+            claim: self.claim,
+            encrypts: true,
+            features: Feature::NamesPools.hello_bit(),
+            ..keyless
+        };
 
         route.on_event(&mut self.event_loop, &identity, event, now);
     }

@@ -14,12 +14,11 @@ use meta::txn::join::Grant;
 use meta::txn::{AdminError, edit, losses, names_pools};
 use meta::{audit, pg_count, rights};
 use placement::access::{ASK_CALLERS, ASK_EDIT, ASK_IMAGE, ASK_SECRETS, Connected};
-use placement::{USERS, key};
+use placement::{Feature, USERS, key};
 use reactor::{ConnId, Mono, WallMs};
 use serde::de::IgnoredAny;
 use wire::access::{Caller, Denial, NodeSecrets};
 use wire::control::{ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
-use wire::frame::FLAG_NAMES_POOLS;
 use wire::{NodeId, Revision, Status};
 
 /// The longest lease of a restricted key, in milliseconds: longer than the one that holds images.
@@ -224,7 +223,7 @@ impl Server {
         done: Option<MetaReply>,
     ) -> Next {
         let MetaRequest::Txn { compares, writes } = &bare else { return Next::Deny };
-        if !session.accepted.knows(FLAG_NAMES_POOLS) {
+        if !session.accepted.knows(Feature::NamesPools.hello_bit()) {
             if names_pools::depends_on_later_image(compares, scene.mirror.revision()) {
                 return Next::Answer(MetaReply::failed(Status::NotActive));
             }
@@ -386,7 +385,7 @@ impl Server {
                 let admitted = answer.planned.map_or(Ok(()), |(purpose, writes)| {
                     self.admit_writes(scene, call.conn, call.ticket, purpose, &writes)
                 });
-                match admitted.map_err(AdminError::encode_quota) {
+                match admitted.map_err(edit::EditRefusal) {
                     Ok(()) => next,
                     refusal => {
                         Next::Answer(one_item(ASK_EDIT, self::json(&refusal), scene.mirror.revision()))

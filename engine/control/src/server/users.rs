@@ -6,7 +6,7 @@ use crate::mirror::Mirror;
 use crate::txn::NAME_BYTES_MAX;
 use placement::layers::parse_snapshot_key;
 use placement::split::{NAMED_MAX, OldClient};
-use placement::{Access, Handle, ImageUser, Introduction, Program, USERS, key, user_key};
+use placement::{Access, Feature, Handle, ImageUser, Introduction, Program, USERS, key, user_key};
 use reactor::WallMs;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -115,7 +115,7 @@ impl Session {
     /// Whether it is a client that follows the PGs of this pool, and would not follow their split.
     pub(super) fn cannot_follow(&self, pool: PoolId) -> bool {
         self.accepted.role() == Some(Role::Client)
-            && !self.accepted.knows(wire::frame::FLAG_SPLITS)
+            && !self.accepted.knows(Feature::Splits.hello_bit())
             && self.subscribed
             && wire::subscription::is_covered(&key::pgs_of(pool), &self.prefixes)
     }

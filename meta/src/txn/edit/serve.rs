@@ -4,6 +4,7 @@
 //! knows which keys tell whether the edit was made.
 
 use super::check::RightsChecker;
+use super::refusal::EditRefusal;
 use super::{Edit, unreadable};
 use crate::date::OFF_MAX_MS;
 use crate::rights::sees;
@@ -21,7 +22,7 @@ const ASK_BYTES_MAX: usize = 96 << 10;
 /// Longest of all other requests. It bounds the texts that they store.
 const SHORT_BYTES_MAX: usize = 8 << 10;
 
-/// The value of `placement::access::ASK_EDIT`. The reply is a `Result` with an `AdminError`.
+/// The value of `placement::access::ASK_EDIT`. The reply is a `Result` with an [`EditRefusal`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum EditRequest {
@@ -125,10 +126,11 @@ fn encode_success(value: &impl Serialize) -> Result<String, AdminError> {
 }
 
 fn encode_error(error: AdminError) -> String {
-    match serde_json::to_string(&Err::<Value, _>(&error)) {
+    let refusal = EditRefusal(error);
+    match serde_json::to_string(&Err::<Value, _>(&refusal)) {
         Ok(reply) => reply,
         // A variant that does not cross the wire is sent as its message.
-        Err(_) => json!(Err::<Value, _>(unreadable(error))).to_string(),
+        Err(_) => json!(Err::<Value, _>(unreadable(refusal.0))).to_string(),
     }
 }
 

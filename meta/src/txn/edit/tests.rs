@@ -156,17 +156,6 @@ fn a_user_changes_its_own_images_and_finds_no_others() {
 }
 
 #[test]
-fn a_quotas_refusal_is_sent_in_a_form_that_older_commands_decode() {
-    let refusal = AdminError::OverQuota("why".into());
-    let sent = refusal.clone().encode_quota();
-    assert_eq!(json!(sent), json!({"Denied": "exceed a quota: why"}));
-    assert_eq!(sent.decode_quota(), refusal);
-
-    let denial = AdminError::Denied("do that".into());
-    assert_eq!(denial.clone().decode_quota(), denial);
-}
-
-#[test]
 fn a_client_makes_only_the_edits_that_use_involves() {
     let client = Rights { role: KeyRole::Client, ..user() };
     let further = [create("ssd", "vm2"), snapshot_for(VM, "send-1", send())];

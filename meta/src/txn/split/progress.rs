@@ -1,10 +1,10 @@
 //! What a split that is in progress waits for.
 
-use super::{cancel_command, old_node};
+use super::cancel_command;
 use crate::txn::{counted, listed, plural, some_of};
 use crate::view::View;
 use placement::split::{OldClient, Report, Split, Stage};
-use placement::{PgRecord, Pool};
+use placement::{Feature, PgRecord, Pool};
 use std::fmt;
 use wire::{NodeId, PgId, SliceId};
 
@@ -88,8 +88,8 @@ pub fn wait_of(view: &View, pool: &Pool) -> Option<SplitBlocker> {
         return nodes.map(SplitBlocker::Catalogues);
     }
 
-    if let Some(node) = old_node(view) {
-        return Some(SplitBlocker::OldNode(node.id));
+    if let Err(refusal) = view.require(Feature::Splits) {
+        return Some(SplitBlocker::OldNode(refusal.node));
     }
     if let Some(clients) = old_clients(view, pool) {
         return Some(SplitBlocker::OldClients(clients));

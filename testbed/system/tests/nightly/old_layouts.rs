@@ -116,7 +116,7 @@ fn one_old_node_prevents_classes_racks_weights_splits_and_pairs() {
         "pool set p --pgs 16 --yes",
     ];
     for index in 0..3 {
-        let why = format!("node {} runs version 0.5.0", index + 1);
+        let why = format!("node {} has version 0.5.0", index + 1);
         lines.iter().for_each(|line| cluster.refuses(line, "old_node", &why));
         for change in [format!("disk set {disk} --class hdd --yes"), format!("disk drain {disk} --yes")] {
             cluster.refuses(&change, "old_node", &why);
