@@ -2,10 +2,9 @@
 
 use crate::units::{ByteSize, format_millis};
 use crate::words::shell_word;
-use meta::txn::disks::DiskFailure;
 use meta::txn::layout::factor;
 use placement::layout::Layout;
-use placement::{Disk, Live, Node, NodeStats, SliceCondition, SliceStat, SsdFailure};
+use placement::{Disk, DiskFailure, Live, Node, NodeStats, SliceCondition, SliceStat};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -46,6 +45,9 @@ pub struct DiskStatus {
     pub slices_failed: usize,
     /// Why slices have failed. Null if none has.
     pub reason: Option<String>,
+    /// The code of `reason`.
+    #[serde(skip)]
+    pub failure: Option<DiskFailure>,
     /// Why a slice that still serves will soon accept no more writes. Its data is being copied elsewhere.
     pub failing: Option<String>,
     /// The progress of opening the disk, in percent. Null unless it is being opened.
@@ -95,7 +97,9 @@ impl DiskStatus {
             SliceCondition::Failing(reason) => Some(reason.to_owned()),
             _ => None,
         });
-        let is_ssd_at_fault = reason.iter().chain(&failing).any(|text| SsdFailure::parse(text).is_some());
+        let is_ssd_at_fault =
+            stats.iter().filter_map(|stat| stat.failure_on(node, disk)).any(DiskFailure::is_of_ssd);
+        let first_failed = stats.iter().find(|stat| stat.state().failure().is_some());
         let is_opening =
             live.is_some_and(|live| disk.slices.iter().any(|slice| live.opening.contains(&slice.id)));
 
@@ -111,6 +115,7 @@ impl DiskStatus {
             slices: disk.slices.len(),
             slices_failed,
             reason,
+            failure: first_failed.and_then(|stat| stat.failure_on(node, disk)),
             failing,
             opening_percent: if is_opening { Some(mean_opening_percent(&stats)) } else { None },
             size_bytes: disk.slices.iter().map(|slice| slice.size_bytes).sum(),
@@ -131,7 +136,7 @@ impl DiskStatus {
 
     /// Whether the log or the index of a slice is damaged.
     pub fn is_damaged(&self) -> bool {
-        self.reason.as_deref().map(DiskFailure::parse) == Some(DiskFailure::Damaged)
+        self.failure == Some(DiskFailure::Damaged)
     }
 
     pub fn damage_advice(&self) -> String {
@@ -279,7 +284,7 @@ fn failure_reason(node: &Node, disk: &Disk, ssd: Option<DiskUuid>, stats: &[&Sli
 
     // A node that starts without a disk's SSD reports the disk as missing, and has the real cause among its own problems.
     if ssd.is_some()
-        && DiskFailure::parse(reason) == DiskFailure::Missing
+        && stats.iter().filter_map(|stat| stat.failure()).any(DiskFailure::is_missing)
         && let Some(cause) = node.problem_of(disk)
     {
         return cause.to_owned();

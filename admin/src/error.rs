@@ -8,7 +8,7 @@ mod voters;
 
 pub(crate) use in_use::describe_client;
 pub use in_use::{DisplayUser, InUse, NoReplyReason, SERVICE_PROGRAM, SilentNode, is_service};
-pub use kind::Kind;
+pub use kind::{Code, Kind};
 pub use stream::StreamError;
 pub use voters::VotersProblem;
 
@@ -21,6 +21,11 @@ pub trait Failure: std::error::Error {
     /// The category that a program can act on.
     fn kind(&self) -> Kind;
 
+    /// The exact cause, where a program has to tell it from others of its kind.
+    fn code(&self) -> Option<Code> {
+        None
+    }
+
     /// What the user can do about the error.
     fn hint(&self) -> Option<String>;
 }
@@ -31,6 +36,8 @@ pub trait Failure: std::error::Error {
 pub struct ErrorReport {
     /// The category of the failure. Programs should act on this, not on the message.
     pub kind: Kind,
+    /// The exact cause, for the few failures that programs have to tell from others of their kind. Otherwise null.
+    pub code: Option<Code>,
     /// The type of the resource that is missing or exists already, such as `image` or `pool`.
     pub subject: Option<String>,
     /// What failed, and why.
@@ -41,12 +48,13 @@ pub struct ErrorReport {
 
 impl ErrorReport {
     pub fn new(kind: Kind, message: String) -> Self {
-        Self { kind, subject: None, message, hint: None }
+        Self { kind, code: None, subject: None, message, hint: None }
     }
 
     pub fn of(error: &dyn Failure, subject: Option<&str>) -> Self {
         Self {
             kind: error.kind(),
+            code: error.code(),
             subject: subject.map(str::to_owned),
             message: error.to_string(),
             hint: error.hint(),

@@ -5,10 +5,10 @@ use crate::disk_status::DiskStatus;
 use crate::plan::Effect;
 use crate::state::ClusterState;
 use crate::{Error, salvage};
-use meta::txn::disks::{DiskFailure, is_retired};
+use meta::txn::disks::is_retired;
 use meta::txn::{listed, plural};
 use placement::layout::Weight;
-use placement::{Disk, Slice};
+use placement::{Disk, DiskFailure, Slice};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use wire::{DiskUuid, NodeId, PgId};
@@ -74,7 +74,7 @@ pub fn resolve_disk(state: &ClusterState, name: &str, node: Option<NodeId>) -> R
     Ok(ResolvedDisk {
         is_in_service: is_healthy && !is_fully_drained(state, &disk) && !is_retired(&state.view, uuid),
         is_damaged: status.is_damaged(),
-        is_old_copy: status.reason.as_deref().map(DiskFailure::parse) == Some(DiskFailure::OldCopy),
+        is_old_copy: status.failure == Some(DiskFailure::OldCopy),
         disk,
         node: record.node,
     })

@@ -1,6 +1,7 @@
 //! What can go wrong, by who has to act on it: the caller of one operation (`SubmitError`, `IoError`) or
 //! whoever opens images and talks to the metadata store (`AdminError`).
 
+use placement::legacy;
 use reactor::CloseReason;
 use thiserror::Error;
 use wire::Status;
@@ -144,7 +145,7 @@ pub enum AdminError {
     #[error("image is being imported, or its import was cut off")]
     Importing,
     /// Another client has the image for itself.
-    #[error("image is in use by {program}, process {pid} on {host}")]
+    #[error("{}", legacy::held_by(.program, *.pid, .host))]
     Held {
         /// Its host.
         host: String,
@@ -256,6 +257,7 @@ fn why(last: &Option<CloseReason>) -> String {
 /// Reads a refusal that came only as text, as over NBD: [`AdminError::Held`] if it names the program that has this hold.
 pub fn parse_refusal(text: &str, hold: placement::Hold) -> Option<AdminError> {
     let placement::Hold { program, since_ms, .. } = hold;
+    let is_named = legacy::names_holder(text, &program.program, program.pid, &program.host);
     let held = AdminError::Held { host: program.host, pid: program.pid, program: program.program, since_ms };
-    text.contains(&held.to_string()).then_some(held)
+    is_named.then_some(held)
 }

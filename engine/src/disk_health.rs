@@ -22,6 +22,7 @@
 //! Where nobody else has the data clients wait, for as long as the kernel does: it ends every operation of a drive at
 //! some time, with an error if need be. What is given up may come back (`reopen`).
 
+use placement::FailureReason;
 use reactor::Mono;
 use std::collections::VecDeque;
 use wire::ObjectId;
@@ -80,9 +81,9 @@ pub(crate) struct Use {
 pub(crate) enum Verdict {
     Fine,
     /// It serves nobody any more.
-    Stuck(String),
+    Stuck(FailureReason),
     /// It serves, badly.
-    Bad(String),
+    Bad(FailureReason),
 }
 
 #[derive(Default)]
@@ -107,7 +108,7 @@ pub(crate) struct Watch {
     /// Ticks in which there was nothing to do.
     idle: u32,
     /// What another slice has found out about the disk that both are on.
-    pub(crate) condemned: Option<String>,
+    pub(crate) condemned: Option<FailureReason>,
 }
 
 impl Watch {
@@ -170,18 +171,19 @@ impl Watch {
             self.errors.pop_front();
         }
         if self.stuck >= timeout_ticks || self.hanging >= timeout_ticks.saturating_mul(HANGING_TIMES) {
-            Verdict::Stuck(format!("disk hangs: an operation did not end within {} s", self.hanging))
+            Verdict::Stuck(format!("disk hangs: an operation did not end within {} s", self.hanging).into())
         } else if self.errors.len() >= READ_ERRORS_MAX {
-            Verdict::Bad(format!("too many read errors: {} within minutes", self.errors.len()))
+            Verdict::Bad(format!("too many read errors: {} within minutes", self.errors.len()).into())
         } else if self.slow >= SLOW_OUT_TICKS {
             let ms = self.service_ns() / 1_000_000;
-            Verdict::Bad(format!("disk is too slow: {ms} ms per operation"))
+            Verdict::Bad(format!("disk is too slow: {ms} ms per operation").into())
         } else if self.outlier >= SLOW_OUT_TICKS {
             let ms = self.service_ns() / 1_000_000;
             let from_ms = self.outlier_ns / 1_000_000;
-            Verdict::Bad(format!(
+            let why = format!(
                 "disk is slow beside the others: {ms} ms per operation, and {from_ms} ms is a multiple of what they need"
-            ))
+            );
+            Verdict::Bad(why.into())
         } else if let Some(why) = &self.condemned {
             Verdict::Bad(why.clone())
         } else {

@@ -12,7 +12,7 @@ use crate::config::SliceConfig;
 use crate::load::CoreLoad;
 use placement::layers::{Layers, Lineage, Seen};
 use placement::trouble::LostBlocks;
-use placement::{Disk, PgRecord, Pool, ScrubDepth, Settings};
+use placement::{Disk, FailureReason, PgRecord, Pool, ScrubDepth, Settings};
 use reactor::session::Denials;
 use reactor::{MeshMsg, Mono};
 use std::collections::{BTreeMap, BTreeSet};
@@ -230,8 +230,8 @@ pub enum CoreMsg {
     GiveUp {
         /// Which.
         slice: SliceId,
-        /// Why, for a person.
-        why: String,
+        /// Why.
+        why: FailureReason,
         /// What for. Only what is refused goes even if nobody else has what it holds.
         fault: Fault,
     },
@@ -293,8 +293,8 @@ pub enum CoreMsg {
     SliceFailed {
         /// Which.
         slice: SliceId,
-        /// Why, for a person.
-        why: String,
+        /// Why.
+        why: FailureReason,
         /// What it has failed for: the other slices of its disk may have to go, too.
         fault: Fault,
     },
@@ -428,8 +428,8 @@ pub enum CoreMsg {
     DiskFailing {
         /// The disk.
         disk: wire::DiskUuid,
-        /// For people.
-        why: &'static str,
+        /// Why.
+        why: FailureReason,
     },
     /// A disk is larger than when it was prepared.
     DiskGrown {

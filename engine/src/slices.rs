@@ -9,7 +9,7 @@ use crate::share::Head;
 use crate::shared::{Shared, ShutdownStage};
 use crate::slab::KEY_BITS;
 use engine_store::{Group, SliceStore, StoreError, StoreOptions, StoreStats, TokenRange};
-use placement::{Memory, SliceCondition, SliceStat};
+use placement::{FailureReason, Memory, SliceCondition, SliceStat};
 use reactor::invariant::OrBug;
 use reactor::{ConnId, DiskIndex, Env, Frame};
 use std::collections::VecDeque;
@@ -26,7 +26,7 @@ pub(crate) enum SliceLife {
     Opening,
     Open,
     /// It cannot serve, and why.
-    Failed(String),
+    Failed(FailureReason),
     Closed,
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct SliceState {
     /// What its device has shown.
     pub(crate) watch: Watch,
     /// What is wrong with a slice that stays because nobody else has what it holds.
-    pub(crate) kept_despite: Option<(Fault, String)>,
+    pub(crate) kept_despite: Option<(Fault, FailureReason)>,
     pub(crate) reopen: ReopenBackoff,
     pub(crate) metrics: Arc<SliceMetrics>,
     /// What it has added to the needs of the node, and its share.
@@ -154,6 +154,15 @@ impl SliceState {
     }
 
     pub(crate) fn stat(&self, stats: &StoreStats) -> SliceStat {
+        let failure = self.failure();
+        let condition = match (&self.life, &failure) {
+            (SliceLife::Opening, _) => SliceCondition::Opening,
+            (SliceLife::Open, Some(why)) => SliceCondition::Failing(&why.text),
+            (SliceLife::Open, None) => SliceCondition::Open,
+            (SliceLife::Failed(why), _) => SliceCondition::Failed(&why.text),
+            (SliceLife::Closed, _) => SliceCondition::Closed,
+        };
+
         SliceStat {
             size_bytes: self.store.as_deref().map_or(0, SliceStore::usable_bytes),
             used_bytes: stats.used_bytes.saturating_sub(stats.superseded_bytes),
@@ -164,17 +173,20 @@ impl SliceState {
             opening_percent: self.store.as_deref().and_then(SliceStore::opening_percent),
             ssd_share_full: self.store.as_deref().is_some_and(SliceStore::ssd_share_is_full),
             memory: Some(self.memory).filter(|memory| memory.budget_bytes > 0),
-            state: match (&self.life, &self.kept_despite) {
-                (SliceLife::Opening, _) => SliceCondition::Opening.to_string(),
-                (SliceLife::Open, _) if self.failing => SliceCondition::Failing(NO_CHECKPOINTS).to_string(),
-                (SliceLife::Open, Some((Fault::Hang, why))) => {
-                    SliceCondition::Failing(&format!("{why}, and nobody else has all that it holds"))
-                        .to_string()
-                }
-                (SliceLife::Open, _) => SliceCondition::Open.to_string(),
-                (SliceLife::Failed(why), _) => SliceCondition::Failed(why).to_string(),
-                (SliceLife::Closed, _) => SliceCondition::Closed.to_string(),
-            },
+            state: condition.to_string(),
+            code: failure.as_ref().map(|why| why.code),
+        }
+    }
+
+    /// Why it has failed, or is failing.
+    fn failure(&self) -> Option<FailureReason> {
+        match (&self.life, &self.kept_despite) {
+            (SliceLife::Open, _) if self.failing => Some(NO_CHECKPOINTS.into()),
+            (SliceLife::Open, Some((Fault::Hang, why))) => {
+                Some(why.code.with_text(format!("{why}, and nobody else has all that it holds")))
+            }
+            (SliceLife::Failed(why), _) => Some(why.clone()),
+            _ => None,
         }
     }
 }

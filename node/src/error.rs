@@ -1,9 +1,10 @@
 //! What can go wrong with a node's configuration, disks and files.
 
+use admin::error::Code;
 use admin::words::shell_word;
 use admin::{Failure, Kind};
 use meta::txn::counted;
-use placement::SsdFailure;
+use placement::legacy;
 use std::path::PathBuf;
 use support_os::signatures::{Signature, describe_signatures};
 use thiserror::Error;
@@ -14,6 +15,12 @@ pub enum Error {
     /// The cluster, a file or a program.
     #[error(transparent)]
     Admin(#[from] admin::Error),
+    /// `cluster join` has no token, and this host is no node yet.
+    #[error(
+        "cannot set this host up: {}: `drystone cluster token` on a host of the cluster prints one",
+        legacy::NEEDS_TOKEN
+    )]
+    BlankHost,
     /// Configuration.
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -109,7 +116,15 @@ impl Error {
 
 impl Failure for Error {
     fn kind(&self) -> Kind {
-        if let Self::Admin(error) = self { error.kind() } else { Kind::Failed }
+        match self {
+            Self::Admin(error) => error.kind(),
+            Self::BlankHost => Kind::Invalid,
+            _ => Kind::Failed,
+        }
+    }
+
+    fn code(&self) -> Option<Code> {
+        matches!(self, Self::BlankHost).then_some(Code::BlankHost)
     }
 
     fn hint(&self) -> Option<String> {
@@ -270,7 +285,7 @@ pub enum DiskProblem {
     #[error("the disk has format version {0}, which this version cannot read")]
     Version(u32),
     /// The SSD in front of it is not there.
-    #[error("{}: SSD {ssd}, last seen at {} ({instead})", SsdFailure::Missing.words(), .last.display())]
+    #[error("{} is missing: SSD {ssd}, last seen at {} ({instead})", legacy::SSD, .last.display())]
     NoSsd {
         /// Its identity.
         ssd: wire::DiskUuid,
@@ -410,9 +425,12 @@ mod tests {
             version: String::new(),
             problems: vec![Error::Disk { path: "/dev/sdab".into(), problem }.to_string()],
         };
-        let of =
-            |path: &str| node.problem_of(&Disk { uuid: DiskUuid(1), path: path.into(), slices: Vec::new() });
-        assert_eq!(of("/dev/sdab").and_then(SsdFailure::parse), Some(SsdFailure::Missing));
-        assert_eq!(of("/dev/sda"), None);
+        let state = format!("failed: the disk {}", legacy::MISSING);
+        let stat = placement::SliceStat { state, ..Default::default() };
+        let of = |path: &str| {
+            stat.failure_on(&node, &Disk { uuid: DiskUuid(1), path: path.into(), slices: Vec::new() })
+        };
+        assert_eq!(of("/dev/sdab"), Some(placement::DiskFailure::MissingSsd));
+        assert_eq!(of("/dev/sda"), Some(placement::DiskFailure::Missing));
     }
 }

@@ -149,9 +149,7 @@ pub fn join<'a>(
         setup.renew(secret::renewed(setup.config(), contact, token)?);
         return agree(&setup)?.then(|| setup.carry_out(None).map(|()| (setup, None))).transpose();
     }
-    let token = token.ok_or_else(|| {
-        refused("it needs --token: `drystone cluster token` on a host of the cluster prints one")
-    })?;
+    let token = token.ok_or(Error::BlankHost)?;
     let (mut cluster, secret) = secret::enter(host, contact, token)?;
     let (id, current) = (founded(&mut cluster, context)?, settled(&mut cluster)?);
     if host.has_pairs() {

@@ -26,16 +26,17 @@ pub mod tree;
 pub use assign::{Assigner, LOOKS_PER_STEP, assign};
 pub use fair::{DISK_TOLERANCE_PERCENT, TOLERANCE_PERCENT};
 pub use positions::{PgTarget, Positions};
+pub use records::failure::{DiskFailure, FailureReason};
 pub use records::features::{Announcement, Feature, Lack, Release, Unsupported};
 pub use records::hold::{Hold, Successor};
 pub use records::image_pools::{FIRST_DATA_OBJECT, ImagePools};
 pub use records::limits::LimitMet;
 pub use records::map::*;
 pub use records::memory::{MEMORY_BYTES_MIN, Memory, memory_budget};
-pub use records::state::{PgWord, SliceCondition, SsdFailure};
+pub use records::state::{PgWord, SliceCondition};
 pub use records::users::{Access, Handle, ImageUser, Introduction, Program, USERS, user_key, users_of};
 pub use records::{
-    access, files, gaps, layers, layout, losses, map, quotas, restored, split, stalls, trouble,
+    access, files, gaps, layers, layout, legacy, losses, map, quotas, restored, split, stalls, trouble,
 };
 pub use rule::{COPIES_MAX, PlacementError, Rule};
 pub use scheme::Scheme;

@@ -2,6 +2,8 @@
 //!
 //! - `map`: the JSON values and their keys: the cluster's whole persistent state. Start reading there.
 //! - `state`: the words in which nodes publish the states of slices and PGs.
+//! - `failure`: why a slice does not serve.
+//! - `legacy`: the parsers for the sentences of peers that publish no codes.
 //! - `features`: what a node of an earlier release may lack.
 //! - `restored`: keys that stand beside the map after metadata was restored.
 //! - `layout`: racks, classes and weights, and what pools ask of them.
@@ -22,6 +24,7 @@
 
 pub mod access;
 mod directory_export;
+pub mod failure;
 pub mod features;
 pub mod files;
 pub mod gaps;
@@ -29,6 +32,7 @@ pub mod hold;
 pub mod image_pools;
 pub mod layers;
 pub mod layout;
+pub mod legacy;
 pub mod limits;
 pub mod losses;
 pub mod map;

@@ -7,6 +7,7 @@ use crate::{Settings, access_log, client_error};
 use admin::Error;
 use admin::files::ReservedPorts;
 use placement::files::{FsOptions, ListenFailure, S3Service};
+use placement::legacy;
 use rustix::process::{Resource, getrlimit};
 use s3_crypto::MasterKeyFile;
 use s3_gateway::StoreProtocol;
@@ -48,6 +49,7 @@ pub(crate) struct S3Server {
     pub gateways: Vec<LocalGateway<StoreProtocol>>,
     /// Why a store's port is not open.
     failures: BTreeMap<ImageId, String>,
+    failure_codes: BTreeMap<ImageId, ListenFailure>,
     ports: BTreeMap<ImageId, StorePort>,
     /// The connections of all ports, from the first port on.
     table: Option<ConnectionTable>,
@@ -103,6 +105,7 @@ impl S3Server {
             access_log_thread,
             gateways: Vec::new(),
             failures: BTreeMap::new(),
+            failure_codes: BTreeMap::new(),
             ports: BTreeMap::new(),
             table: None,
             worker_count: worker_count.clamp(1, WORKERS_MAX),
@@ -160,11 +163,15 @@ impl S3Server {
             .retain(|image, port| stores.get(image).is_some_and(|options| options.port == Some(port.number)));
 
         let previous_failures = std::mem::take(&mut self.failures);
+        self.failure_codes.clear();
         for (&image, options) in stores {
             let Some(number) = options.port else { continue };
 
             if let Err(why) = self.reconcile_port(image, number, &options.domains, reserved) {
-                let failure = ListenFailure::new(SocketAddr::new(self.ip, number), &why).to_string();
+                let is_in_use = why.kind() == std::io::ErrorKind::AddrInUse;
+                self.failure_codes.insert(image, ListenFailure { port: number, is_in_use });
+
+                let failure = format!("{}{}: {why}", legacy::CANNOT_LISTEN, SocketAddr::new(self.ip, number));
                 if previous_failures.get(&image) != Some(&failure) {
                     tracing::warn!("S3: {failure}");
                 }
@@ -180,16 +187,16 @@ impl S3Server {
         number: u16,
         domains: &[String],
         reserved: &ReservedPorts,
-    ) -> Result<(), String> {
+    ) -> std::io::Result<()> {
         if let Some(why) = reserved.conflict(number) {
             self.ports.remove(&image);
-            return Err(why.to_owned());
+            return Err(std::io::Error::other(why));
         }
 
         if self.ports.get(&image).is_some_and(|port| port.context.domains == domains) {
             return Ok(());
         }
-        self.open_port(image, number, domains).map_err(|error| error.to_string())
+        self.open_port(image, number, domains)
     }
 
     #[allow(clippy::disallowed_methods, reason = "these connections are Tokio's")]
@@ -235,6 +242,7 @@ impl S3Server {
             is_tls: self.config.tls.is_some(),
             stores: self.ports.keys().copied().collect(),
             failures: self.failures.clone(),
+            failure_codes: self.failure_codes.clone(),
         }
     }
 

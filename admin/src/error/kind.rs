@@ -31,6 +31,16 @@ pub enum Kind {
     Failed,
 }
 
+/// The exact cause of a failure. Treat an unknown one as null.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "ErrorCode")]
+#[serde(rename_all = "snake_case")]
+pub enum Code {
+    BlankHost,
+    #[serde(other)]
+    Other,
+}
+
 pub(super) fn of(error: &Error) -> Kind {
     match error {
         Error::NotFound { .. }

@@ -126,17 +126,15 @@ impl StoreDetails {
 
 /// Whether a service listens for a store, or has failed to.
 fn has_tried_to_listen(s3: &S3Service, store: ImageId, port: u16) -> bool {
-    match s3.failures.get(&store) {
+    match s3.listen_failure(store) {
         // The recorded failure may still be that of the store's previous port.
-        Some(text) => ListenFailure::parse(text).is_some_and(|failure| failure.address.port() == port),
+        Some(failure) => failure.port == port,
         None => s3.stores.contains(&store),
     }
 }
 
-/// The record has only the operating system's message, and no error number.
 fn has_found_in_use(s3: &S3Service, store: ImageId, port: u16) -> bool {
-    let failure = s3.failures.get(&store).and_then(|text| ListenFailure::parse(text));
-    failure.is_some_and(|failure| failure.address.port() == port && failure.why.contains("in use"))
+    s3.listen_failure(store) == Some(ListenFailure { port, is_in_use: true })
 }
 
 fn url(s3: &S3Service, host: &str, port: u16) -> String {

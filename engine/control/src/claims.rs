@@ -14,13 +14,14 @@
 //! Retired disks stay known for good. A copy that is younger than the last record is found when its PGs are compared.
 
 use crate::config::ControlConfig;
+use crate::config::Problem;
 use crate::director::put_record;
 use crate::director::salvage::salvage;
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
 use engine::msg::generation;
-use meta::txn::disks::{DiskFailure, dead_host_advice};
-use placement::{Disk, DiskRecord, PgRecord, SliceMark, key};
+use meta::txn::disks::dead_host_advice;
+use placement::{Disk, DiskFailure, DiskRecord, FailureReason, PgRecord, SliceMark, key, legacy};
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
@@ -46,7 +47,7 @@ pub type Generations = BTreeMap<SliceId, u64>;
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum Refusal {
     /// An administrator has taken it out for good.
-    #[error("disk {disk} {}: prepare it again to reuse it (`disk prepare --force`)", DiskFailure::RETIRED)]
+    #[error("disk {disk} {}: prepare it again to reuse it (`disk prepare --force`)", legacy::RETIRED)]
     Retired {
         /// The disk.
         disk: DiskUuid,
@@ -69,10 +70,10 @@ pub enum Refusal {
     },
     /// The cluster has seen a later state of it.
     #[error(
-        "{}, and no other has everything that it held: slice {slice} comes with \
+        "disk {disk} {}, and no other has everything that it held: slice {slice} comes with \
          generation {}, the cluster has seen {} (`drystone disk accept {disk} --dry-run` says what is lost if it is \
          merged with the other copies)",
-        DiskFailure::old_copy_text(*disk), shown(*found), shown(*known)
+        legacy::OLD_COPY, shown(*found), shown(*known)
     )]
     OldCopy {
         /// The disk.
@@ -85,7 +86,7 @@ pub enum Refusal {
         known: u64,
     },
     /// It was there, and the node was started without it.
-    #[error("disk {disk} ({path}) {}: it was when the node last ran", DiskFailure::MISSING)]
+    #[error("disk {disk} ({path}) {}: it was when the node last ran", legacy::MISSING)]
     Missing {
         /// The disk.
         disk: DiskUuid,
@@ -100,6 +101,20 @@ fn shown(generation: u64) -> String {
 }
 
 impl Refusal {
+    /// What the node publishes for the disk's slices. `problems` are those of its start.
+    pub fn reason(&self, problems: &[Problem]) -> FailureReason {
+        let lacks_ssd =
+            |path| problems.iter().any(|problem| problem.lacks_ssd && problem.disk.as_ref() == Some(path));
+        let code = match self {
+            Self::Retired { .. } => DiskFailure::Retired,
+            Self::OldCopy { .. } => DiskFailure::OldCopy,
+            Self::Missing { path, .. } if lacks_ssd(path) => DiskFailure::MissingSsd,
+            Self::Missing { .. } => DiskFailure::Missing,
+            Self::OtherNode { .. } | Self::OtherGroup { .. } => DiskFailure::Other,
+        };
+        code.with_text(self.to_string())
+    }
+
     /// Whether the disk has gone back in time.
     pub fn is_old(&self) -> bool {
         matches!(self, Self::OldCopy { .. })

@@ -133,6 +133,8 @@ pub struct Problem {
     pub disk: Option<String>,
     /// What is wrong.
     pub what: String,
+    /// The disk is there, but the SSD in front of it is not.
+    pub lacks_ssd: bool,
 }
 
 /// Everything a control core must know.

@@ -368,7 +368,8 @@ impl ControlCore {
             CoreMsg::DiskOpened { ticket, result } => self.disk_opened(ticket, result),
             CoreMsg::DiskFailing { disk, why } => {
                 let own = self.config.disks.iter().filter(|own| own.uuid == disk);
-                own.flat_map(|own| &own.slices).for_each(|slice| self.stats.mark_failing(slice.id, why));
+                own.flat_map(|own| &own.slices)
+                    .for_each(|slice| self.stats.mark_failing(slice.id, why.clone()));
                 self.registrar.news.failing = self.stats.failing();
             }
             CoreMsg::DiskGrown { disk, unused_bytes } => self.registrar.set_grown(disk, unused_bytes),
@@ -393,11 +394,11 @@ impl ControlCore {
                 self.check_ready();
             }
             CoreMsg::SliceFailed { slice, why, fault } => {
-                if self.new_disks.heard(slice, Err(why.clone())) {
+                if self.new_disks.heard(slice, Err(why.text.clone())) {
                     return;
                 }
                 self.damage_ended(slice);
-                self.slice_failed(slice, &why);
+                self.slice_failed(slice, &why.text);
                 if matches!(fault, Fault::Disk | Fault::Hang) {
                     self.disk_failed(slice, &why, fault);
                 }

@@ -13,7 +13,7 @@ use crate::claims::{Answers, Generations, OldCopies, Refusal};
 use crate::config::{ControlConfig, ControlError, DRIFT_MARGIN_PERCENT};
 use crate::planted::Bug;
 use consensus::{GROUP_KEY, Group};
-use placement::{Announcement, Cluster, Disk, Live, Node, key};
+use placement::{Announcement, Cluster, Disk, FailureReason, Live, Node, key};
 use reactor::{Mono, WallMs};
 use std::collections::BTreeMap;
 use wire::control::{Compare, KeyValue, MetaReply, MetaRequest, Write};
@@ -67,7 +67,7 @@ pub enum RegistrarAction {
     /// Data cores may serve until then.
     Authority(Mono),
     /// These slices must not serve, and why.
-    Refuse(Vec<(SliceId, String)>),
+    Refuse(Vec<(SliceId, FailureReason)>),
     /// The node cannot continue.
     Fail(ControlError),
     /// The lease is revoked, or could not be.
@@ -267,9 +267,9 @@ impl Registrar {
             return vec![RegistrarAction::Fail(ControlError::Disks(why.join("; ")))];
         }
         self.refused = refused.iter().map(|(disk, _)| disk.uuid).collect();
-        let slices = refused
-            .iter()
-            .flat_map(|(disk, refusal)| disk.slices.iter().map(move |slice| (slice.id, refusal.to_string())));
+        let slices = refused.iter().flat_map(|(disk, refusal)| {
+            disk.slices.iter().map(move |slice| (slice.id, refusal.reason(&config.problems)))
+        });
         let mut todo = vec![RegistrarAction::Refuse(slices.collect())];
         self.step = RegistrationStage::Granting;
         let keep = MetaRequest::LeaseKeep { lease: self.session.0, ttl_ms: config.lease_ttl_ms };

@@ -343,7 +343,8 @@ impl ControlCore {
         {
             for slice in disk.slices {
                 self.new_disks.turned_away.insert(slice.id);
-                let msg = CoreMsg::GiveUp { slice: slice.id, why: why.clone(), fault: Fault::Refused };
+                let msg =
+                    CoreMsg::GiveUp { slice: slice.id, why: why.as_str().into(), fault: Fault::Refused };
                 self.feed.order(CoreId(slice.core), msg);
             }
         }

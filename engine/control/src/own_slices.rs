@@ -16,7 +16,7 @@ use crate::config::Problem;
 use crate::core::ControlCore;
 use engine::CoreMsg;
 use engine::msg::Fault;
-use placement::{Disk, Node, SliceCondition, SliceStat};
+use placement::{Disk, FailureReason, Node, SliceCondition, SliceStat};
 use std::net::SocketAddr;
 use wire::{CoreId, DiskUuid, SliceId};
 
@@ -30,14 +30,14 @@ impl ControlCore {
     }
 
     /// The other slices of the disk go, too, whichever cores they belong to, where other copies are there.
-    pub(crate) fn disk_failed(&mut self, slice: SliceId, why: &str, fault: Fault) {
+    pub(crate) fn disk_failed(&mut self, slice: SliceId, why: &FailureReason, fault: Fault) {
         let disk = self.config.disks.iter().find(|disk| disk.slices.iter().any(|own| own.id == slice));
         let others = disk
             .into_iter()
             .flat_map(|disk| &disk.slices)
             .filter(|own| own.id != slice && !matches!(self.opened.get(&own.id), Some(Err(_))));
         for other in others {
-            let msg = CoreMsg::GiveUp { slice: other.id, why: why.to_owned(), fault };
+            let msg = CoreMsg::GiveUp { slice: other.id, why: why.clone(), fault };
             self.feed.order(CoreId(other.core), msg);
         }
     }
@@ -47,9 +47,9 @@ impl ControlCore {
     /// Once `/live/N` calls it failed, others become primaries in its place at once. So while this process may lead PGs
     /// with it, only its core says so, when it has let it go: until then it may answer what came before. A node that is
     /// not registered leads none, and has to say it with its registration.
-    pub(crate) fn refuse_slice(&mut self, slice: SliceId, why: String) {
+    pub(crate) fn refuse_slice(&mut self, slice: SliceId, why: FailureReason) {
         let known = self.opened.get(&slice).and_then(|result| result.as_ref().err());
-        if known == Some(&why) {
+        if known == Some(&why.text) {
             return;
         }
         let mut own = self.config.disks.iter().flat_map(|disk| &disk.slices);
@@ -63,11 +63,11 @@ impl ControlCore {
                 }
             }
             None => {
-                let state = SliceCondition::Failed(&why).to_string();
-                self.stats.slice(slice, SliceStat { state, ..SliceStat::default() });
+                let state = SliceCondition::Failed(&why.text).to_string();
+                self.stats.slice(slice, SliceStat { state, code: Some(why.code), ..SliceStat::default() });
             }
         }
-        self.slice_failed(slice, &why);
+        self.slice_failed(slice, &why.text);
     }
 
     /// What the cluster knows of a disk has changed: one of this node's may have been retired.
@@ -76,7 +76,7 @@ impl ControlCore {
         let own = self.config.disks.iter().find(|own| own.uuid == disk);
         if let Some(own) = own.filter(|_| retired) {
             let slices: Vec<SliceId> = own.slices.iter().map(|slice| slice.id).collect();
-            let why = Refusal::Retired { disk }.to_string();
+            let why = Refusal::Retired { disk }.reason(&self.config.problems);
             slices.into_iter().for_each(|slice| self.refuse_slice(slice, why.clone()));
             self.forget_retired();
         }

@@ -5,7 +5,7 @@
 use crate::clock::{CLOCK_INTERVAL_MS, OFF_MAX_MS};
 use crate::config::{STATS_INTERVAL_MS, STATS_PGS_PER_KEY};
 use engine::msg::PgReport;
-use placement::{LimitMet, NodeStats, PgStat, Settings, SliceCondition, SliceStat, key};
+use placement::{FailureReason, LimitMet, NodeStats, PgStat, Settings, SliceCondition, SliceStat, key};
 use reactor::{Mono, Shortage, WallMs};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, MetaRequest, Write};
@@ -18,7 +18,7 @@ pub struct Stats {
     pgs: BTreeMap<PgId, PgStat>,
     slices: BTreeMap<SliceId, SliceStat>,
     /// Slices that are lost when the process ends, and why.
-    failing: BTreeMap<SliceId, &'static str>,
+    failing: BTreeMap<SliceId, FailureReason>,
     limit_met: Option<LimitMet>,
     dirty: BTreeSet<u32>,
     written: BTreeSet<u32>,
@@ -70,7 +70,7 @@ impl Stats {
     }
 
     /// A slice will be gone when the process ends: it is failing, whatever its core says.
-    pub fn mark_failing(&mut self, slice: SliceId, why: &'static str) {
+    pub fn mark_failing(&mut self, slice: SliceId, why: FailureReason) {
         self.failing.insert(slice, why);
         if let Some(stat) = self.slices.get(&slice) {
             self.slice(slice, stat.clone());
@@ -80,7 +80,8 @@ impl Stats {
     /// A slice's counters.
     pub fn slice(&mut self, slice: SliceId, mut stat: SliceStat) {
         if let Some(why) = self.failing.get(&slice).filter(|_| stat.is_open()) {
-            stat.state = SliceCondition::Failing(why).to_string();
+            stat.state = SliceCondition::Failing(&why.text).to_string();
+            stat.code = Some(why.code);
         }
         if self.slices.get(&slice) != Some(&stat) {
             self.slices.insert(slice, stat);

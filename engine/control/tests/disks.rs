@@ -51,7 +51,7 @@ fn records(rig: &Rig, node: usize) -> BTreeMap<PgId, PgRecord> {
 
 fn given_up(rig: &Rig, node: usize) -> Vec<(u16, SliceId, String)> {
     rig.with_told(node, |(_, core, msg)| match msg {
-        CoreMsg::GiveUp { slice, why, .. } => Some((core.0, *slice, why.clone())),
+        CoreMsg::GiveUp { slice, why, .. } => Some((core.0, *slice, why.text.clone())),
         _ => None,
     })
 }
@@ -121,7 +121,7 @@ fn a_running_node_takes_a_disk_claims_it_and_is_given_placement_groups_for_it() 
     let request = MetaRequest::Range { prefix: key::NEW_DISKS.into(), limit: 1 };
     let MetaReply::Range { items, .. } = client.ask(&mut rig, request) else { panic!("no range") };
     assert!(items.is_empty());
-    let why = "gone".to_owned();
+    let why = "gone".into();
     rig.tell(nodes[1], 0, CoreMsg::SliceFailed { slice: NEW_SLICES[0], why, fault: Fault::Disk });
     rig.until(2000, "the other slice to go", |rig| {
         given_up(rig, nodes[1]).iter().any(|(_, s, _)| *s == NEW_SLICES[1])
@@ -151,7 +151,7 @@ fn an_older_copy_of_a_disk_gets_nothing_from_a_running_node() {
     assert!(!rig.core(nodes[0]).view().nodes()[&wire::NodeId(2)].disks.iter().any(|disk| disk.uuid == NEW));
     assert_eq!(disk_record(&mut rig, &mut client, NEW).0, known, "what is remembered stays");
     // What the closed slices still say is no failure of the node's own.
-    let why = "given up".to_owned();
+    let why = "given up".into();
     rig.tell(nodes[1], 0, CoreMsg::SliceFailed { slice: NEW_SLICES[0], why, fault: Fault::Disk });
     rig.run(500);
     assert!(rig.status(nodes[1]).failed_slices.is_empty());
@@ -186,7 +186,7 @@ fn placement_groups_leave_a_failed_slice_for_another_of_its_host() {
     let (mut rig, nodes, _) = cluster(&[]);
     let broken = slice(2, 0);
     assert!(records(&rig, nodes[0]).values().any(|record| record.names(broken)));
-    let why = "device is gone".to_owned();
+    let why = "device is gone".into();
     rig.tell(nodes[1], 0, CoreMsg::SliceFailed { slice: broken, why, fault: Fault::Slice });
     rig.run(200);
     rig.consent(nodes[1]);
@@ -223,7 +223,7 @@ fn a_slice_that_had_failed_leads_again_when_it_is_back_and_nobody_else_without_i
     };
     let before = led(&rig);
     assert!(!before.is_empty());
-    let why = "disk hangs".to_owned();
+    let why = "disk hangs".into();
     rig.tell(nodes[1], 0, CoreMsg::SliceFailed { slice: bad, why, fault: Fault::Hang });
     rig.run(1000);
     assert_eq!(rig.status(nodes[1]).failed_slices.len(), 1);
@@ -238,7 +238,7 @@ fn a_slice_that_had_failed_leads_again_when_it_is_back_and_nobody_else_without_i
 #[test]
 fn a_failed_disk_takes_its_slices_on_other_cores_along() {
     let (mut rig, nodes, _) = cluster(&[]);
-    let why = "device is gone".to_owned();
+    let why = "device is gone".into();
     rig.tell(nodes[1], 0, CoreMsg::SliceFailed { slice: slice(2, 0), why, fault: Fault::Disk });
     rig.until(1000, "the other core to hear", |rig| !given_up(rig, nodes[1]).is_empty());
     assert_eq!(given_up(&rig, nodes[1]), [(1, slice(2, 1), "device is gone".to_owned())]);
@@ -267,7 +267,7 @@ fn a_disk_that_is_retired_under_a_running_node_is_given_up() {
     assert_eq!(rig.core(nodes[0]).view().live()[&wire::NodeId(2)].failed, []);
     assert_eq!(records(&rig, nodes[0]), before);
     for core in 0..2 {
-        let why = "retired".to_owned();
+        let why = "retired".into();
         let failed = CoreMsg::SliceFailed { slice: slice(2, core), why, fault: Fault::Slice };
         rig.tell(nodes[1], core, failed);
     }

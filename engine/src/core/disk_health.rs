@@ -4,7 +4,7 @@ use super::DataCore;
 use crate::disk_health::{Fault, NO_CHECKPOINTS, PROBES_MAX, Use, Verdict};
 use crate::msg::CoreMsg;
 use crate::slices::SliceLife;
-use placement::{PgRecord, SsdFailure};
+use placement::{DiskFailure, FailureReason, PgRecord, legacy};
 use reactor::Env;
 use reactor::invariant::OrBug;
 use wire::SliceId;
@@ -35,9 +35,9 @@ impl DataCore {
             let now = Use { oldest: store.oldest_operation(), ended, busy_ns };
             let (failed, stuck) = (store.probes_failed(), store.is_stuck());
             let verdict = match slice.watch.tick(now, timeout) {
-                Verdict::Fine if failed >= PROBES_MAX => Verdict::Bad(format!(
-                    "disk does not answer: the last {failed} reads of its superblock failed"
-                )),
+                Verdict::Fine if failed >= PROBES_MAX => Verdict::Bad(
+                    format!("disk does not answer: the last {failed} reads of its superblock failed").into(),
+                ),
                 verdict => verdict,
             };
             if slice.watch.wants_probe(probe, failed) {
@@ -60,9 +60,9 @@ impl DataCore {
     }
 
     /// A slice stays, whatever is `wrong` with its disk: it holds the only copy of something.
-    fn keep_slice(&mut self, at: usize, wrong: Option<(Fault, String)>) {
+    fn keep_slice(&mut self, at: usize, wrong: Option<(Fault, FailureReason)>) {
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
-        let fault = |wrong: &Option<(Fault, String)>| wrong.as_ref().map(|(fault, _)| *fault);
+        let fault = |wrong: &Option<(Fault, FailureReason)>| wrong.as_ref().map(|(fault, _)| *fault);
         // Said once, in the words of that moment.
         if fault(&wrong) == fault(&slice.kept_despite) {
             return;
@@ -70,7 +70,7 @@ impl DataCore {
         let (id, disk) = (slice.id, slice.disk().0);
         match &wrong {
             Some((_, why)) => {
-                tracing::warn!(slice = %id, disk, why, "a bad slice stays: it holds the only copy of something");
+                tracing::warn!(slice = %id, disk, why = why.text, "a bad slice stays: it holds the only copy of something");
             }
             None => tracing::info!(slice = %id, disk, "the slice's disk is well again"),
         }
@@ -84,7 +84,7 @@ impl DataCore {
         let store = self.shared.slices.get(at).and_then(|slice| slice.store.as_deref());
         let takes_changes = store.is_some_and(|store| !store.overlay_is_full());
         if stuck && self.can_spare(at) && !(takes_changes && self.is_needed(at)) {
-            self.give_up(env, at, NO_CHECKPOINTS.to_owned(), Fault::Slice);
+            self.give_up(env, at, NO_CHECKPOINTS.into(), Fault::Slice);
             return self.report_damage(at, engine_store::DamagedPart::Index);
         }
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
@@ -135,7 +135,13 @@ impl DataCore {
     }
 
     /// The control core wants a slice out.
-    pub(crate) fn told_to_give_up(&mut self, env: &mut dyn Env, slice: SliceId, why: String, fault: Fault) {
+    pub(crate) fn told_to_give_up(
+        &mut self,
+        env: &mut dyn Env,
+        slice: SliceId,
+        why: FailureReason,
+        fault: Fault,
+    ) {
         let Some(at) = self.shared.slice_at(slice) else { return };
         if fault == Fault::Refused {
             self.give_up(env, at, why, fault);
@@ -146,7 +152,7 @@ impl DataCore {
 
     /// Another slice of the same disk has failed. A slice that cannot be spared now goes when it can be, but for a hang: that
     /// may be over by then, and is seen by each slice itself.
-    fn share_fate(&mut self, env: &mut dyn Env, at: usize, why: String, fault: Fault) {
+    fn share_fate(&mut self, env: &mut dyn Env, at: usize, why: FailureReason, fault: Fault) {
         if self.can_spare(at) {
             self.give_up(env, at, why, fault);
         } else if fault == Fault::Disk
@@ -160,13 +166,13 @@ impl DataCore {
     pub(crate) fn give_up_unclosed(&mut self, env: &mut dyn Env) {
         for at in 0..self.shared.slices.len() {
             if self.shared.slices.get(at).is_some_and(|slice| !slice.is_closed()) {
-                self.give_up(env, at, "disk hangs: the slice could not be closed".to_owned(), Fault::Slice);
+                self.give_up(env, at, "disk hangs: the slice could not be closed".into(), Fault::Slice);
             }
         }
     }
 
     /// Goes on without a slice: whoever waits for its store gets an answer now, its PGs get other members.
-    pub(crate) fn give_up(&mut self, env: &mut dyn Env, at: usize, why: String, fault: Fault) {
+    pub(crate) fn give_up(&mut self, env: &mut dyn Env, at: usize, why: FailureReason, fault: Fault) {
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let goes = match &slice.life {
             SliceLife::Open | SliceLife::Opening => true,
@@ -180,8 +186,8 @@ impl DataCore {
         let (id, disk) = (slice.id, slice.disk());
         let of_ssd = matches!(fault, Fault::Disk | Fault::Hang)
             && slice.store.as_deref().is_some_and(|store| store.blames_ssd(fault == Fault::Hang));
-        let why = if of_ssd { SsdFailure::blame(why) } else { why };
-        tracing::error!(slice = %id, disk = disk.0, why, "slice has failed");
+        let why = if of_ssd { blame_ssd(why) } else { why };
+        tracing::error!(slice = %id, disk = disk.0, why = why.text, "slice has failed");
         slice.life = SliceLife::Failed(why.clone());
         slice.reopen.failed(fault);
         if let Some(store) = slice.store.as_deref_mut() {
@@ -200,4 +206,9 @@ impl DataCore {
             }
         }
     }
+}
+
+/// Makes a reason that of the SSD. One that another slice of the disk has passed on may be so already.
+fn blame_ssd(why: FailureReason) -> FailureReason {
+    if why.code.is_of_ssd() { why } else { DiskFailure::Ssd.with_text(format!("{}: {why}", legacy::SSD)) }
 }

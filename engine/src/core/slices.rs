@@ -8,6 +8,7 @@ use crate::shared::ShutdownStage;
 use crate::slab::{KEY_BITS, Key};
 use crate::slices::{SliceLife, TOKEN_SLICES};
 use engine_store::{SliceStore, StoreError};
+use placement::DiskFailure;
 use reactor::invariant::OrBug;
 use reactor::{DiskError, DiskOp, Env, Token};
 use wire::ObjectId;
@@ -26,7 +27,7 @@ impl DataCore {
         if let Err(error @ (DiskError::Gone | DiskError::Truncated)) = result {
             let store = self.shared.slices.get_mut(at).and_then(|slice| slice.store.as_deref_mut());
             store.into_iter().for_each(|store| store.blame(token));
-            self.give_up(env, at, error.to_string(), Fault::Disk);
+            self.give_up(env, at, error.to_string().into(), Fault::Disk);
         }
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let Some(store) = slice.store.as_deref_mut() else { return };
@@ -99,7 +100,7 @@ impl DataCore {
             // Nobody knows what a failed write has done to the disk. What cannot be read is one bad block.
             let device = matches!(error, StoreError::Failed(_));
             let fault = if device { Fault::Disk } else { Fault::Slice };
-            self.give_up(env, at, error.to_string(), fault);
+            self.give_up(env, at, error.to_string().into(), fault);
         }
     }
 
@@ -125,10 +126,11 @@ impl DataCore {
             }
             Err(error) => {
                 tracing::error!(slice = %id, disk = slice.disk().0, %error, "slice does not open");
-                slice.life = SliceLife::Failed(error.to_string());
+                slice.life = SliceLife::Failed(error.to_string().into());
                 slice.reopen.did_not_open(matches!(error, engine_store::OpenError::Disk(_)));
                 if let Some(part) = slice.store.as_deref().and_then(SliceStore::damaged_part) {
-                    slice.life = SliceLife::Failed(format!("{part} ({error})"));
+                    slice.life =
+                        SliceLife::Failed(DiskFailure::Damaged.with_text(format!("{part} ({error})")));
                     return self.report_damage(at, part);
                 }
                 Err(error.to_string())

@@ -529,7 +529,7 @@ impl Cluster {
     /// Why the node's slice failed, if it told its control core.
     pub(super) fn slice_failed(&self, node: usize) -> Option<String> {
         self.told().iter().find_map(|(from, msg)| match msg {
-            CoreMsg::SliceFailed { why, .. } if *from == node => Some(why.clone()),
+            CoreMsg::SliceFailed { why, .. } if *from == node => Some(why.text.clone()),
             _ => None,
         })
     }

@@ -120,7 +120,7 @@ fn a_slice_whose_disk_another_one_has_condemned_goes_when_it_can_be_spared() {
     let conn = cluster.dial(0, 1);
     cluster.put(conn, 0, 0, 1);
     cluster.decide(0, &[0], &[0]);
-    let why = "cut short".to_owned();
+    let why = "cut short".into();
     cluster.tell(0, CoreMsg::GiveUp { slice: slice(0), why, fault: Fault::Disk });
     cluster.pass(5_000);
     assert_eq!(cluster.slice_failed(0), None, "nobody else has all");

@@ -1,9 +1,5 @@
 //! Transactions that give up disks, or what they have lost.
 
-mod failure;
-
-pub use failure::DiskFailure;
-
 use super::{AdminError, Keys, losses, put};
 use crate::view::View;
 use placement::losses::VOLUME_LOSSES;

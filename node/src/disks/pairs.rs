@@ -11,8 +11,7 @@ use admin::state::ClusterState;
 use admin::units::ByteSize;
 use engine_store::ssd::{Count, share_bytes};
 use engine_store::{DiskPlan, DiskSuper, Fast, PairError, PairWrites, PrepareError, SsdSuper, SuperError};
-use meta::txn::disks::DiskFailure;
-use placement::{Feature, NodeStats, key};
+use placement::{DiskFailure, Feature, NodeStats, key};
 use reactor::backend::{DiskFile, DiskOpenError};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use std::fs::{File, OpenOptions};
@@ -202,7 +201,7 @@ pub(crate) fn wait_for_retired(cluster: &mut Cluster, ssd: &Path) -> Result<Vec<
                 let mut slices =
                     record.slices.iter().filter_map(|mark| stats.slices.get(&mark.slice.to_string()));
                 slices.all(|slice| {
-                    matches!(DiskFailure::parse(&slice.state), DiskFailure::Retired | DiskFailure::Missing)
+                    slice.failure().is_some_and(|code| code == DiskFailure::Retired || code.is_missing())
                 })
             };
             if !stats.map_or_else(|| DiskFile::open(ssd).is_ok(), has_let_go) {

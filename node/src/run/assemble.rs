@@ -162,7 +162,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     control.disk_labels.extend(memo.filter(|_| disks.is_empty()));
     control.metrics_token = config.metrics_token()?;
     control.problems = problems;
-    control.problems.extend(lack.map(|what| Problem { disk: None, what }));
+    control.problems.extend(lack.map(|what| Problem { disk: None, what, lacks_ssd: false }));
     control.links = Some(LinksPage::new(move || links::render_page(&linked)));
     plans.push(control_core(control, meta, stats, config.spin_us));
     Ok(Assembled { plans, status, late, disks, missing, memory, secrets })
@@ -227,10 +227,15 @@ fn open_disks(config: &NodeConfig, is_member: bool) -> Result<ProbedDisks, Error
             }
             Err(error) => {
                 tracing::error!(path = %path.display(), %error, "the node starts without a disk");
-                problems.push(Problem { disk: Some(path.display().to_string()), what: error.to_string() });
+                let lacks_ssd = matches!(error, Error::Disk { problem: DiskProblem::NoSsd { .. }, .. });
+                problems.push(Problem {
+                    disk: Some(path.display().to_string()),
+                    what: error.to_string(),
+                    lacks_ssd,
+                });
                 // A name in /dev may have gone to another drive.
                 if matches!(error, Error::DiskOpen(DiskOpenError::Missing(_)))
-                    || matches!(error, Error::Disk { problem: DiskProblem::NoSsd { .. }, .. })
+                    || lacks_ssd
                     || crate::mapper::is_drive_name(path)
                 {
                     missing.push(path.clone());

@@ -6,7 +6,7 @@ use crate::disks::OwnDisk;
 use crate::disks::pairs::Watched;
 use admin::disk_status::unused_bytes;
 use engine::CoreMsg;
-use placement::SsdFailure;
+use placement::{DiskFailure, legacy};
 use reactor::backend::{DiskFile, Poster};
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,14 +29,19 @@ pub fn watch(own: &OwnDisk, control: Poster) {
             let is_gone = |file: &DiskFile| file.device().is_none() && file.is_deleted();
             // One look may have met a command that writes the table.
             let is_wiped = table.as_ref().is_some_and(Watched::is_wiped);
-            let causes = [
-                (is_gone(&file), "its file was deleted"),
-                (ssd.upgrade().is_some_and(|ssd| is_gone(&ssd)), SsdFailure::Deleted.words()),
-                (is_wiped && was_wiped, SsdFailure::Wiped.words()),
-            ];
+            let of_ssd = |what| DiskFailure::Ssd.with_text(format!("{} {what}", legacy::SSD));
+            let cause = if is_gone(&file) {
+                Some("its file was deleted".into())
+            } else if ssd.upgrade().is_some_and(|ssd| is_gone(&ssd)) {
+                Some(of_ssd("was deleted"))
+            } else if is_wiped && was_wiped {
+                Some(of_ssd("has lost its table of shares"))
+            } else {
+                None
+            };
             was_wiped = is_wiped;
-            if let Some((_, why)) = causes.into_iter().find(|(holds, _)| *holds)
-                && control.post(CoreMsg::DiskFailing { disk, why }.into_mesh()).is_ok()
+            if let Some(why) = cause
+                && control.post(CoreMsg::DiskFailing { disk, why: why.clone() }.into_mesh()).is_ok()
             {
                 return tracing::error!(path, "what a disk holds is lost when this process ends: {why}");
             }

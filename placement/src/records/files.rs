@@ -13,11 +13,11 @@ pub use super::directory_export::{ExportPath, ExportedDirectory, HandleKey, Inva
 pub use super::network::{Network, NotANetwork};
 
 use super::features::Feature;
+use super::legacy;
 use super::map::key;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use wire::{ImageId, SessionId};
 
@@ -292,35 +292,30 @@ pub struct S3Service {
     pub stores: Vec<ImageId>,
     /// For each store at whose port it does not listen, the reason.
     pub failures: BTreeMap<ImageId, String>,
+    /// The same failures, for programs. Services before 0.8.0 leave this out.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub failure_codes: BTreeMap<ImageId, ListenFailure>,
 }
 
-/// A value of [`S3Service::failures`]. Services of all releases publish it as text, so the words never change.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ListenFailure<'a> {
-    /// The address that could not be bound.
-    pub address: SocketAddr,
-    /// The operating system's error message.
-    pub why: &'a str,
-}
+impl S3Service {
+    /// How it has failed to listen at a store's port, if it has.
+    pub fn listen_failure(&self, store: ImageId) -> Option<ListenFailure> {
+        if let Some(code) = self.failure_codes.get(&store) {
+            return Some(*code);
+        }
 
-impl<'a> ListenFailure<'a> {
-    const START: &'static str = "cannot listen at ";
-
-    pub fn new(address: SocketAddr, why: &'a str) -> Self {
-        Self { address, why }
-    }
-
-    /// Reads what `Display` writes.
-    pub fn parse(text: &'a str) -> Option<Self> {
-        let (address, why) = text.strip_prefix(Self::START)?.split_once(": ")?;
-        Some(Self::new(address.parse().ok()?, why))
+        let text = self.failures.get(&store)?;
+        Some(ListenFailure { port: legacy::failed_port(text)?, is_in_use: legacy::is_port_in_use(text) })
     }
 }
 
-impl fmt::Display for ListenFailure<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}: {}", Self::START, self.address, self.why)
-    }
+/// A service's failure to listen at a store's port.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ListenFailure {
+    /// The port that it has tried.
+    pub port: u16,
+    /// Whether another program has that port.
+    pub is_in_use: bool,
 }
 
 /// The whole record of a service.
@@ -367,16 +362,6 @@ mod tests {
         let text = serde_json::to_string(&new).unwrap();
         assert_eq!(serde_json::from_str::<Service>(&text).unwrap(), old.service);
         assert_eq!(serde_json::from_str::<ServiceRecord>(&text).unwrap(), new);
-    }
-
-    #[test]
-    fn failures_to_listen_keep_their_words() {
-        for address in ["0.0.0.0:9000", "[::]:9000", "[fd00::9001:1]:9000"] {
-            let failure = ListenFailure::new(address.parse().unwrap(), "in use: 98");
-            let text = format!("cannot listen at {address}: in use: 98");
-            assert_eq!(ListenFailure::parse(&text), Some(failure));
-            assert_eq!(failure.to_string(), text);
-        }
     }
 
     #[test]

@@ -30,7 +30,9 @@
 //! `layers` has the keys of snapshots and clones.
 //! Numbers in keys are written with fixed width (`key::*`), so that key order is number order.
 
+use super::failure::DiskFailure;
 use super::features::{Announcement, Feature, Unsupported};
+use super::legacy;
 pub use super::pg_record::PgRecord;
 use super::state::SliceCondition;
 use schemars::JsonSchema;
@@ -580,9 +582,9 @@ pub struct Node {
 }
 
 impl Node {
-    /// Why it has started without a disk. Such a problem is published as `PATH: WHY`.
+    /// Why it has started without a disk, for people.
     pub fn problem_of(&self, disk: &Disk) -> Option<&str> {
-        self.problems.iter().find_map(|problem| problem.strip_prefix(&disk.path)?.strip_prefix(": "))
+        self.problems.iter().find_map(|problem| legacy::problem_at(problem, &disk.path))
     }
 
     /// Whether the version with which it has registered has a feature.
@@ -792,9 +794,29 @@ pub struct SliceStat {
     pub ssd_share_full: bool,
     /// `open`, `failing: …`, `failed: …`.
     pub state: String,
+    /// The code of the reason in `state`. Nodes before 0.8.0 publish none, so read it through [`Self::failure`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<DiskFailure>,
 }
 
 impl SliceStat {
+    /// Why it has failed or is failing.
+    pub fn failure(&self) -> Option<DiskFailure> {
+        self.failure_with(None)
+    }
+
+    /// Like [`Self::failure`], but also recognises a missing SSD that an older node has only among its problems.
+    pub fn failure_on(&self, node: &Node, disk: &Disk) -> Option<DiskFailure> {
+        self.failure_with(node.problem_of(disk))
+    }
+
+    fn failure_with(&self, problem: Option<&str>) -> Option<DiskFailure> {
+        let (SliceCondition::Failed(reason) | SliceCondition::Failing(reason)) = self.state() else {
+            return None;
+        };
+        Some(self.code.unwrap_or_else(|| legacy::disk_failure(reason, problem)))
+    }
+
     /// Its state, parsed.
     pub fn state(&self) -> SliceCondition<'_> {
         SliceCondition::parse(&self.state)

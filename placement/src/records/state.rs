@@ -55,45 +55,6 @@ impl<'a> SliceCondition<'a> {
     }
 }
 
-/// What has happened to the SSD in front of a disk. The reason of a slice that fails says so since 0.6.0.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SsdFailure {
-    /// The node has started without it.
-    Missing,
-    /// It is a file that has no name any more.
-    Deleted,
-    /// Neither copy of its table is left.
-    Wiped,
-    /// Anything else, such as the errors of reads and writes that a data core reports.
-    Other,
-}
-
-impl SsdFailure {
-    /// `Other` comes last, as the words of the others begin with its own.
-    const ALL: [Self; 4] = [Self::Missing, Self::Deleted, Self::Wiped, Self::Other];
-
-    /// How the reason begins.
-    pub const fn words(self) -> &'static str {
-        match self {
-            Self::Missing => "the SSD in front of it is missing",
-            Self::Deleted => "the SSD in front of it was deleted",
-            Self::Wiped => "the SSD in front of it has lost its table of shares",
-            Self::Other => "the SSD in front of it",
-        }
-    }
-
-    /// A reason as that of the SSD. One that has been through here stays as it is.
-    pub fn blame(why: String) -> String {
-        let start = format!("{}: ", Self::Other.words());
-        if why.starts_with(&start) { why } else { start + &why }
-    }
-
-    /// Reads a reason; `None` if it is the disk itself that has failed.
-    pub fn parse(reason: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|it| reason.contains(it.words()))
-    }
-}
-
 /// One word of a placement group's state, such as `active+clean+inconsistent`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PgWord {
@@ -184,18 +145,6 @@ mod tests {
         ] {
             assert_eq!((state.to_string().as_str(), SliceCondition::parse(text)), (text, state));
         }
-    }
-
-    #[test]
-    fn failures_of_ssds_keep_their_words() {
-        for failure in SsdFailure::ALL {
-            assert_eq!(SsdFailure::parse(failure.words()), Some(failure));
-        }
-        let blamed = SsdFailure::blame("read: errno 5".into());
-        assert_eq!(blamed, "the SSD in front of it: read: errno 5");
-        assert_eq!(SsdFailure::blame(blamed.clone()), blamed);
-        assert_eq!(SsdFailure::parse(&blamed), Some(SsdFailure::Other));
-        assert_eq!(SsdFailure::parse("read: errno 5"), None);
     }
 
     #[test]

@@ -2,13 +2,10 @@
 //! nodes first sent it.
 
 use crate::txn::AdminError;
-use placement::{Feature, Lack, Unsupported};
+use placement::{Feature, Lack, Unsupported, legacy};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use wire::NodeId;
-
-/// How the denial begins that stands for [`AdminError::OverQuota`]. Programs of all releases must agree on it.
-const OVER_QUOTA_PREFIX: &str = "exceed a quota: ";
 
 /// The forms of [`Unsupported`] that commands before 0.8.0 decode.
 #[derive(Serialize, Deserialize)]
@@ -83,7 +80,7 @@ impl Serialize for EditRefusal {
         match &self.0 {
             // Commands of 0.7.0 know no quotas, but can show a denial.
             AdminError::OverQuota(why) => {
-                AdminError::Denied(format!("{OVER_QUOTA_PREFIX}{why}")).serialize(serializer)
+                AdminError::Denied(format!("{}{why}", legacy::OVER_QUOTA)).serialize(serializer)
             }
             other => other.serialize(serializer),
         }
@@ -100,7 +97,7 @@ impl TryFrom<Value> for EditRefusal {
 
         let error = serde_json::from_value(value)?;
         if let AdminError::Denied(text) = &error
-            && let Some(why) = text.strip_prefix(OVER_QUOTA_PREFIX)
+            && let Some(why) = legacy::quota_refusal(text)
         {
             return Ok(Self(AdminError::OverQuota(why.to_owned())));
         }
