@@ -27,6 +27,7 @@ pub mod space;
 pub mod survival;
 pub mod txn;
 pub mod usage;
+pub mod versions;
 pub mod view;
 
 pub use key::CLUSTER_NAME;

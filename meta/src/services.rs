@@ -32,7 +32,7 @@ pub struct PartFailure {
     pub is_optional: bool,
 }
 
-/// What services say of themselves after release 0.7.0.
+/// What services say of themselves since release 0.8.0.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceDetails {

@@ -6,12 +6,10 @@ use crate::files::{ServiceFindings, repairs};
 use crate::state::ClusterState;
 use crate::units::ByteSize;
 use crate::{layout, retirement};
-use meta::txn::some_of;
-use std::collections::BTreeMap;
 
 pub(super) fn collect(state: &ClusterState, status: &ClusterStatus) -> Vec<String> {
     let mut notes = Vec::new();
-    notes.extend(mixed_versions(state));
+    notes.extend(meta::versions::mixed(&state.view));
     notes.extend(status.pools.iter().filter_map(overcommitment));
 
     for problem in &status.cluster_problems {
@@ -35,23 +33,6 @@ pub(super) fn collect(state: &ClusterState, status: &ClusterStatus) -> Vec<Strin
     notes.extend(repairs::stopped_volumes(&state.view));
     notes.extend(status.access.notes());
     notes
-}
-
-fn mixed_versions(state: &ClusterState) -> Option<String> {
-    let mut hosts_by_version: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for node in state.view.nodes().values() {
-        hosts_by_version.entry(&node.version).or_default().push(&node.host);
-    }
-    if hosts_by_version.len() <= 1 {
-        return None;
-    }
-
-    let versions: Vec<String> =
-        hosts_by_version.iter().map(|(version, hosts)| format!("{version} on {}", some_of(hosts))).collect();
-    Some(format!(
-        "versions are mixed ({}): some features wait until every node is upgraded and restarted",
-        versions.join("; ")
-    ))
 }
 
 fn overcommitment(pool: &PoolStatus) -> Option<String> {
