@@ -8,6 +8,7 @@ mod layout;
 mod objects;
 mod resources;
 mod services;
+mod termination;
 
 use crate::drystone::{self, Clients, Drystone, Failure, Health, Member};
 use k8s_openapi::api::core::v1::{Node as Host, Pod, Secret};
@@ -201,7 +202,6 @@ fn obstacle(pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
     let containers = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
     let mut states = containers.flat_map(|container| container.state.iter().chain(&container.last_state));
-    let failed = states.clone().filter_map(|state| state.terminated.as_ref()).find(|end| end.exit_code != 0);
     let told = |reason: &Option<String>, message: &Option<String>| {
         Some(reason.iter().chain(message).cloned().collect::<Vec<_>>().join(": "))
             .filter(|text| !text.is_empty())
@@ -211,8 +211,8 @@ fn obstacle(pod: &Pod) -> Option<String> {
     let mut conditions = status.conditions.iter().flatten();
     let unscheduled =
         conditions.find(|condition| condition.type_ == "PodScheduled" && condition.status == "False");
-    failed
-        .and_then(|end| end.message.clone())
+    termination::message(pod)
+        .map(termination::for_people)
         .or_else(waits)
         .or_else(|| unscheduled.and_then(|condition| told(&condition.reason, &condition.message)))
 }

@@ -2,11 +2,8 @@
 //! them may have been reinstalled since. All pods therefore begin by joining, and one creates a cluster only when all have been found blank.
 
 use super::resources::{Node, is_deleted, noted};
-use super::{Error, Round, conclude, is_ready, obstacle, waiting};
+use super::{Error, Round, conclude, is_ready, termination, waiting};
 use kube::ResourceExt;
-
-/// What `drystone cluster join` says only on a host that is no node. No token exists before the cluster has its ID.
-const BLANK_HOST: &str = "it needs --token";
 
 impl Round<'_> {
     /// Takes the next step. The founder is recorded before its pod is made, so that there is never a second.
@@ -33,8 +30,9 @@ impl Round<'_> {
         *noted(self.cluster, "founder") == node.name_any()
     }
 
+    /// No token exists before the cluster has its ID, so the join fails on every host that is no node.
     fn is_blank(&self, node: &Node) -> bool {
-        self.pod(node).and_then(obstacle).is_some_and(|said| said.contains(BLANK_HOST))
+        self.pod(node).and_then(termination::message).is_some_and(termination::is_blank_host)
     }
 
     /// Runs a node's pod, which shows whether its host is blank. Only a founder's pod that still tries to join is made again.

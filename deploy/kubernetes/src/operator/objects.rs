@@ -118,6 +118,10 @@ pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
         false => vec!["cluster".into(), "join".into(), contacts.into()],
     };
     setup.extend((cluster.spec.closed && setup[1] == "create").then(|| "--closed".into()));
+    if noted(cluster, "id").is_null() && setup[1] == "join" {
+        // The founding reads the error's code.
+        setup.push("--json".into());
+    }
     setup.extend(["--no-start".into(), config.clone(), format!("--data-dir={}", own.data_dir)]);
     setup.extend([format!("--host={host}"), format!("--address={}", own.address)]);
     // Pods share their processors, so nothing is pinned unless asked for. JSON's plain values are TOML's, too.

@@ -49,6 +49,25 @@ fn a_join_waits_until_the_founder_has_named_the_cluster() {
 }
 
 #[test]
+fn a_join_without_a_token_tells_programs_that_the_host_is_blank() {
+    isolated(|| {
+        let host = Host::new(2);
+        let error_of = |line: &str| {
+            let stderr = String::from_utf8(host.command(&host.setup(line)).output().unwrap().stderr).unwrap();
+            serde_json::from_str::<serde_json::Value>(stderr.lines().last().unwrap()).unwrap()["error"].take()
+        };
+
+        let blank = error_of("join 127.0.0.1 --disk a --json");
+        assert!(blank["kind"] == "invalid" && blank["code"] == "blank_host", "{blank}");
+        assert!(blank["message"].to_string().contains("it needs --token"), "older operators search for this");
+
+        // The operator takes an absent code for a sign of an older program.
+        let other = error_of("create --disk absent --json");
+        assert_eq!(other.get("code"), Some(&serde_json::Value::Null));
+    });
+}
+
+#[test]
 fn a_refused_join_names_the_cause_and_leaves_nothing() {
     isolated(|| {
         let ([first], token) = Host::cluster([512]);
