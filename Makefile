@@ -278,12 +278,13 @@ nightly-%:
 suites: tools-nightly
 	command -v pjdfstest && command -v fsx || $(CARGO) install --debug pjdfstest fsx
 
-## make upgrade-test [OLD_PROGRAMS=DIR] [OLD_PROGRAMS_0_5=DIR] [OLD_PROGRAMS_0_7=DIR]: 0.2.0, 0.5.0 and 0.7.0 beside this build. Without DIR
-## they are built from the history, without their profiles: optimising would take longer than the tests.
+## make upgrade-test [OLD_PROGRAMS=DIR] [OLD_PROGRAMS_0_5=DIR] [OLD_PROGRAMS_0_7=DIR] [OLD_PROGRAMS_ED3046A=DIR]: earlier builds beside this one.
+## Without DIR they are built from the history, without their profiles: optimising would take longer than the tests.
 .PHONY: upgrade-test
 COMMIT_OF_0.2.0 := 875a3d2
 COMMIT_OF_0.5.0 := 664dfa4
 COMMIT_OF_0.7.0 := 59c3a7a
+COMMIT_OF_ed3046a := ed3046ad
 $(TARGET)/%/target/debug/drystone:
 	mkdir -p $(TARGET)/$* && git archive $(COMMIT_OF_$*) | tar -x -C $(TARGET)/$*
 	sed -i '/^\[profile/,$$d' $(TARGET)/$*/Cargo.toml
@@ -291,8 +292,10 @@ $(TARGET)/%/target/debug/drystone:
 OLD_0_2 := $(or $(OLD_PROGRAMS),$(TARGET)/0.2.0/target/debug)
 OLD_0_5 := $(or $(OLD_PROGRAMS_0_5),$(TARGET)/0.5.0/target/debug)
 OLD_0_7 := $(or $(OLD_PROGRAMS_0_7),$(TARGET)/0.7.0/target/debug)
-upgrade-test: everything $(OLD_0_2)/drystone $(OLD_0_5)/drystone $(OLD_0_7)/drystone
+OLD_ED3046A := $(or $(OLD_PROGRAMS_ED3046A),$(TARGET)/ed3046a/target/debug)
+upgrade-test: everything $(OLD_0_2)/drystone $(OLD_0_5)/drystone $(OLD_0_7)/drystone $(OLD_ED3046A)/drystone
 	OLD_PROGRAMS=$(abspath $(OLD_0_2)) OLD_PROGRAMS_0_5=$(abspath $(OLD_0_5)) OLD_PROGRAMS_0_7=$(abspath $(OLD_0_7)) \
+		OLD_PROGRAMS_ED3046A=$(abspath $(OLD_ED3046A)) \
 		$(CARGO) test $(WORKSPACE) --test nightly -- --ignored snapshots:: old_layouts:: old_volumes::
 
 ## make kubernetes-test [PARTS="lint csi host operator guest kubelets"] [STEPS=...] [PROGRAMS=DIR]: the CSI driver, the chart and the operator.

@@ -1,11 +1,12 @@
-//! Nodes, services and mounts of 0.7.0, the last release whose volumes had only one format.
+//! Nodes, services and mounts of 0.7.0, the last release whose volumes had only one format, and of ed3046a, the last build that
+//! called itself so. That one has the formats of 0.8.0, and announces its features by flags.
 
 use crate::old_layouts::install;
 use client::OpenMode;
 use std::cell::RefCell;
 use std::fs::{self, File, TryLockError};
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use testbed_system::files::caches::Case;
 use testbed_system::files::mounted::{Mounted, WRITE_BACK};
@@ -40,6 +41,16 @@ struct Clients {
 }
 
 impl Clients {
+    fn mount(rig: &S3Rig, old: &Path) -> Self {
+        let command = rig.cluster.command_of(old, &[]);
+        let old_mount = Mounted::by(command, "home", rig.cluster.dir.path().join("old"), &[]);
+        let log = File::options().create(true).append(true).open(old_mount.at("log")).unwrap();
+        log.lock().unwrap();
+
+        let new_mount = Mounted::new(&rig.cluster, "home", "new", WRITE_BACK);
+        Self { log, mounts: [old_mount, new_mount], rounds: 0 }
+    }
+
     /// Each mount and gateway writes, and the other one reads all that it has ever written.
     fn work(&mut self, rig: &S3Rig) {
         self.rounds += 1;
@@ -77,19 +88,12 @@ fn an_old_mount_works_through_a_rolling_upgrade_and_its_migrations() {
 
     let mut rig = S3Rig::of_program(installed.clone(), cluster, 2, false);
     S3::new(&rig, 0, Some(&rig.key)).put("/box").ok();
-    let command = rig.cluster.command_of(&old, &[]);
-    let old_mount = Mounted::by(command, "home", rig.cluster.dir.path().join("old"), &[]);
-    let log = File::options().create(true).append(true).open(old_mount.at("log")).unwrap();
-    log.lock().unwrap();
-    let mut clients = Clients {
-        log,
-        mounts: [old_mount, Mounted::new(&rig.cluster, "home", "new", WRITE_BACK)],
-        rounds: 0,
-    };
+    let mut clients = Clients::mount(&rig, &old);
     clients.work(&rig);
 
     install(&binary(), &installed);
     for node in 0..3 {
+        rig.cluster.refuses("pool set p --quota 1GiB", "old_node", &format!("node {}", node + 1));
         rig.cluster.fleet.stop(node).unwrap();
         clients.work(&rig);
         rig.cluster.start_node(node);
@@ -161,4 +165,55 @@ fn an_old_mount_recalls_the_leases_of_new_ones() {
         assert_eq!(fs::read(old.at("unclosed")).unwrap(), b"buffered");
         rig.cluster.run("fs check home");
     }
+}
+
+#[test]
+#[ignore = "needs the program of ed3046a in OLD_PROGRAMS_ED3046A: `make upgrade-test` builds it and runs this"]
+fn names_pools_and_quotas_work_through_a_rolling_upgrade_that_status_shows() {
+    let old = PathBuf::from(std::env::var_os("OLD_PROGRAMS_ED3046A").unwrap()).join("drystone");
+    let dir = temp_dir();
+    let installed = dir.path().join("drystone");
+    install(&old, &installed);
+    let mut cluster = TestCluster::prepared_as(installed.clone(), 3, &[]);
+    cluster.fleet.start_all().unwrap();
+    cluster.run("pool create p --copies 3 --pgs 8");
+    cluster.run("pool create names --copies 3 --pgs 4");
+    cluster.run("fs create home --pool p --names-pool names");
+
+    let mut rig = S3Rig::of_program(installed.clone(), cluster, 2, false);
+    S3::new(&rig, 0, Some(&rig.key)).put("/box").ok();
+    let mut clients = Clients::mount(&rig, &old);
+    clients.work(&rig);
+
+    let is_half_done = |rig: &S3Rig| rig.cluster.run("status").contains("versions are mixed (0.7.0 on ");
+    assert!(!is_half_done(&rig));
+
+    install(&binary(), &installed);
+    for node in 0..3 {
+        rig.cluster.fleet.stop(node).unwrap();
+        clients.work(&rig);
+        rig.cluster.start_node(node);
+        rig.cluster.wait_clean();
+        assert!(is_half_done(&rig));
+
+        // The commands of both builds recognise the features of both builds' nodes.
+        for (number, program) in [(1, &old), (2, &binary())] {
+            let create = format!("fs create made-{node}-{number} --pool p --names-pool names");
+            for line in [create, format!("pool set p --quota {number}TiB")] {
+                let words: Vec<&str> = line.split(' ').collect();
+                let output = rig.cluster.command_of(program, &words).output().unwrap();
+                assert!(output.status.success(), "{line}: {output:?}");
+            }
+        }
+    }
+
+    for service in 0..2 {
+        assert!(is_half_done(&rig));
+        rig.stop(service);
+        rig.start_service(service);
+        clients.work(&rig);
+    }
+    wait_until("the upgrade to be complete", || !is_half_done(&rig));
+    rig.cluster.run("fs check home");
+    rig.cluster.run("s3 check main");
 }
