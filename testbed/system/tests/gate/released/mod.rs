@@ -59,6 +59,16 @@ fn a_killed_cluster_with_layers_opens_whole() {
 }
 
 #[test]
+fn a_stopped_cluster_with_a_names_pool_and_encrypted_objects_opens_whole() {
+    opens_after("ed3046a", "clean", Some("serves.sh"));
+}
+
+#[test]
+fn a_killed_cluster_with_a_names_pool_and_encrypted_objects_opens_whole() {
+    opens_after("ed3046a", "crashed", Some("serves.sh"));
+}
+
+#[test]
 fn a_stored_cluster_is_closed_under_load_and_stays_whole() {
     opens_after("27a3a16", "clean", Some("closes.sh"));
 }

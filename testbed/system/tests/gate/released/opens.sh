@@ -7,13 +7,15 @@ ip link set lo up
 dir=$(mktemp -d)
 nodes=()
 # The nodes write into the directory until they have ended.
-trap 'kill -KILL "${nodes[@]}" 2>/dev/null || true; wait "${nodes[@]}" 2>/dev/null || true; rm -rf "$dir"' EXIT
+trap 'umount -l "$dir/mount" 2>/dev/null || true
+    kill -KILL "${nodes[@]}" 2>/dev/null || true; wait "${nodes[@]}" 2>/dev/null || true; rm -rf "$dir"' EXIT
 fail() {
     echo "$*"
     tail -n 20 "$dir"/log* 2>/dev/null
     exit 1
 }
 tar -xJSf "$from/$state.tar.xz" -C "$dir"
+[ ! -e "$dir/client.key" ] || export DRYSTONE_KEY_FILE=$dir/client.key
 export DRYSTONE_CLUSTER=127.0.0.1:7700,127.0.0.2:7700,127.0.0.3:7700
 for n in 1 2 3; do
     "$program" node --cluster-id 5ca1ab1e5ca1ab1e5ca1ab1e5ca1ab1e --id $n --host host$n --data-dir "$dir/node$n" \
@@ -31,7 +33,8 @@ done
 [ $# -lt 4 ] || . "$4"
 compared=0
 while read -r stored image sum; do
-    [ "$stored" = "$state" ] || continue
+    # Files and objects are left to serves.sh.
+    [[ $stored = "$state" && $image != *:* ]] || continue
     found=$("$program" image export "$image" - | sha256sum | cut -d' ' -f1)
     [ "$found" = "$sum" ] || fail "image $image differs"
     compared=$((compared + 1))
