@@ -6,14 +6,13 @@ use neighbours::{MacAddress, NeighbourSocket};
 use placement::files::Network;
 use serve_election::ADDRESS_LIFETIME_S;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
+use support_os::addresses::{self, host_bits};
 use support_os::netlink::{AttributeReader, Attributes, Socket, u32_at};
 
 /// The size of `struct ifinfomsg`, and the offset of its flags.
 const IFINFOMSG_BYTES: usize = 16;
 const IFI_FLAGS_AT: usize = 8;
-/// The size of `struct ifaddrmsg`.
-const IFADDRMSG_BYTES: usize = 8;
 
 /// Sends one request to the kernel's routing, and returns the bodies of its answers.
 fn rtnetlink_request(kind: u16, flags: libc::c_int, body: &[u8]) -> io::Result<Vec<Vec<u8>>> {
@@ -25,11 +24,6 @@ fn octets(ip: IpAddr) -> Vec<u8> {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
     }
-}
-
-/// The length of the prefix that has only this address.
-fn host_bits(ip: IpAddr) -> u8 {
-    if ip.is_ipv4() { Ipv4Addr::BITS as u8 } else { Ipv6Addr::BITS as u8 }
 }
 
 /// Encodes a `struct ifinfomsg` that has only `ifi_index`.
@@ -48,43 +42,10 @@ fn ifaddrmsg(ip: IpAddr, bits: u8, flags: u32, interface: u32) -> Vec<u8> {
     [[family as u8, bits, flags as u8, libc::RT_SCOPE_UNIVERSE], interface.to_ne_bytes()].concat()
 }
 
-/// An address that the kernel lists.
-struct HostAddress {
-    ip: IpAddr,
-    bits: u8,
-    flags: u32,
-    interface: u32,
-}
-
-impl HostAddress {
-    fn parse(body: &[u8]) -> Option<Self> {
-        let (&[_, bits, flags, _, interface @ ..], attributes) =
-            body.split_first_chunk::<IFADDRMSG_BYTES>()?;
-
-        let bytes = AttributeReader(attributes)
-            .get(libc::IFA_LOCAL)
-            .or(AttributeReader(attributes).get(libc::IFA_ADDRESS))?;
-        let ip = match <[u8; 4]>::try_from(bytes) {
-            Ok(v4) => v4.into(),
-            Err(_) => <[u8; 16]>::try_from(bytes).ok()?.into(),
-        };
-        Some(Self { ip, bits, flags: flags.into(), interface: u32::from_ne_bytes(interface) })
-    }
-
-    /// Whether it has the form in which services add addresses. DHCPv6 also leases single addresses, but with duplicate detection.
-    fn is_from_a_service(&self) -> bool {
-        self.bits == host_bits(self.ip)
-            && self.flags & libc::IFA_F_PERMANENT == 0
-            && (self.ip.is_ipv4() || self.flags & libc::IFA_F_NODAD != 0)
-    }
-}
-
 /// The interfaces that have an address of their own in the same network.
 fn interfaces_for(wanted: Network) -> io::Result<Vec<u32>> {
-    let listed = rtnetlink_request(libc::RTM_GETADDR, libc::NLM_F_DUMP, &ifaddrmsg(wanted.address, 0, 0, 0))?;
-
     let mut interfaces = Vec::new();
-    for own in listed.iter().filter_map(|body| HostAddress::parse(body)) {
+    for own in addresses::list()? {
         let mut network = wanted;
         network.bits = wanted.bits.min(own.bits);
         if own.ip == wanted.address && !own.is_from_a_service() {

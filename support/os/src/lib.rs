@@ -1,5 +1,6 @@
 //! What programs need of the operating system.
 
+pub mod addresses;
 pub mod deadline;
 pub mod error;
 pub mod kernel;
