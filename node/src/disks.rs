@@ -464,16 +464,21 @@ mod tests {
         assert!(matches!(error, Error::DiskOpen(reactor::backend::DiskOpenError::InUse(_))), "{error}");
         drop(held);
 
-        let file = OpenOptions::new().write(true).open(&path).unwrap();
+        let file = OpenOptions::new().read(true).write(true).open(&path).unwrap();
         file.set_len(64 << 20).unwrap();
         let error = problem_of(open(CLUSTER, 1).unwrap_err());
         assert!(matches!(error, DiskProblem::Truncated { .. }), "{error}");
         file.set_len(256 << 20).unwrap();
 
-        // One bad copy is survived, two are not.
-        file.write_all_at(&[0xff], 100).unwrap();
+        // One bad copy is survived, two are not. The byte belongs to a slice's random identifier, so it may have any value.
+        let invert_byte = |offset: u64| {
+            let mut byte = [0];
+            file.read_exact_at(&mut byte, offset).unwrap();
+            file.write_all_at(&[!byte[0]], offset).unwrap();
+        };
+        invert_byte(100);
         open(CLUSTER, 1).unwrap();
-        file.write_all_at(&[0xff], engine_store::superblock::DISK_SUPER_B_BYTES + 100).unwrap();
+        invert_byte(engine_store::superblock::DISK_SUPER_B_BYTES + 100);
         let error = problem_of(open(CLUSTER, 1).unwrap_err());
         assert!(matches!(error, DiskProblem::Superblock { .. }), "{error}");
 
