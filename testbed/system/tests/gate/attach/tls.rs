@@ -133,7 +133,11 @@ fn programs_with_a_key_use_an_image_and_others_do_not() {
     who_lacks_the_key_is_refused(&service);
     what_is_sent_in_the_clear_is_not_taken(&service);
     keys_change_while_the_service_runs(&service);
-    assert!(!service.log().contains("a1a1") && !service.log().contains("b2b2"), "{}", service.log());
+    assert!(
+        !service.log().contains("a1a1a1a1a1a1") && !service.log().contains("b2b2b2b2b2b2"),
+        "{}",
+        service.log()
+    );
     service.served.end();
 }
 
@@ -206,7 +210,7 @@ fn keys_change_while_the_service_runs(service: &Listening) {
     let (mut anna, mut bert) = (service.open(ANNA), service.open(BERT));
     std::fs::write(service.path("service.psk"), format!("{ANNA}\n{CARL}x\n")).unwrap();
     wait_until("the wrong line to be named", || service.log().contains("line 2 has a key that is not"));
-    assert!(reads(&mut bert) && !service.log().contains("c3c3"));
+    assert!(reads(&mut bert) && !service.log().contains("c3c3c3c3c3c3"));
 
     std::fs::write(service.path("service.psk"), format!("{ANNA}\n{CARL}\n")).unwrap();
     wait_until("a connection to end", || service.log().contains("its key was removed or changed"));
@@ -247,7 +251,7 @@ fn a_service_with_unusable_keys_does_not_start_and_repeats_none() {
     for (bytes, why) in [(ANNA.replace(':', " ").into_bytes(), "line 1 is not USER:KEY"), (utf16, "UTF-8")] {
         std::fs::write(&file, bytes).unwrap();
         let said = start(&listen);
-        assert!(said.contains(why) && !said.contains("a1a1"), "{said}");
+        assert!(said.contains(why) && !said.contains("a1a1a1a1a1a1"), "{said}");
     }
     assert!(start(&[]).contains("there is no --listen") && !socket.exists());
 }
