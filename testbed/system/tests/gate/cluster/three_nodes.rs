@@ -1,4 +1,4 @@
-//! Three nodes: replication, the death of a node, its return.
+//! Three nodes: replication, the death of a node, its return. `make failover` has the limits on the pauses of clients.
 
 use drystone::OpenMode;
 use rustix::process::Signal;
@@ -104,14 +104,19 @@ fn writes_go_on_when_any_node_is_killed_and_all_copies_return() {
 }
 
 #[test]
-fn a_clean_stop_is_hardly_noticed() {
+fn a_node_that_stops_cleanly_gives_up_its_primaries_and_no_write_fails() {
     let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
-    let longest = writes_survive(&mut cluster, |cluster, more_writes| {
+    let own = slices_of(&mut cluster.admin(), NodeId(2));
+    let before = primaries(&mut cluster.admin());
+    assert!(before.values().any(|slice| own.contains(slice)), "no primary to hand over");
+
+    writes_survive(&mut cluster, |cluster, more_writes| {
         more_writes(200);
         cluster.fleet.stop(1).unwrap();
+        wait_for_other_primaries(&mut cluster.admin(), before.len(), &own);
         more_writes(200);
     });
-    println!("the longest write while a node stopped: {longest:?}");
+
     cluster.fleet.spawn(1).unwrap();
     cluster.wait_clean();
 }
@@ -123,6 +128,18 @@ fn primaries(admin: &mut admin::cluster::Cluster) -> BTreeMap<String, SliceId> {
     records.iter().filter_map(|item| Some((item.key.clone(), primary(&item.value)?))).collect()
 }
 
+/// Waits until each PG has a primary, and none of these slices is one.
+fn wait_for_other_primaries(
+    admin: &mut admin::cluster::Cluster,
+    pg_count: usize,
+    slices: &BTreeSet<SliceId>,
+) {
+    wait_until("other primaries", || {
+        let now = primaries(admin);
+        now.len() == pg_count && now.values().all(|slice| !slices.contains(slice))
+    });
+}
+
 /// A node's slices.
 fn slices_of(admin: &mut admin::cluster::Cluster, node: NodeId) -> BTreeSet<SliceId> {
     let (node, _) = admin.get::<placement::Node>(&placement::key::node(node)).unwrap().unwrap();
@@ -130,7 +147,7 @@ fn slices_of(admin: &mut admin::cluster::Cluster, node: NodeId) -> BTreeSet<Slic
 }
 
 #[test]
-fn a_returned_node_gets_its_primaries_back_and_clients_hardly_notice() {
+fn a_returned_node_gets_its_primaries_back_and_no_operation_fails() {
     let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
     let own = slices_of(&mut cluster.admin(), NodeId(2));
     let before = primaries(&mut cluster.admin());
@@ -140,18 +157,12 @@ fn a_returned_node_gets_its_primaries_back_and_clients_hardly_notice() {
     cluster.fleet.kill(1).unwrap();
     // Until somebody else has all of its primaries: from then on nothing but its return can disturb.
     let mut admin = cluster.admin();
-    wait_until("other primaries", || {
-        let now = primaries(&mut admin);
-        now.len() == before.len() && now.values().all(|slice| !own.contains(slice))
-    });
+    wait_for_other_primaries(&mut admin, before.len(), &own);
     clients.more(200);
-    clients.slowest();
     cluster.fleet.spawn(1).unwrap();
     cluster.fleet.wait_ready(1).unwrap();
     wait_until("its primaries to be back", || primaries(&mut admin) == before);
     clients.more(200);
-    let gap = clients.slowest();
-    println!("the longest operation while the node returned and primaries were handed over: {gap:?}");
     cluster.wait_clean();
     clients::verify(&cluster, &clients.finish());
 }
