@@ -352,6 +352,7 @@ mod tests {
                 host: format!("h{id}"),
                 control: SocketAddr::from(([127, 0, 0, 1], 1)),
                 cores: Vec::new(),
+                cluster_network: None,
                 http: None,
                 disks: vec![disk],
                 version: String::new(),

@@ -191,7 +191,7 @@ pub fn read(cluster: &mut Cluster, only: Option<NodeId>) -> Result<Vec<NodeLinks
 pub(crate) fn listeners(nodes: &[Node]) -> BTreeMap<SocketAddr, NodeId> {
     let mut listeners = BTreeMap::new();
     for node in nodes {
-        for address in node.cores.iter().chain([&node.control]) {
+        for address in node.data_addresses().chain([&node.control]) {
             listeners.insert(*address, node.id);
         }
     }
@@ -353,6 +353,7 @@ mod tests {
             host: "h".into(),
             control: at(7700 + id as u16),
             cores,
+            cluster_network: None,
             http: None,
             disks: Vec::new(),
             version: String::new(),

@@ -33,6 +33,7 @@ fn host(id: u64) -> Node {
         disks: (id * DISKS..(id + 1) * DISKS).map(disk).collect(),
         control: ([0; 4], 0).into(),
         cores: Vec::new(),
+        cluster_network: None,
         http: None,
         version: String::new(),
         problems: Vec::new(),

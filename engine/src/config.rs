@@ -61,6 +61,8 @@ pub struct DataCoreConfig {
     pub node: NodeId,
     /// Where to listen; port 0 lets the kernel choose.
     pub listen: SocketAddr,
+    /// Where it also listens, in the cluster network.
+    pub cluster_listen: Option<SocketAddr>,
     /// The core's slices, at most `SLICES_MAX`.
     pub slices: Vec<SliceConfig>,
     /// Where to count; made with `CoreMetrics::new` for the same slices.

@@ -304,6 +304,8 @@ pub enum CoreMsg {
     Listening {
         /// The bound address.
         addr: SocketAddr,
+        /// The one in the cluster network.
+        cluster_addr: Option<SocketAddr>,
     },
     /// This core could not listen: it can serve nobody.
     ListenFailed {

@@ -46,6 +46,7 @@ pub fn all(config: &NodeConfig) -> Vec<Error> {
 pub fn host(config: &NodeConfig) -> Result<(), Error> {
     kernel(config)?;
     cpus(config.cpus.iter().flatten().copied())?;
+    crate::cluster_network::find(config)?;
     lacking_address(config)
         .map_or(Ok(()), |why| Err(Error::cannot_run(config.id, format!("it would be {why}"))))
 }

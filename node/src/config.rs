@@ -14,11 +14,13 @@ use admin::scrape::{self, NodeToken};
 use admin::units::ByteSize;
 use engine_store::DefragOptions;
 use net_rdma::{Choice, ChoiceError};
+use placement::files::Network;
 use serde::{Deserialize, Serialize};
 use std::convert::identity;
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use support_os::addresses::host_bits;
 use wire::pages::BearerToken;
 use wire::{ClusterId, NodeId};
 
@@ -185,6 +187,11 @@ section! {
         #[example = "\"10.0.0.1:7710\""]
         #[default = "the control address's IP, from port 7710 on; ports chosen by the kernel if the control port is not 7700 or those are taken"]
         data: SocketAddr,
+        /// A second network, for replication, recovery and scrubs between nodes ([cluster network](../operate/cluster-network.md)). The
+        /// data cores also listen at this host's address in it, on the same ports.
+        #[example = "\"10.1.0.0/24\""]
+        #[default = "none: nodes reach each other as clients reach them"]
+        cluster_network: Network,
         /// Where `/metrics` and `/links` are served over HTTP. Port 0 lets the kernel choose.
         #[example = "\"10.0.0.1:7780\""]
         #[default = "the control address's IP, port 7780"]
@@ -367,6 +374,8 @@ pub struct NodeConfig {
     pub control: SocketAddr,
     /// Data cores' listeners: port 0, or the first of consecutive ports.
     pub data: SocketAddr,
+    /// The network between the data cores of nodes, if they have one of their own.
+    pub cluster_network: Option<Network>,
     /// Nobody has chosen `data`: the node takes the default ports if it can.
     pub data_by_default: bool,
     /// The file that this came from.
@@ -505,6 +514,7 @@ impl ConfigFile {
             control,
             data: node.data.unwrap_or_else(|| SocketAddr::new(control.ip(), 0)),
             data_by_default: node.data.is_none(),
+            cluster_network: node.cluster_network,
             file: None,
             http: node.http.unwrap_or_else(|| SocketAddr::new(control.ip(), DEFAULT_HTTP_PORT)),
             metrics_token_file: node.metrics_token_file,
@@ -562,6 +572,28 @@ impl NodeConfig {
         scrape::read_token(path).map(Some).map_err(|error| bad(KEY, format!("is of no use: {error}")))
     }
 
+    fn check_cluster_network(&self) -> Result<(), ConfigError> {
+        const KEY: &str = "node.cluster_network";
+        let Some(network) = self.cluster_network else { return Ok(()) };
+
+        if network.bits == host_bits(network.address) {
+            return Err(bad(
+                KEY,
+                format!("is the single address {}: write the network, like 10.1.0.0/24", network.address),
+            ));
+        }
+        if network.contains(self.data.ip()) {
+            let public = self.data.ip();
+            return Err(bad(
+                KEY,
+                format!(
+                    "is {network}, which has this node's public address {public}: it must be another network"
+                ),
+            ));
+        }
+        Ok(())
+    }
+
     fn check(&self) -> Result<(), ConfigError> {
         if self.id == NodeId(0) {
             return Err(bad("node.id", "is 0: node numbers start at 1"));
@@ -581,6 +613,7 @@ impl NodeConfig {
                 return Err(bad(key, problem));
             }
         }
+        self.check_cluster_network()?;
         if collide(self.control, self.http) {
             return Err(bad("node.http", "has the same port as node.control"));
         }

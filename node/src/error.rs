@@ -420,6 +420,7 @@ mod tests {
             host: "h".into(),
             control: ([127, 0, 0, 1], 1).into(),
             cores: Vec::new(),
+            cluster_network: None,
             http: None,
             disks: Vec::new(),
             version: String::new(),

@@ -9,6 +9,7 @@
 
 pub mod backup;
 pub mod check;
+mod cluster_network;
 pub mod config;
 pub mod disks;
 pub mod doctor;

@@ -23,6 +23,7 @@
 //! - `memory`: the memory budget that a node publishes.
 
 pub mod access;
+pub mod cluster_network;
 mod directory_export;
 pub mod failure;
 pub mod features;

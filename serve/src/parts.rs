@@ -150,7 +150,7 @@ fn addresses_conflict(a: SocketAddr, b: SocketAddr) -> bool {
 /// A part that kept trying a node's address would get it while that node restarts.
 fn check_no_node_conflict(view: &View, address: SocketAddr) -> Result<(), Error> {
     for node in view.nodes().values() {
-        let mut node_addresses = node.cores.iter().chain(&node.http).chain([&node.control]);
+        let mut node_addresses = node.data_addresses().chain(&node.http).chain([&node.control]);
         if node_addresses.any(|used| addresses_conflict(*used, address)) {
             let why = format!("node {} needs that port", node.id);
             return Err(Error::refused(format!("listen at {address}"), why));

@@ -303,6 +303,7 @@ impl Cluster {
             cluster: CLUSTER,
             control_listen: SocketAddr::from((node_ip(index), CONTROL_PORT)),
             advertise: IpAddr::V4(node_ip(index)),
+            cluster_network: None,
             http_listen: None,
             metrics_token: None,
             links: None,
@@ -343,6 +344,7 @@ impl Cluster {
                 cluster: CLUSTER,
                 node: id,
                 listen: SocketAddr::from((node_ip(index), 0)),
+                cluster_listen: None,
                 slices,
                 metrics,
                 store: StoreOptions {

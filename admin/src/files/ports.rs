@@ -26,7 +26,7 @@ impl ReservedPorts {
             ports.insert(port, "a service needs that port");
         }
         for node in nodes {
-            for address in node.cores.iter().chain(&node.http).chain([&node.control]) {
+            for address in node.data_addresses().chain(&node.http).chain([&node.control]) {
                 ports.insert(address.port(), "a node needs that port");
             }
         }

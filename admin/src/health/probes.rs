@@ -237,7 +237,7 @@ fn node_name(node: &Node) -> String {
 fn find_blocked_link(node: &Node, rows: &[LinkRow], peer: &Node) -> Option<String> {
     for row in rows {
         let is_down = LinkState::parse(&row.state) == Some(LinkState::Down);
-        let is_to_peer = row.peer == peer.control || peer.cores.contains(&row.peer);
+        let is_to_peer = row.peer == peer.control || peer.cores_for(node).contains(&row.peer);
         if !is_down || !is_to_peer {
             continue;
         }

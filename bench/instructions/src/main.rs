@@ -170,6 +170,7 @@ fn spawn(
             cluster: CLUSTER,
             node: NodeId(node),
             listen: addr(node, id),
+            cluster_listen: None,
             slices,
             metrics: Arc::new(CoreMetrics::new(&ids)),
             store: StoreOptions::default(),

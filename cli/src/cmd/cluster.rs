@@ -127,6 +127,9 @@ pub struct HostArgs {
     /// This host's address in the storage network [default: its only one, or the one that leads to the cluster]
     #[arg(long, value_name = "IP", value_parser = config::ip_address)]
     address: Option<IpAddr>,
+    /// A second network for replication and recovery, like 10.1.0.0/24. It is one of the further keys of --set
+    #[arg(long, value_name = "NETWORK")]
+    cluster_network: Option<placement::files::Network>,
     /// Its name as a failure domain [default: its host name]
     #[arg(long, value_name = "NAME", value_parser = host_name)]
     host: Option<String>,
@@ -193,6 +196,7 @@ impl HostArgs {
         Options {
             disks,
             address,
+            cluster_network: self.cluster_network,
             host,
             labels: self.location.labels(),
             id,

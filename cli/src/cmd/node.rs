@@ -43,6 +43,9 @@ pub struct NodeArgs {
     /// Where the data cores listen [node.data]
     #[arg(long, value_name = "IP:PORT", value_parser = socket_address)]
     pub data: Option<SocketAddr>,
+    /// A second network for replication and recovery, like 10.1.0.0/24 [node.cluster_network]
+    #[arg(long, value_name = "NETWORK")]
+    pub cluster_network: Option<placement::files::Network>,
     /// Where /metrics is served [node.http]
     #[arg(long, value_name = "IP:PORT", value_parser = socket_address)]
     pub http: Option<SocketAddr>,
@@ -141,6 +144,7 @@ impl NodeArgs {
                 host: self.host.clone(),
                 control: self.control,
                 data: self.data,
+                cluster_network: self.cluster_network,
                 http: self.http,
                 metrics_token_file: self.metrics_token_file.clone(),
                 cores: self.cores,

@@ -251,6 +251,7 @@ impl FakeCluster {
             host: format!("host{i}"),
             control: node.control,
             cores: vec![node.core],
+            cluster_network: None,
             http: None,
             disks: vec![placement::Disk {
                 uuid: DiskUuid(i as u128),

@@ -151,6 +151,8 @@ pub struct ControlConfig {
     pub control_listen: SocketAddr,
     /// The address under which others reach this node; replaces an unspecified one in what is published.
     pub advertise: IpAddr,
+    /// The cluster network, with this node's address in it.
+    pub cluster_network: Option<placement::files::Network>,
     /// Where to serve `/metrics`, if anywhere.
     pub http_listen: Option<SocketAddr>,
     /// What requests for those pages have to show, if anything.

@@ -98,6 +98,8 @@ pub struct ControlCore {
     pub(crate) control_addr: Option<SocketAddr>,
     pub(crate) http_addr: Option<SocketAddr>,
     pub(crate) listening: BTreeMap<CoreId, SocketAddr>,
+    /// The same in the cluster network.
+    pub(crate) cluster_listening: BTreeMap<CoreId, SocketAddr>,
     pub(crate) opened: BTreeMap<SliceId, Result<Opened, String>>,
     soon: bool,
     last_tick: Mono,
@@ -150,6 +152,7 @@ impl ControlCore {
             control_addr: None,
             http_addr: None,
             listening: BTreeMap::new(),
+            cluster_listening: BTreeMap::new(),
             opened: BTreeMap::new(),
             soon: false,
             last_tick: Mono(0),
@@ -357,9 +360,12 @@ impl ControlCore {
 
     fn on_core(&mut self, env: &mut dyn Env, from: CoreId, msg: CoreMsg) {
         match msg {
-            CoreMsg::Listening { addr } => {
+            CoreMsg::Listening { addr, cluster_addr } => {
                 let addr = self.reachable(addr);
                 self.listening.insert(from, addr);
+                if let Some(addr) = cluster_addr {
+                    self.cluster_listening.insert(from, addr);
+                }
                 self.check_ready();
             }
             CoreMsg::ListenFailed { addr, error } => {

@@ -235,17 +235,23 @@ impl Feed {
             pool: view.pools().get(&pg.pool)?.clone(),
             record: entry.record.clone(),
             revision: entry.revision,
-            members: entry.record.slices().into_iter().filter_map(|slice| member(view, slice)).collect(),
+            members: entry
+                .record
+                .slices()
+                .into_iter()
+                .filter_map(|slice| member(view, self.node, slice))
+                .collect(),
             lost: view.troubles().lost(pg).cloned().unwrap_or_default(),
             awaits_dropped: self.fence.holds_back(pg),
         })
     }
 }
 
-/// How a slice is reached.
-fn member(view: &View, slice: SliceId) -> Option<Member> {
+/// How the node `from` reaches a slice.
+fn member(view: &View, from: NodeId, slice: SliceId) -> Option<Member> {
     let home = view.home(slice)?;
-    let addr = *view.nodes().get(&home.node)?.cores.get(usize::from(home.core))?;
+    let cores = view.nodes().get(&home.node)?.cores_for(view.nodes().get(&from)?);
+    let addr = *cores.get(usize::from(home.core))?;
     let session = view.live().get(&home.node).map(|live| live.session);
     Some(Member { slice, node: home.node, session, addr })
 }

@@ -99,6 +99,7 @@ mod tests {
             host: "h".into(),
             control: at,
             cores: vec![at],
+            cluster_network: None,
             http: None,
             disks: vec![disk],
             version: String::new(),

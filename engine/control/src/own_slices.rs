@@ -170,7 +170,11 @@ impl ControlCore {
             let (id, host, version) =
                 (self.config.node, self.config.host.clone(), self.config.version.clone());
             let (problems, http) = (self.problems_without(None), self.http_addr);
-            let node = Node { id, host, control, cores, http, disks, version, problems };
+            let cluster_network = self.config.cluster_network.map(|network| placement::ClusterNetwork {
+                network,
+                cores: self.cluster_listening.values().copied().collect(),
+            });
+            let node = Node { id, host, control, cores, cluster_network, http, disks, version, problems };
             let unopened = self.config.disks.iter().filter(|disk| !self.has_opened(disk));
             let unopened = unopened.flat_map(|disk| &disk.slices).map(|slice| slice.id).collect();
             self.registrar.ready(node, self.marks.generations().clone(), unopened);

@@ -234,22 +234,29 @@ impl DataCore {
             self.shared.drain_outbox(env);
         }
     }
+
+    /// Opens the core's ports, and tells the control core where they are or which one has failed.
+    fn listen(&mut self, env: &mut dyn Env) {
+        let token = Token(Key::NONE.tagged(TOKEN_LISTEN));
+        let config = &self.shared.config;
+        let mut bind = |addr| env.listen(addr, Framing::Frames, token).map_err(|error| (addr, error));
+        let public = bind(config.listen);
+        let cluster = config.cluster_listen.map(bind).transpose();
+
+        match (public, cluster) {
+            (Ok(addr), Ok(cluster_addr)) => self.shared.tell(CoreMsg::Listening { addr, cluster_addr }),
+            (Err((addr, error)), _) | (_, Err((addr, error))) => {
+                tracing::error!(listen = %addr, %error, "data core cannot listen");
+                self.shared.tell(CoreMsg::ListenFailed { addr, error: error.to_string() });
+            }
+        }
+    }
 }
 
 impl Service for DataCore {
     fn start(&mut self, env: &mut dyn Env) {
         self.shared.session = SessionId(env.random());
-        let token = Token(Key::NONE.tagged(TOKEN_LISTEN));
-        match env.listen(self.shared.config.listen, Framing::Frames, token) {
-            Ok(addr) => self.shared.tell(CoreMsg::Listening { addr }),
-            Err(error) => {
-                tracing::error!(listen = %self.shared.config.listen, %error, "data core cannot listen");
-                self.shared.tell(CoreMsg::ListenFailed {
-                    addr: self.shared.config.listen,
-                    error: error.to_string(),
-                });
-            }
-        }
+        self.listen(env);
         self.shared.open_slices(env);
         self.housekeeping_at = env.now().plus_ms(TICK_MS);
         self.shared.wake_at(env, self.housekeeping_at);

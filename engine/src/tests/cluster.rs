@@ -177,6 +177,7 @@ impl Cluster {
             cluster: CLUSTER,
             node: NodeId(node as u64 + 1),
             listen: addr(node),
+            cluster_listen: None,
             slices: vec![self.geometry[&node]],
             metrics: Arc::new(CoreMetrics::new(&[slice(node)])),
             store: StoreOptions {

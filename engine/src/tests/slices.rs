@@ -57,6 +57,7 @@ fn all_open_and_close(later: usize) {
         cluster: CLUSTER,
         node: NodeId(1),
         listen: addr(0),
+        cluster_listen: None,
         slices: slices.clone(),
         metrics: Arc::new(CoreMetrics::new(&[])),
         store: StoreOptions::default(),

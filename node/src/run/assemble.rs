@@ -22,6 +22,7 @@ use engine_control::{
 use engine_store::StoreOptions;
 use net_rdma::Plan;
 use net_tcp::TcpTransport;
+use placement::files::Network;
 use placement::{Disk, Slice};
 use prometheus::Registry;
 use reactor::DiskIndex;
@@ -29,6 +30,7 @@ use reactor::backend::{
     CoreOptions, CorePlan, CoreStats, Cpu, DiskFile, DiskOpenError, LateDisks, Polling, Transport,
 };
 use std::fs::OpenOptions;
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -68,7 +70,8 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     let failed = |why: String| Error::cannot_run(config.id, why);
     check::kernel(config)?;
     let memo = Memo::of(config).read();
-    let ProbedDisks { disks, problems, missing } = open_disks(config, memo.is_some())?;
+    let ProbedDisks { disks, mut problems, missing } = open_disks(config, memo.is_some())?;
+    let cluster_network = own_cluster_network(config, &mut problems);
     let labels: Vec<DiskLabel> = disks.iter().filter_map(label_of).collect();
     let remembered = labels.iter().chain(&memo).flat_map(|known| &known.voters).map(|voter| voter.node);
     let is_only_voter =
@@ -80,7 +83,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     let mut layout = plan_layout(config, &drives, missing.len());
     let cores = layout.core_count();
     check::cpus(config.cpus.iter().flatten().copied().take(cores.into()))?;
-    let config = &NodeConfig { data: check::data_address(config, cores), ..config.clone() };
+    let config = &NodeConfig { data: check::data_address(config, cores), cluster_network, ..config.clone() };
     let hands = slices_by_core(&disks, &layout.deal(&drives), cores);
     let cpus: Vec<Cpu> = layout.cores().iter().map(|core| core.cpu).collect();
     let polling = match config.poll {
@@ -195,6 +198,17 @@ fn owner(hands: &[Vec<SliceConfig>], slice: SliceId) -> u16 {
     at.and_then(|at| u16::try_from(at).ok()).unwrap_or(0)
 }
 
+/// The cluster network with this host's address in it. A dead card must not take the node's copies and its vote with it, so a host
+/// without such an address serves by the public network, and says so.
+fn own_cluster_network(config: &NodeConfig, problems: &mut Vec<Problem>) -> Option<Network> {
+    crate::cluster_network::find(config).unwrap_or_else(|error| {
+        let what = format!("{error}. It replicates over the public network until it is restarted");
+        tracing::warn!("{what}");
+        problems.push(Problem { disk: None, what, lacks_ssd: false });
+        None
+    })
+}
+
 /// The disks of the configuration, as a start finds them.
 #[derive(Default)]
 struct ProbedDisks {
@@ -264,10 +278,13 @@ fn data_config(
     memory: &Memory,
     keyring: Arc<Keyring>,
 ) -> DataCoreConfig {
+    let listen = config.data_addresses(config.data.port()).nth(core.0.into()).unwrap_or(config.data);
+
     DataCoreConfig {
         cluster: config.cluster,
         node: config.id,
-        listen: config.data_addresses(config.data.port()).nth(core.0.into()).unwrap_or(config.data),
+        listen,
+        cluster_listen: config.cluster_network.map(|own| SocketAddr::new(own.address, listen.port())),
         slices,
         metrics,
         store: StoreOptions {
@@ -318,6 +335,7 @@ fn control_config(
         cluster: config.cluster,
         control_listen: config.control,
         advertise: config.control.ip(),
+        cluster_network: config.cluster_network,
         http_listen: Some(config.http),
         metrics_token: None,
         links: None,

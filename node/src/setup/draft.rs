@@ -24,6 +24,8 @@ pub struct Options {
     pub disks: Vec<PathBuf>,
     /// The host's address in the storage network.
     pub address: Option<IpAddr>,
+    /// The network for replication and recovery.
+    pub cluster_network: Option<placement::files::Network>,
     /// Its name as a failure domain.
     pub host: Option<String>,
     /// Its rack, room and site; an empty label removes that of its level.
@@ -195,6 +197,9 @@ impl Options {
         if !self.set.is_empty() {
             self.set_further_keys(document)?;
         }
+        if let Some(network) = self.cluster_network {
+            document.set("node", "cluster_network", network.to_string());
+        }
         Ok(document.follow_voters()?)
     }
 
@@ -206,7 +211,9 @@ impl Options {
             return Err(refused(format!("node.{key} has a flag of its own, and is not for --set")));
         }
         let keys: Vec<String> = node.iter().map(|(key, _)| key.to_owned()).collect();
-        for key in keys.iter().filter(|key| !OWN_KEYS.contains(&key.as_str()) && !given.contains_key(key)) {
+        let has_flag =
+            |key: &str| OWN_KEYS.contains(&key) || key == "cluster_network" && self.cluster_network.is_some();
+        for key in keys.iter().filter(|key| !has_flag(key) && !given.contains_key(key)) {
             node.remove(key);
         }
         for (key, value) in given.iter().filter_map(|(key, item)| Some((key, item.as_value()?))) {

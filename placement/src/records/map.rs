@@ -30,6 +30,7 @@
 //! `layers` has the keys of snapshots and clones.
 //! Numbers in keys are written with fixed width (`key::*`), so that key order is number order.
 
+use super::cluster_network::ClusterNetwork;
 use super::failure::DiskFailure;
 use super::features::{Announcement, Feature, Unsupported};
 use super::legacy;
@@ -568,6 +569,9 @@ pub struct Node {
     pub control: SocketAddr,
     /// Where each data core listens.
     pub cores: Vec<SocketAddr>,
+    /// Where they also listen for other nodes, if it has a cluster network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_network: Option<ClusterNetwork>,
     /// Where it answers people and Prometheus (`/metrics`, `/links`), if anywhere.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http: Option<SocketAddr>,
@@ -582,6 +586,19 @@ pub struct Node {
 }
 
 impl Node {
+    /// Where the data cores of `peer` reach those of this node.
+    pub fn cores_for(&self, peer: &Node) -> &[SocketAddr] {
+        match (&self.cluster_network, &peer.cluster_network) {
+            (Some(own), Some(theirs)) if own.is_shared_with(theirs) => &own.cores,
+            _ => &self.cores,
+        }
+    }
+
+    /// The addresses of its data cores in both networks.
+    pub fn data_addresses(&self) -> impl Iterator<Item = &SocketAddr> {
+        self.cores.iter().chain(self.cluster_network.iter().flat_map(|network| &network.cores))
+    }
+
     /// Why it has started without a disk, for people.
     pub fn problem_of(&self, disk: &Disk) -> Option<&str> {
         self.problems.iter().find_map(|problem| legacy::problem_at(problem, &disk.path))

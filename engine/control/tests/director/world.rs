@@ -44,6 +44,7 @@ pub fn node(id: u64) -> Node {
         host: format!("h{id}"),
         control: at,
         cores: vec![at; 2],
+        cluster_network: None,
         http: None,
         disks: vec![Disk {
             uuid: DiskUuid(id.into()),

@@ -254,6 +254,7 @@ impl Rig {
             cluster: CLUSTER,
             control_listen: address(id),
             advertise: [127, 0, 0, 1].into(),
+            cluster_network: None,
             http_listen: Some(http_address(id)),
             metrics_token: None,
             links: Some(engine_control::LinksPage::new(|| "[]".to_owned())),
@@ -299,7 +300,7 @@ impl Rig {
         let generation = if is_new { 1 << 32 } else { (self.shared.borrow().seq + 2) << 32 };
         for core in 0..2 {
             let addr = SocketAddr::from(([127, 0, 0, 1], 8000 + id as u16 * 10 + core));
-            self.tell(me, core, CoreMsg::Listening { addr });
+            self.tell(me, core, CoreMsg::Listening { addr, cluster_addr: None });
             self.tell(
                 me,
                 core,

@@ -30,6 +30,8 @@ drystone_slices: ""
 drystone_voter: false
 # Name of the host as a failure domain.
 drystone_host: "{{ inventory_hostname }}"
+# A second network for replication and recovery, such as 10.1.0.0/24. Left empty, there is none.
+drystone_cluster_network: ""
 drystone_control_port: 7700
 # Each data core takes one port. From 7710 they step over 7780 to 7899, so keep the other services' ports in that range.
 drystone_data_port: 7710

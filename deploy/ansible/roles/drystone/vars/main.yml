@@ -17,6 +17,7 @@ drystone_flags: >-
   {% for disk in drystone_disks %} --disk {{ disk | quote }}{% endfor %}
   {% if drystone_node_id | int > 0 %} --id {{ drystone_node_id }}{% endif %}
   {% if drystone_address %} --address {{ drystone_address | replace('[', '') | replace(']', '') | quote }}{% endif %}
+  {% if drystone_cluster_network %} --cluster-network {{ drystone_cluster_network | quote }}{% endif %}
   {% if drystone_slices %} --slices {{ drystone_slices }}{% endif %}
   {% if drystone_wipe_disks | bool and not drystone_state.member %} --force{% endif %}
   --set={{ drystone_node_extra | quote }}
