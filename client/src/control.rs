@@ -192,7 +192,8 @@ impl Control {
                 self.refusal = Some((addr, AdminError::denied(addr, Denial::OpenCluster)));
             }
             CloseReason::Peer if self.link.awaits_handshake() => {}
-            // Our own answer to a refusal, it may be.
+            // We close after a refusal, and so does the node. Either may have been first.
+            _ if matches!(self.link.stage(), Stage::Closing(_)) => {}
             CloseReason::Local => {}
             _ => self.refusal = self.refusal.take().filter(|(by, _)| *by != addr),
         }

@@ -78,10 +78,17 @@ fn an_unreachable_cluster_is_reported_in_time_with_the_reason() {
 #[test]
 fn a_refused_greeting_is_reported_with_its_reason() {
     let options = Options { admin_timeout_ms: 500, ..Options::default() };
-    let mut world = World::new(4, options, MIB);
-    world.cluster.refuse_hello = Some(Status::WrongCluster);
-    let result = meta(&mut world, range("/"));
-    assert!(matches!(result, Err(AdminError::Refused { status: Status::WrongCluster, .. })), "{result:?}");
+    for close in [None, Some(reactor::CloseReason::Peer)] {
+        let mut world = World::new(4, options, MIB);
+        world.cluster.refuse_hello = Some(Status::WrongCluster);
+        world.cluster.close_after_refusal = close;
+
+        let result = meta(&mut world, range("/"));
+        assert!(
+            matches!(result, Err(AdminError::Refused { status: Status::WrongCluster, .. })),
+            "{close:?}: {result:?}"
+        );
+    }
 }
 
 #[test]

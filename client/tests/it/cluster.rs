@@ -87,6 +87,8 @@ pub struct FakeCluster {
     /// Control requests the metadata store answers with this instead.
     pub meta_misdeeds: Vec<Status>,
     pub refuse_hello: Option<Status>,
+    /// How the connection has ended by the time that the client reads that refusal.
+    pub close_after_refusal: Option<reactor::CloseReason>,
     /// Nodes refuse callers without a key, and never get round to the handshakes of the others.
     pub wants_keys: bool,
     /// The node at this control address does not hear the others: its map stays as it is, and it has no answers of
@@ -155,6 +157,7 @@ impl FakeCluster {
             misdeeds: Vec::new(),
             meta_misdeeds: Vec::new(),
             refuse_hello: None,
+            close_after_refusal: None,
             wants_keys: false,
             deaf: None,
             code: None,

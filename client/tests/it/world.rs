@@ -408,6 +408,11 @@ impl World {
     }
 
     fn deliver(&mut self, conn: u64) {
+        // A node closes behind its refusal, and a client that is slow to wake finds both at once.
+        if self.cluster.refuse_hello.is_some() {
+            self.env.pipes.get_mut(&conn).unwrap().closing = self.cluster.close_after_refusal;
+        }
+
         let pipe = self.env.pipes.get_mut(&conn).unwrap();
         let packet = Packet::decode(&pipe.outbox.pop_front().unwrap());
         let into = pipe.expected.remove(&packet.header.request);
