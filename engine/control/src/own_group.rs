@@ -130,6 +130,13 @@ impl ControlCore {
         if now < self.belongs.say_at {
             return;
         }
+        // Whether disks without a label have held anything is known only when they have opened.
+        let mut slices = self.config.disks.iter().flat_map(|disk| &disk.slices);
+        let is_opening = slices.any(|slice| !self.opened.contains_key(&slice.id));
+        if *lack == WaitReason::Blank && self.config.disk_labels.is_empty() && is_opening {
+            return;
+        }
+
         let lost = match lack {
             WaitReason::Blank => "its metadata region is blank".to_owned(),
             WaitReason::Lost(error) => format!("{error}"),
