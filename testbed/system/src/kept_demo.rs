@@ -46,8 +46,8 @@ impl KeptDemo {
 
     /// Reads on until a line has these words.
     pub fn until(&mut self, words: &str) -> String {
-        let deadline = Deadline::after(STEP_LIMIT);
         loop {
+            let deadline = Deadline::after(STEP_LIMIT);
             if self.stdout.buffer().is_empty() {
                 wait_readable(self.stdout.get_ref(), deadline.remaining()).unwrap();
             }
