@@ -5,7 +5,7 @@ use crate::nfs::NfsStats;
 use prometheus::TextEncoder;
 use prometheus::proto::MetricType::{COUNTER, GAUGE};
 use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
-use support_metrics::family::{counter, family, gauge, label};
+use support_metrics::family::{broken_invariants, counter, family, gauge, label};
 
 /// A metric, and how its value is read from statistics of the type `T`.
 struct Series<T> {
@@ -229,6 +229,7 @@ impl MetricsSnapshot<'_> {
         families.extend(per_volume(&STORE_SERIES, "store", &self.stores));
         families.extend(per_volume(&S3_PORT_SERIES, "store", &self.ports));
         families.push(self.s3_requests());
+        families.push(broken_invariants());
 
         if let Some(stats) = &self.nfs {
             for series in &NFS_SERIES {

@@ -260,12 +260,7 @@ pub fn families(cores: &Cores) -> Vec<MetricFamily> {
             MetricType::GAUGE,
             pg_flags(cores),
         ),
-        family(
-            "broken_invariants_total",
-            "States that cannot be, and were met: bugs. The log names the place.",
-            MetricType::COUNTER,
-            vec![counter(Vec::new(), reactor::invariant::broken() as f64)],
-        ),
+        family::broken_invariants(),
     ];
     for (name, help, number) in CORE_COUNTERS {
         let metrics = per_core(cores, |labels, core| counter(labels, number(core) as f64));

@@ -64,3 +64,10 @@ pub fn histogram(
     metric.set_histogram(histogram);
     metric
 }
+
+/// The counter of this process's bugs, which every page has.
+pub fn broken_invariants() -> MetricFamily {
+    let help = "States that cannot be, and were met: bugs. The log names the place.";
+    let count = counter(Vec::new(), reactor::invariant::broken() as f64);
+    family("broken_invariants_total", help, MetricType::COUNTER, vec![count])
+}

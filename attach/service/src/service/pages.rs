@@ -6,7 +6,7 @@ use client::{ImageUsage, Usage, Work, class_end_ns};
 use prometheus::TextEncoder;
 use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
 use reactor::{ConnId, Env, Event, Service, Token};
-use support_metrics::family::{counter, family, gauge, histogram, label};
+use support_metrics::family::{broken_invariants, counter, family, gauge, histogram, label};
 use support_metrics::http::{Http, Page};
 use wire::pages::{BearerToken, HEALTHY};
 
@@ -36,7 +36,9 @@ impl Front {
     fn answer(&mut self, env: &mut dyn Env, conn: ConnId, wanted: Page) {
         let (kind, page) = match wanted {
             Page::Metrics => {
-                let text = TextEncoder::new().encode_to_string(&families(&self.usages()));
+                let mut families = families(&self.usages());
+                families.push(broken_invariants());
+                let text = TextEncoder::new().encode_to_string(&families);
                 ("text/plain; version=0.0.4; charset=utf-8", text.map_err(|error| error.to_string()))
             }
             Page::Images => {
