@@ -5,6 +5,7 @@ pub(crate) mod key_file;
 
 use crate::Error;
 use crate::cluster::{Cluster, Contact, decode};
+use meta::problems::{SecretChangeWait, left_out_of_secret};
 use meta::txn::access::unfinished_change;
 use meta::txn::{Keys, listed, plural, some_of};
 use meta::view::View;
@@ -126,21 +127,8 @@ pub struct SecretChangeStatus {
 impl SecretChangeStatus {
     /// Describes what the change is waiting for, and how to unblock it.
     pub fn waits_for(&self) -> String {
-        match (self.down.as_slice(), self.awaited.as_slice()) {
-            ([], []) => "the leader of the metadata".to_owned(),
-            ([], awaited) => {
-                format!(
-                    "{}, which {} up: if that lasts, the log there says why",
-                    listed(awaited, "node", "nodes"),
-                    plural(awaited.len(), "is", "are")
-                )
-            }
-            (down, _) => format!(
-                "{}: start {them}, or leave {them} out with `drystone cluster secure --new-secret --without-missing`",
-                listed(down, "node", "nodes"),
-                them = plural(down.len(), "it", "them")
-            ),
-        }
+        let SecretChangeWait { whom, remedy } = SecretChangeWait::new(&self.awaited, &self.down);
+        format!("{whom}: {remedy}")
     }
 }
 
@@ -187,35 +175,10 @@ impl AccessStatus {
         }
         Some(describe_left_out(&self.left_out))
     }
-
-    /// The notes that `drystone status` prints about access.
-    pub fn notes(&self) -> impl Iterator<Item = String> {
-        let notice = match self.clients {
-            ClientAdmission::Open => {
-                Some("whoever reaches a node may do anything: `drystone cluster secure` brings in keys")
-            }
-            ClientAdmission::Both => {
-                Some("clients without a key are still let in: `drystone cluster secure --finish` ends that")
-            }
-            ClientAdmission::Keys => None,
-        };
-
-        let mut notes = Vec::new();
-        notes.extend(notice.map(str::to_owned));
-        if let Some(change) = &self.secret_change {
-            notes.push(format!("a change of the secret waits for {}", change.waits_for()));
-        }
-        notes.extend(self.left_out_note());
-        notes.into_iter()
-    }
 }
 
 pub(crate) fn describe_left_out(nodes: &[NodeId]) -> String {
-    format!(
-        "{} {} left out of the new secret: there, run `drystone cluster join HOST --token TOKEN` with a new token",
-        listed(nodes, "node", "nodes"),
-        plural(nodes.len(), "is", "are")
-    )
+    left_out_of_secret(nodes).to_string()
 }
 
 /// The clients of the nodes that are up.

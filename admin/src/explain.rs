@@ -10,9 +10,9 @@ mod slow;
 use crate::cluster::Cluster;
 use crate::disk_status::DiskStatus;
 use crate::state::ClusterState;
-use crate::{Error, links};
+use crate::{Error, links, quotas};
 use full::ScanEffort;
-use meta::problems::{ClusterProblem, ImageProblem};
+use meta::problems::{self, Problem, ProblemKind, Scope};
 use meta::txn::disks::slices_of;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -21,6 +21,14 @@ use wire::{NodeId, PgId, SliceId};
 
 /// How many slices, images or connections a list names.
 const LISTED_MAX: usize = 5;
+/// The problems that a replacement of the disk, or its opening, ends.
+const DISK_FAULTS: [ProblemKind; 5] = [
+    ProblemKind::DiskFailed,
+    ProblemKind::DiskOpening,
+    ProblemKind::DiskFailing,
+    ProblemKind::DiskSlow,
+    ProblemKind::DiskReadErrors,
+];
 
 /// What to explain.
 #[derive(Debug)]
@@ -52,8 +60,10 @@ pub struct Explanation {
 
 pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, Error> {
     let state = ClusterState::with_problems(cluster)?;
+    let problems = problems::list(&state.facts());
     let mut explainer = Explainer {
         state: &state,
+        problems: &problems,
         irreplaceable: state.irreplaceable_down_slices(),
         findings: Vec::new(),
         advice: Vec::new(),
@@ -62,7 +72,10 @@ pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, 
     match subject {
         Subject::Pg(None) => explainer.explain_all_pgs(),
         Subject::Pg(Some(pg)) => explainer.explain_pg(*pg)?,
-        Subject::Image(name) => explainer.explain_image(&cluster.image(name)?.name)?,
+        Subject::Image(name) => {
+            let image = cluster.image(name)?;
+            explainer.explain_image(&image.name, &quotas::owners(cluster, &state.view, image.id)?)?;
+        }
         Subject::Node(name) => explainer.explain_nodes(name)?,
         Subject::Pool(name) => explainer.explain_pools(name.as_deref())?,
         Subject::Slow => explainer.explain_slow(&links::read(cluster, None)?),
@@ -75,6 +88,7 @@ pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, 
 /// Builds an [`Explanation`].
 struct Explainer<'a> {
     state: &'a ClusterState,
+    problems: &'a [Problem],
     /// Slices that are down and that a placement group cannot do without. Giving one up loses data.
     irreplaceable: BTreeSet<SliceId>,
     findings: Vec<String>,
@@ -94,29 +108,29 @@ impl Explainer<'_> {
         }
     }
 
-    fn report_image_problems(&mut self, is_relevant: impl Fn(&ImageProblem) -> bool) {
-        for problem in self.state.image_problems().into_iter().filter(is_relevant) {
-            self.report(problem.sentence);
-            self.advise(problem.advice);
+    fn report_problems(&mut self, is_relevant: impl Fn(&Problem) -> bool) {
+        for problem in self.problems.iter().filter(|problem| is_relevant(problem)) {
+            self.report(&problem.sentence);
+            self.advise(&problem.remedy);
         }
     }
 
-    fn report_cluster_problems(&mut self, is_relevant: impl Fn(&ClusterProblem) -> bool) {
-        for problem in self.state.cluster_problems().into_iter().filter(is_relevant) {
-            self.report(problem.sentence);
-            self.advise(problem.advice);
-        }
-    }
-
+    /// Reports a disk's fault. The advice goes beyond its remedy where giving the disk up would lose data.
     fn report_disk_problem(&mut self, disk: &DiskStatus) {
-        if let Some(problem) = disk.problem() {
-            self.report(problem);
-            let state = self.state;
-            if disk.opening_percent.is_none() {
-                self.advise_rescue(slices_of(&state.view, disk.disk));
-            }
-            self.advise(disk.remedy(self.data_loss_flag(slices_of(&state.view, disk.disk))));
+        let is_its_fault = |problem: &&Problem| {
+            problem.subject.scope == Scope::Disk(disk.disk) && DISK_FAULTS.contains(&problem.kind)
+        };
+        let Some(problem) = self.problems.iter().find(is_its_fault) else { return };
+        self.report(&problem.sentence);
+
+        let view = &self.state.view;
+        if disk.is_damaged() || problem.kind == ProblemKind::DiskFailing {
+            self.advise(&problem.remedy);
         }
+        if disk.opening_percent.is_none() {
+            self.advise_rescue(slices_of(view, disk.disk));
+        }
+        self.advise(disk.remedy(self.data_loss_flag(slices_of(view, disk.disk))));
     }
 
     /// Says how to save the data that only these slices have, if any. It precedes the advice that gives them up.

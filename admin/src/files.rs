@@ -3,9 +3,9 @@
 
 mod details;
 mod mounting;
+mod mounts;
 mod names;
 mod ports;
-mod problems;
 mod readiness;
 mod removal;
 pub mod repairs;
@@ -17,13 +17,13 @@ pub use details::{
     DirectoryExports, FsDetails, ImageAttributes, VolumeState, VolumeStatus, describe_export,
     describe_fs_quota, describe_quota, export_flags,
 };
+pub use meta::mounts::MOUNT_PROGRAM;
+pub use meta::names::{display_name, start_command};
 pub use mounting::MountCommands;
-pub use names::{
-    check_disk, display_name, fs_image_name, start_command, strip_volume_prefix, volume_image_name,
-};
+pub(crate) use mounts::add_unpublished_mounts;
+pub use names::{check_disk, fs_image_name, strip_volume_prefix, volume_image_name};
 pub use ports::ReservedPorts;
 pub(crate) use ports::check_store_port;
-pub(crate) use problems::{ServiceFindings, waiting_mounts};
 pub use readiness::wait_until_served;
 pub(crate) use removal::{OBJECT_LOCK_WARNING, check_removable, wait_until_closed, with_volume_stopped};
 pub(crate) use services::reads_serving;
@@ -39,9 +39,6 @@ use meta::txn::{images, some_of};
 use placement::files::{FsOptions, Kind};
 use placement::{Image, ImageState, key};
 use wire::ImageId;
-
-/// The program name by which a FUSE mount identifies itself to the nodes.
-pub const MOUNT_PROGRAM: &str = "drystone fs mount";
 
 impl Cluster {
     /// Looks up the image of a volume. The name may have the prefix of its kind or not.

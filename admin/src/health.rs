@@ -1,28 +1,23 @@
 //! The cluster's status, derived from the metadata. `drystone status` shows it, and the demonstration and the tests wait on it.
 //!
-//! This file has the reply and its figures. `problems` decides on the health, `notes` adds what is no fault, and `probes` asks
-//! the nodes for what the metadata cannot tell.
+//! This file has the reply and its figures. `meta::problems` decides on the health, and `probes` asks the nodes for reasons that
+//! the metadata cannot tell.
 
-mod clocks;
-mod notes;
 pub mod probes;
-mod problems;
 pub mod sightings;
 
 use crate::Error;
 use crate::access::AccessStatus;
 use crate::cluster::Cluster;
-use crate::disk_status::DiskStatus;
+use crate::disk_status::{self, DiskStatus};
 use crate::files::FilesStatus;
-use crate::layout;
-use crate::restored::{self, UnconfirmedRestore};
 use crate::state::ClusterState;
-use crate::units::ByteSize;
-use meta::pg_count::PgShortage;
-use meta::problems::{ClusterProblem, ImageProblem};
+use meta::pg_tally::PgTally;
+use meta::problems::{
+    Abridged, ClusterProblem, Evaluation, ImageProblem, Problem, ProblemKind, Severity, abridge,
+};
 use meta::space::PoolSpace;
 use placement::{DrainScope, Memory, Node, PgWord, Pool, SliceStat};
-use problems::ProblemList;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,8 +26,7 @@ use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::{ClusterId, NodeId, PgId, PoolId};
 
-/// How long a placement group may be inactive before that is an error: enough for a change of primary and two reports.
-pub const INACTIVE_GRACE: Duration = Duration::from_secs(3);
+pub use meta::pg_tally::INACTIVE_GRACE;
 
 /// The placement groups that were recently seen to be active, each with the end of its grace period.
 #[derive(Default)]
@@ -48,6 +42,16 @@ pub enum Health {
     Warning,
     /// Some data cannot be read or written.
     Error,
+}
+
+impl Health {
+    fn of(problems: &[Problem]) -> Self {
+        match problems.iter().map(|problem| problem.severity).max() {
+            None | Some(Severity::Note) => Self::Ok,
+            Some(Severity::Warning) => Self::Warning,
+            Some(Severity::Error) => Self::Error,
+        }
+    }
 }
 
 /// The status of a node.
@@ -109,30 +113,6 @@ impl NodeStatus {
             memory: if memory.budget_bytes > 0 { Some(memory) } else { None },
         }
     }
-
-    /// Describes a memory budget that does not hold the index and all block maps.
-    fn memory_shortage(&self, state: &ClusterState) -> Option<String> {
-        let memory = self.memory?;
-        if memory.percent() >= 100 {
-            return None;
-        }
-
-        let effect = if memory.is_exceeded() {
-            format!("its index alone takes {}, and next to no block map fits", ByteSize(memory.index_bytes))
-        } else {
-            format!("{}% of its block maps fit, and reads of the rest read the drive twice", memory.percent())
-        };
-        let name = state.node_name(self.id);
-        let budget = ByteSize(memory.budget_bytes);
-        let needed = ByteSize(memory.needed_bytes());
-        Some(format!(
-            "{name} has {budget} of memory for its data: {effect}; all would take {needed} (node.memory)"
-        ))
-    }
-
-    fn exceeds_memory_budget(&self) -> bool {
-        self.memory.is_some_and(|memory| memory.is_exceeded())
-    }
 }
 
 /// The status of a pool and its placement groups (PGs).
@@ -172,8 +152,8 @@ pub struct PoolStatus {
 }
 
 impl PoolStatus {
-    fn new(state: &ClusterState, pool: &Pool, space: PoolSpace, recently_active: &BTreeSet<PgId>) -> Self {
-        let mut status = Self {
+    fn new(state: &ClusterState, pool: &Pool, space: PoolSpace, tally: &PgTally) -> Self {
+        Self {
             id: pool.id,
             name: pool.name.clone(),
             copies: pool.copies,
@@ -181,29 +161,15 @@ impl PoolStatus {
             pgs: pool.pg_count,
             images: state.images.iter().filter(|image| image.pools().contains(pool.id)).count(),
             space,
-            ..Self::default()
-        };
-
-        for (pg, record) in state.pg_records().filter(|(pg, _)| pg.pool == pool.id) {
-            if state.pg_is(pg, record, PgWord::Active) {
-                status.active += 1;
-            } else if recently_active.contains(&pg) {
-                status.changing += 1;
-            }
-            status.clean += u32::from(state.is_clean(pg, record));
-            status.degraded += u32::from(state.missing_copies(pg, record) > 0);
-            status.too_full += u32::from(state.pg_is(pg, record, PgWord::TooFull));
-            status.inconsistent += u32::from(state.pg_is(pg, record, PgWord::Inconsistent));
-            status.unfound += u32::from(state.pg_is(pg, record, PgWord::Unfound));
-
-            if let Some(stat) = state.pg_report(pg, record) {
-                // A primary counts only the objects that its acting members lack. An absent member lacks them all.
-                let acting = pool.scheme().count(record, record.acting.iter().copied());
-                let absent = u64::from(pool.copies).saturating_sub(acting as u64);
-                status.missing += stat.missing + stat.objects * absent;
-            }
+            active: tally.active,
+            clean: tally.clean,
+            changing: tally.changing,
+            degraded: tally.degraded,
+            too_full: tally.too_full,
+            inconsistent: tally.inconsistent,
+            unfound: tally.unfound,
+            missing: tally.missing,
         }
-        status
     }
 }
 
@@ -250,13 +216,17 @@ pub struct ClusterStatus {
     pub name: Option<String>,
     /// The severity of the worst problem.
     pub health: Health,
+    /// All problems and notes. The worst come first, and each cause stands directly before its consequences.
+    pub problem_list: Vec<Problem>,
+    /// What probes of the nodes have found while the health is not `ok`, such as a blocked port.
+    pub probe_findings: Vec<String>,
     /// Why the health is not `ok`, one sentence for each problem. A long list is cut off, and ends with a count of the rest.
     pub problems: Vec<String>,
     /// All problems of images, in structured form.
     pub image_problems: Vec<ImageProblem>,
     /// Remarks that do not affect the health.
     pub notes: Vec<String>,
-    /// The problems and notes about pools, disks and the metadata that have a kind, in structured form.
+    /// Some problems and notes about pools, disks and the metadata. `problem_list` has all.
     pub cluster_problems: Vec<ClusterProblem>,
     /// The state of access control.
     pub access: AccessStatus,
@@ -298,8 +268,7 @@ impl ClusterStatus {
             Ok(None)
         })?;
 
-        let restore = restored::read_unconfirmed(cluster)?;
-        Ok(Self { name: cluster.name()?, ..Self::new(id, &state, restore.as_ref(), &recently_active) })
+        Ok(Self { name: cluster.name()?, ..Self::new(id, &state, &recently_active) })
     }
 
     /// Reads the status for a caller that polls, without waiting. An inactive placement group that an earlier call has recorded
@@ -313,59 +282,50 @@ impl ClusterStatus {
             recent.0.insert(pg, Deadline::after(INACTIVE_GRACE));
         }
 
-        let restore = restored::read_unconfirmed(cluster)?;
         let recently_active = recent.0.keys().copied().collect();
-        Ok(Self { name: cluster.name()?, ..Self::new(id, &state, restore.as_ref(), &recently_active) })
+        Ok(Self { name: cluster.name()?, ..Self::new(id, &state, &recently_active) })
     }
 
-    fn new(
-        cluster: ClusterId,
-        state: &ClusterState,
-        restore: Option<&UnconfirmedRestore>,
-        recently_active: &BTreeSet<PgId>,
-    ) -> Self {
+    fn new(cluster: ClusterId, state: &ClusterState, recently_active: &BTreeSet<PgId>) -> Self {
+        let mut assessment = Evaluation::run(&state.facts(), &|pg| recently_active.contains(&pg));
+
         let spaces = PoolSpace::of_all(&state.view, &state.reports);
         let mut pools = Vec::new();
         let mut pgs = PgSummary::default();
         for pool in state.view.pools().values() {
             let space = spaces.get(&pool.id).copied().unwrap_or_default();
-            let pool_status = PoolStatus::new(state, pool, space, recently_active);
+            let tally = assessment.pgs.remove(&pool.id).unwrap_or_default();
+            let pool_status = PoolStatus::new(state, pool, space, &tally);
             pgs.add_pool(state, &pool_status);
             pools.push(pool_status);
         }
 
-        let mut disks = state.disks();
-        if pgs.objects == 0 {
-            // The few operations of an empty cluster say nothing of a disk's speed.
-            for disk in &mut disks {
-                disk.slow_beside_us = None;
-            }
-        }
-
-        let mut status = Self {
+        let problems = assessment.problems;
+        let notes = problems.iter().filter(|problem| problem.severity == Severity::Note);
+        Self {
             cluster,
             name: None,
-            health: Health::Ok,
-            problems: Vec::new(),
-            image_problems: state.image_problems(),
-            notes: Vec::new(),
-            cluster_problems: state.cluster_problems(),
+            health: Health::of(&problems),
+            problems: abridged_sentences(&problems),
+            image_problems: ImageProblem::select(&problems),
+            notes: notes.map(Problem::to_string).collect(),
+            cluster_problems: ClusterProblem::select(&problems),
+            problem_list: problems,
+            probe_findings: Vec::new(),
             access: AccessStatus::of(&state.keys, &state.view),
             nodes: state.view.nodes().values().map(|node| NodeStatus::new(state, node)).collect(),
             voters: state.roster.voters.clone(),
-            disks,
+            disks: disk_status::of_cluster(&state.view, &state.reports),
             pools,
             pgs,
             images: state.images.len(),
             files: FilesStatus::new(&state.view),
-        };
+        }
+    }
 
-        // The health, the problems and the notes follow from the other fields.
-        let problems = ProblemList::collect(state, &status, restore);
-        status.health = problems.health();
-        status.problems = problems.into_messages();
-        status.notes = notes::collect(state, &status);
-        status
+    /// Whether the list has a problem of this kind.
+    pub fn has(&self, kind: ProblemKind) -> bool {
+        self.problem_list.iter().any(|problem| problem.kind == kind)
     }
 
     /// Whether there are placement groups, and all of them serve.
@@ -417,37 +377,18 @@ impl ClusterStatus {
     }
 }
 
+fn abridged_sentences(problems: &[Problem]) -> Vec<String> {
+    let Abridged { shown, omitted } = abridge(problems);
+
+    let mut sentences: Vec<String> = shown.into_iter().map(Problem::to_string).collect();
+    if omitted > 0 {
+        sentences.push(format!("and {omitted} more"));
+    }
+    sentences
+}
+
 fn active_pgs(state: &ClusterState) -> impl Iterator<Item = PgId> {
     state.pg_records().filter(|(pg, record)| state.pg_is(*pg, record, PgWord::Active)).map(|(pg, _)| pg)
-}
-
-/// Messages about the clean pools that have too few placement groups.
-#[derive(Default)]
-struct PgShortages {
-    warnings: Vec<String>,
-    notes: Vec<String>,
-}
-
-impl PgShortages {
-    fn find(state: &ClusterState, pools: &[PoolStatus]) -> Self {
-        let usable = state.view.room();
-
-        let mut shortages = Self::default();
-        for status in pools.iter().filter(|pool| pool.clean == pool.pgs) {
-            let Some(pool) = state.view.pools().get(&status.id) else { continue };
-            let Some(shortage) = PgShortage::of(&state.view, &usable, pool) else { continue };
-
-            let finding = layout::describe_pg_shortage(pool, &shortage);
-            let advice = layout::pg_shortage_advice(pool, &shortage);
-            let message = format!("{finding}: {advice}");
-            if shortage.is_severe {
-                shortages.warnings.push(message);
-            } else {
-                shortages.notes.push(message);
-            }
-        }
-        shortages
-    }
 }
 
 #[cfg(test)]
@@ -499,7 +440,7 @@ mod tests {
 
     fn status(keys: Keys, recently_active: &[PgId]) -> ClusterStatus {
         let state = ClusterState::from_keys(keys, Default::default()).unwrap();
-        ClusterStatus::new(ClusterId(1), &state, None, &recently_active.iter().copied().collect())
+        ClusterStatus::new(ClusterId(1), &state, &recently_active.iter().copied().collect())
     }
 
     #[test]
@@ -562,12 +503,12 @@ mod tests {
         let warned = status(with_key(&keys, key::SETTINGS, &json!({"norecover": true})), &[]);
         assert_eq!(warned.health, Health::Warning);
         assert_eq!(
-            warned.problems,
+            Vec::from_iter(abridge(&warned.problem_list).shown.iter().map(|problem| &problem.sentence)),
             [
                 "norecover is set",
                 "slice h1:sdb/0 (92%) reached 90%, too full for recovery in the background",
-                "slice h2:sdb/0 (86%) and 1 more reached 85%, nearly full",
                 "pool p: recovery of 1 PG waits for space on slices that are too full for it",
+                "slice h2:sdb/0 (86%) and 1 more reached 85%, nearly full",
                 "pool p: 1 PG lacks copies; 2 copies of objects remain to be recovered",
             ]
         );

@@ -3,13 +3,16 @@
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::state::ClusterState;
-use crate::units::ByteSize;
 use meta::space::PoolSpace;
 use meta::txn::quotas;
-use meta::usage::{AccountUsage, Resource, UsageReport};
-use placement::access::{KeyRecord, key_of};
+use meta::usage::{AccountUsage, UsageReport};
+use meta::view::View;
+use placement::access::{KEYS, KeyRecord, key_of};
 use placement::quotas::{ASK_USAGE, USAGE, owns};
 use placement::{Feature, Image, Pool, key};
+use wire::ImageId;
+
+pub use meta::usage::{amount, used_of_limit};
 
 /// The usage of all keys and pools that the caller may see.
 pub fn usage(cluster: &mut Cluster) -> Result<UsageReport, Error> {
@@ -55,6 +58,14 @@ pub fn is_at_quota(cluster: &mut Cluster, image: &Image) -> Result<bool, Error> 
     Ok(bytes_left(cluster, &pool, &image.name)? == Some(0))
 }
 
+/// The names of the keys that own an image. Only an administrator sees any.
+pub(crate) fn owners(cluster: &mut Cluster, view: &View, image: ImageId) -> Result<Vec<String>, Error> {
+    let Some((_, pool, name)) = view.names_of(image) else { return Ok(Vec::new()) };
+
+    let keys: Vec<KeyRecord> = cluster.list(KEYS)?;
+    Ok(keys.into_iter().filter(|key| owns(&key.rights, pool, name)).map(|key| key.name).collect())
+}
+
 /// What the tightest quota that the caller can see leaves to an image of this name in this pool.
 pub(crate) fn bytes_left(cluster: &mut Cluster, pool: &Pool, image: &str) -> Result<Option<u64>, Error> {
     let UsageReport { keys, pools, .. } = cluster.value(ASK_USAGE)?.unwrap_or_default();
@@ -73,37 +84,8 @@ pub(crate) fn bytes_left(cluster: &mut Cluster, pool: &Pool, image: &str) -> Res
     Ok(accounts.into_iter().filter_map(AccountUsage::bytes_left).min())
 }
 
-/// `10GiB` or `25`.
-pub fn amount(resource: Resource, value: u64) -> String {
-    match resource {
-        Resource::Bytes | Resource::MetadataBytes => ByteSize(value).to_string(),
-        Resource::Images | Resource::Snapshots | Resource::Volumes => value.to_string(),
-    }
-}
-
-/// `2GiB of 10GiB`, or without a quota `2GiB`.
-pub fn used_of_limit(row: &AccountUsage, resource: Resource) -> String {
-    let used = amount(resource, resource.used(&row.used));
-    match resource.limit(&row.quota) {
-        Some(limit) => format!("{used} of {}", amount(resource, limit)),
-        None => used,
-    }
-}
-
-/// A sentence for each quota that is used up.
-pub fn reached_quotas(report: &UsageReport) -> Vec<String> {
-    let mut sentences = Vec::new();
-    for (kind, rows) in [("key", &report.keys), ("pool", &report.pools)] {
-        for row in rows {
-            sentences.extend(row.reached.iter().map(|resource| {
-                format!(
-                    "{kind} {} has reached its quota of {}: {}",
-                    row.name,
-                    resource.noun(),
-                    used_of_limit(row, *resource)
-                )
-            }));
-        }
-    }
-    sentences
+/// A sentence for each quota that is nearly or wholly used.
+pub fn tight_quotas(report: &UsageReport) -> Vec<String> {
+    let problems = meta::problems::of_quotas(&View::default(), report);
+    problems.into_iter().map(|problem| problem.sentence).collect()
 }

@@ -13,11 +13,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use wire::{DiskUuid, NodeId, PgId};
 
-/// The placeholder for a replacement that is still to come. The cluster keeps the old disk's class and weight until then.
-pub(crate) const PENDING_REPLACEMENT: DiskUuid = DiskUuid(0);
-/// How long `status` reminds of a pending replacement. The reminder ends because none may ever come.
-const REMINDER_MS: u64 = 30 * meta::date::DAY_S * 1000;
-
 /// How long a command waits for placement groups that have lost their last complete copy to serve again. A new leader settles
 /// within seconds, and if no disk is left to continue with, nothing comes of waiting longer.
 const SALVAGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -107,29 +102,6 @@ fn is_fully_drained(state: &ClusterState, disk: &Disk) -> bool {
     let has_no_weight =
         state.view.layout.disks.get(&disk.uuid).is_some_and(|traits| traits.weight == Weight::NONE);
     has_no_weight && disk.slices.iter().all(|slice| state.view.pgs_of_slice(slice.id).next().is_none())
-}
-
-/// Notes on the disks that were retired for a replacement which has not come yet.
-pub(crate) fn replacement_reminders(state: &ClusterState) -> Vec<String> {
-    let mut reminders = Vec::new();
-    for (disk, traits) in &state.view.layout.disks {
-        let Some((record, _)) = state.view.disk(*disk) else { continue };
-        let Some(retired) = &record.retired else { continue };
-        let Some(node) = state.view.nodes().get(&record.node) else { continue };
-
-        let age_ms = state.date_ms().saturating_sub(retired.at_ms);
-        if retired.replaced_by != Some(PENDING_REPLACEMENT) || age_ms > REMINDER_MS {
-            continue;
-        }
-
-        let fast = if traits.behind.is_some() { " --fast SSD" } else { "" };
-        reminders.push(format!(
-            "a retired disk of {} waits for its replacement: \
-             run `drystone disk replace {disk} NEW{fast}` there",
-            node.host
-        ));
-    }
-    reminders
 }
 
 /// The lines of a plan that loses these placement groups. `after` is the cluster as the plan leaves it.

@@ -8,17 +8,19 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::disk_status::{self, DiskStatus};
 use meta::clock::ClockReading;
-use meta::problems::{self, ClusterProblem, ImageProblem};
+use meta::pg_tally::missing_copies;
+use meta::problems::{self, Facts};
 use meta::txn::disks::slices_of;
 use meta::txn::forecast::{Forecast, NodeReports};
 use meta::txn::votes::Roster;
 use meta::txn::{AdminError, Keys, reads_map};
+use meta::usage::UsageReport;
 use meta::view::View;
-use placement::{DiskRecord, Image, Node, PgRecord, PgStat, PgWord, key};
+use placement::quotas::{ASK_USAGE, POOL_QUOTAS};
+use placement::{Image, Node, PgRecord, PgStat, PgWord, key};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::OnceLock;
+use std::collections::BTreeSet;
 use wire::{DiskUuid, NodeId, PgId, SliceId};
 
 /// The metadata and the nodes' reports, read at one moment.
@@ -32,17 +34,8 @@ pub struct ClusterState {
     pub images: Vec<Image>,
     /// The metadata voters.
     pub roster: Roster,
-    /// Mounts that wait for a leader. Only the nodes know of them.
-    waiting_mounts: Vec<ImageProblem>,
-    /// An index by the name of the placement group, so that a lookup does not search the reports of all nodes.
-    latest_reporters: OnceLock<BTreeMap<String, PgReporter>>,
-}
-
-/// A node that reports a placement group. The epoch comes first, so that the latest report is the greatest.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct PgReporter {
-    epoch: u64,
-    node: NodeId,
+    /// What keys and pools take of their quotas. Only `with_problems` reads it.
+    pub usage: UsageReport,
 }
 
 /// The number of placement groups on a node.
@@ -62,24 +55,24 @@ impl ClusterState {
 
     /// Reads the state together with the rules of access, and with the keys from which problems are derived.
     pub fn with_problems(cluster: &mut Cluster) -> Result<Self, Error> {
-        let mut prefixes = problems::reads();
-        prefixes.push(key::SCRUBS.to_owned());
-        prefixes.extend(crate::files::reads_serving());
-        prefixes.extend(meta::txn::access::reads_access());
-
-        let mut state = Self::read_with(cluster, prefixes)?;
-        state.waiting_mounts = crate::files::waiting_mounts(cluster, &state.view)?;
+        let mut state = Self::read_with(cluster, problems::reads())?;
+        // Nodes of older releases do not answer this, and have no quotas.
+        state.usage = cluster.value(ASK_USAGE)?.unwrap_or_default();
+        crate::files::add_unpublished_mounts(cluster, &mut state.view)?;
         Ok(state)
     }
 
-    /// Reads the state together with the keys that tell the provisioned size of file systems.
+    /// Reads the state together with the keys that tell the quotas of pools and file systems.
     pub(crate) fn with_quotas(cluster: &mut Cluster) -> Result<Self, Error> {
-        Self::read_with(cluster, vec![placement::layers::OPTIONS.to_owned(), key::HOLDS.to_owned()])
+        Self::read_with(
+            cluster,
+            [placement::layers::OPTIONS, key::HOLDS, POOL_QUOTAS].map(str::to_owned).to_vec(),
+        )
     }
 
     /// Reads what the caller's key may see, without the voters. A user sees no reports, and only its own pools and images.
     pub(crate) fn read_visible(cluster: &mut Cluster) -> Result<Self, Error> {
-        let keys = cluster.keys(&[reads_map(), problems::reads()].concat())?;
+        let keys = cluster.keys(&[reads_map(), problems::reads_images()].concat())?;
         Self::from_keys(keys, Roster::default())
     }
 
@@ -101,22 +94,14 @@ impl ClusterState {
             images: keys.all(key::IMAGES)?,
             roster,
             keys,
-            waiting_mounts: Vec::new(),
-            latest_reporters: OnceLock::new(),
+            usage: UsageReport::default(),
         })
     }
 
-    /// The problems of images, sorted by kind. The state must have been read by `with_problems`.
-    pub fn image_problems(&self) -> Vec<ImageProblem> {
-        let mut problems = problems::list(&self.view, self.date_ms());
-        problems.extend_from_slice(&self.waiting_mounts);
-        problems.sort_by_key(|problem| (problem.kind, problem.image_id));
-        problems
-    }
-
-    /// The problems of pools, disks and the metadata. The state must have been read by `with_problems`.
-    pub fn cluster_problems(&self) -> Vec<ClusterProblem> {
-        problems::of_cluster(&self.view, &self.roster, self.date_ms())
+    /// What the list of problems is derived from. The state must have been read by `with_problems`.
+    pub fn facts(&self) -> Facts<'_> {
+        let Self { view, roster, reports, usage, .. } = self;
+        Facts { view, roster, reports, usage, date_ms: self.date_ms() }
     }
 
     /// The cluster's date. It is 0 if it cannot be read, so that nothing is overdue.
@@ -130,12 +115,7 @@ impl ClusterState {
 
     /// The status of all disks on the map.
     pub fn disks(&self) -> Vec<DiskStatus> {
-        disk_status::disks(&self.nodes(), self.view.live(), &self.reports.0, &self.view.layout)
-    }
-
-    /// The record of the disk that has this slice, even if the disk is no longer on the map.
-    pub(crate) fn disk_record_of(&self, slice: SliceId) -> Option<&DiskRecord> {
-        self.view.disks().find(|disk| disk.slices.iter().any(|mark| mark.slice == slice))
+        disk_status::disks(self.view.nodes().values(), self.view.live(), &self.reports.0, &self.view.layout)
     }
 
     pub fn pg_records(&self) -> impl Iterator<Item = (PgId, &PgRecord)> {
@@ -176,26 +156,7 @@ impl ClusterState {
 
     /// The primary's report on a placement group, provided that it is of the record's epoch.
     pub fn pg_report(&self, pg: PgId, record: &PgRecord) -> Option<&PgStat> {
-        let name = pg.to_string();
-        let reporter = self.latest_reporters.get_or_init(|| self.find_latest_reporters()).get(&name)?;
-        let stat = self.reports.0.get(&reporter.node)?.pgs.get(&name)?;
-
-        if stat.epoch != record.epoch || record.primary.is_none() {
-            return None;
-        }
-        Some(stat)
-    }
-
-    fn find_latest_reporters(&self) -> BTreeMap<String, PgReporter> {
-        let mut reporters = BTreeMap::new();
-        for (&node, report) in &self.reports.0 {
-            for (name, stat) in &report.pgs {
-                let reporter = PgReporter { epoch: stat.epoch.0, node };
-                let latest = reporters.entry(name.clone()).or_insert(reporter);
-                *latest = reporter.max(*latest);
-            }
-        }
-        reporters
+        self.reports.of_primary(&self.view, pg, record)
     }
 
     /// A placement group's state, such as `active+clean`.
@@ -214,9 +175,7 @@ impl ClusterState {
 
     /// How many complete copies or shards a placement group lacks.
     pub fn missing_copies(&self, pg: PgId, record: &PgRecord) -> usize {
-        let wanted = self.view.pools().get(&pg.pool).map_or(0, |pool| usize::from(pool.copies));
-        let serving = record.in_sync.iter().copied().filter(|slice| self.view.serves(*slice));
-        wanted.saturating_sub(self.view.scheme(pg.pool).count(record, serving))
+        self.view.pools().get(&pg.pool).map_or(0, |pool| missing_copies(&self.view, pool, record))
     }
 
     /// Whether enough complete copies or shards are up to read a placement group's data.
@@ -275,10 +234,7 @@ impl ClusterState {
 
     /// How many more voters may fail without the loss of the quorum.
     pub fn spare_voters(&self) -> usize {
-        let voters = &self.roster.voters;
-        let voting = voters.iter().filter(|node| self.is_up(**node) && self.cannot_vote(**node).is_none());
-        let quorum = voters.len() / 2 + 1;
-        voting.count().saturating_sub(quorum)
+        self.roster.spare_voters(&self.view)
     }
 
     /// The data that recovery and rebalancing still have to move.

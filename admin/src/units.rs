@@ -5,7 +5,8 @@
 mod time;
 pub mod typed;
 
-pub use time::{Expiry, Lifetime, Seconds, TimeOfDay, format_elapsed, format_millis};
+pub use meta::txn::format_millis;
+pub use time::{Expiry, Lifetime, Seconds, TimeOfDay, format_elapsed};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -40,9 +41,6 @@ pub enum SizeError {
 
 /// Further decimals are ignored. Nine keep the arithmetic below 2^50 * 10^9 < 2^80.
 const DECIMALS_MAX: usize = 9;
-
-/// The units that sizes are shown in, each with its power of two.
-const UNITS: [(&str, u32); 6] = [("PiB", 50), ("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10), ("B", 0)];
 
 /// The power of two that a unit stands for.
 fn unit_shift(unit: &str) -> Result<u32, SizeError> {
@@ -108,17 +106,7 @@ impl ByteSize {
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (unit, shift) = UNITS.iter().find(|(_, shift)| self.0 >> shift > 0).copied().unwrap_or(("B", 0));
-        let whole = self.0 >> shift;
-
-        // Two digits after the point, rounded down, so that nothing is shown larger than it is.
-        let rest = self.0 - (whole << shift);
-        let hundredths = ((u128::from(rest) * 100) >> shift) as u64;
-        match hundredths {
-            0 => write!(f, "{whole}{unit}"),
-            _ if hundredths.is_multiple_of(10) => write!(f, "{whole}.{}{unit}", hundredths / 10),
-            _ => write!(f, "{whole}.{hundredths:02}{unit}"),
-        }
+        f.write_str(&meta::txn::format_bytes(self.0))
     }
 }
 

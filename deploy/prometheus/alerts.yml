@@ -2,6 +2,54 @@
 groups:
   - name: drystone
     rules:
+      # One rule for each severity in the list of problems, so that a new kind needs none. They leave out the kinds that have a
+      # rule for the whole cluster below.
+      - alert: DrystoneHealthError
+        expr: |
+          max by (kind, subject) (drystone_problem{
+            severity="error",
+            kind!~"no_quorum|pgs_not_serving|pgs_unfound|slices_full|unreadable|lost_blocks|damaged_names|lost_data"
+          })
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "Some Drystone data cannot be read or written: {{ $labels.kind }} ({{ $labels.subject }})"
+          description: "`drystone status` has the cause and the remedy."
+      - alert: DrystoneHealthWarning
+        expr: |
+          max by (kind, subject) (drystone_problem{
+            severity="warning",
+            kind!~"node_drained|disk_drained|pgs_moving|pool_splitting|voter_leaving",
+            kind!~"domain_down|voter_down|voters_missing|flag_set|scrub_overdue|ssd_share_full",
+            kind!~"pgs_degraded|pgs_inconsistent|recovery_too_full|pool_unplaceable|too_few_pgs",
+            kind!~"parent_unavailable|schedule_overdue|backup_failing|(flatten|shrink|import|removal)_stalled",
+            kind!~"(fs|s3)_(unserved|stopped|near_quota)|fs_address_unheld|s3_unanswered"
+          })
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Drystone needs attention: {{ $labels.kind }} ({{ $labels.subject }})"
+          description: "`drystone status` has the cause and the remedy."
+      # Many sound clusters are open or overcommitted for good, so these two notes raise no alert.
+      - alert: DrystoneHealthNote
+        expr: |
+          max by (kind, subject) (drystone_problem{
+            severity="note",
+            kind!~"access_open|overcommitted",
+            kind!~"single_voter|no_redundancy|scrub_disabled"
+          })
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: "Drystone has a note: {{ $labels.kind }} ({{ $labels.subject }})"
+          description: "`drystone status` has the cause and the remedy."
+      - alert: DrystoneMaintenanceUnfinished
+        expr: max by (kind, subject) (drystone_problem{kind=~"node_drained|disk_drained|pgs_moving|pool_splitting|voter_leaving"})
+        for: 24h
+        labels: {severity: warning}
+        annotations:
+          summary: "Drystone maintenance has lasted for a day: {{ $labels.kind }} ({{ $labels.subject }})"
+          description: "`drystone tasks` shows how far it is."
       - alert: DrystoneNotScraped
         expr: absent(drystone_registered)
         for: 1m
@@ -36,7 +84,7 @@ groups:
           summary: "The wall clock of {{ $labels.instance }} differs from the other Drystone nodes' by {{ $value | humanizeDuration }}"
           description: "Data is safe: nothing depends on it. Logs and the dates of scrubs are misleading. Does the host reach its time servers?"
       - alert: DrystoneNoLeader
-        expr: sum(drystone_raft_leader) == 0
+        expr: sum(drystone_raft_leader) == 0 or sum(drystone_problems{kind="no_quorum"}) == count(drystone_registered)
         for: 15s
         labels: {severity: critical}
         annotations:
@@ -64,14 +112,14 @@ groups:
           summary: "The Drystone metadata store is {{ $value | humanizePercentage }} full"
           description: "From 87.5% on no image, pool or disk can be added. Remove images or pools that nobody needs."
       - alert: DrystonePgsNotServing
-        expr: sum(drystone_pgs{state=~"incomplete|down|peering"}) > 0
+        expr: sum(drystone_pgs{state=~"incomplete|down|peering"}) > 0 or max(drystone_problems{kind="pgs_not_serving"}) > 0
         for: 15s
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} Drystone placement groups do not serve"
           description: "I/O to a part of the images hangs. `drystone status` names the pools."
       - alert: DrystoneUnfound
-        expr: sum(drystone_pgs_flagged{flag="unfound"}) > 0
+        expr: sum(drystone_pgs_flagged{flag="unfound"}) > 0 or max(drystone_problems{kind="pgs_unfound"}) > 0
         for: 15s
         labels: {severity: critical}
         annotations:
@@ -227,14 +275,14 @@ groups:
           summary: "The certificate for S3 on {{ $labels.instance }} ends within 14 days"
           description: "Renew it. If you have, the service's log says why it cannot use the files."
       - alert: DrystoneInconsistent
-        expr: sum(drystone_pgs_flagged{flag="inconsistent"}) > 0
+        expr: sum(drystone_pgs_flagged{flag="inconsistent"}) > 0 or max(drystone_problems{kind="pgs_inconsistent"}) > 0
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} Drystone placement groups have had bad copies or shards for an hour"
           description: "Recovery repairs them by itself: is it paused, or a slice full?"
       - alert: DrystoneDegraded
-        expr: sum(drystone_missing_objects) > 0
+        expr: sum(drystone_missing_objects) > 0 or 0 * (max(drystone_problems{kind="pgs_degraded"}) > 0)
         for: 30m
         labels: {severity: warning}
         annotations:
@@ -248,14 +296,14 @@ groups:
           summary: "Drystone slice {{ $labels.slice }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
           description: "Add disks or remove images before writes to new places fail."
       - alert: DrystoneSliceFull
-        expr: max(drystone_full_slices) > 0
+        expr: max(drystone_full_slices) > 0 or max(drystone_problems{kind="slices_full"}) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} Drystone slices are full"
           description: "Writes to new places fail. `drystone status` names the slices; remove images or add disks."
       - alert: DrystoneRecoveryTooFull
-        expr: sum(drystone_pgs{state=~".*toofull"}) > 0
+        expr: sum(drystone_pgs{state=~".*toofull"}) > 0 or max(drystone_problems{kind="recovery_too_full"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -329,7 +377,7 @@ groups:
           summary: "{{ $labels.instance }} has met a state that cannot be"
           description: "It has left one step out and goes on. Please report the log's line. Restart the node if operations hang."
       - alert: DrystoneUnplacedPool
-        expr: max(drystone_director_unplaced_pools) > 0
+        expr: max(drystone_director_unplaced_pools) > 0 or max(drystone_problems{kind="pool_unplaceable"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -17,3 +17,6 @@ pub const SEND_HISTORY: &str = "/send-history/";
 
 /// Prefix of the keys that carry a `note::Note`. They are only ever deleted, so none exists.
 pub const NOTES: &str = "/audit-notes/";
+
+/// Prefix of `OmittedRecords` keys: on disks, and in restored metadata until it is confirmed.
+pub const LEFT_OUT: &str = "/left-out/";

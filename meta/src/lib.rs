@@ -1,7 +1,7 @@
 //! `meta`: what the cluster's metadata means. Pure: keys go in, and answers or transactions come out.
 //!
 //! `view` is the parsed map, and `txn` builds the transactions that change it, with their rules. The rest follows from a view:
-//! where copies belong (`placing`), how much room there is (`space`), what is wrong with images (`problems`), and the ways back
+//! where copies belong (`placing`), how much room there is (`space`), what is wrong (`problems`), and the ways back
 //! from a loss (`salvage`, `restored`). The control core and administration share all of it, and neither needs the other.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -10,10 +10,15 @@ pub mod audit;
 pub mod client_stalls;
 pub mod clock;
 pub mod date;
+pub mod disk_status;
 pub mod domains;
 mod key;
+pub mod mounts;
+pub mod names;
 pub mod note;
+pub mod outlook;
 pub mod pg;
+pub mod pg_tally;
 pub mod placing;
 pub mod planted;
 pub mod problems;

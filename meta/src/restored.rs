@@ -7,24 +7,14 @@ use placement::losses::VOLUME_LOSSES;
 use placement::restored::{HELD, RESTORED, Restored};
 use placement::{FailureDomain, Feature, Node, Pool, key, layers};
 use reactor::invariant::OrBug;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use std::collections::BTreeSet;
 use thiserror::Error;
 use wire::control::{Compare, MetaRequest, Write};
-use wire::{ImageId, NodeId, PgId, SliceId};
+use wire::{NodeId, PgId, SliceId};
 
-/// Prefix of [`OmittedRecords`] keys: on disks, and in restored metadata until it is confirmed.
-pub const LEFT_OUT: &str = "/left-out/";
-
-/// Records of an image that found no room on the disks.
-#[derive(Clone, Default, Debug, Serialize, Deserialize)]
-pub struct OmittedRecords {
-    pub image: ImageId,
-    /// The layers of snapshots, each as its distance from the one before: that compresses to almost nothing.
-    pub snapshots: Vec<u32>,
-    /// Whether its labels and schedule are among them.
-    pub options: bool,
-}
+pub use crate::key::LEFT_OUT;
+pub use crate::view::OmittedRecords;
 
 impl OmittedRecords {
     /// What a person should know, if anything is missing.

@@ -18,7 +18,7 @@ pub struct PoolSpace {
     pub capacity_bytes: u64,
     /// The bytes that are written.
     pub used_bytes: u64,
-    /// What can be written besides, if no other pool takes the space first.
+    /// What can be written besides, within the pool's quota, if no other pool takes the space first.
     pub available_bytes: u64,
     /// The sum of the sizes of the pool's images.
     pub provisioned_bytes: u64,
@@ -27,6 +27,16 @@ pub struct PoolSpace {
 }
 
 impl PoolSpace {
+    /// `free_bytes` is what the disks have room for.
+    pub fn new(used_bytes: u64, free_bytes: u64, provisioned_bytes: u64, quota_bytes: Option<u64>) -> Self {
+        let allowed_bytes = quota_bytes.map_or(u64::MAX, |quota| quota.saturating_sub(used_bytes));
+        let available_bytes = free_bytes.min(allowed_bytes);
+        let capacity_bytes = used_bytes + available_bytes;
+        let overcommitted_bytes = provisioned_bytes.saturating_sub(capacity_bytes);
+
+        Self { capacity_bytes, used_bytes, available_bytes, provisioned_bytes, overcommitted_bytes }
+    }
+
     /// The space of every pool, by the reports of the nodes that are up.
     pub fn of_all(view: &View, reports: &NodeReports) -> BTreeMap<PoolId, Self> {
         let provisioned = view.provisioned();
@@ -38,11 +48,7 @@ impl PoolSpace {
             let used_bytes = stats.map(|stat| stat.bytes.unwrap_or(stat.objects * object_bytes)).sum();
             let available_bytes = available(view, pool, reports.slices()).unwrap_or(0);
             let provisioned_bytes = provisioned.get(&pool.id).copied().unwrap_or(0);
-            let capacity_bytes = used_bytes + available_bytes;
-            let overcommitted_bytes = provisioned_bytes.saturating_sub(capacity_bytes);
-
-            let space =
-                Self { capacity_bytes, used_bytes, available_bytes, provisioned_bytes, overcommitted_bytes };
+            let space = Self::new(used_bytes, available_bytes, provisioned_bytes, view.pool_quota(pool.id));
             spaces.insert(pool.id, space);
         }
         spaces

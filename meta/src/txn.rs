@@ -45,12 +45,15 @@ pub use image_record::{
     create_image, finish_remove_image, finish_shrink, image_id, limit_image, reads_create_image,
     reads_image_id, resize_image,
 };
-pub use keys::{Keys, Source, pgs_of_image, ranges, reads_map, with_ancestors};
+pub use keys::{Keys, Source, names_of_images_in, pgs_of_image, ranges, reads_map, with_ancestors};
 pub use pools::{
     PoolSpec, create_pool, create_pool_on, reads_create_pool, reads_remove_pool, reads_want_scrub,
     remove_pool, want_scrub,
 };
-pub use text::{counted, first_of, last_word, listed, plural, quoted, some_of};
+pub use text::{
+    counted, first_of, format_bytes, format_millis, format_seconds, last_word, listed, plural, quoted,
+    some_of,
+};
 
 pub(crate) use builder::unconditional;
 

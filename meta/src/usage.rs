@@ -168,3 +168,20 @@ pub struct UsageReport {
     /// The pools.
     pub pools: Vec<AccountUsage>,
 }
+
+/// `10GiB` or `25`.
+pub fn amount(resource: Resource, value: u64) -> String {
+    match resource {
+        Resource::Bytes | Resource::MetadataBytes => crate::txn::format_bytes(value),
+        Resource::Images | Resource::Snapshots | Resource::Volumes => value.to_string(),
+    }
+}
+
+/// `2GiB of 10GiB`, or without a quota `2GiB`.
+pub fn used_of_limit(row: &AccountUsage, resource: Resource) -> String {
+    let used = amount(resource, resource.used(&row.used));
+    match resource.limit(&row.quota) {
+        Some(limit) => format!("{used} of {}", amount(resource, limit)),
+        None => used,
+    }
+}

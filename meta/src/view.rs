@@ -16,7 +16,7 @@ pub use file_map::FileMap;
 pub use holdings::Holdings;
 pub use layer_map::{LayerChange, LayerMap};
 pub use splits::Splits;
-pub use troubles::Troubles;
+pub use troubles::{OmittedRecords, Troubles};
 
 use gone::RetiredSlices;
 use placement::layout::Layout;
@@ -122,8 +122,11 @@ pub struct View {
     live: BTreeMap<NodeId, Live>,
     disks: BTreeMap<DiskUuid, (DiskRecord, Revision)>,
     pools: BTreeMap<PoolId, Pool>,
+    pool_quotas: BTreeMap<PoolId, u64>,
     images: BTreeMap<ImageId, ImageEntry>,
     image_records: BTreeMap<ImageId, Image>,
+    /// The images whose names are those of file systems or stores.
+    volume_ids: BTreeSet<ImageId>,
     troubles: Troubles,
     image_names: BTreeMap<String, ImageId>,
     named_images: BTreeSet<ImageId>,
@@ -266,6 +269,11 @@ impl View {
         self.disks.values().map(|(record, _)| record)
     }
 
+    /// The record of the disk that has this slice, even if the disk is no longer on the map.
+    pub fn disk_record_of(&self, slice: SliceId) -> Option<&DiskRecord> {
+        self.disks().find(|disk| disk.slices.iter().any(|mark| mark.slice == slice))
+    }
+
     /// The disks that a node has or had, also after it was forgotten.
     pub fn disks_of(&self, node: NodeId) -> impl Iterator<Item = DiskUuid> + '_ {
         self.disks.iter().filter(move |(_, (record, _))| record.node == node).map(|(disk, _)| *disk)
@@ -273,6 +281,11 @@ impl View {
 
     pub fn pools(&self) -> &BTreeMap<PoolId, Pool> {
         &self.pools
+    }
+
+    /// The bytes that a pool may store, if it has a quota.
+    pub fn pool_quota(&self, pool: PoolId) -> Option<u64> {
+        self.pool_quotas.get(&pool).copied()
     }
 
     /// How a pool keeps its objects.

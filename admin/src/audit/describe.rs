@@ -1,9 +1,9 @@
 //! Puts entries of the audit log into words.
 
-use crate::retirement::PENDING_REPLACEMENT;
 use crate::units::{ByteSize, Seconds, TimeOfDay};
 use meta::audit::{AuditEvent, Entry};
 use meta::date::date;
+use meta::txn::disks::PENDING_REPLACEMENT;
 use serde_json::Value;
 
 /// Escapes the characters that move a terminal's cursor or change the direction of text.

@@ -5,8 +5,8 @@ use crate::cluster::Cluster;
 use crate::state::ClusterState;
 use crate::units::{ByteSize, Seconds};
 use crate::usage::{self, ImageLifecycle, SpaceUsage};
-use crate::{layout, quotas};
-use meta::problems::{ClusterProblemKind, ImageProblemKind};
+use meta::disk_status::fullness_by_class;
+use meta::problems::ProblemKind;
 use meta::txn::codes::Protection;
 use meta::txn::{counted, last_word};
 use placement::{Pool, Settings, SliceStat};
@@ -16,6 +16,24 @@ use wire::{PoolId, SliceId};
 
 /// Snapshots, trash or removed parents are reported if they hold more than this share of a pool's data.
 const NOTABLE_PERCENT: u64 = 10;
+/// The problems that limit what can be stored, beside full slices.
+const LIMITS_OF_SPACE: &[ProblemKind] = &[
+    ProblemKind::PoolAtQuota,
+    ProblemKind::PoolNearQuota,
+    ProblemKind::KeyAtQuota,
+    ProblemKind::KeyNearQuota,
+    ProblemKind::CountNearQuota,
+    ProblemKind::FsNearQuota,
+    ProblemKind::S3NearQuota,
+    ProblemKind::MetadataFull,
+    ProblemKind::SsdShareFull,
+    ProblemKind::TooFewPgs,
+    ProblemKind::FewPgs,
+    ProblemKind::LabelMissing,
+    ProblemKind::ClassUnused,
+    ProblemKind::ClassesMixed,
+    ProblemKind::DiskGrown,
+];
 
 /// How much time is spent on counting the space of each image.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -90,17 +108,7 @@ impl Explainer<'_> {
         let slices = slices_fullest_first(self.state);
         self.report_fullest_slices(&slices);
         self.report_class_fullness();
-        // Nodes of older releases cannot answer, and have no quotas.
-        let reached = Vec::from_iter(quotas::usage(cluster).iter().flat_map(quotas::reached_quotas));
-        if !reached.is_empty() {
-            self.advise(
-                "remove something, or raise the quota with `drystone key edit` or `drystone pool set`",
-            );
-        }
-        for sentence in reached {
-            self.report(sentence);
-        }
-        self.findings.extend(layout::placement_notes(self.state));
+        self.report_problems(|problem| LIMITS_OF_SPACE.contains(&problem.kind));
 
         let nearfull_percent = u64::from(view.settings().nearfull_percent);
         let nearfull_slices: Vec<&SliceFullness> =
@@ -108,9 +116,7 @@ impl Explainer<'_> {
         let nearfull_pools =
             nearfull_slices.iter().flat_map(|slice| view.pgs_of_slice(slice.id)).map(|pg| pg.pool).collect();
 
-        let usable = view.room();
         for pool in view.pools().values() {
-            self.report_pg_shortage(pool, &usable);
             self.report_pool_usage(cluster, pool, &nearfull_pools, effort);
         }
 
@@ -120,13 +126,6 @@ impl Explainer<'_> {
         if !nearfull_slices.is_empty() {
             self.advise_on_capacity();
         }
-
-        self.report_image_problems(|problem| {
-            matches!(problem.kind, ImageProblemKind::FsNearQuota | ImageProblemKind::S3NearQuota)
-        });
-        self.report_cluster_problems(|problem| {
-            matches!(problem.kind, ClusterProblemKind::MetadataFull | ClusterProblemKind::SsdShareFull)
-        });
     }
 
     fn report_fullest_slices(&mut self, slices: &[SliceFullness]) {
@@ -144,7 +143,7 @@ impl Explainer<'_> {
     }
 
     fn report_class_fullness(&mut self) {
-        for fullness in layout::fullness_by_class(&self.state.disks()) {
+        for fullness in fullness_by_class(&self.state.disks()) {
             let disk = fullness.fullest;
             let class = match &disk.class {
                 Some(class) => format!("of the class {class}"),

@@ -4,15 +4,25 @@ use super::Explainer;
 use crate::Error;
 use crate::files::{display_name, endpoints, start_command, strip_volume_prefix};
 use crate::units::ByteSize;
-use meta::problems::{ProblemScope, name_of, why_leaderless};
+use meta::problems::{ProblemKind, Scope, name_of, why_leaderless};
 use meta::txn::{counted, last_word, pgs_of_image, some_of, with_ancestors};
 use placement::files::{Kind, is_volume};
 use placement::{Image, Pool};
 use std::collections::BTreeSet;
 use wire::PgId;
 
+const PG_CONDITIONS: &[ProblemKind] = &[
+    ProblemKind::PgsNotServing,
+    ProblemKind::PgsDegraded,
+    ProblemKind::PgsMoving,
+    ProblemKind::PgsInconsistent,
+    ProblemKind::PgsUnfound,
+    ProblemKind::RecoveryTooFull,
+];
+
 impl Explainer<'_> {
-    pub(super) fn explain_image(&mut self, name: &str) -> Result<(), Error> {
+    /// `owners` are the keys whose quotas the image counts for.
+    pub(super) fn explain_image(&mut self, name: &str, owners: &[String]) -> Result<(), Error> {
         let state = self.state;
         let not_found = || Error::not_found("image", name);
         let image = state.images.iter().find(|image| image.name == name).ok_or_else(not_found)?;
@@ -38,9 +48,13 @@ impl Explainer<'_> {
         }
 
         self.report_pg_health(&pgs);
-        self.report_image_problems(|problem| problem.affects(image.id, name));
-        self.report_cluster_problems(|problem| {
-            pgs.iter().any(|pg| problem.scope == ProblemScope::Pool(pg.pool))
+        self.report_problems(|problem| problem.affects(image.id, name));
+        self.report_problems(|problem| match problem.subject.scope {
+            // These may be about placement groups in which the image has no part.
+            Scope::Pool(_) if PG_CONDITIONS.contains(&problem.kind) => false,
+            Scope::Pool(pool) => pgs.iter().any(|pg| pg.pool == pool),
+            Scope::Key => owners.contains(&problem.subject.name),
+            _ => false,
         });
 
         if is_volume(name) {

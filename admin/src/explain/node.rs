@@ -1,10 +1,10 @@
 //! `explain node`: what a node holds, and whether it can be stopped.
 
-use super::Explainer;
+use super::{DISK_FAULTS, Explainer};
 use crate::Error;
 use crate::state::PgCounts;
 use crate::units::ByteSize;
-use meta::problems::ProblemScope;
+use meta::problems::{ProblemKind, Scope};
 use meta::txn::disks::slices_of;
 use meta::txn::{counted, votes};
 use wire::NodeId;
@@ -41,15 +41,23 @@ impl Explainer<'_> {
 
         self.report_disks(node);
         self.report_vote(node);
-        self.report_cluster_problems(|problem| match problem.scope {
-            ProblemScope::Node(affected) => affected == node,
-            ProblemScope::Metadata => state.roster.has(node),
-            ProblemScope::Pool(_) => false,
+
+        // What has been said above is left out.
+        self.report_problems(|problem| match problem.subject.scope {
+            Scope::Node(affected) => {
+                affected == node
+                    && !matches!(
+                        problem.kind,
+                        ProblemKind::NodeDown | ProblemKind::VoterDown | ProblemKind::VoterLeaving
+                    )
+            }
+            Scope::Disk(disk) => {
+                !DISK_FAULTS.contains(&problem.kind) && state.view.disks_of(node).any(|own| own == disk)
+            }
+            Scope::Metadata => state.roster.has(node),
+            _ => false,
         });
 
-        if state.view.drains().contains_key(&node) {
-            self.advise(format!("it is drained: `drystone node undrain {node}` puts it back into service"));
-        }
         if state.is_up(node) {
             self.report_stop_safety(node);
         } else {

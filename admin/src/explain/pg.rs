@@ -1,16 +1,15 @@
 //! `explain pg`: where placement groups have their copies, and why they are not clean.
 
 use super::Explainer;
-use super::pool::too_few_domains_advice;
 use crate::Error;
 use crate::state::ClusterState;
 use meta::placing::fits;
-use meta::problems::{ClusterProblemKind, ImageProblemKind};
+use meta::problems::{ProblemKind, Scope, too_few_domains_advice};
 use meta::txn::disks::slices_of;
 use meta::txn::{plural, quoted, some_of};
 use placement::{PgRecord, PgWord, Pool, Topology};
 use std::collections::{BTreeMap, BTreeSet};
-use wire::{ImageId, PgId, SliceId};
+use wire::{PgId, SliceId};
 
 impl Explainer<'_> {
     pub(super) fn explain_all_pgs(&mut self) {
@@ -20,7 +19,7 @@ impl Explainer<'_> {
 
         self.report_pg_health(&pgs);
         self.report_lost_blocks(state.view.pgs().keys().copied());
-        self.report_cluster_problems(|problem| problem.kind == ClusterProblemKind::ScrubOverdue);
+        self.report_problems(|problem| problem.kind == ProblemKind::ScrubOverdue);
     }
 
     pub(super) fn explain_pg(&mut self, id: PgId) -> Result<(), Error> {
@@ -91,11 +90,11 @@ impl Explainer<'_> {
     /// Reports the images that have lost blocks in these placement groups.
     fn report_lost_blocks(&mut self, pgs: impl IntoIterator<Item = PgId>) {
         let losses = pgs.into_iter().filter_map(|pg| self.state.view.troubles().lost(pg));
-        let images: BTreeSet<ImageId> =
-            losses.flat_map(|lost| &lost.objects).map(|object| object.image).collect();
+        let images: BTreeSet<Scope> =
+            losses.flat_map(|lost| &lost.objects).map(|object| Scope::Image(object.image)).collect();
 
-        self.report_image_problems(|problem| {
-            problem.kind == ImageProblemKind::LostBlocks && images.contains(&problem.image_id)
+        self.report_problems(|problem| {
+            problem.kind == ProblemKind::LostBlocks && images.contains(&problem.subject.scope)
         });
     }
 
@@ -256,7 +255,7 @@ impl Explainer<'_> {
     fn diagnose_down_slice(&mut self, slice: SliceId) -> String {
         let state = self.state;
         let view = &state.view;
-        let recorded_node = state.disk_record_of(slice).map(|disk| disk.node);
+        let recorded_node = state.view.disk_record_of(slice).map(|disk| disk.node);
         let Some(node) = view.home(slice).map(|home| home.node).or(recorded_node) else {
             return format!("slice {slice} is unknown");
         };

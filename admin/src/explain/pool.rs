@@ -3,12 +3,10 @@
 use super::Explainer;
 use crate::state::ClusterState;
 use crate::{Error, layout};
-use meta::pg_count::PgShortage;
-use meta::placing::fits;
-use meta::problems::ProblemScope;
+use meta::problems::{ProblemKind, Scope};
 use meta::survival::Survival;
+use meta::txn::plural;
 use meta::txn::spread::Domain;
-use meta::txn::{plural, quoted};
 use placement::layout::Level;
 use placement::{Pool, Topology};
 use std::cmp::Reverse;
@@ -19,11 +17,10 @@ impl Explainer<'_> {
     pub(super) fn explain_pools(&mut self, name: Option<&str>) -> Result<(), Error> {
         let view = &self.state.view;
         let topology = view.topology();
-        let usable = view.room();
 
         for pool in view.pools().values() {
             if name.is_none_or(|name| pool.name == name) {
-                self.explain_pool(pool, &topology, &usable);
+                self.explain_pool(pool, &topology);
             }
         }
         if self.findings.is_empty() {
@@ -33,16 +30,15 @@ impl Explainer<'_> {
             self.report("there is no pool");
         }
 
-        self.report_cluster_problems(|problem| match problem.scope {
-            ProblemScope::Pool(_) => name.is_none_or(|name| problem.subject == name),
-            ProblemScope::Metadata => true,
-            ProblemScope::Node(_) => false,
+        self.report_problems(|problem| match problem.subject.scope {
+            Scope::Pool(_) => name.is_none_or(|name| problem.subject.name == name),
+            Scope::Metadata | Scope::Domain(_) => true,
+            _ => problem.kind == ProblemKind::NodeDown && problem.cause.is_none(),
         });
-        self.advise_on_down_nodes();
         Ok(())
     }
 
-    fn explain_pool(&mut self, pool: &Pool, topology: &Topology, usable: &Topology) {
+    fn explain_pool(&mut self, pool: &Pool, topology: &Topology) {
         let spread = layout::describe_spread(pool, &topology.spread(pool.id));
         self.report(format!(
             "pool {} keeps {}, and serves with {}; {spread}. Now:",
@@ -53,42 +49,7 @@ impl Explainer<'_> {
         for domain in failure_domains(self.state) {
             self.report(format!("  {}", describe_fault_tolerance(self.state, topology, pool, domain)));
         }
-
-        if let Err(reason) = fits(usable, pool) {
-            self.report(format!("  it cannot get all its copies: {reason}"));
-            self.advise(too_few_domains_advice(pool));
-        }
-        self.report_pg_shortage(pool, usable);
     }
-
-    pub(super) fn report_pg_shortage(&mut self, pool: &Pool, usable: &Topology) {
-        if let Some(shortage) = PgShortage::of(&self.state.view, usable, pool) {
-            self.report(layout::describe_pg_shortage(pool, &shortage));
-            self.advise(layout::pg_shortage_advice(pool, &shortage));
-        }
-    }
-
-    fn advise_on_down_nodes(&mut self) {
-        let state = self.state;
-        let down_domains = meta::domains::down_domains(&state.view);
-        for domain in &down_domains {
-            self.advise(layout::describe_down_domain(domain));
-        }
-
-        for node in state.view.nodes().keys() {
-            let is_listed = down_domains.iter().any(|domain| domain.nodes.contains(node));
-            if !state.is_up(*node) && !is_listed {
-                self.advise(format!("start node {node}, which is down"));
-            }
-        }
-    }
-}
-
-pub(super) fn too_few_domains_advice(pool: &Pool) -> String {
-    if pool.code.is_some() {
-        return "add or undrain a node or a disk".to_owned();
-    }
-    format!("add or undrain a node or a disk, or lower `drystone pool set {} --copies`", quoted(&pool.name))
 }
 
 /// The kinds of failure domain that the cluster has, the smallest first.

@@ -6,7 +6,7 @@ use crate::links::{self, NodeLinks};
 use crate::operations::image::describe_limits;
 use crate::state::describe_forecast;
 use crate::units::format_millis;
-use meta::problems::{ClusterProblemKind, ImageProblem, ImageProblemKind};
+use meta::problems::{Problem, ProblemKind};
 use meta::txn::counted;
 use placement::PgWord;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,13 +18,13 @@ const SLOW_LINK_US: u64 = 2_000;
 impl Explainer<'_> {
     pub(super) fn explain_slow(&mut self, nodes: &[NodeLinks]) {
         self.report_inactive_pgs();
-        self.report_image_problems(blocks_clients);
+        self.report_problems(blocks_clients);
 
         let disks = self.state.disks();
         for disk in &disks {
             self.report_disk_problem(disk);
         }
-        self.report_cluster_problems(|problem| problem.kind == ClusterProblemKind::SsdShareFull);
+        self.report_problems(|problem| problem.kind == ProblemKind::SsdShareFull);
 
         self.report_recovery_load();
         self.report_poor_links(nodes);
@@ -101,16 +101,19 @@ impl Explainer<'_> {
     }
 }
 
-fn blocks_clients(problem: &ImageProblem) -> bool {
+fn blocks_clients(problem: &Problem) -> bool {
     matches!(
         problem.kind,
-        ImageProblemKind::ParentUnavailable
-            | ImageProblemKind::FsUnserved
-            | ImageProblemKind::FsStopped
-            | ImageProblemKind::FsAddressUnheld
-            | ImageProblemKind::S3Unserved
-            | ImageProblemKind::S3Stopped
-            | ImageProblemKind::S3Unanswered
+        ProblemKind::SlicesFull
+            | ProblemKind::PoolAtQuota
+            | ProblemKind::KeyAtQuota
+            | ProblemKind::ParentUnavailable
+            | ProblemKind::FsUnserved
+            | ProblemKind::FsStopped
+            | ProblemKind::FsAddressUnheld
+            | ProblemKind::S3Unserved
+            | ProblemKind::S3Stopped
+            | ProblemKind::S3Unanswered
     )
 }
 

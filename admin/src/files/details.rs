@@ -1,6 +1,6 @@
 //! The description of a file system in the API and in `--json`, with the parts that a store shares.
 
-use super::services::{ServiceRecords, service_records};
+use super::services::ServiceRecords;
 use super::{MountCommands, reads_serving, strip_volume_prefix};
 use crate::Error;
 use crate::cluster::Cluster;
@@ -224,7 +224,7 @@ impl VolumeMetadata {
     fn read(cluster: &mut Cluster, prefixes: &[String]) -> Result<Self, Error> {
         let keys = cluster.keys(prefixes)?;
         let view = keys.view()?;
-        let services = service_records(&keys, &view.files);
+        let services = view.files.records.clone();
         Ok(Self { view, services })
     }
 

@@ -5,14 +5,6 @@ use meta::txn::files::split_volume_name;
 use meta::txn::last_word;
 use placement::files::Kind;
 
-/// An image's name in messages: `file system home` for `fs/home`, `store main` for `s3/main`, and `image vm1` for a disk.
-pub fn display_name(image_name: &str) -> String {
-    match split_volume_name(image_name) {
-        Some((kind, name)) => format!("{} {name}", kind.noun()),
-        None => format!("image {image_name}"),
-    }
-}
-
 /// Strips `fs/` or `s3/` from a name that has it.
 pub fn strip_volume_prefix(name: &str) -> &str {
     split_volume_name(name).map_or(name, |(_, stripped)| stripped)
@@ -26,12 +18,6 @@ pub fn volume_image_name(kind: Kind, name: &str) -> String {
 /// The name of a file system's image.
 pub fn fs_image_name(name: &str) -> String {
     volume_image_name(Kind::FileSystem, name)
-}
-
-/// The command that starts a stopped volume, in backticks.
-pub fn start_command(image_name: &str) -> String {
-    let (kind, name) = split_volume_name(image_name).unwrap_or((Kind::FileSystem, image_name));
-    format!("`drystone {} start {}`", kind.command(), last_word(name))
 }
 
 /// Refuses to use a volume as a disk. `action` is the verb for the error message, such as `map` or `attach`.

@@ -3,7 +3,7 @@
 use crate::Error;
 use crate::cluster::Cluster;
 use meta::services::Record;
-use meta::txn::{Keys, counted, some_of};
+use meta::txn::{counted, some_of};
 use meta::view::{FileMap, View};
 use placement::files::{ADDRESS, Kind, Network, SERVICES, Service};
 use placement::key;
@@ -12,23 +12,12 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-/// The complete records of the services, by session. The view has only the fields that nodes need.
+/// The complete records of the services, by session.
 pub(super) type ServiceRecords = BTreeMap<String, Record>;
 
 /// The prefixes of the keys that say which services run, and what they lead.
 pub(crate) fn reads_serving() -> Vec<String> {
     [key::HOLDS, SERVICES, ADDRESS].map(str::to_owned).to_vec()
-}
-
-pub(super) fn service_records(keys: &Keys, map: &FileMap) -> ServiceRecords {
-    let mut records = ServiceRecords::new();
-    for session in map.services.keys() {
-        // As in the view, a malformed record is left out, so that it does not hide the others.
-        if let Ok(Some(record)) = keys.get(&format!("{SERVICES}{session}")) {
-            records.insert(session.clone(), record);
-        }
-    }
-    records
 }
 
 /// An IP address as it stands before a colon in a URL or in the source of a mount.

@@ -148,7 +148,8 @@ pub struct ProbeFindings {
 
 impl ProbeFindings {
     pub fn add_to(self, status: &mut ClusterStatus) {
-        status.problems.extend(self.problems);
+        status.problems.extend_from_slice(&self.problems);
+        status.probe_findings = self.problems;
         status.notes.extend(self.token_note);
     }
 }

@@ -268,7 +268,7 @@ impl Create {
         );
         if lacks_hosts
             && let Ok(current) = ClusterState::read(cluster)
-            && let Some(shared) = current.shared_host_warning()
+            && let Some(shared) = meta::outlook::shared_host_warning(&current.view)
         {
             return Error::refused(format!("create pool {}", self.name), format!("{why}\n  {shared}"));
         }

@@ -4,12 +4,12 @@ use super::{ApplyResult, Definition, Done, Operation, PlanResult, Planned, Requi
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::{Effect, Plan};
-use crate::restored::read_unconfirmed;
 use crate::retirement::{ResolvedDisk, resolve_disk};
 use crate::state::ClusterState;
 use crate::{Error, listings, salvage};
 use clap::Args;
-use meta::restored::{ConfirmBlocker, confirm, record_loss};
+use meta::problems::UnconfirmedRestore;
+use meta::restored::{ConfirmBlocker, LEFT_OUT, OmittedRecords, confirm, reads_confirm, record_loss};
 use meta::txn::disks::{accept_disk, accept_pg, reads_accept_pg, slices_of};
 use meta::txn::{listed, reads_map, some_of};
 use schemars::JsonSchema;
@@ -200,15 +200,22 @@ impl Operation for ConfirmRestore {
     type Reply = Done;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
-        let Some(restore) = read_unconfirmed(cluster)? else { return nothing_to_confirm() };
+        let keys = cluster.keys(&reads_confirm())?;
+        let view = keys.view()?;
+        let Some(restore) = UnconfirmedRestore::of(&view) else { return nothing_to_confirm() };
+
+        // The view passes over damaged records, and the warnings would lack what they say.
+        keys.all::<OmittedRecords>(LEFT_OUT)?;
+        keys.all::<placement::Image>(placement::key::IMAGES)?;
+
         let what = "confirm the restored metadata";
-        let request = confirm(&restore.view, self.without_missing)
-            .map_err(|why| Error::refused(what, why.to_string()))?;
+        let request =
+            confirm(&view, self.without_missing).map_err(|why| Error::refused(what, why.to_string()))?;
         let Some(MetaRequest::Txn { mut compares, mut writes }) = request else {
             return nothing_to_confirm();
         };
         if self.without_missing {
-            let (unchanged, loss) = record_loss(&restore.keys, &restore.view)?;
+            let (unchanged, loss) = record_loss(&keys, &view)?;
             compares.push(unchanged);
             writes.extend(loss);
         }
@@ -226,7 +233,7 @@ impl Operation for ConfirmRestore {
         describe_blocker(&mut plan, restore.obstacle.as_ref());
         plan.extend(restore.warnings.into_iter().map(Effect::Warning));
 
-        let damaged = restore.view.image_records().values().filter(|image| image.damaged.is_some());
+        let damaged = view.image_records().values().filter(|image| image.damaged.is_some());
         let damaged: Vec<&str> = damaged.map(|image| image.name.as_str()).collect();
         if !damaged.is_empty() {
             plan.effects

@@ -14,6 +14,7 @@ use meta::space::PoolSpace;
 use meta::txn::forecast::NodeReports;
 use meta::txn::{Keys, put};
 use meta::view::View;
+use placement::quotas::POOL_QUOTAS;
 use placement::{Feature, key};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -105,7 +106,8 @@ struct CapacityState {
 impl CapacityState {
     fn read(cluster: &mut Cluster) -> Result<Self, Error> {
         use key::{DISKS, LIVE, NODES, OUT, PGS, POOLS, SETTINGS, STATS};
-        let prefixes = [CAPACITY_HISTORY, CLOCK, SETTINGS, NODES, OUT, DISKS, POOLS, LIVE, STATS, PGS];
+        let prefixes =
+            [CAPACITY_HISTORY, CLOCK, SETTINGS, NODES, OUT, DISKS, POOLS, POOL_QUOTAS, LIVE, STATS, PGS];
         let keys = cluster.keys(&prefixes.map(str::to_owned))?;
         let view = keys.view()?;
         let reports = NodeReports::of(&keys)?;

@@ -75,37 +75,9 @@ impl FromStr for Seconds {
 }
 
 impl fmt::Display for Seconds {
-    /// Shows whole months or years, or else the two largest units.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(months) = date::months(self.0) {
-            if months.is_multiple_of(12) {
-                return write_count(f, months / 12, "year");
-            }
-            return write_count(f, months, "month");
-        }
-
-        let all = [
-            (self.0 / DAY_S, "d"),
-            (self.0 / HOUR_S % 24, "h"),
-            (self.0 / 60 % 60, "min"),
-            (self.0 % 60, "s"),
-        ];
-        let mut parts = all.into_iter().skip_while(|(count, _)| *count == 0);
-        let (count, unit) = parts.next().unwrap_or((0, "s"));
-        write!(f, "{count} {unit}")?;
-
-        if let Some((count, unit)) = parts.next()
-            && count > 0
-        {
-            write!(f, " {count} {unit}")?;
-        }
-        Ok(())
+        f.write_str(&meta::txn::format_seconds(self.0))
     }
-}
-
-fn write_count(f: &mut fmt::Formatter<'_>, count: u64, unit: &str) -> fmt::Result {
-    let plural = if count == 1 { "" } else { "s" };
-    write!(f, "{count} {unit}{plural}")
 }
 
 /// A length of time after which data is destroyed, in seconds.
@@ -294,11 +266,6 @@ pub fn format_elapsed(seconds: u64, days: &str) -> String {
     } else {
         format!("{} {days}", seconds / DAY_S)
     }
-}
-
-/// Formats microseconds as milliseconds.
-pub fn format_millis(us: u64) -> String {
-    if us >= 10_000 { format!("{} ms", us / 1000) } else { format!("{:.1} ms", us as f64 / 1000.0) }
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use admin::health::{ClusterStatus, Health, INACTIVE_GRACE, probes};
 use admin::links::{self, NodeLinks};
 use admin::units::ByteSize;
 use clap::Args;
+use meta::problems::{Abridged, abridge};
 use std::time::Duration;
 use wire::NodeId;
 
@@ -108,12 +109,30 @@ fn text(status: &ClusterStatus) -> String {
         .with(">PROVISIONED", |pool| ByteSize(pool.space.provisioned_bytes));
     let mut lines = vec![format!("cluster {}  health {health}", status.cluster)];
     lines.extend(status.name.iter().map(|name| format!("  name: {name}")));
-    lines.extend(status.problems.iter().map(|problem| format!("  - {problem}")));
+    lines.extend(problem_lines(status));
     lines.extend(status.notes.iter().map(|note| format!("  note: {note}")));
     lines.push(format!("\n{}\n\n{}", nodes.text(), pools.text()));
     lines.extend(status.pgs.by_state.iter().map(|(state, count)| format!("  {count} {state}")));
     lines.extend(status.files.summary().map(|line| format!("\n{line}")));
     lines.join("\n")
+}
+
+/// A consequence stands under its cause, without a remedy of its own.
+fn problem_lines(status: &ClusterStatus) -> Vec<String> {
+    let Abridged { shown, omitted } = abridge(&status.problem_list);
+
+    let mut lines = Vec::new();
+    for problem in shown {
+        lines.push(match problem.cause {
+            Some(_) => format!("      {}", problem.sentence),
+            None => format!("  - {problem}"),
+        });
+    }
+    if omitted > 0 {
+        lines.push(format!("  - and {omitted} more, which --json lists"));
+    }
+    lines.extend(status.probe_findings.iter().map(|finding| format!("  - {finding}")));
+    lines
 }
 
 fn links_text(nodes: &[NodeLinks]) -> String {

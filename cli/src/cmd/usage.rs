@@ -36,7 +36,7 @@ fn table(heading: &str, rows: &[AccountUsage]) -> Option<String> {
 pub fn run(global: &Global, args: &UsageArgs) -> Result<(), Error> {
     let report = quotas::usage_of(&mut global.connect()?, args.key.as_deref(), args.pool.as_deref())?;
 
-    let mut notes = quotas::reached_quotas(&report);
+    let mut notes = quotas::tight_quotas(&report);
     if !report.complete {
         notes.push(
             "the stored bytes are not exact: not every placement group is counted at the moment".to_owned(),

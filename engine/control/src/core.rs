@@ -66,6 +66,9 @@ pub struct ControlCore {
     pub(crate) server: Server,
     pub(crate) secrets: Secrets,
     pub(crate) http: Http,
+    /// The connections that wait for the metrics, each with its deadline.
+    pub(crate) scrapes: BTreeMap<ConnId, Mono>,
+    pub(crate) health: crate::health::HealthMonitor,
     pub(crate) mirror: Mirror,
     pub(crate) view: View,
     pub(crate) incoming: VecDeque<Incoming>,
@@ -133,6 +136,8 @@ impl ControlCore {
             server: Server::default(),
             secrets: Secrets::default(),
             http: Http::new(config.metrics_token.clone()),
+            scrapes: BTreeMap::new(),
+            health: Default::default(),
             mirror: Mirror::default(),
             view: View::default(),
             incoming: VecDeque::new(),
@@ -547,7 +552,8 @@ impl Service for ControlCore {
 
     fn flush(&mut self, env: &mut dyn Env) {
         let more = self.drive(env);
-        if more && !self.soon {
+        self.drive_scrapes(env);
+        if (more || self.health.is_busy()) && !self.soon {
             self.soon = true;
             env.set_timer(env.now().plus_ns(SOON_NS), SOON);
         }

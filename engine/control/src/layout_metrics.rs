@@ -3,21 +3,14 @@
 use crate::metrics::registered;
 use crate::stats::Stats;
 use crate::view::View;
-use meta::pg_count::PgShortage;
+use meta::problems::Assessment;
 use placement::layout::Level;
 use prometheus::{IntGaugeVec, Opts, Registry};
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
-use std::ops::Bound;
-use wire::PoolId;
 
 pub(crate) struct LayoutMetrics {
     classes: IntGaugeVec,
     down: IntGaugeVec,
     lacking: IntGaugeVec,
-    /// The PGs that each pool should have. A scrape judges one pool, as that reads all of its records.
-    wanted: RefCell<BTreeMap<PoolId, u32>>,
-    judged_last: Cell<PoolId>,
 }
 
 impl LayoutMetrics {
@@ -41,12 +34,10 @@ impl LayoutMetrics {
                 "PGs that a pool should have besides, as their number limits its capacity or balance.",
                 &["pool"],
             )?,
-            wanted: RefCell::default(),
-            judged_last: Cell::default(),
         })
     }
 
-    pub(crate) fn set(&self, view: &View, own: &Stats) {
+    pub(crate) fn set(&self, view: &View, own: &Stats, assessment: Option<&Assessment>) {
         self.classes.reset();
         for (slice, _) in own.slices() {
             let node = view.home(slice).and_then(|home| view.nodes().get(&home.node));
@@ -68,17 +59,9 @@ impl LayoutMetrics {
             let count = dark.iter().filter(|dark| dark.level == level).count();
             self.down.with_label_values(&[level.word()]).set(count as i64);
         }
-        let (pools, mut wanted) = (view.pools(), self.wanted.borrow_mut());
-        wanted.retain(|pool, _| pools.contains_key(pool));
-        let later = pools.range((Bound::Excluded(self.judged_last.get()), Bound::Unbounded));
-        if let Some((id, pool)) = later.chain(pools).next() {
-            let shortage = PgShortage::of(view, &view.room(), pool).filter(|shortage| shortage.is_severe);
-            wanted.insert(*id, shortage.map_or(0, |shortage| shortage.wanted));
-            self.judged_last.set(*id);
-        }
         self.lacking.reset();
-        for pool in pools.values() {
-            let count = wanted.get(&pool.id).map_or(0, |wanted| wanted.saturating_sub(pool.pg_count));
+        for pool in view.pools().values() {
+            let count = assessment.and_then(|found| found.lacking_pgs.get(&pool.id)).copied().unwrap_or(0);
             self.lacking.with_label_values(&[&pool.name]).set(count.into());
         }
     }

@@ -28,6 +28,7 @@ pub mod expiry;
 mod feed;
 mod fence;
 mod frames;
+mod health;
 mod layout;
 mod layout_metrics;
 mod lease;

@@ -1,5 +1,7 @@
 //! Metrics of the control core, in the node's registry.
 
+use meta::txn::votes::Roster;
+use meta::view::View;
 use placement::Settings;
 use prometheus::core::Collector;
 use prometheus::proto::{Counter, Metric, MetricFamily, MetricType};
@@ -54,7 +56,6 @@ pub struct ControlMetrics {
     pub(crate) failed_slices: IntGaugeVec,
     pub(crate) layout: crate::layout_metrics::LayoutMetrics,
     pub(crate) space: crate::space_metrics::SpaceMetrics,
-    pub(crate) problems: crate::problem_metrics::ProblemMetrics,
     registry: Registry,
 }
 
@@ -149,7 +150,6 @@ impl ControlMetrics {
             },
             layout: crate::layout_metrics::LayoutMetrics::new(registry)?,
             space: crate::space_metrics::SpaceMetrics::new(registry)?,
-            problems: crate::problem_metrics::ProblemMetrics::new(registry)?,
             registry: registry.clone(),
         };
         labelled("drystone_build_info", "Software version; always 1.", "version")?
@@ -158,8 +158,21 @@ impl ControlMetrics {
         Ok(this)
     }
 
+    /// Sets the gauges that repeat a part of the map.
+    pub(crate) fn set_map(&self, view: &View, roster: &Roster) {
+        self.drained.set(view.drains().len() as i64);
+        self.out.set(view.out().len() as i64);
+        self.voter_up.reset();
+        for voter in &roster.voters {
+            let up = view.live().contains_key(voter);
+            self.voter_up.with_label_values(&[voter.to_string()]).set(i64::from(up));
+        }
+        self.full_slices.set(view.full().len() as i64);
+        self.settings(view.settings());
+    }
+
     /// What is set for the cluster.
-    pub(crate) fn settings(&self, settings: &Settings) {
+    fn settings(&self, settings: &Settings) {
         for (flag, on) in settings.flags() {
             self.flags.with_label_values(&[flag]).set(i64::from(on));
         }
@@ -172,9 +185,16 @@ impl ControlMetrics {
         }
     }
 
-    /// Everything in the registry as Prometheus text. Fails when a collector's families cannot be written.
-    pub fn text(&self) -> Result<String, prometheus::Error> {
+    /// Everything in the registry, and `others`, as Prometheus text. Fails when a collector's families cannot be written.
+    pub fn text(&self, others: Vec<MetricFamily>) -> Result<String, prometheus::Error> {
         let mut families = self.registry.gather();
+        for mut other in others {
+            match families.iter_mut().find(|family| family.name() == other.name()) {
+                Some(family) => family.mut_metric().extend(other.take_metric()),
+                None => families.push(other),
+            }
+        }
+
         let totals = families.iter().filter(|family| TOTALS.contains(&family.name()));
         families.extend(totals.map(as_counters).collect::<Vec<_>>());
         TextEncoder::new().encode_to_string(&families)
@@ -211,9 +231,9 @@ mod tests {
     fn a_family_that_cannot_be_written_is_an_error_and_not_an_empty_page() {
         let registry = Registry::new();
         let metrics = ControlMetrics::new(&registry, "test").unwrap();
-        assert!(metrics.text().unwrap().contains("drystone_raft_term 0"));
+        assert!(metrics.text(Vec::new()).unwrap().contains("drystone_raft_term 0"));
         registry.register(Box::new(Nameless(Gauge::new("x", "y").unwrap()))).unwrap();
-        assert!(metrics.text().is_err());
+        assert!(metrics.text(Vec::new()).is_err());
     }
 
     #[test]
@@ -221,7 +241,7 @@ mod tests {
         let metrics = ControlMetrics::new(&Registry::new(), "test").unwrap();
         metrics.closed.with_label_values(&["slow"]).set(3);
         metrics.director_records.set(7);
-        let text = metrics.text().unwrap();
+        let text = metrics.text(Vec::new()).unwrap();
         for (name, sample) in TOTALS.into_iter().zip(["{reason=\"slow\"} 3", " 7", " 0"]) {
             assert!(text.contains(&format!("# TYPE {name} gauge\n{name}{sample}\n")), "{text}");
             assert!(text.contains(&format!("# TYPE {name}_total counter\n{name}_total{sample}\n")), "{text}");

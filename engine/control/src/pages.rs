@@ -1,28 +1,23 @@
 //! What the node's pages say.
 
-use crate::clock::{CLOCK, ClockReading};
 use crate::config::LinksPage;
 use crate::core::ControlCore;
 use crate::drive::Meta;
-use crate::txn::Keys;
+use crate::health::HealthInputs;
+use crate::problem_metrics;
 use reactor::{ConnId, Env, Mono, WallMs};
 use support_metrics::http::Page;
 use wire::pages::{HEALTHY, UNREGISTERED};
 
 const TEXT: &str = "text/plain; charset=utf-8";
+/// How long a scrape waits for a new list of problems before it gets the last one, in milliseconds.
+const SCRAPE_WAIT_MS: u64 = 2_000;
 
 impl ControlCore {
     pub(crate) fn on_bytes(&mut self, env: &mut dyn Env, conn: ConnId, bytes: &[u8]) {
         match self.http.bytes(env, conn, bytes) {
             Some(Page::Metrics) => {
-                let (code, text) = match self.metrics_text(env.now(), env.wall()) {
-                    Ok(text) => (200, text),
-                    Err(error) => {
-                        tracing::error!(%error, "metrics cannot be written as text");
-                        (500, format!("metrics cannot be written: {error}\n"))
-                    }
-                };
-                self.http.answer(env, conn, code, "text/plain; version=0.0.4; charset=utf-8", &text);
+                self.scrapes.entry(conn).or_insert(env.now().plus_ms(SCRAPE_WAIT_MS));
             }
             Some(Page::Links) => match self.config.links.as_ref().map(LinksPage::text) {
                 Some(page) => self.http.answer(env, conn, 200, "application/json", &page),
@@ -38,6 +33,42 @@ impl ControlCore {
                 self.http.answer(env, conn, code, TEXT, &format!("{text}{awaited}"));
             }
             None => {}
+        }
+    }
+
+    /// Gives the evaluation of problems a turn, and answers the scrapes that wait for it.
+    pub(crate) fn drive_scrapes(&mut self, env: &mut dyn Env) {
+        if self.scrapes.is_empty() && !self.health.is_busy() {
+            return;
+        }
+
+        let now = env.now();
+        let wall = env.wall();
+        let roster = &self.roster();
+        let has_lease = self.authority > now;
+        self.health.advance(&HealthInputs {
+            view: &self.view,
+            mirror: &self.mirror,
+            roster,
+            has_lease,
+            now,
+            wall,
+        });
+
+        self.scrapes.retain(|conn, _| self.http.has(*conn));
+        if self.scrapes.values().all(|deadline| self.health.is_busy() && now < *deadline) {
+            return;
+        }
+
+        let (code, text) = match self.metrics_text(now, wall) {
+            Ok(text) => (200, text),
+            Err(error) => {
+                tracing::error!(%error, "metrics cannot be written as text");
+                (500, format!("metrics cannot be written: {error}\n"))
+            }
+        };
+        for conn in std::mem::take(&mut self.scrapes).into_keys() {
+            self.http.answer(env, conn, code, "text/plain; version=0.0.4; charset=utf-8", &text);
         }
     }
 
@@ -81,26 +112,16 @@ impl ControlCore {
         metrics.nodes.with_label_values(&["down"]).set(int(down));
         metrics.director_records.set(int(self.director.counters().records));
         metrics.director_conflicts.set(int(self.director.counters().conflicts));
-        metrics.drained.set(int(self.view.drains().len() as u64));
-        metrics.out.set(int(self.view.out().len() as u64));
-        metrics.voter_up.reset();
-        for voter in self.roster().voters {
-            let up = self.view.live().contains_key(&voter);
-            metrics.voter_up.with_label_values(&[voter.to_string()]).set(i64::from(up));
-        }
-        metrics.full_slices.set(int(self.view.full().len() as u64));
-        metrics.settings(self.view.settings());
-        metrics.layout.set(&self.view, &self.stats);
-        metrics.space.set(&self.view, &self.stats, &self.mirror);
-        let time = ClockReading::of(&Keys::of(&self.mirror, &[CLOCK.to_owned()]), wall.0);
-        let date_ms = time.map_or(0, |time| time.date_ms);
-        metrics.problems.set(&crate::problems::list(&self.view, date_ms));
-        metrics.problems.set_cluster(&crate::problems::of_cluster(&self.view, &self.roster(), date_ms));
+        metrics.set_map(&self.view, &self.roster());
+        let assessment = self.health.latest();
+        metrics.layout.set(&self.view, &self.stats, assessment);
+        metrics.space.set(&self.view, &self.stats, &self.mirror, assessment);
         metrics.failed_slices.reset();
         for labels in self.failed_slices() {
             metrics.failed_slices.with_label_values(&labels).set(1);
         }
         metrics.unplaced_pools.set(int(self.director.problems().count() as u64));
-        metrics.text()
+        let problems = assessment.map(|found| problem_metrics::families(found, self.director.is_leading()));
+        metrics.text(problems.unwrap_or_default())
     }
 }

@@ -1,70 +1,129 @@
 //! The list of problems for Prometheus. Every node shows all of it.
 
-use crate::metrics::registered;
-use crate::problems::{ClusterProblem, ClusterProblemKind, ImageProblem, ImageProblemKind};
-use prometheus::{IntGaugeVec, Opts, Registry};
+use meta::problems::{Assessment, ClusterProblem, ImageProblem, Problem, ProblemKind, Scope, Severity};
+use prometheus::proto::{Metric, MetricFamily, MetricType};
+use std::collections::{BTreeMap, BTreeSet};
+use support_metrics::family::{family, gauge, label};
 
-/// Images, pools or disks that are named for each kind. The count has all.
+/// The subjects that are named for each kind. The count has all.
 const NAMED_MAX: usize = 100;
 
-pub(crate) struct ProblemMetrics {
-    counts: IntGaugeVec,
-    named: IntGaugeVec,
-    cluster_counts: IntGaugeVec,
-    cluster_named: IntGaugeVec,
+/// Two gauges that show some kinds: one counts their problems, and the other names the subjects.
+struct GaugePair {
+    /// The name of the second. That of the first is its plural.
+    name: &'static str,
+    count_help: &'static str,
+    subject_help: &'static str,
+    kinds: &'static [ProblemKind],
+    subject_label: &'static str,
+    severity_label: &'static str,
+    note_value: &'static str,
 }
 
-impl ProblemMetrics {
-    pub(crate) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let gauge = |name: &str, help: &str, labels: &[&str]| {
-            registered(registry, IntGaugeVec::new(Opts::new(name, help), labels)?)
-        };
-        Ok(Self {
-            counts: gauge(
-                "drystone_image_problems",
-                "Images that have a problem of this kind. The same on all nodes.",
-                &["kind"],
-            )?,
-            named: gauge(
-                "drystone_image_problem",
-                "An image that has a problem; always 1. `health` is what it makes of the cluster: error or warning.",
-                &["kind", "health", "image"],
-            )?,
-            cluster_counts: gauge(
-                "drystone_cluster_problems",
-                "Problems of this kind that pools, disks or the metadata have. The same on all nodes.",
-                &["kind"],
-            )?,
-            cluster_named: gauge(
-                "drystone_cluster_problem",
-                "A problem of a pool, a disk or the metadata; always 1. `health` is warning, or ok for a note.",
-                &["kind", "health", "subject"],
-            )?,
-        })
-    }
+const PAIRS: [GaugePair; 3] = [
+    GaugePair {
+        name: "problem",
+        count_help: "Problems of this kind. The same on all nodes.",
+        subject_help: "Something that has a problem; always 1. `severity` is error, warning or note.",
+        kinds: ProblemKind::ALL,
+        subject_label: "subject",
+        severity_label: "severity",
+        note_value: "note",
+    },
+    GaugePair {
+        name: "image_problem",
+        count_help: "Images that have a problem of this kind. The same on all nodes.",
+        subject_help: "An image that has a problem; always 1. `health` is what it makes of the cluster: error or warning.",
+        kinds: ImageProblem::KINDS,
+        subject_label: "image",
+        severity_label: "health",
+        note_value: "ok",
+    },
+    GaugePair {
+        name: "cluster_problem",
+        count_help: "Problems of this kind that pools, disks or the metadata have. The same on all nodes.",
+        subject_help: "A problem of a pool, a disk or the metadata; always 1. `health` is warning, or ok for a note.",
+        kinds: ClusterProblem::KINDS,
+        subject_label: "subject",
+        severity_label: "health",
+        note_value: "ok",
+    },
+];
 
-    pub(crate) fn set_cluster(&self, problems: &[ClusterProblem]) {
-        self.cluster_named.reset();
-        for kind in ClusterProblemKind::ALL {
-            let own = problems.iter().filter(|problem| problem.kind == *kind);
-            self.cluster_counts.with_label_values(&[kind.name()]).set(own.clone().count() as i64);
+#[derive(Default)]
+struct KindSummary<'a> {
+    count: usize,
+    subjects: BTreeSet<&'a str>,
+}
 
-            let health = if kind.is_note() { "ok" } else { "warning" };
-            for problem in own.take(NAMED_MAX) {
-                self.cluster_named.with_label_values(&[kind.name(), health, &problem.subject]).set(1);
+impl GaugePair {
+    fn families(&self, summaries: &BTreeMap<ProblemKind, KindSummary>) -> [MetricFamily; 2] {
+        let mut counts = Vec::new();
+        let mut subjects = Vec::new();
+        for kind in self.kinds {
+            let summary = summaries.get(kind);
+            let count = summary.map_or(0, |summary| summary.count);
+            counts.push(gauge(vec![label("kind", kind.name())], count as f64));
+
+            let severity =
+                if kind.severity() == Severity::Note { self.note_value } else { kind.severity().name() };
+            for subject in summary.iter().flat_map(|summary| &summary.subjects) {
+                let mut labels = vec![
+                    label("kind", kind.name()),
+                    label(self.severity_label, severity),
+                    label(self.subject_label, subject),
+                ];
+                labels.sort();
+                subjects.push(gauge(labels, 1.0));
             }
+        }
+        [
+            gauges(&format!("{}s", self.name), self.count_help, counts),
+            gauges(self.name, self.subject_help, subjects),
+        ]
+    }
+}
+
+fn gauges(name: &str, help: &str, metrics: Vec<Metric>) -> MetricFamily {
+    family(name, help, MetricType::GAUGE, metrics)
+}
+
+pub(crate) fn families(assessment: &Assessment, is_leader: bool) -> Vec<MetricFamily> {
+    let mut summaries: BTreeMap<ProblemKind, KindSummary> = BTreeMap::new();
+    for Problem { kind, subject, .. } in &assessment.problems {
+        let summary = summaries.entry(*kind).or_default();
+        summary.count += 1;
+        if summary.subjects.len() < NAMED_MAX {
+            // The page may be open to tenants, who must not learn of each other's keys.
+            summary.subjects.insert(if subject.scope == Scope::Key { "key" } else { &subject.name });
         }
     }
 
-    pub(crate) fn set(&self, problems: &[ImageProblem]) {
-        self.named.reset();
-        for kind in ImageProblemKind::ALL {
-            let own = problems.iter().filter(|problem| problem.kind == *kind);
-            self.counts.with_label_values(&[kind.name()]).set(own.clone().count() as i64);
-            let health = if kind.is_damage() { "error" } else { "warning" };
-            for problem in own.take(NAMED_MAX) {
-                self.named.with_label_values(&[kind.name(), health, &problem.image]).set(1);
-            }
-        }
+    let health = match summaries.keys().map(|kind| kind.severity()).max() {
+        None | Some(Severity::Note) => 0.0,
+        Some(Severity::Warning) => 1.0,
+        Some(Severity::Error) => 2.0,
+    };
+    let help = "The cluster's health as this node sees it: 0 is ok, 1 warning, 2 error.";
+    let mut families = vec![gauges("health", help, vec![gauge(Vec::new(), health)])];
+
+    families.extend(PAIRS.iter().flat_map(|pair| pair.families(&summaries)));
+    if is_leader {
+        families.extend(unseen_by_primaries(assessment));
     }
+    families.retain(|family| !family.get_metric().is_empty());
+    families
+}
+
+/// Completes two gauges of the data cores, so that their sums over all nodes are the figures of `status`.
+fn unseen_by_primaries(assessment: &Assessment) -> [MetricFamily; 2] {
+    let unreported: u32 = assessment.pgs.values().map(|tally| tally.unreported).sum();
+    let absent: u64 = assessment.pgs.values().map(|tally| tally.absent).sum();
+
+    let pgs = gauge(vec![label("core", "control"), label("state", "down")], unreported.into());
+    let missing = gauge(vec![label("core", "control")], absent as f64);
+    [
+        gauges("pgs", "Placement groups by state.", vec![pgs]),
+        gauges("missing_objects", "Object copies still to be recovered.", vec![missing]),
+    ]
 }

@@ -1,6 +1,6 @@
 //! Backups that keep failing.
 
-use super::{ImageProblem, ImageProblemKind};
+use super::{Problem, ProblemKind};
 use crate::date::date;
 use crate::sends::{Destination, KILLED};
 use crate::txn::edit::turn_key;
@@ -13,7 +13,7 @@ use wire::ImageId;
 const FAILURES_MIN: u32 = 2;
 
 /// One problem for each image, however many of its targets fail. In the trash no backups are expected.
-pub(super) fn failing(view: &View) -> impl Iterator<Item = ImageProblem> {
+pub(super) fn failing(view: &View) -> impl Iterator<Item = Problem> {
     view.troubles().sends.iter().filter_map(|(id, destinations)| {
         let image = view.image_records().get(id).filter(|image| image.state() != ImageState::Trashed)?;
         let failures: Vec<String> = destinations.iter().filter_map(|to| describe(view, *id, to)).collect();
@@ -26,7 +26,7 @@ pub(super) fn failing(view: &View) -> impl Iterator<Item = ImageProblem> {
             "remove the cause and send it again; if the target is no longer used, run `drystone image send --forget {}`",
             last_word(&image.name)
         );
-        Some(ImageProblem::new(view, ImageProblemKind::BackupFailing, *id, &what, advice))
+        Some(Problem::of_image(view, ProblemKind::BackupFailing, *id, &what, advice))
     })
 }
 

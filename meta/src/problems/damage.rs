@@ -1,7 +1,7 @@
 //! Data that cannot be read, and the images, snapshots and clones that it belongs to.
 
 use super::files::{check_advice, repair_advice};
-use super::{ImageProblem, ImageProblemKind, LostRange};
+use super::{LostRange, Problem, ProblemKind, Scope};
 use crate::txn::files::split_volume_name;
 use crate::txn::{counted, last_word, listed, pgs_of_image, plural, quoted, some_of, with_ancestors};
 use crate::view::View;
@@ -15,7 +15,7 @@ use wire::layers::blocks;
 use wire::{BLOCK_BYTES, ImageId, Layer, OBJECT_BYTES, PgId, PoolId};
 
 /// Images that nodes cannot serve for lack of a record.
-pub(super) fn unreadable(view: &View) -> Vec<ImageProblem> {
+pub(super) fn unreadable(view: &View) -> Vec<Problem> {
     let unusable: BTreeSet<&ImageId> = view.layers().seen.values().flat_map(|seen| &seen.unusable).collect();
     let what = "cannot be read: a key below /layers/ or /snapshots/ is missing or damaged";
     let advice = "put it back from a metadata backup";
@@ -24,12 +24,12 @@ pub(super) fn unreadable(view: &View) -> Vec<ImageProblem> {
         .into_iter()
         .filter(|image| view.image_records().get(image).is_some_and(|record| record.damaged.is_none()));
     existing
-        .map(|image| ImageProblem::new(view, ImageProblemKind::Unreadable, *image, what, advice.to_owned()))
+        .map(|image| Problem::of_image(view, ProblemKind::Unreadable, *image, what, advice.to_owned()))
         .collect()
 }
 
 /// Images with lost blocks that somebody can still read. The others are being freed.
-pub(super) fn lost_blocks(view: &View) -> Vec<ImageProblem> {
+pub(super) fn lost_blocks(view: &View) -> Vec<Problem> {
     let mut by_image: BTreeMap<ImageId, Vec<&LostObject>> = BTreeMap::new();
     for object in view.troubles().lost.values().flat_map(|lost| &lost.objects) {
         by_image.entry(object.image).or_default().push(object);
@@ -159,7 +159,7 @@ impl PoolDamage {
     }
 }
 
-fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<ImageProblem> {
+fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Problem> {
     let readers = AffectedReaders::find(view, image, objects)?;
     if readers.head && readers.clones.is_empty() && is_retained(view, image) {
         return None;
@@ -211,8 +211,8 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Image
         plural(offsets.len(), "it", "them"),
         readers.describe(&name)
     );
-    let problem = ImageProblem::new(view, ImageProblemKind::LostBlocks, image, &what, advice.join("; "));
-    Some(ImageProblem { snapshots: readers.snapshots, clones: readers.clones, ranges, ..problem })
+    let problem = Problem::of_image(view, ProblemKind::LostBlocks, image, &what, advice.join("; "));
+    Some(Problem { snapshots: readers.snapshots, clones: readers.clones, ranges, ..problem })
 }
 
 /// Whether a check has found that all bad blocks of a store are in locked versions that were replaced.
@@ -285,7 +285,7 @@ fn descendants(view: &View, image: ImageId, snapshots: &BTreeSet<Layer>) -> Vec<
 }
 
 /// The images that a restore could not bring back.
-pub(super) fn damaged(view: &View) -> impl Iterator<Item = ImageProblem> {
+pub(super) fn damaged(view: &View) -> impl Iterator<Item = Problem> {
     view.image_records().values().filter_map(|image| {
         let damage = image.damaged?;
         let visible = view.layers().snapshots_of(image.id).filter(|snapshot| !snapshot.hidden);
@@ -301,13 +301,13 @@ pub(super) fn damaged(view: &View) -> impl Iterator<Item = ImageProblem> {
         };
 
         let what = format!("is damaged and cannot be read{also}: {damage}");
-        let problem = ImageProblem::new(view, ImageProblemKind::Unreadable, image.id, &what, advice.to_owned());
-        Some(ImageProblem { snapshots, ..problem })
+        let problem = Problem::of_image(view, ProblemKind::Unreadable, image.id, &what, advice.to_owned());
+        Some(Problem { snapshots, ..problem })
     })
 }
 
 /// Clones that wait for another pool. That their own pool does not serve is said of the pool, and not of each image in it.
-pub(super) fn unavailable_parents(view: &View) -> Vec<ImageProblem> {
+pub(super) fn unavailable_parents(view: &View) -> Vec<Problem> {
     let down = super::work::down_pgs(view);
     let troubled: BTreeSet<PoolId> = down.iter().map(|pg| pg.pool).collect();
     if troubled.is_empty() {
@@ -324,9 +324,7 @@ pub(super) fn unavailable_parents(view: &View) -> Vec<ImageProblem> {
             let pgs = awaited
                 .entry((ancestor.id, ancestor.size_bytes))
                 .or_insert_with(|| pgs_of_image(view, &ancestor).filter(|pg| down.contains(pg)).collect());
-            if pgs.is_empty() {
-                continue;
-            }
+            let Some(&PgId { pool, .. }) = pgs.first() else { continue };
 
             let what = format!(
                 "inherits from image {}, whose {} {} not serve: reads of what it inherits there wait",
@@ -338,13 +336,8 @@ pub(super) fn unavailable_parents(view: &View) -> Vec<ImageProblem> {
                 "`drystone explain pg` says what they wait for; afterwards `drystone image flatten {}` makes it independent",
                 last_word(&clone.name)
             );
-            problems.push(ImageProblem::new(
-                view,
-                ImageProblemKind::ParentUnavailable,
-                clone.id,
-                &what,
-                advice,
-            ));
+            let problem = Problem::of_image(view, ProblemKind::ParentUnavailable, clone.id, &what, advice);
+            problems.push(problem.caused_by(ProblemKind::PgsNotServing, Scope::Pool(pool)));
             break;
         }
     }

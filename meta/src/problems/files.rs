@@ -2,18 +2,19 @@
 //!
 //! A volume without a leader is no problem while some service may be about to take it: that is every takeover.
 
-use super::{ImageProblem, ImageProblemKind};
+use super::quotas::critical_percent;
+use super::{Problem, ProblemKind, Subject};
 use crate::txn::files::{BACKUP_ADVICE, is_backup, split_volume_name};
 use crate::txn::losses::{LACKS_NAMES, has_only_own_losses};
 use crate::txn::{counted, first_of, last_word};
 use crate::view::View;
+use placement::ImageState;
 use placement::files::{self as records, FsOptions, Service};
+use placement::layers::Snapshot;
 use placement::losses::Verdict;
 use wire::ImageId;
 
-/// From this share of a quota on, it is a problem.
-const QUOTA_PERCENT: u128 = 90;
-/// Services whose failures are named.
+/// How many failed services or waiting mounts are named.
 const NAMED_MAX: usize = 3;
 
 /// The error of each of these services; `None` unless all of them have failed.
@@ -95,24 +96,23 @@ struct VolumeCheck<'a> {
 
 impl VolumeCheck<'_> {
     /// `kind` is that of a file system: stores have the same problems under names of their own. `what` follows the volume's name.
-    fn problem(&self, kind: ImageProblemKind, what: &str, advice: String) -> ImageProblem {
+    fn problem(&self, kind: ProblemKind, what: &str, advice: String) -> Problem {
         let kind = match (self.kind, kind) {
-            (records::Kind::FileSystem, _) => kind,
-            _ if kind.is_damage() => kind,
-            (records::Kind::Store, ImageProblemKind::FsStopped) => ImageProblemKind::S3Stopped,
-            (records::Kind::Store, ImageProblemKind::FsAddressUnheld) => ImageProblemKind::S3Unanswered,
-            (records::Kind::Store, ImageProblemKind::FsNearQuota) => ImageProblemKind::S3NearQuota,
-            (records::Kind::Store, _) => ImageProblemKind::S3Unserved,
+            (records::Kind::Store, ProblemKind::FsStopped) => ProblemKind::S3Stopped,
+            (records::Kind::Store, ProblemKind::FsAddressUnheld) => ProblemKind::S3Unanswered,
+            (records::Kind::Store, ProblemKind::FsNearQuota) => ProblemKind::S3NearQuota,
+            (records::Kind::Store, ProblemKind::FsUnserved) => ProblemKind::S3Unserved,
+            _ => kind,
         };
         let sentence = format!("{} {} {what}", self.kind.noun(), self.name);
-        ImageProblem { sentence, ..ImageProblem::new(self.view, kind, self.image, "", advice) }
+        Problem::new(kind, Subject::image(self.view, self.image), sentence, advice)
     }
 
     /// The first reason for which clients cannot reach a volume that is offered to them.
-    fn unreachable(&self) -> Option<ImageProblem> {
+    fn unreachable(&self) -> Option<Problem> {
         let offer = match self.options.port {
             Some(port) => format!("has port {port}"),
-            None if !self.options.is_exported() => return None,
+            None if !self.options.is_exported() => return self.waiting_mounts(),
             None => "is exported".to_owned(),
         };
         let has_port = self.options.port.is_some();
@@ -122,7 +122,7 @@ impl VolumeCheck<'_> {
             let advice = format!("`drystone {} start {word}` serves it again", self.kind.command());
             let start = if has_port { "is" } else { "is exported and" };
             return Some(self.problem(
-                ImageProblemKind::FsStopped,
+                ProblemKind::FsStopped,
                 &format!("{start} stopped: its clients wait"),
                 advice,
             ));
@@ -130,19 +130,58 @@ impl VolumeCheck<'_> {
         if let Some((why, advice)) = why_leaderless(self.view, self.image) {
             let start = if has_port { "" } else { "is exported and " };
             let what = format!("{start}has no leader: {why}");
-            return Some(self.problem(ImageProblemKind::FsUnserved, &what, advice.to_owned()));
+            return Some(self.problem(ProblemKind::FsUnserved, &what, advice.to_owned()));
         }
         if has_port && let Some((why, advice)) = why_unanswered(self.view, self.image, &word) {
-            return Some(self.problem(
-                ImageProblemKind::FsAddressUnheld,
-                &format!("{offer}, but {why}"),
-                advice,
-            ));
+            return Some(self.problem(ProblemKind::FsAddressUnheld, &format!("{offer}, but {why}"), advice));
         }
         self.unheld_address(&offer)
     }
 
-    fn unheld_address(&self, offer: &str) -> Option<ImageProblem> {
+    /// A file system without exports needs a leader only while it is mounted.
+    fn waiting_mounts(&self) -> Option<Problem> {
+        self.view.image_records().get(&self.image).filter(|image| image.state() == ImageState::Ready)?;
+
+        if self.options.stopped {
+            let what = format!("is mounted by {} and is stopped: its clients wait", self.describe_mounts()?);
+            let advice = format!("`drystone fs start {}` serves it again", last_word(self.name));
+            return Some(self.problem(ProblemKind::FsStopped, &what, advice));
+        }
+
+        let (why, advice) = why_leaderless(self.view, self.image)?;
+        let what = format!("is mounted by {} and has no leader: {why}", self.describe_mounts()?);
+        Some(self.problem(ProblemKind::FsUnserved, &what, advice.to_owned()))
+    }
+
+    fn describe_mounts(&self) -> Option<String> {
+        let by_node = self.view.files.mounts.values().filter_map(|node| node.file_systems.get(&self.image));
+        let count: usize = by_node.clone().map(|mounts| mounts.count).sum();
+        let names: Vec<&str> = by_node.filter_map(|mounts| mounts.first.as_deref()).take(NAMED_MAX).collect();
+
+        if names.is_empty() {
+            return (count > 0).then(|| counted(count, "client", "clients"));
+        }
+        match count.saturating_sub(names.len()) {
+            0 => Some(names.join(", ")),
+            more => Some(format!("{} and {more} more", names.join(", "))),
+        }
+    }
+
+    fn unfinished_repair(&self) -> Option<Problem> {
+        if !self.options.stopped || !self.view.layers.snapshots_of(self.image).any(is_repair_snapshot) {
+            return None;
+        }
+
+        let command = self.kind.command();
+        let word = last_word(self.name);
+        let advice = format!(
+            "if that was cut off, run `drystone {command} repair {word}` again; once it has ended, \
+             `drystone {command} start {word}` serves it"
+        );
+        Some(self.problem(ProblemKind::RepairUnfinished, "is stopped, and has an unfinished repair", advice))
+    }
+
+    fn unheld_address(&self, offer: &str) -> Option<Problem> {
         let files = &self.view.files;
         let address = files.address?;
         if files.address_holder.is_some() {
@@ -161,17 +200,17 @@ impl VolumeCheck<'_> {
 
         let what = format!("{offer} at {address}, which no service holds ({why})");
         let advice = "the address has to be free, and a service has to run as root in its network; `drystone fs address` changes it";
-        Some(self.problem(ImageProblemKind::FsAddressUnheld, &what, advice.to_owned()))
+        Some(self.problem(ProblemKind::FsAddressUnheld, &what, advice.to_owned()))
     }
 
-    fn damaged_names(&self) -> Option<ImageProblem> {
+    fn damaged_names(&self) -> Option<Problem> {
         self.view.files.leaders.get(&self.image).filter(|leader| leader.has_damaged_names)?;
 
         let what = "has a damaged database: the requests that need the lost part fail";
-        Some(self.problem(ImageProblemKind::DamagedNames, what, repair_advice(self.kind, self.name)))
+        Some(self.problem(ProblemKind::DamagedNames, what, repair_advice(self.kind, self.name)))
     }
 
-    fn lost_data(&self) -> Option<ImageProblem> {
+    fn lost_data(&self) -> Option<Problem> {
         let losses = &self.view.files.losses;
         let verdict = losses.verdict(self.image)?;
         let what = match verdict {
@@ -188,12 +227,9 @@ impl VolumeCheck<'_> {
         };
 
         let (kind, mut advice) = if verdict == LACKS_NAMES {
-            (ImageProblemKind::DamagedNames, repair_advice(self.kind, self.name))
+            (ProblemKind::DamagedNames, repair_advice(self.kind, self.name))
         } else {
-            (
-                ImageProblemKind::LostData,
-                format!("{} to end this warning", check_advice(self.kind, self.name)),
-            )
+            (ProblemKind::LostData, format!("{} to end this warning", check_advice(self.kind, self.name)))
         };
         if verdict != Verdict::Unchecked && self.view.layers().options.get(&self.image).is_some_and(is_backup)
         {
@@ -202,7 +238,7 @@ impl VolumeCheck<'_> {
         Some(self.problem(kind, &what, advice))
     }
 
-    fn near_quota(&self) -> Option<ImageProblem> {
+    fn near_quota(&self) -> Option<Problem> {
         let leader = self.view.files.leaders.get(&self.image)?;
         let (_, things) = nouns(self.kind);
 
@@ -218,8 +254,13 @@ impl VolumeCheck<'_> {
             "remove {things}, or raise the limit that `drystone {} info {word}` shows",
             self.kind.command()
         );
-        Some(self.problem(ImageProblemKind::FsNearQuota, &what, advice))
+        Some(self.problem(ProblemKind::FsNearQuota, &what, advice))
     }
+}
+
+/// Whether a snapshot marks a repair that nobody has accepted yet.
+pub fn is_repair_snapshot(snapshot: &Snapshot) -> bool {
+    snapshot.repair && !snapshot.hidden
 }
 
 /// What a volume holds, in the singular and the plural.
@@ -244,13 +285,7 @@ pub(super) fn repair_advice(kind: records::Kind, name: &str) -> String {
     )
 }
 
-/// The used share of a limit, if it has reached [`QUOTA_PERCENT`].
-fn critical_percent(used: u64, limit: Option<u64>) -> Option<u128> {
-    let percent = (u128::from(used) * 100).checked_div(limit?.into())?;
-    (percent >= QUOTA_PERCENT).then_some(percent)
-}
-
-pub(super) fn all(view: &View) -> Vec<ImageProblem> {
+pub(super) fn all(view: &View) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (image, options) in records::Kind::ALL.iter().flat_map(|kind| view.volumes(*kind)) {
         let Some((kind, name)) = split_volume_name(&image.name) else { continue };
@@ -259,6 +294,7 @@ pub(super) fn all(view: &View) -> Vec<ImageProblem> {
         problems.extend(check.lost_data());
         problems.extend(check.unreachable());
         problems.extend(check.near_quota());
+        problems.extend(check.unfinished_repair());
     }
     problems
 }

@@ -1,9 +1,9 @@
 use super::*;
-use placement::key;
+use crate::view::View;
 use placement::trouble::Job;
 use serde_json::{Value, json};
 use wire::control::{Change, KeyValue};
-use wire::{Layer, PgId, PoolId, Revision};
+use wire::{ImageId, Layer, PgId, PoolId, Revision};
 
 const PG: PgId = PgId { pool: PoolId(1), index: 0 };
 const HOUR_MS: u64 = 3_600_000;
@@ -70,11 +70,11 @@ impl World {
     }
 
     fn messages(&self, now_ms: u64) -> Vec<String> {
-        list(&self.0, now_ms).iter().map(ToString::to_string).collect()
+        of_images(&self.0, now_ms).iter().map(ToString::to_string).collect()
     }
 
-    fn only(&self, now_ms: u64) -> ImageProblem {
-        let [problem]: [ImageProblem; 1] = list(&self.0, now_ms).try_into().unwrap();
+    fn only(&self, now_ms: u64) -> Problem {
+        let [problem]: [Problem; 1] = of_images(&self.0, now_ms).try_into().unwrap();
         problem
     }
 }
@@ -95,8 +95,8 @@ fn a_lost_block_names_exactly_the_views_that_read_it() {
         let problem = world.only(0);
         assert!(problem.snapshots == snapshots && problem.clones == clones, "{problem}");
         assert!(problem.sentence.contains("at byte 266240:") && problem.kind.is_damage(), "{problem}");
-        assert_eq!(problem.advice.contains("of the image again"), is_in_head, "{problem}");
-        assert_eq!(problem.advice.contains("cannot be written"), !snapshots.is_empty(), "{problem}");
+        assert_eq!(problem.remedy.contains("of the image again"), is_in_head, "{problem}");
+        assert_eq!(problem.remedy.contains("cannot be written"), !snapshots.is_empty(), "{problem}");
     }
 }
 
@@ -120,12 +120,12 @@ fn a_schedule_is_overdue_after_two_periods_and_some_slack_but_not_in_the_trash()
     assert_eq!(world.messages(9 * HOUR_MS), [""; 0], "it may have been set a moment ago");
 
     world.image(1, "a", json!({"shrinking_from": 2 << 20}));
-    assert!(world.only(9 * HOUR_MS).advice.contains("shrink"));
+    assert!(world.only(9 * HOUR_MS).remedy.contains("shrink"));
 
     world.image(1, "a", json!({}));
     world.snapshot(1, "t", json!({"period_s": 3600, "created_ms": 9 * HOUR_MS}));
     assert_eq!(world.messages(11 * HOUR_MS + 1_000), [""; 0]);
-    assert_eq!(world.only(12 * HOUR_MS).kind, ImageProblemKind::ScheduleOverdue);
+    assert_eq!(world.only(12 * HOUR_MS).kind, ProblemKind::ScheduleOverdue);
 
     let trashed = json!({"name": "a", "since_ms": 0, "expires_ms": null});
     world.put(options, json!({"image": 1, "schedule": {"3600": 3}, "trashed": trashed}));
@@ -150,5 +150,5 @@ fn a_job_is_a_problem_while_it_is_due_and_cannot_go_on() {
     assert_eq!(jobs(&world.0), Jobs::from([((clone, Job::Flatten), true)]), "its record is left to delete");
 
     world.image(2, "c", json!({"removing": true}));
-    assert_eq!(world.only(0).kind, ImageProblemKind::RemovalStalled);
+    assert_eq!(world.only(0).kind, ProblemKind::RemovalStalled);
 }

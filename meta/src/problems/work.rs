@@ -1,6 +1,6 @@
 //! Work on images that does not get done: schedules, and the jobs of the leader.
 
-use super::{ImageProblem, ImageProblemKind};
+use super::{Problem, ProblemKind, Scope};
 use crate::date::date;
 use crate::txn::{counted, last_word, listed, pgs_of_image, plural, quoted, with_ancestors};
 use crate::view::View;
@@ -98,7 +98,8 @@ pub(super) fn down_pgs(view: &View) -> BTreeSet<PgId> {
     pgs.map(|(pg, _)| *pg).collect()
 }
 
-fn is_down(view: &View, pg: PgId, record: &PgRecord) -> bool {
+/// Whether the record alone shows that a placement group cannot serve.
+pub fn is_down(view: &View, pg: PgId, record: &PgRecord) -> bool {
     if record.primary.is_some() {
         return false;
     }
@@ -146,7 +147,7 @@ fn is_full_for_old_leader(view: &View, image: &Image) -> bool {
 }
 
 /// Jobs that stand still, and removals that were cut off.
-pub(super) fn stalled(view: &View) -> Vec<ImageProblem> {
+pub(super) fn stalled(view: &View) -> Vec<Problem> {
     let down = down_pgs(view);
     let mut problems = Vec::new();
     for (image, job) in due_jobs(view) {
@@ -159,9 +160,9 @@ pub(super) fn stalled(view: &View) -> Vec<ImageProblem> {
     for image in view.image_records().values().filter(|image| image.state() == ImageState::Removing) {
         let what = "is half removed and still takes space";
         let advice = "repeat the command that removes it";
-        problems.push(ImageProblem::new(
+        problems.push(Problem::of_image(
             view,
-            ImageProblemKind::RemovalStalled,
+            ProblemKind::RemovalStalled,
             image.id,
             what,
             advice.to_owned(),
@@ -170,7 +171,7 @@ pub(super) fn stalled(view: &View) -> Vec<ImageProblem> {
     problems
 }
 
-fn stalled_job(view: &View, image: &Image, job: Job, wait: &JobBlocker) -> ImageProblem {
+fn stalled_job(view: &View, image: &Image, job: Job, wait: &JobBlocker) -> Problem {
     if job == Job::Import
         && let Some(problem) = unfinished_move(view, image, wait)
     {
@@ -178,9 +179,9 @@ fn stalled_job(view: &View, image: &Image, job: Job, wait: &JobBlocker) -> Image
     }
 
     let (kind, what) = match job {
-        Job::Flatten => (ImageProblemKind::FlattenStalled, "waits to be flattened"),
-        Job::Shrink => (ImageProblemKind::ShrinkStalled, "waits for its shrink to finish"),
-        Job::Import => (ImageProblemKind::ImportStalled, "has an unfinished import"),
+        Job::Flatten => (ProblemKind::FlattenStalled, "waits to be flattened"),
+        Job::Shrink => (ProblemKind::ShrinkStalled, "waits for its shrink to finish"),
+        Job::Import => (ProblemKind::ImportStalled, "has an unfinished import"),
     };
     let more_advice = match job {
         Job::Flatten => format!("; `drystone image flatten --cancel {}` stops it", last_word(&image.name)),
@@ -192,11 +193,19 @@ fn stalled_job(view: &View, image: &Image, job: Job, wait: &JobBlocker) -> Image
     };
 
     let advice = format!("{}{more_advice}", wait.advice());
-    ImageProblem::new(view, kind, image.id, &format!("{what}: {wait}"), advice)
+    let problem = Problem::of_image(view, kind, image.id, &format!("{what}: {wait}"), advice);
+    match wait {
+        JobBlocker::Restored => problem.caused_by(ProblemKind::RestoreUnconfirmed, Scope::Metadata),
+        JobBlocker::Down(pgs) => {
+            let pool = pgs.first().map_or(image.pool, |pg| pg.pool);
+            problem.caused_by(ProblemKind::PgsNotServing, Scope::Pool(pool))
+        }
+        JobBlocker::Stall(_) => problem,
+    }
 }
 
 /// The problem of a stalled import, if the image is the staging image of a move.
-fn unfinished_move(view: &View, staging: &Image, wait: &JobBlocker) -> Option<ImageProblem> {
+fn unfinished_move(view: &View, staging: &Image, wait: &JobBlocker) -> Option<Problem> {
     let source = view.layers().options.get(&staging.id)?.staging?.source;
     let pool = quoted(&view.pools().get(&staging.pool)?.name);
     let advice = match view.image_records().get(&source).map(|source| last_word(&source.name)) {
@@ -210,7 +219,7 @@ fn unfinished_move(view: &View, staging: &Image, wait: &JobBlocker) -> Option<Im
     };
 
     let what = format!("is the copy of an unfinished move: {wait}");
-    Some(ImageProblem::new(view, ImageProblemKind::ImportStalled, staging.id, &what, advice))
+    Some(Problem::of_image(view, ProblemKind::ImportStalled, staging.id, &what, advice))
 }
 
 /// What keeps an image from getting a snapshot, as far as the records show.
@@ -232,7 +241,7 @@ fn obstacle(view: &View, image: &Image) -> Option<&'static str> {
 }
 
 /// Schedules that have missed two snapshots. In the trash a schedule pauses.
-pub(super) fn overdue_schedules(view: &View, now_ms: u64) -> Vec<ImageProblem> {
+pub(super) fn overdue_schedules(view: &View, now_ms: u64) -> Vec<Problem> {
     let mut problems = Vec::new();
     for options in view.layers().options.values().filter(|options| options.trashed.is_none()) {
         let Some(image) = view.image_records().get(&options.image) else { continue };
@@ -240,9 +249,9 @@ pub(super) fn overdue_schedules(view: &View, now_ms: u64) -> Vec<ImageProblem> {
             options.schedule.keys().find_map(|period_s| describe_overdue(view, image, *period_s, now_ms));
         if let Some(what) = overdue {
             let advice = obstacle(view, image).unwrap_or("see whether `drystone snap create` can take one");
-            problems.push(ImageProblem::new(
+            problems.push(Problem::of_image(
                 view,
-                ImageProblemKind::ScheduleOverdue,
+                ProblemKind::ScheduleOverdue,
                 image.id,
                 &what,
                 advice.to_owned(),

@@ -176,6 +176,9 @@ pub fn slices_of(view: &View, disk: DiskUuid) -> impl Iterator<Item = SliceId> +
     view.disk(disk).into_iter().flat_map(|(record, _)| &record.slices).map(|mark| mark.slice)
 }
 
+/// The placeholder for a replacement that is still to come. The cluster keeps the old disk's class and weight until then.
+pub const PENDING_REPLACEMENT: DiskUuid = DiskUuid(0);
+
 pub(super) struct RetirePlan {
     /// The PGs that lose data, in order.
     pub lost: Vec<PgId>,

@@ -47,6 +47,12 @@ impl NodeReports {
         self.latest(pg).filter(|stat| stat.epoch == record.epoch && record.primary.is_some())
     }
 
+    /// Like [`Self::pg`], without a search through the reports of all nodes.
+    pub fn of_primary(&self, view: &View, pg: PgId, record: &PgRecord) -> Option<&PgStat> {
+        let node = view.home(record.primary?)?.node;
+        self.0.get(&node)?.pgs.get(&pg.to_string()).filter(|stat| stat.epoch == record.epoch)
+    }
+
     /// What a slice's node reports.
     pub fn slice(&self, node: NodeId, slice: SliceId) -> Option<&SliceStat> {
         self.0.get(&node)?.slices.get(&slice.to_string())

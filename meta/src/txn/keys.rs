@@ -172,17 +172,8 @@ impl Keys {
 
     /// The names of the images that have a place in one of these PGs, or whose ancestors have.
     pub fn images_in(&self, view: &View, pgs: &[PgId]) -> Result<Vec<String>, AdminError> {
-        let mut images: Vec<Image> = self.all(key::IMAGES)?;
-        let pools: BTreeSet<_> = pgs.iter().map(|pg| pg.pool).collect();
-        let pgs: BTreeSet<&PgId> = pgs.iter().collect();
-
-        images.retain(|image| {
-            with_ancestors(view, image.clone()).any(|image| {
-                image.pools().iter().any(|pool| pools.contains(&pool))
-                    && pgs_of_image(view, &image).any(|pg| pgs.contains(&pg))
-            })
-        });
-        Ok(images.into_iter().map(|image| image.name).collect())
+        let images: Vec<Image> = self.all(key::IMAGES)?;
+        Ok(names_of_images_in(view, images.iter(), pgs))
     }
 
     /// The comparison that holds while nobody else writes the key.
@@ -211,6 +202,23 @@ impl Keys {
         }
         MetaRequest::Txn { compares, writes }
     }
+}
+
+/// Like [`Keys::images_in`], for images that have been parsed.
+pub fn names_of_images_in<'a>(
+    view: &View,
+    images: impl Iterator<Item = &'a Image>,
+    pgs: &[PgId],
+) -> Vec<String> {
+    let pools: BTreeSet<_> = pgs.iter().map(|pg| pg.pool).collect();
+    let pgs: BTreeSet<&PgId> = pgs.iter().collect();
+
+    let has_place = |image: Image| {
+        image.pools().iter().any(|pool| pools.contains(&pool))
+            && pgs_of_image(view, &image).any(|pg| pgs.contains(&pg))
+    };
+    let affected = images.filter(|image| with_ancestors(view, (*image).clone()).any(has_place));
+    affected.map(|image| image.name.clone()).collect()
 }
 
 /// The PGs in which an image has a place, written or not.

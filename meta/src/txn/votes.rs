@@ -40,6 +40,13 @@ impl Roster {
         self.members().any(|member| member == node)
     }
 
+    /// How many more voters may fail without the loss of the quorum.
+    pub fn spare_voters(&self, view: &View) -> usize {
+        let live = self.voters.iter().filter_map(|node| view.live().get(node));
+        let voting = live.filter(|live| live.cannot_vote.is_none()).count();
+        voting.saturating_sub(self.voters.len() / 2 + 1)
+    }
+
     /// Whether somebody joins or leaves.
     pub fn is_changing(&self) -> bool {
         !self.joining.is_empty() || !self.leaving.is_empty()

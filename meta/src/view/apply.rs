@@ -5,6 +5,7 @@ use super::{
     set, track_presence,
 };
 use placement::key::{self, Key};
+use placement::quotas::{POOL_QUOTAS, QUOTAS, QuotaRecord};
 use placement::{DiskRecord, Hold, Image, Live, PgRecord, layers, layout, restored};
 use wire::control::{Change, KeyValue};
 use wire::subscription::key_and_item;
@@ -73,7 +74,11 @@ impl View {
         } else if name == key::SETTINGS {
             self.settings = item.and_then(parse).unwrap_or_default();
             ViewChange::Settings
-        } else if name.starts_with(placement::quotas::QUOTAS) {
+        } else if name.starts_with(QUOTAS) {
+            if let Some(pool) = id_after(name, POOL_QUOTAS) {
+                let record: Option<QuotaRecord> = item.and_then(parse);
+                set(&mut self.pool_quotas, pool, record.and_then(|record| record.quota.bytes));
+            }
             ViewChange::Settings
         } else if name == restored::RESTORED {
             self.holdings.restored = parse_with_revision(item);
@@ -190,6 +195,7 @@ impl View {
         self.changed_image = Some(id);
 
         self.image_records.remove(&id);
+        self.volume_ids.remove(&id);
         let old_pool = self.images.remove(&id).map(|old| old.pool);
         if let Some(count) = old_pool.and_then(|pool| self.images_in.get_mut(&pool)) {
             *count = count.saturating_sub(1);
@@ -200,6 +206,9 @@ impl View {
         };
         let pool = image.pool;
         self.images.insert(id, ImageEntry { pool, size_bytes: image.size_bytes, revision });
+        if placement::files::Kind::of(&image.name).is_some() {
+            self.volume_ids.insert(id);
+        }
         self.image_records.insert(id, image);
         *self.images_in.entry(pool).or_default() += 1;
         ViewChange::Image(old_pool.unwrap_or(pool))

@@ -1,6 +1,8 @@
 //! The records of `placement::files`, parsed: a part of the `View`.
 
 use super::{View, ViewChange, id_after, parse, set};
+use crate::mounts::{MOUNTS, NodeMounts};
+use crate::services::Record;
 use placement::Image;
 use placement::files::{self, FsOptions, Kind, Leader, Network, S3Service, Service, ServiceRecord};
 use placement::losses::KnownLosses;
@@ -16,6 +18,10 @@ pub struct FileMap {
     pub services: BTreeMap<String, Service>,
     /// How the services that know stores answer S3, by their session.
     pub s3: BTreeMap<String, S3Service>,
+    /// The whole records of the services, by their session.
+    pub records: BTreeMap<String, Record>,
+    /// The FUSE mounts among the clients of each node.
+    pub mounts: BTreeMap<NodeId, NodeMounts>,
     /// The service address.
     pub address: Option<Network>,
     /// The session of the service that has it.
@@ -35,6 +41,9 @@ impl FileMap {
             let (service, s3) = record.map(|record| (record.service, record.s3)).unzip();
             set(&mut self.services, session.to_owned(), service);
             set(&mut self.s3, session.to_owned(), s3.flatten());
+            set(&mut self.records, session.to_owned(), item.and_then(parse));
+        } else if let Some(node) = id_after(name, MOUNTS) {
+            set(&mut self.mounts, node, item.and_then(parse));
         } else if let Some(node) = id_after(name, placement::quotas::OVER_QUOTA) {
             set(&mut self.over_quota, node, item.and_then(parse));
         } else if name == files::ADDRESS {
@@ -69,7 +78,8 @@ impl View {
 
     /// The volumes of a kind outside the trash, with their options.
     pub fn volumes(&self, kind: Kind) -> impl Iterator<Item = (&Image, FsOptions)> {
-        let volumes = self.image_records.values().filter(move |image| Kind::of(&image.name) == Some(kind));
+        let records = self.volume_ids.iter().filter_map(|id| self.image_records.get(id));
+        let volumes = records.filter(move |image| Kind::of(&image.name) == Some(kind));
         volumes.map(|image| (image, self.fs_options(image.id)))
     }
 

@@ -1,7 +1,7 @@
 //! Lost blocks, background work, backups and stalled requests: a part of the `View`.
 
 use super::{id_after, parse, set, track_presence};
-use crate::key::{SEND_HISTORY, SENDING};
+use crate::key::{LEFT_OUT, SEND_HISTORY, SENDING};
 use crate::sends::Destination;
 use placement::layers::FLATTENING;
 use placement::stalls::{CLIENT_STALLS, NodeStalls};
@@ -14,6 +14,8 @@ use wire::{ImageId, NodeId, PgId};
 #[derive(Debug, Default)]
 pub struct Troubles {
     pub(crate) lost: BTreeMap<PgId, LostBlocks>,
+    /// What restored metadata lacks, by key.
+    pub(crate) omitted: BTreeMap<String, OmittedRecords>,
     pub(crate) stalls: BTreeMap<(ImageId, Job), Stall>,
     pub(crate) flattening: BTreeSet<ImageId>,
     pub(crate) sends: BTreeMap<ImageId, Vec<Destination>>,
@@ -32,6 +34,8 @@ impl Troubles {
 
         if let Some(job) = Job::parse_stall_key(name) {
             set(&mut self.stalls, job, item.and_then(parse));
+        } else if name.starts_with(LEFT_OUT) {
+            set(&mut self.omitted, name.to_owned(), item.and_then(parse));
         } else if let Some(image) = id_after(name, FLATTENING) {
             track_presence(&mut self.flattening, image, item);
         } else if let Some(image) = id_after(name, SEND_HISTORY) {
@@ -63,4 +67,14 @@ impl Troubles {
     pub fn flattening(&self) -> &BTreeSet<ImageId> {
         &self.flattening
     }
+}
+
+/// Records of an image that found no room on the disks.
+#[derive(Clone, Default, Debug, serde::Serialize, serde::Deserialize)]
+pub struct OmittedRecords {
+    pub image: ImageId,
+    /// The layers of snapshots, each as its distance from the one before: that compresses to almost nothing.
+    pub snapshots: Vec<u32>,
+    /// Whether its labels and schedule are among them.
+    pub options: bool,
 }

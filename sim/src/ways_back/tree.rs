@@ -4,7 +4,7 @@ use super::hands::{BLOCK, Blocks, Failure, Script, Step};
 use super::{LIMIT_NS, Run};
 use crate::world::{Over, POOL};
 use client::OpenMode;
-use engine_control::problems::{self, ImageProblemKind};
+use engine_control::problems::{self, ProblemKind, Scope};
 use engine_control::txn::clones::{self, NewClone};
 use engine_control::txn::snapshots::{self, NewSnapshot};
 use engine_control::txn::{self, AdminError, Keys, images};
@@ -354,7 +354,7 @@ impl Run<'_> {
         self.wait_for_service()?;
         let keys = self.world.keys();
         let listed: Vec<Image> = keys.all(key::IMAGES).unwrap_or_default();
-        let problems = problems::list(&keys.view().unwrap_or_default(), 0);
+        let problems = problems::of_images(&keys.view().unwrap_or_default(), 0);
         if let Some((_, volume)) =
             self.tree.iter().find(|(id, _)| listed.iter().all(|image| image.id != **id))
         {
@@ -364,9 +364,9 @@ impl Run<'_> {
             let mut snapshots: Vec<Snapshot> = keys.all(&key_of(SNAPSHOTS, image.id)).unwrap_or_default();
             snapshots.retain(|snapshot| !snapshot.hidden);
             let spec = |snapshot: &Snapshot| format!("{}@{}", image.name, snapshot.name);
-            let is_reported = problems
-                .iter()
-                .any(|problem| problem.image_id == image.id && problem.kind == ImageProblemKind::Unreadable);
+            let is_reported = problems.iter().any(|problem| {
+                problem.subject.scope == Scope::Image(image.id) && problem.kind == ProblemKind::Unreadable
+            });
             let volume = self.tree.get(&image.id).filter(|volume| !(volume.is_unrecorded && is_reported));
             let Some(volume) = volume.cloned() else {
                 for name in snapshots.iter().map(spec).chain([image.name.clone()]) {

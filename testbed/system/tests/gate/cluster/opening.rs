@@ -81,7 +81,7 @@ fn the_other_disks_serve_while_one_opens_and_it_joins_without_a_move() {
         matches!(opening[..], [disk] if rig.slow.device.ends_with(&disk.path) && disk.slices_failed == 0),
         "{opening:?}"
     );
-    assert!(status.problems.contains(&opening[0].problem().unwrap()));
+    assert!(status.has(meta::problems::ProblemKind::DiskOpening));
     assert!(!run(&rig.cluster, "explain pg").contains("disk replace"));
 
     let live = rig.live();

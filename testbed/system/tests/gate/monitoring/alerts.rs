@@ -104,7 +104,7 @@ fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_page() {
         .collect();
     // There only where a disk has failed, or something has a problem.
     assert!(wanted.remove("drystone_slice_failed") && wanted.remove("drystone_image_problem"));
-    assert!(wanted.remove("drystone_cluster_problem"));
+    assert!(wanted.remove("drystone_cluster_problem") && wanted.remove("drystone_problem"));
     assert!(wanted.len() > 10, "{wanted:?}");
     let cluster = TestCluster::with_image(1, IMAGE_BYTES);
     cluster.ok(&["fs", "create", "home"]);
@@ -116,6 +116,7 @@ fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_page() {
             .iter()
             .all(|name| page.contains(name))
     });
+    assert_eq!(page.matches("\ndrystone_broken_invariants_total 0").count(), 2, "of node and service");
     let missing: Vec<&&str> =
         wanted.iter().filter(|name| !page.contains(&format!("# TYPE {name} "))).collect();
     assert!(missing.is_empty(), "{missing:?}");

@@ -2,7 +2,7 @@
 
 use admin::health::{ClusterStatus, Health};
 use drystone::{OpenMode, Write};
-use meta::problems::{ClusterProblem, ClusterProblemKind, ImageProblemKind};
+use meta::problems::{ClusterProblem, ProblemKind, Severity};
 use placement::{ScrubRecord, key};
 use testbed_system::hints::{commands_in, mistake_in};
 use testbed_system::hosts::assert_says;
@@ -14,17 +14,18 @@ fn status_when(cluster: &TestCluster, what: &str, holds: impl Fn(&ClusterStatus)
     ClusterStatus::wait_for(&mut cluster.admin(), what, LIMIT, holds).unwrap()
 }
 
-fn find(status: &ClusterStatus, kind: ClusterProblemKind) -> Option<&ClusterProblem> {
+fn find(status: &ClusterStatus, kind: ProblemKind) -> Option<&ClusterProblem> {
     status.cluster_problems.iter().find(|problem| problem.kind == kind)
 }
 
 /// Waits for a problem, and demands that `explain` of this subject and the first node's metrics show it, too.
-fn reported(cluster: &TestCluster, kind: ClusterProblemKind, subject: &str) -> ClusterProblem {
-    let (health, label) = if kind.is_note() { (Health::Ok, "ok") } else { (Health::Warning, "warning") };
+fn reported(cluster: &TestCluster, kind: ProblemKind, subject: &str) -> ClusterProblem {
+    let is_note = kind.severity() == Severity::Note;
+    let (health, label) = if is_note { (Health::Ok, "ok") } else { (Health::Warning, "warning") };
     let status =
         status_when(cluster, kind.name(), |status| status.health == health && find(status, kind).is_some());
     let problem = find(&status, kind).unwrap().clone();
-    let lines = if kind.is_note() { &status.notes } else { &status.problems };
+    let lines = if is_note { &status.notes } else { &status.problems };
     assert!(lines.contains(&problem.to_string()), "{lines:?}");
 
     assert_says(&run(cluster, &format!("explain {subject}")), &problem.advice);
@@ -38,7 +39,7 @@ fn reported(cluster: &TestCluster, kind: ClusterProblemKind, subject: &str) -> C
     problem
 }
 
-fn wait_until_over(cluster: &TestCluster, kind: ClusterProblemKind) {
+fn wait_until_over(cluster: &TestCluster, kind: ProblemKind) {
     status_when(cluster, "the problem to end", |status| {
         status.health == Health::Ok && find(status, kind).is_none()
     });
@@ -64,10 +65,10 @@ fn overdue_scrubs_are_a_warning_through_a_restart_and_disabled_ones_a_note() {
     cluster.admin().txn(Vec::new(), vec![write]).unwrap();
     cluster.fleet.stop(0).unwrap();
     cluster.start_node(0);
-    follow_advice(&cluster, &reported(&cluster, ClusterProblemKind::ScrubOverdue, "pg"));
+    follow_advice(&cluster, &reported(&cluster, ProblemKind::ScrubOverdue, "pg"));
 
     run(&cluster, "pool set p --deep-scrub 0");
-    follow_advice(&cluster, &reported(&cluster, ClusterProblemKind::ScrubDisabled, "image i"));
+    follow_advice(&cluster, &reported(&cluster, ProblemKind::ScrubDisabled, "image i"));
 }
 
 #[test]
@@ -96,11 +97,11 @@ fn a_pool_that_would_not_survive_a_host_is_a_note() {
     cluster.fleet.start_all().unwrap();
 
     run(&cluster, "pool create one --copies 1 --pgs 32");
-    let problem = reported(&cluster, ClusterProblemKind::NoRedundancy, "pool one");
+    let problem = reported(&cluster, ProblemKind::NoRedundancy, "pool one");
     follow_advice(&cluster, &problem);
 
     run(&cluster, "pool create two --copies 2 --failure-domain disk --pgs 32");
-    let problem = reported(&cluster, ClusterProblemKind::NoRedundancy, "pool");
+    let problem = reported(&cluster, ProblemKind::NoRedundancy, "pool");
     assert_eq!(problem.subject, "two");
     follow_advice(&cluster, &problem);
 }
@@ -114,10 +115,10 @@ fn full_metadata_is_a_warning_until_there_is_room() {
         admin.txn(Vec::new(), vec![write]).is_err()
     });
     assert!(is_full);
-    reported(&cluster, ClusterProblemKind::MetadataFull, "full");
+    reported(&cluster, ProblemKind::MetadataFull, "full");
 
     admin.txn(Vec::new(), vec![Write::DeletePrefix { prefix: "/filler/".into() }]).unwrap();
-    wait_until_over(&cluster, ClusterProblemKind::MetadataFull);
+    wait_until_over(&cluster, ProblemKind::MetadataFull);
 }
 
 #[test]
@@ -139,11 +140,11 @@ fn a_voter_that_misses_a_rebuild_is_a_warning_and_votes_when_it_is_back() {
     wait_until("the change of voters to be cancelled", || {
         cluster.admin().voters().unwrap().members.len() == 1
     });
-    reported(&cluster, ClusterProblemKind::VotersMissing, "node 1");
+    reported(&cluster, ProblemKind::VotersMissing, "node 1");
 
     cluster.start_node(2);
     status_when(&cluster, "three voters", |status| status.voters.len() == 3);
-    wait_until_over(&cluster, ClusterProblemKind::VotersMissing);
+    wait_until_over(&cluster, ProblemKind::VotersMissing);
 }
 
 #[test]
@@ -162,10 +163,7 @@ fn a_clone_is_named_while_an_ancestor_in_another_pool_does_not_serve() {
     let status = status_when(&cluster, "both clones", |status| status.image_problems.len() == 2);
     let named =
         Vec::from_iter(status.image_problems.iter().map(|problem| (problem.kind, problem.image.as_str())));
-    assert_eq!(
-        named,
-        [(ImageProblemKind::ParentUnavailable, "base"), (ImageProblemKind::ParentUnavailable, "vm")]
-    );
+    assert_eq!(named, [(ProblemKind::ParentUnavailable, "base"), (ProblemKind::ParentUnavailable, "vm")]);
     let explained = run(&cluster, "explain image vm");
     for words in ["gold", "pool templates", "NOT SERVING", "start node 3"] {
         assert_says(&explained, words);
@@ -206,7 +204,7 @@ fn a_full_ssd_share_is_a_warning_and_stops_nothing() {
             scope.spawn(|| own.for_each(|offset| image.write_at(offset, &first).unwrap()));
         }
     });
-    reported(&cluster, ClusterProblemKind::SsdShareFull, "slow");
+    reported(&cluster, ProblemKind::SsdShareFull, "slow");
 
     // Writes go on, and neither they nor the warning are lost in a crash.
     for offset in offsets().step_by(SAMPLE_STEP) {
@@ -214,7 +212,7 @@ fn a_full_ssd_share_is_a_warning_and_stops_nothing() {
     }
     cluster.fleet.kill(0).unwrap();
     cluster.start_node(0);
-    reported(&cluster, ClusterProblemKind::SsdShareFull, "node 1");
+    reported(&cluster, ProblemKind::SsdShareFull, "node 1");
     for offset in offsets().step_by(SAMPLE_STEP) {
         let mut read = [0; 2 * BLOCK_BYTES];
         image.read_at(offset, &mut read).unwrap();

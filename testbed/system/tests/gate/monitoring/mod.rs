@@ -4,6 +4,7 @@ mod alerts;
 mod bench;
 mod dangers;
 mod links;
+mod outages;
 mod recount;
 mod slow_peers;
 mod top;

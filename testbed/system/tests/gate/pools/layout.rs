@@ -184,7 +184,7 @@ fn pools_follow_classes_and_weights_and_a_disk_is_drained() {
     wait_until("the capacity to follow the weight", || capacity() < 1400);
     run(&cluster, &format!("disk drain {one} --wait 60"));
     assert!(!disks_under(&cluster, "p").contains(one));
-    assert_says(&cluster.ok(&["status"]), "is drained: `drystone disk retire");
+    assert_says(&cluster.ok(&["status"]), "is drained; `drystone disk retire");
     assert_says(&cluster.ok(&["log"]), &format!("drained disk {one}"));
     run(&cluster, &format!("disk undrain {one}"));
     wait_until("copies to come back", || disks_under(&cluster, "p").contains(one));
@@ -198,7 +198,7 @@ fn too_few_pgs_are_a_warning_that_changes_nothing_and_older_nodes_are_named() {
     settle(&cluster);
     wait_until("good health", || cluster.ok(&["status"]).contains("health ok"));
     run(&cluster, "pool create few --copies 1 --pgs 1");
-    let warning = "costs 50% of its capacity: `drystone pool set few --pgs 64`";
+    let warning = "costs 50% of its capacity; `drystone pool set few --pgs 64`";
     wait_until("the warning", || run(&cluster, "status")["problems"].to_string().contains(warning));
     wait_until("its metric", || cluster.metrics(0).contains("drystone_pool_lacking_pgs{pool=\"few\"} 63"));
     cluster.fleet.stop(0).unwrap();
@@ -286,7 +286,7 @@ fn a_drain_says_that_it_waits_for_restored_metadata_to_be_confirmed() {
     wait_until("the cause", || cluster.ok(&words("explain pg")).contains("no copy leaves its disk until"));
     assert_says(&cluster.ok(&["status"]), "is being drained");
     confirm(&cluster);
-    wait_until("the drain", || cluster.ok(&["status"]).contains("is drained: "));
+    wait_until("the drain", || cluster.ok(&["status"]).contains("is drained; "));
 
     let other = disks_under(&cluster, "p").pop_first().unwrap();
     run(&cluster, &format!("disk retire {other} --force"));

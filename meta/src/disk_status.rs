@@ -1,8 +1,9 @@
 //! The status of disks: which serve, which have failed and why, and which are slower than their peers.
 
-use crate::units::{ByteSize, format_millis};
-use crate::words::shell_word;
-use meta::txn::layout::factor;
+use crate::txn::forecast::NodeReports;
+use crate::txn::layout::factor;
+use crate::txn::{format_bytes, quoted};
+use crate::view::View;
 use placement::layout::Layout;
 use placement::{Disk, DiskFailure, Live, Node, NodeStats, SliceCondition, SliceStat};
 use schemars::JsonSchema;
@@ -158,7 +159,7 @@ impl DiskStatus {
             return format!(
                 "check SSD {ssd} on {host}. If it is lost, put in a blank one, restart the node, and there: \
                  `drystone disk replace {disk} {} --fast SSD --overwrite{flags}`",
-                shell_word(path.as_ref())
+                quoted(path)
             );
         }
 
@@ -181,7 +182,7 @@ impl DiskStatus {
         } else if self.is_drained() {
             "drained".to_owned()
         } else if self.unused_bytes > 0 {
-            format!("ok, has grown: {} unused", ByteSize(self.unused_bytes))
+            format!("ok, has grown: {} unused", format_bytes(self.unused_bytes))
         } else {
             "ok".to_owned()
         }
@@ -190,47 +191,6 @@ impl DiskStatus {
     /// The disk's name in messages.
     pub fn name(&self) -> String {
         format!("disk {} ({}) of node {} ({})", self.path, self.disk, self.node, self.host)
-    }
-
-    /// A note for `status` if the disk has grown.
-    pub fn note(&self) -> Option<String> {
-        if self.unused_bytes == 0 {
-            return None;
-        }
-
-        let growth = describe_growth(self.unused_bytes, self.path.as_ref(), Some(self.node));
-        Some(format!("{} {growth}", self.name()))
-    }
-
-    /// The disk's most serious problem. That its node is down is a problem of the node.
-    pub fn problem(&self) -> Option<String> {
-        let name = self.name();
-
-        if let Some(reason) = &self.reason {
-            let mut problem =
-                format!("{name}: {} of {} slices have failed: {reason}", self.slices_failed, self.slices);
-            if self.is_damaged() {
-                problem += &format!("; {}", self.damage_advice());
-            }
-            return Some(problem);
-        }
-        if let Some(percent) = self.opening_percent {
-            return Some(format!("{name} is being opened, {percent}% done: it serves as soon as it is open"));
-        }
-        if let Some(reason) = &self.failing {
-            return Some(format!(
-                "{name} is failing: {reason}. Copies are being made elsewhere; leave its node running until \
-                 then"
-            ));
-        }
-        if let Some(median_us) = self.slow_beside_us {
-            let own = format_millis(self.service_us);
-            return Some(format!("{name} is slow: {own} per operation, others {}", format_millis(median_us)));
-        }
-        if self.read_errors > 0 {
-            return Some(format!("{name}: {} read errors lately", self.read_errors));
-        }
-        None
     }
 
     /// The median service time of comparable disks, if this disk is much slower.
@@ -255,9 +215,20 @@ impl DiskStatus {
     }
 }
 
+/// Like [`disks`], but no disk of an empty cluster is slow: its few operations say nothing of a disk's speed.
+pub fn of_cluster(view: &View, reports: &NodeReports) -> Vec<DiskStatus> {
+    let mut disks = disks(view.nodes().values(), view.live(), &reports.0, &view.layout);
+    if reports.0.values().flat_map(|report| report.pgs.values()).all(|pg| pg.objects == 0) {
+        for disk in &mut disks {
+            disk.slow_beside_us = None;
+        }
+    }
+    disks
+}
+
 /// The status of all disks that the nodes have registered.
-pub fn disks(
-    nodes: &[Node],
+pub fn disks<'a>(
+    nodes: impl IntoIterator<Item = &'a Node>,
     live: &BTreeMap<NodeId, Live>,
     reports: &BTreeMap<NodeId, NodeStats>,
     layout: &Layout,
@@ -306,10 +277,16 @@ pub fn unused_bytes(prepared_bytes: u64, current_bytes: u64) -> u64 {
     if growth >= prepared_bytes / 100 * GROWN_PERCENT_MIN { growth } else { 0 }
 }
 
-/// Says how to use the new space of a disk that has grown. `node` is `None` until a node has used the disk.
+/// Says by how much a disk has grown, and how to use the new space.
 pub fn describe_growth(unused_bytes: u64, path: &Path, node: Option<NodeId>) -> String {
-    let path = shell_word(path);
-    let advice = match node {
+    let advice = growth_advice(&path.to_string_lossy(), node);
+    format!("has grown, and {} of it are unused: {advice}", format_bytes(unused_bytes))
+}
+
+/// `node` is `None` until a node has used the disk.
+pub(crate) fn growth_advice(path: &str, node: Option<NodeId>) -> String {
+    let path = quoted(path);
+    match node {
         Some(node) => format!(
             "with the node stopped, `drystone disk replace {path} {path} --node {node} --overwrite` prepares \
              it again, to be filled from the other copies"
@@ -317,8 +294,41 @@ pub fn describe_growth(unused_bytes: u64, path: &Path, node: Option<NodeId>) -> 
         None => {
             format!("no node has used it yet, and `drystone disk prepare {path} --force` prepares it again")
         }
-    };
-    format!("has grown, and {} of it are unused: {advice}", ByteSize(unused_bytes))
+    }
+}
+
+/// How full the disks of one class are.
+pub struct ClassFullness<'a> {
+    pub mean_percent: u64,
+    pub fullest: &'a DiskStatus,
+    pub fullest_percent: u64,
+}
+
+/// The fullness of each class. Disks that are down, failed or drained do not count.
+pub fn fullness_by_class(disks: &[DiskStatus]) -> Vec<ClassFullness<'_>> {
+    let mut disks_by_class: BTreeMap<&Option<String>, Vec<&DiskStatus>> = BTreeMap::new();
+    for disk in disks {
+        if disk.up && disk.reason.is_none() && disk.weight > 0.0 {
+            disks_by_class.entry(&disk.class).or_default().push(disk);
+        }
+    }
+
+    let mut classes = Vec::new();
+    for members in disks_by_class.values() {
+        let Some(&fullest) = members.iter().max_by_key(|disk| used_percent(&[disk])) else { continue };
+        classes.push(ClassFullness {
+            mean_percent: used_percent(members),
+            fullest,
+            fullest_percent: used_percent(&[fullest]),
+        });
+    }
+    classes
+}
+
+fn used_percent(disks: &[&DiskStatus]) -> u64 {
+    let used_bytes: u128 = disks.iter().map(|disk| u128::from(disk.used_bytes)).sum();
+    let size_bytes: u128 = disks.iter().map(|disk| u128::from(disk.size_bytes)).sum();
+    (used_bytes * 100 / size_bytes.max(1)) as u64
 }
 
 #[cfg(test)]
@@ -413,8 +423,9 @@ mod tests {
             disk.used_bytes = used_bytes;
             disk.size_bytes = 100;
         }
-        let notes = crate::layout::imbalance_notes(&all);
-        assert!(matches!(&notes[..], [one] if one.contains("is 55% full, and its class 25%")), "{notes:?}");
+        let classes =
+            fullness_by_class(&all).into_iter().map(|class| (class.mean_percent, class.fullest_percent));
+        assert_eq!(Vec::from_iter(classes), [(25, 55), (82, 84)]);
     }
 
     #[test]
@@ -441,22 +452,19 @@ mod tests {
         live.get_mut(&NodeId(2)).unwrap().failed = vec![SliceId(21)];
         let all = disks(&nodes, &live, &stats, &Layout::default());
         assert_eq!(
-            all[1].problem().unwrap(),
-            format!(
-                "disk /dev/d2 ({}) of node 2 (h2): 1 of 2 slices have failed: the node has not said why yet",
-                DiskUuid(2)
-            )
+            (all[1].slices_failed, all[1].state().as_str()),
+            (1, "FAILED: the node has not said why yet")
         );
 
         stats.get_mut(&NodeId(2)).unwrap().slices.get_mut("21").unwrap().state =
             "failed: device is gone".into();
         let all = disks(&nodes, &live, &stats, &Layout::default());
         assert_eq!(all[1].state(), "FAILED: device is gone");
-        assert_eq!((all[0].state().as_str(), all[0].problem()), ("ok", None));
+        assert_eq!(all[0].state(), "ok");
 
         stats.get_mut(&NodeId(1)).unwrap().slices.get_mut("10").unwrap().state = "failing: a page".into();
         let all = disks(&nodes, &live, &stats, &Layout::default());
         assert_eq!(all[0].state(), "failing");
-        assert!(all[0].problem().unwrap().contains("is failing: a page. Copies are being made elsewhere"));
+        assert_eq!(all[0].failing.as_deref(), Some("a page"));
     }
 }

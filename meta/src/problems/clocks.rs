@@ -1,10 +1,11 @@
 //! Detects clock skew between nodes.
 //!
-//! Nothing expires early by a wrong wall clock (see `meta::clock`). But people compare logs by it, scrubs are dated by it, and
+//! Nothing expires early by a wrong wall clock (see `crate::clock`). But people compare logs by it, scrubs are dated by it, and
 //! certificates and backups around the cluster may depend on it.
 
-use crate::units::Seconds;
-use meta::clock::OFF_MAX_MS;
+use super::{Problem, ProblemKind, Scope, Subject};
+use crate::clock::OFF_MAX_MS;
+use crate::txn::format_seconds;
 use placement::{Feature, Node, NodeStats};
 use std::collections::BTreeMap;
 use wire::NodeId;
@@ -12,7 +13,10 @@ use wire::NodeId;
 const MINUTE_MS: u64 = 60_000;
 
 /// Returns a warning for each node whose wall clock is far from the median of the others.
-pub(super) fn skew_warnings(nodes: &[Node], stats: &BTreeMap<NodeId, NodeStats>) -> Vec<String> {
+pub(super) fn skew_warnings(
+    nodes: &BTreeMap<NodeId, Node>,
+    stats: &BTreeMap<NodeId, NodeStats>,
+) -> Vec<Problem> {
     let mut warnings = Vec::new();
     for (id, report) in stats {
         let Some(wall_ms) = report.wall_ms else { continue };
@@ -25,17 +29,24 @@ pub(super) fn skew_warnings(nodes: &[Node], stats: &BTreeMap<NodeId, NodeStats>)
             continue;
         }
 
-        let node = nodes.iter().find(|node| node.id == *id);
+        let node = nodes.get(id);
         let host = node.map_or("?", |node| node.host.as_str());
         let effect = if node.is_some_and(|node| !node.supports(Feature::ClusterClock)) {
-            "when it leads, its version empties the trash by that clock: set the clock"
+            "when it leads, its version empties the trash by that clock"
         } else {
             "harmless to data"
         };
         let direction = if wall_ms > median_ms { "ahead of" } else { "behind" };
-        let skew = Seconds(skew_ms / MINUTE_MS * 60);
-        warnings.push(format!(
+        let skew = format_seconds(skew_ms / MINUTE_MS * 60);
+        let sentence = format!(
             "node {id} ({host}) has a wrong wall clock: {skew} {direction} the other nodes' ({effect})"
+        );
+        let remedy = "set the clock, and check that the host reaches its time servers";
+        warnings.push(Problem::new(
+            ProblemKind::ClockWrong,
+            Subject::new(Scope::Node(*id), host),
+            sentence,
+            remedy,
         ));
     }
     warnings
@@ -65,7 +76,8 @@ mod tests {
             wall_ms: Some(NOW.saturating_add_signed(off * MINUTE)),
             ..NodeStats::default()
         };
-        skew_warnings(&[], &(1..).map(NodeId).zip(off.iter().map(stats)).collect())
+        let reports = (1..).map(NodeId).zip(off.iter().map(stats)).collect();
+        skew_warnings(&BTreeMap::new(), &reports).into_iter().map(|problem| problem.sentence).collect()
     }
 
     #[test]
@@ -89,6 +101,6 @@ mod tests {
         }
         // A node of an older version says nothing of its clock.
         let silent = BTreeMap::from([(NodeId(1), NodeStats::default())]);
-        assert_eq!(skew_warnings(&[], &silent), Vec::<String>::new());
+        assert_eq!(skew_warnings(&BTreeMap::new(), &silent), []);
     }
 }

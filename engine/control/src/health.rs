@@ -1,0 +1,149 @@
+//! Evaluates the list of problems for the metrics. That happens only for a scrape, and in turns, so that a large cluster does
+//! not hold up the loop.
+
+#[cfg(test)]
+mod cases;
+#[cfg(test)]
+mod tests;
+#[cfg(test)]
+mod world;
+
+use crate::mirror::Mirror;
+use meta::clock::{CLOCK, ClockReading};
+use meta::pg_tally::INACTIVE_GRACE;
+use meta::problems::{Assessment, ClusterProblem, Evaluation, Facts, ImageProblem, is_down, no_quorum};
+use meta::txn::Keys;
+use meta::txn::forecast::NodeReports;
+use meta::txn::votes::Roster;
+use meta::usage::UsageReport;
+use meta::view::View;
+use placement::key;
+use reactor::{Mono, WallMs};
+use std::collections::BTreeMap;
+use wire::{NodeId, PgId};
+
+/// The records that the steps of one turn may pass over. A cluster with more gets one step in each turn.
+const RECORDS_PER_TURN: usize = 10_000;
+/// How long such a cluster's assessment answers further scrapes, in milliseconds.
+const REUSE_MS: u64 = 10_000;
+
+/// What a node knows at the start of a turn.
+pub(crate) struct HealthInputs<'a> {
+    pub view: &'a View,
+    pub mirror: &'a Mirror,
+    pub roster: &'a Roster,
+    /// Without its lease, a node's view may be of any age.
+    pub has_lease: bool,
+    pub now: Mono,
+    pub wall: WallMs,
+}
+
+struct Round {
+    /// The nodes whose reports are still to be parsed, one in each step.
+    unread: Vec<NodeId>,
+    usage: UsageReport,
+    date_ms: u64,
+    evaluation: Evaluation,
+}
+
+impl Round {
+    fn new(&HealthInputs { view, mirror, wall, .. }: &HealthInputs) -> Self {
+        // Without a date nothing is overdue.
+        let time = ClockReading::of(&Keys::of(mirror, &[CLOCK.to_owned()]), wall.0);
+        Self {
+            unread: view.live().keys().copied().collect(),
+            usage: mirror.accounts.report(view, None),
+            date_ms: time.map_or(0, |time| time.date_ms),
+            evaluation: Evaluation::new(view),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct HealthMonitor {
+    round: Option<Round>,
+    reports: NodeReports,
+    /// The end of the grace period of each placement group that the last round has found inactive.
+    grace_ends: BTreeMap<PgId, Mono>,
+    latest: Option<Assessment>,
+    reusable_until: Mono,
+}
+
+impl HealthMonitor {
+    pub(crate) fn latest(&self) -> Option<&Assessment> {
+        self.latest.as_ref()
+    }
+
+    pub(crate) fn is_busy(&self) -> bool {
+        self.round.is_some()
+    }
+
+    /// Works for one turn. [`Self::latest`] is up to date once the monitor is no longer busy.
+    pub(crate) fn advance(&mut self, inputs: &HealthInputs) {
+        if inputs.now < self.reusable_until {
+            return;
+        }
+
+        let records = count_records(inputs.view);
+        let mut round = self.round.take().unwrap_or_else(|| Round::new(inputs));
+        self.reports.0.retain(|node, _| inputs.view.live().contains_key(node));
+
+        for _ in 0..RECORDS_PER_TURN.div_ceil(records.max(1)) {
+            if let Some(assessment) = self.step(&mut round, inputs) {
+                if records > RECORDS_PER_TURN {
+                    self.reusable_until = inputs.now.plus_ms(REUSE_MS);
+                }
+                return self.finish(assessment, inputs);
+            }
+        }
+        self.round = Some(round);
+    }
+
+    fn step(&mut self, round: &mut Round, inputs: &HealthInputs) -> Option<Assessment> {
+        let &HealthInputs { view, mirror, roster, now, .. } = inputs;
+        if let Some(node) = round.unread.pop() {
+            self.reports.0.remove(&node);
+            match NodeReports::of(&Keys::of(mirror, &[key::stats(node)])) {
+                Ok(reports) => self.reports.0.extend(reports.0),
+                Err(error) => tracing::error!(%node, %error, "a node's report cannot be read"),
+            }
+            return None;
+        }
+
+        let has_grace = |pg: PgId| {
+            let cannot_serve = view.pgs().get(&pg).is_some_and(|entry| is_down(view, pg, &entry.record));
+            !cannot_serve && self.grace_ends.get(&pg).is_none_or(|end| now < *end)
+        };
+        let facts =
+            Facts { view, roster, reports: &self.reports, usage: &round.usage, date_ms: round.date_ms };
+        round.evaluation.step(&facts, &has_grace)
+    }
+
+    fn finish(&mut self, mut assessment: Assessment, inputs: &HealthInputs) {
+        if !inputs.has_lease {
+            // An old view must not raise alerts about what has long recovered. But the alerts about damage and stalled work
+            // have always outlasted a loss of the quorum.
+            assessment.pgs.clear();
+            assessment.problems.retain(|problem| {
+                ImageProblem::KINDS.contains(&problem.kind) || ClusterProblem::KINDS.contains(&problem.kind)
+            });
+            assessment.problems.insert(0, no_quorum());
+            for problem in &mut assessment.problems {
+                problem.cause = None;
+            }
+        }
+
+        let new_end = inputs.now.plus_ms(INACTIVE_GRACE.as_millis() as u64);
+        let inactive = assessment.pgs.values().flat_map(|tally| &tally.inactive);
+        self.grace_ends =
+            inactive.map(|pg| (*pg, self.grace_ends.get(pg).copied().unwrap_or(new_end))).collect();
+        self.latest = Some(assessment);
+    }
+}
+
+/// The most records that one step passes over.
+fn count_records(view: &View) -> usize {
+    let slices: usize =
+        view.nodes().values().flat_map(|node| &node.disks).map(|disk| disk.slices.len()).sum();
+    slices + view.pgs().len() + view.image_records().len()
+}

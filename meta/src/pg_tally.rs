@@ -1,0 +1,109 @@
+//! Counts a pool's placement groups by condition. The figures of `status`, the problems and the metrics all come from here.
+
+use crate::txn::forecast::NodeReports;
+use crate::view::View;
+use placement::{PgRecord, PgStat, PgWord, Pool};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use wire::{PgId, SliceId};
+
+/// How long a placement group may be inactive before that is an error: enough for a change of primary and two reports.
+pub const INACTIVE_GRACE: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Debug, Default)]
+pub struct PgTally {
+    pub active: u32,
+    pub clean: u32,
+    /// All that are not active, also those without a record.
+    pub inactive: Vec<PgId>,
+    /// The inactive ones that are within their grace period.
+    pub changing: u32,
+    /// The inactive ones past their grace period on which no primary reports.
+    pub unreported: u32,
+    pub degraded: u32,
+    pub too_full: u32,
+    pub inconsistent: u32,
+    pub unfound: u32,
+    /// Those with more lost blocks than the metadata lists. Listed blocks are problems of their images.
+    pub with_unlisted_loss: u32,
+    pub used_bytes: u64,
+    /// The copies of objects that are still to be recovered.
+    pub missing: u64,
+    /// The part of `missing` that no primary counts, because the member is absent.
+    pub absent: u64,
+    /// The members of stopped placement groups that do not serve.
+    pub awaited_slices: BTreeSet<SliceId>,
+    /// The members of degraded placement groups that do not serve.
+    pub missed_slices: BTreeSet<SliceId>,
+}
+
+/// How many complete copies or shards a placement group lacks.
+pub fn missing_copies(view: &View, pool: &Pool, record: &PgRecord) -> usize {
+    let serving = record.in_sync.iter().copied().filter(|slice| view.serves(*slice));
+    usize::from(pool.copies).saturating_sub(pool.scheme().count(record, serving))
+}
+
+fn down_members(view: &View, record: &PgRecord) -> impl Iterator<Item = SliceId> {
+    let members = record.target.iter().chain(&record.in_sync).chain(&record.lapsed).chain(&record.merging);
+    members.copied().filter(|slice| !view.serves(*slice))
+}
+
+impl PgTally {
+    /// The inactive placement groups whose grace period is over.
+    pub fn stopped(&self) -> u32 {
+        self.inactive.len() as u32 - self.changing
+    }
+
+    pub(crate) fn add(
+        &mut self,
+        view: &View,
+        reports: &NodeReports,
+        pg: PgId,
+        has_grace: &dyn Fn(PgId) -> bool,
+    ) {
+        let Some(pool) = view.pools().get(&pg.pool) else { return };
+        let record = view.pgs().get(&pg).map(|entry| &entry.record);
+        let report = record.and_then(|record| reports.of_primary(view, pg, record));
+        let words = Vec::from_iter(report.iter().flat_map(|report| PgWord::parse(&report.state)));
+        let is = |word| words.contains(&word);
+
+        if is(PgWord::Active) {
+            self.active += 1;
+        } else if has_grace(pg) {
+            self.inactive.push(pg);
+            self.changing += 1;
+        } else {
+            self.inactive.push(pg);
+            self.unreported += u32::from(report.is_none());
+            self.awaited_slices.extend(record.iter().flat_map(|record| down_members(view, record)));
+        }
+
+        // The primary may not have heard yet that the pool wants more copies, or that one is gone.
+        let Some(record) = record else { return };
+        if missing_copies(view, pool, record) > 0 {
+            self.degraded += 1;
+            self.missed_slices.extend(down_members(view, record));
+        } else if is(PgWord::Active) && is(PgWord::Clean) {
+            self.clean += 1;
+        }
+
+        self.too_full += u32::from(is(PgWord::TooFull));
+        self.inconsistent += u32::from(is(PgWord::Inconsistent));
+        self.unfound += u32::from(is(PgWord::Unfound));
+        self.with_unlisted_loss +=
+            u32::from(view.troubles().lost(pg).map_or(is(PgWord::Unfound), |lost| lost.more));
+        if let Some(report) = report {
+            self.add_objects(pool, record, report);
+        }
+    }
+
+    fn add_objects(&mut self, pool: &Pool, record: &PgRecord, report: &PgStat) {
+        // A primary counts only the objects that its acting members lack. An absent member lacks them all.
+        let acting = pool.scheme().count(record, record.acting.iter().copied());
+        let absent = report.objects * u64::from(pool.copies).saturating_sub(acting as u64);
+
+        self.absent += absent;
+        self.missing += report.missing + absent;
+        self.used_bytes += report.bytes.unwrap_or(0);
+    }
+}

@@ -1,0 +1,191 @@
+//! Runs all checks. A command runs them at once. A node runs them in steps, because its loop also renews its lease.
+
+use super::folding::fold;
+use super::{
+    Facts, Problem, access, backups, clocks, damage, disks, files, layout, metadata, nodes, pgs, pools,
+    quotas, restore, services, work,
+};
+use crate::pg_count::PgShortage;
+use crate::pg_tally::PgTally;
+use crate::space::{PoolSpace, available};
+use crate::txn::forecast::NodeReports;
+use crate::txn::votes::Roster;
+use crate::txn::{AdminError, Keys};
+use crate::usage::UsageReport;
+use crate::view::View;
+use placement::{Pool, Topology};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use wire::{NodeId, PgId, PoolId};
+
+/// The placement groups that one step counts.
+const PGS_PER_STEP: u32 = 1_024;
+
+type Check = fn(&Facts) -> Vec<Problem>;
+/// A check that needs only the view and the date.
+type ImageCheck = fn(&View, u64) -> Vec<Problem>;
+
+/// Each is one step, and passes over the images, slices or placement groups only a few times.
+const CHECKS: &[Check] = &[
+    metadata::check,
+    restore::check,
+    nodes::check,
+    |facts| clocks::skew_warnings(facts.view.nodes(), &facts.reports.0),
+    disks::check,
+    disks::full_slices,
+    |facts| layout::of_layout(facts.view),
+    |facts| quotas::of_quotas(facts.view, facts.usage),
+    services::check,
+    access::check,
+];
+
+const IMAGE_CHECKS: &[ImageCheck] = &[
+    |view, _| damage::unreadable(view),
+    |view, _| damage::damaged(view).collect(),
+    |view, _| damage::lost_blocks(view),
+    |view, _| damage::unavailable_parents(view),
+    work::overdue_schedules,
+    |view, _| backups::failing(view).collect(),
+    |view, _| work::stalled(view),
+    |view, _| files::all(view),
+];
+
+/// The list, and the figures behind it.
+#[derive(Default)]
+pub struct Assessment {
+    /// The worst come first, and each cause stands before its consequences.
+    pub problems: Vec<Problem>,
+    pub pgs: BTreeMap<PoolId, PgTally>,
+    /// The result of `View::provisioned`.
+    pub provisioned: BTreeMap<PoolId, u64>,
+    /// The space of the pools that lie on some open slice.
+    pub spaces: BTreeMap<PoolId, PoolSpace>,
+    /// How many more placement groups each pool should have that has far too few.
+    pub lacking_pgs: BTreeMap<PoolId, u32>,
+}
+
+enum Step {
+    Cluster(Check),
+    Images(ImageCheck),
+    DownNode(NodeId),
+    SumProvisioned,
+    CountPgs(PoolId, Range<u32>),
+    Pool(PoolId, fn(&mut Evaluation, &Facts, &Pool)),
+}
+
+/// An assessment in progress. The facts may change between two steps: every problem was true at its own step.
+pub struct Evaluation {
+    steps: VecDeque<Step>,
+    room: Topology,
+    found: Assessment,
+}
+
+impl Evaluation {
+    pub fn new(view: &View) -> Self {
+        // Placement groups come first, while their records and the reports on them are of the same age.
+        let mut steps = VecDeque::new();
+        for pool in view.pools().values() {
+            for first in (0..pool.pg_count).step_by(PGS_PER_STEP as usize) {
+                steps.push_back(Step::CountPgs(pool.id, first..pool.pg_count.min(first + PGS_PER_STEP)));
+            }
+        }
+
+        let down_nodes = view.nodes().keys().filter(|node| !view.live().contains_key(node));
+        steps.extend(down_nodes.copied().map(Step::DownNode));
+        steps.extend(CHECKS.iter().copied().map(Step::Cluster));
+        steps.extend(IMAGE_CHECKS.iter().copied().map(Step::Images));
+
+        steps.push_back(Step::SumProvisioned);
+        for &pool in view.pools().keys() {
+            steps.push_back(Step::Pool(pool, Self::check_pool));
+            steps.push_back(Step::Pool(pool, Self::check_space));
+            steps.push_back(Step::Pool(pool, Self::check_pg_count));
+        }
+        Self { steps, room: view.room(), found: Assessment::default() }
+    }
+
+    /// Runs all steps.
+    pub fn run(facts: &Facts, has_grace: &dyn Fn(PgId) -> bool) -> Assessment {
+        let mut evaluation = Self::new(facts.view);
+        loop {
+            if let Some(assessment) = evaluation.step(facts, has_grace) {
+                return assessment;
+            }
+        }
+    }
+
+    /// Takes one step. The last returns the result. `has_grace` says whether an inactive placement group may just be between
+    /// two epochs.
+    pub fn step(&mut self, facts: &Facts, has_grace: &dyn Fn(PgId) -> bool) -> Option<Assessment> {
+        let view = facts.view;
+        let Some(step) = self.steps.pop_front() else {
+            let found = std::mem::take(&mut self.found);
+            return Some(Assessment { problems: fold(found.problems), ..found });
+        };
+
+        match step {
+            Step::Cluster(check) => self.found.problems.extend(check(facts)),
+            Step::Images(check) => self.found.problems.extend(check(view, facts.date_ms)),
+            Step::DownNode(node) => self.found.problems.extend(nodes::down(view, node)),
+            Step::SumProvisioned => self.found.provisioned = view.provisioned(),
+            Step::CountPgs(pool, indices) => {
+                let tally = self.found.pgs.entry(pool).or_default();
+                for index in indices {
+                    tally.add(view, facts.reports, PgId { pool, index }, has_grace);
+                }
+            }
+            Step::Pool(pool, check) => check(self, facts, view.pools().get(&pool)?),
+        }
+        None
+    }
+
+    fn check_pool(&mut self, facts: &Facts, pool: &Pool) {
+        let tally = self.found.pgs.entry(pool.id).or_default();
+        self.found.problems.extend(pgs::check(facts.view, pool, tally));
+        if !pool.removing {
+            self.found.problems.extend(pools::check(facts, &self.room, pool));
+        }
+    }
+
+    fn check_space(&mut self, facts: &Facts, pool: &Pool) {
+        let Some(free_bytes) = available(facts.view, pool, facts.reports.slices()) else { return };
+        let tally = self.found.pgs.entry(pool.id).or_default();
+        let provisioned_bytes = self.found.provisioned.get(&pool.id).copied().unwrap_or(0);
+        let space =
+            PoolSpace::new(tally.used_bytes, free_bytes, provisioned_bytes, facts.view.pool_quota(pool.id));
+
+        if tally.inactive.is_empty() && space.overcommitted_bytes > 0 {
+            self.found.problems.push(pools::overcommitted(pool, &space));
+        }
+        self.found.spaces.insert(pool.id, space);
+    }
+
+    fn check_pg_count(&mut self, facts: &Facts, pool: &Pool) {
+        if self.found.pgs.get(&pool.id).is_none_or(|tally| tally.clean < pool.pg_count) {
+            return;
+        }
+        let Some(shortage) = PgShortage::of(facts.view, &self.room, pool) else { return };
+
+        self.found.problems.push(pools::short_of_pgs(pool, &shortage));
+        if shortage.is_severe {
+            self.found.lacking_pgs.insert(pool.id, shortage.wanted.saturating_sub(pool.pg_count));
+        }
+    }
+}
+
+/// All problems at this instant, with no grace period for inactive placement groups.
+pub fn list(facts: &Facts) -> Vec<Problem> {
+    Evaluation::run(facts, &|_| false).problems
+}
+
+/// Like [`list`], without the quotas of pools and keys, whose usage only a node knows.
+pub fn of_keys(keys: &Keys, roster: &Roster, date_ms: u64) -> Result<Vec<Problem>, AdminError> {
+    let view = keys.view()?;
+    let reports = NodeReports::of(keys)?;
+    Ok(list(&Facts { view: &view, roster, reports: &reports, usage: &UsageReport::default(), date_ms }))
+}
+
+/// The problems of images alone.
+pub fn of_images(view: &View, date_ms: u64) -> Vec<Problem> {
+    fold(IMAGE_CHECKS.iter().flat_map(|check| check(view, date_ms)).collect())
+}

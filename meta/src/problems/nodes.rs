@@ -1,0 +1,105 @@
+//! Nodes that are down, drained or short of memory, and the flags and versions of all.
+
+use super::{Facts, Problem, ProblemKind, Scope, Subject};
+use crate::domains::{DownDomain, down_domains};
+use crate::names::node_name;
+use crate::outlook::recovery_outlook;
+use crate::txn::{format_bytes, format_seconds, some_of};
+use crate::view::View;
+use placement::{Drain, DrainScope, Memory, Node, NodeStats};
+use wire::NodeId;
+
+pub(super) fn check(&Facts { view, reports, .. }: &Facts) -> Vec<Problem> {
+    let mut problems = Vec::from_iter(down_domains(view).iter().map(down_domain));
+    problems.extend(view.nodes().values().flat_map(|node| faults(view, node)));
+    problems.extend(view.drains().iter().map(|(node, drain)| drained(view, *node, drain)));
+    problems.extend(reports.0.iter().filter_map(|(node, report)| memory_shortage(view, *node, report)));
+    problems.extend(mixed_versions(view));
+
+    for (flag, _) in view.settings().flags().into_iter().filter(|(_, is_set)| *is_set) {
+        let remedy = format!("`drystone unset {flag}` clears it");
+        problems.push(Problem::new(
+            ProblemKind::FlagSet,
+            Subject::new(Scope::Cluster, flag),
+            format!("{flag} is set"),
+            remedy,
+        ));
+    }
+    problems
+}
+
+/// This is not a part of `check`, because it reads the records of all of a node's placement groups.
+pub(super) fn down(view: &View, node: NodeId) -> Option<Problem> {
+    if view.live().contains_key(&node) {
+        return None;
+    }
+
+    let sentence = format!("{} is down: {}", node_name(view, node), recovery_outlook(view, node));
+    let remedy = format!("start node {node}, or see `drystone explain node {node}` if it is lost for good");
+    let problem = Problem::new(ProblemKind::NodeDown, Subject::node(view, node), sentence, remedy);
+    match down_domains(view).iter().find(|domain| domain.nodes.contains(&node)) {
+        Some(domain) => Some(problem.caused_by(ProblemKind::DomainDown, scope_of(domain))),
+        None => Some(problem),
+    }
+}
+
+fn scope_of(domain: &DownDomain) -> Scope {
+    domain.nodes.first().copied().map_or(Scope::Cluster, Scope::Domain)
+}
+
+fn down_domain(domain: &DownDomain) -> Problem {
+    let name = format!("{} {}", domain.level, domain.label);
+    let nodes = some_of(&domain.nodes);
+    let sentence =
+        format!("{name} is down, with nodes {nodes}. Their data is not re-replicated while all of them are");
+    let remedy = "start them, or `drystone node rm` those that are lost";
+    Problem::new(ProblemKind::DomainDown, Subject::new(scope_of(domain), name), sentence, remedy)
+}
+
+/// The problems that a node has registered itself.
+fn faults(view: &View, node: &Node) -> impl Iterator<Item = Problem> {
+    node.problems.iter().map(|fault| {
+        let sentence = format!("{} has a problem: {fault}", node_name(view, node.id));
+        Problem::new(ProblemKind::NodeFault, Subject::node(view, node.id), sentence, "its log says more")
+    })
+}
+
+fn drained(view: &View, node: NodeId, drain: &Drain) -> Problem {
+    let scope = match drain.scope {
+        DrainScope::Primaries => "its primaries",
+        DrainScope::Everything => "its primaries and copies",
+    };
+    let maintenance = match drain.downtime_s {
+        Some(seconds) => format!(", for maintenance of up to {}", format_seconds(seconds)),
+        None => String::new(),
+    };
+
+    let sentence = format!("{} is drained of {scope}{maintenance}", node_name(view, node));
+    let remedy = format!("`drystone node undrain {node}` puts it back into service");
+    Problem::new(ProblemKind::NodeDrained, Subject::node(view, node), sentence, remedy)
+}
+
+/// A memory budget that does not hold the index and all block maps.
+fn memory_shortage(view: &View, node: NodeId, report: &NodeStats) -> Option<Problem> {
+    let memory: Memory = report.slices.values().filter_map(|stat| stat.memory).sum();
+    if memory.budget_bytes == 0 || (memory.percent() >= 100 && !memory.is_exceeded()) {
+        return None;
+    }
+
+    let kind = if memory.is_exceeded() { ProblemKind::MemoryExceeded } else { ProblemKind::MemoryShort };
+    let effect = if memory.is_exceeded() {
+        format!("its index alone takes {}, and next to no block map fits", format_bytes(memory.index_bytes))
+    } else {
+        format!("{}% of its block maps fit, and reads of the rest read the drive twice", memory.percent())
+    };
+
+    let budget = format_bytes(memory.budget_bytes);
+    let sentence = format!("{} has {budget} of memory for its data: {effect}", node_name(view, node));
+    let remedy = format!("raise node.memory: all would take {}", format_bytes(memory.needed_bytes()));
+    Some(Problem::new(kind, Subject::node(view, node), sentence, remedy))
+}
+
+fn mixed_versions(view: &View) -> Option<Problem> {
+    let sentence = crate::versions::mixed(view)?;
+    Some(Problem::new(ProblemKind::MixedVersions, Subject::cluster(), sentence, "finish the upgrade"))
+}

@@ -1,0 +1,172 @@
+//! What endangers or limits a pool, while every placement group may well be clean.
+
+use super::{Facts, Problem, ProblemKind, Subject};
+use crate::date::date;
+use crate::outlook::shared_host_warning;
+use crate::pg_count::PgShortage;
+use crate::placing::fits;
+use crate::space::PoolSpace;
+use crate::txn::{counted, format_bytes, last_word, quoted};
+use crate::view::View;
+use placement::{FailureDomain, PgRecord, Pool, Topology};
+use std::collections::BTreeSet;
+use wire::SliceId;
+
+/// A deep scrub is overdue after two intervals and this long, in milliseconds: one that has begun needs time to end.
+const SCRUB_SLACK_MS: u64 = 3_600_000;
+/// The number of copies that is advised where there is room for them.
+const COPIES_ADVISED: usize = 3;
+/// The capacity that too few placement groups cost is named from this share on.
+const NOTABLE_LOSS_PERCENT: u64 = 5;
+
+/// `room` is `View::room`.
+pub(super) fn check(&Facts { view, date_ms, .. }: &Facts, room: &Topology, pool: &Pool) -> Vec<Problem> {
+    let mut problems = Vec::from_iter(unscrubbed(view, pool, date_ms));
+    problems.extend(unprotected(view, pool));
+    problems.extend(unplaceable(view, room, pool));
+
+    if let Some((progress, _)) = crate::split::describe(view, pool) {
+        problems.push(Problem::of_pool(
+            ProblemKind::PoolSplitting,
+            pool,
+            &progress,
+            "`drystone tasks` shows how far it is",
+        ));
+    }
+    problems
+}
+
+fn unplaceable(view: &View, room: &Topology, pool: &Pool) -> Option<Problem> {
+    let reason = fits(room, pool).err()?;
+
+    let what =
+        format!("cannot be placed without the nodes and disks that are drained, out or failed: {reason}");
+    let remedy = shared_host_warning(view).unwrap_or_else(|| too_few_domains_advice(pool));
+    Some(Problem::of_pool(ProblemKind::PoolUnplaceable, pool, &what, remedy))
+}
+
+pub fn too_few_domains_advice(pool: &Pool) -> String {
+    if pool.code.is_some() {
+        return "add or undrain a node or a disk".to_owned();
+    }
+    format!("add or undrain a node or a disk, or lower `drystone pool set {} --copies`", quoted(&pool.name))
+}
+
+pub(super) fn overcommitted(pool: &Pool, space: &PoolSpace) -> Problem {
+    let what = format!(
+        "is overcommitted: its images may grow to {}, but it has room for {}, which is {} less",
+        format_bytes(space.provisioned_bytes),
+        format_bytes(space.capacity_bytes),
+        format_bytes(space.overcommitted_bytes)
+    );
+    Problem::of_pool(ProblemKind::Overcommitted, pool, &what, "give it more room before they do")
+}
+
+pub(super) fn short_of_pgs(pool: &Pool, shortage: &PgShortage) -> Problem {
+    let kind = if shortage.is_severe { ProblemKind::TooFewPgs } else { ProblemKind::FewPgs };
+    Problem::new(
+        kind,
+        Subject::pool(pool),
+        describe_pg_shortage(pool, shortage),
+        pg_shortage_advice(pool, shortage),
+    )
+}
+
+fn describe_pg_shortage(pool: &Pool, shortage: &PgShortage) -> String {
+    let cost = if shortage.lost_percent < NOTABLE_LOSS_PERCENT {
+        "they cannot be balanced".to_owned()
+    } else {
+        format!("that costs {}% of its capacity", shortage.lost_percent)
+    };
+    format!(
+        "pool {} has only {} for {} slices, and {cost}",
+        pool.name,
+        counted(pool.pg_count, "PG", "PGs"),
+        shortage.slices
+    )
+}
+
+fn pg_shortage_advice(pool: &Pool, shortage: &PgShortage) -> String {
+    let name = quoted(&pool.name);
+    let wanted = shortage.wanted;
+
+    if pool.name.starts_with('-') {
+        format!("`drystone pool set --pgs {wanted} -- {name}` splits them")
+    } else {
+        format!("`drystone pool set {name} --pgs {wanted}` splits them")
+    }
+}
+
+fn unscrubbed(view: &View, pool: &Pool, now_ms: u64) -> Option<Problem> {
+    if pool.scrub.deep_secs == 0 {
+        let what = "has no deep scrubs, so a decayed block is found only when it is needed";
+        let advice =
+            format!("`drystone pool set --deep-scrub 168 {}` has it read every week", last_word(&pool.name));
+        return Some(Problem::of_pool(ProblemKind::ScrubDisabled, pool, what, advice));
+    }
+
+    // A placement group without a date has just been made.
+    let allowed_ms = pool.scrub.deep_secs.saturating_mul(2_000).saturating_add(SCRUB_SLACK_MS);
+    let dates = view.pgs_of_pool(pool.id).map(|(pg, _)| view.scrub(*pg).0.deep_ms);
+    let overdue: Vec<u64> =
+        dates.filter(|last_ms| *last_ms > 0 && now_ms.saturating_sub(*last_ms) > allowed_ms).collect();
+    let oldest_ms = *overdue.iter().min()?;
+
+    let what = format!(
+        "has {} overdue for a deep scrub: the oldest is of {}",
+        counted(overdue.len(), "PG that is", "PGs that are"),
+        date(oldest_ms)
+    );
+    let advice = if view.settings().noscrub {
+        "`drystone unset noscrub` lets scrubs go on"
+    } else {
+        "`drystone pg ls` shows them; if they do not catch up, raise node.scrub_rate or the pool's interval"
+    };
+    Some(Problem::of_pool(ProblemKind::ScrubOverdue, pool, &what, advice.to_owned()))
+}
+
+/// A pool whose rule dates from a smaller cluster, unless its owner wants it so.
+fn unprotected(view: &View, pool: &Pool) -> Option<Problem> {
+    let with_disks = || view.nodes().values().filter(|node| !node.disks.is_empty());
+    let hosts = with_disks().map(|node| &node.host).collect::<BTreeSet<_>>().len();
+    let disks: usize = with_disks().map(|node| node.disks.len()).sum();
+    let name = last_word(&pool.name);
+
+    if pool.copies == 1 && disks > 1 {
+        let domains = if hosts > 1 { hosts } else { disks };
+        let flag = if hosts > 1 { "" } else { " --failure-domain disk" };
+        let what = "has one copy: the loss of any of its disks may damage all of its images";
+        let advice = format!(
+            "unless that is intended: `drystone pool set --copies {}{flag} {name}`",
+            domains.min(COPIES_ADVISED)
+        );
+        return Some(Problem::of_pool(ProblemKind::NoRedundancy, pool, what, advice));
+    }
+
+    if hosts < 2 || pool.failure_domain == FailureDomain::Host {
+        return None;
+    }
+
+    let exposed =
+        view.pgs_of_pool(pool.id).filter(|(_, entry)| depends_on_one_host(view, pool, &entry.record)).count();
+    if exposed == 0 {
+        return None;
+    }
+
+    let what = format!(
+        "has the failure domain disk: {} would lose data with one host",
+        counted(exposed, "PG", "PGs")
+    );
+    let advice = format!(
+        "unless that is intended, with {} hosts or more: `drystone pool set --failure-domain host {name}`",
+        pool.copies
+    );
+    Some(Problem::of_pool(ProblemKind::NoRedundancy, pool, &what, advice))
+}
+
+/// Whether placement leaves too few members outside some host.
+fn depends_on_one_host(view: &View, pool: &Pool, record: &PgRecord) -> bool {
+    let host_of = |slice: &SliceId| Some(view.nodes().get(&view.home(*slice)?.node)?.host.as_str());
+    let hosts: Vec<&str> = record.target.iter().filter_map(host_of).collect();
+    hosts.iter().any(|lost| hosts.iter().filter(|host| *host != lost).count() < pool.scheme().needed())
+}

@@ -1,0 +1,58 @@
+//! The quotas of pools and keys that are nearly or wholly used. Those of volumes are in `files`.
+
+use super::{Problem, ProblemKind, Scope, Subject};
+use crate::txn::last_word;
+use crate::usage::{AccountUsage, Resource, UsageReport, used_of_limit};
+use crate::view::View;
+
+/// From this share of a quota on, it is a problem.
+const QUOTA_PERCENT: u128 = 90;
+
+/// The used share of a limit, if it has reached [`QUOTA_PERCENT`].
+pub(super) fn critical_percent(used: u64, limit: Option<u64>) -> Option<u128> {
+    let percent = (u128::from(used) * 100).checked_div(limit?.into())?;
+    (percent >= QUOTA_PERCENT).then_some(percent)
+}
+
+/// `view` only supplies the numbers of the pools.
+pub fn of_quotas(view: &View, usage: &UsageReport) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for account in &usage.keys {
+        problems
+            .extend(Resource::ALL.into_iter().filter_map(|resource| check(Scope::Key, account, resource)));
+    }
+    for account in &usage.pools {
+        let pool = view.pools().values().find(|pool| pool.name == account.name);
+        let scope = pool.map_or(Scope::Cluster, |pool| Scope::Pool(pool.id));
+        problems.extend(Resource::ALL.into_iter().filter_map(|resource| check(scope, account, resource)));
+    }
+    problems
+}
+
+/// A limit of 0 forbids something, and is no problem.
+fn check(scope: Scope, account: &AccountUsage, resource: Resource) -> Option<Problem> {
+    let percent = critical_percent(resource.used(&account.used), resource.limit(&account.quota))?;
+    let is_reached = account.reached.contains(&resource);
+    let kind = match (resource, scope) {
+        (Resource::Bytes, Scope::Key) if is_reached => ProblemKind::KeyAtQuota,
+        (Resource::Bytes, Scope::Key) => ProblemKind::KeyNearQuota,
+        (Resource::Bytes, _) if is_reached => ProblemKind::PoolAtQuota,
+        (Resource::Bytes, _) => ProblemKind::PoolNearQuota,
+        _ => ProblemKind::CountNearQuota,
+    };
+
+    let name = &account.name;
+    let (noun, verb) = if scope == Scope::Key { ("key", "edit") } else { ("pool", "set") };
+    let share = if is_reached { String::new() } else { format!("{percent} % of ") };
+    let sentence = format!(
+        "{noun} {name} has reached {share}its quota of {}: {}",
+        resource.noun(),
+        used_of_limit(account, resource)
+    );
+    let remedy = format!(
+        "remove something, or raise the quota: `drystone {noun} {verb} {} LIMIT {}`",
+        resource.flag(),
+        last_word(name)
+    );
+    Some(Problem::new(kind, Subject::new(scope, name), sentence, remedy))
+}
