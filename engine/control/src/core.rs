@@ -69,6 +69,7 @@ pub struct ControlCore {
     /// The connections that wait for the metrics, each with its deadline.
     pub(crate) scrapes: BTreeMap<ConnId, Mono>,
     pub(crate) health: crate::health::HealthMonitor,
+    pub(crate) mounts: crate::mounts::MountPublisher,
     pub(crate) mirror: Mirror,
     pub(crate) view: View,
     pub(crate) incoming: VecDeque<Incoming>,
@@ -138,6 +139,7 @@ impl ControlCore {
             http: Http::new(config.metrics_token.clone()),
             scrapes: BTreeMap::new(),
             health: Default::default(),
+            mounts: Default::default(),
             mirror: Mirror::default(),
             view: View::default(),
             incoming: VecDeque::new(),

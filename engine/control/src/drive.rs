@@ -60,6 +60,8 @@ pub enum Requester {
     SplitReport,
     /// The stalled requests of its clients.
     ClientStalls,
+    /// The mounts among its clients.
+    Mounts,
     /// What a scrub found.
     Scrubs,
     /// Generations of the node's slices.
@@ -436,6 +438,10 @@ impl ControlCore {
                     self.feed.order(core, msg);
                 }
             }
+            let mounts = || self.server.mounts(&self.mirror, &self.view);
+            if let Some(request) = self.mounts.plan(mounts, &self.mirror, node, session, now) {
+                self.ask(env, Requester::Mounts, request);
+            }
             let process = self.registrar.process();
             if let Some(request) = self.marks.plan(&self.config, &self.view, session, process, now) {
                 self.ask(env, Requester::Marks, request);
@@ -506,6 +512,7 @@ impl ControlCore {
             Requester::Director(batch) => self.director.on_reply(batch, &reply, now),
             Requester::PgRequests(batch) => self.pg_requests.on_reply(&self.view, batch, &reply),
             Requester::Scrubs => self.scrubs.on_reply(&reply, now),
+            Requester::Mounts => self.mounts.on_reply(),
             Requester::Reconciler => self.reconciler.on_reply(),
             Requester::Retention(step) => self.reconciler.on_retention_reply(step, &reply),
             Requester::Barrier => self.barrier.in_flight = false,

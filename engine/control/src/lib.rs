@@ -36,6 +36,7 @@ mod links;
 mod me;
 mod metrics;
 mod mirror;
+mod mounts;
 mod new_disks;
 mod opening;
 mod orphans;

@@ -4,6 +4,8 @@
 use super::{Server, Session};
 use crate::mirror::Mirror;
 use crate::txn::NAME_BYTES_MAX;
+use crate::view::View;
+use meta::mounts::{MOUNT_PROGRAM, NodeMounts};
 use placement::layers::parse_snapshot_key;
 use placement::split::{NAMED_MAX, OldClient};
 use placement::{Access, Feature, Handle, ImageUser, Introduction, Program, USERS, key, user_key};
@@ -17,6 +19,8 @@ use wire::{ImageId, Layer, NodeId, PoolId, Revision, SessionId};
 const INTRODUCTION_BYTES_MAX: usize = 32 << 10;
 /// Bytes of keys and values in one answer: as the store answers, well within a control frame.
 const ANSWER_BYTES_MAX: usize = 768 << 10;
+/// A mount opens one file system, and reads its ancestors.
+const IMAGES_PER_MOUNT_MAX: usize = 1 + placement::layers::ANCESTORS_MAX;
 
 /// What a connection says about images.
 pub(super) struct Uses {
@@ -141,6 +145,27 @@ impl Server {
     /// The snapshots that clients have open, once for each client.
     pub(crate) fn open_snapshots(&self) -> impl Iterator<Item = (ImageId, Layer)> {
         self.clients().flat_map(Uses::snapshots).copied()
+    }
+
+    /// The file systems that clients have mounted. A claim counts only for one that its client may see.
+    pub(crate) fn mounts(&self, mirror: &Mirror, view: &View) -> NodeMounts {
+        let mut mounts = NodeMounts::default();
+        for Session { uses, accepted, .. } in self.sessions.values().filter(|session| !session.closing) {
+            let Some(program) = uses.program.as_ref().filter(|user| user.program == MOUNT_PROGRAM) else {
+                continue;
+            };
+
+            for (image, _) in uses.images(mirror).take(IMAGES_PER_MOUNT_MAX) {
+                let is_file_system = view
+                    .image_records()
+                    .get(&image)
+                    .is_some_and(|record| record.name.starts_with(placement::files::PREFIX));
+                if is_file_system && super::visibility::sees(accepted, view, &key::image(image)) {
+                    mounts.add(image, program, uses.access.get(&image).copied());
+                }
+            }
+        }
+        mounts
     }
 
     /// The answer to a range below `USERS`.

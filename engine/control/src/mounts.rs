@@ -1,0 +1,56 @@
+//! Publishes which file systems this node's clients have mounted, so that every node knows when a mount waits for a leader.
+
+use crate::mirror::Mirror;
+use meta::mounts::NodeMounts;
+use placement::{files, key};
+use reactor::Mono;
+use reactor::invariant::OrBug;
+use wire::control::{Compare, MetaRequest, Write};
+use wire::{NodeId, SessionId};
+
+/// The time between two counts of the mounts, in milliseconds. Only a change is written.
+const INTERVAL_MS: u64 = 500;
+
+#[derive(Default)]
+pub(crate) struct MountPublisher {
+    due: Mono,
+    in_flight: bool,
+}
+
+impl MountPublisher {
+    /// The write that is due.
+    pub(crate) fn plan(
+        &mut self,
+        mounts: impl FnOnce() -> NodeMounts,
+        mirror: &Mirror,
+        node: NodeId,
+        session: SessionId,
+        now: Mono,
+    ) -> Option<MetaRequest> {
+        if self.in_flight || now < self.due {
+            return None;
+        }
+        self.due = now.plus_ms(INTERVAL_MS);
+
+        let name = meta::mounts::key_of(node);
+        let published = mirror.get(&name);
+        let has_file_systems = mirror.range(&key::image_name(files::PREFIX)).next().is_some();
+        if published.is_none() && !has_file_systems {
+            return None;
+        }
+
+        let value = serde_json::to_string(&mounts()).ok().or_bug()?;
+        let lease = Some(session.0);
+        if published.is_some_and(|old| old.value == value && old.lease == lease) {
+            return None;
+        }
+
+        self.in_flight = true;
+        let compares = vec![Compare::Bound { key: key::live(node), lease: session.0 }];
+        Some(MetaRequest::Txn { compares, writes: vec![Write::Put { key: name, value, lease }] })
+    }
+
+    pub(crate) fn on_reply(&mut self) {
+        self.in_flight = false;
+    }
+}
