@@ -102,11 +102,35 @@ pub struct Health {
     pub access: Access,
     #[serde(default)]
     pub disks: Vec<DiskHealth>,
-    /// The warnings, as sentences.
+    /// All problems. A program before 0.8.0 has only `problems`.
+    #[serde(default)]
+    pub problem_list: Option<Vec<Problem>>,
+    /// The first warnings, as sentences.
     #[serde(default)]
     pub problems: Vec<String>,
     #[serde(default)]
     pub files: FilesHealth,
+}
+
+#[derive(Deserialize)]
+pub struct Problem {
+    kind: ProblemKind,
+    subject: ProblemSubject,
+    sentence: String,
+}
+
+/// The kinds that the operator acts on.
+#[derive(PartialEq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum ProblemKind {
+    ServicePartFailed,
+    #[serde(other)]
+    Other,
+}
+
+#[derive(Deserialize)]
+struct ProblemSubject {
+    name: String,
 }
 
 #[derive(Deserialize)]
@@ -177,8 +201,13 @@ impl Health {
 
     /// The warning about a part of this host's service that does not work, such as S3 with a bad certificate.
     pub fn service_problem(&self, host: &str) -> Option<&String> {
-        let subject = format!("the service on {host} ");
-        self.problems.iter().find(|problem| problem.starts_with(&subject))
+        let Some(problems) = &self.problem_list else {
+            let subject = format!("the service on {host} ");
+            return self.problems.iter().find(|problem| problem.starts_with(&subject));
+        };
+
+        let mut failures = problems.iter().filter(|problem| problem.kind == ProblemKind::ServicePartFailed);
+        failures.find(|problem| problem.subject.name == host).map(|problem| &problem.sentence)
     }
 
     pub fn pool(&self, name: &str) -> Result<&PoolHealth, Failure> {
