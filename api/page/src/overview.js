@@ -26,6 +26,7 @@ import {
   usage,
 } from "./parts.js";
 import { plot } from "./plot.js";
+import { problemList } from "./problems.js";
 import { choose, href, param } from "./route.js";
 import { table } from "./table.js";
 
@@ -55,8 +56,10 @@ function health(now, isOld) {
   const tone = isOld ? "idle" : now.health;
 
   const said = now.health === "ok" ? [] : explanations(now);
-  const reasons = said.flatMap((each) => each.findings).filter((text) => !now.problems.some((known) => known.startsWith(text)));
-  const advice = [...said.flatMap((each) => each.advice), ...now.image_problems.slice(0, 5).map((each) => each.advice)];
+  const listed = new Set(now.problem_list.flatMap(({ sentence, remedy }) => [sentence, remedy]));
+  const unlisted = (/** @type {string[]} */ texts) => [...new Set(texts)].filter((text) => !listed.has(text));
+  const reasons = unlisted([...now.probe_findings, ...said.flatMap((each) => each.findings)]);
+  const advice = unlisted(said.flatMap((each) => each.advice));
   const tile = (/** @type {string} */ view, /** @type {string} */ label, /** @type {number} */ good, all = good) =>
     h(
       "a.tile",
@@ -94,13 +97,12 @@ function health(now, isOld) {
         tile("pools", now.pools.length === 1 ? "pool" : "pools", now.pools.length),
       ),
     ),
-    now.problems.length > 0 &&
+    now.health !== "ok" &&
       h(
         "div.diagnosis",
         {},
-        section("What is wrong", now.problems),
-        said.length + advice.length > 0 &&
-          h("div.stack", {}, section("What to do", [...new Set(advice)]), section("Why", [...new Set(reasons)])),
+        h("div", { "data-key": "problems" }, h("h3", {}, "What is wrong"), problemList(now.problem_list)),
+        reasons.length + advice.length > 0 && h("div.stack", {}, section("What to do", advice), section("Why", reasons)),
       ),
     now.notes.length > 0 && h("details.notes", {}, h("summary", {}, counted(now.notes.length, "note")), sentences(now.notes)),
   ];

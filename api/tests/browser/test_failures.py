@@ -22,6 +22,7 @@ def seconds_until_a_kill_is_seen(page, cluster):
         seconds = time.monotonic() - began
         expect(health).to_contain_text("2 of 3 hosts up")
         expect(health).to_contain_text("start node 3")
+        expect(health.locator("li.detail", has_text="a metadata voter is missing")).to_be_visible()
         visit(page, "hardware")
         expect(page.get_by_role("link", name="host3: down for")).to_be_visible()
     finally:
@@ -111,7 +112,7 @@ def test_a_full_pool_is_not_shown_as_clean(tab, tmp_path):
         expect(tab.get_by_role("table").locator(".badge.error")).to_have_text("full")
 
         visit(tab, "overview")
-        problems = cluster.call("status")["problems"]
+        problems = cluster.call("status")["problem_list"]
         assert problems
         for problem in problems:
-            expect(region(tab, "Health")).to_contain_text(problem.replace("`", ""))
+            expect(region(tab, "Health")).to_contain_text(problem["sentence"].replace("`", ""))
