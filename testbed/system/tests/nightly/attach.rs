@@ -394,6 +394,10 @@ fn clients_that_vanish_or_flood_leave_nothing_behind() {
     let served = Attached::for_machines(&cluster);
     let mut fair = Raw::connect(&served.socket, "other");
     fair.write(0, &pattern(1, MIB)).unwrap();
+    // The thread of this image keeps its connection to the node, so that has to be there before the count.
+    let mut first = Raw::connect(&served.socket, "i");
+    first.read(0, 512).unwrap();
+    drop(first);
     wait_until("all sockets", || {
         ["i.sock", "other.sock"].iter().all(|name| served.dir.path().join(name).exists())
     });
