@@ -60,6 +60,7 @@ pub use options::{
     FAULT_TRIES_MAX, IMAGES_MAX, IN_FLIGHT_MAX, MAX_IO_BYTES, OPS_MAX, OnNoSpace, OpenMode, Options,
     PARTS_MAX,
 };
+pub use peer::IDLE_CONNECTION_MS;
 pub use pin::Pin;
 pub use placement::Program;
 pub use scan::{ImageScan, ScanResult, ScanWindow, Space};

@@ -3,7 +3,7 @@
 use crate::part::{Part, PartState};
 use crate::slab::{NIL, Slab};
 use reactor::session::{Backoff, Keepalive, Link, Stage};
-use reactor::{ConnId, Env};
+use reactor::{ConnId, Env, Mono};
 use std::net::SocketAddr;
 use wire::{NodeId, SessionId};
 
@@ -12,6 +12,8 @@ const RECONNECT: Backoff = Backoff { min_ms: 2, max_ms: 100 };
 /// With a peer that owes an answer. It lasts beyond a node's liveness lease, so that it only decides when the network
 /// between us and a live node is gone.
 const KEEPALIVE: Keepalive = Keepalive { ping_after_ms: 500, answer_ms: 3000 };
+/// How long a connection to a data core stays without a request, in milliseconds. The next request makes a new one.
+pub const IDLE_CONNECTION_MS: u64 = 120_000;
 
 /// A core that is or was primary of some PG.
 pub(crate) struct Peer {
@@ -27,6 +29,8 @@ pub(crate) struct Peer {
     sent_head: u32,
     sent_tail: u32,
     pub sent: u32,
+    /// When the connection was last seen to be needed.
+    pub used: Mono,
     /// Not in use: its place can be given to another address.
     vacant: bool,
 }
@@ -42,6 +46,7 @@ impl Peer {
             sent_head: NIL,
             sent_tail: NIL,
             sent: 0,
+            used: Mono(0),
             vacant: false,
         }
     }
@@ -85,10 +90,14 @@ impl Peer {
         self.link.back_off(env, RECONNECT.pause_ms(self.link.failures));
     }
 
-    /// Looks after silence while an answer is due. `late` says that this client itself was not running for a while.
+    /// Looks after silence while an answer is due, and ends an idle connection. `late` says that this client itself was not running
+    /// for a while.
     pub(crate) fn watch(&mut self, env: &mut dyn Env, late: bool) {
         if self.sent > 0 || self.link.ready().is_none() {
+            self.used = env.now();
             self.link.watch(env, KEEPALIVE, late);
+        } else if self.waiting.is_empty() && env.now() >= self.used.plus_ms(IDLE_CONNECTION_MS) {
+            self.link.release(env);
         }
     }
 }
@@ -140,6 +149,7 @@ impl Peers {
         let Some(peer) = self.get_mut(index) else { return };
         if peer.link.conn().is_none() {
             peer.session = session;
+            peer.used = env.now();
             peer.link.connect(env, peer.addr);
         }
     }

@@ -173,7 +173,8 @@ impl Io {
         if let Some(peer) = self.peers.get_mut(peer) {
             if peer.sent == 0 {
                 // Silence counts from here: nothing was due before.
-                peer.link.heard(env.now());
+                peer.used = env.now();
+                peer.link.heard(peer.used);
             }
             peer.link_sent(&mut self.parts, index);
         }
