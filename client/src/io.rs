@@ -395,6 +395,9 @@ impl Io {
         user: u64,
     ) -> Ticket {
         let not_before = match (plan.kind, self.images.get_mut(plan.image)) {
+            (IoKind::Zero, Some(image)) if buf.is_none() => {
+                image.throttle.admit_discard(now, pieces(plan.offset, plan.len) as u64)
+            }
             (IoKind::Read | IoKind::Write | IoKind::Zero, Some(image)) => image.throttle.admit(now, plan.len),
             _ => now,
         };

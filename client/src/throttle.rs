@@ -2,6 +2,7 @@
 
 use placement::Limits;
 use reactor::Mono;
+use wire::BLOCK_BYTES;
 
 const SECOND_NS: u64 = 1_000_000_000;
 
@@ -32,10 +33,24 @@ impl Throttle {
 
     /// When an operation of this many bytes may start.
     pub(crate) fn admit(&mut self, now: Mono, bytes: u64) -> Mono {
+        self.charge(now, 1, bytes)
+    }
+
+    /// When a discard or write-zeroes may start. It moves no data, but each of its parts costs the nodes as much as a small write.
+    pub(crate) fn admit_discard(&mut self, now: Mono, parts: u64) -> Mono {
+        self.charge(now, parts, parts * BLOCK_BYTES as u64)
+    }
+
+    #[inline]
+    fn charge(&mut self, now: Mono, operations: u64, bytes: u64) -> Mono {
         let Limits { iops, bytes_per_second, burst_s } = self.limits;
+        if iops == 0 && bytes_per_second == 0 {
+            return now;
+        }
+
         let earliest = Mono(now.0.saturating_sub(u64::from(burst_s.max(1)) * SECOND_NS));
         let mut start = now;
-        if let Some(cost) = SECOND_NS.checked_div(iops) {
+        if let Some(cost) = (operations * SECOND_NS).checked_div(iops) {
             start = start.max(take(&mut self.operations, earliest, u128::from(cost)));
         }
         let bytes_ns = u128::from(bytes) * u128::from(SECOND_NS);
