@@ -16,7 +16,7 @@ use crate::usage::ImageUsage;
 use crate::watch::Watch;
 use placement::Program;
 use reactor::{CloseReason, ConnId, Env, Event, Frame, Mono, Service, Token, frames};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use wire::access::{Key, SessionClaim};
 use wire::control::{MetaReply, MetaRequest};
@@ -51,6 +51,8 @@ pub(crate) enum Requester {
     Holding(ImageId, Mono),
     /// An image that is being given back.
     Returning(ImageId),
+    /// Who holds an image that this client may have left held.
+    StrayHold(ImageId),
     /// The answer changes nothing.
     Nobody,
 }
@@ -70,6 +72,8 @@ pub struct ClientCore {
     pub(crate) io: Io,
     pub(crate) openings: Vec<Opening>,
     pub(crate) takings: Vec<Taking>,
+    /// See `tenants`.
+    pub(crate) stray_holds: BTreeSet<ImageId>,
     pub(crate) is_former: IsFormer,
     /// See `zeroes`.
     pub(crate) may_detect_zeroes: bool,
@@ -98,6 +102,7 @@ impl ClientCore {
             io: Io::new(options),
             openings: Vec::new(),
             takings: Vec::new(),
+            stray_holds: BTreeSet::new(),
             is_former: Box::new(|_, _| false),
             may_detect_zeroes: false,
             lease_due: Mono(0),
@@ -334,7 +339,7 @@ impl ClientCore {
     }
 
     /// Sends what may be sent, and sees to it that time is looked after.
-    fn settle(&mut self, env: &mut dyn Env) {
+    pub(crate) fn settle(&mut self, env: &mut dyn Env) {
         self.told(env);
         self.give_back(env);
         self.io.pump(env, &self.map);
@@ -420,9 +425,20 @@ impl ClientCore {
                         self.labels_answered(handle, &reply);
                     }
                 }
-                Some(Requester::Returning(image)) => self.returned(env, image),
+                Some(Requester::Returning(image)) => {
+                    if result.is_err() {
+                        self.suspect_stray_hold(image);
+                    }
+                    self.returned(env, image);
+                }
+                Some(Requester::StrayHold(image)) => {
+                    if let Ok(reply) = result {
+                        self.give_back_stray_hold(env, image, &reply);
+                    }
+                }
                 Some(Requester::Lease(asked)) if result.is_ok() => {
                     self.lease_kept(env);
+                    self.ask_for_stray_holds(env);
                     self.prolong_volumes(env, asked);
                 }
                 Some(Requester::Holding(image, asked)) if matches!(result, Ok(MetaReply::Applied { .. })) => {

@@ -178,7 +178,8 @@ impl ClientCore {
 
     /// Why an image that was opened without being held cannot be changed yet, if so.
     pub(crate) fn aim_of_sharing(&self, id: ImageId) -> Result<Option<HoldPurpose>, AdminError> {
-        match self.map.hold(id).filter(|(hold, _)| !hold.free && hold.session != self.session()) {
+        let is_foreign = |hold: &Hold| hold.session != self.session() || self.io.is_held_privately(id);
+        match self.map.hold(id).filter(|(hold, _)| !hold.free && is_foreign(hold)) {
             Some((hold, _)) if self.map.holder_lives(id) && !self.is_former(hold) => Err(held(hold)),
             Some(_) => Ok(Some(HoldPurpose::Free)),
             None => Ok(None),
@@ -199,6 +200,7 @@ impl ClientCore {
         // Another handle of this client's may have it, also one that is closed and has operations in flight.
         let is_sure = aim != HoldPurpose::Free
             && unbroken_since.is_none()
+            && self.io.rivals(handle).is_empty()
             && self.takings.iter().all(|taking| taking.id != id);
         let held = self.io.held().find(|(image, _)| is_sure && *image == id);
         self.takings.push(Taking {
@@ -334,7 +336,7 @@ impl ClientCore {
                 return self.end_taking(env, ticket, Err(AdminError::Malformed { key: name }));
             }
             // Taken already: the answer to that was lost.
-            Some((Ok(hold), _)) if hold.session == session && hold.free == (aim == HoldPurpose::Free) => {
+            Some((Ok(hold), _)) if self.is_own(handle, &hold) && hold.free == (aim == HoldPurpose::Free) => {
                 if let Some(taking) = self.taking(ticket) {
                     taking.step = AcquireStage::Showing(hold.number);
                 }
@@ -366,6 +368,16 @@ impl ClientCore {
         }
         let request = MetaRequest::LeaseKeep { lease: session.0, ttl_ms: self.lease_ms() };
         self.call_for_taking(env, ticket, request);
+    }
+
+    /// Whether a hold is this client's, and no rival of this handle has it or is getting it.
+    fn is_own(&self, handle: ImageHandle, hold: &Hold) -> bool {
+        let gets_it = |taking: &Taking| matches!(taking.step, AcquireStage::Taking(number) | AcquireStage::Showing(number) if number == hold.number);
+        let has_it = |rival: ImageHandle| {
+            self.io.hold_of(rival) == hold.number
+                || self.takings.iter().any(|taking| taking.handle == rival && gets_it(taking))
+        };
+        hold.session == self.session() && !self.io.rivals(handle).into_iter().any(has_it)
     }
 
     /// Whether this machine was admitted beside the holder.
@@ -472,6 +484,9 @@ impl ClientCore {
     fn end_taking(&mut self, env: &mut dyn Env, ticket: AdminTicket, result: Result<(), AdminError>) {
         let Some(place) = self.takings.iter().position(|taking| taking.ticket == ticket) else { return };
         let taking = self.takings.swap_remove(place);
+        if result.is_err() {
+            self.suspect_stray_hold(taking.id);
+        }
         if taking.aim == HoldPurpose::Succeed {
             return self.end_succession(env, taking.handle, result);
         }
@@ -485,6 +500,10 @@ impl ClientCore {
             }
             Ok(()) => Ok(taking.handle),
             Err(error) => {
+                if self.io.sharing.is_some() {
+                    // The primaries of a stopped pool would be told for ever, once more for each attempt.
+                    self.io.abandon(taking.handle);
+                }
                 self.forget_image(env, taking.handle);
                 Err(error)
             }

@@ -13,6 +13,7 @@ use crate::parent_read::ParentRead;
 use crate::part::{IoKind, OpState, Part, PartState, Piece, object, pieces, split};
 use crate::peer::Peers;
 use crate::scan::Scanning;
+use crate::share::{Share, Sharing};
 use crate::slab::{NIL, Slab};
 use crate::spread::Spread;
 use crate::successor::Succession;
@@ -50,6 +51,11 @@ pub(crate) struct ImageState {
     /// See `zeroes`.
     pub detects_zeroes: bool,
     pub window: Window,
+    pub share: Share,
+    /// Its user has gone: see `share`.
+    pub is_abandoned: bool,
+    /// It shares its hold with no other handle: see `tenants`.
+    pub is_private: bool,
     /// How this client holds it.
     pub held: Held,
     /// That hold is another client's.
@@ -116,6 +122,8 @@ pub(crate) struct Io {
     pub(crate) spreads: Slab<Spread>,
     pub(crate) images: Slab<ImageState>,
     pub(crate) peers: Peers,
+    /// Set if each image has a share.
+    pub(crate) sharing: Option<Sharing>,
     order: OrderTable,
     /// Parts that may be sent.
     pub(crate) ready: VecDeque<u32>,
@@ -171,6 +179,7 @@ impl Io {
             spreads: Slab::new(IN_FLIGHT_MAX),
             images: Slab::new(IMAGES_MAX),
             peers: Peers::default(),
+            sharing: None,
             order: OrderTable::new(),
             ready: VecDeque::with_capacity(IN_FLIGHT_MAX),
             parked: Vec::new(),
@@ -250,6 +259,9 @@ impl Io {
             throttle,
             detects_zeroes: false,
             window: Window::default(),
+            share: Share::default(),
+            is_abandoned: false,
+            is_private: false,
             held: Held::default(),
             is_lent: false,
             proxy_for: None,
@@ -287,7 +299,7 @@ impl Io {
         (!image.closing).then_some(ImageInfo { id, pool, size_bytes, disk_bytes: image.disk_bytes, removed })
     }
 
-    fn plan(&self, handle: ImageHandle, op: &Op) -> Result<Plan, SubmitError> {
+    fn plan(&mut self, handle: ImageHandle, op: &Op) -> Result<Plan, SubmitError> {
         let index = self.images.index_of(handle.0).ok_or(SubmitError::NotOpen)?;
         let image = self.images.get(index).filter(|image| !image.closing).ok_or(SubmitError::NotOpen)?;
         if image.removed {
@@ -356,7 +368,10 @@ impl Io {
         {
             return Err(SubmitError::BufferShared);
         }
-        if self.ops.room() <= self.done.len() || self.parts.room() < pieces(offset, len) {
+
+        let parts = pieces(offset, len);
+        let is_full = self.ops.len() + self.done.len() >= OPS_MAX || self.parts.len() + parts > PARTS_MAX;
+        if is_full && (self.done.len() >= OPS_MAX || !self.fits_reserve(index, kind, parts)) {
             return Err(SubmitError::Busy);
         }
         Ok(Plan { image: index, kind, offset, len })
@@ -420,6 +435,7 @@ impl Io {
         }
         let Some(image) = self.images.get_mut(plan.image) else { return ticket };
         image.outstanding += 1;
+        image.share.accept(plan.kind, plan.len);
         let whose = (image.pool, image.id, image.pg_count, image.snapshot);
         let mut count = 0;
         if image.names_pool.is_none() {
@@ -500,7 +516,7 @@ impl Io {
     /// Ends a part, which is in no queue and not in flight, and lets those go on that waited for it.
     pub(crate) fn finish(&mut self, index: u32, result: Result<(), IoError>) {
         let Some(part) = self.parts.get(index) else { return };
-        let (op_index, in_window, bytes) = (part.op, part.in_window, part.bytes);
+        let Part { op: op_index, kind, in_window, share_cost, bytes, .. } = *part;
         if result.is_err()
             && part.kind.changes()
             && self.ops.get(op_index).is_some_and(|op| op.owner.is_none())
@@ -518,6 +534,11 @@ impl Io {
         self.released = released;
         if in_window && let Some(op) = self.ops.get(op_index) {
             self.leave_window(op.image, bytes);
+        }
+        if share_cost > 0
+            && let Some(op) = self.ops.get(op_index)
+        {
+            self.leave_share(op.image, kind, share_cost);
         }
         let Some(op) = self.ops.get_mut(op_index) else { return };
         op.parts_left = op.parts_left.saturating_sub(1);
@@ -555,12 +576,13 @@ impl Io {
         if op.kind == IoKind::Tell {
             self.told.push_back((ImageHandle(self.images.key(op.image)), result));
         } else if let Some(owner) = op.owner {
-            self.report_job(owner, op.user as u32, result);
+            self.report_job(owner, op.user as u32, (!op.is_returned).then_some(result));
         } else {
             self.done.push_back(IoDone { ticket, user: op.user, result, buf: op.buf });
         }
         if let Some(image) = self.images.get_mut(op.image) {
-            image.usage.count(op.kind, op.len, now.since(op.accepted), result.is_ok());
+            image.usage.count(op.kind, op.len, now.since(op.accepted), result.is_ok() || image.is_abandoned);
+            image.share.complete(op.kind, op.len);
             image.outstanding = image.outstanding.saturating_sub(1);
             if image.closing && image.outstanding == 0 {
                 self.forget(op.image);
@@ -598,8 +620,8 @@ impl Io {
         }
     }
 
-    /// These images have other limits: what waited for the former ones goes on.
-    fn release(&mut self, images: &[u32]) {
+    /// What these images have parked goes on, also if it waits for their limits.
+    pub(crate) fn release(&mut self, images: &[u32]) {
         for (_, op) in self.ops.iter_mut().filter(|(_, op)| images.contains(&op.image)) {
             op.not_before = op.accepted;
         }
@@ -715,7 +737,10 @@ impl Io {
         let goes = |index: &u32| parts.get(*index).is_none_or(|part| is_cancelled(ops, part));
         self.ready.retain(|index| !goes(index));
         self.parked.retain(|index| !goes(index));
-        self.images.iter_mut().for_each(|(_, image)| image.window.held.retain(|(index, _)| !goes(index)));
+        for (_, image) in self.images.iter_mut() {
+            image.window.held.retain(|(index, _)| !goes(index));
+            image.share.retain_held(|index| !goes(index));
+        }
         for (_, peer) in self.peers.iter_mut() {
             peer.waiting.retain(|index| !goes(index));
         }

@@ -4,7 +4,7 @@
 //! flushes. It offloads a part only when that could be sent, and counts it as in flight until the worker reports the outcome. The
 //! worker does what takes the time: checksums, system calls, copies and retries. Three invariants make them one client to the nodes:
 //!
-//! - All tries of a part are made by one thread, as a new connection fences only the older ones of its own session.
+//! - All tries of a part that may take effect are made by one thread, as a new connection fences only the older ones of its own session.
 //! - A change goes under the owner's hold and origin, and a read vouches for the owner's changes. So reads stay on the host.
 //! - A worker takes a job only if it has the same revisions of the image's records as the owner. From then on, its own map ends the
 //!   job as the owner's would.
@@ -80,7 +80,7 @@ pub struct Job {
 #[derive(Clone, Copy, Debug)]
 pub struct Outcome {
     pub(crate) part: u32,
-    /// `None`: it was declined, and nothing was sent.
+    /// `None`: it was declined or returned, and has had no effect.
     pub(crate) result: Option<Result<(), IoError>>,
 }
 

@@ -29,7 +29,9 @@ enum Stage {
 
 /// An image being opened.
 pub(crate) struct Opening {
-    ticket: AdminTicket,
+    pub(crate) ticket: AdminTicket,
+    /// See `tenants`.
+    pub(crate) is_private: bool,
     name: String,
     snapshot_name: Option<String>,
     snapshot: Option<Layer>,
@@ -100,6 +102,7 @@ impl ClientCore {
         let key = key::image_name(&name);
         self.openings.push(Opening {
             ticket,
+            is_private: false,
             name,
             mode,
             snapshot_name,
@@ -258,7 +261,8 @@ impl ClientCore {
                 continue;
             }
             let (id, keys) = (*id, keys.clone());
-            let Opening { ticket, mode, deadline, snapshot, token, pin, .. } = self.openings.swap_remove(at);
+            let Opening { ticket, mode, deadline, snapshot, token, pin, is_private, .. } =
+                self.openings.swap_remove(at);
             // Before the image is taken: it may be somebody else's.
             let now = Pin::new(self.cluster().unwrap_or_default(), id, snapshot, self.map.generation(id));
             let result = pin
@@ -268,6 +272,9 @@ impl ClientCore {
             let opened = result.as_ref().ok().map(|(handle, aim)| (*handle, *aim));
             if let Some((handle, aim)) = opened {
                 self.open_keys.insert(handle, (used(id, snapshot, mode), keys));
+                if is_private {
+                    self.io.make_private(handle);
+                }
                 if self.may_detect_zeroes && mode.writes() {
                     self.ask_for_labels(env, id, handle);
                 }

@@ -67,6 +67,8 @@ pub(crate) struct OpState {
     pub user: u64,
     /// It is a job of this client on another thread, whose part `user` names.
     pub owner: Option<OwnerId>,
+    /// The job goes back to its owner undone.
+    pub is_returned: bool,
     /// The snapshot that it compares with.
     pub since: Option<Layer>,
     /// Parts not finished.
@@ -94,6 +96,7 @@ impl OpState {
             buf: None,
             user: 0,
             owner: None,
+            is_returned: false,
             since: None,
             parts_left: 0,
             error: None,
@@ -112,7 +115,7 @@ impl OpState {
 pub(crate) enum PartState {
     /// Waits for earlier overlapping parts.
     Blocked,
-    /// In the ready queue, or held by its image's window.
+    /// In the ready queue, or held by its image's window or share.
     Ready,
     /// In a peer's queue: waits for its connection, or for room in it.
     Waiting,
@@ -167,6 +170,8 @@ pub(crate) struct Part {
     pub any_copy: bool,
     /// Its image's window has let it through.
     pub in_window: bool,
+    /// What it counts for in its lane (`share`); 0 until it has started there.
+    pub share_cost: u8,
     /// It is decided which thread sends it (`offload`).
     pub has_thread: bool,
     pub parent_read: Option<ParentRead>,
@@ -210,6 +215,7 @@ impl Part {
             copy: None,
             any_copy: true,
             in_window: false,
+            share_cost: 0,
             has_thread: false,
             parent_read: None,
             spread: NIL,
@@ -225,6 +231,11 @@ impl Part {
 
     pub(crate) fn len_bytes(&self) -> usize {
         self.bytes as usize
+    }
+
+    /// Whether it is a change that a node may have carried out, or still may.
+    pub(crate) fn may_take_effect(&self) -> bool {
+        self.kind.changes() && self.maybe_done
     }
 
     /// Whether it is less than a block.

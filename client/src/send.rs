@@ -20,7 +20,8 @@ pub(crate) const RETRY: Backoff = Backoff { min_ms: 2, max_ms: 100 };
 impl Io {
     /// Sends what may be sent.
     pub(crate) fn pump(&mut self, env: &mut dyn Env, map: &ClusterMap) {
-        while self.in_flight < IN_FLIGHT_MAX
+        // With shares, each image has a bound of its own.
+        while (self.in_flight < IN_FLIGHT_MAX || self.sharing.is_some())
             && let Some(index) = self.ready.pop_front()
         {
             self.dispatch(env, map, index);
@@ -31,8 +32,9 @@ impl Io {
     fn dispatch(&mut self, env: &mut dyn Env, map: &ClusterMap, index: u32) {
         let Some(part) = self.parts.get_mut(index) else { return };
         let op = self.ops.get(part.op);
-        if op.and_then(|op| self.images.get(op.image)).is_some_and(|image| image.replaced)
-            && part.kind != IoKind::Tell
+        let bytes = part.bytes;
+        if let Some(state) = op.and_then(|op| self.images.get(op.image))
+            && (state.replaced && part.kind != IoKind::Tell || state.drops(part))
         {
             return self.finish(index, Err(IoError::FENCED));
         }
@@ -41,7 +43,7 @@ impl Io {
         if now < not_before {
             return self.park(index, not_before);
         }
-        if !self.enter_window(now, index) {
+        if !self.enter_window(now, index) || !self.enter_share(now, index, bytes) {
             return;
         }
         if self.offload.is_some() && self.try_offload(now, map, index).is_some() {
@@ -230,7 +232,9 @@ impl Io {
                 }
                 _ => {
                     self.parked.swap_remove(at);
-                    self.make_ready(index);
+                    if !self.return_job(now, index) {
+                        self.make_ready(index);
+                    }
                 }
             }
         }
@@ -246,6 +250,7 @@ impl Io {
             }
         }
         self.watch_windows(now);
+        self.refill_shares(now);
         self.expire_proxies(now);
         self.expire(env, now);
     }

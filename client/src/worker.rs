@@ -17,6 +17,8 @@ use reactor::{Env, IoBuf, Mono};
 const PROXIES_MAX: usize = IMAGES_MAX / 4;
 /// How long an unused proxy is kept, in milliseconds. Each new one costs the node a snapshot of the pool's map.
 const IDLE_MS: u64 = 600_000;
+/// How long a worker with users of its own tries a job that no node takes, in milliseconds.
+const RETURN_AFTER_MS: u64 = 1_000;
 
 pub(crate) struct Proxy {
     /// `None` until the map follows the image.
@@ -146,12 +148,25 @@ impl Io {
         self.add_part(part).then_some(())
     }
 
+    /// Gives a job that has waited for long back to its owner, who knows whether its user is still there. True if that was done.
+    pub(crate) fn return_job(&mut self, now: Mono, index: u32) -> bool {
+        let part = self.parts.get(index).filter(|part| self.sharing.is_some() && !part.may_take_effect());
+        let Some(op) = part.and_then(|part| self.ops.get_mut(part.op)) else { return false };
+        if op.owner.is_none() || now < op.accepted.plus_ms(RETURN_AFTER_MS) {
+            return false;
+        }
+
+        op.is_returned = true;
+        self.finish(index, Ok(()));
+        true
+    }
+
     /// Reports a job that has ended.
     #[inline(never)]
-    pub(crate) fn report_job(&mut self, owner: OwnerId, part: u32, result: Result<(), IoError>) {
+    pub(crate) fn report_job(&mut self, owner: OwnerId, part: u32, result: Option<Result<(), IoError>>) {
         if let Some(offload) = &mut self.offload {
             offload.jobs -= 1;
-            offload.channels.send_outcome(owner, Outcome { part, result: Some(result) });
+            offload.channels.send_outcome(owner, Outcome { part, result });
         }
     }
 

@@ -559,6 +559,7 @@ impl Cluster {
 
         let queues = self.options.threads.then(|| Queues::new(desk.offloaded.clone()));
         if let Some(queues) = &queues {
+            core.enable_fair_sharing();
             core.set_channels(Box::new(queues.clone()));
             for worker in (1..=WORKERS).map(CoreId) {
                 // Each follows the map through another node, so that the threads hear of changes at different times.

@@ -43,6 +43,7 @@ impl Queues {
     /// A worker's thread.
     pub(crate) fn worker(&self, core: CoreId, mut client: ClientCore) -> Box<dyn Service> {
         let queues = Self { core, ..self.clone() };
+        client.enable_fair_sharing();
         client.set_channels(Box::new(queues.clone()));
         queues.thread(Box::new(client))
     }

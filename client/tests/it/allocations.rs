@@ -102,7 +102,17 @@ fn round(world: &mut World, image: client::ImageHandle, memory: &mut [u8], turn:
 
 #[test]
 fn no_operation_allocates_in_steady_state() {
-    let (mut world, image) = World::opened(1, Options::default(), 64 << 20);
+    let (world, image) = World::opened(1, Options::default(), 64 << 20);
+    assert_no_allocations(world, image);
+}
+
+#[test]
+fn no_operation_of_a_shared_client_allocates_in_steady_state() {
+    let (world, image, _) = crate::sharing::shared();
+    assert_no_allocations(world, image);
+}
+
+fn assert_no_allocations(mut world: World, image: client::ImageHandle) {
     world.warm_up(image);
     world.env.blackhole = true;
     let mut memory = vec![0u8; DEPTH * BLOCK_BYTES];

@@ -10,5 +10,6 @@ mod coded;
 mod failover;
 mod property;
 mod rules;
+mod sharing;
 mod stalls;
 mod world;

@@ -8,7 +8,7 @@ use drystone::{KeySource, NodeAddresses, TransportChoice};
 use net_tcp::TcpTransport;
 use reactor::backend::{CoreOptions, ForeignCore, Poster};
 use reactor::{ConnId, Env, Event, Mono, Service};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::fd::OwnedFd;
 use std::time::{Duration, SystemTime};
 use volume::{Now, WallTime};
@@ -89,15 +89,15 @@ impl Service for Dispatcher {
 }
 
 struct QueuedIo {
-    image: ImageHandle,
     op: Op,
     user_data: u64,
 }
 
 pub struct EventLoop {
     core: ForeignCore<Dispatcher>,
-    /// The operations for which the client had no room, in order.
-    backlog: VecDeque<QueuedIo>,
+    /// The operations for which the client had no room, in order. Each image has its own queue, so that a volume whose pool is
+    /// stopped holds up no other.
+    backlog: BTreeMap<ImageHandle, VecDeque<QueuedIo>>,
     /// The completions of operations that the client has refused, and those that were put back.
     refused: VecDeque<IoDone>,
     /// The results that have come while `read_keys` waited for its own.
@@ -112,6 +112,7 @@ fn new_client(setup: &ClientConfig) -> Result<ClientCore, Error> {
     client.set_address_source(move || addresses.current());
     client.set_program(Program { program: setup.program.clone(), ..drystone::this_program() });
     client.set_host(drystone::this_host());
+    client.enable_fair_sharing();
 
     let key = setup.key.clone();
     client.set_key(move |cluster| key.now(cluster));
@@ -142,7 +143,7 @@ impl EventLoop {
             ..CoreOptions::default()
         };
         let core = ForeignCore::new(options, transport, dispatcher)?;
-        Ok(Self { core, backlog: VecDeque::new(), refused: VecDeque::new(), deferred_admin: VecDeque::new() })
+        Ok(Self { core, backlog: BTreeMap::new(), refused: VecDeque::new(), deferred_admin: VecDeque::new() })
     }
 
     /// Sends what is queued, and receives what has arrived. It sleeps only if no completion is waiting to be taken.
@@ -257,26 +258,46 @@ impl EventLoop {
 
     /// Starts an operation, now or when the client has room. A refusal arrives as a completion.
     pub(crate) fn submit(&mut self, image: ImageHandle, op: Op, user_data: u64) {
-        self.backlog.push_back(QueuedIo { image, op, user_data });
-        self.submit_backlog();
+        let io = QueuedIo { op, user_data };
+        if let Some(queue) = self.backlog.get_mut(&image) {
+            queue.push_back(io);
+        } else if let Err(io) = self.try_submit(image, io) {
+            self.backlog.insert(image, VecDeque::from([io]));
+        }
     }
 
     fn submit_backlog(&mut self) {
-        while let Some(QueuedIo { image, op, user_data }) = self.backlog.pop_front() {
-            let error = match self.with(|client, env| client.submit(env, image, op, user_data)) {
-                Ok(_) => continue,
-                Err((SubmitError::Busy, op)) => {
-                    self.backlog.push_front(QueuedIo { image, op, user_data });
-                    return;
-                }
-                Err((SubmitError::NotOpen | SubmitError::NotAllowed, _)) => IoError::FENCED,
-                Err((SubmitError::ImageRemoved, _)) => IoError::ImageRemoved,
-                Err(_) => IoError::Invalid,
-            };
-
-            let done = IoDone { ticket: client::Ticket(0), user: user_data, result: Err(error), buf: None };
-            self.refused.push_back(done);
+        if self.backlog.is_empty() {
+            return;
         }
+
+        let mut backlog = std::mem::take(&mut self.backlog);
+        backlog.retain(|image, queue| {
+            while let Some(io) = queue.pop_front() {
+                if let Err(io) = self.try_submit(*image, io) {
+                    queue.push_front(io);
+                    break;
+                }
+            }
+            !queue.is_empty()
+        });
+        self.backlog = backlog;
+    }
+
+    /// Returns the operation if the client has no room for it.
+    fn try_submit(&mut self, image: ImageHandle, io: QueuedIo) -> Result<(), QueuedIo> {
+        let QueuedIo { op, user_data } = io;
+        let error = match self.with(|client, env| client.submit(env, image, op, user_data)) {
+            Ok(_) => return Ok(()),
+            Err((SubmitError::Busy, op)) => return Err(QueuedIo { op, user_data }),
+            Err((SubmitError::NotOpen | SubmitError::NotAllowed, _)) => IoError::FENCED,
+            Err((SubmitError::ImageRemoved, _)) => IoError::ImageRemoved,
+            Err(_) => IoError::Invalid,
+        };
+
+        let done = IoDone { ticket: client::Ticket(0), user: user_data, result: Err(error), buf: None };
+        self.refused.push_back(done);
+        Ok(())
     }
 
     /// Has `next_io` return these completions again.
