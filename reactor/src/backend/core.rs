@@ -9,6 +9,8 @@
 //! memory is reused, so that queues and tables move little. Buffers come from one arena per core that asks for large pages.
 //! Queues that run empty start over at their beginning, where the cache has them.
 
+pub(super) mod host_queues;
+
 use super::clock;
 use super::disk::Disks;
 use super::disk_file::DiskFile;
@@ -143,6 +145,8 @@ pub(crate) struct CoreEnv {
     disks: Disks,
     /// Where the kernel puts the eventfd's count.
     wake_count: Box<u64>,
+    /// See `host_queues`.
+    watches_host: bool,
     events: VecDeque<Event>,
     /// Reaped, and not handled from `handled` on.
     completions: Vec<Completion>,
@@ -176,6 +180,7 @@ impl CoreEnv {
             transport,
             disks,
             wake_count: Box::new(0),
+            watches_host: false,
             events: VecDeque::with_capacity(2 * BATCH_EVENTS),
             completions: Vec::with_capacity(BATCH_COMPLETIONS),
             handled: 0,
@@ -380,6 +385,7 @@ impl CoreEnv {
                 Class::Net => self.net(|transport, io| {
                     transport.completed(io, completion.data, completion.result, completion.flags);
                 }),
+                Class::Wake if completion.data == host_queues::HOST_POLL => self.watches_host = false,
                 Class::Wake => self.arm_waker(),
                 Class::None => {}
             }

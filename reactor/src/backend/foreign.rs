@@ -1,5 +1,6 @@
 //! The loop in somebody else's thread: how a client lives inside fio, QEMU or a tool.
 
+use super::core::host_queues::HostQueues;
 use super::core::{Core, CoreError, CoreOptions};
 use super::host_thread::Home;
 use super::mesh::{MeshEnd, Poster};
@@ -63,6 +64,16 @@ impl<S: Service> ForeignCore<S> {
             self.core.env.catch_up()?;
         }
         let events = self.turn(wait);
+        self.polled = self.core.env.now();
+        events
+    }
+
+    /// As `poll` with a wait, which also ends when the host's own queues have work. Not for a core with an eventfd.
+    pub fn poll_beside(&mut self, wait: Duration, host: &mut dyn HostQueues) -> Result<usize, CoreError> {
+        if self.now() >= self.polled.plus_ms(AWAY_MS) {
+            self.core.env.catch_up()?;
+        }
+        let events = self.core.turn_beside(wait, host);
         self.polled = self.core.env.now();
         events
     }

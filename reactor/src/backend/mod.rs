@@ -36,6 +36,7 @@ mod transfer;
 mod transport;
 
 pub use self::black_holes::Delivery;
+pub use self::core::host_queues::HostQueues;
 pub use self::core::{CoreError, CoreOptions};
 pub use self::device::{Device, DeviceError};
 pub use self::disk::DISK_OPS_MAX;
