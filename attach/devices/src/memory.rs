@@ -13,6 +13,8 @@ pub struct Mapping {
 
 // SAFETY: the memory belongs to the mapping, whichever thread has that.
 unsafe impl Send for Mapping {}
+// SAFETY: a shared reference yields only addresses.
+unsafe impl Sync for Mapping {}
 
 impl Mapping {
     /// Memory of this process, taken when it is first touched. In small pages: with huge ones, 4 KiB at the start of each buffer
@@ -32,6 +34,12 @@ impl Mapping {
 
     /// The beginning of a file, to be read and written.
     pub fn writable(file: &File, len: usize) -> io::Result<Self> {
+        // An access past the end would be a SIGBUS, and end all disks of this process.
+        let metadata = file.metadata()?;
+        if metadata.is_file() && metadata.len() < len as u64 {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "its file is too short"));
+        }
+
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         Self::new(len, protection, libc::MAP_SHARED | libc::MAP_NORESERVE, file.as_raw_fd(), 0)
     }

@@ -1,15 +1,14 @@
-//! What the devices of this process have counted. Each device's thread publishes its client's numbers here, for metrics.
+//! What the devices of this process have counted. Each I/O thread publishes its client's numbers here, for metrics.
 
-use attach_nbd::space_wait::SpaceWait;
-use drystone::{Client, ImageUsage};
+use drystone::ImageUsage;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-/// How often a busy device publishes, in nanoseconds.
+/// How often a busy thread publishes, in nanoseconds.
 const EVERY_NS: u64 = 100_000_000;
 
 type Published = Mutex<Vec<ImageUsage>>;
 
-/// One entry for each device.
+/// One entry for each thread.
 static DEVICES: Mutex<Vec<Weak<Published>>> = Mutex::new(Vec::new());
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -43,14 +42,5 @@ impl Meter {
             self.due_ns = now_ns + EVERY_NS;
             *lock(&self.published) = usages();
         }
-    }
-
-    /// The same for a client's numbers, with the changes that wait for space.
-    pub(crate) fn publish<T>(&mut self, client: &mut Client, waiting: &SpaceWait<T>) {
-        self.publish_with(client.now().0, || {
-            let mut usages = client.usages();
-            usages.iter_mut().for_each(|usage| waiting.show_in(usage));
-            usages
-        });
     }
 }

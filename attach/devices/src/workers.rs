@@ -55,21 +55,21 @@ impl Workers {
         }
     }
 
-    /// The channels of the client that `poster` wakes. With a `place` it is that worker itself.
-    pub fn channels(&self, poster: Poster, place: Option<usize>) -> Rings {
+    /// The channels of the client that `poster` wakes. It is the worker at `place` itself.
+    pub fn channels(&self, poster: Poster, place: usize) -> Rings {
         let id = OwnerId(self.owners.fetch_add(1, Ordering::Relaxed));
-        let own = place.and_then(|place| self.mailboxes.get(place)).cloned();
+        let own = self.mailboxes.get(place).cloned();
         if let Some(own) = &own {
             own.poster.get_or_init(|| poster.clone());
         }
 
-        // A single worker would only move the work. Owners prefer their first workers, so each begins with another.
-        let count = if self.mailboxes.len() > 1 { self.mailboxes.len() } else { 0 };
+        // Owners prefer their first workers, so each begins with another.
+        let count = self.mailboxes.len();
         let rotated =
             self.mailboxes.iter().enumerate().cycle().skip(id.0 as usize % count.max(1)).take(count);
-        let others = rotated.filter(|(index, _)| Some(*index) != place);
+        let others = rotated.filter(|(index, _)| *index != place);
         let workers = others.map(|(_, mailbox)| Link { mailbox: mailbox.clone(), outbound: None }).collect();
-        Rings { id, poster, own, workers, owners: Vec::new(), next_owner: 0, job_bytes_max: usize::MAX }
+        Rings { id, poster, own, workers, owners: Vec::new(), next_owner: 0, foreign_bytes_max: usize::MAX }
     }
 }
 
@@ -166,13 +166,13 @@ pub struct Rings {
     owners: Vec<Inbound>,
     /// Those before this one have been emptied since the last wake-up.
     next_owner: usize,
-    job_bytes_max: usize,
+    foreign_bytes_max: usize,
 }
 
 impl Rings {
-    /// Longer parts stay on the owner's thread.
-    pub fn limit_jobs(&mut self, bytes_max: usize) {
-        self.job_bytes_max = bytes_max;
+    /// Longer parts in a device's memory stay on the owner's thread.
+    pub fn limit_foreign_jobs(&mut self, bytes_max: usize) {
+        self.foreign_bytes_max = bytes_max;
     }
 
     fn outbound(&mut self) -> impl Iterator<Item = &mut Outbound> {
@@ -190,7 +190,7 @@ impl Channels for Rings {
     }
 
     fn send_job(&mut self, worker: usize, job: Job, buf: &IoBuf) -> bool {
-        if buf.len() > self.job_bytes_max {
+        if buf.len() > self.foreign_bytes_max && buf.is_foreign() {
             return false;
         }
         let Some(outbound) =

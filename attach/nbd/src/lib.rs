@@ -30,4 +30,4 @@ pub mod tls;
 pub mod tokens;
 pub mod transmission;
 
-pub use service::{Attach, Handover, LISTENER};
+pub use service::{Attach, DEVICE_USER, Handover, LISTENER};

@@ -17,6 +17,8 @@ pub const REQUESTS_MAX: usize = 256;
 /// Bytes of one connection's reads and writes that are in flight or wait for the client to take them. One request may always
 /// go, however long it is.
 pub const CONNECTION_BYTES_MAX: usize = 8 << 20;
+/// Bytes that an image may have in flight however much the others hold. Where the arena is used up, they come from the heap.
+pub const RESERVED_BYTES: usize = 2 << 20;
 /// Reads and writes are handled in pieces of at most this many bytes: the largest buffer that an arena has.
 pub const PIECE_BYTES: usize = reactor::buf::ARENA_BUF_BYTES_MAX;
 /// Pieces of one long trim or write-zeroes that are in flight: the others' requests need places, too.

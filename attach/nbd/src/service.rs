@@ -1,31 +1,33 @@
 //! The service: connections of NBD clients on one side, the client library on the other.
 
+mod devices;
 mod exports;
 mod handover;
 mod secured;
+mod storage;
 
+pub use devices::DEVICE_USER;
 pub use handover::Handover;
 
 use crate::bitmaps::Lookup;
 use crate::handshake::{Export, Handshake, Next, Refused};
 use crate::inbox::Inbox;
-use crate::limits::{CONNECTION_BYTES_MAX, CONNECTIONS_MAX, HANDSHAKE_MS, PIECE_BYTES};
+use crate::limits::{CONNECTIONS_MAX, HANDSHAKE_MS};
 use crate::listing::Listing;
 use crate::outbox::Outbox;
 use crate::problem::{DenialLog, Problem};
 use crate::routes::{Route, Routes};
 use crate::tls::{TlsServer, Tunnel};
 use crate::tokens::{TokenStore, User, why_refused};
-use crate::transmission::{Declined, Piece, Progress, Storage, Transmission};
-use client::{
-    AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, Op, OpenMode, Options, Pin,
-    SubmitError,
-};
+use crate::transmission::{Piece, Progress, Transmission};
+use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, OpenMode, Options, Pin};
+use devices::ForDevices;
 use placement::key;
-use reactor::{CloseReason, ConnId, Env, Event, Framing, IoBuf, Mono, NetError, Service, Token};
+use reactor::{CloseReason, ConnId, Env, Event, Framing, Mono, NetError, Service, Token};
 use secured::TLS_LISTENER;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
+use storage::Attached;
 use wire::control::{KeyValue, MetaReply};
 
 /// The token of every listener whose connections are NBD clients.
@@ -121,72 +123,17 @@ pub struct Attach {
     /// Which of the service's threads this is.
     thread: usize,
     leaving: Vec<(ConnId, Handover)>,
-}
-
-/// One connection's image, as its requests see it.
-struct Attached<'a> {
-    client: &'a mut ClientCore,
-    env: &'a mut dyn Env,
-    conn: ConnId,
-    image: ImageHandle,
-    read_only: bool,
-    place: u16,
-}
-
-impl Storage for Attached<'_> {
-    fn size(&self) -> Result<u64, Problem> {
-        match self.client.info(self.image) {
-            Some(info) if !info.removed => Ok(info.disk_bytes),
-            _ if self.client.snapshot_of(self.image).is_some() => Err(Problem::SnapshotRemoved),
-            _ => Err(Problem::Removed),
-        }
-    }
-
-    fn is_read_only(&self) -> bool {
-        self.read_only
-    }
-
-    fn unsent(&self) -> usize {
-        self.env.unsent(self.conn)
-    }
-
-    fn now_ns(&self) -> u64 {
-        self.env.now().0
-    }
-
-    fn note_space_wait(&mut self, count: u32, waited_ms: u64) {
-        self.client.note_space_wait(self.image, count, waited_ms);
-    }
-
-    fn has_room(&self, len: usize, in_flight: usize) -> bool {
-        let own = in_flight + self.env.unsent(self.conn);
-        let (used, all) = self.env.arena().usage();
-        // Whoever has nothing in flight gets a little, however much the others have.
-        let among_all = used + len <= all / 2 || (own == 0 && len <= PIECE_BYTES);
-        among_all && (own == 0 || own + len <= CONNECTION_BYTES_MAX)
-    }
-
-    fn buffer(&mut self, len: usize) -> Option<IoBuf> {
-        let (used, all) = self.env.arena().usage();
-        // The rest is for what comes: the nodes' replies and decrypted data, without which no request would end.
-        if used + len > all / 8 * 7 { None } else { self.env.alloc(len).ok() }
-    }
-
-    fn submit(&mut self, op: Op, piece: Piece) -> Result<(), Declined> {
-        let user = u64::from(self.place) << 32 | u64::from(piece.request) << 16 | u64::from(piece.part);
-        match self.client.submit(self.env, self.image, op, user) {
-            Ok(_) => Ok(()),
-            Err((SubmitError::Busy, op)) => Err(Declined::Busy(op)),
-            Err((error, _)) => Err(Declined::Failed(error.into())),
-        }
-    }
+    devices: ForDevices,
 }
 
 impl Attach {
     /// Serves images of the cluster that any of these control addresses belongs to, opened in this mode.
     pub fn new(cluster: Vec<SocketAddr>, options: Options, mode: OpenMode) -> Self {
+        let mut client = ClientCore::new(cluster, options);
+        client.enable_fair_sharing();
+
         Self {
-            client: ClientCore::new(cluster, options),
+            client,
             mode,
             peers: Vec::new(),
             places: BTreeMap::new(),
@@ -201,6 +148,7 @@ impl Attach {
             routes: Routes::new(1),
             thread: 0,
             leaving: Vec::new(),
+            devices: ForDevices::default(),
         }
     }
 
@@ -276,7 +224,7 @@ impl Attach {
         self.arm(env, CHECK_MS);
     }
 
-    fn closed(&mut self, conn: ConnId, reason: CloseReason) {
+    fn closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {
         let Some(place) = self.places.remove(&conn) else { return };
         // A client that was sent away reconnects.
         if let Some(user) = self.peer(place).and_then(|peer| peer.user.take())
@@ -287,11 +235,14 @@ impl Attach {
         {
             tokens.forget(&user);
         }
-        if let Some(peer) = self.peer(place) {
+        if let Some(Some(peer)) = self.peers.get_mut(usize::from(place)) {
             peer.connected = false;
             peer.inbox.clear();
-            if let Phase::Using { transmission, .. } = &mut peer.phase {
+            if let Phase::Using { image, transmission, .. } = &mut peer.phase {
                 transmission.end();
+                if !transmission.has_disconnected() {
+                    self.client.abandon(env, *image);
+                }
             }
             self.dirty.push_back(place);
         }
@@ -317,6 +268,10 @@ impl Attach {
     }
 
     fn io_done(&mut self, done: IoDone) {
+        if done.user & DEVICE_USER != 0 {
+            return self.devices.io.push_back(done);
+        }
+
         let place = (done.user >> 32) as u16;
         let piece = Piece { request: (done.user >> 16) as u16, part: done.user as u16 };
         let Some(peer) = self.peer(place) else { return };
@@ -331,6 +286,11 @@ impl Attach {
 
     fn admin_done(&mut self, env: &mut dyn Env, done: AdminDone) {
         match done {
+            AdminDone::Opened { ticket, .. } | AdminDone::Meta { ticket, .. }
+                if !self.asked.contains_key(&ticket) =>
+            {
+                self.devices.admin.push_back(done);
+            }
             AdminDone::Opened { ticket, result } => self.opened(env, ticket, result),
             AdminDone::Meta { ticket, result } => {
                 let Some((place, peer)) = self.who_asked(ticket) else { return };
@@ -433,7 +393,10 @@ impl Attach {
 
     /// Takes what has come from a client, and sends what there is for it.
     fn go_on(&mut self, env: &mut dyn Env, place: u16) {
-        let Some(Some(peer)) = self.peers.get_mut(usize::from(place)) else { return };
+        let Some((before, [Some(peer), after @ ..])) = self.peers.split_at_mut_checked(usize::from(place))
+        else {
+            return;
+        };
         let next = peer.step_handshake(&self.routes, self.thread);
         let Peer { conn, connected, inbox, out, phase, .. } = &mut **peer;
         let (conn, connected) = (*conn, *connected);
@@ -477,7 +440,15 @@ impl Attach {
             },
             Phase::Using { image, read_only, transmission } => {
                 let (client, read_only) = (&mut self.client, *read_only);
-                let mut storage = Attached { client, env: &mut *env, conn, image: *image, read_only, place };
+                let mut storage = Attached {
+                    client,
+                    env: &mut *env,
+                    conn,
+                    image: *image,
+                    read_only,
+                    place,
+                    others: [before, after],
+                };
                 match transmission.step(inbox, &mut storage, out) {
                     Progress::Taken => {}
                     Progress::Stalled if self.stalled.contains(&place) => {}
@@ -597,7 +568,9 @@ impl Service for Attach {
                 let Some(place) = self.places.get(&conn).copied() else { return };
                 self.received(env, place, bytes);
             }
-            Event::Closed { conn, reason } if self.places.contains_key(&conn) => self.closed(conn, reason),
+            Event::Closed { conn, reason } if self.places.contains_key(&conn) => {
+                self.closed(env, conn, reason)
+            }
             Event::Timer { token: TICK } => {
                 if self.armed.is_some_and(|due| due <= env.now()) {
                     self.armed = None;

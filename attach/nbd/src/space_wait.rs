@@ -69,9 +69,23 @@ impl<T> SpaceWait<T> {
         }
     }
 
+    /// What waits now.
+    pub fn waiting(&self) -> Waiting {
+        Waiting { count: self.changes.len() as u32, since_ns: self.since_ns }
+    }
+}
+
+/// How many changes of a disk wait, and since when.
+#[derive(Clone, Copy, Debug)]
+pub struct Waiting {
+    count: u32,
+    since_ns: Option<u64>,
+}
+
+impl Waiting {
     /// Counts the waiting changes among the image's operations in flight.
     pub fn show_in(&self, usage: &mut ImageUsage) {
-        usage.under_way += self.changes.len() as u32;
+        usage.under_way += self.count;
         let waited_ns = self.since_ns.map_or(0, |since_ns| usage.at_ns.saturating_sub(since_ns));
         usage.oldest_ns = usage.oldest_ns.max(waited_ns);
     }

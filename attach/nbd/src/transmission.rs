@@ -177,6 +177,7 @@ pub struct Transmission {
     /// The size that the client was told.
     told_bytes: Option<u64>,
     ends_when_grown: bool,
+    has_disconnected: bool,
 }
 
 /// Length of the first part of a range.
@@ -201,6 +202,7 @@ impl Transmission {
             waiting_bytes: 0,
             told_bytes: None,
             ends_when_grown: false,
+            has_disconnected: false,
         }
     }
 
@@ -214,7 +216,7 @@ impl Transmission {
 
     /// Counts the changes that wait for space among the image's operations in flight.
     pub fn show_waiting(&self, usage: &mut ImageUsage) {
-        self.waiting.show_in(usage);
+        self.waiting.waiting().show_in(usage);
     }
 
     /// Changes do not wait for space from now on.
@@ -244,6 +246,16 @@ impl Transmission {
         }
     }
 
+    /// Whether the client has asked to disconnect. The protocol then wants its earlier requests carried out.
+    pub fn has_disconnected(&self) -> bool {
+        self.has_disconnected
+    }
+
+    /// Bytes of the reads and writes in flight, without those that wait for space.
+    pub fn bytes_in_flight(&self) -> usize {
+        self.bytes - self.waiting_bytes
+    }
+
     /// Whether the client will send no more and has all its answers.
     pub fn has_ended(&self) -> bool {
         matches!(self.state, State::Ended) && self.free.len() == self.requests.len()
@@ -266,6 +278,7 @@ impl Transmission {
                     let Some(request) = request else { return Progress::Refuse("not a request") };
                     if request.command == Command::Disconnect {
                         self.state = State::Ended;
+                        self.has_disconnected = true;
                         self.stop_waiting(OnFull::Fail, out);
                         if !self.has_ended() || !out.is_empty() || storage.unsent() > 0 {
                             inbox.stop_reading(newest.clone());
@@ -369,7 +382,7 @@ impl Transmission {
         let has_data = matches!(request.command, Command::Read | Command::Write);
         let full = self.requests.len() - self.free.len() >= REQUESTS_MAX
             || (request.command == Command::Write && self.waiting_bytes >= WAITING_BYTES_MAX);
-        if full || (has_data && !storage.has_room(len, self.bytes - self.waiting_bytes)) {
+        if full || (has_data && !storage.has_room(len, self.bytes_in_flight())) {
             self.state = State::Begin(request);
             return false;
         }

@@ -11,9 +11,9 @@ mod fence;
 mod kernel;
 mod monitor;
 mod served;
+mod threads;
 pub mod unmap;
 pub mod watch;
-mod workers;
 
 use crate::Error;
 use crate::device::{self, Backend, Device, Driver};

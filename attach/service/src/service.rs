@@ -19,13 +19,13 @@ use admin::scrape::read_token;
 use attach_nbd::limits::ARENA_BYTES;
 use attach_nbd::{Attach, LISTENER};
 use client::{OpenMode, Options, Program};
-use drystone::Hosting;
+use drystone::{Hosting, NodeAddresses};
 use machines::{Machines, Setup};
 use net_rdma::Plan;
 use net_tcp::TcpTransport;
 use pages::{Front, METRICS, PAGES};
-use reactor::Framing;
 use reactor::backend::{CoreError, CoreOptions, ForeignCore};
+use reactor::{Framing, Service};
 use socket::Claimed;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -69,7 +69,7 @@ pub struct Settings {
     pub register_memory: bool,
 }
 
-fn failed(error: &CoreError) -> Error {
+pub(crate) fn failed(error: &CoreError) -> Error {
     admin::Error::Client(error.to_string()).into()
 }
 
@@ -94,13 +94,27 @@ fn tls(args: &Settings) -> Result<Option<(KeyFile, PskServer)>, Error> {
     Ok(Some((keys, server)))
 }
 
-fn core_for(front: Front, choice: net_rdma::Choice, spin: Duration) -> Result<ForeignCore<Front>, Error> {
+/// The service of one I/O thread, whose client has yet to be told its program and its key.
+pub(crate) fn attach_for(cluster: &NodeAddresses, mode: OpenMode) -> Attach {
+    let mut service = Attach::new(cluster.current(), Options::default(), mode);
+    let addresses = cluster.clone();
+    service.client().set_address_source(move || addresses.current());
+    service.client().set_host(drystone::this_host());
+    service.client().enable_zero_detection();
+    service
+}
+
+pub(crate) fn core_for<S: Service>(
+    service: S,
+    choice: net_rdma::Choice,
+    spin: Duration,
+    arena_bytes: usize,
+) -> Result<ForeignCore<S>, Error> {
     let transport = Plan { choice, ..Plan::default() }
         .transport(TcpTransport::boxed, TcpTransport::beneath)
         .map_err(|error| admin::Error::Client(error.to_string()))?;
-    let options =
-        CoreOptions { arena_bytes: ARENA_BYTES, registered_bytes_max: 0, spin, ..CoreOptions::default() };
-    ForeignCore::new(options, transport, front).map_err(|error| failed(&error))
+    let options = CoreOptions { arena_bytes, registered_bytes_max: 0, spin, ..CoreOptions::default() };
+    ForeignCore::new(options, transport, service).map_err(|error| failed(&error))
 }
 
 /// Serves until the context stops it.
@@ -139,19 +153,15 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
         let cluster = cluster.clone();
         let tokens = tokens.clone();
         move || {
-            let mut service = Attach::new(cluster.current(), Options::default(), mode);
-            let addresses = cluster.clone();
-            service.client().set_address_source(move || addresses.current());
+            let mut service = attach_for(&cluster, mode);
             service.client().set_program(this_program());
-            service.client().set_host(drystone::this_host());
             service.client().set_key(key_of.clone());
             service.client().set_former(own_image::has_ended());
-            service.client().enable_zero_detection();
             service.set_token_store(tokens.clone());
-            core_for(Front::new(service, token.clone()), choice, threading.spin)
+            core_for(Front::new(service, token.clone()), choice, threading.spin, ARENA_BYTES)
         }
     };
-    let mut threads = Threads::start(threading.threads, Arc::new(make_core))?;
+    let mut threads = Threads::start(threading.threads, register_memory, Arc::new(make_core))?;
     let core = threads.first();
 
     // Found by its pages, which no other program's socket has beside it.
@@ -188,9 +198,8 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     let setup = Setup {
         addresses: cluster,
         tokens,
-        hosting: Hosting { transport: choice, spin: threading.spin, ..Hosting::default() }.for_event_fd(),
-        workers: threads.workers(),
-        register_memory,
+        hosting: Hosting { transport: choice, ..Hosting::default() }.for_event_fd(),
+        threads: threads.for_devices(),
         stop: Arc::default(),
     };
     let machines = args.vhost_user.clone().map(|dir| Machines::start(dir, setup)).transpose()?;

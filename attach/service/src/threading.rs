@@ -12,7 +12,9 @@ pub const SPIN_US_MAX: u32 = 10_000;
 /// By default there is a thread for this many CPUs, as most belong to the virtual machines.
 const CPUS_PER_THREAD: usize = 4;
 /// Enough to fill 200 Gbit/s. Each thread has connections of its own to the nodes.
-const DEFAULT_THREADS_MAX: usize = 8;
+pub const DEFAULT_THREADS_MAX: usize = 8;
+/// The buffers of a thread that serves only ublk devices, whose requests bring their own.
+pub const UBLK_ARENA_BYTES: usize = 64 << 20;
 
 /// Threads, and how they wait.
 #[derive(Clone, Copy, Debug)]

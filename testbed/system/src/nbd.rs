@@ -11,6 +11,10 @@ use support_os::deadline::Deadline;
 use support_os::process::wait_for_exit;
 use testbed_vhost_front::{Connection, Front, Signal as Told};
 
+/// A busy machine has a request in each of these parts of its disk, which lie in different placement groups.
+const STRIPES: u16 = 32;
+const STRIPE_BYTES: u64 = placement::PG_STRIPE_OBJECTS * wire::OBJECT_BYTES as u64;
+
 /// The service as a process; killed when dropped.
 pub struct Attached {
     pub dir: tempfile::TempDir,
@@ -66,6 +70,46 @@ impl Attached {
         let socket = dir.path().join("nbd.sock");
         let child = spawn(cluster, &socket, &[&format!("--vhost-user={}", dir.path().display())]);
         Self { dir, socket, child }
+    }
+
+    /// With vhost-user, and this many threads that do not poll.
+    pub fn with_threads(cluster: &TestCluster, threads: usize) -> Self {
+        let dir = temp_dir();
+        let socket = dir.path().join("nbd.sock");
+        let machines = format!("--vhost-user={}", dir.path().display());
+        let child = spawn(cluster, &socket, &[&machines, &format!("--threads={threads}"), "--spin-us=0"]);
+        Self { dir, socket, child }
+    }
+
+    /// Makes the images `vmN`, and for each a machine that has used all of its length.
+    pub fn busy_machines(
+        &self,
+        cluster: &TestCluster,
+        numbers: std::ops::Range<usize>,
+    ) -> Vec<(Front, Connection)> {
+        let mut admin = cluster.admin();
+        let mut machines = Vec::new();
+        for number in numbers {
+            let name = format!("vm{number}");
+            admin.create_image(&name, "p", u64::from(STRIPES) * STRIPE_BYTES).unwrap();
+
+            let mut front = Front::new().unwrap();
+            let connection = self.plug_into(&mut front, &name);
+            machines.push((front, connection));
+        }
+        write_and_verify(&mut machines);
+        machines
+    }
+
+    /// Its TCP connections.
+    pub fn connections(&self) -> usize {
+        let files = std::fs::read_dir(format!("/proc/{}/fd", self.child.id())).unwrap().flatten();
+        let is_tcp = |file: &std::fs::DirEntry| {
+            let mut protocol = [0; 32];
+            rustix::fs::getxattr(file.path(), "system.sockprotoname", &mut protocol).is_ok()
+                && protocol.starts_with(b"TCP")
+        };
+        files.filter(is_tcp).count()
     }
 
     /// Starts another service in its place, and says how this one has ended.
@@ -132,6 +176,25 @@ pub fn answer(front: &mut Front, connection: &Connection) -> (u16, Option<u64>) 
             return answer;
         }
         assert_ne!(front.wait(connection).unwrap(), Told::Closed);
+    }
+}
+
+/// Has all of these machines write at the same time, and then read what they wrote.
+pub fn write_and_verify(machines: &mut [(Front, Connection)]) {
+    let stamp = |machine: usize, slot: u16| (machine as u64 + 1) << 16 | u64::from(slot);
+    for writes in [true, false] {
+        for (machine, (front, _)) in machines.iter_mut().enumerate() {
+            for slot in 0..STRIPES {
+                front.submit(slot, u64::from(slot) * STRIPE_BYTES, writes.then(|| stamp(machine, slot)));
+            }
+            front.kick().unwrap();
+        }
+        for (machine, (front, connection)) in machines.iter_mut().enumerate() {
+            for _ in 0..STRIPES {
+                let (slot, found) = answer(front, connection);
+                assert_eq!(found, Some(stamp(machine, slot)));
+            }
+        }
     }
 }
 

@@ -1,5 +1,5 @@
 //! Costs that are counted, not timed, and must not get worse: heap allocations and system calls of the
-//! nodes per operation at depth 128.
+//! nodes per operation at depth 128, and the connections of a hypervisor.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
@@ -8,6 +8,7 @@ use demo::fleet::fleet_counters;
 use drystone::{AdminDone, Client, ImageHandle, IoBuf, Op, OpenMode, Options};
 use std::time::Duration;
 use support_os::deadline::Stopwatch;
+use testbed_system::nbd::Attached;
 use testbed_system::{TestCluster, pattern};
 
 const DEPTH: usize = 128;
@@ -102,4 +103,22 @@ fn nodes_neither_allocate_nor_call_the_kernel_for_every_operation() {
         println!("{what}: {enters:.3} system calls per operation and node");
         assert!(enters < ENTERS_MAX, "{what}: {enters} io_uring_enter calls per operation and node");
     }
+}
+
+#[test]
+#[ignore = "takes long: `make counts` runs it"]
+fn a_hypervisor_has_as_many_connections_with_200_busy_disks_as_with_8() {
+    testbed_system::raise_open_file_limit();
+    let cluster = TestCluster::with_image(3, IMAGE_BYTES);
+    let served = Attached::with_threads(&cluster, 8);
+
+    let mut machines = served.busy_machines(&cluster, 0..8);
+    let few = served.connections();
+    machines.extend(served.busy_machines(&cluster, 8..200));
+    testbed_system::nbd::write_and_verify(&mut machines);
+    let many = served.connections();
+
+    println!("connections of a hypervisor: {few} with 8 vhost-user disks, {many} with 200");
+    assert!(few > 8 * 3);
+    assert_eq!(many, few);
 }

@@ -1,16 +1,18 @@
 //! An image as a block device that the kernel's ublk driver makes and this process serves.
 //!
-//! `Control` makes devices, starts them, finds those that a process has left behind, and removes them. `serve` runs one: it
-//! takes the requests of its `Queues` and gives them to the client library, in a thread of its own. The process may die: the
+//! `Control` makes devices, starts them, finds those that a process has left behind, and removes them. `serve` runs one: `device`
+//! takes the requests of its `Queues` and gives them to the client library, on an I/O thread. The process may die: the
 //! kernel keeps the device and its requests until another one serves it. `abi` has the kernel's numbers.
 
 mod abi;
 mod control;
+mod device;
 mod queue;
 mod server;
 
 pub use control::{Control, DeviceStatus, State};
-pub use server::{Served, serve};
+pub use device::Served;
+pub use server::serve;
 
 use std::io;
 use std::path::PathBuf;
@@ -51,9 +53,9 @@ pub enum UblkError {
     /// A living process serves the device.
     #[error("another process serves the device")]
     Served,
-    /// The client library cannot continue.
+    /// The I/O thread cannot continue.
     #[error("{0}")]
-    Client(#[from] drystone::CoreError),
+    Thread(#[from] crate::CallError),
 }
 
 /// For `map_err`.

@@ -4,16 +4,13 @@
 use super::abi::{self, Description};
 use super::{Control, DEPTH, IO_BYTES, UblkError, failed};
 use crate::memory::Mapping;
-use io_uring::types::{Fd, SubmitArgs, Timespec};
+use io_uring::types::Fd;
 use io_uring::{opcode, squeue};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::ptr::NonNull;
-use std::time::Duration;
 
-/// Names the wait for another descriptor among the completions.
-const OTHER: u64 = u64::MAX;
 const SECTOR_BYTES: u64 = 512;
 
 #[allow(clippy::disallowed_types, reason = "the driver gives its requests by io_uring only")]
@@ -45,28 +42,32 @@ pub struct Queues {
     ring: Ring,
     /// One for each queue.
     descriptions: Vec<Mapping>,
-    buffers: Mapping,
+    /// The last one is in use. See `replace_buffers`.
+    buffers: Vec<Mapping>,
     /// Tags for which the driver will give no more requests.
     ended: u16,
-    /// The other descriptor is being waited for.
-    watching: bool,
 }
 
 impl Queues {
-    /// Tells the driver that this thread serves the device.
+    /// A device's file, and the number of its queues.
     #[allow(clippy::disallowed_methods, reason = "a device file")]
-    pub fn open(device: u32) -> Result<Self, UblkError> {
+    pub fn find(driver: &mut Control, device: u32) -> Result<(File, u16), UblkError> {
         let path = format!("/dev/ublkc{device}");
         let no_driver = |source| UblkError::NoDriver { path: path.clone().into(), source };
         let file = File::options().read(true).write(true).open(&path).map_err(no_driver)?;
-        let status = Control::open()?.find(device)?;
+        let status = driver.find(device)?;
         let count = status.ok_or_else(|| no_driver(io::ErrorKind::NotFound.into()))?.queues;
+        Ok((file, count))
+    }
+
+    /// Tells the driver that this thread serves the device.
+    pub fn open(file: File, count: u16) -> Result<Self, UblkError> {
         let tags = count * DEPTH;
 
         let no_memory = || failed("share memory");
         let buffers = Mapping::private(usize::from(tags) * IO_BYTES as usize).map_err(no_memory())?;
         let ring = Ring::builder().build(u32::from(tags) + 2).map_err(failed("be reached by io_uring"))?;
-        let mut queues = Self { file, ring, descriptions: Vec::new(), buffers, ended: 0, watching: false };
+        let mut queues = Self { file, ring, descriptions: Vec::new(), buffers: vec![buffers], ended: 0 };
 
         // One system call fetches for all queues, so that a crash cannot leave only some of them with a server.
         for tag in 0..tags {
@@ -91,7 +92,26 @@ impl Queues {
 
     /// The memory of a tag's data.
     pub fn buffer(&self, tag: u16) -> Option<NonNull<u8>> {
-        self.buffers.at(usize::from(tag) * IO_BYTES as usize, IO_BYTES as usize)
+        self.buffers.last()?.at(usize::from(tag) * IO_BYTES as usize, IO_BYTES as usize)
+    }
+
+    /// Gives each tag another buffer with its next answer, so that a request can be failed while the client still uses its data.
+    pub fn replace_buffers(&mut self) -> Result<(), UblkError> {
+        let buffers = Mapping::private(self.tags() * IO_BYTES as usize).map_err(failed("share memory"))?;
+        self.buffers.push(buffers);
+        Ok(())
+    }
+
+    /// Takes the buffers from queues that are about to be dropped.
+    pub fn take_buffers(&mut self) -> Vec<Mapping> {
+        let buffers = std::mem::take(&mut self.buffers);
+        if self.has_ended() {
+            return buffers;
+        }
+
+        // The driver may copy a request there for as long as this thread lives.
+        std::mem::forget(buffers);
+        Vec::new()
     }
 
     fn command(&mut self, number: u32, tag: u16, result: i32) -> Result<(), UblkError> {
@@ -110,7 +130,7 @@ impl Queues {
         Ok(())
     }
 
-    /// Answers a request: bytes, or a negative errno. It goes out with the next `wait`.
+    /// Answers a request: bytes, or a negative errno. It goes out with the next `submit`.
     pub fn answer(&mut self, tag: u16, result: i32) -> Result<(), UblkError> {
         self.command(abi::COMMIT_AND_FETCH, tag, result)
     }
@@ -119,10 +139,6 @@ impl Queues {
     pub fn next(&mut self) -> Option<Request> {
         loop {
             let done = self.ring.completion().next()?;
-            if done.user_data() == OTHER {
-                self.watching = false;
-                continue;
-            }
             let tag = done.user_data() as u16;
             if done.result() != 0 {
                 self.ended += 1;
@@ -150,13 +166,14 @@ impl Queues {
         }
     }
 
-    /// Sends the answers, and says without waiting whether anything has come.
-    pub fn poll(&mut self) -> bool {
-        if !self.ring.submission().is_empty() {
-            // What fails stays queued, and `wait` reports it.
-            let _ = self.ring.submit();
-        }
+    /// Whether anything has come.
+    pub fn has_requests(&mut self) -> bool {
         !self.ring.completion().is_empty()
+    }
+
+    /// Whether answers are yet to be sent.
+    pub fn has_answers(&mut self) -> bool {
+        !self.ring.submission().is_empty()
     }
 
     /// Whether the device is being removed: no requests come any more.
@@ -164,24 +181,28 @@ impl Queues {
         usize::from(self.ended) >= self.tags()
     }
 
-    /// Sends the answers, and waits for requests, for another descriptor to become readable, or until the time is over.
-    pub fn wait(&mut self, other: BorrowedFd<'_>, limit: Duration) -> Result<(), UblkError> {
-        if !self.watching {
-            let entry = opcode::PollAdd::new(Fd(other.as_raw_fd()), libc::POLLIN as u32);
-            self.push(&entry.build().user_data(OTHER))?;
-            self.watching = true;
+    /// Sends the answers.
+    pub fn submit(&mut self) -> Result<(), UblkError> {
+        if !self.has_answers() {
+            return Ok(());
         }
-        let limit = Timespec::new().sec(limit.as_secs()).nsec(limit.subsec_nanos());
-        match self.ring.submitter().submit_with_args(1, &SubmitArgs::new().timespec(&limit)) {
+        match self.ring.submit() {
             Err(error) if is_harmless(&error) => Ok(()),
             done => done.map(|_| ()).map_err(failed("take answers")),
         }
     }
 }
 
-/// The time is over, or a signal has come, or completions are to be taken first.
+impl AsFd for Queues {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        // SAFETY: the ring keeps its descriptor open.
+        unsafe { BorrowedFd::borrow_raw(self.ring.as_raw_fd()) }
+    }
+}
+
+/// A signal has come, or completions are to be taken first.
 fn is_harmless(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::ETIME | libc::EINTR | libc::EBUSY))
+    matches!(error.raw_os_error(), Some(libc::EINTR | libc::EBUSY))
 }
 
 fn page_bytes() -> usize {

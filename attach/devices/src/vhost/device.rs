@@ -1,43 +1,55 @@
 //! The disk: the machine's requests become operations of the client library. None of them allocates memory in steady state.
 
-mod messages;
+mod setup;
 
 use super::bounce::BouncePool;
+use super::channel::Channel;
 use super::guest::Guest;
 use super::pending::Pending;
-use super::registered::Registered;
 use super::request::*;
 use super::ring::{Addresses, Ring, Segment};
-use super::{DiskOptions, VhostError};
-use crate::usage::Meter;
+use crate::device::{Device, Port, Watched};
 use attach_nbd::problem::DenialLog;
-use attach_nbd::space_wait::SpaceWait;
-use drystone::{Client, ImageHandle, IoDone, IoError, MAX_IO_BYTES, SubmitError};
+use attach_nbd::space_wait::{SpaceWait, Waiting};
+use drystone::{IoDone, IoError, MAX_IO_BYTES, SubmitError};
+use std::any::Any;
 use std::collections::VecDeque;
 use std::fmt::Display;
 use std::fs::File;
 use std::io::{Read, Write};
-use std::os::unix::net::UnixStream;
 use std::rc::Rc;
-use std::time::Duration;
 
 /// Queues of a disk.
 pub const QUEUES: u16 = 8;
 /// Buffers of a queue at most.
-const RING_MAX: u32 = 1024;
+pub const RING_MAX: u32 = 1024;
 /// Requests that wait for room: `Ring::take` gives no more than a ring has entries.
 const WAITING_MAX: usize = QUEUES as usize * RING_MAX as usize;
+/// Requests that begin in one turn, after which the thread's other disks have theirs.
+const TURN_REQUESTS_MAX: usize = 128;
+/// The same in bytes, of which checksums are computed and copies may be made.
+const TURN_BYTES_MAX: u64 = 4 << 20;
 /// Bytes of requests in flight: all of them may need bounce buffers.
 const BYTES_MAX: u64 = 64 << 20;
 /// Shortest time between two warnings of bad requests, in nanoseconds: all disks share the log.
 const WARNING_NS: u64 = 60_000_000_000;
+
+/// The eventfd that the machine signals for new requests.
+struct Kick(Watched<File>);
+
+impl Drop for Kick {
+    /// QEMU would take the count for a new kick.
+    fn drop(&mut self) {
+        let _ = self.0.source.read(&mut [0; size_of::<u64>()]);
+    }
+}
 
 /// A queue as QEMU sets it up.
 #[derive(Default)]
 struct Queue {
     size: u16,
     at: Addresses,
-    kick: Option<File>,
+    kick: Option<Kick>,
     call: Option<File>,
     ring: Option<Ring>,
     /// Requests without an answer.
@@ -47,6 +59,12 @@ struct Queue {
 }
 
 impl Queue {
+    fn interrupt(&self) {
+        if let Some(mut call) = self.call.as_ref() {
+            let _ = call.write(&1u64.to_ne_bytes());
+        }
+    }
+
     /// Looks a working ring up again, after a change of the memory or of `at`. False when it is not there, which ends its work.
     fn place_ring(&mut self, guest: &Guest) -> bool {
         let Some(Ring { next_available, next_used, .. }) = self.ring.take() else { return true };
@@ -79,13 +97,11 @@ enum Submission {
 }
 
 /// The disk of one connection.
-pub struct Device {
-    /// First: it uses the memory of the other fields until it is dropped.
-    client: Client,
-    image: ImageHandle,
+pub struct Disk {
     name: String,
     serial: Vec<u8>,
-    socket: Rc<UnixStream>,
+    channel: Option<Channel>,
+    is_paused: bool,
     guest: Rc<Guest>,
     /// When the regions that QEMU has removed are unmapped.
     unmap_ns: Option<u64>,
@@ -96,30 +112,79 @@ pub struct Device {
     /// Left by requests that have ended.
     spare: Vec<Buffers>,
     bounce: BouncePool,
-    registered: Option<Registered>,
     next_warning_ns: u64,
     /// Bytes of these requests.
     bytes: u64,
+    /// Bytes of those that have begun in this turn, or were refused.
+    turn_bytes: u64,
     /// Requests that were taken and have not begun, by queue and first buffer: at most `WAITING_MAX`.
     waiting: VecDeque<(u16, u16)>,
+    /// The first of them has found no room, and nothing has ended since.
+    is_stalled: bool,
     /// Changes that found the pool full, likewise: virtio has no result for that but an I/O error.
     no_space: SpaceWait<(u16, u16)>,
     denials: DenialLog,
     /// The size that QEMU was told of since the first queue began to work.
     told_bytes: Option<u64>,
-    meter: Meter,
 }
 
-impl Device {
-    /// The disk that an open image is.
-    pub fn new(client: Client, image: ImageHandle, options: DiskOptions<'_>, socket: Rc<UnixStream>) -> Self {
-        let DiskOptions { name, serial, register_memory } = options;
+impl Device for Disk {
+    fn complete(&mut self, tag: u32, done: IoDone) {
+        self.is_stalled = false;
+        self.done(tag as usize, done);
+    }
+
+    fn turn(&mut self, port: &mut Port<'_>) {
+        while self.no_space.is_active()
+            && let Some(request) = self.no_space.due(port.now_ns())
+        {
+            port.note_space_wait(&self.no_space);
+            self.waiting.push_back(request);
+        }
+
+        self.take_requests();
+        self.begin_waiting(port);
+        self.interrupt();
+    }
+
+    fn tick(&mut self, port: &mut Port<'_>) {
+        let now_ns = port.now_ns();
+        self.is_stalled = false;
+        self.bounce.trim(now_ns);
+        self.announce_size(port);
+
+        if self.unmap_ns.take_if(|due_ns| now_ns >= *due_ns).is_some()
+            && let Err(error) = self.set_memory(self.guest.without_removed())
+        {
+            tracing::warn!(image = self.name, "a queue is no longer served: {error}");
+        }
+    }
+
+    fn has_work(&mut self) -> bool {
+        self.can_begin() || self.can_take() && self.rings().any(Ring::has_more)
+    }
+
+    fn arm(&mut self) -> bool {
+        !(self.can_begin() || self.can_take() && self.rings().any(|ring| ring.want_kicks(true)))
+    }
+
+    fn waiting(&self) -> Waiting {
+        self.no_space.waiting()
+    }
+
+    fn into_buffers(self: Box<Self>) -> Box<dyn Any> {
+        Box::new(self.requests)
+    }
+}
+
+impl Disk {
+    /// A disk without memory and queues.
+    pub fn new(name: String, serial: &str) -> Self {
         Self {
-            client,
-            image,
-            name: name.to_owned(),
+            name,
             serial: serial.bytes().chain(std::iter::repeat(0)).take(SERIAL_BYTES).collect(),
-            socket,
+            channel: None,
+            is_paused: false,
             guest: Rc::default(),
             unmap_ns: None,
             queues: (0..QUEUES).map(|_| Queue::default()).collect(),
@@ -128,111 +193,65 @@ impl Device {
             free: Vec::new(),
             spare: Vec::new(),
             bounce: BouncePool::default(),
-            registered: register_memory.then(Registered::default),
             next_warning_ns: 0,
             bytes: 0,
+            turn_bytes: 0,
             waiting: VecDeque::new(),
+            is_stalled: false,
             no_space: SpaceWait::default(),
             denials: DenialLog::default(),
             told_bytes: None,
-            meter: Meter::register(),
         }
     }
 
-    /// The client, to wait for.
-    pub fn client(&mut self) -> &mut Client {
-        &mut self.client
+    fn can_take(&self) -> bool {
+        !self.is_paused && self.waiting.len() < WAITING_MAX
     }
 
-    /// What the machine kicks.
-    pub fn kicks(&self) -> impl Iterator<Item = &File> {
-        self.queues.iter().filter(|queue| queue.ring.is_some()).filter_map(|queue| queue.kick.as_ref())
+    fn can_begin(&self) -> bool {
+        !self.is_stalled && !self.waiting.is_empty()
     }
 
-    /// Whether QEMU has to be told of the size, which counts as done then. It listens only while the disk works, and the size may
-    /// have changed while the disk did not, or while there was no service.
-    pub fn has_new_size(&mut self) -> bool {
-        let works = self.ring(0).is_some();
-        let size_bytes =
-            self.client.info(self.image).filter(|info| works && !info.removed).map(|info| info.disk_bytes);
-        std::mem::replace(&mut self.told_bytes, size_bytes) != size_bytes && size_bytes.is_some()
-    }
-
-    /// Answers what the client library has completed, and begins what has waited for room. False when nothing has happened.
-    fn collect(&mut self, wait: Option<Duration>) -> Result<bool, VhostError> {
-        let mut busy = self.client.poll(wait)? > 0;
-        while let Some(done) = self.client.next_io() {
-            busy = true;
-            self.done(done);
-        }
-        while self.no_space.is_active()
-            && let Some(request) = self.no_space.due(self.client.now().0)
-        {
-            self.no_space
-                .report(self.client.now().0, |count, ms| self.client.note_space_wait(self.image, count, ms));
-            self.waiting.push_back(request);
-        }
-        busy |= self.begin_waiting();
-        self.interrupt();
-        self.meter.publish(&mut self.client, &self.no_space);
-        Ok(busy)
-    }
-
-    /// Begins requests in their order until one finds no room, so that short ones cannot starve a long one. True when any began.
-    fn begin_waiting(&mut self) -> bool {
-        let before = self.waiting.len();
-        while let Some((queue, head)) = self.waiting.pop_front() {
-            let others = self.waiting.len();
-            self.begin(queue, head);
-            if self.waiting.len() > others {
-                break;
-            }
-        }
-        self.waiting.len() < before
-    }
-
-    /// One interrupt for each queue that has new answers.
-    fn interrupt(&mut self) {
-        for queue in &mut self.queues {
-            if std::mem::take(&mut queue.answered)
-                && queue.ring.as_ref().is_some_and(Ring::wants_interrupt)
-                && let Some(mut call) = queue.call.as_ref()
-            {
-                let _ = call.write(&1u64.to_ne_bytes());
-            }
-        }
-    }
-
-    /// Takes what has come. False when that was nothing, and the machine will kick for more.
-    pub fn turn(&mut self) -> Result<bool, VhostError> {
-        let mut busy = self.collect(None)?;
-        if self.unmap_ns.take_if(|due_ns| self.client.now().0 >= *due_ns).is_some() {
-            self.set_memory(self.guest.without_removed())?;
-        }
+    fn take_requests(&mut self) {
         for queue in 0..QUEUES {
-            if let Some(ring) = self.ring(queue).filter(|ring| ring.has_more()) {
-                ring.want_kicks(false);
-            }
-            while self.waiting.len() < WAITING_MAX
+            let Some(ring) = self.ring(queue).filter(|ring| ring.has_more()) else { continue };
+            // Kicks stay off while the queue is polled, which spares the machine an exit for each.
+            ring.want_kicks(false);
+
+            while self.can_take()
                 && let Some(head) = self.ring(queue).and_then(Ring::take)
             {
-                busy = true;
                 if let Some(pending) = &mut self.pending {
                     pending.begin(queue, head);
                 }
                 self.taken(queue, head);
             }
         }
-        busy |= self.begin_waiting();
-        self.interrupt();
-        if busy {
-            return Ok(true);
-        }
+    }
 
-        self.bounce.trim(self.client.now().0);
-        let rings = || self.queues.iter().filter_map(|queue| queue.ring.as_ref());
-        // Kicks stay off while the queues are polled, which spares the machine an exit for each.
-        Ok(self.client.spin(|| rings().any(Ring::has_more))? || rings().any(|ring| ring.want_kicks(true)))
+    /// Begins requests in their order until one finds no room, so that short ones cannot starve a long one.
+    fn begin_waiting(&mut self, port: &mut Port<'_>) {
+        self.turn_bytes = 0;
+        for _ in 0..TURN_REQUESTS_MAX {
+            if self.is_stalled || self.turn_bytes >= TURN_BYTES_MAX {
+                break;
+            }
+            let Some((queue, head)) = self.waiting.pop_front() else { break };
+            self.begin(port, queue, head);
+        }
+    }
+
+    /// One interrupt for each queue that has new answers.
+    fn interrupt(&mut self) {
+        for queue in &mut self.queues {
+            if std::mem::take(&mut queue.answered) && queue.ring.as_ref().is_some_and(Ring::wants_interrupt) {
+                queue.interrupt();
+            }
+        }
+    }
+
+    fn rings(&self) -> impl Iterator<Item = &Ring> {
+        self.queues.iter().filter_map(|queue| queue.ring.as_ref())
     }
 
     fn ring(&mut self, queue: u16) -> Option<&mut Ring> {
@@ -247,7 +266,7 @@ impl Device {
     }
 
     /// Begins a request, answers it at once, or puts it back as the first that waits.
-    fn begin(&mut self, queue: u16, head: u16) {
+    fn begin(&mut self, port: &mut Port<'_>, queue: u16, head: u16) {
         let guest = self.guest.clone();
         let mut buffers = self.spare.pop().unwrap_or_default();
         let sort = |segment: Segment| match segment.writable {
@@ -256,7 +275,7 @@ impl Device {
         };
         let listed = self.ring(queue).and_then(|ring| ring.segments(&guest, head, sort));
         let Some(status) = listed.and_then(|()| take_status(&mut buffers.writable)) else {
-            self.warn("its descriptors are broken, or have no place for its result");
+            self.warn(port, "its descriptors are broken, or have no place for its result");
             self.recycle(buffers);
             return self.answer(queue, head, None, 0);
         };
@@ -265,13 +284,16 @@ impl Device {
             self.requests.push(None);
             self.requests.len() - 1
         });
-        match self.submit(place, &mut buffers) {
+        match self.submit(port, place, &mut buffers) {
             Submission::Submitted { bytes } => {
                 self.bytes += bytes;
                 self.requests[place] = Some(Request { queue, head, status, buffers, bytes, guest });
                 return;
             }
-            Submission::Busy => self.waiting.push_front((queue, head)),
+            Submission::Busy => {
+                self.is_stalled = true;
+                self.waiting.push_front((queue, head));
+            }
             Submission::Ended { result, written } => {
                 self.answer(queue, head, Some((status, result)), written)
             }
@@ -280,7 +302,7 @@ impl Device {
         self.recycle(buffers);
     }
 
-    fn submit(&mut self, place: usize, buffers: &mut Buffers) -> Submission {
+    fn submit(&mut self, port: &mut Port<'_>, place: usize, buffers: &mut Buffers) -> Submission {
         let ended = |result| Submission::Ended { result, written: 0 };
         let Some((kind, offset)) = take_header(&self.guest, &mut buffers.readable) else {
             return ended(FAILED);
@@ -292,6 +314,7 @@ impl Device {
         if self.bytes > 0 && self.bytes + bytes > BYTES_MAX {
             return Submission::Busy;
         }
+        self.turn_bytes += bytes;
 
         let op = match kind {
             READ | WRITE => buffers.data_op(&self.guest, &mut self.bounce, kind, offset).ok_or(FAILED),
@@ -312,11 +335,11 @@ impl Device {
             buffers.writable.clear();
         }
 
-        match self.client.submit(self.image, op, place as u64) {
-            Ok(_) => Submission::Submitted { bytes },
-            Err((SubmitError::Busy, _)) => Submission::Busy,
-            Err((error, _)) => {
-                self.warn(error);
+        match port.submit(op, place as u32) {
+            Ok(()) => Submission::Submitted { bytes },
+            Err(SubmitError::Busy) => Submission::Busy,
+            Err(error) => {
+                self.warn(port, error);
                 ended(FAILED)
             }
         }
@@ -331,16 +354,15 @@ impl Device {
         self.spare.push(buffers);
     }
 
-    fn warn(&mut self, why: impl Display) {
-        let now_ns = self.client.now().0;
+    fn warn(&mut self, port: &Port<'_>, why: impl Display) {
+        let now_ns = port.now_ns();
         if now_ns >= self.next_warning_ns {
             self.next_warning_ns = now_ns + WARNING_NS;
             tracing::warn!(image = self.name, "a request of the machine is refused: {why}");
         }
     }
 
-    fn done(&mut self, done: IoDone) {
-        let place = done.user as usize;
+    fn done(&mut self, place: usize, done: IoDone) {
         let Some(request) = self.requests.get_mut(place).and_then(Option::take) else { return };
         self.free.push(place);
         let Request { queue, head, status, buffers, bytes, guest } = request;
@@ -375,35 +397,4 @@ impl Device {
         }
         queue.answered = true;
     }
-
-    /// Takes requests from this memory from now on.
-    fn set_memory(&mut self, guest: Guest) -> Result<(), VhostError> {
-        let placed = self.queues.iter_mut().map(|queue| queue.place_ring(&guest)).filter(|placed| !placed);
-        let lost = placed.count();
-
-        if let Some(registered) = &mut self.registered
-            && let Err(error) = registered.follow(&mut self.client, &guest)
-        {
-            tracing::warn!(
-                image = self.name,
-                "the machine's memory cannot be locked for RDMA, so its data is copied: {error}. Raise `ulimit -l` or LimitMEMLOCK="
-            );
-        }
-        self.guest = Rc::new(guest);
-        if lost == 0 { Ok(()) } else { Err(VhostError::Protocol("a queue outside the memory")) }
-    }
-
-    /// QEMU has gone, or this program ends.
-    pub fn end(&mut self, gone: bool) -> Result<(), VhostError> {
-        let mut last = Vec::new();
-        crate::end(&mut self.client, self.image, gone, |done| last.push(done))?;
-        last.into_iter().for_each(|done| self.done(done));
-        self.interrupt();
-        Ok(())
-    }
-}
-
-/// Empties a kick's descriptor.
-pub fn clear(mut kick: &File) {
-    let _ = kick.read(&mut [0; 8]);
 }

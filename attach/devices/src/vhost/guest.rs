@@ -4,8 +4,10 @@ use super::{VhostError, failed};
 use crate::memory::Mapping;
 use std::cell::Cell;
 use std::fs::File;
+use std::ops::Range;
 use std::ptr::NonNull;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use vhost::vhost_user::message::VhostUserMemoryRegion;
 
@@ -23,16 +25,33 @@ pub struct Region {
     len: u64,
     /// Where it begins in the mapping.
     offset: u64,
-    mapping: Mapping,
+    mapping: Arc<Mapping>,
     /// QEMU has taken it away, and it is about to be unmapped.
     removed: Cell<bool>,
 }
 
 impl Region {
-    /// Its bytes in this process.
-    pub fn memory(&self) -> Option<NonNull<[u8]>> {
-        let len = self.len as usize;
-        Some(NonNull::slice_from_raw_parts(self.mapping.at(self.offset as usize, len)?, len))
+    /// Maps a region that QEMU shares.
+    pub fn map(region: &VhostUserMemoryRegion, file: &File) -> Result<Self, VhostError> {
+        let len = region.memory_size;
+        let offset = region.mmap_offset;
+        let whole = len.checked_add(offset).and_then(|len| usize::try_from(len).ok());
+        let whole = whole.ok_or(VhostError::Protocol("a region of memory without an end"))?;
+
+        let mapping = Arc::new(Mapping::writable(file, whole).map_err(failed("map the machine's memory"))?);
+        Ok(Self {
+            guest: region.guest_phys_addr,
+            user: region.user_addr,
+            len,
+            offset,
+            mapping,
+            removed: Cell::new(false),
+        })
+    }
+
+    /// Its mapping, and its bytes there.
+    pub fn memory(&self) -> (Arc<Mapping>, Range<usize>) {
+        (self.mapping.clone(), self.offset as usize..(self.offset + self.len) as usize)
     }
 }
 
@@ -50,23 +69,13 @@ impl Guest {
         Self { regions: Vec::new(), log: self.log.clone() }
     }
 
-    /// Its parts.
-    pub fn regions(&self) -> &[Rc<Region>] {
-        &self.regions
-    }
-
-    /// Maps a region that QEMU shares.
-    pub fn add(&mut self, region: &VhostUserMemoryRegion, file: &File) -> Result<(), VhostError> {
+    /// Adds a region.
+    pub fn add(&mut self, region: Region) -> Result<(), VhostError> {
         // As many again may have been removed a moment ago.
         if self.regions.len() >= 2 * REGIONS_MAX {
             return Err(VhostError::Protocol("too many regions of memory"));
         }
-        let (len, offset) = (region.memory_size, region.mmap_offset);
-        let whole = len.checked_add(offset).and_then(|len| usize::try_from(len).ok());
-        let whole = whole.ok_or(VhostError::Protocol("a region of memory without an end"))?;
-        let mapping = Mapping::writable(file, whole).map_err(failed("map the machine's memory"))?;
-        let (guest, user, removed) = (region.guest_phys_addr, region.user_addr, Cell::new(false));
-        self.regions.insert(0, Rc::new(Region { guest, user, len, offset, mapping, removed }));
+        self.regions.insert(0, Rc::new(region));
         Ok(())
     }
 
@@ -137,11 +146,8 @@ impl Guest {
     }
 
     /// Logs written pages from now on.
-    pub fn log_to(&mut self, file: &File, len: u64) -> Result<(), VhostError> {
-        self.log = Some(Rc::new(
-            Mapping::writable(file, len as usize).map_err(failed("map the log of a migration"))?,
-        ));
-        Ok(())
+    pub fn log_to(&mut self, log: Mapping) {
+        self.log = Some(Rc::new(log));
     }
 
     /// These bytes have been written. The bit is released after them, so QEMU cannot clear it and then copy the old bytes.
@@ -167,7 +173,7 @@ mod tests {
         file.set_len(8192).unwrap();
         let regions = [0, 4096].map(|at| VhostUserMemoryRegion::new(at, 4096, at, 4096 - at));
         let mut guest = Guest::default();
-        regions.iter().for_each(|region| guest.add(region, &file).unwrap());
+        regions.iter().for_each(|region| guest.add(Region::map(region, &file).unwrap()).unwrap());
         let mut read = [0; 4];
         assert!(guest.write(4093, b"abcdef") && guest.read(4095, &mut read));
         assert_eq!(&read, b"cdef");

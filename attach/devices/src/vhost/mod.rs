@@ -1,18 +1,19 @@
 //! An image as a disk of a virtual machine over vhost-user-blk: QEMU shares the machine's memory, and requests are taken from
 //! there and answered there, without a socket in between.
 //!
-//! `server` is a connection: it waits for QEMU's messages, the machine's kicks and the client library. `device` answers the
-//! messages and carries out requests, whose layout `request` knows.
+//! `server` is a connection, and `messages` what QEMU says on it: both run on the disk's control thread. `device` carries out requests
+//! on the I/O thread, and `request` knows their layout.
 //! `ring` is a queue of the machine's, `guest` its memory and the log of what is written to it
 //! during a migration, and `pending` what outlives this process: which requests have no answer yet. `channel` tells QEMU of a
-//! new size. `bounce` has buffers for scattered pages, and `registered` the memory that the RDMA device knows.
+//! new size. `bounce` has buffers for scattered pages, and `mappings` registers and unmaps the memory.
 
 mod bounce;
 mod channel;
 mod device;
 mod guest;
+mod mappings;
+mod messages;
 mod pending;
-mod registered;
 mod request;
 mod ring;
 mod server;
@@ -32,8 +33,6 @@ pub struct DiskOptions<'a> {
     pub name: &'a str,
     /// The machine is told its beginning as the disk's serial number.
     pub serial: &'a str,
-    /// Register the machine's memory for RDMA, which pins all of it.
-    pub register_memory: bool,
 }
 
 /// Why a connection ends.
@@ -50,9 +49,9 @@ pub enum VhostError {
     /// QEMU, or the machine, has sent something invalid.
     #[error("the virtual machine breaks the protocol: {0}")]
     Protocol(&'static str),
-    /// The client library cannot continue.
+    /// The I/O thread cannot continue.
     #[error("{0}")]
-    Client(#[from] drystone::CoreError),
+    Thread(#[from] crate::CallError),
 }
 
 /// For `map_err`.

@@ -1,95 +1,105 @@
-//! A connection of QEMU's, served by the thread that has it.
+//! A connection of QEMU's, on the disk's control thread.
 
 use super::channel::Channel;
-use super::device::{Device, QUEUES, clear};
+use super::device::Disk;
+use super::mappings::Mappings;
+use super::messages::Handler;
 use super::{DiskOptions, VhostError, failed};
-use drystone::{Client, ImageHandle};
-use std::os::fd::{AsRawFd, RawFd};
+use crate::control::{OpenImage, wait_briefly};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
 use std::os::unix::net::UnixStream;
-use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 use vhost::vhost_user::{BackendReqHandler, Error};
 
 /// The longest sleep: how long a wish to stop may go unseen.
-const SLEEP_MAX: Duration = Duration::from_millis(250);
-/// Turns with something to do after which QEMU's messages are looked for all the same.
-const TURNS_MAX: u32 = 64;
-/// A descriptor that `poll` skips.
-const UNUSED: RawFd = -1;
+const SLEEP_MAX: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
+
+/// Why a connection is no longer served.
+enum End {
+    QemuHasGone,
+    Stopped,
+}
 
 /// Serves an open image to a virtual machine until QEMU goes, or `stop` is set. In the second case the machine's requests wait for the
 /// next service.
 pub fn serve(
     stream: UnixStream,
-    client: Client,
-    image: ImageHandle,
+    image: OpenImage,
     options: DiskOptions<'_>,
     stop: &AtomicBool,
 ) -> Result<(), VhostError> {
+    let mut mappings = Mappings::new(image.thread.clone());
+    let end = converse(&stream, &image, &mut mappings, options, stop);
+    if matches!(end, Ok(End::Stopped)) {
+        image.leave_held();
+        return Ok(());
+    }
+
+    // The machine may connect again, and then no earlier request must still use its memory.
+    while !image.give_back()? && !stop.load(Ordering::Relaxed) {}
+    end.map(drop)
+}
+
+/// Answers QEMU's messages. The device exists for as long as this runs.
+fn converse(
+    socket: &UnixStream,
+    image: &OpenImage,
+    mappings: &mut Mappings,
+    options: DiskOptions<'_>,
+    stop: &AtomicBool,
+) -> Result<End, VhostError> {
     let name = options.name;
-    let socket = Rc::new(stream.try_clone().map_err(failed("keep the connection"))?);
-    #[allow(clippy::arc_with_non_send_sync, reason = "the library wants one; both ends are in this thread")]
-    let device = Arc::new(Mutex::new(Device::new(client, image, options, socket.clone())));
-    let mut messages = BackendReqHandler::from_stream(stream, device.clone());
-    let lock = || device.lock().unwrap_or_else(PoisonError::into_inner);
-    let (mut turns, mut channel) = (0, None::<Channel>);
+    let disk = image.install({
+        let name = name.to_owned();
+        let serial = options.serial.to_owned();
+        move |_| Ok::<Disk, VhostError>(Disk::new(name, &serial))
+    })?;
+
+    let is_read_only = image.snapshot.is_some();
+    let handler = Arc::new(Mutex::new(Handler { disk: &disk, socket, mappings, is_read_only }));
+    let stream = socket.try_clone().map_err(failed("keep the connection"))?;
+    let mut messages = BackendReqHandler::from_stream(stream, handler.clone());
+
     while !stop.load(Ordering::Relaxed) {
-        let busy = lock().turn()?;
-        turns = if busy { turns + 1 } else { TURNS_MAX };
-        if turns < TURNS_MAX {
+        if let Err(error) = handler.lock().unwrap_or_else(PoisonError::into_inner).mappings.update() {
+            tracing::warn!(
+                image = name,
+                "the machine's memory cannot be locked for RDMA, so its data is copied: {error}. Raise `ulimit -l` or LimitMEMLOCK="
+            );
+        }
+        if !wait_for_message(socket)? {
             continue;
         }
-        turns = 0;
-        if let Some(channel) = channel.as_ref().filter(|_| lock().has_new_size()) {
-            channel.config_changed();
+
+        if let Some(channel) = Channel::peek(socket) {
+            disk.call(|disk, _| disk.set_channel(channel))?;
         }
-        if !wait(&mut lock(), socket.as_raw_fd(), busy)? {
-            continue;
-        }
-        channel = Channel::peek(&socket).or(channel);
         match messages.handle_request() {
             Ok(()) => {}
             Err(Error::Disconnected | Error::SocketBroken(_) | Error::PartialMessage) => {
-                return lock().end(true);
+                return Ok(End::QemuHasGone);
             }
             // It was answered as such.
             Err(Error::ReqHandlerError(error)) => tracing::warn!(name, "QEMU's message is refused: {error}"),
             Err(error) => {
                 tracing::warn!(name, "QEMU's connection is closed: {error}");
-                return lock().end(true);
+                return Ok(End::QemuHasGone);
             }
         }
     }
-    lock().end(false)
+
+    disk.call(|disk, _| disk.pause())?;
+    wait_briefly(|| disk.is_idle())?;
+    Ok(End::Stopped)
 }
 
-/// Waits for anything to do; with `busy` only looks. True when QEMU has sent a message.
-fn wait(device: &mut Device, socket: RawFd, busy: bool) -> Result<bool, VhostError> {
-    let limit = device.client().next_due().unwrap_or(SLEEP_MAX).min(SLEEP_MAX);
-    let limit = if busy { 0 } else { limit.as_millis() as i32 + 1 };
-    let own = device.client().event_fd().map_err(failed("wait for the client"))?.as_raw_fd();
-    let mut entries = [libc::pollfd { fd: UNUSED, events: libc::POLLIN, revents: 0 }; 2 + QUEUES as usize];
-    let files = [socket, own].into_iter().chain(device.kicks().map(AsRawFd::as_raw_fd));
-    for (entry, file) in entries.iter_mut().zip(files) {
-        entry.fd = file;
+/// False when none has come within `SLEEP_MAX`.
+fn wait_for_message(socket: &UnixStream) -> Result<bool, VhostError> {
+    match poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&SLEEP_MAX)) {
+        Ok(ready) => Ok(ready > 0),
+        Err(Errno::INTR) => Ok(false),
+        Err(error) => Err(failed("wait")(error.into())),
     }
-
-    // SAFETY: a live array of this length.
-    let found = unsafe { libc::poll(entries.as_mut_ptr(), entries.len() as libc::nfds_t, limit) };
-    if found < 0 {
-        let error = std::io::Error::last_os_error();
-        return if error.kind() == std::io::ErrorKind::Interrupted {
-            Ok(false)
-        } else {
-            Err(failed("wait")(error))
-        };
-    }
-    for (kick, entry) in device.kicks().zip(entries.iter().skip(2)) {
-        if entry.revents & libc::POLLIN != 0 {
-            clear(kick);
-        }
-    }
-    Ok(entries.first().is_some_and(|socket| socket.revents != 0))
 }

@@ -21,6 +21,13 @@ impl Attach {
                 transmission.show_waiting(usage);
             }
         }
+        for (image, waiting) in &self.devices.waiting {
+            if let Some(info) = self.client.info(*image)
+                && let Some(usage) = usages.iter_mut().find(|usage| usage.id == info.id)
+            {
+                waiting.show_in(usage);
+            }
+        }
         usages
     }
 

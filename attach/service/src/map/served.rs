@@ -5,15 +5,16 @@
 //! driver's mark that it is the same, takes the image over from its former self, and gets the requests that have waited.
 
 use super::Directory;
-use super::workers::WorkerPool;
+use super::threads::ThreadPool;
 use crate::device::{self, Backend, Device};
 use crate::error::MapError;
 use crate::record::{Record, Store};
 use crate::threading::Threading;
 use crate::{Error, own_image};
 use admin::cluster::Cluster;
+use attach_devices::OpenImage;
 use attach_devices::ublk::{Control, DEPTH, Served, State, UblkError};
-use drystone::{Client, ImageHandle, NodeAddresses, OpenMode};
+use drystone::{NodeAddresses, OpenMode};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -69,7 +70,7 @@ struct Order {
     record: Record,
     cluster: ClusterId,
     addresses: NodeAddresses,
-    pool: Arc<WorkerPool>,
+    pool: Arc<ThreadPool>,
 }
 
 /// A device that is ready to be started.
@@ -86,7 +87,7 @@ struct Server {
     /// The device has this size, or the driver has refused it.
     told_bytes: u64,
     cluster: ClusterId,
-    pool: Arc<WorkerPool>,
+    pool: Arc<ThreadPool>,
 }
 
 /// All devices that this program serves.
@@ -118,7 +119,7 @@ impl Servers {
             match self.running.values().find(|server| server.cluster == cluster && !server.pool.has_failed())
             {
                 Some(server) => server.pool.clone(),
-                None => Arc::new(WorkerPool::start(&addresses, self.threading)?),
+                None => Arc::new(ThreadPool::start(&addresses, self.threading)?),
             };
 
         let served = Arc::new(Served::default());
@@ -191,14 +192,15 @@ impl Server {
 
 impl Order {
     /// Serves the image until its device is removed.
-    fn carry_out(&self, served: &Served) -> Result<(), Error> {
+    fn carry_out(&self, served: &Arc<Served>) -> Result<(), Error> {
         let (sender, ready) = channel();
         std::thread::scope(|scope| {
-            // The driver starts a device only while another thread answers its requests.
+            // The start reads the partition table, which may hang. Meanwhile the device can still be unmapped.
             let server = scope.spawn(|| self.serve(served, sender));
             let started = ready.recv().map_or(Ok(()), |ready| self.start(&ready));
             if started.is_err() {
-                served.stop.store(true, Ordering::Relaxed);
+                served.has_failed.store(true, Ordering::Relaxed);
+                served.stop.store(true, Ordering::Release);
             }
             let ended = server.join().map_err(|_| MapError::Served("its thread has failed".into()))?;
             ended.and(started)
@@ -220,17 +222,16 @@ impl Order {
         Ok(())
     }
 
-    fn serve(&self, served: &Served, ready: Sender<Ready>) -> Result<(), Error> {
-        let (mut client, image) = self.open(served)?;
-        client.set_channels(Box::new(self.pool.workers.channels(client.poster(), None)));
-        let size_bytes = client.info(image).map_or(0, |info| info.disk_bytes);
+    fn serve(&self, served: &Arc<Served>, ready: Sender<Ready>) -> Result<(), Error> {
+        let image = self.open(served)?;
+        let size_bytes = image.info.disk_bytes;
         served.size_bytes.store(size_bytes, Ordering::Relaxed);
         let mut driver = Control::open().map_err(MapError::Ublk)?;
         let (number, orphaned) = match self.orphan(&mut driver)? {
             Some(number) => (number, true),
-            None => (self.make(&mut driver, size_bytes, client.snapshot_of(image).is_some())?, false),
+            None => (self.make(&mut driver, size_bytes, image.snapshot.is_some())?, false),
         };
-        let outcome = attach_devices::ublk::serve(number, client, image, served, || {
+        let outcome = attach_devices::ublk::serve(number, image, served, || {
             // Who waits for it has gone only together with this thread.
             let _ = ready.send(Ready { number, orphaned });
         });
@@ -283,17 +284,18 @@ impl Order {
     }
 
     /// Opens the image for this host only; for a fenced device, to read it, unless its contents were replaced.
-    fn open(&self, served: &Served) -> Result<(Client, ImageHandle), Error> {
+    fn open(&self, served: &Served) -> Result<OpenImage, Error> {
         let Self { store, backend, record, .. } = self;
         let mut directory = Directory { cluster: Cluster::at(&self.addresses.current())?, id: self.cluster };
         if directory.is_fenced(store, backend)? {
             tracing::warn!("{}", MapError::Fenced(record.image.clone()));
-            let (mut client, image) = self.open_as(served, OpenMode::ReadOnly)?;
+            let mut image = self.open_as(served, OpenMode::ReadOnly)?;
             if directory.is_replaced(store, backend)? {
                 // Every request fails then.
-                client.close(image);
+                image.close();
+                image.info.disk_bytes = 0;
             }
-            return Ok((client, image));
+            return Ok(image);
         }
         directory.check_name(backend, &record.image)?;
         let opened = self.open_as(served, OpenMode::Exclusive)?;
@@ -305,26 +307,13 @@ impl Order {
         Ok(opened)
     }
 
-    fn open_as(&self, served: &Served, mode: OpenMode) -> Result<(Client, ImageHandle), Error> {
-        let (ended, host, own) = (own_image::has_ended(), support_os::host_name(), std::process::id());
-        // One device serves an image here, so that a holder in this very process has ended, too.
-        let former = move |holder: &str, pid| ended(holder, pid) || (holder == host && pid == own);
+    fn open_as(&self, served: &Served, mode: OpenMode) -> Result<OpenImage, Error> {
         let name = &self.record.image;
-        let (client, image) = own_image::open(
-            &self.addresses,
-            self.pool.hosting.for_event_fd(),
-            name,
-            mode,
-            None,
-            former,
-            &served.stop,
-        )?;
-        let is_same = |info: drystone::ImageInfo| {
-            Backend::of(self.cluster, info.id).at(client.snapshot_of(image)) == self.backend
-        };
+        let image = own_image::open(&self.pool.io, name, mode, None, &served.stop)?;
+
         // The name may be another image's by now.
-        if client.info(image).is_some_and(is_same) {
-            return Ok((client, image));
+        if Backend::of(self.cluster, image.info.id).at(image.snapshot) == self.backend {
+            return Ok(image);
         }
         Err(MapError::NameTaken(name.clone()).into())
     }

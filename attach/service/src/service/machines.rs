@@ -5,10 +5,10 @@ use super::socket::Claimed;
 use super::tokens::TokenFiles;
 use crate::record::escaped;
 use crate::{Error, own_image};
-use attach_devices::Workers;
 use attach_devices::vhost::{self, DiskOptions};
+use attach_devices::{IoThreads, OpenImage};
 use attach_nbd::tokens::{TokenStore, User};
-use drystone::{AdminDone, Change, Client, Hosting, ImageHandle, NodeAddresses, OpenMode, Options};
+use drystone::{AdminDone, Change, Client, Hosting, NodeAddresses, OpenMode, Options};
 use placement::layers::{self, ImageOptions, Snapshot};
 use placement::{Image, ImageState, files, key};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -54,16 +54,10 @@ pub fn socket_of(dir: &Path, image: &str) -> PathBuf {
 }
 
 /// What a disk's serial number is cut from: its name, with the image's label in place of the image's name.
-fn serial(client: &mut Client, image: ImageHandle, name: &str) -> Result<String, Error> {
+fn serial(image: &OpenImage, name: &str) -> Result<String, Error> {
     let failed = |why: String| Error::refused(format!("read the labels of '{name}'"), why);
-    let id = client.info(image).ok_or_else(|| failed("it is not open".into()))?.id;
-    client.meta(MetaRequest::Range { prefix: layers::key_of(layers::OPTIONS, id), limit: 1 });
-    let reply = loop {
-        client.poll(Some(LOOK)).map_err(|error| failed(error.to_string()))?;
-        if let Some(AdminDone::Meta { result, .. }) = client.next_admin() {
-            break result.map_err(|error| failed(error.to_string()))?;
-        }
-    };
+    let request = MetaRequest::Range { prefix: layers::key_of(layers::OPTIONS, image.info.id), limit: 1 };
+    let reply = image.meta(request).map_err(|error| failed(error.to_string()))?;
     let MetaReply::Range { items, .. } = reply else { return Err(failed("the answer is no list".into())) };
     let options = items.first().and_then(|item| serde_json::from_str::<ImageOptions>(&item.value).ok());
     let label = options.and_then(|mut options| options.labels.remove(SERIAL_LABEL));
@@ -86,14 +80,13 @@ pub struct Machines {
     thread: JoinHandle<()>,
 }
 
-/// What each machine's thread needs.
+/// What each machine's control thread needs.
 #[derive(Clone)]
 pub struct Setup {
     pub addresses: NodeAddresses,
     pub tokens: TokenFiles,
     pub hosting: Hosting,
-    pub workers: Workers,
-    pub register_memory: bool,
+    pub threads: IoThreads,
     pub stop: Arc<AtomicBool>,
 }
 
@@ -162,34 +155,18 @@ impl Setup {
 
     /// Serves a machine until it goes.
     fn serve(&self, stream: UnixStream, name: &str) {
-        let former = own_image::has_ended();
         let user = net_tcp::peer_process(&stream).map(|pid| User { pid, image: name.to_owned() });
         let token = user.as_ref().and_then(|user| self.tokens.get(user));
-        let opened = own_image::open(
-            &self.addresses,
-            self.hosting,
-            name,
-            OpenMode::Exclusive,
-            token,
-            former,
-            &self.stop,
-        );
-        match opened.and_then(|(mut client, image)| Ok((serial(&mut client, image, name)?, client, image))) {
-            Ok((serial, mut client, image)) => {
+        let opened = own_image::open(&self.threads, name, OpenMode::Exclusive, token, &self.stop);
+        match opened.and_then(|image| Ok((serial(&image, name)?, image))) {
+            Ok((serial, image)) => {
                 tracing::info!(name, "a virtual machine uses it");
-                if let Some((user, token)) = user.as_ref().zip(client.fencing_token(image)) {
+                if let Some((user, token)) = user.as_ref().zip(image.token) {
                     self.tokens.keep(user, token);
                 }
 
-                let mut channels = self.workers.channels(client.poster(), None);
-                if self.register_memory {
-                    // Only this client's device knows the memory. A worker would copy.
-                    channels.limit_jobs(drystone::BLOCK_BYTES);
-                }
-                client.set_channels(Box::new(channels));
-
-                let options = DiskOptions { name, serial: &serial, register_memory: self.register_memory };
-                if let Err(error) = vhost::serve(stream, client, image, options, &self.stop) {
+                let options = DiskOptions { name, serial: &serial };
+                if let Err(error) = vhost::serve(stream, image, options, &self.stop) {
                     tracing::warn!(name, "a virtual machine's connection has ended: {error}");
                 } else if let Some(user) = user.filter(|_| !self.stop.load(Ordering::Relaxed)) {
                     self.tokens.forget(&user);

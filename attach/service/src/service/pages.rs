@@ -57,6 +57,12 @@ impl Front {
     }
 }
 
+impl AsMut<Attach> for Front {
+    fn as_mut(&mut self) -> &mut Attach {
+        &mut self.attach
+    }
+}
+
 impl Service for Front {
     fn start(&mut self, env: &mut dyn Env) {
         self.attach.start(env);

@@ -1,12 +1,11 @@
-//! The service's threads. Each has a loop, a client and NBD connections of its own, and is a worker for the busy disks of others.
-//! The first one is the caller's, and has the listeners.
+//! The service's threads. Each has a loop, a client, NBD connections and vhost-user disks of its own, and is a worker for the busy
+//! disks of others. The first one is the caller's, and has the listeners.
 
 use super::pages::Front;
 use super::{TURN, failed};
 use crate::Error;
-use attach_devices::{Meter, Workers};
+use attach_devices::{Commands, IoLoop, IoThreads, Meter};
 use attach_nbd::Handover;
-use attach_nbd::routes::Routes;
 use reactor::Service;
 use reactor::backend::ForeignCore;
 use std::os::fd::OwnedFd;
@@ -30,8 +29,7 @@ pub enum Command {
 }
 
 struct Shared {
-    routes: Routes,
-    workers: Workers,
+    threads: IoThreads,
     senders: Vec<Sender<Command>>,
     /// Threads that have been stopped and have no connections left. They stay as workers until `exit`.
     drained: AtomicUsize,
@@ -42,13 +40,13 @@ impl Shared {
     fn send(&self, to: usize, command: Command) {
         // A thread that has ended ends the service.
         if self.senders.get(to).is_some_and(|sender| sender.send(command).is_ok()) {
-            self.workers.wake(to);
+            self.threads.wake(to);
         }
     }
 }
 
 struct Loop {
-    core: ForeignCore<Front>,
+    io: IoLoop<Front>,
     commands: Receiver<Command>,
     shared: Arc<Shared>,
     is_drained: bool,
@@ -60,46 +58,43 @@ impl Loop {
         shared: Arc<Shared>,
         place: usize,
         commands: Receiver<Command>,
+        for_devices: Commands,
     ) -> Result<Self, Error> {
-        let mut core = make()?;
-        let channels = shared.workers.channels(core.poster(), Some(place));
-        let attach = &mut core.service_mut().attach;
-        attach.set_routes(shared.routes.clone(), place);
-        attach.client().set_channels(Box::new(channels));
-        Ok(Self { core, commands, shared, is_drained: false })
+        let io = shared.threads.join(place, for_devices, make()?).map_err(|error| failed(&error))?;
+        Ok(Self { io, commands, shared, is_drained: false })
     }
 
     fn turn(&mut self) -> Result<(), Error> {
-        self.core.poll(Some(TURN)).map_err(|error| failed(&error))?;
+        self.io.turn(TURN).map_err(|error| failed(&error))?;
         while let Ok(command) = self.commands.try_recv() {
             self.obey(command);
         }
 
-        while let Some((conn, handover)) = self.core.service_mut().attach.next_handover() {
-            match self.core.detach(conn) {
+        while let Some((conn, handover)) = self.io.core.service_mut().attach.next_handover() {
+            match self.io.core.detach(conn) {
                 Some(socket) => {
                     self.shared.send(handover.thread(), Command::TakeOver(socket, Box::new(handover)))
                 }
-                None => self.core.with(|_, env| env.close(conn, false)),
+                None => self.io.core.with(|_, env| env.close(conn, false)),
             }
         }
 
-        if !self.is_drained && self.core.service().finished() {
+        if !self.is_drained && self.io.core.service().finished() {
             self.is_drained = true;
             self.shared.drained.fetch_add(1, Ordering::Release);
-            self.shared.workers.wake(0);
+            self.shared.threads.wake(0);
         }
         Ok(())
     }
 
     fn obey(&mut self, command: Command) {
         match command {
-            Command::TakeOver(socket, handover) => match self.core.adopt(socket) {
-                Some(conn) => self.core.with(|front, env| front.attach.take_over(env, conn, *handover)),
+            Command::TakeOver(socket, handover) => match self.io.core.adopt(socket) {
+                Some(conn) => self.io.core.with(|front, env| front.attach.take_over(env, conn, *handover)),
                 None => tracing::warn!("a client is not taken: its thread has too many connections"),
             },
-            Command::CloseRevoked => self.core.with(|front, env| front.attach.close_revoked(env)),
-            Command::Stop => self.core.with(|front, env| front.attach.stop(env)),
+            Command::CloseRevoked => self.io.core.with(|front, env| front.attach.close_revoked(env)),
+            Command::Stop => self.io.core.with(|front, env| front.attach.stop(env)),
         }
     }
 
@@ -107,7 +102,7 @@ impl Loop {
         let mut meter = Meter::register();
         while !self.shared.exit.load(Ordering::Acquire) {
             self.turn()?;
-            meter.publish_with(self.core.now().0, || self.core.service().attach.usages());
+            meter.publish_with(self.io.core.now().0, || self.io.core.service().attach.usages());
         }
         Ok(())
     }
@@ -121,24 +116,24 @@ pub struct Threads {
 
 impl Threads {
     /// Returns when all of them run.
-    pub fn start(count: usize, make: Arc<MakeCore>) -> Result<Self, Error> {
+    pub fn start(count: usize, register_memory: bool, make: Arc<MakeCore>) -> Result<Self, Error> {
         let (senders, mut receivers): (Vec<_>, Vec<_>) = (0..count.max(1)).map(|_| channel()).unzip();
+        let (io_threads, mut for_devices) = IoThreads::new(senders.len(), register_memory);
         let shared = Arc::new(Shared {
-            routes: Routes::new(count),
-            workers: Workers::new(count),
+            threads: io_threads,
             senders,
             drained: AtomicUsize::new(0),
             exit: AtomicBool::new(false),
         });
-        let first = Loop::new(&*make, shared.clone(), 0, receivers.remove(0))?;
+        let first = Loop::new(&*make, shared.clone(), 0, receivers.remove(0), for_devices.remove(0))?;
         let mut threads = Self { first, others: Vec::new() };
 
-        for (place, commands) in (1..).zip(receivers) {
+        for ((place, commands), for_devices) in (1..).zip(receivers).zip(for_devices) {
             let make = make.clone();
             let shared = shared.clone();
             let (started, has_started) = channel();
             let other = spawn_thread(&format!("attach-{place}"), move || {
-                let mut own = Loop::new(&*make, shared, place, commands)?;
+                let mut own = Loop::new(&*make, shared, place, commands, for_devices)?;
                 let _ = started.send(());
                 own.run()
             })?;
@@ -152,12 +147,12 @@ impl Threads {
 
     /// The loop of the caller's thread.
     pub fn first(&mut self) -> &mut ForeignCore<Front> {
-        &mut self.first.core
+        &mut self.first.io.core
     }
 
-    /// The threads as workers, for disks that have a thread of their own.
-    pub fn workers(&self) -> Workers {
-        self.first.shared.workers.clone()
+    /// The threads, as the control threads of disks reach them.
+    pub fn for_devices(&self) -> IoThreads {
+        self.first.shared.threads.clone()
     }
 
     /// Turns the caller's loop. Fails when any thread has, as its clients would hang.

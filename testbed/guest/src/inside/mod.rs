@@ -40,6 +40,7 @@ pub mod rdma;
 mod serving;
 mod snapshot;
 mod system;
+mod ublk_sharing;
 mod vhost;
 
 use crate::error::{GuestError, demand};
@@ -173,6 +174,12 @@ pub const TESTS: &[Test] = &[
         about: "the server's memory under small requests; another program has the image right after unmap",
         phases: ORDINARY,
         run: map::an_image_mapped_by_ublk_takes_little_memory_and_is_given_back,
+    },
+    Test {
+        name: "ublk_devices_share_their_connections",
+        about: "four devices on one thread; one whose requests wait is unmapped beside the others",
+        phases: ORDINARY,
+        run: ublk_sharing::ublk_devices_share_their_connections,
     },
     Test {
         name: "nothing_is_mapped_without_the_module_and_stale_records_do_no_harm",

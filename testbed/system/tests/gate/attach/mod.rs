@@ -5,5 +5,6 @@ mod fencing;
 mod nbd;
 mod protocols;
 mod reconnecting;
+mod sharing;
 mod threads;
 mod tls;

@@ -129,7 +129,7 @@ fn writes_at_workers_outlive_a_stop_while_the_cluster_hangs_and_a_kill() {
         machine.connection = served.plug(&mut machine.front);
         machine.expect(Some(machine.stamp));
         machine.verify(machine.stamp);
-        wait_until("the work to spread", || busy_threads(&served, || machine.rounds(5)) >= 3);
+        wait_until("the work to spread", || busy_threads(&served, || machine.rounds(5)) >= 2);
     }
 }
 

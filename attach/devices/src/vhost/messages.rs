@@ -1,25 +1,26 @@
-//! QEMU's messages, which set a disk up.
+//! QEMU's messages, which set a disk up. They are read and answered on its control thread, so a QEMU that hangs holds up no other disk.
 
-use super::{Device, QUEUES, RING_MAX};
-use crate::TURN;
-use crate::vhost::VhostError;
-use crate::vhost::guest::{Guest, REGIONS_MAX};
-use crate::vhost::pending::Pending;
-use crate::vhost::request::SECTOR_BYTES;
-use crate::vhost::ring::{Addresses, Ring};
+use super::device::{Disk, QUEUES, RING_MAX};
+use super::guest::{REGIONS_MAX, Region};
+use super::mappings::Mappings;
+use super::pending::Pending;
+use super::request::SECTOR_BYTES;
+use super::ring::Addresses;
+use super::{VhostError, failed};
+use crate::control::Installed;
+use crate::device::Port;
+use crate::memory::Mapping;
 use drystone::MAX_IO_BYTES;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::fs::File;
-use std::io::Write;
-use std::rc::Rc;
+use std::os::unix::net::UnixStream;
 use vhost::vhost_user::message::*;
 use vhost::vhost_user::{Error, Result, VhostUserBackendReqHandlerMut};
 
 /// Buffers of a request that the machine is told of: with its header and its status, they fit QEMU's default queue of 128.
 const SEGMENTS: u32 = 126;
-/// How long removed memory stays mapped, in nanoseconds. QEMU changes a region by removing it and adding its parts, one message
-/// after the other, while the machine's requests continue.
-const UNMAP_AFTER_NS: u64 = 2_000_000_000;
+/// How often a queue that is to stop is looked at. It adds to the pause of a migration.
+const SETTLE_LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 2_000_000 };
 
 /// What the disk can do, by the protocol's bits: sizes of blocks and segments, several queues, discards, write-zeroes, buffers that
 /// list buffers, and logging for migrations. Whatever is answered is durable, so there is no flush.
@@ -28,51 +29,66 @@ const FEATURES: u64 =
 /// The bit of a disk that cannot be changed.
 const READ_ONLY: u64 = 1 << 5;
 
-fn protocol(why: &'static str) -> Error {
-    Error::ReqHandlerError(std::io::Error::other(why))
-}
-
 fn carried(error: VhostError) -> Error {
     Error::ReqHandlerError(std::io::Error::other(error.to_string()))
 }
 
-impl Device {
-    /// Begins a queue's work, with what the last connection has left.
-    fn start(&mut self, number: u32) -> Result<()> {
-        let guest = self.guest.clone();
-        let queue = self.queues.get_mut(number as usize).ok_or(Error::InvalidParam)?;
-        if queue.ring.is_some() || queue.kick.is_none() || queue.at.table == 0 {
-            return Ok(());
-        }
-        let mut ring =
-            Ring::new(&guest, queue.size, queue.at, 0).ok_or(protocol("a queue outside the memory"))?;
-        ring.next_used = ring.used_index();
-        let open =
-            self.pending.as_mut().map(|pending| pending.resume(number as u16, &ring)).unwrap_or_default();
-        ring.next_available = ring.next_used.wrapping_add(open.len() as u16);
-        queue.ring = Some(ring);
-        // The last service may have died between an answer and its interrupt.
-        queue.answered = true;
-        open.into_iter().for_each(|head| self.taken(number as u16, head));
-        Ok(())
+fn queue_number(index: u32) -> Result<u16> {
+    u16::try_from(index).ok().filter(|number| *number < QUEUES).ok_or(Error::InvalidParam)
+}
+
+/// The I/O thread must not wait for a descriptor of QEMU's.
+fn set_nonblocking(file: Option<&File>) -> Result<()> {
+    let Some(file) = file else { return Ok(()) };
+    rustix::io::ioctl_fionbio(file, true).map_err(|error| Error::ReqHandlerError(error.into()))
+}
+
+/// Answers the messages of one connection.
+pub struct Handler<'a> {
+    pub disk: &'a Installed<Disk>,
+    pub socket: &'a UnixStream,
+    pub mappings: &'a mut Mappings,
+    pub is_read_only: bool,
+}
+
+impl Handler<'_> {
+    fn call<R: Send + 'static>(
+        &self,
+        call: impl FnOnce(&mut Disk, &mut Port<'_>) -> R + Send + 'static,
+    ) -> Result<R> {
+        self.disk.call(call).map_err(|_| Error::BackendInternalError)
     }
 
-    /// Waits until a queue, or all, have no request in flight, or QEMU has gone: changes may wait for space for any time.
-    fn settle(&mut self, number: Option<u32>) -> Result<()> {
-        let is_meant = |at: usize| number.is_none_or(|number| number as usize == at);
-        while self.queues.iter().enumerate().any(|(at, queue)| is_meant(at) && queue.in_flight > 0) {
-            self.collect(Some(TURN)).map_err(carried)?;
-            let mut hangup = [PollFd::new(&*self.socket, PollFlags::empty())];
-            if poll(&mut hangup, Some(&Timespec::default())) == Ok(1) {
+    /// Calls the disk when a queue, or all, have no request in flight, unless QEMU goes: changes may wait for space for any time.
+    fn call_settled<R: Send + 'static>(
+        &self,
+        number: Option<u16>,
+        call: impl FnOnce(&mut Disk, &mut Port<'_>) -> R + Send + 'static,
+    ) -> Result<R> {
+        self.call(|disk, _| disk.pause())?;
+        while !self.call(move |disk, _| disk.is_settled(number))? {
+            let mut hangup = [PollFd::new(self.socket, PollFlags::empty())];
+            if poll(&mut hangup, Some(&SETTLE_LOOK)) == Ok(1) {
                 return Err(Error::Disconnected);
             }
         }
-        Ok(())
+
+        self.call(|disk, port| {
+            disk.resume();
+            call(disk, port)
+        })
+    }
+
+    fn map(&mut self, region: &VhostUserMemoryRegion, file: &File) -> Result<Region> {
+        let region = Region::map(region, file).map_err(carried)?;
+        let (mapping, range) = region.memory();
+        self.mappings.keep(mapping, range);
+        Ok(region)
     }
 
     /// What a machine reads about its disk.
-    fn config(&self) -> Vec<u8> {
-        let sectors = self.client.info(self.image).map_or(0, |info| info.disk_bytes) / SECTOR_BYTES;
+    fn config(&self) -> Result<Vec<u8>> {
+        let sectors = self.call(|_, port| port.info())?.map_or(0, |info| info.disk_bytes) / SECTOR_BYTES;
         let zeroes = (MAX_IO_BYTES / SECTOR_BYTES) as u32;
         let parts: [&[u8]; 15] = [
             &sectors.to_le_bytes(),
@@ -92,11 +108,11 @@ impl Device {
             &[zeroes.to_le_bytes(), 1u32.to_le_bytes()].concat(),
             &[1, 0, 0, 0],
         ];
-        parts.concat()
+        Ok(parts.concat())
     }
 }
 
-impl VhostUserBackendReqHandlerMut for Device {
+impl VhostUserBackendReqHandlerMut for Handler<'_> {
     fn set_owner(&mut self) -> Result<()> {
         Ok(())
     }
@@ -107,7 +123,7 @@ impl VhostUserBackendReqHandlerMut for Device {
         Err(Error::InvalidOperation("reset"))
     }
     fn get_features(&mut self) -> Result<u64> {
-        Ok(FEATURES | self.client.snapshot_of(self.image).map_or(0, |_| READ_ONLY))
+        Ok(if self.is_read_only { FEATURES | READ_ONLY } else { FEATURES })
     }
     fn set_features(&mut self, features: u64) -> Result<()> {
         if features & !self.get_features()? == 0 { Ok(()) } else { Err(Error::InvalidParam) }
@@ -119,19 +135,18 @@ impl VhostUserBackendReqHandlerMut for Device {
         files: Vec<File>,
         _postcopy: Option<bool>,
     ) -> Result<Option<Vec<vhost::VhostUserMemoryRegionBase>>> {
-        let mut guest = self.guest.emptied();
-        regions.iter().zip(&files).try_for_each(|(region, file)| guest.add(region, file)).map_err(carried)?;
-        self.set_memory(guest).map_err(carried)?;
+        let regions = regions.iter().zip(&files).map(|(region, file)| self.map(region, file));
+        let regions = regions.collect::<Result<Vec<Region>>>()?;
+        self.call(|disk, _| disk.replace_regions(regions))?.map_err(carried)?;
         Ok(None)
     }
 
     fn set_vring_num(&mut self, index: u32, num: u32) -> Result<()> {
-        let queue = self.queues.get_mut(index as usize).ok_or(Error::InvalidParam)?;
+        let number = queue_number(index)?;
         if num == 0 || num > RING_MAX || !num.is_power_of_two() {
             return Err(Error::InvalidParam);
         }
-        queue.size = num as u16;
-        Ok(())
+        self.call(move |disk, _| disk.set_queue_size(number, num as u16))?.map_err(carried)
     }
 
     fn set_vring_addr(
@@ -143,12 +158,12 @@ impl VhostUserBackendReqHandlerMut for Device {
         available: u64,
         log: u64,
     ) -> Result<()> {
-        let guest = self.guest.clone();
-        let queue = self.queues.get_mut(index as usize).ok_or(Error::InvalidParam)?;
+        let number = queue_number(index)?;
         let log = flags.contains(VhostUserVringAddrFlags::VHOST_VRING_F_LOG).then_some(log);
-        queue.at = Addresses { table: descriptor, available, used, log };
-        // A migration begins or ends while the queue works: only the log is another one.
-        if queue.place_ring(&guest) { Ok(()) } else { Err(Error::InvalidParam) }
+        let at = Addresses { table: descriptor, available, used, log };
+
+        let is_placed = self.call(move |disk, _| disk.set_addresses(number, at))?.map_err(carried)?;
+        if is_placed { Ok(()) } else { Err(Error::InvalidParam) }
     }
 
     fn set_vring_base(&mut self, _index: u32, _base: u32) -> Result<()> {
@@ -157,27 +172,23 @@ impl VhostUserBackendReqHandlerMut for Device {
     }
 
     fn get_vring_base(&mut self, index: u32) -> Result<VhostUserVringState> {
-        self.settle(Some(index))?;
-        let queue = self.queues.get_mut(index as usize).ok_or(Error::InvalidParam)?;
-        let next = queue.ring.take().map_or(0, |ring| ring.next_available);
-        (queue.kick, queue.call) = (None, None);
+        let number = queue_number(index)?;
+        let next = self
+            .call_settled(Some(number), move |disk, port| disk.stop_queue(port, number))?
+            .map_err(carried)?;
         Ok(VhostUserVringState::new(index, u32::from(next)))
     }
 
     fn set_vring_kick(&mut self, index: u8, fd: Option<File>) -> Result<()> {
-        let queue = self.queues.get_mut(usize::from(index)).ok_or(Error::InvalidParam)?;
-        queue.kick = fd;
-        self.start(index.into())
+        let number = queue_number(index.into())?;
+        set_nonblocking(fd.as_ref())?;
+        self.call(move |disk, port| disk.set_kick(port, number, fd))?.map_err(carried)
     }
 
     fn set_vring_call(&mut self, index: u8, fd: Option<File>) -> Result<()> {
-        let queue = self.queues.get_mut(usize::from(index)).ok_or(Error::InvalidParam)?;
-        queue.call = fd;
-        // What was answered before may have had nobody to tell.
-        if let Some(mut call) = queue.call.as_ref().filter(|_| queue.ring.is_some()) {
-            let _ = call.write(&1u64.to_ne_bytes());
-        }
-        Ok(())
+        let number = queue_number(index.into())?;
+        set_nonblocking(fd.as_ref())?;
+        self.call(move |disk, _| disk.set_call(number, fd))?.map_err(carried)
     }
 
     fn set_vring_err(&mut self, _index: u8, _fd: Option<File>) -> Result<()> {
@@ -204,7 +215,7 @@ impl VhostUserBackendReqHandlerMut for Device {
     }
 
     fn get_config(&mut self, offset: u32, size: u32, _flags: VhostUserConfigFlags) -> Result<Vec<u8>> {
-        let mut config = self.config();
+        let mut config = self.config()?;
         let end = (offset as usize).checked_add(size as usize).ok_or(Error::InvalidParam)?;
         if config.len() < end {
             config.resize(end, 0);
@@ -227,14 +238,14 @@ impl VhostUserBackendReqHandlerMut for Device {
     fn set_inflight_fd(&mut self, given: &VhostUserInflight, file: File) -> Result<()> {
         let queues = given.num_queues;
         let size = given.queue_size;
-        self.pending = Some(Pending::open(&file, given.mmap_size, queues, size).map_err(carried)?);
-        Ok(())
+        let pending = Pending::open(&file, given.mmap_size, queues, size).map_err(carried)?;
+        self.call(|disk, _| disk.set_pending(pending))
     }
 
     fn set_log_base(&mut self, log: &VhostUserLog, file: File) -> Result<()> {
-        self.settle(None)?;
-        let guest = Rc::get_mut(&mut self.guest).ok_or(protocol("the memory is in use"))?;
-        guest.log_to(&file, log.mmap_size).map_err(carried)
+        let log = Mapping::writable(&file, log.mmap_size as usize);
+        let log = log.map_err(failed("map the log of a migration")).map_err(carried)?;
+        self.call_settled(None, |disk, _| disk.set_log(log))?.map_err(carried)
     }
 
     fn set_gpu_socket(&mut self, _socket: vhost::vhost_user::GpuBackend) -> Result<()> {
@@ -252,13 +263,13 @@ impl VhostUserBackendReqHandlerMut for Device {
         file: File,
         _postcopy: Option<bool>,
     ) -> Result<Option<vhost::VhostUserMemoryRegionBase>> {
-        let mut guest = Guest::clone(&self.guest);
-        guest.add(region, &file).and_then(|()| self.set_memory(guest)).map_err(carried)?;
+        let region = self.map(region, &file)?;
+        self.call(|disk, _| disk.add_region(region))?.map_err(carried)?;
         Ok(None)
     }
     fn remove_mem_region(&mut self, region: &VhostUserSingleMemoryRegion) -> Result<()> {
-        self.unmap_ns = Some(self.client.now().0 + UNMAP_AFTER_NS);
-        if self.guest.remove(region) { Ok(()) } else { Err(protocol("no such region of memory")) }
+        let region: VhostUserMemoryRegion = **region;
+        self.call(move |disk, port| disk.remove_region(port.now_ns(), &region))?.map_err(carried)
     }
     fn set_device_state_fd(
         &mut self,
