@@ -177,7 +177,7 @@ pub const TESTS: &[Test] = &[
     },
     Test {
         name: "ublk_devices_share_their_connections",
-        about: "four devices on one thread; one whose requests wait is unmapped beside the others",
+        about: "four devices on two threads; one whose requests wait is unmapped beside the others",
         phases: ORDINARY,
         run: ublk_sharing::ublk_devices_share_their_connections,
     },

@@ -1,4 +1,4 @@
-//! Several ublk devices on one thread.
+//! Several ublk devices on two threads.
 
 use super::Context;
 use super::mapping::{Host, UBLK};
@@ -20,7 +20,7 @@ pub fn ublk_devices_share_their_connections(context: &Context) -> Result<(), Gue
     };
 
     let first = host.map(UBLK)?;
-    let before = wait_for("the server's sockets", sockets)?;
+    let mut with_two = None;
     let mut path = String::new();
     for name in NEIGHBOURS {
         host.nodes.command(&["image", "create", name, "--size", "64M"])?;
@@ -28,8 +28,11 @@ pub fn ublk_devices_share_their_connections(context: &Context) -> Result<(), Gue
         shell(format!(
             "fio --name=v --filename={path} --direct=1 --rw=randwrite --io_size=256k --verify=crc32c --verify_state_save=0"
         ))?;
+
+        // From the second device on, both threads are connected.
+        with_two = with_two.or_else(sockets);
     }
-    wait_for("as few sockets as with one device", || sockets().filter(|now| *now <= before))?;
+    wait_for("as few sockets as with two devices", || sockets().filter(|now| Some(*now) <= with_two))?;
 
     // The second half of this discard has to wait for minutes.
     shell("udevadm settle || true".to_owned())?;
