@@ -13,7 +13,7 @@ use crate::core::ClientCore;
 use crate::op::ImageHandle;
 use log::StallLog;
 use placement::stalls::{BLOCKERS_MAX, Blocker, REPORT_INTERVAL_MS, STALL_MS, StallReport, StalledRequests};
-use reactor::{ConnId, Env, Mono, frames};
+use reactor::{ConnId, Env, Mono, Shortage, frames};
 use std::collections::BTreeMap;
 use timer::SAMPLE_INTERVAL_MS;
 use wire::ImageId;
@@ -86,7 +86,7 @@ impl ClientCore {
         }
         self.stalls.next_sample = now.plus_ms(SAMPLE_INTERVAL_MS);
 
-        let report = self.sample_stalls(now);
+        let report = self.sample_stalls(env);
 
         let name_of = |image: ImageId| {
             let known = self.map.image(image).map(|record| record.name.clone());
@@ -102,7 +102,8 @@ impl ClientCore {
         self.send_stall_report(env, &report);
     }
 
-    fn sample_stalls(&mut self, now: Mono) -> StallReport {
+    fn sample_stalls(&mut self, env: &dyn Env) -> StallReport {
+        let now = env.now();
         let mut all = operations::sample(&self.io, &mut self.stalls.timer, now);
 
         self.stalls.notes.retain(|_, kept| now < kept.expires);
@@ -112,17 +113,29 @@ impl ClientCore {
 
         let mut by_blocker: BTreeMap<Blocker, StalledRequests> = BTreeMap::new();
         for mut requests in all {
-            // Without a node, the client would not hear of a new primary or leader.
-            let awaits_map = matches!(requests.blocker, Blocker::NoPrimary { .. } | Blocker::NoLeader { .. });
-            if awaits_map && !self.control.is_up() {
-                requests.blocker = Blocker::Metadata;
-            }
+            requests.blocker = self.root_cause(env, requests.blocker);
             by_blocker
                 .entry(requests.blocker)
                 .and_modify(|merged| merged.merge(&requests))
                 .or_insert(requests);
         }
         StallReport { stalls: by_blocker.into_values().take(BLOCKERS_MAX).collect() }
+    }
+
+    /// The client's own condition, where that explains a blocker.
+    fn root_cause(&self, env: &dyn Env, blocker: Blocker) -> Blocker {
+        match blocker {
+            Blocker::UnreachableNode { .. } | Blocker::UnreachableLeader { .. } => match env.shortage() {
+                Some(Shortage::OpenFiles { limit }) => Blocker::OpenFiles { limit: limit as u64 },
+                Some(Shortage::Connections { limit }) => Blocker::Connections { limit: limit as u64 },
+                None => blocker,
+            },
+            // Without a node, the client would not hear of a new primary or leader.
+            Blocker::NoPrimary { .. } | Blocker::NoLeader { .. } if !self.control.is_up() => {
+                Blocker::Metadata
+            }
+            _ => blocker,
+        }
     }
 
     /// An empty report is only sent to withdraw another. One that cannot be sent is due again with the next sample.

@@ -144,3 +144,13 @@ fn a_note_is_reported_until_it_is_no_longer_repeated() {
         [vec![StalledRequests::new(IMAGE, Blocker::Space { pool: POOL }, 5, 14_000)], vec![]]
     );
 }
+
+#[test]
+fn a_client_without_sockets_blames_no_node() {
+    let (mut world, image) = opened(Options::default());
+    world.answering = false;
+    world.env.shortage = Some(reactor::Shortage::OpenFiles { limit: 1024 });
+    submit_write(&mut world, image);
+
+    assert_eq!(await_stall(&mut world).blocker, Blocker::OpenFiles { limit: 1024 });
+}

@@ -44,6 +44,7 @@ pub struct TestEnv {
     pub queue_frames: usize,
     /// Frames vanish instead of being stored: for counting the client's own allocations.
     pub blackhole: bool,
+    pub shortage: Option<reactor::Shortage>,
     /// Payloads that were sent from the caller's own memory.
     pub sent_in_place: u32,
     pub black: Vec<(u64, u64, wire::Header)>,
@@ -85,6 +86,10 @@ impl Disk for TestEnv {
     }
 }
 impl Net for TestEnv {
+    fn shortage(&self) -> Option<reactor::Shortage> {
+        self.shortage
+    }
+
     fn listen(&mut self, _: SocketAddr, _: Framing, _: Token) -> Result<SocketAddr, NetError> {
         Err(NetError::InUse)
     }
@@ -185,6 +190,7 @@ impl World {
                 deliver_in_place: true,
                 queue_frames: 4096,
                 blackhole: false,
+                shortage: None,
                 sent_in_place: 0,
                 black: Vec::new(),
                 dialled: Vec::new(),
