@@ -6,6 +6,7 @@
 
 mod access;
 mod backups;
+mod clients;
 mod clocks;
 mod damage;
 mod disks;
@@ -71,6 +72,7 @@ pub fn reads() -> Vec<String> {
         placement::files::ADDRESS,
         placement::quotas::POOL_QUOTAS,
         crate::mounts::MOUNTS,
+        placement::stalls::CLIENT_STALLS,
         LEFT_OUT,
     ];
     [reads_images(), crate::txn::access::reads_access(), others.map(str::to_owned).to_vec()].concat()

@@ -114,6 +114,9 @@ fn blocks_clients(problem: &Problem) -> bool {
             | ProblemKind::S3Unserved
             | ProblemKind::S3Stopped
             | ProblemKind::S3Unanswered
+            | ProblemKind::RequestsStalled
+            | ProblemKind::RequestsPaused
+            | ProblemKind::KeyRequestsStalled
     )
 }
 

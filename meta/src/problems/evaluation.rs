@@ -2,8 +2,8 @@
 
 use super::folding::fold;
 use super::{
-    Facts, Problem, access, backups, clocks, damage, disks, files, layout, metadata, nodes, pgs, pools,
-    quotas, restore, services, work,
+    Facts, Problem, access, backups, clients, clocks, damage, disks, files, layout, metadata, nodes, pgs,
+    pools, quotas, restore, services, work,
 };
 use crate::pg_count::PgShortage;
 use crate::pg_tally::PgTally;
@@ -37,6 +37,7 @@ const CHECKS: &[Check] = &[
     |facts| quotas::of_quotas(facts.view, facts.usage),
     services::check,
     access::check,
+    clients::check,
 ];
 
 const IMAGE_CHECKS: &[ImageCheck] = &[

@@ -180,6 +180,14 @@ kinds! {
     S3Unanswered = "s3_unanswered", Warning;
     /// A store has used 90 % or more of a quota.
     S3NearQuota = "s3_near_quota", Warning;
+    /// A client's requests have waited for 10 s.
+    RequestsStalled = "requests_stalled", Error;
+    /// A client's requests have waited for 10 s for space, or for a volume to get a leader.
+    RequestsPaused = "requests_paused", Warning;
+    /// A client with a restricted key reports requests that have waited for 10 s.
+    KeyRequestsStalled = "key_requests_stalled", Warning;
+    /// Clients report more stalled requests than the list has room for.
+    StallsOmitted = "stalls_omitted", Warning;
     /// An upgrade is half done.
     MixedVersions = "mixed_versions", Note;
     /// A pool's images may grow beyond its capacity.

@@ -126,6 +126,9 @@ pub struct Problem {
     /// The names of the image's clones that may be affected.
     #[serde(skip)]
     pub clones: Vec<String>,
+    /// The images to which a client has stalled requests.
+    #[serde(skip)]
+    pub(super) stalled_images: Vec<ImageId>,
     /// The image's lost blocks.
     #[serde(skip)]
     pub ranges: Vec<LostRange>,
@@ -149,6 +152,7 @@ impl Problem {
             possible_causes: Vec::new(),
             snapshots: Vec::new(),
             clones: Vec::new(),
+            stalled_images: Vec::new(),
             ranges: Vec::new(),
         }
     }
@@ -181,7 +185,9 @@ impl Problem {
 
     /// Whether it affects the image of this name.
     pub fn affects(&self, image: ImageId, name: &str) -> bool {
-        self.subject.scope == Scope::Image(image) || self.clones.iter().any(|clone| clone == name)
+        self.subject.scope == Scope::Image(image)
+            || self.clones.iter().any(|clone| clone == name)
+            || self.stalled_images.contains(&image)
     }
 }
 

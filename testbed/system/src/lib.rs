@@ -21,6 +21,7 @@ pub mod put_back;
 pub mod restoring;
 pub mod s3;
 pub mod sending;
+pub mod stalled;
 pub mod trees;
 
 use admin::cluster::Cluster;

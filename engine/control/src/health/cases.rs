@@ -6,6 +6,7 @@ use meta::txn::disks::PENDING_REPLACEMENT;
 use placement::layers::{self, key_of};
 use placement::losses::{VOLUME_LOSSES, Verdict};
 use placement::quotas::{Account, NodeUsage, USAGE};
+use placement::stalls::{Blocker, StalledRequests, client_stalls_key};
 use placement::trouble::{self, Job, Stall};
 use placement::{access, files, key, layout, restored, split};
 use serde_json::{Value, json};
@@ -75,6 +76,11 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
             let retired = json!({"at_ms": NOW_MS, "replaced_by": PENDING_REPLACEMENT});
             world.patch(key::disk(DISK), json!({"retired": retired}));
         }
+
+        RequestsStalled => report_stall(world, None, Blocker::UnreachableNode { node: NODE }),
+        RequestsPaused => report_stall(world, None, Blocker::Space { pool: POOL }),
+        KeyRequestsStalled => report_stall(world, Some("anna"), Blocker::UnreachableNode { node: NODE }),
+        StallsOmitted => world.patch(client_stalls_key(NODE), json!({"stalls": [], "omitted_requests": 3})),
 
         SlicesFull => fill_slice(world, 96),
         SlicesBackfillFull => fill_slice(world, 91),
@@ -277,4 +283,10 @@ fn add_service(world: &mut World, id: u64, fields: Value) {
     let key = files::service_key(SessionId(id));
     world.patch(&key, json!({"host": format!("h{id}"), "version": "0.8.0", "may_lead": true}));
     world.patch(key, fields);
+}
+
+fn report_stall(world: &mut World, key: Option<&str>, blocker: Blocker) {
+    let reporter = json!({"restricted_key": key, "address": "192.0.2.9", "host": "hv9", "program": "fio"});
+    let requests = StalledRequests::new(IMAGE, blocker, 4, 12_000);
+    world.patch(client_stalls_key(NODE), json!({"stalls": [{"reporter": reporter, "requests": requests}]}));
 }

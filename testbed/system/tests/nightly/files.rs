@@ -3,6 +3,7 @@
 
 mod clients;
 mod hosts;
+mod missed_hosts;
 mod network;
 
 use files_protocol::{Create, Credentials, FileKind, Files, Op};

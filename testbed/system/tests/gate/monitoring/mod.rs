@@ -7,4 +7,5 @@ mod links;
 mod outages;
 mod recount;
 mod slow_peers;
+mod stalled_requests;
 mod top;

@@ -9,4 +9,5 @@ mod metrics_token;
 mod quotas;
 mod rights;
 mod shares;
+mod stall_reports;
 mod tenants;
