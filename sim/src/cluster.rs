@@ -184,6 +184,7 @@ impl Cluster {
             tolerate: tolerance,
             beyond: options.beyond.is_some(),
             open_ops: RefCell::default(),
+            waits: RefCell::default(),
             meta: RefCell::default(),
             ledger: RefCell::new(options.apps.as_ref().map_or_else(Ledger::default, |mix| {
                 Ledger::new(mix, options.images, options.clients, tolerance.media || tolerance.no_space)

@@ -32,6 +32,7 @@ pub mod run;
 pub mod solo;
 mod spindles;
 mod splits;
+mod stalls;
 mod survivors;
 pub mod sweep;
 mod threads;

@@ -164,6 +164,8 @@ pub struct Options {
     pub year: Option<usize>,
     /// A wall clock jumps while images expire in the trash and a schedule runs.
     pub clocks: bool,
+    /// A client misses one node.
+    pub stalls: bool,
     /// Clients work on a changing tree of snapshots and clones.
     pub layers: Option<crate::layers::Mix>,
     /// Disks are put back and the metadata is lost, under such a tree.
@@ -380,6 +382,7 @@ impl Options {
             meta: None,
             year: None,
             clocks: false,
+            stalls: false,
             layers: None,
             ways_back: false,
             trips: false,

@@ -267,6 +267,7 @@ pub fn cases() -> Vec<Case> {
             _ if name.starts_with("full-") => Scenario::Full,
             Planted::Consensus(_) => Scenario::Meta,
             Planted::Control(Control::LeaderClockTrusted | Control::ClockJumpCounts) => Scenario::Clocks,
+            Planted::Client(client::planted::Bug::StallsNotReported) => Scenario::Stalls,
             Planted::Control(Control::SecretNotAwaited | Control::RemovedKeyStays) => Scenario::Keys,
             Planted::Control(Control::SsdIgnored | Control::RacksIgnored) => Scenario::Racks,
             Planted::Control(Control::CheckThenAct | Control::VoteForgotten) => Scenario::Year,

@@ -47,11 +47,13 @@ pub enum Scenario {
     Splits,
     /// A whole cluster on modelled hard disks.
     Spindles,
+    /// A sound cluster of which a client misses one node.
+    Stalls,
 }
 
 impl Scenario {
     /// Every one.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::Cluster,
         Self::Store,
         Self::Beyond,
@@ -67,6 +69,7 @@ impl Scenario {
         Self::Racks,
         Self::Splits,
         Self::Spindles,
+        Self::Stalls,
     ];
 
     fn of_word(word: &str) -> Option<Self> {
@@ -203,6 +206,7 @@ fn draw(seed: u64, scenario: Scenario, how: How) -> Options {
         Scenario::Beyond => Options::draw_beyond(seed),
         Scenario::Year => return Options::draw_year(seed),
         Scenario::Clocks => return Options::draw_clocks(seed),
+        Scenario::Stalls => return Options::draw_stalls(seed),
         Scenario::Full => return Options::draw(seed).with_full_pool(),
         Scenario::WaysBack => return Options::draw_ways_back(seed),
         Scenario::Splits => return Options::draw_splits(seed, how.focus),
@@ -267,6 +271,7 @@ pub fn run_within(seed: u64, how: How, steps_max: u64) -> Outcome {
         | Scenario::Racks
         | Scenario::Splits
         | Scenario::Spindles
+        | Scenario::Stalls
         | Scenario::Layers => {
             let options = options_of(seed, scenario, how);
             let world = if scenario == Scenario::Meta { meta::run } else { world::run };

@@ -2,6 +2,7 @@
 
 use crate::apps::ledger::Ledger;
 use crate::check::history::{BlockAddress, History, Pending, fill};
+use crate::check::waits::Waits;
 use crate::meta;
 use crate::options::Options;
 use client::{ClientCore, ImageHandle, IoDone, IoError, Op, OpenMode};
@@ -48,6 +49,8 @@ pub struct WorkloadState {
     pub beyond: bool,
     /// Operations in flight, by client number and its own count.
     pub open_ops: RefCell<BTreeMap<(usize, u64), (BlockAddress, u64)>>,
+    /// How long their operations have waited.
+    pub waits: RefCell<Waits>,
     /// The second workload's expectations.
     pub ledger: RefCell<Ledger>,
     /// What clients of the metadata store did.
@@ -461,6 +464,7 @@ impl Service for WorkClient {
 
     fn flush(&mut self, env: &mut dyn Env) {
         self.core.flush(env);
+        self.desk.waits.borrow_mut().observe(&self.core, self.desk.now.get());
         self.go(env);
     }
 }

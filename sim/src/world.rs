@@ -8,6 +8,7 @@ use crate::moves::Moves;
 use crate::nemesis::Nemesis;
 use crate::options::Options;
 use crate::run::Planted;
+use crate::stalls::StallJudge;
 use crate::survivors::Survivors;
 use crate::workload::{Mode, image_name};
 use engine_control::txn::{self, Keys, PoolSpec};
@@ -94,6 +95,7 @@ pub(crate) struct World {
     pub(crate) survivors: Survivors,
     /// A scrub of everything has found nothing: disks are judged as they are, damage included.
     pub(crate) scrubbed: bool,
+    pub(crate) stall_judge: StallJudge,
 }
 
 /// Runs the scenario.
@@ -132,6 +134,7 @@ impl World {
             undecided: 0,
             survivors: Survivors::default(),
             scrubbed: false,
+            stall_judge: StallJudge::default(),
         };
         world.cluster.universe.call_at(TICK_NS, TICK);
         world
@@ -208,6 +211,9 @@ impl World {
         self.settled_at = self.cluster.universe.now + SEC;
         for index in 0..self.cluster.clients.len() {
             self.cluster.start_client(index);
+        }
+        if self.cluster.options.stalls {
+            self.miss_a_node()?;
         }
         self.striking = true;
         let first = self.nemesis.next_at(&self.cluster);
@@ -305,6 +311,7 @@ impl World {
                 self.move_copies(POOL);
                 self.set_flags();
                 self.split_pool();
+                self.judge_stalls();
                 self.gather();
                 if self.violations.len() >= ENOUGH {
                     return Err(Over);

@@ -480,6 +480,7 @@ impl Service for AppClient {
 
     fn flush(&mut self, env: &mut dyn Env) {
         self.core.flush(env);
+        self.desk.waits.borrow_mut().observe(&self.core, self.desk.now.get());
         self.go(env);
     }
 }

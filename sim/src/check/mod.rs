@@ -6,3 +6,4 @@ pub mod primaries;
 pub mod replicas;
 pub mod shards;
 pub mod space;
+pub mod waits;

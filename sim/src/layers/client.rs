@@ -561,6 +561,7 @@ impl Service for TreeClient {
 
     fn flush(&mut self, env: &mut dyn Env) {
         self.core.flush(env);
+        self.desk.waits.borrow_mut().observe(&self.core, self.desk.now.get());
         let desk = self.desk.clone();
         self.go(env, &mut desk.model.borrow_mut(), &mut desk.history.borrow_mut());
     }

@@ -26,6 +26,8 @@ const BLOCKS_MAX: u64 = 40;
 const HOT_BLOCKS: u64 = 96;
 /// An operation that takes longer hangs, and the run fails.
 const OP_LIMIT_MS: u64 = 120_000;
+/// An operation that has waited for this long must show in `status`.
+pub const OVERDUE: Duration = Duration::from_secs(30);
 /// First word of a block that was written.
 pub const MAGIC: u64 = 0x6472_7973_746f_6e65;
 
@@ -80,6 +82,7 @@ pub struct Timeline {
     slowest_us: AtomicU64,
     /// Time of all operations together, microseconds.
     total_us: AtomicU64,
+    overdue_clients: AtomicU64,
 }
 
 impl Timeline {
@@ -100,6 +103,19 @@ impl Timeline {
     /// Operations that got an answer so far, and the sum of the time they took.
     pub fn total(&self) -> (u64, Duration) {
         (self.answered(), Duration::from_micros(self.total_us.load(Ordering::Relaxed)))
+    }
+
+    /// One bit for each client that has an overdue operation in flight.
+    pub fn overdue_clients(&self) -> u64 {
+        self.overdue_clients.load(Ordering::Relaxed)
+    }
+
+    fn set_overdue(&self, client: u64, is_overdue: bool) {
+        if is_overdue {
+            self.overdue_clients.fetch_or(1 << client, Ordering::Relaxed);
+        } else {
+            self.overdue_clients.fetch_and(!(1 << client), Ordering::Relaxed);
+        }
     }
 
     /// The longest operation so far.
@@ -264,6 +280,9 @@ impl Worker {
             if let Some(done) = self.cluster.next_io_until(Deadline::after(until))? {
                 self.take(done)?;
             }
+            let oldest = self.pending.values().next();
+            self.timeline.set_overdue(self.number, oldest.is_some_and(|op| op.since.elapsed() >= OVERDUE));
+
             // After a long pause the rate is kept from there on, not caught up with.
             let behind = clock.elapsed().as_millis() as u64 * self.plan.rate / 1000;
             submitted = submitted.max(behind.saturating_sub(self.plan.rate / 10));

@@ -22,6 +22,7 @@ mod rig;
 mod rng;
 mod scenario;
 mod stage;
+mod stall_judge;
 mod trials;
 mod verdict;
 mod verify;
@@ -48,7 +49,7 @@ use wire::shard::Code;
 /// How long the machine is kept busy, in seconds: short form, full form.
 const OVERSUBSCRIBED_SECONDS: (u64, u64) = (30, 600);
 /// Scenarios that take most of the time, and are left out of the short form unless they are named.
-const LONG: [&str; 4] = ["disk-slow", "oversubscribed", "partition", "rebalance_verify"];
+const LONG: [&str; 5] = ["disk-slow", "missed_node", "oversubscribed", "partition", "rebalance_verify"];
 /// Scenarios that the short form runs once more, on a 2+1 pool.
 const SHORT_CODED: [&str; 2] = ["heal", "power"];
 

@@ -62,6 +62,10 @@ fn hardware(index: usize) -> String {
     format!("02:00:00:00:00:{:02x}", index + 1)
 }
 
+fn false_hardware(index: usize) -> String {
+    format!("02:00:00:00:ff:{:02x}", index + 1)
+}
+
 fn enter(space: &File) -> Result<(), ChaosError> {
     move_into_link_name_space(space.as_fd(), Some(LinkNameSpaceType::Network))
         .map_err(|error| ChaosError::io("enter a network namespace")(error.into()))
@@ -177,7 +181,7 @@ impl Net {
     /// From now on nothing that `from` sends reaches `to`.
     pub fn lose(&self, from: usize, to: usize) -> Result<(), ChaosError> {
         self.link(from)?;
-        let nobody = format!("02:00:00:00:ff:{:02x}", to + 1);
+        let nobody = false_hardware(to);
         self.inside(from, || {
             ip(&format!("neigh replace {} lladdr {nobody} nud permanent dev eth0", address(to)))
         })
@@ -187,6 +191,22 @@ impl Net {
     pub fn deliver(&self, from: usize, to: usize) -> Result<(), ChaosError> {
         self.link(from)?;
         self.inside(from, || ip(&format!("neigh del {} dev eth0", address(to))))
+    }
+
+    /// From now on nothing that clients send reaches this node.
+    pub fn hide_from_clients(&self, index: usize) -> Result<(), ChaosError> {
+        self.link(index)?;
+        ip(&format!(
+            "neigh replace {} lladdr {} nud permanent dev {BRIDGE}",
+            address(index),
+            false_hardware(index)
+        ))
+    }
+
+    /// From now on it does again.
+    pub fn show_to_clients(&self, index: usize) -> Result<(), ChaosError> {
+        self.link(index)?;
+        ip(&format!("neigh del {} dev {BRIDGE}", address(index)))
     }
 
     /// Makes a node's link slow and lossy in both directions, by what the kernel has.

@@ -8,6 +8,7 @@ use crate::load::{BLOCK, Load, LoadPlan, Sharing, Timeline, Tolerance, read_back
 use crate::rig::{LIMIT, POOL, Programs, Rig, RigPlan};
 use crate::rng::Rng;
 use crate::scenario::Scenario;
+use crate::stall_judge::StallJudge;
 use crate::verify::{self, Verify};
 use admin::Error;
 use demo::fio::{FioJob, FioResult};
@@ -179,10 +180,12 @@ impl Stage {
             std::fs::create_dir_all(&dir).map_err(ChaosError::io(format!("make {}", dir.display())))?;
             self.verify = Some(Verify::start(self.rig.fio_target(FIO_IMAGE), &dir)?);
         }
+        let stall_judge = StallJudge::start(&self.rig, self.timeline.clone())?;
         self.operations(100)?;
         (scenario.run)(self)?;
         let passes = self.verify.take().map_or(Ok(0), Verify::finish)?;
         let events = self.load.take().map_or(Ok(Vec::new()), Load::finish)?;
+        stall_judge.finish()?;
         self.settle(events)?;
         let (operations, slowest) = (self.timeline.answered(), self.timeline.slowest());
         Ok(Passed { operations, passes, slowest, harm: self.rig.harm })

@@ -6,9 +6,15 @@ use crate::net::SlowBy;
 use crate::stage::{IMAGE, Stage};
 use admin::cluster::Cluster;
 use client::OpenMode;
+use placement::pg_of;
+use placement::stalls::CLIENT_STALLS;
+use std::time::Duration;
+use wire::ObjectId;
 
 /// New clients during each cut: each begins with any node.
 const NEWCOMERS: usize = 3;
+/// How long requests stay overdue, for the judge of stalls to ask several times.
+const JUDGING_TIME: Duration = Duration::from_secs(8);
 
 /// Nodes that do not hear each other, or not one of them.
 pub const PARTITION: Scenario = Scenario {
@@ -98,6 +104,43 @@ fn partition(stage: &mut Stage) -> Result<(), ChaosError> {
         }
     }
     Ok(())
+}
+
+/// A fault that only the clients see.
+pub const MISSED_NODE: Scenario = Scenario {
+    name: "missed_node",
+    about: "the clients do not reach one node, while all nodes reach each other",
+    needs_links: true,
+    setting: usual,
+    run: missed_node,
+};
+
+fn missed_node(stage: &mut Stage) -> Result<(), ChaosError> {
+    // The clients' image is small, and need not have an object at every primary.
+    let image = stage.rig.admin.image(IMAGE)?;
+    let records = stage.rig.records()?;
+    let first_object = ObjectId { pool: image.pool, image: image.id, index: 0 };
+    let primary = records.get(&pg_of(first_object, records.len() as u32)).and_then(|record| record.primary);
+
+    let mut victim = 0;
+    for index in 0..stage.rig.nodes() {
+        if stage.rig.slices(index)?.iter().any(|slice| Some(*slice) == primary) {
+            victim = index;
+        }
+    }
+
+    stage.say(&format!("the clients miss node {}", victim + 1));
+    stage.rig.harm.partitions += 1;
+    stage.rig.net.hide_from_clients(victim)?;
+
+    let timeline = stage.timeline.clone();
+    let waited = stage.rig.wait_until("an overdue request", |_| Ok(timeline.overdue_clients() != 0));
+    let held = waited.and_then(|()| stage.hold(JUDGING_TIME));
+    stage.rig.net.show_to_clients(victim)?;
+    held?;
+
+    stage.operations(100)?;
+    stage.rig.wait_until("the end of the reports", |rig| Ok(rig.admin.range(CLIENT_STALLS)?.is_empty()))
 }
 
 /// Latency and loss on all links.
