@@ -14,6 +14,13 @@ pub(crate) struct AlignedBytes {
 }
 
 impl AlignedBytes {
+    /// Keeps only the first `len` bytes, and gives up their alignment.
+    pub(crate) fn shrink(&mut self, len: usize) {
+        if len < self.len() {
+            *self = Self { memory: self[..len].to_vec(), aligned: 0..len };
+        }
+    }
+
     /// Makes it at least this long, and keeps its contents.
     pub(crate) fn grow(&mut self, len: usize) {
         if len <= self.len() {

@@ -15,13 +15,15 @@ use reactor::{Arena, ConnId, Event, Frame, IoBuf};
 use std::collections::VecDeque;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::os::fd::RawFd;
-use wire::frame::{META_BYTES_MAX, PROOF_HELLO, PROOF_PAYLOAD_BYTES_MAX};
+use wire::frame::{LINK_SWITCH, META_BYTES_MAX, PROOF_HELLO, PROOF_PAYLOAD_BYTES_MAX};
 use wire::{BlockCrcs, FrameKind, HEADER_BYTES, Header, HeaderError, prelude};
 
 /// Size of a connection's stream buffer at first: some fifteen frames of 4 KiB in one receive.
 pub(crate) const STREAM_BYTES: usize = 64 * 1024;
 /// A receive that fills the buffer doubles it, up to this: some sixty frames.
 pub(crate) const STREAM_BYTES_MAX: usize = 256 * 1024;
+/// Its size once the peer has switched to another transport, and sends only a last word here: the largest `Link` frame fits.
+const SWITCHED_STREAM_BYTES: usize = 512;
 /// Payloads from here on announce more of their kind: then the stream buffer is offered only to
 /// `LARGE_WINDOW_BYTES`, so that the next payload goes straight into its buffer instead of being copied.
 const LARGE_PAYLOAD_BYTES: usize = 32 * 1024;
@@ -153,7 +155,7 @@ impl Receiver {
 
     /// Lets go of what was expected. The buffer that is being filled stays until its receive has ended.
     pub(crate) fn forget_expected(&mut self) {
-        self.expected.clear();
+        self.expected = HashMap::default();
     }
 
     /// The next receive; it points into this, which must stay where it is.
@@ -278,6 +280,14 @@ impl Receiver {
         }
     }
 
+    /// Empties the stream buffer, and frees most of it. No receive may be in flight.
+    #[cold]
+    fn shrink(&mut self) {
+        self.start = 0;
+        self.end = 0;
+        self.stream.shrink(SWITCHED_STREAM_BYTES);
+    }
+
     /// One frame: `Ok(true)` when it was delivered and another may follow.
     fn parse_frame(
         &mut self,
@@ -316,6 +326,16 @@ impl Receiver {
             }
             self.start += head + lengths.payload;
             return Err(Parsed::Offered(header));
+        }
+        if header.kind == FrameKind::Link
+            && header.blocks == LINK_SWITCH
+            && bytes.len() == HEADER_BYTES
+            && lengths.payload == 0
+            && self.records.is_none()
+        {
+            self.shrink();
+            events.push_back(Event::Frame { conn, frame: Frame { header, crcs, payload: None } });
+            return Ok(true);
         }
         // Replies are odd. One that was expected without a payload (an error) lets go of its buffer.
         let expected = if header.kind as u8 & 1 == 1 { self.expected.remove(&header.request) } else { None };

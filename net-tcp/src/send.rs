@@ -64,6 +64,8 @@ pub(crate) struct Sender {
     message: libc::msghdr,
     /// Encrypts all that follows once this many items have left.
     records: Option<(u64, Box<Writer>)>,
+    /// Frames go by another transport now, so an empty queue keeps no memory.
+    is_switched: bool,
 }
 
 impl Sender {
@@ -81,12 +83,26 @@ impl Sender {
             // SAFETY: msghdr is plain data, for which zero bytes are a valid (empty) value.
             message: unsafe { std::mem::zeroed() },
             records: None,
+            is_switched: false,
         }
     }
 
     /// What is queued from now on is encrypted.
     pub(crate) fn encrypt(&mut self, cipher: Cipher) {
         self.records = Some((self.left + self.queue.len() as u64, Box::new(Writer::new(cipher))));
+    }
+
+    /// Frees its memory, now and whenever all has left.
+    #[cold]
+    pub(crate) fn shrink_when_empty(&mut self) {
+        self.is_switched = true;
+        if self.is_empty() {
+            self.queue = VecDeque::new();
+            self.heads = Vec::new();
+            self.heads_start = 0;
+            self.later_heads = Vec::new();
+            self.pieces = Vec::new();
+        }
     }
 
     fn unsent_records(&self) -> &[u8] {
@@ -243,6 +259,9 @@ impl Sender {
         // Back to its beginning: what is queued next finds memory that is in the cache.
         self.queue.clear();
         self.done = 0;
+        if self.is_switched {
+            self.shrink_when_empty();
+        }
     }
 }
 

@@ -561,6 +561,8 @@ impl Transport for TcpTransport {
     fn forget_expected(&mut self, conn: ConnId) {
         if let Some(found) = self.get(conn) {
             found.recv.forget_expected();
+            // This is said when both sides have switched to another transport.
+            found.send.shrink_when_empty();
         }
     }
 
