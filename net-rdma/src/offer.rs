@@ -1,7 +1,7 @@
 //! What two sides tell each other over TCP before they use RDMA: the payload of `Link` and `LinkReply`.
 //!
-//! 32 bytes, little-endian: version 1, MTU 1 (as verbs number it), reads 1, zero 1, receives 2, zero 2, queue pair
-//! number 4, first packet sequence number 4, GID 16.
+//! 32 bytes, little-endian: version 1, MTU 1 (as verbs number it), reads 1, flags 1, receives 2, traffic class 1, zero 1, queue pair
+//! number 4, first packet sequence number 4, GID 16. Releases before 0.8.0 send zero as flags and class, and ignore both.
 
 use crate::Gid;
 use thiserror::Error;
@@ -11,6 +11,9 @@ use wire::{BlockCrcs, block_crc};
 pub const OFFER_BYTES: usize = 32;
 /// 2: messages with several headers.
 const VERSION: u8 = 2;
+/// Bits of the flags.
+const FLAG_SEGMENTS: u8 = 1;
+const FLAG_RETRIES_RNR: u8 = 2;
 /// Verbs number MTUs from 256 bytes (1) to 4096 (5).
 const MTUS: std::ops::RangeInclusive<u8> = 1..=5;
 /// Fewer receives than this cannot keep a connection going: two are kept for what frees something.
@@ -33,6 +36,12 @@ pub struct Offer {
     pub psn: u32,
     /// Where it is.
     pub gid: Gid,
+    /// It takes large payloads in segments, so its peer needs no memory windows.
+    pub takes_segments: bool,
+    /// It tries again for as long as the receiver is not ready, and not just once.
+    pub retries_rnr: bool,
+    /// The traffic class of its packets.
+    pub traffic_class: u8,
 }
 
 /// Why an offer is declined.
@@ -64,7 +73,10 @@ impl Offer {
         bytes[0] = VERSION;
         bytes[1] = self.mtu;
         bytes[2] = self.reads;
+        bytes[3] =
+            (u8::from(self.takes_segments) * FLAG_SEGMENTS) | (u8::from(self.retries_rnr) * FLAG_RETRIES_RNR);
         bytes[4..6].copy_from_slice(&self.receives.to_le_bytes());
+        bytes[6] = self.traffic_class;
         bytes[8..12].copy_from_slice(&self.qpn.to_le_bytes());
         bytes[12..16].copy_from_slice(&self.psn.to_le_bytes());
         bytes[16..].copy_from_slice(&self.gid.0);
@@ -77,7 +89,8 @@ impl Offer {
         if crcs.as_slice() != [block_crc(payload)] {
             return Err(OfferError::Malformed);
         }
-        let [version, mtu, reads, _, r0, r1, _, _, q0, q1, q2, q3, p0, p1, p2, p3, ..] = *bytes;
+        let [version, mtu, reads, flags, r0, r1, traffic_class, _, q0, q1, q2, q3, p0, p1, p2, p3, ..] =
+            *bytes;
         let gid = bytes.last_chunk::<16>().copied().unwrap_or_default();
         let offer = Self {
             mtu,
@@ -86,6 +99,9 @@ impl Offer {
             qpn: u32::from_le_bytes([q0, q1, q2, q3]),
             psn: u32::from_le_bytes([p0, p1, p2, p3]),
             gid: Gid(gid),
+            takes_segments: flags & FLAG_SEGMENTS != 0,
+            retries_rnr: flags & FLAG_RETRIES_RNR != 0,
+            traffic_class,
         };
         let range = |what, value: u32, ok| if ok { Ok(()) } else { Err(OfferError::Range { what, value }) };
         if version != VERSION {
@@ -117,13 +133,30 @@ mod tests {
     }
 
     fn offer() -> Offer {
-        Offer { mtu: 3, reads: 16, receives: 64, qpn: 17, psn: 0x0012_3456, gid: Gid([7; 16]) }
+        Offer {
+            mtu: 3,
+            reads: 16,
+            receives: 64,
+            qpn: 17,
+            psn: 0x0012_3456,
+            gid: Gid([7; 16]),
+            takes_segments: true,
+            retries_rnr: true,
+            traffic_class: 106,
+        }
     }
 
     #[test]
     fn an_offer_comes_back() {
         let bytes = offer().encode();
         assert_eq!(Offer::decode(&bytes, &crcs(&bytes)), Ok(offer()));
+    }
+
+    #[test]
+    fn an_offer_of_an_earlier_release_has_no_flags() {
+        let bytes = [[2, 3, 16, 0, 64, 0, 0, 0, 17, 0, 0, 0, 0x56, 0x34, 0x12, 0], [7; 16]].concat();
+        let earlier = Offer { takes_segments: false, retries_rnr: false, traffic_class: 0, ..offer() };
+        assert_eq!(Offer::decode(&bytes, &crcs(&bytes)), Ok(earlier));
     }
 
     #[test]

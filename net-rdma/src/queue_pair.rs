@@ -152,7 +152,17 @@ impl QueuePair {
         // SAFETY: a live queue pair.
         let qpn = unsafe { self.queue.as_ref().qp_num };
         let gid = self.shared.device.gid().1;
-        Offer { mtu: limits.mtu, reads: limits.reads, receives: RECEIVES, qpn, psn: self.psn, gid }
+        Offer {
+            mtu: limits.mtu,
+            reads: limits.reads,
+            receives: RECEIVES,
+            qpn,
+            psn: self.psn,
+            gid,
+            takes_segments: false,
+            retries_rnr: false,
+            traffic_class: 0,
+        }
     }
 
     fn modify(&mut self, attr: &mut sys::ibv_qp_attr, mask: &[Mask]) -> Result<(), RdmaError> {
