@@ -1,6 +1,7 @@
 //! Which transport a process uses, as its user says, and the transport that comes of it.
 
 use crate::RdmaError;
+use crate::settings::Settings;
 use reactor::backend::Transport;
 use std::fmt;
 use std::net::IpAddr;
@@ -65,8 +66,8 @@ impl fmt::Display for Choice {
 pub struct Plan {
     /// The choice.
     pub choice: Choice,
-    /// The device's name; otherwise the first that has `address`, or else the first that works.
-    pub device: Option<String>,
+    /// Devices and their use. What is not set here comes from the environment.
+    pub settings: Settings,
     /// The address that this process is reached at.
     pub address: Option<IpAddr>,
 }
@@ -85,6 +86,8 @@ impl Plan {
             Err(error) if self.choice == Choice::Auto => {
                 if matches!(error, RdmaError::NotBuilt | RdmaError::NoDevice) {
                     tracing::debug!(%error, "connections use TCP");
+                } else if matches!(error, RdmaError::Setting(_)) {
+                    tracing::warn!(%error, "connections use TCP");
                 } else {
                     tracing::info!(%error, "connections use TCP");
                 }
@@ -100,19 +103,24 @@ impl Plan {
     }
 
     #[cfg(feature = "rdma")]
-    fn device(&self) -> Result<crate::Device, RdmaError> {
-        let (name, address) = (self.device.clone(), self.address.filter(|ip| !ip.is_unspecified()));
-        crate::Device::open(&crate::DeviceOptions { name, address, ..Default::default() })
+    fn devices(&self) -> Result<Vec<crate::Device>, RdmaError> {
+        let settings = self.settings.clone().or_environment()?;
+        crate::Device::open_all(&crate::DeviceOptions {
+            selectors: settings.devices.map(|list| list.0).unwrap_or_default(),
+            address: self.address.filter(|ip| !ip.is_unspecified()),
+            traffic_class: settings.traffic_class,
+            disabled: settings.disabled.unwrap_or_default(),
+        })
     }
 
     #[cfg(feature = "rdma")]
     fn try_device(&self) -> Result<(), RdmaError> {
-        self.device().map(|_| ())
+        self.devices().map(|_| ())
     }
 
     #[cfg(feature = "rdma")]
     fn rdma(&self, beneath: MakeTcp) -> Result<Box<dyn Transport>, RdmaError> {
-        Ok(Box::new(crate::RdmaTransport::over(beneath(), self.device()?)))
+        Ok(Box::new(crate::RdmaTransport::over(beneath(), self.devices()?)))
     }
 
     #[cfg(not(feature = "rdma"))]
@@ -143,7 +151,8 @@ mod tests {
         fn none() -> Box<dyn Transport> {
             Box::new(reactor::backend::NoTransport::default())
         }
-        let plan = |choice| Plan { choice, device: Some("no-such-device".to_owned()), address: None };
+        let settings = Settings { devices: "no-such-device".parse().ok(), ..Settings::default() };
+        let plan = |choice| Plan { choice, settings: settings.clone(), address: None };
         assert!(plan(Choice::Auto).transport(none, none).is_ok());
         assert!(plan(Choice::Rdma).transport(none, none).is_err());
         assert!(plan(Choice::Rdma).check().is_err() && plan(Choice::Auto).check().is_ok());

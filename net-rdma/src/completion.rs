@@ -1,12 +1,12 @@
 //! A core's completion queue and the channel that wakes the core.
 //!
 //! Memory that the device writes is read only after `ibv_poll_cq` has returned its completion, and memory that it reads is written
-//! before the request is posted. The provider has the processor's barriers in those calls. Nothing polls a buffer's contents, and no
-//! region is registered with relaxed ordering.
+//! before the request is posted. The provider has the processor's barriers in those calls. Nothing polls a buffer's contents, so
+//! regions may have relaxed ordering: the device writes a completion only after the data.
 
 use crate::{Device, RdmaError};
 use rdma_sys as sys;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::RawFd;
@@ -21,6 +21,8 @@ const TAKEN_AT_ONCE: usize = 64;
 pub struct Done {
     /// As given with the work request.
     pub id: u64,
+    /// The number of its queue pair.
+    pub qpn: u32,
     /// `Ok` with bytes received and immediate data, or the status of a queue pair that has broken.
     pub result: Result<(u32, u32), u32>,
 }
@@ -37,12 +39,19 @@ pub enum WokenBy {
     Everything,
 }
 
+/// A vector is an interrupt, and drivers spread theirs over the CPUs in order: so no single CPU wakes all threads of a host.
+fn vector_of(cpu: i32, vectors: i32) -> i32 {
+    cpu.max(0) % vectors.max(1)
+}
+
 /// A completion queue for all connections of a core.
 pub struct CompletionQueue {
     queue: NonNull<sys::ibv_cq>,
     channel: NonNull<sys::ibv_comp_channel>,
     /// What the channel will tell of.
     armed: Cell<WokenBy>,
+    /// Completions that `drain` has taken out of the queue.
+    backlog: RefCell<Vec<Done>>,
     _device: Rc<Device>,
 }
 
@@ -60,16 +69,24 @@ impl CompletionQueue {
             libc::fcntl(fd, libc::F_SETFL, libc::fcntl(fd, libc::F_GETFL) | libc::O_NONBLOCK);
         }
         let entries = i32::try_from(entries).unwrap_or(i32::MAX);
+        // SAFETY: an open context, and a call without arguments.
+        let vector = unsafe { vector_of(libc::sched_getcpu(), (*context).num_comp_vectors) };
         // SAFETY: an open context and channel; no context pointer is passed.
         let queue =
-            unsafe { sys::ibv_create_cq(context, entries, std::ptr::null_mut(), channel.as_ptr(), 0) };
+            unsafe { sys::ibv_create_cq(context, entries, std::ptr::null_mut(), channel.as_ptr(), vector) };
         let Some(queue) = NonNull::new(queue) else {
             let error = failed("completion queue");
             // SAFETY: ours, and nothing uses it.
             unsafe { sys::ibv_destroy_comp_channel(channel.as_ptr()) };
             return Err(error);
         };
-        Ok(Self { queue, channel, armed: Cell::new(WokenBy::Nothing), _device: device.clone() })
+        Ok(Self {
+            queue,
+            channel,
+            armed: Cell::new(WokenBy::Nothing),
+            backlog: RefCell::default(),
+            _device: device.clone(),
+        })
     }
 
     pub(crate) fn as_ptr(&self) -> *mut sys::ibv_cq {
@@ -82,8 +99,23 @@ impl CompletionQueue {
         unsafe { self.channel.as_ref().fd }
     }
 
-    /// Takes up to `TAKEN_AT_ONCE` completions. False when there were none. No system call.
+    /// Takes some completions. False when there were none. No system call.
     pub fn take(&self, into: &mut Vec<Done>) -> bool {
+        let mut backlog = self.backlog.borrow_mut();
+        if backlog.is_empty() {
+            return self.poll(into);
+        }
+        into.append(&mut backlog);
+        true
+    }
+
+    /// Empties the device's queue, for `take` to find later. Drivers discard the completions of a queue pair that is destroyed, and the
+    /// shared receives among them would never be posted again.
+    pub(crate) fn drain(&self) {
+        while self.poll(&mut self.backlog.borrow_mut()) {}
+    }
+
+    fn poll(&self, into: &mut Vec<Done>) -> bool {
         let mut taken = [const { MaybeUninit::<sys::ibv_wc>::uninit() }; TAKEN_AT_ONCE];
         // SAFETY: the array has room for this many; the library writes the first `count` of them.
         let count =
@@ -95,7 +127,11 @@ impl CompletionQueue {
             // SAFETY: immediate data and an invalidated key have the same form.
             let imm = u32::from_be(unsafe { wc.imm_data_invalidated_rkey_union.imm_data });
             let good = wc.status == sys::ibv_wc_status::IBV_WC_SUCCESS;
-            Done { id: wc.wr_id, result: if good { Ok((wc.byte_len, imm)) } else { Err(wc.status) } }
+            Done {
+                id: wc.wr_id,
+                qpn: wc.qp_num,
+                result: if good { Ok((wc.byte_len, imm)) } else { Err(wc.status) },
+            }
         }));
         count > 0
     }
@@ -148,4 +184,15 @@ pub fn status_text(status: u32) -> String {
     // SAFETY: the library returns a static string for every number.
     let text = unsafe { std::ffi::CStr::from_ptr(sys::ibv_wc_status_str(status)) };
     text.to_string_lossy().into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cpus_are_spread_over_the_vectors_that_exist() {
+        assert_eq!([0, 5, 62, 63, 127].map(|cpu| vector_of(cpu, 63)), [0, 5, 62, 0, 1]);
+        assert_eq!([vector_of(-1, 8), vector_of(3, 0)], [0, 0]);
+    }
 }

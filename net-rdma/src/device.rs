@@ -1,47 +1,47 @@
 //! A device, its protection domain, and registered memory.
 
+use crate::gid::{GidEntry, Rank, Source};
 use crate::link::Span;
+use crate::settings::{DeviceSelector, Disabled};
+use crate::sizing::DEVICES_MAX;
 use crate::{Gid, RdmaError};
 use rdma_sys as sys;
 use reactor::Arena;
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
+use std::cmp::Reverse;
 use std::ffi::CStr;
 use std::io;
 use std::net::IpAddr;
 use std::ops::Range;
+use std::os::fd::RawFd;
 use std::ptr::NonNull;
 use std::rc::Rc;
 
-/// How long the device waits for an acknowledgement, as verbs count it: 4.096 us times two to this power, 67 ms.
-const ACK_TIMEOUT: u8 = 14;
+/// How long the device waits for an acknowledgement, as verbs count it: 4.096 us times two to this power, 134 ms. Firmware may
+/// wait longer, so dead paths are found by `AckWatchdog`.
+const ACK_TIMEOUT: u8 = 15;
 /// The same under emulation: 4.3 s.
 const EMULATED_ACK_TIMEOUT: u8 = 20;
 
-/// Which device and which of its addresses.
-#[derive(Clone, Debug)]
+/// Which devices, and how they are used.
+#[derive(Clone, Debug, Default)]
 pub struct DeviceOptions {
-    /// The device's name, such as `mlx5_0`; the first one when not given.
-    pub name: Option<String>,
-    /// The port, from 1.
-    pub port: u8,
-    /// The index in the port's GID table; chosen by `Gid::preference` when not given.
-    pub gid_index: Option<u32>,
-    /// Prefer the GID of this address, and the device that has it when none is named.
+    /// The devices to choose from; all of them when empty.
+    pub selectors: Vec<DeviceSelector>,
+    /// The address to prefer where a connection's own is no GID.
     pub address: Option<IpAddr>,
-}
-
-impl Default for DeviceOptions {
-    fn default() -> Self {
-        Self { name: None, port: 1, gid_index: None, address: None }
-    }
+    /// The traffic class. Without one, a connection has that of the side that accepted it.
+    pub traffic_class: Option<u8>,
+    /// What is not used even if the device has it.
+    pub disabled: Disabled,
 }
 
 /// An open device with a protection domain.
 #[derive(Debug)]
 pub struct Device {
-    name: String,
+    selector: DeviceSelector,
     options: DeviceOptions,
-    port: Cell<Port>,
+    port: RefCell<Port>,
     limits: Limits,
     ack_timeout: u8,
     context: NonNull<sys::ibv_context>,
@@ -52,24 +52,11 @@ pub struct Device {
 
 /// What a port is like, as far as it changes: it may be down when a process starts, or have its address
 /// later.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Debug)]
 struct Port {
     active: bool,
     mtu: u8,
-    /// Its address, and the address's place in the port's table.
-    gid: Option<(u32, Gid)>,
-}
-
-impl Port {
-    fn is_usable(&self) -> bool {
-        self.active && self.gid.is_some()
-    }
-
-    /// The better of several devices: first that with the wanted address, then one that works now.
-    fn rank(&self, wanted: Option<IpAddr>) -> (bool, bool) {
-        let has = |address| self.gid.is_some_and(|(_, gid)| gid.ip() == address);
-        (wanted.is_none_or(has), self.is_usable())
-    }
+    gids: Vec<GidEntry>,
 }
 
 /// Memory of the host program's.
@@ -89,6 +76,10 @@ pub struct Limits {
     pub completions: u32,
     /// RDMA READs that one connection may have outstanding, in either direction.
     pub reads: u8,
+    /// Entries of a shared receive queue; zero if it has none.
+    pub shared_receives: u32,
+    /// It has memory windows of type 2.
+    pub has_windows: bool,
 }
 
 /// The list of devices, freed when dropped.
@@ -138,72 +129,95 @@ impl Drop for Context {
 }
 
 impl Device {
-    /// Opens a device, chooses its GID and makes a protection domain. Of several devices the first that has
-    /// the wanted address, or else the first that works. Its port may be down: RDMA is used when that is
-    /// active. Limit: a process that starts before any device has its address stays with the device that was
-    /// the best one then.
-    pub fn open(options: &DeviceOptions) -> Result<Self, RdmaError> {
+    /// Opens the devices that connections may use, the best one first. There is at least one. Their ports may be down: RDMA is used when
+    /// they are active.
+    pub fn open_all(options: &DeviceOptions) -> Result<Vec<Self>, RdmaError> {
         let list = List::get()?;
-        let wanted = |name: &str| options.name.as_deref().is_none_or(|wanted| wanted == name);
-        let (mut best, mut failed) = (None::<Self>, None);
-        let rank = |device: &Self| device.port.get().rank(options.address);
-        for (name, device) in list.devices().filter(|(name, _)| wanted(name)) {
-            match Self::open_one(name, device, options) {
-                Ok(opened) if best.as_ref().is_none_or(|best| rank(&opened) > rank(best)) => {
-                    best = Some(opened);
-                }
-                Ok(_) => {}
-                Err(error) => failed = failed.or(Some(error)),
-            }
-            if best.as_ref().is_some_and(|best| rank(best) == (true, true)) {
-                break;
-            }
+        let mut selectors = options.selectors.clone();
+        if selectors.is_empty() {
+            selectors.extend(list.devices().map(|(name, _)| DeviceSelector::named(name)));
         }
-        let none = || failed.unwrap_or(RdmaError::NoSuchDevice(options.name.clone().unwrap_or_default()));
-        best.map(Self::announced).ok_or_else(none)
+
+        let mut devices = Vec::new();
+        let mut first_error = None;
+        for selector in selectors {
+            let opened = match list.devices().find(|(name, _)| *name == selector.name) {
+                Some((_, device)) => Self::open_one(selector, device, options),
+                None => Err(RdmaError::NoSuchDevice(selector.name)),
+            };
+            match opened {
+                Ok(device) => devices.push(device),
+                Err(error) => {
+                    tracing::info!(%error, "an RDMA device is left out");
+                    first_error.get_or_insert(error);
+                }
+            }
+            devices.sort_by_key(|device| Reverse(device.select_gid(None, None).map(|(rank, _)| rank)));
+            devices.truncate(DEVICES_MAX);
+        }
+
+        let best = devices.first().ok_or_else(|| first_error.unwrap_or(RdmaError::NoDevice))?;
+        if !best.is_usable() {
+            tracing::warn!(
+                device = best.name(),
+                port = best.port(),
+                "the RDMA port is not active; TCP is used until it is"
+            );
+        }
+        Ok(devices)
     }
 
-    fn announced(self) -> Self {
-        let (port, limits, (gid_index, gid)) = (self.port(), self.limits(), self.gid());
-        if self.is_usable() {
-            tracing::info!(device = %self.name, port, gid_index, %gid, ?limits, "RDMA device opened");
-        } else {
-            tracing::warn!(device = %self.name, port, "the RDMA port is not active; TCP is used until it is");
-        }
-        self
+    /// Opens the best device.
+    pub fn open(options: &DeviceOptions) -> Result<Self, RdmaError> {
+        Self::open_all(options)?.into_iter().next().ok_or(RdmaError::NoDevice)
     }
 
     fn open_one(
-        name: String,
+        selector: DeviceSelector,
         device: NonNull<sys::ibv_device>,
         options: &DeviceOptions,
     ) -> Result<Self, RdmaError> {
+        let name = selector.name.clone();
         // SAFETY: a listed device.
         let context = NonNull::new(unsafe { sys::ibv_open_device(device.as_ptr()) })
             .ok_or_else(|| RdmaError::Open { device: name.clone(), error: io::Error::last_os_error() })?;
         let mut guard = Context(Some(context));
-        let port = look(context, &name, options)?;
-        if port.active && port.gid.is_none() {
-            return Err(RdmaError::NoGid { device: name, port: options.port });
+        let port = look(context, &selector)?;
+        if port.active && port.gids.is_empty() {
+            return Err(RdmaError::NoGid { device: name, port: selector.port });
         }
-        let limits = limits(context, &name, port.mtu)?;
+        let mut limits = limits(context, &name, port.mtu, options.disabled)?;
         // SAFETY: an open context.
         let domain = NonNull::new(unsafe { sys::ibv_alloc_pd(context.as_ptr()) })
             .ok_or_else(|| RdmaError::ProtectionDomain(io::Error::last_os_error()))?;
         guard.0 = None;
+        limits.has_windows = limits.has_windows && gives_window(domain);
         let device = Self {
-            name,
+            selector,
             options: options.clone(),
-            port: Cell::new(port),
+            port: RefCell::new(port),
             limits,
             ack_timeout: ACK_TIMEOUT,
             context,
             domain,
             lent: RefCell::default(),
         };
-        try_window(domain, &device.name)?;
-        crate::events::unblock(&device)?;
+        device.unblock_events()?;
         Ok(device)
+    }
+
+    /// The descriptor that tells of asynchronous events.
+    pub(crate) fn events_fd(&self) -> RawFd {
+        // SAFETY: an open context.
+        unsafe { self.context.as_ref().async_fd }
+    }
+
+    fn unblock_events(&self) -> Result<(), RdmaError> {
+        let fd = self.events_fd();
+        // SAFETY: plain system calls on a descriptor that the open context owns.
+        let done =
+            unsafe { libc::fcntl(fd, libc::F_SETFL, libc::fcntl(fd, libc::F_GETFL) | libc::O_NONBLOCK) };
+        if done == 0 { Ok(()) } else { Err(RdmaError::last("channel for events")) }
     }
 
     /// For soft RoCE on emulated processors: waits seconds for an acknowledgement, so dead paths are noticed late. There
@@ -214,6 +228,14 @@ impl Device {
         self
     }
 
+    pub(crate) fn is_emulated(&self) -> bool {
+        self.ack_timeout == EMULATED_ACK_TIMEOUT
+    }
+
+    pub(crate) fn traffic_class(&self) -> Option<u8> {
+        self.options.traffic_class
+    }
+
     /// How long its queue pairs wait for an acknowledgement, as verbs count it.
     pub(crate) fn ack_timeout(&self) -> u8 {
         self.ack_timeout
@@ -221,45 +243,74 @@ impl Device {
 
     /// The device's name.
     pub fn name(&self) -> &str {
-        &self.name
+        &self.selector.name
     }
 
     /// The port in use, from 1.
     pub fn port(&self) -> u8 {
-        self.options.port
+        self.selector.port
     }
 
-    /// The address in use and its index in the port's table; all zeroes while the port has none.
-    pub fn gid(&self) -> (u32, Gid) {
-        self.port.get().gid.unwrap_or((0, Gid([0; 16])))
+    /// The GID that is used where the route names none.
+    pub fn gid(&self) -> Option<GidEntry> {
+        self.select_gid(None, None).map(|(_, entry)| entry)
+    }
+
+    /// The addresses that its port had when it was last active.
+    pub(crate) fn addresses(&self) -> Vec<IpAddr> {
+        self.port.borrow().gids.iter().map(|entry| entry.gid.ip()).collect()
+    }
+
+    /// The best GID for a connection between these addresses: the first one among equals.
+    pub(crate) fn select_gid(
+        &self,
+        local: Option<IpAddr>,
+        remote: Option<IpAddr>,
+    ) -> Option<(Rank, GidEntry)> {
+        // Within a host the kernel takes the peer's address as ours, which says less than a configured one.
+        let routed = if local == remote { self.options.address.or(local) } else { local };
+        let source = Source { routed, configured: self.options.address };
+        let port = self.port.borrow();
+        port.gids
+            .iter()
+            .map(|entry| (source.rank(*entry, port.active), *entry))
+            .min_by_key(|(rank, _)| Reverse(*rank))
     }
 
     /// What it can do.
     pub fn limits(&self) -> Limits {
-        Limits { mtu: self.port.get().mtu, ..self.limits }
+        Limits { mtu: self.port.borrow().mtu, ..self.limits }
     }
 
     /// Whether its port was active and had an address when it was last looked at.
     pub(crate) fn is_usable(&self) -> bool {
-        self.port.get().is_usable()
+        let port = self.port.borrow();
+        port.active && !port.gids.is_empty()
+    }
+
+    /// Its port is down. It keeps its GIDs, so that their connections wait for it.
+    pub(crate) fn mark_down(&self) {
+        self.port.borrow_mut().active = false;
     }
 
     /// Looks at its port again, whose address and packet size may have changed. True when it can be used.
     pub(crate) fn look(&self) -> bool {
-        let asleep = Port { active: false, ..self.port.get() };
         // It may be down for ever, and its table of addresses is long.
-        let active =
-            port_attr(self.context, &self.name, self.options.port).is_ok_and(|attr| is_active(&attr));
-        let port = if active { look(self.context, &self.name, &self.options).ok() } else { None };
-        self.port.set(port.unwrap_or(asleep));
+        let active = port_attr(self.context, self.name(), self.port()).is_ok_and(|attr| is_active(&attr));
+        match active.then(|| look(self.context, &self.selector)) {
+            Some(Ok(port)) => *self.port.borrow_mut() = port,
+            _ => self.mark_down(),
+        }
         self.is_usable()
     }
 
     /// Registers memory of the host program's, which keeps it until `take_back`.
-    pub(crate) fn lend(&self, start: NonNull<u8>, len: usize) -> io::Result<()> {
-        let region =
-            NonNull::new(register(self, start.as_ptr(), len)).ok_or_else(io::Error::last_os_error)?;
-        self.lent.borrow_mut().push(Lent { start: start.as_ptr() as u64, len: len as u64, region });
+    pub(crate) fn lend(&self, range: &Range<u64>) -> io::Result<()> {
+        let start = range.start;
+        let len = range.end - start;
+        let region = NonNull::new(register(self, start as *mut u8, len as usize))
+            .ok_or_else(io::Error::last_os_error)?;
+        self.lent.borrow_mut().push(Lent { start, len, region });
         Ok(())
     }
 
@@ -354,10 +405,16 @@ pub(crate) fn has_let_go(what: &'static str, errno: i32) -> bool {
 
 /// A region for the device to read and write; for the peer, only through windows. Whoever asks keeps the memory.
 fn register(device: &Device, base: *mut u8, bytes: usize) -> *mut sys::ibv_mr {
-    let flags = [sys::ibv_access_flags::IBV_ACCESS_LOCAL_WRITE, sys::ibv_access_flags::IBV_ACCESS_MW_BIND];
-    let access = flags.iter().fold(0, |all, flag| all | flag.0 as i32);
+    let mut access = sys::ibv_access_flags::IBV_ACCESS_LOCAL_WRITE.0;
+    if device.limits.has_windows {
+        access |= sys::ibv_access_flags::IBV_ACCESS_MW_BIND.0;
+    }
+    // An optional flag: this form of the call drops it where the kernel does not know it, and drivers may ignore it.
+    if !device.options.disabled.relaxed_ordering {
+        access |= sys::ibv_access_flags::IBV_ACCESS_RELAXED_ORDERING.0;
+    }
     // SAFETY: a live domain; the kernel checks that the memory is this process's.
-    unsafe { sys::ibv_reg_mr(device.domain.as_ptr(), base.cast(), bytes, access) }
+    unsafe { sys::ibv_reg_mr_iova2(device.domain.as_ptr(), base.cast(), bytes, base as u64, access) }
 }
 
 impl Drop for Region {
@@ -370,16 +427,16 @@ impl Drop for Region {
 }
 
 /// What the port is like now.
-fn look(context: NonNull<sys::ibv_context>, name: &str, options: &DeviceOptions) -> Result<Port, RdmaError> {
-    let attr = port_attr(context, name, options.port)?;
-    demand_roce(&attr, name, options.port)?;
-    let entries = u32::try_from(attr.gid_tbl_len).unwrap_or(0);
-    let gid = match options.gid_index {
-        Some(index) => read_gid(context, options.port, index).map(|gid| (index, gid)),
-        None => choose(context, name, options, entries),
-    };
-    let active = is_active(&attr);
-    Ok(Port { active, mtu: u8::try_from(attr.active_mtu).unwrap_or(1), gid })
+fn look(context: NonNull<sys::ibv_context>, selector: &DeviceSelector) -> Result<Port, RdmaError> {
+    let attr = port_attr(context, &selector.name, selector.port)?;
+    demand_roce(&attr, &selector.name, selector.port)?;
+
+    let gids = (0..=u8::MAX)
+        .take(usize::try_from(attr.gid_tbl_len).unwrap_or(0))
+        .filter(|index| selector.gid_index.is_none_or(|wanted| wanted == *index))
+        .filter_map(|index| read_gid(context, selector, index))
+        .collect();
+    Ok(Port { active: is_active(&attr), mtu: u8::try_from(attr.active_mtu).unwrap_or(1), gids })
 }
 
 /// A port's link layer, as the verbs number it. All others mean InfiniBand.
@@ -393,14 +450,12 @@ fn demand_roce(attr: &sys::ibv_port_attr, name: &str, port: u8) -> Result<(), Rd
 }
 
 /// Allocates one memory window: some drivers have the capability flag and not the call.
-fn try_window(domain: NonNull<sys::ibv_pd>, name: &str) -> Result<(), RdmaError> {
+fn gives_window(domain: NonNull<sys::ibv_pd>) -> bool {
     // SAFETY: a live domain.
     let window = unsafe { sys::ibv_alloc_mw(domain.as_ptr(), sys::ibv_mw_type::IBV_MW_TYPE_2) };
-    let refused = || RdmaError::WindowRefused { error: io::Error::last_os_error(), device: name.to_owned() };
-    let window = window.and_then(NonNull::new).ok_or_else(refused)?;
+    let Some(window) = window.and_then(NonNull::new) else { return false };
     // SAFETY: ours, never bound, and released once.
-    has_let_go("memory window", unsafe { sys::ibv_dealloc_mw(window.as_ptr()) });
-    Ok(())
+    has_let_go("memory window", unsafe { sys::ibv_dealloc_mw(window.as_ptr()) })
 }
 
 fn is_active(port: &sys::ibv_port_attr) -> bool {
@@ -425,8 +480,16 @@ fn port_attr(
 /// Reads a peer may have outstanding: more than a connection fetches at once gains nothing.
 const READS_MAX: i32 = 16;
 
-/// What the device can do; an error when it lacks what the safety of the peers' memory rests on.
-fn limits(context: NonNull<sys::ibv_context>, name: &str, mtu: u8) -> Result<Limits, RdmaError> {
+/// Pieces of a message: head and payload.
+pub(crate) const PIECES: usize = 2;
+
+/// What the device says that it can do, without what is disabled.
+fn limits(
+    context: NonNull<sys::ibv_context>,
+    name: &str,
+    mtu: u8,
+    disabled: Disabled,
+) -> Result<Limits, RdmaError> {
     // SAFETY: the structure is plain data, for which zero bytes are a valid value.
     let mut attr: sys::ibv_device_attr = unsafe { std::mem::zeroed() };
     // SAFETY: an open context and a structure to write to.
@@ -435,64 +498,37 @@ fn limits(context: NonNull<sys::ibv_context>, name: &str, mtu: u8) -> Result<Lim
     }
     let windows = sys::ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2A.0
         | sys::ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2B.0;
-    if attr.device_cap_flags & windows == 0 {
-        return Err(RdmaError::NoWindows(name.to_owned()));
-    }
+    let has_srq = attr.max_srq > 0 && attr.max_srq_sge >= PIECES as i32 && !disabled.srq;
     let reads = attr.max_qp_rd_atom.min(attr.max_qp_init_rd_atom).clamp(1, READS_MAX);
-    Ok(Limits { mtu, completions: u32::try_from(attr.max_cqe).unwrap_or(0), reads: reads as u8 })
+    Ok(Limits {
+        mtu,
+        completions: u32::try_from(attr.max_cqe).unwrap_or(0),
+        reads: reads as u8,
+        shared_receives: if has_srq { u32::try_from(attr.max_srq_wr).unwrap_or(0) } else { 0 },
+        has_windows: attr.device_cap_flags & windows != 0 && !disabled.windows,
+    })
 }
 
-fn read_gid(context: NonNull<sys::ibv_context>, port: u8, index: u32) -> Option<Gid> {
+fn read_gid(context: NonNull<sys::ibv_context>, selector: &DeviceSelector, index: u8) -> Option<GidEntry> {
+    let DeviceSelector { name, port, .. } = selector;
     // SAFETY: the union is plain data, for which zero bytes are a valid value.
     let mut gid: sys::ibv_gid = unsafe { std::mem::zeroed() };
     // SAFETY: an open context and a union to write to; a wrong index is reported.
-    let read = unsafe { sys::ibv_query_gid(context.as_ptr(), port, index as i32, &raw mut gid) };
+    let read = unsafe { sys::ibv_query_gid(context.as_ptr(), *port, index.into(), &raw mut gid) };
     // SAFETY: every bit pattern is valid for the union's bytes.
     let gid = Gid(unsafe { gid.raw });
-    (read == 0 && gid.0 != [0; 16]).then_some(gid)
-}
+    if read != 0 || gid.0 == [0; 16] {
+        return None;
+    }
 
-/// The best entry of the GID table; when one of them is the wanted address, that one.
-fn choose(
-    context: NonNull<sys::ibv_context>,
-    name: &str,
-    options: &DeviceOptions,
-    entries: u32,
-) -> Option<(u32, Gid)> {
-    let port = options.port;
-    let rated = (0..entries).filter_map(|index| {
-        let gid = read_gid(context, port, index)?;
-        let path = format!("/sys/class/infiniband/{name}/ports/{port}/gid_attrs/types/{index}");
-        let v2 = std::fs::read_to_string(path).is_ok_and(|kind| kind.trim() == "RoCE v2");
-        let wanted = v2 && options.address == Some(gid.ip());
-        Some(((wanted, gid.preference(v2)?), index, gid))
-    });
-    // The lowest index among the best.
-    rated
-        .max_by_key(|(rank, index, _)| (*rank, std::cmp::Reverse(*index)))
-        .map(|(_, index, gid)| (index, gid))
+    let path = format!("/sys/class/infiniband/{name}/ports/{port}/gid_attrs/types/{index}");
+    let is_roce_v2 = std::fs::read_to_string(path).is_ok_and(|kind| kind.trim() == "RoCE v2");
+    Some(GidEntry { index, gid, is_roce_v2 })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_port_that_is_down_is_opened_when_none_is_better() {
-        let address: IpAddr = "10.0.0.1".parse().unwrap();
-        let gid = Gid(std::net::Ipv4Addr::new(10, 0, 0, 1).to_ipv6_mapped().octets());
-        let port = |active, gid| Port { active, mtu: 3, gid };
-        let best_first = [
-            port(true, Some((1, gid))),
-            port(false, Some((1, gid))),
-            port(true, Some((0, Gid([7; 16])))),
-            port(false, None),
-        ];
-        assert!(best_first.windows(2).all(|w| w[0].rank(Some(address)) > w[1].rank(Some(address))));
-        // Without a wanted address what works comes first.
-        assert!(best_first[2].rank(None) > best_first[1].rank(None));
-        assert_eq!(best_first.map(|port| port.is_usable()), [true, false, true, false]);
-    }
 
     #[test]
     fn a_device_has_let_go_when_it_says_so_or_is_gone() {
@@ -502,13 +538,14 @@ mod tests {
 
     #[test]
     fn a_machine_without_the_device_says_so() {
-        let options = DeviceOptions { name: Some("no-such-device".to_owned()), ..Default::default() };
+        let options =
+            DeviceOptions { selectors: vec!["no-such-device".parse().unwrap()], ..Default::default() };
         let error = Device::open(&options).unwrap_err();
         assert!(matches!(error, RdmaError::NoDevice | RdmaError::NoSuchDevice(_)), "{error}");
     }
 
     #[test]
-    fn a_driver_that_gives_no_window_is_refused_with_its_reason() {
+    fn a_driver_that_gives_no_window_is_found_out() {
         extern "C" fn unsupported(_: *mut sys::ibv_pd, _: sys::ibv_mw_type::Type) -> *mut sys::ibv_mw {
             // SAFETY: this thread's own errno.
             unsafe { *libc::__errno_location() = libc::EOPNOTSUPP };
@@ -518,8 +555,7 @@ mod tests {
         let (mut context, mut domain): (sys::ibv_context, sys::ibv_pd) = unsafe { std::mem::zeroed() };
         context.ops.alloc_mw = Some(unsupported);
         domain.context = &raw mut context;
-        let said = try_window(NonNull::from(&mut domain), "bnxt_re0").unwrap_err().to_string();
-        assert!(said.contains("bnxt_re0") && said.contains("not supported"), "{said}");
+        assert!(!gives_window(NonNull::from(&mut domain)));
     }
 
     #[test]

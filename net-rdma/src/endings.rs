@@ -6,7 +6,7 @@
 //! closes.
 
 use crate::entry::Phase;
-use crate::link::{STALL_CHECK_MS, Stall};
+use crate::link::{ACK_CHECK_MS, STALL_CHECK_MS, Stall};
 use crate::transport::RdmaTransport;
 use reactor::backend::TransportIo;
 use reactor::{CloseReason, ConnId, Event};
@@ -16,6 +16,8 @@ use wire::{FrameKind, Header};
 /// How long a connection's end may wait for the peer to learn why, in milliseconds: nobody may use it
 /// meanwhile.
 const FAREWELL_MS: u64 = 1_000;
+/// A link that has done nothing for this many milliseconds frees what its queues have grown to.
+const IDLE_MS: u64 = 2_000;
 
 impl RdmaTransport {
     /// A queue pair does not work. Before its connection has switched that changes nothing: it stays on TCP.
@@ -119,13 +121,36 @@ impl RdmaTransport {
         }
     }
 
+    /// Ends connections of ours whose path is dead, so that the next ones use TCP. Accepted ones are left to their peers: a client that
+    /// does not poll can run out of receives, and then acknowledges nothing either.
+    pub(crate) fn check_acknowledgements(&mut self, io: &mut TransportIo<'_>) {
+        self.ack_check = None;
+        for slot in 0..self.entries.len() as u16 {
+            let Some(entry) = self.at(slot) else { continue };
+            let Some(path) = &entry.path else { continue };
+            if entry.to.is_none() || entry.phase != Phase::Switched || path.shared.device.is_emulated() {
+                continue;
+            }
+
+            match entry.watchdog.look(&path.link) {
+                Stall::Nothing => {}
+                Stall::Waiting => self.ack_check = Some(io.now.plus_ms(ACK_CHECK_MS)),
+                Stall::Over => self.fail(io, slot, CloseReason::Broken(libc::EIO), "nothing is acknowledged"),
+            }
+        }
+    }
+
     /// Ends connections whose peer owes something and does nothing. The loop turns for this as long as there
     /// are connections, and finds errors that have not woken it.
     pub(crate) fn check_stalls(&mut self, io: &mut TransportIo<'_>) {
         self.stall_check = self.has_paths().then(|| io.now.plus_ms(STALL_CHECK_MS));
         for slot in 0..self.entries.len() as u16 {
             let Some(entry) = self.at(slot) else { continue };
-            let Some(path) = &entry.path else { continue };
+            let Some(path) = &mut entry.path else { continue };
+            if entry.active.plus_ms(IDLE_MS) <= io.now {
+                path.link.shrink();
+            }
+
             let stall = entry.stall_detector.look(&path.link, io.now);
             if stall == Stall::Over && entry.phase == Phase::Switched {
                 self.fail(io, slot, CloseReason::TimedOut, "the peer takes nothing any more");

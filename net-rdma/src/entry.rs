@@ -1,17 +1,19 @@
 //! A connection's way to RDMA.
 
-use crate::link::{Link, StallDetector};
-use crate::queue_pair::{Owner, QueuePair};
+use crate::link::{AckWatchdog, Link, StallDetector};
+use crate::path::Path;
+use crate::work_id::Owner;
 use reactor::{ConnId, Mono};
-use std::mem::ManuallyDrop;
 use std::net::{IpAddr, SocketAddr};
 
 /// How far two sides have got (see `negotiate`). Until a side has switched it sends over TCP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Phase {
+    /// Our queue pair is being created (`workers`).
+    Creating,
     /// We have made an offer.
     Offered,
-    /// Each side knows of the other's queue pair, and ours is being connected to it (`connects`).
+    /// Each side knows of the other's queue pair, and ours is being connected to it.
     Connecting,
     /// The peer has accepted; a probe is in flight.
     Probing,
@@ -19,35 +21,6 @@ pub(crate) enum Phase {
     Answered,
     /// We send over RDMA.
     Switched,
-}
-
-/// What a device works on.
-pub(crate) trait Ends {
-    /// Ends it. True when the device has let go of all memory that it was given with this.
-    fn end(&mut self) -> bool;
-}
-
-/// The RDMA path of a connection.
-pub(crate) struct Path<P: Ends = QueuePair, L = Link> {
-    pub(crate) pair: P,
-    /// It holds the memory that the device reads and writes.
-    pub(crate) link: ManuallyDrop<L>,
-}
-
-impl<P: Ends, L> Path<P, L> {
-    pub(crate) fn new(pair: P, link: L) -> Self {
-        Self { pair, link: ManuallyDrop::new(link) }
-    }
-}
-
-impl<P: Ends, L> Drop for Path<P, L> {
-    fn drop(&mut self) {
-        // Memory that a device may still write to is lost rather than given to somebody else.
-        if self.pair.end() {
-            // SAFETY: it is dropped here only, and nobody uses it behind this.
-            unsafe { ManuallyDrop::drop(&mut self.link) }
-        }
-    }
 }
 
 /// A connection that uses RDMA or is about to.
@@ -59,7 +32,10 @@ pub(crate) struct Entry {
     /// Where the peer connected from, when it did.
     pub(crate) from: Option<IpAddr>,
     pub(crate) phase: Phase,
-    pub(crate) path: Option<Path>,
+    /// Its device, as an index into `Cards`.
+    pub(crate) card: usize,
+    /// `None` while a worker has the queue pair.
+    pub(crate) path: Option<Box<Path>>,
     /// The peer's last frame over TCP has come: what comes over RDMA may be delivered.
     pub(crate) peer_switched: bool,
     /// To be closed when everything is sent.
@@ -74,9 +50,16 @@ pub(crate) struct Entry {
     pub(crate) probed: Mono,
     /// With a peer that owes something.
     pub(crate) stall_detector: StallDetector,
+    pub(crate) watchdog: AckWatchdog,
+    /// When its link last had something to do.
+    pub(crate) active: Mono,
 }
 
 impl Entry {
+    pub(crate) fn link(&self) -> Option<&Link> {
+        self.path.as_ref().map(|path| &path.link)
+    }
+
     /// Whether answers come over RDMA, and only there. Before that one could come over TCP: the host program
     /// would have its memory back, and the peer could still have us write into it.
     pub(crate) fn expects(&self) -> bool {
@@ -90,6 +73,7 @@ impl Entry {
             to,
             from: None,
             phase,
+            card: 0,
             path: None,
             peer_switched: false,
             draining: false,
@@ -98,6 +82,8 @@ impl Entry {
             deadline: None,
             probed: now,
             stall_detector: StallDetector::new(now),
+            watchdog: AckWatchdog::default(),
+            active: now,
         }
     }
 }
@@ -105,26 +91,6 @@ impl Entry {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::rc::Rc;
-
-    struct Device {
-        lets_go: bool,
-    }
-
-    impl Ends for Device {
-        fn end(&mut self) -> bool {
-            self.lets_go
-        }
-    }
-
-    #[test]
-    fn memory_comes_back_only_when_the_device_has_let_go_of_it() {
-        for lets_go in [true, false] {
-            let memory = Rc::new(());
-            drop(Path::new(Device { lets_go }, memory.clone()));
-            assert_eq!(Rc::strong_count(&memory) == 1, lets_go);
-        }
-    }
 
     #[test]
     fn payloads_are_expected_only_when_both_sides_have_switched() {

@@ -39,19 +39,18 @@ pub enum RdmaError {
         /// The port, from 1.
         port: u8,
     },
-    /// Without memory windows a peer could reach all of the registered memory.
-    #[error("RDMA device {0} has no memory windows of type 2, without which a peer could read all buffers")]
-    NoWindows(String),
-    /// The device claims memory windows, and its driver gives none.
-    #[error(
-        "RDMA device {device} cannot allocate a memory window of type 2: {error}; docs/operate/rdma.md names cards that work"
-    )]
-    WindowRefused {
-        /// Its name.
-        device: String,
-        /// What the driver said.
-        error: io::Error,
-    },
+    /// Large payloads have no way to this peer.
+    #[error("the RDMA device gives no memory windows, which peers before release 0.8.0 need")]
+    NoWindows,
+    /// A setting cannot be read.
+    #[error(transparent)]
+    Setting(#[from] crate::settings::SettingError),
+    /// Other devices have taken all buffers that devices may have.
+    #[error("{0} other RDMA devices are in use already")]
+    TooManyDevices(usize),
+    /// A connection's device cannot be used for now.
+    #[error("the port is down")]
+    PortDown,
     /// InfiniBand routes by LID, which offers do not carry.
     #[error(
         "port {port} of RDMA device {device} is InfiniBand; only RoCE is supported: use TCP over IPoIB, or switch the port to Ethernet"
@@ -91,9 +90,23 @@ pub enum RdmaError {
 
 #[cfg_attr(not(feature = "rdma"), allow(dead_code, reason = "used by the verbs transport only"))]
 impl RdmaError {
-    /// Whether it may work later: buffers come back.
+    /// The failure of a verb that sets `errno`.
+    pub(crate) fn last(what: &'static str) -> Self {
+        Self::Make { what, error: io::Error::last_os_error() }
+    }
+
+    /// The result of a verb that returns `errno`.
+    pub(crate) fn check(what: &'static str, errno: i32) -> Result<(), Self> {
+        if errno == 0 {
+            Ok(())
+        } else {
+            Err(Self::Make { what, error: io::Error::from_raw_os_error(errno.abs()) })
+        }
+    }
+
+    /// Whether it may work later: buffers, room and ports come back.
     pub(crate) fn passes(&self) -> bool {
-        matches!(self, Self::NoBuffers)
+        matches!(self, Self::NoBuffers | Self::TooMany(_) | Self::PortDown)
     }
 }
 

@@ -5,27 +5,23 @@
 //! waits, for ever, until nobody has it open. So the node is looked for now and then.
 //!
 //! When the port goes down, connections over it end at once and start over on TCP; when it comes back, RDMA is offered again,
-//! also if it was down when the process started. A dead link that the port does not see (behind a switch) shows by retries,
-//! after about half a second. The end that notices tells the one that connected, which then keeps to TCP for a while instead
+//! also if it was down when the process started. A dead link that the port does not see (behind a switch) shows when
+//! acknowledgements stay out. The end that notices tells the one that connected, which then keeps to TCP for a while instead
 //! of trying the same path at once (`net-rdma/src/endings.rs`). Some drivers (soft RoCE) do not announce that their device is
 //! removed: the kernel takes its node away and waits until nobody has it open. So each core looks for the node once a second
 //! and gives the device up when it is gone. *Limit:* a device that comes back is used after a restart of the process; a
 //! client that does not turn its loop keeps a removal waiting.
 
-use crate::transport::{CHANNEL, RdmaTransport};
-use crate::{Device, RdmaError};
-use io_uring::{opcode, types};
+use crate::Device;
+use crate::transport::{CHANNEL, EVENTS, RdmaTransport, watch};
 use rdma_sys as sys;
 use reactor::backend::TransportIo;
 use reactor::{CloseReason, Mono};
 use std::ffi::CStr;
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::RawFd;
 use std::path::PathBuf;
 
-/// User data of the submission that watches the descriptor.
-pub(crate) const EVENTS: u64 = CHANNEL | 1;
 /// How often the device's node is looked for, in milliseconds: nobody waits for its removal but an administrator.
 const NODE_CHECK_MS: u64 = 1_000;
 /// Where the kernel lists devices that can be opened.
@@ -39,9 +35,11 @@ pub(crate) enum DeviceEvent {
     PortChanged,
     /// Nothing works any more.
     Fatal,
-    /// This core's completion queue gives no completions any more.
+    /// This core's completion queue or shared receive queue does not work any more.
     QueueBroken,
-    /// Of no consequence here: queue pairs tell their own errors by completions.
+    /// The queue pair with this number has broken. Without receives of its own it may have nothing to complete with an error.
+    PairBroken(u32),
+    /// Of no consequence here.
     Other,
 }
 
@@ -51,7 +49,7 @@ impl DeviceEvent {
         let is = |event: sys::ibv_event_type| kind == event as u32;
         if is(sys::ibv_event_type::IBV_EVENT_DEVICE_FATAL) {
             Self::Fatal
-        } else if is(sys::ibv_event_type::IBV_EVENT_CQ_ERR) {
+        } else if is(sys::ibv_event_type::IBV_EVENT_CQ_ERR) || is(sys::ibv_event_type::IBV_EVENT_SRQ_ERR) {
             Self::QueueBroken
         } else if port == Some(ours) && is(sys::ibv_event_type::IBV_EVENT_PORT_ERR) {
             Self::PortDown
@@ -66,19 +64,13 @@ impl DeviceEvent {
     }
 }
 
-/// A device's descriptor for events is asked without waiting.
-pub(crate) fn unblock(device: &Device) -> Result<(), RdmaError> {
-    let fd = fd(device);
-    // SAFETY: plain system calls on a descriptor that the open context owns.
-    let done = unsafe { libc::fcntl(fd, libc::F_SETFL, libc::fcntl(fd, libc::F_GETFL) | libc::O_NONBLOCK) };
-    let made = |error| RdmaError::Make { what: "channel for events", error };
-    if done == 0 { Ok(()) } else { Err(made(io::Error::last_os_error())) }
-}
-
-fn fd(device: &Device) -> RawFd {
-    // SAFETY: an open context.
-    unsafe { device.context().as_ref().async_fd }
-}
+/// The events of a queue pair in the error state.
+const PAIR_ERRORS: [u32; 4] = [
+    sys::ibv_event_type::IBV_EVENT_QP_FATAL as u32,
+    sys::ibv_event_type::IBV_EVENT_QP_REQ_ERR as u32,
+    sys::ibv_event_type::IBV_EVENT_QP_ACCESS_ERR as u32,
+    sys::ibv_event_type::IBV_EVENT_QP_LAST_WQE_REACHED as u32,
+];
 
 /// The next event, if there is one.
 fn next(device: &Device) -> Option<DeviceEvent> {
@@ -96,10 +88,16 @@ fn next(device: &Device) -> Option<DeviceEvent> {
         let event = event.as_ptr();
         ((&raw const (*event).event_type).cast::<u32>().read(), (&raw const (*event).element.port_num).read())
     };
+    let meaning = if PAIR_ERRORS.contains(&kind) {
+        // SAFETY: these events name a queue pair, which lives until they are acknowledged.
+        DeviceEvent::PairBroken(unsafe { (*(*event.as_ptr()).element.qp).qp_num })
+    } else {
+        DeviceEvent::of(kind, u8::try_from(element).ok(), device.port())
+    };
     // At once: destroying what an event speaks of waits for that.
     // SAFETY: an event that was got and is given back once.
     unsafe { sys::ibv_ack_async_event(event.as_mut_ptr()) };
-    Some(DeviceEvent::of(kind, u8::try_from(element).ok(), device.port()))
+    Some(meaning)
 }
 
 /// The device's node, which goes when the device is being removed.
@@ -112,84 +110,94 @@ pub(crate) fn node(device: &Device) -> PathBuf {
 impl RdmaTransport {
     /// Has the ring tell of events.
     pub(crate) fn watch_events(&mut self, io: &mut TransportIo<'_>) {
-        let Some(device) = self.device().filter(|_| !self.watching_events) else { return };
-        let entry = opcode::PollAdd::new(types::Fd(fd(&device)), libc::POLLIN as u32).build();
-        self.watching_events = true;
-        // SAFETY: the entry points to no memory.
-        unsafe { io.ring.push_net(entry, EVENTS) }
+        for index in self.cards.indices() {
+            if let Some(card) = self.cards.get_mut(index) {
+                watch(io, &mut card.watches_events, card.device.events_fd(), EVENTS | index as u64);
+            }
+        }
     }
 
-    /// The descriptor has something, or is watched no more.
-    pub(crate) fn events(&mut self, io: &mut TransportIo<'_>) {
-        self.watching_events = false;
-        while let Some(event) = self.device().and_then(|device| next(&device)) {
-            tracing::debug!(?event, "the RDMA device says");
+    /// A device's descriptor has something, or is watched no more.
+    pub(crate) fn events(&mut self, io: &mut TransportIo<'_>, index: usize) {
+        while let Some(card) = self.cards.get_mut(index) {
+            card.watches_events = false;
+            let Some(event) = next(&card.device) else { return };
+            tracing::debug!(device = card.device.name(), ?event, "the RDMA device says");
+
             match event {
-                DeviceEvent::PortDown => self.port_down(io),
-                DeviceEvent::PortChanged => self.look_at_port(io.now),
-                DeviceEvent::Fatal => self.lose_device(io, "the RDMA device has failed"),
-                DeviceEvent::QueueBroken => self.lose_device(io, "the RDMA completion queue has failed"),
+                // Whoever sends again does so over TCP, and need not wait for retries to run out.
+                DeviceEvent::PortDown => {
+                    tracing::warn!(device = card.device.name(), "the RDMA device's port is down");
+                    card.device.mark_down();
+                    self.end_all(io, index, CloseReason::Broken(libc::ENETDOWN), "the port is down");
+                }
+                DeviceEvent::PortChanged => self.look_at_port(index, io.now),
+                DeviceEvent::Fatal => self.lose_device(io, index, "the RDMA device has failed"),
+                DeviceEvent::QueueBroken => self.lose_device(io, index, "a shared RDMA queue has failed"),
+                DeviceEvent::PairBroken(number) => {
+                    if let Some(slot) = card.slots.get(&number).copied() {
+                        self.broke(io, slot, CloseReason::Broken(libc::EIO), "the queue pair has failed");
+                    }
+                }
                 DeviceEvent::Other => {}
             }
         }
     }
 
-    /// Nothing reaches anybody: whoever sends again does so over TCP, and need not wait for retries to run out.
-    fn port_down(&mut self, io: &mut TransportIo<'_>) {
-        tracing::warn!("the RDMA device's port is down");
-        self.port_up = false;
-        self.end_all(io, CloseReason::Broken(libc::ENETDOWN), "the port is down");
-    }
-
-    /// Uses the port as soon as it is active and has an address, whatever of the two came first.
-    fn look_at_port(&mut self, now: Mono) {
-        let Some(device) = self.device() else { return };
-        let was_up = std::mem::replace(&mut self.port_up, device.look());
-        if self.port_up && !was_up {
-            tracing::info!(gid = %device.gid().1, "the RDMA device's port is active");
+    /// Uses a port as soon as it is active and has an address, whatever of the two came first.
+    fn look_at_port(&mut self, index: usize, now: Mono) {
+        let Some(card) = self.cards.get(index) else { return };
+        let was_usable = card.device.is_usable();
+        if card.device.look() && !was_usable {
+            tracing::info!(device = card.device.name(), "the RDMA device's port is active");
             // What was learnt of peers was learnt without it.
             self.peers = Default::default();
             self.offer_check = Some(now);
         }
     }
 
-    /// Looks whether the device is being removed.
-    pub(crate) fn check_node(&mut self, io: &mut TransportIo<'_>) {
-        let Some(device) = self.device() else { return self.node_check = None };
-        self.node_check = Some(io.now.plus_ms(NODE_CHECK_MS));
-        if !node(&device).exists() {
-            drop(device);
-            return self.lose_device(io, "the RDMA device is being removed");
-        }
-        // Not every driver tells of every change.
-        if !self.port_up {
-            self.look_at_port(io.now);
+    /// Looks whether a device is being removed.
+    pub(crate) fn check_nodes(&mut self, io: &mut TransportIo<'_>) {
+        self.node_check = None;
+        for index in self.cards.indices() {
+            let Some(card) = self.cards.get(index) else { continue };
+            if !node(&card.device).exists() {
+                self.lose_device(io, index, "the RDMA device is being removed");
+            } else if !card.device.is_usable() && (index == 0 || card.shared.is_some()) {
+                // Not every driver tells of every change. Asking can be a firmware command, so spare ports are left alone.
+                self.look_at_port(index, io.now);
+            }
         }
     }
 
-    /// When to look first.
+    /// When to look next.
     pub(crate) fn check_node_later(&mut self, now: Mono) {
-        if self.node_check.is_none() && self.device().is_some() {
+        if self.node_check.is_none() && !self.cards.is_empty() {
             self.node_check = Some(now.plus_ms(NODE_CHECK_MS));
         }
     }
 
-    /// Without a device everything goes over TCP. Whatever is open of it is closed.
-    fn lose_device(&mut self, io: &mut TransportIo<'_>, why: &str) {
-        tracing::error!(why, "this core uses TCP from now on");
-        self.end_all(io, CloseReason::Broken(libc::ENODEV), why);
+    /// Gives a device up. It is closed when the last of its queue pairs is destroyed.
+    fn lose_device(&mut self, io: &mut TransportIo<'_>, index: usize, why: &str) {
+        self.end_all(io, index, CloseReason::Broken(libc::ENODEV), why);
+        let Some(card) = self.cards.remove(index) else { return };
+        tracing::error!(
+            device = card.device.name(),
+            why,
+            "this core uses TCP in place of the device from now on"
+        );
+
         // The ring holds what it watches open.
-        for (watched, data) in [(self.watching, CHANNEL), (self.watching_events, EVENTS)] {
+        for (watched, data) in [(card.watches_channel, CHANNEL), (card.watches_events, EVENTS)] {
             if watched {
-                io.ring.cancel_net(data);
+                io.ring.cancel_net(data | index as u64);
             }
         }
-        self.switch_off();
     }
 
-    fn end_all(&mut self, io: &mut TransportIo<'_>, reason: CloseReason, why: &str) {
+    fn end_all(&mut self, io: &mut TransportIo<'_>, card: usize, reason: CloseReason, why: &str) {
         for slot in 0..self.entries.len() as u16 {
-            if self.at(slot).is_some() {
+            if self.entry(slot).is_some_and(|entry| entry.card == card) {
                 self.broke(io, slot, reason, why);
             }
         }

@@ -30,6 +30,48 @@ impl Gid {
     }
 }
 
+/// An entry of a port's GID table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct GidEntry {
+    /// Its place in the table.
+    pub index: u8,
+    /// The address.
+    pub gid: Gid,
+    /// Its packets travel in UDP.
+    pub is_roce_v2: bool,
+}
+
+/// The addresses that a GID is chosen by.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Source {
+    /// The local address of the TCP connection: the kernel has chosen it by the route.
+    pub(crate) routed: Option<IpAddr>,
+    /// The address that the process is reached at.
+    pub(crate) configured: Option<IpAddr>,
+}
+
+/// How well a GID suits a connection. The fields count in their order: a port that is down does not send traffic into another network.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Rank {
+    is_routed: bool,
+    is_configured: bool,
+    is_active: bool,
+    preference: Option<u8>,
+}
+
+impl Source {
+    /// Ranks an entry of a port that is active, or not.
+    pub(crate) fn rank(self, entry: GidEntry, is_active: bool) -> Rank {
+        let is = |ip: IpAddr| entry.is_roce_v2 && ip.to_canonical() == entry.gid.ip();
+        Rank {
+            is_routed: self.routed.is_some_and(is),
+            is_configured: self.configured.is_some_and(is),
+            is_active,
+            preference: entry.gid.preference(entry.is_roce_v2),
+        }
+    }
+}
+
 impl fmt::Display for Gid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.ip().fmt(f)
@@ -42,6 +84,24 @@ mod tests {
 
     fn gid(text: &str) -> Gid {
         Gid(text.parse::<Ipv6Addr>().unwrap().octets())
+    }
+
+    #[test]
+    fn the_route_comes_first_then_the_configured_address_then_what_works() {
+        let source = Source { routed: "::ffff:10.0.0.1".parse().ok(), configured: "10.0.1.1".parse().ok() };
+        let rank = |text, is_roce_v2, is_active| {
+            source.rank(GidEntry { index: 0, gid: gid(text), is_roce_v2 }, is_active)
+        };
+        let order = [
+            rank("::ffff:10.0.0.1", true, true),
+            rank("::ffff:10.0.0.1", true, false),
+            rank("::ffff:10.0.1.1", true, true),
+            rank("::ffff:10.0.1.1", true, false),
+            rank("::ffff:10.0.2.1", true, true),
+            rank("::ffff:10.0.0.1", false, true),
+            rank("::ffff:10.0.2.1", true, false),
+        ];
+        assert!(order.windows(2).all(|w| w[0] > w[1]), "{order:?}");
     }
 
     #[test]

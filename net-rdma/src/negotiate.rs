@@ -14,12 +14,13 @@
 //! says so; both go on over TCP as if nothing had been. After a switch there is no way back: if the queue pair breaks,
 //! the connection ends, and the next one begins on TCP.
 
-use crate::connects::Asked;
-use crate::entry::{Path, Phase};
+use crate::cards::Route;
+use crate::entry::{Entry, Phase};
 use crate::link::{Kind, Link, SLOW_MS, Signal};
 use crate::offer::Offer;
-use crate::queue_pair::QueuePair;
+use crate::path::Path;
 use crate::transport::RdmaTransport;
+use crate::workers::{Asked, Command, Finished, Step};
 use crate::{OFFER_BYTES, RdmaError};
 use reactor::backend::TransportIo;
 use reactor::{CloseReason, ConnId, Event, Frame, IoBuf, Mono};
@@ -36,21 +37,24 @@ const UNPROBED_MS: u64 = 5_000;
 /// How long the other side's switch may take once the path works, in milliseconds. It comes over TCP, behind all frames that
 /// were queued there.
 const SWITCH_MS: u64 = SLOW_MS;
-/// Accepted offers whose makers have not switched yet: each holds a queue pair and a connection's buffers, and anybody
+/// Accepted offers whose makers have not switched yet: each holds a queue pair, and anybody
 /// can make an offer. Between honest peers it takes some milliseconds; whoever finds no room asks again soon.
 const HALF_OPEN_MAX: usize = 32;
 /// The same of one address, so that one host cannot keep all others away.
 const HALF_OPEN_OF_ADDRESS_MAX: usize = 8;
+/// Offers of our own that are in progress at once. The others wait on TCP: they take no thread, and their time does not run.
+const OFFERS_MAX: usize = 8;
 /// How often connections on TCP are looked at for whether to offer RDMA again, in milliseconds.
 pub(crate) const OFFER_CHECK_MS: u64 = 1_000;
 
-/// Why an offer is not accepted.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Refusal {
-    /// Nothing is wrong with it.
-    NotNow,
-    /// Asking again would not help.
-    Never,
+/// The answer to an offer that cannot be accepted for this reason.
+fn refusal(error: &RdmaError) -> Status {
+    match error {
+        RdmaError::PortDown => Status::NotActive,
+        RdmaError::NoBuffers | RdmaError::TooMany(_) | RdmaError::Make { .. } => Status::Busy,
+        // Asking again would not help.
+        _ => Status::Invalid,
+    }
 }
 
 /// Whether another offer from this address may be accepted, beside those that are half open.
@@ -77,7 +81,7 @@ fn wrong_over_tcp(header: &Header, peer_switched: bool, link: Option<&Link>) -> 
 }
 
 /// What is known of those that connect from an address: any port, as they come from another one each time.
-pub(crate) fn host(from: IpAddr) -> SocketAddr {
+fn host(from: IpAddr) -> SocketAddr {
     SocketAddr::new(from, 0)
 }
 
@@ -118,21 +122,114 @@ impl RdmaTransport {
         self.tell(io, conn, Header { blocks: step, ..Header::new(FrameKind::Link, attempt) }, None)
     }
 
-    /// A queue pair for a connection, with its receives posted.
-    fn make_path(&mut self, io: &mut TransportIo<'_>, slot: u16) -> Result<Offer, RdmaError> {
-        let shared = self.shared(io).ok_or(RdmaError::NoDevice)?;
-        let Some(entry) = self.at(slot) else { return Err(RdmaError::NoDevice) };
+    /// Gives a connection an entry, and has its queue pair created on the device of its route. `step_finished` goes on.
+    fn create_pair(&mut self, io: &TransportIo<'_>, conn: ConnId, asked: Asked) -> Result<(), RdmaError> {
+        let (to, from) = match asked {
+            Asked::Us => (self.outgoing.get(&conn).copied(), None),
+            Asked::Them { from, .. } => (None, from),
+        };
+        let local = self.beneath.own_address(conn).map(|local| local.ip());
+        let remote = to.map(|to| to.ip()).or(from);
+        let Route { card, shared, gid } = self.cards.route(io.arena, local, remote)?;
+
         // Other than any queue pair's of this core in the last seconds.
-        let psn = (io.now.0 >> 10) as u32 ^ u32::from(entry.owner.generation) << 8;
-        let pair = QueuePair::new(&shared, entry.owner, psn)?;
-        let mut link = Link::new(io.arena, &pair.window_keys()).map_err(|_| RdmaError::NoBuffers)?;
-        if entry.to.is_none() {
-            link.bound_answers(io.arena);
+        let psn = (io.now.0 >> 10) as u32 ^ (conn.0 as u32) << 8;
+        let mut path = Box::new(Path::new(shared, io.arena, gid, psn)?);
+        if to.is_none() {
+            path.link.bound_answers(io.arena);
         }
-        let offer = pair.offer();
-        entry.path = Some(Path::new(pair, link));
-        self.post(io, slot)?;
-        Ok(offer)
+
+        let entry = self.insert(conn, to, Phase::Creating, io.now);
+        entry.card = card;
+        entry.from = from;
+        let owner = entry.owner;
+        self.workers.begin(Step { owner, asked, command: Command::Create }, path).inspect_err(|_| {
+            self.remove(owner.slot);
+        })
+    }
+
+    /// Has an entry's queue pair connected to the peer's. `step_finished` goes on.
+    fn connect_pair(&mut self, slot: u16, peer: Offer, asked: Asked) -> Result<(), RdmaError> {
+        let entry = self.at(slot).ok_or(RdmaError::NoDevice)?;
+        let mut path = entry.path.take().ok_or(RdmaError::NoDevice)?;
+        entry.phase = Phase::Connecting;
+        path.link.grant(peer.receives);
+        if matches!(asked, Asked::Us) {
+            path.pair.adopt_traffic_class(peer.traffic_class);
+        }
+
+        let step = Step { owner: entry.owner, asked, command: Command::Connect(peer) };
+        self.workers.begin(step, path)
+    }
+
+    /// Lets the messages of a connected queue pair find their entry.
+    fn open_path(&mut self, slot: u16) -> Result<(), RdmaError> {
+        let Some(Entry { card, path: Some(path), .. }) = self.at(slot) else {
+            return Err(RdmaError::NoDevice);
+        };
+        path.open()?;
+
+        let card = *card;
+        let number = path.pair.number();
+        self.cards.get_mut(card).ok_or(RdmaError::NoDevice)?.slots.insert(number, slot);
+        Ok(())
+    }
+
+    /// A worker has created or connected a queue pair, or could not.
+    pub(crate) fn step_finished(&mut self, io: &mut TransportIo<'_>, finished: Finished) {
+        let Finished { step: Step { owner, asked, command }, path, result } = finished;
+        let slot = owner.slot;
+        // A GID that is nowhere takes a thread for a second: whoever names one does so ever more rarely.
+        if let (Asked::Them { from: Some(from), .. }, Err(RdmaError::Make { .. })) = (asked, &result) {
+            self.peers.failed(host(from), io.now);
+        }
+        // Without its entry the connection is gone, or has been given up.
+        let Some(entry) = self.at(slot).filter(|entry| entry.owner == owner) else {
+            return self.workers.retire(path);
+        };
+        entry.path = Some(path);
+        let conn = entry.conn;
+
+        let result = result.and_then(|()| match (command, asked) {
+            (Command::Create, Asked::Us) => {
+                self.send_offer(io, slot);
+                Ok(())
+            }
+            (Command::Create, Asked::Them { offer, .. }) => self.connect_pair(slot, offer, asked),
+            (_, Asked::Us) => self.open_path(slot).map(|()| self.probe(io, slot)),
+            (_, Asked::Them { header, .. }) => self.open_path(slot).map(|()| self.accepted(io, slot, header)),
+        });
+
+        let Err(error) = result else { return };
+        match asked {
+            Asked::Us => self.give_up(io, slot, &error.to_string()),
+            Asked::Them { header, from, .. } => {
+                self.remove(slot);
+                io.stats.links.gave_up(conn, &error.to_string());
+                tracing::warn!(%error, ?from, "an RDMA offer is declined");
+                let status = if matches!(command, Command::Create) { Status::Busy } else { Status::Invalid };
+                self.decline(io, conn, header, status);
+            }
+        }
+    }
+
+    /// Entries that have not switched, but for those whose queue pair a worker has.
+    fn awaiting_peer(&self) -> impl Iterator<Item = &Entry> {
+        self.negotiating.iter().filter_map(|slot| self.entry(*slot)).filter(|entry| entry.path.is_some())
+    }
+
+    fn offers_in_progress(&self) -> usize {
+        let with_workers = self.workers.asked().filter(|asked| matches!(asked, Asked::Us));
+        with_workers.count() + self.awaiting_peer().filter(|entry| entry.to.is_some()).count()
+    }
+
+    /// Where the offers of others that are in progress came from.
+    fn half_open(&self) -> impl Iterator<Item = Option<IpAddr>> {
+        let with_workers = self.workers.asked().filter_map(|asked| match asked {
+            Asked::Them { from, .. } => Some(*from),
+            Asked::Us => None,
+        });
+        with_workers.chain(self.awaiting_peer().filter(|entry| entry.to.is_none()).map(|entry| entry.from))
     }
 
     fn set_deadline(&mut self, slot: u16, now: Mono, ms: u64) {
@@ -143,49 +240,66 @@ impl RdmaTransport {
         self.next_deadline = Some(self.next_deadline.map_or(due, |at| at.min(due)));
     }
 
-    /// Makes an offer to the peer of a connection on TCP, if it is one that may accept.
-    pub(crate) fn offer(&mut self, io: &mut TransportIo<'_>, conn: ConnId, to: SocketAddr) {
-        if !self.port_up
-            || self.held.contains(&conn)
-            || !self.peers.may_try(to, io.now)
-            || self.shared(io).is_none()
-        {
+    /// Begins the offers whose turn it is.
+    pub(crate) fn make_offers(&mut self, io: &TransportIo<'_>) {
+        while let Some(conn) = self.to_offer.front().copied() {
+            // The service has its turn with a new connection first, as it may want a proof.
+            let is_unheard = |event: &Event| matches!(event, Event::Connected { conn: of } if *of == conn);
+            if self.offers_in_progress() >= OFFERS_MAX || io.events.iter().any(is_unheard) {
+                return;
+            }
+
+            self.to_offer.pop_front();
+            self.offer(io, conn);
+            self.check_offers_later(io.now);
+        }
+    }
+
+    /// Begins an offer to the peer of a connection on TCP, if it is one that may accept.
+    fn offer(&mut self, io: &TransportIo<'_>, conn: ConnId) {
+        let Some(to) = self.outgoing.get(&conn).copied() else { return };
+        if self.slots.contains_key(&conn) || self.held.contains(&conn) || !self.peers.may_try(to, io.now) {
             return;
         }
-        let Some(slot) = self.insert(conn, Some(to), Phase::Offered, io.now) else { return };
-        let offered = self.make_path(io, slot).map(|offer| {
-            let attempt = self.at(slot).map_or(0, |entry| u64::from(entry.owner.generation));
-            let header = Header { blocks: LINK_OFFER, ..Header::new(FrameKind::Link, attempt) };
-            self.tell(io, conn, header, Some(offer.encode()))
-        });
-        match offered {
-            Ok(true) => {
-                io.stats.links.negotiating(conn);
-                self.set_deadline(slot, io.now, ANSWER_MS);
-            }
-            // Its queue is full: another time.
-            Ok(false) => drop(self.remove(slot)),
+
+        match self.create_pair(io, conn, Asked::Us) {
+            Ok(()) => {}
+            Err(RdmaError::NoDevice) => _ = self.outgoing.remove(&conn),
+            Err(error) if error.passes() => self.peers.busy(to, io.now),
             Err(error) => {
                 let pause_ms = self.peers.failed(to, io.now);
                 io.stats.links.gave_up(conn, &error.to_string());
                 tracing::warn!(%error, pause_ms, "RDMA is not offered");
-                self.remove(slot);
             }
         }
     }
 
-    /// Offers RDMA again where it was not possible before.
-    pub(crate) fn offer_again(&mut self, io: &mut TransportIo<'_>) {
-        self.offer_check = None;
-        let waiting = self.outgoing.iter().filter(|(conn, _)| !self.slots.contains_key(conn));
-        let due: Vec<_> = waiting
-            .filter(|(_, to)| self.peers.may_try(**to, io.now))
-            .map(|(conn, to)| (*conn, *to))
-            .collect();
-        for (conn, to) in due {
-            self.offer(io, conn, to);
+    fn send_offer(&mut self, io: &mut TransportIo<'_>, slot: u16) {
+        let Some(entry) = self.at(slot) else { return };
+        entry.phase = Phase::Offered;
+        let conn = entry.conn;
+        let header =
+            Header { blocks: LINK_OFFER, ..Header::new(FrameKind::Link, entry.owner.generation.into()) };
+        let offer = entry.path.as_ref().map(|path| path.pair.offer().encode());
+
+        if self.tell(io, conn, header, offer) {
+            io.stats.links.negotiating(conn);
+            self.set_deadline(slot, io.now, ANSWER_MS);
+        } else {
+            // Its queue is full: another time.
+            self.remove(slot);
         }
-        self.check_offers_later(io.now);
+    }
+
+    /// Offers RDMA again where it was not possible before, once all have had their turn.
+    pub(crate) fn offer_again(&mut self, now: Mono) {
+        self.offer_check = None;
+        if self.to_offer.is_empty() {
+            self.to_offer.extend(self.outgoing.keys().filter(|conn| !self.slots.contains_key(conn)));
+        } else {
+            self.to_offer.retain(|conn| self.outgoing.contains_key(conn));
+        }
+        self.check_offers_later(now);
     }
 
     pub(crate) fn check_offers_later(&mut self, now: Mono) {
@@ -204,8 +318,7 @@ impl RdmaTransport {
         let entry = slot.and_then(|slot| self.at(slot));
         if !matches!(frame.header.kind, FrameKind::Link | FrameKind::LinkReply) {
             let wrong = entry.and_then(|entry| {
-                let link = entry.path.as_ref().map(|path| &*path.link);
-                let why = wrong_over_tcp(&frame.header, entry.peer_switched, link)?;
+                let why = wrong_over_tcp(&frame.header, entry.peer_switched, entry.link())?;
                 Some((entry.owner.slot, why))
             });
             return match wrong {
@@ -259,79 +372,35 @@ impl RdmaTransport {
 
     /// The other side offers RDMA.
     fn answer(&mut self, io: &mut TransportIo<'_>, conn: ConnId, frame: &Frame) {
-        if !self.port_up || self.held.contains(&conn) {
-            let later = frame.header.reply(FrameKind::LinkReply, Status::NotActive);
-            self.tell(io, conn, later, None);
-            return;
-        }
-        let accepted = match read_offer(frame) {
-            Ok(peer) => self.accept(io, conn, &peer, frame.header),
-            Err(error) => {
-                tracing::warn!(%error, "an RDMA offer is declined");
-                Err(Refusal::Never)
-            }
-        };
-        if let Err(refusal) = accepted {
-            self.decline(io, conn, frame.header, refusal);
+        if let Err(status) = self.accept(io, conn, frame) {
+            self.decline(io, conn, frame.header, status);
         }
     }
 
-    fn decline(&mut self, io: &mut TransportIo<'_>, conn: ConnId, offer: Header, refusal: Refusal) {
-        let status = if refusal == Refusal::NotNow { Status::Busy } else { Status::Invalid };
+    fn decline(&mut self, io: &mut TransportIo<'_>, conn: ConnId, offer: Header, status: Status) {
         self.tell(io, conn, offer.reply(FrameKind::LinkReply, status), None);
     }
 
-    /// Makes our side of what the peer offers. It has its answer when that is connected.
-    fn accept(
-        &mut self,
-        io: &mut TransportIo<'_>,
-        conn: ConnId,
-        peer: &Offer,
-        header: Header,
-    ) -> Result<(), Refusal> {
-        if self.shared(io).is_none() {
-            return Err(if self.is_off() { Refusal::Never } else { Refusal::NotNow });
+    /// Begins our side of what the peer offers. It has its answer when that is connected. A refusal costs the device nothing.
+    fn accept(&mut self, io: &TransportIo<'_>, conn: ConnId, frame: &Frame) -> Result<(), Status> {
+        if self.held.contains(&conn) {
+            return Err(Status::NotActive);
         }
-        let from = io.stats.links.peer(conn).map(|from| from.ip());
-        let answered = self.entries.iter().flatten().filter(|entry| entry.phase == Phase::Answered);
-        let half_open = answered.map(|entry| entry.from).chain(self.connects.asked_from());
-        let may_try = from.is_none_or(|from| self.peers.may_try(host(from), io.now));
-        if !may_try || !has_room(half_open, from) {
-            return Err(Refusal::NotNow);
-        }
-        let slot = self.insert(conn, None, Phase::Connecting, io.now).ok_or(Refusal::NotNow)?;
-        if let Some(entry) = self.at(slot) {
-            entry.from = from;
-        }
-        let made = self.make_path(io, slot);
-        let begun = made.and_then(|_| self.connect_pair(io, slot, peer, Asked::Them(header, from)));
-        begun.map_err(|error| {
-            io.stats.links.gave_up(conn, &error.to_string());
-            tracing::warn!(%error, peer = %peer.gid, "an RDMA offer is declined");
-            self.remove(slot);
-            Refusal::NotNow
-        })
-    }
+        let offer = read_offer(frame).map_err(|error| {
+            tracing::warn!(%error, "an RDMA offer is declined");
+            Status::Invalid
+        })?;
 
-    /// An entry's queue pair is connected to the peer's, or cannot be.
-    pub(crate) fn connected(
-        &mut self,
-        io: &mut TransportIo<'_>,
-        slot: u16,
-        asked: Asked,
-        result: Result<(), RdmaError>,
-    ) {
-        match (asked, result) {
-            (Asked::Us, Ok(())) => self.probe(io, slot),
-            (Asked::Us, Err(error)) => self.give_up(io, slot, &error.to_string()),
-            (Asked::Them(header, _), Ok(())) => self.accepted(io, slot, header),
-            (Asked::Them(header, from), Err(error)) => {
-                let Some(entry) = self.remove(slot) else { return };
-                io.stats.links.gave_up(entry.conn, &error.to_string());
-                tracing::warn!(%error, ?from, "an RDMA offer is declined");
-                self.decline(io, entry.conn, header, Refusal::Never);
-            }
+        let from = io.stats.links.peer(conn).map(|from| from.ip());
+        let may_try = from.is_none_or(|from| self.peers.may_try(host(from), io.now));
+        if !may_try || !has_room(self.half_open(), from) {
+            return Err(Status::Busy);
         }
+
+        self.create_pair(io, conn, Asked::Them { header: frame.header, offer, from }).map_err(|error| {
+            io.stats.links.gave_up(conn, &error.to_string());
+            refusal(&error)
+        })
     }
 
     fn accepted(&mut self, io: &mut TransportIo<'_>, slot: u16, header: Header) {
@@ -362,7 +431,7 @@ impl RdmaTransport {
             return;
         }
         let begun = match read_offer(frame) {
-            Ok(peer) => self.connect_pair(io, slot, &peer, Asked::Us).map_err(|error| error.to_string()),
+            Ok(peer) => self.connect_pair(slot, peer, Asked::Us).map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
         };
         match begun {
@@ -434,6 +503,7 @@ impl RdmaTransport {
             // Its queue is full, and nothing was promised yet.
             return self.give_up(io, slot, "no room for a frame over TCP");
         }
+        self.negotiating.remove(&slot);
         let Some(entry) = self.at(slot) else { return };
         entry.phase = Phase::Switched;
         io.stats.rdma_switches.add(1);
@@ -481,7 +551,7 @@ impl RdmaTransport {
             }
             entry.deadline = None;
             match entry.phase {
-                Phase::Offered => self.give_up(io, slot, "no answer to the offer"),
+                Phase::Creating | Phase::Offered => self.give_up(io, slot, "no answer to the offer"),
                 Phase::Connecting => self.give_up(io, slot, "the peer's address is not found"),
                 Phase::Probing => self.give_up(io, slot, "no answer to the probe"),
                 Phase::Answered => self.abandoned(io, slot),
@@ -501,7 +571,8 @@ mod tests {
         let mut memory = vec![7u8; LEN];
         let at = std::ptr::NonNull::new(memory.as_mut_ptr()).unwrap();
         let arena = reactor::Arena::new(4 << 20).unwrap();
-        let mut link = Link::new(&arena, &[0x100]).unwrap();
+        let mut link = Link::new(64);
+        link.set_windows(&[0x100]);
         // SAFETY: the memory outlives the link.
         let payload = unsafe { IoBuf::foreign(at, LEN) };
         let header = Header { payload_len: LEN as u32, ..Header::new(FrameKind::Write, 5) };

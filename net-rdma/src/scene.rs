@@ -55,9 +55,8 @@ pub(crate) fn scene(
     let over = played.clone();
     let stage: Play = Box::new(move |io| {
         let log = Log::default();
-        let mut rdma = RdmaTransport::without_device(Box::new(Beneath(log.clone())));
-        rdma.entries.push(None);
-        rdma.enter(0, CONN, to, phase, io.now);
+        let mut rdma = RdmaTransport::over(Box::new(Beneath(log.clone())), Vec::new());
+        rdma.insert(CONN, to, phase, io.now);
         let mut events = std::collections::VecDeque::new();
         let TransportIo { ring, arena, now, stats, .. } = io;
         play(&mut rdma, &mut TransportIo { ring, arena, events: &mut events, now: *now, stats }, &log);

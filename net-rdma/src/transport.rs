@@ -4,16 +4,14 @@
 //! dies is noticed at once, by its kernel closing the socket, and a connection that never gets to use RDMA works as
 //! if there were none. What a queue pair that breaks had in flight is unknown, as with TCP: the connection ends.
 
-use crate::completion::{CompletionQueue, Done, WokenBy, status_text};
-use crate::connects::{CONNECTED, Connects};
-use crate::device::Region;
+use crate::cards::Cards;
+use crate::completion::{Done, WokenBy, status_text};
 use crate::entry::{Entry, Phase};
-use crate::events::EVENTS;
-use crate::link::{
-    BUFFERS_OF_A_CONNECTION, Batch, Buffers, Memory, RECEIVES, SENDS, STALL_CHECK_MS, Staging,
-};
+use crate::link::{ACK_CHECK_MS, Batch, Buffers, STALL_CHECK_MS};
 use crate::peers::Peers;
-use crate::queue_pair::{Owner, Request, Shared, meaning};
+use crate::send_queue::SendChain;
+use crate::work_id::{Owner, Request, meaning};
+use crate::workers::Workers;
 use crate::{Device, RdmaError};
 use io_uring::{opcode, types};
 use reactor::backend::{Polled, Transport, TransportIo};
@@ -22,32 +20,29 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
+use std::os::fd::{OwnedFd, RawFd};
 use std::ptr::NonNull;
-use std::rc::Rc;
 
-/// Connections of one core that use RDMA at once. Further ones use TCP.
-pub const RDMA_CONNECTIONS_MAX: usize = 256;
-/// At most one of this many parts of a core's buffers goes to connections: the rest is for what they carry.
-const BUFFERS_SHARE: usize = 2;
-/// What a connection can have in the completion queue at most.
-const COMPLETIONS_OF_A_CONNECTION: u32 = RECEIVES as u32 + SENDS as u32;
 /// How often connections that wait for buffers look again when nothing else turns the loop, in milliseconds.
 const STARVED_RETRY_MS: u64 = 1;
 /// How often, and for how many milliseconds each, the host program waits for the device when it takes memory back: an
 /// acknowledgement is there by then, also one that was lost once.
 const LOOKS_MAX: u32 = 20;
 const LOOK_MS: i32 = 10;
-/// User data of our own submissions; those of the transport beneath lie below.
+/// User data of our own submissions; those of the transport beneath lie below. They watch a completion channel, a device's events, and
+/// the workers. The low bits are the index of the device.
 pub(crate) const CHANNEL: u64 = 1 << 55;
+pub(crate) const EVENTS: u64 = CHANNEL | 1 << 8;
+const WORKERS: u64 = CHANNEL | 2 << 8;
+const CARD_MASK: u64 = 0xff;
 
-/// What there is of the device.
-enum State {
-    /// Opened; connections have not been asked for yet.
-    Opened(Rc<Device>),
-    Ready(Rc<Shared>),
-    /// It cannot be used after all, or is gone: TCP it is.
-    Off,
+/// Has the ring tell once when a descriptor is readable, unless it `is_watched` already.
+pub(crate) fn watch(io: &mut TransportIo<'_>, is_watched: &mut bool, fd: RawFd, data: u64) {
+    if !std::mem::replace(is_watched, true) {
+        let entry = opcode::PollAdd::new(types::Fd(fd), libc::POLLIN as u32).build();
+        // SAFETY: the entry points to no memory.
+        unsafe { io.ring.push_net(entry, data) }
+    }
 }
 
 /// RDMA for one core, over a transport that makes the connections.
@@ -55,17 +50,20 @@ pub struct RdmaTransport {
     pub(crate) beneath: Box<dyn Transport>,
     /// What the transport beneath has to say.
     pub(crate) inbox: VecDeque<Event>,
-    state: State,
+    pub(crate) cards: Cards,
     pub(crate) entries: Vec<Option<Box<Entry>>>,
     free: Vec<u16>,
     generation: u16,
     pub(crate) slots: BTreeMap<ConnId, u16>,
+    /// The slots of entries that have not switched.
+    pub(crate) negotiating: BTreeSet<u16>,
     dirty: Vec<u16>,
     /// Entries that wait for what their own work requests come to.
     waiting: usize,
     starved: Vec<u16>,
     starved_retry: Option<Mono>,
     pub(crate) stall_check: Option<Mono>,
+    pub(crate) ack_check: Option<Mono>,
     /// No entry's deadline is before this.
     pub(crate) next_deadline: Option<Mono>,
     /// Connections that we are ending, with the reason that counts.
@@ -75,160 +73,84 @@ pub struct RdmaTransport {
     /// Connections whose end is told once the device has been asked for what came before it.
     pub(crate) closed: Vec<(ConnId, CloseReason)>,
     pub(crate) peers: Peers,
-    pub(crate) connects: Connects,
+    pub(crate) workers: Workers,
+    watches_workers: bool,
+    /// Connections that we are making.
+    connecting: BTreeMap<ConnId, SocketAddr>,
     /// Connections that we made, which may use RDMA sooner or later.
     pub(crate) outgoing: BTreeMap<ConnId, SocketAddr>,
-    /// Those that have just connected. Their offer waits until the service has had its turn, as it may want a proof first.
-    connected: Vec<ConnId>,
+    /// Those that wait for their turn to make an offer.
+    pub(crate) to_offer: VecDeque<ConnId>,
     /// Connections that stay on TCP: the peer has not proved its secret yet, or they are encrypted.
     pub(crate) held: BTreeSet<ConnId>,
     /// When to look whether to offer RDMA again.
     pub(crate) offer_check: Option<Mono>,
-    /// The channel is being watched by the ring.
-    pub(crate) watching: bool,
-    /// So is the device's own descriptor.
-    pub(crate) watching_events: bool,
-    /// As far as the device has said.
-    pub(crate) port_up: bool,
-    /// When to look whether the device is still there.
+    /// When to look whether the devices are still there.
     pub(crate) node_check: Option<Mono>,
     batch: Batch,
+    chain: SendChain,
     done: Vec<Done>,
 }
 
 impl RdmaTransport {
-    /// RDMA with `device`, over `beneath`, which must pass on offers (`TcpTransport::beneath`).
-    pub fn over(beneath: Box<dyn Transport>, device: Device) -> Self {
-        let port_up = device.is_usable();
-        Self { port_up, ..Self::in_state(State::Opened(Rc::new(device)), beneath) }
-    }
-
-    /// For tests of what is decided without a device.
-    #[cfg(test)]
-    pub(crate) fn without_device(beneath: Box<dyn Transport>) -> Self {
-        Self::in_state(State::Off, beneath)
-    }
-
-    fn in_state(state: State, beneath: Box<dyn Transport>) -> Self {
+    /// RDMA with `devices`, over `beneath`, which must pass on offers (`TcpTransport::beneath`).
+    pub fn over(beneath: Box<dyn Transport>, devices: Vec<Device>) -> Self {
         Self {
             beneath,
             inbox: VecDeque::new(),
-            state,
+            cards: Cards::new(devices),
             entries: Vec::new(),
             free: Vec::new(),
             generation: 0,
             slots: BTreeMap::new(),
+            negotiating: BTreeSet::new(),
             dirty: Vec::new(),
             waiting: 0,
             starved: Vec::new(),
             starved_retry: None,
             stall_check: None,
+            ack_check: None,
             next_deadline: None,
             ending: BTreeMap::new(),
             farewells: VecDeque::new(),
             closed: Vec::new(),
             peers: Peers::default(),
-            connects: Connects::default(),
+            workers: Workers::default(),
+            watches_workers: false,
+            connecting: BTreeMap::new(),
             outgoing: BTreeMap::new(),
-            connected: Vec::new(),
+            to_offer: VecDeque::new(),
             held: BTreeSet::new(),
             offer_check: None,
-            watching: false,
-            watching_events: false,
-            port_up: true,
             node_check: None,
             batch: Batch::default(),
+            chain: SendChain::default(),
             done: Vec::new(),
         }
     }
 
-    /// What all connections share, made when the first one wants it.
-    pub(crate) fn shared(&mut self, io: &TransportIo<'_>) -> Option<Rc<Shared>> {
-        if let State::Opened(device) = &self.state {
-            match Self::make_shared(device, io) {
-                Ok(shared) => self.state = State::Ready(Rc::new(shared)),
-                Err(error) if error.passes() => tracing::debug!(%error, "RDMA is tried again later"),
-                Err(error) => {
-                    tracing::warn!(%error, "RDMA cannot be used on this core; connections stay on TCP");
-                    self.state = State::Off;
-                }
-            }
-        }
-        match &self.state {
-            State::Ready(shared) => Some(shared.clone()),
-            _ => None,
-        }
-    }
-
-    /// The device, if there is one.
-    pub(crate) fn device(&self) -> Option<Rc<Device>> {
-        match &self.state {
-            State::Opened(device) => Some(device.clone()),
-            State::Ready(shared) => Some(shared.device.clone()),
-            State::Off => None,
-        }
-    }
-
-    /// Whether RDMA will never be used.
-    pub(crate) fn is_off(&self) -> bool {
-        matches!(self.state, State::Off)
-    }
-
-    /// Closes the device; no connection uses it any more.
-    pub(crate) fn switch_off(&mut self) {
-        self.state = State::Off;
-        self.outgoing.clear();
-        (self.offer_check, self.node_check) = (None, None);
-    }
-
-    fn make_shared(device: &Rc<Device>, io: &TransportIo<'_>) -> Result<Shared, RdmaError> {
-        // First, as this one may fail each second until there are buffers: to register them all takes long.
-        let staging = Staging::new(io.arena).map_err(|_| RdmaError::NoBuffers)?;
-        let region = Region::of(device, io.arena)?;
-        let wanted = COMPLETIONS_OF_A_CONNECTION * RDMA_CONNECTIONS_MAX as u32;
-        let entries = wanted.min(device.limits().completions);
-        let completions = CompletionQueue::new(device, entries)?;
-        let buffers = io.arena.usage().1 / BUFFERS_SHARE / BUFFERS_OF_A_CONNECTION;
-        let connections_max = buffers.min((entries / COMPLETIONS_OF_A_CONNECTION) as usize);
-        staging.set_lent(device.lent());
-        Ok(Shared { connections_max, staging, completions, region, device: device.clone() })
-    }
-
-    /// How many connections there is room for.
-    fn connections_max(&self) -> usize {
-        match &self.state {
-            State::Ready(shared) => shared.connections_max,
-            _ => 0,
-        }
-    }
-
-    /// A new entry; `None` when there are too many.
+    /// A new entry. Its path has a place on a device, which bounds their number.
     pub(crate) fn insert(
         &mut self,
         conn: ConnId,
         to: Option<SocketAddr>,
         phase: Phase,
         now: Mono,
-    ) -> Option<u16> {
-        let slot = match self.free.pop() {
-            Some(slot) => slot,
-            None if self.entries.len() < self.connections_max() => {
-                self.entries.push(None);
-                self.entries.len() as u16 - 1
-            }
-            None => return None,
-        };
-        self.enter(slot, conn, to, phase, now);
-        Some(slot)
-    }
-
-    pub(crate) fn enter(&mut self, slot: u16, conn: ConnId, to: Option<SocketAddr>, phase: Phase, now: Mono) {
+    ) -> &mut Entry {
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.entries.push(None);
+            self.entries.len() as u16 - 1
+        });
         self.generation = self.generation.wrapping_add(1);
         let owner = Owner { slot, generation: self.generation };
-        if let Some(place) = self.entries.get_mut(usize::from(slot)) {
-            *place = Some(Box::new(Entry::new(conn, owner, to, phase, now)));
-        }
+
         self.slots.insert(conn, slot);
+        self.negotiating.insert(slot);
+        self.entries[usize::from(slot)].insert(Box::new(Entry::new(conn, owner, to, phase, now)))
+    }
+
+    pub(crate) fn entry(&self, slot: u16) -> Option<&Entry> {
+        self.entries.get(usize::from(slot))?.as_deref()
     }
 
     pub(crate) fn at(&mut self, slot: u16) -> Option<&mut Entry> {
@@ -237,10 +159,18 @@ impl RdmaTransport {
 
     /// Forgets a connection here; with its queue pair goes whatever it had in flight.
     pub(crate) fn remove(&mut self, slot: u16) -> Option<Box<Entry>> {
-        let entry = self.entries.get_mut(usize::from(slot))?.take()?;
+        let mut entry = self.entries.get_mut(usize::from(slot))?.take()?;
+        self.negotiating.remove(&slot);
         self.slots.remove(&entry.conn);
         self.free.push(slot);
         self.waiting -= usize::from(entry.waits);
+
+        if let Some(path) = entry.path.take() {
+            if let Some(card) = self.cards.get_mut(entry.card) {
+                card.slots.remove(&path.pair.number());
+            }
+            self.workers.retire(path);
+        }
         Some(entry)
     }
 
@@ -271,10 +201,14 @@ impl RdmaTransport {
             match event {
                 Event::Connected { conn } => {
                     io.events.push_back(event);
-                    self.connected.push(conn);
+                    if let Some(to) = self.connecting.remove(&conn) {
+                        self.outgoing.insert(conn, to);
+                        self.to_offer.push_back(conn);
+                    }
                 }
                 Event::Frame { conn, frame } => self.frame_beneath(io, conn, frame),
                 Event::Closed { conn, reason } => {
+                    self.connecting.remove(&conn);
                     self.held.remove(&conn);
                     self.closed(io, conn, reason);
                 }
@@ -283,53 +217,69 @@ impl RdmaTransport {
         }
     }
 
-    /// Takes what the device has completed.
+    /// Takes what the devices have completed.
     fn reap(&mut self, io: &mut TransportIo<'_>) {
-        loop {
-            let State::Ready(shared) = &self.state else { return };
-            let mut done = std::mem::take(&mut self.done);
-            let some = shared.completions.take(&mut done);
-            for one in done.drain(..) {
-                self.completion(io, one);
-            }
-            self.done = done;
-            if !some {
-                return;
+        let mut done = std::mem::take(&mut self.done);
+        for card in self.cards.indices() {
+            while self.cards.shared(card).is_some_and(|shared| shared.completions.take(&mut done)) {
+                for one in done.drain(..) {
+                    match meaning(one.id) {
+                        (owner, Request::Work(seq)) => self.work_completed(io, owner, seq, one),
+                        (_, Request::Receive(buffer)) => self.receive_completed(io, card, buffer, one),
+                    }
+                }
             }
         }
+        self.done = done;
     }
 
-    fn completion(&mut self, io: &mut TransportIo<'_>, done: Done) {
-        let (owner, request) = meaning(done.id);
+    fn work_completed(&mut self, io: &mut TransportIo<'_>, owner: Owner, seq: u32, done: Done) {
         // Completions of a queue pair that is gone may come behind it.
         let Some(entry) = self.at(owner.slot).filter(|entry| entry.owner == owner) else { return };
         let Some(path) = &mut entry.path else { return };
-        let signal = match (done.result, request) {
-            (Err(status), _) => {
-                let why = status_text(status);
-                return self.broke(io, owner.slot, CloseReason::Broken(libc::EIO), &why);
+        if let Err(status) = done.result {
+            return self.broke(io, owner.slot, CloseReason::Broken(libc::EIO), &status_text(status));
+        }
+
+        path.completed(seq);
+        // Most often nothing follows from what was sent, and the loop need not turn for it.
+        if path.link.has_work() || path.link.is_held_back() || entry.draining {
+            self.deliver(io, owner.slot);
+            self.mark_dirty(owner.slot);
+        }
+    }
+
+    fn receive_completed(&mut self, io: &mut TransportIo<'_>, card: usize, buffer: u16, done: Done) {
+        let slot = self.cards.get(card).and_then(|card| card.slots.get(&done.qpn)).copied();
+        let path = slot.and_then(|slot| self.at(slot)?.path.as_mut());
+        let (Some(slot), Some(path), Ok((bytes, imm))) = (slot, path, done.result) else {
+            self.discard(card, buffer);
+            if let (Some(slot), Err(status)) = (slot, done.result) {
+                self.broke(io, slot, CloseReason::Broken(libc::EIO), &status_text(status));
             }
-            (Ok(_), Request::Work(seq)) => {
-                path.link.completed(seq);
-                // Most often nothing follows from what was sent, and the loop need not turn for it.
-                if !path.link.has_work() && !path.link.is_held_back() && !entry.draining {
-                    return;
-                }
-                Ok(None)
-            }
-            (Ok((bytes, imm)), Request::Receive(slot)) => path.link.received(slot, bytes, imm),
+            return;
         };
-        match signal {
-            Ok(signal) => {
+
+        match path.receive(io.arena, buffer, bytes, imm) {
+            Ok(Ok(signal)) => {
                 if let Some(signal) = signal {
-                    self.signal(io, owner.slot, signal);
+                    self.signal(io, slot, signal);
                 }
-                self.deliver(io, owner.slot);
-                self.mark_dirty(owner.slot);
+                self.deliver(io, slot);
+                self.mark_dirty(slot);
             }
-            Err(error) => {
-                self.fail(io, owner.slot, CloseReason::Broken(libc::EPROTO), &error.to_string());
-            }
+            Ok(Err(error)) => self.fail(io, slot, CloseReason::Broken(libc::EPROTO), &error.to_string()),
+            Err(error) => self.broke(io, slot, CloseReason::Broken(libc::EIO), &error.to_string()),
+        }
+    }
+
+    /// Posts a shared receive again that has failed, or whose connection is gone.
+    fn discard(&self, card: usize, buffer: u16) {
+        if let Some(shared) = self.cards.shared(card)
+            && let Some(queue) = &shared.receives
+            && let Err(error) = queue.consume(&shared.region, buffer, |_| ())
+        {
+            tracing::warn!(%error, "a shared receive is lost");
         }
     }
 
@@ -351,23 +301,26 @@ impl RdmaTransport {
     }
 
     /// Turns what a connection has queued into work, and rings the bell once.
-    pub(crate) fn post(&mut self, io: &mut TransportIo<'_>, slot: u16) -> Result<(), RdmaError> {
-        let State::Ready(shared) = &self.state else { return Ok(()) };
-        let memory = Memory { arena: io.arena, staging: &shared.staging };
+    fn post(&mut self, io: &mut TransportIo<'_>, slot: u16) -> Result<(), RdmaError> {
         let entry = self.entries.get_mut(usize::from(slot)).and_then(Option::as_deref_mut);
         let Some(entry) = entry else { return Ok(()) };
         let Some(path) = &mut entry.path else { return Ok(()) };
-        let mut batch = std::mem::take(&mut self.batch);
-        let buffers = path.link.fill(memory, &mut batch);
+        entry.active = io.now;
+
+        let batch = &mut self.batch;
+        let buffers = path.fill(io.arena, batch);
         if !batch.work.is_empty() {
             io.stats.rdma_doorbells.add(1);
             io.stats.rdma_work_requests.add(batch.work.len() as u64);
+            if entry.to.is_some() {
+                self.ack_check.get_or_insert(io.now.plus_ms(ACK_CHECK_MS));
+            }
         }
-        let posted = path.pair.post(&batch);
+        let posted = self.chain.post(&path.shared, &mut path.pair, entry.owner, batch);
+
         let waits = path.link.awaits_completions() || buffers == Buffers::Short || entry.draining;
         self.waiting = self.waiting + usize::from(waits) - usize::from(entry.waits);
         entry.waits = waits;
-        self.batch = batch;
         posted?;
         if buffers == Buffers::Short {
             self.starved.push(slot);
@@ -380,15 +333,9 @@ impl RdmaTransport {
     }
 
     /// A connection whose device may still use memory in this range.
-    fn next_that_refers_to(&self, range: &Range<u64>) -> Option<u16> {
-        let refers = |entry: &Entry| entry.path.as_ref().is_some_and(|path| path.link.refers_to(range));
-        self.entries.iter().flatten().find(|entry| refers(entry)).map(|entry| entry.owner.slot)
-    }
-
-    fn lent_changed(&self, device: &Device) {
-        if let State::Ready(shared) = &self.state {
-            shared.staging.set_lent(device.lent());
-        }
+    fn next_that_refers_to(&self, range: &Range<u64>) -> Option<&Entry> {
+        let mut entries = self.entries.iter().filter_map(Option::as_deref);
+        entries.find(|entry| entry.link().is_some_and(|link| link.refers_to(range)))
     }
 
     pub(crate) fn has_switched(&mut self, slot: u16) -> bool {
@@ -404,7 +351,7 @@ impl RdmaTransport {
         let farewell = self.farewells.front().map(|(due, _)| *due);
         let all =
             [self.next_deadline, self.starved_retry, self.stall_check, self.offer_check, self.node_check];
-        all.into_iter().chain([farewell]).flatten().min()
+        all.into_iter().chain([farewell, self.ack_check, self.workers.deadline()]).flatten().min()
     }
 }
 
@@ -443,8 +390,8 @@ impl Transport for RdmaTransport {
 
     fn connect(&mut self, io: &mut TransportIo<'_>, to: SocketAddr, framing: Framing) -> ConnId {
         let conn = self.beneath(io, |beneath, io| beneath.connect(io, to, framing));
-        if framing == Framing::Frames && !matches!(self.state, State::Off) {
-            self.outgoing.insert(conn, to);
+        if framing == Framing::Frames && !self.cards.is_empty() {
+            self.connecting.insert(conn, to);
         }
         self.sort(io);
         conn
@@ -487,8 +434,8 @@ impl Transport for RdmaTransport {
 
     fn protect(&mut self, io: &mut TransportIo<'_>, conn: ConnId, protection: Protection) {
         if matches!(protection, Protection::Clear) {
-            if self.held.remove(&conn) {
-                self.connected.push(conn);
+            if self.held.remove(&conn) && self.outgoing.contains_key(&conn) {
+                self.to_offer.push_back(conn);
             }
         } else if io.stats.links.peer(conn).is_some()
             && self.held.insert(conn)
@@ -506,10 +453,9 @@ impl Transport for RdmaTransport {
             return self.beneath.expect(conn, request, into);
         };
         // Memory that is not registered cannot be landed in: the payload comes in a buffer of the arena.
-        let reached = matches!(&self.state, State::Ready(shared) if shared.staging.reaches(&into));
-        if reached
-            && let Some(entry) = self.at(slot).filter(|entry| entry.expects())
+        if let Some(entry) = self.at(slot).filter(|entry| entry.expects())
             && let Some(path) = &mut entry.path
+            && path.shared.staging.reaches(&into)
         {
             path.link.expect(request, into);
         }
@@ -530,66 +476,53 @@ impl Transport for RdmaTransport {
     }
 
     fn lend(&mut self, start: NonNull<u8>, len: usize) -> io::Result<()> {
-        let Some(device) = self.device() else { return Ok(()) };
-        device.lend(start, len)?;
-        self.lent_changed(&device);
-        Ok(())
+        let start = start.as_ptr() as u64;
+        self.cards.lend(start..start + len as u64)
     }
 
     fn take_back(&mut self, io: &mut TransportIo<'_>, start: NonNull<u8>) {
-        let Some(device) = self.device() else { return };
         let start = start.as_ptr() as u64;
-        let Some(range) = device.lent().into_iter().find(|lent| lent.start == start) else { return };
+        let Some(range) = self.cards.lent_at(start) else { return };
         // An answer can come before the acknowledgement of what it answers.
         for _ in 0..LOOKS_MAX {
             self.reap(io);
-            let State::Ready(shared) = &self.state else { break };
-            if self.next_that_refers_to(&range).is_none() {
-                break;
-            }
+            let user = self.next_that_refers_to(&range);
+            let Some(shared) = user.and_then(|entry| self.cards.shared(entry.card)) else { break };
             shared.completions.arm(WokenBy::Everything);
             shared.completions.sleep(LOOK_MS);
         }
-        while let Some(slot) = self.next_that_refers_to(&range) {
+        while let Some(slot) = self.next_that_refers_to(&range).map(|entry| entry.owner.slot) {
             self.fail(io, slot, CloseReason::Local, "memory that it uses is taken back");
         }
-        device.take_back(start);
-        self.lent_changed(&device);
+        self.cards.take_back(start);
         self.sort(io);
     }
 
     fn completed(&mut self, io: &mut TransportIo<'_>, data: u64, result: i32, flags: u32) {
-        if data == CHANNEL {
-            self.watching = false;
-            if let State::Ready(shared) = &self.state {
-                shared.completions.woken();
+        let card = (data & CARD_MASK) as usize;
+        match data & !CARD_MASK {
+            CHANNEL => {
+                if let Some(card) = self.cards.get_mut(card)
+                    && let Some(shared) = &card.shared
+                {
+                    card.watches_channel = false;
+                    shared.completions.woken();
+                }
             }
-            return;
+            EVENTS => self.events(io, card),
+            WORKERS => {
+                self.watches_workers = false;
+                self.workers.clear_eventfd();
+                while let Some(finished) = self.workers.next_finished(io.now) {
+                    self.step_finished(io, finished);
+                }
+            }
+            _ => self.beneath(io, |beneath, io| beneath.completed(io, data, result, flags)),
         }
-        if data == EVENTS {
-            self.events(io);
-            return self.sort(io);
-        }
-        if data == CONNECTED {
-            self.connects_done(io);
-            return self.sort(io);
-        }
-        self.beneath(io, |beneath, io| beneath.completed(io, data, result, flags));
         self.sort(io);
     }
 
     fn prepare(&mut self, io: &mut TransportIo<'_>) {
-        let is_unheard = |conn| {
-            io.events.iter().any(|event| matches!(event, Event::Connected { conn: of } if *of == conn))
-        };
-        let due: Vec<ConnId> = self.connected.extract_if(.., |conn| !is_unheard(*conn)).collect();
-        for conn in due {
-            // One that took long to connect has made its offer already (`offer_again`): a second one breaks the rules.
-            if let Some(to) = self.outgoing.get(&conn).copied().filter(|_| !self.slots.contains_key(&conn)) {
-                self.offer(io, conn, to);
-                self.check_offers_later(io.now);
-            }
-        }
         if self.starved_retry.is_some_and(|at| at <= io.now) || !self.starved.is_empty() {
             self.starved_retry = None;
             while let Some(slot) = self.starved.pop() {
@@ -603,14 +536,24 @@ impl Transport for RdmaTransport {
         if self.stall_check.is_some_and(|at| at <= io.now) {
             self.check_stalls(io);
         }
+        if self.ack_check.is_some_and(|at| at <= io.now) {
+            self.check_acknowledgements(io);
+        }
         if self.offer_check.is_some_and(|at| at <= io.now) {
-            self.offer_again(io);
+            self.offer_again(io.now);
         }
         if self.node_check.is_some_and(|at| at <= io.now) {
-            self.check_node(io);
+            self.check_nodes(io);
         }
         self.check_node_later(io.now);
         self.watch_events(io);
+
+        self.make_offers(io);
+        self.workers.destroy_flushed(io.now);
+        if let Some(fd) = self.workers.eventfd() {
+            watch(io, &mut self.watches_workers, fd, WORKERS);
+        }
+
         // Each once: what starves is tried again later.
         for _ in 0..self.dirty.len() {
             let Some(slot) = self.dirty.pop() else { break };
@@ -621,8 +564,8 @@ impl Transport for RdmaTransport {
         }
         self.beneath(io, |beneath, io| beneath.prepare(io));
         self.sort(io);
-        if let State::Ready(shared) = &self.state {
-            io.stats.rdma_copies.set(shared.staging.copies());
+        for shared in self.cards.active() {
+            io.stats.rdma_copies.add(shared.staging.take_copies());
         }
         io.stats.rdma_connections.set((self.entries.len() - self.free.len()) as u64);
     }
@@ -645,15 +588,15 @@ impl Transport for RdmaTransport {
         if !self.has_paths() && self.closed.is_empty() {
             return Polled::Nothing;
         }
-        let State::Ready(shared) = &self.state else { return Polled::Nothing };
         // Each sender would wake once more for nothing, if all that it has sent woke it.
-        shared.completions.arm(if self.waiting > 0 { WokenBy::Everything } else { WokenBy::Messages });
-        if !self.watching {
-            self.watching = true;
-            let fd = types::Fd(shared.completions.fd());
-            let entry = opcode::PollAdd::new(fd, libc::POLLIN as u32).build();
-            // SAFETY: the entry points to no memory, and the channel lives as long as this transport.
-            unsafe { io.ring.push_net(entry, CHANNEL) }
+        let woken_by = if self.waiting > 0 { WokenBy::Everything } else { WokenBy::Messages };
+        for index in self.cards.indices() {
+            if let Some(card) = self.cards.get_mut(index)
+                && let Some(shared) = &card.shared
+            {
+                shared.completions.arm(woken_by);
+                watch(io, &mut card.watches_channel, shared.completions.fd(), CHANNEL | index as u64);
+            }
         }
         // What came before the channel was armed did not ring.
         self.poll(io)

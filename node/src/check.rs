@@ -147,5 +147,5 @@ pub fn why_silent(contacts: &[SocketAddr]) -> Vec<String> {
 
 /// How this node's data travels.
 pub(crate) fn network(config: &NodeConfig) -> Plan {
-    Plan { choice: config.transport, device: config.rdma_device.clone(), address: Some(config.data.ip()) }
+    Plan { choice: config.transport, settings: config.rdma.clone(), address: Some(config.data.ip()) }
 }

@@ -254,10 +254,18 @@ section! {
         #[example = "\"rdma\""]
         #[default = "auto"]
         transport: String,
-        /// The RDMA device.
+        /// The RDMA devices to choose from, separated by commas. Each is `NAME`, `NAME:PORT` or `NAME:PORT:GID_INDEX`.
         #[example = "\"mlx5_0\""]
-        #[default = "the one that has the address of `data`, or else the first that works"]
+        #[default = "the one that has a connection's own address, or else that of `data`, or else the first that works"]
         rdma_device: String,
+        /// The traffic class of RoCE packets: four times the DSCP, plus 2 for ECN. Clients adopt it. 0 to 255.
+        #[example = "106"]
+        #[default = "0"]
+        rdma_traffic_class: u8,
+        /// Features of RDMA devices to do without, separated by commas: `windows`, `srq`, `relaxed-ordering`.
+        #[example = "\"relaxed-ordering\""]
+        #[default = "none"]
+        rdma_disable: String,
         /// Seconds after which the cluster continues without a disk that ends none of its operations: placement groups continue
         /// with other copies, and take the disk back when it answers. Until then writes wait; where nobody else has the data,
         /// until it answers. 2 to 600.
@@ -404,8 +412,8 @@ pub struct NodeConfig {
     pub scrub_rate: engine::ScrubRate,
     /// How data travels.
     pub transport: Choice,
-    /// The RDMA device, if said.
-    pub rdma_device: Option<String>,
+    /// What is said about RDMA.
+    pub rdma: net_rdma::Settings,
     /// Seconds until a disk that hangs is given up.
     pub disk_timeout: u32,
     /// Seconds after which an idle disk is asked whether it is there.
@@ -533,7 +541,11 @@ impl ConfigFile {
                 }
                 None => Choice::Auto,
             },
-            rdma_device: node.rdma_device,
+            rdma: net_rdma::Settings {
+                devices: rdma_setting("node.rdma_device", node.rdma_device)?,
+                traffic_class: node.rdma_traffic_class,
+                disabled: rdma_setting("node.rdma_disable", node.rdma_disable)?,
+            },
             disk_timeout: node.disk_timeout.unwrap_or(engine::DISK_TIMEOUT_S),
             disk_probe: node.disk_probe.unwrap_or(engine::DISK_PROBE_S),
             poll: node.poll.unwrap_or_default(),
@@ -690,6 +702,13 @@ fn in_range<T: std::fmt::Display>(
     let low = show(*range.start());
     let high = show(*range.end());
     Err(bad(key, format!("is {}: it must be between {low} and {high}", show(value))))
+}
+
+fn rdma_setting<T>(key: &'static str, text: Option<String>) -> Result<Option<T>, ConfigError>
+where
+    T: std::str::FromStr<Err = net_rdma::SettingError>,
+{
+    text.map(|text| text.parse().map_err(|error| bad(key, format!("cannot be read: {error}")))).transpose()
 }
 
 pub(crate) fn bad(key: &'static str, problem: impl Into<String>) -> ConfigError {

@@ -70,9 +70,15 @@ pub struct NodeArgs {
     /// Bytes per second that scrubs may read [node.scrub_rate]
     #[arg(long, value_name = "SIZE")]
     pub scrub_rate: Option<ByteSize>,
-    /// The RDMA device [node.rdma_device]
+    /// The RDMA devices to choose from [node.rdma_device]
     #[arg(long, value_name = "NAME")]
     pub rdma_device: Option<String>,
+    /// The traffic class of RoCE packets [node.rdma_traffic_class]
+    #[arg(long, value_name = "NUMBER")]
+    pub rdma_traffic_class: Option<u8>,
+    /// Features of RDMA devices to do without [node.rdma_disable]
+    #[arg(long, value_name = "FEATURES")]
+    pub rdma_disable: Option<String>,
     /// Seconds after which a disk that hangs is given up [node.disk_timeout]
     #[arg(long, value_name = "SECONDS")]
     pub disk_timeout: Option<u32>,
@@ -155,6 +161,8 @@ impl NodeArgs {
                 scrub_rate: self.scrub_rate,
                 transport: transport.map(|choice| choice.to_string()),
                 rdma_device: self.rdma_device.clone(),
+                rdma_traffic_class: self.rdma_traffic_class,
+                rdma_disable: self.rdma_disable.clone(),
                 disk_timeout: self.disk_timeout,
                 disk_probe: self.disk_probe,
                 poll: self.poll,

@@ -1,10 +1,11 @@
-//! The receiving half: posted receives, payloads to be fetched, and the order of frames.
+//! The receiving half: credits, payloads to be fetched, and the order of frames.
 
 use super::message::{
-    Descriptor, HEAD_BYTES, HEADERS_IN_HEAD, HEADERS_MAX, Immediate, Kind, PART_BYTES, SMALL_PAYLOAD_BYTES,
+    Descriptor, HEAD_BYTES, HEADERS_IN_HEAD, HEADERS_MAX, Immediate, Kind, PART_BYTES, SEGMENT_BYTES,
+    SMALL_PAYLOAD_BYTES,
 };
 use super::outgoing::{Outgoing, span};
-use super::{Buffers, LinkError, Memory, RECEIVES, Receive, Signal, Span, Work};
+use super::{Buffers, IDLE_CAPACITY, LinkError, Memory, RECEIVES, ReceiveBuffer, Signal, Span, Work};
 use reactor::{Arena, Frame, IoBuf, NoBuffers};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -27,8 +28,6 @@ struct Part {
     /// Where in the payload it goes.
     offset: usize,
     from: Descriptor,
-    /// The receive that announced it, posted again when it is here.
-    slot: u16,
 }
 
 impl Part {
@@ -55,14 +54,12 @@ struct Arrival {
     missing: usize,
 }
 
+#[derive(Default)]
 pub(super) struct Incoming {
-    heads: IoBuf,
-    /// Per receive, its block of the arena: taken away with a payload, renewed before it is posted again.
-    blocks: Vec<Option<IoBuf>>,
-    /// Receives to be posted again.
-    unposted: Vec<u16>,
-    /// All receives have been posted once: those count as known to the peer.
-    opened: bool,
+    /// Messages that have been dealt with, and whose credits are not owed yet.
+    consumed: u16,
+    /// The payload of the last large frame comes in segments.
+    is_segmented: bool,
     /// Frames not delivered yet; the first one's number is `first`.
     arrivals: VecDeque<Arrival>,
     first: u64,
@@ -70,8 +67,8 @@ pub(super) struct Incoming {
     parts: VecDeque<Part>,
     /// Parts announced since the beginning.
     announced: u64,
-    /// A receive could not be posted again for lack of a block.
-    starved: bool,
+    /// The arena had no buffer of this size. The peer gets no credits until it has one, which bounds what goes to the heap.
+    starved_of: Option<usize>,
     /// Memory of the host program's for the payloads of large replies, by request.
     expected: Vec<(u64, IoBuf)>,
     /// The first frame waits until its request's memory is the host program's alone.
@@ -82,60 +79,38 @@ pub(super) struct Incoming {
 const EXPECTED_MAX: usize = RECEIVES as usize;
 
 impl Incoming {
-    pub(super) fn new(arena: &Arena) -> Result<Self, NoBuffers> {
-        let receives = usize::from(RECEIVES);
-        Ok(Self {
-            heads: arena.alloc(receives * HEAD_BYTES)?,
-            blocks: (0..receives).map(|_| arena.alloc(BLOCK_BYTES).map(Some)).collect::<Result<_, _>>()?,
-            unposted: (0..RECEIVES).rev().collect(),
-            opened: false,
-            arrivals: VecDeque::with_capacity(receives),
-            first: 0,
-            parts: VecDeque::with_capacity(receives),
-            announced: 0,
-            starved: false,
-            expected: Vec::new(),
-            held_back: false,
-        })
+    pub(super) fn shrink(&mut self) {
+        self.arrivals.shrink_to(IDLE_CAPACITY);
+        self.parts.shrink_to(IDLE_CAPACITY);
+        self.expected.shrink_to(IDLE_CAPACITY);
     }
 
-    /// Posts what can be posted; each again means a credit for the peer.
-    pub(super) fn post_receives(
-        &mut self,
-        arena: &Arena,
-        outgoing: &mut Outgoing,
-        receives: &mut Vec<Receive>,
-    ) -> Buffers {
-        while self.arrivals.len() < usize::from(RECEIVES)
-            && let Some(slot) = self.unposted.pop()
-        {
-            let Some(block) = self.blocks.get_mut(usize::from(slot)) else { continue };
-            let block = match block {
-                Some(block) => block,
-                None => match arena.alloc(BLOCK_BYTES) {
-                    Ok(fresh) => block.insert(fresh),
-                    Err(NoBuffers) => {
-                        self.unposted.push(slot);
-                        self.starved = true;
-                        return Buffers::Short;
-                    }
-                },
-            };
-            let at = self.heads.as_ptr() as u64 + u64::from(slot) * HEAD_BYTES as u64;
-            let head = Span { addr: at, len: HEAD_BYTES as u32 };
-            receives.push(Receive { slot, head, payload: span(block) });
-            if self.opened {
-                outgoing.owe();
-            }
+    /// Lets the peer send more, if there is room for it.
+    pub(super) fn return_credits(&mut self, arena: &Arena, outgoing: &mut Outgoing) -> Buffers {
+        if self.starved_of.is_some_and(|len| arena.alloc(len).is_err()) {
+            return Buffers::Short;
         }
-        (self.opened, self.starved) = (true, false);
+        self.starved_of = None;
+
+        if self.arrivals.len() < usize::from(RECEIVES) {
+            outgoing.owe(std::mem::take(&mut self.consumed));
+        }
         Buffers::Enough
+    }
+
+    /// A buffer of the arena. A starved link takes none: it could not finish the frame that holds it.
+    fn allocate(&mut self, arena: &Arena, len: usize) -> Option<IoBuf> {
+        if self.starved_of.is_some() {
+            return None;
+        }
+        arena.alloc(len).inspect_err(|_| self.starved_of = Some(len)).ok()
     }
 
     pub(super) fn received(
         &mut self,
         outgoing: &mut Outgoing,
-        slot: u16,
+        memory: Memory<'_>,
+        buffer: &mut ReceiveBuffer,
         bytes: u32,
         imm: u32,
     ) -> Result<Option<Signal>, LinkError> {
@@ -143,25 +118,35 @@ impl Incoming {
         outgoing.receive_used()?;
         outgoing.take_credits(message.credits)?;
         // Whoever never sends the rest of a frame would keep what has come of it, and all frames behind it.
-        if self.is_amid_a_frame() && matches!(message.kind, Kind::Frame | Kind::Headers | Kind::Large) {
+        if self.is_amid_a_frame()
+            && matches!(message.kind, Kind::Frame | Kind::Headers | Kind::Large | Kind::Segmented)
+        {
             return Err(LinkError::Amid);
         }
         let signal = match message.kind {
             Kind::Frame => {
-                self.frame(slot, bytes)?;
+                self.frame(memory, buffer, bytes)?;
                 None
             }
             Kind::Headers => {
-                self.headers(slot, bytes, message.value.into())?;
+                self.headers(buffer, bytes, message.value.into())?;
                 None
             }
-            // Their receives are posted again when the part is here.
+            Kind::Segmented => {
+                self.segmented(memory, buffer, bytes)?;
+                None
+            }
+            Kind::Segment => {
+                self.segment(buffer, bytes)?;
+                None
+            }
+            // Their credits are returned when the part is here.
             Kind::Large => {
-                self.large(slot, bytes)?;
+                self.large(buffer, bytes)?;
                 return Ok(None);
             }
             Kind::Part => {
-                self.part(slot, bytes)?;
+                self.part(buffer, bytes)?;
                 return Ok(None);
             }
             Kind::Done => {
@@ -172,23 +157,8 @@ impl Incoming {
             Kind::Probe => Some(Signal::Probe),
             Kind::ProbeReply => Some(Signal::ProbeReply),
         };
-        self.unposted.push(slot);
+        self.consumed += 1;
         Ok(signal)
-    }
-
-    /// The head that a message has landed in. No reference to the others is made, into which the device may write.
-    fn head(&self, slot: u16) -> IoBuf {
-        self.heads.slice(usize::from(slot) * HEAD_BYTES, HEAD_BYTES)
-    }
-
-    fn header(&self, slot: u16, bytes: u32) -> Result<(Header, BlockCrcs), LinkError> {
-        let head = self.head(slot);
-        let len = (bytes as usize).min(HEAD_BYTES);
-        let head = head.as_slice().get(..len).ok_or(LinkError::Length(bytes))?;
-        if len < HEADER_BYTES {
-            return Err(LinkError::Length(bytes));
-        }
-        Ok(Header::decode(head)?)
     }
 
     /// A large reply's payload may land here.
@@ -205,8 +175,8 @@ impl Incoming {
             || self.arrivals.iter().filter_map(|frame| frame.payload.as_ref()).any(within)
     }
 
-    fn frame(&mut self, slot: u16, bytes: u32) -> Result<(), LinkError> {
-        let (header, crcs) = self.header(slot, bytes)?;
+    fn frame(&mut self, memory: Memory<'_>, buffer: &mut ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
+        let (header, crcs) = decode_header(buffer, bytes)?;
         take_expected(&mut self.expected, &header);
         let len = header.payload_len as usize;
         let payload = if len == 0 {
@@ -215,8 +185,13 @@ impl Incoming {
             if len > SMALL_PAYLOAD_BYTES || bytes as usize != HEAD_BYTES + len {
                 return Err(LinkError::Length(bytes));
             }
-            let block = self.blocks.get_mut(usize::from(slot)).and_then(Option::take);
-            let mut block = block.ok_or(LinkError::Length(bytes))?;
+            let mut block = match self.allocate(memory.arena, BLOCK_BYTES) {
+                Some(fresh) => std::mem::replace(&mut buffer.block, fresh),
+                None => {
+                    memory.staging.count();
+                    IoBuf::copy_of(buffer.block.as_slice()).map_err(|_| LinkError::NoMemory(len))?
+                }
+            };
             block.truncate(len);
             Some(block)
         };
@@ -225,18 +200,16 @@ impl Incoming {
     }
 
     /// Several frames without payload.
-    fn headers(&mut self, slot: u16, bytes: u32, count: usize) -> Result<(), LinkError> {
+    fn headers(&mut self, buffer: &ReceiveBuffer, bytes: u32, count: usize) -> Result<(), LinkError> {
         let behind = count.saturating_sub(HEADERS_IN_HEAD);
         let head = if behind > 0 { HEAD_BYTES } else { count * HEADER_BYTES };
         if !(2..=HEADERS_MAX).contains(&count) || bytes as usize != head + behind * HEADER_BYTES {
             return Err(LinkError::Length(bytes));
         }
-        let head = self.head(slot);
-        let block = self.blocks.get(usize::from(slot)).and_then(Option::as_ref);
         for at in 0..count {
             let (buf, at) = match at.checked_sub(HEADERS_IN_HEAD) {
-                None => (&head, at),
-                Some(at) => (block.ok_or(LinkError::Length(bytes))?, at),
+                None => (&buffer.head, at),
+                Some(at) => (&buffer.block, at),
             };
             let header = buf.as_slice().get(at * HEADER_BYTES..(at + 1) * HEADER_BYTES).unwrap_or(&[]);
             let (header, crcs) = Header::decode(header)?;
@@ -249,30 +222,74 @@ impl Incoming {
         Ok(())
     }
 
-    fn large(&mut self, slot: u16, bytes: u32) -> Result<(), LinkError> {
-        let (header, crcs) = self.header(slot, bytes)?;
+    fn large(&mut self, buffer: &ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
+        let (header, crcs) = decode_header(buffer, bytes)?;
         let len = header.payload_len as usize;
         if len <= SMALL_PAYLOAD_BYTES {
             return Err(LinkError::Length(bytes));
         }
         let payload = take_expected(&mut self.expected, &header);
         self.arrivals.push_back(Arrival { header, crcs, payload, announced: 0, missing: len });
-        self.part(slot, bytes)
+        self.is_segmented = false;
+        self.part(buffer, bytes)
+    }
+
+    /// A frame whose payload follows in segments.
+    fn segmented(&mut self, memory: Memory<'_>, buffer: &ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
+        let (header, crcs) = decode_header(buffer, bytes)?;
+        let len = header.payload_len as usize;
+        if len <= SMALL_PAYLOAD_BYTES {
+            return Err(LinkError::Length(bytes));
+        }
+
+        let payload = take_expected(&mut self.expected, &header)
+            .filter(IoBuf::is_unique)
+            .or_else(|| self.allocate(memory.arena, len))
+            .or_else(|| IoBuf::heap(len).ok())
+            .ok_or(LinkError::NoMemory(len))?;
+        memory.staging.count();
+        self.arrivals.push_back(Arrival { header, crcs, payload: Some(payload), announced: 0, missing: len });
+        self.is_segmented = true;
+        Ok(())
+    }
+
+    /// Copies a segment into the payload of the frame that arrived last.
+    fn segment(&mut self, buffer: &ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
+        let stray = LinkError::Part(bytes);
+        let len = bytes as usize;
+        let frame = self.arrivals.back_mut().filter(|_| self.is_segmented).ok_or(stray)?;
+        if len == 0 || len != frame.missing.min(SEGMENT_BYTES) {
+            return Err(stray);
+        }
+
+        let payload = frame.payload.as_mut().ok_or(stray)?;
+        let in_head = len.min(HEAD_BYTES);
+        for piece in [&buffer.head()[..in_head], &buffer.block.as_slice()[..len - in_head]] {
+            if !payload.write_at(frame.announced, piece) {
+                return Err(stray);
+            }
+            frame.announced += piece.len();
+        }
+        frame.missing -= len;
+
+        // The peer's time is counted by parts, however they come.
+        self.announced += u64::from(frame.missing == 0 || frame.announced.is_multiple_of(PART_BYTES));
+        Ok(())
     }
 
     /// Another part of the frame that arrived last.
-    fn part(&mut self, slot: u16, bytes: u32) -> Result<(), LinkError> {
-        let from = Descriptor::decode(self.head(slot).as_slice()).ok_or(LinkError::Length(bytes))?;
+    fn part(&mut self, buffer: &ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
+        let from = Descriptor::decode(buffer.head()).ok_or(LinkError::Length(bytes))?;
         if bytes as usize != HEAD_BYTES {
             return Err(LinkError::Length(bytes));
         }
         let arrival = self.first + self.arrivals.len().saturating_sub(1) as u64;
         let frame = self.arrivals.back_mut().ok_or(LinkError::Part(from.len))?;
         let left = frame.header.payload_len as usize - frame.announced;
-        if from.len as usize != left.min(PART_BYTES) || left == 0 {
+        if from.len as usize != left.min(PART_BYTES) || left == 0 || self.is_segmented {
             return Err(LinkError::Part(from.len));
         }
-        self.parts.push_back(Part { arrival, offset: frame.announced, from, slot });
+        self.parts.push_back(Part { arrival, offset: frame.announced, from });
         frame.announced += from.len as usize;
         self.announced += 1;
         Ok(())
@@ -286,7 +303,7 @@ impl Incoming {
     /// Whether it is for the peer to go on with a frame. While we lack buffers it may have no credits to do
     /// so.
     pub(super) fn awaits_part(&self) -> bool {
-        self.is_amid_a_frame() && self.parts.is_empty() && !self.starved
+        self.is_amid_a_frame() && self.parts.is_empty() && self.starved_of.is_none()
     }
 
     /// Parts announced since the beginning.
@@ -309,7 +326,10 @@ impl Incoming {
             && let Some(mut part) = self.parts.front().copied()
         {
             let Some(frame) = self.arrival(part.arrival) else { break };
-            let Ok((into, staging)) = place(frame, &part, memory) else { return Buffers::Short };
+            let Ok((into, staging)) = place(frame, &part, memory) else {
+                self.spill(part.arrival);
+                return Buffers::Short;
+            };
             self.parts.pop_front();
 
             let is_last = into.len >= part.from.len;
@@ -319,6 +339,19 @@ impl Incoming {
             outgoing.post_fetch(work, into, part.from, Fetch { part, staging, is_last });
         }
         Buffers::Enough
+    }
+
+    /// Moves the payloads behind a frame that waits for memory to the heap. Those of many links could fill the arena, and wait for ever.
+    #[cold]
+    fn spill(&mut self, waiting: u64) {
+        let behind = self.arrivals.iter_mut().skip((waiting - self.first) as usize);
+        for payload in behind.filter(|frame| frame.missing == 0).filter_map(|frame| frame.payload.as_mut()) {
+            if payload.is_arena()
+                && let Ok(copy) = IoBuf::copy_of(payload.as_slice())
+            {
+                *payload = copy;
+            }
+        }
     }
 
     /// A part is here.
@@ -333,7 +366,7 @@ impl Incoming {
         }
         if is_last {
             outgoing.signal(Kind::Done, part.from.window);
-            self.unposted.push(part.slot);
+            self.consumed += 1;
         }
     }
 
@@ -358,7 +391,7 @@ impl Incoming {
     }
 
     pub(super) fn has_work(&self) -> bool {
-        !(self.unposted.is_empty() && self.parts.is_empty())
+        self.consumed > 0 || !self.parts.is_empty()
     }
 
     /// Parts whose fetch could not begin, or a window that is being closed.
@@ -369,6 +402,12 @@ impl Incoming {
     pub(super) fn is_idle(&self) -> bool {
         self.arrivals.is_empty()
     }
+}
+
+fn decode_header(buffer: &ReceiveBuffer, bytes: u32) -> Result<(Header, BlockCrcs), LinkError> {
+    let len = (bytes as usize).min(HEAD_BYTES);
+    let head = buffer.head().get(..len).filter(|_| len >= HEADER_BYTES);
+    Ok(Header::decode(head.ok_or(LinkError::Length(bytes))?)?)
 }
 
 /// Where a frame's payload may land. Replies are odd; any of them is the only one to its request.

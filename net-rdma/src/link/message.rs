@@ -10,6 +10,8 @@
 //! | `Large` | header and checksums, then the first part's `Descriptor`, `HEAD_BYTES` in all | |
 //! | `Headers` | the first two frames' headers; with more frames padded to `HEAD_BYTES` | the headers of the others |
 //! | `Part` | the next part's `Descriptor` at the same place, `HEAD_BYTES` in all | |
+//! | `Segmented` | header and checksums | |
+//! | `Segment` | the next `SEGMENT_BYTES` of the payload, or its rest, begin here | and go on here |
 //! | `Probe`, `ProbeReply` | zeroes, `HEAD_BYTES` | as many zeroes as a payload may have |
 //! | all others | | |
 //!
@@ -26,6 +28,8 @@ pub const HEAD_BYTES: usize = 256;
 pub const SMALL_PAYLOAD_BYTES: usize = BLOCK_BYTES;
 /// Larger payloads are fetched by the receiver, this many bytes with each RDMA READ: one object's data.
 pub const PART_BYTES: usize = 128 * 1024;
+/// A sender without memory windows sends them instead, this many bytes with each message: one packet of the largest size.
+pub(super) const SEGMENT_BYTES: usize = BLOCK_BYTES;
 
 /// Headers that fit into a message's head.
 pub(super) const HEADERS_IN_HEAD: usize = HEAD_BYTES / HEADER_BYTES;
@@ -58,6 +62,10 @@ pub enum Kind {
     ProbeReply = 7,
     /// Several frames without payload.
     Headers = 8,
+    /// A frame whose payload follows in segments.
+    Segmented = 9,
+    /// The next bytes of that payload.
+    Segment = 10,
 }
 
 impl Kind {
@@ -71,6 +79,8 @@ impl Kind {
             6 => Self::Probe,
             7 => Self::ProbeReply,
             8 => Self::Headers,
+            9 => Self::Segmented,
+            10 => Self::Segment,
             _ => return None,
         })
     }
@@ -83,7 +93,7 @@ pub(crate) const CREDITS_MAX: u16 = (1 << 12) - 1;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Immediate {
     pub(crate) kind: Kind,
-    /// Receives that the sender has posted again since it last said so.
+    /// Messages that the sender has dealt with since it last said so.
     pub(crate) credits: u16,
     /// `Done`: the window. `Headers`: how many.
     pub(crate) value: u16,
@@ -148,7 +158,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn immediate_data_means_the_same_at_both_ends(kind in 1u32..9, credits in 0..=CREDITS_MAX, value: u16) {
+        fn immediate_data_means_the_same_at_both_ends(kind in 1u32..11, credits in 0..=CREDITS_MAX, value: u16) {
             let sent = Immediate { kind: Kind::from_bits(kind).unwrap(), credits, value };
             prop_assert_eq!(Immediate::decode(sent.encode()), Some(sent));
         }
@@ -166,7 +176,7 @@ mod tests {
     #[test]
     fn unknown_kinds_and_short_heads_are_refused() {
         assert_eq!(Immediate::decode(0), None);
-        assert_eq!(Immediate::decode(9 << 28), None);
+        assert_eq!(Immediate::decode(11 << 28), None);
         assert_eq!(Descriptor::decode(&[0; DESCRIPTOR_AT + DESCRIPTOR_BYTES - 1]), None);
     }
 }

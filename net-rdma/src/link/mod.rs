@@ -1,23 +1,28 @@
 //! One connection over a queue pair, as a state machine without verbs: frames in, work requests out;
 //! completions in, frames out. What drives it is `transport`; in tests it is a model of two queue pairs.
 //!
-//! - **Credits.** A side sends only when the other has a receive posted for it, so "receiver not ready" never
-//!   happens. Credits come back with every message, or alone when half of them are owed. The last two are
+//! - **Receives** belong to a queue that all links share. A link never keeps one: it exchanges the block or copies from it, and
+//!   the receive is posted again at once. While the arena is exhausted the copy goes to the heap, and that link's credits are withheld.
+//! - **Credits** bound the messages that one peer has on their way, and so its share of the receives.
+//!   They come back with every message, or alone when half of them are owed. The last two are
 //!   kept for messages that free something at the other side, and the very last one for those that give it
 //!   credits, so that two sides that wait for each other both go on.
 //! - **Small payloads** are part of the message and land in a block of the receiver's arena.
 //! - **Large payloads** stay where they are. The sender opens a memory window over exactly those bytes, for this
 //!   queue pair only, and says where; the receiver fetches them with RDMA READ into its own arena and says `Done`;
 //!   the sender closes the window and only then lets go of the memory. No side can ever write into the other.
+//!   A sender without windows sends the payload in segments, which the receiver copies together. Its memory cannot be read at all.
 //! - **Memory of the host program's** that it has lent (`Staging::reaches`) is used like the arena: payloads are sent from
 //!   there, and large replies land there. An answer waits until the windows over its request's memory are closed.
 //! - **Order.** Frames are delivered in the order sent: one whose payload is still being fetched holds up those
 //!   behind it. The parts of a large payload follow each other: no other frame begins among them.
-//! - **Bounds.** `RECEIVES` posted receives, `SENDS` work requests, `WINDOWS` windows. A receive is posted again only
+//! - **Bounds.** `RECEIVES` credits, `SENDS` work requests, `WINDOWS` windows. A credit is returned only
 //!   while fewer than `RECEIVES` frames wait to be delivered, and that of a large frame only when it is fetched.
 //!
 //! Start reading at `outgoing`, then `incoming`; `message` has the format.
 
+mod buffer;
+mod heads;
 mod incoming;
 mod message;
 mod outgoing;
@@ -26,32 +31,32 @@ mod stall;
 #[cfg(test)]
 mod tests;
 
+pub use buffer::ReceiveBuffer;
 pub(crate) use message::CREDITS_MAX;
 use message::SMALL_PAYLOAD_BYTES;
 pub use message::{Descriptor, HEAD_BYTES, Kind, PART_BYTES};
 pub use staging::Staging;
 #[cfg_attr(not(feature = "rdma"), allow(unused_imports, reason = "driven by the verbs transport only"))]
-pub(crate) use stall::{SLOW_MS, STALL_CHECK_MS, Stall, StallDetector};
+pub(crate) use stall::{ACK_CHECK_MS, AckWatchdog, SLOW_MS, STALL_CHECK_MS, Stall, StallDetector};
 
 use incoming::Incoming;
 use outgoing::Outgoing;
-use reactor::{Arena, Frame, Full, IoBuf, NoBuffers};
+use reactor::{Arena, Frame, Full, IoBuf};
 use std::ops::Range;
 use thiserror::Error;
 use wire::HeaderError;
 
-/// Receives that each side keeps posted: a queue depth of 64 for a client on one connection. Each takes a block of
-/// the arena and a head, some 270 KiB for a connection.
+/// Credits of a peer: a queue depth of 64 for a client on one connection.
 pub const RECEIVES: u16 = 64;
 /// Work requests that may be outstanding on one connection: as many messages as the peer has receives, a window
 /// to be opened for each of half of them, and fetches.
 pub const SENDS: u16 = 128;
+/// Those that it may have whatever the other connections do. It borrows the rest (`Link::limit_sends`).
+pub(crate) const SENDS_RESERVED: usize = 4;
 /// Large payloads that may be on their way to the peer at once: 4 MiB of them, more than any link here has in flight.
-pub(crate) const WINDOWS: u16 = 32;
-
-/// Bytes of the arena that a connection holds: a block for each receive, and heads for receives and work requests.
-pub(crate) const BUFFERS_OF_A_CONNECTION: usize =
-    RECEIVES as usize * (wire::BLOCK_BYTES + HEAD_BYTES) + SENDS as usize * HEAD_BYTES;
+pub const WINDOWS: u16 = 32;
+/// Entries that each queue of an idle link keeps room for: single requests then allocate nothing.
+const IDLE_CAPACITY: usize = 4;
 
 /// A piece of memory of this side, for a work request. Whoever made the work request keeps it alive.
 #[derive(Clone, Copy, Debug)]
@@ -78,7 +83,7 @@ pub enum Work {
 /// A receive to be posted.
 #[derive(Clone, Copy, Debug)]
 pub struct Receive {
-    /// Which of the `RECEIVES`.
+    /// Which buffer of its queue.
     pub slot: u16,
     /// Where a message's head lands.
     pub head: Span,
@@ -86,11 +91,9 @@ pub struct Receive {
     pub payload: Span,
 }
 
-/// What a link wants done, in this order: first the receives, then the work, numbered from `first_seq` on.
+/// What a link wants done, numbered from `first_seq` on.
 #[derive(Default)]
 pub struct Batch {
-    /// For the receive queue.
-    pub receives: Vec<Receive>,
     /// For the send queue.
     pub work: Vec<Work>,
     /// The number of the first of `work`.
@@ -120,7 +123,7 @@ pub enum Signal {
     ProbeReply,
 }
 
-/// The peer does not keep to the protocol. The connection is closed.
+/// A message cannot be taken, mostly because the peer does not keep to the protocol. The connection is closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum LinkError {
     #[error("unknown message {0:#010x}")]
@@ -137,6 +140,8 @@ pub enum LinkError {
     Part(u32),
     #[error("a frame begins before the last one is whole")]
     Amid,
+    #[error("no memory for a payload of {0} bytes")]
+    NoMemory(usize),
     #[error("{0}")]
     Header(#[from] HeaderError),
 }
@@ -152,17 +157,33 @@ pub struct Link {
 }
 
 impl Link {
-    /// A link whose windows have these keys. It can send nothing before `grant`.
-    pub fn new(arena: &Arena, window_keys: &[u32]) -> Result<Self, NoBuffers> {
-        Ok(Self {
-            outgoing: Outgoing::new(arena, window_keys)?,
-            incoming: Incoming::new(arena)?,
-            progress: 0,
-            fetches: false,
-        })
+    /// A link whose peer has this many credits. It can send nothing before `grant`.
+    pub fn new(receives: u16) -> Self {
+        Self { outgoing: Outgoing::new(receives), incoming: Incoming::default(), progress: 0, fetches: false }
     }
 
-    /// The peer sends its frames here from now on. Before that no payload is fetched: anybody may offer RDMA
+    /// Its windows have these keys. Without any, it sends large payloads in segments.
+    pub fn set_windows(&mut self, keys: &[u32]) {
+        self.outgoing.set_windows(keys);
+    }
+
+    /// From now on it has at most this many work requests outstanding.
+    pub(crate) fn limit_sends(&mut self, limit: usize) {
+        self.outgoing.limit_sends(limit);
+    }
+
+    /// Work requests that have not completed.
+    pub(crate) fn outstanding(&self) -> usize {
+        self.outgoing.outstanding()
+    }
+
+    /// Frees what its queues have grown to under load.
+    pub(crate) fn shrink(&mut self) {
+        self.outgoing.shrink();
+        self.incoming.shrink();
+    }
+
+    /// The peer sends its frames here from now on. Before that no payload is fetched and no credit returned: anybody may offer RDMA
     /// and have us fill our buffers with what nobody may have yet.
     pub fn peer_switched(&mut self) {
         self.fetches = true;
@@ -190,24 +211,30 @@ impl Link {
 
     /// Turns what is queued into work, as far as credits, the send queue and buffers allow.
     pub fn fill(&mut self, memory: Memory<'_>, batch: &mut Batch) -> Buffers {
-        batch.receives.clear();
         batch.work.clear();
         batch.first_seq = self.outgoing.next_seq();
-        let posted = self.incoming.post_receives(memory.arena, &mut self.outgoing, &mut batch.receives);
-        let pulled = match self.fetches {
-            true => self.incoming.fetch(memory, &mut self.outgoing, &mut batch.work),
-            false => Buffers::Enough,
-        };
+        let mut credited = Buffers::Enough;
+        let mut pulled = Buffers::Enough;
+        if self.fetches {
+            credited = self.incoming.return_credits(memory.arena, &mut self.outgoing);
+            pulled = self.incoming.fetch(memory, &mut self.outgoing, &mut batch.work);
+        }
         let sent = self.outgoing.fill(memory, &mut batch.work);
-        if [posted, pulled, sent].contains(&Buffers::Short) { Buffers::Short } else { Buffers::Enough }
+        if [credited, pulled, sent].contains(&Buffers::Short) { Buffers::Short } else { Buffers::Enough }
     }
 
-    /// A receive has completed with a message of `bytes`.
-    pub fn received(&mut self, slot: u16, bytes: u32, imm: u32) -> Result<Option<Signal>, LinkError> {
+    /// A receive has completed with a message of `bytes`. Afterwards its buffer can be posted again.
+    pub fn received(
+        &mut self,
+        memory: Memory<'_>,
+        buffer: &mut ReceiveBuffer,
+        bytes: u32,
+        imm: u32,
+    ) -> Result<Option<Signal>, LinkError> {
         // A message that gives nothing back is no progress: whoever sends one now and then would keep our memory.
         let gives = |message: message::Immediate| message.credits > 0 || message.kind == Kind::Done;
         self.progress += u64::from(message::Immediate::decode(imm).is_some_and(gives));
-        self.incoming.received(&mut self.outgoing, slot, bytes, imm)
+        self.incoming.received(&mut self.outgoing, memory, buffer, bytes, imm)
     }
 
     /// The work request whose number ends in the low bits `seq` has completed, and with it all before it.

@@ -1,11 +1,12 @@
 //! The sending half: queue, credits, windows, and what the send queue holds on to.
 
+use super::heads::Heads;
 use super::incoming::Fetch;
 use super::message::{
     CREDITS_MAX, Descriptor, HEAD_BYTES, HEADERS_IN_HEAD, HEADERS_MAX, Immediate, Kind, PART_BYTES,
-    SMALL_PAYLOAD_BYTES,
+    SEGMENT_BYTES, SMALL_PAYLOAD_BYTES,
 };
-use super::{Buffers, LinkError, Memory, RECEIVES, SENDS, Span, Work};
+use super::{Buffers, IDLE_CAPACITY, LinkError, Memory, SENDS, Span, Work};
 use reactor::{Arena, Frame, Full, IoBuf, NoBuffers, SEND_QUEUE_FRAMES};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -15,17 +16,17 @@ use wire::{BLOCK_BYTES, HEADER_BYTES};
 /// among them that give it credits: two sides that had spent all on other messages would wait for each other
 /// for ever.
 const RESERVED_CREDITS: u16 = 2;
-/// Credits owed are given back alone when this many have gathered.
-const OWED_MAX: u16 = RECEIVES / 2;
 /// Work requests that one frame takes at most: its window and its message.
 const WORK_OF_A_FRAME: usize = 2;
 
 /// What a work request keeps alive until it has completed.
 enum Held {
-    /// A message without payload, or the opening of a window, whose memory the window holds.
+    /// The opening of a window, whose memory the window holds.
     Nothing,
-    Payload {
-        kept: IoBuf,
+    Message {
+        payload: Option<IoBuf>,
+        /// The block of heads, if this message has its last one.
+        _heads: Option<IoBuf>,
     },
     /// The closing of this window.
     Window(u16),
@@ -87,23 +88,25 @@ fn is_bare(frame: &Frame) -> bool {
 pub(super) struct Outgoing {
     queue: VecDeque<Frame>,
     queued: Queued,
-    /// Bytes of the first frame's payload that have been announced already.
-    announced: usize,
+    /// Bytes of the first frame's payload that have been announced or sent, once its header has left.
+    announced: Option<usize>,
     /// Messages without a frame: at most one `Done` for each receive of ours, and those of the beginning.
     signals: VecDeque<(Kind, u16)>,
     credits: u16,
     /// As many receives as the peer has in all.
     credits_max: u16,
-    /// Receives posted again, which the peer does not know yet.
+    /// Credits to be returned, and from how many on they go in a message of their own.
     owed: u16,
+    owed_max: u16,
     /// Receives that the peer may know of and has not used. One that uses more would have us post receives, owe credits
     /// and queue answers without bound, for it need not return any credits itself.
     granted: u16,
-    heads: IoBuf,
+    heads: Heads,
     scratch: Vec<u8>,
     /// In the send queue, oldest first; the first one's number is `first_seq`.
     posted: VecDeque<Held>,
     first_seq: u64,
+    posted_max: usize,
     windows: Vec<Window>,
     free_windows: Vec<u16>,
     /// In the state `Read`.
@@ -142,15 +145,8 @@ fn next_key(key: u32) -> u32 {
 }
 
 impl Outgoing {
-    pub(super) fn new(arena: &Arena, window_keys: &[u32]) -> Result<Self, NoBuffers> {
-        let window = |key: &u32| Window { key: *key, state: WindowState::Free, memory: None, lent: None };
-        let mut heads = arena.alloc(usize::from(SENDS) * HEAD_BYTES)?;
-        // Heads go to the peer with their padding, in which it would read what others have left in this
-        // memory.
-        if let Some(heads) = heads.as_mut_slice() {
-            heads.fill(0);
-        }
-        Ok(Self {
+    pub(super) fn new(receives: u16) -> Self {
+        Self {
             queue: VecDeque::new(),
             queued: Queued {
                 pushed: 0,
@@ -160,23 +156,46 @@ impl Outgoing {
                 much: usize::MAX,
                 bytes_max: usize::MAX,
             },
-            announced: 0,
-            signals: VecDeque::with_capacity(usize::from(RECEIVES)),
+            announced: None,
+            signals: VecDeque::new(),
             credits: 0,
             credits_max: 0,
             owed: 0,
-            granted: RECEIVES,
-            heads,
+            owed_max: receives / 2,
+            granted: receives,
+            heads: Heads::default(),
             scratch: Vec::with_capacity(HEAD_BYTES),
-            posted: VecDeque::with_capacity(usize::from(SENDS)),
+            posted: VecDeque::new(),
             first_seq: 0,
-            windows: window_keys.iter().map(window).collect(),
-            free_windows: (0..window_keys.len() as u16).rev().collect(),
-            to_close: VecDeque::with_capacity(window_keys.len()),
+            posted_max: SENDS.into(),
+            windows: Vec::new(),
+            free_windows: Vec::new(),
+            to_close: VecDeque::new(),
             lent: 0,
             shown: 0,
             fetches: 0,
-        })
+        }
+    }
+
+    pub(super) fn set_windows(&mut self, keys: &[u32]) {
+        let window = |key: &u32| Window { key: *key, state: WindowState::Free, memory: None, lent: None };
+        self.windows = keys.iter().map(window).collect();
+        self.free_windows = (0..keys.len() as u16).rev().collect();
+        self.to_close.reserve(keys.len());
+    }
+
+    pub(super) fn limit_sends(&mut self, limit: usize) {
+        self.posted_max = limit.min(SENDS.into());
+    }
+
+    pub(super) fn outstanding(&self) -> usize {
+        self.posted.len()
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.queue.shrink_to(IDLE_CAPACITY);
+        self.signals.shrink_to(IDLE_CAPACITY);
+        self.posted.shrink_to(IDLE_CAPACITY);
     }
 
     pub(super) fn grant(&mut self, receives: u16) {
@@ -210,12 +229,16 @@ impl Outgoing {
     }
 
     pub(super) fn room(&self) -> usize {
-        usize::from(SENDS) - self.posted.len()
+        self.posted_max.saturating_sub(self.posted.len())
     }
 
-    /// A receive was posted again.
-    pub(super) fn owe(&mut self) {
-        self.owed += 1;
+    /// This many messages have been dealt with.
+    pub(super) fn owe(&mut self, credits: u16) {
+        self.owed += credits;
+    }
+
+    fn must_send_credits(&self) -> bool {
+        self.owed >= self.owed_max && self.credits > 0
     }
 
     /// The peer has used one of our receives.
@@ -278,12 +301,16 @@ impl Outgoing {
     pub(super) fn refers_to(&self, range: &Range<u64>) -> bool {
         let within = |buf: &IoBuf| range.contains(&(buf.as_ptr() as u64));
         self.windows.iter().filter_map(|window| window.memory.as_ref()).any(within)
-            || self.posted.iter().any(|held| matches!(held, Held::Payload { kept } if within(kept)))
+            || self
+                .posted
+                .iter()
+                .any(|held| matches!(held, Held::Message { payload: Some(kept), .. } if within(kept)))
             || self.queue.iter().filter_map(|frame| frame.payload.as_ref()).any(within)
     }
 
     pub(super) fn has_work(&self) -> bool {
         !(self.queue.is_empty() && self.signals.is_empty() && self.to_close.is_empty())
+            || self.must_send_credits()
     }
 
     pub(super) fn awaits_completions(&self) -> bool {
@@ -294,10 +321,17 @@ impl Outgoing {
         self.close_windows(work);
         let signalled = self.send_signals(memory, work);
         let sent = self.send_frames(memory, work);
-        if self.owed >= OWED_MAX && self.credits > 0 && self.room() > 0 {
+        if self.must_send_credits() && self.room() > 0 {
             self.send_message(work, Kind::Credits, 0, 0, None);
         }
+        self.release_heads();
         if signalled.and(sent).is_err() { Buffers::Short } else { Buffers::Enough }
+    }
+
+    fn release_heads(&mut self) {
+        if self.posted.is_empty() {
+            self.heads.release();
+        }
     }
 
     fn close_windows(&mut self, work: &mut Vec<Work>) {
@@ -330,8 +364,8 @@ impl Outgoing {
     /// Zeroes for the next message's head and, returned, for its payload: the memory may hold what others have written.
     fn nothing_of_full_size(&mut self, memory: Memory<'_>) -> Result<IoBuf, NoBuffers> {
         let mut payload = memory.arena.alloc(SMALL_PAYLOAD_BYTES)?;
-        if let (Some(head), Some(payload)) = (self.head(), payload.as_mut_slice()) {
-            head.fill(0);
+        self.heads.prepare(memory)?;
+        if let Some(payload) = payload.as_mut_slice() {
             payload.fill(0);
         }
         Ok(payload)
@@ -350,22 +384,10 @@ impl Outgoing {
         self.owed -= credits;
         self.granted += credits;
         self.credits -= 1;
-        let at = self.heads.as_ptr() as u64 + (self.head_offset() as u64);
         let imm = Immediate { kind, credits, value }.encode();
-        let head = (head > 0).then_some(Span { addr: at, len: head as u32 });
+        let (head, _heads) = self.heads.commit(head);
         work.push(Work::Message { imm, head, payload: payload.as_ref().map(span) });
-        self.posted.push_back(payload.map_or(Held::Nothing, |payload| Held::Payload { kept: payload }));
-    }
-
-    /// Where the next work request's head lies: a place of its own for each that can be outstanding.
-    fn head_offset(&self) -> usize {
-        (self.next_seq() % u64::from(SENDS)) as usize * HEAD_BYTES
-    }
-
-    /// The next message's head, to be written.
-    fn head(&mut self) -> Option<&mut [u8]> {
-        let at = self.head_offset();
-        self.heads.as_mut_slice()?.get_mut(at..at + HEAD_BYTES)
+        self.posted.push_back(Held::Message { payload, _heads });
     }
 
     /// Sends the queue's first frames, which have no payload, in one message.
@@ -378,7 +400,7 @@ impl Outgoing {
             let Some(frame) = self.queue.pop_front() else { break };
             frame.header.encode_into(&frame.crcs, &mut scratch);
             let (into, at) = match at.checked_sub(HEADERS_IN_HEAD) {
-                None => (self.head(), at),
+                None => (self.heads.next_mut(), at),
                 Some(at) => (block.as_mut().and_then(IoBuf::as_mut_slice), at),
             };
             let range = at * HEADER_BYTES..(at + 1) * HEADER_BYTES;
@@ -399,7 +421,7 @@ impl Outgoing {
         let mut scratch = std::mem::take(&mut self.scratch);
         frame.header.encode_into(&frame.crcs, &mut scratch);
         let len = scratch.len();
-        if let Some(into) = self.head().and_then(|head| head.get_mut(..len)) {
+        if let Some(into) = self.heads.next_mut().and_then(|head| head.get_mut(..len)) {
             into.copy_from_slice(&scratch);
         }
         self.scratch = scratch;
@@ -407,7 +429,8 @@ impl Outgoing {
     }
 
     fn send_frames(&mut self, memory: Memory<'_>, work: &mut Vec<Work>) -> Result<(), NoBuffers> {
-        while self.credits > RESERVED_CREDITS && self.room() >= WORK_OF_A_FRAME {
+        while !self.queue.is_empty() && self.credits > RESERVED_CREDITS && self.room() >= WORK_OF_A_FRAME {
+            self.heads.prepare(memory)?;
             let bare = self.queue.iter().take(HEADERS_MAX).take_while(|frame| is_bare(frame)).count();
             if bare > 1 {
                 self.send_headers(memory, work, bare);
@@ -417,12 +440,14 @@ impl Outgoing {
             let len = frame.payload.as_ref().map_or(0, IoBuf::len);
             let sent = if len <= SMALL_PAYLOAD_BYTES {
                 self.send_small(memory, work, &frame).map(|()| true)
+            } else if self.windows.is_empty() {
+                self.send_segment(memory, work, &frame)
             } else {
                 self.send_part(memory, work, &frame, len)
             };
             match sent {
                 Ok(true) => {
-                    self.announced = 0;
+                    self.announced = None;
                     self.queued.sent += 1;
                     self.queued.bytes -= arena_bytes(&frame);
                     self.queued.payload -= payload_bytes(&frame);
@@ -430,7 +455,7 @@ impl Outgoing {
                 // More parts to come, or no window is free.
                 Ok(false) => {
                     self.queue.push_front(frame);
-                    if self.free_windows.is_empty() {
+                    if self.free_windows.is_empty() && !self.windows.is_empty() {
                         return Ok(());
                     }
                 }
@@ -459,6 +484,28 @@ impl Outgoing {
         Ok(())
     }
 
+    /// Sends the header of a frame with a large payload, or the next segment of that. True when it was the last.
+    fn send_segment(
+        &mut self,
+        memory: Memory<'_>,
+        work: &mut Vec<Work>,
+        frame: &Frame,
+    ) -> Result<bool, NoBuffers> {
+        let Some(payload) = &frame.payload else { return Ok(true) };
+        let Some(from) = self.announced else {
+            let head = self.write_header(frame);
+            self.send_message(work, Kind::Segmented, 0, head, None);
+            self.announced = Some(0);
+            return Ok(false);
+        };
+
+        let segment = registered(&payload.slice(from, SEGMENT_BYTES), memory)?;
+        let end = from + segment.len();
+        self.send_message(work, Kind::Segment, 0, 0, Some(segment));
+        self.announced = Some(end);
+        Ok(end >= payload.len())
+    }
+
     /// Announces the next part of a large payload. True when it was the last.
     fn send_part(
         &mut self,
@@ -469,7 +516,7 @@ impl Outgoing {
     ) -> Result<bool, NoBuffers> {
         let Some(payload) = &frame.payload else { return Ok(true) };
         let Some(number) = self.free_windows.last().copied() else { return Ok(false) };
-        let from = self.announced;
+        let from = self.announced.unwrap_or(0);
         let part = registered(&payload.slice(from, PART_BYTES), memory)?;
         let Some(window) = self.windows.get_mut(usize::from(number)) else { return Ok(false) };
         self.free_windows.pop();
@@ -485,12 +532,13 @@ impl Outgoing {
             self.write_header(frame);
         }
         let descriptor = Descriptor { addr: span.addr, key, len: span.len, window: number };
-        if let Some(head) = self.head() {
+        if let Some(head) = self.heads.next_mut() {
             descriptor.encode_into(head);
         }
         self.send_message(work, kind, 0, HEAD_BYTES, None);
-        self.announced = from + span.len as usize;
-        Ok(self.announced >= len)
+        let end = from + span.len as usize;
+        self.announced = Some(end);
+        Ok(end >= len)
     }
 
     /// Puts a fetch into the send queue.
@@ -510,7 +558,7 @@ impl Outgoing {
             let Some(held) = self.posted.pop_front() else { return };
             self.first_seq += 1;
             match held {
-                Held::Nothing | Held::Payload { .. } => {}
+                Held::Nothing | Held::Message { .. } => {}
                 Held::Window(number) => {
                     if let Some(window) = self.windows.get_mut(usize::from(number)) {
                         window.state = WindowState::Free;
@@ -525,6 +573,7 @@ impl Outgoing {
                 }
             }
         }
+        self.release_heads();
     }
 }
 

@@ -8,17 +8,21 @@ use super::{PART_BYTES, SMALL_PAYLOAD_BYTES};
 use reactor::{Arena, IoBuf, NoBuffers};
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
+use wire::BLOCK_BYTES;
 
 /// The part of an arena that is set aside for copies, and at least and at most how many: with one alone a connection
 /// would stand still during each fetch, and more than 2 MiB are more than what is on its way at any time.
 const SET_ASIDE_FRACTION: usize = 16;
 const SET_ASIDE_MIN: usize = 2;
 const SET_ASIDE_MAX: usize = 16;
+/// Blocks for heads while the arena is exhausted: it may be full of the very frames that wait to be sent.
+const HEAD_BLOCKS: usize = 8;
 
-/// What a core has set aside, in buffers of `PART_BYTES`.
+/// What a core has set aside for one device.
 pub struct Staging {
     outgoing: Vec<IoBuf>,
     incoming: IoBuf,
+    heads: Vec<IoBuf>,
     /// Memory of the host program's that the device reaches, too.
     lent: RefCell<Vec<Range<u64>>>,
     /// Payloads and parts that were copied: none of those that lie in the arena from end to end.
@@ -40,6 +44,7 @@ impl Staging {
         Ok(Self {
             outgoing,
             incoming: arena.alloc(PART_BYTES)?,
+            heads: (0..HEAD_BLOCKS).map(|_| arena.alloc(BLOCK_BYTES)).collect::<Result<_, _>>()?,
             lent: RefCell::default(),
             copies: Cell::new(0),
         })
@@ -59,13 +64,19 @@ impl Staging {
         buf.is_arena() || buf.is_foreign() && buf.segments(0).all(is_lent)
     }
 
-    /// Payloads and parts that were copied so far.
-    pub(crate) fn copies(&self) -> u64 {
-        self.copies.get()
+    /// Payloads and parts that were copied since the last call.
+    pub(crate) fn take_copies(&self) -> u64 {
+        self.copies.take()
     }
 
-    fn count(&self) {
+    pub(super) fn count(&self) {
         self.copies.set(self.copies.get() + 1);
+    }
+
+    /// A block for the heads of messages.
+    pub(super) fn heads(&self, arena: &Arena) -> Result<IoBuf, NoBuffers> {
+        let reserved = || self.heads.iter().find_map(|block| unused(block, BLOCK_BYTES));
+        arena.alloc(BLOCK_BYTES).or_else(|_| reserved().ok_or(NoBuffers))
     }
 
     /// For a copy of `len` bytes on its way out, at most `PART_BYTES`.

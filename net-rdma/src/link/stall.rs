@@ -19,6 +19,35 @@ pub(crate) const SLOW_HOLDING_MUCH_MS: u64 = 5_000;
 /// wait first for memory that it copies payloads to, until another peer that holds it is given up.
 pub(crate) const PART_MS: u64 = 2 * STALL_MS;
 
+/// How often links with outstanding work are looked at for acknowledgements, in milliseconds.
+pub(crate) const ACK_CHECK_MS: u64 = 100;
+/// Looks without one after which the path counts as dead. A primary pings after 500 ms of silence and drops a member after 1,500, so
+/// this leaves it 300 ms to connect by TCP.
+const ACK_CHECKS_MAX: u32 = 6;
+
+/// Notices a dead path before the device does, whose firmware may try for seconds. It counts looks, so a pause of our own loop is one.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AckWatchdog {
+    /// The link's progress at the last look, if it had outstanding work then.
+    progress: Option<u64>,
+    looks: u32,
+}
+
+impl AckWatchdog {
+    /// Looks at the link: to be called every `ACK_CHECK_MS` while it says `Waiting`.
+    pub(crate) fn look(&mut self, link: &Link) -> Stall {
+        let progress = (link.outstanding() > 0).then(|| link.progress());
+        self.looks = if progress == self.progress { self.looks.saturating_add(1) } else { 0 };
+        self.progress = progress;
+
+        match progress {
+            None => Stall::Nothing,
+            Some(_) if self.looks >= ACK_CHECKS_MAX => Stall::Over,
+            Some(_) => Stall::Waiting,
+        }
+    }
+}
+
 /// Whether the peer of a link still does what it owes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stall {

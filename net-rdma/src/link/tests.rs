@@ -2,6 +2,7 @@
 //! break at any moment that leaves unknown what has arrived.
 
 mod hostile;
+mod sharing;
 
 use super::*;
 use proptest::prelude::*;
@@ -27,6 +28,7 @@ struct End {
     batch: Batch,
     sends: VecDeque<Posted>,
     receives: VecDeque<Receive>,
+    buffers: Vec<ReceiveBuffer>,
     /// Open windows: key to address and length.
     windows: BTreeMap<u32, Span>,
     /// The last key of each window.
@@ -40,6 +42,12 @@ struct End {
 
 const KEYS: [u32; 4] = [0x100, 0x2ff, 0x300, 0x400];
 
+fn link_with(keys: &[u32]) -> Link {
+    let mut link = Link::new(RECEIVES);
+    link.set_windows(keys);
+    link
+}
+
 impl End {
     fn new(arena_bytes: usize) -> Self {
         Self::over(Arena::new(arena_bytes).unwrap())
@@ -47,11 +55,13 @@ impl End {
 
     fn over(arena: Arena) -> Self {
         let staging = Staging::new(&arena).unwrap();
-        let mut link = Link::new(&arena, &KEYS).unwrap();
+        let mut link = link_with(&KEYS);
         link.grant(RECEIVES);
         link.peer_switched();
         let batch = Batch::default();
-        let (sends, receives, windows) = Default::default();
+        let (sends, windows) = Default::default();
+        let buffers = ReceiveBuffer::allocate(&arena, RECEIVES).unwrap();
+        let receives = buffers.iter().zip(0..).map(|(buffer, slot)| buffer.receive(slot)).collect();
         let (got, held, keys) = (Vec::new(), Vec::new(), KEYS);
         Self {
             arena,
@@ -60,6 +70,7 @@ impl End {
             batch,
             sends,
             receives,
+            buffers,
             windows,
             keys,
             got,
@@ -69,10 +80,18 @@ impl End {
         }
     }
 
+    /// Gives the link a message, and posts its receive again.
+    fn received(&mut self, slot: u16, bytes: u32, imm: u32) -> Result<Option<Signal>, LinkError> {
+        let memory = Memory { arena: &self.arena, staging: &self.staging };
+        let buffer = &mut self.buffers[usize::from(slot)];
+        let result = counted(&mut self.allocations, || self.link.received(memory, buffer, bytes, imm));
+        self.receives.push_back(buffer.receive(slot));
+        result
+    }
+
     fn fill(&mut self) {
         let memory = Memory { arena: &self.arena, staging: &self.staging };
         self.short = self.link.fill(memory, &mut self.batch) == Buffers::Short;
-        self.receives.extend(self.batch.receives.drain(..));
         let first = self.batch.first_seq;
         for (at, work) in self.batch.work.drain(..).enumerate() {
             self.sends.push_back(Posted { seq: (first + at as u64) as u32 & outgoing::SEQ_MASK, work });
@@ -109,14 +128,13 @@ fn perform(from: &mut End, to: &mut End, answered: bool) -> Result<Option<Signal
     let mut signal = None;
     match work {
         Work::Message { imm, head, payload } => {
-            let receive = to.receives.pop_front().expect("receiver not ready: credits are wrong");
-            let head = head.map_or(Vec::new(), bytes_of);
-            let payload = payload.map_or(Vec::new(), bytes_of);
-            write_to(receive.head, &head);
-            assert!(payload.is_empty() || head.len() == HEAD_BYTES, "the payload would land in the head");
-            write_to(receive.payload, &payload);
-            let bytes = (head.len() + payload.len()) as u32;
-            signal = counted(&mut to.allocations, || to.link.received(receive.slot, bytes, imm))?;
+            let receive = to.receives.pop_front().unwrap();
+            let message: Vec<u8> = [head, payload].into_iter().flatten().flat_map(bytes_of).collect();
+            let (head, payload) = message.split_at(message.len().min(HEAD_BYTES));
+            write_to(receive.head, head);
+            write_to(receive.payload, payload);
+            let bytes = message.len() as u32;
+            signal = to.received(receive.slot, bytes, imm)?;
         }
         Work::Bind { window, key, span } => {
             let last = std::mem::replace(&mut from.keys[usize::from(window)], key);
@@ -211,11 +229,7 @@ struct Pair {
 
 impl Pair {
     fn new(arena_bytes: usize) -> Self {
-        let mut pair =
-            Self { ends: [End::new(arena_bytes), End::new(arena_bytes)], sent: Default::default() };
-        // Receives are posted before the other side may send.
-        pair.ends.iter_mut().for_each(End::fill);
-        pair
+        Self { ends: [End::new(arena_bytes), End::new(arena_bytes)], sent: Default::default() }
     }
 
     fn perform(&mut self, side: usize, answered: bool) -> Option<Signal> {
@@ -270,7 +284,7 @@ impl Pair {
     }
 }
 
-/// What two idle links hold: blocks and heads.
+/// What an end holds whatever its link does: receives and staging.
 fn idle_bytes(arena_bytes: usize) -> usize {
     Pair::new(arena_bytes).ends[0].arena.usage().0
 }
@@ -281,8 +295,18 @@ proptest! {
     fn frames_arrive_whole_once_and_in_order(
         steps in prop::collection::vec(step(), 1..120),
         arena_bytes in prop_oneof![Just(5usize << 18), Just(16 << 20)],
+        windows in prop::array::uniform2(prop_oneof![Just(0), Just(KEYS.len())]),
+        receives in prop::array::uniform2(prop_oneof![Just(crate::sizing::PRIVATE_RECEIVES), Just(RECEIVES)]),
+        sends in prop_oneof![Just(SENDS_RESERVED), Just(usize::from(SENDS))],
     ) {
         let mut pair = Pair::new(arena_bytes);
+        for (side, end) in pair.ends.iter_mut().enumerate() {
+            end.link = Link::new(receives[side]);
+            end.link.set_windows(&KEYS[..windows[side]]);
+            end.link.grant(receives[1 - side]);
+            end.link.limit_sends(sends);
+            end.link.peer_switched();
+        }
         steps.into_iter().for_each(|step| pair.take(step));
         pair.settle();
         pair.check_all_arrived();
@@ -307,8 +331,8 @@ proptest! {
             prop_assert!(due.starts_with(&pair.ends[1 - side].got));
         }
         for end in pair.ends {
-            let End { arena, staging, link, held, .. } = end;
-            drop((link, held, staging));
+            let End { arena, staging, link, held, buffers, .. } = end;
+            drop((link, held, staging, buffers));
             prop_assert_eq!(arena.usage().0, 0, "buffers are lost with the link");
         }
     }
@@ -325,9 +349,9 @@ proptest! {
             let Some(at) = end.receives.iter().position(|receive| receive.slot == slot) else { continue };
             let receive = end.receives.remove(at).unwrap();
             // Half of them with a plausible kind.
-            let imm = if imm & 1 == 0 { imm } else { imm & 0x000f_0007 | (imm >> 8 & 7) << 28 };
+            let imm = if imm & 1 == 0 { imm } else { imm & 0x000f_0007 | (imm >> 8 & 15) << 28 };
             write_to(receive.head, &head);
-            if end.link.received(receive.slot, bytes, imm).is_err() {
+            if end.received(receive.slot, bytes, imm).is_err() {
                 return Ok(());
             }
             end.fill();
@@ -361,7 +385,7 @@ fn a_valid_header_with_lying_lengths_is_refused() {
         Descriptor { addr: 1 << 20, key: 1, len: 1 << 20, window: 0 }.encode_into(&mut head);
         write_to(receive.head, &head);
         let imm = message::Immediate { kind, credits: 0, value: 0 }.encode();
-        let refused = end.link.received(receive.slot, bytes, imm).unwrap_err();
+        let refused = end.received(receive.slot, bytes, imm).unwrap_err();
         assert!(is_due(&refused), "{kind:?} of {len} bytes: {refused:?}");
     }
 }
@@ -414,7 +438,7 @@ fn lying_counts_of_headers_are_refused() {
         write_to(receive.head, &head);
         write_to(receive.payload, &behind);
         let imm = message::Immediate { kind: Kind::Headers, credits: 0, value: said as u16 }.encode();
-        let taken = end.link.received(receive.slot, (head.len() + behind.len()) as u32, imm);
+        let taken = end.received(receive.slot, (head.len() + behind.len()) as u32, imm);
         assert_eq!(taken.is_ok(), good, "{said} of {are}: {taken:?}");
     }
     // A header that announces a payload has none here.
@@ -427,7 +451,7 @@ fn lying_counts_of_headers_are_refused() {
     head.resize(message::HEADERS_IN_HEAD * HEADER_BYTES, 0);
     write_to(receive.head, &head);
     let imm = message::Immediate { kind: Kind::Headers, credits: 0, value: 2 }.encode();
-    assert!(end.link.received(receive.slot, head.len() as u32, imm).is_err());
+    assert!(end.received(receive.slot, head.len() as u32, imm).is_err());
 }
 
 #[test]
@@ -437,7 +461,7 @@ fn credits_and_windows_that_do_not_exist_are_refused() {
     for (kind, credits, value) in [(Kind::Credits, 1, 0), (Kind::Done, 0, 0), (Kind::Done, 0, 999)] {
         let receive = end.receives.pop_front().unwrap();
         let imm = message::Immediate { kind, credits, value }.encode();
-        let refused = end.link.received(receive.slot, 0, imm).unwrap_err();
+        let refused = end.received(receive.slot, 0, imm).unwrap_err();
         assert!(matches!(refused, LinkError::Credits | LinkError::Window(_)), "{refused:?}");
         end = End::new(4 << 20);
         end.fill();
@@ -487,12 +511,11 @@ fn what_the_peer_has_not_taken_is_counted_until_it_has() {
 fn nothing_is_sent_before_the_grant_and_probes_come_through() {
     let mut pair = Pair::new(4 << 20);
     let end = &mut pair.ends[0];
-    end.link = Link::new(&end.arena, &KEYS).unwrap();
-    end.receives.clear();
+    end.link = link_with(&KEYS);
     end.link.signal(Kind::Probe);
     end.link.push(frame(0, 4096, &end.arena)).unwrap();
     end.fill();
-    assert!(end.sends.is_empty() && end.receives.len() == usize::from(RECEIVES));
+    assert!(end.sends.is_empty());
     end.link.grant(RECEIVES);
     end.fill();
     assert_eq!(pair.perform(0, true), Some(Signal::Probe));
@@ -614,7 +637,7 @@ fn a_reply_lands_in_scattered_memory_without_a_copy() {
     }
 
     assert!(memory.rchunks(4096).eq(data.chunks(4096)));
-    assert_eq!(pair.ends[0].staging.copies(), 0);
+    assert_eq!(pair.ends[0].staging.take_copies(), 0);
     assert!(pair.ends[1].windows.is_empty());
 }
 
@@ -678,7 +701,7 @@ fn lent_memory_is_used_in_place_and_returned_before_the_answer() {
     pair.ends[0].link.deliver(|frame| landed = frame.payload.map(|payload| payload.as_ptr() as u64));
     assert_eq!(landed, Some(range.start));
     assert!(!pair.ends[0].link.refers_to(&range));
-    assert_eq!(pair.ends.each_ref().map(|end| end.staging.copies()), [0, 0]);
+    assert_eq!(pair.ends.each_ref().map(|end| end.staging.take_copies()), [0, 0]);
     assert!(memory.iter().all(|byte| *byte == 9));
 }
 
@@ -708,8 +731,7 @@ fn small_frames_both_ways_allocate_nothing_once_all_has_its_size() {
             counted(&mut end.allocations, || end.link.push(frame)).unwrap();
             let memory = Memory { arena: &end.arena, staging: &end.staging };
             counted(&mut end.allocations, || end.link.fill(memory, &mut end.batch));
-            let (receives, work) = (end.batch.receives.clone(), end.batch.work.clone());
-            end.receives.extend(receives);
+            let work = end.batch.work.clone();
             for (at, work) in work.into_iter().enumerate() {
                 messages += 1;
                 let seq = (end.batch.first_seq + at as u64) as u32 & outgoing::SEQ_MASK;

@@ -16,9 +16,9 @@ const PAYLOAD_MIN: u32 = 1024;
 const PAYLOAD_MAX: u32 = 4096;
 /// A GID that is not set.
 const NO_GID: &str = "0000:0000:0000:0000:0000:0000:0000:0000";
-/// PCI drivers of cards without memory windows of type 2: Broadcom, Intel E810 and X722, Amazon EFA.
-const WITHOUT_WINDOWS: [&str; 4] = ["bnxt_en", "ice", "i40e", "efa"];
-const CARDS: &str = "RDMA needs a RoCE card with memory windows, such as ConnectX-4 or later (mlx5_ib): see docs/operate/rdma.md";
+/// PCI drivers of RDMA cards without RoCE: Intel X722 and Amazon EFA.
+const WITHOUT_ROCE: [&str; 2] = ["i40e", "efa"];
+const CARDS: &str = "RDMA needs a card with RoCE v2: see docs/operate/rdma.md";
 
 /// An address of a RoCE v2 port.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -55,7 +55,7 @@ impl Device {
         let unfit = if host.text(&format!("{port}/link_layer")).as_deref() == Some("InfiniBand") {
             Some("is InfiniBand, not RoCE")
         } else {
-            driver.filter(|driver| WITHOUT_WINDOWS.contains(driver)).map(|_| "has no memory windows")
+            driver.filter(|driver| WITHOUT_ROCE.contains(driver)).map(|_| "has no RoCE")
         };
         let indexes = host.names(&format!("{port}/gids"));
         let read = |index: &String| {
@@ -288,7 +288,7 @@ fn congestion(host: &Host, device: &Device) -> Finding {
         "RoCE on a network that drops packets is slower than TCP: switches and cards need ECN, or PFC, for it",
         format!(
             "look with `mlnx_qos -i {net}` (Mellanox), `lldptool -t -i {net} -V PFC` or `dcb pfc show dev {net}`, and \
-             at the switches; packets have the device's default traffic class"
+             at the switches; set node.rdma_traffic_class to the class that they protect"
         ),
     )
 }
@@ -437,7 +437,7 @@ mod tests {
     fn cards_that_cannot_work_are_named_with_the_reason() {
         for (file, text, why) in [
             ("ports/1/link_layer", "InfiniBand\n", "is InfiniBand"),
-            ("device/uevent", "DRIVER=bnxt_en\nPCI_CLASS=20000\n", "no memory windows"),
+            ("device/uevent", "DRIVER=efa\nPCI_CLASS=20000\n", "no RoCE"),
         ] {
             let tree = roce();
             tree.put(&format!("{CLASS}/mlx5_0/{file}"), text);

@@ -6,7 +6,7 @@
 
 use net_rdma::Offer;
 use net_rdma::internals::{
-    Batch, HEAD_BYTES, Link, Memory, PART_BYTES, RECEIVES, Receive, SENDS, Span, Staging, Work,
+    Batch, HEAD_BYTES, Link, Memory, PART_BYTES, RECEIVES, ReceiveBuffer, SENDS, Span, Staging, Work,
 };
 use reactor::{Arena, Frame, IoBuf};
 use std::collections::VecDeque;
@@ -21,7 +21,7 @@ pub fn run(bytes: &[u8]) {
     match first & 3 {
         0 => offer_bytes(rest),
         1 => negotiation(rest),
-        _ => link(rest),
+        _ => link(rest, if first & 4 == 0 { &WINDOW_KEYS } else { &[] }),
     }
 }
 
@@ -31,7 +31,7 @@ struct End {
     staging: Staging,
     link: Link,
     batch: Batch,
-    receives: VecDeque<Receive>,
+    buffer: ReceiveBuffer,
     sends: VecDeque<(u32, Work)>,
 }
 
@@ -55,14 +55,15 @@ impl Input<'_> {
 }
 
 impl End {
-    fn new() -> Option<Self> {
+    fn new(window_keys: &[u32]) -> Option<Self> {
         let arena = Arena::new(ARENA_BYTES).ok()?;
         let staging = Staging::new(&arena).ok()?;
-        let mut link = Link::new(&arena, &WINDOW_KEYS).ok()?;
+        let mut link = Link::new(RECEIVES);
+        link.set_windows(window_keys);
         link.grant(RECEIVES);
         link.peer_switched();
-        let (receives, sends) = (VecDeque::new(), VecDeque::new());
-        Some(Self { arena, staging, link, batch: Batch::default(), receives, sends })
+        let buffer = ReceiveBuffer::allocate(&arena, 1).ok()?.pop()?;
+        Some(Self { arena, staging, link, batch: Batch::default(), buffer, sends: VecDeque::new() })
     }
 
     fn is_ours(&self, span: Span) -> bool {
@@ -74,13 +75,11 @@ impl End {
     fn fill(&mut self) {
         let memory = Memory { arena: &self.arena, staging: &self.staging };
         self.link.fill(memory, &mut self.batch);
-        self.receives.extend(self.batch.receives.drain(..));
         let first = self.batch.first_seq;
         for (at, work) in self.batch.work.drain(..).enumerate() {
             self.sends.push_back(((first + at as u64) as u32 & (u32::MAX >> 1), work));
         }
         assert!(self.sends.len() <= usize::from(SENDS), "the send queue overflows");
-        assert!(self.receives.len() <= usize::from(RECEIVES), "more receives than there are");
         for (_, work) in &self.sends {
             let spans = match *work {
                 Work::Message { head, payload, .. } => [head, payload],
@@ -98,15 +97,16 @@ impl End {
         }
     }
 
-    /// A message lands. False when it was refused, or there is nothing for it to land in.
+    /// A message lands. False when it was refused.
     fn message(&mut self, imm: u32, bytes: u32, head: &[u8]) -> bool {
-        let Some(receive) = self.receives.pop_front() else { return false };
+        let receive = self.buffer.receive(0);
         let head = &head[..head.len().min(HEAD_BYTES)];
-        // SAFETY: the receive's head is `HEAD_BYTES` of the link's own memory, at which nobody looks before `received`.
+        // SAFETY: the receive's head is `HEAD_BYTES` of the buffer's memory, at which nobody looks before `received`.
         unsafe { std::ptr::copy_nonoverlapping(head.as_ptr(), receive.head.addr as *mut u8, head.len()) }
         // The device brings no more than there is room for.
         let bytes = bytes.min(receive.head.len + receive.payload.len);
-        self.link.received(receive.slot, bytes, imm).is_ok()
+        let memory = Memory { arena: &self.arena, staging: &self.staging };
+        self.link.received(memory, &mut self.buffer, bytes, imm).is_ok()
     }
 
     fn push(&mut self, len: usize) {
@@ -119,8 +119,8 @@ impl End {
 }
 
 /// Runs one input. Panics when an invariant of the link breaks.
-fn link(input: &[u8]) {
-    let Some(mut end) = End::new() else { return };
+fn link(input: &[u8], window_keys: &[u32]) {
+    let Some(mut end) = End::new(window_keys) else { return };
     let mut input = Input(input);
     end.fill();
     while !input.0.is_empty() {

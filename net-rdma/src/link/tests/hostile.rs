@@ -16,7 +16,7 @@ fn message_with(end: &mut End, kind: Kind, credits: u16, head: &[u8]) -> Result<
     let receive = end.receives.pop_front().expect("the end posts its receives again");
     write_to(receive.head, head);
     let imm = Immediate { kind, credits, value: 0 }.encode();
-    end.link.received(receive.slot, head.len() as u32, imm)
+    end.received(receive.slot, head.len() as u32, imm)
 }
 
 /// The device of an end has done all that it was asked for.
@@ -57,7 +57,7 @@ fn amid_a_frame() -> End {
 fn no_frame_begins_before_the_last_one_is_whole() {
     let mut small = Vec::new();
     Header::new(FrameKind::Read, 2).encode_into(&BlockCrcs::default(), &mut small);
-    for kind in [Kind::Frame, Kind::Headers, Kind::Large] {
+    for kind in [Kind::Frame, Kind::Headers, Kind::Large, Kind::Segmented] {
         let mut end = amid_a_frame();
         let head = if kind == Kind::Large { large_head(&end) } else { small.clone() };
         assert_eq!(message(&mut end, kind, &head), Err(LinkError::Amid), "{kind:?}");
@@ -104,8 +104,7 @@ fn a_peer_that_never_ends_a_frame_is_given_up_and_one_that_is_slow_is_not() {
 #[test]
 fn a_peer_that_has_not_switched_gets_no_memory_for_its_payloads() {
     let mut end = End::new(4 << 20);
-    end.link = Link::new(&end.arena, &KEYS).unwrap();
-    end.receives.clear();
+    end.link = link_with(&KEYS);
     end.fill();
     let head = large_head(&end);
     message(&mut end, Kind::Large, &head).unwrap();
@@ -245,7 +244,7 @@ fn watch(stall_detector: &mut StallDetector, link: &Link, now: &mut Mono, ms: u6
 #[test]
 fn the_time_of_a_peer_begins_when_it_has_switched() {
     let mut end = requesting();
-    end.link = Link::new(&end.arena, &KEYS).unwrap();
+    end.link = link_with(&KEYS);
     end.link.grant(RECEIVES);
     end.link.push(frame(1, 8192, &end.arena)).unwrap();
     end.fill();
@@ -317,4 +316,36 @@ fn a_peer_that_never_says_done_is_given_up_and_one_that_is_slow_is_not() {
         }
         assert_eq!(seen.contains(&Stall::Over), !says_done, "{seen:?}");
     }
+}
+
+#[test]
+fn segments_that_belong_to_no_frame_or_have_another_length_are_refused() {
+    let segment = |end: &mut End, bytes| {
+        end.received(0, bytes, Immediate { kind: Kind::Segment, credits: 0, value: 0 }.encode())
+    };
+    assert_eq!(segment(&mut End::new(4 << 20), 4096), Err(LinkError::Part(4096)));
+    assert_eq!(segment(&mut amid_a_frame(), 4096), Err(LinkError::Part(4096)));
+
+    let mut end = End::new(4 << 20);
+    let head = large_head_of(&end, 5000);
+    message(&mut end, Kind::Segmented, &head).unwrap();
+    assert_eq!(message(&mut end, Kind::Part, &head), Err(LinkError::Part(5000)));
+    let taken = [0, 100, 4097, 4096, 4096, 904, 904, 0].map(|bytes| segment(&mut end, bytes).is_ok());
+    assert_eq!(taken, [false, false, false, true, false, true, false, false]);
+}
+
+#[test]
+fn a_dead_path_is_found_within_700_ms_and_a_slow_peer_is_none() {
+    let mut end = requesting();
+    let mut watchdog = AckWatchdog::default();
+    // The peer's device acknowledges, and its program does not fetch.
+    end.link.push(frame(1, 8192, &end.arena)).unwrap();
+    end.fill();
+    complete_all(&mut end);
+    assert!((0..20).all(|_| watchdog.look(&end.link) == Stall::Nothing));
+
+    end.link.push(frame(2, 0, &end.arena)).unwrap();
+    end.fill();
+    let looks = (1..20).find(|_| watchdog.look(&end.link) == Stall::Over);
+    assert_eq!(looks, Some(700 / ACK_CHECK_MS));
 }

@@ -2,18 +2,16 @@
 //! reads wherever it is told to.
 
 use net_rdma::internals::{
-    Batch, CompletionQueue, Descriptor, HEAD_BYTES, Kind, Owner, PART_BYTES, QueuePair, Receive, Region,
-    Request, Shared, Span, Staging, Work, meaning, status_text,
+    Batch, Descriptor, HEAD_BYTES, Kind, Owner, PART_BYTES, QueuePair, RECEIVES, ReceiveBuffer, Request,
+    SendChain, Shared, Span, Work, meaning, status_text,
 };
-use net_rdma::{Device, DeviceOptions, Offer, RdmaError};
+use net_rdma::{Device, DeviceOptions, Disabled, Offer, RdmaError};
 use reactor::{Arena, IoBuf};
 use std::rc::Rc;
 use wire::{BLOCK_BYTES, BlockCrcs, Header};
 
 /// Memory for what it sends and gets.
 const ARENA_BYTES: usize = 4 << 20;
-/// Completions that it has room for.
-const COMPLETIONS: u32 = 512;
 /// A message's head and its payload.
 const MESSAGE_BYTES: usize = HEAD_BYTES + BLOCK_BYTES;
 
@@ -48,13 +46,14 @@ pub struct Lent {
 /// A queue pair of its own.
 pub struct HostilePeer {
     // Dropped first: afterwards the device touches none of the memory.
-    pub(super) pair: QueuePair,
+    pair: QueuePair,
+    chain: SendChain,
     pub(super) batch: Batch,
     /// Sent from.
     pub(super) out: IoBuf,
     /// Read into.
     into: IoBuf,
-    receives: Vec<IoBuf>,
+    receives: Vec<ReceiveBuffer>,
     /// The number of the last work request that reads.
     reading: Option<u32>,
     lent: Option<Lent>,
@@ -68,29 +67,29 @@ fn no_memory<E>(_: E) -> RdmaError {
 impl HostilePeer {
     /// On the machine's first device, with this many receives.
     pub fn new(receives: u16) -> Result<Self, RdmaError> {
-        let device = Rc::new(Device::open(&DeviceOptions::default())?);
+        let disabled = Disabled { srq: true, ..Disabled::default() };
+        let device = Rc::new(Device::open(&DeviceOptions { disabled, ..DeviceOptions::default() })?);
         let arena = Arena::new(ARENA_BYTES).map_err(no_memory)?;
-        let region = Region::of(&device, &arena)?;
-        let completions = CompletionQueue::new(&device, COMPLETIONS)?;
-        let staging = Staging::new(&arena).map_err(no_memory)?;
-        let shared = Rc::new(Shared { staging, completions, region, device, connections_max: 1 });
-        let pair = QueuePair::new(&shared, Owner { slot: 0, generation: 1 }, 1)?;
+        let shared = Rc::new(Shared::new(&device, &arena)?);
+        let gid = device.gid().ok_or(RdmaError::PortDown)?;
+        // SAFETY: the peer keeps `shared`, and drops it last.
+        let mut pair = unsafe { QueuePair::new(&shared, gid, RECEIVES, 1) };
+        pair.create()?;
+
         let buffer = || arena.alloc(MESSAGE_BYTES).map_err(no_memory);
         let (out, into) = (buffer()?, arena.alloc(PART_BYTES).map_err(no_memory)?);
-        let receives = (0..receives).map(|_| buffer()).collect::<Result<Vec<_>, _>>()?;
+        let receives = ReceiveBuffer::allocate(&arena, receives).map_err(no_memory)?;
         let (batch, reading, lent) = (Batch::default(), None, None);
-        let mut peer = Self { pair, batch, out, into, receives, reading, lent, shared };
-        let slots = peer.receives.iter().zip(0..);
-        peer.batch.receives = slots.map(|(buf, slot)| receive(buf, slot)).collect();
-        peer.pair.post(&peer.batch)?;
-        peer.batch.receives.clear();
-        Ok(peer)
+        Ok(Self { pair, chain: SendChain::default(), batch, out, into, receives, reading, lent, shared })
     }
 
-    /// Has the next batch post a receive again.
-    pub(super) fn post_again(&mut self, slot: u16) {
-        let buf = self.receives.get(usize::from(slot));
-        self.batch.receives.extend(buf.map(|buf| receive(buf, slot)));
+    pub(super) fn post_receive(&mut self, slot: u16) -> Result<(), RdmaError> {
+        let buffer = self.receives.get(usize::from(slot)).ok_or(RdmaError::NoBuffers)?;
+        self.pair.post_receive(&self.shared, buffer.receive(slot))
+    }
+
+    pub(super) fn post_batch(&mut self) -> Result<(), RdmaError> {
+        self.chain.post(&self.shared, &mut self.pair, Owner::default(), &self.batch)
     }
 
     /// What it offers.
@@ -100,14 +99,15 @@ impl HostilePeer {
 
     /// Connects to what a node has offered.
     pub fn connect(&mut self, to: &Offer) -> Result<(), RdmaError> {
-        self.pair.to_connect(to).run()
+        self.pair.connect(to)?;
+        (0..self.receives.len() as u16).try_for_each(|slot| self.post_receive(slot))
     }
 
     fn post(&mut self, work: Work) -> Result<(), RdmaError> {
         self.batch.first_seq += 1;
         self.batch.work.clear();
         self.batch.work.push(work);
-        self.pair.post(&self.batch)
+        self.post_batch()
     }
 
     /// Sends a message: a kind, credits and value as immediate data, and any bytes. One at a time: they lie in one place.
@@ -162,15 +162,9 @@ impl HostilePeer {
 }
 
 /// What the head of a large frame says of its payload.
-fn named_in(message: &IoBuf) -> Option<Lent> {
-    let head = message.as_slice().get(..HEAD_BYTES)?;
+fn named_in(message: &ReceiveBuffer) -> Option<Lent> {
+    let head = message.head();
     let (_, crcs) = Header::decode(head).ok()?;
     let Descriptor { addr, key, len, window } = Descriptor::decode(head)?;
     Some(Lent { addr, key, len, window, crcs })
-}
-
-fn receive(buf: &IoBuf, slot: u16) -> Receive {
-    let at = buf.as_ptr() as u64;
-    let head = Span { addr: at, len: HEAD_BYTES as u32 };
-    Receive { slot, head, payload: Span { addr: at + HEAD_BYTES as u64, len: BLOCK_BYTES as u32 } }
 }

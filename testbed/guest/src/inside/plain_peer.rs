@@ -54,7 +54,7 @@ impl PlainPeer {
         self.peer.connect(to)
     }
 
-    /// Sends this many messages with one doorbell, and posts again the receives of what has come.
+    /// Sends this many messages with one doorbell.
     pub fn send(&mut self, count: usize, size: Size) -> Result<(), RdmaError> {
         let at = self.peer.out.as_ptr() as u64;
         let piece = |addr: u64, len: usize| Some(Span { addr, len: len as u32 });
@@ -65,25 +65,24 @@ impl PlainPeer {
         let batch = &mut self.peer.batch;
         batch.work.clear();
         batch.work.extend((0..count).map(|_| Work::Message { imm: 0, head, payload }));
-        let posted = self.peer.pair.post(batch);
-        batch.receives.clear();
-        posted
+        self.peer.post_batch()
     }
 
     /// Takes what has come, without a system call. Returns how many messages.
     pub fn take(&mut self) -> Result<usize, RdmaError> {
         self.done.clear();
         while self.peer.shared.completions.take(&mut self.done) {}
-        let before = self.peer.batch.receives.len();
+        let mut messages = 0;
         for done in &self.done {
             if done.result.is_err() {
                 return Err(broken("a message is lost"));
             }
             if let Request::Receive(slot) = meaning(done.id).1 {
-                self.peer.post_again(slot);
+                self.peer.post_receive(slot)?;
+                messages += 1;
             }
         }
-        Ok(self.peer.batch.receives.len() - before)
+        Ok(messages)
     }
 
     /// The same, asleep until there is something.
