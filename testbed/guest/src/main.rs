@@ -52,7 +52,7 @@ enum Command {
     Prepare,
     /// Run the tests
     Run {
-        /// Only tests with this in their names
+        /// Only tests with this in their names; commas separate alternatives
         #[arg(long)]
         filter: Option<String>,
         /// Only the conformance suites and one power cut, in two boots: the form for every change

@@ -23,6 +23,8 @@ pub const ORDER: &str = "order";
 pub enum Phase {
     /// One test after the other, and an orderly end.
     Tests,
+    /// The same on the oldest kernel that is supported.
+    OldKernel,
     /// The same with processor time that others on the host have no part in (`Processors::Counted`).
     Counted,
     /// As `Tests`, for those that take many minutes each. They run only when a filter names them.

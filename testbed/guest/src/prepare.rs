@@ -10,11 +10,24 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The release that the kernel comes from.
-const KERNEL_SUITE: &str = "trixie";
-/// The package that depends on that release's kernel, and how the kernel's own name begins.
+/// Where a kernel comes from.
+struct KernelSource {
+    /// Its directory in the cache.
+    dir: &'static str,
+    /// The Debian release.
+    suite: &'static str,
+    /// How its package's name begins.
+    prefix: &'static str,
+    /// Where `lib/modules` is, once that is unpacked.
+    base: &'static str,
+}
+
+const KERNEL: KernelSource =
+    KernelSource { dir: "kernel", suite: "trixie", prefix: "linux-image-6.12", base: "root/usr" };
+const OLD_KERNEL: KernelSource =
+    KernelSource { dir: "kernel-6.1", suite: "bookworm", prefix: "linux-image-6.1.", base: "root" };
+/// The package that depends on a release's kernel.
 const KERNEL_META: &str = "linux-image-amd64";
-const KERNEL_PREFIX: &str = "linux-image-6.12";
 /// Boots a kernel on the machine's own root file system. Pinned: its command line is used.
 const VIRTME: &str = "virtme-ng==1.42";
 /// Where kernels' modules are looked for, by us and in the guest.
@@ -35,6 +48,7 @@ const PROGRAMS: [(&str, &str); 9] = [
 const STAMP: &str = "complete";
 
 /// Everything that boots.
+#[derive(Clone)]
 pub struct Tools {
     /// The kernel.
     pub kernel: PathBuf,
@@ -77,10 +91,15 @@ pub fn lock(cache: &Path) -> Result<CacheLock, GuestError> {
 /// Fetches what is missing.
 pub fn prepare(cache: &Path, programs: Option<PathBuf>) -> Result<Tools, GuestError> {
     install(cache, &PROGRAMS)?;
-    let (kernel, version) = kernel(&cache.join("kernel"))?;
-    link_modules(&cache.join("kernel/root/usr/lib/modules").join(&version), &version)?;
+    let (kernel, version) = kernel(cache, &KERNEL)?;
     let virtme = virtme(&cache.join("virtme"))?;
     Ok(Tools { kernel, virtme, version, programs })
+}
+
+/// The same tools with Linux 6.1, which is fetched if it is missing.
+pub fn with_old_kernel(tools: &Tools, cache: &Path) -> Result<Tools, GuestError> {
+    let (kernel, version) = kernel(cache, &OLD_KERNEL)?;
+    Ok(Tools { kernel, version, ..tools.clone() })
 }
 
 /// Installs the programs that are missing, all in one call and from the release's backports where they are there:
@@ -111,26 +130,28 @@ pub fn install(cache: &Path, programs: &[(&str, &str)]) -> Result<(), GuestError
 }
 
 /// The kernel's file and version.
-fn kernel(dir: &Path) -> Result<(PathBuf, String), GuestError> {
+fn kernel(cache: &Path, source: &KernelSource) -> Result<(PathBuf, String), GuestError> {
+    let dir = &cache.join(source.dir);
     let version = match stamp(dir) {
         Some(version) => version,
         None => {
-            let version = fetch_kernel(dir)?;
+            let version = fetch_kernel(dir, source)?;
             complete(dir, &version)?;
             version
         }
     };
+    link_modules(&dir.join(source.base).join("lib/modules").join(&version), &version)?;
     let file = dir.join(format!("root/boot/vmlinuz-{version}"));
     if file.is_file() { Ok((file, version)) } else { Err(GuestError::Missing(file.display().to_string())) }
 }
 
-fn fetch_kernel(dir: &Path) -> Result<String, GuestError> {
+fn fetch_kernel(dir: &Path, source: &KernelSource) -> Result<String, GuestError> {
     recreate_dir(dir)?;
     eprintln!("guest: downloading a kernel");
-    let apt = Apt::with(&dir.join("apt"), &[KERNEL_SUITE])?;
+    let apt = Apt::with(&dir.join("apt"), &[source.suite])?;
     let names = apt.depends(KERNEL_META)?;
-    let package = names.iter().find(|name| name.starts_with(KERNEL_PREFIX));
-    let package = package.ok_or_else(|| GuestError::Missing(format!("a package {KERNEL_PREFIX}…")))?;
+    let package = names.iter().find(|name| name.starts_with(source.prefix));
+    let package = package.ok_or_else(|| GuestError::Missing(format!("a package {}…", source.prefix)))?;
     let version = package.trim_start_matches("linux-image-").to_owned();
     let (packages, root) = (dir.join("packages"), dir.join("root"));
     for path in [&packages, &root] {
@@ -145,7 +166,7 @@ fn fetch_kernel(dir: &Path) -> Result<String, GuestError> {
     let file = file.ok_or_else(|| GuestError::Missing("the downloaded kernel package".into()))?;
     program::run(Command::new("dpkg-deb").arg("-x").arg(&file).arg(&root))?;
     let depmod = program::find("depmod").ok_or_else(|| GuestError::Missing("program depmod".into()))?;
-    program::run(Command::new(depmod).arg("-b").arg(root.join("usr")).arg(&version))?;
+    program::run(Command::new(depmod).arg("-b").arg(dir.join(source.base)).arg(&version))?;
     // Unpacked: the package itself and apt's lists are not needed again.
     for path in [packages, dir.join("apt")] {
         std::fs::remove_dir_all(&path).map_err(GuestError::io(format!("remove {}", path.display())))?;

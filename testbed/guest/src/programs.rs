@@ -17,7 +17,11 @@ const TEST_PACKAGES: [TestPackage; 3] = [
     TestPackage {
         package: "net-rdma",
         dir: "net-rdma",
-        run_by: &["net_rdma_passes_the_conformance_suite", "net_rdma_works_where_there_is_only_ipv6"],
+        run_by: &[
+            "net_rdma_passes_the_conformance_suite",
+            "net_rdma_works_where_there_is_only_ipv6",
+            "net_rdma_works_without_windows_and_srq",
+        ],
     },
     TestPackage { package: "drystone", dir: "client/native", run_by: &["registered_memory_is_not_copied"] },
 ];

@@ -7,7 +7,7 @@ use crate::drives::{Bus, Cache, Drive, DrivePlan};
 use crate::error::GuestError;
 use crate::follow::Lines;
 use crate::manifest::{ACKED, Ack, EXIT, LOG, Manifest, Phase, TestProgram};
-use crate::prepare::{Tools, install, recreate_dir};
+use crate::prepare::{Tools, install, recreate_dir, with_old_kernel};
 use crate::programs::{self, Built};
 use crate::served::Served;
 use crate::{inside, luks, program};
@@ -90,7 +90,7 @@ const CUT_SERIALS: [&str; 6] = ["cut1", "cut2", "cut3", "fast", "files", "lossy"
 pub enum TestSelection<'a> {
     /// All but those that have to be named.
     All,
-    /// Those with this in their names.
+    /// Those with one of these parts, separated by commas, in their names.
     Named(&'a str),
     /// The conformance suites and a power cut: the form for every change.
     Short,
@@ -122,6 +122,7 @@ pub struct Run<'a> {
 struct Boot<'a> {
     /// Its directory's name.
     name: String,
+    tools: &'a Tools,
     processors: Processors,
     drives: &'a [Drive],
     /// Power cuts before it.
@@ -193,9 +194,6 @@ impl<'a> Run<'a> {
         } else {
             self.chosen()?;
         }
-        if self.failed.is_empty() {
-            remove_images(&self.dir);
-        }
         let seconds = watch.elapsed().as_secs();
         output::line(&format!("guest: {seconds} s; logs in {}", self.dir.display()))?;
         for name in &self.failed {
@@ -207,24 +205,35 @@ impl<'a> Run<'a> {
 
     /// A boot for each kind of test that is wanted.
     fn chosen(&mut self) -> Result<(), GuestError> {
-        let ordinary = tests_of(Some(Phase::Tests), self.wanted);
         let cuts = [Phase::FirstCut, Phase::Cut, Phase::AfterCut];
         // Power cuts are one story: its parts make no sense apart.
         let with_cuts = cuts.iter().any(|phase| !tests_of(Some(*phase), self.wanted).is_empty());
-        let with_luks = !matches!(self.wanted, TestSelection::Named(part) if !luks::NAME.contains(part));
+        let with_luks = !matches!(self.wanted, TestSelection::Named(parts) if !parts.split(',').any(|part| luks::NAME.contains(part)));
         if tests_of(None, self.wanted).is_empty() && !with_luks {
             return Err(GuestError::Demand("no test has such a name; `guest ls` lists them".into()));
         }
-        if !ordinary.is_empty() {
-            let drives = make(&TEST_DRIVES, &self.dir)?;
+        for (name, phase) in [("tests", Phase::Tests), ("old-kernel", Phase::OldKernel)] {
+            let tests = tests_of(Some(phase), self.wanted);
+            if tests.is_empty() {
+                continue;
+            }
+
+            let old =
+                (phase == Phase::OldKernel).then(|| with_old_kernel(self.tools, &self.cache)).transpose()?;
+            let dir = self.dir.join(name);
+            recreate_dir(&dir)?;
             self.orderly(&Boot {
-                name: "tests".into(),
+                name: name.into(),
+                tools: old.as_ref().unwrap_or(self.tools),
                 processors: Processors::Two,
-                drives: &drives,
+                drives: &make(&TEST_DRIVES, &dir)?,
                 cuts: 0,
                 flags: &[],
-                tests: ordinary,
+                tests,
             })?;
+            if self.failed.is_empty() {
+                remove_images(&dir);
+            }
         }
         for (name, phase, processors) in [
             ("counted", Phase::Counted, Processors::Counted),
@@ -239,6 +248,7 @@ impl<'a> Run<'a> {
                 self.served = (phase == Phase::Nfs).then(serve).transpose()?;
                 self.orderly(&Boot {
                     name: name.into(),
+                    tools: self.tools,
                     processors,
                     drives: &[],
                     cuts: 0,
@@ -310,7 +320,15 @@ impl<'a> Run<'a> {
             let tests = other.chain(tests_of(Some(phase), TestSelection::All)).collect();
             let name = format!("{}/cut{}", plan.name, cuts + 1);
             let processors = Processors::Two;
-            let boot = Boot { name, processors, drives: &drives, cuts: cuts as u32, flags, tests };
+            let boot = Boot {
+                name,
+                tools: self.tools,
+                processors,
+                drives: &drives,
+                cuts: cuts as u32,
+                flags,
+                tests,
+            };
             acked = self.cut(&boot, acked, *writes)?;
         }
         let cuts = plan.cuts.len();
@@ -318,7 +336,15 @@ impl<'a> Run<'a> {
         let tests = tests_of(Some(Phase::AfterCut), TestSelection::All);
         let name = format!("{}/after", plan.name);
         let processors = Processors::Two;
-        let boot = Boot { name, processors, drives: &drives, cuts: cuts as u32, flags: &[], tests };
+        let boot = Boot {
+            name,
+            tools: self.tools,
+            processors,
+            drives: &drives,
+            cuts: cuts as u32,
+            flags: &[],
+            tests,
+        };
         write_acked(&self.share(&boot)?, &acked)?;
         self.orderly(&boot)?;
         if self.failed.is_empty() {
@@ -372,7 +398,7 @@ impl<'a> Run<'a> {
         .write(&share)?;
         let program = Some(vec![self.own.clone().into(), "inside".into(), share.clone().into()]);
         eprintln!("guest: boot '{}'", boot.name);
-        let (tools, drives, processors) = (self.tools, boot.drives, boot.processors);
+        let (tools, drives, processors) = (boot.tools, boot.drives, boot.processors);
         Guest::boot(&BootPlan { tools, share: &share, processors, drives, networks, program })
     }
 
@@ -424,7 +450,7 @@ fn tests_of(phase: Option<Phase>, wanted: TestSelection<'_>) -> Vec<String> {
         TestSelection::All => {
             !matches!(test.phases, [Phase::Long | Phase::Nfs | Phase::Figures | Phase::Kubernetes])
         }
-        TestSelection::Named(part) => test.name.contains(part),
+        TestSelection::Named(parts) => parts.split(',').any(|part| test.name.contains(part)),
         TestSelection::Short => SHORT.contains(&test.name),
     };
     let of = inside::TESTS.iter().filter(|test| phase.is_none_or(|phase| test.phases.contains(&phase)));

@@ -14,7 +14,7 @@ use support_os::deadline::Deadline;
 use wire::Status;
 
 /// Bytes of each node's disk, a sparse file in memory.
-const DISK_BYTES: u64 = 384 << 20;
+pub const DISK_BYTES: u64 = 384 << 20;
 /// Blocks of the image that is written.
 const BLOCKS: u64 = 1024;
 /// Clients that a node greets in a second, at least: one or two when its core has stood still.
@@ -23,8 +23,10 @@ const SERVED_MIN: u64 = 5;
 const PACKETS_MIN: u64 = 3_000;
 /// The same of the conformance suite: a quarter of its longest stream.
 const SUITE_PACKETS_MIN: u64 = 6_000;
+/// Flags with which fio writes a whole image and verifies it.
+pub const VERIFY: [&str; 4] = ["--size=100%", "--verify=crc32c", "--verify_fatal=1", "--verify_state_save=0"];
 /// Connections of a node that use RDMA.
-const CONNECTIONS: &str = "drystone_rdma_connections";
+pub const CONNECTIONS: &str = "drystone_rdma_connections";
 /// Connections of a node that have switched to it.
 pub const SWITCHES: &str = "drystone_rdma_switches_total";
 /// What a link's row says after its port went down.
@@ -40,16 +42,15 @@ pub struct Fabric {
 
 impl Fabric {
     pub fn start(context: &Context, transport: &str) -> Result<Self, GuestError> {
-        Self::start_at(context, transport, &[Ipv4Addr::LOCALHOST])
+        Self::start_at(context, &["--transport", transport], &[Ipv4Addr::LOCALHOST])
     }
 
     /// The same with nodes at these addresses, in turn: each takes the device that has its own.
-    fn start_at(context: &Context, transport: &str, addresses: &[Ipv4Addr]) -> Result<Self, GuestError> {
+    pub fn start_at(context: &Context, flags: &[&str], addresses: &[Ipv4Addr]) -> Result<Self, GuestError> {
         let files = tempfile::tempdir_in("/dev/shm").map_err(GuestError::io("make a directory"))?;
         let disks: Vec<Vec<PathBuf>> =
             (1..=3).map(|number| vec![files.path().join(format!("disk{number}"))]).collect();
-        let flags = ["--transport", transport];
-        let nodes = Nodes::start_at(context, files.path(), &disks, DISK_BYTES, &flags, addresses)?;
+        let nodes = Nodes::start_at(context, files.path(), &disks, DISK_BYTES, flags, addresses)?;
         Ok(Self { nodes, _files: files })
     }
 
@@ -58,7 +59,8 @@ impl Fabric {
         Self::start(context, transport)?.loaded()
     }
 
-    fn loaded(self) -> Result<(Self, Load), GuestError> {
+    /// Adds an image, a client, and its first writes.
+    pub fn loaded(self) -> Result<(Self, Load), GuestError> {
         let fabric = self;
         fabric.nodes.make_image(BLOCKS * pattern::BLOCK as u64)?;
         let mut load = Load::open(&fabric.nodes, BLOCKS)?;
@@ -98,6 +100,18 @@ pub fn net_rdma_passes_the_conformance_suite(context: &Context) -> Result<(), Gu
     device.has_carried(SUITE_PACKETS_MIN)
 }
 
+/// As on Intel's E810. Each connection has receives of its own, so none may ever be missing.
+pub fn net_rdma_works_without_windows_and_srq(context: &Context) -> Result<(), GuestError> {
+    let device = rdma::make()?;
+    let tests = context.manifest.test_program("net-rdma", "conformance")?;
+    let mut command = Command::new(&tests.path);
+    command.args(["--ignored", "launched_cores"]).env("DRYSTONE_RDMA_DISABLE", "windows,srq");
+    let said = program::run(&mut command)?;
+    demand(said.contains("test result: ok. 1 passed"), || said.clone())?;
+    device.has_carried(SUITE_PACKETS_MIN)?;
+    device.was_always_ready()
+}
+
 /// A GID of IPv6 is not a mapped one, and packets look for their way by other tables.
 pub fn net_rdma_works_where_there_is_only_ipv6(context: &Context) -> Result<(), GuestError> {
     let device = rdma::make_v6()?;
@@ -121,7 +135,7 @@ pub fn a_coded_pool_is_served_over_rdma(context: &Context) -> Result<(), GuestEr
 
 fn serve_and_die(context: &Context, code: Option<&'static str>) -> Result<(), GuestError> {
     let (devices, addresses) = rdma::make_both()?;
-    let mut fabric = Fabric::start_at(context, "rdma", &addresses)?;
+    let mut fabric = Fabric::start_at(context, &["--transport", "rdma"], &addresses)?;
     fabric.nodes.kind = code.map_or(fabric.nodes.kind, |code| ["--ec", code]);
     let (mut fabric, mut load) = fabric.loaded()?;
     fabric.nodes.round_trip("large", Path::new("/dev/shm"))?;
@@ -262,6 +276,5 @@ pub fn registered_memory_is_not_copied(context: &Context) -> Result<(), GuestErr
 /// Stock fio writes an image through the engine, reads it back and verifies it.
 fn verify_with_fio(context: &Context, nodes: &Nodes) -> Result<(), GuestError> {
     nodes.command(&["image", "create", "fio", "--pool", POOL, "--size", "4MiB"])?;
-    let extra = ["--size=100%", "--verify=crc32c", "--verify_fatal=1", "--verify_state_save=0"];
-    compare::fio(context, nodes, "fio", "randwrite", 8, &extra.map(str::to_owned)).map(|_| ())
+    compare::fio(context, nodes, "fio", "randwrite", 8, &VERIFY.map(str::to_owned)).map(|_| ())
 }

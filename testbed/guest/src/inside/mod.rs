@@ -4,10 +4,12 @@
 //! is nodes on drives, `load` a client that writes while something happens to them, `pattern` blocks that say who wrote
 //! them, `hostile_peer` and `plain_peer` queue pairs without a transport. The tests themselves: `environment`, `disk`,
 //! `serving`, `commands`, `doctor`, `fabric`, `compare` (with `plain`), `hostile` (with `keys` and `offers`), `map`, `database`
-//! and `figures` (all three with `mapping`), `csi`, `nfs`, `power_cut`.
+//! and `figures` (all three with `mapping`), `roce`, `scale` (with `crowd`), `csi`, `nfs`, `power_cut`.
 
 mod cluster;
 mod compare;
+#[cfg(feature = "rdma")]
+mod crowd;
 pub mod csi;
 mod database;
 mod disk;
@@ -37,6 +39,9 @@ mod plain_peer;
 mod polling;
 mod power_cut;
 pub mod rdma;
+mod roce;
+#[cfg(feature = "rdma")]
+mod scale;
 mod serving;
 mod snapshot;
 mod system;
@@ -74,6 +79,7 @@ pub struct Context {
 pub const UNTIL_THE_CUT: &str = "a_cluster_writes_until_the_power_is_cut";
 
 const ORDINARY: &[Phase] = &[Phase::Tests];
+const BOTH_KERNELS: &[Phase] = &[Phase::Tests, Phase::OldKernel];
 const NFS: &[Phase] = &[Phase::Nfs];
 const COUNTED: &[Phase] = &[Phase::Counted];
 
@@ -358,7 +364,7 @@ pub const TESTS: &[Test] = &[
     Test {
         name: "transfers_fit_a_drive_with_small_commands",
         about: "reads and writes of 1 MiB on NVMe that takes 128 KiB, interrupting and polled",
-        phases: ORDINARY,
+        phases: BOTH_KERNELS,
         run: polling::transfers_fit_a_drive_with_small_commands,
     },
     Test {
@@ -439,6 +445,52 @@ pub const TESTS: &[Test] = &[
         about: "keys of others, garbage, withheld credits and receives, ends amid the handshake, over real queue pairs",
         phases: ORDINARY,
         run: hostile::hostile_peers_harm_nobody,
+    },
+    Test {
+        name: "net_rdma_works_without_windows_and_srq",
+        about: "the suite in launched cores, as on a card that has neither",
+        phases: BOTH_KERNELS,
+        run: fabric::net_rdma_works_without_windows_and_srq,
+    },
+    Test {
+        name: "rdma_follows_the_route_and_the_traffic_class",
+        about: "one thread on two devices; a device by setting; the nodes' class on every packet",
+        phases: ORDINARY,
+        run: roce::rdma_follows_the_route_and_the_traffic_class,
+    },
+    Test {
+        name: "tcp_takes_over_from_rdma_before_a_member_is_dropped",
+        about: "RoCE alone is dropped, behind ports that stay up",
+        phases: COUNTED,
+        run: roce::tcp_takes_over_from_rdma_before_a_member_is_dropped,
+    },
+    #[cfg(feature = "rdma")]
+    Test {
+        name: "a_burst_beyond_the_shared_rdma_receives_is_served",
+        about: "the shared receive queue runs empty, and no connection breaks",
+        phases: ORDINARY,
+        run: scale::a_burst_beyond_the_shared_rdma_receives_is_served,
+    },
+    #[cfg(feature = "rdma")]
+    Test {
+        name: "a_core_writes_beside_2000_rdma_connections",
+        about: "with default buffers; counts the memory of an idle one",
+        phases: ORDINARY,
+        run: scale::a_core_writes_beside_2000_rdma_connections,
+    },
+    #[cfg(feature = "rdma")]
+    Test {
+        name: "a_crowded_rdma_core_outlives_a_node_with_windows",
+        about: "verified fio onto polled NVMe, beside 300 connections, while a node dies",
+        phases: BOTH_KERNELS,
+        run: |context| scale::fio_verifies_through_a_death(context, ""),
+    },
+    #[cfg(feature = "rdma")]
+    Test {
+        name: "a_crowded_rdma_core_outlives_a_node_without_windows",
+        about: "the same with large payloads in segments",
+        phases: BOTH_KERNELS,
+        run: |context| scale::fio_verifies_through_a_death(context, "windows"),
     },
     Test {
         name: "rdma_and_tcp_are_compared",

@@ -15,6 +15,8 @@ const ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 const OTHER_NAME: &str = "rxe1";
 const OTHER_END: &str = "rdma-b";
 const OTHER_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
+/// Both ends.
+pub const INTERFACES: [&str; 2] = [INTERFACE, OTHER_END];
 /// The address of a link that has none of IPv4: from the range for documentation.
 const ADDRESS_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 /// Jumbo frames, as networks for RoCE have them: a block of 4 KiB and its head are then two packets.
@@ -135,7 +137,7 @@ impl Rxe {
         demand(packets >= packets_min, || format!("{}: only {packets} packets went over RDMA", self.name))
     }
 
-    /// Every message has found a receive: credits see to it, and a retry would hide it if they did not.
+    /// Every message has found a receive: the credits of a few peers are fewer than the shared receives.
     pub fn was_always_ready(&self) -> Result<(), GuestError> {
         let count = self.not_ready()?;
         demand(count == 0, || format!("{}: {count} times a receiver was not ready", self.name))

@@ -139,6 +139,6 @@ pub fn an_ssd_is_pulled_and_takes_its_disks_out(context: &Context) -> Result<(),
 }
 
 /// Forgets what an earlier test has left on a disk.
-fn wipe(disk: &Path) -> Result<(), GuestError> {
+pub fn wipe(disk: &Path) -> Result<(), GuestError> {
     super::system::tool("blkdiscard", &["--zeroout", utf8(disk)?]).map(|_| ())
 }
