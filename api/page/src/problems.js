@@ -13,7 +13,11 @@ const OF_KIND_MAX = 5;
 /** @param {Problem} problem */
 function item({ severity, sentence, remedy, cause }) {
   const isCause = cause == null;
-  return h(isCause ? "li" : "li.detail", { class: severity === "error" && "grave" }, prose(isCause ? `${sentence}; ${remedy}` : sentence));
+  return h(
+    isCause ? "li" : "li.detail",
+    { class: severity === "error" && "grave" },
+    prose(isCause ? `${sentence}; ${remedy}` : sentence),
+  );
 }
 
 /** @param {Problem[]} problems */
