@@ -3,7 +3,8 @@ groups:
   - name: drystone
     rules:
       # One rule for each severity in the list of problems, so that a new kind needs none. They leave out the kinds that have a
-      # rule for the whole cluster below.
+      # rule for the whole cluster below. A rule on a node's own figures needs that node's page, so it replaces them only while
+      # it is active.
       - alert: DrystoneHealthError
         expr: |
           max by (kind, subject) (drystone_problem{
@@ -25,6 +26,15 @@ groups:
             kind!~"parent_unavailable|schedule_overdue|backup_failing|(flatten|shrink|import|removal)_stalled",
             kind!~"(fs|s3)_(unserved|stopped|near_quota)|fs_address_unheld|s3_unanswered"
           })
+          unless on (kind) label_replace(ALERTS{alertname="DrystoneNodeDown"}, "kind", "node_down", "", "")
+          unless on (kind) label_replace(ALERTS{alertname="DrystoneClockWrong"}, "kind", "clock_wrong", "", "")
+          unless on (kind) label_replace(ALERTS{alertname="DrystoneCannotVote"}, "kind", "cannot_vote", "", "")
+          unless on (kind) label_replace(ALERTS{alertname="DrystoneMetadataNearlyFull"}, "kind", "metadata_full", "", "")
+          unless on (kind) label_replace(ALERTS{alertname="DrystoneDiskFailed"}, "kind", "disk_failed", "", "")
+          unless on (kind) label_replace(ALERTS{alertname="DrystoneDiskSlow"}, "kind", "disk_slow", "", "")
+          unless on (kind) label_replace(ALERTS{alertname="DrystoneDiskErrors"}, "kind", "disk_read_errors", "", "")
+          unless on (kind) label_replace(ALERTS{alertname="DrystoneSliceNearlyFull"}, "kind", "slices_nearly_full", "", "")
+          unless on (kind) label_replace(ALERTS{alertname="DrystoneSliceNearlyFull"}, "kind", "slices_backfill_full", "", "")
         for: 15m
         labels: {severity: warning}
         annotations:

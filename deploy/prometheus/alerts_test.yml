@@ -496,3 +496,21 @@ tests:
               summary: "Drystone pool few has too few placement groups for its disks"
               description: "That limits its capacity or balance. `drystone status` has the command that splits them."
       - {alertname: DrystoneTooFewPgs, eval_time: 90m, exp_alerts: []}
+
+  - name: a problem that a node's own alert covers is not repeated
+    interval: 1m
+    input_series:
+      - series: up{job="drystone", instance="c"}
+        values: 0+0x20
+      - series: drystone_problem{kind="node_down", severity="warning", subject="c"}
+        values: 1+0x20
+      - series: drystone_problem{kind="node_fault", severity="warning", subject="b"}
+        values: 1+0x20
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: DrystoneHealthWarning
+        exp_alerts:
+          - exp_labels: {severity: warning, kind: node_fault, subject: b}
+            exp_annotations:
+              summary: "Drystone needs attention: node_fault (b)"
+              description: "`drystone status` has the cause and the remedy."
