@@ -18,6 +18,7 @@ impl ControlCore {
         match self.http.bytes(env, conn, bytes) {
             Some(Page::Metrics) => {
                 self.scrapes.entry(conn).or_insert(env.now().plus_ms(SCRAPE_WAIT_MS));
+                self.drive_scrapes(env);
             }
             Some(Page::Links) => match self.config.links.as_ref().map(LinksPage::text) {
                 Some(page) => self.http.answer(env, conn, 200, "application/json", &page),
