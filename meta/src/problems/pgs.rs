@@ -89,7 +89,7 @@ fn worst_condition(view: &View, pool: &Pool, tally: &PgTally) -> Option<Problem>
 }
 
 /// Names the nodes and disks of slices that do not serve as the possible causes of a problem.
-fn blame(view: &View, mut problem: Problem, slices: &BTreeSet<SliceId>) -> Problem {
+pub(super) fn blame(view: &View, mut problem: Problem, slices: &BTreeSet<SliceId>) -> Problem {
     let nodes: BTreeSet<NodeId> = slices.iter().filter_map(|slice| Some(view.home(*slice)?.node)).collect();
     for node in nodes.iter().filter_map(|node| view.nodes().get(node)) {
         problem = problem.caused_by(ProblemKind::NodeDown, Scope::Node(node.id));

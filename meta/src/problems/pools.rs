@@ -1,5 +1,6 @@
 //! What endangers or limits a pool, while every placement group may well be clean.
 
+use super::pgs::blame;
 use super::{Facts, Problem, ProblemKind, Subject};
 use crate::date::date;
 use crate::outlook::shared_host_warning;
@@ -42,7 +43,18 @@ fn unplaceable(view: &View, room: &Topology, pool: &Pool) -> Option<Problem> {
     let what =
         format!("cannot be placed without the nodes and disks that are drained, out or failed: {reason}");
     let remedy = shared_host_warning(view).unwrap_or_else(|| too_few_domains_advice(pool));
-    Some(Problem::of_pool(ProblemKind::PoolUnplaceable, pool, &what, remedy))
+    let problem = Problem::of_pool(ProblemKind::PoolUnplaceable, pool, &what, remedy);
+
+    // Failures are the cause only if the pool would fit without them.
+    let all = view.topology();
+    let repaired = all.only(|spot| room.spot(spot.slice).is_some() || !view.serves(spot.slice));
+    if fits(&repaired, pool).is_err() {
+        return Some(problem);
+    }
+
+    let usable = repaired.for_pool(&repaired.spread(pool.id));
+    let lost = usable.spots().iter().map(|spot| spot.slice).filter(|slice| room.spot(*slice).is_none());
+    Some(blame(view, problem, &lost.collect()))
 }
 
 pub fn too_few_domains_advice(pool: &Pool) -> String {

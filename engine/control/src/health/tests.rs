@@ -111,7 +111,10 @@ fn consequences_are_folded_under_their_cause() {
         listed(&mut provoked(NodeDown)),
         [(NodeDown, None), (PgsDegraded, Some(0)), (VoterDown, Some(0))]
     );
-    assert_eq!(listed(&mut provoked(DiskFailed))[..2], [(DiskFailed, None), (PgsDegraded, Some(0))]);
+    assert_eq!(
+        listed(&mut provoked(DiskFailed)),
+        [(DiskFailed, None), (PgsDegraded, Some(0)), (PoolUnplaceable, Some(0))]
+    );
     assert_eq!(
         listed(&mut provoked(DomainDown))[..3],
         [(DomainDown, None), (NodeDown, Some(0)), (NodeDown, Some(0))]
