@@ -11,13 +11,13 @@ mod served;
 mod shared;
 mod stored;
 
-use crate::fio::{self, FioJob, FioResult, Target};
+use crate::fio::{self, FioJob, FioResult, FioRun, Target};
 use crate::fleet::{Fleet, FleetPlan};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::error::{at, doing};
 use admin::health::ClusterStatus;
-use admin::scrape::NodeAddresses;
+use admin::scrape::{NodeAddresses, data_core_sum, scrape};
 use admin::units::ByteSize;
 use meta::txn::PoolSpec;
 use serde::Serialize;
@@ -48,7 +48,7 @@ const CRASH_RATE: u64 = 8192;
 /// When the node is killed, and when it is started again, after the start of the run.
 const KILL_AFTER: Duration = Duration::from_secs(2);
 const RESTART_AFTER: Duration = Duration::from_secs(4);
-/// The longest that any step may take before the demonstration calls itself failed.
+/// The longest that any step may take, or a run of fio may stand still, before the demonstration calls itself failed.
 const STEP_LIMIT: Duration = Duration::from_secs(120);
 /// How often the display is refreshed while something runs.
 const REFRESH: Duration = Duration::from_millis(100);
@@ -275,22 +275,49 @@ impl<'a> Demo<'a> {
     fn fio(
         &mut self,
         job: &FioJob,
+        meanwhile: impl FnMut(&mut Self, Duration) -> Result<(), Error>,
+    ) -> Result<FioResult, Error> {
+        let run = job.spawn(&self.target, self.dir.path())?;
+        self.wait_for_fio(&job.name, run, meanwhile)
+    }
+
+    /// A run has a fixed amount of work, which takes long on a busy machine or a slow disk. So it fails only by standing still.
+    fn wait_for_fio(
+        &mut self,
+        name: &str,
+        mut run: FioRun,
         mut meanwhile: impl FnMut(&mut Self, Duration) -> Result<(), Error>,
     ) -> Result<FioResult, Error> {
-        let mut run = job.spawn(&self.target, self.dir.path())?;
         let watch = Stopwatch::start();
+        let mut deadline = Deadline::after(STEP_LIMIT);
+        let mut served_before = None;
         loop {
             let elapsed = watch.elapsed();
-            self.audience.busy(Some(format!("fio {}: {:.1} s", job.name, elapsed.as_secs_f64())));
+            self.audience.busy(Some(format!("fio {name}: {:.1} s", elapsed.as_secs_f64())));
             self.stop.check()?;
             if let Some(result) = run.wait_until(Deadline::after(REFRESH))? {
                 return Ok(result);
             }
-            if elapsed > STEP_LIMIT {
-                return Err(Error::timed_out(format!("fio run {}", job.name), STEP_LIMIT));
+
+            if deadline.passed() {
+                let served = Some(self.served_bytes()?);
+                if served == served_before {
+                    return Err(Error::timed_out(format!("progress of fio run {name}"), STEP_LIMIT));
+                }
+                served_before = served;
+                deadline = Deadline::after(STEP_LIMIT);
             }
             meanwhile(self, elapsed)?;
         }
+    }
+
+    /// The payload of all successful operations so far, on the nodes that are known to serve.
+    fn served_bytes(&self) -> Result<u64, Error> {
+        let mut bytes = 0;
+        for addresses in self.fleet.nodes.iter().filter_map(|node| node.addresses.as_ref()) {
+            bytes += data_core_sum(&scrape(addresses.http)?, "drystone_operation_bytes_total") as u64;
+        }
+        Ok(bytes)
     }
 
     fn verified_writes(&mut self) -> Result<(), Error> {

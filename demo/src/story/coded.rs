@@ -1,10 +1,9 @@
 //! A scene of the demonstration: a second fio writes to an erasure-coded pool while the node dies.
 
-use super::{Demo, PGS, STEP_LIMIT};
+use super::{Demo, PGS};
 use crate::fio::{FioJob, FioRun};
 use admin::Error;
 use meta::txn::PoolSpec;
-use support_os::deadline::Deadline;
 use wire::shard::Code;
 
 const POOL: &str = "cold";
@@ -36,18 +35,8 @@ impl Demo<'_> {
     }
 
     /// Waits for their end.
-    pub(super) fn end_coded_writes(&mut self, mut run: FioRun) -> Result<(), Error> {
-        let deadline = Deadline::after(STEP_LIMIT);
-        let result = loop {
-            self.stop.check()?;
-            match run.wait_until(Deadline::after(super::REFRESH))? {
-                Some(result) => break result,
-                None if deadline.passed() => {
-                    return Err(Error::timed_out("fio run coded", STEP_LIMIT));
-                }
-                None => self.audience.busy(None),
-            }
-        };
+    pub(super) fn end_coded_writes(&mut self, run: FioRun) -> Result<(), Error> {
+        let result = self.wait_for_fio("coded", run, |_, _| Ok(()))?;
         self.say(&format!(
             "      the same on the 2+1 pool: {} operations, all verified, the longest took {:.0} ms",
             result.ios,
