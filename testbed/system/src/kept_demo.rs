@@ -9,8 +9,8 @@ use std::time::Duration;
 use support_os::deadline::Deadline;
 use support_os::process::{wait_for_exit, wait_readable};
 
-/// The longest silence: fio writes and verifies its part of the image meanwhile, on a machine that may be busy.
-const STEP_LIMIT: Duration = Duration::from_secs(180);
+/// The longest silence. The demonstration gives up by itself within four minutes when it stands still, and says why.
+const STEP_LIMIT: Duration = Duration::from_secs(280);
 
 /// Command lines of running processes that mention a path.
 pub fn processes_about(path: &Path) -> Vec<String> {
