@@ -10,18 +10,16 @@ use admin::error::{at, doing};
 use admin::scrape::{DataCoreCounters, NodeAddresses, scrape};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
-use std::collections::VecDeque;
 use std::io::Read;
 use std::net::SocketAddr;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+use support_os::child::kill;
 use support_os::deadline::Deadline;
 use support_os::paths::write_durably;
+use support_os::ports::free_ports;
 use support_os::process::{last_lines, run_to_end, wait_for_exit, wait_readable};
 use wire::access::{NodeSecrets, Secret};
 use wire::{ClusterId, NodeId};
@@ -30,8 +28,6 @@ use wire::{ClusterId, NodeId};
 pub const READY_LIMIT: Duration = Duration::from_secs(30);
 /// How long a node may take to stop cleanly.
 pub const STOP_LIMIT: Duration = Duration::from_secs(10);
-/// How long the kernel may take to end one that was killed.
-const KILL_LIMIT: Duration = Duration::from_secs(30);
 /// Longest `ready` line.
 const READY_LINE_BYTES_MAX: usize = 64 << 10;
 
@@ -93,52 +89,6 @@ pub struct Fleet {
     /// Its nodes.
     pub nodes: Vec<FleetNode>,
     plan: FleetPlan,
-}
-
-/// Where ports for nodes are looked for: below those that the kernel gives to outgoing connections (32768 and up by
-/// default), so that none of these takes a port between its choice and the node's start, or while a node is down.
-const NODE_PORTS: std::ops::Range<u16> = 16_000..32_000;
-
-/// Ports that a process keeps others from choosing: the last ones that it has chosen.
-const CLAIMS_MAX: usize = 128;
-
-/// Keeps other processes from choosing a port while its node does not listen. The claim is a name that ends with this process.
-fn claim(port: u16) -> bool {
-    static CLAIMS: Mutex<VecDeque<UnixDatagram>> = Mutex::new(VecDeque::new());
-    let name = std::os::unix::net::SocketAddr::from_abstract_name(format!("drystone-port-{port}"));
-    let Ok(socket) = name.and_then(|name| UnixDatagram::bind_addr(&name)) else { return false };
-    let mut claims = CLAIMS.lock().unwrap_or_else(PoisonError::into_inner);
-    claims.truncate(CLAIMS_MAX - 1);
-    claims.push_front(socket);
-    true
-}
-
-/// Ports that nothing uses now, and that no process beside this one has chosen. None is given twice.
-#[allow(clippy::disallowed_methods, reason = "reserves ports for child processes, outside the seam")]
-pub fn free_ports(count: usize) -> Result<Vec<SocketAddr>, Error> {
-    static NEXT: Mutex<Option<u16>> = Mutex::new(None);
-    let mut next = NEXT.lock().unwrap_or_else(PoisonError::into_inner);
-    let width = NODE_PORTS.end - NODE_PORTS.start;
-    let mut at = match *next {
-        Some(at) => at,
-        None => (support_os::random_u128()? % u128::from(width)) as u16,
-    };
-    let mut free = Vec::new();
-    for _ in 0..width {
-        if free.len() == count {
-            break;
-        }
-        let addr = SocketAddr::from(([127, 0, 0, 1], NODE_PORTS.start + at));
-        at = (at + 1) % width;
-        if claim(addr.port()) && std::net::TcpListener::bind(addr).is_ok() {
-            free.push(addr);
-        }
-    }
-    *next = Some(at);
-    if free.len() < count {
-        return Err(doing("reserve a port")(std::io::ErrorKind::AddrInUse.into()));
-    }
-    Ok(free)
 }
 
 impl Fleet {
@@ -325,7 +275,7 @@ impl Fleet {
     pub fn kill(&mut self, index: usize) -> Result<(), Error> {
         let node = self.node(index)?;
         if let Some(mut child) = node.child.take() {
-            end(&mut child).map_err(doing(format!("kill node {}", node.id)))?;
+            kill(&mut child).map_err(doing(format!("kill node {}", node.id)))?;
         }
         Ok(())
     }
@@ -352,7 +302,7 @@ impl Fleet {
         let Some(status) =
             wait_for_exit(&mut child, Deadline::after(STOP_LIMIT)).map_err(doing("wait for a node"))?
         else {
-            let _ = end(&mut child);
+            let _ = kill(&mut child);
             return Err(Error::timed_out(format!("node {id} to stop"), STOP_LIMIT));
         };
         if status.success() {
@@ -386,7 +336,7 @@ impl Fleet {
         let status =
             wait_for_exit(&mut child, Deadline::after(READY_LIMIT)).map_err(doing("wait for a node"))?;
         let Some(status) = status else {
-            let _ = end(&mut child);
+            let _ = kill(&mut child);
             return Err(Error::timed_out("a node to fail", READY_LIMIT));
         };
         let mut said = String::new();
@@ -397,22 +347,11 @@ impl Fleet {
     }
 }
 
-/// Kills a process. One that waits for a drive that hangs does not end, and is left behind.
-pub(crate) fn end(child: &mut Child) -> std::io::Result<()> {
-    if child.try_wait()?.is_some() {
-        return Ok(());
-    }
-    child.kill()?;
-    wait_for_exit(child, Deadline::after(KILL_LIMIT))?
-        .map(drop)
-        .ok_or_else(|| std::io::ErrorKind::TimedOut.into())
-}
-
 impl Drop for Fleet {
     fn drop(&mut self) {
         for node in &mut self.nodes {
             if let Some(mut child) = node.child.take() {
-                let _ = end(&mut child);
+                let _ = kill(&mut child);
             }
         }
     }
@@ -459,14 +398,4 @@ pub fn fleet_counters(fleet: &Fleet) -> Result<DataCoreCounters, Error> {
         sum.add(&scrape(addresses.http)?);
     }
     Ok(sum)
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn a_port_that_was_chosen_cannot_be_claimed_again_before_its_node_listens() {
-        let chosen = super::free_ports(3).unwrap_or_default();
-        assert_eq!(chosen.len(), 3);
-        assert!(chosen.iter().all(|addr| !super::claim(addr.port())));
-    }
 }

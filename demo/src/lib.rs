@@ -5,7 +5,6 @@
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
-pub mod child;
 pub mod fio;
 pub mod fleet;
 pub mod story;

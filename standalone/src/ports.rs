@@ -70,7 +70,7 @@ impl Port {
         let port = match required {
             Some(port) => port,
             None if is_free(ip, self.default) => self.default,
-            None => demo::fleet::free_ports(1)?.first().map_or(self.default, SocketAddr::port),
+            None => support_os::ports::free_ports(1)?.first().map_or(self.default, SocketAddr::port),
         };
 
         let address = SocketAddr::new(ip, port);
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     #[allow(clippy::disallowed_methods, reason = "stands for another program")]
     fn a_default_port_is_avoided_only_while_it_is_in_use() {
-        let address = demo::fleet::free_ports(1).unwrap()[0];
+        let address = support_os::ports::free_ports(1).unwrap()[0];
         let port = Port { default: address.port(), flag: "--port" };
         assert_eq!(port.choose(address.ip(), None).unwrap(), address);
 

@@ -6,12 +6,12 @@ use crate::options::Options;
 use admin::Error;
 use admin::context::Context;
 use admin::error::doing;
-use demo::child::{self, Child};
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 use support_os::Stop;
+use support_os::child::{self, Child};
 use support_os::deadline::{Deadline, Stopwatch};
 use support_os::process::wait_for_exit;
 

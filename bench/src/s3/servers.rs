@@ -75,7 +75,7 @@ impl Server {
     pub fn start(system: System, base: &Path, shape: Shape) -> Result<Self, Error> {
         let dir = tempfile::Builder::new().prefix("drystone-bench-").tempdir_in(base);
         let dir = dir.map_err(io(&format!("make a directory in {}", base.display())))?;
-        let ports = demo::fleet::free_ports(8)?;
+        let ports = support_os::ports::free_ports(8)?;
         let (address, mut own) = (ports[0], None);
         let mut command = match system {
             System::Drystone => {

@@ -3,10 +3,10 @@
 
 use super::served::said;
 use super::{Demo, REFRESH, STEP_LIMIT};
-use crate::child::Child;
 use admin::Error;
 use admin::error::doing;
 use admin::words::shell_word;
+use support_os::child::Child;
 use support_os::deadline::{Deadline, Stopwatch};
 use support_os::process::{last_lines, wait_for_exit};
 
@@ -15,7 +15,7 @@ impl Demo<'_> {
     pub(super) fn start_page(&mut self) -> Result<(Child, String), Error> {
         said(self.command().args(["cluster", "secure", "--yes"]))?;
         let secret = self.fleet.nodes.first().map(|node| node.dir.join("secret")).unwrap_or_default();
-        let at = String::from_iter(crate::fleet::free_ports(1)?.iter().map(ToString::to_string));
+        let at = String::from_iter(support_os::ports::free_ports(1)?.iter().map(ToString::to_string));
         let (key, log) = (secret.display().to_string(), self.dir.path().join("serve.log"));
         let args = [
             "serve",

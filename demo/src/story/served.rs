@@ -1,13 +1,13 @@
 //! A scene of the demonstration: an image for programs that know nothing of Drystone, here QEMU's own tools over NBD.
 
 use super::{Demo, POOL, REFRESH, STEP_LIMIT};
-use crate::child::{self, Child};
 use admin::Error;
 use admin::error::doing;
 use std::ffi::OsStr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use support_os::child::{self, Child};
 use support_os::deadline::{Deadline, Stopwatch};
 use support_os::process::{last_lines, wait_for_exit};
 

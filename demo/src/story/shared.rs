@@ -3,13 +3,13 @@
 
 use super::served::said;
 use super::{Demo, POOL, REFRESH, STEP_LIMIT};
-use crate::child::Child;
 use admin::Error;
 use admin::files::FsDetails;
 use files_gateway::{ClientConfig, Gateway};
 use files_protocol::{Create, Credentials, FileKind, Files, Handle, Op};
 use std::fmt::Display;
 use std::time::Duration;
+use support_os::child::Child;
 use support_os::deadline::Stopwatch;
 
 const NAME: &str = "home";

@@ -3,7 +3,6 @@
 
 use super::served::said;
 use super::{Demo, POOL, REFRESH, STEP_LIMIT};
-use crate::child::Child;
 use admin::Error;
 use admin::files::StoreDetails;
 use ring::{digest, hmac};
@@ -11,6 +10,7 @@ use serde::Deserialize;
 use std::fmt::Display;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use support_os::child::Child;
 use support_os::deadline::{Stopwatch, wall_ms};
 
 const NAME: &str = "main";
@@ -80,7 +80,7 @@ impl Demo<'_> {
         self.say(&format!(
             "an S3 store {NAME} with two gateways; the one that leads will be killed while objects are put"
         ))?;
-        let port = crate::fleet::free_ports(1)?.first().map_or(0, SocketAddr::port);
+        let port = support_os::ports::free_ports(1)?.first().map_or(0, SocketAddr::port);
         let s3 = |demo: &Self, line: &str| said(demo.command().arg("s3").args(line.split(' ')));
         s3(self, &format!("create {NAME} --pool {POOL} --port {port}"))?;
         let start = |(host, ip): (&'static str, Ipv4Addr)| {

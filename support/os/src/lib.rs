@@ -1,12 +1,14 @@
 //! What programs need of the operating system.
 
 pub mod addresses;
+pub mod child;
 pub mod deadline;
 pub mod error;
 pub mod kernel;
 pub mod netlink;
 pub mod notify;
 pub mod paths;
+pub mod ports;
 pub mod process;
 pub mod procfs;
 pub mod signatures;

@@ -8,13 +8,13 @@
 use crate::error::ChaosError;
 use crate::isolate::{BRIDGE, Isolation, ip};
 use admin::Error;
-use demo::fleet::free_ports;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::process::{Child, Command, Stdio};
+use support_os::ports::free_ports;
 use support_os::process::run_to_end;
 
 /// The bridge's address: where clients are. The network is the one that is set aside for documentation, so

@@ -5,7 +5,7 @@ use crate::machine::{Running, start};
 use crate::manifest::ORDER;
 use crate::program;
 use admin::cluster::Cluster;
-use demo::fleet::{Fleet, FleetPlan, free_ports};
+use demo::fleet::{Fleet, FleetPlan};
 use placement::files::{Leader, image_name, leader_key};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use support_os::deadline::wait_for;
+use support_os::ports::free_ports;
 
 /// A service's host name is this and its number.
 const HOST: &str = "service";

@@ -83,7 +83,7 @@ impl TestCluster {
     /// The same, of which only the first three vote.
     pub fn with_three_voters(nodes: usize) -> Self {
         let mut cluster = Self::prepared(3);
-        for control in demo::fleet::free_ports(nodes - 3).unwrap() {
+        for control in support_os::ports::free_ports(nodes - 3).unwrap() {
             let disk = cluster.fleet.next_dir().join("disk");
             cluster.fleet.add(control, disk, false).unwrap();
         }

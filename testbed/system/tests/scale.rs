@@ -241,7 +241,7 @@ fn ten_thousand_images_and_a_hundred_nodes() {
     let led = led(&mut admin);
     RECORDED.for_each(|node| report(&mut admin, node, &led[node as usize]));
 
-    let api = variable("API").unwrap_or_else(|| demo::fleet::free_ports(1).unwrap()[0]);
+    let api = variable("API").unwrap_or_else(|| support_os::ports::free_ports(1).unwrap()[0]);
     let serve = || {
         let mut command = command(&format!("serve --nfs none --portmap none --api {api} --listen"));
         let service = Service(command.arg(SocketAddr::new(api.ip(), 0).to_string()).spawn().unwrap());

@@ -78,7 +78,7 @@ impl Rig {
 
     /// The same before any service runs.
     pub fn unstarted(cluster: TestCluster, key_file: Option<std::path::PathBuf>, services: usize) -> Self {
-        let ports = demo::fleet::free_ports(3 * services).unwrap();
+        let ports = support_os::ports::free_ports(3 * services).unwrap();
         let service = |at: &[SocketAddr]| Service {
             nfs: at[0],
             portmap: at[1],

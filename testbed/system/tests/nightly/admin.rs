@@ -104,7 +104,7 @@ fn the_successor_of_a_forgotten_voter_takes_its_vote() {
     has(&run(&cluster, "node rm 3"), "no node can take its vote");
     wait_for_problem(&cluster, &["voter is missing, node 3"]);
     let disk = cluster.fleet.next_dir().join("disk");
-    let index = cluster.fleet.add(demo::fleet::free_ports(1).unwrap()[0], disk, false).unwrap();
+    let index = cluster.fleet.add(support_os::ports::free_ports(1).unwrap()[0], disk, false).unwrap();
     cluster.start_node(index);
     wait_for_voters(&cluster, &[1, 2, 4]);
     wait_until("health", || status(&cluster).health == Health::Ok);

@@ -121,7 +121,7 @@ fn a_node_goes_on_when_the_file_system_of_its_metadata_is_full() {
     let at = cluster.fleet.next_dir();
     // The region has 16 MiB.
     let _small = Mount::tmpfs(&at, 24 << 20);
-    let control = demo::fleet::free_ports(1).unwrap()[0];
+    let control = support_os::ports::free_ports(1).unwrap()[0];
     cluster.fleet.add(control, cluster.dir.path().join("disk"), true).unwrap();
     cluster.fleet.start_all().unwrap();
     let filled = std::fs::write(at.join("logs"), vec![1; 24 << 20]);

@@ -1,8 +1,8 @@
 //! Who founds a metadata group, who joins one, and who waits: what takes longer.
 
-use demo::fleet::free_ports;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use support_os::ports::free_ports;
 use testbed_system::{TestCluster, wait_until};
 
 fn log(cluster: &TestCluster, index: usize) -> String {

@@ -12,7 +12,7 @@ const GATEWAYS: usize = 3;
 const PEACE: Duration = Duration::from_secs(2);
 
 fn free_port() -> SocketAddr {
-    demo::fleet::free_ports(1).unwrap()[0]
+    support_os::ports::free_ports(1).unwrap()[0]
 }
 
 /// Starts a scene that is a server.

@@ -1,7 +1,6 @@
 //! What must not be believed: strangers on every port, foreign and damaged disks, nodes that join twice.
 //! Each time: a clear error, no panic, nothing lost, and the others go on.
 
-use demo::fleet::free_ports;
 use drystone::OpenMode;
 use std::fs::OpenOptions;
 use std::io::{Read, Write};
@@ -10,6 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
+use support_os::ports::free_ports;
 use testbed_system::{TestCluster, failure, pattern, temp_dir, wait_until};
 use wire::{BlockCrcs, FrameKind, Header, Status};
 

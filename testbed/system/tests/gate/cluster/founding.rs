@@ -1,8 +1,9 @@
 //! Who founds a metadata group, who joins one, and who waits.
 
-use demo::fleet::{Fleet, FleetPlan, free_ports};
+use demo::fleet::{Fleet, FleetPlan};
 use std::path::PathBuf;
 use std::process::Command;
+use support_os::ports::free_ports;
 use testbed_system::{TestCluster, failure, pattern, temp_dir, wait_until};
 
 const IMAGE_BYTES: usize = 4 << 20;

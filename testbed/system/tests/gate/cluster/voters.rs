@@ -1,6 +1,6 @@
 //! The nodes that keep the metadata are changed while the cluster serves.
 
-use demo::fleet::free_ports;
+use support_os::ports::free_ports;
 use testbed_system::disk_rig::Load;
 use testbed_system::{TestCluster, wait_until};
 use wire::control::VoterRole;

@@ -1,8 +1,8 @@
 //! `disk replace` and `disk retire`, and disks that come back when they should not.
 
-use demo::fleet::free_ports;
 use std::path::Path;
 use std::process::Command;
+use support_os::ports::free_ports;
 use testbed_system::disk_rig::*;
 use testbed_system::{DISK_BYTES, TestCluster, failure, sparse_copy, wait_until};
 

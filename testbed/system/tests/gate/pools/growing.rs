@@ -143,7 +143,8 @@ fn a_file_from_before_a_split_restores_the_new_count() {
 #[test]
 fn more_pgs_than_the_metadata_holds_are_refused_before_anything_changes() {
     let mut cluster = TestCluster::prepared(1);
-    let (control, disk) = (demo::fleet::free_ports(1).unwrap()[0], cluster.fleet.next_dir().join("disk"));
+    let (control, disk) =
+        (support_os::ports::free_ports(1).unwrap()[0], cluster.fleet.next_dir().join("disk"));
     cluster.fleet.add(control, disk, false).unwrap();
     cluster.fleet.start_all().unwrap();
     run(&cluster, "pool create p --copies 1 --pgs 256");

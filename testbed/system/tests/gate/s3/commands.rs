@@ -46,7 +46,7 @@ fn assert_tells(cluster: &TestCluster, line: &str, says: &str) {
 }
 
 fn free_port() -> u16 {
-    demo::fleet::free_ports(1).unwrap()[0].port()
+    support_os::ports::free_ports(1).unwrap()[0].port()
 }
 
 /// The status of `METHOD /path` in a shell that has read these lines of `s3 key create`. A PUT has a body of 5 bytes.

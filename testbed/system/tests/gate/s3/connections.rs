@@ -80,7 +80,7 @@ fn a_store_whose_connections_are_all_busy_slows_down_is_not_healthy_and_locks_ou
     let log = std::fs::read_to_string(rig.cluster.dir.path().join("service0-1")).unwrap();
     assert!(log.contains(&format!("S3 serves {REQUESTS_MAX} connections at once instead of 10000")), "{log}");
 
-    let port = demo::fleet::free_ports(1).unwrap()[0].port();
+    let port = support_os::ports::free_ports(1).unwrap()[0].port();
     rig.cluster.ok(&["s3", "create", "other", "--pool", "p", "--port", &port.to_string()]);
     let other = S3 { address: (s3.address.ip(), port).into(), key: None };
     #[allow(clippy::disallowed_methods, reason = "as a client would")]

@@ -23,8 +23,9 @@ pub struct User {
 
 impl User {
     pub fn new() -> Self {
-        let ports =
-            Vec::from_iter(demo::fleet::free_ports(PORT_FLAGS.len()).unwrap().iter().map(|at| at.port()));
+        let ports = Vec::from_iter(
+            support_os::ports::free_ports(PORT_FLAGS.len()).unwrap().iter().map(|at| at.port()),
+        );
         // The limit on locked memory is per user, so tests do not share one.
         let uid = geteuid().is_root().then_some(20_000 + u32::from(ports[0]));
         let home = temp_dir();
@@ -51,7 +52,7 @@ impl User {
     /// A shell in which `$DRYSTONE` is the program, which is not on the PATH, and `$FLAGS` are this user's ports.
     fn shell(&self, script: &str) -> Command {
         let flags = PORT_FLAGS.iter().zip(&self.ports).map(|(flag, port)| format!("{flag} {port} "));
-        let mut command = demo::child::command("/bin/bash".as_ref());
+        let mut command = support_os::child::command("/bin/bash".as_ref());
         command.args(["-eo", "pipefail", "-c", script]).current_dir(&self.home).env_clear();
         command
             .env("PATH", "/usr/local/bin:/usr/bin:/bin")
@@ -87,7 +88,7 @@ impl User {
         let [stdout, stderr] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
         let child =
             self.shell(script).stdout(stdout.reopen().unwrap()).stderr(stderr.reopen().unwrap()).spawn();
-        Running { child: demo::child::Child(child.unwrap()), stdout, stderr }
+        Running { child: support_os::child::Child(child.unwrap()), stdout, stderr }
     }
 
     pub fn spawn_start(&self, arguments: &str) -> Running {
@@ -116,7 +117,7 @@ impl User {
 }
 
 pub struct Running {
-    child: demo::child::Child,
+    child: support_os::child::Child,
     stdout: tempfile::NamedTempFile,
     stderr: tempfile::NamedTempFile,
 }
