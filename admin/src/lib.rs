@@ -8,6 +8,7 @@
 //! - [`state`] is the metadata at one moment. [`health`], [`explain`], [`tasks`] and [`listings`] report on it.
 //! - [`data`] moves the contents of images.
 
+#![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod access;

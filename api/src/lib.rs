@@ -4,6 +4,7 @@
 //! own, with the caller's key: a `viewer` checks a key and follows the metadata for it, `answers` reads, and `tasks` changes.
 //! Start reading at `routes`, which joins `reads` and the operations of `admin` into one list; `openapi` describes that.
 
+#![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod answer;

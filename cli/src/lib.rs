@@ -4,6 +4,8 @@
 //! through `consent`, and fail with an `Error`, which becomes a message on standard error and exit code 1 (wrong usage is 2).
 //! Start reading at `cmd`.
 
+#![forbid(unsafe_code)]
+
 pub mod cmd;
 pub mod consent;
 pub mod error;

@@ -1,5 +1,7 @@
 //! The program `drystone`. Everything it does is in the library beside it; start reading at `lib.rs`.
 
+#![forbid(unsafe_code)]
+
 use std::io::IsTerminal;
 use std::process::ExitCode;
 

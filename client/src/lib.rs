@@ -11,6 +11,7 @@
 //! Start reading at `core`, then `io` (acceptance and order), `send`, `reply`; `control` and `map` are how
 //! it knows the cluster.
 
+#![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
 mod classes;

@@ -9,6 +9,8 @@
 //!
 //! This room knows `wire` and the traits of `reactor`. Start reading at `node`, then `running`.
 
+#![forbid(unsafe_code)]
+
 mod asking;
 mod blocks;
 pub mod bounds;

@@ -3,6 +3,7 @@
 //! `fleet` starts nodes as child processes, `fio` runs fio on images, and `story` is what `drystone demo` shows. They fail as
 //! administration does, with an [`admin::Error`].
 
+#![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod fio;

@@ -13,6 +13,8 @@
 //! record to record), `rounds` (the background), which `share` keeps from getting in clients' way, `slices` and `disk_health`
 //! (what a disk does, and when it goes). Erasure-coded pools add `primary::coded`, `shards`, `stable` and `stripe`.
 
+#![forbid(unsafe_code)]
+
 mod compaction;
 mod config;
 mod core;

@@ -7,6 +7,8 @@
 //! `leases` says what gateways may cache, and `delegations` what NFS clients may.
 //! `extents` is the arithmetic of file data. `check` reads a snapshot.
 
+#![forbid(unsafe_code)]
+
 mod acl;
 mod attrs;
 mod check;

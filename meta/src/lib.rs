@@ -4,6 +4,7 @@
 //! where copies belong (`placing`), how much room there is (`space`), what is wrong (`problems`), and the ways back
 //! from a loss (`salvage`, `restored`). The control core and administration share all of it, and neither needs the other.
 
+#![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod audit;

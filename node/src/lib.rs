@@ -5,6 +5,7 @@
 //! `found` and `restore` give a stopped node its first metadata. `rescue` reads images from disks alone. Nothing here prints, asks or
 //! catches signals.
 
+#![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod backup;

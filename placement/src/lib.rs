@@ -12,6 +12,8 @@
 //! - `tree`: who reads which blocks of snapshots and clones.
 //! - `primary`: which member of each PG comes first, so that slices and cores serve alike.
 
+#![forbid(unsafe_code)]
+
 mod assign;
 mod balance;
 mod fair;

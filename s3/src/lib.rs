@@ -5,6 +5,8 @@
 //! which `extents` counts. `encryption` keeps sealed keys. `background` and `lifecycle` work in steps between the calls. `check` reads
 //! a snapshot.
 
+#![forbid(unsafe_code)]
+
 mod access_keys;
 mod background;
 mod buckets;

@@ -4,6 +4,7 @@
 //! the first resources with the usual operations, and `endpoints` says how clients reach them. Every step can be repeated, so a
 //! start that was killed is completed by the next one.
 
+#![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod directory;

@@ -7,6 +7,7 @@
 //! Start reading at `frame`: a connection is a sequence of frames, and a frame is a 104-byte header,
 //! its checksums, and a payload. `docs/internals/wire.md` describes the same bytes for people.
 
+#![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
 pub mod access;

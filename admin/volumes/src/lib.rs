@@ -2,6 +2,7 @@
 //! store's access keys, buckets, objects and rights, and the check and repair of both. It asks the volume's leader, as root, so `admin` itself needs
 //! no gateway. Each change is an `admin::operations::Operation`.
 
+#![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod access_keys;

@@ -2,6 +2,7 @@
 //!
 //! `work` has the rows, `systems` starts what they run on, and `compare` and `count` measure them.
 
+#![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "it fails by panicking, as the rigs that it uses do")]
 
 mod compare;

@@ -8,6 +8,8 @@
 //!
 //! Start reading at `main`.
 
+#![forbid(unsafe_code)]
+
 mod client;
 
 use client::{Client, Work};

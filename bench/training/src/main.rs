@@ -2,6 +2,8 @@
 //!
 //! It does a fixed amount of work and measures nothing, so that the profile does not depend on the machine's speed.
 
+#![forbid(unsafe_code)]
+
 use std::error::Error;
 use std::net::SocketAddr;
 use std::path::Path;

@@ -1,5 +1,7 @@
 //! Printing: tables for people, JSON for programs, errors for both. The command, the benchmarks and the test harnesses share it.
 
+#![forbid(unsafe_code)]
+
 mod signals;
 
 pub use signals::stop_on_signals;

@@ -14,6 +14,8 @@
 //!
 //! The package knows the environment's traits only; the simulator runs this very code.
 
+#![forbid(unsafe_code)]
+
 mod awaited;
 mod barrier;
 pub mod claims;

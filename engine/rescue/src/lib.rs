@@ -4,6 +4,8 @@
 //! shards, `views` says which layers and parents an image consists of, and `export` puts it together. `image` reads it at any
 //! place. `docs/operate/rescue.md` tells the same to people.
 
+#![forbid(unsafe_code)]
+
 mod export;
 mod image;
 mod object;

@@ -10,6 +10,8 @@
 //! its blocks by, `placing` and `moves` keep them in order, on a hard disk with `front` and `write_back`, and `groups` is what copies are compared by. The bytes on disk are owned by `superblock`, `page` and `commit`; `docs/internals/disk-format.md`
 //! tells the same to people. Damage to those bytes is the matter of `anchor`, `gap`, `salvage` and `scrub`.
 
+#![forbid(unsafe_code)]
+
 mod alloc;
 mod anchor;
 mod bytes;

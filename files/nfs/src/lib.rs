@@ -5,6 +5,8 @@
 //! [`Server::tick`] every second, and runs each of [`Server::next_task`] on its own. It sends each of [`Server::next_callback`], and
 //! offers every record to [`Server::accept_reply`] first.
 
+#![forbid(unsafe_code)]
+
 mod caller;
 mod handle;
 mod mount;

@@ -4,6 +4,8 @@
 //! file system's leader as a [`Call`]. Messages are encoded by position: new variants go to the end of their enum, and any other
 //! change raises [`VERSION`].
 
+#![forbid(unsafe_code)]
+
 mod attr;
 mod error;
 mod lease;

@@ -4,6 +4,8 @@
 //! key (SSE-C) or with a [`StoreKey`] (SSE-S3). Store keys are stored too, sealed with a [`MasterKey`], which only gateways have. So a
 //! change of the master key seals a few store keys again, and touches no object.
 
+#![forbid(unsafe_code)]
+
 mod data_key;
 mod master;
 mod packages;

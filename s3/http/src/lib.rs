@@ -4,6 +4,8 @@
 //! operations, which reach the store through `s3_gateway`. Nothing about a key or a bucket is remembered between requests.
 //! `bounds` limits what a client can make a gateway keep. What would change something and is not implemented is refused, and never ignored.
 
+#![forbid(unsafe_code)]
+
 mod access;
 mod access_log;
 mod access_log_fields;

@@ -6,6 +6,8 @@
 //! Messages are encoded by position, and leaders serve the gateways of every release. So a message never changes: what is new gets a
 //! variant at the end of its enum, which an older leader refuses as unsupported. Times are milliseconds since 1970.
 
+#![forbid(unsafe_code)]
+
 mod bucket;
 mod error;
 mod object;

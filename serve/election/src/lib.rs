@@ -4,6 +4,8 @@
 //! it tries to lead (`leaders`), how far those may be migrated (`formats`), and whether it holds the service address (`address`).
 //! The metadata settles every race. All else that it needs of the world is in [`Host`].
 
+#![forbid(unsafe_code)]
+
 mod address;
 mod formats;
 mod leaders;

@@ -8,6 +8,8 @@
 //! Start reading at `World`; the scenarios are in `disk`, `net` and `core`. `real` is the production backend as a world,
 //! with whichever transport.
 
+#![forbid(unsafe_code)]
+
 mod core;
 mod disk;
 mod net;

@@ -7,6 +7,8 @@
 //!
 //! Start reading at `universe`.
 
+#![forbid(unsafe_code)]
+
 pub mod clock;
 pub mod disk;
 pub mod env;

@@ -5,6 +5,8 @@
 //! `services` simulates who leads, and who holds the service address. `sweep` loses each block of a volume in turn.
 //! `leases` adds mounts that cache and write back.
 
+#![forbid(unsafe_code)]
+
 /// Ends with a [`Verdict`] against the leader, unless something holds.
 macro_rules! ensure {
     ($holds:expr, $($words:tt)+) => {

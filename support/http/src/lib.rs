@@ -1,5 +1,7 @@
 //! HTTP connections, their limit and TLS, for S3 and the API. Each of them implements [`RequestHandler`].
 
+#![forbid(unsafe_code)]
+
 pub mod bounds;
 mod connection;
 mod evictable;

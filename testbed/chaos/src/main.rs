@@ -9,6 +9,8 @@
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `stage`.
 
+#![forbid(unsafe_code)]
+
 mod background;
 mod error;
 mod failover;

@@ -1,5 +1,7 @@
 //! `testbed_nfs_client`: a small blocking client of NFS 3 and 4, for tests and the benchmark. It needs no kernel and no privilege.
 
+#![forbid(unsafe_code)]
+
 pub mod delegations;
 pub mod v3;
 pub mod v4;

@@ -2,6 +2,7 @@
 //!
 //! Nothing here sleeps: every wait is for a condition, with a deadline after which the test fails.
 
+#![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
 pub mod api;

@@ -4,6 +4,8 @@
 //! and sends it again after a takeover (`route`). A [`Protocol`] supplies the messages of one kind of volume.
 //! Leaders and checks use the same [`EventLoop`], and reach their image through an [`ImageDevice`].
 
+#![forbid(unsafe_code)]
+
 mod catalog;
 mod change_log;
 mod check;
