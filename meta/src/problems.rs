@@ -16,6 +16,7 @@ mod folding;
 mod kind;
 mod layout;
 mod legacy;
+mod limits;
 mod metadata;
 mod nodes;
 mod pgs;

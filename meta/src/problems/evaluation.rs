@@ -2,8 +2,8 @@
 
 use super::folding::fold;
 use super::{
-    Facts, Problem, access, backups, clients, clocks, damage, disks, files, layout, metadata, nodes, pgs,
-    pools, quotas, restore, services, work,
+    Facts, Problem, access, backups, clients, clocks, damage, disks, files, layout, limits, metadata, nodes,
+    pgs, pools, quotas, restore, services, work,
 };
 use crate::pg_count::PgShortage;
 use crate::pg_tally::PgTally;
@@ -30,6 +30,7 @@ const CHECKS: &[Check] = &[
     metadata::check,
     restore::check,
     nodes::check,
+    limits::check,
     |facts| clocks::skew_warnings(facts.view.nodes(), &facts.reports.0),
     disks::check,
     disks::full_slices,

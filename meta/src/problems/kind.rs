@@ -76,6 +76,8 @@ kinds! {
     NodeDrained = "node_drained", Warning;
     /// A node's index alone exceeds its memory budget.
     MemoryExceeded = "memory_exceeded", Warning;
+    /// A node refuses clients, because it is near its limit on open files or connections.
+    ConnectionLimit = "connection_limit", Warning;
     /// A node's wall clock is far from those of the others.
     ClockWrong = "clock_wrong", Warning;
     /// Slices of a disk have failed.

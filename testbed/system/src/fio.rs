@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 
 /// The engine, which cargo puts beside the program (`cargo build -p drystone_fio`).
-fn engine() -> PathBuf {
+pub fn engine() -> PathBuf {
     let path = crate::binary().with_file_name("libdrystone_fio.so");
     assert!(path.exists(), "{} is missing: cargo build -p drystone_fio", path.display());
     path

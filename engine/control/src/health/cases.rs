@@ -51,6 +51,9 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
         NodeDrained => world.patch(key::drain(NODE), json!({"scope": "primaries"})),
         MemoryExceeded => memory_budget(world, 4),
         MemoryShort => memory_budget(world, 18),
+        ConnectionLimit => {
+            world.patch(key::stats(NODE), json!({"limit_met": {"kind": "open_files", "limit": 1024}}))
+        }
         ClockWrong => world.patch(key::stats(NODE), json!({"wall_ms": 1})),
         MixedVersions => world.patch(key::node(NODE), json!({"version": "0.7.0"})),
         FlagSet => world.patch(key::SETTINGS, json!({"noout": true})),

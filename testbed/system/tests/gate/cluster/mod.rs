@@ -6,6 +6,7 @@ mod drain;
 mod founding;
 mod joining;
 mod known_failures;
+mod large_hosts;
 mod memlock;
 mod opening;
 mod settings;

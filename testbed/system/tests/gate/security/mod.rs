@@ -6,6 +6,7 @@ mod crowd;
 mod key_changes;
 mod keys;
 mod metrics_token;
+mod open_files;
 mod quotas;
 mod rights;
 mod shares;
