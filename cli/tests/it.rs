@@ -5,3 +5,4 @@
 mod install_tools;
 mod manual;
 mod rooms;
+mod sizing;

@@ -22,6 +22,8 @@ mod s3_server;
 mod s3_worker;
 mod supervisor;
 
+pub use s3_server::{BUFFER_BYTES as S3_BUFFER_BYTES, DEFAULT_WORKERS_MAX as S3_DEFAULT_WORKERS_MAX};
+
 use admin::Error;
 use admin::cluster::Contact;
 use admin::context::Context;

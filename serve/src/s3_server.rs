@@ -22,8 +22,8 @@ use volume_client::ClientConfig;
 use wire::ImageId;
 
 /// The memory for objects' data, for all workers together.
-const BUFFER_BYTES: usize = 384 << 20;
-const DEFAULT_WORKERS_MAX: usize = 8;
+pub const BUFFER_BYTES: usize = 384 << 20;
+pub const DEFAULT_WORKERS_MAX: usize = 8;
 const WORKERS_MAX: usize = 64;
 /// How many connections to one store may have a request in flight, if the process has enough file descriptors.
 const REQUESTS_MAX: usize = 10_000;

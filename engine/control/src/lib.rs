@@ -67,8 +67,8 @@ mod voters;
 
 pub use clock::CLOCK_INTERVAL_MS;
 pub use config::{
-    Awaited, ControlConfig, ControlError, ControlStatus, DRIFT_MARGIN_PERCENT, DiskLabel, LEASE_RENEW_MS,
-    LEASE_TTL_MS, LinksPage, MetaRegion, Phase, Problem, StatusInner, Voter,
+    Awaited, CONNS_MAX, ControlConfig, ControlError, ControlStatus, DRIFT_MARGIN_PERCENT, DiskLabel,
+    LEASE_RENEW_MS, LEASE_TTL_MS, LinksPage, MetaRegion, Phase, Problem, StatusInner, Voter,
 };
 pub use copies::MetaCopy;
 pub use core::ControlCore;

@@ -15,7 +15,7 @@ use volume::{Now, WallTime};
 use wire::control::{KeyValue, MetaReply, MetaRequest};
 
 /// The memory for received data. Its pages are allocated when they are first used.
-const ARENA_BYTES: usize = 64 << 20;
+pub const ARENA_BYTES: usize = 64 << 20;
 const READ_KEY_MS: u64 = 5_000;
 /// How often a blocking wait checks whether it has been cancelled.
 pub(crate) const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(100);

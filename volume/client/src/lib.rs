@@ -25,7 +25,7 @@ pub use catalog::{Catalog, VolumeInfo, VolumeRef, follow_losses};
 pub use change_log::ChangeLog;
 pub use check::{check_volume, stored_ranges};
 pub use device::ImageDevice;
-pub use event_loop::{ClientConfig, EventLoop, WaitMode};
+pub use event_loop::{ARENA_BYTES, ClientConfig, EventLoop, WaitMode};
 pub use executor::{Executor, TaskId};
 pub use hub::{Hub, METADATA_PING_MS};
 pub use losses::{LedgerFile, verify_zeroes, zero_blocks};
