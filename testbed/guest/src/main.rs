@@ -9,8 +9,6 @@
 //!
 //! This room may know the parts of `cli` that start nodes, and the client. Start reading at `run`.
 
-#![forbid(unsafe_code)]
-
 mod apt;
 mod boot;
 mod debian;
