@@ -204,7 +204,8 @@ bench: tools-test counts bench-programs
 endif
 
 ## make counts: instructions of a write and a read, allocations and system calls of nodes, device operations and memory of a
-## large slice and an aged one, and requests, commits and written bytes of work on mounts; fails when they have grown.
+## large slice and an aged one, requests, commits and written bytes of work on mounts, the connections of a hypervisor, and those of
+## a core by RDMA with their memory; fails when they have grown.
 .PHONY: counts
 # Together these ask for the features that `release` has, so nothing is compiled twice.
 COUNTED := -p bench-instructions -p testbed-system -p engine-store
@@ -212,6 +213,7 @@ counts: tools-nightly release everything
 	$(CARGO) test --release $(COUNTED) --test limits --test counted -- --ignored --nocapture --test-threads=1
 	$(CARGO) test --release $(COUNTED) --test it -- --include-ignored --nocapture --test-threads=1 memory:: order::
 	$(if $(filter files::mount,$(SKIP)),@echo "counts: FUSE is SKIPPED on this machine",$(EVERYDAY) count)
+	$(BUILT)/guest run --filter beside_2000
 
 ## make scale: the time of every route of the API, with 10,000 images and 100 nodes.
 .PHONY: scale
