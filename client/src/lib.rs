@@ -42,6 +42,8 @@ mod send;
 mod share;
 mod slab;
 mod spread;
+mod stall_reports;
+mod stalled_operations;
 mod stalls;
 mod successor;
 mod tenants;

@@ -11,7 +11,7 @@ const REPEAT_MS: u64 = 60_000;
 const QUIET_MS: u64 = 10_000;
 
 #[derive(Default)]
-pub(super) struct StallLog {
+pub(crate) struct StallLog {
     pub fallback: Option<fn(&str)>,
     /// The last line was about a stall, and not about its end.
     is_stalled: bool,
@@ -19,7 +19,7 @@ pub(super) struct StallLog {
 }
 
 impl StallLog {
-    pub(super) fn update(&mut self, now: Mono, report: &StallReport, name_of: impl Fn(ImageId) -> String) {
+    pub(crate) fn update(&mut self, now: Mono, report: &StallReport, name_of: impl Fn(ImageId) -> String) {
         if report.stalls.is_empty() {
             if std::mem::take(&mut self.is_stalled) {
                 self.quiet_until = now.plus_ms(QUIET_MS);

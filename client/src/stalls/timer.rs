@@ -4,7 +4,7 @@ use placement::stalls::STALL_MS;
 use reactor::Mono;
 use std::collections::BTreeMap;
 
-pub(super) const SAMPLE_INTERVAL_MS: u64 = 1_000;
+pub(crate) const SAMPLE_INTERVAL_MS: u64 = 1_000;
 /// The most that one sample adds. While a program is stopped or does not poll, its answers may lie unread.
 const STEP_MS_MAX: u64 = 3 * SAMPLE_INTERVAL_MS;
 const NS_PER_MS: u64 = 1_000_000;
@@ -35,7 +35,7 @@ impl StallTimer {
         all.filter(|(_, waited_ms)| *waited_ms >= STALL_MS)
     }
 
-    pub(super) fn last_sample(&self) -> Mono {
+    pub(crate) fn last_sample(&self) -> Mono {
         self.last_sample
     }
 }

@@ -1,8 +1,8 @@
 //! Which of the client's own operations are stalled, and by whom.
 
-use super::timer::StallTimer;
 use crate::io::Io;
 use crate::part::{IoKind, OpState, Part, PartState};
+use crate::stalls::StallTimer;
 use placement::stalls::{Blocker, StalledRequests};
 use reactor::Mono;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ const UNREACHABLE_AFTER_FAILURES: u32 = 2;
 const NO_SPACE_MS: u64 = 2_000;
 
 /// Advances the timer, and returns one entry for each stalled operation.
-pub(super) fn sample(io: &Io, timer: &mut StallTimer, now: Mono) -> Vec<StalledRequests> {
+pub(crate) fn sample(io: &Io, timer: &mut StallTimer, now: Mono) -> Vec<StalledRequests> {
     let last_sample = timer.last_sample();
     let old_ops = || io.ops.iter().filter(move |(_, op)| op.accepted < last_sample);
 
