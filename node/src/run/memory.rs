@@ -44,8 +44,14 @@ impl Memory {
             return;
         }
         self.next = Deadline::after(LOOK);
-        // Where the kernel does not say, the configuration is believed.
-        let available = available_memory(Path::new("/")).unwrap_or(self.asked.map_or(4 << 30, |_| u64::MAX));
+
+        let available = match available_memory(Path::new("/")) {
+            Some(bytes) => bytes,
+            // A node that is out of open files must not evict its block maps as well.
+            None if before > 0 => return,
+            // Where the kernel has never said, the configuration is believed.
+            None => self.asked.map_or(4 << 30, |_| u64::MAX),
+        };
         let available = available.min(self.request.unwrap_or(u64::MAX));
         let bytes = placement::memory_budget(self.asked, available, self.buffers);
         if bytes != before {
