@@ -180,7 +180,9 @@ impl Explainer<'_> {
         }
 
         if !pg.is(PgWord::Active) {
-            return Some("a primary is taking over, which takes a moment");
+            return Some(
+                "a primary is taking over, which takes a moment unless it cannot reach the other members",
+            );
         }
         None
     }

@@ -51,6 +51,13 @@ fn parse_wait_reason(response: &HttpResponse) -> Option<String> {
 
 fn firewall_finding(source: &str, target: &Node, address: SocketAddr, reason: &str) -> String {
     let Node { id, host, .. } = target;
+    if target.cluster_network.as_ref().is_some_and(|network| network.cores.contains(&address)) {
+        return format!(
+            "{source} cannot reach node {id} ({host}) at {address} ({reason}): check the links and firewalls of the \
+             cluster network, or restart the nodes without node.cluster_network"
+        );
+    }
+
     let control_port = target.control.port();
     let data_ports = match target.cores.as_slice() {
         [first, .., last] => format!("{} to {}", first.port(), last.port()),
