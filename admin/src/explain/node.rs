@@ -55,6 +55,7 @@ impl Explainer<'_> {
                 !DISK_FAULTS.contains(&problem.kind) && state.view.disks_of(node).any(|own| own == disk)
             }
             Scope::Metadata => state.roster.has(node),
+            Scope::Client | Scope::Key => problem.may_stem_from(Scope::Node(node)),
             _ => false,
         });
 

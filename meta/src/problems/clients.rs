@@ -96,7 +96,9 @@ fn remedy(blocker: Blocker) -> &'static str {
 
 fn with_causes(problem: Problem, view: &View, requests: &StalledRequests) -> Problem {
     match requests.blocker {
-        Blocker::UnreachableNode { node } => problem.caused_by(ProblemKind::NodeDown, Scope::Node(node)),
+        Blocker::UnreachableNode { node } => problem
+            .caused_by(ProblemKind::NodeDown, Scope::Node(node))
+            .caused_by(ProblemKind::ConnectionLimit, Scope::Node(node)),
         Blocker::Node { pool, .. } | Blocker::NoPrimary { pool } => {
             problem.caused_by(ProblemKind::PgsNotServing, Scope::Pool(pool))
         }

@@ -183,6 +183,11 @@ impl Problem {
         self
     }
 
+    /// Whether a fault of this subject would explain it.
+    pub fn may_stem_from(&self, scope: Scope) -> bool {
+        self.possible_causes.iter().any(|(_, cause)| *cause == scope)
+    }
+
     /// Whether it affects the image of this name.
     pub fn affects(&self, image: ImageId, name: &str) -> bool {
         self.subject.scope == Scope::Image(image)
