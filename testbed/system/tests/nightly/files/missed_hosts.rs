@@ -49,6 +49,7 @@ fn a_hypervisor_that_misses_one_node_is_named_until_it_is_killed() {
         (0..64).for_each(|index| disk.send(NBD_READ, index << 23, 512).unwrap());
         assert_named(&["192.0.2.254", "vm1", "node 3", "cannot reach"]);
         wait_for_log(&log, "node 3, which the client cannot reach");
+        assert!(host.ok("explain node 3").contains("which the client cannot reach"));
 
         attach.kill().unwrap();
         attach.wait().unwrap();
