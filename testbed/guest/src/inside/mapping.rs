@@ -126,6 +126,17 @@ impl Host {
         Ok(Device { path, name })
     }
 
+    /// Requests of this kind, as the kernel names it, must have failed, and no others. `unmap` then passes over them.
+    pub fn expect_failed(&mut self, operation: &str) -> Result<(), GuestError> {
+        let errors = io_errors()?;
+        let new = errors.get(self.errors..).unwrap_or_default();
+        let are_expected = !new.is_empty() && new.iter().all(|line| line.contains(operation));
+        demand(are_expected, || format!("only {operation} should have failed: {new:?}"))?;
+
+        self.errors = errors.len();
+        Ok(())
+    }
+
     /// Unmaps it. No request may have failed, and nothing may be left.
     pub fn unmap(&self, Device { path, name }: Device) -> Result<(), GuestError> {
         let errors = io_errors()?;

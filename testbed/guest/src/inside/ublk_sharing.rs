@@ -11,7 +11,7 @@ const NEIGHBOURS: [&str; 3] = ["a", "b", "c"];
 
 /// More devices make no more connections. One whose requests wait stops no other, and can be unmapped.
 pub fn ublk_devices_share_their_connections(context: &Context) -> Result<(), GuestError> {
-    let host = Host::new(context)?;
+    let mut host = Host::new(context)?;
     let [server, _other] = host.services(UBLK)?;
     let shell = |line: String| tool("sh", &["-ec", &line]);
     let sockets = || {
@@ -46,6 +46,7 @@ pub fn ublk_devices_share_their_connections(context: &Context) -> Result<(), Gue
         host.nodes.command(&["unmap", "--force", name])?;
     }
     wait_for("the discard to end", || discard.0.try_wait().ok().flatten())?;
+    host.expect_failed("DISCARD")?;
     shell(format!("dd if={} of=/dev/null iflag=direct bs=4k count=4", first.path))?;
     host.unmap(first)?;
     host.nodes.end(&[])
