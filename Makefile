@@ -172,7 +172,7 @@ licences:
 	sha256sum Cargo.lock deny.toml >deny.checked
 
 ## make bench: the one-core figures; writes target/bench/results.json. Before them the longest steps of a core that compares a
-## million objects, the time to place 100,000 PGs, and what `make counts` counts; after them the figures of block devices,
+## million objects or judges the health of 50 hosts, the time to place 100,000 PGs, and what `make counts` counts; after them the figures of block devices,
 ## from the guest.
 ## make bench AGAINST=REVISION, make bench-peers: this build in turn with a former one, or with Ceph, MinIO, SeaweedFS and MooseFS. Both take
 ## [DISKS=/dev/shm] [FLAGS="--runs 9 --only 1m"]; docs/reference/performance.md has the method. bench-ceph, bench-s3 and bench-files are the
@@ -197,6 +197,7 @@ bench: bench-programs
 else
 bench: tools-test counts bench-programs
 	$(CARGO) test --release -q -p engine --lib -- --ignored --nocapture a_million
+	$(CARGO) test --release -q -p engine-control --lib -- --ignored --nocapture turns_at_the_reference_cluster
 	$(CARGO) test --release -q -p placement --test layout -- --ignored --nocapture
 	$(TARGET)/release/bench $(FLAGS)
 	$(MAKE) everything

@@ -163,7 +163,7 @@ fn a_large_cluster_is_assessed_in_turns_and_not_for_every_scrape() {
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "it measures time: `make bench` runs it"]
 #[allow(clippy::disallowed_methods, reason = "it measures real time")]
 fn turns_at_the_reference_cluster() {
     let mut world = World::reference();
