@@ -59,7 +59,8 @@ impl End {
         link.grant(RECEIVES);
         link.peer_switched();
         let batch = Batch::default();
-        let (sends, windows) = Default::default();
+        let sends = Default::default();
+        let windows = Default::default();
         let buffers = ReceiveBuffer::allocate(&arena, RECEIVES).unwrap();
         let receives = buffers.iter().zip(0..).map(|(buffer, slot)| buffer.receive(slot)).collect();
         let (got, held, keys) = (Vec::new(), Vec::new(), KEYS);

@@ -398,7 +398,9 @@ impl<'a> Run<'a> {
         .write(&share)?;
         let program = Some(vec![self.own.clone().into(), "inside".into(), share.clone().into()]);
         eprintln!("guest: boot '{}'", boot.name);
-        let (tools, drives, processors) = (boot.tools, boot.drives, boot.processors);
+        let tools = boot.tools;
+        let drives = boot.drives;
+        let processors = boot.processors;
         Guest::boot(&BootPlan { tools, share: &share, processors, drives, networks, program })
     }
 
