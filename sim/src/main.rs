@@ -105,6 +105,9 @@ struct Args {
     /// Run each seed twice and compare the hashes of everything delivered.
     #[arg(long)]
     twice: bool,
+    /// Print the hash of each seed's trace. Two builds that behave alike print the same hashes.
+    #[arg(long, conflicts_with_all = ["planted", "sweep"])]
+    hashes: bool,
     /// Seeds run beside each other; as many as there are cores when absent.
     #[arg(long, value_name = "COUNT")]
     jobs: Option<usize>,
@@ -315,6 +318,9 @@ fn run_seeds(args: &Args, jobs: Vec<Job>) -> ExitCode {
         operations += outcome.operations;
         for (name, count) in &outcome.faults {
             *survived.entry(name).or_default() += count;
+        }
+        if args.hashes {
+            println!("hash of seed {} ({:?}): {:016x}", outcome.seed, outcome.scenario, outcome.trace_hash);
         }
         if !outcome.violations.is_empty() {
             failed += 1;

@@ -51,6 +51,14 @@ impl Trace {
         self.hash = (self.hash.rotate_left(5) ^ word).wrapping_mul(0x517c_c1b7_2722_0a95);
     }
 
+    /// A CRC would be faster, but all blocks that end with their own have the same one.
+    fn mix_block(&mut self, bytes: &[u8]) {
+        let (words, _) = bytes.as_chunks();
+        for word in words {
+            self.mix(u64::from_le_bytes(*word));
+        }
+    }
+
     /// Notes the delivery of an event.
     pub fn event(&mut self, now: Nanos, host: HostId, core: CoreId, event: &Event) {
         self.mix(now);
@@ -66,6 +74,12 @@ impl Trace {
                 if let DiskOp::Read { buf, .. } = op {
                     let first = buf.as_slice().get(..8).and_then(|b| b.try_into().ok());
                     self.mix(first.map_or(0, u64::from_le_bytes));
+                }
+                if let DiskOp::Write { offset, bufs, durable } = op {
+                    self.mix(offset | u64::from(*durable));
+                    for buf in bufs {
+                        self.mix_block(buf.as_slice());
+                    }
                 }
             }
             Event::Accepted { conn, .. } => self.mix(conn.0 << 8 | 3),
@@ -98,6 +112,10 @@ impl Trace {
         self.mix(header.epoch.0);
         self.mix(header.object.image.0 ^ header.object.index.rotate_left(32));
         self.mix(header.version.epoch.0.rotate_left(32) ^ header.version.counter);
+        self.mix(u64::from(header.block) << 32 | u64::from(header.blocks) << 8 | u64::from(header.flags));
+        self.mix(header.slice.0);
+        self.mix(header.primary.0);
+        self.mix(header.origin);
     }
 }
 
