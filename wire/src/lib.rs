@@ -18,6 +18,7 @@ pub mod fields;
 pub mod frame;
 pub mod id;
 pub mod layers;
+pub mod layout;
 pub mod pages;
 pub mod prelude;
 pub mod shard;
