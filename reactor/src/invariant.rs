@@ -25,11 +25,19 @@ impl<T> OrBug for Option<T> {
 }
 
 /// States what is always true. If it is not, that is reported like a failed lookup.
+#[inline(always)]
 #[track_caller]
 pub fn holds(is_true: bool) {
     if !is_true {
         report(Location::caller());
     }
+}
+
+/// Reports a branch that cannot be reached. Unlike `unreachable!`, it returns in a shipped program.
+#[cold]
+#[track_caller]
+pub fn impossible() {
+    report(Location::caller());
 }
 
 #[cold]

@@ -1,6 +1,9 @@
 //! The switch for deliberate bugs, with which tests and the simulator prove that they can see. Each room
 //! has its own list of bugs; without the feature `planted` none can be chosen and every question folds to
 //! `false`, so that nothing of this is left in a shipped binary.
+//!
+//! A rule is stated whole, and its bug overrides it in a statement of its own. So the code is right, and reads well, with
+//! those statements left out.
 
 #[cfg(not(feature = "planted"))]
 use std::marker::PhantomData;
@@ -29,6 +32,12 @@ impl<B: Copy + PartialEq> Planted<B> {
         Self { bug: Some(bug) }
     }
 
+    /// Whether any bug is planted. It guards a function that overrides a rule for several bugs.
+    #[inline]
+    pub fn any(self) -> bool {
+        self != Self::none()
+    }
+
     /// Whether this very bug is planted.
     #[inline]
     pub fn has(self, _bug: B) -> bool {
@@ -40,6 +49,13 @@ impl<B: Copy + PartialEq> Planted<B> {
         {
             false
         }
+    }
+}
+
+#[cfg(feature = "planted")]
+impl<B> From<Option<B>> for Planted<B> {
+    fn from(bug: Option<B>) -> Self {
+        Self { bug }
     }
 }
 
