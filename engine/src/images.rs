@@ -35,7 +35,7 @@ pub(crate) struct Images {
     pub(crate) complete_below: ImageId,
     /// Some image has had a names pool since this core started.
     pub(crate) has_names_pools: bool,
-    /// See `CoreMsg::OverQuota`.
+    /// See `ToData::OverQuota`.
     pub(crate) over_quota: Option<std::sync::Arc<std::collections::BTreeSet<ImageId>>>,
     /// The volumes that may have lost data.
     pub(crate) with_losses: std::collections::BTreeSet<ImageId>,

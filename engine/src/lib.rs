@@ -63,7 +63,7 @@ pub use crate::core::DataCore;
 pub use config::{DISK_PROBE_S, DISK_TIMEOUT_S, DataCoreConfig, ScrubRate, SliceConfig, TOMBSTONES_S};
 pub use dedup::ORIGINS_PER_PG_MAX;
 pub use memory::MemoryBudget;
-pub use msg::CoreMsg;
+pub use msg::{MeshMessage, ToControl, ToData};
 pub use pg_state::{PgFlags, PgState};
 pub use planted::Planted;
 pub use primary::peering::{decode as decode_digests, encode as encode_digests};

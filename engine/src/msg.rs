@@ -1,7 +1,7 @@
 //! What the control core and the data cores of a node tell each other over the mesh.
 //!
-//! Control only: no client data takes this way. The mesh's `Box<dyn Any + Send>` holds the `CoreMsg`
-//! itself: `into_mesh` and `from_mesh` are the two ends.
+//! Control only: no client data takes this way. Each direction has a type of its own, so a core handles all that it can receive.
+
 pub use crate::disk_health::Fault;
 pub use crate::images::ImageEnd;
 pub use crate::inventory::SliceInventory;
@@ -130,11 +130,10 @@ pub enum LayerChange {
     Snapshot(Layer, Record<Lineage>),
 }
 
-/// Mesh messages of a node.
+/// What the control core sends to a data core.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "the mesh boxes each message")]
-pub enum CoreMsg {
-    // Control core to data cores.
+pub enum ToData {
     /// A PG changed. Newer revisions replace older ones.
     Pg(PgUpdate),
     /// The PG no longer exists, or this core owns no member of it any more.
@@ -217,15 +216,6 @@ pub enum CoreMsg {
         /// Which.
         slice: SliceId,
     },
-    /// A slice does not open, or will not again, unless it is salvaged. It does not serve.
-    SliceDamaged {
-        /// Which.
-        slice: SliceId,
-        /// Where.
-        part: DamagedPart,
-        /// The same for a person.
-        why: String,
-    },
     /// This slice must not serve: its disk has failed elsewhere, or is not what the cluster knows.
     GiveUp {
         /// Which.
@@ -280,14 +270,27 @@ pub enum CoreMsg {
     TakeLoad,
     /// Finish what is in flight, close the slices, answer `Stopped`.
     Stop,
+}
 
-    // Data cores to the control core.
+/// What the control core receives.
+#[derive(Debug)]
+pub enum ToControl {
+    // From data cores.
     /// The slice is open and can serve (or not). One that has failed may come back.
     SliceOpened {
         /// Which.
         slice: SliceId,
         /// What was opened, or why it failed.
         result: Result<Opened, String>,
+    },
+    /// A slice does not open, or will not again, unless it is salvaged. It does not serve.
+    SliceDamaged {
+        /// Which.
+        slice: SliceId,
+        /// Where.
+        part: DamagedPart,
+        /// The same for a person.
+        why: String,
     },
     /// The slice serves no more.
     SliceFailed {
@@ -425,7 +428,9 @@ pub enum CoreMsg {
     /// Everything is closed.
     Stopped,
 
-    // Whoever assembled the node to the control core.
+    // From whoever assembled the node.
+    /// The node shall hand its work over, and stop.
+    Stop,
     /// A disk could not be opened again, as when its file has been deleted: it serves until the process ends, and is lost then.
     DiskFailing {
         /// The disk.
@@ -449,17 +454,21 @@ pub enum CoreMsg {
     },
 }
 
-impl CoreMsg {
-    /// As the mesh carries it.
-    pub fn into_mesh(self) -> MeshMsg {
+/// The two ends of the mesh, which carries messages of any type.
+pub trait MeshMessage: Sized + Send + 'static {
+    /// Boxes the message for the mesh.
+    fn into_mesh(self) -> MeshMsg {
         Box::new(self)
     }
 
-    /// From the mesh; a message of another type comes back.
-    pub fn from_mesh(msg: MeshMsg) -> Result<CoreMsg, MeshMsg> {
-        msg.downcast::<CoreMsg>().map(|msg| *msg)
+    /// Unboxes a message. One of another type comes back as the error.
+    fn from_mesh(msg: MeshMsg) -> Result<Self, MeshMsg> {
+        msg.downcast().map(|msg| *msg)
     }
 }
+
+impl MeshMessage for ToData {}
+impl MeshMessage for ToControl {}
 
 /// What may go of a pool on a slice.
 #[derive(Clone, PartialEq, Eq, Debug)]

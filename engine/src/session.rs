@@ -7,7 +7,7 @@
 use crate::config::*;
 use crate::hash::Table;
 use crate::metrics::OpClass;
-use crate::msg::CoreMsg;
+use crate::msg::ToControl;
 use crate::op::{OpKind, Stage, class_of};
 use crate::planted::Bug;
 use crate::read_quota::Reads;
@@ -103,7 +103,7 @@ impl Shared {
     pub(crate) fn tell_denials(&mut self) {
         if self.gate.denials.last.is_some() {
             let denials = std::mem::take(&mut self.gate.denials);
-            self.tell(CoreMsg::Denied(denials));
+            self.tell(ToControl::Denied(denials));
         }
     }
 

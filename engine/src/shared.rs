@@ -12,7 +12,7 @@ use crate::images::Images;
 use crate::layers::LayerTable;
 use crate::load::Meter;
 use crate::metrics::CoreMetrics;
-use crate::msg::CoreMsg;
+use crate::msg::{MeshMessage, ToControl};
 use crate::op::{Obj, Op};
 use crate::peer::Peer;
 use crate::planted::Bug;
@@ -64,7 +64,7 @@ pub(crate) struct Shared {
     /// Some slice lies on a hard disk.
     pub(crate) has_spindles: bool,
     pub(crate) rounds: Rounds,
-    pub(crate) outbox: VecDeque<CoreMsg>,
+    pub(crate) outbox: VecDeque<ToControl>,
     /// When the earliest timer in force fires; `None` when there is none.
     pub(crate) armed: Option<Mono>,
     pub(crate) list_scratch: Vec<engine_store::ListEntry>,
@@ -80,7 +80,7 @@ pub(crate) struct ClusterSettings {
     pub(crate) images: Images,
     pub(crate) layers: LayerTable,
     pub(crate) names: ImageNames,
-    /// See `CoreMsg::Records`.
+    /// See `ToData::Records`.
     pub(crate) is_awaited: bool,
 }
 
@@ -191,7 +191,7 @@ impl Shared {
     }
 
     /// Tells the control core. Order is kept; what does not fit waits for the next batch.
-    pub(crate) fn tell(&mut self, msg: CoreMsg) {
+    pub(crate) fn tell(&mut self, msg: ToControl) {
         if self.outbox.len() < OUTBOX_MAX {
             self.outbox.push_back(msg);
         } else {
@@ -207,7 +207,7 @@ impl Shared {
     pub(crate) fn drain_outbox(&mut self, env: &mut dyn Env) {
         while let Some(msg) = self.outbox.pop_front() {
             if let Err((_, msg)) = env.post(CONTROL_CORE, msg.into_mesh()) {
-                if let Ok(msg) = CoreMsg::from_mesh(msg) {
+                if let Ok(msg) = ToControl::from_mesh(msg) {
                     self.outbox.push_front(msg);
                 }
                 self.wake_in(env, 1);

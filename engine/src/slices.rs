@@ -3,7 +3,7 @@
 use crate::config::*;
 use crate::disk_health::{Fault, NO_CHECKPOINTS, Watch};
 use crate::metrics::SliceMetrics;
-use crate::msg::CoreMsg;
+use crate::msg::ToControl;
 use crate::reopen::ReopenBackoff;
 use crate::share::Head;
 use crate::shared::{Shared, ShutdownStage};
@@ -218,7 +218,7 @@ impl Shared {
                 }
             };
             tracing::error!(%slice, why, "a slice is not taken");
-            self.tell(CoreMsg::SliceOpened { slice, result: Err(why) });
+            self.tell(ToControl::SliceOpened { slice, result: Err(why) });
         }
     }
 
@@ -283,7 +283,7 @@ impl Shared {
             if !drops && slice.reported.as_ref() != Some(&(stat.clone(), generation)) {
                 slice.reported = Some((stat.clone(), generation));
                 let slice = slice.id;
-                self.tell(CoreMsg::SliceStat { slice, stat, generation });
+                self.tell(ToControl::SliceStat { slice, stat, generation });
             }
         }
     }

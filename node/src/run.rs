@@ -27,7 +27,7 @@ use admin::error::at;
 use admin::scrape::NodeAddresses;
 use assemble::Assembled;
 pub(crate) use assemble::{locked_besides_buffers, meta_file};
-use engine::CoreMsg;
+use engine::ToControl;
 use engine_control::{Awaited, Phase, StatusInner};
 use late::Opener;
 use reactor::backend::{LaunchError, Running, open_files};
@@ -145,7 +145,7 @@ pub fn run(
             tracing::info!(node = %config.id, "told to stop");
             notify::report_stopping();
             stopping = Some(Deadline::after(STOP_LIMIT));
-            if poster.post(Box::new(CoreMsg::Stop)).is_err() {
+            if poster.post(Box::new(ToControl::Stop)).is_err() {
                 return Err(failed("the control core does not listen any more".into()));
             }
         }

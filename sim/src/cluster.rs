@@ -15,7 +15,7 @@ use crate::run::Planted;
 use crate::threads::{OWNER, Queues, WORKERS};
 use crate::workload::{Mode, Tolerance, WorkClient, WorkloadState};
 use engine::metrics::{CoreMetrics, SliceMetrics};
-use engine::{CoreMsg, DataCore, DataCoreConfig, ScrubRate, SliceConfig};
+use engine::{DataCore, DataCoreConfig, ScrubRate, SliceConfig, ToControl, ToData};
 use engine_control::restored::Backup;
 use engine_control::{
     ControlConfig, ControlCore, ControlStatus, LEASE_RENEW_MS, LEASE_TTL_MS, MetaCopy, MetaRegion, Phase,
@@ -154,7 +154,11 @@ impl Cluster {
         let lookout = Rc::new(RefCell::new(Lookout::default()));
         universe.observer = Some(Box::new(Watcher(primaries.clone(), lookout.clone())));
         universe.trace.describe_mesh =
-            |msg| msg.downcast_ref::<CoreMsg>().map_or_else(String::new, |msg| format!("{msg:?}"));
+            |msg| match (msg.downcast_ref::<ToData>(), msg.downcast_ref::<ToControl>()) {
+                (Some(msg), _) => format!("{msg:?}"),
+                (_, Some(msg)) => format!("{msg:?}"),
+                (None, None) => String::new(),
+            };
         let nodes =
             (0..options.nodes).map(|index| prepare(&mut universe, &options, &mut rng, index)).collect();
         let clients = (0..options.clients)
@@ -480,7 +484,7 @@ impl Cluster {
         let cores = self.universe.hosts.get(node.host).map(|host| host.cores.clone()).unwrap_or_default();
         for core in cores {
             if self.universe.cores.get(core).is_some_and(|core| core.id == CONTROL_CORE) {
-                self.universe.tell(core, CONTROL_CORE, Box::new(CoreMsg::Stop));
+                self.universe.tell(core, CONTROL_CORE, Box::new(ToControl::Stop));
             }
         }
     }

@@ -15,7 +15,7 @@ mod client;
 use client::{Client, Work};
 use engine::metrics::CoreMetrics;
 use engine::msg::{ImageName, Member, PgUpdate};
-use engine::{CoreMsg, DataCore, DataCoreConfig, Planted, SliceConfig};
+use engine::{DataCore, DataCoreConfig, MeshMessage, Planted, SliceConfig, ToControl, ToData};
 use engine_store::{DiskPlan, PrepareError, StoreOptions};
 use placement::{PgRecord, PgWord, Pool};
 use reactor::{DiskIndex, DiskInfo, Env, Event, Mono, Service};
@@ -59,7 +59,7 @@ enum Failed {
 }
 
 /// What the cores told their nodes' control cores.
-type ControlInbox = Rc<RefCell<Vec<CoreMsg>>>;
+type ControlInbox = Rc<RefCell<Vec<ToControl>>>;
 
 /// A control core that only listens.
 struct Control(ControlInbox);
@@ -68,7 +68,7 @@ impl Service for Control {
     fn start(&mut self, _: &mut dyn Env) {}
     fn event(&mut self, _: &mut dyn Env, event: Event) {
         if let Event::Mesh { msg, .. } = event
-            && let Ok(msg) = CoreMsg::from_mesh(msg)
+            && let Ok(msg) = ToControl::from_mesh(msg)
         {
             self.0.borrow_mut().push(msg);
         }
@@ -267,28 +267,28 @@ fn run() -> Result<(), Failed> {
     for node in 1..=NODES {
         cores.push(spawn(&mut universe, node, &lanes, &told)?);
     }
-    let open = |msg: &CoreMsg| matches!(msg, CoreMsg::SliceOpened { result: Ok(_), .. });
+    let open = |msg: &ToControl| matches!(msg, ToControl::SliceOpened { result: Ok(_), .. });
     until(&mut universe, "the slices open", || {
         told.borrow().iter().filter(|msg| open(msg)).count() == NODES as usize * lanes.len()
     })?;
     for (cores, node) in cores.iter().zip(1..) {
         for (core, lane) in cores.iter().zip(&lanes) {
-            universe.tell(*core, CONTROL_CORE, CoreMsg::Identity { session: SessionId(node) }.into_mesh());
-            universe.tell(*core, CONTROL_CORE, CoreMsg::Lease { until: Mono(2 * LIMIT_NS) }.into_mesh());
+            universe.tell(*core, CONTROL_CORE, ToData::Identity { session: SessionId(node) }.into_mesh());
+            universe.tell(*core, CONTROL_CORE, ToData::Lease { until: Mono(2 * LIMIT_NS) }.into_mesh());
             let name = ImageName { pool: lane.pool, pool_name: "p".into(), name: "vm1".into() };
             universe.tell(
                 *core,
                 CONTROL_CORE,
-                CoreMsg::Names([(ImageId(1), Some(name.into()))].into()).into_mesh(),
+                ToData::Names([(ImageId(1), Some(name.into()))].into()).into_mesh(),
             );
             if lane.code.is_some() {
-                let records = CoreMsg::Records { revision: Revision(1), is_awaited: true };
+                let records = ToData::Records { revision: Revision(1), is_awaited: true };
                 universe.tell(*core, CONTROL_CORE, records.into_mesh());
             }
-            universe.tell(*core, CONTROL_CORE, CoreMsg::Pg(update(*lane)).into_mesh());
+            universe.tell(*core, CONTROL_CORE, ToData::Pg(update(*lane)).into_mesh());
         }
     }
-    let clean = |msg: &CoreMsg| matches!(msg, CoreMsg::PgReport(report) if PgWord::parse(&report.state).eq(PgWord::HEALTHY));
+    let clean = |msg: &ToControl| matches!(msg, ToControl::PgReport(report) if PgWord::parse(&report.state).eq(PgWord::HEALTHY));
     until(&mut universe, "the PGs are active", || {
         told.borrow().iter().filter(|msg| clean(msg)).count() >= lanes.len()
     })?;

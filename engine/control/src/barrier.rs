@@ -10,7 +10,7 @@
 use crate::feed::Feed;
 use crate::view::LayerChange;
 use crate::view::View;
-use engine::CoreMsg;
+use engine::ToData;
 use engine::msg::{self, Record};
 use placement::gaps::EmptyGaps;
 use placement::key;
@@ -52,13 +52,13 @@ impl Barrier {
             self.told = if changes.is_empty() { awaited } else { revision };
             let changes: Arc<[_]> =
                 changes.into_iter().map(|(image, change)| (image, message(change))).collect();
-            feed.broadcast(|| CoreMsg::Layers { revision: self.told, changes: Arc::clone(&changes) });
+            feed.broadcast(|| ToData::Layers { revision: self.told, changes: Arc::clone(&changes) });
             self.sum_up();
         }
         feed.all_images(view.all_images_below());
         if self.settled < self.told && view.settled() > self.settled {
             self.settled = view.settled();
-            feed.broadcast(|| CoreMsg::Settled(self.settled));
+            feed.broadcast(|| ToData::Settled(self.settled));
         }
     }
 

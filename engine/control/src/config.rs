@@ -333,7 +333,7 @@ pub struct StatusInner {
     /// Slices that failed, with the reason.
     pub failed_slices: Vec<(SliceId, String)>,
     /// Disks that the node is to take while it runs, by number of the request: whoever assembled it opens each number once
-    /// and answers with `CoreMsg::DiskOpened`.
+    /// and answers with `ToControl::DiskOpened`.
     pub wanted_disks: Vec<(u64, String)>,
     /// The metadata, to be kept outside: whoever assembled the node takes it (`ControlStatus::take_copy`).
     pub copy: Option<Arc<MetaCopy>>,

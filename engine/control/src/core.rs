@@ -31,8 +31,8 @@ use crate::stats::Stats;
 use crate::stop::Stop;
 use crate::view::View;
 use consensus::MetaNode;
-use engine::CoreMsg;
 use engine::msg::{Fault, Opened};
+use engine::{MeshMessage, ToControl, ToData};
 use reactor::session::Refusal;
 use reactor::{CloseReason, ConnId, Env, Event, Frame, Framing, Mono, Service, Token};
 use std::collections::{BTreeMap, VecDeque};
@@ -365,9 +365,9 @@ impl ControlCore {
         }
     }
 
-    fn on_core(&mut self, env: &mut dyn Env, from: CoreId, msg: CoreMsg) {
+    fn on_core(&mut self, env: &mut dyn Env, from: CoreId, msg: ToControl) {
         match msg {
-            CoreMsg::Listening { addr, cluster_addr } => {
+            ToControl::Listening { addr, cluster_addr } => {
                 let addr = self.reachable(addr);
                 self.listening.insert(from, addr);
                 if let Some(addr) = cluster_addr {
@@ -375,18 +375,18 @@ impl ControlCore {
                 }
                 self.check_ready();
             }
-            CoreMsg::ListenFailed { addr, error } => {
+            ToControl::ListenFailed { addr, error } => {
                 self.fail(ControlError::Listen { at: addr, why: error });
             }
-            CoreMsg::DiskOpened { ticket, result } => self.disk_opened(ticket, result),
-            CoreMsg::DiskFailing { disk, why } => {
+            ToControl::DiskOpened { ticket, result } => self.disk_opened(ticket, result),
+            ToControl::DiskFailing { disk, why } => {
                 let own = self.config.disks.iter().filter(|own| own.uuid == disk);
                 own.flat_map(|own| &own.slices)
                     .for_each(|slice| self.stats.mark_failing(slice.id, why.clone()));
                 self.registrar.news.failing = self.stats.failing();
             }
-            CoreMsg::DiskGrown { disk, unused_bytes } => self.registrar.set_grown(disk, unused_bytes),
-            CoreMsg::SliceOpened { slice, result } => {
+            ToControl::DiskGrown { disk, unused_bytes } => self.registrar.set_grown(disk, unused_bytes),
+            ToControl::SliceOpened { slice, result } => {
                 if self.new_disks.heard(slice, result.clone()) {
                     return;
                 }
@@ -398,7 +398,7 @@ impl ControlCore {
                 self.tell_failed();
                 self.check_ready();
             }
-            CoreMsg::SliceDamaged { slice, part, why } => {
+            ToControl::SliceDamaged { slice, part, why } => {
                 if self.new_disks.heard(slice, Err(why.clone())) {
                     return;
                 }
@@ -406,7 +406,7 @@ impl ControlCore {
                 self.slice_failed(slice, &why);
                 self.check_ready();
             }
-            CoreMsg::SliceFailed { slice, why, fault } => {
+            ToControl::SliceFailed { slice, why, fault } => {
                 if self.new_disks.heard(slice, Err(why.text.clone())) {
                     return;
                 }
@@ -417,7 +417,7 @@ impl ControlCore {
                 }
                 self.check_ready();
             }
-            CoreMsg::PgReport(mut report) => {
+            ToControl::PgReport(mut report) => {
                 let session = self.registrar.session();
                 self.pg_requests.reported(&self.view, session, from, &report);
                 let entry = self.view.pgs().get(&report.pg);
@@ -428,25 +428,29 @@ impl ControlCore {
                     self.stats.report(report);
                 }
             }
-            CoreMsg::InSync { pg, epoch, slice } => self.pg_requests.add(pg, epoch, slice, PgRequest::InSync),
-            CoreMsg::OutOfSync { pg, epoch, slice, failed } => {
+            ToControl::InSync { pg, epoch, slice } => {
+                self.pg_requests.add(pg, epoch, slice, PgRequest::InSync)
+            }
+            ToControl::OutOfSync { pg, epoch, slice, failed } => {
                 let request = if failed { PgRequest::Failed } else { PgRequest::OutOfSync };
                 self.pg_requests.add(pg, epoch, slice, request);
             }
-            CoreMsg::Unreachable { pg, epoch, slice } => {
+            ToControl::Unreachable { pg, epoch, slice } => {
                 self.pg_requests.add(pg, epoch, slice, PgRequest::Unreachable);
             }
-            CoreMsg::Behind { pg, epoch, slice } => self.pg_requests.add(pg, epoch, slice, PgRequest::Behind),
-            CoreMsg::Renew { pg, epoch, slice, above } => {
+            ToControl::Behind { pg, epoch, slice } => {
+                self.pg_requests.add(pg, epoch, slice, PgRequest::Behind)
+            }
+            ToControl::Renew { pg, epoch, slice, above } => {
                 self.pg_requests.add(pg, epoch, slice, PgRequest::Renew { above });
             }
-            CoreMsg::GivesAway { pg, epoch, slice } => {
+            ToControl::GivesAway { pg, epoch, slice } => {
                 self.pg_requests.add(pg, epoch, slice, PgRequest::GivesAway)
             }
-            CoreMsg::Denied(denials) => self.server.gate.denials.merge(denials),
-            CoreMsg::PeerRefused { node } => self.refused(env, node, true),
-            CoreMsg::SliceStat { slice, .. } if self.new_disks.is_strange(slice) => {}
-            CoreMsg::SliceStat { slice, stat, generation } => {
+            ToControl::Denied(denials) => self.server.gate.denials.merge(denials),
+            ToControl::PeerRefused { node } => self.refused(env, node, true),
+            ToControl::SliceStat { slice, .. } if self.new_disks.is_strange(slice) => {}
+            ToControl::SliceStat { slice, stat, generation } => {
                 if let Some(why) = stat.state().failure() {
                     self.slice_failed(slice, why);
                 }
@@ -458,47 +462,19 @@ impl ControlCore {
                 self.registrar.news.failing = self.stats.failing();
                 self.look_for_full();
             }
-            CoreMsg::Scrubbed(report) => self.scrubs.reported(from, report),
-            CoreMsg::Lost { pg, epoch, lost } => self.pg_requests.note_lost(pg, epoch, lost),
-            CoreMsg::AskOrphanScope { slice, pool } => {
+            ToControl::Scrubbed(report) => self.scrubs.reported(from, report),
+            ToControl::Lost { pg, epoch, lost } => self.pg_requests.note_lost(pg, epoch, lost),
+            ToControl::AskOrphanScope { slice, pool } => {
                 let (node, session) = (self.config.node, self.registrar.session());
                 let scope = orphans::orphan_scope(&self.view, node, session, slice, pool);
-                self.feed.order(from, CoreMsg::OrphanScope { slice, pool, scope });
+                self.feed.order(from, ToData::OrphanScope { slice, pool, scope });
             }
-            CoreMsg::SliceInventory { slice, inventory } => self.inventories.counted(slice, inventory),
-            CoreMsg::Seen(seen) => self.barrier.heard(from, seen),
-            CoreMsg::RecordsSeen(revision) => self.feed.fence.heard(from, revision),
-            CoreMsg::Load(load) => self.serve(env, |server, scene| server.load_taken(scene, from, &load)),
-            CoreMsg::Stopped => self.core_stopped(env, from),
-            CoreMsg::Stop => self.begin_stop(env),
-            CoreMsg::Pg(_)
-            | CoreMsg::PgGone { .. }
-            | CoreMsg::Lease { .. }
-            | CoreMsg::Identity { .. }
-            | CoreMsg::Keyring(_)
-            | CoreMsg::Names(_)
-            | CoreMsg::Settings(_)
-            | CoreMsg::Full { .. }
-            | CoreMsg::OverQuota(_)
-            | CoreMsg::Losses { .. }
-            | CoreMsg::Hold { .. }
-            | CoreMsg::Image { .. }
-            | CoreMsg::AllImages { .. }
-            | CoreMsg::Layers { .. }
-            | CoreMsg::Settled(_)
-            | CoreMsg::Records { .. }
-            | CoreMsg::Scrub { .. }
-            | CoreMsg::OrphanScope { .. }
-            | CoreMsg::TakeInventory { .. }
-            | CoreMsg::TakeLoad
-            | CoreMsg::OpenSlices { .. }
-            | CoreMsg::SlowFrom { .. }
-            | CoreMsg::Spindle { .. }
-            | CoreMsg::Forget { .. }
-            | CoreMsg::GiveUp { .. }
-            | CoreMsg::Salvage { .. } => {
-                tracing::error!(%from, "a data core sent a message of the control core");
-            }
+            ToControl::SliceInventory { slice, inventory } => self.inventories.counted(slice, inventory),
+            ToControl::Seen(seen) => self.barrier.heard(from, seen),
+            ToControl::RecordsSeen(revision) => self.feed.fence.heard(from, revision),
+            ToControl::Load(load) => self.serve(env, |server, scene| server.load_taken(scene, from, &load)),
+            ToControl::Stopped => self.core_stopped(env, from),
+            ToControl::Stop => self.begin_stop(env),
         }
     }
 
@@ -545,7 +521,7 @@ impl Service for ControlCore {
             Event::Frame { conn, frame } => self.on_frame(env, conn, &frame),
             Event::Bytes { conn, bytes } => self.on_bytes(env, conn, bytes.as_slice()),
             Event::Closed { conn, reason } => self.on_closed(env, conn, reason),
-            Event::Mesh { from, msg } => match CoreMsg::from_mesh(msg) {
+            Event::Mesh { from, msg } => match ToControl::from_mesh(msg) {
                 Ok(msg) => self.on_core(env, from, msg),
                 Err(_) => tracing::error!(%from, "unknown mesh message"),
             },

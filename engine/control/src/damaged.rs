@@ -9,7 +9,7 @@ use crate::claims::{self, OldCopies};
 use crate::core::ControlCore;
 use crate::drive::Requester;
 use crate::txn::put;
-use engine::CoreMsg;
+use engine::ToData;
 use engine::msg::DamagedPart;
 use placement::{Disk, DiskRecord, PgRecord, ScrubDepth, ScrubRecord, key};
 use reactor::{Env, Mono};
@@ -106,7 +106,7 @@ impl ControlCore {
                     if damaged.part == DamagedPart::Log {
                         self.damaged.unscrubbed.extend(self.view.pgs_of_slice(slice).map(|pg| (pg, slice)));
                     }
-                    self.feed.order(core, CoreMsg::Salvage { slice });
+                    self.feed.order(core, ToData::Salvage { slice });
                 }
             }
         }

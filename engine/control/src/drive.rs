@@ -104,7 +104,7 @@ impl ControlCore {
         let free_bytes = self.free_bytes();
         turn(&mut self.server, &Scene { node, data_cores, mirror, view, secrets, free_bytes, now, wall });
         for core in self.server.take_load_orders() {
-            self.feed.order(core, engine::CoreMsg::TakeLoad);
+            self.feed.order(core, engine::ToData::TakeLoad);
         }
         for (call, request) in self.server.take_asked() {
             self.ask(env, Requester::Client(call), request);

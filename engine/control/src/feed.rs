@@ -3,8 +3,8 @@
 use crate::config::{FEED_BACKLOG, FEEDS_PER_STEP};
 use crate::fence::Fence;
 use crate::view::{PgEntry, View};
-use engine::CoreMsg;
 use engine::msg::{ImageEnd, Member, PgUpdate};
+use engine::{MeshMessage, ToData};
 use placement::Settings;
 use reactor::{Env, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -14,7 +14,7 @@ use wire::{CoreId, HoldNumber, ImageId, NodeId, PgId, SessionId, SliceId};
 /// One data core.
 #[derive(Default)]
 struct Core {
-    backlog: VecDeque<CoreMsg>,
+    backlog: VecDeque<ToData>,
     /// What it was told last, by PG.
     told: BTreeMap<PgId, PgUpdate>,
     /// PGs it was told under an earlier session.
@@ -49,7 +49,7 @@ impl Feed {
     /// The node is registered: cores learn their session and then everything.
     pub fn open(&mut self, view: &View, session: SessionId) {
         self.open = true;
-        self.broadcast(|| CoreMsg::Identity { session });
+        self.broadcast(|| ToData::Identity { session });
         self.dirty.append(&mut view.pgs().keys().copied().collect());
         self.dirty.extend(self.cores.iter().flat_map(|core| &core.stale));
     }
@@ -61,23 +61,23 @@ impl Feed {
         for core in &mut self.cores {
             core.stale.extend(std::mem::take(&mut core.told).into_keys());
         }
-        self.broadcast(|| CoreMsg::Identity { session });
+        self.broadcast(|| ToData::Identity { session });
     }
 
     /// Authority until then. Replaces an earlier one that still waits.
     pub fn lease(&mut self, until: Mono) {
-        self.replace(|| CoreMsg::Lease { until });
+        self.replace(|| ToData::Lease { until });
     }
 
     /// What holds for the whole cluster. Replaces an earlier one that still waits.
     pub fn settings(&mut self, settings: Settings) {
-        self.replace(|| CoreMsg::Settings(settings));
+        self.replace(|| ToData::Settings(settings));
     }
 
     /// The slices on which clients are to put nothing more.
     pub fn full(&mut self, slices: BTreeSet<SliceId>) {
         if slices != self.full {
-            self.replace(|| CoreMsg::Full { slices: slices.clone() });
+            self.replace(|| ToData::Full { slices: slices.clone() });
             self.full = slices;
         }
     }
@@ -85,14 +85,14 @@ impl Feed {
     /// The volumes that may have lost data.
     pub fn losses(&mut self, volumes: BTreeSet<ImageId>) {
         if volumes != self.with_losses {
-            self.broadcast(|| CoreMsg::Losses { volumes: volumes.clone() });
+            self.broadcast(|| ToData::Losses { volumes: volumes.clone() });
             self.with_losses = volumes;
         }
     }
 
     /// Who may change an image. It has to be there before later records make a core primary, so it waits for nothing.
     pub fn hold(&mut self, image: ImageId, hold: Option<(HoldNumber, bool)>) {
-        self.broadcast(|| CoreMsg::Hold { image, hold });
+        self.broadcast(|| ToData::Hold { image, hold });
     }
 
     /// Where an image ends. Told by `all_images`, after the layers of its revision and ahead of its PGs.
@@ -103,15 +103,15 @@ impl Feed {
     /// `image` has been called for all images below this number.
     pub fn all_images(&mut self, below: ImageId) {
         for (image, end) in std::mem::take(&mut self.images) {
-            self.broadcast(|| CoreMsg::Image { image, end });
+            self.broadcast(|| ToData::Image { image, end });
         }
         if std::mem::replace(&mut self.images_below, below) != below {
-            self.broadcast(|| CoreMsg::AllImages { below });
+            self.broadcast(|| ToData::AllImages { below });
         }
     }
 
     /// A message to one core, after what waits for it.
-    pub fn send(&mut self, core: CoreId, msg: CoreMsg) {
+    pub fn send(&mut self, core: CoreId, msg: ToData) {
         if let Some(core) = self.cores.get_mut(usize::from(core.0))
             && core.backlog.len() < FEED_BACKLOG
         {
@@ -120,7 +120,7 @@ impl Feed {
     }
 
     /// The same for what must not be left out: at most one message per slice.
-    pub fn order(&mut self, core: CoreId, msg: CoreMsg) {
+    pub fn order(&mut self, core: CoreId, msg: ToData) {
         if let Some(core) = self.cores.get_mut(usize::from(core.0)) {
             core.backlog.push_back(msg);
         }
@@ -130,17 +130,17 @@ impl Feed {
     pub fn stop(&mut self) {
         self.open = false;
         self.dirty.clear();
-        self.broadcast(|| CoreMsg::Stop);
+        self.broadcast(|| ToData::Stop);
     }
 
-    pub(crate) fn broadcast(&mut self, msg: impl Fn() -> CoreMsg) {
+    pub(crate) fn broadcast(&mut self, msg: impl Fn() -> ToData) {
         for core in &mut self.cores {
             core.backlog.push_back(msg());
         }
     }
 
     /// A message to all cores, in place of one of its kind that still waits.
-    pub(crate) fn replace(&mut self, msg: impl Fn() -> CoreMsg) {
+    pub(crate) fn replace(&mut self, msg: impl Fn() -> ToData) {
         for core in &mut self.cores {
             let msg = msg();
             core.backlog.retain(|waiting| discriminant(waiting) != discriminant(&msg));
@@ -192,7 +192,7 @@ impl Feed {
         for (index, core) in (0..).zip(&mut self.cores) {
             while let Some(msg) = core.backlog.pop_front() {
                 if let Err((_, msg)) = env.post(CoreId(index), msg.into_mesh()) {
-                    if let Ok(msg) = CoreMsg::from_mesh(msg) {
+                    if let Ok(msg) = ToData::from_mesh(msg) {
                         core.backlog.push_front(msg);
                     }
                     break;
@@ -211,13 +211,13 @@ impl Feed {
                     core.stale.remove(&pg);
                     if core.told.get(&pg) != Some(update) {
                         core.told.insert(pg, update.clone());
-                        core.backlog.push_back(CoreMsg::Pg(update.clone()));
+                        core.backlog.push_back(ToData::Pg(update.clone()));
                     }
                 }
                 _ => {
                     let stale = core.stale.remove(&pg);
                     if core.told.remove(&pg).is_some() || stale {
-                        core.backlog.push_back(CoreMsg::PgGone { pg });
+                        core.backlog.push_back(ToData::PgGone { pg });
                     }
                 }
             }

@@ -8,7 +8,7 @@
 //! *Limit:* a member that is dropped in the moment in which its node hangs makes the pause as long as the rest of its lease.
 
 use crate::view::View;
-use engine::CoreMsg;
+use engine::ToData;
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{CoreId, NodeId, PgId, Revision, SessionId};
@@ -90,7 +90,7 @@ impl Fence {
         own: (NodeId, SessionId),
         cores: u16,
         lease: Mono,
-    ) -> Option<impl Fn() -> CoreMsg + use<>> {
+    ) -> Option<impl Fn() -> ToData + use<>> {
         let awaited = said(view, own.0).map(|(session, _)| session).filter(|session| *session == own.1);
         if self.known < self.told.0 || self.told == (self.latest, awaited) {
             return None;
@@ -98,7 +98,7 @@ impl Fence {
         (self.told, self.lease_until) = ((self.latest, awaited), lease);
         self.silent = (0..cores).map(CoreId).filter(|core| !self.stopped.contains(core)).collect();
         let revision = self.latest;
-        Some(move || CoreMsg::Records { revision, is_awaited: awaited.is_some() })
+        Some(move || ToData::Records { revision, is_awaited: awaited.is_some() })
     }
 
     pub(crate) fn heard(&mut self, core: CoreId, revision: Revision) {

@@ -17,7 +17,7 @@ use crate::core::ControlCore;
 use crate::drive::Requester;
 use crate::lease::RETRY_MS;
 use crate::stop::Stop;
-use engine::CoreMsg;
+use engine::ToData;
 use engine::msg::{Fault, Opened, OpenedDisk};
 use placement::{Disk, NewDisk, Node, key};
 use reactor::{Env, Mono};
@@ -146,7 +146,7 @@ impl ControlCore {
         tracing::info!(disk = %uuid, path = opened.disk.path, "opening the slices of a new disk");
         pending.stage = Stage::Opening { disk: opened.disk, opened: BTreeMap::new() };
         for (core, slices) in opened.slices {
-            self.feed.order(core, CoreMsg::OpenSlices { slices });
+            self.feed.order(core, ToData::OpenSlices { slices });
         }
     }
 
@@ -343,8 +343,7 @@ impl ControlCore {
         {
             for slice in disk.slices {
                 self.new_disks.turned_away.insert(slice.id);
-                let msg =
-                    CoreMsg::GiveUp { slice: slice.id, why: why.as_str().into(), fault: Fault::Refused };
+                let msg = ToData::GiveUp { slice: slice.id, why: why.as_str().into(), fault: Fault::Refused };
                 self.feed.order(CoreId(slice.core), msg);
             }
         }

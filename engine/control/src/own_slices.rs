@@ -14,7 +14,7 @@
 use crate::claims::Refusal;
 use crate::config::Problem;
 use crate::core::ControlCore;
-use engine::CoreMsg;
+use engine::ToData;
 use engine::msg::Fault;
 use placement::{Disk, FailureReason, Node, SliceCondition, SliceStat};
 use std::net::SocketAddr;
@@ -37,7 +37,7 @@ impl ControlCore {
             .flat_map(|disk| &disk.slices)
             .filter(|own| own.id != slice && !matches!(self.opened.get(&own.id), Some(Err(_))));
         for other in others {
-            let msg = CoreMsg::GiveUp { slice: other.id, why: why.clone(), fault };
+            let msg = ToData::GiveUp { slice: other.id, why: why.clone(), fault };
             self.feed.order(CoreId(other.core), msg);
         }
     }
@@ -56,7 +56,7 @@ impl ControlCore {
         match own.find(|own| own.id == slice).map(|own| own.core) {
             Some(core) => {
                 // Also one that has failed already: it would come back by itself.
-                let msg = CoreMsg::GiveUp { slice, why: why.clone(), fault: Fault::Refused };
+                let msg = ToData::GiveUp { slice, why: why.clone(), fault: Fault::Refused };
                 self.feed.order(CoreId(core), msg);
                 if self.registrar.is_registered() {
                     return;
@@ -106,7 +106,7 @@ impl ControlCore {
                 self.new_disks.turned_away(slice.id);
                 self.opened.remove(&slice.id);
                 self.stats.forget_slice(slice.id);
-                self.feed.order(CoreId(slice.core), CoreMsg::Forget { slice: slice.id });
+                self.feed.order(CoreId(slice.core), ToData::Forget { slice: slice.id });
             }
         }
         self.tell_failed();

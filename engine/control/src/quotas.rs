@@ -5,7 +5,7 @@ use crate::core::ControlCore;
 use crate::drive::{Meta, Requester};
 use crate::txn::put;
 use consensus::bounds::NEW_KEYS_LEAVE_PART;
-use engine::CoreMsg;
+use engine::ToData;
 use placement::files::VOLUME_BYTES;
 use placement::key;
 use placement::quotas::{Account, NodeUsage, OVER_QUOTA, USAGE};
@@ -85,7 +85,7 @@ impl ControlCore {
         let volumes = all.filter(|image| self.view.image_bytes(*image) == Some(VOLUME_BYTES));
         self.quotas.volumes = volumes.take(LISTED_VOLUMES_MAX).collect();
         self.quotas.enforced = enforced;
-        self.feed.replace(|| CoreMsg::OverQuota(images.clone()));
+        self.feed.replace(|| ToData::OverQuota(images.clone()));
     }
 
     /// Whether other nodes would misjudge a quota by what this one has published.

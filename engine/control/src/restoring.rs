@@ -5,7 +5,7 @@ use crate::core::ControlCore;
 use crate::drive::Requester;
 use crate::planted::Bug;
 use crate::restored::{Catalogue, Inventories, LOOK_MS, held, record_json, settle};
-use engine::CoreMsg;
+use engine::ToData;
 use meta::restored::{restored_pools, unheld};
 use placement::key;
 use placement::restored::{Held, RESTORED, Restored, held_key};
@@ -92,7 +92,7 @@ impl ControlCore {
                 self.inventories.asked.get(&slice.id).is_some_and(|at| now < at.plus_ms(ASK_AGAIN_MS));
             if !covers && !asked {
                 self.inventories.asked.insert(slice.id, now);
-                let msg = CoreMsg::TakeInventory { slice: slice.id, pools: pools.clone() };
+                let msg = ToData::TakeInventory { slice: slice.id, pools: pools.clone() };
                 self.feed.order(CoreId(slice.core), msg);
             }
         }

@@ -6,7 +6,7 @@
 //! A new PG is empty, and counts as scrubbed.
 
 use crate::view::View;
-use engine::CoreMsg;
+use engine::ToData;
 use engine::msg::ScrubReport;
 use placement::{ScrubDepth, ScrubPlan, ScrubRecord, key};
 use reactor::Mono;
@@ -120,7 +120,7 @@ impl Scrubs {
     }
 
     /// What the cores are to scrub now.
-    pub fn look(&mut self, view: &View, node: NodeId, now: Mono, wall_ms: u64) -> Vec<(CoreId, CoreMsg)> {
+    pub fn look(&mut self, view: &View, node: NodeId, now: Mono, wall_ms: u64) -> Vec<(CoreId, ToData)> {
         self.now = now;
         // What is found and not written down yet would be due again.
         if now < self.next_look || !self.found.is_empty() || self.writing.is_some() {
@@ -150,7 +150,7 @@ impl Scrubs {
         }
         self.running.extend(best.into_iter().map(|(core, (_, depth, pg))| (core, (pg, depth))));
         let ask = |(core, (pg, depth)): (&CoreId, &(PgId, ScrubDepth))| {
-            (*core, CoreMsg::Scrub { pg: *pg, depth: *depth })
+            (*core, ToData::Scrub { pg: *pg, depth: *depth })
         };
         self.running.iter().map(ask).collect()
     }

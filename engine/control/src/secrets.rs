@@ -9,7 +9,7 @@ use crate::drive::{Meta, Requester};
 use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
 use crate::view::{View, parse};
-use engine::CoreMsg;
+use engine::ToData;
 use engine::msg::ImageName;
 use meta::txn::put;
 use placement::access::{ACCESS, NEXT_SECRET, SECRET_CHANGE, SecretChange, SecretStep, kept_by};
@@ -189,7 +189,7 @@ impl ControlCore {
                 Some(Arc::new(ImageName { pool, pool_name: pool_name.to_owned(), name: name.to_owned() }))
             };
             let names: Arc<[_]> = std::mem::take(renamed).into_iter().map(|id| (id, name_of(id))).collect();
-            self.feed.broadcast(|| CoreMsg::Names(names.clone()));
+            self.feed.broadcast(|| ToData::Names(names.clone()));
         }
         // A copy that lags behind the file would take a step back. That of a registered node does not lag, whatever its revision.
         let followed = self.secrets.file.as_ref().map_or(Revision(0), |file| file.revision);
@@ -220,7 +220,7 @@ impl ControlCore {
         let (own, keyring) = (keyring.own, Arc::new(keyring));
         let has_fewer = keyring.accepted.len() < self.server.gate.keyring.accepted.len();
         if !(has_fewer && self.config.planted.has(Bug::RemovedKeyStays)) {
-            self.feed.broadcast(|| CoreMsg::Keyring(keyring.clone()));
+            self.feed.broadcast(|| ToData::Keyring(keyring.clone()));
         }
         self.server.set_keyring(env, keyring);
         self.links.iter_mut().for_each(|link| link.call_with(env, own));

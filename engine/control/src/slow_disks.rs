@@ -8,7 +8,7 @@
 
 use crate::mirror::Mirror;
 use crate::view::View;
-use engine::CoreMsg;
+use engine::ToData;
 use placement::{Disk, SliceStat, key};
 use reactor::Mono;
 use serde::Deserialize;
@@ -53,7 +53,7 @@ impl SlowDisks {
         view: &View,
         own: &[Disk],
         now: Mono,
-    ) -> Vec<(CoreId, CoreMsg)> {
+    ) -> Vec<(CoreId, ToData)> {
         if now < self.next_look {
             return Vec::new();
         }
@@ -65,7 +65,7 @@ impl SlowDisks {
             let bound_us = outlier.filter(|(slowest, _)| *slowest == disk.uuid).map_or(0, |(_, us)| us);
             for slice in &disk.slices {
                 if self.told.insert(slice.id, bound_us).unwrap_or(0) != bound_us {
-                    news.push((CoreId(slice.core), CoreMsg::SlowFrom { slice: slice.id, us: bound_us }));
+                    news.push((CoreId(slice.core), ToData::SlowFrom { slice: slice.id, us: bound_us }));
                 }
             }
         }

@@ -3,7 +3,7 @@
 //! The data cores hear of it whenever the class changes. All slices of a disk get the same account of its time.
 
 use crate::view::View;
-use engine::{CoreMsg, Spindle};
+use engine::{Spindle, ToData};
 use placement::Disk;
 use placement::layout::HARD_DISK_CLASS;
 use std::collections::BTreeSet;
@@ -16,7 +16,7 @@ pub(crate) struct Spindles(BTreeSet<DiskUuid>);
 
 impl Spindles {
     /// What the data cores have to hear.
-    pub(crate) fn look(&mut self, view: &View, own: &[Disk]) -> Vec<(CoreId, CoreMsg)> {
+    pub(crate) fn look(&mut self, view: &View, own: &[Disk]) -> Vec<(CoreId, ToData)> {
         self.0.retain(|known| own.iter().any(|disk| disk.uuid == *known));
         let mut news = Vec::new();
         for disk in own {
@@ -34,7 +34,7 @@ impl Spindles {
                 tracing::info!(disk = %disk.uuid, path = disk.path, is_hard, "the disk's class has changed how it is shared");
                 let spindle = is_hard.then(Arc::<Spindle>::default);
                 news.extend(disk.slices.iter().map(|slice| {
-                    (CoreId(slice.core), CoreMsg::Spindle { slice: slice.id, spindle: spindle.clone() })
+                    (CoreId(slice.core), ToData::Spindle { slice: slice.id, spindle: spindle.clone() })
                 }));
             }
         }

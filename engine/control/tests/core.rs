@@ -1,8 +1,8 @@
 //! Control cores with real metadata voters, in virtual time.
 
 use crate::rig::*;
-use engine::CoreMsg;
 use engine::msg::{PgReport, PgUpdate};
+use engine::{ToControl, ToData};
 use engine_control::txn::{self, PoolSpec};
 use engine_control::{ControlConfig, ControlError, Phase, Planted};
 use placement::{Cluster, Disk, FailureDomain, ImageUser, PgRecord, SliceStat, key};
@@ -66,7 +66,7 @@ fn records(rig: &mut Rig, client: &mut Client) -> BTreeMap<PgId, PgRecord> {
 /// The latest update of every PG that a node's cores were told.
 pub fn fed(rig: &Rig, node: usize) -> BTreeMap<(CoreId, PgId), PgUpdate> {
     let updates = rig.with_told(node, |(_, core, msg)| match msg {
-        CoreMsg::Pg(update) => Some(((*core, update.pg), update.clone())),
+        ToData::Pg(update) => Some(((*core, update.pg), update.clone())),
         _ => None,
     });
     updates.into_iter().collect()
@@ -74,7 +74,7 @@ pub fn fed(rig: &Rig, node: usize) -> BTreeMap<(CoreId, PgId), PgUpdate> {
 
 fn identities(rig: &Rig, node: usize) -> Vec<SessionId> {
     rig.with_told(node, |(_, core, msg)| match msg {
-        CoreMsg::Identity { session } if core.0 == 0 => Some(*session),
+        ToData::Identity { session } if core.0 == 0 => Some(*session),
         _ => None,
     })
 }
@@ -152,7 +152,7 @@ fn statistics_are_written_and_leave_with_their_pool() {
         missing: 0,
         images: None,
     };
-    rig.tell(nodes[0], core.0, CoreMsg::PgReport(report));
+    rig.tell(nodes[0], core.0, ToControl::PgReport(report));
     let stat = SliceStat {
         size_bytes: 1 << 30,
         used_bytes: 5,
@@ -160,7 +160,7 @@ fn statistics_are_written_and_leave_with_their_pool() {
         state: "open".into(),
         ..SliceStat::default()
     };
-    rig.tell(nodes[0], 0, CoreMsg::SliceStat { slice: slice(1, 0), stat, generation: 2 });
+    rig.tell(nodes[0], 0, ToControl::SliceStat { slice: slice(1, 0), stat, generation: 2 });
     rig.run(500);
     let stats = items(client.ask(&mut rig, range(key::STATS)));
     assert_eq!(stats.len(), 1);
@@ -381,9 +381,9 @@ fn a_killed_node_returns_recovers_and_gets_its_primaries_back() {
                     missing: 0,
                     images: None,
                 };
-                rig.tell(*node, core.0, CoreMsg::PgReport(report));
+                rig.tell(*node, core.0, ToControl::PgReport(report));
                 for slice in record.acting.iter().filter(|s| !record.in_sync.contains(s)) {
-                    rig.tell(*node, core.0, CoreMsg::InSync { pg, epoch, slice: *slice });
+                    rig.tell(*node, core.0, ToControl::InSync { pg, epoch, slice: *slice });
                 }
             }
         }
@@ -439,7 +439,7 @@ fn authority_after_a_cut(after_ms: u64, planted: Planted) -> u64 {
     let at = rig.now_ms();
     rig.run(3000);
     let until = rig.with_told(cut, |(_, _, msg)| match msg {
-        CoreMsg::Lease { until } => Some(until.0 / MS),
+        ToData::Lease { until } => Some(until.0 / MS),
         _ => None,
     });
     rig.cut(cut, false);
@@ -488,7 +488,7 @@ fn a_stop_does_not_wait_for_ever_for_others_to_take_over() {
     client.open(&mut rig, 1);
     create_pool(&mut rig, &mut client, "p", 3, FailureDomain::Host);
     rig.until(1000, "PGs", |rig| nodes.iter().all(|n| fed(rig, *n).len() == 16));
-    rig.tell(nodes[0], 0, CoreMsg::Stop);
+    rig.tell(nodes[0], 0, ToControl::Stop);
     // No core consents.
     let stops = |rig: &Rig| rig.told(nodes[0]).iter().filter(|(_, msg)| msg == "Stop").count();
     let took = rig.until(2_000, "cores told to stop", |rig| stops(rig) == 2);
@@ -513,7 +513,7 @@ fn a_clean_stop_hands_over_at_once() {
             let acts = |m: &engine::msg::Member| m.node == gone && update.record.acting.contains(&m.slice);
             update.members.iter().any(acts)
         };
-        rig.tell(node, 0, CoreMsg::Stop);
+        rig.tell(node, 0, ToControl::Stop);
         let from = rig.now_ms();
         // While its cores still work, and primaries with their consent.
         rig.until(100, "members replaced, primaries asked", |rig| {
@@ -530,7 +530,7 @@ fn a_clean_stop_hands_over_at_once() {
         let stops = |rig: &Rig| rig.told(node).iter().filter(|(_, msg)| msg == "Stop").count();
         rig.until(100, "cores told to stop", |rig| stops(rig) == 2);
         for core in 0..2 {
-            rig.tell(node, core, CoreMsg::Stopped);
+            rig.tell(node, core, ToControl::Stopped);
         }
         rig.until(1500, "stopped", |rig| rig.status(node).phase == Phase::Stopped);
     }
@@ -626,7 +626,7 @@ fn a_failed_slice_is_published_and_its_pgs_move_on() {
     rig.run(1500);
     let broken = slice(2, 0);
     let result = Err("device error (errno 5)".to_owned());
-    rig.tell(nodes[1], 0, CoreMsg::SliceOpened { slice: broken, result });
+    rig.tell(nodes[1], 0, ToControl::SliceOpened { slice: broken, result });
     rig.run(200);
     assert!(rig.consent(nodes[1]) > 0, "others serve only when its core says that it does not");
     rig.until(500, "moved on", |rig| {

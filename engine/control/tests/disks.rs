@@ -1,8 +1,8 @@
 //! Disks and clocks that are not what they should be, as the control core sees them.
 
 use crate::rig::*;
-use engine::CoreMsg;
 use engine::msg::{Fault, Opened, OpenedDisk};
+use engine::{ToControl, ToData};
 use engine_control::Phase;
 use engine_control::claims;
 use engine_control::txn::{self, PoolSpec};
@@ -51,7 +51,7 @@ fn records(rig: &Rig, node: usize) -> BTreeMap<PgId, PgRecord> {
 
 fn given_up(rig: &Rig, node: usize) -> Vec<(u16, SliceId, String)> {
     rig.with_told(node, |(_, core, msg)| match msg {
-        CoreMsg::GiveUp { slice, why, .. } => Some((core.0, *slice, why.text.clone())),
+        ToData::GiveUp { slice, why, .. } => Some((core.0, *slice, why.text.clone())),
         _ => None,
     })
 }
@@ -84,7 +84,7 @@ fn open(rig: &mut Rig, nodes: &[usize], ticket: u64, generations: [u64; 2]) {
     let slice = |core: u16| Slice { id: NEW_SLICES[usize::from(core)], core, size_bytes: 1 << 30 };
     let disk = Disk { uuid: NEW, path: "/dev/new".into(), slices: vec![slice(0), slice(1)] };
     let slices = [0, 1].map(|core| (wire::CoreId(core), Vec::new())).to_vec();
-    rig.tell(nodes[1], 0, CoreMsg::DiskOpened { ticket, result: Ok(OpenedDisk { disk, slices }) });
+    rig.tell(nodes[1], 0, ToControl::DiskOpened { ticket, result: Ok(OpenedDisk { disk, slices }) });
     rig.run(50);
     for ((core, slice), generation) in (0..).zip(NEW_SLICES).zip(generations) {
         assert!(
@@ -92,7 +92,7 @@ fn open(rig: &mut Rig, nodes: &[usize], ticket: u64, generations: [u64; 2]) {
             "nothing counts on it yet"
         );
         let result = Ok(Opened { size_bytes: 1 << 30, generation });
-        rig.tell(nodes[1], core, CoreMsg::SliceOpened { slice, result });
+        rig.tell(nodes[1], core, ToControl::SliceOpened { slice, result });
         rig.run(50);
     }
 }
@@ -122,7 +122,7 @@ fn a_running_node_takes_a_disk_claims_it_and_is_given_placement_groups_for_it() 
     let MetaReply::Range { items, .. } = client.ask(&mut rig, request) else { panic!("no range") };
     assert!(items.is_empty());
     let why = "gone".into();
-    rig.tell(nodes[1], 0, CoreMsg::SliceFailed { slice: NEW_SLICES[0], why, fault: Fault::Disk });
+    rig.tell(nodes[1], 0, ToControl::SliceFailed { slice: NEW_SLICES[0], why, fault: Fault::Disk });
     rig.until(2000, "the other slice to go", |rig| {
         given_up(rig, nodes[1]).iter().any(|(_, s, _)| *s == NEW_SLICES[1])
     });
@@ -152,7 +152,7 @@ fn an_older_copy_of_a_disk_gets_nothing_from_a_running_node() {
     assert_eq!(disk_record(&mut rig, &mut client, NEW).0, known, "what is remembered stays");
     // What the closed slices still say is no failure of the node's own.
     let why = "given up".into();
-    rig.tell(nodes[1], 0, CoreMsg::SliceFailed { slice: NEW_SLICES[0], why, fault: Fault::Disk });
+    rig.tell(nodes[1], 0, ToControl::SliceFailed { slice: NEW_SLICES[0], why, fault: Fault::Disk });
     rig.run(500);
     assert!(rig.status(nodes[1]).failed_slices.is_empty());
 }
@@ -174,7 +174,7 @@ fn a_request_that_is_withdrawn_leaves_nothing_behind() {
     let slice = |core: u16| Slice { id: NEW_SLICES[usize::from(core)], core, size_bytes: 1 << 30 };
     let disk = Disk { uuid: NEW, path: "/dev/new".into(), slices: vec![slice(0), slice(1)] };
     let result = Ok(OpenedDisk { disk, slices: Vec::new() });
-    rig.tell(nodes[1], 0, CoreMsg::DiskOpened { ticket: 2, result });
+    rig.tell(nodes[1], 0, ToControl::DiskOpened { ticket: 2, result });
     rig.run(50);
     let writes = vec![Write::Delete { key: key::new_disk(wire::NodeId(2), NEW) }];
     client.ask(&mut rig, MetaRequest::Txn { compares: vec![], writes });
@@ -187,7 +187,7 @@ fn placement_groups_leave_a_failed_slice_for_another_of_its_host() {
     let broken = slice(2, 0);
     assert!(records(&rig, nodes[0]).values().any(|record| record.names(broken)));
     let why = "device is gone".into();
-    rig.tell(nodes[1], 0, CoreMsg::SliceFailed { slice: broken, why, fault: Fault::Slice });
+    rig.tell(nodes[1], 0, ToControl::SliceFailed { slice: broken, why, fault: Fault::Slice });
     rig.run(200);
     rig.consent(nodes[1]);
     rig.until(2000, "other slices", |rig| {
@@ -224,13 +224,13 @@ fn a_slice_that_had_failed_leads_again_when_it_is_back_and_nobody_else_without_i
     let before = led(&rig);
     assert!(!before.is_empty());
     let why = "disk hangs".into();
-    rig.tell(nodes[1], 0, CoreMsg::SliceFailed { slice: bad, why, fault: Fault::Hang });
+    rig.tell(nodes[1], 0, ToControl::SliceFailed { slice: bad, why, fault: Fault::Hang });
     rig.run(1000);
     assert_eq!(rig.status(nodes[1]).failed_slices.len(), 1);
     let free = |record: &PgRecord| record.primary.is_none() && record.acting[0] == bad;
     assert!(before.iter().all(|pg| free(&records(&rig, nodes[0])[pg])), "it may be back and serve");
     let result = Ok(Opened { size_bytes: 1 << 30, generation: 9 });
-    rig.tell(nodes[1], 0, CoreMsg::SliceOpened { slice: bad, result });
+    rig.tell(nodes[1], 0, ToControl::SliceOpened { slice: bad, result });
     rig.until(2000, "it to lead again", |rig| led(rig) == before);
     assert!(rig.status(nodes[1]).failed_slices.is_empty());
 }
@@ -239,7 +239,7 @@ fn a_slice_that_had_failed_leads_again_when_it_is_back_and_nobody_else_without_i
 fn a_failed_disk_takes_its_slices_on_other_cores_along() {
     let (mut rig, nodes, _) = cluster(&[]);
     let why = "device is gone".into();
-    rig.tell(nodes[1], 0, CoreMsg::SliceFailed { slice: slice(2, 0), why, fault: Fault::Disk });
+    rig.tell(nodes[1], 0, ToControl::SliceFailed { slice: slice(2, 0), why, fault: Fault::Disk });
     rig.until(1000, "the other core to hear", |rig| !given_up(rig, nodes[1]).is_empty());
     assert_eq!(given_up(&rig, nodes[1]), [(1, slice(2, 1), "device is gone".to_owned())]);
 }
@@ -262,13 +262,13 @@ fn a_disk_that_is_retired_under_a_running_node_is_given_up() {
     // They may still answer what came before: nobody else may serve until they say that they do not. What another core
     // says of a slice counts for its own PG only.
     let (pg, epoch) = (PgId { pool: wire::PoolId(99), index: 0 }, wire::Epoch(1));
-    rig.tell(nodes[1], 1, CoreMsg::OutOfSync { pg, epoch, slice: slice(2, 0), failed: true });
+    rig.tell(nodes[1], 1, ToControl::OutOfSync { pg, epoch, slice: slice(2, 0), failed: true });
     rig.run(3000);
     assert_eq!(rig.core(nodes[0]).view().live()[&wire::NodeId(2)].failed, []);
     assert_eq!(records(&rig, nodes[0]), before);
     for core in 0..2 {
         let why = "retired".into();
-        let failed = CoreMsg::SliceFailed { slice: slice(2, core), why, fault: Fault::Slice };
+        let failed = ToControl::SliceFailed { slice: slice(2, core), why, fault: Fault::Slice };
         rig.tell(nodes[1], core, failed);
     }
     rig.run(200);
@@ -317,8 +317,8 @@ fn off_the_map_it_is_forgotten(rig: &mut Rig, nodes: &[usize], client: &mut Clie
     });
     for core in 0..2 {
         let stat = SliceStat { state: "failed: late".into(), used_bytes: 9, ..SliceStat::default() };
-        rig.tell(nodes[1], core, CoreMsg::SliceStat { slice: slice(2, core), stat, generation: 1 });
-        let failed = CoreMsg::SliceFailed { slice: slice(2, core), why: "late".into(), fault: Fault::Disk };
+        rig.tell(nodes[1], core, ToControl::SliceStat { slice: slice(2, core), stat, generation: 1 });
+        let failed = ToControl::SliceFailed { slice: slice(2, core), why: "late".into(), fault: Fault::Disk };
         rig.tell(nodes[1], core, failed);
     }
     rig.run(1000);
@@ -327,7 +327,7 @@ fn off_the_map_it_is_forgotten(rig: &mut Rig, nodes: &[usize], client: &mut Clie
     let MetaReply::Range { items, .. } = stats else { panic!("no range") };
     assert!(items.iter().all(|item| item.value.contains("\"slices\":{}")), "{items:?}");
     let forgotten = rig.with_told(nodes[1], |(_, _, msg)| match msg {
-        CoreMsg::Forget { slice } => Some(*slice),
+        ToData::Forget { slice } => Some(*slice),
         _ => None,
     });
     assert_eq!(forgotten, [slice(2, 0), slice(2, 1)], "the cores are told, once");
@@ -340,7 +340,7 @@ fn the_slowest_disk_of_all_hears_from_when_on_it_is_an_outlier() {
     rig.until(3000, "all registered", |rig| registered(rig, &nodes));
     let told = |rig: &Rig, node: usize| {
         rig.with_told(nodes[node], |(_, core, msg)| match msg {
-            CoreMsg::SlowFrom { slice, us } => Some((core.0, *slice, *us)),
+            ToData::SlowFrom { slice, us } => Some((core.0, *slice, *us)),
             _ => None,
         })
     };
@@ -352,7 +352,7 @@ fn the_slowest_disk_of_all_hears_from_when_on_it_is_an_outlier() {
                 ..SliceStat::default()
             };
             let slice = slice(id, core);
-            rig.tell(nodes[node], core, CoreMsg::SliceStat { slice, stat, generation: 1 });
+            rig.tell(nodes[node], core, ToControl::SliceStat { slice, stat, generation: 1 });
         }
     }
     rig.until(3000, "it to hear", |rig| told(rig, 2).len() >= 2);
@@ -370,7 +370,7 @@ fn generations_are_recorded_while_a_node_runs_and_never_go_back() {
     let mark = |rig: &mut Rig, client: &mut Client| disk_record(rig, client, disk).0.slices[0].generation;
     let before = mark(&mut rig, &mut client);
     let say = |rig: &mut Rig, generation| {
-        let msg = CoreMsg::SliceStat { slice: slice(2, 0), stat: Default::default(), generation };
+        let msg = ToControl::SliceStat { slice: slice(2, 0), stat: Default::default(), generation };
         rig.tell(nodes[1], 0, msg);
     };
     say(&mut rig, before + 500);

@@ -2,7 +2,7 @@
 
 use crate::core::{cluster, create_pool, fed};
 use crate::rig::*;
-use engine::CoreMsg;
+use engine::{ToControl, ToData};
 use placement::FailureDomain;
 use reactor::Framing;
 use wire::{CoreId, PgId};
@@ -10,11 +10,11 @@ use wire::{CoreId, PgId};
 /// The cores of a node answer the last question about records.
 fn answer(rig: &mut Rig, node: usize) {
     let asked = rig.with_told(node, |(_, _, msg)| match msg {
-        CoreMsg::Records { revision, .. } => Some(*revision),
+        ToData::Records { revision, .. } => Some(*revision),
         _ => None,
     });
     for core in 0..2 {
-        asked.last().into_iter().for_each(|revision| rig.tell(node, core, CoreMsg::RecordsSeen(*revision)));
+        asked.last().into_iter().for_each(|revision| rig.tell(node, core, ToControl::RecordsSeen(*revision)));
     }
 }
 
@@ -37,7 +37,7 @@ fn dropped() -> (Rig, usize, (CoreId, PgId), usize) {
         .unwrap();
     assert!(!update.awaits_dropped);
     let slice = update.members.iter().find(|m| m.node.0 == member).unwrap().slice;
-    rig.tell(nodes[other], core.0, CoreMsg::Unreachable { pg, epoch: update.record.epoch, slice });
+    rig.tell(nodes[other], core.0, ToControl::Unreachable { pg, epoch: update.record.epoch, slice });
     rig.until(100, "dropped", |rig| !fed(rig, nodes[other])[&(core, pg)].record.acting.contains(&slice));
     rig.run(30);
     assert!(fed(&rig, nodes[other])[&(core, pg)].awaits_dropped);

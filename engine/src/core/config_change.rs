@@ -9,7 +9,7 @@ use super::DataCore;
 use super::pg::Pg;
 use crate::config::PGS_MAX;
 use crate::local_member::LocalMember;
-use crate::msg::{CoreMsg, PgReport, PgUpdate};
+use crate::msg::{PgReport, PgUpdate, ToControl};
 use crate::op::MEMBERS_MAX;
 use crate::planted::Bug;
 use crate::primary::{MemberState, PgEvent, Primary};
@@ -169,7 +169,7 @@ impl DataCore {
                     let (pg, epoch) = (update.pg, record.epoch);
                     let (state, objects, bytes, missing) = ("handed-over".into(), 0, 0, 0);
                     let report = PgReport { pg, epoch, state, objects, bytes, missing, images: None };
-                    self.shared.tell(CoreMsg::PgReport(report));
+                    self.shared.tell(ToControl::PgReport(report));
                 }
             }
             (Some((_, slice)), Some((was, epoch, ..))) if was == slice && epoch == record.epoch => {

@@ -2,7 +2,7 @@
 
 use super::DataCore;
 use crate::disk_health::{Fault, NO_CHECKPOINTS, PROBES_MAX, Use, Verdict};
-use crate::msg::CoreMsg;
+use crate::msg::ToControl;
 use crate::slices::SliceLife;
 use placement::{DiskFailure, FailureReason, PgRecord, legacy};
 use reactor::Env;
@@ -194,7 +194,7 @@ impl DataCore {
             store.abandon();
         }
         slice.has_unflushed = true;
-        self.shared.tell(CoreMsg::SliceFailed { slice: id, why: why.clone(), fault });
+        self.shared.tell(ToControl::SliceFailed { slice: id, why: why.clone(), fault });
         self.shared.slice_stats();
         self.slice_failed(env, at);
         if matches!(fault, Fault::Disk | Fault::Hang) {

@@ -3,7 +3,7 @@
 use super::DataCore;
 use crate::config::SCAN_SLOTS_PER_STEP;
 use crate::inventory::SliceInventory;
-use crate::msg::CoreMsg;
+use crate::msg::ToControl;
 use crate::shared::ShutdownStage;
 use crate::slices::SliceLife;
 use engine_store::ListCursor;
@@ -59,7 +59,7 @@ impl DataCore {
                 }
                 None => self
                     .shared
-                    .tell(CoreMsg::SliceInventory { slice: count.slice, inventory: count.inventory }),
+                    .tell(ToControl::SliceInventory { slice: count.slice, inventory: count.inventory }),
             }
         }
         if !self.inventories.counts.is_empty() {

@@ -1,7 +1,7 @@
 //! The core hears of layers, and says when they are empty. `crate::layers` has the rules.
 
 use super::DataCore;
-use crate::msg::{CoreMsg, LayerChange, Record};
+use crate::msg::{LayerChange, Record, ToControl};
 use crate::planted::Bug;
 use crate::primary::PgEvent;
 use placement::gaps::{EmptyGaps, GAPS_KEPT, IMAGES_MAX};
@@ -152,7 +152,7 @@ impl DataCore {
         for store in self.shared.slices.iter_mut().filter_map(|slice| slice.open_store().ok()) {
             store.enable_layers(env);
         }
-        self.shared.tell(CoreMsg::Seen(Seen {
+        self.shared.tell(ToControl::Seen(Seen {
             revision,
             compacting: self.shared.compaction_progress(),
             unusable: self.shared.cluster_settings.layers.unusable(),

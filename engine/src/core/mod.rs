@@ -33,7 +33,7 @@ mod unknown_epochs;
 use crate::config::*;
 use crate::hash::Table;
 use crate::load::Meter;
-use crate::msg::CoreMsg;
+use crate::msg::{MeshMessage, ToControl, ToData};
 use crate::primary::{PgEvent, Primary, Work};
 use crate::shared::{Shared, ShutdownStage};
 use crate::slab::{Key, Slab};
@@ -152,50 +152,49 @@ impl DataCore {
         self.gauge(env);
     }
 
-    fn mesh(&mut self, env: &mut dyn Env, msg: CoreMsg) {
+    fn mesh(&mut self, env: &mut dyn Env, msg: ToData) {
         match msg {
-            CoreMsg::Pg(update) => self.pg_update(env, update),
-            CoreMsg::PgGone { pg } => self.pg_gone(env, pg),
-            CoreMsg::Lease { until } => self.shared.lease_until = until,
-            CoreMsg::Identity { session } => {
+            ToData::Pg(update) => self.pg_update(env, update),
+            ToData::PgGone { pg } => self.pg_gone(env, pg),
+            ToData::Lease { until } => self.shared.lease_until = until,
+            ToData::Identity { session } => {
                 (self.process, self.shared.cluster_settings.is_awaited) = (Some(session), false);
                 self.reconsider_all(env);
                 self.look_for_orphans(env);
             }
-            CoreMsg::Keyring(keyring) => self.shared.told_keyring(env, keyring),
-            CoreMsg::Names(names) => self.shared.told_names(&names),
-            CoreMsg::Settings(settings) => self.shared.cluster_settings.settings = settings,
-            CoreMsg::Losses { volumes } => self.shared.cluster_settings.images.with_losses = volumes,
-            CoreMsg::OverQuota(images) => self.shared.cluster_settings.images.over_quota = images,
-            CoreMsg::Full { slices } => self.shared.cluster_settings.full = slices,
-            CoreMsg::Hold { image, hold } => self.shared.told_hold(image, hold),
-            CoreMsg::Image { image, end } => self.told_image(env, image, end),
-            CoreMsg::AllImages { below } => self.told_all_images(env, below),
-            CoreMsg::Layers { revision, changes } => self.told_layers(env, revision, &changes),
-            CoreMsg::Settled(revision) => self.told_settled(env, revision),
-            CoreMsg::Records { revision, is_awaited } => {
+            ToData::Keyring(keyring) => self.shared.told_keyring(env, keyring),
+            ToData::Names(names) => self.shared.told_names(&names),
+            ToData::Settings(settings) => self.shared.cluster_settings.settings = settings,
+            ToData::Losses { volumes } => self.shared.cluster_settings.images.with_losses = volumes,
+            ToData::OverQuota(images) => self.shared.cluster_settings.images.over_quota = images,
+            ToData::Full { slices } => self.shared.cluster_settings.full = slices,
+            ToData::Hold { image, hold } => self.shared.told_hold(image, hold),
+            ToData::Image { image, end } => self.told_image(env, image, end),
+            ToData::AllImages { below } => self.told_all_images(env, below),
+            ToData::Layers { revision, changes } => self.told_layers(env, revision, &changes),
+            ToData::Settled(revision) => self.told_settled(env, revision),
+            ToData::Records { revision, is_awaited } => {
                 self.shared.cluster_settings.is_awaited = is_awaited;
-                self.shared.tell(CoreMsg::RecordsSeen(revision));
+                self.shared.tell(ToControl::RecordsSeen(revision));
             }
-            CoreMsg::Scrub { pg, depth } => {
+            ToData::Scrub { pg, depth } => {
                 if let Some(key) = self.pg_key(pg) {
                     self.step(env, key, PgEvent::Scrub(depth));
                 }
             }
-            CoreMsg::OrphanScope { slice, pool, scope } => self.orphan_scope(slice, pool, scope),
-            CoreMsg::TakeInventory { slice, pools } => self.take_inventory(env, slice, pools),
-            CoreMsg::OpenSlices { slices } => self.shared.take_slices(env, slices),
-            CoreMsg::SlowFrom { slice, us } => self.told_slow_from(slice, us),
-            CoreMsg::Spindle { slice, spindle } => self.told_spindle(env, slice, spindle),
-            CoreMsg::GiveUp { slice, why, fault } => self.told_to_give_up(env, slice, why, fault),
-            CoreMsg::Salvage { slice } => self.told_to_salvage(env, slice),
-            CoreMsg::Forget { slice } => self.shared.metrics.forget(slice),
-            CoreMsg::TakeLoad => {
+            ToData::OrphanScope { slice, pool, scope } => self.orphan_scope(slice, pool, scope),
+            ToData::TakeInventory { slice, pools } => self.take_inventory(env, slice, pools),
+            ToData::OpenSlices { slices } => self.shared.take_slices(env, slices),
+            ToData::SlowFrom { slice, us } => self.told_slow_from(slice, us),
+            ToData::Spindle { slice, spindle } => self.told_spindle(env, slice, spindle),
+            ToData::GiveUp { slice, why, fault } => self.told_to_give_up(env, slice, why, fault),
+            ToData::Salvage { slice } => self.told_to_salvage(env, slice),
+            ToData::Forget { slice } => self.shared.metrics.forget(slice),
+            ToData::TakeLoad => {
                 let load = self.shared.meter.get_or_insert_with(|| Box::new(Meter::new())).take();
-                self.shared.tell(CoreMsg::Load(Box::new(load)));
+                self.shared.tell(ToControl::Load(Box::new(load)));
             }
-            CoreMsg::Stop => self.stop(env),
-            other => tracing::warn!(?other, "a data core got a message meant for the control core"),
+            ToData::Stop => self.stop(env),
         }
     }
 
@@ -230,7 +229,7 @@ impl DataCore {
         {
             self.shared.life = ShutdownStage::Stopped;
             self.shared.slice_stats();
-            self.shared.tell(CoreMsg::Stopped);
+            self.shared.tell(ToControl::Stopped);
             self.shared.drain_outbox(env);
         }
     }
@@ -244,10 +243,10 @@ impl DataCore {
         let cluster = config.cluster_listen.map(bind).transpose();
 
         match (public, cluster) {
-            (Ok(addr), Ok(cluster_addr)) => self.shared.tell(CoreMsg::Listening { addr, cluster_addr }),
+            (Ok(addr), Ok(cluster_addr)) => self.shared.tell(ToControl::Listening { addr, cluster_addr }),
             (Err((addr, error)), _) | (_, Err((addr, error))) => {
                 tracing::error!(listen = %addr, %error, "data core cannot listen");
-                self.shared.tell(CoreMsg::ListenFailed { addr, error: error.to_string() });
+                self.shared.tell(ToControl::ListenFailed { addr, error: error.to_string() });
             }
         }
     }
@@ -275,7 +274,7 @@ impl Service for DataCore {
             Event::Accepted { conn, from, .. } => self.shared.accepted(env, conn, from),
             Event::Connected { conn } => self.shared.connected(env, conn),
             Event::Closed { conn, reason } => self.closed(env, conn, reason),
-            Event::Mesh { msg, .. } => match CoreMsg::from_mesh(msg) {
+            Event::Mesh { msg, .. } => match ToData::from_mesh(msg) {
                 Ok(msg) => self.mesh(env, msg),
                 Err(_) => tracing::warn!("a mesh message is of no known type"),
             },

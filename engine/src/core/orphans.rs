@@ -19,7 +19,7 @@ use crate::config::{
     ERASE_BUSY_MS, ERASE_COST_BYTES, ERASE_PARALLEL, ORPHANS_FIRST_MS, ORPHANS_RETRY_MAX_MS,
     ORPHANS_RETRY_MS, SCAN_SLOTS_PER_STEP,
 };
-use crate::msg::{CoreMsg, OrphanScope};
+use crate::msg::{OrphanScope, ToControl};
 use crate::planted::Bug;
 use crate::primary::PgEvent;
 use crate::rounds::Rounds;
@@ -213,7 +213,7 @@ impl DataCore {
                 Verdict::Keep => {}
                 Verdict::Later => pass.left = true,
                 Verdict::Ask => {
-                    self.shared.tell(CoreMsg::AskOrphanScope { slice, pool: entry.object.pool });
+                    self.shared.tell(ToControl::AskOrphanScope { slice, pool: entry.object.pool });
                     pass.asked = Some(env.now());
                     return false;
                 }

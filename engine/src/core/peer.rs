@@ -2,7 +2,7 @@
 
 use super::DataCore;
 use crate::config::*;
-use crate::msg::CoreMsg;
+use crate::msg::ToControl;
 use crate::primary::PgEvent;
 use reactor::invariant::OrBug;
 use reactor::session::{Backoff, Refusal, Stage};
@@ -57,7 +57,7 @@ impl DataCore {
         self.shared.wake_at(env, retry);
         self.step_all(env, |primary| primary.uses_peer(at), || PgEvent::PeerDown(at));
         if reason == CloseReason::Refused {
-            self.shared.tell(CoreMsg::PeerRefused { node });
+            self.shared.tell(ToControl::PeerRefused { node });
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::DataCore;
 use crate::config::*;
-use crate::msg::CoreMsg;
+use crate::msg::ToControl;
 use crate::primary::PgEvent;
 use crate::shared::ShutdownStage;
 use crate::slab::Key;
@@ -99,6 +99,6 @@ impl DataCore {
         tracing::warn!(pg = %id, %slice, why, "the primary gives its placement group away");
         self.step(env, key, PgEvent::GiveAway);
         self.step_down(env, key, Status::NotActive);
-        self.shared.tell(CoreMsg::GivesAway { pg: id, epoch, slice });
+        self.shared.tell(ToControl::GivesAway { pg: id, epoch, slice });
     }
 }

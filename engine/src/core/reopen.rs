@@ -2,7 +2,7 @@
 
 use super::DataCore;
 use crate::disk_health::Watch;
-use crate::msg::CoreMsg;
+use crate::msg::ToControl;
 use crate::planted::Bug;
 use crate::shared::ShutdownStage;
 use crate::slices::SliceLife;
@@ -49,7 +49,7 @@ impl DataCore {
         let SliceLife::Failed(why) = slice.life.clone() else { return };
         slice.reopen.is_damaged = true;
         let slice = slice.id;
-        self.shared.tell(CoreMsg::SliceDamaged { slice, part, why: why.text });
+        self.shared.tell(ToControl::SliceDamaged { slice, part, why: why.text });
     }
 
     /// The order is dropped while the slice is being opened anyway: the outcome of that is reported.

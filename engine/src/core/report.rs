@@ -1,7 +1,7 @@
 //! What the core tells the control core about its PGs and members, and the gauges.
 
 use super::DataCore;
-use crate::msg::CoreMsg;
+use crate::msg::ToControl;
 use crate::op::Stage;
 use crate::pg_state::{PG_FLAGS, PG_STATES};
 use crate::primary::{Job, PgEvent};
@@ -43,7 +43,7 @@ impl DataCore {
                 pg.gave_away = epoch;
             }
             if pg.gave_away == epoch {
-                self.shared.tell(CoreMsg::GivesAway { pg: pg.id, epoch, slice });
+                self.shared.tell(ToControl::GivesAway { pg: pg.id, epoch, slice });
             }
         }
         let _ = self.send_reports(env);

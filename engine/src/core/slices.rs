@@ -2,7 +2,7 @@
 
 use super::DataCore;
 use crate::disk_health::Fault;
-use crate::msg::{CoreMsg, Opened};
+use crate::msg::{Opened, ToControl};
 use crate::planted::Bug;
 use crate::shared::ShutdownStage;
 use crate::slab::{KEY_BITS, Key};
@@ -142,7 +142,7 @@ impl DataCore {
             // The pass that followed the node's registration has skipped it.
             self.look_for_orphans(env);
         }
-        self.shared.tell(CoreMsg::SliceOpened { slice: id, result });
+        self.shared.tell(ToControl::SliceOpened { slice: id, result });
         self.reconsider_all(env);
     }
 

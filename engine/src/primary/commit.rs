@@ -1,7 +1,7 @@
 //! The end of changes: counting confirmations, answering, and letting go what waited.
 
 use super::{Context, Primary};
-use crate::msg::CoreMsg;
+use crate::msg::ToControl;
 use crate::op::{Exclusive, HOLD, LOCAL, Op, OpKind};
 use crate::planted::Bug;
 use crate::slab::Key;
@@ -75,7 +75,7 @@ impl Primary {
         let slice = member.slice;
         tracing::warn!(pg = %self.id, %slice, failed, "member is out of sync");
         cx.shared.metrics.out_of_sync.add(1);
-        cx.tell(CoreMsg::OutOfSync { pg: self.id, epoch, slice, failed });
+        cx.tell(ToControl::OutOfSync { pg: self.id, epoch, slice, failed });
     }
 
     /// Some copies of a change are durable. With the last of them the change ends.

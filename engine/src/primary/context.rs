@@ -2,7 +2,7 @@
 
 use super::Work;
 use crate::local_member::LocalMember;
-use crate::msg::{CoreMsg, PgUpdate};
+use crate::msg::{PgUpdate, ToControl};
 use crate::planted::Bug;
 use crate::shared::Shared;
 use crate::slab::Key;
@@ -87,7 +87,7 @@ impl<'a> Context<'a> {
         self.send_peer(peer, Frame { header, crcs: BlockCrcs::default(), payload: None });
     }
 
-    pub(super) fn tell(&mut self, msg: CoreMsg) {
+    pub(super) fn tell(&mut self, msg: ToControl) {
         self.shared.tell(msg);
     }
 

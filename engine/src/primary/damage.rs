@@ -8,7 +8,7 @@
 
 use super::{Context, Primary};
 use crate::config::{LOST_AFTER_MS, LOST_LOOK_MS};
-use crate::msg::CoreMsg;
+use crate::msg::ToControl;
 use crate::pg_state::PgFlags;
 use crate::rounds::Urgency;
 use placement::trouble::{COVERS_MAX, LOST_LISTED_MAX, LostBlocks, LostObject};
@@ -284,7 +284,7 @@ impl Primary {
             undecided: self.has_damaged(),
         };
         if lost != cx.update.lost {
-            cx.tell(CoreMsg::Lost { pg: self.id, epoch: self.epoch, lost });
+            cx.tell(ToControl::Lost { pg: self.id, epoch: self.epoch, lost });
         }
     }
 

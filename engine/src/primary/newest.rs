@@ -22,7 +22,7 @@
 use super::fetch::{Fetch, State};
 use super::{Context, Link, MemberState, Phase, Primary};
 use crate::config::{BEHIND_OBJECTS_MAX, EPOCHS_SKIPPED};
-use crate::msg::CoreMsg;
+use crate::msg::ToControl;
 use crate::op::Exclusive;
 use crate::planted::{Bug, Planted};
 use crate::slab::Key;
@@ -212,7 +212,7 @@ impl Primary {
             return false;
         }
         tracing::warn!(%pg, %epoch, %stamped, "disks know later epochs than the metadata: going on behind them");
-        cx.tell(CoreMsg::Renew { pg, epoch, slice, above: Epoch(stamped.0 + EPOCHS_SKIPPED) });
+        cx.tell(ToControl::Renew { pg, epoch, slice, above: Epoch(stamped.0 + EPOCHS_SKIPPED) });
         true
     }
 
@@ -268,7 +268,7 @@ impl Primary {
         let (pg, epoch, slice, objects) = (self.id, self.epoch, self.slice, self.awaited());
         tracing::warn!(%pg, %slice, objects, "this copy has gone back in time: another one leads");
         cx.shared.metrics.gone_back.add(1);
-        cx.tell(CoreMsg::Behind { pg, epoch, slice });
+        cx.tell(ToControl::Behind { pg, epoch, slice });
         true
     }
 

@@ -10,7 +10,7 @@
 
 use super::{Context, Link, Phase, Primary};
 use crate::config::ERASE_COST_BYTES;
-use crate::msg::{CoreMsg, PgUpdate};
+use crate::msg::{PgUpdate, ToControl};
 use crate::op::{Op, OpKind};
 use crate::planted::Bug;
 use engine_store::Group;
@@ -52,7 +52,7 @@ impl Primary {
             tombstones => waited || tombstones * OBJECTS_PER_TOMBSTONE >= group.objects,
         };
         if looked_through && self.scrubs.is_empty() && self.held(cx).is_some_and(is_worth_it) {
-            cx.tell(CoreMsg::Renew { pg, epoch, slice, above: epoch });
+            cx.tell(ToControl::Renew { pg, epoch, slice, above: epoch });
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::{Context, Link, Primary};
 use crate::config::{JOINER_TICKS, RECONNECT_TICKS};
-use crate::msg::{CoreMsg, Member};
+use crate::msg::{Member, ToControl};
 
 /// What a primary does about members out of reach.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -104,7 +104,7 @@ impl Primary {
             member.left_out = true;
             tracing::warn!(pg = %self.id, slice = %member.slice, node = %member.node, "member is out of reach");
             cx.shared.metrics.out_of_sync.add(1);
-            cx.tell(CoreMsg::Unreachable { pg: self.id, epoch: self.epoch, slice: member.slice });
+            cx.tell(ToControl::Unreachable { pg: self.id, epoch: self.epoch, slice: member.slice });
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Context, Link, Phase, Primary};
 use crate::config::{QUOTA_REPORT_INTERVAL_MS, REPORT_INTERVAL_MS};
-use crate::msg::{CoreMsg, PgReport};
+use crate::msg::{PgReport, ToControl};
 use crate::pg_state::{PG_FLAGS, PgFlags, PgState};
 use crate::shared::Shared;
 use placement::PgWord;
@@ -85,7 +85,15 @@ impl Primary {
         let (objects, bytes, missing) =
             self.reported.map_or((0, 0, 0), |last| (last.objects, last.bytes, last.missing));
         let state = PgState::Stopping.name();
-        cx.tell(CoreMsg::PgReport(PgReport { pg: id, epoch, state, objects, bytes, missing, images: None }));
+        cx.tell(ToControl::PgReport(PgReport {
+            pg: id,
+            epoch,
+            state,
+            objects,
+            bytes,
+            missing,
+            images: None,
+        }));
     }
 
     /// Tells the control core of members that have caught up.
@@ -102,7 +110,7 @@ impl Primary {
             });
             if let Some(member) = self.members.get_mut(index).filter(|_| is_due) {
                 (member.announced, member.vouched_for, caught_up) = (true, true, true);
-                cx.tell(CoreMsg::InSync { pg: self.id, epoch: self.epoch, slice: member.slice });
+                cx.tell(ToControl::InSync { pg: self.id, epoch: self.epoch, slice: member.slice });
             }
         }
         if caught_up {
@@ -145,7 +153,7 @@ impl Primary {
             (self.reported, self.reported_at) = (Some(report), cx.now());
             let state = report.name();
             let images = self.held(cx).map(|group| group.images.clone());
-            cx.tell(CoreMsg::PgReport(PgReport {
+            cx.tell(ToControl::PgReport(PgReport {
                 pg: self.id,
                 epoch,
                 state,
@@ -162,7 +170,7 @@ impl Primary {
         for member in &mut self.members {
             (member.announced, member.left_out) = (false, false);
             if let Some(failed) = member.desynced {
-                cx.tell(CoreMsg::OutOfSync { pg: self.id, epoch: self.epoch, slice: member.slice, failed });
+                cx.tell(ToControl::OutOfSync { pg: self.id, epoch: self.epoch, slice: member.slice, failed });
             }
         }
         // What keeps a compared primary from serving is said again, too.

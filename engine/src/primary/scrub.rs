@@ -6,7 +6,7 @@
 //! object for one piece: changes wait, reads go on. What differs is given to recovery: a bad own copy is fetched from another member, any other is
 //! made equal to the primary's. Shards differ by design: in place of checksums their sums are compared (`coded::rewrite`).
 //!
-//! The control core says which PG is due (`CoreMsg::Scrub`) and hears how it went. A run ends with its epoch,
+//! The control core says which PG is due (`ToData::Scrub`) and hears how it went. A run ends with its epoch,
 //! unreported: the control core asks the next primary.
 //!
 //! *Limits:* a deep check of an object holds up its writers for as long as the slowest copy takes to read 32 KiB; a run that
@@ -16,7 +16,7 @@ use super::coded::OWN;
 use super::damage::Damage;
 use super::{Context, Link, Listing, MemberState, Primary, StateHash};
 use crate::config::*;
-use crate::msg::{CoreMsg, ScrubReport};
+use crate::msg::{ScrubReport, ToControl};
 use crate::op::{Exclusive, LOCAL};
 use crate::payload::bytes_of;
 use crate::peer::request;
@@ -207,7 +207,7 @@ impl Primary {
             self.damage.scrubbed(&mut cx.work.damaged, errors);
             self.report_later(cx);
         }
-        cx.tell(CoreMsg::Scrubbed(ScrubReport { pg: self.id, depth, objects, errors }));
+        cx.tell(ToControl::Scrubbed(ScrubReport { pg: self.id, depth, objects, errors }));
     }
 
     /// Queues a page of the primary's own objects.

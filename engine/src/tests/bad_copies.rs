@@ -7,7 +7,7 @@ use crate::disk_health::READ_ERRORS_MAX;
 use crate::primary::damage::DAMAGED_OBJECTS_MAX;
 use crate::slab::Key;
 use crate::ticket;
-use crate::{CoreMsg, PgState};
+use crate::{PgState, ToControl, ToData};
 use placement::ScrubDepth;
 use reactor::{ConnId, Mono};
 use wire::frame::FLAG_RESENT;
@@ -95,7 +95,7 @@ fn a_member_that_is_still_recovered_repairs_what_it_has() {
     (2..10).for_each(|n| c.put(conn, n, 0, 1));
     c.start(1);
     let settings = placement::Settings { norecover: true, ..Default::default() };
-    c.tell(0, CoreMsg::Settings(settings));
+    c.tell(0, ToData::Settings(settings));
     c.decide(0, &[0, 1, 2], &[0, 2]);
     c.wait_state(0, PgState::Recovering);
     c.crash(2);
@@ -119,8 +119,8 @@ fn copies_that_are_bad_in_different_places_repair_each_other() {
     for (node, fill) in [(0, 0x5a), (1, 0x5b), (2, 0x5c)] {
         assert_eq!(damage(&c, node, fill), 1);
     }
-    c.tell(0, CoreMsg::Scrub { pg: PG, depth: ScrubDepth::Deep });
-    c.wait("scrubbed", |c| c.told().iter().any(|(_, msg)| matches!(msg, CoreMsg::Scrubbed(_))));
+    c.tell(0, ToData::Scrub { pg: PG, depth: ScrubDepth::Deep });
+    c.wait("scrubbed", |c| c.told().iter().any(|(_, msg)| matches!(msg, ToControl::Scrubbed(_))));
     assert_eq!([0, 9, 30, 31].map(|block| c.get(conn, 1, block)), [0x5a, 0x5b, 0x5c, 7]);
     c.wait_state(0, PgState::Clean);
     for primary in [1, 2] {
@@ -213,8 +213,8 @@ fn a_lost_block_speaks_against_no_disk_that_was_only_told_of_it() {
         assert_eq!((errors(&c, 1), errors(&c, 2)), (0, 0));
         c.pass(LOST_LOOK_MS);
     }
-    c.tell(0, CoreMsg::Scrub { pg: PG, depth: ScrubDepth::Deep });
-    c.wait("scrubbed", |c| c.told().iter().any(|(_, msg)| matches!(msg, CoreMsg::Scrubbed(_))));
+    c.tell(0, ToData::Scrub { pg: PG, depth: ScrubDepth::Deep });
+    c.wait("scrubbed", |c| c.told().iter().any(|(_, msg)| matches!(msg, ToControl::Scrubbed(_))));
     assert_eq!((errors(&c, 1), errors(&c, 2)), (0, 0));
     c.decide(1, &[0, 1, 2], &[0, 1, 2]);
     let conn = c.dial(1, 2);
@@ -284,7 +284,7 @@ pub(super) fn differing_copies(seed: u64) -> (Cluster, ConnId) {
     c.crash(0);
     c.world.borrow_mut().lose(0, 2);
     assert_eq!(damage(&c, 1, 0x5a), 1);
-    c.tell(1, CoreMsg::Settings(placement::Settings { norecover: true, ..Default::default() }));
+    c.tell(1, ToData::Settings(placement::Settings { norecover: true, ..Default::default() }));
     c.decide(1, &[1, 2], &[1, 2]);
     c.wait_state(1, PgState::DegradedRecovering);
     let conn = c.dial(1, 2);
@@ -333,7 +333,7 @@ fn a_good_block_on_a_member_that_differs_and_is_away_is_not_called_lost() {
 fn copies_that_differ_in_what_nobody_was_told_of_repair_each_other() {
     let (mut c, conn) = differing_copies(45);
     assert_eq!(damage(&c, 2, 0x5b), 1);
-    c.tell(1, CoreMsg::Settings(placement::Settings::default()));
+    c.tell(1, ToData::Settings(placement::Settings::default()));
     wait_for_block(&mut c, conn, 0x5a);
     assert_eq!(c.get(conn, 1, 1), 0x5b);
     assert!(c.equal(&[1, 2]));
@@ -423,7 +423,7 @@ fn a_write_loses_its_other_copy(seed: u64, old: bool, min_copies: u8) {
     c.put(conn, 1, 0, 0x5a);
     c.put(conn, 1, 1, 1);
     c.start(2);
-    c.tell(0, CoreMsg::Settings(placement::Settings { norecover: true, ..Default::default() }));
+    c.tell(0, ToData::Settings(placement::Settings { norecover: true, ..Default::default() }));
     c.decide(0, &[0, 1, 2], &[0, 1]);
     c.wait_state(0, PgState::Recovering);
     c.world.borrow_mut().hold(0, 1);

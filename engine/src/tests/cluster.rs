@@ -3,7 +3,7 @@
 use super::world::{CoreEnv, DiskMem, Due, Shared, World};
 use crate::config::{DataCoreConfig, SliceConfig};
 use crate::metrics::CoreMetrics;
-use crate::msg::{CoreMsg, Member, PgUpdate};
+use crate::msg::{Member, MeshMessage, PgUpdate, ToControl, ToData};
 use crate::planted::Planted;
 use crate::slab::Key;
 use crate::ticket;
@@ -164,7 +164,7 @@ impl Cluster {
         self.wait("slice opens", |c| {
             c.told()
                 .iter()
-                .any(|(n, msg)| *n == node && matches!(msg, CoreMsg::SliceOpened { result: Ok(_), .. }))
+                .any(|(n, msg)| *n == node && matches!(msg, ToControl::SliceOpened { result: Ok(_), .. }))
         });
     }
 
@@ -199,7 +199,7 @@ impl Cluster {
         core.start(&mut env);
         self.nodes.insert(node, Node { core, env });
         self.world.borrow_mut().told.clear();
-        self.tell(node, CoreMsg::Identity { session });
+        self.tell(node, ToData::Identity { session });
     }
 
     pub(super) fn crash(&mut self, node: usize) {
@@ -209,20 +209,20 @@ impl Cluster {
     }
 
     /// A message from the node's control core, at once.
-    pub(super) fn tell(&mut self, node: usize, msg: CoreMsg) {
+    pub(super) fn tell(&mut self, node: usize, msg: ToData) {
         let event = Event::Mesh { from: CONTROL_CORE, msg: msg.into_mesh() };
         let mut world = self.world.borrow_mut();
         let now = world.now;
         world.at(now, node, Due::Event(event));
     }
 
-    pub(super) fn told(&self) -> std::cell::Ref<'_, Vec<(usize, CoreMsg)>> {
+    pub(super) fn told(&self) -> std::cell::Ref<'_, Vec<(usize, ToControl)>> {
         std::cell::Ref::map(self.world.borrow(), |world| &world.told)
     }
 
     pub(super) fn lease(&mut self, node: usize, ms: u64) {
         let until = Mono(self.world.borrow().now).plus_ms(ms);
-        self.tell(node, CoreMsg::Lease { until });
+        self.tell(node, ToData::Lease { until });
     }
 
     pub(super) fn update(&self) -> PgUpdate {
@@ -309,7 +309,7 @@ impl Cluster {
 
     fn announce_to(&mut self, nodes: &[usize]) {
         for &node in nodes {
-            let event = Event::Mesh { from: CONTROL_CORE, msg: CoreMsg::Pg(self.update()).into_mesh() };
+            let event = Event::Mesh { from: CONTROL_CORE, msg: ToData::Pg(self.update()).into_mesh() };
             let mut world = self.world.borrow_mut();
             let late = if self.news_ns > 0 { world.random() % self.news_ns } else { 0 };
             let at = world.now + late;
@@ -324,7 +324,7 @@ impl Cluster {
             .told()
             .iter()
             .filter_map(|(_, msg)| match msg {
-                CoreMsg::InSync { epoch: at, slice, .. } if *at == epoch => Some(*slice),
+                ToControl::InSync { epoch: at, slice, .. } if *at == epoch => Some(*slice),
                 _ => None,
             })
             .collect();
@@ -345,7 +345,7 @@ impl Cluster {
         let (epoch, told) = (self.record.epoch, self.told().len());
         let from = if told < self.obeyed { 0 } else { self.obeyed };
         let above = self.told()[from..].iter().find_map(|(_, msg)| match msg {
-            CoreMsg::Renew { epoch: at, above, .. } if *at == epoch => Some(*above),
+            ToControl::Renew { epoch: at, above, .. } if *at == epoch => Some(*above),
             _ => None,
         });
         self.obeyed = told;
@@ -530,15 +530,15 @@ impl Cluster {
     /// Why the node's slice failed, if it told its control core.
     pub(super) fn slice_failed(&self, node: usize) -> Option<String> {
         self.told().iter().find_map(|(from, msg)| match msg {
-            CoreMsg::SliceFailed { why, .. } if *from == node => Some(why.text.clone()),
+            ToControl::SliceFailed { why, .. } if *from == node => Some(why.text.clone()),
             _ => None,
         })
     }
 
     /// Whether the node's control core knows that copies should leave its slice.
     pub(super) fn is_failing(&self, node: usize) -> bool {
-        let of = |(from, msg): &(usize, CoreMsg)| match msg {
-            CoreMsg::SliceStat { stat, .. } if *from == node => Some(stat.is_failing()),
+        let of = |(from, msg): &(usize, ToControl)| match msg {
+            ToControl::SliceStat { stat, .. } if *from == node => Some(stat.is_failing()),
             _ => None,
         };
         self.told().iter().rev().find_map(of).unwrap_or(false)
@@ -594,7 +594,9 @@ impl Cluster {
         let epoch = self.record.epoch;
         let told = self.told();
         let last = told.iter().rev().find_map(|(from, msg)| match msg {
-            CoreMsg::PgReport(report) if *from == node && report.epoch == epoch => Some(report.state.clone()),
+            ToControl::PgReport(report) if *from == node && report.epoch == epoch => {
+                Some(report.state.clone())
+            }
             _ => None,
         });
         last.as_deref() == Some(state)

@@ -1,7 +1,7 @@
 //! The data path while nothing fails, or nothing more than a connection.
 
 use super::cluster::*;
-use crate::{CoreMsg, PgState};
+use crate::{PgState, ToControl, ToData};
 use engine_store::Presence;
 use placement::ScrubDepth;
 use wire::{Epoch, FrameKind, Header, Status, Version};
@@ -69,8 +69,8 @@ fn a_read_that_waits_for_its_page_shows_no_write_that_others_lack() {
     let conn = c.dial(0, 1);
     c.put(conn, 1, 0, 1);
     // Started again after a clean stop, the store has no page of its object table in memory.
-    c.tell(0, CoreMsg::Stop);
-    c.wait("stopped", |c| c.told().iter().any(|(node, msg)| *node == 0 && matches!(msg, CoreMsg::Stopped)));
+    c.tell(0, ToData::Stop);
+    c.wait("stopped", |c| c.told().iter().any(|(node, msg)| *node == 0 && matches!(msg, ToControl::Stopped)));
     c.crash(0);
     c.start(0);
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
@@ -137,7 +137,7 @@ fn a_broken_connection_loses_and_repeats_nothing() {
         }
         assert!(c.equal(&[0, 1, 2]), "seed {seed}");
         assert!(
-            !c.told().iter().any(|(_, msg)| matches!(msg, crate::CoreMsg::OutOfSync { .. })),
+            !c.told().iter().any(|(_, msg)| matches!(msg, crate::ToControl::OutOfSync { .. })),
             "seed {seed}"
         );
         (0..3).for_each(|node| c.assert_idle(node));
@@ -252,7 +252,7 @@ fn a_bad_own_copy_is_repaired_while_a_change_waits_for_a_member_that_is_back() {
     c.wait("a first repair", |c| c.nodes[&0].core.shared.metrics.repaired.get() == 1);
     // Before the next one a scrub comes by: it must not wait for the change either, and keep the object meanwhile.
     c.pass(10);
-    c.tell(0, CoreMsg::Scrub { pg: PG, depth: ScrubDepth::Deep });
+    c.tell(0, ToData::Scrub { pg: PG, depth: ScrubDepth::Deep });
     super::bad_copies::end_write(&mut c, conn, write, (1, 1), 0x5a);
     assert!(c.equal(&[0, 1, 2]));
     assert_eq!((c.get(conn, 1, 0), c.get(conn, 1, 1)), (1, 0x5a));

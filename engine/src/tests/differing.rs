@@ -3,7 +3,7 @@
 use super::bad_copies::{differing_copies, wait_for_block, write_with_origin};
 use super::cluster::*;
 use super::data::damage;
-use crate::CoreMsg;
+use crate::ToData;
 use crate::primary::fetch::Fetch;
 use crate::slab::Key;
 use crate::ticket;
@@ -17,7 +17,7 @@ use wire::{Epoch, Status, Version};
 fn a_change_sent_again_undoes_no_later_one_when_copies_have_repaired_each_other() {
     let (mut c, conn) = differing_copies(51);
     assert_eq!(damage(&c, 2, 0x5b), 1);
-    c.tell(1, CoreMsg::Settings(placement::Settings::default()));
+    c.tell(1, ToData::Settings(placement::Settings::default()));
     wait_for_block(&mut c, conn, 0x5a);
     assert_eq!(c.get(conn, 1, 2), 3, "another client sees it");
     c.put(conn, 1, 2, 4);

@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use crate::disk_health::{Fault, PROBES_MAX, READ_ERRORS_MAX, SLOW_OUT_TICKS};
-use crate::{CoreMsg, DISK_PROBE_S, DISK_TIMEOUT_S};
+use crate::{DISK_PROBE_S, DISK_TIMEOUT_S, ToControl, ToData};
 use reactor::{ConnId, DiskError};
 use wire::Status;
 
@@ -35,12 +35,13 @@ fn others_take_over(cluster: &mut Cluster, bad: usize, primary: usize, objects: 
 
 fn told_out_of_sync(cluster: &Cluster, from: usize, bad: usize) -> bool {
     cluster.told().iter().any(|(node, msg)| {
-        *node == from && matches!(msg, CoreMsg::OutOfSync { slice: s, failed: true, .. } if *s == slice(bad))
+        *node == from
+            && matches!(msg, ToControl::OutOfSync { slice: s, failed: true, .. } if *s == slice(bad))
     })
 }
 
 fn gives_away(cluster: &Cluster, node: usize) -> bool {
-    cluster.told().iter().any(|(from, msg)| *from == node && matches!(msg, CoreMsg::GivesAway { .. }))
+    cluster.told().iter().any(|(from, msg)| *from == node && matches!(msg, ToControl::GivesAway { .. }))
 }
 
 #[test]
@@ -121,7 +122,7 @@ fn a_slice_whose_disk_another_one_has_condemned_goes_when_it_can_be_spared() {
     cluster.put(conn, 0, 0, 1);
     cluster.decide(0, &[0], &[0]);
     let why = "cut short".into();
-    cluster.tell(0, CoreMsg::GiveUp { slice: slice(0), why, fault: Fault::Disk });
+    cluster.tell(0, ToData::GiveUp { slice: slice(0), why, fault: Fault::Disk });
     cluster.pass(5_000);
     assert_eq!(cluster.slice_failed(0), None, "nobody else has all");
     cluster.decide(0, &[0, 1], &[0, 1]);
@@ -218,9 +219,9 @@ fn a_primarys_disk_that_hangs_goes_after_the_timeout_and_reads_and_writes_get_an
     others_take_over(&mut cluster, 0, 2, 4);
     cluster.assert_idle(0);
     // It can stop although the disk never answers.
-    cluster.tell(0, CoreMsg::Stop);
+    cluster.tell(0, ToData::Stop);
     cluster.wait("the core to stop", |c| {
-        c.told().iter().any(|(node, msg)| *node == 0 && matches!(msg, CoreMsg::Stopped))
+        c.told().iter().any(|(node, msg)| *node == 0 && matches!(msg, ToControl::Stopped))
     });
 }
 
@@ -280,7 +281,7 @@ fn a_disk_that_is_an_outlier_among_others_goes_and_one_that_is_as_slow_among_its
     };
     write_for_long(&mut cluster);
     assert_eq!(cluster.slice_failed(1), None);
-    cluster.tell(1, CoreMsg::SlowFrom { slice: slice(1), us: 40_000 });
+    cluster.tell(1, ToData::SlowFrom { slice: slice(1), us: 40_000 });
     write_for_long(&mut cluster);
     assert!(cluster.slice_failed(1).unwrap().contains("slow beside the others"));
     others_take_over(&mut cluster, 1, 0, 4);
@@ -293,9 +294,9 @@ fn a_disk_that_hangs_while_it_opens_does_not_hold_up_its_node() {
     cluster.disk(2, |disk| disk.hangs = true);
     cluster.spawn(2);
     cluster.wait("an answer", |c| c.slice_failed(2).is_some());
-    cluster.tell(2, CoreMsg::Stop);
+    cluster.tell(2, ToData::Stop);
     cluster.wait("the core to stop", |c| {
-        c.told().iter().any(|(node, msg)| *node == 2 && matches!(msg, CoreMsg::Stopped))
+        c.told().iter().any(|(node, msg)| *node == 2 && matches!(msg, ToControl::Stopped))
     });
 }
 
@@ -306,9 +307,9 @@ fn a_stop_does_not_wait_for_a_disk_that_hangs() {
     cluster.write(conn, 0, 1, 9);
     cluster.pass(100);
     let begin = cluster.world.borrow().now;
-    cluster.tell(0, CoreMsg::Stop);
+    cluster.tell(0, ToData::Stop);
     cluster.wait("the core to stop", |c| {
-        c.told().iter().any(|(node, msg)| *node == 0 && matches!(msg, CoreMsg::Stopped))
+        c.told().iter().any(|(node, msg)| *node == 0 && matches!(msg, ToControl::Stopped))
     });
     let took_ms = (cluster.world.borrow().now - begin) / 1_000_000;
     assert!(took_ms < 7_000, "{took_ms} ms");
@@ -372,9 +373,9 @@ fn pages_that_cannot_be_read_take_their_slice_out_where_others_have_what_it_hold
             cluster.decide(0, &[0, 1], &[0, 1]);
         }
         cluster.wait("its slice to go", |c| c.slice_failed(2).is_some());
-        let alone = |msg: &CoreMsg| matches!(msg, CoreMsg::SliceFailed { fault: Fault::Slice, .. });
+        let alone = |msg: &ToControl| matches!(msg, ToControl::SliceFailed { fault: Fault::Slice, .. });
         assert!(cluster.told().iter().any(|(node, msg)| *node == 2 && alone(msg)), "its disk stays");
-        assert!(cluster.told().iter().any(|(_, msg)| matches!(msg, CoreMsg::SliceDamaged { .. })));
+        assert!(cluster.told().iter().any(|(_, msg)| matches!(msg, ToControl::SliceDamaged { .. })));
         if acting.len() > 1 {
             others_take_over(&mut cluster, 2, 0, OBJECTS);
         }

@@ -116,7 +116,7 @@ fn members_refuse_a_primary_of_an_older_epoch() {
     c.record.primary_session = c.update().members[1].session;
     for node in [1, 2] {
         let update = c.update();
-        c.tell(node, crate::CoreMsg::Pg(update));
+        c.tell(node, crate::ToData::Pg(update));
         c.lease(node, 60_000);
     }
     let second = c.dial(1, 1);

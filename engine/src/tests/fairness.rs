@@ -1,7 +1,7 @@
 //! Requests that wait for their image's window. The simulator has the rates.
 
 use super::cluster::{Cluster, object};
-use crate::msg::CoreMsg;
+use crate::msg::ToData;
 use engine_store::Presence;
 use reactor::ConnId;
 use wire::{BLOCK_BYTES, FrameKind, Header, ImageId, OBJECT_BLOCKS, ObjectId, Status};
@@ -85,7 +85,7 @@ fn held_writes_of_a_fenced_connection_are_never_made() {
 #[test]
 fn a_core_that_stops_refuses_what_it_holds() {
     let (mut c, _, writes) = stream(1);
-    c.tell(0, CoreMsg::Stop);
+    c.tell(0, ToData::Stop);
     c.pass(5);
     assert_eq!(c.replies[writes.last().unwrap()].header.status, Status::ShuttingDown);
 }

@@ -4,7 +4,7 @@ use super::bad_copies::write_with_origin;
 use super::cluster::*;
 use crate::slab::Key;
 use crate::ticket;
-use crate::{CoreMsg, PgState};
+use crate::{PgState, ToData};
 use engine_store::StoreError;
 use placement::Settings;
 use reactor::{ConnId, IoBuf};
@@ -200,7 +200,7 @@ fn a_write_behind_a_background_recovery_that_is_refused_brings_its_object() {
     c.put(conn, 3, 0, 1);
     c.min_copies = 2;
     for node in 0..2 {
-        c.tell(node, CoreMsg::Settings(Settings { backfillfull_percent: 0, ..Settings::default() }));
+        c.tell(node, ToData::Settings(Settings { backfillfull_percent: 0, ..Settings::default() }));
     }
     c.decide(0, &[0, 1], &[0]);
     c.wait_state(0, PgState::TooFull);

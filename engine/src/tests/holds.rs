@@ -1,7 +1,7 @@
 //! Images that somebody holds.
 
 use super::cluster::*;
-use crate::CoreMsg;
+use crate::ToData;
 use crate::planted::Planted;
 use reactor::ConnId;
 use wire::{BLOCK_BYTES, FrameKind, Header, HoldNumber, ImageId, Status};
@@ -54,19 +54,19 @@ fn a_new_primary_knows_the_holder_from_the_metadata() {
     let mut c = Cluster::new(92);
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     let image = ImageId(1);
-    c.tell(1, CoreMsg::Hold { image, hold: Some((HoldNumber(7), false)) });
+    c.tell(1, ToData::Hold { image, hold: Some((HoldNumber(7), false)) });
     c.decide(1, &[0, 1, 2], &[0, 1, 2]);
     let conn = c.dial(1, 1);
     for (hold, status) in [(0, Status::Invalid), (6, Status::Fenced), (7, Status::Ok), (8, Status::Ok)] {
         let request = write_as(&mut c, conn, hold, 0, 1);
         assert_eq!(c.status(request), status, "under number {hold}");
     }
-    c.tell(1, CoreMsg::Hold { image, hold: Some((HoldNumber(8), true)) });
+    c.tell(1, ToData::Hold { image, hold: Some((HoldNumber(8), true)) });
     for (hold, status) in [(0, Status::Ok), (7, Status::Fenced), (8, Status::Ok)] {
         let request = write_as(&mut c, conn, hold, 0, 1);
         assert_eq!(c.status(request), status, "under number {hold}, once it was given back");
     }
-    c.tell(1, CoreMsg::Hold { image, hold: None });
+    c.tell(1, ToData::Hold { image, hold: None });
     let request = write_as(&mut c, conn, 1, 0, 1);
     assert_eq!(c.status(request), Status::Ok);
 }

@@ -1,7 +1,7 @@
 //! Clients that have not heard that an image is smaller, larger or gone.
 
 use super::cluster::*;
-use crate::CoreMsg;
+use crate::ToData;
 use crate::msg::{ImageEnd, OrphanScope};
 use engine_store::Presence;
 use reactor::ConnId;
@@ -12,7 +12,7 @@ const IMAGE: ImageId = ImageId(1);
 fn resize(c: &mut Cluster, bytes: usize, revision: u64) {
     c.tell(
         0,
-        CoreMsg::Image {
+        ToData::Image {
             image: IMAGE,
             end: Some(ImageEnd { names_pool: None, size_bytes: bytes as u64, revision: Revision(revision) }),
         },
@@ -73,7 +73,7 @@ fn a_removed_image_takes_no_writes_and_its_orphans_go_on_all_copies() {
             c.pass(1_500);
             c.tell(
                 0,
-                CoreMsg::OrphanScope {
+                ToData::OrphanScope {
                     slice: slice(0),
                     pool: PG.pool,
                     scope: OrphanScope::Of { pg_count: 1, settled: [].into() },
@@ -81,10 +81,10 @@ fn a_removed_image_takes_no_writes_and_its_orphans_go_on_all_copies() {
             );
         }
     };
-    c.tell(0, CoreMsg::Image { image: IMAGE, end: None });
+    c.tell(0, ToData::Image { image: IMAGE, end: None });
     sweep(&mut c);
     assert_eq!(live(&c), 120, "an image that the core has not heard of is no orphan");
-    c.tell(0, CoreMsg::AllImages { below: ImageId(2) });
+    c.tell(0, ToData::AllImages { below: ImageId(2) });
     assert_eq!(write(&mut c, conn, 50, 0), Status::NotFound);
     sweep(&mut c);
     assert_eq!(live(&c), 0);

@@ -1,15 +1,15 @@
 //! What a slice says that it holds, after metadata was restored.
 
 use super::cluster::*;
-use crate::CoreMsg;
 use crate::msg::SliceInventory;
 use crate::planted::Planted;
+use crate::{ToControl, ToData};
 use std::collections::BTreeSet;
 use wire::*;
 
 fn answer(c: &Cluster) -> Option<SliceInventory> {
     c.told().iter().find_map(|(node, msg)| match msg {
-        CoreMsg::SliceInventory { slice: of, inventory } if *node == 1 && *of == slice(1) => {
+        ToControl::SliceInventory { slice: of, inventory } if *node == 1 && *of == slice(1) => {
             Some(inventory.clone())
         }
         _ => None,
@@ -25,7 +25,7 @@ fn a_slice_says_of_which_groups_it_holds_something_and_how_large_images_are() {
         c.put(conn, n, 0, 1);
     }
     let nothing = PoolId(PG.pool.0 + 1);
-    c.tell(1, CoreMsg::TakeInventory { slice: slice(1), pools: [(PG.pool, 1), (nothing, 8)].into() });
+    c.tell(1, ToData::TakeInventory { slice: slice(1), pools: [(PG.pool, 1), (nothing, 8)].into() });
     c.wait("the answer", |c| answer(c).is_some());
     let inventory = answer(&c).unwrap();
     assert_eq!(inventory.epoch, c.record.epoch);

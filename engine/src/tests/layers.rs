@@ -1,7 +1,7 @@
 //! Snapshots and clones, in the orders of events that seeds seldom meet.
 
 use super::cluster::*;
-use crate::CoreMsg;
+use crate::ToData;
 use crate::msg::{ImageEnd, LayerChange, OrphanScope, Record};
 use crate::planted::Planted;
 use engine_store::Presence;
@@ -13,20 +13,20 @@ use wire::{BLOCK_BYTES, FrameKind, Header, ImageId, Layer, Revision, SliceId, St
 
 const IMAGE: ImageId = ImageId(1);
 
-fn tell_all(c: &mut Cluster, msg: impl Fn() -> CoreMsg) {
+fn tell_all(c: &mut Cluster, msg: impl Fn() -> ToData) {
     (0..3).for_each(|node| c.tell(node, msg()));
     c.pass(20);
 }
 
 pub(super) fn tell_layers(c: &mut Cluster, revision: u64, changes: &[LayerChange]) {
-    tell_all(c, || CoreMsg::Layers {
+    tell_all(c, || ToData::Layers {
         revision: Revision(revision),
         changes: changes.iter().map(|change| (IMAGE, change.clone())).collect(),
     });
 }
 
 pub(super) fn settle(c: &mut Cluster, revision: u64) {
-    tell_all(c, || CoreMsg::Settled(Revision(revision)));
+    tell_all(c, || ToData::Settled(Revision(revision)));
 }
 
 fn head(parent: Option<Parent>) -> LayerChange {
@@ -48,11 +48,11 @@ fn written() -> (Cluster, ConnId) {
 
 /// The cores hear of the image.
 pub(super) fn register(c: &mut Cluster) {
-    tell_all(c, || CoreMsg::Image {
+    tell_all(c, || ToData::Image {
         image: IMAGE,
         end: Some(ImageEnd { names_pool: None, size_bytes: 1 << 30, revision: Revision(10) }),
     });
-    tell_all(c, || CoreMsg::AllImages { below: ImageId(2) });
+    tell_all(c, || ToData::AllImages { below: ImageId(2) });
 }
 
 fn written_with(planted: Planted) -> (Cluster, ConnId) {
@@ -200,7 +200,7 @@ fn a_scan_does_not_show_a_discard_that_a_failover_undoes() {
 #[test]
 fn a_removed_image_does_not_read_as_what_is_left_of_it() {
     let (mut c, conn) = overwritten();
-    tell_all(&mut c, || CoreMsg::Image { image: IMAGE, end: None });
+    tell_all(&mut c, || ToData::Image { image: IMAGE, end: None });
     tell_layers(
         &mut c,
         21,
@@ -291,7 +291,7 @@ fn a_full_slice_refuses_only_discards_that_need_a_record() {
     tell_layers(&mut c, 20, &snapshot());
     settle(&mut c, 20);
     c.put(conn, 0, 0, 2);
-    tell_all(&mut c, || CoreMsg::Full { slices: [slice(2)].into() });
+    tell_all(&mut c, || ToData::Full { slices: [slice(2)].into() });
     assert_eq!(
         [0, 1, 2].map(|index| discard(&mut c, conn, index, 0, 32)),
         [Status::Ok, Status::NoSpace, Status::Ok]
@@ -303,12 +303,12 @@ fn a_full_slice_refuses_only_discards_that_need_a_record() {
 fn empty_objects_that_an_earlier_release_left_are_deleted() {
     let mut c = Cluster::new(1);
     (0..3).for_each(|node| c.fill(node, 1..40));
-    tell_all(&mut c, || CoreMsg::AllImages { below: ImageId(1) });
+    tell_all(&mut c, || ToData::AllImages { below: ImageId(1) });
     c.record.epoch = wire::Epoch(1);
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     c.wait_state(0, crate::PgState::Clean);
     let conn = c.dial(0, 1);
-    tell_all(&mut c, || CoreMsg::Image {
+    tell_all(&mut c, || ToData::Image {
         image: IMAGE,
         end: Some(ImageEnd { names_pool: None, size_bytes: 1 << 30, revision: Revision(10) }),
     });
@@ -316,7 +316,7 @@ fn empty_objects_that_an_earlier_release_left_are_deleted() {
     for _ in 0..10 {
         c.pass(500);
         let scope = OrphanScope::Of { pg_count: 1, settled: Default::default() };
-        c.tell(0, CoreMsg::OrphanScope { slice: slice(0), pool: PG.pool, scope });
+        c.tell(0, ToData::OrphanScope { slice: slice(0), pool: PG.pool, scope });
     }
     (1..40).filter(|index| *index != 7).for_each(|index| await_nothing(&mut c, object(index)));
     assert_eq!(c.get(conn, 7, 0), 1);

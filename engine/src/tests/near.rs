@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use crate::PgState;
-use crate::msg::{CoreMsg, PgUpdate};
+use crate::msg::{PgUpdate, ToData};
 use crate::planted::Planted;
 use reactor::ConnId;
 use wire::*;
@@ -30,7 +30,7 @@ fn sealed(planted: Planted) -> (Cluster, ConnId, ConnId) {
 }
 
 fn await_member(c: &mut Cluster, is_awaited: bool) {
-    c.tell(1, CoreMsg::Records { revision: Revision(1), is_awaited });
+    c.tell(1, ToData::Records { revision: Revision(1), is_awaited });
 }
 
 fn write(c: &mut Cluster, conn: ConnId, origin: u64, block: u32, fill: u8) -> u64 {
@@ -142,7 +142,7 @@ fn member_dropped(planted: Planted) {
         let conn = c.dial(primary, 2);
         c.record = c.next_record(primary, &[0, 2], &[0, 2]);
         for node in [0, 2] {
-            c.tell(node, CoreMsg::Pg(PgUpdate { awaits_dropped: true, ..c.update() }));
+            c.tell(node, ToData::Pg(PgUpdate { awaits_dropped: true, ..c.update() }));
             c.lease(node, 60_000);
         }
         let write = c.write(conn, 0, 0, 2);

@@ -3,7 +3,7 @@
 use super::cluster::*;
 use super::world::DiskMem;
 use crate::planted::Planted;
-use crate::{CoreMsg, PgState};
+use crate::{PgState, ToControl, ToData};
 use engine_store::Presence;
 use reactor::ConnId;
 use wire::frame::FLAG_RESENT;
@@ -257,7 +257,7 @@ fn a_copy_that_lacks_much_gives_way() {
     (0..200).for_each(|n| c.put(conn, n, 0, 2));
     power_cut(&mut c, vec![(0, back)]);
     c.decide(0, &ALL, &ALL);
-    let is_behind = |msg: &CoreMsg| matches!(msg, CoreMsg::Behind { slice: old, .. } if *old == slice(0));
+    let is_behind = |msg: &ToControl| matches!(msg, ToControl::Behind { slice: old, .. } if *old == slice(0));
     c.wait("gives way", |c| c.told().iter().any(|(_, msg)| is_behind(msg)));
     c.decide(1, &ALL, &[1, 2]);
     c.recover(1);
@@ -273,9 +273,9 @@ fn a_member_that_lacks_much_leaves_the_set_in_sync() {
     let back = contents(&mut c, 2);
     (0..200).for_each(|n| c.put(conn, n, 0, 2));
     power_cut(&mut c, vec![(2, back)]);
-    c.tell(0, CoreMsg::Settings(placement::Settings { norecover: true, ..Default::default() }));
+    c.tell(0, ToData::Settings(placement::Settings { norecover: true, ..Default::default() }));
     c.decide(0, &ALL, &ALL);
-    let is_out = |msg: &CoreMsg| matches!(msg, CoreMsg::OutOfSync { slice: old, .. } if *old == slice(2));
+    let is_out = |msg: &ToControl| matches!(msg, ToControl::OutOfSync { slice: old, .. } if *old == slice(2));
     c.wait("leaves", |c| c.told().iter().any(|(_, msg)| is_out(msg)));
 }
 

@@ -1,10 +1,10 @@
 //! What PGs leave behind on slices: erased once the control core says so, and nothing else is.
 
 use super::cluster::*;
-use crate::CoreMsg;
 use crate::config::ORPHANS_RETRY_MS;
 use crate::msg::OrphanScope;
 use crate::planted::Planted;
+use crate::{ToControl, ToData};
 use engine_store::Presence;
 use std::collections::BTreeSet;
 use wire::*;
@@ -23,7 +23,7 @@ fn left(seed: u64, planted: Planted) -> Cluster {
     c.copies = 2;
     c.record.target = vec![slice(0), slice(1)];
     c.decide_for(&[0, 1], 0, &[0, 1], &[0, 1]);
-    c.tell(2, CoreMsg::PgGone { pg: PG });
+    c.tell(2, ToData::PgGone { pg: PG });
     c
 }
 
@@ -33,11 +33,14 @@ fn settled() -> OrphanScope {
 
 /// Questions that node 2 has asked so far.
 fn asked(c: &Cluster) -> usize {
-    c.told().iter().filter(|(node, msg)| *node == 2 && matches!(msg, CoreMsg::AskOrphanScope { .. })).count()
+    c.told()
+        .iter()
+        .filter(|(node, msg)| *node == 2 && matches!(msg, ToControl::AskOrphanScope { .. }))
+        .count()
 }
 
 fn answer(c: &mut Cluster, scope: OrphanScope) {
-    c.tell(2, CoreMsg::OrphanScope { slice: slice(2), pool: PG.pool, scope });
+    c.tell(2, ToData::OrphanScope { slice: slice(2), pool: PG.pool, scope });
 }
 
 fn here(c: &Cluster) -> usize {
@@ -122,7 +125,7 @@ fn a_removed_pool_goes_whole_once_none_of_its_pgs_is_here() {
     let mut c = left(3, Planted::none());
     next_question(&mut c);
     // Another node's core still has the PG: there it stays.
-    c.tell(0, CoreMsg::OrphanScope { slice: slice(0), pool: PG.pool, scope: OrphanScope::PoolRemoved });
+    c.tell(0, ToData::OrphanScope { slice: slice(0), pool: PG.pool, scope: OrphanScope::PoolRemoved });
     answer(&mut c, OrphanScope::PoolRemoved);
     c.wait("erased", |c| here(c) == 0);
     assert!(matches!(c.presence(0, 5), Presence::Live(_)));
@@ -146,7 +149,7 @@ fn a_busy_store_delays_erasing_by_moments_only() {
     c.copies = 2;
     c.record.target = vec![slice(0), slice(1)];
     c.decide_for(&[0, 1], 0, &[0, 1], &[0, 1]);
-    c.tell(2, CoreMsg::PgGone { pg: PG });
+    c.tell(2, ToData::PgGone { pg: PG });
     next_question(&mut c);
     // Checkpoints take a while on this disk, and nothing is accepted that would make the next one too large.
     c.world.borrow_mut().disks.get_mut(&2).unwrap().slow_ns = 5_000_000;

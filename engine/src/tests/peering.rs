@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use crate::metrics::OpClass;
-use crate::{CoreMsg, PgState};
+use crate::{PgState, ToData};
 use placement::Settings;
 use std::time::Duration;
 use wire::{FrameKind, Status};
@@ -209,7 +209,7 @@ fn sums_of_a_pool_without_a_placement_group_here_are_forgotten() {
     };
     assert!(counted(&c, 2));
     c.decide(0, &[0, 1], &[0, 1]);
-    c.tell(2, CoreMsg::PgGone { pg: PG });
+    c.tell(2, ToData::PgGone { pg: PG });
     c.wait("sums forgotten", |c| !counted(c, 2));
     assert!(counted(&c, 0), "it is in use elsewhere");
 }
@@ -222,7 +222,7 @@ fn longest_steps(lacks: impl Fn(u64) -> bool) -> [Duration; 2] {
     (0..2).for_each(|node| c.fill(node, 0..MILLION));
     c.fill(2, (0..MILLION).filter(|n| !lacks(*n)));
     for node in 0..3 {
-        c.tell(node, CoreMsg::Settings(Settings { norecover: true, ..Settings::default() }));
+        c.tell(node, ToData::Settings(Settings { norecover: true, ..Settings::default() }));
     }
     c.longest = Some(Duration::ZERO);
     c.decide(0, &[0, 1, 2], &[0, 1]);

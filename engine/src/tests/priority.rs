@@ -2,7 +2,7 @@
 
 use super::bad_copies::end_write;
 use super::cluster::*;
-use crate::{CoreMsg, PgState};
+use crate::{PgState, ToControl, ToData};
 use engine_store::Presence;
 use placement::{ScrubDepth, Settings};
 use reactor::{Frame, IoBuf, Net};
@@ -14,13 +14,13 @@ const OBJECTS: u64 = 100;
 
 fn set(c: &mut Cluster, settings: Settings) {
     for node in 0..3 {
-        c.tell(node, CoreMsg::Settings(settings));
+        c.tell(node, ToData::Settings(settings));
     }
 }
 
 fn full(c: &mut Cluster, slices: &[SliceId]) {
     for node in 0..3 {
-        c.tell(node, CoreMsg::Full { slices: slices.iter().copied().collect() });
+        c.tell(node, ToData::Full { slices: slices.iter().copied().collect() });
     }
 }
 
@@ -94,7 +94,7 @@ fn node_2_loses_object_7(c: &mut Cluster) {
     let gone = Version { counter: version.counter + 1, ..version };
     node.core.shared.store(0).unwrap().delete(&mut node.env, 0, object(7), gone).unwrap();
     c.pass(50);
-    c.tell(0, CoreMsg::Scrub { pg: PG, depth: ScrubDepth::Light });
+    c.tell(0, ToData::Scrub { pg: PG, depth: ScrubDepth::Light });
     c.wait("found", |c| c.reported_as(0, "active+recovering+inconsistent"));
 }
 
@@ -119,7 +119,7 @@ fn a_write_is_not_kept_from_who_may_have_become_a_possible_primary() {
     c.decide(0, &[0, 1, 2], &[0, 1]);
     let conn = c.dial(0, 1);
     c.put(conn, 7, 0, 1);
-    c.wait("vouched for", |c| c.told().iter().any(|(_, msg)| matches!(msg, CoreMsg::InSync { .. })));
+    c.wait("vouched for", |c| c.told().iter().any(|(_, msg)| matches!(msg, ToControl::InSync { .. })));
     node_2_loses_object_7(&mut c);
     c.put(conn, 7, 1, 2);
     c.crash(0);
@@ -136,7 +136,7 @@ fn a_write_waits_for_who_may_have_become_a_possible_primary_and_has_restarted() 
     c.decide(0, &[0, 1, 2], &[0, 1]);
     let conn = c.dial(0, 1);
     c.put(conn, 7, 0, 1);
-    c.wait("vouched for", |c| c.told().iter().any(|(_, msg)| matches!(msg, CoreMsg::InSync { .. })));
+    c.wait("vouched for", |c| c.told().iter().any(|(_, msg)| matches!(msg, ToControl::InSync { .. })));
     set(&mut c, Settings { norecover: true, ..Settings::default() });
     c.world.borrow_mut().hold(0, 2);
     let write = c.write(conn, 8, 0, 2);
@@ -203,7 +203,7 @@ fn announce_other(c: &mut Cluster, copies: u8) {
         update.pg = OTHER;
         update.pool.id = OTHER.pool;
         update.pool.copies = copies;
-        c.tell(node, CoreMsg::Pg(update));
+        c.tell(node, ToData::Pg(update));
     }
 }
 
@@ -233,13 +233,13 @@ fn lacking_copies_come_before_copies_that_only_move() {
     c.decide(0, &[0, 1, 2], &[0, 1]);
     announce_other(&mut c, 3);
     let other_in_sync = |c: &mut Cluster| {
-        c.told().iter().any(|(_, msg)| matches!(msg, CoreMsg::InSync { pg, .. } if *pg == OTHER))
+        c.told().iter().any(|(_, msg)| matches!(msg, ToControl::InSync { pg, .. } if *pg == OTHER))
     };
     c.wait("the degraded one to be whole", other_in_sync);
     let moved = (0..OBJECTS).filter(|n| c.presence(2, *n) != Presence::Absent).count();
     assert!(moved <= OBJECTS as usize / 3, "{moved} objects were moved before those that were lacking");
     c.wait("the other one to be moved", |c| {
-        c.told().iter().any(|(_, msg)| matches!(msg, CoreMsg::InSync { pg, .. } if *pg == PG))
+        c.told().iter().any(|(_, msg)| matches!(msg, ToControl::InSync { pg, .. } if *pg == PG))
     });
 }
 
@@ -269,7 +269,7 @@ fn a_nearly_full_slice_takes_only_what_it_has_room_for_already_and_goes_on_when_
     // A write goes on without the member that has no room for its object.
     c.put(conn, 12, 1, 4);
     assert_eq!(c.presence(2, 12), Presence::Absent);
-    assert!(!c.told().iter().any(|(_, msg)| matches!(msg, CoreMsg::OutOfSync { .. })));
+    assert!(!c.told().iter().any(|(_, msg)| matches!(msg, ToControl::OutOfSync { .. })));
     set(&mut c, Settings::default());
     c.wait("recovered", |c| {
         c.obey_in_sync();
@@ -300,7 +300,7 @@ fn writes_that_need_space_are_refused_while_any_copy_is_on_a_full_slice() {
     full(&mut c, &[SliceId(77)]);
     c.pass(1);
     c.put(conn, 9, 0, 4);
-    assert!(!c.told().iter().any(|(_, msg)| matches!(msg, CoreMsg::OutOfSync { .. })));
+    assert!(!c.told().iter().any(|(_, msg)| matches!(msg, ToControl::OutOfSync { .. })));
     c.wait_state(0, PgState::Clean);
     assert!(c.equal(&[0, 1, 2]));
 }

@@ -5,7 +5,7 @@
 
 use super::cluster::*;
 use crate::planted::Planted;
-use crate::{CoreMsg, PgState};
+use crate::{PgState, ToControl, ToData};
 use reactor::ConnId;
 use std::collections::BTreeMap;
 use wire::{Epoch, FrameKind, Header, SliceId, Status};
@@ -59,7 +59,7 @@ impl Run {
         let lost: Vec<SliceId> = {
             let told = self.c.told();
             let out = told.iter().filter_map(|(_, msg)| match msg {
-                CoreMsg::OutOfSync { epoch: at, slice, .. } if *at == epoch => Some(*slice),
+                ToControl::OutOfSync { epoch: at, slice, .. } if *at == epoch => Some(*slice),
                 _ => None,
             });
             out.collect()
@@ -110,7 +110,7 @@ impl Run {
                 if let Some(paused) = self.c.paused.pop_first() {
                     let update = self.c.update();
                     self.c.pass(1);
-                    self.c.tell(paused, CoreMsg::Pg(update));
+                    self.c.tell(paused, ToData::Pg(update));
                     self.decide();
                 } else if let Some(dead) = (0..3).find(|n| !self.c.nodes.contains_key(n)) {
                     self.c.start(dead);

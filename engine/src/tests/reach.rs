@@ -2,14 +2,14 @@
 
 use super::cluster::*;
 use crate::planted::Planted;
-use crate::{CoreMsg, PgState};
+use crate::{PgState, ToControl};
 use wire::{Epoch, SliceId, Status};
 
 /// What the primary wants because of members out of reach: (epoch, slice, whether it gives the PG away).
 fn pg_requests(c: &Cluster, from: usize) -> Vec<(Epoch, SliceId, bool)> {
-    let request = |(node, msg): &(usize, CoreMsg)| match msg {
-        CoreMsg::Unreachable { epoch, slice, .. } if *node == from => Some((*epoch, *slice, false)),
-        CoreMsg::GivesAway { epoch, slice, .. } if *node == from => Some((*epoch, *slice, true)),
+    let request = |(node, msg): &(usize, ToControl)| match msg {
+        ToControl::Unreachable { epoch, slice, .. } if *node == from => Some((*epoch, *slice, false)),
+        ToControl::GivesAway { epoch, slice, .. } if *node == from => Some((*epoch, *slice, true)),
         _ => None,
     };
     c.told().iter().filter_map(request).collect()

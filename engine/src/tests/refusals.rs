@@ -1,7 +1,7 @@
 //! Requests and connections that must be refused, and stopping.
 
 use super::cluster::*;
-use crate::CoreMsg;
+use crate::{ToControl, ToData};
 use reactor::{Frame, IoBuf, Net};
 use wire::{BLOCK_BYTES, BlockCrcs, ClusterId, Epoch, FrameKind, Header, NodeId, SessionId, Status};
 
@@ -131,7 +131,7 @@ fn operations_of_an_epoch_yet_unknown_wait_for_it() {
 #[test]
 fn nothing_is_served_without_a_lease_or_with_too_few_copies() {
     let (mut c, conn) = ready(7);
-    c.tell(0, CoreMsg::Lease { until: reactor::Mono(1) });
+    c.tell(0, ToData::Lease { until: reactor::Mono(1) });
     c.pass(1);
     let request = c.read(conn, 1, 0);
     assert_eq!(c.status(request), Status::NotActive);
@@ -139,7 +139,7 @@ fn nothing_is_served_without_a_lease_or_with_too_few_copies() {
     let mut update = c.update();
     update.pool.min_copies = 2;
     update.revision.0 += 1;
-    c.tell(0, CoreMsg::Pg(update));
+    c.tell(0, ToData::Pg(update));
     c.pass(1);
     let request = c.read(conn, 1, 0);
     assert_eq!(c.status(request), Status::NotActive);
@@ -151,8 +151,8 @@ fn a_stop_finishes_what_is_in_flight_and_closes_the_slices() {
     let (mut c, conn) = ready(8);
     let writes: Vec<u64> = (0..20u32).map(|n| c.write(conn, u64::from(n), 0, 3)).collect();
     c.wait("some are in flight", |c| c.nodes[&0].core.shared.ops.len() > 5);
-    c.tell(0, CoreMsg::Stop);
-    c.wait("stopped", |c| c.told().iter().any(|(node, msg)| *node == 0 && matches!(msg, CoreMsg::Stopped)));
+    c.tell(0, ToData::Stop);
+    c.wait("stopped", |c| c.told().iter().any(|(node, msg)| *node == 0 && matches!(msg, ToControl::Stopped)));
     let statuses: Vec<Status> = writes.into_iter().map(|request| c.status(request)).collect();
     assert!(statuses.contains(&Status::Ok));
     assert!(

@@ -3,7 +3,7 @@
 use super::cluster::*;
 use crate::planted::Planted;
 use crate::primary::StateHash;
-use crate::{CoreMsg, PgState};
+use crate::{PgState, ToControl, ToData};
 use engine_store::{Presence, digest_of};
 use placement::Settings;
 use wire::{BLOCK_BYTES, FrameKind, Status};
@@ -131,9 +131,9 @@ fn a_primary_can_stop_while_it_recovers_a_member() {
         for _ in 0..seed {
             c.step();
         }
-        c.tell(0, crate::CoreMsg::Stop);
+        c.tell(0, crate::ToData::Stop);
         c.wait("stopped", |c| {
-            c.told().iter().any(|(node, msg)| *node == 0 && matches!(msg, crate::CoreMsg::Stopped))
+            c.told().iter().any(|(node, msg)| *node == 0 && matches!(msg, crate::ToControl::Stopped))
         });
     }
 }
@@ -153,7 +153,7 @@ fn a_member_that_missed_a_write_is_reported_and_recovered() {
     c.announce();
     let write = c.write(conn, 1, 1, 3);
     c.wait("reported", |c| {
-        c.told().iter().any(|(_, msg)| matches!(msg, crate::CoreMsg::OutOfSync { failed: false, .. }))
+        c.told().iter().any(|(_, msg)| matches!(msg, crate::ToControl::OutOfSync { failed: false, .. }))
     });
     assert!(!c.replies.contains_key(&write));
     c.decide(0, &[0, 1, 2], &[0, 1]);
@@ -225,7 +225,7 @@ fn a_part_that_does_not_fit_what_a_member_has_is_followed_by_the_whole_object() 
     c.decide(0, &[0, 1], &[0, 1]);
     let conn = c.dial(0, 2);
     c.put(conn, 1, 6, 3);
-    c.tell(0, CoreMsg::Settings(Settings { norecover: true, ..Settings::default() }));
+    c.tell(0, ToData::Settings(Settings { norecover: true, ..Settings::default() }));
     c.world.borrow_mut().disks.get_mut(&2).unwrap().blocks = past;
     c.start(2);
     c.decide(0, &[0, 1, 2], &[0, 1]);
@@ -236,7 +236,7 @@ fn a_part_that_does_not_fit_what_a_member_has_is_followed_by_the_whole_object() 
             member.missing.values_mut().for_each(|held| *held = StateHash(state));
         }
     }
-    c.tell(0, CoreMsg::Settings(Settings::default()));
+    c.tell(0, ToData::Settings(Settings::default()));
     c.recover(0);
     assert_eq!(pushed_bytes(&c, 0), 33 * BLOCK_BYTES as u64);
     c.decide(2, &[2, 0, 1], &[0, 1, 2]);
@@ -245,7 +245,8 @@ fn a_part_that_does_not_fit_what_a_member_has_is_followed_by_the_whole_object() 
 }
 
 fn told_out_of_sync(c: &Cluster, node: usize) -> bool {
-    let names = |msg: &CoreMsg| matches!(msg, CoreMsg::OutOfSync { slice: out, .. } if *out == slice(node));
+    let names =
+        |msg: &ToControl| matches!(msg, ToControl::OutOfSync { slice: out, .. } if *out == slice(node));
     c.told().iter().any(|(_, msg)| names(msg))
 }
 

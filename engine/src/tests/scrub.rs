@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, PG, object, slice};
 use crate::PgState;
-use crate::msg::{CoreMsg, ScrubReport};
+use crate::msg::{ScrubReport, ToControl, ToData};
 use crate::planted::Planted;
 use crate::primary::Link;
 use engine_store::Presence;
@@ -29,14 +29,14 @@ fn ready_with(seed: u64, planted: Planted) -> (Cluster, ConnId) {
 /// Scrubs and waits for what is said of it.
 pub(super) fn scrub(c: &mut Cluster, depth: ScrubDepth) -> ScrubReport {
     c.world.borrow_mut().told.clear();
-    c.tell(0, CoreMsg::Scrub { pg: PG, depth });
+    c.tell(0, ToData::Scrub { pg: PG, depth });
     c.wait("a scrub's report", |c| report(c).is_some());
     report(c).unwrap()
 }
 
 fn report(c: &Cluster) -> Option<ScrubReport> {
     c.told().iter().find_map(|(_, msg)| match msg {
-        CoreMsg::Scrubbed(report) => Some(*report),
+        ToControl::Scrubbed(report) => Some(*report),
         _ => None,
     })
 }
@@ -81,10 +81,10 @@ fn silent_damage_on_one_copy_is_found_and_repaired_by_a_deep_scrub_wherever_it_i
 fn what_a_scrub_has_found_shows_until_it_is_repaired() {
     let (mut c, _) = ready(13);
     rot(&mut c, 2, 7);
-    c.tell(0, CoreMsg::Settings(Settings { norecover: true, ..Settings::default() }));
+    c.tell(0, ToData::Settings(Settings { norecover: true, ..Settings::default() }));
     assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 1);
     c.wait("reported", |c| c.reported_as(0, "active+recovering+inconsistent"));
-    c.tell(0, CoreMsg::Settings(Settings::default()));
+    c.tell(0, ToData::Settings(Settings::default()));
     c.wait_state(0, PgState::Clean);
 }
 
@@ -134,7 +134,7 @@ fn a_copy_that_vanished_and_one_too_many_are_found_by_a_light_scrub() {
 fn clients_are_served_while_a_scrub_runs_and_what_they_write_is_no_error() {
     let (mut c, conn) = ready(40);
     c.world.borrow_mut().told.clear();
-    c.tell(0, CoreMsg::Scrub { pg: PG, depth: ScrubDepth::Deep });
+    c.tell(0, ToData::Scrub { pg: PG, depth: ScrubDepth::Deep });
     let mut writes = Vec::new();
     for round in 0..30u8 {
         for index in 0..20 {
@@ -155,7 +155,7 @@ fn a_scrub_outlives_a_members_connection_and_ends_with_the_epoch() {
     let (mut c, conn) = ready(50);
     c.paused.insert(1);
     c.world.borrow_mut().told.clear();
-    c.tell(0, CoreMsg::Scrub { pg: PG, depth: ScrubDepth::Deep });
+    c.tell(0, ToData::Scrub { pg: PG, depth: ScrubDepth::Deep });
     c.pass(100);
     assert_eq!(report(&c), None, "it waits for the member that does not answer");
     let held = c.write(conn, 0, 0, 1);

@@ -6,7 +6,7 @@ use crate::config::{DataCoreConfig, SliceConfig};
 use crate::metrics::CoreMetrics;
 use crate::planted::Planted;
 use crate::slices::SliceLife;
-use crate::{CoreMsg, DataCore};
+use crate::{DataCore, MeshMessage, ToControl, ToData};
 use engine_store::{DiskPlan, StoreOptions};
 use reactor::*;
 use std::sync::Arc;
@@ -99,13 +99,13 @@ fn all_open_and_close(later: usize) {
         late.push(slices[0]);
         core.event(
             &mut env,
-            Event::Mesh { from: CONTROL_CORE, msg: CoreMsg::OpenSlices { slices: late }.into_mesh() },
+            Event::Mesh { from: CONTROL_CORE, msg: ToData::OpenSlices { slices: late }.into_mesh() },
         );
         core.flush(&mut env);
         assert!(run(&mut core, &mut env, &all(SliceLife::Open)), "a late slice never opens");
         let heard = |world: &World| {
             let opened = world.told.iter().filter_map(|(_, msg)| match msg {
-                CoreMsg::SliceOpened { slice, result } => Some((*slice, result.is_ok())),
+                ToControl::SliceOpened { slice, result } => Some((*slice, result.is_ok())),
                 _ => None,
             });
             opened.collect::<Vec<_>>()
@@ -115,7 +115,7 @@ fn all_open_and_close(later: usize) {
         assert!(heard.contains(&(slices[0].geometry.slice, false)), "the same slice twice: {heard:?}");
         assert_eq!(core.shared.metrics.slices().len() as u64, SLICES);
     }
-    core.event(&mut env, Event::Mesh { from: CONTROL_CORE, msg: CoreMsg::Stop.into_mesh() });
+    core.event(&mut env, Event::Mesh { from: CONTROL_CORE, msg: ToData::Stop.into_mesh() });
     core.flush(&mut env);
     assert!(run(&mut core, &mut env, &all(SliceLife::Closed)), "a slice never closes");
 }

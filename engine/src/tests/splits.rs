@@ -1,9 +1,9 @@
 //! A pool of one PG is split: what was in flight, what is sent again, and what is asked of the wrong PG.
 
 use super::cluster::*;
-use crate::CoreMsg;
 use crate::msg::OrphanScope;
 use crate::planted::Planted;
+use crate::{ToControl, ToData};
 use engine_store::Presence;
 use reactor::ConnId;
 use wire::frame::FLAG_RESENT;
@@ -21,7 +21,7 @@ fn announce_split(c: &mut Cluster, nodes: &[usize], pgs: &[PgId]) {
     for (node, pg) in nodes.iter().flat_map(|node| pgs.iter().map(move |pg| (*node, *pg))) {
         let mut update = c.update();
         (update.pg, update.pool.pg_count) = (pg, 2);
-        c.tell(node, CoreMsg::Pg(update));
+        c.tell(node, ToData::Pg(update));
     }
 }
 
@@ -114,9 +114,9 @@ fn what_was_said_of_orphans_under_the_old_count_does_not_hold_for_a_child() {
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     let conn = c.dial(0, 1);
     c.put(conn, moved(), 0, 1);
-    c.tell(2, CoreMsg::PgGone { pg: PG });
+    c.tell(2, ToData::PgGone { pg: PG });
     c.wait("a question", |c| {
-        c.told().iter().any(|(node, msg)| *node == 2 && matches!(msg, CoreMsg::AskOrphanScope { .. }))
+        c.told().iter().any(|(node, msg)| *node == 2 && matches!(msg, ToControl::AskOrphanScope { .. }))
     });
     // The child comes to the slice between the answer and the next step of the pass.
     let mut update = c.update();

@@ -3,7 +3,7 @@
 use super::cluster::*;
 use super::dedup;
 use crate::planted::Planted;
-use crate::{CoreMsg, DISK_TIMEOUT_S, PgState};
+use crate::{DISK_TIMEOUT_S, PgState, ToControl};
 use reactor::{ConnId, DiskError};
 use wire::Status;
 use wire::frame::FLAG_RESENT;
@@ -31,8 +31,8 @@ fn answer_again(cluster: &mut Cluster, node: usize) {
 
 /// How often a node's slice has opened since the last process was started.
 fn times_open(cluster: &Cluster, node: usize) -> usize {
-    let opened = |(from, msg): &&(usize, CoreMsg)| {
-        *from == node && matches!(msg, CoreMsg::SliceOpened { result: Ok(_), .. })
+    let opened = |(from, msg): &&(usize, ToControl)| {
+        *from == node && matches!(msg, ToControl::SliceOpened { result: Ok(_), .. })
     };
     cluster.told().iter().filter(opened).count()
 }
@@ -78,8 +78,8 @@ pub(super) fn back_under_the_same_record(planted: Planted) {
     let served = cluster.replies.get(&request).is_some_and(|reply| reply.header.status == Status::Ok);
     assert!(!served, "it serves under the epoch in which it failed");
     let epoch = cluster.record.epoch;
-    let gives_away = |(node, msg): &(usize, CoreMsg)| {
-        *node == 0 && matches!(msg, CoreMsg::GivesAway { epoch: at, .. } if *at == epoch)
+    let gives_away = |(node, msg): &(usize, ToControl)| {
+        *node == 0 && matches!(msg, ToControl::GivesAway { epoch: at, .. } if *at == epoch)
     };
     assert!(cluster.told().iter().any(gives_away), "it asks for another epoch until there is one");
     cluster.decide(0, &[0, 1, 2], &[0, 1, 2]);
@@ -126,7 +126,7 @@ fn the_only_copy_is_waited_for_and_said_to_be() {
     let state = |cluster: &Cluster| {
         let told = cluster.told();
         told.iter().rev().find_map(|(node, msg)| match msg {
-            CoreMsg::SliceStat { stat, .. } if *node == 0 => Some(stat.clone()),
+            ToControl::SliceStat { stat, .. } if *node == 0 => Some(stat.clone()),
             _ => None,
         })
     };

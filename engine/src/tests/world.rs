@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use wire::{CONTROL_CORE, CoreId};
 
-use crate::CoreMsg;
+use crate::{MeshMessage, ToControl};
 
 /// Blocks of a disk in memory, by number.
 type Blocks = BTreeMap<u64, Box<[u8]>>;
@@ -63,7 +63,7 @@ pub(super) struct World {
     held_conns: BTreeMap<ConnId, Vec<Frame>>,
     /// Directions in which a frame of a block or more never arrives, nor what follows it on its connection.
     pub(super) black_holes: Vec<(usize, usize)>,
-    pub(super) told: Vec<(usize, CoreMsg)>,
+    pub(super) told: Vec<(usize, ToControl)>,
     /// Disk operations a node may have in flight.
     pub(super) disk_room: usize,
     /// Frames sent, by kind: for asserting what did not happen.
@@ -418,7 +418,7 @@ impl Mesh for CoreEnv {
     }
     fn post(&mut self, to: CoreId, msg: MeshMsg) -> Result<(), (Full, MeshMsg)> {
         assert_eq!(to, CONTROL_CORE);
-        let msg = CoreMsg::from_mesh(msg).map_err(|msg| (Full, msg))?;
+        let msg = ToControl::from_mesh(msg).map_err(|msg| (Full, msg))?;
         self.world.borrow_mut().told.push((self.node, msg));
         Ok(())
     }

@@ -5,7 +5,7 @@
 use crate::disks::OwnDisk;
 use crate::disks::pairs::Watched;
 use admin::disk_status::unused_bytes;
-use engine::CoreMsg;
+use engine::{MeshMessage, ToControl};
 use placement::{DiskFailure, legacy};
 use reactor::backend::{DiskFile, Poster};
 use std::sync::Arc;
@@ -41,13 +41,13 @@ pub fn watch(own: &OwnDisk, control: Poster) {
             };
             was_wiped = is_wiped;
             if let Some(why) = cause
-                && control.post(CoreMsg::DiskFailing { disk, why: why.clone() }.into_mesh()).is_ok()
+                && control.post(ToControl::DiskFailing { disk, why: why.clone() }.into_mesh()).is_ok()
             {
                 return tracing::error!(path, "what a disk holds is lost when this process ends: {why}");
             }
             let unused_bytes = file.current_bytes().map_or(told, |bytes| unused_bytes(prepared_bytes, bytes));
             if unused_bytes != told
-                && control.post(CoreMsg::DiskGrown { disk, unused_bytes }.into_mesh()).is_ok()
+                && control.post(ToControl::DiskGrown { disk, unused_bytes }.into_mesh()).is_ok()
             {
                 told = unused_bytes;
             }

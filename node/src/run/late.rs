@@ -3,7 +3,7 @@
 use crate::layout::{Drive, Layout};
 use crate::{Error, disks};
 use engine::msg::OpenedDisk;
-use engine::{CoreMsg, SliceConfig};
+use engine::{MeshMessage, SliceConfig, ToControl};
 use placement::{Disk, Slice};
 use reactor::backend::{LATE_DISKS_MAX, LateDisks, Poster};
 use std::collections::BTreeMap;
@@ -93,7 +93,7 @@ impl Opener {
                 (self.plan.clone(), self.control.clone(), *ticket, PathBuf::from(path));
             let thread = spawn_or_log("open-disk", move || {
                 let result = plan.open(&path, control.clone()).map_err(|error| error.to_string());
-                if control.post(CoreMsg::DiskOpened { ticket, result }.into_mesh()).is_err() {
+                if control.post(ToControl::DiskOpened { ticket, result }.into_mesh()).is_err() {
                     tracing::error!(path = %path.display(), "the control core does not hear of a new disk");
                 }
             });

@@ -100,7 +100,7 @@ impl Reader {
 }
 
 impl Server {
-    /// The cores that are to be sent `CoreMsg::TakeLoad`.
+    /// The cores that are to be sent `ToData::TakeLoad`.
     pub(crate) fn take_load_orders(&mut self) -> Vec<CoreId> {
         std::mem::take(&mut self.readers.to_ask)
     }

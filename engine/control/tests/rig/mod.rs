@@ -2,8 +2,8 @@
 //! thing, metadata voter included. (The simulator does the same with faults.)
 #![allow(dead_code, clippy::unwrap_used, clippy::expect_used)] // every test uses its own part
 
-use engine::CoreMsg;
 use engine::msg::{Opened, PgReport};
+use engine::{MeshMessage, ToControl, ToData};
 use engine_control::{ControlConfig, ControlCore, ControlStatus, MetaRegion, Planted, StatusInner, Voter};
 use placement::{Disk, Slice};
 use reactor::*;
@@ -38,7 +38,7 @@ struct Shared {
     listeners: BTreeMap<SocketAddr, (usize, Token)>,
     conns: BTreeMap<ConnId, End>,
     disks: BTreeMap<usize, Vec<u8>>,
-    mesh: Vec<(usize, CoreId, CoreMsg)>,
+    mesh: Vec<(usize, CoreId, ToData)>,
     /// Nodes whose frames are lost, both ways.
     cut: BTreeSet<usize>,
     /// Every attempt to connect: when, in ms, and to whom.
@@ -188,7 +188,7 @@ impl Mesh for RigEnv {
         CONTROL_CORE
     }
     fn post(&mut self, to: CoreId, msg: MeshMsg) -> Result<(), (Full, MeshMsg)> {
-        let msg = CoreMsg::from_mesh(msg).expect("only core messages");
+        let msg = ToData::from_mesh(msg).expect("only core messages");
         self.shared.borrow_mut().mesh.push((self.me, to, msg));
         Ok(())
     }
@@ -300,11 +300,11 @@ impl Rig {
         let generation = if is_new { 1 << 32 } else { (self.shared.borrow().seq + 2) << 32 };
         for core in 0..2 {
             let addr = SocketAddr::from(([127, 0, 0, 1], 8000 + id as u16 * 10 + core));
-            self.tell(me, core, CoreMsg::Listening { addr, cluster_addr: None });
+            self.tell(me, core, ToControl::Listening { addr, cluster_addr: None });
             self.tell(
                 me,
                 core,
-                CoreMsg::SliceOpened {
+                ToControl::SliceOpened {
                     slice: slice(id, core),
                     result: Ok(Opened { size_bytes: 1 << 30, generation }),
                 },
@@ -324,7 +324,7 @@ impl Rig {
     }
 
     /// A data core says something.
-    pub fn tell(&mut self, node: usize, core: u16, msg: CoreMsg) {
+    pub fn tell(&mut self, node: usize, core: u16, msg: ToControl) {
         let event = Event::Mesh { from: CoreId(core), msg: msg.into_mesh() };
         self.shared.borrow_mut().at(1000, node, event);
     }
@@ -340,7 +340,7 @@ impl Rig {
             .collect()
     }
 
-    pub fn with_told<T>(&self, node: usize, f: impl FnMut(&(usize, CoreId, CoreMsg)) -> Option<T>) -> Vec<T> {
+    pub fn with_told<T>(&self, node: usize, f: impl FnMut(&(usize, CoreId, ToData)) -> Option<T>) -> Vec<T> {
         let shared = self.shared.borrow();
         shared.mesh.iter().filter(|(n, ..)| *n == node).filter_map(f).collect()
     }
@@ -362,7 +362,7 @@ impl Rig {
                 missing: 0,
                 images: None,
             };
-            self.tell(node, (record.acting[0].0 % 10) as u16, CoreMsg::PgReport(report));
+            self.tell(node, (record.acting[0].0 % 10) as u16, ToControl::PgReport(report));
         }
         asked.len()
     }

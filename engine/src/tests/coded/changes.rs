@@ -1,8 +1,8 @@
 //! Writes, discards and what they do to the parity.
 
 use super::*;
-use crate::CoreMsg;
 use crate::tests::layers::{read_snapshot, register, settle, snapshot, tell_layers};
+use crate::{ToControl, ToData};
 use reactor::{Frame, IoBuf, Net};
 use wire::frame::FLAG_RESENT;
 
@@ -109,13 +109,13 @@ fn with_n_shards_left_an_empty_member_is_filled_and_writes_need_it() {
     c.add(0);
     c.min_copies = 5;
     (2..7).for_each(|node| {
-        c.tell(node, CoreMsg::Settings(placement::Settings { norecover: true, ..Default::default() }))
+        c.tell(node, ToData::Settings(placement::Settings { norecover: true, ..Default::default() }))
     });
     c.decide(2, &[2, 3, 4, 5, 6], &[2, 3, 4, 5]);
     let conn = c.connect(2);
     c.store(conn, 3, 0, &pattern(9)[..4]);
     assert_eq!((c.presence(6, 3), c.presence(6, 4)), (c.presence(2, 3), engine_store::Presence::Absent));
-    c.tell(2, CoreMsg::Settings(Default::default()));
+    c.tell(2, ToData::Settings(Default::default()));
     c.wait("all is there", |c| c.equal(&[2, 6]));
     c.min_copies = 4;
     c.assert_decodes(&[2, 3, 4, 5, 6], &[(4, pattern(4))]);
@@ -230,7 +230,7 @@ fn a_change_that_a_member_has_no_room_for_is_undone_and_discards_go_on() {
         let discard = c.zero(conn, 0, 17, 1);
         assert_eq!(c.status(discard), Status::Ok);
         fills[17] = 0;
-        assert!(!c.told().iter().any(|(_, msg)| matches!(msg, CoreMsg::OutOfSync { .. })));
+        assert!(!c.told().iter().any(|(_, msg)| matches!(msg, ToControl::OutOfSync { .. })));
         c.assert_decodes(&c.all(), &[(0, fills), (1, [0; 32])]);
     }
 }

@@ -91,7 +91,7 @@ fn a_member_that_is_given_the_winner_keeps_its_base() {
 pub(super) fn loser_returns(planted: Planted) {
     let mut c = Cluster::dies_writing(4, 2, &[2, 3, 4], planted);
     (1..6).for_each(|node| {
-        c.tell(node, crate::CoreMsg::Settings(placement::Settings { norecover: true, ..Default::default() }))
+        c.tell(node, crate::ToData::Settings(placement::Settings { norecover: true, ..Default::default() }))
     });
     let conn = c.lead(&[1, 2, 3, 4, 5]);
     let copies = [2, 3, 4].map(|node| (node, contents(&mut c, node)));
@@ -205,9 +205,9 @@ fn an_object_that_too_few_have_is_damaged_until_a_person_accepts_its_data_shards
     c.wait("it is reported", |c| {
         c.told()
             .iter()
-            .any(|(_, msg)| matches!(msg, crate::CoreMsg::Lost { lost, .. } if lost.objects.len() == 1 && lost.undecided))
+            .any(|(_, msg)| matches!(msg, crate::ToControl::Lost { lost, .. } if lost.objects.len() == 1 && lost.undecided))
     });
-    c.tell(0, crate::CoreMsg::Settings(placement::Settings { accept_stale: true, ..Default::default() }));
+    c.tell(0, crate::ToData::Settings(placement::Settings { accept_stale: true, ..Default::default() }));
     accept_loss(&mut c);
     let mixed: Fills = std::array::from_fn(|block| pattern(if block < 16 { 2 } else { 1 })[block]);
     assert_eq!(c.whole(conn, 0), mixed);

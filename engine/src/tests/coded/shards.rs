@@ -1,7 +1,7 @@
 //! Shards that are bad, wrong or of another position, and reads that go to them directly.
 
 use super::*;
-use crate::CoreMsg;
+use crate::ToData;
 use crate::slab::Key;
 use crate::tests::data::damage;
 use crate::tests::layers::{register, settle, snapshot, tell_layers};
@@ -165,7 +165,7 @@ fn sealed(planted: Planted) -> (Cluster, [ConnId; 2]) {
     c.store(primary, 0, 0, &pattern(1));
     for node in [0, 1] {
         c.lease(node, 60_000);
-        c.tell(node, CoreMsg::Records { revision: Revision(1), is_awaited: true });
+        c.tell(node, ToData::Records { revision: Revision(1), is_awaited: true });
     }
     c.pass(1_100);
     let conns = [primary, c.connect(1)];
