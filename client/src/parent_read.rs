@@ -91,10 +91,11 @@ impl ParentRead {
                     object: object.in_layer(Layer::BASE),
                     blocks: if self.brings_data(part) { part.blocks.into() } else { 0 },
                     slice: part.copy.unwrap_or_default(),
-                    origin: self.left.into(),
+
                     ..header.with_hold(HoldNumber(0))
                 };
-                *header = read.with_snapshots(Some(object.layer()), read.since());
+                *header =
+                    read.with_wanted_blocks(self.left).with_snapshots(Some(object.layer()), read.since());
                 frame.payload = None;
             }
             (Leg::Return, None) => header.flags |= FLAG_OVER_PARENT,
@@ -227,7 +228,7 @@ impl Io {
                 }
             }
         } else if parent_read.leg != Leg::Start || part.kind == IoKind::Written {
-            parent_read.found |= frame.header.origin as u32 & answered;
+            parent_read.found |= frame.header.written_blocks() & answered;
         }
         parent_read.left &= referral.blocks;
         if parent_read.left != 0 {
@@ -240,7 +241,7 @@ impl Io {
             });
         }
         if part.kind == IoKind::Written {
-            return Some(self.note_written(index, parent_read.found.into()));
+            return Some(self.note_written(index, parent_read.found));
         }
         if let Some(block) = parent_read.buf.as_mut().filter(|_| part.is_fraction()) {
             block.write_at(

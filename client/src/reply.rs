@@ -140,7 +140,7 @@ impl Io {
         }
         match header.status {
             Status::Ok if kind == IoKind::Read => self.deliver(index, frame),
-            Status::Ok if kind == IoKind::Written => self.note_written(index, header.origin),
+            Status::Ok if kind == IoKind::Written => self.note_written(index, header.written_blocks()),
             Status::Ok => Verdict::Done,
             Status::NoSpace => match self.options.on_no_space {
                 OnNoSpace::Fail => Verdict::Failed(IoError::NoSpace),
@@ -203,7 +203,7 @@ impl Io {
     }
 
     /// Notes which blocks of a part are written, one bit each.
-    pub(crate) fn note_written(&mut self, index: u32, mask: u64) -> Verdict {
+    pub(crate) fn note_written(&mut self, index: u32, mask: u32) -> Verdict {
         let Some(part) = self.parts.get(index) else { return Verdict::Done };
         let Some(op) = self.ops.get_mut(part.op) else { return Verdict::Done };
         let first =

@@ -177,7 +177,7 @@ impl Scanning {
             *lane = Lane { epoch: header.epoch, counts: (lane.counts.0, self.pg_count), ..Lane::default() };
         }
         let object = ObjectId { pool: header.pg.pool, ..header.object };
-        Header { block: lane.cursor, object, ..header.with_question(self.question) }
+        Header { object, ..header }.with_question(self.question).with_cursor(lane.cursor)
     }
 }
 
@@ -249,8 +249,8 @@ impl Io {
         if lane.result.found.len() + scan.result.found.len() > OBJECTS_MAX {
             return Some(Verdict::Failed(IoError::TOO_MANY_FINDINGS));
         }
-        if frame.header.blocks == 1 {
-            lane.cursor = frame.header.block;
+        if let Some(cursor) = frame.header.next_cursor() {
+            lane.cursor = cursor;
             return Some(Verdict::Next);
         }
         let Lane { counts: (meant, answered), result, .. } = scan.lanes.remove(&part.pg.index)?;

@@ -109,7 +109,7 @@ impl Io {
         header.blocks = if part.kind.has_data() { u16::from(part.blocks) } else { 0 };
         header = header.with_hold(image.map_or_else(HoldNumber::default, |image| image.held.number));
         if part.kind.changes() {
-            header.origin = part.origin;
+            header = header.with_origin(part.origin);
             header.flags |= if part.maybe_done { FLAG_RESENT } else { 0 };
             let discards_own = kind == FrameKind::Zero && part.parent_read.is_none();
             if image.is_some_and(|image| image.may_pass_full(part.image_offset(), discards_own)) {
@@ -144,7 +144,7 @@ impl Io {
             && let Some(data) = &data
         {
             if part.is_fraction() {
-                frame.header.version.counter = u64::from(part.skip);
+                frame.header = frame.header.with_piece_offset(part.skip.into());
             }
             let copy = (!in_place).then(|| data.to_heap().ok()).flatten();
             let data = copy.as_ref().unwrap_or(data);

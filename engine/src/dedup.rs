@@ -63,7 +63,7 @@ impl DedupLog {
             self.adopt(header.object, header.version);
             return;
         }
-        self.record(header.object, header.origin, header.version);
+        self.record(header.object, header.origin(), header.version);
         if !self.stash.is_empty() && header.kind == FrameKind::SubShard {
             self.unstash(header.object, header.version);
         }

@@ -106,12 +106,12 @@ impl Shared {
         let layered = self.cluster_settings.layers.of(stack.image).ok_or(Status::NotActive)?;
         let view = layered.view(header.snapshot())?;
         let slice = self.slices.get_mut(op.at).ok_or(Status::NotActive)?;
-        slice.metrics.reads.add(u64::from(header.blocks != 0));
+        slice.metrics.reads.add(u64::from(!header.is_block_query()));
         let store = slice.open_store().map_err(|_| Status::NotActive)?;
         let levels = store.stack(stack.in_layer(view.layer));
-        let range = if header.blocks == 0 { u32::MAX } else { op.mask };
-        let wanted = if header.snapshot().is_some() { range & header.origin as u32 } else { range };
-        if header.blocks == 0 {
+        let range = if header.is_block_query() { u32::MAX } else { op.mask };
+        let wanted = if header.snapshot().is_some() { range & header.wanted_blocks() } else { range };
+        if header.is_block_query() {
             let (mask, referral) = if let since @ Some(_) = header.since() {
                 let levels: Vec<Level> = store.stack(stack.in_layer(Layer::MAX)).collect();
                 (
@@ -122,7 +122,7 @@ impl Shared {
                 let own = flattened(view, levels, wanted);
                 (own.data, layered.referral(stack, wanted & !own.present))
             };
-            op.header.origin = mask.into();
+            op.header = op.header.with_written_blocks(mask);
             return Ok(Some(Gathered::Answer(
                 if referral.blocks == 0 { Status::Ok } else { Status::Inherited },
                 None,

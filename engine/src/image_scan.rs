@@ -45,7 +45,7 @@ impl Shared {
             (of_all || object.image.base() == request.object.image) && pg_of(*object, pg_count) == request.pg
         };
         let (mut cursor, mut found, mut pairs, mut work) =
-            (Some(ListCursor(request.block)), Vec::new(), BTreeMap::new(), 0);
+            (Some(ListCursor(request.cursor())), Vec::new(), BTreeMap::new(), 0);
         while let Some(from) = cursor.filter(|_| work.max(pairs.len()) < PAGE_BUDGET) {
             cursor = store.list(from, STEP_SLOTS, belongs, &mut found);
             work += 4;
@@ -54,8 +54,10 @@ impl Shared {
             }
         }
         let names_pool = self.names_pool_of(request.object.image);
-        let mut reply = request.reply(FrameKind::ListReply, Status::Ok).with_names_pool(names_pool);
-        (reply.block, reply.blocks) = cursor.map_or((0, 0), |cursor| (cursor.0, 1));
+        let reply = request
+            .reply(FrameKind::ListReply, Status::Ok)
+            .with_names_pool(names_pool)
+            .with_next_cursor(cursor.map(|cursor| cursor.0));
         Ok((reply, wire::entry::encode_pairs(pairs.into_iter().filter(|(_, value)| *value != 0))))
     }
 

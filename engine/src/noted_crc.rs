@@ -2,20 +2,7 @@
 
 use crate::shared::Shared;
 use wire::crc::LOST_BLOCK_CRC;
-use wire::{Header, ObjectId, Version};
-
-/// In the `origin` of a `SubReadReply`: its lower half is that checksum.
-const IS_NOTED: u64 = 1 << u32::BITS;
-
-/// The `origin` of the reply to a read that has failed.
-pub(crate) fn encode_noted_crc(crc: Option<u32>) -> u64 {
-    crc.map_or(0, |crc| IS_NOTED | u64::from(crc))
-}
-
-/// What such a reply says.
-pub(crate) fn noted_crc_of(reply: &Header) -> Option<u32> {
-    (reply.origin & IS_NOTED != 0).then_some(reply.origin as u32)
-}
+use wire::{ObjectId, Version};
 
 impl Shared {
     /// That of the single block in `mask`, if the slice's newest state has this version. The version zero stands for any.

@@ -59,7 +59,7 @@ impl Unconfirmed {
         let is_clients = change.flags & (FLAG_RECOVERY | FLAG_PART) == 0;
         let origin = match change.kind {
             FrameKind::SubPurge if is_clients => return,
-            FrameKind::SubWrite | FrameKind::SubZero | FrameKind::SubDelete if is_clients => change.origin,
+            FrameKind::SubWrite | FrameKind::SubZero | FrameKind::SubDelete if is_clients => change.origin(),
             _ => 0,
         };
         let image = change.object.image.base();

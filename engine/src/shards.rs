@@ -16,7 +16,7 @@ const STRIPE_BYTES: usize = Stripe::WORDS * size_of::<u32>();
 
 /// Whether mask, payload and note of a `SubShard` fit together.
 pub(crate) fn is_sound(frame: &Frame) -> bool {
-    let (mask, length) = (frame.header.block, frame.payload.as_ref().map_or(0, IoBuf::len));
+    let (mask, length) = (frame.header.block_mask(), frame.payload.as_ref().map_or(0, IoBuf::len));
     ShardNote::split(frame.crcs.as_slice()).is_some_and(|(crcs, note)| {
         let stored = note.shard.part_of(note.marks.unwrap_or_default().data);
         mask & !stored == 0 && crcs.len() == mask.count_ones() as usize && length == crcs.len() * BLOCK_BYTES
@@ -115,7 +115,7 @@ impl Shared {
         match (note.is_stable, note.base) {
             (true, Base::Keeps(_)) => Verdict::Apply,
             _ if is_here() => Verdict::Repeated,
-            (true, _) if digest_of(header.object, store.lookup(header.object)) != header.origin => {
+            (true, _) if digest_of(header.object, store.lookup(header.object)) != header.base_digest() => {
                 Verdict::Refuse(Status::OutOfSync)
             }
             _ => Verdict::Apply,
@@ -131,7 +131,7 @@ impl Shared {
         frame: &Frame,
     ) -> Result<(), StoreError> {
         let (crcs, mut note) = ShardNote::split(frame.crcs.as_slice()).ok_or(StoreError::Invalid)?;
-        let (object, version, mask) = (frame.header.object, frame.header.version, frame.header.block);
+        let (object, version, mask) = (frame.header.object, frame.header.version, frame.header.block_mask());
         let is_hasty = self.bug(Bug::StableAtOnce);
         let store = self.store(at)?;
         // Recovery names the state that it adds to by its digest.

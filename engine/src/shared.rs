@@ -89,7 +89,7 @@ impl ClusterSettings {
     #[inline]
     pub(crate) fn is_plain(&self, header: &Header) -> bool {
         let image = header.object.image;
-        header.primary == SliceId(0)
+        !header.names_snapshots()
             && header.flags & FLAG_BACKGROUND == 0
             && self.layers.of(image).is_none()
             && !self.images.is_news(image)

@@ -50,7 +50,7 @@ impl RdmaTransport {
 
     /// Tells the side that connected that it was the queue pair. False when it cannot be told.
     fn tell_break(&mut self, io: &mut TransportIo<'_>, conn: ConnId) -> bool {
-        let header = Header { blocks: LINK_ABANDON, ..Header::new(FrameKind::Link, 0) };
+        let header = Header::new(FrameKind::Link, 0).with_step(LINK_ABANDON);
         let told = self.tell(io, conn, header, None);
         if told {
             self.farewells.push_back((io.now.plus_ms(FAREWELL_MS), conn));

@@ -119,7 +119,7 @@ impl RdmaTransport {
     fn tell_step(&mut self, io: &mut TransportIo<'_>, slot: u16, step: u16) -> bool {
         let Some(entry) = self.at(slot) else { return false };
         let (conn, attempt) = (entry.conn, u64::from(entry.owner.generation));
-        self.tell(io, conn, Header { blocks: step, ..Header::new(FrameKind::Link, attempt) }, None)
+        self.tell(io, conn, Header::new(FrameKind::Link, attempt).with_step(step), None)
     }
 
     /// Gives a connection an entry, and has its queue pair created on the device of its route. `step_finished` goes on.
@@ -278,8 +278,7 @@ impl RdmaTransport {
         let Some(entry) = self.at(slot) else { return };
         entry.phase = Phase::Offered;
         let conn = entry.conn;
-        let header =
-            Header { blocks: LINK_OFFER, ..Header::new(FrameKind::Link, entry.owner.generation.into()) };
+        let header = Header::new(FrameKind::Link, entry.owner.generation.into()).with_step(LINK_OFFER);
         let offer = entry.path.as_ref().map(|path| path.pair.offer().encode());
 
         if self.tell(io, conn, header, offer) {
@@ -328,21 +327,21 @@ impl RdmaTransport {
         }
         let (phase, attempt) =
             entry.map_or((None, 0), |entry| (Some(entry.phase), u64::from(entry.owner.generation)));
-        match (frame.header.kind, frame.header.blocks, slot, phase) {
-            (FrameKind::Link, LINK_OFFER, None, _) => self.answer(io, conn, &frame),
-            (FrameKind::Link, LINK_ABANDON, Some(slot), Some(phase)) if phase != Phase::Switched => {
+        match (frame.header.kind, frame.header.step(), slot, phase) {
+            (FrameKind::Link, Some(LINK_OFFER), None, _) => self.answer(io, conn, &frame),
+            (FrameKind::Link, Some(LINK_ABANDON), Some(slot), Some(phase)) if phase != Phase::Switched => {
                 match self.at(slot).and_then(|entry| entry.to) {
                     None => self.abandoned(io, slot),
                     // It may mean an earlier offer and have accepted this one since: it has to hear of the end.
                     Some(_) => self.give_up(io, slot, "the peer gives up"),
                 }
             }
-            (FrameKind::Link, LINK_ABANDON, Some(slot), Some(_)) if self.has_connected(slot) => {
+            (FrameKind::Link, Some(LINK_ABANDON), Some(slot), Some(_)) if self.has_connected(slot) => {
                 self.broke_there(io, slot);
             }
             // We had given up ourselves.
-            (FrameKind::Link, LINK_ABANDON, None, _) => {}
-            (FrameKind::Link, LINK_SWITCH, Some(slot), Some(Phase::Answered | Phase::Switched)) => {
+            (FrameKind::Link, Some(LINK_ABANDON), None, _) => {}
+            (FrameKind::Link, Some(LINK_SWITCH), Some(slot), Some(Phase::Answered | Phase::Switched)) => {
                 self.peer_switched(io, slot);
             }
             (FrameKind::LinkReply, _, Some(slot), Some(Phase::Offered))
@@ -351,7 +350,7 @@ impl RdmaTransport {
                 self.answered(io, slot, &frame);
             }
             // It had not heard yet that we had given up. What it has sent over RDMA is lost, and it learns why.
-            (FrameKind::Link, LINK_SWITCH, None, _) => {
+            (FrameKind::Link, Some(LINK_SWITCH), None, _) => {
                 self.beneath(io, |beneath, io| beneath.close(io, conn, true));
             }
             // To an offer that we have given up.

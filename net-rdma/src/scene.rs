@@ -33,7 +33,7 @@ struct Audience;
 
 /// A frame of the negotiation.
 pub(crate) fn step(step: u16) -> Frame {
-    frame(Header { blocks: step, ..Header::new(FrameKind::Link, 0) })
+    frame(Header::new(FrameKind::Link, 0).with_step(step))
 }
 
 /// The answer to a request.

@@ -311,7 +311,8 @@ impl Receiver {
         if self.unproven {
             let payload = lengths.payload;
             check_unproven_size(payload).map_err(Parsed::Refused)?;
-            if matches!(header.kind, FrameKind::Proof | FrameKind::ProofReply) && header.blocks == PROOF_HELLO
+            if matches!(header.kind, FrameKind::Proof | FrameKind::ProofReply)
+                && header.step() == Some(PROOF_HELLO)
             {
                 let Some(payload) = bytes.get(head..head + payload) else { return Ok(false) };
                 let payload = Some(IoBuf::copy_of(payload).map_err(|_| Parsed::Starved)?);
@@ -328,7 +329,7 @@ impl Receiver {
             return Err(Parsed::Offered(header));
         }
         if header.kind == FrameKind::Link
-            && header.blocks == LINK_SWITCH
+            && header.step() == Some(LINK_SWITCH)
             && bytes.len() == HEADER_BYTES
             && lengths.payload == 0
             && self.records.is_none()
@@ -518,8 +519,7 @@ mod tests {
         let (arena, mut receiver, mut events) =
             (Arena::new(1 << 20).unwrap(), Receiver::new(false), VecDeque::new());
         let mut stream = Vec::new();
-        Header { blocks: PROOF_HELLO, ..Header::new(FrameKind::Proof, 0) }
-            .append_to(&BlockCrcs::default(), &mut stream);
+        Header::new(FrameKind::Proof, 0).with_step(PROOF_HELLO).append_to(&BlockCrcs::default(), &mut stream);
         stream.extend(frame(FrameKind::Write, 1, 4096).0.repeat(8));
         receiver.unproven = true;
         receiver.place();

@@ -5,9 +5,9 @@
 //! little-endian and unaligned. A receiver refuses a frame before it believes a length in it: first
 //! magic and version, then bounds, then the header checksum.
 
-use crate::{
-    BlockCrcs, Epoch, GroupId, HoldNumber, ImageId, ObjectId, PgId, PoolId, SliceId, Status, Version,
-};
+mod accessors;
+
+use crate::{BlockCrcs, Epoch, ImageId, ObjectId, PgId, PoolId, SliceId, Status, Version};
 use crate::{OBJECT_BLOCKS, OBJECT_BYTES};
 use rkyv::rancor;
 use thiserror::Error;
@@ -228,9 +228,8 @@ pub struct Header {
     pub slice: SliceId,
     /// The primary's slice, in sub-operations.
     pub primary: SliceId,
-    /// Which change of which client this is, in `Write`, `Zero`, `Delete` and the sub-operations that carry
-    /// them on: the same for every try of one change, different for all others. 0: a change of nobody.
-    pub origin: u64,
+    /// Raw bits whose meaning depends on the kind. Use the accessor for that meaning, such as `origin` or `scrub_seed`.
+    pub argument: u64,
 }
 
 /// Sub-operation that belongs to recovery, not to a client.
@@ -275,51 +274,13 @@ impl Header {
             blocks: 0,
             slice: SliceId(0),
             primary: SliceId(0),
-            origin: 0,
+            argument: 0,
         }
-    }
-
-    /// `Hello` of somebody who belongs to this metadata group. The message itself has a fixed layout, so the group travels
-    /// in fields that a greeting does not use; programs that know none leave zeroes there.
-    pub fn with_group(mut self, group: Option<GroupId>) -> Self {
-        let GroupId(bits) = group.unwrap_or_default();
-        (self.object.image, self.object.index) = (ImageId(bits as u64), (bits >> 64) as u64);
-        self
-    }
-
-    /// `Hello`: the sender's metadata group, when it says one.
-    pub fn group(&self) -> Option<GroupId> {
-        let bits = u128::from(self.object.image.0) | u128::from(self.object.index) << 64;
-        (bits != 0).then_some(GroupId(bits))
     }
 
     /// The reply to this request: same request, PG, object and range, the given outcome, no payload.
     pub fn reply(&self, kind: FrameKind, status: Status) -> Self {
         Self { kind, status, payload_len: 0, flags: 0, ..*self }
-    }
-
-    /// A client's request for an image that it holds. The number travels as the epoch of a version, which no such request has.
-    pub fn with_hold(mut self, number: HoldNumber) -> Self {
-        self.version.epoch = Epoch(number.0);
-        self
-    }
-
-    /// Under which number a client holds the image, in its requests.
-    pub fn hold(&self) -> HoldNumber {
-        HoldNumber(self.version.epoch.0)
-    }
-
-    /// A client's `Zero` or `Delete` that is valid only past the image's end, by this revision of its record or a later one.
-    /// The revision travels as the counter of a version.
-    pub fn with_truncation(mut self, revision: crate::Revision) -> Self {
-        self.version.counter = revision.0;
-        self
-    }
-
-    /// That revision, if the request is such a one.
-    pub fn truncation(&self) -> Option<crate::Revision> {
-        let erases = matches!(self.kind, FrameKind::Zero | FrameKind::Delete);
-        (erases && self.version.counter != 0).then_some(crate::Revision(self.version.counter))
     }
 
     /// Encodes header and checksums into `out`, replacing its contents. `out` keeps its capacity, so a
@@ -353,7 +314,7 @@ impl Header {
             crc_count: crcs.len() as u16,
             slice: self.slice.0,
             primary: self.primary.0,
-            origin: self.origin,
+            argument: self.argument,
         };
         out.extend_from_slice(&raw.to_bytes());
         for crc in crcs.as_slice() {
@@ -428,7 +389,7 @@ impl Header {
             blocks: raw.blocks.to_native(),
             slice: SliceId(raw.slice.to_native()),
             primary: SliceId(raw.primary.to_native()),
-            origin: raw.origin.to_native(),
+            argument: raw.argument.to_native(),
         };
         Ok((header, crcs))
     }
@@ -510,7 +471,7 @@ struct Raw {
     crc_count: u16,
     slice: u64,
     primary: u64,
-    origin: u64,
+    argument: u64,
 }
 
 const _: () = assert!(size_of::<ArchivedRaw>() == HEADER_BYTES);
@@ -537,7 +498,7 @@ impl Raw {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::BLOCK_BYTES;
+    use crate::{BLOCK_BYTES, GroupId};
 
     fn sample() -> (Header, BlockCrcs) {
         let mut header = Header::new(FrameKind::SubWrite, 77);
@@ -550,7 +511,7 @@ mod tests {
         header.payload_len = 2 * BLOCK_BYTES as u32;
         header.slice = SliceId(8);
         header.primary = SliceId(6);
-        header.origin = 0x0123_4567_89ab_cdef;
+        header.argument = 0x0123_4567_89ab_cdef;
         (header, BlockCrcs::of(&vec![1u8; 2 * BLOCK_BYTES]))
     }
 

@@ -84,13 +84,13 @@ impl Header {
     /// A read of an image for a member. Changes with origins `above` one and `up_to` another are the client's own: each has been
     /// answered as done, or does not overlap the read.
     pub fn with_own_changes(mut self, above: u64, up_to: u64) -> Self {
-        (self.origin, self.version.counter) = (above, up_to);
+        (self.argument, self.version.counter) = (above, up_to);
         self
     }
 
     /// These two.
     pub fn own_changes(&self) -> (u64, u64) {
-        (self.origin, self.version.counter)
+        (self.argument, self.version.counter)
     }
 
     /// A request for a snapshot, and one for what differs from another. Each travels in a half of `primary`, plus one.
@@ -98,6 +98,12 @@ impl Header {
         let half = |layer: Option<Layer>| layer.map_or(0, |layer| u64::from(layer.0.saturating_add(1)));
         self.primary = SliceId(half(snapshot) | half(since) << 32);
         self
+    }
+
+    /// Whether a client's request has a `snapshot` or a `since`.
+    #[inline]
+    pub fn names_snapshots(&self) -> bool {
+        self.primary != SliceId(0)
     }
 
     /// The snapshot that a client's request is for.
@@ -138,9 +144,9 @@ impl Header {
         (self.slice != SliceId(0)).then_some(PoolId(self.slice.0 as u32))
     }
 
-    /// An answer that refers to the parent. The lower half of `origin` stays.
+    /// An answer that refers to the parent. The lower half of `argument` stays.
     pub fn with_referral(mut self, Referral { blocks, parent }: Referral) -> Self {
-        self.origin = u64::from(blocks) << 32 | u64::from(self.origin as u32);
+        self.argument = u64::from(blocks) << 32 | u64::from(self.argument as u32);
         (self.slice, self.primary) = (SliceId(parent.image.0), SliceId(parent.pool.0.into()));
         self
     }
@@ -149,7 +155,7 @@ impl Header {
     pub fn referral(&self) -> Referral {
         let parent =
             ObjectId { pool: PoolId(self.primary.0 as u32), image: ImageId(self.slice.0), ..self.object };
-        Referral { blocks: (self.origin >> 32) as u32, parent }
+        Referral { blocks: (self.argument >> 32) as u32, parent }
     }
 }
 

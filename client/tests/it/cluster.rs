@@ -490,8 +490,8 @@ impl FakeCluster {
                 let written = |block: &u64| {
                     self.blocks.contains_key(&(header.object.image, first - u64::from(header.block) + block))
                 };
-                reply.header.origin =
-                    (0..OBJECT_BLOCKS as u64).filter(written).fold(0, |mask, block| mask | 1 << block);
+                let mask = (0..OBJECT_BLOCKS as u64).filter(written).fold(0, |mask, block| mask | 1 << block);
+                reply.header = reply.header.with_written_blocks(mask);
             }
             FrameKind::Read => {
                 for block in all {

@@ -142,7 +142,7 @@ fn what_a_clone_inherits_is_read_from_the_parents_shards() {
     world.cluster.misdeeds.push(Misdeed::Refuse(Status::NotPrimary));
     assert_eq!(tags(world.wait_io().buf.unwrap().as_slice()), expected);
     let last = world.cluster.performed.last().unwrap();
-    assert_eq!((last.slice.0, last.object.image, last.origin), (0, parent, 0xff00_000c));
+    assert_eq!((last.slice.0, last.object.image, last.wanted_blocks()), (0, parent, 0xff00_000c));
 }
 
 #[test]

@@ -40,7 +40,7 @@ fn check(kind: OpKind, header: &Header, payload: Option<&IoBuf>, crcs: &BlockCrc
         return if payload.is_none() { Ok(()) } else { Err(Status::Invalid) };
     }
     let blocks = usize::from(header.blocks);
-    if blocks == 0 && kind == OpKind::Read && payload.is_none() {
+    if kind == OpKind::Read && header.is_block_query() && payload.is_none() {
         return Ok(());
     }
     if blocks == 0 || blocks > OBJECT_BLOCKS || header.block as usize > OBJECT_BLOCKS - blocks {

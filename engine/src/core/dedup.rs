@@ -37,21 +37,20 @@ impl DataCore {
         at: usize,
         header: &Header,
     ) {
-        let mut reply = header.reply(FrameKind::ActivateReply, Status::Ok);
-        // This version knows the fence for dropped members.
-        reply.block = 1;
-        // And it takes shards with lost blocks.
-        reply.version.counter = 1;
         let slice = self.shared.slices.get(at);
-        reply.origin = self.process.zip(slice).map_or(0, |(process, slice)| slice.reopen.process(process.0));
+        let process = self.process.zip(slice).map_or(0, |(process, slice)| slice.reopen.process(process.0));
+        let mut reply = header
+            .reply(FrameKind::ActivateReply, Status::Ok)
+            .with_member_capabilities()
+            .with_member_process(wire::SessionId(process));
         let mut bytes = Vec::new();
         if let Some(dedup) = self.dedup_mut(pg, at) {
-            reply.blocks = u16::from(dedup.complete);
-            if header.blocks == 1 {
+            reply = reply.with_all_origins(dedup.complete);
+            if header.wants_origins() {
                 bytes = DedupLog::encode(dedup.ring.iter());
             }
         }
-        let silent = Header { blocks: 0, ..reply };
+        let silent = reply.with_all_origins(false);
         let without = Frame { header: silent, crcs: BlockCrcs::default(), payload: None };
         self.shared.send(env, conn, attach(reply, &bytes).unwrap_or(without));
     }

@@ -12,7 +12,6 @@ use crate::config::*;
 use crate::dedup::ORIGINS_PER_PG_MAX;
 use crate::local_member::LocalMember;
 use crate::metrics::OpClass;
-use crate::noted_crc::encode_noted_crc;
 use crate::op::range_mask;
 use crate::payload::bytes_of;
 use crate::planted::Bug;
@@ -76,7 +75,7 @@ fn is_sound(frame: &Frame) -> bool {
         FrameKind::SubShard => return shards::is_sound(frame),
         FrameKind::SubZero => (in_range || header.flags & FLAG_PART != 0) && length == 0,
         FrameKind::SubPush => {
-            let count = header.block.count_ones() as usize;
+            let count = header.block_mask().count_ones() as usize;
             count == blocks && length == count * BLOCK_BYTES && frame.crcs.len() == count
         }
         _ => length == 0,
@@ -257,7 +256,7 @@ impl DataCore {
             FrameKind::SubPush if header.flags & FLAG_PART != 0 => match presence {
                 Presence::Live(have) if have == version => Verdict::Repeated,
                 // The rest of the object is what the primary takes it for.
-                _ if digest_of(header.object, presence) == header.origin => Verdict::Apply,
+                _ if digest_of(header.object, presence) == header.base_digest() => Verdict::Apply,
                 _ => Verdict::Refuse(Status::OutOfSync),
             },
             FrameKind::SubPush => Verdict::Apply,
@@ -365,7 +364,7 @@ impl DataCore {
         match header.kind {
             FrameKind::SubWrite => store.write(env, ticket, object, version, header.block, data, &frame.crcs),
             FrameKind::SubZero if header.flags & FLAG_PART != 0 => {
-                store.trim(env, ticket, object, version, header.block)
+                store.trim(env, ticket, object, version, header.block_mask())
             }
             FrameKind::SubZero => {
                 debug_assert!(range_mask(header.block, header.blocks) != 0);
@@ -373,10 +372,10 @@ impl DataCore {
             }
             FrameKind::SubDelete => store.delete(env, ticket, object, version),
             FrameKind::SubPush if header.flags & FLAG_PART != 0 => {
-                store.write_blocks(env, ticket, object, version, header.block, data, &frame.crcs)
+                store.write_blocks(env, ticket, object, version, header.block_mask(), data, &frame.crcs)
             }
             FrameKind::SubPush => {
-                store.replace(env, ticket, object, version, header.block, data, &frame.crcs)
+                store.replace(env, ticket, object, version, header.block_mask(), data, &frame.crcs)
             }
             FrameKind::SubPurge => {
                 let have = presence.version().unwrap_or(version);
@@ -452,7 +451,7 @@ impl DataCore {
         let header = frame.header;
         let key = self.subs.insert(SubOp::new(conn, header, pg, at, env.now()));
         let (shard, ticket) = (self.shard_for(&header), key.tagged(ticket::SUB));
-        let blocks = if header.blocks == 0 { u32::MAX } else { header.block };
+        let blocks = header.selected_blocks().unwrap_or(u32::MAX);
         let read = self.shared.store(at).and_then(|store| match shard {
             Some(shard) if header.version == Version::default() => {
                 let newest = store.lookup(header.object).version().unwrap_or_default();
@@ -476,7 +475,9 @@ impl DataCore {
         let Some(sub) = self.subs.remove(key).or_bug() else { return };
         if sub.header.kind == FrameKind::SubVerify {
             // Sums were asked for, and under a later record the slice may have another position, or none.
-            if let (1.., Err((status, promised))) = (sub.header.origin, self.obeys(&sub.header)) {
+            if sub.header.scrub_seed() != 0
+                && let Err((status, promised)) = self.obeys(&sub.header)
+            {
                 return self.refuse_sub(env, sub.conn, &sub.header, status, promised);
             }
             let status = result.as_ref().map_or_else(|error| error.status(), |_| Status::Ok);
@@ -493,14 +494,14 @@ impl DataCore {
         };
         let mut header = sub.header.reply(FrameKind::SubReadReply, status);
         if matches!(status, Status::Corrupt | Status::Io) {
-            header.origin =
-                encode_noted_crc(self.shared.noted_crc(sub.at, header.object, header.version, header.block));
+            let asked = sub.header.selected_blocks().unwrap_or(u32::MAX);
+            header =
+                header.with_noted_crc(self.shared.noted_crc(sub.at, header.object, header.version, asked));
         }
         let (mut crcs, mut payload) = (BlockCrcs::default(), None);
         if let Some(data) = data {
             header.version = data.presence.version().unwrap_or_default();
-            header.block = data.mask;
-            header.blocks = data.mask.count_ones() as u16;
+            header = header.with_returned_blocks(data.mask);
             crcs = data.crcs;
             payload = data.data;
         }
@@ -510,8 +511,7 @@ impl DataCore {
         self.shared.send(env, sub.conn, Frame { header, crcs, payload });
     }
 
-    /// Answers one page of a listing: `block` is the cursor, the reply's `block` the next one, and its
-    /// version's counter repeats which page it is.
+    /// Answers one page of a listing.
     fn list(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, request: &Header) {
         let started = env.now();
         let mut found = std::mem::take(&mut self.shared.list_scratch);
@@ -523,13 +523,13 @@ impl DataCore {
         let (Some(pg_count), Some(store)) = (pg_count, self.shared.store_ref(at)) else {
             return self.shared.answer_status(env, conn, request, Status::NotActive);
         };
-        let buckets = if request.origin == 0 { u64::MAX } else { request.origin };
+        let buckets = request.buckets();
         let filter = |object: &wire::ObjectId| {
             object.pool == request.pg.pool
                 && is_in(*object, buckets)
                 && placement::pg_of(*object, pg_count) == request.pg
         };
-        let next = store.list(ListCursor(request.block), SCAN_SLOTS_PER_STEP as u32, filter, &mut found);
+        let next = store.list(ListCursor(request.cursor()), SCAN_SLOTS_PER_STEP as u32, filter, &mut found);
         let mut bytes = Vec::with_capacity(found.len() * ListEntry::BYTES);
         let shard = self.shard_for(request);
         for &engine_store::ListEntry { object, version, tombstone } in &found {
@@ -538,10 +538,10 @@ impl DataCore {
             ListEntry { object, version, tombstone }.encode(&mut bytes);
         }
         self.shared.list_scratch = found;
-        let mut header = request.reply(FrameKind::ListReply, Status::Ok);
-        header.version = Version { epoch: Epoch(0), counter: u64::from(request.block) };
-        header.block = next.map_or(0, |cursor| cursor.0);
-        header.blocks = u16::from(next.is_some());
+        let header = request
+            .reply(FrameKind::ListReply, Status::Ok)
+            .with_answered_cursor(request.cursor())
+            .with_next_cursor(next.map(|cursor| cursor.0));
         self.shared.metrics.op(OpClass::List).done(Status::Ok, bytes.len() as u64, started, env.now());
         self.shared.answer_entries(env, conn, header, &bytes);
     }
@@ -661,9 +661,10 @@ impl DataCore {
             return self.shared.answer_status(env, conn, request, Status::NotActive);
         };
         let bytes = encode(&group.digests);
-        let mut reply = request.reply(FrameKind::SubDigestsReply, Status::Ok);
-        reply.version.epoch = group.stamped;
-        reply.blocks = self.shared.has_strays(group, self.shard_for(request)).into();
+        let reply = request
+            .reply(FrameKind::SubDigestsReply, Status::Ok)
+            .with_stamped_epoch(group.stamped)
+            .with_strays(self.shared.has_strays(group, self.shard_for(request)));
         self.shared.answer_entries(env, conn, reply, &bytes);
     }
 
@@ -686,8 +687,8 @@ impl DataCore {
             };
             ListEntry { object, version, tombstone }.encode(&mut held);
         }
-        let mut reply = request.reply(FrameKind::SubLookupReply, Status::Ok);
-        reply.version.counter = u64::from(request.block);
+        let reply =
+            request.reply(FrameKind::SubLookupReply, Status::Ok).with_answered_cursor(request.cursor());
         self.shared.answer_entries(env, conn, reply, &held);
     }
 
@@ -695,13 +696,15 @@ impl DataCore {
     fn sub_verify(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, pg: Key, header: &Header) {
         let store = self.shared.store_ref(at);
         let presence = store.map_or(Presence::Absent, |store| store.lookup(header.object));
-        if header.blocks == 0 || !matches!(presence, Presence::Live(_)) {
+        if !header.is_deep_scrub() || !matches!(presence, Presence::Live(_)) {
             return self.answer_verify(env, conn, at, header, None);
         }
         let key = self.subs.insert(SubOp::new(conn, *header, pg, at, env.now()));
         let ticket = key.tagged(ticket::SUB);
-        let read =
-            self.shared.store(at).and_then(|store| store.scrub(env, ticket, header.object, header.block));
+        let read = self
+            .shared
+            .store(at)
+            .and_then(|store| store.scrub(env, ticket, header.object, header.scrub_blocks()));
         if let Err(error) = read {
             self.subs.remove(key);
             self.shared.answer_status(env, conn, header, error.status());
@@ -717,7 +720,7 @@ impl DataCore {
         read: Option<ObjectData>,
     ) {
         let (entry, sums) =
-            self.shared.verified(at, self.shard_for(request), request.object, read, request.origin);
+            self.shared.verified(at, self.shard_for(request), request.object, read, request.scrub_seed());
         let mut bytes = Vec::with_capacity(VerifyEntry::BYTES);
         entry.encode(&mut bytes);
         bytes.extend(sums);
@@ -737,8 +740,8 @@ impl DataCore {
         // A whole object takes the place of what is there, a part is added to it.
         let more = match header.flags & FLAG_PART {
             _ if header.kind == FrameKind::SubShard => shards::grows(store, frame),
-            0 => header.block.count_ones() > written.count_ones(),
-            _ => header.block & !written != 0,
+            0 => header.block_mask().count_ones() > written.count_ones(),
+            _ => header.block_mask() & !written != 0,
         };
         let grows = more || store.lookup(header.object) == Presence::Absent;
         let (used_bytes, _) = store.space();

@@ -12,15 +12,15 @@ use crate::ticket;
 use engine_store::{ReadData, StoreError};
 use reactor::Env;
 use reactor::invariant::OrBug;
-use wire::{FrameKind, Header, Revision, Status, Version};
+use wire::{FrameKind, Header, Status, Version};
 
 impl DataCore {
     pub(crate) fn sub_seal(&mut self, env: &mut dyn Env, pg: Key, header: &Header) {
         let Some(local) = self.pgs.get_mut(pg).and_then(|pg| pg.local_mut(header.slice)) else { return };
         local.seal = Seal {
             epoch: header.epoch,
-            process: header.version.counter,
-            revision: Revision(header.origin),
+            process: header.sealed_process().0,
+            revision: header.sealed_revision(),
             ..local.seal
         };
         if let Some(ended) = header.ended() {
@@ -67,7 +67,7 @@ impl DataCore {
         // A change that has not come here yet may be in a snapshot, and then the image must show it, too.
         let sealed_up_to = local.seal.revision.min(settings.layers.settled);
         settings.is_awaited
-            && read.blocks != 0
+            && !read.is_block_query()
             && !settings.images.was_removed(image)
             && settings.layers.of(image).is_none_or(|layered| layered.changed <= sealed_up_to)
             && match local.shard {

@@ -15,7 +15,7 @@ use wire::{FrameKind, Header, SliceId};
 /// Whether a member may let this wait for its disk's turn: a deep scrub's read, or an object that no client waits for.
 fn may_wait(header: &Header) -> bool {
     match header.kind {
-        FrameKind::SubVerify => header.blocks != 0,
+        FrameKind::SubVerify => header.is_deep_scrub(),
         FrameKind::SubPush | FrameKind::SubShard => {
             header.flags & (FLAG_BACKGROUND | FLAG_RECOVERY) == FLAG_BACKGROUND | FLAG_RECOVERY
         }

@@ -13,7 +13,7 @@ use crate::planted::Bug;
 use crate::slab::Key;
 use reactor::Frame;
 use reactor::invariant::OrBug;
-use wire::{FrameKind, Header, SessionId, Status};
+use wire::{FrameKind, Header, Status};
 
 /// Pause before a member that would not activate is asked again, in milliseconds.
 const ACTIVATE_RETRY_MS: u64 = 20;
@@ -70,11 +70,11 @@ impl Primary {
             return;
         }
         member.link = Link::Activating;
-        let blocks = u16::from(!cx.local.dedup.complete || member.recalled);
+        let wants_origins = !cx.local.dedup.complete || member.recalled;
         if let Some((peer, header)) =
             self.question(index, FrameKind::Activate, self.key.tagged(request::ACTIVATE))
         {
-            cx.send_peer_header(peer, Header { blocks, ..header });
+            cx.send_peer_header(peer, header.with_wants_origins(wants_origins));
         }
     }
 
@@ -98,9 +98,9 @@ impl Primary {
             return cx.wake_in(ACTIVATE_RETRY_MS);
         }
         (member.link, member.sealed) = (Link::Up, wire::Revision(0));
-        (member.sealed_at, member.quiet_at, member.knows_fence) = (self.seq, None, header.block == 1);
-        member.takes_lost_blocks = header.version.counter >= 1;
-        let process = SessionId(header.origin);
+        (member.sealed_at, member.quiet_at, member.knows_fence) = (self.seq, None, header.knows_fence());
+        member.takes_lost_blocks = header.takes_lost_blocks();
+        let process = header.member_process();
         let restarted = member.process.replace(process).is_some_and(|before| before != process) && !believed;
         let compared = member.listing == Listing::Done;
         if compared && restarted {

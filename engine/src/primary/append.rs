@@ -31,10 +31,12 @@ impl Primary {
     pub(super) fn begin(&mut self, cx: &mut Context, key: Key) {
         let Some(op) = self.ops.adopt(&mut cx.shared.ops, key).or_bug() else { return };
         op.at = self.at;
-        let (kind, object, origin) = (op.kind, op.object(), op.header.origin);
+        let kind = op.kind;
+        let object = op.object();
         hear_hold(&mut cx.shared.cluster_settings.holds, &op.header);
         let is_plain = cx.shared.cluster_settings.is_plain(&op.header);
         if op.header.flags & FLAG_RESENT != 0 && kind != OpKind::Read {
+            let origin = op.header.origin();
             // The answer is final: the earlier attempt has committed here, or is fenced off.
             let done_before = self.was_done(cx, object, origin);
             cx.shared.metrics.recognised.add(u64::from(done_before));
@@ -245,7 +247,7 @@ impl Primary {
         op.pending = LOCAL | members;
         op.seq = self.seq;
         op.at = self.at;
-        let (mask, origin, deletes) = (op.mask, op.header.origin, op.header.kind == FrameKind::SubDelete);
+        let (mask, origin, deletes) = (op.mask, op.header.origin(), op.header.kind == FrameKind::SubDelete);
         obj.inflight.push(&mut cx.shared.ops, key);
         obj.inflight_mask |= mask;
         obj.presence = match kind {
@@ -290,13 +292,14 @@ impl Primary {
                 store.delete(cx.env, ticket, object, version)
             }
             OpKind::Decide if op.header.kind == FrameKind::SubZero => {
-                store.trim(cx.env, ticket, object, version, block)
+                store.trim(cx.env, ticket, object, version, op.header.block_mask())
             }
             OpKind::Decide => {
                 let data = op.payload.as_slice();
+                let mask = op.header.block_mask();
                 match op.replaces() {
-                    true => store.replace(cx.env, ticket, object, version, block, data, &op.crcs),
-                    false => store.write_blocks(cx.env, ticket, object, version, block, data, &op.crcs),
+                    true => store.replace(cx.env, ticket, object, version, mask, data, &op.crcs),
+                    false => store.write_blocks(cx.env, ticket, object, version, mask, data, &op.crcs),
                 }
             }
             OpKind::Read => Err(StoreError::Invalid),
@@ -322,7 +325,7 @@ impl Primary {
         header.version = op.version;
         header.block = op.header.block;
         header.blocks = op.header.blocks;
-        header.origin = op.header.origin;
+        header = header.with_origin(op.header.origin());
         // A member that lacks the object takes a delete whatever it has.
         let whole = op.kind == OpKind::Delete && member.missing.contains_key(&op.object());
         if whole {
@@ -330,7 +333,7 @@ impl Primary {
         }
         if op.kind == OpKind::Decide {
             header.flags = op.header.flags;
-            header.origin = digest_of(header.object, Presence::Live(op.before));
+            header = header.with_base_digest(digest_of(header.object, Presence::Live(op.before)));
         }
         let frame = if let Some((encoding, shard)) =
             op.coded.as_ref().and_then(|coded| Some((coded, self.shard_of(index)?)))

@@ -155,10 +155,13 @@ impl Primary {
                 continue;
             }
             // Who takes an image asks each PG for an object's blocks. Of a damaged one, any may be written.
-            let asks =
-                op.kind == OpKind::Read && op.header.blocks == 0 && op.header.flags & FLAG_BACKGROUND == 0;
+            let asks = op.kind == OpKind::Read
+                && op.header.is_block_query()
+                && op.header.flags & FLAG_BACKGROUND == 0;
             if asks && self.is_damaged(op.object()) {
-                cx.shared.ops.get_mut(at).into_iter().for_each(|op| op.header.origin = u32::MAX.into());
+                if let Some(op) = cx.shared.ops.get_mut(at) {
+                    op.header = op.header.with_written_blocks(u32::MAX);
+                }
                 self.answer_read(cx, at, Status::Ok, None);
                 continue;
             }

@@ -45,7 +45,7 @@ impl Primary {
         let is_resent = |op: &Op| op.header.flags & FLAG_RESENT != 0 && op.kind != OpKind::Read;
         let waiting = obj.waiting.iter(&cx.shared.ops).filter(|(_, op)| is_resent(op));
         let found: Vec<(Key, bool)> =
-            waiting.map(|(key, op)| (key, self.was_done(cx, op.object(), op.header.origin))).collect();
+            waiting.map(|(key, op)| (key, self.was_done(cx, op.object(), op.header.origin()))).collect();
         for (key, done_before) in found {
             if let Some(op) = cx.shared.ops.get_mut(key) {
                 op.done_before = done_before;
@@ -56,7 +56,7 @@ impl Primary {
     /// A member has promised: what does it know?
     pub(super) fn hear_origins(&mut self, cx: &mut Context, index: usize, frame: &Frame) {
         let Some(member) = self.members.get_mut(index).or_bug() else { return };
-        member.taught = if frame.header.blocks == 1 { DedupSync::Yes } else { DedupSync::No };
+        member.taught = if frame.header.has_all_origins() { DedupSync::Yes } else { DedupSync::No };
         let (in_sync, recalled) = (member.in_sync, member.recalled);
         if recalled && member.taught == DedupSync::No && self.awaited() > 0 {
             cx.shared.metrics.memory_lost_in_part.add(1);

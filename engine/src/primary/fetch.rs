@@ -25,7 +25,6 @@ use super::damage::Damage;
 use super::newest::Divergence;
 use super::{Context, Link, Listing, Primary};
 use crate::config::{DECISION_RETRY_MS, LOST_LOOK_MS, RECOVERY_RETRY_MS};
-use crate::noted_crc::noted_crc_of;
 use crate::op::{Encoding, Exclusive, Op, OpKind};
 use crate::peer::request;
 use crate::planted::Bug;
@@ -253,9 +252,8 @@ impl Primary {
                 };
                 let question = self.question(index, FrameKind::SubRead, key.tagged(request::FETCH));
                 let Some((peer, mut header)) = question else { return };
-                (header.object, header.block, header.blocks) =
-                    (object, piece.unwrap_or(0), u16::from(piece.is_some()));
-                return cx.send_peer_header(peer, header);
+                header.object = object;
+                return cx.send_peer_header(peer, header.with_selected_blocks(piece));
             }
             fetch.asked = 0;
             match &mut fetch.pieces {
@@ -303,7 +301,7 @@ impl Primary {
         let equal = noted_crc.is_some() && noted_crc.as_ref() == frame.crcs.as_slice().first();
         let same = equal || is_holder && header.version == fetch.version;
         let will_do = same || in_sync && (is_repair || !is_holder);
-        let blocks = header.block.count_ones() as usize;
+        let blocks = header.returned_blocks().count_ones() as usize;
         let bytes = frame.payload.as_ref().map_or(&[][..], IoBuf::as_slice);
         let is_whole = bytes.len() == blocks * BLOCK_BYTES && frame.crcs.matches(bytes);
         match header.status {
@@ -311,8 +309,13 @@ impl Primary {
             Status::Ok if will_do && is_whole => {
                 let Some(pieces) = &mut fetch.pieces else {
                     let (crcs, payload) = (frame.crcs, frame.payload);
-                    let state =
-                        State { blocks: header.block, sound: u32::MAX, crcs, payload, ..State::default() };
+                    let state = State {
+                        blocks: header.returned_blocks(),
+                        sound: u32::MAX,
+                        crcs,
+                        payload,
+                        ..State::default()
+                    };
                     return self.take_over(cx, key, FLAG_RECOVERY, state);
                 };
                 if is_repair {
@@ -329,7 +332,7 @@ impl Primary {
             Status::Ok | Status::NotFound | Status::Corrupt | Status::Io => {
                 if let Some(pieces) = &mut fetch.pieces {
                     pieces.unread |= u32::from(header.status == Status::Io) << pieces.block;
-                    pieces.noted_crc = noted_crc.or(noted_crc_of(&header).filter(|_| is_holder));
+                    pieces.noted_crc = noted_crc.or(header.noted_crc().filter(|_| is_holder));
                 }
                 fetch.asked += 1;
                 self.ask_holder(cx, key);
@@ -462,7 +465,7 @@ impl Primary {
         let object = obj.id;
         let divergence = self.divergences.get(&object);
         (header.pg, header.object) = (self.id, object);
-        (header.block, header.blocks) = (state.blocks, state.blocks.count_ones() as u16);
+        header = header.with_block_mask(state.blocks);
         header.version.counter = divergence.map_or(0, |divergence| divergence.counter);
         let memory = divergence.and_then(Divergence::memory).filter(|_| !cx.bug(Bug::LeaveOriginsBehind));
         let before = self.remember_as(cx, object, memory, state.back_to);

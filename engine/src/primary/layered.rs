@@ -42,7 +42,7 @@ impl Primary {
     /// Takes an operation to its next step. It has just been the first in the waiting list of `from`, if of any.
     pub(super) fn route(&mut self, cx: &mut Context, key: Key, from: Key) {
         let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
-        if op.kind == OpKind::Read && op.header.blocks == 0 {
+        if op.kind == OpKind::Read && op.header.is_block_query() {
             op.mask = u32::MAX;
         }
         let route = self.route_of(cx, key);
@@ -157,7 +157,7 @@ impl Primary {
             return Ok(Route::Change(target, target));
         }
         if flags & FLAG_RESENT != 0
-            && let Some(layer) = cx.local.dedup.layer_of(stack, op.header.origin)
+            && let Some(layer) = cx.local.dedup.layer_of(stack, op.header.origin())
             && (layer == target || !cx.bug(Bug::RepeatedAfterSnapshot))
         {
             return Ok(Route::Repeat(layer));
@@ -332,8 +332,10 @@ impl Primary {
                     .get_mut(index)
                     .filter(|member| member.in_sync && member.link == Link::Up && is_due(member))
             {
-                (member.sealed, header.origin, header.version.counter) =
-                    (settled, settled.0, member.process.unwrap_or_default().0);
+                member.sealed = settled;
+                header = header
+                    .with_sealed_revision(settled)
+                    .with_sealed_process(member.process.unwrap_or_default());
                 let ended = match oldest {
                     _ if !covers_images => None,
                     None => Some(Ended::All),

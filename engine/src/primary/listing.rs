@@ -70,18 +70,16 @@ impl Primary {
     /// Asks a member for a page of its objects in some digest buckets (0: all); the answer goes to whom `class`
     /// says.
     pub(super) fn ask_page(&mut self, cx: &mut Context, index: usize, class: u8, cursor: u32, buckets: u64) {
-        let Some((peer, mut header)) = self.question(index, FrameKind::List, self.key.tagged(class)) else {
+        let Some((peer, header)) = self.question(index, FrameKind::List, self.key.tagged(class)) else {
             return;
         };
-        header.block = cursor;
-        header.origin = buckets;
-        cx.send_peer_header(peer, header);
+        cx.send_peer_header(peer, header.with_cursor(cursor).with_buckets(buckets));
     }
 
     pub(super) fn list_reply(&mut self, cx: &mut Context, frame: &Frame) {
         let header = &frame.header;
         // `request` tells the PG, not the page: the reply names the page it answers.
-        let Ok(cursor) = u32::try_from(header.version.counter) else { return };
+        let Ok(cursor) = u32::try_from(header.answered_cursor()) else { return };
         let Some((index, bytes)) = self.expected(cx, frame, Listing::Running { cursor }) else { return };
         let Some(entries) = ListEntry::decode_all(bytes) else { return self.resync_link(cx, index) };
         for entry in entries {
@@ -89,8 +87,8 @@ impl Primary {
             self.own.see(entry.object, index);
         }
         let Some(member) = self.members.get_mut(index).or_bug() else { return };
-        if header.blocks == 1 {
-            member.listing = Listing::Running { cursor: header.block };
+        if let Some(cursor) = header.next_cursor() {
+            member.listing = Listing::Running { cursor };
             self.send_list(cx, index);
         } else {
             member.listing = Listing::Sweeping { part: 0 };

@@ -20,14 +20,14 @@ use wire::{BLOCK_BYTES, BlockCrcs, Header, Layer, Status, block_crc};
 
 /// Whether a write's payload is a piece of one block that lies within it.
 pub(crate) fn is_piece(header: &Header, len: usize) -> bool {
-    let begin = header.version.counter;
+    let begin = header.piece_offset();
     let fits = begin.checked_add(len as u64).is_some_and(|end| end <= BLOCK_BYTES as u64);
     header.blocks == 1 && (1..BLOCK_BYTES).contains(&len) && fits
 }
 
 /// Puts a piece into its block.
 fn merge(mut block: ReadData, header: &Header, piece: &[u8], crc: u32) -> Option<(IoBuf, BlockCrcs)> {
-    let begin = header.version.counter as usize;
+    let begin = header.piece_offset() as usize;
     let end = begin + piece.len();
     let was = *block.crcs.as_slice().first()?;
     let into = block.data.as_mut_slice()?.get_mut(begin..end)?;

@@ -126,9 +126,8 @@ impl Primary {
 
     fn ask_member(&mut self, cx: &mut Context, index: usize, kind: FrameKind, number: u32, bytes: &[u8]) {
         let request = self.key.tagged(request::LIST);
-        let Some((peer, mut header)) = self.question(index, kind, request) else { return };
-        header.block = number;
-        match attach(header, bytes) {
+        let Some((peer, header)) = self.question(index, kind, request) else { return };
+        match attach(header.with_cursor(number), bytes) {
             Some(frame) => cx.send_peer(peer, frame),
             None => self.resync_link(cx, index),
         }
@@ -166,8 +165,8 @@ impl Primary {
         let Some(theirs) = decode(bytes) else { return self.resync_link(cx, index) };
         let Some(own) = self.held(cx).map(|group| group.digests) else { return };
         // Equal digests say nothing of epochs that the metadata has forgotten.
-        self.stamped = self.stamped.max(frame.header.version.epoch);
-        let is_blind = frame.header.blocks == 1
+        self.stamped = self.stamped.max(frame.header.stamped_epoch());
+        let is_blind = frame.header.has_strays()
             || self.held(cx).is_some_and(|group| cx.shared.has_strays(group, self.shard));
         if is_blind {
             return self.list_buckets(cx, index, u64::MAX);
@@ -231,7 +230,7 @@ impl Primary {
 
     /// What a member holds of the objects that it was asked for.
     pub(super) fn lookup_reply(&mut self, cx: &mut Context, frame: &Frame) {
-        let from = frame.header.version.counter as usize;
+        let from = frame.header.answered_cursor() as usize;
         let Some((index, bytes)) = self.expected(cx, frame, Listing::Looking { from }) else { return };
         let Some(entries) = ListEntry::decode_all(bytes) else { return self.resync_link(cx, index) };
         let theirs: BTreeMap<ObjectId, Presence> =

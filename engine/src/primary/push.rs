@@ -141,12 +141,13 @@ impl Primary {
         header.version = repair.presence.version().unwrap_or_default();
         if repair.push != Push::Whole && kind == FrameKind::SubPush {
             header.flags |= FLAG_PART;
-            header.origin = member.missing.get(&repair.object).copied().unwrap_or(StateHash::NOTHING).0;
+            let base = member.missing.get(&repair.object).copied().unwrap_or(StateHash::NOTHING);
+            header = header.with_base_digest(base.0);
         }
         let mut frame = Frame { header, crcs: BlockCrcs::default(), payload: None };
         if let Some(data) = &repair.data {
             header.payload_len = data.data.as_ref().map_or(0, IoBuf::len) as u32;
-            (header.block, header.blocks) = (data.mask, data.mask.count_ones() as u16);
+            header = header.with_block_mask(data.mask);
             frame = Frame { header, crcs: data.crcs.clone(), payload: data.data.clone() };
         } else if let Some(((marks, pieces), shard)) = repair.shards.as_ref().zip(self.shard_of(index)) {
             let base = if repair.push == Push::Whole { Base::Keeps } else { Base::Changes }(header.version);

@@ -29,7 +29,7 @@ impl Primary {
         if op.header.flags & FLAG_LAYERS != 0 && cx.shared.cluster_settings.images.was_removed(object.image) {
             return self.fail(cx, key, Status::NotFound);
         }
-        if blocks == 0 {
+        if op.header.is_block_query() {
             return self.tell_written(cx, key);
         }
         cx.shared.slices.get(self.at).into_iter().for_each(|slice| slice.metrics.reads.add(1));
@@ -56,7 +56,7 @@ impl Primary {
         let in_flight = in_flight.fold(0, |mask, (_, op)| mask | op.mask);
         let written = cx.store_ref().map_or(u32::MAX, |store| store.written_mask(object));
         if let Some(op) = cx.shared.ops.get_mut(key) {
-            op.header.origin = u64::from(written | in_flight);
+            op.header = op.header.with_written_blocks(written | in_flight);
         }
         let status = if cx.lease_holds() { Status::Ok } else { Status::NotActive };
         self.fail(cx, key, status);

@@ -245,7 +245,7 @@ impl Primary {
         let own_store = cx.store_ref();
         let Some(run) = self.scrubs.front_mut() else { return };
         let Source::Member(asked, cursor, true) = run.source else { return };
-        if index != Some(asked) || header.version.counter != u64::from(cursor) {
+        if index != Some(asked) || header.answered_cursor() != u64::from(cursor) {
             return;
         }
         let bytes = bytes_of(frame).filter(|_| header.status == Status::Ok);
@@ -262,8 +262,8 @@ impl Primary {
                 run.queue.push_back((entry.object, 0));
             }
         }
-        run.source = if header.blocks == 1 {
-            Source::Member(asked, header.block, false)
+        run.source = if let Some(next) = header.next_cursor() {
+            Source::Member(asked, next, false)
         } else {
             Source::Member(asked + 1, 0, false)
         };
@@ -359,9 +359,11 @@ impl Primary {
         let request = key.tagged(request::VERIFY);
         let question = self.question(index, FrameKind::SubVerify, request);
         let Some((peer, mut header)) = question.filter(|_| up == Some(Link::Up)) else { return };
-        (header.object, header.origin) = (check.object, check.seed);
-        header.blocks = u16::from(check.depth == ScrubDepth::Deep);
-        header.block = self.piece(check.from);
+        header.object = check.object;
+        let header = header
+            .with_scrub_seed(check.seed)
+            .with_deep_scrub(check.depth == ScrubDepth::Deep)
+            .with_scrub_blocks(self.piece(check.from));
         cx.send_peer_header(peer, header);
     }
 

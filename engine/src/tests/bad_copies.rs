@@ -25,7 +25,7 @@ fn a_second_try_is_carried_out_when_a_repair_has_undone_the_first() {
     c.put(conn, 1, 1, 0x5a);
     let mut header = Header::new(FrameKind::Write, 0);
     header.object = object(1);
-    (header.blocks, header.origin) = (1, FIRST);
+    header = Header { blocks: 1, ..header }.with_origin(FIRST);
     c.world.borrow_mut().hold(0, 2);
     c.request(conn, header, Some(vec![2; 4096]));
     c.wait("one member has it", |c| c.presence(1, 1).version().unwrap().counter == 3);
@@ -266,7 +266,7 @@ pub(super) const ORIGIN: u64 = 0x2222;
 pub(super) fn write_with_origin(c: &mut Cluster, conn: ConnId, flags: u8, fill: u8) -> u64 {
     let mut header = Header::new(FrameKind::Write, 0);
     header.object = object(1);
-    (header.block, header.blocks, header.origin, header.flags) = (2, 1, ORIGIN, flags);
+    header = Header { block: 2, blocks: 1, flags, ..header }.with_origin(ORIGIN);
     c.request(conn, header, Some(vec![fill; 4096]))
 }
 

@@ -13,7 +13,7 @@ const FIRST: u64 = 0x1111;
 pub(super) fn write(c: &mut Cluster, conn: ConnId, fill: u8, origin: u64, flags: u8) -> u64 {
     let mut header = Header::new(FrameKind::Write, 0);
     header.object = object(1);
-    (header.blocks, header.origin, header.flags) = (1, origin, flags);
+    header = Header { blocks: 1, flags, ..header }.with_origin(origin);
     c.request(conn, header, Some(vec![fill; 4096]))
 }
 

@@ -81,9 +81,8 @@ pub(super) fn read_snapshot(c: &mut Cluster, conn: ConnId, slice: SliceId) -> Re
         object: object(0),
         blocks: 1,
         flags: FLAG_LAYERS,
-        origin: 1,
         slice,
-        ..Header::new(FrameKind::Read, 0)
+        ..Header::new(FrameKind::Read, 0).with_wanted_blocks(1)
     };
     let read = c.request(conn, header.with_snapshots(Some(Layer::BASE), None), None);
     match c.status(read) {

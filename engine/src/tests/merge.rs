@@ -168,7 +168,10 @@ fn written_blocks_are_named_with_those_that_are_being_written() {
         header.object = object(index);
         let request = c.request(conn, header, None);
         assert_eq!(c.status(request), Status::Ok);
-        (c.replies[&request].header.origin, c.replies[&request].payload.as_ref().map_or(0, IoBuf::len))
+        (
+            c.replies[&request].header.written_blocks(),
+            c.replies[&request].payload.as_ref().map_or(0, IoBuf::len),
+        )
     };
     assert_eq!(ask(1), (1 << 2 | 1 << 5, 0));
     assert_eq!(ask(2), (0, 0));

@@ -34,7 +34,8 @@ fn await_member(c: &mut Cluster, is_awaited: bool) {
 }
 
 fn write(c: &mut Cluster, conn: ConnId, origin: u64, block: u32, fill: u8) -> u64 {
-    let header = Header { object: object(0), block, blocks: 1, origin, ..Header::new(FrameKind::Write, 0) };
+    let header = Header { object: object(0), block, blocks: 1, ..Header::new(FrameKind::Write, 0) }
+        .with_origin(origin);
     c.request(conn, header, Some(vec![fill; BLOCK_BYTES]))
 }
 

@@ -139,7 +139,7 @@ fn taken_over_and_sent_again(planted: Planted) {
     let write = |c: &mut Cluster, conn, fill, origin, flags| {
         let mut header = Header::new(FrameKind::Write, 0);
         header.object = object(1);
-        (header.blocks, header.origin, header.flags) = (1, origin, flags);
+        header = Header { blocks: 1, flags, ..header }.with_origin(origin);
         c.request(conn, header, Some(vec![fill; 4096]))
     };
     let (mut c, conn) = written(5, planted);

@@ -32,8 +32,8 @@ fn split(c: &mut Cluster, primary: usize) {
 }
 
 fn write(c: &mut Cluster, conn: ConnId, pg: PgId, fill: u8, origin: u64, flags: u8) -> u64 {
-    let header =
-        Header { pg, object: object(moved()), blocks: 1, origin, flags, ..Header::new(FrameKind::Write, 0) };
+    let header = Header { pg, object: object(moved()), blocks: 1, flags, ..Header::new(FrameKind::Write, 0) }
+        .with_origin(origin);
     c.request(conn, header, Some(vec![fill; 4096]))
 }
 

@@ -221,8 +221,7 @@ impl Gate {
     ) -> bool {
         let (mut ciphers, encrypts) = (peer.ciphers.take(), self.should_encrypt(peer));
         let answer = me.hello(caller.header.request, incarnation, status).and_then(|mut hello| {
-            hello.header.blocks = peer.denial.map_or(0, |denial| denial as u16);
-            hello.header.block = peer.caller.is_restricted().into();
+            hello.header = hello.header.with_denial(peer.denial).with_restricted(peer.caller.is_restricted());
             let Some(ciphers) = &mut ciphers else { return Some(hello) };
             Sealed { hello, encrypts, claim: SessionClaim::default() }
                 .seal(FrameKind::ProofReply, &mut ciphers.send)

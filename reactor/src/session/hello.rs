@@ -44,7 +44,7 @@ pub struct Greeting {
 impl Greeting {
     /// Of an answer: whether the caller's key is less than an administrator's.
     pub fn restricts(&self) -> bool {
-        self.header.block != 0
+        self.header.is_restricted()
     }
 }
 
@@ -125,7 +125,7 @@ impl Identity<'_> {
     pub(super) fn check_answer(&self, frame: &Frame, node: Option<NodeId>) -> Result<Greeting, Refusal> {
         let (hello, header) = (parse_hello(frame).ok_or(Refusal::Malformed)?, frame.header);
         let (status, is_client) = (Status::from_u8(hello.refused), self.role == Role::Client);
-        if let Some(denial) = Denial::from_number(header.blocks) {
+        if let Some(denial) = header.denial() {
             return Err(Refusal::Denied(denial, hello.cluster));
         }
         // A node may stop over another group, so it goes by the reason that the peer gives, if there is one.

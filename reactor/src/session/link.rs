@@ -161,7 +161,7 @@ impl Link {
         let answer = match self.proving.take() {
             None => me.check_answer(frame, node),
             Some(_) if frame.header.kind == FrameKind::ProofReply && frame.header.status != Status::Ok => {
-                let denial = u16::try_from(frame.header.block).ok().and_then(Denial::from_number);
+                let denial = frame.header.denial();
                 Err(denial
                     .map_or(Refusal::Refused(frame.header.status), |denial| Refusal::Denied(denial, None)))
             }

@@ -58,16 +58,16 @@ fn builder<'a>(rng: &mut dyn Rng, prologue: &'a [u8], shared: &'a [u8; SECRET_BY
 
 /// What the first frame says in the clear. Both sides must have seen the same.
 fn prologue(header: &Header) -> Vec<u8> {
-    [&b"drystone 1"[..], &header.origin.to_le_bytes(), &header.block.to_le_bytes()].concat()
+    [&b"drystone 1"[..], &header.secret_id().0.to_le_bytes(), &header.cluster_tag().to_le_bytes()].concat()
 }
 
 fn header(kind: FrameKind, step: u16) -> Header {
-    Header { blocks: step, ..Header::new(kind, 0) }
+    Header::new(kind, 0).with_step(step)
 }
 
 /// The payload of a frame that is this step.
 fn payload(frame: &Frame, kind: FrameKind, step: u16) -> Option<&[u8]> {
-    bytes_of(frame).filter(|_| frame.header.kind == kind && frame.header.blocks == step)
+    bytes_of(frame).filter(|_| frame.header.kind == kind && frame.header.step() == Some(step))
 }
 
 fn write(noise: &mut HandshakeState, header: Header) -> Option<Frame> {
@@ -93,7 +93,7 @@ fn split(noise: &mut HandshakeState) -> Option<Ciphers> {
 pub(super) fn begin(rng: &mut dyn Rng, key: Key) -> Option<(Frame, Box<HandshakeState>)> {
     let secret = key.secret();
     let header =
-        Header { origin: secret.id().0, block: key.tag(), ..header(FrameKind::Proof, PROOF_HANDSHAKE) };
+        header(FrameKind::Proof, PROOF_HANDSHAKE).with_secret_id(secret.id()).with_cluster_tag(key.tag());
     let (prologue, shared, private) = (prologue(&header), secret.shared_key(), secret.private_key());
     let mut noise =
         builder(rng, &prologue, &shared)?.local_private_key(&private).ok()?.build_initiator().ok()?;
@@ -102,7 +102,7 @@ pub(super) fn begin(rng: &mut dyn Rng, key: Key) -> Option<(Frame, Box<Handshake
 
 /// The secret that a first frame names, and the first bits of its cluster.
 pub(super) fn named(frame: &Frame) -> (SecretId, u32) {
-    (SecretId(frame.header.origin), frame.header.block)
+    (frame.header.secret_id(), frame.header.cluster_tag())
 }
 
 /// The node's answer to a first frame; `None` if that was not made with this secret.
@@ -122,8 +122,7 @@ pub(super) fn finish(noise: &mut HandshakeState, frame: &Frame) -> Option<Cipher
 
 /// The node's answer when it does not go on. Nothing vouches for it.
 pub(super) fn refusal(status: Status, denial: Option<Denial>) -> Frame {
-    let block = denial.map_or(0, |denial| denial as u32);
-    bare(Header { status, block, ..header(FrameKind::ProofReply, PROOF_HANDSHAKE) })
+    bare(Header { status, ..header(FrameKind::ProofReply, PROOF_HANDSHAKE) }.with_denial(denial))
 }
 
 /// A hello, and what goes with it.

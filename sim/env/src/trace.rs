@@ -115,7 +115,7 @@ impl Trace {
         self.mix(u64::from(header.block) << 32 | u64::from(header.blocks) << 8 | u64::from(header.flags));
         self.mix(header.slice.0);
         self.mix(header.primary.0);
-        self.mix(header.origin);
+        self.mix(header.argument);
     }
 }
 

@@ -113,7 +113,7 @@ impl Primary {
             op.stage = Stage::Joined;
             op.version = version;
             joined_blocks |= op.mask;
-            cx.local.dedup.record(op.object(), op.header.origin, version);
+            cx.local.dedup.record(op.object(), op.header.origin(), version);
             cx.shared.metrics.joined_writes.add(1);
         }
 
@@ -133,7 +133,7 @@ impl Primary {
             .map(|op| OriginEntry {
                 image: change.object.image,
                 index: change.object.index,
-                origin: op.header.origin,
+                origin: op.header.origin(),
                 version: change.version,
             })
             .collect();

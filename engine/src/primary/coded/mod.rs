@@ -51,12 +51,10 @@ pub(super) fn shard_frame(header: Header, note: ShardNote, pieces: &[PackedBlock
 
     let header = Header {
         kind: FrameKind::SubShard,
-        block: mask,
-        blocks: mask.count_ones() as u16,
         payload_len: payload.as_ref().map_or(0, IoBuf::len) as u32,
         ..header
     };
-    Frame { header, crcs, payload }
+    Frame { header: header.with_block_mask(mask), crcs, payload }
 }
 
 /// Submits the primary's part of a change to the local store.

@@ -7,7 +7,6 @@
 //! The result is handed over at the end of the batch, never inside the call that asks for it.
 
 use super::{OWN, has_bit};
-use crate::noted_crc::noted_crc_of;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::primary::{Context, Link, Primary};
@@ -257,7 +256,7 @@ impl Primary {
         let mask = u32::from(rows) << shard.first();
 
         if let Some((peer, header)) = self.question(member, FrameKind::SubRead, key.tagged(request::ROWS)) {
-            cx.send_peer_header(peer, Header { object, version, block: mask, blocks: 1, ..header });
+            cx.send_peer_header(peer, Header { object, version, ..header }.with_selected_blocks(Some(mask)));
             return Ok(());
         }
         cx.store()?.read_shard(key.tagged(ticket::ROWS), object, shard, version, mask)
@@ -268,7 +267,7 @@ impl Primary {
         let Frame { header, crcs, payload } = frame;
         let Some(member) = self.member_index(header.slice) else { return };
 
-        let piece = PackedBlocks { mask: header.block, data: payload, crcs };
+        let piece = PackedBlocks { mask: header.returned_blocks(), data: payload, crcs };
         let result = match header.status {
             Status::Ok if piece.is_sound() => Ok(piece),
             // The payload was damaged in transit, so the member's shard may well be good.
@@ -282,7 +281,7 @@ impl Primary {
             _ => {}
         }
 
-        if let Some(crc) = noted_crc_of(&header) {
+        if let Some(crc) = header.noted_crc() {
             self.note_bad_block(cx, key, member, crc);
         }
         self.on_shard_read(cx, key, member, result);

@@ -112,7 +112,7 @@ impl MarksEdit {
 impl Op {
     /// The blocks that this change sets, with its payload.
     pub(super) fn piece(&self) -> PackedBlocks {
-        let mask = if self.kind == OpKind::Decide { self.header.block } else { self.mask };
+        let mask = if self.kind == OpKind::Decide { self.header.block_mask() } else { self.mask };
         PackedBlocks { mask, data: self.payload.clone(), crcs: self.crcs.clone() }
     }
 

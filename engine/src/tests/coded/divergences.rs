@@ -201,7 +201,7 @@ fn an_object_that_too_few_have_is_damaged_until_a_person_accepts_its_data_shards
     let (mut c, conn) = two_disks_went_back();
     assert_eq!((c.fetch(conn, 0, 0, 32), c.whole(conn, 1)), (Err(Status::Corrupt), pattern(1)));
     let written = c.request(conn, Header { object: object(0), ..Header::new(FrameKind::Read, 0) }, None);
-    assert_eq!((c.status(written), c.replies[&written].header.origin), (Status::Ok, u32::MAX.into()));
+    assert_eq!((c.status(written), c.replies[&written].header.written_blocks()), (Status::Ok, u32::MAX));
     c.wait("it is reported", |c| {
         c.told()
             .iter()

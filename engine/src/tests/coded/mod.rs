@@ -67,7 +67,8 @@ impl Cluster {
 
     fn send(&mut self, conn: ConnId, index: u64, block: u32, fills: &[u8], origin: u64, flags: u8) -> u64 {
         let (object, blocks) = (object(index), fills.len() as u16);
-        let header = Header { object, block, blocks, origin, flags, ..Header::new(FrameKind::Write, 0) };
+        let header =
+            Header { object, block, blocks, flags, ..Header::new(FrameKind::Write, 0) }.with_origin(origin);
         self.request(conn, header, Some(bytes_of(fills)))
     }
 

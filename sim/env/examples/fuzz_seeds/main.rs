@@ -58,7 +58,7 @@ fn frames() -> Seeds {
         header.version = Version { epoch: Epoch(4), counter: 8 };
         header.slice = SliceId(11);
         header.primary = SliceId(12);
-        header.origin = 13;
+        header.argument = 13;
         let payload = vec![1; if kind.has_block_crcs() { 2 * BLOCK_BYTES } else { 40 }];
         let crcs = if kind.has_block_crcs() {
             header.blocks = 2;
