@@ -172,7 +172,7 @@ impl Header {
     #[inline]
     #[must_use]
     pub fn with_block_mask(mut self, mask: u32) -> Self {
-        expect_kind!(self, SubPush | SubShard | SubZero | SubDelete);
+        expect_kind!(self, SubPush | SubShard | SubZero | SubDelete | SubPurge);
         self.block = mask;
         self.blocks = mask.count_ones() as u16;
         self
