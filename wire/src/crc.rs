@@ -30,22 +30,22 @@ pub fn crc_with_piece(block: u32, old_piece: u32, new_piece: u32, behind: usize)
 /// Stands beside 4096 zero bytes for a block whose content is lost: the two do not fit, so nobody takes them for data.
 pub const LOST_BLOCK_CRC: u32 = !ZERO_BLOCK_CRC;
 
-/// Whether a block that has the checksum `is` lies where it should and as it was written, lost or not. Only readers of data
+/// Whether a block's computed checksum fits the recorded one, or the block is the placeholder of a lost one. Readers of data
 /// demand that both are equal.
-pub fn is_as_written(is: u32, said: u32) -> bool {
-    is == said || is == ZERO_BLOCK_CRC && said == LOST_BLOCK_CRC
+pub fn is_as_written(computed: u32, recorded: u32) -> bool {
+    computed == recorded || computed == ZERO_BLOCK_CRC && recorded == LOST_BLOCK_CRC
 }
 
 /// Checksums that lie in the value itself: operations of up to 16 KiB, by far the most.
-const FEW: usize = 4;
+const INLINE_MAX: usize = 4;
 /// Spare memory for longer lists kept by a thread: as many as one core has operations in flight.
 const SPARE_MAX: usize = 1024;
 
 /// The checksums of a long operation, shared by everybody who passes them on.
-type Many = Arc<[u32; OBJECT_BLOCKS]>;
+type SharedCrcs = Arc<[u32; OBJECT_BLOCKS]>;
 
 thread_local! {
-    static SPARE: RefCell<Vec<Many>> = const { RefCell::new(Vec::new()) };
+    static SPARE: RefCell<Vec<SharedCrcs>> = const { RefCell::new(Vec::new()) };
 }
 
 /// The checksums of up to one object's blocks, in order. Small, because every message carries one through
@@ -53,8 +53,8 @@ thread_local! {
 #[derive(Clone, Default)]
 pub struct BlockCrcs {
     len: u8,
-    few: [u32; FEW],
-    many: Option<Many>,
+    inline: [u32; INLINE_MAX],
+    shared: Option<SharedCrcs>,
 }
 
 impl PartialEq for BlockCrcs {
@@ -67,29 +67,29 @@ impl Eq for BlockCrcs {}
 
 impl Drop for BlockCrcs {
     fn drop(&mut self) {
-        if let Some(many) = self.many.take() {
-            give_back(many);
+        if let Some(shared) = self.shared.take() {
+            recycle(shared);
         }
     }
 }
 
 /// Keeps the memory of a list that nobody else has.
 #[cold]
-fn give_back(many: Many) {
-    if Arc::strong_count(&many) == 1 {
+fn recycle(shared: SharedCrcs) {
+    if Arc::strong_count(&shared) == 1 {
         // A thread that is ending has no spare memory any more: then it is simply freed.
         let _ = SPARE.try_with(|spare| {
             if let Ok(mut spare) = spare.try_borrow_mut()
                 && spare.len() < SPARE_MAX
             {
-                spare.push(many);
+                spare.push(shared);
             }
         });
     }
 }
 
-/// Memory for a long list; what it holds is of no meaning.
-fn spare() -> Many {
+/// Memory for a long list; its contents are unspecified.
+fn spare() -> SharedCrcs {
     let kept = SPARE.try_with(|spare| spare.try_borrow_mut().ok().and_then(|mut spare| spare.pop()));
     kept.ok().flatten().unwrap_or_default()
 }
@@ -108,33 +108,34 @@ impl BlockCrcs {
         out
     }
 
-    /// Appends one; ignored when full.
+    /// Appends a checksum, unless the list has `OBJECT_BLOCKS` already.
     #[inline]
     pub fn push(&mut self, crc: u32) {
         let at = usize::from(self.len);
-        if self.many.is_none()
-            && let Some(slot) = self.few.get_mut(at)
+        if self.shared.is_none()
+            && let Some(slot) = self.inline.get_mut(at)
         {
             *slot = crc;
             self.len += 1;
         } else {
-            self.push_many(at, crc);
+            self.push_shared(at, crc);
         }
     }
 
-    fn push_many(&mut self, at: usize, crc: u32) {
+    fn push_shared(&mut self, at: usize, crc: u32) {
         if at >= OBJECT_BLOCKS {
             return;
         }
-        let few = self.few;
-        let many = self.many.get_or_insert_with(|| {
-            let mut many = spare();
-            if let Some(start) = Arc::get_mut(&mut many).and_then(|many| many.first_chunk_mut()) {
-                *start = few;
+
+        let inline = self.inline;
+        let shared = self.shared.get_or_insert_with(|| {
+            let mut shared = spare();
+            if let Some(start) = Arc::get_mut(&mut shared).and_then(|shared| shared.first_chunk_mut()) {
+                *start = inline;
             }
-            many
+            shared
         });
-        if let Some(slot) = Arc::make_mut(many).get_mut(at) {
+        if let Some(slot) = Arc::make_mut(shared).get_mut(at) {
             *slot = crc;
             self.len += 1;
         }
@@ -143,14 +144,14 @@ impl BlockCrcs {
     /// The checksums present.
     #[inline]
     pub fn as_slice(&self) -> &[u32] {
-        let all: &[u32] = match &self.many {
-            Some(many) => many.as_slice(),
-            None => &self.few,
+        let all: &[u32] = match &self.shared {
+            Some(shared) => shared.as_slice(),
+            None => &self.inline,
         };
         all.get(..usize::from(self.len)).unwrap_or(&[])
     }
 
-    /// How many there are.
+    /// The number of checksums.
     pub fn len(&self) -> usize {
         self.len as usize
     }
@@ -176,14 +177,18 @@ impl BlockCrcs {
 impl FromIterator<u32> for BlockCrcs {
     #[inline]
     fn from_iter<I: IntoIterator<Item = u32>>(crcs: I) -> Self {
-        let (mut out, mut crcs) = (Self::default(), crcs.into_iter());
-        crcs.by_ref().take(FEW).for_each(|crc| out.push(crc));
-        if out.len() == FEW
+        let mut out = Self::default();
+        let mut crcs = crcs.into_iter();
+        for crc in crcs.by_ref().take(INLINE_MAX) {
+            out.push(crc);
+        }
+
+        if out.len() == INLINE_MAX
             && let Some(next) = crcs.next()
         {
-            let many = Arc::make_mut(out.many.insert(spare()));
-            many[..FEW].copy_from_slice(&out.few);
-            for (slot, crc) in many[FEW..].iter_mut().zip([next].into_iter().chain(crcs)) {
+            let shared = Arc::make_mut(out.shared.insert(spare()));
+            shared[..INLINE_MAX].copy_from_slice(&out.inline);
+            for (slot, crc) in shared[INLINE_MAX..].iter_mut().zip([next].into_iter().chain(crcs)) {
                 *slot = crc;
                 out.len += 1;
             }

@@ -1,6 +1,10 @@
 //! Lists in payloads: entries of a fixed size, little-endian, one behind the other.
 
+use crate::layout::Field;
 use crate::{Epoch, ImageId, ObjectId, PoolId, SliceId, Version};
+
+/// The flag of a `ListEntry` whose object was deleted.
+const FLAG_TOMBSTONE: u32 = 1;
 
 /// One object in a `ListReply`'s payload: 40 bytes each.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -16,26 +20,33 @@ pub struct ListEntry {
 impl ListEntry {
     /// Encoded size.
     pub const BYTES: usize = 40;
+    const POOL: Field<u32> = Field::at(0);
+    const FLAGS: Field<u32> = Field::at(4);
+    const IMAGE: Field<u64> = Field::at(8);
+    const INDEX: Field<u64> = Field::at(16);
+    const VERSION: Field<Version> = Field::at(24);
 
     /// Appends the encoded entry.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.object.pool.0.to_le_bytes());
-        out.extend_from_slice(&u32::from(self.tombstone).to_le_bytes());
-        out.extend_from_slice(&self.object.image.0.to_le_bytes());
-        out.extend_from_slice(&self.object.index.to_le_bytes());
-        put_version(self.version, out);
+        let mut entry = [0; Self::BYTES];
+        Self::POOL.put(&mut entry, self.object.pool.0);
+        Self::FLAGS.put(&mut entry, if self.tombstone { FLAG_TOMBSTONE } else { 0 });
+        Self::IMAGE.put(&mut entry, self.object.image.0);
+        Self::INDEX.put(&mut entry, self.object.index);
+        Self::VERSION.put(&mut entry, self.version);
+        out.extend_from_slice(&entry);
     }
 
     /// Decodes all entries of a payload; `None` when its length is not a whole number of them.
     pub fn decode_all(bytes: &[u8]) -> Option<impl Iterator<Item = Self> + '_> {
         entries(bytes, |entry: &[u8; Self::BYTES]| Self {
             object: ObjectId {
-                pool: PoolId(u32_at(entry, 0)),
-                image: ImageId(u64_at(entry, 8)),
-                index: u64_at(entry, 16),
+                pool: PoolId(Self::POOL.get(entry)),
+                image: ImageId(Self::IMAGE.get(entry)),
+                index: Self::INDEX.get(entry),
             },
-            version: version_at(entry, 24),
-            tombstone: u32_at(entry, 4) & 1 == 1,
+            version: Self::VERSION.get(entry),
+            tombstone: Self::FLAGS.get(entry) & FLAG_TOMBSTONE != 0,
         })
     }
 }
@@ -52,18 +63,22 @@ pub struct LookupEntry {
 impl LookupEntry {
     /// Encoded size.
     pub const BYTES: usize = 16;
+    const IMAGE: Field<u64> = Field::at(0);
+    const INDEX: Field<u64> = Field::at(8);
 
     /// Appends the encoded entry.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.image.0.to_le_bytes());
-        out.extend_from_slice(&self.index.to_le_bytes());
+        let mut entry = [0; Self::BYTES];
+        Self::IMAGE.put(&mut entry, self.image.0);
+        Self::INDEX.put(&mut entry, self.index);
+        out.extend_from_slice(&entry);
     }
 
     /// Decodes all entries of a payload; `None` when its length is not a whole number of them.
     pub fn decode_all(bytes: &[u8]) -> Option<impl Iterator<Item = Self> + '_> {
         entries(bytes, |entry: &[u8; Self::BYTES]| Self {
-            image: ImageId(u64_at(entry, 0)),
-            index: u64_at(entry, 8),
+            image: ImageId(Self::IMAGE.get(entry)),
+            index: Self::INDEX.get(entry),
         })
     }
 }
@@ -85,22 +100,28 @@ pub struct OriginEntry {
 impl OriginEntry {
     /// Encoded size.
     pub const BYTES: usize = 40;
+    const IMAGE: Field<u64> = Field::at(0);
+    const INDEX: Field<u64> = Field::at(8);
+    const ORIGIN: Field<u64> = Field::at(16);
+    const VERSION: Field<Version> = Field::at(24);
 
     /// Appends the encoded entry.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.image.0.to_le_bytes());
-        out.extend_from_slice(&self.index.to_le_bytes());
-        out.extend_from_slice(&self.origin.to_le_bytes());
-        put_version(self.version, out);
+        let mut entry = [0; Self::BYTES];
+        Self::IMAGE.put(&mut entry, self.image.0);
+        Self::INDEX.put(&mut entry, self.index);
+        Self::ORIGIN.put(&mut entry, self.origin);
+        Self::VERSION.put(&mut entry, self.version);
+        out.extend_from_slice(&entry);
     }
 
     /// Decodes all entries of a payload; `None` when its length is not a whole number of them.
     pub fn decode_all(bytes: &[u8]) -> Option<impl Iterator<Item = Self> + '_> {
         entries(bytes, |entry: &[u8; Self::BYTES]| Self {
-            image: ImageId(u64_at(entry, 0)),
-            index: u64_at(entry, 8),
-            origin: u64_at(entry, 16),
-            version: version_at(entry, 24),
+            image: ImageId(Self::IMAGE.get(entry)),
+            index: Self::INDEX.get(entry),
+            origin: Self::ORIGIN.get(entry),
+            version: Self::VERSION.get(entry),
         })
     }
 }
@@ -108,7 +129,7 @@ impl OriginEntry {
 /// A version that all members in sync have, in the payload of `SubStable`: 56 bytes each.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StableEntry {
-    /// The member that is told.
+    /// The receiving member.
     pub slice: SliceId,
     /// The PG, within the object's pool.
     pub pg: u32,
@@ -123,28 +144,39 @@ pub struct StableEntry {
 impl StableEntry {
     /// Encoded size.
     pub const BYTES: usize = 56;
+    const SLICE: Field<u64> = Field::at(0);
+    const POOL: Field<u32> = Field::at(8);
+    const PG: Field<u32> = Field::at(12);
+    const EPOCH: Field<u64> = Field::at(16);
+    const IMAGE: Field<u64> = Field::at(24);
+    const INDEX: Field<u64> = Field::at(32);
+    const VERSION: Field<Version> = Field::at(40);
 
     /// Appends the encoded entry.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let pg = u64::from(self.object.pool.0) | u64::from(self.pg) << 32;
-        for word in [self.slice.0, pg, self.epoch.0, self.object.image.0, self.object.index] {
-            out.extend_from_slice(&word.to_le_bytes());
-        }
-        put_version(self.version, out);
+        let mut entry = [0; Self::BYTES];
+        Self::SLICE.put(&mut entry, self.slice.0);
+        Self::POOL.put(&mut entry, self.object.pool.0);
+        Self::PG.put(&mut entry, self.pg);
+        Self::EPOCH.put(&mut entry, self.epoch.0);
+        Self::IMAGE.put(&mut entry, self.object.image.0);
+        Self::INDEX.put(&mut entry, self.object.index);
+        Self::VERSION.put(&mut entry, self.version);
+        out.extend_from_slice(&entry);
     }
 
     /// Decodes all entries of a payload; `None` when its length is not a whole number of them.
     pub fn decode_all(bytes: &[u8]) -> Option<impl Iterator<Item = Self> + '_> {
         entries(bytes, |entry: &[u8; Self::BYTES]| Self {
-            slice: SliceId(u64_at(entry, 0)),
-            pg: u32_at(entry, 12),
-            epoch: Epoch(u64_at(entry, 16)),
+            slice: SliceId(Self::SLICE.get(entry)),
+            pg: Self::PG.get(entry),
+            epoch: Epoch(Self::EPOCH.get(entry)),
             object: ObjectId {
-                pool: PoolId(u32_at(entry, 8)),
-                image: ImageId(u64_at(entry, 24)),
-                index: u64_at(entry, 32),
+                pool: PoolId(Self::POOL.get(entry)),
+                image: ImageId(Self::IMAGE.get(entry)),
+                index: Self::INDEX.get(entry),
             },
-            version: version_at(entry, 40),
+            version: Self::VERSION.get(entry),
         })
     }
 }
@@ -152,7 +184,7 @@ impl StableEntry {
 /// What a slice holds of one object, in the payload of `SubVerifyReply`: 32 bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct VerifyEntry {
-    /// What there is.
+    /// Whether it is the object, a tombstone or nothing.
     pub holds: Holds,
     /// Its version; zero when nothing is held.
     pub version: Version,
@@ -165,42 +197,48 @@ pub struct VerifyEntry {
 /// Whether a slice holds an object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Holds {
-    /// It knows nothing of it.
+    /// The slice has no record of the object.
     #[default]
-    Nothing,
-    /// It has it.
-    Object,
-    /// It knows that the object was deleted.
-    Tombstone,
+    Nothing = 0,
+    /// The slice has the object.
+    Object = 1,
+    /// The slice knows that the object was deleted.
+    Tombstone = 2,
+}
+
+impl Holds {
+    fn from_number(number: u32) -> Option<Self> {
+        [Self::Nothing, Self::Object, Self::Tombstone].into_iter().find(|holds| *holds as u32 == number)
+    }
 }
 
 impl VerifyEntry {
     /// Encoded size.
     pub const BYTES: usize = 32;
+    const HOLDS: Field<u32> = Field::at(0);
+    const MASK: Field<u32> = Field::at(4);
+    const DIGEST: Field<u32> = Field::at(8);
+    const VERSION: Field<Version> = Field::at(16);
 
     /// Appends the encoded entry.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let holds: u32 = match self.holds {
-            Holds::Nothing => 0,
-            Holds::Object => 1,
-            Holds::Tombstone => 2,
-        };
-        for word in [holds, self.mask, self.digest, 0] {
-            out.extend_from_slice(&word.to_le_bytes());
-        }
-        put_version(self.version, out);
+        let mut entry = [0; Self::BYTES];
+        Self::HOLDS.put(&mut entry, self.holds as u32);
+        Self::MASK.put(&mut entry, self.mask);
+        Self::DIGEST.put(&mut entry, self.digest);
+        Self::VERSION.put(&mut entry, self.version);
+        out.extend_from_slice(&entry);
     }
 
     /// Decodes a payload; `None` when it is not exactly one entry.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let entry: &[u8; Self::BYTES] = bytes.try_into().ok()?;
-        let holds = match u32_at(entry, 0) {
-            0 => Holds::Nothing,
-            1 => Holds::Object,
-            2 => Holds::Tombstone,
-            _ => return None,
-        };
-        Some(Self { holds, version: version_at(entry, 16), mask: u32_at(entry, 4), digest: u32_at(entry, 8) })
+        Some(Self {
+            holds: Holds::from_number(Self::HOLDS.get(entry))?,
+            version: Self::VERSION.get(entry),
+            mask: Self::MASK.get(entry),
+            digest: Self::DIGEST.get(entry),
+        })
     }
 }
 
@@ -209,9 +247,12 @@ pub fn encode_pairs(pairs: impl IntoIterator<Item = (u64, u64)>) -> Vec<u8> {
     pairs.into_iter().flat_map(<[u64; 2]>::from).flat_map(u64::to_le_bytes).collect()
 }
 
-/// Its pairs; `None` when its length is not a whole number of them.
+/// Decodes such a payload; `None` when its length is not a whole number of them.
 pub fn decode_pairs(bytes: &[u8]) -> Option<impl Iterator<Item = (u64, u64)> + '_> {
-    entries(bytes, |pair: &[u8; 16]| (u64_at(pair, 0), u64_at(pair, 8)))
+    const KEY: Field<u64> = Field::at(0);
+    const VALUE: Field<u64> = Field::at(8);
+
+    entries(bytes, |pair: &[u8; VALUE.end()]| (KEY.get(pair), VALUE.get(pair)))
 }
 
 fn entries<'a, const BYTES: usize, T: 'a>(
@@ -220,28 +261,6 @@ fn entries<'a, const BYTES: usize, T: 'a>(
 ) -> Option<impl Iterator<Item = T> + 'a> {
     let (whole, rest) = bytes.as_chunks::<BYTES>();
     rest.is_empty().then(|| whole.iter().map(decode))
-}
-
-fn array_at<const N: usize>(entry: &[u8], at: usize) -> [u8; N] {
-    // Every caller's offset lies within its entry: the arrays are never missing.
-    entry.get(at..).and_then(|rest| rest.first_chunk()).copied().unwrap_or([0; N])
-}
-
-fn u32_at(entry: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(array_at(entry, at))
-}
-
-fn u64_at(entry: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(array_at(entry, at))
-}
-
-fn version_at(entry: &[u8], at: usize) -> Version {
-    Version { epoch: Epoch(u64_at(entry, at)), counter: u64_at(entry, at + 8) }
-}
-
-fn put_version(version: Version, out: &mut Vec<u8>) {
-    out.extend_from_slice(&version.epoch.0.to_le_bytes());
-    out.extend_from_slice(&version.counter.to_le_bytes());
 }
 
 #[cfg(test)]

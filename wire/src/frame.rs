@@ -6,7 +6,11 @@
 //! magic and version, then bounds, then the header checksum.
 
 mod accessors;
+mod kind;
 
+pub use kind::FrameKind;
+
+use crate::layout::Field;
 use crate::{BlockCrcs, Epoch, ImageId, ObjectId, PgId, PoolId, SliceId, Status, Version};
 use crate::{OBJECT_BLOCKS, OBJECT_BYTES};
 use rkyv::rancor;
@@ -18,8 +22,12 @@ pub const MAGIC: u32 = u32::from_le_bytes(*b"DRY1");
 pub const PROTOCOL_VERSION: u8 = 1;
 /// Size of the header on the wire.
 pub const HEADER_BYTES: usize = 104;
+/// The header's own checksum. It covers the rest of the header, and the checksums that follow.
+const HEADER_CRC: Field<u32> = Field::at(std::mem::offset_of!(ArchivedRaw, crc));
+/// Size of one checksum.
+pub const CRC_BYTES: usize = size_of::<u32>();
 /// Largest checksums area: one object's blocks.
-pub const META_BYTES_MAX: usize = OBJECT_BLOCKS * 4;
+pub const META_BYTES_MAX: usize = OBJECT_BLOCKS * CRC_BYTES;
 /// Largest payload of a data frame: one object.
 pub const DATA_PAYLOAD_BYTES_MAX: usize = OBJECT_BYTES;
 /// Largest payload of a control frame: bounds what an unauthenticated peer can make us buffer.
@@ -36,170 +44,11 @@ pub const LINK_PAYLOAD_BYTES_MAX: usize = 256;
 pub const PROOF_HANDSHAKE: u16 = 0;
 /// `Proof`, `ProofReply`: the encrypted hello. What follows it may be encrypted, too.
 pub const PROOF_HELLO: u16 = 1;
-/// Largest payload of either.
+/// Largest payload of a `Proof` or `ProofReply`.
 pub const PROOF_PAYLOAD_BYTES_MAX: usize = 512;
 
-macro_rules! kinds {
-    ($($(#[$doc:meta])* $name:ident = $value:literal),+ $(,)?) => {
-        /// What a frame is. Requests are even, their replies are odd.
-        #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
-        #[repr(u8)]
-        pub enum FrameKind { $($(#[$doc])* $name = $value),+ }
-
-        impl FrameKind {
-            /// Decodes the header's byte.
-            pub fn from_u8(byte: u8) -> Option<Self> {
-                match byte { $($value => Some(Self::$name),)+ _ => None }
-            }
-        }
-    };
-}
-
-kinds! {
-    /// Control message (`control::ControlMsg` in the payload, one checksum).
-    Control = 0,
-    /// First frame in both directions of every connection: `Hello` in the payload.
-    Hello = 2,
-    /// Client reads `blocks` blocks at `block` of `object`. With `blocks` = 0 it asks which blocks are written: the answer
-    /// has them as a mask in `origin`, and no payload.
-    Read = 4,
-    /// Its answer: payload and checksums.
-    ReadReply = 5,
-    /// Client writes the payload at `block` of `object`. A payload of less than a block (`blocks` = 1) begins at the byte of
-    /// the block that the version's counter names; what is beside it stays. Nodes that do not know such writes answer `Invalid`.
-    Write = 6,
-    /// Its answer.
-    WriteReply = 7,
-    /// Client makes blocks read as zeroes and frees them (discard and write-zeroes).
-    Zero = 8,
-    /// Its answer.
-    ZeroReply = 9,
-    /// Client removes the object (image removal).
-    Delete = 10,
-    /// Its answer.
-    DeleteReply = 11,
-    /// Primary to member: apply this write as `version`.
-    SubWrite = 20,
-    /// Its answer.
-    SubWriteReply = 21,
-    /// Primary to member: zero these blocks as `version`.
-    SubZero = 22,
-    /// Its answer.
-    SubZeroReply = 23,
-    /// Primary to member: delete the object as `version`, leaving a tombstone.
-    SubDelete = 24,
-    /// Its answer.
-    SubDeleteReply = 25,
-    /// Primary to member: make the object exactly this (recovery): blocks of the mask in `block`
-    /// (bit i = block i, `blocks` = population) are in the payload, all others read as zeroes. With `FLAG_PART` the
-    /// others stay as they are, if the member has the object in the state whose digest `origin` is.
-    SubPush = 26,
-    /// Its answer.
-    SubPushReply = 27,
-    /// Primary to member: from now on this PG is at `epoch`; refuse anything older.
-    Activate = 28,
-    /// Its answer, sent once earlier sub-operations of the PG have reached the member's store. When the
-    /// request's `blocks` is 1, with what the member knows of changes made (`OriginEntry`s in the payload);
-    /// `blocks` is then 1 if that is all there is to know.
-    ActivateReply = 29,
-    /// Primary to member: list a part of the PG's objects from the cursor in `block` on (0: from the start);
-    /// only those in the digest buckets whose bits are set in `origin`, if any are. From a client: a `layers::Question`.
-    List = 30,
-    /// Its answer: `ListEntry`s in the payload; `blocks` = 1 when more follow, from the cursor in `block` on;
-    /// the version's counter repeats the cursor asked for.
-    ListReply = 31,
-    /// Primary to member: read a whole object's present blocks, or with `blocks` = 1 those of the mask in `block`. In a coded pool
-    /// these are the shard's own blocks, at exactly `version`.
-    SubRead = 32,
-    /// Its answer, laid out as `SubPush`.
-    SubReadReply = 33,
-    /// Primary to member: forget the tombstone of `object` at `version`.
-    SubPurge = 34,
-    /// Its answer.
-    SubPurgeReply = 35,
-    /// Primary to member: what the primary knows of changes made (`OriginEntry`s in the payload). With
-    /// `FLAG_RECOVERY`: of `object` only, to be kept once the push or deletion of the object that follows is
-    /// applied. With `FLAG_PART`: further origins of the change that follows. Else: of the whole PG, in place of whatever the member knew.
-    SubOrigins = 36,
-    /// Its answer.
-    SubOriginsReply = 37,
-    /// Primary to member (scrub): what do you hold of `object`? With `blocks` = 1 after reading the blocks of the
-    /// mask in `block` and comparing each with its checksum. In a coded pool `origin` is the seed of the weights for its sums.
-    SubVerify = 38,
-    /// Its answer: one `VerifyEntry` in the payload, then the sum of each row of a shard; the status says `Corrupt` or `Io` when a block is bad.
-    SubVerifyReply = 39,
-    /// Liveness of a connection.
-    Ping = 40,
-    /// Its answer.
-    Pong = 41,
-    /// Primary to member: tell the digests of the PG.
-    SubDigests = 42,
-    /// Its answer: one 64-bit digest per bucket in the payload. `blocks` = 1: they say nothing, and all has to be listed.
-    SubDigestsReply = 43,
-    /// Primary to member: what do you hold of these objects? `LookupEntry`s in the payload; `block` numbers
-    /// the question.
-    SubLookup = 44,
-    /// Its answer: `ListEntry`s of those that the member holds something of; the version's counter repeats the
-    /// number.
-    SubLookupReply = 45,
-    /// Between transports, never seen by what uses them: a step on the way of this connection to RDMA, said by `blocks`:
-    /// `LINK_OFFER` (the offer is in the payload), `LINK_ABANDON`, `LINK_SWITCH`.
-    Link = 46,
-    /// Answer to an offer: `Ok` with the other side's part in the payload, or any other status: no.
-    LinkReply = 47,
-    /// Primary to member, without an answer: you have all of every snapshot up to the revision in `origin`.
-    SubSeal = 48,
-    /// Primary to member of a coded pool: take this shard as `version`. Its own blocks of the mask in `block` are in the
-    /// payload, and a `shard::ShardNote` follows their checksums.
-    SubShard = 50,
-    /// Its answer.
-    SubShardReply = 51,
-    /// Primary to member of a coded pool: which states of `object` do you hold?
-    SubStates = 52,
-    /// Its answer: two `shard::Stripe`s in the payload, the stable one and the newest, then the object's `OriginEntry`s.
-    SubStatesReply = 53,
-    /// To another core, without an answer: all members have these versions (`StableEntry`s in the payload).
-    SubStable = 54,
-    /// In place of `Hello`, from a caller with a secret: a step of its proof, said by `blocks` (`reactor::session`).
-    Proof = 56,
-    /// Its answer.
-    ProofReply = 57,
-}
-
-impl FrameKind {
-    /// Whether a frame of this kind carries per-block checksums (true) or one for the payload.
-    pub fn has_block_crcs(self) -> bool {
-        !matches!(
-            self,
-            Self::Control
-                | Self::Hello
-                | Self::ListReply
-                | Self::ActivateReply
-                | Self::SubOrigins
-                | Self::SubVerifyReply
-                | Self::SubDigestsReply
-                | Self::SubLookup
-                | Self::SubLookupReply
-                | Self::SubStatesReply
-                | Self::SubStable
-                | Self::Link
-                | Self::LinkReply
-                | Self::Proof
-                | Self::ProofReply
-        )
-    }
-
-    /// Words in the checksum area of a frame of this kind with this many bytes of payload.
-    pub fn crc_count(self, payload: usize) -> usize {
-        match self {
-            Self::SubShard => payload.div_ceil(crate::BLOCK_BYTES) + crate::shard::ShardNote::WORDS,
-            _ if self.has_block_crcs() => payload.div_ceil(crate::BLOCK_BYTES),
-            _ => usize::from(payload > 0),
-        }
-    }
-}
-
-/// A frame's header, in native form. Fields that a kind does not use are zero.
+/// A frame's header, in native form. Fields that a kind does not use are zero, or have another meaning with accessors of
+/// its own: `frame/accessors.rs` has the table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
     /// What this is.
@@ -220,7 +69,7 @@ pub struct Header {
     pub object: ObjectId,
     /// The object's version: assigned (sub-operations) or found (replies).
     pub version: Version,
-    /// First block of the range, or a mask (`SubPush`).
+    /// First block of the range.
     pub block: u32,
     /// Blocks in the range.
     pub blocks: u16,
@@ -239,7 +88,7 @@ pub const FLAG_RESENT: u8 = 4;
 /// `SubPush` in the background to a member that is not in sync: nobody waits for it, and a nearly full slice refuses
 /// it with `NoSpace`. A client's request that belongs to flattening.
 pub const FLAG_BACKGROUND: u8 = 8;
-/// `SubPush` with those blocks only in which the member's copy differs. `SubZero`: the blocks of the mask in `block` leave
+/// `SubPush` with those blocks only in which the member's copy differs. `SubZero`: the blocks of `block_mask` leave
 /// their layer.
 pub const FLAG_PART: u8 = 16;
 /// A client's request or a node's `Hello`: the sender knows snapshots and clones.
@@ -290,7 +139,7 @@ impl Header {
         self.append_to(crcs, out);
     }
 
-    /// The same behind what `out` holds.
+    /// Appends the encoded header and checksums to `out`.
     pub fn append_to(&self, crcs: &BlockCrcs, out: &mut Vec<u8>) {
         let start = out.len();
         let raw = Raw {
@@ -302,7 +151,7 @@ impl Header {
             protocol: PROTOCOL_VERSION,
             payload_len: self.payload_len,
             request: self.request,
-            pool: self.object_or_pg_pool(),
+            pool: self.pool(),
             pg: self.pg.index,
             epoch: self.epoch.0,
             image: self.object.image.0,
@@ -316,17 +165,19 @@ impl Header {
             primary: self.primary.0,
             argument: self.argument,
         };
+
         out.extend_from_slice(&raw.to_bytes());
         for crc in crcs.as_slice() {
             out.extend_from_slice(&crc.to_le_bytes());
         }
-        let crc = crate::block_crc(out.get(start + 8..).unwrap_or(&[]));
-        if let Some(slot) = out.get_mut(start + 4..start + 8) {
-            slot.copy_from_slice(&crc.to_le_bytes());
-        }
+
+        let encoded = out.get_mut(start..).unwrap_or_default();
+        let crc = crate::block_crc(encoded.get(HEADER_CRC.end()..).unwrap_or_default());
+        HEADER_CRC.put(encoded, crc);
     }
 
-    fn object_or_pg_pool(&self) -> u32 {
+    /// The wire has one field for the pools of PG and object.
+    fn pool(&self) -> u32 {
         if self.pg.pool.0 != 0 { self.pg.pool.0 } else { self.object.pool.0 }
     }
 
@@ -340,6 +191,7 @@ impl Header {
         if raw.protocol != PROTOCOL_VERSION {
             return Err(HeaderError::Protocol(raw.protocol));
         }
+
         let kind = FrameKind::from_u8(raw.kind).ok_or(HeaderError::Kind(raw.kind))?;
         let payload = raw.payload_len.to_native() as usize;
         let max = match kind {
@@ -352,25 +204,28 @@ impl Header {
         if payload > max {
             return Err(HeaderError::Oversized { payload, max });
         }
+
         let crcs = raw.crc_count.to_native() as usize;
         let expected = kind.crc_count(payload);
         if crcs != expected {
             return Err(HeaderError::CrcCount { crcs, expected });
         }
-        Ok(FrameLengths { meta: crcs * 4, payload })
+        Ok(FrameLengths { meta: crcs * CRC_BYTES, payload })
     }
 
     /// Decodes and verifies header and checksums; `bytes` starts at the header and holds at least
     /// `HEADER_BYTES` plus the checksums that `peek` announced.
     pub fn decode(bytes: &[u8]) -> Result<(Self, BlockCrcs), HeaderError> {
         let lengths = Self::peek(bytes)?;
-        let covered = bytes.get(8..HEADER_BYTES + lengths.meta).ok_or(HeaderError::Short)?;
+        let covered = bytes.get(HEADER_CRC.end()..HEADER_BYTES + lengths.meta).ok_or(HeaderError::Short)?;
         let raw = Raw::access(bytes)?;
         if crate::block_crc(covered) != raw.crc.to_native() {
             return Err(HeaderError::Checksum);
         }
-        let (words, _) = covered.get(HEADER_BYTES - 8..).unwrap_or(&[]).as_chunks();
+
+        let (words, _) = covered.get(HEADER_BYTES - HEADER_CRC.end()..).unwrap_or(&[]).as_chunks();
         let crcs = words.iter().copied().map(u32::from_le_bytes).collect();
+
         let pool = PoolId(raw.pool.to_native());
         let header = Self {
             kind: FrameKind::from_u8(raw.kind).ok_or(HeaderError::Kind(raw.kind))?,

@@ -280,9 +280,10 @@ impl fmt::Display for Version {
         write!(f, "{}:{}", self.epoch, self.counter)
     }
 }
+
 impl ClusterId {
     /// Its first eight digits, which keys and tokens begin with.
     pub fn tag(self) -> u32 {
-        (self.0 >> 96) as u32
+        (self.0 >> (u128::BITS - u32::BITS)) as u32
     }
 }

@@ -31,32 +31,37 @@ pub enum Question {
 pub enum SpaceKey {
     /// Only this snapshot reads them.
     Snapshot(Layer),
-    /// Only the image as it is now does.
+    /// Only the image as it is now reads them.
     Head,
-    /// Several of those do.
+    /// Several snapshots read them, or a snapshot and the image.
     Shared,
-    /// Nobody does: they are being freed.
+    /// Nobody reads them: they are being freed.
     Garbage,
 }
 
 impl SpaceKey {
-    /// As a number.
+    const HEAD: u64 = 0;
+    const SHARED: u64 = 1;
+    const GARBAGE: u64 = 2;
+    const FIRST_SNAPSHOT: u64 = 3;
+
+    /// The key's number on the wire.
     pub fn encode(self) -> u64 {
         match self {
-            Self::Head => 0,
-            Self::Shared => 1,
-            Self::Garbage => 2,
-            Self::Snapshot(layer) => 3 + u64::from(layer.0),
+            Self::Head => Self::HEAD,
+            Self::Shared => Self::SHARED,
+            Self::Garbage => Self::GARBAGE,
+            Self::Snapshot(layer) => Self::FIRST_SNAPSHOT + u64::from(layer.0),
         }
     }
 
-    /// From that number.
+    /// The inverse of `encode`.
     pub fn decode(key: u64) -> Self {
         match key {
-            0 => Self::Head,
-            1 => Self::Shared,
-            2 => Self::Garbage,
-            _ => Self::Snapshot(Layer((key - 3) as u32)),
+            Self::HEAD => Self::Head,
+            Self::SHARED => Self::Shared,
+            Self::GARBAGE => Self::Garbage,
+            _ => Self::Snapshot(Layer((key - Self::FIRST_SNAPSHOT) as u32)),
         }
     }
 }
@@ -66,7 +71,7 @@ impl SpaceKey {
 pub enum Ended {
     /// Those before the last seal that said either, or before the member's promise.
     Earlier = 1,
-    /// All.
+    /// All changes so far.
     All = 2,
 }
 
@@ -76,7 +81,7 @@ impl Header {
         Self { block: ended.map_or(0, |ended| ended as u32), ..self }
     }
 
-    /// `None`: it is for snapshots only.
+    /// Which changes have ended, by a `SubSeal`. A seal without this is for snapshots only.
     pub fn ended(&self) -> Option<Ended> {
         [Ended::Earlier, Ended::All].into_iter().find(|ended| *ended as u32 == self.block)
     }
@@ -84,11 +89,12 @@ impl Header {
     /// A read of an image for a member. Changes with origins `above` one and `up_to` another are the client's own: each has been
     /// answered as done, or does not overlap the read.
     pub fn with_own_changes(mut self, above: u64, up_to: u64) -> Self {
-        (self.argument, self.version.counter) = (above, up_to);
+        self.argument = above;
+        self.version.counter = up_to;
         self
     }
 
-    /// These two.
+    /// The bounds `above` and `up_to` of `with_own_changes`.
     pub fn own_changes(&self) -> (u64, u64) {
         (self.argument, self.version.counter)
     }
@@ -111,12 +117,12 @@ impl Header {
         (self.primary.0 as u32).checked_sub(1).map(Layer)
     }
 
-    /// The one that it is to be compared with.
+    /// The snapshot that a client's request compares with.
     pub fn since(&self) -> Option<Layer> {
         ((self.primary.0 >> 32) as u32).checked_sub(1).map(Layer)
     }
 
-    /// A client's `List`.
+    /// Sets the `question` of a client's `List`.
     pub fn with_question(self, question: Question) -> Self {
         match question {
             Question::Space => Self { blocks: 0, ..self },
@@ -126,7 +132,7 @@ impl Header {
         }
     }
 
-    /// What it asks.
+    /// What a client's `List` asks.
     pub fn question(&self) -> Question {
         match self.blocks {
             0 => Question::Space,
@@ -139,19 +145,20 @@ impl Header {
         Self { slice: SliceId(pool.unwrap_or_default().0.into()), ..self }
     }
 
-    /// That pool.
+    /// The pool of `with_names_pool`.
     pub fn names_pool(&self) -> Option<PoolId> {
         (self.slice != SliceId(0)).then_some(PoolId(self.slice.0 as u32))
     }
 
-    /// An answer that refers to the parent. The lower half of `argument` stays.
+    /// An answer that refers to the parent. It keeps its `written_blocks`.
     pub fn with_referral(mut self, Referral { blocks, parent }: Referral) -> Self {
         self.argument = u64::from(blocks) << 32 | u64::from(self.argument as u32);
-        (self.slice, self.primary) = (SliceId(parent.image.0), SliceId(parent.pool.0.into()));
+        self.slice = SliceId(parent.image.0);
+        self.primary = SliceId(parent.pool.0.into());
         self
     }
 
-    /// Where it refers to.
+    /// The referral in an answer with `Status::Inherited`.
     pub fn referral(&self) -> Referral {
         let parent =
             ObjectId { pool: PoolId(self.primary.0 as u32), image: ImageId(self.slice.0), ..self.object };
@@ -162,7 +169,9 @@ impl Header {
 /// The runs of neighbouring blocks in a mask: the first block of each, and its mask.
 pub fn runs(mut mask: u32) -> impl Iterator<Item = (u32, u32)> {
     std::iter::from_fn(move || {
-        let run = mask & !mask.wrapping_add(mask & mask.wrapping_neg());
+        // Adding the lowest bit carries through the lowest run, and so clears exactly that run.
+        let lowest_bit = mask & mask.wrapping_neg();
+        let run = mask & !mask.wrapping_add(lowest_bit);
         mask &= !run;
         (run != 0).then(|| (run.trailing_zeros(), run))
     })

@@ -3,6 +3,7 @@
 //! Numbers are little-endian. A field that lies outside the bytes reads as zero and is not written: callers check lengths
 //! first, and damaged bytes can never cause a panic here.
 
+use crate::{Epoch, Version};
 use std::marker::PhantomData;
 use std::ops::Range;
 
@@ -53,6 +54,26 @@ macro_rules! fixed_numbers {
 }
 
 fixed_numbers!(u8, u16, u32, u64, u128);
+
+const VERSION_EPOCH: Field<u64> = Field::at(0);
+const VERSION_COUNTER: Field<u64> = Field::at(8);
+
+impl Fixed for Version {
+    const BYTES: usize = VERSION_COUNTER.end();
+
+    #[inline(always)]
+    fn read(bytes: &[u8]) -> Self {
+        let bytes = bytes.get(..Self::BYTES).unwrap_or_default();
+        Self { epoch: Epoch(VERSION_EPOCH.get(bytes)), counter: VERSION_COUNTER.get(bytes) }
+    }
+
+    #[inline(always)]
+    fn write(self, bytes: &mut [u8]) {
+        let bytes = bytes.get_mut(..Self::BYTES).unwrap_or_default();
+        VERSION_EPOCH.put(bytes, self.epoch.0);
+        VERSION_COUNTER.put(bytes, self.counter);
+    }
+}
 
 /// A value of type `T` at a fixed offset.
 #[derive(Clone, Copy, Debug)]

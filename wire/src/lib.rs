@@ -1,8 +1,16 @@
 //! `wire`: everything that crosses a core, a socket or a disk under a name both ends agree on.
 //!
-//! Here live identifiers and units (`id`), the fixed frame header of every connection (`frame`), what of it stays the
-//! same in every version (`prelude`), the lists that some carry (`entry`), block checksums (`crc`), the shards of coded objects (`shard`), the outcomes that cross the wire (`status`) and the messages of the
-//! control plane (`control`), with the receiving side of a `subscription`, and keys (`access`). This room knows nobody; everybody knows it. It does no I/O.
+//! | modules | subject |
+//! |---|---|
+//! | `id`, `status` | identifiers, units and outcomes |
+//! | `frame`, `prelude` | the frame header, and the part of it that is the same in every protocol version |
+//! | `entry`, `layers`, `shard` | lists in payloads, snapshots and clones, and the shards of coded objects |
+//! | `crc` | block checksums |
+//! | `control`, `subscription`, `pages` | the control plane |
+//! | `access` | keys and rights |
+//! | `layout`, `fields` | helpers for little-endian and big-endian layouts |
+//!
+//! This crate depends on no other of the workspace, and does no I/O.
 //!
 //! Start reading at `frame`: a connection is a sequence of frames, and a frame is a 104-byte header,
 //! its checksums, and a payload. `docs/internals/wire.md` describes the same bytes for people.

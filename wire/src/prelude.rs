@@ -4,24 +4,28 @@
 //! say which one it speaks. Everything behind them may change.
 
 use crate::frame::{MAGIC, PROTOCOL_VERSION};
+use crate::layout::Field;
 use crate::{FrameKind, Header, HeaderError, Status};
 
 /// How many bytes mean the same in every version.
-pub const PRELUDE_BYTES: usize = 12;
+pub const PRELUDE_BYTES: usize = VERSION_FIELD.end();
+
+const MAGIC_FIELD: Field<u32> = Field::at(0);
+const VERSION_FIELD: Field<u8> = Field::at(11);
 
 /// Refuses foreign protocols from the first 4 bytes on and other versions from the first 12 on: another version's
 /// header may be shorter than ours, and then the rest of it never comes.
 pub fn check(bytes: &[u8]) -> Result<(), HeaderError> {
-    match bytes.first_chunk::<4>() {
-        Some(magic) if u32::from_le_bytes(*magic) != MAGIC => {
-            return Err(HeaderError::Magic(u32::from_le_bytes(*magic)));
-        }
-        _ => {}
+    let magic = MAGIC_FIELD.get(bytes);
+    if bytes.len() >= MAGIC_FIELD.end() && magic != MAGIC {
+        return Err(HeaderError::Magic(magic));
     }
-    match bytes.get(PRELUDE_BYTES - 1) {
-        Some(version) if *version != PROTOCOL_VERSION => Err(HeaderError::Protocol(*version)),
-        _ => Ok(()),
+
+    let version = VERSION_FIELD.get(bytes);
+    if bytes.len() >= VERSION_FIELD.end() && version != PROTOCOL_VERSION {
+        return Err(HeaderError::Protocol(version));
     }
+    Ok(())
 }
 
 /// What a listener answers to a peer of another version before it closes the connection. The peer understands no

@@ -66,13 +66,15 @@ impl fmt::Display for Code {
 pub struct Position(pub u8);
 
 impl Code {
-    /// N+K.
+    /// The code N+K, if both numbers are in range.
     pub fn new(data: u8, parity: u8) -> Result<Self, CodeError> {
-        match (DATA_SHARDS.contains(&data), PARITY_SHARDS.contains(&parity)) {
-            (true, true) => Ok(Self { data, parity }),
-            (false, _) => Err(CodeError::Data(data)),
-            (_, false) => Err(CodeError::Parity(parity)),
+        if !DATA_SHARDS.contains(&data) {
+            return Err(CodeError::Data(data));
         }
+        if !PARITY_SHARDS.contains(&parity) {
+            return Err(CodeError::Parity(parity));
+        }
+        Ok(Self { data, parity })
     }
 
     /// N: this many shards give the object back.
@@ -80,12 +82,12 @@ impl Code {
         self.data
     }
 
-    /// K.
+    /// K: this many shards may be lost.
     pub fn parity(self) -> u8 {
         self.parity
     }
 
-    /// N + K.
+    /// N + K: the number of all shards.
     pub fn width(self) -> u8 {
         self.data + self.parity
     }
@@ -122,8 +124,10 @@ impl Code {
 
     /// The first block of a data position; the longer runs come first.
     fn start(self, position: u8) -> u32 {
-        let (blocks, data, position) = (OBJECT_BLOCKS as u32, u32::from(self.data), u32::from(position));
-        position * (blocks / data) + position.min(blocks % data)
+        let position = u32::from(position);
+        let short_run_blocks = OBJECT_BLOCKS as u32 / u32::from(self.data);
+        let long_runs = OBJECT_BLOCKS as u32 % u32::from(self.data);
+        position * short_run_blocks + position.min(long_runs)
     }
 }
 
@@ -135,6 +139,10 @@ pub struct Shard {
 }
 
 impl Shard {
+    const DATA_SHIFT: u32 = 8;
+    const PARITY_SHIFT: u32 = 4;
+    const POSITION_MASK: u8 = (1 << Self::PARITY_SHIFT) - 1;
+
     /// Its code.
     pub fn code(self) -> Code {
         self.code
@@ -170,12 +178,17 @@ impl Shard {
 
     /// N, K and position in 12 bits, never 0: on disk and on the wire.
     pub fn to_bits(self) -> u16 {
-        u16::from(self.code.data) << 8 | u16::from(self.code.parity) << 4 | u16::from(self.position.0)
+        u16::from(self.code.data) << Self::DATA_SHIFT
+            | u16::from(self.code.parity) << Self::PARITY_SHIFT
+            | u16::from(self.position.0)
     }
 
-    /// From those.
+    /// The inverse of `to_bits`; `None` if no code has such a shard.
     pub fn from_bits(bits: u16) -> Option<Self> {
-        Code::new((bits >> 8) as u8, bits as u8 >> 4).ok()?.shard(Position(bits as u8 & 15))
+        let data = (bits >> Self::DATA_SHIFT) as u8;
+        let parity = bits as u8 >> Self::PARITY_SHIFT;
+        let position = Position(bits as u8 & Self::POSITION_MASK);
+        Code::new(data, parity).ok()?.shard(position)
     }
 }
 
@@ -196,12 +209,12 @@ impl Marks {
         self.data | self.whiteouts | self.lost
     }
 
-    /// These with some blocks made holes.
+    /// The marks after `blocks` have become holes.
     pub fn without(self, blocks: u32) -> Self {
         Self { data: self.data & !blocks, whiteouts: self.whiteouts & !blocks, lost: self.lost & !blocks }
     }
 
-    /// These beneath others.
+    /// The marks after those of `new` have been laid over them.
     pub fn under(self, new: Self) -> Self {
         let Self { data, whiteouts, lost } = self.without(new.present());
         Self { data: data | new.data, whiteouts: whiteouts | new.whiteouts, lost: lost | new.lost }
@@ -212,7 +225,7 @@ impl Marks {
         [self.data | self.lost, self.whiteouts | self.lost]
     }
 
-    /// From those.
+    /// The inverse of `to_words`.
     pub fn from_words([first, second]: [u32; 2]) -> Self {
         Self { data: first & !second, whiteouts: second & !first, lost: first & second }
     }
@@ -233,15 +246,15 @@ impl Stripe {
 
     /// The version, then 1 and the marks, or three zeroes.
     pub fn to_words(self) -> [u32; Self::WORDS] {
-        let ([a, b, c, d], [first, second]) =
-            (words_of(self.version), self.marks.unwrap_or_default().to_words());
-        [a, b, c, d, self.marks.is_some().into(), first, second]
+        let [epoch_low, epoch_high, counter_low, counter_high] = words_of(self.version);
+        let [first, second] = self.marks.unwrap_or_default().to_words();
+        [epoch_low, epoch_high, counter_low, counter_high, self.marks.is_some().into(), first, second]
     }
 
-    /// From those.
-    pub fn from_words([a, b, c, d, is_live, first, second]: [u32; Self::WORDS]) -> Self {
+    /// The inverse of `to_words`.
+    pub fn from_words([version @ .., is_live, first, second]: [u32; Self::WORDS]) -> Self {
         Self {
-            version: version_of([a, b, c, d]),
+            version: version_of(version),
             marks: (is_live != 0).then(|| Marks::from_words([first, second])),
         }
     }
@@ -251,9 +264,9 @@ fn words_of(Version { epoch, counter }: Version) -> [u32; 4] {
     [epoch.0 as u32, (epoch.0 >> 32) as u32, counter as u32, (counter >> 32) as u32]
 }
 
-fn version_of([a, b, c, d]: [u32; 4]) -> Version {
+fn version_of([epoch_low, epoch_high, counter_low, counter_high]: [u32; 4]) -> Version {
     let join = |low: u32, high: u32| u64::from(low) | u64::from(high) << 32;
-    Version { epoch: Epoch(join(a, b)), counter: join(c, d) }
+    Version { epoch: Epoch(join(epoch_low, epoch_high)), counter: join(counter_low, counter_high) }
 }
 
 /// How a change of a shard stands to the state that it is made of.
@@ -287,7 +300,7 @@ impl ShardNote {
     const LIVE: u32 = 1 << 17;
     const STABLE: u32 = 1 << 18;
 
-    /// A frame's checksum area: the blocks' checksums, then this.
+    /// A frame's checksum area: the blocks' checksums, then this note.
     pub fn after(self, crcs: impl Iterator<Item = u32>) -> BlockCrcs {
         let (Base::Changes(base) | Base::Keeps(base)) = self.base;
         let flag = |flag: u32, is_set: bool| if is_set { flag } else { 0 };
@@ -299,10 +312,11 @@ impl ShardNote {
         crcs.chain([head, self.changed]).chain(marks).chain(words_of(base)).collect()
     }
 
-    /// Takes such an area apart.
+    /// Splits a frame's checksum area into the blocks' checksums and the note.
     pub fn split(area: &[u32]) -> Option<(&[u32], Self)> {
-        let (crcs, &[head, changed, first, second, a, b, c, d]) = area.split_last_chunk()?;
-        let base = version_of([a, b, c, d]);
+        let (crcs, &[head, changed, first, second, base @ ..]) =
+            area.split_last_chunk::<{ Self::WORDS }>()?;
+        let base = version_of(base);
         let note = Self {
             shard: Shard::from_bits(head as u16)?,
             base: if head & Self::KEEPS == 0 { Base::Changes(base) } else { Base::Keeps(base) },

@@ -27,19 +27,21 @@ pub struct Difference {
 }
 
 impl Difference {
-    /// Compares them. `is_same` says whether what the copy keeps of a key is up to date.
+    /// Compares a copy with a snapshot. `is_same` says whether what the copy keeps of a key is up to date.
     pub fn between<'a, V>(
         copy: &BTreeMap<String, V>,
         snapshot: impl IntoIterator<Item = &'a KeyValue>,
         is_same: impl Fn(&V, &KeyValue) -> bool,
     ) -> Self {
-        let (mut puts, mut present) = (Vec::new(), BTreeSet::new());
+        let mut puts = Vec::new();
+        let mut present = BTreeSet::new();
         for item in snapshot {
             present.insert(&item.key);
             if !copy.get(&item.key).is_some_and(|kept| is_same(kept, item)) {
                 puts.push(Change::Put(item.clone()));
             }
         }
+
         let gone = copy.keys().filter(|key| !present.contains(key));
         Self { puts, deletes: gone.map(|key| Change::Delete { key: key.clone() }).collect() }
     }

@@ -40,14 +40,14 @@ pub struct NodeSecrets {
     pub calls_with: Option<SecretId>,
     /// Nodes without any secret are still let in.
     pub admits_keyless_nodes: bool,
-    /// As it was heard last.
+    /// The policy as the node last read it from the metadata.
     pub policy: Policy,
     /// The revision of the last record that it follows: a copy of the metadata that is older is not believed.
     pub revision: Revision,
 }
 
 impl NodeSecrets {
-    /// Of the first node of a closed cluster.
+    /// The secrets of the first node of a closed cluster.
     pub fn closed(cluster: ClusterId, secret: Secret) -> Self {
         Self {
             cluster,
@@ -110,7 +110,7 @@ impl Caller {
 pub struct Keyring {
     /// What the node itself calls with.
     pub own: Option<Key>,
-    /// By their public names.
+    /// The accepted secrets by their public names, and who calls with each.
     pub accepted: BTreeMap<SecretId, (Verifier, Caller)>,
     /// What holds for clients.
     pub policy: Policy,
@@ -122,13 +122,18 @@ pub struct Keyring {
 
 impl Default for Keyring {
     fn default() -> Self {
-        let (accepted, policy) = Default::default();
-        Self { own: None, accepted, policy, admits_keyless_nodes: true, is_complete: true }
+        Self {
+            own: None,
+            accepted: BTreeMap::new(),
+            policy: Policy::default(),
+            admits_keyless_nodes: true,
+            is_complete: true,
+        }
     }
 }
 
 impl Keyring {
-    /// That of a node which has just started.
+    /// The keyring of a node which has just started.
     pub fn of(secrets: Option<&NodeSecrets>) -> Self {
         let Some(secrets) = secrets else { return Self::default() };
         let nodes = secrets.held.iter().map(|secret| (secret.id(), (secret.verifier(), Caller::Node)));

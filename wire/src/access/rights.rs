@@ -96,24 +96,35 @@ impl fmt::Display for Rights {
 
 /// Whether a name fits a pattern, in time that is at most the product of their lengths.
 fn fits(pattern: &str, name: &str) -> bool {
-    let (mut pattern, mut name, mut star) = (pattern.chars(), name.chars(), None);
+    let mut pattern = pattern.chars();
+    let mut name = name.chars();
+    // The rest of the pattern after the last star, and the rest of the name after what that star has matched.
+    let mut backtrack = None;
+
     loop {
-        let before = name.clone();
+        let unmatched = name.clone();
         match (pattern.next(), name.next()) {
-            (Some('*'), _) => (star, name) = (Some((pattern.clone(), before.clone())), before),
+            (Some('*'), _) => {
+                name = unmatched;
+                backtrack = Some((pattern.clone(), name.clone()));
+            }
             (None, None) => return true,
             (Some(wanted), Some(found)) if wanted == '?' || wanted == found => {}
-            // The last star takes one more character.
-            _ => match star.as_mut().and_then(|(after, from)| from.next().map(|_| (after, from))) {
-                Some((after, from)) => (pattern, name) = (after.clone(), from.clone()),
-                None => return false,
-            },
+            _ => {
+                // The last star takes one more character.
+                let Some((pattern_rest, name_rest)) = &mut backtrack else { return false };
+                if name_rest.next().is_none() {
+                    return false;
+                }
+                pattern = pattern_rest.clone();
+                name = name_rest.clone();
+            }
         }
     }
 }
 
 impl Rights {
-    /// Those of a role, with no further limit.
+    /// The rights of a role, with no further limit.
     pub fn of(role: KeyRole) -> Self {
         Self { role, ..Self::default() }
     }

@@ -128,9 +128,9 @@ impl FromStr for SecretId {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Verifier {
-    /// Of the secret.
+    /// The secret's public name.
     pub id: SecretId,
-    /// Of [`Secret::private_key`].
+    /// The public half of [`Secret::private_key`].
     pub public_key: Bytes,
     /// [`Secret::shared_key`].
     pub shared_key: Bytes,
@@ -237,11 +237,13 @@ impl FromStr for Key {
         if let Ok(node) = serde_json::from_str::<NodeSecrets>(text) {
             return node.key().ok_or(KeyError::Empty);
         }
+
         let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         let line = lines.next().ok_or(KeyError::Empty)?.trim_matches(['"', '\'']).to_lowercase();
         if line.starts_with("ds1-") || line.starts_with("ds2-") {
             return Err(KeyError::Token);
         }
+
         let parts = line.strip_prefix(KEY_PREFIX).and_then(|rest| rest.split_once('-'));
         let (cluster, secret) = parts.filter(|_| lines.next().is_none()).ok_or(KeyError::Malformed)?;
         Ok(Self { cluster: u32::from_be_bytes(from_hex(cluster)?), secret: secret.parse()? })
