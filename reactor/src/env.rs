@@ -24,6 +24,8 @@ use thiserror::Error;
 use wire::access::SECRET_BYTES;
 use wire::{BlockCrcs, CoreId, Header};
 
+pub(crate) const NS_PER_MS: u64 = 1_000_000;
+
 /// Monotonic time in nanoseconds since an arbitrary origin of this node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Hash)]
 pub struct Mono(pub u64);
@@ -33,10 +35,12 @@ impl Mono {
     pub fn plus_ns(self, ns: u64) -> Self {
         Self(self.0.saturating_add(ns))
     }
+
     /// This time plus milliseconds, saturating.
     pub fn plus_ms(self, ms: u64) -> Self {
-        self.plus_ns(ms.saturating_mul(1_000_000))
+        self.plus_ns(ms.saturating_mul(NS_PER_MS))
     }
+
     /// Nanoseconds from `earlier` to this, zero when it is not earlier.
     pub fn since(self, earlier: Mono) -> u64 {
         self.0.saturating_sub(earlier.0)
@@ -80,10 +84,9 @@ pub trait Rng {
         words.as_flattened().try_into().ok()
     }
 
-    /// Between half of a pause and all of it, in nanoseconds: for those who lost the same thing in the same moment and
-    /// try to have it back, so that they do not come together each time.
+    /// A pause with jitter: between half of it and all of it, in nanoseconds. Peers that fail together then do not retry together.
     fn shortened_ns(&mut self, pause_ms: u64) -> u64 {
-        let half = pause_ms.saturating_mul(500_000);
+        let half = pause_ms.saturating_mul(NS_PER_MS / 2);
         half + self.random() % (half + 1)
     }
 }
@@ -102,7 +105,7 @@ pub struct DiskInfo {
     /// Completed writes survive a power cut without a flush (power-loss protection, or written through), by what the
     /// device said when it was opened. For people: a cache may come on later, so nothing is left out on the ground of this.
     pub write_through: bool,
-    /// It wants to know what is free, in pieces of at least this many bytes that begin at multiples of them; 0: it does not.
+    /// The granularity and alignment of discards, in bytes. Zero if the device supports none.
     pub discard_bytes: u32,
 }
 
@@ -154,7 +157,7 @@ impl DiskOp {
                 (*offset, std::slice::from_mut(buf))
             }
             Self::ReadParts { offset, bufs } => (*offset, bufs.as_mut_slice()),
-            _ => return Ok(()),
+            Self::Write { .. } | Self::Flush | Self::Discard { .. } => return Ok(()),
         };
         for buf in bufs {
             // SAFETY: the handle keeps these bytes alive, and whoever submits a read leaves them alone until it has ended.
@@ -185,8 +188,7 @@ impl fmt::Debug for DiskOp {
     }
 }
 
-/// Most buffers in one `DiskOp::Write`: the kernel's UIO_MAXIOV is 1024; 256 MiB-free small vectors
-/// keep one submission's kernel work bounded.
+/// Most buffers in one `DiskOp::Write`: a quarter of the kernel's `UIO_MAXIOV`, which bounds the work of one submission.
 pub const IOV_MAX: usize = 256;
 
 /// Why a disk operation failed.
@@ -387,14 +389,14 @@ impl<T: Clock + Rng + Timers + Disk + Net + Mesh + Buffers> Env for T {}
 pub enum Event {
     /// A timer's time has come.
     Timer {
-        /// As given.
+        /// The submitter's token.
         token: Token,
     },
     /// A disk operation ended. The operation comes back with its buffers.
     DiskDone {
         /// The disk.
         disk: DiskIndex,
-        /// As given.
+        /// The submitter's token.
         token: Token,
         /// What became of it.
         result: Result<(), DiskError>,
@@ -429,11 +431,11 @@ pub enum Event {
         /// The bytes.
         bytes: IoBuf,
     },
-    /// The connection is no more. The last event of a connection.
+    /// The connection has ended. This is its last event.
     Closed {
         /// The connection.
         conn: ConnId,
-        /// Why.
+        /// Why it ended.
         reason: CloseReason,
     },
     /// A message from another core.
@@ -449,7 +451,7 @@ pub enum Event {
 pub trait Service {
     /// Called once, before any event.
     fn start(&mut self, env: &mut dyn Env);
-    /// Called before a batch of several events, which come one by one right after: a service may ask memory for what
+    /// Called before a batch of several events, which come one by one right after: a service may prefetch what
     /// they will need. It must not matter whether this is called.
     fn coming(&self, _events: &VecDeque<Event>) {}
     /// Called for every event. Bounded work.

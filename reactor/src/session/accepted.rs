@@ -48,23 +48,23 @@ impl Accepted {
         }
     }
 
-    /// Who the peer is; `None` until it is let in. Until then its frames go to `Gate::hear`.
+    /// The peer's role; `None` until it is let in. Until then its frames go to `Gate::hear`.
     #[inline]
     pub fn role(&self) -> Option<Role> {
         self.role
     }
 
-    /// Where it comes from.
+    /// The peer's address.
     pub fn from(&self) -> SocketAddr {
         self.from
     }
 
-    /// What it has proved.
+    /// Who the peer has proved to be.
     pub fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// With which secret.
+    /// The secret that the peer has named in its proof.
     pub fn secret(&self) -> Option<SecretId> {
         self.secret
     }

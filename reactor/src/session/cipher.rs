@@ -1,7 +1,7 @@
 //! The transport messages of Noise with AES-256-GCM, in place. `snow` would copy each message once more; a test shows that both
 //! write the same bytes.
 
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use std::fmt;
 
 /// Bytes that encryption adds to a message.
@@ -10,6 +10,9 @@ pub const TAG_BYTES: usize = 16;
 pub const MESSAGE_BYTES_MAX: usize = u16::MAX as usize - TAG_BYTES;
 /// Messages under one key, 64 GiB at most. Then both sides derive the next key, as Noise's `Rekey` does.
 const REKEY_MESSAGES: u64 = 1 << 20;
+/// The nonce that Noise reserves for deriving the next key.
+const REKEY_NONCE: u64 = u64::MAX;
+const KEY_BYTES: usize = 32;
 
 /// One direction of a connection.
 pub struct Cipher {
@@ -27,24 +30,27 @@ pub struct Ciphers {
     pub receive: Cipher,
 }
 
+/// Noise's nonce for AES-GCM: zeroes, and then the big-endian count.
 fn nonce(count: u64) -> Nonce {
-    let mut bytes = [0; 12];
-    bytes[4..].copy_from_slice(&count.to_be_bytes());
+    let mut bytes = [0; NONCE_LEN];
+    bytes[NONCE_LEN - size_of::<u64>()..].copy_from_slice(&count.to_be_bytes());
     Nonce::assume_unique_for_key(bytes)
 }
 
 impl Cipher {
-    /// With a key that no other cipher encrypts with.
-    pub fn new(key: &[u8; 32]) -> Option<Self> {
+    /// No other cipher may encrypt with this key.
+    pub fn new(key: &[u8; KEY_BYTES]) -> Option<Self> {
         Some(Self { key: LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).ok()?), count: 0 })
     }
 
     fn next_nonce(&mut self) -> Option<Nonce> {
         if self.count > 0 && self.count.is_multiple_of(REKEY_MESSAGES) {
-            let mut next = [0; 32];
-            let _tag = self.key.seal_in_place_separate_tag(nonce(u64::MAX), Aad::empty(), &mut next).ok()?;
+            let mut next = [0; KEY_BYTES];
+            let _tag =
+                self.key.seal_in_place_separate_tag(nonce(REKEY_NONCE), Aad::empty(), &mut next).ok()?;
             self.key = Self::new(&next)?.key;
         }
+
         self.count += 1;
         Some(nonce(self.count - 1))
     }

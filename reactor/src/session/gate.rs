@@ -1,7 +1,8 @@
 //! The side of a session that listens: whom a core lets in.
 
-use super::proof::{self, Sealed};
+use super::proof::{self, SealedHello};
 use super::{Accepted, Greeting, Identity};
+use crate::invariant::{OrBug, holds};
 use crate::{CloseReason, ConnId, Env, Frame, Protection};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -23,20 +24,22 @@ pub struct Denials {
 }
 
 impl Denials {
-    /// Counts one.
+    /// Counts a refusal.
     pub fn add(&mut self, denial: Denial, from: SocketAddr) {
         *self.counts.entry(denial).or_default() += 1;
         self.last = Some((denial, from));
     }
 
-    /// Counts those of another core, too.
+    /// Adds the refusals of another core.
     pub fn merge(&mut self, other: Self) {
-        other.counts.into_iter().for_each(|(denial, count)| *self.counts.entry(denial).or_default() += count);
+        for (denial, count) in other.counts {
+            *self.counts.entry(denial).or_default() += count;
+        }
         self.last = other.last.or(self.last);
     }
 }
 
-/// What a frame of a peer that is not let in yet comes to.
+/// The outcome of a frame from a peer that is not let in yet.
 #[derive(Debug)]
 pub enum HandshakeEvent {
     /// The proof goes on.
@@ -49,18 +52,19 @@ pub enum HandshakeEvent {
     Hello(Greeting, Status),
 }
 
+/// Authenticates the connections that one core accepts.
 #[derive(Debug, Default)]
 pub struct Gate {
     /// The owner replaces it, and then has each connection `review`ed.
     pub keyring: Arc<Keyring>,
     /// The owner takes them, to count and log them.
     pub denials: Denials,
-    /// The oldest first.
+    /// The connections that are not let in yet, the oldest first.
     waiting: VecDeque<(ConnId, IpAddr)>,
 }
 
 impl Gate {
-    /// One with this keyring.
+    /// A gate with this keyring.
     pub fn new(keyring: Arc<Keyring>) -> Self {
         Self { keyring, ..Self::default() }
     }
@@ -76,14 +80,20 @@ impl Gate {
         if !self.keyring.is_open() {
             env.protect(conn, Protection::Pending);
         }
+
         self.waiting.push_back((conn, from.ip()));
-        let surplus = if self.waiting.len() > WAITING_MAX { self.take_surplus() } else { None };
+        let surplus = if self.waiting.len() > WAITING_MAX { self.evict_waiting().or_bug() } else { None };
+        holds(self.waiting.len() <= WAITING_MAX);
+
         (Accepted::new(conn, from, env.now()), surplus)
     }
 
-    fn take_surplus(&mut self) -> Option<ConnId> {
+    fn evict_waiting(&mut self) -> Option<ConnId> {
         let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
-        self.waiting.iter().for_each(|(_, from)| *counts.entry(*from).or_default() += 1);
+        for (_, from) in &self.waiting {
+            *counts.entry(*from).or_default() += 1;
+        }
+
         let most = counts.values().max();
         let at = self.waiting.iter().position(|(_, from)| counts.get(from) == most)?;
         self.waiting.remove(at).map(|(conn, _)| conn)
@@ -95,11 +105,12 @@ impl Gate {
         if peer.role.is_none() {
             self.waiting.retain(|(conn, _)| *conn != peer.conn);
         }
-        let counts = matches!(reason, CloseReason::Protocol(_)) && !self.keyring.is_open();
-        if counts {
+
+        let is_bad_proof = matches!(reason, CloseReason::Protocol(_)) && !self.keyring.is_open();
+        if is_bad_proof {
             self.denials.add(Denial::BadProof, peer.from);
         }
-        counts
+        is_bad_proof
     }
 
     /// Takes a frame of a peer that has no role yet.
@@ -111,47 +122,80 @@ impl Gate {
         frame: &Frame,
     ) -> HandshakeEvent {
         if let Some(ciphers) = &mut peer.ciphers {
-            return match Sealed::open(frame, FrameKind::Proof, &mut ciphers.receive) {
-                Some(Sealed { hello, encrypts, claim }) => {
-                    peer.needs_encryption = encrypts || me.encrypts;
-                    self.hear_hello(env, peer, me, &hello, claim)
-                }
-                None => self.refuse(env, peer, Denial::BadProof),
+            let Some(sealed) = SealedHello::open(frame, FrameKind::Proof, &mut ciphers.receive) else {
+                return self.refuse(env, peer, Denial::BadProof);
             };
+            peer.needs_encryption = sealed.encrypts || me.encrypts;
+            return self.on_hello(env, peer, me, &sealed.hello, sealed.claim);
         }
-        if frame.header.kind != FrameKind::Proof {
-            return self.hear_hello(env, peer, me, frame, SessionClaim::default());
+
+        if frame.header.kind == FrameKind::Proof {
+            self.on_handshake(env, peer, me, frame)
+        } else {
+            self.on_hello(env, peer, me, frame, SessionClaim::default())
         }
-        let (secret, tag) = proof::named(frame);
+    }
+
+    /// Answers the first frame of a proof.
+    fn on_handshake(
+        &mut self,
+        env: &mut dyn Env,
+        peer: &mut Accepted,
+        me: &Identity,
+        frame: &Frame,
+    ) -> HandshakeEvent {
+        let secret = frame.header.secret_id();
         let Some((verifier, _)) = self.keyring.accepted.get(&secret) else {
-            return match () {
-                _ if me.cluster.is_some_and(|own| own.tag() != tag) => {
-                    self.refuse(env, peer, Denial::OtherCluster)
-                }
-                _ if self.keyring.is_open() => self.refuse(env, peer, Denial::OpenCluster),
-                _ if self.keyring.is_complete => self.refuse(env, peer, Denial::UnknownKey),
-                _ => {
-                    let _ = env.send(peer.conn, proof::refusal(Status::NoMetadata, None));
-                    HandshakeEvent::Refused
-                }
-            };
+            return self.refuse_unknown_secret(env, peer, me, frame.header.cluster_tag());
         };
         let Some((reply, ciphers)) = proof::respond(env, verifier, frame) else {
             return self.refuse(env, peer, Denial::BadProof);
         };
-        (peer.secret, peer.ciphers) = (Some(secret), Some(Box::new(ciphers)));
+        peer.secret = Some(secret);
+        peer.ciphers = Some(Box::new(ciphers));
+
         // The cluster may have been open when it connected.
         env.protect(peer.conn, Protection::Pending);
         if env.send(peer.conn, reply).is_ok() { HandshakeEvent::More } else { HandshakeEvent::Refused }
     }
 
+    fn refuse_unknown_secret(
+        &mut self,
+        env: &mut dyn Env,
+        peer: &Accepted,
+        me: &Identity,
+        cluster_tag: u32,
+    ) -> HandshakeEvent {
+        let denial = if me.cluster.is_some_and(|own| own.tag() != cluster_tag) {
+            Denial::OtherCluster
+        } else if self.keyring.is_open() {
+            Denial::OpenCluster
+        } else if self.keyring.is_complete {
+            Denial::UnknownKey
+        } else {
+            // The key may be good: this node has not read the metadata yet.
+            return Self::send_refusal(env, peer, Status::NoMetadata, None);
+        };
+        self.refuse(env, peer, denial)
+    }
+
     fn refuse(&mut self, env: &mut dyn Env, peer: &Accepted, denial: Denial) -> HandshakeEvent {
         self.denials.add(denial, peer.from);
-        let _ = env.send(peer.conn, proof::refusal(Status::DENIED, Some(denial)));
+        Self::send_refusal(env, peer, Status::DENIED, Some(denial))
+    }
+
+    fn send_refusal(
+        env: &mut dyn Env,
+        peer: &Accepted,
+        status: Status,
+        denial: Option<Denial>,
+    ) -> HandshakeEvent {
+        // If the queue is full, the peer only misses the reason for which its connection is closed.
+        let _ = env.send(peer.conn, proof::refusal(status, denial));
         HandshakeEvent::Refused
     }
 
-    fn hear_hello(
+    fn on_hello(
         &mut self,
         env: &mut dyn Env,
         peer: &mut Accepted,
@@ -166,13 +210,18 @@ impl Gate {
                 self.refuse(env, peer, Denial::NoKey)
             };
         };
-        let (role, session) = (greeting.hello.role, greeting.hello.session);
-        let caller = self.caller(peer, role).and_then(|caller| match caller.is_restricted() {
-            true if claim.session() != session => Err(Denial::BadProof),
-            _ => Ok(caller),
-        });
+        if status == Status::WrongCluster {
+            return HandshakeEvent::Hello(greeting, status);
+        }
+
+        let role = greeting.hello.role;
+        let mut caller = self.caller(peer, role);
+        // A restricted key must not speak as another client's session.
+        if caller.as_ref().is_ok_and(Caller::is_restricted) && claim.session() != greeting.hello.session {
+            caller = Err(Denial::BadProof);
+        }
+
         let status = match caller {
-            _ if status == Status::WrongCluster => status,
             // The cluster may have been closed while this node was down.
             Ok(Caller::Keyless) if role == Role::Client && !self.keyring.is_complete => Status::NoMetadata,
             Ok(caller) => {
@@ -198,6 +247,7 @@ impl Gate {
             };
             return if is_admitted { Ok(Caller::Keyless) } else { Err(Denial::NoKey) };
         };
+
         match (self.keyring.accepted.get(&secret), role) {
             (None, _) => Err(Denial::UnknownKey),
             (Some((_, caller)), Role::Client) | (Some((_, caller @ Caller::Node)), _) => Ok(caller.clone()),
@@ -219,26 +269,39 @@ impl Gate {
         incarnation: u64,
         status: Status,
     ) -> bool {
-        let (mut ciphers, encrypts) = (peer.ciphers.take(), self.should_encrypt(peer));
+        let mut ciphers = peer.ciphers.take();
+        let encrypts = self.should_encrypt(peer);
         let answer = me.hello(caller.header.request, incarnation, status).and_then(|mut hello| {
             hello.header = hello.header.with_denial(peer.denial).with_restricted(peer.caller.is_restricted());
             let Some(ciphers) = &mut ciphers else { return Some(hello) };
-            Sealed { hello, encrypts, claim: SessionClaim::default() }
+            SealedHello { hello, encrypts, claim: SessionClaim::default() }
                 .seal(FrameKind::ProofReply, &mut ciphers.send)
         });
-        if answer.is_none_or(|answer| env.send(peer.conn, answer).is_err()) || status != Status::Ok {
+
+        let is_sent = answer.is_some_and(|answer| env.send(peer.conn, answer).is_ok());
+        if !is_sent || status != Status::Ok {
             return false;
         }
+
         self.waiting.retain(|(conn, _)| *conn != peer.conn);
-        (peer.role, peer.session) = (Some(caller.hello.role), caller.hello.session);
-        (peer.features, peer.is_encrypted) = (caller.header.flags, encrypts);
-        env.protect(peer.conn, ciphers.filter(|_| encrypts).map_or(Protection::Clear, Protection::Encrypted));
+        peer.role = Some(caller.hello.role);
+        peer.session = caller.hello.session;
+        peer.features = caller.header.flags;
+        peer.is_encrypted = encrypts;
+
+        let protection = match ciphers {
+            Some(ciphers) if encrypts => Protection::Encrypted(ciphers),
+            _ => Protection::Clear,
+        };
+        env.protect(peer.conn, protection);
         true
     }
 
     /// After a change of the keyring: whether a connection may stay. Its caller's rights are brought up to date.
     pub fn review(&self, peer: &mut Accepted) -> bool {
+        // A peer that is not let in yet is checked against the new keyring at its hello.
         let Some(role) = peer.role else { return true };
+
         let was_restricted = peer.caller.is_restricted();
         let Ok(caller) = self.caller(peer, role) else { return false };
         peer.caller = caller;

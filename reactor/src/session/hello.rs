@@ -85,10 +85,20 @@ pub fn parse_hello(frame: &Frame) -> Option<Hello> {
 }
 
 impl Identity<'_> {
-    /// One that names no group and no features, and requires none.
+    /// An identity that names no group and no features, and requires none.
     pub fn new(cluster: Option<ClusterId>, role: Role, session: SessionId) -> Self {
-        let (group, predecessors, features, required, key, claim, encrypts) = Default::default();
-        Self { cluster, role, session, group, predecessors, features, required, key, claim, encrypts }
+        Self {
+            cluster,
+            role,
+            session,
+            group: None,
+            predecessors: None,
+            features: 0,
+            required: 0,
+            key: None,
+            claim: SessionClaim::default(),
+            encrypts: false,
+        }
     }
 
     pub(super) fn hello(&self, request: u64, incarnation: u64, status: Status) -> Option<Frame> {
@@ -111,34 +121,59 @@ impl Identity<'_> {
 
     /// Who calls, and `Status::Ok` or why it is refused. `None` when the frame is no hello.
     pub(super) fn check_caller(&self, frame: &Frame) -> Option<(Greeting, Status)> {
-        let (hello, header) = (parse_hello(frame)?, frame.header);
-        let status = match (hello.cluster, hello.role) {
-            (Some(_), _) | (None, Role::Node(_)) if hello.cluster != self.cluster => Status::WrongCluster,
-            _ if self.is_other_group(&header) => Status::OtherGroup,
-            (_, Role::Node(_)) if self.is_too_old(&header) => Status::WrongVersion,
-            _ => Status::Ok,
+        let hello = parse_hello(frame)?;
+        let header = frame.header;
+        let is_node = matches!(hello.role, Role::Node(_));
+        // Only a client may leave the cluster out, and learn it from the answer.
+        let must_match_cluster = is_node || hello.cluster.is_some();
+
+        let status = if must_match_cluster && hello.cluster != self.cluster {
+            Status::WrongCluster
+        } else if self.is_other_group(&header) {
+            Status::OtherGroup
+        } else if is_node && self.is_too_old(&header) {
+            Status::WrongVersion
+        } else {
+            Status::Ok
         };
         Some((Greeting { hello, header }, status))
     }
 
     /// Checks the answer to this side's hello, which must come from `node` if that is given.
     pub(super) fn check_answer(&self, frame: &Frame, node: Option<NodeId>) -> Result<Greeting, Refusal> {
-        let (hello, header) = (parse_hello(frame).ok_or(Refusal::Malformed)?, frame.header);
-        let (status, is_client) = (Status::from_u8(hello.refused), self.role == Role::Client);
+        let hello = parse_hello(frame).ok_or(Refusal::Malformed)?;
+        let header = frame.header;
+        let status = Status::from_u8(hello.refused);
+        let is_client = self.role == Role::Client;
+
         if let Some(denial) = header.denial() {
             return Err(Refusal::Denied(denial, hello.cluster));
         }
+        if let Some(theirs) = hello.cluster
+            && self.cluster.is_some_and(|own| own != theirs)
+        {
+            return Err(Refusal::OtherCluster(theirs));
+        }
+
         // A node may stop over another group, so it goes by the reason that the peer gives, if there is one.
         let other_group = self.is_other_group(&header) && (is_client || status == Status::Ok);
-        Err(match (self.cluster, hello.cluster) {
-            (Some(own), Some(theirs)) if theirs != own => Refusal::OtherCluster(theirs),
-            _ if other_group || status == Status::OtherGroup => Refusal::OtherGroup(header.group()),
-            (_, None) if !is_client => Refusal::Refused(Status::WrongCluster),
-            _ if status != Status::Ok => Refusal::Refused(status),
-            _ if self.is_too_old(&header) => Refusal::TooOld,
-            _ if node.is_some_and(|node| hello.role != Role::Node(node)) => Refusal::OtherNode(hello.role),
-            _ => return Ok(Greeting { hello, header }),
-        })
+        if other_group || status == Status::OtherGroup {
+            return Err(Refusal::OtherGroup(header.group()));
+        }
+
+        if hello.cluster.is_none() && !is_client {
+            return Err(Refusal::Refused(Status::WrongCluster));
+        }
+        if status != Status::Ok {
+            return Err(Refusal::Refused(status));
+        }
+        if self.is_too_old(&header) {
+            return Err(Refusal::TooOld);
+        }
+        if node.is_some_and(|node| hello.role != Role::Node(node)) {
+            return Err(Refusal::OtherNode(hello.role));
+        }
+        Ok(Greeting { hello, header })
     }
 }
 

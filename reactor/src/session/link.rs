@@ -1,6 +1,6 @@
 //! The side of a session that connects.
 
-use super::proof::{self, Sealed};
+use super::proof::{self, SealedHello};
 use super::{Ciphers, Greeting, Identity, Refusal, Wait};
 use crate::{ConnId, Env, Frame, Framing, Mono, Protection, frames};
 use snow::HandshakeState;
@@ -8,7 +8,10 @@ use std::net::SocketAddr;
 use wire::access::{Denial, Key};
 use wire::{FrameKind, Header, NodeId, Status};
 
-/// How far a link is.
+/// The peer has not proved that it knows this side's key.
+const BAD_PROOF: Refusal = Refusal::Denied(Denial::BadProof, None);
+
+/// The state of a link's connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stage {
     /// No connection.
@@ -53,7 +56,7 @@ pub struct Keepalive {
 
 /// How far the proof of a secret is.
 #[derive(Debug)]
-enum Proving {
+enum ProofStage {
     /// The handshake has begun. The hello with this incarnation is next.
     Handshake(Box<HandshakeState>, u64),
     /// The hello is sent.
@@ -66,22 +69,22 @@ pub struct Link {
     stage: Stage,
     /// Connections that have ended since the last success. What a success is the owner knows, and resets this.
     pub failures: u32,
-    last_heard: Mono,
+    last_activity: Mono,
     pinged: Option<Wait>,
-    /// What the connection was made with.
+    /// The key that the connection was made with.
     key: Option<Key>,
-    proving: Option<Proving>,
+    proving: Option<ProofStage>,
 }
 
 impl Default for Link {
     fn default() -> Self {
         let stage = Stage::Down { retry_at: Mono(0) };
-        Self { stage, failures: 0, last_heard: Mono(0), pinged: None, key: None, proving: None }
+        Self { stage, failures: 0, last_activity: Mono(0), pinged: None, key: None, proving: None }
     }
 }
 
 impl Link {
-    /// How far it is.
+    /// The state of its connection.
     #[inline]
     pub fn stage(&self) -> Stage {
         self.stage
@@ -116,12 +119,14 @@ impl Link {
         let Stage::Connecting(conn) = self.stage else { return false };
         self.stage = Stage::Greeting(conn);
         self.heard(env.now());
-        (self.key, self.proving) = (me.key, None);
+        self.key = me.key;
+        self.proving = None;
+
         let first = match me.key {
             None => me.hello(0, incarnation, Status::Ok),
             Some(key) => proof::begin(env, key).map(|(first, noise)| {
                 env.protect(conn, Protection::Pending);
-                self.proving = Some(Proving::Handshake(noise, incarnation));
+                self.proving = Some(ProofStage::Handshake(noise, incarnation));
                 first
             }),
         };
@@ -137,7 +142,7 @@ impl Link {
 
     /// Whether the first step of the proof is unanswered. Nodes that know no keys close the connection then.
     pub fn awaits_handshake(&self) -> bool {
-        matches!((self.stage, &self.proving), (Stage::Greeting(_), Some(Proving::Handshake(..))))
+        matches!((self.stage, &self.proving), (Stage::Greeting(_), Some(ProofStage::Handshake(..))))
     }
 
     /// The connection, if it was made with another key than this one. The owner replaces it before nodes drop the old key.
@@ -155,46 +160,71 @@ impl Link {
         node: Option<NodeId>,
         frame: &Frame,
     ) -> Option<Result<Greeting, Refusal>> {
+        // Frames may still arrive on a connection that this side has closed.
         let Stage::Greeting(conn) = self.stage else { return None };
         self.heard(env.now());
-        let failed = Refusal::Denied(Denial::BadProof, None);
+
+        let header = &frame.header;
+        let is_refused = header.kind == FrameKind::ProofReply && header.status != Status::Ok;
         let answer = match self.proving.take() {
             None => me.check_answer(frame, node),
-            Some(_) if frame.header.kind == FrameKind::ProofReply && frame.header.status != Status::Ok => {
-                let denial = frame.header.denial();
-                Err(denial
-                    .map_or(Refusal::Refused(frame.header.status), |denial| Refusal::Denied(denial, None)))
-            }
-            Some(Proving::Handshake(mut noise, incarnation)) => match proof::finish(&mut noise, frame) {
-                Some(mut ciphers) => {
-                    let hello = me.hello(0, incarnation, Status::Ok).and_then(|hello| {
-                        Sealed { hello, encrypts: me.encrypts, claim: me.claim }
-                            .seal(FrameKind::Proof, &mut ciphers.send)
-                    });
-                    self.proving = Some(Proving::Hello(Box::new(ciphers)));
-                    self.send_or_close(env, conn, hello);
+            Some(_) if is_refused => match header.denial() {
+                Some(denial) => Err(Refusal::Denied(denial, None)),
+                None => Err(Refusal::Refused(header.status)),
+            },
+            Some(ProofStage::Handshake(mut noise, incarnation)) => {
+                if let Some(ciphers) = proof::finish(&mut noise, frame) {
+                    self.send_sealed_hello(env, conn, me, incarnation, ciphers);
                     return None;
                 }
-                None => Err(failed),
-            },
-            Some(Proving::Hello(mut ciphers)) => {
-                let sealed = Sealed::open(frame, FrameKind::ProofReply, &mut ciphers.receive);
-                let sealed = sealed.filter(|sealed| sealed.encrypts || !me.encrypts).ok_or(failed);
-                sealed.and_then(|Sealed { hello, encrypts, .. }| {
-                    let greeting = me.check_answer(&hello, node)?;
-                    env.protect(
-                        conn,
-                        if encrypts { Protection::Encrypted(ciphers) } else { Protection::Clear },
-                    );
-                    Ok(greeting)
-                })
+                Err(BAD_PROOF)
             }
+            Some(ProofStage::Hello(ciphers)) => Self::open_answer(env, conn, me, node, frame, ciphers),
         };
+
         match answer {
             Ok(_) => self.stage = Stage::Up(conn),
             Err(_) => self.close(env),
         }
         Some(answer)
+    }
+
+    fn send_sealed_hello(
+        &mut self,
+        env: &mut dyn Env,
+        conn: ConnId,
+        me: &Identity,
+        incarnation: u64,
+        mut ciphers: Ciphers,
+    ) {
+        let frame = me.hello(0, incarnation, Status::Ok).and_then(|hello| {
+            let sealed = SealedHello { hello, encrypts: me.encrypts, claim: me.claim };
+            sealed.seal(FrameKind::Proof, &mut ciphers.send)
+        });
+
+        self.proving = Some(ProofStage::Hello(Box::new(ciphers)));
+        self.send_or_close(env, conn, frame);
+    }
+
+    /// Decrypts and checks the answer to the hello, and gives the connection the protection that was agreed.
+    fn open_answer(
+        env: &mut dyn Env,
+        conn: ConnId,
+        me: &Identity,
+        node: Option<NodeId>,
+        frame: &Frame,
+        mut ciphers: Box<Ciphers>,
+    ) -> Result<Greeting, Refusal> {
+        let answer =
+            SealedHello::open(frame, FrameKind::ProofReply, &mut ciphers.receive).ok_or(BAD_PROOF)?;
+        if me.encrypts && !answer.encrypts {
+            return Err(BAD_PROOF);
+        }
+        let greeting = me.check_answer(&answer.hello, node)?;
+
+        let protection = if answer.encrypts { Protection::Encrypted(ciphers) } else { Protection::Clear };
+        env.protect(conn, protection);
+        Ok(greeting)
     }
 
     /// Closes the connection, if there is one and that has not been done.
@@ -221,7 +251,7 @@ impl Link {
         self.failures = self.failures.saturating_add(1);
     }
 
-    /// The same, to be retried after a pause that is shortened at random: all who were connected to a node lose it in the
+    /// Like `closed`, with a retry after a pause that is shortened at random: all who were connected to a node lose it in the
     /// same moment, and would otherwise come back together each time. Returns when that is.
     pub fn back_off(&mut self, env: &mut dyn Env, pause_ms: u64) -> Mono {
         let retry_at = env.now().plus_ns(env.shortened_ns(pause_ms));
@@ -232,13 +262,13 @@ impl Link {
     /// Notes a sign of life.
     #[inline]
     pub fn heard(&mut self, now: Mono) {
-        self.last_heard = now;
+        self.last_activity = now;
         self.pinged = None;
     }
 
     /// Closes a connection whose hello has been unanswered for longer than this.
     pub fn expire_hello(&mut self, env: &mut dyn Env, timeout_ms: u64) {
-        if matches!(self.stage, Stage::Greeting(_)) && env.now() > self.last_heard.plus_ms(timeout_ms) {
+        if matches!(self.stage, Stage::Greeting(_)) && env.now() > self.last_activity.plus_ms(timeout_ms) {
             self.close(env);
         }
     }
@@ -247,16 +277,17 @@ impl Link {
     pub fn watch(&mut self, env: &mut dyn Env, keepalive: Keepalive, late: bool) {
         let (Stage::Greeting(conn) | Stage::Up(conn)) = self.stage else { return };
         let now = env.now();
-        match self.pinged.as_mut().map(|wait| wait.is_over(now, keepalive.answer_ms, late)) {
-            Some(true) => self.close(env),
-            None if now >= self.last_heard.plus_ms(keepalive.ping_after_ms) => {
-                self.pinged = Some(Wait::new(now));
-                // Refused when the queue is full: then the frames in it serve as well. So does a proof, which nothing may cut into.
-                if self.proving.is_none() {
-                    let _ = env.send(conn, frames::bare(Header::new(FrameKind::Ping, 0)));
-                }
+
+        if let Some(wait) = &mut self.pinged {
+            if wait.is_over(now, keepalive.answer_ms, late) {
+                self.close(env);
             }
-            Some(false) | None => {}
+        } else if now >= self.last_activity.plus_ms(keepalive.ping_after_ms) {
+            self.pinged = Some(Wait::new(now));
+            // A proof must not be interrupted, and serves as the ping. So do the frames of a queue that is too full for one.
+            if self.proving.is_none() {
+                let _ = env.send(conn, frames::bare(Header::new(FrameKind::Ping, 0)));
+            }
         }
     }
 }

@@ -1,5 +1,11 @@
 //! The metadata client: requests and one subscription, on a connection to a control core. Programs use it, and so do nodes
 //! that do not vote. Its owner chooses whom to connect to, and which requests to send again.
+//!
+//! # Invariants
+//!
+//! - No snapshot is passed on that is older than a revision which the owner has seen, on this connection or an earlier one.
+//! - Changes are passed on only after a whole snapshot of the same connection.
+//! - At most one snapshot is being received, and each request is answered at most once.
 
 use crate::{ConnId, Env, Mono, frames};
 use std::collections::BTreeMap;
@@ -12,7 +18,7 @@ const ITEMS_MAX: usize = 1 << 20;
 /// Most bytes of its keys and values: more than twice what the metadata store can hold.
 const BYTES_MAX: usize = 512 << 20;
 
-/// What a message comes to.
+/// What a received message means for the owner.
 #[derive(Debug, PartialEq)]
 pub enum MetaEvent {
     /// Nothing that was asked for.
@@ -32,24 +38,24 @@ pub enum MetaEvent {
     Broken,
 }
 
-/// What has come of a snapshot.
+/// The parts of a snapshot that have arrived.
 #[derive(Debug, Default)]
-struct Parts {
+struct PartialSnapshot {
     items: Vec<KeyValue>,
     /// Entries and bytes, also beyond the bounds.
     count: usize,
     bytes: usize,
 }
 
-/// It outlives its connections, so that it never goes back in time.
+/// The client outlives its connections, so that it never goes back in time.
 #[derive(Debug, Default)]
 pub struct MetaClient {
     /// Requests that this connection has not answered, and when they were sent.
-    owed: BTreeMap<u64, Mono>,
+    pending: BTreeMap<u64, Mono>,
     /// What is subscribed to on this connection.
     prefixes: Vec<String>,
-    /// The snapshot of these, until it is complete.
-    coming: Option<Parts>,
+    /// The snapshot of `prefixes`, until it is complete.
+    partial_snapshot: Option<PartialSnapshot>,
     /// This connection has brought a whole snapshot.
     has_snapshot: bool,
     /// The latest revision that was passed on.
@@ -78,33 +84,35 @@ impl MetaClient {
 
     /// Waits for the answer to a request that was sent on this connection.
     pub fn wait_for(&mut self, ticket: u64, since: Mono) {
-        self.owed.insert(ticket, since);
+        self.pending.insert(ticket, since);
     }
 
-    /// Waits for it no more.
+    /// Stops waiting for a request. A late answer is ignored.
     pub fn cancel(&mut self, ticket: u64) {
-        self.owed.remove(&ticket);
+        self.pending.remove(&ticket);
     }
 
     /// Whether this request is in flight.
     pub fn waits_for(&self, ticket: u64) -> bool {
-        self.owed.contains_key(&ticket)
+        self.pending.contains_key(&ticket)
     }
 
     /// The requests in flight, and when they were sent.
     pub fn in_flight(&self) -> impl Iterator<Item = (u64, Mono)> {
-        self.owed.iter().map(|(ticket, sent)| (*ticket, *sent))
+        self.pending.iter().map(|(ticket, sent)| (*ticket, *sent))
     }
 
     /// Subscribes to these prefixes, unless that is the case. While a snapshot is coming it does nothing either, so that the
     /// parts of two never mix: call it again after that one. False when the message could not be sent.
     pub fn subscribe(&mut self, env: &mut dyn Env, conn: ConnId, prefixes: &[String]) -> bool {
-        if self.coming.is_some() || self.prefixes == prefixes {
+        if self.partial_snapshot.is_some() || self.prefixes == prefixes {
             return true;
         }
+
         let is_sent = send(env, conn, &ControlMsg::Subscribe { prefixes: prefixes.to_vec() });
         if is_sent {
-            (self.prefixes, self.coming) = (prefixes.to_vec(), Some(Parts::default()));
+            self.prefixes = prefixes.to_vec();
+            self.partial_snapshot = Some(PartialSnapshot::default());
         }
         is_sent
     }
@@ -126,13 +134,13 @@ impl MetaClient {
 
     /// Whether the latest subscription has its snapshot.
     pub fn is_following(&self) -> bool {
-        self.has_snapshot && self.coming.is_none()
+        self.has_snapshot && self.partial_snapshot.is_none()
     }
 
     /// Takes a message of the connection.
     pub fn take(&mut self, msg: ControlMsg) -> MetaEvent {
         match msg {
-            ControlMsg::MetaReply { ticket, reply } if self.owed.remove(&ticket).is_some() => {
+            ControlMsg::MetaReply { ticket, reply } if self.pending.remove(&ticket).is_some() => {
                 MetaEvent::Reply(ticket, reply)
             }
             ControlMsg::Snapshot { revision, items, more } => self.add_part(revision, items, more),
@@ -141,12 +149,13 @@ impl MetaClient {
                 MetaEvent::Changes(revision, changes)
             }
             ControlMsg::Changes { .. } | ControlMsg::Error { .. } => MetaEvent::Broken,
+            // The answer to a cancelled request, or a message that is meant for nodes.
             _ => MetaEvent::Nothing,
         }
     }
 
     fn add_part(&mut self, revision: Revision, items: Vec<KeyValue>, more: bool) -> MetaEvent {
-        let Some(parts) = &mut self.coming else { return MetaEvent::Nothing };
+        let Some(parts) = &mut self.partial_snapshot else { return MetaEvent::Nothing };
         let bytes = items.iter().map(|item| item.key.len() + item.value.len()).sum();
         parts.count = parts.count.saturating_add(items.len());
         parts.bytes = parts.bytes.saturating_add(bytes);
@@ -154,6 +163,7 @@ impl MetaClient {
             tracing::warn!("the snapshot of the metadata is too large");
             return MetaEvent::Broken;
         }
+
         parts.items.extend(items);
         if more {
             return MetaEvent::Part;
@@ -161,8 +171,11 @@ impl MetaClient {
         if revision < self.newest {
             return MetaEvent::Stale;
         }
+
         let items = std::mem::take(&mut parts.items);
-        (self.coming, self.has_snapshot, self.newest) = (None, true, revision);
+        self.partial_snapshot = None;
+        self.has_snapshot = true;
+        self.newest = revision;
         MetaEvent::Snapshot(revision, items)
     }
 }
@@ -190,7 +203,7 @@ mod tests {
     }
 
     fn subscribe(client: &mut MetaClient) {
-        client.coming = Some(Parts::default());
+        client.partial_snapshot = Some(PartialSnapshot::default());
     }
 
     #[test]
@@ -216,8 +229,8 @@ mod tests {
     #[test]
     fn a_snapshot_beyond_a_bound_never_completes() {
         for (count, bytes) in [(ITEMS_MAX - 1, 0), (0, BYTES_MAX - 2)] {
-            let coming = Some(Parts { count, bytes, items: Vec::new() });
-            let client = &mut MetaClient { coming, ..MetaClient::default() };
+            let partial_snapshot = Some(PartialSnapshot { count, bytes, items: Vec::new() });
+            let client = &mut MetaClient { partial_snapshot, ..MetaClient::default() };
             assert_eq!(part(client, 1, &["/a"], true), MetaEvent::Part);
             assert_eq!(part(client, 1, &["/b"], true), MetaEvent::Broken);
             assert_eq!(part(client, 1, &[], false), MetaEvent::Broken);

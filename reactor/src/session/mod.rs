@@ -8,6 +8,13 @@
 //!
 //! Owners decide whom to connect to, how long to wait, and what becomes of requests in flight when a connection ends.
 //! Like them, this layer knows the world only through `Env`.
+//!
+//! # Invariants
+//!
+//! - A link is up, and an accepted connection has a role, only after both hellos have passed their checks.
+//! - A caller with a key says hello only to a peer that has proved that key.
+//! - A node believes nothing of a caller with a key before the encrypted hello, as the first frame can be replayed.
+//! - A link has one connection at a time, and a gate at most `WAITING_MAX` that are not let in yet.
 
 mod accepted;
 mod cipher;

@@ -17,8 +17,9 @@ use snow::resolvers::{CryptoResolver, DefaultResolver, RingResolver};
 use snow::types::{self, Dh, Hash, Random};
 use snow::{Builder, HandshakeState};
 use std::cell::Cell;
-use wire::access::{Denial, Key, SECRET_BYTES, SecretId, SessionClaim, Verifier};
-use wire::frame::{PROOF_HANDSHAKE, PROOF_HELLO, PROOF_PAYLOAD_BYTES_MAX};
+use wire::access::{Denial, Key, SECRET_BYTES, SessionClaim, Verifier};
+use wire::frame::{CRC_BYTES, PROOF_HANDSHAKE, PROOF_HELLO, PROOF_PAYLOAD_BYTES_MAX};
+use wire::layout::Field;
 use wire::{FrameKind, HEADER_BYTES, Header, Status};
 
 const PATTERN: &str = "Noise_KNpsk0_25519_AESGCM_SHA256";
@@ -77,10 +78,8 @@ fn write(noise: &mut HandshakeState, header: Header) -> Option<Frame> {
 }
 
 fn read(noise: &mut HandshakeState, frame: &Frame, kind: FrameKind) -> Option<()> {
-    noise
-        .read_message(payload(frame, kind, PROOF_HANDSHAKE)?, &mut [0; PROOF_PAYLOAD_BYTES_MAX])
-        .ok()
-        .map(drop)
+    let message = payload(frame, kind, PROOF_HANDSHAKE)?;
+    noise.read_message(message, &mut [0; PROOF_PAYLOAD_BYTES_MAX]).ok().map(drop)
 }
 
 fn split(noise: &mut HandshakeState) -> Option<Ciphers> {
@@ -94,15 +93,13 @@ pub(super) fn begin(rng: &mut dyn Rng, key: Key) -> Option<(Frame, Box<Handshake
     let secret = key.secret();
     let header =
         header(FrameKind::Proof, PROOF_HANDSHAKE).with_secret_id(secret.id()).with_cluster_tag(key.tag());
-    let (prologue, shared, private) = (prologue(&header), secret.shared_key(), secret.private_key());
+    let prologue = prologue(&header);
+    let shared = secret.shared_key();
+    let private = secret.private_key();
+
     let mut noise =
         builder(rng, &prologue, &shared)?.local_private_key(&private).ok()?.build_initiator().ok()?;
     Some((write(&mut noise, header)?, Box::new(noise)))
-}
-
-/// The secret that a first frame names, and the first bits of its cluster.
-pub(super) fn named(frame: &Frame) -> (SecretId, u32) {
-    (frame.header.secret_id(), frame.header.cluster_tag())
 }
 
 /// The node's answer to a first frame; `None` if that was not made with this secret.
@@ -126,7 +123,7 @@ pub(super) fn refusal(status: Status, denial: Option<Denial>) -> Frame {
 }
 
 /// A hello, and what goes with it.
-pub(super) struct Sealed {
+pub(super) struct SealedHello {
     pub hello: Frame,
     /// The caller wants all further frames encrypted; in the answer, they are.
     pub encrypts: bool,
@@ -134,24 +131,38 @@ pub(super) struct Sealed {
     pub claim: SessionClaim,
 }
 
-impl Sealed {
-    /// As a frame of step 1: one byte for `encrypts`, eight for the claim, and the hello as it would be sent.
+impl SealedHello {
+    const ENCRYPTS: Field<u8> = Field::at(0);
+    const CLAIM: Field<u64> = Field::at(1);
+    /// The hello follows, as a whole frame.
+    const HELLO_OFFSET: usize = Self::CLAIM.end();
+
+    /// Encrypts it into a frame of the step `PROOF_HELLO`.
     pub(super) fn seal(&self, kind: FrameKind, cipher: &mut Cipher) -> Option<Frame> {
-        let mut bytes = [&[u8::from(self.encrypts)][..], &self.claim.0.to_le_bytes()].concat();
+        let mut bytes = vec![0; Self::HELLO_OFFSET];
+        Self::ENCRYPTS.put(&mut bytes, self.encrypts.into());
+        Self::CLAIM.put(&mut bytes, self.claim.0);
         self.hello.header.append_to(&self.hello.crcs, &mut bytes);
         bytes.extend_from_slice(bytes_of(&self.hello)?);
+
         cipher.seal(&mut bytes, 0)?;
         attach(header(kind, PROOF_HELLO), &bytes)
     }
 
+    /// Decrypts such a frame. All failures look alike on purpose: the peer learns only that its proof is bad.
     pub(super) fn open(frame: &Frame, kind: FrameKind, cipher: &mut Cipher) -> Option<Self> {
         let mut bytes = payload(frame, kind, PROOF_HELLO)?.to_vec();
         let len = cipher.open(&mut bytes, 0)?;
-        let (encrypts, rest) = bytes.get(..len)?.split_first()?;
-        let (claim, rest) = rest.split_first_chunk()?;
-        let (header, crcs) = Header::decode(rest).ok()?;
-        let hello = attach(header, rest.get(HEADER_BYTES + 4 * crcs.len()..)?)?;
-        Some(Self { hello, encrypts: *encrypts != 0, claim: SessionClaim(u64::from_le_bytes(*claim)) })
+        let plain = bytes.get(..len)?;
+
+        let encoded = plain.get(Self::HELLO_OFFSET..)?;
+        let (header, crcs) = Header::decode(encoded).ok()?;
+        let hello = attach(header, encoded.get(HEADER_BYTES + CRC_BYTES * crcs.len()..)?)?;
+        Some(Self {
+            hello,
+            encrypts: Self::ENCRYPTS.get(plain) != 0,
+            claim: SessionClaim(Self::CLAIM.get(plain)),
+        })
     }
 }
 

@@ -1,29 +1,30 @@
 //! Waiting for a peer, on a core that does not always run.
 
 use crate::Mono;
+use crate::env::NS_PER_MS;
 
 /// A wait for an answer.
 ///
-/// When this side did not run for a while, the answer may lie unread, and the wait begins again: once. Where
-/// every look comes late, the second one has read whatever lay there at the first.
+/// When this side did not run for a while, the answer may lie unread, so the wait is restarted. Once is enough:
+/// even if every check comes late, whatever lay unread at the first has been read by the second.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Wait {
     since: Mono,
-    spared: bool,
+    was_restarted: bool,
 }
 
 impl Wait {
-    /// One that begins now.
+    /// A wait that begins now.
     pub fn new(now: Mono) -> Self {
-        Self { since: now, spared: false }
+        Self { since: now, was_restarted: false }
     }
 
-    /// Whether it has lasted for `patience_ms`. `late`: this side did not run for a while before `now`.
-    pub fn is_over(&mut self, now: Mono, keepalive_ms: u64, late: bool) -> bool {
-        if late && !self.spared {
-            *self = Self { since: now, spared: true };
+    /// Whether the wait has lasted for `timeout_ms`. `late`: this side did not run for a while before `now`.
+    pub fn is_over(&mut self, now: Mono, timeout_ms: u64, late: bool) -> bool {
+        if late && !self.was_restarted {
+            *self = Self { since: now, was_restarted: true };
         }
-        now.since(self.since) >= keepalive_ms * 1_000_000
+        now.since(self.since) >= timeout_ms * NS_PER_MS
     }
 }
 
