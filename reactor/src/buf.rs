@@ -1,17 +1,24 @@
 //! Buffers: reference-counted handles to memory of a per-core arena.
 //!
 //! The arena is one block-aligned mapping, cut by a buddy allocator into power-of-two runs of 4 KiB
-//! blocks. The same memory is an io_uring fixed buffer and, later, an RDMA memory region, so a payload
+//! blocks. The same memory is an io_uring fixed buffer and an RDMA memory region, so a payload
 //! goes wire, arena, drive without a copy. Handles are cheap to clone, because a write's payload is at
 //! once on its way to the drive and to two replicas. Nothing here is `Send`: a buffer stays on its core.
+//!
+//! # Invariants
+//!
+//! - A run is allocated exactly while a handle to it lives, and every handle keeps the whole mapping alive.
+//! - Safe code can write to arena or heap memory only through its sole handle.
 
+mod buddy;
 mod scattered;
 
 pub use scattered::RawBuf;
 
+use buddy::{BuddyAllocator, RUN_BLOCKS_MAX};
 use scattered::BlockTable;
 use std::alloc::{Layout, alloc_zeroed, dealloc};
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::fmt;
 use std::ptr::NonNull;
 use std::rc::Rc;
@@ -19,11 +26,7 @@ use thiserror::Error;
 use wire::BLOCK_BYTES;
 
 /// Largest buffer the arena itself serves; longer ones (control frames) come from the heap.
-pub const ARENA_BUF_BYTES_MAX: usize = 256 * 1024;
-/// Buddy orders: 4 KiB << 0 ..= 4 KiB << 6.
-const ORDERS: usize = 7;
-/// Single blocks that are kept apart when they are freed.
-const RECENT_MAX: usize = 128;
+pub const ARENA_BUF_BYTES_MAX: usize = RUN_BLOCKS_MAX * BLOCK_BYTES;
 
 /// The arena is exhausted: back-pressure, try when something has completed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -32,29 +35,36 @@ pub struct NoBuffers;
 
 /// A core's buffer memory.
 #[derive(Clone)]
-pub struct Arena(Rc<Inner>);
+pub struct Arena(Rc<ArenaMemory>);
 
-struct Inner {
+struct ArenaMemory {
     base: NonNull<u8>,
     bytes: usize,
-    blocks: u32,
-    /// Per order, block numbers of free runs (may hold stale entries; `order_of` is the truth).
-    free: RefCell<[Vec<u32>; ORDERS]>,
-    /// Per block: for the first block of a run, `FREE_BIT | order` or `order`; `NONE` inside a run.
-    state: Box<[Cell<u8>]>,
-    /// Free single blocks, not merged with their buddies: the last one is reused first, while the processor's cache has it.
-    recent: RefCell<Vec<u32>>,
+    allocator: BuddyAllocator,
+    /// The number of handles to each run, at its first block.
     refs: Box<[Cell<u32>]>,
-    used_blocks: Cell<u32>,
 }
 
-const FREE_BIT: u8 = 0x80;
-const NONE: u8 = 0x7f;
+/// Maps zeroed memory. The heap would write the zeroes itself, and so take all of the memory at once.
+fn map_anonymous(bytes: usize) -> Result<NonNull<u8>, NoBuffers> {
+    let protection = libc::PROT_READ | libc::PROT_WRITE;
+    let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
+    // SAFETY: a fresh anonymous mapping touches nothing that exists.
+    let base = unsafe { libc::mmap(std::ptr::null_mut(), bytes, protection, flags, -1, 0) };
+    if base == libc::MAP_FAILED {
+        return Err(NoBuffers);
+    }
 
-impl Drop for Inner {
+    // With huge pages, one address translation serves many buffers. A refusal costs only speed.
+    // SAFETY: advice about the mapping just made; it changes no contents.
+    unsafe { libc::madvise(base, bytes, libc::MADV_HUGEPAGE) };
+    NonNull::new(base.cast()).ok_or(NoBuffers)
+}
+
+impl Drop for ArenaMemory {
     fn drop(&mut self) {
         // SAFETY: `base` came from `mmap` with this very length, and every `IoBuf` into it holds an `Rc`
-        // to this `Inner`, so none is left.
+        // to this `ArenaMemory`, so none is left.
         unsafe { libc::munmap(self.base.as_ptr().cast(), self.bytes) };
     }
 }
@@ -62,53 +72,14 @@ impl Drop for Inner {
 impl Arena {
     /// An arena of `bytes`, rounded up to the largest run. Memory is touched only when used.
     pub fn new(bytes: usize) -> Result<Self, NoBuffers> {
-        let run = BLOCK_BYTES << (ORDERS - 1);
-        let bytes = bytes.max(run).div_ceil(run) * run;
-        // A mapping, not the allocator: that would write zeroes over all of it, and so take all of it.
-        // SAFETY: a fresh anonymous mapping touches nothing that exists.
-        let base = unsafe {
-            libc::mmap(
-                std::ptr::null_mut(),
-                bytes,
-                libc::PROT_READ | libc::PROT_WRITE,
-                libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE,
-                -1,
-                0,
-            )
-        };
-        if base == libc::MAP_FAILED {
-            return Err(NoBuffers);
-        }
-        // Large pages where the kernel has them: copies in and out of the kernel, and the drive's own
-        // transfers, then look up one address translation for many buffers. A refusal costs only speed.
-        // SAFETY: advice about the mapping just made; it changes no contents.
-        unsafe { libc::madvise(base, bytes, libc::MADV_HUGEPAGE) };
-        let base = NonNull::new(base.cast::<u8>()).ok_or(NoBuffers)?;
+        let bytes = bytes.max(1).next_multiple_of(ARENA_BUF_BYTES_MAX);
         let blocks = (bytes / BLOCK_BYTES) as u32;
-        let state: Box<[Cell<u8>]> = (0..blocks).map(|_| Cell::new(NONE)).collect();
-        let mut free: [Vec<u32>; ORDERS] = std::array::from_fn(|_| Vec::new());
-        let step = 1u32 << (ORDERS - 1);
-        for (order, list) in free.iter_mut().enumerate() {
-            // Room for every run of the order, so that freeing never allocates.
-            list.reserve((blocks >> order) as usize);
-        }
-        for first in (0..blocks).step_by(step as usize).rev() {
-            if let Some(cell) = state.get(first as usize) {
-                cell.set(FREE_BIT | (ORDERS - 1) as u8);
-            }
-            if let Some(list) = free.last_mut() {
-                list.push(first);
-            }
-        }
-        Ok(Self(Rc::new(Inner {
-            base,
+
+        Ok(Self(Rc::new(ArenaMemory {
+            base: map_anonymous(bytes)?,
             bytes,
-            blocks,
-            free: RefCell::new(free),
-            recent: RefCell::new(Vec::with_capacity(RECENT_MAX)),
-            state,
+            allocator: BuddyAllocator::new(blocks),
             refs: (0..blocks).map(|_| Cell::new(0)).collect(),
-            used_blocks: Cell::new(0),
         })))
     }
 
@@ -119,7 +90,7 @@ impl Arena {
 
     /// Bytes in use and in all.
     pub fn usage(&self) -> (usize, usize) {
-        (self.0.used_blocks.get() as usize * BLOCK_BYTES, self.0.blocks as usize * BLOCK_BYTES)
+        (self.0.allocator.used_blocks() as usize * BLOCK_BYTES, self.0.bytes)
     }
 
     /// A buffer of `len` bytes with unspecified (initialised) contents, block-aligned.
@@ -127,90 +98,22 @@ impl Arena {
         if len > ARENA_BUF_BYTES_MAX {
             return IoBuf::heap(len);
         }
-        let wanted = len.div_ceil(BLOCK_BYTES).max(1).next_power_of_two().trailing_zeros() as usize;
-        let first = self.0.take(wanted).ok_or(NoBuffers)?;
-        self.0.used_blocks.set(self.0.used_blocks.get() + (1 << wanted));
+
+        let order = len.div_ceil(BLOCK_BYTES).max(1).next_power_of_two().trailing_zeros() as usize;
+        let first = self.0.allocator.allocate(order).ok_or(NoBuffers)?;
         if let Some(refs) = self.0.refs.get(first as usize) {
             refs.set(1);
         }
+
         // SAFETY: block `first` lies inside the mapping.
         let ptr = unsafe { self.0.base.add(first as usize * BLOCK_BYTES) };
         Ok(IoBuf { ptr, len, owner: Owner::Arena(self.0.clone(), first) })
     }
 }
 
-impl Inner {
-    fn state_of(&self, block: u32) -> u8 {
-        self.state.get(block as usize).map_or(NONE, Cell::get)
-    }
-
-    fn set_state(&self, block: u32, state: u8) {
-        if let Some(cell) = self.state.get(block as usize) {
-            cell.set(state);
-        }
-    }
-
-    fn take(&self, wanted: usize) -> Option<u32> {
-        let mut recent = self.recent.borrow_mut();
-        recent.pop_if(|_| wanted == 0).or_else(|| self.split(wanted)).or_else(|| {
-            recent.drain(..).for_each(|block| self.merge(block, 0));
-            self.split(wanted)
-        })
-    }
-
-    /// Takes a run of the wanted order, splitting a larger one when needed.
-    fn split(&self, wanted: usize) -> Option<u32> {
-        let mut free = self.free.borrow_mut();
-        for order in wanted..ORDERS {
-            while let Some(first) = free.get_mut(order).and_then(Vec::pop) {
-                if self.state_of(first) != FREE_BIT | order as u8 {
-                    continue; // stale: merged into a larger run since
-                }
-                for smaller in (wanted..order).rev() {
-                    let buddy = first + (1 << smaller);
-                    self.set_state(buddy, FREE_BIT | smaller as u8);
-                    if let Some(list) = free.get_mut(smaller) {
-                        list.push(buddy);
-                    }
-                }
-                self.set_state(first, wanted as u8);
-                return Some(first);
-            }
-        }
-        None
-    }
-
-    fn give(&self, first: u32) {
-        let order = self.state_of(first) as usize;
-        debug_assert!(order < ORDERS, "freeing a block that is no run");
-        self.used_blocks.set(self.used_blocks.get().saturating_sub(1 << order));
-        let mut recent = self.recent.borrow_mut();
-        if order == 0 && recent.len() < RECENT_MAX { recent.push(first) } else { self.merge(first, order) }
-    }
-
-    fn merge(&self, mut first: u32, mut order: usize) {
-        while order + 1 < ORDERS {
-            let buddy = first ^ (1 << order);
-            if self.state_of(buddy) != FREE_BIT | order as u8 {
-                break;
-            }
-            self.set_state(first.max(buddy), NONE);
-            first = first.min(buddy);
-            order += 1;
-        }
-        self.set_state(first, FREE_BIT | order as u8);
-        if let Some(list) = self.free.borrow_mut().get_mut(order) {
-            // Stale entries bound the list's growth only loosely; drop them when it would reallocate.
-            if list.len() == list.capacity() {
-                list.retain(|&run| self.state_of(run) == FREE_BIT | order as u8 && run != first);
-            }
-            list.push(first);
-        }
-    }
-}
-
 enum Owner {
-    Arena(Rc<Inner>, u32),
+    /// The run that begins at this block.
+    Arena(Rc<ArenaMemory>, u32),
     Heap(Rc<HeapBlock>),
     Foreign,
     Scattered(BlockTable),
@@ -260,7 +163,8 @@ impl IoBuf {
             return Self::heap(0);
         }
         let layout = Layout::array::<u8>(bytes.capacity()).map_err(|_| NoBuffers)?;
-        let (base, len) = (NonNull::new(bytes.as_mut_ptr()).ok_or(NoBuffers)?, bytes.len());
+        let base = NonNull::new(bytes.as_mut_ptr()).ok_or(NoBuffers)?;
+        let len = bytes.len();
         std::mem::forget(bytes);
         Ok(Self { ptr: base, len, owner: Owner::Heap(Rc::new(HeapBlock { base, layout })) })
     }
@@ -288,7 +192,8 @@ impl IoBuf {
     #[inline]
     pub fn as_slice(&self) -> &[u8] {
         if self.is_scattered() {
-            debug_assert!(false, "a scattered buffer is no slice");
+            // Whoever may get a scattered buffer uses `chunks`.
+            crate::invariant::impossible();
             return &[];
         }
         // SAFETY: `ptr..ptr+len` is initialised memory that the owner keeps alive; `&mut` access is
@@ -324,7 +229,7 @@ impl IoBuf {
     /// Whether this is the only handle. A foreign buffer counts as unique: its owner vouches.
     pub fn is_unique(&self) -> bool {
         match &self.owner {
-            Owner::Arena(inner, first) => inner.refs.get(*first as usize).is_some_and(|r| r.get() == 1),
+            Owner::Arena(memory, first) => memory.refs.get(*first as usize).is_some_and(|r| r.get() == 1),
             Owner::Heap(block) => Rc::strong_count(block) == 1,
             Owner::Foreign | Owner::Scattered(_) => true,
         }
@@ -356,11 +261,11 @@ impl IoBuf {
 impl Clone for IoBuf {
     fn clone(&self) -> Self {
         let owner = match &self.owner {
-            Owner::Arena(inner, first) => {
-                if let Some(refs) = inner.refs.get(*first as usize) {
+            Owner::Arena(memory, first) => {
+                if let Some(refs) = memory.refs.get(*first as usize) {
                     refs.set(refs.get() + 1);
                 }
-                Owner::Arena(inner.clone(), *first)
+                Owner::Arena(memory.clone(), *first)
             }
             Owner::Heap(block) => Owner::Heap(block.clone()),
             Owner::Foreign => Owner::Foreign,
@@ -372,12 +277,12 @@ impl Clone for IoBuf {
 
 impl Drop for IoBuf {
     fn drop(&mut self) {
-        if let Owner::Arena(inner, first) = &self.owner
-            && let Some(refs) = inner.refs.get(*first as usize)
+        if let Owner::Arena(memory, first) = &self.owner
+            && let Some(refs) = memory.refs.get(*first as usize)
         {
             refs.set(refs.get() - 1);
             if refs.get() == 0 {
-                inner.give(*first);
+                memory.allocator.free(*first);
             }
         }
     }
