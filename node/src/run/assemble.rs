@@ -131,7 +131,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
         let options = CoreOptions {
             disks: files.clone(),
             late_disks: late.disks.clone(),
-            disk_patience: Duration::from_secs(u64::from(config.disk_timeout)),
+            disk_timeout: Duration::from_secs(u64::from(config.disk_timeout)),
             arena_bytes: config.buffer_bytes as usize,
             registered_bytes_max: registered,
             polling,

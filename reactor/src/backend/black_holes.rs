@@ -55,9 +55,15 @@ impl BlackHoles {
     pub(super) fn ended(&mut self, peer: SocketAddr, outgoing: bool, since: Mono, now: Mono, sent: Delivery) {
         self.expire(now);
         self.observe(peer.ip(), since, now, || Some(sent));
+
         let before = self.0.get(&peer.ip());
-        let stuck = sent.timeouts >= STUCK_TIMEOUTS && sent.in_flight > SMALL_BYTES;
-        if stuck && before.map_or(self.0.len() < HOSTS_MAX, |stall| since >= stall.ended) {
+        let is_stuck = sent.timeouts >= STUCK_TIMEOUTS && sent.in_flight > SMALL_BYTES;
+        let may_record = match before {
+            // Only a connection that was established after the last stall proves that the host is alive.
+            Some(stall) => since >= stall.ended,
+            None => self.0.len() < HOSTS_MAX,
+        };
+        if is_stuck && may_record {
             let stall = Stall { peer, outgoing, mtu: sent.mtu, ended: now, confirmed: before.is_some() };
             self.0.insert(peer.ip(), stall);
         }

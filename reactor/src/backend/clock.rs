@@ -1,27 +1,35 @@
 //! The kernel's clocks.
 
-use crate::env::{Mono, WallMs};
+use crate::env::{Mono, NS_PER_MS, WallMs};
 
-fn read(clock: libc::clockid_t) -> (u64, u64) {
+const MS_PER_SECOND: u64 = 1000;
+const NS_PER_SECOND: u64 = MS_PER_SECOND * NS_PER_MS;
+
+struct Timestamp {
+    seconds: u64,
+    nanos: u64,
+}
+
+fn read(clock: libc::clockid_t) -> Timestamp {
     let mut ts = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `ts` is a valid timespec to write to; the clocks used here exist on every Linux, so the
     // call cannot fail (and would leave zero, not garbage, if it did).
     unsafe { libc::clock_gettime(clock, &raw mut ts) };
-    (ts.tv_sec.max(0) as u64, ts.tv_nsec.max(0) as u64)
+    Timestamp { seconds: ts.tv_sec.max(0) as u64, nanos: ts.tv_nsec.max(0) as u64 }
 }
 
 /// Monotonic time, not set back by anybody. It goes on while the machine is suspended, as leases do. Only differences of
 /// it are given to the kernel, whose timeouts stand still meanwhile: what was due then is done some time after waking, as
 /// soon as anything happens and at the latest when the present wait ends.
 pub(crate) fn mono() -> Mono {
-    let (s, ns) = read(libc::CLOCK_BOOTTIME);
-    Mono(s.saturating_mul(1_000_000_000).saturating_add(ns))
+    let Timestamp { seconds, nanos } = read(libc::CLOCK_BOOTTIME);
+    Mono(seconds.saturating_mul(NS_PER_SECOND).saturating_add(nanos))
 }
 
 /// Wall clock.
 pub(crate) fn wall() -> WallMs {
-    let (s, ns) = read(libc::CLOCK_REALTIME);
-    WallMs(s.saturating_mul(1000).saturating_add(ns / 1_000_000))
+    let Timestamp { seconds, nanos } = read(libc::CLOCK_REALTIME);
+    WallMs(seconds.saturating_mul(MS_PER_SECOND).saturating_add(nanos / NS_PER_MS))
 }
 
 #[cfg(test)]
@@ -37,7 +45,7 @@ mod tests {
     #[test]
     fn time_passes_while_the_machine_sleeps() {
         if std::env::var_os(INSIDE).is_some() {
-            let (awake, _) = read(libc::CLOCK_MONOTONIC);
+            let awake = read(libc::CLOCK_MONOTONIC).seconds;
             let now = mono().0 / 1_000_000_000;
             assert!(now >= awake + SLEPT_S, "{now} s, {awake} s of them awake");
             return;

@@ -8,19 +8,26 @@
 //! the same CPU. Messages are small values: checksums of up to four blocks lie in them, longer lists are shared and their
 //! memory is reused, so that queues and tables move little. Buffers come from one arena per core that asks for large pages.
 //! Queues that run empty start over at their beginning, where the cache has them.
+//!
+//! # Invariants
+//!
+//! - `now` never goes back, and is read after reaping: no event is handled at a time from before its arrival.
+//! - The loop sleeps only with every source armed, and no longer than until the next timer or deadline.
+//! - Each batch of events is followed by exactly one `Service::flush`.
+//! - Memory that the kernel may still write to is never freed. If the rings cannot be drained, it is leaked.
 
 pub(super) mod host_queues;
 
 use super::clock;
 use super::disk::Disks;
-use super::disk_file::DiskFile;
+use super::error::CoreError;
 use super::idle::{Awaited, GAP_NS, SpinOutcome, SpinPolicy};
-use super::late_disks::LateDisks;
 use super::mesh::{MeshEnd, Poster};
 use super::open_files;
-use super::polled::{PollRing, Polling};
+use super::options::CoreOptions;
+use super::polled::PollRing;
 use super::ring::{Class, Completion, Ring, RingKind};
-use super::rng::Stream;
+use super::rng::RandomStream;
 use super::stats::{CoreStats, STALL_NS};
 use super::timers::TimerHeap;
 use super::transport::{Polled, Transport, TransportIo};
@@ -34,7 +41,6 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::Arc;
 use std::time::Duration;
-use thiserror::Error;
 use wire::CoreId;
 
 /// Completions reaped in one batch: bounds the time between two submissions.
@@ -42,100 +48,16 @@ const BATCH_COMPLETIONS: usize = 256;
 /// Events given to the service in one batch. While this many wait, nothing is taken from disks and transports: whoever sends
 /// more than the service handles has to wait, and not our memory to grow.
 const BATCH_EVENTS: usize = 512;
-/// Time after which a batch ends early, in nanoseconds, and how many events lie between two looks at the clock: a few
+/// Time after which a batch ends early, in nanoseconds: a few
 /// heavy events, such as those that open a large slice, must not hold up what the others have asked for.
 const BATCH_NS: u64 = 1_000_000;
-/// See `BATCH_NS`.
-const LOOK_EVENTS: usize = 4;
+/// A batch reads the clock after every so many events.
+const CLOCK_CHECK_EVENTS: usize = 4;
 /// Further system calls that a turn makes for what is ready already, and the time after which it makes none, in nanoseconds.
 const GATHER_CALLS: usize = 16;
 const GATHER_NS: u64 = 250_000;
 /// Longest sleep: a safety net, not a clock; everything that matters wakes the ring.
 const PARK_MAX: Duration = Duration::from_secs(1);
-
-/// What to look at when the kernel refuses a ring.
-fn setup_hint(error: &io::Error) -> &'static str {
-    match error.kind() {
-        io::ErrorKind::PermissionDenied => {
-            "is it disabled by sysctl kernel.io_uring_disabled, or by the container's seccomp profile?"
-        }
-        io::ErrorKind::OutOfMemory => "too little locked memory: raise `ulimit -l` or LimitMEMLOCK=",
-        io::ErrorKind::Unsupported => {
-            "the kernel has no io_uring, or the container's seccomp profile hides it"
-        }
-        io::ErrorKind::InvalidInput => "the kernel is too old: 6.1 or later",
-        _ if error.raw_os_error() == Some(libc::EMFILE) => "raise `ulimit -n` or LimitNOFILE=",
-        _ => "see the kernel's log",
-    }
-}
-
-/// Why a core cannot start or go on.
-#[derive(Debug, Error)]
-pub enum CoreError {
-    /// The kernel refuses a ring.
-    #[error("io_uring cannot be set up: {0} ({hint})", hint = setup_hint(.0))]
-    RingSetup(#[source] io::Error),
-    /// The ring failed while running.
-    #[error("io_uring failed: {0}")]
-    RingEnter(#[source] io::Error),
-    /// No eventfd for the mesh.
-    #[error("eventfd: {0}")]
-    Waker(#[source] io::Error),
-    /// No memory for the arena.
-    #[error("no memory for {0} bytes of buffers")]
-    Arena(usize),
-    /// The network that was asked for cannot be had.
-    #[error("{0}")]
-    Transport(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// No randomness from the kernel.
-    #[error("no random seed: {0}")]
-    Seed(getrandom::Error),
-}
-
-/// How a core is made.
-#[derive(Clone)]
-pub struct CoreOptions {
-    /// Its disks, in the order of `DiskIndex`.
-    pub disks: Vec<Arc<DiskFile>>,
-    /// Disks that come while it runs.
-    pub late_disks: LateDisks,
-    /// How long an operation that finds no room in a drive's queue is tried again. As long as whoever uses the core waits
-    /// for a disk.
-    pub disk_patience: Duration,
-    /// Size of its arena. Memory is taken when first used.
-    pub arena_bytes: usize,
-    /// At most this much of the arena, from its start, is registered with the kernel, which takes that
-    /// memory at once.
-    pub registered_bytes_max: usize,
-    /// Whether drives are polled. Not for a core that is waited for through its eventfd, which polled completions
-    /// do not reach.
-    pub polling: Polling,
-    /// How long it polls for a request before it sleeps; for a reply, eight times as long. Zero never polls.
-    pub spin: Duration,
-    /// Entries of the submission queue.
-    pub ring_entries: u32,
-    /// The core may be polled from different threads (one after the other). Costs a little speed.
-    pub movable: bool,
-    /// Where it counts.
-    pub stats: Arc<CoreStats>,
-}
-
-impl Default for CoreOptions {
-    fn default() -> Self {
-        Self {
-            disks: Vec::new(),
-            late_disks: LateDisks::default(),
-            disk_patience: Duration::from_secs(10),
-            arena_bytes: 64 << 20,
-            registered_bytes_max: 4 << 20,
-            polling: Polling::Never,
-            spin: Duration::from_micros(20),
-            ring_entries: 512,
-            movable: false,
-            stats: Arc::default(),
-        }
-    }
-}
 
 /// Everything a core has but its service.
 pub(crate) struct CoreEnv {
@@ -148,12 +70,13 @@ pub(crate) struct CoreEnv {
     /// See `host_queues`.
     watches_host: bool,
     events: VecDeque<Event>,
-    /// Reaped, and not handled from `handled` on.
+    /// The completions that were reaped last.
     completions: Vec<Completion>,
+    /// How many of `completions` have been handled.
     handled: usize,
     timers: TimerHeap,
     mesh: MeshEnd,
-    random: Stream,
+    random: RandomStream,
     arena: Arena,
     now: Mono,
     spin: SpinPolicy,
@@ -164,6 +87,7 @@ impl CoreEnv {
     fn new(options: CoreOptions, transport: Box<dyn Transport>, mesh: MeshEnd) -> Result<Self, CoreError> {
         let stats = options.stats;
         let arena = Arena::new(options.arena_bytes).map_err(|_| CoreError::Arena(options.arena_bytes))?;
+
         let kind = RingKind { movable: options.movable, polled: false };
         let mut ring = Ring::new(options.ring_entries, kind, stats.clone())?;
         let mut polled = PollRing::new(options.polling, &options.disks, || {
@@ -173,8 +97,9 @@ impl CoreEnv {
             polled.register_arena(&arena, options.registered_bytes_max);
             ring.register_arena(&arena, options.registered_bytes_max);
         }
+
         let disks = Disks::new(options.disks, options.late_disks, polled, &mut ring, stats.clone())
-            .patient(options.disk_patience);
+            .with_timeout(options.disk_timeout);
         let mut env = Self {
             ring,
             transport,
@@ -186,7 +111,7 @@ impl CoreEnv {
             handled: 0,
             timers: TimerHeap::new(),
             mesh,
-            random: Stream::seeded().map_err(CoreError::Seed)?,
+            random: RandomStream::seeded().map_err(CoreError::Seed)?,
             arena,
             now: clock::mono(),
             spin: SpinPolicy::new(options.spin.as_nanos() as u64),
@@ -244,28 +169,33 @@ impl CoreEnv {
     /// Submits what is queued and, when there is nothing to do, waits for at most `wait`.
     fn enter(&mut self, mut wait: Duration, awaited: Awaited) -> Result<(), CoreError> {
         if self.disks.is_polling() {
-            wait = wait.min(self.disks.look(self.now)?);
+            wait = wait.min(self.disks.poll(self.now)?);
         }
         if wait.is_zero() || self.has_work() {
-            if self.ring.queued() > 0 || self.ring.has_deferred() {
-                self.ring.enter(0, None)?;
-            }
-            return Ok(());
+            return self.submit_if_needed();
         }
+
         wait = wait.min(PARK_MAX);
         if let Some(due) = self.next_due() {
             wait = wait.min(Duration::from_nanos(due.since(self.now)));
-            if wait.is_zero() {
-                if self.ring.queued() > 0 || self.ring.has_deferred() {
-                    self.ring.enter(0, None)?;
-                }
-                return Ok(());
-            }
         }
+        if wait.is_zero() {
+            return self.submit_if_needed();
+        }
+
         if self.spin(awaited, wait, || false)? {
             return Ok(());
         }
         self.park(wait)
+    }
+
+    /// Enters the kernel without waiting, unless there is nothing to submit and nothing to complete.
+    #[inline]
+    fn submit_if_needed(&mut self) -> Result<(), CoreError> {
+        if self.ring.queued() > 0 || self.ring.has_deferred() {
+            self.ring.submit()?;
+        }
+        Ok(())
     }
 
     /// Whether `spin` would poll.
@@ -285,13 +215,13 @@ impl CoreEnv {
             return Ok(false);
         }
         if self.ring.queued() > 0 {
-            self.ring.enter(0, None)?;
+            self.ring.submit()?;
         }
 
-        // What is there at the first look says nothing about polling: whoever the submission woke may have run on this CPU.
+        // What is there at the first check says nothing about polling: whoever the submission woke may have run on this CPU.
         let host_was_ready = host_has_work();
         if self.ring.has_deferred() {
-            return self.ring.enter(0, None).map(|()| true);
+            return self.ring.submit().map(|()| true);
         }
         if host_was_ready || self.has_work() {
             return Ok(true);
@@ -300,7 +230,7 @@ impl CoreEnv {
         self.refresh_now();
         self.stats.spins.add(1);
         let until = self.now.plus_ns(window.as_nanos() as u64);
-        let spun = loop {
+        let outcome = loop {
             let found = self.ring.has_deferred() || self.has_work() || host_has_work();
             let before = self.now;
             self.refresh_now();
@@ -315,24 +245,27 @@ impl CoreEnv {
             }
             std::hint::spin_loop();
         };
-        self.spin.budget(awaited).learn(spun);
-        self.stats.spin_hits.add(u64::from(spun == SpinOutcome::Hit));
+        self.spin.budget(awaited).learn(outcome);
+        self.stats.spin_hits.add(u64::from(outcome == SpinOutcome::Hit));
 
         if self.ring.has_deferred() {
-            self.ring.enter(0, None)?;
+            self.ring.submit()?;
         }
-        Ok(spun == SpinOutcome::Hit || self.has_work())
+        Ok(outcome == SpinOutcome::Hit || self.has_work())
     }
 
     fn park(&mut self, wait: Duration) -> Result<(), CoreError> {
         self.stats.parks.add(1);
         self.stats.arena_used_bytes.set(self.arena.usage().0 as u64);
-        let armed = self.net(|transport, io| transport.arm(io)) == Polled::Nothing;
-        let asleep = armed && self.mesh.waker().park();
-        let entered = self.ring.enter(u32::from(asleep), asleep.then_some(wait));
-        if asleep {
-            self.mesh.waker().unpark();
+
+        let is_armed = self.net(|transport, io| transport.arm(io)) == Polled::Nothing;
+        if !is_armed || !self.mesh.waker().park() {
+            // Something has arrived since the last check.
+            return self.ring.submit();
         }
+
+        let entered = self.ring.enter(1, Some(wait));
+        self.mesh.waker().unpark();
         entered
     }
 
@@ -351,7 +284,7 @@ impl CoreEnv {
         Ok(())
     }
 
-    /// Turns completions, due timers and letters into events. Reads the clock once.
+    /// Turns completions, due timers and mesh messages into events. Reads the clock once.
     pub(crate) fn collect(&mut self) {
         if self.events.len() < BATCH_EVENTS {
             if self.completions.is_empty() {
@@ -361,13 +294,16 @@ impl CoreEnv {
             }
             self.net(|transport, io| transport.poll(io));
         }
+
         // After reaping, not before: a process stopped between the two would judge its lease by a time
         // before the requests that it then answers.
         self.refresh_now();
         self.handle_completions();
+
         let events = &mut self.events;
         let waited = self.mesh.receive(|from, msg| events.push_back(Event::Mesh { from, msg }));
         self.stats.mesh_waiting_max.raise_to(waited);
+
         while let Some(token) = self.timers.pop_due(self.now) {
             self.events.push_back(Event::Timer { token });
         }
@@ -387,9 +323,11 @@ impl CoreEnv {
                 }),
                 Class::Wake if completion.data == host_queues::HOST_POLL => self.watches_host = false,
                 Class::Wake => self.arm_waker(),
+                // A cancellation. Its target brings a completion of its own.
                 Class::None => {}
             }
         }
+
         if self.handled == completions.len() {
             completions.clear();
             self.handled = 0;
@@ -397,9 +335,9 @@ impl CoreEnv {
         self.completions = completions;
     }
 
-    /// Takes what has come already, before `prepare` looks whose time is over.
+    /// Takes what has come already, before `prepare` checks for timeouts.
     pub(crate) fn catch_up(&mut self) -> Result<(), CoreError> {
-        self.ring.enter(0, None)?;
+        self.ring.submit()?;
         self.collect();
         Ok(())
     }
@@ -445,7 +383,7 @@ impl CoreEnv {
             return Ok(false);
         }
         if self.ring.queued() > 0 {
-            self.ring.enter(0, None)?;
+            self.ring.submit()?;
         }
         Ok(!self.ring.has_completions() && self.mesh.waker().park())
     }
@@ -467,6 +405,7 @@ impl Drop for CoreEnv {
         if self.ring.drain() && polled_ended {
             return;
         }
+
         // The kernel may still write into buffers: better to leak them than to have it write into
         // memory that belongs to somebody else by then.
         tracing::error!("operations did not end in time; their memory is not freed");
@@ -513,43 +452,60 @@ impl<S: Service + ?Sized> Core<S> {
         if is_due { Awaited::Reply } else { Awaited::Request }
     }
 
+    /// Gives one batch of events to the service, flushes it, and returns the size of the batch.
     fn dispatch(&mut self) -> usize {
         self.env.stats.iterations.add(1);
+
+        let delivered = self.deliver_events();
+        if self.env.events.is_empty() {
+            // This rewinds the ring buffer, so that the next batch uses memory which is in the cache.
+            self.env.events.clear();
+        }
+
+        if delivered > 0 {
+            self.service.flush(&mut self.env);
+            self.record_batch(delivered);
+        }
+        delivered
+    }
+
+    #[inline]
+    fn deliver_events(&mut self) -> usize {
         // What the service causes meanwhile belongs to the next batch.
-        let most = self.env.events.len().min(BATCH_EVENTS);
-        let mut batch = 0;
-        if most > 1 {
+        let limit = self.env.events.len().min(BATCH_EVENTS);
+        if limit > 1 {
             self.service.coming(&self.env.events);
         }
-        // From here on, and not from `now`: what came has been parsed meanwhile.
-        let begun = if most > LOOK_EVENTS { clock::mono() } else { self.env.now };
-        while batch < most {
-            let Some(event) = self.env.events.pop_front() else { break };
+
+        // The batch's time does not count from `now`, which was read before the frames were parsed.
+        let begun = if limit > CLOCK_CHECK_EVENTS { clock::mono() } else { self.env.now };
+        let mut delivered = 0;
+        while delivered < limit
+            && let Some(event) = self.env.events.pop_front()
+        {
             self.service.event(&mut self.env, event);
-            batch += 1;
-            if batch % LOOK_EVENTS == 0 && clock::mono().since(begun) > BATCH_NS {
+            delivered += 1;
+            if delivered % CLOCK_CHECK_EVENTS == 0 && clock::mono().since(begun) > BATCH_NS {
                 break;
             }
         }
-        if self.env.events.is_empty() {
-            // Back to its beginning: the next batch finds the memory that this one has in the cache.
-            self.env.events.clear();
+        delivered
+    }
+
+    #[inline]
+    fn record_batch(&mut self, events: usize) {
+        let reaped_at = self.env.now;
+        self.env.refresh_now();
+        let lag_ns = self.env.now.since(reaped_at);
+
+        let stats = &self.env.stats;
+        stats.events.add(events as u64);
+        stats.heap_allocations.set(super::heap::allocations_of_this_thread());
+        stats.lag_sum_ns.add(lag_ns);
+        stats.lag_max_ns.raise_to(lag_ns);
+        if lag_ns > STALL_NS {
+            stats.stalls.add(1);
         }
-        if batch > 0 {
-            self.service.flush(&mut self.env);
-            let reaped = self.env.now;
-            self.env.refresh_now();
-            let stats = &self.env.stats;
-            stats.events.add(batch as u64);
-            stats.heap_allocations.set(super::heap::allocations_of_this_thread());
-            let lag = self.env.now.since(reaped);
-            stats.lag_sum_ns.add(lag);
-            stats.lag_max_ns.raise_to(lag);
-            if lag > STALL_NS {
-                stats.stalls.add(1);
-            }
-        }
-        batch
     }
 
     /// Turns until the service is finished.
@@ -565,6 +521,7 @@ impl Clock for CoreEnv {
     fn now(&self) -> Mono {
         self.now
     }
+
     fn wall(&self) -> WallMs {
         clock::wall()
     }
@@ -592,6 +549,7 @@ impl Disk for CoreEnv {
     fn disk_info(&self, disk: DiskIndex) -> Option<DiskInfo> {
         self.disks.info(disk)
     }
+
     fn submit(&mut self, disk: DiskIndex, op: DiskOp, token: Token) -> Result<(), (Full, DiskOp)> {
         self.disks.submit(&mut self.ring, &mut self.events, disk, op, token)
     }
@@ -601,24 +559,31 @@ impl Net for CoreEnv {
     fn listen(&mut self, at: SocketAddr, framing: Framing, token: Token) -> Result<SocketAddr, NetError> {
         self.net(|transport, io| transport.listen(io, at, framing, token))
     }
+
     fn connect(&mut self, to: SocketAddr, framing: Framing) -> ConnId {
         self.net(|transport, io| transport.connect(io, to, framing))
     }
+
     fn send(&mut self, conn: ConnId, frame: Frame) -> Result<(), Full> {
         self.net(|transport, io| transport.send(io, conn, frame))
     }
+
     fn send_bytes(&mut self, conn: ConnId, bytes: IoBuf) -> Result<(), Full> {
         self.net(|transport, io| transport.send_bytes(io, conn, bytes))
     }
+
     fn close(&mut self, conn: ConnId, after_flush: bool) {
         self.net(|transport, io| transport.close(io, conn, after_flush));
     }
+
     fn protect(&mut self, conn: ConnId, protection: crate::Protection) {
         self.net(|transport, io| transport.protect(io, conn, protection));
     }
+
     fn expect(&mut self, conn: ConnId, request: u64, into: IoBuf) {
         self.transport.expect(conn, request, into);
     }
+
     fn own_address(&self, conn: ConnId) -> Option<SocketAddr> {
         self.transport.own_address(conn)
     }
@@ -644,6 +609,7 @@ impl Mesh for CoreEnv {
     fn core(&self) -> CoreId {
         self.mesh.core()
     }
+
     fn post(&mut self, to: CoreId, msg: MeshMsg) -> Result<(), (Full, MeshMsg)> {
         self.mesh.post(to, msg).inspect_err(|_| self.stats.mesh_refusals.add(1))
     }

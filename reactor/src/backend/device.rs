@@ -69,6 +69,7 @@ impl Device {
         if logical as usize > BLOCK_BYTES {
             return Err(DeviceError::LargeSectors(logical));
         }
+
         let mapper = queue.drive().is_some_and(|name| name.starts_with("dm-"));
         Ok(Self {
             logical_block_bytes: logical,

@@ -1,7 +1,13 @@
 //! Disk operations of one core in flight: from `Disk::submit` to exactly one `DiskDone`.
+//!
+//! # Invariants
+//!
+//! - A slot is either in the free list or holds one operation, from its submission until its `DiskDone`.
+//! - Every submission in a ring names an occupied slot, which keeps the buffers and iovecs that the kernel uses.
+//! - The disks' shares add up to no more than the slots, so a disk within its share always finds a free one.
 
-use super::core::CoreError;
 use super::disk_file::DiskFile;
+use super::error::CoreError;
 use super::late_disks::LateDisks;
 use super::polled::PollRing;
 use super::ring::{Class, Completion, Ring};
@@ -9,6 +15,7 @@ use super::stats::CoreStats;
 use super::transfer::{Joined, PIECES_MAX, Pieces, TransferLimits};
 use crate::buf::IoBuf;
 use crate::env::{DiskError, DiskIndex, DiskInfo, DiskOp, Event, Full, IOV_MAX, Mono, Token};
+use crate::invariant::{OrBug, impossible};
 use io_uring::{opcode, squeue, types};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,13 +33,13 @@ const OPS_PER_DISK_MIN: usize = 128;
 /// How long an operation waits before it is submitted again after EAGAIN: some kernels pass on that a drive's queue is
 /// full (before 6.1.16, and others made from such), and a drive with moving parts needs about this long to end something.
 const PAUSE: Duration = Duration::from_millis(10);
-/// The same for the kernel.
+/// `PAUSE` in the kernel's form.
 static PAUSE_SPEC: types::Timespec = types::Timespec::new().nsec(PAUSE.subsec_nanos());
 /// `BLOCK_URING_CMD_DISCARD`: the kernel's io_uring command for block devices, since Linux 6.12. Punching a hole is
 /// something else there: it writes zeroes, if need be one by one.
 const DISCARD: u32 = 0x1200;
-/// In the user data: it is not the command that has ended, but its wait.
-const WAITED: u64 = 1 << 32;
+/// Set in the user data of the timeout that ends a `PAUSE`.
+const PAUSE_ENDED: u64 = 1 << 32;
 
 struct InFlight {
     disk: DiskIndex,
@@ -57,17 +64,17 @@ struct Slot {
 
 /// The disks of one core.
 pub(crate) struct Disks {
-    /// Before what the kernel reads and writes through it.
+    /// Declared first, so that it is dropped before the memory that the kernel uses through it.
     polled: PollRing,
     files: Vec<Arc<DiskFile>>,
-    /// Those that came while the core runs are behind these.
+    /// How many of `files` were there at the start. Late disks follow them.
     registered: usize,
     late: LateDisks,
     slots: Vec<Slot>,
     free: Vec<u32>,
     /// Operations in flight, by disk.
     in_flight_of: Vec<usize>,
-    /// The most that one disk may have.
+    /// The most operations in flight on each of the disks of the start.
     share: usize,
     /// Pauses of one operation before it has failed.
     retries_max: u32,
@@ -76,17 +83,18 @@ pub(crate) struct Disks {
 
 /// How a ring names a disk.
 #[derive(Clone, Copy)]
-struct Target {
+struct RingFile {
     fd: types::Fd,
     flags: squeue::Flags,
 }
 
 /// What to do with an operation after a completion.
-enum Next {
+enum NextStep {
     Done(Result<(), DiskError>),
-    Again,
-    /// After a pause.
-    Later,
+    /// The transfer was short: submit the rest.
+    Continue,
+    /// Submit it again after a `PAUSE`.
+    Retry,
 }
 
 impl Disks {
@@ -113,9 +121,9 @@ impl Disks {
         }
     }
 
-    /// With an end to how long an operation is tried again.
-    pub(crate) fn patient(self, patience: Duration) -> Self {
-        let retries = patience.as_nanos() / PAUSE.as_nanos();
+    /// Limits how long an operation is tried again.
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
+        let retries = timeout.as_nanos() / PAUSE.as_nanos();
         Self { retries_max: u32::try_from(retries).unwrap_or(u32::MAX), ..self }
     }
 
@@ -130,7 +138,7 @@ impl Disks {
         }
     }
 
-    /// Takes the disks up to this one over that have come since; each brings room of its own. They are used by their
+    /// Adopts the late disks up to this one; each brings room of its own. They are used by their
     /// descriptors: the kernel's table of registered files has no place for more.
     fn adopt(&mut self, disk: DiskIndex) {
         while self.files.len() <= usize::from(disk.0)
@@ -163,7 +171,7 @@ impl Disks {
             events.push_back(Event::DiskDone { disk, token, result: Err(DiskError::Gone), op });
             return Ok(());
         };
-        if let Err(error) = check(&info, &op) {
+        if let Err(error) = check_range(&info, &op) {
             events.push_back(Event::DiskDone { disk, token, result: Err(error), op });
             return Ok(());
         }
@@ -171,6 +179,7 @@ impl Disks {
             events.push_back(Event::DiskDone { disk, token, result: Ok(()), op });
             return Ok(());
         }
+
         let at = usize::from(disk.0);
         if at >= self.files.len() {
             self.adopt(disk);
@@ -179,9 +188,10 @@ impl Disks {
         let Some(count) = self.in_flight_of.get_mut(at).filter(|count| **count < share) else {
             return Err((Full, op));
         };
-        let Some(index) = self.free.pop() else { return Err((Full, op)) };
+
+        let Some(index) = self.free.pop().or_bug() else { return Err((Full, op)) };
         *count += 1;
-        if let Some(slot) = self.slots.get_mut(index as usize) {
+        if let Some(slot) = self.slots.get_mut(index as usize).or_bug() {
             slot.op = Some(InFlight { disk, token, op, done: 0, retries: 0, polled: false });
         }
         self.push(ring, index);
@@ -189,17 +199,19 @@ impl Disks {
         Ok(())
     }
 
+    /// Submits what is left of the operation in a slot.
     fn push(&mut self, ring: &mut Ring, index: u32) {
-        let Some(slot) = self.slots.get_mut(index as usize) else { return };
-        let Slot { op: Some(op), iovecs, pieces } = slot else { return };
-        let Some(file) = self.files.get(usize::from(op.disk.0)) else { return };
-        let polled = self.polled.takes(usize::from(op.disk.0), &op.op);
+        let Some(slot) = self.slots.get_mut(index as usize).or_bug() else { return };
+        let Slot { op: Some(op), iovecs, pieces } = slot else { return impossible() };
+        let Some(file) = self.files.get(usize::from(op.disk.0)).or_bug() else { return };
+
+        let polled = self.polled.ring_for(usize::from(op.disk.0), &op.op);
         op.polled = polled.is_some();
         let ring = polled.unwrap_or(ring);
         let target = if ring.knows_files() && usize::from(op.disk.0) < self.registered {
-            Target { fd: types::Fd(i32::from(op.disk.0)), flags: squeue::Flags::FIXED_FILE }
+            RingFile { fd: types::Fd(i32::from(op.disk.0)), flags: squeue::Flags::FIXED_FILE }
         } else {
-            Target { fd: types::Fd(file.fd()), flags: squeue::Flags::empty() }
+            RingFile { fd: types::Fd(file.fd()), flags: squeue::Flags::empty() }
         };
 
         if let Some(limits) = file.transfer_limits(op.polled)
@@ -209,7 +221,7 @@ impl Disks {
             return push_pieces(op, iovecs, pieces, limits, ring, target, index);
         }
 
-        let entry = build(op, iovecs, ring, target.fd, file).flags(target.flags);
+        let entry = build_entry(op, iovecs, ring, target.fd, file).flags(target.flags);
         // SAFETY: the buffers live in the slot's operation and the vector in the slot until the
         // completion has been taken; nobody else touches the memory of reads.
         unsafe { ring.push(entry, Class::Disk, u64::from(index)) }
@@ -223,9 +235,9 @@ impl Disks {
         completion: &Completion,
     ) {
         let index = completion.data as u32;
-        let Some(slot) = self.slots.get_mut(index as usize) else { return };
-        let Some(op) = &mut slot.op else { return };
-        if completion.data & WAITED != 0 {
+        let Some(slot) = self.slots.get_mut(index as usize).or_bug() else { return };
+        let Some(op) = &mut slot.op else { return impossible() };
+        if completion.data & PAUSE_ENDED != 0 {
             return self.push(ring, index);
         }
 
@@ -243,44 +255,49 @@ impl Disks {
 
         if op.polled && result == -libc::EOPNOTSUPP {
             tracing::warn!(disk = op.disk.0, "the drive cannot be polled after all; it interrupts instead");
-            self.polled.give_up(usize::from(op.disk.0));
+            self.polled.disable(usize::from(op.disk.0));
             return self.push(ring, index);
         }
-        match judge(op, result, self.retries_max) {
-            Next::Again => self.push(ring, index),
-            Next::Later => {
+
+        match advance(op, result, self.retries_max) {
+            NextStep::Continue => self.push(ring, index),
+            NextStep::Retry => {
                 let entry = opcode::Timeout::new(&raw const PAUSE_SPEC).build();
                 // SAFETY: the time is static.
-                unsafe { ring.push(entry, Class::Disk, u64::from(index) | WAITED) }
+                unsafe { ring.push(entry, Class::Disk, u64::from(index) | PAUSE_ENDED) }
             }
-            Next::Done(result) => {
-                if let Some(InFlight { disk, token, op, polled, .. }) = slot.op.take() {
-                    self.free.push(index);
-                    self.stats.polled_ops.add(u64::from(polled));
-                    if let Some(count) = self.in_flight_of.get_mut(usize::from(disk.0)) {
-                        *count -= 1;
-                    }
-                    self.stats.disk_ops.add(1);
-                    events.push_back(Event::DiskDone { disk, token, result, op });
-                    self.stats.disk_in_flight.set(self.in_flight() as u64);
-                }
+            NextStep::Done(result) => {
+                let Some(InFlight { disk, token, op, polled, .. }) = slot.op.take() else {
+                    return impossible();
+                };
+                self.release_slot(index, disk);
+                self.stats.polled_ops.add(u64::from(polled));
+                self.stats.disk_ops.add(1);
+                events.push_back(Event::DiskDone { disk, token, result, op });
             }
         }
     }
-}
 
-impl Disks {
-    /// Whether operations are in flight that nobody hears of without looking.
+    #[inline]
+    fn release_slot(&mut self, index: u32, disk: DiskIndex) {
+        self.free.push(index);
+        if let Some(count) = self.in_flight_of.get_mut(usize::from(disk.0)).or_bug() {
+            *count -= 1;
+        }
+        self.stats.disk_in_flight.set(self.in_flight() as u64);
+    }
+
+    /// Whether operations are in flight whose completions raise no interrupt.
     pub(crate) fn is_polling(&self) -> bool {
         self.polled.is_busy()
     }
 
-    /// Looks once for such completions. Returns how long the loop may sleep afterwards.
-    pub(crate) fn look(&mut self, now: Mono) -> Result<Duration, CoreError> {
-        self.polled.look(now)
+    /// Polls once for such completions. Returns how long the loop may sleep afterwards.
+    pub(crate) fn poll(&mut self, now: Mono) -> Result<Duration, CoreError> {
+        self.polled.poll(now)
     }
 
-    /// Moves up to `max` of them into `out`.
+    /// Moves up to `max` polled completions into `out`.
     pub(crate) fn reap_polled(&mut self, out: &mut Vec<Completion>, max: usize, now: Mono) {
         self.polled.reap(out, max, now);
     }
@@ -318,7 +335,7 @@ fn total_bytes(op: &DiskOp) -> Option<usize> {
     }
 }
 
-fn check(info: &DiskInfo, op: &DiskOp) -> Result<(), DiskError> {
+fn check_range(info: &DiskInfo, op: &DiskOp) -> Result<(), DiskError> {
     let (offset, len) = match op {
         DiskOp::Read { offset, buf } => (*offset, buf.len() as u64),
         DiskOp::ReadParts { bufs, .. } | DiskOp::Write { bufs, .. } if bufs.len() > IOV_MAX => {
@@ -359,10 +376,10 @@ fn push_pieces(
     pieces: &mut Pieces,
     limits: &TransferLimits,
     ring: &mut Ring,
-    target: Target,
+    target: RingFile,
     index: u32,
 ) {
-    let Some((offset, bufs)) = transfer_of(&op.op) else { return };
+    let Some((offset, bufs)) = transfer_of(&op.op).or_bug() else { return };
     let total: usize = bufs.iter().map(IoBuf::len).sum();
 
     // Each cut adds at most one entry, so the vector does not move under the pieces that point into it.
@@ -449,7 +466,7 @@ fn transfer_entry(op: &DiskOp, at: u64, parts: &[libc::iovec], ring: &Ring, fd: 
 }
 
 /// The submission for all that is left of an operation.
-fn build(
+fn build_entry(
     op: &InFlight,
     iovecs: &mut Vec<libc::iovec>,
     ring: &Ring,
@@ -469,8 +486,7 @@ fn build(
         DiskOp::Flush => opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build(),
         DiskOp::Discard { offset, len } if file.device().is_some() => {
             let mut command = [0; 16];
-            let (length, _) = command.split_at_mut(8);
-            length.copy_from_slice(&len.to_ne_bytes());
+            command[..size_of::<u64>()].copy_from_slice(&len.to_ne_bytes());
             let entry = opcode::UringCmd16::new(fd, DISCARD).addr(Some(*offset)).cmd(command).build();
             // The kernel first tries without waiting, which dm-crypt refuses with EOPNOTSUPP. A worker may wait.
             let needs_worker = file.device().is_some_and(|device| device.mapper);
@@ -483,27 +499,29 @@ fn build(
     }
 }
 
-fn judge(op: &mut InFlight, result: i32, retries_max: u32) -> Next {
+/// Accounts for the kernel's result, which is a number of bytes or a negated errno, and decides how to go on.
+fn advance(op: &mut InFlight, result: i32, retries_max: u32) -> NextStep {
     if result < 0 {
         if matches!(-result, libc::EINTR | libc::EAGAIN) && op.retries < retries_max {
             op.retries += 1;
-            return Next::Later;
+            return NextStep::Retry;
         }
-        return Next::Done(Err(match -result {
+        return NextStep::Done(Err(match -result {
             libc::ENOSPC | libc::EDQUOT => DiskError::NoSpace,
             libc::ENODEV | libc::ENXIO | libc::ENOMEDIUM => DiskError::Gone,
             errno => DiskError::Io(errno),
         }));
     }
-    let Some(total) = total_bytes(&op.op) else { return Next::Done(Ok(())) };
+
+    let Some(total) = total_bytes(&op.op) else { return NextStep::Done(Ok(())) };
     op.done += result as usize;
     if op.done >= total {
-        Next::Done(Ok(()))
+        NextStep::Done(Ok(()))
     } else if result == 0 {
         // The range was checked against the size at opening.
-        Next::Done(Err(DiskError::Truncated))
+        NextStep::Done(Err(DiskError::Truncated))
     } else {
-        Next::Again
+        NextStep::Continue
     }
 }
 
@@ -634,7 +652,7 @@ mod tests {
             let mut ring = Ring::new(8, Default::default(), Arc::default()).unwrap();
             let polled = PollRing::new(Default::default(), &files, || unreachable!());
             let disks = Disks::new(files, LateDisks::default(), polled, &mut ring, Arc::default());
-            let mut disks = disks.patient(3 * PAUSE);
+            let mut disks = disks.with_timeout(3 * PAUSE);
             let op = DiskOp::Read { offset: 0, buf: arena.alloc(4096).unwrap() };
             disks.submit(&mut ring, &mut events, DiskIndex(0), op, Token(0)).map_err(|_| ()).unwrap();
             let (begun, mut refused, mut pauses) = (mono(), 0, 0);
@@ -644,7 +662,7 @@ mod tests {
                 let mut found = Vec::new();
                 ring.reap(&mut found, 8);
                 for completion in &mut found {
-                    if completion.data & WAITED != 0 {
+                    if completion.data & PAUSE_ENDED != 0 {
                         pauses += 1;
                     } else if refused < refusals {
                         refused += 1;
@@ -673,7 +691,7 @@ mod tests {
             let bufs = (0..bufs).map(|_| arena.alloc(4096).unwrap().slice(0, 512)).collect();
             let op = DiskOp::Write { offset: 0, bufs, durable };
             let op = InFlight { disk: DiskIndex(0), token: Token(0), op, done: 0, retries: 0, polled: false };
-            let entry = build(&op, &mut Vec::new(), &ring, types::Fd(file.fd()), &file);
+            let entry = build_entry(&op, &mut Vec::new(), &ring, types::Fd(file.fd()), &file);
             // SAFETY: an entry is the kernel's `io_uring_sqe`, 64 bytes of plain data.
             let bytes: [u8; 64] = unsafe { std::mem::transmute(entry) };
             // Its `rw_flags`.
@@ -696,13 +714,13 @@ mod tests {
             polled: false,
         };
         let mut one = op();
-        let judge = |op: &mut InFlight, result| judge(op, result, 1);
-        assert!(matches!(judge(&mut one, 4096), Next::Again));
-        assert!(matches!(judge(&mut one, -libc::EINTR), Next::Later));
-        assert!(matches!(judge(&mut one, 4096), Next::Done(Ok(()))));
-        assert!(matches!(judge(&mut op(), 0), Next::Done(Err(DiskError::Truncated))));
-        assert!(matches!(judge(&mut op(), -libc::ENOSPC), Next::Done(Err(DiskError::NoSpace))));
-        assert!(matches!(judge(&mut op(), -libc::ENODEV), Next::Done(Err(DiskError::Gone))));
-        assert!(matches!(judge(&mut op(), -libc::EIO), Next::Done(Err(DiskError::Io(libc::EIO)))));
+        let advance = |op: &mut InFlight, result| advance(op, result, 1);
+        assert!(matches!(advance(&mut one, 4096), NextStep::Continue));
+        assert!(matches!(advance(&mut one, -libc::EINTR), NextStep::Retry));
+        assert!(matches!(advance(&mut one, 4096), NextStep::Done(Ok(()))));
+        assert!(matches!(advance(&mut op(), 0), NextStep::Done(Err(DiskError::Truncated))));
+        assert!(matches!(advance(&mut op(), -libc::ENOSPC), NextStep::Done(Err(DiskError::NoSpace))));
+        assert!(matches!(advance(&mut op(), -libc::ENODEV), NextStep::Done(Err(DiskError::Gone))));
+        assert!(matches!(advance(&mut op(), -libc::EIO), NextStep::Done(Err(DiskError::Io(libc::EIO)))));
     }
 }

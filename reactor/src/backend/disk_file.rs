@@ -39,7 +39,7 @@ pub enum DiskOpenError {
     /// Smaller than a block.
     #[error("{path} is too small ({bytes} bytes)")]
     TooSmall {
-        /// Which.
+        /// The disk's path.
         path: PathBuf,
         /// Its size.
         bytes: u64,
@@ -47,17 +47,17 @@ pub enum DiskOpenError {
     /// A block device of a kind that cannot serve.
     #[error("{path} cannot be used: {error}")]
     Unsuitable {
-        /// Which.
+        /// The disk's path.
         path: PathBuf,
-        /// Why.
+        /// What is wrong with the device.
         error: DeviceError,
     },
     /// Anything else the system said.
     #[error("cannot open {path}: {error}")]
     Os {
-        /// Which.
+        /// The disk's path.
         path: PathBuf,
-        /// What it said.
+        /// The system's error.
         error: io::Error,
     },
 }
@@ -85,10 +85,12 @@ impl DiskFile {
             Some(libc::EBUSY) => DiskOpenError::InUse(path.clone()),
             _ => DiskOpenError::Os { path: path.clone(), error },
         };
+
         let kind = std::fs::metadata(&path).map_err(os)?.file_type();
         if !kind.is_file() && !kind.is_block_device() {
             return Err(DiskOpenError::WrongKind(path));
         }
+
         // On a block device O_EXCL without O_CREAT refuses one that is mounted or otherwise claimed.
         let exclusive = if kind.is_block_device() { libc::O_EXCL } else { 0 };
         let open = |flags: i32| {
@@ -102,6 +104,7 @@ impl DiskFile {
             }
             Err(error) => return Err(os(error)),
         };
+
         lock(&file).map_err(|error| {
             if error.kind() == io::ErrorKind::WouldBlock {
                 DiskOpenError::InUse(path.clone())
@@ -109,15 +112,17 @@ impl DiskFile {
                 os(error)
             }
         })?;
+
         let device = device(&file, &path)?;
         let info = match &device {
-            Some(device) => block_device(&file, device),
-            None => regular_file(&file),
+            Some(device) => block_device_info(&file, device),
+            None => regular_file_info(&file),
         };
         let info = info.map_err(os)?;
         if info.size_bytes < BLOCK_BYTES as u64 {
             return Err(DiskOpenError::TooSmall { path, bytes: info.size_bytes });
         }
+
         tracing::debug!(path = %path.display(), ?info, ?device, direct, "disk opened");
         Ok(Arc::new(Self { path, file, info, device, direct }))
     }
@@ -137,7 +142,7 @@ impl DiskFile {
         self.device.as_ref()
     }
 
-    /// The same of a disk that a node may be using: it is neither locked nor opened for writing.
+    /// Like `device`, for a disk that a node may be using: it is neither locked nor opened for writing.
     #[allow(clippy::disallowed_methods, reason = "looking at a disk is for tools, outside any loop")]
     pub fn device_at(path: &Path) -> Result<Option<Device>, DiskOpenError> {
         let file = File::open(path).map_err(|error| DiskOpenError::Os { path: path.into(), error })?;
@@ -165,9 +170,7 @@ impl DiskFile {
 
     /// Whether it is a file that has lost its last name: its contents end with this process. May wait for the file system.
     pub fn is_deleted(&self) -> bool {
-        self.file
-            .metadata()
-            .is_ok_and(|meta| meta.is_file() && std::os::unix::fs::MetadataExt::nlink(&meta) == 0)
+        self.file.metadata().is_ok_and(|meta| meta.is_file() && meta.nlink() == 0)
     }
 
     /// Its size in bytes at this moment; `info` has the size at opening.
@@ -178,7 +181,7 @@ impl DiskFile {
         if self.device.is_some() { device_bytes(&self.file) } else { Ok(self.file.metadata()?.len()) }
     }
 
-    /// What operations are submitted for.
+    /// The descriptor that operations are submitted for.
     pub(crate) fn fd(&self) -> RawFd {
         self.file.as_raw_fd()
     }
@@ -214,7 +217,7 @@ fn whole_blocks(bytes: u64) -> u64 {
     bytes - bytes % BLOCK_BYTES as u64
 }
 
-fn regular_file(file: &File) -> io::Result<DiskInfo> {
+fn regular_file_info(file: &File) -> io::Result<DiskInfo> {
     // SAFETY: statfs is plain data, for which zero bytes are a valid value.
     let mut fs: libc::statfs = unsafe { std::mem::zeroed() };
     // SAFETY: `fs` is valid to write to and the descriptor is open.
@@ -251,7 +254,7 @@ fn device_bytes(file: &File) -> io::Result<u64> {
     Ok(bytes)
 }
 
-fn block_device(file: &File, device: &Device) -> io::Result<DiskInfo> {
+fn block_device_info(file: &File, device: &Device) -> io::Result<DiskInfo> {
     Ok(DiskInfo {
         size_bytes: whole_blocks(device_bytes(file)?),
         write_through: !device.volatile_cache,

@@ -1,13 +1,16 @@
 //! The loop in somebody else's thread: how a client lives inside fio, QEMU or a tool.
 
+use super::core::Core;
 use super::core::host_queues::HostQueues;
-use super::core::{Core, CoreError, CoreOptions};
-use super::host_thread::Home;
+use super::error::CoreError;
+use super::eventfd;
+use super::host_thread::ThreadAffinity;
 use super::mesh::{MeshEnd, Poster};
+use super::options::CoreOptions;
 use super::transport::Transport;
 use crate::env::{Clock, ConnId, Env, Framing, Mono, NetError, Service, Token};
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
 use std::time::Duration;
 use wire::CoreId;
@@ -25,7 +28,7 @@ const SILENT_TURNS_MAX: usize = 64;
 /// messages from other threads come through a `Poster`.
 pub struct ForeignCore<S: Service> {
     core: Core<S>,
-    home: Home,
+    affinity: ThreadAffinity,
     eventfd: Option<OwnedFd>,
     /// When the host polled last.
     polled: Mono,
@@ -35,16 +38,16 @@ impl<S: Service> ForeignCore<S> {
     /// Makes the environment in the calling thread and starts `service` in it.
     pub fn new(options: CoreOptions, transport: Box<dyn Transport>, service: S) -> Result<Self, CoreError> {
         let mesh = MeshEnd::alone(CoreId(0)).map_err(CoreError::Waker)?;
-        let home = Home::here(options.movable);
+        let affinity = ThreadAffinity::here(options.movable);
         let core = Core::new(options, transport, mesh, || Box::new(service))?;
         let polled = core.env.now();
-        Ok(Self { core, home, eventfd: None, polled })
+        Ok(Self { core, affinity, eventfd: None, polled })
     }
 
     /// Whether the calling thread may call the rest: it made this core, or the core is movable. For hosts
     /// that cannot rule out the mistake, such as C programs.
     pub fn admits_caller(&self) -> bool {
-        self.home.admits_caller()
+        self.affinity.admits_caller()
     }
 
     /// The time, read now.
@@ -60,9 +63,7 @@ impl<S: Service> ForeignCore<S> {
     /// system call. What the service submits while events are handled goes out with the next turn: poll
     /// until it returns 0 before waiting for anything else.
     pub fn poll(&mut self, wait: Option<Duration>) -> Result<usize, CoreError> {
-        if self.now() >= self.polled.plus_ms(AWAY_MS) {
-            self.core.env.catch_up()?;
-        }
+        self.catch_up_if_away()?;
         let events = self.turn(wait);
         self.polled = self.core.env.now();
         events
@@ -70,12 +71,18 @@ impl<S: Service> ForeignCore<S> {
 
     /// As `poll` with a wait, which also ends when the host's own queues have work. Not for a core with an eventfd.
     pub fn poll_beside(&mut self, wait: Duration, host: &mut dyn HostQueues) -> Result<usize, CoreError> {
-        if self.now() >= self.polled.plus_ms(AWAY_MS) {
-            self.core.env.catch_up()?;
-        }
+        self.catch_up_if_away()?;
         let events = self.core.turn_beside(wait, host);
         self.polled = self.core.env.now();
         events
+    }
+
+    #[inline]
+    fn catch_up_if_away(&mut self) -> Result<(), CoreError> {
+        if self.now() >= self.polled.plus_ms(AWAY_MS) {
+            self.core.env.catch_up()?;
+        }
+        Ok(())
     }
 
     fn turn(&mut self, mut wait: Option<Duration>) -> Result<usize, CoreError> {
@@ -85,11 +92,11 @@ impl<S: Service> ForeignCore<S> {
                 wait => self.core.turn(wait.unwrap_or(Duration::ZERO)),
             };
         }
+
         self.core.env.disarm();
         // Somebody may wait for the eventfd next: nothing may be left to do then, and whatever comes has to signal it.
         for _ in 0..SILENT_TURNS_MAX {
-            // Before looking, also when there turns out to be nothing: whoever waits for it next would wake at once, again
-            // and again. What comes after this signals again.
+            // Cleared before the check, so that what arrives later signals it again, and an idle host does not wake in a loop.
             self.clear_eventfd();
             if wait.is_none() && self.is_quiet() && self.core.env.arm()? {
                 return Ok(0);
@@ -99,6 +106,8 @@ impl<S: Service> ForeignCore<S> {
                 return Ok(events);
             }
         }
+
+        // Work is left, so the host must not sleep.
         self.signal_eventfd();
         Ok(0)
     }
@@ -151,7 +160,7 @@ impl<S: Service> ForeignCore<S> {
         self.core.env.adopt(socket)
     }
 
-    /// The service, to look at.
+    /// The service, for reading.
     pub fn service(&self) -> &S {
         &self.core.service
     }
@@ -167,19 +176,14 @@ impl<S: Service> ForeignCore<S> {
         let fd = match self.eventfd.take() {
             Some(fd) => fd,
             None => {
-                // SAFETY: plain system call; the result is checked before it becomes an owned descriptor.
-                let fd = unsafe { libc::eventfd(1, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
-                if fd < 0 {
-                    return Err(io::Error::last_os_error());
-                }
-                // SAFETY: `fd` is a fresh descriptor that nobody else owns.
-                let fd = unsafe { OwnedFd::from_raw_fd(fd) };
+                // It begins readable, as work may be waiting already.
+                let fd = eventfd::create(1, libc::EFD_NONBLOCK)?;
                 self.core.env.register_eventfd(&fd)?;
                 fd
             }
         };
         let fd: &OwnedFd = self.eventfd.insert(fd);
-        Ok(std::os::fd::AsFd::as_fd(fd))
+        Ok(fd.as_fd())
     }
 
     /// How long until a timer wants `poll` to be called; `None` when no timer runs.
@@ -215,17 +219,13 @@ impl<S: Service> ForeignCore<S> {
 
     fn signal_eventfd(&self) {
         if let Some(fd) = &self.eventfd {
-            let one = 1u64.to_ne_bytes();
-            // SAFETY: writes eight bytes from a live array; the descriptor does not block.
-            unsafe { libc::write(fd.as_raw_fd(), one.as_ptr().cast(), one.len()) };
+            eventfd::signal(fd);
         }
     }
 
     fn clear_eventfd(&self) {
         if let Some(fd) = &self.eventfd {
-            let mut count = [0u8; 8];
-            // SAFETY: reads eight bytes into a live array; the descriptor does not block.
-            unsafe { libc::read(fd.as_raw_fd(), count.as_mut_ptr().cast(), count.len()) };
+            eventfd::clear(fd);
         }
     }
 }

@@ -25,14 +25,14 @@ impl Drop for HostThread {
 }
 
 /// Which threads may turn a core.
-pub(crate) enum Home {
+pub(crate) enum ThreadAffinity {
     /// The one that made it: the kernel checks that of a ring made for a single issuer.
     Maker(ThreadId),
     /// Any, one after the other.
     Movable,
 }
 
-impl Home {
+impl ThreadAffinity {
     pub(crate) fn here(movable: bool) -> Self {
         if movable { Self::Movable } else { Self::Maker(thread::current().id()) }
     }

@@ -16,7 +16,7 @@ const PREEMPTION_WEIGHT: i64 = 4;
 /// Bounds the debt from a long preemption, and so the pause that follows it, to some thousand waits.
 const DEBT_NS_MAX: i64 = 500_000;
 
-/// A jump of the clock between two looks that an interrupt or another task explains.
+/// A jump of the clock between two polls that an interrupt or another task explains.
 pub(crate) const GAP_NS: u64 = 3_000;
 
 /// What the loop waits for. Each has its own credit, as a drive may be quick while clients are slow.
@@ -28,7 +28,7 @@ pub(crate) enum Awaited {
     Reply,
 }
 
-/// What polling came to.
+/// How a window of polling ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SpinOutcome {
     /// Something came while only this thread ran.
@@ -40,12 +40,12 @@ pub(crate) enum SpinOutcome {
 }
 
 /// The credit for one kind of wait.
-pub(crate) struct Budget {
+pub(crate) struct SpinBudget {
     window_ns: i64,
     credit_ns: i64,
 }
 
-impl Budget {
+impl SpinBudget {
     fn new(window_ns: u64) -> Self {
         // Longer than any sleep of the loop, and small enough for the sums here.
         let window_ns = i64::from(u32::try_from(window_ns).unwrap_or(u32::MAX));
@@ -59,8 +59,8 @@ impl Budget {
     }
 
     /// Takes an outcome into account. Polling goes on while two windows in three have a hit.
-    pub(crate) fn learn(&mut self, spun: SpinOutcome) {
-        self.add(match spun {
+    pub(crate) fn learn(&mut self, outcome: SpinOutcome) {
+        self.add(match outcome {
             SpinOutcome::Hit => self.window_ns / 2,
             SpinOutcome::Miss => -self.window_ns,
             SpinOutcome::Preempted { for_ns } => -self.window_ns - PREEMPTION_WEIGHT * for_ns as i64,
@@ -73,8 +73,8 @@ impl Budget {
 }
 
 pub(crate) struct SpinPolicy {
-    request: Budget,
-    reply: Budget,
+    request: SpinBudget,
+    reply: SpinBudget,
     /// The thread's involuntary context switches, as last read.
     preemptions: libc::c_long,
 }
@@ -82,13 +82,13 @@ pub(crate) struct SpinPolicy {
 impl SpinPolicy {
     pub(crate) fn new(window_ns: u64) -> Self {
         Self {
-            request: Budget::new(window_ns),
-            reply: Budget::new(window_ns.saturating_mul(REPLY_WINDOW_FACTOR)),
+            request: SpinBudget::new(window_ns),
+            reply: SpinBudget::new(window_ns.saturating_mul(REPLY_WINDOW_FACTOR)),
             preemptions: 0,
         }
     }
 
-    pub(crate) fn budget(&mut self, awaited: Awaited) -> &mut Budget {
+    pub(crate) fn budget(&mut self, awaited: Awaited) -> &mut SpinBudget {
         match awaited {
             Awaited::Request => &mut self.request,
             Awaited::Reply => &mut self.reply,
@@ -117,7 +117,7 @@ mod tests {
 
     /// The share of waits that poll.
     fn polled(window_ns: u64, outcome: impl Fn(u64) -> SpinOutcome) -> f64 {
-        let mut budget = Budget::new(window_ns);
+        let mut budget = SpinBudget::new(window_ns);
         let mut polls = 0;
         for _ in 0..WAITS {
             if budget.window() > 0 {

@@ -13,12 +13,12 @@ use thiserror::Error;
 /// its operations, which is not given back.
 pub const LATE_DISKS_MAX: usize = 64;
 
-/// There are too many.
+/// The process has reached `LATE_DISKS_MAX`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("this process has taken {LATE_DISKS_MAX} disks since it was started; restart it to take more")]
 pub struct TooManyDisks;
 
-/// Shared by the cores of a process and by who opens disks.
+/// The list of late disks, shared by the cores of a process and the thread that opens disks.
 #[derive(Clone, Debug)]
 pub struct LateDisks {
     first: u16,
@@ -26,7 +26,7 @@ pub struct LateDisks {
 }
 
 impl LateDisks {
-    /// None yet, behind this many disks that were there at the start.
+    /// An empty list, whose indices follow those of the `disks` that were there at the start.
     pub fn behind(disks: usize) -> Self {
         Self { first: u16::try_from(disks).unwrap_or(u16::MAX), files: Arc::default() }
     }

@@ -3,8 +3,10 @@
 
 #![allow(clippy::disallowed_types, reason = "the only place that names glommio")]
 
-use super::core::{Core, CoreError, CoreOptions};
+use super::core::Core;
+use super::error::CoreError;
 use super::mesh::{MeshEnd, Poster};
+use super::options::CoreOptions;
 use super::transport::Transport;
 use crate::env::Service;
 use glommio::{ExecutorJoinHandle, GlommioError, LocalExecutorBuilder, Placement, PoolPlacement};
@@ -52,18 +54,18 @@ pub enum LaunchError {
     /// A core's environment cannot be made, or broke.
     #[error("core {core}: {error}")]
     Core {
-        /// Which.
+        /// The core that has failed.
         core: CoreId,
-        /// Why.
+        /// The cause.
         #[source]
         error: CoreError,
     },
     /// glommio cannot make the executor: no such CPU, or too little locked memory (it wants 512 KiB).
     #[error("core {core}: cannot start its executor: {why}")]
     Executor {
-        /// Which.
+        /// The core that has failed.
         core: CoreId,
-        /// Why.
+        /// The cause.
         why: String,
     },
     /// A core's thread ended without a word: it panicked, and said so on standard error.
@@ -88,23 +90,30 @@ pub fn allowed_cpus() -> Vec<usize> {
         .collect()
 }
 
-type Outcome = Result<(), CoreError>;
-
 /// What a core's thread reports.
-enum Report {
+enum CoreReport {
     Started,
-    Ended(Outcome),
+    Ended(Result<(), CoreError>),
+    /// The thread's last report. Without an `Ended` before it, the thread has panicked or never ran.
+    Exited,
 }
 
-/// Says `Died` when the thread unwinds before it could say how it ended.
-struct EndGuard {
+/// Sends a thread's reports, and `Exited` even when the thread unwinds.
+struct Reporter {
     core: CoreId,
-    reports: mpsc::Sender<(CoreId, Option<Report>)>,
+    reports: mpsc::Sender<(CoreId, CoreReport)>,
 }
 
-impl Drop for EndGuard {
+impl Reporter {
+    fn send(&self, report: CoreReport) {
+        // Nobody listens once the launch has failed or `Running` is dropped.
+        let _ = self.reports.send((self.core, report));
+    }
+}
+
+impl Drop for Reporter {
     fn drop(&mut self) {
-        let _ = self.reports.send((self.core, None));
+        self.send(CoreReport::Exited);
     }
 }
 
@@ -112,7 +121,7 @@ impl Drop for EndGuard {
 pub struct Running {
     handles: Vec<(CoreId, ExecutorJoinHandle<()>)>,
     posters: Vec<(CoreId, Poster)>,
-    reports: mpsc::Receiver<(CoreId, Option<Report>)>,
+    reports: mpsc::Receiver<(CoreId, CoreReport)>,
     ended: Vec<CoreId>,
 }
 
@@ -127,12 +136,13 @@ impl Running {
         while self.ended.len() < self.handles.len() {
             let (core, report) = self.reports.recv().ok()?;
             if self.ended.contains(&core) {
-                continue; // its guard, after its own word
+                // This is the `Exited` that follows its `Ended`.
+                continue;
             }
             let result = match report {
-                Some(Report::Started) => continue,
-                Some(Report::Ended(outcome)) => outcome.map_err(|error| LaunchError::Core { core, error }),
-                None => Err(LaunchError::Died(core)),
+                CoreReport::Started => continue,
+                CoreReport::Ended(outcome) => outcome.map_err(|error| LaunchError::Core { core, error }),
+                CoreReport::Exited => Err(LaunchError::Died(core)),
             };
             self.ended.push(core);
             return Some((core, result));
@@ -162,6 +172,7 @@ pub fn launch(plans: Vec<CorePlan>) -> Result<Running, LaunchError> {
     let ends = MeshEnd::build(&ids).map_err(LaunchError::Mesh)?;
     let (tx, reports) = mpsc::channel();
     let mut running = Running { handles: Vec::new(), posters: Vec::new(), reports, ended: Vec::new() };
+
     for (plan, mesh) in plans.into_iter().zip(ends) {
         let core = plan.core;
         running.posters.push((core, mesh.poster()));
@@ -170,17 +181,23 @@ pub fn launch(plans: Vec<CorePlan>) -> Result<Running, LaunchError> {
         running.handles.push((core, handle));
     }
     drop(tx);
+
+    await_start(running)
+}
+
+/// Waits until every core has started, or one has failed.
+fn await_start(mut running: Running) -> Result<Running, LaunchError> {
     let mut started = 0;
     while started < running.handles.len() {
         match running.reports.recv() {
-            Ok((_, Some(Report::Started))) => started += 1,
-            Ok((core, Some(Report::Ended(Err(error))))) => {
+            Ok((_, CoreReport::Started)) => started += 1,
+            Ok((core, CoreReport::Ended(Err(error)))) => {
                 return Err(LaunchError::Core { core, error });
             }
             // Ended in an orderly way before the others had started: remembered for `wait_any`.
-            Ok((core, Some(Report::Ended(Ok(()))))) => running.ended.push(core),
-            Ok((core, None)) if running.ended.contains(&core) => {}
-            Ok((core, None)) => return Err(died(running, core)),
+            Ok((core, CoreReport::Ended(Ok(())))) => running.ended.push(core),
+            Ok((core, CoreReport::Exited)) if running.ended.contains(&core) => {}
+            Ok((core, CoreReport::Exited)) => return Err(died(running, core)),
             Err(_) => break,
         }
     }
@@ -202,27 +219,28 @@ fn died(running: Running, core: CoreId) -> LaunchError {
 fn start(
     plan: CorePlan,
     mesh: MeshEnd,
-    reports: mpsc::Sender<(CoreId, Option<Report>)>,
+    reports: mpsc::Sender<(CoreId, CoreReport)>,
 ) -> Result<ExecutorJoinHandle<()>, GlommioError<()>> {
     let CorePlan { core, cpu, options, transport, service } = plan;
-    let (placement, pool) = match cpu {
-        Cpu::Pinned(cpu) => (Placement::Fixed(cpu), PoolPlacement::Unbound(1)),
-        Cpu::Floating => (Placement::Unbound, PoolPlacement::Unbound(1)),
+    let placement = match cpu {
+        Cpu::Pinned(cpu) => Placement::Fixed(cpu),
+        Cpu::Floating => Placement::Unbound,
     };
     let name = if core == wire::CONTROL_CORE { "control".to_owned() } else { format!("data{core}") };
-    // Made here, so that it also speaks when glommio refuses before the task runs.
-    let guard = EndGuard { core, reports };
+
+    // Made here, so that it also reports when glommio refuses before the task runs.
+    let reporter = Reporter { core, reports };
     LocalExecutorBuilder::new(placement)
         .name(&name)
         .ring_depth(EXECUTOR_RING_DEPTH)
         .io_memory(EXECUTOR_IO_BYTES)
-        .blocking_thread_pool_placement(pool)
+        .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
         .spawn(move || async move {
-            let guard = guard;
+            let reporter = reporter;
             let outcome = Core::new(options, transport(), mesh, service).and_then(|mut core| {
-                let _ = guard.reports.send((guard.core, Some(Report::Started)));
+                reporter.send(CoreReport::Started);
                 core.run()
             });
-            let _ = guard.reports.send((guard.core, Some(Report::Ended(outcome))));
+            reporter.send(CoreReport::Ended(outcome));
         })
 }

@@ -102,7 +102,7 @@ pub trait LinkSocket: Send + Sync {
 pub struct SocketRef(Option<Weak<dyn LinkSocket>>);
 
 impl SocketRef {
-    /// Of this socket.
+    /// A reference to this socket.
     pub fn new(socket: Weak<dyn LinkSocket>) -> Self {
         Self(Some(socket))
     }
@@ -118,7 +118,7 @@ impl fmt::Debug for SocketRef {
     }
 }
 
-/// A connection that is established, or one to a peer that cannot be had.
+/// A connection that is established, or one to a peer that is unreachable.
 #[derive(Clone, Debug)]
 pub struct Link {
     /// The other side: where we connected to, or where it connected from.
@@ -133,12 +133,12 @@ pub struct Link {
     /// How often RDMA failed to connect or broke: on this connection, and where we made it, on those to the same address
     /// before.
     pub failures: u32,
-    /// Why it did so last.
+    /// The reason for the last of these failures.
     pub last_failure: Option<Arc<str>>,
     /// How many connections to the same address have ended before, where we make them. Nodes keep theirs for as long as
     /// they need the peer, so hardly one ends without a reason to know.
     pub lost: u32,
-    /// Why the last one did; of a peer that cannot be had, why not.
+    /// Why the last connection ended, or why the peer is unreachable.
     pub last_loss: Option<Arc<str>>,
     /// Its TCP connection.
     pub socket: SocketRef,
@@ -148,8 +148,14 @@ pub struct Link {
 }
 
 impl Link {
-    fn new(peer: SocketAddr, outgoing: bool, state: LinkState, history: History, socket: SocketRef) -> Self {
-        let History { failures, last_failure, lost, last_loss, .. } = history;
+    fn new(
+        peer: SocketAddr,
+        outgoing: bool,
+        state: LinkState,
+        history: LinkHistory,
+        socket: SocketRef,
+    ) -> Self {
+        let LinkHistory { failures, last_failure, lost, last_loss, .. } = history;
         Self {
             peer,
             outgoing,
@@ -187,48 +193,57 @@ impl Link {
 
 /// Addresses that are remembered: more than a cluster has cores. Beyond, all are forgotten.
 const REMEMBERED_MAX: usize = 65_536;
-/// How long a peer that cannot be had is shown after the last attempt, in milliseconds. Who needs a peer tries again
+/// How long a peer that is unreachable is shown after the last attempt, in milliseconds. Who needs a peer tries again
 /// after at most a second and a quarter, or later on a busy host; where nobody does, nothing is missing.
 const DOWN_SHOWN_MS: u64 = 5_000;
 
 /// What has become of connections to an address: the next one's row would otherwise not say why it is on TCP, or new.
 #[derive(Clone, Default, Debug)]
-struct History {
+struct LinkHistory {
     failures: u32,
     last_failure: Option<Arc<str>>,
     lost: u32,
     last_loss: Option<Arc<str>>,
-    /// When we last had to see that there is no connection, and why.
-    down: Option<(Mono, Arc<str>)>,
+    down: Option<Outage>,
+}
+
+/// When a peer was last found to be without a connection, and why.
+#[derive(Clone, Debug)]
+struct Outage {
+    at: Mono,
+    reason: Arc<str>,
 }
 
 #[derive(Default, Debug)]
-struct Rows {
+struct LinkRows {
     links: BTreeMap<ConnId, Link>,
     /// Why RDMA broke on connections that end for it.
     broken: BTreeMap<ConnId, Arc<str>>,
     /// Of addresses that we connect to.
-    history: BTreeMap<SocketAddr, History>,
+    history: BTreeMap<SocketAddr, LinkHistory>,
     holes: BlackHoles,
 }
 
-impl Rows {
-    fn remember(&mut self, peer: SocketAddr) -> &mut History {
+impl LinkRows {
+    fn history_mut(&mut self, peer: SocketAddr) -> &mut LinkHistory {
         if self.history.len() >= REMEMBERED_MAX && !self.history.contains_key(&peer) {
             self.history.clear();
         }
         self.history.entry(peer).or_default()
     }
 
-    fn failed(&mut self, conn: ConnId, why: &Arc<str>) {
+    fn record_failure(&mut self, conn: ConnId, why: &Arc<str>) {
+        // The TCP connection may have ended first.
         let Some(link) = self.links.get_mut(&conn) else { return };
         link.state = LinkState::Tcp;
         link.failures = link.failures.saturating_add(1);
         link.last_failure = Some(why.clone());
-        let (peer, failures) = (link.peer, link.failures);
+
         if link.outgoing {
-            let history = self.remember(peer);
-            (history.failures, history.last_failure) = (failures, Some(why.clone()));
+            let Link { peer, failures, .. } = *link;
+            let history = self.history_mut(peer);
+            history.failures = failures;
+            history.last_failure = Some(why.clone());
         }
     }
 
@@ -236,13 +251,14 @@ impl Rows {
         for link in self.links.values() {
             self.holes.observe(link.peer.ip(), link.since, now, || link.delivery());
         }
-        let shown = |(at, _): &(Mono, Arc<str>)| now < at.plus_ms(DOWN_SHOWN_MS);
+
         let down = self.history.iter().filter_map(|(peer, history)| {
-            let (_, why) = history.down.as_ref().filter(|down| shown(down))?;
-            let history = History { last_loss: Some(why.clone()), ..history.clone() };
+            let outage = history.down.as_ref().filter(|outage| now < outage.at.plus_ms(DOWN_SHOWN_MS))?;
+            let history = LinkHistory { last_loss: Some(outage.reason.clone()), ..history.clone() };
             Some(Link::new(*peer, true, LinkState::Down, history, SocketRef::default()))
         });
         let mut links: Vec<Link> = self.links.values().cloned().chain(down).collect();
+
         for stall in self.holes.confirmed(now) {
             let black_hole_mtu = Some(stall.mtu);
             if let Some(link) = links.iter_mut().find(|link| link.peer == stall.peer) {
@@ -261,13 +277,13 @@ impl Rows {
 /// A core's connections. Written by the core alone, readable from anywhere.
 #[derive(Default, Debug)]
 pub struct LinkTable {
-    rows: Mutex<Rows>,
+    rows: Mutex<LinkRows>,
     /// Connections made by this core that have ended.
     pub lost: Counter,
 }
 
 impl LinkTable {
-    fn rows(&self) -> MutexGuard<'_, Rows> {
+    fn rows(&self) -> MutexGuard<'_, LinkRows> {
         self.rows.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -280,11 +296,13 @@ impl LinkTable {
     /// A connection is established, over TCP as every one is at first.
     pub fn opened(&self, conn: ConnId, peer: SocketAddr, outgoing: bool, socket: SocketRef) {
         let mut rows = self.rows();
-        let before = rows.history.get_mut(&peer).filter(|_| outgoing).map(|history| {
+        let mut before = LinkHistory::default();
+        if outgoing && let Some(history) = rows.history.get_mut(&peer) {
             history.down = None;
-            history.clone()
-        });
-        let link = Link::new(peer, outgoing, LinkState::Tcp, before.unwrap_or_default(), socket);
+            before = history.clone();
+        }
+
+        let link = Link::new(peer, outgoing, LinkState::Tcp, before, socket);
         rows.links.insert(conn, link);
     }
 
@@ -295,7 +313,10 @@ impl LinkTable {
 
     /// From now on we send over RDMA.
     pub fn switched(&self, conn: ConnId, probe_us: Option<u64>) {
-        self.change(conn, |link| (link.state, link.probe_us) = (LinkState::Rdma, probe_us));
+        self.change(conn, |link| {
+            link.state = LinkState::Rdma;
+            link.probe_us = probe_us;
+        });
     }
 
     /// The peer does not want RDMA: no error.
@@ -305,41 +326,45 @@ impl LinkTable {
 
     /// RDMA does not work there: the connection stays on TCP.
     pub fn gave_up(&self, conn: ConnId, why: &str) {
-        self.rows().failed(conn, &why.into());
+        self.rows().record_failure(conn, &why.into());
     }
 
     /// RDMA broke: the connection ends, and the next one to the same address begins on TCP.
     pub fn broke(&self, conn: ConnId, why: &str) {
         let why = Arc::<str>::from(why);
         let mut rows = self.rows();
-        rows.failed(conn, &why);
+        rows.record_failure(conn, &why);
         if rows.links.contains_key(&conn) {
             rows.broken.insert(conn, why);
         }
     }
 
-    /// The connection is no more, or has not come to be; `to` is where we connected to, if we did.
+    /// The connection has ended, or was never established; `to` is where we connected to, if we did.
     pub fn closed(&self, conn: ConnId, to: Option<SocketAddr>, reason: CloseReason) {
         let mut rows = self.rows();
-        let (link, broken) = (rows.links.remove(&conn), rows.broken.remove(&conn));
+        let link = rows.links.remove(&conn);
+        let broken = rows.broken.remove(&conn);
         let was_open = link.is_some();
         if let Some(link) = link
             && let Some(sent) = link.delivery()
         {
             rows.holes.ended(link.peer, link.outgoing, link.since, clock::mono(), sent);
         }
+
+        // Only outgoing connections have a history.
         let Some(to) = to else { return };
         if !was_open && matches!(reason, CloseReason::TimedOut | CloseReason::Broken(_)) {
             rows.holes.clear(to.ip());
         }
+
         let why = broken.unwrap_or_else(|| LinkLoss::text(reason, was_open).into());
-        let history = rows.remember(to);
+        let history = rows.history_mut(to);
         if was_open {
             history.lost = history.lost.saturating_add(1);
             history.last_loss = Some(why.clone());
             self.lost.add(1);
         }
-        history.down = Some((clock::mono(), why));
+        history.down = Some(Outage { at: clock::mono(), reason: why });
     }
 
     /// The other side of a connection.

@@ -1,25 +1,48 @@
 //! How much memory this process may have, and giving back what it has freed.
 
+use std::fs::read_to_string;
 use std::path::Path;
+
+/// Where a version of cgroups keeps its limits on memory.
+struct CgroupHierarchy {
+    mount: &'static str,
+    limits: &'static [&'static str],
+}
+
+const CGROUP_V1: CgroupHierarchy =
+    CgroupHierarchy { mount: "sys/fs/cgroup/memory", limits: &["memory.limit_in_bytes"] };
+const CGROUP_V2: CgroupHierarchy =
+    CgroupHierarchy { mount: "sys/fs/cgroup", limits: &["memory.max", "memory.high"] };
 
 /// The host's memory, or the lowest limit of this process's cgroup and those above it. `root` is `/` but in tests.
 pub fn available_memory(root: &Path) -> Option<u64> {
-    let text = |path: &Path| std::fs::read_to_string(path).ok();
-    let meminfo = text(&root.join("proc/meminfo"))?;
-    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next());
-    let mut bytes = total?.parse::<u64>().ok()?.saturating_mul(1024);
-    for line in text(&root.join("proc/self/cgroup")).unwrap_or_default().lines() {
-        let (mount, files, group): (_, &[&str], _) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [_, "", group] => ("sys/fs/cgroup", &["memory.max", "memory.high"], group),
-            [_, "memory", group] => ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"], group),
-            _ => continue,
-        };
-        let groups = Path::new(group.trim_start_matches('/')).ancestors();
-        let limits =
-            groups.flat_map(|group| files.iter().map(move |file| root.join(mount).join(group).join(file)));
-        bytes = limits.filter_map(|path| text(&path)?.trim().parse().ok()).fold(bytes, u64::min);
-    }
-    Some(bytes)
+    let total_bytes = host_memory(root)?;
+    let cgroups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+    Some(cgroups.lines().filter_map(|line| cgroup_limit(root, line)).fold(total_bytes, u64::min))
+}
+
+fn host_memory(root: &Path) -> Option<u64> {
+    let meminfo = read_to_string(root.join("proc/meminfo")).ok()?;
+    let kib = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next())?;
+    Some(kib.parse::<u64>().ok()?.saturating_mul(1024))
+}
+
+/// The lowest limit on the cgroup in a line of `/proc/self/cgroup`, and on its ancestors.
+fn cgroup_limit(root: &Path, line: &str) -> Option<u64> {
+    let (_number, rest) = line.split_once(':')?;
+    let (controller, group) = rest.split_once(':')?;
+    let hierarchy = match controller {
+        "" => CGROUP_V2,
+        "memory" => CGROUP_V1,
+        _ => return None,
+    };
+
+    let groups = Path::new(group.trim_start_matches('/')).ancestors();
+    let directories = groups.map(|group| root.join(hierarchy.mount).join(group));
+    let files =
+        directories.flat_map(|directory| hierarchy.limits.iter().map(move |name| directory.join(name)));
+    // A file that is missing or says `max` sets no limit.
+    files.filter_map(|file| read_to_string(file).ok()?.trim().parse().ok()).min()
 }
 
 /// Has the allocator give free memory back to the kernel, also where it lies between what is in use.

@@ -1,4 +1,4 @@
-//! Rings between the cores of a node, and the letter box for threads that are no cores.
+//! Rings between the cores of a node, and the mailbox for threads that are no cores.
 //!
 //! A sender pushes and then marks the receiver's `Waker`. Only when the receiver is parked does it pay for
 //! a write to the receiver's eventfd, which the receiver keeps armed in its io_uring.
@@ -7,11 +7,12 @@
 //! read-modify-writes. Those have a single order: either `park` sees the news, or `notify` sees `PARKED`. Two flags would need a full
 //! fence on each side. For the same reason `notify` must write even if the news is set already: only that write releases the push.
 
+use super::eventfd;
 use super::spsc::{self, Consumer, Producer};
 use crate::env::{Full, MESH_RING_MESSAGES, MeshMsg};
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use wire::{CONTROL_CORE, CoreId};
@@ -27,7 +28,7 @@ const PARKED: u8 = 2;
 const WOKEN: u8 = 4;
 const NEWS: u8 = PENDING | WOKEN;
 
-/// How a core is told that something came while it may be asleep.
+/// Notifies a core of messages, and wakes it if it is parked.
 pub(crate) struct Waker {
     state: AtomicU8,
     eventfd: OwnedFd,
@@ -38,13 +39,7 @@ pub(crate) struct Waker {
 
 impl Waker {
     pub(crate) fn new() -> io::Result<Arc<Self>> {
-        // SAFETY: plain system call; the result is checked before it becomes an owned descriptor.
-        let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
-        if fd < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        // SAFETY: `fd` is a fresh descriptor that nobody else owns.
-        let eventfd = unsafe { OwnedFd::from_raw_fd(fd) };
+        let eventfd = eventfd::create(0, 0)?;
         Ok(Arc::new(Self { state: AtomicU8::new(0), eventfd, host: OnceLock::new() }))
     }
 
@@ -57,15 +52,13 @@ impl Waker {
         let _ = self.host.set(host);
     }
 
-    /// After a push: makes sure that the receiver looks.
+    /// After a push: makes sure that the receiver checks its rings.
     fn notify(&self, news: u8) {
         // The push happened before this read-modify-write; the receiver's own one orders it (see `take`).
         if self.state.fetch_or(news, Ordering::AcqRel) == PARKED {
-            let one = 1u64.to_ne_bytes();
-            for fd in std::iter::once(&self.eventfd).chain(self.host.get()) {
-                // SAFETY: writes eight bytes from a live array to an eventfd. It cannot block before 2^64
-                // unread notes, and a failure could only mean a wrong descriptor.
-                unsafe { libc::write(fd.as_raw_fd(), one.as_ptr().cast(), one.len()) };
+            eventfd::signal(&self.eventfd);
+            if let Some(host) = self.host.get() {
+                eventfd::signal(host);
             }
         }
     }
@@ -98,22 +91,22 @@ impl Waker {
 #[derive(Clone)]
 pub struct Poster {
     waker: Arc<Waker>,
-    letters: Arc<Mutex<VecDeque<MeshMsg>>>,
+    mailbox: Arc<Mutex<VecDeque<MeshMsg>>>,
 }
 
 impl Poster {
     pub(crate) fn new(waker: Arc<Waker>) -> Self {
-        Self { waker, letters: Arc::new(Mutex::new(VecDeque::new())) }
+        Self { waker, mailbox: Arc::new(Mutex::new(VecDeque::new())) }
     }
 
     /// Delivers `Event::Mesh { from: OUTSIDE, msg }`. On refusal the message comes back.
     pub fn post(&self, msg: MeshMsg) -> Result<(), (Full, MeshMsg)> {
         {
-            let mut letters = self.letters.lock().unwrap_or_else(PoisonError::into_inner);
-            if letters.len() >= MESH_RING_MESSAGES {
+            let mut mailbox = self.mailbox.lock().unwrap_or_else(PoisonError::into_inner);
+            if mailbox.len() >= MESH_RING_MESSAGES {
                 return Err((Full, msg));
             }
-            letters.push_back(msg);
+            mailbox.push_back(msg);
         }
         self.waker.notify(PENDING);
         Ok(())
@@ -125,7 +118,7 @@ impl Poster {
     }
 
     fn take(&self) -> Option<MeshMsg> {
-        self.letters.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
+        self.mailbox.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
     }
 }
 
@@ -165,6 +158,7 @@ impl MeshEnd {
                 two.peers.push(Peer { core: one.core, to: to_one, from: from_one, waker: one.waker.clone() });
             }
         }
+
         for end in &mut ends {
             end.peers.sort_by_key(|peer| peer.core);
         }
@@ -191,6 +185,7 @@ impl MeshEnd {
             self.peers.binary_search_by_key(&to, |peer| peer.core).ok().and_then(|at| self.peers.get_mut(at))
         };
         let Some(peer) = found else { return Err((Full, msg)) };
+
         peer.to.push(msg).map_err(|msg| (Full, msg))?;
         peer.waker.notify(PENDING);
         Ok(())
@@ -205,6 +200,7 @@ impl MeshEnd {
         if news & PENDING == 0 {
             return 0;
         }
+
         let mut most = 0;
         for peer in &mut self.peers {
             let mut waited = 0;
@@ -214,6 +210,7 @@ impl MeshEnd {
             }
             most = waited.max(most);
         }
+
         while let Some(msg) = self.poster.take() {
             each(OUTSIDE, msg);
         }

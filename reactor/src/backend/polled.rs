@@ -1,40 +1,40 @@
 //! A core's second ring, for drives whose driver has queues to poll.
 //!
-//! Completions of such a ring (IORING_SETUP_IOPOLL) raise no interrupt: they are found when somebody looks. The loop
-//! therefore looks in every turn while operations are in flight here, and cannot sleep meanwhile; with nothing in
-//! flight it parks in its ordinary ring as ever. A drive that ends nothing for a while is looked at less often: it must
+//! Completions of such a ring (IORING_SETUP_IOPOLL) raise no interrupt: they are found only by polling. The loop
+//! therefore polls in every turn while operations are in flight here, and cannot sleep meanwhile; with nothing in
+//! flight it parks in its ordinary ring as ever. A drive that ends nothing for a while is polled less often: it must
 //! not keep the CPU busy for ever.
 //!
 //! Only reads and writes come here. Flushes and discards are the ordinary ring's, and so is whatever this one refuses.
 
-use super::core::CoreError;
 use super::device::Device;
 use super::disk_file::DiskFile;
+use super::error::CoreError;
 use super::ring::{Completion, Ring};
 use crate::buf::Arena;
 use crate::env::{DiskOp, Mono};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long operations may be in flight without any ending before the loop sleeps between two looks: longer than
+/// How long operations may be in flight without any ending before the loop sleeps between two polls: longer than
 /// any drive that is worth polling takes.
-const TIMEOUT_NS: u64 = 10_000_000;
-/// Such a sleep.
-const NAP: Duration = Duration::from_millis(1);
+const STALLED_AFTER_NS: u64 = 10_000_000;
+/// The sleep between two polls of a drive that has stalled.
+const STALLED_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Whether drives are polled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Polling {
     /// Those whose driver has queues for it.
     Auto,
-    /// None.
+    /// No drive is polled.
     #[default]
     Never,
 }
 
 /// A disk, as far as polling goes.
 #[derive(Clone, Copy)]
-struct Polled {
+struct PolledDisk {
     /// Its driver has queues to poll, and nothing has been refused so far.
     polls: bool,
     /// The device makes a single write durable. Where it cannot, the kernel sends a flush after the write, and only
@@ -46,9 +46,9 @@ struct Polled {
 pub(crate) struct PollRing {
     /// `None` when no disk is polled.
     ring: Option<Ring>,
-    disks: Vec<Polled>,
+    disks: Vec<PolledDisk>,
     /// When something last began on an empty ring, or ended.
-    last: Mono,
+    last_progress: Mono,
 }
 
 impl PollRing {
@@ -58,11 +58,12 @@ impl PollRing {
         files: &[Arc<DiskFile>],
         make: impl FnOnce() -> Result<Ring, CoreError>,
     ) -> Self {
-        let of = |file: &Arc<DiskFile>| Polled {
+        let describe = |file: &Arc<DiskFile>| PolledDisk {
             polls: file.is_polled(polling),
             durable: file.device().is_some_and(Device::writes_durably),
         };
-        let disks: Vec<Polled> = files.iter().map(of).collect();
+        let disks: Vec<PolledDisk> = files.iter().map(describe).collect();
+
         let mut ring = None;
         if disks.iter().any(|disk| disk.polls) {
             ring = make()
@@ -72,10 +73,10 @@ impl PollRing {
         if let Some(ring) = &mut ring {
             ring.register_files(&files.iter().map(|file| file.fd()).collect::<Vec<_>>());
         }
-        Self { ring, disks, last: Mono::default() }
+        Self { ring, disks, last_progress: Mono::default() }
     }
 
-    /// As for the ordinary ring.
+    /// See `Ring::register_arena`.
     pub(crate) fn register_arena(&mut self, arena: &Arena, max: usize) {
         if let Some(ring) = &mut self.ring {
             ring.register_arena(arena, max);
@@ -83,7 +84,7 @@ impl PollRing {
     }
 
     /// The ring for an operation of a disk, if it is one to poll for.
-    pub(crate) fn takes(&mut self, disk: usize, op: &DiskOp) -> Option<&mut Ring> {
+    pub(crate) fn ring_for(&mut self, disk: usize, op: &DiskOp) -> Option<&mut Ring> {
         let known = self.disks.get(disk).filter(|disk| disk.polls)?;
         let fits = match op {
             DiskOp::Read { .. } | DiskOp::ReadParts { .. } => true,
@@ -93,8 +94,8 @@ impl PollRing {
         self.ring.as_mut().filter(|_| fits)
     }
 
-    /// A disk's driver has refused to be polled, whatever the kernel says of it.
-    pub(crate) fn give_up(&mut self, disk: usize) {
+    /// Stops polling a disk whose driver has refused it, whatever sysfs says.
+    pub(crate) fn disable(&mut self, disk: usize) {
         if let Some(disk) = self.disks.get_mut(disk) {
             disk.polls = false;
         }
@@ -105,16 +106,17 @@ impl PollRing {
         self.ring.as_ref().is_some_and(|ring| ring.outstanding() > 0)
     }
 
-    /// Submits what is queued and looks once for completions. Returns how long the loop may sleep afterwards.
-    pub(crate) fn look(&mut self, now: Mono) -> Result<Duration, CoreError> {
+    /// Submits what is queued and polls once for completions. Returns how long the loop may sleep afterwards.
+    pub(crate) fn poll(&mut self, now: Mono) -> Result<Duration, CoreError> {
         let Some(ring) = &mut self.ring else { return Ok(Duration::ZERO) };
-        // Nothing in flight but what is still queued: patience starts over.
+        // The drives have nothing yet, so the time without progress begins now.
         if ring.outstanding() <= ring.queued() {
-            self.last = now;
+            self.last_progress = now;
         }
-        ring.enter(0, None)?;
-        let tired = !ring.has_completions() && now.since(self.last) > TIMEOUT_NS;
-        Ok(if tired { NAP } else { Duration::ZERO })
+
+        ring.submit()?;
+        let is_stalled = !ring.has_completions() && now.since(self.last_progress) > STALLED_AFTER_NS;
+        Ok(if is_stalled { STALLED_POLL_INTERVAL } else { Duration::ZERO })
     }
 
     /// Moves up to `max` completions into `out`.
@@ -123,11 +125,11 @@ impl PollRing {
         let before = out.len();
         ring.reap(out, max);
         if out.len() > before {
-            self.last = now;
+            self.last_progress = now;
         }
     }
 
-    /// As for the ordinary ring.
+    /// See `Ring::drain`.
     pub(crate) fn drain(&mut self) -> bool {
         self.ring.as_mut().is_none_or(Ring::drain)
     }
@@ -154,11 +156,11 @@ mod tests {
         let stats = Arc::<CoreStats>::default();
         let mut ring = Ring::new(8, RingKind::default(), stats.clone()).unwrap();
         let mut polled = PollRing::new(Polling::Auto, &files, || unreachable!("a file is not polled"));
-        assert!(polled.ring.is_none() && polled.takes(0, &DiskOp::Flush).is_none());
+        assert!(polled.ring.is_none() && polled.ring_for(0, &DiskOp::Flush).is_none());
         let mut second = Ring::new(8, POLLED, stats.clone()).unwrap();
         second.register_files(&files.iter().map(|file| file.fd()).collect::<Vec<_>>());
         polled.ring = Some(second);
-        polled.disks = vec![Polled { polls: true, durable: true }];
+        polled.disks = vec![PolledDisk { polls: true, durable: true }];
         let disks = Disks::new(files, LateDisks::default(), polled, &mut ring, stats.clone());
         (disks, ring, stats)
     }
@@ -175,9 +177,9 @@ mod tests {
             }
             let mut found = Vec::new();
             if disks.is_polling() {
-                disks.look(mono()).unwrap();
+                disks.poll(mono()).unwrap();
             }
-            ring.enter(0, Some(NAP)).unwrap();
+            ring.enter(0, Some(STALLED_POLL_INTERVAL)).unwrap();
             ring.reap(&mut found, 8);
             disks.reap_polled(&mut found, 8, mono());
             for completion in &found {
@@ -217,15 +219,18 @@ mod tests {
         for able in [false, true] {
             let mut polled = PollRing {
                 ring: Some(Ring::new(8, POLLED, stats.clone()).unwrap()),
-                disks: vec![Polled { polls: true, durable: able }, Polled { polls: false, durable: able }],
-                last: Mono::default(),
+                disks: vec![
+                    PolledDisk { polls: true, durable: able },
+                    PolledDisk { polls: false, durable: able },
+                ],
+                last_progress: Mono::default(),
             };
-            assert!(polled.takes(0, &DiskOp::Read { offset: 0, buf: block() }).is_some());
-            assert!(polled.takes(0, &write(false)).is_some());
-            assert_eq!(polled.takes(0, &write(true)).is_some(), able);
-            assert!(polled.takes(0, &DiskOp::Flush).is_none());
-            assert!(polled.takes(0, &DiskOp::Discard { offset: 0, len: 4096 }).is_none());
-            assert!(polled.takes(1, &write(false)).is_none());
+            assert!(polled.ring_for(0, &DiskOp::Read { offset: 0, buf: block() }).is_some());
+            assert!(polled.ring_for(0, &write(false)).is_some());
+            assert_eq!(polled.ring_for(0, &write(true)).is_some(), able);
+            assert!(polled.ring_for(0, &DiskOp::Flush).is_none());
+            assert!(polled.ring_for(0, &DiskOp::Discard { offset: 0, len: 4096 }).is_none());
+            assert!(polled.ring_for(1, &write(false)).is_none());
         }
     }
 }

@@ -3,7 +3,7 @@
 
 #![allow(clippy::disallowed_types, reason = "the production backend owns the ring")]
 
-use super::core::CoreError;
+use super::error::CoreError;
 use io_uring::types::{CancelBuilder, Fd};
 use io_uring::{IoUring, Probe, opcode, squeue};
 use std::io;

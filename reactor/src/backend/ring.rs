@@ -3,10 +3,15 @@
 //! Set up with SINGLE_ISSUER and DEFER_TASKRUN where the kernel has them: completions are then made when
 //! this thread enters the kernel and asks for them, in one batch, instead of interrupting it one by one.
 //! TASKRUN_FLAG tells without a system call whether entering would bring any.
+//!
+//! # Invariants
+//!
+//! - A submission is never dropped or overtaken: once one has not fitted the queue, later ones follow it into the backlog.
+//! - `outstanding` counts the submissions whose last completion has not been reaped. At zero the kernel uses none of their memory.
 
 #![allow(clippy::disallowed_types, reason = "the production backend owns the ring")]
 
-use super::core::CoreError;
+use super::error::CoreError;
 use super::stats::CoreStats;
 use crate::buf::Arena;
 use io_uring::types::{SubmitArgs, Timespec};
@@ -25,6 +30,8 @@ const CQ_FACTOR: u32 = 8;
 const INLINE_WAIT: Duration = Duration::from_millis(5);
 /// How long to wait, in all, for outstanding operations when a ring is closed.
 const DRAIN_MS: u64 = 5_000;
+/// The longest single sleep during that wait.
+const DRAIN_STEP: Duration = Duration::from_millis(10);
 /// The kernel registers no buffer that is larger.
 const REGISTER_BYTES_MAX: usize = 1 << 30;
 
@@ -42,6 +49,30 @@ pub(crate) enum Class {
     Net = 2,
     /// The mesh's eventfd.
     Wake = 3,
+}
+
+impl Class {
+    #[inline]
+    fn user_data(self, data: u64) -> u64 {
+        (self as u64) << CLASS_SHIFT | data & DATA_MASK
+    }
+
+    #[inline]
+    fn from_user_data(user_data: u64) -> Self {
+        match user_data >> CLASS_SHIFT {
+            1 => Self::Disk,
+            2 => Self::Net,
+            3 => Self::Wake,
+            _ => Self::None,
+        }
+    }
+}
+
+/// The part of the arena that the kernel knows as a fixed buffer.
+#[derive(Clone, Copy)]
+struct RegisteredMemory {
+    address: usize,
+    bytes: usize,
 }
 
 /// A completion, copied out of the ring.
@@ -71,8 +102,7 @@ pub struct Ring {
     backlog: VecDeque<squeue::Entry>,
     /// Submissions without their (last) completion.
     outstanding: usize,
-    /// Start address and length of the registered part of the arena.
-    registered: Option<(usize, usize)>,
+    registered: Option<RegisteredMemory>,
     /// Files are named by their index, not by a descriptor.
     knows_files: bool,
     /// Queued submissions that complete while they are submitted, as a rule.
@@ -94,6 +124,7 @@ impl Ring {
         let deferred =
             || common().setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag().build(entries);
         let cooperative = || common().setup_coop_taskrun().setup_taskrun_flag().build(entries);
+
         let io = if kind.movable {
             cooperative()
         } else {
@@ -124,7 +155,7 @@ impl Ring {
         let iovec = libc::iovec { iov_base: base.cast(), iov_len: want };
         // SAFETY: the region belongs to the arena, which the core drops after the ring.
         match unsafe { self.io.submitter().register_buffers(&[iovec]) } {
-            Ok(()) => self.registered = Some((base as usize, want)),
+            Ok(()) => self.registered = Some(RegisteredMemory { address: base.addr(), bytes: want }),
             Err(error) => tracing::warn!(
                 %error,
                 asked_bytes = want,
@@ -132,7 +163,8 @@ impl Ring {
                  costs a little more"
             ),
         }
-        let registered = self.registered.map_or(0, |(_, len)| len);
+
+        let registered = self.registered.map_or(0, |memory| memory.bytes);
         self.stats.arena_registered_bytes.set(registered as u64);
     }
 
@@ -172,8 +204,8 @@ impl Ring {
 
     /// Whether `len` bytes at `ptr` lie in the registered part of the arena.
     pub(crate) fn is_registered(&self, ptr: *const u8, len: usize) -> bool {
-        self.registered.is_some_and(|(base, size)| {
-            (ptr as usize).checked_sub(base).is_some_and(|at| at <= size && len <= size - at)
+        self.registered.is_some_and(|RegisteredMemory { address, bytes }| {
+            ptr.addr().checked_sub(address).is_some_and(|at| at <= bytes && len <= bytes - at)
         })
     }
 
@@ -211,7 +243,7 @@ impl Ring {
 
     /// Queues the cancellation of a submission pushed with `push_net` under `data`.
     pub fn cancel_net(&mut self, data: u64) {
-        let target = (Class::Net as u64) << CLASS_SHIFT | data & DATA_MASK;
+        let target = Class::Net.user_data(data);
         let entry = io_uring::opcode::AsyncCancel::new(target).build();
         // SAFETY: a cancellation points to no memory.
         unsafe { self.push(entry, Class::None, 0) }
@@ -222,7 +254,7 @@ impl Ring {
     /// # Safety
     /// As `push_net`.
     pub(crate) unsafe fn push(&mut self, entry: squeue::Entry, class: Class, data: u64) {
-        let entry = entry.user_data((class as u64) << CLASS_SHIFT | data & DATA_MASK);
+        let entry = entry.user_data(class.user_data(data));
         self.outstanding += 1;
         if self.backlog.is_empty() {
             // SAFETY: validity is the caller's promise.
@@ -230,7 +262,7 @@ impl Ring {
                 return;
             }
             // Full: make room. An error shows again at the next `enter`, which reports it.
-            let _ = self.enter(0, None);
+            let _ = self.submit();
             // SAFETY: as above.
             if unsafe { self.io.submission().push(&entry) }.is_ok() {
                 return;
@@ -265,6 +297,12 @@ impl Ring {
         queue.taskrun() || queue.cq_overflow()
     }
 
+    /// Like `enter`, without waiting.
+    #[inline]
+    pub(crate) fn submit(&mut self) -> Result<(), CoreError> {
+        self.enter(0, None)
+    }
+
     /// Submits what is queued, makes deferred completions, and waits for `want` completions, at most for
     /// `timeout`. One system call.
     pub(crate) fn enter(&mut self, want: u32, timeout: Option<Duration>) -> Result<(), CoreError> {
@@ -273,6 +311,7 @@ impl Ring {
         }
         self.stats.enters.add(1);
         self.ready = false;
+
         let inline = std::mem::take(&mut self.inline);
         let queued = self.io.submission().len() as u32;
         let submitter = self.io.submitter();
@@ -291,18 +330,12 @@ impl Ring {
                 unsafe { submitter.enter(queued, want, flags.bits(), Some(&args)) }
             }
         };
-        match entered {
-            Ok(_) => Ok(()),
+
+        let Err(error) = entered else { return Ok(()) };
+        match error.raw_os_error() {
             // Time is up, a signal came, or the kernel wants completions reaped first.
-            Err(error)
-                if matches!(
-                    error.raw_os_error(),
-                    Some(libc::ETIME | libc::EINTR | libc::EAGAIN | libc::EBUSY)
-                ) =>
-            {
-                Ok(())
-            }
-            Err(error) => Err(CoreError::RingEnter(error)),
+            Some(libc::ETIME | libc::EINTR | libc::EAGAIN | libc::EBUSY) => Ok(()),
+            _ => Err(CoreError::RingEnter(error)),
         }
     }
 
@@ -312,14 +345,8 @@ impl Ring {
             if !cqueue::more(entry.flags()) {
                 self.outstanding = self.outstanding.saturating_sub(1);
             }
-            let class = match entry.user_data() >> CLASS_SHIFT {
-                1 => Class::Disk,
-                2 => Class::Net,
-                3 => Class::Wake,
-                _ => Class::None,
-            };
             out.push(Completion {
-                class,
+                class: Class::from_user_data(entry.user_data()),
                 data: entry.user_data() & DATA_MASK,
                 result: entry.result(),
                 flags: entry.flags(),
@@ -333,10 +360,11 @@ impl Ring {
         let cancel = io_uring::opcode::AsyncCancel2::new(io_uring::types::CancelBuilder::any()).build();
         // SAFETY: a cancellation points to no memory.
         unsafe { self.push(cancel, Class::None, 0) };
+
         let until = super::clock::mono().plus_ms(DRAIN_MS);
         let mut reaped = Vec::new();
         while self.outstanding > 0 {
-            if self.enter(1, Some(Duration::from_millis(10))).is_err() {
+            if self.enter(1, Some(DRAIN_STEP)).is_err() {
                 return false;
             }
             self.reap(&mut reaped, usize::MAX);
@@ -345,6 +373,7 @@ impl Ring {
                 return false;
             }
         }
+
         self.unregister_files();
         true
     }

@@ -1,9 +1,9 @@
 //! The core's random stream: xoshiro256++, seeded from the kernel.
 
 /// A fast generator; not for secrets.
-pub(crate) struct Stream([u64; 4]);
+pub(crate) struct RandomStream([u64; 4]);
 
-impl Stream {
+impl RandomStream {
     /// A stream with a fresh seed from the kernel.
     #[allow(clippy::disallowed_methods, reason = "what `Rng` gives begins here")]
     pub(crate) fn seeded() -> Result<Self, getrandom::Error> {
@@ -22,7 +22,8 @@ impl Stream {
     pub(crate) fn next(&mut self) -> u64 {
         let [a, b, c, d] = self.0;
         let out = a.wrapping_add(d).rotate_left(23).wrapping_add(a);
-        let (c, d) = (c ^ a, d ^ b);
+        let c = c ^ a;
+        let d = d ^ b;
         self.0 = [a ^ d, b ^ c, c ^ (b << 17), d.rotate_left(45)];
         out
     }
@@ -35,14 +36,14 @@ mod tests {
     #[test]
     fn known_state_gives_the_published_sequence() {
         // Reference values of xoshiro256++ for the state 1, 2, 3, 4.
-        let mut stream = Stream([1, 2, 3, 4]);
+        let mut stream = RandomStream([1, 2, 3, 4]);
         let out: Vec<u64> = (0..4).map(|_| stream.next()).collect();
         assert_eq!(out, [41943041, 58720359, 3588806011781223, 3591011842654386]);
     }
 
     #[test]
     fn two_streams_differ() {
-        let (mut a, mut b) = (Stream::seeded().unwrap(), Stream::seeded().unwrap());
+        let (mut a, mut b) = (RandomStream::seeded().unwrap(), RandomStream::seeded().unwrap());
         assert_ne!(a.next(), b.next());
     }
 }

@@ -7,32 +7,40 @@ use std::collections::BinaryHeap;
 /// Room from the start, so that ordinary use never grows the heap.
 const TIMERS_RESERVED: usize = 1024;
 
+/// The derived order is that of expiry.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Timer {
+    due: Mono,
+    sequence: u64,
+    token: Token,
+}
+
 pub(crate) struct TimerHeap {
-    heap: BinaryHeap<Reverse<(Mono, u64, Token)>>,
-    set: u64,
+    heap: BinaryHeap<Reverse<Timer>>,
+    last_sequence: u64,
 }
 
 impl TimerHeap {
     pub(crate) fn new() -> Self {
-        Self { heap: BinaryHeap::with_capacity(TIMERS_RESERVED), set: 0 }
+        Self { heap: BinaryHeap::with_capacity(TIMERS_RESERVED), last_sequence: 0 }
     }
 
     pub(crate) fn set(&mut self, at: Mono, token: Token) {
-        self.set += 1;
-        self.heap.push(Reverse((at, self.set, token)));
+        self.last_sequence += 1;
+        self.heap.push(Reverse(Timer { due: at, sequence: self.last_sequence, token }));
     }
 
-    /// When the next one is due.
+    /// When the next timer is due.
     pub(crate) fn next_due(&self) -> Option<Mono> {
-        self.heap.peek().map(|Reverse((at, _, _))| *at)
+        self.heap.peek().map(|Reverse(timer)| timer.due)
     }
 
-    /// Takes one whose time has come.
+    /// Removes the earliest timer, if it is due.
     pub(crate) fn pop_due(&mut self, now: Mono) -> Option<Token> {
         if self.next_due()? > now {
             return None;
         }
-        self.heap.pop().map(|Reverse((_, _, token))| token)
+        self.heap.pop().map(|Reverse(timer)| timer.token)
     }
 }
 

@@ -52,7 +52,7 @@ pub(super) struct Pieces {
     error: i32,
 }
 
-/// What the completion of a piece comes to.
+/// The state of an operation after one of its pieces has completed.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Joined {
     /// The kernel still has other pieces, and with them the buffers.
@@ -82,6 +82,7 @@ impl Pieces {
             Ok(bytes) => self.moved_bytes += bytes,
             // A failure must not hide behind another piece's request to try again.
             Err(_) if matches!(-self.error, 0 | libc::EAGAIN | libc::EINTR) => self.error = result,
+            // The first failure stands.
             Err(_) => {}
         }
         if self.are_pending() {

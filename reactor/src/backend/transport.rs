@@ -101,7 +101,7 @@ pub trait Transport {
     fn prepare(&mut self, io: &mut TransportIo<'_>);
     /// When `prepare` has to be called again even if nothing happens.
     fn deadline(&self) -> Option<Mono>;
-    /// Looks for what a device of the transport's own has completed, without a system call, and appends events. Called
+    /// Polls for what a device of the transport's own has completed, without a system call, and appends events. Called
     /// in every turn and while the loop spins.
     fn poll(&mut self, _io: &mut TransportIo<'_>) -> Polled {
         Polled::Nothing
@@ -113,7 +113,7 @@ pub trait Transport {
     }
 }
 
-/// What polling a transport's device came to.
+/// The result of polling a transport's device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Polled {
     /// The device has completed nothing.

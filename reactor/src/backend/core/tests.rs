@@ -45,15 +45,19 @@ impl Transport for Scripted {
     ) -> Result<SocketAddr, NetError> {
         Ok(at)
     }
+
     fn connect(&mut self, _: &mut TransportIo<'_>, _: SocketAddr, _: Framing) -> ConnId {
         ConnId(1)
     }
+
     fn send(&mut self, _: &mut TransportIo<'_>, _: ConnId, _: Frame) -> Result<(), Full> {
         Ok(())
     }
+
     fn send_bytes(&mut self, _: &mut TransportIo<'_>, _: ConnId, _: IoBuf) -> Result<(), Full> {
         Ok(())
     }
+
     fn close(&mut self, _: &mut TransportIo<'_>, _: ConnId, _: bool) {}
     fn expect(&mut self, _: ConnId, _: u64, _: IoBuf) {}
 
@@ -146,7 +150,7 @@ fn what_a_core_cannot_handle_yet_stays_with_its_transport() {
 
 #[test]
 fn the_time_that_parsing_takes_does_not_cut_a_batch_short() {
-    const EVENTS: usize = 4 * LOOK_EVENTS;
+    const EVENTS: usize = 4 * CLOCK_CHECK_EVENTS;
     let script = Script { events_of_a_completion: EVENTS, completion_ns: 2 * BATCH_NS, ..Script::default() };
     let (mut core, script) = core(script);
     // Others may have the processor for a while during a batch, but not during each.

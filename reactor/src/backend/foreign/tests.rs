@@ -4,6 +4,7 @@ use super::super::core::tests::{Idle, Script, Scripted, Shared};
 use super::*;
 use std::cell::RefCell;
 use std::os::fd::RawFd;
+use std::os::fd::{AsRawFd, FromRawFd};
 use std::rc::Rc;
 
 fn host(script: Script) -> (ForeignCore<Idle>, Shared) {
