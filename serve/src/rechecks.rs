@@ -4,7 +4,7 @@ use admin::cluster::Contact;
 use meta::problems::bad_data_digest;
 use meta::view::View;
 use placement::files::Kind;
-use placement::losses::Verdict;
+use placement::losses::VolumeVerdict;
 use reactor::Mono;
 use std::collections::BTreeMap;
 use std::thread::JoinHandle;
@@ -24,7 +24,7 @@ const IDLE_PAUSE_MS: u64 = 86_400_000;
 /// What the metadata says about a volume's damage.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Damage {
-    verdict: Option<Verdict>,
+    verdict: Option<VolumeVerdict>,
     bad_blocks: Option<u32>,
 }
 
@@ -54,7 +54,7 @@ impl Schedule {
 
     fn due(&self, commits: u64) -> Mono {
         let is_retained =
-            self.damage.verdict == Some(Verdict::Retained { bad_blocks: self.damage.bad_blocks });
+            self.damage.verdict == Some(VolumeVerdict::Retained { bad_blocks: self.damage.bad_blocks });
         let is_idle = self.checked_commits.is_some_and(|checked| is_retained || checked == commits);
         let pause_ms = if is_idle { IDLE_PAUSE_MS } else { self.pause_ms };
         self.paused_at.plus_ms(pause_ms.max(self.last_duration_ms * PAUSE_FACTOR))

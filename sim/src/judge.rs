@@ -1,7 +1,7 @@
 //! The checkers that look at a whole cluster at the end of a run.
 
 use crate::check::history::show;
-use crate::check::linear::{Verdict, judge};
+use crate::check::linear::{Linearizability, judge};
 use crate::check::replicas;
 use crate::cluster::{Cluster, NodeState};
 use crate::world::{ENOUGH, META_LIMIT_NS, Over, RANGE_LIMIT, World};
@@ -125,14 +125,14 @@ impl World {
         let mut undecided = 0;
         for (place, ops) in history.blocks() {
             match judge(place, &ops, &history.taken(place.image), &history.memory) {
-                Verdict::Legal => {}
-                Verdict::Illegal(why) => {
+                Linearizability::Legal => {}
+                Linearizability::Illegal(why) => {
                     self.violations.push(format!("linearizability: {why}"));
                     if self.violations.len() >= ENOUGH {
                         return;
                     }
                 }
-                Verdict::Undecided => {
+                Linearizability::Undecided => {
                     undecided += 1;
                     if undecided == 1 && self.nemesis.is_verbose() {
                         eprintln!("undecided: {place}\n{}", show(&ops));

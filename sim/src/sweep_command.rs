@@ -1,7 +1,7 @@
 //! `sim --sweep`: chooses cases, runs them, and prints how they ended.
 
 use crate::{Args, in_parallel, workers};
-use sim::sweep::{Case, Role, Scene, Verdict};
+use sim::sweep::{Case, CaseOutcome, Role, Scene};
 use sim_env::rng::Stream;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -48,7 +48,7 @@ pub(crate) fn run(args: &Args) -> ExitCode {
     });
 
     let count = cases.len();
-    let mut verdicts: BTreeMap<Role, BTreeMap<Verdict, u64>> = BTreeMap::new();
+    let mut verdicts: BTreeMap<Role, BTreeMap<CaseOutcome, u64>> = BTreeMap::new();
     let judge = |case: Case| (case, case.run(None));
     in_parallel(workers(args), cases, None, judge, |(case, ended)| match ended {
         Ok(verdict) => *verdicts.entry(case.block.role).or_default().entry(verdict).or_default() += 1,

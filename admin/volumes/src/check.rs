@@ -28,7 +28,7 @@ use meta::txn::{AdminError, counted, last_word, reads_map};
 use meta::view::View;
 use placement::files::Kind;
 use placement::layers::Snapshot;
-use placement::losses::{VOLUME_LOSSES, Verdict};
+use placement::losses::{VOLUME_LOSSES, VolumeVerdict};
 use placement::{Image, key};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -414,7 +414,7 @@ impl VolumeCheck {
         let awaits_person = self.is_unattended
             && !inspection.possibly_stale.is_empty()
             && !has_only_own_losses(&before.files.losses.index(), image.id)
-            && before.files.losses.verdict(image.id) == Some(Verdict::Unchecked);
+            && before.files.losses.verdict(image.id) == Some(VolumeVerdict::Unchecked);
         if !self.names_snapshot() && !context.is_dry_run() && !awaits_person {
             match inspection.publish(cluster, &before, image.id) {
                 Err(error) if !self.is_unattended => {
@@ -562,11 +562,15 @@ impl Inspection {
             _ if self.findings.has_damaged_names && may_have_skipped => Some(LACKS_NAMES),
             0 if !self.findings.problems.is_empty() => before,
             0 if self.has_retained_damage => {
-                Some(Verdict::Retained { bad_blocks: bad_data_digest(view, volume) })
+                Some(VolumeVerdict::Retained { bad_blocks: bad_data_digest(view, volume) })
             }
             0 => None,
-            _ if self.has_only_bad_blocks && matches!(before, None | Some(Verdict::Retained { .. })) => None,
-            count => Some(Verdict::Damaged(count)),
+            _ if self.has_only_bad_blocks
+                && matches!(before, None | Some(VolumeVerdict::Retained { .. })) =>
+            {
+                None
+            }
+            count => Some(VolumeVerdict::Damaged(count)),
         };
         if verdict == before {
             return Ok(());

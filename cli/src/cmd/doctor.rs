@@ -6,7 +6,7 @@ use clap::Args;
 use clap::builder::RangedU64ValueParser;
 use node::Error;
 use node::config::DEFAULT_BUFFER_BYTES;
-use node::doctor::{self, Finding, Verdict};
+use node::doctor::{self, Finding, FindingLevel};
 use serde::Serialize;
 use std::path::PathBuf;
 
@@ -48,9 +48,9 @@ pub fn run(global: &Global, args: &DoctorArgs) -> Result<(), Error> {
 /// One line for each finding, and below those that are not as they should be why it matters and what to do.
 fn text(findings: &[Finding]) -> String {
     let verdict = |finding: &Finding| match finding.verdict {
-        Verdict::Ok => "ok",
-        Verdict::Note => "note",
-        Verdict::Problem => "PROBLEM",
+        FindingLevel::Ok => "ok",
+        FindingLevel::Note => "note",
+        FindingLevel::Problem => "PROBLEM",
     };
 
     let text = Table::of(findings)

@@ -7,7 +7,7 @@ use crate::txn::{counted, last_word, listed, pgs_of_image, plural, quoted, some_
 use crate::view::View;
 use placement::files::{DATA_AT, Kind};
 use placement::layers::Lineage;
-use placement::losses::Verdict;
+use placement::losses::VolumeVerdict;
 use placement::restored::Damage;
 use placement::trouble::LostObject;
 use std::collections::{BTreeMap, BTreeSet};
@@ -217,7 +217,7 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Probl
 
 /// Whether a check has found that all bad blocks of a store are in locked versions that were replaced.
 fn is_retained(view: &View, image: ImageId) -> bool {
-    let Some(Verdict::Retained { bad_blocks }) = view.files.losses.verdict(image) else { return false };
+    let Some(VolumeVerdict::Retained { bad_blocks }) = view.files.losses.verdict(image) else { return false };
     bad_blocks.is_some() && bad_blocks == bad_data_digest(view, image)
 }
 

@@ -11,7 +11,7 @@ use crate::view::View;
 use placement::ImageState;
 use placement::files::{self as records, FsOptions, Service};
 use placement::layers::Snapshot;
-use placement::losses::Verdict;
+use placement::losses::VolumeVerdict;
 use wire::ImageId;
 
 /// How many failed services or waiting mounts are named.
@@ -214,13 +214,15 @@ impl VolumeCheck<'_> {
         let losses = &self.view.files.losses;
         let verdict = losses.verdict(self.image)?;
         let what = match verdict {
-            Verdict::Retained { .. } => return None,
-            Verdict::Unchecked if has_only_own_losses(&losses.index(), self.image) => {
+            VolumeVerdict::Retained { .. } => return None,
+            VolumeVerdict::Unchecked if has_only_own_losses(&losses.index(), self.image) => {
                 "is a copy of one that may have lost data".to_owned()
             }
-            Verdict::Unchecked => "may have lost data in placement groups that were given up".to_owned(),
+            VolumeVerdict::Unchecked => {
+                "may have lost data in placement groups that were given up".to_owned()
+            }
             LACKS_NAMES => "lacked a part of its names at its last check".to_owned(),
-            Verdict::Damaged(count) => {
+            VolumeVerdict::Damaged(count) => {
                 let (one, many) = nouns(self.kind);
                 format!("had {} with lost data at its last check", counted(count, one, many))
             }
@@ -231,7 +233,8 @@ impl VolumeCheck<'_> {
         } else {
             (ProblemKind::LostData, format!("{} to end this warning", check_advice(self.kind, self.name)))
         };
-        if verdict != Verdict::Unchecked && self.view.layers().options.get(&self.image).is_some_and(is_backup)
+        if verdict != VolumeVerdict::Unchecked
+            && self.view.layers().options.get(&self.image).is_some_and(is_backup)
         {
             BACKUP_ADVICE.clone_into(&mut advice);
         }

@@ -23,7 +23,7 @@ use super::{
 use claim::{ImportStep, IncomingSnapshot};
 use placement::files::{Kind, VOLUME_BYTES};
 use placement::layers::{ImageOptions, Snapshot, Stage, key_of};
-use placement::losses::{VOLUME_LOSSES, Verdict};
+use placement::losses::{VOLUME_LOSSES, VolumeVerdict};
 use placement::{Image, ImageState, Limits, Successor, key};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -142,7 +142,7 @@ pub enum Edit {
     /// Notes that a volume records losses of its own, so that nodes refuse the programs which would overlook them.
     MarkLosses { image: ImageId },
     /// Records what is known of the damage in such a volume.
-    ReportLosses { image: ImageId, verdict: Option<Verdict> },
+    ReportLosses { image: ImageId, verdict: Option<VolumeVerdict> },
     /// Creates the staging image of a move, with this name. Returns the `Image`.
     BeginMove {
         image: ImageId,

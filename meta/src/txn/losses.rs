@@ -5,7 +5,8 @@ use crate::view::View;
 use placement::files::VOLUME_BYTES;
 use placement::key;
 use placement::losses::{
-    AcceptedLoss, KnownLosses, LOSS_INDEX, Loss, LossId, LossIndex, VOLUME_LOSSES, Verdict, VolumeLosses,
+    AcceptedLoss, KnownLosses, LOSS_INDEX, Loss, LossId, LossIndex, VOLUME_LOSSES, VolumeLosses,
+    VolumeVerdict,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{MetaRequest, Write};
@@ -19,7 +20,7 @@ const MARKED_MAX: usize = 4096;
 const SMALL_FAMILY_MAX: usize = 16;
 
 /// The verdict on a volume whose damaged files cannot be counted, because it lacks a part of its names.
-pub const LACKS_NAMES: Verdict = Verdict::Damaged(0);
+pub const LACKS_NAMES: VolumeVerdict = VolumeVerdict::Damaged(0);
 
 fn is_too_long(value: &impl serde::Serialize) -> bool {
     serde_json::to_vec(value).is_ok_and(|json| json.len() > RECORD_BYTES_MAX)
@@ -91,7 +92,7 @@ impl Records {
         for (id, volumes) in older.index.hit {
             for volume in volumes {
                 if self.index.hit.entry(id).or_default().insert(volume) {
-                    self.record.verdicts.insert(volume, Verdict::Unchecked);
+                    self.record.verdicts.insert(volume, VolumeVerdict::Unchecked);
                 }
             }
         }
@@ -201,7 +202,7 @@ fn add_losses(Records { record, index }: &mut Records, view: &View, pgs: &[PgId]
 
         if !loss.pgs.is_empty() {
             let accepted = with_readers(view, loss);
-            record.verdicts.extend(accepted.volumes.keys().map(|volume| (*volume, Verdict::Unchecked)));
+            record.verdicts.extend(accepted.volumes.keys().map(|volume| (*volume, VolumeVerdict::Unchecked)));
             index.add(&accepted);
             record.accepted.push(accepted);
         }
@@ -219,12 +220,12 @@ pub(super) fn inherit(keys: &Keys, parent: ImageId, clone: ImageId) -> Result<Me
 
         for volumes in index.hit.values_mut().filter(|volumes| volumes.contains(&parent)) {
             volumes.insert(clone);
-            record.verdicts.insert(clone, Verdict::Unchecked);
+            record.verdicts.insert(clone, VolumeVerdict::Unchecked);
         }
         if index.marked.contains(&parent) {
             index.marked.insert(clone);
             if record.verdicts.contains_key(&parent) {
-                record.verdicts.insert(clone, Verdict::Unchecked);
+                record.verdicts.insert(clone, VolumeVerdict::Unchecked);
             }
         }
     })
@@ -246,7 +247,7 @@ pub fn has_only_own_losses(index: &LossIndex, volume: ImageId) -> bool {
 pub(super) fn report(
     keys: &Keys,
     volume: ImageId,
-    verdict: Option<Verdict>,
+    verdict: Option<VolumeVerdict>,
 ) -> Result<MetaRequest, AdminError> {
     txn_of(keys, |Records { record, index }| {
         if has_only_own_losses(index, volume) {
@@ -265,7 +266,7 @@ pub fn record_verdict(
     keys: &Keys,
     seen: &KnownLosses,
     volume: ImageId,
-    verdict: Option<Verdict>,
+    verdict: Option<VolumeVerdict>,
 ) -> Result<MetaRequest, AdminError> {
     let own_losses = |index: &LossIndex| -> Vec<LossId> {
         index.hit.iter().filter(|(_, volumes)| volumes.contains(&volume)).map(|(id, _)| *id).collect()

@@ -130,16 +130,16 @@ fn lvm_filter(printed: &str, file: &str) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict;
+    use super::super::FindingLevel;
     use super::super::tree::Tree;
     use super::*;
 
     #[test]
     fn a_service_that_is_set_up_and_does_not_run_is_named() {
         let tree = Tree::new();
-        assert_eq!(service(&tree.host()).verdict, Verdict::Ok);
+        assert_eq!(service(&tree.host()).verdict, FindingLevel::Ok);
         tree.put("etc/drystone/attach.env", "DRYSTONE_CLUSTER=x\n");
-        assert_eq!(service(&tree.host()).verdict, Verdict::Note);
+        assert_eq!(service(&tree.host()).verdict, FindingLevel::Note);
         tree.put("proc/net/unix", "Num RefCount\n0: 2 0 10000 1 1 5 /run/drystone/nbd.sock\n");
         assert!(service(&tree.host()).found.starts_with("serves at"));
     }
@@ -155,7 +155,7 @@ mod tests {
         assert!(found("6.19.3", both).found.contains("good ublk driver"));
         assert!(found("6.12.1", both).found.contains("cannot change a device's size"));
         assert!(found("6.17.2", both).found.contains("no ublk driver that is good enough"));
-        assert_eq!(found("6.1.0", "kernel/drivers/block/loop.ko:\n").verdict, Verdict::Note);
+        assert_eq!(found("6.1.0", "kernel/drivers/block/loop.ko:\n").verdict, FindingLevel::Note);
     }
 
     #[test]

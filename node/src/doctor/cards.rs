@@ -128,15 +128,17 @@ fn retries(host: &Host, device: &str) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Verdict, tree::Tree};
+    use super::super::{FindingLevel, tree::Tree};
     use super::*;
 
     #[test]
     fn interrupts_that_crowd_one_cpu_or_the_data_cores_are_noted() {
         let tree = Tree::new();
-        for (cpus, verdict) in
-            [([0, 4, 8, 12], Verdict::Ok), ([9; 4], Verdict::Note), ([0, 1, 2, 9], Verdict::Note)]
-        {
+        for (cpus, verdict) in [
+            ([0, 4, 8, 12], FindingLevel::Ok),
+            ([9; 4], FindingLevel::Note),
+            ([0, 1, 2, 9], FindingLevel::Note),
+        ] {
             for (irq, cpu) in cpus.iter().enumerate() {
                 tree.put(&format!("sys/class/net/eth0/device/msi_irqs/{irq}"), "msix");
                 tree.put(&format!("proc/irq/{irq}/effective_affinity_list"), &cpu.to_string());
@@ -155,7 +157,7 @@ mod tests {
             ("sys/class/net/tap0/operstate", "up"),
         ]);
         tree.dir("sys/class/net/eth0/device");
-        assert!(examine(&tree.host()).iter().all(|finding| finding.verdict == Verdict::Ok));
+        assert!(examine(&tree.host()).iter().all(|finding| finding.verdict == FindingLevel::Ok));
 
         tree.put(COUNTER, "3");
         let findings = examine(&Host { card_statistics: |_| Some(STATISTICS.into()), ..tree.host() });

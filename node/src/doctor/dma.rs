@@ -60,13 +60,15 @@ pub(super) fn iommu(host: &Host) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Verdict, tree::Tree};
+    use super::super::{FindingLevel, tree::Tree};
     use super::*;
 
     #[test]
     fn small_commands_and_a_translating_iommu_are_noted() {
         let tree = Tree::with(&[("sys/block/nvme0n1/queue/max_segments", "33")]);
-        for (kib, kind, verdict) in [("128", "identity", Verdict::Ok), ("64", "DMA-FQ", Verdict::Note)] {
+        for (kib, kind, verdict) in
+            [("128", "identity", FindingLevel::Ok), ("64", "DMA-FQ", FindingLevel::Note)]
+        {
             tree.put("sys/block/nvme0n1/queue/max_sectors_kb", kib);
             tree.put("sys/class/nvme/nvme0/device/iommu_group/type", kind);
             let transfer = largest_transfer(&tree.host()).unwrap();

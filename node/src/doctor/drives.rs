@@ -135,7 +135,7 @@ pub(super) fn leftovers(host: &Host) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict;
+    use super::super::FindingLevel;
     use super::super::tree::Tree;
     use super::*;
 
@@ -146,12 +146,12 @@ mod tests {
             ("sys/block/nvme0c0n1/queue/io_poll", "0\n"),
             ("sys/block/sda/queue/io_poll", "0\n"),
         ]);
-        assert_eq!(poll_queues(&tree.host()).verdict, Verdict::Ok);
+        assert_eq!(poll_queues(&tree.host()).verdict, FindingLevel::Ok);
         assert!(any_polls(&tree.host()));
         tree.put("sys/block/nvme1n1/queue/io_poll", "0\n");
         tree.put("sys/module/nvme/parameters/poll_queues", "2\n");
         let finding = poll_queues(&tree.host());
-        assert_eq!(finding.verdict, Verdict::Note);
+        assert_eq!(finding.verdict, FindingLevel::Note);
         assert_eq!(finding.found, "none on nvme1n1 (the driver's poll_queues is 2)");
         assert!(finding.fix.unwrap().contains("options nvme poll_queues=4"));
         tree.put("sys/block/nvme1n1/holders/dm-0", "");
@@ -183,13 +183,13 @@ mod tests {
         };
         assert!(discards(&denied).found.contains("only root"));
         let old = discards(&Host { probe_block_commands: |_| Ok(false), ..tree.host() });
-        assert!(old.verdict == Verdict::Note && old.fix.unwrap().contains("6.12"));
+        assert!(old.verdict == FindingLevel::Note && old.fix.unwrap().contains("6.12"));
         tree.put("sys/block/nvme0n1/holders/dm-0", "");
         tree.put("sys/block/dm-0/dm/name", "drystone1");
         tree.put("sys/block/dm-0/queue/discard_max_bytes", "0");
         assert_eq!(look().found, "not let through by the mapping drystone1");
         tree.put("sys/block/dm-0/queue/discard_max_bytes", "2199023255040");
-        assert_eq!(look().verdict, Verdict::Ok);
+        assert_eq!(look().verdict, FindingLevel::Ok);
         put(ssd("sda", "0"));
         assert_eq!(look().found, "not taken by sda");
     }
@@ -209,7 +209,7 @@ mod tests {
         assert_eq!(leftovers(&host).found, "none on 1 prepared disk");
         file.write_all_at(b"_BHRfS_M", 65600).unwrap();
         let finding = leftovers(&host);
-        assert_eq!(finding.verdict, Verdict::Problem);
+        assert_eq!(finding.verdict, FindingLevel::Problem);
         assert!(finding.found.ends_with("srv/my disk: btrfs at byte 65600"), "{}", finding.found);
         assert!(finding.fix.unwrap().contains("disk check --repair '/"));
     }
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn a_host_without_nvme_is_well() {
         let tree = Tree::with(&[("sys/block/sda/queue/io_poll", "0\n")]);
-        assert_eq!(poll_queues(&tree.host()).verdict, Verdict::Ok);
+        assert_eq!(poll_queues(&tree.host()).verdict, FindingLevel::Ok);
         assert!(!any_polls(&tree.host()));
         assert!(!is_namespace("nvme0n1p1") && !is_namespace("nvme") && is_namespace("nvme10n12"));
     }

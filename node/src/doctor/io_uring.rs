@@ -85,7 +85,7 @@ fn look_up(host: &Host, file: &str, (key, value): (usize, &str), field: usize) -
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict;
+    use super::super::FindingLevel;
     use super::super::tree::Tree;
     use super::*;
     use rustix::io::Errno;
@@ -105,7 +105,7 @@ mod tests {
         let fix = |probe_io_uring: Probe, files: &[(&str, &str)]| {
             let tree = Tree::with(files);
             let finding = examine(&Host { probe_io_uring, ..tree.host() });
-            assert_eq!(finding.verdict, Verdict::Problem);
+            assert_eq!(finding.verdict, FindingLevel::Problem);
             finding.fix.unwrap()
         };
 
@@ -129,15 +129,15 @@ mod tests {
             tree.put("proc/sys/kernel/io_uring_group", group);
             examine(&tree.host()).verdict
         };
-        assert_eq!(verdict("-1\n"), Verdict::Ok, "without that user, the answer to this process counts");
+        assert_eq!(verdict("-1\n"), FindingLevel::Ok, "without that user, the answer to this process counts");
 
         tree.put(
             "etc/passwd",
             "root:x:0:0::/root:/bin/sh\ndrystone:x:991:990::/var/lib/drystone:/sbin/nologin\n",
         );
-        assert_eq!(verdict("990\n"), Verdict::Ok);
-        assert_eq!(verdict("50\n"), Verdict::Ok);
-        assert_eq!(verdict("100\n"), Verdict::Problem);
-        assert_eq!(verdict("-1\n"), Verdict::Problem);
+        assert_eq!(verdict("990\n"), FindingLevel::Ok);
+        assert_eq!(verdict("50\n"), FindingLevel::Ok);
+        assert_eq!(verdict("100\n"), FindingLevel::Problem);
+        assert_eq!(verdict("-1\n"), FindingLevel::Problem);
     }
 }

@@ -147,31 +147,31 @@ pub(super) fn clock(host: &Host) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict;
+    use super::super::FindingLevel;
     use super::super::tree::Tree;
     use super::*;
 
     #[test]
     fn the_limit_on_open_files_is_held_against_the_cores() {
         let verdict = |limit| open_files(&Host { open_files: limit, ..Tree::new().host() }).verdict;
-        assert_eq!([4096, 65_536].map(verdict), [Verdict::Note, Verdict::Ok]);
+        assert_eq!([4096, 65_536].map(verdict), [FindingLevel::Note, FindingLevel::Ok]);
     }
 
     #[test]
     fn a_kernel_is_not_judged_by_its_number() {
         for release in ["6.1.16\n", "6.12", "7.0-rc1", "5.14.0-570.12.1.el9_6.x86_64", "hurd"] {
             let tree = Tree::with(&[("proc/sys/kernel/osrelease", release)]);
-            assert_eq!(version(&tree.host()).verdict, Verdict::Ok, "{release}");
+            assert_eq!(version(&tree.host()).verdict, FindingLevel::Ok, "{release}");
         }
     }
 
     #[test]
     fn the_release_behind_a_distributions_name_is_told() {
         for (file, text, found, verdict) in [
-            ("proc/sys/kernel/version", "#1 SMP Debian 6.1.55-1 (2023-09-29)", "6.1.55", Verdict::Ok),
-            ("proc/sys/kernel/version", "#1 SMP Debian 6.1.8-1 (2023-01-29)", "6.1.8", Verdict::Note),
-            ("proc/version_signature", "Ubuntu 6.1.0-1036.36-oem 6.1.57", "6.1.57", Verdict::Ok),
-            ("proc/sys/kernel/version", "#1 SMP PREEMPT_DYNAMIC", "6.1.0", Verdict::Note),
+            ("proc/sys/kernel/version", "#1 SMP Debian 6.1.55-1 (2023-09-29)", "6.1.55", FindingLevel::Ok),
+            ("proc/sys/kernel/version", "#1 SMP Debian 6.1.8-1 (2023-01-29)", "6.1.8", FindingLevel::Note),
+            ("proc/version_signature", "Ubuntu 6.1.0-1036.36-oem 6.1.57", "6.1.57", FindingLevel::Ok),
+            ("proc/sys/kernel/version", "#1 SMP PREEMPT_DYNAMIC", "6.1.0", FindingLevel::Note),
         ] {
             let tree = Tree::with(&[("proc/sys/kernel/osrelease", "6.1.0-13-amd64\n"), (file, text)]);
             let finding = version(&tree.host());
@@ -184,14 +184,14 @@ mod tests {
     fn a_low_memlock_limit_is_a_problem_only_for_rdma() {
         let tree = Tree::new();
         let host = |memlock| Host { memlock, ..tree.host() };
-        assert_eq!(memlock(&host(None), true, true).verdict, Verdict::Ok);
-        assert_eq!(memlock(&host(Some(8 << 20)), false, false).verdict, Verdict::Note);
-        assert_eq!(memlock(&host(Some(8 << 20)), true, false).verdict, Verdict::Problem);
+        assert_eq!(memlock(&host(None), true, true).verdict, FindingLevel::Ok);
+        assert_eq!(memlock(&host(Some(8 << 20)), false, false).verdict, FindingLevel::Note);
+        assert_eq!(memlock(&host(Some(8 << 20)), true, false).verdict, FindingLevel::Problem);
         // Four cores of 64 MiB: once for the ring, a second time for the device, and a little more.
-        assert_eq!(memlock(&host(Some(300 << 20)), false, false).verdict, Verdict::Ok);
-        assert_eq!(memlock(&host(Some(300 << 20)), true, false).verdict, Verdict::Problem);
-        assert_eq!(memlock(&host(Some(600 << 20)), true, false).verdict, Verdict::Ok);
-        assert_eq!(memlock(&host(Some(600 << 20)), true, true).verdict, Verdict::Problem);
+        assert_eq!(memlock(&host(Some(300 << 20)), false, false).verdict, FindingLevel::Ok);
+        assert_eq!(memlock(&host(Some(300 << 20)), true, false).verdict, FindingLevel::Problem);
+        assert_eq!(memlock(&host(Some(600 << 20)), true, false).verdict, FindingLevel::Ok);
+        assert_eq!(memlock(&host(Some(600 << 20)), true, true).verdict, FindingLevel::Problem);
     }
 
     #[test]
@@ -200,11 +200,14 @@ mod tests {
             ("sys/devices/system/cpu/cpu0/cpufreq/scaling_governor", "performance\n"),
             ("sys/devices/system/cpu/cpufreq/boost", "1\n"),
         ]);
-        assert_eq!(governor(&tree.host()).verdict, Verdict::Ok);
+        assert_eq!(governor(&tree.host()).verdict, FindingLevel::Ok);
         tree.put("sys/devices/system/cpu/cpu1/cpufreq/scaling_governor", "powersave\n");
         let finding = governor(&tree.host());
-        assert_eq!((finding.verdict, finding.found.as_str()), (Verdict::Note, "powersave on 1 of 2 CPUs"));
-        assert_eq!(governor(&Tree::new().host()).verdict, Verdict::Ok);
+        assert_eq!(
+            (finding.verdict, finding.found.as_str()),
+            (FindingLevel::Note, "powersave on 1 of 2 CPUs")
+        );
+        assert_eq!(governor(&Tree::new().host()).verdict, FindingLevel::Ok);
     }
 
     #[test]
@@ -212,11 +215,11 @@ mod tests {
         const CURRENT: &str = "sys/devices/system/clocksource/clocksource0/current_clocksource";
         let tree = Tree::with(&[(CURRENT, "kvm-clock\n")]);
         let finding = clock(&tree.host());
-        assert_eq!(finding.verdict, Verdict::Note);
+        assert_eq!(finding.verdict, FindingLevel::Note);
         assert!(finding.fix.unwrap().contains("invtsc"));
         tree.put("sys/devices/system/clocksource/clocksource0/available_clocksource", "tsc kvm-clock\n");
         assert!(clock(&tree.host()).fix.unwrap().starts_with("echo tsc"));
         tree.put(CURRENT, "tsc\n");
-        assert_eq!(clock(&tree.host()).verdict, Verdict::Ok);
+        assert_eq!(clock(&tree.host()).verdict, FindingLevel::Ok);
     }
 }

@@ -116,7 +116,7 @@ fn whole_seconds(span: &str) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Verdict, tree::Tree};
+    use super::super::{FindingLevel, tree::Tree};
     use super::*;
     use crate::layout::tests::{machine, ssds};
     use crate::layout::{CoreSettings, Layout};
@@ -141,7 +141,7 @@ mod tests {
         );
 
         let siblings = host(Some(&[1, 9]));
-        assert_eq!([cores(&siblings).verdict, numa(&siblings).verdict], [Verdict::Note; 2]);
+        assert_eq!([cores(&siblings).verdict, numa(&siblings).verdict], [FindingLevel::Note; 2]);
         assert!(numa(&siblings).found.contains("8 slices are served"));
     }
 

@@ -52,7 +52,7 @@ pub(super) fn examine(host: &Host) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict;
+    use super::super::FindingLevel;
     use super::super::tree::Tree;
     use super::*;
 
@@ -62,10 +62,10 @@ mod tests {
         tree.put("proc/meminfo", "MemTotal: 16777216 kB");
         tree.put("sys/class/block/null/size", "1953125000");
         for (memory, verdict, words) in [
-            (None, Verdict::Ok, "when full"),
-            (Some(800_000_000), Verdict::Note, "27% to 50% of the block maps fit"),
-            (Some(100_000_000), Verdict::Note, "the index alone"),
-            (Some(1 << 40), Verdict::Note, "node.memory asks for 1"),
+            (None, FindingLevel::Ok, "when full"),
+            (Some(800_000_000), FindingLevel::Note, "27% to 50% of the block maps fit"),
+            (Some(100_000_000), FindingLevel::Note, "the index alone"),
+            (Some(1 << 40), FindingLevel::Note, "node.memory asks for 1"),
         ] {
             let finding = examine(&Host { memory, disks: vec!["/dev/null".into()], ..tree.host() }).unwrap();
             assert!(finding.verdict == verdict && format!("{finding:?}").contains(words), "{finding:?}");

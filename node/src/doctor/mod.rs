@@ -42,7 +42,7 @@ pub(crate) const TIME_SERVICE: &str = "time service";
 /// How bad it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Verdict {
+pub enum FindingLevel {
     /// As it should be.
     Ok,
     /// It works, and could be better; or a person has to look.
@@ -57,7 +57,7 @@ pub struct Finding {
     /// What was looked at.
     pub check: &'static str,
     /// How bad it is.
-    pub verdict: Verdict,
+    pub verdict: FindingLevel,
     /// What there is.
     pub found: String,
     /// Why that matters; nothing where all is well.
@@ -70,7 +70,7 @@ pub struct Finding {
 
 impl Finding {
     fn ok(check: &'static str, found: impl Into<String>) -> Self {
-        Self { check, verdict: Verdict::Ok, found: found.into(), why: None, fix: None }
+        Self { check, verdict: FindingLevel::Ok, found: found.into(), why: None, fix: None }
     }
 
     fn note(
@@ -79,7 +79,13 @@ impl Finding {
         why: &'static str,
         fix: impl Into<String>,
     ) -> Self {
-        Self { check, verdict: Verdict::Note, found: found.into(), why: Some(why), fix: Some(fix.into()) }
+        Self {
+            check,
+            verdict: FindingLevel::Note,
+            found: found.into(),
+            why: Some(why),
+            fix: Some(fix.into()),
+        }
     }
 
     fn problem(
@@ -88,7 +94,7 @@ impl Finding {
         why: &'static str,
         fix: impl Into<String>,
     ) -> Self {
-        Self { verdict: Verdict::Problem, ..Self::note(check, found, why, fix) }
+        Self { verdict: FindingLevel::Problem, ..Self::note(check, found, why, fix) }
     }
 }
 
@@ -237,7 +243,7 @@ fn configuration(path: &Path) -> Vec<Finding> {
 
 /// The findings that are problems.
 pub fn problems(findings: &[Finding]) -> usize {
-    findings.iter().filter(|finding| finding.verdict == Verdict::Problem).count()
+    findings.iter().filter(|finding| finding.verdict == FindingLevel::Problem).count()
 }
 
 /// This host, for a node like that.

@@ -41,7 +41,7 @@ pub(super) fn mtu(host: &Host) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Verdict, tree::Tree};
+    use super::super::{FindingLevel, tree::Tree};
     use super::*;
 
     #[test]
@@ -54,7 +54,7 @@ mod tests {
             tree.put(&format!("sys/class/net/{name}/mtu"), mtu);
         }
         let finding = || mtu(&tree.host()).unwrap();
-        assert_eq!(finding().verdict, Verdict::Ok);
+        assert_eq!(finding().verdict, FindingLevel::Ok);
         tree.put("sys/class/net/eth1/operstate", "up");
         assert_eq!(finding().found, "1500 on eth0; 9000 on eth1; net.ipv4.tcp_mtu_probing is 0");
         assert!(finding().fix.unwrap().contains("ping -M do -s 8972 HOST"));

@@ -295,7 +295,7 @@ fn congestion(host: &Host, device: &Device) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict;
+    use super::super::FindingLevel;
     use super::super::tree::Tree;
     use super::*;
     use std::path::Path;
@@ -326,12 +326,12 @@ mod tests {
         tree
     }
 
-    fn verdicts(host: &Host) -> Vec<(&'static str, Verdict)> {
+    fn verdicts(host: &Host) -> Vec<(&'static str, FindingLevel)> {
         let findings = examine(host, &devices(host));
         findings.iter().map(|finding| (finding.check, finding.verdict)).collect()
     }
 
-    fn verdict(host: &Host, check: &str) -> Verdict {
+    fn verdict(host: &Host, check: &str) -> FindingLevel {
         let found = verdicts(host).into_iter().find(|(name, _)| *name == check);
         found.unwrap_or_else(|| panic!("no {check}")).1
     }
@@ -340,7 +340,7 @@ mod tests {
     fn a_host_that_is_set_up_has_only_the_note_about_the_network() {
         let tree = roce();
         for (check, verdict) in verdicts(&tree.host()) {
-            let expected = if check == "PFC and ECN" { Verdict::Note } else { Verdict::Ok };
+            let expected = if check == "PFC and ECN" { FindingLevel::Note } else { FindingLevel::Ok };
             assert_eq!(verdict, expected, "{check}");
         }
         let finding = gid(&devices(&tree.host())[0]);
@@ -349,34 +349,34 @@ mod tests {
 
     #[test]
     fn without_a_device_there_is_one_line() {
-        assert_eq!(verdicts(&Tree::new().host()), [("RDMA device", Verdict::Ok)]);
+        assert_eq!(verdicts(&Tree::new().host()), [("RDMA device", FindingLevel::Ok)]);
     }
 
     #[test]
     fn a_program_without_rdma_cannot_use_the_device() {
         let tree = roce();
         let host = Host { rdma_built: false, ..tree.host() };
-        assert_eq!(verdicts(&host), [("RDMA device", Verdict::Problem)]);
+        assert_eq!(verdicts(&host), [("RDMA device", FindingLevel::Problem)]);
     }
 
     #[test]
     fn one_active_port_is_enough() {
         let tree = roce();
         tree.put("sys/class/infiniband/mlx5_1/ports/1/state", "1: DOWN\n");
-        assert_eq!(verdict(&tree.host(), "RDMA port"), Verdict::Note);
+        assert_eq!(verdict(&tree.host(), "RDMA port"), FindingLevel::Note);
         tree.put(&format!("{PORT_DIR}/state"), "1: DOWN\n");
-        assert_eq!(verdict(&tree.host(), "RDMA port"), Verdict::Problem);
+        assert_eq!(verdict(&tree.host(), "RDMA port"), FindingLevel::Problem);
     }
 
     #[test]
     fn modules_that_are_not_loaded_are_named() {
         let tree = roce();
         std::fs::remove_dir(tree.host().path("sys/module/rdma_ucm")).unwrap();
-        assert_eq!(verdict(&tree.host(), "RDMA modules"), Verdict::Note);
+        assert_eq!(verdict(&tree.host(), "RDMA modules"), FindingLevel::Note);
         std::fs::remove_dir(tree.host().path("sys/module/ib_uverbs")).unwrap();
-        assert_eq!(verdict(&tree.host(), "RDMA modules"), Verdict::Problem);
+        assert_eq!(verdict(&tree.host(), "RDMA modules"), FindingLevel::Problem);
         tree.dir("sys/class/infiniband_verbs");
-        assert_eq!(verdict(&tree.host(), "RDMA modules"), Verdict::Note);
+        assert_eq!(verdict(&tree.host(), "RDMA modules"), FindingLevel::Note);
     }
 
     #[test]
@@ -386,28 +386,28 @@ mod tests {
         }
         let tree = roce();
         let host = Host { may_use: nothing, ..tree.host() };
-        assert_eq!(verdict(&host, "/dev/infiniband"), Verdict::Problem);
+        assert_eq!(verdict(&host, "/dev/infiniband"), FindingLevel::Problem);
         std::fs::remove_file(host.path("dev/infiniband/uverbs0")).unwrap();
-        assert_eq!(verdict(&tree.host(), "/dev/infiniband"), Verdict::Problem);
+        assert_eq!(verdict(&tree.host(), "/dev/infiniband"), FindingLevel::Problem);
     }
 
     #[test]
     fn a_provider_is_found_by_its_file_or_its_library() {
         let tree = roce();
         std::fs::remove_file(tree.host().path("etc/libibverbs.d/mlx5.driver")).unwrap();
-        assert_eq!(verdict(&tree.host(), "libibverbs provider"), Verdict::Problem);
+        assert_eq!(verdict(&tree.host(), "libibverbs provider"), FindingLevel::Problem);
         tree.put("usr/lib/x86_64-linux-gnu/libibverbs/libmlx5-rdmav34.so", "");
         let finding = provider(&tree.host());
-        assert_eq!((finding.verdict, finding.found.as_str()), (Verdict::Ok, "mlx5"));
+        assert_eq!((finding.verdict, finding.found.as_str()), (FindingLevel::Ok, "mlx5"));
     }
 
     #[test]
     fn a_port_needs_a_routable_roce_v2_address() {
         let tree = roce();
         tree.put(&format!("{PORT_DIR}/gid_attrs/types/3"), "IB/RoCE v1");
-        assert_eq!(verdict(&tree.host(), "RoCE v2 address"), Verdict::Note);
+        assert_eq!(verdict(&tree.host(), "RoCE v2 address"), FindingLevel::Note);
         tree.put(&format!("{PORT_DIR}/gid_attrs/types/0"), "IB/RoCE v1");
-        assert_eq!(verdict(&tree.host(), "RoCE v2 address"), Verdict::Problem);
+        assert_eq!(verdict(&tree.host(), "RoCE v2 address"), FindingLevel::Problem);
     }
 
     #[test]
@@ -415,7 +415,9 @@ mod tests {
         // As the kernel computes it: 1500 gives 1024, 4200 gives 4096.
         assert_eq!([1500, 4200, 4191, 9000, 576, 100].map(payload), [1024, 4096, 2048, 4096, 256, 0]);
         let tree = roce();
-        for (mtu, expected) in [("1500", Verdict::Note), ("1000", Verdict::Problem), ("x", Verdict::Note)] {
+        for (mtu, expected) in
+            [("1500", FindingLevel::Note), ("1000", FindingLevel::Problem), ("x", FindingLevel::Note)]
+        {
             tree.put("sys/class/net/eth0/mtu", mtu);
             assert_eq!(verdict(&tree.host(), "RDMA MTU"), expected, "{mtu}");
         }
@@ -442,7 +444,7 @@ mod tests {
             let tree = roce();
             tree.put(&format!("{CLASS}/mlx5_0/{file}"), text);
             let host = tree.host();
-            assert_eq!(verdicts(&host), [("RDMA device", Verdict::Note)]);
+            assert_eq!(verdicts(&host), [("RDMA device", FindingLevel::Note)]);
             assert!(present(&host, &devices(&host)).found.contains(why));
         }
     }

@@ -5,7 +5,7 @@ use crate::config::edit::{self, Document};
 use crate::config::{self, NodeConfig};
 use crate::disks::pairs::{self, Pairing};
 use crate::disks::{self, Existing};
-use crate::doctor::{self, Verdict};
+use crate::doctor::{self, FindingLevel};
 use crate::error::DiskProblem;
 use crate::layout::CoreSettings;
 use crate::run::memo::Memo;
@@ -224,7 +224,7 @@ impl<'a> Setup<'a> {
         let settings = CoreSettings { cores: config.cores, cpus: config.cpus.as_deref() };
         let findings = doctor::examine(&doctor::host(settings, config.buffer_bytes, Vec::new())).into_iter();
         let urgent = findings.filter(|finding| {
-            finding.verdict == Verdict::Problem
+            finding.verdict == FindingLevel::Problem
                 || finding.check == doctor::TIME_SERVICE && sees_all_processes()
         });
         setup.warnings.extend(

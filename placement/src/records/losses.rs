@@ -86,7 +86,7 @@ pub struct AcceptedLoss {
 /// What is known of the damage in a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Verdict {
+pub enum VolumeVerdict {
     /// It has not passed a check since a loss.
     Unchecked,
     /// Its last check has found this many damaged files or objects.
@@ -103,7 +103,7 @@ pub enum Verdict {
 pub struct VolumeLosses {
     /// The oldest comes first. They stay for the sake of earlier snapshots, whose ledgers lack them.
     pub accepted: Vec<AcceptedLoss>,
-    pub verdicts: BTreeMap<ImageId, Verdict>,
+    pub verdicts: BTreeMap<ImageId, VolumeVerdict>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 //! Judges copies of the image: as snapshots, by `files::check`, and that check itself by damaging them.
 
-use crate::Verdict;
+use crate::Checked;
 use crate::group::{Group, fetch};
 use crate::image::{BLOCK, Blocks, DATABASE_AT, Image, SPARES_AT, Shared, device, numbers, overlap};
 use crate::model::{File, Tree, XATTR, cells};
@@ -25,7 +25,7 @@ pub fn image_of(blocks: &Blocks) -> Shared {
 }
 
 /// What the check finds, which has to be no problem.
-pub fn check(blocks: &Blocks) -> Verdict<Findings> {
+pub fn check(blocks: &Blocks) -> Checked<Findings> {
     let found = files::check(device(&image_of(blocks)))?;
     ensure!(found.problems.is_empty(), "the check finds {:?}", found.problems);
     Ok(found)
@@ -55,7 +55,7 @@ impl View {
             })
     }
 
-    fn judge(&self, group: &Group) -> Verdict {
+    fn judge(&self, group: &Group) -> Checked {
         let is_shown = |tree: &&Tree| {
             tree.files
                 .iter()
@@ -71,7 +71,7 @@ impl View {
 }
 
 /// All that was acknowledged has to be there, and nothing that nobody has asked for.
-pub fn judge(blocks: &Blocks, groups: &[Group]) -> Verdict {
+pub fn judge(blocks: &Blocks, groups: &[Group]) -> Checked {
     let found = check(blocks)?;
     let identity = VolumeIdentity { snapshot: SNAPSHOT, ..VolumeIdentity::default() };
     let mut leader = Leader::open(device(&image_of(blocks)), identity, Now::default())?;
@@ -147,14 +147,14 @@ pub fn judge(blocks: &Blocks, groups: &[Group]) -> Verdict {
 }
 
 /// The next leader would give out again what is written and not reserved.
-pub fn judge_reservations(blocks: &Blocks) -> Verdict {
+pub fn judge_reservations(blocks: &Blocks) -> Checked {
     let end = volume::Space::end(&Database::open_snapshot(device(&image_of(blocks)), &CONTENTS)?)?;
     ensure!(blocks.data().all(|number| number < end / BLOCK), "data is written where nothing is reserved");
     Ok(())
 }
 
 /// The written blocks that a check calls unowned.
-pub fn leaked(blocks: &Blocks) -> Verdict<BTreeSet<u64>> {
+pub fn leaked(blocks: &Blocks) -> Checked<BTreeSet<u64>> {
     let unowned =
         Vec::from_iter(check(blocks)?.unowned.iter().map(|it| numbers(it.start, it.end - it.start)));
     Ok(blocks.data().filter(|number| unowned.iter().any(|it| it.contains(number))).collect())
@@ -171,7 +171,7 @@ const DAMAGE: [&str; 7] = [
 ];
 
 /// Damages a copy, which the check has to notice. Returns whether there was something to damage.
-pub fn damage(blocks: &Blocks, rng: &mut Stream) -> Verdict<bool> {
+pub fn damage(blocks: &Blocks, rng: &mut Stream) -> Checked<bool> {
     let image = image_of(blocks);
     let mut db = Database::open_live(device(&image), &CONTENTS)?;
     let sql = DAMAGE.get(rng.below(DAMAGE.len() as u64 + 2) as usize);

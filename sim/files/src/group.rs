@@ -3,7 +3,7 @@
 //! A group has one *batch* in flight: any one request, or several for one file. The leader keeps the changes of a file's data in
 //! order, so the tree is always in one of the states that the batch passes through, however often that is sent.
 
-use crate::Verdict;
+use crate::Checked;
 use crate::image::{Blocks, Image, numbers, overlap};
 use crate::model::{NEW, Tree};
 use files_protocol::*;
@@ -65,7 +65,7 @@ pub struct Owners {
 }
 
 /// The bytes that a map of a whole file leads to.
-pub fn fetch(blocks: &Blocks, len: u32, pieces: &[MappedExtent]) -> Verdict<Vec<u8>> {
+pub fn fetch(blocks: &Blocks, len: u32, pieces: &[MappedExtent]) -> Checked<Vec<u8>> {
     let mut bytes = vec![0; len as usize];
     for piece in pieces {
         let into = bytes.get_mut(piece.offset as usize..(piece.offset + piece.len) as usize);
@@ -116,7 +116,7 @@ impl Group {
     }
 
     /// Each byte has to be that of a possible state.
-    pub fn judge_bytes(&self, inode: Inode, found: &[u8]) -> Verdict {
+    pub fn judge_bytes(&self, inode: Inode, found: &[u8]) -> Checked {
         let states = self.possible().chain(&self.batch.blur);
         let all: Vec<&[u8]> = states.filter_map(|tree| Some(&tree.files.get(&inode)?.bytes[..])).collect();
         if all.contains(&found) {
@@ -171,7 +171,7 @@ impl Group {
         answer: &Answer,
         image: &mut Image,
         owners: &mut Owners,
-    ) -> Verdict<bool> {
+    ) -> Checked<bool> {
         let step =
             self.batch.steps.get(index).filter(|it| it.outcome.is_none()).ok_or("an answer to nothing")?;
         let outcome = answer.as_ref().map(drop).map_err(|error| *error);
@@ -190,7 +190,7 @@ impl Group {
         reply: &Reply,
         image: &mut Image,
         owners: &mut Owners,
-    ) -> Verdict {
+    ) -> Checked {
         let Call { credentials: who, handle: at, op } = self.batch.steps[index].call.clone();
         let at = at.inode;
         let is_new = self.latest().files.contains_key(&NEW);

@@ -7,7 +7,7 @@
 
 #![forbid(unsafe_code)]
 
-/// Ends with a [`Verdict`] against the leader, unless something holds.
+/// Ends with a [`Checked`] against the leader, unless something holds.
 macro_rules! ensure {
     ($holds:expr, $($words:tt)+) => {
         if !$holds {
@@ -35,7 +35,7 @@ use std::process::ExitCode;
 use world::Counts;
 
 /// The error says what is wrong.
-type Verdict<T = ()> = Result<T, Box<dyn std::error::Error>>;
+type Checked<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
 /// Seeds within which each planted bug has to be seen. About one in a hundred meets the rarest.
 const HUNT_SEEDS_MAX: u64 = 1000;
@@ -46,7 +46,7 @@ trait Simulation {
     const BUGS: &[Self::Bug];
 
     fn new(seed: u64, bug: Option<Self::Bug>) -> Self;
-    fn run(&mut self) -> Verdict;
+    fn run(&mut self) -> Checked;
     /// What has happened, in words.
     fn steps(&self) -> &[String];
     fn counts(&self) -> Counts;

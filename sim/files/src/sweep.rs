@@ -16,7 +16,7 @@ mod store;
 pub use file_system::FileSystem;
 pub use store::Store;
 
-use crate::Verdict;
+use crate::Checked;
 use crate::image::{BLOCK, DATABASE_AT};
 use crate::world::Counts;
 use driver::{Driver, LATER};
@@ -69,24 +69,24 @@ pub trait Fixture: Sized {
     }
 
     /// Fills and ages a new volume, and leaves commits in its log.
-    fn build(medium: &Medium) -> Verdict<Self>;
+    fn build(medium: &Medium) -> Checked<Self>;
     /// Reads everything. Each answer has to be right or an I/O error, and the errors are counted.
-    fn judge_damaged(&self, driver: &mut Driver<Self>, medium: &Medium) -> Verdict<u64>;
+    fn judge_damaged(&self, driver: &mut Driver<Self>, medium: &Medium) -> Checked<u64>;
     /// Adds a name with data, which has to get numbers and addresses that were never used. Returns false after an I/O error.
-    fn add(&self, driver: &mut Driver<Self>, name: &str, first_unused_address: u64) -> Verdict<bool>;
+    fn add(&self, driver: &mut Driver<Self>, name: &str, first_unused_address: u64) -> Checked<bool>;
     /// Whether what `add` has added is there.
-    fn contains(driver: &mut Driver<Self>, name: &str) -> Verdict<bool>;
+    fn contains(driver: &mut Driver<Self>, name: &str) -> Checked<bool>;
     /// Deletes names all over the volume. The leader may refuse.
-    fn delete_some(&self, driver: &mut Driver<Self>) -> Verdict;
-    fn judge_repaired(&self, driver: &mut Driver<Self>, repaired: Repaired<'_>) -> Verdict;
+    fn delete_some(&self, driver: &mut Driver<Self>) -> Checked;
+    fn judge_repaired(&self, driver: &mut Driver<Self>, repaired: Repaired<'_>) -> Checked;
 
     /// Prepares a new volume for `FILL`.
-    fn prepare_fill(_driver: &mut Driver<Self>) -> Verdict {
+    fn prepare_fill(_driver: &mut Driver<Self>) -> Checked {
         Ok(())
     }
 
     /// Checks what only this kind has to do at a leader that cannot write.
-    fn judge_read_only() -> Verdict {
+    fn judge_read_only() -> Checked {
         Ok(())
     }
 }
@@ -125,7 +125,7 @@ struct Sweep<F> {
     counts: Counts,
 }
 
-pub fn run<F: Fixture>(selection: &Selection, seed: u64) -> Verdict {
+pub fn run<F: Fixture>(selection: &Selection, seed: u64) -> Checked {
     let sound = Medium::default();
     let fixture = F::build(&sound)?;
     let db = Database::open_snapshot(sound.device(), &F::Volume::CONTENTS)?;
@@ -163,7 +163,7 @@ impl<F: Fixture> Sweep<F> {
         *self.counts.entry(what).or_default() += 1;
     }
 
-    fn select(&self, selection: &Selection, seed: u64) -> Verdict<Vec<Case>> {
+    fn select(&self, selection: &Selection, seed: u64) -> Checked<Vec<Case>> {
         let mut classes: BTreeMap<String, Vec<Case>> = BTreeMap::new();
         let mut add = |class: String, place: String, blocks: BTreeSet<u64>| {
             for (loss, word) in [(Loss::Error, "error"), (Loss::Zeroes, "zeroes")] {
@@ -217,7 +217,7 @@ impl<F: Fixture> Sweep<F> {
     }
 
     /// Shows that the judgement can fail.
-    fn judge_mistakes(&self) -> Verdict {
+    fn judge_mistakes(&self) -> Checked {
         for (sql, words) in F::MISTAKES {
             let medium = self.sound.copy();
             Database::open_live(medium.device(), &F::Volume::CONTENTS)?.execute(sql, [])?;
@@ -230,7 +230,7 @@ impl<F: Fixture> Sweep<F> {
     }
 
     /// A block that can be read again before the repair ends must not be given up.
-    fn judge_outage(&self) -> Verdict {
+    fn judge_outage(&self) -> Checked {
         let is_leaf = |block: &u64| self.layout.describe(*block).0 == format!("{}/leaf", F::NAME_TABLES[0]);
         let block = self.sound.written().into_iter().rfind(is_leaf).ok_or("there is no leaf")?;
         let bytes = self.sound.read(block * BLOCK, BLOCK).ok_or("the leaf is lost")?;
@@ -252,7 +252,7 @@ impl<F: Fixture> Sweep<F> {
         self.judge_result(&target, &Impact::default(), &Self::repair(&source, &target)?)
     }
 
-    fn run_case(&mut self, case: &Case, cuts_off: bool) -> Verdict {
+    fn run_case(&mut self, case: &Case, cuts_off: bool) -> Checked {
         self.judge_undoing(case).map_err(|wrong| format!("while the page is away: {wrong}"))?;
 
         let mut impact = self.layout.impact(&case.blocks);
@@ -298,7 +298,7 @@ impl<F: Fixture> Sweep<F> {
     }
 
     /// Returns whether a leader has added a name.
-    fn judge_leaders(&mut self, damaged: &Medium, impact: &Impact) -> Verdict<bool> {
+    fn judge_leaders(&mut self, damaged: &Medium, impact: &Impact) -> Checked<bool> {
         let Some(mut driver) = Driver::<F>::open_damaged(damaged)? else {
             self.count("losses that stop all requests");
             ensure!(impact.may_stop_all, "no leader starts");
@@ -331,13 +331,13 @@ impl<F: Fixture> Sweep<F> {
         Ok(has_added)
     }
 
-    fn require_clean(medium: &Medium) -> Verdict {
+    fn require_clean(medium: &Medium) -> Checked {
         let problems = F::check(medium.device())?.problems;
         ensure!(problems.is_empty(), "the check finds {problems:?}");
         Ok(())
     }
 
-    fn judge_result(&self, repaired: &Medium, impact: &Impact, report: &Report) -> Verdict {
+    fn judge_result(&self, repaired: &Medium, impact: &Impact, report: &Report) -> Checked {
         let medium = repaired.copy();
         Self::require_clean(&medium)?;
         ensure!(F::survey(medium.device())?.is_empty(), "the survey still finds damage");
@@ -352,7 +352,7 @@ impl<F: Fixture> Sweep<F> {
         Self::require_clean(&medium)
     }
 
-    fn judge_cut(&self, damaged: &Medium, uncut: &Medium, writes: u64, impact: &Impact) -> Verdict {
+    fn judge_cut(&self, damaged: &Medium, uncut: &Medium, writes: u64, impact: &Impact) -> Checked {
         let target = damaged.copy();
         target.cut_off_after(writes);
         ensure!(Self::repair(damaged, &target).is_err(), "the repair claims success");

@@ -4,7 +4,7 @@ use crate::group::{Group, Owners};
 use crate::image::{BLOCK, Blocks, Image, Shared, device};
 use crate::model::{File, Tree, pattern};
 use crate::work::Work;
-use crate::{Simulation, Verdict, cuts};
+use crate::{Checked, Simulation, cuts};
 use files::{Bug, FileSystemConfig, Leader, Request};
 use files_protocol::*;
 use reactor::Mono;
@@ -27,7 +27,7 @@ const TURNS_MAX: usize = 1000;
 const UNHEARD: u64 = u64::MAX;
 
 /// Has a leader answer a call that needs no file data.
-pub fn ask(leader: &mut Leader, now: Now, call: Call) -> Verdict<Answer> {
+pub fn ask(leader: &mut Leader, now: Now, call: Call) -> Checked<Answer> {
     leader.submit(Request { reply_to: ReplyTo::default(), gateway: 0, call });
     for _ in 0..TURNS_MAX {
         leader.turn(now)?;
@@ -120,7 +120,7 @@ impl Simulation for World {
         }
     }
 
-    fn run(&mut self) -> Verdict {
+    fn run(&mut self) -> Checked {
         let broken = reactor::invariant::broken();
         self.image.borrow_mut().has_ambushes = true;
         while self.leader.is_none() {
@@ -168,7 +168,7 @@ impl World {
         self.image.borrow_mut().now_ms = self.now_ms();
     }
 
-    fn ask(&mut self, who: Credentials, at: Handle, op: Op) -> Verdict<Reply> {
+    fn ask(&mut self, who: Credentials, at: Handle, op: Op) -> Checked<Reply> {
         Ok(ask(
             self.leader.as_mut().ok_or("there is no leader")?,
             self.now,
@@ -177,7 +177,7 @@ impl World {
     }
 
     /// The last one has a quota, as a user or as a tree.
-    fn add_group(&mut self, index: usize) -> Verdict {
+    fn add_group(&mut self, index: usize) -> Checked {
         let root = Handle::root(Default::default());
         let uid = 100 + index as u32;
         let who = Credentials { uid, gid: uid, ..Credentials::default() };
@@ -202,7 +202,7 @@ impl World {
         Ok(())
     }
 
-    fn take_over(&mut self) -> Verdict {
+    fn take_over(&mut self) -> Checked {
         self.image.borrow_mut().fence();
         self.note("takeovers");
         let pause_ms = self.rng.below(3) * 100;
@@ -229,7 +229,7 @@ impl World {
     }
 
     /// A leader may end only because it was made to.
-    fn survived<T>(&mut self, result: Result<T, volume::Error>) -> Verdict<Option<T>> {
+    fn survived<T>(&mut self, result: Result<T, volume::Error>) -> Checked<Option<T>> {
         if matches!(result, Err(volume::Error::Device(Fault::Lost))) && self.image.borrow().dies_in == Some(0)
         {
             self.note("deaths in a wait");
@@ -265,7 +265,7 @@ impl World {
         (0..GROUPS).for_each(|index| self.send_batch(index));
     }
 
-    fn begin_batch(&mut self, index: usize) -> Verdict {
+    fn begin_batch(&mut self, index: usize) -> Checked {
         let group = &mut self.groups[index];
         if !group.batch.steps.is_empty() || self.rng.below(4) == 0 {
             return Ok(());
@@ -287,7 +287,7 @@ impl World {
     }
 
     /// The leader that has paused goes on, and gets a batch first.
-    fn ask_former(&mut self, index: usize) -> Verdict {
+    fn ask_former(&mut self, index: usize) -> Checked {
         let Some((mut former, held_until)) = self.former.take() else { return Ok(()) };
         self.note("turns of a former leader");
         for (request, call) in self.unanswered(index) {
@@ -305,7 +305,7 @@ impl World {
         Ok(())
     }
 
-    fn deliver(&mut self, ReplyTo { connection, request }: ReplyTo, answer: &Answer) -> Verdict {
+    fn deliver(&mut self, ReplyTo { connection, request }: ReplyTo, answer: &Answer) -> Checked {
         if connection != self.connection || request == UNHEARD {
             return Ok(());
         }
@@ -366,7 +366,7 @@ impl World {
         self.groups.iter_mut().for_each(|group| group.batch.met_full_pool |= is_full);
     }
 
-    fn disturb(&mut self) -> Verdict {
+    fn disturb(&mut self) -> Checked {
         let some = self.rng.below(12);
         let is_full = self.image.borrow().is_full;
         match self.rng.below(if self.is_heavy { 900 } else { 240 }) {
@@ -424,7 +424,7 @@ impl World {
         }
     }
 
-    fn turn(&mut self) -> Verdict {
+    fn turn(&mut self) -> Checked {
         let Some(mut leader) = self.leader.take() else { return self.take_over() };
         leader.set_config(FileSystemConfig { limits: self.limits, bug: self.bug, holder_leases_max: None });
         let turned = leader.migrate(self.format).and_then(|()| leader.turn(self.now));
@@ -447,7 +447,7 @@ impl World {
         self.image.borrow_mut().wrong.take().map_or(Ok(()), |wrong| Err(wrong.into()))
     }
 
-    fn step(&mut self) -> Verdict {
+    fn step(&mut self) -> Checked {
         let ms = self.rng.weighted((4, 0), &[(3, 1), (3, 20)]);
         self.pass(ms);
         if self.now_ms() >= self.renew_at_ms {
@@ -463,7 +463,7 @@ impl World {
     }
 
     /// Without further faults every call has to be answered.
-    fn calm_down(&mut self) -> Verdict {
+    fn calm_down(&mut self) -> Checked {
         self.set_full(false);
         self.image.borrow_mut().has_ambushes = false;
         for _ in 0..TURNS_MAX {
@@ -480,7 +480,7 @@ impl World {
     }
 
     /// Lets the leader work whenever it says that it is due.
-    fn idle(&mut self, ms: u64) -> Verdict {
+    fn idle(&mut self, ms: u64) -> Checked {
         let end = self.now.mono.plus_ms(ms);
         for _ in 0..10 * TURNS_MAX {
             self.turn()?;
@@ -495,7 +495,7 @@ impl World {
         Err("the leader never rests".into())
     }
 
-    fn remove_below(&mut self, tree: &Tree, dir: &File) -> Verdict {
+    fn remove_below(&mut self, tree: &Tree, dir: &File) -> Checked {
         for (name, inode) in &dir.entries {
             tree.files.get(inode).into_iter().try_for_each(|file| self.remove_below(tree, file))?;
             self.ask(
@@ -508,7 +508,7 @@ impl World {
     }
 
     /// When all is removed and the leases have ended, only late writes may be left, and a check has to free those.
-    fn empty(&mut self) -> Verdict {
+    fn empty(&mut self) -> Checked {
         for Group { tree, top, .. } in std::mem::take(&mut self.groups) {
             tree.files.get(&top.inode).into_iter().try_for_each(|top| self.remove_below(&tree, top))?;
         }

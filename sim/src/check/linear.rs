@@ -17,7 +17,7 @@ const SEARCH_STATES_MAX: usize = 200_000;
 
 /// The verdict about a block.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum Linearizability {
     /// A register could have done this.
     Legal,
     /// None could; why, for a person.
@@ -28,21 +28,21 @@ pub enum Verdict {
 
 /// Judges one block's operations, given in order of submission.
 /// `taken`: when a client took the image from the one before.
-pub fn judge(place: BlockAddress, ops: &[OpRecord], taken: &[Stamp], memory: &Memory) -> Verdict {
+pub fn judge(place: BlockAddress, ops: &[OpRecord], taken: &[Stamp], memory: &Memory) -> Linearizability {
     let clients: BTreeSet<usize> = ops.iter().map(|op| op.client).collect();
     let verdict = match clients.len() {
         0 | 1 => in_order(ops, taken),
         _ => search(ops, &|op| memory.may_be_forgotten(op)),
     };
     match verdict {
-        Verdict::Illegal(why) => Verdict::Illegal(format!("{place}: {why}\n{}", show(ops))),
+        Linearizability::Illegal(why) => Linearizability::Illegal(format!("{place}: {why}\n{}", show(ops))),
         other => other,
     }
 }
 
 /// One client's operations take effect in the order of submission; those of unknown outcome at any time
 /// after it, or never; not after somebody has taken the image.
-pub fn in_order(ops: &[OpRecord], taken: &[Stamp]) -> Verdict {
+pub fn in_order(ops: &[OpRecord], taken: &[Stamp]) -> Linearizability {
     let mut now: Value = 0;
     let mut maybe: Vec<Value> = Vec::new();
     // What the next read finds decides which of these had happened before the image was taken.
@@ -69,14 +69,14 @@ pub fn in_order(ops: &[OpRecord], taken: &[Stamp]) -> Verdict {
                     now = value;
                 }
                 None => {
-                    return Verdict::Illegal(format!(
+                    return Linearizability::Illegal(format!(
                         "read {value} where {now} was written before (or one of {maybe:?})"
                     ));
                 }
             },
         }
     }
-    Verdict::Legal
+    Linearizability::Legal
 }
 
 /// How far a client's operations have taken effect: all before `first`, and of those from `first` on the ones
@@ -250,23 +250,23 @@ impl<'a> Plan<'a> {
 /// operations keep their order of submission, except that reads are free among each other. One of unknown
 /// outcome takes effect right before the first
 /// read that needs it, for an effect that nobody reads is none.
-pub fn search(ops: &[OpRecord], may_repeat: MayRepeat<'_>) -> Verdict {
+pub fn search(ops: &[OpRecord], may_repeat: MayRepeat<'_>) -> Linearizability {
     let plan = Plan::new(ops, may_repeat);
     let start =
         Point { done: vec![LaneDone::default(); plan.lanes.len()], value: 0, zeroed: 0, used: Vec::new() };
     let mut visited: BTreeSet<Point> = BTreeSet::new();
     let mut stack = vec![start];
     while let Some(point) = stack.pop() {
-        let Some(after) = plan.next(&point) else { return Verdict::Legal };
+        let Some(after) = plan.next(&point) else { return Linearizability::Legal };
         if !visited.insert(point) {
             continue;
         }
         if visited.len() > SEARCH_STATES_MAX {
-            return Verdict::Undecided;
+            return Linearizability::Undecided;
         }
         stack.extend(after);
     }
-    Verdict::Illegal("no order of these operations explains what was read".to_owned())
+    Linearizability::Illegal("no order of these operations explains what was read".to_owned())
 }
 
 #[cfg(test)]
@@ -283,7 +283,7 @@ mod tests {
     }
 
     /// Unique values: every read names its write.
-    fn zones(ops: &[OpRecord]) -> Verdict {
+    fn zones(ops: &[OpRecord]) -> Linearizability {
         let mut zones: BTreeMap<Value, Zone> = BTreeMap::new();
         zones.insert(0, Zone { value: 0, first_end: 0, last_start: 0 });
         let mut starts: BTreeMap<Value, Stamp> = BTreeMap::from([(0, 0)]);
@@ -297,10 +297,10 @@ mod tests {
         for op in ops {
             let (BlockAccess::Read(value), Some(end)) = (op.did, op.end) else { continue };
             let Some(start) = starts.get(&value) else {
-                return Verdict::Illegal(format!("read {value}, which nobody wrote here"));
+                return Linearizability::Illegal(format!("read {value}, which nobody wrote here"));
             };
             if *start > end {
-                return Verdict::Illegal(format!("read {value} before it was written"));
+                return Linearizability::Illegal(format!("read {value} before it was written"));
             }
             if let Some(zone) = zones.get_mut(&value) {
                 zone.first_end = zone.first_end.min(end);
@@ -314,7 +314,7 @@ mod tests {
             if let [a, b] = pair
                 && b.first_end < a.last_start
             {
-                return Verdict::Illegal(format!(
+                return Linearizability::Illegal(format!(
                     "values {} and {} each appear on both sides of the other",
                     a.value, b.value
                 ));
@@ -326,13 +326,13 @@ mod tests {
             if let Some(other) = around
                 && zone.first_end < other.last_start
             {
-                return Verdict::Illegal(format!(
+                return Linearizability::Illegal(format!(
                     "value {} lies wholly between two appearances of {}",
                     zone.value, other.value
                 ));
             }
         }
-        Verdict::Legal
+        Linearizability::Legal
     }
 
     fn op(client: usize, did: BlockAccess, start: Stamp, end: Option<Stamp>) -> OpRecord {
@@ -342,12 +342,15 @@ mod tests {
     #[test]
     fn one_client_reads_what_it_wrote_last() {
         let legal = [op(0, BlockAccess::Write(1), 1, Some(2)), op(0, BlockAccess::Read(1), 3, Some(4))];
-        assert_eq!(in_order(&legal, &[]), Verdict::Legal);
+        assert_eq!(in_order(&legal, &[]), Linearizability::Legal);
         let stale =
             [legal[0], op(0, BlockAccess::Write(2), 3, Some(4)), op(0, BlockAccess::Read(1), 5, Some(6))];
-        assert!(matches!(in_order(&stale, &[]), Verdict::Illegal(_)));
+        assert!(matches!(in_order(&stale, &[]), Linearizability::Illegal(_)));
         let order = [op(0, BlockAccess::Write(1), 1, Some(9)), op(0, BlockAccess::Read(0), 2, Some(8))];
-        assert!(matches!(in_order(&order, &[]), Verdict::Illegal(_)), "submitted later, so it comes later");
+        assert!(
+            matches!(in_order(&order, &[]), Linearizability::Illegal(_)),
+            "submitted later, so it comes later"
+        );
     }
 
     #[test]
@@ -355,10 +358,16 @@ mod tests {
         let write = op(0, BlockAccess::Write(1), 1, None);
         let second = op(0, BlockAccess::Write(2), 2, Some(3));
         let read = |value, at| op(0, BlockAccess::Read(value), at, Some(at + 1));
-        assert_eq!(in_order(&[write, second, read(2, 4), read(1, 6)], &[]), Verdict::Legal);
-        assert!(matches!(in_order(&[write, second, read(1, 4), read(2, 6)], &[]), Verdict::Illegal(_)));
-        assert_eq!(zones(&[write, second, read(2, 4), read(1, 6)]), Verdict::Legal);
-        assert!(matches!(zones(&[write, second, read(1, 4), read(2, 6), read(1, 8)]), Verdict::Illegal(_)));
+        assert_eq!(in_order(&[write, second, read(2, 4), read(1, 6)], &[]), Linearizability::Legal);
+        assert!(matches!(
+            in_order(&[write, second, read(1, 4), read(2, 6)], &[]),
+            Linearizability::Illegal(_)
+        ));
+        assert_eq!(zones(&[write, second, read(2, 4), read(1, 6)]), Linearizability::Legal);
+        assert!(matches!(
+            zones(&[write, second, read(1, 4), read(2, 6), read(1, 8)]),
+            Linearizability::Illegal(_)
+        ));
     }
 
     /// Small random histories, legal and not: the fast algorithm must agree with the exhaustive one.
@@ -367,11 +376,11 @@ mod tests {
         let write = |value, start, end| op(0, BlockAccess::Write(value), start, end);
         let read = |value, start| op(0, BlockAccess::Read(value), start, Some(start + 1));
         let ops = [write(1, 1, Some(2)), write(2, 3, None), read(1, 10), read(2, 20)];
-        assert_eq!(in_order(&ops, &[]), Verdict::Legal, "a dead client's write may come late");
-        assert!(matches!(in_order(&ops, &[5]), Verdict::Illegal(_)));
-        assert_eq!(in_order(&ops, &[15]), Verdict::Legal);
+        assert_eq!(in_order(&ops, &[]), Linearizability::Legal, "a dead client's write may come late");
+        assert!(matches!(in_order(&ops, &[5]), Linearizability::Illegal(_)));
+        assert_eq!(in_order(&ops, &[15]), Linearizability::Legal);
         let ops = [write(1, 1, Some(2)), write(2, 3, None), write(3, 10, Some(11)), read(2, 20)];
-        assert!(matches!(in_order(&ops, &[5]), Verdict::Illegal(_)));
+        assert!(matches!(in_order(&ops, &[5]), Linearizability::Illegal(_)));
     }
 
     #[test]
@@ -399,13 +408,13 @@ mod tests {
             let fast = zones(&ops);
             let slow = search(&ops, &|_| false);
             assert_eq!(
-                matches!(fast, Verdict::Legal),
-                matches!(slow, Verdict::Legal),
+                matches!(fast, Linearizability::Legal),
+                matches!(slow, Linearizability::Legal),
                 "{fast:?} {slow:?}\n{}",
                 show(&ops)
             );
             match fast {
-                Verdict::Legal => legal += 1,
+                Linearizability::Legal => legal += 1,
                 _ => illegal += 1,
             }
         }
@@ -422,11 +431,11 @@ mod tests {
                 op(1, BlockAccess::Read(1), 8, Some(9)),
             ]
         };
-        assert!(matches!(search(&history(7), &|_| false), Verdict::Illegal(_)));
-        assert_eq!(search(&history(7), &|_| true), Verdict::Legal);
+        assert!(matches!(search(&history(7), &|_| false), Linearizability::Illegal(_)));
+        assert_eq!(search(&history(7), &|_| true), Linearizability::Legal);
         let mut answered = history(3);
         answered[1].end = Some(2);
-        assert!(matches!(search(&answered, &|_| true), Verdict::Illegal(_)));
+        assert!(matches!(search(&answered, &|_| true), Linearizability::Illegal(_)));
     }
 
     #[test]
@@ -437,12 +446,15 @@ mod tests {
             op(0, BlockAccess::Read(1), 4, Some(5)),
             op(0, BlockAccess::Read(0), 7, Some(8)),
         ];
-        assert_eq!(judge(BlockAddress { image: 0, block: 0 }, &ops, &[], &Memory::default()), Verdict::Legal);
+        assert_eq!(
+            judge(BlockAddress { image: 0, block: 0 }, &ops, &[], &Memory::default()),
+            Linearizability::Legal
+        );
         let mut late = ops;
         late[3].did = BlockAccess::Read(1);
         assert!(matches!(
             judge(BlockAddress { image: 0, block: 0 }, &late, &[], &Memory::default()),
-            Verdict::Illegal(_)
+            Linearizability::Illegal(_)
         ));
     }
 }

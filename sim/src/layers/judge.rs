@@ -6,7 +6,7 @@
 use super::Mix;
 use super::model::{Claim, Model, Reset, Span};
 use crate::check::history::{BlockAccess, BlockAddress, History, OpRecord, Stamp, Value, show};
-use crate::check::linear::{Verdict, search};
+use crate::check::linear::{Linearizability, search};
 use sim_env::trace::stamp;
 use std::collections::BTreeMap;
 use wire::ImageId;
@@ -62,15 +62,15 @@ pub(super) fn contents(mix: &Mix, model: &Model, history: &History) -> (Vec<Stri
         let judge =
             |ops: &[OpRecord]| search(ops, &|op| op.client < IMPLIED && history.memory.may_be_forgotten(op));
         match judge(&ops) {
-            Verdict::Legal => {}
-            Verdict::Undecided => undecided += 1,
-            Verdict::Illegal(why) => {
+            Linearizability::Legal => {}
+            Linearizability::Undecided => undecided += 1,
+            Linearizability::Illegal(why) => {
                 let up_to = |last: &OpRecord| -> Vec<OpRecord> {
                     let counts =
                         |op: &&OpRecord| op.start <= last.start || matches!(op.did, BlockAccess::Write(_));
                     ops.iter().filter(counts).copied().collect()
                 };
-                let first = ops.partition_point(|op| judge(&up_to(op)) == Verdict::Legal);
+                let first = ops.partition_point(|op| judge(&up_to(op)) == Linearizability::Legal);
                 let culprit = ops.get(first).copied();
                 ops.retain(|op| culprit.is_none_or(|culprit| Some(op.start) <= culprit.end));
                 wrong.push(format!(

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 /// How a case has ended rightly.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Verdict {
+pub enum CaseOutcome {
     /// All data is back, and the bad block is repaired or free.
     Whole,
     /// Blocks without a good copy fail and are listed. All others are right.
@@ -76,7 +76,7 @@ impl Case {
 
 impl Script {
     /// All hosts run again.
-    pub(super) fn judge(&mut self, case: Case) -> Result<Verdict, Over> {
+    pub(super) fn judge(&mut self, case: Case) -> Result<CaseOutcome, Over> {
         let unclean = self.wait_until_clean(case)?;
         if unclean.is_none() {
             self.scrub()?;
@@ -110,7 +110,7 @@ impl Script {
         self.require(!(is_in_use && is_bad), || {
             "the bad block is still in use after a deep scrub".to_owned()
         })?;
-        Ok(Verdict::Whole)
+        Ok(CaseOutcome::Whole)
     }
 
     /// Returns why the placement group has not become clean. It looks seldom, since decoding the map costs more than the cluster.
@@ -148,7 +148,7 @@ impl Script {
         self.require(all_are_back, || format!("a node is down, or does not vote: {live:?}"))
     }
 
-    fn judge_list(&mut self, failed: &BTreeSet<u64>, case: Case) -> Result<Verdict, Over> {
+    fn judge_list(&mut self, failed: &BTreeSet<u64>, case: Case) -> Result<CaseOutcome, Over> {
         let records: Vec<(String, LostBlocks)> = self.world.cluster.board.borrow().decode(LOST);
         // An object without enough shards fails as a whole, and the list has those of its blocks that nobody has.
         let by_object = case.allowance() == Allowance::LateObjects;
@@ -162,11 +162,11 @@ impl Script {
         self.require(failed.iter().all(is_listed), || {
             format!("the blocks {failed:?} fail, and listed is {records:?}")
         })?;
-        Ok(Verdict::Listed)
+        Ok(CaseOutcome::Listed)
     }
 
     /// A person gives up what the slice lacks. That must be no more than what nobody else has.
-    fn accept(&mut self, case: Case) -> Result<Verdict, Over> {
+    fn accept(&mut self, case: Case) -> Result<CaseOutcome, Over> {
         let disk = self.world.cluster.nodes[self.victim].layouts[0].disk;
         self.world.change("acceptance", |keys| Ok(accept_disk(keys, disk)?.1))?;
         let unclean = self.wait_until_clean(case)?;
@@ -184,6 +184,6 @@ impl Script {
                 model.failed, model.wrong
             )
         })?;
-        Ok(Verdict::Accepted)
+        Ok(CaseOutcome::Accepted)
     }
 }

@@ -10,7 +10,7 @@ mod judge;
 mod script;
 
 pub use blocks::{Block, Role};
-pub use judge::Verdict;
+pub use judge::CaseOutcome;
 
 use crate::run::{Planted, STEPS_MAX, panic_text};
 use crate::world::Over;
@@ -150,7 +150,7 @@ pub struct Case {
 
 impl Case {
     /// Runs it. The error is what the judge has against it.
-    pub fn run(self, planted: Option<Planted>) -> Result<Verdict, String> {
+    pub fn run(self, planted: Option<Planted>) -> Result<CaseOutcome, String> {
         self.scene.play(planted, |script| {
             script.spoil(self.block, self.damage);
             script.after_damage()?;

@@ -7,7 +7,7 @@
 use crate::error::ChaosError;
 use crate::isolate::Isolation;
 use crate::rig::{POOL, Programs, Rig, RigPlan};
-use crate::verdict::{Comparison, LIMIT, Round, Verdict, median};
+use crate::verdict::{Comparison, LIMIT, LimitVerdict, Round, median};
 use admin::Error;
 use admin::health::ClusterStatus;
 use cli_output::Table;
@@ -242,7 +242,7 @@ impl Measured {
         for job in JOBS {
             let comparison = self.comparison(job);
             let verdict = comparison.map(Comparison::verdict);
-            kept &= verdict == Some(Verdict::Kept);
+            kept &= verdict == Some(LimitVerdict::Kept);
             let show = |of: fn(Comparison) -> f64| comparison.map_or("-".into(), |c| format!("{:.2}", of(c)));
             table.row([
                 job.0.to_string(),

@@ -29,7 +29,7 @@ pub struct Comparison {
 
 /// What follows from it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum LimitVerdict {
     /// The limit is kept.
     Kept,
     /// It is not, by more than noise.
@@ -38,7 +38,7 @@ pub enum Verdict {
     Noise,
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for LimitVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Kept => "kept",
@@ -70,13 +70,13 @@ impl Comparison {
 
     /// Missed is what is past the limit by more than rest differs from rest. Kept is what is within it where rest
     /// differs from rest by less than the limit allows. Anything else is noise.
-    pub fn verdict(self) -> Verdict {
+    pub fn verdict(self) -> LimitVerdict {
         if self.ratio > LIMIT * self.noise {
-            Verdict::Missed
+            LimitVerdict::Missed
         } else if self.ratio <= LIMIT && self.noise <= LIMIT {
-            Verdict::Kept
+            LimitVerdict::Kept
         } else {
-            Verdict::Noise
+            LimitVerdict::Noise
         }
     }
 }
@@ -85,7 +85,7 @@ impl Comparison {
 mod tests {
     use super::*;
 
-    fn verdict(rounds: &[([f64; 2], f64)]) -> Option<Verdict> {
+    fn verdict(rounds: &[([f64; 2], f64)]) -> Option<LimitVerdict> {
         let rounds: Vec<Round> = rounds.iter().map(|&(rest, beside)| Round { rest, beside }).collect();
         Comparison::of(&rounds).map(Comparison::verdict)
     }
@@ -93,15 +93,19 @@ mod tests {
     #[test]
     fn medians_are_judged_and_noise_is_not() {
         let calm = [100.0, 104.0];
-        assert_eq!(verdict(&[(calm, 115.0); 3]), Some(Verdict::Kept));
-        assert_eq!(verdict(&[(calm, 140.0); 3]), Some(Verdict::Missed));
-        assert_eq!(verdict(&[(calm, 124.0); 3]), Some(Verdict::Noise), "past the limit by less than noise");
+        assert_eq!(verdict(&[(calm, 115.0); 3]), Some(LimitVerdict::Kept));
+        assert_eq!(verdict(&[(calm, 140.0); 3]), Some(LimitVerdict::Missed));
+        assert_eq!(
+            verdict(&[(calm, 124.0); 3]),
+            Some(LimitVerdict::Noise),
+            "past the limit by less than noise"
+        );
         let wild = [100.0, 150.0];
-        assert_eq!(verdict(&[(wild, 100.0); 3]), Some(Verdict::Noise), "within the limit by luck");
-        assert_eq!(verdict(&[(wild, 900.0); 3]), Some(Verdict::Missed), "no noise explains that");
+        assert_eq!(verdict(&[(wild, 100.0); 3]), Some(LimitVerdict::Noise), "within the limit by luck");
+        assert_eq!(verdict(&[(wild, 900.0); 3]), Some(LimitVerdict::Missed), "no noise explains that");
         assert_eq!(
             verdict(&[(calm, 900.0), (calm, 110.0), (calm, 111.0)]),
-            Some(Verdict::Kept),
+            Some(LimitVerdict::Kept),
             "an outlier"
         );
         assert_eq!(verdict(&[]), None);

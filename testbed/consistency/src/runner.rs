@@ -37,7 +37,7 @@ pub trait Target {
 }
 
 /// How a workload has fared.
-pub struct Verdict {
+pub struct WorkloadOutcome {
     pub workload: &'static str,
     pub result: Checked<Evidence>,
     /// A line for each operation.
@@ -45,7 +45,7 @@ pub struct Verdict {
 }
 
 pub struct Report {
-    pub verdicts: Vec<Verdict>,
+    pub verdicts: Vec<WorkloadOutcome>,
     /// When the leader was killed, if it was.
     pub killed_at: Option<Time>,
 }
@@ -96,13 +96,13 @@ impl Running {
         Ok(Self { stage, thread })
     }
 
-    fn into_verdict(self) -> Verdict {
+    fn into_verdict(self) -> WorkloadOutcome {
         let result = if self.thread.is_finished() {
             self.thread.join().unwrap_or_else(|_| Anomaly::Error.found("a client has panicked"))
         } else {
             Anomaly::Hang.found(format!("no client has made a step for {HANG_LIMIT:?}"))
         };
         let trace = std::mem::take(&mut *lock(&self.stage.trace));
-        Verdict { workload: self.stage.name, result, trace }
+        WorkloadOutcome { workload: self.stage.name, result, trace }
     }
 }

@@ -68,10 +68,10 @@ impl Tally {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runner::Verdict;
+    use crate::runner::WorkloadOutcome;
 
     fn report(workload: &'static str, result: Checked<Evidence>) -> Report {
-        Report { verdicts: vec![Verdict { workload, result, trace: Vec::new() }], killed_at: None }
+        Report { verdicts: vec![WorkloadOutcome { workload, result, trace: Vec::new() }], killed_at: None }
     }
 
     #[test]

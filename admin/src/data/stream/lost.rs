@@ -9,7 +9,7 @@ use crate::data::transfer::{LostRange, OnLost, Pipeline, TransferOptions};
 use meta::txn::AdminError;
 use meta::txn::edit::Edit;
 use placement::files::VOLUME_BYTES;
-use placement::losses::{KnownLosses, LEDGER_AT, Ledger, VOLUME_LOSSES, Verdict};
+use placement::losses::{KnownLosses, LEDGER_AT, Ledger, VOLUME_LOSSES, VolumeVerdict};
 use std::ops::Range;
 use support_os::Stop;
 use wire::{BLOCK_BYTES, ImageId};
@@ -36,7 +36,7 @@ pub(super) fn request_check(cluster: &mut Cluster, image: ImageId) -> Result<(),
     if !volume_losses(cluster)?.index().marked.contains(&image) {
         return Ok(());
     }
-    edit_losses(cluster, Edit::ReportLosses { image, verdict: Some(Verdict::Unchecked) })
+    edit_losses(cluster, Edit::ReportLosses { image, verdict: Some(VolumeVerdict::Unchecked) })
 }
 
 fn edit_losses(cluster: &mut Cluster, edit: Edit) -> Result<(), Error> {

@@ -17,7 +17,7 @@ use crate::{Error, Failure as _, Kind, users};
 use client::OpenMode;
 use meta::txn::edit::Edit;
 use placement::layers::{self, Receiving, Snapshot, Stage, key_of};
-use placement::losses::Verdict;
+use placement::losses::VolumeVerdict;
 use placement::{Image, ImageState};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -350,8 +350,10 @@ impl Receiver<'_> {
         {
             skipped = self.skipped_in(&image, &newest.snapshot)?;
             self.keep_last_copies(&image, earlier, skipped.clone())?;
-            is_damaged =
-                matches!(volume_losses(&mut self.cluster)?.verdict(image.id), Some(Verdict::Damaged(_)));
+            is_damaged = matches!(
+                volume_losses(&mut self.cluster)?.verdict(image.id),
+                Some(VolumeVerdict::Damaged(_))
+            );
         }
         Ok(TargetState {
             now_ms,

@@ -1,6 +1,6 @@
 //! The two records of losses in the metadata, and what holds when either is missing or cannot be decoded.
 
-use super::{AcceptedLoss, LossId, VOLUME_LOSSES, Verdict, VolumeLosses};
+use super::{AcceptedLoss, LossId, VOLUME_LOSSES, VolumeLosses, VolumeVerdict};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,10 +104,10 @@ impl KnownLosses {
         ids
     }
 
-    pub fn verdict(&self, volume: ImageId) -> Option<Verdict> {
+    pub fn verdict(&self, volume: ImageId) -> Option<VolumeVerdict> {
         match self.record.get() {
             Some(record) => record.verdicts.get(&volume).copied(),
-            None => (!self.undescribed(volume).is_empty()).then_some(Verdict::Unchecked),
+            None => (!self.undescribed(volume).is_empty()).then_some(VolumeVerdict::Unchecked),
         }
     }
 
@@ -115,7 +115,7 @@ impl KnownLosses {
     pub fn record(&self) -> VolumeLosses {
         self.record.get().cloned().unwrap_or_else(|| VolumeLosses {
             accepted: Vec::new(),
-            verdicts: self.volumes().into_iter().map(|volume| (volume, Verdict::Unchecked)).collect(),
+            verdicts: self.volumes().into_iter().map(|volume| (volume, VolumeVerdict::Unchecked)).collect(),
         })
     }
 

@@ -3,7 +3,7 @@
 use super::mount::Mount;
 use super::tree::Tree;
 use super::{handle_of, programs};
-use crate::Verdict;
+use crate::Checked;
 use crate::image::Blocks;
 use files_protocol::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +69,7 @@ impl History {
     }
 
     /// Judges what would be lost if the leader died now.
-    pub fn end_turn(&mut self, has_committed: bool) -> Verdict {
+    pub fn end_turn(&mut self, has_committed: bool) -> Checked {
         if has_committed {
             self.committed = self.made.len();
         }
@@ -80,7 +80,7 @@ impl History {
     }
 
     /// Takes back the changes whose replies a new leader does not find.
-    pub fn take_over(&mut self, stored: &BTreeSet<IdempotencyKey>, mounts: &[Mount]) -> Verdict {
+    pub fn take_over(&mut self, stored: &BTreeSet<IdempotencyKey>, mounts: &[Mount]) -> Checked {
         self.tree = self.first_tree.clone();
         for change in std::mem::take(&mut self.made) {
             let MadeChange { host, key, inode, ref op, .. } = change;
@@ -108,7 +108,7 @@ impl History {
     }
 
     /// A mount that connects has to have all that it owes.
-    pub fn judge_log(&self, host: usize, mount: &Mount) -> Verdict {
+    pub fn judge_log(&self, host: usize, mount: &Mount) -> Checked {
         for MadeChange { key, op, inode, .. } in self.owed.values().filter(|change| change.host == host) {
             ensure!(
                 mount.log.replays().iter().any(|call| has_key(call, *key)),
@@ -126,7 +126,7 @@ impl History {
         answer: &Answer,
         leaves: bool,
         mounts: &[Mount],
-    ) -> Verdict {
+    ) -> Checked {
         let key = call.credentials.idempotency_key.ok_or("a call has no key")?;
         let inode = call.handle.inode;
         let is_replay = matches!(call.op, Op::Replay { .. });
@@ -193,7 +193,7 @@ impl History {
         answer: &Answer,
         leaves: bool,
         mounts: &[Mount],
-    ) -> Verdict {
+    ) -> Checked {
         let Op::Replay { receipt, op } = &call.op else { return Ok(()) };
         let op: Op = volume::codec::decode(op).ok_or("a replay is malformed")?;
         self.owed.remove(&key);
@@ -214,7 +214,7 @@ impl History {
         self.make(change, reply, mounts)
     }
 
-    fn make(&mut self, mut change: MadeChange, reply: &Reply, mounts: &[Mount]) -> Verdict {
+    fn make(&mut self, mut change: MadeChange, reply: &Reply, mounts: &[Mount]) -> Checked {
         let touched = self.tree.apply(change.inode, &change.op, change.created);
         change.touched = touched.ok_or_else(|| format!("{:?} should have failed", change.op))?;
         self.tree.judge_attr(&reply.attr)?;
@@ -238,7 +238,7 @@ impl History {
         Ok(())
     }
 
-    fn note_seen(&mut self, host: usize, inode: Inode, mounts: &[Mount]) -> Verdict {
+    fn note_seen(&mut self, host: usize, inode: Inode, mounts: &[Mount]) -> Checked {
         for (other, mount) in mounts.iter().enumerate().filter(|(other, _)| *other != host) {
             let Some((_, grant)) = mount.lease(inode) else { continue };
             ensure!(!grant.is_exclusive, "{inode:?} is read while host {other} may buffer writes");
@@ -263,7 +263,7 @@ impl History {
     }
 
     /// Judges every answer that a cache would give now, and returns their number.
-    pub fn judge_cache(&self, host: usize, mount: &Mount, inodes: &BTreeSet<Inode>) -> Verdict<u64> {
+    pub fn judge_cache(&self, host: usize, mount: &Mount, inodes: &BTreeSet<Inode>) -> Checked<u64> {
         let mut count = 0;
         for &inode in inodes {
             let Some((attr, _)) = mount.lease(inode).filter(|_| !self.is_changing(host, mount, inode)) else {
@@ -292,7 +292,7 @@ impl History {
         pieces: &[MappedExtent],
         blocks: &Blocks,
         mounts: &[Mount],
-    ) -> Verdict {
+    ) -> Checked {
         let awaited = mounts.iter().flat_map(Mount::awaited).map(|call| (call.handle.inode, &call.op));
         let mut unfinished = awaited.chain(self.owed.values().map(|change| (change.inode, &change.op)));
         if self.blurred.contains(&inode) || unfinished.any(|(other, op)| other == inode && is_overwrite(op)) {

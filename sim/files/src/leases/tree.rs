@@ -1,6 +1,6 @@
 //! What a file system holds, if one machine makes the changes in turn.
 
-use crate::Verdict;
+use crate::Checked;
 use files_protocol::*;
 use std::collections::BTreeMap;
 
@@ -110,7 +110,7 @@ impl Tree {
         }
     }
 
-    pub fn judge_attr(&self, attr: &Attr) -> Verdict {
+    pub fn judge_attr(&self, attr: &Attr) -> Checked {
         let inode = attr.handle.inode;
         let node = self.0.get(&inode).ok_or_else(|| format!("{inode:?} is shown, but was removed"))?;
 
@@ -126,7 +126,7 @@ impl Tree {
     }
 
     /// Judges all that the answer to a read says of its own file, apart from data.
-    pub fn judge_read(&self, inode: Inode, op: &Op, answer: &Answer) -> Verdict {
+    pub fn judge_read(&self, inode: Inode, op: &Op, answer: &Answer) -> Checked {
         let Some(node) = self.0.get(&inode) else {
             ensure!(*answer == Err(Error::Stale), "{inode:?} is shown, but was removed");
             return Ok(());

@@ -6,7 +6,7 @@ use super::tree::FIRST_MODE;
 use super::{handle_of, programs};
 use crate::image::{BLOCK, Blocks, Image, Shared, device};
 use crate::world::{Counts, ask, words};
-use crate::{Simulation, Verdict, cuts};
+use crate::{Checked, Simulation, cuts};
 use files::{Bug, FileSystemConfig, Leader, Request};
 use files_protocol::*;
 use reactor::Mono;
@@ -103,7 +103,7 @@ impl Simulation for World {
         }
     }
 
-    fn run(&mut self) -> Verdict {
+    fn run(&mut self) -> Checked {
         let broken = reactor::invariant::broken();
         self.set_up()?;
         while self.now.mono_ms() < RUN_MS {
@@ -148,7 +148,7 @@ impl World {
         *self.image.borrow_mut().counts.entry(what).or_default() += count;
     }
 
-    fn set_up(&mut self) -> Verdict {
+    fn set_up(&mut self) -> Checked {
         self.take_over()?;
         let leader = self.leader.as_mut().ok_or("there is no leader")?;
         leader.migrate(files::FORMAT)?;
@@ -174,7 +174,7 @@ impl World {
     }
 
     /// The next leader starts at once, which leaves the caches the most time.
-    fn take_over(&mut self) -> Verdict {
+    fn take_over(&mut self) -> Checked {
         self.log("takeover".into());
         self.count("takeovers", 1);
         self.image.borrow_mut().fence();
@@ -209,7 +209,7 @@ impl World {
         self.episodes.push(Episode { host, trouble, span_ms });
     }
 
-    fn disturb(&mut self) -> Verdict {
+    fn disturb(&mut self) -> Checked {
         let any_host = self.rng.below(HOSTS as u64) as usize;
         if self.rng.below(120) == 0 {
             self.jobs[any_host] = (self.rng.between(3, 40), self.rng.between(1, 4) as usize);
@@ -252,7 +252,7 @@ impl World {
         Ok(())
     }
 
-    fn step(&mut self) -> Verdict {
+    fn step(&mut self) -> Checked {
         self.now.mono = self.now.mono.plus_ms(STEP_MS);
         self.now.wall.0 += STEP_MS as i64 * 1_000_000;
         let now_ms = self.now.mono_ms();
@@ -279,7 +279,7 @@ impl World {
         if count > 0 && self.rng.coin() { self.rng.below(count as u64) as usize } else { count }
     }
 
-    fn run_mount(&mut self, host: usize) -> Verdict {
+    fn run_mount(&mut self, host: usize) -> Checked {
         let now_ms = self.now.mono_ms();
         let episode =
             self.episodes.iter().find(|episode| episode.host == host && episode.span_ms.contains(&now_ms));
@@ -305,7 +305,7 @@ impl World {
         Ok(())
     }
 
-    fn deliver_answers(&mut self, host: usize) -> Verdict {
+    fn deliver_answers(&mut self, host: usize) -> Checked {
         let count = self.arrivals(self.mounts[host].incoming.len());
         if count > 0 {
             let order = self.mounts[host].receive(count);
@@ -340,7 +340,7 @@ impl World {
     }
 
     /// The leader gets only the turns that it asks for, so that a missing wake-up shows as a delay.
-    fn run_leader(&mut self) -> Verdict {
+    fn run_leader(&mut self) -> Checked {
         let mut has_io = self.image.borrow().is_busy();
         while has_io && self.rng.below(4) > 0 && self.image.borrow_mut().advance() {}
 
@@ -372,7 +372,7 @@ impl World {
         Err("the leader never rests".into())
     }
 
-    fn take_answer(&mut self, reply_to: ReplyTo, answer: Answer, leaves: bool) -> Verdict {
+    fn take_answer(&mut self, reply_to: ReplyTo, answer: Answer, leaves: bool) -> Checked {
         let Submitted { host, call, since_ms } =
             self.submitted.remove(&reply_to).ok_or("an answer to nothing")?;
         let (outcome, is_telling) = match (&call.op, &answer) {
@@ -414,7 +414,7 @@ impl World {
         Ok(())
     }
 
-    fn judge_delays(&self) -> Verdict {
+    fn judge_delays(&self) -> Checked {
         let now_ms = self.now.mono_ms();
         for (reply_to, Submitted { host, call, since_ms }) in &self.submitted {
             let waited_ms = now_ms - since_ms;
@@ -431,7 +431,7 @@ impl World {
         Ok(())
     }
 
-    fn finish_calls(&mut self) -> Verdict {
+    fn finish_calls(&mut self) -> Checked {
         let end = self.now.mono.plus_ms(DELAY_MS_MAX);
         while self.mounts.iter().any(|mount| mount.awaited().next().is_some()) {
             ensure!(self.now.mono < end, "a call gets no answer");
@@ -441,7 +441,7 @@ impl World {
     }
 
     /// After a sync of every mount, a new leader has to have everything.
-    fn read_back(&mut self) -> Verdict {
+    fn read_back(&mut self) -> Checked {
         self.image.borrow_mut().dies_in = None;
         self.jobs = [(0, 0); HOSTS];
         self.finish_calls()?;

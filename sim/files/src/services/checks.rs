@@ -1,13 +1,13 @@
 //! Liveness: what must hold some time after the last fault. It is judged by the hosts' true state, and not by their records.
 
 use super::machine::{LEGACY, Machine, NEIGHBOUR, OWN, Shared};
-use crate::Verdict;
+use crate::Checked;
 use placement::files::{ADDRESS_HOLDER, Kind, leader_key, service_key};
 use serve_election::Record;
 use std::net::IpAddr;
 
 /// Each volume has a leader if it is to have one and some service can lead it.
-pub fn leaders(shared: &Shared, running: &[&Machine]) -> Verdict {
+pub fn leaders(shared: &Shared, running: &[&Machine]) -> Checked {
     for (image, volume) in &shared.volumes {
         let can_be_led = running.iter().any(|it| it.may_lead && it.release >= shared.formats[image]);
         let is_led = shared.metadata.lease_of(&leader_key(*image)).is_some();
@@ -18,7 +18,7 @@ pub fn leaders(shared: &Shared, running: &[&Machine]) -> Verdict {
 }
 
 /// Each volume that is led has at least the format that all services know.
-pub fn formats(shared: &Shared, running: &[&Machine]) -> Verdict {
+pub fn formats(shared: &Shared, running: &[&Machine]) -> Checked {
     if !running.iter().any(|it| it.may_lead) {
         return Ok(());
     }
@@ -45,7 +45,7 @@ fn loss(shared: &Shared, machine: &Machine, address: IpAddr) -> u32 {
 }
 
 /// The address is at the best host that can have it, and clients know that. If none can, each says why.
-pub fn address(shared: &Shared, running: &[&Machine]) -> Verdict {
+pub fn address(shared: &Shared, running: &[&Machine]) -> Checked {
     let holders = Vec::from_iter(running.iter().filter(|it| it.added.is_some()));
     ensure!(holders.len() <= 1, "{} hosts have the address", holders.len());
 

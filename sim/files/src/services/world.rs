@@ -3,7 +3,7 @@
 use super::machine::{Environment, GRACE_MS, LEGACY, Machine, Message, NEIGHBOUR, NOTICE_MS, OWN, Shared};
 use super::{PERCENT, checks, legacy};
 use crate::world::Counts;
-use crate::{Simulation, Verdict};
+use crate::{Checked, Simulation};
 use placement::files::{ADDRESS, Export, FsOptions, Kind, service_key};
 use reactor::Mono;
 use reactor::Planted;
@@ -165,7 +165,7 @@ impl World {
         }
     }
 
-    fn set_volume(&mut self, number: u64) -> Verdict {
+    fn set_volume(&mut self, number: u64) -> Checked {
         let kind = if number == 0 { Kind::FileSystem } else { Kind::Store };
         let mut options = FsOptions { stopped: self.shared.rng.chance(20 * PERCENT), ..FsOptions::default() };
         if self.shared.rng.chance(75 * PERCENT) {
@@ -178,7 +178,7 @@ impl World {
         Ok(())
     }
 
-    fn inject_fault(&mut self) -> Verdict {
+    fn inject_fault(&mut self) -> Checked {
         let now = self.shared.now;
         let rng = &mut self.shared.rng;
         // The holder's faults matter most.
@@ -264,7 +264,7 @@ impl World {
         }
     }
 
-    fn run_for(&mut self, duration_ms: u64, fault_percent: u32) -> Verdict {
+    fn run_for(&mut self, duration_ms: u64, fault_percent: u32) -> Checked {
         let end = self.shared.now.plus_ms(duration_ms);
         while self.shared.now < end {
             let now = self.shared.now.plus_ms(self.shared.rng.between(STEP_MS / 2, STEP_MS));
@@ -295,7 +295,7 @@ impl World {
         self.machines.iter().filter(|machine| self.processes[machine.index].is_some()).collect()
     }
 
-    fn run_round(&mut self) -> Verdict {
+    fn run_round(&mut self) -> Checked {
         let storm_ms = self.shared.rng.below(STORM_MS);
         let fault_percent = self.shared.rng.between(2, 25) as u32;
         self.run_for(storm_ms, fault_percent)?;
@@ -343,7 +343,7 @@ impl Simulation for World {
         Self { shared, machines, processes, sessions: 0, planted: bug.map_or(Planted::none(), Planted::with) }
     }
 
-    fn run(&mut self) -> Verdict {
+    fn run(&mut self) -> Checked {
         self.set_address();
         for number in 0..VOLUMES {
             self.set_volume(number)?;

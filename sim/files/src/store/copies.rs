@@ -1,7 +1,7 @@
 //! Copies in the model. It has the bytes of each, and knows nothing of counts: data has to stay for as long as any version has it.
 
 use super::model::{Model, Version, data_of};
-use crate::Verdict;
+use crate::Checked;
 use s3_protocol::*;
 
 /// The id of a copy's parts, or of a copied part's pieces, until the leader has been asked for it.
@@ -83,7 +83,7 @@ impl Model {
     }
 
     /// Takes over the ids that the leader has chosen for copies. `ask` makes a call that changes nothing.
-    pub fn learn_lists(&mut self, mut ask: impl FnMut(Op) -> Verdict<Reply>) -> Verdict {
+    pub fn learn_lists(&mut self, mut ask: impl FnMut(Op) -> Checked<Reply>) -> Checked {
         for (bucket, held) in &mut self.buckets {
             for version in held.versions.values_mut().flatten().chain(held.uploads.values_mut()) {
                 if version.entry.upload == Some(UNKNOWN_LIST) {

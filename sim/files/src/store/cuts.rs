@@ -2,7 +2,7 @@
 
 use super::copies::StoredExtent;
 use super::model::{Model, Moment, usage};
-use crate::Verdict;
+use crate::Checked;
 use crate::cuts::image_of;
 use crate::image::{Blocks, device, overlap};
 use reactor::Mono;
@@ -23,7 +23,7 @@ pub fn call(once: u64, op: Op) -> Call {
 }
 
 /// Has a leader answer a call that changes nothing.
-pub fn ask(leader: &mut Leader, op: &Op, at: &Moment) -> Verdict<Answer> {
+pub fn ask(leader: &mut Leader, op: &Op, at: &Moment) -> Checked<Answer> {
     leader.submit(s3::Request { reply_to: ReplyTo::default(), call: call(0, op.clone()) });
     leader.turn(at.now())?;
     Ok(leader.answers(Mono(0), Mono(1)).last().ok_or("a call gets no answer")?.1)
@@ -45,13 +45,13 @@ fn all_of(bucket: BucketId, what: ListScope) -> Op {
 }
 
 impl View<'_> {
-    pub fn compare(&mut self, op: Op) -> Verdict {
+    pub fn compare(&mut self, op: Op) -> Checked {
         let answer = ask(self.leader, &op, self.at)?;
         self.model.judge(&call(0, op), &answer, self.at)
     }
 
     /// Has the model follow lifecycle, and returns what that has done.
-    pub fn follow(&mut self) -> Verdict<Vec<&'static str>> {
+    pub fn follow(&mut self) -> Checked<Vec<&'static str>> {
         let mut done = Vec::new();
         let at = self.at;
         self.model.learn_lists(|op| Ok(ask(self.leader, &op, at)??))?;
@@ -60,7 +60,7 @@ impl View<'_> {
             self.model.buckets.values().filter(|it| at.config.may_expire && !it.due(at.date_ms).is_empty());
         for bucket in Vec::from_iter(due.map(|it| it.bucket.id)) {
             let ops = [ListScope::Versions(None), ListScope::Uploads(None)].map(|what| all_of(bucket, what));
-            let mut page = |op| -> Verdict<ListPage> { Ok(ask(self.leader, op, at)??.try_into()?) };
+            let mut page = |op| -> Checked<ListPage> { Ok(ask(self.leader, op, at)??.try_into()?) };
             let pages = [page(&ops[0])?, page(&ops[1])?];
             done.extend(self.model.follow(bucket, pages.each_ref(), at)?);
             for (op, page) in ops.into_iter().zip(pages) {
@@ -73,7 +73,7 @@ impl View<'_> {
         Ok(done)
     }
 
-    fn compare_all(&mut self) -> Verdict {
+    fn compare_all(&mut self) -> Checked {
         let mut ops = vec![all_buckets(), Op::Usage, Op::AccessKeys { user: None, after: String::new() }];
         for (name, held) in &self.model.buckets {
             let whats = [ListScope::Objects, ListScope::Versions(None), ListScope::Uploads(None)];
@@ -107,14 +107,14 @@ impl View<'_> {
 }
 
 /// What the check finds, which has to be no problem.
-pub fn check(blocks: &Blocks) -> Verdict<Findings> {
+pub fn check(blocks: &Blocks) -> Checked<Findings> {
     let found = s3::check(device(&image_of(blocks)))?;
     ensure!(found.problems.is_empty(), "the check finds {:?}", found.problems);
     Ok(found)
 }
 
 /// A cut has to hold all of one of these models, data included, and nothing else. Returns that one.
-pub fn judge(blocks: &Blocks, possible: &[&Model], at: &Moment) -> Verdict<Model> {
+pub fn judge(blocks: &Blocks, possible: &[&Model], at: &Moment) -> Checked<Model> {
     let found = check(blocks)?;
     let mut config = at.config;
     config.may_expire = false;

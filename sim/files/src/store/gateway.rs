@@ -2,7 +2,7 @@
 
 use super::cuts::call;
 use super::model::{Model, Moment, Version, data_of};
-use crate::Verdict;
+use crate::Checked;
 use crate::image::{BLOCK, Image, numbers};
 use s3_protocol::*;
 use sim_env::rng::Stream;
@@ -113,7 +113,7 @@ impl Reading {
     }
 
     /// Only the download of a version that has been deleted may fail.
-    fn fail(&self, around: &mut Around<'_>) -> Verdict {
+    fn fail(&self, around: &mut Around<'_>) -> Checked {
         ensure!(!around.model.has(&self.version), "{:?} cannot be read", self.version.entry);
         around.image.count("downloads: cut");
         Ok(())
@@ -207,7 +207,7 @@ impl Gateway {
     }
 
     /// The same for a download.
-    fn read(reading: &mut Reading, around: &mut Around<'_>) -> Verdict<Option<Option<Op>>> {
+    fn read(reading: &mut Reading, around: &mut Around<'_>) -> Checked<Option<Option<Op>>> {
         if let Some(upload) = reading.version.entry.upload.filter(|_| !reading.unmapped.is_empty()) {
             let from = PartsFrom::Offset(reading.unmapped.start);
             return Ok(Some(Some(Op::Parts { upload, from, limit: around.rng.between(1, 3) as u32 })));
@@ -233,7 +233,7 @@ impl Gateway {
     }
 
     /// Goes on with the jobs that wait for no answer.
-    pub fn work(&mut self, around: &mut Around<'_>) -> Verdict {
+    pub fn work(&mut self, around: &mut Around<'_>) -> Checked {
         if around.at.mono_ms >= self.renew_at_ms && !around.is_calm {
             self.renew_at_ms = around.at.mono_ms + LEASE_MS / 10;
             self.start(Request::Call(self.renewal(None)), around.rng);
@@ -273,7 +273,7 @@ impl Gateway {
         answer: &Answer,
         found: Option<&Version>,
         around: &mut Around<'_>,
-    ) -> Verdict {
+    ) -> Checked {
         let is_own =
             |job: &Job| job.call.as_ref().is_some_and(|it| it.idempotency_key == call.idempotency_key);
         let Some(at) = self.jobs.iter().position(is_own) else { return Ok(()) };

@@ -1,7 +1,7 @@
 //! What a leader may delete by itself. When it does so is its own affair, so the model follows its listings.
 
 use super::model::{Held, Model, Moment, Version};
-use crate::Verdict;
+use crate::Checked;
 use s3_protocol::*;
 
 /// Something whose time has come.
@@ -80,7 +80,7 @@ impl Model {
         bucket: BucketId,
         [versions, uploads]: [&ListPage; 2],
         at: &Moment,
-    ) -> Verdict<Vec<&'static str>> {
+    ) -> Checked<Vec<&'static str>> {
         let mut done = Vec::new();
         for due in self.held_mut(bucket)?.due(at.date_ms).into_iter().filter(|_| at.config.may_expire) {
             let held = self.held_mut(bucket)?;

@@ -1,7 +1,7 @@
 //! What a store should hold.
 
 use super::copies::StoredExtent;
-use crate::Verdict;
+use crate::Checked;
 use crate::image::BLOCK;
 use files_protocol::Inode;
 use reactor::Mono;
@@ -167,7 +167,7 @@ impl Model {
         self.buckets.values().find(|it| it.bucket.id == id && id.0 > 0)
     }
 
-    pub fn held_mut(&mut self, id: BucketId) -> Verdict<&mut Held> {
+    pub fn held_mut(&mut self, id: BucketId) -> Checked<&mut Held> {
         Ok(self.buckets.values_mut().find(|it| it.bucket.id == id).ok_or("the bucket is gone")?)
     }
 

@@ -3,7 +3,7 @@
 use super::copies::UNKNOWN_LIST;
 use super::model::{Completed, Held, Model, Moment, Reserved, Version, usage};
 use super::refusals::Refusals;
-use crate::Verdict;
+use crate::Checked;
 use s3_protocol::*;
 
 fn part_of(data: &ObjectData, number: u32, modified_ms: u64) -> Part {
@@ -19,7 +19,7 @@ impl Held {
         bucket
     }
 
-    fn stored(&self, key: &str, version: Option<VersionId>) -> Verdict<StoredVersion> {
+    fn stored(&self, key: &str, version: Option<VersionId>) -> Checked<StoredVersion> {
         let it = self.find(key, version).ok_or("the version is gone")?;
         Ok(StoredVersion {
             version: it.entry.version,
@@ -115,7 +115,7 @@ impl Held {
 
 impl Model {
     /// Judges an answer, and does what it says has been done.
-    pub fn judge(&mut self, call: &Call, answer: &Answer, at: &Moment) -> Verdict {
+    pub fn judge(&mut self, call: &Call, answer: &Answer, at: &Moment) -> Checked {
         let op = &call.op;
         if let Some(first) = self.replies.get(&call.idempotency_key) {
             let is_same = match (first, answer) {
@@ -143,7 +143,7 @@ impl Model {
     }
 
     /// A new bucket's id is first seen when it is looked up.
-    fn learn_ids(&mut self, seen: &[Bucket]) -> Verdict {
+    fn learn_ids(&mut self, seen: &[Bucket]) -> Checked {
         let last = self.last_bucket;
         for bucket in seen {
             let is_taken = self.held(bucket.id).is_some();
@@ -167,7 +167,7 @@ impl Model {
     }
 
     /// Adds or replaces a part of an upload, which it returns.
-    fn add_part(&mut self, name: ObjectName, upload: UploadId, part: Part) -> Verdict<&mut Version> {
+    fn add_part(&mut self, name: ObjectName, upload: UploadId, part: Part) -> Checked<&mut Version> {
         let open = self.held_mut(name.bucket)?.uploads.get_mut(&(name.key, upload));
         let open = open.ok_or("the upload is gone")?;
 
@@ -240,7 +240,7 @@ impl Model {
         mut new: Version,
         seen: &Reply,
         at: &Moment,
-    ) -> Verdict<StoredVersion> {
+    ) -> Checked<StoredVersion> {
         let id = match seen {
             Reply::Stored(it) => it.version,
             Reply::Deleted(it) => it.version.ok_or("a delete marker has no id")?,
@@ -264,7 +264,7 @@ impl Model {
         held.stored(&name.key, None)
     }
 
-    fn reserve(&mut self, id: ReservationId, address: u64, len: u64, at: &Moment) -> Verdict {
+    fn reserve(&mut self, id: ReservationId, address: u64, len: u64, at: &Moment) -> Checked {
         let range = address..address + len;
         let until_ms = at.mono_ms + LEASE_MS;
         let is_same = self.reserved.get(&id).is_some_and(|it| it.free.first() == Some(&range));
@@ -284,7 +284,7 @@ impl Model {
         all.iter().copied().filter(|id| !self.reserved.contains_key(id)).collect()
     }
 
-    fn perform(&mut self, op: &Op, seen: &Reply, at: &Moment) -> Verdict<Reply> {
+    fn perform(&mut self, op: &Op, seen: &Reply, at: &Moment) -> Checked<Reply> {
         Ok(match (op, seen) {
             (Op::Begin(begin), Reply::Begun(seen)) => {
                 self.learn_ids(seen.bucket.as_slice())?;
@@ -425,7 +425,7 @@ impl Model {
         })
     }
 
-    fn perform_silently(&mut self, op: &Op, at: &Moment) -> Verdict {
+    fn perform_silently(&mut self, op: &Op, at: &Moment) -> Checked {
         match op.clone() {
             Op::PutPart { name, upload, number, data } => {
                 self.take(&data.extent);

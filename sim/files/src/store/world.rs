@@ -9,7 +9,7 @@ use super::model::{Model, Moment, Version, usage};
 use super::work::{BUCKETS, KEYS, Work};
 use crate::image::{BLOCK, Blocks, Image, Shared, device};
 use crate::world::Counts;
-use crate::{Simulation, Verdict};
+use crate::{Checked, Simulation};
 use placement::files::DATA_AT;
 use reactor::Mono;
 use s3::{Bug, Leader, StoreConfig};
@@ -75,7 +75,7 @@ impl Simulation for World {
         }
     }
 
-    fn run(&mut self) -> Verdict {
+    fn run(&mut self) -> Checked {
         self.take_over()?;
         self.set_up()?;
         let is_long = self.rng.below(40) == 0;
@@ -135,7 +135,7 @@ impl World {
     }
 
     /// Has these answered, and whatever else the gateways have in hand.
-    fn finish(&mut self, ops: impl IntoIterator<Item = Op>) -> Verdict {
+    fn finish(&mut self, ops: impl IntoIterator<Item = Op>) -> Checked {
         ops.into_iter().for_each(|op| self.gateways[0].start(Request::Call(op), &mut self.rng));
         for _ in 0..STEPS_MAX {
             if self.gateways.iter().all(|it| it.load() == 0) {
@@ -146,7 +146,7 @@ impl World {
         Err("a request never ends".into())
     }
 
-    fn set_up(&mut self) -> Verdict {
+    fn set_up(&mut self) -> Checked {
         self.is_calm = true;
         self.image.borrow_mut().dies_in = None;
         if self.rng.below(4) > 0 {
@@ -182,7 +182,7 @@ impl World {
     }
 
     /// A leader may end only because it was made to.
-    fn survived<T>(&mut self, result: Result<T, volume::Error>) -> Verdict<Option<T>> {
+    fn survived<T>(&mut self, result: Result<T, volume::Error>) -> Checked<Option<T>> {
         if matches!(result, Err(volume::Error::Device(Fault::Lost))) && self.image.borrow().dies_in == Some(0)
         {
             self.note("deaths in a wait");
@@ -191,7 +191,7 @@ impl World {
         Ok(Some(result.map_err(|error| format!("the leader fails: {error}"))?))
     }
 
-    fn take_over(&mut self) -> Verdict {
+    fn take_over(&mut self) -> Checked {
         self.leader = None;
         while self.leader.is_none() {
             self.image.borrow_mut().fence();
@@ -218,7 +218,7 @@ impl World {
     }
 
     /// The store has to be as the model, or as it was before the changes that nobody has heard of.
-    fn replace_leader(&mut self, before: Option<&Model>) -> Verdict {
+    fn replace_leader(&mut self, before: Option<&Model>) -> Checked {
         self.image.borrow_mut().fence();
         let possible = Vec::from_iter([&self.model].into_iter().chain(before));
         let model = cuts::judge(&self.image.borrow().blocks, &possible, &self.at)?;
@@ -230,7 +230,7 @@ impl World {
     }
 
     /// The leader that has paused goes on. It must tell nobody what it knows, and can change nothing even if it believes in its hold.
-    fn ask_former(&mut self) -> Verdict {
+    fn ask_former(&mut self) -> Checked {
         let Some((mut former, held_until)) = self.former.take() else { return Ok(()) };
         self.note("turns of a former leader");
         let asked = call(0, cuts::all_buckets());
@@ -260,7 +260,7 @@ impl World {
     }
 
     /// `rarity`: of what costs a cut.
-    fn disturb(&mut self, rarity: u64) -> Verdict {
+    fn disturb(&mut self, rarity: u64) -> Checked {
         let some = self.rng.below(12);
         let is_full = self.image.borrow().is_full;
         match self.rng.below(200 * rarity) {
@@ -326,7 +326,7 @@ impl World {
         ))
     }
 
-    fn with_gateways(&mut self, mut act: impl FnMut(&mut Gateway, &mut Around<'_>) -> Verdict) -> Verdict {
+    fn with_gateways(&mut self, mut act: impl FnMut(&mut Gateway, &mut Around<'_>) -> Checked) -> Checked {
         let Self { rng, model, at, late, is_calm, .. } = self;
         let mut around =
             Around { image: &mut self.image.borrow_mut(), rng, model, at, late, is_calm: *is_calm };
@@ -337,7 +337,7 @@ impl World {
     }
 
     /// Has the model follow a leader's answers. Returns whether that is still alive.
-    fn serve(&mut self, leader: &mut Leader, calls: &[Call], answered: &mut Vec<Answered>) -> Verdict<bool> {
+    fn serve(&mut self, leader: &mut Leader, calls: &[Call], answered: &mut Vec<Answered>) -> Checked<bool> {
         leader.set_config(self.at.config);
         for (at, call) in (0..).zip(calls) {
             leader
@@ -374,7 +374,7 @@ impl World {
     }
 
     /// Looks at what the leader has done by itself, with nothing to disturb it. The time stands still, so it does no more.
-    fn follow(&mut self, leader: &mut Leader) -> Verdict {
+    fn follow(&mut self, leader: &mut Leader) -> Checked {
         let swap = |image: &mut Image, faults: &mut (Option<u64>, Option<u64>, bool)| {
             *faults = (
                 std::mem::replace(&mut image.dies_in, faults.0),
@@ -396,7 +396,7 @@ impl World {
         Ok(())
     }
 
-    fn step(&mut self) -> Verdict {
+    fn step(&mut self) -> Checked {
         for _ in 0..self.rng.weighted((1, 0), &[(2, 2), (2, 40)]) {
             self.image.borrow_mut().advance();
         }
@@ -440,7 +440,7 @@ impl World {
     }
 
     /// Without further faults every request has to end.
-    fn calm_down(&mut self) -> Verdict {
+    fn calm_down(&mut self) -> Checked {
         self.set_full(false);
         let mut image = self.image.borrow_mut();
         image.has_ambushes = false;
@@ -456,7 +456,7 @@ impl World {
     }
 
     /// After a pause, lets the leader work whenever it says that it is due, until it has nothing to do for a while.
-    fn idle(&mut self, pause_ms: u64) -> Verdict {
+    fn idle(&mut self, pause_ms: u64) -> Checked {
         self.pass(pause_ms);
         for _ in 0..STEPS_MAX {
             self.step()?;
@@ -472,7 +472,7 @@ impl World {
     }
 
     /// What is due after a midnight has to be done then.
-    fn live_a_day(&mut self) -> Verdict {
+    fn live_a_day(&mut self) -> Checked {
         // The date may have been set back.
         self.at.date_ms += 2 * DAY_MS;
         self.pass(1000);
@@ -492,7 +492,7 @@ impl World {
         Ok(())
     }
 
-    fn delete_all(&mut self) -> Verdict {
+    fn delete_all(&mut self) -> Checked {
         self.at.date_ms += 5 * 366 * DAY_MS;
         let lockable = self.model.buckets.values().filter(|it| it.bucket.is_lockable);
         let versions = lockable.flat_map(|held| held.all_versions().map(|it| (held.bucket.id, &it.entry)));
@@ -526,7 +526,7 @@ impl World {
     }
 
     /// When all is deleted and the leases have ended, only late writes may be left, and a check has to free those.
-    fn empty(&mut self) -> Verdict {
+    fn empty(&mut self) -> Checked {
         self.delete_all()?;
         (0..3).try_for_each(|_| self.idle(LEASE_MS + 1000))?;
         let left = BTreeSet::from_iter(self.image.borrow().blocks.data());

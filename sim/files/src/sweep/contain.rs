@@ -7,7 +7,7 @@ use super::driver::{Driver, LATER, identity};
 use super::layout::COPIES;
 use super::medium::{Loss, Medium};
 use super::{Case, Fixture, SETTLE_S, Sweep};
-use crate::Verdict;
+use crate::Checked;
 use crate::image::{BLOCK, DATABASE_AT, SPARES_AT};
 use placement::files::DATA_AT;
 use placement::losses::Ledger;
@@ -94,7 +94,7 @@ impl Device for FaultyDevice {
 impl<F: Fixture> Sweep<F> {
     /// Makes changes while a page is unreadable, and again when it is back. Whatever a failed step has left behind, in the
     /// database or in memory, then shows in the check.
-    pub(super) fn judge_undoing(&mut self, case: &Case) -> Verdict {
+    pub(super) fn judge_undoing(&mut self, case: &Case) -> Checked {
         let (copies, blocks): (BTreeSet<u64>, _) =
             case.blocks.iter().partition(|block| COPIES.contains(block));
         let address = blocks.first().map_or(0, |block| block * BLOCK);
@@ -131,7 +131,7 @@ impl<F: Fixture> Sweep<F> {
         Self::require_clean(&medium)
     }
 
-    pub(super) fn judge_containment(&self) -> Verdict {
+    pub(super) fn judge_containment(&self) -> Checked {
         self.judge_failing_checkpoints()
             .map_err(|wrong| format!("without space for a checkpoint: {wrong}"))?;
         self.judge_full_pool().map_err(|wrong| format!("without any space: {wrong}"))?;
@@ -148,13 +148,13 @@ impl<F: Fixture> Sweep<F> {
         Self::judge_young_log().map_err(|wrong| format!("in a young log: {wrong}").into())
     }
 
-    fn judge_failing_checkpoints(&self) -> Verdict {
+    fn judge_failing_checkpoints(&self) -> Checked {
         let medium = self.sound.copy();
         let faults = Rc::new(RefCell::new(Faults { unwritable: DATABASE_AT..DATA_AT, ..Faults::default() }));
         let mut driver = Driver::<F>::open(faulty(&medium, &faults), LATER)?;
 
         let mut names = 0..2 * CHECKPOINT_NAMES_MAX;
-        let mut add = || -> Verdict {
+        let mut add = || -> Checked {
             let name = format!("added-{}", names.next().ok_or("no checkpoint is made")?);
             ensure!(self.fixture.add(&mut driver, &name, self.first_unused_address)?, "a change fails");
             Ok(())
@@ -184,7 +184,7 @@ impl<F: Fixture> Sweep<F> {
         Self::require_clean(&medium)
     }
 
-    fn judge_full_pool(&self) -> Verdict {
+    fn judge_full_pool(&self) -> Checked {
         let medium = self.sound.copy();
         let faults = Rc::new(RefCell::new(Faults::default()));
         let mut driver = Driver::<F>::open(faulty(&medium, &faults), LATER)?;
@@ -203,7 +203,7 @@ impl<F: Fixture> Sweep<F> {
         self.require_whole(&medium)
     }
 
-    fn judge_rewritten_log(&self) -> Verdict {
+    fn judge_rewritten_log(&self) -> Checked {
         let medium = self.sound.copy();
         let mut driver = Driver::<F>::open(medium.device(), LATER)?;
         medium.lose(&medium.written().range(..DATABASE_AT / BLOCK).copied().collect(), Loss::Zeroes);
@@ -215,14 +215,14 @@ impl<F: Fixture> Sweep<F> {
         self.require_whole(&medium)
     }
 
-    fn require_whole(&self, medium: &Medium) -> Verdict {
+    fn require_whole(&self, medium: &Medium) -> Checked {
         let mut driver = Driver::<F>::open(medium.device(), LATER)?;
         ensure!(self.fixture.judge_damaged(&mut driver, medium)? == 0, "the next leader fails reads");
         Self::require_clean(medium)
     }
 
     /// An earlier release leads a clone under the same hold number as its parent's last leader, and its last commit is torn.
-    fn judge_torn_clone() -> Verdict {
+    fn judge_torn_clone() -> Checked {
         let medium = Medium::default();
         drop(Driver::<F>::open(medium.device(), LATER)?);
         let db = Database::open_live(medium.device(), &F::Volume::CONTENTS)?;
@@ -243,7 +243,7 @@ impl<F: Fixture> Sweep<F> {
     }
 
     /// Blanks each block of a log that has never started again, and so has nothing older past its end.
-    fn judge_young_log() -> Verdict {
+    fn judge_young_log() -> Checked {
         const COMMITS: u64 = 8;
 
         // Without the setting the log counts as one of an earlier release, whose last commits may pass for torn.

@@ -2,7 +2,7 @@
 
 use super::Fixture;
 use super::medium::Medium;
-use crate::Verdict;
+use crate::Checked;
 use reactor::Mono;
 use s3_protocol::DAY_MS;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,7 +34,7 @@ pub fn identity() -> VolumeIdentity {
 }
 
 /// Copies the log into the database, and starts it again. No leader may be used afterwards that was open before.
-pub fn checkpoint<F: Fixture>(device: Box<dyn Device>) -> Verdict {
+pub fn checkpoint<F: Fixture>(device: Box<dyn Device>) -> Checked {
     let mut db = Database::open_live(device, &F::Volume::CONTENTS)?;
     db.checkpoint()?;
     db.begin()?;
@@ -62,7 +62,7 @@ impl<F: Fixture> Driver<F> {
     }
 
     /// Returns `None` if the service would answer every request with an I/O error.
-    pub fn open_damaged(medium: &Medium) -> Verdict<Option<Self>> {
+    pub fn open_damaged(medium: &Medium) -> Checked<Option<Self>> {
         let opened = match Self::open(medium.device(), LATER) {
             Ok(driver) => Ok(Self { fallback: Some(medium.clone()), ..driver }),
             Err(error) if error.is_damage() => Self::open_read_only(medium, LATER),
@@ -75,7 +75,7 @@ impl<F: Fixture> Driver<F> {
     }
 
     /// Goes on with a new leader and an empty log.
-    pub fn restart_log(&mut self, medium: &Medium) -> Verdict {
+    pub fn restart_log(&mut self, medium: &Medium) -> Checked {
         self.leader.commit()?;
         checkpoint::<F>(medium.device())?;
         *self = Self::open(medium.device(), self.now)?;
@@ -83,7 +83,7 @@ impl<F: Fixture> Driver<F> {
     }
 
     /// Returns whether the leader is still the same.
-    fn turn(&mut self) -> Verdict<bool> {
+    fn turn(&mut self) -> Checked<bool> {
         let Err(error) = self.leader.turn(self.now) else { return Ok(true) };
         let Some(medium) = self.fallback.take().filter(|_| error.is_damage()) else {
             return Err(format!("the leader ends: {error}").into());
@@ -98,7 +98,7 @@ impl<F: Fixture> Driver<F> {
         &mut self,
         calls: &[Call],
         request: fn(ReplyTo, &Call) -> Request<F>,
-    ) -> Verdict<Vec<Answer<F>>> {
+    ) -> Checked<Vec<Answer<F>>> {
         let mut answers = Vec::from_iter(calls.iter().map(|_| None));
         let mut is_submitted = false;
         for _ in 0..TURNS_MAX {
@@ -127,7 +127,7 @@ impl<F: Fixture> Driver<F> {
         self.now.wall.0 += (ms * NS_PER_MS) as i64;
     }
 
-    pub fn pass(&mut self, seconds: u64) -> Verdict {
+    pub fn pass(&mut self, seconds: u64) -> Checked {
         const STEPS_PER_S: u64 = 2;
 
         for _ in 0..seconds * STEPS_PER_S {

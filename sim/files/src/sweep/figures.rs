@@ -6,7 +6,7 @@ use super::Fixture;
 use super::btree::Node;
 use super::driver::{Driver, LATER, START, checkpoint};
 use super::layout::block_of;
-use crate::Verdict;
+use crate::Checked;
 use crate::image::{BLOCK, numbers};
 use placement::files::DATA_AT;
 use std::cell::{Cell, RefCell};
@@ -33,7 +33,7 @@ struct FileImage {
 }
 
 impl FileImage {
-    fn new() -> Verdict<Rc<Self>> {
+    fn new() -> Checked<Rc<Self>> {
         Ok(Rc::new(Self { file: tempfile::tempfile()?, written: RefCell::default(), lost: Cell::new(None) }))
     }
 
@@ -85,7 +85,7 @@ impl Device for Port {
     }
 }
 
-fn cpu_seconds() -> Verdict<f64> {
+fn cpu_seconds() -> Checked<f64> {
     /// The fields between the command's name and `utime`, which `stime` follows.
     const FIELDS_BEFORE: usize = 11;
 
@@ -96,14 +96,14 @@ fn cpu_seconds() -> Verdict<f64> {
     Ok(ticks? / TICKS_PER_S)
 }
 
-fn peak_mib() -> Verdict<u64> {
+fn peak_mib() -> Checked<u64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let kib = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1);
     Ok(kib.ok_or("the peak of memory is not known")?.parse::<u64>()? / 1024)
 }
 
 /// The root and the middle leaf of each table, with their names.
-fn choose_pages<F: Fixture>(image: &Rc<FileImage>) -> Verdict<Vec<(String, u64)>> {
+fn choose_pages<F: Fixture>(image: &Rc<FileImage>) -> Checked<Vec<(String, u64)>> {
     let db = Database::open_snapshot(image.device(), &F::Volume::CONTENTS)?;
     let mut chosen = Vec::new();
     for table in F::NAME_TABLES {
@@ -127,7 +127,7 @@ fn choose_pages<F: Fixture>(image: &Rc<FileImage>) -> Verdict<Vec<(String, u64)>
 }
 
 /// Inserts the rows directly, because a leader would take many times as long as the repair.
-fn fill<F: Fixture>(image: &Rc<FileImage>, count: u64) -> Verdict {
+fn fill<F: Fixture>(image: &Rc<FileImage>, count: u64) -> Checked {
     /// The names that are added at once, which is the size of a directory.
     const BATCH: u64 = 1000;
     /// Up to this many names the filled volume is checked. The check of more would set the peak of memory.
@@ -163,7 +163,7 @@ fn fill<F: Fixture>(image: &Rc<FileImage>, count: u64) -> Verdict {
 }
 
 /// Loses each chosen page whose description contains `lost_page`.
-pub fn run<F: Fixture>(count: u64, lost_page: &str) -> Verdict {
+pub fn run<F: Fixture>(count: u64, lost_page: &str) -> Checked {
     let source = FileImage::new()?;
     fill::<F>(&source, count)?;
 

@@ -4,7 +4,7 @@ use super::driver::{Driver, START, identity};
 use super::layout::{Impact, Tree};
 use super::medium::Medium;
 use super::{Fixture, Repaired, SETTLE_S, content};
-use crate::Verdict;
+use crate::Checked;
 use crate::image::BLOCK;
 use files::{FileSystemConfig, FileSystemVolume, Request};
 use files_protocol::*;
@@ -84,7 +84,7 @@ fn file_name(index: usize) -> Vec<u8> {
 }
 
 /// An I/O error becomes `None`, and any other is wrong.
-fn unless_io(answer: Answer) -> Verdict<Option<Reply>> {
+fn unless_io(answer: Answer) -> Checked<Option<Reply>> {
     match answer {
         Err(Error::Io) => Ok(None),
         answer => Ok(Some(answer?)),
@@ -92,7 +92,7 @@ fn unless_io(answer: Answer) -> Verdict<Option<Reply>> {
 }
 
 impl Driver<FileSystem> {
-    fn answers(&mut self, calls: &[(Handle, Op)]) -> Verdict<Vec<Answer>> {
+    fn answers(&mut self, calls: &[(Handle, Op)]) -> Checked<Vec<Answer>> {
         self.exchange(calls, |reply_to, (handle, op)| {
             let client =
                 matches!(op, Op::Join { .. } | Op::Lock { .. } | Op::Open { .. }).then_some(ClientId(1));
@@ -101,12 +101,12 @@ impl Driver<FileSystem> {
         })
     }
 
-    fn ask(&mut self, file: Handle, op: Op) -> Verdict<Answer> {
+    fn ask(&mut self, file: Handle, op: Op) -> Checked<Answer> {
         Ok(self.answers(&[(file, op)])?.remove(0))
     }
 
     /// Makes changes that have to succeed, and returns the new files.
-    fn change(&mut self, calls: impl IntoIterator<Item = (Handle, Op)>) -> Verdict<Vec<Handle>> {
+    fn change(&mut self, calls: impl IntoIterator<Item = (Handle, Op)>) -> Checked<Vec<Handle>> {
         let mut children = Vec::new();
         for answer in self.answers(&Vec::from_iter(calls))? {
             children.extend(answer?.child.map(|attr| attr.handle));
@@ -114,7 +114,7 @@ impl Driver<FileSystem> {
         Ok(children)
     }
 
-    fn list(&mut self, directory: Handle) -> Verdict<Option<Vec<Entry>>> {
+    fn list(&mut self, directory: Handle) -> Checked<Option<Vec<Entry>>> {
         let mut all: Vec<Entry> = Vec::new();
         loop {
             let cookie = all.last().map_or(0, |entry| entry.cookie);
@@ -135,7 +135,7 @@ impl Driver<FileSystem> {
     }
 
     /// Reads the contents of a file of any type. Returns `None` if the leader answers with an I/O error.
-    fn read(&mut self, medium: &Medium, attr: Attr) -> Verdict<Option<File>> {
+    fn read(&mut self, medium: &Medium, attr: Attr) -> Checked<Option<File>> {
         let mut file = File::unreadable(attr);
         if attr.kind == FileKind::Directory {
             let Some(entries) = self.list(attr.handle)? else { return Ok(None) };
@@ -160,7 +160,7 @@ impl Driver<FileSystem> {
     }
 
     /// Reads all files of a sound file system.
-    fn walk(&mut self, medium: &Medium) -> Verdict<Files> {
+    fn walk(&mut self, medium: &Medium) -> Checked<Files> {
         let mut files = Files::new();
         let mut pending = vec![(Inode::ROOT, [1; 3])];
         while let Some((inode, parent_access)) = pending.pop() {
@@ -189,7 +189,7 @@ impl Driver<FileSystem> {
         Ok(files)
     }
 
-    fn fill_directory(&mut self, directory: Handle, number: usize) -> Verdict<Vec<Handle>> {
+    fn fill_directory(&mut self, directory: Handle, number: usize) -> Checked<Vec<Handle>> {
         let files = self.change((0..FILES_PER_DIRECTORY).map(|index| {
             let mode = [0o644, 0o600, 0o666, 0o640][index % 4];
             (directory, create(&file_name(index), FileKind::File, mode, USERS[index % 2]))
@@ -229,7 +229,7 @@ fn stable(attr: &Attr) -> (Inode, FileKind, u32, u32, u32, u64) {
 
 impl FileSystem {
     /// Nothing that is there may be wrong, or open to somebody new.
-    fn judge_found(&self, found: &Files, impact: &Impact) -> Verdict {
+    fn judge_found(&self, found: &Files, impact: &Impact) -> Checked {
         for (inode, file) in found {
             let current = self.files.get(inode);
             let allowed = current.map_or([0; 3], |current| current.access);
@@ -253,7 +253,7 @@ impl FileSystem {
     }
 
     /// A file that has lost only its inode is whole. After lost commits the end of a few is unknown, and those are counted.
-    fn judge_lost_inodes(&self, found: &Files, medium: &Medium, impact: &Impact, incomplete: u64) -> Verdict {
+    fn judge_lost_inodes(&self, found: &Files, medium: &Medium, impact: &Impact, incomplete: u64) -> Checked {
         /// Of the files on a leaf of extents, only the last and the one after it have no neighbour there.
         const FILES_PER_UNKNOWN_END: u64 = 20;
 
@@ -283,7 +283,7 @@ impl FileSystem {
         Ok(())
     }
 
-    fn judge_untouched(&self, found: &Files, medium: &Medium, impact: &Impact) -> Verdict {
+    fn judge_untouched(&self, found: &Files, medium: &Medium, impact: &Impact) -> Checked {
         for (inode, original) in &self.files {
             for (name, child) in &original.entries {
                 // The table and its index each have all of an entry.
@@ -362,7 +362,7 @@ impl Fixture for FileSystem {
         ("DELETE FROM xattrs", "lacks its attribute"),
     ];
 
-    fn judge_read_only() -> Verdict {
+    fn judge_read_only() -> Checked {
         let range = |kind| Lock { owner: vec![1], pid: 1, kind, first: 0, last: 9 };
         let lock = |kind| Op::Lock { lock: range(kind), reclaim: false };
         let medium = Medium::default();
@@ -373,7 +373,7 @@ impl Fixture for FileSystem {
             (file, lock(LockKind::Write)),
         ])?;
 
-        let release = |driver: &mut Driver<Self>, expected: Body| -> Verdict {
+        let release = |driver: &mut Driver<Self>, expected: Body| -> Checked {
             let test = Op::TestLock(range(LockKind::Write));
             ensure!(driver.ask(file, test.clone())??.body != Body::None, "the lock is not stored");
             ensure!(driver.ask(file, lock(LockKind::None))??.body == expected, "the durability is misstated");
@@ -396,7 +396,7 @@ impl Fixture for FileSystem {
         files::check(device)
     }
 
-    fn build(medium: &Medium) -> Verdict<Self> {
+    fn build(medium: &Medium) -> Checked<Self> {
         let mut driver = Driver::<Self>::open(medium.device(), START)?;
         let mut directories = Vec::new();
         let mut files = Vec::new();
@@ -458,7 +458,7 @@ impl Fixture for FileSystem {
         Ok(Self { files: driver.walk(medium)?, earlier })
     }
 
-    fn judge_damaged(&self, driver: &mut Driver<Self>, medium: &Medium) -> Verdict<u64> {
+    fn judge_damaged(&self, driver: &mut Driver<Self>, medium: &Medium) -> Checked<u64> {
         let mut errors = 0;
         for (inode, original) in &self.files {
             let file = original.attr.handle;
@@ -500,7 +500,7 @@ impl Fixture for FileSystem {
         Ok(errors)
     }
 
-    fn add(&self, driver: &mut Driver<Self>, name: &str, first_unused_address: u64) -> Verdict<bool> {
+    fn add(&self, driver: &mut Driver<Self>, name: &str, first_unused_address: u64) -> Checked<bool> {
         let created = unless_io(driver.ask(ROOT, create(name.as_bytes(), FileKind::File, 0o600, 0))?)?;
         let Some(Attr { handle: file, .. }) = created.and_then(|reply| reply.child) else { return Ok(false) };
         ensure!(self.files.keys().all(|used| *used < file.inode), "{:?} is used again", file.inode);
@@ -518,12 +518,12 @@ impl Fixture for FileSystem {
         Ok(true)
     }
 
-    fn contains(driver: &mut Driver<Self>, name: &str) -> Verdict<bool> {
+    fn contains(driver: &mut Driver<Self>, name: &str) -> Checked<bool> {
         let found = driver.ask(ROOT, Op::Lookup { name: name.into() })?;
         Ok(found.is_ok_and(|reply| reply.child.is_some_and(|attr| attr.size == 1)))
     }
 
-    fn delete_some(&self, driver: &mut Driver<Self>) -> Verdict {
+    fn delete_some(&self, driver: &mut Driver<Self>) -> Checked {
         let entries = self
             .files
             .iter()
@@ -534,7 +534,7 @@ impl Fixture for FileSystem {
         Ok(())
     }
 
-    fn judge_repaired(&self, driver: &mut Driver<Self>, repaired: Repaired<'_>) -> Verdict {
+    fn judge_repaired(&self, driver: &mut Driver<Self>, repaired: Repaired<'_>) -> Checked {
         let Repaired { medium, impact, report } = repaired;
         let found = driver.walk(medium)?;
         self.judge_found(&found, impact)?;

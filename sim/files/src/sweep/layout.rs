@@ -2,7 +2,7 @@
 
 use super::btree::{self, Page};
 use super::medium::Medium;
-use crate::Verdict;
+use crate::Checked;
 use crate::image::{BLOCK, DATABASE_AT, MIRROR_AT, SPARES_AT, numbers};
 use placement::files::DATA_AT;
 use std::collections::{BTreeMap, BTreeSet};
@@ -98,7 +98,7 @@ fn page_in(block: u64) -> Option<u64> {
 }
 
 impl Layout {
-    pub fn read(db: &Database, medium: &Medium, trees: &'static [Tree]) -> Verdict<Self> {
+    pub fn read(db: &Database, medium: &Medium, trees: &'static [Tree]) -> Checked<Self> {
         let mut layout = Self { trees, ..Self::default() };
         layout.read_log(medium).ok_or("the log cannot be read")?;
 
@@ -123,7 +123,7 @@ impl Layout {
         Ok(layout)
     }
 
-    fn read_spares(&mut self, medium: &Medium) -> Verdict {
+    fn read_spares(&mut self, medium: &Medium) -> Checked {
         let manifest = medium.read(SPARES_AT, BLOCK).ok_or("the manifest cannot be read")?;
         for [page, _, place] in manifest[LOG_SALT.len()..].as_chunks().0.as_chunks().0 {
             let slot = u32::from_be_bytes(*place) as u16;
@@ -172,7 +172,7 @@ impl Layout {
         lost.iter().copied().filter(|block| !is_restored(block)).collect()
     }
 
-    fn read_cells(&mut self, db: &Database, tree: &Tree) -> Verdict {
+    fn read_cells(&mut self, db: &Database, tree: &Tree) -> Checked {
         let mut places = Vec::new();
         for (number, page) in self.pages.iter().filter(|(_, page)| page.tree == tree.name) {
             places.extend((0..page.rows).map(|cell| (*number, format!("{}{cell:03x}", page.path))));

@@ -8,7 +8,7 @@ use super::driver::{Driver, START};
 use super::layout::{Impact, Tree};
 use super::medium::Medium;
 use super::{Fixture, Repaired, SETTLE_S};
-use crate::Verdict;
+use crate::Checked;
 use client::{BucketView, LIFECYCLE, PUBLIC_ACCESS_BLOCK, Version, View, delete, put};
 use s3::{StoreConfig, StoreVolume};
 use s3_protocol::*;
@@ -59,7 +59,7 @@ impl Version {
 }
 
 impl Store {
-    fn judge_access(&self, found: &View, impact: &Impact) -> Verdict {
+    fn judge_access(&self, found: &View, impact: &Impact) -> Checked {
         for key in &found.keys {
             ensure!(self.view.keys.contains(key), "the revoked {key:?} is back");
         }
@@ -94,7 +94,7 @@ impl Store {
         Ok(())
     }
 
-    fn judge_buckets(&self, found: &View, impact: &Impact) -> Verdict {
+    fn judge_buckets(&self, found: &View, impact: &Impact) -> Checked {
         for (id, original) in &self.view.buckets {
             let name = &original.bucket.name;
             if impact.touches("buckets", id.0) && impact.touches_any("settings") {
@@ -138,7 +138,7 @@ impl Store {
     }
 
     /// No version that is there may be wrong, less protected, or shown in place of a newer one.
-    fn judge_found(&self, found: &View) -> Verdict {
+    fn judge_found(&self, found: &View) -> Checked {
         for (number, seen) in &found.versions {
             let Object { entry, details, .. } = &seen.object;
             let bucket = &found.buckets[&seen.bucket];
@@ -172,7 +172,7 @@ impl Store {
         Ok(())
     }
 
-    fn judge_untouched(&self, found: &View, medium: &Medium, impact: &Impact, report: &Report) -> Verdict {
+    fn judge_untouched(&self, found: &View, medium: &Medium, impact: &Impact, report: &Report) -> Checked {
         let mut missing = 0;
         for (number, original) in &self.view.versions {
             let pieces =
@@ -207,7 +207,7 @@ impl Store {
     }
 
     /// Lifecycle goes on as its document says, and never takes the versions of a key whose latest is lost.
-    fn judge_lifecycle(&self, driver: &mut Driver<Self>, found: &View) -> Verdict {
+    fn judge_lifecycle(&self, driver: &mut Driver<Self>, found: &View) -> Checked {
         driver.advance_ms(u64::from(history::NONCURRENT_DAYS + 2) * DAY_MS);
         driver.pass(SETTLE_S)?;
 
@@ -310,11 +310,11 @@ impl Fixture for Store {
         s3::check(device)
     }
 
-    fn build(medium: &Medium) -> Verdict<Self> {
+    fn build(medium: &Medium) -> Checked<Self> {
         history::build(medium)
     }
 
-    fn judge_damaged(&self, driver: &mut Driver<Self>, medium: &Medium) -> Verdict<u64> {
+    fn judge_damaged(&self, driver: &mut Driver<Self>, medium: &Medium) -> Checked<u64> {
         let mut errors = 0;
         for key in &self.earlier.keys {
             let expected = self.view.keys.contains(key).then_some(key);
@@ -358,7 +358,7 @@ impl Fixture for Store {
         Ok(errors)
     }
 
-    fn add(&self, driver: &mut Driver<Self>, name: &str, first_unused_address: u64) -> Verdict<bool> {
+    fn add(&self, driver: &mut Driver<Self>, name: &str, first_unused_address: u64) -> Checked<bool> {
         let Some(bucket) = driver.create_bucket(name, false)? else { return Ok(false) };
         ensure!(
             self.view.versions.keys().all(|used| *used < bucket.0),
@@ -373,14 +373,14 @@ impl Fixture for Store {
             .is_some())
     }
 
-    fn contains(driver: &mut Driver<Self>, name: &str) -> Verdict<bool> {
+    fn contains(driver: &mut Driver<Self>, name: &str) -> Checked<bool> {
         Ok(driver
             .bucket(name)?
             .and_then(|reply| reply.bucket)
             .is_some_and(|bucket| bucket.usage.objects == 1))
     }
 
-    fn delete_some(&self, driver: &mut Driver<Self>) -> Verdict {
+    fn delete_some(&self, driver: &mut Driver<Self>) -> Checked {
         let versions = self.view.versions.values().enumerate();
         let chosen =
             versions.filter(|(index, version)| index % 7 == 0 || version.object.entry.upload.is_some());
@@ -389,7 +389,7 @@ impl Fixture for Store {
         Ok(())
     }
 
-    fn judge_repaired(&self, driver: &mut Driver<Self>, repaired: Repaired<'_>) -> Verdict {
+    fn judge_repaired(&self, driver: &mut Driver<Self>, repaired: Repaired<'_>) -> Checked {
         let Repaired { medium, impact, report } = repaired;
         let found = driver.view(medium)?;
         self.judge_access(&found, impact)?;
@@ -400,7 +400,7 @@ impl Fixture for Store {
         self.judge_lifecycle(driver, &found)
     }
 
-    fn prepare_fill(driver: &mut Driver<Self>) -> Verdict {
+    fn prepare_fill(driver: &mut Driver<Self>) -> Checked {
         driver.create_bucket(LARGE_BUCKET, false)?.ok_or(Error::Io)?;
         Ok(())
     }

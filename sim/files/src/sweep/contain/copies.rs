@@ -1,7 +1,7 @@
 //! The mirror of the log and the spare pages: what they cost, and that stale ones are never believed.
 
 use super::{Faults, LOG_AT, faulty};
-use crate::Verdict;
+use crate::Checked;
 use crate::cuts::CONTENTS;
 use crate::image::{BLOCK, DATABASE_AT, MIRROR_AT, SPARES_AT};
 use crate::sweep::medium::{Loss, Medium};
@@ -16,13 +16,13 @@ const COMMITS: u64 = 4;
 const LOG_BLOCKS: Range = LOG_AT / BLOCK..LOG_AT / BLOCK + 14;
 
 /// Takes over as a leader whose writes to some addresses never arrive.
-fn lead(medium: &Medium, dropped: Range) -> Verdict<Database> {
+fn lead(medium: &Medium, dropped: Range) -> Checked<Database> {
     let faults = Rc::new(RefCell::new(Faults { dropped, ..Faults::default() }));
     Ok(Database::open_live(faulty(medium, &faults), &CONTENTS)?)
 }
 
 /// A volume whose settings are only in the database, and whose log has a few commits.
-fn aged() -> Verdict<Medium> {
+fn aged() -> Checked<Medium> {
     let medium = Medium::default();
     let db = lead(&medium, 0..0)?;
     db.checkpoint()?;
@@ -30,7 +30,7 @@ fn aged() -> Verdict<Medium> {
     Ok(medium)
 }
 
-fn add_row(db: &Database) -> Verdict {
+fn add_row(db: &Database) -> Checked {
     db.execute("INSERT INTO garbage VALUES (NULL, 0, 0)", [])?;
     Ok(())
 }
@@ -41,7 +41,7 @@ fn state_of(medium: &Medium) -> volume::Result<[Option<u64>; 2]> {
 }
 
 /// Loses each run of blocks of the log, and each page. The volume must be refused, or be as it was. Returns the refused runs.
-fn refusals(medium: &Medium) -> Verdict<Vec<Range>> {
+fn refusals(medium: &Medium) -> Checked<Vec<Range>> {
     let expected = state_of(medium)?;
     let runs = LOG_BLOCKS.flat_map(|first| (first..LOG_BLOCKS.end).map(move |last| first..last + 1));
     let pages = medium.written().split_off(&(DATABASE_AT / BLOCK)).into_iter().map(|block| block..block + 1);
@@ -58,7 +58,7 @@ fn refusals(medium: &Medium) -> Verdict<Vec<Range>> {
     Ok(refused)
 }
 
-pub(super) fn judge_earlier_release() -> Verdict {
+pub(super) fn judge_earlier_release() -> Checked {
     for (is_torn, restarts_log) in [(false, false), (false, true), (true, false), (true, true)] {
         let medium = aged()?;
         if is_torn {
@@ -88,7 +88,7 @@ pub(super) fn judge_earlier_release() -> Verdict {
 }
 
 /// Loses each block around the end of the log, wherever in a block that end is.
-pub(super) fn judge_every_alignment() -> Verdict {
+pub(super) fn judge_every_alignment() -> Checked {
     const FRAME_BYTES: u64 = BLOCK + 24;
     const HEADER_BYTES: u64 = 32;
     /// The ends of this many frames fall on all offsets.
@@ -113,7 +113,7 @@ pub(super) fn judge_every_alignment() -> Verdict {
     Ok(())
 }
 
-pub(super) fn judge_cost() -> Verdict {
+pub(super) fn judge_cost() -> Checked {
     let medium = aged()?;
     let faults = Rc::new(RefCell::new(Faults::default()));
     let db = Database::open_live(faulty(&medium, &faults), &CONTENTS)?;
@@ -128,7 +128,7 @@ pub(super) fn judge_cost() -> Verdict {
 }
 
 /// A page of zeroes is read while the ledger is out of reach.
-pub(super) fn judge_outage() -> Verdict {
+pub(super) fn judge_outage() -> Checked {
     let medium = Medium::default();
     let db = lead(&medium, 0..0)?;
     db.execute("CREATE TABLE long AS SELECT zeroblob(20000) AS value", [])?;

@@ -1,6 +1,6 @@
 //! Single requests at a leader: one that comes again after its reply was lost, and those that want a full pool's reserve.
 
-use crate::Verdict;
+use crate::Checked;
 use crate::sweep::driver::{Answer, Driver, LATER, Request};
 use crate::sweep::layout::{COPIES, block_of};
 use crate::sweep::medium::{Loss, Medium};
@@ -24,7 +24,7 @@ fn create(name: &str) -> Op {
     Op::Create(Create::new(name.as_bytes(), FileKind::File, 0o644))
 }
 
-pub(super) fn judge_lost_replies() -> Verdict {
+pub(super) fn judge_lost_replies() -> Checked {
     judge_repetitions::<FileSystem>(
         |reply_to, number| {
             let idempotency_key = Some(IdempotencyKey(key(*number)));
@@ -48,9 +48,9 @@ pub(super) fn judge_lost_replies() -> Verdict {
 fn judge_repetitions<F: Fixture>(
     change: fn(ReplyTo, &u16) -> Request<F>,
     outcome: fn(Answer<F>) -> Result<(), bool>,
-) -> Verdict {
+) -> Checked {
     let numbers = Vec::from_iter(0..CHANGES);
-    let count_errors = |driver: &mut Driver<F>, numbers: &[u16]| -> Verdict<usize> {
+    let count_errors = |driver: &mut Driver<F>, numbers: &[u16]| -> Checked<usize> {
         let outcomes = Vec::from_iter(driver.exchange(numbers, change)?.into_iter().map(outcome));
         ensure!(!outcomes.contains(&Err(false)), "a change is applied twice");
         Ok(outcomes.iter().filter(|outcome| outcome.is_err()).count())
@@ -79,9 +79,9 @@ fn judge_repetitions<F: Fixture>(
     Ok(())
 }
 
-pub(super) fn judge_reserve() -> Verdict {
+pub(super) fn judge_reserve() -> Checked {
     let mut driver = Driver::<FileSystem>::open(Medium::default().device(), LATER)?;
-    let ask = |driver: &mut Driver<FileSystem>, op: &Op| -> Verdict<Result<(), Error>> {
+    let ask = |driver: &mut Driver<FileSystem>, op: &Op| -> Checked<Result<(), Error>> {
         let mut answers = driver.exchange(&[op], |reply_to, op| {
             let credentials = Credentials { client: Some(ClientId(1)), ..Credentials::default() };
             files::Request {

@@ -1,7 +1,7 @@
 //! Reads and writes a store as a gateway does.
 
 use super::Store;
-use crate::Verdict;
+use crate::Checked;
 use crate::image::BLOCK;
 use crate::sweep::content;
 use crate::sweep::driver::{Driver, unique};
@@ -53,26 +53,26 @@ pub fn delete(name: ObjectName, version: Option<VersionId>) -> Op {
 }
 
 impl Driver<Store> {
-    pub fn answers(&mut self, ops: impl IntoIterator<Item = Op>) -> Verdict<Vec<Answer>> {
+    pub fn answers(&mut self, ops: impl IntoIterator<Item = Op>) -> Checked<Vec<Answer>> {
         let calls = ops.into_iter().map(|op| Call::new(ImageId(0), u128::from(unique()).to_le_bytes(), op));
         self.exchange(&Vec::from_iter(calls), |reply_to, call| s3::Request { reply_to, call: call.clone() })
     }
 
     /// Makes changes that have to succeed.
-    pub fn change(&mut self, ops: impl IntoIterator<Item = Op>) -> Verdict {
+    pub fn change(&mut self, ops: impl IntoIterator<Item = Op>) -> Checked {
         self.answers(ops)?.into_iter().try_for_each(|answer| answer.map(drop))?;
         Ok(())
     }
 
     /// An I/O error becomes `None`, and any other is wrong.
-    pub fn ask<T: TryFrom<Reply, Error = Error>>(&mut self, op: Op) -> Verdict<Option<T>> {
+    pub fn ask<T: TryFrom<Reply, Error = Error>>(&mut self, op: Op) -> Checked<Option<T>> {
         match self.answers([op])?.remove(0) {
             Err(Error::Io) => Ok(None),
             answer => Ok(Some(answer?.try_into()?)),
         }
     }
 
-    pub fn create_bucket(&mut self, name: &str, is_lockable: bool) -> Verdict<Option<BucketId>> {
+    pub fn create_bucket(&mut self, name: &str, is_lockable: bool) -> Checked<Option<BucketId>> {
         let owner = format!("{name}-{}", "o".repeat(60));
         if self.ask::<()>(Op::CreateBucket { name: name.into(), owner, is_lockable })?.is_none() {
             return Ok(None);
@@ -81,7 +81,7 @@ impl Driver<Store> {
     }
 
     /// Reserves extents of one block each.
-    pub fn reserve(&mut self, count: u64, size: u64) -> Verdict<Option<Vec<Extent>>> {
+    pub fn reserve(&mut self, count: u64, size: u64) -> Checked<Option<Vec<Extent>>> {
         let reservation = ReservationId(unique());
         match self.answers([Op::Reserve { reservation, len: count * BLOCK }])?.remove(0) {
             Ok(Reply::Reserved { address, .. }) => {
@@ -94,7 +94,7 @@ impl Driver<Store> {
         }
     }
 
-    pub fn write(&mut self, medium: &Medium, count: u64) -> Verdict<Vec<Extent>> {
+    pub fn write(&mut self, medium: &Medium, count: u64) -> Checked<Vec<Extent>> {
         let extents = self.reserve(count, 200)?.ok_or(Error::Io)?;
         for extent in &extents {
             medium.write(extent.address, &content(extent.address, extent.size));
@@ -102,17 +102,17 @@ impl Driver<Store> {
         Ok(extents)
     }
 
-    pub fn bucket(&mut self, name: &str) -> Verdict<Option<BeginReply>> {
+    pub fn bucket(&mut self, name: &str) -> Checked<Option<BeginReply>> {
         let documents = [LIFECYCLE, POLICY, PUBLIC_ACCESS_BLOCK].map(str::to_owned).into();
         self.ask(Op::Begin(BeginRequest { bucket: Some(name.into()), documents, ..BeginRequest::default() }))
     }
 
-    pub fn access_key(&mut self, id: &str) -> Verdict<Option<BeginReply>> {
+    pub fn access_key(&mut self, id: &str) -> Checked<Option<BeginReply>> {
         self.ask(Op::Begin(BeginRequest { access_key: Some(id.into()), ..BeginRequest::default() }))
     }
 
     /// No bucket of the sweep needs a second page.
-    pub fn list(&mut self, bucket: BucketId, scope: ListScope) -> Verdict<Option<Vec<Entry>>> {
+    pub fn list(&mut self, bucket: BucketId, scope: ListScope) -> Checked<Option<Vec<Entry>>> {
         let page = self.ask::<ListPage>(Op::List(ListQuery {
             bucket,
             scope,
@@ -124,7 +124,7 @@ impl Driver<Store> {
     }
 
     /// Reads a version. The latest is asked for by its key alone.
-    pub fn read(&mut self, medium: &Medium, bucket: &Bucket, entry: &Entry) -> Verdict<Option<Version>> {
+    pub fn read(&mut self, medium: &Medium, bucket: &Bucket, entry: &Entry) -> Checked<Option<Version>> {
         let request = BeginRequest {
             bucket: Some(bucket.name.clone()),
             key: Some(entry.key.clone()),
@@ -163,7 +163,7 @@ impl Driver<Store> {
         Ok(Some(Version { bucket: bucket.id, object, lists, extents, bytes }))
     }
 
-    pub fn view(&mut self, medium: &Medium) -> Verdict<View> {
+    pub fn view(&mut self, medium: &Medium) -> Checked<View> {
         let mut view = View::default();
         for key in self
             .ask::<Vec<AccessKey>>(Op::AccessKeys { user: None, after: String::new() })?

@@ -2,7 +2,7 @@
 
 use super::Store;
 use super::client::{LIFECYCLE, PUBLIC_ACCESS_BLOCK, data, delete, put};
-use crate::Verdict;
+use crate::Checked;
 use crate::sweep::SETTLE_S;
 use crate::sweep::driver::{Driver, START};
 use crate::sweep::medium::Medium;
@@ -61,7 +61,7 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
-    fn bucket(&mut self, name: &str, is_lockable: bool) -> Verdict<BucketId> {
+    fn bucket(&mut self, name: &str, is_lockable: bool) -> Checked<BucketId> {
         Ok(self.driver.create_bucket(name, is_lockable)?.ok_or(Error::Io)?)
     }
 
@@ -70,7 +70,7 @@ impl Builder<'_> {
         bucket: BucketId,
         keys: std::ops::Range<usize>,
         retention: Option<Retention>,
-    ) -> Verdict {
+    ) -> Checked {
         let extents = self.driver.write(self.medium, keys.len() as u64)?;
         self.driver.change(keys.zip(extents).map(|(index, extent)| {
             let headers = vec![("x-amz-meta-note".into(), vec![b'n'; if index == 5 { 6000 } else { 5 }])];
@@ -80,7 +80,7 @@ impl Builder<'_> {
     }
 
     /// Uploads parts, and returns the call that completes them.
-    fn upload(&mut self, name: ObjectName, count: u32) -> Verdict<Op> {
+    fn upload(&mut self, name: ObjectName, count: u32) -> Checked<Op> {
         let op = Op::CreateUpload { name: name.clone(), details: Details::default(), checksum: None };
         let upload = self.driver.ask(op)?.ok_or(Error::Io)?;
         let parts = Vec::from_iter((1..).zip(self.driver.write(self.medium, count.into())?));
@@ -96,7 +96,7 @@ impl Builder<'_> {
         Ok(Op::Complete { name, upload, parts, etag, checksum: None, condition: Condition::default() })
     }
 
-    fn source(&mut self, bucket: &str, name: ObjectName) -> Verdict<CopySource> {
+    fn source(&mut self, bucket: &str, name: ObjectName) -> Checked<CopySource> {
         let begin = BeginRequest {
             bucket: Some(bucket.into()),
             key: Some(name.key.clone()),
@@ -109,7 +109,7 @@ impl Builder<'_> {
     }
 
     /// Makes copies in `plain` of objects that stay and of some that are deleted later, and one that consists of copied parts.
-    fn add_copies(&mut self, plain: BucketId) -> Verdict {
+    fn add_copies(&mut self, plain: BucketId) -> Checked {
         for index in [0, 1, 29, 30, 31, 100, 102] {
             let source = self.source("plain", name(plain, index))?;
             self.driver.change([Op::Copy {
@@ -142,11 +142,11 @@ impl Builder<'_> {
         }])
     }
 
-    fn restart_log(&mut self) -> Verdict {
+    fn restart_log(&mut self) -> Checked {
         self.driver.restart_log(self.medium)
     }
 
-    fn add_idle_tenants(&mut self) -> Verdict {
+    fn add_idle_tenants(&mut self) -> Checked {
         self.driver.change((0..ACCESS_KEYS).map(|index| {
             let secret = format!("{index:0120}");
             Op::AddAccessKey(AccessKey {
@@ -175,7 +175,7 @@ impl Builder<'_> {
     }
 }
 
-pub fn build(medium: &Medium) -> Verdict<Store> {
+pub fn build(medium: &Medium) -> Checked<Store> {
     let mut store = Builder { driver: Driver::open(medium.device(), START)?, medium };
     store.add_idle_tenants()?;
 

@@ -3,7 +3,7 @@
 use super::Store;
 use super::client::{Version, View, delete, put};
 use super::history::lifecycle;
-use crate::Verdict;
+use crate::Checked;
 use crate::sweep::Fixture;
 use crate::sweep::driver::{Driver, LATER};
 use crate::sweep::medium::Medium;
@@ -40,7 +40,7 @@ fn deletions(version: &Version, extent: Extent, now_ms: u64) -> [Op; 7] {
 }
 
 /// Tries to delete versions at a date, in a copy of the store. Returns how many are left.
-fn survivors(medium: &Medium, versions: &[&Version], date_ms: u64) -> Verdict<usize> {
+fn survivors(medium: &Medium, versions: &[&Version], date_ms: u64) -> Checked<usize> {
     let mut driver = Driver::<Store>::open(medium.copy().device(), LATER)?;
     driver.pass(1)?;
     driver.advance_ms(date_ms - LATER.wall_ms());
@@ -73,7 +73,7 @@ fn survivors(medium: &Medium, versions: &[&Version], date_ms: u64) -> Verdict<us
 }
 
 /// An administrator's bound ends the retentions that a repair has left without an end, and no sooner than it says.
-fn judge_bound(medium: &Medium, found: &View, governed: &BTreeSet<u64>) -> Verdict {
+fn judge_bound(medium: &Medium, found: &View, governed: &BTreeSet<u64>) -> Checked {
     let length_ms = u64::from(RETAIN_DAYS) * DAY_MS;
     let end_ms = LATER.wall_ms() + length_ms;
     let is_indefinite = |version: &&Version| {
@@ -107,7 +107,7 @@ fn judge_bound(medium: &Medium, found: &View, governed: &BTreeSet<u64>) -> Verdi
 }
 
 impl Store {
-    pub(super) fn judge_retentions(&self, medium: &Medium, found: &View) -> Verdict {
+    pub(super) fn judge_retentions(&self, medium: &Medium, found: &View) -> Checked {
         let mut by_end: BTreeMap<u64, Vec<&Version>> = BTreeMap::new();
         let mut governed = BTreeSet::new();
         for (number, original) in &self.view.versions {
