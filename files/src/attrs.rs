@@ -103,7 +103,7 @@ impl State {
         changes: &AttrChanges,
     ) -> Outcome<Progress> {
         let mut must_wait = self.is_being_written(file.id);
-        if self.has_bug(Bug::TruncateBesideWrites) {
+        if self.planted.has(Bug::TruncateBesideWrites) {
             must_wait = false;
         }
         if must_wait {

@@ -10,11 +10,10 @@ impl State {
     /// Executes a call within a step, so that it leaves nothing behind if it is refused.
     pub(crate) fn execute(&mut self, call: &Call, gateway: u64) -> Outcome<Progress> {
         // These are refused before they change anything, and decide themselves whether they need a commit.
-        let skips_commit = call.op == Op::Sync && self.has_bug(Bug::SyncWithoutCommit);
-        if skips_commit
-            || !call.op.is_write()
-            || matches!(call.op, Op::Open { .. } | Op::Lock { .. } | Op::Write { .. })
-        {
+        if !call.op.is_write() || matches!(call.op, Op::Open { .. } | Op::Lock { .. } | Op::Write { .. }) {
+            return self.dispatch(call, gateway);
+        }
+        if self.planted.has(Bug::SyncWithoutCommit) && call.op == Op::Sync {
             return self.dispatch(call, gateway);
         }
 

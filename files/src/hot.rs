@@ -58,14 +58,22 @@ impl State {
         Ok(())
     }
 
-    fn recover_hot_file(&self, inode: i64, now: Time) -> Result {
-        if !self.has_bug(Bug::ForgetHotFiles) {
-            // The new ctime is whole milliseconds from now, so it has this leader's microseconds (`State::next_timestamp`).
-            let sql = "UPDATE inodes SET mtime = mtime + 1, ctime = ?1 + max(0, (ctime - ?1) / 1000000 + 2) * 1000000
-                WHERE id = ?2";
-            self.db.execute(sql, [now.0, inode])?;
+    /// Makes a file look changed, as the last leader may have overwritten it without a commit.
+    fn advance_times(&self, inode: i64, now: Time) -> Result {
+        if self.planted.has(Bug::ForgetHotFiles) {
+            return Ok(());
         }
 
+        // The new ctime is whole milliseconds from now, so it has this leader's microseconds (`State::next_timestamp`).
+        let sql =
+            "UPDATE inodes SET mtime = mtime + 1, ctime = ?1 + max(0, (ctime - ?1) / 1000000 + 2) * 1000000
+            WHERE id = ?2";
+        self.db.execute(sql, [now.0, inode])?;
+        Ok(())
+    }
+
+    fn recover_hot_file(&self, inode: i64, now: Time) -> Result {
+        self.advance_times(inode, now)?;
         self.db.execute("DELETE FROM hot WHERE inode = ?", [inode])?;
         Ok(())
     }

@@ -146,7 +146,7 @@ impl VolumeKind for FileSystemVolume {
 
     fn set_config(&mut self, config: FileSystemConfig) {
         self.state.limits = config.limits;
-        self.state.bug = config.bug;
+        self.state.planted = config.planted;
     }
 
     fn prepare_for_loss(&mut self, ledger: &Ledger) -> Result {
@@ -158,7 +158,7 @@ impl VolumeKind for FileSystemVolume {
     }
 
     fn has_bug(&self, bug: DriverBug) -> bool {
-        self.state.has_bug(bug.into())
+        self.state.planted.has(bug.into())
     }
 
     fn enqueue(&mut self, request: Request) {
@@ -201,7 +201,7 @@ impl VolumeKind for FileSystemVolume {
         }
         self.state.now = now;
         self.state.changed.get_mut().clear();
-        self.leases.begin_turn(now.mono, self.state.bug);
+        self.leases.begin_turn(now.mono, self.state.planted);
     }
 
     fn apply(&mut self, outbox: &mut Outbox<Answer>) -> Result {
@@ -259,7 +259,7 @@ impl VolumeKind for FileSystemVolume {
     }
 
     fn must_commit_before_writes(&self) -> bool {
-        if self.state.has_bug(Bug::WriteBeforeReservation) {
+        if self.state.planted.has(Bug::WriteBeforeReservation) {
             return false;
         }
         self.state.has_uncommitted_reservation
@@ -274,7 +274,7 @@ impl VolumeKind for FileSystemVolume {
 
     fn decide_commit(&mut self, _: &Outbox<Answer>) -> bool {
         let mut is_urgent = self.state.must_commit;
-        if self.state.has_bug(Bug::ReplyBeforeCommit) {
+        if self.state.planted.has(Bug::ReplyBeforeCommit) {
             is_urgent = false;
         }
         if is_urgent {
@@ -337,7 +337,7 @@ impl FileSystemVolume {
             if write.pieces_left > 0 {
                 busy_files.insert(write.file.id);
             }
-            if self.state.has_bug(Bug::CommitBeforeData) {
+            if self.state.planted.has(Bug::CommitBeforeData) {
                 busy_files.clear();
             }
             if !busy_files.contains(&write.file.id) {

@@ -8,8 +8,8 @@
 
 use crate::Bug;
 use files_protocol::{Answer, Attr, Body, Error, HOLDER_LEASES_MAX, Inode, LEASE_TERM_MS, LeaseMode, Reply};
-use reactor::Mono;
 use reactor::invariant::OrBug;
+use reactor::{Mono, Planted};
 use std::collections::BTreeMap;
 use volume::{Outbox, ReplyTo};
 
@@ -107,7 +107,7 @@ pub(crate) struct Leases {
     /// A holder has something to be told.
     has_news: bool,
     now: Mono,
-    bug: Option<Bug>,
+    planted: Planted<Bug>,
 }
 
 /// When the leader may ignore a holder whose term has begun at this time.
@@ -120,9 +120,9 @@ impl Leases {
         Self { holder_leases_max: holder_leases_max.unwrap_or(HOLDER_LEASES_MAX), ..Self::default() }
     }
 
-    pub(crate) fn begin_turn(&mut self, now: Mono, bug: Option<Bug>) {
+    pub(crate) fn begin_turn(&mut self, now: Mono, planted: Planted<Bug>) {
         self.now = now;
-        self.bug = bug.filter(|_| cfg!(feature = "planted"));
+        self.planted = planted;
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -198,8 +198,13 @@ impl Leases {
             return Err(Error::NotHeld);
         }
 
-        let oldest_recall = holder.recalled.values().min().filter(|_| self.bug != Some(Bug::RenewPastRecall));
-        holder.renewed = holder.renewed.max(*oldest_recall.unwrap_or(&self.now));
+        let oldest_recall = holder.recalled.values().min().copied();
+        let mut term_start = oldest_recall.unwrap_or(self.now);
+        if self.planted.has(Bug::RenewPastRecall) {
+            term_start = self.now;
+        }
+
+        holder.renewed = holder.renewed.max(term_start);
         holder.poll = Some(Poll { reply_to, root, since: self.now, due: self.now.plus_ms(POLL_MS) });
         self.has_news |= !holder.unsent.is_empty();
         Ok(())
@@ -219,7 +224,7 @@ impl Leases {
         let mut expired = Vec::new();
         for (gateway, holder) in &mut self.holders {
             let mut expiry = expiry_of(holder.renewed);
-            if self.bug == Some(Bug::ExpireHolderEarly) {
+            if self.planted.has(Bug::ExpireHolderEarly) {
                 expiry = holder.renewed.plus_ms(LEASE_TERM_MS / 2);
             }
 
@@ -256,7 +261,10 @@ impl Leases {
         }
 
         self.note_contention(inode, access);
-        self.bug != Some(Bug::AnswerBeforeReturn)
+        if self.planted.has(Bug::AnswerBeforeReturn) {
+            return false;
+        }
+        true
     }
 
     pub(crate) fn recall(&mut self, gateway: u64, lease: Lease) {
@@ -321,7 +329,10 @@ impl Leases {
         } else {
             self.holders.get_mut(&gateway).filter(|holder| holder.lease_count() >= self.holder_leases_max)
         };
-        let Some(holder) = largest.filter(|_| self.bug != Some(Bug::UnboundedLeases)) else { return true };
+        let Some(holder) = largest else { return true };
+        if self.planted.has(Bug::UnboundedLeases) {
+            return true;
+        }
 
         while holder.recalled.len() < RECALL_BATCH
             && let Some(oldest) = holder.granted.keys().next().copied()

@@ -9,7 +9,7 @@ use crate::opens::DeferredOpens;
 use crate::retention::Retention;
 use files_protocol::{ClientId, Error, Handle, IdempotencyKey, Inode, Receipt, Reply, Time};
 use placement::losses::Ledger;
-use reactor::Mono;
+use reactor::{Mono, Planted};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use volume::lost::Losses;
@@ -32,7 +32,7 @@ pub struct FileSystemConfig {
     /// The simulator lowers the bound on cache leases, so that it is reached.
     pub holder_leases_max: Option<usize>,
     /// Only the simulator plants a bug.
-    pub bug: Option<Bug>,
+    pub planted: Planted<Bug>,
 }
 
 /// The result of something that can refuse the operation.
@@ -85,7 +85,7 @@ pub(crate) struct State {
     pub ledger: Ledger,
     pub identity: VolumeIdentity,
     pub limits: Limits,
-    pub bug: Option<Bug>,
+    pub planted: Planted<Bug>,
     pub now: Now,
     pub last_timestamp: Time,
     /// This is set while a change is replayed.
@@ -152,7 +152,7 @@ impl State {
             space: Space::default(),
             identity,
             limits: config.limits,
-            bug: config.bug,
+            planted: config.planted,
             now,
             last_timestamp: Time::default(),
             replayed: None,
@@ -199,7 +199,10 @@ impl State {
     /// States an invariant. A planted bug may break it: the simulator has to see those by their effects.
     #[track_caller]
     pub(crate) fn holds(&self, is_true: bool) {
-        reactor::invariant::holds(is_true || self.bug.is_some());
+        if self.planted.any() {
+            return;
+        }
+        reactor::invariant::holds(is_true);
     }
 
     pub(crate) fn note_changed(&self, file: &InodeRow) {

@@ -182,7 +182,7 @@ fn change_owners(db: &Database, blocks: &Range, change: OwnerChange) -> Result<V
 impl State {
     /// Counts a further owner of an extent's blocks.
     pub(crate) fn share(&self, data: DataRef) -> Result {
-        if self.has_bug(Bug::CopyUncounted) {
+        if self.config.planted.has(Bug::CopyUncounted) {
             return Ok(());
         }
 

@@ -126,7 +126,7 @@ impl VolumeKind for StoreVolume {
     }
 
     fn has_bug(&self, bug: DriverBug) -> bool {
-        self.state.has_bug(bug.into())
+        self.state.config.planted.has(bug.into())
     }
 
     fn keep_garbage_ms(&self) -> u64 {
@@ -167,7 +167,10 @@ impl VolumeKind for StoreVolume {
         self.state.db.begin()?;
         serve_queue(&mut self.state, &mut self.reads, outbox)?;
 
-        if is_turn_of_reads && !self.state.has_bug(Bug::ReplyBeforeCommit) {
+        if self.state.config.planted.has(Bug::ReplyBeforeCommit) {
+            return Ok(self.last_scope);
+        }
+        if is_turn_of_reads {
             // These answers leave without a commit, so all that they tell of has to be durable.
             holds(!self.state.db.is_dirty());
         }
@@ -200,7 +203,7 @@ impl VolumeKind for StoreVolume {
     }
 
     fn decide_commit(&mut self, outbox: &Outbox<Answer>) -> bool {
-        if self.state.has_bug(Bug::ReplyBeforeCommit) {
+        if self.state.config.planted.has(Bug::ReplyBeforeCommit) {
             return !outbox.has_answers();
         }
         true

@@ -228,7 +228,7 @@ impl State {
             .filter(|rule| !is_ageless(rule))
             .any(|rule| position > rule.old_kept.into() && self.have_days_passed(replaced_ms, rule.old_days));
         let is_due = is_old || self.is_surplus(row, position)?;
-        if self.has_bug(Bug::ExpireLocked) {
+        if self.config.planted.has(Bug::ExpireLocked) {
             return Ok(is_due);
         }
         Ok(is_due && !self.is_locked(row, Governance::Enforced))

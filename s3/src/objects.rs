@@ -276,10 +276,12 @@ impl State {
 
     /// Deletes a row, and makes garbage of its data. Parts are left pending deletion.
     pub(crate) fn destroy(&mut self, row: &ObjectRow) -> Result {
-        if !self.has_bug(Bug::ExpireLocked) {
-            // Whatever the way here, nothing ends a legal hold or a retention for compliance.
-            holds(row.is_upload || !self.is_locked(row, Governance::Bypassed));
+        // Whatever the way here, nothing ends a legal hold or a retention for compliance.
+        let mut may_destroy = row.is_upload || !self.is_locked(row, Governance::Bypassed);
+        if self.config.planted.has(Bug::ExpireLocked) {
+            may_destroy = true;
         }
+        holds(may_destroy);
 
         self.delete_row(row)?;
         match row.entry().upload {

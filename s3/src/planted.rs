@@ -1,4 +1,4 @@
-//! Deliberate bugs, for proving that the simulator sees them. Without the feature `planted` none can be switched on.
+//! Deliberate bugs, for proving that the simulator sees them. `reactor::Planted` switches them on.
 
 use volume::DriverBug;
 
@@ -48,11 +48,5 @@ impl From<DriverBug> for Bug {
             DriverBug::DiscardBeforeCommit => Self::DiscardBeforeCommit,
             DriverBug::ForgetReplies => Self::ForgetReplies,
         }
-    }
-}
-
-impl crate::state::State {
-    pub(crate) fn has_bug(&self, bug: Bug) -> bool {
-        cfg!(feature = "planted") && self.config.bug == Some(bug)
     }
 }

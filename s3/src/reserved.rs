@@ -123,7 +123,7 @@ impl State {
         }
 
         let was_reserved = self.take_reserved(Extent { address: stored.start, ..extent })?;
-        if self.has_bug(Bug::AdoptUnreserved) {
+        if self.config.planted.has(Bug::AdoptUnreserved) {
             return Ok(());
         }
         require(was_reserved, Error::ReservationLost)
@@ -167,7 +167,7 @@ impl State {
             return require(!self.has_marked_data(&row.object)?, Error::Io);
         }
 
-        if self.has_bug(Bug::AlwaysIntact) {
+        if self.config.planted.has(Bug::AlwaysIntact) {
             return Ok(());
         }
         Err(Error::Freed.into())

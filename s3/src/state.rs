@@ -3,7 +3,7 @@
 use crate::buckets::Buckets;
 use crate::clock::Clock;
 use crate::{Bug, CONTENTS, THIRD_FORMAT};
-use reactor::Mono;
+use reactor::{Mono, Planted};
 use s3_protocol::{DAY_MS, Error, ReservationId};
 use volume::lost::Losses;
 use volume::{
@@ -39,7 +39,7 @@ pub struct StoreConfig {
     /// Where the cluster has no running time, the date stands in for it.
     pub running: Option<RunningTime>,
     /// Only the simulator plants a bug.
-    pub bug: Option<Bug>,
+    pub planted: Planted<Bug>,
 }
 
 /// The result of something that can refuse the operation.

@@ -15,6 +15,7 @@ use s3_protocol::{
     ObjectData, ObjectName, PARTS_MAX, Part, PartsFrom, Placement, StoredVersion, Upload, UploadId,
     VersionId,
 };
+use std::borrow::Cow;
 use volume::{Database, Result, Row, params, require};
 
 /// What `Op::Complete` says of the new version.
@@ -251,11 +252,11 @@ impl State {
         let size = parts.used.iter().map(|part| part.size).sum();
         require(size <= OBJECT_BYTES_MAX, Error::TooLarge)?;
 
-        let plan = if self.has_bug(Bug::CompleteUnconditionally) {
-            self.plan_version(name, &Condition::default())?
-        } else {
-            self.plan_version(name, condition)?
-        };
+        let mut condition = Cow::Borrowed(condition);
+        if self.config.planted.has(Bug::CompleteUnconditionally) {
+            condition = Cow::default();
+        }
+        let plan = self.plan_version(name, &condition)?;
 
         self.assemble_parts(upload, &parts)?;
         self.delete_row(&upload_row)?;
@@ -312,7 +313,8 @@ impl State {
     }
 
     pub(crate) fn abort(&mut self, name: &ObjectName, upload: UploadId) -> Outcome {
-        if self.has_bug(Bug::AbortAfterComplete) && self.completed_upload(name, upload)?.is_some() {
+        if self.config.planted.has(Bug::AbortAfterComplete) && self.completed_upload(name, upload)?.is_some()
+        {
             self.delete_unread_parts(upload)?;
         }
 

@@ -483,7 +483,7 @@ impl Supervisor {
             keep_deleted_ms: options.keep_deleted_s.unwrap_or(records::KEEP_DELETED_S).saturating_mul(1000),
             may_expire: date.is_some_and(|date| date.matches_host_clock),
             running: date.and_then(|date| date.running),
-            bug: None,
+            planted: Planted::none(),
         };
 
         let shared = SharedState {

@@ -33,7 +33,12 @@ impl FileSystemVolume {
         if db.format() < FOURTH_FORMAT {
             return Ok(());
         }
-        if has_new_identity || self.state.has_bug(Bug::ForgetHolders) {
+
+        let mut are_foreign = has_new_identity;
+        if self.state.planted.has(Bug::ForgetHolders) {
+            are_foreign = true;
+        }
+        if are_foreign {
             db.attempt(|| db.execute("DELETE FROM holders", []))?;
             return Ok(());
         }
@@ -94,7 +99,10 @@ impl FileSystemVolume {
     /// Others can go on, and must not build on changes that are still volatile.
     pub(super) fn after_leases_ended(&mut self) {
         self.is_runnable = true;
-        self.state.must_commit |= self.has_volatile_changes && !self.state.has_bug(Bug::ShareVolatileChanges);
+        if self.state.planted.has(Bug::ShareVolatileChanges) {
+            return;
+        }
+        self.state.must_commit |= self.has_volatile_changes;
     }
 
     /// Sends recalls and renewals, and ends what has expired.

@@ -112,7 +112,11 @@ impl FileSystemVolume {
             change.time = self.state.next_timestamp();
         }
 
-        self.state.replayed = Some(change).filter(|_| !self.state.has_bug(Bug::ReplayAsNew));
+        self.state.replayed = Some(change);
+        if self.state.planted.has(Bug::ReplayAsNew) {
+            self.state.replayed = None;
+        }
+
         let call = Call { credentials: call.credentials.clone(), handle: call.handle, op };
         let outcome = self.execute_among_leases(&call, gateway);
         let replayed = self.state.replayed.take();

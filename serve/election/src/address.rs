@@ -264,9 +264,10 @@ impl AddressElection {
             self.remove(host);
             self.release(context.peers, host);
         }
-        if !context.planted.has(Bug::FailedCandidateStays) {
-            self.candidacy.failure = result.err();
+        if context.planted.has(Bug::FailedCandidateStays) {
+            return;
         }
+        self.candidacy.failure = result.err();
     }
 
     fn remove(&mut self, host: &mut dyn Host) {

@@ -30,9 +30,10 @@ impl FormatGate {
 
     /// The service does not follow the metadata at this moment.
     pub(crate) fn on_lapse(&mut self, now: Mono, planted: Planted<Bug>) {
-        if !planted.has(Bug::BlindTimeOverlooked) {
-            self.unsure_until = now.plus_ms(self.grace_ms);
+        if planted.has(Bug::BlindTimeOverlooked) {
+            return;
         }
+        self.unsure_until = now.plus_ms(self.grace_ms);
     }
 
     pub(crate) fn step(&mut self, context: &StepContext<'_>) {

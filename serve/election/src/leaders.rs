@@ -62,9 +62,10 @@ impl LeaderElection {
         };
 
         for image in self.running.iter().filter(|image| !is_wanted(image)) {
-            if !planted.has(Bug::StoppedVolumeLed) {
-                host.stop_leader(*image);
+            if planted.has(Bug::StoppedVolumeLed) {
+                continue;
             }
+            host.stop_leader(*image);
         }
 
         self.failures.retain(|image, _| is_wanted(image) && !peers.leader_hosts.contains_key(image));

@@ -155,9 +155,10 @@ impl Election {
         }
 
         self.formats.on_lapse(now, self.planted);
-        if !self.planted.has(Bug::AddressOutlivesLease) {
-            self.address.forget_claims();
+        if self.planted.has(Bug::AddressOutlivesLease) {
+            return;
         }
+        self.address.forget_claims();
     }
 
     /// Makes all decisions that are due. `own` is what the service knows of itself, or `None` until it has read the metadata.

@@ -215,7 +215,7 @@ impl World {
             seed: self.rng.bits(),
             ..VolumeIdentity::default()
         };
-        let config = FileSystemConfig { bug: self.bug, ..FileSystemConfig::default() };
+        let config = FileSystemConfig { planted: self.bug.into(), ..FileSystemConfig::default() };
         self.leader = self.survived(Leader::open_with(device(&self.image), identity, config, self.now))?;
         self.wary.extend(0..GROUPS);
         if self.leader.is_some() && !self.groups.is_empty() {
@@ -426,7 +426,11 @@ impl World {
 
     fn turn(&mut self) -> Checked {
         let Some(mut leader) = self.leader.take() else { return self.take_over() };
-        leader.set_config(FileSystemConfig { limits: self.limits, bug: self.bug, holder_leases_max: None });
+        leader.set_config(FileSystemConfig {
+            limits: self.limits,
+            planted: self.bug.into(),
+            holder_leases_max: None,
+        });
         let turned = leader.migrate(self.format).and_then(|()| leader.turn(self.now));
         let is_alive = self.survived(turned)?.is_some();
         let cut = self.image.borrow_mut().cut.take();

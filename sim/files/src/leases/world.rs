@@ -84,7 +84,11 @@ impl Simulation for World {
         let holder_leases_max = (rng.below(4) == 0).then(|| rng.between(1, 5) as usize);
         Self {
             steps: Vec::new(),
-            config: FileSystemConfig { bug, holder_leases_max, ..FileSystemConfig::default() },
+            config: FileSystemConfig {
+                planted: bug.into(),
+                holder_leases_max,
+                ..FileSystemConfig::default()
+            },
             image: Image::shared(Blocks::default(), rng.fork(), BLOCK),
             rng,
             leader: None,

@@ -340,7 +340,7 @@ impl Simulation for World {
             counts: Counts::new(),
         };
         let processes = (0..hosts).map(|_| None).collect();
-        Self { shared, machines, processes, sessions: 0, planted: bug.map_or(Planted::none(), Planted::with) }
+        Self { shared, machines, processes, sessions: 0, planted: bug.into() }
     }
 
     fn run(&mut self) -> Checked {

@@ -118,7 +118,7 @@ pub fn judge(blocks: &Blocks, possible: &[&Model], at: &Moment) -> Checked<Model
     let found = check(blocks)?;
     let mut config = at.config;
     config.may_expire = false;
-    config.bug = None;
+    config.planted = reactor::Planted::none();
     let mut leader =
         Leader::open_with(device(&image_of(blocks)), VolumeIdentity::default(), config, at.now())?;
     let buckets: Vec<Bucket> = ask(&mut leader, &all_buckets(), at)??.try_into()?;

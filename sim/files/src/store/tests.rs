@@ -64,7 +64,7 @@ impl Rig {
             config: StoreConfig {
                 may_expire: true,
                 running: Some(RunningTime { at: Mono(0), ms: 0 }),
-                bug,
+                planted: bug.into(),
                 ..StoreConfig::default()
             },
         };

@@ -57,7 +57,8 @@ impl Simulation for World {
         rng.shuffle(&mut keys);
         keys.truncate(rng.weighted((2, 2), &[(2, 5), (1, KEYS.len())]));
         let keep_deleted_ms = rng.weighted((3, 0), &[(1, 2_000), (1, 30_000), (1, 5 * 60_000)]);
-        let config = StoreConfig { keep_deleted_ms, may_expire: true, bug, ..StoreConfig::default() };
+        let config =
+            StoreConfig { keep_deleted_ms, may_expire: true, planted: bug.into(), ..StoreConfig::default() };
         let at =
             Moment { mono_ms: 0, date_ms: 20_000 * DAY_MS + rng.below(DAY_MS), config, is_migrated: false };
         Self {
