@@ -1,4 +1,4 @@
-//! Bytes that begin at a page boundary.
+//! The memory of a stream buffer, which begins at a page boundary.
 //!
 //! The kernel copies what is received with `rep movsb`, mostly from the start of a page. On AMD's Zen 3 that is several times slower
 //! if the target lies a few bytes further into its page, which is just where `malloc` puts a large vector.
@@ -6,6 +6,10 @@
 use std::ops::{Deref, DerefMut, Range};
 
 const PAGE_BYTES: usize = 4096;
+/// Size of a connection's stream buffer at first: some fifteen frames of 4 KiB in one receive.
+pub(crate) const STREAM_BYTES: usize = 64 * 1024;
+/// A receive that fills the buffer doubles it, up to this: some sixty frames.
+pub(crate) const STREAM_BYTES_MAX: usize = 256 * 1024;
 
 #[derive(Default)]
 pub(crate) struct AlignedBytes {

@@ -1,281 +1,544 @@
 //! One connection's life, from `connect` or `accept` to the one `Closed`.
+//!
+//! # Invariants
+//!
+//! - At most one connect, one receive and one send are in the ring, and each completion belongs to one of them.
+//! - The connection has ended only when none of them is left, since the kernel holds pointers into it.
+//! - Its phase only moves forward, and the reason of the first `begin_close` is the one that is reported.
 
-use crate::info::Info;
-use crate::recv::Receiver;
+use crate::info::TcpInfo;
+use crate::op::SocketOp;
+use crate::recv::{OfferPolicy, ParseOutcome, Receiver};
 use crate::send::Sender;
-use crate::socket::{self, RawAddr, Stream};
+use crate::socket::{self, RawAddr, SharedSocket, UserTimeout};
+use io_uring::{cqueue, opcode, types};
 use reactor::backend::open_files::ConnectionGuard;
 use reactor::backend::{SocketRef, TransportIo};
-use reactor::{CloseReason, ConnId, Frame, Framing, Mono};
+use reactor::invariant::holds;
+use reactor::{CloseReason, ConnId, Event, FRAME_STALL_MS, Frame, Framing, Full, IoBuf, Mono, Protection};
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
-use wire::{BlockCrcs, HeaderError, prelude};
+use wire::{BlockCrcs, FrameKind, Header, HeaderError, Status, prelude};
 
-/// How long a side that has sent all and said so waits for the other's end, in milliseconds.
-pub(crate) const LINGER_MS: u64 = 1_000;
-/// How long we may not read before we look whether the peer has gone, and how often we look from then on, in milliseconds.
+/// How long a side that has shut down its sending waits for the peer to do the same.
+const LINGER_MS: u64 = 1_000;
+/// After reading has paused for this long, the socket is polled for a hangup at this interval.
 const HANGUP_AFTER_MS: u64 = 1_000;
 const HANGUP_EVERY_MS: u64 = 20;
 
+/// Which side has made a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Phase {
-    /// `connect` is in progress.
+pub(crate) enum Direction {
+    Inbound,
+    Outbound,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ConnPhase {
     Connecting,
-    /// Established.
     Open,
-    /// To be closed, for this reason, when everything queued has been sent.
+    /// It closes when everything queued has been sent.
     Draining(CloseReason),
-    /// Everything is sent and our end said so; waits for the peer's end.
+    /// Our side is shut down, and waits for the end of the peer's stream.
     Lingering(CloseReason),
-    /// Waits for outstanding operations, then is no more.
+    /// It waits for its operations in the ring.
     Closing(CloseReason),
 }
 
-/// Operations of a connection in the ring.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Op {
-    Accept = 1,
-    Connect = 2,
-    Recv = 3,
-    Send = 4,
-}
-
-/// User data of an operation: what, and whose.
-pub(crate) fn user_data(op: Op, slot: u32) -> u64 {
-    (op as u64) << 32 | u64::from(slot)
-}
-
 pub(crate) struct Conn {
-    pub(crate) id: ConnId,
-    pub(crate) slot: u32,
-    /// Held by nobody else, but for moments by who asks about the connection.
-    stream: Arc<Stream>,
+    id: ConnId,
+    slot: u32,
+    /// The table of links has a weak reference, which it upgrades only for a query.
+    socket: Arc<SharedSocket>,
     _counted: ConnectionGuard,
-    pub(crate) framing: Framing,
-    /// The peer made it, not we.
-    pub(crate) accepted: bool,
-    pub(crate) phase: Phase,
-    pub(crate) recv: Receiver,
-    pub(crate) send: Sender,
-    pub(crate) addr: RawAddr,
-    pub(crate) connecting: bool,
-    pub(crate) receiving: bool,
-    pub(crate) sending: bool,
-    /// In the transport's list of connections with something to send.
-    pub(crate) dirty: bool,
-    /// In the transport's list of connections that wait for buffers.
-    pub(crate) starved: bool,
-    /// It reads no more until the session layer has judged the peer's proof.
-    pub(crate) awaits_verdict: bool,
-    /// When to look whether the peer has gone, while the service keeps us from reading on.
-    pub(crate) hangup_check: Option<Mono>,
-    /// When the present phase ends by itself.
-    pub(crate) deadline: Option<Mono>,
-    /// When bytes last came, while we wait for the rest of a frame.
-    pub(crate) amid_frame: Option<Mono>,
+    framing: Framing,
+    direction: Direction,
+    phase: ConnPhase,
+    receiver: Receiver,
+    sender: Sender,
+    /// The address that an outbound connection goes to.
+    target: RawAddr,
+    is_connecting: bool,
+    is_receiving: bool,
+    is_sending: bool,
+    /// It is listed for the next `flush`.
+    is_dirty: bool,
+    /// Parsing waits for buffers.
+    is_starved: bool,
+    /// Parsing waits until the session layer has judged the peer's proof.
+    awaits_protection: bool,
+    /// When to poll for a hangup, while reading is paused.
+    hangup_check: Option<Mono>,
+    /// When the present phase times out.
+    deadline: Option<Mono>,
+    /// When bytes last came, while the rest of a frame is missing.
+    partial_since: Option<Mono>,
     /// The kernel may still hold bytes for the peer.
-    backlog: bool,
-    /// The peer's window was closed at the last look.
-    patient: bool,
+    has_backlog: bool,
+    user_timeout: UserTimeout,
 }
 
 impl Conn {
-    pub(crate) fn new(
-        id: ConnId,
-        slot: u32,
-        fd: OwnedFd,
-        framing: Framing,
-        phase: Phase,
-        passes_offers: bool,
-    ) -> Self {
+    pub(crate) fn new(id: ConnId, slot: u32, fd: OwnedFd, direction: Direction, receiver: Receiver) -> Self {
         Self {
             id,
             slot,
-            stream: Arc::new(Stream(fd)),
+            socket: Arc::new(SharedSocket(fd)),
             _counted: ConnectionGuard::acquire(),
-            framing,
-            accepted: phase == Phase::Open,
-            phase,
-            recv: Receiver::new(passes_offers),
-            send: Sender::new(),
-            addr: RawAddr::empty(),
-            connecting: false,
-            receiving: false,
-            sending: false,
-            dirty: false,
-            starved: false,
-            awaits_verdict: false,
+            framing: receiver.framing(),
+            direction,
+            phase: match direction {
+                Direction::Inbound => ConnPhase::Open,
+                Direction::Outbound => ConnPhase::Connecting,
+            },
+            receiver,
+            sender: Sender::new(),
+            target: RawAddr::empty(),
+            is_connecting: false,
+            is_receiving: false,
+            is_sending: false,
+            is_dirty: false,
+            is_starved: false,
+            awaits_protection: false,
             hangup_check: None,
             deadline: None,
-            amid_frame: None,
-            backlog: false,
-            patient: false,
+            partial_since: None,
+            has_backlog: false,
+            user_timeout: UserTimeout::DeadHost,
         }
     }
 
-    fn raw(&self) -> RawFd {
-        self.stream.0.as_raw_fd()
+    pub(crate) fn id(&self) -> ConnId {
+        self.id
     }
 
-    pub(crate) fn own_address(&self) -> Option<SocketAddr> {
-        socket::local(&self.stream.0).ok()
+    pub(crate) fn fd(&self) -> &OwnedFd {
+        &self.socket.0
     }
 
-    pub(crate) fn peer_process(&self) -> Option<u32> {
-        socket::peer_process(&self.stream.0)
+    fn raw_fd(&self) -> RawFd {
+        self.fd().as_raw_fd()
+    }
+
+    pub(crate) fn is_raw(&self) -> bool {
+        self.framing == Framing::Raw
+    }
+
+    pub(crate) fn is_inbound(&self) -> bool {
+        self.direction == Direction::Inbound
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.phase == ConnPhase::Open
+    }
+
+    /// Whether the service may still use it.
+    pub(crate) fn is_usable(&self) -> bool {
+        matches!(self.phase, ConnPhase::Connecting | ConnPhase::Open)
+    }
+
+    fn is_closing(&self) -> bool {
+        matches!(self.phase, ConnPhase::Closing(_))
     }
 
     /// Another descriptor of the socket, if the connection is open and has nothing in the ring or in its queue.
     pub(crate) fn socket_at_rest(&self) -> Option<OwnedFd> {
-        if self.phase != Phase::Open || self.receiving || self.sending || !self.send.is_empty() {
+        if !self.is_open() || self.is_receiving || self.is_sending || !self.sender.is_empty() {
             return None;
         }
-        self.stream.0.try_clone().ok()
+        self.fd().try_clone().ok()
+    }
+}
+
+/// Opening.
+impl Conn {
+    pub(crate) fn connect(&mut self, io: &mut TransportIo<'_>, to: SocketAddr, deadline: Mono) {
+        self.target = RawAddr::of(to);
+        self.deadline = Some(deadline);
+        self.start_connect(io);
     }
 
-    /// For the table of links.
-    pub(crate) fn socket(&self) -> SocketRef {
-        let stream = Arc::downgrade(&self.stream);
-        SocketRef::new(stream)
+    fn start_connect(&mut self, io: &mut TransportIo<'_>) {
+        let entry =
+            opcode::Connect::new(types::Fd(self.raw_fd()), self.target.as_ptr(), self.target.len).build();
+        self.is_connecting = true;
+        // SAFETY: the address lies in this boxed connection, which lives until the operation has completed.
+        unsafe { io.ring.push_net(entry, SocketOp::Connect.user_data(self.slot)) }
     }
 
-    /// Where we connected to, if we did.
-    pub(crate) fn to(&self) -> Option<SocketAddr> {
-        (!self.accepted).then(|| self.addr.get())
+    pub(crate) fn on_connected(&mut self, io: &mut TransportIo<'_>, result: i32) {
+        holds(self.is_connecting);
+        self.is_connecting = false;
+        if self.phase != ConnPhase::Connecting {
+            // It has timed out, or the service has closed it.
+            return holds(self.is_closing());
+        }
+
+        match -result {
+            0 => {
+                self.phase = ConnPhase::Open;
+                self.deadline = None;
+                self.publish_link(io, self.target.get());
+                io.events.push_back(Event::Connected { conn: self.id });
+                self.start_recv(io);
+            }
+            libc::EINTR | libc::EAGAIN => self.start_connect(io),
+            errno => self.begin_close(io, close_reason(errno)),
+        }
     }
 
-    /// Whether what still comes means nothing to anybody.
-    pub(crate) fn is_deaf(&self) -> bool {
-        matches!(self.phase, Phase::Draining(CloseReason::Protocol(_)) | Phase::Lingering(_))
+    /// Enters it in the table of links, if it carries frames.
+    pub(crate) fn publish_link(&self, io: &TransportIo<'_>, peer: SocketAddr) {
+        if !self.is_raw() {
+            let socket = Arc::downgrade(&self.socket);
+            io.stats.links.opened(self.id, peer, !self.is_inbound(), SocketRef::new(socket));
+        }
     }
 
-    /// Ends a connection whose peer sends what is no frame of ours.
-    pub(crate) fn refuse(&mut self, io: &mut TransportIo<'_>, error: HeaderError) {
-        if self.says_farewell(error) {
-            self.phase = Phase::Draining(CloseReason::Protocol(error));
-            self.amid_frame = None;
+    /// Applies what the session layer knows of the peer. Returns whether parsing has waited for that, and has to go on.
+    pub(crate) fn protect(&mut self, io: &mut TransportIo<'_>, protection: Protection) -> bool {
+        if matches!(protection, Protection::Pending) {
+            if let Err(error) = self.receiver.require_proof() {
+                self.refuse(io, error);
+            }
+            return false;
+        }
+
+        self.receiver.accept_proof();
+        let has_waited = std::mem::take(&mut self.awaits_protection);
+        if let Protection::Encrypted(ciphers) = protection {
+            if has_waited {
+                self.sender.encrypt(ciphers.send);
+                self.receiver.decrypt(ciphers.receive);
+            } else {
+                // Unauthenticated frames may be on their way to the service.
+                self.begin_close(io, CloseReason::Local);
+            }
+        }
+        has_waited
+    }
+}
+
+/// Receiving.
+impl Conn {
+    pub(crate) fn start_recv(&mut self, io: &mut TransportIo<'_>) {
+        if self.is_receiving || matches!(self.phase, ConnPhase::Connecting | ConnPhase::Closing(_)) {
+            return;
+        }
+
+        let entry = self.receiver.prepare(self.raw_fd());
+        self.is_receiving = true;
+        self.hangup_check = None;
+        if self.receiver.socket_has_more() {
+            io.ring.note_ready();
+        }
+
+        // SAFETY: the entry points into this boxed connection's receiver and into buffers that it holds.
+        // Both stay until the operation has completed, and nothing else touches them meanwhile.
+        unsafe { io.ring.push_net(entry, SocketOp::Recv.user_data(self.slot)) }
+    }
+
+    /// Returns whether there are new bytes to parse.
+    #[inline]
+    pub(crate) fn on_received(&mut self, io: &mut TransportIo<'_>, result: i32, flags: u32) -> bool {
+        holds(self.is_receiving);
+        self.is_receiving = false;
+
+        match self.phase {
+            ConnPhase::Closing(_) => {}
+            ConnPhase::Draining(reason @ CloseReason::Protocol(_)) | ConnPhase::Lingering(reason) => {
+                self.discard_input(io, result, reason);
+            }
+            _ if result > 0 => {
+                self.receiver.on_received(result as usize, cqueue::sock_nonempty(flags), self.id, io.events);
+                return true;
+            }
+            _ if result == 0 => self.begin_close(io, CloseReason::Peer),
+            _ if is_transient(-result) => self.start_recv(io),
+            _ => self.begin_close(io, close_reason(-result)),
+        }
+        false
+    }
+
+    /// Reads on until the peer's stream ends. A socket that is closed with unread bytes resets, which could lose our last frames.
+    #[cold]
+    fn discard_input(&mut self, io: &mut TransportIo<'_>, result: i32, reason: CloseReason) {
+        if result > 0 {
+            self.receiver = Receiver::new(OfferPolicy::Decline);
+            self.start_recv(io);
+        } else {
+            self.begin_close(io, reason);
+        }
+    }
+
+    /// Delivers what has come, and receives on if nothing stands in the way.
+    #[inline]
+    pub(crate) fn parse(&mut self, io: &mut TransportIo<'_>) -> ParseOutcome {
+        let outcome = self.receiver.parse(io.arena, self.id, io.events);
+        match outcome {
+            ParseOutcome::NeedsBytes => {
+                self.partial_since = self.receiver.has_partial_frame().then_some(io.now);
+                self.start_recv(io);
+            }
+            // In these two cases it is our side that pauses, so the peer's time does not run.
+            ParseOutcome::Starved => {
+                self.partial_since = None;
+                self.is_starved = true;
+            }
+            ParseOutcome::Proved => {
+                self.partial_since = None;
+                self.awaits_protection = true;
+            }
+            ParseOutcome::Refused(error) => self.refuse(io, error),
+            ParseOutcome::Offered(_) => {}
+        }
+        outcome
+    }
+
+    /// Ends its wait for buffers. Returns whether it has to be parsed again.
+    pub(crate) fn take_starved(&mut self) -> bool {
+        std::mem::take(&mut self.is_starved) && !self.is_closing()
+    }
+
+    /// Whether the peer has gone during a long pause in reading, which would hide the end of its stream.
+    pub(crate) fn poll_hangup(&mut self, now: Mono) -> bool {
+        let due = *self.hangup_check.get_or_insert(now.plus_ms(HANGUP_AFTER_MS));
+        if now < due {
+            return false;
+        }
+
+        self.hangup_check = Some(now.plus_ms(HANGUP_EVERY_MS));
+        socket::has_hung_up(self.fd())
+    }
+
+    /// When more of a partial frame must have come.
+    pub(crate) fn stall_deadline(&self) -> Option<Mono> {
+        self.partial_since.map(|since| since.plus_ms(FRAME_STALL_MS))
+    }
+
+    pub(crate) fn close_stalled(&mut self, io: &mut TransportIo<'_>) {
+        self.partial_since = None;
+        self.begin_close(io, CloseReason::TimedOut);
+    }
+
+    #[inline]
+    pub(crate) fn expect(&mut self, request: u64, into: IoBuf) {
+        self.receiver.expect(request, into);
+    }
+
+    /// Frees what it needs no more once both sides have switched to another transport.
+    pub(crate) fn release_buffers(&mut self) {
+        self.receiver.forget_expected();
+        self.sender.shrink_when_empty();
+    }
+}
+
+/// Sending.
+impl Conn {
+    #[inline]
+    pub(crate) fn push_frame(&mut self, io: &TransportIo<'_>, frame: Frame) -> Result<(), Full> {
+        self.sender.push_frame(frame).inspect_err(|_| io.stats.send_refusals.add(1))?;
+        io.stats.send_queue_max.raise_to(self.sender.len() as u64);
+        Ok(())
+    }
+
+    pub(crate) fn push_bytes(&mut self, bytes: IoBuf) -> Result<(), Full> {
+        self.sender.push_bytes(bytes)
+    }
+
+    fn push_header(&mut self, header: Header) -> Result<(), Full> {
+        self.sender.push_frame(Frame { header, crcs: BlockCrcs::default(), payload: None })
+    }
+
+    pub(crate) fn decline_offer(&mut self, offer: &Header) -> Result<(), Full> {
+        self.push_header(offer.reply(FrameKind::LinkReply, Status::Invalid))
+    }
+
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        self.sender.payload_bytes()
+    }
+
+    /// Adds its slot to the list of connections to flush, unless it is there.
+    #[inline]
+    pub(crate) fn mark_dirty(&mut self, dirty: &mut Vec<u32>) {
+        if !self.is_dirty {
+            self.is_dirty = true;
+            dirty.push(self.slot);
+        }
+    }
+
+    pub(crate) fn needs_flush(&self) -> bool {
+        !self.sender.is_empty() || matches!(self.phase, ConnPhase::Draining(_))
+    }
+
+    fn may_send(&self) -> bool {
+        matches!(self.phase, ConnPhase::Open | ConnPhase::Draining(_))
+    }
+
+    /// Sends what is queued, unless a send is in flight.
+    pub(crate) fn flush(&mut self, io: &mut TransportIo<'_>) {
+        self.is_dirty = false;
+        if self.is_sending || !self.may_send() {
+            return;
+        }
+
+        let Some(send) = self.sender.prepare(self.raw_fd()) else { return self.finish_drain(io.now) };
+        self.is_sending = true;
+        self.has_backlog = true;
+
+        let data = SocketOp::Send.user_data(self.slot);
+        // SAFETY: the entry points into this boxed connection's sender and the buffers that it holds.
+        // Both stay until the operation has completed.
+        unsafe {
+            if send.is_short {
+                io.ring.push_net_inline(send.entry, data)
+            } else {
+                io.ring.push_net(send.entry, data)
+            }
+        }
+    }
+
+    #[inline]
+    pub(crate) fn on_sent(&mut self, io: &mut TransportIo<'_>, result: i32) {
+        holds(self.is_sending);
+        self.is_sending = false;
+
+        if result >= 0 {
+            self.sender.advance(result as usize);
+        } else if !is_transient(-result) {
+            self.begin_close(io, close_reason(-result));
+        }
+    }
+
+    pub(crate) fn is_sending_replies(&self) -> bool {
+        self.is_inbound() && self.is_sending
+    }
+
+    /// Closes it if the peer reads too slowly. Returns whether another check is needed.
+    pub(crate) fn check_slow_reader(&mut self, io: &mut TransportIo<'_>) -> bool {
+        if self.sender.poll_overdue(io.now) {
+            self.begin_close(io, CloseReason::TimedOut);
+            return false;
+        }
+        self.update_user_timeout() || !self.sender.is_empty()
+    }
+
+    /// Keeps the kernel from taking a peer that does not read for dead. Returns whether the kernel may still hold bytes.
+    fn update_user_timeout(&mut self) -> bool {
+        if !self.has_backlog || !self.may_send() {
+            return false;
+        }
+        // A unix socket has no such timeout.
+        let Some(info) = TcpInfo::of(self.fd()) else { return false };
+
+        let timeout = if info.waits_for_window() { UserTimeout::SlowReader } else { UserTimeout::DeadHost };
+        if self.user_timeout != timeout {
+            self.user_timeout = timeout;
+            socket::set_user_timeout(self.fd(), timeout);
+        }
+
+        self.has_backlog = self.is_sending || info.has_backlog();
+        self.has_backlog
+    }
+}
+
+/// Closing.
+impl Conn {
+    /// Ends a connection whose peer breaks the protocol.
+    fn refuse(&mut self, io: &mut TransportIo<'_>, error: HeaderError) {
+        // A peer of another version gets ours, or it would take this node for dead. Only the listening side does that, since two
+        // sides that answered each other would never end.
+        let owes_farewell = matches!(error, HeaderError::Protocol(_)) && self.is_inbound() && self.is_open();
+
+        if owes_farewell && self.push_header(prelude::farewell()).is_ok() {
+            self.begin_drain(CloseReason::Protocol(error));
+            self.partial_since = None;
             self.start_recv(io);
         } else {
             self.begin_close(io, CloseReason::Protocol(error));
         }
     }
 
-    /// Whoever connects with another version is told ours, or it would take this node for dead. Only listeners do
-    /// that: two sides that answered each other would never end.
-    fn says_farewell(&mut self, error: HeaderError) -> bool {
-        if !matches!(error, HeaderError::Protocol(_)) || !self.accepted || self.phase != Phase::Open {
-            return false;
-        }
-        let farewell = Frame { header: prelude::farewell(), crcs: BlockCrcs::default(), payload: None };
-        self.send.push_frame(farewell).is_ok()
+    /// Closes an open connection once its queue has been sent.
+    pub(crate) fn begin_drain(&mut self, reason: CloseReason) {
+        holds(self.is_open());
+        self.phase = ConnPhase::Draining(reason);
     }
 
-    /// Whether the peer has gone during a long pause in reading, which would hide the end of its stream.
-    pub(crate) fn has_hung_up(&mut self, now: Mono) -> bool {
-        if now < *self.hangup_check.get_or_insert(now.plus_ms(HANGUP_AFTER_MS)) {
-            return false;
-        }
-        self.hangup_check = Some(now.plus_ms(HANGUP_EVERY_MS));
-        let mut entry = libc::pollfd { fd: self.raw(), events: 0, revents: 0 };
-        // SAFETY: one live entry, and no wait.
-        unsafe { libc::poll(&mut entry, 1, 0) > 0 && entry.revents & libc::POLLHUP != 0 }
+    fn finish_drain(&mut self, now: Mono) {
+        let ConnPhase::Draining(reason) = self.phase else { return };
+
+        // The kernel delivers the last replies when `update_user_timeout` runs no more.
+        let timeout = if self.is_inbound() { UserTimeout::SlowReader } else { UserTimeout::DeadHost };
+        socket::set_user_timeout(self.fd(), timeout);
+        socket::shutdown(self.fd(), libc::SHUT_WR);
+
+        self.phase = ConnPhase::Lingering(reason);
+        self.deadline = Some(now.plus_ms(LINGER_MS));
     }
 
-    /// Whether frames are still taken for sending.
-    pub(crate) fn takes(&self) -> bool {
-        matches!(self.phase, Phase::Connecting | Phase::Open)
+    pub(crate) fn linger_deadline(&self) -> Option<Mono> {
+        if matches!(self.phase, ConnPhase::Lingering(_)) { self.deadline } else { None }
     }
 
-    pub(crate) fn start_connect(&mut self, io: &mut TransportIo<'_>) {
-        let fd = io_uring::types::Fd(self.raw());
-        let entry = io_uring::opcode::Connect::new(fd, self.addr.as_ptr(), self.addr.len).build();
-        self.connecting = true;
-        // SAFETY: the address lies in this boxed connection, which lives until the operation ended.
-        unsafe { io.ring.push_net(entry, user_data(Op::Connect, self.slot)) }
-    }
-
-    pub(crate) fn start_recv(&mut self, io: &mut TransportIo<'_>) {
-        if self.receiving || matches!(self.phase, Phase::Connecting | Phase::Closing(_)) {
+    /// Closes it, unless the deadline was that of an earlier phase.
+    pub(crate) fn on_deadline(&mut self, io: &mut TransportIo<'_>, deadline: Mono) {
+        if self.deadline != Some(deadline) {
             return;
         }
-        let entry = self.recv.next(self.raw());
-        (self.receiving, self.hangup_check) = (true, None);
-        if self.recv.more {
-            io.ring.note_ready();
-        }
-        // SAFETY: the entry points into this boxed connection's receiver and into buffers that it holds;
-        // both stay until the operation ended, and nothing else touches them meanwhile.
-        unsafe { io.ring.push_net(entry, user_data(Op::Recv, self.slot)) }
-    }
 
-    /// Sends what is queued, unless a send is in flight.
-    pub(crate) fn start_send(&mut self, io: &mut TransportIo<'_>) {
-        if self.sending || !matches!(self.phase, Phase::Open | Phase::Draining(_)) {
-            return;
-        }
-        match self.send.next(self.raw()) {
-            Some((entry, short)) => {
-                (self.sending, self.backlog) = (true, true);
-                let data = user_data(Op::Send, self.slot);
-                // SAFETY: the entry points into this boxed connection's sender and the buffers that it
-                // holds; both stay until the operation ended.
-                unsafe {
-                    if short { io.ring.push_net_inline(entry, data) } else { io.ring.push_net(entry, data) }
-                }
-            }
-            None => {
-                if let Phase::Draining(reason) = self.phase {
-                    // The kernel delivers the last answers when nobody watches the window any more.
-                    socket::set_patient(&self.stream.0, self.accepted);
-                    socket::shut(&self.stream.0, libc::SHUT_WR);
-                    self.phase = Phase::Lingering(reason);
-                    self.deadline = Some(io.now.plus_ms(LINGER_MS));
-                }
-            }
+        if let ConnPhase::Lingering(reason) = self.phase {
+            self.begin_close(io, reason);
+        } else {
+            holds(self.phase == ConnPhase::Connecting);
+            self.begin_close(io, CloseReason::TimedOut);
         }
     }
 
-    /// Keeps the kernel from taking a peer that does not read for dead. True while there is reason to look again.
-    pub(crate) fn watch_window(&mut self) -> bool {
-        if !self.backlog || !matches!(self.phase, Phase::Open | Phase::Draining(_)) {
-            return false;
-        }
-        let Some(info) = Info::of(&self.stream.0) else { return false };
-        if self.patient != info.waits_for_window() {
-            self.patient = !self.patient;
-            socket::set_patient(&self.stream.0, self.patient);
-        }
-        self.backlog = self.sending || info.has_backlog();
-        self.backlog
-    }
-
-    /// Starts the end. The first reason counts.
+    /// Makes its operations in the ring complete.
     pub(crate) fn begin_close(&mut self, io: &mut TransportIo<'_>, reason: CloseReason) {
-        if matches!(self.phase, Phase::Closing(_)) {
+        if self.is_closing() {
             return;
         }
-        self.phase = Phase::Closing(reason);
+
+        self.phase = ConnPhase::Closing(reason);
         self.deadline = None;
-        self.recv.forget_expected();
-        if self.connecting {
-            io.ring.cancel_net(user_data(Op::Connect, self.slot));
-        } else if self.receiving || self.sending {
-            socket::shut(&self.stream.0, libc::SHUT_RDWR);
+        self.receiver.forget_expected();
+
+        if self.is_connecting {
+            io.ring.cancel_net(SocketOp::Connect.user_data(self.slot));
+        } else if self.is_receiving || self.is_sending {
+            socket::shutdown(self.fd(), libc::SHUT_RDWR);
         }
     }
 
-    /// Whether it is closing and the kernel has let go of everything.
-    pub(crate) fn ended(&self) -> Option<CloseReason> {
+    /// Why it has ended, once it is closing and has nothing in the ring.
+    pub(crate) fn end_reason(&self) -> Option<CloseReason> {
         match self.phase {
-            Phase::Closing(reason) if !self.connecting && !self.receiving && !self.sending => Some(reason),
+            ConnPhase::Closing(reason) if !self.is_connecting && !self.is_receiving && !self.is_sending => {
+                Some(reason)
+            }
             _ => None,
         }
     }
+
+    /// Reports its end to the table of links and to the service.
+    pub(crate) fn publish_end(&self, io: &mut TransportIo<'_>, reason: CloseReason) {
+        if !self.is_raw() {
+            let target = (!self.is_inbound()).then(|| self.target.get());
+            io.stats.links.closed(self.id, target, reason);
+        }
+        io.events.push_back(Event::Closed { conn: self.id, reason });
+    }
 }
 
-/// What an errno means for a connection.
-pub(crate) fn reason_of(errno: i32) -> CloseReason {
+/// Whether a send or receive that has failed with this error is tried again.
+fn is_transient(errno: i32) -> bool {
+    matches!(errno, libc::EINTR | libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM)
+}
+
+fn close_reason(errno: i32) -> CloseReason {
     match errno {
         libc::ECONNREFUSED => CloseReason::Refused,
         libc::ETIMEDOUT => CloseReason::TimedOut,

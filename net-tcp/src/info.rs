@@ -1,60 +1,76 @@
 //! What the kernel knows of a TCP connection.
 
-use reactor::backend::Delivery;
-use std::os::fd::OwnedFd;
+use crate::socket::{self, SharedSocket};
+use reactor::backend::{Delivery, LinkSocket};
+use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
+use wire::layout::Field;
 
-/// Bytes of Linux's `tcp_info` since 5.4; the C library's declaration ends earlier.
-const BYTES: usize = 232;
-// Offsets of its fields.
-const RETRANSMITS: usize = 2;
-const UNACKED: usize = 24;
-const PMTU: usize = 60;
-const RTT: usize = 68;
-const BYTES_ACKED: usize = 120;
-const NOTSENT_BYTES: usize = 144;
-const BYTES_SENT: usize = 200;
-const BYTES_RETRANS: usize = 208;
-const SND_WND: usize = 228;
+/// The size of Linux's `tcp_info` since 5.4. The C library's declaration ends earlier.
+const TCP_INFO_BYTES: usize = 232;
+// Its fields are in the host's byte order, so they are read as bytes.
+const RETRANSMITS: Field<u8> = Field::at(2);
+const UNACKED: Field<[u8; 4]> = Field::at(24);
+const PMTU: Field<[u8; 4]> = Field::at(60);
+const RTT: Field<[u8; 4]> = Field::at(68);
+const BYTES_ACKED: Field<[u8; 8]> = Field::at(120);
+const NOTSENT_BYTES: Field<[u8; 4]> = Field::at(144);
+const BYTES_SENT: Field<[u8; 8]> = Field::at(200);
+const BYTES_RETRANS: Field<[u8; 8]> = Field::at(208);
+const SND_WND: Field<[u8; 4]> = Field::at(228);
 
 /// `TCP_INFO` at one moment.
-pub(crate) struct Info([u8; BYTES]);
+pub(crate) struct TcpInfo([u8; TCP_INFO_BYTES]);
 
-impl Info {
-    /// Nothing for a socket that does not speak TCP.
-    pub(crate) fn of(fd: &OwnedFd) -> Option<Self> {
-        crate::socket::get(fd, libc::IPPROTO_TCP, libc::TCP_INFO).ok().map(Self)
+impl TcpInfo {
+    /// `None` for a socket that does not speak TCP.
+    pub(crate) fn of(fd: &impl AsRawFd) -> Option<Self> {
+        socket::get(fd, libc::IPPROTO_TCP, libc::TCP_INFO).ok().map(Self)
     }
 
-    fn field<const N: usize>(&self, at: usize) -> [u8; N] {
-        self.0.get(at..).and_then(<[u8]>::first_chunk).copied().unwrap_or([0; N])
+    fn get_u32(&self, field: Field<[u8; 4]>) -> u32 {
+        u32::from_ne_bytes(field.get(&self.0))
     }
 
-    fn word(&self, at: usize) -> u32 {
-        u32::from_ne_bytes(self.field(at))
+    fn get_u64(&self, field: Field<[u8; 8]>) -> u64 {
+        u64::from_ne_bytes(field.get(&self.0))
     }
 
-    /// Nothing before the first acknowledgement.
-    pub(crate) fn round_trip_us(&self) -> Option<u64> {
-        Some(u64::from(self.word(RTT))).filter(|us| *us > 0)
+    /// `None` before the first acknowledgement.
+    fn round_trip_us(&self) -> Option<u64> {
+        Some(u64::from(self.get_u32(RTT))).filter(|us| *us > 0)
     }
 
     /// Whether the kernel still holds bytes for the peer.
     pub(crate) fn has_backlog(&self) -> bool {
-        self.word(UNACKED) > 0 || self.word(NOTSENT_BYTES) > 0
+        self.get_u32(UNACKED) > 0 || self.get_u32(NOTSENT_BYTES) > 0
     }
 
-    /// Whether they wait for the peer to read, not for the network. A window too small for a segment is as good as closed.
+    /// Whether the backlog waits for the peer to read, not for the network. A window too small for a segment is as good as closed.
     pub(crate) fn waits_for_window(&self) -> bool {
-        let window = self.word(SND_WND);
-        let too_small = self.word(UNACKED) == 0 && window < self.word(PMTU);
-        self.has_backlog() && (window == 0 || too_small)
+        let window = self.get_u32(SND_WND);
+        let is_too_small = self.get_u32(UNACKED) == 0 && window < self.get_u32(PMTU);
+        self.has_backlog() && (window == 0 || is_too_small)
     }
 
-    /// From counters that outlast the connection's end.
-    pub(crate) fn delivery(&self) -> Delivery {
-        let [acked, sent, again] =
-            [BYTES_ACKED, BYTES_SENT, BYTES_RETRANS].map(|at| u64::from_ne_bytes(self.field(at)));
-        let [timeouts] = self.field(RETRANSMITS);
-        Delivery { acked, in_flight: sent.saturating_sub(again + acked), timeouts, mtu: self.word(PMTU) }
+    /// It uses only counters that outlast the connection's end.
+    fn delivery(&self) -> Delivery {
+        let acked = self.get_u64(BYTES_ACKED);
+        let in_flight = self.get_u64(BYTES_SENT).saturating_sub(self.get_u64(BYTES_RETRANS) + acked);
+        Delivery { acked, in_flight, timeouts: RETRANSMITS.get(&self.0), mtu: self.get_u32(PMTU) }
+    }
+}
+
+impl LinkSocket for SharedSocket {
+    fn round_trip_us(&self) -> Option<u64> {
+        TcpInfo::of(&self.0)?.round_trip_us()
+    }
+
+    fn delivery(&self) -> Option<Delivery> {
+        Some(TcpInfo::of(&self.0)?.delivery())
+    }
+
+    fn local(&self) -> Option<SocketAddr> {
+        socket::local_address(&self.0).ok()
     }
 }

@@ -1,7 +1,8 @@
 //! `net-tcp`: connections over kernel TCP, as a `Transport` of the reactor's production loop.
 //!
-//! `transport` holds one core's listeners and connections, `conn` one connection's life, `recv` cuts the
-//! byte stream into frames, `send` gathers queued frames into few system calls, `records` encrypts, `socket` makes sockets.
+//! `transport` routes one core's calls, completions and timeouts to its `listener`s and to the connections in its `table`. `conn` is
+//! one connection's life, `recv` cuts the byte stream into frames, `send` gathers queued frames into few system calls, `records`
+//! encrypts, and `socket` makes sockets.
 //! Everything runs on the core's own ring: one receive and one send outstanding per connection.
 //!
 //! Payloads land block-aligned in the core's arena (or where `expect` said): copied once from the stream
@@ -13,11 +14,14 @@
 mod aligned;
 mod conn;
 mod info;
+mod listener;
+mod op;
 mod raw;
 mod records;
 mod recv;
 mod send;
 mod socket;
+mod table;
 mod transport;
 
 pub use socket::peer_process;

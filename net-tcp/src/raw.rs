@@ -1,49 +1,52 @@
 //! Receiving on a raw connection. The service is lent the stream buffer itself, and nothing more is read until it lets go: a service
 //! that cannot take more keeps the bytes, and so has the peer wait.
 
-use crate::recv::{Parsed, STREAM_BYTES, STREAM_BYTES_MAX};
-use reactor::{ConnId, Event, IoBuf};
+use crate::aligned::{STREAM_BYTES, STREAM_BYTES_MAX};
+use reactor::invariant::holds;
+use reactor::{ConnId, Event, IoBuf, NoBuffers};
 use std::collections::VecDeque;
 
 pub(crate) struct RawStream {
     buf: IoBuf,
     /// Bytes that have come and were not delivered.
-    pub(crate) received: usize,
+    received: usize,
     was_filled: bool,
 }
 
 impl RawStream {
-    /// `None` without memory.
-    pub(crate) fn new() -> Option<Self> {
-        Some(Self { buf: IoBuf::heap(STREAM_BYTES).ok()?, received: 0, was_filled: false })
+    pub(crate) fn new() -> Result<Self, NoBuffers> {
+        Ok(Self { buf: IoBuf::heap(STREAM_BYTES)?, received: 0, was_filled: false })
     }
 
-    /// Where the next receive puts what comes. Only after `Parsed::Hungry`.
-    pub(crate) fn place(&self) -> libc::iovec {
-        debug_assert!(self.buf.is_unique() && self.received == 0);
+    /// The target of the next receive. `deliver` must have succeeded since the last one.
+    pub(crate) fn target(&self) -> libc::iovec {
+        holds(self.buf.is_unique() && self.received == 0);
         libc::iovec { iov_base: self.buf.as_ptr().cast(), iov_len: self.buf.len() }
     }
 
-    pub(crate) fn deliver(&mut self, conn: ConnId, events: &mut VecDeque<Event>) -> Parsed {
+    pub(crate) fn on_received(&mut self, bytes: usize) {
+        self.received = bytes;
+    }
+
+    /// Lends the service what has come. Fails for as long as the service has the buffer.
+    pub(crate) fn deliver(&mut self, conn: ConnId, events: &mut VecDeque<Event>) -> Result<(), NoBuffers> {
         if self.received > 0 {
+            events.push_back(Event::Bytes { conn, bytes: self.buf.slice(0, self.received) });
             self.was_filled = self.received == self.buf.len();
-            events.push_back(Event::Bytes {
-                conn,
-                bytes: self.buf.slice(0, std::mem::take(&mut self.received)),
-            });
+            self.received = 0;
         }
         if !self.buf.is_unique() {
-            return Parsed::Starved;
+            return Err(NoBuffers);
         }
 
-        // The service's batches are no longer than this buffer.
+        // The buffer bounds the service's batches, so it grows under load.
         if std::mem::take(&mut self.was_filled)
             && self.buf.len() < STREAM_BYTES_MAX
             && let Ok(longer) = IoBuf::heap(2 * self.buf.len())
         {
             self.buf = longer;
         }
-        Parsed::Hungry
+        Ok(())
     }
 }
 
@@ -57,12 +60,12 @@ mod tests {
             let mut stream = RawStream::new().unwrap();
             let mut events = VecDeque::new();
             for _ in 0..5 {
-                stream.received = stream.place().iov_len.min(most);
-                (0..2).for_each(|_| assert_eq!(stream.deliver(ConnId(1), &mut events), Parsed::Starved));
+                stream.received = stream.target().iov_len.min(most);
+                (0..2).for_each(|_| assert_eq!(stream.deliver(ConnId(1), &mut events), Err(NoBuffers)));
                 assert_eq!(events.drain(..).count(), 1);
-                assert_eq!(stream.deliver(ConnId(1), &mut events), Parsed::Hungry);
+                assert_eq!(stream.deliver(ConnId(1), &mut events), Ok(()));
             }
-            assert_eq!(stream.place().iov_len, size);
+            assert_eq!(stream.target().iov_len, size);
         }
     }
 }

@@ -4,28 +4,33 @@
 //! over such buffers was tried: the copy is saved, and the kernel pays for the cold memory instead.) When a
 //! payload is not all there, the next receive has two targets: the rest of the payload in its own buffer, and
 //! behind it the stream buffer for what follows.
+//!
+//! # Invariants
+//!
+//! - Frames are delivered whole and in order. None is parsed while the payload of an earlier one is incomplete.
+//! - `start <= end <= stream.len()`, and records that are not decrypted yet lie behind `end`.
+//! - Nothing that a prepared receive points to moves or is freed before `on_received`.
+//! - Nothing behind the last frame of a proof is parsed until the session layer has judged that proof.
 
-use crate::aligned::AlignedBytes;
+use crate::aligned::{AlignedBytes, STREAM_BYTES, STREAM_BYTES_MAX};
 use crate::raw::RawStream;
-use crate::records::{Forged, Reader};
+use crate::records::{ForgedRecord, RecordReader};
 use hashbrown::HashMap;
 use io_uring::{opcode, squeue, types};
+use reactor::invariant::holds;
 use reactor::session::Cipher;
-use reactor::{Arena, ConnId, Event, Frame, IoBuf};
+use reactor::{Arena, ConnId, Event, Frame, Framing, IoBuf, NoBuffers};
 use std::collections::VecDeque;
 use std::hash::{BuildHasherDefault, Hasher};
+use std::ops::Range;
 use std::os::fd::RawFd;
 use wire::frame::{LINK_SWITCH, META_BYTES_MAX, PROOF_HELLO, PROOF_PAYLOAD_BYTES_MAX};
 use wire::{BlockCrcs, FrameKind, HEADER_BYTES, Header, HeaderError, prelude};
 
-/// Size of a connection's stream buffer at first: some fifteen frames of 4 KiB in one receive.
-pub(crate) const STREAM_BYTES: usize = 64 * 1024;
-/// A receive that fills the buffer doubles it, up to this: some sixty frames.
-pub(crate) const STREAM_BYTES_MAX: usize = 256 * 1024;
-/// Its size once the peer has switched to another transport, and sends only a last word here: the largest `Link` frame fits.
+/// The stream buffer's size once the peer has switched to another transport. Only a `Link` frame can follow, and the largest fits.
 const SWITCHED_STREAM_BYTES: usize = 512;
-/// Payloads from here on announce more of their kind: then the stream buffer is offered only to
-/// `LARGE_WINDOW_BYTES`, so that the next payload goes straight into its buffer instead of being copied.
+/// A payload of this size is likely to be followed by others like it. A receive then gets only `LARGE_WINDOW_BYTES` of the stream
+/// buffer, so that most of the next payload goes straight into its own buffer.
 const LARGE_PAYLOAD_BYTES: usize = 32 * 1024;
 const LARGE_WINDOW_BYTES: usize = 2048;
 /// Expected replies per connection: beyond, replies simply arrive in the arena.
@@ -33,6 +38,8 @@ const EXPECTED_MAX: usize = 4096;
 /// `IORING_RECVSEND_POLL_FIRST`: wait for data instead of trying first; set when the last receive
 /// emptied the socket.
 const POLL_FIRST: u16 = 1;
+/// The multiplier of Fibonacci hashing.
+const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Request numbers are counters or random: one multiplication spreads either.
 #[derive(Default)]
@@ -42,30 +49,48 @@ impl Hasher for RequestHasher {
     fn finish(&self) -> u64 {
         self.0
     }
+
     fn write(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.write_u64(u64::from(*byte));
         }
     }
+
     fn write_u64(&mut self, n: u64) {
-        let mixed = (self.0 ^ n).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.0 ^ n).wrapping_mul(GOLDEN_RATIO);
         self.0 = mixed ^ (mixed >> 32);
     }
 }
 
 /// A frame whose payload is not complete yet.
-struct Partial {
+struct PartialFrame {
     header: Header,
     crcs: BlockCrcs,
     payload: IoBuf,
     filled: usize,
 }
 
-/// What cutting the stream came to.
+/// What becomes of a peer's offer of another transport.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum OfferPolicy {
+    #[default]
+    Decline,
+    /// It is delivered like any frame, for the transport above to answer.
+    Deliver,
+}
+
+/// The result of trying to take one frame or record from the stream.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ParseStep {
+    Complete,
+    Incomplete,
+}
+
+/// Why parsing has stopped.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Parsed {
+pub(crate) enum ParseOutcome {
     /// Everything complete was delivered; receive more.
-    Hungry,
+    NeedsBytes,
     /// No buffers left, or the last raw bytes are still with the service: go on when some have come back.
     Starved,
     /// The last frame of a proof was delivered: what follows waits until it is known whether it is encrypted.
@@ -84,55 +109,75 @@ fn check_unproven_size(payload: usize) -> Result<(), HeaderError> {
     Ok(())
 }
 
+/// Whether this is the last frame of a proof, after which the stream may be encrypted.
+fn ends_proof(header: &Header) -> bool {
+    matches!(header.kind, FrameKind::Proof | FrameKind::ProofReply) && header.step() == Some(PROOF_HELLO)
+}
+
 /// A connection's incoming side.
 pub(crate) struct Receiver {
-    /// Offers of another transport are for whoever uses us, not for us to decline.
-    passes_offers: bool,
+    offers: OfferPolicy,
     stream: AlignedBytes,
+    /// `start..end` of the stream buffer is plaintext that has not been parsed.
     start: usize,
     end: usize,
-    partial: Option<Partial>,
-    large: bool,
+    partial: Option<PartialFrame>,
+    /// The last payload had at least `LARGE_PAYLOAD_BYTES`.
+    has_large_payloads: bool,
     /// The last receive of frames filled the stream buffer.
-    filled: bool,
+    was_filled: bool,
     /// The last receive left bytes in the socket.
-    pub(crate) more: bool,
-    /// Takes the place of `stream` where there are no frames.
-    pub(crate) raw: Option<RawStream>,
+    socket_has_more: bool,
+    /// Takes the place of `stream` on a connection without frames.
+    raw: Option<RawStream>,
+    /// The buffers for the payloads of replies, by request.
     expected: HashMap<u64, IoBuf, BuildHasherDefault<RequestHasher>>,
-    /// Where the receive in flight puts what comes.
+    /// The targets of the receive in flight.
     pieces: Vec<libc::iovec>,
     message: libc::msghdr,
     /// The peer has yet to prove a secret.
-    pub(crate) unproven: bool,
-    /// With these, `start..end` is what has been decrypted.
-    records: Option<Box<Reader>>,
+    is_unproven: bool,
+    /// Set on an encrypted connection.
+    records: Option<Box<RecordReader>>,
 }
 
 impl Receiver {
-    pub(crate) fn new(passes_offers: bool) -> Self {
+    pub(crate) fn new(offers: OfferPolicy) -> Self {
         Self {
-            passes_offers,
+            offers,
             stream: AlignedBytes::default(),
             start: 0,
             end: 0,
             partial: None,
-            large: false,
-            filled: false,
-            more: false,
+            has_large_payloads: false,
+            was_filled: false,
+            socket_has_more: false,
             raw: None,
             expected: HashMap::default(),
             pieces: Vec::new(),
             // SAFETY: msghdr is plain data, for which zero bytes are a valid (empty) value.
             message: unsafe { std::mem::zeroed() },
-            unproven: false,
+            is_unproven: false,
             records: None,
         }
     }
 
+    /// A receiver for a connection without frames.
+    pub(crate) fn raw() -> Result<Self, NoBuffers> {
+        Ok(Self { raw: Some(RawStream::new()?), ..Self::new(OfferPolicy::Decline) })
+    }
+
+    pub(crate) fn framing(&self) -> Framing {
+        if self.raw.is_some() { Framing::Raw } else { Framing::Frames }
+    }
+
+    pub(crate) fn socket_has_more(&self) -> bool {
+        self.socket_has_more
+    }
+
     /// All that was not delivered yet is encrypted. No receive may be in flight.
     pub(crate) fn decrypt(&mut self, cipher: Cipher) {
-        self.records = Some(Box::new(Reader::new(cipher, self.start, self.end)));
+        self.records = Some(Box::new(RecordReader::new(cipher, self.start, self.end)));
         self.end = self.start;
     }
 
@@ -143,14 +188,20 @@ impl Receiver {
     }
 
     /// The beginning of a frame is here and its rest is not.
-    pub(crate) fn is_amid_a_frame(&self) -> bool {
-        let is_amid_a_record = self.records.as_ref().is_some_and(|records| records.start < records.end);
-        self.partial.is_some() || self.start < self.end || is_amid_a_record
+    pub(crate) fn has_partial_frame(&self) -> bool {
+        let has_partial_record = self.records.as_ref().is_some_and(|records| !records.pending().is_empty());
+        self.partial.is_some() || self.start < self.end || has_partial_record
     }
 
-    /// Applies the limit for unproven peers to a frame that has already begun.
-    pub(crate) fn check_partial(&self) -> Result<(), HeaderError> {
+    /// Limits payloads until the peer has proved its secret. That includes a frame which has begun already: a busy core reads from a
+    /// connection before its service has seen `Event::Accepted`.
+    pub(crate) fn require_proof(&mut self) -> Result<(), HeaderError> {
+        self.is_unproven = true;
         self.partial.as_ref().map_or(Ok(()), |partial| check_unproven_size(partial.payload.len()))
+    }
+
+    pub(crate) fn accept_proof(&mut self) {
+        self.is_unproven = false;
     }
 
     /// Lets go of what was expected. The buffer that is being filled stays until its receive has ended.
@@ -158,10 +209,10 @@ impl Receiver {
         self.expected = HashMap::default();
     }
 
-    /// The next receive; it points into this, which must stay where it is.
-    pub(crate) fn next(&mut self, fd: RawFd) -> squeue::Entry {
-        self.place();
-        let ioprio = if self.more { 0 } else { POLL_FIRST };
+    /// The next receive. It points into the receiver, which must not move.
+    pub(crate) fn prepare(&mut self, fd: RawFd) -> squeue::Entry {
+        self.choose_targets();
+        let ioprio = if self.socket_has_more { 0 } else { POLL_FIRST };
         match self.pieces.as_slice() {
             [one] => {
                 let into = one.iov_base.cast();
@@ -176,52 +227,72 @@ impl Receiver {
     }
 
     /// Decides where the next receive puts what comes.
-    fn place(&mut self) {
+    fn choose_targets(&mut self) {
         self.pieces.clear();
         if let Some(raw) = &self.raw {
-            return self.pieces.push(raw.place());
+            return self.pieces.push(raw.target());
         }
 
+        self.make_room();
+        if let Some(records) = &mut self.records {
+            records.compact(&mut self.stream, self.end);
+            let free = records.pending().end..self.stream.len();
+            return self.push_stream_target(free);
+        }
+
+        if let Some(partial) = &self.partial {
+            for segment in partial.payload.segments(partial.filled) {
+                self.pieces.push(libc::iovec { iov_base: segment.cast(), iov_len: segment.len() });
+            }
+        }
+
+        let window = if self.has_large_payloads { LARGE_WINDOW_BYTES } else { self.stream.len() };
+        let limit = window.max(self.end + HEADER_BYTES + META_BYTES_MAX).min(self.stream.len());
+        self.push_stream_target(self.end..limit);
+    }
+
+    /// Grows the stream buffer if it has limited the last receive, and moves the unparsed bytes to its start.
+    #[inline]
+    fn make_room(&mut self) {
         if self.stream.is_empty() {
             self.stream.grow(STREAM_BYTES);
-        } else if self.filled && (!self.large || self.records.is_some()) {
+        } else if self.was_filled && (!self.has_large_payloads || self.records.is_some()) {
             self.stream.grow(STREAM_BYTES_MAX.min(2 * self.stream.len()));
         }
+        if cfg!(debug_assertions) {
+            holds(self.start <= self.end && self.end <= self.stream.len());
+        }
+
         // What is left is less than a header with its checksums, so moving it is cheap.
         if self.start > 0 {
             self.stream.copy_within(self.start..self.end, 0);
             self.end -= self.start;
             self.start = 0;
         }
-        if let Some(records) = &mut self.records {
-            self.stream.copy_within(records.start..records.end, self.end);
-            (records.start, records.end) = (self.end, self.end + records.end - records.start);
-            let into = self.stream.as_mut_ptr().wrapping_add(records.end);
-            let room = self.stream.len() - records.end;
-            return self.pieces.push(libc::iovec { iov_base: into.cast(), iov_len: room });
-        }
-        if let Some(partial) = &self.partial {
-            for segment in partial.payload.segments(partial.filled) {
-                self.pieces.push(libc::iovec { iov_base: segment.cast(), iov_len: segment.len() });
-            }
-        }
-        let window = if self.large { LARGE_WINDOW_BYTES } else { self.stream.len() };
-        let room = window.max(self.end + HEADER_BYTES + META_BYTES_MAX).min(self.stream.len()) - self.end;
-        let into = self.stream.as_mut_ptr().wrapping_add(self.end);
-        self.pieces.push(libc::iovec { iov_base: into.cast(), iov_len: room });
     }
 
-    /// `bytes` have come with the last receive; `more` lie in the socket.
-    pub(crate) fn received(&mut self, bytes: usize, more: bool, conn: ConnId, events: &mut VecDeque<Event>) {
-        self.more = more;
+    #[inline]
+    fn push_stream_target(&mut self, range: Range<usize>) {
+        let into = self.stream.as_mut_ptr().wrapping_add(range.start);
+        self.pieces.push(libc::iovec { iov_base: into.cast(), iov_len: range.end - range.start });
+    }
+
+    /// Takes the completion of a receive.
+    pub(crate) fn on_received(
+        &mut self,
+        bytes: usize,
+        socket_has_more: bool,
+        conn: ConnId,
+        events: &mut VecDeque<Event>,
+    ) {
+        self.socket_has_more = socket_has_more;
         if let Some(raw) = &mut self.raw {
-            raw.received = bytes;
-            return;
+            return raw.on_received(bytes);
         }
         if let Some(records) = &mut self.records {
-            records.end = (records.end + bytes).min(self.stream.len());
-            return;
+            return records.on_received(&self.stream, bytes);
         }
+
         let rest = bytes - self.fill_partial(bytes, conn, events);
         self.end = (self.end + rest).min(self.stream.len());
     }
@@ -232,52 +303,77 @@ impl Receiver {
         let Some(partial) = &mut self.partial else { return 0 };
         let taken = bytes.min(partial.payload.len() - partial.filled);
         partial.filled += taken;
+
         if partial.filled == partial.payload.len()
-            && let Some(Partial { header, crcs, payload, .. }) = self.partial.take()
+            && let Some(PartialFrame { header, crcs, payload, .. }) = self.partial.take()
         {
             events.push_back(Event::Frame { conn, frame: Frame { header, crcs, payload: Some(payload) } });
         }
         taken
     }
 
-    /// Decrypts the next record: `Ok(true)` if there was one.
-    fn open_record(&mut self, conn: ConnId, events: &mut VecDeque<Event>) -> Result<bool, Forged> {
-        let Some(records) = &mut self.records else { return Ok(false) };
+    /// Decrypts the next record, if the connection has records.
+    fn open_record(&mut self, conn: ConnId, events: &mut VecDeque<Event>) -> Result<ParseStep, ForgedRecord> {
+        let Some(records) = &mut self.records else { return Ok(ParseStep::Incomplete) };
         if self.start == self.end {
-            (self.start, self.end) = (records.start, records.start);
+            // No plaintext has to be continued, so the record is decrypted where it lies.
+            self.start = records.pending().start;
+            self.end = self.start;
         }
-        let Some(len) = records.open(&mut self.stream, self.end)? else { return Ok(false) };
+
+        let Some(len) = records.open(&mut self.stream, self.end)? else { return Ok(ParseStep::Incomplete) };
         self.end += len;
-        if let Some(Partial { payload, filled, .. }) = &mut self.partial {
+
+        if let Some(PartialFrame { payload, filled, .. }) = &mut self.partial {
             let len = len.min(payload.len() - *filled);
             if !payload.write_at(*filled, &self.stream[self.start..self.start + len]) {
-                return Err(Forged);
+                return Err(ForgedRecord);
             }
             self.start += self.fill_partial(len, conn, events);
         }
-        Ok(true)
+        Ok(ParseStep::Complete)
     }
 
     /// Delivers what is complete.
-    pub(crate) fn parse(&mut self, arena: &Arena, conn: ConnId, events: &mut VecDeque<Event>) -> Parsed {
-        match &mut self.raw {
-            Some(raw) => raw.deliver(conn, events),
-            None => loop {
-                match self.parse_frame(arena, conn, events) {
-                    Ok(true) => {}
-                    Ok(false) => match self.open_record(conn, events) {
-                        Ok(true) => {}
-                        Ok(false) => {
-                            let end = self.records.as_ref().map_or(self.end, |records| records.end);
-                            self.filled = end == self.stream.len();
-                            return Parsed::Hungry;
-                        }
-                        Err(Forged) => return Parsed::Refused(HeaderError::Checksum),
-                    },
-                    Err(parsed) => return parsed,
-                }
-            },
+    pub(crate) fn parse(
+        &mut self,
+        arena: &Arena,
+        conn: ConnId,
+        events: &mut VecDeque<Event>,
+    ) -> ParseOutcome {
+        if let Some(raw) = &mut self.raw {
+            return match raw.deliver(conn, events) {
+                Ok(()) => ParseOutcome::NeedsBytes,
+                Err(NoBuffers) => ParseOutcome::Starved,
+            };
         }
+
+        loop {
+            match self.parse_frame(arena, conn, events) {
+                Ok(ParseStep::Complete) => continue,
+                Ok(ParseStep::Incomplete) => {}
+                Err(outcome) => return outcome,
+            }
+            match self.open_record(conn, events) {
+                Ok(ParseStep::Complete) => {}
+                Ok(ParseStep::Incomplete) => break,
+                Err(ForgedRecord) => return ParseOutcome::Refused(HeaderError::Checksum),
+            }
+        }
+
+        let end = self.records.as_ref().map_or(self.end, |records| records.pending().end);
+        self.was_filled = end == self.stream.len();
+        ParseOutcome::NeedsBytes
+    }
+
+    /// Takes an offer that is to be declined out of the stream, once all of it has come.
+    #[inline]
+    fn skip_offer(&mut self, header: Header, frame_bytes: usize) -> Result<ParseStep, ParseOutcome> {
+        if self.end - self.start < frame_bytes {
+            return Ok(ParseStep::Incomplete);
+        }
+        self.start += frame_bytes;
+        Err(ParseOutcome::Offered(header))
     }
 
     /// Empties the stream buffer, and frees most of it. No receive may be in flight.
@@ -288,89 +384,92 @@ impl Receiver {
         self.stream.shrink(SWITCHED_STREAM_BYTES);
     }
 
-    /// One frame: `Ok(true)` when it was delivered and another may follow.
+    /// Delivers the next frame, or begins its payload. The error is a reason to stop other than missing bytes.
     fn parse_frame(
         &mut self,
         arena: &Arena,
         conn: ConnId,
         events: &mut VecDeque<Event>,
-    ) -> Result<bool, Parsed> {
+    ) -> Result<ParseStep, ParseOutcome> {
         if self.partial.is_some() {
-            return Ok(false);
+            return Ok(ParseStep::Incomplete);
         }
+
         let bytes = self.stream.get(self.start..self.end).unwrap_or(&[]);
         if bytes.len() < HEADER_BYTES {
-            return prelude::check(bytes).map(|()| false).map_err(Parsed::Refused);
+            // Another protocol may never send as much as a header.
+            prelude::check(bytes).map_err(ParseOutcome::Refused)?;
+            return Ok(ParseStep::Incomplete);
         }
-        let lengths = Header::peek(bytes).map_err(Parsed::Refused)?;
+        let lengths = Header::peek(bytes).map_err(ParseOutcome::Refused)?;
         let head = HEADER_BYTES + lengths.meta;
         if bytes.len() < head {
-            return Ok(false);
+            return Ok(ParseStep::Incomplete);
         }
-        let (header, crcs) = Header::decode(bytes).map_err(Parsed::Refused)?;
-        if self.unproven {
-            let payload = lengths.payload;
-            check_unproven_size(payload).map_err(Parsed::Refused)?;
-            if matches!(header.kind, FrameKind::Proof | FrameKind::ProofReply)
-                && header.step() == Some(PROOF_HELLO)
-            {
-                let Some(payload) = bytes.get(head..head + payload) else { return Ok(false) };
-                let payload = Some(IoBuf::copy_of(payload).map_err(|_| Parsed::Starved)?);
+        let (header, crcs) = Header::decode(bytes).map_err(ParseOutcome::Refused)?;
+
+        if self.is_unproven {
+            check_unproven_size(lengths.payload).map_err(ParseOutcome::Refused)?;
+            if ends_proof(&header) {
+                let Some(payload) = bytes.get(head..lengths.total()) else {
+                    return Ok(ParseStep::Incomplete);
+                };
+                let payload = Some(IoBuf::copy_of(payload).map_err(|_| ParseOutcome::Starved)?);
                 self.start += lengths.total();
                 events.push_back(Event::Frame { conn, frame: Frame { header, crcs, payload } });
-                return Err(Parsed::Proved);
+                return Err(ParseOutcome::Proved);
             }
         }
-        if header.kind == FrameKind::Link && !self.passes_offers {
-            if bytes.len() < head + lengths.payload {
-                return Ok(false);
+
+        if header.kind == FrameKind::Link {
+            if self.offers == OfferPolicy::Decline {
+                return self.skip_offer(header, lengths.total());
             }
-            self.start += head + lengths.payload;
-            return Err(Parsed::Offered(header));
+
+            let is_last = bytes.len() == HEADER_BYTES && lengths.payload == 0 && self.records.is_none();
+            if is_last && header.step() == Some(LINK_SWITCH) {
+                self.shrink();
+                events.push_back(Event::Frame { conn, frame: Frame { header, crcs, payload: None } });
+                return Ok(ParseStep::Complete);
+            }
         }
-        if header.kind == FrameKind::Link
-            && header.step() == Some(LINK_SWITCH)
-            && bytes.len() == HEADER_BYTES
-            && lengths.payload == 0
-            && self.records.is_none()
-        {
-            self.shrink();
-            events.push_back(Event::Frame { conn, frame: Frame { header, crcs, payload: None } });
-            return Ok(true);
-        }
-        // Replies are odd. One that was expected without a payload (an error) lets go of its buffer.
+
+        // A reply without a payload, such as an error, also releases the buffer that was expected.
         let expected = if header.kind as u8 & 1 == 1 { self.expected.remove(&header.request) } else { None };
         if lengths.payload == 0 {
             self.start += head;
             events.push_back(Event::Frame { conn, frame: Frame { header, crcs, payload: None } });
-            return Ok(true);
+            return Ok(ParseStep::Complete);
         }
+
         let mut payload = match expected.filter(|buf| buf.len() >= lengths.payload && buf.is_unique()) {
             Some(buf) => buf,
-            None => arena.alloc(lengths.payload).map_err(|_| Parsed::Starved)?,
+            None => arena.alloc(lengths.payload).map_err(|_| ParseOutcome::Starved)?,
         };
         payload.truncate(lengths.payload);
-        // This one travels between shards of any size.
+        // A small `SubStable` travels between shards of any size, so it predicts nothing.
         if header.kind != FrameKind::SubStable {
-            self.large = lengths.payload >= LARGE_PAYLOAD_BYTES;
+            self.has_large_payloads = lengths.payload >= LARGE_PAYLOAD_BYTES;
         }
-        let here = bytes.get(head..).unwrap_or(&[]);
-        let here = here.get(..lengths.payload).unwrap_or(here);
-        payload.write_at(0, here);
-        self.start += head + here.len();
-        if here.len() < lengths.payload {
-            self.partial = Some(Partial { header, crcs, payload, filled: here.len() });
-            return Ok(false);
+
+        let arrived = bytes.get(head..).unwrap_or(&[]);
+        let arrived = arrived.get(..lengths.payload).unwrap_or(arrived);
+        payload.write_at(0, arrived);
+        self.start += head + arrived.len();
+
+        if arrived.len() < lengths.payload {
+            self.partial = Some(PartialFrame { header, crcs, payload, filled: arrived.len() });
+            return Ok(ParseStep::Incomplete);
         }
         events.push_back(Event::Frame { conn, frame: Frame { header, crcs, payload: Some(payload) } });
-        Ok(true)
+        Ok(ParseStep::Complete)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::records::Writer;
+    use crate::records::RecordWriter;
     use proptest::prelude::*;
     use std::ptr::NonNull;
     use wire::block_crc;
@@ -406,7 +505,7 @@ mod tests {
     /// A stream as records, and a receiver of those.
     fn encrypted(stream: &[u8], receiver: &mut Receiver) -> Vec<u8> {
         let (mut writer, mut records, mut rest) =
-            (Writer::new(Cipher::new(&[1; 32]).unwrap()), Vec::new(), stream);
+            (RecordWriter::new(Cipher::new(&[1; 32]).unwrap()), Vec::new(), stream);
         receiver.decrypt(Cipher::new(&[1; 32]).unwrap());
         for most in [100, usize::MAX, 5000].into_iter().cycle() {
             let taken = writer.fill(rest[..rest.len().min(most)].chunks(3000));
@@ -422,7 +521,7 @@ mod tests {
     /// Sends the frames through a receiver in cuts of the given lengths.
     fn pass(frames: &[(FrameKind, usize)], cuts: &[usize], encrypts: bool) {
         let arena = Arena::new(8 << 20).unwrap();
-        let mut receiver = Receiver::new(false);
+        let mut receiver = Receiver::new(OfferPolicy::Decline);
         let (mut stream, mut sent) = (Vec::new(), Vec::new());
         let mut scattered = Vec::new();
         for (at, (kind, payload)) in frames.iter().enumerate() {
@@ -446,11 +545,11 @@ mod tests {
         let (mut rest, mut got) = (stream.as_slice(), Vec::new());
         let mut cuts = cuts.iter().cycle();
         while !rest.is_empty() {
-            receiver.place();
+            receiver.choose_targets();
             let bytes = fill(&receiver, &mut rest, *cuts.next().unwrap());
             let mut events = VecDeque::new();
-            receiver.received(bytes, !rest.is_empty(), CONN, &mut events);
-            assert_eq!(receiver.parse(&arena, CONN, &mut events), Parsed::Hungry);
+            receiver.on_received(bytes, !rest.is_empty(), CONN, &mut events);
+            assert_eq!(receiver.parse(&arena, CONN, &mut events), ParseOutcome::NeedsBytes);
             for event in events {
                 let Event::Frame { frame, .. } = event else { panic!("{event:?}") };
                 let data =
@@ -458,7 +557,7 @@ mod tests {
                 got.push((frame.header.kind, frame.header.request, data));
             }
         }
-        assert!(!receiver.is_amid_a_frame());
+        assert!(!receiver.has_partial_frame());
         assert!(got == sent, "{} of {} frames, or others", got.len(), sent.len());
         assert!(scattered.iter().all(|(memory, _, data)| memory.rchunks(4096).eq(data.chunks(4096))));
     }
@@ -487,14 +586,14 @@ mod tests {
 
         #[test]
         fn nothing_of_an_altered_record_is_delivered(at: prop::sample::Index, bit in 0u8..8) {
-            let (arena, mut receiver, mut events) = (Arena::new(1 << 20).unwrap(), Receiver::new(false), VecDeque::new());
+            let (arena, mut receiver, mut events) = (Arena::new(1 << 20).unwrap(), Receiver::new(OfferPolicy::Decline), VecDeque::new());
             let mut stream = encrypted(&frame(FrameKind::Write, 1, 4096).0, &mut receiver);
             *at.get_mut(&mut stream) ^= 1u8 << bit;
-            receiver.place();
-            receiver.received(fill(&receiver, &mut stream.as_slice(), usize::MAX), false, CONN, &mut events);
+            receiver.choose_targets();
+            receiver.on_received(fill(&receiver, &mut stream.as_slice(), usize::MAX), false, CONN, &mut events);
             let parsed = receiver.parse(&arena, CONN, &mut events);
             // A longer length waits for more, until the connection stalls.
-            prop_assert!(events.is_empty() && (parsed != Parsed::Hungry || receiver.is_amid_a_frame()));
+            prop_assert!(events.is_empty() && (parsed != ParseOutcome::NeedsBytes || receiver.has_partial_frame()));
         }
     }
 
@@ -503,10 +602,10 @@ mod tests {
         let (arena, stream) = (Arena::new(8 << 20).unwrap(), frame(FrameKind::Write, 1, 4096).0.repeat(300));
         let cases = [(usize::MAX, STREAM_BYTES_MAX), (60_000, STREAM_BYTES)];
         for (most, size) in cases {
-            let (mut receiver, mut rest) = (Receiver::new(false), stream.as_slice());
+            let (mut receiver, mut rest) = (Receiver::new(OfferPolicy::Decline), stream.as_slice());
             while !rest.is_empty() {
-                receiver.place();
-                receiver.received(fill(&receiver, &mut rest, most), true, CONN, &mut VecDeque::new());
+                receiver.choose_targets();
+                receiver.on_received(fill(&receiver, &mut rest, most), true, CONN, &mut VecDeque::new());
                 receiver.parse(&arena, CONN, &mut VecDeque::new());
             }
             assert_eq!(receiver.stream.len(), size, "in receives of {most}");
@@ -517,37 +616,37 @@ mod tests {
     #[test]
     fn a_frame_in_the_clear_right_behind_a_proof_is_not_delivered() {
         let (arena, mut receiver, mut events) =
-            (Arena::new(1 << 20).unwrap(), Receiver::new(false), VecDeque::new());
+            (Arena::new(1 << 20).unwrap(), Receiver::new(OfferPolicy::Decline), VecDeque::new());
         let mut stream = Vec::new();
         Header::new(FrameKind::Proof, 0).with_step(PROOF_HELLO).append_to(&BlockCrcs::default(), &mut stream);
         stream.extend(frame(FrameKind::Write, 1, 4096).0.repeat(8));
-        receiver.unproven = true;
-        receiver.place();
-        receiver.received(fill(&receiver, &mut stream.as_slice(), usize::MAX), false, CONN, &mut events);
-        assert_eq!(receiver.parse(&arena, CONN, &mut events), Parsed::Proved);
-        receiver.unproven = false;
+        receiver.is_unproven = true;
+        receiver.choose_targets();
+        receiver.on_received(fill(&receiver, &mut stream.as_slice(), usize::MAX), false, CONN, &mut events);
+        assert_eq!(receiver.parse(&arena, CONN, &mut events), ParseOutcome::Proved);
+        receiver.is_unproven = false;
         receiver.decrypt(Cipher::new(&[1; 32]).unwrap());
-        assert_eq!(receiver.parse(&arena, CONN, &mut events), Parsed::Refused(HeaderError::Checksum));
+        assert_eq!(receiver.parse(&arena, CONN, &mut events), ParseOutcome::Refused(HeaderError::Checksum));
         assert_eq!(events.len(), 1);
     }
 
     #[test]
     fn a_foreign_stream_behind_a_run_of_frames_is_refused() {
         let arena = Arena::new(1 << 20).unwrap();
-        let mut receiver = Receiver::new(false);
+        let mut receiver = Receiver::new(OfferPolicy::Decline);
         let mut stream: Vec<u8> = (0..8).flat_map(|at| frame(FrameKind::Write, at, 4096).0).collect();
         stream.extend_from_slice(&[0xee; 9000]);
         let (mut rest, mut events) = (stream.as_slice(), VecDeque::new());
         let refused = loop {
-            receiver.place();
+            receiver.choose_targets();
             let bytes = fill(&receiver, &mut rest, 9000);
-            receiver.received(bytes, true, CONN, &mut events);
+            receiver.on_received(bytes, true, CONN, &mut events);
             match receiver.parse(&arena, CONN, &mut events) {
-                Parsed::Hungry if !rest.is_empty() => {}
+                ParseOutcome::NeedsBytes if !rest.is_empty() => {}
                 other => break other,
             }
         };
-        assert!(matches!(refused, Parsed::Refused(_)), "{refused:?}");
+        assert!(matches!(refused, ParseOutcome::Refused(_)), "{refused:?}");
         assert_eq!(events.len(), 8);
     }
 
@@ -558,13 +657,14 @@ mod tests {
         let stream: Vec<u8> =
             lens.iter().enumerate().flat_map(|(n, (kind, len))| offer_or(*kind, n as u64, *len)).collect();
         for (passes, due) in [(false, vec![0, 2]), (true, vec![0, 1, 2])] {
-            let mut receiver = Receiver::new(passes);
+            let mut receiver =
+                Receiver::new(if passes { OfferPolicy::Deliver } else { OfferPolicy::Decline });
             let (mut rest, mut events, mut offers) = (stream.as_slice(), VecDeque::new(), 0);
             while !rest.is_empty() {
-                receiver.place();
+                receiver.choose_targets();
                 let bytes = fill(&receiver, &mut rest, 150);
-                receiver.received(bytes, true, CONN, &mut events);
-                while let Parsed::Offered(offer) = receiver.parse(&arena, CONN, &mut events) {
+                receiver.on_received(bytes, true, CONN, &mut events);
+                while let ParseOutcome::Offered(offer) = receiver.parse(&arena, CONN, &mut events) {
                     assert_eq!(offer.request, 1);
                     offers += 1;
                 }

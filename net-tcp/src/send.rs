@@ -1,7 +1,14 @@
 //! Sending: frames wait in a bounded queue and leave gathered, many per system call.
+//!
+//! # Invariants
+//!
+//! - Items leave whole and in order. Only the first one can have left in part.
+//! - Nothing that a prepared send points to moves or is freed before `advance`.
+//! - The kernel never reports more bytes than were queued.
 
-use crate::records::Writer;
+use crate::records::RecordWriter;
 use io_uring::{opcode, squeue, types};
+use reactor::invariant::{OrBug, holds};
 use reactor::session::Cipher;
 use reactor::{Frame, Full, IoBuf, Mono, SEND_QUEUE_FRAMES};
 use std::collections::VecDeque;
@@ -10,25 +17,27 @@ use std::os::fd::RawFd;
 /// Pieces in one send: two per frame with a payload, so up to 64 of those. The last payload may add one for each block, if it is
 /// scattered.
 const PIECES_MAX: usize = 128;
+/// A head and a payload.
+const ITEM_PIECES: usize = 2;
 /// Bytes in one send, roughly: what a socket's buffer takes before it makes us wait anyway.
 const SEND_BYTES_MAX: usize = 1 << 20;
 /// A send of at most this many bytes practically always fits a socket's buffer.
 const SHORT_BYTES: usize = 32 * 1024;
-/// How long a peer may take, in milliseconds, until all has left that waited for it at one time. One that takes a little
-/// now and then keeps our memory, and acknowledges enough for the kernel to bear with it. As long as over RDMA
-/// (`net-rdma`, link/stall.rs); it does not get shorter where much waits, as there are honest networks that slow.
-pub(crate) const SLOW_MS: u64 = 30_000;
+/// How long a peer may take to read all that was queued for it at one time. One that reads a little now and then keeps our memory,
+/// and acknowledges enough for the kernel to tolerate it. RDMA has the same limit. Here it does not get shorter when much is queued,
+/// as some honest networks are that slow.
+pub(crate) const SLOW_READER_MS: u64 = 30_000;
 /// Memory that each of a connection's two buffers of headers keeps when it is empty: some 300 frames.
 const HEADS_KEPT_BYTES: usize = 32 * 1024;
 
 /// One frame, or one run of raw bytes (then without a head).
-struct Item {
+struct QueuedItem {
     /// Bytes of its header and checksums.
     head: usize,
     payload: Option<IoBuf>,
 }
 
-impl Item {
+impl QueuedItem {
     fn len(&self) -> usize {
         self.head + self.payload.as_ref().map_or(0, IoBuf::len)
     }
@@ -44,26 +53,44 @@ fn push_piece(pieces: &mut Vec<libc::iovec>, memory: *const [u8]) {
     }
 }
 
+/// The end of the queue at some moment. The peer has `SLOW_READER_MS` to read up to there.
+struct Watermark {
+    /// Counted like `Sender::items_sent`.
+    items: u64,
+    set_at: Mono,
+}
+
+struct Encryption {
+    /// The connection's first items, which were queued before the keys were known and leave in the clear.
+    clear_items: u64,
+    writer: Box<RecordWriter>,
+}
+
+/// A send for the ring.
+pub(crate) struct PreparedSend {
+    pub(crate) entry: squeue::Entry,
+    /// It is likely to complete while it is submitted.
+    pub(crate) is_short: bool,
+}
+
 /// A connection's outgoing side.
 pub(crate) struct Sender {
-    queue: VecDeque<Item>,
+    queue: VecDeque<QueuedItem>,
     /// The heads of the first items, back to back from `heads_start` on. The kernel reads them, so they must not move.
     heads: Vec<u8>,
     heads_start: usize,
     /// Those of the other items. They take the place of `heads` when that is used up.
     later_heads: Vec<u8>,
     /// Bytes of the first item that have left already.
-    done: usize,
+    front_sent: usize,
     /// Bytes of payload in the queue.
-    payload: usize,
+    payload_bytes: usize,
     /// Items that have left since the beginning.
-    left: u64,
-    /// How many will have left once all is gone that waited at some time, and that time.
-    due: (u64, Mono),
+    items_sent: u64,
+    watermark: Watermark,
     pieces: Vec<libc::iovec>,
     message: libc::msghdr,
-    /// Encrypts all that follows once this many items have left.
-    records: Option<(u64, Box<Writer>)>,
+    encryption: Option<Encryption>,
     /// Frames go by another transport now, so an empty queue keeps no memory.
     is_switched: bool,
 }
@@ -75,21 +102,27 @@ impl Sender {
             heads: Vec::new(),
             heads_start: 0,
             later_heads: Vec::new(),
-            done: 0,
-            payload: 0,
-            left: 0,
-            due: (0, Mono(0)),
+            front_sent: 0,
+            payload_bytes: 0,
+            items_sent: 0,
+            watermark: Watermark { items: 0, set_at: Mono(0) },
             pieces: Vec::with_capacity(PIECES_MAX),
             // SAFETY: msghdr is plain data, for which zero bytes are a valid (empty) value.
             message: unsafe { std::mem::zeroed() },
-            records: None,
+            encryption: None,
             is_switched: false,
         }
     }
 
     /// What is queued from now on is encrypted.
     pub(crate) fn encrypt(&mut self, cipher: Cipher) {
-        self.records = Some((self.left + self.queue.len() as u64, Box::new(Writer::new(cipher))));
+        let writer = Box::new(RecordWriter::new(cipher));
+        self.encryption = Some(Encryption { clear_items: self.items_queued(), writer });
+    }
+
+    /// Items that have been queued since the beginning.
+    fn items_queued(&self) -> u64 {
+        self.items_sent + self.queue.len() as u64
     }
 
     /// Frees its memory, now and whenever all has left.
@@ -106,7 +139,7 @@ impl Sender {
     }
 
     fn unsent_records(&self) -> &[u8] {
-        self.records.as_ref().map_or(&[], |(_, writer)| writer.unsent())
+        self.encryption.as_ref().map_or(&[], |encryption| encryption.writer.unsent())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -119,20 +152,20 @@ impl Sender {
     }
 
     /// Bytes of payload that wait, those included that are being sent.
-    pub(crate) fn payload(&self) -> usize {
-        self.payload
+    pub(crate) fn payload_bytes(&self) -> usize {
+        self.payload_bytes
     }
 
-    /// Whether the peer is too slow. To be asked now and then, also while nothing waits.
-    pub(crate) fn is_too_slow(&mut self, now: Mono) -> bool {
-        if self.left >= self.due.0 {
-            self.due = (self.left + self.queue.len() as u64, now);
+    /// Returns whether the peer reads too slowly. Each call sets a new watermark if the last one was reached.
+    pub(crate) fn poll_overdue(&mut self, now: Mono) -> bool {
+        if self.items_sent >= self.watermark.items {
+            self.watermark = Watermark { items: self.items_queued(), set_at: now };
         }
-        !self.queue.is_empty() && now >= self.due.1.plus_ms(SLOW_MS)
+        !self.queue.is_empty() && now >= self.watermark.set_at.plus_ms(SLOW_READER_MS)
     }
 
-    fn push(&mut self, item: Item) {
-        self.payload += item.payload.as_ref().map_or(0, IoBuf::len);
+    fn push(&mut self, item: QueuedItem) {
+        self.payload_bytes += item.payload.as_ref().map_or(0, IoBuf::len);
         self.queue.push_back(item);
     }
 
@@ -140,9 +173,10 @@ impl Sender {
         if self.queue.len() >= SEND_QUEUE_FRAMES {
             return Err(Full);
         }
+
         let before = self.later_heads.len();
         frame.header.append_to(&frame.crcs, &mut self.later_heads);
-        self.push(Item { head: self.later_heads.len() - before, payload: frame.payload });
+        self.push(QueuedItem { head: self.later_heads.len() - before, payload: frame.payload });
         Ok(())
     }
 
@@ -151,7 +185,7 @@ impl Sender {
             return Err(Full);
         }
         if !bytes.is_empty() {
-            self.push(Item { head: 0, payload: Some(bytes) });
+            self.push(QueuedItem { head: 0, payload: Some(bytes) });
         }
         Ok(())
     }
@@ -165,14 +199,17 @@ impl Sender {
             self.heads.shrink_to(HEADS_KEPT_BYTES);
             std::mem::swap(&mut self.heads, &mut self.later_heads);
         }
+
         let mut heads = self.heads.get(self.heads_start..).unwrap_or(&[]);
         self.pieces.clear();
-        let mut skip = self.done;
+        let mut skip = self.front_sent;
         let mut bytes = 0;
         for item in self.queue.iter().take(items) {
-            if self.pieces.len() + 2 > PIECES_MAX || bytes >= SEND_BYTES_MAX {
+            if self.pieces.len() + ITEM_PIECES > PIECES_MAX || bytes >= SEND_BYTES_MAX {
                 break;
             }
+
+            // An item whose head is in `later_heads` waits for the next send.
             let Some(head) = heads.split_off(..item.head) else { break };
             if skip < head.len() {
                 push_piece(&mut self.pieces, &head[skip..]);
@@ -189,35 +226,44 @@ impl Sender {
         bytes
     }
 
-    /// The same on an encrypted connection. Items have left as soon as they are in a record.
-    fn gather_records(&mut self) -> usize {
-        let clear = self.records.as_ref().map_or(0, |(from, _)| from.saturating_sub(self.left));
-        if clear > 0 {
-            return self.gather(clear as usize);
+    /// Like `gather`, for an encrypted connection.
+    fn gather_records(&mut self, clear_items: u64) -> usize {
+        if self.items_sent < clear_items {
+            return self.gather((clear_items - self.items_sent) as usize);
         }
         if self.unsent_records().is_empty() {
-            self.gather(usize::MAX);
-            // SAFETY: `gather` has just made the pieces from heads and payloads that this holds.
-            let bytes = |piece: &libc::iovec| unsafe {
-                std::slice::from_raw_parts(piece.iov_base.cast::<u8>(), piece.iov_len)
-            };
-            let taken =
-                self.records.as_mut().map_or(0, |(_, writer)| writer.fill(self.pieces.iter().map(bytes)));
-            self.advance_items(taken);
+            self.encrypt_batch();
         }
-        let unsent = self.unsent_records();
-        let piece = libc::iovec { iov_base: unsent.as_ptr().cast_mut().cast(), iov_len: unsent.len() };
+
         self.pieces.clear();
-        self.pieces.extend((piece.iov_len > 0).then_some(piece));
-        piece.iov_len
+        let unsent = std::ptr::from_ref(self.unsent_records());
+        if !unsent.is_empty() {
+            push_piece(&mut self.pieces, unsent);
+        }
+        unsent.len()
     }
 
-    /// The next send of what is queued, and whether it is short; it points into this, which must stay where
-    /// it is.
-    pub(crate) fn next(&mut self, fd: RawFd) -> Option<(squeue::Entry, bool)> {
-        let bytes = if self.records.is_some() { self.gather_records() } else { self.gather(usize::MAX) };
+    /// Copies the next items into records. They count as sent from then on.
+    fn encrypt_batch(&mut self) {
+        self.gather(usize::MAX);
+        let Some(encryption) = self.encryption.as_mut().or_bug() else { return };
+
+        // SAFETY: `gather` has just made the pieces from heads and payloads that this holds.
+        let bytes = |piece: &libc::iovec| unsafe {
+            std::slice::from_raw_parts(piece.iov_base.cast::<u8>(), piece.iov_len)
+        };
+        let taken = encryption.writer.fill(self.pieces.iter().map(bytes));
+        self.advance_items(taken);
+    }
+
+    /// The next send, if anything is queued. It points into the sender, which must not move.
+    pub(crate) fn prepare(&mut self, fd: RawFd) -> Option<PreparedSend> {
+        let bytes = match &self.encryption {
+            Some(encryption) => self.gather_records(encryption.clear_items),
+            None => self.gather(usize::MAX),
+        };
+
         let flags = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
-        let short = bytes <= SHORT_BYTES;
         let entry = match self.pieces.as_slice() {
             [] => return None,
             [one] => {
@@ -230,35 +276,38 @@ impl Sender {
                 opcode::SendMsg::new(types::Fd(fd), &raw const self.message).flags(flags as u32).build()
             }
         };
-        Some((entry, short))
+        Some(PreparedSend { entry, is_short: bytes <= SHORT_BYTES })
     }
 
     /// `bytes` have left.
     pub(crate) fn advance(&mut self, bytes: usize) {
-        match &mut self.records {
-            Some((_, writer)) if !writer.unsent().is_empty() => writer.advance(bytes),
+        match &mut self.encryption {
+            Some(Encryption { writer, .. }) if !writer.unsent().is_empty() => writer.advance(bytes),
             _ => self.advance_items(bytes),
         }
     }
 
     #[inline]
     fn advance_items(&mut self, bytes: usize) {
-        self.done += bytes;
+        self.front_sent += bytes;
         while let Some(front) = self.queue.front() {
             let len = front.len();
-            if self.done < len {
+            if self.front_sent < len {
                 return;
             }
-            self.done -= len;
+
+            self.front_sent -= len;
             if let Some(item) = self.queue.pop_front() {
-                self.left += 1;
-                self.payload -= item.payload.as_ref().map_or(0, IoBuf::len);
+                self.items_sent += 1;
+                self.payload_bytes -= item.payload.as_ref().map_or(0, IoBuf::len);
                 self.heads_start += item.head;
             }
         }
-        // Back to its beginning: what is queued next finds memory that is in the cache.
+
+        holds(self.front_sent == 0);
+        // Clearing rewinds the empty ring buffer, so the next items use memory that is in the cache.
         self.queue.clear();
-        self.done = 0;
+        self.front_sent = 0;
         if self.is_switched {
             self.shrink_when_empty();
         }
@@ -276,7 +325,7 @@ mod tests {
     }
 
     fn lens(sender: &mut Sender) -> Vec<usize> {
-        sender.next(0);
+        sender.prepare(0);
         sender.pieces.iter().map(|piece| piece.iov_len).collect()
     }
 
@@ -294,7 +343,7 @@ mod tests {
         sender.advance(4000 + 2 * HEADER_BYTES + 8191);
         assert_eq!(lens(&mut sender), [1]);
         sender.advance(1);
-        assert!(sender.is_empty() && sender.next(0).is_none());
+        assert!(sender.is_empty() && sender.prepare(0).is_none());
     }
 
     proptest::proptest! {
@@ -304,7 +353,7 @@ mod tests {
         ) {
             let (mut sender, mut queued, mut sent) = (Sender::new(), Vec::new(), Vec::new());
             for (frames, most) in steps.into_iter().chain([(0, usize::MAX); 40]) {
-                sender.next(0);
+                sender.prepare(0);
                 for nth in 0..frames {
                     let mut frame = frame(nth % 3 * 100);
                     frame.header.request = queued.len() as u64;
@@ -323,16 +372,16 @@ mod tests {
         }
     }
 
-    /// For how long a peer is borne with that takes a frame every `pause_ms`, of which `waiting` always wait.
-    fn borne_with_for_ms(waiting: usize, pause_ms: u64) -> Option<u64> {
+    /// For how long a peer is tolerated that takes a frame every `pause_ms`, of which `waiting` always wait.
+    fn tolerated_for_ms(waiting: usize, pause_ms: u64) -> Option<u64> {
         let (mut sender, begin) = (Sender::new(), Mono(7));
         let mut now = begin;
-        while now < begin.plus_ms(20 * SLOW_MS) {
+        while now < begin.plus_ms(20 * SLOW_READER_MS) {
             while sender.len() < waiting {
                 sender.push_frame(frame(4096)).unwrap();
             }
-            assert_eq!(sender.payload(), waiting * 4096);
-            if sender.is_too_slow(now) {
+            assert_eq!(sender.payload_bytes(), waiting * 4096);
+            if sender.poll_overdue(now) {
                 return Some(now.since(begin) / 1_000_000);
             }
             now = now.plus_ms(pause_ms);
@@ -343,16 +392,16 @@ mod tests {
 
     #[test]
     fn a_peer_that_takes_its_answers_in_drips_is_given_up_and_a_slow_one_is_not() {
-        assert_eq!(borne_with_for_ms(1000, 1_000), Some(SLOW_MS));
-        assert_eq!(borne_with_for_ms(31, 1_000), Some(SLOW_MS));
-        assert_eq!(borne_with_for_ms(20, 1_000), None);
-        assert_eq!(borne_with_for_ms(1000, 20), None);
+        assert_eq!(tolerated_for_ms(1000, 1_000), Some(SLOW_READER_MS));
+        assert_eq!(tolerated_for_ms(31, 1_000), Some(SLOW_READER_MS));
+        assert_eq!(tolerated_for_ms(20, 1_000), None);
+        assert_eq!(tolerated_for_ms(1000, 20), None);
         // Nothing waited for long: what begins to wait now has all its time.
         let mut sender = Sender::new();
-        assert!(!sender.is_too_slow(Mono(0).plus_ms(SLOW_MS)));
+        assert!(!sender.poll_overdue(Mono(0).plus_ms(SLOW_READER_MS)));
         sender.push_frame(frame(0)).unwrap();
-        assert!(!sender.is_too_slow(Mono(0).plus_ms(3 * SLOW_MS)));
-        assert!(sender.is_too_slow(Mono(0).plus_ms(4 * SLOW_MS)));
+        assert!(!sender.poll_overdue(Mono(0).plus_ms(3 * SLOW_READER_MS)));
+        assert!(sender.poll_overdue(Mono(0).plus_ms(4 * SLOW_READER_MS)));
     }
 
     #[test]

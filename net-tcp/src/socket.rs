@@ -1,16 +1,14 @@
 //! Sockets and their options.
 
-use crate::info::Info;
-use crate::send::SLOW_MS;
+use crate::send::SLOW_READER_MS;
 use reactor::NetError;
-use reactor::backend::{Delivery, LinkSocket};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 /// Connections the kernel may hold before they are accepted: a restart of all clients at once.
 const BACKLOG: i32 = 1024;
-/// Seconds of silence before the kernel asks whether the peer is alive, between questions, and how many.
+/// The silence before the first keepalive probe, the time between probes, and their number.
 const KEEPALIVE_IDLE_S: i32 = 3;
 const KEEPALIVE_INTERVAL_S: i32 = 1;
 const KEEPALIVE_PROBES: i32 = 3;
@@ -20,6 +18,23 @@ const CONGESTION: [&[u8]; 2] = [b"cubic", b"reno"];
 const CONGESTION_NAME_BYTES: usize = 16;
 /// How long sent bytes may stay unacknowledged before the connection is broken, in milliseconds.
 const USER_TIMEOUT_MS: i32 = 5_000;
+
+/// The error of a system call.
+pub(crate) type Errno = i32;
+
+/// A unix socket knows none of TCP's options.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum SocketKind {
+    Tcp,
+    Unix,
+}
+
+/// What `TCP_USER_TIMEOUT` is set for. The kernel has this one timeout for unacknowledged bytes and for a closed window.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum UserTimeout {
+    DeadHost,
+    SlowReader,
+}
 
 /// A socket address as the kernel wants it.
 pub(crate) struct RawAddr {
@@ -95,13 +110,13 @@ impl RawAddr {
     }
 }
 
-fn last_errno() -> i32 {
+fn last_errno() -> Errno {
     io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)
 }
 
 /// A stream socket of the address's family. Not marked non-blocking: io_uring would then give EAGAIN
 /// back instead of waiting.
-pub(crate) fn stream(addr: SocketAddr) -> Result<OwnedFd, i32> {
+pub(crate) fn stream(addr: SocketAddr) -> Result<OwnedFd, Errno> {
     let family = if addr.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     // SAFETY: plain system call; the result is checked before it becomes an owned descriptor.
     let fd = unsafe { libc::socket(family, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0) };
@@ -109,20 +124,21 @@ pub(crate) fn stream(addr: SocketAddr) -> Result<OwnedFd, i32> {
     if fd < 0 { Err(last_errno()) } else { Ok(unsafe { OwnedFd::from_raw_fd(fd) }) }
 }
 
-fn set_bytes(fd: &OwnedFd, level: i32, option: i32, value: &[u8]) -> Result<(), i32> {
+fn set_bytes(fd: &OwnedFd, level: i32, option: i32, value: &[u8]) -> Result<(), Errno> {
     let len = value.len() as libc::socklen_t;
     // SAFETY: passes live bytes and their length.
     let done = unsafe { libc::setsockopt(fd.as_raw_fd(), level, option, value.as_ptr().cast(), len) };
     if done == 0 { Ok(()) } else { Err(last_errno()) }
 }
 
-fn set(fd: &OwnedFd, level: i32, option: i32, value: i32) -> Result<(), i32> {
+fn set(fd: &OwnedFd, level: i32, option: i32, value: i32) -> Result<(), Errno> {
     set_bytes(fd, level, option, &value.to_ne_bytes())
 }
 
 /// An option's value, padded with zeroes.
-pub(crate) fn get<const N: usize>(fd: &impl AsRawFd, level: i32, option: i32) -> Result<[u8; N], i32> {
-    let (mut value, mut len) = ([0u8; N], N as libc::socklen_t);
+pub(crate) fn get<const N: usize>(fd: &impl AsRawFd, level: i32, option: i32) -> Result<[u8; N], Errno> {
+    let mut value = [0u8; N];
+    let mut len = N as libc::socklen_t;
     // SAFETY: value and length are valid to write to, and the length says how much room there is.
     let got =
         unsafe { libc::getsockopt(fd.as_raw_fd(), level, option, value.as_mut_ptr().cast(), &raw mut len) };
@@ -130,7 +146,7 @@ pub(crate) fn get<const N: usize>(fd: &impl AsRawFd, level: i32, option: i32) ->
 }
 
 /// Options of every connection: no delay, and an end within seconds when the peer is gone.
-pub(crate) fn tune(fd: &OwnedFd) -> Result<(), i32> {
+pub(crate) fn tune(fd: &OwnedFd) -> Result<(), Errno> {
     set(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY, 1)?;
     choose_congestion(fd);
     set(fd, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
@@ -140,9 +156,12 @@ pub(crate) fn tune(fd: &OwnedFd) -> Result<(), i32> {
     set(fd, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, USER_TIMEOUT_MS)
 }
 
-/// Gives a peer the time of a slow reader, or again that of a dead host: the kernel has one timeout for both.
-pub(crate) fn set_patient(fd: &OwnedFd, patient: bool) {
-    let ms = if patient { SLOW_MS as i32 } else { USER_TIMEOUT_MS };
+/// Sets how long the kernel waits for the peer.
+pub(crate) fn set_user_timeout(fd: &OwnedFd, timeout: UserTimeout) {
+    let ms = match timeout {
+        UserTimeout::DeadHost => USER_TIMEOUT_MS,
+        UserTimeout::SlowReader => SLOW_READER_MS as i32,
+    };
     // Only a unix socket refuses, which has no timeout.
     let _ = set(fd, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, ms);
 }
@@ -161,13 +180,17 @@ fn set_congestion(fd: &OwnedFd, name: &[u8]) -> bool {
 fn choose_congestion(fd: &OwnedFd) {
     if has_congestion(fd, b"bbr") {
         // A kernel that grants none of ours keeps its own.
-        let _ = CONGESTION.iter().any(|name| set_congestion(fd, name));
+        for name in CONGESTION {
+            if set_congestion(fd, name) {
+                break;
+            }
+        }
     }
 }
 
 /// Lets a socket listen on an address that the host does not have yet: it serves as soon as that is there. At boot an
 /// address may come minutes later, with a switch or a DHCP server.
-fn listen_in_advance(fd: &OwnedFd, at: SocketAddr) {
+fn enable_freebind(fd: &OwnedFd, at: SocketAddr) {
     // A kernel that refuses says the same when the address is bound.
     let _ = match at {
         SocketAddr::V4(_) => set(fd, libc::IPPROTO_IP, libc::IP_FREEBIND, 1),
@@ -180,9 +203,10 @@ pub(crate) fn listen(at: SocketAddr) -> Result<(OwnedFd, SocketAddr), NetError> 
     let error = |errno| if errno == libc::EADDRINUSE { NetError::InUse } else { NetError::Os(errno) };
     let fd = stream(at).map_err(error)?;
     set(&fd, libc::SOL_SOCKET, libc::SO_REUSEADDR, 1).map_err(error)?;
-    listen_in_advance(&fd, at);
-    // What it accepts is connected before anybody could choose.
+    enable_freebind(&fd, at);
+    // Accepted sockets inherit this. For their own `tune` it is too late, as they are connected.
     choose_congestion(&fd);
+
     let addr = RawAddr::of(at);
     // SAFETY: the address is live and its length is its own.
     if unsafe { libc::bind(fd.as_raw_fd(), addr.as_ptr(), addr.len) } != 0 {
@@ -192,13 +216,22 @@ pub(crate) fn listen(at: SocketAddr) -> Result<(OwnedFd, SocketAddr), NetError> 
     if unsafe { libc::listen(fd.as_raw_fd(), BACKLOG) } != 0 {
         return Err(error(last_errno()));
     }
-    let bound = local(&fd).map_err(error)?;
+
+    let bound = local_address(&fd).map_err(error)?;
     Ok((fd, bound))
 }
 
-/// Whether a socket speaks TCP; a unix socket knows none of its options.
-pub(crate) fn is_tcp(fd: &OwnedFd) -> Result<bool, i32> {
-    Ok(i32::from_ne_bytes(get(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)?) == libc::IPPROTO_TCP)
+/// The kind of a socket that was made elsewhere.
+pub(crate) fn kind(fd: &OwnedFd) -> Result<SocketKind, Errno> {
+    let protocol = i32::from_ne_bytes(get(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)?);
+    Ok(if protocol == libc::IPPROTO_TCP { SocketKind::Tcp } else { SocketKind::Unix })
+}
+
+pub(crate) fn has_hung_up(fd: &OwnedFd) -> bool {
+    let mut entry = libc::pollfd { fd: fd.as_raw_fd(), events: 0, revents: 0 };
+    // SAFETY: one live entry, and no wait.
+    let ready = unsafe { libc::poll(&mut entry, 1, 0) };
+    ready > 0 && entry.revents & libc::POLLHUP != 0
 }
 
 /// The process that has connected to a unix socket; `None` for TCP, and for a process outside our PID namespace.
@@ -208,7 +241,7 @@ pub fn peer_process(socket: &impl AsRawFd) -> Option<u32> {
 }
 
 /// The address of this end.
-pub(crate) fn local(fd: &OwnedFd) -> Result<SocketAddr, i32> {
+pub(crate) fn local_address(fd: &OwnedFd) -> Result<SocketAddr, Errno> {
     let mut bound = RawAddr::empty();
     // SAFETY: storage and length are valid to write to, and the length says how much room there is.
     let got =
@@ -217,24 +250,10 @@ pub(crate) fn local(fd: &OwnedFd) -> Result<SocketAddr, i32> {
 }
 
 /// A connection's socket, which others may ask about the connection while its core uses it.
-pub(crate) struct Stream(pub(crate) OwnedFd);
+pub(crate) struct SharedSocket(pub(crate) OwnedFd);
 
-impl LinkSocket for Stream {
-    fn round_trip_us(&self) -> Option<u64> {
-        Info::of(&self.0)?.round_trip_us()
-    }
-
-    fn delivery(&self) -> Option<Delivery> {
-        Some(Info::of(&self.0)?.delivery())
-    }
-
-    fn local(&self) -> Option<SocketAddr> {
-        local(&self.0).ok()
-    }
-}
-
-/// Ends both directions, so that outstanding operations on the socket complete.
-pub(crate) fn shut(fd: &OwnedFd, how: i32) {
+/// Shuts down one direction or both. Outstanding operations in those directions complete.
+pub(crate) fn shutdown(fd: &OwnedFd, how: i32) {
     // SAFETY: plain system call on an owned descriptor. It fails when the peer is gone already: fine.
     unsafe { libc::shutdown(fd.as_raw_fd(), how) };
 }
@@ -242,6 +261,7 @@ pub(crate) fn shut(fd: &OwnedFd, how: i32) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use reactor::backend::LinkSocket;
 
     #[test]
     fn addresses_survive_the_kernel_form() {
@@ -281,11 +301,11 @@ mod tests {
     fn both_sides_know_the_round_trip_from_the_handshake_on() {
         let (there, here) = connection();
         let peer = there.local_addr().unwrap();
-        let (there, here) = (Stream(there.into()), Stream(here));
+        let (there, here) = (SharedSocket(there.into()), SharedSocket(here));
         assert!(there.round_trip_us().is_some() && here.round_trip_us().is_some());
         assert_eq!(there.local(), Some(peer));
         let (unconnected, at) = listen("127.0.0.1:0".parse().unwrap()).unwrap();
-        let unconnected = Stream(unconnected);
+        let unconnected = SharedSocket(unconnected);
         assert_eq!((unconnected.round_trip_us(), unconnected.local()), (None, Some(at)));
     }
 

@@ -1,63 +1,53 @@
-//! One core's listeners and connections.
+//! One core's listeners and connections: it routes calls, completions and timeouts to them.
+//!
+//! # Invariants
+//!
+//! - Each connection ends with exactly one `Event::Closed`, unless it is detached. The service may still name it afterwards, and
+//!   such calls do nothing.
+//! - A slot is freed only when its connection has nothing in the ring, so every completion finds its owner.
+//! - `dirty`, `starved` and `deadlines` are only hints, which may outlive their connections. A connection's own state decides.
 
-use crate::conn::{Conn, Op, Phase, reason_of, user_data};
-use crate::raw::RawStream;
-use crate::recv::Parsed;
-use crate::socket::{self, RawAddr};
-use io_uring::{cqueue, opcode, types};
+use crate::conn::{Conn, Direction};
+use crate::listener::{AcceptedSocket, Listener};
+use crate::op::SocketOp;
+use crate::recv::{OfferPolicy, ParseOutcome, Receiver};
+use crate::socket::{self, Errno, SocketKind};
+use crate::table::{ConnTable, slot_of};
 use reactor::backend::{Transport, TransportIo, open_files};
+use reactor::invariant::OrBug;
 use reactor::{
-    CONNECT_TIMEOUT_MS, CORE_CONNECTIONS_MAX, CloseReason, ConnId, Event, FRAME_STALL_MS, Frame, Framing,
-    Full, IoBuf, Mono, NetError, Protection, Shortage, Token,
+    CONNECT_TIMEOUT_MS, CloseReason, ConnId, Event, Frame, Framing, Full, IoBuf, Mono, NetError, Protection,
+    Token,
 };
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use wire::{BlockCrcs, FrameKind, Status};
+use std::os::fd::OwnedFd;
 
-/// Low bits of a `ConnId` that hold the slot; the others count connections.
-const SLOT_BITS: u32 = 20;
-/// How long accepting pauses after an error such as too many open files, in milliseconds.
-const ACCEPT_PAUSE_MS: u64 = 100;
-/// How often it is looked for peers that take their answers too slowly, in milliseconds: twice before the kernel would
-/// give up on one.
+/// The interval of the check for slow readers. It runs twice before the kernel would give up on one.
 const SLOW_CHECK_MS: u64 = 2_000;
-/// How often connections that wait for buffers look again when nothing else turns the loop.
+/// The interval at which connections that wait for buffers try again, when nothing else turns the loop.
 const STARVED_RETRY_MS: u64 = 1;
-
-struct Listener {
-    fd: OwnedFd,
-    framing: Framing,
-    token: Token,
-    /// It is a TCP socket: what it accepts gets our options.
-    tcp: bool,
-    /// Where the kernel writes the peer's address.
-    peer: RawAddr,
-    resume_at: Option<Mono>,
-}
 
 /// TCP for one core.
 #[derive(Default)]
 pub struct TcpTransport {
-    // Boxed, because the kernel holds pointers into them.
-    #[allow(clippy::vec_box, reason = "listeners must not move while an accept is in flight")]
-    listeners: Vec<Box<Listener>>,
-    conns: Vec<Option<Box<Conn>>>,
-    free: Vec<u32>,
-    made: u64,
+    listeners: Vec<Listener>,
+    conns: ConnTable,
+    /// The slots of connections with something to send.
     dirty: Vec<u32>,
-    /// Since when frames wait for the next turn: see `send_queued`.
+    /// Since when frames wait for the next turn: see `flush_dirty`.
     deferred: Option<Mono>,
+    /// The slots of connections that wait for buffers.
     starved: VecDeque<u32>,
     starved_retry: Option<Mono>,
+    /// The timeouts of connecting and of lingering.
     deadlines: BinaryHeap<Reverse<(Mono, ConnId)>>,
-    /// When to look for connections whose frame has stopped half-way.
+    /// When `close_stalled` is due.
     stall_check: Option<Mono>,
-    /// When to look for peers that take their answers too slowly.
+    /// When `close_slow_readers` is due.
     slow_check: Option<Mono>,
-    /// See `beneath`.
-    passes_offers: bool,
+    offers: OfferPolicy,
 }
 
 impl TcpTransport {
@@ -66,350 +56,233 @@ impl TcpTransport {
         Self::default()
     }
 
-    /// The same, as the reactor's factories want it.
+    /// A transport in the form that the reactor's factories return.
     pub fn boxed() -> Box<dyn Transport> {
         Box::new(Self::default())
     }
 
-    /// The same, beneath a transport that offers another path and answers such offers itself.
+    /// A transport to lie beneath one that offers another path, and that answers such offers itself.
     pub fn beneath() -> Box<dyn Transport> {
-        Box::new(Self { passes_offers: true, ..Self::default() })
-    }
-
-    fn slot_of(conn: ConnId) -> u32 {
-        (conn.0 & ((1 << SLOT_BITS) - 1)) as u32
-    }
-
-    fn get(&mut self, conn: ConnId) -> Option<&mut Conn> {
-        let slot = Self::slot_of(conn) as usize;
-        self.conns.get_mut(slot)?.as_deref_mut().filter(|found| found.id == conn)
-    }
-
-    fn at(&mut self, slot: u32) -> Option<&mut Conn> {
-        self.conns.get_mut(slot as usize)?.as_deref_mut()
-    }
-
-    /// A fresh number, also for connections that never come to be.
-    fn number(&mut self, slot: u32) -> ConnId {
-        self.made += 1;
-        ConnId(self.made << SLOT_BITS | u64::from(slot))
-    }
-
-    fn insert(&mut self, fd: OwnedFd, framing: Framing, phase: Phase) -> Option<ConnId> {
-        let raw = if framing == Framing::Raw { Some(RawStream::new()?) } else { None };
-        let slot = match self.free.pop() {
-            Some(slot) => slot,
-            None if self.conns.len() < CORE_CONNECTIONS_MAX => {
-                self.conns.push(None);
-                self.conns.len() as u32 - 1
-            }
-            None => {
-                open_files::report(Shortage::Connections { limit: CORE_CONNECTIONS_MAX });
-                return None;
-            }
-        };
-        let id = self.number(slot);
-        if let Some(place) = self.conns.get_mut(slot as usize) {
-            let conn = place.insert(Box::new(Conn::new(id, slot, fd, framing, phase, self.passes_offers)));
-            conn.recv.raw = raw;
-        }
-        Some(id)
-    }
-
-    /// After anything that may have ended it: says `Closed` and frees the slot.
-    fn settle(&mut self, io: &mut TransportIo<'_>, slot: u32) {
-        let Some(conn) = self.at(slot) else { return };
-        let (Some(reason), id) = (conn.ended(), conn.id) else { return };
-        if conn.framing == Framing::Frames {
-            io.stats.links.closed(id, conn.to(), reason);
-        }
-        if let Some(place) = self.conns.get_mut(slot as usize) {
-            *place = None;
-        }
-        self.free.push(slot);
-        io.events.push_back(Event::Closed { conn: id, reason });
-    }
-
-    fn mark_dirty(&mut self, slot: u32) {
-        if let Some(conn) = self.at(slot)
-            && !conn.dirty
-        {
-            conn.dirty = true;
-            self.dirty.push(slot);
-        }
+        Box::new(Self { offers: OfferPolicy::Deliver, ..Self::default() })
     }
 
     fn add_listener(
         &mut self,
         io: &mut TransportIo<'_>,
         fd: OwnedFd,
-        tcp: bool,
+        kind: SocketKind,
         framing: Framing,
         token: Token,
     ) {
-        let peer = RawAddr::empty();
-        self.listeners.push(Box::new(Listener { fd, framing, token, tcp, peer, resume_at: None }));
-        self.start_accept(io, self.listeners.len() as u32 - 1);
+        let index = self.listeners.len();
+        self.listeners.push(Listener::new(index as u32, fd, kind, framing, token));
+        self.listeners[index].start_accept(io);
     }
 
-    fn start_accept(&mut self, io: &mut TransportIo<'_>, index: u32) {
-        let Some(listener) = self.listeners.get_mut(index as usize) else { return };
-        listener.resume_at = None;
-        listener.peer = RawAddr::empty();
-        let entry = opcode::Accept::new(
-            types::Fd(listener.fd.as_raw_fd()),
-            (&raw mut listener.peer.storage).cast(),
-            &raw mut listener.peer.len,
-        )
-        .flags(libc::SOCK_CLOEXEC)
-        .build();
-        // SAFETY: the address lies in the boxed listener, which lives as long as the transport.
-        unsafe { io.ring.push_net(entry, user_data(Op::Accept, index)) }
+    fn add_conn(&mut self, fd: OwnedFd, framing: Framing, direction: Direction) -> Result<&mut Conn, Errno> {
+        let receiver = match framing {
+            Framing::Frames => Receiver::new(self.offers),
+            Framing::Raw => Receiver::raw().map_err(|_| libc::ENOBUFS)?,
+        };
+
+        self.conns.insert(|id, slot| Conn::new(id, slot, fd, direction, receiver)).map_err(|shortage| {
+            open_files::report(shortage);
+            libc::ENOBUFS
+        })
     }
 
-    fn accepted(&mut self, io: &mut TransportIo<'_>, index: u32, result: i32) {
-        let Some(listener) = self.listeners.get_mut(index as usize) else { return };
-        if result < 0 {
-            match -result {
-                libc::ECANCELED => return,
-                libc::EINTR | libc::EAGAIN | libc::ECONNABORTED => {}
-                errno => {
-                    if errno == libc::EMFILE {
-                        open_files::report_exhaustion();
-                    } else {
-                        tracing::warn!(error = %std::io::Error::from_raw_os_error(errno), "accepting pauses");
-                    }
-                    listener.resume_at = Some(io.now.plus_ms(ACCEPT_PAUSE_MS));
-                    return;
-                }
-            }
-            return self.start_accept(io, index);
+    fn try_connect(
+        &mut self,
+        io: &mut TransportIo<'_>,
+        to: SocketAddr,
+        framing: Framing,
+    ) -> Result<ConnId, Errno> {
+        let fd = open_files::open_socket(|| socket::stream(to))?;
+        socket::tune(&fd)?;
+        let conn = self.add_conn(fd, framing, Direction::Outbound)?;
+        let id = conn.id();
+
+        let deadline = io.now.plus_ms(CONNECT_TIMEOUT_MS);
+        conn.connect(io, to, deadline);
+        self.deadlines.push(Reverse((deadline, id)));
+        Ok(id)
+    }
+
+    /// Follows everything that may have ended a connection.
+    fn remove_if_ended(&mut self, io: &mut TransportIo<'_>, slot: u32) {
+        if let Some(conn) = self.conns.at(slot).or_bug()
+            && let Some(reason) = conn.end_reason()
+        {
+            conn.publish_end(io, reason);
+            self.conns.remove(slot);
         }
-        let (framing, token, from) = (listener.framing, listener.token, listener.peer.get());
-        let tcp = listener.tcp;
-        // SAFETY: a successful accept returns a fresh descriptor that nobody else owns.
-        let fd = unsafe { OwnedFd::from_raw_fd(result) };
-        self.start_accept(io, index);
-        if tcp && let Err(errno) = socket::tune(&fd) {
-            // The peer has gone already; nothing was announced yet.
-            tracing::debug!(errno, %from, "connection died before it was accepted");
+    }
+
+    fn on_accepted(&mut self, io: &mut TransportIo<'_>, index: u32, result: i32) {
+        let Some(listener) = self.listeners.get_mut(index as usize).or_bug() else { return };
+        let Some(AcceptedSocket { fd, from, framing, token }) = listener.on_accepted(io, result) else {
             return;
-        }
-        let Some(id) = self.insert(fd, framing, Phase::Open) else { return };
-        io.events.push_back(Event::Accepted { conn: id, token, from });
-        if let Some(conn) = self.get(id) {
-            if framing == Framing::Frames {
-                io.stats.links.opened(id, from, false, conn.socket());
-            }
-            conn.start_recv(io);
-        }
+        };
+        // Without room the socket is dropped, and the peer sees it close.
+        let Ok(conn) = self.add_conn(fd, framing, Direction::Inbound) else { return };
+
+        io.events.push_back(Event::Accepted { conn: conn.id(), token, from });
+        conn.publish_link(io, from);
+        conn.start_recv(io);
     }
 
-    fn connected(&mut self, io: &mut TransportIo<'_>, slot: u32, result: i32) {
-        let Some(conn) = self.at(slot) else { return };
-        conn.connecting = false;
-        match conn.phase {
-            Phase::Connecting if result == 0 => {
-                conn.phase = Phase::Open;
-                conn.deadline = None;
-                if conn.framing == Framing::Frames {
-                    io.stats.links.opened(conn.id, conn.addr.get(), true, conn.socket());
-                }
-                io.events.push_back(Event::Connected { conn: conn.id });
-                conn.start_recv(io);
-                self.mark_dirty(slot);
-            }
-            Phase::Connecting if matches!(-result, libc::EINTR | libc::EAGAIN) => conn.start_connect(io),
-            _ => conn.begin_close(io, reason_of(-result)),
+    fn on_connected(&mut self, io: &mut TransportIo<'_>, slot: u32, result: i32) {
+        let Some(conn) = self.conns.at_mut(slot).or_bug() else { return };
+        conn.on_connected(io, result);
+        if conn.is_open() {
+            conn.mark_dirty(&mut self.dirty);
         }
-        self.settle(io, slot);
+        self.remove_if_ended(io, slot);
     }
 
-    fn received(&mut self, io: &mut TransportIo<'_>, slot: u32, result: i32, flags: u32) {
-        let Some(conn) = self.at(slot) else { return };
-        conn.receiving = false;
-        match (conn.phase, result) {
-            (Phase::Closing(_), _) => {}
-            (_, 1..) if conn.is_deaf() => {
-                // Nobody listens any more; read on until the peer's end comes.
-                conn.recv = crate::recv::Receiver::new(false);
-                conn.start_recv(io);
-            }
-            (Phase::Draining(reason) | Phase::Lingering(reason), ..=0) if conn.is_deaf() => {
-                conn.begin_close(io, reason);
-            }
-            (_, 1..) => {
-                conn.recv.received(result as usize, cqueue::sock_nonempty(flags), conn.id, io.events);
-                self.parse(io, slot);
-            }
-            (_, 0) => conn.begin_close(io, CloseReason::Peer),
-            (_, error) => match -error {
-                libc::EINTR | libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM => conn.start_recv(io),
-                errno => conn.begin_close(io, reason_of(errno)),
-            },
+    fn on_received(&mut self, io: &mut TransportIo<'_>, slot: u32, result: i32, flags: u32) {
+        let Some(conn) = self.conns.at_mut(slot).or_bug() else { return };
+        let has_bytes = conn.on_received(io, result, flags);
+        if has_bytes {
+            self.parse(io, slot);
         }
-        self.settle(io, slot);
+        self.remove_if_ended(io, slot);
     }
 
-    /// Delivers what has come and receives on, or waits for buffers.
+    fn on_sent(&mut self, io: &mut TransportIo<'_>, slot: u32, result: i32) {
+        let Some(conn) = self.conns.at_mut(slot).or_bug() else { return };
+        conn.on_sent(io, result);
+        if conn.needs_flush() {
+            conn.mark_dirty(&mut self.dirty);
+        }
+        self.remove_if_ended(io, slot);
+    }
+
+    /// Lets a connection deliver what has come, and schedules what it then waits for.
     fn parse(&mut self, io: &mut TransportIo<'_>, slot: u32) {
-        let Some(conn) = self.conns.get_mut(slot as usize).and_then(Option::as_deref_mut) else { return };
+        let Some(conn) = self.conns.at_mut(slot).or_bug() else { return };
         loop {
-            match conn.recv.parse(io.arena, conn.id, io.events) {
-                Parsed::Hungry => {
-                    conn.amid_frame = conn.recv.is_amid_a_frame().then_some(io.now);
-                    conn.start_recv(io);
-                    if conn.amid_frame.is_some() && self.stall_check.is_none() {
-                        self.stall_check = Some(io.now.plus_ms(FRAME_STALL_MS));
-                    }
+            match conn.parse(io) {
+                ParseOutcome::NeedsBytes => {
+                    self.stall_check = self.stall_check.or_else(|| conn.stall_deadline())
                 }
-                Parsed::Starved => {
-                    // It is us who do not read on.
-                    conn.amid_frame = None;
-                    conn.starved = true;
+                ParseOutcome::Starved => {
                     self.starved.push_back(slot);
                     self.starved_retry = Some(io.now.plus_ms(STARVED_RETRY_MS));
                 }
-                Parsed::Proved => (conn.amid_frame, conn.awaits_verdict) = (None, true),
-                Parsed::Refused(error) => {
-                    conn.refuse(io, error);
-                    if !conn.dirty {
-                        conn.dirty = true;
-                        self.dirty.push(slot);
-                    }
-                }
-                Parsed::Offered(offer) => {
-                    let header = offer.reply(FrameKind::LinkReply, Status::Invalid);
-                    let answer = Frame { header, crcs: BlockCrcs::default(), payload: None };
-                    // To a peer that does not read its answers, no more of them than the queue takes.
-                    if conn.send.push_frame(answer).is_ok() && !conn.dirty {
-                        conn.dirty = true;
-                        self.dirty.push(slot);
+                // `protect` goes on.
+                ParseOutcome::Proved => {}
+                ParseOutcome::Refused(_) => conn.mark_dirty(&mut self.dirty),
+                ParseOutcome::Offered(offer) => {
+                    // A peer that does not read gets no more replies than the queue takes.
+                    if conn.decline_offer(&offer).is_ok() {
+                        conn.mark_dirty(&mut self.dirty);
                     }
                     continue;
                 }
             }
-            break;
+            return;
         }
     }
 
-    fn sent(&mut self, io: &mut TransportIo<'_>, slot: u32, result: i32) {
-        let Some(conn) = self.at(slot) else { return };
-        conn.sending = false;
-        match result {
-            0.. => conn.send.advance(result as usize),
-            error => match -error {
-                libc::EINTR | libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM => {}
-                errno => conn.begin_close(io, reason_of(errno)),
-            },
-        }
-        if !conn.send.is_empty() || matches!(conn.phase, Phase::Draining(_)) {
-            self.mark_dirty(slot);
-        }
-        self.settle(io, slot);
-    }
-
-    fn expire(&mut self, io: &mut TransportIo<'_>) {
-        while let Some(Reverse((at, id))) = self.deadlines.peek().copied() {
-            if at > io.now {
-                break;
-            }
+    fn expire_deadlines(&mut self, io: &mut TransportIo<'_>) {
+        while let Some(Reverse((deadline, id))) = self.deadlines.peek().copied()
+            && deadline <= io.now
+        {
             self.deadlines.pop();
-            // A deadline that no longer holds belongs to an earlier phase.
-            let Some(conn) = self.get(id).filter(|conn| conn.deadline == Some(at)) else { continue };
-            let reason = match conn.phase {
-                Phase::Connecting => CloseReason::TimedOut,
-                Phase::Lingering(reason) => reason,
-                _ => CloseReason::Local,
-            };
-            conn.begin_close(io, reason);
-            self.settle(io, Self::slot_of(id));
-        }
-        for index in 0..self.listeners.len() {
-            let due = self.listeners.get(index).and_then(|listener| listener.resume_at);
-            if due.is_some_and(|at| at <= io.now) {
-                self.start_accept(io, index as u32);
+            if let Some(conn) = self.conns.get_mut(id) {
+                conn.on_deadline(io, deadline);
+                self.remove_if_ended(io, slot_of(id));
             }
         }
     }
 
-    /// Ends connections that have sent a part of a frame and then nothing for too long: they hold a stream
+    fn resume_listeners(&mut self, io: &mut TransportIo<'_>) {
+        for listener in &mut self.listeners {
+            if listener.resume_at().is_some_and(|at| at <= io.now) {
+                listener.start_accept(io);
+            }
+        }
+    }
+
+    /// Closes connections that have sent a part of a frame and then nothing for too long: they hold a stream
     /// buffer and a payload's buffer of ours.
-    fn end_stalled(&mut self, io: &mut TransportIo<'_>) {
+    fn close_stalled(&mut self, io: &mut TransportIo<'_>) {
         self.stall_check = None;
-        for slot in 0..self.conns.len() as u32 {
-            let Some((conn, since)) = self.at(slot).and_then(|conn| conn.amid_frame.map(|at| (conn, at)))
-            else {
-                continue;
-            };
-            let due = since.plus_ms(FRAME_STALL_MS);
-            if due > io.now {
+        for slot in self.conns.slots() {
+            let Some(conn) = self.conns.at_mut(slot) else { continue };
+            let Some(due) = conn.stall_deadline() else { continue };
+
+            if due <= io.now {
+                conn.close_stalled(io);
+                self.remove_if_ended(io, slot);
+            } else {
                 self.stall_check = Some(self.stall_check.map_or(due, |at| at.min(due)));
-                continue;
             }
-            conn.amid_frame = None;
-            conn.begin_close(io, CloseReason::TimedOut);
-            self.settle(io, slot);
         }
     }
 
-    /// Ends connections whose peer decides what we send, and does not take it.
-    fn end_slow(&mut self, io: &mut TransportIo<'_>) {
+    /// Closes inbound connections whose peer does not read its replies. Only there does the peer decide how much we queue.
+    fn close_slow_readers(&mut self, io: &mut TransportIo<'_>) {
         self.slow_check = None;
-        for slot in 0..self.conns.len() as u32 {
-            let Some(conn) = self.at(slot).filter(|conn| conn.accepted) else { continue };
-            if conn.send.is_too_slow(io.now) {
-                conn.begin_close(io, CloseReason::TimedOut);
-                self.settle(io, slot);
-            } else if conn.watch_window() || !conn.send.is_empty() {
+        for slot in self.conns.slots() {
+            let Some(conn) = self.conns.at_mut(slot).filter(|conn| conn.is_inbound()) else { continue };
+            if conn.check_slow_reader(io) {
                 self.slow_check = Some(io.now.plus_ms(SLOW_CHECK_MS));
             }
+            self.remove_if_ended(io, slot);
         }
     }
 
     fn is_raw(&self, slot: u32) -> bool {
-        matches!(self.conns.get(slot as usize), Some(Some(conn)) if conn.framing == Framing::Raw)
+        self.conns.at(slot).is_some_and(Conn::is_raw)
     }
 
     /// Replies to raw clients leave one turn ahead of frames, and that turn does not sleep. A client that answers at once, as
     /// one on the same CPU does, gets its next requests into the same batch of frames.
-    fn send_queued(&mut self, io: &mut TransportIo<'_>) {
-        let raw_only = self.deferred.take().is_none() && self.dirty.iter().any(|slot| self.is_raw(*slot));
-        for at in (0..self.dirty.len()).rev() {
-            if raw_only && !self.dirty.get(at).is_some_and(|slot| self.is_raw(*slot)) {
+    fn flush_dirty(&mut self, io: &mut TransportIo<'_>) {
+        let has_deferred = self.deferred.take().is_some();
+        let defers_frames = !has_deferred && self.dirty.iter().any(|slot| self.is_raw(*slot));
+
+        for index in (0..self.dirty.len()).rev() {
+            if defers_frames && !self.is_raw(self.dirty[index]) {
                 self.deferred = Some(io.now);
-                continue;
-            }
-            let slot = self.dirty.swap_remove(at);
-            let Some(conn) = self.at(slot) else { continue };
-            conn.dirty = false;
-            conn.start_send(io);
-            let answers = conn.accepted && conn.sending;
-            if let (Phase::Lingering(_), Some(at)) = (conn.phase, conn.deadline) {
-                let id = conn.id;
-                self.deadlines.push(Reverse((at, id)));
-            }
-            if answers && self.slow_check.is_none() {
-                self.slow_check = Some(io.now.plus_ms(SLOW_CHECK_MS));
+            } else {
+                let slot = self.dirty.swap_remove(index);
+                self.flush(io, slot);
             }
         }
     }
 
+    #[inline]
+    fn flush(&mut self, io: &mut TransportIo<'_>, slot: u32) {
+        let Some(conn) = self.conns.at_mut(slot) else { return };
+        conn.flush(io);
+
+        if let Some(deadline) = conn.linger_deadline() {
+            self.deadlines.push(Reverse((deadline, conn.id())));
+        }
+        if conn.is_sending_replies() && self.slow_check.is_none() {
+            self.slow_check = Some(io.now.plus_ms(SLOW_CHECK_MS));
+        }
+    }
+
+    /// Tries each once: one that still lacks buffers joins the queue again.
     fn retry_starved(&mut self, io: &mut TransportIo<'_>) {
         self.starved_retry = None;
         for _ in 0..self.starved.len() {
-            let Some(slot) = self.starved.pop_front() else { break };
-            let Some(conn) = self.at(slot).filter(|conn| conn.starved) else { continue };
-            conn.starved = false;
-            if matches!(conn.phase, Phase::Closing(_)) {
+            let Some(slot) = self.starved.pop_front().or_bug() else { break };
+            let Some(conn) = self.conns.at_mut(slot) else { continue };
+            if !conn.take_starved() {
                 continue;
             }
-            if conn.framing == Framing::Raw && conn.has_hung_up(io.now) {
+
+            if conn.is_raw() && conn.poll_hangup(io.now) {
                 conn.begin_close(io, CloseReason::Peer);
             } else {
                 self.parse(io, slot);
             }
-            self.settle(io, slot);
+            self.remove_if_ended(io, slot);
         }
     }
 }
@@ -423,7 +296,7 @@ impl Transport for TcpTransport {
         token: Token,
     ) -> Result<SocketAddr, NetError> {
         let (fd, bound) = socket::listen(at)?;
-        self.add_listener(io, fd, true, framing, token);
+        self.add_listener(io, fd, SocketKind::Tcp, framing, token);
         Ok(bound)
     }
 
@@ -434,146 +307,99 @@ impl Transport for TcpTransport {
         framing: Framing,
         token: Token,
     ) -> Result<(), NetError> {
-        let tcp = socket::is_tcp(&listener).map_err(NetError::Os)?;
-        self.add_listener(io, listener, tcp, framing, token);
+        let kind = socket::kind(&listener).map_err(NetError::Os)?;
+        self.add_listener(io, listener, kind, framing, token);
         Ok(())
     }
 
-    fn detach(&mut self, conn: ConnId) -> Option<OwnedFd> {
-        let socket = self.get(conn)?.socket_at_rest()?;
-        let slot = Self::slot_of(conn);
-        *self.conns.get_mut(slot as usize)? = None;
-        self.free.push(slot);
+    fn detach(&mut self, id: ConnId) -> Option<OwnedFd> {
+        let socket = self.conns.get(id)?.socket_at_rest()?;
+        self.conns.remove(slot_of(id));
         Some(socket)
     }
 
     fn adopt(&mut self, io: &mut TransportIo<'_>, socket: OwnedFd) -> Option<ConnId> {
-        let conn = self.insert(socket, Framing::Raw, Phase::Open)?;
-        self.get(conn)?.start_recv(io);
-        Some(conn)
+        let conn = self.add_conn(socket, Framing::Raw, Direction::Inbound).ok()?;
+        conn.start_recv(io);
+        Some(conn.id())
     }
 
     fn connect(&mut self, io: &mut TransportIo<'_>, to: SocketAddr, framing: Framing) -> ConnId {
-        let fd = open_files::open_socket(|| socket::stream(to)).and_then(|fd| socket::tune(&fd).map(|()| fd));
-        let made = fd.and_then(|fd| self.insert(fd, framing, Phase::Connecting).ok_or(libc::ENOBUFS));
-        let id = match made {
+        match self.try_connect(io, to, framing) {
             Ok(id) => id,
             Err(errno) => {
-                // Beyond every slot, so that the number never means another connection.
-                let conn = self.number((1 << SLOT_BITS) - 1);
-                io.events.push_back(Event::Closed { conn, reason: CloseReason::Broken(errno) });
-                return conn;
+                let id = self.conns.issue_unused_id();
+                io.events.push_back(Event::Closed { conn: id, reason: CloseReason::Broken(errno) });
+                id
             }
-        };
-        let due = io.now.plus_ms(CONNECT_TIMEOUT_MS);
-        self.deadlines.push(Reverse((due, id)));
-        if let Some(conn) = self.get(id) {
-            conn.addr = RawAddr::of(to);
-            conn.deadline = Some(due);
-            conn.start_connect(io);
         }
-        id
     }
 
-    fn send(&mut self, io: &mut TransportIo<'_>, conn: ConnId, frame: Frame) -> Result<(), Full> {
-        let slot = Self::slot_of(conn);
-        let Self { conns, dirty, .. } = self;
-        let Some(Some(found)) = conns.get_mut(slot as usize) else { return Ok(()) };
-        if found.id != conn || !found.takes() {
-            return Ok(());
-        }
-        found.send.push_frame(frame).inspect_err(|_| io.stats.send_refusals.add(1))?;
-        io.stats.send_queue_max.raise_to(found.send.len() as u64);
-        if !found.dirty {
-            found.dirty = true;
-            dirty.push(slot);
-        }
+    fn send(&mut self, io: &mut TransportIo<'_>, id: ConnId, frame: Frame) -> Result<(), Full> {
+        let Some(conn) = self.conns.get_mut(id).filter(|conn| conn.is_usable()) else { return Ok(()) };
+        conn.push_frame(io, frame)?;
+        conn.mark_dirty(&mut self.dirty);
         Ok(())
     }
 
-    fn send_bytes(&mut self, _: &mut TransportIo<'_>, conn: ConnId, bytes: IoBuf) -> Result<(), Full> {
-        let Some(found) = self.get(conn).filter(|found| found.takes()) else { return Ok(()) };
-        found.send.push_bytes(bytes)?;
-        self.mark_dirty(Self::slot_of(conn));
+    fn send_bytes(&mut self, _: &mut TransportIo<'_>, id: ConnId, bytes: IoBuf) -> Result<(), Full> {
+        let Some(conn) = self.conns.get_mut(id).filter(|conn| conn.is_usable()) else { return Ok(()) };
+        conn.push_bytes(bytes)?;
+        conn.mark_dirty(&mut self.dirty);
         Ok(())
     }
 
-    fn close(&mut self, io: &mut TransportIo<'_>, conn: ConnId, after_flush: bool) {
-        let Some(found) = self.get(conn) else { return };
-        if after_flush && found.phase == Phase::Open {
-            found.phase = Phase::Draining(CloseReason::Local);
-            self.mark_dirty(Self::slot_of(conn));
+    fn close(&mut self, io: &mut TransportIo<'_>, id: ConnId, after_flush: bool) {
+        let Some(conn) = self.conns.get_mut(id) else { return };
+        if after_flush && conn.is_open() {
+            conn.begin_drain(CloseReason::Local);
+            conn.mark_dirty(&mut self.dirty);
         } else {
-            found.begin_close(io, CloseReason::Local);
-            self.settle(io, Self::slot_of(conn));
+            conn.begin_close(io, CloseReason::Local);
+            self.remove_if_ended(io, slot_of(id));
         }
     }
 
-    fn protect(&mut self, io: &mut TransportIo<'_>, conn: ConnId, protection: Protection) {
-        let Some(found) = self.get(conn).filter(|found| found.takes()) else { return };
-        found.recv.unproven = matches!(protection, Protection::Pending);
-        let resumes = !found.recv.unproven && std::mem::take(&mut found.awaits_verdict);
-        match protection {
-            Protection::Encrypted(ciphers) if resumes => {
-                found.send.encrypt(ciphers.send);
-                found.recv.decrypt(ciphers.receive);
-            }
-            // Frames that nobody has vouched for may be on their way to the service.
-            Protection::Encrypted(_) => found.begin_close(io, CloseReason::Local),
-            // A busy core reads from a connection before its service has seen `Event::Accepted`.
-            Protection::Pending => {
-                if let Err(error) = found.recv.check_partial() {
-                    found.refuse(io, error);
-                }
-            }
-            Protection::Clear => {}
+    fn protect(&mut self, io: &mut TransportIo<'_>, id: ConnId, protection: Protection) {
+        let Some(conn) = self.conns.get_mut(id).filter(|conn| conn.is_usable()) else { return };
+        let has_waited = conn.protect(io, protection);
+        if has_waited {
+            self.parse(io, slot_of(id));
         }
-        if resumes {
-            self.parse(io, Self::slot_of(conn));
-        }
-        self.settle(io, Self::slot_of(conn));
+        self.remove_if_ended(io, slot_of(id));
     }
 
-    fn expect(&mut self, conn: ConnId, request: u64, into: IoBuf) {
-        if let Some(found) = self.get(conn).filter(|found| found.takes()) {
-            found.recv.expect(request, into);
+    fn expect(&mut self, id: ConnId, request: u64, into: IoBuf) {
+        if let Some(conn) = self.conns.get_mut(id).filter(|conn| conn.is_usable()) {
+            conn.expect(request, into);
         }
     }
 
-    fn own_address(&self, conn: ConnId) -> Option<SocketAddr> {
-        let found = self.conns.get(Self::slot_of(conn) as usize).and_then(Option::as_deref);
-        found.filter(|found| found.id == conn)?.own_address()
+    fn own_address(&self, id: ConnId) -> Option<SocketAddr> {
+        socket::local_address(self.conns.get(id)?.fd()).ok()
     }
 
-    fn peer_process(&self, conn: ConnId) -> Option<u32> {
-        self.conns
-            .get(Self::slot_of(conn) as usize)?
-            .as_ref()
-            .filter(|found| found.id == conn)?
-            .peer_process()
+    fn peer_process(&self, id: ConnId) -> Option<u32> {
+        socket::peer_process(self.conns.get(id)?.fd())
     }
 
-    fn unsent(&self, conn: ConnId) -> usize {
-        let found = self.conns.get(Self::slot_of(conn) as usize).and_then(Option::as_deref);
-        found.filter(|found| found.id == conn).map_or(0, |found| found.send.payload())
+    fn unsent(&self, id: ConnId) -> usize {
+        self.conns.get(id).map_or(0, Conn::unsent_bytes)
     }
 
-    fn forget_expected(&mut self, conn: ConnId) {
-        if let Some(found) = self.get(conn) {
-            found.recv.forget_expected();
-            // This is said when both sides have switched to another transport.
-            found.send.shrink_when_empty();
+    fn forget_expected(&mut self, id: ConnId) {
+        if let Some(conn) = self.conns.get_mut(id) {
+            conn.release_buffers();
         }
     }
 
     fn completed(&mut self, io: &mut TransportIo<'_>, data: u64, result: i32, flags: u32) {
-        let slot = data as u32;
-        match data >> 32 {
-            1 => self.accepted(io, slot, result),
-            2 => self.connected(io, slot, result),
-            3 => self.received(io, slot, result, flags),
-            4 => self.sent(io, slot, result),
-            _ => {}
+        let Some((op, owner)) = SocketOp::decode(data).or_bug() else { return };
+        match op {
+            SocketOp::Accept => self.on_accepted(io, owner, result),
+            SocketOp::Connect => self.on_connected(io, owner, result),
+            SocketOp::Recv => self.on_received(io, owner, result, flags),
+            SocketOp::Send => self.on_sent(io, owner, result),
         }
     }
 
@@ -582,21 +408,23 @@ impl Transport for TcpTransport {
             self.retry_starved(io);
         }
         if self.deadline().is_some_and(|at| at <= io.now) {
-            self.expire(io);
+            self.expire_deadlines(io);
+            self.resume_listeners(io);
         }
         if self.stall_check.is_some_and(|at| at <= io.now) {
-            self.end_stalled(io);
+            self.close_stalled(io);
         }
         if self.slow_check.is_some_and(|at| at <= io.now) {
-            self.end_slow(io);
+            self.close_slow_readers(io);
         }
-        self.send_queued(io);
+
+        self.flush_dirty(io);
     }
 
     fn deadline(&self) -> Option<Mono> {
-        let heap = self.deadlines.peek().map(|Reverse((at, _))| *at);
-        let listeners = self.listeners.iter().filter_map(|listener| listener.resume_at).min();
-        [heap, listeners, self.starved_retry, self.stall_check, self.slow_check, self.deferred]
+        let conns = self.deadlines.peek().map(|Reverse((at, _))| *at);
+        let listeners = self.listeners.iter().filter_map(Listener::resume_at).min();
+        [conns, listeners, self.starved_retry, self.stall_check, self.slow_check, self.deferred]
             .into_iter()
             .flatten()
             .min()
