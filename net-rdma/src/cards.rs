@@ -3,7 +3,7 @@
 //! All are open, but a device pins memory and takes buffers only from its first connection on.
 
 use crate::gid::GidEntry;
-use crate::shared::Shared;
+use crate::shared::DeviceQueues;
 use crate::sizing::{ACTIVE_DEVICES_MAX, BUFFER_BYTES_MIN};
 use crate::{Device, RdmaError};
 use reactor::Arena;
@@ -18,7 +18,7 @@ use std::rc::Rc;
 pub(crate) struct Card {
     pub(crate) device: Rc<Device>,
     /// From its first connection on.
-    pub(crate) shared: Option<Rc<Shared>>,
+    pub(crate) shared: Option<Rc<DeviceQueues>>,
     /// Its queues could not be made, and never will be.
     has_failed: bool,
     /// The slots of connected entries, by the numbers of their queue pairs.
@@ -49,7 +49,7 @@ impl Card {
 /// Where a connection's packets leave.
 pub(crate) struct Route {
     pub(crate) card: usize,
-    pub(crate) shared: Rc<Shared>,
+    pub(crate) shared: Rc<DeviceQueues>,
     pub(crate) gid: GidEntry,
 }
 
@@ -99,12 +99,12 @@ impl Cards {
         self.cards.iter().all(Option::is_none)
     }
 
-    pub(crate) fn shared(&self, index: usize) -> Option<&Shared> {
+    pub(crate) fn shared(&self, index: usize) -> Option<&DeviceQueues> {
         self.get(index)?.shared.as_deref()
     }
 
     /// The devices that have had a connection.
-    pub(crate) fn active(&self) -> impl Iterator<Item = &Shared> {
+    pub(crate) fn active(&self) -> impl Iterator<Item = &DeviceQueues> {
         self.indices().filter_map(|index| self.shared(index))
     }
 
@@ -128,7 +128,7 @@ impl Cards {
         Ok(Route { card, shared: self.activate(card, arena)?, gid })
     }
 
-    fn activate(&mut self, index: usize, arena: &Arena) -> Result<Rc<Shared>, RdmaError> {
+    fn activate(&mut self, index: usize, arena: &Arena) -> Result<Rc<DeviceQueues>, RdmaError> {
         let active = self.active().count();
         let card = self.get_mut(index).filter(|card| !card.has_failed).ok_or(RdmaError::NoDevice)?;
         if !card.device.is_usable() {
@@ -142,15 +142,16 @@ impl Cards {
         }
 
         let device = card.device.name();
-        let shared = match Shared::new(&card.device, arena) {
+        let shared = match DeviceQueues::new(&card.device, arena) {
             Ok(shared) => Rc::new(shared),
-            Err(error) if error.passes() => return Err(error),
+            Err(error) if error.is_transient() => return Err(error),
             Err(error) => {
                 tracing::warn!(device, %error, "RDMA cannot be used on this core; connections stay on TCP");
                 card.has_failed = true;
                 return Err(RdmaError::NoDevice);
             }
         };
+
         let limits = card.device.limits();
         tracing::info!(device, ?limits, connections_max = shared.connections_max, "RDMA device in use");
         card.shared = Some(shared.clone());
@@ -173,7 +174,7 @@ impl Cards {
         self.lent.iter().find(|range| range.start == start).cloned()
     }
 
-    /// Forgets it. No work request and no window may refer to it.
+    /// Deregisters lent memory. No work request and no window may refer to it.
     pub(crate) fn take_back(&mut self, start: u64) {
         self.lent.retain(|range| range.start != start);
         self.update_lent();

@@ -84,12 +84,12 @@ impl Plan {
         }
         match self.rdma(beneath) {
             Err(error) if self.choice == Choice::Auto => {
-                if matches!(error, RdmaError::NotBuilt | RdmaError::NoDevice) {
-                    tracing::debug!(%error, "connections use TCP");
-                } else if matches!(error, RdmaError::Setting(_)) {
-                    tracing::warn!(%error, "connections use TCP");
-                } else {
-                    tracing::info!(%error, "connections use TCP");
+                match error {
+                    RdmaError::NotBuilt | RdmaError::NoDevice => {
+                        tracing::debug!(%error, "connections use TCP")
+                    }
+                    RdmaError::Setting(_) => tracing::warn!(%error, "connections use TCP"),
+                    _ => tracing::info!(%error, "connections use TCP"),
                 }
                 Ok(tcp())
             }

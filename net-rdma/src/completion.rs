@@ -7,24 +7,32 @@
 use crate::{Device, RdmaError};
 use rdma_sys as sys;
 use std::cell::{Cell, RefCell};
-use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::RawFd;
 use std::ptr::NonNull;
 use std::rc::Rc;
 
 /// Completions taken out of the queue at once.
-const TAKEN_AT_ONCE: usize = 64;
+const POLL_BATCH: usize = 64;
 
 /// A completion, in native form.
 #[derive(Clone, Copy, Debug)]
-pub struct Done {
+pub struct Completion {
     /// As given with the work request.
     pub id: u64,
     /// The number of its queue pair.
     pub qpn: u32,
-    /// `Ok` with bytes received and immediate data, or the status of a queue pair that has broken.
-    pub result: Result<(u32, u32), u32>,
+    /// The error is the status of a queue pair that has broken.
+    pub result: Result<Transferred, u32>,
+}
+
+/// What a successful completion reports. It has a meaning only for receives.
+#[derive(Clone, Copy, Debug)]
+pub struct Transferred {
+    /// The length of the message.
+    pub bytes: u32,
+    /// Its immediate data.
+    pub imm: u32,
 }
 
 /// Which completions wake a core that sleeps.
@@ -48,26 +56,26 @@ fn vector_of(cpu: i32, vectors: i32) -> i32 {
 pub struct CompletionQueue {
     queue: NonNull<sys::ibv_cq>,
     channel: NonNull<sys::ibv_comp_channel>,
-    /// What the channel will tell of.
+    /// The completions that make the channel readable.
     armed: Cell<WokenBy>,
     /// Completions that `drain` has taken out of the queue.
-    backlog: RefCell<Vec<Done>>,
+    backlog: RefCell<Vec<Completion>>,
     _device: Rc<Device>,
 }
 
 impl CompletionQueue {
     /// With room for this many completions.
     pub fn new(device: &Rc<Device>, entries: u32) -> Result<Self, RdmaError> {
-        let failed = |what| RdmaError::Make { what, error: io::Error::last_os_error() };
         let context = device.context().as_ptr();
         // SAFETY: an open context.
         let channel = NonNull::new(unsafe { sys::ibv_create_comp_channel(context) })
-            .ok_or_else(|| failed("completion channel"))?;
-        // SAFETY: the channel's descriptor is open; asking it is to be left at once when it has nothing.
+            .ok_or_else(|| RdmaError::last("completion channel"))?;
+        // SAFETY: the channel's descriptor is open; it is made non-blocking.
         unsafe {
             let fd = channel.as_ref().fd;
             libc::fcntl(fd, libc::F_SETFL, libc::fcntl(fd, libc::F_GETFL) | libc::O_NONBLOCK);
         }
+
         let entries = i32::try_from(entries).unwrap_or(i32::MAX);
         // SAFETY: an open context, and a call without arguments.
         let vector = unsafe { vector_of(libc::sched_getcpu(), (*context).num_comp_vectors) };
@@ -75,7 +83,7 @@ impl CompletionQueue {
         let queue =
             unsafe { sys::ibv_create_cq(context, entries, std::ptr::null_mut(), channel.as_ptr(), vector) };
         let Some(queue) = NonNull::new(queue) else {
-            let error = failed("completion queue");
+            let error = RdmaError::last("completion queue");
             // SAFETY: ours, and nothing uses it.
             unsafe { sys::ibv_destroy_comp_channel(channel.as_ptr()) };
             return Err(error);
@@ -100,7 +108,7 @@ impl CompletionQueue {
     }
 
     /// Takes some completions. False when there were none. No system call.
-    pub fn take(&self, into: &mut Vec<Done>) -> bool {
+    pub fn take(&self, into: &mut Vec<Completion>) -> bool {
         let mut backlog = self.backlog.borrow_mut();
         if backlog.is_empty() {
             return self.poll(into);
@@ -115,29 +123,30 @@ impl CompletionQueue {
         while self.poll(&mut self.backlog.borrow_mut()) {}
     }
 
-    fn poll(&self, into: &mut Vec<Done>) -> bool {
-        let mut taken = [const { MaybeUninit::<sys::ibv_wc>::uninit() }; TAKEN_AT_ONCE];
+    fn poll(&self, into: &mut Vec<Completion>) -> bool {
+        let mut taken = [const { MaybeUninit::<sys::ibv_wc>::uninit() }; POLL_BATCH];
         // SAFETY: the array has room for this many; the library writes the first `count` of them.
         let count =
-            unsafe { sys::ibv_poll_cq(self.queue.as_ptr(), TAKEN_AT_ONCE as i32, taken.as_mut_ptr().cast()) };
+            unsafe { sys::ibv_poll_cq(self.queue.as_ptr(), POLL_BATCH as i32, taken.as_mut_ptr().cast()) };
         let count = usize::try_from(count).unwrap_or(0);
+
         into.extend(taken.iter().take(count).map(|wc| {
             // SAFETY: `count` entries were written.
             let wc = unsafe { wc.assume_init_ref() };
             // SAFETY: immediate data and an invalidated key have the same form.
             let imm = u32::from_be(unsafe { wc.imm_data_invalidated_rkey_union.imm_data });
-            let good = wc.status == sys::ibv_wc_status::IBV_WC_SUCCESS;
-            Done {
+            let is_success = wc.status == sys::ibv_wc_status::IBV_WC_SUCCESS;
+            Completion {
                 id: wc.wr_id,
                 qpn: wc.qp_num,
-                result: if good { Ok((wc.byte_len, imm)) } else { Err(wc.status) },
+                result: if is_success { Ok(Transferred { bytes: wc.byte_len, imm }) } else { Err(wc.status) },
             }
         }));
         count > 0
     }
 
-    /// Has the channel tell of the next completion of this kind, unless it has been told already. What it was told
-    /// before cannot be taken back: a core may be woken once too often.
+    /// Requests a notification of the next completion of this kind. An earlier request cannot be withdrawn, so a core may be
+    /// woken once too often.
     pub fn arm(&self, by: WokenBy) {
         if self.armed.get() < by {
             self.armed.set(by);
@@ -146,18 +155,17 @@ impl CompletionQueue {
         }
     }
 
-    /// Sleeps until the channel, which is armed, tells of something; false when it has not in this many milliseconds. Not for
-    /// a core that serves others.
+    /// Blocks until the armed channel is readable. Returns false after `ms` milliseconds. Not for a core that serves others.
     pub fn sleep(&self, ms: i32) -> bool {
         let mut poll = libc::pollfd { fd: self.fd(), events: libc::POLLIN, revents: 0 };
         // SAFETY: one descriptor, which is open.
-        let told = unsafe { libc::poll(&raw mut poll, 1, ms) } != 0;
-        self.woken();
-        told
+        let is_readable = unsafe { libc::poll(&raw mut poll, 1, ms) } != 0;
+        self.acknowledge_event();
+        is_readable
     }
 
-    /// The channel is readable: takes what it says, so that it can be armed again.
-    pub(crate) fn woken(&self) {
+    /// Consumes the channel's notification, so that it can be armed again.
+    pub(crate) fn acknowledge_event(&self) {
         self.armed.set(WokenBy::Nothing);
         let mut queue = std::ptr::null_mut();
         let mut context = std::ptr::null_mut();

@@ -1,6 +1,6 @@
 //! A device, its protection domain, and registered memory.
 
-use crate::gid::{GidEntry, Rank, Source};
+use crate::gid::{GidEntry, GidRank, SourceAddresses};
 use crate::link::Span;
 use crate::settings::{DeviceSelector, Disabled};
 use crate::sizing::DEVICES_MAX;
@@ -42,12 +42,12 @@ pub struct Device {
     selector: DeviceSelector,
     options: DeviceOptions,
     port: RefCell<Port>,
-    limits: Limits,
+    limits: DeviceLimits,
     ack_timeout: u8,
     context: NonNull<sys::ibv_context>,
     domain: NonNull<sys::ibv_pd>,
-    /// Memory that the host program has lent, each a region of its own: some.
-    lent: RefCell<Vec<Lent>>,
+    /// Memory that the host program has lent, each range in a region of its own. There are few.
+    lent: RefCell<Vec<LentRegion>>,
 }
 
 /// What a port is like, as far as it changes: it may be down when a process starts, or have its address
@@ -61,7 +61,7 @@ struct Port {
 
 /// Memory of the host program's.
 #[derive(Debug)]
-struct Lent {
+struct LentRegion {
     start: u64,
     len: u64,
     region: NonNull<sys::ibv_mr>,
@@ -69,7 +69,7 @@ struct Lent {
 
 /// What a device and its port can do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Limits {
+pub struct DeviceLimits {
     /// Largest packet's payload, as the verbs number it: 1 is 256 bytes, 5 is 4096.
     pub mtu: u8,
     /// Entries of a completion queue.
@@ -83,12 +83,12 @@ pub struct Limits {
 }
 
 /// The list of devices, freed when dropped.
-struct List {
+struct VerbsDeviceList {
     first: NonNull<*mut sys::ibv_device>,
     len: usize,
 }
 
-impl List {
+impl VerbsDeviceList {
     fn get() -> Result<Self, RdmaError> {
         let mut len = 0;
         // SAFETY: `len` is valid to write to. Without a device or driver the list is null or empty.
@@ -109,7 +109,7 @@ impl List {
     }
 }
 
-impl Drop for List {
+impl Drop for VerbsDeviceList {
     fn drop(&mut self) {
         // SAFETY: came from `ibv_get_device_list` and is freed once. Opened devices outlive it.
         unsafe { sys::ibv_free_device_list(self.first.as_ptr()) }
@@ -117,9 +117,9 @@ impl Drop for List {
 }
 
 /// Closes the context when opening fails half-way.
-struct Context(Option<NonNull<sys::ibv_context>>);
+struct ContextGuard(Option<NonNull<sys::ibv_context>>);
 
-impl Drop for Context {
+impl Drop for ContextGuard {
     fn drop(&mut self) {
         if let Some(context) = self.0 {
             // SAFETY: an open context of ours, on which nothing was made yet.
@@ -132,7 +132,7 @@ impl Device {
     /// Opens the devices that connections may use, the best one first. There is at least one. Their ports may be down: RDMA is used when
     /// they are active.
     pub fn open_all(options: &DeviceOptions) -> Result<Vec<Self>, RdmaError> {
-        let list = List::get()?;
+        let list = VerbsDeviceList::get()?;
         let mut selectors = options.selectors.clone();
         if selectors.is_empty() {
             selectors.extend(list.devices().map(|(name, _)| DeviceSelector::named(name)));
@@ -181,17 +181,20 @@ impl Device {
         // SAFETY: a listed device.
         let context = NonNull::new(unsafe { sys::ibv_open_device(device.as_ptr()) })
             .ok_or_else(|| RdmaError::Open { device: name.clone(), error: io::Error::last_os_error() })?;
-        let mut guard = Context(Some(context));
-        let port = look(context, &selector)?;
+        let mut guard = ContextGuard(Some(context));
+
+        let port = query_port(context, &selector)?;
         if port.active && port.gids.is_empty() {
             return Err(RdmaError::NoGid { device: name, port: selector.port });
         }
-        let mut limits = limits(context, &name, port.mtu, options.disabled)?;
+
+        let mut limits = query_limits(context, &name, port.mtu, options.disabled)?;
         // SAFETY: an open context.
         let domain = NonNull::new(unsafe { sys::ibv_alloc_pd(context.as_ptr()) })
             .ok_or_else(|| RdmaError::ProtectionDomain(io::Error::last_os_error()))?;
         guard.0 = None;
-        limits.has_windows = limits.has_windows && gives_window(domain);
+        limits.has_windows = limits.has_windows && probe_window_support(domain);
+
         let device = Self {
             selector,
             options: options.clone(),
@@ -206,7 +209,7 @@ impl Device {
         Ok(device)
     }
 
-    /// The descriptor that tells of asynchronous events.
+    /// The descriptor of its asynchronous events.
     pub(crate) fn events_fd(&self) -> RawFd {
         // SAFETY: an open context.
         unsafe { self.context.as_ref().async_fd }
@@ -266,10 +269,10 @@ impl Device {
         &self,
         local: Option<IpAddr>,
         remote: Option<IpAddr>,
-    ) -> Option<(Rank, GidEntry)> {
+    ) -> Option<(GidRank, GidEntry)> {
         // Within a host the kernel takes the peer's address as ours, which says less than a configured one.
         let routed = if local == remote { self.options.address.or(local) } else { local };
-        let source = Source { routed, configured: self.options.address };
+        let source = SourceAddresses { routed, configured: self.options.address };
         let port = self.port.borrow();
         port.gids
             .iter()
@@ -278,11 +281,11 @@ impl Device {
     }
 
     /// What it can do.
-    pub fn limits(&self) -> Limits {
-        Limits { mtu: self.port.borrow().mtu, ..self.limits }
+    pub fn limits(&self) -> DeviceLimits {
+        DeviceLimits { mtu: self.port.borrow().mtu, ..self.limits }
     }
 
-    /// Whether its port was active and had an address when it was last looked at.
+    /// Whether its port was active and had an address when it was last queried.
     pub(crate) fn is_usable(&self) -> bool {
         let port = self.port.borrow();
         port.active && !port.gids.is_empty()
@@ -293,11 +296,11 @@ impl Device {
         self.port.borrow_mut().active = false;
     }
 
-    /// Looks at its port again, whose address and packet size may have changed. True when it can be used.
-    pub(crate) fn look(&self) -> bool {
-        // It may be down for ever, and its table of addresses is long.
+    /// Queries its port again, whose address and packet size may have changed. Returns whether it is usable.
+    pub(crate) fn refresh_port(&self) -> bool {
+        // The long table of GIDs is read only for an active port: this one may stay down for ever.
         let active = port_attr(self.context, self.name(), self.port()).is_ok_and(|attr| is_active(&attr));
-        match active.then(|| look(self.context, &self.selector)) {
+        match active.then(|| query_port(self.context, &self.selector)) {
             Some(Ok(port)) => *self.port.borrow_mut() = port,
             _ => self.mark_down(),
         }
@@ -310,16 +313,16 @@ impl Device {
         let len = range.end - start;
         let region = NonNull::new(register(self, start as *mut u8, len as usize))
             .ok_or_else(io::Error::last_os_error)?;
-        self.lent.borrow_mut().push(Lent { start, len, region });
+        self.lent.borrow_mut().push(LentRegion { start, len, region });
         Ok(())
     }
 
-    /// Forgets it. No work request and no window may refer to it.
+    /// Deregisters lent memory. No work request and no window may refer to it.
     pub(crate) fn take_back(&self, start: u64) {
         self.lent.borrow_mut().retain(|lent| {
             if lent.start == start {
                 // SAFETY: ours, and released once.
-                has_let_go("lent memory", unsafe { sys::ibv_dereg_mr(lent.region.as_ptr()) });
+                check_released("lent memory", unsafe { sys::ibv_dereg_mr(lent.region.as_ptr()) });
             }
             lent.start != start
         });
@@ -391,10 +394,9 @@ fn within(span: Span, start: u64, len: u64) -> bool {
     span.addr >= start && span.addr - start + u64::from(span.len) <= len
 }
 
-/// Whether what was made on a device is no more, by what the call that ends it returned. The kernel itself
-/// ends what belongs to a device that is gone, and says `EIO`. In any other case the device may still use
-/// what it was given.
-pub(crate) fn has_let_go(what: &'static str, errno: i32) -> bool {
+/// Whether a verb that destroys a resource has released it, by its result. The kernel itself destroys what belongs to a removed
+/// device, and returns `EIO`. After any other error, which is logged, the device may still use the memory.
+pub(crate) fn check_released(what: &'static str, errno: i32) -> bool {
     let gone = matches!(errno, 0 | libc::EIO);
     if !gone {
         let error = io::Error::from_raw_os_error(errno);
@@ -420,16 +422,16 @@ fn register(device: &Device, base: *mut u8, bytes: usize) -> *mut sys::ibv_mr {
 impl Drop for Region {
     fn drop(&mut self) {
         // SAFETY: ours, and released once; the arena is still alive.
-        if !has_let_go("memory region", unsafe { sys::ibv_dereg_mr(self.region.as_ptr()) }) {
+        if !check_released("memory region", unsafe { sys::ibv_dereg_mr(self.region.as_ptr()) }) {
             std::mem::forget(self.arena.clone());
         }
     }
 }
 
 /// What the port is like now.
-fn look(context: NonNull<sys::ibv_context>, selector: &DeviceSelector) -> Result<Port, RdmaError> {
+fn query_port(context: NonNull<sys::ibv_context>, selector: &DeviceSelector) -> Result<Port, RdmaError> {
     let attr = port_attr(context, &selector.name, selector.port)?;
-    demand_roce(&attr, &selector.name, selector.port)?;
+    require_roce(&attr, &selector.name, selector.port)?;
 
     let gids = (0..=u8::MAX)
         .take(usize::try_from(attr.gid_tbl_len).unwrap_or(0))
@@ -442,7 +444,7 @@ fn look(context: NonNull<sys::ibv_context>, selector: &DeviceSelector) -> Result
 /// A port's link layer, as the verbs number it. All others mean InfiniBand.
 const LINK_LAYER_ETHERNET: u8 = 2;
 
-fn demand_roce(attr: &sys::ibv_port_attr, name: &str, port: u8) -> Result<(), RdmaError> {
+fn require_roce(attr: &sys::ibv_port_attr, name: &str, port: u8) -> Result<(), RdmaError> {
     match attr.link_layer {
         LINK_LAYER_ETHERNET => Ok(()),
         _ => Err(RdmaError::InfiniBand { device: name.to_owned(), port }),
@@ -450,12 +452,12 @@ fn demand_roce(attr: &sys::ibv_port_attr, name: &str, port: u8) -> Result<(), Rd
 }
 
 /// Allocates one memory window: some drivers have the capability flag and not the call.
-fn gives_window(domain: NonNull<sys::ibv_pd>) -> bool {
+fn probe_window_support(domain: NonNull<sys::ibv_pd>) -> bool {
     // SAFETY: a live domain.
     let window = unsafe { sys::ibv_alloc_mw(domain.as_ptr(), sys::ibv_mw_type::IBV_MW_TYPE_2) };
     let Some(window) = window.and_then(NonNull::new) else { return false };
     // SAFETY: ours, never bound, and released once.
-    has_let_go("memory window", unsafe { sys::ibv_dealloc_mw(window.as_ptr()) })
+    check_released("memory window", unsafe { sys::ibv_dealloc_mw(window.as_ptr()) })
 }
 
 fn is_active(port: &sys::ibv_port_attr) -> bool {
@@ -484,23 +486,24 @@ const READS_MAX: i32 = 16;
 pub(crate) const PIECES: usize = 2;
 
 /// What the device says that it can do, without what is disabled.
-fn limits(
+fn query_limits(
     context: NonNull<sys::ibv_context>,
     name: &str,
     mtu: u8,
     disabled: Disabled,
-) -> Result<Limits, RdmaError> {
+) -> Result<DeviceLimits, RdmaError> {
     // SAFETY: the structure is plain data, for which zero bytes are a valid value.
     let mut attr: sys::ibv_device_attr = unsafe { std::mem::zeroed() };
     // SAFETY: an open context and a structure to write to.
     if unsafe { sys::ibv_query_device(context.as_ptr(), &raw mut attr) } != 0 {
         return Err(RdmaError::Open { device: name.to_owned(), error: io::Error::last_os_error() });
     }
+
     let windows = sys::ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2A.0
         | sys::ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2B.0;
     let has_srq = attr.max_srq > 0 && attr.max_srq_sge >= PIECES as i32 && !disabled.srq;
     let reads = attr.max_qp_rd_atom.min(attr.max_qp_init_rd_atom).clamp(1, READS_MAX);
-    Ok(Limits {
+    Ok(DeviceLimits {
         mtu,
         completions: u32::try_from(attr.max_cqe).unwrap_or(0),
         reads: reads as u8,
@@ -517,7 +520,7 @@ fn read_gid(context: NonNull<sys::ibv_context>, selector: &DeviceSelector, index
     let read = unsafe { sys::ibv_query_gid(context.as_ptr(), *port, index.into(), &raw mut gid) };
     // SAFETY: every bit pattern is valid for the union's bytes.
     let gid = Gid(unsafe { gid.raw });
-    if read != 0 || gid.0 == [0; 16] {
+    if read != 0 || gid.is_zero() {
         return None;
     }
 
@@ -532,8 +535,8 @@ mod tests {
 
     #[test]
     fn a_device_has_let_go_when_it_says_so_or_is_gone() {
-        assert!(has_let_go("test", 0) && has_let_go("test", libc::EIO));
-        assert!(!has_let_go("test", libc::EBUSY) && !has_let_go("test", libc::ENOMEM));
+        assert!(check_released("test", 0) && check_released("test", libc::EIO));
+        assert!(!check_released("test", libc::EBUSY) && !check_released("test", libc::ENOMEM));
     }
 
     #[test]
@@ -555,7 +558,7 @@ mod tests {
         let (mut context, mut domain): (sys::ibv_context, sys::ibv_pd) = unsafe { std::mem::zeroed() };
         context.ops.alloc_mw = Some(unsupported);
         domain.context = &raw mut context;
-        assert!(!gives_window(NonNull::from(&mut domain)));
+        assert!(!probe_window_support(NonNull::from(&mut domain)));
     }
 
     #[test]
@@ -563,7 +566,7 @@ mod tests {
         let refused = [0, 1, 2].map(|link_layer| {
             // SAFETY: plain data, for which zero bytes are a valid value.
             let attr = sys::ibv_port_attr { link_layer, ..unsafe { std::mem::zeroed() } };
-            matches!(demand_roce(&attr, "mlx5_0", 1), Err(RdmaError::InfiniBand { .. }))
+            matches!(require_roce(&attr, "mlx5_0", 1), Err(RdmaError::InfiniBand { .. }))
         });
         assert_eq!(refused, [true, true, false]);
     }

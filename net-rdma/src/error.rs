@@ -9,10 +9,10 @@ pub enum RdmaError {
     /// This program was built without RDMA.
     #[error("this program was built without RDMA (cargo feature rdma)")]
     NotBuilt,
-    /// The machine has none, or its driver is not loaded.
+    /// The machine has no device, or its driver is not loaded.
     #[error("no RDMA device")]
     NoDevice,
-    /// The machine has others.
+    /// The machine has devices, but none of this name.
     #[error("no RDMA device named {0}")]
     NoSuchDevice(String),
     /// The device does not open.
@@ -23,7 +23,7 @@ pub enum RdmaError {
         /// What the system said.
         error: io::Error,
     },
-    /// The device has others.
+    /// The device has no port of this number.
     #[error("RDMA device {device} has no port {port}")]
     NoPort {
         /// The device's name.
@@ -64,7 +64,7 @@ pub enum RdmaError {
     /// Something that connections need cannot be made.
     #[error("RDMA {what}: {error}")]
     Make {
-        /// What.
+        /// The resource.
         what: &'static str,
         /// What the system said.
         error: io::Error,
@@ -105,7 +105,7 @@ impl RdmaError {
     }
 
     /// Whether it may work later: buffers, room and ports come back.
-    pub(crate) fn passes(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Self::NoBuffers | Self::TooMany(_) | Self::PortDown)
     }
 }
@@ -116,8 +116,8 @@ mod tests {
 
     #[test]
     fn a_lack_of_buffers_is_not_the_end_of_rdma() {
-        assert!(RdmaError::NoBuffers.passes());
+        assert!(RdmaError::NoBuffers.is_transient());
         let limit = RdmaError::Register { bytes: 1, error: io::Error::from_raw_os_error(12) };
-        assert!(!limit.passes() && !RdmaError::NoDevice.passes());
+        assert!(!limit.is_transient() && !RdmaError::NoDevice.is_transient());
     }
 }

@@ -8,6 +8,11 @@ use std::net::{IpAddr, Ipv6Addr};
 pub struct Gid(pub [u8; 16]);
 
 impl Gid {
+    /// The zero GID marks an empty entry of a port's table.
+    pub(crate) fn is_zero(self) -> bool {
+        self.0 == [0; 16]
+    }
+
     /// As an IP address, IPv4 where it is a mapped one.
     pub fn ip(self) -> IpAddr {
         let v6 = Ipv6Addr::from(self.0);
@@ -17,7 +22,7 @@ impl Gid {
     /// How much this one is to be preferred: routable RoCE v2 addresses over link-local ones over RoCE v1,
     /// IPv4 over IPv6. `None` for an empty entry of the table.
     pub fn preference(self, roce_v2: bool) -> Option<u8> {
-        if self.0 == [0; 16] {
+        if self.is_zero() {
             return None;
         }
         Some(match (roce_v2, self.ip()) {
@@ -43,7 +48,7 @@ pub struct GidEntry {
 
 /// The addresses that a GID is chosen by.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Source {
+pub(crate) struct SourceAddresses {
     /// The local address of the TCP connection: the kernel has chosen it by the route.
     pub(crate) routed: Option<IpAddr>,
     /// The address that the process is reached at.
@@ -52,18 +57,18 @@ pub(crate) struct Source {
 
 /// How well a GID suits a connection. The fields count in their order: a port that is down does not send traffic into another network.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Rank {
+pub(crate) struct GidRank {
     is_routed: bool,
     is_configured: bool,
     is_active: bool,
     preference: Option<u8>,
 }
 
-impl Source {
+impl SourceAddresses {
     /// Ranks an entry of a port that is active, or not.
-    pub(crate) fn rank(self, entry: GidEntry, is_active: bool) -> Rank {
+    pub(crate) fn rank(self, entry: GidEntry, is_active: bool) -> GidRank {
         let is = |ip: IpAddr| entry.is_roce_v2 && ip.to_canonical() == entry.gid.ip();
-        Rank {
+        GidRank {
             is_routed: self.routed.is_some_and(is),
             is_configured: self.configured.is_some_and(is),
             is_active,
@@ -88,7 +93,8 @@ mod tests {
 
     #[test]
     fn the_route_comes_first_then_the_configured_address_then_what_works() {
-        let source = Source { routed: "::ffff:10.0.0.1".parse().ok(), configured: "10.0.1.1".parse().ok() };
+        let source =
+            SourceAddresses { routed: "::ffff:10.0.0.1".parse().ok(), configured: "10.0.1.1".parse().ok() };
         let rank = |text, is_roce_v2, is_active| {
             source.rank(GidEntry { index: 0, gid: gid(text), is_roce_v2 }, is_active)
         };

@@ -1,15 +1,19 @@
 //! `net-rdma`: the reactor's `Transport` over RDMA (RoCE v2), for one core.
 //!
-//! A connection begins on TCP, over a transport beneath, and goes on over a queue pair when both sides can
-//! (`negotiate`). `link` is what a connection does once it has one, as a state machine without verbs:
-//! credits, windows, fetches, order. Behind feature `rdma` (off by default, it links libibverbs) are
-//! `transport`, which drives links and owns a core's connections, `endings`, how those end, `cards`, which chooses a
-//! connection's device, `path`, `shared` and the four modules of queues, which are the verbs, `workers`, which waits for
-//! the firmware beside the core, `events`, what a device
-//! says by itself, and `device`: the device, its GID, and a core's whole buffer arena as one memory region,
-//! so that payloads go wire, arena, drive without a copy.
+//! A connection begins on TCP, over a transport beneath, and goes on over a queue pair when both sides can.
 //!
-//! This room may know `wire` and `reactor`. Start reading at `negotiate`, then `link`.
+//! | module | job |
+//! |---|---|
+//! | `transport` | a core's connections: their negotiation, their completions and their ends |
+//! | `link` | the protocol over one queue pair: credits, windows, fetches and order |
+//! | `cards`, `device`, `events` | the choice of a device, its memory regions, and its asynchronous events |
+//! | `path`, `shared`, and the four modules of queues | the verbs |
+//! | `workers` | threads that wait for the firmware, so that the core does not |
+//!
+//! Of these, only `link` is built without the feature `rdma`, which links libibverbs. A core's whole arena is one memory region, so
+//! payloads go from the wire to the drive without a copy.
+//!
+//! This room may know `wire` and `reactor`. Start reading at `transport::negotiate`, then `link`.
 //!
 //! On each device a core has its own context, completion queue, shared receive queue and memory region. The loop polls the
 //! completion queue while it spins and arms its channel before it sleeps. The protocol over the queue pair (`net-rdma/src/link/`) is a
@@ -38,10 +42,6 @@ mod choice;
 mod completion;
 #[cfg(feature = "rdma")]
 mod device;
-#[cfg(feature = "rdma")]
-mod endings;
-#[cfg(feature = "rdma")]
-mod entry;
 mod error;
 #[cfg(feature = "rdma")]
 mod events;
@@ -49,8 +49,6 @@ mod events;
 mod gid;
 #[cfg_attr(not(feature = "rdma"), allow(dead_code, reason = "driven by the verbs transport only"))]
 mod link;
-#[cfg(feature = "rdma")]
-mod negotiate;
 mod offer;
 #[cfg(feature = "rdma")]
 mod path;
@@ -60,9 +58,6 @@ mod peers;
 mod queue_pair;
 #[cfg(feature = "rdma")]
 mod receive_queue;
-#[cfg(feature = "rdma")]
-#[cfg(test)]
-mod scene;
 #[cfg(feature = "rdma")]
 mod send_queue;
 mod settings;
@@ -79,7 +74,7 @@ mod workers;
 
 pub use choice::{Choice, ChoiceError, MakeTcp, Plan, TRANSPORT_VARIABLE};
 #[cfg(feature = "rdma")]
-pub use device::{Device, DeviceOptions, Limits};
+pub use device::{Device, DeviceLimits, DeviceOptions};
 pub use error::RdmaError;
 pub use gid::{Gid, GidEntry};
 pub use offer::{OFFER_BYTES, Offer, OfferError};
@@ -90,15 +85,15 @@ pub use transport::RdmaTransport;
 /// What lies beneath the transport, for the fuzzer (`sim/decoders`) and for peers that break the rules (`testbed/guest`).
 pub mod internals {
     pub use crate::link::{
-        Batch, Descriptor, HEAD_BYTES, Kind, Link, Memory, PART_BYTES, RECEIVES, Receive, ReceiveBuffer,
-        SENDS, Span, Staging, Work,
+        Descriptor, HEAD_BYTES, Link, MessageKind, PART_BYTES, RECEIVES, Receive, ReceiveBuffer,
+        RegisteredMemory, SENDS, Span, Staging, Work, WorkBatch,
     };
     #[cfg(feature = "rdma")]
     pub use crate::{
-        completion::{Done, WokenBy, status_text},
+        completion::{Completion, Transferred, WokenBy, status_text},
         queue_pair::QueuePair,
         send_queue::SendChain,
-        shared::Shared,
-        work_id::{Owner, Request, meaning},
+        shared::DeviceQueues,
+        work_id::{WorkKind, WorkOwner, decode_work_id},
     };
 }

@@ -1,21 +1,34 @@
 //! What two sides tell each other over TCP before they use RDMA: the payload of `Link` and `LinkReply`.
 //!
-//! 32 bytes, little-endian: version 1, MTU 1 (as verbs number it), reads 1, flags 1, receives 2, traffic class 1, zero 1, queue pair
-//! number 4, first packet sequence number 4, GID 16. Releases before 0.8.0 send zero as flags and class, and ignore both.
+//! Numbers are little-endian. Releases before 0.8.0 send zero as flags and class, and ignore both.
 
 use crate::Gid;
+use crate::link::CREDITS_MAX;
+use std::ops::RangeInclusive;
 use thiserror::Error;
+use wire::layout::Field;
 use wire::{BlockCrcs, block_crc};
 
 /// Bytes of an offer.
-pub const OFFER_BYTES: usize = 32;
-/// 2: messages with several headers.
-const VERSION: u8 = 2;
+pub const OFFER_BYTES: usize = GID.end();
+
+const VERSION: Field<u8> = Field::at(0);
+const MTU: Field<u8> = Field::at(1);
+const READS: Field<u8> = Field::at(2);
+const FLAGS: Field<u8> = Field::at(3);
+const RECEIVES: Field<u16> = Field::at(4);
+const TRAFFIC_CLASS: Field<u8> = Field::at(6);
+const QPN: Field<u32> = Field::at(8);
+const PSN: Field<u32> = Field::at(12);
+const GID: Field<[u8; 16]> = Field::at(16);
+
+/// Version 2 has messages with several headers.
+const OFFER_VERSION: u8 = 2;
 /// Bits of the flags.
 const FLAG_SEGMENTS: u8 = 1;
 const FLAG_RETRIES_RNR: u8 = 2;
 /// Verbs number MTUs from 256 bytes (1) to 4096 (5).
-const MTUS: std::ops::RangeInclusive<u8> = 1..=5;
+const MTUS: RangeInclusive<u8> = 1..=5;
 /// Fewer receives than this cannot keep a connection going: two are kept for what frees something.
 const RECEIVES_MIN: u16 = 4;
 /// Queue pair numbers and packet sequence numbers have 24 bits.
@@ -51,14 +64,14 @@ pub enum OfferError {
     #[error("not an offer")]
     Malformed,
     /// Another version of it.
-    #[error("version {0} of the offer, this side speaks {VERSION}")]
+    #[error("version {0} of the offer, this side speaks {OFFER_VERSION}")]
     Version(u8),
     /// A number out of its range.
     #[error("{what} {value} is out of range")]
     Range {
-        /// Which.
+        /// The field's name.
         what: &'static str,
-        /// As received.
+        /// The value that was received.
         value: u32,
     },
     /// The all-zero GID.
@@ -69,56 +82,69 @@ pub enum OfferError {
 impl Offer {
     /// Its bytes.
     pub fn encode(&self) -> [u8; OFFER_BYTES] {
+        let mut flags = 0;
+        if self.takes_segments {
+            flags |= FLAG_SEGMENTS;
+        }
+        if self.retries_rnr {
+            flags |= FLAG_RETRIES_RNR;
+        }
+
         let mut bytes = [0; OFFER_BYTES];
-        bytes[0] = VERSION;
-        bytes[1] = self.mtu;
-        bytes[2] = self.reads;
-        bytes[3] =
-            (u8::from(self.takes_segments) * FLAG_SEGMENTS) | (u8::from(self.retries_rnr) * FLAG_RETRIES_RNR);
-        bytes[4..6].copy_from_slice(&self.receives.to_le_bytes());
-        bytes[6] = self.traffic_class;
-        bytes[8..12].copy_from_slice(&self.qpn.to_le_bytes());
-        bytes[12..16].copy_from_slice(&self.psn.to_le_bytes());
-        bytes[16..].copy_from_slice(&self.gid.0);
+        VERSION.put(&mut bytes, OFFER_VERSION);
+        MTU.put(&mut bytes, self.mtu);
+        READS.put(&mut bytes, self.reads);
+        FLAGS.put(&mut bytes, flags);
+        RECEIVES.put(&mut bytes, self.receives);
+        TRAFFIC_CLASS.put(&mut bytes, self.traffic_class);
+        QPN.put(&mut bytes, self.qpn);
+        PSN.put(&mut bytes, self.psn);
+        GID.put(&mut bytes, self.gid.0);
         bytes
     }
 
     /// Checks and reads what a peer sent.
-    pub fn decode(payload: &[u8], crcs: &BlockCrcs) -> Result<Self, OfferError> {
-        let bytes: &[u8; OFFER_BYTES] = payload.try_into().map_err(|_| OfferError::Malformed)?;
-        if crcs.as_slice() != [block_crc(payload)] {
+    pub fn decode(bytes: &[u8], crcs: &BlockCrcs) -> Result<Self, OfferError> {
+        if bytes.len() != OFFER_BYTES || crcs.as_slice() != [block_crc(bytes)] {
             return Err(OfferError::Malformed);
         }
-        let [version, mtu, reads, flags, r0, r1, traffic_class, _, q0, q1, q2, q3, p0, p1, p2, p3, ..] =
-            *bytes;
-        let gid = bytes.last_chunk::<16>().copied().unwrap_or_default();
-        let offer = Self {
-            mtu,
-            reads,
-            receives: u16::from_le_bytes([r0, r1]),
-            qpn: u32::from_le_bytes([q0, q1, q2, q3]),
-            psn: u32::from_le_bytes([p0, p1, p2, p3]),
-            gid: Gid(gid),
-            takes_segments: flags & FLAG_SEGMENTS != 0,
-            retries_rnr: flags & FLAG_RETRIES_RNR != 0,
-            traffic_class,
-        };
-        let range = |what, value: u32, ok| if ok { Ok(()) } else { Err(OfferError::Range { what, value }) };
-        if version != VERSION {
+        let version = VERSION.get(bytes);
+        if version != OFFER_VERSION {
             return Err(OfferError::Version(version));
         }
-        range("MTU", mtu.into(), MTUS.contains(&mtu))?;
-        range("count of reads", reads.into(), reads > 0)?;
-        let receives = offer.receives;
-        range(
-            "count of receives",
-            receives.into(),
-            (RECEIVES_MIN..=crate::link::CREDITS_MAX).contains(&receives),
-        )?;
-        range("queue pair number", offer.qpn, (1..=BITS_24).contains(&offer.qpn))?;
-        range("packet sequence number", offer.psn, offer.psn <= BITS_24)?;
-        if gid == [0; 16] { Err(OfferError::NoGid) } else { Ok(offer) }
+
+        let flags = FLAGS.get(bytes);
+        let offer = Self {
+            mtu: MTU.get(bytes),
+            reads: READS.get(bytes),
+            receives: RECEIVES.get(bytes),
+            qpn: QPN.get(bytes),
+            psn: PSN.get(bytes),
+            gid: Gid(GID.get(bytes)),
+            takes_segments: flags & FLAG_SEGMENTS != 0,
+            retries_rnr: flags & FLAG_RETRIES_RNR != 0,
+            traffic_class: TRAFFIC_CLASS.get(bytes),
+        };
+        offer.validate()?;
+        Ok(offer)
     }
+
+    fn validate(&self) -> Result<(), OfferError> {
+        check_range("MTU", self.mtu, MTUS)?;
+        check_range("count of reads", self.reads, 1..=u8::MAX)?;
+        check_range("count of receives", self.receives, RECEIVES_MIN..=CREDITS_MAX)?;
+        check_range("queue pair number", self.qpn, 1..=BITS_24)?;
+        check_range("packet sequence number", self.psn, 0..=BITS_24)?;
+        if self.gid.is_zero() { Err(OfferError::NoGid) } else { Ok(()) }
+    }
+}
+
+fn check_range<T: PartialOrd + Into<u32>>(
+    what: &'static str,
+    value: T,
+    range: RangeInclusive<T>,
+) -> Result<(), OfferError> {
+    if range.contains(&value) { Ok(()) } else { Err(OfferError::Range { what, value: value.into() }) }
 }
 
 #[cfg(test)]

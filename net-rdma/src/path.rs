@@ -1,30 +1,47 @@
 //! The RDMA path of a connection: a queue pair, its link, and its share of the device.
 
 use crate::RdmaError;
+use crate::completion::Transferred;
 use crate::gid::GidEntry;
-use crate::link::{Batch, Buffers, Link, LinkError, Memory, ReceiveBuffer, SENDS_RESERVED, Signal};
+use crate::link::{
+    BufferSupply, Link, LinkError, ProbeSignal, ReceiveBuffer, RegisteredMemory, SENDS_RESERVED, WorkBatch,
+};
 use crate::queue_pair::QueuePair;
-use crate::shared::Shared;
+use crate::shared::DeviceQueues;
 use crate::sizing::PRIVATE_RECEIVES;
 use reactor::Arena;
 use std::rc::Rc;
 
-/// It holds all memory that the device reads and writes for the queue pair.
+/// Why a message was not taken.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReceiveError {
+    #[error(transparent)]
+    Peer(#[from] LinkError),
+    #[error(transparent)]
+    Device(#[from] RdmaError),
+}
+
+/// A path holds all memory that the device reads and writes for the queue pair.
 pub(crate) struct Path {
     pub(crate) pair: QueuePair,
     pub(crate) link: Link,
     /// Empty where receives are shared.
     receives: Vec<ReceiveBuffer>,
-    /// What it has of `Shared::spare_sends`.
+    /// What it has of `DeviceQueues::spare_sends`.
     borrowed_sends: usize,
     /// The queue pair may have received something.
     pub(crate) was_connected: bool,
-    pub(crate) shared: Rc<Shared>,
+    pub(crate) shared: Rc<DeviceQueues>,
 }
 
 impl Path {
     /// Takes a place on the device. The queue pair has yet to be created.
-    pub(crate) fn new(shared: Rc<Shared>, arena: &Arena, gid: GidEntry, psn: u32) -> Result<Self, RdmaError> {
+    pub(crate) fn new(
+        shared: Rc<DeviceQueues>,
+        arena: &Arena,
+        gid: GidEntry,
+        psn: u32,
+    ) -> Result<Self, RdmaError> {
         if shared.connections.get() >= shared.connections_max {
             return Err(RdmaError::TooMany(shared.connections_max));
         }
@@ -47,37 +64,38 @@ impl Path {
         Ok(())
     }
 
-    /// Gives the link a message, and posts its receive again. The outer error is the device's, the inner one the peer's.
+    /// Gives the link a message, and posts its receive again.
     pub(crate) fn receive(
         &mut self,
         arena: &Arena,
         slot: u16,
-        bytes: u32,
-        imm: u32,
-    ) -> Result<Result<Option<Signal>, LinkError>, RdmaError> {
-        let memory = Memory { arena, staging: &self.shared.staging };
-        let mut read = |buffer: &mut ReceiveBuffer| self.link.received(memory, buffer, bytes, imm);
+        message: Transferred,
+    ) -> Result<Option<ProbeSignal>, ReceiveError> {
+        let memory = RegisteredMemory { arena, staging: &self.shared.staging };
+        let mut read =
+            |buffer: &mut ReceiveBuffer| self.link.on_received(memory, buffer, message.bytes, message.imm);
         if let Some(queue) = &self.shared.receives {
-            return queue.consume(&self.shared.region, slot, read);
+            let result = queue.consume(&self.shared.region, slot, read)?;
+            return Ok(result?);
         }
 
         let buffer = self.receives.get_mut(usize::from(slot)).ok_or(RdmaError::NoBuffers)?;
         let result = read(buffer);
         self.pair.post_receive(&self.shared, buffer.receive(slot))?;
-        Ok(result)
+        Ok(result?)
     }
 
     /// Turns what the link has queued into work, as far as the completion queue has room.
-    pub(crate) fn fill(&mut self, arena: &Arena, batch: &mut Batch) -> Buffers {
+    pub(crate) fn fill(&mut self, arena: &Arena, batch: &mut WorkBatch) -> BufferSupply {
         self.link.limit_sends(SENDS_RESERVED + self.borrowed_sends + self.shared.spare_sends.get());
-        let buffers = self.link.fill(Memory { arena, staging: &self.shared.staging }, batch);
+        let buffers = self.link.fill(RegisteredMemory { arena, staging: &self.shared.staging }, batch);
         self.account_sends(self.link.outstanding());
         buffers
     }
 
-    /// See `Link::completed`.
-    pub(crate) fn completed(&mut self, seq: u32) {
-        self.link.completed(seq);
+    /// See `Link::on_completed`.
+    pub(crate) fn on_completed(&mut self, seq: u32) {
+        self.link.on_completed(seq);
         self.account_sends(self.link.outstanding());
     }
 

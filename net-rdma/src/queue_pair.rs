@@ -4,12 +4,12 @@
 //! another thread (`workers`). `send_queue` posts its work.
 
 use crate::RdmaError;
-use crate::device::{Limits, PIECES, has_let_go};
+use crate::device::{DeviceLimits, PIECES, check_released};
 use crate::gid::GidEntry;
 use crate::link::{HEAD_BYTES, RECEIVES, Receive, SENDS, WINDOWS};
 use crate::offer::Offer;
 use crate::receive_queue::post_with;
-use crate::shared::Shared;
+use crate::shared::DeviceQueues;
 use rdma_sys as sys;
 use std::ptr::NonNull;
 
@@ -38,7 +38,7 @@ struct Attributes {
     /// Null if it has `receives` of its own.
     srq: *mut sys::ibv_srq,
     receives: u16,
-    limits: Limits,
+    limits: DeviceLimits,
     port: u8,
     gid: GidEntry,
     ack_timeout: u8,
@@ -64,7 +64,7 @@ impl QueuePair {
     ///
     /// # Safety
     /// `shared` must outlive it.
-    pub unsafe fn new(shared: &Shared, gid: GidEntry, private_receives: u16, psn: u32) -> Self {
+    pub unsafe fn new(shared: &DeviceQueues, gid: GidEntry, private_receives: u16, psn: u32) -> Self {
         let device = &shared.device;
         let srq = shared.receives.as_ref().map(|queue| queue.as_ptr());
         let attributes = Attributes {
@@ -248,7 +248,7 @@ impl QueuePair {
     }
 
     /// Posts a receive to its own queue, once it is connected. The caller keeps the memory.
-    pub fn post_receive(&mut self, shared: &Shared, receive: Receive) -> Result<(), RdmaError> {
+    pub fn post_receive(&mut self, shared: &DeviceQueues, receive: Receive) -> Result<(), RdmaError> {
         let queue = self.as_ptr()?;
         // SAFETY: a live queue pair.
         post_with(&shared.region, receive, |request, bad| unsafe { sys::ibv_post_recv(queue, request, bad) })
@@ -265,16 +265,20 @@ impl QueuePair {
 
         // Windows go first: an open one holds its queue pair, and soft RoCE waits for it. No work may open one meanwhile.
         if !self.windows.is_empty() {
+            // If this fails, the results below still say whether the device has let go.
             let _ = self.flush();
         }
         self.windows.retain(|window| {
             // SAFETY: ours, and forgotten when it is no more.
-            !has_let_go("memory window", unsafe { sys::ibv_dealloc_mw(window.as_ptr()) })
+            !check_released("memory window", unsafe { sys::ibv_dealloc_mw(window.as_ptr()) })
         });
 
+        if !self.windows.is_empty() {
+            return false;
+        }
+
         // SAFETY: ours, and forgotten when it is no more.
-        if self.windows.is_empty() && has_let_go("queue pair", unsafe { sys::ibv_destroy_qp(queue.as_ptr()) })
-        {
+        if check_released("queue pair", unsafe { sys::ibv_destroy_qp(queue.as_ptr()) }) {
             self.queue = None;
         }
         self.queue.is_none()

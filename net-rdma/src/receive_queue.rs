@@ -1,8 +1,8 @@
 //! Posting receives: to the queue that a device's connections share, or to a queue pair's own where the device has no such queue.
 
-use crate::device::{PIECES, Region, has_let_go};
+use crate::device::{PIECES, Region, check_released};
 use crate::link::{Receive, ReceiveBuffer};
-use crate::work_id::{Owner, Request, id};
+use crate::work_id::{WorkKind, WorkOwner, encode_work_id};
 use crate::{Device, RdmaError};
 use rdma_sys as sys;
 use reactor::Arena;
@@ -21,7 +21,7 @@ pub(crate) fn post_with(
     let mut pieces =
         [receive.head, receive.payload].map(|span| sys::ibv_sge { addr: span.addr, length: span.len, lkey });
     let mut request = sys::ibv_recv_wr {
-        wr_id: id(Owner::default(), Request::Receive(receive.slot)),
+        wr_id: encode_work_id(WorkOwner::default(), WorkKind::Receive(receive.slot)),
         next: std::ptr::null_mut(),
         sg_list: pieces.as_mut_ptr(),
         num_sge: PIECES as i32,
@@ -88,7 +88,7 @@ impl SharedReceiveQueue {
 impl Drop for SharedReceiveQueue {
     fn drop(&mut self) {
         // SAFETY: ours, and destroyed once.
-        if !has_let_go("shared receive queue", unsafe { sys::ibv_destroy_srq(self.as_ptr()) }) {
+        if !check_released("shared receive queue", unsafe { sys::ibv_destroy_srq(self.as_ptr()) }) {
             std::mem::forget(self.buffers.take());
         }
     }

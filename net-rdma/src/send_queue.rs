@@ -6,11 +6,12 @@
 
 use crate::RdmaError;
 use crate::device::PIECES;
-use crate::link::{Batch, Work};
+use crate::link::{Work, WorkBatch};
 use crate::queue_pair::QueuePair;
-use crate::shared::Shared;
-use crate::work_id::{Owner, Request, id};
+use crate::shared::DeviceQueues;
+use crate::work_id::{WorkKind, WorkOwner, encode_work_id};
 use rdma_sys as sys;
+use reactor::invariant::OrBug;
 use wire::BLOCK_BYTES;
 
 /// Room to build a chain of work requests in, for all queue pairs of a core.
@@ -25,17 +26,20 @@ impl SendChain {
     /// the batch sees to it.
     pub fn post(
         &mut self,
-        shared: &Shared,
+        shared: &DeviceQueues,
         pair: &mut QueuePair,
-        owner: Owner,
-        batch: &Batch,
+        owner: WorkOwner,
+        batch: &WorkBatch,
     ) -> Result<(), RdmaError> {
         self.pieces.clear();
         self.requests.clear();
         for (seq, work) in (batch.first_seq..).zip(&batch.work) {
-            let (request, pieces) = request(shared, pair, *work);
+            let (request, pieces) = build_request(shared, pair, *work);
             self.pieces.push(pieces);
-            self.requests.push(sys::ibv_send_wr { wr_id: id(owner, Request::Work(seq as u32)), ..request });
+            self.requests.push(sys::ibv_send_wr {
+                wr_id: encode_work_id(owner, WorkKind::Work(seq as u32)),
+                ..request
+            });
         }
 
         let Some(last) = self.requests.last_mut() else { return Ok(()) };
@@ -57,13 +61,13 @@ impl SendChain {
         let mut bad = std::ptr::null_mut();
         // SAFETY: a live queue pair and a chain that lives until the call returns; the memory that it names is registered.
         let errno = unsafe { sys::ibv_post_send(pair.as_ptr()?, next, &raw mut bad) };
-        note_keys(pair, batch);
+        update_window_keys(pair, batch);
         RdmaError::check("work request", errno)
     }
 }
 
 /// A window's structure holds its present key, by which the next work request names the window to be bound again.
-fn note_keys(pair: &mut QueuePair, batch: &Batch) {
+fn update_window_keys(pair: &mut QueuePair, batch: &WorkBatch) {
     for work in &batch.work {
         if let Work::Bind { window, key, .. } = work
             && let Some(mut window) = pair.window(*window)
@@ -75,7 +79,11 @@ fn note_keys(pair: &mut QueuePair, batch: &Batch) {
 }
 
 /// A work request without its number, and its pieces.
-fn request(shared: &Shared, pair: &QueuePair, work: Work) -> (sys::ibv_send_wr, [sys::ibv_sge; PIECES]) {
+fn build_request(
+    shared: &DeviceQueues,
+    pair: &QueuePair,
+    work: Work,
+) -> (sys::ibv_send_wr, [sys::ibv_sge; PIECES]) {
     // SAFETY: both are plain data, for which zero bytes are a valid value.
     let (mut request, mut pieces): (sys::ibv_send_wr, [sys::ibv_sge; PIECES]) = unsafe { std::mem::zeroed() };
     match work {
@@ -84,7 +92,7 @@ fn request(shared: &Shared, pair: &QueuePair, work: Work) -> (sys::ibv_send_wr, 
             request.imm_data_invalidated_rkey_union.imm_data = imm.to_be();
             let mut bytes = 0;
             for span in [head, payload].into_iter().flatten() {
-                if let Some(piece) = pieces.get_mut(request.num_sge as usize) {
+                if let Some(piece) = pieces.get_mut(request.num_sge as usize).or_bug() {
                     *piece = shared.piece(span);
                 }
                 request.num_sge += 1;

@@ -56,7 +56,7 @@ impl Settings {
 pub struct DeviceSelector {
     /// Such as `mlx5_0`.
     pub name: String,
-    /// From 1.
+    /// Ports count from 1.
     pub port: u8,
     /// Without it the GID is chosen for each connection.
     pub gid_index: Option<u8>,

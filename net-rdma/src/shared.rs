@@ -4,7 +4,7 @@ use crate::completion::CompletionQueue;
 use crate::device::Region;
 use crate::link::{Span, Staging};
 use crate::receive_queue::SharedReceiveQueue;
-use crate::sizing::Budget;
+use crate::sizing::CompletionBudget;
 use crate::{Device, RdmaError};
 use rdma_sys as sys;
 use reactor::Arena;
@@ -13,7 +13,7 @@ use std::ptr::NonNull;
 use std::rc::Rc;
 
 /// The queues and the registered memory. Its fields are dropped in their order.
-pub struct Shared {
+pub struct DeviceQueues {
     /// Buffers for copies.
     pub(crate) staging: Staging,
     /// `None` where each queue pair has receives of its own.
@@ -30,12 +30,15 @@ pub struct Shared {
     pub(crate) spare_sends: Cell<usize>,
 }
 
-impl Shared {
+impl DeviceQueues {
     /// Registers the arena, and makes the queues.
     pub fn new(device: &Rc<Device>, arena: &Arena) -> Result<Self, RdmaError> {
         let limits = device.limits();
-        let budget =
-            Budget::new(arena.region().1, limits.completions as usize, limits.shared_receives as usize);
+        let budget = CompletionBudget::new(
+            arena.region().1,
+            limits.completions as usize,
+            limits.shared_receives as usize,
+        );
 
         // First, as these may fail each second until there are buffers: to register them all takes long.
         let staging = Staging::new(arena).map_err(|_| RdmaError::NoBuffers)?;

@@ -51,7 +51,7 @@ pub fn pinned_bytes(buffer_bytes: usize, connections: usize) -> usize {
 
 /// How a device's completion queue is divided. It must never overflow, and a queue pair that breaks completes every request that it has.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Budget {
+pub(crate) struct CompletionBudget {
     pub(crate) completions: usize,
     /// Zero without a shared receive queue.
     pub(crate) shared_receives: u16,
@@ -60,17 +60,16 @@ pub(crate) struct Budget {
     pub(crate) spare_sends: usize,
 }
 
-impl Budget {
+impl CompletionBudget {
     /// For a device with these limits on a completion queue and on a shared receive queue.
     pub(crate) fn new(buffer_bytes: usize, completions_max: usize, shared_receives_max: usize) -> Self {
         let completions = COMPLETIONS_MAX.min(completions_max);
         let assigned = completions - completions / SPARE_FRACTION;
         let shared = shared_receives(buffer_bytes).min(shared_receives_max).min(assigned);
 
-        let (each, wanted) = match shared {
-            0 => (SENDS_RESERVED + usize::from(PRIVATE_RECEIVES), connections_without_srq(buffer_bytes)),
-            _ => (SENDS_RESERVED, CONNECTIONS_MAX),
-        };
+        let private_receives = if shared == 0 { PRIVATE_RECEIVES } else { 0 };
+        let each = SENDS_RESERVED + usize::from(private_receives);
+        let wanted = if shared == 0 { connections_without_srq(buffer_bytes) } else { CONNECTIONS_MAX };
         let connections = wanted.min((assigned - shared) / each);
         let spare_sends = completions - shared - connections * each;
         Self { completions, shared_receives: shared as u16, connections, spare_sends }
@@ -85,18 +84,18 @@ mod tests {
     #[test]
     fn connections_do_not_depend_on_the_buffers_where_receives_are_shared() {
         for buffer_bytes in [BUFFER_BYTES_MIN, 32 << 20, 64 << 30] {
-            let budget = Budget::new(buffer_bytes, 1 << 22, 1 << 15);
+            let budget = CompletionBudget::new(buffer_bytes, 1 << 22, 1 << 15);
             assert_eq!(budget.connections, CONNECTIONS_MAX);
             assert!(budget.spare_sends > 64 * usize::from(SENDS));
         }
-        assert_eq!(Budget::new(64 << 20, 1 << 20, 0).connections, 120);
+        assert_eq!(CompletionBudget::new(64 << 20, 1 << 20, 0).connections, 120);
     }
 
     #[test]
     fn all_devices_together_leave_room_for_writes() {
         for (buffer_bytes, srq) in [(8 << 20, 0), (8 << 20, 1 << 15), (64 << 20, 0), (64 << 20, 1 << 15)] {
             let arena = reactor::Arena::new(buffer_bytes).unwrap();
-            let budget = Budget::new(buffer_bytes, 1 << 20, srq);
+            let budget = CompletionBudget::new(buffer_bytes, 1 << 20, srq);
             let private = if srq == 0 { budget.connections as u16 * PRIVATE_RECEIVES } else { 0 };
             let _staging = Staging::new(&arena).unwrap();
             let _receives = ReceiveBuffer::allocate(&arena, budget.shared_receives + private).unwrap();

@@ -8,8 +8,9 @@ use crate::RdmaError;
 use crate::offer::Offer;
 use crate::path::Path;
 use crate::queue_pair::QueuePair;
-use crate::work_id::Owner;
+use crate::work_id::WorkOwner;
 use reactor::Mono;
+use reactor::invariant::OrBug;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::IpAddr;
@@ -27,7 +28,7 @@ const FLUSH_MS: u64 = 10;
 
 /// What a thread does with a queue pair.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Command {
+pub(crate) enum PairCommand {
     Create,
     Connect(Offer),
     Flush,
@@ -36,27 +37,41 @@ pub(crate) enum Command {
 
 /// Who made the offer.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Asked {
+pub(crate) enum Initiator {
     /// The peer, which has no answer yet.
-    Them {
+    Peer {
         header: Header,
         offer: Offer,
         from: Option<IpAddr>,
     },
-    Us,
+    Local,
+}
+
+impl Initiator {
+    pub(crate) fn is_local(&self) -> bool {
+        matches!(self, Self::Local)
+    }
+
+    /// Where the peer's offer came from.
+    pub(crate) fn peer_address(&self) -> Option<IpAddr> {
+        match self {
+            Self::Peer { from, .. } => *from,
+            Self::Local => None,
+        }
+    }
 }
 
 /// A command for a connection that is being negotiated.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Step {
-    pub(crate) owner: Owner,
-    pub(crate) asked: Asked,
-    pub(crate) command: Command,
+pub(crate) struct SetupStep {
+    pub(crate) owner: WorkOwner,
+    pub(crate) initiator: Initiator,
+    pub(crate) command: PairCommand,
 }
 
 /// A step that a thread has done.
-pub(crate) struct Finished {
-    pub(crate) step: Step,
+pub(crate) struct FinishedStep {
+    pub(crate) step: SetupStep,
     pub(crate) path: Box<Path>,
     pub(crate) result: Result<(), RdmaError>,
 }
@@ -64,26 +79,26 @@ pub(crate) struct Finished {
 /// What goes to a thread, and comes back.
 struct Job {
     id: u64,
-    command: Command,
+    command: PairCommand,
     pair: QueuePair,
     result: Result<(), RdmaError>,
 }
 
 /// A thread's way back to the core.
 #[derive(Clone)]
-struct Reply {
+struct ReplyChannel {
     jobs: Sender<Job>,
     eventfd: Arc<OwnedFd>,
 }
 
 impl Job {
-    fn run(mut self, reply: &Reply) {
+    fn run(mut self, reply: &ReplyChannel) {
         match self.command {
-            Command::Create => self.result = self.pair.create(),
-            Command::Connect(peer) => self.result = self.pair.connect(&peer),
-            Command::Flush => self.result = self.pair.flush(),
+            PairCommand::Create => self.result = self.pair.create(),
+            PairCommand::Connect(peer) => self.result = self.pair.connect(&peer),
+            PairCommand::Flush => self.result = self.pair.flush(),
             // If this fails, the path finds out when it is dropped.
-            Command::Destroy => _ = self.pair.destroy(),
+            PairCommand::Destroy => _ = self.pair.destroy(),
         }
 
         // The core waits for all jobs before it stops listening.
@@ -97,7 +112,7 @@ impl Job {
 struct Threads {
     queue: Sender<Job>,
     thread: JoinHandle<()>,
-    reply: Reply,
+    reply: ReplyChannel,
     done: Receiver<Job>,
 }
 
@@ -112,7 +127,7 @@ impl Threads {
         let eventfd = Arc::new(unsafe { OwnedFd::from_raw_fd(fd) });
 
         let (jobs, done) = channel();
-        let reply = Reply { jobs, eventfd };
+        let reply = ReplyChannel { jobs, eventfd };
         let (queue, queued) = channel::<Job>();
         let its_reply = reply.clone();
         let thread = spawn("rdma-worker", move || {
@@ -124,7 +139,7 @@ impl Threads {
     }
 
     fn submit(&self, job: Job) -> io::Result<()> {
-        if !matches!(job.command, Command::Connect(_)) {
+        if !matches!(job.command, PairCommand::Connect(_)) {
             return self.queue.send(job).map_err(|_| io::ErrorKind::BrokenPipe.into());
         }
         let reply = self.reply.clone();
@@ -157,16 +172,16 @@ pub(crate) struct Workers {
     /// Started with the first job.
     threads: Option<Threads>,
     last_job: u64,
-    /// By job.
+    /// The paths whose queue pairs a thread has, by job.
     paths: BTreeMap<u64, Box<Path>>,
-    steps: BTreeMap<u64, Step>,
+    steps: BTreeMap<u64, SetupStep>,
     /// Paths to be destroyed, and when: the oldest first.
     flushed: VecDeque<(Mono, Box<Path>)>,
 }
 
 impl Workers {
     /// Begins a step. `next_finished` brings the path back.
-    pub(crate) fn begin(&mut self, step: Step, path: Box<Path>) -> Result<(), RdmaError> {
+    pub(crate) fn begin(&mut self, step: SetupStep, path: Box<Path>) -> Result<(), RdmaError> {
         let job =
             self.submit(step.command, path).map_err(|error| RdmaError::Make { what: "thread", error })?;
         self.steps.insert(job, step);
@@ -178,19 +193,19 @@ impl Workers {
         if path.uses_lent_memory() {
             return drop(path);
         }
-        let command = if path.was_connected { Command::Flush } else { Command::Destroy };
+        let command = if path.was_connected { PairCommand::Flush } else { PairCommand::Destroy };
         // Without a thread the path is dropped here, which does the same.
         let _ = self.submit(command, path);
     }
 
-    fn submit(&mut self, command: Command, mut path: Box<Path>) -> io::Result<u64> {
+    fn submit(&mut self, command: PairCommand, mut path: Box<Path>) -> io::Result<u64> {
         let threads = match &mut self.threads {
             Some(threads) => threads,
             none => none.insert(Threads::start()?),
         };
 
         self.last_job += 1;
-        path.was_connected |= matches!(command, Command::Connect(_));
+        path.was_connected |= matches!(command, PairCommand::Connect(_));
         threads.submit(Job { id: self.last_job, command, pair: path.pair.take(), result: Ok(()) })?;
         self.paths.insert(self.last_job, path);
         Ok(self.last_job)
@@ -211,16 +226,16 @@ impl Workers {
     }
 
     /// The next step that is done.
-    pub(crate) fn next_finished(&mut self, now: Mono) -> Option<Finished> {
+    pub(crate) fn next_finished(&mut self, now: Mono) -> Option<FinishedStep> {
         loop {
             let Job { id, command, pair, result } = self.threads.as_ref()?.done.try_recv().ok()?;
-            let mut path = self.paths.remove(&id)?;
+            let mut path = self.paths.remove(&id).or_bug()?;
             path.pair = pair;
 
             if let Some(step) = self.steps.remove(&id) {
-                return Some(Finished { step, path, result });
+                return Some(FinishedStep { step, path, result });
             }
-            if matches!(command, Command::Flush) {
+            if matches!(command, PairCommand::Flush) {
                 self.flushed.push_back((now.plus_ms(FLUSH_MS), path));
             }
         }
@@ -237,13 +252,13 @@ impl Workers {
         {
             path.shared.completions.drain();
             // As in `retire`.
-            let _ = self.submit(Command::Destroy, path);
+            let _ = self.submit(PairCommand::Destroy, path);
         }
     }
 
-    /// Who has asked for the steps in progress, whether their connections are still there or not.
-    pub(crate) fn asked(&self) -> impl Iterator<Item = &Asked> {
-        self.steps.values().map(|step| &step.asked)
+    /// The initiators of the steps in progress, whether their connections are still there or not.
+    pub(crate) fn initiators(&self) -> impl Iterator<Item = &Initiator> {
+        self.steps.values().map(|step| &step.initiator)
     }
 }
 
@@ -259,6 +274,7 @@ impl Drop for Workers {
                 path.pair = job.pair;
             }
         }
+        // A panic of the thread has been printed already.
         let _ = thread.join();
     }
 }

@@ -1,7 +1,6 @@
 //! The memory that messages land in. It belongs to a receive queue, and not to a link.
 
-use super::outgoing::span;
-use super::{HEAD_BYTES, Receive};
+use super::{HEAD_BYTES, Receive, Span};
 use reactor::{Arena, IoBuf, NoBuffers};
 use wire::BLOCK_BYTES;
 
@@ -28,7 +27,7 @@ impl ReceiveBuffer {
 
     /// The request that posts it as `slot`.
     pub fn receive(&self, slot: u16) -> Receive {
-        Receive { slot, head: span(&self.head), payload: span(&self.block) }
+        Receive { slot, head: Span::of(&self.head), payload: Span::of(&self.block) }
     }
 
     /// The head of the last message.

@@ -1,7 +1,15 @@
 //! Registered memory for the heads of outgoing messages. A link has some only while it has messages in flight.
 
-use super::{HEAD_BYTES, Memory, Span};
+use super::{HEAD_BYTES, RegisteredMemory, Span};
 use reactor::{IoBuf, NoBuffers};
+
+/// The head of a message, if it has one.
+#[derive(Default)]
+pub(super) struct CommittedHead {
+    pub(super) span: Option<Span>,
+    /// The block, if this was its last head. It must be kept until the message has completed.
+    pub(super) exhausted_block: Option<IoBuf>,
+}
 
 /// A block that is handed out head by head.
 #[derive(Default)]
@@ -13,7 +21,7 @@ pub(super) struct Heads {
 
 impl Heads {
     /// Makes room for the next head, and clears it: its padding goes to the peer, and others have used this memory.
-    pub(super) fn prepare(&mut self, memory: Memory<'_>) -> Result<(), NoBuffers> {
+    pub(super) fn prepare(&mut self, memory: RegisteredMemory<'_>) -> Result<(), NoBuffers> {
         if self.block.is_none() {
             self.block = Some(memory.staging.heads(memory.arena)?);
             self.offset = 0;
@@ -31,13 +39,14 @@ impl Heads {
         Some(unsafe { std::slice::from_raw_parts_mut(block.as_ptr().add(self.offset), HEAD_BYTES) })
     }
 
-    /// Uses up the prepared head. With the last one comes its block, which must be kept until that message has completed.
-    pub(super) fn commit(&mut self, len: usize) -> (Option<Span>, Option<IoBuf>) {
-        let Some(block) = self.block.as_ref().filter(|_| len > 0) else { return (None, None) };
+    /// Uses up the prepared head, unless `len` is zero.
+    pub(super) fn commit(&mut self, len: usize) -> CommittedHead {
+        let Some(block) = self.block.as_ref().filter(|_| len > 0) else { return CommittedHead::default() };
         let span = Span { addr: block.as_ptr() as u64 + self.offset as u64, len: len as u32 };
 
         self.offset += HEAD_BYTES;
-        (Some(span), self.block.take_if(|block| self.offset + HEAD_BYTES > block.len()))
+        let exhausted_block = self.block.take_if(|block| self.offset + HEAD_BYTES > block.len());
+        CommittedHead { span: Some(span), exhausted_block }
     }
 
     /// Frees the block. No message may be in flight.

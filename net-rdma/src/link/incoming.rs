@@ -1,47 +1,27 @@
 //! The receiving half: credits, payloads to be fetched, and the order of frames.
+//!
+//! # Invariants
+//!
+//! - Frames are delivered in the order of their arrival, and only with their whole payload.
+//! - Only the last arrival can have parts that are not announced yet.
+//! - A frame stays in `arrivals` while any part of it waits or is being fetched, so the device never writes to freed memory.
+//! - Whatever a peer can get wrong is a `LinkError`, never a broken invariant.
 
+use super::fetch::{Fetch, Part};
 use super::message::{
-    Descriptor, HEAD_BYTES, HEADERS_IN_HEAD, HEADERS_MAX, Immediate, Kind, PART_BYTES, SEGMENT_BYTES,
-    SMALL_PAYLOAD_BYTES,
+    Descriptor, HEAD_BYTES, HEADERS_IN_HEAD, HEADERS_MAX, Immediate, MessageKind, PART_BYTES, SEGMENT_BYTES,
+    SMALL_PAYLOAD_BYTES, header_range,
 };
-use super::outgoing::{Outgoing, span};
-use super::{Buffers, IDLE_CAPACITY, LinkError, Memory, RECEIVES, ReceiveBuffer, Signal, Span, Work};
+use super::outgoing::{Message, Outgoing};
+use super::{
+    BufferSupply, IDLE_CAPACITY, LinkError, ProbeSignal, RECEIVES, ReceiveBuffer, RegisteredMemory, Span,
+    Work,
+};
+use reactor::invariant::{OrBug, holds};
 use reactor::{Arena, Frame, IoBuf, NoBuffers};
 use std::collections::VecDeque;
 use std::ops::Range;
 use wire::{BLOCK_BYTES, BlockCrcs, HEADER_BYTES, Header};
-
-/// A part that is being fetched.
-pub(super) struct Fetch {
-    part: Part,
-    /// Where it lands, when that is not its place in the payload.
-    staging: Option<IoBuf>,
-    /// A part for scattered memory takes a fetch for each block. They complete in order, and the last one ends the part.
-    is_last: bool,
-}
-
-/// A part of a payload that lies in the peer's memory.
-#[derive(Clone, Copy)]
-struct Part {
-    /// The frame it belongs to.
-    arrival: u64,
-    /// Where in the payload it goes.
-    offset: usize,
-    from: Descriptor,
-}
-
-impl Part {
-    /// Keeps the first `len` bytes, and returns the rest.
-    fn split_off(&mut self, len: u32) -> Self {
-        let mut rest = *self;
-        rest.offset += len as usize;
-        // The address is the peer's word, and its device checks it.
-        rest.from.addr = rest.from.addr.wrapping_add(len.into());
-        rest.from.len -= len;
-        self.from.len = len;
-        rest
-    }
-}
 
 /// A frame that has arrived, perhaps without (all of) its payload.
 struct Arrival {
@@ -66,13 +46,13 @@ pub(super) struct Incoming {
     /// Announced and not begun.
     parts: VecDeque<Part>,
     /// Parts announced since the beginning.
-    announced: u64,
+    parts_announced: u64,
     /// The arena had no buffer of this size. The peer gets no credits until it has one, which bounds what goes to the heap.
     starved_of: Option<usize>,
     /// Memory of the host program's for the payloads of large replies, by request.
     expected: Vec<(u64, IoBuf)>,
     /// The first frame waits until its request's memory is the host program's alone.
-    held_back: bool,
+    is_held_back: bool,
 }
 
 /// Replies whose memory is known at most: as many as there can be on their way. Others land in the arena.
@@ -86,16 +66,16 @@ impl Incoming {
     }
 
     /// Lets the peer send more, if there is room for it.
-    pub(super) fn return_credits(&mut self, arena: &Arena, outgoing: &mut Outgoing) -> Buffers {
+    pub(super) fn return_credits(&mut self, arena: &Arena, outgoing: &mut Outgoing) -> BufferSupply {
         if self.starved_of.is_some_and(|len| arena.alloc(len).is_err()) {
-            return Buffers::Short;
+            return BufferSupply::Short;
         }
         self.starved_of = None;
 
         if self.arrivals.len() < usize::from(RECEIVES) {
-            outgoing.owe(std::mem::take(&mut self.consumed));
+            outgoing.credits.owe(std::mem::take(&mut self.consumed));
         }
-        Buffers::Enough
+        BufferSupply::Enough
     }
 
     /// A buffer of the arena. A starved link takes none: it could not finish the frame that holds it.
@@ -106,58 +86,37 @@ impl Incoming {
         arena.alloc(len).inspect_err(|_| self.starved_of = Some(len)).ok()
     }
 
-    pub(super) fn received(
+    pub(super) fn on_message(
         &mut self,
         outgoing: &mut Outgoing,
-        memory: Memory<'_>,
+        memory: RegisteredMemory<'_>,
         buffer: &mut ReceiveBuffer,
         bytes: u32,
-        imm: u32,
-    ) -> Result<Option<Signal>, LinkError> {
-        let message = Immediate::decode(imm).ok_or(LinkError::Immediate(imm))?;
-        outgoing.receive_used()?;
-        outgoing.take_credits(message.credits)?;
-        // Whoever never sends the rest of a frame would keep what has come of it, and all frames behind it.
-        if self.is_amid_a_frame()
-            && matches!(message.kind, Kind::Frame | Kind::Headers | Kind::Large | Kind::Segmented)
-        {
-            return Err(LinkError::Amid);
+        message: Immediate,
+    ) -> Result<Option<ProbeSignal>, LinkError> {
+        // A peer that never sent the rest of a frame would make us keep it, and all frames behind it.
+        if self.has_partial_frame() && message.kind.begins_frame() {
+            return Err(LinkError::Interleaved);
         }
-        let signal = match message.kind {
-            Kind::Frame => {
-                self.frame(memory, buffer, bytes)?;
-                None
-            }
-            Kind::Headers => {
-                self.headers(buffer, bytes, message.value.into())?;
-                None
-            }
-            Kind::Segmented => {
-                self.segmented(memory, buffer, bytes)?;
-                None
-            }
-            Kind::Segment => {
-                self.segment(buffer, bytes)?;
-                None
-            }
-            // Their credits are returned when the part is here.
-            Kind::Large => {
-                self.large(buffer, bytes)?;
-                return Ok(None);
-            }
-            Kind::Part => {
-                self.part(buffer, bytes)?;
-                return Ok(None);
-            }
-            Kind::Done => {
-                outgoing.window_read(message.value)?;
-                None
-            }
-            Kind::Credits => None,
-            Kind::Probe => Some(Signal::Probe),
-            Kind::ProbeReply => Some(Signal::ProbeReply),
-        };
-        self.consumed += 1;
+
+        let mut signal = None;
+        match message.kind {
+            MessageKind::Frame => self.on_frame(memory, buffer, bytes)?,
+            MessageKind::Headers => self.on_headers(buffer, bytes, message.value.into())?,
+            MessageKind::Segmented => self.on_segmented(memory, buffer, bytes)?,
+            MessageKind::Segment => self.on_segment(buffer, bytes)?,
+            MessageKind::Large => self.on_large(buffer, bytes)?,
+            MessageKind::Part => self.on_part(buffer, bytes)?,
+            MessageKind::Done => outgoing.windows.on_read(message.value)?,
+            MessageKind::Credits => {}
+            MessageKind::Probe => signal = Some(ProbeSignal::Probe),
+            MessageKind::ProbeReply => signal = Some(ProbeSignal::ProbeReply),
+        }
+
+        // The credit of an announcement is returned only when its part has been fetched.
+        if !matches!(message.kind, MessageKind::Large | MessageKind::Part) {
+            self.consumed += 1;
+        }
         Ok(signal)
     }
 
@@ -175,43 +134,55 @@ impl Incoming {
             || self.arrivals.iter().filter_map(|frame| frame.payload.as_ref()).any(within)
     }
 
-    fn frame(&mut self, memory: Memory<'_>, buffer: &mut ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
+    fn on_frame(
+        &mut self,
+        memory: RegisteredMemory<'_>,
+        buffer: &mut ReceiveBuffer,
+        bytes: u32,
+    ) -> Result<(), LinkError> {
         let (header, crcs) = decode_header(buffer, bytes)?;
         take_expected(&mut self.expected, &header);
+
         let len = header.payload_len as usize;
-        let payload = if len == 0 {
-            None
-        } else {
-            if len > SMALL_PAYLOAD_BYTES || bytes as usize != HEAD_BYTES + len {
-                return Err(LinkError::Length(bytes));
-            }
-            let mut block = match self.allocate(memory.arena, BLOCK_BYTES) {
-                Some(fresh) => std::mem::replace(&mut buffer.block, fresh),
-                None => {
-                    memory.staging.count();
-                    IoBuf::copy_of(buffer.block.as_slice()).map_err(|_| LinkError::NoMemory(len))?
-                }
-            };
-            block.truncate(len);
-            Some(block)
-        };
+        if len > SMALL_PAYLOAD_BYTES || len > 0 && bytes as usize != HEAD_BYTES + len {
+            return Err(LinkError::Length(bytes));
+        }
+
+        let payload = if len > 0 { Some(self.take_block(memory, buffer, len)?) } else { None };
         self.arrivals.push_back(Arrival { header, crcs, payload, announced: len, missing: 0 });
         Ok(())
     }
 
+    /// Takes a small payload out of a receive, in exchange for a fresh block. If the arena has none, it is copied to the heap.
+    fn take_block(
+        &mut self,
+        memory: RegisteredMemory<'_>,
+        buffer: &mut ReceiveBuffer,
+        len: usize,
+    ) -> Result<IoBuf, LinkError> {
+        let mut block = match self.allocate(memory.arena, BLOCK_BYTES) {
+            Some(fresh) => std::mem::replace(&mut buffer.block, fresh),
+            None => {
+                memory.staging.count_copy();
+                IoBuf::copy_of(buffer.block.as_slice()).map_err(|_| LinkError::NoMemory(len))?
+            }
+        };
+        block.truncate(len);
+        Ok(block)
+    }
+
     /// Several frames without payload.
-    fn headers(&mut self, buffer: &ReceiveBuffer, bytes: u32, count: usize) -> Result<(), LinkError> {
+    fn on_headers(&mut self, buffer: &ReceiveBuffer, bytes: u32, count: usize) -> Result<(), LinkError> {
         let behind = count.saturating_sub(HEADERS_IN_HEAD);
         let head = if behind > 0 { HEAD_BYTES } else { count * HEADER_BYTES };
         if !(2..=HEADERS_MAX).contains(&count) || bytes as usize != head + behind * HEADER_BYTES {
             return Err(LinkError::Length(bytes));
         }
-        for at in 0..count {
-            let (buf, at) = match at.checked_sub(HEADERS_IN_HEAD) {
-                None => (&buffer.head, at),
-                Some(at) => (&buffer.block, at),
-            };
-            let header = buf.as_slice().get(at * HEADER_BYTES..(at + 1) * HEADER_BYTES).unwrap_or(&[]);
+
+        for index in 0..count {
+            let piece = if index < HEADERS_IN_HEAD { &buffer.head } else { &buffer.block };
+            let header =
+                piece.as_slice().get(header_range(index)).or_bug().ok_or(LinkError::Length(bytes))?;
             let (header, crcs) = Header::decode(header)?;
             if header.payload_len != 0 {
                 return Err(LinkError::Length(bytes));
@@ -222,20 +193,26 @@ impl Incoming {
         Ok(())
     }
 
-    fn large(&mut self, buffer: &ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
+    fn on_large(&mut self, buffer: &ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
         let (header, crcs) = decode_header(buffer, bytes)?;
         let len = header.payload_len as usize;
         if len <= SMALL_PAYLOAD_BYTES {
             return Err(LinkError::Length(bytes));
         }
+
         let payload = take_expected(&mut self.expected, &header);
         self.arrivals.push_back(Arrival { header, crcs, payload, announced: 0, missing: len });
         self.is_segmented = false;
-        self.part(buffer, bytes)
+        self.on_part(buffer, bytes)
     }
 
     /// A frame whose payload follows in segments.
-    fn segmented(&mut self, memory: Memory<'_>, buffer: &ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
+    fn on_segmented(
+        &mut self,
+        memory: RegisteredMemory<'_>,
+        buffer: &ReceiveBuffer,
+        bytes: u32,
+    ) -> Result<(), LinkError> {
         let (header, crcs) = decode_header(buffer, bytes)?;
         let len = header.payload_len as usize;
         if len <= SMALL_PAYLOAD_BYTES {
@@ -247,14 +224,14 @@ impl Incoming {
             .or_else(|| self.allocate(memory.arena, len))
             .or_else(|| IoBuf::heap(len).ok())
             .ok_or(LinkError::NoMemory(len))?;
-        memory.staging.count();
+        memory.staging.count_copy();
         self.arrivals.push_back(Arrival { header, crcs, payload: Some(payload), announced: 0, missing: len });
         self.is_segmented = true;
         Ok(())
     }
 
     /// Copies a segment into the payload of the frame that arrived last.
-    fn segment(&mut self, buffer: &ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
+    fn on_segment(&mut self, buffer: &ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
         let stray = LinkError::Part(bytes);
         let len = bytes as usize;
         let frame = self.arrivals.back_mut().filter(|_| self.is_segmented).ok_or(stray)?;
@@ -273,42 +250,44 @@ impl Incoming {
         frame.missing -= len;
 
         // The peer's time is counted by parts, however they come.
-        self.announced += u64::from(frame.missing == 0 || frame.announced.is_multiple_of(PART_BYTES));
+        self.parts_announced += u64::from(frame.missing == 0 || frame.announced.is_multiple_of(PART_BYTES));
         Ok(())
     }
 
     /// Another part of the frame that arrived last.
-    fn part(&mut self, buffer: &ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
+    fn on_part(&mut self, buffer: &ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
         let from = Descriptor::decode(buffer.head()).ok_or(LinkError::Length(bytes))?;
         if bytes as usize != HEAD_BYTES {
             return Err(LinkError::Length(bytes));
         }
+
         let arrival = self.first + self.arrivals.len().saturating_sub(1) as u64;
         let frame = self.arrivals.back_mut().ok_or(LinkError::Part(from.len))?;
         let left = frame.header.payload_len as usize - frame.announced;
         if from.len as usize != left.min(PART_BYTES) || left == 0 || self.is_segmented {
             return Err(LinkError::Part(from.len));
         }
+
         self.parts.push_back(Part { arrival, offset: frame.announced, from });
         frame.announced += from.len as usize;
-        self.announced += 1;
+        self.parts_announced += 1;
         Ok(())
     }
 
     /// Whether the peer has yet to announce parts of the frame that arrived last.
-    pub(super) fn is_amid_a_frame(&self) -> bool {
+    pub(super) fn has_partial_frame(&self) -> bool {
         self.arrivals.back().is_some_and(|frame| frame.announced < frame.header.payload_len as usize)
     }
 
     /// Whether it is for the peer to go on with a frame. While we lack buffers it may have no credits to do
     /// so.
     pub(super) fn awaits_part(&self) -> bool {
-        self.is_amid_a_frame() && self.parts.is_empty() && self.starved_of.is_none()
+        self.has_partial_frame() && self.parts.is_empty() && self.starved_of.is_none()
     }
 
     /// Parts announced since the beginning.
-    pub(super) fn announced(&self) -> u64 {
-        self.announced
+    pub(super) fn parts_announced(&self) -> u64 {
+        self.parts_announced
     }
 
     fn arrival(&mut self, number: u64) -> Option<&mut Arrival> {
@@ -318,17 +297,17 @@ impl Incoming {
     /// Begins to fetch what has been announced.
     pub(super) fn fetch(
         &mut self,
-        memory: Memory<'_>,
+        memory: RegisteredMemory<'_>,
         outgoing: &mut Outgoing,
         work: &mut Vec<Work>,
-    ) -> Buffers {
+    ) -> BufferSupply {
         while outgoing.room() > 0
             && let Some(mut part) = self.parts.front().copied()
         {
-            let Some(frame) = self.arrival(part.arrival) else { break };
-            let Ok((into, staging)) = place(frame, &part, memory) else {
+            let Some(frame) = self.arrival(part.arrival).or_bug() else { break };
+            let Ok(FetchTarget { into, staging }) = fetch_target(frame, &part, memory) else {
                 self.spill(part.arrival);
-                return Buffers::Short;
+                return BufferSupply::Short;
             };
             self.parts.pop_front();
 
@@ -336,9 +315,9 @@ impl Incoming {
             if !is_last {
                 self.parts.push_front(part.split_off(into.len));
             }
-            outgoing.post_fetch(work, into, part.from, Fetch { part, staging, is_last });
+            outgoing.post_fetch(work, into, Fetch { part, staging, is_last });
         }
-        Buffers::Enough
+        BufferSupply::Enough
     }
 
     /// Moves the payloads behind a frame that waits for memory to the heap. Those of many links could fill the arena, and wait for ever.
@@ -354,18 +333,20 @@ impl Incoming {
         }
     }
 
-    /// A part is here.
-    pub(super) fn fetched(&mut self, outgoing: &mut Outgoing, fetch: Fetch) {
+    /// Takes the completion of a fetch.
+    pub(super) fn on_fetched(&mut self, outgoing: &mut Outgoing, fetch: Fetch) {
         let Fetch { part, staging, is_last } = fetch;
         let len = part.from.len as usize;
-        if let Some(frame) = self.arrival(part.arrival) {
+        if let Some(frame) = self.arrival(part.arrival).or_bug() {
+            holds(len <= frame.missing);
             frame.missing -= len.min(frame.missing);
             if let (Some(staging), Some(payload)) = (staging, frame.payload.as_mut()) {
                 payload.write_at(part.offset, staging.as_slice());
             }
         }
+
         if is_last {
-            outgoing.signal(Kind::Done, part.from.window);
+            outgoing.push_signal(Message::new(MessageKind::Done).with_value(part.from.window));
             self.consumed += 1;
         }
     }
@@ -373,13 +354,16 @@ impl Incoming {
     /// Hands over what is complete. An answer whose request the peer may still read waits: with it the host program has
     /// its memory for itself again.
     pub(super) fn deliver(&mut self, outgoing: &Outgoing, mut take: impl FnMut(Frame)) {
-        self.held_back = false;
+        self.is_held_back = false;
         while let Some(first) = self.arrivals.front().filter(|frame| frame.missing == 0) {
-            self.held_back = outgoing.lends(first.header.request);
-            if self.held_back {
+            self.is_held_back = outgoing.windows.lends(first.header.request);
+            if self.is_held_back {
                 break;
             }
-            let Some(Arrival { header, crcs, payload, .. }) = self.arrivals.pop_front() else { break };
+
+            let Some(Arrival { header, crcs, payload, .. }) = self.arrivals.pop_front().or_bug() else {
+                break;
+            };
             self.first += 1;
             take(Frame { header, crcs, payload });
         }
@@ -387,7 +371,7 @@ impl Incoming {
 
     /// Whether `deliver` waits for a window to be closed.
     pub(super) fn is_held_back(&self) -> bool {
-        self.held_back
+        self.is_held_back
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -396,7 +380,7 @@ impl Incoming {
 
     /// Parts whose fetch could not begin, or a window that is being closed.
     pub(super) fn awaits_completions(&self) -> bool {
-        self.held_back || !self.parts.is_empty()
+        self.is_held_back || !self.parts.is_empty()
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -410,11 +394,12 @@ fn decode_header(buffer: &ReceiveBuffer, bytes: u32) -> Result<(Header, BlockCrc
     Ok(Header::decode(head.ok_or(LinkError::Length(bytes))?)?)
 }
 
-/// Where a frame's payload may land. Replies are odd; any of them is the only one to its request.
+/// Takes the memory that was set aside for this reply, if it fits. A request has only one reply, so it is forgotten either way.
 fn take_expected(expected: &mut Vec<(u64, IoBuf)>, header: &Header) -> Option<IoBuf> {
     if expected.is_empty() || header.kind as u8 & 1 == 0 {
         return None;
     }
+
     let at = expected.iter().position(|(request, _)| *request == header.request)?;
     let (_, mut into) = expected.swap_remove(at);
     let len = header.payload_len as usize;
@@ -422,8 +407,18 @@ fn take_expected(expected: &mut Vec<(u64, IoBuf)>, header: &Header) -> Option<Io
     Some(into).filter(|into| into.len() == len)
 }
 
+struct FetchTarget {
+    into: Span,
+    /// The buffer that `into` lies in, unless that is the payload.
+    staging: Option<IoBuf>,
+}
+
 /// Where a part, or its first segment, lands: in the payload's own memory when the device reaches that, else in a buffer of its own.
-fn place(frame: &mut Arrival, part: &Part, memory: Memory<'_>) -> Result<(Span, Option<IoBuf>), NoBuffers> {
+fn fetch_target(
+    frame: &mut Arrival,
+    part: &Part,
+    memory: RegisteredMemory<'_>,
+) -> Result<FetchTarget, NoBuffers> {
     let payload = match &mut frame.payload {
         Some(payload) => payload,
         none => none.insert(memory.arena.alloc(frame.header.payload_len as usize)?),
@@ -432,9 +427,11 @@ fn place(frame: &mut Arrival, part: &Part, memory: Memory<'_>) -> Result<(Span, 
     if let Some(segment) = payload.segments(part.offset).next() {
         let len = len.min(segment.len());
         if memory.staging.reaches(&payload.slice(part.offset, len)) {
-            return Ok((Span { addr: segment.addr() as u64, len: len as u32 }, None));
+            let into = Span { addr: segment.addr() as u64, len: len as u32 };
+            return Ok(FetchTarget { into, staging: None });
         }
     }
+
     let staging = memory.staging.incoming(memory.arena, len)?;
-    Ok((span(&staging), Some(staging)))
+    Ok(FetchTarget { into: Span::of(&staging), staging: Some(staging) })
 }

@@ -19,7 +19,9 @@
 //! the value is the window's number in `Done`, the number of frames in `Headers`, and zero otherwise. Integers in a
 //! descriptor are little-endian.
 
+use std::ops::Range;
 use wire::frame::META_BYTES_MAX;
+use wire::layout::Field;
 use wire::{BLOCK_BYTES, HEADER_BYTES};
 
 /// What a message's head takes: header, all checksums that a frame can have, and a descriptor.
@@ -38,14 +40,29 @@ pub(super) const HEADERS_IN_HEAD: usize = HEAD_BYTES / HEADER_BYTES;
 pub(super) const HEADERS_MAX: usize = 16;
 const _: () = assert!((HEADERS_MAX - HEADERS_IN_HEAD) * HEADER_BYTES <= BLOCK_BYTES);
 
-const DESCRIPTOR_BYTES: usize = 18;
+// A descriptor lies behind the longest header.
 const DESCRIPTOR_AT: usize = HEADER_BYTES + META_BYTES_MAX;
-const _: () = assert!(DESCRIPTOR_AT + DESCRIPTOR_BYTES <= HEAD_BYTES);
+const DESCRIPTOR_ADDR: Field<u64> = Field::at(DESCRIPTOR_AT);
+const DESCRIPTOR_KEY: Field<u32> = Field::at(DESCRIPTOR_ADDR.end());
+const DESCRIPTOR_LEN: Field<u32> = Field::at(DESCRIPTOR_KEY.end());
+const DESCRIPTOR_WINDOW: Field<u16> = Field::at(DESCRIPTOR_LEN.end());
+const DESCRIPTOR_END: usize = DESCRIPTOR_WINDOW.end();
+const _: () = assert!(DESCRIPTOR_END <= HEAD_BYTES);
+
+// The fields of the immediate data.
+const KIND_SHIFT: u32 = 28;
+const CREDITS_SHIFT: u32 = 16;
+
+/// Where a header of a `Headers` message lies: the first `HEADERS_IN_HEAD` in the head, and the others in the block.
+pub(super) fn header_range(index: usize) -> Range<usize> {
+    let place = if index < HEADERS_IN_HEAD { index } else { index - HEADERS_IN_HEAD };
+    place * HEADER_BYTES..(place + 1) * HEADER_BYTES
+}
 
 /// What a message is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub enum Kind {
+pub enum MessageKind {
     /// A frame, all of it.
     Frame = 1,
     /// A frame whose payload is to be fetched.
@@ -56,9 +73,9 @@ pub enum Kind {
     Done = 4,
     /// Nothing but credits.
     Credits = 5,
-    /// From the side that connected: does this path carry messages?
+    /// The side that connected tests whether the path carries messages.
     Probe = 6,
-    /// It does.
+    /// The answer to a probe.
     ProbeReply = 7,
     /// Several frames without payload.
     Headers = 8,
@@ -68,7 +85,11 @@ pub enum Kind {
     Segment = 10,
 }
 
-impl Kind {
+impl MessageKind {
+    pub(super) fn begins_frame(self) -> bool {
+        matches!(self, Self::Frame | Self::Headers | Self::Large | Self::Segmented)
+    }
+
     fn from_bits(bits: u32) -> Option<Self> {
         Some(match bits {
             1 => Self::Frame,
@@ -87,12 +108,12 @@ impl Kind {
 }
 
 /// Most credits that one message can give back.
-pub(crate) const CREDITS_MAX: u16 = (1 << 12) - 1;
+pub(crate) const CREDITS_MAX: u16 = (1 << (KIND_SHIFT - CREDITS_SHIFT)) - 1;
 
 /// A message's immediate data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Immediate {
-    pub(crate) kind: Kind,
+    pub(crate) kind: MessageKind,
     /// Messages that the sender has dealt with since it last said so.
     pub(crate) credits: u16,
     /// `Done`: the window. `Headers`: how many.
@@ -101,12 +122,14 @@ pub(crate) struct Immediate {
 
 impl Immediate {
     pub(crate) fn encode(self) -> u32 {
-        (self.kind as u32) << 28 | u32::from(self.credits.min(CREDITS_MAX)) << 16 | u32::from(self.value)
+        (self.kind as u32) << KIND_SHIFT
+            | u32::from(self.credits.min(CREDITS_MAX)) << CREDITS_SHIFT
+            | u32::from(self.value)
     }
 
     pub(crate) fn decode(bits: u32) -> Option<Self> {
-        let kind = Kind::from_bits(bits >> 28)?;
-        Some(Self { kind, credits: (bits >> 16) as u16 & CREDITS_MAX, value: bits as u16 })
+        let kind = MessageKind::from_bits(bits >> KIND_SHIFT)?;
+        Some(Self { kind, credits: (bits >> CREDITS_SHIFT) as u16 & CREDITS_MAX, value: bits as u16 })
     }
 }
 
@@ -126,27 +149,20 @@ pub struct Descriptor {
 impl Descriptor {
     /// Writes it to its place in a head.
     pub(crate) fn encode_into(self, head: &mut [u8]) {
-        let Some(at) = head.get_mut(DESCRIPTOR_AT..DESCRIPTOR_AT + DESCRIPTOR_BYTES) else { return };
-        let mut bytes = [0; DESCRIPTOR_BYTES];
-        bytes[..8].copy_from_slice(&self.addr.to_le_bytes());
-        bytes[8..12].copy_from_slice(&self.key.to_le_bytes());
-        bytes[12..16].copy_from_slice(&self.len.to_le_bytes());
-        bytes[16..].copy_from_slice(&self.window.to_le_bytes());
-        at.copy_from_slice(&bytes);
+        DESCRIPTOR_ADDR.put(head, self.addr);
+        DESCRIPTOR_KEY.put(head, self.key);
+        DESCRIPTOR_LEN.put(head, self.len);
+        DESCRIPTOR_WINDOW.put(head, self.window);
     }
 
     /// Reads it from a head; `None` when the head is too short.
     pub fn decode(head: &[u8]) -> Option<Self> {
-        let bytes = head.get(DESCRIPTOR_AT..)?;
-        let (addr, bytes) = bytes.split_first_chunk()?;
-        let (key, bytes) = bytes.split_first_chunk()?;
-        let (len, bytes) = bytes.split_first_chunk()?;
-        let (window, _) = bytes.split_first_chunk()?;
+        let head = head.get(..DESCRIPTOR_END)?;
         Some(Self {
-            addr: u64::from_le_bytes(*addr),
-            key: u32::from_le_bytes(*key),
-            len: u32::from_le_bytes(*len),
-            window: u16::from_le_bytes(*window),
+            addr: DESCRIPTOR_ADDR.get(head),
+            key: DESCRIPTOR_KEY.get(head),
+            len: DESCRIPTOR_LEN.get(head),
+            window: DESCRIPTOR_WINDOW.get(head),
         })
     }
 }
@@ -159,7 +175,7 @@ mod tests {
     proptest! {
         #[test]
         fn immediate_data_means_the_same_at_both_ends(kind in 1u32..11, credits in 0..=CREDITS_MAX, value: u16) {
-            let sent = Immediate { kind: Kind::from_bits(kind).unwrap(), credits, value };
+            let sent = Immediate { kind: MessageKind::from_bits(kind).unwrap(), credits, value };
             prop_assert_eq!(Immediate::decode(sent.encode()), Some(sent));
         }
 
@@ -176,7 +192,7 @@ mod tests {
     #[test]
     fn unknown_kinds_and_short_heads_are_refused() {
         assert_eq!(Immediate::decode(0), None);
-        assert_eq!(Immediate::decode(11 << 28), None);
-        assert_eq!(Descriptor::decode(&[0; DESCRIPTOR_AT + DESCRIPTOR_BYTES - 1]), None);
+        assert_eq!(Immediate::decode(11 << KIND_SHIFT), None);
+        assert_eq!(Descriptor::decode(&[0; DESCRIPTOR_END - 1]), None);
     }
 }

@@ -4,9 +4,7 @@
 //! - **Receives** belong to a queue that all links share. A link never keeps one: it exchanges the block or copies from it, and
 //!   the receive is posted again at once. While the arena is exhausted the copy goes to the heap, and that link's credits are withheld.
 //! - **Credits** bound the messages that one peer has on their way, and so its share of the receives.
-//!   They come back with every message, or alone when half of them are owed. The last two are
-//!   kept for messages that free something at the other side, and the very last one for those that give it
-//!   credits, so that two sides that wait for each other both go on.
+//!   They come back with every message, or alone when half of them are owed. `credits` says how deadlock is avoided.
 //! - **Small payloads** are part of the message and land in a block of the receiver's arena.
 //! - **Large payloads** stay where they are. The sender opens a memory window over exactly those bytes, for this
 //!   queue pair only, and says where; the receiver fetches them with RDMA READ into its own arena and says `Done`;
@@ -19,9 +17,11 @@
 //! - **Bounds.** `RECEIVES` credits, `SENDS` work requests, `WINDOWS` windows. A credit is returned only
 //!   while fewer than `RECEIVES` frames wait to be delivered, and that of a large frame only when it is fetched.
 //!
-//! Start reading at `outgoing`, then `incoming`; `message` has the format.
+//! Start reading at `outgoing`, then `incoming`. `message` has the format. Each part states its own invariants.
 
 mod buffer;
+mod credits;
+mod fetch;
 mod heads;
 mod incoming;
 mod message;
@@ -30,20 +30,22 @@ mod staging;
 mod stall;
 #[cfg(test)]
 mod tests;
+mod windows;
 
 pub use buffer::ReceiveBuffer;
 pub(crate) use message::CREDITS_MAX;
-use message::SMALL_PAYLOAD_BYTES;
-pub use message::{Descriptor, HEAD_BYTES, Kind, PART_BYTES};
+pub use message::{Descriptor, HEAD_BYTES, MessageKind, PART_BYTES};
+use message::{Immediate, SMALL_PAYLOAD_BYTES};
 pub use staging::Staging;
 #[cfg_attr(not(feature = "rdma"), allow(unused_imports, reason = "driven by the verbs transport only"))]
-pub(crate) use stall::{ACK_CHECK_MS, AckWatchdog, SLOW_MS, STALL_CHECK_MS, Stall, StallDetector};
+pub(crate) use stall::{ACK_CHECK_MS, AckWatchdog, SLOW_MS, STALL_CHECK_MS, StallDetector, StallStatus};
 
 use incoming::Incoming;
-use outgoing::Outgoing;
+use outgoing::{Message, Outgoing};
 use reactor::{Arena, Frame, Full, IoBuf};
 use std::ops::Range;
 use thiserror::Error;
+use windows::Windows;
 use wire::HeaderError;
 
 /// Credits of a peer: a queue depth of 64 for a client on one connection.
@@ -65,6 +67,12 @@ pub struct Span {
     pub addr: u64,
     /// Bytes.
     pub len: u32,
+}
+
+impl Span {
+    fn of(buf: &IoBuf) -> Self {
+        Self { addr: buf.as_ptr() as u64, len: buf.len() as u32 }
+    }
 }
 
 /// A work request for the send queue.
@@ -93,7 +101,7 @@ pub struct Receive {
 
 /// What a link wants done, numbered from `first_seq` on.
 #[derive(Default)]
-pub struct Batch {
+pub struct WorkBatch {
     /// For the send queue.
     pub work: Vec<Work>,
     /// The number of the first of `work`.
@@ -102,7 +110,7 @@ pub struct Batch {
 
 /// The core's registered memory.
 #[derive(Clone, Copy)]
-pub struct Memory<'a> {
+pub struct RegisteredMemory<'a> {
     /// Its buffers.
     pub arena: &'a Arena,
     /// Those that it has set aside.
@@ -111,14 +119,14 @@ pub struct Memory<'a> {
 
 /// Whether the link waits for buffers of the arena.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Buffers {
+pub enum BufferSupply {
     Enough,
     Short,
 }
 
 /// What the peer's message says beyond frames.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Signal {
+pub enum ProbeSignal {
     Probe,
     ProbeReply,
 }
@@ -139,7 +147,7 @@ pub enum LinkError {
     #[error("a part of {0} bytes that belongs to no frame")]
     Part(u32),
     #[error("a frame begins before the last one is whole")]
-    Amid,
+    Interleaved,
     #[error("no memory for a payload of {0} bytes")]
     NoMemory(usize),
     #[error("{0}")]
@@ -152,19 +160,24 @@ pub struct Link {
     incoming: Incoming,
     /// Rises whenever the peer has given back what it owes, or its device has acknowledged something.
     progress: u64,
-    /// Payloads are fetched: the peer has switched.
-    fetches: bool,
+    /// Until then nothing is fetched, and no credit is returned.
+    has_peer_switched: bool,
 }
 
 impl Link {
     /// A link whose peer has this many credits. It can send nothing before `grant`.
     pub fn new(receives: u16) -> Self {
-        Self { outgoing: Outgoing::new(receives), incoming: Incoming::default(), progress: 0, fetches: false }
+        Self {
+            outgoing: Outgoing::new(receives),
+            incoming: Incoming::default(),
+            progress: 0,
+            has_peer_switched: false,
+        }
     }
 
     /// Its windows have these keys. Without any, it sends large payloads in segments.
     pub fn set_windows(&mut self, keys: &[u32]) {
-        self.outgoing.set_windows(keys);
+        self.outgoing.windows = Windows::new(keys);
     }
 
     /// From now on it has at most this many work requests outstanding.
@@ -185,18 +198,18 @@ impl Link {
 
     /// The peer sends its frames here from now on. Before that no payload is fetched and no credit returned: anybody may offer RDMA
     /// and have us fill our buffers with what nobody may have yet.
-    pub fn peer_switched(&mut self) {
-        self.fetches = true;
+    pub fn on_peer_switched(&mut self) {
+        self.has_peer_switched = true;
     }
 
     /// The peer has this many receives.
     pub fn grant(&mut self, receives: u16) {
-        self.outgoing.grant(receives);
+        self.outgoing.credits.set_peer_receives(receives);
     }
 
-    /// What waits for the peer are answers: it decides how many there are, and not how much of the arena they hold.
-    pub(crate) fn bound_answers(&mut self, arena: &Arena) {
-        self.outgoing.bound_answers(arena);
+    /// Bounds the share of the arena that the queue may hold. The peer of an accepted connection decides how many replies there are.
+    pub(crate) fn bound_replies(&mut self, arena: &Arena) {
+        self.outgoing.bound_replies(arena);
     }
 
     /// Queues a frame.
@@ -205,43 +218,53 @@ impl Link {
     }
 
     /// Queues a message without a frame.
-    pub(crate) fn signal(&mut self, kind: Kind) {
-        self.outgoing.signal(kind, 0);
+    pub(crate) fn push_signal(&mut self, kind: MessageKind) {
+        self.outgoing.push_signal(Message::new(kind));
     }
 
     /// Turns what is queued into work, as far as credits, the send queue and buffers allow.
-    pub fn fill(&mut self, memory: Memory<'_>, batch: &mut Batch) -> Buffers {
+    pub fn fill(&mut self, memory: RegisteredMemory<'_>, batch: &mut WorkBatch) -> BufferSupply {
         batch.work.clear();
         batch.first_seq = self.outgoing.next_seq();
-        let mut credited = Buffers::Enough;
-        let mut pulled = Buffers::Enough;
-        if self.fetches {
+
+        let mut credited = BufferSupply::Enough;
+        let mut fetched = BufferSupply::Enough;
+        if self.has_peer_switched {
             credited = self.incoming.return_credits(memory.arena, &mut self.outgoing);
-            pulled = self.incoming.fetch(memory, &mut self.outgoing, &mut batch.work);
+            fetched = self.incoming.fetch(memory, &mut self.outgoing, &mut batch.work);
         }
+
         let sent = self.outgoing.fill(memory, &mut batch.work);
-        if [credited, pulled, sent].contains(&Buffers::Short) { Buffers::Short } else { Buffers::Enough }
+        if [credited, fetched, sent].contains(&BufferSupply::Short) {
+            BufferSupply::Short
+        } else {
+            BufferSupply::Enough
+        }
     }
 
     /// A receive has completed with a message of `bytes`. Afterwards its buffer can be posted again.
-    pub fn received(
+    pub fn on_received(
         &mut self,
-        memory: Memory<'_>,
+        memory: RegisteredMemory<'_>,
         buffer: &mut ReceiveBuffer,
         bytes: u32,
         imm: u32,
-    ) -> Result<Option<Signal>, LinkError> {
-        // A message that gives nothing back is no progress: whoever sends one now and then would keep our memory.
-        let gives = |message: message::Immediate| message.credits > 0 || message.kind == Kind::Done;
-        self.progress += u64::from(message::Immediate::decode(imm).is_some_and(gives));
-        self.incoming.received(&mut self.outgoing, memory, buffer, bytes, imm)
+    ) -> Result<Option<ProbeSignal>, LinkError> {
+        let message = Immediate::decode(imm).ok_or(LinkError::Immediate(imm))?;
+        // A message that gives nothing back is no progress: a peer that sent one now and then could keep our memory.
+        if message.credits > 0 || message.kind == MessageKind::Done {
+            self.progress += 1;
+        }
+
+        self.outgoing.credits.on_message(message.credits)?;
+        self.incoming.on_message(&mut self.outgoing, memory, buffer, bytes, message)
     }
 
     /// The work request whose number ends in the low bits `seq` has completed, and with it all before it.
-    pub fn completed(&mut self, seq: u32) {
+    pub fn on_completed(&mut self, seq: u32) {
         self.progress += 1;
         let incoming = &mut self.incoming;
-        self.outgoing.completed(seq, |outgoing, read| incoming.fetched(outgoing, read));
+        self.outgoing.on_completed(seq, |outgoing, read| incoming.on_fetched(outgoing, read));
     }
 
     /// Hands over the frames that are complete, in order.
@@ -293,11 +316,6 @@ impl Link {
         self.progress
     }
 
-    /// Frames that have been queued, and those that have left the queue, since the beginning.
-    pub(crate) fn frames(&self) -> (u64, u64) {
-        self.outgoing.frames()
-    }
-
     /// Bytes of payload that the peer has not taken yet.
     pub(crate) fn unsent(&self) -> usize {
         self.outgoing.unsent()
@@ -321,6 +339,6 @@ impl Link {
     /// While the peer owes the rest of a frame: how many parts it has announced since the beginning, of any
     /// frame.
     pub(crate) fn owes_after_parts(&self) -> Option<u64> {
-        self.incoming.awaits_part().then(|| self.incoming.announced())
+        self.incoming.awaits_part().then(|| self.incoming.parts_announced())
     }
 }

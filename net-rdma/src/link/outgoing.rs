@@ -1,75 +1,90 @@
-//! The sending half: queue, credits, windows, and what the send queue holds on to.
+//! The sending half of a link: it turns queued frames into work requests, and keeps their memory until they complete.
+//!
+//! # Invariants
+//!
+//! - Frames leave in order, and only the first one in the queue can have left in part.
+//! - `posted` has one entry for each work request that has not completed, in the order of their numbers.
+//! - No work request is added while `posted_max` are outstanding, so the completion queue cannot overflow.
 
+use super::credits::Credits;
+use super::fetch::Fetch;
 use super::heads::Heads;
-use super::incoming::Fetch;
 use super::message::{
-    CREDITS_MAX, Descriptor, HEAD_BYTES, HEADERS_IN_HEAD, HEADERS_MAX, Immediate, Kind, PART_BYTES,
-    SEGMENT_BYTES, SMALL_PAYLOAD_BYTES,
+    HEAD_BYTES, HEADERS_IN_HEAD, HEADERS_MAX, Immediate, MessageKind, PART_BYTES, SEGMENT_BYTES,
+    SMALL_PAYLOAD_BYTES, header_range,
 };
-use super::{Buffers, IDLE_CAPACITY, LinkError, Memory, SENDS, Span, Work};
+use super::windows::{ClosingWindow, Windows};
+use super::{BufferSupply, IDLE_CAPACITY, RegisteredMemory, SENDS, Span, Work};
+use reactor::invariant::{OrBug, holds};
 use reactor::{Arena, Frame, Full, IoBuf, NoBuffers, SEND_QUEUE_FRAMES};
 use std::collections::VecDeque;
 use std::ops::Range;
 use wire::{BLOCK_BYTES, HEADER_BYTES};
 
-/// The last two credits are for messages that free something at the peer, and the very last one for those
-/// among them that give it credits: two sides that had spent all on other messages would wait for each other
-/// for ever.
-const RESERVED_CREDITS: u16 = 2;
+/// The low bits of a work request's number, which its completion brings back.
+pub(super) const SEQ_MASK: u32 = (1 << 31) - 1;
 /// Work requests that one frame takes at most: its window and its message.
 const WORK_OF_A_FRAME: usize = 2;
+/// The replies to one peer may hold one of this many parts of the arena. The other connections have the rest.
+const REPLIES_FRACTION_MAX: usize = 2;
+/// Above one of this many parts, `StallDetector` gives the peer less time. An honest peer's replies stay below that.
+const MUCH_FRACTION: usize = 8;
 
 /// What a work request keeps alive until it has completed.
-enum Held {
+enum PostedWork {
     /// The opening of a window, whose memory the window holds.
-    Nothing,
+    Bind,
     Message {
         payload: Option<IoBuf>,
         /// The block of heads, if this message has its last one.
         _heads: Option<IoBuf>,
     },
     /// The closing of this window.
-    Window(u16),
+    Invalidate(u16),
     Fetch(Fetch),
 }
 
+/// A message to be sent, without its payload.
+#[derive(Clone, Copy)]
+pub(super) struct Message {
+    kind: MessageKind,
+    /// See `Immediate::value`.
+    value: u16,
+    /// How much of the prepared head it uses.
+    head_bytes: u16,
+}
+
+impl Message {
+    pub(super) fn new(kind: MessageKind) -> Self {
+        Self { kind, value: 0, head_bytes: 0 }
+    }
+
+    pub(super) fn with_value(self, value: u16) -> Self {
+        Self { value, ..self }
+    }
+
+    fn with_head(self, bytes: usize) -> Self {
+        Self { head_bytes: bytes as u16, ..self }
+    }
+}
+
+/// How far the first frame of the queue has got.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum WindowState {
-    Free,
-    /// The peer may read.
-    Open,
-    /// The peer has read; to be closed.
-    Read,
-    /// Being closed.
-    Closing,
+enum FrameProgress {
+    Sent,
+    /// More parts or segments are to come.
+    Unfinished,
 }
 
-struct Window {
-    key: u32,
-    state: WindowState,
-    memory: Option<IoBuf>,
-    /// Over memory of the host program's: the request that it belongs to.
-    lent: Option<u64>,
-}
-
-/// At most one of this many parts of the arena may lie in the queue to one peer that has connected to us: its answers, of
-/// which it decides how many there are. The other connections have the rest.
-const ANSWERS_PART_MAX: usize = 2;
-/// From one of this many parts on the peer has to hurry (see `Patience`): more than an honest one's answers come to in the
-/// time that it takes them.
-const QUEUED_PART_MUCH: usize = 8;
-
-/// Frames that wait, and what they hold.
-struct Queued {
-    /// Those that were queued and those that have left, since the beginning.
+/// What the queue of frames holds.
+#[derive(Default)]
+struct QueueUsage {
+    /// Frames that have joined the queue, and those that have left it, since the beginning.
     pushed: u64,
     sent: u64,
-    /// Bytes of payload, wherever they lie, and those among them of the arena.
-    payload: usize,
-    bytes: usize,
-    /// From here on they are much.
-    much: usize,
-    bytes_max: usize,
+    payload_bytes: usize,
+    /// The part of `payload_bytes` that lies in the arena.
+    arena_bytes: usize,
 }
 
 fn arena_bytes(frame: &Frame) -> usize {
@@ -86,45 +101,34 @@ fn is_bare(frame: &Frame) -> bool {
 }
 
 pub(super) struct Outgoing {
+    pub(super) credits: Credits,
+    pub(super) windows: Windows,
     queue: VecDeque<Frame>,
-    queued: Queued,
+    usage: QueueUsage,
+    /// The size of the arena, if the queue may hold only a share of it; else `usize::MAX`.
+    bounding_bytes: usize,
     /// Bytes of the first frame's payload that have been announced or sent, once its header has left.
     announced: Option<usize>,
-    /// Messages without a frame: at most one `Done` for each receive of ours, and those of the beginning.
-    signals: VecDeque<(Kind, u16)>,
-    credits: u16,
-    /// As many receives as the peer has in all.
-    credits_max: u16,
-    /// Credits to be returned, and from how many on they go in a message of their own.
-    owed: u16,
-    owed_max: u16,
-    /// Receives that the peer may know of and has not used. One that uses more would have us post receives, owe credits
-    /// and queue answers without bound, for it need not return any credits itself.
-    granted: u16,
+    /// Messages without a frame: probes, and at most one `Done` for each receive of ours.
+    signals: VecDeque<Message>,
     heads: Heads,
+    /// Where a header is encoded.
     scratch: Vec<u8>,
-    /// In the send queue, oldest first; the first one's number is `first_seq`.
-    posted: VecDeque<Held>,
+    /// The send queue, oldest first. The first entry has the number `first_seq`.
+    posted: VecDeque<PostedWork>,
     first_seq: u64,
     posted_max: usize,
-    windows: Vec<Window>,
-    free_windows: Vec<u16>,
-    /// In the state `Read`.
-    to_close: VecDeque<u16>,
-    /// Windows over memory of the host program's.
-    lent: usize,
-    /// Bytes behind windows.
-    shown: usize,
-    /// Fetches among what is posted.
+    /// The number of fetches in `posted`.
     fetches: usize,
 }
 
 /// The memory of a payload, or a copy of it in the arena when the device cannot reach it.
-fn registered(payload: &IoBuf, memory: Memory<'_>) -> Result<IoBuf, NoBuffers> {
+fn registered(payload: &IoBuf, memory: RegisteredMemory<'_>) -> Result<IoBuf, NoBuffers> {
     // A window covers one range of addresses.
     if !payload.is_scattered() && memory.staging.reaches(payload) {
         return Ok(payload.clone());
     }
+
     let copy = memory.staging.outgoing(memory.arena, payload.len())?;
     let mut into = copy.as_ptr();
     for chunk in payload.chunks() {
@@ -135,53 +139,23 @@ fn registered(payload: &IoBuf, memory: Memory<'_>) -> Result<IoBuf, NoBuffers> {
     Ok(copy)
 }
 
-pub(super) fn span(buf: &IoBuf) -> Span {
-    Span { addr: buf.as_ptr() as u64, len: buf.len() as u32 }
-}
-
-/// The next key of a window: each opening must have another (`ibv_inc_rkey`).
-fn next_key(key: u32) -> u32 {
-    key & !0xff | key.wrapping_add(1) & 0xff
-}
-
 impl Outgoing {
     pub(super) fn new(receives: u16) -> Self {
         Self {
+            credits: Credits::new(receives),
+            windows: Windows::default(),
             queue: VecDeque::new(),
-            queued: Queued {
-                pushed: 0,
-                sent: 0,
-                payload: 0,
-                bytes: 0,
-                much: usize::MAX,
-                bytes_max: usize::MAX,
-            },
+            usage: QueueUsage::default(),
+            bounding_bytes: usize::MAX,
             announced: None,
             signals: VecDeque::new(),
-            credits: 0,
-            credits_max: 0,
-            owed: 0,
-            owed_max: receives / 2,
-            granted: receives,
             heads: Heads::default(),
             scratch: Vec::with_capacity(HEAD_BYTES),
             posted: VecDeque::new(),
             first_seq: 0,
             posted_max: SENDS.into(),
-            windows: Vec::new(),
-            free_windows: Vec::new(),
-            to_close: VecDeque::new(),
-            lent: 0,
-            shown: 0,
             fetches: 0,
         }
-    }
-
-    pub(super) fn set_windows(&mut self, keys: &[u32]) {
-        let window = |key: &u32| Window { key: *key, state: WindowState::Free, memory: None, lent: None };
-        self.windows = keys.iter().map(window).collect();
-        self.free_windows = (0..keys.len() as u16).rev().collect();
-        self.to_close.reserve(keys.len());
     }
 
     pub(super) fn limit_sends(&mut self, limit: usize) {
@@ -198,30 +172,27 @@ impl Outgoing {
         self.posted.shrink_to(IDLE_CAPACITY);
     }
 
-    pub(super) fn grant(&mut self, receives: u16) {
-        (self.credits, self.credits_max) = (receives, receives);
-    }
-
     /// Bounds the memory that waits, and for how long. Requests have no such bounds: we decide how many there are.
-    pub(super) fn bound_answers(&mut self, arena: &Arena) {
-        self.queued.much = arena.region().1 / QUEUED_PART_MUCH;
-        self.queued.bytes_max = arena.region().1 / ANSWERS_PART_MAX;
+    pub(super) fn bound_replies(&mut self, arena: &Arena) {
+        let (_, bytes) = arena.region();
+        self.bounding_bytes = bytes;
     }
 
     pub(super) fn push(&mut self, frame: Frame) -> Result<(), Full> {
-        let bytes = self.queued.bytes + arena_bytes(&frame);
-        if self.queue.len() >= SEND_QUEUE_FRAMES || bytes > self.queued.bytes_max {
+        let bytes = self.usage.arena_bytes + arena_bytes(&frame);
+        if self.queue.len() >= SEND_QUEUE_FRAMES || bytes > self.bounding_bytes / REPLIES_FRACTION_MAX {
             return Err(Full);
         }
-        self.queued.bytes = bytes;
-        self.queued.payload += payload_bytes(&frame);
-        self.queued.pushed += 1;
+
+        self.usage.arena_bytes = bytes;
+        self.usage.payload_bytes += payload_bytes(&frame);
+        self.usage.pushed += 1;
         self.queue.push_back(frame);
         Ok(())
     }
 
-    pub(super) fn signal(&mut self, kind: Kind, value: u16) {
-        self.signals.push_back((kind, value));
+    pub(super) fn push_signal(&mut self, message: Message) {
+        self.signals.push_back(message);
     }
 
     pub(super) fn next_seq(&self) -> u64 {
@@ -232,61 +203,31 @@ impl Outgoing {
         self.posted_max.saturating_sub(self.posted.len())
     }
 
-    /// This many messages have been dealt with.
-    pub(super) fn owe(&mut self, credits: u16) {
-        self.owed += credits;
-    }
-
-    fn must_send_credits(&self) -> bool {
-        self.owed >= self.owed_max && self.credits > 0
-    }
-
-    /// The peer has used one of our receives.
-    pub(super) fn receive_used(&mut self) -> Result<(), LinkError> {
-        self.granted = self.granted.checked_sub(1).ok_or(LinkError::Uncredited)?;
-        Ok(())
-    }
-
-    pub(super) fn take_credits(&mut self, credits: u16) -> Result<(), LinkError> {
-        self.credits = self.credits.saturating_add(credits);
-        if self.credits > self.credits_max { Err(LinkError::Credits) } else { Ok(()) }
-    }
-
-    /// The peer has read what lies behind a window.
-    pub(super) fn window_read(&mut self, number: u16) -> Result<(), LinkError> {
-        match self.windows.get_mut(usize::from(number)) {
-            Some(window) if window.state == WindowState::Open => window.state = WindowState::Read,
-            _ => return Err(LinkError::Window(number)),
-        }
-        self.to_close.push_back(number);
-        Ok(())
-    }
-
     pub(super) fn is_drained(&self) -> bool {
         self.queue.is_empty()
             && self.signals.is_empty()
             && self.posted.is_empty()
-            && self.free_windows.len() == self.windows.len()
+            && self.windows.are_all_free()
     }
 
-    /// Frames that have been queued, and those that have left the queue, since the beginning.
-    pub(super) fn frames(&self) -> (u64, u64) {
-        (self.queued.pushed, self.queued.sent)
+    /// Frames that have joined the queue since the beginning.
+    pub(super) fn frames_pushed(&self) -> u64 {
+        self.usage.pushed
+    }
+
+    /// Frames that have left the queue since the beginning.
+    pub(super) fn frames_sent(&self) -> u64 {
+        self.usage.sent
     }
 
     /// Bytes of payload that wait or that the peer may still read.
     pub(super) fn unsent(&self) -> usize {
-        self.queued.payload + self.shown
+        self.usage.payload_bytes + self.windows.exposed_bytes()
     }
 
     /// Whether answers that wait hold much of the core's memory.
     pub(super) fn holds_much(&self) -> bool {
-        self.queued.bytes > self.queued.much
-    }
-
-    /// Whether the peer may still read memory of the host program's that belongs to this request.
-    pub(super) fn lends(&self, request: u64) -> bool {
-        self.lent > 0 && self.windows.iter().any(|window| window.lent == Some(request))
+        self.usage.arena_bytes > self.bounding_bytes / MUCH_FRACTION
     }
 
     /// Whether memory of the host program's that belongs to this request is still to be sent or read.
@@ -294,38 +235,40 @@ impl Outgoing {
         let waits = |frame: &Frame| {
             frame.header.request == request && frame.payload.as_ref().is_some_and(IoBuf::is_foreign)
         };
-        self.lends(request) || self.queue.iter().any(waits)
+        self.windows.lends(request) || self.queue.iter().any(waits)
     }
 
     /// Whether anything here refers to memory in this range.
     pub(super) fn refers_to(&self, range: &Range<u64>) -> bool {
         let within = |buf: &IoBuf| range.contains(&(buf.as_ptr() as u64));
-        self.windows.iter().filter_map(|window| window.memory.as_ref()).any(within)
-            || self
-                .posted
-                .iter()
-                .any(|held| matches!(held, Held::Message { payload: Some(kept), .. } if within(kept)))
+        let is_sending = |work: &PostedWork| matches!(work, PostedWork::Message { payload: Some(kept), .. } if within(kept));
+        self.windows.exposed().any(within)
+            || self.posted.iter().any(is_sending)
             || self.queue.iter().filter_map(|frame| frame.payload.as_ref()).any(within)
     }
 
     pub(super) fn has_work(&self) -> bool {
-        !(self.queue.is_empty() && self.signals.is_empty() && self.to_close.is_empty())
-            || self.must_send_credits()
+        !self.queue.is_empty()
+            || !self.signals.is_empty()
+            || self.windows.has_any_to_close()
+            || self.credits.must_return()
     }
 
     pub(super) fn awaits_completions(&self) -> bool {
         self.fetches > 0 || self.has_work()
     }
 
-    pub(super) fn fill(&mut self, memory: Memory<'_>, work: &mut Vec<Work>) -> Buffers {
+    /// Adds work requests: first those that free something, then frames.
+    pub(super) fn fill(&mut self, memory: RegisteredMemory<'_>, work: &mut Vec<Work>) -> BufferSupply {
         self.close_windows(work);
         let signalled = self.send_signals(memory, work);
         let sent = self.send_frames(memory, work);
-        if self.must_send_credits() && self.room() > 0 {
-            self.send_message(work, Kind::Credits, 0, 0, None);
+        if self.credits.must_return() && self.room() > 0 {
+            self.send_message(work, Message::new(MessageKind::Credits), None);
         }
+
         self.release_heads();
-        if signalled.and(sent).is_err() { Buffers::Short } else { Buffers::Enough }
+        if signalled.and(sent).is_err() { BufferSupply::Short } else { BufferSupply::Enough }
     }
 
     fn release_heads(&mut self) {
@@ -334,248 +277,247 @@ impl Outgoing {
         }
     }
 
+    #[inline]
+    fn post(&mut self, work: &mut Vec<Work>, request: Work, posted: PostedWork) {
+        holds(self.room() > 0);
+        work.push(request);
+        self.posted.push_back(posted);
+    }
+
     fn close_windows(&mut self, work: &mut Vec<Work>) {
         while self.room() > 0
-            && let Some(number) = self.to_close.pop_front()
+            && let Some(ClosingWindow { number, key }) = self.windows.close_next()
         {
-            let Some(window) = self.windows.get_mut(usize::from(number)) else { continue };
-            window.state = WindowState::Closing;
-            work.push(Work::Invalidate { key: window.key });
-            self.posted.push_back(Held::Window(number));
+            self.post(work, Work::Invalidate { key }, PostedWork::Invalidate(number));
         }
     }
 
-    fn send_signals(&mut self, memory: Memory<'_>, work: &mut Vec<Work>) -> Result<(), NoBuffers> {
+    fn send_signals(&mut self, memory: RegisteredMemory<'_>, work: &mut Vec<Work>) -> Result<(), NoBuffers> {
         while self.room() > 0
-            && (self.credits > 1 || self.credits == 1 && self.owed > 0)
-            && let Some((kind, value)) = self.signals.front().copied()
+            && self.credits.may_send_signal()
+            && let Some(signal) = self.signals.front().copied()
         {
-            // A path may let small packets through and lose large ones: what finds out is as large as messages get.
-            let (head, payload) = match kind {
-                Kind::Probe | Kind::ProbeReply => (HEAD_BYTES, Some(self.nothing_of_full_size(memory)?)),
-                _ => (0, None),
-            };
+            if matches!(signal.kind, MessageKind::Probe | MessageKind::ProbeReply) {
+                self.send_probe(memory, work, signal)?;
+            } else {
+                self.send_message(work, signal, None);
+            }
             self.signals.pop_front();
-            self.send_message(work, kind, value, head, payload);
         }
         Ok(())
     }
 
-    /// Zeroes for the next message's head and, returned, for its payload: the memory may hold what others have written.
-    fn nothing_of_full_size(&mut self, memory: Memory<'_>) -> Result<IoBuf, NoBuffers> {
+    /// A probe is as large as messages get, since a path may pass small packets and lose large ones.
+    fn send_probe(
+        &mut self,
+        memory: RegisteredMemory<'_>,
+        work: &mut Vec<Work>,
+        probe: Message,
+    ) -> Result<(), NoBuffers> {
         let mut payload = memory.arena.alloc(SMALL_PAYLOAD_BYTES)?;
         self.heads.prepare(memory)?;
-        if let Some(payload) = payload.as_mut_slice() {
+        // The memory may hold the data of others.
+        if let Some(payload) = payload.as_mut_slice().or_bug() {
             payload.fill(0);
         }
-        Ok(payload)
+
+        self.send_message(work, probe.with_head(HEAD_BYTES), Some(payload));
+        Ok(())
     }
 
-    /// One message, whose head of `head` bytes lies in its place already. Takes a credit and gives back those owed.
-    fn send_message(
-        &mut self,
-        work: &mut Vec<Work>,
-        kind: Kind,
-        value: u16,
-        head: usize,
-        payload: Option<IoBuf>,
-    ) {
-        let credits = self.owed.min(CREDITS_MAX);
-        self.owed -= credits;
-        self.granted += credits;
-        self.credits -= 1;
-        let imm = Immediate { kind, credits, value }.encode();
-        let (head, _heads) = self.heads.commit(head);
-        work.push(Work::Message { imm, head, payload: payload.as_ref().map(span) });
-        self.posted.push_back(Held::Message { payload, _heads });
+    /// Sends a message whose head, if it has one, has been written.
+    fn send_message(&mut self, work: &mut Vec<Work>, message: Message, payload: Option<IoBuf>) {
+        let credits = self.credits.spend();
+        let imm = Immediate { kind: message.kind, credits, value: message.value }.encode();
+        let head = self.heads.commit(message.head_bytes.into());
+
+        let request = Work::Message { imm, head: head.span, payload: payload.as_ref().map(Span::of) };
+        self.post(work, request, PostedWork::Message { payload, _heads: head.exhausted_block });
     }
 
-    /// Sends the queue's first frames, which have no payload, in one message.
-    fn send_headers(&mut self, memory: Memory<'_>, work: &mut Vec<Work>, count: usize) {
-        // What does not fit into the head needs a block; without one fewer go together.
-        let mut block = (count > HEADERS_IN_HEAD).then(|| memory.arena.alloc(BLOCK_BYTES).ok()).flatten();
-        let count = if block.is_some() { count } else { count.min(HEADERS_IN_HEAD) };
-        let mut scratch = std::mem::take(&mut self.scratch);
-        for at in 0..count {
-            let Some(frame) = self.queue.pop_front() else { break };
-            frame.header.encode_into(&frame.crcs, &mut scratch);
-            let (into, at) = match at.checked_sub(HEADERS_IN_HEAD) {
-                None => (self.heads.next_mut(), at),
-                Some(at) => (block.as_mut().and_then(IoBuf::as_mut_slice), at),
-            };
-            let range = at * HEADER_BYTES..(at + 1) * HEADER_BYTES;
-            if let Some(into) = into.and_then(|into| into.get_mut(range)) {
-                into.copy_from_slice(&scratch);
-            }
-        }
-        self.scratch = scratch;
-        self.queued.sent += count as u64;
-        let head = if block.is_some() { HEAD_BYTES } else { count * HEADER_BYTES };
-        if let Some(block) = &mut block {
-            block.truncate((count - HEADERS_IN_HEAD) * HEADER_BYTES);
-        }
-        self.send_message(work, Kind::Headers, count as u16, head, block);
-    }
-
-    fn write_header(&mut self, frame: &Frame) -> usize {
-        let mut scratch = std::mem::take(&mut self.scratch);
-        frame.header.encode_into(&frame.crcs, &mut scratch);
-        let len = scratch.len();
-        if let Some(into) = self.heads.next_mut().and_then(|head| head.get_mut(..len)) {
-            into.copy_from_slice(&scratch);
-        }
-        self.scratch = scratch;
-        len
-    }
-
-    fn send_frames(&mut self, memory: Memory<'_>, work: &mut Vec<Work>) -> Result<(), NoBuffers> {
-        while !self.queue.is_empty() && self.credits > RESERVED_CREDITS && self.room() >= WORK_OF_A_FRAME {
+    fn send_frames(&mut self, memory: RegisteredMemory<'_>, work: &mut Vec<Work>) -> Result<(), NoBuffers> {
+        while !self.queue.is_empty() && self.credits.may_send_frame() && self.room() >= WORK_OF_A_FRAME {
             self.heads.prepare(memory)?;
             let bare = self.queue.iter().take(HEADERS_MAX).take_while(|frame| is_bare(frame)).count();
             if bare > 1 {
                 self.send_headers(memory, work, bare);
                 continue;
             }
-            let Some(frame) = self.queue.pop_front() else { break };
-            let len = frame.payload.as_ref().map_or(0, IoBuf::len);
-            let sent = if len <= SMALL_PAYLOAD_BYTES {
-                self.send_small(memory, work, &frame).map(|()| true)
-            } else if self.windows.is_empty() {
-                self.send_segment(memory, work, &frame)
-            } else {
-                self.send_part(memory, work, &frame, len)
-            };
-            match sent {
-                Ok(true) => {
-                    self.announced = None;
-                    self.queued.sent += 1;
-                    self.queued.bytes -= arena_bytes(&frame);
-                    self.queued.payload -= payload_bytes(&frame);
-                }
-                // More parts to come, or no window is free.
-                Ok(false) => {
-                    self.queue.push_front(frame);
-                    if self.free_windows.is_empty() && !self.windows.is_empty() {
-                        return Ok(());
-                    }
-                }
-                Err(short) => {
-                    self.queue.push_front(frame);
-                    return Err(short);
-                }
+
+            let progress = self.send_first(memory, work)?;
+            if progress == FrameProgress::Unfinished && self.windows.are_exhausted() {
+                break;
             }
         }
         Ok(())
     }
 
+    /// Sends the next message of the first frame, which stays in the queue until its last one.
+    #[inline]
+    fn send_first(
+        &mut self,
+        memory: RegisteredMemory<'_>,
+        work: &mut Vec<Work>,
+    ) -> Result<FrameProgress, NoBuffers> {
+        let Some(frame) = self.queue.pop_front().or_bug() else { return Ok(FrameProgress::Sent) };
+        let large_payload = frame.payload.as_ref().filter(|payload| payload.len() > SMALL_PAYLOAD_BYTES);
+        let progress = match large_payload {
+            None => self.send_small(memory, work, &frame),
+            Some(payload) if self.windows.is_empty() => self.send_segment(memory, work, &frame, payload),
+            Some(payload) => self.send_part(memory, work, &frame, payload),
+        };
+
+        if progress == Ok(FrameProgress::Sent) {
+            self.announced = None;
+            self.usage.sent += 1;
+            self.usage.arena_bytes -= arena_bytes(&frame);
+            self.usage.payload_bytes -= payload_bytes(&frame);
+        } else {
+            self.queue.push_front(frame);
+        }
+        progress
+    }
+
+    /// Sends the queue's first frames, which have no payload, in one message.
+    fn send_headers(&mut self, memory: RegisteredMemory<'_>, work: &mut Vec<Work>, count: usize) {
+        // What does not fit into the head needs a block. Without one, fewer go together.
+        let mut block = if count > HEADERS_IN_HEAD { memory.arena.alloc(BLOCK_BYTES).ok() } else { None };
+        let count = if block.is_some() { count } else { count.min(HEADERS_IN_HEAD) };
+
+        for index in 0..count {
+            let Some(frame) = self.queue.pop_front().or_bug() else { break };
+            frame.header.encode_into(&frame.crcs, &mut self.scratch);
+
+            let piece = if index < HEADERS_IN_HEAD {
+                self.heads.next_mut()
+            } else {
+                block.as_mut().and_then(IoBuf::as_mut_slice)
+            };
+            if let Some(into) = piece.and_then(|piece| piece.get_mut(header_range(index))).or_bug() {
+                into.copy_from_slice(&self.scratch);
+            }
+        }
+        self.usage.sent += count as u64;
+
+        let head_bytes = if block.is_some() { HEAD_BYTES } else { count * HEADER_BYTES };
+        if let Some(block) = &mut block {
+            block.truncate((count - HEADERS_IN_HEAD) * HEADER_BYTES);
+        }
+        let message = Message::new(MessageKind::Headers).with_value(count as u16).with_head(head_bytes);
+        self.send_message(work, message, block);
+    }
+
+    /// Writes a frame's header and checksums into the prepared head, and returns their length.
+    fn write_header(&mut self, frame: &Frame) -> usize {
+        frame.header.encode_into(&frame.crcs, &mut self.scratch);
+        let len = self.scratch.len();
+        if let Some(into) = self.heads.next_mut().and_then(|head| head.get_mut(..len)).or_bug() {
+            into.copy_from_slice(&self.scratch);
+        }
+        len
+    }
+
     fn send_small(
         &mut self,
-        memory: Memory<'_>,
+        memory: RegisteredMemory<'_>,
         work: &mut Vec<Work>,
         frame: &Frame,
-    ) -> Result<(), NoBuffers> {
+    ) -> Result<FrameProgress, NoBuffers> {
         let payload = match &frame.payload {
             Some(payload) if !payload.is_empty() => Some(registered(payload, memory)?),
             _ => None,
         };
-        let header = self.write_header(frame);
-        let head = if payload.is_some() { HEAD_BYTES } else { header };
-        self.send_message(work, Kind::Frame, 0, head, payload);
-        Ok(())
+
+        // A padded head makes the payload land at the start of the receiver's block.
+        let header_bytes = self.write_header(frame);
+        let head_bytes = if payload.is_some() { HEAD_BYTES } else { header_bytes };
+        self.send_message(work, Message::new(MessageKind::Frame).with_head(head_bytes), payload);
+        Ok(FrameProgress::Sent)
     }
 
-    /// Sends the header of a frame with a large payload, or the next segment of that. True when it was the last.
+    /// Sends the header of a frame with a large payload, or the next segment of that payload.
     fn send_segment(
         &mut self,
-        memory: Memory<'_>,
+        memory: RegisteredMemory<'_>,
         work: &mut Vec<Work>,
         frame: &Frame,
-    ) -> Result<bool, NoBuffers> {
-        let Some(payload) = &frame.payload else { return Ok(true) };
+        payload: &IoBuf,
+    ) -> Result<FrameProgress, NoBuffers> {
         let Some(from) = self.announced else {
-            let head = self.write_header(frame);
-            self.send_message(work, Kind::Segmented, 0, head, None);
-            self.announced = Some(0);
-            return Ok(false);
+            let head_bytes = self.write_header(frame);
+            self.send_message(work, Message::new(MessageKind::Segmented).with_head(head_bytes), None);
+            return Ok(self.advance_to(0, payload));
         };
 
         let segment = registered(&payload.slice(from, SEGMENT_BYTES), memory)?;
         let end = from + segment.len();
-        self.send_message(work, Kind::Segment, 0, 0, Some(segment));
-        self.announced = Some(end);
-        Ok(end >= payload.len())
+        self.send_message(work, Message::new(MessageKind::Segment), Some(segment));
+        Ok(self.advance_to(end, payload))
     }
 
-    /// Announces the next part of a large payload. True when it was the last.
+    /// Opens a window over the next part of a large payload, and announces it.
     fn send_part(
         &mut self,
-        memory: Memory<'_>,
+        memory: RegisteredMemory<'_>,
         work: &mut Vec<Work>,
         frame: &Frame,
-        len: usize,
-    ) -> Result<bool, NoBuffers> {
-        let Some(payload) = &frame.payload else { return Ok(true) };
-        let Some(number) = self.free_windows.last().copied() else { return Ok(false) };
+        payload: &IoBuf,
+    ) -> Result<FrameProgress, NoBuffers> {
+        if self.windows.are_exhausted() {
+            return Ok(FrameProgress::Unfinished);
+        }
+
         let from = self.announced.unwrap_or(0);
         let part = registered(&payload.slice(from, PART_BYTES), memory)?;
-        let Some(window) = self.windows.get_mut(usize::from(number)) else { return Ok(false) };
-        self.free_windows.pop();
-        let (span, key) = (span(&part), next_key(window.key));
-        let lent = part.is_foreign().then_some(frame.header.request);
-        self.lent += usize::from(lent.is_some());
-        self.shown += part.len();
-        *window = Window { key, state: WindowState::Open, memory: Some(part), lent };
-        work.push(Work::Bind { window: number, key, span });
-        self.posted.push_back(Held::Nothing);
-        let kind = if from == 0 { Kind::Large } else { Kind::Part };
-        if kind == Kind::Large {
+        let span = Span::of(&part);
+        let descriptor = self.windows.open(part, frame.header.request).or_bug().ok_or(NoBuffers)?;
+        self.post(
+            work,
+            Work::Bind { window: descriptor.window, key: descriptor.key, span },
+            PostedWork::Bind,
+        );
+
+        let kind = if from == 0 { MessageKind::Large } else { MessageKind::Part };
+        if kind == MessageKind::Large {
             self.write_header(frame);
         }
-        let descriptor = Descriptor { addr: span.addr, key, len: span.len, window: number };
-        if let Some(head) = self.heads.next_mut() {
+        if let Some(head) = self.heads.next_mut().or_bug() {
             descriptor.encode_into(head);
         }
-        self.send_message(work, kind, 0, HEAD_BYTES, None);
-        let end = from + span.len as usize;
-        self.announced = Some(end);
-        Ok(end >= len)
+        self.send_message(work, Message::new(kind).with_head(HEAD_BYTES), None);
+        Ok(self.advance_to(from + span.len as usize, payload))
     }
 
-    /// Puts a fetch into the send queue.
-    pub(super) fn post_fetch(&mut self, work: &mut Vec<Work>, into: Span, from: Descriptor, fetch: Fetch) {
+    fn advance_to(&mut self, offset: usize, payload: &IoBuf) -> FrameProgress {
+        self.announced = Some(offset);
+        if offset >= payload.len() { FrameProgress::Sent } else { FrameProgress::Unfinished }
+    }
+
+    pub(super) fn post_fetch(&mut self, work: &mut Vec<Work>, into: Span, fetch: Fetch) {
         self.fetches += 1;
-        work.push(Work::Read { into, from });
-        self.posted.push_back(Held::Fetch(fetch));
+        self.post(work, Work::Read { into, from: fetch.part.from }, PostedWork::Fetch(fetch));
     }
 
-    /// Lets go of everything up to the work request whose number ends in `seq`.
-    pub(super) fn completed(&mut self, seq: u32, mut fetched: impl FnMut(&mut Self, Fetch)) {
+    /// Releases everything up to the work request whose number ends in `seq`.
+    pub(super) fn on_completed(&mut self, seq: u32, mut on_fetched: impl FnMut(&mut Self, Fetch)) {
         let ahead = seq.wrapping_sub(self.first_seq as u32) & SEQ_MASK;
+        // The number comes from the device. One that names nothing outstanding must release no memory.
         if ahead as usize >= self.posted.len() {
             return;
         }
+
         for _ in 0..=ahead {
-            let Some(held) = self.posted.pop_front() else { return };
+            let Some(posted) = self.posted.pop_front().or_bug() else { return };
             self.first_seq += 1;
-            match held {
-                Held::Nothing | Held::Message { .. } => {}
-                Held::Window(number) => {
-                    if let Some(window) = self.windows.get_mut(usize::from(number)) {
-                        window.state = WindowState::Free;
-                        self.shown -= window.memory.take().map_or(0, |memory| memory.len());
-                        self.lent -= usize::from(window.lent.take().is_some());
-                        self.free_windows.push(number);
-                    }
-                }
-                Held::Fetch(fetch) => {
+            match posted {
+                PostedWork::Bind | PostedWork::Message { .. } => {}
+                PostedWork::Invalidate(number) => self.windows.on_closed(number),
+                PostedWork::Fetch(fetch) => {
                     self.fetches -= 1;
-                    fetched(self, fetch);
+                    on_fetched(self, fetch);
                 }
             }
         }
         self.release_heads();
     }
 }
-
-/// The low bits of a work request's number that its completion brings back.
-pub(super) const SEQ_MASK: u32 = (1 << 31) - 1;

@@ -69,7 +69,7 @@ impl Staging {
         self.copies.take()
     }
 
-    pub(super) fn count(&self) {
+    pub(super) fn count_copy(&self) {
         self.copies.set(self.copies.get() + 1);
     }
 
@@ -85,14 +85,17 @@ impl Staging {
         if len <= SMALL_PAYLOAD_BYTES
             && let Ok(buf) = arena.alloc(len)
         {
-            self.count();
+            self.count_copy();
             return Ok(buf);
         }
-        self.outgoing.iter().find_map(|buf| unused(buf, len)).ok_or(NoBuffers).inspect(|_| self.count())
+        self.outgoing.iter().find_map(|buf| unused(buf, len)).ok_or(NoBuffers).inspect(|_| self.count_copy())
     }
 
     /// For a part of `len` bytes on its way in, at most `PART_BYTES`.
     pub(super) fn incoming(&self, arena: &Arena, len: usize) -> Result<IoBuf, NoBuffers> {
-        arena.alloc(len).or_else(|_| unused(&self.incoming, len).ok_or(NoBuffers)).inspect(|_| self.count())
+        arena
+            .alloc(len)
+            .or_else(|_| unused(&self.incoming, len).ok_or(NoBuffers))
+            .inspect(|_| self.count_copy())
     }
 }

@@ -1,9 +1,9 @@
-//! How long a peer may owe something and do nothing, or next to nothing.
+//! The timeouts for a peer that owes something and makes no progress, or hardly any.
 
 use super::Link;
 use reactor::Mono;
 
-/// How often connections are looked at for whether their peer does what it owes, in milliseconds. Also the longest time
+/// The interval at which `StallDetector` is polled. It is also the longest time
 /// for which a broken queue pair goes unnoticed on devices whose errors do not wake a core.
 pub(crate) const STALL_CHECK_MS: u64 = 500;
 /// Nothing from the peer or its device for this long, although something is owed: the connection ends, as a TCP
@@ -19,44 +19,45 @@ pub(crate) const SLOW_HOLDING_MUCH_MS: u64 = 5_000;
 /// wait first for memory that it copies payloads to, until another peer that holds it is given up.
 pub(crate) const PART_MS: u64 = 2 * STALL_MS;
 
-/// How often links with outstanding work are looked at for acknowledgements, in milliseconds.
+/// The interval at which `AckWatchdog` is polled while a link has outstanding work.
 pub(crate) const ACK_CHECK_MS: u64 = 100;
-/// Looks without one after which the path counts as dead. A primary pings after 500 ms of silence and drops a member after 1,500, so
+/// Polls without an acknowledgement after which the path counts as dead. A primary pings after 500 ms of silence and drops a member after 1,500, so
 /// this leaves it 300 ms to connect by TCP.
 const ACK_CHECKS_MAX: u32 = 6;
+const NS_PER_MS: u64 = 1_000_000;
 
-/// Notices a dead path before the device does, whose firmware may try for seconds. It counts looks, so a pause of our own loop is one.
+/// Notices a dead path before the device does, whose firmware may try for seconds. It counts polls, so a pause of our own loop counts once.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AckWatchdog {
-    /// The link's progress at the last look, if it had outstanding work then.
+    /// The link's progress at the last poll, if it had outstanding work then.
     progress: Option<u64>,
-    looks: u32,
+    silent_polls: u32,
 }
 
 impl AckWatchdog {
-    /// Looks at the link: to be called every `ACK_CHECK_MS` while it says `Waiting`.
-    pub(crate) fn look(&mut self, link: &Link) -> Stall {
+    /// To be called every `ACK_CHECK_MS` while it says `Waiting`.
+    pub(crate) fn poll(&mut self, link: &Link) -> StallStatus {
         let progress = (link.outstanding() > 0).then(|| link.progress());
-        self.looks = if progress == self.progress { self.looks.saturating_add(1) } else { 0 };
+        self.silent_polls = if progress == self.progress { self.silent_polls.saturating_add(1) } else { 0 };
         self.progress = progress;
 
         match progress {
-            None => Stall::Nothing,
-            Some(_) if self.looks >= ACK_CHECKS_MAX => Stall::Over,
-            Some(_) => Stall::Waiting,
+            None => StallStatus::Idle,
+            Some(_) if self.silent_polls >= ACK_CHECKS_MAX => StallStatus::TimedOut,
+            Some(_) => StallStatus::Waiting,
         }
     }
 }
 
 /// Whether the peer of a link still does what it owes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Stall {
+pub(crate) enum StallStatus {
     /// It owes nothing.
-    Nothing,
-    /// It does, and there is time.
+    Idle,
+    /// It owes something, and has time left.
     Waiting,
     /// Its time is over.
-    Over,
+    TimedOut,
 }
 
 /// What was seen of a link, and when. Times are those of `clock`.
@@ -65,11 +66,11 @@ pub(crate) struct StallDetector {
     /// The peer's time. It stands still while our own loop does, which neither sends nor receives then, and until the peer
     /// has switched, as it fetches nothing before.
     clock: Mono,
-    /// The last look, by the core's clock.
-    looked: Mono,
+    /// The last poll, by the core's clock.
+    polled_at: Mono,
     progress: u64,
-    since: Mono,
-    /// Frames that had been queued at some time, and which one: all of them must have left some time later.
+    progress_at: Mono,
+    /// The number of frames that had been queued by `queued_at`. All of them must leave within `SLOW_MS`.
     queued: u64,
     queued_at: Mono,
     /// Parts that had come of a frame that is not whole, and when the last one had.
@@ -81,9 +82,9 @@ impl StallDetector {
     pub(crate) fn new(now: Mono) -> Self {
         Self {
             clock: now,
-            looked: now,
+            polled_at: now,
             progress: 0,
-            since: now,
+            progress_at: now,
             queued: 0,
             queued_at: now,
             parts: None,
@@ -91,35 +92,51 @@ impl StallDetector {
         }
     }
 
-    /// Looks at the link: to be called every `STALL_CHECK_MS`.
-    pub(crate) fn look(&mut self, link: &Link, now: Mono) -> Stall {
-        let passed = now.since(std::mem::replace(&mut self.looked, now));
-        if link.fetches {
-            self.clock = self.clock.plus_ns(passed.min(STALL_CHECK_MS * 1_000_000));
+    /// To be called every `STALL_CHECK_MS`.
+    pub(crate) fn poll(&mut self, link: &Link, now: Mono) -> StallStatus {
+        let passed_ns = now.since(self.polled_at);
+        self.polled_at = now;
+        if link.has_peer_switched {
+            self.clock = self.clock.plus_ns(passed_ns.min(STALL_CHECK_MS * NS_PER_MS));
         }
-        let now = self.clock;
-        // Apart from all else: whoever returns credits and leaves a frame as it is keeps our memory, too.
+        self.note_progress(link);
+
+        if !link.awaits_peer() {
+            StallStatus::Idle
+        } else if self.has_timed_out(link) {
+            StallStatus::TimedOut
+        } else {
+            StallStatus::Waiting
+        }
+    }
+
+    /// Restarts each of the three timeouts whose debt is paid.
+    fn note_progress(&mut self, link: &Link) {
+        // Parts are timed apart, since a peer that returns credits and never finishes a frame keeps our memory too.
         let parts = link.owes_after_parts();
         if parts.is_none() || parts != self.parts {
-            (self.parts, self.part_at) = (parts, now);
+            self.parts = parts;
+            self.part_at = self.clock;
         }
+
         if !link.awaits_acknowledgements() || link.progress() != self.progress {
-            (self.progress, self.since) = (link.progress(), now);
+            self.progress = link.progress();
+            self.progress_at = self.clock;
         }
-        let (queued, sent) = link.frames();
-        if sent >= self.queued {
-            (self.queued, self.queued_at) = (queued, now);
+
+        if link.outgoing.frames_sent() >= self.queued {
+            self.queued = link.outgoing.frames_pushed();
+            self.queued_at = self.clock;
         }
-        let (stall_ms, slow_ms) = match link.holds_much() {
-            false => (STALL_MS, SLOW_MS),
-            true => (STALL_HOLDING_MUCH_MS, SLOW_HOLDING_MUCH_MS),
-        };
-        let over = |since: Mono, ms: u64| now.since(since) >= ms * 1_000_000;
-        match link.awaits_peer() {
-            false => Stall::Nothing,
-            true if over(self.since, stall_ms) || over(self.part_at, PART_MS) => Stall::Over,
-            true if over(self.queued_at, slow_ms) => Stall::Over,
-            true => Stall::Waiting,
-        }
+    }
+
+    fn has_timed_out(&self, link: &Link) -> bool {
+        let stall_ms = if link.holds_much() { STALL_HOLDING_MUCH_MS } else { STALL_MS };
+        let slow_ms = if link.holds_much() { SLOW_HOLDING_MUCH_MS } else { SLOW_MS };
+
+        let has_passed = |start: Mono, ms: u64| self.clock.since(start) >= ms * NS_PER_MS;
+        has_passed(self.progress_at, stall_ms)
+            || has_passed(self.part_at, PART_MS)
+            || has_passed(self.queued_at, slow_ms)
     }
 }

@@ -25,7 +25,7 @@ struct End {
     arena: Arena,
     staging: Staging,
     link: Link,
-    batch: Batch,
+    batch: WorkBatch,
     sends: VecDeque<Posted>,
     receives: VecDeque<Receive>,
     buffers: Vec<ReceiveBuffer>,
@@ -57,8 +57,8 @@ impl End {
         let staging = Staging::new(&arena).unwrap();
         let mut link = link_with(&KEYS);
         link.grant(RECEIVES);
-        link.peer_switched();
-        let batch = Batch::default();
+        link.on_peer_switched();
+        let batch = WorkBatch::default();
         let sends = Default::default();
         let windows = Default::default();
         let buffers = ReceiveBuffer::allocate(&arena, RECEIVES).unwrap();
@@ -82,17 +82,17 @@ impl End {
     }
 
     /// Gives the link a message, and posts its receive again.
-    fn received(&mut self, slot: u16, bytes: u32, imm: u32) -> Result<Option<Signal>, LinkError> {
-        let memory = Memory { arena: &self.arena, staging: &self.staging };
+    fn on_received(&mut self, slot: u16, bytes: u32, imm: u32) -> Result<Option<ProbeSignal>, LinkError> {
+        let memory = RegisteredMemory { arena: &self.arena, staging: &self.staging };
         let buffer = &mut self.buffers[usize::from(slot)];
-        let result = counted(&mut self.allocations, || self.link.received(memory, buffer, bytes, imm));
+        let result = counted(&mut self.allocations, || self.link.on_received(memory, buffer, bytes, imm));
         self.receives.push_back(buffer.receive(slot));
         result
     }
 
     fn fill(&mut self) {
-        let memory = Memory { arena: &self.arena, staging: &self.staging };
-        self.short = self.link.fill(memory, &mut self.batch) == Buffers::Short;
+        let memory = RegisteredMemory { arena: &self.arena, staging: &self.staging };
+        self.short = self.link.fill(memory, &mut self.batch) == BufferSupply::Short;
         let first = self.batch.first_seq;
         for (at, work) in self.batch.work.drain(..).enumerate() {
             self.sends.push_back(Posted { seq: (first + at as u64) as u32 & outgoing::SEQ_MASK, work });
@@ -124,7 +124,7 @@ fn write_to(span: Span, bytes: &[u8]) {
 }
 
 /// Performs the oldest work request of `from`. With an answer lost, the peer has it and `from` learns nothing.
-fn perform(from: &mut End, to: &mut End, answered: bool) -> Result<Option<Signal>, LinkError> {
+fn perform(from: &mut End, to: &mut End, answered: bool) -> Result<Option<ProbeSignal>, LinkError> {
     let Some(Posted { seq, work }) = from.sends.pop_front() else { return Ok(None) };
     let mut signal = None;
     match work {
@@ -135,7 +135,7 @@ fn perform(from: &mut End, to: &mut End, answered: bool) -> Result<Option<Signal
             write_to(receive.head, head);
             write_to(receive.payload, payload);
             let bytes = message.len() as u32;
-            signal = to.received(receive.slot, bytes, imm)?;
+            signal = to.on_received(receive.slot, bytes, imm)?;
         }
         Work::Bind { window, key, span } => {
             let last = std::mem::replace(&mut from.keys[usize::from(window)], key);
@@ -152,7 +152,7 @@ fn perform(from: &mut End, to: &mut End, answered: bool) -> Result<Option<Signal
         }
     }
     if answered {
-        counted(&mut from.allocations, || from.link.completed(seq));
+        counted(&mut from.allocations, || from.link.on_completed(seq));
     }
     Ok(signal)
 }
@@ -233,7 +233,7 @@ impl Pair {
         Self { ends: [End::new(arena_bytes), End::new(arena_bytes)], sent: Default::default() }
     }
 
-    fn perform(&mut self, side: usize, answered: bool) -> Option<Signal> {
+    fn perform(&mut self, side: usize, answered: bool) -> Option<ProbeSignal> {
         let [a, b] = &mut self.ends;
         let (from, to) = if side == 0 { (a, b) } else { (b, a) };
         perform(from, to, answered).expect("an honest peer")
@@ -306,7 +306,7 @@ proptest! {
             end.link.set_windows(&KEYS[..windows[side]]);
             end.link.grant(receives[1 - side]);
             end.link.limit_sends(sends);
-            end.link.peer_switched();
+            end.link.on_peer_switched();
         }
         steps.into_iter().for_each(|step| pair.take(step));
         pair.settle();
@@ -352,7 +352,7 @@ proptest! {
             // Half of them with a plausible kind.
             let imm = if imm & 1 == 0 { imm } else { imm & 0x000f_0007 | (imm >> 8 & 15) << 28 };
             write_to(receive.head, &head);
-            if end.received(receive.slot, bytes, imm).is_err() {
+            if end.on_received(receive.slot, bytes, imm).is_err() {
                 return Ok(());
             }
             end.fill();
@@ -364,16 +364,16 @@ proptest! {
 #[test]
 fn a_valid_header_with_lying_lengths_is_refused() {
     type Due = fn(&LinkError) -> bool;
-    let cases: [(Kind, usize, u32, Due); 5] = [
+    let cases: [(MessageKind, usize, u32, Due); 5] = [
         // A payload that did not come.
-        (Kind::Frame, 4096, HEAD_BYTES as u32, |error| matches!(error, LinkError::Length(_))),
+        (MessageKind::Frame, 4096, HEAD_BYTES as u32, |error| matches!(error, LinkError::Length(_))),
         // More than a block inside a message.
-        (Kind::Frame, 8192, HEAD_BYTES as u32 + 8192, |error| matches!(error, LinkError::Length(_))),
+        (MessageKind::Frame, 8192, HEAD_BYTES as u32 + 8192, |error| matches!(error, LinkError::Length(_))),
         // To be fetched although it is small.
-        (Kind::Large, 4096, HEAD_BYTES as u32, |error| matches!(error, LinkError::Length(_))),
+        (MessageKind::Large, 4096, HEAD_BYTES as u32, |error| matches!(error, LinkError::Length(_))),
         // A descriptor that says other than the header.
-        (Kind::Large, 8192, HEAD_BYTES as u32, |error| matches!(error, LinkError::Part(_))),
-        (Kind::Part, 8192, HEAD_BYTES as u32, |error| matches!(error, LinkError::Part(_))),
+        (MessageKind::Large, 8192, HEAD_BYTES as u32, |error| matches!(error, LinkError::Part(_))),
+        (MessageKind::Part, 8192, HEAD_BYTES as u32, |error| matches!(error, LinkError::Part(_))),
     ];
     for (kind, len, bytes, is_due) in cases {
         let mut end = End::new(4 << 20);
@@ -386,7 +386,7 @@ fn a_valid_header_with_lying_lengths_is_refused() {
         Descriptor { addr: 1 << 20, key: 1, len: 1 << 20, window: 0 }.encode_into(&mut head);
         write_to(receive.head, &head);
         let imm = message::Immediate { kind, credits: 0, value: 0 }.encode();
-        let refused = end.received(receive.slot, bytes, imm).unwrap_err();
+        let refused = end.on_received(receive.slot, bytes, imm).unwrap_err();
         assert!(is_due(&refused), "{kind:?} of {len} bytes: {refused:?}");
     }
 }
@@ -438,8 +438,8 @@ fn lying_counts_of_headers_are_refused() {
         let (head, behind) = headers(are);
         write_to(receive.head, &head);
         write_to(receive.payload, &behind);
-        let imm = message::Immediate { kind: Kind::Headers, credits: 0, value: said as u16 }.encode();
-        let taken = end.received(receive.slot, (head.len() + behind.len()) as u32, imm);
+        let imm = message::Immediate { kind: MessageKind::Headers, credits: 0, value: said as u16 }.encode();
+        let taken = end.on_received(receive.slot, (head.len() + behind.len()) as u32, imm);
         assert_eq!(taken.is_ok(), good, "{said} of {are}: {taken:?}");
     }
     // A header that announces a payload has none here.
@@ -451,18 +451,20 @@ fn lying_counts_of_headers_are_refused() {
     header.encode_into(&crcs, &mut head);
     head.resize(message::HEADERS_IN_HEAD * HEADER_BYTES, 0);
     write_to(receive.head, &head);
-    let imm = message::Immediate { kind: Kind::Headers, credits: 0, value: 2 }.encode();
-    assert!(end.received(receive.slot, head.len() as u32, imm).is_err());
+    let imm = message::Immediate { kind: MessageKind::Headers, credits: 0, value: 2 }.encode();
+    assert!(end.on_received(receive.slot, head.len() as u32, imm).is_err());
 }
 
 #[test]
 fn credits_and_windows_that_do_not_exist_are_refused() {
     let mut end = End::new(4 << 20);
     end.fill();
-    for (kind, credits, value) in [(Kind::Credits, 1, 0), (Kind::Done, 0, 0), (Kind::Done, 0, 999)] {
+    for (kind, credits, value) in
+        [(MessageKind::Credits, 1, 0), (MessageKind::Done, 0, 0), (MessageKind::Done, 0, 999)]
+    {
         let receive = end.receives.pop_front().unwrap();
         let imm = message::Immediate { kind, credits, value }.encode();
-        let refused = end.received(receive.slot, 0, imm).unwrap_err();
+        let refused = end.on_received(receive.slot, 0, imm).unwrap_err();
         assert!(matches!(refused, LinkError::Credits | LinkError::Window(_)), "{refused:?}");
         end = End::new(4 << 20);
         end.fill();
@@ -513,21 +515,21 @@ fn nothing_is_sent_before_the_grant_and_probes_come_through() {
     let mut pair = Pair::new(4 << 20);
     let end = &mut pair.ends[0];
     end.link = link_with(&KEYS);
-    end.link.signal(Kind::Probe);
+    end.link.push_signal(MessageKind::Probe);
     end.link.push(frame(0, 4096, &end.arena)).unwrap();
     end.fill();
     assert!(end.sends.is_empty());
     end.link.grant(RECEIVES);
     end.fill();
-    assert_eq!(pair.perform(0, true), Some(Signal::Probe));
+    assert_eq!(pair.perform(0, true), Some(ProbeSignal::Probe));
 }
 
 #[test]
 fn probes_and_their_answers_are_as_large_as_messages_get() {
     let mut pair = Pair::new(4 << 20);
-    for (side, kind) in [(0, Kind::Probe), (1, Kind::ProbeReply)] {
+    for (side, kind) in [(0, MessageKind::Probe), (1, MessageKind::ProbeReply)] {
         let end = &mut pair.ends[side];
-        end.link.signal(kind);
+        end.link.push_signal(kind);
         end.fill();
         let Some(Posted { work: Work::Message { head: Some(head), payload: Some(payload), .. }, .. }) =
             end.sends.front()
@@ -584,7 +586,7 @@ fn nothing_that_others_left_in_the_arena_goes_to_the_peer() {
     others.iter_mut().for_each(|buf| buf.as_mut_slice().unwrap().fill(LEFT[0]));
     drop(others);
     let mut end = End::over(arena);
-    end.link.signal(Kind::Probe);
+    end.link.push_signal(MessageKind::Probe);
     for (request, len) in [4096, 100, 8192, 200_000, 0, 0, 0, 0].into_iter().enumerate() {
         end.link.push(frame(request as u64, len, &end.arena)).unwrap();
     }
@@ -730,7 +732,7 @@ fn small_frames_both_ways_allocate_nothing_once_all_has_its_size() {
             let frame = frame_in(request, block);
             let end = &mut pair.ends[side];
             counted(&mut end.allocations, || end.link.push(frame)).unwrap();
-            let memory = Memory { arena: &end.arena, staging: &end.staging };
+            let memory = RegisteredMemory { arena: &end.arena, staging: &end.staging };
             counted(&mut end.allocations, || end.link.fill(memory, &mut end.batch));
             let work = end.batch.work.clone();
             for (at, work) in work.into_iter().enumerate() {

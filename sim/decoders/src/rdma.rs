@@ -6,7 +6,8 @@
 
 use net_rdma::Offer;
 use net_rdma::internals::{
-    Batch, HEAD_BYTES, Link, Memory, PART_BYTES, RECEIVES, ReceiveBuffer, SENDS, Span, Staging, Work,
+    HEAD_BYTES, Link, PART_BYTES, RECEIVES, ReceiveBuffer, RegisteredMemory, SENDS, Span, Staging, Work,
+    WorkBatch,
 };
 use reactor::{Arena, Frame, IoBuf};
 use std::collections::VecDeque;
@@ -30,7 +31,7 @@ struct End {
     arena: Arena,
     staging: Staging,
     link: Link,
-    batch: Batch,
+    batch: WorkBatch,
     buffer: ReceiveBuffer,
     sends: VecDeque<(u32, Work)>,
 }
@@ -61,9 +62,9 @@ impl End {
         let mut link = Link::new(RECEIVES);
         link.set_windows(window_keys);
         link.grant(RECEIVES);
-        link.peer_switched();
+        link.on_peer_switched();
         let buffer = ReceiveBuffer::allocate(&arena, 1).ok()?.pop()?;
-        Some(Self { arena, staging, link, batch: Batch::default(), buffer, sends: VecDeque::new() })
+        Some(Self { arena, staging, link, batch: WorkBatch::default(), buffer, sends: VecDeque::new() })
     }
 
     fn is_ours(&self, span: Span) -> bool {
@@ -73,7 +74,7 @@ impl End {
     }
 
     fn fill(&mut self) {
-        let memory = Memory { arena: &self.arena, staging: &self.staging };
+        let memory = RegisteredMemory { arena: &self.arena, staging: &self.staging };
         self.link.fill(memory, &mut self.batch);
         let first = self.batch.first_seq;
         for (at, work) in self.batch.work.drain(..).enumerate() {
@@ -101,12 +102,12 @@ impl End {
     fn message(&mut self, imm: u32, bytes: u32, head: &[u8]) -> bool {
         let receive = self.buffer.receive(0);
         let head = &head[..head.len().min(HEAD_BYTES)];
-        // SAFETY: the receive's head is `HEAD_BYTES` of the buffer's memory, at which nobody looks before `received`.
+        // SAFETY: the receive's head is `HEAD_BYTES` of the buffer's memory, at which nobody looks before `on_received`.
         unsafe { std::ptr::copy_nonoverlapping(head.as_ptr(), receive.head.addr as *mut u8, head.len()) }
         // The device brings no more than there is room for.
         let bytes = bytes.min(receive.head.len + receive.payload.len);
-        let memory = Memory { arena: &self.arena, staging: &self.staging };
-        self.link.received(memory, &mut self.buffer, bytes, imm).is_ok()
+        let memory = RegisteredMemory { arena: &self.arena, staging: &self.staging };
+        self.link.on_received(memory, &mut self.buffer, bytes, imm).is_ok()
     }
 
     fn push(&mut self, len: usize) {
@@ -140,7 +141,7 @@ fn link(input: &[u8], window_keys: &[u32]) {
             4 => {
                 for _ in 0..=(step >> 3) {
                     let Some((seq, _)) = end.sends.pop_front() else { break };
-                    end.link.completed(seq);
+                    end.link.on_completed(seq);
                 }
             }
             5 => end.push(usize::from(step >> 3) * 4096),

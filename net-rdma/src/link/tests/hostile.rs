@@ -8,21 +8,26 @@ use reactor::Mono;
 const LOOK_MS: u64 = STALL_CHECK_MS;
 
 /// The next posted receive of an end gets a message with this head, which the peer gives no credits with.
-fn message(end: &mut End, kind: Kind, head: &[u8]) -> Result<Option<Signal>, LinkError> {
+fn message(end: &mut End, kind: MessageKind, head: &[u8]) -> Result<Option<ProbeSignal>, LinkError> {
     message_with(end, kind, 0, head)
 }
 
-fn message_with(end: &mut End, kind: Kind, credits: u16, head: &[u8]) -> Result<Option<Signal>, LinkError> {
+fn message_with(
+    end: &mut End,
+    kind: MessageKind,
+    credits: u16,
+    head: &[u8],
+) -> Result<Option<ProbeSignal>, LinkError> {
     let receive = end.receives.pop_front().expect("the end posts its receives again");
     write_to(receive.head, head);
     let imm = Immediate { kind, credits, value: 0 }.encode();
-    end.received(receive.slot, head.len() as u32, imm)
+    end.on_received(receive.slot, head.len() as u32, imm)
 }
 
 /// The device of an end has done all that it was asked for.
 fn complete_all(end: &mut End) {
     while let Some(Posted { seq, .. }) = end.sends.pop_front() {
-        end.link.completed(seq);
+        end.link.on_completed(seq);
     }
 }
 
@@ -45,7 +50,7 @@ fn amid_a_frame() -> End {
     let mut end = End::new(4 << 20);
     end.fill();
     let head = large_head_of(&end, 8 * PART_BYTES);
-    message(&mut end, Kind::Large, &head).unwrap();
+    message(&mut end, MessageKind::Large, &head).unwrap();
     end.fill();
     complete_all(&mut end);
     end.fill();
@@ -57,13 +62,13 @@ fn amid_a_frame() -> End {
 fn no_frame_begins_before_the_last_one_is_whole() {
     let mut small = Vec::new();
     Header::new(FrameKind::Read, 2).encode_into(&BlockCrcs::default(), &mut small);
-    for kind in [Kind::Frame, Kind::Headers, Kind::Large, Kind::Segmented] {
+    for kind in [MessageKind::Frame, MessageKind::Headers, MessageKind::Large, MessageKind::Segmented] {
         let mut end = amid_a_frame();
-        let head = if kind == Kind::Large { large_head(&end) } else { small.clone() };
-        assert_eq!(message(&mut end, kind, &head), Err(LinkError::Amid), "{kind:?}");
+        let head = if kind == MessageKind::Large { large_head(&end) } else { small.clone() };
+        assert_eq!(message(&mut end, kind, &head), Err(LinkError::Interleaved), "{kind:?}");
     }
     // What is no frame may come among its parts.
-    message(&mut amid_a_frame(), Kind::Credits, &[]).unwrap();
+    message(&mut amid_a_frame(), MessageKind::Credits, &[]).unwrap();
 }
 
 #[test]
@@ -74,7 +79,7 @@ fn a_peer_that_never_ends_a_frame_is_given_up_and_one_that_is_slow_is_not() {
         let mut stall_detector = StallDetector::new(now);
         // The rest of the frame is all that it owes.
         assert!(end.link.awaits_peer() && !end.link.awaits_acknowledgements());
-        let mut seen = vec![stall_detector.look(&end.link, now)];
+        let mut seen = vec![stall_detector.poll(&end.link, now)];
         for part in 1..8 {
             for _ in 0..PART_MS / LOOK_MS - 1 {
                 now = now.plus_ms(LOOK_MS);
@@ -82,21 +87,21 @@ fn a_peer_that_never_ends_a_frame_is_given_up_and_one_that_is_slow_is_not() {
                 end.link.push(frame(part, 0, &end.arena)).unwrap();
                 end.fill();
                 complete_all(&mut end);
-                message_with(&mut end, Kind::Credits, 1, &[]).unwrap();
+                message_with(&mut end, MessageKind::Credits, 1, &[]).unwrap();
                 end.fill();
                 complete_all(&mut end);
-                seen.push(stall_detector.look(&end.link, now));
+                seen.push(stall_detector.poll(&end.link, now));
             }
             if goes_on {
                 let head = large_head_of(&end, PART_BYTES);
-                message(&mut end, Kind::Part, &head).unwrap();
+                message(&mut end, MessageKind::Part, &head).unwrap();
                 end.fill();
                 complete_all(&mut end);
                 end.fill();
                 complete_all(&mut end);
             }
         }
-        assert_eq!(seen.contains(&Stall::Over), !goes_on, "{seen:?}");
+        assert_eq!(seen.contains(&StallStatus::TimedOut), !goes_on, "{seen:?}");
         assert_eq!(end.link.awaits_peer(), !goes_on);
     }
 }
@@ -107,16 +112,16 @@ fn a_peer_that_has_not_switched_gets_no_memory_for_its_payloads() {
     end.link = link_with(&KEYS);
     end.fill();
     let head = large_head(&end);
-    message(&mut end, Kind::Large, &head).unwrap();
+    message(&mut end, MessageKind::Large, &head).unwrap();
     end.fill();
     assert!(end.sends.is_empty(), "its payload is fetched");
-    end.link.peer_switched();
+    end.link.on_peer_switched();
     end.fill();
     assert!(matches!(end.sends.front(), Some(Posted { work: Work::Read { .. }, .. })));
 }
 
 /// How many messages an end takes from a peer that returns nothing, until it refuses one.
-fn taken_without_credits(kind: Kind, head: impl Fn(&End) -> Vec<u8>) -> Option<usize> {
+fn taken_without_credits(kind: MessageKind, head: impl Fn(&End) -> Vec<u8>) -> Option<usize> {
     let mut end = End::new(4 << 20);
     end.fill();
     for count in 0..20 * usize::from(RECEIVES) * usize::from(RECEIVES) {
@@ -139,8 +144,8 @@ fn a_peer_that_sends_more_than_it_was_granted_is_refused() {
     // What it was granted: its first receives, and those told of with our credits, of which it returns none.
     let granted = usize::from(RECEIVES) + usize::from(RECEIVES) * usize::from(RECEIVES);
     for (kind, taken) in [
-        (Kind::Credits, taken_without_credits(Kind::Credits, |_| Vec::new())),
-        (Kind::Large, taken_without_credits(Kind::Large, large_head)),
+        (MessageKind::Credits, taken_without_credits(MessageKind::Credits, |_| Vec::new())),
+        (MessageKind::Large, taken_without_credits(MessageKind::Large, large_head)),
     ] {
         let taken =
             taken.unwrap_or_else(|| panic!("{kind:?}: it may send for ever, and what it is owed grows"));
@@ -153,7 +158,7 @@ fn a_peer_that_never_returns_credits_is_given_up_in_time_and_not_before() {
     let mut pair = Pair::new(4 << 20);
     let mut now = Mono(7);
     let mut stall_detector = StallDetector::new(now);
-    assert_eq!(stall_detector.look(&pair.ends[0].link, now), Stall::Nothing);
+    assert_eq!(stall_detector.poll(&pair.ends[0].link, now), StallStatus::Idle);
     (0..2 * RECEIVES).for_each(|_| pair.take(Step::Push { side: 0, len: 100 }));
     pair.ends[0].fill();
     // The device has done its part; the peer takes everything and posts nothing again.
@@ -166,13 +171,13 @@ fn a_peer_that_never_returns_credits_is_given_up_in_time_and_not_before() {
     end.fill();
     assert!(end.sends.is_empty(), "there is nothing to send with");
     for _ in 0..STALL_MS / LOOK_MS {
-        assert_eq!(stall_detector.look(&end.link, now), Stall::Waiting, "at {now:?}");
+        assert_eq!(stall_detector.poll(&end.link, now), StallStatus::Waiting, "at {now:?}");
         now = now.plus_ms(LOOK_MS);
         // That it says something changes nothing.
-        message(end, Kind::Credits, &[]).unwrap();
+        message(end, MessageKind::Credits, &[]).unwrap();
         end.fill();
     }
-    assert_eq!(stall_detector.look(&end.link, now), Stall::Over);
+    assert_eq!(stall_detector.poll(&end.link, now), StallStatus::TimedOut);
 }
 
 /// The end that connected: what it sends are requests.
@@ -183,7 +188,7 @@ fn requesting() -> End {
 /// The other end.
 fn answering() -> End {
     let mut end = requesting();
-    end.link.bound_answers(&end.arena);
+    end.link.bound_replies(&end.arena);
     end
 }
 
@@ -204,11 +209,11 @@ fn borne_with_for_ms(mut end: End, frames: u16, len: usize, pause_ms: u64) -> u6
     let mut given = begin;
     end.fill();
     complete_all(&mut end);
-    while stall_detector.look(&end.link, now) != Stall::Over {
+    while stall_detector.poll(&end.link, now) != StallStatus::TimedOut {
         now = now.plus_ms(LOOK_MS);
         if now.since(given) >= pause_ms * 1_000_000 {
             given = now;
-            message_with(&mut end, Kind::Credits, 1, &[]).unwrap();
+            message_with(&mut end, MessageKind::Credits, 1, &[]).unwrap();
             end.fill();
             complete_all(&mut end);
         }
@@ -233,12 +238,12 @@ fn our_own_requests_do_not_shorten_the_time_of_a_peer() {
 }
 
 /// Looks as often as `transport` does, for this long, and says what it saw last.
-fn watch(stall_detector: &mut StallDetector, link: &Link, now: &mut Mono, ms: u64) -> Stall {
+fn watch(stall_detector: &mut StallDetector, link: &Link, now: &mut Mono, ms: u64) -> StallStatus {
     let looks = (0..ms / LOOK_MS).map(|_| {
         *now = now.plus_ms(LOOK_MS);
-        stall_detector.look(link, *now)
+        stall_detector.poll(link, *now)
     });
-    looks.fold(Stall::Nothing, |_, seen| seen)
+    looks.fold(StallStatus::Idle, |_, seen| seen)
 }
 
 #[test]
@@ -252,10 +257,10 @@ fn the_time_of_a_peer_begins_when_it_has_switched() {
     let mut now = Mono(7);
     let mut stall_detector = StallDetector::new(now);
     // It fetches nothing while it reads what was sent over TCP.
-    assert_eq!(watch(&mut stall_detector, &end.link, &mut now, 2 * STALL_MS), Stall::Waiting);
-    end.link.peer_switched();
-    assert_eq!(watch(&mut stall_detector, &end.link, &mut now, STALL_MS - LOOK_MS), Stall::Waiting);
-    assert_eq!(watch(&mut stall_detector, &end.link, &mut now, LOOK_MS), Stall::Over);
+    assert_eq!(watch(&mut stall_detector, &end.link, &mut now, 2 * STALL_MS), StallStatus::Waiting);
+    end.link.on_peer_switched();
+    assert_eq!(watch(&mut stall_detector, &end.link, &mut now, STALL_MS - LOOK_MS), StallStatus::Waiting);
+    assert_eq!(watch(&mut stall_detector, &end.link, &mut now, LOOK_MS), StallStatus::TimedOut);
 }
 
 #[test]
@@ -266,14 +271,14 @@ fn a_pause_of_our_own_loop_does_not_count_against_a_peer() {
     // The frame has not even been given to the device when the loop comes back.
     end.link.push(frame(1, 4096, &end.arena)).unwrap();
     now = now.plus_ms(2 * SLOW_MS);
-    assert_eq!(stall_detector.look(&end.link, now), Stall::Waiting);
-    assert_eq!(watch(&mut stall_detector, &end.link, &mut now, STALL_MS), Stall::Over);
+    assert_eq!(stall_detector.poll(&end.link, now), StallStatus::Waiting);
+    assert_eq!(watch(&mut stall_detector, &end.link, &mut now, STALL_MS), StallStatus::TimedOut);
 }
 
 #[test]
 fn what_waits_for_one_peer_leaves_half_of_the_arena_to_the_others() {
     let mut end = End::new(4 << 20);
-    end.link.bound_answers(&end.arena);
+    end.link.bound_replies(&end.arena);
     let mut queued = 0;
     while let Ok(block) = end.arena.alloc(65_536) {
         if end.link.push(frame_in(queued, block)).is_err() {
@@ -304,7 +309,7 @@ fn a_peer_that_never_says_done_is_given_up_and_one_that_is_slow_is_not() {
             pair.perform(1, true);
         });
         pair.ends[1].fill();
-        assert_eq!(stall_detector.look(&pair.ends[0].link, now), Stall::Waiting);
+        assert_eq!(stall_detector.poll(&pair.ends[0].link, now), StallStatus::Waiting);
         // And says so of one payload every four seconds.
         let mut seen = Vec::new();
         for _ in KEYS {
@@ -314,22 +319,22 @@ fn a_peer_that_never_says_done_is_given_up_and_one_that_is_slow_is_not() {
                 pair.ends[0].fill();
             }
         }
-        assert_eq!(seen.contains(&Stall::Over), !says_done, "{seen:?}");
+        assert_eq!(seen.contains(&StallStatus::TimedOut), !says_done, "{seen:?}");
     }
 }
 
 #[test]
 fn segments_that_belong_to_no_frame_or_have_another_length_are_refused() {
     let segment = |end: &mut End, bytes| {
-        end.received(0, bytes, Immediate { kind: Kind::Segment, credits: 0, value: 0 }.encode())
+        end.on_received(0, bytes, Immediate { kind: MessageKind::Segment, credits: 0, value: 0 }.encode())
     };
     assert_eq!(segment(&mut End::new(4 << 20), 4096), Err(LinkError::Part(4096)));
     assert_eq!(segment(&mut amid_a_frame(), 4096), Err(LinkError::Part(4096)));
 
     let mut end = End::new(4 << 20);
     let head = large_head_of(&end, 5000);
-    message(&mut end, Kind::Segmented, &head).unwrap();
-    assert_eq!(message(&mut end, Kind::Part, &head), Err(LinkError::Part(5000)));
+    message(&mut end, MessageKind::Segmented, &head).unwrap();
+    assert_eq!(message(&mut end, MessageKind::Part, &head), Err(LinkError::Part(5000)));
     let taken = [0, 100, 4097, 4096, 4096, 904, 904, 0].map(|bytes| segment(&mut end, bytes).is_ok());
     assert_eq!(taken, [false, false, false, true, false, true, false, false]);
 }
@@ -342,10 +347,10 @@ fn a_dead_path_is_found_within_700_ms_and_a_slow_peer_is_none() {
     end.link.push(frame(1, 8192, &end.arena)).unwrap();
     end.fill();
     complete_all(&mut end);
-    assert!((0..20).all(|_| watchdog.look(&end.link) == Stall::Nothing));
+    assert!((0..20).all(|_| watchdog.poll(&end.link) == StallStatus::Idle));
 
     end.link.push(frame(2, 0, &end.arena)).unwrap();
     end.fill();
-    let looks = (1..20).find(|_| watchdog.look(&end.link) == Stall::Over);
+    let looks = (1..20).find(|_| watchdog.poll(&end.link) == StallStatus::TimedOut);
     assert_eq!(looks, Some(700 / ACK_CHECK_MS));
 }

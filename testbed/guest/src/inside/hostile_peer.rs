@@ -2,8 +2,8 @@
 //! reads wherever it is told to.
 
 use net_rdma::internals::{
-    Batch, Descriptor, HEAD_BYTES, Kind, Owner, PART_BYTES, QueuePair, RECEIVES, ReceiveBuffer, Request,
-    SendChain, Shared, Span, Work, meaning, status_text,
+    Descriptor, DeviceQueues, HEAD_BYTES, MessageKind, PART_BYTES, QueuePair, RECEIVES, ReceiveBuffer,
+    SendChain, Span, Transferred, Work, WorkBatch, WorkKind, WorkOwner, decode_work_id, status_text,
 };
 use net_rdma::{Device, DeviceOptions, Disabled, Offer, RdmaError};
 use reactor::{Arena, IoBuf};
@@ -48,7 +48,7 @@ pub struct HostilePeer {
     // Dropped first: afterwards the device touches none of the memory.
     pair: QueuePair,
     chain: SendChain,
-    pub(super) batch: Batch,
+    pub(super) batch: WorkBatch,
     /// Sent from.
     pub(super) out: IoBuf,
     /// Read into.
@@ -57,7 +57,7 @@ pub struct HostilePeer {
     /// The number of the last work request that reads.
     reading: Option<u32>,
     lent: Option<Lent>,
-    pub(super) shared: Rc<Shared>,
+    pub(super) shared: Rc<DeviceQueues>,
 }
 
 fn no_memory<E>(_: E) -> RdmaError {
@@ -70,7 +70,7 @@ impl HostilePeer {
         let disabled = Disabled { srq: true, ..Disabled::default() };
         let device = Rc::new(Device::open(&DeviceOptions { disabled, ..DeviceOptions::default() })?);
         let arena = Arena::new(ARENA_BYTES).map_err(no_memory)?;
-        let shared = Rc::new(Shared::new(&device, &arena)?);
+        let shared = Rc::new(DeviceQueues::new(&device, &arena)?);
         let gid = device.gid().ok_or(RdmaError::PortDown)?;
         // SAFETY: the peer keeps `shared`, and drops it last.
         let mut pair = unsafe { QueuePair::new(&shared, gid, RECEIVES, 1) };
@@ -79,7 +79,7 @@ impl HostilePeer {
         let buffer = || arena.alloc(MESSAGE_BYTES).map_err(no_memory);
         let (out, into) = (buffer()?, arena.alloc(PART_BYTES).map_err(no_memory)?);
         let receives = ReceiveBuffer::allocate(&arena, receives).map_err(no_memory)?;
-        let (batch, reading, lent) = (Batch::default(), None, None);
+        let (batch, reading, lent) = (WorkBatch::default(), None, None);
         Ok(Self { pair, chain: SendChain::default(), batch, out, into, receives, reading, lent, shared })
     }
 
@@ -89,7 +89,7 @@ impl HostilePeer {
     }
 
     pub(super) fn post_batch(&mut self) -> Result<(), RdmaError> {
-        self.chain.post(&self.shared, &mut self.pair, Owner::default(), &self.batch)
+        self.chain.post(&self.shared, &mut self.pair, WorkOwner::default(), &self.batch)
     }
 
     /// What it offers.
@@ -146,16 +146,16 @@ impl HostilePeer {
     pub fn news(&mut self) -> Vec<Happened> {
         let mut done = Vec::new();
         while self.shared.completions.take(&mut done) {}
-        let each = done.into_iter().map(|done| match (done.result, meaning(done.id).1) {
+        let each = done.into_iter().map(|done| match (done.result, decode_work_id(done.id).1) {
             (Err(status), _) => Happened::Failed(status_text(status)),
-            (Ok((_, imm)), Request::Receive(slot)) => {
-                if imm >> 28 == Kind::Large as u32 {
+            (Ok(Transferred { imm, .. }), WorkKind::Receive(slot)) => {
+                if imm >> 28 == MessageKind::Large as u32 {
                     self.lent = self.receives.get(usize::from(slot)).and_then(named_in);
                 }
                 Happened::Message(imm)
             }
-            (Ok(_), Request::Work(seq)) if self.reading == Some(seq) => Happened::Read,
-            (Ok(_), Request::Work(_)) => Happened::Sent,
+            (Ok(_), WorkKind::Work(seq)) if self.reading == Some(seq) => Happened::Read,
+            (Ok(_), WorkKind::Work(_)) => Happened::Sent,
         });
         each.collect()
     }

@@ -1,7 +1,7 @@
 //! Messages as large as ours with nothing above the verbs: what a transport on this device cannot cost less than.
 
 use super::hostile_peer::HostilePeer;
-use net_rdma::internals::{Done, HEAD_BYTES, Request, Span, WokenBy, Work, meaning};
+use net_rdma::internals::{Completion, HEAD_BYTES, Span, WokenBy, Work, WorkKind, decode_work_id};
 use net_rdma::{Offer, RdmaError};
 use std::io;
 use wire::{BLOCK_BYTES, HEADER_BYTES};
@@ -35,7 +35,7 @@ impl Size {
 /// One end of an exchange of messages.
 pub struct PlainPeer {
     peer: HostilePeer,
-    done: Vec<Done>,
+    done: Vec<Completion>,
 }
 
 impl PlainPeer {
@@ -77,7 +77,7 @@ impl PlainPeer {
             if done.result.is_err() {
                 return Err(broken("a message is lost"));
             }
-            if let Request::Receive(slot) = meaning(done.id).1 {
+            if let WorkKind::Receive(slot) = decode_work_id(done.id).1 {
                 self.peer.post_receive(slot)?;
                 messages += 1;
             }

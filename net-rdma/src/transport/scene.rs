@@ -1,7 +1,7 @@
 //! A core with one connection whose RDMA has no device beneath: for tests of what is decided without one.
 
-use crate::entry::Phase;
-use crate::transport::RdmaTransport;
+use super::RdmaTransport;
+use super::conn::NegotiationPhase;
 use reactor::backend::{CoreOptions, ForeignCore, Transport, TransportIo};
 use reactor::{CloseReason, ConnId, Env, Event, Frame, Framing, Full, IoBuf, Mono, NetError, Service, Token};
 use std::cell::RefCell;
@@ -10,13 +10,13 @@ use std::rc::Rc;
 use wire::{BlockCrcs, FrameKind, Header};
 
 /// The connection.
-pub(crate) const CONN: ConnId = ConnId(7);
+pub(super) const CONN: ConnId = ConnId(7);
 
 /// What the transport beneath was asked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum TransportCall {
+pub(super) enum TransportCall {
     /// To send this step of the negotiation.
-    Told(u16),
+    Sent(u16),
     /// To close the connection.
     Closed { after_flush: bool },
 }
@@ -32,12 +32,12 @@ struct Stage(Option<Play>);
 struct Audience;
 
 /// A frame of the negotiation.
-pub(crate) fn step(step: u16) -> Frame {
+pub(super) fn step(step: u16) -> Frame {
     frame(Header::new(FrameKind::Link, 0).with_step(step))
 }
 
 /// The answer to a request.
-pub(crate) fn answer(request: u64) -> Frame {
+pub(super) fn answer(request: u64) -> Frame {
     frame(Header::new(FrameKind::WriteReply, request))
 }
 
@@ -46,8 +46,8 @@ fn frame(header: Header) -> Frame {
 }
 
 /// Plays with the connection in this phase, in slot 0. `to` is where we connected to, if we did.
-pub(crate) fn scene(
-    phase: Phase,
+pub(super) fn scene(
+    phase: NegotiationPhase,
     to: Option<SocketAddr>,
     play: impl FnOnce(&mut RdmaTransport, &mut TransportIo<'_>, &RefCell<Vec<TransportCall>>) + 'static,
 ) {
@@ -56,7 +56,7 @@ pub(crate) fn scene(
     let stage: Play = Box::new(move |io| {
         let log = Log::default();
         let mut rdma = RdmaTransport::over(Box::new(Beneath(log.clone())), Vec::new());
-        rdma.insert(CONN, to, phase, io.now);
+        rdma.conns.insert(CONN, to, phase, io.now);
         let mut events = std::collections::VecDeque::new();
         let TransportIo { ring, arena, now, stats, .. } = io;
         play(&mut rdma, &mut TransportIo { ring, arena, events: &mut events, now: *now, stats }, &log);
@@ -118,7 +118,7 @@ impl Transport for Beneath {
         CONN
     }
     fn send(&mut self, _: &mut TransportIo<'_>, _: ConnId, frame: Frame) -> Result<(), Full> {
-        self.0.borrow_mut().push(TransportCall::Told(frame.header.blocks));
+        self.0.borrow_mut().push(TransportCall::Sent(frame.header.step().unwrap()));
         Ok(())
     }
     fn close(&mut self, _: &mut TransportIo<'_>, _: ConnId, after_flush: bool) {
