@@ -3,6 +3,11 @@
 //! What is left to do follows from the stacks themselves, so nothing is recorded and any primary can go on. One image after the
 //! other, within the background's share; `primary::compact` makes the changes. Nothing is compacted while restored metadata is not
 //! confirmed.
+//!
+//! # Invariants
+//!
+//! - At most one pass runs, and every job belongs to it.
+//! - `Compactor::next` is set while a pass runs or is wanted, and is no later than any wanted pass.
 
 use crate::shared::Shared;
 use crate::slab::{Key, Slab};
@@ -11,18 +16,20 @@ use crate::ticket;
 use engine_store::{ObjectData, StoreError};
 use reactor::{Env, Mono};
 use std::collections::BTreeMap;
-use wire::{ImageId, OBJECT_BYTES, ObjectId};
+use wire::{ImageId, OBJECT_BYTES, ObjectId, PoolId};
 
-/// Stacks that one core compacts at once while no client is waiting, and beside clients.
-pub(crate) const PARALLEL: (usize, usize) = (16, 2);
-/// The longest such pause, and the one between passes over a forked image that is being written.
+/// Stacks that one core compacts at once while no client is waiting.
+pub(crate) const COMPACTION_PARALLEL: usize = 16;
+/// The same while clients are being served.
+pub(crate) const COMPACTION_PARALLEL_BUSY: usize = 2;
+/// The longest pause before an incomplete pass is repeated, and the pause between passes over a forked image that is being written.
 pub(crate) const PAUSE_MAX_MS: u64 = 10_000;
 /// Images in a core's report.
 pub(crate) const REPORTED_MAX: usize = 16;
 
 /// How far the compaction of a stack is. Stamps are of the whole stack: after any other change the step is planned again.
 #[derive(Default)]
-pub(crate) enum Progress {
+pub(crate) enum CompactionStage {
     #[default]
     Planning,
     /// The store reads an object that is to move.
@@ -31,72 +38,101 @@ pub(crate) enum Progress {
     /// Its blocks have gone to their new place.
     Copied(u64),
     Done,
-    /// For another pass.
+    /// The stack is left to another pass.
     Left,
 }
 
 /// The compaction of one stack.
-pub(crate) struct Job {
+pub(crate) struct CompactionJob {
     pub(crate) pg: Key,
     /// An object of it: the one that moves, if any.
     pub(crate) object: ObjectId,
-    pub(crate) progress: Progress,
+    pub(crate) progress: CompactionStage,
     /// When it last got further.
     pub(crate) since: Mono,
     /// In a coded pool, the blocks that the parity of its next change needs.
     pub(crate) untouched: Option<Decoded>,
 }
 
-pub(crate) struct Pass {
-    /// The slice, and the next stack on it.
+/// A walk over the stacks of one image, slice by slice.
+pub(crate) struct CompactionPass {
     pub(crate) at: usize,
+    /// The next stack on the slice `at`.
     pub(crate) next: ObjectId,
     pub(crate) pg_count: u32,
     pub(crate) began: Mono,
-    pub(crate) left: bool,
+    /// Some stack was left, so the pass has to be repeated.
+    pub(crate) is_incomplete: bool,
 }
 
 pub(crate) struct Compactor {
     /// When each image's next pass may begin.
-    pub(crate) due: BTreeMap<ImageId, Mono>,
+    due: BTreeMap<ImageId, Mono>,
     /// No pass begins earlier; `None` with nothing to do.
-    pub(crate) next: Option<Mono>,
-    pub(crate) pass: Option<Pass>,
-    pub(crate) jobs: Slab<Job>,
+    next: Option<Mono>,
+    pub(crate) pass: Option<CompactionPass>,
+    pub(crate) jobs: Slab<CompactionJob>,
 }
 
 impl Compactor {
     pub(crate) fn new() -> Self {
-        Self { due: BTreeMap::new(), next: None, pass: None, jobs: Slab::with_capacity(PARALLEL.0) }
+        Self { due: BTreeMap::new(), next: None, pass: None, jobs: Slab::with_capacity(COMPACTION_PARALLEL) }
     }
 
-    /// Asks for a pass over an image, then at the latest.
-    pub(crate) fn want(&mut self, image: ImageId, at: Mono) {
-        let due = self.due.entry(image).or_insert(at);
-        *due = at.min(*due);
-        self.next = Some(self.next.map_or(at, |next| next.min(at)));
+    /// Asks for a pass over an image, to begin by `deadline`.
+    pub(crate) fn want(&mut self, image: ImageId, deadline: Mono) {
+        let due = self.due.entry(image).or_insert(deadline);
+        *due = deadline.min(*due);
+        self.next = Some(self.next.map_or(deadline, |next| next.min(deadline)));
+    }
+
+    #[inline]
+    pub(crate) fn has_work(&self) -> bool {
+        self.next.is_some()
+    }
+
+    /// Takes the image whose pass has been due for longest. No timer is set for later ones: the core's tick polls.
+    pub(crate) fn take_due(&mut self, now: Mono) -> Option<ImageId> {
+        if now < self.next? {
+            return None;
+        }
+
+        let first = self.due.iter().map(|(image, due)| (*due, *image)).min();
+        self.next = first.map(|(due, _)| due);
+
+        let (_, image) = first.filter(|(due, _)| *due <= now)?;
+        self.due.remove(&image);
+        Some(image)
+    }
+
+    /// Follows the split of a pool. Jobs name PGs of the old count, so their stacks are left to the next pass.
+    pub(crate) fn on_split(&mut self, pool: PoolId, pg_count: u32) {
+        if let Some(pass) = &mut self.pass
+            && pass.next.pool == pool
+        {
+            pass.pg_count = pg_count;
+            pass.is_incomplete = true;
+            for job in self.jobs.keys() {
+                self.jobs.remove(job);
+            }
+        }
     }
 }
 
 impl Shared {
     /// See `Seen::compacting`.
     pub(crate) fn compaction_progress(&self) -> BTreeMap<ImageId, u64> {
-        let reached = |pass: &Pass| {
-            let size = self.cluster_settings.images.size_of(pass.next.image);
+        let waiting = self.compactor.due.keys().take(REPORTED_MAX);
+        let mut progress: BTreeMap<ImageId, u64> = waiting.map(|image| (*image, 0)).collect();
+
+        if let Some(pass) = &self.compactor.pass {
+            // Each slice stands for an equal part of the image.
+            let size_bytes = self.cluster_settings.images.size_of(pass.next.image);
             let slices = self.slices.len().max(1) as u64;
-            (
-                pass.next.image,
-                size / slices * pass.at as u64
-                    + pass.next.index.saturating_mul(OBJECT_BYTES as u64).min(size) / slices,
-            )
-        };
-        self.compactor
-            .due
-            .keys()
-            .take(REPORTED_MAX)
-            .map(|image| (*image, 0))
-            .chain(self.compactor.pass.as_ref().map(reached))
-            .collect()
+            let offset = pass.next.index.saturating_mul(OBJECT_BYTES as u64).min(size_bytes);
+            progress.insert(pass.next.image, size_bytes / slices * pass.at as u64 + offset / slices);
+        }
+        progress
     }
 
     /// Blocks of a coded object are here: those that are to move, or those beside them.
@@ -107,20 +143,18 @@ impl Shared {
         key: Key,
         found: Result<Decoded, StoreError>,
     ) {
-        match (self.compactor.jobs.get_mut(key), found) {
+        let read = match (self.compactor.jobs.get_mut(key), found) {
             (Some(job), Ok(found)) if class == ticket::COMPACT_UNTOUCHED => {
-                (job.progress, job.untouched, job.since) = (Progress::Planning, Some(found), env.now());
-                self.wake_in(env, 0);
+                job.progress = CompactionStage::Planning;
+                job.untouched = Some(found);
+                job.since = env.now();
+                return self.wake_in(env, 0);
             }
-            (_, found) => {
-                let sound =
-                    found.and_then(
-                        |found| if found.marks().lost == 0 { Ok(found) } else { Err(StoreError::Lost) },
-                    );
-                let read = sound.and_then(|found| found.to_object(env));
-                self.compaction_read(env, key, read);
-            }
-        }
+            (_, Ok(found)) if found.marks().lost != 0 => Err(StoreError::Lost),
+            (_, Ok(found)) => found.to_object(env),
+            (_, Err(error)) => Err(error),
+        };
+        self.compaction_read(env, key, read);
     }
 
     /// The store has read an object that is to move.
@@ -131,9 +165,10 @@ impl Shared {
         result: Result<ObjectData, StoreError>,
     ) {
         if let Some(job) = self.compactor.jobs.get_mut(job)
-            && let Progress::Reading(stamp) = job.progress
+            && let CompactionStage::Reading(stamp) = job.progress
         {
-            (job.progress, job.since) = (Progress::Read(stamp, result), env.now());
+            job.progress = CompactionStage::Read(stamp, result);
+            job.since = env.now();
             self.wake_in(env, 0);
         }
     }

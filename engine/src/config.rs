@@ -85,6 +85,17 @@ pub struct DataCoreConfig {
     pub planted: Planted,
 }
 
+/// A part of a whole, for arithmetic without floating point.
+#[derive(Clone, Copy)]
+pub struct Fraction<T> {
+    pub part: T,
+    pub whole: T,
+}
+
+pub const NS_PER_MS: u64 = 1_000_000;
+
+// The sizes of a core's tables and queues.
+
 /// Slices one core may own: their store tokens are numbered by a byte.
 pub const SLICES_MAX: usize = 128;
 /// Client operations of one connection that may be in flight: several times any sensible depth, and few
@@ -95,9 +106,9 @@ pub const CONN_OPS_MAX: u32 = 1024;
 pub const CLIENT_OPS_MAX: usize = 2048;
 /// Share of the core's buffer memory up to which client writes are accepted: half. The rest is for what
 /// members are sent.
-pub const CLIENT_BUFFER_PARTS: (usize, usize) = (1, 2);
+pub const CLIENT_BUFFER_PARTS: Fraction<usize> = Fraction { part: 1, whole: 2 };
 /// The same for images within their windows on a contended core: writes that others have queued must not keep them out.
-pub const CONTENDED_BUFFER_PARTS: (usize, usize) = (5, 8);
+pub const CONTENDED_BUFFER_PARTS: Fraction<usize> = Fraction { part: 5, whole: 8 };
 /// Sub-operations in flight on one core as a member: what several peers with full queues can send. A
 /// peer that exceeds it is disconnected and sends again later.
 pub const SUB_OPS_MAX: usize = 16_384;
@@ -113,32 +124,38 @@ pub const SHARED_CONNS_MAX: usize = reactor::ClientPriority::Data.ceiling(reacto
 pub const SESSIONS_MAX: usize = 32_768;
 /// PGs one core takes part in: thousands are normal, more is a broken map.
 pub const PGS_MAX: usize = 65_536;
+
+// Connections to peers.
+
 /// First pause before a peer is connected again, in milliseconds.
 pub const RECONNECT_MIN_MS: u64 = 10;
 /// Longest pause before a peer is connected again: a returning node is found within a quarter of the
 /// time that failover may take.
 pub const RECONNECT_MAX_MS: u64 = 250;
-/// How often connections to peers are looked at, in milliseconds: a fifteenth of `UNREACHABLE_TICKS`, which bounds
+/// The *reach tick*, at which connections to peers are checked, in milliseconds: a fifteenth of `UNREACHABLE_TICKS`, which bounds
 /// by how much a member is found late.
 pub const REACH_TICK_MS: u64 = 100;
-/// Looks without a word from a peer after which it is pinged: 500 ms, so that two more fit
+/// Reach ticks without a frame from a peer after which it is pinged: 500 ms, so that two more fit
 /// into the bound below, and idle connections cost two small frames a second.
 pub const PING_TICKS: u32 = 5;
-/// Looks without a word from a peer after which it is out of reach: its connection is given up, and its PGs go on
+/// Reach ticks without a frame from a peer after which it is out of reach: its connection is given up, and its PGs go on
 /// without it. 1.5 s: three pings unanswered; longer than the lease of a node that is dead, which is not for us to
 /// find out, and less than the two seconds within which I/O has to go on.
 pub const UNREACHABLE_TICKS: u32 = 15;
-/// Looks that a peer gets which was out of reach when it was needed last: 500 ms. Each of them stops I/O.
+/// Reach ticks that a peer gets which was out of reach when it was needed last: 500 ms. Each of them stops I/O.
 pub const REJOIN_TICKS: u32 = 5;
-/// Looks that a primary gives a member that is up to join it before it gives the PG away: 500 ms. The director needs a few
+/// Reach ticks that a primary gives a member that is up to join it before it gives the PG away: 500 ms. The director needs a few
 /// milliseconds, unless it holds the member out.
 pub const JOINER_TICKS: u32 = 5;
-/// Looks that a primary gives new connections before it gives the PG away: 200 ms. The old ones may only have stalled, and I/O
+/// Reach ticks that a primary gives new connections before it gives the PG away: 200 ms. The old ones may only have stalled, and I/O
 /// still goes on within two seconds.
 pub const RECONNECT_TICKS: u32 = 2;
-/// Looks after which a connection that does not come about is tried again: 1 s. The kernel's next attempt for one whose
+/// Reach ticks after which a connection that does not come about is tried again: 1 s. The kernel's next attempt for one whose
 /// first packets were lost would come later and later.
 pub const OPENING_TICKS: u32 = 10;
+
+// Listing, recovery, and the background's share.
+
 /// Slots of a slice looked at in one step of a listing: some 10 to 20 ns each.
 pub const SCAN_SLOTS_PER_STEP: usize = 4096;
 /// Objects a member is asked for at once while it is compared by history: 8 KiB of question, 20 KiB of answer, and
@@ -159,7 +176,7 @@ pub const RECOVERY_PARALLEL_BUSY: usize = 2;
 /// decays would be the last of its kind, although there are members that could have it.
 pub const COPIES_BESIDE_RECOVERY_MIN: u32 = 2;
 /// Part of a busy core's work that recovery, scrub and moving blocks may take together, counted as `CLIENT_OP_COST_BYTES` says.
-pub const BACKGROUND_SHARE: (u64, u64) = (1, 5);
+pub const BACKGROUND_SHARE: Fraction<u64> = Fraction { part: 1, whole: 5 };
 /// What a client operation costs a core beside its bytes, in bytes: it takes about as long as reading and
 /// checking this many.
 pub const CLIENT_OP_COST_BYTES: u64 = 32 << 10;
@@ -185,17 +202,20 @@ pub const RECOVERY_RETRY_MS: u64 = 1_000;
 pub const LOST_AFTER_MS: u64 = 60_000;
 /// Reads of lost blocks have them looked for no more often than this, in milliseconds.
 pub const LOST_LOOK_MS: u64 = 10_000;
-/// What scrubs on a node read per second at least when nothing is said: a full 4 TB disk in a day, and a small part of what
+
+// Scrubs, and the supervision of disks.
+
+/// What scrubs on a node read per second at least by default: a full 4 TB disk in a day, and a small part of what
 /// any SSD reads.
 pub const SCRUB_BYTES_PER_SECOND: u64 = 48 << 20;
 /// Time in which the default rate reads all that a core stores, in seconds: half of the default week between deep scrubs, which
 /// leaves the other half to light scrubs and busy hours.
 pub const SCRUB_PASS_S: u64 = 84 * 3600;
-/// How long a disk may end nothing before it is given up when nothing is said, in seconds. Longer than any pause
+/// How long a disk may end nothing before it is given up by default, in seconds. Longer than any pause
 /// of a healthy drive; shorter than the half minute after which the kernel gives up, because until then the
 /// writes of its PGs wait.
 pub const DISK_TIMEOUT_S: u32 = 10;
-/// How long a disk may have nothing to do before it is asked whether it is there, when nothing is said, in seconds. Short
+/// How long a disk may have nothing to do before it is asked whether it is there, by default, in seconds. Short
 /// beside the time in which a second disk fails, and beside what somebody who has pulled the wrong drive waits for; one
 /// read of 4 KiB in it costs nothing. It keeps drives with moving parts from sleeping, so whoever lets them sleep sets
 /// another.
@@ -209,7 +229,10 @@ pub const SCRUB_PARALLEL_BUSY: usize = 1;
 pub const SCRUB_PIECE_BLOCKS: u32 = 8;
 /// PGs whose scrub may wait on one core: the control core asks for one after the other.
 pub const SCRUBS_QUEUED_MAX: usize = 64;
-/// How long tombstones stay after every copy has them when nothing is said, in seconds. A disk that goes back by more than
+
+// Divergent copies, tombstones and orphans.
+
+/// How long tombstones stay after every copy has them by default, in seconds. A disk that goes back by more than
 /// that is known for an older copy of itself: how far it has come is recorded once a minute.
 pub const TOMBSTONES_S: u32 = 150;
 /// Objects decided at once that a member has in a newer state than its primary: as many as are recovered at once.
@@ -239,6 +262,9 @@ pub const ORPHANS_FIRST_MS: u64 = 1_000;
 pub const ORPHANS_RETRY_MS: u64 = 10_000;
 /// See `ORPHANS_RETRY_MS`: with ten million slots a quarter of a percent of a core.
 pub const ORPHANS_RETRY_MAX_MS: u64 = 60_000;
+
+// Reports, housekeeping and shutdown.
+
 /// Shortest time between two reports of a PG whose counts change, in milliseconds.
 pub const REPORT_INTERVAL_MS: u64 = 200;
 /// The same while the cluster has a quota of bytes. A writer passes its quota by what it writes until it is counted.
@@ -248,7 +274,7 @@ pub const TICK_MS: u64 = 1_000;
 /// Ticks that a primary waits for the record of a newer epoch that a member has shown: records come within
 /// milliseconds, after an election of the metadata group within a second.
 pub const SUPERSEDED_TICKS_MAX: u32 = 3;
-/// Shortest time between two words about frames of epochs that no record knows, in milliseconds: they are counted, and
+/// Shortest time between two warnings about frames of epochs that no record knows, in milliseconds: they are counted, and
 /// whoever sends them must not fill the log.
 pub const UNKNOWN_EPOCH_QUIET_MS: u64 = 10_000;
 /// How long `Stop` waits for operations in flight, in milliseconds.

@@ -4,10 +4,17 @@
 //! memory, as (object, origin, version). What a member knows belongs to the history of its copy: whatever
 //! undoes a change (a push, a recovery's deletion) brings the primary's knowledge of that object with it.
 //! A member that has restarted is taught by its primary; a primary that has restarted asks its members.
+//!
+//! # Invariants
+//!
+//! - A log has at most `ORIGINS_PER_PG_MAX` entries, and forgets the oldest first.
+//! - Every entry is of a change that the own copy has, unless the log `is_ahead`. It is pruned before the next promise.
+//! - An announced entry counts only when the change that it was announced for is applied.
 
 use crate::payload::bytes_of;
 use engine_store::SliceStore;
-use reactor::Frame;
+use reactor::invariant::holds;
+use reactor::{Frame, prefetch};
 use std::collections::VecDeque;
 use wire::frame::FLAG_RECOVERY;
 use wire::{FrameKind, Header, ObjectId, OriginEntry, PoolId, Version};
@@ -17,23 +24,32 @@ use wire::{FrameKind, Header, ObjectId, OriginEntry, PoolId, Version};
 /// of its PG is not recognised. Each takes 40 bytes, so a PG's memory is 80 KiB at most, and the list fits
 /// one frame.
 pub const ORIGINS_PER_PG_MAX: usize = crate::config::CLIENT_OPS_MAX;
+/// The origin of a change that no client will send again.
+const NO_ORIGIN: u64 = 0;
+
+/// An entry that is sent ahead of the change which makes it true.
+struct Announced {
+    /// The version of that change.
+    version: Version,
+    entry: OriginEntry,
+}
 
 /// What one copy of a PG has seen.
 #[derive(Default)]
 pub(crate) struct DedupLog {
     /// Oldest first. Grows to its bound and then allocates no more.
-    pub(crate) ring: VecDeque<OriginEntry>,
-    /// What a push that is on its way will put in place of an object's entries, or joined writes will add, with their version.
-    stash: Vec<(Version, OriginEntry)>,
+    ring: VecDeque<OriginEntry>,
+    /// What a push that is on its way will put in place of an object's entries, or joined writes will add.
+    stash: Vec<Announced>,
     /// Every change of the copy's history is in `ring`, or was once: false after a restart, until taught.
-    pub(crate) complete: bool,
+    is_complete: bool,
     /// Taught while changes were in flight: entries beyond the own copy are of changes not yet applied.
-    pub(crate) ahead: bool,
+    is_ahead: bool,
 }
 
 impl std::fmt::Debug for DedupLog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Origins({}, complete: {})", self.ring.len(), self.complete)
+        write!(f, "Origins({}, complete: {})", self.ring.len(), self.is_complete)
     }
 }
 
@@ -41,28 +57,60 @@ fn is_of(entry: &OriginEntry, object: ObjectId) -> bool {
     entry.image == object.image && entry.index == object.index
 }
 
-fn order(entry: &OriginEntry) -> (u64, u64, u64) {
+fn sort_key(entry: &OriginEntry) -> (u64, u64, u64) {
     (entry.origin, entry.image.0, entry.index)
 }
 
 impl DedupLog {
-    /// A change was applied.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    /// Records that there is nothing more to learn. Returns whether that was so before.
+    pub(crate) fn mark_complete(&mut self) -> bool {
+        std::mem::replace(&mut self.is_complete, true)
+    }
+
+    /// Records that the own copy may lack some of the changes.
+    pub(crate) fn mark_ahead(&mut self) {
+        self.is_ahead = true;
+    }
+
+    /// All entries, oldest first.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &OriginEntry> {
+        self.ring.iter()
+    }
+
+    /// Prefetches both ends, which the next `record` touches.
+    #[inline]
+    pub(crate) fn prefetch(&self) {
+        if let Some(oldest) = self.ring.front() {
+            prefetch(oldest);
+        }
+        if let Some(newest) = self.ring.back() {
+            prefetch(newest);
+        }
+    }
+
+    /// Records a change that was applied.
     pub(crate) fn record(&mut self, object: ObjectId, origin: u64, version: Version) {
-        if origin == 0 {
+        if origin == NO_ORIGIN {
             return;
         }
+
         if self.ring.len() >= ORIGINS_PER_PG_MAX {
             self.ring.pop_front();
         }
         self.ring.push_back(OriginEntry { image: object.image, index: object.index, origin, version });
     }
 
-    /// A sub-operation was taken.
+    /// Records a sub-operation that the store has accepted.
     pub(crate) fn note(&mut self, header: &Header) {
         if header.flags & FLAG_RECOVERY != 0 {
             self.adopt(header.object, header.version);
             return;
         }
+
         self.record(header.object, header.origin(), header.version);
         if !self.stash.is_empty() && header.kind == FrameKind::SubShard {
             self.unstash(header.object, header.version);
@@ -71,7 +119,7 @@ impl DedupLog {
 
     /// Drops what is known of changes that have not reached the own copy. Nothing of it is in flight.
     pub(crate) fn prune(&mut self, pool: PoolId, store: Option<&SliceStore>) {
-        if std::mem::take(&mut self.ahead) {
+        if std::mem::take(&mut self.is_ahead) {
             self.ring.retain(|entry| {
                 let object = ObjectId { pool, image: entry.image, index: entry.index };
                 store
@@ -83,10 +131,10 @@ impl DedupLog {
 
     /// The layer of an object's stack in which a change was made, if it was.
     pub(crate) fn layer_of(&self, object: ObjectId, origin: u64) -> Option<wire::Layer> {
-        let is_it = |entry: &&OriginEntry| {
+        let is_same_change = |entry: &&OriginEntry| {
             (entry.origin, entry.index, entry.image.base()) == (origin, object.index, object.image.base())
         };
-        self.ring.iter().find(is_it).filter(|_| origin != 0).map(|entry| entry.image.layer())
+        self.ring.iter().find(is_same_change).filter(|_| origin != NO_ORIGIN).map(|entry| entry.image.layer())
     }
 
     /// The log of a PG that takes these objects in a split.
@@ -107,33 +155,38 @@ impl DedupLog {
         version: Version,
         entries: impl Iterator<Item = OriginEntry>,
     ) {
-        self.stash.retain(|(_, entry)| !is_of(entry, object));
+        self.stash.retain(|announced| !is_of(&announced.entry, object));
         let room = ORIGINS_PER_PG_MAX.saturating_sub(self.stash.len());
-        self.stash
-            .extend(entries.filter(|entry| is_of(entry, object)).take(room).map(|entry| (version, entry)));
+        self.stash.extend(
+            entries.filter(|entry| is_of(entry, object)).take(room).map(|entry| Announced { version, entry }),
+        );
     }
 
     /// The copy of `object` was made equal to the primary's, at `version`.
-    pub(crate) fn adopt(&mut self, object: ObjectId, version: Version) {
+    fn adopt(&mut self, object: ObjectId, version: Version) {
         self.ring.retain(|entry| !is_of(entry, object));
         self.unstash(object, version);
     }
 
-    /// What was announced for this version has come.
+    /// Records what was announced for this version of an object, and drops what was announced for others.
     fn unstash(&mut self, object: ObjectId, version: Version) {
         let mut stash = std::mem::take(&mut self.stash);
-        for (_, entry) in stash.iter().filter(|(of, entry)| *of == version && is_of(entry, object)) {
-            self.record(object, entry.origin, entry.version);
+        for Announced { version: announced_for, entry } in &stash {
+            if *announced_for == version && is_of(entry, object) {
+                self.record(object, entry.origin, entry.version);
+            }
         }
-        stash.retain(|(_, entry)| !is_of(entry, object));
+        stash.retain(|announced| !is_of(&announced.entry, object));
         self.stash = stash;
     }
 
     /// The copy of `object` is about to become what these changes have made.
     pub(crate) fn take_over(&mut self, object: ObjectId, entries: &[OriginEntry]) {
         self.ring.retain(|entry| !is_of(entry, object));
-        entries.iter().for_each(|entry| self.record(object, entry.origin, entry.version));
-        self.ahead = true;
+        for entry in entries {
+            self.record(object, entry.origin, entry.version);
+        }
+        self.is_ahead = true;
     }
 
     /// Forgets what was announced and never came: another primary speaks now.
@@ -141,25 +194,30 @@ impl DedupLog {
         self.stash.clear();
     }
 
-    /// All that the primary knows, in place of what was known here.
+    /// Replaces the log with the primary's.
     pub(crate) fn replace(&mut self, entries: impl Iterator<Item = OriginEntry>) {
         self.ring.clear();
         self.ring.extend(entries.take(ORIGINS_PER_PG_MAX));
-        self.complete = true;
-        self.ahead = true;
+        self.is_complete = true;
+        self.is_ahead = true;
     }
 
     /// Adds, as older than everything known, what another copy of the same history knows. `have`: the own
     /// version of an object.
     pub(crate) fn learn(&mut self, entries: &[OriginEntry], have: impl Fn(&OriginEntry) -> Option<Version>) {
-        let mut known: Vec<_> = self.ring.iter().map(order).collect();
+        let mut known: Vec<_> = self.ring.iter().map(sort_key).collect();
         known.sort_unstable();
+
         for entry in entries.iter().rev() {
-            let mine = have(entry).is_some_and(|version| entry.version <= version);
-            if self.ring.len() < ORIGINS_PER_PG_MAX && mine && known.binary_search(&order(entry)).is_err() {
+            let is_applied = have(entry).is_some_and(|version| entry.version <= version);
+            if self.ring.len() < ORIGINS_PER_PG_MAX
+                && is_applied
+                && known.binary_search(&sort_key(entry)).is_err()
+            {
                 self.ring.push_front(*entry);
             }
         }
+        holds(self.ring.len() <= ORIGINS_PER_PG_MAX);
     }
 
     pub(crate) fn encode<'a>(entries: impl Iterator<Item = &'a OriginEntry>) -> Vec<u8> {

@@ -67,7 +67,7 @@ pub enum Fault {
 
 /// What a slice's device has done up to now.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Use {
+pub(crate) struct DeviceUse {
     /// Since when the oldest operation is in flight.
     pub(crate) oldest: Option<Mono>,
     /// Operations ended.
@@ -78,7 +78,7 @@ pub(crate) struct Use {
 
 /// What one tick has shown.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum DiskCondition {
     Fine,
     /// It serves nobody any more.
     Stuck(FailureReason),
@@ -87,8 +87,8 @@ pub(crate) enum Verdict {
 }
 
 #[derive(Default)]
-pub(crate) struct Watch {
-    last: Use,
+pub(crate) struct DiskWatch {
+    last: DeviceUse,
     /// Ticks in which nothing ended although something was in flight.
     stuck: u32,
     /// Ticks in which the oldest operation was the same.
@@ -111,7 +111,7 @@ pub(crate) struct Watch {
     pub(crate) condemned: Option<FailureReason>,
 }
 
-impl Watch {
+impl DiskWatch {
     /// Counts an object once, however often it is wanted: what is good on no copy is read again and again.
     pub(crate) fn read_error(&mut self, object: ObjectId) {
         if self.errors.len() < READ_ERRORS_MAX && !self.errors.contains(&object) {
@@ -154,7 +154,7 @@ impl Watch {
     }
 
     /// Looks at what the device has done since the tick before.
-    pub(crate) fn tick(&mut self, now: Use, timeout_ticks: u32) -> Verdict {
+    pub(crate) fn tick(&mut self, now: DeviceUse, timeout_ticks: u32) -> DiskCondition {
         let ended = now.ended.saturating_sub(self.last.ended);
         let busy_ns = now.busy_ns.saturating_sub(self.last.busy_ns);
         let same = now.oldest.is_some() && now.oldest == self.last.oldest;
@@ -171,23 +171,25 @@ impl Watch {
             self.errors.pop_front();
         }
         if self.stuck >= timeout_ticks || self.hanging >= timeout_ticks.saturating_mul(HANGING_TIMES) {
-            Verdict::Stuck(format!("disk hangs: an operation did not end within {} s", self.hanging).into())
+            DiskCondition::Stuck(
+                format!("disk hangs: an operation did not end within {} s", self.hanging).into(),
+            )
         } else if self.errors.len() >= READ_ERRORS_MAX {
-            Verdict::Bad(format!("too many read errors: {} within minutes", self.errors.len()).into())
+            DiskCondition::Bad(format!("too many read errors: {} within minutes", self.errors.len()).into())
         } else if self.slow >= SLOW_OUT_TICKS {
             let ms = self.service_ns() / 1_000_000;
-            Verdict::Bad(format!("disk is too slow: {ms} ms per operation").into())
+            DiskCondition::Bad(format!("disk is too slow: {ms} ms per operation").into())
         } else if self.outlier >= SLOW_OUT_TICKS {
             let ms = self.service_ns() / 1_000_000;
             let from_ms = self.outlier_ns / 1_000_000;
             let why = format!(
                 "disk is slow beside the others: {ms} ms per operation, and {from_ms} ms is a multiple of what they need"
             );
-            Verdict::Bad(why.into())
+            DiskCondition::Bad(why.into())
         } else if let Some(why) = &self.condemned {
-            Verdict::Bad(why.clone())
+            DiskCondition::Bad(why.clone())
         } else {
-            Verdict::Fine
+            DiskCondition::Fine
         }
     }
 
@@ -229,52 +231,52 @@ mod tests {
 
     #[test]
     fn a_disk_that_ends_nothing_is_stuck_and_one_that_is_only_deep_is_not() {
-        let mut watch = Watch::default();
-        let hangs = Use { oldest: Some(Mono(5)), ended: 7, busy_ns: 0 };
-        let verdicts: Vec<Verdict> = (0..=TIMEOUT).map(|_| watch.tick(hangs, TIMEOUT)).collect();
-        assert!(verdicts[..TIMEOUT as usize].iter().all(|v| *v == Verdict::Fine));
-        assert!(matches!(verdicts[TIMEOUT as usize], Verdict::Stuck(_)));
+        let mut watch = DiskWatch::default();
+        let hangs = DeviceUse { oldest: Some(Mono(5)), ended: 7, busy_ns: 0 };
+        let verdicts: Vec<DiskCondition> = (0..=TIMEOUT).map(|_| watch.tick(hangs, TIMEOUT)).collect();
+        assert!(verdicts[..TIMEOUT as usize].iter().all(|v| *v == DiskCondition::Fine));
+        assert!(matches!(verdicts[TIMEOUT as usize], DiskCondition::Stuck(_)));
 
         // Others end all the time: this one may take longer, not for ever.
-        let mut watch = Watch::default();
-        let deep = |n: u64| Use { oldest: Some(Mono(5)), ended: n, busy_ns: seconds(1) };
-        let first = (0..200).find(|n| matches!(watch.tick(deep(*n), TIMEOUT), Verdict::Stuck(_)));
+        let mut watch = DiskWatch::default();
+        let deep = |n: u64| DeviceUse { oldest: Some(Mono(5)), ended: n, busy_ns: seconds(1) };
+        let first = (0..200).find(|n| matches!(watch.tick(deep(*n), TIMEOUT), DiskCondition::Stuck(_)));
         assert_eq!(first, Some(u64::from(TIMEOUT * HANGING_TIMES)));
     }
 
     #[test]
     fn a_disk_with_nothing_to_do_is_never_stuck() {
-        let mut watch = Watch::default();
+        let mut watch = DiskWatch::default();
         for _ in 0..1000 {
-            assert_eq!(watch.tick(Use { oldest: None, ended: 3, busy_ns: 9 }, 1), Verdict::Fine);
+            assert_eq!(watch.tick(DeviceUse { oldest: None, ended: 3, busy_ns: 9 }, 1), DiskCondition::Fine);
         }
     }
 
     #[test]
     fn slowness_counts_only_while_it_lasts() {
-        let slow = |n: u64| Use { oldest: None, ended: n, busy_ns: seconds(2) * n };
-        let mut watch = Watch::default();
-        let out = (1..100).find(|n| watch.tick(slow(*n), TIMEOUT) != Verdict::Fine);
+        let slow = |n: u64| DeviceUse { oldest: None, ended: n, busy_ns: seconds(2) * n };
+        let mut watch = DiskWatch::default();
+        let out = (1..100).find(|n| watch.tick(slow(*n), TIMEOUT) != DiskCondition::Fine);
         assert_eq!(out, Some(u64::from(SLOW_OUT_TICKS)));
         assert!(watch.service_us() >= 2_000_000);
 
         // One slow second in three is never enough.
-        let mut watch = Watch::default();
-        let mut now = Use::default();
+        let mut watch = DiskWatch::default();
+        let mut now = DeviceUse::default();
         for n in 0..1000u64 {
             let slow = n.is_multiple_of(3);
             now.ended += if slow { 1 } else { 100 };
             now.busy_ns += seconds(if slow { 2 } else { 1 });
-            assert_eq!(watch.tick(now, TIMEOUT), Verdict::Fine);
+            assert_eq!(watch.tick(now, TIMEOUT), DiskCondition::Fine);
         }
     }
 
     #[test]
     fn what_a_disk_needed_once_is_not_said_of_it_when_it_rests() {
-        let mut watch = Watch::default();
-        let mut once = Use::default();
+        let mut watch = DiskWatch::default();
+        let mut once = DeviceUse::default();
         for ended in 1..=3 {
-            once = Use { oldest: None, ended, busy_ns: ended * 20_000_000 };
+            once = DeviceUse { oldest: None, ended, busy_ns: ended * 20_000_000 };
             watch.tick(once, TIMEOUT);
         }
         assert!(watch.service_us() >= 16_384, "slow, as far as three operations tell");
@@ -286,8 +288,8 @@ mod tests {
 
     #[test]
     fn a_busy_moment_of_the_host_makes_no_disk_slow() {
-        let mut watch = Watch::default();
-        let mut now = Use::default();
+        let mut watch = DiskWatch::default();
+        let mut now = DeviceUse::default();
         for us in [30_000, 30_000, 100, 100, 900_000, 100] {
             now.ended += 1;
             now.busy_ns += us * 1000;
@@ -299,33 +301,33 @@ mod tests {
 
     #[test]
     fn an_outlier_goes_after_a_while_and_only_while_it_is_one() {
-        let at = |n: u64| Use { oldest: None, ended: n * 20, busy_ns: seconds(1) * n };
-        let mut watch = Watch::default();
+        let at = |n: u64| DeviceUse { oldest: None, ended: n * 20, busy_ns: seconds(1) * n };
+        let mut watch = DiskWatch::default();
         assert!(
-            (1..100).all(|n| watch.tick(at(n), TIMEOUT) == Verdict::Fine),
+            (1..100).all(|n| watch.tick(at(n), TIMEOUT) == DiskCondition::Fine),
             "50 ms by itself are no fault"
         );
         watch.outlier_from(32_000_000);
-        let out = (100..200).find(|n| watch.tick(at(*n), TIMEOUT) != Verdict::Fine);
+        let out = (100..200).find(|n| watch.tick(at(*n), TIMEOUT) != DiskCondition::Fine);
         assert_eq!(out, Some(100 + u64::from(SLOW_OUT_TICKS) - 1));
         watch.outlier_from(0);
-        assert_eq!(watch.tick(at(200), TIMEOUT), Verdict::Fine, "another disk is the slowest now");
+        assert_eq!(watch.tick(at(200), TIMEOUT), DiskCondition::Fine, "another disk is the slowest now");
         watch.outlier_from(32_000_000);
         // Nothing to do is not slow.
-        assert!((0..100).all(|_| watch.tick(at(200), TIMEOUT) == Verdict::Fine));
+        assert!((0..100).all(|_| watch.tick(at(200), TIMEOUT) == DiskCondition::Fine));
     }
 
     #[test]
     fn read_errors_add_up_and_are_forgotten() {
-        let mut watch = Watch::default();
+        let mut watch = DiskWatch::default();
         let object = |n: usize| ObjectId { index: n as u64, ..ObjectId::default() };
         (0..READ_ERRORS_MAX).for_each(|_| watch.read_error(object(0)));
-        assert_eq!(watch.tick(Use::default(), TIMEOUT), Verdict::Fine, "one object is one error");
+        assert_eq!(watch.tick(DeviceUse::default(), TIMEOUT), DiskCondition::Fine, "one object is one error");
         (0..READ_ERRORS_MAX).for_each(|n| watch.read_error(object(n)));
-        assert!(matches!(watch.tick(Use::default(), TIMEOUT), Verdict::Bad(_)));
+        assert!(matches!(watch.tick(DeviceUse::default(), TIMEOUT), DiskCondition::Bad(_)));
         (0..READ_ERROR_TICKS).for_each(|_| {
-            watch.tick(Use::default(), TIMEOUT);
+            watch.tick(DeviceUse::default(), TIMEOUT);
         });
-        assert_eq!(watch.tick(Use::default(), TIMEOUT), Verdict::Fine);
+        assert_eq!(watch.tick(DeviceUse::default(), TIMEOUT), DiskCondition::Fine);
     }
 }

@@ -11,7 +11,7 @@ use reactor::invariant::OrBug;
 use std::collections::BTreeMap;
 use wire::SliceId;
 
-/// How long a slice counts as full after the last word of it, in milliseconds. By then the metadata lists it.
+/// How long a slice counts as full after its last report, in milliseconds. By then the metadata lists it.
 const VALID_MS: u64 = 3_000;
 
 /// The slices that were full a moment ago, and until when that counts.
@@ -19,7 +19,7 @@ const VALID_MS: u64 = 3_000;
 pub(crate) struct JustFull(BTreeMap<SliceId, Mono>);
 
 impl JustFull {
-    /// The latest word of a slice.
+    /// Records the latest report of a slice. The clock is read only for a full one.
     #[inline]
     pub(crate) fn note(&mut self, slice: SliceId, is_full: bool, now: impl FnOnce() -> Mono) {
         if is_full {
@@ -34,7 +34,7 @@ impl JustFull {
         !self.0.is_empty() && self.0.contains_key(&slice)
     }
 
-    /// Once per tick.
+    /// Forgets old reports. Called once per tick.
     pub(crate) fn expire(&mut self, now: Mono) {
         self.0.retain(|_, until| now < *until);
     }
@@ -49,12 +49,14 @@ impl Shared {
             && slices.any(|slice| listed.contains(&slice) || self.just_full.has(slice))
     }
 
-    /// Looks at how full a slice of this core is.
+    /// Records whether a slice of this core is full now.
     #[inline]
-    pub(crate) fn measure_slice(&mut self, at: usize, now: impl FnOnce() -> Mono) {
+    pub(crate) fn update_fullness(&mut self, at: usize, now: impl FnOnce() -> Mono) {
         let Some(slice) = self.slices.get(at).or_bug() else { return };
         let Some(store) = slice.store.as_deref() else { return };
+
+        let (used_bytes, _) = store.space();
         let percent = self.cluster_settings.settings.full_percent;
-        self.just_full.note(slice.id, Settings::reaches(store.space().0, store.usable_bytes(), percent), now);
+        self.just_full.note(slice.id, Settings::reaches(used_bytes, store.usable_bytes(), percent), now);
     }
 }

@@ -3,18 +3,22 @@
 //! The runs are read side by side. The store may look one up late, when a write or compaction has moved its blocks; so a read with
 //! a late run counts only if all its objects still have their versions.
 
+use crate::layers::Layered;
 use crate::op::Stage;
 use crate::planted::Bug;
 use crate::shared::Shared;
 use crate::slab::Key;
+use crate::stripe::ALL_BLOCKS;
 use crate::ticket;
 use engine_store::{ReadData, ResolvedAt, SliceStore, StoreError, digest_of};
+use placement::layers::Lineage;
 use placement::tree::{difference, flattened, sources};
+use reactor::invariant::OrBug;
 use reactor::{Env, IoBuf};
 use wire::crc::ZERO_BLOCK_CRC;
 use wire::frame::FLAG_LAYERS;
 use wire::layers::{Level, Referral, blocks, runs};
-use wire::{BLOCK_BYTES, BlockCrcs, Layer, OBJECT_BLOCKS, ObjectId, Status};
+use wire::{BLOCK_BYTES, BlockCrcs, Header, Layer, OBJECT_BLOCKS, ObjectId, Status};
 
 /// A read whose runs are at the store. It outlives its operation until they are back.
 pub(crate) struct Gather {
@@ -29,7 +33,9 @@ pub(crate) struct Gather {
     /// Each run's layer and length, by its first block.
     layers: [Layer; OBJECT_BLOCKS],
     lengths: [u8; OBJECT_BLOCKS],
+    /// The runs' `stamp_of` when the read began.
     stamp: u64,
+    /// The store has looked some run up later than that.
     late: bool,
     failed: Option<(ObjectId, StoreError)>,
     /// `None` while a single run is all of the read.
@@ -50,7 +56,7 @@ pub(crate) enum Gathered {
     Failed(ObjectId, StoreError),
 }
 
-/// Changes with every change of these layers of a stack.
+/// A digest that changes with every change of these layers of a stack.
 pub(crate) fn stamp_of(store: &SliceStore, stack: ObjectId, layers: impl Iterator<Item = Layer>) -> u64 {
     layers
         .map(|layer| stack.in_layer(layer))
@@ -66,7 +72,7 @@ impl Gather {
 
     /// Each run's ticket, object, first block and length.
     pub(crate) fn runs(&self, id: Key) -> impl Iterator<Item = (u64, ObjectId, u32, u16)> + use<> {
-        let (stack, layers, lengths) = (self.stack, self.layers, self.lengths);
+        let Self { stack, layers, lengths, .. } = *self;
         blocks(self.runs).map(move |block| {
             (
                 id.tagged(ticket::GATHER + block as u8),
@@ -83,17 +89,110 @@ impl Gather {
 
     fn keep(&mut self, block: usize, read: ReadData) {
         self.late |= read.resolved == ResolvedAt::Later;
-        self.crcs.iter_mut().skip(block).zip(read.crcs.as_slice()).for_each(|(to, crc)| *to = *crc);
-        let at = (block - self.first) * BLOCK_BYTES;
-        match self.data.as_mut().and_then(|data| data.as_mut_slice()?.get_mut(at..at + read.data.len())) {
+        for (target, crc) in self.crcs.iter_mut().skip(block).zip(read.crcs.as_slice()) {
+            *target = *crc;
+        }
+
+        let offset = (block - self.first) * BLOCK_BYTES;
+        match self
+            .data
+            .as_mut()
+            .and_then(|data| data.as_mut_slice()?.get_mut(offset..offset + read.data.len()))
+        {
             Some(place) => place.copy_from_slice(read.data.as_slice()),
             None => self.data = Some(read.data),
         }
     }
 }
 
+/// Where the blocks of a read lie. The masks have a bit for each block of the object.
+struct ReadPlan {
+    /// The first block of each run.
+    runs: u32,
+    /// Each run's layer and length, by its first block.
+    layers: [Layer; OBJECT_BLOCKS],
+    lengths: [u8; OBJECT_BLOCKS],
+    /// The wanted blocks that no layer has. The parent may have them.
+    absent: u32,
+    /// The blocks of the range that no run covers.
+    holes: u32,
+}
+
+impl ReadPlan {
+    #[inline]
+    fn new(sources: impl Iterator<Item = Level>, range: u32, wanted: u32) -> Self {
+        let mut plan = Self {
+            runs: 0,
+            layers: [Layer::BASE; OBJECT_BLOCKS],
+            lengths: [0; OBJECT_BLOCKS],
+            absent: wanted,
+            holes: range,
+        };
+        for level in sources {
+            plan.absent &= !level.present;
+            plan.holes &= !level.data;
+            for (first, run) in runs(level.data) {
+                plan.runs |= 1 << first;
+                plan.layers[first as usize] = level.layer;
+                plan.lengths[first as usize] = run.count_ones() as u8;
+            }
+        }
+        plan
+    }
+
+    /// The buffer that the runs are copied into, with its holes zeroed, if the answer needs one.
+    #[inline]
+    fn alloc_answer(&self, env: &mut dyn Env, read: &Header) -> Result<Option<IoBuf>, Status> {
+        let is_one_run = self.holes == 0 && self.runs.count_ones() <= 1;
+        // A client that knows layers takes a bare referral for a range without data.
+        let is_bare_referral = self.runs == 0 && read.flags & FLAG_LAYERS != 0;
+        if is_one_run || is_bare_referral {
+            return Ok(None);
+        }
+
+        let mut buf = env.alloc(usize::from(read.blocks) * BLOCK_BYTES).map_err(|_| Status::Busy)?;
+        let bytes = buf.as_mut_slice().or_bug().ok_or(Status::Busy)?;
+        for (place, block) in bytes.chunks_mut(BLOCK_BYTES).zip(read.block..) {
+            if (self.holes >> block) & 1 == 1 {
+                place.fill(0);
+            }
+        }
+        Ok(Some(buf))
+    }
+}
+
+/// The blocks of a range that a read asks for. A read of a snapshot may leave some out.
+#[inline]
+fn wanted_of(read: &Header, range: u32) -> u32 {
+    if read.snapshot().is_some() { range & read.wanted_blocks() } else { range }
+}
+
+/// Answers from the index which blocks a view has, or which differ from an earlier view. Their mask goes into `query`.
+fn answer_block_query(
+    store: &SliceStore,
+    layered: &Layered,
+    view: &Lineage,
+    query: &mut Header,
+) -> Result<Gathered, Status> {
+    let stack = query.object;
+    let mut referral = Referral::default();
+    let mask = if let Some(since) = query.since() {
+        let levels: Vec<Level> = store.stack(stack.in_layer(Layer::MAX)).collect();
+        difference(view, layered.view(Some(since))?, &levels, layered.parent_at(stack).is_some())
+    } else {
+        let wanted = wanted_of(query, ALL_BLOCKS);
+        let own = flattened(view, store.stack(stack.in_layer(view.layer)), wanted);
+        referral = layered.referral(stack, wanted & !own.present);
+        own.data
+    };
+
+    *query = query.with_written_blocks(mask);
+    let status = if referral.blocks == 0 { Status::Ok } else { Status::Inherited };
+    Ok(Gathered::Answer(status, None, Some(referral)))
+}
+
 impl Shared {
-    /// Starts a read whose stack may be read. `Ok(None)`: the store has it.
+    /// Starts a read whose stack may be read. Returns how it ends, or `None` while its runs are at the store.
     pub(crate) fn gather(
         &mut self,
         env: &mut dyn Env,
@@ -101,73 +200,48 @@ impl Shared {
         from_shards: bool,
     ) -> Result<Option<Gathered>, Status> {
         let op = self.ops.get_mut(key).ok_or(Status::NotActive)?;
-        (op.stage, op.obj) = (Stage::Started, Key::NONE);
-        let (header, stack) = (op.header, op.object());
+        op.stage = Stage::Started;
+        op.obj = Key::NONE;
+        let header = op.header;
+        let stack = header.object;
+
         let layered = self.cluster_settings.layers.of(stack.image).ok_or(Status::NotActive)?;
         let view = layered.view(header.snapshot())?;
-        let slice = self.slices.get_mut(op.at).ok_or(Status::NotActive)?;
+        let slice = self.slices.get_mut(op.at).or_bug().ok_or(Status::NotActive)?;
         slice.metrics.reads.add(u64::from(!header.is_block_query()));
         let store = slice.open_store().map_err(|_| Status::NotActive)?;
-        let levels = store.stack(stack.in_layer(view.layer));
-        let range = if header.is_block_query() { u32::MAX } else { op.mask };
-        let wanted = if header.snapshot().is_some() { range & header.wanted_blocks() } else { range };
         if header.is_block_query() {
-            let (mask, referral) = if let since @ Some(_) = header.since() {
-                let levels: Vec<Level> = store.stack(stack.in_layer(Layer::MAX)).collect();
-                (
-                    difference(view, layered.view(since)?, &levels, layered.parent_at(stack).is_some()),
-                    Referral::default(),
-                )
-            } else {
-                let own = flattened(view, levels, wanted);
-                (own.data, layered.referral(stack, wanted & !own.present))
-            };
-            op.header = op.header.with_written_blocks(mask);
-            return Ok(Some(Gathered::Answer(
-                if referral.blocks == 0 { Status::Ok } else { Status::Inherited },
-                None,
-                Some(referral),
-            )));
+            return answer_block_query(store, layered, view, &mut op.header).map(Some);
         }
-        let (mut layers, mut lengths) = ([Layer::BASE; OBJECT_BLOCKS], [0u8; OBJECT_BLOCKS]);
-        let (mut absent, mut holes, mut firsts) = (wanted, range, 0u32);
-        for level in sources(view, levels, wanted) {
-            (absent, holes) = (absent & !level.present, holes & !level.data);
-            for (first, run) in runs(level.data) {
-                (layers[first as usize], lengths[first as usize]) = (level.layer, run.count_ones() as u8);
-                firsts |= 1 << first;
-            }
-        }
-        let first = header.block as usize;
-        let mut data = None;
-        if (holes != 0 || firsts.count_ones() > 1) && (firsts != 0 || header.flags & FLAG_LAYERS == 0) {
-            let buf =
-                data.insert(env.alloc(usize::from(header.blocks) * BLOCK_BYTES).map_err(|_| Status::Busy)?);
-            let places = buf.as_mut_slice().ok_or(Status::Busy)?.chunks_mut(BLOCK_BYTES).zip(first..);
-            places.filter(|(_, block)| holes >> block & 1 == 1).for_each(|(place, _)| place.fill(0));
-        }
+
+        let wanted = wanted_of(&header, op.mask);
+        let levels = store.stack(stack.in_layer(view.layer));
+        let plan = ReadPlan::new(sources(view, levels, wanted), op.mask, wanted);
+        let data = plan.alloc_answer(env, &header)?;
         let id = self.gathers.insert(Gather {
             op: key,
             pg: op.pg,
             stack,
-            first,
-            runs: firsts,
+            first: header.block as usize,
+            runs: plan.runs,
             outstanding: 0,
-            layers,
-            lengths,
+            layers: plan.layers,
+            lengths: plan.lengths,
             stamp: 0,
             late: false,
             failed: None,
             data,
             crcs: [ZERO_BLOCK_CRC; OBJECT_BLOCKS],
-            referral: layered.referral(stack, absent),
+            referral: layered.referral(stack, plan.absent),
         });
-        let gather = self.gathers.get_mut(id).ok_or(Status::Busy)?;
+        let gather = self.gathers.get_mut(id).or_bug().ok_or(Status::Busy)?;
         gather.stamp = gather.stamp(store);
-        if from_shards && firsts != 0 {
-            gather.outstanding = firsts;
+
+        if from_shards && plan.runs != 0 {
+            gather.outstanding = plan.runs;
             return Ok(Some(Gathered::Coded(id)));
         }
+
         for (ticket, object, block, length) in gather.runs(id) {
             match store.read(ticket, object, block, length.into()) {
                 Ok(()) => gather.outstanding |= 1 << block,
@@ -177,7 +251,7 @@ impl Shared {
         Ok(if gather.outstanding == 0 { self.end_gather(id) } else { None })
     }
 
-    /// A run is back. With the last one: the operation, and how it ends.
+    /// Takes a run that was read. After the last one, returns the operation and how it ends.
     pub(crate) fn run_read(
         &mut self,
         class: u8,
@@ -190,25 +264,35 @@ impl Shared {
             Ok(read) => gather.keep(block, read),
             Err(error) => gather.failed = Some((gather.object(class), error)),
         }
+
         gather.outstanding &= !(1 << block);
-        let key = Some(gather.op).filter(|_| gather.outstanding == 0)?;
+        if gather.outstanding != 0 {
+            return None;
+        }
+        let key = gather.op;
         Some((key, self.end_gather(id)?))
     }
 
-    /// `None` when the operation has gone.
+    /// Removes a gather whose runs are all back. Returns `None` if its operation has gone meanwhile.
     fn end_gather(&mut self, id: Key) -> Option<Gathered> {
-        let gather = self.gathers.remove(id)?;
-        let store = self.store_ref(self.ops.get(gather.op)?.at);
+        let gather = self.gathers.remove(id).or_bug()?;
+        let op = self.ops.get(gather.op)?;
         if let Some((object, error)) = gather.failed {
             return Some(Gathered::Failed(object, error));
         }
-        if gather.late && store.is_none_or(|store| gather.stamp(store) != gather.stamp) {
+        if gather.late && self.store_ref(op.at).is_none_or(|store| gather.stamp(store) != gather.stamp) {
             return Some(Gathered::Moved);
         }
-        let header = &self.ops.get(gather.op)?.header;
+
         let mut crcs = BlockCrcs::default();
-        gather.crcs.iter().skip(gather.first).take(header.blocks.into()).for_each(|crc| crcs.push(*crc));
-        let refers = gather.referral.blocks != 0 && !self.bug(Bug::PartialReferralDropped);
+        for crc in gather.crcs.iter().skip(gather.first).take(op.header.blocks.into()) {
+            crcs.push(*crc);
+        }
+
+        let mut refers = gather.referral.blocks != 0;
+        if self.bug(Bug::PartialReferralDropped) {
+            refers = false;
+        }
         let status = if refers || gather.data.is_none() { Status::Inherited } else { Status::Ok };
         Some(Gathered::Answer(status, gather.data.map(|data| (data, crcs)), Some(gather.referral)))
     }

@@ -7,30 +7,35 @@ use std::hash::{BuildHasherDefault, Hasher};
 pub(crate) struct WordHasher(u64);
 
 /// The golden ratio's 64-bit fraction: odd, with well spread bits.
-const K: u64 = 0x9e37_79b9_7f4a_7c15;
+const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl Hasher for WordHasher {
     #[inline]
     fn write_u64(&mut self, word: u64) {
-        self.0 = (self.0.rotate_left(23) ^ word).wrapping_mul(K);
+        self.0 = (self.0.rotate_left(23) ^ word).wrapping_mul(MULTIPLIER);
     }
+
     #[inline]
     fn write_u32(&mut self, word: u32) {
         self.write_u64(u64::from(word));
     }
+
     #[inline]
     fn write_u16(&mut self, word: u16) {
         self.write_u64(u64::from(word));
     }
+
     #[inline]
     fn write_u8(&mut self, word: u8) {
         self.write_u64(u64::from(word));
     }
+
     fn write(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.write_u8(*byte);
         }
     }
+
     #[inline]
     fn finish(&self) -> u64 {
         // The table takes its tag from the top bits and its bucket from the low ones.

@@ -6,67 +6,76 @@
 //!
 //! *Limits:* a change that was in flight when its primary heard the number is still made, before anything of the new holder;
 //! the store has no say in it after it was restored from a copy.
+//!
+//! # Invariants
+//!
+//! - The number of an image's hold never falls while the image exists.
+//! - Only the metadata store frees an image.
 
 use crate::op::OpKind;
-use crate::planted::Bug;
-use crate::shared::Shared;
 use std::collections::BTreeMap;
 use wire::{Header, HoldNumber, ImageId, Status};
 
-/// Images whose holds are believed on a client's word; of more the control core has to tell.
-const TOLD_BY_CLIENTS_MAX: usize = 1 << 16;
+/// The most images whose holds are learned from clients. Further ones count only when the control core reports them.
+const LEARNED_MAX: usize = 1 << 16;
+/// The number in the requests of a client that holds nothing.
+const NO_HOLD: HoldNumber = HoldNumber(0);
 
 /// Who may change an image.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Held {
-    /// The holder's.
+struct Hold {
+    /// The latest holder's number.
     number: HoldNumber,
-    /// Whoever never held it may change it, too.
-    free: bool,
+    /// Clients that never held the image may change it, too.
+    is_free: bool,
 }
 
-/// Of all images that were ever held.
-pub(crate) type Holds = BTreeMap<ImageId, Held>;
+/// The holds of all images that were ever held.
+#[derive(Debug, Default)]
+pub(crate) struct Holds(BTreeMap<ImageId, Hold>);
 
-/// A client's word, in a request for the image.
-pub(crate) fn hear_hold(holds: &mut Holds, header: &Header) {
-    let (image, number) = (header.object.image, header.hold());
-    if number == HoldNumber(0) || holds.len() >= TOLD_BY_CLIENTS_MAX && !holds.contains_key(&image) {
-        return;
-    }
-    let held = holds.entry(image).or_default();
-    if number > held.number {
-        *held = Held { number, free: false };
-    }
-}
-
-impl Shared {
-    /// The metadata store's word. `None`: the image is gone.
-    pub(crate) fn told_hold(&mut self, image: ImageId, hold: Option<(HoldNumber, bool)>) {
-        let Some((number, free)) = hold else {
-            self.cluster_settings.holds.remove(&image);
+impl Holds {
+    /// Learns of a new holder from its request.
+    pub(crate) fn learn(&mut self, request: &Header) {
+        let image = request.object.image;
+        let number = request.hold();
+        if number == NO_HOLD || self.0.len() >= LEARNED_MAX && !self.0.contains_key(&image) {
             return;
-        };
-        let held = self.cluster_settings.holds.entry(image).or_default();
-        if number >= held.number {
-            *held = Held { number, free };
+        }
+
+        let hold = self.0.entry(image).or_default();
+        if number > hold.number {
+            *hold = Hold { number, is_free: false };
         }
     }
 
-    /// Why a client's change must not be made, if so. Who holds nothing may not know the reason: programs of older versions
-    /// would try again for ever.
-    pub(crate) fn fenced(&self, kind: OpKind, header: &Header) -> Option<Status> {
-        if self.cluster_settings.holds.is_empty()
+    /// Applies a `ToData::Hold`.
+    pub(crate) fn update(&mut self, image: ImageId, record: Option<(HoldNumber, bool)>) {
+        let Some((number, is_free)) = record else {
+            self.0.remove(&image);
+            return;
+        };
+
+        let hold = self.0.entry(image).or_default();
+        if number >= hold.number {
+            *hold = Hold { number, is_free };
+        }
+    }
+
+    /// Why a client's change must not be made, if so.
+    pub(crate) fn refusal(&self, kind: OpKind, request: &Header) -> Option<Status> {
+        if self.0.is_empty()
             || !matches!(kind, OpKind::Write | OpKind::Zero)
-            || header.truncation().is_some()
-            || self.bug(Bug::IgnoreHolds)
+            || request.truncation().is_some()
         {
             return None;
         }
-        let held = self.cluster_settings.holds.get(&header.object.image.base())?;
-        match header.hold() {
-            HoldNumber(0) => (!held.free).then_some(Status::Invalid),
-            number => (number < held.number).then_some(Status::Fenced),
+
+        let hold = self.0.get(&request.object.image.base())?;
+        match request.hold() {
+            // A client from before holds does not know `Fenced`, and would retry for ever.
+            NO_HOLD => (!hold.is_free).then_some(Status::Invalid),
+            number => (number < hold.number).then_some(Status::Fenced),
         }
     }
 }

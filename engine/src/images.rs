@@ -14,6 +14,8 @@
 use crate::hash::Table;
 use crate::op::OpKind;
 use crate::shared::Shared;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use wire::{BLOCK_BYTES, Header, ImageId, OBJECT_BYTES, ObjectId, PoolId, Revision, Status};
 
 /// Where an image ends.
@@ -30,18 +32,33 @@ pub struct ImageEnd {
 /// All images of the cluster: bounded by the metadata store.
 #[derive(Debug, Default)]
 pub(crate) struct Images {
-    pub(crate) ends: Table<ImageId, ImageEnd>,
+    ends: Table<ImageId, ImageEnd>,
     /// Numbers are never reused: a lower one that is not listed has been removed.
-    pub(crate) complete_below: ImageId,
+    complete_below: ImageId,
     /// Some image has had a names pool since this core started.
     pub(crate) has_names_pools: bool,
     /// See `ToData::OverQuota`.
-    pub(crate) over_quota: Option<std::sync::Arc<std::collections::BTreeSet<ImageId>>>,
+    pub(crate) over_quota: Option<Arc<BTreeSet<ImageId>>>,
     /// The volumes that may have lost data.
-    pub(crate) with_losses: std::collections::BTreeSet<ImageId>,
+    pub(crate) with_losses: BTreeSet<ImageId>,
 }
 
 impl Images {
+    pub(crate) fn insert(&mut self, image: ImageId, end: ImageEnd) {
+        self.ends.insert(image, end);
+        self.has_names_pools |= end.names_pool.is_some();
+    }
+
+    pub(crate) fn remove(&mut self, image: ImageId) {
+        self.ends.remove(&image);
+    }
+
+    /// Records that all images below this number have been inserted. Returns the previous number.
+    pub(crate) fn mark_complete(&mut self, below: ImageId) -> ImageId {
+        std::mem::replace(&mut self.complete_below, below)
+    }
+
+    /// Whether an image is known to be gone, as opposed to not known yet.
     pub(crate) fn was_removed(&self, image: ImageId) -> bool {
         image < self.complete_below && !self.ends.contains_key(&image)
     }
@@ -67,31 +84,52 @@ impl Images {
         if self.was_removed(image.base()) { Status::NotFound } else { Status::NotActive }
     }
 
-    /// 0 for one that is not known.
+    /// The size of an image in bytes, or 0 if it is not known.
     pub(crate) fn size_of(&self, image: ImageId) -> u64 {
         self.ends.get(&image).map_or(0, |end| end.size_bytes)
     }
 
     /// Why a client's change must not be made, if so. `NotActive` has the client try again: either side may lag behind.
-    pub(crate) fn refusal(&self, kind: OpKind, header: &Header) -> Option<Status> {
-        let (image, truncation) = (header.object.image.base(), header.truncation());
-        if kind != OpKind::Write && truncation.is_none() {
-            return None;
-        }
-        let at = |block: u32| {
-            let first = header.object.index.saturating_mul(OBJECT_BYTES as u64);
-            first.saturating_add(u64::from(block) * BLOCK_BYTES as u64)
-        };
-        match (self.ends.get(&image), truncation) {
-            (Some(end), None) => {
-                (at(header.block + u32::from(header.blocks)) > end.size_bytes).then_some(Status::NotActive)
-            }
-            (Some(end), Some(revision)) if end.revision < revision => Some(Status::NotActive),
-            (Some(end), Some(_)) => (at(header.block) < end.size_bytes).then_some(Status::Invalid),
-            (None, None) => self.was_removed(image).then_some(Status::NotFound),
-            (None, Some(_)) => (!self.was_removed(image)).then_some(Status::NotActive),
+    pub(crate) fn refusal(&self, kind: OpKind, request: &Header) -> Option<Status> {
+        match request.truncation() {
+            Some(revision) => self.truncation_refusal(request, revision),
+            None if kind == OpKind::Write => self.write_refusal(request),
+            None => None,
         }
     }
+
+    /// A write must end within the image.
+    #[inline]
+    fn write_refusal(&self, write: &Header) -> Option<Status> {
+        let image = write.object.image.base();
+        let Some(end) = self.ends.get(&image) else {
+            return self.was_removed(image).then_some(Status::NotFound);
+        };
+
+        let write_end = offset_of(write.object, write.block + u32::from(write.blocks));
+        (write_end > end.size_bytes).then_some(Status::NotActive)
+    }
+
+    /// A truncation must begin past the image's end, by a record that is at least as new as its client's.
+    fn truncation_refusal(&self, truncation: &Header, revision: Revision) -> Option<Status> {
+        let image = truncation.object.image.base();
+        match self.ends.get(&image) {
+            Some(end) if end.revision < revision => Some(Status::NotActive),
+            Some(end) if offset_of(truncation.object, truncation.block) < end.size_bytes => {
+                Some(Status::Invalid)
+            }
+            Some(_) => None,
+            None if self.was_removed(image) => None,
+            None => Some(Status::NotActive),
+        }
+    }
+}
+
+/// The offset of an object's block within its image, in bytes.
+#[inline]
+fn offset_of(object: ObjectId, block: u32) -> u64 {
+    let start = object.index.saturating_mul(OBJECT_BYTES as u64);
+    start.saturating_add(u64::from(block) * BLOCK_BYTES as u64)
 }
 
 impl Shared {

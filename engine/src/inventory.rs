@@ -8,7 +8,7 @@ use engine_store::{ListEntry, SliceStore};
 use placement::pg_of;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::shard::{Code, WIDTH_MAX};
-use wire::{Epoch, ImageId, Layer, PgId, PoolId};
+use wire::{Epoch, ImageId, Layer, ObjectId, PgId, PoolId};
 
 /// What a slice holds.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -30,33 +30,42 @@ pub struct SliceInventory {
 }
 
 impl SliceInventory {
+    /// Adds an object. `pools` are those that were asked about, with their numbers of PGs.
     pub(crate) fn count(&mut self, store: &SliceStore, entry: &ListEntry, pools: &BTreeMap<PoolId, u32>) {
         let object = entry.object;
         self.epoch = self.epoch.max(entry.version.epoch);
-        let epoch = self.epochs.entry(object.image.base()).or_default();
-        *epoch = entry.version.epoch.max(*epoch);
-        // A deletion counts, too: it may be the newest there is of its object.
-        if let Some(pg_count) = pools.get(&object.pool) {
-            self.pgs.entry(object.pool).or_default().insert(pg_of(object, *pg_count).index);
+        let image_epoch = self.epochs.entry(object.image.base()).or_default();
+        *image_epoch = entry.version.epoch.max(*image_epoch);
+
+        // A tombstone counts, too: it may be the newest state of its object.
+        let pg = pools.get(&object.pool).map(|pg_count| pg_of(object, *pg_count));
+        if let Some(pg) = pg {
+            self.pgs.entry(object.pool).or_default().insert(pg.index);
         }
+
         let states = store.shard_states(object);
         if let Some(shard) = states.newest().shard.or(states.stable.shard) {
             self.codes.insert(object.pool, shard.code());
-            let counts = pools
-                .get(&object.pool)
-                .map(|pg_count| self.shards.entry(pg_of(object, *pg_count)).or_default());
-            if let Some(count) = counts.and_then(|counts| counts.get_mut(usize::from(shard.position().0))) {
+            if let Some(pg) = pg
+                && let Some(count) =
+                    self.shards.entry(pg).or_default().get_mut(usize::from(shard.position().0))
+            {
                 *count += 1;
             }
         }
+
         if !entry.tombstone {
-            let objects = self.images.entry((object.pool, object.image)).or_default();
-            *objects = (object.index + 1).max(*objects);
+            extend_to(&mut self.images, object);
             let top = store.stack(object.in_layer(Layer::MAX)).next();
             if top.is_some_and(|top| top.layer == object.layer() && top.data != 0) {
-                let objects = self.data.entry((object.pool, object.image)).or_default();
-                *objects = (object.index + 1).max(*objects);
+                extend_to(&mut self.data, object);
             }
         }
     }
+}
+
+/// Raises the length of an object's image, in objects, so that it includes that one.
+fn extend_to(lengths: &mut BTreeMap<(PoolId, ImageId), u64>, object: ObjectId) {
+    let length = lengths.entry((object.pool, object.image)).or_default();
+    *length = (object.index + 1).max(*length);
 }

@@ -3,13 +3,23 @@
 //! A new view counts at once. A removed one is kept until its removal is settled (`control::barrier`): until then some copy may
 //! still serve it, so its layers must be neither written nor compacted.
 
+use crate::compaction::REPORTED_MAX;
 use crate::hash::Table;
+use crate::msg::{LayerChange, Record};
 use placement::layers::{Layers, Lineage, Parent};
 use placement::tree::Tree;
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::Referral;
 use wire::{ImageId, Layer, OBJECT_BYTES, ObjectId, Revision, Status};
+
+/// What a change of an image's records has done to the blocks that no view needs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Garbage {
+    Unchanged,
+    /// There may be more, so the image needs a pass of compaction.
+    Possible,
+}
 
 /// An image that has layers.
 #[derive(Debug, Default)]
@@ -21,12 +31,12 @@ pub(crate) struct Layered {
     pub(crate) frozen_top: Option<Layer>,
     /// Changes wait until this revision is settled.
     pub(crate) cut: Revision,
-    /// Reads of the head wait for this one.
+    /// Reads of the head wait until this revision is settled.
     pub(crate) rolled_back: Revision,
-    /// When this core last heard news of it.
+    /// The revision of the last change to any of its records.
     pub(crate) changed: Revision,
     /// Records that cannot be read; `None` is its own.
-    pub(crate) damaged: BTreeSet<Option<Layer>>,
+    damaged: BTreeSet<Option<Layer>>,
 }
 
 impl Layered {
@@ -37,30 +47,25 @@ impl Layered {
 
     /// A snapshot's layers, or the head's. `NotActive` where this core may just not have heard yet.
     pub(crate) fn view(&self, snapshot: Option<Layer>) -> Result<&Lineage, Status> {
-        let head = self
-            .record()
-            .map(|record| record.head.layer)
-            .filter(|head| snapshot < Some(*head))
-            .ok_or(Status::NotActive)?;
+        let head = self.record().ok_or(Status::NotActive)?.head.layer;
+        if snapshot.is_some_and(|snapshot| snapshot >= head) {
+            return Err(Status::NotActive);
+        }
         self.tree.view(snapshot.unwrap_or(head)).ok_or(Status::NotFound)
     }
 
     /// The parent, if it reaches as far as this object.
     pub(crate) fn parent_at(&self, object: ObjectId) -> Option<Parent> {
-        self.record
-            .as_ref()?
-            .parent
-            .filter(|parent| object.index < parent.size_bytes.div_ceil(OBJECT_BYTES as u64))
+        let parent = self.record.as_ref()?.parent?;
+        (object.index < parent.size_bytes.div_ceil(OBJECT_BYTES as u64)).then_some(parent)
     }
 
     /// Where those blocks of an object are that no layer has.
     pub(crate) fn referral(&self, object: ObjectId, blocks: u32) -> Referral {
-        let there = |parent: Parent| ObjectId {
-            pool: parent.pools().at(object.index),
-            image: parent.image.in_layer(parent.layer),
-            ..object
-        };
-        self.parent_at(object).map(|parent| Referral { blocks, parent: there(parent) }).unwrap_or_default()
+        let Some(parent) = self.parent_at(object) else { return Referral::default() };
+        let pool = parent.pools().at(object.index);
+        let image = parent.image.in_layer(parent.layer);
+        Referral { blocks, parent: ObjectId { pool, image, ..object } }
     }
 
     /// Whether an overwrite may leave garbage: the head shares layers with snapshots, and continues none of them.
@@ -69,7 +74,7 @@ impl Layered {
     }
 
     /// Takes a new record. True when that may have left garbage.
-    pub(crate) fn replace(&mut self, record: Layers, revision: Revision) -> bool {
+    fn replace(&mut self, record: Layers, revision: Revision) -> bool {
         let before = self.record.take().unwrap_or_default();
         let rolled_back = before.head.gaps != record.head.gaps;
         if before.head != record.head {
@@ -78,25 +83,26 @@ impl Layered {
         if rolled_back {
             self.rolled_back = revision;
         }
+
         let flattened = before.parent.is_some() && record.parent.is_none();
         self.record = Some(record);
         rolled_back || flattened
     }
 
-    /// Takes the head out of the tree; whether it was there.
-    pub(crate) fn behead(&mut self) -> bool {
+    /// Takes the head out of the tree. Returns whether it was there.
+    pub(crate) fn remove_head(&mut self) -> bool {
         self.record.as_ref().is_some_and(|record| self.tree.remove(record.head.layer))
     }
 }
 
-/// All of them: bounded by the metadata store.
+/// The images that have layers. The metadata store bounds their number.
 #[derive(Debug, Default)]
 pub(crate) struct LayerTable {
     pub(crate) images: Table<ImageId, Layered>,
     /// Deleted records, and the revision that has to settle first.
-    pub(crate) removals: BTreeMap<(ImageId, Option<Layer>), Revision>,
+    removals: BTreeMap<(ImageId, Option<Layer>), Revision>,
     pub(crate) seen: Revision,
-    /// When that was heard.
+    /// When `seen` arrived.
     pub(crate) seen_at: Mono,
     pub(crate) settled: Revision,
 }
@@ -115,16 +121,85 @@ impl LayerTable {
         self.seen = self.seen.max(Revision(1));
     }
 
+    /// Applies the changes up to a revision. Returns the images concerned, whose heads the caller has to put back into their trees.
+    pub(crate) fn apply(
+        &mut self,
+        revision: Revision,
+        changes: &[(ImageId, LayerChange)],
+        now: Mono,
+    ) -> BTreeMap<ImageId, Garbage> {
+        let mut touched = BTreeMap::new();
+        for (image, change) in changes {
+            let layered = self.images.entry(*image).or_default();
+            layered.changed = revision;
+            // The head leaves first, since a new snapshot may take its number.
+            let garbage = touched.entry(*image).or_insert_with(|| {
+                layered.remove_head();
+                Garbage::Unchanged
+            });
+
+            let snapshot = match change {
+                LayerChange::Head(_) => None,
+                LayerChange::Snapshot(layer, _) => Some(*layer),
+            };
+            self.removals.remove(&(*image, snapshot));
+            if layered.damaged.remove(&snapshot) {
+                *garbage = Garbage::Possible;
+            }
+
+            match change.clone() {
+                LayerChange::Head(Record::Is((record, written))) => {
+                    if layered.replace(record, written) {
+                        *garbage = Garbage::Possible;
+                    }
+                }
+                LayerChange::Snapshot(_, Record::Is(lineage)) => layered.tree.insert(lineage),
+                LayerChange::Head(Record::Damaged) | LayerChange::Snapshot(_, Record::Damaged) => {
+                    layered.damaged.insert(snapshot);
+                }
+                LayerChange::Head(Record::Gone) | LayerChange::Snapshot(_, Record::Gone) => {
+                    self.removals.insert((*image, snapshot), revision);
+                }
+            }
+        }
+
+        self.seen = revision;
+        self.seen_at = now;
+        touched
+    }
+
+    /// Drops the views whose removal every core has seen. Returns their images.
+    pub(crate) fn settle(&mut self, settled: Revision) -> BTreeSet<ImageId> {
+        self.settled = settled;
+
+        let mut touched = BTreeSet::new();
+        self.removals.retain(|(image, snapshot), revision| {
+            let is_settled = *revision <= settled;
+            if is_settled && let Some(layered) = self.images.get_mut(image) {
+                if let Some(snapshot) = snapshot {
+                    layered.tree.remove(*snapshot);
+                } else {
+                    layered.remove_head();
+                    layered.record = None;
+                }
+                touched.insert(*image);
+            }
+            !is_settled
+        });
+        touched
+    }
+
     /// See `Seen::unusable`.
     pub(crate) fn unusable(&self) -> BTreeSet<ImageId> {
-        let is_there = |parent: Parent| {
-            self.of(parent.image).is_some_and(|layered| layered.view(Some(parent.layer)).is_ok())
-        };
-        let unusable = self
-            .images
-            .iter()
-            .filter(|(_, layered)| layered.record().is_none_or(|record| !record.parent.is_none_or(is_there)));
-        unusable.map(|(image, _)| *image).take(crate::compaction::REPORTED_MAX).collect()
+        let unusable = self.images.iter().filter(|(_, layered)| !self.is_usable(layered));
+        unusable.map(|(image, _)| *image).take(REPORTED_MAX).collect()
+    }
+
+    /// Whether an image's records are sound, and the snapshot that it was cloned from is there.
+    fn is_usable(&self, layered: &Layered) -> bool {
+        let Some(record) = layered.record() else { return false };
+        let Some(parent) = record.parent else { return true };
+        self.of(parent.image).is_some_and(|layered| layered.view(Some(parent.layer)).is_ok())
     }
 
     /// The images of which anything is known, with a record or not, in no order.

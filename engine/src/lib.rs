@@ -7,11 +7,22 @@
 //! have been compared with it.
 //!
 //! It may know `wire`, `placement`, `store`, `erasure` and `reactor`'s traits. Imports run one way: from `core` (the loop, and
-//! all that needs a table of PGs) to `primary`, and from both to the files beside them. Start reading at `core` and `shared`
-//! (what all PGs use), then `core::admission` and `core::route` (the ways to a primary), `primary` (the data path, peering,
-//! recovery and scrub of one PG), `core::member` (the other side), `dedup` (changes sent again), `core::config_change` (from
-//! record to record), `rounds` (the background), which `share` keeps from getting in clients' way, `slices` and `disk_health`
-//! (what a disk does, and when it goes). Erasure-coded pools add `primary::coded`, `shards`, `stable` and `stripe`.
+//! all that needs a table of PGs) to `primary`, and from both to the files beside them. A file of `core` drives the rules of its namesake.
+//!
+//! | to learn about | read |
+//! |---|---|
+//! | the loop, and what all PGs use | `core`, `shared` |
+//! | the ways to a primary | `core::admission`, `core::route` |
+//! | the data path, peering, recovery and scrub of one PG | `primary` |
+//! | the other side of each | `core::member` |
+//! | changes that are sent again | `dedup` |
+//! | the step from one record to the next | `core::config_change` |
+//! | background work beside clients | `rounds`, `share` |
+//! | disks, and their failures | `slices`, `disk_health`, `reopen` |
+//! | erasure-coded pools | `primary::coded`, `shards`, `stable`, `stripe` |
+//!
+//! Two names recur. `at: usize` is the index of a slice in `Shared::slices`, which never shrinks. A `Key` names an entry of a
+//! `Slab`, and stops resolving when that entry is removed: this is how late replies and completions are recognised.
 
 #![forbid(unsafe_code)]
 

@@ -38,7 +38,9 @@ impl Counts {
     fn add(&mut self, other: &Self) {
         self.bytes = self.bytes.saturating_add(other.bytes);
         self.total_ns = self.total_ns.saturating_add(other.total_ns);
-        self.classes.iter_mut().zip(other.classes).for_each(|(own, other)| *own = own.saturating_add(other));
+        for (own, other) in self.classes.iter_mut().zip(other.classes) {
+            *own = own.saturating_add(other);
+        }
     }
 }
 
@@ -77,19 +79,19 @@ impl Load {
 /// One take of a core.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CoreLoad {
-    /// Of all images.
+    /// The load of all images.
     pub total: Load,
-    /// Of at most `IMAGES_COUNTED_MAX`.
+    /// The load of each of at most `IMAGES_COUNTED_MAX` images.
     pub images: Vec<(ImageId, Load)>,
 }
 
-pub(crate) struct Meter {
+pub(crate) struct LoadMeter {
     load: CoreLoad,
     /// Places in `load.images`.
     places: Table<ImageId, usize>,
 }
 
-impl Meter {
+impl LoadMeter {
     pub(crate) fn new() -> Self {
         Self {
             load: CoreLoad { total: Load::default(), images: Vec::with_capacity(IMAGES_COUNTED_MAX) },
@@ -103,12 +105,16 @@ impl Meter {
         let class = (u64::BITS - (took_ns.saturating_sub(1) / FIRST_CLASS_NS).leading_zeros()) as usize;
         let class = class.min(CLASSES - 1);
         let bytes = if matches!(op, OpClass::Read | OpClass::Write) { bytes } else { 0 };
+
         if referred == 0 {
             self.load.total.of(op).count(bytes, took_ns, class);
-        } else if let own @ 1.. = bytes.saturating_sub(u64::from(referred.count_ones()) * BLOCK_BYTES as u64)
-        {
-            self.load.total.of(op).count(own, took_ns, class);
+        } else {
+            let referred_bytes = u64::from(referred.count_ones()) * BLOCK_BYTES as u64;
+            if bytes > referred_bytes {
+                self.load.total.of(op).count(bytes - referred_bytes, took_ns, class);
+            }
         }
+
         let images = &mut self.load.images;
         let place = self.places.get(&image).copied().unwrap_or(images.len());
         if place == images.len() && place < IMAGES_COUNTED_MAX {
@@ -120,7 +126,7 @@ impl Meter {
         }
     }
 
-    /// All since the last take. The tables keep their memory.
+    /// Returns the load since the last take, and starts again. The tables keep their memory.
     pub(crate) fn take(&mut self) -> CoreLoad {
         let taken = self.load.clone();
         self.load.total = Load::default();
@@ -136,7 +142,7 @@ mod tests {
 
     #[test]
     fn among_ten_thousand_images_a_busy_one_is_counted_exactly_in_bounded_memory() {
-        let (mut meter, busy) = (Meter::new(), ImageId(20_000));
+        let (mut meter, busy) = (LoadMeter::new(), ImageId(20_000));
         let room = (meter.load.images.capacity(), meter.places.capacity());
         for _ in 0..2 {
             for image in 0..10_000 {
@@ -155,7 +161,7 @@ mod tests {
 
     #[test]
     fn discards_have_no_bytes_and_referred_reads_count_once() {
-        let mut meter = Meter::new();
+        let mut meter = LoadMeter::new();
         meter.count(ImageId(1), OpClass::Zero, 4096, 32_000, 0);
         meter.count(ImageId(1), OpClass::Delete, 4096, 32_001, 0);
         meter.count(ImageId(1), OpClass::Read, 4096, 5, 0b1);

@@ -18,8 +18,8 @@ pub(crate) struct LocalMember {
     pub(crate) inflight: u32,
     /// An `Activate` that is answered when `inflight` is zero: only then does a list tell what is durable.
     pub(crate) activating: Option<(ConnId, Header)>,
-    /// Ticks for which it has waited for the record of its epoch.
-    pub(crate) unheard_ticks: u32,
+    /// Ticks for which that `Activate` has waited for the record of its epoch.
+    pub(crate) unrecorded_ticks: u32,
     /// Which clients' changes it has seen.
     pub(crate) dedup: DedupLog,
     pub(crate) seal: Seal,

@@ -3,7 +3,6 @@
 //! Once a second each core adds to the node's sums what its slices need, and gives each its share (`placement::Memory`). No core
 //! waits for another: the sums may be a second old.
 
-use crate::slices::SliceState;
 use engine_store::StoreStats;
 use placement::Memory;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -29,7 +28,7 @@ impl MemoryBudget {
         Self { budget: bytes.into(), ..Self::default() }
     }
 
-    /// Changes it. Block maps beyond it are given up, 32 MiB a second on each slice.
+    /// Changes the budget. Block maps beyond it are given up, 32 MiB a second on each slice.
     pub fn set(&self, bytes: u64) {
         self.budget.store(bytes, Relaxed);
     }
@@ -39,19 +38,21 @@ impl MemoryBudget {
         Memory::new(self.index.load(Relaxed), self.maps.load(Relaxed), self.budget.load(Relaxed))
     }
 
-    /// A slice of this many bytes comes.
+    /// Counts a new slice of this many bytes.
     pub(crate) fn add_slice(&self, size: u64) {
         self.sizes.fetch_add(size, Relaxed);
     }
 
-    /// Counts what a slice needs now, and gives it its share. Returns what its store may take.
-    pub(crate) fn share_out(&self, slice: &mut SliceState, stats: &StoreStats) -> usize {
+    /// Updates a slice's `account` with what it needs now and with its share. Returns the bytes that its store may take.
+    pub(crate) fn share_out(&self, account: &mut Memory, slice_bytes: u64, stats: &StoreStats) -> usize {
         let index = (stats.index_bytes + stats.overlay_bytes).next_multiple_of(STEP_BYTES);
         let maps = stats.all_maps_bytes.next_multiple_of(STEP_BYTES);
-        self.index.fetch_add(index.wrapping_sub(slice.memory.index_bytes), Relaxed);
-        self.maps.fetch_add(maps.wrapping_sub(slice.memory.maps_bytes), Relaxed);
-        let share = self.get().share_of(Memory::new(index, maps, 0), slice.size(), self.sizes.load(Relaxed));
-        slice.memory = Memory::new(index, maps, share);
+        // A need that has fallen wraps around, and so is subtracted.
+        self.index.fetch_add(index.wrapping_sub(account.index_bytes), Relaxed);
+        self.maps.fetch_add(maps.wrapping_sub(account.maps_bytes), Relaxed);
+
+        let share = self.get().share_of(Memory::new(index, maps, 0), slice_bytes, self.sizes.load(Relaxed));
+        *account = Memory::new(index, maps, share);
         share.max(index + MAPS_BYTES_MIN) as usize
     }
 }

@@ -37,7 +37,7 @@ pub struct Member {
 /// A PG of which this core owns a member, as the metadata store has it now.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PgUpdate {
-    /// Which.
+    /// The PG.
     pub pg: PgId,
     /// Its pool.
     pub pool: Pool,
@@ -63,9 +63,9 @@ impl PgUpdate {
 /// A PG's condition, as its primary's core reports it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PgReport {
-    /// Which.
+    /// The PG.
     pub pg: PgId,
-    /// Under which epoch.
+    /// The epoch for which the report holds.
     pub epoch: Epoch,
     /// `active+clean` and so on, see `placement::PgStat`.
     pub state: String,
@@ -82,9 +82,9 @@ pub struct PgReport {
 /// What a scrub of a PG found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ScrubReport {
-    /// Which.
+    /// The PG.
     pub pg: PgId,
-    /// How thoroughly.
+    /// The depth of the scrub.
     pub depth: ScrubDepth,
     /// Objects looked at.
     pub objects: u64,
@@ -124,9 +124,9 @@ pub enum Record<T> {
 /// A change of an image's layers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LayerChange {
-    /// Of its own record, written at this revision.
+    /// A change of the image's own record, written at this revision.
     Head(Record<(Layers, Revision)>),
-    /// Of a snapshot's.
+    /// A change of a snapshot's record.
     Snapshot(Layer, Record<Lineage>),
 }
 
@@ -138,7 +138,7 @@ pub enum ToData {
     Pg(PgUpdate),
     /// The PG no longer exists, or this core owns no member of it any more.
     PgGone {
-        /// Which.
+        /// The PG.
         pg: PgId,
     },
     /// Until then (this node's clock, drift margin already taken off) primaries may serve.
@@ -159,14 +159,14 @@ pub enum ToData {
     Settings(Settings),
     /// The slices of the cluster that are so full that clients may put nothing more on them.
     Full {
-        /// All of them; replaces what was said before.
+        /// The whole set, which replaces the previous one.
         slices: BTreeSet<SliceId>,
     },
     /// The images that are at a quota, and get no more space. `None` while the cluster has no quota of bytes.
     OverQuota(Option<Arc<BTreeSet<ImageId>>>),
     /// The volumes that may have lost data.
     Losses {
-        /// All of them; replaces what was said before.
+        /// The whole set, which replaces the previous one.
         volumes: BTreeSet<ImageId>,
     },
     /// Who may change an image.
@@ -192,7 +192,7 @@ pub enum ToData {
     Layers {
         /// The revision.
         revision: Revision,
-        /// In order.
+        /// The changes, oldest first.
         changes: Arc<[(ImageId, LayerChange)]>,
     },
     /// Every core of every live node has seen the layers of this revision.
@@ -206,41 +206,41 @@ pub enum ToData {
     },
     /// Compare the copies of a PG whose primary is here; `Scrubbed` follows unless its record changes.
     Scrub {
-        /// Which.
+        /// The PG.
         pg: PgId,
-        /// How thoroughly.
+        /// The depth of the scrub.
         depth: ScrubDepth,
     },
     /// No placement group counts on this damaged slice any more, or a person has accepted the loss: it is to open with what is left.
     Salvage {
-        /// Which.
+        /// The slice.
         slice: SliceId,
     },
     /// This slice must not serve: its disk has failed elsewhere, or is not what the cluster knows.
     GiveUp {
-        /// Which.
+        /// The slice.
         slice: SliceId,
-        /// Why.
+        /// The reason.
         why: FailureReason,
-        /// What for. Only what is refused goes even if nobody else has what it holds.
+        /// The kind of failure. Only `Fault::Refused` closes a slice that holds the last copy of something.
         fault: Fault,
     },
     /// The disk of this slice, given up before, has been retired: nothing more is to be said of it. The core takes it no
     /// more while the process lives.
     Forget {
-        /// Which.
+        /// The slice.
         slice: SliceId,
     },
     /// From this much time per operation on this slice's disk is an outlier among the cluster's.
     SlowFrom {
-        /// Which.
+        /// The slice.
         slice: SliceId,
         /// Microseconds; 0: no time is too long beside the others.
         us: u64,
     },
     /// Whether a slice lies on a hard disk.
     Spindle {
-        /// Which.
+        /// The slice.
         slice: SliceId,
         /// The account of the disk's time, if it is one.
         spindle: Option<Arc<crate::Spindle>>,
@@ -278,25 +278,25 @@ pub enum ToControl {
     // From data cores.
     /// The slice is open and can serve (or not). One that has failed may come back.
     SliceOpened {
-        /// Which.
+        /// The slice.
         slice: SliceId,
         /// What was opened, or why it failed.
         result: Result<Opened, String>,
     },
     /// A slice does not open, or will not again, unless it is salvaged. It does not serve.
     SliceDamaged {
-        /// Which.
+        /// The slice.
         slice: SliceId,
-        /// Where.
+        /// The damaged part.
         part: DamagedPart,
-        /// The same for a person.
+        /// The damage, in words for a person.
         why: String,
     },
     /// The slice serves no more.
     SliceFailed {
-        /// Which.
+        /// The slice.
         slice: SliceId,
-        /// Why.
+        /// The reason.
         why: FailureReason,
         /// What it has failed for: the other slices of its disk may have to go, too.
         fault: Fault,
@@ -324,7 +324,7 @@ pub enum ToControl {
     InSync {
         /// The PG.
         pg: PgId,
-        /// Under this epoch.
+        /// The epoch for which the message holds.
         epoch: Epoch,
         /// The member.
         slice: SliceId,
@@ -334,7 +334,7 @@ pub enum ToControl {
     OutOfSync {
         /// The PG.
         pg: PgId,
-        /// Under this epoch.
+        /// The epoch for which the message holds.
         epoch: Epoch,
         /// The member.
         slice: SliceId,
@@ -345,7 +345,7 @@ pub enum ToControl {
     Unreachable {
         /// The PG.
         pg: PgId,
-        /// Under this epoch.
+        /// The epoch for which the message holds.
         epoch: Epoch,
         /// The member.
         slice: SliceId,
@@ -355,7 +355,7 @@ pub enum ToControl {
     GivesAway {
         /// The PG.
         pg: PgId,
-        /// Under this epoch.
+        /// The epoch for which the message holds.
         epoch: Epoch,
         /// The primary.
         slice: SliceId,
@@ -364,7 +364,7 @@ pub enum ToControl {
     Behind {
         /// The PG.
         pg: PgId,
-        /// Under this epoch.
+        /// The epoch for which the message holds.
         epoch: Epoch,
         /// The primary.
         slice: SliceId,
@@ -373,7 +373,7 @@ pub enum ToControl {
     Renew {
         /// The PG.
         pg: PgId,
-        /// Under this epoch.
+        /// The epoch for which the message holds.
         epoch: Epoch,
         /// The primary.
         slice: SliceId,
@@ -387,9 +387,9 @@ pub enum ToControl {
     },
     /// Space and object counts of a slice, about once a second and when they changed.
     SliceStat {
-        /// Which.
+        /// The slice.
         slice: SliceId,
-        /// Numbers.
+        /// Its space, objects and condition.
         stat: placement::SliceStat,
         /// As in `Opened`; 0 while it is not known.
         generation: u64,
@@ -400,9 +400,9 @@ pub enum ToControl {
     Lost {
         /// The PG.
         pg: PgId,
-        /// Under this epoch.
+        /// The epoch for which the message holds.
         epoch: Epoch,
-        /// All of them.
+        /// All its lost blocks.
         lost: LostBlocks,
     },
     /// A slice holds something of this pool: what of it may be erased? Answered with `OrphanScope`, always.
@@ -435,7 +435,7 @@ pub enum ToControl {
     DiskFailing {
         /// The disk.
         disk: wire::DiskUuid,
-        /// Why.
+        /// The reason.
         why: FailureReason,
     },
     /// A disk is larger than when it was prepared.

@@ -5,7 +5,7 @@ use wire::crc::LOST_BLOCK_CRC;
 use wire::{ObjectId, Version};
 
 impl Shared {
-    /// That of the single block in `mask`, if the slice's newest state has this version. The version zero stands for any.
+    /// The checksum of the single block in `mask`, if the slice's newest state has this version. The version zero stands for any.
     pub(crate) fn noted_crc(&self, at: usize, object: ObjectId, version: Version, mask: u32) -> Option<u32> {
         let store = self.store_ref(at)?;
         let is_newest = version == Version::default() || store.lookup(object).version() == Some(version);

@@ -2,8 +2,13 @@
 //!
 //! A lost connection is opened again after a short, growing pause for as long as a PG needs it. What was
 //! in flight is sent again once the member has confirmed the epoch (`activate`).
+//!
+//! # Invariants
+//!
+//! - There is one `Peer` for each address, and its index never changes.
+//! - Only the connection that its link names speaks for a peer. Each has a higher incarnation than the one before.
 
-use crate::config::*;
+use crate::config::{REACH_TICK_MS, REJOIN_TICKS, UNREACHABLE_TICKS};
 use crate::msg::Member;
 use crate::session::Conn;
 use crate::shared::Shared;
@@ -43,46 +48,25 @@ pub(crate) struct Peer {
     /// Its process, as far as the control core knows.
     process: Option<SessionId>,
     pub(crate) link: Link,
-    /// By some PG. Otherwise the link is down and stays so.
+    /// Some PG needs it. Otherwise the link is down and stays so.
     pub(crate) needed: bool,
     /// Counts the connections, so that the peer can refuse what an older one still delivers.
     incarnation: u64,
-    /// Looks since something came from it (`reach`).
+    /// Reach ticks since something came from it (`reach`).
     pub(crate) quiet_ticks: u32,
     /// It was silent for too long, and has answered no ping since. A greeting proves too little: it also passes a path that
     /// drops large packets.
     pub(crate) out_of_reach: bool,
-    /// Looks since the last attempt to connect.
+    /// Reach ticks since the last attempt to connect.
     pub(crate) state_ticks: u32,
     /// Pings sent on this connection.
     pub(crate) pings: u32,
     pub(crate) stable_queue: StableQueue,
 }
 
-impl Shared {
-    /// The peer at an address, made and connected when new.
-    pub(crate) fn peer_at(&mut self, env: &mut dyn Env, member: &Member) -> usize {
-        if let Some(&at) = self.peer_index.get(&member.addr) {
-            if let Some(peer) = self.peers.get_mut(at) {
-                peer.node = member.node;
-                let before = peer.process;
-                peer.process = member.session.or(before);
-                if !peer.needed {
-                    peer.quiet_ticks = peer.quiet_ticks.min(UNREACHABLE_TICKS - REJOIN_TICKS);
-                    peer.out_of_reach = false;
-                    self.connect_peer(env, at);
-                } else if let Some(conn) = peer.link.ready()
-                    && before.is_some()
-                    && peer.process != before
-                {
-                    // Its process is another one: a host that vanished does not say goodbye.
-                    env.close(conn, false);
-                }
-            }
-            return at;
-        }
-        let at = self.peers.len();
-        self.peers.push(Peer {
+impl Peer {
+    fn new(member: &Member) -> Self {
+        Self {
             addr: member.addr,
             node: member.node,
             process: member.session,
@@ -94,10 +78,46 @@ impl Shared {
             state_ticks: 0,
             pings: 0,
             stable_queue: StableQueue::default(),
-        });
+        }
+    }
+
+    /// Counts a reach tick.
+    pub(crate) fn tick(&mut self) {
+        self.quiet_ticks = self.quiet_ticks.saturating_add(1);
+        self.state_ticks = self.state_ticks.saturating_add(1);
+        self.out_of_reach |= self.quiet_ticks >= UNREACHABLE_TICKS;
+    }
+}
+
+impl Shared {
+    /// Returns the index of a member's peer, and connects to it if no PG has needed it so far.
+    pub(crate) fn peer_at(&mut self, env: &mut dyn Env, member: &Member) -> usize {
+        if let Some(&at) = self.peer_index.get(&member.addr) {
+            self.update_peer(env, at, member);
+            return at;
+        }
+
+        let at = self.peers.len();
+        self.peers.push(Peer::new(member));
         self.peer_index.insert(member.addr, at);
         self.connect_peer(env, at);
         at
+    }
+
+    fn update_peer(&mut self, env: &mut dyn Env, at: usize, member: &Member) {
+        let Some(peer) = self.peers.get_mut(at).or_bug() else { return };
+        let has_restarted = peer.process.zip(member.session).is_some_and(|(before, now)| before != now);
+        peer.node = member.node;
+        peer.process = member.session.or(peer.process);
+
+        if !peer.needed {
+            peer.quiet_ticks = peer.quiet_ticks.min(UNREACHABLE_TICKS - REJOIN_TICKS);
+            peer.out_of_reach = false;
+            self.connect_peer(env, at);
+        } else if has_restarted && let Some(conn) = peer.link.ready() {
+            // A host that vanishes does not close its connections.
+            env.close(conn, false);
+        }
     }
 
     fn connect_peer(&mut self, env: &mut dyn Env, at: usize) {
@@ -107,11 +127,12 @@ impl Shared {
         peer.needed = true;
         peer.state_ticks = 0;
         peer.pings = 0;
+
         self.conns.insert(conn, Conn::Peer(at));
         self.wake_in(env, REACH_TICK_MS);
     }
 
-    pub(crate) fn connected(&mut self, env: &mut dyn Env, conn: ConnId) {
+    pub(crate) fn on_connected(&mut self, env: &mut dyn Env, conn: ConnId) {
         let me = self.identity();
         if let Some(Conn::Peer(at)) = self.conns.get(&conn)
             && let Some(peer) = self.peers.get_mut(*at)
@@ -149,13 +170,14 @@ impl Shared {
         }
     }
 
-    /// A peer's frame that answers nothing.
-    pub(crate) fn unasked(&mut self, env: &mut dyn Env, at: usize, header: &Header) {
+    /// Handles a peer's frame that is no reply. Only a ping is allowed.
+    pub(crate) fn on_unsolicited(&mut self, env: &mut dyn Env, at: usize, header: &Header) {
         let Some(Peer { link, node, addr, .. }) = self.peers.get(at).or_bug() else { return };
         let Some(conn) = link.ready() else { return };
         if header.kind == FrameKind::Ping {
             return self.answer_status(env, conn, header, Status::Ok);
         }
+
         tracing::error!(%node, %addr, kind = ?header.kind, "a peer answers what was not asked: cut off");
         env.close(conn, false);
     }

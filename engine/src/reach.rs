@@ -12,8 +12,8 @@
 //! away. It keeps the PG while a member is joining: handing over would gain nothing and exclude this node for a while.
 //!
 //! Whoever is dropped leaves the in-sync set, and a coded PG may then depend on every member that stays. One of those may
-//! have died too recently to be out of reach. So all peers are pinged at each look while one is out of reach, and the request
-//! is made when enough members have been heard since that look. For the same reason a primary tries new connections before
+//! have died too recently to be out of reach. So all peers are pinged at each tick while one is out of reach, and the request
+//! is made when enough members have been heard since that tick. For the same reason a primary tries new connections before
 //! it gives a PG away.
 //!
 //! The director takes such a member back after 5 s, then twice as long each time up to a minute; what one primary held
@@ -27,11 +27,12 @@ pub(crate) const CUT_OFF: &str = "it is cut off from the other members";
 pub(crate) const SLICE_FAILED: &str = "its slice has failed";
 
 impl Shared {
-    /// Whether there is a peer to look after.
+    /// Whether some PG needs a peer.
     pub(crate) fn watches_peers(&self) -> bool {
         self.peers.iter().any(|peer| peer.needed)
     }
 
+    /// Whether a peer is within reach.
     pub(crate) fn reaches(&self, peer: usize) -> bool {
         !self.peers.get(peer).is_some_and(|peer| peer.out_of_reach)
     }
@@ -41,7 +42,7 @@ impl Shared {
         self.peers.iter().any(|peer| peer.needed && peer.out_of_reach)
     }
 
-    /// Whether a peer within reach has been heard since the last look.
+    /// Whether a peer within reach has been heard since the last reach tick.
     pub(crate) fn has_just_heard(&self, peer: usize) -> bool {
         let Some(peer) = self.peers.get(peer) else { return false };
         !peer.out_of_reach && peer.quiet_ticks == 0 && peer.link.ready().is_some()

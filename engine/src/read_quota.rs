@@ -4,12 +4,19 @@
 //! answers more slowly than disks bring them would have all buffers in the end, and with them everybody's writes. So
 //! reads beyond a connection's share wait as what they are, a header. The share is a multiple of what is left: a
 //! connection that is alone may have nearly all, and many leave something to those that come.
+//!
+//! # Invariants
+//!
+//! - `ReadQuota::held_bytes` and `ReadQuota::waiting_reads` are the sums over all connections.
+//! - The reads of one connection begin in the order of their arrival.
+//! - A connection whose reads wait is among the `waiters`, except during its own turn.
 
-use crate::config::*;
+use crate::config::CLIENT_OPS_MAX;
 use crate::metrics::OpClass;
 use crate::op::OpKind;
 use crate::session::Conn;
-use crate::shared::{Shared, ShutdownStage};
+use crate::shared::Shared;
+use reactor::invariant::holds;
 use reactor::{ConnId, Env, Mono};
 use std::collections::VecDeque;
 use wire::{BLOCK_BYTES, Header, Status};
@@ -26,140 +33,195 @@ const SHARE_OF_REST: usize = 8;
 const WAITING_MAX: usize = 16_384;
 /// Interval for checking sent replies, in milliseconds. In this time no network takes what one
 /// connection may hold, so it never waits for us.
-pub(crate) const LOOK_MS: u64 = 1;
+const POLL_MS: u64 = 1;
 
-/// A connection's reads.
+/// The reads of one connection.
 #[derive(Default)]
-pub(crate) struct Reads {
-    /// Memory of those in flight.
-    in_flight: usize,
-    /// The same with that of answers that have not left: as of the last look.
-    held: usize,
-    pub(crate) waiting: VecDeque<Header>,
+pub(crate) struct ConnectionReads {
+    in_flight_bytes: usize,
+    /// `in_flight_bytes` and the answers that have not left, as of the last count.
+    held_bytes: usize,
+    waiting: VecDeque<Header>,
 }
 
-impl Reads {
+impl ConnectionReads {
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// A read has its answer, which is the transport's to count now.
-    pub(crate) fn answered(&mut self, header: &Header) {
-        self.in_flight = self.in_flight.saturating_sub(memory_of(header));
+    /// Stops counting a read whose answer has gone to the transport, which counts it from now on.
+    pub(crate) fn on_answer(&mut self, read: &Header) {
+        self.in_flight_bytes = self.in_flight_bytes.saturating_sub(memory_of(read));
     }
 }
 
-/// The same for all connections of a core.
+/// The reads of all connections of a core.
 #[derive(Default)]
 pub(crate) struct ReadQuota {
-    /// The sum of what each holds.
-    held: usize,
-    /// When all of them were looked at.
-    looked: Mono,
+    held_bytes: usize,
+    /// When all connections were last counted.
+    polled_at: Mono,
     /// Connections with reads that wait, in turn.
-    pub(crate) waiting: VecDeque<ConnId>,
-    /// Reads that wait.
-    count: usize,
-    /// When they are tried again.
-    pub(crate) retry_at: Mono,
-    /// What comes now has waited.
-    pub(crate) resuming: bool,
+    waiters: VecDeque<ConnId>,
+    waiting_reads: usize,
+    /// When the waiters have their next turn.
+    retry_at: Mono,
+    is_resuming: bool,
 }
 
 /// What the arena gives for a read's data.
-fn memory_of(header: &Header) -> usize {
-    usize::from(header.blocks).next_power_of_two() * BLOCK_BYTES
+fn memory_of(read: &Header) -> usize {
+    usize::from(read.blocks).next_power_of_two() * BLOCK_BYTES
 }
 
 impl ReadQuota {
-    fn look(&mut self, reads: &mut Reads, unsent: usize) {
-        let held = reads.in_flight + unsent;
-        self.held = self.held + held - reads.held;
-        reads.held = held;
+    /// When the reads that wait are tried again, if there are any.
+    #[inline]
+    pub(crate) fn due(&self) -> Option<Mono> {
+        (!self.waiters.is_empty()).then_some(self.retry_at)
     }
 
-    /// Whether a connection that holds this much may have more.
-    fn fits(&self, held: usize, bytes: usize, all: usize) -> bool {
-        let left_of = |parts: usize| (all / PARTS * parts).checked_sub(self.held + bytes);
-        self.held == 0
-            || left_of(SHARED_PARTS).is_some_and(|left| held + bytes <= SHARE_OF_REST * left)
-            || held == 0 && left_of(SHARED_PARTS + RESERVED_PARTS).is_some_and(|left| bytes <= left)
+    /// Whether the reads that are admitted now have waited already.
+    #[inline]
+    pub(crate) fn is_resuming(&self) -> bool {
+        self.is_resuming
     }
 
-    /// A connection is no more.
-    pub(crate) fn forget(&mut self, reads: &Reads) {
-        self.held -= reads.held;
-        self.count -= reads.waiting.len();
+    /// Begins a round in which each waiter has a turn. Returns their number.
+    pub(crate) fn begin_round(&mut self, now: Mono) -> usize {
+        self.retry_at = now.plus_ms(POLL_MS);
+        self.is_resuming = true;
+        self.waiters.len()
+    }
+
+    pub(crate) fn begin_turn(&mut self) -> Option<ConnId> {
+        self.waiters.pop_front()
+    }
+
+    pub(crate) fn end_turn(&mut self, conn: ConnId, reads: &mut ConnectionReads) {
+        if reads.waiting.is_empty() {
+            // Most connections never need the queue's memory again.
+            reads.waiting = VecDeque::new();
+        } else {
+            self.waiters.push_back(conn);
+        }
+    }
+
+    pub(crate) fn end_round(&mut self) {
+        self.is_resuming = false;
+    }
+
+    /// Forgets the reads of a closed connection.
+    pub(crate) fn forget(&mut self, reads: &ConnectionReads) {
+        holds(reads.held_bytes <= self.held_bytes && reads.waiting.len() <= self.waiting_reads);
+        self.held_bytes -= reads.held_bytes;
+        self.waiting_reads -= reads.waiting.len();
+    }
+
+    fn recount(&mut self, reads: &mut ConnectionReads, unsent_bytes: usize) {
+        let held_bytes = reads.in_flight_bytes + unsent_bytes;
+        self.held_bytes = self.held_bytes + held_bytes - reads.held_bytes;
+        reads.held_bytes = held_bytes;
+    }
+
+    /// Whether a connection may hold this many bytes more.
+    #[inline]
+    fn fits(&self, env: &dyn Env, reads: &ConnectionReads, bytes: usize) -> bool {
+        if self.held_bytes == 0 {
+            return true;
+        }
+
+        let (_, arena_bytes) = env.arena().usage();
+        let left_of = |parts: usize| (arena_bytes / PARTS * parts).checked_sub(self.held_bytes + bytes);
+        let is_within_share =
+            left_of(SHARED_PARTS).is_some_and(|left| reads.held_bytes + bytes <= SHARE_OF_REST * left);
+        is_within_share
+            || reads.held_bytes == 0
+                && left_of(SHARED_PARTS + RESERVED_PARTS).is_some_and(|left| bytes <= left)
     }
 }
 
 impl Shared {
-    /// Counts an operation to its connection. False for a read that is not to begin now: it waits, or is refused.
-    pub(crate) fn take_on(&mut self, env: &mut dyn Env, conn: ConnId, kind: OpKind, header: &Header) -> bool {
+    /// Counts an operation to its connection, and returns whether it may begin. A read that may not has been queued or refused.
+    pub(crate) fn charge_connection(
+        &mut self,
+        env: &mut dyn Env,
+        conn: ConnId,
+        kind: OpKind,
+        header: &Header,
+    ) -> bool {
         let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return true };
         if kind == OpKind::Read {
-            let (reads, read_quota) = (&mut inbound.reads, &mut self.read_quota);
+            let reads = &mut inbound.reads;
+            let quota = &mut self.read_quota;
+            quota.recount(reads, env.unsent(conn));
+
             let bytes = memory_of(header);
-            read_quota.look(reads, env.unsent(conn));
-            let first = read_quota.resuming || reads.waiting.is_empty();
-            if !first || !read_quota.fits(reads.held, bytes, env.arena().usage().1) {
-                return self.read_later(env, conn, header);
+            let is_next = quota.is_resuming || reads.waiting.is_empty();
+            if !is_next || !quota.fits(env, reads, bytes) {
+                return self.retry_or_queue_read(env, conn, header);
             }
-            reads.in_flight += bytes;
-            reads.held += bytes;
-            read_quota.held += bytes;
+
+            reads.in_flight_bytes += bytes;
+            reads.held_bytes += bytes;
+            quota.held_bytes += bytes;
         }
+
         inbound.ops += 1;
         true
     }
 
-    fn read_later(&mut self, env: &mut dyn Env, conn: ConnId, header: &Header) -> bool {
-        if self.check_read_quota(env) {
+    /// Returns whether the read may begin after all.
+    fn retry_or_queue_read(&mut self, env: &mut dyn Env, conn: ConnId, read: &Header) -> bool {
+        if self.poll_read_quota(env) {
             // Others may hold less by now.
-            return self.take_on(env, conn, OpKind::Read, header);
+            return self.charge_connection(env, conn, OpKind::Read, read);
         }
-        if self.read_quota.count >= WAITING_MAX {
+
+        if self.read_quota.waiting_reads >= WAITING_MAX {
             let now = env.now();
             self.metrics.op(OpClass::Read).done(Status::Busy, 0, now, now);
-            self.answer_status(env, conn, header, Status::Busy);
-            return false;
+            self.answer_status(env, conn, read, Status::Busy);
+        } else if let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) {
+            if inbound.reads.waiting.is_empty() && !self.read_quota.is_resuming {
+                self.read_quota.waiters.push_back(conn);
+            }
+            inbound.reads.waiting.push_back(*read);
+            self.read_quota.waiting_reads += 1;
         }
-        let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return false };
-        if inbound.reads.waiting.is_empty() && !self.read_quota.resuming {
-            self.read_quota.waiting.push_back(conn);
-        }
-        inbound.reads.waiting.push_back(*header);
-        self.read_quota.count += 1;
         false
     }
 
-    /// Sees what answers have left meanwhile. False when that was done just now.
-    pub(crate) fn check_read_quota(&mut self, env: &dyn Env) -> bool {
+    /// Counts again what each connection holds, at most once in `POLL_MS`. Returns whether it has.
+    pub(crate) fn poll_read_quota(&mut self, env: &dyn Env) -> bool {
         let now = env.now();
-        if now < self.read_quota.looked.plus_ms(LOOK_MS) {
+        if now < self.read_quota.polled_at.plus_ms(POLL_MS) {
             return false;
         }
-        self.read_quota.looked = now;
+
+        self.read_quota.polled_at = now;
         for (id, conn) in &mut self.conns {
             if let Conn::Inbound(inbound) = conn {
-                self.read_quota.look(&mut inbound.reads, env.unsent(*id));
+                self.read_quota.recount(&mut inbound.reads, env.unsent(*id));
             }
         }
         true
     }
 
-    /// A connection's next read, if it may begin. All may when the core stops: they get to know it.
-    pub(crate) fn next_read(&mut self, env: &dyn Env, conn: ConnId) -> Option<Header> {
+    /// Takes a connection's next read, if it may begin. A core that stops lets all go, so that admission refuses them.
+    pub(crate) fn take_waiting_read(&mut self, env: &dyn Env, conn: ConnId) -> Option<Header> {
+        let is_running = self.is_running();
         let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return None };
-        let (reads, read_quota) = (&mut inbound.reads, &mut self.read_quota);
+        let reads = &mut inbound.reads;
         let bytes = memory_of(reads.waiting.front()?);
-        read_quota.look(reads, env.unsent(conn));
-        let fits =
-            self.ops.len() < CLIENT_OPS_MAX && read_quota.fits(reads.held, bytes, env.arena().usage().1);
-        if !fits && self.life == ShutdownStage::Running {
+
+        self.read_quota.recount(reads, env.unsent(conn));
+        let fits = self.ops.len() < CLIENT_OPS_MAX && self.read_quota.fits(env, reads, bytes);
+        if !fits && is_running {
             return None;
         }
-        read_quota.count -= 1;
+
+        self.read_quota.waiting_reads -= 1;
         reads.waiting.pop_front()
     }
 }

@@ -14,11 +14,20 @@
 //! but a hang or damage, stays out until its process starts again.
 
 use crate::disk_health::Fault;
+use engine_store::OpenError;
 
 /// Ticks before a slice is opened again, at most: it takes twice as many with each failure.
-const AGAIN_TICKS_MAX: u32 = 256;
+const PAUSE_TICKS_MAX: u32 = 256;
 /// Ticks of service after which earlier failures are forgotten.
 const CALM_TICKS: u32 = 600;
+
+/// How a slice is opened again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ReopenMode {
+    Intact,
+    /// Without the damaged parts of its log or index.
+    Salvage,
+}
 
 /// What a slice has failed for, and when it is tried again.
 #[derive(Default)]
@@ -31,50 +40,77 @@ pub(crate) struct ReopenBackoff {
     /// Ticks for which it has served.
     served: u32,
     /// A new store is being opened in place of the former one.
-    pub(crate) is_opening: bool,
-    /// Its log or index is damaged, and whether the control core lets the next opening drop that.
-    pub(crate) is_damaged: bool,
-    pub(crate) salvages: bool,
+    is_opening: bool,
+    /// Its log or index is damaged.
+    is_damaged: bool,
+    /// The control core lets the next opening drop what is damaged.
+    salvages: bool,
     /// Stores opened before the present one.
-    pub(crate) lives: u64,
+    lives: u64,
 }
 
 impl ReopenBackoff {
-    pub(crate) fn failed(&mut self, fault: Fault) {
-        self.pause = (1 << self.failures.min(31)).min(AGAIN_TICKS_MAX);
+    pub(crate) fn on_failure(&mut self, fault: Fault) {
+        self.pause = (1 << self.failures.min(31)).min(PAUSE_TICKS_MAX);
         self.failures += 1;
-        (self.served, self.is_opening) = (0, false);
+        self.served = 0;
+        self.is_opening = false;
         self.fault = Some(fault);
         self.is_damaged = false;
         self.salvages = false;
     }
 
-    /// The slice does not open; `is_disk`: because of its device. What lies on a disk is no better the next time.
-    pub(crate) fn did_not_open(&mut self, is_disk: bool) {
-        let before = self.fault.unwrap_or(Fault::Slice);
-        self.failed(if is_disk { before } else { Fault::Refused });
+    /// Only an error of the device is worth another try: what is stored will be no better the next time.
+    pub(crate) fn on_open_error(&mut self, error: &OpenError) {
+        let fault = match error {
+            OpenError::Disk(_) => self.fault.unwrap_or(Fault::Slice),
+            _ => Fault::Refused,
+        };
+        self.on_failure(fault);
     }
 
-    pub(crate) fn serves(&mut self) {
+    pub(crate) fn mark_damaged(&mut self) {
+        self.is_damaged = true;
+    }
+
+    /// Lets the next opening salvage the slice, if it is damaged. Returns whether it is.
+    pub(crate) fn allow_salvage(&mut self) -> bool {
+        self.salvages |= self.is_damaged;
+        self.is_damaged
+    }
+
+    /// Counts a tick in which the slice has served.
+    pub(crate) fn tick_serving(&mut self) {
         self.served = self.served.saturating_add(1);
         if self.served >= CALM_TICKS {
             self.failures = 0;
         }
     }
 
-    /// One tick nearer; whether it is time.
-    pub(crate) fn is_due(&mut self, is_spared: bool) -> bool {
+    /// Counts a tick of the pause.
+    pub(crate) fn tick_failed(&mut self) {
         self.pause = self.pause.saturating_sub(1);
-        let wanted = match self.fault {
-            Some(Fault::Hang) => true,
-            Some(Fault::Slice | Fault::Disk) => !is_spared,
-            Some(Fault::Refused) | None => false,
-        };
-        (wanted && self.pause == 0 || self.salvages) && !self.is_opening
     }
 
-    /// The new store has opened, or could not; whether there was one.
-    pub(crate) fn ends(&mut self) -> bool {
+    /// Whether the slice is to be opened now. `can_be_spared`: its PGs do without it.
+    pub(crate) fn is_due(&self, can_be_spared: bool) -> bool {
+        let is_wanted = match self.fault {
+            Some(Fault::Hang) => true,
+            Some(Fault::Slice | Fault::Disk) => !can_be_spared,
+            Some(Fault::Refused) | None => false,
+        };
+        !self.is_opening && (self.salvages || is_wanted && self.pause == 0)
+    }
+
+    pub(crate) fn begin_opening(&mut self) -> ReopenMode {
+        self.is_opening = true;
+        self.is_damaged = false;
+        self.lives += 1;
+        if std::mem::take(&mut self.salvages) { ReopenMode::Salvage } else { ReopenMode::Intact }
+    }
+
+    /// Records that a store has opened or failed to. Returns whether it was to replace a former one.
+    pub(crate) fn end_opening(&mut self) -> bool {
         std::mem::take(&mut self.is_opening)
     }
 

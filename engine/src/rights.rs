@@ -11,41 +11,49 @@ use wire::frame::{FLAG_BACKGROUND, FLAG_FULL};
 use wire::layers::Question;
 use wire::{FrameKind, Header, HoldNumber, ImageId, PoolId, Status};
 
-/// What rights go by.
+/// The names by which a key's rights to an image are decided.
 #[derive(Debug)]
 pub struct ImageName {
     /// Its pool.
     pub pool: PoolId,
     /// That pool's name.
     pub pool_name: String,
-    /// Its own.
+    /// The image's name.
     pub name: String,
 }
 
-/// Of all images, once the cluster has a restricted key.
+/// The names of all images, once the cluster has a restricted key.
 pub(crate) type ImageNames = Table<ImageId, Arc<ImageName>>;
+
+/// A key's right to one image, and the pool in which it holds.
+#[derive(Clone, Copy, Default)]
+struct Grant {
+    pool: PoolId,
+    right: Right,
+}
 
 /// What is known of one connection's rights. It is emptied when a name or a key changes.
 #[derive(Default)]
-pub(crate) struct Scope {
-    last: (ImageId, PoolId, Right),
-    /// The images that it has a right to and has asked for.
-    known: Table<ImageId, (PoolId, Right)>,
+pub(crate) struct RightsCache {
+    last_image: ImageId,
+    last_grant: Grant,
+    /// The images that the connection has asked for, and has a right to.
+    known: Table<ImageId, Grant>,
 }
 
-impl Scope {
-    /// Whether the request is allowed like the one before.
+impl RightsCache {
+    /// Whether the grant for the previous request covers this one, too.
     #[inline]
-    pub(crate) fn repeats(&self, header: &Header) -> bool {
-        let (image, pool, right) = self.last;
-        (header.object.image, header.object.pool) == (image, pool)
-            && needed(header).is_some_and(|it| it <= right)
+    pub(crate) fn covers(&self, header: &Header) -> bool {
+        header.object.image == self.last_image
+            && header.object.pool == self.last_grant.pool
+            && required_right(header).is_some_and(|needed| needed <= self.last_grant.right)
     }
 }
 
 /// The right that a request needs; `None` if no restricted key may send it.
 #[inline]
-fn needed(header: &Header) -> Option<Right> {
+fn required_right(header: &Header) -> Option<Right> {
     match header.kind {
         FrameKind::List if header.question() == Question::Space => Some(Right::See),
         FrameKind::List => Some(Right::Read),
@@ -69,43 +77,51 @@ impl Shared {
     ) -> Result<(), Status> {
         let names_pool = self.names_pool_of(header.object.image).filter(|pool| *pool == header.object.pool);
         let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return Err(Status::DENIED) };
-        let (image, settings) = (header.object.image, &self.cluster_settings);
+        let image = header.object.image;
+        let settings = &self.cluster_settings;
+
         let right = match (inbound.accepted.caller(), &mut inbound.scope) {
             (Caller::Key(key), _) if image == placement::layers::ALL_IMAGES => {
                 if key.rights.sees_all_of(pool_name) { Right::See } else { Right::None }
             }
             (Caller::Key(key), Some(scope)) => {
-                let (pool, right) = match (scope.known.get(&image), settings.names.get(&image)) {
+                let grant = match (scope.known.get(&image), settings.names.get(&image)) {
                     (Some(known), _) => *known,
-                    (None, Some(named)) => (named.pool, key.rights.to_image(&named.pool_name, &named.name)),
+                    (None, Some(named)) => {
+                        Grant { pool: named.pool, right: key.rights.to_image(&named.pool_name, &named.name) }
+                    }
                     (None, None) if settings.images.was_removed(image) => return Err(Status::NotFound),
-                    (None, None) => (PoolId(0), Right::None),
+                    (None, None) => Grant { pool: PoolId(0), right: Right::None },
                 };
+
                 // The right to a volume extends to its names.
-                let allowed_pool = names_pool.unwrap_or(pool);
-                if right > Right::None {
-                    scope.known.insert(image, (pool, right));
-                    scope.last = (image, allowed_pool, right);
+                let pool = names_pool.unwrap_or(grant.pool);
+                if grant.right > Right::None {
+                    scope.known.insert(image, grant);
+                    scope.last_image = image;
+                    scope.last_grant = Grant { pool, ..grant };
                 }
-                if allowed_pool == header.object.pool { right } else { Right::None }
+                if pool == header.object.pool { grant.right } else { Right::None }
             }
             _ => Right::None,
         };
-        if needed(header).is_some_and(|needed| needed <= right) {
+
+        if required_right(header).is_some_and(|needed| needed <= right) {
             return Ok(());
         }
         self.gate.denials.add(Denial::NoRight, inbound.accepted.from());
         Err(Status::DENIED)
     }
 
-    /// Images have other names, or are gone.
-    pub(crate) fn told_names(&mut self, names: &[(ImageId, Option<Arc<ImageName>>)]) {
+    /// Applies a `ToData::Names`.
+    pub(crate) fn update_names(&mut self, names: &[(ImageId, Option<Arc<ImageName>>)]) {
         for (image, name) in names {
             match name {
                 Some(name) => self.cluster_settings.names.insert(*image, name.clone()),
                 None => self.cluster_settings.names.remove(image),
             };
         }
+
         for conn in self.conns.values_mut() {
             if let Conn::Inbound(inbound) = conn {
                 inbound.forget_rights();
@@ -114,17 +130,24 @@ impl Shared {
     }
 
     /// Keys or the cluster's secret have changed. Connections that would not be made now are closed.
-    pub(crate) fn told_keyring(&mut self, env: &mut dyn Env, keyring: Arc<Keyring>) {
+    pub(crate) fn update_keyring(&mut self, env: &mut dyn Env, keyring: Arc<Keyring>) {
         self.gate.keyring = keyring;
+
         let mut ended = Vec::new();
         for (id, conn) in &mut self.conns {
             if let Conn::Inbound(inbound) = conn {
-                ended.extend((!self.gate.review(&mut inbound.accepted)).then_some(*id));
+                if !self.gate.review(&mut inbound.accepted) {
+                    ended.push(*id);
+                }
                 inbound.forget_rights();
             }
         }
+
         ended.sort_unstable();
-        ended.into_iter().for_each(|conn| self.drop_inbound(env, conn, false));
+        for conn in ended {
+            self.drop_inbound(env, conn);
+        }
+
         for conn in self.peers.iter().filter_map(|peer| peer.link.outdated(self.gate.keyring.own)) {
             env.close(conn, false);
         }

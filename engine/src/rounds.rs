@@ -15,12 +15,14 @@ pub(crate) struct Rounds {
     pub(crate) divergent: VecDeque<Key>,
     /// Changes in flight that make such a state everybody's.
     pub(crate) deciding: usize,
-    pub(crate) recovering: Round,
+    pub(crate) recovering: RecoveryRound,
+    /// Repairs in flight that no client waits for.
     pub(crate) repairs_background: usize,
     /// Repairs that a full store made wait, each behind its PG.
     pub(crate) repairs_parked: Vec<(Key, Key)>,
     /// PGs with tombstones to purge.
     pub(crate) purging: VecDeque<Key>,
+    /// Purges in flight.
     pub(crate) purges: usize,
     /// Deletions of orphans in flight.
     pub(crate) deleting: Vec<Key>,
@@ -28,7 +30,7 @@ pub(crate) struct Rounds {
     pub(crate) orphan_returned: bool,
     /// The PG of each scrub that is asked for; only the first one runs.
     pub(crate) scrubbing: VecDeque<Key>,
-    /// The rate allows the next check then.
+    /// When the scrub rate allows the next check.
     pub(crate) scrub_at: Mono,
     /// Blocks of coded objects that wait to be handed over.
     pub(crate) decoded: VecDeque<Key>,
@@ -38,18 +40,18 @@ pub(crate) struct Rounds {
     pub(crate) moving: usize,
     /// PGs with a report due.
     pub(crate) reports: Vec<Key>,
-    /// Some of them because their state may have changed.
+    /// The state of some PG may have changed, so `reports` is checked at the end of this batch.
     pub(crate) reports_due: bool,
 }
 
 /// PGs with something to recover, in turn.
 #[derive(Debug, Default)]
-pub(crate) struct Round {
+pub(crate) struct RecoveryRound {
     degraded: VecDeque<Key>,
     misplaced: VecDeque<Key>,
 }
 
-impl Round {
+impl RecoveryRound {
     /// The most urgent queue that has a PG and is not paused.
     pub(crate) fn due(&self, settings: &Settings) -> Option<Urgency> {
         if !settings.norecover && !self.degraded.is_empty() {

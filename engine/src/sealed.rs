@@ -35,22 +35,47 @@ pub(crate) struct Seal {
 
 /// The lowest and the highest origin of some changes. Those of one client lie together, far from all others.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Span(u64, u64);
+struct OriginSpan {
+    lowest: u64,
+    highest: u64,
+}
 
-impl Default for Span {
-    fn default() -> Self {
-        Self(u64::MAX, 0)
+impl OriginSpan {
+    const EMPTY: Self = Self { lowest: u64::MAX, highest: 0 };
+
+    #[inline]
+    fn include(&mut self, origin: u64) {
+        self.lowest = self.lowest.min(origin);
+        self.highest = self.highest.max(origin);
     }
 }
 
-/// The changes since the last seal, and those since the one before.
-type Spans = [Span; 2];
+#[derive(Clone, Copy, Debug)]
+struct OriginSpans {
+    /// The changes since the last seal.
+    newer: OriginSpan,
+    /// Those between the last two seals.
+    older: OriginSpan,
+}
+
+impl Default for OriginSpans {
+    fn default() -> Self {
+        Self { newer: OriginSpan::EMPTY, older: OriginSpan::EMPTY }
+    }
+}
+
+impl OriginSpans {
+    fn on_seal(&mut self, ended: Ended) {
+        self.older = if ended == Ended::All { OriginSpan::EMPTY } else { self.newer };
+        self.newer = OriginSpan::EMPTY;
+    }
+}
 
 /// The changes that a member has applied, and that may not have ended.
 #[derive(Debug, Default)]
 pub(crate) struct Unconfirmed {
-    images: Table<ImageId, Spans>,
-    others: Spans,
+    images: Table<ImageId, OriginSpans>,
+    others: OriginSpans,
 }
 
 impl Unconfirmed {
@@ -60,35 +85,42 @@ impl Unconfirmed {
         let origin = match change.kind {
             FrameKind::SubPurge if is_clients => return,
             FrameKind::SubWrite | FrameKind::SubZero | FrameKind::SubDelete if is_clients => change.origin(),
+            // No client owns this origin, so all reads of the image go to the primary until it is forgotten.
             _ => 0,
         };
+
         let image = change.object.image.base();
         let has_room = self.images.len() < IMAGES_MAX || self.images.contains_key(&image);
-        let [span, _] = if has_room { self.images.entry(image).or_default() } else { &mut self.others };
-        *span = Span(span.0.min(origin), span.1.max(origin));
+        let spans = if has_room { self.images.entry(image).or_default() } else { &mut self.others };
+        spans.newer.include(origin);
     }
 
+    /// Forgets the changes that a seal declares ended.
     pub(crate) fn forget(&mut self, ended: Ended) {
-        let age = |spans: &mut Spans| {
-            *spans = [Span::default(), if ended == Ended::All { Span::default() } else { spans[0] }];
-            *spans != Spans::default()
-        };
-        age(&mut self.others);
-        self.images.retain(|_, spans| age(spans));
+        self.others.on_seal(ended);
+        self.images.retain(|_, spans| {
+            spans.on_seal(ended);
+            spans.older != OriginSpan::EMPTY
+        });
     }
 
-    /// Whether the client of a read answers for all that are of its image.
+    /// Whether all such changes of a read's image were made by the reader itself.
     pub(crate) fn are_own(&self, read: &Header) -> bool {
         let (above, up_to) = read.own_changes();
-        let mut spans = self.images.get(&read.object.image).into_iter().flatten().chain(&self.others);
-        spans.all(|span| *span == Span::default() || above < span.0 && span.1 <= up_to)
+        let is_own =
+            |span: OriginSpan| span == OriginSpan::EMPTY || above < span.lowest && span.highest <= up_to;
+        let are_own = |spans: &OriginSpans| is_own(spans.newer) && is_own(spans.older);
+        self.images.get(&read.object.image).is_none_or(are_own) && are_own(&self.others)
     }
 }
 
 impl Seal {
+    /// Stands for the process in the seal that a primary gives itself.
+    pub(crate) const OWN_PROCESS: u64 = 0;
+
     /// What a primary vouches for to itself, in a coded pool: clients ask it for its shard as they ask the others.
     pub(crate) fn own(epoch: Epoch, revision: Revision) -> Self {
-        Self { epoch, process: 0, revision, covers_images: true }
+        Self { epoch, process: Self::OWN_PROCESS, revision, covers_images: true }
     }
 }
 

@@ -3,24 +3,42 @@
 //! A session (a client instance, or a peer's core) numbers its connections. When a newer one says hello,
 //! the older one is closed and what still waits from it is dropped *before* the newer one is welcomed:
 //! a request delayed in the network must not be carried out after its sender gave it up and sent it again.
+//!
+//! # Invariants
+//!
+//! - A session has at most one welcomed connection, and its incarnation only rises.
+//! - An operation has a `client` only while that connection is open, and is answered at most once.
 
-use crate::config::*;
+use crate::config::{CONNS_MAX, SESSIONS_MAX, SHARED_CONNS_MAX};
 use crate::hash::Table;
 use crate::metrics::OpClass;
 use crate::msg::ToControl;
 use crate::op::{OpKind, Stage, class_of};
 use crate::planted::Bug;
-use crate::read_quota::Reads;
-use crate::rights::Scope;
-use crate::shared::{Shared, ShutdownStage};
+use crate::read_quota::ConnectionReads;
+use crate::rights::RightsCache;
+use crate::shared::Shared;
 use crate::slab::Key;
 use reactor::invariant::OrBug;
 use reactor::session::{Accepted, HandshakeEvent, Identity};
-use reactor::{ClientPriority, CloseReason, ConnId, Env, Frame, IoBuf};
+use reactor::{ClientPriority, CloseReason, ConnId, Env, Frame, IoBuf, frames};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use wire::control::{Hello, Role};
+use wire::frame::FLAG_BACKGROUND;
 use wire::{BlockCrcs, FrameKind, Header, SessionId, Status};
+
+/// The kind that answers a request: the next one.
+#[inline]
+pub(crate) fn reply_kind(request: FrameKind) -> Option<FrameKind> {
+    FrameKind::from_u8(request as u8 + 1)
+}
+
+/// Requests have the even kinds.
+#[inline]
+pub(crate) fn is_request(kind: FrameKind) -> bool {
+    (kind as u8).is_multiple_of(2)
+}
 
 /// A connection of this core.
 pub(crate) enum Conn {
@@ -33,21 +51,21 @@ pub(crate) enum Conn {
 /// What is known of a connection that somebody opened.
 pub(crate) struct Inbound {
     pub(crate) accepted: Accepted,
-    /// Of a restricted caller.
-    pub(crate) scope: Option<Box<Scope>>,
+    /// Only a restricted caller has one.
+    pub(crate) scope: Option<Box<RightsCache>>,
     /// Its client operations that are in flight or throttled.
     pub(crate) ops: u32,
-    pub(crate) reads: Reads,
+    pub(crate) reads: ConnectionReads,
 }
 
 impl Inbound {
-    /// Its rights are worked out again.
+    /// Has its rights worked out again with the next request.
     pub(crate) fn forget_rights(&mut self) {
         self.scope = self.accepted.caller().is_restricted().then(Box::default);
     }
 }
 
-struct Entry {
+struct SessionEntry {
     incarnation: u64,
     conn: Option<ConnId>,
 }
@@ -55,19 +73,45 @@ struct Entry {
 /// The last incarnation of every session, also of those that are gone: bounded, oldest forgotten first.
 #[derive(Default)]
 pub(crate) struct Sessions {
-    entries: Table<SessionId, Entry>,
+    entries: Table<SessionId, SessionEntry>,
     order: VecDeque<SessionId>,
 }
 
 impl Sessions {
+    /// Whether a hello comes from a connection that its session has given up.
+    fn is_stale(&self, hello: &Hello) -> bool {
+        self.entries.get(&hello.session).is_some_and(|entry| hello.incarnation <= entry.incarnation)
+    }
+
+    /// Makes `conn` the connection of its session. Returns the one that it replaces.
+    fn bind(&mut self, hello: &Hello, conn: ConnId) -> Option<ConnId> {
+        if let Some(entry) = self.entries.get_mut(&hello.session) {
+            entry.incarnation = entry.incarnation.max(hello.incarnation);
+            return entry.conn.replace(conn);
+        }
+
+        self.make_room();
+        self.entries.insert(hello.session, SessionEntry { incarnation: hello.incarnation, conn: Some(conn) });
+        self.order.push_back(hello.session);
+        None
+    }
+
+    fn on_closed(&mut self, session: SessionId, conn: ConnId) {
+        if let Some(entry) = self.entries.get_mut(&session)
+            && entry.conn == Some(conn)
+        {
+            entry.conn = None;
+        }
+    }
+
     /// Forgets the longest gone sessions beyond the bound. Sessions with a connection stay.
     fn make_room(&mut self) {
-        let mut looked_at = 0;
-        while self.entries.len() >= SESSIONS_MAX && looked_at < self.order.len() {
+        let mut skipped = 0;
+        while self.entries.len() >= SESSIONS_MAX && skipped < self.order.len() {
             let Some(oldest) = self.order.pop_front() else { return };
             if self.entries.get(&oldest).is_some_and(|entry| entry.conn.is_some()) {
                 self.order.push_back(oldest);
-                looked_at += 1;
+                skipped += 1;
             } else {
                 self.entries.remove(&oldest);
             }
@@ -82,54 +126,54 @@ impl Shared {
         Identity { key: self.gate.keyring.own, ..keyless }
     }
 
-    pub(crate) fn accepted(&mut self, env: &mut dyn Env, conn: ConnId, from: SocketAddr) {
-        if self.conns.len() >= CONNS_MAX
-            || !matches!(self.life, ShutdownStage::Running | ShutdownStage::Draining(_))
-        {
+    pub(crate) fn on_accepted(&mut self, env: &mut dyn Env, conn: ConnId, from: SocketAddr) {
+        if self.conns.len() >= CONNS_MAX || self.is_closing() {
             tracing::debug!(%from, "connection refused: too many, or stopping");
             env.close(conn, false);
             return;
         }
+
         let (accepted, surplus) = self.gate.accept(env, conn, from);
-        let inbound = Inbound { accepted, scope: None, ops: 0, reads: Reads::default() };
+        let inbound = Inbound { accepted, scope: None, ops: 0, reads: ConnectionReads::default() };
         self.conns.insert(conn, Conn::Inbound(inbound));
         self.metrics.connections.add(1);
         if let Some(surplus) = surplus {
-            self.drop_inbound(env, surplus, false);
+            self.drop_inbound(env, surplus);
         }
     }
 
     /// The control core counts and logs refusals for the whole node.
-    pub(crate) fn tell_denials(&mut self) {
+    pub(crate) fn publish_denials(&mut self) {
         if self.gate.denials.last.is_some() {
             let denials = std::mem::take(&mut self.gate.denials);
-            self.tell(ToControl::Denied(denials));
+            self.send_control(ToControl::Denied(denials));
         }
     }
 
-    pub(crate) fn hello(&mut self, env: &mut dyn Env, conn: ConnId, frame: Frame) {
+    pub(crate) fn on_hello(&mut self, env: &mut dyn Env, conn: ConnId, frame: Frame) {
         let me = self.identity();
         let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return };
         let (caller, status) = match self.gate.hear(env, &mut inbound.accepted, &me, &frame) {
             HandshakeEvent::More => return,
-            HandshakeEvent::Refused => return self.drop_inbound(env, conn, true),
-            HandshakeEvent::Garbage => return self.drop_inbound(env, conn, false),
+            HandshakeEvent::Refused => return self.dismiss_inbound(env, conn),
+            HandshakeEvent::Garbage => return self.drop_inbound(env, conn),
             HandshakeEvent::Hello(caller, status) => (caller, status),
         };
+
         let is_client = caller.hello.role == Role::Client;
         let status = match status {
-            Status::Ok if self.life != ShutdownStage::Running => Status::ShuttingDown,
+            Status::Ok if !self.is_running() => Status::ShuttingDown,
             Status::Ok if !self.is_within_share(conn) => Status::Busy,
             Status::Ok if is_client && !env.admit_client(ClientPriority::Data, self.conns.len()) => {
                 Status::Busy
             }
-            Status::Ok if !self.fence(env, conn, &caller.hello) => Status::StaleEpoch,
+            Status::Ok => self.fence(env, conn, &caller.hello),
             status => status,
         };
         let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return };
         inbound.forget_rights();
         if !self.gate.answer(env, &mut inbound.accepted, &me, &caller, 0, status) {
-            self.drop_inbound(env, conn, true);
+            self.dismiss_inbound(env, conn);
         }
     }
 
@@ -143,56 +187,48 @@ impl Shared {
         wire::access::share::admits_caller(new.accepted.caller(), SHARED_CONNS_MAX, self.conns.len(), holders)
     }
 
-    /// Closes the session's older connection. False when this one is not the newest.
-    fn fence(&mut self, env: &mut dyn Env, conn: ConnId, hello: &Hello) -> bool {
-        let older = match self.sessions.entries.get_mut(&hello.session) {
-            Some(entry)
-                if hello.incarnation <= entry.incarnation
-                    && !self.config.planted.has(Bug::OldIncarnationAccepted) =>
-            {
-                return false;
-            }
-            Some(entry) => {
-                entry.incarnation = entry.incarnation.max(hello.incarnation);
-                entry.conn.replace(conn)
-            }
-            None => {
-                self.sessions.make_room();
-                let entry = Entry { incarnation: hello.incarnation, conn: Some(conn) };
-                self.sessions.entries.insert(hello.session, entry);
-                self.sessions.order.push_back(hello.session);
-                None
-            }
-        };
-        if let Some(older) = older
-            && !self.bug(Bug::OldIncarnationAccepted)
-        {
-            self.metrics.fenced.add(1);
-            self.drop_inbound(env, older, false);
+    /// Closes the session's older connection, or refuses this one if it is not the newest.
+    fn fence(&mut self, env: &mut dyn Env, conn: ConnId, hello: &Hello) -> Status {
+        if self.bug(Bug::OldIncarnationAccepted) {
+            self.sessions.bind(hello, conn);
+            return Status::Ok;
         }
-        true
+
+        if self.sessions.is_stale(hello) {
+            return Status::StaleEpoch;
+        }
+        if let Some(older) = self.sessions.bind(hello, conn) {
+            self.metrics.fenced.add(1);
+            self.drop_inbound(env, older);
+        }
+        Status::Ok
     }
 
-    /// Forgets a connection and everything that waits on its behalf, then closes it.
-    pub(crate) fn drop_inbound(&mut self, env: &mut dyn Env, conn: ConnId, after_flush: bool) {
+    /// Forgets a connection and everything that waits on its behalf, and closes it at once.
+    pub(crate) fn drop_inbound(&mut self, env: &mut dyn Env, conn: ConnId) {
         self.forget_inbound(conn, CloseReason::Local);
-        env.close(conn, after_flush);
+        env.close(conn, false);
     }
 
-    /// The connection is no more: changes with a version go on, unanswered; the rest is dropped.
+    /// The same for a caller that was refused, and is to get that answer first.
+    fn dismiss_inbound(&mut self, env: &mut dyn Env, conn: ConnId) {
+        self.forget_inbound(conn, CloseReason::Local);
+        env.close(conn, true);
+    }
+
+    /// Forgets a closed connection. Its changes with a version go on, unanswered; the rest is dropped.
     pub(crate) fn forget_inbound(&mut self, conn: ConnId, reason: CloseReason) {
         let Some(Conn::Inbound(inbound)) = self.conns.remove(&conn) else { return };
-        if let (false, CloseReason::Protocol(error)) = (self.gate.closed(&inbound.accepted, reason), reason) {
+        let was_denied = self.gate.closed(&inbound.accepted, reason);
+        if !was_denied && let CloseReason::Protocol(error) = reason {
             tracing::warn!(%error, "connection closed: the peer does not speak our protocol");
         }
+
         self.metrics.connections.sub(1);
         self.read_quota.forget(&inbound.reads);
         self.forget_parked(conn);
-        if let Some(entry) = self.sessions.entries.get_mut(&inbound.accepted.session())
-            && entry.conn == Some(conn)
-        {
-            entry.conn = None;
-        }
+        self.sessions.on_closed(inbound.accepted.session(), conn);
+
         if inbound.ops > 0 {
             for (_, op) in self.ops.iter_mut() {
                 if op.client.is_some_and(|client| client.conn == conn) {
@@ -215,8 +251,9 @@ impl Shared {
             .map(|(id, _)| *id)
             .collect();
         silent.sort_unstable();
+
         for conn in silent {
-            self.drop_inbound(env, conn, false);
+            self.drop_inbound(env, conn);
         }
     }
 
@@ -226,7 +263,7 @@ impl Shared {
         if env.send(conn, frame).is_err() {
             tracing::warn!("connection closed: its send queue is full");
             match self.conns.get(&conn) {
-                Some(Conn::Inbound(_)) => self.drop_inbound(env, conn, false),
+                Some(Conn::Inbound(_)) => self.drop_inbound(env, conn),
                 // `Closed` follows and does the rest.
                 Some(Conn::Peer(_)) | None => env.close(conn, false),
             }
@@ -241,9 +278,9 @@ impl Shared {
         request: &Header,
         status: Status,
     ) {
-        let Some(kind) = FrameKind::from_u8(request.kind as u8 + 1) else { return };
-        let header = request.reply(kind, status);
-        self.send(env, conn, Frame { header, crcs: BlockCrcs::default(), payload: None });
+        if let Some(kind) = reply_kind(request.kind) {
+            self.send(env, conn, frames::bare(request.reply(kind, status)));
+        }
     }
 
     /// Answers a client's operation, once; the operation itself stays.
@@ -257,23 +294,29 @@ impl Shared {
         let now = env.now();
         let core_ops = self.ops.len();
         let Some(op) = self.ops.get_mut(key) else { return };
+        // It has been answered, or its connection has closed.
         let Some(client) = op.client.take() else { return };
-        self.fairness.answered(now, op, status, core_ops);
-        let Some(kind) = FrameKind::from_u8(op.header.kind as u8 + 1).or_bug() else { return };
+        self.fairness.on_answer(now, op, status, core_ops);
+
+        let Some(kind) = reply_kind(op.header.kind).or_bug() else { return };
         let mut header = op.header.reply(kind, status);
-        (header.version, header.object.image) = (op.version, header.object.image.base());
+        header.version = op.version;
+        header.object.image = header.object.image.base();
         let (crcs, payload) = match data {
             Some((payload, crcs)) => (crcs, Some(payload)),
             None => (BlockCrcs::default(), None),
         };
         header.payload_len = payload.as_ref().map_or(0, IoBuf::len) as u32;
+
         let bytes = u64::from(op.header.blocks) * wire::BLOCK_BYTES as u64;
-        let is_clients = op.header.flags & wire::frame::FLAG_BACKGROUND == 0;
+        let is_clients = op.header.flags & FLAG_BACKGROUND == 0;
         if is_clients {
             self.share.earn(now, bytes);
         } else {
             self.share.spend(now, header.payload_len.into());
         }
+
+        // A referral to the parent counts as a success.
         let status = if status == Status::Inherited { Status::Ok } else { status };
         if let Some(class) = class_of(op.counted_as()) {
             self.metrics.op(class).done(status, bytes, op.arrived, now);
@@ -291,10 +334,11 @@ impl Shared {
         if status == Status::StaleEpoch {
             self.metrics.stale_epochs.add(1);
         }
+
         if let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&client.conn) {
             inbound.ops = inbound.ops.saturating_sub(1);
             if op.kind == OpKind::Read {
-                inbound.reads.answered(&op.header);
+                inbound.reads.on_answer(&op.header);
             }
             self.send(env, client.conn, Frame { header, crcs, payload });
         }

@@ -10,20 +10,21 @@ use engine_erasure::{SUM_BYTES, Weights};
 use engine_store::{Group, ObjectData, Presence, ShardChange, ShardState, SliceStore, StoreError, digest_of};
 use reactor::{Env, Frame, IoBuf};
 use wire::shard::{Base, Marks, Shard, ShardNote, Stripe};
-use wire::{BLOCK_BYTES, ObjectId, OriginEntry, Status, Version};
+use wire::{BLOCK_BYTES, Header, ObjectId, OriginEntry, Status, Version};
 
 const STRIPE_BYTES: usize = Stripe::WORDS * size_of::<u32>();
 
 /// Whether mask, payload and note of a `SubShard` fit together.
 pub(crate) fn is_sound(frame: &Frame) -> bool {
-    let (mask, length) = (frame.header.block_mask(), frame.payload.as_ref().map_or(0, IoBuf::len));
+    let mask = frame.header.block_mask();
+    let length = frame.payload.as_ref().map_or(0, IoBuf::len);
     ShardNote::split(frame.crcs.as_slice()).is_some_and(|(crcs, note)| {
         let stored = note.shard.part_of(note.marks.unwrap_or_default().data);
         mask & !stored == 0 && crcs.len() == mask.count_ones() as usize && length == crcs.len() * BLOCK_BYTES
     })
 }
 
-/// Whether it brings more blocks than the slice has of the object.
+/// Whether a `SubShard` brings more blocks than the slice has of the object.
 pub(crate) fn grows(store: &SliceStore, frame: &Frame) -> bool {
     let stored =
         |shard: Shard, stripe: Option<Marks>| shard.part_of(stripe.unwrap_or_default().data).count_ones();
@@ -48,11 +49,13 @@ pub(crate) fn encode_states<'a>(
     origins: impl Iterator<Item = &'a OriginEntry>,
 ) -> Vec<u8> {
     let mut bytes = states.into_iter().flat_map(Stripe::to_words).flat_map(u32::to_le_bytes).collect();
-    origins.for_each(|entry| entry.encode(&mut bytes));
+    for entry in origins {
+        entry.encode(&mut bytes);
+    }
     bytes
 }
 
-/// What it says.
+/// Decodes the payload of a `SubStatesReply`, unless it is malformed.
 pub(crate) fn states_from(bytes: &[u8]) -> Option<([Stripe; 2], Vec<OriginEntry>)> {
     let (stable, rest) = bytes.split_first_chunk::<STRIPE_BYTES>()?;
     let (newest, origins) = rest.split_first_chunk::<STRIPE_BYTES>()?;
@@ -64,17 +67,19 @@ pub(crate) fn states_from(bytes: &[u8]) -> Option<([Stripe; 2], Vec<OriginEntry>
 
 /// Each row's sum of a shard that was read, for a deep scrub.
 pub(crate) fn sums(shard: Shard, ObjectData { mask, data, crcs, .. }: ObjectData, seed: u64) -> Vec<u8> {
-    let (piece, weights) = (PackedBlocks { mask, data, crcs }, Weights::new(seed));
+    let piece = PackedBlocks { mask, data, crcs };
+    let weights = Weights::new(seed);
     let sum = |row: u32| {
-        let block =
-            wire::layers::blocks(mask & 1 << row << shard.first()).next().and_then(|block| piece.get(block));
+        let block = wire::layers::blocks(mask & ((1 << row) << shard.first()))
+            .next()
+            .and_then(|block| piece.get(block));
         block.map_or([0; SUM_BYTES], |(bytes, _)| weights.sum(bytes))
     };
     (0..shard.code().rows()).flat_map(sum).collect()
 }
 
 /// What is to be done with a sub-operation.
-pub(crate) enum Verdict {
+pub(crate) enum SubAction {
     Apply,
     /// It has been applied already.
     Repeated,
@@ -84,46 +89,48 @@ pub(crate) enum Verdict {
 impl Shared {
     /// Whether a slice that is to hold this shard of a PG has strays.
     pub(crate) fn has_strays(&self, group: &Group, shard: Option<Shard>) -> bool {
+        if self.bug(Bug::StraysCount) {
+            return false;
+        }
         shard.is_some_and(|shard| u64::from(group.shards[usize::from(shard.position().0)]) != group.objects)
-            && !self.bug(Bug::StraysCount)
     }
 
-    /// What a slice has of an object, for comparing.
+    /// What a slice has of an object, for comparing. A stray has the version zero.
     pub(crate) fn comparable(&self, at: usize, shard: Option<Shard>, object: ObjectId) -> Presence {
         let Some(store) = self.store_ref(at) else { return Presence::Absent };
-        match store.lookup(object) {
-            Presence::Live(_)
-                if shard.is_some()
-                    && store.shard_states(object).newest().shard != shard
-                    && !self.bug(Bug::StraysCount) =>
-            {
-                Presence::Live(Version::default())
-            }
-            presence => presence,
+        let presence = store.lookup(object);
+        if self.bug(Bug::StraysCount) {
+            return presence;
         }
+
+        let is_stray = matches!(presence, Presence::Live(_))
+            && shard.is_some()
+            && store.shard_states(object).newest().shard != shard;
+        if is_stray { Presence::Live(Version::default()) } else { presence }
     }
 
-    /// What is to be done with a `SubShard`. Whether its base is here, the store says.
-    pub(crate) fn shard_verdict(&self, at: usize, frame: &Frame) -> Verdict {
+    /// What is to be done with a `SubShard`. The store checks later whether its base is here.
+    pub(crate) fn shard_action(&self, at: usize, frame: &Frame) -> SubAction {
         let Frame { header, crcs, .. } = frame;
-        let (Some(store), Some((_, note))) = (self.store_ref(at), ShardNote::split(crcs.as_slice())) else {
-            return Verdict::Refuse(Status::NotActive);
+        let Some(store) = self.store_ref(at) else { return SubAction::Refuse(Status::NotActive) };
+        let Some((_, note)) = ShardNote::split(crcs.as_slice()) else {
+            return SubAction::Refuse(Status::NotActive);
         };
-        let is_here = || {
-            states_of(store, header.object, note.shard).iter().any(|state| state.version == header.version)
-        };
-        match (note.is_stable, note.base) {
-            (true, Base::Keeps(_)) => Verdict::Apply,
-            _ if is_here() => Verdict::Repeated,
-            (true, _) if digest_of(header.object, store.lookup(header.object)) != header.base_digest() => {
-                Verdict::Refuse(Status::OutOfSync)
-            }
-            _ => Verdict::Apply,
+
+        if note.is_stable && matches!(note.base, Base::Keeps(_)) {
+            return SubAction::Apply;
         }
+        if states_of(store, header.object, note.shard).iter().any(|state| state.version == header.version) {
+            return SubAction::Repeated;
+        }
+        if note.is_stable && digest_of(header.object, store.lookup(header.object)) != header.base_digest() {
+            return SubAction::Refuse(Status::OutOfSync);
+        }
+        SubAction::Apply
     }
 
-    /// Hands it to the store.
-    pub(crate) fn take_shard(
+    /// Hands a `SubShard` to the store.
+    pub(crate) fn store_shard(
         &mut self,
         env: &mut dyn Env,
         at: usize,
@@ -131,18 +138,22 @@ impl Shared {
         frame: &Frame,
     ) -> Result<(), StoreError> {
         let (crcs, mut note) = ShardNote::split(frame.crcs.as_slice()).ok_or(StoreError::Invalid)?;
-        let (object, version, mask) = (frame.header.object, frame.header.version, frame.header.block_mask());
-        let is_hasty = self.bug(Bug::StableAtOnce);
+        let Header { object, version, .. } = frame.header;
+        let planted = self.config.planted;
         let store = self.store(at)?;
-        // Recovery names the state that it adds to by its digest.
-        if let (true, Base::Changes(base)) = (note.is_stable, &mut note.base) {
+
+        // Recovery names the state that it adds to by its digest, which `shard_action` has checked.
+        if note.is_stable
+            && let Base::Changes(base) = &mut note.base
+        {
             *base = store.lookup(object).version().unwrap_or_default();
         }
-        note.is_stable |= is_hasty;
-        store.change_shard(
-            env,
-            ticket,
-            ShardChange { object, version, note, mask, data: frame.payload.as_slice(), crcs },
-        )
+        if planted.has(Bug::StableAtOnce) {
+            note.is_stable = true;
+        }
+
+        let mask = frame.header.block_mask();
+        let data = frame.payload.as_slice();
+        store.change_shard(env, ticket, ShardChange { object, version, note, mask, data, crcs })
     }
 }

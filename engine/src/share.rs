@@ -12,14 +12,17 @@
 //!
 //! *Limit:* a member cannot tell for whom a coded pool's primary reads its shard, so those reads are nobody's.
 
-use crate::config::*;
+use crate::config::{
+    BACKGROUND_CREDIT_MAX_BYTES, BACKGROUND_SHARE, CLIENT_IDLE_MS, CLIENT_OP_COST_BYTES, Fraction, NS_PER_MS,
+    SPINDLE_CATCH_UP_MS, SPINDLE_IDLE_MS, SPINDLE_PAUSE_MAX_MS,
+};
 use reactor::Mono;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// What the background may do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Turn {
+pub(crate) enum BackgroundTurn {
     /// No client is being served: as much as its own bounds allow.
     Alone,
     /// The next piece, beside clients.
@@ -29,14 +32,14 @@ pub(crate) enum Turn {
 }
 
 /// The account of one core.
-pub(crate) struct Share {
+pub(crate) struct BackgroundShare {
     /// In bytes; negative after a piece larger than what had been earned.
     credit: i64,
     /// When clients count as gone.
     idle_at: Mono,
 }
 
-impl Share {
+impl BackgroundShare {
     pub(crate) fn new() -> Self {
         Self { credit: 0, idle_at: Mono(0) }
     }
@@ -44,25 +47,25 @@ impl Share {
     /// A client operation of this many bytes has ended.
     #[inline]
     pub(crate) fn earn(&mut self, now: Mono, bytes: u64) {
-        let (part, whole) = BACKGROUND_SHARE;
+        let Fraction { part, whole } = BACKGROUND_SHARE;
         let earned = (CLIENT_OP_COST_BYTES + bytes) * part / whole;
         self.credit = self.credit.saturating_add_unsigned(earned).min(BACKGROUND_CREDIT_MAX_BYTES);
         self.idle_at = now.plus_ms(CLIENT_IDLE_MS);
     }
 
-    pub(crate) fn turn(&self, now: Mono) -> Turn {
+    pub(crate) fn turn(&self, now: Mono) -> BackgroundTurn {
         self.turn_after(now, 0)
     }
 
     /// The same for work that is in no hurry: it is alone only when clients have been gone for this many milliseconds more.
-    pub(crate) fn turn_after(&self, now: Mono, ms: u64) -> Turn {
+    pub(crate) fn turn_after(&self, now: Mono, ms: u64) -> BackgroundTurn {
         let idle_at = self.idle_at.plus_ms(ms);
         if now >= idle_at {
-            Turn::Alone
+            BackgroundTurn::Alone
         } else if self.credit > 0 {
-            Turn::Beside
+            BackgroundTurn::Beside
         } else {
-            Turn::Wait(idle_at)
+            BackgroundTurn::Wait(idle_at)
         }
     }
 
@@ -90,14 +93,15 @@ pub struct Spindle {
 }
 
 impl Spindle {
-    pub(crate) fn turn(&self, now: Mono) -> Turn {
-        let (idle_at, due_at) = (Mono(self.idle_at.load(Relaxed)), Mono(self.due_at.load(Relaxed)));
+    pub(crate) fn turn(&self, now: Mono) -> BackgroundTurn {
+        let idle_at = Mono(self.idle_at.load(Relaxed));
+        let due_at = Mono(self.due_at.load(Relaxed));
         if now >= idle_at {
-            Turn::Alone
+            BackgroundTurn::Alone
         } else if now >= due_at {
-            Turn::Beside
+            BackgroundTurn::Beside
         } else {
-            Turn::Wait(due_at.min(idle_at))
+            BackgroundTurn::Wait(due_at.min(idle_at))
         }
     }
 
@@ -108,11 +112,11 @@ impl Spindle {
 
     /// The background has had this much of the disk's time.
     fn spend(&self, now: Mono, ns: u64) {
-        if self.turn(now) == Turn::Alone {
+        if self.turn(now) == BackgroundTurn::Alone {
             return self.due_at.store(now.0, Relaxed);
         }
-        let (part, whole) = BACKGROUND_SHARE;
-        let earliest = now.0.saturating_sub(SPINDLE_CATCH_UP_MS * 1_000_000);
+        let Fraction { part, whole } = BACKGROUND_SHARE;
+        let earliest = now.0.saturating_sub(SPINDLE_CATCH_UP_MS * NS_PER_MS);
         let due_at = self.due_at.load(Relaxed).max(earliest).saturating_add(ns.saturating_mul(whole) / part);
         self.due_at.store(due_at.min(now.plus_ms(SPINDLE_PAUSE_MAX_MS).0), Relaxed);
     }
@@ -120,14 +124,14 @@ impl Spindle {
 
 /// Whom a hard disk has worked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum User {
+pub(crate) enum SpindleUser {
     Client,
     Background,
     Unknown,
 }
 
 /// What a slice keeps of its hard disk.
-pub(crate) struct Head {
+pub(crate) struct SpindleAccount {
     pub(crate) spindle: Arc<Spindle>,
     /// Objects that the background may still begin in this batch.
     pub(crate) piece_left: usize,
@@ -139,28 +143,31 @@ pub(crate) struct Head {
     unbilled_ns: u64,
 }
 
-impl Head {
+impl SpindleAccount {
     pub(crate) fn new(spindle: Arc<Spindle>, busy_ns: u64) -> Self {
         Self { spindle, piece_left: 0, own_work: 0, busy_ns, unbilled_ns: 0 }
     }
 
     /// An operation has ended, and the slice has had one in flight for `busy_ns` in all.
-    pub(crate) fn ended(&mut self, now: Mono, busy_ns: u64) {
+    pub(crate) fn on_completion(&mut self, now: Mono, busy_ns: u64) {
         self.spindle.ended.fetch_add(1, Relaxed);
-        let since_last = now.0.saturating_sub(self.spindle.ended_at.swap(now.0, Relaxed));
-        self.unbilled_ns +=
-            busy_ns.saturating_sub(std::mem::replace(&mut self.busy_ns, busy_ns)).min(since_last);
+        let previous_end = Mono(self.spindle.ended_at.swap(now.0, Relaxed));
+
+        // Until the previous completion the disk worked for that one, which may have been another slice's.
+        let in_flight_ns = busy_ns.saturating_sub(self.busy_ns);
+        self.unbilled_ns += in_flight_ns.min(now.since(previous_end));
+        self.busy_ns = busy_ns;
     }
 
     /// What has ended since the last call was for this user. Returns the time that the background has had.
-    pub(crate) fn bill(&mut self, now: Mono, user: User) -> u64 {
+    pub(crate) fn bill(&mut self, now: Mono, user: SpindleUser) -> u64 {
         let ns = std::mem::take(&mut self.unbilled_ns);
         match user {
-            User::Client => self.spindle.idle_at.store(now.plus_ms(SPINDLE_IDLE_MS).0, Relaxed),
-            User::Background => self.spindle.spend(now, ns),
-            User::Unknown => {}
+            SpindleUser::Client => self.spindle.idle_at.store(now.plus_ms(SPINDLE_IDLE_MS).0, Relaxed),
+            SpindleUser::Background => self.spindle.spend(now, ns),
+            SpindleUser::Unknown => {}
         }
-        if user == User::Background { ns } else { 0 }
+        if user == SpindleUser::Background { ns } else { 0 }
     }
 }
 
@@ -174,22 +181,22 @@ mod tests {
     /// this long. Returns the pieces of a hundred seconds.
     fn pieces_beside_a_client(piece_ns: u64) -> u64 {
         let spindle = Arc::<Spindle>::default();
-        let mut heads = [0, 1].map(|_| Head::new(spindle.clone(), 0));
+        let mut heads = [0, 1].map(|_| SpindleAccount::new(spindle.clone(), 0));
         let (mut now, mut pieces) = (Mono(0), 0);
         while now.0 < 100_000 * MS {
             now = now.plus_ms(10);
-            heads[0].ended(now, now.0);
-            heads[0].bill(now, User::Client);
-            if spindle.turn(now) == Turn::Beside {
+            heads[0].on_completion(now, now.0);
+            heads[0].bill(now, SpindleUser::Client);
+            if spindle.turn(now) == BackgroundTurn::Beside {
                 now = now.plus_ms(10);
-                heads[1].ended(now, now.0);
+                heads[1].on_completion(now, now.0);
                 assert_eq!(heads[1].unbilled_ns, 10 * MS, "waiting for the other slice does not count");
                 heads[1].unbilled_ns = piece_ns;
-                heads[1].bill(now, User::Background);
+                heads[1].bill(now, SpindleUser::Background);
                 pieces += 1;
             }
         }
-        assert_eq!(spindle.turn(now.plus_ms(SPINDLE_IDLE_MS)), Turn::Alone);
+        assert_eq!(spindle.turn(now.plus_ms(SPINDLE_IDLE_MS)), BackgroundTurn::Alone);
         pieces
     }
 
@@ -201,34 +208,34 @@ mod tests {
 
     #[test]
     fn the_background_gets_its_share_of_a_busy_core_and_all_of_an_idle_one() {
-        let mut share = Share::new();
+        let mut share = BackgroundShare::new();
         let mut now = Mono(1_000_000_000);
-        assert_eq!(share.turn(now), Turn::Alone);
+        assert_eq!(share.turn(now), BackgroundTurn::Alone);
         let (mut client, mut background) = (0, 0u64);
         for op in 0..10_000 {
             now = now.plus_ns(100_000);
             let bytes = if op % 3 == 0 { 131_072 } else { 4_096 };
             share.earn(now, bytes);
             client += CLIENT_OP_COST_BYTES + bytes;
-            while share.turn(now) == Turn::Beside {
+            while share.turn(now) == BackgroundTurn::Beside {
                 share.spend(now, 50_000);
                 background += 50_000;
             }
         }
-        let (part, whole) = BACKGROUND_SHARE;
+        let Fraction { part, whole } = BACKGROUND_SHARE;
         let fair = client * part / whole;
         assert!(background.abs_diff(fair) <= 50_000 + BACKGROUND_CREDIT_MAX_BYTES as u64);
-        let Turn::Wait(until) = share.turn(now) else { panic!("it has spent all") };
-        assert_eq!(share.turn(until), Turn::Alone);
+        let BackgroundTurn::Wait(until) = share.turn(now) else { panic!("it has spent all") };
+        assert_eq!(share.turn(until), BackgroundTurn::Alone);
     }
 
     #[test]
     fn what_is_not_used_does_not_pile_up() {
-        let mut share = Share::new();
+        let mut share = BackgroundShare::new();
         let now = Mono(1_000_000_000);
         (0..1_000_000).for_each(|_| share.earn(now, 4_096));
         let mut pieces = 0;
-        while share.turn(now) == Turn::Beside {
+        while share.turn(now) == BackgroundTurn::Beside {
             share.spend(now, 131_072);
             pieces += 1;
         }

@@ -1,5 +1,11 @@
 //! What all placement groups of a core share: connections, peers, slices, the tables of what is in flight, and the
 //! background's rounds. None of it needs a primary, so a client can be answered without one.
+//!
+//! # Invariants
+//!
+//! - `slices` and `peers` only grow, so an index into either stays valid.
+//! - The control core gets messages in the order in which they were sent. Those beyond `OUTBOX_MAX` are dropped.
+//! - `ShutdownStage` only advances.
 
 use crate::compaction::Compactor;
 use crate::config::{CLIENT_OPS_MAX, DataCoreConfig, OUTBOX_MAX, PURGE_PARALLEL, SLICES_MAX};
@@ -10,7 +16,7 @@ use crate::hash::Table;
 use crate::holds::Holds;
 use crate::images::Images;
 use crate::layers::LayerTable;
-use crate::load::Meter;
+use crate::load::LoadMeter;
 use crate::metrics::CoreMetrics;
 use crate::msg::{MeshMessage, ToControl};
 use crate::op::{Obj, Op};
@@ -20,11 +26,12 @@ use crate::read_quota::ReadQuota;
 use crate::rights::ImageNames;
 use crate::rounds::Rounds;
 use crate::session::{Conn, Sessions};
-use crate::share::{Share, Turn};
+use crate::share::{BackgroundShare, BackgroundTurn};
 use crate::slab::{Key, Slab};
 use crate::slices::SliceState;
 use crate::stripe::Coders;
 use placement::Settings;
+use reactor::invariant::impossible;
 use reactor::session::Gate;
 use reactor::{ConnId, Env, Mono, Token};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -37,8 +44,8 @@ use wire::{CONTROL_CORE, Header, ObjectId, SessionId, SliceId, Status};
 pub(crate) struct Shared {
     pub(crate) config: DataCoreConfig,
     pub(crate) metrics: Arc<CoreMetrics>,
-    /// From the first time that somebody asks for the rates.
-    pub(crate) meter: Option<Box<Meter>>,
+    /// Counts the load by image, once somebody has asked for the rates.
+    pub(crate) meter: Option<Box<LoadMeter>>,
     /// This core's own session towards peers, drawn at start.
     pub(crate) session: SessionId,
     pub(crate) lease_until: Mono,
@@ -60,13 +67,14 @@ pub(crate) struct Shared {
     pub(crate) gathers: Slab<Gather>,
     pub(crate) coders: Coders,
     pub(crate) compactor: Compactor,
-    pub(crate) share: Share,
+    pub(crate) share: BackgroundShare,
     /// Some slice lies on a hard disk.
     pub(crate) has_spindles: bool,
     pub(crate) rounds: Rounds,
-    pub(crate) outbox: VecDeque<ToControl>,
+    outbox: VecDeque<ToControl>,
     /// When the earliest timer in force fires; `None` when there is none.
-    pub(crate) armed: Option<Mono>,
+    armed: Option<Mono>,
+    /// A buffer for the steps of listings, kept so that they do not allocate.
     pub(crate) list_scratch: Vec<engine_store::ListEntry>,
 }
 
@@ -97,7 +105,9 @@ impl ClusterSettings {
 }
 
 /// Top byte of this core's timer tokens.
-pub(crate) const TOKEN_TIMER: u8 = 0x01;
+const TOKEN_TIMER: u8 = 0x01;
+/// The pause before a full mesh is tried again.
+const MESH_RETRY_MS: u64 = 1;
 
 /// Where a stop stands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -135,7 +145,7 @@ impl Shared {
             gathers: Slab::with_capacity(0),
             coders: Coders::default(),
             compactor: Compactor::new(),
-            share: Share::new(),
+            share: BackgroundShare::new(),
             has_spindles: false,
             rounds: Rounds::default(),
             outbox: VecDeque::new(),
@@ -151,16 +161,38 @@ impl Shared {
 
     /// Whether primaries of this node may serve now.
     pub(crate) fn lease_holds(&self, env: &dyn Env) -> bool {
-        env.now() < self.lease_until || self.bug(Bug::ReadFromStalePrimary)
+        if self.bug(Bug::ReadFromStalePrimary) {
+            return true;
+        }
+        env.now() < self.lease_until
     }
 
-    /// Why a client's change must not be made, if so. Flattening changes nothing that a holder could tell.
+    /// Whether no stop has begun.
+    #[inline]
+    pub(crate) fn is_running(&self) -> bool {
+        matches!(self.life, ShutdownStage::Running)
+    }
+
+    /// Whether a stop has come as far as closing the stores. Until then, members go on working for their primaries.
+    #[inline]
+    pub(crate) fn is_closing(&self) -> bool {
+        matches!(self.life, ShutdownStage::Closing(_) | ShutdownStage::Stopped)
+    }
+
+    /// Why a client's change must not be made, if so.
     #[inline]
     pub(crate) fn refusal(&self, op: &Op) -> Option<Status> {
-        let refusal = self
-            .fenced(op.kind, &op.header)
-            .or_else(|| self.cluster_settings.images.refusal(op.kind, &op.header));
-        refusal.filter(|_| op.header.flags & FLAG_BACKGROUND == 0)
+        // Flattening changes nothing that a holder could see.
+        if op.header.flags & FLAG_BACKGROUND != 0 {
+            return None;
+        }
+
+        let ClusterSettings { holds, images, .. } = &self.cluster_settings;
+        let mut by_hold = holds.refusal(op.kind, &op.header);
+        if self.bug(Bug::IgnoreHolds) {
+            by_hold = None;
+        }
+        by_hold.or_else(|| images.refusal(op.kind, &op.header))
     }
 
     pub(crate) fn slice_at(&self, slice: SliceId) -> Option<usize> {
@@ -168,9 +200,9 @@ impl Shared {
     }
 
     /// Whether a piece of background work may begin now; if not, the loop comes back to it.
-    pub(crate) fn background_turn(&mut self, env: &mut dyn Env) -> Turn {
+    pub(crate) fn background_turn(&mut self, env: &mut dyn Env) -> BackgroundTurn {
         let turn = self.share.turn(env.now());
-        if let Turn::Wait(until) = turn {
+        if let BackgroundTurn::Wait(until) = turn {
             self.wake_at(env, until);
         }
         turn
@@ -190,8 +222,8 @@ impl Shared {
         }
     }
 
-    /// Tells the control core. Order is kept; what does not fit waits for the next batch.
-    pub(crate) fn tell(&mut self, msg: ToControl) {
+    /// Queues a message for the control core. It leaves at the end of the batch, or when the mesh has room.
+    pub(crate) fn send_control(&mut self, msg: ToControl) {
         if self.outbox.len() < OUTBOX_MAX {
             self.outbox.push_back(msg);
         } else {
@@ -199,21 +231,33 @@ impl Shared {
         }
     }
 
-    /// Whether `tell` would drop a message now.
-    pub(crate) fn is_told_too_much(&self) -> bool {
+    /// Whether `send_control` would drop a message now.
+    pub(crate) fn is_outbox_full(&self) -> bool {
         self.outbox.len() >= OUTBOX_MAX
+    }
+
+    pub(crate) fn is_outbox_empty(&self) -> bool {
+        self.outbox.is_empty()
     }
 
     pub(crate) fn drain_outbox(&mut self, env: &mut dyn Env) {
         while let Some(msg) = self.outbox.pop_front() {
-            if let Err((_, msg)) = env.post(CONTROL_CORE, msg.into_mesh()) {
-                if let Ok(msg) = ToControl::from_mesh(msg) {
-                    self.outbox.push_front(msg);
+            if let Err((_, returned)) = env.post(CONTROL_CORE, msg.into_mesh()) {
+                match ToControl::from_mesh(returned) {
+                    Ok(msg) => self.outbox.push_front(msg),
+                    Err(_) => impossible(),
                 }
-                self.wake_in(env, 1);
-                return;
+                return self.wake_in(env, MESH_RETRY_MS);
             }
         }
+    }
+
+    /// Disarms the timer if it is due, and returns whether it was.
+    ///
+    /// Timers cannot be cancelled, so one that an earlier one has replaced still fires. If each of those armed the next,
+    /// they would multiply until the core did nothing else.
+    pub(crate) fn take_due_timer(&mut self, now: Mono) -> bool {
+        self.armed.take_if(|due| *due <= now).is_some()
     }
 
     /// Makes sure that a timer fires at `at` or before.

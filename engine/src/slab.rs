@@ -2,7 +2,13 @@
 //!
 //! A key is 56 bits: slot number and the slot's turn. The top byte of a ticket or request number stays
 //! free for whoever hands keys out, so that one 64-bit number says whose it is.
+//!
+//! # Invariants
+//!
+//! - A slot is either free or has a value. Each removal advances its turn, so the old key no longer resolves.
+//! - An entry is in the list of at most one owner, and only that owner removes it.
 
+use reactor::invariant::holds;
 use reactor::prefetch_all;
 use std::marker::PhantomData;
 
@@ -12,7 +18,8 @@ pub(crate) struct Key(u64);
 
 /// Bits of a key.
 pub(crate) const KEY_BITS: u32 = 56;
-const TURN_MASK: u32 = (1 << 24) - 1;
+const SLOT_BITS: u32 = u32::BITS;
+const TURN_MASK: u32 = (1 << (KEY_BITS - SLOT_BITS)) - 1;
 
 impl Default for Key {
     fn default() -> Self {
@@ -24,15 +31,15 @@ impl Key {
     pub(crate) const NONE: Key = Key((1 << KEY_BITS) - 1);
 
     fn new(slot: u32, turn: u32) -> Self {
-        Self(u64::from(turn) << 32 | u64::from(slot))
+        Self(u64::from(turn) << SLOT_BITS | u64::from(slot))
     }
 
     fn slot(self) -> usize {
-        (self.0 & 0xffff_ffff) as usize
+        self.0 as u32 as usize
     }
 
     fn turn(self) -> u32 {
-        (self.0 >> 32) as u32 & TURN_MASK
+        (self.0 >> SLOT_BITS) as u32 & TURN_MASK
     }
 
     /// This key with a class in the top byte.
@@ -84,12 +91,13 @@ impl<T> Slab<T> {
             slot.value = Some(value);
             return Key::new(at, slot.turn);
         }
+
         let at = self.slots.len() as u32;
         self.slots.push(Slot { turn: 0, before: NO_SLOT, after: NO_SLOT, value: Some(value) });
         Key::new(at, 0)
     }
 
-    /// The `nth` value from here on will be inserted soon, if none is removed: its place is asked of memory.
+    /// Prefetches the slot that the `nth` insertion from now will take, if nothing is removed before.
     #[inline]
     pub(crate) fn prefetch(&self, nth: usize) {
         let Some(free) = self.free.len().checked_sub(nth + 1).and_then(|at| self.free.get(at)) else {
@@ -176,8 +184,10 @@ impl<T> Owned<T> {
         if let Some(slot) = slab.slots.get_mut(after as usize) {
             slot.before = self.first;
         }
+
         let slot = slab.slots.get_mut(key.slot())?;
-        (slot.before, slot.after) = (NO_SLOT, after);
+        slot.before = NO_SLOT;
+        slot.after = after;
         slot.value.as_mut()
     }
 
@@ -187,15 +197,19 @@ impl<T> Owned<T> {
         let slot =
             slab.slots.get_mut(key.slot()).filter(|slot| slot.turn == key.turn() && slot.value.is_some())?;
         slot.turn = (slot.turn + 1) & TURN_MASK;
-        let (before, after) = (slot.before, slot.after);
-        debug_assert!(before != NO_SLOT || self.first as usize == key.slot());
+
+        let Slot { before, after, .. } = *slot;
         match slab.slots.get_mut(before as usize) {
             Some(slot) => slot.after = after,
-            None => self.first = after,
+            None => {
+                holds(self.first as usize == key.slot());
+                self.first = after;
+            }
         }
         if let Some(slot) = slab.slots.get_mut(after as usize) {
             slot.before = before;
         }
+
         slab.free.push(key.slot() as u32);
         Some(&mut slab.slots.get_mut(key.slot())?.value)
     }
@@ -214,7 +228,8 @@ impl<T> Owned<T> {
 
     /// The keys of the wanted entries, in the table's order.
     pub(crate) fn select(&self, slab: &Slab<T>, wanted: impl Fn(&T) -> bool) -> Vec<Key> {
-        let (mut keys, mut at) = (Vec::new(), self.first);
+        let mut keys = Vec::new();
+        let mut at = self.first;
         while let Some(slot) = slab.slots.get(at as usize) {
             if slot.value.as_ref().is_some_and(&wanted) {
                 keys.push(Key::new(at, slot.turn));

@@ -1,17 +1,23 @@
-//! The core's slices: opening their stores, giving them their completions, hearing their events.
+//! The core's slices: their stores, their life cycle, and what is reported of them.
+//!
+//! # Invariants
+//!
+//! - Only an `Open` slice is given operations. A failed one keeps its store, which takes the device's late completions.
+//! - Whoever gives a store an operation sets `has_unflushed`, so that it is submitted at the end of the batch.
+//! - The top byte of a disk token names its slice.
 
-use crate::config::*;
-use crate::disk_health::{Fault, NO_CHECKPOINTS, Watch};
+use crate::config::{DataCoreConfig, SLICES_MAX, SliceConfig};
+use crate::disk_health::{DiskWatch, Fault, NO_CHECKPOINTS};
 use crate::metrics::SliceMetrics;
 use crate::msg::ToControl;
 use crate::reopen::ReopenBackoff;
-use crate::share::Head;
-use crate::shared::{Shared, ShutdownStage};
+use crate::share::SpindleAccount;
+use crate::shared::Shared;
 use crate::slab::KEY_BITS;
 use engine_store::{Group, SliceStore, StoreError, StoreOptions, StoreStats, TokenRange};
 use placement::{FailureReason, Memory, SliceCondition, SliceStat};
 use reactor::invariant::OrBug;
-use reactor::{ConnId, DiskIndex, Env, Frame};
+use reactor::{ConnId, DiskIndex, Env, Frame, Token};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use wire::{PgId, SliceId};
@@ -19,6 +25,23 @@ use wire::{PgId, SliceId};
 /// Disk operations one store may have in flight: twice its reads, so that reads of several parts and the
 /// commits beside them find tokens.
 const TOKENS_PER_SLICE: u32 = 4096;
+
+/// The top byte of the first slice's disk tokens. The others follow.
+const TOKEN_SLICES: u8 = 0x80;
+
+/// The index of the slice whose store has submitted a disk operation.
+#[inline]
+pub(crate) fn slice_of_token(token: Token) -> Option<usize> {
+    let class = (token.0 >> KEY_BITS) as u8;
+    class.checked_sub(TOKEN_SLICES).map(usize::from)
+}
+
+/// What the control core was last sent of a slice.
+#[derive(Clone, PartialEq)]
+struct SliceReport {
+    stat: SliceStat,
+    generation: u64,
+}
 
 /// Where a slice stands.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -40,7 +63,7 @@ pub(crate) struct SliceState {
     /// Sub-operations that wait for room in the store, in order; later ones queue behind.
     pub(crate) parked: VecDeque<(ConnId, Frame)>,
     /// Its hard disk, if it lies on one.
-    pub(crate) head: Option<Head>,
+    pub(crate) head: Option<SpindleAccount>,
     /// Other primaries' background work that waits for that disk's turn; `SUB_OPS_MAX` at most.
     pub(crate) deferred: VecDeque<(ConnId, Frame)>,
     /// Something was submitted since the last flush.
@@ -54,19 +77,22 @@ pub(crate) struct SliceState {
     /// For how many ticks it has been able to read its object pages.
     pub(crate) readable_ticks: u32,
     /// What its device has shown.
-    pub(crate) watch: Watch,
+    pub(crate) watch: DiskWatch,
     /// What is wrong with a slice that stays because nobody else has what it holds.
     pub(crate) kept_despite: Option<(Fault, FailureReason)>,
     pub(crate) reopen: ReopenBackoff,
     pub(crate) metrics: Arc<SliceMetrics>,
     /// What it has added to the needs of the node, and its share.
-    pub(crate) memory: Memory,
-    reported: Option<(SliceStat, u64)>,
+    memory: Memory,
+    reported: Option<SliceReport>,
 }
 
 impl SliceState {
     pub(crate) fn new(at: usize, config: &SliceConfig, core: &DataCoreConfig) -> Self {
-        core.memory.iter().for_each(|memory| memory.add_slice(config.geometry.len));
+        if let Some(budget) = &core.memory {
+            budget.add_slice(config.geometry.len);
+        }
+
         let first = u64::from(TOKEN_SLICES + at as u8) << KEY_BITS;
         Self {
             id: config.geometry.slice,
@@ -82,7 +108,7 @@ impl SliceState {
             failing: false,
             erasing: false,
             readable_ticks: 0,
-            watch: Watch::default(),
+            watch: DiskWatch::default(),
             kept_despite: None,
             reopen: ReopenBackoff::default(),
             metrics: core.metrics.slice(config.geometry.slice),
@@ -92,10 +118,10 @@ impl SliceState {
     }
 
     pub(crate) fn open(&mut self, env: &mut dyn Env, core: &DataCoreConfig) {
-        let share = core.memory.as_ref().map(|memory| memory.share_out(self, &StoreStats::default()));
-        let memory_bytes = share.unwrap_or(core.store.memory_bytes);
+        let memory_bytes = self.update_memory(core, &StoreStats::default());
         let hard_disk = core.store.hard_disk || self.head.is_some();
         let options = StoreOptions { cluster: Some(core.cluster), memory_bytes, hard_disk, ..core.store };
+
         let store = SliceStore::open(env, self.config.disk, self.config.geometry, options, self.tokens);
         self.store = Some(Box::new(store));
         self.has_unflushed = true;
@@ -106,8 +132,50 @@ impl SliceState {
         self.has_unflushed || self.has_backlog
     }
 
-    pub(crate) fn size(&self) -> u64 {
-        self.config.geometry.len
+    #[inline]
+    pub(crate) fn is_open(&self) -> bool {
+        matches!(self.life, SliceLife::Open)
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        matches!(self.life, SliceLife::Failed(_))
+    }
+
+    /// Counts the slice's needs against the node's budget. Returns the bytes that its store may take.
+    fn update_memory(&mut self, core: &DataCoreConfig, stats: &StoreStats) -> usize {
+        match &core.memory {
+            Some(budget) => budget.share_out(&mut self.memory, self.config.geometry.len, stats),
+            None => core.store.memory_bytes,
+        }
+    }
+
+    fn update_metrics(&self, stat: &SliceStat, store: &StoreStats) {
+        let metrics = &self.metrics;
+        metrics.open.set(u64::from(self.is_open()));
+        metrics.size_bytes.set(stat.size_bytes);
+        metrics.used_bytes.set(stat.used_bytes);
+        metrics.objects.set(stat.objects);
+        metrics.tentative.set(self.store.as_deref().map_or(0, |store| store.tentative().count() as u64));
+
+        metrics.memory_bytes.set(store.index_bytes + store.overlay_bytes + store.map_bytes);
+        metrics.memory_needed_bytes.set(self.memory.needed_bytes());
+        metrics.memory_budget_bytes.set(self.memory.budget_bytes);
+        metrics.map_misses.set(store.page_misses);
+
+        metrics.ordered_bytes.set(store.ordered_blocks * wire::BLOCK_BYTES as u64);
+        metrics.ordered_pieces.set(store.ordered_pieces);
+        metrics.scattered_objects.set(store.scattered_objects);
+        metrics.front_bytes.set(store.front_bytes);
+        metrics.front_used_bytes.set(store.front_used_bytes);
+        metrics.front_objects.set(store.front_objects);
+        metrics.moved_bytes.set(store.moved_bytes);
+
+        metrics.discarded_bytes.set(store.discarded_bytes);
+        metrics.device_read_bytes.set(store.read_bytes);
+        metrics.device_written_bytes.set(store.written_bytes);
+        metrics.device_ops.set(store.device_ops);
+        metrics.device_wait_ns.set(store.device_wait_ns);
+        metrics.device_busy_ns.set(store.device_busy_ns);
     }
 
     pub(crate) fn disk(&self) -> DiskIndex {
@@ -136,6 +204,7 @@ impl SliceState {
                 store.close(env);
                 self.life = SliceLife::Closed;
             }
+            // It has failed, or is closed already.
             _ => {}
         }
     }
@@ -190,8 +259,6 @@ impl SliceState {
         }
     }
 }
-/// Top byte of the first slice's disk tokens; the others follow.
-pub(crate) const TOKEN_SLICES: u8 = 0x80;
 
 impl Shared {
     pub(crate) fn open_slices(&mut self, env: &mut dyn Env) {
@@ -200,26 +267,32 @@ impl Shared {
         }
     }
 
-    /// Slices of a disk that has come while the core runs: opened in steps like those of the start, beside everything.
-    pub(crate) fn take_slices(&mut self, env: &mut dyn Env, slices: Vec<SliceConfig>) {
+    /// Opens the slices of a disk that was added while the core runs.
+    pub(crate) fn add_slices(&mut self, env: &mut dyn Env, slices: Vec<SliceConfig>) {
         for config in slices {
-            let (slice, at) = (config.geometry.slice, self.slices.len());
-            let why = match (at < SLICES_MAX, self.slice_at(slice), self.life) {
-                (_, _, life) if life != ShutdownStage::Running => "the node is stopping".to_owned(),
-                (_, Some(_), _) => {
-                    "this process had the slice before: restart the node to take it again".to_owned()
-                }
-                (false, _, _) => format!("the core has {SLICES_MAX} slices, and that is the most"),
-                _ => {
-                    let mut state = SliceState::new(at, &config, &self.config);
-                    state.open(env, &self.config);
-                    self.slices.push(state);
-                    continue;
-                }
-            };
-            tracing::error!(%slice, why, "a slice is not taken");
-            self.tell(ToControl::SliceOpened { slice, result: Err(why) });
+            if let Err(why) = self.add_slice(env, &config) {
+                let slice = config.geometry.slice;
+                tracing::error!(%slice, why, "a slice is not taken");
+                self.send_control(ToControl::SliceOpened { slice, result: Err(why) });
+            }
         }
+    }
+
+    fn add_slice(&mut self, env: &mut dyn Env, config: &SliceConfig) -> Result<(), String> {
+        if !self.is_running() {
+            return Err("the node is stopping".to_owned());
+        }
+        if self.slice_at(config.geometry.slice).is_some() {
+            return Err("this process had the slice before: restart the node to take it again".to_owned());
+        }
+        if self.slices.len() >= SLICES_MAX {
+            return Err(format!("the core has {SLICES_MAX} slices, and that is the most"));
+        }
+
+        let mut slice = SliceState::new(self.slices.len(), config, &self.config);
+        slice.open(env, &self.config);
+        self.slices.push(slice);
+        Ok(())
     }
 
     /// The store of the slice at `at`, for an operation.
@@ -235,7 +308,7 @@ impl Shared {
     /// Lets stores with nothing in flight settle what they have written last, and tells drives what is free.
     pub(crate) fn rest_stores(&mut self, env: &mut dyn Env) {
         for slice in &mut self.slices {
-            if slice.life == SliceLife::Open
+            if slice.is_open()
                 && let Some(store) = slice.store.as_deref_mut()
             {
                 store.rest();
@@ -246,44 +319,28 @@ impl Shared {
     }
 
     /// Gives every slice its share of memory, and reports those whose numbers changed.
-    pub(crate) fn slice_stats(&mut self) {
+    pub(crate) fn publish_slice_stats(&mut self) {
         for at in 0..self.slices.len() {
-            let drops = self.is_told_too_much();
+            let can_send = !self.is_outbox_full();
             let Some(slice) = self.slices.get_mut(at).or_bug() else { continue };
-            let memory = slice.stats();
-            let share = self.config.memory.as_ref().map(|budget| budget.share_out(slice, &memory));
+            let stats = slice.stats();
+            let memory_bytes = slice.update_memory(&self.config, &stats);
             if let Some(store) = slice.store.as_deref_mut() {
-                store.set_memory(share.unwrap_or(self.config.store.memory_bytes));
+                store.set_memory(memory_bytes);
             }
-            let stat = slice.stat(&memory);
-            let metrics = &slice.metrics;
-            metrics.open.set(u64::from(slice.life == SliceLife::Open));
-            metrics.size_bytes.set(stat.size_bytes);
-            metrics.used_bytes.set(stat.used_bytes);
-            metrics.objects.set(stat.objects);
-            metrics.tentative.set(slice.store.as_deref().map_or(0, |store| store.tentative().count() as u64));
-            metrics.discarded_bytes.set(memory.discarded_bytes);
-            metrics.memory_bytes.set(memory.index_bytes + memory.overlay_bytes + memory.map_bytes);
-            metrics.memory_needed_bytes.set(slice.memory.needed_bytes());
-            metrics.memory_budget_bytes.set(slice.memory.budget_bytes);
-            metrics.map_misses.set(memory.page_misses);
-            metrics.ordered_bytes.set(memory.ordered_blocks * wire::BLOCK_BYTES as u64);
-            metrics.ordered_pieces.set(memory.ordered_pieces);
-            metrics.scattered_objects.set(memory.scattered_objects);
-            metrics.front_bytes.set(memory.front_bytes);
-            metrics.front_used_bytes.set(memory.front_used_bytes);
-            metrics.front_objects.set(memory.front_objects);
-            metrics.moved_bytes.set(memory.moved_bytes);
-            metrics.device_read_bytes.set(memory.read_bytes);
-            metrics.device_written_bytes.set(memory.written_bytes);
-            metrics.device_ops.set(memory.device_ops);
-            metrics.device_wait_ns.set(memory.device_wait_ns);
-            metrics.device_busy_ns.set(memory.device_busy_ns);
-            let generation = slice.generation();
-            if !drops && slice.reported.as_ref() != Some(&(stat.clone(), generation)) {
-                slice.reported = Some((stat.clone(), generation));
+
+            let report = SliceReport { stat: slice.stat(&stats), generation: slice.generation() };
+            slice.update_metrics(&report.stat, &stats);
+
+            // A report that would be dropped must not count as sent.
+            if can_send && slice.reported.as_ref() != Some(&report) {
+                slice.reported = Some(report.clone());
                 let slice = slice.id;
-                self.tell(ToControl::SliceStat { slice, stat, generation });
+                self.send_control(ToControl::SliceStat {
+                    slice,
+                    stat: report.stat,
+                    generation: report.generation,
+                });
             }
         }
     }
@@ -291,7 +348,7 @@ impl Shared {
     /// What scrubs on this core may read per second.
     pub(crate) fn scrub_bytes_per_second(&self) -> u64 {
         let reports = self.slices.iter().filter_map(|slice| slice.reported.as_ref());
-        self.config.scrub_rate.bytes_per_second(reports.map(|(stat, _)| stat.used_bytes).sum())
+        self.config.scrub_rate.bytes_per_second(reports.map(|report| report.stat.used_bytes).sum())
     }
 
     /// What a slice of this core holds of a PG; `None` while that is not known.

@@ -1,4 +1,4 @@
-//! Classes of store tickets (top byte).
+//! Classes of store tickets. A ticket is a class in the top byte and a `Key` below it, and `core::route` finds its owner by both.
 
 /// Nobody waits.
 pub(crate) const NONE: u8 = 0;
@@ -14,15 +14,15 @@ pub(crate) const SCRUB: u8 = 4;
 pub(crate) const ERASE: u8 = 5;
 /// An object is put together (`fetch::Fetch`).
 pub(crate) const FETCH: u8 = 6;
-/// Compaction reads an object (`compaction::Job`).
+/// Compaction reads an object (`compaction::CompactionJob`).
 pub(crate) const COMPACT: u8 = 7;
 /// The own shard is read (`coded::RowRead`).
 pub(crate) const ROWS: u8 = 8;
 /// The other blocks of the rows that an `Op` changes.
 pub(crate) const UNTOUCHED: u8 = 9;
-/// The same for the next step of a `compaction::Job`.
+/// The same for the next step of a `compaction::CompactionJob`.
 pub(crate) const COMPACT_UNTOUCHED: u8 = 10;
 /// The own store takes the winner of a divergence. The key is the PG's.
 pub(crate) const COMPLETE: u8 = 11;
-/// Plus its first block: a run of a `gather::Gather`.
+/// A run of a `gather::Gather`. Its first block is added to the class.
 pub(crate) const GATHER: u8 = 0x20;

@@ -1,11 +1,13 @@
 //! The core gives compaction its turns. `crate::compaction` has the rules.
 
 use super::DataCore;
-use crate::compaction::{Job, PARALLEL, PAUSE_MAX_MS, Pass, Progress};
-use crate::config::ERASE_COST_BYTES;
+use crate::compaction::{
+    COMPACTION_PARALLEL, COMPACTION_PARALLEL_BUSY, CompactionJob, CompactionPass, CompactionStage,
+    PAUSE_MAX_MS,
+};
+use crate::config::{ERASE_COST_BYTES, NS_PER_MS};
 use crate::primary::PgEvent;
-use crate::share::Turn;
-use crate::shared::ShutdownStage;
+use crate::share::BackgroundTurn;
 use crate::slab::Key;
 use placement::pg_of;
 use reactor::invariant::OrBug;
@@ -14,123 +16,144 @@ use wire::{ImageId, Layer, ObjectId, PoolId};
 
 /// Stacks looked at in one turn: some tens of microseconds.
 const STACKS_PER_TURN: usize = 32;
-/// Pause before a pass that had to leave something is repeated, in milliseconds: at least, and in multiples of what it took.
-const RETRY: (u64, u64) = (1_000, 4);
+/// What examining a stack costs the background's share.
+const STACK_COST_BYTES: u64 = ERASE_COST_BYTES / 8;
+/// An incomplete pass is repeated after this multiple of the time that it took, and no sooner than `PAUSE_MIN_MS`.
+const PAUSE_FACTOR: u64 = 4;
+const PAUSE_MIN_MS: u64 = 1_000;
 
 impl DataCore {
     #[inline]
     pub(crate) fn pump_compaction(&mut self, env: &mut dyn Env) {
-        if self.shared.compactor.next.is_some() {
+        if self.shared.compactor.has_work() {
             self.compaction_turn(env);
         }
     }
 
     fn compaction_turn(&mut self, env: &mut dyn Env) {
-        if self.shared.life != ShutdownStage::Running || !self.shared.cluster_settings.images.are_confirmed()
-        {
+        if !self.shared.is_running() || !self.shared.cluster_settings.images.are_confirmed() {
             return;
         }
-        let Some(mut pass) = self.shared.compactor.pass.take().or_else(|| self.next_pass(env)) else {
+        let Some(mut pass) = self.shared.compactor.pass.take().or_else(|| self.begin_compaction_pass(env))
+        else {
             return;
         };
-        let turn = match self.shared.piece_left(pass.at) {
-            // `open_pieces` brings the loop back.
-            Some(0) => Turn::Wait(env.now()),
-            Some(_) => Turn::Beside,
-            None => self.shared.background_turn(env),
-        };
-        let parallel = match turn {
-            Turn::Alone => PARALLEL.0,
-            Turn::Beside => PARALLEL.1,
-            Turn::Wait(_) => 0,
-        };
-        if parallel > 0 {
-            self.shared.compactor.jobs.keys().into_iter().for_each(|job| self.step_job(env, &mut pass, job));
+
+        let jobs_max = self.compaction_jobs_max(env, pass.at);
+        if jobs_max > 0 {
+            for job in self.shared.compactor.jobs.keys() {
+                self.step_job(env, &mut pass, job);
+            }
         }
-        let goes_on = |core: &Self, pass: &Pass| {
-            core.shared.compactor.jobs.len() < parallel && pass.at < core.shared.slices.len()
-        };
         for _ in 0..STACKS_PER_TURN {
-            if !goes_on(self, &pass) {
+            if !self.may_begin_job(&pass, jobs_max) {
                 break;
             }
             self.next_stack(env, &mut pass);
         }
+
         let is_over = pass.at >= self.shared.slices.len() && self.shared.compactor.jobs.len() == 0;
-        if is_over || goes_on(self, &pass) {
+        if is_over || self.may_begin_job(&pass, jobs_max) {
             self.shared.wake_in(env, 0);
         }
-        if !is_over {
+        if is_over {
+            self.end_compaction_pass(&pass, env.now());
+        } else {
             self.shared.compactor.pass = Some(pass);
-        } else if let Some(names) = self.pass_over_names(&pass) {
-            self.shared.compactor.pass = Some(Pass { left: pass.left, ..names });
-        } else if pass.left {
-            let pause_ms = (env.now().since(pass.began) / 1_000_000 * RETRY.1).clamp(RETRY.0, PAUSE_MAX_MS);
-            self.shared.compactor.want(pass.next.image, env.now().plus_ms(pause_ms));
         }
     }
 
-    fn next_pass(&mut self, env: &mut dyn Env) -> Option<Pass> {
-        let (compactor, now) = (&mut self.shared.compactor, env.now());
-        // The tick comes by here.
-        compactor.next.filter(|next| *next <= now)?;
-        let first = compactor.due.iter().map(|(image, at)| (*at, *image)).min();
-        compactor.next = first.map(|(at, _)| at);
-        let (_, image) = first.filter(|(at, _)| *at <= now)?;
-        compactor.due.remove(&image);
+    /// How many jobs the background's share allows now on a slice.
+    fn compaction_jobs_max(&mut self, env: &mut dyn Env, at: usize) -> usize {
+        match self.shared.piece_left(at) {
+            // `open_pieces` wakes the loop for the hard disk's next turn.
+            Some(0) => 0,
+            Some(_) => COMPACTION_PARALLEL_BUSY,
+            None => match self.shared.background_turn(env) {
+                BackgroundTurn::Alone => COMPACTION_PARALLEL,
+                BackgroundTurn::Beside => COMPACTION_PARALLEL_BUSY,
+                BackgroundTurn::Wait(_) => 0,
+            },
+        }
+    }
+
+    fn may_begin_job(&self, pass: &CompactionPass, jobs_max: usize) -> bool {
+        self.shared.compactor.jobs.len() < jobs_max && pass.at < self.shared.slices.len()
+    }
+
+    fn begin_compaction_pass(&mut self, env: &mut dyn Env) -> Option<CompactionPass> {
+        let now = env.now();
+        let image = self.shared.compactor.take_due(now)?;
+        // If this image needs no pass, the next one must not wait for an event.
         self.shared.wake_in(env, 0);
+
         let pools = self.shared.cluster_settings.layers.of(image)?.record()?.pools();
         pools.iter().find_map(|pool| self.pass_over(image, pool, now))
     }
 
+    fn end_compaction_pass(&mut self, pass: &CompactionPass, now: Mono) {
+        if let Some(names) = self.pass_over_names(pass) {
+            self.shared.compactor.pass = Some(CompactionPass { is_incomplete: pass.is_incomplete, ..names });
+        } else if pass.is_incomplete {
+            let took_ms = now.since(pass.began) / NS_PER_MS;
+            let pause_ms = (took_ms * PAUSE_FACTOR).clamp(PAUSE_MIN_MS, PAUSE_MAX_MS);
+            self.shared.compactor.want(pass.next.image, now.plus_ms(pause_ms));
+        }
+    }
+
     /// What follows a pass over the data of a volume that has a names pool.
-    fn pass_over_names(&self, ended: &Pass) -> Option<Pass> {
+    fn pass_over_names(&self, ended: &CompactionPass) -> Option<CompactionPass> {
         let pool = self.shared.names_pool_of(ended.next.image).filter(|pool| *pool != ended.next.pool)?;
         self.pass_over(ended.next.image, pool, ended.began)
     }
 
-    /// `None` if this core has no PG of the pool.
-    fn pass_over(&self, image: ImageId, pool: PoolId, began: Mono) -> Option<Pass> {
-        let pg_count = self
-            .pgs
-            .iter()
-            .filter_map(|(_, pg)| pg.update.as_ref())
-            .find(|update| update.pool.id == pool)?
-            .pool
-            .pg_count;
-        Some(Pass { at: 0, next: ObjectId { pool, image, index: 0 }, pg_count, began, left: false })
+    /// A new pass over an image's objects in a pool, unless this core has no PG of that pool.
+    fn pass_over(&self, image: ImageId, pool: PoolId, began: Mono) -> Option<CompactionPass> {
+        let pg_count = self.updates().find(|update| update.pool.id == pool)?.pool.pg_count;
+        Some(CompactionPass {
+            at: 0,
+            next: ObjectId { pool, image, index: 0 },
+            pg_count,
+            began,
+            is_incomplete: false,
+        })
     }
 
-    fn next_stack(&mut self, env: &mut dyn Env, pass: &mut Pass) {
+    fn next_stack(&mut self, env: &mut dyn Env, pass: &mut CompactionPass) {
         let found = self.shared.store_ref(pass.at).and_then(|store| store.next_stack(pass.next));
         let Some(index) = found.filter(|index| *index < u64::MAX) else {
-            (pass.at, pass.next.index) = (pass.at + 1, 0);
+            pass.at += 1;
+            pass.next.index = 0;
             return;
         };
+
         let object = ObjectId { index, ..pass.next }.in_layer(Layer::BASE);
-        self.shared.spend(pass.at, env.now(), ERASE_COST_BYTES / 8);
+        self.shared.spend(pass.at, env.now(), STACK_COST_BYTES);
+
         let leads = |pg: &Key| self.primary(*pg).is_some_and(|primary| primary.at == pass.at);
         let Some(pg) = self.pg_key(pg_of(object, pass.pg_count)).filter(leads) else {
+            // The rest of this stripe belongs to the same PG.
             pass.next.index = (index | (placement::PG_STRIPE_OBJECTS - 1)).saturating_add(1);
             return;
         };
+
         pass.next.index = index + 1;
-        let job = self.shared.compactor.jobs.insert(Job {
+        let job = self.shared.compactor.jobs.insert(CompactionJob {
             pg,
             object,
-            progress: Progress::Planning,
+            progress: CompactionStage::Planning,
             since: env.now(),
             untouched: None,
         });
         self.step_job(env, pass, job);
     }
 
-    fn step_job(&mut self, env: &mut dyn Env, pass: &mut Pass, key: Key) {
+    fn step_job(&mut self, env: &mut dyn Env, pass: &mut CompactionPass, key: Key) {
         let Some(pg) = self.shared.compactor.jobs.get(key).or_bug().map(|job| job.pg) else { return };
         if !self.step(env, pg, PgEvent::Compact(key))
             && let Some(job) = self.shared.compactor.jobs.remove(key)
         {
-            pass.left |= !matches!(job.progress, Progress::Done);
+            pass.is_incomplete |= !matches!(job.progress, CompactionStage::Done);
         }
     }
 }

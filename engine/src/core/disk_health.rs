@@ -1,7 +1,7 @@
 //! The core watches its disks, and gives slices up. `crate::disk_health` has the rules.
 
 use super::DataCore;
-use crate::disk_health::{Fault, NO_CHECKPOINTS, PROBES_MAX, Use, Verdict};
+use crate::disk_health::{DeviceUse, DiskCondition, Fault, NO_CHECKPOINTS, PROBES_MAX};
 use crate::msg::ToControl;
 use crate::slices::SliceLife;
 use placement::{DiskFailure, FailureReason, PgRecord, legacy};
@@ -17,25 +17,28 @@ const KNOWN_TICKS: u32 = 5;
 
 impl DataCore {
     /// Looks at every slice's device; once per tick.
-    pub(crate) fn watch_disks(&mut self, env: &mut dyn Env) {
+    pub(crate) fn poll_disks(&mut self, env: &mut dyn Env) {
         for at in 0..self.shared.slices.len() {
-            let (timeout, probe) = (self.shared.config.disk_timeout_s, self.shared.config.disk_probe_s);
+            let timeout = self.shared.config.disk_timeout_s;
+            let probe = self.shared.config.disk_probe_s;
             let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { continue };
             if matches!(slice.life, SliceLife::Failed(_)) {
-                self.open_again(env, at);
+                self.poll_reopen(env, at);
                 continue;
             }
             let Some(store) = slice.store.as_deref_mut() else { continue };
             if !matches!(slice.life, SliceLife::Open | SliceLife::Opening) {
                 continue;
             }
+
             let (ended, busy_ns) = store.device_use(env);
             // A slice may wait long for a head that works for the others.
             let ended = slice.head.as_ref().map_or(ended, |head| head.spindle.operations());
-            let now = Use { oldest: store.oldest_operation(), ended, busy_ns };
-            let (failed, stuck) = (store.probes_failed(), store.is_stuck());
+            let now = DeviceUse { oldest: store.oldest_operation(), ended, busy_ns };
+            let failed = store.probes_failed();
+            let stuck = store.is_stuck();
             let verdict = match slice.watch.tick(now, timeout) {
-                Verdict::Fine if failed >= PROBES_MAX => Verdict::Bad(
+                DiskCondition::Fine if failed >= PROBES_MAX => DiskCondition::Bad(
                     format!("disk does not answer: the last {failed} reads of its superblock failed").into(),
                 ),
                 verdict => verdict,
@@ -44,11 +47,12 @@ impl DataCore {
                 store.probe(env);
                 slice.has_unflushed |= store.has_backlog();
             }
-            slice.reopen.serves();
+            slice.reopen.tick_serving();
+
             let wrong = match verdict {
-                Verdict::Fine => None,
-                Verdict::Stuck(why) => Some((Fault::Hang, why)),
-                Verdict::Bad(why) => Some((Fault::Disk, why)),
+                DiskCondition::Fine => None,
+                DiskCondition::Stuck(why) => Some((Fault::Hang, why)),
+                DiskCondition::Bad(why) => Some((Fault::Disk, why)),
             };
             match wrong {
                 Some((fault, why)) if self.can_spare(at) => self.give_up(env, at, why, fault),
@@ -67,7 +71,8 @@ impl DataCore {
         if fault(&wrong) == fault(&slice.kept_despite) {
             return;
         }
-        let (id, disk) = (slice.id, slice.disk().0);
+        let id = slice.id;
+        let disk = slice.disk().0;
         match &wrong {
             Some((_, why)) => {
                 tracing::warn!(slice = %id, disk, why = why.text, "a bad slice stays: it holds the only copy of something");
@@ -104,7 +109,8 @@ impl DataCore {
     /// know of its PGs yet.
     pub(crate) fn can_spare(&self, at: usize) -> bool {
         let Some(slice) = self.shared.slices.get(at).or_bug() else { return false };
-        let (id, opening) = (slice.id, slice.life == SliceLife::Opening);
+        let id = slice.id;
+        let opening = slice.life == SliceLife::Opening;
         let other = |record: &PgRecord| {
             record.in_sync.iter().any(|slice| *slice != id && record.acting.contains(slice))
         };
@@ -115,7 +121,7 @@ impl DataCore {
     /// Whether a PG that is served with it has no complete copy to spare. The director takes out one after the other of several that fail.
     fn is_needed(&self, at: usize) -> bool {
         let Some(slice) = self.shared.slices.get(at).or_bug().map(|slice| slice.id) else { return false };
-        let mut updates = self.pgs.iter().filter_map(|(_, pg)| pg.update.as_ref());
+        let mut updates = self.updates();
         updates.any(|update| {
             let has_spare =
                 update.record.is_whole(update.pool.copies) && update.pool.copies > update.pool.min_copies;
@@ -124,24 +130,18 @@ impl DataCore {
     }
 
     fn records(&self) -> impl Iterator<Item = &PgRecord> {
-        self.pgs.iter().filter_map(|(_, pg)| pg.update.as_ref()).map(|update| &update.record)
+        self.updates().map(|update| &update.record)
     }
 
     /// The control core knows how fast other disks are.
-    pub(crate) fn told_slow_from(&mut self, slice: SliceId, us: u64) {
+    pub(crate) fn set_outlier_bound(&mut self, slice: SliceId, us: u64) {
         if let Some(slice) = self.shared.slice_at(slice).and_then(|at| self.shared.slices.get_mut(at)) {
             slice.watch.outlier_from(us.saturating_mul(1000));
         }
     }
 
-    /// The control core wants a slice out.
-    pub(crate) fn told_to_give_up(
-        &mut self,
-        env: &mut dyn Env,
-        slice: SliceId,
-        why: FailureReason,
-        fault: Fault,
-    ) {
+    /// Applies a `ToData::GiveUp`.
+    pub(crate) fn on_give_up(&mut self, env: &mut dyn Env, slice: SliceId, why: FailureReason, fault: Fault) {
         let Some(at) = self.shared.slice_at(slice) else { return };
         if fault == Fault::Refused {
             self.give_up(env, at, why, fault);
@@ -176,27 +176,31 @@ impl DataCore {
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let goes = match &slice.life {
             SliceLife::Open | SliceLife::Opening => true,
-            // It might come back.
+            // A refusal keeps a failed slice from being opened again.
             SliceLife::Failed(known) => fault == Fault::Refused && *known != why,
             SliceLife::Closed => false,
         };
         if !goes {
             return;
         }
-        let (id, disk) = (slice.id, slice.disk());
+        let id = slice.id;
+        let disk = slice.disk();
         let of_ssd = matches!(fault, Fault::Disk | Fault::Hang)
             && slice.store.as_deref().is_some_and(|store| store.blames_ssd(fault == Fault::Hang));
         let why = if of_ssd { blame_ssd(why) } else { why };
         tracing::error!(slice = %id, disk = disk.0, why = why.text, "slice has failed");
+
         slice.life = SliceLife::Failed(why.clone());
-        slice.reopen.failed(fault);
+        slice.reopen.on_failure(fault);
         if let Some(store) = slice.store.as_deref_mut() {
             store.abandon();
         }
         slice.has_unflushed = true;
-        self.shared.tell(ToControl::SliceFailed { slice: id, why: why.clone(), fault });
-        self.shared.slice_stats();
-        self.slice_failed(env, at);
+
+        self.shared.send_control(ToControl::SliceFailed { slice: id, why: why.clone(), fault });
+        self.shared.publish_slice_stats();
+        self.on_slice_failed(env, at);
+
         if matches!(fault, Fault::Disk | Fault::Hang) {
             for other in 0..self.shared.slices.len() {
                 let same = self.shared.slices.get(other).is_some_and(|slice| slice.disk() == disk);

@@ -3,23 +3,20 @@
 use super::DataCore;
 use crate::op::Charge;
 use crate::session::Conn;
-use crate::shared::ShutdownStage;
 use crate::slab::Key;
 use reactor::{ConnId, Env, Frame, Mono};
-use wire::Header;
+use wire::{Header, Status};
 
 impl DataCore {
-    /// Keeps a request until its flow has room. It counts to its connection meanwhile. False if too many wait.
-    pub(super) fn throttle(&mut self, conn: ConnId, frame: Frame) -> bool {
-        if !self.shared.fairness.hold(conn, frame) {
-            return false;
-        }
+    /// Keeps a request until its flow has room. It counts to its connection meanwhile. Fails if too many wait.
+    pub(super) fn throttle(&mut self, conn: ConnId, frame: Frame) -> Result<(), Status> {
+        self.shared.fairness.hold(conn, frame)?;
 
         self.shared.metrics.throttled.add(1);
         if let Some(Conn::Inbound(inbound)) = self.shared.conns.get_mut(&conn) {
             inbound.ops += 1;
         }
-        true
+        Ok(())
     }
 
     pub(super) fn charge(&mut self, now: Mono, pg: Key, header: &Header) -> Charge {
@@ -32,7 +29,7 @@ impl DataCore {
     /// Goes on with held requests, as far as their flows have room. A core that stops refuses them all.
     pub(super) fn resume_throttled(&mut self, env: &mut dyn Env) {
         let check_at = self.shared.fairness.dissolve_stalled(env.now());
-        if self.shared.life != ShutdownStage::Running {
+        if !self.shared.is_running() {
             self.shared.fairness.dissolve_all();
         }
 
@@ -41,7 +38,7 @@ impl DataCore {
             // What a closed or fenced connection has sent must not be carried out.
             if let Some(Conn::Inbound(inbound)) = self.shared.conns.get_mut(&conn) {
                 inbound.ops = inbound.ops.saturating_sub(1);
-                self.frame(env, conn, frame);
+                self.on_frame(env, conn, frame);
             }
         }
         self.shared.fairness.resuming = false;

@@ -1,22 +1,25 @@
-//! The core hears of images and their ends. `crate::images` has the rules.
+//! The core follows images and their ends. `crate::images` has the rules.
 
 use super::DataCore;
 use crate::images::ImageEnd;
+use crate::layers::Garbage;
 use reactor::Env;
+use std::collections::BTreeSet;
 use wire::ImageId;
 
 impl DataCore {
-    /// The metadata store's word. `None`: the image is gone, and may have left orphans.
-    pub(crate) fn told_image(&mut self, env: &mut dyn Env, image: ImageId, end: Option<ImageEnd>) {
+    /// Applies a `ToData::Image`. An image that is gone may have left orphans.
+    pub(crate) fn update_image(&mut self, env: &mut dyn Env, image: ImageId, end: Option<ImageEnd>) {
+        let images = &mut self.shared.cluster_settings.images;
         if let Some(end) = end {
-            self.shared.cluster_settings.images.ends.insert(image, end);
-            self.shared.cluster_settings.images.has_names_pools |= end.names_pool.is_some();
+            images.insert(image, end);
             self.bar_older_programs(env);
         } else {
-            self.shared.cluster_settings.images.ends.remove(&image);
-            self.look_for_orphans(env);
+            images.remove(image);
+            self.schedule_orphan_sweep(env);
         }
-        self.review_layers(env, image, false);
+
+        self.review_layers(env, image, Garbage::Unchanged);
     }
 
     /// Marks every slice once the cluster has a names pool: an older program would take such a volume for an empty one. A slice that
@@ -29,21 +32,21 @@ impl DataCore {
         }
     }
 
-    /// The core has been told of all images below this number.
-    pub(crate) fn told_all_images(&mut self, env: &mut dyn Env, below: ImageId) {
-        let images = &mut self.shared.cluster_settings.images;
-        let before = std::mem::replace(&mut images.complete_below, below);
+    /// Applies a `ToData::AllImages`.
+    pub(crate) fn complete_images(&mut self, env: &mut dyn Env, below: ImageId) {
+        let settings = &mut self.shared.cluster_settings;
+        let before = settings.images.mark_complete(below);
+
         // Images may have come and gone unseen.
-        if (before.0.max(1)..below.0).any(|image| images.was_removed(ImageId(image))) {
-            let removed = self.shared.cluster_settings.layers.ids().filter(|image| *image >= before);
-            removed
-                .collect::<std::collections::BTreeSet<_>>()
-                .into_iter()
-                .for_each(|image| self.review_layers(env, image, false));
-            self.look_for_orphans(env);
+        if (before.0.max(1)..below.0).any(|image| settings.images.was_removed(ImageId(image))) {
+            let newer: BTreeSet<ImageId> = settings.layers.ids().filter(|image| *image >= before).collect();
+            for image in newer {
+                self.review_layers(env, image, Garbage::Unchanged);
+            }
+            self.schedule_orphan_sweep(env);
         } else if before == ImageId(0) && below != before {
             // Empty objects were left alone until now.
-            self.look_for_orphans(env);
+            self.schedule_orphan_sweep(env);
         }
     }
 }

@@ -4,15 +4,13 @@ use super::DataCore;
 use crate::config::SCAN_SLOTS_PER_STEP;
 use crate::inventory::SliceInventory;
 use crate::msg::ToControl;
-use crate::shared::ShutdownStage;
-use crate::slices::SliceLife;
 use engine_store::ListCursor;
 use reactor::Env;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wire::{PoolId, SliceId};
 
-/// A slice that is being gone over.
-struct Count {
+/// The inventory of one slice, as far as it has been taken.
+struct InventoryScan {
     slice: SliceId,
     pools: BTreeMap<PoolId, u32>,
     cursor: ListCursor,
@@ -22,7 +20,7 @@ struct Count {
 /// The slices that the control core has asked about, the one in progress first.
 #[derive(Default)]
 pub(crate) struct Inventories {
-    counts: VecDeque<Count>,
+    scans: VecDeque<InventoryScan>,
 }
 
 impl DataCore {
@@ -30,40 +28,47 @@ impl DataCore {
     pub(crate) fn take_inventory(&mut self, env: &mut dyn Env, slice: SliceId, pools: BTreeMap<PoolId, u32>) {
         let pgs = pools.keys().map(|pool| (*pool, BTreeSet::new())).collect();
         let inventory = SliceInventory { pgs, ..SliceInventory::default() };
-        // Asked again: the earlier question is void.
-        self.inventories.counts.retain(|count| count.slice != slice);
-        self.inventories.counts.push_back(Count { slice, pools, cursor: ListCursor::default(), inventory });
+
+        // A new request replaces an earlier one.
+        self.inventories.scans.retain(|scan| scan.slice != slice);
+        self.inventories.scans.push_back(InventoryScan {
+            slice,
+            pools,
+            cursor: ListCursor::default(),
+            inventory,
+        });
         self.shared.wake_in(env, 0);
     }
 
     /// Goes on by a bounded step.
     pub(crate) fn pump_inventories(&mut self, env: &mut dyn Env) {
-        if self.shared.life != ShutdownStage::Running {
-            return;
-        }
-        let Some(mut count) = self.inventories.counts.pop_front() else { return };
-        let slice = self.shared.slice_at(count.slice).and_then(|at| self.shared.slices.get(at));
-        let store =
-            slice.filter(|slice| slice.life == SliceLife::Open).and_then(|slice| slice.store.as_deref());
-        // One that does not serve says nothing: the control core knows that it has failed.
-        if let Some(store) = store {
-            let mut found = std::mem::take(&mut self.shared.list_scratch);
-            found.clear();
-            let next = store.list(count.cursor, SCAN_SLOTS_PER_STEP as u32, |_| true, &mut found);
-            found.iter().for_each(|entry| count.inventory.count(store, entry, &count.pools));
-            self.shared.list_scratch = found;
-            match next {
-                Some(next) => {
-                    count.cursor = next;
-                    self.inventories.counts.push_front(count);
-                }
-                None => self
-                    .shared
-                    .tell(ToControl::SliceInventory { slice: count.slice, inventory: count.inventory }),
+        if self.shared.is_running()
+            && let Some(scan) = self.inventories.scans.pop_front()
+        {
+            self.step_inventory(scan);
+            if !self.inventories.scans.is_empty() {
+                self.shared.wake_in(env, 0);
             }
         }
-        if !self.inventories.counts.is_empty() {
-            self.shared.wake_in(env, 0);
+    }
+
+    fn step_inventory(&mut self, mut scan: InventoryScan) {
+        let slice = self.shared.slices.iter().find(|slice| slice.id == scan.slice && slice.is_open());
+        // A slice that does not serve gives no answer: the control core knows that it has failed.
+        let Some(store) = slice.and_then(|slice| slice.store.as_deref()) else { return };
+
+        let found = &mut self.shared.list_scratch;
+        found.clear();
+        let next = store.list(scan.cursor, SCAN_SLOTS_PER_STEP as u32, |_| true, found);
+        for entry in found {
+            scan.inventory.count(store, entry, &scan.pools);
+        }
+
+        match next {
+            Some(cursor) => self.inventories.scans.push_front(InventoryScan { cursor, ..scan }),
+            None => self
+                .shared
+                .send_control(ToControl::SliceInventory { slice: scan.slice, inventory: scan.inventory }),
         }
     }
 }

@@ -1,6 +1,7 @@
-//! The core hears of layers, and says when they are empty. `crate::layers` has the rules.
+//! The core follows layers, and reports when they are empty. `crate::layers` has the rules.
 
 use super::DataCore;
+use crate::layers::Garbage;
 use crate::msg::{LayerChange, Record, ToControl};
 use crate::planted::Bug;
 use crate::primary::PgEvent;
@@ -8,89 +9,59 @@ use placement::gaps::{EmptyGaps, GAPS_KEPT, IMAGES_MAX};
 use placement::layers::{Layers, Seen};
 use reactor::Env;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use wire::{ImageId, Layer, PoolId, Revision};
 
 impl DataCore {
-    pub(crate) fn told_layers(
+    /// Applies a `ToData::Layers`.
+    pub(crate) fn update_layers(
         &mut self,
         env: &mut dyn Env,
         revision: Revision,
         changes: &[(ImageId, LayerChange)],
     ) {
-        let table = &mut self.shared.cluster_settings.layers;
-        // The images concerned, and whether each may have garbage now.
-        let mut touched: BTreeMap<ImageId, bool> = BTreeMap::new();
-        for (image, change) in changes {
-            let layered = table.images.entry(*image).or_default();
-            // Before anything else: a snapshot may take its number.
-            let garbage = touched.entry(*image).or_insert_with(|| {
-                layered.behead();
-                false
-            });
-            let which = match change {
-                LayerChange::Head(_) => None,
-                LayerChange::Snapshot(layer, _) => Some(*layer),
-            };
-            layered.changed = revision;
-            *garbage |= layered.damaged.remove(&which);
-            table.removals.remove(&(*image, which));
-            match change.clone() {
-                LayerChange::Head(Record::Is((record, written))) => {
-                    self.shared.cluster_settings.images.has_names_pools |= record.names_pool.is_some();
-                    *garbage |= layered.replace(record, written)
-                }
-                LayerChange::Snapshot(_, Record::Is(lineage)) => layered.tree.insert(lineage),
-                LayerChange::Head(Record::Damaged) | LayerChange::Snapshot(_, Record::Damaged) => {
-                    _ = layered.damaged.insert(which)
-                }
-                LayerChange::Head(Record::Gone) | LayerChange::Snapshot(_, Record::Gone) => {
-                    _ = table.removals.insert((*image, which), revision)
-                }
+        let settings = &mut self.shared.cluster_settings;
+        for (_, change) in changes {
+            if let LayerChange::Head(Record::Is((record, _))) = change {
+                settings.images.has_names_pools |= record.names_pool.is_some();
             }
         }
-        (table.seen, table.seen_at) = (revision, env.now());
-        touched.into_iter().for_each(|(image, garbage)| self.review_layers(env, image, garbage));
+
+        for (image, garbage) in settings.layers.apply(revision, changes, env.now()) {
+            self.review_layers(env, image, garbage);
+        }
         self.report_layers(env);
     }
 
-    pub(crate) fn told_settled(&mut self, env: &mut dyn Env, settled: Revision) {
-        let table = &mut self.shared.cluster_settings.layers;
-        table.settled = settled;
-        let mut touched = BTreeSet::new();
-        table.removals.retain(|(image, which), revision| {
-            let Some(layered) = table.images.get_mut(image).filter(|_| *revision <= settled) else {
-                return *revision > settled;
-            };
-            match which {
-                Some(snapshot) => _ = layered.tree.remove(*snapshot),
-                None => {
-                    layered.behead();
-                    layered.record = None;
-                }
-            }
-            touched.insert(*image);
-            false
-        });
-        let garbage = !self.shared.bug(Bug::RemovalFreesNothing);
-        touched.into_iter().for_each(|image| self.review_layers(env, image, garbage));
+    /// Applies a `ToData::Settled`: removed views go, and operations that have waited for the revision resume.
+    pub(crate) fn settle_layers(&mut self, env: &mut dyn Env, settled: Revision) {
+        let mut garbage = Garbage::Possible;
+        if self.shared.bug(Bug::RemovalFreesNothing) {
+            garbage = Garbage::Unchanged;
+        }
+
+        for image in self.shared.cluster_settings.layers.settle(settled) {
+            self.review_layers(env, image, garbage);
+        }
         self.step_all(env, |primary| !primary.paused.is_empty(), || PgEvent::Resume);
     }
 
     /// Draws the conclusions from a change of an image or of its layers.
-    pub(crate) fn review_layers(&mut self, env: &mut dyn Env, image: ImageId, garbage: bool) {
+    pub(crate) fn review_layers(&mut self, env: &mut dyn Env, image: ImageId, garbage: Garbage) {
         let settings = &mut self.shared.cluster_settings;
         let Some(layered) = settings.layers.images.get_mut(&image) else { return };
+
         let is_removed = settings.images.was_removed(image);
-        let beheaded = is_removed && layered.behead();
+        let has_lost_head = is_removed && layered.remove_head();
         if let Some(record) = layered.record.as_ref().filter(|_| !is_removed) {
             layered.tree.insert(record.head.clone());
             layered.frozen_top = layered.tree.frozen_top(&record.head);
         }
+
         if is_removed && layered.record.is_none() && layered.tree.is_empty() {
             settings.layers.images.remove(&image);
-            self.look_for_orphans(env);
-        } else if garbage || beheaded {
+            self.schedule_orphan_sweep(env);
+        } else if garbage == Garbage::Possible || has_lost_head {
             self.shared.compactor.want(image, env.now());
         }
     }
@@ -101,6 +72,7 @@ impl DataCore {
         if !settings.images.are_confirmed() || !self.shared.lease_holds(env) {
             return Vec::new();
         }
+
         let has_many = |record: &&Layers| {
             record.head.gaps.len() >= GAPS_KEPT && !settings.images.was_removed(record.image)
         };
@@ -123,7 +95,8 @@ impl DataCore {
 
     /// Those of an image's unused gaps that have no object in the whole PGs of a pool that this core leads.
     fn find_empty(&self, record: &Layers, pool: PoolId, mut gaps: Vec<(Layer, Layer)>) -> Option<EmptyGaps> {
-        let (mut found, mut slices) = (None, BTreeSet::new());
+        let mut found = None;
+        let mut slices = BTreeSet::new();
         for (_, pg) in self.pgs.iter().filter(|(_, pg)| pg.id.pool == pool) {
             if let Some((primary, update)) = pg.primary.as_deref().zip(pg.update.as_ref())
                 && primary.speaks_for_gaps(&self.shared, update, record)
@@ -132,15 +105,17 @@ impl DataCore {
                 slices.insert(primary.at);
             }
         }
+
         for at in slices {
             let store = self.shared.store_ref(at).filter(|store| store.state().is_ok())?;
             gaps.retain(|(below, above)| !store.has_objects_between(record.image, *below, *above));
         }
+
         let pool = record.pools().names.map(|_| pool);
         Some(EmptyGaps { pool, ends: gaps.into_iter().map(|(_, above)| above).collect(), ..found? })
     }
 
-    /// Tells the control core how far this one is; also once per tick.
+    /// Reports how far this core is with layers: after each change, and once per tick.
     pub(crate) fn report_layers(&mut self, env: &mut dyn Env) {
         self.bar_older_programs(env);
 
@@ -148,11 +123,13 @@ impl DataCore {
         if revision == Revision(0) {
             return;
         }
-        // Every slice: an older program would write to base layers that are frozen.
+
+        // Every slice is marked, since an older program would write to base layers that are frozen.
         for store in self.shared.slices.iter_mut().filter_map(|slice| slice.open_store().ok()) {
             store.enable_layers(env);
         }
-        self.shared.tell(ToControl::Seen(Seen {
+
+        self.shared.send_control(ToControl::Seen(Seen {
             revision,
             compacting: self.shared.compaction_progress(),
             unusable: self.shared.cluster_settings.layers.unusable(),

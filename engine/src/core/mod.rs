@@ -1,9 +1,17 @@
 //! The data core itself: its tables, and where each event goes.
+//!
+//! The environment delivers a batch of events, and then calls `flush`. That gives the background its turns, and submits what the
+//! batch has left in the stores, so that all changes of a batch share one commit.
+//!
+//! # Invariants
+//!
+//! - `pg_index` names every entry of `pgs`, and nothing else. Each of them keeps the invariants of `pg`.
+//! - No work waits for an unrelated event: whoever leaves some undone sets a timer.
+//! - Each step is bounded. Long work goes on in the next batch.
 
 mod admission;
 mod compaction;
 mod config_change;
-mod dedup;
 mod disk_health;
 mod fairness;
 mod gather;
@@ -24,23 +32,24 @@ mod rounds;
 mod route;
 mod sealed;
 mod session;
+mod shutdown;
 mod slices;
 mod spindles;
 mod split;
-mod stable;
 mod unknown_epochs;
 
-use crate::config::*;
+use crate::config::{DataCoreConfig, REACH_TICK_MS, TICK_MS};
 use crate::hash::Table;
-use crate::load::Meter;
-use crate::msg::{MeshMessage, ToControl, ToData};
+use crate::load::LoadMeter;
+use crate::msg::{MeshMessage, PgUpdate, ToControl, ToData};
 use crate::primary::{PgEvent, Primary, Work};
 use crate::shared::{Shared, ShutdownStage};
 use crate::slab::{Key, Slab};
-use crate::slices::SliceState;
 use inventory::Inventories;
+use member::SubOp;
 use orphans::OrphanSweep;
 use pg::Pg;
+use reactor::invariant::holds;
 use reactor::{Env, Event, Framing, Mono, Service, Token};
 use std::collections::VecDeque;
 use wire::{PgId, SessionId};
@@ -49,27 +58,30 @@ use wire::{PgId, SessionId};
 const TOKEN_LISTEN: u8 = 0x02;
 /// Rounds of store flushes at the end of one batch; what is left then goes on in the next batch.
 const FLUSH_ROUNDS: usize = 4;
+/// The first capacities of two tables, which grow up to their bounds.
+const INITIAL_PGS: usize = 64;
+const INITIAL_SUB_OPS: usize = 1024;
 
 /// One data core: owns slices and the PGs whose members they are.
 pub struct DataCore {
     pub(crate) shared: Shared,
     pub(crate) work: Work,
     /// The process, from the control core.
-    pub(crate) process: Option<SessionId>,
+    process: Option<SessionId>,
     /// Ticks since `process` was set; the list of PGs is complete shortly after.
-    pub(crate) ticks_known: u32,
+    ticks_known: u32,
     pub(crate) pgs: Slab<Pg>,
-    pub(crate) pg_index: Table<PgId, Key>,
-    pub(crate) subs: Slab<crate::core::member::SubOp>,
-    pub(crate) orphans: OrphanSweep,
-    pub(crate) splits: split::Splits,
-    pub(crate) inventories: Inventories,
+    pg_index: Table<PgId, Key>,
+    pub(crate) subs: Slab<SubOp>,
+    orphans: OrphanSweep,
+    splits: split::Splits,
+    inventories: Inventories,
     /// Slices with a pass over what they hold to be made (`track_groups`), in turn.
-    pub(crate) tracking: VecDeque<usize>,
+    tracking: VecDeque<usize>,
     housekeeping_at: Mono,
     reach_at: Mono,
-    /// When a frame of an epoch that no record knows was spoken of last.
-    pub(crate) unknown_epochs_told: Mono,
+    /// When a frame of an epoch that no record knows was last logged.
+    unknown_epoch_logged_at: Mono,
 }
 
 impl DataCore {
@@ -80,16 +92,16 @@ impl DataCore {
             work: Work::new(),
             process: None,
             ticks_known: 0,
-            pgs: Slab::with_capacity(64),
+            pgs: Slab::with_capacity(INITIAL_PGS),
             pg_index: Table::default(),
-            subs: Slab::with_capacity(1024),
+            subs: Slab::with_capacity(INITIAL_SUB_OPS),
             orphans: OrphanSweep::new(),
             splits: split::Splits::default(),
             inventories: Inventories::default(),
             tracking: VecDeque::new(),
             housekeeping_at: Mono(0),
             reach_at: Mono(0),
-            unknown_epochs_told: Mono(0),
+            unknown_epoch_logged_at: Mono(0),
         }
     }
 
@@ -97,32 +109,43 @@ impl DataCore {
         self.pg_index.get(&id).copied()
     }
 
+    #[inline]
+    fn pg_by_id(&self, id: PgId) -> Option<&Pg> {
+        self.pgs.get(self.pg_key(id)?)
+    }
+
+    /// The latest records of this core's PGs.
+    fn updates(&self) -> impl Iterator<Item = &PgUpdate> {
+        self.pgs.iter().filter_map(|(_, pg)| pg.update.as_ref())
+    }
+
     pub(crate) fn primary(&self, pg: Key) -> Option<&Primary> {
         self.pgs.get(pg)?.primary.as_deref()
     }
 
-    fn timer(&mut self, env: &mut dyn Env) {
+    fn on_timer(&mut self, env: &mut dyn Env) {
         let now = env.now();
-        // Timers cannot be cancelled: one that was armed before an earlier one still comes. Were each of them to arm
-        // the next one, there would be more and more, until the core did nothing else.
-        if self.shared.armed.is_none_or(|due| now < due) {
+        if !self.shared.take_due_timer(now) {
             return;
         }
-        self.shared.armed = None;
+
         let mut next = self.shared.retry_peers(env);
         self.step_all(env, Primary::has_link_down, || PgEvent::RetryLinks);
+
         if now >= self.housekeeping_at {
             self.housekeeping_at = now.plus_ms(TICK_MS);
             self.housekeeping(env);
         }
         next = next.min(self.housekeeping_at);
+
         if self.shared.watches_peers() {
             if now >= self.reach_at {
                 self.reach_at = now.plus_ms(REACH_TICK_MS);
-                self.watch_peers(env);
+                self.poll_peers(env);
             }
             next = next.min(self.reach_at);
         }
+
         if let Some(at) = self.send_reports(env) {
             next = next.min(at);
         }
@@ -134,48 +157,55 @@ impl DataCore {
 
     fn housekeeping(&mut self, env: &mut dyn Env) {
         self.shared.expire_hellos(env);
-        self.shared.tell_denials();
+        self.shared.publish_denials();
         self.forget_peers(env);
+
         self.shared.rest_stores(env);
         self.shared.just_full.expire(env.now());
         self.shared.fairness.tick(env.now());
-        self.watch_disks(env);
-        self.shared.slice_stats();
+        self.poll_disks(env);
+        self.shared.publish_slice_stats();
+
         self.repeat_reports(env);
         self.end_superseded(env);
-        self.look_for_unknown_epochs(env);
+        self.poll_unknown_epochs(env);
         self.step_all(env, |_| true, || PgEvent::Tick);
         self.recheck_queues(env);
-        self.turn_away_unknown_peers(env);
+        self.fail_unrecorded_activations(env);
         self.forget_pgs();
+
         self.report_layers(env);
-        self.gauge(env);
+        self.update_gauges(env);
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
     }
 
-    fn mesh(&mut self, env: &mut dyn Env, msg: ToData) {
+    fn on_control_message(&mut self, env: &mut dyn Env, msg: ToData) {
         match msg {
             ToData::Pg(update) => self.pg_update(env, update),
-            ToData::PgGone { pg } => self.pg_gone(env, pg),
+            ToData::PgGone { pg } => self.remove_pg(env, pg),
             ToData::Lease { until } => self.shared.lease_until = until,
             ToData::Identity { session } => {
-                (self.process, self.shared.cluster_settings.is_awaited) = (Some(session), false);
+                self.process = Some(session);
+                self.shared.cluster_settings.is_awaited = false;
                 self.reconsider_all(env);
-                self.look_for_orphans(env);
+                self.schedule_orphan_sweep(env);
             }
-            ToData::Keyring(keyring) => self.shared.told_keyring(env, keyring),
-            ToData::Names(names) => self.shared.told_names(&names),
+            ToData::Keyring(keyring) => self.shared.update_keyring(env, keyring),
+            ToData::Names(names) => self.shared.update_names(&names),
             ToData::Settings(settings) => self.shared.cluster_settings.settings = settings,
             ToData::Losses { volumes } => self.shared.cluster_settings.images.with_losses = volumes,
             ToData::OverQuota(images) => self.shared.cluster_settings.images.over_quota = images,
             ToData::Full { slices } => self.shared.cluster_settings.full = slices,
-            ToData::Hold { image, hold } => self.shared.told_hold(image, hold),
-            ToData::Image { image, end } => self.told_image(env, image, end),
-            ToData::AllImages { below } => self.told_all_images(env, below),
-            ToData::Layers { revision, changes } => self.told_layers(env, revision, &changes),
-            ToData::Settled(revision) => self.told_settled(env, revision),
+            ToData::Hold { image, hold } => self.shared.cluster_settings.holds.update(image, hold),
+            ToData::Image { image, end } => self.update_image(env, image, end),
+            ToData::AllImages { below } => self.complete_images(env, below),
+            ToData::Layers { revision, changes } => self.update_layers(env, revision, &changes),
+            ToData::Settled(revision) => self.settle_layers(env, revision),
             ToData::Records { revision, is_awaited } => {
                 self.shared.cluster_settings.is_awaited = is_awaited;
-                self.shared.tell(ToControl::RecordsSeen(revision));
+                self.shared.send_control(ToControl::RecordsSeen(revision));
             }
             ToData::Scrub { pg, depth } => {
                 if let Some(key) = self.pg_key(pg) {
@@ -184,53 +214,44 @@ impl DataCore {
             }
             ToData::OrphanScope { slice, pool, scope } => self.orphan_scope(slice, pool, scope),
             ToData::TakeInventory { slice, pools } => self.take_inventory(env, slice, pools),
-            ToData::OpenSlices { slices } => self.shared.take_slices(env, slices),
-            ToData::SlowFrom { slice, us } => self.told_slow_from(slice, us),
-            ToData::Spindle { slice, spindle } => self.told_spindle(env, slice, spindle),
-            ToData::GiveUp { slice, why, fault } => self.told_to_give_up(env, slice, why, fault),
-            ToData::Salvage { slice } => self.told_to_salvage(env, slice),
+            ToData::OpenSlices { slices } => self.shared.add_slices(env, slices),
+            ToData::SlowFrom { slice, us } => self.set_outlier_bound(slice, us),
+            ToData::Spindle { slice, spindle } => self.set_spindle(env, slice, spindle),
+            ToData::GiveUp { slice, why, fault } => self.on_give_up(env, slice, why, fault),
+            ToData::Salvage { slice } => self.salvage_slice(env, slice),
             ToData::Forget { slice } => self.shared.metrics.forget(slice),
             ToData::TakeLoad => {
-                let load = self.shared.meter.get_or_insert_with(|| Box::new(Meter::new())).take();
-                self.shared.tell(ToControl::Load(Box::new(load)));
+                let load = self.shared.meter.get_or_insert_with(|| Box::new(LoadMeter::new())).take();
+                self.shared.send_control(ToControl::Load(Box::new(load)));
             }
             ToData::Stop => self.stop(env),
         }
     }
 
-    fn stop(&mut self, env: &mut dyn Env) {
-        if self.shared.life == ShutdownStage::Running {
-            let until = env.now().plus_ms(STOP_LIMIT_MS);
-            self.shared.life = ShutdownStage::Draining(until);
-            self.refuse_queued(env);
-            self.shared.wake_at(env, until);
+    /// Gives each kind of background work a turn, the most urgent first.
+    #[inline]
+    fn pump_background(&mut self, env: &mut dyn Env) {
+        if self.shared.has_spindles {
+            self.open_pieces(env);
         }
+
+        self.pump_scans(env);
+        self.pump_divergences(env);
+        self.pump_recovery(env);
+        self.pump_purges(env);
+        self.pump_scrubs(env);
+        self.pump_orphans(env);
+        self.pump_compaction(env);
+        self.pump_inventories(env);
+        self.pump_moves(env);
+        self.bound_losses(env);
     }
 
-    /// Moves a stop forward: drained, then stores closed, then told.
-    fn step_stop(&mut self, env: &mut dyn Env) {
-        if let ShutdownStage::Draining(until) = self.shared.life
-            && (env.now() >= until || (self.shared.ops.len() == 0 && self.subs.len() == 0))
-        {
-            let until = env.now().plus_ms(CLOSE_LIMIT_MS);
-            self.shared.life = ShutdownStage::Closing(until);
-            self.shared.wake_at(env, until);
-            for slice in &mut self.shared.slices {
-                slice.close(env);
-            }
-        }
-        if let ShutdownStage::Closing(until) = self.shared.life
-            && env.now() >= until
-        {
-            self.give_up_unclosed(env);
-        }
-        if matches!(self.shared.life, ShutdownStage::Closing(_))
-            && self.shared.slices.iter().all(SliceState::is_closed)
-        {
-            self.shared.life = ShutdownStage::Stopped;
-            self.shared.slice_stats();
-            self.shared.tell(ToControl::Stopped);
-            self.shared.drain_outbox(env);
+    fn check_invariants(&self) {
+        holds(self.pg_index.len() == self.pgs.len());
+        for (key, pg) in self.pgs.iter() {
+            holds(self.pg_key(pg.id) == Some(key));
+            pg.check_invariants();
         }
     }
 
@@ -243,10 +264,12 @@ impl DataCore {
         let cluster = config.cluster_listen.map(bind).transpose();
 
         match (public, cluster) {
-            (Ok(addr), Ok(cluster_addr)) => self.shared.tell(ToControl::Listening { addr, cluster_addr }),
+            (Ok(addr), Ok(cluster_addr)) => {
+                self.shared.send_control(ToControl::Listening { addr, cluster_addr })
+            }
             (Err((addr, error)), _) | (_, Err((addr, error))) => {
                 tracing::error!(listen = %addr, %error, "data core cannot listen");
-                self.shared.tell(ToControl::ListenFailed { addr, error: error.to_string() });
+                self.shared.send_control(ToControl::ListenFailed { addr, error: error.to_string() });
             }
         }
     }
@@ -263,19 +286,19 @@ impl Service for DataCore {
     }
 
     fn coming(&self, events: &VecDeque<Event>) {
-        self.look_ahead(events);
+        self.prefetch_batch(events);
     }
 
     fn event(&mut self, env: &mut dyn Env, event: Event) {
         match event {
-            Event::DiskDone { disk: _, token, result, op } => self.disk_done(env, token, result, op),
-            Event::Frame { conn, frame } => self.frame(env, conn, frame),
-            Event::Timer { .. } => self.timer(env),
-            Event::Accepted { conn, from, .. } => self.shared.accepted(env, conn, from),
-            Event::Connected { conn } => self.shared.connected(env, conn),
-            Event::Closed { conn, reason } => self.closed(env, conn, reason),
+            Event::DiskDone { disk: _, token, result, op } => self.on_disk_done(env, token, result, op),
+            Event::Frame { conn, frame } => self.on_frame(env, conn, frame),
+            Event::Timer { .. } => self.on_timer(env),
+            Event::Accepted { conn, from, .. } => self.shared.on_accepted(env, conn, from),
+            Event::Connected { conn } => self.shared.on_connected(env, conn),
+            Event::Closed { conn, reason } => self.on_closed(env, conn, reason),
             Event::Mesh { msg, .. } => match ToData::from_mesh(msg) {
-                Ok(msg) => self.mesh(env, msg),
+                Ok(msg) => self.on_control_message(env, msg),
                 Err(_) => tracing::warn!("a mesh message is of no known type"),
             },
             Event::Bytes { conn, .. } => env.close(conn, false),
@@ -287,19 +310,8 @@ impl Service for DataCore {
         if self.shared.fairness.held() > 0 {
             self.resume_throttled(env);
         }
-        if self.shared.has_spindles {
-            self.open_pieces(env);
-        }
-        self.pump_scans(env);
-        self.pump_divergences(env);
-        self.pump_recovery(env);
-        self.pump_purges(env);
-        self.pump_scrubs(env);
-        self.pump_orphans(env);
-        self.pump_compaction(env);
-        self.pump_inventories(env);
-        self.pump_moves(env);
-        self.bound_losses(env);
+        self.pump_background(env);
+
         for _ in 0..FLUSH_ROUNDS {
             self.retry_parked(env);
             self.hand_over_rows(env);
@@ -307,12 +319,14 @@ impl Service for DataCore {
                 break;
             }
         }
+
         if !self.shared.rounds.stable_pending.is_empty() {
             self.shared.pump_stable(env);
         }
-        if !self.splits.draining.is_empty() {
+        if self.splits.is_draining() {
             self.recount_drained(env);
         }
+
         // Whatever the last round left in the stores must not wait for the next packet.
         if self.shared.slices.iter().any(|slice| slice.has_unflushed)
             || !self.shared.rounds.decoded.is_empty()
@@ -320,11 +334,13 @@ impl Service for DataCore {
         {
             self.shared.wake_in(env, 0);
         }
-        if self.shared.life != ShutdownStage::Running {
+
+        if !self.shared.is_running() {
             self.step_stop(env);
         }
         if self.shared.rounds.reports_due {
             self.shared.rounds.reports_due = false;
+
             if let Some(at) = self.send_reports(env) {
                 self.shared.wake_at(env, at);
             }
@@ -337,6 +353,6 @@ impl Service for DataCore {
     }
 
     fn finished(&self) -> bool {
-        self.shared.life == ShutdownStage::Stopped && self.shared.outbox.is_empty()
+        self.shared.life == ShutdownStage::Stopped && self.shared.is_outbox_empty()
     }
 }

@@ -2,66 +2,87 @@
 
 use super::DataCore;
 use crate::config::{MOVE_IDLE_MS, MOVE_STEPS_PER_EVENT, PIECE_OBJECTS};
-use crate::share::Turn;
-use crate::shared::ShutdownStage;
-use crate::slices::SliceLife;
+use crate::share::BackgroundTurn;
+use crate::slices::SliceState;
+use engine_store::{MOVES_MAX, SliceStore};
 use reactor::Env;
 
+/// The store of a slice, unless that lies on a hard disk.
+#[inline]
+fn flash_store(slice: &SliceState) -> Option<&SliceStore> {
+    slice.store.as_deref().filter(|_| slice.head.is_none())
+}
+
 impl DataCore {
-    /// Moves get the pieces that nothing else has begun.
-    fn move_on_spindles(&mut self, env: &mut dyn Env) {
-        let mut looks_on = false;
-        for slice in &mut self.shared.slices {
-            let head = slice.head.as_mut().filter(|head| head.piece_left == PIECE_OBJECTS);
-            let store = slice.store.as_deref_mut().filter(|store| store.wants_moves());
-            let (Some(head), Some(store), SliceLife::Open) = (head, store, &slice.life) else { continue };
-            let steps = (0..PIECE_OBJECTS).map_while(|_| store.move_next()).count();
-            head.own_work = store.own_work();
-            slice.has_unflushed |= steps > 0;
-            looks_on |= steps == PIECE_OBJECTS && store.moves_in_flight() == 0;
+    /// Moves come after all other background work.
+    pub(crate) fn pump_moves(&mut self, env: &mut dyn Env) {
+        if self.shared.has_spindles && self.shared.is_running() {
+            self.move_on_spindles(env);
         }
-        if looks_on {
+        if self.shared.slices.iter().filter_map(flash_store).any(SliceStore::wants_moves)
+            && self.shared.is_running()
+        {
+            self.move_on_flash(env);
+        }
+    }
+
+    /// On hard disks, moves get the pieces that nothing else has begun.
+    fn move_on_spindles(&mut self, env: &mut dyn Env) {
+        let mut needs_wake = false;
+        for slice in &mut self.shared.slices {
+            if slice.is_open()
+                && let Some(head) = &mut slice.head
+                && head.piece_left == PIECE_OBJECTS
+                && let Some(store) = slice.store.as_deref_mut()
+                && store.wants_moves()
+            {
+                let steps = (0..PIECE_OBJECTS).map_while(|_| store.move_next()).count();
+                head.own_work = store.own_work();
+                slice.has_unflushed |= steps > 0;
+                // The steps have only searched, so no completion will wake the loop.
+                needs_wake |= steps == PIECE_OBJECTS && store.moves_in_flight() == 0;
+            }
+        }
+
+        if needs_wake {
             self.shared.wake_in(env, 0);
         }
     }
 
-    /// After everything else that the background does, and one slice after the other.
-    pub(crate) fn pump_moves(&mut self, env: &mut dyn Env) {
-        if self.shared.has_spindles && self.shared.life == ShutdownStage::Running {
-            self.move_on_spindles(env);
-        }
+    /// The other slices take a step each in turn, until none wants one or a bound is reached.
+    fn move_on_flash(&mut self, env: &mut dyn Env) {
         let shared = &mut self.shared;
-        let flash = || shared.slices.iter().filter(|slice| slice.head.is_none());
-        let stores = || flash().filter_map(|slice| slice.store.as_deref());
-        if !stores().any(|store| store.wants_moves()) || shared.life != ShutdownStage::Running {
-            return;
-        }
-        let mut in_flight: usize = stores().map(|store| store.moves_in_flight()).sum();
-        let (mut idle, mut steps) = (0, 0);
-        while idle < shared.slices.len() {
-            let bound = match shared.share.turn_after(env.now(), MOVE_IDLE_MS) {
-                Turn::Alone => engine_store::MOVES_MAX,
-                Turn::Beside => 1,
-                Turn::Wait(until) => return shared.wake_at(env, until),
+        let mut in_flight: usize =
+            shared.slices.iter().filter_map(flash_store).map(SliceStore::moves_in_flight).sum();
+        let mut idle_slices = 0;
+        let mut steps = 0;
+
+        while idle_slices < shared.slices.len() {
+            let in_flight_max = match shared.share.turn_after(env.now(), MOVE_IDLE_MS) {
+                BackgroundTurn::Alone => MOVES_MAX,
+                BackgroundTurn::Beside => 1,
+                BackgroundTurn::Wait(until) => return shared.wake_at(env, until),
             };
-            // The end of a move, or of a repair, brings the loop back.
-            if in_flight >= bound || shared.rounds.repairs_background > 0 {
+            // The end of a move, or of a repair, wakes the loop.
+            if in_flight >= in_flight_max || shared.rounds.repairs_background > 0 {
                 return;
             }
             if steps == MOVE_STEPS_PER_EVENT {
                 return shared.wake_in(env, 0);
             }
+
             shared.rounds.moving = (shared.rounds.moving + 1) % shared.slices.len();
-            let slice = shared.slices.get_mut(shared.rounds.moving).filter(|slice| slice.head.is_none());
-            let wanting =
-                slice.filter(|slice| slice.store.as_deref().is_some_and(|store| store.wants_moves()));
-            idle += 1;
-            if let Some(store) = wanting.and_then(|slice| slice.open_store().ok()) {
+            idle_slices += 1;
+            if let Some(slice) = shared.slices.get_mut(shared.rounds.moving)
+                && flash_store(slice).is_some_and(SliceStore::wants_moves)
+                && let Ok(store) = slice.open_store()
+            {
                 let before = store.moves_in_flight();
-                let Some(cost) = store.move_next() else { continue };
+                let Some(cost_bytes) = store.move_next() else { continue };
                 in_flight += store.moves_in_flight() - before;
-                shared.share.spend(env.now(), cost);
-                (idle, steps) = (0, steps + 1);
+                shared.share.spend(env.now(), cost_bytes);
+                idle_slices = 0;
+                steps += 1;
             }
         }
     }

@@ -13,6 +13,12 @@
 //!
 //! Erasing goes through the log like any change, a few at a time within the background's share. *Limits:* a pass looks at
 //! every slot of the slice; what cannot go yet is looked for again after 10 to 60 s.
+//!
+//! # Invariants
+//!
+//! - An object is erased only within a scope that the control core has given during this pass, for this slice.
+//! - No object of an existing pool is erased from a slice that its PG's record names, or on which its PG has work in flight.
+//! - At most `ERASE_PARALLEL` erasures and deletions are in flight.
 
 use super::DataCore;
 use crate::config::{
@@ -23,16 +29,15 @@ use crate::msg::{OrphanScope, ToControl};
 use crate::planted::Bug;
 use crate::primary::PgEvent;
 use crate::rounds::Rounds;
-use crate::share::Turn;
-use crate::shared::ShutdownStage;
+use crate::share::BackgroundTurn;
 use crate::slab::Key;
-use crate::slices::SliceLife;
 use crate::ticket;
 use engine_store::{ListCursor, ListEntry, Presence, StoreError};
 use placement::pg_of;
 use reactor::invariant::OrBug;
 use reactor::{Env, Mono};
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use wire::{ObjectId, PgId, PoolId, SliceId};
 
 /// Where the passes over the core's slices stand.
@@ -41,31 +46,31 @@ pub(crate) struct OrphanSweep {
     due: Option<Mono>,
     /// How long after a pass that had to leave something the next one is made.
     retry_ms: u64,
-    pass: Option<Pass>,
+    pass: Option<SweepPass>,
     /// Objects whose erasing is not durable yet.
     erasing: usize,
 }
 
+/// A walk over all objects of the core, slice by slice.
 #[derive(Default)]
-struct Pass {
-    /// The slice it has come to, and where in it.
+struct SweepPass {
     at: usize,
     cursor: ListCursor,
-    /// What was heard about the pools met on this slice.
-    heard: BTreeMap<PoolId, OrphanScope>,
-    /// When the control core was asked, if it has not answered: the pass waits.
-    asked: Option<Mono>,
-    /// Until when it leaves a store alone that has too much to do.
-    paused: Mono,
+    /// The control core's answers for the pools met on this slice.
+    scopes: BTreeMap<PoolId, OrphanScope>,
+    /// When the control core was asked, while the pass waits for its answer.
+    asked_at: Option<Mono>,
+    /// Until when the pass leaves a busy store alone.
+    paused_until: Mono,
     erased: u64,
-    /// Something was met that may not go yet.
-    left: bool,
-    /// Orphans were met on this slice.
-    orphans: bool,
+    /// Something was met that may not go yet, so the pass has to be repeated.
+    is_incomplete: bool,
+    /// Objects that their primaries have to delete were met on this slice.
+    has_met_orphans: bool,
 }
 
 /// What a pass does with an object.
-enum Verdict {
+enum SweepAction {
     /// It belongs here.
     Keep,
     Erase,
@@ -87,7 +92,7 @@ impl OrphanSweep {
         let is_old =
             |scope: &OrphanScope| matches!(scope, OrphanScope::Of { pg_count, .. } if *pg_count != count);
         if let Some(pass) = &mut self.pass {
-            pass.heard.retain(|own, scope| *own != pool || !is_old(scope));
+            pass.scopes.retain(|own, scope| *own != pool || !is_old(scope));
         }
     }
 
@@ -97,13 +102,13 @@ impl OrphanSweep {
 }
 
 impl DataCore {
-    /// Something may have left: a pass is made soon, or once more after the present one.
-    pub(crate) fn look_for_orphans(&mut self, env: &mut dyn Env) {
+    /// Asks for a pass soon, or for another after the present one.
+    pub(crate) fn schedule_orphan_sweep(&mut self, env: &mut dyn Env) {
         self.orphans.retry_ms = ORPHANS_RETRY_MS;
-        self.next_pass_in(env, ORPHANS_FIRST_MS);
+        self.schedule_sweep_in(env, ORPHANS_FIRST_MS);
     }
 
-    fn next_pass_in(&mut self, env: &mut dyn Env, ms: u64) {
+    fn schedule_sweep_in(&mut self, env: &mut dyn Env, ms: u64) {
         let at = env.now().plus_ms(ms);
         if self.orphans.due.is_none_or(|due| at < due) {
             self.orphans.due = Some(at);
@@ -114,199 +119,212 @@ impl DataCore {
 
     /// Goes on with the pass in progress, a bounded step at a time.
     pub(crate) fn pump_orphans(&mut self, env: &mut dyn Env) {
-        if self.shared.life != ShutdownStage::Running {
+        if !self.shared.is_running() {
             return;
         }
         if std::mem::take(&mut self.shared.rounds.orphan_returned) {
-            self.look_for_orphans(env);
+            self.schedule_orphan_sweep(env);
         }
+
         if self.orphans.pass.is_none() {
             let Some(due) = self.orphans.due else { return };
             if env.now() < due {
                 return self.shared.wake_at(env, due);
             }
             self.orphans.due = None;
-            self.orphans.pass = Some(Pass::over(0));
+            self.orphans.pass = Some(SweepPass::over(0));
         }
+
         self.shared.rounds.deleting.retain(|op| self.shared.ops.get(*op).is_some());
-        if self.orphans.is_busy(&self.shared.rounds)
-            || matches!(self.shared.background_turn(env), Turn::Wait(_))
+        if !self.orphans.is_busy(&self.shared.rounds)
+            && !matches!(self.shared.background_turn(env), BackgroundTurn::Wait(_))
         {
-            return;
+            self.continue_sweep(env);
         }
-        let Some(mut pass) = self.orphans.pass.take() else { return };
-        // A question is lost where a core has more to tell than it may keep; housekeeping comes by here.
-        pass.asked = pass.asked.filter(|asked| env.now() < asked.plus_ms(ORPHANS_RETRY_MS));
-        if pass.asked.is_some() {
-            self.orphans.pass = Some(pass);
-            return;
-        }
-        if env.now() < pass.paused {
-            self.shared.wake_at(env, pass.paused);
-            self.orphans.pass = Some(pass);
-            return;
-        }
-        if pass.at < self.shared.slices.len() {
-            self.pass_step(env, &mut pass);
-            let goes_on = pass.asked.is_none() && !self.orphans.is_busy(&self.shared.rounds);
-            self.orphans.pass = Some(pass);
-            if goes_on {
+    }
+
+    fn continue_sweep(&mut self, env: &mut dyn Env) {
+        let Some(mut pass) = self.orphans.pass.take().or_bug() else { return };
+        // A full outbox drops the question. The core's tick comes by here, so it is then asked again.
+        pass.asked_at = pass.asked_at.filter(|asked_at| env.now() < asked_at.plus_ms(ORPHANS_RETRY_MS));
+
+        if pass.asked_at.is_some() {
+            // The answer wakes the loop.
+        } else if env.now() < pass.paused_until {
+            self.shared.wake_at(env, pass.paused_until);
+        } else if pass.at < self.shared.slices.len() {
+            self.sweep_slots(env, &mut pass);
+            if pass.asked_at.is_none() && !self.orphans.is_busy(&self.shared.rounds) {
                 self.shared.wake_in(env, 0);
             }
-            return;
+        } else {
+            return self.end_sweep(env, &pass);
         }
+        self.orphans.pass = Some(pass);
+    }
+
+    fn end_sweep(&mut self, env: &mut dyn Env, pass: &SweepPass) {
         if pass.erased > 0 {
             tracing::info!(objects = pass.erased, "erased what placement groups that have left had here");
         }
-        if pass.left {
+        if pass.is_incomplete {
             let ms = self.orphans.retry_ms;
             self.orphans.retry_ms = (ms * 2).min(ORPHANS_RETRY_MAX_MS);
-            self.next_pass_in(env, ms);
+            self.schedule_sweep_in(env, ms);
         }
-        self.note_end_of_orphans();
+        self.update_sweep_gauge();
     }
 
-    fn note_end_of_orphans(&self) {
+    fn update_sweep_gauge(&self) {
         if let OrphanSweep { due: None, pass: None, erasing: 0, .. } = self.orphans {
             self.shared.metrics.strays_pending.set(0);
         }
     }
 
-    /// Looks at some slots of the pass's slice, up to the first object that it cannot deal with now.
-    fn pass_step(&mut self, env: &mut dyn Env, pass: &mut Pass) {
+    /// Examines some slots of the pass's slice, up to the first object that has to wait.
+    fn sweep_slots(&mut self, env: &mut dyn Env, pass: &mut SweepPass) {
+        let Some(slice) = self.shared.slices.get(pass.at).or_bug() else { return };
+        let id = slice.id;
         let mut found = std::mem::take(&mut self.shared.list_scratch);
         found.clear();
-        let (at, from) = (pass.at, pass.cursor);
-        let next = match self.shared.slices.get(at) {
-            Some(slice) if slice.life == SliceLife::Open => {
-                let store = slice.store.as_deref();
-                store.and_then(|store| store.list(from, SCAN_SLOTS_PER_STEP as u32, |_| true, &mut found))
-            }
-            _ => None,
-        };
-        let done = self.deal_with(env, pass, &found);
+        let store = slice.store.as_deref().filter(|_| slice.is_open());
+        let next =
+            store.and_then(|store| store.list(pass.cursor, SCAN_SLOTS_PER_STEP as u32, |_| true, &mut found));
+
+        let flow = found.iter().try_for_each(|entry| self.sweep_object(env, pass, id, entry));
         self.shared.list_scratch = found;
-        if let Some(slice) = self.shared.slices.get_mut(at) {
-            let is_over = done && next.is_none();
-            slice.erasing = pass.orphans || slice.erasing && !is_over;
+        if let Some(slice) = self.shared.slices.get_mut(pass.at).or_bug() {
+            let is_over = flow.is_continue() && next.is_none();
+            slice.erasing = pass.has_met_orphans || slice.erasing && !is_over;
         }
-        match (done, next) {
-            // The same slots once more, when there is an answer or room: what is erased already is not met again.
-            (false, _) => {}
-            (true, Some(next)) => pass.cursor = next,
-            (true, None) => {
-                let (erased, left) = (pass.erased, pass.left);
-                *pass = Pass { erased, left, ..Pass::over(at + 1) };
+
+        // The same slots are listed again later, without what has been erased by then.
+        if flow.is_break() {
+            return;
+        }
+        match next {
+            Some(cursor) => pass.cursor = cursor,
+            None => {
+                *pass = SweepPass {
+                    erased: pass.erased,
+                    is_incomplete: pass.is_incomplete,
+                    ..SweepPass::over(pass.at + 1)
+                }
             }
         }
     }
 
-    /// False when one of the objects has to wait.
-    fn deal_with(&mut self, env: &mut dyn Env, pass: &mut Pass, found: &[ListEntry]) -> bool {
-        let Some(slice) = self.shared.slices.get(pass.at).or_bug().map(|slice| slice.id) else { return true };
-        for entry in found {
-            let (settings, image) = (&mut self.shared.cluster_settings, entry.object.image);
-            if image != image.base() && !entry.tombstone && settings.images.size_of(image.base()) > 0 {
-                settings.layers.expect(image);
-            }
-            match self.orphan(pass.at, slice, &pass.heard, entry) {
-                Verdict::Keep => {}
-                Verdict::Later => pass.left = true,
-                Verdict::Ask => {
-                    self.shared.tell(ToControl::AskOrphanScope { slice, pool: entry.object.pool });
-                    pass.asked = Some(env.now());
-                    return false;
-                }
-                Verdict::Erase | Verdict::Delete(_) if self.orphans.is_busy(&self.shared.rounds) => {
-                    return false;
-                }
-                Verdict::Delete(pg) => {
-                    // The next pass sees whether it is gone.
-                    (pass.left, pass.orphans) = (true, true);
-                    let event = PgEvent::Orphan(slice, entry.object);
-                    if self.pg_key(pg).is_some_and(|key| self.step(env, key, event)) {
-                        pass.paused = env.now().plus_ms(ERASE_BUSY_MS);
-                        return false;
-                    }
-                    if !self.shared.rounds.deleting.is_empty() {
-                        self.orphans.retry_ms = ORPHANS_RETRY_MS;
-                    }
-                }
-                Verdict::Erase => {
-                    match self.erase(env, pass.at, entry) {
-                        Ok(()) => pass.erased += 1,
-                        // A checkpoint makes room in moments.
-                        Err(StoreError::Busy) => {
-                            pass.paused = env.now().plus_ms(ERASE_BUSY_MS);
-                            return false;
-                        }
-                        // It is met again by a pass of its own, not by this one in a circle.
-                        Err(_) => pass.left = true,
-                    }
-                    self.shared.share.spend(env.now(), ERASE_COST_BYTES);
-                }
-            }
-        }
-        true
-    }
-
-    fn orphan(
-        &self,
-        at: usize,
+    /// Breaks if the object has to wait for an answer, or for room.
+    fn sweep_object(
+        &mut self,
+        env: &mut dyn Env,
+        pass: &mut SweepPass,
         slice: SliceId,
-        heard: &BTreeMap<PoolId, OrphanScope>,
         entry: &ListEntry,
-    ) -> Verdict {
+    ) -> ControlFlow<()> {
+        let settings = &mut self.shared.cluster_settings;
+        let image = entry.object.image;
+        if image != image.base() && !entry.tombstone && settings.images.size_of(image.base()) > 0 {
+            settings.layers.expect(image);
+        }
+
+        match self.sweep_action(pass, slice, entry) {
+            SweepAction::Keep => {}
+            SweepAction::Later => pass.is_incomplete = true,
+            SweepAction::Ask => {
+                self.shared.send_control(ToControl::AskOrphanScope { slice, pool: entry.object.pool });
+                pass.asked_at = Some(env.now());
+                return ControlFlow::Break(());
+            }
+            SweepAction::Erase | SweepAction::Delete(_) if self.orphans.is_busy(&self.shared.rounds) => {
+                return ControlFlow::Break(());
+            }
+            SweepAction::Delete(pg) => {
+                // The next pass sees whether the object is gone.
+                pass.is_incomplete = true;
+                pass.has_met_orphans = true;
+
+                let event = PgEvent::Orphan(slice, entry.object);
+                if self.pg_key(pg).is_some_and(|key| self.step(env, key, event)) {
+                    return pass.pause(env.now());
+                }
+                if !self.shared.rounds.deleting.is_empty() {
+                    self.orphans.retry_ms = ORPHANS_RETRY_MS;
+                }
+            }
+            SweepAction::Erase => {
+                match self.erase(env, pass.at, entry) {
+                    Ok(()) => pass.erased += 1,
+                    Err(StoreError::Busy) => return pass.pause(env.now()),
+                    // Another pass tries again, so that this one ends.
+                    Err(_) => pass.is_incomplete = true,
+                }
+                self.shared.share.spend(env.now(), ERASE_COST_BYTES);
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn sweep_action(&self, pass: &SweepPass, slice: SliceId, entry: &ListEntry) -> SweepAction {
         let object = entry.object;
-        let Some(scope) = heard.get(&object.pool) else { return Verdict::Ask };
-        let (pg, may_go) = match scope {
-            OrphanScope::Unknown => return Verdict::Later,
-            OrphanScope::PoolRemoved => return Verdict::Erase,
-            OrphanScope::Of { pg_count, settled } => {
-                let former =
-                    self.splits.former.get(&object.pool).filter(|_| self.shared.bug(Bug::OrphansByOldCount));
-                let pg = pg_of(object, *former.unwrap_or(pg_count));
-                (pg, settled.contains(&pg.index))
-            }
+        let (pg_count, settled) = match pass.scopes.get(&object.pool) {
+            None => return SweepAction::Ask,
+            Some(OrphanScope::Unknown) => return SweepAction::Later,
+            Some(OrphanScope::PoolRemoved) => return SweepAction::Erase,
+            Some(OrphanScope::Of { pg_count, settled }) => (*pg_count, settled),
         };
-        match self.takes_part(pg, slice) {
-            Part::Member if may_go && self.shared.bug(Bug::EraseReturned) => Verdict::Erase,
-            Part::Member if !entry.tombstone && self.shared.is_of_removed_image(object) => {
-                Verdict::Delete(pg)
-            }
-            Part::Member if !entry.tombstone && self.leads_empty(at, pg, object) => Verdict::Delete(pg),
-            Part::Member => Verdict::Keep,
-            Part::Leaving => Verdict::Later,
-            Part::None if may_go => Verdict::Erase,
-            Part::None => Verdict::Later,
+
+        let mut pg = pg_of(object, pg_count);
+        if self.shared.bug(Bug::OrphansByOldCount)
+            && let Some(former) = self.splits.former_count(object.pool)
+        {
+            pg = pg_of(object, former);
+        }
+
+        let is_settled = settled.contains(&pg.index);
+        let membership = self.membership(pg, slice);
+        if self.shared.bug(Bug::EraseReturned) && is_settled && membership == Membership::Member {
+            return SweepAction::Erase;
+        }
+
+        match membership {
+            Membership::Member if entry.tombstone => SweepAction::Keep,
+            Membership::Member if self.shared.is_of_removed_image(object) => SweepAction::Delete(pg),
+            Membership::Member if self.leads_empty(pass.at, pg, object) => SweepAction::Delete(pg),
+            Membership::Member => SweepAction::Keep,
+            Membership::None if is_settled => SweepAction::Erase,
+            Membership::None | Membership::Leaving => SweepAction::Later,
         }
     }
 
-    /// Whether an object has no block, and the slice at `at` is its primary.
+    /// Whether an object has no block, and the slice `at` is its primary.
     fn leads_empty(&self, at: usize, pg: PgId, object: ObjectId) -> bool {
+        if self.shared.bug(Bug::EmptyObjectsStay) {
+            return false;
+        }
+
         self.shared.group(at, pg).is_some_and(|group| group.empty > 0)
             && self.shared.cluster_settings.images.are_confirmed()
-            && !self.shared.bug(Bug::EmptyObjectsStay)
             && self.shared.store_ref(at).is_some_and(|store| store.written_mask(object) == 0)
-            && self.pg_key(pg).and_then(|key| self.primary(key)).is_some_and(|primary| primary.at == at)
+            && self.pg_key(pg).and_then(|key| self.slice_of(key)) == Some(at)
     }
 
     /// Whether a slice of this core is, may be or has just been a member of a PG.
-    fn takes_part(&self, pg: PgId, slice: SliceId) -> Part {
-        let Some(pg) = self.pg_key(pg).and_then(|key| self.pgs.get(key)) else { return Part::None };
-        let Some(update) = &pg.update else { return Part::Leaving };
+    fn membership(&self, pg: PgId, slice: SliceId) -> Membership {
+        let Some(pg) = self.pg_by_id(pg) else { return Membership::None };
+        let Some(update) = &pg.update else { return Membership::Leaving };
         if update.record.names(slice) {
-            Part::Member
+            Membership::Member
         } else if pg.local(slice).is_some_and(|local| !local.is_idle()) {
-            Part::Leaving
+            Membership::Leaving
         } else {
-            Part::None
+            Membership::None
         }
     }
 
     fn erase(&mut self, env: &mut dyn Env, at: usize, entry: &ListEntry) -> Result<(), StoreError> {
         let store = self.shared.store(at)?;
-        let (object, version) = (entry.object, entry.version);
+        let ListEntry { object, version, .. } = *entry;
         if matches!(store.lookup(object), Presence::Live(_)) {
             store.delete(env, Key::NONE.tagged(ticket::NONE), object, version)?;
         }
@@ -315,36 +333,43 @@ impl DataCore {
         Ok(())
     }
 
-    /// One more is gone for good, or its store has failed: both make room for the next.
-    pub(crate) fn erased(&mut self, result: Result<(), StoreError>) {
+    /// An erasure is durable, or its store has failed. Either makes room for the next.
+    pub(crate) fn on_erased(&mut self, result: Result<(), StoreError>) {
         self.orphans.erasing = self.orphans.erasing.saturating_sub(1);
         if result.is_ok() {
             self.shared.metrics.erased.add(1);
         }
-        self.note_end_of_orphans();
+        self.update_sweep_gauge();
     }
 
-    /// The control core's answer.
+    /// Applies a `ToData::OrphanScope`. An answer for a slice that the pass has left is dropped.
     pub(crate) fn orphan_scope(&mut self, slice: SliceId, pool: PoolId, scope: OrphanScope) {
         let at = self.shared.slice_at(slice);
         let in_use = || self.pgs.iter().any(|(_, pg)| pg.id.pool == pool);
         // The pool's PGs are still being taken down here.
         let too_early = scope == OrphanScope::PoolRemoved && in_use();
+
         let Some(pass) = self.orphans.pass.as_mut().filter(|pass| Some(pass.at) == at) else { return };
-        pass.asked = None;
-        pass.heard.insert(pool, if too_early { OrphanScope::Unknown } else { scope });
+        pass.asked_at = None;
+        pass.scopes.insert(pool, if too_early { OrphanScope::Unknown } else { scope });
     }
 }
 
-impl Pass {
+impl SweepPass {
     fn over(at: usize) -> Self {
         Self { at, ..Self::default() }
+    }
+
+    /// Waits a moment for a busy store, whose checkpoint will make room.
+    fn pause(&mut self, now: Mono) -> ControlFlow<()> {
+        self.paused_until = now.plus_ms(ERASE_BUSY_MS);
+        ControlFlow::Break(())
     }
 }
 
 /// What a slice of this core is to a PG.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Part {
+enum Membership {
     Member,
     /// It is none any more, or not yet, and something is in flight all the same.
     Leaving,

@@ -1,7 +1,7 @@
 //! The core takes frames of peers, and notices their end. `crate::peer` has the rules.
 
 use super::DataCore;
-use crate::config::*;
+use crate::config::{RECONNECT_MAX_MS, RECONNECT_MIN_MS};
 use crate::msg::ToControl;
 use crate::primary::PgEvent;
 use reactor::invariant::OrBug;
@@ -11,20 +11,20 @@ use reactor::{CloseReason, ConnId, Env, Frame};
 const RECONNECT: Backoff = Backoff { min_ms: RECONNECT_MIN_MS, max_ms: RECONNECT_MAX_MS };
 
 impl DataCore {
-    pub(crate) fn peer_frame(&mut self, env: &mut dyn Env, at: usize, from: ConnId, frame: Frame) {
+    pub(crate) fn on_peer_frame(&mut self, env: &mut dyn Env, at: usize, from: ConnId, frame: Frame) {
         let Some(peer) = self.shared.peers.get_mut(at).or_bug() else { return };
         match peer.link.stage() {
             Stage::Up(conn) if conn == from => {
-                self.hear_peer(env, at, frame.header.kind);
-                self.peer_reply(env, at, frame);
+                self.note_peer_alive(env, at, frame.header.kind);
+                self.route_reply(env, at, frame);
             }
-            Stage::Greeting(conn) if conn == from => self.peer_hello(env, at, &frame),
+            Stage::Greeting(conn) if conn == from => self.on_peer_hello(env, at, &frame),
             // A connection that we gave up: what it still says no longer counts.
             _ => {}
         }
     }
 
-    fn peer_hello(&mut self, env: &mut dyn Env, at: usize, frame: &Frame) {
+    fn on_peer_hello(&mut self, env: &mut dyn Env, at: usize, frame: &Frame) {
         let me = self.shared.identity();
         let Some(peer) = self.shared.peers.get_mut(at).or_bug() else { return };
         match peer.link.answered(env, &me, Some(peer.node), frame) {
@@ -33,7 +33,10 @@ impl DataCore {
             Some(Err(why)) => {
                 return tracing::warn!(addr = %peer.addr, node = %peer.node, %why, "peer does not welcome us");
             }
-            Some(Ok(_)) => (peer.quiet_ticks, peer.link.failures) = (0, 0),
+            Some(Ok(_)) => {
+                peer.quiet_ticks = 0;
+                peer.link.failures = 0;
+            }
         }
         if peer.out_of_reach {
             self.ping_peer(env, at);
@@ -43,21 +46,25 @@ impl DataCore {
         self.step_all(env, |primary| primary.uses_peer(at), || PgEvent::PeerUp(at));
     }
 
-    pub(crate) fn peer_closed(&mut self, env: &mut dyn Env, at: usize, conn: ConnId, reason: CloseReason) {
+    pub(crate) fn on_peer_closed(&mut self, env: &mut dyn Env, at: usize, conn: ConnId, reason: CloseReason) {
         let jitter = env.random() % RECONNECT_MIN_MS;
-        let Some(peer) = self.shared.peers.get_mut(at).filter(|peer| peer.link.conn() == Some(conn)) else {
+        let Some(peer) = self.shared.peers.get_mut(at).or_bug() else { return };
+        // The connection was released, and its end is reported only now.
+        if peer.link.conn() != Some(conn) {
             return;
-        };
+        }
         if peer.link.ready().is_some() {
             self.shared.metrics.peers_up.sub(1);
         }
+
         let node = peer.node;
         let retry = env.now().plus_ms(RECONNECT.pause_ms(peer.link.failures) + jitter);
         peer.link.closed(retry);
         self.shared.wake_at(env, retry);
+
         self.step_all(env, |primary| primary.uses_peer(at), || PgEvent::PeerDown(at));
         if reason == CloseReason::Refused {
-            self.shared.tell(ToControl::PeerRefused { node });
+            self.shared.send_control(ToControl::PeerRefused { node });
         }
     }
 
@@ -66,11 +73,12 @@ impl DataCore {
         let mut needed = vec![false; self.shared.peers.len()];
         for (_, pg) in self.pgs.iter() {
             for member in pg.primary.iter().flat_map(|primary| &primary.members) {
-                if let Some(slot) = needed.get_mut(member.peer) {
+                if let Some(slot) = needed.get_mut(member.peer).or_bug() {
                     *slot = true;
                 }
             }
         }
+
         for (peer, needed) in self.shared.peers.iter_mut().zip(needed) {
             if needed {
                 continue;

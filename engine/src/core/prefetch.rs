@@ -1,12 +1,12 @@
-//! What the events of a batch will need is asked of memory before the first of them is handled.
+//! Prefetches what the events of a batch will need, before the first of them is handled.
 //!
 //! The payloads of a batch pass through the processor's caches and leave little else in them. Met one event after the
 //! other, each operation, PG and read would be waited for; asked for together, they come while others are on their
 //! way. Nothing is decided here, and nothing changes.
 
 use super::DataCore;
-use crate::slab::{KEY_BITS, Key};
-use crate::slices::TOKEN_SLICES;
+use crate::slab::Key;
+use crate::slices::slice_of_token;
 use engine_store::ComingWrites;
 use reactor::{DiskOp, Event, Frame, Token, prefetch, prefetch_all};
 use std::collections::VecDeque;
@@ -16,8 +16,11 @@ use wire::FrameKind;
 const COMING_MAX: usize = 64;
 
 impl DataCore {
-    pub(crate) fn look_ahead(&self, events: &VecDeque<Event>) {
-        let (mut ops, mut subs, mut writes) = (0, 0, None);
+    pub(crate) fn prefetch_batch(&self, events: &VecDeque<Event>) {
+        let mut ops = 0;
+        let mut subs = 0;
+        let mut writes = None;
+
         for event in events.iter().take(COMING_MAX) {
             match event {
                 Event::DiskDone { token, op: DiskOp::Read { buf, .. }, .. } => {
@@ -28,11 +31,17 @@ impl DataCore {
                 }
                 Event::Frame { frame: Frame { header, .. }, .. } => {
                     if matches!(header.kind, FrameKind::SubWriteReply | FrameKind::SubShardReply) {
-                        self.shared.ops.get(Key::untag(header.request).1).map(prefetch_all);
+                        let (_, key) = Key::untag(header.request);
+                        if let Some(op) = self.shared.ops.get(key) {
+                            prefetch_all(op);
+                        }
                         continue;
                     }
-                    let Some(pg) = self.pg_key(header.pg).and_then(|key| self.pgs.get(key)) else { continue };
-                    pg.primary.as_deref().map(prefetch);
+
+                    let Some(pg) = self.pg_by_id(header.pg) else { continue };
+                    if let Some(primary) = pg.primary.as_deref() {
+                        prefetch(primary);
+                    }
                     match header.kind {
                         FrameKind::Read | FrameKind::Write => {
                             self.shared.ops.prefetch(ops);
@@ -44,34 +53,31 @@ impl DataCore {
                         }
                         _ => {}
                     }
+
                     if matches!(header.kind, FrameKind::Write | FrameKind::SubWrite | FrameKind::SubShard)
                         && let Some(local) = pg.locals.first()
                         && let Some(store) = self.shared.store_ref(local.at)
                     {
-                        local
-                            .dedup
-                            .ring
-                            .front()
-                            .into_iter()
-                            .chain(local.dedup.ring.back())
-                            .for_each(prefetch);
+                        local.dedup.prefetch();
                         writes.get_or_insert_with(ComingWrites::default).add(store, header);
                     }
                 }
                 _ => {}
             }
         }
+
         if let Some(writes) = &mut writes {
             writes.prefetch();
         }
     }
 
-    /// A device read of a client's read has ended.
+    /// Prefetches the client's operation for which a device read has ended.
     fn prefetch_read(&self, token: Token) {
-        let at = ((token.0 >> KEY_BITS) as u8).checked_sub(TOKEN_SLICES);
-        let store = at.and_then(|at| self.shared.store_ref(usize::from(at)));
+        let store = slice_of_token(token).and_then(|at| self.shared.store_ref(at));
         let Some(ticket) = store.and_then(|store| store.coming(token)) else { return };
-        let Some(op) = self.shared.ops.get(Key::untag(ticket).1) else { return };
+        let (_, key) = Key::untag(ticket);
+        let Some(op) = self.shared.ops.get(key) else { return };
+
         prefetch(&op.header);
         prefetch(&op.crcs);
         prefetch(&op.arrived);

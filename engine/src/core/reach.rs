@@ -1,10 +1,9 @@
 //! The core pings its peers. `crate::reach` has the rules.
 
 use super::DataCore;
-use crate::config::*;
+use crate::config::{OPENING_TICKS, PING_TICKS, UNREACHABLE_TICKS};
 use crate::msg::ToControl;
 use crate::primary::PgEvent;
-use crate::shared::ShutdownStage;
 use crate::slab::Key;
 use reactor::invariant::OrBug;
 use reactor::session::Stage;
@@ -19,7 +18,8 @@ const LARGE_PING_EVERY: u32 = 120;
 /// A connection's ping after this many others.
 fn ping(before: u32) -> Frame {
     let payload = before.is_multiple_of(LARGE_PING_EVERY).then(|| IoBuf::copy_of(&PADDING).ok()).flatten();
-    let (mut header, mut crcs) = (Header::new(FrameKind::Ping, 0), BlockCrcs::default());
+    let mut header = Header::new(FrameKind::Ping, 0);
+    let mut crcs = BlockCrcs::default();
     for block in payload.iter().flat_map(|bytes| bytes.as_slice().chunks(BLOCK_BYTES)) {
         header.payload_len += block.len() as u32;
         crcs.push(block_crc(block));
@@ -28,12 +28,10 @@ fn ping(before: u32) -> Frame {
 }
 
 impl DataCore {
-    /// Looks after the connections to peers; once per `REACH_TICK_MS`.
-    pub(crate) fn watch_peers(&mut self, env: &mut dyn Env) {
+    /// Pings quiet peers, and gives up silent ones. Called once per `REACH_TICK_MS`.
+    pub(crate) fn poll_peers(&mut self, env: &mut dyn Env) {
         for peer in self.shared.peers.iter_mut().filter(|peer| peer.needed) {
-            peer.quiet_ticks = peer.quiet_ticks.saturating_add(1);
-            peer.state_ticks = peer.state_ticks.saturating_add(1);
-            peer.out_of_reach |= peer.quiet_ticks >= UNREACHABLE_TICKS;
+            peer.tick();
         }
 
         let pings_all = self.shared.misses_a_peer();
@@ -51,6 +49,7 @@ impl DataCore {
                 Stage::Connecting(_) | Stage::Greeting(_) if peer.state_ticks >= OPENING_TICKS => {
                     peer.link.close(env)
                 }
+                // Nothing is overdue, or `retry_peers` will connect.
                 _ => {}
             }
         }
@@ -68,37 +67,36 @@ impl DataCore {
     }
 
     /// Takes a frame as a sign of life.
-    pub(super) fn hear_peer(&mut self, env: &mut dyn Env, at: usize, kind: FrameKind) {
+    pub(super) fn note_peer_alive(&mut self, env: &mut dyn Env, at: usize, kind: FrameKind) {
         let Some(peer) = self.shared.peers.get_mut(at).or_bug() else { return };
-        let is_first_since_look = std::mem::take(&mut peer.quiet_ticks) > 0;
+        let is_first_since_tick = std::mem::take(&mut peer.quiet_ticks) > 0;
 
         if peer.out_of_reach && kind == FrameKind::Pong {
             peer.out_of_reach = false;
             self.step_all(env, |primary| primary.uses_peer(at), || PgEvent::PeerBack);
-        } else if is_first_since_look && self.may_blame_a_peer(env) {
+        } else if is_first_since_tick && self.may_blame_a_peer(env) {
             self.step_all(env, |primary| primary.uses_peer(at), || PgEvent::PeerHeard);
         }
     }
 
     /// Without a lease somebody else decides, and what is said now must not be believed later.
     fn may_blame_a_peer(&self, env: &dyn Env) -> bool {
-        self.shared.life == ShutdownStage::Running
-            && self.shared.lease_holds(env)
-            && self.shared.misses_a_peer()
+        self.shared.is_running() && self.shared.lease_holds(env) && self.shared.misses_a_peer()
     }
 
-    /// Ends this core's time as primary of a PG for good as far as its present epoch goes, and says so: others may take
-    /// over as soon as that is heard.
+    /// Steps down as primary for the rest of the epoch, and reports it, so that others may take over at once.
     pub(crate) fn give_away(&mut self, env: &mut dyn Env, key: Key, why: &str) {
         let Some(pg) = self.pgs.get_mut(key).or_bug() else { return };
-        let Some((epoch, slice)) = pg.primary.as_deref().map(|primary| (primary.epoch, primary.slice)) else {
-            return;
-        };
+        // A failed change is reported after its slice has failed, and by then the primary has gone.
+        let Some(primary) = pg.primary.as_deref() else { return };
+        let epoch = primary.epoch;
+        let slice = primary.slice;
         pg.gave_away = epoch;
         let id = pg.id;
+
         tracing::warn!(pg = %id, %slice, why, "the primary gives its placement group away");
         self.step(env, key, PgEvent::GiveAway);
         self.step_down(env, key, Status::NotActive);
-        self.shared.tell(ToControl::GivesAway { pg: id, epoch, slice });
+        self.shared.send_control(ToControl::GivesAway { pg: id, epoch, slice });
     }
 }

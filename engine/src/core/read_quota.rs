@@ -1,40 +1,36 @@
 //! The core lets held reads go on. `crate::read_quota` has the rules.
 
 use super::DataCore;
-use crate::read_quota::LOOK_MS;
 use crate::session::Conn;
-use reactor::{Env, Frame};
-use std::collections::VecDeque;
-use wire::BlockCrcs;
+use reactor::invariant::OrBug;
+use reactor::{Env, frames};
 
 impl DataCore {
     /// Goes on with reads that wait, as far as there is room for them.
     pub(crate) fn resume_reads(&mut self, env: &mut dyn Env) {
-        if self.shared.read_quota.waiting.is_empty() {
-            return;
+        let Some(due) = self.shared.read_quota.due() else { return };
+        if env.now() >= due {
+            self.run_read_round(env);
         }
-        if env.now() >= self.shared.read_quota.retry_at {
-            self.shared.read_quota.retry_at = env.now().plus_ms(LOOK_MS);
-            self.shared.check_read_quota(env);
-            self.shared.read_quota.resuming = true;
-            for _ in 0..self.shared.read_quota.waiting.len() {
-                let Some(conn) = self.shared.read_quota.waiting.pop_front() else { break };
-                while let Some(header) = self.shared.next_read(env, conn) {
-                    let frame = Frame { header, crcs: BlockCrcs::default(), payload: None };
-                    self.client_frame(env, conn, frame);
-                }
-                let Some(Conn::Inbound(inbound)) = self.shared.conns.get_mut(&conn) else { continue };
-                if inbound.reads.waiting.is_empty() {
-                    // Most connections never need its memory again.
-                    inbound.reads.waiting = VecDeque::new();
-                } else {
-                    self.shared.read_quota.waiting.push_back(conn);
-                }
+        if let Some(due) = self.shared.read_quota.due() {
+            self.shared.wake_at(env, due);
+        }
+    }
+
+    fn run_read_round(&mut self, env: &mut dyn Env) {
+        self.shared.poll_read_quota(env);
+
+        for _ in 0..self.shared.read_quota.begin_round(env.now()) {
+            let Some(conn) = self.shared.read_quota.begin_turn().or_bug() else { break };
+            while let Some(read) = self.shared.take_waiting_read(env, conn) {
+                self.on_client_frame(env, conn, frames::bare(read));
             }
-            self.shared.read_quota.resuming = false;
+
+            // A connection that has closed meanwhile drops out here.
+            if let Some(Conn::Inbound(inbound)) = self.shared.conns.get_mut(&conn) {
+                self.shared.read_quota.end_turn(conn, &mut inbound.reads);
+            }
         }
-        if !self.shared.read_quota.waiting.is_empty() {
-            self.shared.wake_at(env, self.shared.read_quota.retry_at);
-        }
+        self.shared.read_quota.end_round();
     }
 }

@@ -6,15 +6,18 @@ use crate::op::Stage;
 use crate::pg_state::{PG_FLAGS, PG_STATES};
 use crate::primary::{Job, PgEvent};
 use crate::reach::SLICE_FAILED;
-use crate::slices::SliceLife;
+use crate::slab::Key;
+use crate::slices::SliceState;
 use reactor::invariant::OrBug;
 use reactor::{Env, Mono};
+use wire::Status;
 
 impl DataCore {
     /// Reports what has changed; returns when the next report is due, if one is.
     pub(crate) fn send_reports(&mut self, env: &mut dyn Env) -> Option<Mono> {
         let mut due = std::mem::take(&mut self.shared.rounds.reports);
         due.retain(|&key| self.step(env, key, PgEvent::Turn(Job::Report)));
+
         let next = due
             .iter()
             .filter_map(|key| self.primary(*key))
@@ -24,78 +27,97 @@ impl DataCore {
         next
     }
 
-    /// Once in a while everything that waits for the control core is said again: a transaction may have
-    /// lost a race.
+    /// Repeats every request to the control core that is still open, since its transaction may have lost a race.
     pub(crate) fn repeat_reports(&mut self, env: &mut dyn Env) {
         for key in self.pgs.keys() {
-            let Some(pg) = self.pgs.get_mut(key).or_bug() else { continue };
-            if pg.primary.is_some() {
+            if self.primary(key).is_some() {
                 self.step(env, key, PgEvent::Repeat);
-                continue;
-            }
-            // A record names a slice of ours as primary that has failed, or given the PG away.
-            let record = pg.update.as_ref().map(|update| &update.record);
-            let Some((epoch, slice)) = record.and_then(|record| Some((record.epoch, record.primary?))) else {
-                continue;
-            };
-            let Some(local) = pg.local(slice) else { continue };
-            if self.shared.slices.get(local.at).is_some_and(|s| matches!(s.life, SliceLife::Failed(_))) {
-                pg.gave_away = epoch;
-            }
-            if pg.gave_away == epoch {
-                self.shared.tell(ToControl::GivesAway { pg: pg.id, epoch, slice });
+            } else {
+                self.repeat_give_away(key);
             }
         }
-        let _ = self.send_reports(env);
+
+        // The timer that has called this asks for the next due time itself.
+        self.send_reports(env);
+    }
+
+    /// Asks for another primary while the record names a slice of this core that has failed, or has given the PG away.
+    fn repeat_give_away(&mut self, key: Key) {
+        let Some(pg) = self.pgs.get_mut(key).or_bug() else { return };
+        let Some(update) = &pg.update else { return };
+        let Some(local) = update.record.primary.and_then(|slice| pg.local(slice)) else { return };
+        let epoch = update.record.epoch;
+        let slice = local.slice;
+
+        if self.shared.slices.get(local.at).is_some_and(SliceState::has_failed) {
+            pg.gave_away = epoch;
+        }
+        if pg.gave_away == epoch {
+            self.shared.send_control(ToControl::GivesAway { pg: pg.id, epoch, slice });
+        }
     }
 
     /// A slice has stopped: its PGs need other primaries.
-    pub(crate) fn slice_failed(&mut self, env: &mut dyn Env, at: usize) {
+    pub(crate) fn on_slice_failed(&mut self, env: &mut dyn Env, at: usize) {
         for key in self.primaries(|primary| primary.at == at) {
             self.give_away(env, key, SLICE_FAILED);
         }
+
         // What waits for this slice's store would wait for ever.
         self.end_copy_reads(env, at);
-        if let Some(slice) = self.shared.slices.get_mut(at) {
+        if let Some(slice) = self.shared.slices.get_mut(at).or_bug() {
             let parked = std::mem::take(&mut slice.parked);
             for (conn, frame) in parked {
-                self.shared.answer_status(env, conn, &frame.header, wire::Status::Io);
+                self.shared.answer_status(env, conn, &frame.header, Status::Io);
             }
         }
     }
 
-    /// Sets the gauges.
-    pub(crate) fn gauge(&mut self, env: &mut dyn Env) {
-        let (mut states, mut flagged) = ([0u64; PG_STATES.len()], [0u64; PG_FLAGS.len()]);
-        let (mut followed, mut missing) = (0, 0);
+    /// Sets the core's gauges. Called once per tick.
+    pub(crate) fn update_gauges(&mut self, env: &mut dyn Env) {
+        self.update_pg_gauges(env);
+
+        let metrics = &self.shared.metrics;
+        let throttled = self.shared.fairness.held();
+        let waiting =
+            self.shared.ops.iter().filter(|(_, op)| matches!(op.stage, Stage::Queued | Stage::Waiting));
+        metrics.client_ops.set((self.shared.ops.len() + throttled) as u64);
+        metrics.client_ops_waiting.set((waiting.count() + throttled) as u64);
+        metrics.sub_ops.set(self.subs.len() as u64);
+
+        let (used_bytes, arena_bytes) = env.arena().usage();
+        metrics.buffer_used_bytes.set(used_bytes as u64);
+        metrics.buffer_bytes.set(arena_bytes as u64);
+    }
+
+    fn update_pg_gauges(&mut self, env: &mut dyn Env) {
+        let mut by_state = [0u64; PG_STATES.len()];
+        let mut by_flag = [0u64; PG_FLAGS.len()];
+        let mut followed = 0;
+        let mut missing = 0;
+
         for (_, pg) in self.pgs.iter_mut() {
             let Some((primary, cx)) = pg.enter(env, &mut self.shared, &mut self.work) else {
                 followed += 1;
                 continue;
             };
             missing += primary.missing();
-            if let Some(count) = states.get_mut(primary.state_of(&cx) as usize) {
+            if let Some(count) = by_state.get_mut(primary.state_of(&cx) as usize).or_bug() {
                 *count += 1;
             }
-            let flags = primary.flags_of(&cx).set();
-            flagged.iter_mut().zip(flags).for_each(|(count, set)| *count += u64::from(set));
+            for (count, is_set) in by_flag.iter_mut().zip(primary.flags_of(&cx).set()) {
+                *count += u64::from(is_set);
+            }
         }
+
         let metrics = &self.shared.metrics;
-        metrics.pg_states.iter().zip(states).for_each(|(cell, count)| cell.set(count));
-        metrics.pg_flags.iter().zip(flagged).for_each(|(cell, count)| cell.set(count));
+        for (gauge, count) in metrics.pg_states.iter().zip(by_state) {
+            gauge.set(count);
+        }
+        for (gauge, count) in metrics.pg_flags.iter().zip(by_flag) {
+            gauge.set(count);
+        }
         metrics.pgs_followed.set(followed);
         metrics.missing.set(missing);
-        metrics.client_ops.set((self.shared.ops.len() + self.shared.fairness.held()) as u64);
-        let waiting = self
-            .shared
-            .ops
-            .iter()
-            .filter(|(_, op)| matches!(op.stage, Stage::Queued | Stage::Waiting))
-            .count();
-        metrics.client_ops_waiting.set((waiting + self.shared.fairness.held()) as u64);
-        metrics.sub_ops.set(self.subs.len() as u64);
-        let (used, all) = env.arena().usage();
-        metrics.buffer_used_bytes.set(used as u64);
-        metrics.buffer_bytes.set(all as u64);
     }
 }

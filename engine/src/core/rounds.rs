@@ -7,8 +7,7 @@ use crate::config::{
 };
 use crate::primary::damage::DAMAGED_OBJECTS_MAX;
 use crate::primary::{Job, PgEvent};
-use crate::share::Turn;
-use crate::shared::ShutdownStage;
+use crate::share::BackgroundTurn;
 use crate::slab::Key;
 use reactor::Env;
 use reactor::invariant::OrBug;
@@ -16,7 +15,7 @@ use std::collections::VecDeque;
 use wire::ObjectId;
 
 /// Turns of purging after one event.
-const LOOKS_PER_TURN: usize = 64;
+const PURGE_STEPS_PER_EVENT: usize = 64;
 
 fn group_of(object: ObjectId, count: u32) -> u32 {
     placement::pg_of(object, count).index
@@ -27,26 +26,28 @@ impl DataCore {
     pub(crate) fn track_groups(&mut self, env: &mut dyn Env, key: Key) {
         let Some(pg) = self.pgs.get(key).or_bug() else { return };
         let Some(update) = &pg.update else { return };
-        let (pool, count) = (pg.id.pool, update.pool.pg_count);
-        let whole = update.record.acting.len() >= usize::from(update.pool.copies) && update.is_in_sync();
+        let pool = pg.id.pool;
+        let is_whole = update.record.acting.len() >= usize::from(update.pool.copies) && update.is_in_sync();
+
         for local in &pg.locals {
             let Some(slice) = self.shared.slices.get_mut(local.at).or_bug() else { continue };
-            let open = slice.life == crate::slices::SliceLife::Open;
-            let Some(store) = slice.store.as_deref_mut().filter(|_| open) else { continue };
-            if self.splits.draining.contains(&(pool, local.at)) {
+            if !slice.is_open() || self.splits.drains(pool, local.at) {
                 continue;
             }
-            // Ahead of the first shard, which would have to wait for it.
+            let Some(store) = slice.store.as_deref_mut().or_bug() else { continue };
+
+            // The feature is enabled now, so that the first shard need not wait for it.
             if local.shard.is_some() {
                 store.enable_shards(env);
             }
-            let started = store.track(pool, count, group_of);
-            // Before the first change of this epoch: what is away has missed none.
-            store.note_changes(pool, pg.id.index, !whole);
+            let started = store.track(pool, update.pool.pg_count, group_of);
+            // Notes begin before this epoch's first change, so they cover all that an absent member misses.
+            store.note_changes(pool, pg.id.index, !is_whole);
             if started && !self.tracking.contains(&local.at) {
                 self.tracking.push_back(local.at);
             }
         }
+
         if !self.tracking.is_empty() {
             self.shared.wake_in(env, 0);
         }
@@ -57,15 +58,17 @@ impl DataCore {
         if let Some(at) = self.tracking.pop_front() {
             let store = self.shared.slices.get_mut(at).and_then(|slice| slice.store.as_deref_mut());
             if store.is_none_or(|store| store.track_step(SCAN_SLOTS_PER_STEP as u32)) {
-                self.tracked(env, at);
+                self.on_groups_counted(env, at);
             } else {
                 self.tracking.push_back(at);
             }
         }
+
         for _ in 0..SCAN_STEPS_PER_EVENT {
             let Some(key) = self.shared.rounds.scans.pop_front() else { break };
             self.step(env, key, PgEvent::Turn(Job::Scan));
         }
+
         let more = self.work.discarded.free_some();
         if more || !self.shared.rounds.scans.is_empty() || !self.tracking.is_empty() {
             self.shared.wake_in(env, 0);
@@ -73,9 +76,9 @@ impl DataCore {
     }
 
     /// A slice knows what it holds of each PG: those that have waited for that go on.
-    fn tracked(&mut self, env: &mut dyn Env, at: usize) {
+    fn on_groups_counted(&mut self, env: &mut dyn Env, at: usize) {
         for key in self.pgs.select(|pg| pg.locals.iter().any(|local| local.at == at)) {
-            self.answer_activate(env, key, at);
+            self.poll_activation(env, key, at);
             self.step(env, key, PgEvent::Settled);
         }
     }
@@ -85,6 +88,7 @@ impl DataCore {
         if self.shared.rounds.divergent.is_empty() {
             return;
         }
+
         let mut paused = VecDeque::new();
         while self.work.may_decide(&self.shared.rounds)
             && let Some(key) = self.shared.rounds.divergent.pop_front()
@@ -103,6 +107,7 @@ impl DataCore {
                 self.step(env, pg, PgEvent::Turn(Job::Retry(repair)));
             }
         }
+
         // A disk that has to wait holds up no other one.
         let mut waiting = Vec::new();
         while let Some(urgency) = self.shared.rounds.recovering.due(&self.shared.cluster_settings.settings) {
@@ -115,6 +120,7 @@ impl DataCore {
                 return self.shared.rounds.recovering.queue(urgency).push_front(key);
             }
         }
+
         for (urgency, key) in waiting.into_iter().rev() {
             self.shared.rounds.recovering.queue(urgency).push_front(key);
         }
@@ -124,17 +130,18 @@ impl DataCore {
         if let Some(left) = self.slice_of(pg).and_then(|at| self.shared.piece_left(at)) {
             return left > 0;
         }
+
         let bound = match self.shared.background_turn(env) {
-            Turn::Alone => RECOVERY_PARALLEL,
-            Turn::Beside => RECOVERY_PARALLEL_BUSY,
-            Turn::Wait(_) => return false,
+            BackgroundTurn::Alone => RECOVERY_PARALLEL,
+            BackgroundTurn::Beside => RECOVERY_PARALLEL_BUSY,
+            BackgroundTurn::Wait(_) => return false,
         };
         self.repairs_on_flash() < bound
     }
 
     pub(crate) fn pump_purges(&mut self, env: &mut dyn Env) {
-        for _ in 0..LOOKS_PER_TURN {
-            if self.shared.rounds.purges >= PURGE_PARALLEL || self.shared.life != ShutdownStage::Running {
+        for _ in 0..PURGE_STEPS_PER_EVENT {
+            if self.shared.rounds.purges >= PURGE_PARALLEL || !self.shared.is_running() {
                 return;
             }
             let Some(key) = self.shared.rounds.purging.pop_front() else { return };
@@ -158,7 +165,8 @@ impl DataCore {
     /// Goes on with the first scrub, a bounded number of steps.
     pub(crate) fn pump_scrubs(&mut self, env: &mut dyn Env) {
         // A piece begins whole, so that the disk gets its reads together.
-        for _ in 0..SCAN_STEPS_PER_EVENT + if self.shared.has_spindles { PIECE_OBJECTS } else { 0 } {
+        let piece_steps = if self.shared.has_spindles { PIECE_OBJECTS } else { 0 };
+        for _ in 0..SCAN_STEPS_PER_EVENT + piece_steps {
             let Some(&key) = self.shared.rounds.scrubbing.front() else { return };
             if !self.step(env, key, PgEvent::Turn(Job::Scrub)) {
                 return;

@@ -1,17 +1,27 @@
 //! From the core to its primaries: whose a reply or a completion is, and what follows from a step.
+//!
+//! Request numbers and store tickets carry a class and a `Key`. A key that no longer resolves is merely late: its primary has
+//! stepped down, or has given that work up. Changes in the own store are the exception, as their entries stay until they end.
 
 use super::DataCore;
-use crate::op::{LOCAL, Stage};
+use crate::op::{LOCAL, Op, Stage};
 use crate::peer::request;
 use crate::primary::{Context, Outcome, PgEvent, Phase, Primary};
 use crate::reach::{CUT_OFF, SLICE_FAILED};
 use crate::slab::Key;
 use crate::slices::SliceLife;
 use crate::ticket;
-use engine_store::{StoreError, StoreEvent};
-use reactor::invariant::OrBug;
+use engine_store::{ObjectData, ReadData, StoreError, StoreEvent};
+use reactor::invariant::{OrBug, impossible};
 use reactor::{Env, Frame};
 use wire::{FrameKind, ObjectId};
+
+/// The object that a read is for, and its PG.
+#[derive(Clone, Copy)]
+pub(super) struct ReadTarget {
+    pub(super) pg: Key,
+    pub(super) object: ObjectId,
+}
 
 impl DataCore {
     /// The primary of a PG, for the data path: its events have no `Outcome`. All others go through `step`.
@@ -24,10 +34,11 @@ impl DataCore {
         self.pgs.get_mut(pg)?.enter(env, &mut self.shared, &mut self.work)
     }
 
-    /// Gives an event to the primary of a PG, if that is here. True when it wants another turn.
+    /// Gives an event to the primary of a PG, if that is here. Returns whether it wants another turn.
     pub(crate) fn step(&mut self, env: &mut dyn Env, pg: Key, event: PgEvent) -> bool {
         let Some((primary, mut cx)) = self.enter(env, pg) else { return false };
         primary.step(event, &mut cx);
+
         let Outcome { activated, scans, cut_off, again } = cx.outcome;
         if activated {
             self.recheck_queue(env, pg);
@@ -57,9 +68,9 @@ impl DataCore {
         }
     }
 
-    pub(crate) fn peer_reply(&mut self, env: &mut dyn Env, at: usize, frame: Frame) {
+    pub(crate) fn route_reply(&mut self, env: &mut dyn Env, at: usize, frame: Frame) {
         let (class, key) = Key::untag(frame.header.request);
-        let owner = |class: u8| self.reads(class, key).map_or(Key::NONE, |(pg, _)| pg);
+        let owner = |class: u8| self.read_target(class, key).map_or(Key::NONE, |target| target.pg);
         let (pg, event) = match (frame.header.kind, class) {
             (
                 FrameKind::SubWriteReply
@@ -102,115 +113,143 @@ impl DataCore {
             (FrameKind::SubReadReply, request::ROWS) => (owner(ticket::ROWS), PgEvent::RowsReply(key, frame)),
             // Origins that go ahead of a change are answered only when refused, and then so is the change.
             (FrameKind::Pong | FrameKind::Hello | FrameKind::SubOriginsReply, _) => return,
-            _ => return self.shared.unasked(env, at, &frame.header),
+            _ => return self.shared.on_unsolicited(env, at, &frame.header),
         };
         self.step(env, pg, event);
     }
 
-    pub(crate) fn store_event(&mut self, env: &mut dyn Env, at: usize, event: StoreEvent) {
+    pub(crate) fn on_store_event(&mut self, env: &mut dyn Env, at: usize, event: StoreEvent) {
         match event {
-            StoreEvent::Done { ticket, result } => {
-                let (class, key) = Key::untag(ticket);
-                if let Err(error) = result {
-                    self.store_failure(env, at, error);
-                }
-                match class {
-                    ticket::OP => self.local_done(env, key, result),
-                    ticket::SUB => self.sub_done(env, key, result),
-                    ticket::COMPLETE => {
-                        // A store that fails takes its primary with it.
-                        if result.is_ok() {
-                            self.step(env, key, PgEvent::Completed);
-                        }
-                        self.change_ended(env, key, at);
-                    }
-                    ticket::ERASE => self.erased(result),
-                    _ => {}
-                }
-            }
-            StoreEvent::Read { ticket, result } => {
-                let (class, key) = Key::untag(ticket);
-                if let Err(error) = &result {
-                    self.read_failure(env, at, *error, self.reads(class, key));
-                }
-                if class >= ticket::GATHER {
-                    return self.run_read(env, class, key, result);
-                }
-                if self.shared.ops.get(key).is_some_and(|op| op.on_copy) {
-                    return self.copy_read(env, key, result);
-                }
-                // Without its operation the PG was lost meanwhile, and the client has its answer.
-                if let Some(op) = self.shared.ops.get(key)
-                    && let Some((primary, mut cx)) = self.enter(env, op.pg)
-                {
-                    primary.step(PgEvent::Read(key, result), &mut cx);
-                }
-            }
-            StoreEvent::Object { ticket, result } => {
-                let (class, key) = Key::untag(ticket);
-                if let Err(error) = &result {
-                    self.read_failure(env, at, *error, self.reads(class, key));
-                }
-                let event = match class {
-                    ticket::REPAIR_READ => PgEvent::RepairRead(key, result),
-                    ticket::SCRUB => PgEvent::CheckRead(key, result),
-                    ticket::FETCH => PgEvent::FetchRead(key, result),
-                    ticket::ROWS => PgEvent::RowsRead(key, result),
-                    ticket::COMPACT => return self.shared.compaction_read(env, key, result),
-                    ticket::SUB => return self.sub_read_done(env, key, result),
-                    _ => return,
-                };
-                if let Some((pg, _)) = self.reads(class, key) {
-                    self.step(env, pg, event);
-                }
-            }
-            StoreEvent::Opened(result) => self.slice_opened(env, at, result),
+            StoreEvent::Done { ticket, result } => self.route_change(env, at, ticket, result),
+            StoreEvent::Read { ticket, result } => self.route_read(env, at, ticket, result),
+            StoreEvent::Object { ticket, result } => self.route_object(env, at, ticket, result),
+            StoreEvent::Opened(result) => self.on_slice_opened(env, at, result),
             StoreEvent::BadBlock { object, error } => {
                 tracing::warn!(%object, %error, "a block that was to be moved is bad");
-                self.read_failure(env, at, error, None);
+                self.on_read_error(env, at, error, None);
             }
             StoreEvent::Closed(_) => {
-                if let Some(slice) = self.shared.slices.get_mut(at) {
+                if let Some(slice) = self.shared.slices.get_mut(at).or_bug() {
                     slice.life = SliceLife::Closed;
                 }
             }
         }
     }
 
+    /// A store has finished a change.
+    #[inline(always)]
+    fn route_change(&mut self, env: &mut dyn Env, at: usize, ticket: u64, result: Result<(), StoreError>) {
+        let (class, key) = Key::untag(ticket);
+        if let Err(error) = result {
+            self.on_store_error(env, at, error);
+        }
+
+        match class {
+            ticket::OP => self.on_own_change_done(env, key, result),
+            ticket::SUB => self.on_sub_change_done(env, key, result),
+            ticket::COMPLETE => {
+                // A store that fails takes its primary with it.
+                if result.is_ok() {
+                    self.step(env, key, PgEvent::Completed);
+                }
+                self.on_change_ended(env, key, at);
+            }
+            ticket::ERASE => self.on_erased(result),
+            ticket::NONE => {}
+            _ => impossible(),
+        }
+    }
+
+    /// A store has read a range for a client.
+    #[inline(always)]
+    fn route_read(
+        &mut self,
+        env: &mut dyn Env,
+        at: usize,
+        ticket: u64,
+        result: Result<ReadData, StoreError>,
+    ) {
+        let (class, key) = Key::untag(ticket);
+        if let Err(error) = &result {
+            self.on_read_error(env, at, *error, self.read_target(class, key));
+        }
+        if class >= ticket::GATHER {
+            return self.run_read(env, class, key, result);
+        }
+
+        // The operation is gone if its PG was lost meanwhile. Its client has been answered then.
+        let Some(op) = self.shared.ops.get(key) else { return };
+        if op.on_copy {
+            self.on_copy_read(env, key, result);
+        } else if let Some((primary, mut cx)) = self.enter(env, op.pg) {
+            primary.step(PgEvent::Read(key, result), &mut cx);
+        }
+    }
+
+    /// A store has read blocks of an object, with its version.
+    fn route_object(
+        &mut self,
+        env: &mut dyn Env,
+        at: usize,
+        ticket: u64,
+        result: Result<ObjectData, StoreError>,
+    ) {
+        let (class, key) = Key::untag(ticket);
+        if let Err(error) = &result {
+            self.on_read_error(env, at, *error, self.read_target(class, key));
+        }
+
+        let event = match class {
+            ticket::REPAIR_READ => PgEvent::RepairRead(key, result),
+            ticket::SCRUB => PgEvent::CheckRead(key, result),
+            ticket::FETCH => PgEvent::FetchRead(key, result),
+            ticket::ROWS => PgEvent::RowsRead(key, result),
+            ticket::COMPACT => return self.shared.compaction_read(env, key, result),
+            ticket::SUB => return self.on_sub_read_done(env, key, result),
+            ticket::NONE => return,
+            _ => return impossible(),
+        };
+        if let Some(target) = self.read_target(class, key) {
+            self.step(env, target.pg, event);
+        }
+    }
+
     /// The own store has made a change durable, or failed to.
-    fn local_done(&mut self, env: &mut dyn Env, key: Key, result: Result<(), StoreError>) {
+    fn on_own_change_done(&mut self, env: &mut dyn Env, key: Key, result: Result<(), StoreError>) {
         let Some(op) = self.shared.ops.get(key).or_bug() else { return };
-        let (pg, stage, object, at) = (op.pg, op.stage, op.header.object, op.at);
+        let Op { pg, stage, at, .. } = *op;
+        let object = op.object();
         if let Some(slice) = self.shared.slices.get(at) {
             slice.metrics.change_latency.record(env.now().since(op.arrived));
         }
+
         if stage == Stage::Orphan {
             self.shared.ops.remove(key);
-            return self.change_ended(env, pg, at);
+            return self.on_change_ended(env, pg, at);
         }
         match result {
             Ok(()) => {
                 if let Some((primary, mut cx)) = self.enter(env, pg) {
                     primary.step(PgEvent::Stored(key), &mut cx);
                 }
-                self.change_ended(env, pg, at);
+                self.on_change_ended(env, pg, at);
             }
-            // The store stops with its first failed write; the slice is being given up (`slice_failed`),
+            // The store stops with its first failed write; the slice is being given up (`on_slice_failed`),
             // and what became of this change is for the next primary to say.
             Err(error) => {
                 tracing::error!(%object, %error, "own store could not keep a change");
                 if let Some(op) = self.shared.ops.get_mut(key) {
                     op.pending &= !LOCAL;
                 }
-                self.change_ended(env, pg, at);
+                self.on_change_ended(env, pg, at);
                 self.give_away(env, pg, SLICE_FAILED);
             }
         }
     }
 
-    /// The object that a read is for, and its PG.
-    fn reads(&self, class: u8, key: Key) -> Option<(Key, ObjectId)> {
-        match class {
+    /// What a ticket reads, unless its owner has gone.
+    fn read_target(&self, class: u8, key: Key) -> Option<ReadTarget> {
+        let (pg, object) = match class {
             ticket::OP => self.shared.ops.get(key).map(|op| (op.pg, op.object())),
             ticket::REPAIR_READ => self.work.repairs.get(key).map(|repair| (repair.pg, repair.object)),
             ticket::FETCH => self.work.fetches.get(key).map(|fetch| (fetch.pg, fetch.object)),
@@ -220,22 +259,25 @@ impl DataCore {
             ticket::GATHER.. => self.shared.gathers.get(key).map(|gather| (gather.pg, gather.object(class))),
             ticket::SUB => self.subs.get(key).map(|sub| (sub.pg, sub.header.object)),
             _ => None,
-        }
+        }?;
+        Some(ReadTarget { pg, object })
     }
 
     /// A slice has finished a change of a PG. Promises and a new primary wait for the last one.
-    pub(crate) fn change_ended(&mut self, env: &mut dyn Env, key: Key, at: usize) {
+    pub(crate) fn on_change_ended(&mut self, env: &mut dyn Env, key: Key, at: usize) {
         let Some(pg) = self.pgs.get_mut(key).or_bug() else { return };
-        let Some(local) = pg.locals.iter_mut().find(|local| local.at == at).or_bug() else { return };
+        let Some(local) = pg.local_at(at).or_bug() else { return };
         local.inflight = local.inflight.saturating_sub(1);
         if local.inflight > 0 {
             return;
         }
-        let settles = pg.primary.as_ref().is_some_and(|primary| primary.phase == Phase::Settling);
-        if local.activating.is_some() {
-            self.answer_activate(env, key, at);
+
+        let is_activating = local.activating.is_some();
+        let is_settling = pg.primary.as_ref().is_some_and(|primary| primary.phase == Phase::Settling);
+        if is_activating {
+            self.poll_activation(env, key, at);
         }
-        if settles {
+        if is_settling {
             self.step(env, key, PgEvent::Settled);
         }
     }

@@ -1,63 +1,63 @@
 //! The core takes what its stores have done. `crate::slices` has the rules.
 
 use super::DataCore;
+use super::route::ReadTarget;
 use crate::disk_health::Fault;
 use crate::msg::{Opened, ToControl};
 use crate::planted::Bug;
-use crate::shared::ShutdownStage;
-use crate::slab::{KEY_BITS, Key};
-use crate::slices::{SliceLife, TOKEN_SLICES};
-use engine_store::{SliceStore, StoreError};
+use crate::slices::{SliceLife, slice_of_token};
+use engine_store::{OpenError, OpenReport, SliceStore, StoreError};
 use placement::DiskFailure;
 use reactor::invariant::OrBug;
 use reactor::{DiskError, DiskOp, Env, Token};
-use wire::ObjectId;
 
 impl DataCore {
-    pub(crate) fn disk_done(
+    pub(crate) fn on_disk_done(
         &mut self,
         env: &mut dyn Env,
         token: Token,
         result: Result<(), DiskError>,
         op: DiskOp,
     ) {
-        let Some(at) = ((token.0 >> KEY_BITS) as u8).checked_sub(TOKEN_SLICES) else { return };
-        let at = usize::from(at);
+        let Some(at) = slice_of_token(token).or_bug() else { return };
         // No later operation can succeed, whatever this one was.
         if let Err(error @ (DiskError::Gone | DiskError::Truncated)) = result {
             let store = self.shared.slices.get_mut(at).and_then(|slice| slice.store.as_deref_mut());
-            store.into_iter().for_each(|store| store.blame(token));
+            if let Some(store) = store {
+                store.blame(token);
+            }
             self.give_up(env, at, error.to_string().into(), Fault::Disk);
         }
+
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let Some(store) = slice.store.as_deref_mut() else { return };
         store.on_event(env, token, result, op);
         slice.has_unflushed = true;
         if slice.head.is_some() {
-            self.head_moved(env, at);
+            self.on_spindle_completion(env, at);
         }
         self.drain_store(env, at);
     }
 
     /// Flushes every store that was given something, or that waits for room in the core's disk queue, which
-    /// any other store's completion may have made; true when that brought events.
+    /// any other store's completion may have made. Returns whether that brought events.
     pub(crate) fn flush_stores(&mut self, env: &mut dyn Env) -> bool {
-        let mut any = false;
-        // All of the core's at once: see there.
-        for store in self
-            .shared
-            .slices
-            .iter_mut()
-            .filter(|slice| slice.has_unflushed)
-            .filter_map(|slice| slice.store.as_deref_mut())
-        {
-            store.locate_fresh();
+        let mut had_events = false;
+        // All stores look up their reads first, so that the processor waits for their cache misses together.
+        for slice in &mut self.shared.slices {
+            if slice.has_unflushed
+                && let Some(store) = slice.store.as_deref_mut()
+            {
+                store.locate_fresh();
+            }
         }
+
         for at in 0..self.shared.slices.len() {
             let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { continue };
             if !slice.wants_flush() {
                 continue;
             }
+
             slice.has_unflushed = false;
             if let Some(store) = slice.store.as_deref_mut() {
                 store.flush(env);
@@ -66,25 +66,29 @@ impl DataCore {
                     head.own_work = store.own_work();
                 }
             }
-            self.shared.measure_slice(at, || env.now());
-            any |= self.drain_store(env, at);
+            self.shared.update_fullness(at, || env.now());
+            had_events |= self.drain_store(env, at);
         }
-        any
+        had_events
     }
 
     fn drain_store(&mut self, env: &mut dyn Env, at: usize) -> bool {
-        let mut any = false;
-        while let Some(event) =
-            self.shared.slices.get_mut(at).and_then(|s| s.store.as_deref_mut()).and_then(SliceStore::poll)
+        let mut had_events = false;
+        while let Some(event) = self
+            .shared
+            .slices
+            .get_mut(at)
+            .and_then(|slice| slice.store.as_deref_mut())
+            .and_then(SliceStore::poll)
         {
-            any = true;
+            had_events = true;
             if self.shared.has_spindles {
                 self.bill(env, at, &event);
             }
-            self.store_event(env, at, event);
+            self.on_store_event(env, at, event);
         }
         self.check_store(env, at);
-        any
+        had_events
     }
 
     /// A store may stop with nobody waiting for it: while it writes a checkpoint, say.
@@ -92,62 +96,71 @@ impl DataCore {
         if self.shared.bug(Bug::StoppedStoreUnnoticed) {
             return;
         }
-        let Some(slice) = self.shared.slices.get(at).filter(|slice| slice.life == SliceLife::Open) else {
+
+        let Some(slice) = self.shared.slices.get(at).filter(|slice| slice.is_open()) else {
             return;
         };
         let Some(store) = slice.store.as_deref() else { return };
         if let Some(error) = store.failure() {
             // Nobody knows what a failed write has done to the disk. What cannot be read is one bad block.
-            let device = matches!(error, StoreError::Failed(_));
-            let fault = if device { Fault::Disk } else { Fault::Slice };
+            let is_write_error = matches!(error, StoreError::Failed(_));
+            let fault = if is_write_error { Fault::Disk } else { Fault::Slice };
             self.give_up(env, at, error.to_string().into(), fault);
         }
     }
 
-    pub(crate) fn slice_opened(
+    pub(crate) fn on_slice_opened(
         &mut self,
         env: &mut dyn Env,
         at: usize,
-        result: Result<engine_store::OpenReport, engine_store::OpenError>,
+        result: Result<OpenReport, OpenError>,
     ) {
-        let runs = self.shared.life == ShutdownStage::Running;
+        let is_running = self.shared.is_running();
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
-        let is_back = slice.reopen.ends() && runs;
-        if slice.life != SliceLife::Opening && !is_back {
+        let is_reopened = slice.reopen.end_opening() && is_running;
+        // The slice was given up or closed while it opened.
+        if slice.life != SliceLife::Opening && !is_reopened {
             return;
         }
-        let id = slice.id;
-        let result = match result {
-            Ok(report) => {
-                tracing::info!(slice = %id, objects = report.objects, commits = report.commits, "slice is open");
-                slice.life = SliceLife::Open;
-                let generation = slice.generation();
-                Ok(Opened { size_bytes: slice.stat(&slice.stats()).size_bytes, generation })
-            }
-            Err(error) => {
-                tracing::error!(slice = %id, disk = slice.disk().0, %error, "slice does not open");
-                slice.life = SliceLife::Failed(error.to_string().into());
-                slice.reopen.did_not_open(matches!(error, engine_store::OpenError::Disk(_)));
-                if let Some(part) = slice.store.as_deref().and_then(SliceStore::damaged_part) {
-                    slice.life =
-                        SliceLife::Failed(DiskFailure::Damaged.with_text(format!("{part} ({error})")));
-                    return self.report_damage(at, part);
-                }
-                Err(error.to_string())
-            }
+        let report = match result {
+            Ok(report) => report,
+            Err(error) => return self.on_open_error(env, at, &error),
         };
-        if is_back && result.is_ok() {
-            self.slice_is_back(env, at);
-        } else if result.is_ok() && self.process.is_some() {
-            // The pass that followed the node's registration has skipped it.
-            self.look_for_orphans(env);
+
+        let id = slice.id;
+        tracing::info!(slice = %id, objects = report.objects, commits = report.commits, "slice is open");
+        slice.life = SliceLife::Open;
+        let opened =
+            Opened { size_bytes: slice.stat(&slice.stats()).size_bytes, generation: slice.generation() };
+
+        if is_reopened {
+            self.on_slice_reopened(env, at);
+        } else if self.process.is_some() {
+            // The pass that followed the node's registration has skipped this slice.
+            self.schedule_orphan_sweep(env);
         }
-        self.shared.tell(ToControl::SliceOpened { slice: id, result });
+        self.shared.send_control(ToControl::SliceOpened { slice: id, result: Ok(opened) });
+        self.reconsider_all(env);
+    }
+
+    fn on_open_error(&mut self, env: &mut dyn Env, at: usize, error: &OpenError) {
+        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
+        let id = slice.id;
+        tracing::error!(slice = %id, disk = slice.disk().0, %error, "slice does not open");
+        slice.reopen.on_open_error(error);
+
+        if let Some(part) = slice.store.as_deref().and_then(SliceStore::damaged_part) {
+            slice.life = SliceLife::Failed(DiskFailure::Damaged.with_text(format!("{part} ({error})")));
+            return self.report_damage(at, part);
+        }
+
+        slice.life = SliceLife::Failed(error.to_string().into());
+        self.shared.send_control(ToControl::SliceOpened { slice: id, result: Err(error.to_string()) });
         self.reconsider_all(env);
     }
 
     /// Counts a store's error; when the store itself has stopped, the slice has failed.
-    pub(crate) fn store_failure(&mut self, env: &mut dyn Env, at: usize, error: StoreError) {
+    pub(crate) fn on_store_error(&mut self, env: &mut dyn Env, at: usize, error: StoreError) {
         if let Some(slice) = self.shared.slices.get(at) {
             let metrics = &slice.metrics;
             match error {
@@ -160,20 +173,24 @@ impl DataCore {
     }
 
     /// A read met an unreadable or damaged block. One that is known to be lost does not count against the disk.
-    pub(crate) fn read_failure(
+    pub(super) fn on_read_error(
         &mut self,
         env: &mut dyn Env,
         at: usize,
         error: StoreError,
-        of: Option<(Key, ObjectId)>,
+        target: Option<ReadTarget>,
     ) {
-        let known = of.is_some_and(|(pg, object)| self.primary(pg).is_some_and(|p| p.damage.is_lost(object)));
+        let is_known = target.is_some_and(|ReadTarget { pg, object }| {
+            self.primary(pg).is_some_and(|primary| primary.damage.is_lost(object))
+        });
         if matches!(error, StoreError::Corrupt | StoreError::Io)
-            && !known
-            && let Some(slice) = self.shared.slices.get_mut(at)
+            && !is_known
+            && let Some(slice) = self.shared.slices.get_mut(at).or_bug()
         {
-            slice.watch.read_error(of.map(|(_, object)| object).unwrap_or_default());
+            // All reads that have no target count as one object.
+            slice.watch.read_error(target.map(|target| target.object).unwrap_or_default());
         }
-        self.store_failure(env, at, error);
+
+        self.on_store_error(env, at, error);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::DataCore;
 use crate::config::{PIECE_OBJECTS, SUB_OPS_MAX};
-use crate::share::{Spindle, Turn, User};
+use crate::share::{BackgroundTurn, Spindle, SpindleAccount, SpindleUser};
 use crate::slab::Key;
 use crate::ticket;
 use engine_store::StoreEvent;
@@ -25,16 +25,17 @@ fn may_wait(header: &Header) -> bool {
 
 impl DataCore {
     /// The control core says whether a slice lies on a hard disk.
-    pub(crate) fn told_spindle(&mut self, env: &mut dyn Env, slice: SliceId, spindle: Option<Arc<Spindle>>) {
+    pub(crate) fn set_spindle(&mut self, env: &mut dyn Env, slice: SliceId, spindle: Option<Arc<Spindle>>) {
         let Some(at) = self.shared.slice_at(slice) else { return };
         self.release_deferred(env, at, usize::MAX);
-        if let Some(slice) = self.shared.slices.get_mut(at) {
+
+        if let Some(slice) = self.shared.slices.get_mut(at).or_bug() {
             slice.metrics.hard_disk.set(spindle.is_some().into());
             if let Some(store) = slice.store.as_deref_mut().filter(|_| spindle.is_some()) {
                 store.take_for_hard_disk();
             }
             let busy_ns = slice.store.as_deref().map_or(0, |store| store.device_use(env).1);
-            slice.head = spindle.map(|spindle| crate::share::Head::new(spindle, busy_ns));
+            slice.head = spindle.map(|spindle| SpindleAccount::new(spindle, busy_ns));
         }
         self.shared.has_spindles = self.shared.slices.iter().any(|slice| slice.head.is_some());
     }
@@ -44,7 +45,8 @@ impl DataCore {
         for at in 0..self.shared.slices.len() {
             let Some(slice) = self.shared.slices.get(at).or_bug() else { continue };
             let Some(turn) = slice.head.as_ref().map(|head| head.spindle.turn(env.now())) else { continue };
-            let left = if let Turn::Wait(until) = turn {
+
+            let left = if let BackgroundTurn::Wait(until) = turn {
                 self.shared.wake_at(env, until);
                 0
             } else {
@@ -78,12 +80,13 @@ impl DataCore {
 
     /// Repairs in the background that count against the core's bound: those of hard disks have their own.
     pub(crate) fn repairs_on_flash(&self) -> usize {
-        match self.shared.has_spindles {
-            true => self.repairs_on(|at| self.shared.piece_left(at).is_none()),
-            false => self.shared.rounds.repairs_background,
+        if !self.shared.has_spindles {
+            return self.shared.rounds.repairs_background;
         }
+        self.repairs_on(|at| self.shared.piece_left(at).is_none())
     }
 
+    /// The background operations of other primaries that a slice has in flight.
     fn working_for_others(&self, at: usize) -> usize {
         self.subs.iter().filter(|(_, sub)| sub.at == at && may_wait(&sub.header)).count()
     }
@@ -104,6 +107,7 @@ impl DataCore {
             slice.deferred.push_back((conn, frame));
             return None;
         }
+
         if let Some(last) =
             slice.deferred.iter().rposition(|(_, kept)| kept.header.object == frame.header.object)
         {
@@ -116,8 +120,9 @@ impl DataCore {
         for _ in 0..most {
             let next = self.shared.slices.get_mut(at).and_then(|slice| slice.deferred.pop_front());
             let Some((conn, frame)) = next else { return };
-            self.sub_in_turn(env, conn, at, frame);
+            self.dispatch_or_park(env, conn, at, frame);
         }
+
         // Those may have ended at once, and then no event brings the loop back.
         if most > 0 {
             self.shared.wake_in(env, 0);
@@ -125,16 +130,18 @@ impl DataCore {
     }
 
     /// A hard disk has ended an operation. Until the store says whose it was, its time is nobody's, unless it was the store's own.
-    pub(crate) fn head_moved(&mut self, env: &dyn Env, at: usize) {
+    pub(crate) fn on_spindle_completion(&mut self, env: &dyn Env, at: usize) {
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let (Some(head), Some(store)) = (&mut slice.head, slice.store.as_deref()) else { return };
-        head.ended(env.now(), store.device_use(env).1);
-        if std::mem::replace(&mut head.own_work, store.own_work()) > head.own_work {
-            slice.metrics.background_ns.add(head.bill(env.now(), User::Background));
+        head.on_completion(env.now(), store.device_use(env).1);
+
+        let own_work_before = std::mem::replace(&mut head.own_work, store.own_work());
+        if head.own_work < own_work_before {
+            slice.metrics.background_ns.add(head.bill(env.now(), SpindleUser::Background));
         }
     }
 
-    /// The store of a hard disk has done something for somebody.
+    /// Charges a hard disk's unbilled time to whom this event is for.
     pub(crate) fn bill(&mut self, env: &dyn Env, at: usize, event: &StoreEvent) {
         let (StoreEvent::Done { ticket, .. }
         | StoreEvent::Read { ticket, .. }
@@ -142,24 +149,36 @@ impl DataCore {
         else {
             return;
         };
-        let user = match Key::untag(*ticket) {
+        let user = self.user_of(*ticket);
+
+        if let Some(slice) = self.shared.slices.get_mut(at).or_bug()
+            && let Some(head) = &mut slice.head
+        {
+            slice.metrics.background_ns.add(head.bill(env.now(), user));
+        }
+    }
+
+    fn user_of(&self, ticket: u64) -> SpindleUser {
+        match Key::untag(ticket) {
             (ticket::OP, key) => match self.shared.ops.get(key) {
-                Some(op) if op.client.is_some() && op.header.flags & FLAG_BACKGROUND == 0 => User::Client,
-                _ => User::Background,
+                Some(op) if op.client.is_some() && op.header.flags & FLAG_BACKGROUND == 0 => {
+                    SpindleUser::Client
+                }
+                _ => SpindleUser::Background,
             },
             (ticket::SUB, key) => match self.subs.get(key).map(|sub| &sub.header) {
-                Some(header) if header.flags & FLAG_RECOVERY != 0 => User::Background,
-                Some(Header { kind: FrameKind::SubVerify | FrameKind::SubPurge, .. }) => User::Background,
-                Some(Header { kind: FrameKind::SubRead, .. }) | None => User::Unknown,
-                Some(_) => User::Client,
+                Some(header) if header.flags & FLAG_RECOVERY != 0 => SpindleUser::Background,
+                Some(Header { kind: FrameKind::SubVerify | FrameKind::SubPurge, .. }) => {
+                    SpindleUser::Background
+                }
+                Some(Header { kind: FrameKind::SubRead, .. }) | None => SpindleUser::Unknown,
+                Some(_) => SpindleUser::Client,
             },
-            (ticket::GATHER.., _) => User::Client,
-            (ticket::REPAIR_READ | ticket::SCRUB | ticket::COMPACT | ticket::ERASE, _) => User::Background,
-            _ => User::Unknown,
-        };
-        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
-        if let Some(head) = &mut slice.head {
-            slice.metrics.background_ns.add(head.bill(env.now(), user));
+            (ticket::GATHER.., _) => SpindleUser::Client,
+            (ticket::REPAIR_READ | ticket::SCRUB | ticket::COMPACT | ticket::ERASE, _) => {
+                SpindleUser::Background
+            }
+            _ => SpindleUser::Unknown,
         }
     }
 }

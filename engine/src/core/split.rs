@@ -13,6 +13,7 @@ use crate::planted::Bug;
 use crate::slab::Key;
 use placement::pg_of;
 use reactor::Env;
+use reactor::invariant::OrBug;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{Epoch, ObjectId, PgId, PoolId, SliceId, Status};
 
@@ -22,14 +23,38 @@ pub(crate) struct Splits {
     /// The count of each pool that has PGs here.
     counts: BTreeMap<PoolId, u32>,
     /// Dedup logs of parents and children whose next records have not come yet. Together no larger than those of their parents were.
-    pub(crate) heirs: BTreeMap<(PgId, SliceId), DedupLog>,
+    heirs: BTreeMap<(PgId, SliceId), DedupLog>,
     /// Pools that have changes from before their split in flight on a slice.
-    pub(crate) draining: BTreeSet<(PoolId, usize)>,
+    draining: BTreeSet<(PoolId, usize)>,
     /// For planted bugs: the count before the first split.
-    pub(crate) former: BTreeMap<PoolId, u32>,
+    former: BTreeMap<PoolId, u32>,
 }
 
 impl Splits {
+    #[inline]
+    pub(super) fn is_draining(&self) -> bool {
+        !self.draining.is_empty()
+    }
+
+    /// Whether a slice may still have changes in flight from before the split of a pool.
+    pub(super) fn drains(&self, pool: PoolId, at: usize) -> bool {
+        self.draining.contains(&(pool, at))
+    }
+
+    pub(super) fn former_count(&self, pool: PoolId) -> Option<u32> {
+        self.former.get(&pool).copied()
+    }
+
+    /// Takes the part of a divided log that waits for this member.
+    pub(super) fn take_inherited(&mut self, pg: PgId, slice: SliceId) -> Option<DedupLog> {
+        self.heirs.remove(&(pg, slice))
+    }
+
+    /// The logs that wait for members on a slice.
+    pub(super) fn inherited_on(&mut self, slice: SliceId) -> impl Iterator<Item = &mut DedupLog> {
+        self.heirs.iter_mut().filter(move |((_, own), _)| *own == slice).map(|(_, log)| log)
+    }
+
     /// Forgets all other pools.
     pub(crate) fn retain(&mut self, pools: &BTreeSet<PoolId>) {
         self.counts.retain(|pool, _| pools.contains(pool));
@@ -38,61 +63,73 @@ impl Splits {
 }
 
 impl DataCore {
-    /// To be called before a record is taken.
+    /// Notices a split by the count in a record. Called before the record is applied.
     pub(crate) fn follow_count(&mut self, env: &mut dyn Env, update: &mut PgUpdate) {
-        let (pool, to) = (update.pg.pool, update.pool.pg_count);
+        let pool = update.pg.pool;
+        let to = update.pool.pg_count;
         let known = self.splits.counts.insert(pool, to);
         if known != Some(to) {
             self.orphans.recount(pool, to);
         }
+
         if let Some(from) = known.filter(|from| *from < to && to.is_multiple_of(*from)) {
-            if self.shared.bug(Bug::ParentKeepsCount) || self.shared.bug(Bug::OrphansByOldCount) {
+            if self.shared.config.planted.any() {
                 self.splits.former.entry(pool).or_insert(from);
             }
-            self.divide(env, pool, from, to);
+            self.split_pool(env, pool, from, to);
         }
+
         if self.shared.bug(Bug::ParentKeepsCount)
-            && let Some(from) = self.splits.former.get(&pool).filter(|from| update.pg.index < **from)
+            && let Some(from) = self.splits.former_count(pool)
+            && update.pg.index < from
         {
-            update.pool.pg_count = *from;
+            update.pool.pg_count = from;
         }
     }
 
-    fn divide(&mut self, env: &mut dyn Env, pool: PoolId, from: u32, to: u32) {
-        let mut logs;
-        (logs, self.splits.heirs) = std::mem::take(&mut self.splits.heirs)
-            .into_iter()
-            .partition::<BTreeMap<_, _>, _>(|((pg, _), _)| pg.pool == pool);
+    fn split_pool(&mut self, env: &mut dyn Env, pool: PoolId, from: u32, to: u32) {
+        for ((parent, slice), log) in self.end_epochs(env, pool, to) {
+            for pg in (parent.index..to).step_by(from as usize).map(|index| PgId { pool, index }) {
+                let mut part = log.part(|image, index| pg_of(ObjectId { pool, image, index }, to) == pg);
+                if self.shared.bug(Bug::DedupStaysWithParent) {
+                    part = log.part(|_, _| pg == parent);
+                }
+                self.splits.heirs.insert((pg, slice), part);
+            }
+        }
+
+        for store in self.shared.slices.iter_mut().filter_map(|slice| slice.store.as_deref_mut()) {
+            store.track_only(|tracked| tracked != pool);
+        }
+        self.shared.compactor.on_split(pool, to);
+    }
+
+    /// Ends the epochs of a pool's PGs. Returns their dedup logs, with those that still wait from an earlier split.
+    fn end_epochs(
+        &mut self,
+        env: &mut dyn Env,
+        pool: PoolId,
+        pg_count: u32,
+    ) -> BTreeMap<(PgId, SliceId), DedupLog> {
+        let heirs = std::mem::take(&mut self.splits.heirs);
+        let (mut logs, of_other_pools) = heirs.into_iter().partition(|((pg, _), _)| pg.pool == pool);
+        self.splits.heirs = of_other_pools;
+
         for key in self.pgs_in(pool) {
             self.step_down(env, key, Status::StaleEpoch);
             self.refuse_queue(env, key, Status::StaleEpoch);
-            let Some(pg) = self.pgs.get_mut(key) else { continue };
+            let Some(pg) = self.pgs.get_mut(key).or_bug() else { continue };
             self.splits.draining.extend(pg.locals.iter().map(|local| (pool, local.at)));
+
             let Some(update) = &mut pg.update else { continue };
-            update.pool.pg_count = to;
-            (pg.promised, pg.promised_primary) = (Epoch(update.record.epoch.0 + 1), None);
+            update.pool.pg_count = pg_count;
+            pg.promised = Epoch(update.record.epoch.0 + 1);
+            pg.promised_primary = None;
             for local in &mut pg.locals {
                 logs.entry((pg.id, local.slice)).or_insert(std::mem::take(&mut local.dedup));
             }
         }
-        for ((parent, slice), log) in logs {
-            for pg in (parent.index..to).step_by(from as usize).map(|index| PgId { pool, index }) {
-                let stays = self.shared.bug(Bug::DedupStaysWithParent);
-                let part = log.part(|image, index| match stays {
-                    true => pg == parent,
-                    false => pg_of(ObjectId { pool, image, index }, to) == pg,
-                });
-                self.splits.heirs.insert((pg, slice), part);
-            }
-        }
-        for store in self.shared.slices.iter_mut().filter_map(|slice| slice.store.as_deref_mut()) {
-            store.track_only(|tracked| tracked != pool);
-        }
-        let compactor = &mut self.shared.compactor;
-        if let Some(pass) = compactor.pass.as_mut().filter(|pass| pass.next.pool == pool) {
-            (pass.pg_count, pass.left) = (to, true);
-            compactor.jobs.keys().into_iter().for_each(|job| drop(compactor.jobs.remove(job)));
-        }
+        logs
     }
 
     fn pgs_in(&self, pool: PoolId) -> Vec<Key> {
@@ -112,8 +149,11 @@ impl DataCore {
                 drained.insert(pool);
             }
         }
+
         for pool in drained {
-            self.pgs_in(pool).into_iter().for_each(|key| self.track_groups(env, key));
+            for key in self.pgs_in(pool) {
+                self.track_groups(env, key);
+            }
         }
     }
 }

@@ -5,13 +5,18 @@
 //! are a *flow* that may have a window of bytes in flight. Further requests wait as frames, as if the network were slow, and pass
 //! every check again when their turn comes. An image that is alone has no flow.
 //!
-//! Invariant: a flow that holds frames has operations in flight, or is in `ready`.
+//! # Invariants
+//!
+//! - A flow that holds frames has operations in flight, or is in `ready`.
+//! - `held` counts the frames in all flows and in `released`.
+//! - `index` names every flow, and nothing else.
 
 mod window;
 
 use crate::hash::Table;
 use crate::op::{Charge, Op, OpKind};
 use crate::slab::{Key, Slab};
+use reactor::invariant::{OrBug, holds};
 use reactor::{ConnId, Frame, Mono};
 use std::collections::VecDeque;
 use window::{DEFAULT_BYTES, Window};
@@ -77,7 +82,7 @@ pub(crate) struct Fairness {
     /// Frames in flows and in `released`.
     held: usize,
     stall_check_at: Mono,
-    /// What comes now has waited.
+    /// The requests that are admitted now have waited already.
     pub(crate) resuming: bool,
 }
 
@@ -138,13 +143,17 @@ impl Fairness {
         !self.resuming && self.flow_of(header).is_some_and(is_full)
     }
 
-    /// Keeps a request that has to wait. False if there is no room for it.
-    pub(crate) fn hold(&mut self, conn: ConnId, frame: Frame) -> bool {
-        let key = self.index.get(&FlowId::of(&frame.header)).filter(|_| self.held < HELD_MAX);
-        let Some(flow) = key.and_then(|key| self.flows.get_mut(*key)) else { return false };
+    /// Keeps a request for which `must_wait` is true. Fails if the core holds too many.
+    pub(crate) fn hold(&mut self, conn: ConnId, frame: Frame) -> Result<(), Status> {
+        if self.held >= HELD_MAX {
+            return Err(Status::Busy);
+        }
+
+        let key = self.index.get(&FlowId::of(&frame.header));
+        let flow = key.and_then(|key| self.flows.get_mut(*key)).or_bug().ok_or(Status::Busy)?;
         flow.held.push_back((conn, frame));
         self.held += 1;
-        true
+        Ok(())
     }
 
     /// Counts an operation that begins to its flow.
@@ -173,7 +182,7 @@ impl Fairness {
 
     /// An operation has its answer, on a core with this many in flight.
     #[inline]
-    pub(crate) fn answered(&mut self, now: Mono, op: &Op, status: Status, core_ops: usize) {
+    pub(crate) fn on_answer(&mut self, now: Mono, op: &Op, status: Status, core_ops: usize) {
         let is_light = match self.flows.get_mut(op.charge.flow) {
             Some(flow) => {
                 flow.moved_at = now;
@@ -246,7 +255,7 @@ impl Fairness {
 
     fn dissolve(&mut self, wanted: impl Fn(&Flow) -> bool) {
         for key in self.flows.select(wanted) {
-            let Some(mut flow) = self.flows.remove(key) else { continue };
+            let Some(mut flow) = self.flows.remove(key).or_bug() else { continue };
             self.index.remove(&flow.id);
             self.released.append(&mut flow.held);
         }
@@ -258,6 +267,12 @@ impl Fairness {
         if self.windows.len() > WINDOWS_MAX {
             self.windows.clear();
         }
-        self.windows.values_mut().for_each(Window::tick);
+        for window in self.windows.values_mut() {
+            window.tick();
+        }
+
+        let in_flows: usize = self.flows.iter().map(|(_, flow)| flow.held.len()).sum();
+        holds(self.held == in_flows + self.released.len());
+        holds(self.index.len() == self.flows.len());
     }
 }

@@ -5,8 +5,7 @@ mod export;
 
 pub use export::families;
 
-use crate::pg_state::PG_FLAGS;
-use crate::pg_state::PG_STATES;
+use crate::pg_state::{PG_FLAGS, PG_STATES};
 use reactor::Mono;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,14 +21,17 @@ impl Cell64 {
     pub(crate) fn add(&self, n: u64) {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_add(n), Ordering::Relaxed);
     }
+
     #[inline]
     pub(crate) fn sub(&self, n: u64) {
         self.0.store(self.0.load(Ordering::Relaxed).saturating_sub(n), Ordering::Relaxed);
     }
+
     #[inline]
     pub(crate) fn set(&self, n: u64) {
         self.0.store(n, Ordering::Relaxed);
     }
+
     /// The present value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
@@ -155,7 +157,7 @@ impl OpMetrics {
 /// Numbers of one slice.
 #[derive(Default, Debug)]
 pub struct SliceMetrics {
-    /// Which, as text for the label.
+    /// The slice, for the label.
     pub slice: SliceId,
     /// 1 while it is open.
     pub open: Cell64,

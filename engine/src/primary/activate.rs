@@ -70,7 +70,7 @@ impl Primary {
             return;
         }
         member.link = Link::Activating;
-        let wants_origins = !cx.local.dedup.complete || member.recalled;
+        let wants_origins = !cx.local.dedup.is_complete() || member.recalled;
         if let Some((peer, header)) =
             self.question(index, FrameKind::Activate, self.key.tagged(request::ACTIVATE))
         {

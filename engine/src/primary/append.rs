@@ -6,7 +6,6 @@
 
 use super::{Context, Link, Primary};
 use crate::config::*;
-use crate::holds::hear_hold;
 use crate::msg::PgUpdate;
 use crate::op::{Exclusive, LOCAL, Obj, Op, OpKind, Stage};
 use crate::peer::request;
@@ -33,7 +32,7 @@ impl Primary {
         op.at = self.at;
         let kind = op.kind;
         let object = op.object();
-        hear_hold(&mut cx.shared.cluster_settings.holds, &op.header);
+        cx.shared.cluster_settings.holds.learn(&op.header);
         let is_plain = cx.shared.cluster_settings.is_plain(&op.header);
         if op.header.flags & FLAG_RESENT != 0 && kind != OpKind::Read {
             let origin = op.header.origin();

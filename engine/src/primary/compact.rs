@@ -5,7 +5,7 @@
 
 use super::fetch::State;
 use super::{Context, Primary};
-use crate::compaction::{PAUSE_MAX_MS, Progress};
+use crate::compaction::{CompactionStage, PAUSE_MAX_MS};
 use crate::config::RECOVERY_COST_BYTES;
 use crate::gather::stamp_of;
 use crate::op::{Encoding, Exclusive, OpKind};
@@ -31,7 +31,7 @@ impl Primary {
         }
         let table = &cx.shared.cluster_settings.layers;
         let is_own = self.entries_in_stack(cx, object).any(|obj| obj.exclusive == Exclusive::Own);
-        if is_own || matches!(job.progress, Progress::Reading(_)) {
+        if is_own || matches!(job.progress, CompactionStage::Reading(_)) {
             cx.outcome.again = true;
             return;
         }
@@ -41,8 +41,8 @@ impl Primary {
             cx.outcome.again = cx.now() < until;
             return cx.wake_at(until);
         }
-        let progress = self.next_compaction(cx, key, object).unwrap_or(Progress::Left);
-        cx.outcome.again = !matches!(progress, Progress::Done | Progress::Left);
+        let progress = self.next_compaction(cx, key, object).unwrap_or(CompactionStage::Left);
+        cx.outcome.again = !matches!(progress, CompactionStage::Done | CompactionStage::Left);
         if let Some(job) = cx.shared.compactor.jobs.get_mut(key) {
             (job.progress, job.since) = (progress, cx.env.now());
         }
@@ -63,7 +63,7 @@ impl Primary {
         }
     }
 
-    fn next_compaction(&mut self, cx: &mut Context, key: Key, object: ObjectId) -> Option<Progress> {
+    fn next_compaction(&mut self, cx: &mut Context, key: Key, object: ObjectId) -> Option<CompactionStage> {
         let progress = std::mem::take(&mut cx.shared.compactor.jobs.get_mut(key)?.progress);
         let layered = cx
             .shared
@@ -74,14 +74,14 @@ impl Primary {
         let levels: Vec<Level> = cx.store_ref()?.stack(object.in_layer(Layer::MAX)).collect();
         let stamp =
             |cx: &Context| Some(stamp_of(cx.store_ref()?, object, levels.iter().map(|level| level.layer)));
-        if let Progress::Read(before, _) | Progress::Copied(before) = progress
+        if let CompactionStage::Read(before, _) | CompactionStage::Copied(before) = progress
             && Some(before) != stamp(cx)
             && !cx.bug(Bug::MoveIgnoresWrites)
         {
             return None;
         }
         let step = match progress {
-            Progress::Copied(_) => Some(Compaction::Delete(object.layer())),
+            CompactionStage::Copied(_) => Some(Compaction::Delete(object.layer())),
             _ => layered.tree.compaction(
                 &levels,
                 layered.parent_at(object).is_some() && !cx.bug(Bug::WhiteoutsOfCloneDropped),
@@ -115,7 +115,7 @@ impl Primary {
         let mut coded = None;
         if let Some((target, changed)) = change.map(|(layer, changed)| (object.in_layer(layer), changed))
             && let needed @ 1.. = self.untouched_blocks(cx, target, changed)
-            && !matches!(progress, Progress::Read(_, Err(_)))
+            && !matches!(progress, CompactionStage::Read(_, Err(_)))
         {
             let stripe = Self::stripe_of(cx, target);
             let job = cx.shared.compactor.jobs.get_mut(key)?;
@@ -125,12 +125,12 @@ impl Primary {
             let Some(untouched) = job.untouched.clone().filter(is_fit) else {
                 job.object = target;
                 self.read_newest(cx, key.tagged(ticket::COMPACT_UNTOUCHED), target, needed);
-                return stamp(cx).map(Progress::Reading);
+                return stamp(cx).map(CompactionStage::Reading);
             };
             coded = Some(Encoding::with_untouched(Some(untouched)));
         }
         match (step, progress) {
-            (None, _) => return Some(Progress::Done),
+            (None, _) => return Some(CompactionStage::Done),
             (Some(Compaction::Delete(layer)), _) => self.own_change(
                 cx,
                 object.in_layer(layer),
@@ -143,7 +143,7 @@ impl Primary {
                 FrameKind::SubZero,
                 State { blocks, sound: blocks, coded, ..State::default() },
             )?,
-            (_, Progress::Read(_, Err(error))) => {
+            (_, CompactionStage::Read(_, Err(error))) => {
                 let obj = self.make(cx, object)?;
                 if error.is_bad_block() {
                     self.repair(cx, obj);
@@ -151,7 +151,9 @@ impl Primary {
                 self.drop_idle(cx, obj);
                 return None;
             }
-            (Some(Compaction::Move { from, to }), Progress::Read(_, Ok(read))) if from == object.layer() => {
+            (Some(Compaction::Move { from, to }), CompactionStage::Read(_, Ok(read)))
+                if from == object.layer() =>
+            {
                 let state = State {
                     blocks: read.mask,
                     sound: read.mask,
@@ -162,7 +164,7 @@ impl Primary {
                 };
                 self.own_change(cx, object.in_layer(to), FrameKind::SubPush, state)?;
                 cx.shared.metrics.compacted_bytes.add(u64::from(read.mask.count_ones()) * BLOCK_BYTES as u64);
-                return stamp(cx).map(Progress::Copied);
+                return stamp(cx).map(CompactionStage::Copied);
             }
             (Some(Compaction::Move { from, .. }), _) => {
                 let source = object.in_layer(from);
@@ -180,10 +182,10 @@ impl Primary {
                     cx.env.now(),
                     RECOVERY_COST_BYTES + 2 * u64::from(data.count_ones()) * BLOCK_BYTES as u64,
                 );
-                return stamp(cx).map(Progress::Reading);
+                return stamp(cx).map(CompactionStage::Reading);
             }
         }
-        Some(Progress::Planning)
+        Some(CompactionStage::Planning)
     }
 
     fn own_change(

@@ -88,7 +88,7 @@ impl<'a> Context<'a> {
     }
 
     pub(super) fn tell(&mut self, msg: ToControl) {
-        self.shared.tell(msg);
+        self.shared.send_control(msg);
     }
 
     pub(super) fn wake_at(&mut self, at: Mono) {

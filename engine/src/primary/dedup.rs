@@ -65,7 +65,7 @@ impl Primary {
         if recalled {
             self.remember(index, &entries);
         }
-        if cx.local.dedup.complete || !in_sync {
+        if cx.local.dedup.is_complete() || !in_sync {
             return;
         }
         // Both are in sync: up to the own version of an object, their histories are one. Not so in a coded pool, where the own
@@ -85,7 +85,7 @@ impl Primary {
 
     /// Members are compared and the primary begins to serve: what nobody has told it by now, nobody knows.
     pub(super) fn settle_origins(&mut self, cx: &mut Context) {
-        if std::mem::replace(&mut cx.local.dedup.complete, true) {
+        if cx.local.dedup.mark_complete() {
             return;
         }
         for member in &self.members {
@@ -118,7 +118,7 @@ impl Primary {
             if self.members.get(index).is_some_and(is_due)
                 && let Some((peer, header)) =
                     self.question(index, FrameKind::SubOrigins, self.key.tagged(request::ORIGINS))
-                && let Some(frame) = attach(header, &DedupLog::encode(cx.local.dedup.ring.iter()))
+                && let Some(frame) = attach(header, &DedupLog::encode(cx.local.dedup.entries()))
             {
                 self.set_taught(header.slice, DedupSync::Sent);
                 cx.send_peer(peer, frame);

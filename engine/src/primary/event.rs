@@ -77,7 +77,7 @@ pub(crate) enum PgEvent<'a> {
     Orphan(SliceId, ObjectId),
     /// A revision has settled: what was paused may go on.
     Resume,
-    /// The turn of a `compaction::Job`.
+    /// The turn of a `compaction::CompactionJob`.
     Compact(Key),
     /// A turn that it has asked for (`Rounds`).
     Turn(Job),

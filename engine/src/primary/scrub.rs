@@ -21,7 +21,7 @@ use crate::op::{Exclusive, LOCAL};
 use crate::payload::bytes_of;
 use crate::peer::request;
 use crate::planted::Bug;
-use crate::share::Turn;
+use crate::share::BackgroundTurn;
 use crate::shared::{Shared, ShutdownStage};
 use crate::slab::Key;
 use crate::ticket;
@@ -168,9 +168,9 @@ impl Primary {
             Some(0) => return,
             Some(_) => PIECE_OBJECTS,
             None => match cx.shared.background_turn(cx.env) {
-                Turn::Alone => SCRUB_PARALLEL,
-                Turn::Beside => SCRUB_PARALLEL_BUSY,
-                Turn::Wait(_) => return,
+                BackgroundTurn::Alone => SCRUB_PARALLEL,
+                BackgroundTurn::Beside => SCRUB_PARALLEL_BUSY,
+                BackgroundTurn::Wait(_) => return,
             },
         };
         if cx.work.checks.len() >= parallel {
