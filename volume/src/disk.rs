@@ -1,6 +1,12 @@
 //! SQLite's two files, as ranges of the image. Writes are gathered until the sync, and then sent as whole blocks, all at once.
 //!
 //! No length is stored. The database has its own in its first page, and the log ends at the first frame with a wrong checksum.
+//!
+//! # Invariants
+//!
+//! - SQLite writes the database in whole pages, and a commit or a checkpoint reaches the device only in [`OpenMode::Live`].
+//! - Each of these operations is awaited before the next begins, so their completions need only one tag.
+//! - While a fault stands, none of them is started.
 
 mod damage;
 pub(crate) mod log;
@@ -12,6 +18,7 @@ pub(crate) use restored::restored;
 
 use crate::chunks::{CHUNK_PAGES, ChunkCache};
 use crate::{Completion, Device, Fault, Io};
+use reactor::invariant::holds;
 use std::collections::{BTreeMap, VecDeque};
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
@@ -259,6 +266,7 @@ impl Disk {
             return Err(Fault::Failed);
         }
 
+        holds(offset.is_multiple_of(BLOCK_BYTES as u64));
         self.dirty_pages.insert(offset / BLOCK_BYTES as u64, page.to_vec());
         self.database_bytes = self.database_bytes.max(offset + BLOCK_BYTES as u64);
         Ok(())

@@ -1,7 +1,9 @@
 //! The driver of a volume's leader. It works in turns: each applies completions and requests in one transaction, does a step of
 //! background work, commits, and only then releases the answers. A [`VolumeKind`] supplies what the requests mean.
 //!
-//! The invariants, for every kind:
+//! # Invariants
+//!
+//! These hold for every kind:
 //!
 //! - An answer leaves only after the commit that it depends on, and only while the hold on the image is sure to last.
 //! - The reply to a change is stored in the transaction that makes it, so that a repetition is answered and not applied.
@@ -14,6 +16,7 @@ use crate::disk::spares::Renewal;
 use crate::{Contents, Database, Device, Error, Fault, Now, Replies, ReplyTo, Result, Space, VolumeIdentity};
 use placement::losses::Ledger;
 use reactor::Mono;
+use reactor::invariant::holds;
 
 /// The interval of [`VolumeKind::tick`].
 const TICK_MS: u64 = 1_000;
@@ -365,6 +368,8 @@ impl<K: VolumeKind> Leader<K> {
     }
 
     pub fn turn(&mut self, now: Now) -> Result {
+        holds(self.db().steps.is_empty());
+
         self.now = now;
         self.kind.begin_turn(now, self.tick_at);
         if self.kind.serve_reads(&mut self.outbox)? == TurnScope::ReadsOnly {
@@ -406,7 +411,9 @@ impl<K: VolumeKind> Leader<K> {
     /// Garbage gets the latest possible expiry, and the sweep's clock runs ahead by as much as it need not be kept.
     /// So a change of `keep_garbage_ms` also applies to the garbage that is already there.
     fn sweep_ahead_ms(&self) -> u64 {
-        K::KEEP_GARBAGE_MS_MAX - self.kind.keep_garbage_ms()
+        let keep_ms = self.kind.keep_garbage_ms();
+        holds(keep_ms <= K::KEEP_GARBAGE_MS_MAX);
+        K::KEEP_GARBAGE_MS_MAX.saturating_sub(keep_ms)
     }
 
     fn sweep_garbage(&mut self) -> Result {
@@ -422,6 +429,7 @@ impl<K: VolumeKind> Leader<K> {
 
     /// Makes all changes durable. The owner also calls this before an orderly end.
     pub fn commit(&mut self) -> Result {
+        holds(self.db().steps.is_empty());
         self.kind.before_commit()?;
 
         let (db, space) = self.kind.storage_mut();

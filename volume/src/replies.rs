@@ -1,6 +1,12 @@
 //! The replies to the last changes, stored in the same transactions. A change that comes again is answered from here.
+//!
+//! # Invariants
+//!
+//! - Sequence numbers rise, and a change's slot is its number modulo [`REPLIES_MAX`].
+//! - A reply is in memory only after its row was written, and only as long as it has its slot.
 
 use crate::{Database, Error, Fault, Result, params};
+use reactor::invariant::holds;
 use std::collections::BTreeMap;
 
 /// The number of changes whose replies are kept.
@@ -77,6 +83,7 @@ impl Replies {
     /// Stores the reply to a change, in place of the oldest one if the ring is full. It cannot be undone, so it must end its step.
     pub fn insert(&mut self, db: &Database, key: IdempotencyKey, reply: u64) -> Result {
         let number = self.write_row(db, key, reply).inspect_err(|_| self.is_damaged = true)?;
+        holds(number >= self.next_number);
 
         if let Some(oldest) = self.slots.insert(number % REPLIES_MAX, key) {
             self.by_key.remove(&oldest);

@@ -1,11 +1,16 @@
-//! The addresses of data. Each one that was ever given out is in at most one row: a *reservation*, a row of the volume's contents, or
-//! *garbage*. Data is written only to addresses whose reservation is durable, and a row of garbage goes only after its discard.
+//! The addresses of data.
 //!
-//! No address is given out twice. So a late write can only leak space, and a late read can only see zeroes.
+//! # Invariants
+//!
+//! - Each address that was ever given out is in at most one row: a *reservation*, a row of the volume's contents, or *garbage*.
+//! - No address is given out twice. So a late write can only leak space, and a late read can only see zeroes.
+//! - Data is written only to addresses whose reservation is durable, and a row of garbage goes only after its discard.
+//! - Garbage is discarded in the order of its ids, one round at a time: `swept_below <= expired_below <= next_id`.
 
 use crate::{Completion, Database, Error, Fault, Io, Result, Settlement};
 use placement::files::DATA_AT;
 use placement::losses::LEDGER_AT;
+use reactor::invariant::holds;
 use std::collections::VecDeque;
 
 /// The size of a reservation, unless its owner names one.
@@ -69,8 +74,6 @@ struct Discard {
 }
 
 /// The allocator of addresses and the collector of garbage. Times are milliseconds of any monotonic clock.
-///
-/// Garbage is discarded in the order of its ids: `swept_below <= expired_below <= next_id`.
 #[derive(Default)]
 pub struct Space {
     next_id: u64,
@@ -238,6 +241,7 @@ impl Space {
             self.expired_below = batch.below_id;
             self.batches.pop_front();
         }
+        holds(self.swept_below <= self.expired_below && self.expired_below <= self.next_id);
 
         if self.discards_in_flight == 0 && self.swept_below < self.expired_below {
             self.start_round(db)?;
@@ -260,6 +264,8 @@ impl Space {
     }
 
     fn start_round(&mut self, db: &Database) -> Result {
+        holds(self.round.is_empty());
+
         // A lost page ends the round early.
         db.attempt(|| self.load_round(db))?;
         if self.round.is_empty() {

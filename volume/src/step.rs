@@ -2,8 +2,14 @@
 //! database and in memory, and the transaction goes on with the others.
 //!
 //! A step takes its savepoint just before its first write, so reads pay nothing.
+//!
+//! # Invariants
+//!
+//! - Only open steps have savepoints, and a step has one only if all steps around it do.
+//! - No step outlasts a turn or a leader's commit.
 
 use crate::{Database, Error, Fault, Result, Space};
+use reactor::invariant::holds;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
@@ -17,6 +23,12 @@ pub(crate) struct OpenSteps {
     began_clean: Cell<bool>,
 }
 
+impl OpenSteps {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.depth.get() == 0
+    }
+}
+
 impl Database {
     /// Runs a step that changes nothing in memory unless it succeeds. Returns `None` if it has met damage.
     pub fn attempt<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
@@ -26,7 +38,7 @@ impl Database {
     }
 
     fn begin_step(&self) {
-        if self.steps.depth.get() == 0 {
+        if self.steps.is_empty() {
             self.steps.began_clean.set(!self.is_dirty());
         }
         self.steps.depth.update(|depth| depth + 1);
@@ -52,6 +64,8 @@ impl Database {
     }
 
     fn end_step<T>(&self, result: Result<T>) -> Result<Option<T>> {
+        holds(!self.steps.is_empty() && self.steps.saved.get() <= self.steps.depth.get());
+
         let outcome = match result {
             Ok(value) => Ok(Some(value)),
             Err(error) => self.contain(error).map(|()| None),

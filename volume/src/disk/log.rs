@@ -3,10 +3,16 @@
 //! To tell the two apart, a commit goes only to blocks that already hold something other than zeroes: an earlier log, or filler.
 //! So where the log breaks off in a block that is unreadable or blank, commits may be lost, unless the `mirror` restores that block.
 //! Blocks further on do not matter.
+//!
+//! # Invariants
+//!
+//! - Filler is durable beyond a commit's end before the commit is written.
+//! - The log in memory is a whole number of blocks.
 
 use super::mirror::Mirror;
 use super::{Disk, LOG_AT, LOG_BYTES_MAX, OpenMode, WRITE_BYTES_MAX, copy_out, is_blank};
 use crate::{Fault, Io};
+use reactor::invariant::holds;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
@@ -255,6 +261,8 @@ impl Disk {
         let start = dirty.start - dirty.start % BLOCK_BYTES;
         let end = (dirty.end + END_MARK.len()).next_multiple_of(BLOCK_BYTES);
         self.fill_log((end + FILL_BYTES / 2).next_multiple_of(FILL_BYTES))?;
+        holds(self.log.filled_end > Some(end));
+        holds(self.log.bytes.len().is_multiple_of(BLOCK_BYTES));
 
         // Otherwise a page that ends in zeroes would leave the last block blank.
         self.log.bytes.get_mut(dirty.end..end).ok_or(Fault::Failed)?.fill(FILLER);

@@ -5,14 +5,21 @@
 //!
 //! A commit is written to both copies at once, and acknowledged when both have it. A new header reaches the mirror first.
 //! Earlier releases write only the log, so the mirror is believed only as far as the remains of the log prove it current.
+//!
+//! # Invariants
+//!
+//! - The mirror has only whole commits, in the log's order, and ends before `COPIES_END`.
 
 use super::log::{
     END_MARK, FILLER, FRAME_BYTES, FRAME_CHECKSUM, FRAME_DATABASE_SIZE, FRAME_HEADER_BYTES, FRAME_NUMBERS,
     FRAME_SALT, HEADER_BYTES, HEADER_CHECKSUM, HEADER_SALT, blocks_of, checksum, field, writes_of,
 };
-use super::{DATABASE_AT, Disk, IN_HEADER_DATABASE_SIZE_OFFSET, LOG_AT, LOG_BYTES_MAX, MIRROR_AT, is_blank};
+use super::{
+    COPIES_END, DATABASE_AT, Disk, IN_HEADER_DATABASE_SIZE_OFFSET, LOG_AT, LOG_BYTES_MAX, MIRROR_AT, is_blank,
+};
 use crate::page::word_at;
 use crate::{Fault, Io};
+use reactor::invariant::holds;
 use std::collections::BTreeMap;
 use wire::BLOCK_BYTES;
 
@@ -102,6 +109,7 @@ impl Mirror {
         let full = self.tail.len() - self.tail.len() % BLOCK_BYTES;
         self.tail = self.tail.split_off(full);
         self.written += full;
+        holds(MIRROR_AT + (self.written as u64) < COPIES_END);
         writes
     }
 }

@@ -2,11 +2,17 @@
 //!
 //! A manifest names the page and the checksum of each slot, and the salt of one log. While that log lasts, the database changes only
 //! in pages that are read from the log. So the copies stay right whichever release leads, and count for nothing under another log.
+//!
+//! # Invariants
+//!
+//! - A copy goes only to a free slot, and enters the manifest only when it is durable.
+//! - At most `SLOTS_MAX` pages are vital, so each finds a slot.
 
 use super::log::{HEADER_SALT, field, writes_of};
 use super::{Disk, OpenMode, SPARES_AT, address_of, is_blank, writes_of_blocks};
 use crate::page::{BtreePage, word_at};
 use crate::{Fault, Io};
+use reactor::invariant::holds;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wire::{BLOCK_BYTES, OBJECT_BYTES, block_crc};
 
@@ -218,6 +224,7 @@ impl Disk {
     fn add_spares(&mut self, pages: Vec<(u32, Vec<u8>, bool)>) -> Result<(), Fault> {
         let taken = BTreeSet::from_iter(self.spares.0.values().map(|spare| spare.slot));
         let free = (0..SLOTS_MAX).filter(|slot| !taken.contains(slot));
+        holds(taken.len() + pages.len() <= SLOTS_MAX.into());
 
         let mut added = Vec::new();
         let mut blocks = Vec::new();

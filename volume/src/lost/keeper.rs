@@ -2,9 +2,15 @@
 //!
 //! A disk's error on the ledger ends no leader, since the next would meet it too. The leader goes on as if the ledger were lost.
 //! It stores that only once the error has lasted, because the earlier zeroes of the volume then count as lost for good.
+//!
+//! # Invariants
+//!
+//! - No turn of the leader begins before the ledger was read or found unreadable.
+//! - A ledger that could not be read is not overwritten within `UNREADABLE_MS_MAX`.
 
 use placement::losses::{KnownLosses, Ledger};
 use reactor::Mono;
+use reactor::invariant::holds;
 use wire::ImageId;
 
 /// The pause before a failed read or write of the ledger is repeated.
@@ -60,6 +66,7 @@ impl LedgerKeeper {
         if matches!(self.phase, Phase::Unread | Phase::Unreadable { .. }) && self.retry_at <= now {
             self.load(host, volume, now)?;
         }
+        holds(self.phase != Phase::Unread);
 
         while let Some(losses) = host.news() {
             self.losses = losses;
