@@ -25,18 +25,20 @@ pub const SEEK_TICKS: u64 = 20;
 /// Ticks after a start in which a voter stands for election only when it has heard all others: ten seconds, in which machines
 /// that were switched on together are all up.
 pub const COMMON_START_TICKS: u64 = 200;
-/// Ticks for which a node without a state says so every second tick: founding a group and filling a voter take less.
+/// Ticks between repetitions of a message that a start waits for.
+pub const RESEND_TICKS: u64 = 2;
+/// Ticks for which a node without a state announces that every `RESEND_TICKS`: founding a group and filling a voter take less.
 pub const WAIT_FAST_TICKS: u64 = 100;
-/// Ticks between its words after that.
+/// Ticks between its announcements after that.
 pub const WAIT_TICKS: u64 = 20;
-/// Ticks for which a voter's word that it would found a group counts: it is repeated twice in that time.
+/// Ticks for which a voter's offer to found a group counts: it is repeated twice in that time.
 pub const FOUND_FRESH_TICKS: u64 = 2 * WAIT_TICKS;
 /// Ticks after which a leader that does not answer a waiting node is taken for one of a version that cannot. One that cannot
 /// prove that it leads steps down earlier.
 pub const OLD_LEADER_TICKS: u64 = 60;
-/// Ticks without a word after which it counts again: heartbeats come every second tick.
+/// Ticks of a leader's silence after which the count to `OLD_LEADER_TICKS` starts over: heartbeats come every second tick.
 pub const LEADER_SILENT_TICKS: u64 = 10;
-/// Nodes that a waiting one keeps apart: voters before and after a change of all, and some that never vote.
+/// Peers that a waiting node tracks: voters before and after a change of all, and some that never vote.
 pub const WAITING_PEERS_MAX: usize = 4 * VOTERS_MAX;
 
 /// Longest key in bytes: paths, not documents.
@@ -103,7 +105,7 @@ pub const CHUNK_RETRIES_MAX: u32 = 10;
 
 /// Smallest region: two snapshot areas of 1 MiB and a log of 2 MiB.
 pub const REGION_BYTES_MIN: u64 = 4 << 20;
-/// Usual region.
+/// Size of a region unless the configuration names one.
 pub const REGION_BYTES_DEFAULT: u64 = 64 << 20;
 /// Bytes of one device read or write of the region, at most (one log batch, one piece of a snapshot).
 pub const IO_BYTES_MAX: usize = 256 * 1024;

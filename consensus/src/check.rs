@@ -4,54 +4,57 @@ use crate::bounds::{
     ADDRESS_BYTES_MAX, KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX, VOTERS_MAX,
 };
 use serde::de::IgnoredAny;
-use wire::control::{Compare, MetaRequest, Write};
+use wire::control::{Compare, MetaRequest, VoterAddress, Write};
 
 fn is_key(key: &str) -> bool {
     !key.is_empty() && key.len() <= KEY_BYTES_MAX
 }
 
-/// Whether a request is well formed: bounds hold and values are JSON.
+fn is_valid_voter(VoterAddress { node, address }: &VoterAddress) -> bool {
+    node.0 != 0 && (1..=ADDRESS_BYTES_MAX).contains(&address.len()) && !address.chars().any(char::is_control)
+}
+
+fn is_valid_compare(compare: &Compare) -> bool {
+    match compare {
+        Compare::ModRevision { key, .. } | Compare::Exists { key } => is_key(key),
+        Compare::Bound { key, lease } => is_key(key) && *lease != 0,
+    }
+}
+
+fn is_valid_write(write: &Write) -> bool {
+    match write {
+        Write::Put { key, value, lease } => {
+            is_key(key)
+                && value.len() <= VALUE_BYTES_MAX
+                && *lease != Some(0)
+                && serde_json::from_str::<IgnoredAny>(value).is_ok()
+        }
+        Write::Delete { key } | Write::DeletePrefix { prefix: key } => is_key(key),
+    }
+}
+
+fn write_bytes(write: &Write) -> usize {
+    match write {
+        Write::Put { key, value, .. } => key.len() + value.len(),
+        Write::Delete { key } | Write::DeletePrefix { prefix: key } => key.len(),
+    }
+}
+
+/// Whether a request is well formed: it keeps all bounds, and its values are JSON.
 pub fn is_valid(request: &MetaRequest) -> bool {
     match request {
         MetaRequest::Voters | MetaRequest::CancelVoters => true,
         MetaRequest::ChangeVoters { add, remove } => {
-            let is_address = |address: &str| {
-                !address.is_empty()
-                    && address.len() <= ADDRESS_BYTES_MAX
-                    && !address.chars().any(char::is_control)
-            };
-            add.len() <= VOTERS_MAX
-                && remove.len() <= VOTERS_MAX
-                && add.iter().all(|new| new.node.0 != 0 && is_address(&new.address))
+            add.len() <= VOTERS_MAX && remove.len() <= VOTERS_MAX && add.iter().all(is_valid_voter)
         }
         MetaRequest::Range { prefix, .. } => prefix.len() <= KEY_BYTES_MAX,
         MetaRequest::LeaseKeep { lease, .. } | MetaRequest::LeaseRevoke { lease } => *lease != 0,
         MetaRequest::Txn { compares, writes } => {
-            let mut bytes = 0usize;
-            let compares_ok = compares.len() <= TXN_OPS_MAX
-                && compares.iter().all(|compare| match compare {
-                    Compare::ModRevision { key, .. } | Compare::Exists { key } => is_key(key),
-                    Compare::Bound { key, lease } => is_key(key) && *lease != 0,
-                });
-            let writes_ok = writes.len() <= TXN_OPS_MAX
-                && writes.iter().all(|write| match write {
-                    Write::Put { key, value, lease } => {
-                        bytes = bytes.saturating_add(key.len() + value.len());
-                        is_key(key)
-                            && value.len() <= VALUE_BYTES_MAX
-                            && *lease != Some(0)
-                            && serde_json::from_str::<IgnoredAny>(value).is_ok()
-                    }
-                    Write::Delete { key } => {
-                        bytes = bytes.saturating_add(key.len());
-                        is_key(key)
-                    }
-                    Write::DeletePrefix { prefix } => {
-                        bytes = bytes.saturating_add(prefix.len());
-                        is_key(prefix)
-                    }
-                });
-            compares_ok && writes_ok && bytes <= TXN_BYTES_MAX
+            compares.len() <= TXN_OPS_MAX
+                && writes.len() <= TXN_OPS_MAX
+                && writes.iter().map(write_bytes).sum::<usize>() <= TXN_BYTES_MAX
+                && compares.iter().all(is_valid_compare)
+                && writes.iter().all(is_valid_write)
         }
     }
 }

@@ -8,12 +8,13 @@ use crate::bounds::MESSAGE_BYTES_MAX;
 use crate::members::Members;
 use protobuf::RepeatedField;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use reactor::invariant::OrBug;
 use rkyv::vec::{ArchivedVec, VecResolver};
 use rkyv::with::{ArchiveWith, DeserializeWith, SerializeWith};
 use rkyv::{Archive, Deserialize, Place, Serialize, rancor};
 use thiserror::Error;
 use wire::control::{MetaReply, MetaRequest, VoterAddress, Write};
-use wire::{ClusterId, NodeId};
+use wire::{ClusterId, NodeId, Status};
 
 /// Version of everything in this file; the first byte of a packet and of a command.
 pub const CODEC_VERSION: u8 = 1;
@@ -41,12 +42,21 @@ pub enum CodecError {
 /// Identifies a request through every retry.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RequestId {
-    /// Random number of the origin's run; 0 = the leader itself (lease expiry).
+    /// The random number of the origin's run.
     pub session: u64,
     /// Counts the requests of the session from 1.
     pub seq: u64,
     /// No request of this session below this number will ever be sent again.
     pub floor: u64,
+}
+
+impl RequestId {
+    /// The identity of all that a leader proposes by itself. Nobody waits for its answer.
+    pub const LEADER: Self = Self { session: 0, seq: 0, floor: 0 };
+
+    pub fn is_leaders_own(self) -> bool {
+        self.session == Self::LEADER.session
+    }
 }
 
 /// A packet between voters.
@@ -90,11 +100,11 @@ pub enum Body {
         /// Bytes from the start.
         upto: u64,
     },
-    /// "My ephemeral state is lost, send me yours."
+    /// The sender has lost its ephemeral keys, and asks for the receiver's.
     WantEphemeral,
-    /// "Mine is lost, too."
+    /// Answers `WantEphemeral`: the sender has lost them, too.
     EphemeralLost,
-    /// "You asked for a vote and are no member."
+    /// The receiver is no member of the group.
     NotMember {
         /// At this index of the log, at the latest, that was so.
         index: u64,
@@ -102,14 +112,14 @@ pub enum Body {
         /// away while all voters it knew were replaced has no other way to the store.
         voters: Vec<VoterAddress>,
     },
-    /// "I have no state of the metadata, or none that I may go on from." A leader of its group fills it.
+    /// The sender has no state of the metadata, or none that it may go on from. A leader of its group fills it.
     Waits {
         /// Drawn when the sender began to wait: what a leader answers to an earlier life of it counts no more.
         nonce: u64,
         /// The voters with whom it would found a group; none when its region or its disks know one already.
         founds: Vec<NodeId>,
     },
-    /// "I am your leader, and a majority without you has confirmed it since you asked: start over, and I fill you."
+    /// Answers `Waits`: a majority without the receiver has since confirmed that the sender leads. The receiver may format its region.
     Fill {
         /// From `Waits`.
         nonce: u64,
@@ -118,12 +128,12 @@ pub enum Body {
         /// Its last entry: who has all up to it again may vote again.
         owes: u64,
     },
-    /// "I have made room, as you said: send me the state."
+    /// Answers `Fill`: the sender has formatted its region, and asks for the state.
     Empty {
         /// From `Fill`.
         nonce: u64,
     },
-    /// "I have been started, or you have: this is the last entry that I have."
+    /// The sender's last entry, for the roll call after its own start or the receiver's.
     Here {
         /// Its term.
         log_term: u64,
@@ -135,9 +145,9 @@ pub enum Body {
 }
 
 impl Body {
-    /// Whether it is heard from nodes that are no members. A voter that lags does not know everybody who votes;
+    /// Whether it is accepted from nodes that are no members. A voter that lags does not know everybody who votes;
     /// requests and what leaves this node are for members only.
-    pub fn is_for_non_members(&self) -> bool {
+    pub fn is_accepted_from_non_members(&self) -> bool {
         match self {
             Self::Raft(message) => kind_of(message.kind).is_some_and(|kind| {
                 !matches!(kind, MessageType::MsgReadIndex | MessageType::MsgAppendResponse)
@@ -154,8 +164,8 @@ impl Body {
         }
     }
 
-    /// Whether only a leader says it, to those it wants to have.
-    pub fn is_leaders(&self) -> bool {
+    /// Whether only a leader sends it, and only to its members.
+    pub fn is_from_leader(&self) -> bool {
         match self {
             Self::Raft(message) => {
                 matches!(kind_of(message.kind), Some(MessageType::MsgAppend | MessageType::MsgHeartbeat))
@@ -169,7 +179,7 @@ impl Body {
 /// A piece of an image.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Chunk {
-    /// Chosen by the sender, rises.
+    /// The sender's number for this transfer.
     pub transfer: u64,
     /// `true`: the whole state, to be installed as a Raft snapshot. `false`: the ephemeral part only.
     pub whole: bool,
@@ -253,7 +263,7 @@ pub struct EntryMsg {
 
 /// What the leader decided about a request before it entered the log.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum TxnDecision {
     /// All compares held; the writes take effect.
     Apply,
     /// This compare failed.
@@ -262,13 +272,19 @@ pub enum Verdict {
     Refused(u8),
 }
 
+impl TxnDecision {
+    pub fn refused(status: Status) -> Self {
+        Self::Refused(status as u8)
+    }
+}
+
 /// What a log entry does.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub enum Op {
     /// A transaction.
     Txn {
         /// Decided by the leader.
-        verdict: Verdict,
+        verdict: TxnDecision,
         /// Empty unless the verdict is `Apply`.
         writes: Vec<Write>,
         /// Writes bound to a lease were left out (read back from disk).
@@ -278,7 +294,7 @@ pub enum Op {
     LeaseSet {
         /// The lease.
         lease: u64,
-        /// Granted.
+        /// The time to live that was granted.
         ttl_ms: u64,
     },
     /// The lease and its keys vanish.
@@ -290,11 +306,23 @@ pub enum Op {
     EphemeralReset,
     /// The members are these from now on.
     Members {
-        /// All of them.
+        /// All members, and not only those that change.
         members: Box<Members>,
         /// The key that shows them.
         writes: Vec<Write>,
     },
+}
+
+impl Op {
+    /// A transaction that takes effect.
+    pub fn writing(writes: Vec<Write>) -> Self {
+        Self::Txn { verdict: TxnDecision::Apply, writes, stripped: false }
+    }
+
+    /// A refusal. It goes through the log too, so that a retry gets the same answer.
+    pub fn refusing(verdict: TxnDecision) -> Self {
+        Self::Txn { verdict, writes: Vec::new(), stripped: false }
+    }
 }
 
 /// A log entry's data.
@@ -327,9 +355,9 @@ macro_rules! codec {
             fn encode_as(&self, version: u8) -> Vec<u8> {
                 let mut all = vec![version];
                 // Encoding into a growing vector fails only when memory does.
-                let mut bytes =
-                    rkyv::to_bytes::<rancor::Failure>(self).map(|b| b.into_vec()).unwrap_or_default();
-                all.append(&mut bytes);
+                if let Some(bytes) = rkyv::to_bytes::<rancor::Failure>(self).ok().or_bug() {
+                    all.extend_from_slice(&bytes);
+                }
                 all
             }
 
@@ -344,7 +372,6 @@ codec!(Packet);
 codec!(Command);
 
 impl Packet {
-    /// Encodes.
     pub fn encode(&self) -> Vec<u8> {
         self.encode_as(CODEC_VERSION)
     }
@@ -360,14 +387,13 @@ impl Command {
         if matches!(self.op, Op::Members { .. }) { MEMBERS_VERSION } else { CODEC_VERSION }
     }
 
-    /// Encodes.
     pub fn encode(&self) -> Vec<u8> {
         self.encode_as(self.version())
     }
 
     /// Decodes with full validation.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let version = if is_members(bytes) { MEMBERS_VERSION } else { CODEC_VERSION };
+        let version = if changes_members(bytes) { MEMBERS_VERSION } else { CODEC_VERSION };
         let command = Self::decode_as(bytes, version)?;
         if command.version() != version {
             return Err(CodecError::Malformed);
@@ -382,7 +408,7 @@ impl Command {
 }
 
 /// Whether an entry's data is a command that changes the members.
-pub fn is_members(data: &[u8]) -> bool {
+pub fn changes_members(data: &[u8]) -> bool {
     data.first() == Some(&MEMBERS_VERSION)
 }
 
@@ -402,23 +428,27 @@ impl Command {
 /// Largest term or index that a voter may name: Raft adds to them without a check, and no group gets there.
 const NUMBER_MAX: u64 = 1 << 62;
 
-/// Kinds that may come from the network, by their number in the crate `raft`. Proposals are forwarded as
-/// `Body::Forward`, snapshots travel as `Body::Chunk`, and the rest is local.
+/// What an entry is taken to need besides its command, in memory and in the journal.
+const ENTRY_OVERHEAD_BYTES: usize = 32;
+
+/// The kinds that may come from the network. Proposals are forwarded as `Body::Forward`, snapshots travel as `Body::Chunk`,
+/// and the rest is local.
+const NETWORK_KINDS: &[MessageType] = &[
+    MessageType::MsgAppend,
+    MessageType::MsgAppendResponse,
+    MessageType::MsgRequestVote,
+    MessageType::MsgRequestVoteResponse,
+    MessageType::MsgHeartbeat,
+    MessageType::MsgHeartbeatResponse,
+    MessageType::MsgTimeoutNow,
+    MessageType::MsgReadIndex,
+    MessageType::MsgReadIndexResp,
+    MessageType::MsgRequestPreVote,
+    MessageType::MsgRequestPreVoteResponse,
+];
+
 fn kind_of(number: u8) -> Option<MessageType> {
-    Some(match number {
-        3 => MessageType::MsgAppend,
-        4 => MessageType::MsgAppendResponse,
-        5 => MessageType::MsgRequestVote,
-        6 => MessageType::MsgRequestVoteResponse,
-        8 => MessageType::MsgHeartbeat,
-        9 => MessageType::MsgHeartbeatResponse,
-        14 => MessageType::MsgTimeoutNow,
-        15 => MessageType::MsgReadIndex,
-        16 => MessageType::MsgReadIndexResp,
-        17 => MessageType::MsgRequestPreVote,
-        18 => MessageType::MsgRequestPreVoteResponse,
-        _ => return None,
-    })
+    NETWORK_KINDS.iter().copied().find(|kind| *kind as u8 == number)
 }
 
 impl RaftMsg {
@@ -442,60 +472,68 @@ impl RaftMsg {
         }
     }
 
-    /// The crate's message, when a voter could have sent it: whatever the crate answers with a panic is
-    /// refused here or in `guard`.
-    pub fn into_message(self, from: NodeId, to: NodeId) -> Result<Message, CodecError> {
-        let kind = kind_of(self.kind).ok_or(CodecError::Unexpected)?;
-        let read = matches!(kind, MessageType::MsgReadIndex | MessageType::MsgReadIndexResp);
+    /// Whether the entries follow `index` without a gap, with terms that rise at most to the sender's.
+    fn has_consecutive_entries(&self) -> bool {
+        let mut previous_term = self.log_term;
+        for (entry, index) in self.entries.iter().zip(self.index + 1..) {
+            if entry.index != index || !(previous_term..=self.term).contains(&entry.term) {
+                return false;
+            }
+            previous_term = entry.term;
+        }
+        true
+    }
+
+    fn is_well_formed(&self, kind: MessageType) -> bool {
         let numbers = [self.term, self.log_term, self.index, self.commit, self.commit_term, self.reject_hint];
         if numbers.iter().any(|number| *number > NUMBER_MAX) {
-            return Err(CodecError::Unexpected);
+            return false;
         }
-        // Term 0 marks local messages, which skip every check of terms; only a forwarded read has it.
+
+        // Term 0 marks local messages, which skip every check of terms. Only a forwarded read has it.
         if (self.term == 0) != (kind == MessageType::MsgReadIndex) {
-            return Err(CodecError::Unexpected);
+            return false;
         }
-        if read && self.entries.len() != 1
-            || !read && kind != MessageType::MsgAppend && !self.entries.is_empty()
-        {
-            return Err(CodecError::Unexpected);
+
+        match kind {
+            MessageType::MsgAppend => self.has_consecutive_entries(),
+            MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => self.entries.len() == 1,
+            _ => self.entries.is_empty(),
         }
-        if kind == MessageType::MsgAppend {
-            let mut previous = (self.index, self.log_term);
-            for entry in &self.entries {
-                if Some(entry.index) != previous.0.checked_add(1)
-                    || entry.term < previous.1
-                    || entry.term > self.term
-                {
-                    return Err(CodecError::Unexpected);
-                }
-                previous = (entry.index, entry.term);
-            }
-        }
-        let mut message = Message::default();
-        message.set_msg_type(kind);
-        message.from = from.0;
-        message.to = to.0;
-        message.term = self.term;
-        message.log_term = self.log_term;
-        message.index = self.index;
-        message.commit = self.commit;
-        message.commit_term = self.commit_term;
-        message.reject = self.reject;
-        message.reject_hint = self.reject_hint;
-        message.context = self.context.into();
-        // What a read is recognized by is no command, even where its bytes look like one.
-        let entry = if read { plain_entry } else { entry };
-        let entries: Vec<Entry> = self.entries.into_iter().map(|e| entry(e.term, e.index, e.data)).collect();
-        message.set_entries(RepeatedField::from_vec(entries));
-        Ok(message)
+    }
+
+    /// The crate's message, if a voter could have sent it. Whatever would make the crate panic is refused here or in `guard`.
+    pub fn into_message(self, from: NodeId, to: NodeId) -> Result<Message, CodecError> {
+        let kind =
+            kind_of(self.kind).filter(|kind| self.is_well_formed(*kind)).ok_or(CodecError::Unexpected)?;
+
+        // The entry of a read holds its context. That is no command, even if its bytes look like one.
+        let convert = if kind == MessageType::MsgAppend { entry } else { plain_entry };
+        let entries =
+            self.entries.into_iter().map(|sent| convert(sent.term, sent.index, sent.data)).collect();
+
+        Ok(Message {
+            msg_type: kind,
+            from: from.0,
+            to: to.0,
+            term: self.term,
+            log_term: self.log_term,
+            index: self.index,
+            commit: self.commit,
+            commit_term: self.commit_term,
+            reject: self.reject,
+            reject_hint: self.reject_hint,
+            context: self.context.into(),
+            entries: RepeatedField::from_vec(entries),
+            ..Message::default()
+        })
     }
 }
 
 /// An entry of the crate's type. Its `data` is protobuf where the members change, which nobody here reads or keeps:
 /// the command is beside it.
 pub fn entry(term: u64, index: u64, data: Vec<u8>) -> Entry {
-    if !is_members(&data) {
+    if !changes_members(&data) {
         return plain_entry(term, index, data);
     }
     let mut entry = Entry { term, index, ..Entry::default() };
@@ -517,4 +555,9 @@ pub fn data_of(entry: &Entry) -> &[u8] {
         EntryType::EntryNormal => &entry.data,
         _ => &entry.context,
     }
+}
+
+/// What an entry counts towards the bounds of the log.
+pub fn entry_bytes(entry: &Entry) -> usize {
+    data_of(entry).len() + ENTRY_OVERHEAD_BYTES
 }

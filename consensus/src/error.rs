@@ -51,7 +51,7 @@ pub enum MetaError {
     SnapshotTooLarge {
         /// Size of the image.
         bytes: u64,
-        /// Room.
+        /// The capacity of the area.
         max: u64,
     },
     /// A committed entry could not be decoded: voters of different versions are mixed.
@@ -84,4 +84,13 @@ impl MetaError {
                 | Self::EntriesLost { .. }
         )
     }
+}
+
+/// Why a node waits.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum WaitReason {
+    /// Its region is blank.
+    Blank,
+    /// Its region has lost something, or went back to an older state.
+    Lost(MetaError),
 }

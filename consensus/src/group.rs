@@ -1,6 +1,7 @@
 //! Who a metadata group is: the random identity that tells it from every other one, also from those of the same
 //! cluster identity.
 
+use reactor::Env;
 use serde::{Deserialize, Serialize};
 use wire::GroupId;
 
@@ -18,12 +19,16 @@ pub struct Group {
 }
 
 impl Group {
-    /// One that succeeds nobody.
+    /// A group that succeeds no other.
     pub fn new(identity: GroupId) -> Self {
         Self { identity, succeeds: Vec::new() }
     }
 
-    /// From the key's value.
+    pub(crate) fn random(env: &mut dyn Env) -> Self {
+        Self::new(GroupId(u128::from(env.random()) << u64::BITS | u128::from(env.random())))
+    }
+
+    /// Parses the key's value.
     pub fn parse(value: &str) -> Option<Self> {
         serde_json::from_str(value).ok()
     }

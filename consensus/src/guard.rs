@@ -7,7 +7,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, Raft, StateRole};
 
 /// What to do with a message.
-pub enum Verdict {
+pub enum Admission {
     /// Give it to Raft.
     Step,
     /// No voter sends this now; ignore and count it.
@@ -17,20 +17,22 @@ pub enum Verdict {
 }
 
 /// Judges a message against the state it would meet.
-pub fn judge(raft: &Raft<MemLog>, message: &Message) -> Verdict {
+pub fn judge(raft: &Raft<MemLog>, message: &Message) -> Admission {
     let last = raft.raft_log.last_index();
     if message.term != 0 && message.term < raft.term {
-        return Verdict::Step; // answered or ignored before its contents matter
+        // Raft answers or ignores a message of an older term before its contents matter.
+        return Admission::Step;
     }
+
     match message.get_msg_type() {
         MessageType::MsgHeartbeat if message.commit > last => {
-            Verdict::Halt(MetaError::EntriesLost { last, expected: message.commit })
+            Admission::Halt(MetaError::EntriesLost { last, expected: message.commit })
         }
-        // Two leaders of one term cannot be.
+        // A term has only one leader.
         MessageType::MsgHeartbeat | MessageType::MsgAppend
             if message.term == raft.term && raft.state == StateRole::Leader =>
         {
-            Verdict::Drop
+            Admission::Drop
         }
         // A leader's log has everything committed, so its terms cannot lie below; Raft would search for a
         // common entry below what it still has.
@@ -38,18 +40,19 @@ pub fn judge(raft: &Raft<MemLog>, message: &Message) -> Verdict {
             if message.index >= raft.raft_log.committed
                 && message.log_term < raft.raft_log.term(raft.raft_log.committed).unwrap_or(0) =>
         {
-            Verdict::Drop
+            Admission::Drop
         }
+        // No follower can have more than its leader.
         MessageType::MsgAppendResponse
             if raft.state == StateRole::Leader && !message.reject && message.index > last =>
         {
-            Verdict::Drop
+            Admission::Drop
         }
         MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse if message.commit > last => {
-            Verdict::Drop
+            Admission::Drop
         }
-        MessageType::MsgAppendResponse if is_late_rejection(raft, message) => Verdict::Drop,
-        _ => Verdict::Step,
+        MessageType::MsgAppendResponse if is_late_rejection(raft, message) => Admission::Drop,
+        _ => Admission::Step,
     }
 }
 
@@ -74,14 +77,15 @@ mod tests {
     fn next_after_rejection(index: u64, reject_hint: u64, log_term: u64) -> u64 {
         let members = Members { voters: [1, 2, 3].map(NodeId).to_vec(), ..Members::default() };
         let entries = (1..=9).map(|index| Entry { index, term: 2, ..Entry::default() });
-        let log = MemLog::new(&members, (0, 0), Default::default(), entries.collect());
+        let log = MemLog::new(&members, Default::default(), Default::default(), entries.collect());
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let mut raft = Raft::new(&raft::Config::new(1), log, &logger).unwrap();
         raft.become_follower(2, 0);
         raft.become_candidate();
         raft.become_leader();
         let progress = raft.mut_prs().get_mut(2).unwrap();
-        (progress.matched, progress.next_idx) = (5, index + 1);
+        progress.matched = 5;
+        progress.next_idx = index + 1;
         let mut message = Message {
             from: 2,
             term: raft.term,
@@ -92,7 +96,7 @@ mod tests {
             ..Message::default()
         };
         message.set_msg_type(MessageType::MsgAppendResponse);
-        if matches!(judge(&raft, &message), Verdict::Step) {
+        if matches!(judge(&raft, &message), Admission::Step) {
             raft.step(message).unwrap();
         }
         raft.prs().get(2).unwrap().next_idx

@@ -1,5 +1,11 @@
-//! The keys: an ordered map with revisions. Plain data; who may change it is `machine`'s business.
+//! The keys: an ordered map with revisions. Only `machine` changes it.
+//!
+//! # Invariants
+//!
+//! - The revision never falls.
+//! - Each key that is bound to a lease is in that lease's index, and the byte counts are the sums over the keys.
 
+use reactor::invariant::{OrBug, holds};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use wire::Revision;
@@ -13,7 +19,7 @@ pub const ITEM_OVERHEAD_BYTES: u64 = 24;
 pub struct Item {
     /// JSON text.
     pub value: String,
-    /// When the key came to be.
+    /// When the key was created.
     pub create_revision: Revision,
     /// When it was last written.
     pub mod_revision: Revision,
@@ -31,7 +37,8 @@ pub struct Kv {
     ephemeral_bytes: u64,
 }
 
-fn cost(key: &str, value: &str) -> u64 {
+/// What a key counts towards the bounds of the store.
+pub fn item_bytes(key: &str, value: &str) -> u64 {
     key.len() as u64 + value.len() as u64 + ITEM_OVERHEAD_BYTES
 }
 
@@ -69,7 +76,7 @@ impl Kv {
         self.by_lease.get(&lease).into_iter().flatten().map(String::as_str)
     }
 
-    pub(crate) fn set_revision(&mut self, revision: Revision) {
+    pub(crate) fn raise_revision(&mut self, revision: Revision) {
         self.revision = self.revision.max(revision);
     }
 
@@ -83,47 +90,48 @@ impl Kv {
 
     /// Puts an item as it is.
     pub(crate) fn insert(&mut self, key: String, item: Item) {
-        self.forget(&key);
+        self.remove(&key);
         match item.lease {
             Some(lease) => {
-                self.ephemeral_bytes += cost(&key, &item.value);
+                self.ephemeral_bytes += item_bytes(&key, &item.value);
                 self.by_lease.entry(lease).or_default().insert(key.clone());
             }
-            None => self.durable_bytes += cost(&key, &item.value),
+            None => self.durable_bytes += item_bytes(&key, &item.value),
         }
         self.items.insert(key, item);
     }
 
-    fn forget(&mut self, key: &str) -> bool {
-        let Some(item) = self.items.remove(key) else { return false };
-        let bytes = cost(key, &item.value);
-        match item.lease {
-            Some(lease) => {
-                self.ephemeral_bytes = self.ephemeral_bytes.saturating_sub(bytes);
-                if let Some(keys) = self.by_lease.get_mut(&lease) {
-                    keys.remove(key);
-                    if keys.is_empty() {
-                        self.by_lease.remove(&lease);
-                    }
-                }
+    fn remove(&mut self, key: &str) -> Option<Item> {
+        let item = self.items.remove(key)?;
+        let bytes = item_bytes(key, &item.value);
+        let total = if item.lease.is_some() { &mut self.ephemeral_bytes } else { &mut self.durable_bytes };
+        holds(*total >= bytes);
+        *total = total.saturating_sub(bytes);
+
+        if let Some(lease) = item.lease
+            && let Some(keys) = self.by_lease.get_mut(&lease).or_bug()
+        {
+            let was_indexed = keys.remove(key);
+            holds(was_indexed);
+            if keys.is_empty() {
+                self.by_lease.remove(&lease);
             }
-            None => self.durable_bytes = self.durable_bytes.saturating_sub(bytes),
         }
-        true
+        Some(item)
     }
 
     pub(crate) fn delete(&mut self, key: &str) -> Option<Change> {
-        self.forget(key).then(|| Change::Delete { key: key.to_owned() })
+        self.remove(key).map(|_| Change::Delete { key: key.to_owned() })
     }
 
     pub(crate) fn delete_prefix(&mut self, prefix: &str) -> Vec<Change> {
         let keys: Vec<String> = self.range(prefix).map(|(key, _)| key.to_owned()).collect();
-        keys.iter().filter_map(|key| self.delete(key)).collect()
+        keys.iter().filter_map(|key| self.delete(key).or_bug()).collect()
     }
 
     pub(crate) fn delete_lease(&mut self, lease: u64) -> Vec<Change> {
         let keys: Vec<String> = self.keys_of(lease).map(str::to_owned).collect();
-        keys.iter().filter_map(|key| self.delete(key)).collect()
+        keys.iter().filter_map(|key| self.delete(key).or_bug()).collect()
     }
 
     pub(crate) fn delete_ephemeral(&mut self) -> Vec<Change> {
@@ -148,7 +156,7 @@ impl Kv {
     }
 }
 
-/// A key as it travels.
+/// A key as replies and changes carry it.
 pub fn key_value(key: &str, item: &Item) -> KeyValue {
     KeyValue {
         key: key.to_owned(),

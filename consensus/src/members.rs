@@ -5,13 +5,13 @@
 //! A change takes three entries. The first names the new voters as learners and says what is to become of
 //! the group (`target`); the second, when they have caught up, makes the group joint: from then on a majority of the
 //! old voters and one of the new ones must agree; the third drops the old voters. Every leader goes on where the
-//! one before stopped, because the whole plan is in here. `changing` decides when.
+//! one before stopped, because the whole plan is in here. `running::membership` decides when.
 
 // The derives of rkyv make public types of their own, without docs.
 #![allow(missing_docs)]
 
 use crate::bounds::{ADDRESS_BYTES_MAX, VOTERS_MAX};
-use crate::image::Reader;
+use crate::reader::Reader;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
 use rkyv::{Archive, Deserialize, Serialize};
 use wire::control::VoterAddress;
@@ -23,11 +23,11 @@ pub const VOTERS_KEY: &str = "/meta/voters";
 /// The members of a group.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Members {
-    /// They vote. All lists are sorted.
+    /// The nodes that vote. All lists are sorted.
     pub voters: Vec<NodeId>,
     /// Old voters: while there are any, a majority of them is needed, too.
     pub outgoing: Vec<NodeId>,
-    /// They get the log and do not vote yet.
+    /// The nodes that get the log, and do not vote yet.
     pub learners: Vec<NodeId>,
     /// Who will vote when the change in progress is complete; empty without one.
     pub target: Vec<NodeId>,
@@ -35,9 +35,33 @@ pub struct Members {
     pub addresses: Vec<VoterAddress>,
 }
 
-fn rises<T: Ord>(list: impl Iterator<Item = T>) -> bool {
-    let list: Vec<T> = list.collect();
-    list.windows(2).all(|pair| matches!(pair, [a, b] if a < b))
+/// The voters at one index of the log, which is also a revision. An address that nobody knows is empty.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct KnownVoters {
+    pub index: u64,
+    pub voters: Vec<VoterAddress>,
+}
+
+impl KnownVoters {
+    pub(crate) fn is_sound(&self) -> bool {
+        self.voters.len() <= VOTERS_MAX
+            && self
+                .voters
+                .iter()
+                .all(|known| known.node != NodeId(0) && known.address.len() <= ADDRESS_BYTES_MAX)
+    }
+}
+
+pub fn is_majority(count: usize, of: usize) -> bool {
+    2 * count > of
+}
+
+fn is_sound_list(list: &[NodeId]) -> bool {
+    list.len() <= VOTERS_MAX && !list.contains(&NodeId(0)) && list.is_sorted_by(|a, b| a < b)
+}
+
+fn has_odd_size(list: &[NodeId]) -> bool {
+    !list.len().is_multiple_of(2)
 }
 
 fn without(list: &[NodeId], others: &[NodeId]) -> Vec<NodeId> {
@@ -45,7 +69,7 @@ fn without(list: &[NodeId], others: &[NodeId]) -> Vec<NodeId> {
 }
 
 impl Members {
-    /// A group as it is created. Without voters: the node waits to be told.
+    /// The members of a new group. They are none at a node that has yet to be filled.
     pub fn founded(voters: &[NodeId]) -> Self {
         let mut voters = voters.to_vec();
         voters.sort_unstable();
@@ -62,7 +86,7 @@ impl Members {
         self.is_voter(node) || self.learners.contains(&node)
     }
 
-    /// Everybody who votes.
+    /// The voters and the outgoing ones, in order.
     pub fn all_voters(&self) -> Vec<NodeId> {
         let mut all = self.voters.clone();
         all.extend(without(&self.outgoing, &self.voters));
@@ -70,7 +94,7 @@ impl Members {
         all
     }
 
-    /// Everybody.
+    /// All members, in order.
     pub fn all(&self) -> Vec<NodeId> {
         let mut all = self.all_voters();
         all.extend(&self.learners);
@@ -98,32 +122,36 @@ impl Members {
         self.addresses.iter().find(|known| known.node == node).map(|known| known.address.as_str())
     }
 
-    /// Whether it can be what the entries above lead to. Checked wherever members come from disk or network: the crate
-    /// `raft` answers others with a panic.
+    /// Whether the three steps can lead to these members. This is checked wherever members come from a disk or the network,
+    /// because the crate `raft` panics at others.
     pub fn is_sound(&self) -> bool {
-        let lists = [&self.voters, &self.outgoing, &self.learners, &self.target];
-        let well_formed = lists.into_iter().all(|list| {
-            list.len() <= VOTERS_MAX && !list.contains(&NodeId(0)) && rises(list.iter().copied())
-        });
-        let addresses = rises(self.addresses.iter().map(|known| known.node))
-            && self.addresses.iter().all(|known| {
-                let len = known.address.len();
-                self.contains(known.node) && len > 0 && len <= ADDRESS_BYTES_MAX
-            });
-        let fits = match (self.is_changing(), self.is_joint()) {
-            (false, joint) => !joint && self.learners.is_empty(),
-            (true, false) => {
-                self.target != self.voters && self.learners == without(&self.target, &self.voters)
-            }
-            (true, true) => {
-                self.target == self.voters && self.outgoing != self.voters && self.learners.is_empty()
-            }
+        self.lists().into_iter().all(is_sound_list)
+            && has_odd_size(&self.voters)
+            && self.has_sound_addresses()
+            && self.is_at_a_step()
+    }
+
+    /// The lists of nodes, in their stored order.
+    fn lists(&self) -> [&[NodeId]; 4] {
+        [&self.voters, &self.outgoing, &self.learners, &self.target]
+    }
+
+    fn has_sound_addresses(&self) -> bool {
+        let is_sound = |known: &VoterAddress| {
+            self.contains(known.node) && (1..=ADDRESS_BYTES_MAX).contains(&known.address.len())
         };
-        let odd = |list: &[NodeId]| list.len() % 2 == 1;
-        let counts = odd(&self.voters)
-            && (self.outgoing.is_empty() || odd(&self.outgoing))
-            && (self.target.is_empty() || odd(&self.target));
-        well_formed && addresses && fits && counts
+        self.addresses.is_sorted_by(|a, b| a.node < b.node) && self.addresses.iter().all(is_sound)
+    }
+
+    fn is_at_a_step(&self) -> bool {
+        let Self { voters, outgoing, learners, target, .. } = self;
+        if self.is_joint() {
+            target == voters && outgoing != voters && has_odd_size(outgoing) && learners.is_empty()
+        } else if self.is_changing() {
+            target != voters && has_odd_size(target) && *learners == without(target, voters)
+        } else {
+            learners.is_empty()
+        }
     }
 
     /// The first step of a change, or why it cannot be. `known` are addresses of the present voters.
@@ -145,12 +173,14 @@ impl Members {
         if remove.iter().any(|old| !self.voters.contains(old)) {
             return Err(Status::NotFound);
         }
+
         let mut target = without(&self.voters, remove);
         target.extend(add.iter().map(|new| new.node));
         target.sort_unstable();
         if target.len().is_multiple_of(2) || target.len() > VOTERS_MAX {
             return Err(Status::VoterCount);
         }
+
         let learners = without(&target, &self.voters);
         let mut next = Self { learners, target, ..self.clone() };
         for known in add.iter().chain(known) {
@@ -159,17 +189,22 @@ impl Members {
             }
         }
         next.addresses.sort_unstable_by_key(|known| known.node);
-        // What is left over is twice the same node, and the like.
+
+        // The request may still name a node twice, or give it no address.
         if next.is_sound() { Ok(next) } else { Err(Status::Invalid) }
     }
 
-    /// The second step.
+    /// The second step, which enters the joint configuration.
     pub fn entered(&self) -> Self {
-        let (voters, outgoing) = (self.target.clone(), self.voters.clone());
-        Self { voters, outgoing, learners: Vec::new(), ..self.clone() }
+        Self {
+            voters: self.target.clone(),
+            outgoing: self.voters.clone(),
+            learners: Vec::new(),
+            ..self.clone()
+        }
     }
 
-    /// The third step.
+    /// The third step, which leaves the joint configuration.
     pub fn left(&self) -> Self {
         let mut next =
             Self { outgoing: Vec::new(), learners: Vec::new(), target: Vec::new(), ..self.clone() };
@@ -177,13 +212,12 @@ impl Members {
         next
     }
 
-    /// Instead of the second step: everything stays as it was.
+    /// Takes the first step back. After the second the new voters vote, so the change can only be completed.
     pub fn cancelled(&self) -> Result<Self, Status> {
-        match (self.is_changing(), self.is_joint()) {
-            (false, _) => Err(Status::NotFound),
-            (true, true) => Err(Status::ChangeUnderWay), // its new voters vote: it can only be completed
-            (true, false) => Ok(self.left()),
+        if !self.is_changing() {
+            return Err(Status::NotFound);
         }
+        if self.is_joint() { Err(Status::ChangeUnderWay) } else { Ok(self.left()) }
     }
 
     /// The value of `VOTERS_KEY`.
@@ -203,7 +237,14 @@ impl Members {
         serde_json::Value::Object(value).to_string()
     }
 
-    /// As the crate `raft` wants it.
+    /// The change that the crate `raft` is given with the next step. It checks only whether that leaves a joint
+    /// configuration, which an empty change does. The command in the entry says the rest.
+    pub fn placeholder_change(&self) -> ConfChangeV2 {
+        let no_op = single(ConfChangeType::AddLearnerNode, raft::INVALID_ID);
+        change(if self.is_joint() { Vec::new() } else { vec![no_op] }, ConfChangeTransition::Auto)
+    }
+
+    /// The members in the form of the crate `raft`.
     pub fn conf_state(&self) -> ConfState {
         let ids = |list: &[NodeId]| list.iter().map(|node| node.0).collect();
         let mut state = ConfState::default();
@@ -215,9 +256,9 @@ impl Members {
 
     /// Appends the bytes that an image has: four lists, then the addresses.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        for list in [&self.voters, &self.outgoing, &self.learners, &self.target] {
+        for list in self.lists() {
             out.push(list.len() as u8);
-            list.iter().for_each(|node| out.extend_from_slice(&node.0.to_le_bytes()));
+            out.extend(list.iter().flat_map(|node| node.0.to_le_bytes()));
         }
         out.push(self.addresses.len() as u8);
         for known in &self.addresses {
@@ -227,21 +268,22 @@ impl Members {
         }
     }
 
-    /// Reads them back; only what is sound.
-    pub fn decode(r: &mut Reader<'_>) -> Option<Self> {
-        let list = |r: &mut Reader<'_>| -> Option<Vec<NodeId>> {
-            (0..r.u8()?).map(|_| r.u64().map(NodeId)).collect()
+    /// Returns `None` unless the bytes are sound members.
+    pub fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let list = |reader: &mut Reader<'_>| -> Option<Vec<NodeId>> {
+            (0..reader.u8()?).map(|_| reader.u64().map(NodeId)).collect()
         };
         let mut members = Self {
-            voters: list(r)?,
-            outgoing: list(r)?,
-            learners: list(r)?,
-            target: list(r)?,
+            voters: list(reader)?,
+            outgoing: list(reader)?,
+            learners: list(reader)?,
+            target: list(reader)?,
             addresses: Vec::new(),
         };
-        for _ in 0..r.u8()? {
-            let (node, len) = (NodeId(r.u64()?), r.u8()?);
-            members.addresses.push(VoterAddress { node, address: r.text(usize::from(len))? });
+        for _ in 0..reader.u8()? {
+            let node = NodeId(reader.u64()?);
+            let len = reader.u8()?;
+            members.addresses.push(VoterAddress { node, address: reader.text(usize::from(len))? });
         }
         members.is_sound().then_some(members)
     }
@@ -261,9 +303,17 @@ fn change(singles: Vec<ConfChangeSingle>, transition: ConfChangeTransition) -> C
     change
 }
 
-/// The changes that take the crate `raft` from where it is to `members`. In a group that makes one step at a time
-/// there is one at most; a node that joins, or that was told other founders, needs more.
-pub fn way(from: &ConfState, members: &Members) -> Vec<ConfChangeV2> {
+/// One change of this kind for each of the nodes that is in none of the lists `except`.
+fn singles(kind: ConfChangeType, nodes: &[u64], except: &[&[u64]]) -> Vec<ConfChangeSingle> {
+    let affected = nodes.iter().filter(|node| except.iter().all(|list| !list.contains(node)));
+    affected.map(|node| single(kind, *node)).collect()
+}
+
+/// The changes that take the crate `raft` from its configuration to `members`. In a group that makes one step at a time
+/// there is one at most. A node that joins, or that was given other founders, needs more.
+pub fn conf_changes(from: &ConfState, members: &Members) -> Vec<ConfChangeV2> {
+    use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
+
     let to = members.conf_state();
     let same = |a: &[u64], b: &[u64]| a.len() == b.len() && a.iter().all(|id| b.contains(id));
     if same(&from.voters, &to.voters)
@@ -272,40 +322,27 @@ pub fn way(from: &ConfState, members: &Members) -> Vec<ConfChangeV2> {
     {
         return Vec::new();
     }
-    let joint = !to.voters_outgoing.is_empty();
-    let base = if joint { &to.voters_outgoing } else { &to.voters };
-    let mut singles = Vec::new();
-    let add = base.iter().filter(|id| !from.voters.contains(id));
-    singles.extend(add.map(|id| single(ConfChangeType::AddNode, *id)));
-    let gone = from.voters.iter().filter(|id| !base.contains(id) && !to.learners.contains(id));
-    singles.extend(gone.map(|id| single(ConfChangeType::RemoveNode, *id)));
-    let learners = to.learners.iter().filter(|id| !from.learners.contains(id));
-    singles.extend(learners.map(|id| single(ConfChangeType::AddLearnerNode, *id)));
-    let kept = |id: &u64| to.learners.contains(id) || base.contains(id) || to.voters.contains(id);
-    let gone = from.learners.iter().filter(|id| !kept(id));
-    singles.extend(gone.map(|id| single(ConfChangeType::RemoveNode, *id)));
 
-    let mut way = Vec::new();
+    // An empty change leaves a joint configuration.
+    let mut changes = Vec::new();
     if !from.voters_outgoing.is_empty() {
-        way.push(change(Vec::new(), ConfChangeTransition::Auto));
+        changes.push(change(Vec::new(), ConfChangeTransition::Auto));
     }
-    way.extend(singles.into_iter().map(|single| change(vec![single], ConfChangeTransition::Auto)));
-    if joint {
-        let gone = to.voters_outgoing.iter().filter(|id| !to.voters.contains(id));
-        let new = to.voters.iter().filter(|id| !to.voters_outgoing.contains(id));
-        let mut singles: Vec<_> = new.map(|id| single(ConfChangeType::AddNode, *id)).collect();
-        singles.extend(gone.map(|id| single(ConfChangeType::RemoveNode, *id)));
-        way.push(change(singles, ConfChangeTransition::Explicit));
-    }
-    way
-}
 
-/// What the crate `raft` is to be told about a proposal: it refuses a second change before the first is
-/// applied, and looks at nothing but whether this one leaves a joint state. The entry's own bytes say the rest.
-pub fn shape(leaves: bool) -> ConfChangeV2 {
-    // Node 0 stands for no change.
-    let singles = if leaves { Vec::new() } else { vec![single(ConfChangeType::AddLearnerNode, 0)] };
-    change(singles, ConfChangeTransition::Auto)
+    // Single changes lead to the goal, or to its old half if it is joint.
+    let base = if members.is_joint() { &to.voters_outgoing } else { &to.voters };
+    let mut steps = singles(AddNode, base, &[&from.voters]);
+    steps.extend(singles(RemoveNode, &from.voters, &[base, &to.learners]));
+    steps.extend(singles(AddLearnerNode, &to.learners, &[&from.learners]));
+    steps.extend(singles(RemoveNode, &from.learners, &[base, &to.learners, &to.voters]));
+    changes.extend(steps.into_iter().map(|step| change(vec![step], ConfChangeTransition::Auto)));
+
+    if members.is_joint() {
+        let mut swaps = singles(AddNode, &to.voters, &[base]);
+        swaps.extend(singles(RemoveNode, base, &[&to.voters]));
+        changes.push(change(swaps, ConfChangeTransition::Explicit));
+    }
+    changes
 }
 
 #[cfg(test)]
@@ -378,8 +415,8 @@ mod tests {
         expected.extend([1, 2, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 0, 0, 0, 13]);
         expected.extend(b"10.0.0.2:7700");
         assert_eq!(bytes, expected);
-        let mut r = Reader(&bytes);
-        assert_eq!(Members::decode(&mut r), Some(members));
+        let mut reader = Reader(&bytes);
+        assert_eq!(Members::decode(&mut reader), Some(members));
         for len in 0..bytes.len() {
             assert!(Members::decode(&mut Reader(&bytes[..len])).is_none(), "cut at {len}");
         }
@@ -412,17 +449,17 @@ mod tests {
         #[test]
         fn every_sound_membership_is_reached_from_every_other(a in any_members(), b in any_members()) {
             prop_assert!(a.is_sound() && b.is_sound());
-            let log = crate::memlog::MemLog::new(&Members::default(), (0, 0), Default::default(), Default::default());
+            let log = crate::memlog::MemLog::new(&Members::default(), Default::default(), Default::default(), Default::default());
             let config = raft::Config { id: 1, ..raft::Config::default() };
             let logger = slog::Logger::root(slog::Discard, slog::o!());
             let mut raw = raft::RawNode::new(&config, log, &logger).unwrap();
             for members in [&a, &b] {
                 let from = raw.raft.prs().conf().to_conf_state();
-                for change in way(&from, members) {
+                for change in conf_changes(&from, members) {
                     raw.apply_conf_change(&change).unwrap();
                 }
                 let is = raw.raft.prs().conf().to_conf_state();
-                prop_assert!(way(&is, members).is_empty(), "{is:?} is not {members:?}");
+                prop_assert!(conf_changes(&is, members).is_empty(), "{is:?} is not {members:?}");
             }
         }
 

@@ -1,33 +1,34 @@
 //! The log as Raft reads it: entries in memory, from a little before the last snapshot on. The durable
 //! copy is `journal`'s; this one is what the crate `raft` calls its storage.
+//!
+//! # Invariants
+//!
+//! - The entries follow `before` without a gap, and the applied index never falls.
 
-use crate::blocks::Hard;
 use crate::bounds::{KEEP_BYTES, KEEP_ENTRIES};
-use crate::codec::data_of;
+use crate::codec::entry_bytes;
+use crate::journal::blocks::HardState;
 use crate::members::Members;
-use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
+use crate::position::LogPosition;
+use raft::eraftpb::{ConfState, Entry, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
+use reactor::invariant::holds;
 use std::collections::VecDeque;
 
 /// Entries in memory.
 pub struct MemLog {
     entries: VecDeque<Entry>,
-    /// Index and term of the entry before the first.
-    before: (u64, u64),
-    hard: Hard,
+    /// The entry before the first.
+    before: LogPosition,
+    hard: HardState,
     conf_state: ConfState,
-    /// Index and term of the last applied entry: what a snapshot would cover.
-    pub(crate) applied: (u64, u64),
-}
-
-fn cost(entry: &Entry) -> u64 {
-    data_of(entry).len() as u64 + 32
+    /// The last applied entry: what a snapshot would cover.
+    applied: LogPosition,
 }
 
 impl MemLog {
-    /// From what was recovered: the snapshot's index and term, hard state and the entries after it,
-    /// and the members at the snapshot: the log after it says what has become of them.
-    pub fn new(members: &Members, before: (u64, u64), hard: Hard, entries: VecDeque<Entry>) -> Self {
+    /// `members` and `before` are those of the recovered snapshot, and `entries` follow it.
+    pub fn new(members: &Members, before: LogPosition, hard: HardState, entries: VecDeque<Entry>) -> Self {
         Self { entries, before, hard, conf_state: members.conf_state(), applied: before }
     }
 
@@ -36,20 +37,25 @@ impl MemLog {
         self.conf_state = members.conf_state();
     }
 
-    /// Last index.
+    pub fn set_applied(&mut self, applied: LogPosition) {
+        holds(applied.index >= self.applied.index);
+        self.applied = applied;
+    }
+
+    /// The index of the last entry.
     pub fn last(&self) -> u64 {
-        self.before.0 + self.entries.len() as u64
+        self.before.index + self.entries.len() as u64
     }
 
     fn at(&self, index: u64) -> Option<&Entry> {
-        let at = index.checked_sub(self.before.0 + 1)?;
+        let at = index.checked_sub(self.before.index + 1)?;
         self.entries.get(usize::try_from(at).ok()?)
     }
 
     /// Term of an entry, when it is still known.
     pub fn term_of(&self, index: u64) -> Option<u64> {
-        if index == self.before.0 {
-            return Some(self.before.1);
+        if index == self.before.index {
+            return Some(self.before.term);
         }
         self.at(index).map(|entry| entry.term)
     }
@@ -62,39 +68,42 @@ impl MemLog {
     /// Appends; an entry replaces everything from its index on.
     pub fn append(&mut self, entries: &[Entry]) {
         for entry in entries {
-            let keep = entry.index.saturating_sub(self.before.0 + 1);
+            let keep = entry.index.saturating_sub(self.before.index + 1);
             self.entries.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
             self.entries.push_back(entry.clone());
+            holds(entry.index == self.last());
         }
     }
 
     /// Forgets everything: a snapshot up to here replaces it.
-    pub fn reset(&mut self, index: u64, term: u64) {
+    pub fn reset(&mut self, snapshot: LogPosition) {
         self.entries.clear();
-        self.before = (index, term);
+        self.before = snapshot;
     }
 
-    /// Drops entries covered by the snapshot up to `index`, but for a tail that spares late voters one.
+    /// Drops entries covered by the snapshot up to `index`, except for a tail from which a late voter can catch up.
     pub fn compact(&mut self, index: u64) {
         let mut bytes: u64 = 0;
         let mut from = index;
-        while from > self.before.0 && index - from < KEEP_ENTRIES {
-            bytes += self.at(from).map_or(0, cost);
+        while from > self.before.index && index - from < KEEP_ENTRIES {
+            bytes += self.at(from).map_or(0, entry_bytes) as u64;
             if bytes > KEEP_BYTES {
                 break;
             }
             from -= 1;
         }
-        while self.before.0 < from {
-            let Some(entry) = self.entries.pop_front() else { break };
-            self.before = (entry.index, entry.term);
+
+        while self.before.index < from
+            && let Some(entry) = self.entries.pop_front()
+        {
+            self.before = LogPosition { term: entry.term, index: entry.index };
         }
     }
 }
 
 impl Storage for MemLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let mut hard = HardState::default();
+        let mut hard = raft::eraftpb::HardState::default();
         hard.term = self.hard.term;
         hard.vote = self.hard.vote;
         hard.commit = self.hard.commit;
@@ -108,18 +117,19 @@ impl Storage for MemLog {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low <= self.before.0 {
+        if low <= self.before.index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         if high > self.last() + 1 {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
+
         let max: u64 = max_size.into().unwrap_or(u64::MAX);
         let mut bytes: u64 = 0;
         let mut out = Vec::new();
         for index in low..high {
             let entry = self.at(index).ok_or(raft::Error::Store(StorageError::Unavailable))?;
-            bytes = bytes.saturating_add(cost(entry));
+            bytes = bytes.saturating_add(entry_bytes(entry) as u64);
             if bytes > max && !out.is_empty() {
                 break;
             }
@@ -129,14 +139,14 @@ impl Storage for MemLog {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if index < self.before.0 {
+        if index < self.before.index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         self.term_of(index).ok_or(raft::Error::Store(StorageError::Unavailable))
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.before.0 + 1)
+        Ok(self.before.index + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -144,10 +154,11 @@ impl Storage for MemLog {
     }
 
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
-        let (index, term) = self.applied;
+        let LogPosition { term, index } = self.applied;
         if index == 0 || index < request_index {
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
+
         let mut snapshot = Snapshot::default();
         let meta = snapshot.mut_metadata();
         meta.index = index;
@@ -164,7 +175,12 @@ mod tests {
 
     fn log() -> MemLog {
         let entries = (11..=15).map(|index| entry(2, index, vec![0; 10])).collect();
-        MemLog::new(&Members::founded(&[wire::NodeId(1)]), (10, 1), Hard::default(), entries)
+        MemLog::new(
+            &Members::founded(&[wire::NodeId(1)]),
+            LogPosition { term: 1, index: 10 },
+            HardState::default(),
+            entries,
+        )
     }
 
     #[test]

@@ -1,151 +1,155 @@
-//! Reads and renewals that wait for proof of leadership: all that come together share one round of
-//! heartbeats (Raft's ReadIndex).
+//! What waits for proof that the leader still leads. All that comes together shares one round of heartbeats (Raft's ReadIndex).
+//!
+//! # Invariants
+//!
+//! - Nothing joins a round that has begun, so the proof is always younger than the request.
+//! - A round is confirmed at most once, and only by the context that this session gave it.
 
 use crate::bounds::{CONFIRM_MAX, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RETRY_TICKS};
 use crate::codec::RequestId;
 use crate::kv::{Kv, key_value};
-use crate::requests::{Requests, Stage};
+use crate::requests::{RequestStage, Requests};
+use reactor::invariant::holds;
 use std::collections::BTreeMap;
 use wire::NodeId;
 use wire::control::MetaReply;
+use wire::layout::Field;
 
-/// A renewal waiting for proof.
+// The context by which Raft names a round.
+const CONTEXT_SESSION: Field<u64> = Field::at(0);
+const CONTEXT_ROUND: Field<u64> = Field::at(8);
+const CONTEXT_BYTES: usize = CONTEXT_ROUND.end();
+
+/// What an item takes in a reply besides its key and value, at most.
+const REPLY_ITEM_OVERHEAD_BYTES: usize = 64;
+
 #[derive(Debug)]
-pub struct Keep {
-    /// Its origin.
+pub struct LeaseRenewal {
     pub from: NodeId,
-    /// Its identity.
     pub id: RequestId,
-    /// The lease.
     pub lease: u64,
-    /// Granted.
+    /// The time to live that was granted.
     pub ttl_ms: u64,
 }
 
-/// A node that waits to be filled, once this leader has proved that it leads.
+/// A node that waits to be filled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Fill {
-    /// The node.
-    pub to: NodeId,
-    /// From `Body::Waits`.
+pub struct FillRequest {
+    pub node: NodeId,
+    /// The number in its `Body::Waits`.
     pub nonce: u64,
 }
 
-/// What shares one round.
 #[derive(Debug, Default)]
-pub struct Group {
-    /// Reads of this node.
+pub struct ReadRound {
+    /// The sequence numbers of this node's reads.
     pub ranges: Vec<u64>,
-    /// Renewals, when this node leads.
-    pub keeps: Vec<Keep>,
-    /// Nodes that wait to be filled; they ask again.
-    pub fills: Vec<Fill>,
-    asked_at: u64,
+    pub renewals: Vec<LeaseRenewal>,
+    pub fills: Vec<FillRequest>,
+    started_at: u64,
 }
 
-/// All of them.
+impl ReadRound {
+    fn request_count(&self) -> usize {
+        self.ranges.len() + self.renewals.len()
+    }
+
+    /// Has the reads start over. Renewals and fills are repeated by their origins.
+    fn abort(&self, requests: &mut Requests) {
+        for seq in &self.ranges {
+            requests.set_stage(*seq, RequestStage::Idle);
+        }
+    }
+}
+
 #[derive(Debug)]
-pub struct Reads {
+pub struct ReadRounds {
     session: u64,
-    next: u64,
-    gathering: Group,
-    asked: BTreeMap<u64, Group>,
+    last_number: u64,
+    next: ReadRound,
+    in_flight: BTreeMap<u64, ReadRound>,
 }
 
-impl Reads {
-    /// Contexts carry the session, so that those of two voters never meet.
+impl ReadRounds {
     pub fn new(session: u64) -> Self {
-        Self { session, next: 0, gathering: Group::default(), asked: BTreeMap::new() }
+        Self { session, last_number: 0, next: ReadRound::default(), in_flight: BTreeMap::new() }
     }
 
-    fn len(&self) -> usize {
-        let of = |group: &Group| group.ranges.len() + group.keeps.len();
-        of(&self.gathering) + self.asked.values().map(of).sum::<usize>()
+    pub fn has_room(&self) -> bool {
+        self.in_flight.values().chain([&self.next]).map(ReadRound::request_count).sum::<usize>() < CONFIRM_MAX
     }
 
-    /// Takes a read in; `false`: no room now.
-    pub fn add_range(&mut self, seq: u64) -> bool {
-        let room = self.len() < CONFIRM_MAX;
-        if room {
-            self.gathering.ranges.push(seq);
-        }
-        room
+    /// The caller has checked that there is room.
+    pub fn add_range(&mut self, seq: u64) {
+        self.next.ranges.push(seq);
     }
 
-    /// Takes a renewal in; without room it is dropped and comes again.
-    pub fn add_keep(&mut self, from: NodeId, id: RequestId, lease: u64, ttl_ms: u64) {
-        if self.len() < CONFIRM_MAX {
-            self.gathering.keeps.push(Keep { from, id, lease, ttl_ms });
+    /// Without room the renewal is dropped, and its origin repeats it.
+    pub fn add_renewal(&mut self, renewal: LeaseRenewal) {
+        if self.has_room() {
+            self.next.renewals.push(renewal);
         }
     }
 
-    /// Takes in a node that waits to be filled. Members only, so these are few.
-    pub fn add_fill(&mut self, fill: Fill) {
-        self.gathering.fills.retain(|other| other.to != fill.to);
-        self.gathering.fills.push(fill);
+    /// A round has one of these for each node at most, so they need no bound.
+    pub fn add_fill(&mut self, fill: FillRequest) {
+        self.next.fills.retain(|other| other.node != fill.node);
+        self.next.fills.push(fill);
     }
 
-    /// The context to ask for, when anything has gathered.
-    pub fn take_group(&mut self, tick: u64, requests: &Requests) -> Option<Vec<u8>> {
-        self.gathering.ranges.retain(|seq| requests.pending.contains_key(seq));
-        let Group { ranges, keeps, fills, .. } = &self.gathering;
-        if ranges.is_empty() && keeps.is_empty() && fills.is_empty() {
+    /// Begins a round if anything waits, and returns its context.
+    pub fn start_round(&mut self, tick: u64, requests: &Requests) -> Option<Vec<u8>> {
+        self.next.ranges.retain(|seq| requests.get(*seq).is_some());
+        if self.next.request_count() == 0 && self.next.fills.is_empty() {
             return None;
         }
-        let mut group = std::mem::take(&mut self.gathering);
-        group.asked_at = tick;
-        self.next += 1;
-        self.asked.insert(self.next, group);
-        let mut context = self.session.to_le_bytes().to_vec();
-        context.extend_from_slice(&self.next.to_le_bytes());
+
+        self.last_number += 1;
+        self.next.started_at = tick;
+        let replaced = self.in_flight.insert(self.last_number, std::mem::take(&mut self.next));
+        holds(replaced.is_none());
+
+        let mut context = vec![0; CONTEXT_BYTES];
+        CONTEXT_SESSION.put(&mut context, self.session);
+        CONTEXT_ROUND.put(&mut context, self.last_number);
         Some(context)
     }
 
-    /// The group that a confirmed context stands for.
-    pub fn confirmed(&mut self, context: &[u8]) -> Option<Group> {
-        let (session, number) = context.split_at_checked(8)?;
-        if u64::from_le_bytes(session.try_into().ok()?) != self.session {
+    /// Returns `None` if the round was given up, or belongs to an earlier run of this node.
+    pub fn confirm(&mut self, context: &[u8]) -> Option<ReadRound> {
+        if context.len() != CONTEXT_BYTES || CONTEXT_SESSION.get(context) != self.session {
             return None;
         }
-        self.asked.remove(&u64::from_le_bytes(number.try_into().ok()?))
+        self.in_flight.remove(&CONTEXT_ROUND.get(context))
     }
 
-    /// Gives up rounds that got no answer: reads are asked again, renewals come again by themselves.
+    /// Gives up the rounds that have got no answer.
     pub fn expire(&mut self, tick: u64, requests: &mut Requests) {
-        self.asked.retain(|_, group| {
-            let keep = tick.saturating_sub(group.asked_at) < RETRY_TICKS;
-            if !keep {
-                again(group, requests);
-            }
-            keep
-        });
-    }
-
-    /// The leader has changed.
-    pub fn clear(&mut self, requests: &mut Requests) {
-        self.asked.values().for_each(|group| again(group, requests));
-        again(&self.gathering, requests);
-        self.asked.clear();
-        self.gathering = Group::default();
-    }
-}
-
-fn again(group: &Group, requests: &mut Requests) {
-    for seq in &group.ranges {
-        if let Some(pending) = requests.pending.get_mut(seq) {
-            pending.stage = Stage::Idle;
+        while let Some(oldest) = self.in_flight.first_entry()
+            && tick.saturating_sub(oldest.get().started_at) >= RETRY_TICKS
+        {
+            oldest.remove().abort(requests);
         }
+    }
+
+    /// Gives up all rounds, because the leader has changed.
+    pub fn abort_all(&mut self, requests: &mut Requests) {
+        for round in std::mem::take(&mut self.in_flight).values() {
+            round.abort(requests);
+        }
+        std::mem::take(&mut self.next).abort(requests);
     }
 }
 
 /// Answers a read from this state.
-pub fn range(kv: &Kv, prefix: &str, limit: u32) -> MetaReply {
+pub fn read_range(kv: &Kv, prefix: &str, limit: u32) -> MetaReply {
     let limit = (limit as usize).min(RANGE_ITEMS_MAX);
     let mut bytes = 0;
     let mut more = false;
     let mut items = Vec::new();
+
     for (key, item) in kv.range(prefix) {
-        bytes += key.len() + item.value.len() + 64;
+        bytes += key.len() + item.value.len() + REPLY_ITEM_OVERHEAD_BYTES;
         if items.len() >= limit || (bytes > RANGE_BYTES_MAX && !items.is_empty()) {
             more = true;
             break;

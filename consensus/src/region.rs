@@ -1,16 +1,17 @@
-//! How a region begins: the bytes of a group's first state, as its first voter writes them when the group is founded,
-//! and as the tools do that found one by a person's command or put a copy of the metadata back.
+//! A group's first state. Its first voter writes it when the group is founded, and so do the commands that found a group
+//! or restore a copy of the metadata.
 
-use crate::blocks::{Geometry, Hard, Head, Super};
-use crate::bounds::IO_BYTES_MAX;
 use crate::error::MetaError;
-use crate::image::{self, Parts};
+use crate::journal::blocks::{Geometry, HardState, SnapshotHeader, StoredSnapshot, Superblock};
 use crate::kv::Item;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
+use crate::machine::image::{self, ImageParts, StateImage};
 use crate::members::{Members, VOTERS_KEY};
 use crate::planted::Planted;
 use wire::control::VoterAddress;
-use wire::{BLOCK_BYTES, ClusterId, NodeId, Revision};
+use wire::{ClusterId, NodeId, Revision};
+
+const FIRST_TERM: u64 = 1;
 
 /// A group's first state, in the region of its first voter.
 ///
@@ -28,76 +29,89 @@ pub struct Bootstrap {
     pub revision: Revision,
     /// The durable keys and their JSON values, sorted.
     pub keys: Vec<(String, String)>,
-    /// Serve before the others vote: what a person has commanded, with a state that is worth more than its safety. Else
-    /// nobody is served before a majority has all of it.
+    /// The first voter serves before the others vote, because a person has commanded it. Otherwise nobody is served before
+    /// a majority has the whole state.
     pub serves_alone: bool,
 }
 
 impl Bootstrap {
-    /// The members at first.
-    fn members(&self) -> Result<Members, MetaError> {
-        let others: Vec<VoterAddress> =
-            self.voters.iter().filter(|voter| voter.node != self.node).cloned().collect();
-        let own: Vec<VoterAddress> =
-            self.voters.iter().filter(|voter| voter.node == self.node).cloned().collect();
+    /// The first voter alone, in the first step of a change that adds the others.
+    fn first_members(&self) -> Result<Members, MetaError> {
+        let (own, others): (Vec<_>, Vec<_>) =
+            self.voters.iter().cloned().partition(|voter| voter.node == self.node);
         if own.len() != 1 {
             return Err(MetaError::Config("the first voter must be one of the voters"));
         }
-        let first = Members::founded(&[self.node]);
+
+        let alone = Members::founded(&[self.node]);
         if others.is_empty() {
-            return Ok(first);
+            return Ok(alone);
         }
-        first
+        alone
             .begun(&others, &[], &own)
             .map_err(|_| MetaError::Config("voters must be 1, 3, 5 or 7 different nodes with addresses"))
     }
 
-    /// The writes that make a blank region of `region_len` bytes begin like this, in this order, each durable before the
-    /// next. Cut off before the last one, the region counts as blank. `log_id` is random.
-    pub fn writes(&self, region_len: u64, log_id: u64) -> Result<Vec<(u64, Vec<u8>)>, MetaError> {
-        let geometry = Geometry::of_region(region_len);
-        let (head, image) = self.snapshot(geometry, log_id)?;
-        let known =
-            Super { cluster: self.cluster, node: self.node, log_id, geometry, voters: Vec::new(), owes: 0 };
-        let mut writes: Vec<(u64, Vec<u8>)> = known.copies();
-        let area = geometry.area_offset(0);
-        let mut at = area + BLOCK_BYTES as u64;
-        for piece in image.chunks(IO_BYTES_MAX) {
-            let mut piece = piece.to_vec();
-            piece.resize(piece.len().div_ceil(BLOCK_BYTES) * BLOCK_BYTES, 0);
-            let len = piece.len() as u64;
-            writes.push((at, piece));
-            at += len;
-        }
-        writes.push((area, head.encode()));
-        Ok(writes)
-    }
-
-    /// The state as a snapshot in area 0.
-    pub(crate) fn snapshot(&self, geometry: Geometry, log_id: u64) -> Result<(Head, Vec<u8>), MetaError> {
-        let index = self.revision.0.max(1);
-        let mut machine = Machine::new(Planted::none());
-        machine.members = self.members()?;
-        machine.founding = machine.members.is_changing() && !self.serves_alone;
+    fn image(&self, revision: Revision) -> Result<Vec<u8>, MetaError> {
+        let members = self.first_members()?;
         let mut keys = self.keys.clone();
         if self.serves_alone {
             keys.retain(|(key, _)| key != VOTERS_KEY);
-            keys.push((VOTERS_KEY.to_owned(), machine.members.json()));
+            keys.push((VOTERS_KEY.to_owned(), members.json()));
         }
-        for (key, value) in keys {
-            let at = Revision(index);
-            machine.kv.insert(key, Item { value, create_revision: at, mod_revision: at, lease: None });
-        }
-        machine.kv.set_revision(Revision(index));
-        (machine.index, machine.term) = (index, 1);
-        let image = image::encode(&machine, Parts::Durable);
-        let (bytes, max) = (image.len() as u64, geometry.image_bytes_max());
-        if bytes > max {
-            return Err(MetaError::SnapshotTooLarge { bytes, max });
-        }
-        let hard = Hard { term: 1, vote: self.node.0, commit: index };
-        let crc = crc32fast::hash(&image);
-        let head = Head { log_id, index, term: 1, log_start: 0, batch_before: 0, len: bytes, crc, hard };
-        Ok((head, image))
+
+        let item = |value| Item { value, create_revision: revision, mod_revision: revision, lease: None };
+        let mut machine = StateMachine::new(Planted::none());
+        machine.install(StateImage {
+            index: revision.0,
+            term: FIRST_TERM,
+            revision,
+            items: keys.into_iter().map(|(key, value)| (key, item(value))).collect(),
+            founding: members.is_changing() && !self.serves_alone,
+            members: Some(members),
+            ..StateImage::default()
+        });
+        Ok(image::encode(&machine, ImageParts::Durable))
+    }
+
+    /// The state as a snapshot in the first area, still without a `log_id`.
+    pub(crate) fn snapshot(&self, region_len: u64) -> Result<StoredSnapshot, MetaError> {
+        let index = self.revision.0.max(1);
+        let image = self.image(Revision(index))?;
+        Geometry::of_region(region_len).check_image_size(&image)?;
+
+        let header = SnapshotHeader {
+            log_id: 0,
+            index,
+            term: FIRST_TERM,
+            log_start: 0,
+            batch_before: 0,
+            len: image.len() as u64,
+            crc: crc32fast::hash(&image),
+            hard: HardState { term: FIRST_TERM, vote: self.node.0, commit: index },
+        };
+        Ok(StoredSnapshot { area: 0, header, image })
+    }
+
+    /// The offsets and bytes that put this state into a blank region of `region_len` bytes. Each write must be durable before
+    /// the next, and without the last the region counts as blank. `log_id` is random.
+    pub fn writes(&self, region_len: u64, log_id: u64) -> Result<Vec<(u64, Vec<u8>)>, MetaError> {
+        let mut snapshot = self.snapshot(region_len)?;
+        snapshot.header.log_id = log_id;
+
+        let geometry = Geometry::of_region(region_len);
+        let superblock = Superblock {
+            cluster: self.cluster,
+            node: self.node,
+            log_id,
+            geometry,
+            voters: Vec::new(),
+            owes: 0,
+        };
+        Ok(superblock
+            .format_writes(Some(&snapshot))
+            .into_iter()
+            .map(|write| (write.offset, write.bytes))
+            .collect())
     }
 }

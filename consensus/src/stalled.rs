@@ -2,57 +2,73 @@
 //! that is a crash and a restart: it has promised only what was durable, and it reads nothing before its last write has ended.
 
 use crate::bounds::{HANG_TICKS, REOPEN_MS, REOPEN_PROBATION_MS};
-use reactor::{DiskError, Mono};
+use reactor::{DiskError, Mono, Token};
 
 /// A failure of the region that is not known to be over.
 #[derive(Debug)]
-pub(crate) struct Fault {
-    pub error: DiskError,
+pub(crate) struct RegionFault {
+    error: DiskError,
     pause_ms: u64,
     reopen_at: Mono,
-    /// Operations of before that may still change the region.
-    settling: Vec<u64>,
+    /// The earlier operations that may still change the region.
+    in_flight: Vec<Token>,
     /// Since when the voter works again.
     working_since: Option<Mono>,
 }
 
-impl Fault {
+impl RegionFault {
     /// The pause doubles while the fault `before` is not over.
-    pub fn new(before: Option<Self>, error: DiskError, settling: Vec<u64>, now: Mono) -> Self {
+    pub fn new(before: Option<Self>, error: DiskError, in_flight: Vec<Token>, now: Mono) -> Self {
         let pause_ms =
             before.map_or(*REOPEN_MS.start(), |before| (before.pause_ms * 2).min(*REOPEN_MS.end()));
-        Self { error, pause_ms, reopen_at: now.plus_ms(pause_ms), settling, working_since: None }
+        Self { error, pause_ms, reopen_at: now.plus_ms(pause_ms), in_flight, working_since: None }
     }
 
-    /// An operation of before has ended.
-    pub fn on_disk(&mut self, op: u64) {
-        self.settling.retain(|settling| *settling != op);
+    pub fn error(&self) -> DiskError {
+        self.error
+    }
+
+    pub fn on_disk(&mut self, token: Token) {
+        self.in_flight.retain(|other| *other != token);
     }
 
     /// Whether it is time to open the region again.
     pub fn is_due(&self, now: Mono) -> bool {
-        now >= self.reopen_at && self.settling.is_empty()
+        now >= self.reopen_at && self.in_flight.is_empty()
     }
 
-    /// Whether the voter has worked for long enough. Opening writes next to nothing, so it proves nothing.
-    pub fn is_over(&mut self, works: bool, now: Mono) -> bool {
-        self.working_since = works.then(|| self.working_since.unwrap_or(now));
-        self.working_since.is_some_and(|since| now >= since.plus_ms(REOPEN_PROBATION_MS))
+    /// Notes that the voter works, and returns whether it has done so for long enough that the fault is over.
+    /// An opening writes next to nothing, so its success alone proves nothing.
+    pub fn advance_probation(&mut self, now: Mono) -> bool {
+        now >= self.working_since.get_or_insert(now).plus_ms(REOPEN_PROBATION_MS)
+    }
+
+    pub fn reset_probation(&mut self) {
+        self.working_since = None;
     }
 }
 
-/// What a region that hangs is reported with: `ETIMEDOUT`.
-pub(crate) const HUNG: DiskError = DiskError::Io(110);
+const ETIMEDOUT: i32 = 110;
+/// The error of a region that hangs.
+pub(crate) const HUNG: DiskError = DiskError::Io(ETIMEDOUT);
+
+#[derive(Debug)]
+struct WatchedOp {
+    token: Token,
+    age_ticks: u64,
+}
 
 /// The operations in flight, each with its age. It counts ticks, so that a process that was stopped does not blame its disk.
 #[derive(Debug, Default)]
-pub(crate) struct Watchdog(Vec<(u64, u64)>);
+pub(crate) struct Watchdog(Vec<WatchedOp>);
 
 impl Watchdog {
-    /// One tick has passed. Whether one of these operations has taken too long.
-    pub fn has_hung(&mut self, in_flight: Vec<u64>) -> bool {
-        let age = |op: u64| self.0.iter().find(|(known, _)| *known == op).map_or(0, |(_, ticks)| ticks + 1);
-        self.0 = in_flight.into_iter().map(|op| (op, age(op))).collect();
-        self.0.iter().any(|(_, ticks)| *ticks >= HANG_TICKS)
+    pub fn tick(&mut self, in_flight: Vec<Token>) {
+        let age = |token| self.0.iter().find(|op| op.token == token).map_or(0, |op| op.age_ticks + 1);
+        self.0 = in_flight.into_iter().map(|token| WatchedOp { token, age_ticks: age(token) }).collect();
+    }
+
+    pub fn has_hung(&self) -> bool {
+        self.0.iter().any(|op| op.age_ticks >= HANG_TICKS)
     }
 }

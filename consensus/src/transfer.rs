@@ -1,19 +1,42 @@
-//! Images on their way from one voter to another, in chunks, one unanswered chunk at a time: a snapshot
-//! must not crowd out heartbeats, and the receiver's memory is bounded by what it has asked for.
+//! Images of the state on their way from one voter to another, in chunks.
+//!
+//! # Invariants
+//!
+//! - A transfer has one unacknowledged chunk at a time, so that it cannot crowd out heartbeats.
+//! - One image is received at a time, and it never grows beyond its announced length, nor that beyond `IMAGE_BYTES_MAX`.
+//! - An image is delivered only whole, and with the right checksum.
 
 use crate::bounds::{CHUNK_BYTES, CHUNK_RETRIES_MAX, CHUNK_RETRY_TICKS, IMAGE_BYTES_MAX};
 use crate::codec::Chunk;
+use reactor::invariant::{OrBug, holds};
 use std::collections::BTreeMap;
 use wire::NodeId;
 
-/// An image being sent.
+/// A receiver gives up when the sender has.
+const RECEIVE_TIMEOUT_TICKS: u64 = CHUNK_RETRY_TICKS * CHUNK_RETRIES_MAX as u64;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TransferKind {
+    /// The whole state, to be installed as Raft's snapshot.
+    Snapshot,
+    /// The leases and their keys.
+    Ephemeral,
+}
+
+#[derive(Debug)]
+pub struct EncodedImage {
+    pub kind: TransferKind,
+    /// The sender's current term.
+    pub term: u64,
+    /// The last entry that the image covers.
+    pub index: u64,
+    pub bytes: Vec<u8>,
+}
+
 #[derive(Debug)]
 struct Outgoing {
     transfer: u64,
-    whole: bool,
-    term: u64,
-    index: u64,
-    bytes: Vec<u8>,
+    image: EncodedImage,
     crc: u32,
     acked: usize,
     sent_at: u64,
@@ -21,195 +44,173 @@ struct Outgoing {
 }
 
 impl Outgoing {
-    fn piece(&self) -> &[u8] {
-        let rest = self.bytes.get(self.acked..).unwrap_or(&[]);
-        rest.get(..rest.len().min(CHUNK_BYTES)).unwrap_or(&[])
+    fn chunk_end(&self) -> usize {
+        self.image.bytes.len().min(self.acked + CHUNK_BYTES)
     }
 
     fn chunk(&self) -> Chunk {
         Chunk {
             transfer: self.transfer,
-            whole: self.whole,
-            term: self.term,
-            index: self.index,
-            total: self.bytes.len() as u64,
+            whole: self.image.kind == TransferKind::Snapshot,
+            term: self.image.term,
+            index: self.image.index,
+            total: self.image.bytes.len() as u64,
             crc: self.crc,
             offset: self.acked as u64,
-            bytes: self.piece().to_vec(),
+            bytes: self.image.bytes.get(self.acked..self.chunk_end()).or_bug().unwrap_or_default().to_vec(),
         }
     }
 }
 
-/// An image being received.
 #[derive(Debug)]
 struct Incoming {
     from: NodeId,
     transfer: u64,
-    whole: bool,
-    index: u64,
+    /// It has the bytes that have arrived so far.
+    image: EncodedImage,
     total: u64,
     crc: u32,
-    bytes: Vec<u8>,
-    heard_at: u64,
+    received_at: u64,
 }
 
-/// A received image.
-#[derive(Debug)]
-pub struct Received {
-    /// See `Chunk`.
-    pub whole: bool,
-    /// See `Chunk`.
-    pub term: u64,
-    /// The image.
-    pub bytes: Vec<u8>,
+impl Incoming {
+    fn new(from: NodeId, first: &Chunk, tick: u64) -> Self {
+        let kind = if first.whole { TransferKind::Snapshot } else { TransferKind::Ephemeral };
+        let image = EncodedImage { kind, term: first.term, index: first.index, bytes: Vec::new() };
+        Self { from, transfer: first.transfer, image, total: first.total, crc: first.crc, received_at: tick }
+    }
+
+    fn received_bytes(&self) -> u64 {
+        self.image.bytes.len() as u64
+    }
 }
 
-/// What an acknowledgement led to.
+/// What a sender has to do next.
+#[derive(PartialEq, Eq, Debug)]
+pub enum TransferEvent {
+    Send { to: NodeId, chunk: Chunk },
+    SnapshotDelivered { to: NodeId },
+    SnapshotFailed { to: NodeId },
+}
+
+/// A chunk that is to be acknowledged.
 #[derive(Debug)]
-pub enum Next {
-    /// Nothing to do.
-    Nothing,
-    /// Send this.
-    Send(Chunk),
-    /// The receiver has everything; `whole` as in `Chunk`.
-    Done {
-        /// It was a snapshot.
-        whole: bool,
-    },
+pub struct ChunkReceipt {
+    pub upto: u64,
+    /// The image, if the chunk has completed it.
+    pub image: Option<EncodedImage>,
 }
 
 /// All transfers of a voter.
 #[derive(Debug, Default)]
 pub struct Transfers {
-    next: u64,
+    last_number: u64,
     outgoing: BTreeMap<NodeId, Outgoing>,
     incoming: Option<Incoming>,
 }
 
 impl Transfers {
-    /// Numbers transfers from `start` on: a run's numbers lie above those of earlier runs when `start` is
-    /// taken from a clock or drawn at random; equal numbers would only mix two images, which the
-    /// checksum then tells.
-    pub fn new(start: u64) -> Self {
-        Self { next: start, ..Self::default() }
+    /// Numbers transfers from a random start. If an earlier run has used the same number, two images may be mixed,
+    /// which the checksum detects.
+    pub fn new(random: u64) -> Self {
+        Self { last_number: random & !u64::from(u16::MAX), ..Self::default() }
     }
 
-    /// Whether an image is on its way to `to`: a snapshot, when `whole`.
-    pub fn is_sending(&self, to: NodeId, whole: bool) -> bool {
-        self.outgoing.get(&to).is_some_and(|out| out.whole || !whole)
+    pub fn sending_to(&self, node: NodeId) -> Option<TransferKind> {
+        self.outgoing.get(&node).map(|outgoing| outgoing.image.kind)
     }
 
-    /// The node has started over: nothing that was sent before counts.
-    pub fn forget(&mut self, to: NodeId) {
+    /// The index of an ephemeral image that is arriving. No later entry may be applied before it is there.
+    pub fn arriving_ephemeral_index(&self) -> Option<u64> {
+        let image = &self.incoming.as_ref()?.image;
+        (image.kind == TransferKind::Ephemeral).then_some(image.index)
+    }
+
+    pub fn cancel(&mut self, to: NodeId) {
         self.outgoing.remove(&to);
     }
 
-    /// Starts to send an image; replaces an earlier one to the same voter.
-    pub fn start(
-        &mut self,
-        to: NodeId,
-        whole: bool,
-        term: u64,
-        index: u64,
-        bytes: Vec<u8>,
-        tick: u64,
-    ) -> Chunk {
-        self.next = self.next.wrapping_add(1);
-        let crc = crc32fast::hash(&bytes);
-        let transfer = self.next;
-        let out = Outgoing { transfer, whole, term, index, bytes, crc, acked: 0, sent_at: tick, retries: 0 };
-        let chunk = out.chunk();
-        self.outgoing.insert(to, out);
+    /// Starts to send an image in place of any earlier one, and returns its first chunk.
+    pub fn start(&mut self, to: NodeId, image: EncodedImage, tick: u64) -> Chunk {
+        self.last_number = self.last_number.wrapping_add(1);
+        let crc = crc32fast::hash(&image.bytes);
+        let outgoing =
+            Outgoing { transfer: self.last_number, image, crc, acked: 0, sent_at: tick, retries: 0 };
+
+        let chunk = outgoing.chunk();
+        self.outgoing.insert(to, outgoing);
         chunk
     }
 
-    /// Takes an acknowledgement.
-    pub fn acked(&mut self, from: NodeId, transfer: u64, upto: u64, tick: u64) -> Next {
-        let Some(out) = self.outgoing.get_mut(&from).filter(|out| out.transfer == transfer) else {
-            return Next::Nothing;
-        };
-        if upto != (out.acked + out.piece().len()) as u64 {
-            return Next::Nothing; // of a repeated chunk, answered before
+    /// Ignores the acknowledgement of a repeated chunk, or of a transfer that has ended.
+    pub fn on_ack(&mut self, to: NodeId, transfer: u64, upto: u64, tick: u64) -> Option<TransferEvent> {
+        let outgoing = self.outgoing.get_mut(&to)?;
+        if outgoing.transfer != transfer || upto != outgoing.chunk_end() as u64 {
+            return None;
         }
-        out.acked += out.piece().len();
-        out.sent_at = tick;
-        out.retries = 0;
-        if out.acked < out.bytes.len() {
-            return Next::Send(out.chunk());
+
+        outgoing.acked = outgoing.chunk_end();
+        outgoing.sent_at = tick;
+        outgoing.retries = 0;
+        if outgoing.acked < outgoing.image.bytes.len() {
+            return Some(TransferEvent::Send { to, chunk: outgoing.chunk() });
         }
-        let whole = out.whole;
-        self.outgoing.remove(&from);
-        Next::Done { whole }
+
+        let is_snapshot = outgoing.image.kind == TransferKind::Snapshot;
+        self.outgoing.remove(&to);
+        is_snapshot.then_some(TransferEvent::SnapshotDelivered { to })
     }
 
-    /// Chunks to be repeated, and voters whose snapshot is given up.
-    pub fn tick(&mut self, tick: u64) -> (Vec<(NodeId, Chunk)>, Vec<NodeId>) {
-        let mut again = Vec::new();
-        let mut failed = Vec::new();
-        self.outgoing.retain(|to, out| {
-            if tick.saturating_sub(out.sent_at) < CHUNK_RETRY_TICKS {
-                return true;
+    /// Repeats unacknowledged chunks, and gives up transfers that make no progress.
+    pub fn on_tick(&mut self, tick: u64) -> Vec<TransferEvent> {
+        let mut events = Vec::new();
+        for (to, outgoing) in &mut self.outgoing {
+            if tick.saturating_sub(outgoing.sent_at) < CHUNK_RETRY_TICKS {
+                continue;
             }
-            out.sent_at = tick;
-            out.retries += 1;
-            if out.retries > CHUNK_RETRIES_MAX {
-                if out.whole {
-                    failed.push(*to);
-                }
-                return false;
+
+            outgoing.sent_at = tick;
+            outgoing.retries += 1;
+            if outgoing.retries <= CHUNK_RETRIES_MAX {
+                events.push(TransferEvent::Send { to: *to, chunk: outgoing.chunk() });
+            } else if outgoing.image.kind == TransferKind::Snapshot {
+                events.push(TransferEvent::SnapshotFailed { to: *to });
             }
-            again.push((*to, out.chunk()));
-            true
-        });
-        let patience = CHUNK_RETRY_TICKS * u64::from(CHUNK_RETRIES_MAX);
-        if self.incoming.as_ref().is_some_and(|inc| tick.saturating_sub(inc.heard_at) > patience) {
-            self.incoming = None;
         }
-        (again, failed)
+
+        self.outgoing.retain(|_, outgoing| outgoing.retries <= CHUNK_RETRIES_MAX);
+        self.incoming.take_if(|incoming| tick.saturating_sub(incoming.received_at) > RECEIVE_TIMEOUT_TICKS);
+        events
     }
 
-    /// Takes a chunk. The first result is what to acknowledge, the second a complete image.
-    pub fn take(&mut self, from: NodeId, chunk: Chunk, tick: u64) -> (Option<u64>, Option<Received>) {
-        let len = chunk.bytes.len() as u64;
-        let fits = chunk.offset.checked_add(len).is_some_and(|end| end <= chunk.total);
-        if !fits || len == 0 || len > CHUNK_BYTES as u64 || chunk.total > IMAGE_BYTES_MAX as u64 {
-            return (None, None);
+    /// Returns `None` for a chunk that is malformed or out of order, or that completes a damaged image. Its sender times out.
+    pub fn on_chunk(&mut self, from: NodeId, chunk: &Chunk, tick: u64) -> Option<ChunkReceipt> {
+        let upto = chunk.offset.checked_add(chunk.bytes.len() as u64)?;
+        if !(1..=CHUNK_BYTES).contains(&chunk.bytes.len())
+            || upto > chunk.total
+            || chunk.total > IMAGE_BYTES_MAX as u64
+        {
+            return None;
         }
-        let same = |inc: &Incoming| inc.from == from && inc.transfer == chunk.transfer;
-        if chunk.offset == 0 && !self.incoming.as_ref().is_some_and(same) {
-            self.incoming = Some(Incoming {
-                from,
-                transfer: chunk.transfer,
-                whole: chunk.whole,
-                index: chunk.index,
-                total: chunk.total,
-                crc: chunk.crc,
-                bytes: Vec::new(),
-                heard_at: tick,
-            });
-        }
-        let Some(inc) = self.incoming.as_mut().filter(|inc| same(inc)) else { return (None, None) };
-        if chunk.offset == inc.bytes.len() as u64 && inc.total == chunk.total {
-            inc.bytes.extend_from_slice(&chunk.bytes);
-            inc.heard_at = tick;
-        } else if chunk.offset + len > inc.bytes.len() as u64 {
-            return (None, None); // a piece between is missing
-        }
-        let upto = chunk.offset + len;
-        if (inc.bytes.len() as u64) < inc.total {
-            return (Some(upto), None);
-        }
-        let Some(inc) = self.incoming.take() else { return (None, None) };
-        if crc32fast::hash(&inc.bytes) != inc.crc {
-            return (None, None);
-        }
-        let received = Received { whole: inc.whole, term: chunk.term, bytes: inc.bytes };
-        (Some(upto), Some(received))
-    }
 
-    /// Index of an ephemeral image that is arriving: nothing after it may be applied before it is there.
-    pub fn ephemeral_arriving(&self) -> Option<u64> {
-        self.incoming.as_ref().filter(|inc| !inc.whole).map(|inc| inc.index)
+        let is_same = |incoming: &Incoming| incoming.from == from && incoming.transfer == chunk.transfer;
+        if chunk.offset == 0 && !self.incoming.as_ref().is_some_and(is_same) {
+            self.incoming = Some(Incoming::new(from, chunk, tick));
+        }
+
+        let incoming = self.incoming.as_mut().filter(|incoming| is_same(incoming))?;
+        if chunk.offset == incoming.received_bytes() && chunk.total == incoming.total {
+            incoming.image.bytes.extend_from_slice(&chunk.bytes);
+            incoming.received_at = tick;
+        } else if upto > incoming.received_bytes() {
+            return None;
+        }
+        holds(incoming.received_bytes() <= incoming.total);
+
+        match self.incoming.take_if(|incoming| incoming.received_bytes() == incoming.total) {
+            Some(whole) if crc32fast::hash(&whole.image.bytes) != whole.crc => None,
+            whole => Some(ChunkReceipt { upto, image: whole.map(|whole| whole.image) }),
+        }
     }
 }
 
@@ -217,51 +218,55 @@ impl Transfers {
 mod tests {
     use super::*;
 
+    fn snapshot(bytes: Vec<u8>) -> EncodedImage {
+        EncodedImage { kind: TransferKind::Snapshot, term: 5, index: 100, bytes }
+    }
+
     #[test]
     fn an_image_arrives_through_loss_and_repetition() {
         let image: Vec<u8> = (0..3 * CHUNK_BYTES + 17).map(|i| i as u8).collect();
-        let (mut a, mut b) = (Transfers::new(0), Transfers::new(0));
-        let mut chunk = a.start(NodeId(2), true, 5, 100, image.clone(), 0);
+        let mut a = Transfers::new(0);
+        let mut b = Transfers::new(0);
+        let mut chunk = a.start(NodeId(2), snapshot(image.clone()), 0);
         let mut received = None;
         for tick in 1..200 {
             if tick % 3 == 0 {
-                // Lost: the sender repeats it.
-                let again = (tick..tick + CHUNK_RETRY_TICKS + 1).find_map(|t| a.tick(t).0.pop());
-                chunk = again.unwrap().1;
+                // The chunk is lost, and the sender repeats it.
+                let again = (tick..tick + CHUNK_RETRY_TICKS + 1).find_map(|t| a.on_tick(t).pop());
+                assert_eq!(again, Some(TransferEvent::Send { to: NodeId(2), chunk: chunk.clone() }));
             }
-            let (upto, done) = b.take(NodeId(1), chunk.clone(), tick);
-            let (repeated, _) = b.take(NodeId(1), chunk.clone(), tick);
-            assert!(repeated.is_none() || repeated == upto);
-            received = done.or(received);
-            match a.acked(NodeId(2), chunk.transfer, upto.unwrap(), tick) {
-                Next::Send(next) => chunk = next,
-                Next::Done { whole } => {
-                    assert!(whole);
-                    break;
-                }
-                Next::Nothing => panic!("acknowledged"),
+
+            let receipt = b.on_chunk(NodeId(1), &chunk, tick).unwrap();
+            assert!(b.on_chunk(NodeId(1), &chunk, tick).is_none_or(|repeated| repeated.upto == receipt.upto));
+            received = receipt.image.or(received);
+            match a.on_ack(NodeId(2), chunk.transfer, receipt.upto, tick) {
+                Some(TransferEvent::Send { chunk: next, .. }) => chunk = next,
+                Some(TransferEvent::SnapshotDelivered { .. }) => break,
+                other => panic!("{other:?}"),
             }
         }
         assert_eq!(received.unwrap().bytes, image);
-        assert!(!a.is_sending(NodeId(2), true));
+        assert_eq!(a.sending_to(NodeId(2)), None);
     }
 
     #[test]
     fn an_unanswered_snapshot_is_given_up() {
         let mut a = Transfers::new(0);
-        a.start(NodeId(2), true, 5, 100, vec![1; 10], 0);
-        let failed = (1..1000).find_map(|tick| a.tick(tick).1.pop());
-        assert_eq!(failed, Some(NodeId(2)));
+        a.start(NodeId(2), snapshot(vec![1; 10]), 0);
+        let failed = (1..1000).find_map(|tick| {
+            a.on_tick(tick).pop().filter(|event| !matches!(event, TransferEvent::Send { .. }))
+        });
+        assert_eq!(failed, Some(TransferEvent::SnapshotFailed { to: NodeId(2) }));
     }
 
     #[test]
     fn pieces_out_of_bounds_are_ignored() {
         let mut b = Transfers::new(0);
-        let mut chunk = Transfers::new(0).start(NodeId(2), true, 5, 100, vec![1; 10], 0);
+        let mut chunk = Transfers::new(0).start(NodeId(2), snapshot(vec![1; 10]), 0);
         chunk.offset = u64::MAX;
-        assert!(b.take(NodeId(1), chunk.clone(), 0).0.is_none());
+        assert!(b.on_chunk(NodeId(1), &chunk, 0).is_none());
         chunk.offset = 0;
         chunk.total = u64::MAX;
-        assert!(b.take(NodeId(1), chunk, 0).0.is_none());
+        assert!(b.on_chunk(NodeId(1), &chunk, 0).is_none());
     }
 }

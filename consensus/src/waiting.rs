@@ -1,183 +1,232 @@
 //! A node that has no state of the metadata, or none that it may go on from: its region is blank, or has lost what this
-//! node once confirmed. It neither votes nor stands for election, and tells those that it knows that it waits.
+//! node once acknowledged. It announces that to the nodes that it knows, until one of two things happens:
 //!
-//! - The leader of its group fills it (`filling`).
-//! - Where nobody knows any metadata, the voters of the configuration found a group together: each says with whom it would,
-//!   and the lowest-numbered one writes the first state when all others have said so (`region`). With that write the group
-//!   exists; cut off before, there is none. The others are filled like any voter.
+//! - The leader of its group fills it (`running::filling`).
+//! - Where nobody knows any metadata, the configured voters found a group. Each announces with whom it would, and the
+//!   lowest-numbered one writes the first state (`region`). The group exists from that write on. The others are then filled.
+//!
+//! # Invariants
+//!
+//! - A waiting node neither votes, nor stands for election, nor answers a heartbeat.
+//! - It founds a group only on a blank region and free disks, and only when all other founders have offered the same.
 
-use crate::blocks::Hard;
 use crate::bounds::{
-    FOUND_FRESH_TICKS, LEADER_SILENT_TICKS, OLD_LEADER_TICKS, WAIT_FAST_TICKS, WAIT_TICKS, WAITING_PEERS_MAX,
+    FOUND_FRESH_TICKS, LEADER_SILENT_TICKS, OLD_LEADER_TICKS, RESEND_TICKS, WAIT_FAST_TICKS, WAIT_TICKS,
+    WAITING_PEERS_MAX,
 };
 use crate::codec::Body;
-use crate::error::MetaError;
+use crate::context::{Ctx, MetaConfig};
+use crate::error::{MetaError, WaitReason};
 use crate::group::{GROUP_KEY, Group};
-use crate::journal_open::Begin;
-use crate::node::{Ctx, MetaConfig};
+use crate::journal::blocks::HardState;
+use crate::journal::{FillGrant, InitialState};
+use crate::members::KnownVoters;
 use crate::planted::Bug;
 use crate::region::Bootstrap;
-use crate::running::Running;
-use reactor::Env;
-use std::collections::BTreeMap;
+use reactor::invariant::holds;
+use reactor::{Env, Token};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::VoterAddress;
-use wire::{GroupId, NodeId, Revision};
+use wire::{NodeId, Revision};
 
-/// Why a node waits.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum WaitReason {
-    /// Its region is blank.
-    Blank,
-    /// Its region has lost something, or went back to an older state.
-    Lost(MetaError),
+#[derive(Debug)]
+struct FoundingOffer {
+    tick: u64,
+    founders: Vec<NodeId>,
 }
 
-/// What is known of another node.
+/// The ticks between which a peer has acted as the leader without a break.
+#[derive(Clone, Copy, Debug)]
+struct LeaderSpell {
+    since: u64,
+    until: u64,
+}
+
 #[derive(Default, Debug)]
 struct Peer {
-    /// When it said so, and with whom it would found a group.
-    founds: Option<(u64, Vec<NodeId>)>,
-    /// When it was told last that this node waits.
-    told: Option<u64>,
-    /// Since when it leads and does not answer, and when it was last heard as a leader.
-    leads: Option<(u64, u64)>,
+    offer: Option<FoundingOffer>,
+    /// The tick of the last announcement to it.
+    announced_at: Option<u64>,
+    spell: Option<LeaderSpell>,
 }
 
-/// A node that waits.
 #[derive(Debug)]
 pub struct Waiting {
-    pub lack: WaitReason,
+    reason: WaitReason,
+    are_disks_free: bool,
+    /// A grant counts only if it repeats this number, so one for an earlier wait does not.
     nonce: u64,
     ticks: u64,
     peers: BTreeMap<NodeId, Peer>,
-    /// Writes of before that may still change the region.
-    settling: Vec<u64>,
-    /// What the region is to become as soon as they have ended.
-    next: Option<Begin>,
-    /// Who votes, as told by somebody who knows that this node does not, and the index at which that was so.
-    pub successors: Option<(u64, Vec<VoterAddress>)>,
+    /// The earlier writes that may still change the region.
+    in_flight: Vec<Token>,
+    grant: Option<FillGrant>,
+    successors: Option<KnownVoters>,
 }
 
 impl Waiting {
-    pub fn new(env: &mut dyn Env, lack: WaitReason, settling: Vec<u64>) -> Self {
-        let nonce = env.random();
-        Self { lack, nonce, ticks: 0, peers: BTreeMap::new(), settling, next: None, successors: None }
-    }
-
-    /// With whom this node would found a group, sorted; nobody when there is metadata already.
-    fn founds(&self, config: &MetaConfig, free: bool) -> Vec<NodeId> {
-        let may = free && self.lack == WaitReason::Blank && config.voters.contains(&config.node);
-        let mut voters = if may { config.voters.clone() } else { Vec::new() };
-        voters.sort_unstable();
-        voters
-    }
-
-    fn peer(&mut self, node: NodeId) -> Option<&mut Peer> {
-        let room = self.peers.len() < WAITING_PEERS_MAX || self.peers.contains_key(&node);
-        room.then(|| self.peers.entry(node).or_default())
-    }
-
-    fn tell(&mut self, ctx: &mut Ctx<'_>, to: NodeId, free: bool) {
-        let (now, nonce) = (self.ticks, self.nonce);
-        let founds = self.founds(ctx.config, free);
-        let Some(peer) = self.peer(to) else { return };
-        if peer.told.replace(now) != Some(now) {
-            Running::send(ctx, to, Body::Waits { nonce, founds });
+    pub fn new(env: &mut dyn Env, reason: WaitReason, in_flight: Vec<Token>) -> Self {
+        Self {
+            reason,
+            are_disks_free: false,
+            nonce: env.random(),
+            ticks: 0,
+            peers: BTreeMap::new(),
+            in_flight,
+            grant: None,
+            successors: None,
         }
     }
 
-    /// A write of before has ended.
-    pub fn on_disk(&mut self, op: u64) {
-        self.settling.retain(|settling| *settling != op);
+    pub fn set_disks_free(&mut self, are_free: bool) {
+        self.are_disks_free = are_free;
     }
 
-    /// One tick has passed.
-    pub fn on_tick(&mut self, ctx: &mut Ctx<'_>, free: bool) {
+    pub fn reason(&self) -> &WaitReason {
+        &self.reason
+    }
+
+    /// The voters according to a node that knows that this one is no member.
+    pub fn successors(&self) -> Option<&KnownVoters> {
+        self.successors.as_ref()
+    }
+
+    /// With whom this node would found a group, in order. The list is empty if there is metadata already.
+    fn founders(&self, config: &MetaConfig) -> Vec<NodeId> {
+        let may_found = self.are_disks_free && self.reason == WaitReason::Blank && config.is_founder();
+        let mut founders = if may_found { config.voters.clone() } else { Vec::new() };
+        founders.sort_unstable();
+        founders
+    }
+
+    /// Returns `None` for a node beyond `WAITING_PEERS_MAX`, which is ignored.
+    fn track_peer(&mut self, node: NodeId) -> Option<&mut Peer> {
+        let has_room = self.peers.len() < WAITING_PEERS_MAX || self.peers.contains_key(&node);
+        has_room.then(|| self.peers.entry(node).or_default())
+    }
+
+    /// Says that this node waits, to each peer at most once a tick.
+    fn announce(&mut self, ctx: &mut Ctx<'_>, to: NodeId) {
+        let now = self.ticks;
+        if let Some(peer) = self.track_peer(to)
+            && peer.announced_at != Some(now)
+        {
+            peer.announced_at = Some(now);
+            ctx.send(to, Body::Waits { nonce: self.nonce, founds: self.founders(ctx.config) });
+        }
+    }
+
+    pub fn on_disk(&mut self, token: Token) {
+        self.in_flight.retain(|other| *other != token);
+    }
+
+    pub fn on_tick(&mut self, ctx: &mut Ctx<'_>) {
         self.ticks += 1;
-        let often = if self.ticks < WAIT_FAST_TICKS { 2 } else { WAIT_TICKS };
-        if !self.ticks.is_multiple_of(often) {
+        let interval = if self.ticks < WAIT_FAST_TICKS { RESEND_TICKS } else { WAIT_TICKS };
+
+        // A node that knows of no group stays silent until a leader wants it.
+        let config = ctx.config;
+        let knows_group = config.is_founder() || !config.remembered.is_empty();
+        if !knows_group || !self.ticks.is_multiple_of(interval) {
             return;
         }
-        let known = ctx.config.voters.iter().chain(&ctx.config.remembered).copied();
-        let mut known: Vec<NodeId> = known.filter(|node| *node != ctx.config.node).collect();
-        known.sort_unstable();
-        known.dedup();
-        // Who is in no configuration is wanted by a leader, or by nobody.
-        if ctx.config.voters.contains(&ctx.config.node) || !ctx.config.remembered.is_empty() {
-            known.into_iter().for_each(|node| self.tell(ctx, node, free));
+
+        for node in BTreeSet::from_iter(config.voters.iter().chain(&config.remembered)) {
+            if *node != config.node {
+                self.announce(ctx, *node);
+            }
         }
     }
 
-    /// A packet of another node.
-    pub fn on_body(&mut self, ctx: &mut Ctx<'_>, from: NodeId, body: &Body, free: bool) {
-        let now = self.ticks;
+    pub fn on_message(&mut self, ctx: &mut Ctx<'_>, from: NodeId, body: Body) {
         match body {
             Body::Waits { founds, .. } => {
-                if let Some(peer) = self.peer(from) {
-                    peer.founds = Some((now, founds.clone()));
+                let offer = FoundingOffer { tick: self.ticks, founders: founds };
+                if let Some(peer) = self.track_peer(from) {
+                    peer.offer = Some(offer);
                 }
             }
-            Body::Fill { nonce, term, owes } if *nonce == self.nonce => {
-                let vote = if ctx.config.planted.has(Bug::FilledVoteForgotten) { 0 } else { from.0 };
-                let hard = Hard { term: *term, vote, commit: 0 };
-                self.next = Some(Begin::Empty { hard, owes: *owes, nonce: *nonce });
+            Body::Fill { nonce, term, owes } if nonce == self.nonce => {
+                let mut hard = HardState { term, vote: from.0, commit: 0 };
+                if ctx.config.planted.has(Bug::FilledVoteForgotten) {
+                    hard.vote = 0;
+                }
+                self.grant = Some(FillGrant { hard, owes, nonce });
             }
             Body::NotMember { index, voters }
-                if self.successors.as_ref().is_none_or(|(known, _)| known <= index) =>
+                if self.successors().is_none_or(|known| known.index <= index) =>
             {
-                self.successors = Some((*index, voters.clone()));
+                self.successors = Some(KnownVoters { index, voters });
             }
-            Body::Here { .. } => self.tell(ctx, from, free),
-            leads if leads.is_leaders() => {
-                self.successors = None;
-                self.tell(ctx, from, free);
-                let Some(peer) = self.peer(from) else { return };
-                let known = peer.leads.filter(|(_, last)| now - last <= LEADER_SILENT_TICKS);
-                let since = known.map_or(now, |(since, _)| since);
-                peer.leads = Some((since, now));
-                if now - since > OLD_LEADER_TICKS {
-                    // A leader of an older version, which knows new members only: it sends them its log and the rest.
-                    let hard = Hard { term: 0, vote: 0, commit: 0 };
-                    self.next = Some(Begin::Empty { hard, owes: 0, nonce: 0 });
-                }
-            }
+            Body::Here { .. } => self.announce(ctx, from),
+            _ if body.is_from_leader() => self.on_leader_message(ctx, from),
+            // The message is late, or its sender takes this node for a running voter.
             _ => {}
         }
     }
 
-    /// What the region is to become, when it is time.
-    pub fn next(&mut self, env: &mut dyn Env, config: &MetaConfig, free: bool) -> Option<Begin> {
-        if !self.settling.is_empty() {
-            return None;
+    fn on_leader_message(&mut self, ctx: &mut Ctx<'_>, leader: NodeId) {
+        self.successors = None;
+        self.announce(ctx, leader);
+
+        let now = self.ticks;
+        let Some(peer) = self.track_peer(leader) else { return };
+        let unbroken = peer.spell.filter(|spell| now - spell.until <= LEADER_SILENT_TICKS);
+        let since = unbroken.map_or(now, |spell| spell.since);
+        peer.spell = Some(LeaderSpell { since, until: now });
+
+        // A leader that never answers is of an older version. It takes this node for a new member, and sends it everything.
+        if now - since > OLD_LEADER_TICKS {
+            self.grant = Some(FillGrant::default());
         }
-        if self.next.is_some() {
-            return self.next.take();
+    }
+
+    fn has_offered(&self, node: NodeId, founders: &[NodeId]) -> bool {
+        let offer = self.peers.get(&node).and_then(|peer| peer.offer.as_ref());
+        offer.is_some_and(|offer| self.ticks - offer.tick <= FOUND_FRESH_TICKS && offer.founders == founders)
+    }
+
+    fn should_found(&self, config: &MetaConfig, founders: &[NodeId]) -> bool {
+        let agreed = founders
+            .iter()
+            .filter(|node| **node == config.node || self.has_offered(**node, founders))
+            .count();
+
+        let mut should_found = founders.first() == Some(&config.node) && agreed == founders.len();
+        if config.planted.has(Bug::FoundedByMajority) {
+            should_found = 2 * agreed > founders.len();
         }
-        let founds = self.founds(config, free);
-        let agrees = |node: &&NodeId| {
-            let said = self.peers.get(node).and_then(|peer| peer.founds.as_ref());
-            said.is_some_and(|(at, with)| self.ticks - at <= FOUND_FRESH_TICKS && *with == founds)
+        should_found
+    }
+
+    /// Returns what the region is to be formatted with, when the wait is over.
+    pub fn poll(
+        &mut self,
+        env: &mut dyn Env,
+        config: &MetaConfig,
+    ) -> Result<Option<InitialState>, MetaError> {
+        if !self.in_flight.is_empty() {
+            return Ok(None);
+        }
+        if let Some(grant) = self.grant.take() {
+            return Ok(Some(InitialState::Empty(grant)));
+        }
+
+        let founders = self.founders(config);
+        if !self.should_found(config, &founders) {
+            return Ok(None);
+        }
+        holds(self.reason == WaitReason::Blank && self.are_disks_free);
+
+        let with_address = |node| VoterAddress { node, address: config.address_of(node).to_owned() };
+        let bootstrap = Bootstrap {
+            cluster: config.cluster,
+            node: config.node,
+            voters: founders.into_iter().map(with_address).collect(),
+            revision: Revision(1),
+            keys: vec![(GROUP_KEY.to_owned(), Group::random(env).json())],
+            serves_alone: false,
         };
-        let good = 1 + founds.iter().filter(|node| **node != config.node).filter(agrees).count();
-        let enough = match config.planted.has(Bug::FoundedByMajority) {
-            true => 2 * good > founds.len(),
-            false => good == founds.len(),
-        };
-        let first = founds.first() == Some(&config.node) || config.planted.has(Bug::FoundedByMajority);
-        (first && enough && !founds.is_empty()).then(|| {
-            let identity = GroupId(u128::from(env.random()) << 64 | u128::from(env.random()));
-            let address = |node: &NodeId| {
-                let known = config.addresses.iter().find(|known| known.node == *node).cloned();
-                known.unwrap_or(VoterAddress { node: *node, address: String::new() })
-            };
-            Begin::State(Box::new(Bootstrap {
-                cluster: config.cluster,
-                node: config.node,
-                voters: founds.iter().map(address).collect(),
-                revision: Revision(1),
-                keys: vec![(GROUP_KEY.to_owned(), Group::new(identity).json())],
-                serves_alone: false,
-            }))
-        })
+        Ok(Some(InitialState::Founded(bootstrap.snapshot(config.region_len)?)))
     }
 }

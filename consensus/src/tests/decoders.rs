@@ -1,10 +1,12 @@
 //! Bytes from network and disk that nobody should have written: errors, never panics.
 
 use super::world::{CLUSTER, Options, World, put};
-use crate::blocks::{Hard, Head, Record, Super, decode_log_block, encode_batch};
-use crate::codec::{Body, Chunk, Command, EntryMsg, Op, Packet, RaftMsg, RequestId, Verdict};
-use crate::image::{self, Parts};
-use crate::machine::Machine;
+use crate::codec::{Body, Chunk, Command, EntryMsg, Op, Packet, RaftMsg, RequestId, TxnDecision};
+use crate::journal::blocks::{
+    HardState, LogRecord, SnapshotHeader, Superblock, decode_log_block, encode_batch,
+};
+use crate::machine::StateMachine;
+use crate::machine::image::{self, ImageParts};
 use crate::members::Members;
 use crate::planted::Planted;
 use proptest::prelude::*;
@@ -67,21 +69,23 @@ fn members() -> Members {
 }
 
 fn image() -> Vec<u8> {
-    let mut machine = Machine::new(Planted::none());
+    let mut machine = StateMachine::new(Planted::none());
     let command = |seq, op| Command { id: RequestId { session: 3, seq, floor: 1 }, op }.encode();
     machine.apply(1, 1, &command(1, Op::EphemeralReset)).unwrap();
     machine.apply(2, 1, &command(2, Op::LeaseSet { lease: 8, ttl_ms: 1000 })).unwrap();
     let put = |key: &str, lease| Write::Put { key: key.into(), value: "[1,2]".into(), lease };
     let writes = vec![put("/a", None), put("/b", None), put("/l", Some(8))];
-    machine.members = members();
-    machine.apply(3, 1, &command(3, Op::Txn { verdict: Verdict::Apply, writes, stripped: false })).unwrap();
-    image::encode(&machine, Parts::Whole)
+    machine.set_members(members());
+    machine
+        .apply(3, 1, &command(3, Op::Txn { verdict: TxnDecision::Apply, writes, stripped: false }))
+        .unwrap();
+    image::encode(&machine, ImageParts::Whole)
 }
 
 #[test]
 fn every_bit_of_a_block_counts() {
     let mut payload = Vec::new();
-    Record::Entry { index: 3, term: 2, data: vec![7; 100] }.encode(&mut payload);
+    LogRecord::Entry { index: 3, term: 2, data: vec![7; 100] }.encode(&mut payload);
     let block = encode_batch(1, 5, 6, &payload);
     assert!(decode_log_block(&block).is_some());
     for bit in 0..block.len() * 8 {
@@ -94,15 +98,16 @@ fn every_bit_of_a_block_counts() {
 /// Nothing written by us has them, and recovering a log adds to them.
 #[test]
 fn counters_at_the_end_of_their_range_are_damage() {
-    let hard = Hard { term: 1, vote: 1, commit: 1 };
-    let head = Head { log_id: 1, index: 5, term: 1, log_start: 5, batch_before: 5, len: 9, crc: 3, hard };
-    assert_eq!(Head::decode(&head.encode()), Some(head));
+    let hard = HardState { term: 1, vote: 1, commit: 1 };
+    let head =
+        SnapshotHeader { log_id: 1, index: 5, term: 1, log_start: 5, batch_before: 5, len: 9, crc: 3, hard };
+    assert_eq!(SnapshotHeader::decode(&head.encode()), Some(head));
     for head in [
-        Head { index: u64::MAX, ..head },
-        Head { log_start: u64::MAX, ..head },
-        Head { batch_before: u64::MAX, ..head },
+        SnapshotHeader { index: u64::MAX, ..head },
+        SnapshotHeader { log_start: u64::MAX, ..head },
+        SnapshotHeader { batch_before: u64::MAX, ..head },
     ] {
-        assert_eq!(Head::decode(&head.encode()), None);
+        assert_eq!(SnapshotHeader::decode(&head.encode()), None);
     }
     let log = |number, batch| decode_log_block(&encode_batch(1, number, batch, &[1])).is_some();
     assert_eq!([log(5, 6), log(u64::MAX, 6), log(5, u64::MAX)], [true, false, false]);
@@ -111,12 +116,12 @@ fn counters_at_the_end_of_their_range_are_damage() {
 /// An image as versions wrote it that knew no changes of the members: these are the founders then.
 #[test]
 fn an_image_without_members_is_read_and_keeps_the_founders() {
-    let mut old = Machine::new(Planted::none());
+    let mut old = StateMachine::new(Planted::none());
     old.apply(1, 1, &Command { id: RequestId::default(), op: Op::EphemeralReset }.encode()).unwrap();
-    let bytes = image::encode(&old, Parts::Durable);
+    let bytes = image::encode(&old, ImageParts::Durable);
     assert_eq!(bytes.get(6..8), Some([1, 0].as_slice()), "durable part and nothing else");
-    let mut machine = Machine::new(Planted::none());
-    machine.members = Members::founded(&[NodeId(1)]);
+    let mut machine = StateMachine::new(Planted::none());
+    machine.set_members(Members::founded(&[NodeId(1)]));
     machine.install(image::decode(&bytes).unwrap());
     assert_eq!(*machine.members(), Members::founded(&[NodeId(1)]));
 }
@@ -125,10 +130,10 @@ fn an_image_without_members_is_read_and_keeps_the_founders() {
 fn an_image_survives_its_bytes() {
     let bytes = image();
     let decoded = image::decode(&bytes).unwrap();
-    let mut machine = Machine::new(Planted::none());
+    let mut machine = StateMachine::new(Planted::none());
     machine.install(decoded);
     assert_eq!(*machine.members(), members());
-    assert_eq!(image::encode(&machine, Parts::Whole), bytes);
+    assert_eq!(image::encode(&machine, ImageParts::Whole), bytes);
     for len in 0..bytes.len() {
         assert!(image::decode(&bytes[..len]).is_err(), "cut at {len}");
     }
@@ -142,8 +147,8 @@ proptest! {
         let _ = Packet::decode(&bytes);
         let _ = Command::decode(&bytes);
         let _ = image::decode(&bytes);
-        let _ = Record::decode_all(&bytes);
-        let _ = (Super::decode(&bytes), Head::decode(&bytes), decode_log_block(&bytes));
+        let _ = LogRecord::decode_all(&bytes);
+        let _ = (Superblock::decode(&bytes), SnapshotHeader::decode(&bytes), decode_log_block(&bytes));
         let mut versioned = vec![crate::codec::CODEC_VERSION];
         versioned.extend_from_slice(&bytes);
         let _ = Packet::decode(&versioned);

@@ -305,10 +305,10 @@ fn a_disk_queue_of_one_is_enough() {
 
 /// A leader's message to `to`: large entries after `last` (index and term), and what is committed.
 fn append(w: &mut World, from: usize, to: usize, term: u64, last: (u64, u64), entries: u64, commit: u64) {
-    use crate::codec::{Body, Command, EntryMsg, Op, Packet, RaftMsg, RequestId, Verdict};
+    use crate::codec::{Body, Command, EntryMsg, Op, Packet, RaftMsg, RequestId, TxnDecision};
     let writes = vec![wire::control::Write::Delete { key: "x".repeat(100_000) }];
     let id = RequestId { session: 1, seq: term, floor: 1 };
-    let data = Command { id, op: Op::Txn { verdict: Verdict::Apply, writes, stripped: false } }.encode();
+    let data = Command { id, op: Op::Txn { verdict: TxnDecision::Apply, writes, stripped: false } }.encode();
     let message = RaftMsg {
         kind: 3,
         term,

@@ -1,8 +1,8 @@
 //! What the metadata store reads from its region on a disk, and images and members, which also come from other voters.
 
 use consensus::internals::{
-    Head, Machine, Members, Parts, ReadableBlocks, Reader, Record, Super, decode_image, decode_log_block,
-    encode_image, recover,
+    ImageParts, LogRecord, Members, ReadableBlocks, Reader, SnapshotHeader, StateMachine, Superblock,
+    decode_image, decode_log_block, encode_image, recover,
 };
 use consensus::planted::Planted;
 use wire::{BLOCK_BYTES, block_crc};
@@ -33,11 +33,11 @@ fn region(mut bytes: &[u8], sealed: bool) {
             let crc = block_crc(&block[8..]);
             block[4..8].copy_from_slice(&crc.to_le_bytes());
         }
-        if let Some(known) = Super::decode(&block) {
-            assert_eq!(Super::decode(&known.encode()), Some(known), "decoding is not stable");
+        if let Some(known) = Superblock::decode(&block) {
+            assert_eq!(Superblock::decode(&known.encode()), Some(known), "decoding is not stable");
         }
-        if let Some(head) = Head::decode(&block) {
-            assert_eq!(Head::decode(&head.encode()), Some(head), "decoding is not stable");
+        if let Some(head) = SnapshotHeader::decode(&block) {
+            assert_eq!(SnapshotHeader::decode(&head.encode()), Some(head), "decoding is not stable");
             newest = Some(head);
         }
         if let Some((head, payload)) = decode_log_block(&block) {
@@ -56,20 +56,20 @@ fn bytes_of(found: &ReadableBlocks) -> usize {
 
 /// A batch's payload.
 fn records(bytes: &[u8]) {
-    let Some(records) = Record::decode_all(bytes) else { return };
+    let Some(records) = LogRecord::decode_all(bytes) else { return };
     let mut again = Vec::new();
     records.iter().for_each(|record| record.encode(&mut again));
     assert_eq!(again, bytes);
-    assert_eq!(records.iter().map(Record::encoded_len).sum::<usize>(), bytes.len());
+    assert_eq!(records.iter().map(LogRecord::encoded_len).sum::<usize>(), bytes.len());
 }
 
 /// An image as another voter sends it, or as a snapshot holds it. What it brings is kept in the same form.
 fn image(bytes: &[u8]) {
     let pass = |bytes: &[u8]| {
         let image = decode_image(bytes).ok()?;
-        let mut machine = Machine::new(Planted::none());
+        let mut machine = StateMachine::new(Planted::none());
         machine.install(image);
-        Some(encode_image(&machine, Parts::Whole))
+        Some(encode_image(&machine, ImageParts::Whole))
     };
     if let Some(first) = pass(bytes) {
         assert_eq!(pass(&first).as_ref(), Some(&first), "an image changes by being passed on");

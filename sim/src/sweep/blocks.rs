@@ -1,7 +1,7 @@
 //! The blocks that a host has in use, and what each is for.
 
 use crate::cluster::{Cluster, META_BYTES};
-use consensus::internals::{Geometry, Head, decode_log_block};
+use consensus::internals::{Geometry, SnapshotHeader, decode_log_block};
 use engine_store::{CheckOptions, Joined, ReadAt};
 use sim_env::disk::SimDisk;
 use sim_env::universe::DiskId;
@@ -129,11 +129,12 @@ pub(super) fn of_slice(cluster: &Cluster, node: usize) -> BTreeSet<Block> {
 }
 
 /// The newest snapshot in a node's metadata region, and the block of its head.
-pub(super) fn snapshot(cluster: &Cluster, node: usize) -> Option<(Head, u64)> {
+pub(super) fn snapshot(cluster: &Cluster, node: usize) -> Option<(SnapshotHeader, u64)> {
     let region = &cluster.universe.disks[cluster.nodes[node].meta_disk];
     let heads = [0, 1].map(|area| Geometry::of_region(META_BYTES).area_offset(area) / BLOCK);
-    let valid =
-        heads.into_iter().filter_map(|number| Some((Head::decode(&contents(region, number))?, number)));
+    let valid = heads
+        .into_iter()
+        .filter_map(|number| Some((SnapshotHeader::decode(&contents(region, number))?, number)));
     valid.max_by_key(|(head, _)| head.index)
 }
 

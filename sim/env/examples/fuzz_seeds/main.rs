@@ -3,7 +3,7 @@
 
 mod meta;
 
-use consensus::codec::{Body, Chunk, Command, EntryMsg, Op, Packet, RaftMsg, RequestId, Verdict};
+use consensus::codec::{Body, Chunk, Command, EntryMsg, Op, Packet, RaftMsg, RequestId, TxnDecision};
 use engine_store::{
     DiskPlan, ShardChange, SliceGeometry, SliceStore, StoreError, StoreEvent, StoreOptions, TOKENS_MIN,
     TokenRange,
@@ -239,14 +239,14 @@ fn control() -> Seeds {
 /// Every packet between voters with every kind of Raft message, and every command.
 fn raft() -> Seeds {
     let txn = Op::Txn {
-        verdict: Verdict::Apply,
+        verdict: TxnDecision::Apply,
         writes: vec![Write::Put { key: "/a".into(), value: "1".into(), lease: None }],
         stripped: false,
     };
     let ops = [
         txn,
-        Op::Txn { verdict: Verdict::CompareFailed(1), writes: Vec::new(), stripped: false },
-        Op::Txn { verdict: Verdict::Refused(3), writes: Vec::new(), stripped: true },
+        Op::Txn { verdict: TxnDecision::CompareFailed(1), writes: Vec::new(), stripped: false },
+        Op::Txn { verdict: TxnDecision::Refused(3), writes: Vec::new(), stripped: true },
         Op::LeaseSet { lease: 5, ttl_ms: 1000 },
         Op::LeaseEnd { lease: 5 },
         Op::EphemeralReset,

@@ -1,9 +1,9 @@
 //! First inputs of the target `meta`.
 
-use consensus::codec::{Command, Op, RequestId, Verdict};
+use consensus::codec::{Command, Op, RequestId, TxnDecision};
 use consensus::internals::{
-    Geometry, Hard, Head, LOG_PAYLOAD_BYTES, Machine, Members, Parts, Record, Super, encode_batch,
-    encode_image,
+    Geometry, HardState, ImageParts, LOG_PAYLOAD_BYTES, LogRecord, Members, SnapshotHeader, StateMachine,
+    Superblock, encode_batch, encode_image,
 };
 use consensus::planted::Planted;
 use wire::control::{VoterAddress, Write};
@@ -18,15 +18,15 @@ fn some_members() -> Vec<Members> {
 }
 
 fn some_images() -> Vec<Vec<u8>> {
-    let mut machine = Machine::new(Planted::none());
+    let mut machine = StateMachine::new(Planted::none());
     let put = |key: &str, lease| Write::Put { key: key.into(), value: "[1]".into(), lease };
     let writes = vec![put("/a", None), put("/b", None), put("/l", Some(8))];
     let ops = [
         Op::EphemeralReset,
         Op::LeaseSet { lease: 8, ttl_ms: 1000 },
-        Op::Txn { verdict: Verdict::Apply, writes, stripped: false },
-        Op::Txn { verdict: Verdict::CompareFailed(1), writes: Vec::new(), stripped: false },
-        Op::Txn { verdict: Verdict::Refused(3), writes: Vec::new(), stripped: false },
+        Op::Txn { verdict: TxnDecision::Apply, writes, stripped: false },
+        Op::Txn { verdict: TxnDecision::CompareFailed(1), writes: Vec::new(), stripped: false },
+        Op::Txn { verdict: TxnDecision::Refused(3), writes: Vec::new(), stripped: false },
     ];
     for (seq, op) in (1..).zip(ops) {
         // An image of what was applied so far is a fair input, too.
@@ -34,9 +34,10 @@ fn some_images() -> Vec<Vec<u8>> {
     }
     let mut all = Vec::new();
     for members in some_members() {
-        machine.members = members;
+        machine.set_members(members);
         all.extend(
-            [Parts::Durable, Parts::Whole, Parts::Ephemeral].map(|parts| encode_image(&machine, parts)),
+            [ImageParts::Durable, ImageParts::Whole, ImageParts::Ephemeral]
+                .map(|parts| encode_image(&machine, parts)),
         );
     }
     all
@@ -44,7 +45,7 @@ fn some_images() -> Vec<Vec<u8>> {
 
 /// First inputs made by the encoders that ship: regions, images and members.
 pub fn seeds() -> [Vec<Vec<u8>>; 3] {
-    let known = Super {
+    let known = Superblock {
         cluster: ClusterId(7),
         node: NodeId(1),
         log_id: 5,
@@ -52,13 +53,14 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
         voters: vec![NodeId(1), NodeId(2), NodeId(3)],
         owes: 0,
     };
-    let hard = Hard { term: 2, vote: 1, commit: 1 };
-    let head = Head { log_id: 5, index: 1, term: 1, log_start: 0, batch_before: 0, len: 9, crc: 3, hard };
-    let entry = |index, len| Record::Entry { index, term: 2, data: vec![1; len] };
-    let batches: [&[Record]; 3] = [
-        &[Record::Hard(hard), entry(1, 3), entry(2, 3)],
+    let hard = HardState { term: 2, vote: 1, commit: 1 };
+    let head =
+        SnapshotHeader { log_id: 5, index: 1, term: 1, log_start: 0, batch_before: 0, len: 9, crc: 3, hard };
+    let entry = |index, len| LogRecord::Entry { index, term: 2, data: vec![1; len] };
+    let batches: [&[LogRecord]; 3] = [
+        &[LogRecord::HardState(hard), entry(1, 3), entry(2, 3)],
         &[entry(3, LOG_PAYLOAD_BYTES)],
-        &[Record::Seal { commit: 2 }, entry(3, 0)],
+        &[LogRecord::Seal { commit: 2 }, entry(3, 0)],
     ];
     let (mut log, mut number) = (Vec::new(), 0);
     for (batch, records) in (1..).zip(batches) {

@@ -16,7 +16,7 @@ pub(crate) struct Reread {
     offset: u64,
     len: usize,
     tries: u8,
-    pub(crate) bytes: Vec<u8>,
+    bytes: Vec<u8>,
 }
 
 impl Reread {
@@ -25,12 +25,16 @@ impl Reread {
     }
 
     /// The block to read next; `None` when all are there.
-    pub(crate) fn wanted(&self) -> Option<u64> {
+    pub(crate) fn next_offset(&self) -> Option<u64> {
         (self.bytes.len() < self.len).then(|| self.offset + self.bytes.len() as u64)
     }
 
-    /// Takes that block. One that is given up is added to `unreadable`.
-    pub(crate) fn take(
+    pub(crate) fn into_bytes(self) -> Vec<u8> {
+        self.bytes
+    }
+
+    /// Takes the result of reading at `next_offset`. A block that is given up is added to `unreadable`.
+    pub(crate) fn on_read(
         &mut self,
         read: Result<&[u8], DiskError>,
         unreadable: &mut Vec<u64>,
@@ -40,7 +44,7 @@ impl Reread {
             Ok(_) => {}
             Err(_) if self.tries < TRIES => return Ok(()),
             Err(error) if unreadable.len() >= UNREADABLE_MAX => return Err(error),
-            Err(_) => unreadable.extend(self.wanted()),
+            Err(_) => unreadable.extend(self.next_offset()),
         }
 
         self.tries = 0;

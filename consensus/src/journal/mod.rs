@@ -1,0 +1,14 @@
+//! The durable memory of a voter: its log and its snapshots, in a region of a disk.
+//!
+//! `blocks` has the layout. `open` reads or formats a region, `recover` decides what its log blocks mean, and `writer` appends.
+
+pub(crate) mod blocks;
+mod io;
+mod open;
+pub(crate) mod recover;
+mod reread;
+mod writer;
+
+pub(crate) use io::RegionLocation;
+pub(crate) use open::{FillGrant, InitialState, OpenProgress, Opening, Recovered, RegionConfig};
+pub(crate) use writer::{Journal, JournalEvent};

@@ -1,0 +1,351 @@
+//! A voter in operation. It drives Raft, the journal and the state machine.
+//!
+//! This file takes the events, and `ready` carries out what Raft decides. The others have one subject each: `election`,
+//! `requests`, `membership`, `images` and `filling`.
+//!
+//! # Invariants
+//!
+//! - No vote and no acknowledgement of entries leaves before the journal has made it durable (`persist`).
+//! - Only committed entries are applied, each once and in order.
+//! - The leader's snapshot is installed only when it is durable, and nothing after it is applied before.
+//! - After a flush there is a `LeaderState` only if this voter leads.
+
+mod election;
+mod filling;
+mod images;
+mod membership;
+mod persist;
+mod ready;
+mod requests;
+
+use crate::bounds::{
+    APPEND_BYTES_MAX, APPENDS_INFLIGHT, APPLY_BYTES_MAX, ELECTION_TICKS_END, ELECTION_TICKS_MIN,
+    HEARTBEAT_TICKS, UNCOMMITTED_BYTES_MAX,
+};
+use crate::codec::{self, Body, RaftMsg, entry_bytes};
+use crate::context::Ctx;
+use crate::error::MetaError;
+use crate::guard::{self, Admission};
+use crate::journal::blocks::{HardState, StoredSnapshot};
+use crate::journal::recover::RecoveredLog;
+use crate::journal::{Journal, Recovered};
+use crate::kv::Kv;
+use crate::leader::LeaderState;
+use crate::machine::StateMachine;
+use crate::machine::image::{self, StateImage};
+use crate::members::{KnownVoters, Members};
+use crate::memlog::MemLog;
+use crate::position::LogPosition;
+use crate::reads::{FillRequest, ReadRounds};
+use crate::status::MetaStatus;
+use crate::transfer::Transfers;
+use election::{ElectionTimer, Leadership, RollCall};
+use filling::{Fills, check_not_rolled_back};
+use images::EphemeralSearch;
+use persist::PersistQueue;
+use raft::eraftpb::{Entry, MessageType};
+use raft::{RawNode, StateRole};
+use std::collections::VecDeque;
+use wire::NodeId;
+
+pub struct Running {
+    raw: RawNode<MemLog>,
+    journal: Journal,
+    machine: StateMachine,
+    ticks: u64,
+
+    persist: PersistQueue,
+    /// The hard state is newer than what the journal was given.
+    is_hard_state_dirty: bool,
+    /// The bytes of the entries that were received since the last flush.
+    received_bytes: usize,
+    to_apply: VecDeque<Entry>,
+
+    election_timer: ElectionTimer,
+    roll_call: Option<RollCall>,
+    /// What the owner was last told.
+    published_leadership: Leadership,
+    leading: Option<LeaderState>,
+    reads: ReadRounds,
+
+    transfers: Transfers,
+    /// The leader's snapshot, until it is durable.
+    installing: Option<StateImage>,
+    /// An ephemeral image that waits until its index has been applied.
+    ephemeral_image: Option<StateImage>,
+    ephemeral_search: Option<EphemeralSearch>,
+    fills: Fills,
+
+    /// The index of an entry that this leader sent after the present members were committed. Whoever has that entry
+    /// knows them, even after a restart.
+    members_confirmed_at: Option<u64>,
+    /// The voters at an index at which this node was no member any more.
+    successors: KnownVoters,
+}
+
+fn decode_snapshot(snapshot: &StoredSnapshot) -> Result<StateImage, MetaError> {
+    let index = snapshot.header.index;
+    match image::decode(&snapshot.image) {
+        Ok(image) if image.index == index && image.durable => Ok(image),
+        _ => Err(MetaError::SnapshotDamaged { index }),
+    }
+}
+
+fn start_raft(
+    node: NodeId,
+    journal: &Journal,
+    members: &Members,
+    snapshot: LogPosition,
+    log: RecoveredLog,
+) -> Result<RawNode<MemLog>, MetaError> {
+    let config = raft::Config {
+        id: node.0,
+        election_tick: ELECTION_TICKS_MIN,
+        heartbeat_tick: HEARTBEAT_TICKS,
+        min_election_tick: ELECTION_TICKS_MIN,
+        max_election_tick: ELECTION_TICKS_END,
+        applied: snapshot.index,
+        max_size_per_msg: APPEND_BYTES_MAX,
+        max_inflight_msgs: APPENDS_INFLIGHT,
+        max_uncommitted_size: journal.uncommitted_bytes_max().clamp(APPEND_BYTES_MAX, UNCOMMITTED_BYTES_MAX),
+        max_committed_size_per_ready: APPLY_BYTES_MAX,
+        check_quorum: true,
+        pre_vote: true,
+        ..raft::Config::default()
+    };
+
+    let numbered = log.entries.into_iter().zip(snapshot.index + 1..);
+    let entries = numbered.map(|(entry, index)| codec::entry(entry.term, index, entry.data)).collect();
+    let storage = MemLog::new(members, snapshot, log.hard, entries);
+
+    let logger = slog::Logger::root(slog::Discard, slog::o!());
+    RawNode::new(&config, storage, &logger).map_err(|error| MetaError::Raft(error.to_string()))
+}
+
+impl Running {
+    /// Starts from what the journal has remembered. `published` is what the watchers have seen of an earlier replica.
+    pub fn new(
+        ctx: &mut Ctx<'_>,
+        journal: Journal,
+        recovered: Recovered,
+        published: Option<Kv>,
+    ) -> Result<Self, MetaError> {
+        let Recovered { superblock, snapshot, log, fill_nonce } = recovered;
+        let mut machine = StateMachine::resume(ctx.config.planted, published);
+        machine.set_members(Members::founded(&superblock.voters));
+        if let Some(snapshot) = &snapshot {
+            machine.install(decode_snapshot(snapshot)?);
+        }
+        if fill_nonce.is_none() {
+            check_not_rolled_back(ctx.config, machine.kv(), &log)?;
+        }
+
+        let hard = log.hard;
+        let log_changes_members = log.entries.iter().any(|entry| codec::changes_members(&entry.data));
+        let applied = snapshot.map_or(LogPosition::default(), |snapshot| snapshot.header.position());
+        let raw = start_raft(ctx.config.node, &journal, machine.members(), applied, log)?;
+
+        let mut this = Self {
+            election_timer: ElectionTimer::new(ctx.env, &raw.raft),
+            raw,
+            journal,
+            machine,
+            ticks: 0,
+            persist: PersistQueue::new(hard.term),
+            is_hard_state_dirty: false,
+            received_bytes: 0,
+            to_apply: VecDeque::new(),
+            roll_call: Some(RollCall::default()),
+            published_leadership: Leadership::default(),
+            leading: None,
+            reads: ReadRounds::new(ctx.requests.session()),
+            transfers: Transfers::new(ctx.env.random()),
+            installing: None,
+            ephemeral_image: None,
+            ephemeral_search: None,
+            fills: Fills::new(superblock.owes, fill_nonce),
+            members_confirmed_at: None,
+            successors: KnownVoters::default(),
+        };
+
+        this.update_election_timer(ctx.env);
+        // Otherwise the voters are not known before the log has been applied.
+        if !log_changes_members {
+            this.campaign_if_alone(ctx.env);
+        }
+        this.call_roll(ctx);
+
+        // The vote names the leader that has granted the fill. It may send the state now.
+        if let Some(nonce) = fill_nonce
+            && hard.vote != 0
+        {
+            ctx.send(NodeId(hard.vote), Body::Empty { nonce });
+        }
+        Ok(this)
+    }
+
+    pub fn into_published(self) -> Option<Kv> {
+        self.machine.into_published()
+    }
+
+    pub fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    pub fn machine(&self) -> &StateMachine {
+        &self.machine
+    }
+
+    pub fn members(&self) -> &Members {
+        self.machine.members()
+    }
+
+    fn me(&self) -> NodeId {
+        NodeId(self.raw.raft.id)
+    }
+
+    fn is_leader(&self) -> bool {
+        self.raw.raft.state == StateRole::Leader
+    }
+
+    /// The leader that this voter follows, or itself.
+    pub fn leader(&self) -> Option<NodeId> {
+        Leadership::of(&self.raw.raft).leader
+    }
+
+    /// Whether this voter leads and serves requests.
+    pub fn is_serving(&self) -> bool {
+        self.leading.is_some() && !self.machine.is_founding()
+    }
+
+    fn last_index(&self) -> u64 {
+        self.raw.raft.raft_log.last_index()
+    }
+
+    fn last_position(&self) -> LogPosition {
+        LogPosition { term: self.raw.raft.raft_log.last_term(), index: self.last_index() }
+    }
+
+    fn commit_index(&self) -> u64 {
+        self.raw.raft.raft_log.committed
+    }
+
+    fn applied_index(&self) -> u64 {
+        self.machine.applied().index
+    }
+
+    pub fn hard_state(&self) -> HardState {
+        HardState { term: self.raw.raft.term, vote: self.raw.raft.vote, commit: self.commit_index() }
+    }
+
+    /// The node adds the number of its requests.
+    pub fn status(&self) -> MetaStatus {
+        let geometry = self.journal.geometry();
+        MetaStatus {
+            ready: self.machine.is_ready(),
+            leader: self.leader(),
+            term: self.raw.raft.term,
+            last_index: self.last_index(),
+            commit_index: self.commit_index(),
+            applied_index: self.applied_index(),
+            snapshot_index: self.journal.snapshot_index(),
+            log_blocks: (self.journal.used_blocks(), geometry.ring_blocks),
+            key_bytes: (self.machine.kv().durable_bytes(), geometry.key_bytes_max()),
+            requests: 0,
+        }
+    }
+
+    /// `pause_ns` is for how long this process has been paused since the last tick.
+    pub fn on_tick(&mut self, ctx: &mut Ctx<'_>, pause_ns: u64) {
+        self.ticks += 1;
+        self.tick_raft(ctx);
+        if let Some(leading) = &mut self.leading {
+            leading.postpone_expiries(pause_ns);
+        }
+
+        ctx.requests.retry_overdue(self.ticks);
+        self.reads.expire(self.ticks, ctx.requests);
+        for event in self.transfers.on_tick(self.ticks) {
+            self.on_transfer_event(ctx, event);
+        }
+        self.journal.seal_if_idle(self.commit_index());
+
+        self.expire_leases(ctx.env.now());
+        self.seek_ephemeral(ctx);
+        self.advance_membership(ctx);
+        self.probe_membership(ctx);
+    }
+
+    /// Takes a packet from another node of this cluster.
+    pub fn on_message(&mut self, ctx: &mut Ctx<'_>, from: NodeId, body: Body) -> Result<(), MetaError> {
+        match body {
+            Body::Raft(message) => self.on_raft_message(ctx, from, message)?,
+            Body::Forward { id, request } => self.on_request(ctx, from, id, request),
+            Body::Answer { session, seq, reply } if session == ctx.requests.session() => {
+                ctx.requests.complete(seq, reply)
+            }
+            Body::Chunk(chunk) => self.on_chunk(ctx, from, &chunk),
+            Body::ChunkAck { transfer, upto } => self.on_chunk_ack(ctx, from, transfer, upto),
+            Body::WantEphemeral => self.on_want_ephemeral(ctx, from),
+            Body::EphemeralLost => self.on_ephemeral_lost(from),
+            Body::NotMember { index, voters } => self.on_not_member(KnownVoters { index, voters }),
+            Body::Waits { nonce, .. } => self.on_waits(ctx, FillRequest { node: from, nonce }),
+            Body::Empty { nonce } => self.on_empty(ctx, FillRequest { node: from, nonce }),
+            Body::Here { log_term, index, started: true } => {
+                self.on_peer_started(ctx, from, LogPosition { term: log_term, index })
+            }
+            // The peer has kept running, so this is no start of everything.
+            Body::Here { started: false, .. } => self.roll_call = None,
+            // These are late: an answer to an earlier run of this node, and a grant for a wait that is over.
+            Body::Answer { .. } | Body::Fill { .. } => {}
+        }
+
+        self.update_election_timer(ctx.env);
+        Ok(())
+    }
+
+    fn on_raft_message(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        from: NodeId,
+        message: RaftMsg,
+    ) -> Result<(), MetaError> {
+        let Ok(message) = message.into_message(from, self.me()) else {
+            ctx.counters.refused += 1;
+            return Ok(());
+        };
+        let kind = message.get_msg_type();
+
+        // Raft counts a batch of entries as durable only as a whole. One that the ring cannot hold before the next compaction
+        // would never be. The leader sends it again.
+        let bytes: usize = message.entries.iter().map(entry_bytes).sum();
+        if kind == MessageType::MsgAppend && bytes > 0 && !self.journal.has_room(self.received_bytes + bytes)
+        {
+            ctx.counters.throttled += 1;
+            return Ok(());
+        }
+        self.received_bytes += bytes;
+
+        // See `tick_raft` for why this voter cannot campaign now.
+        if kind == MessageType::MsgTimeoutNow && self.installing.is_some() {
+            return Ok(());
+        }
+        self.answer_removed_candidate(ctx, from, kind);
+
+        let owes_entries = self.owes_entries();
+        if owes_entries && self.intercept_while_filling(ctx, from, kind) {
+            return Ok(());
+        }
+
+        match guard::judge(&self.raw.raft, &message) {
+            // An error means that Raft has ignored the message: its peer is unknown, or there is no leader to pass it on to.
+            Admission::Step => drop(self.raw.step(message)),
+            Admission::Drop => ctx.counters.refused += 1,
+            // The leader has sent this before it began to fill this voter.
+            Admission::Halt(MetaError::EntriesLost { .. }) if owes_entries => ctx.counters.refused += 1,
+            Admission::Halt(error) => return Err(error),
+        }
+        self.pin_vote_to_leader(ctx);
+        Ok(())
+    }
+}

@@ -1,0 +1,58 @@
+//! What a voter reports about itself.
+
+use wire::NodeId;
+
+/// The messages that were ignored, by reason.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct MetaCounters {
+    /// Messages of unknown nodes.
+    pub foreign_node: u64,
+    /// Messages of other clusters.
+    pub foreign_cluster: u64,
+    /// Messages that could not be decoded.
+    pub malformed: u64,
+    /// Messages that decode but that no voter sends.
+    pub refused: u64,
+    /// Entries not taken because the log had no room; they come again.
+    pub throttled: u64,
+}
+
+/// A voter's state at a glance, for metrics and `status`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct MetaStatus {
+    /// The replica can be read and watched.
+    pub ready: bool,
+    /// Leader known to this voter.
+    pub leader: Option<NodeId>,
+    /// Raft's term.
+    pub term: u64,
+    /// The last entry in the log.
+    pub last_index: u64,
+    pub commit_index: u64,
+    pub applied_index: u64,
+    /// Last entry covered by the snapshot on disk.
+    pub snapshot_index: u64,
+    /// Log blocks in use and in all.
+    pub log_blocks: (u64, u64),
+    /// Bytes of durable keys, and how many there may be.
+    pub key_bytes: (u64, u64),
+    /// Requests of this node in progress.
+    pub requests: usize,
+}
+
+/// What a node is in the group, as far as it knows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Standing {
+    /// The region is being read, or cannot be used.
+    Unknown,
+    /// Its region has failed, and will be opened again: see `MetaNode::fault`.
+    Stalled,
+    /// It has no state, and waits.
+    Waits,
+    /// Not a member, or not any more.
+    Outside,
+    /// It gets the log, and does not vote yet.
+    Learner,
+    /// It votes.
+    Voter,
+}
