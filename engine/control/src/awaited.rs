@@ -2,12 +2,12 @@
 
 use crate::config::{Awaited, Phase, Voter};
 use crate::core::ControlCore;
-use crate::drive::Meta;
+use crate::drive::MetaRoute;
 use reactor::Mono;
 
 impl ControlCore {
-    /// Publishes what is awaited.
-    pub(crate) fn tell_awaited(&self, now: Mono) {
+    /// Publishes what the node waits for, and which disks it lacks.
+    pub(crate) fn publish_awaited(&self, now: Mono) {
         let awaited = self.awaited(now);
         self.config.status.set(|status| {
             if let (Phase::Starting(before), Some(awaited)) = (&mut status.phase, &awaited) {
@@ -21,33 +21,36 @@ impl ControlCore {
 
     /// Whether the node is registered, and has no disk left to open.
     pub(crate) fn is_ready(&self) -> bool {
-        self.registrar.is_registered() && self.registrar.news.opening.is_empty()
+        self.registrar.is_registered() && self.registrar.registration.opening().is_empty()
     }
 
     /// `None` while the node is registered with all its disks, and its lease holds.
     pub(crate) fn awaited(&self, now: Mono) -> Option<Awaited> {
-        (!self.is_ready() || self.authority <= now).then(|| self.obstacle())
+        (!self.is_ready() || self.authority_until <= now).then(|| self.obstacle())
     }
 
     fn obstacle(&self) -> Awaited {
         if self.listening.len() < usize::from(self.config.data_cores) {
             return Awaited::Cores;
         }
-        let slices = || self.config.disks.iter().flat_map(|disk| &disk.slices);
-        let (all, open) = (slices().count(), slices().filter(|s| self.opened.contains_key(&s.id)).count());
-        if open < all || self.registrar.is_registered() && !self.is_ready() {
+
+        let all = self.config.slices().count();
+        let open = self.config.slices().filter(|slice| self.opened.contains_key(&slice.id)).count();
+        let awaits_claims = self.registrar.is_registered() && !self.is_ready();
+        if open < all || awaits_claims {
             return Awaited::Slices { open, all };
         }
-        if let Meta::Voter(node) = &self.meta
+        if let MetaRoute::Voter(node) = &self.meta
             && let Some(error) = node.fault()
         {
             return Awaited::Region(error);
         }
+
         let voters: Vec<Voter> = match &self.meta {
-            Meta::Voter(node) if node.leader().is_none() => {
+            MetaRoute::Voter(node) if node.leader().is_none() => {
                 self.links.iter().filter(|link| !link.is_up()).map(|link| link.voter()).collect()
             }
-            Meta::Remote(uplink) if !uplink.is_up() => self.config.voters.clone(),
+            MetaRoute::Remote(uplink) if !uplink.is_up() => self.config.voters.clone(),
             _ => Vec::new(),
         };
         if voters.is_empty() { Awaited::Metadata } else { Awaited::Voters(voters) }

@@ -6,35 +6,44 @@
 //! still enter it. The command that asked takes no part, and may die.
 //!
 //! *Limit:* a node that fails at that moment makes the pause as long as the rest of its lease.
+//!
+//! # Invariants
+//!
+//! - The node publishes the lowest revision that any of its data cores has confirmed.
+//! - At most one write of `/seen/N` is in flight.
 
 use crate::feed::Feed;
+use crate::records::{put_leased, while_live};
 use crate::view::LayerChange;
 use crate::view::View;
 use engine::ToData;
 use engine::msg::{self, Record};
 use placement::gaps::EmptyGaps;
-use placement::key;
 use placement::layers::{Seen, seen_key};
 use reactor::Mono;
+use reactor::invariant::{OrBug, holds};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use wire::control::{Compare, MetaRequest, Write};
-use wire::{CoreId, NodeId, Revision, SessionId};
+use wire::control::MetaRequest;
+use wire::{CoreId, ImageId, Layer, NodeId, Revision, SessionId};
 
 /// Pause before the same value is written again, in milliseconds.
 const REPEAT_MS: u64 = 100;
 
 #[derive(Default)]
 pub(crate) struct Barrier {
-    /// What each data core said last.
+    /// The last report of each data core.
     cores: Vec<Seen>,
-    /// What they were told last.
-    told: Revision,
+    /// The last revision whose layers were sent to the cores.
+    sent: Revision,
+    /// The last revision that was sent to them as settled.
     settled: Revision,
-    /// What the node has to say.
-    pub(crate) own: Seen,
-    /// The revision written last, and until when it is not repeated.
-    written: (Revision, Mono),
-    pub(crate) in_flight: bool,
+    /// The value for `/seen/N`.
+    own: Seen,
+    /// The revision that was written last. It is not written again before `repeat_at`.
+    written: Revision,
+    repeat_at: Mono,
+    in_flight: bool,
 }
 
 impl Barrier {
@@ -42,35 +51,37 @@ impl Barrier {
         Self { cores: vec![Seen::default(); cores.into()], ..Self::default() }
     }
 
-    /// The view has all of a revision: the data cores are told what it has brought.
-    pub(crate) fn pass_on(&mut self, view: &mut View, feed: &mut Feed, revision: Revision) {
+    /// Sends the data cores what a revision has changed in the layers. The view must have all of that revision.
+    pub(crate) fn forward(&mut self, view: &mut View, feed: &mut Feed, revision: Revision) {
         let changes = std::mem::take(&mut view.layers.changes);
         // A node that has caught up in one step waits for a revision that changed no layer.
-        let awaited =
-            view.layers.seen.values().map(|seen| seen.revision).max().unwrap_or_default().min(revision);
-        if !changes.is_empty() || awaited > self.told {
-            self.told = if changes.is_empty() { awaited } else { revision };
+        let newest_seen = view.layers.seen.values().map(|seen| seen.revision).max();
+        let awaited = newest_seen.unwrap_or_default().min(revision);
+
+        if !changes.is_empty() || awaited > self.sent {
+            self.sent = if changes.is_empty() { awaited } else { revision };
             let changes: Arc<[_]> =
                 changes.into_iter().map(|(image, change)| (image, message(change))).collect();
-            feed.broadcast(|| ToData::Layers { revision: self.told, changes: Arc::clone(&changes) });
-            self.sum_up();
+            feed.broadcast(|| ToData::Layers { revision: self.sent, changes: Arc::clone(&changes) });
+            self.merge_reports();
         }
-        feed.all_images(view.all_images_below());
-        if self.settled < self.told && view.settled() > self.settled {
+        feed.flush_images(view.all_images_below());
+
+        if self.settled < self.sent && view.settled() > self.settled {
             self.settled = view.settled();
             feed.broadcast(|| ToData::Settled(self.settled));
         }
     }
 
-    pub(crate) fn heard(&mut self, core: CoreId, seen: Seen) {
-        if let Some(known) = self.cores.get_mut(usize::from(core.0)) {
+    pub(crate) fn on_report(&mut self, core: CoreId, seen: Seen) {
+        if let Some(known) = self.cores.get_mut(usize::from(core.0)).or_bug() {
             *known = seen;
         }
-        self.sum_up();
+        self.merge_reports();
     }
 
-    fn sum_up(&mut self) {
-        self.own.revision = self.cores.iter().map(|core| core.revision).min().unwrap_or(self.told);
+    fn merge_reports(&mut self) {
+        self.own.revision = self.cores.iter().map(|core| core.revision).min().unwrap_or(self.sent);
         self.own.unusable = self.cores.iter().flat_map(|core| &core.unusable).copied().collect();
         self.own.empty_gaps = EmptyGaps::join(self.cores.iter().flat_map(|core| &core.empty_gaps));
         self.own.compacting.clear();
@@ -80,12 +91,19 @@ impl Barrier {
         }
     }
 
-    /// What the node has to say for the `fence`. Unless it is urgent, it may wait for the next repetition.
-    pub(crate) fn knows_records(&mut self, session: SessionId, revision: Revision, is_urgent: bool) {
+    /// Sets what `/seen/N` says for the `fence`.
+    pub(crate) fn set_known_records(&mut self, session: SessionId, revision: Revision) {
         self.own.records = (revision > Revision(0)).then_some((session, revision));
-        if is_urgent {
-            self.written.1 = Mono(0);
-        }
+    }
+
+    /// Sets what `/seen/N` says for `readers`.
+    pub(crate) fn set_read_snapshots(&mut self, snapshots: BTreeSet<(ImageId, Layer)>) {
+        self.own.read = snapshots;
+    }
+
+    /// Lets the next write go out without a pause.
+    pub(crate) fn expedite(&mut self) {
+        self.repeat_at = Mono(0);
     }
 
     /// The write that is due.
@@ -97,24 +115,36 @@ impl Barrier {
         now: Mono,
     ) -> Option<MetaRequest> {
         let is_empty = self.own.revision == Revision(0) && self.own.records.is_none();
-        let is_known = is_empty || view.layers.seen.get(&node) == Some(&self.own);
-        if is_known || self.in_flight || self.written.0 == self.own.revision && now < self.written.1 {
+        let is_published = view.layers.seen.get(&node) == Some(&self.own);
+        let is_too_soon = self.written == self.own.revision && now < self.repeat_at;
+        if is_empty || is_published || is_too_soon || self.in_flight {
             return None;
         }
-        let value = serde_json::to_string(&self.own).ok()?;
-        (self.written, self.in_flight) = ((self.own.revision, now.plus_ms(REPEAT_MS)), true);
-        let compares = vec![Compare::Bound { key: key::live(node), lease: session.0 }];
-        Some(MetaRequest::Txn {
-            compares,
-            writes: vec![Write::Put { key: seen_key(node), value, lease: Some(session.0) }],
-        })
+
+        self.written = self.own.revision;
+        self.repeat_at = now.plus_ms(REPEAT_MS);
+        self.in_flight = true;
+
+        let writes = vec![put_leased(seen_key(node), &self.own, session)];
+        Some(MetaRequest::Txn { compares: vec![while_live(node, session)], writes })
+    }
+
+    /// The view shows whether the write has succeeded.
+    pub(crate) fn on_reply(&mut self) {
+        holds(self.in_flight);
+        self.in_flight = false;
     }
 }
 
 fn message(change: LayerChange) -> msg::LayerChange {
     fn record<T>(value: Option<Option<T>>) -> Record<T> {
-        value.map_or(Record::Gone, |parsed| parsed.map_or(Record::Damaged, Record::Is))
+        match value {
+            None => Record::Gone,
+            Some(None) => Record::Damaged,
+            Some(Some(parsed)) => Record::Is(parsed),
+        }
     }
+
     match change {
         LayerChange::Head(head) => msg::LayerChange::Head(record(head)),
         LayerChange::Snapshot(layer, lineage) => msg::LayerChange::Snapshot(layer, record(lineage)),

@@ -8,21 +8,28 @@
 //! lack is recovered like that of a disk which was away. Only where nobody else is in sync is such a disk refused, for a
 //! person to decide; then it is merged with what other disks have (`director::salvage`). A coded PG that cannot spare the
 //! disk keeps it in sync, and compares all objects; that needs another one in sync which has not gone back, to say what is newest.
-//! How far a slice has come is recorded about once a minute and at a clean stop (`Marks`). An older copy
+//! How far a slice has come is recorded about once a minute and at a clean stop (`GenerationMarks`). An older copy
 //! stays one, however often it is opened (`engine::msg::generation`).
 //!
 //! Retired disks stay known for good. A copy that is younger than the last record is found when its PGs are compared.
+//!
+//! # Invariants
+//!
+//! - A recorded generation falls only together with the flag `gone_back`.
+//! - Removing old copies never empties an in-sync set.
 
 use crate::config::ControlConfig;
-use crate::config::Problem;
+use crate::config::StartupProblem;
 use crate::director::put_record;
 use crate::director::salvage::salvage;
 use crate::planted::{Bug, Planted};
+use crate::records::{GuardedWrite, put, while_live};
 use crate::view::{PgEntry, View};
 use engine::msg::generation;
 use meta::txn::disks::dead_host_advice;
 use placement::{Disk, DiskFailure, DiskRecord, FailureReason, PgRecord, SliceMark, key, legacy};
 use reactor::Mono;
+use reactor::invariant::holds;
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 use wire::control::{Compare, MetaRequest, Write};
@@ -32,20 +39,20 @@ use wire::{DiskUuid, Epoch, GroupId, NodeId, PgId, Revision, SessionId, SliceId}
 /// unnoticed only when it is younger than this.
 pub const MARK_MS: u64 = 60_000;
 /// Time between two polls while there is nothing to record, in milliseconds.
-const LOOK_MS: u64 = 250;
+const POLL_MS: u64 = 250;
 /// Disks in one transaction: some kilobytes each where there are many slices.
 const DISKS_PER_TXN: usize = 16;
 /// Placement groups that disks leave with one transaction: some 300 bytes each, within what the metadata store takes at once.
-const LEAVES_MAX: usize = 400;
-/// The same in bytes: records of coded pools are longer.
-const LEAVES_BYTES_MAX: usize = 160 << 10;
+const REMOVAL_PGS_MAX: usize = 400;
+/// Bytes of PG records in such a transaction: records of coded pools are longer.
+const REMOVAL_BYTES_MAX: usize = 160 << 10;
 
 /// Generations of this node's slices, as their stores say.
 pub type Generations = BTreeMap<SliceId, u64>;
 
 /// Why a disk must not serve.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
-pub enum Refusal {
+pub enum DiskRefusal {
     /// An administrator has taken it out for good.
     #[error("disk {disk} {}: prepare it again to reuse it (`disk prepare --force`)", legacy::RETIRED)]
     Retired {
@@ -73,16 +80,16 @@ pub enum Refusal {
         "disk {disk} {}, and no other has everything that it held: slice {slice} comes with \
          generation {}, the cluster has seen {} (`drystone disk accept {disk} --dry-run` says what is lost if it is \
          merged with the other copies)",
-        legacy::OLD_COPY, shown(*found), shown(*known)
+        legacy::OLD_COPY, display_generation(*found), display_generation(*known)
     )]
     OldCopy {
         /// The disk.
         disk: DiskUuid,
         /// One of its slices.
         slice: SliceId,
-        /// As found.
+        /// The generation on the disk.
         found: u64,
-        /// As remembered.
+        /// The generation on record.
         known: u64,
     },
     /// It was there, and the node was started without it.
@@ -96,13 +103,13 @@ pub enum Refusal {
 }
 
 /// A generation for people: its count, and what tells it from a copy's.
-fn shown(generation: u64) -> String {
+fn display_generation(generation: u64) -> String {
     format!("{}-{:08x}", generation >> 32, generation as u32)
 }
 
-impl Refusal {
+impl DiskRefusal {
     /// What the node publishes for the disk's slices. `problems` are those of its start.
-    pub fn reason(&self, problems: &[Problem]) -> FailureReason {
+    pub fn reason(&self, problems: &[StartupProblem]) -> FailureReason {
         let lacks_ssd =
             |path| problems.iter().any(|problem| problem.lacks_ssd && problem.disk.as_ref() == Some(path));
         let code = match self {
@@ -120,6 +127,11 @@ impl Refusal {
         matches!(self, Self::OldCopy { .. })
     }
 
+    /// Whether the disk belongs to another node or another cluster.
+    pub fn is_foreign(&self) -> bool {
+        matches!(self, Self::OtherNode { .. } | Self::OtherGroup { .. })
+    }
+
     /// Whether the disk's slices stay in the map, as failed ones of this node.
     pub fn keeps_its_place(&self) -> bool {
         matches!(self, Self::OldCopy { .. } | Self::Missing { .. })
@@ -133,141 +145,186 @@ pub fn judge(
     disk: &Disk,
     generations: &Generations,
     known: Option<&DiskRecord>,
-) -> Result<(), Refusal> {
+) -> Result<(), DiskRefusal> {
     let Some(known) = known else { return Ok(()) };
     let disk = disk.uuid;
     if known.retired.is_some() {
-        return Err(Refusal::Retired { disk });
+        return Err(DiskRefusal::Retired { disk });
     }
     if known.node != node {
-        return Err(Refusal::OtherNode { disk, owner: known.node });
+        return Err(DiskRefusal::OtherNode { disk, owner: known.node });
     }
+
     if known.process == process {
         return Ok(());
     }
-    let old = known.slices.iter().find_map(|mark| {
-        let found = *generations.get(&mark.slice)?;
-        generation::is_older(found, mark.generation).then_some((mark.slice, found, mark.generation))
-    });
-    match old {
-        Some((slice, found, known)) => Err(Refusal::OldCopy { disk, slice, found, known }),
-        None => Ok(()),
+
+    for mark in &known.slices {
+        if let Some(&found) = generations.get(&mark.slice)
+            && generation::is_older(found, mark.generation)
+        {
+            return Err(DiskRefusal::OldCopy { disk, slice: mark.slice, found, known: mark.generation });
+        }
     }
+    Ok(())
 }
 
-/// What stands in the way of taking disks back that have gone back in time: the PGs that count on them.
+/// The PGs that count on disks which have gone back in time. Their records have to change before those disks serve.
 #[derive(Default)]
 pub struct OldCopies {
-    /// Slices of this node on such disks.
+    /// This node's slices on such disks.
     slices: BTreeSet<SliceId>,
-    /// PGs whose records call some of them in sync,
+    /// The PGs whose records call one of `slices` in sync.
     records: BTreeMap<PgId, PgEntry>,
-    /// the next records of those that have nobody else in sync, should a person accept that,
+    /// The next records of the PGs that cannot do without `slices`, should a person accept the loss.
     salvaged: BTreeMap<PgId, PgRecord>,
-    /// the coded ones that have too few others in sync,
+    /// The coded PGs that have too few other members in sync.
     short: BTreeSet<PgId>,
-    /// the slices of disks that went back earlier and have not been recovered from that,
+    /// The slices of all disks that went back earlier and have not been recovered yet.
     gone_back: BTreeSet<SliceId>,
-    /// as the map says at this revision.
+    /// The revision of the map that all this was taken from.
     seen: Revision,
-    /// Where a PG is short: holds until another node's disk is taken back, too.
+    /// Set if a PG is short. It holds until another node's old disk is taken back, too.
     guard: Option<Compare>,
 }
 
+/// The PG records that no longer count on some disks, as many as fit into one transaction.
+#[derive(Default)]
+pub struct OldCopyRemoval {
+    /// The records are still those that the new ones follow from.
+    pub compares: Vec<Compare>,
+    /// The new records.
+    pub writes: Vec<Write>,
+    /// No further record has to change.
+    pub is_complete: bool,
+}
+
 impl OldCopies {
-    /// Looks the PGs up in the map.
-    pub fn look(&mut self, view: &View, seen: Revision, slices: BTreeSet<SliceId>) {
-        let counts = |pg: &PgId| {
-            let entry = view.pgs().get(pg)?;
-            let in_sync = entry.record.in_sync.iter().any(|slice| slices.contains(slice));
-            in_sync.then(|| (*pg, entry.clone()))
-        };
+    /// Finds the PGs of these slices in a map whose revision is `seen`.
+    pub fn find(view: &View, seen: Revision, slices: BTreeSet<SliceId>) -> Self {
         let pgs: BTreeSet<PgId> = slices.iter().flat_map(|slice| view.pgs_of_slice(*slice)).collect();
-        self.records = pgs.iter().filter_map(counts).collect();
-        let is_short = |(pg, entry): &(&PgId, &PgEntry)| {
-            let (scheme, is_other) =
-                (view.scheme(pg.pool), |slice| !slices.contains(&slice) && !view.gone().has(slice));
-            scheme.code().is_some() && !scheme.suffice(&entry.record, is_other)
-        };
-        self.short = self.records.iter().filter(is_short).map(|(pg, _)| *pg).collect();
-        let slices_of = |is: fn(&&DiskRecord) -> bool| {
-            view.disks().filter(is).flat_map(|disk| &disk.slices).map(|mark| mark.slice)
-        };
-        let accepted: BTreeSet<SliceId> =
-            slices_of(|disk| disk.may_be_old).filter(|s| slices.contains(s)).collect();
-        self.gone_back = slices_of(|disk| disk.gone_back).collect();
-        self.guard = (!self.short.is_empty()).then(|| view.guard());
-        let salvaged = |(pg, PgEntry { record, .. }): (&PgId, &PgEntry)| {
-            let is_short = self.short.contains(pg);
-            let is_alone = is_short || record.in_sync.iter().all(|slice| slices.contains(slice));
-            let is_accepted = record.in_sync.iter().any(|slice| accepted.contains(slice));
-            let new =
-                is_alone.then(|| salvage(view, view.scheme(pg.pool), record, &slices, is_accepted))??;
-            let has_stopped =
-                record.primary.is_none() && (!is_accepted || record.accepted_at == Some(record.epoch));
-            let is_done = (&new.in_sync, &new.merging, new.whole_at)
-                == (&record.in_sync, &record.merging, record.whole_at)
-                && (!is_short || has_stopped);
-            (!is_done).then_some((*pg, new))
-        };
-        self.salvaged = self.records.iter().filter_map(salvaged).collect();
-        (self.slices, self.seen) = (slices, seen);
+        let accepted = &slices_of_disks(view, |disk| disk.may_be_old) & &slices;
+        let gone_back = slices_of_disks(view, |disk| disk.gone_back);
+
+        let mut found = Self { slices, gone_back, seen, ..Self::default() };
+        for pg in pgs {
+            if let Some(entry) = view.pgs().get(&pg)
+                && entry.record.in_sync.iter().any(|slice| found.slices.contains(slice))
+            {
+                found.add(view, pg, entry, &accepted);
+            }
+        }
+
+        found.guard = (!found.short.is_empty()).then(|| view.guard());
+        found
     }
 
-    /// Whether the PGs of just these slices are known, from a map that is not older than this.
-    pub fn knows(&self, slices: &BTreeSet<SliceId>, revision: Revision) -> bool {
+    /// `accepted` are the slices whose loss a person has accepted.
+    fn add(&mut self, view: &View, pg: PgId, entry: &PgEntry, accepted: &BTreeSet<SliceId>) {
+        self.records.insert(pg, entry.clone());
+
+        let record = &entry.record;
+        let scheme = view.scheme(pg.pool);
+        let is_other = |slice| !self.slices.contains(&slice) && !view.gone().has(slice);
+        let is_short = scheme.code().is_some() && !scheme.suffice(record, is_other);
+        if is_short {
+            self.short.insert(pg);
+        }
+
+        let is_needed = is_short || record.in_sync.iter().all(|slice| self.slices.contains(slice));
+        let is_accepted = record.in_sync.iter().any(|slice| accepted.contains(slice));
+        if is_needed && let Some(new) = salvage(view, scheme, record, &self.slices, is_accepted) {
+            let is_unchanged = new.in_sync == record.in_sync
+                && new.merging == record.merging
+                && new.whole_at == record.whole_at;
+            let has_stopped =
+                record.primary.is_none() && (!is_accepted || record.accepted_at == Some(record.epoch));
+            let is_done = is_unchanged && (!is_short || has_stopped);
+            if !is_done {
+                self.salvaged.insert(pg, new);
+            }
+        }
+    }
+
+    /// Whether these are the PGs of just these slices, from a map that is not older than `revision`.
+    pub fn covers(&self, slices: &BTreeSet<SliceId>, revision: Revision) -> bool {
         self.seen >= revision && self.slices == *slices
     }
 
     /// Whether others have everything that the records count on a disk for.
     pub fn may_leave(&self, disk: &Disk) -> bool {
-        let is_left = |pg: &PgId, record: &PgRecord| {
+        let has_witness = |pg: &PgId, record: &PgRecord| {
             let is_old = |slice: &SliceId| self.short.contains(pg) && self.gone_back.contains(slice);
             record.in_sync.iter().any(|slice| !self.slices.contains(slice) && !is_old(slice))
         };
+
         let on_disk = |slice: &SliceId| disk.slices.iter().any(|own| own.id == *slice);
-        let mut counted = self.records.iter().filter(|(_, entry)| entry.record.in_sync.iter().any(on_disk));
-        counted.all(|(pg, entry)| is_left(pg, &entry.record))
+        let mut dependent = self.records.iter().filter(|(_, entry)| entry.record.in_sync.iter().any(on_disk));
+        dependent.all(|(pg, entry)| has_witness(pg, &entry.record))
     }
 
     /// What keeps two nodes from each taking the other's disk for the one that has not gone back.
-    pub fn guard(&self) -> Option<(Compare, Write)> {
-        let write = || Write::Put { key: key::GUARD.to_owned(), value: true.to_string(), lease: None };
-        self.guard.clone().map(|compare| (compare, write()))
+    pub fn guard(&self) -> Option<GuardedWrite> {
+        Some(GuardedWrite { compare: self.guard.clone()?, write: put(key::GUARD.to_owned(), &true) })
     }
 
-    /// The records that do not count on these disks any more, and whether that is all of them. Where nobody else is in sync
-    /// a person has accepted the loss.
-    pub fn leave(&self, disks: &[&Disk], planted: Planted) -> (Vec<Compare>, Vec<Write>, bool) {
-        let (mut compares, mut writes, mut bytes) = (Vec::new(), Vec::new(), 0);
-        let leaves =
-            |slice: &SliceId| disks.iter().any(|disk| disk.slices.iter().any(|own| own.id == *slice));
+    /// Plans the records that no longer count on these disks. Where nobody else is in sync, a person has accepted the loss.
+    pub fn removal(&self, disks: &[&Disk], planted: Planted) -> OldCopyRemoval {
+        let mut removal = OldCopyRemoval::default();
+        let mut bytes = 0;
         for (pg, PgEntry { record, revision }) in &self.records {
-            let is_short = self.short.contains(pg) && record.in_sync.iter().any(leaves);
-            let new = if is_short || record.in_sync.iter().all(leaves) {
-                self.salvaged.get(pg).filter(|_| !planted.has(Bug::AcceptedCopyWins)).cloned()
-            } else {
-                record.in_sync.iter().any(leaves).then(|| {
-                    let mut new = PgRecord { epoch: Epoch(record.epoch.0 + 1), ..record.clone() };
-                    new.in_sync.retain(|slice| !leaves(slice));
-                    if new.primary.as_ref().is_some_and(leaves) {
-                        (new.primary, new.primary_session) = (None, None);
-                    }
-                    new.after(record)
-                })
-            };
-            let Some(new) = new else { continue };
-            if compares.len() == LEAVES_MAX || bytes >= LEAVES_BYTES_MAX {
-                return (compares, writes, false);
+            let Some(new) = self.record_without(disks, *pg, record, planted) else { continue };
+            if removal.compares.len() == REMOVAL_PGS_MAX || bytes >= REMOVAL_BYTES_MAX {
+                return removal;
             }
-            compares.push(Compare::ModRevision { key: key::pg(*pg), revision: *revision });
-            writes.extend(put_record(*pg, &new));
-            if let Some(Write::Put { value, .. }) = writes.last() {
+
+            let write = put_record(*pg, &new);
+            if let Write::Put { value, .. } = &write {
                 bytes += value.len();
             }
+            removal.compares.push(Compare::ModRevision { key: key::pg(*pg), revision: *revision });
+            removal.writes.push(write);
         }
-        (compares, writes, true)
+
+        OldCopyRemoval { is_complete: true, ..removal }
     }
+
+    /// `None` if the PG's record need not change.
+    fn record_without(
+        &self,
+        disks: &[&Disk],
+        pg: PgId,
+        record: &PgRecord,
+        planted: Planted,
+    ) -> Option<PgRecord> {
+        let leaves =
+            |slice: &SliceId| disks.iter().any(|disk| disk.slices.iter().any(|own| own.id == *slice));
+        if !record.in_sync.iter().any(leaves) {
+            return None;
+        }
+
+        if self.short.contains(&pg) || record.in_sync.iter().all(leaves) {
+            let mut salvaged = self.salvaged.get(&pg).cloned();
+            if planted.has(Bug::AcceptedCopyWins) {
+                salvaged = None;
+            }
+            return salvaged;
+        }
+
+        let mut new = PgRecord { epoch: Epoch(record.epoch.0 + 1), ..record.clone() };
+        new.in_sync.retain(|slice| !leaves(slice));
+        holds(!new.in_sync.is_empty());
+
+        if new.primary.as_ref().is_some_and(leaves) {
+            new.primary = None;
+            new.primary_session = None;
+        }
+        Some(new.after(record))
+    }
+}
+
+fn slices_of_disks(view: &View, is_chosen: fn(&&DiskRecord) -> bool) -> BTreeSet<SliceId> {
+    view.disks().filter(is_chosen).flat_map(|disk| &disk.slices).map(|mark| mark.slice).collect()
 }
 
 /// The record of a disk that serves. A slice that did not open keeps its own generation.
@@ -285,15 +342,22 @@ pub fn record(
     let mut gone_back = known.is_some_and(|known| known.gone_back);
     // A process that registers again names the generations that it began with.
     let is_new = known.is_none_or(|known| known.process != process);
-    let slices = disk.slices.iter().map(|slice| {
-        let (found, before) = (generations.get(&slice.id).copied(), remembered(slice.id));
-        // One that has gone back continues from where it is: its own digits tell it from the disk as it was.
-        let is_old = is_new && found.is_some_and(|found| generation::is_older(found, before));
-        gone_back |= is_old;
-        let generation = if is_old { found } else { found.max(Some(before)) };
-        SliceMark { slice: slice.id, generation: generation.unwrap_or(0) }
-    });
-    let slices = slices.collect();
+
+    let mut slices = Vec::new();
+    for slice in &disk.slices {
+        let before = remembered(slice.id);
+        let generation = match generations.get(&slice.id) {
+            // A slice that has gone back continues from where it is: its own digits tell it from the disk as it was.
+            Some(&found) if is_new && generation::is_older(found, before) => {
+                gone_back = true;
+                found
+            }
+            Some(&found) => found.max(before),
+            None => before,
+        };
+        slices.push(SliceMark { slice: slice.id, generation });
+    }
+
     // A person's consent lasts until the damaged slices have opened.
     let has_closed_slice = disk.slices.iter().any(|slice| !generations.contains_key(&slice.id));
     let may_be_old = has_closed_slice && known.is_some_and(|known| known.may_be_old);
@@ -306,28 +370,25 @@ fn is_recovering(view: &View, disk: &Disk) -> bool {
     view.pgs().values().any(|PgEntry { record, .. }| {
         // A shard stays in sync where too few others are. The next disk that comes back must not take it for a good one.
         let is_short = record.whole_at.is_some() || record.in_sync.len() < record.target.len();
-        record.lapsed.iter().chain(&record.merging).any(on_disk)
-            || (!record.merging.is_empty() || !record.positions.is_empty() && is_short)
-                && record.in_sync.iter().any(on_disk)
+        let is_short_of_shards = is_short && !record.positions.is_empty();
+        let is_in_doubt = !record.merging.is_empty() || is_short_of_shards;
+
+        let has_left = record.lapsed.iter().chain(&record.merging).any(on_disk);
+        has_left || is_in_doubt && record.in_sync.iter().any(on_disk)
     })
 }
 
-/// The write of a disk's record. Serialising numbers and lists cannot fail.
-pub fn put(disk: DiskUuid, record: &DiskRecord) -> Option<Write> {
-    Some(Write::Put { key: key::disk(disk), value: serde_json::to_string(record).ok()?, lease: None })
-}
-
-/// Records of generations while the node runs.
+/// Records the generations of the node's slices while it runs.
 #[derive(Default)]
-pub struct Marks {
+pub struct GenerationMarks {
     generations: Generations,
     next: Mono,
     in_flight: bool,
 }
 
-impl Marks {
+impl GenerationMarks {
     /// A slice has opened or written a checkpoint.
-    pub fn heard(&mut self, slice: SliceId, generation: u64) {
+    pub fn advance(&mut self, slice: SliceId, generation: u64) {
         let known = self.generations.entry(slice).or_default();
         *known = generation.max(*known);
     }
@@ -337,7 +398,7 @@ impl Marks {
         self.generations.remove(&slice);
     }
 
-    /// What was heard.
+    /// The highest generation that each slice has reported.
     pub fn generations(&self) -> &Generations {
         &self.generations
     }
@@ -354,14 +415,15 @@ impl Marks {
         if now < self.next || self.in_flight {
             return None;
         }
-        self.next = now.plus_ms(LOOK_MS);
+
+        self.next = now.plus_ms(POLL_MS);
         let request = self.write(config, view, session, process)?;
         self.next = now.plus_ms(MARK_MS);
         self.in_flight = true;
         Some(request)
     }
 
-    /// What has risen since the records in the view; `None` when nothing has.
+    /// The write of the generations that have risen beyond the records in the view, if any have.
     pub fn write(
         &self,
         config: &ControlConfig,
@@ -369,31 +431,27 @@ impl Marks {
         session: SessionId,
         process: SessionId,
     ) -> Option<MetaRequest> {
-        // Of an earlier session that was held up on its way it must not undo what a later one wrote.
-        let live = Compare::Bound { key: key::live(config.node), lease: session.0 };
-        let (mut compares, mut writes) = (vec![live], Vec::new());
+        let mut compares = vec![while_live(config.node, session)];
+        let mut writes = Vec::new();
         for disk in &config.disks {
             let Some((known, revision)) = view.disk(disk.uuid) else { continue };
-            let ours = known.process == process && known.retired.is_none();
+            let is_claimed = known.process == process && known.retired.is_none();
             let mut new = record(config.node, process, disk, &self.generations, Some(known));
             new.gone_back = new.gone_back && is_recovering(view, disk);
-            if !ours || new == *known || writes.len() >= DISKS_PER_TXN {
+            if !is_claimed || new == *known || writes.len() >= DISKS_PER_TXN {
                 continue;
             }
             compares.push(Compare::ModRevision { key: key::disk(disk.uuid), revision });
-            writes.push(put(disk.uuid, &new)?);
+            writes.push(put(key::disk(disk.uuid), &new));
         }
         (!writes.is_empty()).then_some(MetaRequest::Txn { compares, writes })
     }
 
-    /// The answer; one that failed is tried again with the next.
+    /// A write that has failed is made up for by the next one.
     pub fn on_reply(&mut self) {
         self.in_flight = false;
     }
 }
-
-/// What the metadata store has answered about disks, with the revisions to compare against.
-pub type Answers = BTreeMap<DiskUuid, (Option<DiskRecord>, Revision)>;
 
 #[cfg(test)]
 mod tests {
@@ -419,7 +477,7 @@ mod tests {
         record(OWN, process, &disk(), &generations.into(), None)
     }
 
-    fn verdict(found: u64, known: &DiskRecord) -> Result<(), Refusal> {
+    fn verdict(found: u64, known: &DiskRecord) -> Result<(), DiskRefusal> {
         let generations = [(SliceId(1), generation(found, 2)), (SliceId(2), generation(5, 1))];
         judge(OWN, NOW, &disk(), &generations.into(), Some(known))
     }
@@ -431,7 +489,7 @@ mod tests {
         for found in [8, 3] {
             let refused = verdict(found, &known(BEFORE, 8));
             assert!(
-                matches!(refused, Err(Refusal::OldCopy { slice: SliceId(1), known, .. }) if known >> 32 == 8),
+                matches!(refused, Err(DiskRefusal::OldCopy { slice: SliceId(1), known, .. }) if known >> 32 == 8),
                 "{refused:?}"
             );
         }
@@ -443,9 +501,9 @@ mod tests {
     fn retired_disks_and_those_of_other_nodes_are_refused() {
         let mut gone = known(BEFORE, 1);
         gone.retired = Some(Retired::default());
-        assert!(matches!(verdict(9, &gone), Err(Refusal::Retired { .. })));
+        assert!(matches!(verdict(9, &gone), Err(DiskRefusal::Retired { .. })));
         let other = DiskRecord { node: NodeId(2), ..known(BEFORE, 1) };
-        assert!(matches!(verdict(9, &other), Err(Refusal::OtherNode { owner: NodeId(2), .. })));
+        assert!(matches!(verdict(9, &other), Err(DiskRefusal::OtherNode { owner: NodeId(2), .. })));
     }
 
     /// `pgs` placement groups in sync here and on another node, and one in sync only here.
@@ -470,14 +528,14 @@ mod tests {
     fn an_old_copy_leaves_whoever_has_another_in_as_many_steps_as_it_takes() {
         let (few, many) = (counted_on(3), counted_on(1_000));
         assert!(!few.may_leave(&disk()), "nobody else has the last one");
-        let (compares, writes, all) = few.leave(&[&disk()], Planted::none());
+        let OldCopyRemoval { compares, writes, is_complete: all } = few.removal(&[&disk()], Planted::none());
         assert_eq!(
             (compares.len(), writes.len(), all),
             (3, 3, true),
             "where nobody else is in sync it stays"
         );
-        let (compares, _, all) = many.leave(&[&disk()], Planted::none());
-        assert_eq!((compares.len(), all), (LEAVES_MAX, false));
+        let OldCopyRemoval { compares, is_complete: all, .. } = many.removal(&[&disk()], Planted::none());
+        assert_eq!((compares.len(), all), (REMOVAL_PGS_MAX, false));
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! Publishes what this node's clients report of their stalled requests. Nothing is written while they report none.
 
-use crate::core::ControlCore;
-use crate::drive::Requester;
-use placement::key;
+use crate::records::{put_leased, while_live};
+use crate::server::Server;
+use crate::view::View;
 use placement::stalls::client_stalls_key;
-use reactor::invariant::OrBug;
-use reactor::{Env, Mono};
-use wire::control::{Compare, MetaRequest, Write};
+use reactor::Mono;
+use reactor::invariant::holds;
+use wire::control::{MetaRequest, Write};
+use wire::{NodeId, SessionId};
 
 /// How soon the first report is published.
 const CHECK_INTERVAL_MS: u64 = 500;
@@ -16,38 +17,42 @@ const WRITE_INTERVAL_MS: u64 = 3_000;
 #[derive(Default)]
 pub(crate) struct StallPublisher {
     next_check: Mono,
-    pub in_flight: bool,
+    in_flight: bool,
 }
 
-impl ControlCore {
+impl StallPublisher {
     /// The key is written for as long as there are stalls, and deleted for as long as it is there, so no failure needs handling.
-    pub(crate) fn publish_client_stalls(&mut self, env: &mut dyn Env) {
-        let now = env.now();
-        if now < self.stall_publisher.next_check || self.stall_publisher.in_flight {
-            return;
+    pub(crate) fn plan(
+        &mut self,
+        server: &mut Server,
+        view: &View,
+        node: NodeId,
+        session: SessionId,
+        now: Mono,
+    ) -> Option<MetaRequest> {
+        if now < self.next_check || self.in_flight {
+            return None;
         }
-        self.stall_publisher.next_check = now.plus_ms(CHECK_INTERVAL_MS);
+        self.next_check = now.plus_ms(CHECK_INTERVAL_MS);
 
-        let has_stalls = self.server.expire_stall_reports(now);
-        let node = self.config.node;
-        if !has_stalls && !self.view.troubles().client_stalls().contains_key(&node) {
-            return;
+        let has_stalls = server.expire_stall_reports(now);
+        if !has_stalls && !view.troubles().client_stalls().contains_key(&node) {
+            return None;
         }
-        self.stall_publisher.next_check = now.plus_ms(WRITE_INTERVAL_MS);
+        self.next_check = now.plus_ms(WRITE_INTERVAL_MS);
+        self.in_flight = true;
 
         let key = client_stalls_key(node);
-        let lease = self.registrar.session().0;
         let write = if has_stalls {
-            let Some(value) = serde_json::to_string(&self.server.client_stalls()).ok().or_bug() else {
-                return;
-            };
-            Write::Put { key, value, lease: Some(lease) }
+            put_leased(key, &server.client_stalls(), session)
         } else {
             Write::Delete { key }
         };
+        Some(MetaRequest::Txn { compares: vec![while_live(node, session)], writes: vec![write] })
+    }
 
-        self.stall_publisher.in_flight = true;
-        let compares = vec![Compare::Bound { key: key::live(node), lease }];
-        self.ask(env, Requester::ClientStalls, MetaRequest::Txn { compares, writes: vec![write] });
+    pub(crate) fn on_reply(&mut self) {
+        holds(self.in_flight);
+        self.in_flight = false;
     }
 }

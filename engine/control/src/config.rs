@@ -3,14 +3,14 @@
 use crate::copies::MetaCopy;
 use crate::planted::Planted;
 use crate::restored::{Backup, Catalogue};
-use placement::Disk;
 use placement::layout::DiskTraits;
+use placement::{Disk, Slice};
 use prometheus::Registry;
 use reactor::DiskIndex;
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use thiserror::Error;
 use wire::access::NodeSecrets;
 use wire::{ClusterId, DiskUuid, GroupId, NodeId, Revision, SessionId, SliceId};
@@ -44,13 +44,13 @@ pub const PARTS_PER_STEP: usize = 2;
 /// Messages that may wait for one connection besides what the transport queues; beyond it the peer is
 /// too slow and is disconnected. It will subscribe again and get a snapshot.
 pub const OUTBOX_FRAMES_MAX: usize = 4_096;
-/// Bytes that may wait likewise.
+/// Bytes that may wait for one connection, with the same consequence.
 pub const OUTBOX_BYTES_MAX: usize = 8 << 20;
 /// Snapshots that one connection may have asked for and not received.
 pub const SNAPSHOTS_MAX: usize = 4;
 /// First pause before a voter is connected again, in milliseconds.
 pub const RECONNECT_MIN_MS: u64 = 20;
-/// Longest such pause: well below an election timeout.
+/// Longest pause before a voter is connected again: well below an election timeout.
 pub const RECONNECT_MAX_MS: u64 = 200;
 /// Housekeeping and metadata ticks, in milliseconds.
 pub const TICK_MS: u64 = consensus::META_TICK_MS;
@@ -128,7 +128,7 @@ impl LinksPage {
 
 /// Something that a node had to start without.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Problem {
+pub struct StartupProblem {
     /// The path of the disk that it is about, if it is one: solved when the node takes that.
     pub disk: Option<String>,
     /// What is wrong.
@@ -167,12 +167,12 @@ pub struct ControlConfig {
     pub data_cores: u16,
     /// The node's disks; the slices' sizes are replaced by what their stores say.
     pub disks: Vec<Disk>,
-    /// What those of them remember that have belonged to a metadata group.
+    /// The labels of the disks that have belonged to a metadata group.
     pub disk_labels: Vec<DiskLabel>,
-    /// The voters that it heard of last, also if all its disks are new: addresses to try, and no more.
+    /// The voters that the node knew last, also if all its disks are new. They are only addresses to try.
     pub last_voters: Vec<Voter>,
     /// What is wrong with the node since its start, for people; published with its record.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<StartupProblem>,
     /// The first session; drawn from the environment when absent.
     pub session: Option<SessionId>,
     /// Time to live of the node's lease, usually `LEASE_TTL_MS`.
@@ -181,7 +181,7 @@ pub struct ControlConfig {
     pub lease_renew_ms: u64,
     /// What `/metrics` shows; the data cores' metrics are registered here by whoever assembles the node.
     pub registry: Registry,
-    /// Told what becomes of the node.
+    /// Where the control core publishes its state for the node's other threads.
     pub status: Arc<ControlStatus>,
     /// Software version.
     pub version: String,
@@ -189,6 +189,21 @@ pub struct ControlConfig {
     pub planted: Planted,
     /// Deliberate bugs of the metadata store, for the simulator.
     pub meta_planted: consensus::planted::Planted,
+}
+
+impl ControlConfig {
+    /// The slices of all the node's disks.
+    pub(crate) fn slices(&self) -> impl Iterator<Item = &Slice> {
+        self.disks.iter().flat_map(|disk| &disk.slices)
+    }
+
+    pub(crate) fn disk(&self, uuid: DiskUuid) -> Option<&Disk> {
+        self.disks.iter().find(|disk| disk.uuid == uuid)
+    }
+
+    pub(crate) fn disk_of(&self, slice: SliceId) -> Option<&Disk> {
+        self.disks.iter().find(|disk| disk.slices.iter().any(|own| own.id == slice))
+    }
 }
 
 /// Why a node cannot continue.
@@ -208,9 +223,9 @@ pub enum ControlError {
          addresses of the voters, or prepare the disks for that cluster"
     )]
     OtherCluster {
-        /// Of the disks.
+        /// The cluster of the disks.
         own: ClusterId,
-        /// Of the store.
+        /// The cluster of the store.
         theirs: ClusterId,
     },
     /// Somebody else runs under this node's number.
@@ -253,7 +268,7 @@ pub enum Awaited {
     Slices {
         /// Those that are open or have failed.
         open: usize,
-        /// All.
+        /// All of the node's slices.
         all: usize,
     },
     /// Voters out of reach, while those in reach have no leader.
@@ -343,21 +358,26 @@ pub struct StatusInner {
     pub secrets: Option<NodeSecrets>,
     /// What that file says, until the control core takes it (`ControlStatus::offer_secrets`).
     pub offered_secrets: Option<NodeSecrets>,
-    /// The newest such copy on its disks, until the control core takes it (`ControlStatus::offer_catalogue`).
+    /// The newest copy of the metadata on the node's disks, until the control core takes it (`ControlStatus::offer_catalogue`).
     pub catalogue: Option<Arc<Catalogue>>,
     /// What the node has found out about its disks (`ControlStatus::offer_traits`).
     pub traits: BTreeMap<DiskUuid, DiskTraits>,
 }
 
 impl ControlStatus {
-    /// A copy of the present state.
-    pub fn get(&self) -> StatusInner {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    /// Each field is valid by itself, so a panic of another thread leaves nothing half done.
+    pub(crate) fn lock(&self) -> MutexGuard<'_, StatusInner> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The newest copy of the metadata, once.
+    /// A copy of the present state.
+    pub fn get(&self) -> StatusInner {
+        self.lock().clone()
+    }
+
+    /// Takes the newest copy of the metadata. Each is returned once.
     pub fn take_copy(&self) -> Option<Arc<MetaCopy>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).copy.take()
+        self.lock().copy.take()
     }
 
     /// The copy of this revision is on all disks of the node that take it.
@@ -373,21 +393,19 @@ impl ControlStatus {
 
     /// Tells the control core a disk's class, and the SSD in front of it. To be called before the core hears of that disk.
     pub fn offer_traits(&self, disk: DiskUuid, traits: DiskTraits) {
-        self.set(|status| drop(status.traits.insert(disk, traits)));
+        self.lock().traits.insert(disk, traits);
     }
 
     pub(crate) fn traits(&self, disk: DiskUuid) -> Option<DiskTraits> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).traits.get(&disk).cloned()
+        self.lock().traits.get(&disk).cloned()
     }
 
     pub(crate) fn take_catalogue(&self) -> Option<Arc<Catalogue>> {
-        let mut offered = None;
-        self.set(|status| offered = status.catalogue.take());
-        offered
+        self.lock().catalogue.take()
     }
 
     pub(crate) fn set(&self, change: impl FnOnce(&mut StatusInner)) {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.lock());
     }
 }
 

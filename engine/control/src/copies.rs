@@ -16,7 +16,7 @@ use wire::control::KeyValue;
 const SETTLE_MS: u64 = 1_000;
 /// Least time between two copies, in milliseconds: it bounds what disks are written.
 const PAUSE_MS: u64 = 2_000;
-/// Time after which there is another one in any case, in milliseconds.
+/// Longest time between two copies, in milliseconds.
 const EVERY_MS: u64 = 3_600_000;
 /// Bytes of keys and values copied in one step: some tens of microseconds.
 const STEP_BYTES: usize = 256 << 10;
@@ -36,16 +36,16 @@ struct Copying {
 }
 
 #[derive(Default)]
-pub struct Copies {
+pub struct MetaCopier {
     due: Option<Mono>,
     last: Option<Mono>,
     copying: Option<Copying>,
 }
 
-impl Copies {
-    /// Something has changed. What follows from the disks themselves, and what changes all the time, waits for the hour.
-    pub fn touched(&mut self, view: &View, touched: ViewChange, now: Mono) {
-        let counts = match touched {
+impl MetaCopier {
+    /// Schedules a copy. What follows from the disks themselves, and what changes all the time, waits for the hour.
+    pub fn on_view_change(&mut self, view: &View, change: ViewChange, now: Mono) {
+        let needs_copy = match change {
             ViewChange::Pool(_)
             | ViewChange::Layers
             | ViewChange::Lost(_)
@@ -64,26 +64,21 @@ impl Copies {
             | ViewChange::Hold(_)
             | ViewChange::Other => false,
         };
-        if counts {
+
+        if needs_copy {
             let soon = now.plus_ms(SETTLE_MS);
             let at = self.last.map_or(soon, |last| soon.max(last.plus_ms(PAUSE_MS)));
             self.due = Some(self.due.map_or(at, |due| due.min(at)));
         }
     }
 
-    /// Goes on by a step; the copy when it is complete.
+    /// Copies for one step, and returns the copy when it is complete.
     pub fn pump(&mut self, mirror: &Mirror, now: Mono) -> Option<MetaCopy> {
-        if self.copying.is_none() {
-            let due = self.due.filter(|due| now >= *due);
-            if due.is_none() || !mirror.is_ready() {
-                return None;
-            }
-            (self.due, self.last) = (Some(now.plus_ms(EVERY_MS)), Some(now));
-            let is_kept = |item: &&Rc<KeyValue>| item.lease.is_none() && !item.key.starts_with(SECRETS);
-            let left: Vec<_> = mirror.range("/").filter(is_kept).cloned().collect();
-            let copy = MetaCopy { revision: mirror.revision(), items: Vec::with_capacity(left.len()) };
-            self.copying = Some(Copying { left: left.into_iter(), copy });
+        let is_due = self.due.is_some_and(|due| now >= due);
+        if self.copying.is_none() && is_due && mirror.is_ready() {
+            self.start(mirror, now);
         }
+
         let copying = self.copying.as_mut()?;
         let mut bytes = 0;
         while bytes < STEP_BYTES {
@@ -92,6 +87,16 @@ impl Copies {
             copying.copy.items.push(KeyValue::clone(&item));
         }
         None
+    }
+
+    fn start(&mut self, mirror: &Mirror, now: Mono) {
+        self.due = Some(now.plus_ms(EVERY_MS));
+        self.last = Some(now);
+
+        let is_kept = |item: &&Rc<KeyValue>| item.lease.is_none() && !item.key.starts_with(SECRETS);
+        let left: Vec<_> = mirror.range("/").filter(is_kept).cloned().collect();
+        let copy = MetaCopy { revision: mirror.revision(), items: Vec::with_capacity(left.len()) };
+        self.copying = Some(Copying { left: left.into_iter(), copy });
     }
 }
 
@@ -110,14 +115,14 @@ mod tests {
 
     #[test]
     fn a_copy_is_of_one_revision_and_has_no_leases_in_it() {
-        let (mut mirror, view, mut copies) = (Mirror::default(), View::default(), Copies::default());
+        let (mut mirror, view, mut copies) = (Mirror::default(), View::default(), MetaCopier::default());
         let large = |key| item(key, None, STEP_BYTES);
         mirror.apply(&[large("/a"), large("/b"), item("/live/1", Some(9), 1)]);
         mirror.finish(Revision(4));
         let at = |ms| Mono(0).plus_ms(ms);
-        copies.touched(&view, ViewChange::Other, at(0));
+        copies.on_view_change(&view, ViewChange::Other, at(0));
         assert!(copies.pump(&mirror, at(10_000)).is_none(), "nothing that counts has changed");
-        copies.touched(&view, ViewChange::Pool(PoolId(1)), at(0));
+        copies.on_view_change(&view, ViewChange::Pool(PoolId(1)), at(0));
         assert!(copies.pump(&mirror, at(SETTLE_MS - 1)).is_none());
         assert!(copies.pump(&mirror, at(SETTLE_MS)).is_none(), "the first step");
         mirror.apply(&[Change::Delete { key: "/b".into() }]);
@@ -127,7 +132,7 @@ mod tests {
         let keys: Vec<&str> = copy.items.iter().map(|item| item.key.as_str()).collect();
         assert_eq!((copy.revision, keys), (Revision(4), vec!["/a", "/b"]));
         // Further changes wait until the pause is over; without any there is a copy each hour.
-        copies.touched(&view, ViewChange::Pool(PoolId(1)), at(SETTLE_MS + 1));
+        copies.on_view_change(&view, ViewChange::Pool(PoolId(1)), at(SETTLE_MS + 1));
         assert!(copies.pump(&mirror, at(SETTLE_MS + PAUSE_MS - 1)).is_none());
         assert!(copies.copying.is_none());
         copies.pump(&mirror, at(SETTLE_MS + PAUSE_MS));

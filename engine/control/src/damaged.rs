@@ -4,23 +4,32 @@
 //! its PGs has another member in sync that is up. Then it leaves the in-sync sets like a disk that went back in time (`claims`).
 //! Only when the records say so does its core drop what is damaged, so a crash at any point leaves nothing to remember. Where it is
 //! the last in sync, a person decides (`drystone disk accept`).
+//!
+//! # Invariants
+//!
+//! - A slice is salvaged only when the view shows its disk as gone back, and no PG record is left to change for it.
+//! - No step is planned while a transaction of the last one is in flight.
 
-use crate::claims::{self, OldCopies};
+use crate::claims::{OldCopies, OldCopyRemoval};
 use crate::core::ControlCore;
 use crate::drive::Requester;
-use crate::txn::put;
+use crate::records::{put, while_live};
+use crate::units::MS_PER_S;
+use crate::view::View;
+use reactor::invariant::{OrBug, holds};
+
 use engine::ToData;
 use engine::msg::DamagedPart;
-use placement::{Disk, DiskRecord, PgRecord, ScrubDepth, ScrubRecord, key};
+use placement::{DiskRecord, PgRecord, ScrubDepth, ScrubRecord, key};
 use reactor::{Env, Mono};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, MetaRequest};
 use wire::{CoreId, PgId, SliceId};
 
-/// Time between two looks at the map, in milliseconds.
-const LOOK_MS: u64 = 200;
+/// Time between two checks of the map, in milliseconds.
+const POLL_MS: u64 = 200;
 
-struct Damaged {
+struct DamagedSlice {
     part: DamagedPart,
     since: Mono,
     /// Its core has been told to salvage it.
@@ -32,27 +41,55 @@ struct Damaged {
 /// This node's damaged slices.
 #[derive(Default)]
 pub(crate) struct DamagedSlices {
-    slices: BTreeMap<SliceId, Damaged>,
+    slices: BTreeMap<SliceId, DamagedSlice>,
     /// Copies on slices whose log was cut. Moves may be among the lost commits, and change no version: only a deep scrub finds the
     /// blocks whose old places were used again.
     unscrubbed: BTreeSet<(PgId, SliceId)>,
-    next_look: Mono,
-    pub(crate) in_flight: usize,
+    next_poll: Mono,
+    in_flight: usize,
+}
+
+/// What a damaged slice needs next.
+enum SalvageStep {
+    /// Another member has to come up, or the map has to catch up.
+    Wait,
+    /// A person has to accept the loss.
+    AwaitConsent,
+    /// The records have to stop counting on the slice.
+    Submit(MetaRequest),
+    /// This core may drop what is damaged.
+    Salvage(CoreId),
 }
 
 impl DamagedSlices {
     pub(crate) fn has(&self, slice: SliceId) -> bool {
         self.slices.contains_key(&slice)
     }
-}
 
-/// What a damaged slice needs next.
-enum SalvageStep {
-    /// Another member that is up, or a newer map.
-    Time,
-    Consent,
-    Change(MetaRequest),
-    Salvage(CoreId),
+    pub(crate) fn on_reply(&mut self) {
+        holds(self.in_flight > 0);
+        self.in_flight = self.in_flight.saturating_sub(1);
+    }
+
+    fn keeping_places(&self) -> Vec<SliceId> {
+        self.slices.iter().filter(|(_, damaged)| damaged.keeps_place).map(|(slice, _)| *slice).collect()
+    }
+
+    /// Requests the deep scrub of one copy that is in sync again.
+    fn plan_scrub(&mut self, view: &View) -> Option<MetaRequest> {
+        let record_of = |pg: &PgId| view.pgs().get(pg).map(|entry| &entry.record);
+        self.unscrubbed.retain(|(pg, slice)| record_of(pg).is_some_and(|record| record.names(*slice)));
+
+        let is_back = |(pg, slice): &&(PgId, SliceId)| {
+            view.up(*slice).is_some() && record_of(pg).is_some_and(|record| record.in_sync.contains(slice))
+        };
+        let (pg, slice) = *self.unscrubbed.iter().find(is_back)?;
+        self.unscrubbed.remove(&(pg, slice));
+
+        let (record, _) = view.scrub(pg);
+        let writes = vec![put(key::scrub(pg), &ScrubRecord { wanted: Some(ScrubDepth::Deep), ..record })];
+        Some(MetaRequest::Txn { compares: vec![Compare::Exists { key: key::pg(pg) }], writes })
+    }
 }
 
 /// Whether a PG is being put together from this slice and others, after an accepted loss. Its members in sync are then no witnesses:
@@ -64,120 +101,108 @@ fn is_merged(record: &PgRecord, slice: SliceId) -> bool {
 }
 
 impl ControlCore {
-    pub(crate) fn slice_damaged(&mut self, slice: SliceId, part: DamagedPart, now: Mono) {
-        let first = Damaged { part, since: now, is_ordered: false, keeps_place: true };
+    pub(crate) fn mark_damaged(&mut self, slice: SliceId, part: DamagedPart, now: Mono) {
+        let first = DamagedSlice { part, since: now, is_ordered: false, keeps_place: true };
         self.damaged.slices.entry(slice).or_insert(first).is_ordered = false;
         self.marks.forget(slice);
-        self.keep_places();
+        self.registrar.set_salvaging(self.damaged.keeping_places());
     }
 
     /// The slice has opened, or has failed for another reason.
-    pub(crate) fn damage_ended(&mut self, slice: SliceId) {
+    pub(crate) fn clear_damage(&mut self, slice: SliceId) {
         self.damaged.slices.remove(&slice);
-        self.keep_places();
-    }
-
-    fn keep_places(&mut self) {
-        let kept = self.damaged.slices.iter().filter(|(_, damaged)| damaged.keeps_place);
-        self.registrar.salvaging = kept.map(|(slice, _)| *slice).collect();
+        self.registrar.set_salvaging(self.damaged.keeping_places());
     }
 
     pub(crate) fn plan_salvages(&mut self, env: &mut dyn Env) {
         let now = env.now();
-        if now < self.damaged.next_look || self.damaged.in_flight > 0 {
+        if now < self.damaged.next_poll || self.damaged.in_flight > 0 {
             return;
         }
-        self.damaged.next_look = now.plus_ms(LOOK_MS);
+        self.damaged.next_poll = now.plus_ms(POLL_MS);
 
-        let mut requests = Vec::from_iter(self.next_scrub());
-        let out_after_ms = self.view.settings().out_after_s.saturating_mul(1000);
+        let mut requests = Vec::from_iter(self.damaged.plan_scrub(&self.view));
         for slice in Vec::from_iter(self.damaged.slices.keys().copied()) {
-            let need = self.need_of(slice).unwrap_or(SalvageStep::Time);
-            let Some(damaged) = self.damaged.slices.get_mut(&slice).filter(|damaged| !damaged.is_ordered)
-            else {
-                continue;
-            };
-            match need {
-                SalvageStep::Time => damaged.keeps_place &= now < damaged.since.plus_ms(out_after_ms),
-                SalvageStep::Consent => damaged.keeps_place = false,
-                SalvageStep::Change(request) => requests.push(request),
-                SalvageStep::Salvage(core) => {
-                    damaged.is_ordered = true;
-                    if damaged.part == DamagedPart::Log {
-                        self.damaged.unscrubbed.extend(self.view.pgs_of_slice(slice).map(|pg| (pg, slice)));
-                    }
-                    self.feed.order(core, ToData::Salvage { slice });
-                }
-            }
+            requests.extend(self.advance_salvage(slice, now));
         }
+        self.registrar.set_salvaging(self.damaged.keeping_places());
 
-        self.keep_places();
         for request in requests {
             self.damaged.in_flight += 1;
-            self.ask(env, Requester::Salvage, request);
+            self.submit(env, Requester::Salvage, request);
         }
     }
 
-    /// `None` until the map shows the slice as down under this process. From then on it joins no PG.
-    fn need_of(&self, slice: SliceId) -> Option<SalvageStep> {
-        let view = &self.view;
-        let session = self.registrar.session();
-        let mut disk: Disk =
-            self.config.disks.iter().find(|disk| disk.slices.iter().any(|own| own.id == slice))?.clone();
-        disk.slices.retain(|own| own.id == slice);
-        let (known, revision) = view.disk(disk.uuid)?;
-        let is_claimed = known.process == self.registrar.process() && known.retired.is_none();
-        if !is_claimed || view.live().get(&self.config.node)?.session != session || view.up(slice).is_some() {
+    fn advance_salvage(&mut self, slice: SliceId, now: Mono) -> Option<MetaRequest> {
+        let step = self.next_salvage_step(slice);
+        let damaged = self.damaged.slices.get_mut(&slice).or_bug()?;
+        if damaged.is_ordered {
             return None;
         }
 
-        let mut old = OldCopies::default();
-        old.look(view, self.mirror.revision(), BTreeSet::from([slice]));
+        match step {
+            SalvageStep::Wait => {
+                let out_after_ms = self.view.settings().out_after_s.saturating_mul(MS_PER_S);
+                damaged.keeps_place &= now < damaged.since.plus_ms(out_after_ms);
+            }
+            SalvageStep::AwaitConsent => damaged.keeps_place = false,
+            SalvageStep::Submit(request) => return Some(request),
+            SalvageStep::Salvage(core) => {
+                damaged.is_ordered = true;
+                if damaged.part == DamagedPart::Log {
+                    self.damaged.unscrubbed.extend(self.view.pgs_of_slice(slice).map(|pg| (pg, slice)));
+                }
+                self.feed.send(core, ToData::Salvage { slice });
+            }
+        }
+        None
+    }
+
+    fn next_salvage_step(&self, slice: SliceId) -> SalvageStep {
+        let view = &self.view;
+        let node = self.config.node;
+        let session = self.registrar.session();
+
+        // The disk may have been retired and forgotten, or not be registered yet.
+        let Some(mut disk) = self.config.disk_of(slice).cloned() else { return SalvageStep::Wait };
+        let Some((known, revision)) = view.disk(disk.uuid) else { return SalvageStep::Wait };
+        disk.slices.retain(|own| own.id == slice);
+
+        // Once the map shows the slice as down under this process, it joins no further PG.
+        let is_claimed = known.process == self.registrar.process() && known.retired.is_none();
+        let is_registered = view.live().get(&node).is_some_and(|live| live.session == session);
+        if !is_claimed || !is_registered || view.up(slice).is_some() {
+            return SalvageStep::Wait;
+        }
+
+        let old = OldCopies::find(view, self.mirror.revision(), BTreeSet::from([slice]));
         if !known.may_be_old {
             let records = || view.pgs_of_slice(slice).filter_map(|pg| Some(&view.pgs().get(&pg)?.record));
             let is_merged = records().any(|record| is_merged(record, slice));
             if is_merged || view.holdings().are_hints() || !old.may_leave(&disk) {
-                return Some(SalvageStep::Consent);
+                return SalvageStep::AwaitConsent;
             }
 
             let has_witness =
                 |record: &PgRecord| record.in_sync.iter().any(|other| view.up(*other).is_some());
             if !records().all(has_witness) {
-                return Some(SalvageStep::Time);
+                return SalvageStep::Wait;
             }
         }
 
-        let (mut compares, mut writes, _) = old.leave(&[&disk], self.config.planted);
+        let OldCopyRemoval { mut compares, mut writes, .. } = old.removal(&[&disk], self.config.planted);
         if writes.is_empty() && known.gone_back {
-            return Some(SalvageStep::Salvage(CoreId(disk.slices.first()?.core)));
+            let Some(own) = disk.slices.first().or_bug() else { return SalvageStep::Wait };
+            return SalvageStep::Salvage(CoreId(own.core));
         }
 
-        compares.push(Compare::Bound { key: key::live(self.config.node), lease: session.0 });
+        compares.push(while_live(node, session));
         compares.push(Compare::ModRevision { key: key::disk(disk.uuid), revision });
-        writes.push(claims::put(disk.uuid, &DiskRecord { gone_back: true, ..known.clone() })?);
-        if let Some((compare, write)) = old.guard() {
-            compares.push(compare);
-            writes.push(write);
+        writes.push(put(key::disk(disk.uuid), &DiskRecord { gone_back: true, ..known.clone() }));
+        if let Some(guard) = old.guard() {
+            compares.push(guard.compare);
+            writes.push(guard.write);
         }
-        Some(SalvageStep::Change(MetaRequest::Txn { compares, writes }))
-    }
-
-    /// Asks for the deep scrub of a copy that is in sync again.
-    fn next_scrub(&mut self) -> Option<MetaRequest> {
-        let view = &self.view;
-        let record_of = |pg: &PgId| view.pgs().get(pg).map(|entry| &entry.record);
-        self.damaged
-            .unscrubbed
-            .retain(|(pg, slice)| record_of(pg).is_some_and(|record| record.names(*slice)));
-
-        let is_back = |(pg, slice): &&(PgId, SliceId)| {
-            view.up(*slice).is_some() && record_of(pg).is_some_and(|record| record.in_sync.contains(slice))
-        };
-        let copy @ (pg, _) = *self.damaged.unscrubbed.iter().find(is_back)?;
-        self.damaged.unscrubbed.remove(&copy);
-
-        let wanted = ScrubRecord { wanted: Some(ScrubDepth::Deep), ..view.scrub(pg).0 };
-        let writes = vec![put(key::scrub(pg), &wanted).ok()?];
-        Some(MetaRequest::Txn { compares: vec![Compare::Exists { key: key::pg(pg) }], writes })
+        SalvageStep::Submit(MetaRequest::Txn { compares, writes })
     }
 }

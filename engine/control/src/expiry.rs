@@ -8,8 +8,10 @@ use crate::clock::{CLOCK, ClusterTime, OFF_MAX_MS};
 use crate::date::date;
 use crate::mirror::Mirror;
 use crate::reconciler::CleanupTxn;
+use crate::records::put;
 use crate::txn::join::Grant;
-use crate::txn::{Keys, images, put};
+use crate::txn::{Keys, images};
+use crate::units::MS_PER_S;
 use crate::view::View;
 use meta::audit;
 use placement::layers::{OPTIONS, TRASH, key_of};
@@ -22,7 +24,7 @@ use wire::{ImageId, NodeId};
 /// The target of the log lines that say what has expired. Nodes print them by default.
 pub const LOG: &str = "expiry";
 const COUNTDOWNS: &str = "/countdowns";
-/// Transactions in one look.
+/// Transactions in one pass.
 const REQUESTS_MAX: usize = 32;
 
 #[derive(Serialize, Deserialize)]
@@ -31,6 +33,20 @@ struct Countdown {
     expires_ms: u64,
     /// The running time at which it ends.
     ends_ms: u64,
+}
+
+impl Countdown {
+    fn is_over(&self, time: ClusterTime) -> bool {
+        self.expires_ms <= time.date_ms && self.ends_ms <= time.running_ms
+    }
+}
+
+/// Whether a removal gets an entry in the audit log. A full store has no room for one.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum AuditMode {
+    #[default]
+    Record,
+    Skip,
 }
 
 enum ExpirySubject<'a> {
@@ -47,10 +63,11 @@ struct Expiring<'a> {
 }
 
 /// Everything that will expire.
-fn all<'a>(view: &'a View, mirror: &'a Mirror) -> impl Iterator<Item = Expiring<'a>> {
+fn all_expiring<'a>(view: &'a View, mirror: &'a Mirror) -> impl Iterator<Item = Expiring<'a>> {
     let trashed = view.layers().options.values().filter_map(|options| {
         let trashed = options.trashed.as_ref()?;
-        let (expires_ms, record) = (trashed.expires_ms?, mirror.get(&key_of(OPTIONS, options.image))?);
+        let expires_ms = trashed.expires_ms?;
+        let record = mirror.get(&key_of(OPTIONS, options.image))?;
         let lasts_ms = expires_ms.saturating_sub(trashed.since_ms);
         Some(Expiring {
             what: ExpirySubject::Trashed(options.image, &trashed.name),
@@ -59,6 +76,7 @@ fn all<'a>(view: &'a View, mirror: &'a Mirror) -> impl Iterator<Item = Expiring<
             lasts_ms,
         })
     });
+
     let tokens = mirror.range(key::JOIN_TOKENS).filter_map(|record| {
         let grant: Grant = serde_json::from_str(&record.value).ok()?;
         Some(Expiring {
@@ -68,6 +86,7 @@ fn all<'a>(view: &'a View, mirror: &'a Mirror) -> impl Iterator<Item = Expiring<
             lasts_ms: grant.lasts_ms?,
         })
     });
+
     let admissions = mirror.range(key::HOLDS).filter_map(|record| {
         let image = key::parse_hold(record.key.strip_suffix("/successor")?)?;
         let Successor { host, until_ms, lasts_ms } = serde_json::from_str(&record.value).ok()?;
@@ -81,29 +100,28 @@ fn all<'a>(view: &'a View, mirror: &'a Mirror) -> impl Iterator<Item = Expiring<
     trashed.chain(tokens).chain(admissions)
 }
 
-/// The transactions that are due. A store that `is_full` has no room for entries of the audit log.
-pub(crate) fn plan(view: &View, mirror: &Mirror, time: ClusterTime, is_full: bool) -> Vec<CleanupTxn> {
+/// The transactions that are due.
+pub(crate) fn plan(view: &View, mirror: &Mirror, time: ClusterTime, audit: AuditMode) -> Vec<CleanupTxn> {
     let mut unclaimed: BTreeMap<&str, &KeyValue> = mirror
         .range(COUNTDOWNS)
         .filter_map(|item| Some((item.key.strip_prefix(COUNTDOWNS)?, &**item)))
         .collect();
     let mut steps = Vec::new();
-    for one in all(view, mirror) {
-        let stored = unclaimed.remove(one.record.key.as_str());
+    for expiring in all_expiring(view, mirror) {
+        let stored = unclaimed.remove(expiring.record.key.as_str());
         let countdown = stored.and_then(|item| serde_json::from_str::<Countdown>(&item.value).ok());
-        steps.extend(match countdown.filter(|countdown| countdown.expires_ms == one.expires_ms) {
-            None => one.start(time),
-            Some(Countdown { expires_ms, ends_ms })
-                if expires_ms <= time.date_ms && ends_ms <= time.running_ms =>
-            {
-                one.end(mirror, time, is_full)
-            }
-            Some(_) => None,
-        });
+
+        match countdown.filter(|countdown| countdown.expires_ms == expiring.expires_ms) {
+            None => steps.push(expiring.start(time)),
+            Some(countdown) if countdown.is_over(time) => steps.extend(expiring.end(mirror, time, audit)),
+            Some(_) => {}
+        }
         if steps.len() == REQUESTS_MAX {
             return steps;
         }
     }
+
+    // The remaining countdowns have lost their records.
     let delete = |item: &KeyValue| while_unchanged(item, Write::Delete { key: item.key.clone() }).into();
     steps.extend(unclaimed.into_values().take(REQUESTS_MAX - steps.len()).map(delete));
     steps
@@ -115,40 +133,41 @@ fn while_unchanged(item: &KeyValue, write: Write) -> MetaRequest {
 }
 
 impl Expiring<'_> {
-    fn start(&self, time: ClusterTime) -> Option<CleanupTxn> {
+    fn start(&self, time: ClusterTime) -> CleanupTxn {
         let countdown =
             Countdown { expires_ms: self.expires_ms, ends_ms: time.running_ms.saturating_add(self.lasts_ms) };
-        let write = put(format!("{COUNTDOWNS}{}", self.record.key), &countdown).ok()?;
-        Some(while_unchanged(self.record, write).into())
+        let write = put(format!("{COUNTDOWNS}{}", self.record.key), &countdown);
+        while_unchanged(self.record, write).into()
     }
 
-    fn end(&self, mirror: &Mirror, time: ClusterTime, is_full: bool) -> Option<CleanupTxn> {
+    fn end(&self, mirror: &Mirror, time: ClusterTime, audit: AuditMode) -> Option<CleanupTxn> {
         let key = self.record.key.clone();
         let (request, what) = match &self.what {
             ExpirySubject::Trashed(image, name) => {
                 let mut request =
                     images::remove(&Keys::of(mirror, &images::reads_remove(*image)), *image).ok()?;
-                if let (MetaRequest::Txn { writes, .. }, false) = (&mut request, is_full) {
+                if audit == AuditMode::Record
+                    && let MetaRequest::Txn { writes, .. } = &mut request
+                {
                     // No node has the number 0, and an image is removed once.
                     let place = (mirror.revision(), NodeId(0), image.0);
                     writes.extend(audit::entry_of_cluster(mirror, writes, time.date_ms, place));
                 }
                 (request, format!("removed image {name} ({TRASH}{image}) from the trash"))
             }
-            // It stays, so that whoever brings it is told that it has expired.
-            ExpirySubject::Token(grant) => (
-                while_unchanged(
-                    self.record,
-                    put(key, &Grant { expires_ms: 0, lasts_ms: None, ..*grant }).ok()?,
-                ),
-                "ended a join token".to_owned(),
-            ),
-            ExpirySubject::Admission(image, host) => (
-                while_unchanged(self.record, Write::Delete { key }),
-                format!("ended the admission of host {host} to image number {image}"),
-            ),
+            // The record stays, so that whoever brings the token is told that it has expired.
+            ExpirySubject::Token(grant) => {
+                let expired = put(key, &Grant { expires_ms: 0, lasts_ms: None, ..*grant });
+                (while_unchanged(self.record, expired), "ended a join token".to_owned())
+            }
+            ExpirySubject::Admission(image, host) => {
+                let what = format!("ended the admission of host {host} to image number {image}");
+                (while_unchanged(self.record, Write::Delete { key }), what)
+            }
         };
-        let (until, seconds) = (date(self.expires_ms), self.lasts_ms / 1000);
+
+        let until = date(self.expires_ms);
+        let seconds = self.lasts_ms / MS_PER_S;
         Some(CleanupTxn {
             request,
             expiry: Some(format!("{what}: it was to last for {seconds} s, until {until}")),

@@ -1,81 +1,118 @@
 //! What the data cores of this node are told: the PGs they take part in, the session, the lease.
+//!
+//! # Invariants
+//!
+//! - A core gets its messages in the order in which they were queued. A full ring only delays them.
+//! - No PG is queued while the node is not registered.
+//! - The holds, layers and images of a revision are queued ahead of its PGs.
 
 use crate::config::{FEED_BACKLOG, FEEDS_PER_STEP};
-use crate::fence::Fence;
+use crate::fence::ReadFence;
 use crate::view::{PgEntry, View};
 use engine::msg::{ImageEnd, Member, PgUpdate};
 use engine::{MeshMessage, ToData};
 use placement::Settings;
+use reactor::invariant::{OrBug, holds};
 use reactor::{Env, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::discriminant;
 use wire::{CoreId, HoldNumber, ImageId, NodeId, PgId, SessionId, SliceId};
 
-/// One data core.
+/// The messages for one data core.
 #[derive(Default)]
-struct Core {
+struct CoreFeed {
     backlog: VecDeque<ToData>,
-    /// What it was told last, by PG.
-    told: BTreeMap<PgId, PgUpdate>,
-    /// PGs it was told under an earlier session.
+    /// The last update that was queued for each PG.
+    sent: BTreeMap<PgId, PgUpdate>,
+    /// The PGs that the core knows from an earlier session.
     stale: BTreeSet<PgId>,
+}
+
+impl CoreFeed {
+    fn update_pg(&mut self, update: &PgUpdate) {
+        self.stale.remove(&update.pg);
+        if self.sent.get(&update.pg) != Some(update) {
+            self.sent.insert(update.pg, update.clone());
+            self.backlog.push_back(ToData::Pg(update.clone()));
+        }
+    }
+
+    fn remove_pg(&mut self, pg: PgId) {
+        let was_stale = self.stale.remove(&pg);
+        let was_sent = self.sent.remove(&pg).is_some();
+        if was_stale || was_sent {
+            self.backlog.push_back(ToData::PgGone { pg });
+        }
+    }
+
+    /// Posts messages until the core's ring is full.
+    fn flush(&mut self, env: &mut dyn Env, core: CoreId) {
+        while let Some(msg) = self.backlog.pop_front() {
+            if let Err((_, returned)) = env.post(core, msg.into_mesh()) {
+                if let Some(msg) = ToData::from_mesh(returned).ok().or_bug() {
+                    self.backlog.push_front(msg);
+                }
+                return;
+            }
+        }
+    }
 }
 
 #[derive(Default)]
 pub struct Feed {
     node: NodeId,
-    cores: Vec<Core>,
+    cores: Vec<CoreFeed>,
+    /// The PGs whose updates have to be computed again.
     dirty: BTreeSet<PgId>,
-    /// Nothing is told about PGs before the node is registered.
-    open: bool,
-    /// What the cores were told last.
+    /// The node is registered.
+    is_open: bool,
+    /// The content of the last `ToData::Full`.
     full: BTreeSet<SliceId>,
-    /// Likewise.
+    /// The content of the last `ToData::Losses`.
     with_losses: BTreeSet<ImageId>,
-    /// Likewise.
+    /// The content of the last `ToData::AllImages`.
     images_below: ImageId,
     /// Changes of images in a revision that is still being parsed.
     images: BTreeMap<ImageId, Option<ImageEnd>>,
-    pub(crate) fence: Fence,
+    pub(crate) fence: ReadFence,
 }
 
 impl Feed {
-    /// For this many cores.
     pub fn new(node: NodeId, cores: u16) -> Self {
-        let cores = (0..cores).map(|_| Core::default()).collect();
+        let cores = (0..cores).map(|_| CoreFeed::default()).collect();
         Self { node, cores, ..Self::default() }
     }
 
     /// The node is registered: cores learn their session and then everything.
     pub fn open(&mut self, view: &View, session: SessionId) {
-        self.open = true;
+        self.is_open = true;
         self.broadcast(|| ToData::Identity { session });
         self.dirty.append(&mut view.pgs().keys().copied().collect());
         self.dirty.extend(self.cores.iter().flat_map(|core| &core.stale));
     }
 
     /// The session is over: cores learn the next one, and no PG until it is registered.
-    pub fn shut(&mut self, session: SessionId) {
-        self.open = false;
+    pub fn close(&mut self, session: SessionId) {
+        self.is_open = false;
         self.dirty.clear();
         for core in &mut self.cores {
-            core.stale.extend(std::mem::take(&mut core.told).into_keys());
+            core.stale.extend(std::mem::take(&mut core.sent).into_keys());
         }
         self.broadcast(|| ToData::Identity { session });
     }
 
-    /// Authority until then. Replaces an earlier one that still waits.
-    pub fn lease(&mut self, until: Mono) {
+    /// Lets the cores serve until then.
+    pub fn set_lease(&mut self, until: Mono) {
         self.replace(|| ToData::Lease { until });
     }
 
-    /// What holds for the whole cluster. Replaces an earlier one that still waits.
-    pub fn settings(&mut self, settings: Settings) {
+    /// Sends the cluster's settings.
+    pub fn set_settings(&mut self, settings: Settings) {
         self.replace(|| ToData::Settings(settings));
     }
 
     /// The slices on which clients are to put nothing more.
-    pub fn full(&mut self, slices: BTreeSet<SliceId>) {
+    pub fn set_full(&mut self, slices: BTreeSet<SliceId>) {
         if slices != self.full {
             self.replace(|| ToData::Full { slices: slices.clone() });
             self.full = slices;
@@ -83,7 +120,7 @@ impl Feed {
     }
 
     /// The volumes that may have lost data.
-    pub fn losses(&mut self, volumes: BTreeSet<ImageId>) {
+    pub fn set_losses(&mut self, volumes: BTreeSet<ImageId>) {
         if volumes != self.with_losses {
             self.broadcast(|| ToData::Losses { volumes: volumes.clone() });
             self.with_losses = volumes;
@@ -91,17 +128,17 @@ impl Feed {
     }
 
     /// Who may change an image. It has to be there before later records make a core primary, so it waits for nothing.
-    pub fn hold(&mut self, image: ImageId, hold: Option<(HoldNumber, bool)>) {
+    pub fn set_hold(&mut self, image: ImageId, hold: Option<(HoldNumber, bool)>) {
         self.broadcast(|| ToData::Hold { image, hold });
     }
 
-    /// Where an image ends. Told by `all_images`, after the layers of its revision and ahead of its PGs.
-    pub fn image(&mut self, image: ImageId, end: Option<ImageEnd>) {
+    /// Notes where an image ends. `flush_images` sends that after the layers of its revision and ahead of its PGs.
+    pub fn stage_image(&mut self, image: ImageId, end: Option<ImageEnd>) {
         self.images.insert(image, end);
     }
 
-    /// `image` has been called for all images below this number.
-    pub fn all_images(&mut self, below: ImageId) {
+    /// Sends the staged images. With them the cores know all images below this number.
+    pub fn flush_images(&mut self, below: ImageId) {
         for (image, end) in std::mem::take(&mut self.images) {
             self.broadcast(|| ToData::Image { image, end });
         }
@@ -110,8 +147,9 @@ impl Feed {
         }
     }
 
-    /// A message to one core, after what waits for it.
-    pub fn send(&mut self, core: CoreId, msg: ToData) {
+    /// Queues a message that its sender repeats. It is dropped if the backlog is long, or if the map names a core that this
+    /// process does not have.
+    pub fn try_send(&mut self, core: CoreId, msg: ToData) {
         if let Some(core) = self.cores.get_mut(usize::from(core.0))
             && core.backlog.len() < FEED_BACKLOG
         {
@@ -119,16 +157,16 @@ impl Feed {
         }
     }
 
-    /// The same for what must not be left out: at most one message per slice.
-    pub fn order(&mut self, core: CoreId, msg: ToData) {
-        if let Some(core) = self.cores.get_mut(usize::from(core.0)) {
+    /// Queues a message that must arrive. Callers bound the backlog: they send at most one for each slice.
+    pub fn send(&mut self, core: CoreId, msg: ToData) {
+        if let Some(core) = self.cores.get_mut(usize::from(core.0)).or_bug() {
             core.backlog.push_back(msg);
         }
     }
 
     /// All cores are to end.
     pub fn stop(&mut self) {
-        self.open = false;
+        self.is_open = false;
         self.dirty.clear();
         self.broadcast(|| ToData::Stop);
     }
@@ -149,26 +187,27 @@ impl Feed {
     }
 
     /// These PGs, or something they are resolved with, have changed.
-    pub fn touch(&mut self, pgs: impl IntoIterator<Item = PgId>) {
-        if self.open {
+    pub fn mark_all_dirty(&mut self, pgs: impl IntoIterator<Item = PgId>) {
+        if self.is_open {
             // Merging sorted sets is far cheaper than inserting one by one when there are thousands.
             self.dirty.append(&mut pgs.into_iter().collect());
         }
     }
 
     /// This PG's record has changed.
-    pub fn touch_one(&mut self, pg: PgId) {
-        if self.open {
+    pub fn mark_dirty(&mut self, pg: PgId) {
+        if self.is_open {
             self.dirty.insert(pg);
         }
     }
 
     /// Asks the cores whether they know the records of a view that has all of a revision, once they have been sent.
-    pub(crate) fn ask_for_records(&mut self, view: &View, session: SessionId, lease: Mono) {
+    pub(crate) fn query_records(&mut self, view: &View, session: SessionId, lease: Mono) {
         if self.dirty.is_empty()
-            && let Some(msg) = self.fence.ask(view, (self.node, session), self.cores.len() as u16, lease)
+            && let Some(query) =
+                self.fence.start_query(view, self.node, session, self.cores.len() as u16, lease)
         {
-            self.broadcast(msg);
+            self.broadcast(|| query.message());
         }
     }
 
@@ -179,47 +218,38 @@ impl Feed {
 
     /// Resolves and sends what is due. Bounded work.
     pub fn pump(&mut self, env: &mut dyn Env, view: &View) {
-        let mut resolved = 0;
-        let is_told = self.images.is_empty() && view.layers.changes.is_empty();
-        while is_told
-            && resolved < FEEDS_PER_STEP
-            && self.cores.iter().all(|core| core.backlog.len() < FEED_BACKLOG)
-        {
-            let Some(pg) = self.dirty.pop_first() else { break };
-            resolved += 1;
-            self.resolve(view, pg);
+        holds(self.is_open || self.dirty.is_empty());
+
+        let images_are_queued = self.images.is_empty() && view.layers.changes.is_empty();
+        if images_are_queued {
+            self.resolve_dirty(view);
         }
+
         for (index, core) in (0..).zip(&mut self.cores) {
-            while let Some(msg) = core.backlog.pop_front() {
-                if let Err((_, msg)) = env.post(CoreId(index), msg.into_mesh()) {
-                    if let Ok(msg) = ToData::from_mesh(msg) {
-                        core.backlog.push_front(msg);
-                    }
-                    break;
-                }
-            }
+            core.flush(env, CoreId(index));
         }
     }
 
+    fn resolve_dirty(&mut self, view: &View) {
+        for _ in 0..FEEDS_PER_STEP {
+            if self.cores.iter().any(|core| core.backlog.len() >= FEED_BACKLOG) {
+                return;
+            }
+            let Some(pg) = self.dirty.pop_first() else { return };
+            self.resolve(view, pg);
+        }
+    }
+
+    /// Queues a PG's configuration for the cores that take part in it, and its end for those that no longer do.
     fn resolve(&mut self, view: &View, pg: PgId) {
         let entry = view.pgs().get(&pg);
-        let wanted = entry.map_or_else(BTreeSet::new, |entry| self.cores_of(view, entry));
-        let update = entry.and_then(|entry| self.update(view, pg, entry));
+        let members = entry.map_or_else(BTreeSet::new, |entry| self.cores_of(view, entry));
+        let update = entry.and_then(|entry| self.update_of(view, pg, entry));
+
         for (index, core) in (0..).zip(&mut self.cores) {
             match &update {
-                Some(update) if wanted.contains(&index) => {
-                    core.stale.remove(&pg);
-                    if core.told.get(&pg) != Some(update) {
-                        core.told.insert(pg, update.clone());
-                        core.backlog.push_back(ToData::Pg(update.clone()));
-                    }
-                }
-                _ => {
-                    let stale = core.stale.remove(&pg);
-                    if core.told.remove(&pg).is_some() || stale {
-                        core.backlog.push_back(ToData::PgGone { pg });
-                    }
-                }
+                Some(update) if members.contains(&index) => core.update_pg(update),
+                _ => core.remove_pg(pg),
             }
         }
     }
@@ -229,7 +259,7 @@ impl Feed {
         entry.record.slices().into_iter().filter_map(own).map(|home| home.core).collect()
     }
 
-    fn update(&self, view: &View, pg: PgId, entry: &PgEntry) -> Option<PgUpdate> {
+    fn update_of(&self, view: &View, pg: PgId, entry: &PgEntry) -> Option<PgUpdate> {
         Some(PgUpdate {
             pg,
             pool: view.pools().get(&pg.pool)?.clone(),

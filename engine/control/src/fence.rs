@@ -6,62 +6,86 @@
 //! come, and its members answer only once it has heard its own word.
 //!
 //! *Limit:* a member that is dropped in the moment in which its node hangs makes the pause as long as the rest of its lease.
+//!
+//! # Invariants
+//!
+//! - The data cores have one query at a time, so `known <= query.revision <= latest`.
+//! - A revision is known only when each core has confirmed it, has stopped, or has no lease left from before the query.
 
 use crate::view::View;
 use engine::ToData;
 use reactor::Mono;
+use reactor::invariant::holds;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{CoreId, NodeId, PgId, Revision, SessionId};
 
-/// Who has to have seen which revision.
+/// The nodes that have to see a PG's record before the PG serves.
 #[derive(Default)]
-struct Wait {
+struct AwaitedNodes {
     nodes: BTreeSet<NodeId>,
-    /// Also all that are live when the view has the whole revision.
-    all: bool,
+    /// All nodes are to be added that are live when the view has the whole revision.
+    includes_all: bool,
     revision: Revision,
 }
 
-#[derive(Default)]
-pub(crate) struct Fence {
-    waits: BTreeMap<PgId, Wait>,
-    /// The last revision that has changed a record, and the last that has dropped a member here.
-    latest: Revision,
-    dropped_here: Revision,
-    /// What the data cores were told last, and under which session.
-    told: (Revision, Option<SessionId>),
-    /// The cores that have yet to answer, and the end of the last lease that they got before the question.
-    silent: BTreeSet<CoreId>,
-    lease_until: Mono,
-    stopped: BTreeSet<CoreId>,
-    /// What all of them know.
-    pub(crate) known: Revision,
+/// Asks the data cores whether they know all PG records up to a revision.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct RecordsQuery {
+    revision: Revision,
+    /// The session under which other nodes wait for this one's word, if they do.
+    awaited_as: Option<SessionId>,
 }
 
-/// What a node's running process has said.
-fn said(view: &View, node: NodeId) -> Option<(SessionId, Revision)> {
+impl RecordsQuery {
+    pub(crate) fn message(self) -> ToData {
+        ToData::Records { revision: self.revision, is_awaited: self.awaited_as.is_some() }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct ReadFence {
+    waits: BTreeMap<PgId, AwaitedNodes>,
+    /// The last revision that has changed a record.
+    latest: Revision,
+    /// The last revision that has dropped a member on this node.
+    dropped_here: Revision,
+    query: RecordsQuery,
+    /// The cores that have yet to answer the query.
+    unanswered: BTreeSet<CoreId>,
+    /// The end of the last lease that the cores got before the query.
+    lease_until: Mono,
+    stopped: BTreeSet<CoreId>,
+    known: Revision,
+}
+
+/// A node's running session, and the revision that it has published as known.
+fn published(view: &View, node: NodeId) -> Option<(SessionId, Revision)> {
     let session = view.live().get(&node)?.session;
     view.layers.seen.get(&node)?.records.filter(|(by, _)| *by == session)
 }
 
-impl Fence {
-    /// The view's last change was of this PG's record.
-    pub(crate) fn touched(&mut self, view: &View, own: NodeId, pg: PgId) {
+impl ReadFence {
+    /// To be called while the view's last change is that of this PG's record.
+    pub(crate) fn on_pg_change(&mut self, view: &View, own: NodeId, pg: PgId) {
         let Some(entry) = view.pgs().get(&pg) else {
             self.waits.remove(&pg);
             return;
         };
         self.latest = self.latest.max(entry.revision);
+
         let homes = view.dropped().iter().map(|slice| view.home(*slice).map(|home| home.node));
-        let dropped = homes.collect::<Option<Vec<NodeId>>>();
+        let dropped: Option<Vec<NodeId>> = homes.collect();
         if dropped.iter().flatten().any(|node| *node == own) {
             self.dropped_here = entry.revision;
         }
-        let all = dropped.is_none() || entry.record.epoch.0 > view.former_epoch().0 + 1;
-        if all || !view.dropped().is_empty() {
+
+        let has_missed_epochs = entry.record.epoch.0 > view.former_epoch().0 + 1;
+        let is_unknown = dropped.is_none() || has_missed_epochs;
+        if is_unknown || !view.dropped().is_empty() {
             let wait = self.waits.entry(pg).or_default();
             wait.nodes.extend(dropped.into_iter().flatten());
-            (wait.all, wait.revision) = (wait.all || all, entry.revision);
+            wait.includes_all |= is_unknown;
+            wait.revision = entry.revision;
         }
     }
 
@@ -69,54 +93,72 @@ impl Fence {
         self.waits.contains_key(&pg)
     }
 
-    /// The view has all of a revision. The PGs that need not wait any longer.
+    /// Ends the waits that are over, and returns their PGs. The view must have all of a revision.
     pub(crate) fn lift(&mut self, view: &View) -> Vec<PgId> {
         let mut lifted = Vec::new();
-        self.waits.retain(|pg, wait| {
-            if std::mem::take(&mut wait.all) {
+        for (pg, wait) in &mut self.waits {
+            if std::mem::take(&mut wait.includes_all) {
                 wait.nodes.extend(view.live().keys());
             }
-            wait.nodes.retain(|node| said(view, *node).is_some_and(|(_, seen)| seen < wait.revision));
-            lifted.extend(wait.nodes.is_empty().then_some(*pg));
-            !wait.nodes.is_empty()
-        });
+
+            wait.nodes.retain(|node| published(view, *node).is_some_and(|(_, seen)| seen < wait.revision));
+            if wait.nodes.is_empty() {
+                lifted.push(*pg);
+            }
+        }
+
+        for pg in &lifted {
+            self.waits.remove(pg);
+        }
         lifted
     }
 
-    /// What the data cores are to be told, after all records of the view. One question at a time.
-    pub(crate) fn ask(
+    /// Starts the query that is due. It has to reach the cores after all records of the view.
+    pub(crate) fn start_query(
         &mut self,
         view: &View,
-        own: (NodeId, SessionId),
+        node: NodeId,
+        session: SessionId,
         cores: u16,
-        lease: Mono,
-    ) -> Option<impl Fn() -> ToData + use<>> {
-        let awaited = said(view, own.0).map(|(session, _)| session).filter(|session| *session == own.1);
-        if self.known < self.told.0 || self.told == (self.latest, awaited) {
+        lease_until: Mono,
+    ) -> Option<RecordsQuery> {
+        let awaited_as = published(view, node).map(|(by, _)| by).filter(|by| *by == session);
+        let query = RecordsQuery { revision: self.latest, awaited_as };
+        if self.known < self.query.revision || query == self.query {
             return None;
         }
-        (self.told, self.lease_until) = ((self.latest, awaited), lease);
-        self.silent = (0..cores).map(CoreId).filter(|core| !self.stopped.contains(core)).collect();
-        let revision = self.latest;
-        Some(move || ToData::Records { revision, is_awaited: awaited.is_some() })
+
+        self.query = query;
+        self.lease_until = lease_until;
+        self.unanswered = (0..cores).map(CoreId).filter(|core| !self.stopped.contains(core)).collect();
+        Some(query)
     }
 
-    pub(crate) fn heard(&mut self, core: CoreId, revision: Revision) {
-        if revision >= self.told.0 {
-            self.silent.remove(&core);
+    /// A core that has hung may answer an earlier query.
+    pub(crate) fn on_answer(&mut self, core: CoreId, revision: Revision) {
+        if revision >= self.query.revision {
+            self.unanswered.remove(&core);
         }
     }
 
-    pub(crate) fn core_stopped(&mut self, core: CoreId) {
+    pub(crate) fn on_core_stopped(&mut self, core: CoreId) {
         self.stopped.insert(core);
-        self.silent.remove(&core);
+        self.unanswered.remove(&core);
     }
 
-    /// Takes the answers. A core that hangs finds the question ahead of its next lease. True when a primary waits for the news.
-    pub(crate) fn sum_up(&mut self, now: Mono) -> bool {
+    /// The revision up to which all data cores know the records.
+    pub(crate) fn known(&self) -> Revision {
+        self.known
+    }
+
+    /// Ends the query if it can. Returns whether a primary waits to learn of that.
+    pub(crate) fn update_known(&mut self, now: Mono) -> bool {
+        holds(self.known <= self.query.revision && self.query.revision <= self.latest);
+
+        // A core that hangs finds the query ahead of its next lease.
         let before = self.known;
-        if self.silent.is_empty() || now >= self.lease_until {
-            self.known = self.told.0;
+        if self.unanswered.is_empty() || now >= self.lease_until {
+            self.known = self.query.revision;
         }
         before < self.dropped_here && self.dropped_here <= self.known
     }

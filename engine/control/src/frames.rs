@@ -23,6 +23,7 @@ pub fn control(msg: &ControlMsg) -> Option<Frame> {
     if let Some(frame) = frames::control(msg) {
         return Some(frame);
     }
+
     let ControlMsg::MetaReply { ticket, reply: MetaReply::Range { revision, items, .. } } = msg else {
         return None;
     };
@@ -33,7 +34,7 @@ pub fn control(msg: &ControlMsg) -> Option<Frame> {
 
 /// A received frame.
 #[derive(Debug)]
-pub enum Received {
+pub enum ControlFrame {
     /// A message.
     Control(ControlMsg),
     /// Wants a `Pong`.
@@ -43,14 +44,14 @@ pub enum Received {
 }
 
 /// Checks and decodes a frame.
-pub fn decode(frame: &Frame) -> Result<Received, BadFrame> {
+pub fn decode(frame: &Frame) -> Result<ControlFrame, BadFrame> {
     match frame.header.kind {
         FrameKind::Control => {
             let bytes = frames::bytes_of(frame).ok_or(BadFrame::Checksum)?;
-            ControlMsg::decode(bytes).map(Received::Control).map_err(|_| BadFrame::Malformed)
+            ControlMsg::decode(bytes).map(ControlFrame::Control).map_err(|_| BadFrame::Malformed)
         }
-        FrameKind::Ping => Ok(Received::Ping(frame.header)),
-        FrameKind::Pong => Ok(Received::Pong),
+        FrameKind::Ping => Ok(ControlFrame::Ping(frame.header)),
+        FrameKind::Pong => Ok(ControlFrame::Pong),
         _ => Err(BadFrame::Kind),
     }
 }
@@ -77,7 +78,7 @@ mod tests {
         let reply =
             MetaReply::Range { revision: Revision(9), items: (0..3000).map(item).collect(), more: false };
         let frame = control(&ControlMsg::MetaReply { ticket: 4, reply }).unwrap();
-        let Ok(Received::Control(ControlMsg::MetaReply { ticket: 4, reply })) = decode(&frame) else {
+        let Ok(ControlFrame::Control(ControlMsg::MetaReply { ticket: 4, reply })) = decode(&frame) else {
             panic!("no reply");
         };
         let MetaReply::Range { items, more, .. } = reply else { panic!("no range") };

@@ -38,7 +38,7 @@ pub(crate) struct HealthInputs<'a> {
     pub wall: WallMs,
 }
 
-struct Round {
+struct HealthRound {
     /// The nodes whose reports are still to be parsed, one in each step.
     unread: Vec<NodeId>,
     usage: UsageReport,
@@ -46,7 +46,7 @@ struct Round {
     evaluation: Evaluation,
 }
 
-impl Round {
+impl HealthRound {
     fn new(&HealthInputs { view, mirror, wall, .. }: &HealthInputs) -> Self {
         // Without a date nothing is overdue.
         let time = ClockReading::of(&Keys::of(mirror, &[CLOCK.to_owned()]), wall.0);
@@ -61,7 +61,7 @@ impl Round {
 
 #[derive(Default)]
 pub(crate) struct HealthMonitor {
-    round: Option<Round>,
+    round: Option<HealthRound>,
     reports: NodeReports,
     /// The end of the grace period of each placement group that the last round has found inactive.
     grace_ends: BTreeMap<PgId, Mono>,
@@ -85,7 +85,7 @@ impl HealthMonitor {
         }
 
         let records = count_records(inputs.view);
-        let mut round = self.round.take().unwrap_or_else(|| Round::new(inputs));
+        let mut round = self.round.take().unwrap_or_else(|| HealthRound::new(inputs));
         self.reports.0.retain(|node, _| inputs.view.live().contains_key(node));
 
         for _ in 0..RECORDS_PER_TURN.div_ceil(records.max(1)) {
@@ -99,7 +99,7 @@ impl HealthMonitor {
         self.round = Some(round);
     }
 
-    fn step(&mut self, round: &mut Round, inputs: &HealthInputs) -> Option<Assessment> {
+    fn step(&mut self, round: &mut HealthRound, inputs: &HealthInputs) -> Option<Assessment> {
         let &HealthInputs { view, mirror, roster, now, .. } = inputs;
         if let Some(node) = round.unread.pop() {
             self.reports.0.remove(&node);
@@ -127,6 +127,7 @@ impl HealthMonitor {
             assessment.problems.retain(|problem| {
                 ImageProblem::KINDS.contains(&problem.kind) || ClusterProblem::KINDS.contains(&problem.kind)
             });
+
             assessment.problems.insert(0, no_quorum());
             for problem in &mut assessment.problems {
                 problem.cause = None;

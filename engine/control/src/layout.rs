@@ -2,47 +2,45 @@
 //! the end of records whose disk or pool is gone.
 
 use crate::mirror::Mirror;
+use crate::records::{GuardedWrite, put};
 use crate::view::View;
 use meta::placing::classes_under;
 use placement::layout::{self, DiskTraits};
 use placement::quotas::{Account, POOL_QUOTAS};
 use placement::{Pool, key};
 use serde::Serialize;
-use wire::control::{Compare, MetaRequest, Write};
-use wire::{DiskUuid, Revision};
+use wire::DiskUuid;
+use wire::control::{MetaRequest, Write};
 
 /// Records that go in one transaction: the disks of a few hosts.
-const ENDS_MAX: usize = 64;
+const DELETES_MAX: usize = 64;
 
-fn unchanged(mirror: &Mirror, key: &str) -> Compare {
-    let revision = mirror.get(key).map_or(Revision(0), |item| item.mod_revision);
-    Compare::ModRevision { key: key.to_owned(), revision }
-}
-
-fn put(mirror: &Mirror, key: String, value: &impl Serialize) -> Option<(Compare, Write)> {
-    let value = serde_json::to_string(value).ok()?;
-    Some((unchanged(mirror, &key), Write::Put { key, value, lease: None }))
+fn put_if_unchanged(mirror: &Mirror, key: String, value: &impl Serialize) -> GuardedWrite {
+    GuardedWrite { compare: mirror.unchanged(&key), write: put(key, value) }
 }
 
 /// What goes into the transaction that registers a disk, so that no pool ever sees it without its class. `found` is what its node
-/// says. What is written goes first, then what the disk had that it replaces.
+/// has detected. The disk's stored traits take precedence, and then those of the disk that it replaces.
 pub(crate) fn traits_of(
     view: &View,
     mirror: &Mirror,
     disk: DiskUuid,
     found: &DiskTraits,
-) -> Option<(Compare, Write)> {
+) -> Option<GuardedWrite> {
     let written = view.layout.disks.get(&disk);
     let inherited = || {
         let is_replaced = |old: DiskUuid| {
             view.disk(old).and_then(|(record, _)| record.retired.as_ref()?.replaced_by) == Some(disk)
         };
-        Some(view.layout.disks.iter().find(|(old, _)| is_replaced(**old))?.1.passed_on(found))
+        let (_, replaced) = view.layout.disks.iter().find(|(old, _)| is_replaced(**old))?;
+        Some(replaced.passed_on(found))
     };
+
     let mut traits = written.cloned().or_else(inherited).unwrap_or_default();
     traits.class = traits.class.or(found.class.clone());
     traits.behind = found.behind;
-    put(mirror, layout::disk_key(disk), &traits).filter(|_| written != Some(&traits))
+
+    (written != Some(&traits)).then(|| put_if_unchanged(mirror, layout::disk_key(disk), &traits))
 }
 
 /// The reconciler's transactions that are due.
@@ -50,27 +48,29 @@ pub(crate) fn plan(view: &View, mirror: &Mirror) -> Vec<MetaRequest> {
     if view.holdings().are_hints() {
         return Vec::new();
     }
-    let classes = view.pools().values().find_map(|pool| give_classes(view, mirror, pool));
-    classes.into_iter().chain(end_records(view, mirror)).collect()
+    let classes = view.pools().values().find_map(|pool| assign_classes(view, mirror, pool));
+    classes.into_iter().chain(delete_obsolete_records(view, mirror)).collect()
 }
 
 /// A pool without classes gets those of what it lies on, once all of that has one.
-fn give_classes(view: &View, mirror: &Mirror, pool: &Pool) -> Option<MetaRequest> {
+fn assign_classes(view: &View, mirror: &Mirror, pool: &Pool) -> Option<MetaRequest> {
     let mut spread = view.layout.pools.get(&pool.id).cloned().unwrap_or_default();
     if !spread.classes.is_empty() || pool.removing || view.layout.disks.is_empty() || !view.follows_layout() {
         return None;
     }
+
     let all = view.topology();
     let under = classes_under(view, &all, pool).into_iter().map(|class| class.map(str::to_owned));
     spread.classes = under.collect::<Option<Vec<String>>>().filter(|classes| !classes.is_empty())?;
     tracing::info!(pool = pool.name, classes = ?spread.classes, "a pool gets the classes of the disks that it lies on");
-    let (compare, write) = put(mirror, layout::pool_key(pool.id), &spread)?;
-    let compares = vec![compare, unchanged(mirror, &key::pool(pool.id)), view.guard()];
+
+    let GuardedWrite { compare, write } = put_if_unchanged(mirror, layout::pool_key(pool.id), &spread);
+    let compares = vec![compare, mirror.unchanged(&key::pool(pool.id)), view.guard()];
     Some(MetaRequest::Txn { compares, writes: vec![write] })
 }
 
-/// The record of a replaced disk waits for its successor.
-fn end_records(view: &View, mirror: &Mirror) -> Option<MetaRequest> {
+/// Deletes the records whose disk or pool is gone. That of a replaced disk waits for its successor.
+fn delete_obsolete_records(view: &View, mirror: &Mirror) -> Option<MetaRequest> {
     let is_over = |disk: &&DiskUuid| {
         let Some((record, _)) = view.disk(**disk) else { return false };
         let Some(node) = view.nodes().get(&record.node) else { return true };
@@ -81,14 +81,15 @@ fn end_records(view: &View, mirror: &Mirror) -> Option<MetaRequest> {
     };
     let disks = view.layout.disks.keys().filter(is_over);
     let disks = disks.map(|disk| (key::disk(*disk), layout::disk_key(*disk)));
+
     let pools = view.layout.pools.keys().filter(|pool| view.was_removed(**pool));
     let pools = pools.map(|pool| (key::pool(*pool), layout::pool_key(*pool)));
     let quotas = mirror.range(POOL_QUOTAS).filter_map(|item| match Account::parse(&item.key)? {
         Account::Pool(pool) if view.was_removed(pool) => Some((key::pool(pool), item.key.clone())),
         _ => None,
     });
-    let end = |(owner, key): (String, String)| (unchanged(mirror, &owner), Write::Delete { key });
+    let end = |(owner, key): (String, String)| (mirror.unchanged(&owner), Write::Delete { key });
     let (compares, writes): (Vec<_>, Vec<_>) =
-        disks.chain(pools).chain(quotas).take(ENDS_MAX).map(end).unzip();
+        disks.chain(pools).chain(quotas).take(DELETES_MAX).map(end).unzip();
     (!writes.is_empty()).then_some(MetaRequest::Txn { compares, writes })
 }

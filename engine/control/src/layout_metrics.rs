@@ -54,11 +54,13 @@ impl LayoutMetrics {
                 ])
                 .set(1);
         }
-        let dark = meta::domains::down_domains(view);
+
+        let down = meta::domains::down_domains(view);
         for level in Level::ALL {
-            let count = dark.iter().filter(|dark| dark.level == level).count();
+            let count = down.iter().filter(|down| down.level == level).count();
             self.down.with_label_values(&[level.word()]).set(count as i64);
         }
+
         self.lacking.reset();
         for pool in view.pools().values() {
             let count = assessment.and_then(|found| found.lacking_pgs.get(&pool.id)).copied().unwrap_or(0);

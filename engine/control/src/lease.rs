@@ -1,73 +1,71 @@
 //! How a node comes to take part and keeps its authority.
 //!
 //! ```text
-//! asking ──> waiting for slices ──> asking about disks ──> lease ──> writing /nodes/N and /live/N ──> waiting for the view ──> registered
-//!                                     ^                                                                  │
-//!                                     └──────────────────── lease lost: a new session ───────────────────┘
+//! Waiting <──> Reading
+//!  ^ └──> Granting ──> Writing ──> AwaitingView ──> Registered
+//!  └──────────────── lease lost: a new session ─────────┘
 //! ```
-//! Authority is counted from the moment a renewal was sent, less a margin for drift, and only when a
-//! linearizable read after the renewal still finds `/live/N` with this session: a lease that had run out
-//! and was created again by the renewal itself gives none, because the key went with the old one.
+//! `registration` decides what is read and written. This module sends the requests, and renews the lease.
+//!
+//! # Invariants
+//!
+//! - Authority is counted from the moment a renewal was sent, less a margin for drift. So it ends before the lease does.
+//! - A renewal counts only if a linearizable read after it still finds `/live/N` with this session. A lease that had run out
+//!   and was created again by the renewal itself gives no authority, because the key went with the old one.
+//! - A session whose lease was lost is never used again.
+//! - At most one update of `/live/N` is in flight.
 
-use crate::claims::{Answers, Generations, OldCopies, Refusal};
 use crate::config::{ControlConfig, ControlError, DRIFT_MARGIN_PERCENT};
 use crate::planted::Bug;
-use consensus::{GROUP_KEY, Group};
-use placement::{Announcement, Cluster, Disk, FailureReason, Live, Node, key};
+use crate::records::{put, put_leased, while_live};
+use crate::registration::{Fetched, Readiness, RefusedSlice, Registration, RegistrationKey, RegistrationTxn};
+use placement::{Announcement, Cluster, Live, key};
+use reactor::invariant::holds;
 use reactor::{Mono, WallMs};
-use std::collections::BTreeMap;
-use wire::control::{Compare, KeyValue, MetaReply, MetaRequest, Write};
+use wire::control::{Compare, KeyValue, MetaReply, MetaRequest};
 use wire::{DiskUuid, Revision, SessionId, SliceId};
 
 /// Pause after a failed step, in milliseconds.
 pub(crate) const RETRY_MS: u64 = 20;
-/// Renewals on their way at once: more are not worth sending, the first to succeed does it.
+/// Renewals in flight at once. More would not help: one that succeeds is enough.
 const RENEWALS_MAX: u32 = 4;
 
-/// What an answer belongs to.
+/// The request that a reply belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ask {
-    /// `Range` of `/cluster`.
-    Cluster,
-    /// `Txn` creating it.
+pub enum RegistrarRequest {
+    /// Reads a key that the registration depends on.
+    Read(RegistrationKey),
+    /// Creates `/cluster`.
     CreateCluster,
-    /// `Range` of `/group`.
-    Group,
-    /// `Range` of the node's record.
-    Node,
-    /// `Range` of the node's liveness.
-    Live,
-    /// `Range` of what is known of a disk.
-    Disk(DiskUuid),
-    /// `LeaseKeep` before the registration, sent then.
-    Grant(Mono),
-    /// The registration.
-    Register(Mono),
-    /// Before it, `Txn` by which disks that have gone back in time are in sync no more: one of several.
-    Leave,
-    /// A renewal, sent then.
-    Renew(Mono, SessionId),
-    /// The read that confirms it.
-    Confirm(Mono, SessionId),
-    /// `/live/N` with other failed or full slices, or saying that the node leaves.
-    News,
-    /// `LeaseRevoke` of a clean stop.
+    /// Creates the lease.
+    Grant { sent: Mono },
+    /// Takes disks that have gone back in time out of some in-sync sets, ahead of the registration.
+    DropOldCopies,
+    /// Writes the registration, under the lease that was requested at `sent`.
+    Register { sent: Mono },
+    /// Renews the lease.
+    Renew { sent: Mono, session: SessionId },
+    /// Reads `/live/N` to confirm the renewal that was requested at `sent`.
+    Confirm { sent: Mono, session: SessionId },
+    /// Rewrites `/live/N`.
+    UpdateLive,
+    /// Revokes the lease at a clean stop.
     Revoke,
 }
 
-/// What the owner is to do.
+/// What the registrar's owner has to do.
 #[derive(Clone, PartialEq, Debug)]
 pub enum RegistrarAction {
-    /// Submit; the answer goes to `on_reply` with the same `Ask`.
-    Submit(Ask, MetaRequest),
+    /// Submit this request, and pass its reply to `on_reply`.
+    Submit(RegistrarRequest, MetaRequest),
     /// The node is registered under this session: data cores get it, the lease and their PGs.
     Registered(SessionId),
     /// The session is over: data cores get the next one, and nothing else until it is registered.
     Lost(SessionId),
     /// Data cores may serve until then.
     Authority(Mono),
-    /// These slices must not serve, and why.
-    Refuse(Vec<(SliceId, FailureReason)>),
+    /// These slices must not serve.
+    Refuse(Vec<RefusedSlice>),
     /// The node cannot continue.
     Fail(ControlError),
     /// The lease is revoked, or could not be.
@@ -75,65 +73,55 @@ pub enum RegistrarAction {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum RegistrationStage {
-    Asking,
+enum RegistrationStage {
+    /// The next attempt begins at this time.
     Waiting(Mono),
+    Reading,
     Granting,
     Writing,
-    AwaitingView { revision: Revision, until: Mono },
-    Registered { revision: Revision },
+    /// The registration is committed at `revision`, and gives authority `until` then. The node's view does not show it yet.
+    AwaitingView {
+        revision: Revision,
+        until: Mono,
+    },
+    Registered {
+        revision: Revision,
+    },
+    /// The node is stopping.
     Left,
 }
 
-impl Default for RegistrationStage {
-    fn default() -> Self {
-        Self::Waiting(Mono(0))
-    }
-}
-
-#[derive(Default)]
 pub struct Registrar {
-    pub(crate) step: RegistrationStage,
-    pub(crate) session: SessionId,
-    /// The first session: it names the process.
-    pub(crate) process: SessionId,
-    cluster_known: bool,
-    /// The metadata group, when it was asked for, and when there is one: an older version's has no name.
-    pub(crate) group: Option<Option<Group>>,
-    pub(crate) node: Option<(Option<KeyValue>, Revision)>,
-    pub(crate) live: Option<(Option<Live>, Revision)>,
-    pub(crate) disks: Answers,
-    /// The metadata store's revision when it answered about them.
-    pub(crate) heard: Revision,
-    pub(crate) old: OldCopies,
-    /// The traits to write for its disks, if any are to be, and the revision that they were planned from.
-    pub(crate) traits: BTreeMap<DiskUuid, (Revision, Option<(Compare, Write)>)>,
-    /// Disks whose slices the data cores were told to give up.
-    pub(crate) refused: Vec<DiskUuid>,
-    /// Since when another process is alive in this one's place.
-    pub(crate) twin_since: Option<Mono>,
-    renewals: u32,
+    stage: RegistrationStage,
+    session: SessionId,
+    pub(crate) registration: Registration,
+    renewals_in_flight: u32,
     next_renewal: Mono,
-    /// The record to publish, once the data cores are ready.
-    pub(crate) record: Option<Node>,
-    pub(crate) generations: Generations,
-    /// The slices of the disks that were not open when `generations` were taken.
-    unopened: Vec<SliceId>,
-    /// Damaged slices that keep their places, like those that are being opened.
-    pub(crate) salvaging: Vec<SliceId>,
     /// The lease is left to run out.
     is_lapsing: bool,
-    /// What `/live/N` is to say, apart from the session.
-    pub(crate) news: Live,
-    /// What `/live/N` says.
-    written: Option<Live>,
-    news_in_flight: bool,
+    /// What the node has to announce in `/live/N`. The registrar adds the session and the slices that are being opened.
+    pub(crate) live: Live,
+    /// Damaged slices that keep their places, like those that are being opened.
+    salvaging: Vec<SliceId>,
+    /// What `/live/N` says, or will once the write in flight is applied. `None` if that is unknown.
+    published: Option<Live>,
+    update_in_flight: bool,
 }
 
 impl Registrar {
-    /// Before anything.
     pub fn new(session: SessionId) -> Self {
-        Self { session, process: session, ..Self::default() }
+        Self {
+            stage: RegistrationStage::Waiting(Mono(0)),
+            session,
+            registration: Registration::new(session),
+            renewals_in_flight: 0,
+            next_renewal: Mono(0),
+            is_lapsing: false,
+            live: Live::default(),
+            salvaging: Vec::new(),
+            published: None,
+            update_in_flight: false,
+        }
     }
 
     /// The session in use.
@@ -141,380 +129,323 @@ impl Registrar {
         self.session
     }
 
-    /// The first session of this process.
+    /// The first session, which names the process.
     pub fn process(&self) -> SessionId {
-        self.process
+        self.registration.process()
     }
 
     /// Whether the node takes part.
     pub fn is_registered(&self) -> bool {
-        matches!(self.step, RegistrationStage::Registered { .. })
-    }
-
-    /// All data cores listen, and all slices but the `unopened` ones are open or have failed.
-    pub fn ready(&mut self, record: Node, generations: Generations, unopened: Vec<SliceId>) {
-        self.record = Some(record);
-        self.generations = generations;
-        self.unopened = unopened;
-    }
-
-    /// Whether `generations` say how far a disk has come.
-    pub(crate) fn can_judge(&self, disk: &Disk) -> bool {
-        !disk.slices.iter().any(|slice| self.unopened.contains(&slice.id))
-    }
-
-    /// Whether the registration leaves it to `opening` to judge and claim a disk.
-    pub(crate) fn is_opening(&self, disk: &Disk) -> bool {
-        disk.slices.iter().any(|slice| self.news.opening.contains(&slice.id))
-    }
-
-    /// Lets a disk serve, as far as its slices have not failed.
-    pub(crate) fn end_opening(&mut self, disk: &Disk) {
-        self.news.opening.retain(|opening| disk.slices.iter().all(|slice| slice.id != *opening));
+        matches!(self.stage, RegistrationStage::Registered { .. })
     }
 
     /// Has the node register again. The lease is not revoked: the data cores may serve until it has run out.
     pub(crate) fn stop_renewing(&mut self) {
-        if !std::mem::replace(&mut self.is_lapsing, true) {
+        if !self.is_lapsing {
             tracing::warn!("a disk is not what the cluster remembers: the node registers again");
+            self.is_lapsing = true;
         }
     }
 
-    /// By how many bytes a disk is larger than when it was prepared.
+    /// Announces by how many bytes a disk is larger than when it was prepared.
     pub fn set_grown(&mut self, disk: DiskUuid, unused_bytes: u64) {
-        self.news.grown.insert(disk, unused_bytes);
-        self.news.grown.retain(|_, bytes| *bytes > 0);
+        self.live.grown.insert(disk, unused_bytes);
+        self.live.grown.retain(|_, bytes| *bytes > 0);
     }
 
-    /// Does what is due. `seen` is the view's revision, `live` the session under `/live/N` in it.
+    pub fn set_salvaging(&mut self, slices: Vec<SliceId>) {
+        self.salvaging = slices;
+    }
+
+    /// Does what is due. `live_session` is the one under `/live/N` in the view, and `next_session` was never used.
     pub fn on_tick(
         &mut self,
         config: &ControlConfig,
         now: Mono,
-        seen: Revision,
-        live: Option<SessionId>,
-        fresh: SessionId,
+        view_revision: Revision,
+        live_session: Option<SessionId>,
+        next_session: SessionId,
     ) -> Vec<RegistrarAction> {
-        match self.step {
-            RegistrationStage::Waiting(until) if now >= until => self.ask(config, now),
-            RegistrationStage::AwaitingView { revision, until } if seen >= revision => {
-                self.step = RegistrationStage::Registered { revision };
+        use RegistrationStage::*;
+
+        match self.stage {
+            Waiting(until) if now >= until => self.attempt(config, now),
+            AwaitingView { revision, until } if view_revision >= revision => {
+                self.stage = Registered { revision };
                 self.next_renewal = now;
-                let mut todo =
+
+                let mut actions =
                     vec![RegistrarAction::Registered(self.session), RegistrarAction::Authority(until)];
-                todo.extend(self.on_tick(config, now, seen, live, fresh));
-                todo
+                actions.extend(self.on_tick(config, now, view_revision, live_session, next_session));
+                actions
             }
-            RegistrationStage::Registered { revision } if seen >= revision && live != Some(self.session) => {
-                self.lost(config, now, fresh)
+            Registered { revision } if view_revision >= revision && live_session != Some(self.session) => {
+                self.on_lease_lost(config, now, next_session)
             }
-            RegistrationStage::Registered { .. } | RegistrationStage::AwaitingView { .. } => {
-                self.renew(config, now)
+            Registered { .. } | AwaitingView { .. } => {
+                let update = self.update_live(config);
+                let renewal = self.renew(config, now);
+                update.into_iter().chain(renewal).collect()
             }
-            _ => Vec::new(),
+            Waiting(_) | Reading | Granting | Writing | Left => Vec::new(),
         }
     }
 
-    fn ask(&mut self, config: &ControlConfig, now: Mono) -> Vec<RegistrarAction> {
-        let range = |key: String| MetaRequest::Range { prefix: key, limit: 1 };
-        if self.is_new() {
-            self.step = RegistrationStage::Asking;
-            let mut todo = Vec::new();
-            if !self.cluster_known {
-                todo.push(RegistrarAction::Submit(Ask::Cluster, range(key::CLUSTER.to_owned())));
+    /// Takes the next step towards a registration.
+    fn attempt(&mut self, config: &ControlConfig, now: Mono) -> Vec<RegistrarAction> {
+        match self.registration.advance(config, self.session, now) {
+            Ok(Readiness::Read(keys)) => {
+                self.stage = RegistrationStage::Reading;
+                let submit =
+                    |key| RegistrarAction::Submit(RegistrarRequest::Read(key), read(key.name(config.node)));
+                keys.into_iter().map(submit).collect()
             }
-            if self.group.is_none() {
-                todo.push(RegistrarAction::Submit(Ask::Group, range(GROUP_KEY.to_owned())));
+            Ok(Readiness::AwaitsCores) => self.wait_until(now),
+            Ok(Readiness::AwaitsMetadata) => self.retry_later(now),
+            Ok(Readiness::Ready { refused }) => {
+                self.stage = RegistrationStage::Granting;
+                let grant =
+                    RegistrarAction::Submit(RegistrarRequest::Grant { sent: now }, self.keep_lease(config));
+                vec![RegistrarAction::Refuse(refused), grant]
             }
-            todo.push(RegistrarAction::Submit(Ask::Node, range(key::node(config.node))));
-            todo.push(RegistrarAction::Submit(Ask::Live, range(key::live(config.node))));
-            self.node = None;
-            self.live = None;
-            self.disks.clear();
-            return todo;
+            Err(error) => vec![RegistrarAction::Fail(error)],
         }
-        if self.record.is_none() {
-            self.step = RegistrationStage::Waiting(now);
-            return Vec::new();
-        }
-        if let Some(todo) = self.wait_for_twin(config, now) {
-            return todo;
-        }
-        let unknown: Vec<DiskUuid> =
-            self.all_disks().map(|disk| disk.uuid).filter(|disk| !self.disks.contains_key(disk)).collect();
-        if !unknown.is_empty() {
-            self.step = RegistrationStage::Asking;
-            let asked = |disk| RegistrarAction::Submit(Ask::Disk(disk), range(key::disk(disk)));
-            return unknown.into_iter().map(asked).collect();
-        }
-        // A disk that opens from here on is not part of this registration: the checks below would have missed it.
-        self.news.opening.clone_from(&self.unopened);
-        let old = self.old_slices(config);
-        let traits_are_stale = self.traits.values().any(|(seen, _)| *seen < self.heard);
-        if traits_are_stale || !old.is_empty() && !self.old.knows(&old, self.heard) {
-            self.step = RegistrationStage::Waiting(now.plus_ms(RETRY_MS));
-            return Vec::new();
-        }
-        let refused = self.refused(config);
-        let own = self.record.as_ref().map_or(0, |record| record.disks.len());
-        // A node without a disk that may serve may still be needed as a voter: were it to stop, an administrator who
-        // puts back copies of the disks of most nodes would find the whole cluster dumb. One that was given only other
-        // nodes' disks has the wrong configuration.
-        let theirs =
-            |refusal: &Refusal| matches!(refusal, Refusal::OtherNode { .. } | Refusal::OtherGroup { .. });
-        if own > 0 && refused.iter().filter(|(_, refusal)| theirs(refusal)).count() == own {
-            let why: Vec<String> = refused.iter().map(|(_, refusal)| refusal.to_string()).collect();
-            return vec![RegistrarAction::Fail(ControlError::Disks(why.join("; ")))];
-        }
-        self.refused = refused.iter().map(|(disk, _)| disk.uuid).collect();
-        let slices = refused.iter().flat_map(|(disk, refusal)| {
-            disk.slices.iter().map(move |slice| (slice.id, refusal.reason(&config.problems)))
-        });
-        let mut todo = vec![RegistrarAction::Refuse(slices.collect())];
-        self.step = RegistrationStage::Granting;
-        let keep = MetaRequest::LeaseKeep { lease: self.session.0, ttl_ms: config.lease_ttl_ms };
-        todo.push(RegistrarAction::Submit(Ask::Grant(now), keep));
-        todo
     }
 
-    /// Whether something is still to be asked.
-    fn is_new(&self) -> bool {
-        !self.cluster_known || self.group.is_none() || self.node.is_none() || self.live.is_none()
+    fn wait_until(&mut self, until: Mono) -> Vec<RegistrarAction> {
+        self.stage = RegistrationStage::Waiting(until);
+        Vec::new()
     }
 
-    fn lost(&mut self, config: &ControlConfig, now: Mono, fresh: SessionId) -> Vec<RegistrarAction> {
+    fn retry_later(&mut self, now: Mono) -> Vec<RegistrarAction> {
+        self.wait_until(now.plus_ms(RETRY_MS))
+    }
+
+    fn keep_lease(&self, config: &ControlConfig) -> MetaRequest {
+        MetaRequest::LeaseKeep { lease: self.session.0, ttl_ms: config.lease_ttl_ms }
+    }
+
+    fn on_lease_lost(
+        &mut self,
+        config: &ControlConfig,
+        now: Mono,
+        next_session: SessionId,
+    ) -> Vec<RegistrarAction> {
         tracing::warn!(node = %config.node, session = %self.session, "lease lost, registering again");
-        if !config.planted.has(Bug::KeepSessionAfterLostLease) {
-            self.session = fresh;
+
+        let lost_session = std::mem::replace(&mut self.session, next_session);
+        if config.planted.has(Bug::KeepSessionAfterLostLease) {
+            self.session = lost_session;
         }
-        self.node = None;
-        self.live = None;
-        self.disks.clear();
-        self.written = None;
-        self.renewals = 0;
+
+        self.registration.forget_records();
+        self.published = None;
+        self.renewals_in_flight = 0;
         self.is_lapsing = false;
-        self.step = RegistrationStage::Waiting(now);
+        self.stage = RegistrationStage::Waiting(now);
         vec![RegistrarAction::Lost(self.session)]
     }
 
-    fn renew(&mut self, config: &ControlConfig, now: Mono) -> Vec<RegistrarAction> {
-        let mut todo = Vec::new();
-        if self.written.as_ref() != Some(&self.live_now()) && !self.news_in_flight {
-            todo.extend(self.write_news(config));
+    fn renew(&mut self, config: &ControlConfig, now: Mono) -> Option<RegistrarAction> {
+        if now < self.next_renewal || self.renewals_in_flight >= RENEWALS_MAX || self.is_lapsing {
+            return None;
         }
-        if now >= self.next_renewal && self.renewals < RENEWALS_MAX && !self.is_lapsing {
-            self.renewals += 1;
-            self.next_renewal = now.plus_ms(config.lease_renew_ms);
-            let request = MetaRequest::LeaseKeep { lease: self.session.0, ttl_ms: config.lease_ttl_ms };
-            todo.push(RegistrarAction::Submit(Ask::Renew(now, self.session), request));
-        }
-        todo
+        self.renewals_in_flight += 1;
+        self.next_renewal = now.plus_ms(config.lease_renew_ms);
+
+        let renewal = RegistrarRequest::Renew { sent: now, session: self.session };
+        Some(RegistrarAction::Submit(renewal, self.keep_lease(config)))
     }
 
-    fn live_now(&self) -> Live {
-        let mut live =
-            Live { session: self.session, announcement: Announcement::of_this_build(), ..self.news.clone() };
+    /// The value for `/live/N`. Slices that are being opened are also listed as failed, for readers that do not know `opening`.
+    fn live_record(&self) -> Live {
+        let mut live = Live {
+            session: self.session,
+            announcement: Announcement::of_this_build(),
+            opening: self.registration.opening().to_vec(),
+            ..self.live.clone()
+        };
         live.opening.retain(|slice| !live.failed.contains(slice));
         live.failed.extend(&live.opening);
         live.opening.extend(&self.salvaging);
         live
     }
 
-    /// The value of `/live/N`, which counts as written from now on.
-    pub(crate) fn live_value(&mut self) -> Option<String> {
-        let live = self.written.insert(self.live_now());
-        serde_json::to_string(live).ok()
-    }
-
-    /// Only while the key is this session's: it must neither come back to life nor, held up on its way,
-    /// replace that of a later session.
-    fn write_news(&mut self, config: &ControlConfig) -> Option<RegistrarAction> {
-        let key = key::live(config.node);
-        let value = self.live_value()?;
-        self.news_in_flight = true;
-        let lease = self.session.0;
-        let compares = vec![Compare::Bound { key: key.clone(), lease }];
-        let writes = vec![Write::Put { key, value, lease: Some(lease) }];
-        Some(RegistrarAction::Submit(Ask::News, MetaRequest::Txn { compares, writes }))
-    }
-
-    /// End of the authority that a renewal sent at `sent` gives.
-    fn until(config: &ControlConfig, sent: Mono, now: Mono) -> Mono {
-        if config.planted.has(Bug::LeaseWithoutMargin) {
-            return now.plus_ms(config.lease_ttl_ms);
+    /// Rewrites `/live/N` if it is out of date. The key must neither come back to life nor replace that of a later session.
+    fn update_live(&mut self, config: &ControlConfig) -> Option<RegistrarAction> {
+        let live = self.live_record();
+        if self.update_in_flight || self.published.as_ref() == Some(&live) {
+            return None;
         }
-        sent.plus_ms(authority_ms(config.lease_ttl_ms))
+
+        let compares = vec![while_live(config.node, self.session)];
+        let writes = vec![put_leased(key::live(config.node), &live, self.session)];
+        self.published = Some(live);
+        self.update_in_flight = true;
+        Some(RegistrarAction::Submit(RegistrarRequest::UpdateLive, MetaRequest::Txn { compares, writes }))
     }
 
-    /// An answer. `wall` dates a new cluster, `fresh` is a session that was never used.
+    /// Takes a reply. `wall` dates a new cluster, and `next_session` was never used.
     pub fn on_reply(
         &mut self,
         config: &ControlConfig,
         now: Mono,
         wall: WallMs,
-        fresh: SessionId,
-        ask: Ask,
+        next_session: SessionId,
+        request: RegistrarRequest,
         reply: MetaReply,
     ) -> Vec<RegistrarAction> {
-        let retry = RegistrationStage::Waiting(now.plus_ms(RETRY_MS));
-        match (ask, reply) {
-            (Ask::Cluster, MetaReply::Range { items, .. }) => self.on_cluster(config, now, wall, items),
-            (Ask::CreateCluster, _) => {
-                self.step = RegistrationStage::Waiting(now);
+        use RegistrarRequest::*;
+        use RegistrationStage::{AwaitingView, Granting, Reading, Writing};
+
+        match (request, reply, self.stage) {
+            (Read(RegistrationKey::Cluster), MetaReply::Range { items, revision, .. }, _) => {
+                match Fetched::<Cluster>::find(&items, key::CLUSTER).record {
+                    Some(cluster) if cluster.id != config.cluster => {
+                        let error = ControlError::OtherCluster { own: config.cluster, theirs: cluster.id };
+                        vec![RegistrarAction::Fail(error)]
+                    }
+                    Some(_) => self.on_read(config, now, RegistrationKey::Cluster, &items, revision),
+                    None => self.create_cluster(config, now, wall),
+                }
+            }
+
+            // The group does not change, so the reply to an earlier attempt will do.
+            (Read(key @ RegistrationKey::Group), MetaReply::Range { items, revision, .. }, _)
+            | (Read(key), MetaReply::Range { items, revision, .. }, Reading) => {
+                self.on_read(config, now, key, &items, revision)
+            }
+            (Read(_), _, Reading) => self.retry_later(now),
+            (CreateCluster, ..) => self.wait_until(now),
+
+            (Grant { .. }, MetaReply::Lease { ttl_ms: 0 }, Granting) => self.retry_later(now),
+            (Grant { sent }, MetaReply::Lease { .. }, Granting) => self.register(config, sent, now),
+            (Register { sent }, MetaReply::Applied { revision }, Writing) => {
+                self.stage = AwaitingView { revision, until: authority_end(config, sent, now) };
                 Vec::new()
             }
-            (Ask::Group, MetaReply::Range { items, .. }) => {
-                self.group = Some(exactly(items, GROUP_KEY).0.and_then(|item| Group::parse(&item.value)));
-                self.on_asked(config, now)
+            // A comparison may have failed, or there are more old copies to drop.
+            (Grant { .. } | Register { .. } | DropOldCopies, _, Granting | Writing) => {
+                self.registration.forget_node_records();
+                self.retry_later(now)
             }
-            (Ask::Node, MetaReply::Range { items, .. }) if self.step == RegistrationStage::Asking => {
-                self.node = Some(exactly(items, &key::node(config.node)));
-                self.on_asked(config, now)
+            // The attempt that sent the request has been given up.
+            (Read(_) | Grant { .. } | Register { .. } | DropOldCopies, ..) => Vec::new(),
+
+            // The session that sent the request has been lost.
+            (Renew { session, .. } | Confirm { session, .. }, ..) if session != self.session => Vec::new(),
+            (Renew { .. }, MetaReply::Lease { ttl_ms: 0 }, _) => {
+                self.on_lease_lost(config, now, next_session)
             }
-            (Ask::Live, MetaReply::Range { items, .. }) if self.step == RegistrationStage::Asking => {
-                self.live = Some(parsed(items, &key::live(config.node)));
-                self.on_asked(config, now)
+            (Renew { sent, session }, MetaReply::Lease { .. }, _) => {
+                vec![RegistrarAction::Submit(Confirm { sent, session }, read(key::live(config.node)))]
             }
-            (Ask::Disk(disk), MetaReply::Range { items, revision, .. })
-                if self.step == RegistrationStage::Asking =>
-            {
-                self.heard = self.heard.max(revision);
-                self.disks.insert(disk, parsed(items, &key::disk(disk)));
-                if self.all_disks().all(|disk| self.disks.contains_key(&disk.uuid)) {
-                    self.step = RegistrationStage::Waiting(now);
-                    return self.ask(config, now);
-                }
-                Vec::new()
-            }
-            (Ask::Grant(sent), MetaReply::Lease { ttl_ms }) if self.step == RegistrationStage::Granting => {
-                let next = if ttl_ms > 0 { self.register(config, sent) } else { None };
-                if next.is_none() {
-                    self.step = retry;
-                }
-                next.into_iter().collect()
-            }
-            (Ask::Register(sent), MetaReply::Applied { revision })
-                if self.step == RegistrationStage::Writing =>
-            {
-                self.step =
-                    RegistrationStage::AwaitingView { revision, until: Self::until(config, sent, now) };
-                Vec::new()
-            }
-            (Ask::Renew(sent, session), MetaReply::Lease { ttl_ms }) if session == self.session => {
-                if ttl_ms == 0 {
-                    return self.lost(config, now, fresh);
-                }
-                let request = MetaRequest::Range { prefix: key::live(config.node), limit: 1 };
-                vec![RegistrarAction::Submit(Ask::Confirm(sent, session), request)]
-            }
-            (Ask::Confirm(sent, session), MetaReply::Range { items, .. }) if session == self.session => {
-                self.renewals = self.renewals.saturating_sub(1);
-                let (live, _) = parsed::<Live>(items, &key::live(config.node));
+            (Confirm { sent, session }, MetaReply::Range { items, .. }, _) => {
+                self.end_renewal();
+                let live = Fetched::<Live>::find(&items, &key::live(config.node)).record;
                 if live.is_some_and(|live| live.session == session) {
-                    vec![RegistrarAction::Authority(Self::until(config, sent, now))]
+                    vec![RegistrarAction::Authority(authority_end(config, sent, now))]
                 } else {
-                    self.lost(config, now, fresh)
+                    self.on_lease_lost(config, now, next_session)
                 }
             }
-            (Ask::Renew(_, session) | Ask::Confirm(_, session), _) => {
-                if session == self.session {
-                    self.renewals = self.renewals.saturating_sub(1);
-                }
+            (Renew { .. } | Confirm { .. }, ..) => {
+                self.end_renewal();
                 Vec::new()
             }
-            (Ask::News, reply) => {
-                self.news_in_flight = false;
-                if !matches!(reply, MetaReply::Applied { .. }) {
-                    self.written = None; // tried again
-                }
+
+            (UpdateLive, reply, _) => {
+                self.on_live_updated(&reply);
                 Vec::new()
             }
-            (Ask::Revoke, _) => vec![RegistrarAction::Revoked],
-            (Ask::Cluster | Ask::Group | Ask::Node | Ask::Live | Ask::Disk(_), _) => {
-                if self.step == RegistrationStage::Asking {
-                    self.step = retry;
-                }
-                Vec::new()
-            }
-            (Ask::Grant(_) | Ask::Register(_) | Ask::Leave, _) => {
-                if matches!(self.step, RegistrationStage::Granting | RegistrationStage::Writing) {
-                    // A comparison may have failed, or there is more to leave: look again.
-                    (self.node, self.live) = (None, None);
-                    self.step = retry;
-                }
-                Vec::new()
-            }
+            (Revoke, ..) => vec![RegistrarAction::Revoked],
         }
     }
 
-    fn on_cluster(
+    fn end_renewal(&mut self) {
+        self.renewals_in_flight = self.renewals_in_flight.saturating_sub(1);
+    }
+
+    fn on_live_updated(&mut self, reply: &MetaReply) {
+        holds(self.update_in_flight);
+        self.update_in_flight = false;
+
+        if !matches!(reply, MetaReply::Applied { .. }) {
+            self.published = None;
+        }
+    }
+
+    fn on_read(
         &mut self,
         config: &ControlConfig,
         now: Mono,
-        wall: WallMs,
-        items: Vec<KeyValue>,
+        key: RegistrationKey,
+        items: &[KeyValue],
+        revision: Revision,
     ) -> Vec<RegistrarAction> {
-        match parsed::<Cluster>(items, key::CLUSTER).0 {
-            Some(cluster) if cluster.id == config.cluster => {
-                self.cluster_known = true;
-                self.on_asked(config, now)
-            }
-            Some(cluster) => {
-                let (own, theirs) = (config.cluster, cluster.id);
-                vec![RegistrarAction::Fail(ControlError::OtherCluster { own, theirs })]
-            }
-            None if config.voters.iter().any(|voter| voter.node == config.node) => {
-                let cluster = Cluster { id: config.cluster, created_ms: wall.0 };
-                let Ok(value) = serde_json::to_string(&cluster) else { return Vec::new() };
-                let key = key::CLUSTER.to_owned();
-                let compares = vec![Compare::ModRevision { key: key.clone(), revision: Revision(0) }];
-                let writes = vec![Write::Put { key, value, lease: None }];
-                vec![RegistrarAction::Submit(Ask::CreateCluster, MetaRequest::Txn { compares, writes })]
-            }
-            None => {
-                // The voters are about to create it.
-                self.step = RegistrationStage::Waiting(now.plus_ms(RETRY_MS));
-                Vec::new()
-            }
-        }
-    }
-
-    fn on_asked(&mut self, config: &ControlConfig, now: Mono) -> Vec<RegistrarAction> {
-        if self.is_new() {
+        self.registration.on_read(config.node, key, items, revision);
+        if self.registration.awaits_reads_beside(key) {
             return Vec::new();
         }
-        self.step = RegistrationStage::Waiting(now);
-        self.ask(config, now)
+
+        self.stage = RegistrationStage::Waiting(now);
+        self.attempt(config, now)
+    }
+
+    /// The founding voters create `/cluster`, and other nodes wait for them.
+    fn create_cluster(&mut self, config: &ControlConfig, now: Mono, wall: WallMs) -> Vec<RegistrarAction> {
+        if !config.voters.iter().any(|voter| voter.node == config.node) {
+            return self.retry_later(now);
+        }
+
+        let compares = vec![Compare::ModRevision { key: key::CLUSTER.to_owned(), revision: Revision(0) }];
+        let writes = vec![put(key::CLUSTER.to_owned(), &Cluster { id: config.cluster, created_ms: wall.0 })];
+        vec![RegistrarAction::Submit(RegistrarRequest::CreateCluster, MetaRequest::Txn { compares, writes })]
+    }
+
+    fn register(&mut self, config: &ControlConfig, sent: Mono, now: Mono) -> Vec<RegistrarAction> {
+        let live = self.live_record();
+        let action = match self.registration.plan(config, &live, &self.live.failed) {
+            RegistrationTxn::Outdated => return self.retry_later(now),
+            RegistrationTxn::DropOldCopies(txn) => {
+                RegistrarAction::Submit(RegistrarRequest::DropOldCopies, txn)
+            }
+            RegistrationTxn::Register(txn) => {
+                RegistrarAction::Submit(RegistrarRequest::Register { sent }, txn)
+            }
+        };
+
+        self.published = Some(live);
+        self.stage = RegistrationStage::Writing;
+        vec![action]
     }
 
     /// Ends the lease, so that others take over at once.
     pub fn leave(&mut self) -> RegistrarAction {
-        let was_registered = matches!(
-            self.step,
-            RegistrationStage::Registered { .. }
-                | RegistrationStage::AwaitingView { .. }
-                | RegistrationStage::Writing
-        );
-        self.step = RegistrationStage::Left;
-        if was_registered {
-            RegistrarAction::Submit(Ask::Revoke, MetaRequest::LeaseRevoke { lease: self.session.0 })
-        } else {
-            RegistrarAction::Revoked
+        use RegistrationStage::*;
+
+        match std::mem::replace(&mut self.stage, Left) {
+            Writing | AwaitingView { .. } | Registered { .. } => RegistrarAction::Submit(
+                RegistrarRequest::Revoke,
+                MetaRequest::LeaseRevoke { lease: self.session.0 },
+            ),
+            Waiting(_) | Reading | Granting | Left => RegistrarAction::Revoked,
         }
     }
 }
 
-/// A key among those that begin like it, and its revision: 0 if it is not there.
-fn exactly(items: Vec<KeyValue>, key: &str) -> (Option<KeyValue>, Revision) {
-    let item = items.into_iter().find(|item| item.key == key);
-    let revision = item.as_ref().map_or(Revision(0), |item| item.mod_revision);
-    (item, revision)
+/// A linearizable read of one key.
+fn read(key: String) -> MetaRequest {
+    MetaRequest::Range { prefix: key, limit: 1 }
 }
 
-/// The same with its value, if that can be read.
-fn parsed<T: serde::de::DeserializeOwned>(items: Vec<KeyValue>, key: &str) -> (Option<T>, Revision) {
-    let (item, revision) = exactly(items, key);
-    (item.and_then(|item| serde_json::from_str(&item.value).ok()), revision)
+/// The end of the authority that a renewal gives which was sent at `sent`.
+fn authority_end(config: &ControlConfig, sent: Mono, now: Mono) -> Mono {
+    let mut end = sent.plus_ms(authority_ms(config.lease_ttl_ms));
+    if config.planted.has(Bug::LeaseWithoutMargin) {
+        end = now.plus_ms(config.lease_ttl_ms);
+    }
+    end
 }
 
 /// How much of a lease its owner uses.

@@ -4,13 +4,20 @@
 //! lease, tells the data cores which PGs they take part in, carries what their primaries want into the
 //! metadata, serves clients and tools, and runs the director on the node whose voter leads.
 //!
-//! Start reading at `core`: the events, and who handles them. `lease` is how a node comes to have
-//! authority; `director::decide` is what a PG's next configuration is: everything that keeps data safe
-//! across failures is in these two, and in `claims`, which keeps out disks that are not what they were.
-//! `server` and `http` face untrusted peers, `secrets` says whom they let in, `pages` is what `http` shows. The parsed map and the
-//! transactions of administrators are the package `meta`. `reconciler` has the data of dead nodes re-replicated.
-//! `voters` follows changes of who keeps the metadata,
-//! `own_group` says whose the node is and what happens while it has no metadata, `awaited` what a start waits for.
+//! Start reading at `core`, which routes the events, and at `drive`, which runs the parts between them. A part keeps its own
+//! state, and its `plan` returns the metadata request that is due.
+//!
+//! | subject | modules |
+//! |---|---|
+//! | what keeps data safe across failures | `lease`, `registration`, `claims`, `fence`, `barrier`, `director::decide` |
+//! | the route to the metadata | `voters`, `links`, `own_group`, `mirror` |
+//! | the data cores | `feed`, `pg_requests`, `scrubs`, `stats`, `quotas` |
+//! | the node's disks | `own_slices`, `opening`, `new_disks`, `damaged` |
+//! | untrusted peers | `server`, `secrets`, `pages` |
+//! | the leader's work | `director`, `reconciler`, `retention`, `expiry` |
+//! | lost metadata | `copies`, `restored`, `restoring` |
+//!
+//! The parsed map and the transactions of administrators are in the package `meta`.
 //!
 //! The package knows the environment's traits only; the simulator runs this very code.
 
@@ -31,11 +38,11 @@ mod feed;
 mod fence;
 mod frames;
 mod health;
+mod identity;
 mod layout;
 mod layout_metrics;
 mod lease;
 mod links;
-mod me;
 mod metrics;
 mod mirror;
 mod mounts;
@@ -50,6 +57,7 @@ mod problem_metrics;
 mod quotas;
 mod readers;
 pub mod reconciler;
+mod records;
 mod registration;
 pub mod restored;
 mod restoring;
@@ -63,12 +71,13 @@ mod spindles;
 mod splits;
 mod stats;
 mod stop;
+mod units;
 mod voters;
 
 pub use clock::CLOCK_INTERVAL_MS;
 pub use config::{
     Awaited, CONNS_MAX, ControlConfig, ControlError, ControlStatus, DRIFT_MARGIN_PERCENT, DiskLabel,
-    LEASE_RENEW_MS, LEASE_TTL_MS, LinksPage, MetaRegion, Phase, Problem, StatusInner, Voter,
+    LEASE_RENEW_MS, LEASE_TTL_MS, LinksPage, MetaRegion, Phase, StartupProblem, StatusInner, Voter,
 };
 pub use copies::MetaCopy;
 pub use core::ControlCore;

@@ -2,8 +2,8 @@
 //! voter at a time, for everything (`uplink`).
 
 use crate::config::{RECONNECT_MAX_MS, RECONNECT_MIN_MS, Voter};
-use crate::frames::{self, Received};
-use crate::me::NodeIdentity;
+use crate::frames::{self, ControlFrame};
+use crate::identity::NodeIdentity;
 use reactor::session::{self, Backoff, Refusal, Stage};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use wire::access::Key;
@@ -12,10 +12,10 @@ use wire::{GroupId, NodeId};
 
 mod uplink;
 
-pub use uplink::{Uplink, UplinkOut};
+pub use uplink::{Uplink, UplinkCandidates, UplinkEvent};
 
 /// How long a voter may take to answer a hello, in milliseconds.
-const GREETING_MS: u64 = 1_000;
+const HELLO_TIMEOUT_MS: u64 = 1_000;
 
 const RECONNECT: Backoff = Backoff { min_ms: RECONNECT_MIN_MS, max_ms: RECONNECT_MAX_MS };
 
@@ -37,8 +37,8 @@ pub struct Link {
 
 /// What a frame has brought.
 #[derive(Debug)]
-pub enum Linked {
-    /// Nothing to tell.
+pub enum LinkEvent {
+    /// The link has handled the frame itself.
     Nothing,
     /// The link can be used from now on.
     Up,
@@ -49,12 +49,12 @@ pub enum Linked {
 }
 
 impl Link {
-    /// Not connected.
+    /// A link that connects at its first tick.
     pub fn new(voter: Voter) -> Self {
         Self { voter, session: session::Link::default(), mismatch: false, incarnation: 0, greeted_as: None }
     }
 
-    /// After `closed`: the next connection is to another voter, at this time.
+    /// After `on_closed`: the next connection is to another voter, at this time.
     fn move_to(&mut self, voter: Voter, at: Mono) {
         let failures = self.session.failures;
         *self = Self::new(voter);
@@ -69,8 +69,8 @@ impl Link {
         }
     }
 
-    /// This node calls with this secret from now on. A connection that it ends itself makes nobody take the voter for gone.
-    pub fn call_with(&mut self, env: &mut dyn Env, key: Option<Key>) {
+    /// Authenticates with this key from now on. The link ends its connection itself, so that the voter does not count as gone.
+    pub fn set_key(&mut self, env: &mut dyn Env, key: Option<Key>) {
         if self.session.outdated(key).is_some() {
             self.drop_connection(env);
         }
@@ -105,22 +105,22 @@ impl Link {
         if matches!(self.session.stage(), Stage::Down { retry_at } if env.now() >= retry_at) {
             self.session.connect(env, self.voter.addr);
         }
-        self.session.expire_hello(env, GREETING_MS);
+        self.session.expire_hello(env, HELLO_TIMEOUT_MS);
     }
 
     /// The connection is established.
-    pub fn connected(&mut self, env: &mut dyn Env, me: &NodeIdentity) {
+    pub fn on_connected(&mut self, env: &mut dyn Env, me: &NodeIdentity) {
         if self.session.connected(env, &me.identity(), self.incarnation + 1) {
             self.incarnation += 1;
-            self.greeted_as = me.belongs;
+            self.greeted_as = me.group_id;
         }
     }
 
     /// The connection has ended. True when the host says that nothing listens there, or that the process has gone.
-    pub fn closed(&mut self, env: &mut dyn Env, reason: CloseReason) -> bool {
+    pub fn on_closed(&mut self, env: &mut dyn Env, reason: CloseReason) -> bool {
         let mismatch = std::mem::take(&mut self.mismatch);
         let pause_ms = if mismatch { MISMATCH_PAUSE_MS } else { RECONNECT.pause_ms(self.session.failures) };
-        // While the pause still grows: once it has not helped a few times, saying it again will not either.
+        // Only the first attempts are logged, while the pause still grows.
         if let CloseReason::Protocol(error) = reason
             && pause_ms < RECONNECT.max_ms
         {
@@ -131,28 +131,30 @@ impl Link {
     }
 
     /// A frame arrived.
-    pub fn frame(&mut self, env: &mut dyn Env, me: &NodeIdentity, frame: &Frame) -> Linked {
-        let Some(conn) = self.session.ready() else { return self.answered(env, me, frame) };
+    pub fn on_frame(&mut self, env: &mut dyn Env, me: &NodeIdentity, frame: &Frame) -> LinkEvent {
+        let Some(conn) = self.session.ready() else { return self.on_hello_reply(env, me, frame) };
         match frames::decode(frame) {
-            Ok(Received::Control(msg)) => return Linked::Message(msg),
-            Ok(Received::Pong) => {}
-            Ok(Received::Ping(header)) => {
+            Ok(ControlFrame::Control(msg)) => return LinkEvent::Message(msg),
+            Ok(ControlFrame::Pong) => {}
+            Ok(ControlFrame::Ping(header)) => {
+                // A pong that finds no room is lost, like one on the network.
                 let _ = env.send(conn, frames::pong(&header));
             }
             Err(_) => self.drop_connection(env),
         }
-        Linked::Nothing
+        LinkEvent::Nothing
     }
 
-    fn answered(&mut self, env: &mut dyn Env, me: &NodeIdentity, frame: &Frame) -> Linked {
+    fn on_hello_reply(&mut self, env: &mut dyn Env, me: &NodeIdentity, frame: &Frame) -> LinkEvent {
         let Voter { node, addr } = self.voter;
         let Some(answer) = self.session.answered(env, &me.identity(), Some(node), frame) else {
-            return Linked::Nothing;
+            return LinkEvent::Nothing;
         };
         let Err(refusal) = answer else {
             self.session.failures = 0;
-            return Linked::Up;
+            return LinkEvent::Up;
         };
+
         match refusal {
             Refusal::TooOld => {
                 tracing::error!(voter = %node, "this voter's version knows no snapshots or no erasure-coded pools: it stays out until it is upgraded");
@@ -160,16 +162,19 @@ impl Link {
             Refusal::OtherNode(found) => {
                 tracing::error!(%addr, expected = %node, ?found, "another node answers at a voter's address");
             }
+            // The other refusals are left to the link's owner.
             _ => {}
         }
+
         if matches!(refusal, Refusal::OtherGroup(_) | Refusal::TooOld) {
             // The pauses after that one are the longest of `RECONNECT`.
-            (self.mismatch, self.session.failures) = (true, u32::MAX);
+            self.mismatch = true;
+            self.session.failures = u32::MAX;
         }
-        Linked::Refused(refusal)
+        LinkEvent::Refused(refusal)
     }
 
-    /// Sends, if that is possible now.
+    /// Returns whether the message could be sent now. It is not kept otherwise.
     pub fn send(&self, env: &mut dyn Env, msg: &ControlMsg) -> bool {
         let Some(conn) = self.session.ready() else { return false };
         frames::control(msg).is_some_and(|frame| env.send(conn, frame).is_ok())

@@ -99,9 +99,9 @@ impl ControlMetrics {
             denied: {
                 let help = "Connections and requests that were refused for their key, by reason.";
                 let all = prometheus::IntCounterVec::new(Opts::new("drystone_denied_total", help), &["why"])?;
-                wire::access::Denial::ALL
-                    .iter()
-                    .for_each(|why| all.with_label_values(&[why.label()]).reset());
+                for why in &wire::access::Denial::ALL {
+                    all.with_label_values(&[why.label()]).reset();
+                }
                 registered(registry, all)?
             },
             loop_lag: float(
@@ -152,6 +152,7 @@ impl ControlMetrics {
             space: crate::space_metrics::SpaceMetrics::new(registry)?,
             registry: registry.clone(),
         };
+
         labelled("drystone_build_info", "Software version; always 1.", "version")?
             .with_label_values(&[version])
             .set(1);
@@ -176,6 +177,7 @@ impl ControlMetrics {
         for (flag, on) in settings.flags() {
             self.flags.with_label_values(&[flag]).set(i64::from(on));
         }
+
         for (threshold, percent) in [
             ("nearfull", settings.nearfull_percent),
             ("backfillfull", settings.backfillfull_percent),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::rc::Rc;
 use wire::Revision;
-use wire::control::{Change, KeyValue};
+use wire::control::{Change, Compare, KeyValue, Write};
 use wire::subscription::Difference;
 
 /// All keys as of one revision.
@@ -34,6 +34,27 @@ impl Mirror {
         self.items.get(key).map(Rc::as_ref)
     }
 
+    /// The revision that last wrote a key, or 0 if the key does not exist.
+    pub fn revision_of(&self, key: &str) -> Revision {
+        self.get(key).map_or(Revision(0), |item| item.mod_revision)
+    }
+
+    /// Holds while the store has the key as it is here, or lacks it too.
+    pub fn unchanged(&self, key: &str) -> Compare {
+        Compare::ModRevision { key: key.to_owned(), revision: self.revision_of(key) }
+    }
+
+    /// Whether a write would leave the keys as they are.
+    pub fn reflects(&self, write: &Write) -> bool {
+        match write {
+            Write::Put { key, value, lease } => {
+                self.get(key).is_some_and(|item| item.value == *value && item.lease == *lease)
+            }
+            Write::Delete { key } => self.get(key).is_none(),
+            Write::DeletePrefix { prefix } => self.range(prefix).next().is_none(),
+        }
+    }
+
     /// All keys with a prefix, in order. Handles are shared: a snapshot for a subscriber is cheap and
     /// stays as it is while the mirror goes on.
     pub fn range<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Rc<KeyValue>> + 'a {
@@ -43,7 +64,7 @@ impl Mirror {
             .map(|(_, item)| item)
     }
 
-    /// Takes over some of the changes of the next revision. Until `finish` the mirror is between two
+    /// Applies some of the changes of the next revision. Until `finish` the mirror is between two
     /// revisions and not ready.
     pub fn apply(&mut self, changes: &[Change]) {
         self.ready = false;
@@ -61,7 +82,7 @@ impl Mirror {
         }
     }
 
-    /// All changes up to this revision have been taken over.
+    /// All changes up to this revision have been applied.
     pub fn finish(&mut self, revision: Revision) {
         self.revision = self.revision.max(revision);
         self.ready = true;

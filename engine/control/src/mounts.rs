@@ -1,11 +1,12 @@
 //! Publishes which file systems this node's clients have mounted, so that every node knows when a mount waits for a leader.
 
 use crate::mirror::Mirror;
+use crate::records::{put_leased, while_live};
 use meta::mounts::NodeMounts;
 use placement::{files, key};
 use reactor::Mono;
-use reactor::invariant::OrBug;
-use wire::control::{Compare, MetaRequest, Write};
+use reactor::invariant::holds;
+use wire::control::MetaRequest;
 use wire::{NodeId, SessionId};
 
 /// The time between two counts of the mounts, in milliseconds. Only a change is written.
@@ -39,18 +40,18 @@ impl MountPublisher {
             return None;
         }
 
-        let value = serde_json::to_string(&mounts()).ok().or_bug()?;
-        let lease = Some(session.0);
-        if published.is_some_and(|old| old.value == value && old.lease == lease) {
+        let write = put_leased(name, &mounts(), session);
+        if mirror.reflects(&write) {
             return None;
         }
 
         self.in_flight = true;
-        let compares = vec![Compare::Bound { key: key::live(node), lease: session.0 }];
-        Some(MetaRequest::Txn { compares, writes: vec![Write::Put { key: name, value, lease }] })
+        let compares = vec![while_live(node, session)];
+        Some(MetaRequest::Txn { compares, writes: vec![write] })
     }
 
     pub(crate) fn on_reply(&mut self) {
+        holds(self.in_flight);
         self.in_flight = false;
     }
 }

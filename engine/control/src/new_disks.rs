@@ -11,22 +11,32 @@
 //! retired disk is off the map its node reports nothing more of it: no failure, no used space, no metrics. *Limits:* 64 disks
 //! per process; 128 operations in flight on each; a late drive is not polled; a disk that was refused after it had been
 //! opened stays locked until its node starts again.
+//!
+//! # Invariants
+//!
+//! - A disk enters the node's configuration only when the view shows it as claimed by this process.
+//! - A request has at most one transaction in flight, and is not forgotten before the reply.
+//! - Every slice that was opened for a request either becomes the node's or is given up.
 
-use crate::claims::{self, Generations, Refusal};
+use crate::claims::{self, DiskRefusal, Generations};
 use crate::core::ControlCore;
 use crate::drive::Requester;
+use crate::feed::Feed;
+use crate::layout::traits_of;
 use crate::lease::RETRY_MS;
-use crate::stop::Stop;
+use crate::records::{put, while_live};
+use crate::stop::StopStage;
 use engine::ToData;
 use engine::msg::{Fault, Opened, OpenedDisk};
 use placement::{Disk, NewDisk, Node, key};
+use reactor::invariant::{OrBug, holds};
 use reactor::{Env, Mono};
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{CoreId, DiskUuid, NodeId, SliceId};
 
-/// Requests looked at, of one node: an administrator has a hand full of new disks at a time.
+/// The requests that a node works on at once: an administrator has a handful of new disks at a time.
 pub const NEW_DISKS_MAX: usize = 16;
 
 /// Why a running node does not take a disk.
@@ -44,7 +54,7 @@ pub enum NewDiskError {
     },
     /// It is not what the cluster remembers.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] DiskRefusal),
     /// It cannot be opened.
     #[error("{0}")]
     Unopened(String),
@@ -60,235 +70,258 @@ pub enum NewDiskError {
     },
 }
 
-/// How far one is.
-enum Stage {
-    /// It is being opened.
+/// What each slice of a new disk has reported so far.
+type SliceResults = BTreeMap<SliceId, Result<Opened, String>>;
+
+enum NewDiskStage {
+    /// The device is being opened.
     Wanted,
-    /// Its slices are being opened; what they have said, and whose they are.
-    Opening { disk: Disk, opened: BTreeMap<SliceId, Result<Opened, String>> },
-    /// The request is to be told.
+    /// The data cores are opening the slices.
+    Opening { disk: Disk, opened: SliceResults },
+    /// The reason has to be written into the request.
     Refused(String),
 }
 
 struct DiskRequest {
     ticket: u64,
-    stage: Stage,
+    stage: NewDiskStage,
     in_flight: bool,
     not_before: Mono,
+}
+
+impl DiskRequest {
+    fn opens(&self, slice: SliceId) -> bool {
+        matches!(&self.stage, NewDiskStage::Opening { disk, .. } if disk.slices.iter().any(|own| own.id == slice))
+    }
 }
 
 #[derive(Default)]
 pub(crate) struct NewDisks {
     requests: BTreeMap<DiskUuid, DiskRequest>,
-    /// Slices of the data cores that are not the node's: opened for nothing, or of a disk that was retired since.
-    turned_away: BTreeSet<SliceId>,
-    tickets: u64,
+    /// The slices of disks that were refused after they had been opened, or that have been retired.
+    abandoned: BTreeSet<SliceId>,
+    last_ticket: u64,
 }
 
 impl NewDisks {
-    /// A slice has opened or failed; whether it is one of a disk that is not the node's yet.
-    pub(crate) fn heard(&mut self, slice: SliceId, result: Result<Opened, String>) -> bool {
-        for pending in self.requests.values_mut() {
-            if let Stage::Opening { disk, opened } = &mut pending.stage
-                && disk.slices.iter().any(|own| own.id == slice)
-            {
-                opened.insert(slice, result);
-                return true;
-            }
-        }
-        self.turned_away.contains(&slice)
+    /// Whether a data core's slice is not the node's yet, or no longer.
+    pub(crate) fn is_unregistered(&self, slice: SliceId) -> bool {
+        self.abandoned.contains(&slice) || self.requests.values().any(|request| request.opens(slice))
     }
 
-    /// The disk of a slice is no longer the node's: what its core still says of it means nothing.
-    pub(crate) fn turned_away(&mut self, slice: SliceId) {
-        self.turned_away.insert(slice);
+    /// From now on, reports about this slice are ignored.
+    pub(crate) fn abandon_slice(&mut self, slice: SliceId) {
+        self.abandoned.insert(slice);
     }
 
-    /// Whether a slice of this process is nobody's.
-    pub(crate) fn is_strange(&self, slice: SliceId) -> bool {
-        let of = |pending: &DiskRequest| match &pending.stage {
-            Stage::Opening { disk, .. } => disk.slices.iter().any(|own| own.id == slice),
-            _ => false,
+    /// Has the data cores open the slices of a disk whose device is open.
+    pub(crate) fn on_disk_opened(
+        &mut self,
+        feed: &mut Feed,
+        ticket: u64,
+        result: Result<OpenedDisk, String>,
+    ) {
+        // The request may have been withdrawn meanwhile.
+        let Some((uuid, request)) = self.requests.iter_mut().find(|(_, request)| request.ticket == ticket)
+        else {
+            return;
         };
-        self.turned_away.contains(&slice) || self.requests.values().any(of)
+
+        request.stage = match result {
+            Ok(opened) if opened.disk.uuid == *uuid => {
+                tracing::info!(disk = %uuid, path = opened.disk.path, "opening the slices of a new disk");
+                for (core, slices) in opened.slices {
+                    feed.send(core, ToData::OpenSlices { slices });
+                }
+                NewDiskStage::Opening { disk: opened.disk, opened: SliceResults::new() }
+            }
+            Ok(opened) => NewDiskStage::Refused(format!("there is disk {} now", opened.disk.uuid)),
+            Err(why) => NewDiskStage::Refused(NewDiskError::Unopened(why).to_string()),
+        };
     }
 
-    /// A transaction about it has been answered.
+    /// An unregistered slice has opened or failed.
+    pub(crate) fn on_slice_opened(&mut self, slice: SliceId, result: Result<Opened, String>) {
+        if let Some(request) = self.requests.values_mut().find(|request| request.opens(slice))
+            && let NewDiskStage::Opening { opened, .. } = &mut request.stage
+        {
+            opened.insert(slice, result);
+        }
+    }
+
     pub(crate) fn on_reply(&mut self, disk: DiskUuid, reply: &MetaReply, now: Mono) {
-        if let Some(pending) = self.requests.get_mut(&disk) {
-            pending.in_flight = false;
-            if !matches!(reply, MetaReply::Applied { .. }) {
-                pending.not_before = now.plus_ms(RETRY_MS);
+        let Some(request) = self.requests.get_mut(&disk).or_bug() else { return };
+        holds(request.in_flight);
+        request.in_flight = false;
+
+        if !matches!(reply, MetaReply::Applied { .. }) {
+            request.not_before = now.plus_ms(RETRY_MS);
+        }
+    }
+
+    fn begin(&mut self, disk: DiskUuid, stage: NewDiskStage) {
+        self.last_ticket += 1;
+        let request = DiskRequest { ticket: self.last_ticket, stage, in_flight: false, not_before: Mono(0) };
+        self.requests.insert(disk, request);
+    }
+
+    /// Refuses a disk, and gives up the slices that were opened for it.
+    fn refuse(&mut self, feed: &mut Feed, uuid: DiskUuid, why: &str) {
+        let Some(request) = self.requests.get_mut(&uuid).or_bug() else { return };
+        let before = std::mem::replace(&mut request.stage, NewDiskStage::Refused(why.to_owned()));
+
+        if let NewDiskStage::Opening { disk, .. } = before {
+            for slice in disk.slices {
+                self.abandoned.insert(slice.id);
+                let msg = ToData::GiveUp { slice: slice.id, why: why.into(), fault: Fault::Refused };
+                feed.send(CoreId(slice.core), msg);
             }
         }
     }
 }
 
 impl ControlCore {
-    /// What became of a disk that was wanted.
-    pub(crate) fn disk_opened(&mut self, ticket: u64, result: Result<OpenedDisk, String>) {
-        let Some((uuid, pending)) =
-            self.new_disks.requests.iter_mut().find(|(_, pending)| pending.ticket == ticket)
-        else {
-            return;
-        };
-        let opened = match result {
-            Ok(opened) if opened.disk.uuid == *uuid => opened,
-            Ok(opened) => {
-                pending.stage = Stage::Refused(format!("there is disk {} now", opened.disk.uuid));
-                return;
-            }
-            Err(why) => {
-                pending.stage = Stage::Refused(NewDiskError::Unopened(why).to_string());
-                return;
-            }
-        };
-        tracing::info!(disk = %uuid, path = opened.disk.path, "opening the slices of a new disk");
-        pending.stage = Stage::Opening { disk: opened.disk, opened: BTreeMap::new() };
-        for (core, slices) in opened.slices {
-            self.feed.order(core, ToData::OpenSlices { slices });
-        }
-    }
-
-    /// Does what is due.
+    /// Follows the administrators' requests for this node.
     pub(crate) fn plan_new_disks(&mut self, env: &mut dyn Env) {
-        if self.stop != Stop::No || !self.mirror.is_ready() {
+        if self.stop != StopStage::Running || !self.mirror.is_ready() {
             return;
         }
-        let prefix = key::new_disks_of(self.config.node);
-        let pending = |uuid: &str, value: &str| Some((uuid.parse().ok()?, serde_json::from_str(value).ok()?));
-        let asked: BTreeMap<DiskUuid, NewDisk> = self
-            .mirror
-            .range(&prefix)
-            .filter_map(|item| pending(item.key.strip_prefix(&prefix)?, &item.value))
-            .take(NEW_DISKS_MAX)
-            .collect();
-        if asked.is_empty() && self.new_disks.requests.is_empty() {
+
+        let mut stored = self.stored_disk_requests();
+        if stored.is_empty() && self.new_disks.requests.is_empty() {
             return;
         }
-        let over = |(uuid, pending): (&DiskUuid, &DiskRequest)| {
-            (!pending.in_flight && asked.get(uuid).is_none_or(|new| new.refused.is_some())).then_some(*uuid)
-        };
-        let over: Vec<DiskUuid> = self.new_disks.requests.iter().filter_map(over).collect();
-        over.into_iter().for_each(|uuid| self.end_request(uuid));
-        for (uuid, new) in asked.into_iter().filter(|(_, new)| new.refused.is_none()) {
+        stored.retain(|_, new| new.refused.is_none());
+
+        let idle = self.new_disks.requests.iter().filter(|(_, request)| !request.in_flight);
+        let ended: Vec<DiskUuid> =
+            idle.map(|(uuid, _)| *uuid).filter(|uuid| !stored.contains_key(uuid)).collect();
+        for uuid in ended {
+            self.end_request(uuid);
+        }
+
+        for (uuid, new) in stored {
             if !self.new_disks.requests.contains_key(&uuid) {
                 self.begin_request(uuid, &new);
             }
-            self.further_request(env, uuid, new);
+            self.advance_request(env, uuid, new);
         }
-        self.tell_wanted();
+        self.publish_wanted_disks();
+    }
+
+    fn stored_disk_requests(&self) -> BTreeMap<DiskUuid, NewDisk> {
+        let prefix = key::new_disks_of(self.config.node);
+        let requests = self.mirror.range(&prefix).filter_map(|item| {
+            let uuid = item.key.strip_prefix(&prefix)?.parse().ok()?;
+            Some((uuid, serde_json::from_str(&item.value).ok()?))
+        });
+        requests.take(NEW_DISKS_MAX).collect()
     }
 
     fn begin_request(&mut self, disk: DiskUuid, new: &NewDisk) {
-        self.new_disks.tickets += 1;
-        let stage = match self.may_come(disk) {
-            Ok(()) => Stage::Wanted,
-            Err(error) => Stage::Refused(error.to_string()),
-        };
         tracing::info!(%disk, path = new.path, "a new disk");
-        let ticket = self.new_disks.tickets;
-        self.new_disks
-            .requests
-            .insert(disk, DiskRequest { ticket, stage, in_flight: false, not_before: Mono(0) });
+        let stage = match self.precheck_disk(disk) {
+            Ok(()) => NewDiskStage::Wanted,
+            Err(error) => NewDiskStage::Refused(error.to_string()),
+        };
+        self.new_disks.begin(disk, stage);
     }
 
-    /// What is known of a disk before it is opened.
-    fn may_come(&self, disk: DiskUuid) -> Result<(), NewDiskError> {
+    /// Makes the checks for which a disk need not be open.
+    fn precheck_disk(&self, disk: DiskUuid) -> Result<(), NewDiskError> {
         let node = self.config.node;
         let known = self.view.disk(disk).map(|(record, _)| record);
         let empty = Disk { uuid: disk, path: String::new(), slices: Vec::new() };
         claims::judge(node, self.registrar.process(), &empty, &Generations::new(), known)?;
-        match self.config.disks.iter().find(|own| own.uuid == disk) {
+        match self.config.disk(disk) {
             Some(own) => Err(NewDiskError::Twice { node, disk, path: own.path.clone() }),
             None => Ok(()),
         }
     }
 
-    /// The next step of a request that stands.
-    fn further_request(&mut self, env: &mut dyn Env, uuid: DiskUuid, new: NewDisk) {
-        let registered = self.registrar.is_registered();
-        let Some(pending) = self.new_disks.requests.get_mut(&uuid) else { return };
-        if pending.in_flight || env.now() < pending.not_before || !registered {
+    /// Registers the disk once all its slices have reported, or writes into the request why it is refused.
+    fn advance_request(&mut self, env: &mut dyn Env, uuid: DiskUuid, new: NewDisk) {
+        let Some(request) = self.new_disks.requests.get(&uuid).or_bug() else { return };
+        if request.in_flight || env.now() < request.not_before || !self.registrar.is_registered() {
             return;
         }
-        if let Stage::Opening { disk, opened } = &pending.stage {
-            if disk.slices.iter().any(|slice| !opened.contains_key(&slice.id)) {
-                return;
-            }
-            match self.registration_of(uuid) {
-                Ok(Some(request)) => return self.ask_for(env, uuid, request),
-                Ok(None) => return, // the map is not complete yet
-                Err(error) => self.turn_away(uuid, &error),
-            }
-        }
-        let Some(DiskRequest { stage: Stage::Refused(why), .. }) = self.new_disks.requests.get(&uuid) else {
-            return;
-        };
-        tracing::error!(disk = %uuid, path = new.path, why, "a new disk is refused");
-        let (key, refused) = (key::new_disk(self.config.node, uuid), Some(why.clone()));
-        let Ok(value) = serde_json::to_string(&NewDisk { refused, ..new }) else { return };
-        let compares = vec![Compare::Exists { key: key.clone() }];
-        let writes = vec![Write::Put { key, value, lease: None }];
-        self.ask_for(env, uuid, MetaRequest::Txn { compares, writes });
-    }
 
-    fn ask_for(&mut self, env: &mut dyn Env, uuid: DiskUuid, request: MetaRequest) {
-        if let Some(pending) = self.new_disks.requests.get_mut(&uuid) {
-            pending.in_flight = true;
-            self.ask(env, Requester::NewDisk(uuid), request);
+        let outcome = match &request.stage {
+            NewDiskStage::Wanted => Ok(None),
+            NewDiskStage::Opening { disk, opened } => {
+                self.registration_of(disk, opened).map_err(|error| error.to_string())
+            }
+            NewDiskStage::Refused(why) => Err(why.clone()),
+        };
+
+        let txn = match outcome {
+            Ok(None) => return,
+            Ok(Some(registration)) => registration,
+            Err(why) => {
+                tracing::error!(disk = %uuid, path = new.path, why, "a new disk is refused");
+                self.new_disks.refuse(&mut self.feed, uuid, &why);
+
+                let key = key::new_disk(self.config.node, uuid);
+                let compares = vec![Compare::Exists { key: key.clone() }];
+                MetaRequest::Txn { compares, writes: vec![put(key, &NewDisk { refused: Some(why), ..new })] }
+            }
+        };
+
+        if let Some(request) = self.new_disks.requests.get_mut(&uuid).or_bug() {
+            request.in_flight = true;
+            self.submit(env, Requester::NewDisk(uuid), txn);
         }
     }
 
     /// The transaction that makes a disk the node's. It compares what the judgement was made from, and that this very
-    /// process still has its lease.
-    fn registration_of(&self, uuid: DiskUuid) -> Result<Option<MetaRequest>, NewDiskError> {
-        let Some(DiskRequest { stage: Stage::Opening { disk, opened }, .. }) =
-            self.new_disks.requests.get(&uuid)
-        else {
-            return Ok(None);
-        };
-        let (node, process) = (self.config.node, self.registrar.process());
+    /// process still has its lease. `None` while a slice has not reported, or the node's record cannot be read.
+    fn registration_of(
+        &self,
+        disk: &Disk,
+        opened: &SliceResults,
+    ) -> Result<Option<MetaRequest>, NewDiskError> {
+        let results: Option<Vec<_>> = disk.slices.iter().map(|slice| opened.get(&slice.id)).collect();
+        let Some(results) = results else { return Ok(None) };
+
+        let uuid = disk.uuid;
         let mut disk = disk.clone();
         let mut generations = Generations::new();
-        for slice in &mut disk.slices {
-            match opened.get(&slice.id) {
-                Some(Ok(opened)) => {
-                    slice.size_bytes = opened.size_bytes;
-                    generations.insert(slice.id, opened.generation);
-                }
-                Some(Err(why)) => {
-                    return Err(NewDiskError::Slice { disk: uuid, slice: slice.id, why: why.clone() });
-                }
-                None => return Ok(None),
-            }
+        for (slice, result) in disk.slices.iter_mut().zip(results) {
+            let opened =
+                result.clone().map_err(|why| NewDiskError::Slice { disk: uuid, slice: slice.id, why })?;
+            slice.size_bytes = opened.size_bytes;
+            generations.insert(slice.id, opened.generation);
         }
-        let (disk_key, node_key, request_key) = (key::disk(uuid), key::node(node), key::new_disk(node, uuid));
-        let revision = |key: &str| self.mirror.get(key).map_or(wire::Revision(0), |item| item.mod_revision);
+
+        let node = self.config.node;
+        let process = self.registrar.process();
         let known = self.view.disk(uuid).map(|(record, _)| record);
         claims::judge(node, process, &disk, &generations, known)?;
-        let Some(item) = self.mirror.get(&node_key) else { return Ok(None) };
-        let Ok(mut record) = serde_json::from_str::<Node>(&item.value) else { return Ok(None) };
         let claim = claims::record(node, process, &disk, &generations, known);
+
+        let Some(item) = self.mirror.get(&key::node(node)) else { return Ok(None) };
+        let Ok(mut record) = serde_json::from_str::<Node>(&item.value) else { return Ok(None) };
         record.problems = self.problems_without(Some(self.configured_path(uuid, &disk.path)));
         record.disks.retain(|other| other.uuid != uuid);
         record.disks.push(disk);
-        let (Ok(value), Some(claim)) = (serde_json::to_string(&record), claims::put(uuid, &claim)) else {
-            return Ok(None);
-        };
+
         let mut compares = vec![
-            Compare::Exists { key: request_key.clone() },
-            Compare::Bound { key: key::live(node), lease: self.registrar.session().0 },
-            Compare::ModRevision { revision: revision(&node_key), key: node_key.clone() },
-            Compare::ModRevision { revision: revision(&disk_key), key: disk_key },
+            Compare::Exists { key: key::new_disk(node, uuid) },
+            while_live(node, self.registrar.session()),
+            self.mirror.unchanged(&key::node(node)),
+            self.mirror.unchanged(&key::disk(uuid)),
         ];
-        let mut writes =
-            vec![Write::Put { key: node_key, value, lease: None }, claim, Write::Delete { key: request_key }];
-        let found = self.config.status.traits(uuid);
-        let (compare, write) =
-            found.and_then(|found| crate::layout::traits_of(&self.view, &self.mirror, uuid, &found)).unzip();
-        compares.extend(compare);
-        writes.extend(write);
+        let mut writes = vec![
+            put(key::node(node), &record),
+            put(key::disk(uuid), &claim),
+            Write::Delete { key: key::new_disk(node, uuid) },
+        ];
+        if let Some(found) = self.config.status.traits(uuid)
+            && let Some(traits) = traits_of(&self.view, &self.mirror, uuid, &found)
+        {
+            compares.push(traits.compare);
+            writes.push(traits.write);
+        }
         Ok(Some(MetaRequest::Txn { compares, writes }))
     }
 
@@ -304,64 +337,55 @@ impl ControlCore {
         }
     }
 
-    /// A request that is not there any more: fulfilled, or given up.
+    /// Forgets a request that has been fulfilled, refused or withdrawn.
     fn end_request(&mut self, uuid: DiskUuid) {
-        let (node, process) = (self.config.node, self.registrar.process());
-        let claimed = self.view.disk(uuid).is_some_and(|(record, _)| {
-            record.node == node && record.process == process && record.retired.is_none()
+        let node = self.config.node;
+        let is_claimed = self.view.disk(uuid).is_some_and(|(record, _)| {
+            record.node == node && record.process == self.registrar.process() && record.retired.is_none()
         });
-        let has = |record: &Node| record.disks.iter().any(|disk| disk.uuid == uuid);
-        let registered = claimed && self.view.nodes().get(&node).is_some_and(has);
-        if !registered {
-            self.turn_away(uuid, &NewDiskError::Unopened("the request was withdrawn".into()));
+        let lists_disk = |record: &Node| record.disks.iter().any(|disk| disk.uuid == uuid);
+        if !is_claimed || !self.view.nodes().get(&node).is_some_and(lists_disk) {
+            self.new_disks.refuse(&mut self.feed, uuid, "the request was withdrawn");
         }
-        let Some(pending) = self.new_disks.requests.remove(&uuid) else { return };
-        let Stage::Opening { disk, opened } = pending.stage else { return };
-        tracing::info!(disk = %uuid, path = disk.path, "a new disk serves");
-        let registered =
-            self.view.nodes().get(&node).map(|record| record.problems.as_slice()).unwrap_or_default();
+
+        if let Some(request) = self.new_disks.requests.remove(&uuid).or_bug()
+            && let NewDiskStage::Opening { disk, opened } = request.stage
+        {
+            self.adopt_disk(disk, opened);
+        }
+    }
+
+    fn adopt_disk(&mut self, disk: Disk, opened: SliceResults) {
+        tracing::info!(disk = %disk.uuid, path = disk.path, "a new disk serves");
+
+        let record = self.view.nodes().get(&self.config.node);
         self.config.problems.retain(|problem| {
-            problem.disk.as_ref() != Some(&disk.path) && registered.contains(&problem.what)
+            let is_published = record.is_some_and(|record| record.problems.contains(&problem.what));
+            is_published && problem.disk.as_ref() != Some(&disk.path)
         });
+
         self.config.disks.push(disk);
         for (slice, result) in opened {
-            if let Ok(opened) = &result {
-                self.marks.heard(slice, opened.generation);
-            }
-            self.opened.insert(slice, result);
+            self.record_opening(slice, result);
         }
-        self.tell_failed();
-        self.check_ready();
+        self.publish_failed_slices();
+        self.update_node_record();
     }
 
-    /// Gives back what has been opened for nothing.
-    fn turn_away(&mut self, uuid: DiskUuid, error: &NewDiskError) {
-        let Some(pending) = self.new_disks.requests.get_mut(&uuid) else { return };
-        let why = error.to_string();
-        if let Stage::Opening { disk, .. } =
-            std::mem::replace(&mut pending.stage, Stage::Refused(why.clone()))
-        {
-            for slice in disk.slices {
-                self.new_disks.turned_away.insert(slice.id);
-                let msg = ToData::GiveUp { slice: slice.id, why: why.as_str().into(), fault: Fault::Refused };
-                self.feed.order(CoreId(slice.core), msg);
-            }
-        }
-    }
-
-    /// Whoever assembled the node learns what is to be opened.
-    fn tell_wanted(&mut self) {
+    /// Publishes which devices are to be opened.
+    fn publish_wanted_disks(&self) {
         let prefix = key::new_disks_of(self.config.node);
         let mut wanted = Vec::new();
-        for (uuid, pending) in
-            self.new_disks.requests.iter().filter(|(_, pending)| matches!(pending.stage, Stage::Wanted))
-        {
-            let item = self.mirror.get(&format!("{prefix}{uuid}"));
-            if let Some(new) = item.and_then(|item| serde_json::from_str::<NewDisk>(&item.value).ok()) {
-                wanted.push((pending.ticket, new.path));
+        for (uuid, request) in &self.new_disks.requests {
+            if matches!(request.stage, NewDiskStage::Wanted)
+                && let Some(item) = self.mirror.get(&format!("{prefix}{uuid}"))
+                && let Ok(new) = serde_json::from_str::<NewDisk>(&item.value)
+            {
+                wanted.push((request.ticket, new.path));
             }
         }
-        // It remembers only the last ticket that it has seen.
+
+        // The opener remembers only the last ticket that it has seen.
         wanted.sort_unstable();
         self.config.status.set(|status| status.wanted_disks = wanted);
     }

@@ -9,12 +9,19 @@
 //!
 //! *Limits:* the node waits for all disks while restored metadata is unconfirmed, as that goes by what all slices hold, and while
 //! a node is up that does not know `opening`, as its director would move their copies away.
+//!
+//! # Invariants
+//!
+//! - A disk stays `opening` until its record names this process, or all its slices have been given up.
+//! - At most one claim is in flight.
 
 use crate::claims;
 use crate::core::ControlCore;
 use crate::drive::Requester;
 use crate::lease::RETRY_MS;
+use crate::records::{put, while_live};
 use placement::{Disk, Feature, key};
+use reactor::invariant::holds;
 use reactor::{Env, Mono};
 use wire::SliceId;
 use wire::control::{Compare, MetaRequest};
@@ -39,6 +46,7 @@ impl OpeningDisks {
 
     /// A claim has been answered. The map shows whether it succeeded.
     pub(crate) fn on_reply(&mut self, now: Mono) {
+        holds(self.in_flight);
         self.in_flight = false;
         self.next_claim = now.plus_ms(RETRY_MS);
     }
@@ -73,7 +81,8 @@ impl ControlCore {
 
     /// Lets the node register when it has waited long enough for its disks.
     pub(crate) fn defer_slow_disks(&mut self, now: Mono) {
-        let is_due = self.registrar.record.is_none() && now >= self.opening.started.plus_ms(TIMEOUT_MS);
+        let is_due =
+            !self.registrar.registration.has_record() && now >= self.opening.started.plus_ms(TIMEOUT_MS);
         if !is_due || !self.mirror.is_ready() || !self.incoming.is_empty() {
             return;
         }
@@ -81,30 +90,29 @@ impl ControlCore {
         let mut others = self.view.live().iter().filter(|(node, _)| **node != self.config.node);
         self.opening.is_deferring = !self.view.holdings().are_hints()
             && others.all(|(_, live)| live.supports(Feature::OpeningSlices));
-        self.check_ready();
+        self.update_node_record();
     }
 
     /// Lets the disks serve that have opened since the registration.
     pub(crate) fn admit_opened_disks(&mut self, env: &mut dyn Env) {
-        if self.registrar.news.opening.is_empty()
-            || self.opening.in_flight
-            || env.now() < self.opening.next_claim
+        let registration = &self.registrar.registration;
+        if registration.opening().is_empty() || self.opening.in_flight || env.now() < self.opening.next_claim
         {
             return;
         }
 
-        let is_due = |disk: &&Disk| self.registrar.is_opening(disk) && self.registrar.can_judge(disk);
+        let is_due = |disk: &&Disk| registration.is_opening(disk) && registration.can_judge(disk);
         let due: Vec<Disk> = self.config.disks.iter().filter(is_due).cloned().collect();
         for disk in due {
             match self.admission(&disk) {
                 Admission::Wait => {}
                 Admission::Claim(request) => {
                     self.opening.in_flight = true;
-                    return self.ask(env, Requester::OpenedDisk, request);
+                    return self.submit(env, Requester::OpenedDisk, request);
                 }
                 Admission::Decided => {
                     tracing::info!(disk = %disk.uuid, path = disk.path, "the opening of a disk has ended");
-                    self.registrar.end_opening(&disk);
+                    self.registrar.registration.end_opening(&disk);
                 }
                 Admission::RegisterAgain => self.registrar.stop_renewing(),
             }
@@ -114,28 +122,27 @@ impl ControlCore {
     fn admission(&self, disk: &Disk) -> Admission {
         let node = self.config.node;
         let process = self.registrar.process();
-        let generations = &self.registrar.generations;
+        let generations = self.registrar.registration.generations();
         let (known, revision) = self.view.disk(disk.uuid).unzip();
 
         let is_retired = known.is_some_and(|record| record.retired.is_some());
-        if is_retired || self.registrar.refused.contains(&disk.uuid) {
-            let is_given_up = disk.slices.iter().all(|slice| self.registrar.news.failed.contains(&slice.id));
+        if is_retired || self.registrar.registration.is_refused(disk.uuid) {
+            let is_given_up = disk.slices.iter().all(|slice| self.registrar.live.failed.contains(&slice.id));
             return if is_given_up { Admission::Decided } else { Admission::Wait };
         }
         if claims::judge(node, process, disk, generations, known).is_err() {
             return Admission::RegisterAgain;
         }
+
         if known.is_some_and(|record| record.process == process) {
             return Admission::Decided;
         }
 
         let compares = vec![
-            Compare::Bound { key: key::live(node), lease: self.registrar.session().0 },
+            while_live(node, self.registrar.session()),
             Compare::ModRevision { key: key::disk(disk.uuid), revision: revision.unwrap_or_default() },
         ];
-        match claims::put(disk.uuid, &claims::record(node, process, disk, generations, known)) {
-            Some(write) => Admission::Claim(MetaRequest::Txn { compares, writes: vec![write] }),
-            None => Admission::Wait,
-        }
+        let claim = claims::record(node, process, disk, generations, known);
+        Admission::Claim(MetaRequest::Txn { compares, writes: vec![put(key::disk(disk.uuid), &claim)] })
     }
 }

@@ -21,9 +21,11 @@ pub fn orphan_scope(
     if !registered || !own || view.is_opening(slice) || view.holdings().are_hints() {
         return OrphanScope::Unknown;
     }
+
     let Some(known) = view.pools().get(&pool) else {
         return if view.was_removed(pool) { OrphanScope::PoolRemoved } else { OrphanScope::Unknown };
     };
+
     // What a PG has left behind may be the last good copy of a block that it has lost.
     let sound = view.pgs_of_pool(pool).filter(|(pg, _)| view.troubles().lost(**pg).is_none());
     let settled = sound.filter(|(_, entry)| is_settled(entry, known.copies, slice));

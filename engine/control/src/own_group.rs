@@ -1,10 +1,13 @@
-//! Whose this node is: the metadata group, as the metadata says itself, as the node's disks remember it, and what follows
-//! while the node has no metadata.
+//! The metadata group that this node belongs to, and what the node does while it has no metadata.
+//!
+//! # Invariants
+//!
+//! - The node helps to found a group only if all its slices are open, and none of its disks has ever belonged to one.
 
-use crate::config::Voter;
+use crate::config::{ControlConfig, Voter};
 use crate::core::ControlCore;
-use crate::drive::Meta;
-use consensus::{GROUP_KEY, Group, MetaNode, Standing, VOTERS_KEY, WaitReason};
+use crate::drive::MetaRoute;
+use consensus::{GROUP_KEY, Group, Standing, VOTERS_KEY, WaitReason};
 use engine::msg::generation;
 use reactor::{Env, Mono};
 use std::rc::Rc;
@@ -12,56 +15,110 @@ use wire::{GroupId, NodeId, Revision};
 
 /// How long a node may be without metadata before it says so, in milliseconds: founding a group and filling a voter take
 /// less.
-const SAY_AFTER_MS: u64 = 2_000;
+const LOG_AFTER_MS: u64 = 2_000;
 /// Pause before it says so again, in milliseconds.
-const SAY_AGAIN_MS: u64 = 60_000;
+const LOG_INTERVAL_MS: u64 = 60_000;
+
+/// A time in which the node's voter has no metadata.
+struct MetadataWait {
+    since: Mono,
+    reason: WaitReason,
+}
 
 /// What is known of the node's group.
 #[derive(Default)]
 pub struct OwnGroup {
-    /// As the metadata says.
-    pub group: Option<Rc<Group>>,
-    /// Revisions of the keys that the disks were told of.
-    told: (Revision, Revision),
-    /// Since when the node has no metadata, and why.
-    waits: Option<(Mono, WaitReason)>,
-    say_at: Mono,
-    /// When a node of another group may be logged again.
+    record: Option<Rc<Group>>,
+    /// The revisions of the group's key and of the voters' key that the last label for the disks was made from.
+    labelled_group: Revision,
+    labelled_voters: Revision,
+    wait: Option<MetadataWait>,
+    /// When the wait may be logged next.
+    log_wait_at: Mono,
+    /// When a node of another group may be logged next.
     log_foreign_at: Mono,
 }
 
 impl OwnGroup {
+    /// The group as the metadata describes it.
+    pub fn record(&self) -> Option<&Rc<Group>> {
+        self.record.as_ref()
+    }
+
+    /// The group that the metadata names, or without metadata the one on the newest disk label.
+    pub fn id(&self, config: &ControlConfig) -> Option<GroupId> {
+        match &self.record {
+            Some(group) => Some(group.identity),
+            None => config.disk_labels.iter().max_by_key(|label| label.revision).map(|label| label.group),
+        }
+    }
+
     /// Whether the node has been without metadata for longer than is usual.
-    pub fn waits_long(&self, now: Mono) -> bool {
-        self.waits.as_ref().is_some_and(|(since, _)| now > since.plus_ms(SAY_AFTER_MS))
+    pub fn has_waited_long(&self, now: Mono) -> bool {
+        self.wait.as_ref().is_some_and(|wait| now > wait.since.plus_ms(LOG_AFTER_MS))
+    }
+
+    pub fn begin_wait(&mut self, now: Mono, reason: WaitReason) {
+        self.wait = Some(MetadataWait { since: now, reason });
+        self.log_wait_at = now.plus_ms(LOG_AFTER_MS);
+    }
+
+    fn end_wait(&mut self, node: NodeId, now: Mono) {
+        if self.has_waited_long(now) {
+            tracing::info!(%node, "this node has its metadata");
+        }
+        self.wait = None;
+    }
+
+    /// Logs that a voter belongs to another group of the same cluster identity.
+    pub fn log_foreign_voter(
+        &mut self,
+        config: &ControlConfig,
+        now: Mono,
+        voter: NodeId,
+        theirs: Option<GroupId>,
+    ) {
+        if now < self.log_foreign_at {
+            return;
+        }
+        self.log_foreign_at = now.plus_ms(LOG_INTERVAL_MS);
+
+        let own = self.id(config).unwrap_or_default();
+        let theirs = theirs.map_or_else(|| "another one".to_owned(), |theirs| theirs.to_string());
+        tracing::error!(
+            node = %config.node, %voter, %own, theirs,
+            "a voter belongs to another metadata group: two clusters were founded with one cluster.id. Check cluster.voters \
+             on both; the nodes of one of them need a cluster.id of their own and disks prepared for it"
+        );
     }
 }
 
 impl ControlCore {
-    /// The group that this node belongs to: as its metadata says, or without any as its disks remember.
-    pub(crate) fn belongs_to(&self) -> Option<GroupId> {
-        let known = self.belongs.group.as_ref().map(|group| group.identity);
-        known.or_else(|| self.config.disk_labels.iter().max_by_key(|b| b.revision).map(|b| b.group))
-    }
-
-    /// Takes over what the metadata says of itself: the node's disks are to remember it.
+    /// Publishes a new label for the node's disks when the group or its voters have changed.
     pub(crate) fn follow_group(&mut self, env: &mut dyn Env) {
-        if !self.mirror.is_ready() {
+        let own = &mut self.own_group;
+        let group_revision = self.mirror.revision_of(GROUP_KEY);
+        let voters_revision = self.mirror.revision_of(VOTERS_KEY);
+        let is_labelled = group_revision == own.labelled_group && voters_revision == own.labelled_voters;
+        if !self.mirror.is_ready() || is_labelled || group_revision == Revision(0) {
             return;
         }
-        let at = |key| self.mirror.get(key).map_or(Revision(0), |item| item.mod_revision);
-        let now = (at(GROUP_KEY), at(VOTERS_KEY));
-        if now == self.belongs.told || now.0 == Revision(0) {
-            return;
-        }
+
+        // A record that cannot be parsed leaves the last label in place.
         let Some(group) = self.mirror.get(GROUP_KEY).and_then(|item| Group::parse(&item.value)) else {
             return;
         };
-        self.belongs.told = now;
-        let (identity, revision) = (group.identity, now.0.max(now.1));
+        let identity = group.identity;
         self.config.status.set(|status| status.succeeds.clone_from(&group.succeeds));
-        self.belongs.group = Some(Rc::new(group));
-        self.links.iter_mut().for_each(|link| link.greet_as(env, identity));
+        own.record = Some(Rc::new(group));
+        own.labelled_group = group_revision;
+        own.labelled_voters = voters_revision;
+
+        for link in &mut self.links {
+            link.greet_as(env, identity);
+        }
+
+        let revision = group_revision.max(voters_revision);
         let voters = self.voters_to_remember();
         self.config.status.set(|status| status.label = Some((identity, revision, voters)));
     }
@@ -71,12 +128,13 @@ impl ControlCore {
         if known.is_empty() {
             return self.config.voters.clone();
         }
+
         let own = |node: NodeId| self.control_addr.filter(|_| node == self.config.node);
         known
             .iter()
             .filter_map(|voter| {
-                let told = || voter.address.as_ref()?.parse().ok();
-                let addr = own(voter.node).or_else(told).or_else(|| self.address_of(voter.node))?;
+                let published = || voter.address.as_ref()?.parse().ok();
+                let addr = own(voter.node).or_else(published).or_else(|| self.address_of(voter.node))?;
                 Some(Voter { node: voter.node, addr })
             })
             .collect()
@@ -84,8 +142,8 @@ impl ControlCore {
 
     /// Whether nothing on this node's disks belongs to any metadata. Disks of older versions do not name a group: they
     /// belong to one when they have ever held something.
-    fn is_free(&self) -> bool {
-        let mut slices = self.config.disks.iter().flat_map(|disk| &disk.slices);
+    fn has_only_new_disks(&self) -> bool {
+        let mut slices = self.config.slices();
         self.config.disk_labels.is_empty()
             && slices.all(|slice| match self.opened.get(&slice.id) {
                 Some(Ok(opened)) => !generation::has_held(opened.generation),
@@ -93,64 +151,54 @@ impl ControlCore {
             })
     }
 
-    /// Tells this node's part in the group whether it may found one.
-    pub(crate) fn tell_free(&mut self, env: &mut dyn Env) {
-        let waits = |node: &MetaNode| node.standing() == Standing::Waits;
-        if matches!(&self.meta, Meta::Voter(node) if waits(node)) {
-            let free = self.is_free();
-            if let Meta::Voter(node) = &mut self.meta {
-                node.set_free(env, free);
-            }
-        }
+    fn awaits_metadata(&self) -> bool {
+        matches!(&self.meta, MetaRoute::Voter(node) if node.standing() == Standing::Waits)
     }
 
-    /// This node has no metadata, or has some again.
-    pub(crate) fn note_waiting(&mut self, now: Mono, lack: Option<WaitReason>) {
-        match lack {
-            Some(lack) => {
-                self.belongs.waits = Some((now, lack));
-                self.belongs.say_at = now.plus_ms(SAY_AFTER_MS);
-            }
-            None => {
-                if self.belongs.waits_long(now) {
-                    tracing::info!(node = %self.config.node, "this node has its metadata");
-                }
-                self.belongs.waits = None;
-            }
-        }
-    }
-
-    /// Says what a node without metadata waits for, and what a person can do.
-    pub(crate) fn say_waiting(&mut self, now: Mono) {
-        let stands = matches!(&self.meta, Meta::Voter(node) if node.standing() == Standing::Waits);
-        if self.belongs.waits.is_some() && !stands {
-            return self.note_waiting(now, None);
-        }
-        let Some((_, lack)) = &self.belongs.waits else { return };
-        if now < self.belongs.say_at {
+    /// Lets a voter without metadata know whether it may found a group.
+    pub(crate) fn update_may_found(&mut self, env: &mut dyn Env) {
+        if !self.awaits_metadata() {
             return;
         }
+
+        let may_found = self.has_only_new_disks();
+        if let MetaRoute::Voter(node) = &mut self.meta {
+            node.set_free(env, may_found);
+        }
+    }
+
+    /// Logs what a node without metadata waits for, and what a person can do.
+    pub(crate) fn log_missing_metadata(&mut self, now: Mono) {
+        let Some(MetadataWait { reason, .. }) = &self.own_group.wait else { return };
+        if !self.awaits_metadata() {
+            return self.own_group.end_wait(self.config.node, now);
+        }
+        if now < self.own_group.log_wait_at {
+            return;
+        }
+
         // Whether disks without a label have held anything is known only when they have opened.
-        let mut slices = self.config.disks.iter().flat_map(|disk| &disk.slices);
+        let mut slices = self.config.slices();
         let is_opening = slices.any(|slice| !self.opened.contains_key(&slice.id));
-        if *lack == WaitReason::Blank && self.config.disk_labels.is_empty() && is_opening {
+        if *reason == WaitReason::Blank && self.config.disk_labels.is_empty() && is_opening {
             return;
         }
 
-        let lost = match lack {
+        let lost = match reason {
             WaitReason::Blank => "its metadata region is blank".to_owned(),
             WaitReason::Lost(error) => format!("{error}"),
         };
-        let others: Vec<String> = self.others().0.iter().map(|voter| voter.node.to_string()).collect();
-        let others = match others.is_empty() {
-            true => "No other voter is known that could have it.".to_owned(),
-            false => format!(
-                "It is filled by itself as soon as a majority of the other voters ({}) has it.",
-                others.join(", ")
-            ),
+        let others: Vec<String> =
+            self.uplink_candidates().nodes.iter().map(|voter| voter.node.to_string()).collect();
+        let others = if others.is_empty() {
+            "No other voter is known that could have it.".to_owned()
+        } else {
+            let others = others.join(", ");
+            format!("It is filled by itself as soon as a majority of the other voters ({others}) has it.")
         };
+
         let node = self.config.node;
-        if *lack == WaitReason::Blank && self.is_free() {
+        if *reason == WaitReason::Blank && self.has_only_new_disks() {
             tracing::warn!(
                 %node,
                 "this node has no metadata and its disks are new: it founds a cluster together with all voters of the \
@@ -165,21 +213,6 @@ impl ControlCore {
                  brings back a copy, `drystone meta rebuild` makes it again from the disks"
             );
         }
-        self.belongs.say_at = now.plus_ms(SAY_AGAIN_MS);
-    }
-
-    /// A voter belongs to another group of the same cluster identity.
-    pub(crate) fn other_group(&mut self, now: Mono, voter: NodeId, theirs: Option<GroupId>) {
-        if now < self.belongs.log_foreign_at {
-            return;
-        }
-        self.belongs.log_foreign_at = now.plus_ms(SAY_AGAIN_MS);
-        let (node, own) = (self.config.node, self.belongs_to().unwrap_or_default());
-        let theirs = theirs.map_or_else(|| "another one".to_owned(), |theirs| theirs.to_string());
-        tracing::error!(
-            %node, %voter, %own, theirs,
-            "a voter belongs to another metadata group: two clusters were founded with one cluster.id. Check cluster.voters \
-             on both; the nodes of one of them need a cluster.id of their own and disks prepared for it"
-        );
+        self.own_group.log_wait_at = now.plus_ms(LOG_INTERVAL_MS);
     }
 }

@@ -10,35 +10,114 @@
 //! full, and has to be salvaged (`damaged`). While a PG cannot spare it, `/live/N` calls it failing, until the page has been readable
 //! for minutes: placement leaves it out, and it leaves each PG as soon as enough others have everything. It is given up when all
 //! can spare it, or when its log is full, as writes would wait for it.
+//!
+//! # Invariants
+//!
+//! - While the node is registered, `/live/N` calls one of its slices failed only after that slice's core has said so.
 
-use crate::claims::Refusal;
-use crate::config::Problem;
+use crate::claims::DiskRefusal;
+use crate::config::StartupProblem;
 use crate::core::ControlCore;
 use engine::ToData;
-use engine::msg::Fault;
+use engine::msg::{DamagedPart, Fault, Opened};
 use placement::{Disk, FailureReason, Node, SliceCondition, SliceStat};
+use reactor::Mono;
 use std::net::SocketAddr;
 use wire::{CoreId, DiskUuid, SliceId};
 
 impl ControlCore {
-    pub(crate) fn slice_failed(&mut self, slice: SliceId, why: &str) {
-        if !matches!(self.opened.get(&slice), Some(Err(known)) if known == why) {
+    pub(crate) fn on_slice_opened(&mut self, slice: SliceId, result: Result<Opened, String>) {
+        if self.new_disks.is_unregistered(slice) {
+            return self.new_disks.on_slice_opened(slice, result);
+        }
+
+        self.clear_damage(slice);
+        self.record_opening(slice, result);
+        self.publish_failed_slices();
+        self.update_node_record();
+    }
+
+    pub(crate) fn record_opening(&mut self, slice: SliceId, result: Result<Opened, String>) {
+        if let Ok(opened) = &result {
+            self.marks.advance(slice, opened.generation);
+        }
+        self.opened.insert(slice, result);
+    }
+
+    pub(crate) fn on_slice_damaged(&mut self, slice: SliceId, part: DamagedPart, why: String, now: Mono) {
+        if self.new_disks.is_unregistered(slice) {
+            return self.new_disks.on_slice_opened(slice, Err(why));
+        }
+
+        self.mark_damaged(slice, part, now);
+        self.mark_failed(slice, &why);
+        self.update_node_record();
+    }
+
+    pub(crate) fn on_slice_failed(&mut self, slice: SliceId, why: FailureReason, fault: Fault) {
+        if self.new_disks.is_unregistered(slice) {
+            return self.new_disks.on_slice_opened(slice, Err(why.text));
+        }
+
+        self.clear_damage(slice);
+        self.mark_failed(slice, &why.text);
+        if matches!(fault, Fault::Disk | Fault::Hang) {
+            self.give_up_siblings(slice, &why, fault);
+        }
+        self.update_node_record();
+    }
+
+    pub(crate) fn on_slice_stat(&mut self, slice: SliceId, stat: SliceStat, generation: u64) {
+        if self.new_disks.is_unregistered(slice) {
+            return;
+        }
+
+        if let Some(why) = stat.state().failure() {
+            self.mark_failed(slice, why);
+        }
+        if !self.damaged.has(slice) {
+            self.marks.advance(slice, generation);
+        }
+
+        self.stats.update_slice(slice, stat);
+        self.registrar.live.ssd_share_full = self.stats.ssd_share_full();
+        self.registrar.live.failing = self.stats.failing();
+        self.update_full_slices();
+    }
+
+    pub(crate) fn on_disk_failing(&mut self, disk: DiskUuid, why: &FailureReason) {
+        for slice in self.config.disk(disk).into_iter().flat_map(|disk| &disk.slices) {
+            self.stats.mark_failing(slice.id, why.clone());
+        }
+        self.registrar.live.failing = self.stats.failing();
+    }
+
+    /// Announces on which of this node's slices clients may put nothing more.
+    pub(crate) fn update_full_slices(&mut self) {
+        let before = self.view.live().get(&self.config.node).map(|live| live.full.as_slice());
+        let percent = self.view.settings().full_percent;
+        self.registrar.live.full = self.stats.full(percent, before.unwrap_or(&[]));
+    }
+
+    fn failure_of(&self, slice: SliceId) -> Option<&str> {
+        self.opened.get(&slice)?.as_ref().err().map(String::as_str)
+    }
+
+    fn mark_failed(&mut self, slice: SliceId, why: &str) {
+        if self.failure_of(slice) != Some(why) {
             tracing::error!(%slice, why, "a slice has failed");
             self.opened.insert(slice, Err(why.to_owned()));
-            self.tell_failed();
+            self.publish_failed_slices();
         }
     }
 
-    /// The other slices of the disk go, too, whichever cores they belong to, where other copies are there.
-    pub(crate) fn disk_failed(&mut self, slice: SliceId, why: &FailureReason, fault: Fault) {
-        let disk = self.config.disks.iter().find(|disk| disk.slices.iter().any(|own| own.id == slice));
-        let others = disk
-            .into_iter()
-            .flat_map(|disk| &disk.slices)
-            .filter(|own| own.id != slice && !matches!(self.opened.get(&own.id), Some(Err(_))));
-        for other in others {
-            let msg = ToData::GiveUp { slice: other.id, why: why.clone(), fault };
-            self.feed.order(CoreId(other.core), msg);
+    /// The disk of this slice has failed. The cores of its other slices give those up too, where other copies are there.
+    fn give_up_siblings(&mut self, slice: SliceId, why: &FailureReason, fault: Fault) {
+        for sibling in self.config.disk_of(slice).into_iter().flat_map(|disk| &disk.slices) {
+            if sibling.id != slice && self.failure_of(sibling.id).is_none() {
+                let msg = ToData::GiveUp { slice: sibling.id, why: why.clone(), fault };
+                self.feed.send(CoreId(sibling.core), msg);
+            }
         }
     }
 
@@ -48,41 +127,42 @@ impl ControlCore {
     /// with it, only its core says so, when it has let it go: until then it may answer what came before. A node that is
     /// not registered leads none, and has to say it with its registration.
     pub(crate) fn refuse_slice(&mut self, slice: SliceId, why: FailureReason) {
-        let known = self.opened.get(&slice).and_then(|result| result.as_ref().err());
-        if known == Some(&why.text) {
+        if self.failure_of(slice) == Some(&why.text) {
             return;
         }
-        let mut own = self.config.disks.iter().flat_map(|disk| &disk.slices);
-        match own.find(|own| own.id == slice).map(|own| own.core) {
+
+        let core = self.config.slices().find(|own| own.id == slice).map(|own| own.core);
+        match core {
             Some(core) => {
-                // Also one that has failed already: it would come back by itself.
+                // A slice that has failed already is given up too, or it would come back by itself.
                 let msg = ToData::GiveUp { slice, why: why.clone(), fault: Fault::Refused };
-                self.feed.order(CoreId(core), msg);
+                self.feed.send(CoreId(core), msg);
                 if self.registrar.is_registered() {
                     return;
                 }
             }
             None => {
                 let state = SliceCondition::Failed(&why.text).to_string();
-                self.stats.slice(slice, SliceStat { state, code: Some(why.code), ..SliceStat::default() });
+                self.stats
+                    .update_slice(slice, SliceStat { state, code: Some(why.code), ..SliceStat::default() });
             }
         }
-        self.slice_failed(slice, &why.text);
+        self.mark_failed(slice, &why.text);
     }
 
-    /// What the cluster knows of a disk has changed: one of this node's may have been retired.
-    pub(crate) fn disk_touched(&mut self, disk: DiskUuid) {
-        let retired = self.view.disk(disk).is_some_and(|(record, _)| record.retired.is_some());
-        let own = self.config.disks.iter().find(|own| own.uuid == disk);
-        if let Some(own) = own.filter(|_| retired) {
-            let slices: Vec<SliceId> = own.slices.iter().map(|slice| slice.id).collect();
-            let why = Refusal::Retired { disk }.reason(&self.config.problems);
-            slices.into_iter().for_each(|slice| self.refuse_slice(slice, why.clone()));
+    /// Refuses the slices of a disk of this node once its record says that it is retired.
+    pub(crate) fn on_disk_change(&mut self, disk: DiskUuid) {
+        let is_retired = self.view.disk(disk).is_some_and(|(record, _)| record.retired.is_some());
+        if is_retired && let Some(own) = self.config.disk(disk) {
+            let why = DiskRefusal::Retired { disk }.reason(&self.config.problems);
+            for slice in own.slices.clone() {
+                self.refuse_slice(slice.id, why.clone());
+            }
             self.forget_retired();
         }
     }
 
-    /// Says nothing more of disks that were retired under this process. Not before they are off the map: until then
+    /// Forgets the disks that were retired under this process, once they are off the map: until then
     /// placement must hear that they have failed. One that was retired before this process began is still in its
     /// configuration, and that is worth saying.
     pub(crate) fn forget_retired(&mut self) {
@@ -93,25 +173,26 @@ impl ControlCore {
             known.is_some_and(|record| record.retired.is_some() && record.process == process)
                 && !published.disks.iter().any(|disk| disk.uuid == own.uuid)
         };
-        let (gone, kept) = std::mem::take(&mut self.config.disks).into_iter().partition(is_gone);
-        self.config.disks = kept;
-        let gone: Vec<Disk> = gone;
+
+        let gone: Vec<Disk> = self.config.disks.extract_if(.., |disk| is_gone(disk)).collect();
         if gone.is_empty() {
             return;
         }
+
         for disk in gone {
             tracing::info!(disk = %disk.uuid, path = disk.path, "a retired disk is forgotten");
-            self.registrar.end_opening(&disk);
+            self.registrar.registration.end_opening(&disk);
             for slice in disk.slices {
-                self.new_disks.turned_away(slice.id);
+                self.new_disks.abandon_slice(slice.id);
                 self.opened.remove(&slice.id);
                 self.stats.forget_slice(slice.id);
-                self.feed.order(CoreId(slice.core), ToData::Forget { slice: slice.id });
+                self.feed.send(CoreId(slice.core), ToData::Forget { slice: slice.id });
             }
         }
-        self.tell_failed();
-        self.look_for_full();
-        self.check_ready();
+
+        self.publish_failed_slices();
+        self.update_full_slices();
+        self.update_node_record();
     }
 
     /// Failed slices with disk, path and reason, for `/metrics`.
@@ -128,56 +209,59 @@ impl ControlCore {
             .collect()
     }
 
-    pub(crate) fn tell_failed(&mut self) {
+    pub(crate) fn publish_failed_slices(&mut self) {
         let failed: Vec<(SliceId, String)> = self
             .opened
             .iter()
             .filter_map(|(slice, result)| Some((*slice, result.as_ref().err()?.clone())))
             .collect();
-        self.registrar.news.failed = failed.iter().map(|(slice, _)| *slice).collect();
+        self.registrar.live.failed = failed.iter().map(|(slice, _)| *slice).collect();
         self.config.status.set(|status| status.failed_slices = failed);
     }
 
     /// What is wrong with this node, but for a disk that it takes now.
     pub(crate) fn problems_without(&self, disk: Option<&str>) -> Vec<String> {
-        let stands = |problem: &&Problem| problem.disk.is_none() || problem.disk.as_deref() != disk;
-        self.config.problems.iter().filter(stands).map(|problem| problem.what.clone()).collect()
+        let remains = |problem: &&StartupProblem| problem.disk.is_none() || problem.disk.as_deref() != disk;
+        self.config.problems.iter().filter(remains).map(|problem| problem.what.clone()).collect()
     }
 
-    /// Everything that the registration says is known.
-    pub(crate) fn check_ready(&mut self) {
-        let Some(control) = self.control_addr else { return };
-        let cores: Vec<SocketAddr> = (0..self.config.data_cores)
-            .filter_map(|core| self.listening.get(&CoreId(core)).copied())
-            .collect();
-        let mut disks = self.config.disks.clone();
-        let mut slices = disks.iter_mut().flat_map(|disk| &mut disk.slices);
-        let all_known = slices.all(|slice| match self.opened.get(&slice.id) {
-            Some(Ok(opened)) => {
-                slice.size_bytes = opened.size_bytes;
-                true
-            }
-            Some(Err(_)) => true,
-            None => match self.size_while_opening(slice.id) {
-                Some(size_bytes) => {
-                    slice.size_bytes = size_bytes;
-                    true
-                }
-                None => false,
-            },
-        });
-        if cores.len() == usize::from(self.config.data_cores) && all_known {
-            let (id, host, version) =
-                (self.config.node, self.config.host.clone(), self.config.version.clone());
-            let (problems, http) = (self.problems_without(None), self.http_addr);
-            let cluster_network = self.config.cluster_network.map(|network| placement::ClusterNetwork {
-                network,
-                cores: self.cluster_listening.values().copied().collect(),
-            });
-            let node = Node { id, host, control, cores, cluster_network, http, disks, version, problems };
+    /// Hands the node's record to the registration, once all of it is known.
+    pub(crate) fn update_node_record(&mut self) {
+        if let Some(record) = self.node_record() {
             let unopened = self.config.disks.iter().filter(|disk| !self.has_opened(disk));
             let unopened = unopened.flat_map(|disk| &disk.slices).map(|slice| slice.id).collect();
-            self.registrar.ready(node, self.marks.generations().clone(), unopened);
+            self.registrar.registration.set_record(record, self.marks.generations().clone(), unopened);
         }
+    }
+
+    /// `None` while an address or the size of a slice is unknown.
+    fn node_record(&self) -> Option<Node> {
+        let cores = (0..self.config.data_cores).map(|core| self.listening.get(&CoreId(core)).copied());
+        let cores: Vec<SocketAddr> = cores.collect::<Option<_>>()?;
+
+        let mut disks = self.config.disks.clone();
+        for slice in disks.iter_mut().flat_map(|disk| &mut disk.slices) {
+            slice.size_bytes = match self.opened.get(&slice.id) {
+                Some(Ok(opened)) => opened.size_bytes,
+                Some(Err(_)) => slice.size_bytes,
+                None => self.size_while_opening(slice.id)?,
+            };
+        }
+
+        let cluster_network = self.config.cluster_network.map(|network| placement::ClusterNetwork {
+            network,
+            cores: self.cluster_listening.values().copied().collect(),
+        });
+        Some(Node {
+            id: self.config.node,
+            host: self.config.host.clone(),
+            control: self.control_addr?,
+            cores,
+            cluster_network,
+            http: self.http_addr,
+            disks,
+            version: self.config.version.clone(),
+            problems: self.problems_without(None),
+        })
     }
 }

@@ -2,9 +2,11 @@
 
 use crate::config::LinksPage;
 use crate::core::ControlCore;
-use crate::drive::Meta;
+use crate::drive::MetaRoute;
 use crate::health::HealthInputs;
+use crate::metrics::ControlMetrics;
 use crate::problem_metrics;
+use crate::units::{MS_PER_S, NS_PER_S};
 use reactor::{ConnId, Env, Mono, WallMs};
 use support_metrics::http::Page;
 use wire::pages::{HEALTHY, UNREGISTERED};
@@ -46,7 +48,7 @@ impl ControlCore {
         let now = env.now();
         let wall = env.wall();
         let roster = &self.roster();
-        let has_lease = self.authority > now;
+        let has_lease = self.authority_until > now;
         self.health.advance(&HealthInputs {
             view: &self.view,
             mirror: &self.mirror,
@@ -68,6 +70,7 @@ impl ControlCore {
                 (500, format!("metrics cannot be written: {error}\n"))
             }
         };
+
         for conn in std::mem::take(&mut self.scrapes).into_keys() {
             self.http.answer(env, conn, code, "text/plain; version=0.0.4; charset=utf-8", &text);
         }
@@ -77,8 +80,18 @@ impl ControlCore {
         let Some(metrics) = &self.metrics else {
             return Err(prometheus::Error::Msg("the control core's metrics were not registered".into()));
         };
-        let int = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
-        if let Meta::Voter(node) = &self.meta {
+        self.set_consensus_gauges(metrics);
+        self.set_node_gauges(metrics, now, wall);
+        self.set_cluster_gauges(metrics);
+        self.lag_ns = 0;
+
+        let is_leader = self.director.is_leading();
+        let problems = self.health.latest().map(|found| problem_metrics::families(found, is_leader));
+        metrics.text(problems.unwrap_or_default())
+    }
+
+    fn set_consensus_gauges(&self, metrics: &ControlMetrics) {
+        if let MetaRoute::Voter(node) = &self.meta {
             let status = node.status();
             metrics.term.set(int(status.term));
             metrics.leader.set(i64::from(node.is_serving()));
@@ -90,23 +103,28 @@ impl ControlCore {
         } else {
             metrics.leader.set(0);
         }
-        metrics.cannot_vote.set(i64::from(self.registrar.news.cannot_vote.is_some()));
+        metrics.cannot_vote.set(i64::from(self.registrar.live.cannot_vote.is_some()));
         metrics.revision.set(int(self.mirror.revision().0));
         metrics.meta_requests.set(int(self.tickets.len() as u64));
-        metrics.lease.set(self.authority.since(now) as f64 / 1e9);
-        metrics.wall_clock.set(wall.0 as f64 / 1e3);
+    }
+
+    fn set_node_gauges(&self, metrics: &ControlMetrics, now: Mono, wall: WallMs) {
+        metrics.lease.set(self.authority_until.since(now) as f64 / NS_PER_S as f64);
+        metrics.wall_clock.set(wall.0 as f64 / MS_PER_S as f64);
         metrics.registered.set(i64::from(self.registrar.is_registered()));
-        let (connections, subscribers) = self.server.sizes();
-        metrics.connections.set(int(connections as u64));
-        metrics.subscribers.set(int(subscribers as u64));
+
+        metrics.connections.set(int(self.server.connection_count() as u64));
+        metrics.subscribers.set(int(self.server.subscriber_count() as u64));
         let counters = self.server.counters();
         for (reason, count) in
             [("garbage", counters.garbage), ("slow", counters.slow), ("refused", counters.refused)]
         {
             metrics.closed.with_label_values(&[reason]).set(int(count));
         }
-        metrics.loop_lag.set(self.lag_ns as f64 / 1e9);
-        self.lag_ns = 0;
+        metrics.loop_lag.set(self.lag_ns as f64 / NS_PER_S as f64);
+    }
+
+    fn set_cluster_gauges(&self, metrics: &ControlMetrics) {
         let live = self.view.live().len() as u64;
         metrics.nodes.with_label_values(&["up"]).set(int(live));
         let down = (self.view.nodes().len() as u64).saturating_sub(live);
@@ -114,15 +132,20 @@ impl ControlCore {
         metrics.director_records.set(int(self.director.counters().records));
         metrics.director_conflicts.set(int(self.director.counters().conflicts));
         metrics.set_map(&self.view, &self.roster());
+
         let assessment = self.health.latest();
         metrics.layout.set(&self.view, &self.stats, assessment);
         metrics.space.set(&self.view, &self.stats, &self.mirror, assessment);
+
         metrics.failed_slices.reset();
         for labels in self.failed_slices() {
             metrics.failed_slices.with_label_values(&labels).set(1);
         }
         metrics.unplaced_pools.set(int(self.director.problems().count() as u64));
-        let problems = assessment.map(|found| problem_metrics::families(found, self.director.is_leading()));
-        metrics.text(problems.unwrap_or_default())
     }
+}
+
+/// A count as the value of a gauge.
+fn int(count: u64) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
 }

@@ -3,11 +3,18 @@
 //! record has changed meanwhile the request is looked at again, and forgotten when it no longer applies.
 //!
 //! Lost blocks are recorded here too. Their primary repeats them until it sees them on record, so nothing is tried again.
+//!
+//! # Invariants
+//!
+//! - A PG is in at most one transaction of `in_flight`, and in `busy` exactly as long.
+//! - Batch numbers are never used again, also under a later session.
 
 use crate::config::{PG_REQUEST_TXNS_MAX, PG_REQUESTS_MAX, PG_REQUESTS_PER_TXN};
 use crate::director::decide::{PgRequest, finish_hand_over, fulfil};
-use crate::director::{Plan, put_record};
-use crate::txn::put;
+use crate::director::{PlannedTxn, put_record};
+use crate::records::put;
+use reactor::invariant::{OrBug, holds};
+
 use crate::view::{PgEntry, View};
 use engine::msg::PgReport;
 use placement::trouble::{LostBlocks, lost_key};
@@ -17,14 +24,22 @@ use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{CoreId, Epoch, PgId, Revision, SessionId, SliceId};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Member {
+struct MemberRequest {
     epoch: Epoch,
     request: PgRequest,
 }
 
+impl MemberRequest {
+    /// The later epoch wins. Within one epoch, a complaint outweighs `InSync`.
+    fn outweighs(self, new: Self) -> bool {
+        let is_worse = self.request != PgRequest::InSync && new.request == PgRequest::InSync;
+        self.epoch > new.epoch || self.epoch == new.epoch && is_worse
+    }
+}
+
 #[derive(Default)]
 pub struct PgRequests {
-    members: BTreeMap<(PgId, SliceId), Member>,
+    members: BTreeMap<(PgId, SliceId), MemberRequest>,
     /// Epochs under which our core has said that it is not (or no longer) primary.
     consents: BTreeMap<PgId, Epoch>,
     due: BTreeSet<PgId>,
@@ -39,19 +54,13 @@ pub struct PgRequests {
 }
 
 impl PgRequests {
-    /// A primary's core requests something about a member.
+    /// Takes a primary's request about a member. It is dropped if too many wait, as the primary repeats it.
     pub fn add(&mut self, pg: PgId, epoch: Epoch, slice: SliceId, request: PgRequest) {
-        if self.members.len() < PG_REQUESTS_MAX {
-            let member = Member { epoch, request };
-            // A bad request of the same epoch outweighs a good one.
-            let keep = self.members.get(&(pg, slice)).is_some_and(|old| {
-                old.epoch > epoch
-                    || old.epoch == epoch && old.request != PgRequest::InSync && request == PgRequest::InSync
-            });
-            if !keep {
-                self.members.insert((pg, slice), member);
-                self.due.insert(pg);
-            }
+        let new = MemberRequest { epoch, request };
+        let is_outweighed = self.members.get(&(pg, slice)).is_some_and(|old| old.outweighs(new));
+        if self.members.len() < PG_REQUESTS_MAX && !is_outweighed {
+            self.members.insert((pg, slice), new);
+            self.due.insert(pg);
         }
     }
 
@@ -60,8 +69,8 @@ impl PgRequests {
         self.lost.insert(pg, (epoch, lost));
     }
 
-    /// It holds only while the PG's record does, so the next primary begins with all that this one has recorded.
-    fn plan_lost(&mut self, view: &View) -> Option<Plan> {
+    /// The transaction holds only while the PG's record does, so the next primary begins with all that this one has recorded.
+    fn plan_lost(&mut self, view: &View) -> Option<PlannedTxn> {
         while self.lost_batch.is_none() {
             let (pg, (epoch, lost)) = self.lost.pop_first()?;
             let Some(entry) = view.pgs().get(&pg).filter(|entry| entry.record.epoch == epoch) else {
@@ -69,51 +78,49 @@ impl PgRequests {
             };
 
             let has_lost_blocks = lost != LostBlocks::default();
-            let mut writes = vec![match has_lost_blocks {
-                true => put(lost_key(pg), &lost).ok()?,
-                false => Write::Delete { key: lost_key(pg) },
-            }];
+            let key = lost_key(pg);
+            let mut writes = vec![if has_lost_blocks { put(key, &lost) } else { Write::Delete { key } }];
             let record = entry.record.clone().with_former(has_lost_blocks);
             if record.former != entry.record.former {
-                writes.extend(put_record(pg, &record));
+                writes.push(put_record(pg, &record));
             }
 
             let compares = vec![Compare::ModRevision { key: key::pg(pg), revision: entry.revision }];
             self.next_batch += 1;
             self.lost_batch = Some(self.next_batch);
             let request = MetaRequest::Txn { compares, writes };
-            return Some(Plan { batch: self.next_batch, request });
+            return Some(PlannedTxn { batch: self.next_batch, request });
         }
         None
     }
 
     /// A core has reported a PG: it acts under no earlier epoch any more. From the core of the former
     /// primary, and under a record without a primary, that is its consent.
-    pub fn reported(&mut self, view: &View, own: SessionId, from: CoreId, report: &PgReport) {
+    pub fn on_report(&mut self, view: &View, own: SessionId, from: CoreId, report: &PgReport) {
+        // The PG may have been removed since the report.
         let Some(PgEntry { record, .. }) = view.pgs().get(&report.pg) else { return };
-        let asked = record.primary.is_none() && record.primary_session == Some(own);
+        let awaits_consent = record.primary.is_none() && record.primary_session == Some(own);
         let former = record.acting.first().and_then(|slice| view.home(*slice));
         let is_former = former
             .is_some_and(|home| CoreId(home.core) == from && view.node_of_session(own) == Some(home.node));
-        if asked && is_former && report.epoch >= record.epoch {
+        if awaits_consent && is_former && report.epoch >= record.epoch {
             self.consents.insert(report.pg, report.epoch);
             self.due.insert(report.pg);
         }
     }
 
-    /// The PG's record has changed.
-    pub fn touched(&mut self, pg: PgId) {
+    pub fn on_pg_change(&mut self, pg: PgId) {
         if self.consents.contains_key(&pg) || self.pg_requests_of(pg).next().is_some() {
             self.due.insert(pg);
         }
     }
 
-    /// The session is over, and with it everything wished under it.
+    /// The session is over, and with it all its requests.
     pub fn clear(&mut self) {
         *self = Self { next_batch: self.next_batch, ..Self::default() };
     }
 
-    fn pg_requests_of(&self, pg: PgId) -> impl Iterator<Item = (SliceId, Member)> + '_ {
+    fn pg_requests_of(&self, pg: PgId) -> impl Iterator<Item = (SliceId, MemberRequest)> + '_ {
         let range = (pg, SliceId(0))..=(pg, SliceId(u64::MAX));
         self.members.range(range).map(|((_, slice), member)| (*slice, *member))
     }
@@ -124,53 +131,65 @@ impl PgRequests {
     }
 
     /// The transactions that are due.
-    pub fn plan(&mut self, view: &View, own: SessionId) -> Vec<Plan> {
+    pub fn plan(&mut self, view: &View, own: SessionId) -> Vec<PlannedTxn> {
         let mut txns = Vec::from_iter(self.plan_lost(view));
-        while self.in_flight.len() < PG_REQUEST_TXNS_MAX {
-            let (mut pgs, mut compares, mut writes) = (Vec::new(), Vec::new(), Vec::new());
-            while pgs.len() < PG_REQUESTS_PER_TXN {
-                let Some(pg) = self.due.pop_first() else { break };
-                if self.busy.contains_key(&pg) {
-                    continue; // due again when it is answered
-                }
-                let Some((record, revision)) = self.look_at(view, own, pg) else { continue };
-                if let Some(write) = put_record(pg, &record) {
-                    compares.push(Compare::ModRevision { key: key::pg(pg), revision });
-                    writes.push(write);
-                    pgs.push(pg);
-                    self.busy.insert(pg, revision);
-                }
-            }
-            if pgs.is_empty() {
-                break;
-            }
-            compares.push(view.guard());
-            self.next_batch += 1;
-            self.in_flight.insert(self.next_batch, pgs);
-            txns.push(Plan { batch: self.next_batch, request: MetaRequest::Txn { compares, writes } });
+        while self.in_flight.len() < PG_REQUEST_TXNS_MAX
+            && let Some(txn) = self.plan_batch(view, own)
+        {
+            txns.push(txn);
         }
         txns
     }
 
+    fn plan_batch(&mut self, view: &View, own: SessionId) -> Option<PlannedTxn> {
+        let mut pgs = Vec::new();
+        let mut compares = Vec::new();
+        let mut writes = Vec::new();
+        while pgs.len() < PG_REQUESTS_PER_TXN
+            && let Some(pg) = self.due.pop_first()
+        {
+            // A busy PG is due again after its reply.
+            if !self.busy.contains_key(&pg)
+                && let Some((record, revision)) = self.next_record(view, own, pg)
+            {
+                compares.push(Compare::ModRevision { key: key::pg(pg), revision });
+                writes.push(put_record(pg, &record));
+                pgs.push(pg);
+                self.busy.insert(pg, revision);
+            }
+        }
+
+        if pgs.is_empty() {
+            return None;
+        }
+
+        compares.push(view.guard());
+        self.next_batch += 1;
+        self.in_flight.insert(self.next_batch, pgs);
+        Some(PlannedTxn { batch: self.next_batch, request: MetaRequest::Txn { compares, writes } })
+    }
+
     /// The record that fulfils the PG's first request that still applies; others are forgotten.
-    fn look_at(&mut self, view: &View, own: SessionId, pg: PgId) -> Option<(PgRecord, Revision)> {
+    fn next_record(&mut self, view: &View, own: SessionId, pg: PgId) -> Option<(PgRecord, Revision)> {
         let Some((entry, pool)) = view.pgs().get(&pg).zip(view.pools().get(&pg.pool)) else {
             self.forget(pg);
             return None;
         };
         if let Some(epoch) = self.consents.get(&pg) {
             let PgRecord { primary, primary_session, epoch: asked, .. } = &entry.record;
-            let holds = primary.is_none() && *primary_session == Some(own) && asked <= epoch;
-            match finish_hand_over(view, entry, pool, own).filter(|_| holds) {
+            let applies = primary.is_none() && *primary_session == Some(own) && asked <= epoch;
+
+            match finish_hand_over(view, entry, pool, own).filter(|_| applies) {
                 Some(record) => return Some((record, entry.revision)),
                 // Nobody can take over yet.
-                None if holds => {}
+                None if applies => {}
                 None => {
                     self.consents.remove(&pg);
                 }
             }
         }
-        let pg_requests: Vec<(SliceId, Member)> = self.pg_requests_of(pg).collect();
+
+        let pg_requests: Vec<(SliceId, MemberRequest)> = self.pg_requests_of(pg).collect();
         let mut found = None;
         for (slice, member) in pg_requests {
             let next = fulfil(entry, pool, own, member.epoch, slice, member.request)
@@ -196,23 +215,25 @@ impl PgRequests {
         self.consents.remove(&pg);
     }
 
-    /// An answer. Conflicts and failures are tried again: at once where the record is another one by
+    /// Conflicts and failures are tried again: at once where the record is another one by
     /// now, else when it changes or at the next `retry`.
     pub fn on_reply(&mut self, view: &View, batch: u64, reply: &MetaReply) {
         self.lost_batch.take_if(|own| *own == batch);
+        // The batch may be one of lost blocks, or of an earlier session.
         let Some(pgs) = self.in_flight.remove(&batch) else { return };
         for (at, pg) in (0..).zip(pgs) {
-            // Another record, or the guard.
+            // The comparison that failed is that of another PG, or the guard.
             let other_conflict = matches!(reply, MetaReply::CompareFailed { index } if *index != at);
-            let used = self.busy.remove(&pg);
+            let used = self.busy.remove(&pg).or_bug();
             let changed = view.pgs().get(&pg).map(|entry| entry.revision) != used;
             if changed || other_conflict {
                 self.due.insert(pg);
             }
         }
+        holds(self.busy.is_empty() == self.in_flight.is_empty());
     }
 
-    /// Everything that is not on its way is looked at again.
+    /// Makes all requests due that are not in flight.
     pub fn retry(&mut self) {
         let busy = &self.busy;
         let pgs = self.members.keys().map(|(pg, _)| *pg).chain(self.consents.keys().copied());

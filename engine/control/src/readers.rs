@@ -19,7 +19,7 @@ use wire::{ImageId, Layer, Revision};
 const GRACE_MS: u64 = 15_000;
 /// Snapshots that one node lists.
 const LISTED_MAX: usize = 2_048;
-/// Temporary snapshots removed in one look.
+/// Temporary snapshots removed in one pass.
 const REMOVED_MAX: usize = 32;
 
 /// Those of the open snapshots that a node has to list.
@@ -34,47 +34,42 @@ pub(crate) fn to_list(
 
 /// What the leader knows of readers.
 #[derive(Debug, Default)]
-pub(crate) struct Readers {
+pub(crate) struct SnapshotReaders {
     now: Mono,
     /// When this node began to lead, and the revision then. It does not know who read older snapshots just before.
     since: Option<(Mono, Revision)>,
     last_read: BTreeMap<(ImageId, Layer), Mono>,
 }
 
-impl Readers {
-    /// Follows what the nodes say.
-    pub(crate) fn look(
-        &mut self,
-        map: &LayerMap,
-        mirror: &Mirror,
-        settled: Revision,
-        leads: bool,
-        now: Mono,
-    ) {
-        if !leads {
-            *self = Self::default();
-            return;
-        }
+impl SnapshotReaders {
+    /// Follows what the nodes list. Only the leader does that.
+    pub(crate) fn update(&mut self, view: &View, mirror: &Mirror, now: Mono) {
+        let map = view.layers();
+        let settled = view.settled();
         self.now = now;
         self.since.get_or_insert((now, mirror.revision()));
+
         self.last_read.retain(|id, at| {
             map.snapshots.get(id).is_some_and(|snapshot| snapshot.temporary || now < at.plus_ms(GRACE_MS))
         });
         self.last_read.extend(map.seen.values().flat_map(|seen| &seen.read).map(|id| (*id, now)));
+
         for (id, snapshot) in map.snapshots.iter().filter(|(_, snapshot)| is_temporary(snapshot)) {
             let at = self.last_read.entry(*id).or_insert(now);
             // Its command cannot open it before all nodes know of it.
-            if revision_of(mirror, snapshot) > settled {
+            if mirror.revision_of(&snapshot.key()) > settled {
                 *at = now;
             }
         }
     }
 
     /// Whether a snapshot is being read, or may be.
-    pub(crate) fn hold(&self, mirror: &Mirror, snapshot: &Snapshot) -> bool {
+    pub(crate) fn may_be_read(&self, mirror: &Mirror, snapshot: &Snapshot) -> bool {
         let is_recent = |at: &Mono| self.now < at.plus_ms(GRACE_MS);
         self.last_read.get(&(snapshot.image, snapshot.lineage.layer)).is_some_and(is_recent)
-            || self.since.is_some_and(|(at, then)| is_recent(&at) && revision_of(mirror, snapshot) <= then)
+            || self
+                .since
+                .is_some_and(|(at, then)| is_recent(&at) && mirror.revision_of(&snapshot.key()) <= then)
     }
 
     /// The removals of temporary snapshots that are due. Nodes before 0.4.0 do not list their readers.
@@ -82,10 +77,12 @@ impl Readers {
         if !view.supports(Feature::SnapshotReaders) {
             return Vec::new();
         }
+
         let known = self.last_read.keys().filter_map(|id| view.layers().snapshots.get(id));
-        let due = known.filter(|snapshot| is_temporary(snapshot) && !self.hold(mirror, snapshot));
+        let due = known.filter(|snapshot| is_temporary(snapshot) && !self.may_be_read(mirror, snapshot));
         let remove = |snapshot: &Snapshot| {
-            let (image, layer) = (snapshot.image, snapshot.lineage.layer);
+            let image = snapshot.image;
+            let layer = snapshot.lineage.layer;
             let request =
                 snapshots::remove(&Keys::of(mirror, &snapshots::reads(image, layer)), image, layer).ok()?;
             tracing::info!(%image, snapshot = snapshot.name, "removing a temporary snapshot that nobody reads");
@@ -97,8 +94,4 @@ impl Readers {
 
 fn is_temporary(snapshot: &Snapshot) -> bool {
     snapshot.temporary && !snapshot.hidden
-}
-
-fn revision_of(mirror: &Mirror, snapshot: &Snapshot) -> Revision {
-    mirror.get(&snapshot.key()).map_or(Revision(0), |item| item.mod_revision)
 }

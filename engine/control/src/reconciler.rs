@@ -4,24 +4,32 @@
 //!
 //! Every node counts by its own clock for how long the others have been down, so a change of leader loses no time. Only the leader
 //! acts.
+//!
+//! # Invariants
+//!
+//! - A pass begins only when all requests of the last one have been answered.
+//! - No node is marked out, no vote moves and nothing expires while restored records are unconfirmed.
 
 use crate::clock::Clock;
 use crate::config::MetaRegion;
+use crate::expiry::AuditMode;
 use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
-use crate::readers::Readers;
+use crate::readers::SnapshotReaders;
 use crate::txn::votes::{self, Roster};
 use crate::txn::{disks, nodes};
+use crate::units::NS_PER_S;
 use crate::view::View;
 use crate::{expiry, layout, retention};
 use meta::{audit, domains};
+use reactor::invariant::{OrBug, holds};
 use reactor::{Mono, WallMs};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{MetaReply, MetaRequest};
 use wire::{NodeId, Status};
 
 /// Pause between two polls, in milliseconds.
-const LOOK_MS: u64 = 500;
+const POLL_MS: u64 = 500;
 /// How long a new leader waits before it takes anybody for dead, unless `out_after` is shorter: without a leader nobody could
 /// register. Also how long a change of the voters waits for a new one that is down.
 const TIMEOUT_S: u64 = 30;
@@ -45,21 +53,21 @@ pub struct Reconciler {
     next: Mono,
     down_since: BTreeMap<NodeId, Mono>,
     /// When a node's whole rack was last down. Its time runs from then: the hosts of a rack come back one by one.
-    last_dark: BTreeMap<NodeId, Mono>,
+    domain_down_at: BTreeMap<NodeId, Mono>,
     leads_since: Option<Mono>,
     in_flight: usize,
     clock: Clock,
-    pub(crate) readers: Readers,
-    /// Of the steps of the last look.
+    readers: SnapshotReaders,
+    /// What each step of the last pass ends, for the log.
     expiries: Vec<Option<String>>,
-    /// One of them found the store full. Then the next ones go without their entries for the audit log.
-    was_full: bool,
+    /// `Skip` for one pass after a step has found the store full.
+    audit: AuditMode,
     /// Entries of the audit log that are kept.
     log_entries: Option<usize>,
 }
 
 impl Reconciler {
-    /// One that has seen nobody down yet. Only a node with a metadata region can lead.
+    /// Only a node with a metadata region can lead.
     pub fn new(planted: Planted, region: Option<MetaRegion>) -> Self {
         Self { planted, log_entries: region.map(|region| audit::entries_max(region.len)), ..Self::default() }
     }
@@ -69,12 +77,14 @@ impl Reconciler {
         now >= self.next && self.in_flight == 0
     }
 
-    /// Whatever the answer, the next look starts from the map.
+    /// Whatever the answer, the next pass starts from the map.
     pub fn on_reply(&mut self) {
+        holds(self.in_flight > 0);
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
-    /// After `plan`: those that are due for snapshots, for what expires and for the audit log. Each is to be followed by `on_retention_reply`.
+    /// The requests for snapshots, for what expires and for the audit log. To be called after `plan`. Their replies go to
+    /// `on_retention_reply`.
     pub(crate) fn plan_retention(
         &mut self,
         view: &View,
@@ -84,30 +94,32 @@ impl Reconciler {
     ) -> Vec<MetaRequest> {
         self.clock.follow(mirror, now);
         if self.leads_since.is_none() {
+            self.readers = SnapshotReaders::default();
             return Vec::new();
         }
-        let trims =
-            self.log_entries.into_iter().flat_map(|keep| audit::trim(mirror, keep)).map(CleanupTxn::from);
-        let steps = self
-            .timed_steps(view, mirror, now, wall)
-            .into_iter()
-            .chain(trims)
-            .chain(layout::plan(view, mirror).into_iter().map(CleanupTxn::from));
-        let requests;
-        (requests, self.expiries) = steps.map(|step| (step.request, step.expiry)).unzip();
-        self.in_flight += self.expiries.len();
-        requests
+        self.readers.update(view, mirror, now);
+
+        let mut steps = self.timed_steps(view, mirror, now, wall);
+        if let Some(keep) = self.log_entries {
+            steps.extend(audit::trim(mirror, keep).into_iter().map(CleanupTxn::from));
+        }
+        steps.extend(layout::plan(view, mirror).into_iter().map(CleanupTxn::from));
+
+        self.in_flight += steps.len();
+        self.expiries = steps.iter_mut().map(|step| step.expiry.take()).collect();
+        steps.into_iter().map(|step| step.request).collect()
     }
 
     fn timed_steps(&mut self, view: &View, mirror: &Mirror, now: Mono, wall: WallMs) -> Vec<CleanupTxn> {
         if view.holdings().are_hints() {
             return Vec::new();
         }
+
         let Some(time) = self.clock.read(view, mirror, now, wall.0, self.planted) else { return Vec::new() };
         let mut steps = Vec::new();
         if self.clock.is_own() {
             steps.extend(retention::plan(view, mirror, &self.readers, time, self.planted));
-            steps.extend(expiry::plan(view, mirror, time, std::mem::take(&mut self.was_full)));
+            steps.extend(expiry::plan(view, mirror, time, std::mem::take(&mut self.audit)));
         }
         let stored = self.clock.store(time, now, !steps.is_empty()).map(CleanupTxn::from);
         stored.into_iter().chain(steps).collect()
@@ -116,9 +128,11 @@ impl Reconciler {
     /// Logs what has expired by the request at this index.
     pub(crate) fn on_retention_reply(&mut self, step: usize, reply: &MetaReply) {
         self.on_reply();
-        self.was_full |=
-            matches!(reply, MetaReply::Failed { status } if Status::from_u8(*status) == Status::NoSpace);
-        match (self.expiries.get_mut(step).and_then(Option::take), reply) {
+        if matches!(reply, MetaReply::Failed { status } if Status::from_u8(*status) == Status::NoSpace) {
+            self.audit = AuditMode::Skip;
+        }
+
+        match (self.expiries.get_mut(step).or_bug().and_then(Option::take), reply) {
             (None, _) | (_, MetaReply::CompareFailed { .. }) => {}
             (Some(what), MetaReply::Applied { .. }) => tracing::info!(target: expiry::LOG, "{what}"),
             (Some(what), _) => tracing::info!(target: expiry::LOG, ?reply, "may have {what}"),
@@ -126,46 +140,81 @@ impl Reconciler {
     }
 
     /// The requests that are due; each is to be followed by `on_reply`.
-    pub fn plan(&mut self, view: &View, roster: &Roster, leads: bool, now: Mono) -> Vec<MetaRequest> {
-        self.next = now.plus_ms(LOOK_MS);
-        let known = view.nodes().keys().copied().chain(roster.members());
-        let down = known.filter(|node| !view.live().contains_key(node));
-        self.down_since =
-            down.map(|node| (node, self.down_since.get(&node).copied().unwrap_or(now))).collect();
-        self.last_dark.retain(|node, _| self.down_since.contains_key(node));
-        self.last_dark.extend(
-            domains::down_domains(view).into_iter().flat_map(|dark| dark.nodes).map(|node| (node, now)),
-        );
-        self.leads_since = leads.then(|| self.leads_since.unwrap_or(now));
-        let Some(leads_since) = self.leads_since.filter(|_| !view.holdings().are_hints()) else {
+    pub fn plan(&mut self, view: &View, roster: &Roster, is_leader: bool, now: Mono) -> Vec<MetaRequest> {
+        holds(self.in_flight == 0);
+        self.next = now.plus_ms(POLL_MS);
+        self.track_down_nodes(view, roster, now);
+
+        self.leads_since = is_leader.then(|| self.leads_since.unwrap_or(now));
+        if !is_leader || view.holdings().are_hints() {
             return Vec::new();
-        };
+        }
 
-        let lasts = |since: Mono, seconds: u64| now.since(since) / 1_000_000_000 >= seconds;
-        let timeout_s = TIMEOUT_S.min(view.settings().out_after_s);
-        let is_down_for = |node: &NodeId, seconds: u64| {
-            lasts(leads_since, timeout_s)
-                && self.down_since.get(node).is_some_and(|since| lasts(*since, seconds))
+        let is_dead = |node: &NodeId| {
+            view.grace_s(*node).is_some_and(|grace_s| self.is_down_for(view, *node, grace_s, now))
         };
-        let is_dead = |node: &NodeId| view.grace_s(*node).is_some_and(|grace_s| is_down_for(node, grace_s));
         let dead: BTreeSet<NodeId> = self.down_since.keys().copied().filter(is_dead).collect();
+        let alone = dead.iter().copied().filter(|node| self.is_down_alone(view, *node, now)).collect();
 
-        let vote = match roster.joining.iter().any(|node| is_down_for(node, timeout_s)) {
-            true => Some(votes::next_step_to_cancel(view, roster)),
-            false => votes::next_step(view, roster, &dead).filter(|_| !self.planted.has(Bug::VoteForgotten)),
-        };
-        let is_alone = |node: &NodeId| {
-            let is_over = |(dark, grace_s): (&Mono, u64)| *dark < now && lasts(*dark, grace_s);
-            self.last_dark.get(node).zip(view.grace_s(*node)).is_none_or(is_over)
-        };
-        let alone = dead.iter().copied().filter(is_alone).collect();
+        let vote = self.plan_vote(view, roster, &dead, now);
         let mark = nodes::mark_in(view, roster).or_else(|| nodes::mark_out(view, &alone));
         let requests: Vec<MetaRequest> =
             [vote, mark, disks::unlist_retired(view)].into_iter().flatten().collect();
         for request in &requests {
             tracing::info!(?dead, ?request, "the reconciler asks for a change");
         }
+
         self.in_flight = requests.len();
         requests
     }
+
+    fn track_down_nodes(&mut self, view: &View, roster: &Roster, now: Mono) {
+        let known = view.nodes().keys().copied().chain(roster.members());
+        let down = known.filter(|node| !view.live().contains_key(node));
+        self.down_since =
+            down.map(|node| (node, self.down_since.get(&node).copied().unwrap_or(now))).collect();
+
+        self.domain_down_at.retain(|node, _| self.down_since.contains_key(node));
+        for node in domains::down_domains(view).into_iter().flat_map(|domain| domain.nodes) {
+            self.domain_down_at.insert(node, now);
+        }
+    }
+
+    /// Whether a node has been down for this long, and has had time to register with this leader.
+    fn is_down_for(&self, view: &View, node: NodeId, seconds: u64, now: Mono) -> bool {
+        self.leads_since.is_some_and(|since| elapsed_s(since, now) >= timeout_s(view))
+            && self.down_since.get(&node).is_some_and(|since| elapsed_s(*since, now) >= seconds)
+    }
+
+    /// Whether the rest of a node's rack has been up for the node's whole grace period.
+    fn is_down_alone(&self, view: &View, node: NodeId, now: Mono) -> bool {
+        let outage = self.domain_down_at.get(&node).zip(view.grace_s(node));
+        outage.is_none_or(|(&at, grace_s)| at < now && elapsed_s(at, now) >= grace_s)
+    }
+
+    fn plan_vote(
+        &self,
+        view: &View,
+        roster: &Roster,
+        dead: &BTreeSet<NodeId>,
+        now: Mono,
+    ) -> Option<MetaRequest> {
+        if roster.joining.iter().any(|node| self.is_down_for(view, *node, timeout_s(view), now)) {
+            return Some(votes::next_step_to_cancel(view, roster));
+        }
+
+        let mut step = votes::next_step(view, roster, dead);
+        if self.planted.has(Bug::VoteForgotten) {
+            step = None;
+        }
+        step
+    }
+}
+
+fn elapsed_s(since: Mono, now: Mono) -> u64 {
+    now.since(since) / NS_PER_S
+}
+
+fn timeout_s(view: &View) -> u64 {
+    TIMEOUT_S.min(view.settings().out_after_s)
 }

@@ -1,193 +1,535 @@
 //! What a node registers: its record, its liveness, and its disks, as far as they may serve.
+//!
+//! # Invariants
+//!
+//! - The transaction compares the records of the node and of each disk with those that were read. Of two processes that claim
+//!   the same, one fails.
+//! - It refuses exactly the disks that the data cores were told to give up.
+//! - A disk that has gone back in time is claimed only together with its removal from the last in-sync set, or after it.
 
-use crate::claims::{self, Refusal};
+use crate::claims::{self, DiskRefusal, Generations, OldCopies};
 use crate::config::{ControlConfig, ControlError};
-use crate::lease::{Ask, RETRY_MS, Registrar, RegistrarAction, RegistrationStage};
+use crate::layout::traits_of;
+use crate::mirror::Mirror;
 use crate::planted::Bug;
-use placement::{Disk, Node, key};
+use crate::records::{GuardedWrite, put, put_leased};
+use crate::view::View;
+use consensus::{GROUP_KEY, Group};
+use placement::{Disk, DiskRecord, FailureReason, Live, Node, key};
 use reactor::Mono;
-use std::collections::BTreeSet;
-use wire::control::{Compare, MetaRequest, Write};
-use wire::{DiskUuid, SliceId};
+use reactor::invariant::impossible;
+use serde::de::DeserializeOwned;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::control::{Compare, KeyValue, MetaRequest, Write};
+use wire::{DiskUuid, NodeId, Revision, SessionId, SliceId};
 
-/// How long another process may be alive under this node's number, at another address or with other disks, before
-/// it counts as a second node and not as a predecessor that has just ended: three times a lease.
-const TWIN_TIMES: u64 = 3;
+/// For how many lease periods another process may be live under this node's number, at another address or with other disks.
+/// After that it is a second node, and not a predecessor that has just ended.
+const DUPLICATE_LEASES: u64 = 3;
 
-impl Registrar {
-    /// The disks in the node's record as it was.
-    fn disks_before(&self) -> Vec<Disk> {
-        let before = self.node.as_ref().and_then(|(item, _)| item.as_ref());
-        let before: Option<Node> = before.and_then(|item| serde_json::from_str(&item.value).ok());
-        before.map(|node| node.disks).unwrap_or_default()
+/// A key that is read before the registration.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RegistrationKey {
+    Cluster,
+    Group,
+    Node,
+    Live,
+    Disk(DiskUuid),
+}
+
+impl RegistrationKey {
+    pub fn name(self, node: NodeId) -> String {
+        match self {
+            Self::Cluster => key::CLUSTER.to_owned(),
+            Self::Group => GROUP_KEY.to_owned(),
+            Self::Node => key::node(node),
+            Self::Live => key::live(node),
+            Self::Disk(disk) => key::disk(disk),
+        }
+    }
+}
+
+/// A key as it was read from the store.
+pub struct Fetched<T> {
+    /// `None` if the key does not exist, or cannot be parsed.
+    pub record: Option<T>,
+    /// 0 if the key does not exist.
+    revision: Revision,
+}
+
+impl<T> Fetched<T> {
+    /// Picks a key from those that begin like it.
+    pub fn find(items: &[KeyValue], key: &str) -> Self
+    where
+        T: DeserializeOwned,
+    {
+        Self::find_with(items, key, |value| serde_json::from_str(value).ok())
     }
 
-    /// A slice that has not opened keeps the size that it had, so that no copy moves for that when it is back.
-    fn keep_sizes(&self, record: &mut Node) {
-        let before = self.disks_before();
-        let slices = record.disks.iter_mut().flat_map(|disk| &mut disk.slices);
-        for slice in slices.filter(|slice| self.news.failed.contains(&slice.id)) {
-            if let Some(known) =
-                before.iter().flat_map(|disk| &disk.slices).find(|known| known.id == slice.id)
+    fn find_with(items: &[KeyValue], key: &str, parse: fn(&str) -> Option<T>) -> Self {
+        match items.iter().find(|item| item.key == key) {
+            Some(item) => Self { record: parse(&item.value), revision: item.mod_revision },
+            None => Self { record: None, revision: Revision(0) },
+        }
+    }
+
+    fn unchanged(&self, key: String) -> Compare {
+        Compare::ModRevision { key, revision: self.revision }
+    }
+}
+
+/// What a registration needs next.
+pub enum Readiness {
+    Read(Vec<RegistrationKey>),
+    /// The data cores do not all listen yet, or are opening their slices.
+    AwaitsCores,
+    /// A predecessor's lease has to end, or the view has to catch up with what was read.
+    AwaitsMetadata,
+    /// It needs only a lease.
+    Ready {
+        refused: Vec<RefusedSlice>,
+    },
+}
+
+pub enum RegistrationTxn {
+    /// The map has changed since the disks were judged.
+    Outdated,
+    /// One of the transactions that come first if too many PGs count on disks that have gone back in time.
+    DropOldCopies(MetaRequest),
+    Register(MetaRequest),
+}
+
+#[derive(Clone, PartialEq, Debug)]
+pub struct RefusedSlice {
+    pub slice: SliceId,
+    pub why: FailureReason,
+}
+
+struct RefusedDisk<'a> {
+    disk: &'a Disk,
+    why: DiskRefusal,
+}
+
+#[derive(Default)]
+pub struct Registration {
+    process: SessionId,
+
+    /// The record to publish, once the data cores are ready.
+    record: Option<Node>,
+    generations: Generations,
+    /// The slices of the disks that were not open when `generations` were taken.
+    unopened: Vec<SliceId>,
+
+    is_cluster_verified: bool,
+    /// A group that an older version has founded has no record.
+    stored_group: Option<Fetched<Group>>,
+    stored_node: Option<Fetched<Node>>,
+    stored_live: Option<Fetched<Live>>,
+    stored_disks: BTreeMap<DiskUuid, Fetched<DiskRecord>>,
+    /// The store's revision when it last answered about a disk. Plans from an older view are not used.
+    disks_read_at: Revision,
+
+    old_copies: OldCopies,
+    /// For each disk whose traits the node has found out, the write of them if one is needed.
+    traits: BTreeMap<DiskUuid, Option<GuardedWrite>>,
+    traits_planned_at: Revision,
+
+    /// The slices of the disks that are left to the module `opening` to judge and claim.
+    opening: Vec<SliceId>,
+    /// Disks whose slices the data cores were told to give up.
+    refused: Vec<DiskUuid>,
+    /// Since when another process has been live in this one's place.
+    duplicate_since: Option<Mono>,
+}
+
+impl Registration {
+    pub fn new(process: SessionId) -> Self {
+        Self { process, ..Self::default() }
+    }
+
+    pub fn process(&self) -> SessionId {
+        self.process
+    }
+
+    /// To be called when all data cores listen, and all slices but the `unopened` ones are open or have failed.
+    pub fn set_record(&mut self, record: Node, generations: Generations, unopened: Vec<SliceId>) {
+        self.record = Some(record);
+        self.generations = generations;
+        self.unopened = unopened;
+    }
+
+    pub fn has_record(&self) -> bool {
+        self.record.is_some()
+    }
+
+    pub fn generations(&self) -> &Generations {
+        &self.generations
+    }
+
+    /// Whether `generations` say how far a disk has come.
+    pub fn can_judge(&self, disk: &Disk) -> bool {
+        !disk.slices.iter().any(|slice| self.unopened.contains(&slice.id))
+    }
+
+    pub fn is_refused(&self, disk: DiskUuid) -> bool {
+        self.refused.contains(&disk)
+    }
+
+    /// The slices that are registered as being opened.
+    pub fn opening(&self) -> &[SliceId] {
+        &self.opening
+    }
+
+    pub fn is_opening(&self, disk: &Disk) -> bool {
+        disk.slices.iter().any(|slice| self.opening.contains(&slice.id))
+    }
+
+    /// Lets a disk serve, as far as its slices have not failed.
+    pub fn end_opening(&mut self, disk: &Disk) {
+        self.opening.retain(|opening| disk.slices.iter().all(|slice| slice.id != *opening));
+    }
+
+    /// Updates the parts of the transaction that follow from the view.
+    pub fn follow_view(&mut self, config: &ControlConfig, view: &View, mirror: &Mirror) {
+        self.old_copies = OldCopies::find(view, mirror.revision(), self.old_slices(config));
+
+        self.traits.clear();
+        self.traits_planned_at = mirror.revision();
+        for disk in &config.disks {
+            if let Some(found) = config.status.traits(disk.uuid) {
+                self.traits.insert(disk.uuid, traits_of(view, mirror, disk.uuid, &found));
+            }
+        }
+    }
+
+    /// Takes the store's reply, given at `revision`. The caller has verified that `/cluster` names the node's cluster.
+    pub fn on_read(&mut self, node: NodeId, key: RegistrationKey, items: &[KeyValue], revision: Revision) {
+        let name = key.name(node);
+        match key {
+            RegistrationKey::Cluster => self.is_cluster_verified = true,
+            RegistrationKey::Group => {
+                self.stored_group = Some(Fetched::find_with(items, &name, Group::parse))
+            }
+            RegistrationKey::Node => self.stored_node = Some(Fetched::find(items, &name)),
+            RegistrationKey::Live => self.stored_live = Some(Fetched::find(items, &name)),
+            RegistrationKey::Disk(disk) => {
+                self.disks_read_at = self.disks_read_at.max(revision);
+                self.stored_disks.insert(disk, Fetched::find(items, &name));
+            }
+        }
+    }
+
+    /// Whether keys are missing that are read together with this one. Disks come second, as the node's record names some.
+    pub fn awaits_reads_beside(&self, key: RegistrationKey) -> bool {
+        match key {
+            RegistrationKey::Disk(_) => !self.unread_disk_keys().is_empty(),
+            _ => !self.unread_node_keys().is_empty(),
+        }
+    }
+
+    fn unread_node_keys(&self) -> Vec<RegistrationKey> {
+        let keys = [
+            (RegistrationKey::Cluster, self.is_cluster_verified),
+            (RegistrationKey::Group, self.stored_group.is_some()),
+            (RegistrationKey::Node, self.stored_node.is_some()),
+            (RegistrationKey::Live, self.stored_live.is_some()),
+        ];
+        keys.into_iter().filter(|(_, is_read)| !is_read).map(|(key, _)| key).collect()
+    }
+
+    fn unread_disk_keys(&self) -> Vec<RegistrationKey> {
+        let disks = self.own_disks().chain(self.missing_disks()).map(|disk| disk.uuid);
+        disks.filter(|disk| !self.stored_disks.contains_key(disk)).map(RegistrationKey::Disk).collect()
+    }
+
+    /// Has the next attempt begin with reading.
+    pub fn forget_node_records(&mut self) {
+        self.stored_node = None;
+        self.stored_live = None;
+    }
+
+    /// Forgets all that was read and can change.
+    pub fn forget_records(&mut self) {
+        self.forget_node_records();
+        self.stored_disks.clear();
+    }
+
+    /// Finds out what is still needed. When nothing is, it judges the disks.
+    pub fn advance(
+        &mut self,
+        config: &ControlConfig,
+        session: SessionId,
+        now: Mono,
+    ) -> Result<Readiness, ControlError> {
+        if !self.unread_node_keys().is_empty() {
+            self.forget_records();
+            return Ok(Readiness::Read(self.unread_node_keys()));
+        }
+        if self.record.is_none() {
+            return Ok(Readiness::AwaitsCores);
+        }
+
+        if let Some(duplicate) = self.duplicate(session).cloned() {
+            self.wait_for_duplicate(config, duplicate, now)?;
+            return Ok(Readiness::AwaitsMetadata);
+        }
+        self.duplicate_since = None;
+
+        let unread = self.unread_disk_keys();
+        if !unread.is_empty() {
+            return Ok(Readiness::Read(unread));
+        }
+
+        // A disk that opens from here on is not part of this registration: the checks below would have missed it.
+        self.opening.clone_from(&self.unopened);
+
+        let old = self.old_slices(config);
+        let old_copies_are_stale = !old.is_empty() && !self.old_copies.covers(&old, self.disks_read_at);
+        let traits_are_stale = !self.traits.is_empty() && self.traits_planned_at < self.disks_read_at;
+        if old_copies_are_stale || traits_are_stale {
+            return Ok(Readiness::AwaitsMetadata);
+        }
+
+        Ok(Readiness::Ready { refused: self.refuse_disks(config)? })
+    }
+
+    /// The record of another live process with this node's number. One that had this host, this address and one of these disks
+    /// does not count: it is certainly a predecessor.
+    fn duplicate(&self, session: SessionId) -> Option<&Node> {
+        let own = self.record.as_ref()?;
+        let other = self.previous_record()?;
+        let live = self.stored_live.as_ref()?.record.as_ref()?;
+
+        let has_other_disks =
+            !other.disks.is_empty() && !other.disks.iter().any(|disk| self.own_disk(disk.uuid).is_some());
+        let differs = other.host != own.host || other.control != own.control || has_other_disks;
+        (live.session != session && differs).then_some(other)
+    }
+
+    /// A predecessor's lease ends, and that of a second node does not.
+    fn wait_for_duplicate(
+        &mut self,
+        config: &ControlConfig,
+        other: Node,
+        now: Mono,
+    ) -> Result<(), ControlError> {
+        if self.duplicate_since.is_none() {
+            tracing::info!(node = %config.node, host = other.host, control = %other.control,
+                "a process of this node is still registered, at another address or with other disks; waiting for its \
+                 lease to end");
+        }
+
+        let since = *self.duplicate_since.get_or_insert(now);
+        if now >= since.plus_ms(config.lease_ttl_ms * DUPLICATE_LEASES) {
+            return Err(ControlError::NodeInUse {
+                node: config.node,
+                host: other.host,
+                control: other.control,
+            });
+        }
+
+        self.forget_node_records();
+        Ok(())
+    }
+
+    /// Settles which disks must not serve, and returns their slices.
+    fn refuse_disks(&mut self, config: &ControlConfig) -> Result<Vec<RefusedSlice>, ControlError> {
+        let refusals = self.refusals(config);
+
+        // A node without a usable disk goes on, as it may be needed as a voter: otherwise older copies of most nodes' disks would
+        // stop the whole cluster. But one that was given only other nodes' disks has the wrong configuration.
+        let foreign = refusals.iter().filter(|refused| refused.why.is_foreign()).count();
+        if foreign > 0 && foreign == self.own_disks().count() {
+            let reasons: Vec<String> = refusals.iter().map(|refused| refused.why.to_string()).collect();
+            return Err(ControlError::Disks(reasons.join("; ")));
+        }
+
+        let mut slices = Vec::new();
+        for RefusedDisk { disk, why } in &refusals {
+            let why = why.reason(&config.problems);
+            slices.extend(disk.slices.iter().map(|slice| RefusedSlice { slice: slice.id, why: why.clone() }));
+        }
+
+        self.refused = refusals.iter().map(|refused| refused.disk.uuid).collect();
+        Ok(slices)
+    }
+
+    fn own_disks(&self) -> impl Iterator<Item = &Disk> {
+        self.record.iter().flat_map(|record| &record.disks)
+    }
+
+    fn own_disk(&self, uuid: DiskUuid) -> Option<&Disk> {
+        self.own_disks().find(|disk| disk.uuid == uuid)
+    }
+
+    fn previous_record(&self) -> Option<&Node> {
+        self.stored_node.as_ref()?.record.as_ref()
+    }
+
+    fn previous_disks(&self) -> impl Iterator<Item = &Disk> {
+        self.previous_record().into_iter().flat_map(|record| &record.disks)
+    }
+
+    /// The disks that the node had, and this process does not have.
+    fn missing_disks(&self) -> impl Iterator<Item = &Disk> {
+        self.previous_disks().filter(|disk| self.own_disk(disk.uuid).is_none())
+    }
+
+    fn disk_record(&self, disk: &Disk) -> Option<&DiskRecord> {
+        self.stored_disks.get(&disk.uuid)?.record.as_ref()
+    }
+
+    fn judge(&self, config: &ControlConfig, disk: &Disk) -> Result<(), DiskRefusal> {
+        claims::judge(config.node, self.process, disk, &self.generations, self.disk_record(disk))
+    }
+
+    /// The disks that must not serve. One that is missing and retired is of no interest any more.
+    fn refusals(&self, config: &ControlConfig) -> Vec<RefusedDisk<'_>> {
+        let mut refusals = Vec::new();
+        for disk in self.own_disks() {
+            if let Err(why) = self.check_disk(config, disk) {
+                refusals.push(RefusedDisk { disk, why });
+            }
+        }
+
+        for disk in self.missing_disks() {
+            if self
+                .disk_record(disk)
+                .is_some_and(|record| record.retired.is_none() && record.node == config.node)
+            {
+                let why = DiskRefusal::Missing { disk: disk.uuid, path: disk.path.clone() };
+                refusals.push(RefusedDisk { disk, why });
+            }
+        }
+        refusals
+    }
+
+    fn check_disk(&self, config: &ControlConfig, disk: &Disk) -> Result<(), DiskRefusal> {
+        // What is on a disk of a group that was founded apart from this one is described by other metadata.
+        if let Some(Fetched { record: Some(group), .. }) = &self.stored_group
+            && let Some(label) = config.disk_labels.iter().find(|label| label.disk == disk.uuid)
+            && !group.owns(label.group)
+        {
+            return Err(DiskRefusal::OtherGroup { disk: disk.uuid, theirs: label.group });
+        }
+
+        let is_accepted = self.disk_record(disk).is_some_and(|record| record.may_be_old);
+        let may_be_old = || self.is_opening(disk) || is_accepted || self.old_copies.may_leave(disk);
+        match self.judge(config, disk) {
+            Err(refusal) if refusal.is_old() && may_be_old() => Ok(()),
+            verdict => verdict,
+        }
+    }
+
+    /// The slices on disks that have gone back in time.
+    fn old_slices(&self, config: &ControlConfig) -> BTreeSet<SliceId> {
+        let is_old = |disk: &&Disk| {
+            !self.is_opening(disk) && self.judge(config, disk).is_err_and(|refusal| refusal.is_old())
+        };
+        self.own_disks().filter(is_old).flat_map(|disk| &disk.slices).map(|slice| slice.id).collect()
+    }
+
+    /// The transaction that follows `Readiness::Ready`. `failed` are the slices that did not open.
+    pub fn plan(&self, config: &ControlConfig, live: &Live, failed: &[SliceId]) -> RegistrationTxn {
+        let Self {
+            record: Some(record), stored_node: Some(stored_node), stored_live: Some(stored_live), ..
+        } = self
+        else {
+            impossible();
+            return RegistrationTxn::Outdated;
+        };
+
+        let refusals = self.refusals(config);
+        if !refusals.iter().map(|refused| &refused.disk.uuid).eq(&self.refused) {
+            return RegistrationTxn::Outdated;
+        }
+
+        let record = Node { disks: self.disks_to_publish(&refusals, failed), ..record.clone() };
+        let mut compares = vec![
+            Compare::Exists { key: key::CLUSTER.to_owned() },
+            stored_node.unchanged(key::node(config.node)),
+            stored_live.unchanged(key::live(config.node)),
+        ];
+        let mut writes = vec![
+            put(key::node(config.node), &record),
+            put_leased(key::live(config.node), live, live.session),
+        ];
+        self.add_claims(config.node, &mut compares, &mut writes);
+
+        let old_disks = self.old_disks_to_recover(config);
+        if !old_disks.is_empty() {
+            let disks: Vec<DiskUuid> = old_disks.iter().map(|disk| disk.uuid).collect();
+            tracing::warn!(?disks, "disks have gone back in time: they are recovered from the others");
+
+            let removal = self.old_copies.removal(&old_disks, config.planted);
+            if !removal.is_complete {
+                return RegistrationTxn::DropOldCopies(MetaRequest::Txn {
+                    compares: removal.compares,
+                    writes: removal.writes,
+                });
+            }
+
+            compares.extend(removal.compares);
+            writes.extend(removal.writes);
+            if let Some(guard) = self.old_copies.guard() {
+                compares.push(guard.compare);
+                writes.push(guard.write);
+            }
+        }
+
+        RegistrationTxn::Register(MetaRequest::Txn { compares, writes })
+    }
+
+    fn disks_to_publish(&self, refusals: &[RefusedDisk], failed: &[SliceId]) -> Vec<Disk> {
+        let keeps_place = |disk: &&Disk| {
+            let refused = refusals.iter().find(|refused| refused.disk.uuid == disk.uuid);
+            refused.is_none_or(|refused| refused.why.keeps_its_place())
+        };
+        let mut disks: Vec<Disk> = self.own_disks().filter(keeps_place).cloned().collect();
+
+        // A slice that has not opened keeps the size that it had, so that no copy moves for that when it is back.
+        for slice in disks.iter_mut().flat_map(|disk| &mut disk.slices) {
+            let mut previous = self.previous_disks().flat_map(|disk| &disk.slices);
+            if failed.contains(&slice.id)
+                && let Some(known) = previous.find(|known| known.id == slice.id)
             {
                 slice.size_bytes = known.size_bytes;
             }
         }
+
+        let missing = refusals.iter().filter(|refused| matches!(refused.why, DiskRefusal::Missing { .. }));
+        disks.extend(missing.map(|refused| refused.disk.clone()));
+        disks
     }
 
-    /// The disks that the node had, and this process does not have.
-    fn missing(&self) -> Vec<Disk> {
-        let own = self.record.iter().flat_map(|record| &record.disks);
-        let own: Vec<DiskUuid> = own.map(|disk| disk.uuid).collect();
-        self.disks_before().into_iter().filter(|disk| !own.contains(&disk.uuid)).collect()
-    }
+    /// Claims the disks that serve for this process, and records their traits.
+    fn add_claims(&self, node: NodeId, compares: &mut Vec<Compare>, writes: &mut Vec<Write>) {
+        for (&uuid, stored) in &self.stored_disks {
+            compares.push(stored.unchanged(key::disk(uuid)));
+            let Some(disk) = self.own_disk(uuid).filter(|_| !self.is_refused(uuid)) else { continue };
 
-    pub(crate) fn all_disks(&self) -> impl Iterator<Item = Disk> {
-        let own = self.record.iter().flat_map(|record| record.disks.clone());
-        own.chain(self.missing()).collect::<Vec<_>>().into_iter()
-    }
-
-    /// Disks that must not serve. One that is missing and retired is of no interest any more.
-    pub(crate) fn refused(&self, config: &ControlConfig) -> Vec<(Disk, Refusal)> {
-        let known = |disk: &Disk| self.disks.get(&disk.uuid).and_then(|(record, _)| record.as_ref());
-        let own = self.record.iter().flat_map(|record| &record.disks).filter_map(|disk| {
-            if let Some(refusal) = self.is_strange(config, disk) {
-                return Some((disk.clone(), refusal));
+            if !self.is_opening(disk) {
+                let claim =
+                    claims::record(node, self.process, disk, &self.generations, stored.record.as_ref());
+                writes.push(put(key::disk(uuid), &claim));
             }
-            let verdict = claims::judge(config.node, self.process, disk, &self.generations, known(disk));
-            let accepted = known(disk).is_some_and(|record| record.may_be_old);
-            let serves = |refusal: &Refusal| {
-                refusal.is_old() && (self.is_opening(disk) || accepted || self.old.may_leave(disk))
-            };
-            let refusal = verdict.err().filter(|refusal| !serves(refusal));
-            refusal.map(|refusal| (disk.clone(), refusal))
-        });
-        let missing = self.missing().into_iter().filter(|disk| {
-            known(disk).is_some_and(|record| record.retired.is_none() && record.node == config.node)
-        });
-        let missing = missing.map(|disk| {
-            let refusal = Refusal::Missing { disk: disk.uuid, path: disk.path.clone() };
-            (disk, refusal)
-        });
-        own.chain(missing).collect()
-    }
-
-    /// A disk that was part of a group founded apart from this one holds what other metadata speaks of.
-    fn is_strange(&self, config: &ControlConfig, disk: &Disk) -> Option<Refusal> {
-        let group = self.group.as_ref()?.as_ref()?;
-        let theirs = config.disk_labels.iter().find(|label| label.disk == disk.uuid)?.group;
-        (!group.owns(theirs)).then_some(Refusal::OtherGroup { disk: disk.uuid, theirs })
-    }
-
-    /// Slices on disks that have gone back in time.
-    pub(crate) fn old_slices(&self, config: &ControlConfig) -> BTreeSet<SliceId> {
-        let is_old = |disk: &&Disk| {
-            let known = self.disks.get(&disk.uuid).and_then(|(record, _)| record.as_ref());
-            let verdict = claims::judge(config.node, self.process, disk, &self.generations, known);
-            !self.is_opening(disk) && verdict.is_err_and(|refusal| refusal.is_old())
-        };
-        let own = self.record.iter().flat_map(|record| &record.disks);
-        own.filter(is_old).flat_map(|disk| &disk.slices).map(|slice| slice.id).collect()
-    }
-
-    /// A live process with our node number is our predecessor if it had our address and one of our disks. Otherwise we wait: a
-    /// predecessor's lease ends, a second node's does not.
-    pub(crate) fn wait_for_twin(
-        &mut self,
-        config: &ControlConfig,
-        now: Mono,
-    ) -> Option<Vec<RegistrarAction>> {
-        let (record, (live, _), (item, _)) =
-            (self.record.as_ref()?, self.live.as_ref()?, self.node.as_ref()?);
-        let theirs: Option<Node> = item.as_ref().and_then(|item| serde_json::from_str(&item.value).ok());
-        let ours = |disk: &Disk| record.disks.iter().any(|own| own.uuid == disk.uuid);
-        let is_unlike = |node: &Node| {
-            let exchanged = !node.disks.is_empty() && !node.disks.iter().any(ours);
-            node.host != record.host || node.control != record.control || exchanged
-        };
-        let other = live.as_ref().is_some_and(|live| live.session != self.session);
-        let Some(twin) = theirs.filter(is_unlike).filter(|_| other) else {
-            self.twin_since = None;
-            return None;
-        };
-        if self.twin_since.is_none() {
-            tracing::info!(node = %config.node, host = twin.host, control = %twin.control,
-                "a process of this node is still registered, at another address or with other disks; waiting for its \
-                 lease to end");
-        }
-        let since = *self.twin_since.get_or_insert(now);
-        if now >= since.plus_ms(config.lease_ttl_ms * TWIN_TIMES) {
-            let (node, host, control) = (config.node, twin.host, twin.control);
-            return Some(vec![RegistrarAction::Fail(ControlError::NodeInUse { node, host, control })]);
-        }
-        (self.node, self.live) = (None, None);
-        self.step = RegistrationStage::Waiting(now.plus_ms(RETRY_MS));
-        Some(Vec::new())
-    }
-
-    pub(crate) fn register(&mut self, config: &ControlConfig, sent: Mono) -> Option<RegistrarAction> {
-        let refused = self.refused(config);
-        if !refused.iter().map(|(disk, _)| disk.uuid).eq(self.refused.iter().copied()) {
-            return None; // judged again: the map has changed
-        }
-        let mut record = self.record.clone()?;
-        self.keep_sizes(&mut record);
-        record.disks.retain(|disk| {
-            let refusal = refused.iter().find(|(other, _)| other.uuid == disk.uuid);
-            refusal.is_none_or(|(_, refusal)| refusal.keeps_its_place())
-        });
-        let is_missing = |refusal: &Refusal| matches!(refusal, Refusal::Missing { .. });
-        record.disks.extend(refused.iter().filter(|(_, r)| is_missing(r)).map(|(disk, _)| disk.clone()));
-        let record = serde_json::to_string(&record).ok()?;
-        let live = self.live_value()?;
-        let (node_revision, live_revision) = (self.node.as_ref()?.1, self.live.as_ref()?.1);
-        let (node_key, live_key) = (key::node(config.node), key::live(config.node));
-        self.step = RegistrationStage::Writing;
-        let mut compares = vec![
-            Compare::Exists { key: key::CLUSTER.to_owned() },
-            Compare::ModRevision { key: node_key.clone(), revision: node_revision },
-            Compare::ModRevision { key: live_key.clone(), revision: live_revision },
-        ];
-        let lease = Some(self.session.0);
-        let mut writes = vec![
-            Write::Put { key: node_key, value: record, lease: None },
-            Write::Put { key: live_key, value: live, lease },
-        ];
-        for (disk, (known, revision)) in &self.disks {
-            compares.push(Compare::ModRevision { key: key::disk(*disk), revision: *revision });
-            let own = self.record.iter().flat_map(|record| &record.disks).find(|own| own.uuid == *disk);
-            let serves = !refused.iter().any(|(other, _)| other.uuid == *disk);
-            if let Some(own) = own.filter(|_| serves) {
-                if !self.is_opening(own) {
-                    let new =
-                        claims::record(config.node, self.process, own, &self.generations, known.as_ref());
-                    writes.push(claims::put(*disk, &new)?);
-                }
-                let (compare, write) = self.traits.get(disk).and_then(|(_, txn)| txn.clone()).unzip();
-                compares.extend(compare);
-                writes.extend(write);
+            if let Some(Some(traits)) = self.traits.get(&uuid).cloned() {
+                compares.push(traits.compare);
+                writes.push(traits.write);
             }
         }
-        let (old, own) = (self.old_slices(config), self.record.iter().flat_map(|record| &record.disks));
-        let is_taken_back = |disk: &&Disk| {
-            disk.slices.iter().any(|slice| old.contains(&slice.id))
-                && !refused.iter().any(|(other, _)| other.uuid == disk.uuid)
-        };
-        let taken_back: Vec<&Disk> = own.filter(is_taken_back).collect();
-        if !taken_back.is_empty() && !config.planted.has(Bug::OldCopyStaysInSync) {
-            let disks: Vec<DiskUuid> = taken_back.iter().map(|disk| disk.uuid).collect();
-            tracing::warn!(?disks, "disks have gone back in time: they are recovered from the others");
-            let (unchanged, without, all) = self.old.leave(&taken_back, config.planted);
-            if !all {
-                return Some(RegistrarAction::Submit(
-                    Ask::Leave,
-                    MetaRequest::Txn { compares: unchanged, writes: without },
-                ));
-            }
-            let (is_first, guard) = self.old.guard().unzip();
-            compares.extend(unchanged.into_iter().chain(is_first));
-            writes.extend(without.into_iter().chain(guard));
+    }
+
+    /// The disks that have gone back in time, and serve all the same.
+    fn old_disks_to_recover(&self, config: &ControlConfig) -> Vec<&Disk> {
+        let old = self.old_slices(config);
+        let is_old = |disk: &Disk| disk.slices.iter().any(|slice| old.contains(&slice.id));
+        let mut disks: Vec<&Disk> =
+            self.own_disks().filter(|disk| is_old(disk) && !self.is_refused(disk.uuid)).collect();
+
+        if config.planted.has(Bug::OldCopyStaysInSync) {
+            disks.clear();
         }
-        Some(RegistrarAction::Submit(Ask::Register(sent), MetaRequest::Txn { compares, writes }))
+        disks
     }
 }

@@ -1,33 +1,38 @@
 //! A node's part after a restore (`restored`, steps 2 and 3): it asks its cores, and sends the transactions.
+//!
+//! # Invariants
+//!
+//! - A disk's catalogue is not overwritten while it knows more than the unconfirmed metadata.
+//! - What a slice holds is written only under the revision of `/restored` that it was computed from.
 
 use crate::copies::MetaCopy;
 use crate::core::ControlCore;
 use crate::drive::Requester;
 use crate::planted::Bug;
-use crate::restored::{Catalogue, Inventories, LOOK_MS, held, record_json, settle};
+use crate::records::{put, while_live};
+use crate::restored::{Catalogue, held, settle};
 use engine::ToData;
 use meta::restored::{restored_pools, unheld};
-use placement::key;
 use placement::restored::{Held, RESTORED, Restored, held_key};
 use reactor::{Env, Mono};
 use std::collections::BTreeMap;
-use wire::control::{Compare, KeyValue, MetaRequest, Write};
+use wire::control::{Compare, KeyValue, MetaRequest};
 use wire::{CoreId, PoolId, Revision, SliceId};
-
-/// Time after which a core that has not answered is asked again, in milliseconds.
-const ASK_AGAIN_MS: u64 = 5_000;
 
 impl ControlCore {
     /// What this node's disks knew before the present group.
     fn catalogue(&self) -> Option<&Catalogue> {
-        let group =
-            self.belongs.group.as_ref().filter(|_| !self.config.planted.has(Bug::OlderStateBelieved))?;
-        self.inventories.catalogue.as_deref().filter(|catalogue| catalogue.precedes(group))
+        let group = self.own_group.record()?;
+        let mut catalogue = self.inventories.catalogue().filter(|catalogue| catalogue.precedes(group));
+        if self.config.planted.has(Bug::OlderStateBelieved) {
+            catalogue = None;
+        }
+        catalogue
     }
 
-    fn hear_catalogue(&mut self) {
+    fn poll_catalogue(&mut self) {
         if let Some(offered) = self.config.status.take_catalogue() {
-            self.inventories.catalogue = Some(Catalogue::newer(self.inventories.catalogue.take(), offered));
+            self.inventories.offer_catalogue(offered);
         }
     }
 
@@ -42,7 +47,8 @@ impl ControlCore {
         if !self.view.holdings().are_hints() {
             return true;
         }
-        self.hear_catalogue();
+
+        self.poll_catalogue();
         match self.view.holdings().unconfirmed() {
             Some(restored) if restored.begin_above.is_some() => !self.knows_more(restored),
             restored => self.catalogue().is_none() && !restored.is_some_and(is_taking),
@@ -52,48 +58,42 @@ impl ControlCore {
     /// Does what is due of this node's part, and of the leader's.
     pub(crate) fn plan_inventory(&mut self, env: &mut dyn Env) {
         let now = env.now();
-        if now < self.inventories.next_look || !self.mirror.is_ready() || self.belongs.group.is_none() {
+        if !self.inventories.is_due(now) || !self.mirror.is_ready() || self.own_group.record().is_none() {
             return;
         }
-        self.inventories.next_look = now.plus_ms(LOOK_MS);
-        self.hear_catalogue();
+        self.inventories.begin_pass(now);
+
+        self.poll_catalogue();
         if !self.view.holdings().are_hints() {
-            self.inventories =
-                Inventories { next_look: self.inventories.next_look, ..Inventories::default() };
-            return;
+            return self.inventories.reset();
         }
-        self.ask_cores(now);
+
+        self.request_inventories(now);
         if !self.inventories.in_flight
             && let Some(request) = self.next_request()
         {
             self.inventories.in_flight = true;
-            self.ask(env, Requester::Inventory, request);
+            self.submit(env, Requester::Inventory, request);
         }
     }
 
-    /// Has the slices gone over that were not yet, or for other pools.
-    fn ask_cores(&mut self, now: Mono) {
+    /// Has the data cores count the open slices that have no inventory for the restored pools.
+    fn request_inventories(&mut self, now: Mono) {
         let Some((restored, _)) = self.view.holdings().unsettled() else {
-            return self.inventories.counted.clear();
+            return self.inventories.forget_counts();
         };
         let pools: BTreeMap<PoolId, u32> =
             restored_pools(&self.view, restored).map(|pool| (pool.id, pool.pg_count)).collect();
-        if pools != self.inventories.pools {
-            self.inventories.pools.clone_from(&pools);
-            self.inventories.counted.clear();
-            self.inventories.asked.clear();
-        }
-        let own = self.config.disks.iter().flat_map(|disk| &disk.slices);
-        for slice in own.filter(|slice| matches!(self.opened.get(&slice.id), Some(Ok(_)))) {
-            let counted = self.inventories.counted.get(&slice.id);
-            let covers =
-                counted.is_some_and(|inventory| pools.keys().all(|pool| inventory.pgs.contains_key(pool)));
-            let asked =
-                self.inventories.asked.get(&slice.id).is_some_and(|at| now < at.plus_ms(ASK_AGAIN_MS));
-            if !covers && !asked {
-                self.inventories.asked.insert(slice.id, now);
-                let msg = ToData::TakeInventory { slice: slice.id, pools: pools.clone() };
-                self.feed.order(CoreId(slice.core), msg);
+        self.inventories.set_pools(&pools);
+
+        for slice in self.config.slices() {
+            let is_open = matches!(self.opened.get(&slice.id), Some(Ok(_)));
+            if is_open && self.inventories.needs_count(slice.id, now) {
+                self.inventories.on_requested(slice.id, now);
+                self.feed.send(
+                    CoreId(slice.core),
+                    ToData::TakeInventory { slice: slice.id, pools: pools.clone() },
+                );
             }
         }
     }
@@ -103,6 +103,7 @@ impl ControlCore {
         if restored.begin_above.is_some() {
             return self.next_late(restored, *revision);
         }
+
         let copy = || MetaCopy {
             revision: self.mirror.revision(),
             items: self.mirror.range("/").map(|item| KeyValue::clone(item)).collect(),
@@ -111,40 +112,40 @@ impl ControlCore {
         if request.is_some() || is_taking(restored) {
             return request;
         }
-        let leads = self.director.is_leading();
-        self.next_held(restored, *revision)
-            .or_else(|| leads.then(|| settle(&self.view, |key| self.mirror.get(key)))?)
+
+        match self.next_held(restored, *revision) {
+            None if self.director.is_leading() => settle(&self.view, |key| self.mirror.get(key)),
+            request => request,
+        }
     }
 
-    /// The first slice of which something else is written down than what it holds. A retired disk holds nothing that counts.
+    /// Updates the first record that differs from what its slice holds. A retired disk holds nothing that counts.
     fn next_held(&self, restored: &Restored, revision: Revision) -> Option<MetaRequest> {
-        let mut counted = self.inventories.counted.iter().filter(|(slice, _)| !self.view.gone().has(**slice));
+        let mut counted =
+            self.inventories.counted().iter().filter(|(slice, _)| !self.view.gone().has(**slice));
         counted.find_map(|(slice, inventory)| {
             let held = held(self.config.node, &self.view, restored, inventory, self.catalogue());
-            (self.view.holdings().of(*slice) != Some(&held)).then(|| self.say_held(*slice, &held, revision))
+            (self.view.holdings().of(*slice) != Some(&held)).then(|| self.put_held(*slice, &held, revision))
         })
     }
 
-    /// The first slice without which the placement groups have begun, and whether it may serve.
+    /// Records whether the first slice may serve that the placement groups have begun without.
     fn next_late(&self, restored: &Restored, revision: Revision) -> Option<MetaRequest> {
-        let mut own = self.config.disks.iter().flat_map(|disk| &disk.slices).map(|slice| slice.id);
+        let mut own = self.config.slices().map(|slice| slice.id);
         let slice = own.find(|slice| self.view.holdings().of(*slice).is_none())?;
         let may_be_alone =
             restored.without.contains(&slice) && !unheld(&self.view, restored, &restored.without).is_empty();
         let is_open = matches!(self.opened.get(&slice), Some(Ok(_)));
         let held_back = is_open && (may_be_alone || self.knows_more(restored));
-        Some(self.say_held(slice, &Held { node: self.config.node, held_back, ..Held::default() }, revision))
+        Some(self.put_held(slice, &Held { node: self.config.node, held_back, ..Held::default() }, revision))
     }
 
-    fn say_held(&self, slice: SliceId, held: &Held, restored_at: Revision) -> MetaRequest {
+    fn put_held(&self, slice: SliceId, held: &Held, restored_at: Revision) -> MetaRequest {
         let compares = vec![
             Compare::ModRevision { key: RESTORED.to_owned(), revision: restored_at },
-            Compare::Bound { key: key::live(self.config.node), lease: self.registrar.session().0 },
+            while_live(self.config.node, self.registrar.session()),
         ];
-        MetaRequest::Txn {
-            compares,
-            writes: vec![Write::Put { key: held_key(slice), value: record_json(held), lease: None }],
-        }
+        MetaRequest::Txn { compares, writes: vec![put(held_key(slice), held)] }
     }
 }
 

@@ -5,10 +5,11 @@ use crate::clock::ClusterTime;
 use crate::date::{Period, date};
 use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
-use crate::readers::Readers;
+use crate::readers::SnapshotReaders;
 use crate::reconciler::CleanupTxn;
+use crate::records::put;
+use crate::txn::Keys;
 use crate::txn::snapshots::{self, NewSnapshot};
-use crate::txn::{Keys, put};
 use crate::view::View;
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
 use placement::{Image, key};
@@ -17,51 +18,69 @@ use wire::access::share;
 use wire::control::{MetaRequest, Write};
 use wire::{ImageId, Layer};
 
-/// Transactions of each kind in one look.
+/// Transactions of each kind in one pass.
 const REQUESTS_MAX: usize = 32;
 /// Snapshots deleted in one transaction.
 const DELETED_MAX: usize = 400;
+/// A snapshot is recent for a period and a quarter: this many milliseconds for each second of its period.
+const RECENT_MS_PER_S: u64 = 1_250;
 
 /// The transactions that are due.
 pub(crate) fn plan(
     view: &View,
     mirror: &Mirror,
-    readers: &Readers,
+    readers: &SnapshotReaders,
     time: ClusterTime,
     planted: Planted,
 ) -> Vec<CleanupTxn> {
-    let map = view.layers();
-    let mut requests: Vec<CleanupTxn> = Vec::new();
+    let mut requests = plan_schedules(view, mirror, readers, time);
+    requests.extend(readers.abandoned(view, mirror).into_iter().map(CleanupTxn::from));
+    requests.extend(plan_collection(view, mirror, planted));
+    requests
+}
+
+fn plan_schedules(
+    view: &View,
+    mirror: &Mirror,
+    readers: &SnapshotReaders,
+    time: ClusterTime,
+) -> Vec<CleanupTxn> {
+    let mut requests = Vec::new();
     let mut by_owners: BTreeMap<_, u64> = BTreeMap::new();
-    for options in map.options.values() {
+    for options in view.layers().options.values() {
         // One tenant's many schedules must not take every turn.
         let owners = mirror.accounts.owners(options.image);
         let own = by_owners.entry(owners).or_default();
         let has_turn =
             owners.is_empty() || share::admits(REQUESTS_MAX as u64, requests.len() as u64 + 1, *own + 1);
-        if has_turn && let Some(request) = follow(view, mirror, readers, options, time, *own) {
+        if has_turn && let Some(request) = next_scheduled_step(view, mirror, readers, options, time, *own) {
             requests.push(request);
             *own += 1;
         }
+
         if requests.len() == REQUESTS_MAX {
             break;
         }
     }
 
-    requests.extend(readers.abandoned(view, mirror).into_iter().map(CleanupTxn::from));
-    // A damaged record may be that of a clone.
-    if map.images.values().all(Option::is_some) {
-        let parents =
-            map.all().filter_map(|layers| layers.parent).filter(|_| !planted.has(Bug::ParentCollected));
-        let parents = parents.map(|parent| (parent.image, parent.layer)).collect();
-        requests.extend(
-            map.all()
-                .filter_map(|layers| collect(view, mirror, layers, &parents))
-                .take(REQUESTS_MAX)
-                .map(CleanupTxn::from),
-        );
-    }
     requests
+}
+
+fn plan_collection(view: &View, mirror: &Mirror, planted: Planted) -> Vec<CleanupTxn> {
+    // A damaged record may be that of a clone, whose parent is then unknown.
+    let map = view.layers();
+    if map.images.values().any(Option::is_none) {
+        return Vec::new();
+    }
+
+    let parents = map.all().filter_map(|layers| layers.parent);
+    let mut parents: BTreeSet<_> = parents.map(|parent| (parent.image, parent.layer)).collect();
+    if planted.has(Bug::ParentCollected) {
+        parents.clear();
+    }
+
+    let requests = map.all().filter_map(|layers| collect(view, mirror, layers, &parents));
+    requests.take(REQUESTS_MAX).map(CleanupTxn::from).collect()
 }
 
 /// Deletes an image's snapshots that are removed and nobody's parent, and after the last of a removed image its own record.
@@ -71,40 +90,44 @@ fn collect(
     record: &Layers,
     parents: &BTreeSet<(ImageId, Layer)>,
 ) -> Option<MetaRequest> {
-    let (image, all) = (record.image, view.layers().snapshots_of(record.image));
+    let image = record.image;
+    let all = view.layers().snapshots_of(record.image);
     let is_gone = view.is_gone(image);
-    let goes = |snapshot: &&Snapshot| {
+    let is_unneeded = |snapshot: &&Snapshot| {
         (is_gone || snapshot.hidden) && !parents.contains(&(image, snapshot.lineage.layer))
     };
-    let going: Vec<&Snapshot> = all.clone().filter(goes).take(DELETED_MAX).collect();
-    if going.is_empty() && (!is_gone || all.clone().next().is_some()) {
+    let unneeded: Vec<&Snapshot> = all.clone().filter(is_unneeded).take(DELETED_MAX).collect();
+    if unneeded.is_empty() && (!is_gone || all.clone().next().is_some()) {
         return None;
     }
-    let names = going
+
+    let names = unneeded
         .iter()
         .filter(|snapshot| !snapshot.hidden)
         .map(|snapshot| layers::snapshot_name_key(image, &snapshot.name));
-    let mut writes: Vec<Write> =
-        going.iter().map(|snapshot| snapshot.key()).chain(names).map(|key| Write::Delete { key }).collect();
-    let (key, snapshots) = (key_of(layers::LAYERS, image), (all.count() - going.len()) as u32);
+    let mut writes: Vec<Write> = unneeded
+        .iter()
+        .map(|snapshot| snapshot.key())
+        .chain(names)
+        .map(|key| Write::Delete { key })
+        .collect();
+    let key = key_of(layers::LAYERS, image);
+    let snapshots = (all.count() - unneeded.len()) as u32;
     if is_gone && snapshots == 0 {
         writes.extend(
             [layers::LAYERS, layers::FLATTENING].map(|prefix| Write::Delete { key: key_of(prefix, image) }),
         );
     } else {
-        writes.push(put(key.clone(), &Layers { snapshots, ..record.clone() }).ok()?);
+        writes.push(put(key.clone(), &Layers { snapshots, ..record.clone() }));
     }
-    Some(MetaRequest::Txn {
-        compares: vec![Keys::of(mirror, std::slice::from_ref(&key)).unchanged(key)],
-        writes,
-    })
+    Some(MetaRequest::Txn { compares: vec![mirror.unchanged(&key)], writes })
 }
 
-/// The next step that an image's options ask for. Its owners have `pending` other steps in this look.
-fn follow(
+/// The next step that an image's options ask for. Its owners have `pending` other steps in this pass.
+fn next_scheduled_step(
     view: &View,
     mirror: &Mirror,
-    readers: &Readers,
+    readers: &SnapshotReaders,
     options: &ImageOptions,
     time: ClusterTime,
     pending: u64,
@@ -117,7 +140,8 @@ fn follow(
     if options.trashed.is_some() {
         return None;
     }
-    // The longest period first: a short one may have something to do at every look.
+
+    // The longest period first: a short one may have something to do in every pass.
     options.schedule.iter().rev().find_map(|(&seconds, &keep)| {
         let period = Period { seconds, at_s: options.at_s.unwrap_or(0) };
         let own = view
@@ -130,14 +154,17 @@ fn follow(
             age_ms(snapshot, time)
                 >= period.begin_after_ms(snapshot.created_ms, keep).saturating_sub(snapshot.created_ms)
         };
+
         let surplus =
             own.clone().filter(|snapshot| !snapshot.protected).skip(keep as usize).filter(has_served);
-        if let Some(surplus) = surplus.filter(|snapshot| !readers.hold(mirror, snapshot)).last() {
+        if let Some(surplus) = surplus.filter(|snapshot| !readers.may_be_read(mirror, snapshot)).last() {
             return remove(mirror, surplus, keep);
         }
-        // One that is much older than a period was taken while the date was ahead, and does not stand for this period.
+
+        // A snapshot that is much older than a period was taken while the date was ahead, and does not stand for this period.
         let begin_ms = period.begin_ms(time.date_ms);
-        let mut recent = own.take_while(|snapshot| age_ms(snapshot, time) <= seconds.saturating_mul(1250));
+        let mut recent =
+            own.take_while(|snapshot| age_ms(snapshot, time) <= seconds.saturating_mul(RECENT_MS_PER_S));
         if recent.any(|snapshot| period.begin_ms(snapshot.created_ms) == begin_ms) {
             return None;
         }
@@ -154,11 +181,13 @@ fn age_ms(snapshot: &Snapshot, time: ClusterTime) -> u64 {
 }
 
 fn remove(mirror: &Mirror, snapshot: &Snapshot, keep: u32) -> Option<CleanupTxn> {
-    let (image, layer) = (snapshot.image, snapshot.lineage.layer);
+    let image = snapshot.image;
+    let layer = snapshot.lineage.layer;
     let keys = Keys::of(mirror, &snapshots::reads(image, layer));
     let request = snapshots::remove(&keys, image, layer).ok()?;
     let image = keys.get::<Image>(&key::image(image)).ok()??.name;
-    let (name, taken) = (&snapshot.name, date(snapshot.created_ms));
+    let name = &snapshot.name;
+    let taken = date(snapshot.created_ms);
     let expiry = format!("removed snapshot {image}@{name} of {taken}: its schedule keeps the newest {keep}");
     Some(CleanupTxn { request, expiry: Some(expiry) })
 }
@@ -174,6 +203,7 @@ fn take(
     if mirror.get(&layers::snapshot_name_key(image, &name)).is_some() {
         name = format!("{name}-{}", view.layers().of(image)?.head.layer);
     }
+
     let new = NewSnapshot { image, name, period_s: Some(period.seconds) };
     let keys = Keys::of(mirror, &snapshots::reads_create(std::slice::from_ref(&new)));
     let mark = |snapshot: &mut Snapshot| snapshot.running_ms = Some(time.running_ms);

@@ -4,19 +4,27 @@
 //! survives restarts and follows the primary. Each data core scrubs one PG at a time, the most overdue first.
 //! Due dates are spread over half an interval, lest everything that was created together come due together.
 //! A new PG is empty, and counts as scrubbed.
+//!
+//! # Invariants
+//!
+//! - At most one record is being written.
+//! - No scrub is scheduled while a result is unrecorded, as its PG would still seem due.
 
+use crate::records::{put, while_live};
+use crate::units::MS_PER_S;
 use crate::view::View;
 use engine::ToData;
 use engine::msg::ScrubReport;
 use placement::{ScrubDepth, ScrubPlan, ScrubRecord, key};
 use reactor::Mono;
+use reactor::invariant::OrBug;
 use std::collections::{BTreeMap, VecDeque};
-use wire::control::{Compare, MetaReply, MetaRequest, Write};
+use wire::control::{Compare, MetaReply, MetaRequest};
 use wire::{CoreId, NodeId, PgId, Revision, SessionId};
 
 /// Time between two polls of the schedule when nothing has happened, in milliseconds. A scrub in progress is asked for
 /// again as often: the core forgets it when it is not, or not yet, primary.
-const LOOK_MS: u64 = 5_000;
+const POLL_MS: u64 = 5_000;
 /// Longest time until PGs that have just changed are looked at, in milliseconds: many change together.
 const SOON_MS: u64 = 500;
 /// Pause after a record could not be written, in milliseconds.
@@ -24,23 +32,30 @@ const RETRY_MS: u64 = 500;
 
 /// What a record on its way says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Writing {
-    /// The first of `found`.
-    Found,
+enum ScrubWrite {
+    /// The first of `results`.
+    Outcome,
     /// That the PG is new. It is empty then, and as good as scrubbed: a pool's first scrub is as far away as any.
     New,
+}
+
+struct ScrubJob {
+    pg: PgId,
+    depth: ScrubDepth,
+    /// How overdue the scrub was when it was scheduled.
+    overdue_ms: u64,
 }
 
 #[derive(Default)]
 pub struct Scrubs {
     /// What each core is doing.
-    running: BTreeMap<CoreId, (PgId, ScrubDepth)>,
-    /// Found and not yet written down: at most one for each core, and what a repeated request brings.
-    found: VecDeque<ScrubReport>,
-    /// A PG of which nothing is written down yet.
+    running: BTreeMap<CoreId, ScrubJob>,
+    /// The results that are not recorded yet: at most one for each core, and what a repeated request brings.
+    results: VecDeque<ScrubReport>,
+    /// A PG that has no scrub record yet.
     unknown: Option<PgId>,
-    writing: Option<Writing>,
-    next_look: Mono,
+    writing: Option<ScrubWrite>,
+    next_poll: Mono,
     next_write: Mono,
     now: Mono,
 }
@@ -55,13 +70,14 @@ fn spread(pg: PgId, last_ms: u64) -> u64 {
 /// By how many milliseconds something is overdue that was done at `last_ms` and is to be done every `secs`; `None`
 /// when it is not due. A last time in the future is somebody's wrong clock: due.
 fn overdue(pg: PgId, secs: u64, last_ms: u64, now_ms: u64) -> Option<u64> {
-    let interval_ms = secs.saturating_mul(1000);
+    let interval_ms = secs.saturating_mul(MS_PER_S);
     if interval_ms == 0 {
         return None;
     }
     if last_ms > now_ms.saturating_add(interval_ms) {
         return Some(0);
     }
+
     let half = (interval_ms / 2).max(1);
     let due_ms =
         last_ms.saturating_add(interval_ms - interval_ms / 4).saturating_add(spread(pg, last_ms) % half);
@@ -73,6 +89,7 @@ fn due(pg: PgId, plan: ScrubPlan, record: &ScrubRecord, now_ms: u64) -> Option<(
     if let Some(depth) = record.wanted {
         return Some((u64::MAX, depth));
     }
+
     let deep = overdue(pg, plan.deep_secs, record.deep_ms, now_ms).map(|by| (by, ScrubDepth::Deep));
     let light = overdue(pg, plan.light_secs, record.light_ms, now_ms).map(|by| (by, ScrubDepth::Light));
     // A deep one serves for both.
@@ -80,7 +97,7 @@ fn due(pg: PgId, plan: ScrubPlan, record: &ScrubRecord, now_ms: u64) -> Option<(
 }
 
 /// The record after a run.
-fn after(before: &ScrubRecord, report: &ScrubReport, wall_ms: u64) -> ScrubRecord {
+fn record_after(before: &ScrubRecord, report: &ScrubReport, wall_ms: u64) -> ScrubRecord {
     ScrubRecord {
         light_ms: wall_ms,
         deep_ms: if report.depth == ScrubDepth::Deep { wall_ms } else { before.deep_ms },
@@ -91,110 +108,122 @@ fn after(before: &ScrubRecord, report: &ScrubReport, wall_ms: u64) -> ScrubRecor
 }
 
 impl Scrubs {
-    /// Somebody wants a scrub, or one is written down: look again.
-    pub fn touched(&mut self) {
-        self.next_look = Mono(0);
+    /// To be called when a scrub record, a pool or the settings have changed.
+    pub fn reschedule(&mut self) {
+        self.next_poll = Mono(0);
     }
 
     /// The PG's record has changed: a scrub of it in progress has ended with its epoch.
-    pub fn pg_touched(&mut self, pg: PgId) {
-        self.running.retain(|_, (running, _)| *running != pg);
-        self.next_look = self.next_look.min(self.now.plus_ms(SOON_MS));
+    pub fn on_pg_change(&mut self, pg: PgId) {
+        self.running.retain(|_, job| job.pg != pg);
+        self.next_poll = self.next_poll.min(self.now.plus_ms(SOON_MS));
     }
 
     /// The session is over; its primaries are none any more.
     pub fn clear(&mut self) {
         self.running.clear();
-        self.found.clear();
+        self.results.clear();
     }
 
-    /// A core has been through a PG.
-    pub fn reported(&mut self, from: CoreId, report: ScrubReport) {
-        if self.running.get(&from).is_some_and(|(pg, _)| *pg == report.pg) {
+    /// A core has finished a scrub.
+    pub fn on_report(&mut self, from: CoreId, report: ScrubReport) {
+        if self.running.get(&from).is_some_and(|job| job.pg == report.pg) {
             self.running.remove(&from);
         }
-        if !self.found.iter().any(|known| known.pg == report.pg && known.depth == report.depth) {
-            self.found.push_back(report);
+        if !self.results.iter().any(|known| known.pg == report.pg && known.depth == report.depth) {
+            self.results.push_back(report);
         }
-        self.next_look = Mono(0);
+        self.next_poll = Mono(0);
     }
 
     /// What the cores are to scrub now.
-    pub fn look(&mut self, view: &View, node: NodeId, now: Mono, wall_ms: u64) -> Vec<(CoreId, ToData)> {
+    pub fn schedule(&mut self, view: &View, node: NodeId, now: Mono, wall_ms: u64) -> Vec<(CoreId, ToData)> {
         self.now = now;
-        // What is found and not written down yet would be due again.
-        if now < self.next_look || !self.found.is_empty() || self.writing.is_some() {
+        if now < self.next_poll || !self.results.is_empty() || self.writing.is_some() {
             return Vec::new();
         }
-        self.next_look = now.plus_ms(LOOK_MS);
-        let mut best: BTreeMap<CoreId, (u64, ScrubDepth, PgId)> = BTreeMap::new();
-        for (pg, entry) in view.pgs() {
+        self.next_poll = now.plus_ms(POLL_MS);
+
+        self.assign_idle_cores(view, node, wall_ms);
+        self.running
+            .iter()
+            .map(|(core, job)| (*core, ToData::Scrub { pg: job.pg, depth: job.depth }))
+            .collect()
+    }
+
+    /// Gives each idle core the most overdue of the PGs that it leads.
+    fn assign_idle_cores(&mut self, view: &View, node: NodeId, wall_ms: u64) {
+        let mut chosen: BTreeMap<CoreId, ScrubJob> = BTreeMap::new();
+        for (&pg, entry) in view.pgs() {
             let Some(home) = entry.record.primary.and_then(|slice| view.home(slice)) else { continue };
             let core = CoreId(home.core);
             if home.node != node || self.running.contains_key(&core) {
                 continue;
             }
+
             let Some(pool) = view.pools().get(&pg.pool).filter(|pool| !pool.removing) else { continue };
-            let (record, revision) = view.scrub(*pg);
+            let (record, revision) = view.scrub(pg);
             if revision == Revision(0) {
-                self.unknown = Some(*pg);
+                self.unknown = Some(pg);
                 continue;
             }
+
             let never = ScrubPlan { light_secs: 0, deep_secs: 0 };
             let plan = if view.settings().noscrub { never } else { pool.scrub };
-            if let Some((by, depth)) = due(*pg, plan, &record, wall_ms)
-                && best.get(&core).is_none_or(|(most, ..)| by > *most)
+            if let Some((overdue_ms, depth)) = due(pg, plan, &record, wall_ms)
+                && chosen.get(&core).is_none_or(|other| overdue_ms > other.overdue_ms)
             {
-                best.insert(core, (by, depth, *pg));
+                chosen.insert(core, ScrubJob { pg, depth, overdue_ms });
             }
         }
-        self.running.extend(best.into_iter().map(|(core, (_, depth, pg))| (core, (pg, depth))));
-        let ask = |(core, (pg, depth)): (&CoreId, &(PgId, ScrubDepth))| {
-            (*core, ToData::Scrub { pg: *pg, depth: *depth })
-        };
-        self.running.iter().map(ask).collect()
+        self.running.extend(chosen);
     }
 
-    /// The record that is to be written.
+    /// The write that is due: a scrub's result, or else the first record of a new PG.
     pub fn plan(&mut self, view: &View, session: SessionId, wall_ms: u64) -> Option<MetaRequest> {
         if self.writing.is_some() || self.now < self.next_write {
             return None;
         }
+
         let node = view.node_of_session(session)?;
-        let (pg, next, writing) = match self.found.front().copied() {
-            Some(report) => (report.pg, after(&view.scrub(report.pg).0, &report, wall_ms), Writing::Found),
-            None => {
-                let next = ScrubRecord { light_ms: wall_ms, deep_ms: wall_ms, ..ScrubRecord::default() };
-                (self.unknown.take()?, next, Writing::New)
-            }
+        let report = self.results.front().copied();
+        let pg = match report {
+            Some(report) => report.pg,
+            None => self.unknown.take()?,
         };
-        let revision = view.scrub(pg).1;
-        if !view.pgs().contains_key(&pg) || writing == Writing::New && revision != Revision(0) {
-            if writing == Writing::Found {
-                self.found.pop_front();
-            }
+        if !view.pgs().contains_key(&pg) {
+            self.results.pop_front();
             return None;
         }
-        let value = serde_json::to_string(&next).ok()?;
-        let name = key::scrub(pg);
-        // Not after the PG's removal, and not by a node that is primary of nothing any more.
+
+        let (before, revision) = view.scrub(pg);
+        let record = match &report {
+            Some(report) => record_after(&before, report, wall_ms),
+            None if revision == Revision(0) => {
+                ScrubRecord { light_ms: wall_ms, deep_ms: wall_ms, ..ScrubRecord::default() }
+            }
+            // The PG has got a record meanwhile.
+            None => return None,
+        };
+        self.writing = Some(if report.is_some() { ScrubWrite::Outcome } else { ScrubWrite::New });
+
+        // The record must not outlive its PG, nor come from a node that is primary of nothing any more.
         let compares = vec![
-            Compare::ModRevision { key: name.clone(), revision },
+            Compare::ModRevision { key: key::scrub(pg), revision },
             Compare::Exists { key: key::pg(pg) },
-            Compare::Bound { key: key::live(node), lease: session.0 },
+            while_live(node, session),
         ];
-        self.writing = Some(writing);
-        Some(MetaRequest::Txn { compares, writes: vec![Write::Put { key: name, value, lease: None }] })
+        Some(MetaRequest::Txn { compares, writes: vec![put(key::scrub(pg), &record)] })
     }
 
-    /// The answer. What could not be written is tried again, from what the view says then.
+    /// What could not be written is tried again, from what the view says then.
     pub fn on_reply(&mut self, reply: &MetaReply, now: Mono) {
-        let written = self.writing.take();
+        let written = self.writing.take().or_bug();
         if matches!(reply, MetaReply::Applied { .. }) {
-            if written == Some(Writing::Found) {
-                self.found.pop_front();
+            if written == Some(ScrubWrite::Outcome) {
+                self.results.pop_front();
             }
-            self.next_look = Mono(0);
+            self.next_poll = Mono(0);
         } else {
             self.next_write = now.plus_ms(RETRY_MS);
         }

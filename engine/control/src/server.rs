@@ -1,7 +1,12 @@
 //! Connections that others have opened to this node: clients, tools, other nodes.
 //!
-//! Nothing that a peer sends can do more than close its own connection. Everything that waits for a peer
-//! is bounded; a peer that does not keep up is disconnected and gets a fresh snapshot when it is back.
+//! # Invariants
+//!
+//! - Nothing that a peer sends can do more than close its own connection.
+//! - Everything that waits for a peer is bounded. A peer that does not keep up is disconnected, and gets a fresh snapshot when
+//!   it is back.
+//! - A subscriber gets no change ahead of its snapshot.
+//! - Every request that is counted in `requests` is either with the store or deferred, also if its connection has ended.
 
 mod key_uses;
 mod rates;
@@ -10,27 +15,28 @@ mod shares;
 mod stall_reports;
 mod users;
 mod visibility;
-pub use requests::Scene;
+pub use requests::RequestContext;
 
 use crate::config::*;
-use crate::frames::{self, Received};
-use crate::me::NodeIdentity;
+use crate::frames::{self, ControlFrame};
+use crate::identity::NodeIdentity;
 use crate::mirror::Mirror;
 use crate::txn::codes;
 use crate::view::View;
 use key_uses::KeyUses;
 use placement::Feature;
-use rates::Readers;
-use reactor::session::{Accepted, Gate, HandshakeEvent};
+use rates::LoadReaders;
+use reactor::invariant::{OrBug, holds};
+use reactor::session::{Accepted, Denials, Gate, HandshakeEvent};
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf, Mono, Net};
-use requests::Call;
+use requests::{Call, CallReply};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use users::Uses;
-use visibility::{Shown, Visibility};
+use users::ImageUses;
+use visibility::{SentKeys, Visibility};
 use wire::access::Keyring;
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::frame::CONTROL_PAYLOAD_BYTES_MAX;
@@ -42,8 +48,8 @@ const KEY_USES_MS: u64 = 60_000;
 
 /// What a peer asked for that the server cannot do by itself.
 #[derive(Debug)]
-pub enum Asked {
-    /// A metadata request; it goes to `Server::request`.
+pub enum PeerRequest {
+    /// A metadata request; it goes to `Server::on_request`.
     Meta {
         /// The connection.
         conn: ConnId,
@@ -63,9 +69,26 @@ pub enum Asked {
     Refused(NodeId),
 }
 
-enum Out {
+enum Outgoing {
     Frame(Box<Frame>),
     Snapshot { revision: Revision, items: VecDeque<Rc<KeyValue>> },
+}
+
+/// The changes of one revision that a subscriber sees.
+#[derive(Clone)]
+enum EncodedChanges {
+    Empty,
+    Frame(Frame),
+    TooLarge,
+}
+
+impl EncodedChanges {
+    fn new(revision: Revision, changes: Vec<Change>) -> Self {
+        if changes.is_empty() {
+            return Self::Empty;
+        }
+        frames::control(&ControlMsg::Changes { revision, changes }).map_or(Self::TooLarge, Self::Frame)
+    }
 }
 
 struct Session {
@@ -75,21 +98,21 @@ struct Session {
     subscribed: bool,
     /// The snapshot comes when the mirror is ready; changes only after it.
     awaits_snapshot: bool,
-    out: VecDeque<Out>,
-    out_bytes: usize,
+    outbox: VecDeque<Outgoing>,
+    outbox_bytes: usize,
     snapshots: usize,
     /// Another member of the metadata group sends its messages here.
-    carries: bool,
+    carries_raft: bool,
     /// Closed by us; only `Closed` is awaited.
     closing: bool,
-    uses: Uses,
-    shown: Shown,
+    uses: ImageUses,
+    shown: SentKeys,
 }
 
 impl Session {
     fn push(&mut self, frame: Frame) {
-        self.out_bytes += frame.payload.as_ref().map_or(0, IoBuf::len);
-        self.out.push_back(Out::Frame(Box::new(frame)));
+        self.outbox_bytes += frame.payload.as_ref().map_or(0, IoBuf::len);
+        self.outbox.push_back(Outgoing::Frame(Box::new(frame)));
     }
 }
 
@@ -112,37 +135,51 @@ pub struct Server {
     counters: ServerCounters,
     /// Connections with something to send.
     pending: std::collections::BTreeSet<ConnId>,
-    pub(crate) gate: Gate,
+    gate: Gate,
     pub(crate) key_uses: KeyUses,
     key_uses_at: Mono,
-    readers: Readers,
+    readers: LoadReaders,
     stall_reports: BTreeMap<ConnId, stall_reports::AcceptedReport>,
-    pub(crate) leases: shares::Leases,
+    pub(crate) leases: shares::KeyLeases,
     growth: Vec<shares::PendingGrowth>,
-    /// Requests that the store has, by number. These and the next two count in `requests`.
+    /// The requests that the store has, by number.
     calls: BTreeMap<u64, Call>,
-    /// Those that it is to be given.
-    asked: Vec<(u64, MetaRequest)>,
-    /// Answers that wait for this node's copy of the keys, and since when.
-    waiting: Vec<(Call, MetaReply, Mono)>,
+    /// The requests that have yet to be submitted, with their numbers.
+    submissions: Vec<(u64, MetaRequest)>,
+    /// The replies that wait for the mirror to catch up.
+    deferred: Vec<CallReply>,
     last_call: u64,
-    /// Entries of the audit trail: how many were made, and those that go with no transaction.
-    entries: Cell<u64>,
-    notes: RefCell<Vec<Write>>,
+    /// How many entries of the audit trail this process has made.
+    audit_count: Cell<u64>,
+    /// The entries of the audit trail that go with no transaction.
+    audit_notes: RefCell<Vec<Write>>,
 }
 
 impl Server {
-    /// Connections and subscribers.
-    pub fn sizes(&self) -> (usize, usize) {
-        (self.sessions.len(), self.sessions.values().filter(|s| s.subscribed).count())
+    pub fn connection_count(&self) -> usize {
+        self.sessions.len()
     }
 
-    /// Whether this node follows us.
-    pub fn feeds(&self, node: NodeId) -> bool {
-        self.sessions.values().any(|s| s.subscribed && s.accepted.role() == Some(Role::Node(node)))
+    pub fn subscriber_count(&self) -> usize {
+        self.sessions.values().filter(|session| session.subscribed).count()
     }
 
-    /// Counters.
+    pub fn keyring(&self) -> &Keyring {
+        &self.gate.keyring
+    }
+
+    /// The refusals that have not been logged yet.
+    pub fn denials_mut(&mut self) -> &mut Denials {
+        &mut self.gate.denials
+    }
+
+    /// Whether that node's uplink is subscribed here.
+    pub fn is_followed_by(&self, node: NodeId) -> bool {
+        self.sessions
+            .values()
+            .any(|session| session.subscribed && session.accepted.role() == Some(Role::Node(node)))
+    }
+
     pub fn counters(&self) -> ServerCounters {
         self.counters
     }
@@ -154,38 +191,41 @@ impl Server {
             env.close(conn, false);
             return;
         }
+
         let (accepted, surplus) = self.gate.accept(env, conn, from);
         if let Some(surplus) = surplus {
-            self.garbage(env, surplus, &"no hello, and too many wait");
+            self.abort_for_violation(env, surplus, &"no hello, and too many wait");
         }
+
         let session = Session {
             accepted,
             requests: 0,
             prefixes: Rc::new(Vec::new()),
             subscribed: false,
             awaits_snapshot: false,
-            out: VecDeque::new(),
-            out_bytes: 0,
+            outbox: VecDeque::new(),
+            outbox_bytes: 0,
             snapshots: 0,
-            carries: false,
+            carries_raft: false,
             closing: false,
-            uses: Uses::new(from),
-            shown: Shown::default(),
+            uses: ImageUses::new(from),
+            shown: SentKeys::default(),
         };
         self.sessions.insert(conn, session);
     }
 
     /// A connection has ended.
-    pub fn closed(&mut self, conn: ConnId, reason: CloseReason) {
+    pub fn on_closed(&mut self, conn: ConnId, reason: CloseReason) {
         if let Some(session) = self.sessions.remove(&conn) {
             self.gate.closed(&session.accepted, reason);
         }
-        self.readers.closed(conn);
+
+        self.readers.on_closed(conn);
         self.stall_reports.remove(&conn);
         self.pending.remove(&conn);
     }
 
-    /// Keys or the cluster's secret have changed. Who has other rights now subscribes again.
+    /// Keys or the cluster's secret have changed. Peers whose rights differ now are disconnected, and subscribe again.
     pub fn set_keyring(&mut self, env: &mut dyn Env, keyring: Arc<Keyring>) {
         self.gate.keyring = keyring;
         let mut ended = Vec::new();
@@ -195,37 +235,51 @@ impl Server {
                 ended.push(*conn);
             }
         }
-        ended.into_iter().for_each(|conn| self.close_after_answers(env, conn));
+
+        for conn in ended {
+            self.close_after_answers(env, conn);
+        }
     }
 
     /// The change that ends a connection may be its own, and has been answered.
     fn close_after_answers(&mut self, env: &mut dyn Env, conn: ConnId) {
         if let Some(session) = self.sessions.get_mut(&conn) {
-            session.out.retain(|out| matches!(out, Out::Frame(_)));
+            session.outbox.retain(|outbox| matches!(outbox, Outgoing::Frame(_)));
             drain(env, conn, session);
         }
-        self.close(env, conn, true);
+        self.close_after_flush(env, conn);
     }
 
-    fn garbage(&mut self, env: &mut dyn Env, conn: ConnId, why: &dyn std::fmt::Display) {
+    fn abort_for_violation(&mut self, env: &mut dyn Env, conn: ConnId, why: &dyn std::fmt::Display) {
         tracing::debug!(conn = conn.0, %why, "closing a control connection");
         self.counters.garbage += 1;
-        self.close(env, conn, false);
+        self.abort(env, conn);
     }
 
-    fn close(&mut self, env: &mut dyn Env, conn: ConnId, after_flush: bool) {
+    /// Ends a connection at once.
+    fn abort(&mut self, env: &mut dyn Env, conn: ConnId) {
+        self.mark_closing(conn);
+        env.close(conn, false);
+    }
+
+    /// Ends a connection when the transport has sent what it holds.
+    fn close_after_flush(&mut self, env: &mut dyn Env, conn: ConnId) {
+        self.mark_closing(conn);
+        env.close(conn, true);
+    }
+
+    fn mark_closing(&mut self, conn: ConnId) {
         if let Some(session) = self.sessions.get_mut(&conn) {
             session.closing = true;
             session.subscribed = false;
-            session.out.clear();
-            session.out_bytes = 0;
+            session.outbox.clear();
+            session.outbox_bytes = 0;
         }
         self.pending.remove(&conn);
-        env.close(conn, after_flush);
     }
 
-    /// A frame arrived.
-    pub fn frame(
+    /// Handles a frame, and returns what the server cannot do by itself.
+    pub fn on_frame(
         &mut self,
         env: &mut dyn Env,
         me: &NodeIdentity,
@@ -233,11 +287,13 @@ impl Server {
         view: &View,
         conn: ConnId,
         frame: &Frame,
-    ) -> Option<Asked> {
+    ) -> Option<PeerRequest> {
+        // A connection that was refused or replaced may still deliver frames.
         let session = self.sessions.get_mut(&conn)?;
         if session.closing {
             return None;
         }
+
         let Some(role) = session.accepted.role() else {
             self.on_hello(env, me, conn, frame);
             return None;
@@ -245,7 +301,7 @@ impl Server {
         let misreads =
             me.requires(Feature::ErasureCodes) && !session.accepted.knows(Feature::ErasureCodes.hello_bit());
         match frames::decode(frame) {
-            Ok(Received::Control(ControlMsg::Meta { ticket, request }))
+            Ok(ControlFrame::Control(ControlMsg::Meta { ticket, request }))
                 if misreads && codes::needs_code_support(&request, mirror) =>
             {
                 tracing::warn!(
@@ -255,14 +311,14 @@ impl Server {
                 self.send_msg(conn, &ControlMsg::MetaReply { ticket, reply });
                 None
             }
-            Ok(Received::Control(msg)) => self.on_control(env, mirror, view, conn, role, msg),
-            Ok(Received::Ping(header)) => {
+            Ok(ControlFrame::Control(msg)) => self.on_control(env, mirror, view, conn, role, msg),
+            Ok(ControlFrame::Ping(header)) => {
                 self.send(conn, frames::pong(&header));
                 None
             }
-            Ok(Received::Pong) => None,
+            Ok(ControlFrame::Pong) => None,
             Err(error) => {
-                self.garbage(env, conn, &error);
+                self.abort_for_violation(env, conn, &error);
                 None
             }
         }
@@ -270,27 +326,28 @@ impl Server {
 
     fn on_hello(&mut self, env: &mut dyn Env, me: &NodeIdentity, conn: ConnId, frame: &Frame) {
         let identity = me.identity();
-        let Some(session) = self.sessions.get_mut(&conn) else { return };
+        let Some(session) = self.sessions.get_mut(&conn).or_bug() else { return };
         let (caller, status) = match self.gate.hear(env, &mut session.accepted, &identity, frame) {
             HandshakeEvent::More => return,
-            HandshakeEvent::Refused => return self.close(env, conn, true),
-            HandshakeEvent::Garbage => return self.garbage(env, conn, &"no hello"),
+            HandshakeEvent::Refused => return self.close_after_flush(env, conn),
+            HandshakeEvent::Garbage => return self.abort_for_violation(env, conn, &"no hello"),
             HandshakeEvent::Hello(caller, status) => (caller, status),
         };
+
         let status = match caller.hello.role {
             role if role == identity.role && status != Status::WrongCluster => Status::Invalid,
-            Role::Client if me.waits && status == Status::Ok => Status::NoMetadata,
+            Role::Client if me.lacks_metadata && status == Status::Ok => Status::NoMetadata,
             Role::Client if status == Status::Ok && !self.admit_client(env, conn) => Status::Busy,
             _ => status,
         };
-        let Some(session) = self.sessions.get_mut(&conn) else { return };
+        let Some(session) = self.sessions.get_mut(&conn).or_bug() else { return };
         if !self.gate.answer(env, &mut session.accepted, &identity, &caller, caller.hello.incarnation, status)
         {
             self.counters.refused += 1;
-            return self.close(env, conn, true);
+            return self.close_after_flush(env, conn);
         }
-        session.uses.greeted(caller.hello.session);
-        self.key_uses.saw(&session.accepted);
+        session.uses.set_session(caller.hello.session);
+        self.key_uses.note_use(&session.accepted);
     }
 
     fn on_control(
@@ -301,35 +358,35 @@ impl Server {
         conn: ConnId,
         role: Role,
         msg: ControlMsg,
-    ) -> Option<Asked> {
-        let is_restricted = self.sessions.get(&conn)?.accepted.caller().is_restricted();
+    ) -> Option<PeerRequest> {
+        let is_restricted = self.sessions.get(&conn).or_bug()?.accepted.caller().is_restricted();
         match (msg, role) {
-            (ControlMsg::Meta { ticket, request }, _) => Some(Asked::Meta { conn, ticket, request }),
+            (ControlMsg::Meta { ticket, request }, _) => Some(PeerRequest::Meta { conn, ticket, request }),
             (ControlMsg::Subscribe { prefixes }, _) => {
                 self.subscribe(env, mirror, view, conn, prefixes);
                 None
             }
             (ControlMsg::Raft { bytes }, Role::Node(from)) => {
-                self.sessions.get_mut(&conn)?.carries = true;
-                Some(Asked::Raft { from, bytes })
+                self.sessions.get_mut(&conn).or_bug()?.carries_raft = true;
+                Some(PeerRequest::Raft { from, bytes })
             }
             (ControlMsg::Raft { .. } | ControlMsg::Refused { .. }, _) if is_restricted => {
                 self.deny(conn);
-                self.close(env, conn, false);
+                self.abort(env, conn);
                 None
             }
-            (ControlMsg::Refused { node }, _) => Some(Asked::Refused(node)),
+            (ControlMsg::Refused { node }, _) => Some(PeerRequest::Refused(node)),
             (ControlMsg::Stats { json }, Role::Client) => {
                 match stall_reports::parse(&json) {
                     Some(report) => self.accept_stall_report(view, conn, report, env.now()),
-                    None => self.sessions.get_mut(&conn)?.uses.introduced(&json, env.wall()),
+                    None => self.sessions.get_mut(&conn).or_bug()?.uses.on_introduction(&json, env.wall()),
                 }
                 None
             }
             // Statistics travel as keys; peers may still say so.
             (ControlMsg::Stats { .. } | ControlMsg::Error { .. }, _) => None,
             _ => {
-                self.garbage(env, conn, &"a message that only servers send");
+                self.abort_for_violation(env, conn, &"a message that only servers send");
                 None
             }
         }
@@ -344,29 +401,31 @@ impl Server {
         prefixes: Vec<String>,
     ) {
         if !self.admits_subscription(conn) {
-            return self.garbage(env, conn, &"its key watches too much");
+            return self.abort_for_violation(env, conn, &"its key watches too much");
         }
 
-        let Some(session) = self.sessions.get_mut(&conn) else { return };
+        let Some(session) = self.sessions.get_mut(&conn).or_bug() else { return };
         let too_long = prefixes.iter().any(|prefix| prefix.len() > PREFIX_BYTES_MAX);
         if prefixes.len() > PREFIXES_MAX || too_long || session.snapshots >= SNAPSHOTS_MAX {
-            self.garbage(env, conn, &"subscription beyond its bounds");
+            self.abort_for_violation(env, conn, &"subscription beyond its bounds");
             return;
         }
-        session.uses.subscribed(&prefixes, env.wall());
+        session.uses.on_subscribe(&prefixes, env.wall());
         session.prefixes = Rc::new(prefixes);
         session.subscribed = true;
         session.awaits_snapshot = true;
         if mirror.is_ready() {
-            self.snapshot(mirror, view, conn);
+            self.queue_snapshot(mirror, view, conn);
         }
     }
 
-    fn snapshot(&mut self, mirror: &Mirror, view: &View, conn: ConnId) {
-        let Some(session) = self.sessions.get_mut(&conn) else { return };
+    fn queue_snapshot(&mut self, mirror: &Mirror, view: &View, conn: ConnId) {
+        let Some(session) = self.sessions.get_mut(&conn).or_bug() else { return };
+        // A client that could not follow a split gets its snapshot after the pause.
         if view.splits.all().any(|(pool, ..)| view.splits.is_pausing(pool) && session.cannot_follow(pool)) {
             return;
         }
+
         // One pass in key order, so that overlapping prefixes give each key once.
         let prefixes = session.prefixes.clone();
         let mut items: BTreeMap<&str, Rc<KeyValue>> = BTreeMap::new();
@@ -375,35 +434,38 @@ impl Server {
         }
         items.retain(|key, _| visibility::sees(&session.accepted, view, key));
         if session.accepted.caller().is_restricted() {
-            session.shown = Shown::default();
-            items.keys().for_each(|key| session.shown.add(key));
+            session.shown = SentKeys::default();
+
+            for key in items.keys() {
+                session.shown.add(key);
+            }
         }
+
         let items = items.into_values().collect();
         session.snapshots += 1;
         session.awaits_snapshot = false;
-        session.out.push_back(Out::Snapshot { revision: mirror.revision(), items });
+        session.outbox.push_back(Outgoing::Snapshot { revision: mirror.revision(), items });
         self.pending.insert(conn);
     }
 
-    /// The mirror can be read: who subscribed meanwhile gets its snapshot.
-    pub fn ready(&mut self, mirror: &Mirror, view: &View) {
-        let awaits = |s: &Session| s.subscribed && s.awaits_snapshot;
+    /// Serves the subscriptions that have waited for the mirror, which must be ready.
+    pub fn queue_awaited_snapshots(&mut self, mirror: &Mirror, view: &View) {
+        let awaits = |session: &Session| session.subscribed && session.awaits_snapshot;
         let waiting: Vec<ConnId> =
-            self.sessions.iter().filter(|(_, s)| awaits(s)).map(|(conn, _)| *conn).collect();
+            self.sessions.iter().filter(|(_, session)| awaits(session)).map(|(conn, _)| *conn).collect();
         for conn in waiting {
-            self.snapshot(mirror, view, conn);
+            self.queue_snapshot(mirror, view, conn);
         }
     }
 
-    /// The mirror has changed; to be followed by `ready`. Subscribers that hear the same share one encoded message.
-    pub fn changes(&mut self, env: &mut dyn Env, view: &View, revision: Revision, changes: &[Change]) {
-        // `None` when there is nothing to tell, `Some(None)` when it fits no frame.
-        let encode = |changes: Vec<Change>| {
-            (!changes.is_empty()).then(|| frames::control(&ControlMsg::Changes { revision, changes }))
-        };
+    /// Queues a revision's changes for the subscribers. Those that see the same share one encoded message.
+    pub fn send_changes(&mut self, env: &mut dyn Env, view: &View, revision: Revision, changes: &[Change]) {
+        let encode = |changes| EncodedChanges::new(revision, changes);
         let mut encoded = BTreeMap::new();
         let mut too_large = Vec::new();
-        for (conn, session) in self.sessions.iter_mut().filter(|(_, s)| s.subscribed && !s.awaits_snapshot) {
+        for (conn, session) in
+            self.sessions.iter_mut().filter(|(_, session)| session.subscribed && !session.awaits_snapshot)
+        {
             let Session { prefixes, accepted, shown, .. } = session;
             let watched = changes.iter().filter(|change| is_covered(key_and_item(change).0, prefixes));
             let frame = match Visibility::of(accepted, view) {
@@ -414,28 +476,36 @@ impl Server {
                         .or_insert_with(|| encode(seen.collect()))
                         .clone()
                 }
-                None => encode(watched.filter_map(|change| shown.pass(accepted, view, change)).collect()),
+                None => {
+                    encode(watched.filter_map(|change| shown.filter_change(accepted, view, change)).collect())
+                }
             };
+
             match frame {
-                Some(Some(frame)) => {
+                EncodedChanges::Frame(frame) => {
                     session.push(frame);
                     self.pending.insert(*conn);
                 }
-                Some(None) => too_large.push(*conn),
-                None => {}
+                EncodedChanges::TooLarge => too_large.push(*conn),
+                EncodedChanges::Empty => {}
             }
         }
+
         // A huge prefix was deleted: whoever watches it starts over with a snapshot, which comes in parts.
-        too_large.into_iter().for_each(|conn| self.close(env, conn, false));
+        for conn in too_large {
+            self.abort(env, conn);
+        }
     }
 
     /// Sends a message of the metadata group back over a connection on which its member sends its own.
-    pub fn carry(&self, env: &mut dyn Env, to: NodeId, msg: &ControlMsg) {
-        let its = |s: &Session| s.carries && !s.closing && s.accepted.role() == Some(Role::Node(to));
-        if let Some((conn, _)) = self.sessions.iter().rev().find(|(_, session)| its(session))
+    pub fn send_raft(&self, env: &mut dyn Env, to: NodeId, msg: &ControlMsg) {
+        let is_route = |session: &Session| {
+            session.carries_raft && !session.closing && session.accepted.role() == Some(Role::Node(to))
+        };
+        if let Some((conn, _)) = self.sessions.iter().rev().find(|(_, session)| is_route(session))
             && let Some(frame) = frames::control(msg)
         {
-            // Lost where there is no room, as any of these may be.
+            // The frame is lost if there is no room. Raft repeats it.
             let _ = Net::send(env, *conn, frame);
         }
     }
@@ -468,10 +538,10 @@ impl Server {
                 continue;
             };
             let done = drain(env, conn, session);
-            if session.out.len() > OUTBOX_FRAMES_MAX || session.out_bytes > OUTBOX_BYTES_MAX {
+            if session.outbox.len() > OUTBOX_FRAMES_MAX || session.outbox_bytes > OUTBOX_BYTES_MAX {
                 tracing::info!(conn = conn.0, "closing a control connection that does not keep up");
                 self.counters.slow += 1;
-                self.close(env, conn, false);
+                self.abort(env, conn);
             } else if done {
                 self.pending.remove(&conn);
             }
@@ -479,39 +549,45 @@ impl Server {
 
         for conn in self.surplus_outboxes() {
             self.counters.slow += 1;
-            self.close(env, conn, false);
+            self.abort(env, conn);
         }
     }
 
     /// Ends connections that have not said hello in time.
     pub fn on_tick(&mut self, env: &mut dyn Env) {
+        holds(self.requests == self.calls.len() + self.deferred.len());
+
         let now = env.now();
         if now >= self.key_uses_at {
             self.key_uses_at = now.plus_ms(KEY_USES_MS);
-            self.sessions.values().for_each(|session| self.key_uses.saw(&session.accepted));
+            for session in self.sessions.values() {
+                self.key_uses.note_use(&session.accepted);
+            }
         }
-        let late = |s: &Session| !s.closing && s.accepted.is_overdue(now);
-        let conns: Vec<ConnId> = self.sessions.iter().filter(|(_, s)| late(s)).map(|(c, _)| *c).collect();
+
+        let late = |session: &Session| !session.closing && session.accepted.is_overdue(now);
+        let conns: Vec<ConnId> =
+            self.sessions.iter().filter(|(_, session)| late(session)).map(|(conn, _)| *conn).collect();
         for conn in conns {
-            self.garbage(env, conn, &"no hello");
+            self.abort_for_violation(env, conn, &"no hello");
         }
     }
 }
 
-/// Sends from the outbox; whether it is empty.
+/// Sends from the outbox, and returns whether that is empty now.
 fn drain(env: &mut dyn Env, conn: ConnId, session: &mut Session) -> bool {
     let mut parts = 0;
-    while let Some(front) = session.out.front_mut() {
+    while let Some(front) = session.outbox.front_mut() {
         match front {
-            Out::Frame(frame) => {
+            Outgoing::Frame(frame) => {
                 if Net::send(env, conn, frame.as_ref().clone()).is_err() {
                     return false;
                 }
-                session.out_bytes =
-                    session.out_bytes.saturating_sub(frame.payload.as_ref().map_or(0, IoBuf::len));
-                session.out.pop_front();
+                session.outbox_bytes =
+                    session.outbox_bytes.saturating_sub(frame.payload.as_ref().map_or(0, IoBuf::len));
+                session.outbox.pop_front();
             }
-            Out::Snapshot { revision, items } => {
+            Outgoing::Snapshot { revision, items } => {
                 if parts == PARTS_PER_STEP {
                     return false;
                 }
@@ -532,7 +608,7 @@ fn drain(env: &mut dyn Env, conn: ConnId, session: &mut Session) -> bool {
                 }
                 items.drain(..take);
                 if items.is_empty() {
-                    session.out.pop_front();
+                    session.outbox.pop_front();
                     session.snapshots = session.snapshots.saturating_sub(1);
                 }
             }
@@ -549,7 +625,8 @@ fn part_len(items: &VecDeque<Rc<KeyValue>>) -> usize {
         bytes <= SNAPSHOT_PART_BYTES
     });
     let count = fits.count();
-    // One that is larger than a part still fits a frame.
+
+    // An item that is larger than a part still fits a frame.
     const { assert!(SNAPSHOT_PART_BYTES * 2 < CONTROL_PAYLOAD_BYTES_MAX) };
     count.max(1).min(items.len())
 }

@@ -17,9 +17,9 @@ use std::ops::Bound;
 use wire::{CoreId, DiskUuid, NodeId, SliceId};
 
 /// Time between two polls, in milliseconds: as often as data cores look at their disks.
-const LOOK_MS: u64 = 1_000;
-/// Nodes whose statistics are read in one look: each may be 100 KiB of text, most of which is skipped.
-const NODES_PER_LOOK: usize = 8;
+const POLL_MS: u64 = 1_000;
+/// Nodes whose statistics are read in one poll: each may be 100 KiB of text, most of which is skipped.
+const NODES_PER_POLL: usize = 8;
 /// Fewest other disks that make a rule.
 const OTHERS_MIN: usize = 3;
 /// A disk that needs this many times as long as the median of the others is an outlier. Disks of one kind differ by
@@ -41,35 +41,37 @@ pub(crate) struct SlowDisks {
     /// Time per operation, as last read.
     service_us: BTreeMap<NodeId, BTreeMap<SliceId, u64>>,
     read_last: NodeId,
-    told: BTreeMap<SliceId, u64>,
-    next_look: Mono,
+    /// The bound that each slice's core has.
+    sent: BTreeMap<SliceId, u64>,
+    next_poll: Mono,
 }
 
 impl SlowDisks {
-    /// What the data cores have to hear, if a look is due.
-    pub(crate) fn look(
+    /// The bounds that have changed, as messages to the data cores.
+    pub(crate) fn update(
         &mut self,
         mirror: &Mirror,
         view: &View,
         own: &[Disk],
         now: Mono,
     ) -> Vec<(CoreId, ToData)> {
-        if now < self.next_look {
+        if now < self.next_poll {
             return Vec::new();
         }
-        self.next_look = now.plus_ms(LOOK_MS);
+
+        self.next_poll = now.plus_ms(POLL_MS);
         self.read(mirror, view);
         let outlier = outlier(&self.disks(view), |disk| kind_of(view, disk));
-        let mut news = Vec::new();
+        let mut messages = Vec::new();
         for disk in own {
             let bound_us = outlier.filter(|(slowest, _)| *slowest == disk.uuid).map_or(0, |(_, us)| us);
             for slice in &disk.slices {
-                if self.told.insert(slice.id, bound_us).unwrap_or(0) != bound_us {
-                    news.push((CoreId(slice.core), ToData::SlowFrom { slice: slice.id, us: bound_us }));
+                if self.sent.insert(slice.id, bound_us).unwrap_or(0) != bound_us {
+                    messages.push((CoreId(slice.core), ToData::SlowFrom { slice: slice.id, us: bound_us }));
                 }
             }
         }
-        news
+        messages
     }
 
     /// Reads what the next nodes in turn say.
@@ -78,7 +80,7 @@ impl SlowDisks {
         self.service_us.retain(|node, _| nodes.contains_key(node));
         let behind = nodes.range((Bound::Excluded(self.read_last), Bound::Unbounded));
         let in_turn = behind.chain(nodes.range(..=self.read_last)).map(|(node, _)| *node);
-        for node in in_turn.take(NODES_PER_LOOK) {
+        for node in in_turn.take(NODES_PER_POLL) {
             self.read_last = node;
             let item = mirror.get(&key::stats(node));
             let stats = item.and_then(|item| serde_json::from_str::<Slices>(&item.value).ok());
@@ -118,7 +120,10 @@ pub(crate) fn kind_of(view: &View, disk: DiskUuid) -> (Option<&str>, bool) {
 /// The disk that is nearest to its bound or furthest past it, and that bound.
 fn outlier<K: Ord>(sorted: &[(u64, DiskUuid)], kind: impl Fn(DiskUuid) -> K) -> Option<(DiskUuid, u64)> {
     let mut kinds: BTreeMap<K, Vec<(u64, DiskUuid)>> = BTreeMap::new();
-    sorted.iter().for_each(|disk| kinds.entry(kind(disk.1)).or_default().push(*disk));
+    for disk in sorted {
+        kinds.entry(kind(disk.1)).or_default().push(*disk);
+    }
+
     let slowest = kinds.values().filter_map(|disks| {
         let (us, disk) = *disks.last()?;
         let bound_us = bound_us(disks, disk);

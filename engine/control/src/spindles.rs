@@ -1,6 +1,6 @@
 //! Which of this node's disks are hard disks: those of the class `hdd`, whatever the kernel has suggested.
 //!
-//! The data cores hear of it whenever the class changes. All slices of a disk get the same account of its time.
+//! The data cores get a message whenever the class changes. All slices of a disk get the same account of its time.
 
 use crate::view::View;
 use engine::{Spindle, ToData};
@@ -15,10 +15,10 @@ use wire::{CoreId, DiskUuid};
 pub(crate) struct Spindles(BTreeSet<DiskUuid>);
 
 impl Spindles {
-    /// What the data cores have to hear.
-    pub(crate) fn look(&mut self, view: &View, own: &[Disk]) -> Vec<(CoreId, ToData)> {
+    /// The classes that have changed, as messages to the data cores.
+    pub(crate) fn update(&mut self, view: &View, own: &[Disk]) -> Vec<(CoreId, ToData)> {
         self.0.retain(|known| own.iter().any(|disk| disk.uuid == *known));
-        let mut news = Vec::new();
+        let mut messages = Vec::new();
         for disk in own {
             // A store gets its front before or after its opening, not in the middle.
             if disk.slices.iter().any(|slice| view.is_opening(slice.id)) {
@@ -30,14 +30,15 @@ impl Spindles {
                 .disks
                 .get(&disk.uuid)
                 .is_some_and(|traits| traits.class.as_deref() == Some(HARD_DISK_CLASS));
-            if if is_hard { self.0.insert(disk.uuid) } else { self.0.remove(&disk.uuid) } {
+            let has_changed = if is_hard { self.0.insert(disk.uuid) } else { self.0.remove(&disk.uuid) };
+            if has_changed {
                 tracing::info!(disk = %disk.uuid, path = disk.path, is_hard, "the disk's class has changed how it is shared");
                 let spindle = is_hard.then(Arc::<Spindle>::default);
-                news.extend(disk.slices.iter().map(|slice| {
+                messages.extend(disk.slices.iter().map(|slice| {
                     (CoreId(slice.core), ToData::Spindle { slice: slice.id, spindle: spindle.clone() })
                 }));
             }
         }
-        news
+        messages
     }
 }

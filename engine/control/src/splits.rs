@@ -1,49 +1,74 @@
 //! A node's part in a split (`director::split`): it names its clients of earlier releases, and says when its disks know the count.
 //!
 //! Such a client keeps the PG of a request for good. So the split waits while one follows the pool's PGs, and one that asks for them
-//! during the pause gets its answer afterwards (`Server::snapshot`).
+//! during the pause gets its answer afterwards (`Server::queue_snapshot`).
 
 use crate::core::ControlCore;
 use crate::drive::Requester;
-use crate::txn::put;
-use placement::key;
+use crate::records::{put_leased, while_live};
+use reactor::invariant::holds;
+
 use placement::split::{NAMED_MAX, OldClient, Report, Split, Stage, report_key, split_key};
 use reactor::{Env, Mono};
 use std::collections::BTreeMap;
 use wire::PoolId;
 use wire::control::{Compare, MetaRequest};
 
-/// Time between two reports, in milliseconds: while a split waits, and afterwards.
-const LOOK_MS: (u64, u64) = (200, 10);
+/// Time between two reports while all splits wait, in milliseconds.
+const WAITING_POLL_MS: u64 = 200;
+/// Time between two reports once a split has begun, in milliseconds.
+const ACTIVE_POLL_MS: u64 = 10;
 /// How long the last older client still counts after it has gone, in milliseconds: it may be on its way to another node.
 const LINGER_MS: u64 = 3_000;
 
-#[derive(Default)]
-pub(crate) struct Reporter {
-    next_look: Mono,
-    /// The older clients that were met last, and until when they count.
-    met: BTreeMap<PoolId, (Vec<OldClient>, Mono)>,
-    pub(crate) in_flight: usize,
+/// The older clients that last followed a pool.
+struct RecentClients {
+    clients: Vec<OldClient>,
+    /// Until when they are reported.
+    until: Mono,
 }
 
-impl Reporter {
-    /// A split has come further.
-    pub(crate) fn look_now(&mut self) {
-        self.next_look = Mono(0);
+#[derive(Default)]
+pub(crate) struct SplitReporter {
+    next_poll: Mono,
+    recent: BTreeMap<PoolId, RecentClients>,
+    in_flight: usize,
+}
+
+impl SplitReporter {
+    /// To be called when a split has come further.
+    pub(crate) fn expedite(&mut self) {
+        self.next_poll = Mono(0);
+    }
+
+    pub(crate) fn on_reply(&mut self) {
+        holds(self.in_flight > 0);
+        self.in_flight = self.in_flight.saturating_sub(1);
+    }
+
+    /// Notes the older clients that are connected, and returns those to report.
+    fn update_clients(&mut self, pool: PoolId, clients: Vec<OldClient>, now: Mono) -> Vec<OldClient> {
+        if !clients.is_empty() {
+            self.recent.insert(pool, RecentClients { clients, until: now.plus_ms(LINGER_MS) });
+        }
+        self.recent.get(&pool).map(|recent| recent.clients.clone()).unwrap_or_default()
     }
 }
 
 impl ControlCore {
     /// Writes the reports that have changed.
     pub(crate) fn plan_split_reports(&mut self, env: &mut dyn Env) {
-        let (now, node) = (env.now(), self.config.node);
-        if now < self.reporter.next_look || self.reporter.in_flight > 0 {
+        let now = env.now();
+        let node = self.config.node;
+        if now < self.split_reporter.next_poll || self.split_reporter.in_flight > 0 {
             return;
         }
+
         let splits = Vec::from_iter(self.view.splits.all());
         let all_wait = splits.iter().all(|(_, split, _)| split.stage == Stage::Waiting);
-        self.reporter.next_look = now.plus_ms(if all_wait { LOOK_MS.0 } else { LOOK_MS.1 });
-        self.reporter.met.retain(|_, (_, until)| now < *until);
+        self.split_reporter.next_poll = now.plus_ms(if all_wait { WAITING_POLL_MS } else { ACTIVE_POLL_MS });
+        self.split_reporter.recent.retain(|_, recent| now < recent.until);
+
         for (pool, split, of) in splits {
             let mut report = Report { of, ..Report::default() };
             if split.stage == Stage::Dividing {
@@ -51,29 +76,20 @@ impl ControlCore {
             } else {
                 let clients: Vec<OldClient> =
                     self.server.old_clients(&self.mirror, pool).take(NAMED_MAX).collect();
-                if !clients.is_empty() {
-                    self.reporter.met.insert(pool, (clients, now.plus_ms(LINGER_MS)));
-                }
-                report.old_clients =
-                    self.reporter.met.get(&pool).map(|met| met.0.clone()).unwrap_or_default();
+                report.old_clients = self.split_reporter.update_clients(pool, clients, now);
                 report.lacks_room = self.lacks_room(pool, split);
             }
+
             if self.view.splits.report(pool, node) == Some(&report) {
                 continue;
             }
-            let (Ok(mut write), session) = (put(report_key(pool, node), &report), self.registrar.session())
-            else {
-                continue;
-            };
-            if let wire::control::Write::Put { lease, .. } = &mut write {
-                *lease = Some(session.0);
-            }
-            let compares = vec![
-                Compare::ModRevision { key: split_key(pool), revision: of },
-                Compare::Bound { key: key::live(node), lease: session.0 },
-            ];
-            self.reporter.in_flight += 1;
-            self.ask(env, Requester::SplitReport, MetaRequest::Txn { compares, writes: vec![write] });
+
+            let session = self.registrar.session();
+            let write = put_leased(report_key(pool, node), &report, session);
+            let compares =
+                vec![Compare::ModRevision { key: split_key(pool), revision: of }, while_live(node, session)];
+            self.split_reporter.in_flight += 1;
+            self.submit(env, Requester::SplitReport, MetaRequest::Txn { compares, writes: vec![write] });
         }
     }
 
@@ -86,7 +102,7 @@ impl ControlCore {
 
     /// What this node's region has left for new keys, if it votes.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
-        let crate::drive::Meta::Voter(voter) = &self.meta else { return None };
+        let crate::drive::MetaRoute::Voter(voter) = &self.meta else { return None };
         voter.room_bytes()
     }
 }

@@ -1,18 +1,24 @@
-//! `/stats/N`: what this node's cores report, for `status`, and for other nodes to compare their disks with
-//! (`slow_disks`). Written seldom, in bounded pieces, bound to
-//! the node's lease.
+//! `/stats/N`: what this node's cores report, for `status`, and for other nodes to compare their disks with (`slow_disks`).
+//! It is written seldom, in parts of bounded size, and ends with the node's lease.
 
 use crate::clock::{CLOCK_INTERVAL_MS, OFF_MAX_MS};
 use crate::config::{STATS_INTERVAL_MS, STATS_PGS_PER_KEY};
+use crate::records::while_live;
+use crate::units::NS_PER_MS;
 use engine::msg::PgReport;
+use meta::restored::record_json;
 use placement::{FailureReason, LimitMet, NodeStats, PgStat, Settings, SliceCondition, SliceStat, key};
 use reactor::{Mono, Shortage, WallMs};
 use std::collections::{BTreeMap, BTreeSet};
-use wire::control::{Compare, MetaRequest, Write};
+use wire::control::{MetaReply, MetaRequest, Write};
 use wire::{NodeId, PgId, PoolId, SessionId, SliceId};
 
-/// The PGs in order, cut into pieces of `STATS_PGS_PER_KEY`; the first piece also holds
-/// the slices and the wall clock.
+/// The part that also holds the slices and the wall clock.
+const FIRST_PART: u32 = 0;
+/// Large values are written less often: this many bytes add a millisecond to the pause.
+const BYTES_PER_PAUSE_MS: u64 = 1024;
+
+/// The PGs are published in order, in parts of `STATS_PGS_PER_KEY`.
 #[derive(Default)]
 pub struct Stats {
     pgs: BTreeMap<PgId, PgStat>,
@@ -20,7 +26,9 @@ pub struct Stats {
     /// Slices that are lost when the process ends, and why.
     failing: BTreeMap<SliceId, FailureReason>,
     limit_met: Option<LimitMet>,
+    /// The parts that have to be written.
     dirty: BTreeSet<u32>,
+    /// The parts that were written under this session.
     written: BTreeSet<u32>,
     in_flight: Option<u32>,
     next: Mono,
@@ -33,13 +41,13 @@ impl Stats {
         (self.pgs.range(..pg).count() / STATS_PGS_PER_KEY) as u32
     }
 
-    fn all_dirty(&mut self) {
+    fn mark_all_dirty(&mut self) {
         let parts = self.pgs.len().div_ceil(STATS_PGS_PER_KEY).max(1) as u32;
         self.dirty.extend((0..parts).chain(self.written.iter().copied()));
     }
 
     /// A primary's report.
-    pub fn report(&mut self, report: PgReport) {
+    pub fn update_pg(&mut self, report: PgReport) {
         let PgReport { pg, epoch, state, objects, bytes, missing, .. } = report;
         let stat = PgStat { state, epoch, objects, bytes: Some(bytes), missing };
         if self.pgs.get(&pg) == Some(&stat) {
@@ -48,14 +56,14 @@ impl Stats {
         if self.pgs.insert(pg, stat).is_some() {
             self.dirty.insert(self.part_of(pg));
         } else {
-            self.all_dirty(); // the pieces have shifted
+            self.mark_all_dirty(); // the parts have shifted
         }
     }
 
     /// This node is no longer the PG's primary.
-    pub fn forget(&mut self, pg: PgId) {
+    pub fn forget_pg(&mut self, pg: PgId) {
         if self.pgs.remove(&pg).is_some() {
-            self.all_dirty();
+            self.mark_all_dirty();
         }
     }
 
@@ -66,26 +74,28 @@ impl Stats {
             .range(PgId { pool, index: 0 }..=PgId { pool, index: u32::MAX })
             .map(|(pg, _)| *pg)
             .collect();
-        gone.into_iter().for_each(|pg| self.forget(pg));
+        for pg in gone {
+            self.forget_pg(pg);
+        }
     }
 
     /// A slice will be gone when the process ends: it is failing, whatever its core says.
     pub fn mark_failing(&mut self, slice: SliceId, why: FailureReason) {
         self.failing.insert(slice, why);
         if let Some(stat) = self.slices.get(&slice) {
-            self.slice(slice, stat.clone());
+            self.update_slice(slice, stat.clone());
         }
     }
 
     /// A slice's counters.
-    pub fn slice(&mut self, slice: SliceId, mut stat: SliceStat) {
+    pub fn update_slice(&mut self, slice: SliceId, mut stat: SliceStat) {
         if let Some(why) = self.failing.get(&slice).filter(|_| stat.is_open()) {
             stat.state = SliceCondition::Failing(&why.text).to_string();
             stat.code = Some(why.code);
         }
         if self.slices.get(&slice) != Some(&stat) {
             self.slices.insert(slice, stat);
-            self.dirty.insert(0);
+            self.dirty.insert(FIRST_PART);
         }
     }
 
@@ -97,14 +107,14 @@ impl Stats {
         });
         if self.limit_met != limit_met {
             self.limit_met = limit_met;
-            self.dirty.insert(0);
+            self.dirty.insert(FIRST_PART);
         }
     }
 
     /// The slice is no longer this node's.
     pub fn forget_slice(&mut self, slice: SliceId) {
         if self.slices.remove(&slice).is_some() {
-            self.dirty.insert(0);
+            self.dirty.insert(FIRST_PART);
         }
     }
 
@@ -134,7 +144,7 @@ impl Stats {
             .collect()
     }
 
-    /// The slices that have reached a threshold; one that had before has until it is a percent below.
+    /// The slices that have reached a threshold. One that was full `before` stays so until it is a percent below.
     pub fn full(&self, percent: u8, before: &[SliceId]) -> Vec<SliceId> {
         let reached = |(slice, stat): (&SliceId, &SliceStat)| {
             let percent = percent.saturating_sub(u8::from(before.contains(slice)));
@@ -147,7 +157,7 @@ impl Stats {
     pub fn restart(&mut self) {
         self.written.clear();
         self.in_flight = None;
-        self.all_dirty();
+        self.mark_all_dirty();
     }
 
     /// The write that is due.
@@ -155,53 +165,51 @@ impl Stats {
         if now < self.next || self.in_flight.is_some() {
             return None;
         }
-        let is_current = |(at, shown): (Mono, WallMs)| {
-            let passed_ms = now.since(at) / 1_000_000;
-            passed_ms < CLOCK_INTERVAL_MS && wall.0.abs_diff(shown.0) <= OFF_MAX_MS
-        };
-        if !self.reported.is_some_and(is_current) {
-            self.dirty.insert(0);
+        if !self.is_clock_current(now, wall) {
+            self.dirty.insert(FIRST_PART);
         }
+
         let part = self.dirty.pop_first()?;
-        let stats = NodeStats {
-            pgs: self
-                .pgs
-                .iter()
-                .skip(part as usize * STATS_PGS_PER_KEY)
-                .take(STATS_PGS_PER_KEY)
-                .map(|(pg, stat)| (pg.to_string(), stat.clone()))
-                .collect(),
-            slices: if part == 0 {
-                self.slices.iter().map(|(slice, stat)| (slice.to_string(), stat.clone())).collect()
-            } else {
-                BTreeMap::new()
-            },
-            wall_ms: (part == 0).then_some(wall.0),
-            limit_met: self.limit_met.filter(|_| part == 0),
-        };
-        if part == 0 {
-            self.reported = Some((now, wall));
-        }
-        let value = serde_json::to_string(&stats).ok()?;
-        // Large values less often: what they cost is their size.
-        self.next = now.plus_ms(STATS_INTERVAL_MS + value.len() as u64 / 1024);
+        let stats = self.record(part, wall);
+        let value = record_json(&stats);
+        self.next = now.plus_ms(STATS_INTERVAL_MS + value.len() as u64 / BYTES_PER_PAUSE_MS);
         self.in_flight = Some(part);
         self.written.insert(part);
-        let key = if part == 0 { key::stats(node) } else { key::stats_part(node, part) };
-        // Of an earlier session that was held up on its way it must not come to stand over this one's.
-        let compares = vec![Compare::Bound { key: key::live(node), lease: session.0 }];
-        let writes = if part > 0 && stats.pgs.is_empty() {
-            vec![Write::Delete { key }]
+
+        let lease = Some(session.0);
+        let write = if part == FIRST_PART {
+            self.reported = Some((now, wall));
+            Write::Put { key: key::stats(node), value, lease }
+        } else if stats.pgs.is_empty() {
+            Write::Delete { key: key::stats_part(node, part) }
         } else {
-            vec![Write::Put { key, value, lease: Some(session.0) }]
+            Write::Put { key: key::stats_part(node, part), value, lease }
         };
-        Some(MetaRequest::Txn { compares, writes })
+        Some(MetaRequest::Txn { compares: vec![while_live(node, session)], writes: vec![write] })
     }
 
-    /// The write's answer; whether it succeeded.
-    pub fn on_reply(&mut self, applied: bool) {
+    /// Whether the last report of the wall clock is recent, and the clock has not jumped since.
+    fn is_clock_current(&self, now: Mono, wall: WallMs) -> bool {
+        self.reported.is_some_and(|(at, shown)| {
+            now.since(at) / NS_PER_MS < CLOCK_INTERVAL_MS && wall.0.abs_diff(shown.0) <= OFF_MAX_MS
+        })
+    }
+
+    fn record(&self, part: u32, wall: WallMs) -> NodeStats {
+        let pgs = self.pgs.iter().skip(part as usize * STATS_PGS_PER_KEY).take(STATS_PGS_PER_KEY);
+        let pgs = pgs.map(|(pg, stat)| (pg.to_string(), stat.clone())).collect();
+        if part != FIRST_PART {
+            return NodeStats { pgs, ..NodeStats::default() };
+        }
+
+        let slices = self.slices.iter().map(|(slice, stat)| (slice.to_string(), stat.clone())).collect();
+        NodeStats { pgs, slices, wall_ms: Some(wall.0), limit_met: self.limit_met }
+    }
+
+    /// A part whose write has failed is written again.
+    pub fn on_reply(&mut self, reply: &MetaReply) {
         if let Some(part) = self.in_flight.take()
-            && !applied
+            && !matches!(reply, MetaReply::Applied { .. })
         {
             self.dirty.insert(part);
         }
@@ -216,12 +224,13 @@ mod tests {
     fn a_full_slice_stays_so_until_it_is_a_percent_below() {
         let mut stats = Stats::default();
         let mut full = |used_bytes, before: &[SliceId]| {
-            stats.slice(SliceId(1), SliceStat { size_bytes: 1000, used_bytes, ..SliceStat::default() });
+            stats
+                .update_slice(SliceId(1), SliceStat { size_bytes: 1000, used_bytes, ..SliceStat::default() });
             !stats.full(95, before).is_empty()
         };
         assert!(!full(949, &[]) && full(950, &[]));
         assert!(full(949, &[SliceId(1)]) && full(940, &[SliceId(1)]) && !full(939, &[SliceId(1)]));
-        stats.slice(SliceId(1), SliceStat::default());
+        stats.update_slice(SliceId(1), SliceStat::default());
         assert!(stats.full(95, &[]).is_empty(), "a slice that is not open yet is not full");
     }
 }

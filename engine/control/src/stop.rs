@@ -4,40 +4,46 @@
 //! `/live/N` says first that the node leaves. The director then replaces its slices in every record, primaries with
 //! their consent, as in a hand-over: a PG pauses for two metadata transactions, not for as long as stores need
 //! to close.
+//!
+//! # Invariants
+//!
+//! - The stages follow each other in the order of `StopStage`, and each has a deadline.
+//! - The data cores get no further authority once they have been told to stop, which is before the lease is revoked.
 
 use crate::config::{Phase, STOP_CORES_MS, STOP_HAND_OVER_MS, STOP_LEAVE_MS};
 use crate::core::ControlCore;
 use crate::director::decide::finish_hand_over;
-use crate::drive::{Meta, Requester};
+use crate::drive::{MetaRoute, Requester};
+use reactor::invariant::impossible;
 use reactor::{Env, Mono};
 use std::collections::BTreeSet;
 use wire::CoreId;
 
 /// How far a stop is.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Stop {
-    /// Not asked for.
-    No,
+pub enum StopStage {
+    /// No stop has been requested.
+    Running,
     /// Others are taking over the node's PGs.
     HandingOver {
-        /// They get no longer than this.
+        /// The deadline.
         until: Mono,
     },
     /// Data cores are finishing.
     Cores {
-        /// Who has not answered.
+        /// The cores that have not finished.
         left: BTreeSet<CoreId>,
-        /// They are waited for no longer than this.
+        /// The deadline.
         until: Mono,
     },
     /// The lease is being revoked.
     Revoking {
-        /// As above.
+        /// The deadline.
         until: Mono,
     },
     /// A leader sees to it that the others take over, and passes leadership on.
     Leaving {
-        /// As above.
+        /// The deadline.
         until: Mono,
         /// Leadership was offered to another voter.
         resigned: bool,
@@ -48,28 +54,31 @@ pub enum Stop {
 
 impl ControlCore {
     pub(crate) fn begin_stop(&mut self, env: &mut dyn Env) {
-        if self.stop != Stop::No {
+        if self.stop != StopStage::Running {
             return;
         }
+
         tracing::info!(node = %self.config.node, "stopping");
         self.config.status.set(|status| status.phase = Phase::Stopping);
-        self.registrar.news.leaving = true;
-        self.stop = Stop::HandingOver { until: env.now().plus_ms(STOP_HAND_OVER_MS) };
+        self.registrar.live.leaving = true;
+        self.stop = StopStage::HandingOver { until: env.now().plus_ms(STOP_HAND_OVER_MS) };
     }
 
     fn stop_cores(&mut self, env: &mut dyn Env) {
         self.feed.stop();
         let left = (0..self.config.data_cores).map(CoreId).collect();
-        self.stop = Stop::Cores { left, until: env.now().plus_ms(STOP_CORES_MS) };
+        self.stop = StopStage::Cores { left, until: env.now().plus_ms(STOP_CORES_MS) };
     }
 
     /// Whether somebody else is there who could take over, and has not yet taken over everything that can be.
-    fn has_to_give(&self) -> bool {
-        let (node, view) = (self.config.node, &self.view);
-        let others = view.live().iter().any(|(id, live)| *id != node && !live.leaving);
-        if !others || !self.registrar.is_registered() {
+    fn has_pgs_to_hand_over(&self) -> bool {
+        let node = self.config.node;
+        let view = &self.view;
+        let has_successor = view.live().iter().any(|(id, live)| *id != node && !live.leaving);
+        if !has_successor || !self.registrar.is_registered() {
             return false;
         }
+
         let own = |slice: &wire::SliceId| view.home(*slice).is_some_and(|home| home.node == node);
         view.pgs_of_node(node).iter().any(|pg| {
             let Some((entry, pool)) = view.pgs().get(pg).zip(view.pools().get(&pg.pool)) else {
@@ -83,66 +92,81 @@ impl ControlCore {
         })
     }
 
-    pub(crate) fn core_stopped(&mut self, env: &mut dyn Env, core: CoreId) {
-        self.feed.fence.core_stopped(core);
-        if let Stop::Cores { left, .. } = &mut self.stop {
+    pub(crate) fn on_core_stopped(&mut self, env: &mut dyn Env, core: CoreId) {
+        self.feed.fence.on_core_stopped(core);
+        if let StopStage::Cores { left, .. } = &mut self.stop {
             left.remove(&core);
         }
         self.drive_stop(env);
     }
 
-    /// The slices are closed: nothing that comes later may be older. On its way before the lease ends, which
-    /// it depends on.
-    fn mark_for_good(&mut self, env: &mut dyn Env) {
-        let (session, process) = (self.registrar.session(), self.registrar.process());
+    /// Records the generations of the closed slices, so that any older copy of them is recognised. The write needs the lease,
+    /// so it is submitted ahead of the revocation.
+    fn record_final_generations(&mut self, env: &mut dyn Env) {
+        let session = self.registrar.session();
+        let process = self.registrar.process();
         if self.registrar.is_registered()
             && let Some(request) = self.marks.write(&self.config, &self.view, session, process)
         {
-            self.ask(env, Requester::Marks, request);
+            self.submit(env, Requester::GenerationMarks, request);
         }
     }
 
-    pub(crate) fn revoked(&mut self, env: &mut dyn Env) {
-        if matches!(self.stop, Stop::Revoking { .. }) {
-            self.stop = Stop::Leaving { until: env.now().plus_ms(STOP_LEAVE_MS), resigned: false };
+    /// The reply to the revocation may come after its deadline.
+    pub(crate) fn on_revoked(&mut self, env: &mut dyn Env) {
+        if matches!(self.stop, StopStage::Revoking { .. }) {
+            self.stop = StopStage::Leaving { until: env.now().plus_ms(STOP_LEAVE_MS), resigned: false };
         }
     }
 
     /// Does the next step of a stop when it is due.
     pub(crate) fn drive_stop(&mut self, env: &mut dyn Env) {
         let now = env.now();
-        if let Stop::HandingOver { until } = self.stop
-            && (now >= until || self.incoming.is_empty() && !self.has_to_give())
+        if let StopStage::HandingOver { until } = self.stop {
+            let is_done = self.incoming.is_empty() && !self.has_pgs_to_hand_over();
+            if is_done || now >= until {
+                self.stop_cores(env);
+            }
+        }
+
+        match &self.stop {
+            StopStage::Cores { left, until } if left.is_empty() || now >= *until => {
+                self.stop = StopStage::Revoking { until: now.plus_ms(STOP_LEAVE_MS) };
+                self.record_final_generations(env);
+                let action = self.registrar.leave();
+                self.apply_registrar_action(env, action);
+            }
+            StopStage::Revoking { until } if now >= *until => self.on_revoked(env),
+            StopStage::Leaving { .. } => self.drive_leaving(env, now),
+            StopStage::Running
+            | StopStage::HandingOver { .. }
+            | StopStage::Cores { .. }
+            | StopStage::Revoking { .. }
+            | StopStage::Done => {}
+        }
+    }
+
+    /// A leader stays until its director is idle, and until another voter leads if there is one.
+    fn drive_leaving(&mut self, env: &mut dyn Env, now: Mono) {
+        let StopStage::Leaving { until, resigned } = &mut self.stop else { return impossible() };
+
+        if let MetaRoute::Voter(node) = &mut self.meta
+            && node.is_serving()
+            && now < *until
         {
-            self.stop_cores(env);
-        }
-        match &mut self.stop {
-            Stop::Cores { left, until } if left.is_empty() || now >= *until => {
-                self.stop = Stop::Revoking { until: now.plus_ms(STOP_LEAVE_MS) };
-                self.mark_for_good(env);
-                let todo = self.registrar.leave();
-                self.registrar_does(env, vec![todo]);
+            let has_successor = node.members().len() > 1;
+            let is_idle = self.incoming.is_empty() && self.director.is_idle();
+            if has_successor && is_idle && !*resigned {
+                node.resign(env);
+                *resigned = true;
             }
-            Stop::Revoking { until } if now >= *until => self.revoked(env),
-            Stop::Leaving { until, resigned } => {
-                let alone = matches!(&self.meta, Meta::Voter(node) if node.members().len() <= 1);
-                let late = now >= *until;
-                let idle = self.incoming.is_empty() && self.director.is_idle();
-                match &mut self.meta {
-                    Meta::Voter(node) if node.is_serving() && !alone && !late => {
-                        if idle && !*resigned {
-                            node.resign(env);
-                            *resigned = true;
-                        }
-                    }
-                    Meta::Voter(node) if node.is_serving() && alone && !idle && !late => {}
-                    _ => {
-                        self.config.status.set(|status| status.phase = Phase::Stopped);
-                        self.stop = Stop::Done;
-                    }
-                }
+
+            if has_successor || !is_idle {
+                return;
             }
-            _ => {}
         }
+
+        self.config.status.set(|status| status.phase = Phase::Stopped);
+        self.stop = StopStage::Done;
     }
 }

@@ -1,19 +1,24 @@
-//! Who keeps the metadata changes while the cluster runs: this node's way to the store and its connections to
-//! the voters follow.
+//! The voters change while the cluster runs. This node's route to the store and its connections to the voters follow them.
 //!
 //! A node that has room for the metadata holds a `MetaNode` whether it votes or not. Until it votes, `spare` waits
-//! with a blank region or is being filled, and the node follows a voter as any non-voter does; when it votes and is
-//! as far as what this node has seen, it becomes the way to the store. A voter that was removed goes the other way,
+//! with a blank region or is being filled, and the node follows a voter as any non-voter does. When it votes and is
+//! as far as what this node has seen, it becomes the route to the store. A voter that was removed goes the other way,
 //! and so does one whose region cannot be written, until it can: the node's disks serve all the same.
+//!
+//! # Invariants
+//!
+//! - The node has at most one `MetaNode`: its voter or its spare.
+//! - The route changes only when all received changes have been applied, and the new route starts no earlier than the mirror.
 
 use crate::config::{ControlConfig, ControlError, DiskLabel, Voter};
 use crate::core::{ControlCore, META_TOKENS};
-use crate::drive::Meta;
-use crate::links::{Link, Uplink};
+use crate::drive::MetaRoute;
+use crate::links::{Link, Uplink, UplinkCandidates};
 use crate::txn::votes::Roster;
 use consensus::bounds::VOTERS_MAX;
 use consensus::{MetaConfig, MetaError, MetaNode, MetaOutput, Standing, VOTERS_KEY, WaitReason};
 use reactor::Env;
+use reactor::invariant::{OrBug, holds, impossible};
 use serde::Deserialize;
 use std::net::SocketAddr;
 use wire::control::{KeyValue, VoterAddress};
@@ -25,19 +30,19 @@ const LINKS_MAX: usize = 2 * VOTERS_MAX;
 /// Why a voter that has no part in the group cannot vote.
 const NO_REGION: &str = "it runs without its metadata region, until it is restarted";
 
-/// What counts here of the value of `VOTERS_KEY`.
+/// The parts that are needed here of the value of `VOTERS_KEY`.
 #[derive(Deserialize, Default)]
-pub(crate) struct Known {
+pub(crate) struct VotersRecord {
     #[serde(default)]
-    pub voters: Vec<KnownVoter>,
+    pub voters: Vec<VoterEntry>,
     #[serde(default)]
-    pub joining: Vec<KnownVoter>,
+    pub joining: Vec<VoterEntry>,
     #[serde(default)]
-    pub leaving: Vec<KnownVoter>,
+    pub leaving: Vec<VoterEntry>,
 }
 
 #[derive(Deserialize)]
-pub(crate) struct KnownVoter {
+pub(crate) struct VoterEntry {
     pub node: NodeId,
     pub address: Option<String>,
 }
@@ -77,46 +82,47 @@ fn meta_config(config: &ControlConfig) -> Option<MetaConfig> {
 }
 
 impl ControlCore {
-    /// The way to the metadata as the configuration says; what the region says comes when it has been read.
+    /// Opens the route that the configuration names. `follow_voters` corrects it when the region has been read.
     pub(crate) fn open_meta(&mut self, env: &mut dyn Env) -> Result<(), ControlError> {
         let config = &self.config;
         let meta = meta_config(config);
         if config.voters.iter().any(|voter| voter.node == config.node) {
             let Some(meta) = meta else {
-                let uplink = Uplink::new(&self.others().0, env.random(), Revision(0))
+                let uplink = Uplink::new(&self.uplink_candidates().nodes, env.random(), Revision(0))
                     .ok_or(ControlError::Config("a voter needs a metadata region"))?;
-                self.meta = Meta::Remote(Box::new(uplink));
+                self.meta = MetaRoute::Remote(Box::new(uplink));
                 return Ok(());
             };
+
             let others = config.voters.iter().filter(|voter| voter.node != config.node);
             self.links = others.map(|voter| Link::new(*voter)).collect();
-            self.meta = Meta::Voter(Box::new(MetaNode::open(env, meta)));
+            self.meta = MetaRoute::Voter(Box::new(MetaNode::open(env, meta)));
             return Ok(());
         }
+
         let uplink = Uplink::new(&config.voters, env.random(), Revision(0))
             .ok_or(ControlError::Config("there must be a voter"))?;
-        self.meta = Meta::Remote(Box::new(uplink));
+        self.meta = MetaRoute::Remote(Box::new(uplink));
         self.spare = meta.map(|meta| Box::new(MetaNode::open(env, meta)));
         Ok(())
     }
 
-    /// This node's part in the group, whether it is the way to the store or not.
-    fn part(&self) -> Option<&MetaNode> {
+    /// This node's member of the group, whether it is the route to the store or not.
+    fn meta_node(&self) -> Option<&MetaNode> {
         match &self.meta {
-            Meta::Voter(node) => Some(node),
+            MetaRoute::Voter(node) => Some(node),
             _ => self.spare.as_deref(),
         }
     }
 
-    /// The same, to work on.
-    pub(crate) fn member(&mut self) -> Option<&mut MetaNode> {
+    pub(crate) fn meta_node_mut(&mut self) -> Option<&mut MetaNode> {
         match &mut self.meta {
-            Meta::Voter(node) => Some(node),
+            MetaRoute::Voter(node) => Some(node),
             _ => self.spare.as_deref_mut(),
         }
     }
 
-    pub(crate) fn known_voters(&self) -> Known {
+    pub(crate) fn known_voters(&self) -> VotersRecord {
         let item = self.mirror.get(VOTERS_KEY);
         item.and_then(|item| serde_json::from_str(&item.value).ok()).unwrap_or_default()
     }
@@ -124,10 +130,11 @@ impl ControlCore {
     /// Who votes. A group that an early version founded has no key for that until its voters change.
     pub(crate) fn roster(&self) -> Roster {
         let known = self.known_voters();
-        let nodes = |list: &[KnownVoter]| list.iter().map(|voter| voter.node).collect();
-        let voters = match known.voters.is_empty() {
-            true => self.part().map(MetaNode::members).unwrap_or_default(),
-            false => nodes(&known.voters),
+        let nodes = |list: &[VoterEntry]| list.iter().map(|voter| voter.node).collect();
+        let voters = if known.voters.is_empty() {
+            self.meta_node().map(MetaNode::members).unwrap_or_default()
+        } else {
+            nodes(&known.voters)
         };
         Roster { voters, joining: nodes(&known.joining), leaving: nodes(&known.leaving) }
     }
@@ -137,12 +144,13 @@ impl ControlCore {
     pub(crate) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
         let configured = self.config.voters.iter().find(|voter| voter.node == node).map(|voter| voter.addr);
         let registered = || self.view.nodes().get(&node).map(|record| record.control);
-        let own = self.part();
+        let own = self.meta_node();
         let replicated = || own?.address_of(node)?.parse().ok();
         let published = || {
             let known = self.known_voters().voters;
             known.iter().find(|voter| voter.node == node)?.address.as_ref()?.parse().ok()
         };
+
         let remembered = || {
             let mut all = self.config.disk_labels.iter().flat_map(|label| &label.voters);
             all.find(|voter| voter.node == node).map(|voter| voter.addr)
@@ -165,12 +173,14 @@ impl ControlCore {
         if self.links.len() < LINKS_MAX {
             return;
         }
-        let Some(node) = self.member() else { return };
-        let voter = node.standing() == Standing::Voter;
+
+        let Some(node) = self.meta_node_mut() else { return };
+        let is_voter = node.standing() == Standing::Voter;
         let members = node.members();
-        if !voter || self.links.iter().all(|link| members.contains(&link.peer())) {
+        if !is_voter || self.links.iter().all(|link| members.contains(&link.peer())) {
             return;
         }
+
         self.links.retain_mut(|link| {
             let stays = members.contains(&link.peer());
             if !stays {
@@ -183,14 +193,16 @@ impl ControlCore {
     /// Who votes, by the newest that this node knows, without itself: the store as it has seen it, or what its part in
     /// the group knows or was told when it was removed. Log indexes and revisions are the same numbers.
     fn present_voters(&self) -> Vec<Voter> {
-        let own = self.part();
-        let told = own.and_then(|own| own.latest_voters()).filter(|(_, voters)| !voters.is_empty());
-        let told = told.filter(|(index, _)| *index > self.mirror.revision().0);
+        let own = self.meta_node();
+        let latest = own.and_then(|own| own.latest_voters()).filter(|(_, voters)| !voters.is_empty());
+        let latest = latest.filter(|(index, _)| *index > self.mirror.revision().0);
         let addr_of = |node: NodeId, address: &str| self.address_of(node).or_else(|| address.parse().ok());
-        let mut present: Vec<Voter> = match told {
+        let mut present: Vec<Voter> = match latest {
             Some((_, voters)) => voters
                 .iter()
-                .filter_map(|told| Some(Voter { node: told.node, addr: addr_of(told.node, &told.address)? }))
+                .filter_map(|latest| {
+                    Some(Voter { node: latest.node, addr: addr_of(latest.node, &latest.address)? })
+                })
                 .collect(),
             None => self
                 .known_voters()
@@ -199,6 +211,7 @@ impl ControlCore {
                 .filter_map(|known| Some(Voter { node: known.node, addr: addr_of(known.node, "")? }))
                 .collect(),
         };
+
         present.retain(|voter| voter.node != self.config.node);
         // Nodes spread over the voters.
         let start = self.config.node.0 % present.len().max(1) as u64;
@@ -206,13 +219,14 @@ impl ControlCore {
         present
     }
 
-    /// Whom this node can follow, the present voters first, and how many those are. After them come those in its
-    /// own region and those it was started with: each may be one no more, but knows later ones. Who has nobody asks
+    /// The nodes that this one can follow, the present voters first. After them come those in its
+    /// own region and those it was started with: each may be one no more, but knows later ones. A node that knows none asks
     /// any other node.
-    pub(crate) fn others(&self) -> (Vec<Voter>, usize) {
+    pub(crate) fn uplink_candidates(&self) -> UplinkCandidates {
         let mut all = self.present_voters();
-        let present = all.len();
-        let own = self.part();
+        let voting = all.len();
+
+        let own = self.meta_node();
         let members = own.map(|own| own.members()).unwrap_or_default();
         all.extend(members.into_iter().filter_map(|node| Some(Voter { node, addr: self.address_of(node)? })));
         all.extend(self.config.voters.iter().chain(&self.config.last_voters));
@@ -222,19 +236,20 @@ impl ControlCore {
             let nodes = self.view.nodes().values().filter(|node| node.id != self.config.node);
             all.extend(nodes.map(|node| Voter { node: node.id, addr: node.control }));
         }
+
         let mut seen = std::collections::BTreeSet::new();
         all.retain(|voter| seen.insert(voter.node));
-        (all, present)
+        UplinkCandidates { nodes: all, voting }
     }
 
-    /// Hears what the spare has to say; whether there was anything.
-    pub(crate) fn hear_spare(&mut self, env: &mut dyn Env) -> bool {
-        let mut heard = false;
+    /// Handles the output of the spare. Returns whether there was any.
+    pub(crate) fn poll_spare(&mut self, env: &mut dyn Env) -> bool {
+        let mut has_output = false;
         while let Some(output) = self.spare.as_mut().and_then(|node| node.poll()) {
-            heard = true;
+            has_output = true;
             match output {
-                MetaOutput::Send { to, bytes } => self.carry(env, to, bytes),
-                MetaOutput::Reply { ticket, reply } => self.answered(env, ticket, reply),
+                MetaOutput::Send { to, bytes } => self.send_raft(env, to, bytes),
+                MetaOutput::Reply { ticket, reply } => self.on_reply(env, ticket, reply),
                 MetaOutput::Failed(error) => self.spare_failed(&error),
                 MetaOutput::Waits(WaitReason::Lost(error)) => {
                     tracing::warn!(node = %self.config.node, %error, "this node's part of the metadata waits to be filled");
@@ -244,7 +259,7 @@ impl ControlCore {
                 | MetaOutput::Leader { .. } => {}
             }
         }
-        heard
+        has_output
     }
 
     /// The node serves its disks all the same.
@@ -254,75 +269,71 @@ impl ControlCore {
     }
 
     /// Publishes whether this node can vote.
-    pub(crate) fn tell_fault(&mut self) {
+    pub(crate) fn publish_voting_fault(&mut self) {
         let node = self.config.node;
-        let why = match self.part() {
+        let why = match self.meta_node() {
             Some(own) => own.fault().map(|error| format!("its metadata region cannot be written: {error}")),
             None => self.roster().has(node).then(|| NO_REGION.to_owned()),
         };
+        if why == self.registrar.live.cannot_vote {
+            return;
+        }
+
         match &why {
-            _ if why.as_deref() == self.registrar.news.cannot_vote.as_deref() => return,
             Some(why) => {
                 tracing::error!(%node, why, "this node cannot vote: look at the file system of its data_dir")
             }
             None => tracing::warn!(%node, "this node's metadata region works again"),
         }
-        self.registrar.news.cannot_vote = why;
+        self.registrar.live.cannot_vote = why;
     }
 
     /// Publishes how full this voter's store is, once it is nearly full.
-    pub(crate) fn tell_metadata_use(&mut self) {
+    pub(crate) fn publish_metadata_use(&mut self) {
         let (used, most) = match &self.meta {
-            Meta::Voter(node) => node.status().key_bytes,
+            MetaRoute::Voter(node) => node.status().key_bytes,
             _ => (0, 0),
         };
         let percent = (used * 100 / most.max(1)).min(100) as u8;
 
         // Every client hears of a change, so the figure does not follow a store that wavers by a percent.
-        let published = &mut self.registrar.news.metadata_percent;
+        let published = &mut self.registrar.live.metadata_percent;
         if *published != Some(percent + 1) {
             *published = (percent >= crate::problems::METADATA_WARNING_PERCENT).then_some(percent);
         }
     }
 
-    /// Changes the way to the store when this node has become a voter or is none any more. To be called when
-    /// everything has been heard.
+    /// Changes the route to the store when this node has become a voter or is none any more. All output of the present route
+    /// must have been polled.
     pub(crate) fn follow_voters(&mut self, env: &mut dyn Env) {
+        let is_applied = self.incoming.is_empty();
         match &self.meta {
-            // One that was taken back and is being filled may be given up again without hearing of it. What it has
-            // heard must have been passed on first: the uplink is not to begin before it.
-            Meta::Voter(node)
-                if matches!(node.standing(), Standing::Outside | Standing::Learner)
-                    && self.incoming.is_empty() =>
-            {
-                self.leave_group(env);
-            }
-            // The only voter has nobody to follow.
-            Meta::Voter(node)
-                if node.standing() == Standing::Stalled
-                    && self.incoming.is_empty()
-                    && self.roster().voters != [self.config.node] =>
-            {
-                self.leave_group(env);
-            }
-            Meta::Remote(_) => {
-                let seen = self.mirror.revision();
-                let ready = self.spare.as_ref().is_some_and(|node| {
-                    let votes = node.standing() == Standing::Voter && node.fault().is_none();
-                    votes && node.is_ready() && node.kv().revision() >= seen
-                });
-                if ready && self.incoming.is_empty() {
-                    self.enter_group(env);
-                } else {
-                    self.follow_uplink();
-                }
-            }
-            _ => {}
+            MetaRoute::Voter(node) if is_applied && self.needs_uplink(node) => self.leave_group(env),
+            MetaRoute::Remote(_) if is_applied && self.is_spare_ready() => self.enter_group(env),
+            MetaRoute::Remote(_) => self.follow_uplink(),
+            MetaRoute::Voter(_) | MetaRoute::None => {}
         }
     }
 
+    fn needs_uplink(&self, voter: &MetaNode) -> bool {
+        match voter.standing() {
+            // A learner may be removed again without ever being sent that entry.
+            Standing::Outside | Standing::Learner => true,
+            // The only voter has nobody to follow.
+            Standing::Stalled => self.roster().voters != [self.config.node],
+            _ => false,
+        }
+    }
+
+    fn is_spare_ready(&self) -> bool {
+        self.spare.as_ref().is_some_and(|node| {
+            let votes = node.standing() == Standing::Voter && node.fault().is_none();
+            votes && node.is_ready() && node.kv().revision() >= self.mirror.revision()
+        })
+    }
+
     fn enter_group(&mut self, env: &mut dyn Env) {
-        let Some(mut node) = self.spare.take() else { return };
+        let Some(mut node) = self.spare.take().or_bug() else { return };
         tracing::info!(node = %self.config.node, "this node is a metadata voter from now on");
         let items: Vec<KeyValue> = node
             .kv()
@@ -336,28 +347,39 @@ impl ControlCore {
             .collect();
         let changes = self.mirror.difference(&items);
         let revision = node.kv().revision();
-        let before = match std::mem::replace(&mut self.meta, Meta::None) {
-            Meta::Remote(uplink) => uplink.end(env),
-            _ => return,
+        holds(revision >= self.mirror.revision());
+
+        let before = match std::mem::replace(&mut self.meta, MetaRoute::None) {
+            MetaRoute::Remote(uplink) => uplink.end(env),
+            MetaRoute::Voter(_) | MetaRoute::None => return impossible(),
         };
         for (ticket, request) in before.unsent {
             node.submit(env, ticket, request);
         }
-        self.meta = Meta::Voter(node);
+
+        self.meta = MetaRoute::Voter(node);
         for (ticket, reply) in before.replies {
-            self.answered(env, ticket, reply);
+            self.on_reply(env, ticket, reply);
         }
-        self.changed(revision, changes);
+        self.queue_changes(revision, changes);
     }
 
     fn leave_group(&mut self, env: &mut dyn Env) {
-        let (others, present) = self.others();
-        // With a voter to begin with, when there is one: others may have been removed, too.
-        let start = env.random() % present.max(1) as u64;
-        let Some(mut uplink) = Uplink::new(&others, start, self.mirror.revision()) else { return };
-        uplink.set_voters(others, present);
+        holds(self.spare.is_none());
+
+        // The uplink begins with a present voter if one is known: the other candidates may have been removed, too.
+        let candidates = self.uplink_candidates();
+        let start = env.random() % candidates.voting.max(1) as u64;
+        let Some(mut uplink) = Uplink::new(&candidates.nodes, start, self.mirror.revision()) else {
+            // No other node is known yet.
+            return;
+        };
+        uplink.set_candidates(candidates);
+
         tracing::warn!(node = %self.config.node, "this node does not vote any more; it follows another voter");
-        if let Meta::Voter(mut node) = std::mem::replace(&mut self.meta, Meta::Remote(Box::new(uplink))) {
+        if let MetaRoute::Voter(mut node) =
+            std::mem::replace(&mut self.meta, MetaRoute::Remote(Box::new(uplink)))
+        {
             // The lease is to be renewed elsewhere, now.
             node.abandon_requests();
             self.spare = Some(node);
@@ -366,15 +388,16 @@ impl ControlCore {
 
     /// The uplink learns of new voters: at once from the store, and within a second from the node's own region.
     fn follow_uplink(&mut self) {
-        let at = self.mirror.get(VOTERS_KEY).map_or(Revision(0), |item| item.mod_revision);
+        let at = self.mirror.revision_of(VOTERS_KEY);
         if at == self.voters_seen && !self.voters_due {
             return;
         }
+
         self.voters_seen = at;
         self.voters_due = false;
-        let (others, present) = self.others();
-        if let Meta::Remote(uplink) = &mut self.meta {
-            uplink.set_voters(others, present);
+        let candidates = self.uplink_candidates();
+        if let MetaRoute::Remote(uplink) = &mut self.meta {
+            uplink.set_candidates(candidates);
         }
     }
 }

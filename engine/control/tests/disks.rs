@@ -140,7 +140,7 @@ fn an_older_copy_of_a_disk_gets_nothing_from_a_running_node() {
         gone_back: false,
         may_be_old: false,
     };
-    let writes = vec![claims::put(NEW, &known).unwrap()];
+    let writes = vec![engine_control::txn::put(key::disk(NEW), &known).unwrap()];
     client.ask(&mut rig, MetaRequest::Txn { compares: vec![], writes });
     request(&mut rig, &mut client, &nodes, 1);
     open(&mut rig, &nodes, 1, [10, 9]);
@@ -248,7 +248,7 @@ fn retire(rig: &mut Rig, client: &mut Client, disk: DiskUuid) {
     let (mut record, revision) = disk_record(rig, client, disk);
     record.retired = Some(Retired { at_ms: 1, ..Retired::default() });
     let compares = vec![Compare::ModRevision { key: key::disk(disk), revision }];
-    let writes = vec![claims::put(disk, &record).unwrap()];
+    let writes = vec![engine_control::txn::put(key::disk(disk), &record).unwrap()];
     assert!(matches!(client.ask(rig, MetaRequest::Txn { compares, writes }), MetaReply::Applied { .. }));
 }
 

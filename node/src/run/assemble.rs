@@ -17,7 +17,7 @@ use admin::links;
 use engine::metrics::CoreMetrics;
 use engine::{DataCore, DataCoreConfig, Planted, SliceConfig};
 use engine_control::{
-    ControlConfig, ControlCore, ControlStatus, DiskLabel, LinksPage, MetaRegion, Problem, Voter,
+    ControlConfig, ControlCore, ControlStatus, DiskLabel, LinksPage, MetaRegion, StartupProblem, Voter,
 };
 use engine_store::StoreOptions;
 use net_rdma::Plan;
@@ -165,7 +165,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     control.disk_labels.extend(memo.filter(|_| disks.is_empty()));
     control.metrics_token = config.metrics_token()?;
     control.problems = problems;
-    control.problems.extend(lack.map(|what| Problem { disk: None, what, lacks_ssd: false }));
+    control.problems.extend(lack.map(|what| StartupProblem { disk: None, what, lacks_ssd: false }));
     control.links = Some(LinksPage::new(move || links::render_page(&linked)));
     plans.push(control_core(control, meta, stats, config.spin_us));
     Ok(Assembled { plans, status, late, disks, missing, memory, secrets })
@@ -200,11 +200,11 @@ fn owner(hands: &[Vec<SliceConfig>], slice: SliceId) -> u16 {
 
 /// The cluster network with this host's address in it. A dead card must not take the node's copies and its vote with it, so a host
 /// without such an address serves by the public network, and says so.
-fn own_cluster_network(config: &NodeConfig, problems: &mut Vec<Problem>) -> Option<Network> {
+fn own_cluster_network(config: &NodeConfig, problems: &mut Vec<StartupProblem>) -> Option<Network> {
     crate::cluster_network::find(config).unwrap_or_else(|error| {
         let what = format!("{error}. It replicates over the public network until it is restarted");
         tracing::warn!("{what}");
-        problems.push(Problem { disk: None, what, lacks_ssd: false });
+        problems.push(StartupProblem { disk: None, what, lacks_ssd: false });
         None
     })
 }
@@ -214,7 +214,7 @@ fn own_cluster_network(config: &NodeConfig, problems: &mut Vec<Problem>) -> Opti
 struct ProbedDisks {
     disks: Vec<OwnDisk>,
     /// What is wrong with those that the node has to do without.
-    problems: Vec<Problem>,
+    problems: Vec<StartupProblem>,
     /// Those of them that are not there.
     missing: Vec<PathBuf>,
 }
@@ -242,7 +242,7 @@ fn open_disks(config: &NodeConfig, is_member: bool) -> Result<ProbedDisks, Error
             Err(error) => {
                 tracing::error!(path = %path.display(), %error, "the node starts without a disk");
                 let lacks_ssd = matches!(error, Error::Disk { problem: DiskProblem::NoSsd { .. }, .. });
-                problems.push(Problem {
+                problems.push(StartupProblem {
                     disk: Some(path.display().to_string()),
                     what: error.to_string(),
                     lacks_ssd,

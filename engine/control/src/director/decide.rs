@@ -1,6 +1,10 @@
 //! The next configuration of one PG: a pure function of the map.
 //!
-//! What must hold, whatever the director believes:
+//! # Invariants
+//!
+//! They hold whatever the director believes.
+//!
+//! - Another primary, another process of it, or other acting members mean a higher epoch.
 //! - A primary is live and in sync, and its process is the one named in the record.
 //! - `in_sync` shrinks only in a record that names a primary, and only by members that are not acting:
 //!   the set that may hold acknowledged writes is recorded before the first write of an epoch.
@@ -23,6 +27,7 @@ use crate::view::{PgEntry, View};
 use meta::pg::has_minimum;
 pub use meta::pg::{begin_hand_over, may_serve};
 use placement::{PgRecord, PgTarget, Pool, Scheme};
+use reactor::invariant::holds;
 use std::collections::BTreeSet;
 use wire::{Epoch, NodeId, SessionId, SliceId};
 
@@ -31,7 +36,7 @@ const ACTING_MAX: usize = 2 * wire::shard::WIDTH_MAX;
 
 /// What a decision depends on besides the record.
 #[derive(Clone, Copy)]
-pub struct Situation<'a> {
+pub struct PgSituation<'a> {
     /// The map.
     pub view: &'a View,
     /// The PG's pool.
@@ -50,13 +55,13 @@ pub struct Situation<'a> {
     pub restarted: bool,
     /// The process that may still act as primary has said that it does not.
     pub consent: bool,
-    /// Test switch.
+    /// Deliberate bugs, for the simulator.
     pub planted: Planted,
 }
 
 /// Who may become primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fence {
+enum PrimaryFence {
     /// Any in-sync member: no process can believe itself primary.
     Free,
     /// Only this slice, in the same process.
@@ -65,87 +70,104 @@ enum Fence {
     Nobody,
 }
 
-impl Situation<'_> {
-    fn up(&self, slice: SliceId) -> bool {
+impl PgSituation<'_> {
+    fn is_up(&self, slice: SliceId) -> bool {
         self.view.up(slice).is_some() && !self.held.contains(&slice)
     }
 
     fn scheme(&self) -> Scheme {
-        if self.planted.has(Bug::MembersCounted) { Scheme::default() } else { self.pool.scheme() }
+        let mut scheme = self.pool.scheme();
+        if self.planted.has(Bug::MembersCounted) {
+            scheme = Scheme::default();
+        }
+        scheme
     }
 
-    fn fence(&self, record: &PgRecord) -> Fence {
-        let Some(session) = record.primary_session else { return Fence::Free };
-        let Some(node) = self.view.node_of_session(session) else { return Fence::Free };
+    fn fence(&self, record: &PgRecord) -> PrimaryFence {
+        let Some(session) = record.primary_session else { return PrimaryFence::Free };
+        let Some(node) = self.view.node_of_session(session) else { return PrimaryFence::Free };
         if self.consent {
-            return Fence::Free;
+            return PrimaryFence::Free;
         }
-        let Some(former) = record.primary.or(record.acting.first().copied()) else { return Fence::Nobody };
+
+        let Some(former) = record.primary.or(record.acting.first().copied()) else {
+            return PrimaryFence::Nobody;
+        };
         match self.view.home(former) {
-            // Also one that has failed: it may be back by now. Its core consents as soon as it gives the slice up.
-            Some(home) if home.node == node => Fence::Only(former),
-            _ => Fence::Nobody,
+            // That includes a slice that has failed, which may be back by now. Its core consents as soon as it gives the slice up.
+            Some(home) if home.node == node => PrimaryFence::Only(former),
+            _ => PrimaryFence::Nobody,
         }
     }
 
-    /// Members of the next epoch: the targets that are up; while they do not all hold everything, or the records are
-    /// hints, also the other in-sync members that are up; those being merged; and a primary that must hand over first. While a
-    /// coded PG has no shard to spare, lapsed members act too: they may have what one in sync has lost. So do former members
-    /// of a PG with lost blocks.
-    fn acting(&self, record: &PgRecord, fence: Fence) -> Vec<SliceId> {
-        let mut acting: Vec<SliceId> = self.aim.target.iter().copied().filter(|s| self.up(*s)).collect();
-        let complete = self.aim.target.iter().all(|s| self.up(*s) && record.in_sync.contains(s))
-            && record.merging.is_empty()
-            && !self.view.holdings().are_hints_for(self.pool.id);
-        if let Fence::Only(former) = fence
-            && self.up(former)
+    /// The members of the next epoch.
+    fn acting(&self, record: &PgRecord, fence: PrimaryFence) -> Vec<SliceId> {
+        let mut acting: Vec<SliceId> =
+            self.aim.target.iter().copied().filter(|slice| self.is_up(*slice)).collect();
+        let add_if_up = |acting: &mut Vec<SliceId>, slice: SliceId| {
+            if self.is_up(slice) && !acting.contains(&slice) {
+                acting.push(slice);
+            }
+        };
+
+        // A primary that is no target has to hand over first.
+        if let PrimaryFence::Only(former) = fence
             && record.in_sync.contains(&former)
-            && !acting.contains(&former)
         {
-            acting.push(former);
+            add_if_up(&mut acting, former);
         }
-        if !complete {
+
+        // Until the targets surely hold everything, the members that have the data act too.
+        let is_complete =
+            self.aim.target.iter().all(|slice| self.is_up(*slice) && record.in_sync.contains(slice))
+                && record.merging.is_empty()
+                && !self.view.holdings().are_hints_for(self.pool.id);
+        if !is_complete {
             for slice in record.acting.iter().chain(&record.in_sync).chain(&record.merging) {
-                let is_needed = record.in_sync.contains(slice) || record.merging.contains(slice);
-                if is_needed && self.up(*slice) && !acting.contains(slice) {
-                    acting.push(*slice);
+                if record.in_sync.contains(slice) || record.merging.contains(slice) {
+                    add_if_up(&mut acting, *slice);
                 }
             }
         }
+
+        // Where a coded PG has no shard to spare, lapsed members may have what one in sync has lost. Emptied ones do not
+        // count: somebody may take them away at any time.
         let scheme = self.scheme();
         if scheme.code().is_some() && scheme.count(record, record.in_sync.iter().copied()) <= scheme.needed()
         {
-            // Somebody may take an emptied node or disk away at any time.
-            let stays = |slice| !self.view.is_emptied(slice);
-            let supplies =
-                |slice: &&SliceId| self.up(**slice) && !self.view.gone().has(**slice) && stays(**slice);
-            let lapsed: Vec<SliceId> = record
-                .lapsed
-                .iter()
-                .filter(supplies)
-                .filter(|slice| !acting.contains(slice))
-                .copied()
-                .collect();
+            let is_usable =
+                |slice| self.is_up(slice) && !self.view.gone().has(slice) && !self.view.is_emptied(slice);
+            let mut lapsed = record.lapsed.clone();
+            lapsed.retain(|slice| is_usable(*slice) && !acting.contains(slice));
             acting.extend(lapsed);
         }
-        for slice in &record.former {
-            if self.up(*slice) && !self.view.gone().has(*slice) && !acting.contains(slice) {
-                acting.push(*slice);
-            }
+
+        // Former members may have the blocks that the PG has lost.
+        for slice in record.former.iter().filter(|slice| !self.view.gone().has(**slice)) {
+            add_if_up(&mut acting, *slice);
         }
+
         self.within_bounds(self.without_failing(acting, record, fence), record, fence)
     }
 
     /// Moves that overtake each other leave more members than a primary takes. Those go first that add nothing in sync.
-    fn within_bounds(&self, mut acting: Vec<SliceId>, record: &PgRecord, fence: Fence) -> Vec<SliceId> {
+    fn within_bounds(
+        &self,
+        mut acting: Vec<SliceId>,
+        record: &PgRecord,
+        fence: PrimaryFence,
+    ) -> Vec<SliceId> {
         while acting.len() > ACTING_MAX {
             let without = |left: Option<SliceId>| {
-                let synced =
-                    acting.iter().copied().filter(|s| record.in_sync.contains(s) && Some(*s) != left);
+                let synced = acting
+                    .iter()
+                    .copied()
+                    .filter(|slice| record.in_sync.contains(slice) && Some(*slice) != left);
                 self.scheme().count(record, synced)
             };
+
             let is_spare = |slice: &SliceId| {
-                fence != Fence::Only(*slice)
+                fence != PrimaryFence::Only(*slice)
                     && !record.merging.contains(slice)
                     && without(Some(*slice)) == without(None)
             };
@@ -157,12 +179,17 @@ impl Situation<'_> {
 
     /// Members on failing slices leave as soon as enough others have everything: a write would wait for a store that
     /// may take no more, and what they hold can still be read until then.
-    fn without_failing(&self, mut acting: Vec<SliceId>, record: &PgRecord, fence: Fence) -> Vec<SliceId> {
+    fn without_failing(
+        &self,
+        mut acting: Vec<SliceId>,
+        record: &PgRecord,
+        fence: PrimaryFence,
+    ) -> Vec<SliceId> {
         let fails = |slice: &SliceId| self.view.is_failing(*slice);
         let whole = acting.iter().copied().filter(|slice| record.in_sync.contains(slice) && !fails(slice));
         if self.scheme().count(record, whole) >= usize::from(self.pool.min_copies.max(1)) {
             acting.retain(|slice| {
-                !fails(slice) || fence == Fence::Only(*slice) || record.merging.contains(slice)
+                !fails(slice) || fence == PrimaryFence::Only(*slice) || record.merging.contains(slice)
             });
         }
         acting
@@ -183,7 +210,8 @@ impl Situation<'_> {
     fn without_clash(&self, old: &PgRecord) -> Option<PgRecord> {
         let former = old.primary.or(old.primary_session.and(old.acting.first().copied()));
         let worth = |slice: &SliceId| {
-            let (is_up, in_sync) = (self.up(*slice), old.in_sync.contains(slice));
+            let is_up = self.is_up(*slice);
+            let in_sync = old.in_sync.contains(slice);
             (in_sync && is_up, in_sync, former == Some(*slice), is_up, old.lapsed.contains(slice))
         };
         let mut both =
@@ -193,8 +221,11 @@ impl Situation<'_> {
         if former == Some(goes) || old.merging.contains(&goes) || old.former.contains(&goes) {
             return None;
         }
+
         let mut new = old.clone();
-        new.target.iter_mut().filter(|slice| **slice == goes).for_each(|slice| *slice = stays);
+        for slice in new.target.iter_mut().filter(|slice| **slice == goes) {
+            *slice = stays;
+        }
         new.acting.retain(|slice| *slice != goes);
         new.in_sync.retain(|slice| *slice != goes);
         if !may_serve(&new.acting, &new, self.pool) {
@@ -210,103 +241,108 @@ impl Situation<'_> {
     pub fn next(&self, entry: &PgEntry) -> Option<PgRecord> {
         let old = &entry.record;
         self.after_loss(old)
-            .or_else(|| self.with_members(old).map(|new| new.after(old)))
+            .or_else(|| self.with_members(old).map(|new| checked_successor(old, new)))
             .or_else(|| without_given_up(self.view, old))
             .or_else(|| self.without_clash(old))
             .filter(|new| !self.view.gone().strands(self.scheme(), old, new))
     }
 
+    /// The record with the members and the primary that suit the map, if it differs from the present one.
     fn with_members(&self, old: &PgRecord) -> Option<PgRecord> {
-        let on_its_way = |slice: &SliceId| {
-            let gone = |home: crate::view::SliceLocation| {
-                !self.view.live().contains_key(&home.node) && !self.lost.contains(&home.node)
-            };
-            self.view.home(*slice).is_some_and(gone) || self.view.is_opening(*slice) && !self.serves(old)
-        };
-        if self.settling && old.acting.iter().chain(&old.in_sync).any(on_its_way) {
+        if self.awaits_members(old) {
             return None;
         }
+
         let fence = self.fence(old);
         let PgTarget { target, positions, .. } = self.aim.clone();
-        let mut new = PgRecord { target, positions, ..old.clone() };
-        let mut acting = self.acting(&new, fence);
-        let synced: Vec<SliceId> = acting.iter().copied().filter(|s| old.in_sync.contains(s)).collect();
-        let any_primary = self.planted.has(Bug::PickStalePrimary);
-        let enough = if self.planted.has(Bug::MembersCounted) {
-            synced.len() >= self.pool.scheme().needed()
-                && has_minimum(&acting, &new, self.pool, self.scheme())
-        } else if any_primary {
-            has_minimum(&acting, &new, self.pool, self.scheme())
-        } else {
-            may_serve(&acting, &new, self.pool)
+        let retargeted = PgRecord { target, positions, ..old.clone() };
+        let acting = self.acting(&retargeted, fence);
+
+        // Without a primary, a new epoch is of use only to stop somebody who acts on the old record. While the cluster
+        // starts, nobody does so even if the record names a process of the past.
+        let names_nobody = old.primary.is_none() && old.primary_session.is_none();
+        let is_dormant = fence == PrimaryFence::Free && (names_nobody || self.settling && !self.serves(old));
+        let mut new = match self.choose_primary(&retargeted, &acting, fence) {
+            Some(primary) => self.with_primary(retargeted, acting, primary),
+            None if is_dormant => return (retargeted.target != old.target).then_some(retargeted),
+            None => without_primary(retargeted, acting, fence),
         };
-        let eligible = if any_primary { &acting } else { &synced };
-        let primary = match fence {
-            _ if !enough => None,
-            // A primary that has just restarted has lost what it remembered, and its disk perhaps more than that: one of
-            // those that lived on compares it, instead of the other way round.
-            Fence::Free => {
-                let restarted = |slice: &SliceId| self.restarted && old.primary == Some(*slice);
-                let is_spared = |slice: &SliceId| {
-                    self.scheme().is_parity(&new, *slice) && new.target.first() != Some(slice)
-                };
-                let drawbacks =
-                    |slice: &&SliceId| (self.view.drawback(**slice), restarted(slice), is_spared(slice));
-                eligible.iter().min_by_key(drawbacks).copied()
-            }
-            Fence::Only(former) => eligible.contains(&former).then_some(former),
-            Fence::Nobody => None,
-        };
-        if let Some(primary) = primary {
-            new.primary = Some(primary);
-            new.primary_session = self.view.up(primary);
-            new.in_sync = synced;
-            if any_primary && !new.in_sync.contains(&primary) {
-                new.in_sync.push(primary);
-            }
-        } else {
-            if fence == Fence::Free && old.primary.is_none() && old.primary_session.is_none()
-                || fence == Fence::Free && self.settling && !self.serves(old)
-            {
-                // Nobody acts on the old record and nobody could on a new one. (While the cluster
-                // starts that is also true of a record that names a process of the past.)
-                return (new.target != old.target).then_some(new);
-            }
-            new.primary = None;
-            if fence == Fence::Free {
-                new.primary_session = None;
-            }
-            if let Fence::Only(former) = fence {
-                acting.retain(|slice| *slice != former);
-                acting.insert(0, former);
-            }
-        }
-        new.acting = acting;
-        let changed = new.acting != old.acting
-            || new.primary != old.primary
-            || new.primary_session != old.primary_session
-            || self.restarted && new.primary.is_some();
-        if changed {
+
+        if changes_roles(old, &new) || self.restarted && new.primary.is_some() {
             new.epoch = Epoch(old.epoch.0 + 1);
             return Some(new);
         }
         (new.target != old.target || new.in_sync != old.in_sync).then_some(new)
     }
 
+    /// Whether the cluster is starting, and a member has yet to register or to open.
+    fn awaits_members(&self, record: &PgRecord) -> bool {
+        let is_starting = |node| !self.view.live().contains_key(&node) && !self.lost.contains(&node);
+        let is_expected = |slice: &SliceId| {
+            let is_opening = self.view.is_opening(*slice) && !self.serves(record);
+            is_opening || self.view.home(*slice).is_some_and(|home| is_starting(home.node))
+        };
+        self.settling && record.acting.iter().chain(&record.in_sync).any(is_expected)
+    }
+
+    /// `None` if these members may not serve, or the fence admits none of those in sync.
+    fn choose_primary(&self, record: &PgRecord, acting: &[SliceId], fence: PrimaryFence) -> Option<SliceId> {
+        let mut eligible = in_sync_among(acting, record);
+        let mut can_serve = may_serve(acting, record, self.pool);
+
+        if self.planted.has(Bug::MembersCounted) {
+            can_serve = eligible.len() >= self.pool.scheme().needed()
+                && has_minimum(acting, record, self.pool, self.scheme());
+        }
+        if self.planted.has(Bug::PickStalePrimary) {
+            eligible = acting.to_vec();
+            can_serve = has_minimum(acting, record, self.pool, self.scheme());
+        }
+
+        // A primary that has just restarted has lost what it remembered, and its disk perhaps more than that. So one of
+        // those that lived on compares it, instead of the other way round.
+        let drawbacks = |slice: &SliceId| {
+            let has_restarted = self.restarted && record.primary == Some(*slice);
+            let is_parity = self.scheme().is_parity(record, *slice) && record.target.first() != Some(slice);
+            (self.view.drawback(*slice), has_restarted, is_parity)
+        };
+
+        match fence {
+            _ if !can_serve => None,
+            PrimaryFence::Free => eligible.into_iter().min_by_key(drawbacks),
+            PrimaryFence::Only(former) => eligible.contains(&former).then_some(former),
+            PrimaryFence::Nobody => None,
+        }
+    }
+
+    /// Members that do not act under this primary miss its writes, so they leave `in_sync`.
+    fn with_primary(&self, record: PgRecord, acting: Vec<SliceId>, primary: SliceId) -> PgRecord {
+        let mut in_sync = in_sync_among(&acting, &record);
+        if self.planted.has(Bug::PickStalePrimary) && !in_sync.contains(&primary) {
+            in_sync.push(primary);
+        }
+
+        let primary_session = self.view.up(primary);
+        holds(primary_session.is_some() && in_sync.contains(&primary));
+        PgRecord { primary: Some(primary), primary_session, acting, in_sync, ..record }
+    }
+
     /// Whether the process that the record names as primary's is there.
     fn serves(&self, record: &PgRecord) -> bool {
         record.primary.is_some()
-            && record.primary_session.is_some_and(|s| self.view.node_of_session(s).is_some())
+            && record.primary_session.is_some_and(|slice| self.view.node_of_session(slice).is_some())
     }
 
     /// The record of a PG that does not exist yet.
     pub fn first(&self) -> Option<PgRecord> {
-        let acting: Vec<SliceId> = self.aim.target.iter().copied().filter(|s| self.up(*s)).collect();
+        let acting: Vec<SliceId> =
+            self.aim.target.iter().copied().filter(|slice| self.is_up(*slice)).collect();
         let all = acting.len() == self.aim.target.len();
         let enough = acting.len() >= usize::from(self.pool.min_copies.max(1));
         if !(all || enough && !self.settling) {
             return None;
         }
+
         let primary = acting.first().copied()?;
         Some(PgRecord {
             epoch: Epoch(1),
@@ -324,19 +360,21 @@ impl Situation<'_> {
     /// now. The PG need not be clean for that: what the new primary lacks nobody has acknowledged.
     pub fn wants_relief(&self, record: &PgRecord) -> bool {
         let Some(primary) = record.primary else { return false };
-        let takes =
-            |slice: &&SliceId| self.up(**slice) && self.view.drawback(**slice) < self.view.drawback(primary);
+        let takes = |slice: &&SliceId| {
+            self.is_up(**slice) && self.view.drawback(**slice) < self.view.drawback(primary)
+        };
         record.acting.iter().filter(takes).any(|slice| record.in_sync.contains(slice))
-            && self.fence(record) == Fence::Only(primary)
+            && self.fence(record) == PrimaryFence::Only(primary)
     }
 
     /// Whether the PG is clean and another member should be its primary.
     pub fn wants_hand_over(&self, record: &PgRecord) -> bool {
         let allowed = |slice: &SliceId| self.aim.target.contains(slice) || record.primary == Some(*slice);
         let ready = |slice: &SliceId| {
-            self.up(*slice) && record.acting.contains(slice) && record.in_sync.contains(slice)
+            self.is_up(*slice) && record.acting.contains(slice) && record.in_sync.contains(slice)
         };
         let first = self.aim.target.first().copied();
+
         // A target that leads already continues where the first should rather not.
         let is_better = |primary: SliceId| {
             self.aim.target.contains(&primary)
@@ -347,11 +385,41 @@ impl Situation<'_> {
             && !record.primary.is_some_and(is_better)
             && record.acting.iter().all(allowed)
             && self.aim.target.iter().all(ready)
-            && self.fence(record) == record.primary.map_or(Fence::Nobody, Fence::Only)
+            && self.fence(record) == record.primary.map_or(PrimaryFence::Nobody, PrimaryFence::Only)
     }
 }
 
-/// The second half, written by the node that gives the primary away, once its core has said that it
+fn in_sync_among(members: &[SliceId], record: &PgRecord) -> Vec<SliceId> {
+    members.iter().copied().filter(|slice| record.in_sync.contains(slice)).collect()
+}
+
+/// A record under which nobody serves. A process that may still believe itself primary stays named in it.
+fn without_primary(record: PgRecord, acting: Vec<SliceId>, fence: PrimaryFence) -> PgRecord {
+    let mut new = PgRecord { primary: None, acting, ..record };
+    match fence {
+        PrimaryFence::Free => new.primary_session = None,
+        PrimaryFence::Only(former) => {
+            new.acting.retain(|slice| *slice != former);
+            new.acting.insert(0, former);
+        }
+        PrimaryFence::Nobody => {}
+    }
+    new
+}
+
+/// Whether somebody has to act differently under the new record.
+fn changes_roles(old: &PgRecord, new: &PgRecord) -> bool {
+    new.acting != old.acting || new.primary != old.primary || new.primary_session != old.primary_session
+}
+
+/// Completes a record with what it inherits from the one before, and checks its epoch.
+fn checked_successor(old: &PgRecord, new: PgRecord) -> PgRecord {
+    holds(new.epoch >= old.epoch);
+    holds(new.epoch > old.epoch || !changes_roles(old, &new));
+    new.after(old)
+}
+
+/// The second half of a hand-over, written by the node that gives the primary away, once its core has said that it
 /// serves no longer. Members are the director's business: nobody joins here, and nobody is reinstated. Where nobody can
 /// take over from a slice that has failed, the record ends the process's authority, and the director continues alone. So it
 /// does in the pause of a split.
@@ -364,6 +432,7 @@ pub fn finish_hand_over(view: &View, entry: &PgEntry, pool: &Pool, own: SessionI
     if view.splits.is_pausing(pool.id) {
         return Some(meta::split::stopped(record));
     }
+
     let others = record
         .target
         .iter()
@@ -372,7 +441,7 @@ pub fn finish_hand_over(view: &View, entry: &PgEntry, pool: &Pool, own: SessionI
         .chain(&record.lapsed)
         .chain(&record.former);
     let held = others.filter(|slice| !record.acting.contains(slice)).copied().collect();
-    let situation = Situation {
+    let situation = PgSituation {
         view,
         pool,
         aim: &PgTarget::of(record),
@@ -420,71 +489,86 @@ pub fn fulfil(
     slice: SliceId,
     request: PgRequest,
 ) -> Option<PgRecord> {
-    requested(&entry.record, pool, own, epoch, slice, request).map(|new| new.after(&entry.record))
-}
-
-fn requested(
-    record: &PgRecord,
-    pool: &Pool,
-    own: SessionId,
-    epoch: Epoch,
-    slice: SliceId,
-    request: PgRequest,
-) -> Option<PgRecord> {
+    let record = &entry.record;
     let primary = record.primary?;
     if record.epoch != epoch || record.primary_session != Some(own) || !record.acting.contains(&slice) {
         return None;
     }
-    let mut new = record.clone();
-    if request == PgRequest::InSync {
-        if new.in_sync.contains(&slice) {
-            return None;
-        }
-        new.in_sync.push(slice);
-        return Some(new); // no new epoch: nobody has to act differently
-    }
-    // A shard that cannot be spared stays in sync. A primary that finds an epoch skipped begins fresh, and compares all objects.
-    let lags = if slice == primary { PgRequest::Behind } else { PgRequest::OutOfSync };
-    if request == lags && pool.code.is_some() && !pool.scheme().suffice(record, |other| other != slice) {
-        return Some(PgRecord { epoch: Epoch(epoch.0 + 2), ..new });
-    }
-    if slice == primary {
-        match request {
-            PgRequest::Failed | PgRequest::GivesAway => {}
-            PgRequest::Behind if new.in_sync.iter().any(|s| *s != slice) => {
-                new.in_sync.retain(|s| *s != slice)
-            }
-            PgRequest::Renew { above } => {
-                new.epoch = Epoch(epoch.0.max(above.0) + 1);
-                return Some(new);
-            }
-            _ => return None, // everybody is measured by the primary
-        }
-        // The request is the consent: its core has stopped serving. Unless it is behind, it holds every acknowledged write.
-        new.epoch = Epoch(epoch.0 + 1);
-        new.primary = None;
-        new.primary_session = None;
-        new.acting.retain(|s| *s != slice);
-        return Some(new);
-    }
-    if matches!(request, PgRequest::GivesAway | PgRequest::Behind | PgRequest::Renew { .. }) {
+
+    let lags = request == if slice == primary { PgRequest::Behind } else { PgRequest::OutOfSync };
+    let new = if lags && pool.code.is_some() && !pool.scheme().suffice(record, |other| other != slice) {
+        // A shard that cannot be spared stays in sync. A primary that finds an epoch skipped begins fresh, and compares all objects.
+        PgRecord { epoch: Epoch(epoch.0 + 2), ..record.clone() }
+    } else if slice == primary {
+        fulfil_for_primary(record, primary, request)?
+    } else {
+        fulfil_for_member(record, pool, primary, slice, request)?
+    };
+    Some(checked_successor(record, new))
+}
+
+/// The epoch stays, as nobody has to act differently.
+fn with_in_sync(record: &PgRecord, slice: SliceId) -> Option<PgRecord> {
+    if record.in_sync.contains(&slice) {
         return None;
     }
-    new.epoch = Epoch(epoch.0 + 1);
-    new.in_sync.retain(|s| *s != slice);
-    if matches!(request, PgRequest::Failed | PgRequest::Unreachable) {
-        new.acting.retain(|s| *s != slice);
+
+    let mut new = record.clone();
+    new.in_sync.push(slice);
+    Some(new)
+}
+
+fn fulfil_for_primary(record: &PgRecord, primary: SliceId, request: PgRequest) -> Option<PgRecord> {
+    let is_other = |slice: &SliceId| *slice != primary;
+    let mut new = PgRecord { epoch: Epoch(record.epoch.0 + 1), ..record.clone() };
+    match request {
+        PgRequest::InSync => return with_in_sync(record, primary),
+        PgRequest::Renew { above } => {
+            return Some(PgRecord { epoch: Epoch(record.epoch.0.max(above.0) + 1), ..new });
+        }
+        // The primary stays in sync: it holds every acknowledged write.
+        PgRequest::Failed | PgRequest::GivesAway => {}
+        PgRequest::Behind if new.in_sync.iter().any(is_other) => new.in_sync.retain(is_other),
+        // Members are measured against the primary, and the last one in sync stays so.
+        PgRequest::Behind | PgRequest::OutOfSync | PgRequest::Unreachable => return None,
     }
-    if request == PgRequest::Unreachable && !has_minimum(&new.acting, record, pool, pool.scheme()) {
-        return None; // it may well be the primary that is cut off: not for it to end the PG's service
+
+    // The request is the consent: the primary's core has stopped serving.
+    new.primary = None;
+    new.primary_session = None;
+    new.acting.retain(is_other);
+    Some(new)
+}
+
+fn fulfil_for_member(
+    record: &PgRecord,
+    pool: &Pool,
+    primary: SliceId,
+    member: SliceId,
+    request: PgRequest,
+) -> Option<PgRecord> {
+    let is_other = |slice: &SliceId| *slice != member;
+    let mut acting = record.acting.clone();
+    match request {
+        PgRequest::InSync => return with_in_sync(record, member),
+        // The member goes on acting, and is recovered.
+        PgRequest::OutOfSync => {}
+        PgRequest::Failed | PgRequest::Unreachable => acting.retain(is_other),
+        PgRequest::GivesAway | PgRequest::Behind | PgRequest::Renew { .. } => return None,
     }
-    if !may_serve(&new.acting, record, pool) {
-        // Below the minimum nothing is served. The primary's process stays named: it may come back to
-        // it, nobody else may.
-        new.in_sync = record.in_sync.clone();
-        new.primary = None;
-        new.acting.retain(|s| *s != primary);
-        new.acting.insert(0, primary);
+
+    // It may be the primary that is cut off, so that must not end the PG's service.
+    if request == PgRequest::Unreachable && !has_minimum(&acting, record, pool, pool.scheme()) {
+        return None;
     }
+
+    let mut new = PgRecord { epoch: Epoch(record.epoch.0 + 1), ..record.clone() };
+    if !may_serve(&acting, record, pool) {
+        // Nothing is written below the minimum, so the member stays in sync.
+        return Some(without_primary(new, acting, PrimaryFence::Only(primary)));
+    }
+
+    new.acting = acting;
+    new.in_sync.retain(is_other);
     Some(new)
 }

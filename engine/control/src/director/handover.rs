@@ -8,9 +8,14 @@
 //! none at all, and the director hands its primaries over at once, each by the same consent as any hand-over, also while the
 //! PG is degraded. A clean stop is the same in a hurry: `/live/N` says `leaving`, the director replaces the node in every
 //! record while its cores still work, and only then do stores close and the lease end.
+//!
+//! # Invariants
+//!
+//! - At most `HAND_OVERS` are in progress, and each has a deadline.
 
 use placement::PgRecord;
 use reactor::Mono;
+use reactor::invariant::holds;
 use std::collections::BTreeMap;
 use wire::{PgId, SliceId};
 
@@ -34,45 +39,52 @@ pub enum HandoverReason {
     Drained,
 }
 
+/// A hand-over that waits for its turn.
+#[derive(Clone, Copy, Debug)]
+struct WantedHandover {
+    why: HandoverReason,
+    since: Mono,
+}
+
 /// The first half is written, or on its way.
 #[derive(Clone, Copy, Debug)]
-struct InProgress {
+struct PendingHandover {
     deadline: Mono,
     former: SliceId,
 }
 
 /// Whether a PG between the halves is to be left alone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Halfway {
+pub enum ConsentWait {
     /// The consent may still come.
     Wait,
     /// There is no hand-over, or no more.
-    GoOn,
+    Proceed,
 }
 
 #[derive(Debug, Default)]
 pub struct HandOvers {
     /// PGs that would like another primary, and since when.
-    wanted: BTreeMap<PgId, (HandoverReason, Mono)>,
-    in_progress: BTreeMap<PgId, InProgress>,
-    /// None before then.
+    wanted: BTreeMap<PgId, WantedHandover>,
+    in_progress: BTreeMap<PgId, PendingHandover>,
+    /// No hand-over begins before then.
     from: Mono,
     /// The next pause after a failure.
     pause_ms: u64,
-    /// The last one has succeeded: several at once may be tried.
+    /// The last hand-over has succeeded: several at once may be tried.
     succeeded: bool,
     /// Last arrival or departure of a node.
     quiet_since: Mono,
 }
 
 impl HandOvers {
-    /// Nothing wanted yet.
+    /// For a director that begins to lead now.
     pub fn new(now: Mono) -> Self {
         Self { from: now, pause_ms: *HAND_OVER_PAUSE_MS.start(), quiet_since: now, ..Self::default() }
     }
 
     /// A node has come or gone.
-    pub fn disturbed(&mut self, now: Mono) {
+    pub fn on_membership_change(&mut self, now: Mono) {
         self.quiet_since = now;
     }
 
@@ -82,13 +94,13 @@ impl HandOvers {
         self.in_progress.remove(&pg);
     }
 
-    /// Its primary is fine as it is.
-    pub fn unwanted(&mut self, pg: PgId) {
+    /// The PG's primary is fine as it is.
+    pub fn withdraw(&mut self, pg: PgId) {
         self.wanted.remove(&pg);
     }
 
     /// A record that names a primary has been written.
-    pub fn written(&mut self, pg: PgId, record: &PgRecord) {
+    pub fn on_primary_named(&mut self, pg: PgId, record: &PgRecord) {
         if let Some(done) = self.in_progress.remove(&pg) {
             self.wanted.remove(&pg);
             if record.primary != Some(done.former) {
@@ -99,22 +111,23 @@ impl HandOvers {
     }
 
     /// The PG's record names a primary: a first half that was begun has not been written.
-    pub fn not_begun(&mut self, pg: PgId) {
+    pub fn abandon(&mut self, pg: PgId) {
         self.in_progress.remove(&pg);
     }
 
     /// What a PG without a primary waits for. `members_up`: all acting members are there.
-    pub fn halfway(&mut self, pg: PgId, members_up: bool, now: Mono) -> Halfway {
-        let Some(in_progress) = self.in_progress.get(&pg) else { return Halfway::GoOn };
+    pub fn poll_consent(&mut self, pg: PgId, members_up: bool, now: Mono) -> ConsentWait {
+        let Some(in_progress) = self.in_progress.get(&pg) else { return ConsentWait::Proceed };
         if now < in_progress.deadline && members_up {
-            return Halfway::Wait;
+            return ConsentWait::Wait;
         }
+
         self.in_progress.remove(&pg);
         if members_up {
             tracing::warn!(%pg, "no consent to a hand-over, its primary stays");
             self.failed(now);
         }
-        Halfway::GoOn
+        ConsentWait::Proceed
     }
 
     fn failed(&mut self, now: Mono) {
@@ -126,7 +139,7 @@ impl HandOvers {
         }
     }
 
-    fn may_begin(&self, why: HandoverReason, since: Mono, now: Mono) -> bool {
+    fn may_begin(&self, WantedHandover { why, since }: WantedHandover, now: Mono) -> bool {
         let at_once = if self.succeeded { HAND_OVERS } else { 1 };
         let ripe = match why {
             HandoverReason::Drained => true,
@@ -138,22 +151,25 @@ impl HandOvers {
         ripe && self.in_progress.len() < at_once && now >= self.from
     }
 
-    /// The PG would like another primary than this one; whether the first half is to be written now.
-    pub fn want(&mut self, pg: PgId, why: HandoverReason, former: SliceId, now: Mono) -> bool {
-        let wanted = self.wanted.entry(pg).or_insert((why, now));
-        wanted.0 = why;
-        let since = wanted.1;
-        if !self.may_begin(why, since, now) {
+    /// The PG would like another primary than this one. Returns whether the first half is to be written now.
+    pub fn request(&mut self, pg: PgId, why: HandoverReason, former: SliceId, now: Mono) -> bool {
+        let since = self.wanted.get(&pg).map_or(now, |wanted| wanted.since);
+        let wanted = WantedHandover { why, since };
+        self.wanted.insert(pg, wanted);
+        if !self.may_begin(wanted, now) {
             return false;
         }
-        self.in_progress.insert(pg, InProgress { deadline: now.plus_ms(CONSENT_MS), former });
+
+        self.in_progress.insert(pg, PendingHandover { deadline: now.plus_ms(CONSENT_MS), former });
+        holds(self.in_progress.len() <= HAND_OVERS);
         true
     }
 
-    /// PGs to look at: those that wait for a consent for too long, and some that may begin.
+    /// The PGs to decide again: those that wait for a consent for too long, and some that may begin.
     pub fn due(&self, now: Mono) -> Vec<PgId> {
-        let late = self.in_progress.iter().filter(|(_, one)| one.deadline <= now).map(|(pg, _)| *pg);
-        let ripe = self.wanted.iter().filter(|(_, (why, since))| self.may_begin(*why, *since, now));
+        let late =
+            self.in_progress.iter().filter(|(_, hand_over)| hand_over.deadline <= now).map(|(pg, _)| *pg);
+        let ripe = self.wanted.iter().filter(|(_, wanted)| self.may_begin(**wanted, now));
         let ripe = ripe.map(|(pg, _)| *pg).filter(|pg| !self.in_progress.contains_key(pg));
         late.chain(ripe.take(HAND_OVERS)).collect()
     }
@@ -174,7 +190,7 @@ mod tests {
 
     /// Wants the PGs' hand-overs; those that are begun.
     fn begun(hand_overs: &mut HandOvers, pgs: std::ops::Range<u32>, now: Mono) -> Vec<u32> {
-        pgs.filter(|index| hand_overs.want(pg(*index), HandoverReason::Drained, SliceId(1), now)).collect()
+        pgs.filter(|index| hand_overs.request(pg(*index), HandoverReason::Drained, SliceId(1), now)).collect()
     }
 
     #[test]
@@ -183,7 +199,7 @@ mod tests {
         hand_overs.succeeded = true;
         assert_eq!(begun(&mut hand_overs, 0..9, at(0)).len(), HAND_OVERS);
         for index in 0..8 {
-            assert_eq!(hand_overs.halfway(pg(index), true, at(CONSENT_MS)), Halfway::GoOn);
+            assert_eq!(hand_overs.poll_consent(pg(index), true, at(CONSENT_MS)), ConsentWait::Proceed);
         }
         let first = *HAND_OVER_PAUSE_MS.start();
         assert!(begun(&mut hand_overs, 0..9, at(CONSENT_MS + first - 1)).is_empty());
@@ -193,7 +209,7 @@ mod tests {
             [0],
             "one after the pause, not eight times twice as long"
         );
-        assert_eq!(hand_overs.halfway(pg(0), true, at(again + CONSENT_MS)), Halfway::GoOn);
+        assert_eq!(hand_overs.poll_consent(pg(0), true, at(again + CONSENT_MS)), ConsentWait::Proceed);
         assert!(begun(&mut hand_overs, 0..9, at(again + CONSENT_MS + 2 * first - 1)).is_empty());
         assert_eq!(begun(&mut hand_overs, 0..9, at(again + CONSENT_MS + 2 * first)), [0], "twice as long");
     }

@@ -18,20 +18,29 @@ pub const CALM_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Debug)]
 struct HoldDown {
-    /// While nobody serves the PG.
-    first: Mono,
+    /// The earlier end that counts while nobody serves the PG.
+    until_unserved: Mono,
     until: Mono,
     pause_ms: u64,
-    /// Who has thrown it out; `None` for one that stepped back itself, which counts for every primary.
+    /// The primary that has dropped the member. `None` if it stepped back itself, which counts for every primary.
     by: Option<SliceId>,
 }
 
 impl HoldDown {
+    /// Whether the member stays out of a PG with this record.
     fn binds(&self, record: Option<&PgRecord>, now: Mono) -> bool {
         let Some(record) = record else { return now < self.until };
-        let nobody = record.primary.is_none() && record.primary_session.is_none();
-        let void = self.by.is_some() && (nobody || record.primary.is_some() && record.primary != self.by);
-        !void && now < if record.primary.is_none() { self.first } else { self.until }
+
+        let is_primary_replaced = match record.primary {
+            Some(primary) => Some(primary) != self.by,
+            None => record.primary_session.is_none(),
+        };
+        if self.by.is_some() && is_primary_replaced {
+            return false;
+        }
+
+        let end = if record.primary.is_some() { self.until } else { self.until_unserved };
+        now < end
     }
 }
 
@@ -39,50 +48,54 @@ impl HoldDown {
 pub struct HoldDowns {
     holds: BTreeMap<(PgId, SliceId), HoldDown>,
     /// When something about a hold changes.
-    looks: BTreeSet<(Mono, PgId, SliceId)>,
+    deadlines: BTreeSet<(Mono, PgId, SliceId)>,
 }
 
 impl HoldDowns {
     /// A live member has left the acting set of a PG whose primary was `primary`.
-    pub fn dropped(&mut self, pg: PgId, slice: SliceId, primary: Option<SliceId>, now: Mono) {
+    pub fn on_dropped(&mut self, pg: PgId, slice: SliceId, primary: Option<SliceId>, now: Mono) {
         let by = primary.filter(|primary| *primary != slice);
         let before = self.holds.get(&(pg, slice));
         if before.is_some_and(|hold| hold.by == by && now < hold.until) {
             return; // left out because it is held
         }
-        let (first, most) = (*HOLD_MS.start(), *HOLD_MS.end());
+
+        let first = *HOLD_MS.start();
+        let most = *HOLD_MS.end();
         let pause_ms = before.map_or(first, |hold| (hold.pause_ms * 2).min(most));
-        let hold = HoldDown { first: now.plus_ms(first), until: now.plus_ms(pause_ms), pause_ms, by };
+        let hold =
+            HoldDown { until_unserved: now.plus_ms(first), until: now.plus_ms(pause_ms), pause_ms, by };
         self.holds.insert((pg, slice), hold);
-        self.looks.insert((hold.first, pg, slice));
+        self.deadlines.insert((hold.until_unserved, pg, slice));
     }
 
     /// Members that are not to be taken back into a PG with this record yet.
     pub fn of(&self, pg: PgId, record: Option<&PgRecord>, now: Mono) -> BTreeSet<SliceId> {
         let holds = self.holds.range((pg, SliceId(0))..=(pg, SliceId(u64::MAX)));
         let bound = holds.filter(|(_, hold)| hold.binds(record, now)).map(|((_, slice), _)| *slice);
-        // One that has been taken back and serves is not dropped by what was held against it as a member: it
+        // A slice that has been taken back and serves is not dropped by what was held against it as a member: it
         // would be taken back at once, because nobody serves then, and so on without end.
         bound.filter(|slice| record.is_none_or(|record| record.primary != Some(*slice))).collect()
     }
 
-    /// PGs to look at: a hold of theirs is over, or would be if nobody served.
+    /// The PGs to decide again: a hold of theirs is over, or would be if nobody served.
     pub fn due(&mut self, now: Mono) -> BTreeSet<PgId> {
         let mut pgs = BTreeSet::new();
-        while let Some(&(at, pg, slice)) = self.looks.first().filter(|(at, ..)| *at <= now) {
-            self.looks.remove(&(at, pg, slice));
+        while let Some(&(at, pg, slice)) = self.deadlines.first().filter(|(at, ..)| *at <= now) {
+            self.deadlines.remove(&(at, pg, slice));
             let Some(hold) = self.holds.get(&(pg, slice)) else { continue };
             let calm = hold.until.plus_ms(CALM_MS);
-            let next = if now < hold.first {
-                hold.first
+            let next = if now < hold.until_unserved {
+                hold.until_unserved
             } else if now < hold.until {
                 hold.until
             } else {
                 calm
             };
+
             pgs.insert(pg);
             if now < calm {
-                self.looks.insert((next, pg, slice));
+                self.deadlines.insert((next, pg, slice));
             } else {
                 self.holds.remove(&(pg, slice));
             }
@@ -91,8 +104,8 @@ impl HoldDowns {
     }
 
     /// What these slices were held for is over: their process is another one.
-    pub fn release(&mut self, those: impl Fn(SliceId) -> bool) {
-        self.holds.retain(|(_, slice), _| !those(*slice));
+    pub fn release(&mut self, is_released: impl Fn(SliceId) -> bool) {
+        self.holds.retain(|(_, slice), _| !is_released(*slice));
     }
 
     /// The PG is gone.
@@ -114,9 +127,9 @@ mod tests {
     fn nobody_is_held_out_of_what_it_serves() {
         let (pg, slice, now) = (PgId { pool: PoolId(1), index: 0 }, SliceId(3), Mono(0));
         let mut holds = HoldDowns::default();
-        holds.dropped(pg, slice, None, now);
+        holds.on_dropped(pg, slice, None, now);
         let again = now.plus_ms(*HOLD_MS.start() + 1);
-        holds.dropped(pg, slice, None, again);
+        holds.on_dropped(pg, slice, None, again);
         // The second time it stays out for longer where somebody serves, as long as the first time where nobody does.
         let later = again.plus_ms(*HOLD_MS.start() + 1);
         let record = |primary: Option<u64>| PgRecord { primary: primary.map(SliceId), ..PgRecord::default() };

@@ -5,10 +5,15 @@
 //! into transactions, creates the PGs of new pools, clears away removed ones, follows placement (`placing`), and
 //! gives primaries back to their preferred members. Two directors at once do no harm: every write
 //! compares the record's revision.
+//!
+//! # Invariants
+//!
+//! - A PG is not decided again while a record of it is in flight: it is `busy` until the reply.
+//! - Every transaction that writes PG records also compares `/guard`.
+//! - Batch numbers are never used again, so the reply to an earlier leadership matches nothing.
 
 mod bundle;
 pub mod decide;
-
 pub mod handover;
 pub mod hold_down;
 mod placing;
@@ -21,17 +26,19 @@ pub use bundle::put_record;
 pub use meta::placing::{assigner_of, fits, rule_of, targets_of};
 pub use meta::salvage;
 pub use meta::view::gone;
+use reactor::invariant::holds;
 
 use bundle::Bundle;
-use decide::{Situation, begin_hand_over};
-use handover::{Halfway, HandOvers, HandoverReason};
+use decide::{PgSituation, begin_hand_over};
+use handover::{ConsentWait, HandOvers, HandoverReason};
 use hold_down::HoldDowns;
 use placement::{Assigner, PgRecord, PgTarget, PlacementError, Pool, Positions, Topology, key};
 use reactor::Mono;
+use split::{SplitOutcome, SplitTracker};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
-use wire::{NodeId, PgId, PoolId, Revision, SliceId};
+use wire::{NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
 /// PG records in one transaction: some 300 bytes each and 3,000 at most, below a transaction's bound, and few enough
 /// that one conflict does not throw away much.
@@ -54,7 +61,7 @@ const RETRY_MS: u64 = 20;
 
 /// A transaction to submit; its reply goes to `Director::on_reply` with the same number.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Plan {
+pub struct PlannedTxn {
     /// Chosen by the director.
     pub batch: u64,
     /// A `MetaRequest::Txn`.
@@ -63,7 +70,7 @@ pub struct Plan {
 
 /// What the director has done, for metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Counters {
+pub struct DirectorCounters {
     /// PG records written.
     pub records: u64,
     /// Transactions refused because a record had changed meanwhile.
@@ -74,7 +81,7 @@ pub struct Director {
     leading: Option<LeaderState>,
     next_batch: u64,
     planted: Planted,
-    counters: Counters,
+    counters: DirectorCounters,
 }
 
 enum Batch {
@@ -83,18 +90,29 @@ enum Batch {
     Split,
 }
 
+/// Where placement wants the PGs of a pool, by their index.
+struct PoolTargets {
+    slices: Vec<Vec<SliceId>>,
+    /// Only a coded pool has positions.
+    positions: Vec<Positions>,
+}
+
 #[derive(Default)]
 struct LeaderState {
+    /// The end of `SETTLE_MS`. The first tick after it sets `settled`.
     settle_until: Mono,
     settled: bool,
-    /// Everything has just started; over then.
+    /// The end of `COMMON_START_MS`, while the whole cluster is starting.
     starting_until: Option<Mono>,
-    /// No transactions before then.
+    /// No transaction is planned before then.
     paused_until: Mono,
-    /// Nodes that have gone since it leads.
+    /// Nodes that have gone since this director began to lead.
     lost: BTreeSet<NodeId>,
+    /// The PGs that have to be decided.
     dirty: BTreeSet<PgId>,
+    /// The PGs that need a new epoch because a member has a new session.
     restarted: BTreeSet<PgId>,
+    /// The pools that may lack PGs, or be ready for removal.
     dirty_pools: BTreeSet<PoolId>,
     /// What the targets were computed from.
     topology: Arc<Topology>,
@@ -102,27 +120,28 @@ struct LeaderState {
     emptied: BTreeSet<NodeId>,
     /// Nodes that are marked out.
     out: BTreeSet<NodeId>,
-    /// Slices that failed in the processes of their nodes seen last, or may have (`doubt_the_absent`). A node that is
+    /// Slices that failed in the processes of their nodes seen last, or may have (`infer_failures_of_absent`). A node that is
     /// down has not repaired them.
     failed: BTreeMap<NodeId, Vec<SliceId>>,
     /// The pool that is being placed.
     placing: Option<(PoolId, Assigner)>,
+    /// The pools that have to be placed again.
     retarget: BTreeSet<PoolId>,
-    /// By PG, with the positions of a coded pool.
-    targets: BTreeMap<PoolId, (Vec<Vec<SliceId>>, Vec<Positions>)>,
+    targets: BTreeMap<PoolId, PoolTargets>,
     problems: BTreeMap<PoolId, PlacementError>,
     hold_downs: HoldDowns,
     hand_overs: HandOvers,
-    splits: split::Timing,
+    splits: SplitTracker,
     in_flight: BTreeMap<u64, Batch>,
     busy: BTreeSet<PgId>,
+    /// Only for `Bug::DemoteBeforeLeaseExpiry`: the nodes that somebody could not reach.
     unreachable: BTreeSet<NodeId>,
 }
 
 impl Director {
-    /// One that does nothing until it leads.
+    /// A director that does nothing until it leads.
     pub fn new(planted: Planted) -> Self {
-        Self { leading: None, next_batch: 1, planted, counters: Counters::default() }
+        Self { leading: None, next_batch: 1, planted, counters: DirectorCounters::default() }
     }
 
     /// Whether it leads.
@@ -131,7 +150,7 @@ impl Director {
     }
 
     /// What it has done.
-    pub fn counters(&self) -> Counters {
+    pub fn counters(&self) -> DirectorCounters {
         self.counters
     }
 
@@ -142,12 +161,12 @@ impl Director {
 
     /// Whether nothing is to be done and nothing is in progress.
     pub fn is_idle(&self) -> bool {
-        self.leading.as_ref().is_none_or(|l| {
-            l.dirty.is_empty()
-                && l.in_flight.is_empty()
-                && l.retarget.is_empty()
-                && l.placing.is_none()
-                && l.dirty_pools.is_empty()
+        self.leading.as_ref().is_none_or(|leading| {
+            leading.dirty.is_empty()
+                && leading.in_flight.is_empty()
+                && leading.retarget.is_empty()
+                && leading.placing.is_none()
+                && leading.dirty_pools.is_empty()
         })
     }
 
@@ -167,8 +186,11 @@ impl Director {
             hand_overs: HandOvers::new(now),
             ..LeaderState::default()
         };
-        view.live().keys().for_each(|node| leading.note_failed(view, *node));
-        leading.doubt_the_absent(view);
+
+        for node in view.live().keys() {
+            leading.note_failed(view, *node);
+        }
+        leading.infer_failures_of_absent(view);
         leading.topology = leading.placeable(view);
         self.leading = Some(leading);
     }
@@ -179,38 +201,11 @@ impl Director {
     }
 
     /// A change has been applied to the view.
-    pub fn touched(&mut self, view: &View, touched: ViewChange, now: Mono) {
+    pub fn on_view_change(&mut self, view: &View, change: ViewChange, now: Mono) {
         let Some(leading) = &mut self.leading else { return };
-        match touched {
-            ViewChange::Pg(pg) => leading.touched_pg(view, pg, now),
-            ViewChange::Live { node, before } => {
-                // Merged, not inserted one by one: a node may take part in thousands.
-                let mut pgs = view.pgs_of_node(node);
-                let session = view.live().get(&node).map(|live| live.session);
-                if session != before {
-                    leading.hand_overs.disturbed(now);
-                }
-                if before.is_some() && session.is_some() && session != before {
-                    leading.restarted.append(&mut pgs.clone());
-                }
-                if session.is_some() && session != before {
-                    let there = |slice: SliceId| view.home(slice).is_some_and(|home| home.node == node);
-                    leading.hold_downs.release(there);
-                }
-                if session.is_none() {
-                    leading.lost.insert(node);
-                } else {
-                    leading.note_failed(view, node);
-                    leading.follow_topology(view);
-                    leading.lost.remove(&node);
-                    leading.unreachable.remove(&node);
-                    // It may be a former member of these.
-                    leading.dirty.extend(view.troubles().with_lost_blocks());
-                    // New pools may be waiting for this node.
-                    leading.dirty_pools.extend(view.pools().keys());
-                }
-                leading.dirty.append(&mut pgs);
-            }
+        match change {
+            ViewChange::Pg(pg) => leading.on_pg_change(view, pg, now),
+            ViewChange::Live { node, before } => leading.on_live_change(view, node, before, now),
             ViewChange::Node(node) | ViewChange::Drain(node) => {
                 leading.follow_topology(view);
                 leading.dirty.append(&mut view.pgs_of_node(node));
@@ -236,16 +231,7 @@ impl Director {
                     leading.dirty.extend(record.slices.iter().flat_map(|mark| view.pgs_of_slice(mark.slice)));
                 }
             }
-            ViewChange::Restored => {
-                // Coded PGs that are still to be made stay where their shards lie.
-                let is_unmade = |pool: &&Pool| view.pgs_of_pool(pool.id).count() < pool.pg_count as usize;
-                for pool in view.pools().values().filter(|pool| pool.code.is_some()).filter(is_unmade) {
-                    leading.targets.remove(&pool.id);
-                    leading.retarget.insert(pool.id);
-                }
-                leading.dirty_pools.extend(view.pools().keys());
-                leading.dirty.extend(view.pgs().keys());
-            }
+            ViewChange::Restored => leading.on_restored_change(view),
             ViewChange::Cluster
             | ViewChange::Scrub(_)
             | ViewChange::Lost(_)
@@ -258,7 +244,7 @@ impl Director {
     }
 
     /// Somebody could not connect to this node. Nothing follows from it: only the lease decides.
-    pub fn refused(&mut self, view: &View, node: NodeId) {
+    pub fn on_unreachable(&mut self, view: &View, node: NodeId) {
         if self.planted.has(Bug::DemoteBeforeLeaseExpiry)
             && let Some(leading) = &mut self.leading
         {
@@ -284,72 +270,59 @@ impl Director {
     }
 
     /// The transactions that are due. Bounded work; call again when `has_work`.
-    pub fn plan(&mut self, view: &View, now: Mono) -> Vec<Plan> {
+    pub fn plan(&mut self, view: &View, now: Mono) -> Vec<PlannedTxn> {
         let Some(leading) = &mut self.leading else { return Vec::new() };
         if now < leading.paused_until {
             return Vec::new();
         }
         leading.place(view, self.planted);
+
         let mut plans = Vec::new();
-        for request in leading.advance_splits(view, now, self.planted) {
+        let mut start = |leading: &mut LeaderState, batch, request| {
             self.next_batch += 1;
-            leading.in_flight.insert(self.next_batch, Batch::Split);
-            plans.push(Plan { batch: self.next_batch, request });
+            leading.in_flight.insert(self.next_batch, batch);
+            plans.push(PlannedTxn { batch: self.next_batch, request });
+        };
+
+        for request in leading.advance_splits(view, now, self.planted) {
+            start(leading, Batch::Split, request);
         }
+
         while let Some(pool) = leading.dirty_pools.pop_first() {
-            if let Some(request) = leading.look_at_pool(view, pool) {
-                self.next_batch += 1;
-                leading.in_flight.insert(self.next_batch, Batch::Removal(pool));
-                plans.push(Plan { batch: self.next_batch, request });
+            if let Some(request) = leading.plan_pool(view, pool) {
+                start(leading, Batch::Removal(pool), request);
             }
         }
-        let mut looked_at = 0;
-        while leading.in_flight.len() < TXNS_IN_FLIGHT && looked_at < PGS_PER_STEP {
-            let mut bundle = Bundle::default();
-            while bundle.pgs.len() < PGS_PER_TXN && looked_at < PGS_PER_STEP {
-                let Some(pg) = leading.dirty.pop_first() else { break };
-                looked_at += 1;
-                if leading.busy.contains(&pg) {
-                    continue; // looked at again when the answer is there
-                }
-                match leading.split_pg(view, pg, &mut bundle, self.planted) {
-                    split::Handled::No => {}
-                    split::Handled::Yes => continue,
-                    split::Handled::NoRoom => {
-                        leading.dirty.insert(pg);
-                        break;
-                    }
-                }
-                if let Some((record, revision)) = leading.look_at(view, pg, now, self.planted) {
-                    bundle.add(pg, &record, revision);
-                }
-            }
-            if bundle.pgs.is_empty() {
+
+        let mut budget = PGS_PER_STEP;
+        while leading.in_flight.len() < TXNS_IN_FLIGHT {
+            let Bundle { pgs, mut compares, writes } =
+                leading.next_bundle(view, now, &mut budget, self.planted);
+            if pgs.is_empty() {
                 break;
             }
-            self.next_batch += 1;
-            leading.busy.extend(&bundle.pgs);
-            leading.in_flight.insert(self.next_batch, Batch::Pgs(bundle.pgs));
-            bundle.compares.push(view.guard());
-            let request = MetaRequest::Txn { compares: bundle.compares, writes: bundle.writes };
-            plans.push(Plan { batch: self.next_batch, request });
+
+            compares.push(view.guard());
+            leading.busy.extend(&pgs);
+            start(leading, Batch::Pgs(pgs), MetaRequest::Txn { compares, writes });
         }
         plans
     }
 
     /// Whether `plan` would find something to do now.
     pub fn has_work(&self, now: Mono) -> bool {
-        self.leading.as_ref().is_some_and(|l| {
-            now >= l.paused_until
-                && (!l.retarget.is_empty()
-                    || l.placing.is_some()
-                    || !l.dirty.is_empty() && l.in_flight.len() < TXNS_IN_FLIGHT)
+        self.leading.as_ref().is_some_and(|leading| {
+            now >= leading.paused_until
+                && (!leading.retarget.is_empty()
+                    || leading.placing.is_some()
+                    || !leading.dirty.is_empty() && leading.in_flight.len() < TXNS_IN_FLIGHT)
         })
     }
 
     /// The answer to a plan. The view should already have the changes of an applied one; if not, a
     /// comparison fails once more.
     pub fn on_reply(&mut self, batch: u64, reply: &MetaReply, now: Mono) {
+        // The reply may belong to a leadership that has ended.
         let Some(leading) = &mut self.leading else { return };
         let Some(sent) = leading.in_flight.remove(&batch) else { return };
         match reply {
@@ -357,6 +330,7 @@ impl Director {
             MetaReply::CompareFailed { .. } => self.counters.conflicts += 1,
             _ => leading.paused_until = now.plus_ms(RETRY_MS),
         }
+
         match sent {
             Batch::Split => {}
             Batch::Removal(pool) => {
@@ -376,11 +350,62 @@ impl Director {
                 }
             }
         }
+        holds(leading.busy.is_empty() || !leading.in_flight.is_empty());
     }
 }
 
 impl LeaderState {
-    fn touched_pg(&mut self, view: &View, pg: PgId, now: Mono) {
+    /// Whether members that are not here yet may be on their way.
+    fn is_settling(&self) -> bool {
+        !self.settled || self.starting_until.is_some()
+    }
+
+    /// `before` is the session that the node had until this change.
+    fn on_live_change(&mut self, view: &View, node: NodeId, before: Option<SessionId>, now: Mono) {
+        // The sets are merged, not filled one by one: a node may take part in thousands of PGs.
+        let mut pgs = view.pgs_of_node(node);
+        let session = view.live().get(&node).map(|live| live.session);
+        if session != before {
+            self.hand_overs.on_membership_change(now);
+        }
+
+        let has_new_session = session.is_some() && session != before;
+        if has_new_session {
+            self.hold_downs.release(|slice| view.home(slice).is_some_and(|home| home.node == node));
+            if before.is_some() {
+                self.restarted.append(&mut pgs.clone());
+            }
+        }
+        self.dirty.append(&mut pgs);
+
+        if session.is_none() {
+            self.lost.insert(node);
+            return;
+        }
+
+        self.note_failed(view, node);
+        self.follow_topology(view);
+        self.lost.remove(&node);
+        self.unreachable.remove(&node);
+
+        // The node may be a former member of PGs with lost blocks, and new pools may be waiting for it.
+        self.dirty.extend(view.troubles().with_lost_blocks());
+        self.dirty_pools.extend(view.pools().keys());
+    }
+
+    fn on_restored_change(&mut self, view: &View) {
+        // Coded PGs that are still to be made stay where their shards lie.
+        let is_unmade = |pool: &&Pool| view.pgs_of_pool(pool.id).count() < pool.pg_count as usize;
+        for pool in view.pools().values().filter(|pool| pool.code.is_some()).filter(is_unmade) {
+            self.targets.remove(&pool.id);
+            self.retarget.insert(pool.id);
+        }
+
+        self.dirty_pools.extend(view.pools().keys());
+        self.dirty.extend(view.pgs().keys());
+    }
+
+    fn on_pg_change(&mut self, view: &View, pg: PgId, now: Mono) {
         self.dirty.insert(pg);
         let Some(entry) = view.pgs().get(&pg) else {
             self.hand_overs.forget(pg);
@@ -389,20 +414,22 @@ impl LeaderState {
             self.dirty_pools.insert(pg.pool);
             return;
         };
+
         if entry.record.primary.is_some() {
-            self.hand_overs.written(pg, &entry.record);
+            self.hand_overs.on_primary_named(pg, &entry.record);
         }
+
         for slice in view.dropped() {
             // What fails but still serves may be needed again at once.
             let pauses = view.up(*slice).is_some() && !view.is_failing(*slice);
             if pauses && entry.record.target.contains(slice) {
-                self.hold_downs.dropped(pg, *slice, view.former_primary(), now);
+                self.hold_downs.on_dropped(pg, *slice, view.former_primary(), now);
             }
         }
     }
 
     /// Wakes the PGs of a pool that do not exist yet, and clears away a removed pool.
-    fn look_at_pool(&mut self, view: &View, id: PoolId) -> Option<MetaRequest> {
+    fn plan_pool(&mut self, view: &View, id: PoolId) -> Option<MetaRequest> {
         let pool = view.pools().get(&id)?;
         if !pool.removing {
             let known: BTreeSet<u32> = view.pgs_of_pool(id).map(|(pg, _)| pg.index).collect();
@@ -412,10 +439,13 @@ impl LeaderState {
             }
             return None;
         }
-        let in_progress = self.in_flight.values().any(|b| matches!(b, Batch::Removal(p) if *p == id));
+
+        let in_progress =
+            self.in_flight.values().any(|batch| matches!(batch, Batch::Removal(pool) if *pool == id));
         if view.images_in(id) > 0 || in_progress {
             return None;
         }
+
         let delete = |key: String| Write::Delete { key };
         let mut writes: Vec<Write> = view
             .pgs_of_pool(id)
@@ -429,43 +459,82 @@ impl LeaderState {
         Some(MetaRequest::Txn { compares: vec![Compare::Exists { key: key::pool(id) }], writes })
     }
 
-    /// The next record of a PG and the revision it replaces.
-    fn look_at(
-        &mut self,
-        view: &View,
-        pg: PgId,
-        now: Mono,
-        planted: Planted,
-    ) -> Option<(PgRecord, Revision)> {
+    /// Decides dirty PGs until a transaction is full, and deducts them from the budget.
+    fn next_bundle(&mut self, view: &View, now: Mono, budget: &mut usize, planted: Planted) -> Bundle {
+        let mut bundle = Bundle::default();
+        while bundle.pgs.len() < PGS_PER_TXN
+            && *budget > 0
+            && let Some(pg) = self.dirty.pop_first()
+        {
+            *budget -= 1;
+
+            // A busy PG is dirty again after its reply.
+            if self.busy.contains(&pg) {
+                continue;
+            }
+
+            match self.split_pg(view, pg, &mut bundle, planted) {
+                SplitOutcome::Unaffected => {
+                    if let Some(record) = self.next_record(view, pg, now, planted) {
+                        let revision = view.pgs().get(&pg).map_or(Revision(0), |entry| entry.revision);
+                        bundle.add(pg, &record, revision);
+                    }
+                }
+                SplitOutcome::Bundled => {}
+                SplitOutcome::NoRoom => {
+                    self.dirty.insert(pg);
+                    break;
+                }
+            }
+        }
+        bundle
+    }
+
+    /// Where placement wants a PG. `None` until that has been computed, or if it was computed before a drain.
+    fn placed_target(&self, view: &View, pool: &Pool, pg: PgId, record: &PgRecord) -> Option<PgTarget> {
+        let targets = self.targets.get(&pg.pool)?;
+        let slices = targets.slices.get(pg.index as usize)?;
+        if slices.iter().any(|slice| view.is_emptied(*slice)) {
+            return None;
+        }
+
+        let no_positions = Positions::new();
+        PgTarget::new(
+            pool.code,
+            record,
+            slices,
+            targets.positions.get(pg.index as usize).unwrap_or(&no_positions),
+        )
+    }
+
+    /// The record to write for a PG, if any.
+    fn next_record(&mut self, view: &View, pg: PgId, now: Mono, planted: Planted) -> Option<PgRecord> {
         let pool = view.pools().get(&pg.pool).filter(|pool| !pool.removing)?;
-        let targets = self.targets.get(&pg.pool);
-        let placed = targets.and_then(|(lists, _)| lists.get(pg.index as usize));
-        // Targets may have been computed before a drain.
-        let placed = placed.filter(|target| !target.iter().any(|slice| view.is_emptied(*slice)));
         let entry = view.pgs().get(&pg);
-        let none = Positions::new();
-        let dealt = targets.and_then(|(_, dealt)| dealt.get(pg.index as usize)).unwrap_or(&none);
         let record = &*view.record_or_found(pool, pg);
-        let aim = placed.and_then(|wanted| PgTarget::new(pool.code, record, wanted, dealt));
+        let aim = self.placed_target(view, pool, pg, record);
         let aim = aim.or_else(|| Some(PgTarget::of(&entry?.record)))?;
+
         let mut held = self.hold_downs.of(pg, entry.map(|entry| &entry.record), now);
         // A shard that was taken back because nobody served without it stays: the PG would stop and start without end.
         held.retain(|slice| {
             pool.code.is_none() || record.primary.is_none() || !record.acting.contains(slice)
         });
         let mut consent = false;
-        if let Some(primary) = entry.and_then(|e| e.record.primary)
+        if planted.has(Bug::DemoteBeforeLeaseExpiry)
+            && let Some(primary) = entry.and_then(|entry| entry.record.primary)
             && view.home(primary).is_some_and(|home| self.unreachable.contains(&home.node))
         {
             held.insert(primary);
             consent = true;
         }
+
         let lost = std::mem::take(&mut self.lost);
-        let situation = Situation {
+        let situation = PgSituation {
             view,
             pool,
             aim: &aim,
-            settling: !self.settled || self.starting_until.is_some(),
+            settling: self.is_settling(),
             lost: &lost,
             held: &held,
             gone: view.gone(),
@@ -473,6 +542,7 @@ impl LeaderState {
             consent,
             planted,
         };
+
         let record = match entry {
             Some(entry) => self.next_or_hand_over(&situation, pg, entry, now),
             None => restored::first(view.holdings(), &situation, pg),
@@ -481,36 +551,38 @@ impl LeaderState {
         if record.is_none() && self.settled {
             self.restarted.remove(&pg);
         }
-        record.map(|record| (record, entry.map_or(Revision(0), |entry| entry.revision)))
+        record
     }
 
     fn next_or_hand_over(
         &mut self,
-        situation: &Situation<'_>,
+        situation: &PgSituation<'_>,
         pg: PgId,
         entry: &PgEntry,
         now: Mono,
     ) -> Option<PgRecord> {
         if entry.record.primary.is_some() {
-            self.hand_overs.not_begun(pg);
+            self.hand_overs.abandon(pg);
         }
-        let members_up = entry.record.acting.iter().all(|s| situation.view.up(*s).is_some());
-        if self.hand_overs.halfway(pg, members_up, now) == Halfway::Wait {
+
+        let members_up = entry.record.acting.iter().all(|slice| situation.view.up(*slice).is_some());
+        if self.hand_overs.poll_consent(pg, members_up, now) == ConsentWait::Wait {
             return None;
         }
         if let Some(next) = situation.next(entry) {
-            self.hand_overs.unwanted(pg);
+            self.hand_overs.withdraw(pg);
             return Some(next);
         }
+
         let why = if situation.wants_relief(&entry.record) {
             Some(HandoverReason::Drained)
         } else {
             situation.wants_hand_over(&entry.record).then_some(HandoverReason::Preferred)
         };
-        let (Some(why), Some(former)) = (why, entry.record.primary) else {
-            self.hand_overs.unwanted(pg);
+        let Some((why, former)) = why.zip(entry.record.primary) else {
+            self.hand_overs.withdraw(pg);
             return None;
         };
-        self.hand_overs.want(pg, why, former, now).then(|| begin_hand_over(&entry.record))
+        self.hand_overs.request(pg, why, former, now).then(|| begin_hand_over(&entry.record))
     }
 }

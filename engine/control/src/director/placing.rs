@@ -1,6 +1,6 @@
 //! Where placement wants the copies: from which slices there are to a target for every PG.
 
-use super::LeaderState;
+use super::{LeaderState, PoolTargets};
 use crate::planted::{Bug, Planted};
 use crate::view::View;
 use meta::placing::{assigner_of, fits};
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use wire::{NodeId, PgId, PoolId, SliceId};
 
 impl LeaderState {
-    /// What a live node says of its slices.
+    /// Remembers which slices a live node reports as failed or failing.
     pub(super) fn note_failed(&mut self, view: &View, node: NodeId) {
         let live = view.live().get(&node);
         let failed: Vec<SliceId> =
@@ -25,10 +25,11 @@ impl LeaderState {
     /// A node that is away does not say which of its slices have failed. A slice on which no PG is wanted has, as far as
     /// a new director can tell: what it planned to put there might only have to leave again. That holds until the node
     /// registers, and not before there are PGs: then it would be said of all.
-    pub(super) fn doubt_the_absent(&mut self, view: &View) {
+    pub(super) fn infer_failures_of_absent(&mut self, view: &View) {
         if view.pgs().is_empty() {
             return;
         }
+
         let is_target = |slice: SliceId, pg: PgId| {
             view.pgs().get(&pg).is_some_and(|entry| entry.record.target.contains(&slice))
         };
@@ -47,8 +48,8 @@ impl LeaderState {
         Self::all_but(view, &self.failed.values().flatten().copied().collect())
     }
 
-    /// The same with what absent nodes may have repaired by the time they are back.
-    fn hoped_for(&self, view: &View) -> Arc<Topology> {
+    /// Like `placeable`, but with the slices that absent nodes may have repaired by the time they are back.
+    fn placeable_after_repairs(&self, view: &View) -> Arc<Topology> {
         let failed = self.failed.iter().filter(|(node, _)| view.live().contains_key(node));
         Self::all_but(view, &failed.flat_map(|(_, failed)| failed).copied().collect())
     }
@@ -59,16 +60,19 @@ impl LeaderState {
 
     /// A node that registers again as it was moves nothing.
     pub(super) fn follow_topology(&mut self, view: &View) {
-        let (topology, emptied) = (self.placeable(view), view.emptied());
+        let topology = self.placeable(view);
+        let emptied = view.emptied();
         if topology != self.topology || emptied != self.emptied || *view.out() != self.out {
-            (self.topology, self.emptied, self.out) = (topology, emptied, view.out().clone());
+            self.topology = topology;
+            self.emptied = emptied;
+            self.out = view.out().clone();
             self.retarget.extend(view.pools().keys());
         }
     }
 
     /// Follows placement, one pool after the other, in bounded steps.
     pub(super) fn place(&mut self, view: &View, planted: Planted) {
-        // What it was computed from is not so any more.
+        // A placement whose inputs have changed starts over.
         if self.placing.as_ref().is_some_and(|(pool, _)| self.retarget.contains(pool)) {
             self.placing = None;
         }
@@ -77,6 +81,7 @@ impl LeaderState {
         {
             self.start_placing(view, pool, planted);
         }
+
         let Some((id, assigner)) = &mut self.placing else { return };
         let Some(targets) = assigner.step(LOOKS_PER_STEP) else { return };
         for (index, (old, new)) in (0..).zip(assigner.previous().iter().zip(&targets)) {
@@ -87,7 +92,7 @@ impl LeaderState {
         if view.holdings().are_hints_for(*id) {
             self.dirty_pools.insert(*id);
         }
-        self.targets.insert(*id, (targets, assigner.positions()));
+        self.targets.insert(*id, PoolTargets { slices: targets, positions: assigner.positions() });
         self.placing = None;
     }
 
@@ -100,18 +105,26 @@ impl LeaderState {
         if pool.removing {
             return;
         }
-        let room = self.room_for(view, pool);
+
+        let mut room = self.room_for(view, pool);
         let fit = fits(&room, pool);
         // A PG that is short of shards may be unable to serve, so it takes whatever spare there is and does not wait for enough.
         let takes_any = pool.code.is_some() && view.pgs_of_pool(id).count() == pool.pg_count as usize;
-        let room =
-            if takes_any { Arc::new(self.topology.without(&self.emptied).without(&self.out)) } else { room };
-        if takes_any || fit.is_ok() {
-            self.placing =
-                assigner_of(view, pool, misread(view, room, planted)).ok().map(|assigner| (id, assigner));
+        if takes_any {
+            room = Arc::new(self.topology.without(&self.emptied).without(&self.out));
         }
+        if planted.any() {
+            room = planted_topology(view, room, planted);
+        }
+
+        if takes_any || fit.is_ok() {
+            self.placing = assigner_of(view, pool, room).ok().map(|assigner| (id, assigner));
+        }
+
         match fit {
-            Ok(()) => drop(self.problems.remove(&id)),
+            Ok(()) => {
+                self.problems.remove(&id);
+            }
             Err(error) => {
                 if self.problems.get(&id) != Some(&error) {
                     tracing::warn!(pool = pool.name, %error, "pool cannot be placed");
@@ -127,20 +140,25 @@ impl LeaderState {
         let is_enough = |room: &Topology| fits(room, pool).is_ok();
         let all = self.topology.without(&self.emptied);
         let enough = [all.without(&self.out), all].into_iter().find(is_enough);
-        Arc::new(enough.unwrap_or_else(|| self.hoped_for(view).without(&self.emptied)))
+        Arc::new(enough.unwrap_or_else(|| self.placeable_after_repairs(view).without(&self.emptied)))
     }
 }
 
 /// The same slices as a director with a planted bug sees them.
-fn misread(view: &View, room: Arc<Topology>, planted: Planted) -> Arc<Topology> {
+fn planted_topology(view: &View, room: Arc<Topology>, planted: Planted) -> Arc<Topology> {
     if !planted.has(Bug::SsdIgnored) && !planted.has(Bug::RacksIgnored) {
         return room;
     }
+
     let mut layout = view.layout.clone();
     if planted.has(Bug::SsdIgnored) {
-        layout.disks.values_mut().for_each(|traits| traits.behind = None);
+        for traits in layout.disks.values_mut() {
+            traits.behind = None;
+        }
     } else {
-        layout.pools.values_mut().for_each(|spread| spread.level = None);
+        for spread in layout.pools.values_mut() {
+            spread.level = None;
+        }
     }
     Arc::new(Topology::new(view.nodes().values()).with(&layout).only(|spot| room.spot(spot.slice).is_some()))
 }

@@ -1,13 +1,13 @@
 //! The first records of placement groups, which after a restore follow from what slices hold (`crate::restored`, step 4).
 
-use super::decide::Situation;
+use super::decide::PgSituation;
 use crate::restored::HOLDERS_MAX;
 use crate::view::Holdings;
 use placement::PgRecord;
 use wire::{Epoch, PgId, SliceId};
 
 /// The record of a placement group that does not exist yet; `None` while it has to wait.
-pub(super) fn first(holdings: &Holdings, situation: &Situation<'_>, pg: PgId) -> Option<PgRecord> {
+pub(super) fn first(holdings: &Holdings, situation: &PgSituation<'_>, pg: PgId) -> Option<PgRecord> {
     let Some(restored) = holdings.unconfirmed().filter(|restored| pg.pool < restored.new_pools) else {
         return situation.first();
     };
@@ -16,6 +16,7 @@ pub(super) fn first(holdings: &Holdings, situation: &Situation<'_>, pg: PgId) ->
     if holders.is_empty() {
         return situation.first().map(|record| PgRecord { epoch, ..record });
     }
+
     if let Some(code) = situation.pool.code {
         return Some(PgRecord { epoch, ..coded_first(situation, holdings.found(code, pg)) });
     }
@@ -32,14 +33,16 @@ pub(super) fn first(holdings: &Holdings, situation: &Situation<'_>, pg: PgId) ->
 
 /// The first record of a coded placement group. Where too few positions were found, empty slices fill them up: the primary then
 /// reports what it cannot decode.
-fn coded_first(situation: &Situation<'_>, found: PgRecord) -> PgRecord {
-    let (aim, scheme) = (situation.aim, situation.pool.scheme());
+fn coded_first(situation: &PgSituation<'_>, found: PgRecord) -> PgRecord {
+    let aim = situation.aim;
+    let scheme = situation.pool.scheme();
     let stays = |slice: &SliceId| aim.positions.get(slice) == found.positions.get(slice);
     let in_sync = found.in_sync.iter().copied().filter(stays).collect();
     let mut record =
         PgRecord { target: aim.target.clone(), positions: aim.positions.clone(), in_sync, ..found };
     let mut spares = aim.target.clone();
     spares.sort_by_key(|slice| situation.view.up(*slice).is_none());
+
     for slice in spares {
         let before = scheme.count(&record, record.in_sync.iter().copied());
         if before < scheme.needed()

@@ -14,7 +14,9 @@ use super::bundle::Bundle;
 use super::decide::begin_hand_over;
 use super::{LeaderState, PGS_PER_TXN};
 use crate::planted::{Bug, Planted};
-use crate::txn::put;
+use crate::records::put;
+use crate::units::NS_PER_MS;
+
 use crate::view::View;
 use meta::split::{SplitBlocker, inheritance, stopped, wait_of};
 use placement::split::{Split, Stage, split_key};
@@ -28,53 +30,79 @@ use wire::{PgId, PoolId, Revision};
 const PAUSE_MS: u64 = 3_000;
 /// Time until a pause that was given up is tried again, in milliseconds; twice as long after each further one.
 const RETRY_MS: std::ops::RangeInclusive<u64> = 5_000..=600_000;
-/// Time between two looks at a split, in milliseconds: while it waits, and afterwards.
-const LOOK_MS: (u64, u64) = (200, 10);
+/// More doublings than any pause needs. It keeps the shift from overflowing.
+const DOUBLINGS_MAX: u32 = 16;
+/// Time between two checks of a split that waits, or whose transaction is in flight, in milliseconds.
+const WAITING_POLL_MS: u64 = 200;
+/// Time between two checks of a split that has begun, in milliseconds.
+const ACTIVE_POLL_MS: u64 = 10;
+
+/// How long a split has been in its stage.
+#[derive(Clone, Copy)]
+struct StageTimer {
+    /// The revision of the split's record.
+    revision: Revision,
+    since: Mono,
+    next_poll: Mono,
+}
 
 /// What a director remembers of splits.
 #[derive(Default)]
-pub(super) struct Timing {
-    /// The revision of each record, since when it is known, and when it is looked at next.
-    seen: BTreeMap<PoolId, (Revision, Mono, Mono)>,
-    /// For a planted bug: parents as they were when the split was asked for.
+pub(super) struct SplitTracker {
+    timers: BTreeMap<PoolId, StageTimer>,
+    /// Only for `Bug::ChildrenCopiedEarly`: the parents as they were when the split was requested.
     early: BTreeMap<PgId, PgRecord>,
 }
 
-/// What a split has made of a PG that is looked at.
-pub(super) enum Handled {
-    /// Nothing: it is treated as ever.
-    No,
+/// What a split does with a PG that is being decided.
+pub(super) enum SplitOutcome {
+    /// The PG is decided as usual.
+    Unaffected,
     /// All that is due is in the bundle.
-    Yes,
-    /// It needs a bundle of its own.
+    Bundled,
+    /// The PG needs a bundle of its own.
     NoRoom,
 }
 
 impl LeaderState {
     /// The transactions that take splits to their next stage.
     pub(super) fn advance_splits(&mut self, view: &View, now: Mono, planted: Planted) -> Vec<MetaRequest> {
-        self.splits.seen.retain(|pool, _| view.splits.of(*pool).is_some());
+        self.splits.timers.retain(|pool, _| view.splits.of(*pool).is_some());
+
+        let is_settling = self.is_settling();
         let mut requests = Vec::new();
         for (id, split, revision) in view.splits.all() {
-            if split.stage == Stage::Dividing && !planted.has(Bug::ChildPlacedAfresh) {
+            // Without targets, parents and children stay where they are.
+            let mut suspends_placement = split.stage == Stage::Dividing;
+            if planted.has(Bug::ChildPlacedAfresh) {
+                suspends_placement = false;
+            }
+
+            if suspends_placement {
                 self.targets.remove(&id);
             }
-            let seen = self.splits.seen.entry(id).or_insert((revision, now, now));
-            if seen.0 != revision {
-                *seen = (revision, now, now);
+
+            let started = StageTimer { revision, since: now, next_poll: now };
+            let timer = self.splits.timers.entry(id).or_insert(started);
+            if timer.revision != revision {
+                *timer = started;
             }
-            if now < seen.2 || !self.settled || self.starting_until.is_some() {
+            if now < timer.next_poll || is_settling {
                 continue;
             }
-            seen.2 = now.plus_ms(if split.stage == Stage::Waiting { LOOK_MS.0 } else { LOOK_MS.1 });
-            let passed_ms = now.since(seen.1) / 1_000_000;
+            timer.next_poll =
+                now.plus_ms(if split.stage == Stage::Waiting { WAITING_POLL_MS } else { ACTIVE_POLL_MS });
+
             if planted.has(Bug::ChildrenCopiedEarly) {
                 for (pg, entry) in view.pgs_of_pool(id).filter(|_| split.stage == Stage::Waiting) {
                     self.splits.early.entry(*pg).or_insert_with(|| entry.record.clone());
                 }
             }
+
+            let passed_ms = now.since(timer.since) / NS_PER_MS;
             let Some(writes) = next_stage(view, id, split, passed_ms, planted) else { continue };
-            seen.2 = now.plus_ms(LOOK_MS.0);
+            timer.next_poll = now.plus_ms(WAITING_POLL_MS);
+
             let own = Compare::ModRevision { key: split_key(id), revision };
             let compares = vec![own, view.splits.pool_unchanged(id), view.guard()];
             requests.push(MetaRequest::Txn { compares, writes });
@@ -89,35 +117,46 @@ impl LeaderState {
         pg: PgId,
         bundle: &mut Bundle,
         planted: Planted,
-    ) -> Handled {
+    ) -> SplitOutcome {
         let Some(split) = view.splits.of(pg.pool).filter(|split| split.stage != Stage::Waiting) else {
-            return Handled::No;
+            return SplitOutcome::Unaffected;
         };
-        let Some(entry) = view.pgs().get(&pg) else { return Handled::No };
+        let Some(entry) = view.pgs().get(&pg) else { return SplitOutcome::Unaffected };
         if split.stage == Stage::Pausing {
             self.hand_overs.forget(pg);
             if entry.record.primary.is_some() {
                 bundle.add(pg, &begin_hand_over(&entry.record), entry.revision);
             }
-            return Handled::Yes;
+            return SplitOutcome::Bundled;
         }
+
         let is_divided = split.children(pg).next().is_none_or(|child| view.pgs().contains_key(&child));
         let is_removed = view.pools().get(&pg.pool).is_none_or(|pool| pool.removing);
-        if pg.index >= split.from || is_divided || is_removed || planted.has(Bug::ChildPlacedAfresh) {
-            return Handled::No;
+        if pg.index >= split.from || is_divided || is_removed {
+            return SplitOutcome::Unaffected;
         }
+        if planted.has(Bug::ChildPlacedAfresh) {
+            return SplitOutcome::Unaffected;
+        }
+
         if !bundle.pgs.is_empty() && bundle.pgs.len() + (split.to / split.from) as usize > PGS_PER_TXN {
-            return Handled::NoRoom;
+            return SplitOutcome::NoRoom;
         }
+
         let record = stopped(&entry.record);
-        let early =
-            self.splits.early.remove(&pg).map(|early| PgRecord { epoch: record.epoch, ..stopped(&early) });
+        let mut inherited = record.clone();
+        if planted.has(Bug::ChildrenCopiedEarly)
+            && let Some(early) = self.splits.early.remove(&pg)
+        {
+            inherited = PgRecord { epoch: record.epoch, ..stopped(&early) };
+        }
+
         bundle.add(pg, &record, entry.revision);
-        split
-            .children(pg)
-            .for_each(|child| bundle.add(child, early.as_ref().unwrap_or(&record), Revision(0)));
+        for child in split.children(pg) {
+            bundle.add(child, &inherited, Revision(0));
+        }
         bundle.writes.extend(inheritance(view, split, pg));
-        Handled::Yes
+        SplitOutcome::Bundled
     }
 }
 
@@ -129,28 +168,31 @@ fn next_stage(view: &View, id: PoolId, split: Split, passed_ms: u64, planted: Pl
     let Some(pool) = view.pools().get(&id).filter(is_meant) else { return over() };
     let enter = |stage, attempts| {
         tracing::info!(pool = pool.name, from = split.from, to = split.to, ?stage, "split");
-        let own = put(split_key(id), &Split { stage, attempts, ..split }).ok()?;
-        Some(vec![own, put(key::GUARD.to_owned(), &true).ok()?])
+        let own = put(split_key(id), &Split { stage, attempts, ..split });
+        vec![own, put(key::GUARD.to_owned(), &true)]
     };
+
     let retry_ms = match split.attempts {
         0 => 0,
-        attempts => (RETRY_MS.start() << (attempts - 1).min(16)).min(*RETRY_MS.end()),
+        attempts => (RETRY_MS.start() << (attempts - 1).min(DOUBLINGS_MAX)).min(*RETRY_MS.end()),
     };
-    match (split.stage, wait_of(view, pool)) {
-        (Stage::Waiting, None) if passed_ms >= retry_ms => enter(Stage::Pausing, split.attempts),
+    let mut blocker = wait_of(view, pool);
+    if planted.has(Bug::MovesBeforeCatalogues) && split.stage == Stage::Dividing {
+        blocker.take_if(|blocker| matches!(blocker, SplitBlocker::Catalogues(_)));
+    }
+
+    match (split.stage, blocker) {
+        (Stage::Waiting, None) if passed_ms >= retry_ms => Some(enter(Stage::Pausing, split.attempts)),
         (Stage::Pausing, None) => {
-            let mut writes = enter(Stage::Dividing, split.attempts)?;
-            writes.push(put(key::pool(id), &Pool { pg_count: split.to, ..pool.clone() }).ok()?);
+            let mut writes = enter(Stage::Dividing, split.attempts);
+            writes.push(put(key::pool(id), &Pool { pg_count: split.to, ..pool.clone() }));
             Some(writes)
         }
         (Stage::Pausing, Some(wait)) if !wait.is_brief() || passed_ms > PAUSE_MS + u64::from(split.from) => {
             tracing::warn!(pool = pool.name, "the pause of a split is given up: it waits for {wait}");
-            enter(Stage::Waiting, split.attempts.saturating_add(1))
+            Some(enter(Stage::Waiting, split.attempts.saturating_add(1)))
         }
         (Stage::Dividing, None) => over(),
-        (Stage::Dividing, Some(SplitBlocker::Catalogues(_))) if planted.has(Bug::MovesBeforeCatalogues) => {
-            over()
-        }
         _ => None,
     }
 }

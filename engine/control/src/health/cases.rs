@@ -4,7 +4,7 @@ use super::world::{DISK, IMAGE, NODE, NOW_MS, PG, POOL, SLICE, SLICE_BYTES, Worl
 use meta::problems::ProblemKind;
 use meta::txn::disks::PENDING_REPLACEMENT;
 use placement::layers::{self, key_of};
-use placement::losses::{VOLUME_LOSSES, Verdict};
+use placement::losses::{VOLUME_LOSSES, VolumeVerdict};
 use placement::quotas::{Account, NodeUsage, USAGE};
 use placement::stalls::{Blocker, StalledRequests, client_stalls_key};
 use placement::trouble::{self, Job, Stall};
@@ -171,7 +171,7 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
         }
         LostData => {
             add_volume(world, "fs/home", json!({}));
-            world.patch(VOLUME_LOSSES, json!({"accepted": [], "verdicts": {"2": Verdict::Damaged(3)}}));
+            world.patch(VOLUME_LOSSES, json!({"accepted": [], "verdicts": {"2": VolumeVerdict::Damaged(3)}}));
         }
         RepairUnfinished => {
             add_volume(world, "s3/main", json!({"stopped": true}));

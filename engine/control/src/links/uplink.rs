@@ -1,9 +1,16 @@
-//! The way of a node that is no voter to the metadata: one voter at a time, and another beside it while that one keeps
-//! the node waiting.
+//! The route to the metadata for a node that is no voter. It follows one voter at a time. While that one keeps the node waiting,
+//! idempotent requests are *hedged*: they go to a second voter as well.
+//!
+//! # Invariants
+//!
+//! - Every request gets exactly one reply. Until then it is either in `waiting` or in `sent`.
+//! - A request that is not idempotent is sent at most once. If its connection ends, its outcome is `Status::Unknown`.
+//! - `at` is the index of a candidate.
 
-use super::{Link, Linked};
+use super::{Link, LinkEvent};
 use crate::config::{LEASE_TTL_MS, RECONNECT_MIN_MS, Voter};
-use crate::me::NodeIdentity;
+use crate::identity::NodeIdentity;
+use reactor::invariant::{OrBug, holds};
 use reactor::session::{MetaClient, MetaEvent, Refusal};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use std::collections::{BTreeMap, VecDeque};
@@ -11,9 +18,9 @@ use wire::access::{Denial, Key};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
 use wire::{ClusterId, GroupId, NodeId, Revision, Status};
 
-/// What an uplink has to tell.
+/// What an uplink reports to its owner.
 #[derive(Debug, PartialEq)]
-pub enum UplinkOut {
+pub enum UplinkEvent {
     /// A request is answered.
     Reply(u64, MetaReply),
     /// Everything, as of a revision.
@@ -45,36 +52,51 @@ struct HedgedLink {
     since: Mono,
 }
 
-/// Whether another voter may be given a request that one has.
+/// Whether a request that one voter has may be sent to another.
 #[derive(Debug)]
-enum Repeat {
-    /// It does no harm.
-    Harmless(MetaRequest),
-    /// Another one has tried and failed; nobody is asked a third time.
-    Tried,
-    /// It could be carried out twice.
-    Never,
+enum Hedging {
+    /// The request is idempotent.
+    Allowed(MetaRequest),
+    /// A second voter has tried and failed. No third one is asked.
+    Failed,
+    /// The request could be carried out twice.
+    Forbidden,
+}
+
+/// A request that waits for a connection.
+#[derive(Debug)]
+struct WaitingRequest {
+    ticket: u64,
+    request: MetaRequest,
+    deadline: Mono,
+}
+
+/// The nodes that an uplink can follow.
+#[derive(PartialEq, Debug)]
+pub struct UplinkCandidates {
+    pub nodes: Vec<Voter>,
+    /// How many of `nodes`, from the first on, are known to vote. The others are tried when those do not answer.
+    pub voting: usize,
 }
 
 /// A node that is no voter uses one voter at a time: it watches everything there and sends its requests
 /// there.
 #[derive(Debug)]
 pub struct Uplink {
-    voters: Vec<Voter>,
-    /// How many of `voters`, from the first on, are known to vote; the others are tried when those do not answer.
-    present: usize,
+    candidates: UplinkCandidates,
+    /// The candidate after which the search for the next one begins.
     at: usize,
     link: Link,
     meta: MetaClient,
     /// When the voter last brought something of the snapshot, or was to begin.
     snapshot_at: Mono,
-    waiting: VecDeque<(u64, MetaRequest, Mono)>,
+    waiting: VecDeque<WaitingRequest>,
     /// Requests that were sent, and that no voter has answered.
-    sent: BTreeMap<u64, Repeat>,
+    sent: BTreeMap<u64, Hedging>,
     /// Since when this voter is tried.
-    tried: Option<Mono>,
-    beside: Option<HedgedLink>,
-    out: Vec<UplinkOut>,
+    trying_since: Option<Mono>,
+    hedge: Option<HedgedLink>,
+    events: Vec<UplinkEvent>,
 }
 
 /// Requests that may wait for an uplink to come up.
@@ -83,59 +105,58 @@ const WAITING_MAX: usize = 256;
 const WAITING_MS: u64 = 5_000;
 /// A voter that leaves a request unanswered for this long, in milliseconds, hangs: another one is tried.
 /// Longer than an election, short enough that a lost lease is soon replaced.
-const UNANSWERED_MS: u64 = 1_500;
+const REQUEST_TIMEOUT_MS: u64 = 1_500;
 /// A voter that keeps this node waiting for this long, in milliseconds, may be gone: another is asked as well. Longer than
 /// a busy one takes; with the time to the first unanswered renewal still 300 ms before a lease of `LEASE_TTL_MS` ends.
-const LATE_MS: u64 = 250;
-/// The same for a request that another voter has answered meanwhile: if the first one is gone its own lease is over by
-/// then, and what follows from that is not to be heard late.
-const OUTDONE_MS: u64 = LEASE_TTL_MS;
+const HEDGE_AFTER_MS: u64 = 250;
+/// The timeout of a request that the hedge has answered, in milliseconds. If the first voter is gone, its own lease is over by
+/// then, and the changes that follow from that must not arrive late.
+const HEDGED_TIMEOUT_MS: u64 = LEASE_TTL_MS;
 /// A voter that brings nothing of the snapshot for this long, in milliseconds, has none: it may be a voter no more, and
 /// follow this very node.
 const SNAPSHOT_MS: u64 = 3_000;
 /// How long after its snapshot a node that votes no more is kept, in milliseconds; voters are tried again then.
 const NON_VOTER_MS: u64 = 1_000;
-/// The same while there are requests on their way to it.
+/// How long such a node is kept while requests to it are in flight, in milliseconds.
 const NON_VOTER_BUSY_MS: u64 = 3_000;
 
 impl Uplink {
-    /// Not connected. `voters` is not empty; `start` spreads nodes over them, `newest` is what the node has seen.
+    /// `None` without voters. `start` spreads nodes over them, `newest` is what the node has seen.
     pub fn new(voters: &[Voter], start: u64, newest: Revision) -> Option<Self> {
         let at = (start % voters.len().max(1) as u64) as usize;
         Some(Self {
-            voters: voters.to_vec(),
-            present: 0,
+            candidates: UplinkCandidates { nodes: voters.to_vec(), voting: 0 },
             at,
             link: Link::new(*voters.get(at)?),
             meta: MetaClient::new(newest),
             snapshot_at: Mono(0),
             waiting: VecDeque::new(),
             sent: BTreeMap::new(),
-            tried: None,
-            beside: None,
-            out: Vec::new(),
+            trying_since: None,
+            hedge: None,
+            events: Vec::new(),
         })
     }
 
-    /// From now on this node can follow these, of whom the first `present` vote.
-    pub fn set_voters(&mut self, voters: Vec<Voter>, present: usize) {
-        if voters.is_empty() || voters == self.voters && present == self.present {
+    /// Replaces the nodes that this one can follow, unless there would be none.
+    pub fn set_candidates(&mut self, candidates: UplinkCandidates) {
+        if candidates.nodes.is_empty() || candidates == self.candidates {
             return;
         }
-        let peer = self.link.peer();
-        // Whoever does not vote is followed by the first who does. As long as these stay the same each gets its
-        // turn: those who are said to vote may be gone for good, and only the last of the others may know better.
-        let at = voters.iter().position(|voter| voter.node == peer).filter(|at| *at < present);
-        self.at = at.unwrap_or(voters.len() - 1);
-        self.voters = voters;
-        self.present = present;
+
+        // After a node that does not vote, the first voter is tried. As long as the candidates stay the same each gets its
+        // turn: those that are said to vote may be gone for good, and only the last of the others may know better.
+        let mut voters = candidates.nodes.iter().take(candidates.voting);
+        let at = voters.position(|voter| voter.node == self.link.peer());
+        self.at = at.unwrap_or(candidates.nodes.len() - 1);
+        self.candidates = candidates;
     }
 
     /// Whether this node follows one that votes no more, although voters are known. Such nodes could otherwise
     /// follow each other, in a circle of any length, and none of them would hear of anything again.
     fn follows_non_voter(&self) -> bool {
-        let mut present = self.voters.iter().take(self.present);
-        self.present > 0 && present.all(|voter| voter.node != self.link.peer())
+        let mut present = self.candidates.nodes.iter().take(self.candidates.voting);
+        self.candidates.voting > 0 && present.all(|voter| voter.node != self.link.peer())
     }
 
     /// Whom this node follows.
@@ -148,125 +169,148 @@ impl Uplink {
         self.link.is_up()
     }
 
-    /// Tries the next voter.
-    pub fn give_up(&mut self, env: &mut dyn Env) {
+    pub fn try_next_voter(&mut self, env: &mut dyn Env) {
         self.link.drop_connection(env);
     }
 
-    /// See `Link::call_with`.
-    pub fn call_with(&mut self, env: &mut dyn Env, key: Option<Key>) {
-        self.link.call_with(env, key);
-        self.beside.iter_mut().for_each(|beside| beside.link.call_with(env, key));
+    /// See `Link::set_key`.
+    pub fn set_key(&mut self, env: &mut dyn Env, key: Option<Key>) {
+        self.link.set_key(env, key);
+        if let Some(hedge) = &mut self.hedge {
+            hedge.link.set_key(env, key);
+        }
     }
 
     /// This node needs no uplink any more.
     pub fn end(mut self, env: &mut dyn Env) -> UplinkEnd {
         self.link.drop_connection(env);
-        self.leave_beside(env);
+        self.close_hedge(env);
         let unknown = MetaReply::failed(Status::Unknown);
-        let heard = self.out.into_iter().filter_map(|out| match out {
-            UplinkOut::Reply(ticket, reply) => Some((ticket, reply)),
+        let received = self.events.into_iter().filter_map(|events| match events {
+            UplinkEvent::Reply(ticket, reply) => Some((ticket, reply)),
             _ => None,
         });
+
         let sent = self.sent.into_keys().map(|ticket| (ticket, unknown.clone()));
         UplinkEnd {
-            unsent: self.waiting.into_iter().map(|(ticket, request, _)| (ticket, request)).collect(),
-            replies: heard.chain(sent).collect(),
+            unsent: self.waiting.into_iter().map(|waiting| (waiting.ticket, waiting.request)).collect(),
+            replies: received.chain(sent).collect(),
         }
     }
 
     /// Whether this connection is the uplink's.
     pub fn owns(&self, conn: ConnId) -> bool {
-        self.link.owns(conn) || self.beside.as_ref().is_some_and(|beside| beside.link.owns(conn))
+        self.link.owns(conn) || self.hedge.as_ref().is_some_and(|hedge| hedge.link.owns(conn))
     }
 
     /// The connection is established.
-    pub fn connected(&mut self, env: &mut dyn Env, me: &NodeIdentity, conn: ConnId) {
-        match &mut self.beside {
-            Some(beside) if beside.link.owns(conn) => beside.link.connected(env, me),
-            _ => self.link.connected(env, me),
+    pub fn on_connected(&mut self, env: &mut dyn Env, me: &NodeIdentity, conn: ConnId) {
+        match &mut self.hedge {
+            Some(hedge) if hedge.link.owns(conn) => hedge.link.on_connected(env, me),
+            _ => self.link.on_connected(env, me),
         }
     }
 
-    /// Housekeeping.
+    /// Enforces the deadlines.
     pub fn on_tick(&mut self, env: &mut dyn Env) {
         self.link.on_tick(env);
+
         let now = env.now();
-        while self.waiting.front().is_some_and(|(_, _, deadline)| *deadline <= now) {
-            if let Some((ticket, ..)) = self.waiting.pop_front() {
-                self.out.push(UplinkOut::Reply(ticket, MetaReply::failed(Status::NotActive)));
-            }
+        while let Some(&WaitingRequest { ticket, deadline, .. }) = self.waiting.front()
+            && deadline <= now
+        {
+            self.waiting.pop_front();
+            self.fail_request(ticket, Status::NotActive);
         }
-        // What is in flight and in `sent` no more has been answered by another.
-        let patience_ms = |ticket| if self.sent.contains_key(&ticket) { UNANSWERED_MS } else { OUTDONE_MS };
-        if self.meta.in_flight().any(|(ticket, sent)| now > sent.plus_ms(patience_ms(ticket))) {
+
+        if self.has_timed_out(now) {
             self.link.drop_connection(env);
         }
-        let watching = self.meta.is_following();
-        let silent = !watching && now > self.snapshot_at.plus_ms(SNAPSHOT_MS);
-        // It has brought what it knew. A moment between two requests is best: the outcome of one on its way
-        // would be unknown.
-        let away = watching && self.follows_non_voter() && now > self.snapshot_at.plus_ms(NON_VOTER_MS);
-        let idle = self.sent.is_empty() || now > self.snapshot_at.plus_ms(NON_VOTER_BUSY_MS);
-        if self.link.is_up() && (silent || away && idle) {
+        if self.link.is_up() && self.should_move_on(now) {
             self.link.drop_connection(env);
         }
-        self.look_beside(env);
+        self.update_hedge(env);
+    }
+
+    fn fail_request(&mut self, ticket: u64, status: Status) {
+        self.events.push(UplinkEvent::Reply(ticket, MetaReply::failed(status)));
+    }
+
+    fn has_timed_out(&self, now: Mono) -> bool {
+        // A request that is in flight but no longer in `sent` has been answered by the hedge.
+        let timeout_ms =
+            |ticket| if self.sent.contains_key(&ticket) { REQUEST_TIMEOUT_MS } else { HEDGED_TIMEOUT_MS };
+        self.meta.in_flight().any(|(ticket, sent)| now > sent.plus_ms(timeout_ms(ticket)))
+    }
+
+    /// Whether the followed node sends no snapshot, or is no voter and has sent what it knows.
+    fn should_move_on(&self, now: Mono) -> bool {
+        let has_passed = |ms| now > self.snapshot_at.plus_ms(ms);
+        if !self.meta.is_following() {
+            return has_passed(SNAPSHOT_MS);
+        }
+
+        // A moment between two requests is best: the outcome of one in flight would be unknown.
+        let grace_ms = if self.sent.is_empty() { NON_VOTER_MS } else { NON_VOTER_BUSY_MS };
+        self.follows_non_voter() && has_passed(grace_ms)
     }
 
     /// Whether the voter keeps this node waiting for what needs no disk. A transaction may take longer, and all voters
     /// would be as slow then.
     fn is_late(&self, now: Mono) -> bool {
-        let needs_disk = |ticket| matches!(self.sent.get(&ticket), Some(Repeat::Never));
-        self.meta.in_flight().any(|(ticket, sent)| now > sent.plus_ms(LATE_MS) && !needs_disk(ticket))
+        let needs_disk = |ticket| matches!(self.sent.get(&ticket), Some(Hedging::Forbidden));
+        self.meta.in_flight().any(|(ticket, sent)| now > sent.plus_ms(HEDGE_AFTER_MS) && !needs_disk(ticket))
     }
 
     /// A node's lease must not end with the voter over which it renews it: hundreds of nodes may follow one. So what
     /// may be done twice is asked of another as well, until the first answers again or is given up.
-    fn look_beside(&mut self, env: &mut dyn Env) {
+    fn update_hedge(&mut self, env: &mut dyn Env) {
         let now = env.now();
-        let tried = *self.tried.get_or_insert(now);
-        let needed = if self.link.is_up() { self.is_late(now) } else { now > tried.plus_ms(LATE_MS) };
+        let trying_since = *self.trying_since.get_or_insert(now);
+        let needed =
+            if self.link.is_up() { self.is_late(now) } else { now > trying_since.plus_ms(HEDGE_AFTER_MS) };
         if !needed {
-            return self.leave_beside(env);
+            return self.close_hedge(env);
         }
-        if let Some(beside) = &mut self.beside
-            && (beside.link.is_up() || now <= beside.since.plus_ms(LATE_MS))
+        if let Some(hedge) = &mut self.hedge
+            && (hedge.link.is_up() || now <= hedge.since.plus_ms(HEDGE_AFTER_MS))
         {
-            beside.link.on_tick(env);
+            hedge.link.on_tick(env);
             return;
         }
-        let after = self.beside.as_ref().map_or(self.link.peer(), |beside| beside.link.peer());
-        self.leave_beside(env);
-        if let Some(voter) = self.another(after) {
+
+        let after = self.hedge.as_ref().map_or(self.link.peer(), |hedge| hedge.link.peer());
+        self.close_hedge(env);
+        if let Some(voter) = self.next_hedge_voter(after) {
             let mut link = Link::new(voter);
             link.on_tick(env);
-            self.beside = Some(HedgedLink { link, meta: MetaClient::default(), since: now });
+            self.hedge = Some(HedgedLink { link, meta: MetaClient::default(), since: now });
         }
     }
 
     /// The voter that comes after `after` and is not the one this node follows. Only those that are known to vote: others
     /// would pass the request on, in the worst case to this very node.
-    fn another(&self, after: NodeId) -> Option<Voter> {
-        let known = if self.present > 0 { self.present } else { self.voters.len() };
-        let voters = self.voters.get(..known)?;
+    fn next_hedge_voter(&self, after: NodeId) -> Option<Voter> {
+        let known =
+            if self.candidates.voting > 0 { self.candidates.voting } else { self.candidates.nodes.len() };
+        let voters = self.candidates.nodes.get(..known)?;
         let next = voters.iter().position(|voter| voter.node == after).map_or(0, |at| at + 1);
         let mut others = voters.iter().cycle().skip(next).take(known);
         others.find(|voter| voter.node != self.link.peer()).copied()
     }
 
-    fn leave_beside(&mut self, env: &mut dyn Env) {
-        if let Some(mut beside) = self.beside.take() {
-            beside.link.drop_connection(env);
+    fn close_hedge(&mut self, env: &mut dyn Env) {
+        if let Some(mut hedge) = self.hedge.take() {
+            hedge.link.drop_connection(env);
         }
     }
 
-    /// Gives the other voter what may be done twice and is not answered.
-    fn ask_beside(&mut self, env: &mut dyn Env) {
-        let Some(HedgedLink { link, meta, .. }) = &mut self.beside else { return };
+    /// Sends the hedge the idempotent requests that are unanswered.
+    fn send_hedged(&mut self, env: &mut dyn Env) {
+        let Some(HedgedLink { link, meta, .. }) = &mut self.hedge else { return };
         let Some(conn) = link.ready() else { return };
         for (ticket, request) in &self.sent {
-            let Repeat::Harmless(request) = request else { continue };
+            let Hedging::Allowed(request) = request else { continue };
             if !meta.waits_for(*ticket) && !meta.ask(env, conn, *ticket, request.clone()) {
                 return;
             }
@@ -274,50 +318,52 @@ impl Uplink {
     }
 
     /// A connection has ended: the next voter is tried, one that is connected first.
-    pub fn closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {
-        if let Some(beside) = self.beside.as_mut().filter(|beside| beside.link.owns(conn)) {
-            beside.link.closed(env, reason);
-            beside.meta.closed();
+    pub fn on_closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {
+        if let Some(hedge) = self.hedge.as_mut().filter(|hedge| hedge.link.owns(conn)) {
+            hedge.link.on_closed(env, reason);
+            hedge.meta.closed();
             return;
         }
-        self.link.closed(env, reason);
-        if self.beside.as_ref().is_some_and(|beside| beside.link.is_up()) {
-            return self.change_over(env);
+
+        self.link.on_closed(env, reason);
+        if self.hedge.as_ref().is_some_and(|hedge| hedge.link.is_up()) {
+            return self.promote_hedge(env);
         }
-        self.at = (self.at + 1) % self.voters.len().max(1);
-        if let Some(voter) = self.voters.get(self.at) {
+
+        self.at = (self.at + 1) % self.candidates.nodes.len().max(1);
+        if let Some(voter) = self.candidates.nodes.get(self.at).or_bug() {
             // Shorter than a tick, and each process has its own ticks: nodes do not come in step here.
             self.link.move_to(*voter, env.now().plus_ms(RECONNECT_MIN_MS));
         }
-        self.forget(env.now(), &MetaClient::default());
+        self.transfer_requests(env.now(), &MetaClient::default());
     }
 
-    /// From now on this node follows the voter that was asked beside the other.
-    fn change_over(&mut self, env: &mut dyn Env) {
-        let Some(beside) = self.beside.take() else { return };
+    /// From now on this node follows the hedge's voter.
+    fn promote_hedge(&mut self, env: &mut dyn Env) {
+        let Some(hedge) = self.hedge.take().or_bug() else { return };
         self.link.drop_connection(env);
-        self.link = beside.link;
+        self.link = hedge.link;
         let peer = self.link.peer();
-        self.at = self.voters.iter().position(|voter| voter.node == peer).unwrap_or(self.at);
-        self.forget(env.now(), &beside.meta);
-        self.begin(env);
+        self.at = self.candidates.nodes.iter().position(|voter| voter.node == peer).unwrap_or(self.at);
+        self.transfer_requests(env.now(), &hedge.meta);
+        self.subscribe(env);
     }
 
     /// Another voter takes the place of the one before. It has the requests that `next` waits for.
-    fn forget(&mut self, now: Mono, next: &MetaClient) {
-        self.tried = Some(now);
+    fn transfer_requests(&mut self, now: Mono, next: &MetaClient) {
+        self.trying_since = Some(now);
         self.meta.closed();
         for (ticket, request) in std::mem::take(&mut self.sent) {
             if next.waits_for(ticket) {
                 self.sent.insert(ticket, request);
                 self.meta.wait_for(ticket, now);
             } else {
-                self.out.push(UplinkOut::Reply(ticket, MetaReply::failed(Status::Unknown)));
+                self.fail_request(ticket, Status::Unknown);
             }
         }
     }
 
-    fn begin(&mut self, env: &mut dyn Env) {
+    fn subscribe(&mut self, env: &mut dyn Env) {
         self.snapshot_at = env.now();
         if let Some(conn) = self.link.ready() {
             self.meta.subscribe(env, conn, &["/".to_owned()]);
@@ -326,58 +372,66 @@ impl Uplink {
     }
 
     /// A frame arrived.
-    pub fn frame(&mut self, env: &mut dyn Env, me: &NodeIdentity, conn: ConnId, frame: &Frame) {
-        if let Some(beside) = self.beside.as_mut().filter(|beside| beside.link.owns(conn)) {
-            match beside.link.frame(env, me, frame) {
-                Linked::Up if !self.link.is_up() => self.change_over(env),
-                Linked::Up => self.ask_beside(env),
-                Linked::Message(msg) => {
-                    if let MetaEvent::Reply(ticket, reply) = beside.meta.take(msg) {
-                        self.beside_answers(ticket, reply);
+    pub fn on_frame(&mut self, env: &mut dyn Env, me: &NodeIdentity, conn: ConnId, frame: &Frame) {
+        if let Some(hedge) = self.hedge.as_mut().filter(|hedge| hedge.link.owns(conn)) {
+            match hedge.link.on_frame(env, me, frame) {
+                LinkEvent::Up if !self.link.is_up() => self.promote_hedge(env),
+                LinkEvent::Up => self.send_hedged(env),
+                LinkEvent::Message(msg) => {
+                    if let MetaEvent::Reply(ticket, reply) = hedge.meta.take(msg) {
+                        self.on_hedge_reply(ticket, reply);
                     }
                 }
-                _ => {}
+                // A hedge that does not come up is replaced by `update_hedge`.
+                LinkEvent::Refused(_) | LinkEvent::Nothing => {}
             }
             return;
         }
-        match self.link.frame(env, me, frame) {
-            Linked::Up => self.begin(env),
-            Linked::Message(msg) => self.on_message(env, msg),
-            Linked::Refused(Refusal::OtherCluster(theirs)) => self.out.push(UplinkOut::OtherCluster(theirs)),
-            Linked::Refused(Refusal::Denied(why, _)) => {
-                self.out.push(UplinkOut::Denied(self.link.peer(), why))
+
+        match self.link.on_frame(env, me, frame) {
+            LinkEvent::Up => self.subscribe(env),
+            LinkEvent::Message(msg) => self.on_message(env, msg),
+            LinkEvent::Refused(Refusal::OtherCluster(theirs)) => {
+                self.events.push(UplinkEvent::OtherCluster(theirs))
             }
-            Linked::Refused(Refusal::OtherGroup(theirs)) => {
-                self.out.push(UplinkOut::OtherGroup(self.link.peer(), theirs));
+            LinkEvent::Refused(Refusal::Denied(why, _)) => {
+                self.events.push(UplinkEvent::Denied(self.link.peer(), why))
             }
-            _ => {}
+            LinkEvent::Refused(Refusal::OtherGroup(theirs)) => {
+                self.events.push(UplinkEvent::OtherGroup(self.link.peer(), theirs));
+            }
+            // After any refusal the connection ends, and the next voter is tried.
+            LinkEvent::Refused(_) | LinkEvent::Nothing => {}
         }
     }
 
-    fn beside_answers(&mut self, ticket: u64, reply: MetaReply) {
+    fn on_hedge_reply(&mut self, ticket: u64, reply: MetaReply) {
         if matches!(reply, MetaReply::Failed { .. }) {
-            // The first one may do better.
+            // The first voter may still succeed.
             if let Some(request) = self.sent.get_mut(&ticket) {
-                *request = Repeat::Tried;
+                *request = Hedging::Failed;
             }
         } else if self.sent.remove(&ticket).is_some() {
-            self.out.push(UplinkOut::Reply(ticket, reply));
+            self.events.push(UplinkEvent::Reply(ticket, reply));
         }
     }
 
     fn on_message(&mut self, env: &mut dyn Env, msg: ControlMsg) {
         match self.meta.take(msg) {
             MetaEvent::Reply(ticket, reply) if self.sent.remove(&ticket).is_some() => {
-                self.out.push(UplinkOut::Reply(ticket, reply));
+                self.events.push(UplinkEvent::Reply(ticket, reply));
             }
             MetaEvent::Part => self.snapshot_at = env.now(),
             MetaEvent::Snapshot(revision, items) => {
                 self.snapshot_at = env.now();
-                self.out.push(UplinkOut::Snapshot(revision, items));
+                self.events.push(UplinkEvent::Snapshot(revision, items));
             }
-            MetaEvent::Changes(revision, changes) => self.out.push(UplinkOut::Changes(revision, changes)),
-            // Another voter, or this one when it has caught up.
+            MetaEvent::Changes(revision, changes) => {
+                self.events.push(UplinkEvent::Changes(revision, changes))
+            }
+            // Another voter is tried, or this one again when it has caught up.
             MetaEvent::Stale | MetaEvent::Broken => self.link.drop_connection(env),
+            // Among the rest are replies that the hedge has already delivered.
             _ => {}
         }
     }
@@ -385,39 +439,40 @@ impl Uplink {
     /// Sends a request to the voter; exactly one answer follows.
     pub fn submit(&mut self, env: &mut dyn Env, ticket: u64, request: MetaRequest) {
         if self.waiting.len() >= WAITING_MAX {
-            self.out.push(UplinkOut::Reply(ticket, MetaReply::failed(Status::Busy)));
+            self.fail_request(ticket, Status::Busy);
             return;
         }
-        self.waiting.push_back((ticket, request, env.now().plus_ms(WAITING_MS)));
+        self.waiting.push_back(WaitingRequest { ticket, request, deadline: env.now().plus_ms(WAITING_MS) });
         self.flush(env);
     }
 
     fn flush(&mut self, env: &mut dyn Env) {
         while let Some(conn) = self.link.ready() {
-            let Some((ticket, request, _)) = self.waiting.pop_front() else { break };
-            let again =
-                if may_be_repeated(&request) { Repeat::Harmless(request.clone()) } else { Repeat::Never };
+            let Some(WaitingRequest { ticket, request, .. }) = self.waiting.pop_front() else { break };
+            let hedging =
+                if is_idempotent(&request) { Hedging::Allowed(request.clone()) } else { Hedging::Forbidden };
             if self.meta.ask(env, conn, ticket, request) {
-                self.sent.insert(ticket, again);
+                let previous = self.sent.insert(ticket, hedging);
+                holds(previous.is_none());
             } else {
-                self.out.push(UplinkOut::Reply(ticket, MetaReply::failed(Status::Busy)));
+                self.fail_request(ticket, Status::Busy);
             }
         }
-        self.ask_beside(env);
+        self.send_hedged(env);
     }
 
     /// Tells the voter that a node refused a connection.
-    pub fn refused(&self, env: &mut dyn Env, node: NodeId) {
+    pub fn report_unreachable(&self, env: &mut dyn Env, node: NodeId) {
         self.link.send(env, &ControlMsg::Refused { node });
     }
 
-    /// What has happened.
-    pub fn take(&mut self) -> Vec<UplinkOut> {
-        std::mem::take(&mut self.out)
+    /// The events since the last call.
+    pub fn take_events(&mut self) -> Vec<UplinkEvent> {
+        std::mem::take(&mut self.events)
     }
 }
 
 /// Whether a request does no harm when it is carried out twice.
-fn may_be_repeated(request: &MetaRequest) -> bool {
+fn is_idempotent(request: &MetaRequest) -> bool {
     matches!(request, MetaRequest::LeaseKeep { .. } | MetaRequest::Range { .. })
 }

@@ -96,6 +96,7 @@ impl Backup {
             let last = self.all::<Image>(key::IMAGES).pop();
             next.image = last.map_or(ImageId(0), |last| ImageId(last.id.0 + 1));
         }
+
         let Some(Restored { known_below, new_pools, source, .. }) = self.restored() else {
             return Horizon { known_below: next, new_from: next, next };
         };

@@ -22,8 +22,10 @@ use wire::access::{Clients, Policy};
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{Epoch, GroupId, NodeId, Revision};
 
-/// Keys changed in one transaction, and their bytes: with `/restored` and the comparisons below the store's bounds.
-const TXN_MAX: (usize, usize) = (500, 96 << 10);
+/// Keys changed in one transaction. With `/restored` and the comparisons, this and the next stay below the store's bounds.
+const TXN_KEYS_MAX: usize = 500;
+/// Bytes of keys and values in one transaction.
+const TXN_BYTES_MAX: usize = 96 << 10;
 
 /// The newest state of the metadata that a node has found on its disks.
 #[derive(PartialEq, Eq, Debug)]
@@ -69,7 +71,8 @@ impl Catalogue {
 
     /// The epoch above which objects were written under an older state than the one that is believed now.
     fn fork(&self, source: &Source) -> Option<Epoch> {
-        let (believed, own) = (&source.age.basis, &self.age.basis);
+        let believed = &source.age.basis;
+        let own = &self.age.basis;
         let epoch = self.began_above.filter(|_| believed.is_after(own) && believed.digest != own.digest)?;
         source.forked_above.is_none_or(|known| epoch < known).then_some(epoch)
     }
@@ -88,8 +91,9 @@ impl Catalogue {
             compares: vec![Compare::ModRevision { key: RESTORED.into(), revision }],
             writes: Vec::new(),
         };
+
         let restored = if self.age.is_newer_than(&source.age) && !is_outdone {
-            self.take(view, node, &copy(), &mut txn)?
+            self.add_difference(view, node, &copy(), &mut txn)?
         } else {
             let source = Source { forked_above: Some(self.fork(source)?), ..source.clone() };
             Restored { source: Some(source), ..restored.clone() }
@@ -102,8 +106,8 @@ impl Catalogue {
         Some(MetaRequest::Txn { compares: txn.compares, writes: txn.writes })
     }
 
-    /// Adds as much of the difference as fits; what `/restored` is to be with that.
-    fn take(&self, view: &View, node: NodeId, copy: &MetaCopy, txn: &mut Txn) -> Option<Restored> {
+    /// Adds as much of the difference as fits, and returns the value of `/restored` that goes with it.
+    fn add_difference(&self, view: &View, node: NodeId, copy: &MetaCopy, txn: &mut Txn) -> Option<Restored> {
         let now = Backup::of(copy, 0)?;
         let mut restored = now.restored()?;
         let mut source = restored.source.take()?;
@@ -113,7 +117,8 @@ impl Catalogue {
         keep_registered(view, &now, &mut keys);
 
         // Numbers that were given out since the restore stay valid, unless this catalogue has reached them.
-        let (mut next, reached) = (now.next(), self.backup.next());
+        let mut next = now.next();
+        let reached = self.backup.next();
         let above = far_above(reached);
         if reached.pool > restored.new_pools {
             restored.new_pools = above.pool;
@@ -130,10 +135,12 @@ impl Catalogue {
         let gone = now.keys.keys().filter(|key| !keys.contains_key(*key) && !stays(key));
         let changed = keys.iter().filter(|(key, value)| now.keys.get(*key) != Some(value));
         let changes = gone.map(|key| (key, None)).chain(changed.map(|(key, value)| (key, Some(value))));
+
         let mut bytes = 0;
         for (key, value) in changes {
+            // The key stands in the comparison and in the write.
             bytes += 2 * key.len() + value.map_or(0, String::len);
-            if txn.writes.len() >= TXN_MAX.0 || bytes > TXN_MAX.1 && !txn.writes.is_empty() {
+            if txn.writes.len() >= TXN_KEYS_MAX || bytes > TXN_BYTES_MAX && !txn.writes.is_empty() {
                 source.taking = Some((node, self.age.clone()));
                 return Some(Restored { source: Some(source), ..restored });
             }
@@ -150,7 +157,8 @@ impl Catalogue {
         if source.file.is_none() {
             restored.from = format!("the disks of node {node}, as of {made}");
         }
-        (restored.of_ms, restored.known_below) = (self.backup.at_ms, self.backup.horizon().known_below);
+        restored.of_ms = self.backup.at_ms;
+        restored.known_below = self.backup.horizon().known_below;
         restored.doubts.clear();
         restored.add_doubts(doubts);
         Some(Restored { source: Some(Source { age: self.age.clone(), taking: None, ..source }), ..restored })
@@ -168,6 +176,7 @@ fn keep_registered(view: &View, now: &Backup, keys: &mut BTreeMap<String, String
                 keys.entry(traits).or_insert_with(|| value.clone());
             }
         }
+
         for disk in view.disks_of(*node).map(key::disk) {
             let Some(mut record) = now.get::<DiskRecord>(&disk) else { continue };
             let known = keys.get(&disk).and_then(|value| serde_json::from_str::<DiskRecord>(value).ok());

@@ -1,4 +1,4 @@
-//! The node's part: its slices are gone over by their cores, and what they hold is written down for everybody.
+//! The node's part: the data cores count what its slices hold, and the result is recorded for all nodes.
 
 use super::Catalogue;
 use crate::view::View;
@@ -12,33 +12,87 @@ use wire::shard::{Code, Position};
 use wire::{ImageId, Layer, NodeId, OBJECT_BYTES, PoolId, SliceId};
 
 /// Time between two polls, in milliseconds: each goes over all that was counted.
-pub(crate) const LOOK_MS: u64 = 100;
+const POLL_MS: u64 = 100;
 /// Images in one record that no other knows, some 50 bytes each. Further ones follow when these have records.
 pub(super) const IMAGES_MAX: usize = 1_000;
 
+/// Time after which a core that has not answered is asked again, in milliseconds.
+const RESEND_MS: u64 = 5_000;
+
 #[derive(Default)]
 pub struct Inventories {
-    pub(crate) counted: BTreeMap<SliceId, SliceInventory>,
-    pub(crate) asked: BTreeMap<SliceId, Mono>,
-    /// The pools that were asked about, with their numbers of placement groups.
-    pub(crate) pools: BTreeMap<PoolId, u32>,
-    pub(crate) catalogue: Option<Arc<Catalogue>>,
+    counted: BTreeMap<SliceId, SliceInventory>,
+    /// When each count was requested that has not arrived yet.
+    requested: BTreeMap<SliceId, Mono>,
+    /// The pools that the counts are for, with their numbers of placement groups.
+    pools: BTreeMap<PoolId, u32>,
+    /// The newest catalogue on the node's disks.
+    catalogue: Option<Arc<Catalogue>>,
     pub(crate) in_flight: bool,
-    pub(crate) next_look: Mono,
+    next_poll: Mono,
 }
 
 impl Inventories {
-    /// A core has gone over a slice.
-    pub(crate) fn counted(&mut self, slice: SliceId, inventory: SliceInventory) {
-        self.asked.remove(&slice);
-        self.counted.insert(slice, inventory);
-        self.next_look = Mono(0);
+    pub(crate) fn is_due(&self, now: Mono) -> bool {
+        now >= self.next_poll
     }
 
-    /// A transaction has been answered; one that failed is planned again from what the view says then.
+    pub(crate) fn begin_pass(&mut self, now: Mono) {
+        self.next_poll = now.plus_ms(POLL_MS);
+    }
+
+    /// Frees everything, as the metadata needs no confirmation.
+    pub(crate) fn reset(&mut self) {
+        *self = Self { next_poll: self.next_poll, ..Self::default() };
+    }
+
+    pub(crate) fn catalogue(&self) -> Option<&Catalogue> {
+        self.catalogue.as_deref()
+    }
+
+    pub(crate) fn offer_catalogue(&mut self, offered: Arc<Catalogue>) {
+        self.catalogue = Some(Catalogue::newer(self.catalogue.take(), offered));
+    }
+
+    pub(crate) fn counted(&self) -> &BTreeMap<SliceId, SliceInventory> {
+        &self.counted
+    }
+
+    pub(crate) fn forget_counts(&mut self) {
+        self.counted.clear();
+    }
+
+    /// All slices are counted again if the pools have changed.
+    pub(crate) fn set_pools(&mut self, pools: &BTreeMap<PoolId, u32>) {
+        if *pools != self.pools {
+            self.pools.clone_from(pools);
+            self.counted.clear();
+            self.requested.clear();
+        }
+    }
+
+    pub(crate) fn needs_count(&self, slice: SliceId, now: Mono) -> bool {
+        let covers_pools =
+            |inventory: &SliceInventory| self.pools.keys().all(|pool| inventory.pgs.contains_key(pool));
+        let is_counted = self.counted.get(&slice).is_some_and(covers_pools);
+        let is_requested = self.requested.get(&slice).is_some_and(|at| now < at.plus_ms(RESEND_MS));
+        !is_counted && !is_requested
+    }
+
+    pub(crate) fn on_requested(&mut self, slice: SliceId, now: Mono) {
+        self.requested.insert(slice, now);
+    }
+
+    pub(crate) fn on_counted(&mut self, slice: SliceId, inventory: SliceInventory) {
+        self.requested.remove(&slice);
+        self.counted.insert(slice, inventory);
+        self.next_poll = Mono(0);
+    }
+
+    /// A transaction that has failed is planned again from what the view says then.
     pub(crate) fn on_reply(&mut self, now: Mono) {
         self.in_flight = false;
-        self.next_look = now.plus_ms(LOOK_MS / 2);
+        self.next_poll = now.plus_ms(POLL_MS / 2);
     }
 }
 
@@ -59,10 +113,13 @@ pub(super) fn recorded(view: &View, image: ImageId) -> Option<(u64, Layer)> {
 fn unexplained(
     view: &View,
     restored: &Restored,
-    (inventory, catalogue): (&SliceInventory, Option<&Catalogue>),
-    (pool, image): (PoolId, ImageId),
+    inventory: &SliceInventory,
+    catalogue: Option<&Catalogue>,
+    pool: PoolId,
+    image: ImageId,
 ) -> Option<HeldImage> {
-    let (id, layer) = (image.base(), image.layer());
+    let id = image.base();
+    let layer = image.layer();
     let end_of =
         |counts: &BTreeMap<_, u64>| counts.get(&(pool, image)).map_or(0, |count| count * OBJECT_BYTES as u64);
     let Some((end, top)) = recorded(view, id) else {
@@ -72,6 +129,7 @@ fn unexplained(
             bytes: end_of(&inventory.images),
         });
     };
+
     // Data past the end shows growth, unless it is from before a rollback or a shrink. This node may have missed the shrink.
     let bytes = end_of(&inventory.data);
     let covers = |record: &Image| {
@@ -112,12 +170,15 @@ pub(crate) fn held(
         .codes
         .iter()
         .filter(|(pool, _)| is_new(**pool) || **pool < restored.new_pools && has_record(**pool));
+
     let layers = inventory.images.keys().filter(|(pool, _)| *pool < restored.new_pools && has_record(*pool));
-    let mut images: Vec<HeldImage> =
-        layers.filter_map(|layer| unexplained(view, restored, (inventory, catalogue), *layer)).collect();
+    let mut images: Vec<HeldImage> = layers
+        .filter_map(|&(pool, image)| unexplained(view, restored, inventory, catalogue, pool, image))
+        .collect();
     // Base layers first: `settle` tells a clone by its having none.
     images.sort_by_key(|shown| shown.image);
     images.truncate(IMAGES_MAX);
+
     let fork = restored.source.as_ref().and_then(|source| source.forked_above);
     let forked = inventory.epochs.iter().filter(|(image, epoch)| {
         **image < restored.known_below.image && fork.is_some_and(|fork| **epoch > fork)

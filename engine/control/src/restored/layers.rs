@@ -67,9 +67,11 @@ pub fn spares(backup: &Backup) -> Vec<Spare> {
         .map(|parent| (parent.image, parent.layer))
         .collect();
     let mut snapshots = Vec::new();
+
     for record in &records {
         let mut own: Vec<Snapshot> = backup.all(&key_of(layers::SNAPSHOTS, record.image));
         own.retain(|snapshot| !snapshot.hidden);
+
         // The one closest to the head stays: it keeps writes out of the layers of the others.
         own.sort_by_key(|snapshot| record.head.fork_with(&snapshot.lineage));
         own.pop();
@@ -80,6 +82,7 @@ pub fn spares(backup: &Backup) -> Vec<Spare> {
     snapshots.sort_by_key(|snapshot| {
         std::cmp::Reverse((snapshot.protected, snapshot.period_s.is_none(), snapshot.created_ms))
     });
+
     let options = backup
         .all::<ImageOptions>(layers::OPTIONS)
         .into_iter()
@@ -119,7 +122,8 @@ fn interleave_tenants(backup: &Backup, spares: impl Iterator<Item = Spare>) -> V
 
 /// Without these records, and with a note of them.
 pub fn without(backup: &Backup, spares: &[Spare]) -> Backup {
-    let (mut part, mut missing) = (backup.clone(), left_out(backup));
+    let mut part = backup.clone();
+    let mut missing = left_out(backup);
     for spare in spares {
         part.keys.remove(&key_of_spare(*spare));
         missing.insert(*spare);

@@ -11,7 +11,6 @@ pub(crate) use meta::restored::record_json;
 use placement::layers::{self, ImageOptions, Layers, Lineage, Snapshot, Stage, key_of};
 use placement::restored::{Damage, Doubt, Known};
 use placement::{Image, ImageState, Pool, files, key};
-
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, Layer};
 
@@ -29,7 +28,7 @@ pub(super) const MERGED: [&str; 10] = [
     LEFT_OUT,
 ];
 
-/// The result.
+/// The merged keys, and a summary of them.
 #[derive(Default)]
 pub(super) struct Merged {
     pub keys: BTreeMap<String, String>,
@@ -58,7 +57,7 @@ fn claim(taken: &mut BTreeSet<String>, name: &mut String, number: u64) {
 
 /// All that one state has of an image. A removed image has no `image`, and `layers` while clones need it.
 #[derive(Clone, Default)]
-struct Records {
+struct ImageRecords {
     image: Option<Image>,
     layers: Option<Layers>,
     snapshots: BTreeMap<Layer, Snapshot>,
@@ -67,7 +66,7 @@ struct Records {
     doubt: Option<Doubt>,
 }
 
-impl Records {
+impl ImageRecords {
     fn read(backup: &Backup) -> BTreeMap<ImageId, Self> {
         let mut all: BTreeMap<ImageId, Self> = BTreeMap::new();
         for image in backup.all::<Image>(key::IMAGES) {
@@ -75,17 +74,21 @@ impl Records {
             own.flattening = backup.get(&key_of(layers::FLATTENING, image.id));
             own.image = Some(image);
         }
+
         for record in backup.all::<Layers>(layers::LAYERS) {
             let own = all.entry(record.image).or_default();
             own.layers = Some(record);
         }
+
         for snapshot in backup.all::<Snapshot>(layers::SNAPSHOTS) {
             all.entry(snapshot.image).or_default().snapshots.insert(snapshot.lineage.layer, snapshot);
         }
+
         for options in backup.all::<ImageOptions>(layers::OPTIONS) {
             let own = all.entry(options.image).or_default();
             own.options = Some(options);
         }
+
         for (image, doubt) in backup.restored().into_iter().flat_map(|restored| restored.doubts) {
             all.entry(image).or_default().doubt = Some(doubt);
         }
@@ -106,11 +109,13 @@ impl Records {
             && older.layers.is_some()
             && (self.image.is_some() || !self.snapshots.is_empty())
         {
-            (self.layers, self.doubt) = (older.layers.clone(), Some(Doubt::OlderRecords));
+            self.layers = older.layers.clone();
+            self.doubt = Some(Doubt::OlderRecords);
             if self.snapshots.is_empty() {
                 self.snapshots = older.snapshots.clone();
             }
         }
+
         // Any other snapshot that only the older state has was removed, and its blocks may be gone.
         let left_out = older.snapshots.iter().filter(|(layer, _)| missing.contains(&(id, Some(**layer))));
         let visible = self.snapshots.values().filter(|snapshot| !snapshot.hidden);
@@ -119,6 +124,7 @@ impl Records {
             claim(&mut taken, &mut snapshot.name, layer.0.into());
             self.snapshots.insert(layer, snapshot);
         }
+
         if self.options.is_none() && self.image.is_some() {
             // Options that are older than the image's record must not have it expire, or undo an import or a move.
             self.options = older.options.clone().map(|options| ImageOptions {
@@ -147,6 +153,7 @@ impl Records {
             shrinking_from: None,
             ..image.clone()
         });
+
         self.options = older.options.as_ref().map(|options| ImageOptions {
             image: image.id,
             labels: options.labels.clone(),
@@ -154,6 +161,7 @@ impl Records {
         });
         if self.layers.is_none() && self.snapshots.is_empty() {
             self.layers = older.layers.clone().map(|record| Layers { parent: None, ..record });
+
             // They are listed so that a person sees what is lost. No clone may read one.
             self.snapshots = older.snapshots.clone();
             self.snapshots.retain(|layer, snapshot| !snapshot.hidden && !is_parent(*layer));
@@ -171,6 +179,7 @@ impl Records {
                 ..Layers::default()
             });
         }
+
         if let Some(record) = self.layers.as_mut().filter(|record| record.head.layer <= *top) {
             record.head = Lineage { layer: Layer(top.0 + 1), gaps: snapshot.lineage.gaps.clone() };
             self.doubt = Some(Doubt::OlderRecords);
@@ -182,14 +191,16 @@ impl Records {
         let Some(image) = &mut self.image else { return };
         match (image.damaged, is_parentless) {
             (None, true) if image.state() != ImageState::Removing => {
-                (image.damaged, image.removing, image.importing) = (Some(Damage::NoParent), true, false);
+                image.damaged = Some(Damage::NoParent);
+                image.removing = true;
+                image.importing = false;
                 self.flattening = None;
             }
             (Some(Damage::NoParent), false) => {
                 let receiving = self.options.as_ref().and_then(|options| options.receiving.as_ref());
                 image.importing = receiving.is_some_and(|import| matches!(import.stage, Stage::Changing(_)));
-                (image.damaged, image.removing) =
-                    (None, image.importing || image.name.starts_with(layers::TRASH));
+                image.damaged = None;
+                image.removing = image.importing || image.name.starts_with(layers::TRASH);
             }
             _ => {}
         }
@@ -199,6 +210,7 @@ impl Records {
         let keys = &mut merged.keys;
         for snapshot in self.snapshots.values() {
             keys.insert(snapshot.key(), record_json(snapshot));
+
             // What an import has set aside has a slash in its name, and must not be opened.
             if !snapshot.hidden && !snapshot.name.contains('/') {
                 keys.insert(
@@ -207,6 +219,7 @@ impl Records {
                 );
             }
         }
+
         if let Some(mut record) = self.layers {
             record.snapshots = self.snapshots.len() as u32;
             record.former_name.take_if(|_| self.image.is_some());
@@ -224,26 +237,28 @@ impl Records {
 }
 
 /// The numbers from which on pools and images of `older` were created where `newer` could not hear of them.
-fn unheard_from(newer: &Backup, older: &Backup) -> Option<Known> {
+fn unknown_from(newer: &Backup, older: &Backup) -> Option<Known> {
     let descends =
         newer.group.as_ref().zip(older.group.as_ref()).is_some_and(|(new, old)| new.owns(old.identity));
     older.restored().filter(|_| !descends).map(|_| older.horizon().new_from)
 }
 
 fn pools(newer: &Backup, older: Option<&Backup>, wanted: Known) -> Vec<Pool> {
-    let (horizon, mut all) = (newer.horizon(), newer.all::<Pool>(key::POOLS));
+    let horizon = newer.horizon();
+    let mut all = newer.all::<Pool>(key::POOLS);
     if let Some(older) = older {
         let is_guess = |pool: &Pool| {
             !horizon.has_pool(pool.id) && spare_names(pool.id.0.into()).take(1).any(|name| name == pool.name)
         };
         all.retain(|pool| !is_guess(pool) || older.get::<Pool>(&key::pool(pool.id)).is_none());
-        let (present, unheard) =
-            (BTreeSet::from_iter(all.iter().map(|pool| pool.id)), unheard_from(newer, older));
+        let present = BTreeSet::from_iter(all.iter().map(|pool| pool.id));
+        let created_apart = unknown_from(newer, older);
         let stays = |pool: &Pool| {
             pool.id < wanted.pool
                 || !horizon.has_pool(pool.id)
-                || unheard.is_some_and(|from| pool.id >= from.pool)
+                || created_apart.is_some_and(|from| pool.id >= from.pool)
         };
+
         all.extend(
             older
                 .all::<Pool>(key::POOLS)
@@ -251,28 +266,35 @@ fn pools(newer: &Backup, older: Option<&Backup>, wanted: Known) -> Vec<Pool> {
                 .filter(|pool| !present.contains(&pool.id) && stays(pool)),
         );
     }
+
     let mut taken = BTreeSet::new();
-    all.iter_mut().for_each(|pool| claim(&mut taken, &mut pool.name, pool.id.0.into()));
+    for pool in &mut all {
+        claim(&mut taken, &mut pool.name, pool.id.0.into());
+    }
     all.sort_by_key(|pool| pool.id);
     all
 }
 
 /// Adds to `all`, the records of `newer`, what `older` has to add.
-fn add_older(all: &mut BTreeMap<ImageId, Records>, newer: &Backup, older: &Backup, wanted: Known) {
-    let (horizon, unheard) = (newer.horizon(), unheard_from(newer, older));
-    let (missing, named) = (left_out(newer), newer.names_without_record());
-    let older_records = Records::read(older);
+fn add_older(all: &mut BTreeMap<ImageId, ImageRecords>, newer: &Backup, older: &Backup, wanted: Known) {
+    let horizon = newer.horizon();
+    let created_apart = unknown_from(newer, older);
+    let missing = left_out(newer);
+    let named = newer.names_without_record();
+    let older_records = ImageRecords::read(older);
     let unknown = older_records.iter().filter(|(id, _)| !horizon.has_image(**id)).map(|(_, old)| old);
     let parents = all.values().chain(unknown).filter_map(|own| own.layers.as_ref()?.parent);
     let parents: BTreeSet<(ImageId, Layer)> = parents.map(|parent| (parent.image, parent.layer)).collect();
+
     for (id, old) in older_records {
-        let (own, is_known) = (all.entry(id).or_default(), horizon.has_image(id));
+        let own = all.entry(id).or_default();
+        let is_known = horizon.has_image(id);
         let has_none = own.image.is_none() && own.layers.is_none();
-        if has_none && unheard.is_some_and(|from| id >= from.image) {
+        if has_none && created_apart.is_some_and(|from| id >= from.image) {
             *own = old;
         } else if has_none && !is_known || own.are_guessed(is_known) && old.image.is_some() {
             // It may have been changed or removed since, and nothing tells.
-            *own = Records { doubt: old.doubt.or(Some(Doubt::OlderRecords)), ..old };
+            *own = ImageRecords { doubt: old.doubt.or(Some(Doubt::OlderRecords)), ..old };
         } else if let Some(image) = &own.image {
             // Restores without catalogues can give one number to two images.
             if old.image.as_ref().is_none_or(|old| old.created_ms == image.created_ms) {
@@ -297,7 +319,8 @@ pub(super) fn merge(newer: &Backup, older: Option<&Backup>, wanted: Known) -> Me
         merged.keys.insert(key::pool(pool.id), record_json(pool));
         merged.keys.insert(key::pool_name(&pool.name), record_json(&pool.id));
     }
-    let mut all = Records::read(newer);
+
+    let mut all = ImageRecords::read(newer);
     let recorded: BTreeSet<ImageId> =
         all.iter().filter(|(_, own)| own.image.is_some()).map(|(id, _)| *id).collect();
     if let Some(older) = older {
@@ -315,10 +338,13 @@ pub(super) fn merge(newer: &Backup, older: Option<&Backup>, wanted: Known) -> Me
             }
         }
     }
+
     // Where two images have one name, that of the newer state keeps it.
     let mut images: Vec<&mut Image> = all.values_mut().filter_map(|own| own.image.as_mut()).collect();
     images.sort_by_key(|image| (!recorded.contains(&image.id), image.damaged.is_some()));
-    images.into_iter().for_each(|image| claim(&mut taken, &mut image.name, image.id.0));
+    for image in images {
+        claim(&mut taken, &mut image.name, image.id.0);
+    }
 
     // A parent has a lower number than its clones.
     let mut readable = BTreeSet::new();

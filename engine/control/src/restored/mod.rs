@@ -28,9 +28,9 @@ mod text;
 pub use backup::{Backup, newest_of};
 pub use catalogue::Catalogue;
 pub use inventory::Inventories;
-pub(crate) use inventory::{LOOK_MS, held};
+pub(crate) use inventory::held;
 pub use layers::{Spare, spares, without};
-pub(crate) use merge::record_json;
+
 pub use meta::restored::{
     ConfirmBlocker, LEFT_OUT, OmittedRecords, PendingRestore, confirm, reads_confirm, unheard,
 };

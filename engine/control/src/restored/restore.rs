@@ -19,7 +19,7 @@ use wire::{GroupId, ImageId, PoolId, Revision};
 /// How far above the numbers in any backup new ones begin, so that nothing gets a number that a disk knows which no backup
 /// has seen.
 const NUMBERS_GAP: u32 = 1 << 16;
-/// The same for revisions: nobody who has watched the metadata before shall take it for older.
+/// How far above any backup revisions begin, so that nobody who has watched the metadata before takes it for older.
 const REVISIONS_GAP: u64 = 1 << 20;
 /// Former groups that a group remembers as its own: as many as it was restored times.
 const SUCCEEDS_MAX: usize = 64;
@@ -63,13 +63,13 @@ pub struct RestoredState {
     pub revision: Revision,
     /// Keys and values, sorted.
     pub keys: Vec<(String, String)>,
-    /// What is in it.
+    /// The pools in `keys`.
     pub pools: Vec<Pool>,
-    /// Likewise.
+    /// The images in `keys`.
     pub images: Vec<Image>,
     /// The nodes whose disks are expected.
     pub nodes: Vec<Node>,
-    /// What is missing from it.
+    /// The records that no source had room for.
     pub left_out: Vec<OmittedRecords>,
 }
 
@@ -85,7 +85,7 @@ impl RestoredState {
     }
 }
 
-/// One that cannot be read keeps the cluster closed.
+/// A policy that cannot be read keeps the cluster closed.
 fn policy_in(value: &str) -> Policy {
     serde_json::from_str(value).unwrap_or(Policy { clients: Clients::Keys, encrypt: false })
 }
@@ -103,9 +103,11 @@ pub(super) fn combine(newer: &Backup, older: Option<&Backup>, settings: &Backup,
     let hosts = OF_THE_NEWEST.iter().flat_map(|prefix| newer.below(prefix));
     let rest = settings.keys.iter().filter(|(key, _)| is_setting(key)).chain(hosts);
     merged.keys.extend(rest.map(|(key, value)| (key.clone(), value.clone())));
+
     // Whichever state a pool comes from, it keeps to its classes and racks.
     let spreads = older.into_iter().chain([newer]).flat_map(|backup| backup.below(placement::layout::POOLS));
     merged.keys.extend(spreads.map(|(key, value)| (key.clone(), value.clone())));
+
     let policies = [newer].into_iter().chain(older).filter_map(|backup| backup.keys.get(ACCESS));
     let policy = policies.map(|value| policy_in(value)).reduce(strictest);
     merged.keys.extend(policy.map(|policy| (ACCESS.into(), record_json(&policy))));
@@ -147,16 +149,17 @@ pub(super) fn far_above(next: Known) -> NextId {
 }
 
 /// The first state of a group with this identity: of `meta restore` with a `file`, else of `meta rebuild`. `disks` is the newest
-/// catalogue on the disks of the host, `belongs` are the groups that they name. `None` without any source.
+/// catalogue on the disks of the host, `disk_groups` are the groups that they name. `None` without any source.
 pub fn restore(
     identity: GroupId,
     file: Option<&Backup>,
     disks: Option<&Backup>,
-    belongs: &BTreeSet<GroupId>,
+    disk_groups: &BTreeSet<GroupId>,
     from: String,
     at_ms: u64,
 ) -> Option<RestoredState> {
-    let (settings, of_file) = (file.or(disks)?, file.map(Backup::next));
+    let settings = file.or(disks)?;
+    let of_file = file.map(Backup::next);
     let (newer, older, wanted) = match file.zip(disks) {
         Some((file, disks)) if disks.age().is_newer_than(&file.age()) => (disks, Some(file), file.next()),
         both => (settings, both.map(|(_, disks)| disks), Known::default()),
@@ -177,20 +180,25 @@ pub fn restore(
         source: Some(source),
         ..Restored::default()
     };
+
     restored.add_doubts(doubts);
     keys.insert(RESTORED.into(), record_json(&restored));
-    keys.insert(GROUP_KEY.into(), Group { identity, succeeds: predecessors(belongs, sources()) }.json());
+    keys.insert(GROUP_KEY.into(), Group { identity, succeeds: predecessors(disk_groups, sources()) }.json());
 
     let revision = Revision(sources().map(|backup| backup.revision.0).max().unwrap_or(0) + REVISIONS_GAP);
     let keys = keys.into_iter().collect();
     Some(RestoredState { revision, keys, pools, images, nodes: newer.all(key::NODES), left_out })
 }
 
-fn predecessors<'a>(belongs: &BTreeSet<GroupId>, sources: impl Iterator<Item = &'a Backup>) -> Vec<GroupId> {
-    let mut succeeds: Vec<GroupId> = belongs.iter().copied().collect();
+fn predecessors<'a>(
+    disk_groups: &BTreeSet<GroupId>,
+    sources: impl Iterator<Item = &'a Backup>,
+) -> Vec<GroupId> {
+    let mut succeeds: Vec<GroupId> = disk_groups.iter().copied().collect();
     for group in sources.filter_map(|backup| backup.group.as_ref()) {
         succeeds.extend(std::iter::once(group.identity).chain(group.succeeds.iter().copied()));
     }
+
     let mut seen = BTreeSet::new();
     succeeds.retain(|group| seen.insert(*group));
     succeeds.truncate(SUCCEEDS_MAX);

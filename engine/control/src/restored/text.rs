@@ -10,6 +10,7 @@
 use super::Backup;
 use crate::date::date;
 use consensus::{GROUP_KEY, Group};
+use meta::restored::record_json;
 use placement::layers::{LAYERS, Layers};
 use placement::{Image, key};
 use serde::{Deserialize, Serialize};
@@ -26,7 +27,7 @@ const WHAT: &str = "metadata";
 /// Why a text is no backup.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum BackupError {
-    /// It begins otherwise.
+    /// The first line is not that of a backup.
     #[error("this is no backup of Drystone's metadata")]
     Foreign,
     /// A later version wrote it.
@@ -72,9 +73,8 @@ struct Tail {
     crc32: String,
 }
 
-fn line<T: Serialize>(text: &mut String, value: &T) {
-    // Text, numbers and JSON values: nothing that could fail.
-    text.push_str(&serde_json::to_string(value).unwrap_or_default());
+fn push_line<T: Serialize>(text: &mut String, value: &T) {
+    text.push_str(&record_json(value));
     text.push('\n');
 }
 
@@ -88,7 +88,7 @@ impl Backup {
             || self.all::<Layers>(LAYERS).iter().any(|record| record.names_pool.is_some())
     }
 
-    /// As text.
+    /// The text of a backup file.
     pub fn encode(&self) -> String {
         let head = Head {
             drystone: WHAT.into(),
@@ -100,29 +100,33 @@ impl Backup {
             date_ms: self.at_ms,
             left_out: self.left_out,
         };
+
         let mut text = String::new();
-        line(&mut text, &head);
+        push_line(&mut text, &head);
         for (key, value) in &self.keys {
             // The store takes JSON only; a value of another kind is kept as the text that it is.
             let value = serde_json::from_str(value).unwrap_or_else(|_| Value::String(value.clone()));
-            line(&mut text, &Line { key: key.clone(), value });
+            push_line(&mut text, &Line { key: key.clone(), value });
         }
+
         let crc32 = crc_of(&text);
-        line(&mut text, &Tail { crc32 });
+        push_line(&mut text, &Tail { crc32 });
         text
     }
 
-    /// From text.
+    /// Parses a backup file, and verifies that it is whole.
     pub fn decode(text: &str) -> Result<Self, BackupError> {
         let (first, _) = text.split_once('\n').unwrap_or((text, ""));
         let head: Value = serde_json::from_str(first).map_err(|_| BackupError::Foreign)?;
         if head.get("drystone").and_then(Value::as_str) != Some(WHAT) {
             return Err(BackupError::Foreign);
         }
+
         let version = head.get("version").and_then(Value::as_u64).unwrap_or(0) as u32;
         if !(FIRST_VERSION..=VERSION).contains(&version) {
             return Err(BackupError::Version(version));
         }
+
         let whole = text.strip_suffix('\n').ok_or(BackupError::CutOff)?;
         let (_, last) = whole.rsplit_once('\n').ok_or(BackupError::CutOff)?;
         let tail: Tail = serde_json::from_str(last).map_err(|_| BackupError::CutOff)?;
@@ -130,12 +134,14 @@ impl Backup {
         if crc_of(body) != tail.crc32 {
             return Err(BackupError::Damaged);
         }
+
         let head: Head = serde_json::from_value(head).map_err(|_| BackupError::Line(1))?;
         let mut keys = BTreeMap::new();
         for (number, text) in body.lines().enumerate().skip(1) {
             let line: Line = serde_json::from_str(text).map_err(|_| BackupError::Line(number + 1))?;
             keys.insert(line.key, line.value.to_string());
         }
+
         let group = keys.get(GROUP_KEY).and_then(|value| Group::parse(value));
         let Head { cluster, revision, date_ms, left_out, .. } = head;
         Ok(Self { cluster, group, revision, at_ms: date_ms, left_out, keys })

@@ -1,8 +1,8 @@
 //! When keys were last used.
 
 use crate::mirror::Mirror;
+use crate::records::put;
 use crate::view::parse;
-use meta::txn::put;
 use placement::access::{KEY_USE_EVERY_MS, KeyUse, key_of, use_of};
 use reactor::session::Accepted;
 use reactor::{Mono, WallMs};
@@ -21,7 +21,7 @@ pub(crate) struct KeyUses {
 
 impl KeyUses {
     /// A peer has connected, or still is.
-    pub(super) fn saw(&mut self, peer: &Accepted) {
+    pub(super) fn note_use(&mut self, peer: &Accepted) {
         if let Caller::Key(key) = peer.caller() {
             self.unrecorded.insert(key.name.clone(), peer.from());
         }
@@ -36,7 +36,7 @@ impl KeyUses {
             });
             if is_due {
                 let compares = vec![Compare::Exists { key: key_of(&name) }];
-                let writes = vec![put(use_of(&name), &KeyUse { at_ms: wall.0, from }).ok()?];
+                let writes = vec![put(use_of(&name), &KeyUse { at_ms: wall.0, from })];
                 self.quiet.insert(name, now.plus_ms(KEY_USE_EVERY_MS));
                 return Some(MetaRequest::Txn { compares, writes });
             }

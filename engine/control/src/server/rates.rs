@@ -3,11 +3,13 @@
 //! A question has all data cores hand over their counts, which go to every reader. It is answered when each core has done so.
 
 use super::Server;
-use super::requests::{Scene, json, one_item};
+use super::requests::{RequestContext, one_item};
 use super::visibility::sees;
 use engine::load::{CoreLoad, Counts, Load};
 use meta::rates::{self, ASK_RATES, IMAGES_REPORTED_MAX, ImageReport, LoadReport};
+use meta::restored::record_json;
 use placement::key;
+use reactor::invariant::OrBug;
 use reactor::{ConnId, Mono};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,46 +21,54 @@ const READERS_MAX: usize = 64;
 /// Images that are kept for a reader between its questions, by operations and again by bytes.
 const IMAGES_KEPT_MAX: usize = 4 * IMAGES_REPORTED_MAX;
 /// After this long a core is asked again, in milliseconds: it may have dropped its answer.
-const ASK_AGAIN_MS: u64 = 5_000;
+const RESEND_MS: u64 = 5_000;
+
+/// A reader's open question.
+struct LoadQuery {
+    ticket: u64,
+    unanswered: BTreeSet<CoreId>,
+}
 
 #[derive(Default)]
-struct Reader {
+struct LoadReader {
     asked_at: Mono,
     answered_at: Option<Mono>,
-    /// The ticket of its open question, and the cores that have not answered since.
-    question: Option<(u64, BTreeSet<CoreId>)>,
+    query: Option<LoadQuery>,
     total: Load,
     images: BTreeMap<ImageId, Load>,
 }
 
 #[derive(Default)]
-pub(super) struct Readers {
-    all: BTreeMap<ConnId, Reader>,
+pub(super) struct LoadReaders {
+    all: BTreeMap<ConnId, LoadReader>,
     /// The cores that owe an answer, and since when.
     asked: BTreeMap<CoreId, Mono>,
-    /// Those that are still to be told so.
+    /// The cores that have yet to be sent the request.
     to_ask: Vec<CoreId>,
 }
 
-impl Readers {
+impl LoadReaders {
     /// Takes a question. It replaces an open one of that connection.
-    pub(super) fn ask(&mut self, scene: &Scene<'_>, conn: ConnId, ticket: u64) {
+    pub(super) fn on_query(&mut self, context: &RequestContext<'_>, conn: ConnId, ticket: u64) {
         if self.all.len() >= READERS_MAX && !self.all.contains_key(&conn) {
             let oldest = self.all.iter().min_by_key(|(_, reader)| reader.asked_at).map(|(conn, _)| *conn);
             self.all.retain(|conn, _| Some(*conn) != oldest);
         }
-        let cores = (0..scene.data_cores).map(CoreId);
+
+        let cores = (0..context.data_cores).map(CoreId);
         let reader = self.all.entry(conn).or_default();
-        (reader.asked_at, reader.question) = (scene.now, Some((ticket, cores.clone().collect())));
+        reader.asked_at = context.now;
+        reader.query = Some(LoadQuery { ticket, unanswered: cores.clone().collect() });
+
         for core in cores {
-            if self.asked.get(&core).is_none_or(|since| scene.now >= since.plus_ms(ASK_AGAIN_MS)) {
-                self.asked.insert(core, scene.now);
+            if self.asked.get(&core).is_none_or(|since| context.now >= since.plus_ms(RESEND_MS)) {
+                self.asked.insert(core, context.now);
                 self.to_ask.push(core);
             }
         }
     }
 
-    pub(super) fn closed(&mut self, conn: ConnId) {
+    pub(super) fn on_closed(&mut self, conn: ConnId) {
         self.all.remove(&conn);
     }
 }
@@ -68,6 +78,7 @@ fn keep_busiest(images: &mut BTreeMap<ImageId, Load>, count: usize) {
     if images.len() <= count {
         return;
     }
+
     let mut kept = BTreeSet::new();
     for measure in [Load::operations, Load::bytes] {
         let mut order = Vec::from_iter(images.iter().map(|(image, load)| (Reverse(measure(load)), *image)));
@@ -84,18 +95,37 @@ fn reported(load: &Load) -> [rates::Counts; 2] {
     })
 }
 
-impl Reader {
-    fn report(&mut self, scene: &Scene<'_>, is_whole: bool) -> LoadReport {
-        let (total, mut images) = (std::mem::take(&mut self.total), std::mem::take(&mut self.images));
-        let empty = LoadReport { node: scene.node, is_whole, ..LoadReport::default() };
-        let Some(before) = self.answered_at.replace(scene.now) else { return empty };
+impl LoadReader {
+    fn add_all(&mut self, taken: &CoreLoad) {
+        self.total.add(&taken.total);
+        for (image, load) in &taken.images {
+            self.images.entry(*image).or_default().add(load);
+        }
+    }
+
+    /// A restricted key's total covers only its own images.
+    fn add_visible(&mut self, taken: &CoreLoad, is_visible: impl Fn(ImageId) -> bool) {
+        for (image, load) in &taken.images {
+            if is_visible(*image) {
+                self.total.add(load);
+                self.images.entry(*image).or_default().add(load);
+            }
+        }
+    }
+
+    /// The first report is empty: it only starts the span.
+    fn take_report(&mut self, context: &RequestContext<'_>) -> LoadReport {
+        let total = std::mem::take(&mut self.total);
+        let mut images = std::mem::take(&mut self.images);
+        let empty = LoadReport { node: context.node, ..LoadReport::default() };
+        let Some(before) = self.answered_at.replace(context.now) else { return empty };
         keep_busiest(&mut images, IMAGES_REPORTED_MAX);
         let named = |(id, load): (&ImageId, &Load)| {
-            let (_, pool, name) = scene.view.names_of(*id)?;
+            let (_, pool, name) = context.view.names_of(*id)?;
             Some(ImageReport { id: *id, name: name.to_owned(), pool: pool.to_owned(), load: reported(load) })
         };
         let images = images.iter().filter_map(named).collect();
-        LoadReport { span_ns: Some(scene.now.since(before)), load: reported(&total), images, ..empty }
+        LoadReport { span_ns: Some(context.now.since(before)), load: reported(&total), images, ..empty }
     }
 }
 
@@ -106,32 +136,34 @@ impl Server {
     }
 
     /// A core has handed its counts over.
-    pub(crate) fn load_taken(&mut self, scene: &Scene<'_>, core: CoreId, taken: &CoreLoad) {
+    pub(crate) fn on_load(&mut self, context: &RequestContext<'_>, core: CoreId, taken: &CoreLoad) {
         self.readers.asked.remove(&core);
         let mut answers = Vec::new();
         for (conn, reader) in &mut self.readers.all {
-            let Some(peer) = self.sessions.get(conn).map(|session| &session.accepted) else { continue };
-            let is_whole = sees(peer, scene.view, key::STATS);
+            let Some(peer) = self.sessions.get(conn).or_bug().map(|session| &session.accepted) else {
+                continue;
+            };
+            let is_whole = sees(peer, context.view, key::STATS);
             if is_whole {
-                reader.total.add(&taken.total);
-            }
-            for (image, load) in &taken.images {
-                if !is_whole {
-                    if !sees(peer, scene.view, &key::image(*image)) {
-                        continue;
-                    }
-                    reader.total.add(load);
-                }
-                reader.images.entry(*image).or_default().add(load);
+                reader.add_all(taken);
+            } else {
+                reader.add_visible(taken, |image| sees(peer, context.view, &key::image(image)));
             }
             keep_busiest(&mut reader.images, IMAGES_KEPT_MAX);
-            let is_last = |(_, cores): &mut (u64, BTreeSet<CoreId>)| cores.remove(&core) && cores.is_empty();
-            if let Some((ticket, _)) = reader.question.take_if(is_last) {
-                answers.push((*conn, ticket, json(&reader.report(scene, is_whole))));
+
+            let is_complete =
+                |query: &mut LoadQuery| query.unanswered.remove(&core) && query.unanswered.is_empty();
+            if let Some(LoadQuery { ticket, .. }) = reader.query.take_if(is_complete) {
+                answers.push((
+                    *conn,
+                    ticket,
+                    record_json(&LoadReport { is_whole, ..reader.take_report(context) }),
+                ));
             }
         }
+
         for (conn, ticket, report) in answers {
-            let reply = one_item(ASK_RATES, report, scene.mirror.revision());
+            let reply = one_item(ASK_RATES, report, context.mirror.revision());
             self.send_msg(conn, &ControlMsg::MetaReply { ticket, reply });
         }
     }

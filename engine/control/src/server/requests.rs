@@ -10,14 +10,16 @@ use crate::config::{CLIENT_REQUESTS_MAX, CONN_REQUESTS_MAX};
 use crate::mirror::Mirror;
 use crate::view::{View, parse};
 use meta::rates::ASK_RATES;
+use meta::restored::record_json;
 use meta::txn::join::Grant;
 use meta::txn::{AdminError, edit, losses, names_pools};
 use meta::{audit, pg_count, rights};
 use placement::access::{ASK_CALLERS, ASK_EDIT, ASK_IMAGE, ASK_SECRETS, Connected};
 use placement::{Feature, USERS, key};
+use reactor::invariant::{OrBug, holds, impossible};
 use reactor::{ConnId, Mono, WallMs};
 use serde::de::IgnoredAny;
-use wire::access::{Caller, Denial, NodeSecrets};
+use wire::access::{Caller, Denial, NodeSecrets, Rights};
 use wire::control::{ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::{NodeId, Revision, Status};
 
@@ -27,9 +29,11 @@ const LEASE_MAX_MS: u64 = 10_000;
 const EDIT_WAIT_MS: u64 = 50;
 /// How long the answer to a range waits for this node's copy to have its keys, in milliseconds.
 const RANGE_WAIT_MS: u64 = 2_000;
+/// The number under which entries of the audit trail are submitted that nobody waits for. No call has it.
+const AUDIT_NOTES_CALL: u64 = 0;
 
-/// The node, as requests need it.
-pub struct Scene<'a> {
+/// The node's state, as far as requests need it.
+pub struct RequestContext<'a> {
     pub node: NodeId,
     pub data_cores: u16,
     pub mirror: &'a Mirror,
@@ -49,12 +53,12 @@ enum Continuation {
     Filter(u32),
     /// The node's copy is as new as the store: this edit is planned.
     Plan(String),
-    /// Success of a transaction is told in these words, if there are any.
-    Commit(Entry, Option<MetaReply>),
+    /// A transaction. If it succeeds, the peer gets this reply in place of the store's, if there is one.
+    Commit(AuditEntry, Option<MetaReply>),
 }
 
 /// Where a transaction's entry of the audit trail is.
-enum Entry {
+enum AuditEntry {
     None,
     /// In the transaction. If that is too much for the store, this one is sent in its place.
     Inside(Write, MetaRequest),
@@ -69,20 +73,30 @@ pub(super) struct Call {
     then: Continuation,
 }
 
+/// The store's reply to a call.
+pub(super) struct CallReply {
+    call: Call,
+    reply: MetaReply,
+    received: Mono,
+}
+
 /// What becomes of a request.
-enum Next {
+enum Disposition {
     Answer(MetaReply),
-    Ask(MetaRequest, Continuation),
+    Submit(MetaRequest, Continuation),
     Deny,
+}
+
+impl RequestContext<'_> {
+    /// Answers a query that the node computes itself, as a range of one key.
+    fn answer(&self, key: &str, value: &impl serde::Serialize) -> Disposition {
+        Disposition::Answer(one_item(key, record_json(value), self.mirror.revision()))
+    }
 }
 
 pub(super) fn one_item(key: &str, value: String, revision: Revision) -> MetaReply {
     let item = KeyValue { key: key.to_owned(), value, mod_revision: revision, lease: None };
     MetaReply::Range { revision, items: vec![item], more: false }
-}
-
-pub(super) fn json(value: &impl serde::Serialize) -> String {
-    serde_json::to_string(value).unwrap_or_default()
 }
 
 impl Session {
@@ -103,197 +117,270 @@ impl Session {
 }
 
 impl Server {
-    /// Takes a request. What the store is to be asked comes out of `take_asked`.
-    pub fn request(&mut self, scene: &Scene<'_>, conn: ConnId, ticket: u64, request: MetaRequest) {
-        let Some(session) = self.sessions.get(&conn) else { return };
+    /// Takes a request. What the store is to be asked comes out of `take_submissions`.
+    pub fn on_request(
+        &mut self,
+        context: &RequestContext<'_>,
+        conn: ConnId,
+        ticket: u64,
+        request: MetaRequest,
+    ) {
+        let Some(session) = self.sessions.get(&conn).or_bug() else { return };
         let next = match &request {
             MetaRequest::Range { prefix, limit } if prefix.starts_with(USERS) => {
-                let is_seen = |key: &str| sees(&session.accepted, scene.view, key);
-                Next::Answer(self.users(scene.node, scene.mirror, prefix, *limit, is_seen))
+                let is_seen = |key: &str| sees(&session.accepted, context.view, key);
+                Disposition::Answer(self.users(context.node, context.mirror, prefix, *limit, is_seen))
             }
             MetaRequest::Range { prefix, .. } if prefix == ASK_RATES => match session.accepted.caller() {
-                Caller::Token => Next::Deny,
-                _ => return self.readers.ask(scene, conn, ticket),
+                Caller::Token => Disposition::Deny,
+                _ => return self.readers.on_query(context, conn, ticket),
             },
             _ if session.requests >= CONN_REQUESTS_MAX
                 || self.requests >= CLIENT_REQUESTS_MAX
                 || !self.admits_request(session) =>
             {
-                Next::Answer(MetaReply::failed(Status::Busy))
+                Disposition::Answer(MetaReply::failed(Status::Busy))
             }
-            _ => self.judge(scene, session, request),
+            _ => self.authorize(context, session, request),
         };
+
         let next = match next {
-            Next::Ask(request, _) if !self.admits_direct(scene, conn, ticket, &request) => {
-                Next::Answer(MetaReply::failed(Status::NoSpace))
+            Disposition::Submit(request, _) if !self.admit_direct(context, conn, ticket, &request) => {
+                Disposition::Answer(MetaReply::failed(Status::NoSpace))
             }
             next => next,
         };
 
         self.requests += 1;
         self.sessions.entry(conn).and_modify(|session| session.requests += 1);
-        self.go_on(conn, ticket, next);
+        self.dispatch(conn, ticket, next);
     }
 
-    fn judge(&self, scene: &Scene<'_>, session: &Session, request: MetaRequest) -> Next {
-        let peer = &session.accepted;
-        let (visibility, own_lease) = (Visibility::of(peer, scene.view), peer.session().0);
-        let rights = if let Caller::Key(key) = peer.caller() { Some(&key.rights) } else { None };
-        let has_lease = rights.is_some_and(|rights| rights.role.is_tenant());
-        match (&request, visibility, rights) {
-            (_, Some(Visibility::Node), _) => Next::Ask(request, Continuation::Pass),
-            (MetaRequest::Range { prefix, .. }, ..) if prefix == ASK_SECRETS => {
-                self.give_secrets(scene, session)
+    /// Decides a request by the peer's rights.
+    fn authorize(
+        &self,
+        context: &RequestContext<'_>,
+        session: &Session,
+        request: MetaRequest,
+    ) -> Disposition {
+        let visibility = Visibility::of(&session.accepted, context.view);
+        match (visibility, session.accepted.caller(), request) {
+            (Some(Visibility::Node), _, request) => Disposition::Submit(request, Continuation::Pass),
+            (.., MetaRequest::Range { prefix, .. }) if prefix == ASK_SECRETS => {
+                self.give_secrets(context, session)
             }
-            (_, None, None) => Next::Deny,
-            (MetaRequest::Range { prefix, .. }, ..) if prefix == placement::quotas::ASK_USAGE => {
-                let key = if let Caller::Key(key) = peer.caller() { Some(&**key) } else { None };
-                let mut report = scene.mirror.accounts.report(scene.view, key);
-                if visibility == Some(Visibility::Keyless) {
-                    report.keys.clear();
-                }
-                Next::Answer(one_item(prefix, json(&report), scene.mirror.revision()))
+            // A join token is good for nothing else.
+            (None, Caller::Token | Caller::Keyless | Caller::Node, _) => Disposition::Deny,
+            (.., MetaRequest::Range { prefix, limit }) => {
+                self.authorize_range(context, session, visibility, prefix, limit)
             }
-            (MetaRequest::Range { prefix, .. }, ..) if prefix == ASK_CALLERS => match rights {
-                Some(rights) if rights.role.is_tenant() => Next::Deny,
-                _ => Next::Answer(self.callers(scene)),
-            },
-            (MetaRequest::Range { prefix, .. }, Some(_), _) if prefix == pg_count::ASK_ROOM => {
-                let room = scene.free_bytes.map(|free| pg_count::room_bytes(scene.view, free));
-                Next::Answer(one_item(prefix, json(&room), scene.mirror.revision()))
+            (Some(visibility), _, request) => {
+                self.authorize_unrestricted(context, session, visibility, request)
             }
-            (MetaRequest::Range { prefix, .. }, _, Some(rights)) if prefix.starts_with(ASK_IMAGE) => {
-                let Some(Ok(image)) = prefix.strip_prefix(ASK_IMAGE).map(str::parse) else {
-                    return Next::Deny;
-                };
-                let may = rights::may_open(scene.view, rights, image);
-                Next::Answer(one_item(prefix, json(&may), scene.mirror.revision()))
+            (None, Caller::Key(key), request) => {
+                self.authorize_restricted(context, session, &key.rights, request)
             }
-            (MetaRequest::Range { limit, .. }, Some(_), _) => {
-                let then = Continuation::Filter(*limit);
-                Next::Ask(request, then)
-            }
-            // With the caller's limit, `more` would tell of keys that it does not see.
-            (MetaRequest::Range { prefix, limit }, None, _) => Next::Ask(
-                MetaRequest::Range { prefix: prefix.clone(), limit: u32::MAX },
-                Continuation::Filter(*limit),
-            ),
-            (MetaRequest::Txn { writes, .. }, Some(visibility), _) => {
-                match writes.iter().all(|one| visibility.may_write(one)) {
-                    true => self.audited(scene, session, request, None),
-                    false => Next::Deny,
-                }
-            }
-            (MetaRequest::Txn { compares, writes }, None, Some(rights)) => match writes.as_slice() {
-                [Write::Put { key, value, .. }] if key == ASK_EDIT => {
-                    let newest = MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 };
-                    Next::Ask(newest, Continuation::Plan(value.clone()))
-                }
-                _ if rights::may_hold(scene.view, rights, peer.session(), compares, writes) => {
-                    self.audited(scene, session, request, None)
-                }
-                _ => Next::Deny,
-            },
-            (MetaRequest::ChangeVoters { .. } | MetaRequest::CancelVoters, Some(_), _) => {
-                self.note(scene, session, "asked to change", "the metadata voters");
-                Next::Ask(request, Continuation::Pass)
-            }
-            (
-                MetaRequest::LeaseKeep { lease, ttl_ms: ..=LEASE_MAX_MS }
-                | MetaRequest::LeaseRevoke { lease },
-                None,
-                _,
-            ) if has_lease && *lease == own_lease => Next::Ask(request, Continuation::Pass),
-            (_, Some(_), _) | (MetaRequest::Voters, ..) => Next::Ask(request, Continuation::Pass),
-            _ => Next::Deny,
         }
     }
 
-    fn place(&self, scene: &Scene<'_>) -> (Revision, NodeId, u64) {
-        self.entries.set(self.entries.get() + 1);
-        (scene.mirror.revision(), scene.node, self.entries.get())
+    /// Some prefixes are queries that the node answers itself. `visibility` is `None` for a restricted key.
+    fn authorize_range(
+        &self,
+        context: &RequestContext<'_>,
+        session: &Session,
+        visibility: Option<Visibility>,
+        prefix: String,
+        limit: u32,
+    ) -> Disposition {
+        let key = if let Caller::Key(key) = session.accepted.caller() { Some(&**key) } else { None };
+
+        if prefix == placement::quotas::ASK_USAGE {
+            let mut report = context.mirror.accounts.report(context.view, key);
+            if visibility == Some(Visibility::Keyless) {
+                report.keys.clear();
+            }
+            return context.answer(&prefix, &report);
+        }
+
+        if prefix == ASK_CALLERS {
+            let is_tenant = key.is_some_and(|key| key.rights.role.is_tenant());
+            return if is_tenant { Disposition::Deny } else { Disposition::Answer(self.callers(context)) };
+        }
+
+        if prefix == pg_count::ASK_ROOM && visibility.is_some() {
+            let room = context.free_bytes.map(|free| pg_count::room_bytes(context.view, free));
+            return context.answer(&prefix, &room);
+        }
+
+        if let Some(key) = key
+            && let Some(image) = prefix.strip_prefix(ASK_IMAGE)
+        {
+            let Ok(image) = image.parse() else { return Disposition::Deny };
+            return context.answer(&prefix, &rights::may_open(context.view, &key.rights, image));
+        }
+
+        // With a restricted caller's own limit, `more` would reveal keys that it does not see.
+        let store_limit = if visibility.is_some() { limit } else { u32::MAX };
+        Disposition::Submit(MetaRequest::Range { prefix, limit: store_limit }, Continuation::Filter(limit))
+    }
+
+    fn authorize_unrestricted(
+        &self,
+        context: &RequestContext<'_>,
+        session: &Session,
+        visibility: Visibility,
+        request: MetaRequest,
+    ) -> Disposition {
+        match &request {
+            MetaRequest::Txn { writes, .. } if writes.iter().all(|write| visibility.may_write(write)) => {
+                self.audited(context, session, request, None)
+            }
+            MetaRequest::Txn { .. } => Disposition::Deny,
+            MetaRequest::ChangeVoters { .. } | MetaRequest::CancelVoters => {
+                self.add_audit_note(context, session, "asked to change", "the metadata voters");
+                Disposition::Submit(request, Continuation::Pass)
+            }
+            _ => Disposition::Submit(request, Continuation::Pass),
+        }
+    }
+
+    fn authorize_restricted(
+        &self,
+        context: &RequestContext<'_>,
+        session: &Session,
+        rights: &Rights,
+        request: MetaRequest,
+    ) -> Disposition {
+        let own = session.accepted.session();
+        match &request {
+            MetaRequest::Txn { compares, writes } => match writes.as_slice() {
+                // Any read yields the store's revision, which the mirror should reach before the edit is planned.
+                [Write::Put { key, value, .. }] if key == ASK_EDIT => {
+                    let newest = MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 };
+                    Disposition::Submit(newest, Continuation::Plan(value.clone()))
+                }
+                _ if rights::may_hold(context.view, rights, own, compares, writes) => {
+                    self.audited(context, session, request, None)
+                }
+                _ => Disposition::Deny,
+            },
+            MetaRequest::LeaseKeep { lease, ttl_ms: ..=LEASE_MAX_MS }
+            | MetaRequest::LeaseRevoke { lease }
+                if rights.role.is_tenant() && *lease == own.0 =>
+            {
+                Disposition::Submit(request, Continuation::Pass)
+            }
+            MetaRequest::Voters => Disposition::Submit(request, Continuation::Pass),
+            _ => Disposition::Deny,
+        }
+    }
+
+    /// What makes the key of the next entry of the audit trail unique.
+    fn next_audit_place(&self, context: &RequestContext<'_>) -> (Revision, NodeId, u64) {
+        self.audit_count.set(self.audit_count.get() + 1);
+        (context.mirror.revision(), context.node, self.audit_count.get())
     }
 
     /// A transaction with its entry of the audit trail.
     fn audited(
         &self,
-        scene: &Scene<'_>,
+        context: &RequestContext<'_>,
         session: &Session,
         bare: MetaRequest,
         done: Option<MetaReply>,
-    ) -> Next {
-        let MetaRequest::Txn { compares, writes } = &bare else { return Next::Deny };
+    ) -> Disposition {
+        let MetaRequest::Txn { compares, writes } = &bare else {
+            impossible();
+            return Disposition::Deny;
+        };
         if !session.accepted.knows(Feature::NamesPools.hello_bit()) {
-            if names_pools::depends_on_later_image(compares, scene.mirror.revision()) {
-                return Next::Answer(MetaReply::failed(Status::NotActive));
+            if names_pools::depends_on_later_image(compares, context.mirror.revision()) {
+                return Disposition::Answer(MetaReply::failed(Status::NotActive));
             }
+
             if writes.iter().any(|write| {
-                names_pools::needs_support(write, scene.mirror) || losses::needs_support(write, scene.mirror)
+                names_pools::needs_support(write, context.mirror)
+                    || losses::needs_support(write, context.mirror)
             }) {
                 tracing::warn!(from = %session.accepted.from(), "refused: this program is too old for a volume with a names pool, lost data or newer kinds of export");
-                return Next::Answer(MetaReply::failed(Status::WrongVersion));
+                return Disposition::Answer(MetaReply::failed(Status::WrongVersion));
             }
         }
 
-        match audit::entry(scene.mirror, &session.actor(), writes, scene.wall.0, self.place(scene)) {
+        match audit::entry(
+            context.mirror,
+            &session.actor(),
+            writes,
+            context.wall.0,
+            self.next_audit_place(context),
+        ) {
             Some(entry) => {
                 let writes = writes.iter().cloned().chain([entry.clone()]).collect();
-                Next::Ask(
+                Disposition::Submit(
                     MetaRequest::Txn { compares: compares.clone(), writes },
-                    Continuation::Commit(Entry::Inside(entry, bare), done),
+                    Continuation::Commit(AuditEntry::Inside(entry, bare), done),
                 )
             }
-            None => Next::Ask(bare, Continuation::Commit(Entry::None, done)),
+            None => Disposition::Submit(bare, Continuation::Commit(AuditEntry::None, done)),
         }
     }
 
     /// An entry of its own, for what is no transaction.
-    fn note(&self, scene: &Scene<'_>, session: &Session, action: &str, what: &str) {
-        self.notes.borrow_mut().push(audit::note(
+    fn add_audit_note(&self, context: &RequestContext<'_>, session: &Session, action: &str, what: &str) {
+        self.audit_notes.borrow_mut().push(audit::note(
             &session.actor(),
             action,
             what,
-            scene.wall.0,
-            self.place(scene),
+            context.wall.0,
+            self.next_audit_place(context),
         ));
     }
 
     /// A host that joins gets the cluster's secret, once that is on record.
-    fn give_secrets(&self, scene: &Scene<'_>, session: &Session) -> Next {
+    fn give_secrets(&self, context: &RequestContext<'_>, session: &Session) -> Disposition {
         let token = session.accepted.secret().filter(|_| *session.accepted.caller() == Caller::Token);
         let record = token.map(|token| format!("{}{token}", key::JOIN_TOKENS));
-        let grant: Option<Grant> = record.and_then(|record| scene.mirror.get(&record)).and_then(parse);
-        let holds = |grant: &Grant| {
-            grant.uses_left != Some(0) && (grant.lasts_ms.is_some() || scene.wall.0 < grant.expires_ms)
+        let grant: Option<Grant> = record.and_then(|record| context.mirror.get(&record)).and_then(parse);
+        let is_valid = |grant: &Grant| {
+            grant.uses_left != Some(0) && (grant.lasts_ms.is_some() || context.wall.0 < grant.expires_ms)
         };
-        let Some(secrets) = scene.secrets.filter(|_| grant.as_ref().is_some_and(holds)) else {
-            return Next::Deny;
+        let Some(secrets) = context.secrets.filter(|_| grant.as_ref().is_some_and(is_valid)) else {
+            return Disposition::Deny;
         };
-        let entry =
-            audit::note(&session.actor(), "got", "the cluster's secret", scene.wall.0, self.place(scene));
-        let done = one_item(ASK_SECRETS, json(secrets), scene.mirror.revision());
+
+        let entry = audit::note(
+            &session.actor(),
+            "got",
+            "the cluster's secret",
+            context.wall.0,
+            self.next_audit_place(context),
+        );
+        let done = one_item(ASK_SECRETS, record_json(secrets), context.mirror.revision());
         let txn = |writes| MetaRequest::Txn { compares: Vec::new(), writes };
-        Next::Ask(
+        Disposition::Submit(
             txn(vec![entry.clone()]),
-            Continuation::Commit(Entry::Inside(entry, txn(Vec::new())), Some(done)),
+            Continuation::Commit(AuditEntry::Inside(entry, txn(Vec::new())), Some(done)),
         )
     }
 
-    fn callers(&self, scene: &Scene<'_>) -> MetaReply {
-        let revision = scene.mirror.revision();
-        let clients =
-            self.sessions.iter().filter(|(_, one)| one.accepted.role() == Some(Role::Client) && !one.closing);
+    fn callers(&self, context: &RequestContext<'_>) -> MetaReply {
+        let revision = context.mirror.revision();
+        let clients = self
+            .sessions
+            .iter()
+            .filter(|(_, client)| client.accepted.role() == Some(Role::Client) && !client.closing);
         let item = |(conn, Session { accepted, uses, .. }): (&ConnId, &Session)| {
             let key = if let Caller::Key(key) = accepted.caller() { Some(key.name.clone()) } else { None };
-            let one = Connected {
+            let client = Connected {
                 address: accepted.from(),
                 program: uses.program.clone(),
                 key,
                 secret: accepted.secret(),
             };
+
             KeyValue {
                 key: format!("{ASK_CALLERS}/{}", conn.0),
-                value: json(&one),
+                value: record_json(&client),
                 mod_revision: revision,
                 lease: None,
             }
@@ -301,20 +388,22 @@ impl Server {
         MetaReply::Range { revision, items: clients.map(item).collect(), more: false }
     }
 
-    fn go_on(&mut self, conn: ConnId, ticket: u64, next: Next) {
+    fn dispatch(&mut self, conn: ConnId, ticket: u64, next: Disposition) {
         let reply = match next {
-            Next::Ask(request, then) => {
+            Disposition::Submit(request, then) => {
                 self.last_call += 1;
                 self.calls.insert(self.last_call, Call { conn, ticket, then });
-                return self.asked.push((self.last_call, request));
+                return self.submissions.push((self.last_call, request));
             }
-            Next::Answer(reply) => reply,
-            Next::Deny => {
+            Disposition::Answer(reply) => reply,
+            Disposition::Deny => {
                 self.deny(conn);
                 MetaReply::failed(Status::DENIED)
             }
         };
+
         self.forget_growth(conn, ticket);
+        holds(self.requests > 0);
         self.requests = self.requests.saturating_sub(1);
         if let Some(session) = self.sessions.get_mut(&conn) {
             session.requests = session.requests.saturating_sub(1);
@@ -328,31 +417,68 @@ impl Server {
         }
     }
 
-    /// What the store is to be asked, each with the number that `reply` wants.
-    pub fn take_asked(&mut self) -> Vec<(u64, MetaRequest)> {
-        let writes = self.notes.take();
+    /// What the store is to be asked, each with the number to pass to `on_reply`.
+    pub fn take_submissions(&mut self) -> Vec<(u64, MetaRequest)> {
+        let writes = self.audit_notes.take();
         if !writes.is_empty() {
-            self.asked.push((0, MetaRequest::Txn { compares: Vec::new(), writes }));
+            self.submissions.push((AUDIT_NOTES_CALL, MetaRequest::Txn { compares: Vec::new(), writes }));
         }
-        std::mem::take(&mut self.asked)
+        std::mem::take(&mut self.submissions)
     }
 
-    /// The store has answered. The connection may be gone.
-    pub fn reply(&mut self, scene: &Scene<'_>, number: u64, reply: MetaReply) {
-        if let Some(call) = self.calls.remove(&number) {
-            self.answered(scene, (call, reply, scene.now));
+    /// Takes the store's reply. The connection may be gone.
+    pub fn on_reply(&mut self, context: &RequestContext<'_>, number: u64, reply: MetaReply) {
+        if number != AUDIT_NOTES_CALL
+            && let Some(call) = self.calls.remove(&number).or_bug()
+        {
+            self.continue_call(context, CallReply { call, reply, received: context.now });
         }
     }
 
-    /// Goes on with the answers that have waited for this node's copy of the keys.
-    pub fn resume(&mut self, scene: &Scene<'_>) {
-        std::mem::take(&mut self.waiting).into_iter().for_each(|answer| self.answered(scene, answer));
+    /// Goes on with the replies that have waited for the mirror.
+    pub fn resume(&mut self, context: &RequestContext<'_>) {
+        for reply in std::mem::take(&mut self.deferred) {
+            self.continue_call(context, reply);
+        }
     }
 
-    fn answered(&mut self, scene: &Scene<'_>, (call, reply, since): (Call, MetaReply, Mono)) {
-        let Some(session) = self.sessions.get(&call.conn).filter(|session| !session.closing) else {
-            return self.go_on(call.conn, call.ticket, Next::Answer(reply));
+    /// Audits the transaction of an edit, and checks it against the key's quotas.
+    fn admit_edit(
+        &mut self,
+        context: &RequestContext<'_>,
+        conn: ConnId,
+        ticket: u64,
+        answer: edit::EditResponse,
+    ) -> Disposition {
+        let outcome = serde_json::from_str::<Result<IgnoredAny, AdminError>>(&answer.reply);
+        if matches!(outcome, Ok(Err(AdminError::Denied { .. }))) {
+            self.deny(conn);
+        }
+
+        let Some(session) = self.sessions.get(&conn).or_bug() else { return Disposition::Deny };
+        let done = one_item(ASK_EDIT, answer.reply, context.mirror.revision());
+        let next = match answer.txn {
+            Some(txn) => self.audited(context, session, txn, Some(done)),
+            None => Disposition::Answer(done),
         };
+
+        if let Some((purpose, writes)) = answer.planned
+            && let Err(error) = self.admit_writes(context, conn, ticket, purpose, &writes)
+        {
+            return context.answer(ASK_EDIT, &Err::<(), _>(edit::EditRefusal(error)));
+        }
+        next
+    }
+
+    fn continue_call(
+        &mut self,
+        context: &RequestContext<'_>,
+        CallReply { call, reply, received }: CallReply,
+    ) {
+        let Some(session) = self.sessions.get(&call.conn).filter(|session| !session.closing) else {
+            return self.dispatch(call.conn, call.ticket, Disposition::Answer(reply));
+        };
+
         let peer = &session.accepted;
         // Rights go by the node's copy, which has to know the images that the answer speaks of.
         let (needed, wait_ms) = match (&call.then, &reply) {
@@ -362,63 +488,51 @@ impl Server {
             (Continuation::Plan(_), MetaReply::Range { revision, .. }) => (Some(*revision), EDIT_WAIT_MS),
             _ => (None, 0),
         };
-        let lags = needed.is_some_and(|needed| scene.mirror.revision() < needed || !scene.mirror.is_ready());
-        if lags && scene.now < since.plus_ms(wait_ms) {
-            return self.waiting.push((call, reply, since));
+
+        let lags =
+            needed.is_some_and(|needed| context.mirror.revision() < needed || !context.mirror.is_ready());
+        if lags && context.now < received.plus_ms(wait_ms) {
+            return self.deferred.push(CallReply { call, reply, received });
         }
+
         let next = match (call.then, reply, peer.caller()) {
             (Continuation::Plan(json), MetaReply::Range { .. }, Caller::Key(key))
-                if scene.mirror.is_ready() =>
+                if context.mirror.is_ready() =>
             {
-                let answer = edit::answer(scene.mirror, scene.view, &key.rights, &json, scene.wall.0);
-                let refusal = serde_json::from_str::<Result<IgnoredAny, AdminError>>(&answer.reply);
-                let is_denied = matches!(refusal, Ok(Err(AdminError::Denied { .. })));
-                let done = one_item(ASK_EDIT, answer.reply, scene.mirror.revision());
-                let next = match answer.txn {
-                    Some(txn) => self.audited(scene, session, txn, Some(done)),
-                    None => Next::Answer(done),
-                };
-                if is_denied {
-                    self.deny(call.conn);
-                }
-
-                let admitted = answer.planned.map_or(Ok(()), |(purpose, writes)| {
-                    self.admit_writes(scene, call.conn, call.ticket, purpose, &writes)
-                });
-                match admitted.map_err(edit::EditRefusal) {
-                    Ok(()) => next,
-                    refusal => {
-                        Next::Answer(one_item(ASK_EDIT, self::json(&refusal), scene.mirror.revision()))
-                    }
-                }
+                let answer = edit::answer(context.mirror, context.view, &key.rights, &json, context.wall.0);
+                self.admit_edit(context, call.conn, call.ticket, answer)
             }
             // Nothing has been done, whatever became of the read.
-            (Continuation::Plan(_), ..) => Next::Answer(MetaReply::failed(Status::NotActive)),
-            (Continuation::Filter(_), ..) if lags => Next::Answer(MetaReply::failed(Status::NotActive)),
+            (Continuation::Plan(_), ..) => Disposition::Answer(MetaReply::failed(Status::NotActive)),
+            (Continuation::Filter(_), ..) if lags => {
+                Disposition::Answer(MetaReply::failed(Status::NotActive))
+            }
             (Continuation::Filter(limit), MetaReply::Range { revision, mut items, mut more }, caller) => {
-                items.retain(|item| sees(peer, scene.view, &item.key));
+                items.retain(|item| sees(peer, context.view, &item.key));
                 if caller.is_restricted() {
                     more |= items.len() > limit as usize;
                     items.truncate(limit as usize);
                 }
-                Next::Answer(MetaReply::Range { revision, items, more })
+                Disposition::Answer(MetaReply::Range { revision, items, more })
             }
-            (Continuation::Commit(Entry::Inside(entry, bare), done), MetaReply::Failed { status }, _)
-                if matches!(Status::from_u8(status), Status::NoSpace | Status::Invalid) =>
-            {
-                Next::Ask(bare, Continuation::Commit(Entry::After(entry), done))
+            (
+                Continuation::Commit(AuditEntry::Inside(entry, bare), done),
+                MetaReply::Failed { status },
+                _,
+            ) if matches!(Status::from_u8(status), Status::NoSpace | Status::Invalid) => {
+                Disposition::Submit(bare, Continuation::Commit(AuditEntry::After(entry), done))
             }
             (Continuation::Commit(entry, done), MetaReply::Applied { revision }, _) => {
-                if let Entry::After(entry) = entry {
-                    self.notes.get_mut().push(entry);
+                if let AuditEntry::After(entry) = entry {
+                    self.audit_notes.get_mut().push(entry);
                 }
-                Next::Answer(match done {
+                Disposition::Answer(match done {
                     Some(MetaReply::Range { items, more, .. }) => MetaReply::Range { revision, items, more },
                     _ => MetaReply::Applied { revision },
                 })
             }
-            (_, reply, _) => Next::Answer(reply),
+            (_, reply, _) => Disposition::Answer(reply),
         };
-        self.go_on(call.conn, call.ticket, next);
+        self.dispatch(call.conn, call.ticket, next);
     }
 }

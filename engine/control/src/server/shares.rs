@@ -1,6 +1,6 @@
 //! What one restricted key may hold of this node and of the metadata store, over all its connections. `wire::access::share` has the rule.
 
-use super::{Scene, Server, Session};
+use super::{RequestContext, Server, Session};
 use crate::config::{CLIENT_REQUESTS_MAX, CONNS_MAX, OUTBOX_BYTES_MAX};
 use consensus::bounds::LEASES_MAX;
 use meta::txn::AdminError;
@@ -22,9 +22,9 @@ const USUAL_HOLD_BYTES: usize = 512;
 
 /// When each lease ends that a key has renewed through this node. Bounded by the keys' shares of `LEASES_MAX`.
 #[derive(Default)]
-pub(crate) struct Leases(BTreeMap<String, BTreeMap<u64, Mono>>);
+pub(crate) struct KeyLeases(BTreeMap<String, BTreeMap<u64, Mono>>);
 
-impl Leases {
+impl KeyLeases {
     /// Forgets the leases that have ended, and returns `NodeUsage::leases`.
     pub(crate) fn counts(&mut self, now: Mono) -> BTreeMap<String, u64> {
         self.0.retain(|_, leases| {
@@ -38,9 +38,10 @@ impl Leases {
     }
 
     /// Notes a renewal, unless the lease is new and beyond the key's share.
-    fn keep(&mut self, scene: &Scene<'_>, key: &str, lease: u64, ttl_ms: u64) -> bool {
+    fn keep(&mut self, context: &RequestContext<'_>, key: &str, lease: u64, ttl_ms: u64) -> bool {
         if self.0.get(key).is_none_or(|leases| !leases.contains_key(&lease)) {
-            let others = scene.mirror.accounts.published().iter().filter(|(node, _)| **node != scene.node);
+            let others =
+                context.mirror.accounts.published().iter().filter(|(node, _)| **node != context.node);
             let elsewhere = others.flat_map(|(_, usage)| &usage.leases).map(|(key, count)| (key, *count));
             let counts = elsewhere.chain(self.0.iter().map(|(key, leases)| (key, leases.len() as u64)));
 
@@ -51,7 +52,7 @@ impl Leases {
             }
         }
 
-        self.0.entry(key.to_owned()).or_default().insert(lease, scene.now.plus_ms(ttl_ms));
+        self.0.entry(key.to_owned()).or_default().insert(lease, context.now.plus_ms(ttl_ms));
         true
     }
 }
@@ -100,7 +101,7 @@ impl Server {
             let Some(session) = self.sessions.get(conn) else { continue };
             let Some(key) = session.restricted_key() else { continue };
             let bytes = by_key.entry(key).or_default();
-            *bytes += session.out_bytes;
+            *bytes += session.outbox_bytes;
             if *bytes > KEY_OUTBOX_BYTES_MAX {
                 surplus.push(*conn);
             }
@@ -109,9 +110,9 @@ impl Server {
     }
 
     /// Whether a lease or a hold, which a restricted key asks for without an edit, is within its share.
-    pub(super) fn admits_direct(
+    pub(super) fn admit_direct(
         &mut self,
-        scene: &Scene<'_>,
+        context: &RequestContext<'_>,
         conn: ConnId,
         ticket: u64,
         request: &MetaRequest,
@@ -119,15 +120,15 @@ impl Server {
         let Some(key) = self.sessions.get(&conn).and_then(Session::restricted_key) else { return true };
         let is_usual = |write: &Write| match write {
             Write::Put { key, value, lease: None } if key.starts_with(placement::key::HOLDS) => {
-                value.len() <= USUAL_HOLD_BYTES && scene.mirror.get(key).is_some()
+                value.len() <= USUAL_HOLD_BYTES && context.mirror.get(key).is_some()
             }
             _ => true,
         };
 
         match request {
-            MetaRequest::LeaseKeep { lease, ttl_ms } => self.leases.keep(scene, key, *lease, *ttl_ms),
+            MetaRequest::LeaseKeep { lease, ttl_ms } => self.leases.keep(context, key, *lease, *ttl_ms),
             MetaRequest::Txn { writes, .. } if !writes.iter().all(is_usual) => {
-                self.admit_writes(scene, conn, ticket, Purpose::Upkeep, writes).is_ok()
+                self.admit_writes(context, conn, ticket, Purpose::Upkeep, writes).is_ok()
             }
             _ => true,
         }
@@ -136,7 +137,7 @@ impl Server {
     /// Checks writes against quotas and shares. What they add counts until `forget_growth`.
     pub(super) fn admit_writes(
         &mut self,
-        scene: &Scene<'_>,
+        context: &RequestContext<'_>,
         conn: ConnId,
         ticket: u64,
         purpose: Purpose,
@@ -150,9 +151,9 @@ impl Server {
         pending.images = 0;
         pending.volumes = 0;
 
-        let accounts = &scene.mirror.accounts;
-        let demand = accounts.demand(scene.mirror, scene.view, writes);
-        accounts.admit(scene.view, key, purpose, &demand, pending)?;
+        let accounts = &context.mirror.accounts;
+        let demand = accounts.demand(context.mirror, context.view, writes);
+        accounts.admit(context.view, key, purpose, &demand, pending)?;
 
         self.growth.push(PendingGrowth { request: (conn, ticket), key: key.to_owned(), usage: demand.total });
         Ok(())

@@ -6,6 +6,7 @@ use crate::mirror::Mirror;
 use crate::txn::NAME_BYTES_MAX;
 use crate::view::View;
 use meta::mounts::{MOUNT_PROGRAM, NodeMounts};
+use meta::restored::record_json;
 use placement::layers::parse_snapshot_key;
 use placement::split::{NAMED_MAX, OldClient};
 use placement::{Access, Feature, Handle, ImageUser, Introduction, Program, USERS, key, user_key};
@@ -23,7 +24,7 @@ const ANSWER_BYTES_MAX: usize = 768 << 10;
 const IMAGES_PER_MOUNT_MAX: usize = 1 + placement::layers::ANCESTORS_MAX;
 
 /// What a connection says about images.
-pub(super) struct Uses {
+pub(super) struct ImageUses {
     from: SocketAddr,
     session: SessionId,
     pub(super) program: Option<Program>,
@@ -43,7 +44,7 @@ pub(super) struct Uses {
     followed: BTreeSet<(ImageId, Layer)>,
 }
 
-impl Uses {
+impl ImageUses {
     pub(super) fn new(from: SocketAddr) -> Self {
         Self {
             from,
@@ -59,11 +60,11 @@ impl Uses {
         }
     }
 
-    pub(super) fn greeted(&mut self, session: SessionId) {
+    pub(super) fn set_session(&mut self, session: SessionId) {
         self.session = session;
     }
 
-    pub(super) fn introduced(&mut self, json: &str, now: WallMs) {
+    pub(super) fn on_introduction(&mut self, json: &str, now: WallMs) {
         if json.len() <= INTRODUCTION_BYTES_MAX
             && let Ok(Introduction { program, images, handles, caller }) = serde_json::from_str(json)
         {
@@ -72,12 +73,16 @@ impl Uses {
             self.images = Some(images.iter().map(|id| (*id, since(id))).collect());
             self.program = Some(program);
             self.caller = caller;
-            (self.access, self.snapshots) = Default::default();
+
+            self.access.clear();
+            self.snapshots.clear();
             for Handle(image, snapshot, writes) in handles {
                 let head = if writes { Access::Write } else { Access::Read };
                 let most = self.access.entry(image).or_insert(Access::Snapshots);
                 match snapshot {
-                    Some(layer) => drop(self.snapshots.insert((image, layer))),
+                    Some(layer) => {
+                        self.snapshots.insert((image, layer));
+                    }
                     None => *most = head.max(*most),
                 }
             }
@@ -85,7 +90,7 @@ impl Uses {
     }
 
     /// The connection follows these prefixes now, and no others.
-    pub(super) fn subscribed(&mut self, prefixes: &[String], now: WallMs) {
+    pub(super) fn on_subscribe(&mut self, prefixes: &[String], now: WallMs) {
         let before = std::mem::take(&mut self.keys);
         self.by_name = prefixes.iter().any(|prefix| key::IMAGES.starts_with(prefix.as_str()));
         // A name alone would not do: another image may have it by now.
@@ -99,6 +104,20 @@ impl Uses {
     /// The snapshots that are open.
     fn snapshots(&self) -> &BTreeSet<(ImageId, Layer)> {
         if self.access.is_empty() { &self.followed } else { &self.snapshots }
+    }
+
+    fn user_of(&self, image: ImageId, node: NodeId, since: WallMs) -> ImageUser {
+        let snapshots = self.snapshots().range((image, Layer::BASE)..=(image, Layer::MAX));
+        ImageUser {
+            image,
+            session: self.session,
+            address: self.from,
+            node,
+            since_ms: since.0,
+            access: self.access.get(&image).copied(),
+            snapshots: snapshots.map(|(_, layer)| *layer).collect(),
+            program: self.program.clone(),
+        }
     }
 
     /// The images that are open.
@@ -136,7 +155,7 @@ impl Server {
         })
     }
 
-    fn clients(&self) -> impl Iterator<Item = &Uses> {
+    fn clients(&self) -> impl Iterator<Item = &ImageUses> {
         let is_client =
             |session: &&Session| session.accepted.role() == Some(Role::Client) && !session.closing;
         self.sessions.values().filter(is_client).map(|session| &session.uses)
@@ -144,7 +163,7 @@ impl Server {
 
     /// The snapshots that clients have open, once for each client.
     pub(crate) fn open_snapshots(&self) -> impl Iterator<Item = (ImageId, Layer)> {
-        self.clients().flat_map(Uses::snapshots).copied()
+        self.clients().flat_map(ImageUses::snapshots).copied()
     }
 
     /// The file systems that clients have mounted. A claim counts only for one that its client may see.
@@ -182,32 +201,17 @@ impl Server {
             for (image, since) in uses.images(mirror) {
                 let key = user_key(image, uses.session);
                 if key.starts_with(prefix) && sees(&key) {
-                    let (session, address, program) = (uses.session, uses.from, uses.program.clone());
-                    let open = uses.snapshots().range((image, Layer::BASE)..=(image, Layer::MAX));
-                    let (access, snapshots) =
-                        (uses.access.get(&image).copied(), open.map(|id| id.1).collect());
-                    found.insert(
-                        key,
-                        ImageUser {
-                            image,
-                            session,
-                            address,
-                            node: me,
-                            since_ms: since.0,
-                            access,
-                            snapshots,
-                            program,
-                        },
-                    );
+                    found.insert(key, uses.user_of(image, me, since));
                 }
             }
         }
+
         let item =
             |key: String, value: String| KeyValue { key, value, mod_revision: Revision(0), lease: None };
         let mut items = vec![item(USERS.to_owned(), me.0.to_string())];
         let mut bytes = 0;
         for (key, user) in &found {
-            let value = serde_json::to_string(user).unwrap_or_default();
+            let value = record_json(user);
             bytes += key.len() + value.len();
             if bytes > ANSWER_BYTES_MAX || items.len() > limit as usize {
                 return MetaReply::Range { revision: mirror.revision(), items, more: true };

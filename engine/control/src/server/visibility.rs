@@ -20,7 +20,7 @@ pub(super) enum Visibility {
 }
 
 impl Visibility {
-    /// `None` for a restricted one.
+    /// `None` for a restricted peer.
     pub(super) fn of(peer: &Accepted, view: &View) -> Option<Self> {
         match (peer.role(), peer.caller()) {
             (Some(Role::Node(_)), _) => Some(Self::Node),
@@ -30,8 +30,13 @@ impl Visibility {
     }
 
     pub(super) fn sees(self, key: &str) -> bool {
-        let is_for_keys = || NOT_WITHOUT_KEY.iter().any(|prefix| key.starts_with(prefix));
-        self == Self::Node || !key.starts_with(SECRETS) && (self == Self::Admin || !is_for_keys())
+        match self {
+            Self::Node => true,
+            Self::Admin => !key.starts_with(SECRETS),
+            Self::Keyless => {
+                Self::Admin.sees(key) && !NOT_WITHOUT_KEY.iter().any(|prefix| key.starts_with(prefix))
+            }
+        }
     }
 
     pub(super) fn may_write(self, write: &Write) -> bool {
@@ -47,9 +52,14 @@ impl Visibility {
                 gone.starts_with(prefix) || prefix.starts_with(gone.as_str())
             }
         };
+
         let needs_key = || NOT_WITHOUT_KEY.iter().chain(&[ACCESS, SECRET_CHANGE, SECRETS_KEPT]).any(touches);
-        self == Self::Node
-            || ![SECRETS, ASK, meta::audit::LOG].iter().any(touches) && (self == Self::Admin || !needs_key())
+        let is_reserved = || [SECRETS, ASK, meta::audit::LOG].iter().any(touches);
+        match self {
+            Self::Node => true,
+            Self::Admin => !is_reserved(),
+            Self::Keyless => !is_reserved() && !needs_key(),
+        }
     }
 }
 
@@ -65,9 +75,9 @@ pub(super) fn sees(peer: &Accepted, view: &View, key: &str) -> bool {
 /// The keys that a restricted subscriber has been sent: when one is deleted, nothing else can tell whose it was. Placement
 /// groups are left out, as they are many and the same for all.
 #[derive(Default)]
-pub(super) struct Shown(BTreeSet<String>);
+pub(super) struct SentKeys(BTreeSet<String>);
 
-impl Shown {
+impl SentKeys {
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }
@@ -78,8 +88,8 @@ impl Shown {
         }
     }
 
-    /// A change as the subscriber hears it. A key that has left its sight is deleted.
-    pub(super) fn pass(&mut self, peer: &Accepted, view: &View, change: &Change) -> Option<Change> {
+    /// A change as the subscriber gets it. A key that has left its sight is deleted.
+    pub(super) fn filter_change(&mut self, peer: &Accepted, view: &View, change: &Change) -> Option<Change> {
         match change {
             Change::Put(item) if sees(peer, view, &item.key) => {
                 self.add(&item.key);

@@ -3,7 +3,7 @@
 use super::admin::with_disks;
 use super::world::*;
 use engine_control::Planted;
-use engine_control::claims::OldCopies;
+use engine_control::claims::{OldCopies, OldCopyRemoval};
 use engine_control::director::decide::PgRequest;
 use engine_control::txn::{AdminError, disks};
 use placement::trouble::{LostBlocks, lost_key};
@@ -50,16 +50,18 @@ impl World {
 
     /// What a node's registration writes when its disk has gone back in time; whether it may without a person.
     fn put_back(&mut self, id: u64) -> bool {
-        let (mut old, disk) = (OldCopies::default(), node(id).disks.remove(0));
-        let leave = |old: &mut OldCopies, world: &World| {
-            old.look(&world.view, Revision(0), node(id).slices().collect());
-            old.leave(&[&disk], Planted::none())
-        };
+        let disk = node(id).disks.remove(0);
+        let find = |world: &World| OldCopies::find(&world.view, Revision(0), node(id).slices().collect());
         self.gone_back = id;
-        let (compares, writes, _) = leave(&mut old, self);
+        let old = find(self);
+        let OldCopyRemoval { compares, writes, .. } = old.removal(&[&disk], Planted::none());
         let may_leave = old.may_leave(&disk);
         assert!(self.applies(&MetaRequest::Txn { compares, writes }));
-        assert_eq!(leave(&mut old, self).1, [], "a second look finds nothing to do");
+        assert_eq!(
+            find(self).removal(&[&disk], Planted::none()).writes,
+            [],
+            "a second look finds nothing to do"
+        );
         self.register(id);
         self.advance(1500);
         may_leave
@@ -253,8 +255,7 @@ fn the_last_disk_that_went_back_is_refused_since_nobody_knows_what_was_newest() 
     let [away, first, second] = world.record(PG).target[..] else { panic!("three members") };
     world.stop(away);
     let look = |world: &World| {
-        let mut old = OldCopies::default();
-        old.look(&world.view, Revision(0), node(host(second)).slices().collect());
+        let old = OldCopies::find(&world.view, Revision(0), node(host(second)).slices().collect());
         (old.may_leave(&node(host(second)).disks[0]), old.guard().is_some())
     };
     assert_eq!(look(&world), (true, true));

@@ -33,7 +33,7 @@ fn a_dead_primary_stays_until_its_lease_is_over_and_is_replaced_then() {
     let mut world = World::new(3, 3, 2);
     world.direct(false);
     world.dead.insert(1);
-    world.director.refused(&world.view, NodeId(1));
+    world.director.on_unreachable(&world.view, NodeId(1));
     world.advance(900);
     assert!(world.view.pgs().values().all(|entry| entry.record.epoch.0 == 1));
     world.expire(1);
@@ -368,7 +368,7 @@ fn the_planted_bugs_of_the_director_break_the_invariants() {
                 world.request(PgId { pool: POOL, index }, 2, PgRequest::OutOfSync);
             }
             for id in 1..=3 {
-                world.director.refused(&world.view, NodeId(id));
+                world.director.on_unreachable(&world.view, NodeId(id));
                 world.direct(false);
             }
             for id in 1..=3 {

@@ -4,7 +4,7 @@
 use engine_control::Planted;
 use engine_control::director::decide::{PgRequest, finish_hand_over, fulfil};
 use engine_control::director::gone::RetiredSlices;
-use engine_control::director::{Director, Plan, put_record};
+use engine_control::director::{Director, PlannedTxn, put_record};
 use engine_control::view::{PgEntry, View};
 use placement::{Disk, Drain, DrainScope, FailureDomain, Live, Node, PgRecord, Pool, Slice, key};
 use reactor::Mono;
@@ -26,7 +26,7 @@ pub struct World {
     pub director: Director,
     pub now: Mono,
     pub sessions: u64,
-    pub late: Vec<Plan>,
+    pub late: Vec<PlannedTxn>,
     /// Processes that act as primary as far as they know: from a record to the end of their lease or
     /// their consent.
     pub holders: BTreeMap<PgId, (SliceId, SessionId)>,
@@ -144,7 +144,7 @@ impl World {
             let before = self.records();
             let touched = self.view.apply(&change);
             self.check(&before);
-            self.director.touched(&self.view, touched, self.now);
+            self.director.on_view_change(&self.view, touched, self.now);
         }
     }
 
@@ -371,7 +371,7 @@ impl World {
 
     pub fn write_record(&mut self, pg: PgId, entry: &PgEntry, record: &PgRecord) {
         let compares = vec![Compare::ModRevision { key: key::pg(pg), revision: entry.revision }];
-        let writes = vec![put_record(pg, record).unwrap()];
+        let writes = vec![put_record(pg, record)];
         self.submit(&MetaRequest::Txn { compares, writes });
     }
 

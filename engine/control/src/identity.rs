@@ -19,12 +19,12 @@ pub struct NodeIdentity {
     pub session: SessionId,
     /// Its metadata group, as the metadata says: peers of other groups are refused.
     pub group: Option<Rc<Group>>,
-    /// The same, or while it has no metadata the group that its disks belong to.
-    pub belongs: Option<GroupId>,
-    /// What it calls with.
+    /// The identity of that group, or while the node has no metadata of the group that its disks belong to.
+    pub group_id: Option<GroupId>,
+    /// The key that it authenticates with.
     pub key: Option<Key>,
     /// It has had no metadata for a while: clients are better served by others.
-    pub waits: bool,
+    pub lacks_metadata: bool,
     /// The features in use, which other nodes must have.
     pub required_hello_bits: u8,
 }
@@ -39,7 +39,7 @@ impl NodeIdentity {
     /// base layer as if it were the image, or a shard as if it were a copy, or move data back.
     pub fn identity(&self) -> Identity<'_> {
         Identity {
-            group: self.belongs,
+            group: self.group_id,
             predecessors: self.group.as_ref().map(|group| group.succeeds.as_slice()),
             features: Feature::hello_bits(Feature::ALL.iter().copied()),
             required: self.required_hello_bits,
