@@ -79,12 +79,46 @@ fn no_import_cycle_runs_through_the_folders_of_a_crate() {
     for room in rooms() {
         let mut cyclic = cyclic(&room);
         // Elsewhere the methods of one state machine are spread over files, which may know each other.
-        if !["cli", "api", "admin", "node", "attach/service", "demo", "meta"].contains(&room.as_str()) {
+        if !["cli", "api", "admin", "node", "attach/service", "demo", "meta", "client"]
+            .contains(&room.as_str())
+        {
             cyclic.retain(|module, _| root().join(&room).join("src").join(module).is_dir());
         }
         found.extend((!cyclic.is_empty()).then_some((room, cyclic)));
     }
     assert!(found.is_empty(), "these import each other: {found:#?}");
+}
+
+/// Who imports whom among the files of a folder. `super` is the file that declares them.
+fn folder_graph(folder: &Path) -> Graph {
+    let name_of = |path: &Path| path.file_stem().unwrap().to_str().unwrap().to_owned();
+    let names: BTreeSet<String> = entries(folder).map(|path| name_of(&path)).collect();
+
+    let parent = code(&folder.with_extension("rs"));
+    let of_parent = names.iter().filter(|name| parent.contains(&format!(" {name}::")));
+    let mut graph = Graph::from([("super".to_owned(), of_parent.cloned().collect())]);
+
+    for path in entries(folder) {
+        let code = code(&path).replace(&format!("crate::{}::", name_of(folder)), "super::");
+        let within = imports(&code.replace("crate::", "").replace("super::", "crate::"));
+        let files =
+            within.into_iter().map(|name| if names.contains(&name) { name } else { "super".to_owned() });
+        graph.insert(name_of(&path), files.collect());
+    }
+    graph
+}
+
+#[test]
+fn no_import_cycle_runs_within_a_folder_of_the_client() {
+    let src = root().join("client/src");
+    assert!(folder_graph(&src.join("io"))["send"].contains("super"), "no import was found");
+    assert!(folder_graph(&src.join("hold"))["super"].contains("claim"), "no import was found");
+
+    for folder in entries(&src).filter(|path| path.is_dir()) {
+        let graph = folder_graph(&folder);
+        let cyclic = Vec::from_iter(graph.keys().filter(|file| reachable(&graph, file).contains(*file)));
+        assert!(cyclic.is_empty(), "in {folder:?} these import each other: {cyclic:?}");
+    }
 }
 
 #[test]

@@ -2,17 +2,26 @@
 //!
 //! Addresses are tried in turn, starting at a random one. A request is repeated until its deadline, unless it could be carried
 //! out twice.
+//!
+//! # Invariants
+//!
+//! - Each call that was accepted ends with exactly one `ControlEvent::Meta`.
+//! - A transaction is sent again only if it is certain that it was not applied.
+//! - No request is sent while it is unclear whether the given addresses lead to one cluster.
 
+mod addresses;
 mod cluster_id_check;
 mod quorum_probe;
 
 use crate::error::AdminError;
-use crate::me::ClientIdentity;
-use cluster_id_check::ClusterIdCheck;
+use crate::identity::{ClientIdentity, Plane};
+use addresses::{AddressRing, AddressSource};
+use cluster_id_check::{CheckProgress, ClusterIdCheck, FirstContact};
 use placement::{Handle, Introduction, Program, key};
-use quorum_probe::QuorumProbe;
+use quorum_probe::{PROBE_TIMEOUT_MS, QuorumProbe};
+use reactor::invariant::OrBug;
 use reactor::session::{Backoff, Keepalive, Link, MetaClient, MetaEvent, Refusal, Stage, Wait};
-use reactor::{CloseReason, ConnId, Env, Frame, Mono, frames};
+use reactor::{CloseReason, ConnId, Env, Event, Frame, Mono, frames};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use wire::access::{Denial, Key};
@@ -34,13 +43,17 @@ const DENIED_MS: u64 = 700;
 /// Prefixes that a node takes in one subscription.
 const PREFIXES_MAX: usize = 64;
 
-/// Sorted, and without those that another one covers.
-fn shortest(mut prefixes: Vec<String>) -> Vec<String> {
+/// The prefixes in order, without those that another one covers.
+fn minimal_cover(mut prefixes: Vec<String>) -> Vec<String> {
     prefixes.sort_unstable();
     // What begins with a prefix follows it.
     prefixes.dedup_by(|prefix, shorter| prefix.starts_with(shorter.as_str()));
     prefixes
 }
+
+/// Names a metadata request, here and in its frames.
+pub(crate) type CallId = u64;
+pub(crate) type CallResult = Result<MetaReply, AdminError>;
 
 /// A metadata request in flight.
 struct Call {
@@ -49,6 +62,7 @@ struct Call {
     /// When it was sent on the present connection first; refusals are no answer.
     asked: Option<Wait>,
     retry_at: Mono,
+    /// The store's last reason for not taking it.
     last: Status,
 }
 
@@ -66,20 +80,30 @@ pub(crate) enum ControlEvent {
     /// What changed.
     Changes { revision: Revision, changes: Vec<Change> },
     /// A metadata request ended.
-    Meta { ticket: u64, result: Result<MetaReply, AdminError> },
+    Meta { ticket: CallId, result: CallResult },
 }
 
-/// See `ClientCore::set_address_source`.
-type AddressSource = Box<dyn Fn() -> Vec<SocketAddr>>;
+/// What the rest of the client is doing at a tick.
+#[derive(Clone, Copy)]
+pub(crate) struct Activity {
+    /// Something depends on a fresh map.
+    pub is_busy: bool,
+    /// Something has waited for longer than usual.
+    pub is_waiting: bool,
+    /// The client did not run for a while, so answers may lie unread.
+    pub is_late: bool,
+}
+
+/// How a node has refused the client.
+struct NodeRefusal {
+    by: SocketAddr,
+    error: AdminError,
+}
 
 pub(crate) struct Control {
-    /// Given at creation, or by `address_source`.
-    addrs: Vec<SocketAddr>,
-    pub(crate) address_source: Option<AddressSource>,
-    /// Learned from the map.
-    learned: Vec<SocketAddr>,
-    cursor: usize,
-    pub(crate) link: Link,
+    addrs: AddressRing,
+    link: Link,
+    /// The address of the present or last connection.
     at: Option<SocketAddr>,
     last_close: Option<CloseReason>,
     /// Prefixes wanted, sorted, none covering another.
@@ -87,18 +111,18 @@ pub(crate) struct Control {
     meta: MetaClient,
     /// What nodes are told of this program and its images, if anything.
     introduction: Option<Introduction>,
-    /// This connection has been told.
-    introduced: bool,
-    calls: BTreeMap<u64, Call>,
-    next_ticket: u64,
+    /// The node of this connection has the present introduction.
+    is_introduced: bool,
+    calls: BTreeMap<CallId, Call>,
+    next_ticket: CallId,
     quorum_probe: QuorumProbe,
     id_check: ClusterIdCheck,
-    /// The address that refused us last, and how: said instead of what others come to that are merely not there.
-    refusal: Option<(SocketAddr, AdminError)>,
+    /// The last refusal. It explains a failure better than the other nodes do, which are merely not there.
+    refusal: Option<NodeRefusal>,
     /// Since when every greeting that was answered has been refused for the key.
     denied_since: Option<Mono>,
     /// The key is less than an administrator's.
-    pub(crate) is_restricted: bool,
+    is_restricted: bool,
     /// When `tick` is wanted, at the latest.
     wake_at: Option<Mono>,
 }
@@ -106,17 +130,14 @@ pub(crate) struct Control {
 impl Control {
     pub(crate) fn new(addrs: Vec<SocketAddr>) -> Self {
         Self {
-            addrs,
-            address_source: None,
-            learned: Vec::new(),
-            cursor: 0,
+            addrs: AddressRing::new(addrs),
             link: Link::default(),
             at: None,
             last_close: None,
             wanted: Vec::new(),
             meta: MetaClient::default(),
             introduction: None,
-            introduced: false,
+            is_introduced: false,
             calls: BTreeMap::new(),
             next_ticket: 1,
             quorum_probe: QuorumProbe::default(),
@@ -129,8 +150,7 @@ impl Control {
     }
 
     pub(crate) fn start(&mut self, env: &mut dyn Env) {
-        // Clients of one configuration spread over the nodes.
-        self.cursor = env.random() as usize % self.addrs.len().max(1);
+        self.addrs.start_at(env.random());
         self.connect(env);
     }
 
@@ -139,113 +159,174 @@ impl Control {
         self.at.filter(|_| self.is_up())
     }
 
-    /// Addresses of live nodes, tried after the given ones.
+    /// Whether an event of this connection is for the control link.
+    #[inline]
+    pub(crate) fn owns(&self, conn: ConnId) -> bool {
+        self.link.conn() == Some(conn)
+    }
+
+    pub(crate) fn is_restricted(&self) -> bool {
+        self.is_restricted
+    }
+
+    pub(crate) fn set_address_source(&mut self, source: AddressSource) {
+        self.addrs.set_source(source);
+    }
+
+    /// Sets the addresses of the live nodes, which are tried after the given ones.
     pub(crate) fn learn(&mut self, addrs: impl Iterator<Item = SocketAddr>) {
-        self.learned.clear();
-        self.learned.extend(addrs);
+        self.addrs.set_learned(addrs);
     }
 
     fn connect(&mut self, env: &mut dyn Env) {
-        if self.id_check.found.is_some() {
-            return;
+        if self.id_check.failure().is_none()
+            && let Some(addr) = self.addrs.current()
+        {
+            self.at = Some(addr);
+            self.link.connect(env, addr);
         }
-        let known = self.addrs.len() + self.learned.len();
-        let place = self.cursor % known.max(1);
-        let addr = self.addrs.get(place).or_else(|| self.learned.get(place - self.addrs.len().min(place)));
-        let Some(addr) = addr.copied() else { return };
-        self.at = Some(addr);
-        self.link.connect(env, addr);
     }
 
-    pub(crate) fn closed(&mut self, env: &mut dyn Env, reason: CloseReason) -> Vec<ControlEvent> {
+    pub(crate) fn on_connected(&mut self, env: &mut dyn Env, identity: &mut ClientIdentity) {
+        identity.greet(env, &mut self.link, Plane::Control);
+    }
+
+    pub(crate) fn on_pong(&mut self, now: Mono) {
+        self.link.heard(now);
+    }
+
+    pub(crate) fn on_closed(&mut self, env: &mut dyn Env, reason: CloseReason) -> Vec<ControlEvent> {
         self.last_close = Some(reason);
-        self.note_refusal(reason);
-        self.introduced = false;
+        self.update_refusal(reason);
+        self.is_introduced = false;
+
         // A transaction that was sent and not answered may have been applied; all else is asked again.
-        let lost: Vec<u64> = self.changes_in_flight().collect();
+        let lost: Vec<CallId> = self.changes_in_flight().collect();
         self.meta.closed();
-        self.calls.values_mut().for_each(|call| call.asked = None);
-        self.cursor = self.cursor.wrapping_add(1);
-        let known = (self.addrs.len() + self.learned.len()).max(1) as u32;
-        let failures = self.link.failures.saturating_add(1);
-        // Within a round, the next address is tried at once.
-        let pause = if failures.is_multiple_of(known) { ROUND_PAUSE.pause_ms(failures / known) } else { 0 };
-        let retry_at = self.link.back_off(env, pause);
-        self.wake_by(retry_at);
-        if pause == 0 {
-            self.connect(env);
-        } else if let Some(source) = &self.address_source {
-            self.addrs = source();
+        for call in self.calls.values_mut() {
+            call.asked = None;
         }
+
+        self.try_next_address(env);
         lost.into_iter().filter_map(|ticket| self.end_call(ticket, Err(AdminError::OutcomeUnknown))).collect()
     }
 
-    /// A node of another version says so before it closes; whoever ends otherwise takes an earlier refusal back.
-    fn note_refusal(&mut self, reason: CloseReason) {
-        let Some(addr) = self.at else { return };
+    /// Connects at once within a round, and after a pause between two.
+    fn try_next_address(&mut self, env: &mut dyn Env) {
+        self.addrs.advance();
+        let round_len = self.addrs.round_len();
+        let failures = self.link.failures.saturating_add(1);
+        let is_round_over = failures.is_multiple_of(round_len);
+
+        let pause_ms = if is_round_over { ROUND_PAUSE.pause_ms(failures / round_len) } else { 0 };
+        let retry_at = self.link.back_off(env, pause_ms);
+        self.wake_by(retry_at);
+
+        if is_round_over {
+            self.addrs.reload();
+        } else {
+            self.connect(env);
+        }
+    }
+
+    /// Some ends of a connection are refusals. Any other that this side has not caused takes the node's earlier refusal back.
+    fn update_refusal(&mut self, reason: CloseReason) {
+        let Some(by) = self.at.or_bug() else { return };
         match reason {
+            // A node of another version says so before it closes.
             CloseReason::Protocol(HeaderError::Protocol(theirs)) => {
-                self.refusal = Some((addr, AdminError::OtherVersion { at: addr.to_string(), theirs }));
+                let error = AdminError::OtherVersion { at: by.to_string(), theirs };
+                self.refusal = Some(NodeRefusal { by, error });
             }
-            // So does a node that knows no keys.
-            CloseReason::Peer if self.link.awaits_handshake() && self.refusal.is_none() => {
-                self.refusal = Some((addr, AdminError::denied(addr, Denial::OpenCluster)));
+            // A node that knows no keys closes without a word.
+            CloseReason::Peer if self.link.awaits_handshake() => {
+                let error = AdminError::denied(by, Denial::OpenCluster);
+                self.refusal.get_or_insert(NodeRefusal { by, error });
             }
-            CloseReason::Peer if self.link.awaits_handshake() => {}
             // We close after a refusal, and so does the node. Either may have been first.
             _ if matches!(self.link.stage(), Stage::Closing(_)) => {}
             CloseReason::Local => {}
-            _ => self.refusal = self.refusal.take().filter(|(by, _)| *by != addr),
+            _ => self.refusal = self.refusal.take().filter(|refusal| refusal.by != by),
         }
     }
 
     /// The tickets of transactions whose outcome would be lost with the connection.
-    fn changes_in_flight(&self) -> impl Iterator<Item = u64> {
+    fn changes_in_flight(&self) -> impl Iterator<Item = CallId> {
         let tickets = self.meta.in_flight().map(|(ticket, _)| ticket);
         tickets.filter(|ticket| self.calls.get(ticket).is_some_and(Call::is_change))
     }
 
-    fn end_call(&mut self, ticket: u64, result: Result<MetaReply, AdminError>) -> Option<ControlEvent> {
+    fn end_call(&mut self, ticket: CallId, result: CallResult) -> Option<ControlEvent> {
         self.meta.cancel(ticket);
-        self.calls.remove(&ticket).map(|_| ControlEvent::Meta { ticket, result })
+        self.calls.remove(&ticket).or_bug().map(|_| ControlEvent::Meta { ticket, result })
     }
 
-    /// The greeting was answered.
-    pub(crate) fn hello(&mut self, env: &mut dyn Env, frame: &Frame, me: &mut ClientIdentity) {
-        let answer = match self.link.answered(env, &me.for_control(), None, frame) {
+    /// Takes a frame of the node's greeting.
+    pub(crate) fn on_hello(&mut self, env: &mut dyn Env, frame: &Frame, identity: &mut ClientIdentity) {
+        let Some(addr) = self.at.or_bug() else { return };
+        let greeting = match self.link.answered(env, &identity.on(Plane::Control), None, frame) {
             None => return,
-            Some(Ok(answer)) => answer,
-            Some(Err(refusal)) => {
-                let status = match refusal {
-                    Refusal::OtherCluster(_) => Status::WrongCluster,
-                    Refusal::OtherGroup(_) => Status::OtherGroup,
-                    Refusal::Refused(status) => status,
-                    Refusal::Denied(denial, cluster) => {
-                        me.asking = cluster.or(me.asking);
-                        me.look_at_key_now(env.now());
-
-                        // A node's secret is used only once the cluster has named itself, which it does by refusing.
-                        if denial != Denial::NoKey || me.identity.key.is_none() {
-                            self.denied_since.get_or_insert(env.now());
-                        }
-                        self.refusal = self.at.map(|at| (at, AdminError::denied(at, denial)));
-                        return;
-                    }
-                    Refusal::Malformed | Refusal::TooOld | Refusal::OtherNode(_) => return,
-                };
-                self.refusal = self.at.map(|at| (at, AdminError::Refused { at: at.to_string(), status }));
-                return;
-            }
+            Some(Err(refusal)) => return self.on_refused(env.now(), addr, refusal, identity),
+            Some(Ok(greeting)) => greeting,
         };
-        let group = answer.header.group();
-        me.identity.cluster = me.identity.cluster.or(answer.hello.cluster);
-        me.identity.group = me.identity.group.or(group);
-        (self.denied_since, self.is_restricted) = (None, answer.restricts());
+
+        let group = greeting.header.group();
+        identity.bind(greeting.hello.cluster, group);
+        self.is_restricted = greeting.restricts();
         self.link.failures = 0;
         self.refusal = None;
-        if let Some(group) = group {
-            self.start_id_check(env, group);
+        self.denied_since = None;
+
+        if let Some(group) = group
+            && let Some(deadline) = self.id_check.start(env, FirstContact { group, addr }, self.addrs.given())
+        {
+            self.wake_by(deadline);
         }
+        self.resume(env);
+    }
+
+    fn on_refused(&mut self, now: Mono, by: SocketAddr, refusal: Refusal, identity: &mut ClientIdentity) {
+        let refused = |status| AdminError::Refused { at: by.to_string(), status };
+        let error = match refusal {
+            Refusal::OtherCluster(_) => refused(Status::WrongCluster),
+            Refusal::OtherGroup(_) => refused(Status::OtherGroup),
+            Refusal::Refused(status) => refused(status),
+            Refusal::Denied(denial, cluster) => {
+                identity.on_denied(now, cluster);
+                // A node's secret is used only once the cluster has named itself, which it does by refusing.
+                if denial != Denial::NoKey || identity.key().is_none() {
+                    self.denied_since.get_or_insert(now);
+                }
+                AdminError::denied(by, denial)
+            }
+            // Such a node counts as one that is not there.
+            Refusal::Malformed | Refusal::TooOld | Refusal::OtherNode(_) => return,
+        };
+        self.refusal = Some(NodeRefusal { by, error });
+    }
+
+    /// Takes an event if it belongs to the check of the cluster's identity. Returns whether it did.
+    #[inline]
+    pub(crate) fn intercept(
+        &mut self,
+        env: &mut dyn Env,
+        event: &Event,
+        identity: &mut ClientIdentity,
+    ) -> bool {
+        let Some(progress) = self.id_check.on_event(env, event, identity) else { return false };
+        match progress {
+            CheckProgress::Unchanged => {}
+            CheckProgress::Advanced => self.resume(env),
+            CheckProgress::Failed => {
+                self.link.close(env);
+                self.wake_by(env.now());
+            }
+        }
+        true
+    }
+
+    /// Sends what has waited for the connection to become usable.
+    fn resume(&mut self, env: &mut dyn Env) {
         self.subscribe(env);
         self.send_calls(env);
     }
@@ -253,11 +334,11 @@ impl Control {
     /// Whether nodes have refused the key for this long, and still do.
     pub(crate) fn is_denied_for(&self, now: Mono, ms: u64) -> bool {
         self.denied_since.is_some_and(|since| now >= since.plus_ms(ms))
-            && self.refusal.as_ref().is_some_and(|(_, error)| error.denial().is_some())
+            && self.refusal.as_ref().is_some_and(|refusal| refusal.error.denial().is_some())
     }
 
     /// Replaces a connection that was made with another key, unless the outcome of a transaction would be lost with it.
-    pub(crate) fn call_with(&mut self, env: &mut dyn Env, key: Option<Key>) {
+    pub(crate) fn close_outdated(&mut self, env: &mut dyn Env, key: Option<Key>) {
         if self.link.outdated(key).is_some() && self.changes_in_flight().next().is_none() {
             self.link.close(env);
         }
@@ -283,7 +364,7 @@ impl Control {
 
     /// Says which program this is and which images it has open, if that is news; older nodes pass over it.
     fn introduce(&mut self, env: &mut dyn Env, conn: ConnId) -> bool {
-        if std::mem::replace(&mut self.introduced, true) {
+        if std::mem::replace(&mut self.is_introduced, true) {
             return true;
         }
         let json = self.introduction.as_ref().and_then(|all| serde_json::to_string(all).ok());
@@ -303,7 +384,7 @@ impl Control {
             && introduction.caller != caller
         {
             introduction.caller = caller;
-            self.introduced = false;
+            self.is_introduced = false;
             self.subscribe(env);
         }
     }
@@ -314,7 +395,7 @@ impl Control {
         self.introduction.as_ref().map_or_else(unknown, |introduction| introduction.program.clone())
     }
 
-    /// Sets which images nodes are told to be open. To be followed by `want`.
+    /// Sets which images nodes are told to be open. To be followed by `set_prefixes`.
     pub(crate) fn set_images(&mut self, handles: Vec<Handle>) {
         if let Some(introduction) = &mut self.introduction
             && introduction.handles != handles
@@ -322,24 +403,24 @@ impl Control {
             introduction.images = handles.iter().map(|handle| handle.0).collect();
             introduction.images.dedup();
             introduction.handles = handles;
-            self.introduced = false;
+            self.is_introduced = false;
         }
     }
 
     /// Sets the key prefixes to subscribe to.
-    pub(crate) fn want(&mut self, env: &mut dyn Env, prefixes: Vec<String>) {
-        self.wanted = shortest(prefixes);
+    pub(crate) fn set_prefixes(&mut self, env: &mut dyn Env, prefixes: Vec<String>) {
+        self.wanted = minimal_cover(prefixes);
         if self.wanted.len() > PREFIXES_MAX {
             // Many single images or pools: all of them are one prefix.
             let all = [key::IMAGES, key::HOLDS, key::POOLS, key::PGS, placement::layers::SNAPSHOTS]
                 .map(str::to_owned);
-            self.wanted = shortest(self.wanted.drain(..).chain(all).collect());
+            self.wanted = minimal_cover(self.wanted.drain(..).chain(all).collect());
         }
         self.subscribe(env);
     }
 
     /// Asks for a whole snapshot again, also of what is subscribed to already.
-    pub(crate) fn renew(&mut self, env: &mut dyn Env) {
+    pub(crate) fn resubscribe(&mut self, env: &mut dyn Env) {
         self.meta.renew();
         self.subscribe(env);
     }
@@ -355,15 +436,17 @@ impl Control {
         env: &mut dyn Env,
         request: MetaRequest,
         timeout_ms: u64,
-    ) -> Result<u64, AdminError> {
-        if let Some(error) = &self.id_check.found {
+    ) -> Result<CallId, AdminError> {
+        if let Some(error) = self.id_check.failure() {
             return Err(error.clone());
         }
+
         let ticket = self.next_ticket;
         self.next_ticket += 1;
         if frames::control(&ControlMsg::Meta { ticket, request: request.clone() }).is_none() {
             return Err(AdminError::TooLarge);
         }
+
         let now = env.now();
         let deadline = now.plus_ms(timeout_ms);
         let call = Call { request, deadline, asked: None, retry_at: now, last: Status::Unknown };
@@ -387,14 +470,15 @@ impl Control {
     }
 
     /// Takes a control message.
-    pub(crate) fn message(&mut self, env: &mut dyn Env, frame: &Frame) -> Option<ControlEvent> {
+    pub(crate) fn on_message(&mut self, env: &mut dyn Env, frame: &Frame) -> Option<ControlEvent> {
         self.link.heard(env.now());
         if !self.is_up() {
             return None;
         }
+
         let msg = frames::bytes_of(frame).and_then(|bytes| ControlMsg::decode(bytes).ok());
         match msg.map_or(MetaEvent::Broken, |msg| self.meta.take(msg)) {
-            MetaEvent::Reply(ticket, reply) => return self.answered(env, ticket, reply),
+            MetaEvent::Reply(ticket, reply) => return self.on_reply(env, ticket, reply),
             MetaEvent::Changes(revision, changes) => {
                 return Some(ControlEvent::Changes { revision, changes });
             }
@@ -404,17 +488,18 @@ impl Control {
                 return Some(ControlEvent::Snapshot { revision, prefixes, items });
             }
             MetaEvent::Stale => {
-                // Not the next address at once: it may be that none has caught up yet.
-                self.link.failures = (self.addrs.len() + self.learned.len()).saturating_sub(1) as u32;
+                // The node lags behind our map. This ends the round, for a pause: perhaps no node has caught up yet.
+                self.link.failures = self.addrs.round_len() - 1;
                 self.link.close(env);
             }
             MetaEvent::Broken => self.link.close(env),
+            // Nothing is complete yet, or the message is not for clients.
             _ => {}
         }
         None
     }
 
-    fn answered(&mut self, env: &mut dyn Env, ticket: u64, reply: MetaReply) -> Option<ControlEvent> {
+    fn on_reply(&mut self, env: &mut dyn Env, ticket: CallId, reply: MetaReply) -> Option<ControlEvent> {
         let call = self.calls.get_mut(&ticket)?;
         if let MetaReply::Failed { status } = reply {
             let status = Status::from_u8(status);
@@ -432,16 +517,22 @@ impl Control {
                 return None;
             }
         }
-        self.quorum_probe.found();
+
+        self.quorum_probe.on_answer();
         self.end_call(ticket, Ok(reply))
     }
 
-    /// Why nothing was heard, as the caller of a request should be told.
-    pub(crate) fn unreachable(&self) -> AdminError {
-        if let Some(error) = self.id_check.found.as_ref().or(self.refusal.as_ref().map(|(_, error)| error)) {
+    /// The error of somebody who has waited for the map or the store in vain.
+    pub(crate) fn timeout_error(&self) -> AdminError {
+        if self.is_up() { AdminError::NoAnswer { last: Status::Unknown } } else { self.unreachable() }
+    }
+
+    /// Why no node serves this client.
+    fn unreachable(&self) -> AdminError {
+        if let Some(error) = self.id_check.failure().or(self.refusal.as_ref().map(|refusal| &refusal.error)) {
             return error.clone();
         }
-        let tried: Vec<String> = self.addrs.iter().map(SocketAddr::to_string).collect();
+        let tried: Vec<String> = self.addrs.given().iter().map(SocketAddr::to_string).collect();
         AdminError::Unreachable { tried: tried.join(","), last: self.last_close }
     }
 
@@ -459,49 +550,80 @@ impl Control {
         self.wake_at = Some(self.wake_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Looks after time: reconnects, repeats, gives up, asks for signs of life. `waiting`: for longer than usual.
-    pub(crate) fn tick(
-        &mut self,
-        env: &mut dyn Env,
-        busy: bool,
-        waiting: bool,
-        late: bool,
-    ) -> Vec<ControlEvent> {
+    /// Does what is due: reconnects, repeats, gives up, and asks for signs of life.
+    pub(crate) fn tick(&mut self, env: &mut dyn Env, activity: Activity) -> Vec<ControlEvent> {
         let now = env.now();
-        let mut news = Vec::new();
         self.wake_at = None;
-        self.expire_id_check(env);
-        if let Some(error) = self.id_check.found.clone() {
-            let all: Vec<u64> = self.calls.keys().copied().collect();
+
+        if self.id_check.expire(env) {
+            self.resume(env);
+        }
+        if let Some(error) = self.id_check.failure().cloned() {
+            let all: Vec<CallId> = self.calls.keys().copied().collect();
             return all.into_iter().filter_map(|ticket| self.end_call(ticket, Err(error.clone()))).collect();
         }
+
         match self.link.stage() {
             Stage::Down { retry_at } if retry_at <= now => self.connect(env),
             Stage::Down { retry_at } => self.wake_by(retry_at),
-            Stage::Up(_) if !busy => self.link.watch(env, KEEPALIVE_IDLE, late),
-            _ => self.link.watch(env, KEEPALIVE_BUSY, late),
+            Stage::Up(_) if !activity.is_busy => self.link.watch(env, KEEPALIVE_IDLE, activity.is_late),
+            _ => self.link.watch(env, KEEPALIVE_BUSY, activity.is_late),
         }
-        let is_denied = self.is_denied_for(now, DENIED_MS);
-        let is_over = |(_, call): &(&u64, &Call)| is_denied || call.deadline <= now;
-        let expired: Vec<u64> = self.calls.iter().filter(is_over).map(|(ticket, _)| *ticket).collect();
-        for ticket in expired {
-            news.extend(self.expire_call(ticket));
-        }
+
+        let expired = self.expire_calls(now);
         self.send_calls(env);
-        self.probe_quorum(env, waiting, late);
-        // What waits for a connection is sent when it comes: only its deadline counts until then.
-        let due = |(ticket, call): (&u64, &Call)| match self.is_up() && !self.meta.waits_for(*ticket) {
-            true => call.retry_at.max(now.plus_ms(1)).min(call.deadline),
-            false => call.deadline,
-        };
-        if let Some(at) = self.calls.iter().map(due).min() {
+        self.probe_quorum(env, activity);
+        if let Some(at) = self.next_call_due(now) {
             self.wake_by(at);
         }
-        news
+        expired
     }
 
-    fn expire_call(&mut self, ticket: u64) -> Option<ControlEvent> {
-        let call = self.calls.get(&ticket)?;
+    /// A call that waits for a connection is sent when that comes, so only its deadline counts until then.
+    fn next_call_due(&self, now: Mono) -> Option<Mono> {
+        let due = self.calls.iter().map(|(ticket, call)| {
+            let awaits_retry = self.is_up() && !self.meta.waits_for(*ticket);
+            if awaits_retry { call.retry_at.max(now.plus_ms(1)).min(call.deadline) } else { call.deadline }
+        });
+        due.min()
+    }
+
+    /// Probes the store if somebody waits and nothing is asked already, and leaves a node that brings no answer.
+    fn probe_quorum(&mut self, env: &mut dyn Env, activity: Activity) {
+        if !self.is_up() {
+            return;
+        }
+        let now = env.now();
+        if activity.is_waiting
+            && self.calls.is_empty()
+            && let Some(probe) = self.quorum_probe.poll(now)
+        {
+            // Nobody takes the answer: that there is one is enough.
+            self.call(env, probe, PROBE_TIMEOUT_MS).ok().or_bug();
+        }
+
+        // The loop does not stop early, since each wait notes for itself that the client was late.
+        let mut is_unanswered = false;
+        for wait in self.calls.values_mut().filter_map(|call| call.asked.as_mut()) {
+            is_unanswered |= wait.is_over(now, self.quorum_probe.node_timeout_ms(), activity.is_late);
+        }
+
+        // The outcome of a transaction in flight would be lost with the connection.
+        if is_unanswered && self.changes_in_flight().next().is_none() {
+            self.quorum_probe.on_node_left();
+            self.link.close(env);
+        }
+    }
+
+    fn expire_calls(&mut self, now: Mono) -> Vec<ControlEvent> {
+        let is_denied = self.is_denied_for(now, DENIED_MS);
+        let expired = self.calls.iter().filter(|(_, call)| is_denied || call.deadline <= now);
+        let expired: Vec<CallId> = expired.map(|(ticket, _)| *ticket).collect();
+        expired.into_iter().filter_map(|ticket| self.expire_call(ticket)).collect()
+    }
+
+    fn expire_call(&mut self, ticket: CallId) -> Option<ControlEvent> {
+        let call = self.calls.get(&ticket).or_bug()?;
         let error = if self.meta.waits_for(ticket) && call.is_change() {
             AdminError::OutcomeUnknown
         } else if self.is_up() {

@@ -1,32 +1,37 @@
-//! The client as a whole: one state machine that serves several images of one cluster.
+//! The client as a whole: its interface, and the routing of events to its parts.
 
-use crate::control::{Control, ControlEvent};
-use crate::error::{AdminError, SubmitError};
-use crate::hold::{FencingToken, Taking};
-use crate::io::{Counters, Io};
-use crate::map::ClusterMap;
-use crate::me::ClientIdentity;
-use crate::near::Host;
+use crate::context::ClientContext;
+use crate::control::{Activity, CallId, CallResult, ControlEvent};
+use crate::error::{IoError, SubmitError};
+use crate::hold::{Holds, is_volume_at_risk, number_after};
+use crate::identity::Plane;
+use crate::image::OpenImage;
+use crate::io::Counters;
+use crate::map::{Endpoint, Host, MapChange};
+use crate::offload::{Channels, Message};
 use crate::op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Ticket};
-use crate::open::Opening;
+use crate::open::{OpenRequest, Openings};
 use crate::options::{OpenMode, Options};
+use crate::pin::FencingToken;
 use crate::scan::{ImageScan, ScanResult, ScanWindow};
-use crate::stalls::Stalls;
+use crate::stalls::{StallNote, Stalls};
+use crate::subscriptions::{Subscriber, Subscription};
 use crate::usage::ImageUsage;
 use crate::watch::Watch;
 use placement::Program;
+use placement::stalls::Blocker;
 use reactor::{CloseReason, ConnId, Env, Event, Frame, Mono, Service, Token, frames};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use wire::access::{Key, SessionClaim};
-use wire::control::{MetaReply, MetaRequest};
-use wire::{ClusterId, FrameKind, Header, HoldNumber, ImageId, Layer, SessionId, Status};
+use wire::access::Key;
+use wire::control::{Change, MetaRequest};
+use wire::{ClusterId, FrameKind, Header, HoldNumber, Layer, Revision, SessionId};
 
-/// The only timer: the client shares its core with nobody.
+/// The client's only timer.
 const TICK: Token = Token(0xc1 << 56);
-/// Housekeeping with operations in flight: half of the shortest patience (`control`).
+/// The tick with operations in flight: half of the shortest timeout of `control`.
 const TICK_BUSY_MS: u64 = 125;
-/// Housekeeping without: an idle client wakes twice a second.
+/// The tick of an idle client.
 const TICK_IDLE_MS: u64 = 500;
 /// A timer so much behind its time means that nobody polled this client meanwhile.
 const LATE_MS: u64 = 200;
@@ -34,127 +39,98 @@ const LATE_MS: u64 = 200;
 /// How long the cluster may refuse the key before operations fail, in milliseconds: time to put a new one in place.
 const DENIED_IO_MS: u64 = 10_000;
 
-/// Who asked for a metadata request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Requester {
-    /// The caller.
-    Caller(AdminTicket),
-    /// An image being opened.
-    Opening(AdminTicket),
-    /// The labels of an image that was opened.
-    Labels(ImageHandle),
-    /// An image being taken.
-    Taking(AdminTicket),
-    /// The lease of whoever holds images, asked for at this time.
-    Lease(Mono),
-    /// Whether a volume is still held, after a renewal that was asked for at this time.
-    Holding(ImageId, Mono),
-    /// An image that is being given back.
-    Returning(ImageId),
-    /// Who holds an image that this client may have left held.
-    StrayHold(ImageId),
-    /// The answer changes nothing.
-    Nobody,
-}
-
-/// See `ClientCore::set_former`.
-type IsFormer = Box<dyn Fn(&str, u32) -> bool>;
-
 /// Images of one cluster, served from within one core.
 ///
 /// Drive it as a `reactor::Service`. Between events call `open`, `submit` and so on with the same
 /// environment, and take results with `poll` and `poll_admin`. Nothing blocks. Results come in any order.
 pub struct ClientCore {
-    pub(crate) options: Options,
-    me: ClientIdentity,
-    pub(crate) control: Control,
-    pub(crate) map: ClusterMap,
-    pub(crate) io: Io,
-    pub(crate) openings: Vec<Opening>,
-    pub(crate) takings: Vec<Taking>,
-    /// See `tenants`.
-    pub(crate) stray_holds: BTreeSet<ImageId>,
-    pub(crate) is_former: IsFormer,
-    /// See `zeroes`.
-    pub(crate) may_detect_zeroes: bool,
-    /// When the lease of whoever holds images is renewed.
-    pub(crate) lease_due: Mono,
-    /// Subscriptions of open images, each with the image that this client counts as a user of.
-    pub(crate) open_keys: BTreeMap<ImageHandle, (Option<placement::Handle>, Vec<String>)>,
-    pub(crate) watch: Option<Watch>,
-    pub(crate) requesters: BTreeMap<u64, Requester>,
-    pub(crate) admin_done: VecDeque<AdminDone>,
-    pub(crate) next_admin: u64,
-    pub(crate) stalls: Stalls,
+    cx: ClientContext,
+    openings: Openings,
+    holds: Holds,
+    stalls: Stalls,
+    watch: Option<Watch>,
+    /// The caller's own metadata requests.
+    meta_calls: BTreeMap<CallId, AdminTicket>,
+    /// When the earliest timer is due.
     armed: Option<Mono>,
-    /// It held a volume at the last tick.
-    leads: bool,
+    /// The client held a volume at the last tick. Its lease is then too short for idle ticks.
+    holds_volume: bool,
 }
 
+/// Setting up.
 impl ClientCore {
     /// A client of the cluster that any of these control addresses belongs to.
     pub fn new(addrs: Vec<SocketAddr>, options: Options) -> Self {
         Self {
-            options,
-            me: ClientIdentity::new(),
-            control: Control::new(addrs),
-            map: ClusterMap::default(),
-            io: Io::new(options),
-            openings: Vec::new(),
-            takings: Vec::new(),
-            stray_holds: BTreeSet::new(),
-            is_former: Box::new(|_, _| false),
-            may_detect_zeroes: false,
-            lease_due: Mono(0),
-            open_keys: BTreeMap::new(),
-            watch: None,
-            requesters: BTreeMap::new(),
-            admin_done: VecDeque::new(),
-            next_admin: 1,
+            cx: ClientContext::new(addrs, options),
+            openings: Openings::default(),
+            holds: Holds::new(),
             stalls: Stalls::default(),
+            watch: None,
+            meta_calls: BTreeMap::new(),
             armed: None,
-            leads: false,
+            holds_volume: false,
         }
     }
 
     /// Has nodes told which program this is, for people who ask who has an image open. To be called before the start.
     pub fn set_program(&mut self, program: Program) {
-        self.control.set_program(program);
+        self.cx.control.set_program(program);
     }
 
     /// Has the audit trail record on whose behalf the following changes are made. It needs `set_program`.
     pub fn set_caller(&mut self, env: &mut dyn Env, caller: Option<std::net::IpAddr>) {
-        self.control.set_caller(env, caller);
+        self.cx.control.set_caller(env, caller);
     }
 
     /// Has the client prove the key that this gives, for a cluster that may not have named itself yet. It is asked for each new
     /// connection and twice a second; when the key has changed, the connections are replaced.
     pub fn set_key(&mut self, key_of: impl Fn(Option<ClusterId>) -> Option<Key> + 'static) {
-        self.me.key_of = Box::new(key_of);
+        self.cx.identity.set_key_source(Box::new(key_of));
     }
 
     /// Has the client replace the addresses that it was created with by those that this gives, each time that it has tried all in
     /// vain. The source must not block.
     pub fn set_address_source(&mut self, source: impl Fn() -> Vec<SocketAddr> + 'static) {
-        self.control.address_source = Some(Box::new(source));
-    }
-
-    /// Whether the key is less than an administrator's, once a node has answered.
-    pub fn is_restricted(&self) -> bool {
-        self.control.is_restricted
+        self.cx.control.set_address_source(Box::new(source));
     }
 
     /// Reads go to copies on this host; without it, to primaries. To be called before the start.
     pub fn set_host(&mut self, host: Host) {
-        self.map.host = Some(host);
+        self.cx.map.set_host(host);
     }
 
     /// Images that are held by a process of which this is true, given its host and number, are taken over from it: it was this
     /// program, and has ended.
     pub fn set_former(&mut self, is_former: impl Fn(&str, u32) -> bool + 'static) {
-        self.is_former = Box::new(is_former);
+        self.holds.set_former(Box::new(is_former));
     }
 
+    /// Has this function take the log's lines about stalled requests, if the program has no `tracing` subscriber.
+    pub fn set_fallback_log(&mut self, write_line: fn(&str)) {
+        self.stalls.set_fallback_log(write_line);
+    }
+
+    /// Lets this client offload to others of the same cluster and key, and work for them. To be called once.
+    #[doc(hidden)]
+    pub fn set_channels(&mut self, channels: Box<dyn Channels>) {
+        self.cx.io.set_channels(channels);
+    }
+
+    /// Gives each image a share of this client. `SubmitError::Busy` then concerns one handle only, and more than `OPS_MAX`
+    /// operations may be accepted. To be called before an image is opened.
+    pub fn enable_fair_sharing(&mut self) {
+        self.cx.io.enable_fair_sharing();
+    }
+
+    /// Has the client read the label `detect-zeroes` of each image that it opens for writing from now on.
+    pub fn enable_zero_detection(&mut self) {
+        self.openings.enable_zero_detection();
+    }
+}
+
+/// Images and their holds.
+impl ClientCore {
     /// Starts opening an image by name, or a snapshot as `image@snapshot`; `AdminDone::Opened` follows.
     pub fn open(&mut self, env: &mut dyn Env, name: &str, mode: OpenMode) -> AdminTicket {
         self.reopen(env, name, mode, None)
@@ -170,41 +146,114 @@ impl ClientCore {
         mode: OpenMode,
         token: Option<FencingToken>,
     ) -> AdminTicket {
-        let ticket = self.start_opening(env, name, mode, token);
+        self.start_opening(env, &OpenRequest { name, mode, token, is_private: false })
+    }
+
+    /// As `reopen`, for a user that shares its hold with no other handle of this client.
+    pub fn reopen_private(
+        &mut self,
+        env: &mut dyn Env,
+        name: &str,
+        mode: OpenMode,
+        token: Option<FencingToken>,
+    ) -> AdminTicket {
+        self.start_opening(env, &OpenRequest { name, mode, token, is_private: true })
+    }
+
+    fn start_opening(&mut self, env: &mut dyn Env, request: &OpenRequest) -> AdminTicket {
+        let ticket = self.openings.start(env, &mut self.cx, request);
         self.settle(env);
         ticket
     }
 
     /// Takes no more operations for an image. Those in flight complete and are reported.
     pub fn close(&mut self, env: &mut dyn Env, image: ImageHandle) {
-        self.forget_image(env, image);
+        self.cx.close_image(env, image);
         self.settle(env);
     }
 
-    pub(crate) fn forget_image(&mut self, env: &mut dyn Env, image: ImageHandle) {
-        self.io.close(image);
-        self.drop_keys(env);
+    /// The user of a handle has gone. Its operations that wait end with an error. Those that a node has end with its answer.
+    pub fn abandon(&mut self, env: &mut dyn Env, image: ImageHandle) {
+        self.cx.io.abandon(image);
+        self.settle(env);
     }
 
-    /// Images that are closed are followed until their last operation has ended.
-    fn drop_keys(&mut self, env: &mut dyn Env) {
-        if std::mem::take(&mut self.io.keys_changed) {
-            self.open_keys.retain(|image, _| self.io.is_there(*image));
-            self.want_keys(env);
-        }
+    fn image(&self, handle: ImageHandle) -> Option<&OpenImage> {
+        self.cx.io.images.by_handle(handle)
     }
 
-    /// Its session, whose number is also that of its lease.
-    #[doc(hidden)]
-    pub fn session(&self) -> SessionId {
-        self.me.identity.session
+    /// Whether a handle has been closed, and its last operation has ended.
+    pub fn is_closed(&self, image: ImageHandle) -> bool {
+        self.image(image).is_none()
     }
 
     /// Size and state of an open image, following the cluster's changes.
     pub fn info(&self, image: ImageHandle) -> Option<ImageInfo> {
-        self.io.info(image)
+        self.image(image).filter(|image| !image.is_closing).map(OpenImage::info)
     }
 
+    /// Which snapshot of its image a handle is for, if any.
+    pub fn snapshot_of(&self, image: ImageHandle) -> Option<Layer> {
+        self.image(image)?.snapshot
+    }
+
+    /// The generation in which an image was opened.
+    #[doc(hidden)]
+    pub fn generation_of(&self, handle: ImageHandle) -> Option<u64> {
+        Some(self.image(handle)?.generation)
+    }
+
+    /// The fencing token of an image that has just been opened exclusively. The destination of a migration has yet to get its number.
+    pub fn tenure_of(&self, handle: ImageHandle) -> Option<FencingToken> {
+        self.fencing_token(handle).filter(|token| token.first_hold().is_some())
+    }
+
+    /// The same of an image or snapshot that has just been opened in any mode.
+    pub fn fencing_token(&self, handle: ImageHandle) -> Option<FencingToken> {
+        let image = self.image(handle)?;
+        let first = if image.fence.is_successor() {
+            number_after(self.cx.map.hold(image.id).map(|(hold, _)| hold))
+        } else {
+            image.fence.number()
+        };
+        Some(FencingToken::new(self.cx.pin(image.id, image.snapshot, image.generation), first))
+    }
+
+    /// Under which number this client holds an image, as far as it knows; 0: not at all.
+    pub fn hold_of(&self, image: ImageHandle) -> HoldNumber {
+        self.image(image).map_or(HoldNumber(0), |image| image.fence.number())
+    }
+
+    /// Until when this client surely holds a volume; `None` when it has lost it, or never held it.
+    #[doc(hidden)]
+    pub fn held_until(&self, handle: ImageHandle) -> Option<Mono> {
+        let image = self.image(handle)?;
+        (image.is_held_volume() && !image.is_stale()).then_some(image.held_until)
+    }
+
+    /// Lets a volume that is open for reading be written under its holder's number, until it has another holder.
+    #[doc(hidden)]
+    pub fn borrow_hold(&mut self, handle: ImageHandle, number: HoldNumber) {
+        if let Some(image) = self.cx.io.images.by_handle_mut(handle)
+            && image.is_volume
+            && image.snapshot.is_none()
+            && !image.fence.is_held()
+            && number > image.fence.number()
+        {
+            image.mode = OpenMode::ReadWrite;
+            image.fence.borrow_number(number);
+            image.fence.update(self.cx.map.hold(image.id).map(|(hold, _)| hold), image.mode);
+        }
+    }
+
+    /// Whether images that this client held are being given back.
+    pub fn gives_back(&self) -> bool {
+        self.holds.is_releasing()
+    }
+}
+
+/// Operations.
+impl ClientCore {
     /// Accepts an operation and sends what can be sent; an `IoDone` with this ticket follows. `user` comes
     /// back in it. On refusal nothing has happened and the operation comes back.
     pub fn submit(
@@ -214,7 +263,7 @@ impl ClientCore {
         op: Op,
         user: u64,
     ) -> Result<Ticket, (SubmitError, Op)> {
-        let ticket = self.io.submit(env.now(), image, op, user)?;
+        let ticket = self.cx.io.submit(env.now(), image, op, user)?;
         self.settle(env);
         Ok(ticket)
     }
@@ -227,7 +276,7 @@ impl ClientCore {
         scan: ImageScan,
         user: u64,
     ) -> Result<Ticket, SubmitError> {
-        let ticket = self.io.scan(env.now(), image, scan, None, user)?;
+        let ticket = self.cx.io.submit_scan(env.now(), image, scan, None, user)?;
         self.settle(env);
         Ok(ticket)
     }
@@ -241,41 +290,75 @@ impl ClientCore {
         window: ScanWindow,
         user: u64,
     ) -> Result<Ticket, SubmitError> {
-        let ticket = self.io.scan(env.now(), image, scan, Some(window), user)?;
+        let ticket = self.cx.io.submit_scan(env.now(), image, scan, Some(window), user)?;
         self.settle(env);
         Ok(ticket)
     }
 
     /// Takes the answer of a scan that has ended.
-    pub fn findings(&mut self, done: &IoDone) -> Result<ScanResult, crate::IoError> {
-        let scan = self.io.scans.remove(&done.ticket);
-        done.result.and(scan.map(|scan| scan.result).ok_or(crate::IoError::Invalid))
-    }
-
-    /// Which snapshot of its image a handle is for, if any.
-    pub fn snapshot_of(&self, image: ImageHandle) -> Option<Layer> {
-        self.io.images.get(self.io.images.index_of(image.0)?)?.snapshot
+    pub fn findings(&mut self, done: &IoDone) -> Result<ScanResult, IoError> {
+        let found = self.cx.io.take_scan_result(done.ticket);
+        done.result.and(found.ok_or(IoError::Invalid))
     }
 
     /// The next completed operation.
     pub fn poll(&mut self) -> Option<IoDone> {
-        self.io.poll()
+        self.cx.io.poll()
     }
 
     /// Whether `poll` has something.
     pub fn has_done(&self) -> bool {
-        self.io.has_done()
+        self.cx.io.has_done()
     }
 
+    /// Whether any operation is in flight.
+    pub fn is_busy(&self) -> bool {
+        self.cx.io.is_busy()
+    }
+
+    /// Wakes the threads for which this client has something. To be called after a batch of submissions.
+    #[doc(hidden)]
+    pub fn notify_threads(&mut self) {
+        self.cx.io.notify_threads();
+    }
+
+    /// What is done with the images that are open.
+    pub fn usages(&self) -> Vec<ImageUsage> {
+        self.cx.io.usages(&self.cx.map)
+    }
+
+    /// Numbers since the start.
+    pub fn counters(&self) -> Counters {
+        self.cx.io.counters()
+    }
+
+    /// Adds requests to the reports, if they have waited for long enough. The caller repeats that about once a second while they wait.
+    pub fn note_stall(&mut self, now: Mono, note: StallNote) {
+        self.stalls.add_note(now, note);
+    }
+
+    /// `note_stall` for changes that have failed for lack of space, and that the caller keeps trying.
+    pub fn note_space_wait(&mut self, image: ImageHandle, count: u32, waited_ms: u64) {
+        let Some(info) = self.info(image) else { return };
+        let blocker = Blocker::Space { pool: info.pool };
+        self.note_stall(
+            self.cx.io.now(),
+            StallNote { image: info.id, name: None, blocker, count, waited_ms },
+        );
+    }
+}
+
+/// The cluster and its metadata.
+impl ClientCore {
     /// Starts a metadata request; `AdminDone::Meta` follows. Reads are repeated across failures; a
     /// transaction is sent again only while it is certain that it was not applied.
     pub fn meta(&mut self, env: &mut dyn Env, request: MetaRequest) -> AdminTicket {
-        let ticket = self.admin_ticket();
-        match self.control.call(env, request, self.options.admin_timeout_ms) {
+        let ticket = self.cx.next_ticket();
+        match self.cx.call(env, request) {
             Ok(call) => {
-                self.requesters.insert(call, Requester::Caller(ticket));
+                self.meta_calls.insert(call, ticket);
             }
-            Err(error) => self.admin_done.push_back(AdminDone::Meta { ticket, result: Err(error) }),
+            Err(error) => self.cx.report(AdminDone::Meta { ticket, result: Err(error) }),
         }
         self.settle(env);
         ticket
@@ -284,271 +367,257 @@ impl ClientCore {
     /// Watches all keys with these prefixes, in place of those watched before; `AdminDone::Watch` follows
     /// again and again.
     pub fn watch(&mut self, env: &mut dyn Env, prefixes: Vec<String>) -> AdminTicket {
-        let ticket = self.admin_ticket();
+        let ticket = self.cx.next_ticket();
+        self.cx.subscriptions.insert(Subscriber::Watch, Subscription::to_prefixes(prefixes.clone()));
         self.watch = (!prefixes.is_empty()).then(|| Watch::new(ticket, prefixes));
-        self.control.renew(env);
-        self.want_keys(env);
+
+        self.cx.control.resubscribe(env);
+        self.cx.publish_subscriptions(env);
         self.settle(env);
         ticket
     }
 
     /// The next result of `open` or `meta`, or news of the watch.
     pub fn poll_admin(&mut self) -> Option<AdminDone> {
-        self.admin_done.pop_front()
+        self.cx.poll_admin()
     }
 
-    /// Whether any operation is in flight.
-    pub fn is_busy(&self) -> bool {
-        self.io.is_busy()
-    }
-
-    /// Under which number this client holds an image, as far as it knows; 0: not at all.
-    pub fn hold_of(&self, image: ImageHandle) -> HoldNumber {
-        self.io.hold_of(image)
-    }
-
-    /// Whether images that this client held are being given back.
-    pub fn gives_back(&self) -> bool {
-        self.requesters.values().any(|requester| matches!(requester, Requester::Returning(_)))
+    /// Its session, whose number is also that of its lease.
+    #[doc(hidden)]
+    pub fn session(&self) -> SessionId {
+        self.cx.identity.session()
     }
 
     /// The cluster, once a node has answered.
     pub fn cluster(&self) -> Option<ClusterId> {
-        self.me.identity.cluster
+        self.cx.identity.cluster()
     }
 
     /// The node that serves the map and metadata requests at present.
     pub fn connected_to(&self) -> Option<SocketAddr> {
-        self.control.connected_to()
+        self.cx.control.connected_to()
     }
 
-    /// What is done with the images that are open.
-    pub fn usages(&self) -> Vec<ImageUsage> {
-        self.io.usages(&self.map)
+    /// Whether the key is less than an administrator's, once a node has answered.
+    pub fn is_restricted(&self) -> bool {
+        self.cx.control.is_restricted()
+    }
+}
+
+/// Events.
+impl ClientCore {
+    /// Ends every call and every turn: sends what may be sent, passes on what the data path asks for, and arms the timer.
+    fn settle(&mut self, env: &mut dyn Env) {
+        let cx = &mut self.cx;
+        self.holds.follow_data_path(env, cx);
+        cx.io.send_ready(env, &cx.map);
+        cx.follow_data_path(env);
+        while let Some(handle) = cx.io.poll_succession() {
+            self.holds.start_succession(env, cx, handle);
+        }
+        self.arm_timer(env);
     }
 
-    /// Numbers since the start.
-    pub fn counters(&self) -> Counters {
-        self.io.counters
+    #[inline]
+    fn needs_fast_ticks(&self) -> bool {
+        self.cx.io.is_busy() || !self.openings.is_empty() || self.holds_volume
     }
 
-    pub(crate) fn admin_ticket(&mut self) -> AdminTicket {
-        let ticket = AdminTicket(self.next_admin);
-        self.next_admin += 1;
-        ticket
-    }
-
-    /// Sends what may be sent, and sees to it that time is looked after.
-    pub(crate) fn settle(&mut self, env: &mut dyn Env) {
-        self.told(env);
-        self.give_back(env);
-        self.io.pump(env, &self.map);
-        self.drop_keys(env);
-        self.start_successions(env);
-        let busy = self.io.is_busy() || !self.openings.is_empty() || self.leads;
-        let by = env.now().plus_ms(if busy { TICK_BUSY_MS } else { TICK_IDLE_MS });
-        let by = [self.io.wake_at, self.control.wake_at()].into_iter().flatten().fold(by, Mono::min);
-        self.arm(env, by);
-    }
-
-    fn arm(&mut self, env: &mut dyn Env, at: Mono) {
+    #[inline]
+    fn arm_timer(&mut self, env: &mut dyn Env) {
+        let next_tick = env.now().plus_ms(if self.needs_fast_ticks() { TICK_BUSY_MS } else { TICK_IDLE_MS });
+        let at = [self.cx.io.wake_at(), self.cx.control.wake_at()]
+            .into_iter()
+            .flatten()
+            .fold(next_tick, Mono::min);
         if self.armed.is_none_or(|armed| at < armed) {
             self.armed = Some(at);
             env.set_timer(at, TICK);
         }
     }
 
-    fn timer(&mut self, env: &mut dyn Env) {
+    fn on_timer(&mut self, env: &mut dyn Env) {
         let now = env.now();
         // Timers cannot be cancelled: one that was armed before an earlier one still comes.
-        let Some(due) = self.armed.filter(|due| *due <= now) else { return };
-        self.armed = None;
-        let late = now.since(due) > LATE_MS * 1_000_000;
-        self.follow_key(env);
-        // Before the tick, which takes parts from where they wait.
-        self.report_stalls(env);
-        self.io.tick(env, late);
-        self.leads = self.io.holds_volume();
-        let busy =
-            self.io.is_busy() || !self.openings.is_empty() || !self.requesters.is_empty() || self.leads;
-        let waiting = self.io.waits_long(now) || !self.openings.is_empty() || self.io.doubts_a_hold(now);
-        let news = self.control.tick(env, busy, waiting, late);
-        for item in news {
-            self.news(env, item);
+        let Some(due) = self.armed.take_if(|due| *due <= now) else { return };
+        let is_late = now > due.plus_ms(LATE_MS);
+
+        self.update_key(env);
+        // Stalls are sampled first, since the tick takes parts from where they wait.
+        self.stalls.tick(env, &self.cx);
+        self.cx.io.tick(env, is_late);
+        self.holds_volume = self.cx.io.images.holds_volume();
+
+        let io = &self.cx.io;
+        let has_calls = !self.meta_calls.is_empty() || self.openings.has_calls() || self.holds.has_calls();
+        let activity = Activity {
+            is_busy: self.needs_fast_ticks() || has_calls,
+            is_waiting: io.has_slow_op(now)
+                || !self.openings.is_empty()
+                || is_volume_at_risk(&io.images, now),
+            is_late,
+        };
+        for event in self.cx.control.tick(env, activity) {
+            self.on_control_event(env, event);
         }
-        self.expire_openings(env, now);
-        self.keep_holds(env, now);
+
+        self.openings.expire(env, &mut self.cx, now);
+        self.holds.tick(env, &mut self.cx, now);
     }
 
-    fn follow_key(&mut self, env: &mut dyn Env) {
-        self.me.look_at_key(env.now());
-        let key = self.me.identity.key;
-        self.control.call_with(env, key);
-        let mut is_let_in = false;
-        for (_, peer) in self.io.peers.iter_mut() {
-            if peer.link.outdated(key).is_some() {
-                peer.link.close(env);
-            }
-            is_let_in |= peer.link.ready().is_some();
-        }
-        if !is_let_in && self.io.is_busy() && self.control.is_denied_for(env.now(), DENIED_IO_MS) {
-            let all: Vec<u32> = self.io.ops.iter().map(|(index, _)| index).collect();
-            self.io.cancel_ops(env, &all, crate::IoError::DENIED, true);
+    /// Replaces the connections when the key has changed, and fails all operations when it is refused for good.
+    fn update_key(&mut self, env: &mut dyn Env) {
+        let ClientContext { identity, control, io, .. } = &mut self.cx;
+        identity.reload_key_if_due(env.now());
+        control.close_outdated(env, identity.key());
+        io.peers.close_outdated(env, identity.key());
+
+        if io.is_busy() && !io.peers.is_any_connected() && control.is_denied_for(env.now(), DENIED_IO_MS) {
+            io.abort_all(env, IoError::DENIED);
         }
     }
 
-    fn news(&mut self, env: &mut dyn Env, news: ControlEvent) {
-        match news {
+    fn on_control_event(&mut self, env: &mut dyn Env, event: ControlEvent) {
+        let ClientContext { map, io, .. } = &mut self.cx;
+        let mut peer_of = |endpoint: Endpoint| io.peers.intern(endpoint.addr, endpoint.node);
+        match event {
             ControlEvent::Snapshot { revision, prefixes, items } => {
-                let touched = self.map.replace(&items);
-                self.after_map(env, touched);
+                let changed = map.replace(&items, &mut peer_of);
                 let watch = self.watch.as_mut().filter(|watch| watch.is_within(&prefixes));
-                let changes = watch.and_then(|watch| watch.snapshot(revision, &items));
-                self.report_watch(revision, changes);
-                self.finish_openings(env);
+                let watched = watch.and_then(|watch| watch.apply_snapshot(&items));
+                self.on_map_change(env, revision, changed, watched);
             }
             ControlEvent::Changes { revision, changes } => {
-                let touched = self.map.apply(&changes);
-                self.after_map(env, touched);
-                let changes = self.watch.as_mut().and_then(|watch| watch.changes(revision, &changes));
-                self.report_watch(revision, changes);
-                self.finish_openings(env);
+                let changed = map.apply(&changes, &mut peer_of);
+                let watched = self.watch.as_mut().and_then(|watch| watch.apply_changes(&changes));
+                self.on_map_change(env, revision, changed, watched);
             }
-            ControlEvent::Meta { ticket, result } => match self.requesters.remove(&ticket) {
-                Some(Requester::Caller(ticket)) => {
-                    self.admin_done.push_back(AdminDone::Meta { ticket, result })
-                }
-                Some(Requester::Opening(opening)) => self.opening_answered(env, opening, result),
-                Some(Requester::Taking(opening)) => self.taking_answered(env, opening, result),
-                Some(Requester::Labels(handle)) => {
-                    if let Ok(reply) = result {
-                        self.labels_answered(handle, &reply);
-                    }
-                }
-                Some(Requester::Returning(image)) => {
-                    if result.is_err() {
-                        self.suspect_stray_hold(image);
-                    }
-                    self.returned(env, image);
-                }
-                Some(Requester::StrayHold(image)) => {
-                    if let Ok(reply) = result {
-                        self.give_back_stray_hold(env, image, &reply);
-                    }
-                }
-                Some(Requester::Lease(asked)) if result.is_ok() => {
-                    self.lease_kept(env);
-                    self.ask_for_stray_holds(env);
-                    self.prolong_volumes(env, asked);
-                }
-                Some(Requester::Holding(image, asked)) if matches!(result, Ok(MetaReply::Applied { .. })) => {
-                    self.io.holds_since(image, asked);
-                }
-                Some(Requester::Lease(_) | Requester::Holding(..) | Requester::Nobody) | None => {}
-            },
+            ControlEvent::Meta { ticket, result } => self.on_call_result(env, ticket, result),
         }
     }
 
-    fn report_watch(&mut self, revision: wire::Revision, changes: Option<Vec<wire::control::Change>>) {
-        if let (Some(changes), Some(watch)) = (changes, &self.watch) {
-            self.admin_done.push_back(AdminDone::Watch { ticket: watch.ticket, revision, changes });
+    fn on_map_change(
+        &mut self,
+        env: &mut dyn Env,
+        revision: Revision,
+        changed: MapChange,
+        watched: Option<Vec<Change>>,
+    ) {
+        let cx = &mut self.cx;
+        if changed.nodes {
+            cx.control.learn(cx.map.control_addrs());
         }
+        cx.io.on_map_change(env, &cx.map, changed);
+        self.holds.follow_map(env, cx);
+
+        if let Some(changes) = watched
+            && let Some(watch) = &self.watch
+        {
+            cx.report(AdminDone::Watch { ticket: watch.ticket, revision, changes });
+        }
+        self.openings.follow_map(env, cx, &mut self.holds);
     }
 
-    fn after_map(&mut self, env: &mut dyn Env, touched: crate::map::Touched) {
-        self.map.resolve(touched, &mut self.io.peers);
-        if touched.nodes {
-            self.control.learn(self.map.control_addrs());
+    fn on_call_result(&mut self, env: &mut dyn Env, call: CallId, result: CallResult) {
+        if let Some(ticket) = self.meta_calls.remove(&call) {
+            return self.cx.report(AdminDone::Meta { ticket, result });
         }
-        if touched.images {
-            self.io.images_changed(env, &self.map);
-        }
-        self.io.map_changed(env, &self.map, touched.nodes);
-        self.look_at_takings(env);
+        self.openings.on_reply(env, &mut self.cx, &mut self.holds, call, &result);
+        self.holds.on_reply(env, &mut self.cx, call, &result);
     }
 
-    fn frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: &Frame) {
+    fn on_frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: &Frame) {
+        let ClientContext { identity, control, map, io, .. } = &mut self.cx;
         match frame.header.kind {
             FrameKind::ReadReply
             | FrameKind::WriteReply
             | FrameKind::ZeroReply
             | FrameKind::DeleteReply
             | FrameKind::ListReply => {
-                self.io.reply(env, &self.map, conn, frame);
+                io.on_reply(env, map, conn, frame);
             }
-            FrameKind::Control if self.control.link.conn() == Some(conn) => {
-                if let Some(news) = self.control.message(env, frame) {
-                    self.news(env, news);
+            FrameKind::Control if control.owns(conn) => {
+                if let Some(event) = control.on_message(env, frame) {
+                    self.on_control_event(env, event);
                 }
             }
-            FrameKind::Hello | FrameKind::ProofReply if self.control.link.conn() == Some(conn) => {
-                self.control.hello(env, frame, &mut self.me);
+            FrameKind::Hello | FrameKind::ProofReply if control.owns(conn) => {
+                control.on_hello(env, frame, identity)
             }
             FrameKind::Hello | FrameKind::ProofReply => {
-                self.io.peer_hello(env, conn, &self.me.identity, frame)
+                io.on_hello(env, conn, &identity.on(Plane::Data), frame)
             }
             FrameKind::Ping => {
-                // Refused when the queue is full: then the frames in it are sign of life enough.
+                // The pong is refused when the queue is full: then the frames in it are sign of life enough.
                 let _ = env.send(conn, frames::bare(Header::new(FrameKind::Pong, frame.header.request)));
             }
-            FrameKind::Pong if self.control.link.conn() == Some(conn) => self.control.link.heard(env.now()),
+            FrameKind::Pong if control.owns(conn) => control.on_pong(env.now()),
             FrameKind::Pong => {
-                if let Some((_, peer)) = self.io.peers.by_conn(conn) {
+                if let Some((_, peer)) = io.peers.by_conn(conn) {
                     peer.link.heard(env.now());
                 }
             }
+            // A peer can send any frame, and the rest is not for clients.
             _ => {}
         }
     }
 
-    fn closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {
-        if self.control.link.conn() == Some(conn) {
-            for news in self.control.closed(env, reason) {
-                self.news(env, news);
-            }
-        } else {
-            self.io.peer_closed(env, &self.map, conn, reason);
+    fn on_connected(&mut self, env: &mut dyn Env, conn: ConnId) {
+        let ClientContext { identity, control, io, .. } = &mut self.cx;
+        if control.owns(conn) {
+            control.on_connected(env, identity);
+        } else if let Some((_, peer)) = io.peers.by_conn(conn) {
+            identity.greet(env, &mut peer.link, Plane::Data);
         }
     }
 
-    /// Why the cluster cannot be reached, for the caller of `open` and the like.
-    pub(crate) fn no_answer(&self) -> AdminError {
-        if self.control.is_up() {
-            AdminError::NoAnswer { last: Status::Unknown }
+    fn on_closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {
+        if self.cx.control.owns(conn) {
+            for event in self.cx.control.on_closed(env, reason) {
+                self.on_control_event(env, event);
+            }
         } else {
-            self.control.unreachable()
+            self.cx.io.on_closed(env, &self.cx.map, conn, reason);
+        }
+    }
+
+    fn receive_from_threads(&mut self, env: &mut dyn Env) {
+        let cx = &mut self.cx;
+        while let Some(message) = cx.io.receive_from_threads() {
+            match message {
+                Message::Job(owner, job, buf) => {
+                    let now = env.now();
+                    let proxy = cx.ensure_proxy(now, owner, &job);
+                    cx.io.on_job(now, owner, proxy, &job, buf);
+                }
+                Message::Closed(owner) => cx.io.abort_jobs(env, owner),
+                Message::Outcome(outcome) => cx.io.on_outcome(env, outcome),
+            }
         }
     }
 }
 
 impl Service for ClientCore {
     fn start(&mut self, env: &mut dyn Env) {
-        self.me.identity.claim = SessionClaim(env.random());
-        let session = self.me.identity.claim.session();
-        (self.me.identity.session, self.io.session) = (session, session);
-        (self.io.last_origin, self.io.last_failed) = (session.0, session.0);
-        self.control.start(env);
+        self.cx.identity.draw_session(env);
+        self.cx.io.start(self.session());
+        self.cx.control.start(env);
         self.settle(env);
     }
 
     fn event(&mut self, env: &mut dyn Env, event: Event) {
-        self.io.now = env.now();
-        if self.control.id_check_event(env, &event, &mut self.me) {
+        self.cx.io.set_now(env.now());
+        if self.cx.control.intercept(env, &event, &mut self.cx.identity) {
             return;
         }
+
         match event {
-            Event::Frame { conn, frame } => self.frame(env, conn, &frame),
-            Event::Timer { token: TICK } => self.timer(env),
-            Event::Connected { conn } if self.control.link.conn() == Some(conn) => {
-                self.me.greet(env, &mut self.control.link, true);
-            }
-            Event::Connected { conn } => {
-                if let Some((_, peer)) = self.io.peers.by_conn(conn) {
-                    self.me.greet(env, &mut peer.link, false);
-                }
-            }
-            Event::Closed { conn, reason } => self.closed(env, conn, reason),
+            Event::Frame { conn, frame } => self.on_frame(env, conn, &frame),
+            Event::Timer { token: TICK } => self.on_timer(env),
+            Event::Connected { conn } => self.on_connected(env, conn),
+            Event::Closed { conn, reason } => self.on_closed(env, conn, reason),
             Event::Mesh { .. } => self.receive_from_threads(env),
+            // These belong to a service that hosts the client.
             Event::Timer { .. } | Event::DiskDone { .. } | Event::Accepted { .. } | Event::Bytes { .. } => {}
         }
     }
@@ -559,6 +628,6 @@ impl Service for ClientCore {
     }
 
     fn awaits_reply(&self) -> bool {
-        self.io.is_busy()
+        self.cx.io.is_busy()
     }
 }

@@ -21,7 +21,7 @@ pub enum SubmitError {
     #[error("length is zero")]
     Empty,
     /// Longer than `MAX_IO_BYTES`.
-    #[error("longer than {max} bytes", max = crate::MAX_IO_BYTES)]
+    #[error("longer than {max} bytes", max = crate::bounds::MAX_IO_BYTES)]
     TooLong,
     /// The range ends past the end of the image.
     #[error("range ends past the end of the image ({size_bytes} bytes)")]
@@ -108,9 +108,9 @@ pub enum AdminError {
     /// The node refused the connection's greeting, or the client's key: see `denial`.
     #[error("{}", refused(.at, *.status))]
     Refused {
-        /// Who.
+        /// The node's address.
         at: String,
-        /// Why.
+        /// The reason that it gave.
         status: Status,
     },
     /// The addresses lead to two clusters.
@@ -127,7 +127,7 @@ pub enum AdminError {
     /// The node speaks another version of the protocol.
     #[error("the node at {at} speaks protocol {theirs}, this program {PROTOCOL_VERSION}: update {}", older(.theirs))]
     OtherVersion {
-        /// Who.
+        /// The node's address.
         at: String,
         /// Its version.
         theirs: u8,
@@ -228,6 +228,12 @@ impl AdminError {
         Self::Refused { at: at.to_string(), status }
     }
 
+    /// The refusal that names an image's holder.
+    pub(crate) fn held_by(hold: &placement::Hold) -> Self {
+        let placement::Program { host, pid, program } = hold.program.clone();
+        Self::Held { host, pid, program, since_ms: hold.since_ms }
+    }
+
     /// Why the client's key was refused, if that is what happened.
     pub fn denial(&self) -> Option<Denial> {
         if let Self::Refused { status, .. } = self { denial_of(*status) } else { None }
@@ -256,8 +262,7 @@ fn why(last: &Option<CloseReason>) -> String {
 
 /// Reads a refusal that came only as text, as over NBD: [`AdminError::Held`] if it names the program that has this hold.
 pub fn parse_refusal(text: &str, hold: placement::Hold) -> Option<AdminError> {
-    let placement::Hold { program, since_ms, .. } = hold;
+    let program = &hold.program;
     let is_named = legacy::names_holder(text, &program.program, program.pid, &program.host);
-    let held = AdminError::Held { host: program.host, pid: program.pid, program: program.program, since_ms };
-    is_named.then_some(held)
+    is_named.then(|| AdminError::held_by(&hold))
 }

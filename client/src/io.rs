@@ -1,102 +1,63 @@
-//! Operations in flight: acceptance, splitting, order, completion. `send` moves their parts to the peers,
-//! `reply` takes the answers.
+//! The data path: operations from their acceptance to their completion.
+//!
+//! ```text
+//! accept ─▶ Blocked ─▶ Ready ─▶ send ─▶ InFlight ─▶ reply ─▶ complete
+//!                        ▲        │                   │
+//!                        └─ Waiting, Parked ◀─────────┘
+//! ```
+//!
+//! `Io` has the operations, their parts and the queues, and each file of this folder is one stage. The rules that the stages apply
+//! have their own state, and know nothing of `Io`: `order`, `window`, `share`, `near`, `spread`, `scan` and `offload`. `Io` reads the
+//! map and never asks the metadata store: what it needs from there, its caller polls for.
+//!
+//! # Invariants
+//!
+//! - Every part has its operation, and every operation its image.
+//! - A part is in exactly one place, which its `PartState` names. It is finished only after it has been taken from there.
+//! - An operation completes once, after its last part. Neither a transport nor a worker uses its buffer after that.
+//! - All tries of a change have one origin. Those after a try that may have taken effect are marked as resent.
+//! - A flush completes after all changes of its image that were submitted before it.
 
-use crate::error::{IoError, SubmitError};
-use crate::hold::Held;
+mod accept;
+mod admission;
+mod complete;
+mod jobs;
+mod map_changes;
+mod referrals;
+mod reply;
+mod route;
+mod send;
+mod stalled;
+mod step;
+
+use crate::bounds::{IN_FLIGHT_MAX, OPS_MAX, PARTS_MAX};
+use crate::error::IoError;
+use crate::image::OpenImages;
+use crate::index::{ImageIndex, PartIndex, PeerIndex};
 use crate::map::ClusterMap;
-use crate::near::OwnChanges;
-use crate::offload::{Offload, Revisions};
-use crate::op::{ImageHandle, ImageInfo, IoDone, Op, Ticket};
-use crate::options::{IMAGES_MAX, IN_FLIGHT_MAX, MAX_IO_BYTES, OPS_MAX, OpenMode, Options, PARTS_MAX};
+use crate::near::{CopyPauses, OwnChanges};
+use crate::offload::Offload;
+use crate::op::{ImageHandle, IoDone, Ticket};
+use crate::options::Options;
 use crate::order::OrderTable;
-use crate::parent_read::ParentRead;
-use crate::part::{IoKind, OpState, Part, PartState, Piece, object, pieces, split};
+use crate::part::{OpState, Part, PartState};
 use crate::peer::Peers;
-use crate::scan::Scanning;
-use crate::share::{Share, Sharing};
-use crate::slab::{NIL, Slab};
+use crate::scan::{ScanResult, Scanning};
+use crate::share::{Contention, RESERVES_MAX};
+use crate::slab::Slab;
 use crate::spread::Spread;
-use crate::successor::Succession;
-use crate::throttle::Throttle;
-use crate::usage::Usage;
-use crate::volume::Volume;
-use crate::window::Window;
-use crate::zeroes::is_blocks_of_zeroes;
-use placement::{FIRST_DATA_OBJECT, ImagePools, pg_of};
+use crate::usage::{ImageUsage, Usage};
+use reactor::invariant::{OrBug, holds, impossible};
+use reactor::session::{Backoff, Stage};
 use reactor::{Env, IoBuf, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use wire::{BLOCK_BYTES, ImageId, Layer, OBJECT_BYTES, PoolId, SECTOR_BYTES, SessionId};
+use wire::{BLOCK_BYTES, ImageId, PoolId, SessionId};
 
 /// How long an operation takes at most where nothing is wrong, in milliseconds.
-const LONG_MS: u64 = 500;
-
-/// An open image.
-pub(crate) struct ImageState {
-    pub id: ImageId,
-    /// What is open is this snapshot of it.
-    pub snapshot: Option<Layer>,
-    pub pool: PoolId,
-    pub pg_count: u32,
-    /// The names pool of a volume, and how many PGs that has.
-    pub names_pool: Option<(PoolId, u32)>,
-    pub size_bytes: u64,
-    pub disk_bytes: u64,
-    /// Its size when it was opened for removal, and the revision that said so. What is erased behind that end is a truncation,
-    /// which primaries refuse once the image has grown again.
-    pub end: Option<(u64, wire::Revision)>,
-    pub mode: OpenMode,
-    /// It is a file system's: see `volume`.
-    pub volume: Option<Volume>,
-    pub throttle: Throttle,
-    /// See `zeroes`.
-    pub detects_zeroes: bool,
-    pub window: Window,
-    pub share: Share,
-    /// Its user has gone: see `share`.
-    pub is_abandoned: bool,
-    /// It shares its hold with no other handle: see `tenants`.
-    pub is_private: bool,
-    /// How this client holds it.
-    pub held: Held,
-    /// That hold is another client's.
-    pub is_lent: bool,
-    /// It stands for the handle of a client on another thread, with these changes: see `offload`.
-    pub proxy_for: Option<OwnChanges>,
-    pub revisions: Revisions,
-    /// Another client has taken it.
-    pub fenced: bool,
-    /// The generation that was opened.
-    pub generation: u64,
-    /// A later one has begun: all operations fail.
-    pub replaced: bool,
-    /// This client is yet to take it.
-    pub succession: Option<Succession>,
-    /// When a change that waits for space was last refused.
-    pub no_space_at: Option<Mono>,
-    /// What was done with it.
-    pub usage: Usage,
-    /// Gone from the cluster or going, and not opened for that.
-    pub removed: bool,
-    /// The caller closed it; it goes with its last operation.
-    closing: bool,
-    /// Operations in flight.
-    pub outstanding: u32,
-    /// Changes and flushes in flight, in order of submission.
-    head: u32,
-    tail: u32,
-}
-
-impl ImageState {
-    pub(crate) fn pools(&self) -> ImagePools {
-        ImagePools::new(self.pool, self.names_pool.map(|(pool, _)| pool))
-    }
-
-    /// The pool of the object with this index, and how many PGs that has.
-    #[inline]
-    pub(crate) fn pool_at(&self, index: u64) -> (PoolId, u32) {
-        self.names_pool.filter(|_| index < FIRST_DATA_OBJECT).unwrap_or((self.pool, self.pg_count))
-    }
-}
+const SLOW_OP_MS: u64 = 500;
+/// The pause of a part that was refused. The longest is how long a PG's readiness can go unnoticed when no map change
+/// announces it.
+const RETRY: Backoff = Backoff { min_ms: 2, max_ms: 100 };
 
 /// Numbers since the client was made.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -113,60 +74,55 @@ pub struct Counters {
     pub copied: u64,
 }
 
-pub(crate) struct Io {
-    /// Before `ops`: dropping it waits until no worker uses their buffers.
-    pub(crate) offload: Option<Box<Offload>>,
-    pub(crate) options: Options,
-    pub(crate) ops: Slab<OpState>,
-    pub(crate) parts: Slab<Part>,
-    pub(crate) spreads: Slab<Spread>,
-    pub(crate) images: Slab<ImageState>,
-    pub(crate) peers: Peers,
-    /// Set if each image has a share.
-    pub(crate) sharing: Option<Sharing>,
-    order: OrderTable,
-    /// Parts that may be sent.
-    pub(crate) ready: VecDeque<u32>,
-    /// Parts that wait for a time or a newer map.
-    pub(crate) parked: Vec<u32>,
-    pub(crate) in_flight: usize,
-    /// When `tick` is wanted, at the latest.
-    pub(crate) wake_at: Option<Mono>,
-    /// Tries so far: makes request numbers unique.
-    pub(crate) tries: u32,
-    /// The origin of the last part: begins at the session, which is drawn at random, and counts.
-    pub(crate) last_origin: u64,
-    /// The highest origin of a change that ended with an error, and may still be in flight; at first the session.
-    pub(crate) last_failed: u64,
-    /// Until when copies are not asked (`near`).
-    pub(crate) pauses: Box<[Mono]>,
-    /// A block of zeroes, for fractions of a block that are zeroed.
-    pub(crate) zeroes: Option<IoBuf>,
-    /// Answers to `tell`, and images that were held until their last operation had ended.
-    pub(crate) told: VecDeque<(ImageHandle, Result<(), IoError>)>,
-    pub(crate) given_back: VecDeque<(ImageId, Held)>,
-    /// Images to be taken, as their first change has come.
-    pub(crate) successions: VecDeque<ImageHandle>,
-    /// The time of this turn.
-    pub(crate) now: Mono,
-    /// An image has gone, or another pool is wanted.
-    pub(crate) keys_changed: bool,
-    /// Pools in which ancestors of open images were met.
-    pub(crate) other_pools: BTreeSet<PoolId>,
-    /// Until their results are taken.
-    pub(crate) scans: BTreeMap<Ticket, Scanning>,
-    pub(crate) session: SessionId,
-    done: VecDeque<IoDone>,
-    released: Vec<u32>,
-    pub(crate) counters: Counters,
+/// The end of a batch that `Io::announce_hold` has started.
+pub(crate) struct Announced {
+    pub handle: ImageHandle,
+    pub result: Result<(), IoError>,
 }
 
-/// What an accepted operation does to which bytes.
-struct Plan {
-    image: u32,
-    kind: IoKind,
-    offset: u64,
-    len: u64,
+pub(crate) struct Io {
+    /// It stands before `ops`, since dropping it waits until no worker uses their buffers.
+    offload: Option<Box<Offload>>,
+    options: Options,
+    session: SessionId,
+    pub images: OpenImages,
+    pub peers: Peers,
+
+    ops: Slab<OpState>,
+    parts: Slab<Part>,
+    spreads: Slab<Spread>,
+    /// Scans stay until their results are taken.
+    scans: BTreeMap<Ticket, Scanning>,
+    order: OrderTable,
+    /// Set if each image has a share.
+    contention: Option<Contention>,
+    copy_pauses: CopyPauses,
+    own_changes: OwnChanges,
+
+    /// Parts that may be sent.
+    ready: VecDeque<PartIndex>,
+    /// Parts that wait for a time or a newer map.
+    parked: Vec<PartIndex>,
+    /// Parts sent and not answered.
+    in_flight: usize,
+    /// Tries so far, which make request numbers unique.
+    tries: u32,
+    /// A block of zeroes, for fractions of a block that are zeroed.
+    zeroes: Option<IoBuf>,
+    /// The time of the last event.
+    now: Mono,
+    /// When `tick` is wanted, at the latest.
+    wake_at: Option<Mono>,
+
+    done: VecDeque<IoDone>,
+    announced: VecDeque<Announced>,
+    /// Successors whose first change has come.
+    successions: VecDeque<ImageHandle>,
+    /// Pools in which ancestors of open images were met.
+    ancestor_pools: BTreeSet<PoolId>,
+    /// An image has gone, or the map has to follow another pool or image.
+    needs_other_keys: bool,
+    counters: Counters,
 }
 
 impl Io {
@@ -174,34 +130,65 @@ impl Io {
         Self {
             offload: None,
             options,
+            session: SessionId(0),
+            images: OpenImages::new(),
+            peers: Peers::default(),
             ops: Slab::new(OPS_MAX),
             parts: Slab::new(PARTS_MAX),
             spreads: Slab::new(IN_FLIGHT_MAX),
-            images: Slab::new(IMAGES_MAX),
-            peers: Peers::default(),
-            sharing: None,
+            scans: BTreeMap::new(),
             order: OrderTable::new(),
+            contention: None,
+            copy_pauses: CopyPauses::new(),
+            own_changes: OwnChanges::new(SessionId(0)),
             ready: VecDeque::with_capacity(IN_FLIGHT_MAX),
             parked: Vec::new(),
             in_flight: 0,
-            wake_at: None,
             tries: 0,
-            last_origin: 0,
-            last_failed: 0,
-            pauses: vec![Mono(0); crate::near::PAUSES].into(),
-            told: VecDeque::new(),
-            given_back: VecDeque::new(),
-            successions: VecDeque::new(),
-            now: Mono(0),
-            keys_changed: false,
-            other_pools: BTreeSet::new(),
-            scans: BTreeMap::new(),
-            session: SessionId(0),
             zeroes: IoBuf::heap(BLOCK_BYTES).ok(),
+            now: Mono(0),
+            wake_at: None,
             done: VecDeque::with_capacity(IN_FLIGHT_MAX),
-            released: Vec::with_capacity(IN_FLIGHT_MAX),
+            announced: VecDeque::new(),
+            successions: VecDeque::new(),
+            ancestor_pools: BTreeSet::new(),
+            needs_other_keys: false,
             counters: Counters::default(),
         }
+    }
+
+    pub(crate) fn start(&mut self, session: SessionId) {
+        self.session = session;
+        self.own_changes = OwnChanges::new(session);
+    }
+
+    pub(crate) fn enable_fair_sharing(&mut self) {
+        holds(!self.is_busy());
+        self.contention = Some(Contention::default());
+        self.ops = Slab::new(OPS_MAX + RESERVES_MAX);
+        self.parts = Slab::new(PARTS_MAX + RESERVES_MAX);
+    }
+
+    /// Whether the images have different users, each with a share.
+    #[inline]
+    pub(crate) fn is_shared(&self) -> bool {
+        self.contention.is_some()
+    }
+
+    pub(crate) fn set_now(&mut self, now: Mono) {
+        self.now = now;
+    }
+
+    pub(crate) fn now(&self) -> Mono {
+        self.now
+    }
+
+    pub(crate) fn wake_at(&self) -> Option<Mono> {
+        self.wake_at
+    }
+
+    pub(crate) fn counters(&self) -> Counters {
+        self.counters
     }
 
     /// Whether anything is accepted and not completed.
@@ -210,15 +197,15 @@ impl Io {
     }
 
     /// Whether an operation has been in flight for so long that the map may be to blame.
-    pub(crate) fn waits_long(&self, now: Mono) -> bool {
-        self.ops.iter().any(|(_, op)| now >= op.accepted.max(op.not_before).plus_ms(LONG_MS))
+    pub(crate) fn has_slow_op(&self, now: Mono) -> bool {
+        self.ops.iter().any(|(_, op)| now >= op.accepted.max(op.not_before).plus_ms(SLOW_OP_MS))
     }
 
     /// The next completion.
     pub(crate) fn poll(&mut self) -> Option<IoDone> {
         let done = self.done.pop_front();
         if done.is_none() {
-            // Back to its beginning: the next ones find memory that is in the cache.
+            // This rewinds the ring, so that the next completions find memory that is in the cache.
             self.done.clear();
         }
         done
@@ -229,531 +216,192 @@ impl Io {
         !self.done.is_empty()
     }
 
-    /// Makes an image of the map usable.
-    pub(crate) fn open(
-        &mut self,
-        map: &ClusterMap,
-        id: ImageId,
-        snapshot: Option<Layer>,
-        mode: OpenMode,
-    ) -> Option<ImageHandle> {
-        let frozen = snapshot.and_then(|layer| map.snapshot(id, layer));
-        let image = map.image(id)?;
-        let mut throttle = Throttle::default();
-        throttle.set(image.limits);
-        let pg_count = |pool| map.pool(pool).map_or(0, |pool| pool.pg_count);
-        let index = self.images.insert(ImageState {
-            id,
-            pool: image.pool,
-            snapshot,
-            pg_count: pg_count(image.pool),
-            names_pool: image.pools().names.map(|pool| (pool, pg_count(pool))),
-            size_bytes: frozen.map_or(image.size_bytes, |frozen| frozen.size_bytes()),
-            disk_bytes: frozen.map_or(image.disk_bytes(), |frozen| frozen.disk_bytes),
-            end: map
-                .image_revision(id)
-                .filter(|_| mode == OpenMode::Removal)
-                .map(|at| (image.size_bytes, at)),
-            mode,
-            volume: placement::files::is_volume(&image.name).then(Volume::default),
-            throttle,
-            detects_zeroes: false,
-            window: Window::default(),
-            share: Share::default(),
-            is_abandoned: false,
-            is_private: false,
-            held: Held::default(),
-            is_lent: false,
-            proxy_for: None,
-            revisions: Revisions::of(map, id),
-            fenced: false,
-            generation: map.generation(id),
-            replaced: false,
-            succession: None,
-            no_space_at: None,
-            usage: Usage::default(),
-            removed: false,
-            closing: false,
-            outstanding: 0,
-            head: NIL,
-            tail: NIL,
-        })?;
-        Some(ImageHandle(self.images.key(index)))
+    pub(crate) fn poll_announced(&mut self) -> Option<Announced> {
+        self.announced.pop_front()
     }
 
-    /// Takes no more operations for an image; those in flight complete.
+    /// The next successor whose changes wait for the hold.
+    pub(crate) fn poll_succession(&mut self) -> Option<ImageHandle> {
+        self.successions.pop_front()
+    }
+
+    /// Whether the keys that the map has to follow have changed since the last call.
+    pub(crate) fn take_needs_other_keys(&mut self) -> bool {
+        std::mem::take(&mut self.needs_other_keys)
+    }
+
+    pub(crate) fn ancestor_pools(&self) -> impl Iterator<Item = PoolId> {
+        self.ancestor_pools.iter().copied()
+    }
+
+    pub(crate) fn clear_ancestor_pools(&mut self) {
+        self.ancestor_pools.clear();
+    }
+
+    pub(crate) fn take_scan_result(&mut self, ticket: Ticket) -> Option<ScanResult> {
+        self.scans.remove(&ticket).map(Scanning::into_result)
+    }
+
+    /// Takes no more operations for an image; those in flight complete. A stale handle is ignored.
     pub(crate) fn close(&mut self, handle: ImageHandle) {
-        let Some(index) = self.images.index_of(handle.0) else { return };
-        if let Some(image) = self.images.get_mut(index) {
-            image.closing = true;
-            if image.outstanding == 0 {
-                self.forget(index);
+        let Some(index) = self.images.index_of(handle) else { return };
+        let Some(image) = self.images.get_mut(index).or_bug() else { return };
+        image.is_closing = true;
+        if image.op_count == 0 {
+            self.remove_image(index);
+        }
+    }
+
+    #[cold]
+    fn remove_image(&mut self, index: ImageIndex) {
+        self.images.remove(index);
+        self.needs_other_keys = true;
+    }
+
+    /// What is done with the images that are open.
+    pub(crate) fn usages(&self, map: &ClusterMap) -> Vec<ImageUsage> {
+        let mut all: BTreeMap<ImageId, ImageUsage> = BTreeMap::new();
+        for image in self.images.values().filter(|image| image.proxy_for.is_none()) {
+            let name = || map.image(image.id).map(|image| image.name.clone()).unwrap_or_default();
+            let sum = all.entry(image.id).or_insert_with(|| ImageUsage {
+                id: image.id,
+                name: name(),
+                handles: 0,
+                usage: Usage::default(),
+                under_way: 0,
+                oldest_ns: 0,
+                at_ns: self.now.0,
+            });
+            sum.handles += 1;
+            sum.usage.add(&image.usage);
+        }
+
+        for (_, op) in self.ops.iter().filter(|(_, op)| op.owner.is_none()) {
+            let image = self.images.get(op.image).and_then(|image| all.get_mut(&image.id));
+            if let Some(image) = image {
+                image.under_way += 1;
+                image.oldest_ns = image.oldest_ns.max(self.now.since(op.accepted));
+            }
+        }
+        all.into_values().collect()
+    }
+
+    /// Does what is due. `is_late`: this client did not run for a while.
+    pub(crate) fn tick(&mut self, env: &mut dyn Env, is_late: bool) {
+        let now = env.now();
+        self.wake_at = None;
+
+        self.unpark_due(now);
+        self.tick_peers(env, now, is_late);
+        self.open_stalled_windows(now);
+        self.refill_shares(now);
+        self.expire_proxies(now);
+        self.expire_ops(env, now);
+
+        if cfg!(debug_assertions) {
+            holds(self.in_flight == self.peers.sent_count());
+            holds(self.ops.len() == self.images.values().map(|image| image.op_count as usize).sum::<usize>());
+            holds(self.is_busy() || self.parts.len() + self.spreads.len() == 0);
+        }
+    }
+
+    fn tick_peers(&mut self, env: &mut dyn Env, now: Mono, is_late: bool) {
+        for index in self.peers.indices() {
+            let Some(peer) = self.peers.get_mut(index).or_bug() else { continue };
+            peer.tick(env, is_late);
+            if peer.waiting().is_empty() {
+                continue;
+            }
+
+            match peer.link.stage() {
+                Stage::Down { retry_at } if retry_at > now => self.wake_by(retry_at),
+                Stage::Down { .. } | Stage::Up(_) => self.requeue_waiting(index),
+                // The hello or the end of the connection will requeue the parts.
+                Stage::Connecting(_) | Stage::Greeting(_) | Stage::Closing(_) => {}
             }
         }
     }
 
-    /// An open image as it is now.
-    pub(crate) fn info(&self, handle: ImageHandle) -> Option<ImageInfo> {
-        let image = self.images.get(self.images.index_of(handle.0)?)?;
-        let (id, pool, size_bytes, removed) = (image.id, image.pool, image.size_bytes, image.removed);
-        (!image.closing).then_some(ImageInfo { id, pool, size_bytes, disk_bytes: image.disk_bytes, removed })
+    /// Asks for `tick` at this time or earlier.
+    fn wake_by(&mut self, at: Mono) {
+        self.wake_at = Some(self.wake_at.map_or(at, |earlier| earlier.min(at)));
+    }
+}
+
+/// Moves between the queues. A part that is named must be in none.
+impl Io {
+    fn make_ready(&mut self, index: PartIndex) {
+        let Some(part) = self.parts.get_mut(index).or_bug() else { return };
+        holds(part.blockers == 0);
+        part.state = PartState::Ready;
+        self.ready.push_back(index);
     }
 
-    fn plan(&mut self, handle: ImageHandle, op: &Op) -> Result<Plan, SubmitError> {
-        let index = self.images.index_of(handle.0).ok_or(SubmitError::NotOpen)?;
-        let image = self.images.get(index).filter(|image| !image.closing).ok_or(SubmitError::NotOpen)?;
-        if image.removed {
-            return Err(SubmitError::ImageRemoved);
-        }
-        let object_bytes = OBJECT_BYTES as u64;
-        let (kind, offset, len) = match op {
-            Op::Read { offset, buf } => (IoKind::Read, *offset, buf.len() as u64),
-            // The operation keeps its buffer, which goes back to the caller as after any write.
-            Op::Write { offset, buf } if image.detects_zeroes && is_blocks_of_zeroes(*offset, buf) => {
-                (IoKind::Zero, *offset, buf.len() as u64)
+    /// Puts a part aside until a time, or until the map changes.
+    fn park(&mut self, index: PartIndex, until: Mono) {
+        let Some(part) = self.parts.get_mut(index).or_bug() else { return };
+        part.state = PartState::Parked { until };
+        self.parked.push(index);
+        self.wake_by(until);
+    }
+
+    fn unpark_due(&mut self, now: Mono) {
+        let mut at = 0;
+        while let Some(index) = self.parked.get(at).copied() {
+            match self.parts.get(index).map(|part| part.state) {
+                Some(PartState::Parked { until }) if until > now => {
+                    self.wake_by(until);
+                    at += 1;
+                    continue;
+                }
+                Some(PartState::Parked { .. }) => {}
+                _ => impossible(),
             }
-            Op::Write { offset, buf } => (IoKind::Write, *offset, buf.len() as u64),
-            Op::Discard { offset, len } | Op::WriteZeroes { offset, len } => (IoKind::Zero, *offset, *len),
-            Op::Written { offset, buf } | Op::Changed { offset, buf, .. } => {
-                (IoKind::Written, *offset, (buf.len() as u64).saturating_mul(BLOCK_BYTES as u64))
-            }
-            Op::Flush => (IoKind::Flush, 0, 0),
-            Op::DeleteObjects { first, count } | Op::Flatten { first, count } => {
-                let kind = if matches!(op, Op::Flatten { .. }) { IoKind::Flatten } else { IoKind::Delete };
-                (kind, first.saturating_mul(object_bytes), count.saturating_mul(object_bytes))
-            }
-        };
-        let allowed = match kind {
-            IoKind::Read | IoKind::Written | IoKind::Scan | IoKind::Tell | IoKind::Flush => true,
-            IoKind::Flatten => image.mode == OpenMode::Maintenance && image.snapshot.is_none(),
-            IoKind::Write | IoKind::Zero => image.mode.writes(),
-            IoKind::Delete => image.mode == OpenMode::Removal,
-        };
-        if !allowed {
-            return Err(SubmitError::NotAllowed);
-        }
-        if kind != IoKind::Flush {
-            let unit = match op {
-                Op::Written { .. } | Op::Changed { .. } => BLOCK_BYTES,
-                Op::Read { buf, .. } | Op::Write { buf, .. } if buf.is_scattered() => BLOCK_BYTES,
-                _ if image.volume.is_some() => 1,
-                _ => SECTOR_BYTES,
-            } as u64;
-            if !offset.is_multiple_of(unit) || !len.is_multiple_of(unit) {
-                return Err(SubmitError::Unaligned);
-            }
-            if len == 0 {
-                return Err(SubmitError::Empty);
-            }
-            if len > MAX_IO_BYTES {
-                return Err(SubmitError::TooLong);
-            }
-            // Objects past the end are what a shrunk image leaves behind: removal may name them.
-            let truncates = kind == IoKind::Zero
-                && image.end.is_some_and(|(end, _)| offset >= end)
-                && (offset | len).is_multiple_of(BLOCK_BYTES as u64);
-            let limit = if matches!(kind, IoKind::Delete | IoKind::Flatten) || truncates {
-                u64::MAX
-            } else {
-                image.size_bytes
-            };
-            // The last block of an image may be less than one.
-            let limit =
-                if kind == IoKind::Written { limit.next_multiple_of(BLOCK_BYTES as u64) } else { limit };
-            if offset.checked_add(len).is_none_or(|end| end > limit) {
-                return Err(SubmitError::OutOfRange { size_bytes: image.size_bytes });
+
+            self.parked.swap_remove(at);
+            if !self.try_return_job(now, index) {
+                self.make_ready(index);
             }
         }
-        if matches!(op, Op::Read { buf, .. } | Op::Written { buf, .. } | Op::Changed { buf, .. } if !buf.is_unique())
-        {
-            return Err(SubmitError::BufferShared);
-        }
-
-        let parts = pieces(offset, len);
-        let is_full = self.ops.len() + self.done.len() >= OPS_MAX || self.parts.len() + parts > PARTS_MAX;
-        if is_full && (self.done.len() >= OPS_MAX || !self.fits_reserve(index, kind, parts)) {
-            return Err(SubmitError::Busy);
-        }
-        Ok(Plan { image: index, kind, offset, len })
     }
 
-    /// Accepts an operation: splits it and takes its place in the order.
-    pub(crate) fn submit(
-        &mut self,
-        now: Mono,
-        handle: ImageHandle,
-        op: Op,
-        user: u64,
-    ) -> Result<Ticket, (SubmitError, Op)> {
-        let plan = match self.plan(handle, &op) {
-            Ok(plan) => plan,
-            Err(error) => return Err((error, op)),
-        };
-        let (buf, since) = match op {
-            Op::Read { buf, .. } | Op::Write { buf, .. } | Op::Written { buf, .. } => (Some(buf), None),
-            Op::Changed { buf, since, .. } => (Some(buf), Some(since)),
-            Op::Discard { .. }
-            | Op::WriteZeroes { .. }
-            | Op::Flush
-            | Op::DeleteObjects { .. }
-            | Op::Flatten { .. } => (None, None),
-        };
-        Ok(self.accept(now, &plan, buf, since, user))
-    }
-
-    fn accept(
-        &mut self,
-        now: Mono,
-        plan: &Plan,
-        buf: Option<IoBuf>,
-        since: Option<Layer>,
-        user: u64,
-    ) -> Ticket {
-        let not_before = match (plan.kind, self.images.get_mut(plan.image)) {
-            (IoKind::Zero, Some(image)) if buf.is_none() => {
-                image.throttle.admit_discard(now, pieces(plan.offset, plan.len) as u64)
-            }
-            (IoKind::Read | IoKind::Write | IoKind::Zero, Some(image)) => image.throttle.admit(now, plan.len),
-            _ => now,
-        };
-        let deadline = self.options.io_timeout_ms.map(|ms| now.plus_ms(ms));
-        let state = OpState {
-            offset: plan.offset,
-            len: plan.len,
-            buf,
-            since,
-            user,
-            deadline,
-            not_before,
-            ..OpState::new(plan.kind, plan.image, now)
-        };
-        // `plan` has seen that there is room.
-        let Some(index) = self.ops.insert(state) else { return Ticket(0) };
-        let ticket = Ticket(self.ops.key(index));
-        if plan.kind.is_flushed() {
-            self.append(index, plan.image);
-        }
-        let Some(image) = self.images.get_mut(plan.image) else { return ticket };
-        image.outstanding += 1;
-        image.share.accept(plan.kind, plan.len);
-        let whose = (image.pool, image.id, image.pg_count, image.snapshot);
-        let mut count = 0;
-        if image.names_pool.is_none() {
-            for piece in split(plan.offset, plan.len) {
-                count += u32::from(self.add(index, plan.kind, whose, piece));
-            }
-        } else {
-            count = self.add_across_pools(index, plan.kind, plan.image, split(plan.offset, plan.len));
-        }
-        if let Some(op) = self.ops.get_mut(index) {
-            op.parts_left = count;
-        }
-        if plan.kind == IoKind::Flush {
-            self.complete_flushes(plan.image);
-        }
-        ticket
-    }
-
-    /// Adds each piece in the pool that it lies in, and returns how many found room. It is kept off the path of disks.
-    #[inline(never)]
-    pub(crate) fn add_across_pools(
-        &mut self,
-        op: u32,
-        kind: IoKind,
-        image: u32,
-        pieces: impl Iterator<Item = Piece>,
-    ) -> u32 {
-        let mut count = 0;
-        for piece in pieces {
-            let Some(state) = self.images.get(image) else { break };
-            let (pool, pg_count) = state.pool_at(piece.index);
-            count += u32::from(self.add(op, kind, (pool, state.id, pg_count, state.snapshot), piece));
-        }
-        count
-    }
-
-    /// A further part of an operation; false where there is no room, for which its caller has looked.
-    fn add(
-        &mut self,
-        op: u32,
-        kind: IoKind,
-        (pool, image, pg_count, snapshot): (PoolId, ImageId, u32, Option<Layer>),
-        piece: Piece,
-    ) -> bool {
-        let object = object(pool, image, piece);
-        // 0 is the origin of no change.
-        self.last_origin = self.last_origin.wrapping_add(1).max(1);
-        let mut part = Part::new(op, kind, object, pg_of(object, pg_count), piece, self.last_origin);
-        if snapshot.is_some() || kind == IoKind::Flatten {
-            part.parent_read = Some(ParentRead::new(&part, snapshot));
-        }
-        self.add_part(part)
-    }
-
-    #[inline]
-    pub(crate) fn add_part(&mut self, part: Part) -> bool {
-        let Some(part) = self.parts.insert(part) else { return false };
-        self.order.insert(&mut self.parts, part);
-        self.start(part);
-        true
-    }
-
-    /// A new part is ready, or waits for those before it.
-    fn start(&mut self, index: u32) {
-        let Some(part) = self.parts.get_mut(index) else { return };
-        #[cfg(feature = "planted")]
-        if self.options.bug == Some(crate::planted::Bug::OverlapOrderIgnored) {
-            part.waits = 0;
-        }
-        if part.waits == 0 {
-            part.state = PartState::Ready;
-            self.ready.push_back(index);
-        } else {
-            part.state = PartState::Blocked;
-        }
-    }
-
-    /// Ends a part, which is in no queue and not in flight, and lets those go on that waited for it.
-    pub(crate) fn finish(&mut self, index: u32, result: Result<(), IoError>) {
-        let Some(part) = self.parts.get(index) else { return };
-        let Part { op: op_index, kind, in_window, share_cost, bytes, .. } = *part;
-        if result.is_err()
-            && part.kind.changes()
-            && self.ops.get(op_index).is_some_and(|op| op.owner.is_none())
-        {
-            self.last_failed = self.last_failed.max(part.origin);
-        }
-        let mut released = std::mem::take(&mut self.released);
-        self.order.remove(&mut self.parts, index, &mut released);
-        for next in released.drain(..) {
-            if let Some(part) = self.parts.get_mut(next) {
-                part.state = PartState::Ready;
-                self.ready.push_back(next);
-            }
-        }
-        self.released = released;
-        if in_window && let Some(op) = self.ops.get(op_index) {
-            self.leave_window(op.image, bytes);
-        }
-        if share_cost > 0
-            && let Some(op) = self.ops.get(op_index)
-        {
-            self.leave_share(op.image, kind, share_cost);
-        }
-        let Some(op) = self.ops.get_mut(op_index) else { return };
-        op.parts_left = op.parts_left.saturating_sub(1);
-        if let Err(error) = result {
-            op.error = op.error.or(Some(error));
-        }
-        if op.parts_left == 0 {
-            self.complete(op_index);
-        }
-    }
-
-    /// Reports an operation, and the flushes that waited for nothing else.
-    fn complete(&mut self, index: u32) {
-        if let Some(image) = self.report(index) {
-            self.complete_flushes(image);
-        }
-    }
-
-    fn complete_flushes(&mut self, image: u32) {
-        while let Some(head) = self.images.get(image).map(|image| image.head)
-            && self.ops.get(head).is_some_and(|op| op.kind == IoKind::Flush)
-        {
-            self.report(head);
-        }
-    }
-
-    fn report(&mut self, index: u32) -> Option<u32> {
-        let ticket = Ticket(self.ops.key(index));
-        if self.ops.get(index)?.kind.is_flushed() {
-            self.unlink(index);
-        }
-        let op = self.ops.remove(index)?;
-        let result = op.error.map_or(Ok(()), Err);
-        let now = self.now;
-        if op.kind == IoKind::Tell {
-            self.told.push_back((ImageHandle(self.images.key(op.image)), result));
-        } else if let Some(owner) = op.owner {
-            self.report_job(owner, op.user as u32, (!op.is_returned).then_some(result));
-        } else {
-            self.done.push_back(IoDone { ticket, user: op.user, result, buf: op.buf });
-        }
-        if let Some(image) = self.images.get_mut(op.image) {
-            image.usage.count(op.kind, op.len, now.since(op.accepted), result.is_ok() || image.is_abandoned);
-            image.share.complete(op.kind, op.len);
-            image.outstanding = image.outstanding.saturating_sub(1);
-            if image.closing && image.outstanding == 0 {
-                self.forget(op.image);
-                return None;
-            }
-        }
-        Some(op.image)
-    }
-
-    fn append(&mut self, index: u32, image: u32) {
-        let Some(image) = self.images.get_mut(image) else { return };
-        let tail = image.tail;
-        image.tail = index;
-        match self.ops.get_mut(tail) {
-            Some(last) => last.next = index,
-            None => image.head = index,
-        }
-        if let Some(op) = self.ops.get_mut(index) {
-            op.prev = tail;
-        }
-    }
-
-    fn unlink(&mut self, index: u32) {
-        let Some((before, behind, image)) = self.ops.get(index).map(|op| (op.prev, op.next, op.image)) else {
-            return;
-        };
-        let Some(image) = self.images.get_mut(image) else { return };
-        match self.ops.get_mut(before) {
-            Some(op) => op.next = behind,
-            None => image.head = behind,
-        }
-        match self.ops.get_mut(behind) {
-            Some(op) => op.prev = before,
-            None => image.tail = before,
-        }
-    }
-
-    /// What these images have parked goes on, also if it waits for their limits.
-    pub(crate) fn release(&mut self, images: &[u32]) {
+    /// Makes the parked parts of these images ready, also those that wait for their image's limits.
+    fn unpark_images(&mut self, images: &[ImageIndex]) {
         for (_, op) in self.ops.iter_mut().filter(|(_, op)| images.contains(&op.image)) {
             op.not_before = op.accepted;
         }
-        let (ops, parts) = (&self.ops, &self.parts);
-        let op = |part: &u32| parts.get(*part).and_then(|part| ops.get(part.op));
-        let (ready, parked) = std::mem::take(&mut self.parked)
-            .into_iter()
-            .partition::<Vec<u32>, _>(|part| op(part).is_some_and(|op| images.contains(&op.image)));
-        self.parked = parked;
-        ready.into_iter().for_each(|part| self.make_ready(part));
-    }
 
-    /// Compares open images with the map: sizes change, images vanish.
-    pub(crate) fn images_changed(&mut self, env: &mut dyn Env, map: &ClusterMap) {
-        let (mut eased, mut cut_off, mut is_split) = (Vec::new(), Vec::new(), false);
-        for (index, image) in self.images.iter_mut() {
-            image.revisions = Revisions::of(map, image.id);
-            if let Some(pool) = map.pool(image.pool) {
-                is_split |= std::mem::replace(&mut image.pg_count, pool.pg_count) != pool.pg_count;
+        for index in std::mem::take(&mut self.parked) {
+            if self.op_of(index).is_some_and(|op| images.contains(&op.image)) {
+                self.make_ready(index);
+            } else {
+                self.parked.push(index);
             }
-            if let Some((id, pg_count)) = &mut image.names_pool
-                && let Some(pool) = map.pool(*id)
-            {
-                is_split |= std::mem::replace(pg_count, pool.pg_count) != pool.pg_count;
-            }
-            match map.image(image.id) {
-                Some(now) => {
-                    if image.throttle.set(now.limits) {
-                        eased.push(index);
-                    }
-                    if let Some(layer) = image.snapshot {
-                        image.removed |= map.snapshot(image.id, layer).is_none()
-                            || image.mode.admits_at(now, Some(layer)).is_err();
-                        continue;
-                    }
-                    if now.size_bytes < image.size_bytes && image.mode != OpenMode::Removal {
-                        let is_cut = |op: &OpState| {
-                            op.image == index && op.kind.changes() && op.offset + op.len > now.size_bytes
-                        };
-                        cut_off.extend(self.ops.iter().filter(|(_, op)| is_cut(op)).map(|(op, _)| op));
-                    }
-                    (image.size_bytes, image.disk_bytes) = (now.size_bytes, now.disk_bytes());
-                    image.removed |= image.mode.admits(now).is_err();
-                }
-                None => {
-                    let lacks_pool = image.pools().iter().any(|pool| map.pool(pool).is_none());
-                    image.removed |= image.mode != OpenMode::Removal || lacks_pool;
-                }
-            }
-        }
-        if is_split {
-            // The others find their PG with each try (`steer`).
-            for (_, part) in self.parts.iter_mut().filter(|(_, part)| part.parent_read.is_none()) {
-                part.pg =
-                    map.pool(part.object.pool).map_or(part.pg, |pool| pg_of(part.object, pool.pg_count));
-            }
-        }
-        if !eased.is_empty() {
-            self.release(&eased);
-        }
-        if !cut_off.is_empty() {
-            self.cancel_ops(env, &cut_off, IoError::Invalid, false);
-        }
-        let removed: Vec<u32> =
-            self.images.iter().filter(|(_, image)| image.removed).map(|(index, _)| index).collect();
-        if !removed.is_empty() {
-            let cancelled: Vec<u32> =
-                self.ops.iter().filter(|(_, op)| removed.contains(&op.image)).map(|(i, _)| i).collect();
-            self.cancel_ops(env, &cancelled, IoError::ImageRemoved, false);
-        }
-        self.look_for_replacements(env, map);
-        self.look_for_fences(env, map);
-    }
-
-    /// Ends operations whose time is over.
-    pub(crate) fn expire(&mut self, env: &mut dyn Env, now: Mono) {
-        if self.options.io_timeout_ms.is_none() {
-            return;
-        }
-        let late = |op: &OpState| !op.cancelled && op.deadline.is_some_and(|at| at <= now);
-        if self.ops.iter().any(|(_, op)| late(op)) {
-            let cancelled: Vec<u32> = self.ops.iter().filter(|(_, op)| late(op)).map(|(i, _)| i).collect();
-            self.cancel_ops(env, &cancelled, IoError::TimedOut, true);
         }
     }
 
-    /// Ends operations with an error. Parts that are not on their way end now. Those that are end with
-    /// their answer or, with `abort`, with their connection: only once it is closed does the transport no
-    /// longer touch the caller's memory.
-    pub(crate) fn cancel_ops(&mut self, env: &mut dyn Env, cancelled: &[u32], error: IoError, abort: bool) {
-        for index in cancelled {
-            if let Some(op) = self.ops.get_mut(*index) {
-                op.cancelled = true;
-                op.error = op.error.or(Some(error));
-            }
+    /// Has a part wait for its peer's connection, or for room in it.
+    fn wait_for_peer(&mut self, index: PartIndex) {
+        let Some(part) = self.parts.get_mut(index).or_bug() else { return };
+        let Some(peer) = self.peers.get_mut(part.peer).or_bug() else { return };
+        part.state = PartState::Waiting;
+        peer.push_waiting(index);
+    }
+
+    /// Has the parts that wait for a peer routed again.
+    fn requeue_waiting(&mut self, peer: PeerIndex) {
+        let Some(peer) = self.peers.get_mut(peer).or_bug() else { return };
+        for index in peer.drain_waiting() {
+            let Some(part) = self.parts.get_mut(index).or_bug() else { continue };
+            holds(part.state == PartState::Waiting);
+            part.state = PartState::Ready;
+            self.ready.push_back(index);
         }
-        let is_cancelled = |ops: &Slab<OpState>, part: &Part| ops.get(part.op).is_some_and(|op| op.cancelled);
-        let mut ending = Vec::new();
-        for (index, part) in self.parts.iter().filter(|(_, part)| is_cancelled(&self.ops, part)) {
-            match part.state {
-                PartState::InFlight { .. } => {
-                    if abort && let Some(peer) = self.peers.get_mut(part.peer) {
-                        peer.link.close(env);
-                    }
-                }
-                PartState::Spread | PartState::Offloaded { .. } => {}
-                PartState::Blocked | PartState::Ready | PartState::Waiting | PartState::Parked { .. } => {
-                    ending.push(index);
-                }
-            }
-        }
-        let (parts, ops) = (&self.parts, &self.ops);
-        let goes = |index: &u32| parts.get(*index).is_none_or(|part| is_cancelled(ops, part));
-        self.ready.retain(|index| !goes(index));
-        self.parked.retain(|index| !goes(index));
-        for (_, image) in self.images.iter_mut() {
-            image.window.held.retain(|(index, _)| !goes(index));
-            image.share.retain_held(|index| !goes(index));
-        }
-        for (_, peer) in self.peers.iter_mut() {
-            peer.waiting.retain(|index| !goes(index));
-        }
-        for index in ending {
-            // Those that another one's end has made ready meanwhile are in the queue again.
-            self.ready.retain(|ready| *ready != index);
-            self.finish(index, Err(error));
-        }
-        for index in cancelled {
-            let flush = self.ops.get(*index).is_some_and(|op| op.cancelled && op.kind == IoKind::Flush);
-            if flush {
-                self.complete(*index);
-            }
-        }
+    }
+
+    /// The operation of a part that must exist.
+    #[track_caller]
+    fn op_of(&self, part: PartIndex) -> Option<&OpState> {
+        self.parts.get(part).and_then(|part| self.ops.get(part.op)).or_bug()
     }
 }

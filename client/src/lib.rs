@@ -8,21 +8,35 @@
 //! This room may know `wire`, `placement` and the traits of `reactor`. The simulator drives it as it is;
 //! `client/native` puts it on a real network and behind a C interface.
 //!
-//! Start reading at `core`, then `io` (acceptance and order), `send`, `reply`; `control` and `map` are how
-//! it knows the cluster.
+//! Imports run one way, from the top of this table down. Start reading at `io`.
+//!
+//! | modules | what they own |
+//! |---|---|
+//! | `core` | the interface, the timer, and the routing of events |
+//! | `open`, `hold`, `stalls`, `watch` | the procedures that talk to the metadata store |
+//! | `context`, `subscriptions` | what those work on, and the keys that the map follows |
+//! | `io`; `control`, `identity` | the data path; the control connection |
+//! | `image`, `fence`, `peer` | the tables of open images and of data connections |
+//! | `order`, `throttle`, `window`, `share` | when a part may go |
+//! | `near`, `spread`, `scan`, `offload` | where it goes, and on which thread |
+//! | `map`, `part`, `parent_read` | the cluster, and a part on its way |
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-mod classes;
+mod bounds;
+mod context;
 mod control;
 mod core;
 mod error;
 mod fence;
 mod hold;
+mod identity;
+mod image;
+mod index;
 mod io;
+mod list;
 mod map;
-mod me;
 mod near;
 #[doc(hidden)]
 pub mod offload;
@@ -34,41 +48,34 @@ mod parent_read;
 mod part;
 mod peer;
 mod pin;
-#[cfg(feature = "planted")]
+#[doc(hidden)]
 pub mod planted;
-mod reply;
 mod scan;
-mod send;
 mod share;
 mod slab;
 mod spread;
-mod stall_reports;
-mod stalled_operations;
+mod stall_timer;
 mod stalls;
-mod successor;
-mod tenants;
+mod subscriptions;
 mod throttle;
 mod usage;
-mod volume;
 mod watch;
 mod window;
-mod worker;
 mod zeroes;
 
 pub use self::core::ClientCore;
+pub use bounds::{FAULT_TRIES_MAX, IMAGES_MAX, IN_FLIGHT_MAX, MAX_IO_BYTES, OPS_MAX, PARTS_MAX};
 pub use error::{AdminError, IoError, SubmitError, parse_refusal};
-pub use hold::{FencingToken, PreviousHolders};
+pub use hold::PreviousHolders;
 pub use io::Counters;
-pub use near::Host;
+pub use map::Host;
 pub use op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Ticket};
-pub use options::{
-    FAULT_TRIES_MAX, IMAGES_MAX, IN_FLIGHT_MAX, MAX_IO_BYTES, OPS_MAX, OnNoSpace, OpenMode, Options,
-    PARTS_MAX,
-};
+pub use options::{OnNoSpace, OpenMode, Options};
 pub use peer::IDLE_CONNECTION_MS;
-pub use pin::Pin;
+pub use pin::{FencingToken, Pin};
 pub use placement::Program;
 pub use scan::{ImageScan, ScanResult, ScanWindow, Space};
-pub use stalls::{StallNote, StallTimer};
+pub use stall_timer::StallTimer;
+pub use stalls::StallNote;
 pub use usage::{CLASSES, ImageUsage, Usage, Work, class_end_ns};
 pub use wire::layers::Question;

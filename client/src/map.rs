@@ -1,20 +1,29 @@
 //! What the client knows of the cluster: pools, images, nodes, and for each PG of its pools the epoch and
 //! where the primary is reached. Compact, because a pool may have thousands of PGs.
+//!
+//! # Invariants
+//!
+//! - The map is the metadata of one revision, as far as it is subscribed to.
+//! - Between two calls every PG is resolved: its peers are those of its record's slices, on nodes that are live.
 
-use crate::classes::Classes;
-use crate::near::Host;
-use crate::peer::Peers;
-use crate::slab::NIL;
-use crate::spread::Holders;
+mod classes;
+mod host;
+mod records;
+
+pub use host::Host;
+
+use crate::index::{NIL, PeerIndex};
+use classes::DiskClasses;
 use placement::key::Key;
 use placement::layers::{self, Snapshot};
 use placement::layout::LAYOUT;
 use placement::{Hold, Image, Live, Node, PgRecord, Pool, key};
-use serde::de::DeserializeOwned;
+use reactor::invariant::OrBug;
+use records::update;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{Change, KeyValue};
-use wire::shard::{Code, Position};
+use wire::shard::{Code, DATA_SHARDS, Position};
 use wire::subscription::key_and_item;
 use wire::{Epoch, ImageId, Layer, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
@@ -22,34 +31,61 @@ use wire::{Epoch, ImageId, Layer, NodeId, PgId, PoolId, Revision, SessionId, Sli
 /// it is ignored instead of making us allocate by somebody's number.
 const PGS_PER_POOL_MAX: u32 = 1 << 18;
 
+pub(crate) const DATA_SHARDS_MAX: usize = *DATA_SHARDS.end() as usize;
+
+/// A member of a PG that may answer reads in place of the primary.
+#[derive(Clone, Copy)]
+pub(crate) struct Member {
+    pub slice: SliceId,
+    pub peer: PeerIndex,
+}
+
+/// For each data position of a coded PG, a member in sync.
+pub(crate) type DataMembers = [Option<Member>; DATA_SHARDS_MAX];
+
+/// The core that serves a slice.
+#[derive(Clone, Copy)]
+pub(crate) struct Endpoint {
+    pub addr: SocketAddr,
+    pub node: NodeId,
+}
+
+/// Gives the index of the connection to a core.
+type PeerOf<'a> = &'a mut dyn FnMut(Endpoint) -> PeerIndex;
+
+/// Which state of an image's records a map has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Revisions {
+    image: Revision,
+    hold: Revision,
+    generation: u64,
+}
+
 /// A PG as the client needs it.
 #[derive(Clone, Copy)]
 pub(crate) struct PgEntry {
     pub epoch: Epoch,
     pub primary: Option<SliceId>,
     /// The primary's place among the peers; `NIL` while there is no primary or its node is not live.
-    pub peer: u32,
-    pub reads: Reads,
-    /// Mentioned by the snapshot being applied.
-    seen: bool,
+    pub peer: PeerIndex,
+    pub reads: ReadRoute,
 }
 
 /// Whom the first try of a read asks.
 #[derive(Clone, Copy)]
-pub(crate) enum Reads {
+pub(crate) enum ReadRoute {
     Primary,
-    /// A copy in sync on the client's host and its peer, unless the primary is there or on a faster disk.
-    Near(SliceId, u32),
+    /// A copy in sync on the client's host, unless the primary is there or on a faster disk.
+    Near(Member),
     /// The data members of a coded pool.
     Shards(Code),
 }
 
-const NO_PG: PgEntry =
-    PgEntry { epoch: Epoch(0), primary: None, peer: NIL, reads: Reads::Primary, seen: false };
+const NO_PG: PgEntry = PgEntry { epoch: Epoch(0), primary: None, peer: NIL, reads: ReadRoute::Primary };
 
 /// What a change touched, so that only that is worked on.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Touched {
+pub(crate) struct MapChange {
     /// Nodes, their liveness or the layout: every PG has to be resolved again.
     pub nodes: bool,
     /// Images or pools: open images have to be looked at.
@@ -60,10 +96,10 @@ pub(crate) struct Touched {
 pub(crate) struct ClusterMap {
     nodes: BTreeMap<NodeId, Node>,
     live: BTreeMap<NodeId, Live>,
-    pub(crate) host: Option<Host>,
+    host: Option<Host>,
     /// The slices on that host that are in good health.
     near: BTreeSet<SliceId>,
-    classes: Classes,
+    classes: DiskClasses,
     pools: BTreeMap<PoolId, Pool>,
     images: BTreeMap<ImageId, (Image, Revision)>,
     /// Who holds images, as far as they are open, and whether that client lives.
@@ -73,33 +109,32 @@ pub(crate) struct ClusterMap {
     snapshots: BTreeMap<(ImageId, Layer), Snapshot>,
     /// Each PG's members that act and are in sync.
     copies: BTreeMap<PgId, Vec<SliceId>>,
-    /// In coded pools, where these are no copies: their positions, and who of them is asked for each.
+    /// The same for coded pools, each with its position.
     shards: BTreeMap<PgId, Vec<(SliceId, Position)>>,
-    holders: BTreeMap<PgId, Holders>,
+    /// Which of them is asked for each data position.
+    data_members: BTreeMap<PgId, DataMembers>,
     /// Slices that are failing, or whose nodes are stopping.
-    going: BTreeSet<SliceId>,
-    /// Slices of live nodes: their core's address and their node.
-    slices: BTreeMap<SliceId, (SocketAddr, NodeId)>,
+    departing: BTreeSet<SliceId>,
+    /// The slices of live nodes.
+    slices: BTreeMap<SliceId, Endpoint>,
     pgs: BTreeMap<PoolId, Vec<PgEntry>>,
     /// PGs changed since the last `resolve`.
     dirty: Vec<PgId>,
 }
 
-/// A value that cannot be parsed changes nothing: a newer cluster may write what this client does not know.
-pub(crate) fn set<K: Ord, T: DeserializeOwned, V>(
-    map: &mut BTreeMap<K, V>,
-    key: K,
-    item: Option<&KeyValue>,
-    keep: impl FnOnce(T, Revision) -> V,
-) {
-    match item.map(|item| (serde_json::from_str(&item.value), item.mod_revision)) {
-        Some((Ok(value), revision)) => drop(map.insert(key, keep(value, revision))),
-        Some((Err(_), _)) => {}
-        None => drop(map.remove(&key)),
-    }
-}
-
 impl ClusterMap {
+    pub(crate) fn set_host(&mut self, host: Host) {
+        self.host = Some(host);
+    }
+
+    pub(crate) fn revisions(&self, image: ImageId) -> Revisions {
+        Revisions {
+            image: self.image_revision(image).unwrap_or(Revision(0)),
+            hold: self.hold(image).map_or(Revision(0), |(_, revision)| revision),
+            generation: self.generation(image),
+        }
+    }
+
     pub(crate) fn image(&self, id: ImageId) -> Option<&Image> {
         self.images.get(&id).map(|(image, _)| image)
     }
@@ -115,7 +150,7 @@ impl ClusterMap {
     }
 
     /// Whether the client that holds an image lives.
-    pub(crate) fn holder_lives(&self, id: ImageId) -> bool {
+    pub(crate) fn is_holder_alive(&self, id: ImageId) -> bool {
         self.alive.contains(&id)
     }
 
@@ -131,7 +166,7 @@ impl ClusterMap {
 
     /// The one copy of a PG on the client's host, else the one that `choice` falls on; unless that is its primary or down.
     /// Copies that are slower than the primary do not count.
-    pub(crate) fn other_copy(&self, pg: PgId, choice: u64) -> Option<(SliceId, SocketAddr, NodeId)> {
+    pub(crate) fn other_copy(&self, pg: PgId, choice: u64) -> Option<(SliceId, Endpoint)> {
         let primary = self.pg(pg).primary;
         let is_fast =
             |copy: &&SliceId| primary.is_none_or(|primary| self.classes.may_read(pg.pool, **copy, primary));
@@ -141,12 +176,12 @@ impl ClusterMap {
         let only = near.next().filter(|_| near.next().is_none());
         let chosen = || copies.clone().nth(choice.checked_rem(copies.clone().count() as u64)? as usize);
         let slice = *only.or_else(chosen)?;
-        let (addr, node) = self.slices.get(&slice).filter(|_| primary != Some(slice))?;
-        Some((slice, *addr, *node))
+        let endpoint = self.slices.get(&slice).filter(|_| primary != Some(slice))?;
+        Some((slice, *endpoint))
     }
 
-    pub(crate) fn holders(&self, pg: PgId) -> Option<&Holders> {
-        self.holders.get(&pg)
+    pub(crate) fn data_members(&self, pg: PgId) -> Option<&DataMembers> {
+        self.data_members.get(&pg)
     }
 
     pub(crate) fn pool(&self, id: PoolId) -> Option<&Pool> {
@@ -160,7 +195,7 @@ impl ClusterMap {
 
     /// Where live nodes' control cores listen.
     pub(crate) fn control_addrs(&self) -> impl Iterator<Item = SocketAddr> + '_ {
-        self.nodes.values().filter(|n| self.live.contains_key(&n.id)).map(|n| n.control)
+        self.nodes.values().filter(|node| self.live.contains_key(&node.id)).map(|node| node.control)
     }
 
     /// The session of a node's running process.
@@ -169,10 +204,10 @@ impl ClusterMap {
     }
 
     /// Replaces everything by a snapshot.
-    pub(crate) fn replace(&mut self, items: &[KeyValue]) -> Touched {
+    pub(crate) fn replace(&mut self, items: &[KeyValue], peer_of: PeerOf) -> MapChange {
         self.nodes.clear();
         self.live.clear();
-        self.classes = Classes::default();
+        self.classes = DiskClasses::default();
         self.pools.clear();
         self.images.clear();
         self.holds.clear();
@@ -181,64 +216,69 @@ impl ClusterMap {
         self.snapshots.clear();
         self.copies.clear();
         self.shards.clear();
-        self.holders.clear();
+        self.data_members.clear();
         for pgs in self.pgs.values_mut() {
-            pgs.iter_mut().for_each(|entry| entry.seen = false);
+            pgs.fill(NO_PG);
         }
+
         for item in items {
-            self.take(&item.key, Some(item));
+            self.apply_key(&item.key, Some(item));
         }
-        for pgs in self.pgs.values_mut() {
-            pgs.iter_mut().filter(|entry| !entry.seen).for_each(|entry| *entry = NO_PG);
-        }
-        Touched { nodes: true, images: true }
+
+        let changed = MapChange { nodes: true, images: true };
+        self.resolve(changed, peer_of);
+        changed
     }
 
     /// Applies one revision's changes.
-    pub(crate) fn apply(&mut self, changes: &[Change]) -> Touched {
-        let mut touched = Touched::default();
+    pub(crate) fn apply(&mut self, changes: &[Change], peer_of: PeerOf) -> MapChange {
+        let mut changed = MapChange::default();
         for change in changes {
             let (key, item) = key_and_item(change);
-            self.take(key, item);
-            touched.nodes |=
-                key.starts_with(key::NODES) || key.starts_with(key::LIVE) || key.starts_with(LAYOUT);
-            touched.images |= [key::IMAGES, key::POOLS, key::HOLDS, layers::SNAPSHOTS]
-                .iter()
-                .any(|prefix| key.starts_with(prefix));
+            self.apply_key(key, item);
+
+            let is_under = |prefixes: &[&str]| prefixes.iter().any(|prefix| key.starts_with(prefix));
+            changed.nodes |= is_under(&[key::NODES, key::LIVE, LAYOUT]);
+            changed.images |= is_under(&[key::IMAGES, key::POOLS, key::HOLDS, layers::SNAPSHOTS]);
         }
-        touched
+
+        self.resolve(changed, peer_of);
+        changed
     }
 
-    /// Takes over a key's value, or without one its deletion.
-    fn take(&mut self, key: &str, item: Option<&KeyValue>) {
+    /// Applies a key's value, or without one its deletion.
+    fn apply_key(&mut self, key: &str, item: Option<&KeyValue>) {
         match Key::of(key) {
-            Some(Key::Pg(pg)) => {
-                match item.and_then(|item| serde_json::from_str::<PgRecord>(&item.value).ok()) {
-                    Some(mut record) => {
-                        self.set_pg(pg, record.epoch, record.primary);
-                        record.acting.retain(|slice| record.in_sync.contains(slice));
-                        if record.positions.is_empty() {
-                            self.copies.insert(pg, record.acting);
-                        } else {
-                            let shard = |slice: &SliceId| Some((*slice, *record.positions.get(slice)?));
-                            self.shards.insert(pg, record.acting.iter().filter_map(shard).collect());
-                        }
-                    }
-                    None => self.set_pg(pg, Epoch(0), None),
-                }
-            }
-            Some(Key::Live(node)) => set(&mut self.live, node, item, |live, _| live),
-            Some(Key::Node(id)) => set(&mut self.nodes, id, item, |node, _| node),
-            Some(Key::Pool(id)) => set(&mut self.pools, id, item, |pool, _| pool),
-            Some(Key::Image(id)) => set(&mut self.images, id, item, |image, revision| (image, revision)),
-            Some(Key::Hold(image)) => set(&mut self.holds, image, item, |hold, revision| (hold, revision)),
-            Some(Key::Generation(image)) => set(&mut self.generations, image, item, |count, _| count),
+            Some(Key::Pg(pg)) => self.apply_pg(pg, item),
+            Some(Key::Live(node)) => update(&mut self.live, node, item, |live, _| live),
+            Some(Key::Node(id)) => update(&mut self.nodes, id, item, |node, _| node),
+            Some(Key::Pool(id)) => update(&mut self.pools, id, item, |pool, _| pool),
+            Some(Key::Image(id)) => update(&mut self.images, id, item, |image, revision| (image, revision)),
+            Some(Key::Hold(image)) => update(&mut self.holds, image, item, |hold, revision| (hold, revision)),
+            Some(Key::Generation(image)) => update(&mut self.generations, image, item, |count, _| count),
             Some(Key::Snapshot(image, layer)) => {
-                set(&mut self.snapshots, (image, layer), item, |snapshot, _| snapshot)
+                update(&mut self.snapshots, (image, layer), item, |snapshot, _| snapshot)
             }
             Some(Key::HolderAlive(image)) if item.is_some() => drop(self.alive.insert(image)),
             Some(Key::HolderAlive(image)) => drop(self.alive.remove(&image)),
-            _ => self.classes.take(key, item),
+            _ => self.classes.apply(key, item),
+        }
+    }
+
+    /// A PG whose record is gone or cannot be parsed has no primary, so its operations wait.
+    fn apply_pg(&mut self, pg: PgId, item: Option<&KeyValue>) {
+        let Some(mut record) = item.and_then(|item| serde_json::from_str::<PgRecord>(&item.value).ok())
+        else {
+            return self.set_pg(pg, Epoch(0), None);
+        };
+        self.set_pg(pg, record.epoch, record.primary);
+
+        record.acting.retain(|slice| record.in_sync.contains(slice));
+        if record.positions.is_empty() {
+            self.copies.insert(pg, record.acting);
+        } else {
+            let shard = |slice: &SliceId| Some((*slice, *record.positions.get(slice)?));
+            self.shards.insert(pg, record.acting.iter().filter_map(shard).collect());
         }
     }
 
@@ -251,92 +291,113 @@ impl ClusterMap {
             pgs.resize(pg.index as usize + 1, NO_PG);
         }
         if let Some(entry) = pgs.get_mut(pg.index as usize) {
-            *entry = PgEntry { epoch, primary, peer: NIL, reads: Reads::Primary, seen: true };
+            *entry = PgEntry { epoch, primary, peer: NIL, reads: ReadRoute::Primary };
         }
+
         self.copies.remove(&pg);
         self.shards.remove(&pg);
-        self.holders.remove(&pg);
+        self.data_members.remove(&pg);
         self.dirty.push(pg);
     }
 
     /// Finds the peers of the PGs that changed, or of all when nodes did.
-    pub(crate) fn resolve(&mut self, touched: Touched, peers: &mut Peers) {
-        if touched.nodes {
-            self.dirty.clear();
-            self.slices.clear();
-            self.near.clear();
-            self.going.clear();
-            self.classes.locate(self.nodes.values());
-            let here = self.host.as_ref().map(|host| host.among(self.nodes.values())).unwrap_or_default();
-            for (node, live) in self.nodes.values().filter_map(|node| Some((node, self.live.get(&node.id)?)))
-            {
-                for slice in node.disks.iter().flat_map(|disk| &disk.slices) {
-                    let is_going =
-                        live.leaving || live.failing.contains(&slice.id) || live.failed.contains(&slice.id);
-                    if is_going {
-                        self.going.insert(slice.id);
-                    } else if here.contains(&node.id) {
-                        self.near.insert(slice.id);
-                    }
-                    if let Some(addr) = node.cores.get(usize::from(slice.core)) {
-                        self.slices.insert(slice.id, (*addr, node.id));
-                    }
-                }
-            }
-            let all: Vec<PgId> = self
-                .pgs
-                .iter()
-                .flat_map(|(pool, pgs)| (0..pgs.len() as u32).map(|index| PgId { pool: *pool, index }))
-                .collect();
-            for pg in all {
-                self.resolve_one(pg, peers);
-            }
-        } else {
+    fn resolve(&mut self, changed: MapChange, peer_of: PeerOf) {
+        if !changed.nodes {
             while let Some(pg) = self.dirty.pop() {
-                self.resolve_one(pg, peers);
+                self.resolve_pg(pg, peer_of);
+            }
+            return;
+        }
+
+        self.dirty.clear();
+        self.locate_slices();
+        let pg_counts: Vec<(PoolId, usize)> = self.pgs.iter().map(|(pool, pgs)| (*pool, pgs.len())).collect();
+        for (pool, pg_count) in pg_counts {
+            for index in 0..pg_count as u32 {
+                self.resolve_pg(PgId { pool, index }, peer_of);
             }
         }
     }
 
-    fn resolve_one(&mut self, pg: PgId, peers: &mut Peers) {
-        let Some(entry) = self.pgs.get_mut(&pg.pool).and_then(|pgs| pgs.get_mut(pg.index as usize)) else {
-            return;
-        };
-        let mut peer_of =
-            |slice: SliceId| self.slices.get(&slice).map(|(addr, node)| peers.index_of(*addr, *node));
-        entry.peer = entry.primary.and_then(&mut peer_of).unwrap_or(NIL);
-        if let Some(code) = self.pools.get(&pg.pool).and_then(|pool| pool.code) {
-            let mut holders = Holders::default();
-            for &(slice, Position(position)) in self.shards.get(&pg).into_iter().flatten() {
-                // While a shard moves, two members have it.
-                if let Some(holder) = holders.get_mut(usize::from(position))
-                    && position < code.data()
-                    && !self.going.contains(&slice)
-                    && (holder.is_none() || self.near.contains(&slice))
-                {
-                    *holder = peer_of(slice).map(|peer| (slice, peer));
+    /// Derives from the nodes' records where each slice is served, and which are near or departing.
+    fn locate_slices(&mut self) {
+        self.slices.clear();
+        self.near.clear();
+        self.departing.clear();
+        self.classes.locate(self.nodes.values());
+
+        let local = self.host.as_ref().map(|host| host.local_nodes(self.nodes.values())).unwrap_or_default();
+        for node in self.nodes.values() {
+            let Some(live) = self.live.get(&node.id) else { continue };
+            for slice in node.disks.iter().flat_map(|disk| &disk.slices) {
+                if live.leaving || live.failing.contains(&slice.id) || live.failed.contains(&slice.id) {
+                    self.departing.insert(slice.id);
+                } else if local.contains(&node.id) {
+                    self.near.insert(slice.id);
+                }
+
+                if let Some(addr) = node.cores.get(usize::from(slice.core)) {
+                    self.slices.insert(slice.id, Endpoint { addr: *addr, node: node.id });
                 }
             }
-            entry.reads = Reads::Shards(code);
-            self.holders.insert(pg, holders);
-            return;
         }
-        let far_primary = entry.primary.filter(|primary| !self.near.contains(primary));
-        let is_better = |copy: &&SliceId| {
-            self.near.contains(copy)
-                && far_primary.is_some_and(|primary| self.classes.may_read(pg.pool, **copy, primary))
+    }
+
+    fn resolve_pg(&mut self, pg: PgId, peer_of: PeerOf) {
+        let primary = self.pg(pg).primary;
+        let peer = primary.and_then(|slice| self.member(slice, peer_of)).map_or(NIL, |member| member.peer);
+
+        let reads = if let Some(code) = self.pools.get(&pg.pool).and_then(|pool| pool.code) {
+            let members = self.choose_data_members(pg, code, peer_of);
+            self.data_members.insert(pg, members);
+            ReadRoute::Shards(code)
+        } else {
+            let near = primary.and_then(|primary| self.near_copy(pg, primary));
+            near.and_then(|slice| self.member(slice, peer_of)).map_or(ReadRoute::Primary, ReadRoute::Near)
         };
-        let near = self.copies.get(&pg).into_iter().flatten().find(is_better);
-        entry.reads =
-            near.and_then(|slice| Some(Reads::Near(*slice, peer_of(*slice)?))).unwrap_or(Reads::Primary);
+
+        if let Some(entry) =
+            self.pgs.get_mut(&pg.pool).and_then(|pgs| pgs.get_mut(pg.index as usize)).or_bug()
+        {
+            entry.peer = peer;
+            entry.reads = reads;
+        }
+    }
+
+    /// `None` if the slice's node is not live.
+    fn member(&self, slice: SliceId, peer_of: PeerOf) -> Option<Member> {
+        Some(Member { slice, peer: peer_of(*self.slices.get(&slice)?) })
+    }
+
+    fn choose_data_members(&self, pg: PgId, code: Code, peer_of: PeerOf) -> DataMembers {
+        let mut members = DataMembers::default();
+        for &(slice, Position(position)) in self.shards.get(&pg).into_iter().flatten() {
+            // While a shard moves, two members have it, and a near one is preferred.
+            if let Some(chosen) = members.get_mut(usize::from(position))
+                && position < code.data()
+                && !self.departing.contains(&slice)
+                && (chosen.is_none() || self.near.contains(&slice))
+            {
+                *chosen = self.member(slice, peer_of);
+            }
+        }
+        members
+    }
+
+    /// A copy on the client's host that is better to read from than the primary.
+    fn near_copy(&self, pg: PgId, primary: SliceId) -> Option<SliceId> {
+        if self.near.contains(&primary) {
+            return None;
+        }
+        let is_better =
+            |copy: &SliceId| self.near.contains(copy) && self.classes.may_read(pg.pool, *copy, primary);
+        self.copies.get(&pg)?.iter().copied().find(is_better)
     }
 
     /// Whether any PG has its primary, its near copy or a data member at this peer.
-    pub(crate) fn refers_to(&self, peer: u32) -> bool {
-        self.pgs
-            .values()
-            .flatten()
-            .any(|entry| entry.peer == peer || matches!(entry.reads, Reads::Near(_, near) if near == peer))
-            || self.holders.values().flatten().flatten().any(|holder| holder.1 == peer)
+    pub(crate) fn refers_to(&self, peer: PeerIndex) -> bool {
+        let is_near = |entry: &PgEntry| matches!(entry.reads, ReadRoute::Near(near) if near.peer == peer);
+        self.pgs.values().flatten().any(|entry| entry.peer == peer || is_near(entry))
+            || self.data_members.values().flatten().flatten().any(|member| member.peer == peer)
     }
 }

@@ -2,116 +2,76 @@
 //!
 //! A part asks a copy once, and then the primary. After a refusal the image's reads in that PG go to the primary for a while.
 
-use crate::io::Io;
-use crate::map::ClusterMap;
+use crate::order::FIBONACCI_FACTOR;
 use crate::part::Part;
-use placement::Node;
-use reactor::session::Stage;
-use reactor::{ConnId, Env, Mono};
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-use wire::{Header, NodeId, SliceId};
+use reactor::Mono;
+use wire::{Header, SessionId, SliceId};
 
 /// How long a copy is left alone that could not answer, in milliseconds: it hears from its primary once in that time.
 pub(crate) const PAUSE_MS: u64 = 1_000;
 /// Pauses that are kept. Images and PGs that fall on the same one pause together.
-pub(crate) const PAUSES: usize = 1024;
+const PAUSES: usize = 1024;
 /// Changes that the client may begin while a read is on its way. With more the copy refuses it.
 const ORIGINS_AHEAD: u64 = 1 << 20;
 
-/// The machine that a client runs on. The default is none of the cluster's.
-#[derive(Clone, Debug, Default)]
-pub struct Host {
-    name: String,
-    has_address: Option<fn(IpAddr) -> bool>,
+/// Until when copies are not asked, by image and PG.
+pub(crate) struct CopyPauses {
+    until: Box<[Mono; PAUSES]>,
 }
 
-impl Host {
-    /// The one that nodes call so.
-    pub fn named(name: &str) -> Self {
-        Self { name: name.to_owned(), has_address: None }
+impl CopyPauses {
+    pub(crate) fn new() -> Self {
+        Self { until: Box::new([Mono(0); PAUSES]) }
     }
 
-    /// Where no node has its name, the one of the nodes that listen on its addresses.
-    pub fn or_with_address(self, has_address: fn(IpAddr) -> bool) -> Self {
-        Self { has_address: Some(has_address), ..self }
+    fn slot_of(part: &Part) -> usize {
+        let image = part.object.image.0.wrapping_mul(FIBONACCI_FACTOR) >> u32::BITS;
+        (image as usize + part.pg.index as usize) % PAUSES
     }
 
-    /// The nodes that run on it.
-    pub(crate) fn among<'a>(&self, nodes: impl Iterator<Item = &'a Node> + Clone) -> BTreeSet<NodeId> {
-        let is_named = |node: &Node| !self.name.is_empty() && node.host.eq_ignore_ascii_case(&self.name);
-        let listens =
-            |node: &Node| self.has_address.zip(node.cores.first()).is_some_and(|(has, addr)| has(addr.ip()));
-        let by_name = nodes.clone().any(is_named);
-        nodes
-            .filter(|node| if by_name { is_named(node) } else { listens(node) })
-            .map(|node| node.id)
-            .collect()
-    }
-}
-
-fn pause_of(part: &Part) -> usize {
-    let image = part.object.image.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-    (image as usize + part.pg.index as usize) % PAUSES
-}
-
-impl Io {
-    /// Sends a part's try to a copy, if it is the first one, and the copy is connected. Its peer then.
+    /// Uses up a part's one try at a copy. Returns whether that may be made now.
     #[inline]
-    pub(crate) fn try_copy(
-        &mut self,
-        env: &mut dyn Env,
-        map: &ClusterMap,
-        index: u32,
-        (slice, peer): (SliceId, u32),
-    ) -> Option<u32> {
-        if !self.may_ask_copy(env.now(), index) {
-            return None;
-        }
-        self.reach(env, map, peer)?;
-        self.parts.get_mut(index)?.copy = Some(slice);
-        Some(peer)
-    }
-
-    /// True once for a part, unless its copies are left alone.
-    #[inline]
-    pub(crate) fn may_ask_copy(&mut self, now: Mono, index: u32) -> bool {
-        self.parts.get_mut(index).is_some_and(|part| {
-            std::mem::take(&mut part.any_copy)
-                && self.pauses.get(pause_of(part)).is_some_and(|until| now >= *until)
-        })
-    }
-
-    /// The connection to a copy. Nobody waits for it: where there is none, one is made for later reads.
-    #[inline]
-    pub(crate) fn reach(&mut self, env: &mut dyn Env, map: &ClusterMap, peer: u32) -> Option<ConnId> {
-        let (stage, node) = self.peers.get_mut(peer).map(|peer| (peer.link.stage(), peer.node))?;
-        match stage {
-            Stage::Up(conn) => return Some(conn),
-            Stage::Down { retry_at } if env.now() >= retry_at => {
-                self.peers.connect(env, peer, map.session_of(node))
-            }
-            _ => {}
-        }
-        None
+    pub(crate) fn take_try(&self, now: Mono, part: &mut Part) -> bool {
+        std::mem::take(&mut part.may_ask_copy) && now >= self.until[Self::slot_of(part)]
     }
 
     /// A copy could not answer this part.
-    pub(crate) fn pause_copy(&mut self, until: Mono, index: u32) {
-        if let Some(pause) = self.parts.get(index).and_then(|part| self.pauses.get_mut(pause_of(part))) {
-            *pause = until;
-        }
+    pub(crate) fn pause(&mut self, part: &Part, until: Mono) {
+        self.until[Self::slot_of(part)] = until;
     }
 }
 
 /// The origins of the changes that a client's reads vouch for. Those since the last one that failed have ended, or do not overlap.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OwnChanges {
-    pub last_failed: u64,
-    pub last_origin: u64,
+    /// The highest origin of a change that ended with an error, and may still be in flight.
+    last_failed: u64,
+    last_origin: u64,
 }
 
-/// A read for a copy.
-pub(crate) fn for_copy(read: Header, slice: SliceId, own: OwnChanges) -> Header {
-    Header { slice, ..read.with_own_changes(own.last_failed, own.last_origin.saturating_add(ORIGINS_AHEAD)) }
+impl OwnChanges {
+    /// The changes of all clients, for a planted bug.
+    pub(crate) const ALL: Self = Self { last_failed: 0, last_origin: u64::MAX };
+
+    /// Origins count up from the session. That is drawn at random, so those of two clients lie far apart.
+    pub(crate) fn new(session: SessionId) -> Self {
+        Self { last_failed: session.0, last_origin: session.0 }
+    }
+
+    /// The origin of a new part. It is never 0, which is the origin of no change.
+    #[inline]
+    pub(crate) fn next_origin(&mut self) -> u64 {
+        self.last_origin = self.last_origin.wrapping_add(1).max(1);
+        self.last_origin
+    }
+
+    pub(crate) fn note_failed(&mut self, origin: u64) {
+        self.last_failed = self.last_failed.max(origin);
+    }
+
+    /// Addresses a read to a copy, and vouches for these changes.
+    pub(crate) fn read_from_copy(self, read: Header, slice: SliceId) -> Header {
+        let last = self.last_origin.saturating_add(ORIGINS_AHEAD);
+        Header { slice, ..read.with_own_changes(self.last_failed, last) }
+    }
 }

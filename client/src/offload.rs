@@ -9,19 +9,22 @@
 //! - A worker takes a job only if it has the same revisions of the image's records as the owner. From then on, its own map ends the
 //!   job as the owner's would.
 //!
-//! This file is the owner's side, and `worker` the other. The host program carries their messages: see `Channels`.
+//! A worker carries out jobs through *proxies*: handles that stand for an owner's. A proxy holds nothing, has no limits, and does not
+//! count as a user of its image. The host program carries the messages between the threads: see `Channels`.
 
-use crate::core::ClientCore;
+pub use crate::part::OwnerId;
+
+use crate::bounds::IMAGES_MAX;
 use crate::error::IoError;
-use crate::io::{ImageState, Io};
-use crate::map::{ClusterMap, Reads};
+use crate::index::{PartIndex, PeerIndex};
+use crate::map::Revisions;
 use crate::near::OwnChanges;
-use crate::options::OpenMode;
-use crate::part::{IoKind, PartState};
-use crate::worker::Proxy;
-use reactor::{Env, IoBuf, Mono};
+use crate::op::ImageHandle;
+use crate::part::IoKind;
+use reactor::invariant::OrBug;
+use reactor::{IoBuf, Mono};
 use std::collections::BTreeMap;
-use wire::{HoldNumber, ImageId, Layer, PoolId, Revision};
+use wire::{HoldNumber, ImageId, Layer, PoolId};
 
 /// Jobs of one owner at one worker. A channel has room for as many jobs, and as many outcomes.
 pub const JOBS_MAX: usize = 512;
@@ -31,47 +34,31 @@ const BYTES_PER_DEPTH: u32 = 16 << 10;
 const PERIOD_MS: u64 = 10;
 /// How long a worker gets no jobs after it has declined one, in milliseconds.
 const DECLINED_MS: u64 = 100;
-
-/// An owner, as a worker knows it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct OwnerId(pub u32);
+/// The fewest workers that are used. One alone would only add its wake-ups to the latency.
+const WORKERS_MIN: usize = 2;
+/// Proxies of one worker. The other handles are for its own users.
+const PROXIES_MAX: usize = IMAGES_MAX / 4;
+/// How long an unused proxy is kept, in milliseconds. Each new one costs the node a snapshot of the pool's map.
+const PROXY_IDLE_MS: u64 = 600_000;
 
 /// What an owner has opened.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Target {
+pub(crate) struct JobTarget {
     pub(crate) pool: PoolId,
     pub(crate) image: ImageId,
     pub(crate) snapshot: Option<Layer>,
     pub(crate) hold: HoldNumber,
 }
 
-/// Which state of an image's records a client has.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Revisions {
-    image: Revision,
-    hold: Revision,
-    generation: u64,
-}
-
-impl Revisions {
-    pub(crate) fn of(map: &ClusterMap, image: ImageId) -> Self {
-        Self {
-            image: map.image_revision(image).unwrap_or(Revision(0)),
-            hold: map.hold(image).map_or(Revision(0), |(_, revision)| revision),
-            generation: map.generation(image),
-        }
-    }
-}
-
 /// A read or write within one object. Its buffer travels beside it.
 #[derive(Clone, Copy, Debug)]
 pub struct Job {
     /// The owner's part.
-    pub(crate) part: u32,
+    pub(crate) part: PartIndex,
     pub(crate) kind: IoKind,
     pub(crate) offset: u64,
     pub(crate) origin: u64,
-    pub(crate) target: Target,
+    pub(crate) target: JobTarget,
     pub(crate) revisions: Revisions,
     pub(crate) own_changes: OwnChanges,
 }
@@ -79,7 +66,7 @@ pub struct Job {
 /// What became of a job.
 #[derive(Clone, Copy, Debug)]
 pub struct Outcome {
-    pub(crate) part: u32,
+    pub(crate) part: PartIndex,
     /// `None`: it was declined or returned, and has had no effect.
     pub(crate) result: Option<Result<(), IoError>>,
 }
@@ -128,14 +115,15 @@ struct Worker {
 
 /// The highest value of the present period, and of the one before.
 #[derive(Default)]
-pub(crate) struct Peak {
+struct Peak {
     present: usize,
     before: usize,
     period_end: Mono,
 }
 
 impl Peak {
-    pub(crate) fn with(&mut self, now: Mono, value: usize) -> usize {
+    /// Adds a value, and returns the peak.
+    fn observe(&mut self, now: Mono, value: usize) -> usize {
         if now >= self.period_end {
             self.before = if now < self.period_end.plus_ms(PERIOD_MS) { self.present } else { 0 };
             self.present = 0;
@@ -146,27 +134,73 @@ impl Peak {
     }
 }
 
+struct Proxy {
+    /// `None` until the map follows the image.
+    handle: Option<ImageHandle>,
+    last_used: Mono,
+}
+
+/// What a worker has for a job.
+pub(crate) enum ProxyLookup {
+    Open(ImageHandle),
+    /// The proxy can be opened as soon as the map follows its image.
+    Unopened,
+    /// The proxy is new, so its image has to be subscribed to.
+    Added,
+    /// The worker has too many proxies, or enough work of its own.
+    Unavailable,
+}
+
 /// A client's state as an owner and as a worker.
 pub(crate) struct Offload {
-    pub(crate) channels: Box<dyn Channels>,
-    pub(crate) depth_per_worker: usize,
+    channels: Box<dyn Channels>,
+    depth_per_worker: usize,
     workers: Vec<Worker>,
     /// Own parts that are at workers.
     offloaded: usize,
     /// Own parts in flight, here and there.
-    pub(crate) depth: Peak,
+    depth: Peak,
     /// Jobs that it carries out for others.
-    pub(crate) jobs: usize,
-    pub(crate) proxies: BTreeMap<(OwnerId, Target), Proxy>,
+    jobs: usize,
+    proxies: BTreeMap<(OwnerId, JobTarget), Proxy>,
 }
 
 impl Offload {
-    /// Parts for one peer go to one worker while that has room, so that they leave in few system calls.
-    fn choose(&mut self, now: Mono, sent: usize, bytes: u32, peer: u32) -> Option<usize> {
-        let depth = self.depth.with(now, sent.saturating_sub(self.jobs) + self.offloaded + 1);
+    pub(crate) fn new(channels: Box<dyn Channels>) -> Self {
+        Self {
+            depth_per_worker: channels.depth_per_worker().max(1),
+            workers: vec![Worker::default(); channels.workers()],
+            channels,
+            offloaded: 0,
+            depth: Peak::default(),
+            jobs: 0,
+            proxies: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn notify(&mut self) {
+        self.channels.notify();
+    }
+
+    pub(crate) fn receive(&mut self) -> Option<Message> {
+        self.channels.receive()
+    }
+}
+
+/// The owner's side.
+impl Offload {
+    /// The worker for a part, if offloading pays. Parts for one peer go to one worker while that has room, so that they leave in few
+    /// system calls.
+    pub(crate) fn choose_worker(
+        &mut self,
+        now: Mono,
+        sent: usize,
+        bytes: u32,
+        peer: PeerIndex,
+    ) -> Option<usize> {
+        let depth = self.depth.observe(now, sent.saturating_sub(self.jobs) + self.offloaded + 1);
         let wanted = depth * (1 + bytes / BYTES_PER_DEPTH) as usize / self.depth_per_worker;
-        // One worker would only add its wake-ups to the latency.
-        if wanted < 2 {
+        if wanted < WORKERS_MIN {
             return None;
         }
 
@@ -178,115 +212,101 @@ impl Offload {
         let (index, worker) = preferred.or_else(|| usable.min_by_key(|(_, worker)| worker.jobs))?;
         (worker.jobs < JOBS_MAX).then_some(index)
     }
-}
 
-impl ImageState {
-    /// Whether it is an ordinary disk in its ordinary state, which a worker can derive from its own map.
-    fn may_offload(&self) -> bool {
-        let is_disk = self.volume.is_none()
-            && !matches!(self.mode, OpenMode::Removal | OpenMode::Import | OpenMode::Maintenance);
-        is_disk && !(self.fenced && self.mode.writes()) && self.succession.is_none()
-    }
-}
-
-impl Io {
-    /// Gives a part that is about to be sent to a worker, if that pays. The worker then.
-    #[inline(never)]
-    pub(crate) fn try_offload(&mut self, now: Mono, map: &ClusterMap, index: u32) -> Option<usize> {
-        let offload = self.offload.as_mut()?;
-        let part = self.parts.get_mut(index)?;
-        let is_first_try = !std::mem::replace(&mut part.has_thread, true);
-        #[cfg(feature = "planted")]
-        let is_first_try = is_first_try || self.options.bug == Some(crate::planted::Bug::RetryOffloaded);
-        if !is_first_try || !matches!(part.kind, IoKind::Read | IoKind::Write) {
-            return None;
-        }
-
-        // A write that has timed out could overtake a later one from another thread.
-        let op = self.ops.get(part.op).filter(|op| op.deadline.is_none())?;
-        let image = self.images.get(op.image).filter(|image| image.may_offload())?;
-        let pg = map.pg(part.pg);
-        let peer = match pg.reads {
-            Reads::Near(_, near) if part.kind == IoKind::Read => near,
-            _ => pg.peer,
-        };
-        let worker = offload.choose(now, self.in_flight, part.bytes, peer)?;
-
-        let job = Job {
-            part: index,
-            kind: part.kind,
-            offset: part.image_offset(),
-            origin: part.origin,
-            target: Target {
-                pool: image.pool,
-                image: image.id,
-                snapshot: image.snapshot,
-                hold: image.held.number,
-            },
-            revisions: image.revisions,
-            own_changes: OwnChanges { last_failed: self.last_failed, last_origin: self.last_origin },
-        };
-        let buf = op.buf.as_ref()?.slice((job.offset - op.offset) as usize, part.len_bytes());
-        let state = offload.workers.get_mut(worker)?;
-        if !offload.channels.send_job(worker, job, &buf) {
-            return None;
+    /// Returns false if the worker cannot have the job.
+    pub(crate) fn send_job(&mut self, worker: usize, job: Job, buf: &IoBuf) -> bool {
+        let Some(state) = self.workers.get_mut(worker).or_bug() else { return false };
+        if !self.channels.send_job(worker, job, buf) {
+            return false;
         }
 
         state.jobs += 1;
-        offload.offloaded += 1;
-        part.state = PartState::Offloaded { worker };
-        Some(worker)
+        self.offloaded += 1;
+        true
     }
 
-    fn job_ended(&mut self, env: &mut dyn Env, outcome: Outcome) {
-        let Some(PartState::Offloaded { worker }) = self.parts.get(outcome.part).map(|part| part.state)
-        else {
-            return;
-        };
-        let Some(offload) = &mut self.offload else { return };
-        let Some(worker) = offload.workers.get_mut(worker) else { return };
+    pub(crate) fn on_outcome(&mut self, now: Mono, worker: usize, outcome: Outcome) {
+        let Some(worker) = self.workers.get_mut(worker).or_bug() else { return };
         worker.jobs -= 1;
-        offload.offloaded -= 1;
+        self.offloaded -= 1;
 
-        if let Some(result) = outcome.result {
-            self.finish(outcome.part, result);
-        } else {
-            worker.paused_until = env.now().plus_ms(DECLINED_MS);
-            self.send_after(env, outcome.part, 0);
+        if outcome.result.is_none() {
+            worker.paused_until = now.plus_ms(DECLINED_MS);
         }
     }
 }
 
-impl ClientCore {
-    /// Lets this client offload to others of the same cluster and key, and work for them. To be called once.
-    #[doc(hidden)]
-    pub fn set_channels(&mut self, channels: Box<dyn Channels>) {
-        self.io.offload.get_or_insert(Box::new(Offload {
-            depth_per_worker: channels.depth_per_worker().max(1),
-            workers: vec![Worker::default(); channels.workers()],
-            channels,
-            offloaded: 0,
-            depth: Peak::default(),
-            jobs: 0,
-            proxies: BTreeMap::new(),
-        }));
+/// The worker's side.
+impl Offload {
+    pub(crate) fn request_proxy(&mut self, now: Mono, owner: OwnerId, target: JobTarget) -> ProxyLookup {
+        let is_half_busy = 2 * self.depth.observe(now, 0) >= self.depth_per_worker;
+        if is_half_busy {
+            return ProxyLookup::Unavailable;
+        }
+
+        if let Some(proxy) = self.proxies.get_mut(&(owner, target)) {
+            proxy.last_used = now;
+            return proxy.handle.map_or(ProxyLookup::Unopened, ProxyLookup::Open);
+        }
+
+        if self.proxies.len() >= PROXIES_MAX {
+            return ProxyLookup::Unavailable;
+        }
+        self.proxies.insert((owner, target), Proxy { handle: None, last_used: now });
+        ProxyLookup::Added
     }
 
-    /// Wakes the threads for which this client has something. To be called after a batch of submissions.
-    #[doc(hidden)]
-    pub fn notify_threads(&mut self) {
-        if let Some(offload) = &mut self.io.offload {
-            offload.channels.notify();
+    pub(crate) fn set_proxy(&mut self, owner: OwnerId, target: JobTarget, handle: ImageHandle) {
+        if let Some(proxy) = self.proxies.get_mut(&(owner, target)).or_bug() {
+            proxy.handle = Some(handle);
         }
     }
 
-    pub(crate) fn receive_from_threads(&mut self, env: &mut dyn Env) {
-        while let Some(message) = self.io.offload.as_mut().and_then(|offload| offload.channels.receive()) {
-            match message {
-                Message::Job(owner, job, buf) => self.take_job(env.now(), owner, &job, buf),
-                Message::Closed(owner) => self.abort_jobs(env, owner),
-                Message::Outcome(outcome) => self.io.job_ended(env, outcome),
+    /// What the map has to follow before the remaining proxies can be opened.
+    pub(crate) fn unopened_targets(&self) -> impl Iterator<Item = JobTarget> {
+        self.proxies.iter().filter(|(_, proxy)| proxy.handle.is_none()).map(|((_, target), _)| *target)
+    }
+
+    /// Removes an owner's proxies. Returns the handle of each, if it was open.
+    pub(crate) fn remove_proxies_of(&mut self, owner: OwnerId) -> Vec<Option<ImageHandle>> {
+        self.remove_proxies(|of, _| of == owner)
+    }
+
+    /// The same for proxies that are idle, or whose image is stale.
+    pub(crate) fn expire_proxies(
+        &mut self,
+        now: Mono,
+        is_stale: impl Fn(ImageHandle) -> bool,
+    ) -> Vec<Option<ImageHandle>> {
+        self.remove_proxies(|_, proxy| {
+            now >= proxy.last_used.plus_ms(PROXY_IDLE_MS) || proxy.handle.is_some_and(&is_stale)
+        })
+    }
+
+    fn remove_proxies(&mut self, is_over: impl Fn(OwnerId, &Proxy) -> bool) -> Vec<Option<ImageHandle>> {
+        let mut removed = Vec::new();
+        self.proxies.retain(|(owner, _), proxy| {
+            let goes = is_over(*owner, proxy);
+            if goes {
+                removed.push(proxy.handle);
             }
-        }
+            !goes
+        });
+        removed
+    }
+
+    pub(crate) fn accept_job(&mut self) {
+        self.jobs += 1;
+    }
+
+    pub(crate) fn decline_job(&mut self, owner: OwnerId, job: &Job) {
+        self.channels.send_outcome(owner, Outcome { part: job.part, result: None });
+    }
+
+    /// Reports the end of a job that was accepted.
+    #[inline(never)]
+    pub(crate) fn end_job(&mut self, owner: OwnerId, outcome: Outcome) {
+        self.jobs -= 1;
+        self.channels.send_outcome(owner, outcome);
     }
 }

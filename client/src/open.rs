@@ -1,334 +1,364 @@
-//! Opening an image: its name leads to its number, its number to its pool, and both to the keys to follow.
+//! Opening an image: its name leads to its number, its number to its record, and that to the keys which the map has to follow.
+//!
+//! # Invariants
+//!
+//! - Each opening ends with exactly one `AdminDone::Opened`, from here or after its claim in `hold`.
+//! - An opening has either one call in flight or a subscription.
+//! - Pin and fencing token are checked before the image is claimed: it may be somebody else's.
 
-use crate::core::{ClientCore, Requester};
+use crate::context::ClientContext;
+use crate::control::{CallId, CallResult, Control};
 use crate::error::AdminError;
-use crate::hold::{FencingToken, HoldPurpose};
+use crate::hold::{HoldClaim, HoldPurpose, Holds};
+use crate::image::OpenImage;
 use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::OpenMode;
-use crate::pin::Pin;
+use crate::pin::{FencingToken, Pin};
+use crate::subscriptions::{Subscriber, Subscription};
+use crate::zeroes;
 use placement::access::{ASK_IMAGE, MayOpen};
-use placement::{Handle, Image, ImagePools, key, layers};
+use placement::{Image, key, layers};
+use reactor::invariant::{OrBug, impossible};
 use reactor::{Env, Mono};
+use std::collections::BTreeMap;
 use wire::access::Denial;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
 use wire::{ImageId, Layer, Revision};
 
-/// How far an opening has come.
-enum Stage {
-    /// Asked for the name's key.
-    Name,
-    /// Asked what a restricted key may do with this image.
-    Right(ImageId),
-    /// Asked for the name of this image's snapshot.
-    SnapshotName(ImageId),
-    /// Asked for the image's key.
-    Image,
-    /// Subscribed to these keys; their values are to come, and the image's of this revision at least.
-    Subscribed { id: ImageId, keys: Vec<String>, revision: Revision },
+/// What the caller wants to open.
+pub(crate) struct OpenRequest<'a> {
+    /// `IMAGE[@SNAPSHOT][/PIN]`.
+    pub name: &'a str,
+    pub mode: OpenMode,
+    pub token: Option<FencingToken>,
+    /// See `hold`.
+    pub is_private: bool,
 }
 
-/// An image being opened.
-pub(crate) struct Opening {
-    pub(crate) ticket: AdminTicket,
-    /// See `tenants`.
-    pub(crate) is_private: bool,
-    name: String,
+/// What an opening waits for, in order.
+#[derive(Clone, Copy)]
+enum OpenStage {
+    /// The number that the name stands for.
+    Name,
+    /// What a restricted key may do with the image. Nodes check each request anyway: this is for a clear refusal.
+    Rights(ImageId),
+    /// The layer that the snapshot's name stands for.
+    SnapshotName(ImageId),
+    /// The image's record.
+    Record(ImageId),
+    /// The map, with the image's record of at least this revision.
+    Map { id: ImageId, revision: Revision },
+}
+
+struct Opening {
+    ticket: AdminTicket,
+    image_name: String,
     snapshot_name: Option<String>,
     snapshot: Option<Layer>,
-    mode: OpenMode,
-    deadline: Mono,
-    stage: Stage,
-    token: Option<FencingToken>,
-    /// What the name ended with.
     pin: Option<Pin>,
+    token: Option<FencingToken>,
+    mode: OpenMode,
+    is_private: bool,
+    deadline: Mono,
+    stage: OpenStage,
+}
+
+/// A new handle, and what it has to be claimed for before it can be used.
+struct NewHandle {
+    handle: ImageHandle,
+    purpose: Option<HoldPurpose>,
+}
+
+fn parse<T>(item: Option<&KeyValue>, parser: impl Fn(&str) -> Option<T>) -> Result<T, AdminError> {
+    let item = item.ok_or(AdminError::NotFound)?;
+    parser(&item.value).ok_or_else(|| AdminError::Malformed { key: item.key.clone() })
 }
 
 impl Opening {
-    /// The name has led to this image. Returns the key to ask for next.
-    fn found(&mut self, id: ImageId) -> String {
-        let key;
-        (self.stage, key) = match &self.snapshot_name {
-            Some(name) => (Stage::SnapshotName(id), layers::snapshot_name_key(id, name)),
-            None => (Stage::Image, key::image(id)),
-        };
-        key
-    }
-}
-
-/// The item of exactly this key: a range by prefix may bring others.
-fn exact<'a>(reply: &'a MetaReply, key: &str) -> Option<&'a KeyValue> {
-    match reply {
-        MetaReply::Range { items, .. } => items.iter().find(|item| item.key == key),
-        _ => None,
-    }
-}
-
-/// The image, if opening it so makes this client one of its users.
-fn used(id: ImageId, snapshot: Option<Layer>, mode: OpenMode) -> Option<Handle> {
-    let is_use = !matches!(mode, OpenMode::Maintenance | OpenMode::Removal);
-    is_use.then_some(Handle(id, snapshot, mode.writes()))
-}
-
-/// The keys that a client follows while it has an image or a snapshot open.
-pub(crate) fn keys_of(pools: ImagePools, image: ImageId, snapshot: Option<Layer>) -> Vec<String> {
-    let mut keys = vec![
-        key::image(image),
-        key::hold(image),
-        key::pool(pools.data),
-        key::pgs_of(pools.data),
-        key::NODES.to_owned(),
-        key::LIVE.to_owned(),
-        placement::layout::LAYOUT.to_owned(),
-    ];
-    keys.extend(pools.names.into_iter().flat_map(|pool| [key::pool(pool), key::pgs_of(pool)]));
-    keys.extend(snapshot.map(|layer| layers::snapshot_key(image, layer)));
-    keys
-}
-
-impl ClientCore {
-    pub(crate) fn start_opening(
-        &mut self,
-        env: &mut dyn Env,
-        name: &str,
-        mode: OpenMode,
-        token: Option<FencingToken>,
-    ) -> AdminTicket {
-        let ticket = self.admin_ticket();
-        let deadline = env.now().plus_ms(self.options.admin_timeout_ms);
-        let (name, pin) = Pin::split(name);
-        let (name, snapshot_name) =
-            name.split_once('@').map_or((name, None), |(image, snapshot)| (image, Some(snapshot.to_owned())));
-        let name = name.to_owned();
-        let key = key::image_name(&name);
-        self.openings.push(Opening {
-            ticket,
-            is_private: false,
-            name,
-            mode,
-            snapshot_name,
-            snapshot: None,
-            deadline,
-            stage: Stage::Name,
-            token,
-            pin,
-        });
-        self.ask(env, ticket, key);
-        ticket
-    }
-
-    /// Asks for one key on behalf of an opening.
-    fn ask(&mut self, env: &mut dyn Env, ticket: AdminTicket, key: String) {
-        // The exact key is the first of its prefix.
-        let request = MetaRequest::Range { prefix: key, limit: 1 };
-        match self.control.call(env, request, self.options.admin_timeout_ms) {
-            Ok(call) => {
-                self.requesters.insert(call, Requester::Opening(ticket));
+    /// The key that the present stage reads, if any.
+    fn key(&self) -> Option<String> {
+        match self.stage {
+            OpenStage::Name => Some(key::image_name(&self.image_name)),
+            OpenStage::Rights(id) => Some(format!("{ASK_IMAGE}{id}")),
+            OpenStage::SnapshotName(id) => {
+                Some(layers::snapshot_name_key(id, self.snapshot_name.as_ref().or_bug()?))
             }
-            Err(error) => self.end_opening(ticket, Err(error)),
+            OpenStage::Record(id) => Some(key::image(id)),
+            OpenStage::Map { .. } => None,
         }
     }
 
-    fn end_opening(&mut self, ticket: AdminTicket, result: Result<ImageHandle, AdminError>) {
-        if let Some(place) = self.openings.iter().position(|opening| opening.ticket == ticket) {
-            self.openings.swap_remove(place);
-            self.admin_done.push_back(AdminDone::Opened { ticket, result });
-        }
-    }
-
-    /// An answer to `ask`.
-    pub(crate) fn opening_answered(
-        &mut self,
-        env: &mut dyn Env,
-        ticket: AdminTicket,
-        result: Result<MetaReply, AdminError>,
-    ) {
-        let reply = match result {
-            Ok(reply) => reply,
-            Err(error) => return self.end_opening(ticket, Err(error)),
+    /// Takes the answer of the present stage, and goes to the next.
+    fn advance(&mut self, cx: &mut ClientContext, reply: &MetaReply) -> Result<(), AdminError> {
+        // A read by prefix may bring another key.
+        let key = self.key();
+        let item = match reply {
+            MetaReply::Range { items, .. } => items.iter().find(|item| Some(&item.key) == key.as_ref()),
+            _ => None,
         };
-        match self.opening_step(env, ticket, &reply) {
-            Ok(()) => self.finish_openings(env),
-            Err(error) => self.end_opening(ticket, Err(error)),
-        }
-    }
 
-    fn opening_step(
-        &mut self,
-        env: &mut dyn Env,
-        ticket: AdminTicket,
-        reply: &MetaReply,
-    ) -> Result<(), AdminError> {
-        let Some(opening) = self.openings.iter_mut().find(|opening| opening.ticket == ticket) else {
-            return Ok(());
-        };
-        let name_key = key::image_name(&opening.name);
-        match opening.stage {
-            Stage::Name => {
-                let item = exact(reply, &name_key).ok_or(AdminError::NotFound)?;
-                let id = serde_json::from_str::<ImageId>(&item.value)
-                    .map_err(|_| AdminError::Malformed { key: name_key })?;
-                // Nodes check each request anyway. This is for a clear refusal.
-                let key = if self.control.is_restricted && opening.mode != OpenMode::Maintenance {
-                    opening.stage = Stage::Right(id);
-                    format!("{ASK_IMAGE}{id}")
-                } else {
-                    opening.found(id)
-                };
-                self.ask(env, ticket, key);
+        match self.stage {
+            OpenStage::Name => {
+                let id = parse(item, |json| serde_json::from_str(json).ok())?;
+                let needs_rights = cx.control.is_restricted() && self.mode != OpenMode::Maintenance;
+                self.stage = if needs_rights { OpenStage::Rights(id) } else { self.stage_after_rights(id) };
             }
-            Stage::Right(id) => {
-                let item = exact(reply, &format!("{ASK_IMAGE}{id}"));
-                let key = match item.and_then(|item| serde_json::from_str(&item.value).ok()) {
-                    Some(MayOpen::NotItsParent) if opening.mode != OpenMode::Removal => {
-                        return Err(self.control.denied(Denial::NoRightToParent));
-                    }
-                    Some(MayOpen::No) => return Err(self.control.denied(Denial::NoRight)),
-                    Some(MayOpen::Read) if opening.mode.writes() && opening.snapshot_name.is_none() => {
-                        return Err(self.control.denied(Denial::NoRight));
-                    }
-                    _ => opening.found(id),
-                };
-                self.ask(env, ticket, key);
+            OpenStage::Rights(id) => {
+                self.check_rights(&cx.control, item)?;
+                self.stage = self.stage_after_rights(id);
             }
-            Stage::SnapshotName(id) => {
-                let key = layers::snapshot_name_key(id, opening.snapshot_name.as_deref().unwrap_or_default());
-                let item = exact(reply, &key).ok_or(AdminError::NotFound)?;
-                opening.snapshot = Some(item.value.parse().map_err(|_| AdminError::Malformed { key })?);
-                if opening.mode.writes() {
+            OpenStage::SnapshotName(id) => {
+                self.snapshot = Some(parse(item, |layer| layer.parse().ok())?);
+                if self.mode.writes() {
                     return Err(AdminError::ReadOnly);
                 }
-                opening.stage = Stage::Image;
-                self.ask(env, ticket, key::image(id));
+                self.stage = OpenStage::Record(id);
             }
-            Stage::Image => {
-                let item = match reply {
-                    MetaReply::Range { items, .. } => items.first(),
-                    _ => None,
-                };
-                // Removed between the two questions.
-                let item = item.ok_or(AdminError::NotFound)?;
-                let image = serde_json::from_str::<Image>(&item.value)
-                    .map_err(|_| AdminError::Malformed { key: item.key.clone() })?;
-                opening.mode.admits_at(&image, opening.snapshot)?;
-                let keys = keys_of(image.pools(), image.id, opening.snapshot);
-                opening.stage = Stage::Subscribed { id: image.id, keys, revision: item.mod_revision };
-                self.want_keys(env);
+            OpenStage::Record(_) => {
+                // The image may have been removed since its name was read.
+                let revision = item.ok_or(AdminError::NotFound)?.mod_revision;
+                let image: Image = parse(item, |json| serde_json::from_str(json).ok())?;
+                self.mode.admits_at(&image, self.snapshot)?;
+
+                let subscription = Subscription::to_image(image.pools(), image.id, self.snapshot, self.mode);
+                cx.subscriptions.insert(Subscriber::Opening(self.ticket), subscription);
+                self.stage = OpenStage::Map { id: image.id, revision };
             }
-            Stage::Subscribed { .. } => {}
+            OpenStage::Map { .. } => impossible(),
         }
         Ok(())
     }
 
-    /// Subscribes to what open images, images being opened and the watch need.
-    pub(crate) fn want_keys(&mut self, env: &mut dyn Env) {
-        let opening = self.openings.iter().filter_map(|opening| match &opening.stage {
-            Stage::Subscribed { id, keys, .. } => Some((used(*id, opening.snapshot, opening.mode), keys)),
-            _ => None,
-        });
-        let open = self.open_keys.values().map(|(id, keys)| (*id, keys)).chain(opening);
-        let (mut images, mut keys) = (Vec::new(), Vec::new());
-        for (id, more) in open {
-            images.extend(id);
-            keys.extend(more.iter().cloned());
-        }
-        keys.extend(self.io.proxy_keys());
-        if keys.is_empty() {
-            self.io.other_pools.clear();
-        }
-        keys.extend(self.io.other_pools.iter().flat_map(|pool| [key::pool(*pool), key::pgs_of(*pool)]));
-        images.sort_unstable();
-        images.dedup();
-        self.control.set_images(images);
-        if let Some(watch) = &self.watch {
-            keys.extend(watch.prefixes.iter().cloned());
-        }
-        self.control.want(env, keys);
+    fn stage_after_rights(&self, id: ImageId) -> OpenStage {
+        if self.snapshot_name.is_some() { OpenStage::SnapshotName(id) } else { OpenStage::Record(id) }
     }
 
-    /// Completes openings whose keys the map now follows.
-    pub(crate) fn finish_openings(&mut self, env: &mut dyn Env) {
-        let mut at = 0;
-        while let Some(opening) = self.openings.get(at) {
-            let Stage::Subscribed { id, keys, revision } = &opening.stage else {
-                at += 1;
-                continue;
-            };
-            // A map that lags behind would show a generation that is over.
-            if !self.control.covers(keys)
-                || self.map.image_revision(*id).is_some_and(|shown| shown < *revision)
-            {
-                at += 1;
-                continue;
-            }
-            let (id, keys) = (*id, keys.clone());
-            let Opening { ticket, mode, deadline, snapshot, token, pin, is_private, .. } =
-                self.openings.swap_remove(at);
-            // Before the image is taken: it may be somebody else's.
-            let now = Pin::new(self.cluster().unwrap_or_default(), id, snapshot, self.map.generation(id));
-            let result = pin
-                .map_or(Ok(()), |pin| pin.admits(now, snapshot.is_some()))
-                .and(token.map_or(Ok(()), |token| token.admits(id, now, snapshot.is_some())))
-                .and_then(|()| self.usable(id, snapshot, mode));
-            let opened = result.as_ref().ok().map(|(handle, aim)| (*handle, *aim));
-            if let Some((handle, aim)) = opened {
-                self.open_keys.insert(handle, (used(id, snapshot, mode), keys));
-                if is_private {
-                    self.io.make_private(handle);
-                }
-                if self.may_detect_zeroes && mode.writes() {
-                    self.ask_for_labels(env, id, handle);
-                }
-                if let Some(aim) = aim {
-                    self.start_taking(env, ticket, (id, handle), aim, deadline, token);
-                    continue;
-                }
-            } else {
-                self.want_keys(env);
-            }
-            let result = result.map(|(handle, _)| handle);
-            self.admin_done.push_back(AdminDone::Opened { ticket, result });
-        }
-    }
-
-    /// Opens an image that the map follows; what it has to be taken for before it can be used, if anything.
-    pub(crate) fn usable(
-        &mut self,
-        id: ImageId,
-        snapshot: Option<Layer>,
-        mode: OpenMode,
-    ) -> Result<(ImageHandle, Option<HoldPurpose>), AdminError> {
-        let image = self.map.image(id).ok_or(AdminError::NotFound)?;
-        mode.admits_at(image, snapshot)?;
-        if snapshot.is_some_and(|layer| self.map.snapshot(id, layer).is_none()) {
-            return Err(AdminError::NotFound);
-        }
-        if let Some(missing) = image.pools().iter().find(|pool| self.map.pool(*pool).is_none()) {
-            return Err(AdminError::Malformed { key: key::pool(missing) });
-        }
-        let aim = match mode {
-            OpenMode::Exclusive => Some(HoldPurpose::Take),
-            OpenMode::TakeOver => Some(HoldPurpose::TakeOver),
-            OpenMode::ReadWrite | OpenMode::Import => self.aim_of_sharing(id)?,
-            OpenMode::ReadOnly | OpenMode::Maintenance | OpenMode::Removal | OpenMode::Successor => None,
+    fn check_rights(&self, control: &Control, item: Option<&KeyValue>) -> Result<(), AdminError> {
+        let denial = match item.and_then(|item| serde_json::from_str(&item.value).ok()) {
+            Some(MayOpen::NotItsParent) if self.mode != OpenMode::Removal => Denial::NoRightToParent,
+            Some(MayOpen::No) => Denial::NoRight,
+            Some(MayOpen::Read) if self.mode.writes() && self.snapshot_name.is_none() => Denial::NoRight,
+            _ => return Ok(()),
         };
-        let handle = self.io.open(&self.map, id, snapshot, mode).ok_or(AdminError::TooManyImages)?;
-        if mode == OpenMode::Successor {
-            self.io.succeed(handle, self.map.hold(id).map(|(hold, _)| hold));
-        }
-        Ok((handle, aim))
+        Err(control.denied(denial))
     }
 
-    /// Ends openings whose time is over.
-    pub(crate) fn expire_openings(&mut self, env: &mut dyn Env, now: Mono) {
-        let late: Vec<AdminTicket> =
-            self.openings.iter().filter(|o| o.deadline <= now).map(|o| o.ticket).collect();
-        for ticket in &late {
-            let error = self.no_answer();
-            self.end_opening(*ticket, Err(error));
+    /// The image, once the map follows it. A map that lags behind would show a generation that is over.
+    fn mapped_image(&self, cx: &ClientContext) -> Option<ImageId> {
+        let OpenStage::Map { id, revision } = self.stage else { return None };
+        let keys = cx.subscriptions.prefixes_of(Subscriber::Opening(self.ticket)).or_bug()?;
+        let is_current =
+            cx.control.covers(keys) && cx.map.image_revision(id).is_none_or(|shown| shown >= revision);
+        is_current.then_some(id)
+    }
+
+    fn create_handle(
+        &self,
+        cx: &mut ClientContext,
+        holds: &Holds,
+        id: ImageId,
+    ) -> Result<NewHandle, AdminError> {
+        let found = cx.pin(id, self.snapshot, cx.map.generation(id));
+        let is_snapshot = self.snapshot.is_some();
+        if let Some(pin) = self.pin {
+            pin.admits(found, is_snapshot)?;
         }
-        if !late.is_empty() {
-            // Nobody is to be taken for a user of an image that was never opened.
-            self.want_keys(env);
+        if let Some(token) = self.token {
+            token.admits(found, is_snapshot)?;
         }
+
+        let mut image = OpenImage::new(&cx.map, id, self.snapshot, self.mode)?;
+        image.is_private = self.is_private;
+        if self.mode == OpenMode::Successor {
+            image.fence.become_successor(cx.map.hold(id).map(|(hold, _)| hold));
+        }
+
+        let purpose = holds.purpose_for(cx, id, self.mode)?;
+        let handle = cx.io.images.insert(image)?;
+        Ok(NewHandle { handle, purpose })
+    }
+}
+
+/// Whom a call is for.
+enum OpenCall {
+    Stage(AdminTicket),
+    /// See `zeroes`.
+    Labels(ImageHandle),
+}
+
+/// The images that are being opened.
+#[derive(Default)]
+pub(crate) struct Openings {
+    pending: Vec<Opening>,
+    calls: BTreeMap<CallId, OpenCall>,
+    reads_labels: bool,
+}
+
+impl Openings {
+    pub(crate) fn enable_zero_detection(&mut self) {
+        self.reads_labels = true;
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    pub(crate) fn has_calls(&self) -> bool {
+        !self.calls.is_empty()
+    }
+
+    pub(crate) fn start(
+        &mut self,
+        env: &mut dyn Env,
+        cx: &mut ClientContext,
+        request: &OpenRequest,
+    ) -> AdminTicket {
+        let ticket = cx.next_ticket();
+        let (name, pin) = Pin::split(request.name);
+        let of_snapshot = name.split_once('@');
+        let image_name = of_snapshot.map_or(name, |(image, _)| image);
+
+        self.pending.push(Opening {
+            ticket,
+            image_name: image_name.to_owned(),
+            snapshot_name: of_snapshot.map(|(_, snapshot)| snapshot.to_owned()),
+            snapshot: None,
+            pin,
+            token: request.token,
+            mode: request.mode,
+            is_private: request.is_private,
+            deadline: env.now().plus_ms(cx.options.admin_timeout_ms),
+            stage: OpenStage::Name,
+        });
+        self.read_key(env, cx, ticket, key::image_name(image_name));
+        ticket
+    }
+
+    fn read_key(&mut self, env: &mut dyn Env, cx: &mut ClientContext, ticket: AdminTicket, key: String) {
+        // The exact key is the first of its prefix.
+        match cx.call(env, MetaRequest::Range { prefix: key, limit: 1 }) {
+            Ok(call) => {
+                self.calls.insert(call, OpenCall::Stage(ticket));
+            }
+            Err(error) => self.fail(cx, ticket, error),
+        }
+    }
+
+    /// Takes the result of any call, and ignores those of others. An opening may have timed out before its call, and a handle may have
+    /// been closed before its labels came.
+    pub(crate) fn on_reply(
+        &mut self,
+        env: &mut dyn Env,
+        cx: &mut ClientContext,
+        holds: &mut Holds,
+        call: CallId,
+        result: &CallResult,
+    ) {
+        match (self.calls.remove(&call), result) {
+            (Some(OpenCall::Stage(ticket)), Err(error)) => self.fail(cx, ticket, error.clone()),
+            (Some(OpenCall::Stage(ticket)), Ok(reply)) => match self.advance(env, cx, ticket, reply) {
+                Ok(()) => self.follow_map(env, cx, holds),
+                Err(error) => self.fail(cx, ticket, error),
+            },
+            (Some(OpenCall::Labels(handle)), _) => {
+                if let Some(image) = cx.io.images.by_handle_mut(handle) {
+                    image.detects_zeroes = result.as_ref().is_ok_and(zeroes::is_enabled_by);
+                }
+            }
+            (None, _) => {}
+        }
+    }
+
+    fn advance(
+        &mut self,
+        env: &mut dyn Env,
+        cx: &mut ClientContext,
+        ticket: AdminTicket,
+        reply: &MetaReply,
+    ) -> Result<(), AdminError> {
+        let Some(opening) = self.pending.iter_mut().find(|opening| opening.ticket == ticket) else {
+            return Ok(());
+        };
+        opening.advance(cx, reply)?;
+
+        match opening.key() {
+            Some(key) => self.read_key(env, cx, ticket, key),
+            None => cx.publish_subscriptions(env),
+        }
+        Ok(())
+    }
+
+    /// Completes the openings whose images the map follows now.
+    pub(crate) fn follow_map(&mut self, env: &mut dyn Env, cx: &mut ClientContext, holds: &mut Holds) {
+        let mut at = 0;
+        while let Some(opening) = self.pending.get(at) {
+            if let Some(id) = opening.mapped_image(cx) {
+                let opening = self.pending.swap_remove(at);
+                self.complete(env, cx, holds, &opening, id);
+            } else {
+                at += 1;
+            }
+        }
+    }
+
+    fn complete(
+        &mut self,
+        env: &mut dyn Env,
+        cx: &mut ClientContext,
+        holds: &mut Holds,
+        opening: &Opening,
+        id: ImageId,
+    ) {
+        let Opening { ticket, deadline, .. } = *opening;
+        let subscription = cx.subscriptions.remove(Subscriber::Opening(ticket));
+        let NewHandle { handle, purpose } = match opening.create_handle(cx, holds, id) {
+            Ok(created) => created,
+            Err(error) => {
+                cx.publish_subscriptions(env);
+                return cx.report(AdminDone::Opened { ticket, result: Err(error) });
+            }
+        };
+        if let Some(subscription) = subscription.or_bug() {
+            cx.subscriptions.insert(Subscriber::Image(handle), subscription);
+        }
+
+        if self.reads_labels
+            && opening.mode.writes()
+            && let Ok(call) = cx.call(env, zeroes::labels_request(id))
+        {
+            self.calls.insert(call, OpenCall::Labels(handle));
+        }
+
+        if let Some(purpose) = purpose {
+            let unbroken_since = opening.token.and_then(|token| token.first_hold());
+            holds.acquire(env, cx, HoldClaim { ticket, id, handle, purpose, deadline, unbroken_since });
+        } else {
+            cx.report(AdminDone::Opened { ticket, result: Ok(handle) });
+        }
+    }
+
+    /// Ends an opening with an error, unless it has ended already.
+    fn fail(&mut self, cx: &mut ClientContext, ticket: AdminTicket, error: AdminError) {
+        if let Some(at) = self.pending.iter().position(|opening| opening.ticket == ticket) {
+            self.pending.swap_remove(at);
+            cx.subscriptions.remove(Subscriber::Opening(ticket));
+            cx.report(AdminDone::Opened { ticket, result: Err(error) });
+        }
+    }
+
+    /// Ends the openings whose time is over.
+    pub(crate) fn expire(&mut self, env: &mut dyn Env, cx: &mut ClientContext, now: Mono) {
+        let expired = self.pending.iter().filter(|opening| opening.deadline <= now);
+        let expired: Vec<AdminTicket> = expired.map(|opening| opening.ticket).collect();
+        if expired.is_empty() {
+            return;
+        }
+
+        for ticket in expired {
+            let error = cx.control.timeout_error();
+            self.fail(cx, ticket, error);
+        }
+        // This client must not count as a user of an image that it has never opened.
+        cx.publish_subscriptions(env);
     }
 }

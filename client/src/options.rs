@@ -1,23 +1,9 @@
-//! Choices of whoever creates a client, and the bounds it works within.
+//! Choices of whoever creates a client.
 
 use crate::error::AdminError;
+use crate::planted::Bug;
 use placement::{Image, ImageState};
-
-/// Longest read, write, discard or write-zeroes in one operation: 256 objects, so that one operation
-/// cannot use up the parts of all others.
-pub const MAX_IO_BYTES: u64 = 32 << 20;
-/// Operations accepted and not yet polled. fio at depth 1024 with several images stays below.
-pub const OPS_MAX: usize = 4096;
-/// Parts (pieces of operations within one object) accepted and not finished: sixteen longest operations
-/// are split at once, everything else is refused as `Busy` until some finish.
-pub const PARTS_MAX: usize = 8192;
-/// Parts sent and not answered. Bounds what a read burst can make the nodes send at us; below a
-/// connection's send queue (4096 frames), so that one node taking all of it cannot refuse.
-pub const IN_FLIGHT_MAX: usize = 1024;
-/// Images open at once in one client.
-pub const IMAGES_MAX: usize = 1024;
-/// Tries of a part that ends in a checksum mismatch or a device error, before the caller hears of it.
-pub const FAULT_TRIES_MAX: u8 = 4;
+use reactor::Planted;
 
 /// What to do when a slice of the PG is full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -63,6 +49,11 @@ impl OpenMode {
         !matches!(self, Self::ReadOnly | Self::Maintenance)
     }
 
+    /// Whether this is the mode of a command that works on the image, and not of somebody who uses it as a disk.
+    pub(crate) fn is_administrative(self) -> bool {
+        matches!(self, Self::Removal | Self::Import | Self::Maintenance)
+    }
+
     /// Whether an image or one of its snapshots can be used in this mode. An import changes no snapshot.
     pub(crate) fn admits_at(self, image: &Image, snapshot: Option<wire::Layer>) -> Result<(), AdminError> {
         if snapshot.is_some() && image.state() == ImageState::Importing { Ok(()) } else { self.admits(image) }
@@ -92,7 +83,18 @@ pub struct Options {
     pub on_no_space: OnNoSpace,
     /// A deliberate bug, for proving that the simulator sees it.
     #[cfg(feature = "planted")]
-    pub bug: Option<crate::planted::Bug>,
+    pub bug: Option<Bug>,
+}
+
+impl Options {
+    /// The switch for `bug`. It is no field itself, because programs build `Options` by naming all of its fields.
+    #[inline]
+    pub(crate) fn planted(&self) -> Planted<Bug> {
+        #[cfg(feature = "planted")]
+        return self.bug.into();
+        #[cfg(not(feature = "planted"))]
+        Planted::none()
+    }
 }
 
 impl Default for Options {

@@ -1,82 +1,82 @@
 //! The ordering rule: overlapping operations are performed in the order of their submission.
 //!
-//! Every part in flight is a member of one bucket, chosen by its object, in order of submission. A new part
-//! counts the members before it that it conflicts with and is held back until as many have finished. Two
-//! reads never conflict. Nothing allocates: the lists run through the parts themselves.
+//! Every unfinished part is a member of one bucket, chosen by its object, in order of submission. Two reads never conflict.
+//!
+//! # Invariants
+//!
+//! - A part's `blockers` is the number of earlier members of its bucket that it conflicts with.
+//! - A part is sent only when that is zero. So the oldest member of a bucket never waits, and no wait is circular.
 
-use crate::part::Part;
-use crate::slab::{NIL, Slab};
+use crate::index::PartIndex;
+use crate::list::List;
+use crate::part::{Part, PartState};
+use crate::slab::Slab;
+use reactor::invariant::{OrBug, holds};
+use std::collections::VecDeque;
 use wire::ObjectId;
 
-/// Buckets: at full depth (`PARTS_MAX`) two parts each on average, at fio's depth 128 nearly always one.
+/// At full depth (`PARTS_MAX`) a bucket has two parts on average, and at a depth of 128 nearly always one.
 const BUCKETS: usize = 4096;
-
-#[derive(Clone, Copy)]
-struct Bucket {
-    head: u32,
-    tail: u32,
-}
+/// 2^64 divided by the golden ratio. In the top bits of a product with it, neighbouring keys lie far apart.
+pub(crate) const FIBONACCI_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
+/// Moves an image's number above the indices of its objects.
+const IMAGE_ROTATION: u32 = 40;
 
 pub(crate) struct OrderTable {
-    buckets: Box<[Bucket]>,
-}
-
-fn bucket_of(object: ObjectId) -> usize {
-    // Fibonacci hashing: neighbouring objects land far apart, and the top bits are the well mixed ones.
-    let key = object.index ^ object.image.0.rotate_left(40);
-    (key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 52) as usize % BUCKETS
+    buckets: Box<[List; BUCKETS]>,
 }
 
 impl OrderTable {
     pub(crate) fn new() -> Self {
-        Self { buckets: vec![Bucket { head: NIL, tail: NIL }; BUCKETS].into_boxed_slice() }
+        Self { buckets: Box::new([List::EMPTY; BUCKETS]) }
     }
 
-    /// Takes up a new part behind all others and sets how many it has to wait for.
-    pub(crate) fn insert(&mut self, parts: &mut Slab<Part>, index: u32) {
-        let Some(part) = parts.get(index) else { return };
-        let Some(bucket) = self.buckets.get_mut(bucket_of(part.object)) else { return };
-        let mut waits = 0;
-        let mut at = bucket.head;
-        while let Some(other) = parts.get(at) {
-            waits += u32::from(part.conflicts(other));
-            at = other.next;
+    #[inline]
+    fn bucket_of(&mut self, object: ObjectId) -> &mut List {
+        let key = object.index ^ object.image.0.rotate_left(IMAGE_ROTATION);
+        let top_bits = key.wrapping_mul(FIBONACCI_FACTOR) >> (u64::BITS - BUCKETS.ilog2());
+        &mut self.buckets[top_bits as usize]
+    }
+
+    /// Puts a new part behind all others, and counts its blockers.
+    pub(crate) fn insert(&mut self, parts: &mut Slab<Part>, index: PartIndex) {
+        let Some(part) = parts.get(index).or_bug() else { return };
+        let bucket = self.bucket_of(part.object);
+
+        let mut blockers = 0;
+        let mut at = bucket.head();
+        while let Some(earlier) = parts.get(at) {
+            blockers += u32::from(part.conflicts(earlier));
+            at = earlier.in_bucket.next();
         }
-        let tail = bucket.tail;
-        bucket.tail = index;
-        if bucket.head == NIL {
-            bucket.head = index;
-        }
-        if let Some(last) = parts.get_mut(tail) {
-            last.next = index;
-        }
+
+        bucket.push_back(parts, index, |part| &mut part.in_bucket);
         if let Some(part) = parts.get_mut(index) {
-            (part.prev, part.next, part.waits) = (tail, NIL, waits);
+            part.blockers = blockers;
         }
     }
 
-    /// Takes out a finished part and appends to `released` those that now wait for nobody.
-    pub(crate) fn remove(&mut self, parts: &mut Slab<Part>, index: u32, released: &mut Vec<u32>) {
-        let Some(part) = parts.remove(index) else { return };
-        let Some(bucket) = self.buckets.get_mut(bucket_of(part.object)) else { return };
-        match parts.get_mut(part.prev) {
-            Some(before) => before.next = part.next,
-            None => bucket.head = part.next,
-        }
-        match parts.get_mut(part.next) {
-            Some(behind) => behind.prev = part.prev,
-            None => bucket.tail = part.prev,
-        }
-        let mut at = part.next;
+    /// Removes a finished part, also from the slab. The parts whose last blocker it was are appended to `ready`.
+    pub(crate) fn remove(
+        &mut self,
+        parts: &mut Slab<Part>,
+        index: PartIndex,
+        ready: &mut VecDeque<PartIndex>,
+    ) {
+        let Some(part) = parts.remove(index).or_bug() else { return };
+        self.bucket_of(part.object).unlink(parts, part.in_bucket, |part| &mut part.in_bucket);
+
+        let mut at = part.in_bucket.next();
         while let Some(later) = parts.get_mut(at) {
-            let next = later.next;
-            if part.conflicts(later) && later.waits > 0 {
-                later.waits -= 1;
-                if later.waits == 0 {
-                    released.push(at);
+            if part.conflicts(later) && later.blockers > 0 {
+                holds(later.state == PartState::Blocked);
+                later.blockers -= 1;
+                if later.blockers == 0 {
+                    later.state = PartState::Ready;
+                    ready.push_back(at);
                 }
             }
-            at = next;
+            at = later.in_bucket.next();
         }
     }
 }
@@ -104,7 +104,7 @@ mod tests {
             let mut parts = Slab::new(200);
             let mut table = OrderTable::new();
             let mut live: Vec<u32> = Vec::new();
-            let mut released = Vec::new();
+            let mut released = VecDeque::new();
             for (write, object, block, blocks, pick) in ops {
                 let kind = if write { IoKind::Write } else { IoKind::Read };
                 let index = parts.insert(part(kind, object, block, blocks.min(32 - block))).unwrap();
@@ -112,20 +112,20 @@ mod tests {
                 live.push(index);
                 if pick % 3 == 0 {
                     let free: Vec<u32> =
-                        live.iter().copied().filter(|i| parts.get(*i).unwrap().waits == 0).collect();
+                        live.iter().copied().filter(|i| parts.get(*i).unwrap().blockers == 0).collect();
                     prop_assert!(!free.is_empty(), "the oldest never waits");
                     let done = free[usize::from(pick / 3) % free.len()];
                     released.clear();
                     table.remove(&mut parts, done, &mut released);
                     live.retain(|i| *i != done);
                     for i in &released {
-                        prop_assert_eq!(parts.get(*i).unwrap().waits, 0);
+                        prop_assert_eq!(parts.get(*i).unwrap().blockers, 0);
                     }
                 }
                 for (place, i) in live.iter().enumerate() {
                     let this = parts.get(*i).unwrap();
                     let due = live[..place].iter().filter(|e| this.conflicts(parts.get(**e).unwrap())).count();
-                    prop_assert_eq!(this.waits as usize, due);
+                    prop_assert_eq!(this.blockers as usize, due);
                 }
             }
         }

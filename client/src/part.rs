@@ -1,13 +1,15 @@
 //! Operations in flight and the parts they are split into: one part per object touched.
 
 use crate::error::IoError;
-use crate::offload::OwnerId;
-use crate::parent_read::ParentRead;
-use crate::slab::NIL;
+use crate::index::{ImageIndex, NIL, OpIndex, PeerIndex, SpreadIndex};
+use crate::list::Links;
+use crate::parent_read::{Leg, ParentRead};
 use reactor::{IoBuf, Mono};
-use wire::{
-    BLOCK_BYTES, Epoch, FrameKind, ImageId, Layer, OBJECT_BLOCKS, OBJECT_BYTES, ObjectId, PgId, SliceId,
-};
+use wire::{BLOCK_BYTES, Epoch, FrameKind, Layer, OBJECT_BLOCKS, OBJECT_BYTES, ObjectId, PgId, SliceId};
+
+/// A client that offloads parts to other threads, as its workers know it (`offload`).
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct OwnerId(pub u32);
 
 /// What an operation does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,11 +20,18 @@ pub(crate) enum IoKind {
     Delete,
     /// Asks which blocks are written, or changed.
     Written,
-    /// Tells primaries who holds the image.
-    Tell,
+    /// Announces a new hold number to primaries.
+    Announce,
     Flatten,
     Scan,
     Flush,
+}
+
+/// The frame that asks for something, and the one that answers it.
+#[derive(Clone, Copy)]
+pub(crate) struct FrameKinds {
+    pub request: FrameKind,
+    pub reply: FrameKind,
 }
 
 impl IoKind {
@@ -33,24 +42,24 @@ impl IoKind {
 
     /// Whether it names blocks; if not, the primary answers what it knows of the object.
     pub(crate) fn has_data(self) -> bool {
-        !matches!(self, Self::Written | Self::Tell | Self::Flatten)
+        !matches!(self, Self::Written | Self::Announce | Self::Flatten)
     }
 
-    /// Whether flushes wait for it, those included that wait for others.
+    /// Whether later flushes wait for it.
     pub(crate) fn is_flushed(self) -> bool {
         self.changes() || self == Self::Flush
     }
 
     /// The frames that ask for it and answer it; a flush sends nothing.
-    pub(crate) fn frames(self) -> Option<(FrameKind, FrameKind)> {
+    pub(crate) fn frames(self) -> Option<FrameKinds> {
         match self {
-            Self::Scan => Some((FrameKind::List, FrameKind::ListReply)),
-            Self::Read | Self::Written | Self::Tell | Self::Flatten => {
-                Some((FrameKind::Read, FrameKind::ReadReply))
+            Self::Scan => Some(FrameKinds { request: FrameKind::List, reply: FrameKind::ListReply }),
+            Self::Read | Self::Written | Self::Announce | Self::Flatten => {
+                Some(FrameKinds { request: FrameKind::Read, reply: FrameKind::ReadReply })
             }
-            Self::Write => Some((FrameKind::Write, FrameKind::WriteReply)),
-            Self::Zero => Some((FrameKind::Zero, FrameKind::ZeroReply)),
-            Self::Delete => Some((FrameKind::Delete, FrameKind::DeleteReply)),
+            Self::Write => Some(FrameKinds { request: FrameKind::Write, reply: FrameKind::WriteReply }),
+            Self::Zero => Some(FrameKinds { request: FrameKind::Zero, reply: FrameKind::ZeroReply }),
+            Self::Delete => Some(FrameKinds { request: FrameKind::Delete, reply: FrameKind::DeleteReply }),
             Self::Flush => None,
         }
     }
@@ -59,7 +68,7 @@ impl IoKind {
 /// An operation in flight.
 pub(crate) struct OpState {
     pub kind: IoKind,
-    pub image: u32,
+    pub image: ImageIndex,
     /// Bytes from the start of the image: where the buffer's first byte belongs.
     pub offset: u64,
     pub len: u64,
@@ -75,19 +84,18 @@ pub(crate) struct OpState {
     pub parts_left: u32,
     pub error: Option<IoError>,
     /// Its time is over or its image is gone: no part is sent again.
-    pub cancelled: bool,
+    pub is_cancelled: bool,
     pub accepted: Mono,
     /// The image's limits do not let it start earlier.
     pub not_before: Mono,
     pub deadline: Option<Mono>,
     /// Neighbours among the image's changes and flushes, in order of submission.
-    pub prev: u32,
-    pub next: u32,
+    pub in_flush_order: Links,
 }
 
 impl OpState {
-    /// Without a buffer and without a time limit.
-    pub(crate) fn new(kind: IoKind, image: u32, now: Mono) -> Self {
+    /// An operation without a buffer and without a time limit.
+    pub(crate) fn new(kind: IoKind, image: ImageIndex, now: Mono) -> Self {
         Self {
             kind,
             image,
@@ -100,12 +108,11 @@ impl OpState {
             since: None,
             parts_left: 0,
             error: None,
-            cancelled: false,
+            is_cancelled: false,
             accepted: now,
             not_before: now,
             deadline: None,
-            prev: NIL,
-            next: NIL,
+            in_flush_order: Links::NONE,
         }
     }
 }
@@ -131,7 +138,7 @@ pub(crate) enum PartState {
 
 /// A piece of an operation within one object.
 pub(crate) struct Part {
-    pub op: u32,
+    pub op: OpIndex,
     pub kind: IoKind,
     pub object: ObjectId,
     pub pg: PgId,
@@ -144,14 +151,13 @@ pub(crate) struct Part {
     pub mask: u32,
     pub state: PartState,
     /// Earlier parts that overlap it and are not finished.
-    pub waits: u32,
+    pub blockers: u32,
     /// Neighbours in the order table's bucket, oldest first.
-    pub prev: u32,
-    pub next: u32,
-    /// The peer it was last meant for, and the neighbours in that peer's list of sent parts.
-    pub peer: u32,
-    pub sent_prev: u32,
-    pub sent_next: u32,
+    pub in_bucket: Links,
+    /// The peer that it was last meant for.
+    pub peer: PeerIndex,
+    /// Neighbours in that peer's list of sent parts.
+    pub in_sent: Links,
     /// The PG's epoch of the last try.
     pub epoch: Epoch,
     /// Tries that brought nothing, for the backoff.
@@ -167,7 +173,7 @@ pub(crate) struct Part {
     /// The copy that is being asked, unless it is the primary.
     pub copy: Option<SliceId>,
     /// Whether the next try may go to a copy.
-    pub any_copy: bool,
+    pub may_ask_copy: bool,
     /// Its image's window has let it through.
     pub in_window: bool,
     /// What it counts for in its lane (`share`); 0 until it has started there.
@@ -176,12 +182,12 @@ pub(crate) struct Part {
     pub has_thread: bool,
     pub parent_read: Option<ParentRead>,
     /// Of a helper, where its answer is noted (`spread`); else `NIL`.
-    pub spread: u32,
+    pub spread: SpreadIndex,
 }
 
 impl Part {
     pub(crate) fn new(
-        op: u32,
+        op: OpIndex,
         kind: IoKind,
         object: ObjectId,
         pg: PgId,
@@ -197,15 +203,13 @@ impl Part {
             blocks,
             skip,
             bytes,
-            // Whoever tells primaries of a holder waits for no change: changes may be waiting for that.
-            mask: if kind == IoKind::Tell { 0 } else { mask(block, blocks) },
-            state: PartState::Ready,
-            waits: 0,
-            prev: NIL,
-            next: NIL,
+            // An announcement conflicts with nothing, since earlier changes may be waiting for it.
+            mask: if kind == IoKind::Announce { 0 } else { mask(block, blocks) },
+            state: PartState::Blocked,
+            blockers: 0,
+            in_bucket: Links::NONE,
             peer: NIL,
-            sent_prev: NIL,
-            sent_next: NIL,
+            in_sent: Links::NONE,
             epoch: Epoch(0),
             retries: 0,
             faults: 0,
@@ -213,7 +217,7 @@ impl Part {
             origin,
             maybe_done: false,
             copy: None,
-            any_copy: true,
+            may_ask_copy: true,
             in_window: false,
             share_cost: 0,
             has_thread: false,
@@ -227,6 +231,38 @@ impl Part {
         self.object.index * OBJECT_BYTES as u64
             + u64::from(self.block) * BLOCK_BYTES as u64
             + u64::from(self.skip)
+    }
+
+    /// Where its bytes begin in its operation's buffer.
+    #[inline]
+    pub(crate) fn offset_in(&self, op: &OpState) -> usize {
+        self.image_offset().saturating_sub(op.offset) as usize
+    }
+
+    /// Whether it reads one shard for another part (`spread`).
+    pub(crate) fn is_helper(&self) -> bool {
+        self.spread != NIL
+    }
+
+    /// Begins its way through the layers: at a snapshot, or at the image as it is now.
+    pub(crate) fn start_parent_read(&mut self, snapshot: Option<Layer>) {
+        let leg = snapshot.map_or(Leg::Start, |layer| Leg::Snapshot(self.object.in_layer(layer)));
+        self.parent_read = Some(ParentRead::new(leg, self.mask));
+    }
+
+    /// Whether the answer on this leg is the blocks themselves, and not only their mask.
+    pub(crate) fn wants_data_on(&self, leg: Leg) -> bool {
+        let copies_up = self.kind == IoKind::Flatten || self.is_fraction();
+        self.kind == IoKind::Read || matches!(leg, Leg::Snapshot(_)) && copies_up
+    }
+
+    /// The blocks whose data its next try asks for.
+    pub(crate) fn wanted_data(&self) -> u32 {
+        match &self.parent_read {
+            None => self.mask,
+            Some(parent_read) if self.wants_data_on(parent_read.leg()) => parent_read.left(),
+            Some(_) => 0,
+        }
     }
 
     pub(crate) fn len_bytes(&self) -> usize {
@@ -244,7 +280,7 @@ impl Part {
     }
 
     /// The frames that ask for it and answer it. A fraction of a block is zeroed by writing zeroes.
-    pub(crate) fn frames(&self) -> Option<(FrameKind, FrameKind)> {
+    pub(crate) fn frames(&self) -> Option<FrameKinds> {
         match self.kind {
             IoKind::Zero if self.is_fraction() => IoKind::Write.frames(),
             kind => kind.frames(),
@@ -277,6 +313,13 @@ pub(crate) struct Piece {
     pub bytes: u32,
 }
 
+impl Piece {
+    /// Whole blocks of the object with this index.
+    pub(crate) fn of_blocks(index: u64, block: u8, blocks: u8) -> Self {
+        Self { index, block, blocks, skip: 0, bytes: u32::from(blocks) * BLOCK_BYTES as u32 }
+    }
+}
+
 /// Cuts a range of an image at object borders, and off its ends what is less than a block.
 pub(crate) fn split(offset: u64, len: u64) -> impl Iterator<Item = Piece> {
     let end = offset.saturating_add(len);
@@ -288,7 +331,9 @@ pub(crate) fn split(offset: u64, len: u64) -> impl Iterator<Item = Piece> {
         let index = at / OBJECT_BYTES as u64;
         let within = at % OBJECT_BYTES as u64;
         let skip = within % BLOCK_BYTES as u64;
-        let (left, block) = (end - at, BLOCK_BYTES as u64);
+        let left = end - at;
+        let block = BLOCK_BYTES as u64;
+
         let take = match skip {
             0 if left >= block => (OBJECT_BYTES as u64 - within).min(left) / block * block,
             _ => (block - skip).min(left),
@@ -305,7 +350,7 @@ pub(crate) fn split(offset: u64, len: u64) -> impl Iterator<Item = Piece> {
 }
 
 /// How many pieces `split` makes.
-pub(crate) fn pieces(offset: u64, len: u64) -> usize {
+pub(crate) fn piece_count(offset: u64, len: u64) -> usize {
     if len == 0 {
         return 0;
     }
@@ -314,11 +359,6 @@ pub(crate) fn pieces(offset: u64, len: u64) -> usize {
     }
     let last = offset.saturating_add(len - 1) / OBJECT_BYTES as u64;
     (last - offset / OBJECT_BYTES as u64 + 1) as usize
-}
-
-/// The object of a piece.
-pub(crate) fn object(pool: wire::PoolId, image: ImageId, piece: Piece) -> ObjectId {
-    ObjectId { pool, image, index: piece.index }
 }
 
 #[cfg(test)]
@@ -349,7 +389,7 @@ mod tests {
                 count += 1;
             }
             prop_assert_eq!(at, offset + len);
-            prop_assert_eq!(count, pieces(offset, len));
+            prop_assert_eq!(count, piece_count(offset, len));
         }
 
         #[test]

@@ -1,7 +1,15 @@
 //! Connections to the cores that serve PGs: one per address.
+//!
+//! # Invariants
+//!
+//! - Each part that was sent and not answered is in the list of exactly one peer, and went over that peer's present connection.
+//! - A peer's index is given to another address only when no PG refers to it, no part waits for it, and its connection has ended.
 
-use crate::part::{Part, PartState};
-use crate::slab::{NIL, Slab};
+use crate::index::{NIL, PartIndex, PeerIndex};
+use crate::list::List;
+use crate::part::Part;
+use crate::slab::Slab;
+use reactor::invariant::{OrBug, holds};
 use reactor::session::{Backoff, Keepalive, Link, Stage};
 use reactor::{ConnId, Env, Mono};
 use std::net::SocketAddr;
@@ -9,30 +17,29 @@ use wire::{NodeId, SessionId};
 
 /// The longest pause bounds what a dead node costs, and how long its return goes unnoticed.
 const RECONNECT: Backoff = Backoff { min_ms: 2, max_ms: 100 };
-/// With a peer that owes an answer. It lasts beyond a node's liveness lease, so that it only decides when the network
+/// For a peer that owes an answer. It lasts beyond a node's liveness lease, so that it only decides when the network
 /// between us and a live node is gone.
 const KEEPALIVE: Keepalive = Keepalive { ping_after_ms: 500, answer_ms: 3000 };
 /// How long a connection to a data core stays without a request, in milliseconds. The next request makes a new one.
 pub const IDLE_CONNECTION_MS: u64 = 120_000;
 
-/// A core that is or was primary of some PG.
+/// A data core that serves or has served some PG.
 pub(crate) struct Peer {
-    pub addr: SocketAddr,
-    pub node: NodeId,
+    addr: SocketAddr,
+    node: NodeId,
     /// The node's process when the connection was made: another one knows nothing of what we sent.
-    pub session: Option<SessionId>,
+    session: Option<SessionId>,
     /// Its failures count from the last answer to an operation.
     pub link: Link,
     /// Parts that wait for the connection, or for room in it.
-    pub waiting: Vec<u32>,
+    waiting: Vec<PartIndex>,
     /// Parts sent and not answered, oldest first.
-    sent_head: u32,
-    sent_tail: u32,
-    pub sent: u32,
+    sent: List,
+    sent_count: u32,
     /// When the connection was last seen to be needed.
-    pub used: Mono,
-    /// Not in use: its place can be given to another address.
-    vacant: bool,
+    last_used: Mono,
+    /// Its index can be given to another address.
+    is_vacant: bool,
 }
 
 impl Peer {
@@ -43,132 +50,173 @@ impl Peer {
             session: None,
             link: Link::default(),
             waiting: Vec::new(),
-            sent_head: NIL,
-            sent_tail: NIL,
-            sent: 0,
-            used: Mono(0),
-            vacant: false,
+            sent: List::EMPTY,
+            sent_count: 0,
+            last_used: Mono(0),
+            is_vacant: false,
         }
     }
 
-    /// Appends a part to those sent.
-    pub(crate) fn link_sent(&mut self, parts: &mut Slab<Part>, index: u32) {
-        let tail = self.sent_tail;
-        match parts.get_mut(tail) {
-            Some(last) => last.sent_next = index,
-            None => self.sent_head = index,
-        }
-        if let Some(part) = parts.get_mut(index) {
-            (part.sent_prev, part.sent_next) = (tail, NIL);
-        }
-        self.sent_tail = index;
-        self.sent += 1;
+    pub(crate) fn node(&self) -> NodeId {
+        self.node
     }
 
-    /// Takes a part out of those sent.
-    pub(crate) fn unlink_sent(&mut self, parts: &mut Slab<Part>, index: u32) {
-        let Some(part) = parts.get(index) else { return };
-        let (before, behind) = (part.sent_prev, part.sent_next);
-        match parts.get_mut(before) {
-            Some(part) => part.sent_next = behind,
-            None => self.sent_head = behind,
-        }
-        match parts.get_mut(behind) {
-            Some(part) => part.sent_prev = before,
-            None => self.sent_tail = before,
-        }
-        self.sent = self.sent.saturating_sub(1);
+    /// Starts a connection to the node's process with this session.
+    pub(crate) fn connect(&mut self, env: &mut dyn Env, session: Option<SessionId>) {
+        holds(self.link.conn().is_none());
+        self.session = session;
+        self.last_used = env.now();
+        self.link.connect(env, self.addr);
     }
 
-    /// The oldest part sent and not answered.
-    pub(crate) fn oldest_sent(&self) -> Option<u32> {
-        (self.sent_head != NIL).then_some(self.sent_head)
+    #[inline]
+    pub(crate) fn waiting(&self) -> &[PartIndex] {
+        &self.waiting
     }
 
-    /// The connection has ended.
-    pub(crate) fn closed(&mut self, env: &mut dyn Env) {
+    pub(crate) fn push_waiting(&mut self, part: PartIndex) {
+        self.waiting.push(part);
+    }
+
+    /// Undoes the last `push_waiting`.
+    pub(crate) fn pop_waiting(&mut self) -> Option<PartIndex> {
+        self.waiting.pop()
+    }
+
+    pub(crate) fn drain_waiting(&mut self) -> impl Iterator<Item = PartIndex> {
+        self.waiting.drain(..)
+    }
+
+    #[inline]
+    pub(crate) fn push_sent(&mut self, env: &dyn Env, parts: &mut Slab<Part>, index: PartIndex) {
+        if self.sent_count == 0 {
+            // The peer's silence counts from here: it owed nothing before.
+            self.last_used = env.now();
+            self.link.heard(self.last_used);
+        }
+        self.sent.push_back(parts, index, |part| &mut part.in_sent);
+        self.sent_count += 1;
+    }
+
+    #[inline]
+    pub(crate) fn remove_sent(&mut self, parts: &mut Slab<Part>, index: PartIndex) {
+        let Some(part) = parts.get(index).or_bug() else { return };
+        let links = part.in_sent;
+        self.sent.unlink(parts, links, |part| &mut part.in_sent);
+        self.sent_count -= 1;
+    }
+
+    /// Takes out the oldest part that was sent and not answered.
+    pub(crate) fn pop_sent(&mut self, parts: &mut Slab<Part>) -> Option<PartIndex> {
+        let oldest = self.sent.head();
+        if oldest == NIL {
+            return None;
+        }
+        self.remove_sent(parts, oldest);
+        Some(oldest)
+    }
+
+    pub(crate) fn on_closed(&mut self, env: &mut dyn Env) {
         self.link.back_off(env, RECONNECT.pause_ms(self.link.failures));
     }
 
-    /// Looks after silence while an answer is due, and ends an idle connection. `late` says that this client itself was not running
-    /// for a while.
-    pub(crate) fn watch(&mut self, env: &mut dyn Env, late: bool) {
-        if self.sent > 0 || self.link.ready().is_none() {
-            self.used = env.now();
-            self.link.watch(env, KEEPALIVE, late);
-        } else if self.waiting.is_empty() && env.now() >= self.used.plus_ms(IDLE_CONNECTION_MS) {
+    /// Runs the keepalive while an answer is due, and ends an idle connection. `is_late`: this client did not run for a while.
+    pub(crate) fn tick(&mut self, env: &mut dyn Env, is_late: bool) {
+        if self.sent_count > 0 || self.link.ready().is_none() {
+            self.last_used = env.now();
+            self.link.watch(env, KEEPALIVE, is_late);
+        } else if self.waiting.is_empty() && env.now() >= self.last_used.plus_ms(IDLE_CONNECTION_MS) {
             self.link.release(env);
         }
     }
 }
 
-/// All peers. Their numbers stay valid while a PG refers to them.
+/// The table of peers. It never shrinks.
 #[derive(Default)]
 pub(crate) struct Peers {
     list: Vec<Peer>,
 }
 
 impl Peers {
-    pub(crate) fn get(&self, index: u32) -> Option<&Peer> {
+    pub(crate) fn get(&self, index: PeerIndex) -> Option<&Peer> {
         self.list.get(index as usize)
     }
 
     #[inline]
-    pub(crate) fn get_mut(&mut self, index: u32) -> Option<&mut Peer> {
+    pub(crate) fn get_mut(&mut self, index: PeerIndex) -> Option<&mut Peer> {
         self.list.get_mut(index as usize)
     }
 
-    pub(crate) fn len(&self) -> u32 {
-        self.list.len() as u32
+    pub(crate) fn indices(&self) -> std::ops::Range<PeerIndex> {
+        0..self.list.len() as PeerIndex
     }
 
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (u32, &mut Peer)> {
-        self.list.iter_mut().enumerate().map(|(i, peer)| (i as u32, peer))
+    fn iter_mut(&mut self) -> impl Iterator<Item = (PeerIndex, &mut Peer)> {
+        self.indices().zip(&mut self.list)
     }
 
-    /// The peer at an address.
-    pub(crate) fn index_of(&mut self, addr: SocketAddr, node: NodeId) -> u32 {
-        if let Some((index, peer)) = self.iter_mut().find(|(_, peer)| !peer.vacant && peer.addr == addr) {
+    /// The peer at an address, which is added if it is new.
+    pub(crate) fn intern(&mut self, addr: SocketAddr, node: NodeId) -> PeerIndex {
+        if let Some((index, peer)) = self.iter_mut().find(|(_, peer)| !peer.is_vacant && peer.addr == addr) {
             peer.node = node;
             return index;
         }
-        if let Some((index, peer)) = self.iter_mut().find(|(_, peer)| peer.vacant) {
+        if let Some((index, peer)) = self.iter_mut().find(|(_, peer)| peer.is_vacant) {
             *peer = Peer::new(addr, node);
             return index;
         }
+
         self.list.push(Peer::new(addr, node));
-        self.len() - 1
+        self.indices().end - 1
     }
 
-    pub(crate) fn by_conn(&mut self, conn: ConnId) -> Option<(u32, &mut Peer)> {
+    pub(crate) fn by_conn(&mut self, conn: ConnId) -> Option<(PeerIndex, &mut Peer)> {
         self.iter_mut().find(|(_, peer)| peer.link.conn() == Some(conn))
     }
 
-    /// Starts connecting a peer that is down.
-    pub(crate) fn connect(&mut self, env: &mut dyn Env, index: u32, session: Option<SessionId>) {
-        let Some(peer) = self.get_mut(index) else { return };
-        if peer.link.conn().is_none() {
-            peer.session = session;
-            peer.used = env.now();
-            peer.link.connect(env, peer.addr);
+    /// How many parts were sent and not answered.
+    pub(crate) fn sent_count(&self) -> usize {
+        self.list.iter().map(|peer| peer.sent_count as usize).sum()
+    }
+
+    pub(crate) fn is_any_connected(&self) -> bool {
+        self.list.iter().any(|peer| peer.link.ready().is_some())
+    }
+
+    pub(crate) fn retain_waiting(&mut self, stays: impl Fn(&PartIndex) -> bool) {
+        for peer in &mut self.list {
+            peer.waiting.retain(&stays);
         }
     }
 
-    /// Closes connections to peers that no PG refers to and that owe us nothing; frees their places.
-    pub(crate) fn sweep(&mut self, env: &mut dyn Env, in_use: impl Fn(u32) -> bool) {
+    /// Closes the connections that were made with another key.
+    pub(crate) fn close_outdated(&mut self, env: &mut dyn Env, key: Option<wire::access::Key>) {
+        for peer in &mut self.list {
+            if peer.link.outdated(key).is_some() {
+                peer.link.close(env);
+            }
+        }
+    }
+
+    /// Closes the connections to processes that have died or were restarted.
+    pub(crate) fn close_dead(&mut self, env: &mut dyn Env, session_of: impl Fn(NodeId) -> Option<SessionId>) {
+        for peer in &mut self.list {
+            if peer.link.conn().is_some() && peer.session != session_of(peer.node) {
+                peer.link.close(env);
+            }
+        }
+    }
+
+    /// Closes the connections to peers that are not in use and owe nothing. The next sweep frees their indices.
+    pub(crate) fn sweep(&mut self, env: &mut dyn Env, is_in_use: impl Fn(PeerIndex) -> bool) {
         for (index, peer) in self.iter_mut() {
-            if peer.vacant || peer.sent > 0 || !peer.waiting.is_empty() || in_use(index) {
+            if peer.is_vacant || peer.sent_count > 0 || !peer.waiting.is_empty() || is_in_use(index) {
                 continue;
             }
             match peer.link.stage() {
-                Stage::Down { .. } => peer.vacant = true,
+                Stage::Down { .. } => peer.is_vacant = true,
                 _ => peer.link.close(env),
             }
         }
     }
-}
-
-/// Whether a part is on its way under this request.
-pub(crate) fn is_sent_as(part: &Part, request: u64) -> bool {
-    part.state == PartState::InFlight { request }
 }

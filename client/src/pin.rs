@@ -1,12 +1,10 @@
 //! Which disk a user had. A name does not say that: it can go to another image or snapshot, and an image's contents can be
 //! replaced under it. A user that comes back with data in its caches must meet the same disk, or be refused.
 
-use crate::core::ClientCore;
 use crate::error::AdminError;
-use crate::op::ImageHandle;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use wire::{ClusterId, ImageId, Layer};
+use wire::{ClusterId, HoldNumber, ImageId, Layer};
 
 /// One image with one past, or one snapshot. `NAME/PIN` opens only that.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -25,7 +23,7 @@ impl fmt::Display for Pin {
 }
 
 impl Pin {
-    /// Of a snapshot, or else of the image in this generation: see `placement::key::generation`.
+    /// The pin of a snapshot, or else of the image in this generation: see `placement::key::generation`.
     pub fn new(cluster: ClusterId, image: ImageId, snapshot: Option<Layer>, generation: u64) -> Self {
         let past = snapshot.map_or(generation, |layer| layer.0.into());
         Self { cluster: cluster.0 as u32, image, past }
@@ -55,11 +53,34 @@ impl Pin {
     }
 }
 
-impl ClientCore {
-    /// The pin of what was opened.
-    pub(crate) fn pin_of(&self, handle: ImageHandle) -> Option<Pin> {
-        let state = self.io.images.get(self.io.images.index_of(handle.0)?)?;
-        Some(Pin::new(self.cluster().unwrap_or_default(), state.id, state.snapshot, state.generation))
+/// Which disk a user has had, and since when. A service keeps this through its own restarts, for `ClientCore::reopen`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FencingToken {
+    image: ImageId,
+    /// The first number that can have been the user's. 0: it does not hold the image.
+    first: HoldNumber,
+    /// Missing in what version 0.3.0 has kept.
+    #[serde(default)]
+    pin: Option<Pin>,
+}
+
+impl FencingToken {
+    pub(crate) fn new(pin: Pin, first: HoldNumber) -> Self {
+        Self { image: pin.image, first, pin: Some(pin) }
+    }
+
+    /// The first hold number that can have been the user's, if it has held the image.
+    pub(crate) fn first_hold(&self) -> Option<HoldNumber> {
+        (self.first > HoldNumber(0)).then_some(self.first)
+    }
+
+    /// Whether the user may go on with what its name leads to now.
+    pub(crate) fn admits(&self, now: Pin, is_snapshot: bool) -> Result<(), AdminError> {
+        match self.pin {
+            Some(pin) => pin.admits(now, is_snapshot),
+            None if self.image == now.image => Ok(()),
+            None => Err(AdminError::NotFound),
+        }
     }
 }
 

@@ -1,5 +1,5 @@
-//! Deliberate bugs, compiled only with the feature `planted`, with which the simulator proves that its
-//! checkers see what they claim to see.
+//! Deliberate bugs, with which the simulator proves that its checkers see what they claim to see. Without the feature `planted`
+//! none can be chosen.
 
 /// One deliberate bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -10,20 +10,19 @@
 //!
 //! Short operations are counted in no lane until the client is crowded, so that they pay almost nothing for this.
 
-use crate::core::ClientCore;
-use crate::io::{ImageState, Io};
-use crate::op::ImageHandle;
-use crate::options::{IMAGES_MAX, IN_FLIGHT_MAX, OPS_MAX, PARTS_MAX};
+use crate::bounds::{IMAGES_MAX, IN_FLIGHT_MAX};
+use crate::index::PartIndex;
 use crate::part::{IoKind, Part};
 use crate::slab::Slab;
-use reactor::{Env, Mono};
+use reactor::Mono;
+use reactor::invariant::{OrBug, holds};
 use std::collections::VecDeque;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 /// An operation is accepted while its handle has fewer than this many, and the long ones of its lane have fewer parts.
 const RESERVED_PARTS: u32 = 256;
 /// Room for the reserves of all handles: two lanes each, which a last operation may double. Memory is taken when first used.
-const RESERVES_MAX: usize = IMAGES_MAX * 4 * RESERVED_PARTS as usize;
+pub(crate) const RESERVES_MAX: usize = IMAGES_MAX * 4 * RESERVED_PARTS as usize;
 /// The budget of a lane however busy the client is, in small parts.
 const BUDGET_MIN: usize = 32;
 /// Beside other images, a read or write costs one more for each of these bytes.
@@ -32,13 +31,13 @@ const DATA_BYTES_PER_COST: u32 = 16 << 10;
 const ALONE_AFTER_MS: u64 = 1_000;
 
 #[derive(Default)]
-struct Lane {
+pub(crate) struct Lane {
     /// The whole objects in the operations that were accepted and have not completed.
     accepted: u32,
     /// The cost of the parts that have started and not ended. Invariant: above zero while any part is held.
     started: usize,
     /// The parts that wait for the budget, oldest first.
-    held: VecDeque<u32>,
+    held: VecDeque<PartIndex>,
 }
 
 /// What one handle uses of its client.
@@ -51,11 +50,11 @@ pub(crate) struct Share {
 impl Share {
     /// Scans have their own bound. So has the announcement of a holder, for which started changes may be waiting.
     #[inline]
-    fn lane(&mut self, kind: IoKind) -> Option<&mut Lane> {
+    pub(crate) fn lane(&mut self, kind: IoKind) -> Option<&mut Lane> {
         match kind {
             IoKind::Read | IoKind::Write | IoKind::Flush => Some(&mut self.data),
             IoKind::Zero | IoKind::Written | IoKind::Delete | IoKind::Flatten => Some(&mut self.ranges),
-            IoKind::Scan | IoKind::Tell => None,
+            IoKind::Scan | IoKind::Announce => None,
         }
     }
 
@@ -77,29 +76,50 @@ impl Share {
         }
     }
 
-    pub(crate) fn retain_held(&mut self, stays: impl Fn(&u32) -> bool) {
+    pub(crate) fn lanes(&mut self) -> [&mut Lane; 2] {
+        [&mut self.data, &mut self.ranges]
+    }
+
+    /// Whether a handle with this many operations may have one more, although the client's common room is used up.
+    pub(crate) fn has_reserve(&mut self, kind: IoKind, own_ops: u32) -> bool {
+        own_ops < RESERVED_PARTS && self.lane(kind).is_some_and(|lane| lane.accepted < RESERVED_PARTS)
+    }
+
+    pub(crate) fn retain_held(&mut self, stays: impl Fn(&PartIndex) -> bool) {
         self.data.held.retain(&stays);
         self.ranges.held.retain(&stays);
     }
+
+    /// Gives up the parts that wait, without starting them.
+    pub(crate) fn drain_held(&mut self) -> impl Iterator<Item = PartIndex> {
+        self.data.held.drain(..).chain(self.ranges.held.drain(..))
+    }
+}
+
+/// Whether a part of this length is counted in no lane, while the client has this many parts.
+#[inline]
+pub(crate) fn is_exempt(bytes: u32, all_parts: usize) -> bool {
+    bytes < DATA_BYTES_PER_COST && all_parts <= IN_FLIGHT_MAX
 }
 
 /// Whether several images are busy.
 #[derive(Default)]
-pub(crate) struct Sharing {
+pub(crate) struct Contention {
     contended_until: Mono,
 }
 
-impl Sharing {
+impl Contention {
+    /// Notes how many of the client's operations are those of one busy handle.
     #[inline]
-    fn note(&mut self, now: Mono, image: &ImageState, all_ops: usize) {
-        if all_ops > image.outstanding as usize {
+    pub(crate) fn observe(&mut self, now: Mono, own_ops: u32, all_ops: usize) {
+        if all_ops > own_ops as usize {
             self.contended_until = now.plus_ms(ALONE_AFTER_MS);
         }
     }
 
     /// Beside other images a part counts by its work, since theirs wait behind it on the connection.
     #[inline]
-    fn cost(&self, now: Mono, part: &Part) -> u8 {
+    pub(crate) fn cost(&self, now: Mono, part: &Part) -> u8 {
         if now >= self.contended_until {
             return 1;
         }
@@ -124,132 +144,39 @@ impl Lane {
         self.started += usize::from(cost);
     }
 
-    /// Starts the oldest part that is held, if the budget allows.
+    /// Starts a part at this cost, or holds it until the budget allows. Returns whether it has started.
     #[inline]
-    fn start_next(
-        &mut self,
-        budget: usize,
-        parts: &mut Slab<Part>,
-        cost: impl Fn(&Part) -> u8,
-    ) -> Option<u32> {
-        if self.held.is_empty() || self.started >= budget {
-            return None;
-        }
-        let index = self.held.pop_front()?;
-        let part = parts.get_mut(index)?;
-        self.start(part, cost(part));
-        Some(index)
-    }
-}
-
-impl ImageState {
-    /// Whether a part ends instead of being sent, because its user has gone. A change that a node may still carry out goes on, or
-    /// it could overtake a later one from another thread.
-    #[inline]
-    pub(crate) fn drops(&self, part: &Part) -> bool {
-        self.is_abandoned && !part.may_take_effect()
-    }
-}
-
-impl Io {
-    /// Whether an operation for which the common room does not suffice is accepted all the same.
-    #[cold]
-    #[inline(never)]
-    pub(crate) fn fits_reserve(&mut self, image: u32, kind: IoKind, parts: usize) -> bool {
-        let image = self.images.get_mut(image).filter(|image| image.outstanding < RESERVED_PARTS);
-        let lane = image.and_then(|image| image.share.lane(kind));
-        let has_reserve = self.sharing.is_some() && lane.is_some_and(|lane| lane.accepted < RESERVED_PARTS);
-        has_reserve && self.ops.room() > 0 && self.parts.room() >= parts
-    }
-
-    /// Whether a part that is ready may be sent. If not, it becomes ready again when it may.
-    #[inline]
-    pub(crate) fn enter_share(&mut self, now: Mono, index: u32, bytes: u32) -> bool {
-        let is_exempt =
-            self.sharing.is_none() || bytes < DATA_BYTES_PER_COST && self.parts.len() <= IN_FLIGHT_MAX;
-        is_exempt || self.enter_lane(now, index)
-    }
-
-    #[inline(never)]
-    fn enter_lane(&mut self, now: Mono, index: u32) -> bool {
-        let Some(sharing) = &mut self.sharing else { return true };
-        let Some(part) = self.parts.get_mut(index).filter(|part| part.share_cost == 0) else { return true };
-        let Some(image) = self.ops.get(part.op).and_then(|op| self.images.get_mut(op.image)) else {
-            return true;
-        };
-        sharing.note(now, image, self.ops.len());
-
-        let Some(lane) = image.share.lane(part.kind) else { return true };
-        if !lane.held.is_empty() || lane.started >= budget(self.in_flight) {
-            lane.held.push_back(index);
+    pub(crate) fn enter(&mut self, index: PartIndex, part: &mut Part, cost: u8, in_flight: usize) -> bool {
+        if !self.held.is_empty() || self.started >= budget(in_flight) {
+            holds(self.started > 0);
+            self.held.push_back(index);
             return false;
         }
-        lane.start(part, sharing.cost(now, part));
+        self.start(part, cost);
         true
     }
 
-    /// A part that had started at this cost has ended.
-    #[inline(never)]
-    pub(crate) fn leave_share(&mut self, image: u32, kind: IoKind, cost: u8) {
-        let Some(sharing) = &mut self.sharing else { return };
-        let Some(image) = self.images.get_mut(image) else { return };
-        sharing.note(self.now, image, self.ops.len());
+    /// A part that had started at this cost has ended. To be followed by `start_held`.
+    #[inline]
+    pub(crate) fn leave(&mut self, cost: u8) {
+        self.started -= usize::from(cost);
+    }
 
-        let Some(lane) = image.share.lane(kind) else { return };
-        lane.started -= usize::from(cost);
-
-        let budget = budget(self.in_flight);
-        while let Some(index) = lane.start_next(budget, &mut self.parts, |part| sharing.cost(self.now, part))
+    /// Starts the oldest parts that are held, as far as the budget allows, and appends them to `ready`.
+    #[inline]
+    pub(crate) fn start_held(
+        &mut self,
+        in_flight: usize,
+        parts: &mut Slab<Part>,
+        ready: &mut VecDeque<PartIndex>,
+        cost_of: impl Fn(&Part) -> u8,
+    ) {
+        while self.started < budget(in_flight)
+            && let Some(index) = self.held.pop_front()
+            && let Some(part) = parts.get_mut(index).or_bug()
         {
-            self.ready.push_back(index);
+            self.start(part, cost_of(part));
+            ready.push_back(index);
         }
-    }
-
-    /// Lets the lanes in which nothing ends use a budget that has grown.
-    pub(crate) fn refill_shares(&mut self, now: Mono) {
-        let Some(sharing) = &self.sharing else { return };
-        for (_, image) in self.images.iter_mut() {
-            for lane in [&mut image.share.data, &mut image.share.ranges] {
-                let budget = budget(self.in_flight + self.ready.len());
-                while let Some(index) =
-                    lane.start_next(budget, &mut self.parts, |part| sharing.cost(now, part))
-                {
-                    self.ready.push_back(index);
-                }
-            }
-        }
-    }
-
-    /// Has the waiting parts of a handle dispatched at once, which drops them.
-    pub(crate) fn abandon(&mut self, handle: ImageHandle) {
-        let Some(index) = self.images.index_of(handle.0) else { return };
-        let Some(image) = self.images.get_mut(index) else { return };
-        image.is_abandoned = true;
-
-        self.ready.append(&mut image.share.data.held);
-        self.ready.append(&mut image.share.ranges.held);
-        self.ready.extend(image.window.held.drain(..).map(|(part, _)| part));
-        self.release(&[index]);
-    }
-}
-
-impl ClientCore {
-    /// Gives each image a share of this client. `SubmitError::Busy` then concerns one handle only, and more than `OPS_MAX`
-    /// operations may be accepted. To be called before an image is opened.
-    pub fn enable_fair_sharing(&mut self) {
-        self.io.sharing = Some(Sharing::default());
-        self.io.ops = Slab::new(OPS_MAX + RESERVES_MAX);
-        self.io.parts = Slab::new(PARTS_MAX + RESERVES_MAX);
-    }
-
-    /// The user of a handle has gone. Its operations that wait end with an error. Those that a node has end with its answer.
-    pub fn abandon(&mut self, env: &mut dyn Env, image: ImageHandle) {
-        self.io.abandon(image);
-        self.settle(env);
-    }
-
-    /// Whether a handle has been closed, and its last operation has ended.
-    pub fn is_closed(&self, image: ImageHandle) -> bool {
-        !self.io.is_there(image)
     }
 }

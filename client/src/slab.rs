@@ -1,8 +1,5 @@
 //! A bounded slab: slots are recycled, keys of freed slots are recognised as stale.
 
-/// "No slot", as a link between slots.
-pub(crate) const NIL: u32 = u32::MAX;
-
 struct Slot<T> {
     generation: u32,
     value: Option<T>,
@@ -66,14 +63,14 @@ impl<T> Slab<T> {
     /// A key that names this slot's present value and no later one.
     pub(crate) fn key(&self, index: u32) -> u64 {
         let generation = self.slots.get(index as usize).map_or(0, |slot| slot.generation);
-        u64::from(generation) << 32 | u64::from(index)
+        u64::from(generation) << u32::BITS | u64::from(index)
     }
 
     /// The slot of a key, unless its value has gone since.
     pub(crate) fn index_of(&self, key: u64) -> Option<u32> {
         let index = key as u32;
         let slot = self.slots.get(index as usize)?;
-        (slot.value.is_some() && slot.generation == (key >> 32) as u32).then_some(index)
+        (slot.value.is_some() && slot.generation == (key >> u32::BITS) as u32).then_some(index)
     }
 
     /// All values with their slots, in slot order.

@@ -1,16 +1,22 @@
-//! What a client keeps about requests that have waited for long. `stall_reports` fills it in.
+//! Requests that have waited for long are logged, and reported to the node that serves the map (`placement::stalls`).
+//!
+//! The client's timer samples the operations in flight once a second, so the data path does nothing for it. Services
+//! add the requests that wait in front of the client with `note_stall`. While nothing is stalled, nothing is sent or allocated.
 
 mod log;
-mod timer;
 
-pub(crate) use timer::SAMPLE_INTERVAL_MS;
-pub use timer::StallTimer;
-
+use crate::context::ClientContext;
+use crate::planted::Bug;
+use crate::stall_timer::{SAMPLE_INTERVAL_MS, StallTimer};
 use log::StallLog;
-use placement::stalls::Blocker;
-use reactor::{ConnId, Mono};
+use placement::stalls::{BLOCKERS_MAX, Blocker, REPORT_INTERVAL_MS, STALL_MS, StallReport, StalledRequests};
+use reactor::{ConnId, Env, Mono, Shortage, frames};
 use std::collections::BTreeMap;
 use wire::ImageId;
+use wire::control::ControlMsg;
+
+/// How long a service's note counts.
+const NOTE_TTL_MS: u64 = 3 * SAMPLE_INTERVAL_MS;
 
 /// Requests to one image that wait in front of the client.
 #[derive(Debug)]
@@ -27,23 +33,113 @@ pub struct StallNote {
     pub waited_ms: u64,
 }
 
-pub(crate) struct KeptNote {
-    pub note: StallNote,
-    pub expires: Mono,
+struct KeptNote {
+    note: StallNote,
+    expires: Mono,
 }
 
 /// A report with stalls that a node has been sent.
 #[derive(Clone, Copy)]
-pub(crate) struct SentReport {
-    pub conn: ConnId,
-    pub repeat_at: Mono,
+struct SentReport {
+    conn: ConnId,
+    repeat_at: Mono,
 }
 
 #[derive(Default)]
 pub(crate) struct Stalls {
-    pub next_sample: Mono,
-    pub timer: StallTimer,
-    pub notes: BTreeMap<ImageId, KeptNote>,
-    pub sent: Option<SentReport>,
-    pub log: StallLog,
+    next_sample: Mono,
+    timer: StallTimer,
+    notes: BTreeMap<ImageId, KeptNote>,
+    sent: Option<SentReport>,
+    log: StallLog,
+}
+
+impl Stalls {
+    pub(crate) fn set_fallback_log(&mut self, write_line: fn(&str)) {
+        self.log.fallback = Some(write_line);
+    }
+
+    pub(crate) fn add_note(&mut self, now: Mono, note: StallNote) {
+        if note.waited_ms >= STALL_MS {
+            self.notes.insert(note.image, KeptNote { note, expires: now.plus_ms(NOTE_TTL_MS) });
+        }
+    }
+
+    /// Samples, logs and reports, if that is due.
+    pub(crate) fn tick(&mut self, env: &mut dyn Env, cx: &ClientContext) {
+        let now = env.now();
+        if now < self.next_sample {
+            return;
+        }
+        self.next_sample = now.plus_ms(SAMPLE_INTERVAL_MS);
+
+        let report = self.sample(env, cx);
+
+        let name_of = |image: ImageId| {
+            let known = cx.map.image(image).map(|record| record.name.clone());
+            let noted = || self.notes.get(&image)?.note.name.clone();
+            known.or_else(noted).unwrap_or_else(|| format!("image number {image}"))
+        };
+        self.log.update(now, &report, name_of);
+
+        if cx.options.planted().has(Bug::StallsNotReported) {
+            return;
+        }
+        self.publish(env, cx, &report);
+    }
+
+    fn sample(&mut self, env: &dyn Env, cx: &ClientContext) -> StallReport {
+        let now = env.now();
+        let mut all = cx.io.sample_stalls(&mut self.timer, now);
+
+        self.notes.retain(|_, kept| now < kept.expires);
+        for KeptNote { note, .. } in self.notes.values() {
+            all.push(StalledRequests::new(note.image, note.blocker, note.count, note.waited_ms));
+        }
+
+        let mut by_blocker: BTreeMap<Blocker, StalledRequests> = BTreeMap::new();
+        for mut requests in all {
+            requests.blocker = Self::root_cause(env, cx, requests.blocker);
+            by_blocker
+                .entry(requests.blocker)
+                .and_modify(|merged| merged.merge(&requests))
+                .or_insert(requests);
+        }
+        StallReport { stalls: by_blocker.into_values().take(BLOCKERS_MAX).collect() }
+    }
+
+    /// The client's own condition, where that explains a blocker.
+    fn root_cause(env: &dyn Env, cx: &ClientContext, blocker: Blocker) -> Blocker {
+        match blocker {
+            Blocker::UnreachableNode { .. } | Blocker::UnreachableLeader { .. } => match env.shortage() {
+                Some(Shortage::OpenFiles { limit }) => Blocker::OpenFiles { limit: limit as u64 },
+                Some(Shortage::Connections { limit }) => Blocker::Connections { limit: limit as u64 },
+                None => blocker,
+            },
+            // Without a node, the client would not hear of a new primary or leader.
+            Blocker::NoPrimary { .. } | Blocker::NoLeader { .. } if !cx.control.is_up() => Blocker::Metadata,
+            _ => blocker,
+        }
+    }
+
+    /// An empty report is only sent to withdraw another. One that cannot be sent is due again with the next sample.
+    fn publish(&mut self, env: &mut dyn Env, cx: &ClientContext, report: &StallReport) {
+        let Some(conn) = cx.control.usable() else { return };
+        let now = env.now();
+
+        let has_stalls = !report.stalls.is_empty();
+        let is_due = match self.sent {
+            Some(sent) if sent.conn == conn => !has_stalls || now >= sent.repeat_at,
+            _ => has_stalls,
+        };
+
+        if is_due
+            && let Ok(json) = serde_json::to_string(report)
+            && let Some(frame) = frames::control(&ControlMsg::Stats { json })
+            && env.send(conn, frame).is_ok()
+        {
+            let repeat_at = now.plus_ms(REPORT_INTERVAL_MS);
+            self.sent = has_stalls.then_some(SentReport { conn, repeat_at });
+        }
+    }
 }

@@ -14,15 +14,15 @@ pub(crate) struct Throttle {
     bytes: Mono,
 }
 
-/// When the next share of a limit begins that has been used up to `used`; `cost_ns` is taken of it.
-fn take(used: &mut Mono, earliest: Mono, cost_ns: u128) -> Mono {
+/// Reserves the next `cost_ns` of a limit that is used up until `used`. Returns when the reservation begins.
+fn reserve(used: &mut Mono, earliest: Mono, cost_ns: u128) -> Mono {
     let begin = (*used).max(earliest);
     *used = begin.plus_ns(u64::try_from(cost_ns).unwrap_or(u64::MAX));
     begin
 }
 
 impl Throttle {
-    /// Sets the limits. True if these are others: nothing is held back any more for what was done under the former ones.
+    /// Sets the limits. Returns whether they have changed, which forgives what was done under the former ones.
     pub(crate) fn set(&mut self, limits: Limits) -> bool {
         let changed = self.limits != limits;
         if changed {
@@ -51,11 +51,11 @@ impl Throttle {
         let earliest = Mono(now.0.saturating_sub(u64::from(burst_s.max(1)) * SECOND_NS));
         let mut start = now;
         if let Some(cost) = (operations * SECOND_NS).checked_div(iops) {
-            start = start.max(take(&mut self.operations, earliest, u128::from(cost)));
+            start = start.max(reserve(&mut self.operations, earliest, u128::from(cost)));
         }
         let bytes_ns = u128::from(bytes) * u128::from(SECOND_NS);
         if let Some(cost) = bytes_ns.checked_div(u128::from(bytes_per_second)) {
-            start = start.max(take(&mut self.bytes, earliest, cost));
+            start = start.max(reserve(&mut self.bytes, earliest, cost));
         }
         start
     }

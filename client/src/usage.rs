@@ -1,10 +1,7 @@
 //! What is done with images: how much, and how long it takes.
 
-use crate::io::Io;
-use crate::map::ClusterMap;
 use crate::part::IoKind;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use wire::ImageId;
 
 /// Classes of durations. The last one has all that take longer than the one before.
@@ -33,9 +30,9 @@ pub fn class_end_ns(class: usize) -> Option<u64> {
 }
 
 impl Work {
-    fn count(&mut self, bytes: u64, took_ns: u64, done: bool) {
+    fn count(&mut self, bytes: u64, took_ns: u64, is_ok: bool) {
         self.operations += 1;
-        self.failed += u64::from(!done);
+        self.failed += u64::from(!is_ok);
         self.bytes += bytes;
         self.total_ns = self.total_ns.saturating_add(took_ns);
         let class = (took_ns.saturating_sub(1) / FIRST_CLASS_NS).checked_ilog2().map_or(0, |log| log + 1);
@@ -44,8 +41,8 @@ impl Work {
         }
     }
 
-    /// Applies something to each number of this and of another one.
-    fn each(&mut self, other: &Self, with: impl Fn(u64, u64) -> u64) {
+    /// Replaces each number by a function of it and its counterpart in `other`.
+    fn combine(&mut self, other: &Self, with: impl Fn(u64, u64) -> u64) {
         let Self { operations, failed, bytes, total_ns, classes } = self;
         let theirs = [other.operations, other.failed, other.bytes, other.total_ns];
         let pairs = [operations, failed, bytes, total_ns].into_iter().zip(theirs);
@@ -54,14 +51,14 @@ impl Work {
         }
     }
 
-    /// Adds another one.
+    /// Adds the numbers of `other`.
     pub fn add(&mut self, other: &Self) {
-        self.each(other, u64::saturating_add);
+        self.combine(other, u64::saturating_add);
     }
 
-    /// What has come since an earlier look.
+    /// What has come since an earlier sample.
     pub fn since(mut self, earlier: &Self) -> Self {
-        self.each(earlier, u64::saturating_sub);
+        self.combine(earlier, u64::saturating_sub);
         self
     }
 
@@ -90,22 +87,22 @@ pub struct Usage {
 }
 
 impl Usage {
-    pub(crate) fn count(&mut self, kind: IoKind, bytes: u64, took_ns: u64, done: bool) {
+    pub(crate) fn count(&mut self, kind: IoKind, bytes: u64, took_ns: u64, is_ok: bool) {
         let work = match kind {
             IoKind::Read => &mut self.reads,
             IoKind::Write => &mut self.writes,
             IoKind::Zero => &mut self.zeroes,
             IoKind::Delete
             | IoKind::Written
-            | IoKind::Tell
+            | IoKind::Announce
             | IoKind::Flatten
             | IoKind::Scan
             | IoKind::Flush => return,
         };
-        work.count(bytes, took_ns, done);
+        work.count(bytes, took_ns, is_ok);
     }
 
-    /// Adds another one.
+    /// Adds the numbers of `other`.
     pub fn add(&mut self, other: &Self) {
         self.reads.add(&other.reads);
         self.writes.add(&other.writes);
@@ -131,35 +128,6 @@ pub struct ImageUsage {
     /// When this was so, by the client's clock, in nanoseconds: for rates.
     #[serde(default)]
     pub at_ns: u64,
-}
-
-impl Io {
-    /// What is done with the images that are open.
-    pub(crate) fn usages(&self, map: &ClusterMap) -> Vec<ImageUsage> {
-        let mut all: BTreeMap<ImageId, ImageUsage> = BTreeMap::new();
-        for (_, image) in self.images.iter().filter(|(_, image)| image.proxy_for.is_none()) {
-            let name = || map.image(image.id).map(|image| image.name.clone()).unwrap_or_default();
-            let one = all.entry(image.id).or_insert_with(|| ImageUsage {
-                id: image.id,
-                name: name(),
-                handles: 0,
-                usage: Usage::default(),
-                under_way: 0,
-                oldest_ns: 0,
-                at_ns: self.now.0,
-            });
-            one.handles += 1;
-            one.usage.add(&image.usage);
-        }
-        for (_, op) in self.ops.iter().filter(|(_, op)| op.owner.is_none()) {
-            let image = self.images.get(op.image).and_then(|image| all.get_mut(&image.id));
-            if let Some(image) = image {
-                image.under_way += 1;
-                image.oldest_ns = image.oldest_ns.max(self.now.since(op.accepted));
-            }
-        }
-        all.into_values().collect()
-    }
 }
 
 #[cfg(test)]

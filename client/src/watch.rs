@@ -9,16 +9,14 @@ use wire::subscription::{Difference, is_covered, key_and_item};
 
 pub(crate) struct Watch {
     pub ticket: AdminTicket,
-    pub prefixes: Vec<String>,
+    prefixes: Vec<String>,
     /// Revisions of the keys as last reported; `None` before the first report.
     mirror: Option<BTreeMap<String, Revision>>,
-    /// Up to which the mirror is complete.
-    revision: Revision,
 }
 
 impl Watch {
     pub(crate) fn new(ticket: AdminTicket, prefixes: Vec<String>) -> Self {
-        Self { ticket, prefixes, mirror: None, revision: Revision(0) }
+        Self { ticket, prefixes, mirror: None }
     }
 
     /// Whether a snapshot of these prefixes has everything that is watched.
@@ -27,22 +25,24 @@ impl Watch {
     }
 
     /// What a snapshot changes. The first report comes even when there are no keys.
-    pub(crate) fn snapshot(&mut self, revision: Revision, items: &[KeyValue]) -> Option<Vec<Change>> {
-        let first = self.mirror.is_none();
+    pub(crate) fn apply_snapshot(&mut self, items: &[KeyValue]) -> Option<Vec<Change>> {
+        let is_first = self.mirror.is_none();
         let old = self.mirror.take().unwrap_or_default();
+
         let watched = items.iter().filter(|item| is_covered(&item.key, &self.prefixes));
         let Difference { puts: mut changes, deletes } =
             Difference::between(&old, watched.clone(), |kept, item| *kept == item.mod_revision);
         changes.extend(deletes);
+
         self.mirror = Some(watched.map(|item| (item.key.clone(), item.mod_revision)).collect());
-        self.revision = revision;
-        (first || !changes.is_empty()).then_some(changes)
+        (is_first || !changes.is_empty()).then_some(changes)
     }
 
     /// What of one revision's changes is watched.
-    pub(crate) fn changes(&mut self, revision: Revision, changes: &[Change]) -> Option<Vec<Change>> {
+    pub(crate) fn apply_changes(&mut self, changes: &[Change]) -> Option<Vec<Change>> {
         // Before the first snapshot with these prefixes, changes belong to an earlier subscription.
-        self.mirror.as_ref()?;
+        let mirror = self.mirror.as_mut()?;
+
         let mut seen = Vec::new();
         // A transaction may write a key several times, at one revision: the last counts.
         let last: BTreeMap<&str, usize> =
@@ -53,7 +53,7 @@ impl Watch {
             if !is_covered(key, &self.prefixes) || last.get(key) != Some(&at) {
                 continue;
             }
-            let mirror = self.mirror.as_mut()?;
+
             let before = match now {
                 Some(revision) => mirror.insert(key.to_owned(), revision),
                 None => mirror.remove(key),
@@ -62,7 +62,6 @@ impl Watch {
                 seen.push(change.clone());
             }
         }
-        self.revision = self.revision.max(revision);
         (!seen.is_empty()).then_some(seen)
     }
 }
@@ -78,12 +77,11 @@ mod tests {
     #[test]
     fn a_second_snapshot_brings_only_what_changed() {
         let mut watch = Watch::new(AdminTicket(1), vec!["/a/".into()]);
-        assert_eq!(watch.changes(Revision(1), &[Change::Put(item("/a/0", 1))]), None);
-        let first =
-            watch.snapshot(Revision(5), &[item("/a/1", 2), item("/a/2", 3), item("/b/1", 4)]).unwrap();
+        assert_eq!(watch.apply_changes(&[Change::Put(item("/a/0", 1))]), None);
+        let first = watch.apply_snapshot(&[item("/a/1", 2), item("/a/2", 3), item("/b/1", 4)]).unwrap();
         assert_eq!(first, vec![Change::Put(item("/a/1", 2)), Change::Put(item("/a/2", 3))]);
-        assert_eq!(watch.snapshot(Revision(6), &[item("/a/1", 2), item("/a/2", 3)]), None);
-        let second = watch.snapshot(Revision(9), &[item("/a/2", 8), item("/a/3", 9)]).unwrap();
+        assert_eq!(watch.apply_snapshot(&[item("/a/1", 2), item("/a/2", 3)]), None);
+        let second = watch.apply_snapshot(&[item("/a/2", 8), item("/a/3", 9)]).unwrap();
         assert_eq!(
             second,
             vec![
@@ -92,22 +90,22 @@ mod tests {
                 Change::Delete { key: "/a/1".into() }
             ]
         );
-        let third = watch.changes(Revision(10), &[Change::Put(item("/b/1", 10))]);
+        let third = watch.apply_changes(&[Change::Put(item("/b/1", 10))]);
         assert_eq!(third, None);
         let gone = Change::Delete { key: "/a/3".into() };
-        assert_eq!(watch.changes(Revision(11), std::slice::from_ref(&gone)), Some(vec![gone]));
+        assert_eq!(watch.apply_changes(std::slice::from_ref(&gone)), Some(vec![gone]));
     }
 
     #[test]
     fn of_a_key_that_one_transaction_writes_twice_the_last_value_is_told() {
         let mut watch = Watch::new(AdminTicket(1), vec!["/a/".into()]);
-        watch.snapshot(Revision(5), &[]);
+        watch.apply_snapshot(&[]);
         let value = |text: &str| Change::Put(KeyValue { value: text.into(), ..item("/a/1", 6) });
-        assert_eq!(watch.changes(Revision(6), &[value("1"), value("2")]), Some(vec![value("2")]));
+        assert_eq!(watch.apply_changes(&[value("1"), value("2")]), Some(vec![value("2")]));
         let gone = Change::Delete { key: "/a/2".into() };
         let came_and_went = [Change::Put(item("/a/2", 7)), gone.clone()];
-        assert_eq!(watch.changes(Revision(7), &came_and_went), None);
+        assert_eq!(watch.apply_changes(&came_and_went), None);
         let replaced = [gone, Change::Put(item("/a/2", 8))];
-        assert_eq!(watch.changes(Revision(8), &replaced), Some(vec![Change::Put(item("/a/2", 8))]));
+        assert_eq!(watch.apply_changes(&replaced), Some(vec![Change::Put(item("/a/2", 8))]));
     }
 }

@@ -7,8 +7,8 @@
 //! Where drives are the bottleneck, it takes many at once. So the window is tried wider now and then. If that is faster, or
 //! if nothing ends for a moment, it is opened for a long time. Small operations never wait here.
 
-use crate::io::Io;
-use crate::part::IoKind;
+use crate::index::PartIndex;
+use crate::part::{IoKind, Part};
 use reactor::Mono;
 use std::collections::VecDeque;
 
@@ -25,6 +25,8 @@ const GAIN_SHARE: u64 = 8;
 /// Narrow rounds between two trials: twice as many each time.
 const NARROW_ROUNDS_MIN: u32 = 2;
 const NARROW_ROUNDS_MAX: u32 = 32;
+/// Wide rounds of one trial.
+const WIDE_ROUNDS: u32 = 2;
 /// Bytes for which it stays open. Finding out again costs them a hundredth or two.
 const OPEN_BYTES: u64 = 16 << 30;
 /// It is opened when nothing has ended for so long, in milliseconds: a node that hangs must not hold up the others.
@@ -40,6 +42,13 @@ enum Width {
     Open(u64),
 }
 
+/// A part that waits for room.
+#[derive(Debug)]
+struct HeldPart {
+    part: PartIndex,
+    bytes: u32,
+}
+
 #[derive(Debug)]
 pub(crate) struct Window {
     width: Width,
@@ -48,8 +57,7 @@ pub(crate) struct Window {
     narrow_ns: [u64; 2],
     /// Bytes of the parts that it has let through and that have not ended.
     used: u64,
-    /// Parts that wait, and their bytes.
-    pub(crate) held: VecDeque<(u32, u32)>,
+    held: VecDeque<HeldPart>,
     /// Since when parts wait without one having ended.
     since: Mono,
     round_bytes: u64,
@@ -72,6 +80,12 @@ impl Default for Window {
 }
 
 impl Window {
+    /// Whether a part has yet to pass a window.
+    #[inline]
+    pub(crate) fn applies_to(part: &Part) -> bool {
+        part.bytes >= LARGE_BYTES && !part.in_window && matches!(part.kind, IoKind::Read | IoKind::Write)
+    }
+
     fn has_room(&self) -> bool {
         match self.width {
             Width::Narrow(_) => self.used < NARROW_BYTES,
@@ -81,7 +95,7 @@ impl Window {
     }
 
     /// Lets a part through, or holds it.
-    fn enter(&mut self, now: Mono, part: u32, bytes: u32) -> bool {
+    pub(crate) fn enter(&mut self, now: Mono, part: PartIndex, bytes: u32) -> bool {
         if self.held.is_empty() {
             if self.has_room() {
                 self.used += u64::from(bytes);
@@ -89,19 +103,22 @@ impl Window {
             }
             self.since = now;
         }
-        self.held.push_back((part, bytes));
+        self.held.push_back(HeldPart { part, bytes });
         false
     }
 
     /// The next part that it held and lets through now.
-    fn next(&mut self) -> Option<u32> {
-        let (part, bytes) = self.has_room().then(|| self.held.pop_front())??;
+    pub(crate) fn admit_next(&mut self) -> Option<PartIndex> {
+        if !self.has_room() {
+            return None;
+        }
+        let HeldPart { part, bytes } = self.held.pop_front()?;
         self.used += u64::from(bytes);
         Some(part)
     }
 
     /// A part that it has let through has ended.
-    fn leave(&mut self, now: Mono, bytes: u64) {
+    pub(crate) fn leave(&mut self, now: Mono, bytes: u64) {
         self.used -= bytes;
         if let Width::Open(left) = self.width {
             self.width = left.checked_sub(bytes).map_or(Width::Narrow(NARROW_ROUNDS_MIN), Width::Open);
@@ -110,76 +127,55 @@ impl Window {
         if self.held.is_empty() {
             return;
         }
+
         self.round_ns += now.since(std::mem::replace(&mut self.since, now));
         self.round_bytes += bytes;
-        if self.round_bytes < ROUND_BYTES {
-            return;
+        if self.round_bytes >= ROUND_BYTES {
+            self.end_round();
         }
-        let (ns, [before, last]) = (self.round_ns, self.narrow_ns);
+    }
+
+    /// Chooses the width of the next round.
+    fn end_round(&mut self) {
+        let took_ns = std::mem::take(&mut self.round_ns);
+        self.round_bytes = 0;
+
+        let [before, last] = self.narrow_ns;
+        let has_gained = took_ns + took_ns / GAIN_SHARE < before.min(last);
         match self.width {
             Width::Narrow(rounds) => {
-                self.narrow_ns = [last, ns];
-                self.width = if rounds > 1 { Width::Narrow(rounds - 1) } else { Width::Wide(2) };
+                self.narrow_ns = [last, took_ns];
+                self.width = if rounds > 1 { Width::Narrow(rounds - 1) } else { Width::Wide(WIDE_ROUNDS) };
             }
-            _ if ns + ns / GAIN_SHARE >= before.min(last) => {
+            Width::Wide(_) if !has_gained => {
                 self.narrow_rounds = (2 * self.narrow_rounds).min(NARROW_ROUNDS_MAX);
                 self.width = Width::Narrow(self.narrow_rounds);
             }
-            Width::Wide(2) => self.width = Width::Wide(1),
-            _ => self.open(),
-        }
-        (self.round_bytes, self.round_ns) = (0, 0);
-    }
-
-    fn open(&mut self) {
-        (self.width, self.narrow_rounds) = (Width::Open(OPEN_BYTES), NARROW_ROUNDS_MIN);
-        (self.round_bytes, self.round_ns) = (0, 0);
-    }
-}
-
-impl Io {
-    /// Whether a part that is ready may be sent. If not, it becomes ready again when it may.
-    #[inline]
-    pub(crate) fn enter_window(&mut self, now: Mono, index: u32) -> bool {
-        let Some(part) = self.parts.get_mut(index) else { return true };
-        if part.bytes < LARGE_BYTES || part.in_window || !matches!(part.kind, IoKind::Read | IoKind::Write) {
-            return true;
-        }
-        // A job has passed its owner's window.
-        let op = self.ops.get(part.op).filter(|op| op.owner.is_none());
-        let Some(image) = op.and_then(|op| self.images.get_mut(op.image)) else {
-            return true;
-        };
-        part.in_window = image.window.enter(now, index, part.bytes);
-        part.in_window
-    }
-
-    /// A part that its image's window let through has ended.
-    pub(crate) fn leave_window(&mut self, image: u32, bytes: u32) {
-        if let Some(state) = self.images.get_mut(image) {
-            state.window.leave(self.now, bytes.into());
-            self.let_through(image);
+            Width::Wide(1) => self.open(),
+            Width::Wide(rounds) => self.width = Width::Wide(rounds - 1),
+            Width::Open(_) => reactor::invariant::impossible(),
         }
     }
 
-    /// Opens the windows in which nothing ends.
-    pub(crate) fn watch_windows(&mut self, now: Mono) {
-        let is_stalled = |window: &Window| !window.held.is_empty() && now >= window.since.plus_ms(STALL_MS);
-        let stalled =
-            |io: &Self| io.images.iter().find(|(_, state)| is_stalled(&state.window)).map(|(at, _)| at);
-        while let Some(image) = stalled(self) {
-            self.images.get_mut(image).into_iter().for_each(|state| state.window.open());
-            self.let_through(image);
-        }
+    /// Whether parts wait, and none has ended for a while.
+    pub(crate) fn is_stalled(&self, now: Mono) -> bool {
+        !self.held.is_empty() && now >= self.since.plus_ms(STALL_MS)
     }
 
-    fn let_through(&mut self, image: u32) {
-        while let Some(index) = self.images.get_mut(image).and_then(|state| state.window.next()) {
-            if let Some(part) = self.parts.get_mut(index) {
-                part.in_window = true;
-            }
-            self.ready.push_back(index);
-        }
+    pub(crate) fn open(&mut self) {
+        self.width = Width::Open(OPEN_BYTES);
+        self.narrow_rounds = NARROW_ROUNDS_MIN;
+        self.round_bytes = 0;
+        self.round_ns = 0;
+    }
+
+    pub(crate) fn retain_held(&mut self, stays: impl Fn(&PartIndex) -> bool) {
+        self.held.retain(|held| stays(&held.part));
+    }
+
+    /// Gives up the parts that wait, without letting them through.
+    pub(crate) fn drain_held(&mut self) -> impl Iterator<Item = PartIndex> {
+        self.held.drain(..).map(|held| held.part)
     }
 }
 
@@ -201,7 +197,7 @@ mod tests {
             open += u32::from(window.used > WIDE_BYTES);
             now = now.plus_ns((1e5 / rate(window.used as f64 / f64::from(1 << 20))) as u64);
             window.leave(now, PART.into());
-            while window.next().is_some() {}
+            while window.admit_next().is_some() {}
         }
         (f64::from(open) / f64::from(parts), 1e5 * f64::from(parts) / now.0 as f64 / rate(16.0))
     }

@@ -2,40 +2,24 @@
 //!
 //! Readers cannot tell the difference. So an opening does not wait for the label, and a label that cannot be read counts as none.
 
-use crate::core::{ClientCore, Requester};
-use crate::op::ImageHandle;
 use placement::layers::{ImageOptions, OPTIONS, key_of};
-use reactor::{Env, IoBuf};
+use reactor::IoBuf;
 use wire::control::{MetaReply, MetaRequest};
 use wire::{BLOCK_BYTES, ImageId};
 
 const LABEL: &str = "detect-zeroes";
 const ON: &str = "on";
 
-impl ClientCore {
-    /// Has the client read the label `detect-zeroes` of each image that it opens for writing from now on.
-    pub fn enable_zero_detection(&mut self) {
-        self.may_detect_zeroes = true;
-    }
+/// The request for an image's labels.
+pub(crate) fn labels_request(id: ImageId) -> MetaRequest {
+    MetaRequest::Range { prefix: key_of(OPTIONS, id), limit: 1 }
+}
 
-    pub(crate) fn ask_for_labels(&mut self, env: &mut dyn Env, id: ImageId, handle: ImageHandle) {
-        let request = MetaRequest::Range { prefix: key_of(OPTIONS, id), limit: 1 };
-        if let Ok(call) = self.control.call(env, request, self.options.admin_timeout_ms) {
-            self.requesters.insert(call, Requester::Labels(handle));
-        }
-    }
-
-    pub(crate) fn labels_answered(&mut self, handle: ImageHandle, reply: &MetaReply) {
-        let MetaReply::Range { items, .. } = reply else { return };
-        let Some(item) = items.first() else { return };
-        let Ok(options) = serde_json::from_str::<ImageOptions>(&item.value) else { return };
-
-        // The image may have been closed meanwhile.
-        let Some(index) = self.io.images.index_of(handle.0) else { return };
-        if let Some(image) = self.io.images.get_mut(index) {
-            image.detects_zeroes = options.labels.get(LABEL).is_some_and(|value| value == ON);
-        }
-    }
+/// Whether the answer to `labels_request` turns zero detection on.
+pub(crate) fn is_enabled_by(reply: &MetaReply) -> bool {
+    let MetaReply::Range { items, .. } = reply else { return false };
+    let options = items.first().and_then(|item| serde_json::from_str::<ImageOptions>(&item.value).ok());
+    options.is_some_and(|options| options.labels.get(LABEL).is_some_and(|value| value == ON))
 }
 
 /// Whether a write covers whole blocks, and holds only zeroes. Part of a block takes space either way.

@@ -4,108 +4,143 @@
 //! or the other, by chance. So before its first request it greets the nodes at all other addresses, too, and goes on only
 //! when none of them belongs to another metadata group. Those that do not answer soon are left out: they may be down.
 
-use super::Control;
 use crate::error::AdminError;
-use crate::me::ClientIdentity;
+use crate::identity::{ClientIdentity, Plane};
 use reactor::session::{Link, Refusal};
-use reactor::{Env, Event, Mono};
+use reactor::{Env, Event, Frame, Mono};
 use std::net::SocketAddr;
 use wire::{FrameKind, GroupId};
 
-/// How long the others may take, in milliseconds. One round trip, where they are up.
-const ANSWER_MS: u64 = 250;
+/// How long the other nodes may take, in milliseconds. Those that are up need one round trip.
+const TIMEOUT_MS: u64 = 250;
+/// How many are greeted at most. A person names only a few.
+const PROBES_MAX: usize = 16;
 
-/// How many are greeted at most: a person names a few.
-const ASKED_MAX: usize = 16;
+/// The first node that has answered.
+#[derive(Clone, Copy)]
+pub(super) struct FirstContact {
+    pub group: GroupId,
+    pub addr: SocketAddr,
+}
+
+/// The connection to another address, which has not answered yet.
+struct AddressProbe {
+    link: Link,
+    addr: SocketAddr,
+}
+
+/// What an event of one of those connections has done.
+pub(super) enum CheckProgress {
+    Unchanged,
+    /// A probe has got further, and may have been the last.
+    Advanced,
+    Failed,
+}
 
 #[derive(Default)]
 pub(super) struct ClusterIdCheck {
-    /// Whom this client belongs to, and where it was told so.
-    own: Option<(GroupId, SocketAddr)>,
-    asked: Vec<(Link, SocketAddr)>,
-    until: Mono,
-    pub(super) found: Option<AdminError>,
+    first: Option<FirstContact>,
+    probes: Vec<AddressProbe>,
+    deadline: Mono,
+    failure: Option<AdminError>,
 }
 
 impl ClusterIdCheck {
-    /// Whether somebody is still to answer.
-    fn is_asking(&self) -> bool {
-        !self.asked.is_empty()
+    /// Set for good once two clusters have been found.
+    pub(super) fn failure(&self) -> Option<&AdminError> {
+        self.failure.as_ref()
     }
 
     /// Whether nothing may be asked of the cluster, now or ever.
     pub(super) fn blocks(&self) -> bool {
-        self.is_asking() || self.found.is_some()
+        !self.probes.is_empty() || self.failure.is_some()
     }
-}
 
-impl Control {
-    /// The first node has answered: greets the others. Nothing else is asked of anybody meanwhile.
-    pub(super) fn start_id_check(&mut self, env: &mut dyn Env, group: GroupId) {
-        let Some(at) = self.at.filter(|_| self.id_check.own.is_none()) else { return };
-        self.id_check.own = Some((group, at));
-        self.id_check.until = env.now().plus_ms(ANSWER_MS);
-        for addr in self.addrs.iter().filter(|addr| **addr != at).take(ASKED_MAX) {
+    /// Greets the other addresses, once in a client's life. Returns when `expire` is due, if any was greeted.
+    pub(super) fn start(
+        &mut self,
+        env: &mut dyn Env,
+        first: FirstContact,
+        addrs: &[SocketAddr],
+    ) -> Option<Mono> {
+        if self.first.is_some() {
+            return None;
+        }
+        self.first = Some(first);
+        self.deadline = env.now().plus_ms(TIMEOUT_MS);
+
+        for &addr in addrs.iter().filter(|addr| **addr != first.addr).take(PROBES_MAX) {
             let mut link = Link::default();
-            link.connect(env, *addr);
-            self.id_check.asked.push((link, *addr));
+            link.connect(env, addr);
+            self.probes.push(AddressProbe { link, addr });
         }
-        if self.id_check.is_asking() {
-            self.wake_by(self.id_check.until);
-        }
+        self.blocks().then_some(self.deadline)
     }
 
-    /// Takes an event of such a connection; whether it was one.
-    pub(crate) fn id_check_event(
+    /// `None` if the event is not of one of its connections.
+    #[inline]
+    pub(super) fn on_event(
         &mut self,
         env: &mut dyn Env,
         event: &Event,
-        me: &mut ClientIdentity,
-    ) -> bool {
-        let conn = match event {
-            Event::Connected { conn } | Event::Closed { conn, .. } | Event::Frame { conn, .. } => *conn,
-            _ => return false,
+        identity: &mut ClientIdentity,
+    ) -> Option<CheckProgress> {
+        let (Event::Connected { conn } | Event::Closed { conn, .. } | Event::Frame { conn, .. }) = event
+        else {
+            return None;
         };
-        let mut asked = self.id_check.asked.iter_mut().enumerate();
-        let Some((place, (link, _))) = asked.find(|(_, (link, _))| link.conn() == Some(conn)) else {
+        let at = self.probes.iter().position(|probe| probe.link.conn() == Some(*conn))?;
+
+        Some(match event {
+            Event::Frame { frame, .. } => self.on_frame(env, at, frame, identity),
+            Event::Connected { .. } => {
+                identity.greet(env, &mut self.probes[at].link, Plane::Control);
+                CheckProgress::Advanced
+            }
+            _closed => {
+                self.probes.swap_remove(at);
+                CheckProgress::Advanced
+            }
+        })
+    }
+
+    #[cold]
+    fn on_frame(
+        &mut self,
+        env: &mut dyn Env,
+        at: usize,
+        frame: &Frame,
+        identity: &ClientIdentity,
+    ) -> CheckProgress {
+        if !matches!(frame.header.kind, FrameKind::Hello | FrameKind::ProofReply) {
+            return CheckProgress::Unchanged;
+        }
+        let Some(answer) = self.probes[at].link.answered(env, &identity.on(Plane::Control), None, frame)
+        else {
+            return CheckProgress::Unchanged;
+        };
+
+        let mut probe = self.probes.swap_remove(at);
+        probe.link.close(env);
+
+        if let Err(Refusal::OtherGroup(Some(theirs))) = answer
+            && let Some(first) = self.first.filter(|first| first.group != theirs)
+        {
+            self.failure =
+                Some(AdminError::TwoClusters { one: first.addr.to_string(), other: probe.addr.to_string() });
+            return CheckProgress::Failed;
+        }
+        CheckProgress::Advanced
+    }
+
+    /// Leaves out the nodes that have not answered in time. Returns whether there were any.
+    pub(super) fn expire(&mut self, env: &mut dyn Env) -> bool {
+        if self.probes.is_empty() || env.now() < self.deadline {
             return false;
-        };
-        match event {
-            Event::Connected { .. } => me.greet(env, link, true),
-            Event::Frame { frame, .. }
-                if matches!(frame.header.kind, FrameKind::Hello | FrameKind::ProofReply) =>
-            {
-                let Some(answer) = link.answered(env, &me.for_control(), None, frame) else { return true };
-                link.close(env);
-                let (_, addr) = self.id_check.asked.swap_remove(place);
-                if let (Err(Refusal::OtherGroup(Some(theirs))), Some((own, at))) = (answer, self.id_check.own)
-                    && theirs != own
-                {
-                    self.id_check.found =
-                        Some(AdminError::TwoClusters { one: at.to_string(), other: addr.to_string() });
-                    self.link.close(env);
-                    self.wake_by(env.now());
-                }
-            }
-            Event::Closed { .. } => drop(self.id_check.asked.swap_remove(place)),
-            _ => return true,
         }
-        self.go_on(env);
+        for mut probe in self.probes.drain(..) {
+            probe.link.close(env);
+        }
         true
-    }
-
-    /// Whoever has not answered by now is left out.
-    pub(super) fn expire_id_check(&mut self, env: &mut dyn Env) {
-        if self.id_check.is_asking() && env.now() >= self.id_check.until {
-            for (mut link, _) in std::mem::take(&mut self.id_check.asked) {
-                link.close(env);
-            }
-            self.go_on(env);
-        }
-    }
-
-    fn go_on(&mut self, env: &mut dyn Env) {
-        self.subscribe(env);
-        self.send_calls(env);
     }
 }

@@ -1,6 +1,6 @@
 //! The classes of disks, which keep reads from copies that are slower than their primary.
 
-use crate::map::set;
+use super::records::update;
 use placement::Node;
 use placement::layout::{self, HARD_DISK_CLASS, Layout};
 use std::collections::BTreeMap;
@@ -9,38 +9,38 @@ use wire::{DiskUuid, PoolId, SliceId};
 
 /// The part of the map that says how fast a slice is.
 #[derive(Default)]
-pub(crate) struct Classes {
+pub(super) struct DiskClasses {
     layout: Layout,
     disks: BTreeMap<SliceId, DiskUuid>,
 }
 
-impl Classes {
-    /// Takes over a value of the layout, or its deletion. Other keys change nothing.
-    pub(crate) fn take(&mut self, key: &str, item: Option<&KeyValue>) {
+impl DiskClasses {
+    /// Applies a value of the layout, or its deletion. Other keys change nothing.
+    pub(super) fn apply(&mut self, key: &str, item: Option<&KeyValue>) {
         if let Some(disk) = key.strip_prefix(layout::DISKS).and_then(|id| id.parse().ok()) {
-            set(&mut self.layout.disks, disk, item, |traits, _| traits);
+            update(&mut self.layout.disks, disk, item, |traits, _| traits);
         } else if let Some(pool) = key.strip_prefix(layout::POOLS).and_then(|id| id.parse().ok()) {
-            set(&mut self.layout.pools, pool, item, |spread, _| spread);
+            update(&mut self.layout.pools, pool, item, |spread, _| spread);
         }
     }
 
     /// Notes on which disk each slice lies.
-    pub(crate) fn locate<'a>(&mut self, nodes: impl Iterator<Item = &'a Node>) {
+    pub(super) fn locate<'a>(&mut self, nodes: impl Iterator<Item = &'a Node>) {
         self.disks.clear();
         for disk in nodes.flat_map(|node| &node.disks) {
             self.disks.extend(disk.slices.iter().map(|slice| (slice.id, disk.uuid)));
         }
     }
 
-    fn of(&self, slice: SliceId) -> Option<&str> {
+    fn class_of(&self, slice: SliceId) -> Option<&str> {
         self.layout.disks.get(self.disks.get(&slice)?)?.class.as_deref()
     }
 
     /// Whether a copy may take reads off its primary.
-    pub(crate) fn may_read(&self, pool: PoolId, copy: SliceId, primary: SliceId) -> bool {
+    pub(super) fn may_read(&self, pool: PoolId, copy: SliceId, primary: SliceId) -> bool {
         let preferred = self.layout.pools.get(&pool).and_then(|spread| spread.primary_class.as_deref());
-        let of_copy = self.of(copy);
-        match self.of(primary) {
+        let of_copy = self.class_of(copy);
+        match self.class_of(primary) {
             // Older nodes show a user's key the pool's preference, and not the classes of disks.
             None => preferred.is_none() || of_copy == preferred,
             of_primary if of_primary == of_copy => true,

@@ -1,8 +1,8 @@
 //! Which of the client's own operations are stalled, and by whom.
 
-use crate::io::Io;
+use super::Io;
 use crate::part::{IoKind, OpState, Part, PartState};
-use crate::stalls::StallTimer;
+use crate::stall_timer::StallTimer;
 use placement::stalls::{Blocker, StalledRequests};
 use reactor::Mono;
 use std::collections::BTreeMap;
@@ -13,26 +13,29 @@ const UNREACHABLE_AFTER_FAILURES: u32 = 2;
 /// How long a refusal for lack of space explains why an image's changes wait. They are tried ten times a second.
 const NO_SPACE_MS: u64 = 2_000;
 
-/// Advances the timer, and returns one entry for each stalled operation.
-pub(crate) fn sample(io: &Io, timer: &mut StallTimer, now: Mono) -> Vec<StalledRequests> {
-    let last_sample = timer.last_sample();
-    let old_ops = || io.ops.iter().filter(move |(_, op)| op.accepted < last_sample);
+impl Io {
+    /// Advances the timer, and returns one entry for each stalled operation.
+    pub(crate) fn sample_stalls(&self, timer: &mut StallTimer, now: Mono) -> Vec<StalledRequests> {
+        let last_sample = timer.last_sample();
+        let old_ops = || self.ops.iter().filter(move |(_, op)| op.accepted < last_sample);
 
-    // An image's limits hold operations back on purpose, and with them later ones that have no limit, such as flushes.
-    let mut throttled_from = BTreeMap::new();
-    for (_, op) in old_ops().filter(|(_, op)| op.not_before > last_sample) {
-        keep_least(&mut throttled_from, op.image, op.accepted);
-    }
-    let is_throttled = |op: &OpState| match op.kind {
-        IoKind::Read | IoKind::Write | IoKind::Zero => op.not_before > last_sample,
-        _ => throttled_from.get(&op.image).is_some_and(|first| *first <= op.accepted),
-    };
+        // An image's limits hold operations back on purpose, and with them later ones that have no limit, such as flushes.
+        let mut throttled_from = BTreeMap::new();
+        for (_, op) in old_ops().filter(|(_, op)| op.not_before > last_sample) {
+            keep_least(&mut throttled_from, op.image, op.accepted);
+        }
+        let is_throttled = |op: &OpState| match op.kind {
+            IoKind::Read | IoKind::Write | IoKind::Zero => op.not_before > last_sample,
+            _ => throttled_from.get(&op.image).is_some_and(|first| *first <= op.accepted),
+        };
 
-    timer.sample(now, old_ops().filter(|(_, op)| !is_throttled(op)).map(|(index, _)| io.ops.key(index)));
-    if timer.stalled().next().is_none() {
-        return Vec::new();
+        timer
+            .sample(now, old_ops().filter(|(_, op)| !is_throttled(op)).map(|(index, _)| self.ops.key(index)));
+        if timer.stalled().next().is_none() {
+            return Vec::new();
+        }
+        attribute(self, timer, now)
     }
-    attribute(io, timer, now)
 }
 
 /// Finds the blockers of the stalled operations.
@@ -75,26 +78,15 @@ fn blocker_of(io: &Io, op: &OpState, part: &Part, now: Mono) -> Option<Blocker> 
     let pool = part.pg.pool;
     let Some(peer) = io.peers.get(part.peer) else { return Some(Blocker::NoPrimary { pool }) };
     if peer.link.ready().is_none() || peer.link.failures >= UNREACHABLE_AFTER_FAILURES {
-        return Some(Blocker::UnreachableNode { node: peer.node });
+        return Some(Blocker::UnreachableNode { node: peer.node() });
     }
 
     let image = io.images.get(op.image)?;
-    if part.kind.changes() && image.succession.is_some() {
+    if part.kind.changes() && image.fence.is_successor() {
         return Some(Blocker::Metadata);
     }
     if part.kind.changes() && image.no_space_at.is_some_and(|at| now < at.plus_ms(NO_SPACE_MS)) {
         return Some(Blocker::Space { pool });
     }
-    Some(Blocker::Node { node: peer.node, pool })
-}
-
-impl Io {
-    /// A part was refused for lack of space, and will be tried again.
-    #[cold]
-    pub(crate) fn note_no_space(&mut self, part: u32) {
-        let op = self.parts.get(part).and_then(|part| self.ops.get(part.op));
-        if let Some(image) = op.and_then(|op| self.images.get_mut(op.image)) {
-            image.no_space_at = Some(self.now);
-        }
-    }
+    Some(Blocker::Node { node: peer.node(), pool })
 }
