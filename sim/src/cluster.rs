@@ -360,7 +360,7 @@ impl Cluster {
                     discard: true,
                     hard_disk: false,
                     defrag: self.options.defrag(),
-                    planted: self.planted.and_then(Planted::store),
+                    planted: self.planted.and_then(Planted::store).into(),
                     eager_reuse: self.options.eager_reuse,
                 },
                 memory: (self.options.memory_bytes > 0)

@@ -704,7 +704,7 @@ pub fn run(seed: u64, planted: Option<engine_store::Bug>, trace: Option<(u64, u6
         discard: true,
         hard_disk: false,
         defrag: engine_store::DefragOptions::default(),
-        planted,
+        planted: planted.into(),
         eager_reuse: options.eager_reuse,
     };
     let model = Rc::new(RefCell::new(Model {

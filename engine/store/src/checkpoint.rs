@@ -266,7 +266,9 @@ impl SliceStore {
         match self.checkpoint.phase {
             Phase::Idle | Phase::Flush | Phase::SuperFirst | Phase::SuperSecond => {}
             Phase::WaitDurable => {
-                if self.log.durable >= self.checkpoint.awaited || self.bug(Bug::CheckpointTooEarly) {
+                if self.log.durable >= self.checkpoint.awaited
+                    || self.options.planted.has(Bug::CheckpointTooEarly)
+                {
                     self.checkpoint.phase = Phase::Pages;
                     self.step_pages(env);
                 }
@@ -390,7 +392,7 @@ impl SliceStore {
 
     /// Makes a page as it was at the checkpoint's last commit, and its map. Returns its checksum; `None` when it has no objects.
     fn merge_page(&mut self, page: u32, bytes: &mut [u8]) -> Option<u32> {
-        let leaks = self.bug(Bug::LeakSuperseded);
+        let leaks = self.options.planted.has(Bug::LeakSuperseded);
         bytes.fill(0);
         if let Some(map) = self.maps.get(page) {
             map.unpack(bytes);

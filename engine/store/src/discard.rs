@@ -129,7 +129,7 @@ impl SliceStore {
         if !may || discards.left == 0 || self.has_backlog() || self.is_short_of_space() {
             return;
         }
-        if self.bug(Bug::DiscardTooEarly)
+        if self.options.planted.has(Bug::DiscardTooEarly)
             && let Some(block) = self.log.last_superseded()
         {
             return self.submit_discard(env, Run { start: block, len: 1 });

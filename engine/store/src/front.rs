@@ -143,7 +143,9 @@ impl SliceStore {
         let price = 2 * BLOCK_PAYS * half.saturating_sub(free.max(reserve)) / (half - reserve).max(1);
         self.front.owed += len * price;
         self.front.has_small = true;
-        free < reserve + len && self.space.back_free() >= len && !self.bug(Bug::FrontKeepsNoReserve)
+        free < reserve + len
+            && self.space.back_free() >= len
+            && !self.options.planted.has(Bug::FrontKeepsNoReserve)
     }
 
     /// A commit is closed. After one of large writes alone the next is expected to be the same, and to lie before its data.

@@ -388,7 +388,7 @@ impl SliceStore {
         commit.outstanding = commit.pieces.len() as u32;
         let mut pieces = std::mem::take(&mut commit.pieces);
         let number = commit.number;
-        if self.bug(Bug::AckBeforeDurable) {
+        if self.options.planted.has(Bug::AckBeforeDurable) {
             for ticket in commit.tickets.drain(..) {
                 self.events.push_back(StoreEvent::Done { ticket, result: Ok(()) });
             }
@@ -435,7 +435,11 @@ impl SliceStore {
             for ticket in commit.tickets.drain(..) {
                 self.events.push_back(StoreEvent::Done { ticket, result: Ok(()) });
             }
-            let named = if self.bug(Bug::ReuseWhenDurable) { commit.number } else { commit.names_durable };
+            let named = if self.options.planted.has(Bug::ReuseWhenDurable) {
+                commit.number
+            } else {
+                commit.names_durable
+            };
             self.log.pool.push(commit);
             self.release_named(named);
         }

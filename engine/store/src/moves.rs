@@ -287,7 +287,10 @@ impl SliceStore {
         let usable = self.life == StoreState::Running
             && !self.is_short_of_space()
             && found.iter().all(|b| b.addr != 0);
-        let (trusts, too_early) = (self.bug(Bug::MoveTrustsBytes), self.bug(Bug::MoveLoggedTooEarly));
+        let (trusts, too_early) = (
+            self.options.planted.has(Bug::MoveTrustsBytes),
+            self.options.planted.has(Bug::MoveLoggedTooEarly),
+        );
         let is_batch = self.is_on_hard_disk();
         let (Some(this), Some(data)) = (self.moves.get(id), data.filter(|_| usable)) else {
             // A batch gives it up later, and remembers what is left in the front.
@@ -342,7 +345,10 @@ impl SliceStore {
 
     /// Logs the new places of the blocks that have not changed meanwhile.
     pub(crate) fn log_move(&mut self, env: &mut dyn Env, id: usize) -> Option<()> {
-        let (blindly, trusts) = (self.bug(Bug::MoveIgnoresChanges), self.bug(Bug::MoveTrustsBytes));
+        let (blindly, trusts) = (
+            self.options.planted.has(Bug::MoveIgnoresChanges),
+            self.options.planted.has(Bug::MoveTrustsBytes),
+        );
         let (object, failed) = self.moves.get(id).map(|this| (this.object, this.failed))?;
         let slot = self.index.find(object).filter(|_| !failed)?;
         let now = self.blocks_of(slot)?;

@@ -330,7 +330,7 @@ impl SliceStore {
         }
         let own: Vec<_> = state.blocks(&self.undecided.lists).collect();
         for (_, at) in own {
-            if !self.bug(Bug::OpeningFreesTentative) {
+            if !self.options.planted.has(Bug::OpeningFreesTentative) {
                 self.use_block(at.addr)?;
             }
         }

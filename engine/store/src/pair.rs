@@ -164,7 +164,8 @@ impl SliceStore {
         result: Result<(), DiskError>,
         op: DiskOp,
     ) {
-        let (id, is_hasty) = ((token.0 - self.tokens.first) as usize, self.bug(Bug::CountComesLate));
+        let (id, is_hasty) =
+            ((token.0 - self.tokens.first) as usize, self.options.planted.has(Bug::CountComesLate));
         let Some(pair) = self.pair.as_deref_mut() else { return };
         let is_back = pair.is_back.get(id) == Some(&true);
         if result.is_err() && kind != OpKind::Discard {
@@ -280,7 +281,8 @@ impl SliceStore {
             pair.count.commit = pair.count.commit.min(o.last);
         }
 
-        let Some(pair) = self.pair.as_deref().filter(|_| !self.bug(Bug::PairTrustsDevices)) else {
+        let Some(pair) = self.pair.as_deref().filter(|_| !self.options.planted.has(Bug::PairTrustsDevices))
+        else {
             return Ok(());
         };
         Ok(pair.count.goes_with(pair.logged.max(self.superblock.write_backs), o.last)?)

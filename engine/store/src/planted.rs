@@ -1,6 +1,6 @@
 //! Deliberate bugs, one per instance, so that a simulator can prove that it would notice them.
 //!
-//! The enumeration always exists; the switch (`StoreOptions::planted`) only with feature `planted`.
+//! `StoreOptions::planted` is the switch.
 
 /// A bug of the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]

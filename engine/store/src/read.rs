@@ -482,7 +482,8 @@ impl SliceStore {
 
     /// A part of a read has ended.
     pub(crate) fn part_read(&mut self, env: &mut dyn Env, id: u32, result: Result<(), DiskError>) {
-        let (skips, trusts) = (self.bug(Bug::SkipReadChecksum), self.bug(Bug::MoveTrustsBytes));
+        let (skips, trusts) =
+            (self.options.planted.has(Bug::SkipReadChecksum), self.options.planted.has(Bug::MoveTrustsBytes));
         let Some(read) = self.reads.table.get_mut(id as usize) else { return };
         if result.is_err() {
             read.failed = Some(StoreError::Io);

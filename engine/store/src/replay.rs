@@ -161,9 +161,9 @@ impl SliceStore {
 
     fn apply_pending(&mut self, o: &mut Opening) -> Result<(), OpenError> {
         let Some(pending) = o.pending.pop_front() else { return Ok(()) };
-        let again = if self.bug(Bug::ApplyRecordTwice) { o.twice.take() } else { None };
+        let again = if self.options.planted.has(Bug::ApplyRecordTwice) { o.twice.take() } else { None };
         let count = pending.header.records;
-        let lost = self.bug(Bug::LoseLastRecord) && count > 1;
+        let lost = self.options.planted.has(Bug::LoseLastRecord) && count > 1;
         let records = Records::new(pending.block.as_slice(), &pending.header, self.blocks);
         let mut repeats = count > 0;
         for (i, record) in records.flatten().enumerate() {
@@ -291,7 +291,7 @@ impl SliceStore {
     /// The chain has ended. Commits that nothing names as durable count if their data is whole.
     fn next_tail(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
         while let Some(pending) = o.pending.front() {
-            if pending.header.number > o.durable && !self.bug(Bug::AcceptTornCommit) {
+            if pending.header.number > o.durable && !self.options.planted.has(Bug::AcceptTornCommit) {
                 let records = Records::new(pending.block.as_slice(), &pending.header, self.blocks);
                 for record in records.flatten().filter(|record| !record.is_repeated()) {
                     record.as_ref().each_block(|_, addr, crc| {

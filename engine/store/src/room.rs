@@ -65,7 +65,11 @@ impl SliceStore {
     /// The same with those that a checkpoint will free. Not among them is what the fate of a tentative state frees: that fate may
     /// depend on the very change that asks for room.
     fn recyclable(&self) -> u64 {
-        let tentative = if self.bug(Bug::TentativeIsSoonFree) { self.undecided.former_blocks() } else { 0 };
+        let tentative = if self.options.planted.has(Bug::TentativeIsSoonFree) {
+            self.undecided.former_blocks()
+        } else {
+            0
+        };
         self.soon_free()
             + tentative
             + self.active.unsettled

@@ -496,28 +496,12 @@ impl SliceStore {
         }
     }
 
-    #[inline]
-    pub(crate) fn bug(&self, bug: Bug) -> bool {
-        #[cfg(feature = "planted")]
-        return self.options.planted == Some(bug);
-        #[cfg(not(feature = "planted"))]
-        {
-            let _ = bug;
-            false
-        }
-    }
-
     /// Whether freed blocks go to the next write at once (test switch; planted reuse needs it to show).
     #[inline]
     fn reuses_eagerly(&self) -> bool {
-        #[cfg(feature = "planted")]
-        return self.options.eager_reuse
-            || matches!(
-                self.options.planted,
-                Some(Bug::ReuseTooEarly | Bug::ReuseWhenDurable | Bug::FreeWhenStableInMemory)
-            );
-        #[cfg(not(feature = "planted"))]
-        false
+        let bugs = [Bug::ReuseTooEarly, Bug::ReuseWhenDurable, Bug::FreeWhenStableInMemory];
+        reactor::BUGS_CAN_BE_PLANTED
+            && (self.options.eager_reuse || bugs.into_iter().any(|bug| self.options.planted.has(bug)))
     }
 
     /// Gives a superseded block back.

@@ -258,7 +258,7 @@ impl SliceStore {
 
         let Some(superseded) = self.undecided.settle(slot, version) else { return };
 
-        if self.bug(Bug::FreeWhenStableInMemory) {
+        if self.options.planted.has(Bug::FreeWhenStableInMemory) {
             for (block, location) in self.blocks_of(slot).into_iter().flatten().enumerate() {
                 if (superseded >> block) & 1 == 1 {
                     self.free_superseded(location.addr);

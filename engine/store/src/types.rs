@@ -1,9 +1,10 @@
 //! What callers of the store see: options, errors, events, statistics.
 
-use reactor::{DiskError, DiskIndex, IoBuf};
+use reactor::{DiskError, DiskIndex, IoBuf, Planted};
 use thiserror::Error;
 use wire::{BlockCrcs, ClusterId, ObjectId, SliceId, Status, Version};
 
+use crate::planted::Bug;
 use crate::ssd::PairError;
 use crate::superblock::SuperError;
 
@@ -83,11 +84,9 @@ pub struct StoreOptions {
     /// When quiet objects are put in order.
     pub defrag: crate::DefragOptions,
     /// A deliberate bug.
-    #[cfg(feature = "planted")]
-    pub planted: Option<crate::planted::Bug>,
+    pub planted: Planted<Bug>,
     /// Gives freed blocks to the next one-block write, so that a block reused too early shows. Without it
-    /// free space is used round robin, and a block rests long before its turn.
-    #[cfg(feature = "planted")]
+    /// free space is used round robin, and a block rests long before its turn. Only builds with planted bugs heed it.
     pub eager_reuse: bool,
 }
 
@@ -101,9 +100,7 @@ impl Default for StoreOptions {
             discard: true,
             hard_disk: false,
             defrag: crate::DefragOptions::default(),
-            #[cfg(feature = "planted")]
-            planted: None,
-            #[cfg(feature = "planted")]
+            planted: Planted::none(),
             eager_reuse: false,
         }
     }

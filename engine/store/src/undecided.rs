@@ -258,7 +258,7 @@ impl SliceStore {
             self.change_block(target, block, to.unwrap_or_default());
         }
         blocks(state.part.gone).for_each(|block| self.change_block(target, block, BlockRef::default()));
-        if state.is_settled && self.bug(Bug::FreeWhenStableInMemory) {
+        if state.is_settled && self.options.planted.has(Bug::FreeWhenStableInMemory) {
             self.log.released.truncate(released);
         }
         let former = target.had & (state.mask | state.part.gone);
@@ -311,7 +311,7 @@ impl SliceStore {
     /// A checkpoint has just made its cut: all tentative records follow it, in commits of their own.
     pub(crate) fn repeat_tentative(&mut self, env: &mut dyn Env) {
         self.frozen.log_blocks.append(&mut self.undecided.log_blocks);
-        if self.bug(Bug::CheckpointForgetsTentative) {
+        if self.options.planted.has(Bug::CheckpointForgetsTentative) {
             return;
         }
         for slot in self.undecided.slots() {

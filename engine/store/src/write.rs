@@ -136,7 +136,11 @@ impl SliceStore {
         object: ObjectId,
         version: Version,
     ) -> Result<(), StoreError> {
-        let kind = if self.bug(Bug::ForgetTombstone) { RecordKind::Purge } else { RecordKind::Delete };
+        let kind = if self.options.planted.has(Bug::ForgetTombstone) {
+            RecordKind::Purge
+        } else {
+            RecordKind::Delete
+        };
         self.mutate_bare(env, kind, ticket, object, version, 0)
     }
 
@@ -325,7 +329,7 @@ impl SliceStore {
         if before <= WHITEOUT {
             return;
         }
-        if self.bug(Bug::ReuseTooEarly) {
+        if self.options.planted.has(Bug::ReuseTooEarly) {
             self.free_superseded(before);
         } else {
             self.log.released.push_back((commit, before));

@@ -150,7 +150,7 @@ impl SliceStore {
 
     fn begin_write_back(&mut self) -> u64 {
         let (mut cost, mut runs, mut count, mut is_unsettled) = (0, 0, 0, false);
-        let too_early = self.bug(Bug::HoleFilledTooEarly);
+        let too_early = self.options.planted.has(Bug::HoleFilledTooEarly);
         if too_early {
             for (_, block) in self.log.released.drain(..) {
                 self.space.release(block);
@@ -311,7 +311,7 @@ impl SliceStore {
         }
         self.write_back.failed |= result.is_err();
         self.write_back.phase = match self.write_back.phase {
-            Phase::Writing(1) if self.is_running() && !self.bug(Bug::MoveLoggedTooEarly) => {
+            Phase::Writing(1) if self.is_running() && !self.options.planted.has(Bug::MoveLoggedTooEarly) => {
                 self.submit(env, OpKind::Batch, DiskOp::Flush);
                 Phase::Flushing
             }

@@ -46,7 +46,7 @@ impl Rig {
 
     fn open(&mut self) -> Result<(), OpenError> {
         #[cfg(feature = "planted")]
-        let options = StoreOptions { planted: self.planted, ..StoreOptions::default() };
+        let options = StoreOptions { planted: self.planted.into(), ..StoreOptions::default() };
         #[cfg(not(feature = "planted"))]
         let options = self.planted.map_or(StoreOptions::default(), |_| unreachable!());
         self.store = Some(try_open(&mut self.env, self.geometry, options)?.0);

@@ -14,7 +14,7 @@ fn shape(bug: Option<Bug>, seed: u64) -> Shape {
         options: StoreOptions {
             dirty_objects_max: 64,
             memory_bytes: 0,
-            planted: bug,
+            planted: bug.into(),
             eager_reuse: true,
             ..StoreOptions::default()
         },
@@ -62,7 +62,7 @@ fn a_leak_shows_when_the_slice_is_opened_again() {
     for (planted, leaked_blocks) in [(None, 0), (Some(Bug::LeakSuperseded), 1)] {
         let mut env = TestEnv::new(64 << 20, DiskKind::default(), 1);
         let geometry = prepare(&mut env);
-        let options = StoreOptions { planted, memory_bytes: 0, ..StoreOptions::default() };
+        let options = StoreOptions { planted: planted.into(), memory_bytes: 0, ..StoreOptions::default() };
         let mut used = Vec::new();
         for value in 1..=3 {
             // Nobody has read the object since: only its page on the disk knows where the block is.
@@ -85,7 +85,7 @@ fn a_skipped_checksum_returns_damage() {
     for (planted, returned) in [(None, false), (Some(Bug::SkipReadChecksum), true)] {
         let mut env = TestEnv::new(64 << 20, DiskKind::default(), 1);
         let geometry = prepare(&mut env);
-        let options = StoreOptions { planted, ..StoreOptions::default() };
+        let options = StoreOptions { planted: planted.into(), ..StoreOptions::default() };
         let (mut store, _) = try_open(&mut env, geometry, options).unwrap();
         write_now(&mut env, &mut store, object(1, 1), 1, 0, &[5]).unwrap();
         env.damage((1 << 20) + 3 * B as u64 + 100);
@@ -99,16 +99,16 @@ fn a_skipped_checksum_returns_damage() {
 
 #[test]
 fn a_move_that_trusts_its_bytes_hides_damage() {
-    let options = StoreOptions { planted: Some(Bug::MoveTrustsBytes), ..StoreOptions::default() };
+    let options = StoreOptions { planted: Some(Bug::MoveTrustsBytes).into(), ..StoreOptions::default() };
     assert_eq!(crate::order::after_moving_a_bad_block(options), Ok(()));
 }
 
 #[test]
 fn every_planted_bug_of_shards_is_noticed() {
-    let shape = |planted| {
+    let shape = |planted: Option<Bug>| {
         let shape = crate::shards::shape();
         Shape {
-            options: StoreOptions { planted, eager_reuse: true, ..shape.options },
+            options: StoreOptions { planted: planted.into(), eager_reuse: true, ..shape.options },
             closes: false,
             ..shape
         }
@@ -125,6 +125,6 @@ fn every_planted_bug_of_shards_is_noticed() {
 
 #[test]
 fn a_slice_that_counts_on_tentative_states_is_busy_for_ever() {
-    let options = StoreOptions { planted: Some(Bug::TentativeIsSoonFree), ..StoreOptions::default() };
+    let options = StoreOptions { planted: Some(Bug::TentativeIsSoonFree).into(), ..StoreOptions::default() };
     assert_eq!(crate::shards::Slice::new(17 << 20, options).fill().2, engine_store::StoreError::Busy);
 }

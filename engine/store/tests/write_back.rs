@@ -245,7 +245,7 @@ fn a_front_too_small_for_its_pages_spills_and_the_slice_fills_to_the_last_block(
 #[cfg(feature = "planted")]
 #[test]
 fn the_planted_bugs_of_write_back_are_noticed() {
-    let with = |bug| StoreOptions { planted: Some(bug), ..StoreOptions::default() };
+    let with = |bug| StoreOptions { planted: Some(bug).into(), ..StoreOptions::default() };
     for medium in MEDIA {
         for bug in
             [Bug::MoveLoggedTooEarly, Bug::MoveIgnoresChanges, Bug::HoleFilledTooEarly, Bug::ReuseTooEarly]
