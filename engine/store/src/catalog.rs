@@ -16,17 +16,25 @@
 //! | 44 | 20 | zero |
 //! | 64 | | contents: opaque here |
 
-use crate::bytes::*;
 use crate::superblock::{DISK_SUPER_B_BYTES, FIRST_SLICE_BYTES};
+use wire::layout::Field;
 use wire::{BLOCK_BYTES, DiskUuid, block_crc};
 
-const MAGIC: u64 = u64::from_le_bytes(*b"DRYSCATA");
+const CATALOG_MAGIC: u64 = u64::from_le_bytes(*b"DRYSCATA");
 const VERSION: u32 = 1;
-const HEADER: usize = 64;
+const HEADER_BYTES: usize = 64;
+
+const MAGIC: Field<u64> = Field::at(0);
+const CRC: Field<u32> = Field::at(8);
+const FORMAT_NUMBER: Field<u32> = Field::at(12);
+const NUMBER: Field<u64> = Field::at(16);
+const DISK: Field<u128> = Field::at(24);
+const CONTENTS_BYTES: Field<u32> = Field::at(40);
+
 /// Bytes of one gap between superblocks.
 pub const CATALOG_GAP_BYTES: usize = DISK_SUPER_B_BYTES as usize - BLOCK_BYTES;
 /// Largest contents.
-pub const CATALOG_BYTES_MAX: usize = CATALOG_GAP_BYTES - HEADER;
+pub const CATALOG_BYTES_MAX: usize = CATALOG_GAP_BYTES - HEADER_BYTES;
 /// Where the gaps begin.
 pub const CATALOG_OFFSETS: [u64; 2] = [BLOCK_BYTES as u64, DISK_SUPER_B_BYTES + BLOCK_BYTES as u64];
 
@@ -49,30 +57,34 @@ impl Catalog {
         if self.contents.len() > CATALOG_BYTES_MAX {
             return None;
         }
-        let end = HEADER + self.contents.len();
+        let end = HEADER_BYTES + self.contents.len();
         let mut bytes = vec![0; end.next_multiple_of(BLOCK_BYTES)];
-        put_u64(&mut bytes, 0, MAGIC);
-        put_u32(&mut bytes, 12, VERSION);
-        put_u64(&mut bytes, 16, self.number);
-        put_u128(&mut bytes, 24, self.disk.0);
-        put_u32(&mut bytes, 40, self.contents.len() as u32);
-        bytes.get_mut(HEADER..end)?.copy_from_slice(&self.contents);
-        let crc = block_crc(bytes.get(12..end)?);
-        put_u32(&mut bytes, 8, crc);
+        MAGIC.put(&mut bytes, CATALOG_MAGIC);
+        FORMAT_NUMBER.put(&mut bytes, VERSION);
+        NUMBER.put(&mut bytes, self.number);
+        DISK.put(&mut bytes, self.disk.0);
+        CONTENTS_BYTES.put(&mut bytes, self.contents.len() as u32);
+        bytes.get_mut(HEADER_BYTES..end)?.copy_from_slice(&self.contents);
+
+        let crc = block_crc(bytes.get(CRC.end()..end)?);
+        CRC.put(&mut bytes, crc);
         Some(bytes)
     }
 
     /// The catalogue at the beginning of these bytes, if one of this disk is there, whole.
     pub fn decode(bytes: &[u8], disk: DiskUuid) -> Option<Self> {
-        let len = get_u32(bytes, 40) as usize;
-        let known = get_u64(bytes, 0) == MAGIC && get_u32(bytes, 12) == VERSION && len <= CATALOG_BYTES_MAX;
-        let body = bytes.get(12..HEADER + len).filter(|_| known)?;
-        let found = Self {
-            number: get_u64(bytes, 16),
-            disk: DiskUuid(get_u128(bytes, 24)),
-            contents: bytes.get(HEADER..HEADER + len)?.to_vec(),
-        };
-        (block_crc(body) == get_u32(bytes, 8) && found.disk == disk).then_some(found)
+        let len = CONTENTS_BYTES.get(bytes) as usize;
+        if MAGIC.get(bytes) != CATALOG_MAGIC || FORMAT_NUMBER.get(bytes) != VERSION || len > CATALOG_BYTES_MAX
+        {
+            return None;
+        }
+
+        let end = HEADER_BYTES + len;
+        if block_crc(bytes.get(CRC.end()..end)?) != CRC.get(bytes) || DISK.get(bytes) != disk.0 {
+            return None;
+        }
+
+        Some(Self { number: NUMBER.get(bytes), disk, contents: bytes.get(HEADER_BYTES..end)?.to_vec() })
     }
 }
 

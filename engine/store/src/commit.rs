@@ -53,29 +53,87 @@
 //! beyond the checksum's. A slice with nothing in flight says within a second, in an empty commit, that its last one is
 //! durable: a block that decays at rest is then found by its checksum, and not taken for a torn commit.
 
-use crate::bytes::*;
+use crate::layout::{Address, bytes_at, checksum_after};
 use crate::page::{WHITEOUT, nth_of_run};
 use crate::tentative::ShardState;
+use wire::layout::Field;
 use wire::shard::{Marks, Shard, Stripe};
-use wire::{BLOCK_BYTES, Epoch, ImageId, OBJECT_BLOCKS, ObjectId, PoolId, SliceId, Version, block_crc};
+use wire::{BLOCK_BYTES, Epoch, ImageId, OBJECT_BLOCKS, ObjectId, PoolId, SliceId, Version};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"DRYC");
 /// Bytes before the first record.
 pub const HEADER: usize = 128;
-const RECORD_FIXED: usize = 48;
-const SHARD_PART: usize = 16;
+const RECORD_FIXED_BYTES: usize = record::MASK.end();
+const CRC_BYTES: usize = size_of::<u32>();
+const RUN_BYTES: usize = run::BLOCKS.end();
+const SHARD_PART_BYTES: usize = shard_part::GONE.end();
 /// The longest record: 32 blocks in 32 runs.
-pub const RECORD_BYTES_MAX: usize = RECORD_FIXED + OBJECT_BLOCKS * (4 + 6);
+pub const RECORD_BYTES_MAX: usize = RECORD_FIXED_BYTES + OBJECT_BLOCKS * (CRC_BYTES + RUN_BYTES);
 /// The bytes of a commit's own records: the other half is for those of its predecessor.
 pub(crate) const RECORDS_BYTES_MAX: usize = (BLOCK_BYTES - HEADER) / 2;
 /// A commit has room for at least this many of the longest shard records, each with the record that makes it stable.
-pub(crate) const SHARD_RECORDS_MIN: usize =
-    RECORDS_BYTES_MAX / (2 * RECORD_FIXED + SHARD_PART + OBJECT_BLOCKS / 2 * (4 + 6));
+pub(crate) const SHARD_RECORDS_MIN: usize = RECORDS_BYTES_MAX
+    / (2 * RECORD_FIXED_BYTES + SHARD_PART_BYTES + OBJECT_BLOCKS / 2 * (CRC_BYTES + RUN_BYTES));
+
+/// The fields of a commit block's header.
+mod header {
+    use super::Field;
+
+    pub(super) const MAGIC: Field<u32> = Field::at(0);
+    pub(super) const CRC: Field<u32> = Field::at(4);
+    pub(super) const SLICE: Field<u64> = Field::at(8);
+    pub(super) const NUMBER: Field<u64> = Field::at(16);
+    pub(super) const INCARNATION: Field<u64> = Field::at(24);
+    pub(super) const NEXT: Field<u64> = Field::at(32);
+    pub(super) const DURABLE: Field<u64> = Field::at(40);
+    pub(super) const RECORDS: Field<u16> = Field::at(48);
+    pub(super) const RECORDS_BYTES: Field<u16> = Field::at(50);
+    pub(super) const WRITE_BACKS: Field<u64> = Field::at(56);
+    pub(super) const LOG_KEY: Field<u64> = Field::at(64);
+    pub(super) const CARRIED_BLOCK: Field<u64> = Field::at(72);
+    pub(super) const CARRIED_RECORDS: Field<u16> = Field::at(80);
+    pub(super) const CARRIED_BYTES: Field<u16> = Field::at(82);
+}
+
+/// The fields that every record begins with.
+mod record {
+    use super::Field;
+
+    pub(super) const KIND: Field<u8> = Field::at(0);
+    pub(super) const RUN_COUNT: Field<u8> = Field::at(1);
+    pub(super) const SHARD_BITS: Field<u16> = Field::at(2);
+    pub(super) const SLOT: Field<u32> = Field::at(4);
+    pub(super) const POOL: Field<u32> = Field::at(8);
+    pub(super) const IMAGE: Field<u64> = Field::at(12);
+    pub(super) const INDEX: Field<u64> = Field::at(20);
+    pub(super) const EPOCH: Field<u64> = Field::at(28);
+    pub(super) const COUNTER: Field<u64> = Field::at(36);
+    pub(super) const MASK: Field<u32> = Field::at(44);
+    pub(super) const CRCS: Field<u32> = Field::at(48);
+}
+
+/// The fields of a run in a record.
+mod run {
+    use super::{Address, Field};
+
+    pub(super) const START: Field<Address> = Field::at(0);
+    pub(super) const BLOCKS: Field<u8> = Field::at(5);
+}
+
+/// The fields that a shard record ends with.
+mod shard_part {
+    use super::Field;
+
+    pub(super) const FIRST_MARKS: Field<u32> = Field::at(0);
+    pub(super) const SECOND_MARKS: Field<u32> = Field::at(4);
+    pub(super) const CHANGED: Field<u32> = Field::at(8);
+    pub(super) const GONE: Field<u32> = Field::at(12);
+}
 
 /// The most bytes that a record of this many blocks takes.
 #[inline]
 pub(crate) fn record_bytes_max(blocks: usize) -> usize {
-    RECORD_FIXED + SHARD_PART + blocks * (4 + 6)
+    RECORD_FIXED_BYTES + SHARD_PART_BYTES + blocks * (CRC_BYTES + RUN_BYTES)
 }
 
 /// What a commit block says of itself.
@@ -112,49 +170,51 @@ pub fn seal(block: &mut [u8], header: &CommitHeader) {
 
 /// Makes a sealed block all zeroes again.
 pub(crate) fn blank(block: &mut [u8]) {
-    let end = HEADER + usize::from(get_u16(block, 50)) + usize::from(get_u16(block, 82));
+    let end = HEADER
+        + usize::from(header::RECORDS_BYTES.get(block))
+        + usize::from(header::CARRIED_BYTES.get(block));
     block.get_mut(..end).unwrap_or_default().fill(0);
 }
 
 /// As `seal`, for a block that is all zeroes but for its records and what it carries.
 fn seal_blank(block: &mut [u8], header: &CommitHeader) {
-    put_u32(block, 0, MAGIC);
-    put_u64(block, 8, header.slice.0);
-    put_u64(block, 16, header.number);
-    put_u64(block, 24, header.incarnation);
-    put_u64(block, 32, header.next);
-    put_u64(block, 40, header.durable);
-    put_u16(block, 48, header.records);
-    put_u16(block, 50, header.used);
-    put_u64(block, 56, header.write_backs);
-    let crc = block_crc(part(block, 8, BLOCK_BYTES - 8));
-    put_u32(block, 4, crc);
+    header::MAGIC.put(block, MAGIC);
+    header::SLICE.put(block, header.slice.0);
+    header::NUMBER.put(block, header.number);
+    header::INCARNATION.put(block, header.incarnation);
+    header::NEXT.put(block, header.next);
+    header::DURABLE.put(block, header.durable);
+    header::RECORDS.put(block, header.records);
+    header::RECORDS_BYTES.put(block, header.used);
+    header::WRITE_BACKS.put(block, header.write_backs);
+    let crc = checksum_after(header::CRC, block);
+    header::CRC.put(block, crc);
 }
 
 /// Reads a commit block's header; `None` when the block is no valid commit.
 pub fn decode(block: &[u8]) -> Option<CommitHeader> {
-    if block.len() != BLOCK_BYTES || get_u32(block, 0) != MAGIC {
+    if block.len() != BLOCK_BYTES || header::MAGIC.get(block) != MAGIC {
         return None;
     }
-    if block_crc(part(block, 8, BLOCK_BYTES - 8)) != get_u32(block, 4) {
+    if checksum_after(header::CRC, block) != header::CRC.get(block) {
         return None;
     }
     let header = CommitHeader {
-        slice: SliceId(get_u64(block, 8)),
-        number: get_u64(block, 16),
-        incarnation: get_u64(block, 24),
-        next: get_u64(block, 32),
-        durable: get_u64(block, 40),
-        write_backs: get_u64(block, 56),
-        records: get_u16(block, 48),
-        used: get_u16(block, 50),
+        slice: SliceId(header::SLICE.get(block)),
+        number: header::NUMBER.get(block),
+        incarnation: header::INCARNATION.get(block),
+        next: header::NEXT.get(block),
+        durable: header::DURABLE.get(block),
+        write_backs: header::WRITE_BACKS.get(block),
+        records: header::RECORDS.get(block),
+        used: header::RECORDS_BYTES.get(block),
     };
     (HEADER + usize::from(header.used) <= BLOCK_BYTES && header.durable < header.number).then_some(header)
 }
 
 /// The log key of a valid commit block.
 pub(crate) fn log_key(block: &[u8]) -> u64 {
-    get_u64(block, 64)
+    header::LOG_KEY.get(block)
 }
 
 /// A commit as its successor carries it.
@@ -171,18 +231,18 @@ impl Carried {
     #[inline]
     pub(crate) fn set(&mut self, block: u64, commit: &[u8]) {
         self.block = block;
-        self.records = get_u16(commit, 48);
+        self.records = header::RECORDS.get(commit);
         self.bytes.clear();
-        self.bytes.extend_from_slice(part(commit, HEADER, get_u16(commit, 50).into()));
+        self.bytes.extend_from_slice(bytes_at(commit, HEADER, header::RECORDS_BYTES.get(commit).into()));
     }
 
     /// What a valid commit block carries.
     pub(crate) fn in_successor(successor: &[u8]) -> Option<Self> {
-        let start = HEADER + usize::from(get_u16(successor, 50));
-        let bytes = successor.get(start..start + usize::from(get_u16(successor, 82)))?.to_vec();
+        let start = HEADER + usize::from(header::RECORDS_BYTES.get(successor));
+        let bytes = successor.get(start..start + usize::from(header::CARRIED_BYTES.get(successor)))?.to_vec();
         (log_key(successor) != 0).then(|| Self {
-            block: get_u64(successor, 72),
-            records: get_u16(successor, 80),
+            block: header::CARRIED_BLOCK.get(successor),
+            records: header::CARRIED_RECORDS.get(successor),
             bytes,
         })
     }
@@ -193,10 +253,10 @@ impl Carried {
         let start = HEADER + usize::from(header.used);
         if let Some(place) = successor.get_mut(start..start + self.bytes.len()) {
             place.copy_from_slice(&self.bytes);
-            put_u64(successor, 64, log_key);
-            put_u64(successor, 72, self.block);
-            put_u16(successor, 80, self.records);
-            put_u16(successor, 82, self.bytes.len() as u16);
+            header::LOG_KEY.put(successor, log_key);
+            header::CARRIED_BLOCK.put(successor, self.block);
+            header::CARRIED_RECORDS.put(successor, self.records);
+            header::CARRIED_BYTES.put(successor, self.bytes.len() as u16);
         }
         seal_blank(successor, header);
     }
@@ -310,33 +370,56 @@ pub struct ShardPart {
 }
 
 impl ShardPart {
+    const SHARD_MASK: u16 = 0xfff;
+    const SETTLES_BIT: u32 = 12;
+    const STABLE_BIT: u32 = 13;
+    const REPEATED_BIT: u32 = 14;
+    const RESERVED_BIT: u32 = 15;
+
     /// The new state.
     pub fn held(&self, version: Version) -> ShardState {
         let (shard, marks) = self.live.unzip();
         ShardState { stripe: Stripe { version, marks }, shard }
     }
 
-    fn encode(&self, record: &mut [u8], at: usize) {
+    fn encode(&self, bytes: &mut [u8], at: usize) {
         let (shard, marks) = self.live.unzip();
-        let flags =
-            u16::from(self.settles) | u16::from(self.is_stable) << 1 | u16::from(self.is_repeated) << 2;
-        put_u16(record, 2, shard.map_or(0, Shard::to_bits) | flags << 12);
+        let flags = u16::from(self.settles) << Self::SETTLES_BIT
+            | u16::from(self.is_stable) << Self::STABLE_BIT
+            | u16::from(self.is_repeated) << Self::REPEATED_BIT;
+        record::SHARD_BITS.put(bytes, shard.map_or(0, Shard::to_bits) | flags);
+
+        let part = bytes.get_mut(at..).unwrap_or_default();
         let [first, second] = marks.unwrap_or_default().to_words();
-        for (nth, word) in [first, second, self.changed, self.gone].into_iter().enumerate() {
-            put_u32(record, at + 4 * nth, word);
-        }
+        shard_part::FIRST_MARKS.put(part, first);
+        shard_part::SECOND_MARKS.put(part, second);
+        shard_part::CHANGED.put(part, self.changed);
+        shard_part::GONE.put(part, self.gone);
     }
 
-    fn decode(record: &[u8], at: usize) -> Option<Self> {
-        let head = get_u16(record, 2);
-        let [first, second, changed, gone] = [0, 4, 8, 12].map(|word| get_u32(record, at + word));
-        let live = match head & 0xfff {
+    fn decode(bytes: &[u8], at: usize) -> Option<Self> {
+        let bits = record::SHARD_BITS.get(bytes);
+        let is_set = |bit: u32| bits >> bit & 1 == 1;
+        if is_set(Self::RESERVED_BIT) {
+            return None;
+        }
+
+        let part = bytes.get(at..at + SHARD_PART_BYTES)?;
+        let marks =
+            Marks::from_words([shard_part::FIRST_MARKS.get(part), shard_part::SECOND_MARKS.get(part)]);
+        let live = match bits & Self::SHARD_MASK {
             0 => None,
-            bits => Some((Shard::from_bits(bits)?, Marks::from_words([first, second]))),
+            shard => Some((Shard::from_bits(shard)?, marks)),
         };
-        let [settles, is_stable, is_repeated, unknown] = [12, 13, 14, 15].map(|bit| head >> bit & 1 == 1);
-        let is_whole = at + SHARD_PART <= record.len() && !unknown;
-        is_whole.then_some(Self { live, changed, gone, settles, is_stable, is_repeated })
+
+        Some(Self {
+            live,
+            changed: shard_part::CHANGED.get(part),
+            gone: shard_part::GONE.get(part),
+            settles: is_set(Self::SETTLES_BIT),
+            is_stable: is_set(Self::STABLE_BIT),
+            is_repeated: is_set(Self::REPEATED_BIT),
+        })
     }
 }
 
@@ -428,35 +511,41 @@ pub struct RecordRef<'a> {
 impl RecordRef<'_> {
     /// Bytes on disk.
     pub fn encoded_len(&self) -> usize {
-        let data = if self.kind.has_data() { self.mask.count_ones() as usize * 4 } else { 0 };
-        RECORD_FIXED + data + self.runs.as_slice().len() * 6 + self.shard.map_or(0, |_| SHARD_PART)
+        let data = if self.kind.has_data() { self.mask.count_ones() as usize * CRC_BYTES } else { 0 };
+        RECORD_FIXED_BYTES
+            + data
+            + self.runs.as_slice().len() * RUN_BYTES
+            + self.shard.map_or(0, |_| SHARD_PART_BYTES)
     }
 
     /// Writes it at `at`; returns its length, 0 when it does not fit.
     pub fn encode(&self, block: &mut [u8], at: usize) -> usize {
         let len = self.encoded_len();
         let Some(to) = block.get_mut(at..at + len) else { return 0 };
-        put_u8(to, 0, self.kind as u8);
-        put_u8(to, 1, self.runs.len);
-        put_u16(to, 2, 0);
-        put_u32(to, 4, self.slot);
-        put_u32(to, 8, self.object.pool.0);
-        put_u64(to, 12, self.object.image.0);
-        put_u64(to, 20, self.object.index);
-        put_u64(to, 28, self.version.epoch.0);
-        put_u64(to, 36, self.version.counter);
-        put_u32(to, 44, self.mask);
-        let mut at = RECORD_FIXED;
+
+        record::KIND.put(to, self.kind as u8);
+        record::RUN_COUNT.put(to, self.runs.len);
+        record::SHARD_BITS.put(to, 0);
+        record::SLOT.put(to, self.slot);
+        record::POOL.put(to, self.object.pool.0);
+        record::IMAGE.put(to, self.object.image.0);
+        record::INDEX.put(to, self.object.index);
+        record::EPOCH.put(to, self.version.epoch.0);
+        record::COUNTER.put(to, self.version.counter);
+        record::MASK.put(to, self.mask);
+
+        let mut at = RECORD_FIXED_BYTES;
         if self.kind.has_data() {
-            for crc in self.crcs.iter().take(self.mask.count_ones() as usize) {
-                put_u32(to, at, *crc);
-                at += 4;
+            for (nth, crc) in self.crcs.iter().take(self.mask.count_ones() as usize).enumerate() {
+                record::CRCS.element(nth).put(to, *crc);
+                at += CRC_BYTES;
             }
         }
         for (start, blocks) in self.runs.as_slice() {
-            put_addr(to, at, *start);
-            put_u8(to, at + 5, *blocks);
-            at += 6;
+            let stored = to.get_mut(at..).unwrap_or_default();
+            run::START.put(stored, Address(*start));
+            run::BLOCKS.put(stored, *blocks);
+            at += RUN_BYTES;
         }
         if let Some(shard) = self.shard {
             shard.encode(to, at);
@@ -468,8 +557,8 @@ impl RecordRef<'_> {
     pub fn each_block(&self, mut f: impl FnMut(usize, u64, u32)) {
         let mut mask = self.mask;
         let mut crcs = self.crcs.iter();
-        for (start, n) in self.runs.as_slice() {
-            for addr in (0..*n).map(|nth| nth_of_run(*start, nth)) {
+        for (start, len) in self.runs.as_slice() {
+            for addr in (0..*len).map(|nth| nth_of_run(*start, nth)) {
                 if mask == 0 {
                     return;
                 }
@@ -497,19 +586,19 @@ impl Record {
 
     /// Reads the record at the start of `bytes`, checking that it makes sense in a slice of `blocks` blocks.
     pub fn decode(bytes: &[u8], blocks: u64) -> Option<(Self, usize)> {
-        if bytes.len() < RECORD_FIXED {
+        if bytes.len() < RECORD_FIXED_BYTES {
             return None;
         }
         let mut record = Self {
-            kind: RecordKind::from_u8(get_u8(bytes, 0))?,
-            slot: get_u32(bytes, 4),
+            kind: RecordKind::from_u8(record::KIND.get(bytes))?,
+            slot: record::SLOT.get(bytes),
             object: ObjectId {
-                pool: PoolId(get_u32(bytes, 8)),
-                image: ImageId(get_u64(bytes, 12)),
-                index: get_u64(bytes, 20),
+                pool: PoolId(record::POOL.get(bytes)),
+                image: ImageId(record::IMAGE.get(bytes)),
+                index: record::INDEX.get(bytes),
             },
-            version: Version { epoch: Epoch(get_u64(bytes, 28)), counter: get_u64(bytes, 36) },
-            mask: get_u32(bytes, 44),
+            version: Version { epoch: Epoch(record::EPOCH.get(bytes)), counter: record::COUNTER.get(bytes) },
+            mask: record::MASK.get(bytes),
             crcs: [0; OBJECT_BLOCKS],
             runs: Runs::default(),
             shard: None,
@@ -517,24 +606,26 @@ impl Record {
         if u64::from(record.slot) / crate::page::SLOTS_PER_PAGE as u64 >= crate::page::PAGES_MAX {
             return None;
         }
-        let mut at = RECORD_FIXED;
+
+        let mut at = RECORD_FIXED_BYTES;
         if record.kind.has_data() {
-            for crc in record.crcs.iter_mut().take(record.mask.count_ones() as usize) {
-                *crc = get_u32(bytes, at);
-                at += 4;
+            for (nth, crc) in record.crcs.iter_mut().take(record.mask.count_ones() as usize).enumerate() {
+                *crc = record::CRCS.element(nth).get(bytes);
+                at += CRC_BYTES;
             }
         }
-        let runs = usize::from(get_u8(bytes, 1));
-        if runs > OBJECT_BLOCKS || at + runs * 6 > bytes.len() {
+        let runs = usize::from(record::RUN_COUNT.get(bytes));
+        if runs > OBJECT_BLOCKS || at + runs * RUN_BYTES > bytes.len() {
             return None;
         }
         for _ in 0..runs {
-            let (start, n) = (get_addr(bytes, at), get_u8(bytes, at + 5));
-            if start == 0 || n == 0 || usize::from(n) > OBJECT_BLOCKS || start + u64::from(n) > blocks {
+            let Address(start) = run::START.in_record(at).get(bytes);
+            let len = run::BLOCKS.in_record(at).get(bytes);
+            if start == 0 || len == 0 || usize::from(len) > OBJECT_BLOCKS || start + u64::from(len) > blocks {
                 return None;
             }
-            record.runs.push(start, n);
-            at += 6;
+            record.runs.push(start, len);
+            at += RUN_BYTES;
         }
         if record.kind == RecordKind::Shard {
             let shard = ShardPart::decode(bytes, at)?;
@@ -543,7 +634,7 @@ impl Record {
             if record.mask & !stored != 0 || shard.gone & stored != 0 || has_whiteouts {
                 return None;
             }
-            (record.shard, at) = (Some(shard), at + SHARD_PART);
+            (record.shard, at) = (Some(shard), at + SHARD_PART_BYTES);
         }
         let want = if record.kind.has_data() { record.mask.count_ones() } else { 0 };
         (record.runs.blocks() == want).then_some((record, at))
@@ -560,7 +651,7 @@ pub struct Records<'a> {
 impl<'a> Records<'a> {
     /// Walks `block`, of a slice of `blocks` blocks.
     pub fn new(block: &'a [u8], header: &CommitHeader, blocks: u64) -> Self {
-        Self { rest: part(block, HEADER, usize::from(header.used)), left: header.records, blocks }
+        Self { rest: bytes_at(block, HEADER, usize::from(header.used)), left: header.records, blocks }
     }
 }
 

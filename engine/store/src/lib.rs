@@ -14,7 +14,6 @@
 
 mod alloc;
 mod anchor;
-mod bytes;
 mod catalog;
 pub mod check;
 mod checkpoint;
@@ -30,6 +29,7 @@ mod groups;
 mod incarnation;
 mod index;
 mod joined;
+mod layout;
 mod lists;
 mod load;
 mod log;

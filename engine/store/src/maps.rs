@@ -4,7 +4,9 @@
 //! appends what is to stay and frees the rest: that closes gaps, and beyond the allowance it drops the maps that nobody has
 //! used since the last sweep. Memory is taken and given back in whole chunks.
 
-use crate::bytes::*;
+use wire::layout::Field;
+
+use crate::layout::bytes_at;
 use crate::packed::{MAP_BYTES_MAX, Map, SLACK_BYTES, Width, pack};
 use crate::seg::Seg;
 
@@ -20,11 +22,15 @@ const GAPS_SHARE: usize = 16;
 /// Chunks swept for one map that is added: some 20 microseconds each.
 const SWEEPS_MAX: usize = 2;
 
-/// Before each map: its page (4 bytes), its length with this header (2), flags (1).
-const HEADER: usize = 8;
-const LENGTH: usize = 4;
-const FLAGS: usize = 6;
+/// The header before each map. The length includes it.
+const HEADER_BYTES: usize = 8;
+const PAGE: Field<u32> = Field::at(0);
+const LENGTH: Field<u16> = Field::at(4);
+const FLAGS: Field<u8> = Field::at(6);
+
+/// The map was used since the last sweep.
 const USED: u8 = 1;
+/// No sweep may drop the map.
 const PINNED: u8 = 2;
 
 #[derive(Default)]
@@ -56,7 +62,7 @@ pub(crate) struct Maps {
 }
 
 fn length_at(bytes: &[u8], at: usize) -> usize {
-    usize::from(get_u16(bytes, at + LENGTH))
+    usize::from(LENGTH.in_record(at).get(bytes))
 }
 
 /// What maps of this many bytes take with their gaps.
@@ -113,13 +119,13 @@ impl Maps {
     #[inline]
     pub(crate) fn get(&self, page: u32) -> Option<Map<'_>> {
         let (chunk, at) = self.place(page)?;
-        Some(Map { bytes: self.chunks.get(chunk)?.bytes.get(at + HEADER..)?, width: self.width })
+        Some(Map { bytes: self.chunks.get(chunk)?.bytes.get(at + HEADER_BYTES..)?, width: self.width })
     }
 
     #[inline]
     fn flags(&mut self, page: u32) -> Option<&mut u8> {
         let (chunk, at) = self.place(page)?;
-        self.chunks.get_mut(chunk)?.bytes.get_mut(at + FLAGS)
+        self.chunks.get_mut(chunk)?.bytes.get_mut(at + FLAGS.range().start)
     }
 
     /// Notes that a map is in use; false when it is not in memory.
@@ -137,7 +143,7 @@ impl Maps {
 
     /// Packs a page into `scratch`; returns what that takes in a chunk.
     fn pack(&mut self, bytes: &[u8]) -> usize {
-        (HEADER + pack(bytes, self.width, &mut self.scratch)).next_multiple_of(UNIT)
+        (HEADER_BYTES + pack(bytes, self.width, &mut self.scratch)).next_multiple_of(UNIT)
     }
 
     /// Counts a page that an opening has found, and keeps its map if there is room.
@@ -167,7 +173,7 @@ impl Maps {
         {
             let before = length_at(&chunk.bytes, at);
             self.all -= before;
-            flags |= get_u8(&chunk.bytes, at + FLAGS);
+            flags |= FLAGS.in_record(at).get(&chunk.bytes);
             if before == len {
                 return put_map(&mut chunk.bytes, at, page, len, flags, self.scratch.as_slice());
             }
@@ -242,8 +248,8 @@ impl Maps {
         (self.live, self.gaps) = (self.live - old.live, self.gaps - (old.end - old.live));
         let mut at = 0;
         while at < old.end {
-            let (page, len) = (get_u32(&old.bytes, at), length_at(&old.bytes, at));
-            let flags = get_u8(&old.bytes, at + FLAGS);
+            let (page, len) = (PAGE.in_record(at).get(&old.bytes), length_at(&old.bytes, at));
+            let flags = FLAGS.in_record(at).get(&old.bytes);
             if self.place(page) == Some((number, at)) {
                 self.set_place(page, 0);
                 if flags != 0 || !drops {
@@ -256,7 +262,7 @@ impl Maps {
                             page,
                             len,
                             flags,
-                            part(&old.bytes, at + HEADER, len - HEADER),
+                            bytes_at(&old.bytes, at + HEADER_BYTES, len - HEADER_BYTES),
                         );
                     }
                 }
@@ -270,11 +276,11 @@ impl Maps {
 
 /// Writes a header, and as much of `map` as makes `len` bytes.
 fn put_map(bytes: &mut [u8], at: usize, page: u32, len: usize, flags: u8, map: &[u8]) {
-    put_u32(bytes, at, page);
-    put_u16(bytes, at + LENGTH, len as u16);
-    put_u8(bytes, at + FLAGS, flags);
-    let map = map.get(..len - HEADER).unwrap_or(map);
-    if let Some(to) = bytes.get_mut(at + HEADER..at + HEADER + map.len()) {
+    PAGE.in_record(at).put(bytes, page);
+    LENGTH.in_record(at).put(bytes, len as u16);
+    FLAGS.in_record(at).put(bytes, flags);
+    let map = map.get(..len - HEADER_BYTES).unwrap_or(map);
+    if let Some(to) = bytes.get_mut(at + HEADER_BYTES..at + HEADER_BYTES + map.len()) {
         to.copy_from_slice(map);
     }
 }

@@ -13,17 +13,28 @@
 
 use wire::OBJECT_BLOCKS;
 use wire::layers::blocks;
+use wire::layout::{Field, Fixed};
 
-use crate::bytes::*;
+use crate::layout::Address;
 use crate::page::{BlockRef, SLOTS_PER_PAGE, Slot, SlotMut, nth_of_run};
 
-const STARTS_BYTES: usize = 2 * SLOTS_PER_PAGE;
-const MASKS_BYTES: usize = 8;
+/// Where each record of a map begins.
+const STARTS: Field<u16> = Field::at(0);
+const STARTS_BYTES: usize = STARTS.element(SLOTS_PER_PAGE - 1).end();
+
+/// The fields of a record.
+const WRITTEN: Field<u32> = Field::at(0);
+const FIRSTS: Field<u32> = Field::at(4);
+const CRCS: Field<u32> = Field::at(MASKS_BYTES);
+const MASKS_BYTES: usize = FIRSTS.end();
+const CRC_BYTES: usize = u32::BYTES;
+
 /// Addresses are read eight bytes at a time, so that many follow the last record.
 pub(crate) const SLACK_BYTES: usize = 8;
 /// The longest map, with the slack that packing it needs.
-pub(crate) const MAP_BYTES_MAX: usize =
-    STARTS_BYTES + SLOTS_PER_PAGE * (MASKS_BYTES + OBJECT_BLOCKS * (4 + 5)) + SLACK_BYTES;
+pub(crate) const MAP_BYTES_MAX: usize = STARTS_BYTES
+    + SLOTS_PER_PAGE * (MASKS_BYTES + OBJECT_BLOCKS * (CRC_BYTES + Address::BYTES))
+    + SLACK_BYTES;
 
 /// Bits of an address.
 #[derive(Clone, Copy)]
@@ -32,7 +43,7 @@ pub(crate) struct Width(usize);
 impl Width {
     /// For a slice of this many blocks.
     pub(crate) fn of(blocks: u64) -> Self {
-        Self((u64::BITS - blocks.leading_zeros()).min(40) as usize)
+        Self((u64::BITS - blocks.leading_zeros()).min(Address::BYTES as u32 * u8::BITS) as usize)
     }
 }
 
@@ -49,21 +60,21 @@ pub(crate) fn pack(page: &[u8], width: Width, out: &mut [u8; MAP_BYTES_MAX]) -> 
                 written |= 1 << block;
                 firsts |= u32::from(addr != next) << block;
                 next = nth_of_run(addr, 1);
-                put_u32(out, end, crc);
-                end += 4;
+                Field::at(end).put(out, crc);
+                end += CRC_BYTES;
             }
         }
         let (mut bits, mut held) = (0u64, 0);
         for block in blocks(firsts) {
             bits |= (record.block(block).addr & !(u64::MAX << width.0)) << held;
             held += width.0;
-            put_u64(out, end, bits);
+            Field::at(end).put(out, bits);
             (end, bits, held) = (end + held / 8, bits >> (held & !7), held % 8);
         }
         end += usize::from(held > 0);
-        put_u16(out, 2 * i, begin as u16);
-        put_u32(out, begin, written);
-        put_u32(out, begin + 4, firsts);
+        STARTS.element(i).put(out, begin as u16);
+        WRITTEN.in_record(begin).put(out, written);
+        FIRSTS.in_record(begin).put(out, firsts);
     }
     end
 }
@@ -80,15 +91,15 @@ impl<'a> Map<'a> {
     /// Record `i`.
     #[inline]
     pub(crate) fn record(self, i: usize) -> Record<'a> {
-        let bytes = self.bytes.get(usize::from(get_u16(self.bytes, 2 * i))..).unwrap_or_default();
-        Record { bytes, width: self.width, written: get_u32(bytes, 0), firsts: get_u32(bytes, 4) }
+        let bytes = self.bytes.get(usize::from(STARTS.element(i).get(self.bytes))..).unwrap_or_default();
+        Record { bytes, width: self.width, written: WRITTEN.get(bytes), firsts: FIRSTS.get(bytes) }
     }
 
     /// Begins to bring a record into the processor's caches, as far as this block needs it.
     #[inline]
     pub(crate) fn prefetch(self, i: usize, block: usize) {
-        let begin = usize::from(get_u16(self.bytes, 2 * i));
-        for at in [0, MASKS_BYTES + 4 * block, MASKS_BYTES + 4 * OBJECT_BLOCKS] {
+        let begin = usize::from(STARTS.element(i).get(self.bytes));
+        for at in [0, MASKS_BYTES + CRC_BYTES * block, MASKS_BYTES + CRC_BYTES * OBJECT_BLOCKS] {
             self.bytes.get(begin + at).map(reactor::prefetch);
         }
     }
@@ -149,13 +160,13 @@ impl Record<'_> {
     #[inline]
     fn start(&self, run: usize, count: u32) -> u64 {
         let bit = run * self.width.0;
-        get_u64(self.bytes, MASKS_BYTES + 4 * count as usize + bit / 8) >> (bit % 8)
-            & !(u64::MAX << self.width.0)
+        let word: u64 = Field::at(MASKS_BYTES + CRC_BYTES * count as usize + bit / 8).get(self.bytes);
+        word >> (bit % 8) & !(u64::MAX << self.width.0)
     }
 
     #[inline]
     fn crc(&self, nth: usize) -> u32 {
-        get_u32(self.bytes, MASKS_BYTES + 4 * nth)
+        CRCS.element(nth).get(self.bytes)
     }
 }
 

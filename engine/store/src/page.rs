@@ -37,10 +37,11 @@
 //!
 //! Fixed slots keep a record's place for its life, so that the index in memory is a number per object.
 
-use crate::bytes::*;
+use crate::layout::{Address, bytes_at, checksum_after};
 use crate::types::Presence;
+use wire::layout::Field;
 use wire::shard::{Marks, Shard};
-use wire::{BLOCK_BYTES, Epoch, ImageId, OBJECT_BLOCKS, ObjectId, PoolId, SliceId, Version, block_crc};
+use wire::{BLOCK_BYTES, Epoch, ImageId, OBJECT_BLOCKS, ObjectId, PoolId, SliceId, Version};
 
 /// The address of a block that is written, reads as zeroes and takes no space. Block 1 is a superblock, so no data has it.
 pub const WHITEOUT: u64 = 1;
@@ -53,13 +54,48 @@ pub const PAGES_MAX: u64 = (NODE_ENTRIES * NODE_ENTRIES * NODE_ENTRIES) as u64;
 const PAGE_MAGIC: u32 = u32::from_le_bytes(*b"DRYO");
 const NODE_MAGIC: u32 = u32::from_le_bytes(*b"DRYN");
 const PARITY_MAGIC: u32 = u32::from_le_bytes(*b"DRYP");
-pub(crate) const HEADER: usize = 64;
-pub(crate) const RECORD: usize = 336;
-pub(crate) const ENTRY: usize = 12;
-const ADDRS: usize = 48;
-const CRCS: usize = 208;
-const _: () = assert!(HEADER + SLOTS_PER_PAGE * RECORD == BLOCK_BYTES);
-const _: () = assert!(HEADER + NODE_ENTRIES * ENTRY == BLOCK_BYTES);
+pub(crate) const HEADER_BYTES: usize = 64;
+pub(crate) const RECORD_BYTES: usize = 336;
+pub(crate) const ENTRY_BYTES: usize = 12;
+const _: () = assert!(HEADER_BYTES + SLOTS_PER_PAGE * RECORD_BYTES == BLOCK_BYTES);
+const _: () = assert!(HEADER_BYTES + NODE_ENTRIES * ENTRY_BYTES == BLOCK_BYTES);
+
+/// The fields of the header of a page, a node or a block of parity.
+mod header {
+    use super::Field;
+
+    pub(super) const MAGIC: Field<u32> = Field::at(0);
+    pub(super) const CRC: Field<u32> = Field::at(4);
+    pub(super) const SLICE: Field<u64> = Field::at(8);
+    pub(super) const NUMBER: Field<u64> = Field::at(16);
+    pub(super) const CHECKPOINT: Field<u64> = Field::at(24);
+    pub(super) const LEVEL: Field<u8> = Field::at(32);
+}
+
+/// The fields of an object's record.
+mod record {
+    use super::{Address, Field};
+
+    pub(super) const POOL: Field<u32> = Field::at(0);
+    pub(super) const IMAGE: Field<u64> = Field::at(4);
+    pub(super) const INDEX: Field<u64> = Field::at(12);
+    pub(super) const EPOCH: Field<u64> = Field::at(20);
+    pub(super) const COUNTER: Field<u64> = Field::at(28);
+    pub(super) const STATE: Field<u8> = Field::at(36);
+    pub(super) const SHARD_BITS: Field<u16> = Field::at(37);
+    pub(super) const FIRST_MARKS: Field<u32> = Field::at(40);
+    pub(super) const SECOND_MARKS: Field<u32> = Field::at(44);
+    pub(super) const ADDRESSES: Field<Address> = Field::at(48);
+    pub(super) const CRCS: Field<u32> = Field::at(208);
+}
+
+/// The fields of a node's entry.
+mod entry {
+    use super::Field;
+
+    pub(super) const BLOCK: Field<u64> = Field::at(0);
+    pub(super) const CRC: Field<u32> = Field::at(8);
+}
 
 /// The address of a block of the run that begins at `start`.
 #[inline]
@@ -140,25 +176,25 @@ pub struct Damaged;
 /// The block's own checksum, after comparing it and what the block says of itself.
 fn check(block: &[u8], magic: u32, slice: SliceId, number: u64, level: u8) -> Result<u32, Damaged> {
     if block.len() != BLOCK_BYTES
-        || get_u32(block, 0) != magic
-        || get_u64(block, 8) != slice.0
-        || get_u64(block, 16) != number
-        || get_u8(block, 32) != level
+        || header::MAGIC.get(block) != magic
+        || header::SLICE.get(block) != slice.0
+        || header::NUMBER.get(block) != number
+        || header::LEVEL.get(block) != level
     {
         return Err(Damaged);
     }
-    let crc = block_crc(part(block, 8, BLOCK_BYTES - 8));
-    if crc != get_u32(block, 4) { Err(Damaged) } else { Ok(crc) }
+    let crc = checksum_after(header::CRC, block);
+    if crc != header::CRC.get(block) { Err(Damaged) } else { Ok(crc) }
 }
 
 fn seal(block: &mut [u8], magic: u32, slice: SliceId, number: u64, level: u8, checkpoint: u64) -> u32 {
-    put_u32(block, 0, magic);
-    put_u64(block, 8, slice.0);
-    put_u64(block, 16, number);
-    put_u64(block, 24, checkpoint);
-    put_u8(block, 32, level);
-    let crc = block_crc(part(block, 8, BLOCK_BYTES - 8));
-    put_u32(block, 4, crc);
+    header::MAGIC.put(block, magic);
+    header::SLICE.put(block, slice.0);
+    header::NUMBER.put(block, number);
+    header::CHECKPOINT.put(block, checkpoint);
+    header::LEVEL.put(block, level);
+    let crc = checksum_after(header::CRC, block);
+    header::CRC.put(block, crc);
     crc
 }
 
@@ -179,28 +215,28 @@ pub struct Slot<'a>(&'a [u8]);
 impl<'a> Slot<'a> {
     /// Record `i` of a page.
     pub fn of(page: &'a [u8], i: usize) -> Self {
-        Self(part(page, HEADER + i * RECORD, RECORD))
+        Self(bytes_at(page, HEADER_BYTES + i * RECORD_BYTES, RECORD_BYTES))
     }
     /// Whose it is.
     pub fn object(&self) -> ObjectId {
         ObjectId {
-            pool: PoolId(get_u32(self.0, 0)),
-            image: ImageId(get_u64(self.0, 4)),
-            index: get_u64(self.0, 12),
+            pool: PoolId(record::POOL.get(self.0)),
+            image: ImageId(record::IMAGE.get(self.0)),
+            index: record::INDEX.get(self.0),
         }
     }
     /// Its version.
     pub fn version(&self) -> Version {
-        Version { epoch: Epoch(get_u64(self.0, 20)), counter: get_u64(self.0, 28) }
+        Version { epoch: Epoch(record::EPOCH.get(self.0)), counter: record::COUNTER.get(self.0) }
     }
     /// Its state; `None` when the byte means nothing.
     pub fn state(&self) -> Option<SlotState> {
-        SlotState::from_u8(get_u8(self.0, 36))
+        SlotState::from_u8(record::STATE.get(self.0))
     }
     /// Which shard it is and the whole object's marks, if it is a live shard.
     pub fn shard(&self) -> Result<Option<(Shard, Marks)>, Damaged> {
-        let marks = Marks::from_words([get_u32(self.0, 40), get_u32(self.0, 44)]);
-        match get_u16(self.0, 37) {
+        let marks = Marks::from_words([record::FIRST_MARKS.get(self.0), record::SECOND_MARKS.get(self.0)]);
+        match record::SHARD_BITS.get(self.0) {
             0 => Ok(None),
             _ if self.state() != Some(SlotState::Live) => Err(Damaged),
             bits => Shard::from_bits(bits).map(|shard| Some((shard, marks))).ok_or(Damaged),
@@ -211,7 +247,10 @@ impl<'a> Slot<'a> {
         if i >= OBJECT_BLOCKS {
             return BlockRef::default();
         }
-        BlockRef { addr: get_addr(self.0, ADDRS + i * 5), crc: get_u32(self.0, CRCS + i * 4) }
+        BlockRef {
+            addr: record::ADDRESSES.element(i).get(self.0).0,
+            crc: record::CRCS.element(i).get(self.0),
+        }
     }
 }
 
@@ -221,7 +260,10 @@ pub struct SlotMut<'a>(&'a mut [u8]);
 impl<'a> SlotMut<'a> {
     /// Record `i` of a page.
     pub fn of(page: &'a mut [u8], i: usize) -> Self {
-        Self(page.get_mut(HEADER + i * RECORD..HEADER + (i + 1) * RECORD).unwrap_or(&mut []))
+        Self(
+            page.get_mut(HEADER_BYTES + i * RECORD_BYTES..HEADER_BYTES + (i + 1) * RECORD_BYTES)
+                .unwrap_or(&mut []),
+        )
     }
     /// As `Slot::block`.
     pub fn block(&self, i: usize) -> BlockRef {
@@ -230,30 +272,30 @@ impl<'a> SlotMut<'a> {
     /// Sets a block; address 0 makes it unwritten.
     pub fn set_block(&mut self, i: usize, to: BlockRef) {
         if i < OBJECT_BLOCKS {
-            put_addr(self.0, ADDRS + i * 5, to.addr);
-            put_u32(self.0, CRCS + i * 4, to.crc);
+            record::ADDRESSES.element(i).put(self.0, Address(to.addr));
+            record::CRCS.element(i).put(self.0, to.crc);
         }
     }
     /// Sets what is not a block.
     pub fn set_head(&mut self, object: ObjectId, version: Version, state: SlotState) {
-        put_u32(self.0, 0, object.pool.0);
-        put_u64(self.0, 4, object.image.0);
-        put_u64(self.0, 12, object.index);
-        put_u64(self.0, 20, version.epoch.0);
-        put_u64(self.0, 28, version.counter);
-        put_u8(self.0, 36, state as u8);
+        record::POOL.put(self.0, object.pool.0);
+        record::IMAGE.put(self.0, object.image.0);
+        record::INDEX.put(self.0, object.index);
+        record::EPOCH.put(self.0, version.epoch.0);
+        record::COUNTER.put(self.0, version.counter);
+        record::STATE.put(self.0, state as u8);
     }
     /// Makes it a shard.
     pub fn set_shard(&mut self, shard: Shard, marks: Marks) {
         let [first, second] = marks.to_words();
-        put_u16(self.0, 37, shard.to_bits());
-        put_u32(self.0, 40, first);
-        put_u32(self.0, 44, second);
+        record::SHARD_BITS.put(self.0, shard.to_bits());
+        record::FIRST_MARKS.put(self.0, first);
+        record::SECOND_MARKS.put(self.0, second);
     }
     /// Sets all but its blocks, or makes it free.
     pub(crate) fn set_state(&mut self, object: Option<ObjectId>, state: Paged) {
         let Some((object, version)) = object.zip(state.presence.version()) else { return self.clear() };
-        self.0.get_mut(..ADDRS).unwrap_or_default().fill(0);
+        self.0.get_mut(..record::SECOND_MARKS.end()).unwrap_or_default().fill(0);
         self.set_head(object, version, SlotState::of(state.presence));
         if let Some((shard, marks)) = state.shard {
             self.set_shard(shard, marks);
@@ -294,18 +336,18 @@ pub fn seal_node(block: &mut [u8], slice: SliceId, level: u8, number: u64, check
 
 /// Entry `i` of a node.
 pub fn node_entry(block: &[u8], i: usize) -> BlockRef {
-    let at = HEADER + i * ENTRY;
-    BlockRef { addr: get_u64(block, at), crc: get_u32(block, at + 8) }
+    let at = HEADER_BYTES + i * ENTRY_BYTES;
+    BlockRef { addr: entry::BLOCK.in_record(at).get(block), crc: entry::CRC.in_record(at).get(block) }
 }
 
 /// Sets entry `i` of a node.
 pub fn set_node_entry(block: &mut [u8], i: usize, to: BlockRef) {
-    put_entry(block, HEADER + i * ENTRY, to);
+    put_entry(block, HEADER_BYTES + i * ENTRY_BYTES, to);
 }
 
 pub(crate) fn put_entry(bytes: &mut [u8], at: usize, to: BlockRef) {
-    put_u64(bytes, at, to.addr);
-    put_u32(bytes, at + 8, to.crc);
+    entry::BLOCK.in_record(at).put(bytes, to.addr);
+    entry::CRC.in_record(at).put(bytes, to.crc);
 }
 
 /// Checks a block of parity. Its digest stands in the place of a number.

@@ -10,11 +10,11 @@
 use wire::{BLOCK_BYTES, SliceId, block_crc};
 
 use crate::index::mix;
-use crate::page::{self, ENTRY, HEADER, RECORD};
+use crate::page::{self, ENTRY_BYTES, HEADER_BYTES, RECORD_BYTES};
 
 /// The levels of the index: pages (`None`), and the nodes above them.
 pub(crate) const LEVELS: [Option<u8>; 4] = [None, Some(0), Some(1), Some(2)];
-const BODY: usize = BLOCK_BYTES - HEADER;
+const BODY_BYTES: usize = BLOCK_BYTES - HEADER_BYTES;
 
 /// The place of a level in `LEVELS`.
 pub(crate) fn height_of(level: Option<u8>) -> usize {
@@ -34,7 +34,7 @@ pub struct ParityRef {
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Parity {
     level: Option<u8>,
-    body: Box<[u8; BODY]>,
+    body: Box<[u8; BODY_BYTES]>,
     pub(crate) digest: u64,
 }
 
@@ -46,7 +46,7 @@ fn xor(into: &mut [u8], bytes: &[u8]) {
 
 impl Parity {
     pub(crate) fn new(level: Option<u8>) -> Self {
-        Self { level, body: Box::new([0; BODY]), digest: 0 }
+        Self { level, body: Box::new([0; BODY_BYTES]), digest: 0 }
     }
 
     /// Adds a record, or takes it out again. Records are numbered through their whole level. One of zeroes changes nothing.
@@ -56,16 +56,16 @@ impl Parity {
             return;
         }
 
-        let at = number as usize * record.len() % BODY;
+        let at = number as usize * record.len() % BODY_BYTES;
         xor(self.body.get_mut(at..).unwrap_or_default(), record);
         self.digest ^= mix(u64::from(number) << u32::BITS | u64::from(block_crc(record)));
     }
 
     /// The same for all records of a page or node.
     pub(crate) fn toggle_block(&mut self, number: u32, block: &[u8]) {
-        let record_bytes = if self.level.is_some() { ENTRY } else { RECORD };
-        let first = number * (BODY / record_bytes) as u32;
-        let body = block.get(HEADER..).unwrap_or_default();
+        let record_bytes = if self.level.is_some() { ENTRY_BYTES } else { RECORD_BYTES };
+        let first = number * (BODY_BYTES / record_bytes) as u32;
+        let body = block.get(HEADER_BYTES..).unwrap_or_default();
 
         for (number, record) in (first..).zip(body.chunks(record_bytes)) {
             self.toggle(number, record);
@@ -74,7 +74,7 @@ impl Parity {
 
     pub(crate) fn encode_into(&self, block: &mut [u8], slice: SliceId, checkpoint: u64) {
         block.fill(0);
-        xor(block.get_mut(HEADER..).unwrap_or_default(), self.body.as_slice());
+        xor(block.get_mut(HEADER_BYTES..).unwrap_or_default(), self.body.as_slice());
         page::seal_parity(block, slice, height_of(self.level) as u8, self.digest, checkpoint);
     }
 
@@ -88,7 +88,7 @@ impl Parity {
     /// Block `number` of the level, with a blank header, from the parity of all `others`. `None` if it fails the digest.
     pub(crate) fn restore(&self, number: u32, others: &Self) -> Option<Vec<u8>> {
         let mut block = vec![0; BLOCK_BYTES];
-        let body = block.get_mut(HEADER..)?;
+        let body = block.get_mut(HEADER_BYTES..)?;
         xor(body, self.body.as_slice());
         xor(body, others.body.as_slice());
 
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     fn block(fill: u8) -> Vec<u8> {
-        [vec![0; HEADER], vec![fill; BODY]].concat()
+        [vec![0; HEADER_BYTES], vec![fill; BODY_BYTES]].concat()
     }
 
     #[test]

@@ -29,12 +29,13 @@
 //! | 56 | | zero |
 
 use thiserror::Error;
+use wire::layout::Field;
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, SliceId};
 
-use crate::bytes::*;
+use crate::layout::bytes_at;
 use crate::superblock::{
     DiskPlan, DiskSuper, FEATURE_PAIR, FIRST_SLICE_BYTES, PrepareError, SLICE_ALIGN_BYTES, SliceSuper,
-    SuperError, check_common, seal_common,
+    SuperError, check_common, common, seal_common,
 };
 use crate::types::SLICE_BYTES_MIN;
 
@@ -55,11 +56,51 @@ const WRITES_SHARE: u64 = 8;
 /// Pages take this many thousandths of a disk that is full of whole objects.
 const PAGES_PER_THOUSAND: u64 = 3;
 
-const TABLE: usize = 96;
-const ENTRY: usize = 32;
+const SHARES_START: usize = 96;
+const SHARE_ENTRY_BYTES: usize = share::LEN.end();
 /// Where a disk's superblock has its `Fast`.
-pub(crate) const FAST: usize = 3424;
-const _: () = assert!(FAST + 34 + PATH_BYTES_MAX <= BLOCK_BYTES && TABLE + SHARES_MAX * ENTRY <= BLOCK_BYTES);
+pub(crate) const FAST_START: usize = fast::SSD.range().start;
+const PATH_START: usize = fast::PATH_BYTES.end();
+const _: () = assert!(PATH_START + PATH_BYTES_MAX <= BLOCK_BYTES);
+const _: () = assert!(SHARES_START + SHARES_MAX * SHARE_ENTRY_BYTES <= BLOCK_BYTES);
+
+/// The fields of a disk's superblock that name its SSD. The path follows them.
+mod fast {
+    use super::Field;
+
+    pub(super) const SSD: Field<u128> = Field::at(3424);
+    pub(super) const SHARE_OFFSET: Field<u64> = Field::at(3440);
+    pub(super) const SHARE_LEN: Field<u64> = Field::at(3448);
+    pub(super) const PATH_BYTES: Field<u16> = Field::at(3456);
+}
+
+/// The fields of an SSD's table.
+mod table {
+    use super::Field;
+
+    pub(super) const CLUSTER: Field<u128> = Field::at(32);
+    pub(super) const SSD: Field<u128> = Field::at(48);
+    pub(super) const NUMBER: Field<u64> = Field::at(64);
+    pub(super) const SHARE_COUNT: Field<u32> = Field::at(72);
+}
+
+/// The fields of a share in the table.
+mod share {
+    use super::Field;
+
+    pub(super) const DISK: Field<u128> = Field::at(0);
+    pub(super) const OFFSET: Field<u64> = Field::at(16);
+    pub(super) const LEN: Field<u64> = Field::at(24);
+}
+
+/// The fields of a count.
+mod count {
+    use super::Field;
+
+    pub(super) const SLICE: Field<u64> = Field::at(32);
+    pub(super) const WRITE_BACKS: Field<u64> = Field::at(40);
+    pub(super) const COMMIT: Field<u64> = Field::at(48);
+}
 
 /// Bytes of the share that a disk needs. In a coded pool with N `data_shards` a disk holds N times as many objects.
 pub fn share_bytes(disk_bytes: u64, slices: usize, data_shards: u8) -> u64 {
@@ -100,24 +141,27 @@ pub struct Fast {
 
 impl Fast {
     pub(crate) fn encode_into(&self, block: &mut [u8]) {
-        put_u128(block, FAST, self.ssd.0);
-        put_u64(block, FAST + 16, self.share.offset);
-        put_u64(block, FAST + 24, self.share.len);
+        fast::SSD.put(block, self.ssd.0);
+        fast::SHARE_OFFSET.put(block, self.share.offset);
+        fast::SHARE_LEN.put(block, self.share.len);
         let path = Some(self.path.as_bytes()).filter(|path| path.len() <= PATH_BYTES_MAX).unwrap_or_default();
-        put_u16(block, FAST + 32, path.len() as u16);
-        block.get_mut(FAST + 34..FAST + 34 + path.len()).into_iter().for_each(|to| to.copy_from_slice(path));
+        fast::PATH_BYTES.put(block, path.len() as u16);
+        block
+            .get_mut(PATH_START..PATH_START + path.len())
+            .into_iter()
+            .for_each(|to| to.copy_from_slice(path));
     }
 
     pub(crate) fn decode(block: &[u8], disk: DiskUuid, slices: usize) -> Result<Self, SuperError> {
-        let share = Share { disk, offset: get_u64(block, FAST + 16), len: get_u64(block, FAST + 24) };
-        let (path, slices) = (usize::from(get_u16(block, FAST + 32)), slices.max(1) as u64);
+        let share = Share { disk, offset: fast::SHARE_OFFSET.get(block), len: fast::SHARE_LEN.get(block) };
+        let (path, slices) = (usize::from(fast::PATH_BYTES.get(block)), slices.max(1) as u64);
         let divides = share.len.is_multiple_of(slices * SLICE_ALIGN_BYTES);
         if share.end().is_none() || !divides || share.len / slices < SLICE_BYTES_MIN || path > PATH_BYTES_MAX
         {
             return Err(SuperError::Invalid);
         }
-        let path = std::str::from_utf8(part(block, FAST + 34, path)).unwrap_or_default().to_owned();
-        Ok(Self { ssd: DiskUuid(get_u128(block, FAST)), share, path })
+        let path = std::str::from_utf8(bytes_at(block, PATH_START, path)).unwrap_or_default().to_owned();
+        Ok(Self { ssd: DiskUuid(fast::SSD.get(block)), share, path })
     }
 }
 
@@ -145,15 +189,17 @@ impl SsdSuper {
     /// The 4096 bytes of either copy. They lie where those of a disk's superblock do.
     pub fn encode(&self) -> Vec<u8> {
         let mut block = vec![0; BLOCK_BYTES];
-        put_u64(&mut block, 24, FEATURE_PAIR);
-        put_u128(&mut block, 32, self.cluster.0);
-        put_u128(&mut block, 48, self.ssd.0);
-        put_u64(&mut block, 64, self.number);
-        put_u32(&mut block, 72, self.shares.len().min(SHARES_MAX) as u32);
-        for (at, share) in (TABLE..).step_by(ENTRY).zip(self.shares.iter().take(SHARES_MAX)) {
-            put_u128(&mut block, at, share.disk.0);
-            put_u64(&mut block, at + 16, share.offset);
-            put_u64(&mut block, at + 24, share.len);
+        common::REQUIRED_FEATURES.put(&mut block, FEATURE_PAIR);
+        table::CLUSTER.put(&mut block, self.cluster.0);
+        table::SSD.put(&mut block, self.ssd.0);
+        table::NUMBER.put(&mut block, self.number);
+        table::SHARE_COUNT.put(&mut block, self.shares.len().min(SHARES_MAX) as u32);
+        for (at, share) in
+            (SHARES_START..).step_by(SHARE_ENTRY_BYTES).zip(self.shares.iter().take(SHARES_MAX))
+        {
+            share::DISK.in_record(at).put(&mut block, share.disk.0);
+            share::OFFSET.in_record(at).put(&mut block, share.offset);
+            share::LEN.in_record(at).put(&mut block, share.len);
         }
         seal_common(&mut block, SSD_MAGIC);
         block
@@ -162,21 +208,22 @@ impl SsdSuper {
     /// Reads one copy.
     pub fn decode(block: &[u8], ssd_bytes: u64) -> Result<Self, SuperError> {
         check_common(block, SSD_MAGIC)?;
-        let count = get_u32(block, 72) as usize;
+        let count = table::SHARE_COUNT.get(block) as usize;
         let share = |at: usize| Share {
-            disk: DiskUuid(get_u128(block, at)),
-            offset: get_u64(block, at + 16),
-            len: get_u64(block, at + 24),
+            disk: DiskUuid(share::DISK.in_record(at).get(block)),
+            offset: share::OFFSET.in_record(at).get(block),
+            len: share::LEN.in_record(at).get(block),
         };
-        let shares: Vec<Share> = (TABLE..).step_by(ENTRY).take(count.min(SHARES_MAX)).map(share).collect();
+        let shares: Vec<Share> =
+            (SHARES_START..).step_by(SHARE_ENTRY_BYTES).take(count.min(SHARES_MAX)).map(share).collect();
         let end = shares.iter().try_fold(0, |end, share| share.end().filter(|_| share.offset >= end));
         match end.filter(|_| count <= SHARES_MAX) {
             None => Err(SuperError::Invalid),
             Some(end) if end > ssd_bytes => Err(SuperError::Truncated),
             Some(_) => Ok(Self {
-                cluster: ClusterId(get_u128(block, 32)),
-                ssd: DiskUuid(get_u128(block, 48)),
-                number: get_u64(block, 64),
+                cluster: ClusterId(table::CLUSTER.get(block)),
+                ssd: DiskUuid(table::SSD.get(block)),
+                number: table::NUMBER.get(block),
                 ssd_bytes,
                 shares,
             }),
@@ -291,18 +338,18 @@ impl Count {
     /// Writes the block.
     pub fn encode_into(&self, slice: SliceId, block: &mut [u8]) {
         block.fill(0);
-        put_u64(block, 24, FEATURE_PAIR);
-        put_u64(block, 32, slice.0);
-        put_u64(block, 40, self.write_backs);
-        put_u64(block, 48, self.commit);
+        common::REQUIRED_FEATURES.put(block, FEATURE_PAIR);
+        count::SLICE.put(block, slice.0);
+        count::WRITE_BACKS.put(block, self.write_backs);
+        count::COMMIT.put(block, self.commit);
         seal_common(block, COUNT_MAGIC);
     }
 
     /// Reads one copy, if it is whole and of this slice.
     pub fn decode(block: &[u8], slice: SliceId) -> Option<Self> {
         check_common(block, COUNT_MAGIC).ok()?;
-        let found = Self { write_backs: get_u64(block, 40), commit: get_u64(block, 48) };
-        (get_u64(block, 32) == slice.0 && found.write_backs < u64::MAX / 2).then_some(found)
+        let found = Self { write_backs: count::WRITE_BACKS.get(block), commit: count::COMMIT.get(block) };
+        (count::SLICE.get(block) == slice.0 && found.write_backs < u64::MAX / 2).then_some(found)
     }
 
     /// The count of a back with these copies. Where one is damaged it may have been the newer one, by one write-back.

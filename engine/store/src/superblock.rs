@@ -58,14 +58,15 @@
 //! | 256 | | zero |
 
 use crate::anchor::Anchor;
-use crate::bytes::*;
+use crate::layout::{bytes_at, checksum_after};
 use crate::parity::{LEVELS, ParityRef, height_of};
 use crate::ssd::{self, Fast, SHARES_MAX};
 use crate::types::{Front, SLICE_BYTES_MIN, SliceGeometry};
 use reactor::DiskIndex;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use thiserror::Error;
-use wire::{BLOCK_BYTES, ClusterId, DiskUuid, GroupId, NodeId, Revision, SliceId, block_crc};
+use wire::layout::Field;
+use wire::{BLOCK_BYTES, ClusterId, DiskUuid, GroupId, NodeId, Revision, SliceId};
 
 /// First bytes of a disk.
 pub const DISK_MAGIC: u64 = u64::from_le_bytes(*b"DRYSDISK");
@@ -101,12 +102,88 @@ pub const SLICE_ALIGN_BYTES: u64 = 1 << 20;
 /// Most voters of a metadata group that a disk remembers: as many as there may be.
 pub const VOTERS_MAX: usize = 7;
 
-const TABLE: usize = 96;
-const ENTRY: usize = 24;
-const GROUP: usize = TABLE + SLICES_MAX * ENTRY;
-const VOTERS: usize = GROUP + 32;
-const VOTER: usize = 32;
-const _: () = assert!(VOTERS + VOTERS_MAX * VOTER <= ssd::FAST);
+/// Where the two tables in a disk's superblock begin, and the sizes of their entries.
+const SLICES_START: usize = 96;
+const SLICE_ENTRY_BYTES: usize = slice_entry::LEN.end();
+const VOTERS_START: usize = disk::VOTER_COUNT.end();
+const VOTER_BYTES: usize = 32;
+const _: () = assert!(SLICES_START + SLICES_MAX * SLICE_ENTRY_BYTES == disk::GROUP.range().start);
+const _: () = assert!(VOTERS_START + VOTERS_MAX * VOTER_BYTES <= ssd::FAST_START);
+
+/// The fields that every kind of superblock begins with.
+pub(crate) mod common {
+    use super::Field;
+
+    pub(crate) const MAGIC: Field<u64> = Field::at(0);
+    pub(crate) const CRC: Field<u32> = Field::at(8);
+    pub(crate) const FORMAT_NUMBER: Field<u32> = Field::at(12);
+    pub(crate) const REQUIRED_FEATURES: Field<u64> = Field::at(24);
+}
+
+/// The fields of a disk's superblock.
+mod disk {
+    use super::Field;
+
+    pub(super) const CLUSTER: Field<u128> = Field::at(32);
+    pub(super) const DISK: Field<u128> = Field::at(48);
+    pub(super) const NODE: Field<u64> = Field::at(64);
+    pub(super) const DISK_BYTES: Field<u64> = Field::at(72);
+    pub(super) const SLICE_COUNT: Field<u32> = Field::at(80);
+    pub(super) const GROUP: Field<u128> = Field::at(3168);
+    pub(super) const REVISION: Field<u64> = Field::at(3184);
+    pub(super) const VOTER_COUNT: Field<u64> = Field::at(3192);
+}
+
+/// The fields of an entry in a disk's table of slices.
+mod slice_entry {
+    use super::Field;
+
+    pub(super) const SLICE: Field<u64> = Field::at(0);
+    pub(super) const OFFSET: Field<u64> = Field::at(8);
+    pub(super) const LEN: Field<u64> = Field::at(16);
+}
+
+/// The fields of an entry in a disk's table of voters.
+mod voter {
+    use super::Field;
+
+    pub(super) const NODE: Field<u64> = Field::at(0);
+    pub(super) const IP: Field<[u8; 16]> = Field::at(8);
+    pub(super) const PORT: Field<u16> = Field::at(24);
+}
+
+/// The fields of a slice's superblock.
+mod slice {
+    use super::Field;
+
+    pub(super) const CLUSTER: Field<u128> = Field::at(32);
+    pub(super) const DISK: Field<u128> = Field::at(48);
+    pub(super) const SLICE: Field<u64> = Field::at(64);
+    pub(super) const BLOCKS: Field<u64> = Field::at(72);
+    pub(super) const NUMBER: Field<u64> = Field::at(80);
+    pub(super) const INCARNATION: Field<u64> = Field::at(88);
+    pub(super) const CUT: Field<u64> = Field::at(96);
+    pub(super) const CHECKPOINT: Field<u64> = Field::at(104);
+    pub(super) const LOG: Field<u64> = Field::at(112);
+    pub(super) const ROOT: Field<u64> = Field::at(120);
+    pub(super) const ROOT_CRC: Field<u32> = Field::at(128);
+    pub(super) const PAGES: Field<u32> = Field::at(132);
+    pub(super) const GENERATION: Field<u64> = Field::at(136);
+    pub(super) const FRONT: Field<u64> = Field::at(144);
+    pub(super) const WRITE_BACKS: Field<u64> = Field::at(152);
+    pub(super) const LOG_KEY: Field<u64> = Field::at(160);
+    pub(super) const ANCHOR_COMMIT: Field<u64> = Field::at(168);
+    pub(super) const ANCHOR_BLOCK: Field<u64> = Field::at(176);
+    pub(super) const ANCHOR_NEXT: Field<u64> = Field::at(184);
+}
+
+/// The fields of a `ParityRef`.
+mod parity_ref {
+    use super::Field;
+
+    pub(super) const BLOCK: Field<u64> = Field::at(0);
+    pub(super) const DIGEST: Field<u64> = Field::at(8);
+}
 
 /// Why a superblock is not usable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -169,24 +246,24 @@ pub struct DiskLabel {
 
 impl DiskLabel {
     fn encode_into(&self, block: &mut [u8]) {
-        put_u128(block, GROUP, self.group.0);
-        put_u64(block, GROUP + 16, self.revision.0);
-        put_u64(block, GROUP + 24, self.voters.len().min(VOTERS_MAX) as u64);
+        disk::GROUP.put(block, self.group.0);
+        disk::REVISION.put(block, self.revision.0);
+        disk::VOTER_COUNT.put(block, self.voters.len().min(VOTERS_MAX) as u64);
         for (i, (node, addr)) in self.voters.iter().take(VOTERS_MAX).enumerate() {
             let ip = match addr.ip() {
                 IpAddr::V4(ip) => ip.to_ipv6_mapped(),
                 IpAddr::V6(ip) => ip,
             };
-            let at = VOTERS + i * VOTER;
-            put_u64(block, at, node.0);
-            put_u128(block, at + 8, u128::from_le_bytes(ip.octets()));
-            put_u16(block, at + 24, addr.port());
+            let at = VOTERS_START + i * VOTER_BYTES;
+            voter::NODE.in_record(at).put(block, node.0);
+            voter::IP.in_record(at).put(block, ip.octets());
+            voter::PORT.in_record(at).put(block, addr.port());
         }
     }
 
     fn decode(block: &[u8]) -> Result<Option<Self>, SuperError> {
-        let group = GroupId(get_u128(block, GROUP));
-        let count = get_u64(block, GROUP + 24);
+        let group = GroupId(disk::GROUP.get(block));
+        let count = disk::VOTER_COUNT.get(block);
         if group == GroupId(0) {
             return Ok(None);
         }
@@ -194,12 +271,15 @@ impl DiskLabel {
             return Err(SuperError::Invalid);
         }
         let voter = |i: usize| {
-            let at = VOTERS + i * VOTER;
-            let ip = Ipv6Addr::from(get_u128(block, at + 8).to_le_bytes()).to_canonical();
-            (NodeId(get_u64(block, at)), SocketAddr::new(ip, get_u16(block, at + 24)))
+            let at = VOTERS_START + i * VOTER_BYTES;
+            let ip = Ipv6Addr::from(voter::IP.in_record(at).get(block)).to_canonical();
+            (
+                NodeId(voter::NODE.in_record(at).get(block)),
+                SocketAddr::new(ip, voter::PORT.in_record(at).get(block)),
+            )
         };
         let voters = (0..count as usize).map(voter).collect();
-        Ok(Some(Self { group, revision: Revision(get_u64(block, GROUP + 16)), voters }))
+        Ok(Some(Self { group, revision: Revision(disk::REVISION.get(block)), voters }))
     }
 }
 
@@ -226,18 +306,18 @@ pub(crate) fn check_common(bytes: &[u8], magic: u64) -> Result<(), SuperError> {
     if bytes.len() < BLOCK_BYTES {
         return Err(SuperError::Truncated);
     }
-    let block = part(bytes, 0, BLOCK_BYTES);
-    if get_u64(block, 0) != magic {
+    let block = bytes_at(bytes, 0, BLOCK_BYTES);
+    if common::MAGIC.get(block) != magic {
         return Err(if block.iter().all(|b| *b == 0) { SuperError::Blank } else { SuperError::NotOurs });
     }
-    if block_crc(part(block, 12, BLOCK_BYTES - 12)) != get_u32(block, 8) {
+    if checksum_after(common::CRC, block) != common::CRC.get(block) {
         return Err(SuperError::BadCrc);
     }
-    let version = get_u32(block, 12);
+    let version = common::FORMAT_NUMBER.get(block);
     if version != FORMAT_VERSION {
         return Err(SuperError::BadVersion(version));
     }
-    let unknown = get_u64(block, 24) & !FEATURES_REQUIRED;
+    let unknown = common::REQUIRED_FEATURES.get(block) & !FEATURES_REQUIRED;
     if unknown != 0 {
         return Err(SuperError::BadFeatures(unknown));
     }
@@ -245,32 +325,32 @@ pub(crate) fn check_common(bytes: &[u8], magic: u64) -> Result<(), SuperError> {
 }
 
 pub(crate) fn seal_common(block: &mut [u8], magic: u64) {
-    put_u64(block, 0, magic);
-    put_u32(block, 12, FORMAT_VERSION);
-    let crc = block_crc(part(block, 12, BLOCK_BYTES - 12));
-    put_u32(block, 8, crc);
+    common::MAGIC.put(block, magic);
+    common::FORMAT_NUMBER.put(block, FORMAT_VERSION);
+    let crc = checksum_after(common::CRC, block);
+    common::CRC.put(block, crc);
 }
 
 impl DiskSuper {
     /// The 4096 bytes of either copy.
     pub fn encode(&self) -> Vec<u8> {
         let mut block = vec![0; BLOCK_BYTES];
-        put_u128(&mut block, 32, self.cluster.0);
-        put_u128(&mut block, 48, self.disk.0);
-        put_u64(&mut block, 64, self.node.map_or(0, |n| n.0));
-        put_u64(&mut block, 72, self.disk_bytes);
-        put_u32(&mut block, 80, self.slices.len().min(SLICES_MAX) as u32);
+        disk::CLUSTER.put(&mut block, self.cluster.0);
+        disk::DISK.put(&mut block, self.disk.0);
+        disk::NODE.put(&mut block, self.node.map_or(0, |n| n.0));
+        disk::DISK_BYTES.put(&mut block, self.disk_bytes);
+        disk::SLICE_COUNT.put(&mut block, self.slices.len().min(SLICES_MAX) as u32);
         for (i, entry) in self.slices.iter().take(SLICES_MAX).enumerate() {
-            let at = TABLE + i * ENTRY;
-            put_u64(&mut block, at, entry.slice.0);
-            put_u64(&mut block, at + 8, entry.offset);
-            put_u64(&mut block, at + 16, entry.len);
+            let at = SLICES_START + i * SLICE_ENTRY_BYTES;
+            slice_entry::SLICE.in_record(at).put(&mut block, entry.slice.0);
+            slice_entry::OFFSET.in_record(at).put(&mut block, entry.offset);
+            slice_entry::LEN.in_record(at).put(&mut block, entry.len);
         }
         if let Some(belongs) = &self.belongs {
             belongs.encode_into(&mut block);
         }
         if let Some(fast) = &self.fast {
-            put_u64(&mut block, 24, FEATURE_PAIR);
+            common::REQUIRED_FEATURES.put(&mut block, FEATURE_PAIR);
             fast.encode_into(&mut block);
         }
         seal_common(&mut block, DISK_MAGIC);
@@ -280,21 +360,22 @@ impl DiskSuper {
     /// Reads one copy. `disk_bytes` is the disk's size now; `cluster`, when given, must match.
     pub fn decode(bytes: &[u8], disk_bytes: u64, cluster: Option<ClusterId>) -> Result<Self, SuperError> {
         check_common(bytes, DISK_MAGIC)?;
-        let count = get_u32(bytes, 80) as usize;
-        let node = get_u64(bytes, 64);
-        let (disk, is_pair) = (DiskUuid(get_u128(bytes, 48)), get_u64(bytes, 24) & FEATURE_PAIR != 0);
+        let count = disk::SLICE_COUNT.get(bytes) as usize;
+        let node = disk::NODE.get(bytes);
+        let (disk, is_pair) =
+            (DiskUuid(disk::DISK.get(bytes)), common::REQUIRED_FEATURES.get(bytes) & FEATURE_PAIR != 0);
         let found = Self {
-            cluster: ClusterId(get_u128(bytes, 32)),
+            cluster: ClusterId(disk::CLUSTER.get(bytes)),
             disk,
             node: (node != 0).then_some(NodeId(node)),
-            disk_bytes: get_u64(bytes, 72),
+            disk_bytes: disk::DISK_BYTES.get(bytes),
             slices: (0..count.min(SLICES_MAX))
                 .map(|i| {
-                    let at = TABLE + i * ENTRY;
+                    let at = SLICES_START + i * SLICE_ENTRY_BYTES;
                     SliceEntry {
-                        slice: SliceId(get_u64(bytes, at)),
-                        offset: get_u64(bytes, at + 8),
-                        len: get_u64(bytes, at + 16),
+                        slice: SliceId(slice_entry::SLICE.in_record(at).get(bytes)),
+                        offset: slice_entry::OFFSET.in_record(at).get(bytes),
+                        len: slice_entry::LEN.in_record(at).get(bytes),
                     }
                 })
                 .collect(),
@@ -416,8 +497,8 @@ pub struct SliceSuper {
     pub parity: [ParityRef; LEVELS.len()],
 }
 
-/// Where it has each `ParityRef`.
-const PARITY_AT: [usize; LEVELS.len()] = [192, 208, 224, 240];
+/// Where a slice's superblock has each `ParityRef`.
+const PARITY_STARTS: [usize; LEVELS.len()] = [192, 208, 224, 240];
 
 impl SliceSuper {
     /// Of a slice without a checkpoint, whose log begins after the two superblocks.
@@ -443,30 +524,30 @@ impl SliceSuper {
     /// Writes the block.
     pub fn encode_into(&self, block: &mut [u8]) {
         block.fill(0);
-        put_u128(block, 32, self.cluster.0);
-        put_u128(block, 48, self.disk.0);
-        put_u64(block, 64, self.slice.0);
-        put_u64(block, 72, self.blocks);
-        put_u64(block, 80, self.number);
-        put_u64(block, 88, self.incarnation);
-        put_u64(block, 96, self.cut);
-        put_u64(block, 104, self.checkpoint);
-        put_u64(block, 112, self.log);
-        put_u64(block, 120, self.root);
-        put_u32(block, 128, self.root_crc);
-        put_u32(block, 132, self.pages);
-        put_u64(block, 136, self.generation);
-        put_u64(block, 144, self.front);
-        put_u64(block, 152, self.write_backs);
-        put_u64(block, 160, self.log_key);
-        put_u64(block, 168, self.anchor.commit);
-        put_u64(block, 176, self.anchor.block);
-        put_u64(block, 184, self.anchor.next);
-        for (at, parity) in PARITY_AT.into_iter().zip(self.parity) {
-            put_u64(block, at, parity.addr);
-            put_u64(block, at + 8, parity.digest);
+        slice::CLUSTER.put(block, self.cluster.0);
+        slice::DISK.put(block, self.disk.0);
+        slice::SLICE.put(block, self.slice.0);
+        slice::BLOCKS.put(block, self.blocks);
+        slice::NUMBER.put(block, self.number);
+        slice::INCARNATION.put(block, self.incarnation);
+        slice::CUT.put(block, self.cut);
+        slice::CHECKPOINT.put(block, self.checkpoint);
+        slice::LOG.put(block, self.log);
+        slice::ROOT.put(block, self.root);
+        slice::ROOT_CRC.put(block, self.root_crc);
+        slice::PAGES.put(block, self.pages);
+        slice::GENERATION.put(block, self.generation);
+        slice::FRONT.put(block, self.front);
+        slice::WRITE_BACKS.put(block, self.write_backs);
+        slice::LOG_KEY.put(block, self.log_key);
+        slice::ANCHOR_COMMIT.put(block, self.anchor.commit);
+        slice::ANCHOR_BLOCK.put(block, self.anchor.block);
+        slice::ANCHOR_NEXT.put(block, self.anchor.next);
+        for (at, parity) in PARITY_STARTS.into_iter().zip(self.parity) {
+            parity_ref::BLOCK.in_record(at).put(block, parity.addr);
+            parity_ref::DIGEST.in_record(at).put(block, parity.digest);
         }
-        put_u64(block, 24, self.features);
+        common::REQUIRED_FEATURES.put(block, self.features);
         seal_common(block, SLICE_MAGIC);
     }
 
@@ -474,30 +555,32 @@ impl SliceSuper {
     pub fn decode(block: &[u8]) -> Result<Self, SuperError> {
         check_common(block, SLICE_MAGIC)?;
         let found = Self {
-            cluster: ClusterId(get_u128(block, 32)),
-            disk: DiskUuid(get_u128(block, 48)),
-            slice: SliceId(get_u64(block, 64)),
-            blocks: get_u64(block, 72),
-            number: get_u64(block, 80),
-            incarnation: get_u64(block, 88),
-            cut: get_u64(block, 96),
-            checkpoint: get_u64(block, 104),
-            log: get_u64(block, 112),
-            root: get_u64(block, 120),
-            root_crc: get_u32(block, 128),
-            pages: get_u32(block, 132),
-            generation: get_u64(block, 136),
-            features: get_u64(block, 24),
-            front: get_u64(block, 144),
-            write_backs: get_u64(block, 152),
-            log_key: get_u64(block, 160),
+            cluster: ClusterId(slice::CLUSTER.get(block)),
+            disk: DiskUuid(slice::DISK.get(block)),
+            slice: SliceId(slice::SLICE.get(block)),
+            blocks: slice::BLOCKS.get(block),
+            number: slice::NUMBER.get(block),
+            incarnation: slice::INCARNATION.get(block),
+            cut: slice::CUT.get(block),
+            checkpoint: slice::CHECKPOINT.get(block),
+            log: slice::LOG.get(block),
+            root: slice::ROOT.get(block),
+            root_crc: slice::ROOT_CRC.get(block),
+            pages: slice::PAGES.get(block),
+            generation: slice::GENERATION.get(block),
+            features: common::REQUIRED_FEATURES.get(block),
+            front: slice::FRONT.get(block),
+            write_backs: slice::WRITE_BACKS.get(block),
+            log_key: slice::LOG_KEY.get(block),
             anchor: Anchor {
-                commit: get_u64(block, 168),
-                block: get_u64(block, 176),
-                next: get_u64(block, 184),
+                commit: slice::ANCHOR_COMMIT.get(block),
+                block: slice::ANCHOR_BLOCK.get(block),
+                next: slice::ANCHOR_NEXT.get(block),
             },
-            parity: PARITY_AT
-                .map(|at| ParityRef { addr: get_u64(block, at), digest: get_u64(block, at + 8) }),
+            parity: PARITY_STARTS.map(|at| ParityRef {
+                addr: parity_ref::BLOCK.in_record(at).get(block),
+                digest: parity_ref::DIGEST.in_record(at).get(block),
+            }),
         };
         let inside = |at: u64| at >= 2 && at < found.blocks;
         if found.blocks > SLICE_BLOCKS_MAX

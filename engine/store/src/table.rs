@@ -1,6 +1,6 @@
 //! Where pages are: the page table, always in memory, 12 bytes per page of 12 objects.
 
-use crate::page::{BlockRef, ENTRY, NODE_ENTRIES, put_entry, tree_shape};
+use crate::page::{BlockRef, ENTRY_BYTES, NODE_ENTRIES, put_entry, tree_shape};
 use crate::parity::{LEVELS, Parity, height_of};
 use crate::seg::Seg;
 
@@ -117,7 +117,7 @@ impl PageTable {
         // No node names the root.
         let Some(parity) = self.parity.get_mut(height_of(Some(level))) else { return };
         for place in [old, new] {
-            let mut entry = [0; ENTRY];
+            let mut entry = [0; ENTRY_BYTES];
             put_entry(&mut entry, 0, place);
             parity.toggle(number, &entry);
         }
