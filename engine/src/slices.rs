@@ -311,7 +311,7 @@ impl Shared {
             if slice.is_open()
                 && let Some(store) = slice.store.as_deref_mut()
             {
-                store.rest();
+                store.tick();
                 store.discard(env);
                 slice.has_unflushed = true;
             }

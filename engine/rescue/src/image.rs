@@ -5,8 +5,8 @@ use std::ops::Range;
 use wire::layers::{blocks, runs};
 use wire::{BLOCK_BYTES, ImageId, OBJECT_BYTES};
 
-use crate::export::{ALL_OBJECTS, find, go_through};
-use crate::object::Reader;
+use crate::export::{ALL_OBJECTS, find, traverse};
+use crate::object::BlockReader;
 use crate::scan::DiskScan;
 use crate::views::View;
 use crate::{Disk, Error, Records};
@@ -35,7 +35,7 @@ pub struct OpenImage {
     id: ImageId,
     found: DiskScan<'static>,
     view: View,
-    reader: Reader,
+    reader: BlockReader,
 }
 
 impl OpenImage {
@@ -44,7 +44,7 @@ impl OpenImage {
         let (found, mut view) = find(disks, records, name)?;
         let id = view.generations.first().ok_or_else(|| Error::NotFound(name.to_owned()))?.image;
         view.bytes = size_bytes;
-        Ok(Self { id, found: found.into_owned(), view, reader: Reader::default() })
+        Ok(Self { id, found: found.into_owned(), view, reader: BlockReader::default() })
     }
 
     pub fn id(&self) -> ImageId {
@@ -53,14 +53,14 @@ impl OpenImage {
 
     /// What a person should know about the disks and the image.
     pub fn notes(&self) -> Result<Vec<String>, Error> {
-        let outcome = go_through(&self.found, &self.view, ALL_OBJECTS, |_, _, _| Ok(0))?;
+        let outcome = traverse(&self.found, &self.view, ALL_OBJECTS, |_, _, _| Ok(0))?;
         Ok([self.found.notes.clone(), outcome.notes].concat())
     }
 
     /// The ranges that are known to be written, in order, within some whole objects. It reads no data.
     pub fn written(&self, within: Range<u64>) -> Result<Vec<Range<u64>>, Error> {
         let mut ranges: Vec<Range<u64>> = Vec::new();
-        go_through(&self.found, &self.view, within.start / OBJECT..within.end / OBJECT, |index, _, mask| {
+        traverse(&self.found, &self.view, within.start / OBJECT..within.end / OBJECT, |index, _, mask| {
             for (first, run) in runs(mask) {
                 let start = index * OBJECT + u64::from(first) * BLOCK;
                 let end = start + u64::from(run.count_ones()) * BLOCK;
@@ -85,7 +85,7 @@ impl OpenImage {
         let mut states = vec![BlockState::Hole; count];
 
         let objects = range.start / OBJECT..range.end.div_ceil(OBJECT);
-        let outcome = go_through(&self.found, &self.view, objects, |index, chosen, mask| {
+        let outcome = traverse(&self.found, &self.view, objects, |index, chosen, mask| {
             let mut lost = 0;
             for block in blocks(mask) {
                 let number = index * (OBJECT / BLOCK) + block as u64;

@@ -7,20 +7,20 @@ use wire::layers::Level;
 use wire::shard::{Code, Marks, Shard};
 use wire::{BLOCK_BYTES, Version};
 
-use crate::scan::{Disk, DiskScan, Part};
+use crate::scan::{Disk, DiskScan, ObjectPart};
 
 /// The version of an object that counts.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Chosen<'a> {
+pub(crate) struct ChosenVersion<'a> {
     /// Its copies or shards; none where there is no such object.
-    parts: &'a [Part],
+    parts: &'a [ObjectPart],
     /// A newer version that too few of these disks have may have been acknowledged.
     pub(crate) is_doubtful: bool,
 }
 
 /// Distinct positions that have a version; a tombstone has none, so there disks count.
-fn holders(parts: &[Part]) -> usize {
-    let holder = |part: &Part| part.shard.map_or(part.disk, |shard| shard.position().0.into());
+fn holders(parts: &[ObjectPart]) -> usize {
+    let holder = |part: &ObjectPart| part.shard.map_or(part.disk, |shard| shard.position().0.into());
     parts.iter().map(holder).collect::<BTreeSet<_>>().len()
 }
 
@@ -28,29 +28,32 @@ fn holders(parts: &[Part]) -> usize {
 ///
 /// The newest version that enough of them have wins. But what is stable anywhere was decided, so nothing older does: then the version
 /// with the most shards gives what it can.
-pub(crate) fn choose(all: &[Part], missing: Option<usize>) -> Chosen<'_> {
+pub(crate) fn choose(all: &[ObjectPart], missing: Option<usize>) -> ChosenVersion<'_> {
     let needed = all.iter().find_map(|part| part.shard).map_or(1, |shard| usize::from(shard.code().data()));
     let floor = all.iter().find(|part| !part.is_tentative).map_or(Version::default(), |part| part.version);
-    let (mut best, mut is_doubtful) = (&[][..], false);
+    let mut best = &[][..];
+    let mut is_doubtful = false;
     for parts in all.chunk_by(|a, b| a.version == b.version) {
         let is_stable = parts.iter().any(|part| part.version == floor);
-        let (count, is_gone) = (holders(parts), parts.iter().all(|part| part.marks.is_none()));
+        let count = holders(parts);
+        let is_gone = parts.iter().all(|part| part.marks.is_none());
         if count >= needed || is_stable && (is_gone || count > holders(best)) {
-            return Chosen { parts, is_doubtful };
+            return ChosenVersion { parts, is_doubtful };
         }
         if is_stable {
             break;
         }
+
         // Else too few can have it for it to be acknowledged.
         if missing.is_none_or(|missing| count + missing >= needed) {
             is_doubtful = true;
             best = if count > holders(best) { parts } else { best };
         }
     }
-    Chosen { parts: best, is_doubtful: false }
+    ChosenVersion { parts: best, is_doubtful: false }
 }
 
-impl<'a> Chosen<'a> {
+impl<'a> ChosenVersion<'a> {
     /// What each block is. A block of a replicated object is lost only if no copy knows better.
     fn marks(&self) -> Option<Marks> {
         self.parts.iter().filter_map(|part| part.marks).reduce(|a, b| Marks {
@@ -62,7 +65,8 @@ impl<'a> Chosen<'a> {
 
     /// As a level of its stack, if it is live.
     pub(crate) fn level(&self) -> Option<Level> {
-        let (marks, layer) = (self.marks()?, self.parts.first()?.object.layer());
+        let marks = self.marks()?;
+        let layer = self.parts.first()?.object.layer();
         Some(Level { layer, present: marks.present(), data: marks.data | marks.lost })
     }
 
@@ -71,7 +75,7 @@ impl<'a> Chosen<'a> {
     }
 
     /// The parts that hold a block under its own number.
-    fn holding(&self, block: usize) -> impl Iterator<Item = &'a Part> {
+    fn holding(&self, block: usize) -> impl Iterator<Item = &'a ObjectPart> {
         self.parts.iter().filter(move |part| part.shard.is_none_or(|shard| shard.run() >> block & 1 == 1))
     }
 
@@ -81,8 +85,9 @@ impl<'a> Chosen<'a> {
         &self,
         code: Code,
         block: usize,
-    ) -> impl Iterator<Item = (Shard, Option<(impl Iterator<Item = &'a Part>, usize)>)> {
-        let (parts, data) = (self.parts, self.marks().unwrap_or_default().data);
+    ) -> impl Iterator<Item = (Shard, Option<(impl Iterator<Item = &'a ObjectPart>, usize)>)> {
+        let parts = self.parts;
+        let data = self.marks().unwrap_or_default().data;
         let row = code.rows_of(1 << block).trailing_zeros();
         code.shards().filter(move |shard| shard.run() >> block & 1 == 0).map(move |shard| {
             let own = shard.first() + row;
@@ -96,7 +101,7 @@ impl<'a> Chosen<'a> {
 
     /// Those of some blocks of data that cannot be had even if no block on the disks is bad.
     pub(crate) fn lacking(&self, blocks: u32) -> u32 {
-        let own = |part: &Part| part.stored & part.shard.map_or(u32::MAX, Shard::run);
+        let own = |part: &ObjectPart| part.stored & part.shard.map_or(u32::MAX, Shard::run);
         let elsewhere = self.parts.iter().fold(blocks, |left, part| left & !own(part));
         let data = self.marks().unwrap_or_default().data;
         let decodes = |block: usize| {
@@ -109,6 +114,7 @@ impl<'a> Chosen<'a> {
                 sources.count() >= code.data().into()
             })
         };
+
         wire::layers::blocks(elsewhere)
             .filter(|block| !decodes(*block))
             .fold(0, |mask, block| mask | 1 << block)
@@ -117,18 +123,18 @@ impl<'a> Chosen<'a> {
 
 /// Reads blocks, and decodes those that cannot be read.
 #[derive(Default)]
-pub(crate) struct Reader {
+pub(crate) struct BlockReader {
     coder: Option<Coder>,
     row: Vec<u8>,
 }
 
-impl Reader {
+impl BlockReader {
     /// Fills `to` with a block of data; false if that cannot be done.
     pub(crate) fn read(
         &mut self,
         found: &DiskScan<'_>,
         disks: &[Disk<'_>],
-        chosen: &Chosen<'_>,
+        chosen: &ChosenVersion<'_>,
         block: usize,
         to: &mut [u8],
     ) -> bool {
@@ -140,7 +146,7 @@ impl Reader {
         &mut self,
         found: &DiskScan<'_>,
         disks: &[Disk<'_>],
-        chosen: &Chosen<'_>,
+        chosen: &ChosenVersion<'_>,
         block: usize,
         to: &mut [u8],
     ) -> Option<()> {

@@ -4,9 +4,10 @@
 //! every object, so one undamaged disk with anything of the group tells which it is.
 
 use std::borrow::Cow;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine_store::check::{State, check_with};
+use engine_store::check::{ObjectState, check_with};
 use engine_store::page::WHITEOUT;
 use engine_store::{CheckOptions, Finding, ReadAt, Severity};
 use placement::{FailureDomain, ImagePools, PG_STRIPE_OBJECTS, pg_of};
@@ -29,7 +30,7 @@ pub struct Disk<'a> {
 
 /// A copy of an object, or one state of a shard.
 #[derive(Clone, Copy)]
-pub(crate) struct Part {
+pub(crate) struct ObjectPart {
     pub(crate) object: ObjectId,
     pub(crate) version: Version,
     /// Of the whole object; `None`: a tombstone.
@@ -50,18 +51,31 @@ struct BlockLocation {
     crc: u32,
 }
 
+#[derive(Default)]
+struct Coverage {
+    groups: BTreeSet<PgId>,
+    /// Stretches of images whose pool has no record: each lies in one group.
+    stretches: BTreeSet<(ImageId, u64)>,
+}
+
+/// Disks that are missing or damaged, and the hosts that have such disks.
+#[derive(Clone, Copy)]
+struct MissingCounts {
+    disks: usize,
+    hosts: usize,
+}
+
 /// All that was found.
+#[derive(Default)]
 pub(crate) struct DiskScan<'a> {
     pub(crate) records: Cow<'a, Records>,
     /// By object; of each the newest first.
-    pub(crate) parts: Vec<Part>,
+    pub(crate) parts: Vec<ObjectPart>,
     places: Vec<BlockLocation>,
-    /// The groups that an undamaged disk has something of.
-    groups: BTreeSet<PgId>,
-    /// The same for the stretches of images whose pool has no record: each lies in one group.
-    stretches: BTreeSet<(ImageId, u64)>,
-    /// Disks and hosts that are missing or damaged, if the records tell.
-    missing: Option<(usize, usize)>,
+    /// What the undamaged disks have something of.
+    covered: Coverage,
+    /// `None` without records.
+    missing: Option<MissingCounts>,
     has_damage: bool,
     /// What a person should know.
     pub(crate) notes: Vec<String>,
@@ -90,30 +104,28 @@ impl<'a> DiskScan<'a> {
         records: &'a Records,
         wanted: Option<&BTreeSet<ImageId>>,
     ) -> Result<Self, Error> {
-        let (parts, places, groups, stretches, notes) = Default::default();
-        let mut found = Self {
-            records: Cow::Borrowed(records),
-            parts,
-            places,
-            groups,
-            stretches,
-            missing: None,
-            has_damage: false,
-            notes,
-        };
-        let (mut cluster, mut whole) = (None, BTreeSet::new());
+        let mut found = Self { records: Cow::Borrowed(records), ..Self::default() };
+        let mut cluster = None;
+        let mut whole = BTreeSet::new();
+
         for (number, disk) in (0..).zip(disks) {
-            let (mut groups, mut stretches) = (BTreeSet::new(), BTreeSet::new());
+            let mut seen = Coverage::default();
             let report = check_with(disk.device, disk.bytes, CheckOptions::default(), &mut |state| {
                 let is_wanted = wanted.is_none_or(|wanted| wanted.contains(&state.object.image.base()));
-                match records.pools.get(&state.object.pool) {
-                    Some(pool) => groups.insert(pg_of(state.object, pool.pg_count)),
-                    None => is_wanted && stretches.insert(stretch_of(state.object)),
-                };
+                if let Some(pool) = records.pools.get(&state.object.pool) {
+                    seen.groups.insert(pg_of(state.object, pool.pg_count));
+                } else if is_wanted {
+                    seen.stretches.insert(stretch_of(state.object));
+                }
+
                 if is_wanted {
-                    found.add(number, state, wanted.is_some());
+                    let stored = found.add_part(number, state);
+                    if wanted.is_some() {
+                        found.add_places(state, stored);
+                    }
                 }
             });
+
             let name = disk.name.to_owned();
             let Some(superblock) = &report.disk else {
                 let why = report.findings.last().map(Finding::to_string).unwrap_or_default();
@@ -122,6 +134,7 @@ impl<'a> DiskScan<'a> {
             if *cluster.get_or_insert(superblock.cluster) != superblock.cluster {
                 return Err(Error::OtherCluster { disk: name, cluster: superblock.cluster });
             }
+
             if let Some(finding) = report.findings.iter().find(|finding| hides_objects(finding)) {
                 found.notes.push(format!("{name} is damaged, and objects of it may be missing: {finding}"));
                 found.has_damage = true;
@@ -129,40 +142,57 @@ impl<'a> DiskScan<'a> {
                 found.notes.push(format!("{name} was retired: it may bring back what was deleted since"));
             } else {
                 whole.insert(superblock.disk);
-                found.groups.append(&mut groups);
-                found.stretches.append(&mut stretches);
+                found.covered.groups.append(&mut seen.groups);
+                found.covered.stretches.append(&mut seen.stretches);
             }
         }
-        found
-            .parts
-            .sort_unstable_by(|a, b| (a.object, b.version, a.disk).cmp(&(b.object, a.version, b.disk)));
+
+        found.parts.sort_unstable_by_key(|part| (part.object, Reverse(part.version), part.disk));
         found.count_missing(&whole);
         Ok(found)
     }
 
     pub(crate) fn into_owned(self) -> DiskScan<'static> {
-        let Self { records, parts, places, groups, stretches, missing, has_damage, notes } = self;
+        let Self { records, parts, places, covered, missing, has_damage, notes } = self;
         let records = Cow::Owned(records.into_owned());
-        DiskScan { records, parts, places, groups, stretches, missing, has_damage, notes }
+        DiskScan { records, parts, places, covered, missing, has_damage, notes }
     }
 
-    fn add(&mut self, disk: u32, state: &State, with_places: bool) {
-        let State { object, version, is_live, is_tentative, shard, .. } = *state;
-        let (mut own, first) = (Marks { lost: state.unknown, ..Marks::default() }, self.places.len());
-        for (block, at) in state.blocks.iter().enumerate().filter(|(_, at)| at.addr != 0) {
-            match at.addr {
+    /// Returns the mask of the blocks that the part stores.
+    fn add_part(&mut self, disk: u32, state: &ObjectState) -> u32 {
+        let ObjectState { object, version, is_live, is_tentative, shard, .. } = *state;
+        let mut own = Marks { lost: state.unknown, ..Marks::default() };
+        for (block, place) in state.blocks.iter().enumerate().filter(|(_, place)| place.addr != 0) {
+            match place.addr {
                 WHITEOUT => own.whiteouts |= 1 << block,
-                _ if at.crc == LOST_BLOCK_CRC && shard.is_none() => own.lost |= 1 << block,
-                addr => {
-                    own.data |= 1 << block;
-                    let offset = state.slice_offset + addr * BLOCK_BYTES as u64;
-                    self.places.extend(with_places.then_some(BlockLocation { offset, crc: at.crc }));
-                }
+                _ if place.crc == LOST_BLOCK_CRC && shard.is_none() => own.lost |= 1 << block,
+                _ => own.data |= 1 << block,
             }
         }
+
         let (shard, marks) = shard.unzip();
         let marks = is_live.then_some(marks.unwrap_or(own));
-        self.parts.push(Part { object, version, marks, shard, is_tentative, disk, stored: own.data, first });
+        let first = self.places.len();
+        self.parts.push(ObjectPart {
+            object,
+            version,
+            marks,
+            shard,
+            is_tentative,
+            disk,
+            stored: own.data,
+            first,
+        });
+        own.data
+    }
+
+    /// Keeps the places of the last part's blocks.
+    fn add_places(&mut self, state: &ObjectState, stored: u32) {
+        for block in wire::layers::blocks(stored) {
+            let place = state.blocks[block];
+            let offset = state.slice_offset + place.addr * BLOCK_BYTES as u64;
+            self.places.push(BlockLocation { offset, crc: place.crc });
+        }
     }
 
     fn count_missing(&mut self, whole: &BTreeSet<DiskUuid>) {
@@ -171,13 +201,15 @@ impl<'a> DiskScan<'a> {
             let note = "no disk has a catalogue: images go by their numbers, and what lay only on disks that are missing reads as zeroes";
             return self.notes.push(note.to_owned());
         }
+
         let mut hosts: BTreeMap<_, Vec<String>> = BTreeMap::new();
         for (disk, record) in
             known.iter().filter(|(disk, record)| record.retired.is_none() && !whole.contains(disk))
         {
             hosts.entry(record.node).or_default().push(disk.to_string());
         }
-        self.missing = Some((hosts.values().map(Vec::len).sum(), hosts.len()));
+
+        self.missing = Some(MissingCounts { disks: hosts.values().map(Vec::len).sum(), hosts: hosts.len() });
         let notes = hosts
             .iter()
             .map(|(node, disks)| format!("missing or damaged, of node {node}: disk {}", disks.join(", ")));
@@ -186,7 +218,8 @@ impl<'a> DiskScan<'a> {
 
     /// How many members of a group may be missing at most; `None` when that is not known.
     pub(crate) fn missing_members(&self, pool: PoolId) -> Option<usize> {
-        let (pool, (disks, hosts)) = self.records.pools.get(&pool).zip(self.missing)?;
+        let pool = self.records.pools.get(&pool)?;
+        let MissingCounts { disks, hosts } = self.missing?;
         Some(if pool.failure_domain == FailureDomain::Host { hosts } else { disks })
     }
 
@@ -194,7 +227,8 @@ impl<'a> DiskScan<'a> {
     pub(crate) fn may_lack_groups(&self, pool: PoolId) -> bool {
         match self.records.pools.get(&pool).zip(self.missing_members(pool)) {
             Some((record, missing)) => {
-                let known = self.groups.range(PgId { pool, index: 0 }..=PgId { pool, index: u32::MAX });
+                let known =
+                    self.covered.groups.range(PgId { pool, index: 0 }..=PgId { pool, index: u32::MAX });
                 missing >= record.copies.into() && known.count() < record.pg_count as usize
             }
             None => self.has_damage,
@@ -204,14 +238,14 @@ impl<'a> DiskScan<'a> {
     /// Whether an undamaged disk has something of an object's group.
     pub(crate) fn knows_group_of(&self, object: ObjectId) -> bool {
         match self.records.pools.get(&object.pool) {
-            Some(pool) => self.groups.contains(&pg_of(object, pool.pg_count)),
-            None => self.stretches.contains(&stretch_of(object)),
+            Some(pool) => self.covered.groups.contains(&pg_of(object, pool.pg_count)),
+            None => self.covered.stretches.contains(&stretch_of(object)),
         }
     }
 
     /// The parts of an image, in all its layers.
-    pub(crate) fn of_image(&self, pool: PoolId, image: ImageId) -> &[Part] {
-        let key = |part: &Part| (part.object.pool, part.object.image.base());
+    pub(crate) fn of_image(&self, pool: PoolId, image: ImageId) -> &[ObjectPart] {
+        let key = |part: &ObjectPart| (part.object.pool, part.object.image.base());
         let rest = self.parts.split_at(self.parts.partition_point(|part| key(part) < (pool, image))).1;
         rest.split_at(rest.partition_point(|part| key(part) == (pool, image))).0
     }
@@ -230,12 +264,13 @@ impl<'a> DiskScan<'a> {
             }
             rest = rest.split_at(rest.partition_point(|part| part.object.pool == pool)).1;
         }
+
         let inferred = ImagePools::infer(&ends)?;
         Some(self.records.layers.get(&image).map_or(inferred, |record| record.pools()))
     }
 
     /// The parts of an image in all its pools.
-    pub(crate) fn in_pools(&self, pools: ImagePools, image: ImageId) -> impl Iterator<Item = &Part> {
+    pub(crate) fn in_pools(&self, pools: ImagePools, image: ImageId) -> impl Iterator<Item = &ObjectPart> {
         pools.iter().flat_map(move |pool| self.of_image(pool, image))
     }
 
@@ -245,7 +280,7 @@ impl<'a> DiskScan<'a> {
     }
 
     /// Reads one of a part's own blocks; whether it is there and matches its checksum.
-    pub(crate) fn read(&self, disks: &[Disk<'_>], part: &Part, block: usize, to: &mut [u8]) -> bool {
+    pub(crate) fn read(&self, disks: &[Disk<'_>], part: &ObjectPart, block: usize, to: &mut [u8]) -> bool {
         let before = (part.stored & !(u32::MAX << block)).count_ones() as usize;
         let place = self.places.get(part.first + before).filter(|_| part.stored >> block & 1 == 1);
         place.zip(disks.get(part.disk as usize)).is_some_and(|(&BlockLocation { offset, crc }, disk)| {

@@ -96,7 +96,8 @@ impl DiskScan<'_> {
     /// `None` when neither records nor objects know it.
     pub(crate) fn view(&self, image: ImageId, snapshot: Option<Layer>) -> Option<View> {
         let records = &*self.records;
-        let (record, layers) = (records.images.get(&image), records.layers.get(&image));
+        let record = records.images.get(&image);
+        let layers = records.layers.get(&image);
         let pools = self.pools_of(image)?;
         let mut notes = Vec::new();
         let (lineage, bytes) = match snapshot.and_then(|layer| records.snapshots.get(&(image, layer))) {
@@ -107,7 +108,9 @@ impl DiskScan<'_> {
                 let top = self.top_of(pools, image);
                 head.layer = recorded.max(top);
                 if let Some(layer) = snapshot {
-                    head.has(layer).then_some(())?;
+                    if !head.has(layer) {
+                        return None;
+                    }
                     head.gaps.retain(|(_, above)| *above <= layer);
                     head.layer = layer;
                 }
@@ -135,9 +138,11 @@ impl DiskScan<'_> {
                 (head, bytes)
             }
         };
+
         if record.is_some_and(|record| record.removing) {
             notes.push("it was being imported or removed, or was damaged before".to_owned());
         }
+
         let objects = |bytes: u64| bytes.div_ceil(OBJECT_BYTES as u64);
         let own = Generation { pools, image, lineage: Some(lineage), objects: objects(bytes) };
         let inherited =

@@ -10,7 +10,7 @@ use std::ops::Range;
 use common::*;
 use engine_erasure::Coder;
 use engine_rescue::{Disk, Error, Outcome, Records};
-use engine_store::check::{State, check_with};
+use engine_store::check::{ObjectState, check_with};
 use engine_store::*;
 use placement::layers::{Layers, Lineage, Parent, Snapshot};
 use placement::{DiskRecord, Image, Pool};
@@ -177,7 +177,7 @@ impl Cluster {
 
     /// Damages one of a disk's own blocks of an object's newest state, if it has it.
     fn damage(&mut self, disk: usize, object: ObjectId, block: usize) {
-        let (env, mut newest) = (&mut self.disks[disk].0, None::<State>);
+        let (env, mut newest) = (&mut self.disks[disk].0, None::<ObjectState>);
         check_with(env, env.size, CheckOptions::default(), &mut |state| {
             newest = newest.filter(|_| state.object != object).or((state.object == object).then_some(*state))
         });

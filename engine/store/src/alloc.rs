@@ -8,6 +8,11 @@
 //!
 //! On a hard disk the map has a front and a back (`front`). `take` prefers the front. The back gives out long runs while it has any, so
 //! that holes stay free for the blocks that have left them.
+//!
+//! # Invariants
+//!
+//! - All counts and the bits of long runs follow from the words. Only `account` changes them.
+//! - The bits past the last block are set, so no run reaches beyond the slice.
 
 use std::ops::Range;
 
@@ -15,11 +20,44 @@ use crate::trimmed::Trimmed;
 
 /// Consecutive blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Run {
+pub(crate) struct Extent {
     pub(crate) start: u64,
     pub(crate) len: u64,
 }
 
+impl Extent {
+    /// One block.
+    #[inline]
+    pub(crate) fn block(start: u64) -> Self {
+        Self { start, len: 1 }
+    }
+
+    #[inline]
+    pub(crate) fn end(self) -> u64 {
+        self.start + self.len
+    }
+
+    pub(crate) fn blocks(self) -> Range<u64> {
+        self.start..self.end()
+    }
+
+    #[inline]
+    pub(crate) fn bytes(self) -> usize {
+        self.len as usize * wire::BLOCK_BYTES
+    }
+
+    /// Splits up to `want` blocks off its beginning.
+    #[inline]
+    pub(crate) fn take_first(&mut self, want: u64) -> Self {
+        let first = Self { start: self.start, len: self.len.min(want) };
+        self.start += first.len;
+        self.len -= first.len;
+        first
+    }
+}
+
+/// Bits in a word of the map.
+pub(crate) const WORD_BITS: u64 = u64::BITS as u64;
 /// Blocks of a long run.
 pub(crate) const LONG_BLOCKS: u64 = wire::OBJECT_BLOCKS as u64;
 /// Blocks under one count of the lower level.
@@ -47,7 +85,7 @@ pub(crate) struct Bitmap {
     cursor: u64,
     short_cursor: u64,
     /// Short runs are taken here only when there is nothing else.
-    pub(crate) keep_clear: Range<u64>,
+    keep_clear: Range<u64>,
     /// What the drive knows of free space.
     trimmed: Trimmed,
     /// Where the back begins, a multiple of 64; 0 without a front. Then the front's part of `free` and of `long_words`.
@@ -57,19 +95,22 @@ pub(crate) struct Bitmap {
     /// Where the back goes on.
     back_cursor: u64,
     /// The blocks of the front below this one are preferred for the index, and avoided by all else. 0 without such a zone.
-    pub(crate) index_end: u64,
+    index_end: u64,
     index_cursor: u64,
 }
 
 impl Bitmap {
     /// `blocks` blocks of which the first `taken` are used.
     pub(crate) fn new(blocks: u64, taken: u64) -> Self {
-        let words = blocks.div_ceil(64) as usize;
+        let words = blocks.div_ceil(WORD_BITS) as usize;
         let mut map = Self {
             words: vec![0; words],
             groups: vec![GROUP_BLOCKS as u16; blocks.div_ceil(GROUP_BLOCKS) as usize],
             supers: vec![SUPER_BLOCKS as u32; blocks.div_ceil(SUPER_BLOCKS) as usize],
-            long: (0..words as u64).step_by(64).map(|first| ones(words as u64 - first)).collect(),
+            long: (0..words as u64)
+                .step_by(WORD_BITS as usize)
+                .map(|first| ones(words as u64 - first))
+                .collect(),
             long_words: words as u64,
             blocks,
             free: blocks,
@@ -84,17 +125,21 @@ impl Bitmap {
             index_end: 0,
             index_cursor: 0,
         };
+
         if let Some(last) = map.groups.last_mut() {
             *last = ((blocks - 1) % GROUP_BLOCKS + 1) as u16;
         }
+
         if let Some(last) = map.supers.last_mut() {
             *last = ((blocks - 1) % SUPER_BLOCKS + 1) as u32;
         }
+
         if let Some(last) = map.words.last_mut() {
-            *last = !ones((blocks - 1) % 64 + 1);
-            map.changed(blocks - 1, 0);
+            *last = !ones((blocks - 1) % WORD_BITS + 1);
+            map.account(blocks - 1, 0);
         }
-        map.mark(Run { start: 0, len: taken.min(blocks) });
+
+        map.mark(Extent { start: 0, len: taken.min(blocks) });
         map
     }
 
@@ -105,98 +150,103 @@ impl Bitmap {
     /// About this many free blocks are in long runs: up to twice too many where those are just long enough.
     #[inline]
     pub(crate) fn long_blocks(&self) -> u64 {
-        self.long_words * 64
+        self.long_words * WORD_BITS
     }
 
     /// Bytes allocated.
     pub(crate) fn bytes(&self) -> usize {
-        (self.words.capacity() + self.long.capacity()) * 8
-            + self.groups.capacity() * 2
-            + self.supers.capacity() * 4
+        (self.words.capacity() + self.long.capacity()) * size_of::<u64>()
+            + self.groups.capacity() * size_of::<u16>()
+            + self.supers.capacity() * size_of::<u32>()
             + self.trimmed.bytes()
     }
 
     /// Marks a run used. `false`, changing nothing more, at the first block used already or outside.
-    pub(crate) fn mark(&mut self, run: Run) -> bool {
-        self.turn::<true>(run)
+    pub(crate) fn mark(&mut self, run: Extent) -> bool {
+        self.flip::<true>(run)
     }
 
     /// Marks a block free. `false` when it was free already or is outside.
     pub(crate) fn release(&mut self, at: u64) -> bool {
-        self.release_run(Run { start: at, len: 1 })
+        self.release_run(Extent::block(at))
     }
 
     /// Marks a run free.
-    pub(crate) fn release_run(&mut self, run: Run) -> bool {
-        self.turn::<false>(run)
+    pub(crate) fn release_run(&mut self, run: Extent) -> bool {
+        self.flip::<false>(run)
     }
 
     /// Makes a free run used, or a used one free. Stops with `false` at the first word that has a block in the new state.
-    fn turn<const USED: bool>(&mut self, run: Run) -> bool {
+    fn flip<const USED: bool>(&mut self, run: Extent) -> bool {
         let Some(end) = run.start.checked_add(run.len).filter(|end| *end <= self.blocks) else {
             return false;
         };
+
         let mut at = run.start;
         while at < end {
-            let bit = at % 64;
-            let n = (64 - bit).min(end - at);
+            let bit = at % WORD_BITS;
+            let n = (WORD_BITS - bit).min(end - at);
             let mask = ones(n) << bit;
-            let Some(word) = self.words.get_mut((at / 64) as usize) else { return false };
+            let Some(word) = self.words.get_mut((at / WORD_BITS) as usize) else { return false };
             if *word & mask != if USED { 0 } else { mask } {
                 return false;
             }
+
             *word ^= mask;
-            self.changed(at, if USED { -(n as i64) } else { n as i64 });
+            self.account(at, if USED { -(n as i64) } else { n as i64 });
             at += n;
         }
         true
     }
 
     /// The word of block `at` has this many free blocks more.
-    fn changed(&mut self, at: u64, change: i64) {
-        for word in (at / 64).saturating_sub(1)..=at / 64 {
+    fn account(&mut self, at: u64, change: i64) {
+        for word in (at / WORD_BITS).saturating_sub(1)..=at / WORD_BITS {
             // Taking makes no long run, and freeing ends none.
-            let was = self.begins_long(word);
-            if was == (change <= 0)
-                && was != (self.long_starts(word) != 0)
-                && let Some(bits) = self.long.get_mut((word / 64) as usize)
+            let was_long = self.begins_long(word);
+            if was_long == (change <= 0)
+                && was_long != (self.long_starts(word) != 0)
+                && let Some(bits) = self.long.get_mut((word / WORD_BITS) as usize)
             {
-                *bits ^= 1 << (word % 64);
-                self.long_words = if was { self.long_words - 1 } else { self.long_words + 1 };
-                if word * 64 < self.front {
+                *bits ^= 1 << (word % WORD_BITS);
+                self.long_words = if was_long { self.long_words - 1 } else { self.long_words + 1 };
+                if word * WORD_BITS < self.front {
                     self.front_long_words =
-                        self.front_long_words.wrapping_add_signed(if was { -1 } else { 1 });
+                        self.front_long_words.wrapping_add_signed(if was_long { -1 } else { 1 });
                 }
             }
         }
+
         if at < self.front {
             self.front_free = self.front_free.wrapping_add_signed(change);
         }
+
         self.free = self.free.wrapping_add_signed(change);
         if let Some(group) = self.groups.get_mut((at / GROUP_BLOCKS) as usize) {
             *group = group.wrapping_add_signed(change as i16);
         }
-        if let Some(sup) = self.supers.get_mut((at / SUPER_BLOCKS) as usize) {
-            *sup = sup.wrapping_add_signed(change as i32);
+
+        if let Some(count) = self.supers.get_mut((at / SUPER_BLOCKS) as usize) {
+            *count = count.wrapping_add_signed(change as i32);
         }
     }
 
     #[inline]
     fn begins_long(&self, word: u64) -> bool {
-        self.long.get((word / 64) as usize).is_some_and(|bits| bits >> (word % 64) & 1 == 1)
+        self.long.get((word / WORD_BITS) as usize).is_some_and(|bits| bits >> (word % WORD_BITS) & 1 == 1)
     }
 
     /// The blocks from `at` on that are free, 64 of them; none past the end.
     #[inline]
     fn free_from(&self, at: u64) -> u64 {
-        (self.two_words(at / 64) >> (at % 64)) as u64
+        (self.two_words(at / WORD_BITS) >> (at % WORD_BITS)) as u64
     }
 
     /// The free blocks of a word and the next.
     #[inline]
     fn two_words(&self, word: u64) -> u128 {
         let free = |word: u64| u128::from(self.words.get(word as usize).map_or(0, |used| !used));
-        free(word) | free(word + 1) << 64
+        free(word) | free(word + 1) << WORD_BITS
     }
 
     /// The blocks of a word at which a long run begins.
@@ -205,18 +255,33 @@ impl Bitmap {
     }
 
     /// Takes up to `want` blocks: of the next long run, else of the best one that a search meets. `None` only when nothing is free.
-    pub(crate) fn take(&mut self, want: u64) -> Option<Run> {
+    pub(crate) fn take(&mut self, want: u64) -> Option<Extent> {
         if self.front != 0 {
             return self.take_front(want).or_else(|| self.take_back(want));
         }
-        self.take_long(want).or_else(|| self.take_best(want, false))
+        self.take_long(want).or_else(|| self.take_best(want, SearchScope::Anywhere))
+    }
+
+    pub(crate) fn keep_clear(&mut self, stretch: Range<u64>) {
+        self.keep_clear = stretch;
+    }
+
+    pub(crate) fn is_kept_clear(&self, block: u64) -> bool {
+        self.keep_clear.contains(&block)
+    }
+
+    /// Makes the blocks below `end` the zone of the index.
+    pub(crate) fn set_index_zone(&mut self, end: u64) {
+        self.index_end = end;
     }
 
     /// Makes the blocks below `end` the front.
     pub(crate) fn set_front(&mut self, end: u64) {
-        let words = 0..end / 64;
-        (self.front, self.back_cursor) = (words.end * 64, words.end * 64);
-        self.front_free = words.clone().map(|word| u64::from(self.free_from(word * 64).count_ones())).sum();
+        let words = 0..end / WORD_BITS;
+        self.front = words.end * WORD_BITS;
+        self.back_cursor = words.end * WORD_BITS;
+        self.front_free =
+            words.clone().map(|word| u64::from(self.free_from(word * WORD_BITS).count_ones())).sum();
         self.front_long_words = words.filter(|word| self.begins_long(*word)).count() as u64;
     }
 
@@ -234,189 +299,220 @@ impl Bitmap {
     }
 
     /// Takes up to `want` blocks for pages or nodes: of the next hole in their zone, else as near to it as possible.
-    pub(crate) fn take_for_index(&mut self, want: u64) -> Option<Run> {
+    pub(crate) fn take_for_index(&mut self, want: u64) -> Option<Extent> {
         if self.index_end == 0 || self.front_free == 0 {
             return self.take(want);
         }
 
         let start = self.best_in([self.index_cursor..self.index_end, 0..self.front], 1).start;
-        let run = Run { start, len: self.free_run(start, want.min(self.front - start)) };
-        self.index_cursor = run.start + run.len;
+        let run = Extent { start, len: self.free_run(start, want.min(self.front - start)) };
+        self.index_cursor = run.end();
         self.claim(run)
     }
 
-    fn take_front(&mut self, want: u64) -> Option<Run> {
+    fn take_front(&mut self, want: u64) -> Option<Extent> {
         let from = self.cursor.clamp(self.index_end, self.front);
         let end = self.front;
         let firsts = [from, self.index_end, 0];
         let long =
             (self.front_long_words > 0).then(|| firsts.iter().find_map(|first| self.long_in(*first..end)));
         let run = match long.flatten() {
-            Some(start) => Run { start, len: self.free_run(start, want.min(end - start)) },
+            Some(start) => Extent { start, len: self.free_run(start, want.min(end - start)) },
             None if self.front_free == 0 => return None,
             None => self.best_in([from..end, 0..from], want),
         };
-        self.cursor = run.start + run.len;
+
+        self.cursor = run.end();
         self.claim(run)
     }
 
     /// Takes up to `want` blocks of the back: after the last ones, else of a long run. Holes come last.
-    pub(crate) fn take_back(&mut self, want: u64) -> Option<Run> {
+    pub(crate) fn take_back(&mut self, want: u64) -> Option<Extent> {
         if self.back_free() == 0 {
             return None;
         }
+
         let from = self.back_cursor;
         let run = if self.free_run(from, want) == want || self.aim_back(BACK_RUN_BLOCKS) > 0 {
-            Run { start: self.back_cursor, len: self.free_run(self.back_cursor, want) }
+            Extent { start: self.back_cursor, len: self.free_run(self.back_cursor, want) }
         } else {
             self.best_in([from..self.blocks, self.front..from], want)
         };
-        self.back_cursor = (run.start + run.len).max(self.front);
+
+        self.back_cursor = run.end().max(self.front);
         self.claim(run)
     }
 
     /// Lets the back go on at the next run of `want` blocks, else at the longest long run that it meets. Returns how many it has.
     pub(crate) fn aim_back(&mut self, want: u64) -> u64 {
-        let (mut at, mut best, mut has_wrapped) = (self.back_cursor, Run::default(), false);
-        for _ in 0..if self.long_words > self.front_long_words { BACK_RUNS_MAX } else { 0 } {
+        if self.long_words <= self.front_long_words {
+            return 0;
+        }
+
+        let mut at = self.back_cursor;
+        let mut longest = 0;
+        let mut has_wrapped = false;
+        for _ in 0..BACK_RUNS_MAX {
             let Some(start) = self.long_in(at..self.blocks) else {
-                if std::mem::replace(&mut has_wrapped, true) {
+                if has_wrapped {
                     break;
                 }
+                has_wrapped = true;
                 at = self.front;
                 continue;
             };
+
             let len = self.free_run(start, want.max(LONG_BLOCKS));
-            if len > best.len {
-                (best, self.back_cursor) = (Run { start, len }, start);
+            if len > longest {
+                longest = len;
+                self.back_cursor = start;
             }
+
             if len >= want {
                 break;
             }
             at = start + len;
         }
-        best.len
+        longest
     }
 
     /// The first block of a range at which a long run begins.
     fn long_in(&self, range: Range<u64>) -> Option<u64> {
         let mut at = range.start;
         while at < range.end {
-            let (word, starts) = (at / 64, self.long_starts(at / 64) >> (at % 64));
+            let word = at / WORD_BITS;
+            let starts = self.long_starts(at / WORD_BITS) >> (at % WORD_BITS);
             if starts != 0 {
                 return Some(at + u64::from(starts.trailing_zeros())).filter(|start| *start < range.end);
             }
-            let ahead = self.long.get((word / 64) as usize)? >> (word % 64) >> 1;
-            at = 64
-                * if ahead == 0 {
-                    (word / 64 + 1) * 64
-                } else {
-                    word + 1 + u64::from(ahead.trailing_zeros())
-                };
+
+            let ahead = self.long.get((word / WORD_BITS) as usize)? >> (word % WORD_BITS) >> 1;
+            let next_word = match ahead {
+                0 => (word + 1).next_multiple_of(WORD_BITS),
+                _ => word + 1 + u64::from(ahead.trailing_zeros()),
+            };
+            at = next_word * WORD_BITS;
         }
         None
     }
 
     /// The first run of `want` blocks in these ranges, else the longest met within the search's bound.
-    fn best_in(&self, [first, second]: [Range<u64>; 2], want: u64) -> Run {
-        let mut search = Search { want, sparing: false, best: Run::default(), budget: SCAN_STEPS_MAX };
-        self.scan(first, &mut search).or_else(|| self.scan(second, &mut search));
+    fn best_in(&self, [first, second]: [Range<u64>; 2], want: u64) -> Extent {
+        let mut search =
+            RunSearch { want, scope: SearchScope::Anywhere, best: Extent::default(), budget: SCAN_STEPS_MAX };
+        if self.scan(first, &mut search).is_none() {
+            self.scan(second, &mut search);
+        }
         search.best
     }
 
-    /// The same, but it leaves long runs and `keep_clear` alone if it meets anything else.
-    pub(crate) fn take_short(&mut self, want: u64) -> Option<Run> {
-        self.take_best(want, true).or_else(|| self.take(want))
+    /// As `take`, but it leaves long runs and `keep_clear` alone if it meets anything else.
+    pub(crate) fn take_short(&mut self, want: u64) -> Option<Extent> {
+        self.take_best(want, SearchScope::Holes).or_else(|| self.take(want))
     }
 
     /// Takes up to `want` blocks of the next long run, if there is one.
-    pub(crate) fn take_long(&mut self, want: u64) -> Option<Run> {
-        let from = self.cursor / 64;
-        let at = (self.long_words > 0 && want > 0).then_some((from / 64) as usize)?;
-        let ahead = self.long.get(at).map_or(0, |bits| bits & u64::MAX << (from % 64));
+    pub(crate) fn take_long(&mut self, want: u64) -> Option<Extent> {
+        if self.long_words == 0 || want == 0 {
+            return None;
+        }
+
+        // The bits of `long` from the cursor's on, once round.
+        let from = self.cursor / WORD_BITS;
+        let at = (from / WORD_BITS) as usize;
+        let ahead = self.long.get(at).map_or(0, |bits| bits & u64::MAX << (from % WORD_BITS));
         let others = (at + 1..self.long.len()).chain(0..=at).filter_map(|at| Some((at, *self.long.get(at)?)));
         let (at, bits) = std::iter::once((at, ahead)).chain(others).find(|(_, bits)| *bits != 0)?;
-        let word = at as u64 * 64 + u64::from(bits.trailing_zeros());
-        let start = word * 64 + u64::from(self.long_starts(word).trailing_zeros());
-        let run = self.claim(Run { start, len: self.free_run(start, want) })?;
-        self.cursor = run.start + run.len;
+
+        let word = at as u64 * WORD_BITS + u64::from(bits.trailing_zeros());
+        let start = word * WORD_BITS + u64::from(self.long_starts(word).trailing_zeros());
+        let run = self.claim(Extent { start, len: self.free_run(start, want) })?;
+        self.cursor = run.end();
         Some(run)
     }
 
     /// Takes the first run of `want` blocks, else the longest met within the search's bound.
-    fn take_best(&mut self, want: u64, sparing: bool) -> Option<Run> {
+    fn take_best(&mut self, want: u64, scope: SearchScope) -> Option<Extent> {
         if self.free == 0 || want == 0 {
             return None;
         }
         let first = self.short_cursor.min(self.blocks);
-        let mut search = Search { want, sparing, best: Run::default(), budget: SCAN_STEPS_MAX };
+        let mut search = RunSearch { want, scope, best: Extent::default(), budget: SCAN_STEPS_MAX };
         let end = self.scan(first..self.blocks, &mut search).or_else(|| self.scan(0..first, &mut search));
-        let Search { best, .. } = search;
-        self.short_cursor = if best.len > 0 { best.start + best.len } else { end.unwrap_or(first) };
+        let RunSearch { best, .. } = search;
+        self.short_cursor = if best.len > 0 { best.end() } else { end.unwrap_or(first) };
         self.claim(best)
     }
 
-    /// Free blocks in a range, of whose first 64.
+    /// Free blocks among the first 64 of a range.
     pub(crate) fn free_in(&self, range: Range<u64>) -> u64 {
         (self.free_from(range.start) & ones(range.end - range.start)).count_ones().into()
     }
 
-    /// Takes exactly `len` blocks in a row from there.
-    pub(crate) fn take_in(&mut self, range: Range<u64>, len: u64) -> Option<Run> {
+    /// Takes exactly `len` blocks in a row, among the first 64 of a range.
+    pub(crate) fn take_in(&mut self, range: Range<u64>, len: u64) -> Option<Extent> {
         let starts = run_starts(self.free_from(range.start) & ones(range.end - range.start), len);
         let start = (starts != 0).then(|| range.start + u64::from(starts.trailing_zeros()))?;
-        self.claim(Run { start, len })
+        self.claim(Extent { start, len })
     }
 
-    fn claim(&mut self, run: Run) -> Option<Run> {
-        (run.len > 0 && self.mark(run)).then(|| self.trimmed.forget(run))?;
+    /// Hands out a run that a search has found.
+    fn claim(&mut self, run: Extent) -> Option<Extent> {
+        if run.len == 0 || !self.mark(run) {
+            return None;
+        }
+
+        self.trimmed.forget(run);
         Some(run)
     }
 
     /// How many blocks in a row are free from `start` on, up to `max`.
     fn free_run(&self, start: u64, max: u64) -> u64 {
         let mut len = 0;
-        while len < max && len.is_multiple_of(64) && self.free_from(start + len) & 1 == 1 {
+        while len < max && len.is_multiple_of(WORD_BITS) && self.free_from(start + len) & 1 == 1 {
             len += u64::from(self.free_from(start + len).trailing_ones());
         }
         len.min(max)
     }
 
-    /// From now on it is known which free space the drive has been told of; see `Trimmed`.
-    pub(crate) fn begin_telling(&mut self, first: u64, unit: u64) {
+    /// Begins to remember which free space was discarded; see `Trimmed`.
+    pub(crate) fn enable_trimming(&mut self, first: u64, unit: u64) {
         self.trimmed = Trimmed::new(self.blocks, first, unit);
     }
 
-    /// The drive is told of nothing any more.
-    pub(crate) fn end_telling(&mut self) {
+    /// Nothing is discarded any more.
+    pub(crate) fn disable_trimming(&mut self) {
         self.trimmed = Trimmed::default();
     }
 
-    /// The drive has been told of a run that `next_untrimmed` has found.
-    pub(crate) fn mark_trimmed(&mut self, run: Run) {
+    /// A run that `next_untrimmed` has found was discarded.
+    pub(crate) fn mark_trimmed(&mut self, run: Extent) {
         self.trimmed.mark(run);
     }
 
-    /// The next free run from `from` on that the drive has not been told of: whole units, and at most `max` blocks.
-    /// Empty when none was found in `steps` looks. Also where to go on; 0 when that was the end.
-    pub(crate) fn next_untrimmed(&self, from: u64, max: u64, steps: u32) -> (Run, u64) {
+    /// The next free run from `from` on that was not discarded: whole units, and at most `max` blocks.
+    /// Empty when none was found in `steps` steps. Also where to go on; 0 when that was the end.
+    pub(crate) fn next_untrimmed(&self, from: u64, max: u64, steps: u32) -> (Extent, u64) {
         let unit = self.trimmed.unit();
-        let mut run = Run::default();
+        let mut run = Extent::default();
         let mut at = self.trimmed.align(from);
         for _ in 0..steps {
             if at + unit > self.blocks {
                 return (run, 0);
             }
+
             let known = self.trimmed.known(at);
             let free = known == 0 && self.free_run(at, unit) == unit;
             if run.len > 0 && (!free || run.len + unit > max) {
                 break;
             }
+
             if free && unit <= max {
-                run = Run { start: at - run.len, len: run.len + unit };
+                run = Extent { start: at - run.len, len: run.len + unit };
                 at += unit;
                 continue;
             }
+
             let full = self.groups.get((at / GROUP_BLOCKS) as usize) == Some(&0);
             let skipped = if full { (at / GROUP_BLOCKS + 1) * GROUP_BLOCKS } else { 0 };
             at = self.trimmed.align(skipped).max(at + known.max(1) * unit);
@@ -426,62 +522,67 @@ impl Bitmap {
 
     /// Lets the next search begin at `at`.
     pub(crate) fn set_cursor(&mut self, at: u64) {
-        (self.cursor, self.short_cursor) = (at, at);
+        self.cursor = at;
+        self.short_cursor = at;
     }
 
-    /// Takes the run that starts exactly at `start`, which must be used by the caller already or free:
-    /// used to grow a run that is held. Returns how many of up to `want` blocks were free and are taken.
+    /// Takes up to `want` blocks that begin exactly at `start`, to lengthen a run that is held. Returns how many were free.
     pub(crate) fn take_at(&mut self, start: u64, want: u64) -> u64 {
-        self.claim(Run { start, len: self.free_run(start, want) }).map_or(0, |run| run.len)
+        self.claim(Extent { start, len: self.free_run(start, want) }).map_or(0, |run| run.len)
     }
 
-    /// Where the search has ended, if it is over.
-    fn scan(&self, Range { start: from, end: to }: Range<u64>, search: &mut Search) -> Option<u64> {
-        let Search { want, sparing, ref mut best, ref mut budget } = *search;
+    /// Continues a search through a range. Returns where it has ended, if it is over.
+    fn scan(&self, Range { start: from, end: to }: Range<u64>, search: &mut RunSearch) -> Option<u64> {
+        let RunSearch { want, scope, ref mut best, ref mut budget } = *search;
         let mut at = from;
-        let mut run = Run { start: from, len: 0 };
+        let mut run = Extent { start: from, len: 0 };
         while at < to {
             if self.supers.get((at / SUPER_BLOCKS) as usize) == Some(&0) {
                 at = (at / SUPER_BLOCKS + 1) * SUPER_BLOCKS;
-                run = Run { start: at, len: 0 };
+                run = Extent { start: at, len: 0 };
                 continue;
             }
+
             if self.groups.get((at / GROUP_BLOCKS) as usize) == Some(&0) {
                 at = (at / GROUP_BLOCKS + 1) * GROUP_BLOCKS;
-                run = Run { start: at, len: 0 };
+                run = Extent { start: at, len: 0 };
                 continue;
             }
-            let bit = at % 64;
-            let left = (64 - bit).min(to - at);
-            let spared = sparing
-                && (self.begins_long(at / 64)
-                    || self.begins_long((at / 64).saturating_sub(1))
+
+            let bit = at % WORD_BITS;
+            let left = (WORD_BITS - bit).min(to - at);
+            let spared = scope == SearchScope::Holes
+                && (self.begins_long(at / WORD_BITS)
+                    || self.begins_long((at / WORD_BITS).saturating_sub(1))
                     || self.keep_clear.contains(&at));
-            let used = if spared { u64::MAX } else { self.words.get((at / 64) as usize)? >> bit };
+            let used = if spared { u64::MAX } else { self.words.get((at / WORD_BITS) as usize)? >> bit };
             let n = u64::from(used.trailing_zeros()).min(left);
             run.len += n;
             if run.len > best.len {
-                *best = Run { start: run.start, len: run.len.min(want) };
+                *best = Extent { start: run.start, len: run.len.min(want) };
             }
+
             if best.len >= want {
                 return Some(at);
             }
+
             at += n;
             if n < left {
                 // On to the word's first run that beats the best one, else to its end.
                 let free = (!used & ones(left)) >> n;
                 let starts = run_starts(free, best.len + 1);
                 let (step, len) = match starts {
-                    0 => (left - n, u64::from((free << (64 - (left - n))).leading_ones())),
+                    0 => (left - n, u64::from((free << (WORD_BITS - (left - n))).leading_ones())),
                     _ => (u64::from(starts.trailing_zeros()), 0),
                 };
                 let passed = free & ones(step);
                 *budget = budget.saturating_sub((passed & !(passed << 1)).count_ones());
                 at += step;
-                run = Run { start: at - len, len };
+                run = Extent { start: at - len, len };
             }
+
             *budget = budget.saturating_sub(1);
-            if *budget == 0 && (best.len > 0 || sparing) {
+            if *budget == 0 && (best.len > 0 || scope == SearchScope::Holes) {
                 return Some(at);
             }
         }
@@ -489,29 +590,36 @@ impl Bitmap {
     }
 }
 
+/// Where a search may take blocks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SearchScope {
+    Anywhere,
+    /// Not of long runs, nor of `keep_clear`.
+    Holes,
+}
+
 /// A search for a run.
-struct Search {
+struct RunSearch {
     want: u64,
-    /// It passes over long runs and `keep_clear`.
-    sparing: bool,
-    best: Run,
+    scope: SearchScope,
+    best: Extent,
     budget: u32,
 }
 
 /// The bits at which `len` set bits in a row begin.
 fn run_starts(mut bits: u64, len: u64) -> u64 {
     let mut covered = 1;
-    while covered < len.min(64) {
+    while covered < len.min(WORD_BITS) {
         let step = covered.min(len - covered);
         bits &= bits >> step;
         covered += step;
     }
-    if len > 64 { 0 } else { bits }
+    if len > WORD_BITS { 0 } else { bits }
 }
 
 /// `n` low bits.
 pub(crate) fn ones(n: u64) -> u64 {
-    if n >= 64 { u64::MAX } else { (1 << n) - 1 }
+    if n >= WORD_BITS { u64::MAX } else { (1 << n) - 1 }
 }
 
 #[cfg(test)]
@@ -525,7 +633,7 @@ mod tests {
             let mut seen = vec![false; blocks as usize];
             let mut total = 0;
             while let Some(run) = map.take(37) {
-                for b in run.start..run.start + run.len {
+                for b in run.blocks() {
                     assert!(!seen[b as usize] && b >= 2);
                     seen[b as usize] = true;
                 }
@@ -548,8 +656,8 @@ mod tests {
         for b in (0..1_600).step_by(2) {
             map.release(b);
         }
-        map.release_run(Run { start: 20_000, len: 300 });
-        assert_eq!(map.take(256), Some(Run { start: 20_000, len: 256 }));
+        map.release_run(Extent { start: 20_000, len: 300 });
+        assert_eq!(map.take(256), Some(Extent { start: 20_000, len: 256 }));
         assert_eq!(map.take_at(20_256, 100), 44);
     }
 
@@ -561,11 +669,11 @@ mod tests {
                 (100 + draw(1000) % 700, 1 + draw(1001) % 90, 2 + draw(1002) % 40);
             let (mut map, cursor) = (Bitmap::new(blocks, 2), draw(1003) % blocks);
             for start in (2..blocks).filter(|block| draw(*block) % used_one_in == 0) {
-                map.mark(Run { start, len: 1 });
+                map.mark(Extent::block(start));
             }
             let run_at = |start: u64| {
                 let end = if start < cursor { cursor } else { blocks };
-                Run {
+                Extent {
                     start,
                     len: (start..end.min(start + want))
                         .take_while(|block| map.free_from(*block) & 1 == 1)
@@ -574,7 +682,7 @@ mod tests {
             };
             let first_longest = (cursor..blocks).chain(0..cursor).rev().map(run_at).max_by_key(|run| run.len);
             map.set_cursor(cursor);
-            assert_eq!(map.take_best(want, false), first_longest, "seed {seed}");
+            assert_eq!(map.take_best(want, SearchScope::Anywhere), first_longest, "seed {seed}");
         }
     }
 
@@ -593,7 +701,7 @@ mod tests {
                     2 => held.extend(map.take_long(want).inspect(|run| assert!(run.len >= want.min(32)))),
                     3 => {
                         let long = map.long_words;
-                        held.extend(map.take_best(want, true));
+                        held.extend(map.take_best(want, SearchScope::Holes));
                         assert_eq!(map.long_words, long, "seed {seed}");
                     }
                     _ => held.extend(map.take(want)),
@@ -622,17 +730,17 @@ mod tests {
     #[test]
     fn the_drive_is_told_of_whole_free_units_once_until_they_are_used_again() {
         let mut map = Bitmap::new(100_000, 2);
-        assert!(map.mark(Run { start: 2, len: 99_998 }));
-        map.begin_telling(8, 16);
+        assert!(map.mark(Extent { start: 2, len: 99_998 }));
+        map.enable_trimming(8, 16);
         assert_eq!(untrimmed(&map, 64), []);
         // 16 free blocks that are no unit, a unit, and five units beside each other.
         for run in [(40_016, 16), (50_008, 16), (70_000, 100)] {
-            assert!(map.release_run(Run { start: run.0, len: run.1 }));
+            assert!(map.release_run(Extent { start: run.0, len: run.1 }));
         }
         assert_eq!(untrimmed(&map, 64), [(50_008, 16), (70_008, 64), (70_072, 16)]);
         assert_eq!(untrimmed(&map, 15), []);
-        map.mark_trimmed(Run { start: 50_008, len: 16 });
-        map.mark_trimmed(Run { start: 70_008, len: 64 });
+        map.mark_trimmed(Extent { start: 50_008, len: 16 });
+        map.mark_trimmed(Extent { start: 70_008, len: 64 });
         assert_eq!(untrimmed(&map, 64), [(70_072, 16)]);
         let taken = map.take_in(70_010..70_030, 3).unwrap();
         assert_eq!(untrimmed(&map, 64), [(70_072, 16)]);
@@ -645,11 +753,11 @@ mod tests {
         let blocks = (1u64 << 32) + 12_345;
         let mut map = Bitmap::new(blocks, 2);
         // Everything below 2^32 used, word by word would be slow: mark in large runs.
-        assert!(map.mark(Run { start: 2, len: (1 << 32) - 2 }));
+        assert!(map.mark(Extent { start: 2, len: (1 << 32) - 2 }));
         let run = map.take(100).unwrap();
         assert!(run.start >= 1 << 32);
         assert_eq!(map.free_blocks(), 12_345 - 100);
-        assert!(!map.mark(Run { start: u64::MAX - 1, len: 5 }));
+        assert!(!map.mark(Extent { start: u64::MAX - 1, len: 5 }));
         assert!(!map.release(blocks));
     }
 }

@@ -57,6 +57,7 @@ impl Catalog {
         if self.contents.len() > CATALOG_BYTES_MAX {
             return None;
         }
+
         let end = HEADER_BYTES + self.contents.len();
         let mut bytes = vec![0; end.next_multiple_of(BLOCK_BYTES)];
         MAGIC.put(&mut bytes, CATALOG_MAGIC);

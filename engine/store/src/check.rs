@@ -50,7 +50,7 @@ pub enum Finding {
     /// The device does not read.
     #[error("byte {offset}: {why}")]
     Unreadable {
-        /// Where.
+        /// The first byte of the read.
         offset: u64,
         /// What the device said.
         why: String,
@@ -126,7 +126,7 @@ pub enum Finding {
         slice: SliceId,
         /// Its number.
         number: u64,
-        /// Where.
+        /// Its block in the slice.
         block: u64,
     },
     /// The log ends before commits that are known to have been there: acknowledged changes are lost.
@@ -162,7 +162,7 @@ pub enum Finding {
         level: u8,
         /// Its number.
         number: usize,
-        /// Where.
+        /// Its block in the slice.
         block: u64,
     },
     /// An object page is damaged.
@@ -172,7 +172,7 @@ pub enum Finding {
         slice: SliceId,
         /// Its number.
         page: u32,
-        /// Where.
+        /// Its block in the slice.
         block: u64,
     },
     /// A node or a page is bad, and follows from the parity.
@@ -182,7 +182,7 @@ pub enum Finding {
     Restorable {
         /// The slice.
         slice: SliceId,
-        /// Where.
+        /// Its block in the slice.
         block: u64,
     },
     /// A block of parity is bad, or is not that of its level of the index.
@@ -190,7 +190,7 @@ pub enum Finding {
     Parity {
         /// The slice.
         slice: SliceId,
-        /// Where.
+        /// Its block in the slice.
         block: u64,
     },
     /// A block is used twice, or lies outside the slice.
@@ -226,7 +226,7 @@ pub enum Finding {
         object: ObjectId,
         /// Block of the object.
         index: usize,
-        /// Where.
+        /// Its block in the slice.
         block: u64,
     },
 }
@@ -293,7 +293,7 @@ impl SliceReport {
 
 /// A replicated object, or one state of a shard, tentative or stable.
 #[derive(Clone, Copy, Debug)]
-pub struct State {
+pub struct ObjectState {
     /// The object.
     pub object: ObjectId,
     /// Its version.
@@ -312,7 +312,7 @@ pub struct State {
     pub unknown: u32,
 }
 
-/// The result.
+/// The result of a check.
 #[derive(Clone, Debug, Default)]
 pub struct CheckReport {
     /// The disk, when its superblock could be read.
@@ -337,12 +337,12 @@ pub fn check(device: &dyn ReadAt, disk_bytes: u64, options: CheckOptions) -> Che
     check_with(device, disk_bytes, options, &mut |_| {})
 }
 
-/// The same, and `visit` sees all that the disk holds.
+/// As `check`, and `visit` sees all that the disk holds.
 pub fn check_with(
     device: &dyn ReadAt,
     disk_bytes: u64,
     options: CheckOptions,
-    visit: &mut dyn FnMut(&State),
+    visit: &mut dyn FnMut(&ObjectState),
 ) -> CheckReport {
     let mut report = CheckReport::default();
     let copies = DiskSuper::offsets().map(|offset| read(device, offset, BLOCK_BYTES, &mut report.findings));
@@ -355,6 +355,7 @@ pub fn check_with(
             return report;
         }
     };
+
     for (copy, (found, offset)) in decoded.into_iter().zip(DiskSuper::offsets()).enumerate() {
         if let Err(error) = found {
             report.findings.push(Finding::DiskCopy { copy, error });
@@ -362,6 +363,7 @@ pub fn check_with(
             report.repairs.push(Repair { offset, bytes: disk.encode(), what });
         }
     }
+
     let has_slices = disk.fast.as_ref().is_none_or(|fast| joined::check_table(device, fast, &mut report));
     for (at, entry) in disk.slices.iter().enumerate().filter(|_| has_slices) {
         let whole = |(_, front)| SliceEntry {
@@ -371,6 +373,7 @@ pub fn check_with(
         };
         check_slice(device, &disk.front_of(at).map_or(*entry, whole), options, &mut report, visit);
     }
+
     report.disk = Some(disk);
     report
 }
@@ -381,7 +384,7 @@ fn check_slice(
     entry: &SliceEntry,
     options: CheckOptions,
     report: &mut CheckReport,
-    visit: &mut dyn FnMut(&State),
+    visit: &mut dyn FnMut(&ObjectState),
 ) {
     let block = BLOCK_BYTES as u64;
     let offsets = [entry.offset, entry.offset + block];
@@ -394,17 +397,23 @@ fn check_slice(
             return;
         }
     };
+
     if found.slice != entry.slice || found.blocks != entry.len / block {
-        let (slice, of, blocks) = (entry.slice, found.slice, found.blocks);
-        report.findings.push(Finding::WrongSlice { slice, found: of, blocks });
+        report.findings.push(Finding::WrongSlice {
+            slice: entry.slice,
+            found: found.slice,
+            blocks: found.blocks,
+        });
         return;
     }
+
     for (copy, (bytes, offset)) in copies.iter().zip(offsets).enumerate() {
         let error = match SliceSuper::decode(bytes) {
             Ok(same) if found == (SliceSuper { anchor: found.anchor, ..same }) => continue,
             Ok(_) => None,
             Err(error) => Some(error),
         };
+
         report.findings.push(Finding::SliceCopy { slice: entry.slice, copy, error });
         let mut bytes = vec![0; BLOCK_BYTES];
         found.encode_into(&mut bytes);

@@ -55,6 +55,7 @@
 
 use crate::layout::{Address, bytes_at, checksum_after};
 use crate::page::{WHITEOUT, nth_of_run};
+use crate::superblock::{SUPER_COPIES, SliceSuper};
 use crate::tentative::ShardState;
 use wire::layout::Field;
 use wire::shard::{Marks, Shard, Stripe};
@@ -199,6 +200,7 @@ pub fn decode(block: &[u8]) -> Option<CommitHeader> {
     if checksum_after(header::CRC, block) != header::CRC.get(block) {
         return None;
     }
+
     let header = CommitHeader {
         slice: SliceId(header::SLICE.get(block)),
         number: header::NUMBER.get(block),
@@ -220,7 +222,7 @@ pub(crate) fn log_key(block: &[u8]) -> u64 {
 /// A commit as its successor carries it.
 #[derive(Clone, Default)]
 pub(crate) struct Carried {
-    /// Where it lies.
+    /// The commit's own block.
     pub(crate) block: u64,
     records: u16,
     bytes: Vec<u8>,
@@ -275,12 +277,12 @@ impl Carried {
 
 /// Which commit a log walk expects next.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Expect {
+pub struct ExpectedCommit {
     /// The slice.
     pub slice: SliceId,
     /// Number of the next commit.
     pub number: u64,
-    /// The superblock's incarnation and cut.
+    /// The superblock's incarnation.
     pub incarnation: u64,
     /// See `SliceSuper::cut`.
     pub cut: u64,
@@ -288,8 +290,14 @@ pub struct Expect {
     pub blocks: u64,
 }
 
-impl Expect {
-    /// Whether a block continues the chain.
+impl ExpectedCommit {
+    /// The first commit after a superblock's checkpoint.
+    pub(crate) fn first_of(superblock: &SliceSuper) -> Self {
+        let SliceSuper { slice, checkpoint, incarnation, cut, blocks, .. } = *superblock;
+        Self { slice, number: checkpoint + 1, incarnation, cut, blocks }
+    }
+
+    /// The header of a block that continues the chain.
     pub fn accepts(&self, block: &[u8]) -> Option<CommitHeader> {
         let header = decode(block)?;
         let incarnation_fits = if header.number > self.cut {
@@ -297,15 +305,13 @@ impl Expect {
         } else {
             header.incarnation < self.incarnation
         };
-        (header.slice == self.slice
-            && header.number == self.number
-            && incarnation_fits
-            && header.next >= 2
-            && header.next < self.blocks)
+        let next_fits = (SUPER_COPIES..self.blocks).contains(&header.next);
+
+        (header.slice == self.slice && header.number == self.number && incarnation_fits && next_fits)
             .then_some(header)
     }
 
-    /// The same, if all its records can be decoded.
+    /// As `accepts`, if all the block's records can be decoded.
     pub(crate) fn accepts_with_records(&self, block: &[u8]) -> Option<CommitHeader> {
         self.accepts(block)
             .filter(|header| Records::new(block, header, self.blocks).all(|record| record.is_some()))
@@ -437,32 +443,36 @@ impl Default for Runs {
 }
 
 impl Runs {
-    /// Forgets them.
+    /// Removes all runs.
     pub fn clear(&mut self) {
         self.len = 0;
     }
 
     /// Appends a run, or lengthens the last one when it continues it.
     pub fn push(&mut self, start: u64, blocks: u8) {
-        if let Some(last) = (self.len as usize).checked_sub(1).and_then(|i| self.runs.get_mut(i))
-            && nth_of_run(last.0, last.1) == start
-            && usize::from(last.1) + usize::from(blocks) <= OBJECT_BLOCKS
+        if let Some((last_start, last_blocks)) =
+            (self.len as usize).checked_sub(1).and_then(|last| self.runs.get_mut(last))
+            && nth_of_run(*last_start, *last_blocks) == start
+            && usize::from(*last_blocks) + usize::from(blocks) <= OBJECT_BLOCKS
         {
-            last.1 += blocks;
+            *last_blocks += blocks;
             return;
         }
-        if let Some(to) = self.runs.get_mut(self.len as usize) {
-            *to = (start, blocks);
+
+        if let Some(run) = self.runs.get_mut(self.len as usize) {
+            *run = (start, blocks);
             self.len += 1;
         }
     }
-    /// The runs.
+
+    /// The first block and the length of each run.
     pub fn as_slice(&self) -> &[(u64, u8)] {
         self.runs.get(..self.len as usize).unwrap_or(&[])
     }
+
     /// Blocks in all.
     pub fn blocks(&self) -> u32 {
-        self.as_slice().iter().map(|r| u32::from(r.1)).sum()
+        self.as_slice().iter().map(|(_, blocks)| u32::from(*blocks)).sum()
     }
 }
 
@@ -483,7 +493,7 @@ pub struct Record {
     pub crcs: [u32; OBJECT_BLOCKS],
     /// Where the data lies, in block order.
     pub runs: Runs,
-    /// What a shard record says beside that.
+    /// What a shard record says beside its blocks.
     pub shard: Option<ShardPart>,
 }
 
@@ -504,7 +514,7 @@ pub struct RecordRef<'a> {
     pub crcs: &'a [u32],
     /// Where the data lies, in block order.
     pub runs: &'a Runs,
-    /// What a shard record says beside that.
+    /// What a shard record says beside its blocks.
     pub shard: Option<&'a ShardPart>,
 }
 
@@ -541,12 +551,14 @@ impl RecordRef<'_> {
                 at += CRC_BYTES;
             }
         }
+
         for (start, blocks) in self.runs.as_slice() {
             let stored = to.get_mut(at..).unwrap_or_default();
             run::START.put(stored, Address(*start));
             run::BLOCKS.put(stored, *blocks);
             at += RUN_BYTES;
         }
+
         if let Some(shard) = self.shard {
             shard.encode(to, at);
         }
@@ -571,7 +583,7 @@ impl RecordRef<'_> {
 }
 
 impl Record {
-    /// The same, by reference.
+    /// The record in the form that is encoded.
     pub fn as_ref(&self) -> RecordRef<'_> {
         let Self { kind, slot, object, version, mask, .. } = *self;
         let count = if kind.has_data() { mask.count_ones() as usize } else { 0 };
@@ -589,6 +601,7 @@ impl Record {
         if bytes.len() < RECORD_FIXED_BYTES {
             return None;
         }
+
         let mut record = Self {
             kind: RecordKind::from_u8(record::KIND.get(bytes))?,
             slot: record::SLOT.get(bytes),
@@ -603,6 +616,7 @@ impl Record {
             runs: Runs::default(),
             shard: None,
         };
+
         if u64::from(record.slot) / crate::page::SLOTS_PER_PAGE as u64 >= crate::page::PAGES_MAX {
             return None;
         }
@@ -614,19 +628,23 @@ impl Record {
                 at += CRC_BYTES;
             }
         }
+
         let runs = usize::from(record::RUN_COUNT.get(bytes));
         if runs > OBJECT_BLOCKS || at + runs * RUN_BYTES > bytes.len() {
             return None;
         }
+
         for _ in 0..runs {
             let Address(start) = run::START.in_record(at).get(bytes);
             let len = run::BLOCKS.in_record(at).get(bytes);
             if start == 0 || len == 0 || usize::from(len) > OBJECT_BLOCKS || start + u64::from(len) > blocks {
                 return None;
             }
+
             record.runs.push(start, len);
             at += RUN_BYTES;
         }
+
         if record.kind == RecordKind::Shard {
             let shard = ShardPart::decode(bytes, at)?;
             let stored = shard.held(record.version).stored();
@@ -634,8 +652,11 @@ impl Record {
             if record.mask & !stored != 0 || shard.gone & stored != 0 || has_whiteouts {
                 return None;
             }
-            (record.shard, at) = (Some(shard), at + SHARD_PART_BYTES);
+
+            record.shard = Some(shard);
+            at += SHARD_PART_BYTES;
         }
+
         let want = if record.kind.has_data() { record.mask.count_ones() } else { 0 };
         (record.runs.blocks() == want).then_some((record, at))
     }
@@ -662,10 +683,12 @@ impl Iterator for Records<'_> {
         if self.left == 0 {
             return None;
         }
+
         let Some((record, len)) = Record::decode(self.rest, self.blocks) else {
             self.left = 0;
             return Some(None);
         };
+
         self.left -= 1;
         self.rest = self.rest.get(len..).unwrap_or(&[]);
         Some(Some(record))

@@ -2,7 +2,7 @@
 //!
 //! Time passes in *periods*. An object is quiet when it was written neither in this period nor in the one before. All moves of the
 //! slice count against a budget of drive writes, and this work stops when that is spent. Nothing here is stored: after a start,
-//! every object is looked at once.
+//! every object is examined once.
 
 use crate::slot_set::SlotSet;
 use crate::store::SliceStore;
@@ -31,7 +31,7 @@ pub(crate) struct Defrag {
     /// Written in this period, and in the one before.
     hot: SlotSet,
     warm: SlotSet,
-    /// Written earlier, and not looked at since.
+    /// Written earlier, and not examined since.
     candidates: SlotSet,
     seconds: u64,
     /// Reads and writes in this second.
@@ -39,7 +39,7 @@ pub(crate) struct Defrag {
     /// The count of moved blocks up to which the budget reaches, in units of which a block has `DAY_S`.
     allowance: u128,
     /// There are candidates, the slice is idle, and the budget is not spent.
-    pub(crate) is_active: bool,
+    is_active: bool,
 }
 
 impl Defrag {
@@ -61,6 +61,45 @@ impl Defrag {
     pub(crate) fn bytes(&self) -> usize {
         self.hot.bytes() + self.warm.bytes() + self.candidates.bytes()
     }
+
+    #[inline]
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_active
+    }
+
+    /// Stops until the next second.
+    pub(crate) fn pause(&mut self) {
+        self.is_active = false;
+    }
+
+    /// Adds the budget of one second. That of a whole day is there from the start.
+    fn refill(&mut self, daily_blocks: u128, moved_blocks: u64) {
+        let most = (u128::from(moved_blocks) + daily_blocks) * u128::from(DAY_S);
+        self.allowance = if self.seconds == 0 { most } else { most.min(self.allowance + daily_blocks) };
+    }
+
+    /// A second has passed, on a slice with this many slots.
+    fn tick(&mut self, period_s: u32, slots: u32) {
+        if self.seconds == 0 {
+            self.warm = SlotSet::all_below(slots);
+        }
+
+        self.seconds += 1;
+        if self.seconds.is_multiple_of(period_s.into()) {
+            self.candidates.append(&mut self.warm);
+            self.warm.append(&mut self.hot);
+        }
+
+        self.is_active = std::mem::take(&mut self.ops) < IDLE_OPS_MAX && self.candidates.len() > 0;
+    }
+
+    /// Takes a candidate. `None` also if it was written again.
+    fn take_candidate(&mut self) -> Option<u32> {
+        let slot = if self.is_active { self.candidates.take() } else { None };
+        self.is_active = slot.is_some() && self.ops < IDLE_OPS_MAX;
+
+        slot.filter(|slot| !self.hot.contains(*slot) && !self.warm.contains(*slot))
+    }
 }
 
 impl SliceStore {
@@ -71,35 +110,16 @@ impl SliceStore {
         if daily_percent == 0 || self.is_on_hard_disk() || !self.is_running() {
             return;
         }
-        let moved_blocks = self.moves.moved_blocks;
-        let defrag = &mut self.moves.defrag;
 
         let daily_blocks = u128::from(self.blocks) * u128::from(daily_percent) / 100;
-        let most = (u128::from(moved_blocks) + daily_blocks) * u128::from(DAY_S);
-        if defrag.seconds == 0 {
-            defrag.allowance = most;
-            defrag.warm = SlotSet::all_below(self.index.slots());
-        }
-        defrag.allowance = most.min(defrag.allowance + daily_blocks);
-
-        defrag.seconds += 1;
-        if defrag.seconds.is_multiple_of(after_s.into()) {
-            defrag.candidates.append(&mut defrag.warm);
-            defrag.warm.append(&mut defrag.hot);
-        }
-
-        defrag.is_active = std::mem::take(&mut defrag.ops) < IDLE_OPS_MAX && defrag.candidates.len() > 0;
-        defrag.check_budget(moved_blocks);
+        self.defrag.refill(daily_blocks, self.moves.moved_blocks());
+        self.defrag.tick(after_s, self.index.slots());
+        self.defrag.check_budget(self.moves.moved_blocks());
     }
 
-    /// Takes a candidate. `None` if it was written again, or its map would have to be read.
+    /// Takes a quiet object. `None` also if its map would have to be read.
     pub(crate) fn next_quiet(&mut self) -> Option<u32> {
-        let defrag = &mut self.moves.defrag;
-        let slot = if defrag.is_active { defrag.candidates.take() } else { None };
-        defrag.is_active = slot.is_some() && defrag.ops < IDLE_OPS_MAX;
-
-        let slot = slot.filter(|slot| !defrag.hot.contains(*slot) && !defrag.warm.contains(*slot))?;
-        self.index.object(slot)?;
-        self.blocks_of(slot).map(|_| slot)
+        let slot = self.defrag.take_candidate()?;
+        (self.index.object(slot).is_some() && self.blocks_of(slot).is_some()).then_some(slot)
     }
 }

@@ -4,80 +4,34 @@
 use reactor::{DiskError, DiskOp, Env, Mono};
 use wire::BLOCK_BYTES;
 
-use crate::store::{OpKind, Ops, SliceStore, StoreState};
+use crate::queue::OpKind;
+use crate::store::{SliceStore, StoreState};
+use crate::superblock::SUPER_COPIES;
 use crate::types::StoreError;
 
-/// Copies of a slice's superblock, in its first blocks.
-const SUPER_COPIES: u64 = 2;
-
-impl Ops {
-    /// Operations that the device has, but for a discard: how long that takes says nothing of the others.
-    pub(crate) fn in_flight(&self) -> usize {
-        self.kinds.len() - self.free.len() - usize::from(self.discards)
-    }
-}
-
 impl SliceStore {
-    #[inline]
-    pub(crate) fn op_started(&mut self, id: u32, kind: OpKind, now: Mono) {
-        let id = id as usize;
-        if self.ops.started.len() <= id {
-            self.ops.started.resize(id + 1, now);
-        }
-        if let Some(started) = self.ops.started.get_mut(id) {
-            *started = now;
-        }
-        if kind == OpKind::Discard {
-            self.ops.discards = true;
-            return;
-        }
-        // This one is the only one.
-        if self.ops.in_flight() == 1 {
-            self.ops.busy_since = now;
-        }
-    }
-
-    #[inline]
-    pub(crate) fn op_ended(&mut self, id: usize, kind: OpKind, now: Mono) {
-        if kind == OpKind::Discard {
-            self.ops.discards = false;
-            return;
-        }
-        let started = self.ops.started.get(id).copied().unwrap_or(now);
-        self.counters.device_ops += 1;
-        self.counters.device_wait_ns += now.since(started);
-        if self.ops.in_flight() == 0 {
-            self.counters.device_busy_ns += now.since(self.ops.busy_since);
-        }
-    }
-
-    /// Since when the oldest operation that the device has not ended is in flight.
+    /// When the oldest operation began that the device has not completed.
     pub fn oldest_operation(&self) -> Option<Mono> {
-        let in_flight = |(kind, started): (&OpKind, &Mono)| {
-            (!matches!(kind, OpKind::Idle | OpKind::Discard)).then_some(*started)
-        };
-        self.ops.kinds.iter().zip(&self.ops.started).filter_map(in_flight).min()
+        self.queue.start_times().map(|(_, started)| started).min()
     }
 
-    /// Operations ended, and time in which there was one in flight, until now.
+    /// Operations completed, and the time in which there was one in flight, until now.
     pub fn device_use(&self, env: &dyn Env) -> (u64, u64) {
-        let running = if self.ops.in_flight() > 0 { env.now().since(self.ops.busy_since) } else { 0 };
-        (self.counters.device_ops, self.counters.device_busy_ns + running)
+        (self.queue.counters().completed, self.queue.busy_ns(env))
     }
 
     /// Reads one copy of the superblock, so that a device that nobody uses shows whether it is still there. The other
     /// copy after one that could not be read: one bad sector is no dead device. Nothing is written, and nothing is done
     /// while the device has something to do anyway.
     pub fn probe(&mut self, env: &mut dyn Env) {
-        let idle = self.ops.in_flight() == 0 && !self.has_backlog();
-        if self.life != StoreState::Running || !idle {
+        let is_idle = self.queue.in_flight() == 0 && !self.has_backlog();
+        if self.state != StoreState::Running || !is_idle {
             return;
         }
-        let Some(buf) = Self::buffer(env, BLOCK_BYTES) else { return };
+        let Ok(buf) = Self::buffer(env, BLOCK_BYTES) else { return };
         let copy = u64::from(self.counters.probes_failed) % SUPER_COPIES;
-        let has_failed = self.counters.probes_failed > 0;
-        let first = self.pair.as_mut().map_or(0, |pair| pair.probed_block(has_failed));
-        let op = DiskOp::Read { offset: self.byte_of(first + copy), buf };
+        let first = self.pair.as_mut().map_or(0, |pair| pair.next_probed_block(self.counters.probes_failed));
+        let op = DiskOp::Read { offset: self.offset_of(first + copy), buf };
         self.submit(env, OpKind::Probe, op);
     }
 
@@ -92,7 +46,7 @@ impl SliceStore {
 
     /// Why the store has stopped by itself, if it has.
     pub fn failure(&self) -> Option<StoreError> {
-        match self.life {
+        match self.state {
             StoreState::Failed(why) => Some(why),
             _ => None,
         }
@@ -100,21 +54,24 @@ impl SliceStore {
 
     /// Whether the device has ended everything that it was given.
     pub fn is_quiet(&self) -> bool {
-        self.ops.kinds.len() == self.ops.free.len()
+        self.queue.is_quiet()
     }
 
     /// Gives the store up: everything in progress fails now, and nothing is asked of the device any more.
     /// What it still ends brings back memory and nothing else.
     pub fn abandon(&mut self) {
-        if self.abandoned || self.life == StoreState::Closed {
+        if self.abandoned || self.state == StoreState::Closed {
             return;
         }
+
         self.abandoned = true;
         self.opening = None;
         self.salvaged = None;
         self.fail(StoreError::Abandoned);
         self.fail_reads(StoreError::Abandoned);
-        self.ops.backlog.clear();
-        self.pair.iter_mut().for_each(|pair| pair.backlog.clear());
+        self.queue.clear_backlog();
+        if let Some(pair) = &mut self.pair {
+            pair.clear_backlogs();
+        }
     }
 }

@@ -3,11 +3,13 @@
 //! A read has a *part* for each run of neighbouring blocks. Parts are sorted by address, and those that lie close together are
 //! one device read, whichever reads they belong to. The device puts each where its read wants it, so nothing is copied.
 
+use reactor::invariant::OrBug;
 use reactor::{DiskError, DiskOp, Env, IOV_MAX, IoBuf, Token};
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS};
 
 use crate::page::BlockRef;
-use crate::store::{OpKind, SliceStore};
+use crate::queue::OpKind;
+use crate::store::SliceStore;
 use crate::write_back::NEAR_BLOCKS;
 
 /// Blocks that are read and thrown away to save a device read: each costs about a fifth of one. Commit blocks between the data
@@ -16,25 +18,25 @@ const GAP_BLOCKS_MAX: u64 = 2;
 /// Blocks of one device read: an object that was written block by block, with its commit blocks.
 const JOINED_BLOCKS_MAX: u64 = 2 * OBJECT_BLOCKS as u64;
 
-/// Blocks `at .. at + n` of a read's output, and where they are.
+/// Blocks `at .. at + len` of a read's output, and where they are.
 #[derive(Clone, Copy)]
-struct Part {
+struct ReadPart {
     addr: u64,
     read: u32,
     at: u8,
-    n: u8,
+    len: u8,
 }
 
-impl Part {
+impl ReadPart {
     fn end(&self) -> u64 {
-        self.addr + u64::from(self.n)
+        self.addr + u64::from(self.len)
     }
 }
 
 /// Parts that are in one device read.
 #[derive(Default)]
-struct Joined {
-    parts: Vec<Part>,
+struct JoinedRead {
+    parts: Vec<ReadPart>,
     /// Kept for reuse while it is not in flight.
     bufs: Vec<IoBuf>,
 }
@@ -42,8 +44,8 @@ struct Joined {
 #[derive(Default)]
 pub(crate) struct Fetches {
     /// Not submitted yet.
-    parts: Vec<Part>,
-    joined: Vec<Joined>,
+    parts: Vec<ReadPart>,
+    joined: Vec<JoinedRead>,
     free: Vec<u32>,
     /// Where all gaps are read to.
     gap: Option<IoBuf>,
@@ -52,38 +54,57 @@ pub(crate) struct Fetches {
 impl Fetches {
     /// Adds the parts of a read, and fills what is unwritten with zeroes. Returns how many they are.
     pub(crate) fn add(&mut self, read: u32, blocks: &[BlockRef], data: &mut IoBuf) -> u8 {
-        let (mut at, mut parts) = (0, 0);
+        let mut at = 0;
+        let mut parts = 0;
         for run in blocks.chunk_by(|a, b| if a.addr == 0 { b.addr == 0 } else { b.addr == a.addr + 1 }) {
-            let (addr, n) = (run.first().map_or(0, |block| block.addr), run.len());
+            let addr = run.first().map_or(0, |block| block.addr);
+            let len = run.len();
             if addr != 0 {
-                self.parts.push(Part { addr, read, at: at as u8, n: n as u8 });
+                self.parts.push(ReadPart { addr, read, at: at as u8, len: len as u8 });
                 parts += 1;
             } else if let Some(bytes) = data.as_mut_slice() {
-                bytes.get_mut(at * BLOCK_BYTES..(at + n) * BLOCK_BYTES).unwrap_or_default().fill(0);
+                bytes.get_mut(at * BLOCK_BYTES..(at + len) * BLOCK_BYTES).unwrap_or_default().fill(0);
             }
-            at += n;
+            at += len;
         }
         parts
     }
 
-    /// Their reads have ended.
+    /// Takes an entry of `joined` for a device read.
+    fn take_joined(&mut self) -> u32 {
+        self.free.pop().unwrap_or_else(|| {
+            self.joined.push(JoinedRead::default());
+            self.joined.len() as u32 - 1
+        })
+    }
+
+    /// Makes sure that gaps of this many blocks can be read. That number grows if a slice gets its front after it has read.
+    fn reserve_gap(&mut self, blocks: u64) {
+        let bytes = blocks as usize * BLOCK_BYTES;
+        if self.gap.as_ref().is_none_or(|gap| gap.len() < bytes) {
+            self.gap = IoBuf::heap(bytes).ok();
+        }
+    }
+
+    /// Drops the parts that are not submitted yet, as their reads have ended.
     pub(crate) fn forget(&mut self) {
         self.parts.clear();
     }
 }
 
 /// How many of these parts, sorted, go with the first one. A whole object is worth a device read of its own, but not on a hard
-/// disk, which has the blocks from `slow` on.
-fn joinable(parts: &[Part], slow: u64) -> usize {
+/// disk, which has the blocks from `hard_disk_start` on.
+fn joinable(parts: &[ReadPart], hard_disk_start: u64) -> usize {
     let start = parts.first().map_or(0, |part| part.addr);
-    let joins = |(a, b): &(&Part, &Part)| {
+    let joins = |(a, b): &(&ReadPart, &ReadPart)| {
         let gap = b.addr.wrapping_sub(a.end());
-        if start >= slow {
+        if start >= hard_disk_start {
             return gap <= NEAR_BLOCKS && b.end() - start <= IOV_MAX as u64;
         }
+
         gap <= GAP_BLOCKS_MAX
             && b.end() - start <= JOINED_BLOCKS_MAX
-            && usize::from(a.n.max(b.n)) < OBJECT_BLOCKS
+            && usize::from(a.len.max(b.len)) < OBJECT_BLOCKS
     };
     1 + parts.iter().zip(parts.iter().skip(1)).take_while(joins).count()
 }
@@ -95,49 +116,54 @@ impl SliceStore {
         if self.fetches.parts.is_empty() {
             return;
         }
+
         let mut parts = std::mem::take(&mut self.fetches.parts);
         parts.sort_unstable_by_key(|part| part.addr);
         let mut rest = parts.as_slice();
-        let slow = match self.space.front() {
+        let hard_disk_start = match self.space.front() {
             0 => u64::MAX,
-            front if self.front.is_fast => front,
+            front if self.pair.is_some() => front,
             _ => 0,
         };
-        while let Some((these, behind)) = rest.split_at_checked(joinable(rest, slow)) {
+
+        while let Some((these, behind)) = rest.split_at_checked(joinable(rest, hard_disk_start)) {
             self.submit_together(env, these);
             rest = behind;
         }
+
         parts.clear();
         self.fetches.parts = parts;
     }
 
-    fn submit_together(&mut self, env: &mut dyn Env, parts: &[Part]) {
-        let Some(first) = parts.first() else { return };
-        let offset = self.byte_of(first.addr);
-        let is_all = |data: &mut IoBuf| parts.len() == 1 && data.len() == usize::from(first.n) * BLOCK_BYTES;
+    fn submit_together(&mut self, env: &mut dyn Env, parts: &[ReadPart]) {
+        let Some(first) = parts.first().or_bug() else { return };
+        let offset = self.offset_of(first.addr);
+        let is_all =
+            |data: &mut IoBuf| parts.len() == 1 && data.len() == usize::from(first.len) * BLOCK_BYTES;
         if let Some(buf) = self.reads.data(first.read).and_then(|data| data.take_if(is_all)) {
             return self.submit(env, OpKind::Read { read: first.read }, DiskOp::Read { offset, buf });
         }
-        let Fetches { joined, free, gap, .. } = &mut self.fetches;
-        // A slice may get its front after it has read.
-        let bytes = if self.space.front() == 0 { GAP_BLOCKS_MAX } else { NEAR_BLOCKS } as usize * BLOCK_BYTES;
-        if parts.len() > 1 && gap.as_ref().is_none_or(|gap| gap.len() < bytes) {
-            *gap = IoBuf::heap(bytes).ok();
+
+        if parts.len() > 1 {
+            self.fetches.reserve_gap(if self.is_on_hard_disk() { NEAR_BLOCKS } else { GAP_BLOCKS_MAX });
         }
-        let id = free.pop().unwrap_or_else(|| {
-            joined.push(Joined::default());
-            joined.len() as u32 - 1
-        });
-        let Some(joined) = joined.get_mut(id as usize) else { return };
-        let (mut bufs, mut end) = (std::mem::take(&mut joined.bufs), first.addr);
+
+        let id = self.fetches.take_joined();
+        let Fetches { joined, gap, .. } = &mut self.fetches;
+        let Some(joined) = joined.get_mut(id as usize).or_bug() else { return };
+        let mut bufs = std::mem::take(&mut joined.bufs);
+        let mut end = first.addr;
         for part in parts {
             if part.addr > end {
                 bufs.extend(gap.as_ref().map(|gap| gap.slice(0, (part.addr - end) as usize * BLOCK_BYTES)));
             }
-            let (from, len) = (usize::from(part.at) * BLOCK_BYTES, usize::from(part.n) * BLOCK_BYTES);
+
+            let from = usize::from(part.at) * BLOCK_BYTES;
+            let len = usize::from(part.len) * BLOCK_BYTES;
             bufs.extend(self.reads.data(part.read).and_then(|data| Some(data.as_ref()?.slice(from, len))));
             end = part.end();
         }
+
         joined.parts.extend_from_slice(parts);
         self.submit(env, OpKind::Parts { joined: id }, DiskOp::ReadParts { offset, bufs });
     }
@@ -151,10 +177,12 @@ impl SliceStore {
         result: Result<(), DiskError>,
     ) {
         bufs.clear();
-        let Some(Joined { mut parts, .. }) = self.fetches.joined.get_mut(id as usize).map(std::mem::take)
+        let Some(JoinedRead { mut parts, .. }) =
+            self.fetches.joined.get_mut(id as usize).or_bug().map(std::mem::take)
         else {
             return;
         };
+
         let again = result.is_err() && parts.len() > 1;
         for part in parts.drain(..) {
             if again {
@@ -163,17 +191,18 @@ impl SliceStore {
                 self.part_read(env, part.read, result);
             }
         }
-        if let Some(joined) = self.fetches.joined.get_mut(id as usize) {
-            *joined = Joined { parts, bufs };
+
+        if let Some(joined) = self.fetches.joined.get_mut(id as usize).or_bug() {
+            *joined = JoinedRead { parts, bufs };
             self.fetches.free.push(id);
         }
     }
 
     /// The ticket of the read that a device operation is all of, when that one is the next to be handled soon; what
-    /// it needs is asked of memory.
+    /// it needs is prefetched.
     #[inline]
     pub fn coming(&self, token: Token) -> Option<u64> {
-        let OpKind::Read { read } = self.op_kind(token)? else { return None };
+        let OpKind::Read { read } = self.queue.kind_of(token)? else { return None };
         self.reads.coming(read)
     }
 }

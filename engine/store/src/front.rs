@@ -1,7 +1,7 @@
 //! A slice on a hard disk has a *front* for log, pages and small writes, and a *back* for everything that stays.
 //!
 //! The front is the start of the disk, or a share of an SSD. Data leaves it by write-back (`write_back`). The fuller it is, the more
-//! of that an answer waits for, so that writers slow down to the disk's rate and never meet a wall.
+//! of that an acknowledgement waits for, so that writers slow down to the disk's rate and never meet a wall.
 //!
 //! The front is a preference, and no rule of the format: its space counts like any other, and what does not fit goes to the back.
 //! Data does so first, which leaves a reserve for the log and the pages.
@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 
 use reactor::Mono;
 
+use crate::alloc::WORD_BITS;
 use crate::planted::Bug;
 use crate::store::{SliceStore, StoreState};
 use crate::types::StoreEvent;
@@ -20,26 +21,26 @@ const FRONT_SHARE: u64 = 50;
 const FRONT_BLOCKS_MIN: u64 = 512;
 /// Of the front's room, this part is kept from data, this much log makes a checkpoint due, and the log's head takes no more.
 const ROOM_SHARE: u64 = 8;
+/// A shorter log makes no checkpoint due, however small the front.
+const FRONT_LOG_BLOCKS_MIN: u64 = 64;
 /// A write of this many blocks is worth a seek: a whole shard of 4+2.
 const STRAIGHT_BLOCKS: u64 = 8;
 /// What a block that is written back pays. A block that enters the front costs nothing while that is half empty, and twice this
 /// when only the reserve is left.
 const BLOCK_PAYS: u64 = 16;
-/// No answer is held for longer.
+/// No acknowledgement is held for longer.
 const HELD_NS_MAX: u64 = 400_000_000;
 
-/// The answer to a mutation that is durable.
-struct Answer {
+/// The acknowledgement of a mutation that is durable.
+struct HeldAck {
     ticket: u64,
-    /// It is given when this much has been paid.
+    /// It is released when this much has been paid.
     due: u64,
     since: Mono,
 }
 
 #[derive(Default)]
 pub(crate) struct FrontState {
-    /// It is on an SSD, and all writes go there first.
-    pub(crate) is_fast: bool,
     /// Whether the commit being built has data in the front, and data that went straight to the back.
     has_small: bool,
     has_large: bool,
@@ -47,16 +48,49 @@ pub(crate) struct FrontState {
     owed: u64,
     paid: u64,
     /// Tickets of commits that have just become durable, and those that wait. Their owner bounds them: it waits, too.
-    pub(crate) durable: Vec<u64>,
-    held: VecDeque<Answer>,
+    durable: Vec<u64>,
+    held: VecDeque<HeldAck>,
+}
+
+impl FrontState {
+    /// `release_acks` has to follow.
+    pub(crate) fn hold_acks(&mut self, tickets: impl Iterator<Item = u64>) {
+        self.durable.extend(tickets);
+    }
+
+    /// Write-back has begun with this many blocks. What was paid and not used does not pile up.
+    pub(crate) fn credit(&mut self, blocks: u64) {
+        self.paid = self.paid.min(self.owed) + blocks * BLOCK_PAYS;
+    }
+
+    /// Makes the tickets that have become durable wait for all that is owed now.
+    fn stamp_acks(&mut self, now: Mono) {
+        self.held.extend(self.durable.drain(..).map(|ticket| HeldAck { ticket, due: self.owed, since: now }));
+    }
+
+    fn has_due_ack(&self, now: Mono) -> bool {
+        self.held.front().is_some_and(|ack| ack.due <= self.paid || now.since(ack.since) >= HELD_NS_MAX)
+    }
+
+    /// Takes the oldest ticket, and forgives what it still owes.
+    fn pop_ack(&mut self) -> Option<u64> {
+        let ack = self.held.pop_front()?;
+        self.paid = self.paid.max(ack.due);
+        Some(ack.ticket)
+    }
+
+    /// A commit is sealed. Returns whether it has large writes and no others.
+    fn end_commit(&mut self) -> bool {
+        let has_large = std::mem::take(&mut self.has_large);
+        let has_small = std::mem::take(&mut self.has_small);
+        has_large && !has_small
+    }
 }
 
 impl SliceStore {
     /// Gives the slice its front, if it is to have one.
-    pub(crate) fn lay_front(&mut self) {
-        let fast = self.pair_front();
-        self.front.is_fast = fast.is_some();
-        let is_wanted = (self.front.is_fast || self.options.hard_disk) && !self.is_on_hard_disk();
+    pub(crate) fn update_front(&mut self) {
+        let is_wanted = (self.pair.is_some() || self.options.hard_disk) && !self.is_on_hard_disk();
         // Moves end as they have begun, one by one or as a batch.
         if is_wanted && self.front_end() < self.blocks && self.moves_in_flight() == 0 {
             self.space.set_front(self.front_end());
@@ -68,21 +102,21 @@ impl SliceStore {
     pub(crate) fn reserve_index_zone(&mut self) {
         if self.logs_to_hard_disk() {
             let pages = u64::from(self.table.len());
-            self.space.index_end = (pages + pages / 2).min(self.space.front() - self.front_share());
+            self.space.set_index_zone((pages + pages / 2).min(self.space.front() - self.front_share()));
         }
     }
 
     /// Where the front ends, or would on a hard disk.
     pub(crate) fn front_end(&self) -> u64 {
-        let own = (self.blocks / FRONT_SHARE).max(FRONT_BLOCKS_MIN).next_multiple_of(64);
+        let own = (self.blocks / FRONT_SHARE).max(FRONT_BLOCKS_MIN).next_multiple_of(WORD_BITS);
         self.pair_front().unwrap_or(own)
     }
 
-    /// The slice turns out to lie on a hard disk. It gets its front now or at the next `rest`, and keeps it until it is closed.
+    /// The slice turns out to lie on a hard disk. It gets its front now or at the next `tick`, and keeps it until it is closed.
     pub fn take_for_hard_disk(&mut self) {
         self.options.hard_disk = true;
-        if !matches!(self.life, StoreState::Failed(_)) {
-            self.lay_front();
+        if !matches!(self.state, StoreState::Failed(_)) {
+            self.update_front();
         }
     }
 
@@ -95,7 +129,7 @@ impl SliceStore {
     /// Whether commits wait for a disk's head.
     #[inline]
     pub(crate) fn logs_to_hard_disk(&self) -> bool {
-        self.is_on_hard_disk() && !self.front.is_fast
+        self.is_on_hard_disk() && self.pair.is_none()
     }
 
     /// Blocks of the front that pages leave to log and data.
@@ -110,7 +144,7 @@ impl SliceStore {
     }
 
     pub(crate) fn front_free(&self) -> u64 {
-        let head = self.log.head;
+        let head = self.log.head();
         self.space.front_free() + if head.start < self.space.front() { head.len } else { 0 }
     }
 
@@ -127,52 +161,55 @@ impl SliceStore {
     /// Whether the log has taken its part of the front.
     #[inline]
     pub(crate) fn log_fills_front(&self) -> bool {
-        self.is_on_hard_disk() && self.active.log_blocks.len() as u64 >= self.front_share().max(64)
+        self.is_on_hard_disk()
+            && self.active.log_blocks().len() as u64 >= self.front_share().max(FRONT_LOG_BLOCKS_MIN)
     }
 
     /// Whether `len` blocks of an object, from `block` on, go straight to the back. If not, they are charged for.
-    pub(crate) fn goes_to_back(&mut self, slot: u32, block: usize, len: u64) -> bool {
-        let (had, range) = (self.own_mask(slot), range_mask(block as u32, len as u32).unwrap_or(u32::MAX));
+    pub(crate) fn route_to_back(&mut self, slot: u32, block: usize, len: u64) -> bool {
+        let had = self.own_mask(slot);
+        let range = range_mask(block as u32, len as u32).unwrap_or(u32::MAX);
         // An overwrite of a part has a hole to return to.
         let is_whole = had & range == 0 || had & !range == 0;
-        if !self.front.is_fast && len >= STRAIGHT_BLOCKS && is_whole && self.space.back_free() >= len {
+        if self.pair.is_none() && len >= STRAIGHT_BLOCKS && is_whole && self.space.back_free() >= len {
             self.front.has_large = true;
             return true;
         }
-        let (free, half, reserve) = (self.front_free(), self.front_room() / 2, self.front_share());
+
+        let free = self.front_free();
+        let half = self.front_room() / 2;
+        let reserve = self.front_share();
         let price = 2 * BLOCK_PAYS * half.saturating_sub(free.max(reserve)) / (half - reserve).max(1);
         self.front.owed += len * price;
         self.front.has_small = true;
-        free < reserve + len
-            && self.space.back_free() >= len
-            && !self.options.planted.has(Bug::FrontKeepsNoReserve)
+
+        if self.options.planted.has(Bug::FrontKeepsNoReserve) {
+            return false;
+        }
+        free < reserve + len && self.space.back_free() >= len
     }
 
-    /// A commit is closed. After one of large writes alone the next is expected to be the same, and to lie before its data.
+    /// A commit is sealed. After one of large writes alone the next is expected to be the same, so its block is put before its data, in
+    /// the back. Returns whether the head has moved there.
     pub(crate) fn follow_large_writes(&mut self) -> bool {
-        let FrontState { has_small, has_large, .. } = &mut self.front;
-        let is_large = std::mem::take(has_large) & !std::mem::take(has_small);
-        let Some(next) = is_large.then(|| self.space.take_back(1)).flatten() else { return false };
-        self.space.release_run(std::mem::replace(&mut self.log.head, next));
+        if !self.front.end_commit() {
+            return false;
+        }
+
+        let Some(next) = self.space.take_back(1) else { return false };
+        self.space.release_run(self.log.replace_head(next));
         true
     }
 
-    /// Write-back has begun with this many blocks. What was paid and not used does not pile up.
-    pub(crate) fn pay(&mut self, blocks: u64) {
-        self.front.paid = self.front.paid.min(self.front.owed) + blocks * BLOCK_PAYS;
-    }
+    /// Acknowledges the mutations that are due. They wait only while write-back is at work, whose completions bring the store back.
+    pub(crate) fn release_acks(&mut self, now: Mono) {
+        let throttles =
+            self.state == StoreState::Running && self.moves_in_flight() > 0 && self.moves_are_urgent();
+        self.front.stamp_acks(now);
 
-    /// Gives the answers that are due. They wait only while write-back is at work, whose completions bring the store back.
-    pub(crate) fn give_answers(&mut self, now: Mono) {
-        let waits = self.life == StoreState::Running && self.moves_in_flight() > 0 && self.moves_are_urgent();
-        let FrontState { owed, paid, durable, held, .. } = &mut self.front;
-        held.extend(durable.drain(..).map(|ticket| Answer { ticket, due: *owed, since: now }));
-        while let Some(&Answer { ticket, due, since }) = held.front() {
-            if waits && due > *paid && now.since(since) < HELD_NS_MAX {
-                return;
-            }
-            *paid = due.max(*paid);
-            held.pop_front();
+        while (!throttles || self.front.has_due_ack(now))
+            && let Some(ticket) = self.front.pop_ack()
+        {
             self.events.push_back(StoreEvent::Done { ticket, result: Ok(()) });
         }
     }

@@ -13,19 +13,20 @@ use std::ops::Range;
 
 use reactor::IOV_MAX;
 
-use crate::commit::{self, Carried, CommitHeader, Expect};
-use crate::replay::WINDOW_BLOCKS;
+use crate::commit::{self, Carried, CommitHeader, ExpectedCommit};
 use crate::superblock::SliceSuper;
 
+/// Blocks of the log read at a time: one read of 256 KiB, as each waits for the one before.
+pub(crate) const WINDOW_BLOCKS: u64 = 64;
 /// How far a successor lies from its predecessor, unless the log has jumped to another extent: behind the largest commit, and what
 /// that may leave unused of its extent.
 const REACH_BLOCKS: u64 = IOV_MAX as u64 + WINDOW_BLOCKS;
 
 /// What a break in the chain is.
-pub(crate) enum Outcome {
+pub(crate) enum GapOutcome {
     /// Nothing shows that the commit was ever durable.
     End,
-    /// This is the commit.
+    /// The missing commit, made from what its successor carries.
     Restored(Vec<u8>),
     /// The log went on at least to this commit, and cannot be followed.
     Lost { last: u64 },
@@ -40,20 +41,25 @@ enum Direction {
 }
 
 /// A search for the successor of a missing commit.
-pub(crate) struct Search {
+pub(crate) struct GapSearch {
     /// The missing commit, and its place.
-    missing: Expect,
+    missing: ExpectedCommit,
     block: u64,
-    /// What it has to carry itself.
+    /// The commit that the missing one has to carry.
     predecessor: Carried,
     superblock: SliceSuper,
     direction: Direction,
     /// The block to look at next.
-    pub(crate) at: u64,
+    at: u64,
 }
 
-impl Search {
-    pub(crate) fn new(superblock: SliceSuper, missing: Expect, block: u64, predecessor: Carried) -> Self {
+impl GapSearch {
+    pub(crate) fn new(
+        superblock: SliceSuper,
+        missing: ExpectedCommit,
+        block: u64,
+        predecessor: Carried,
+    ) -> Self {
         let anchor = superblock.anchor;
         let backward = |number, last| Direction::Backward { number, last };
         let (direction, at) = if missing.number < anchor.commit {
@@ -67,6 +73,11 @@ impl Search {
             (Direction::Forward { end: superblock.device_of(block).end.min(block + REACH_BLOCKS) }, block)
         };
         Self { missing, block, predecessor, superblock, direction, at }
+    }
+
+    /// The block that `take` expects.
+    pub(crate) fn wanted(&self) -> u64 {
+        self.at
     }
 
     /// Whether the next block is known to be a commit.
@@ -86,12 +97,12 @@ impl Search {
     }
 
     /// Takes the next block, which is empty if it cannot be read. `None`: the search goes on.
-    pub(crate) fn take(&mut self, bytes: &[u8]) -> Option<Outcome> {
+    pub(crate) fn take(&mut self, bytes: &[u8]) -> Option<GapOutcome> {
         let later = self.later_commit(bytes);
         match self.direction {
             Direction::Backward { number, last } => match later.filter(|header| header.number == number) {
                 Some(header) => self.step_back(&header, bytes, last),
-                None => Some(Outcome::Lost { last }),
+                None => Some(GapOutcome::Lost { last }),
             },
             Direction::Forward { end } => {
                 // Up to the cut it may be left over from a torn end.
@@ -101,11 +112,11 @@ impl Search {
                     }
                     // Both were in flight together, and may have been acknowledged since. Replay verifies their data.
                     if let Some(restored) = self.restore(&header, bytes) {
-                        return Some(Outcome::Restored(restored));
+                        return Some(GapOutcome::Restored(restored));
                     }
                 }
                 self.at += 1;
-                (self.at >= end).then_some(Outcome::End)
+                (self.at >= end).then_some(GapOutcome::End)
             }
         }
     }
@@ -113,18 +124,18 @@ impl Search {
     fn later_commit(&self, bytes: &[u8]) -> Option<CommitHeader> {
         let number = commit::decode(bytes)?.number;
         let is_later = number > self.missing.number && commit::log_key(bytes) == self.superblock.log_key;
-        Expect { number, ..self.missing }.accepts(bytes).filter(|_| is_later)
+        ExpectedCommit { number, ..self.missing }.accepts(bytes).filter(|_| is_later)
     }
 
-    fn step_back(&mut self, header: &CommitHeader, bytes: &[u8], last: u64) -> Option<Outcome> {
+    fn step_back(&mut self, header: &CommitHeader, bytes: &[u8], last: u64) -> Option<GapOutcome> {
         if let Some(restored) = self.restore(header, bytes) {
-            return Some(Outcome::Restored(restored));
+            return Some(GapOutcome::Restored(restored));
         }
 
         let Some(carried) =
             Carried::in_successor(bytes).filter(|carried| carried.block < self.missing.blocks)
         else {
-            return Some(Outcome::Lost { last });
+            return Some(GapOutcome::Lost { last });
         };
         self.at = carried.block;
         self.direction = Direction::Backward { number: header.number - 1, last };
@@ -133,7 +144,7 @@ impl Search {
 
     /// The missing commit, if the one at hand is its successor.
     fn restore(&self, successor: &CommitHeader, bytes: &[u8]) -> Option<Vec<u8>> {
-        let Expect { number, cut, incarnation, .. } = self.missing;
+        let ExpectedCommit { number, cut, incarnation, .. } = self.missing;
         let carried = Carried::in_successor(bytes)?;
         if successor.number != number + 1 || carried.block != self.block {
             return None;
@@ -147,6 +158,7 @@ impl Search {
             durable: successor.durable.min(number - 1),
             ..*successor
         };
+
         let restored = carried.restore(header, &self.predecessor, self.superblock.log_key);
         self.missing.accepts_with_records(&restored).map(|_| restored)
     }

@@ -6,47 +6,60 @@
 //! that again. So openings leave random digits in the lower half, the first one where the count rises, the others
 //! after it: the original still has all digits that the cluster remembers, and a copy has others.
 
-/// Bits before each digit and bits in it. Where all are taken the last one stays: this many openings in a row without any
-/// change between them are rare, and a copy made after them is told by the next change.
-const DIGITS: [(u32, u32); 3] = [(16, 16), (8, 8), (0, 8)];
+/// The count lies above the digits.
+const COUNT_SHIFT: u32 = 32;
 
-fn mask((shift, bits): (u32, u32)) -> u64 {
-    ((1 << bits) - 1) << shift
+/// The place of a digit.
+#[derive(Clone, Copy)]
+struct Digit {
+    shift: u32,
+    bits: u32,
 }
 
-/// A digit that is not zero: zero is a place still free.
-fn digit(place: (u32, u32), random: u64) -> u64 {
-    (random % ((1 << place.1) - 1) + 1) << place.0
+/// Where all digits are taken the last one stays: this many openings in a row without any change between them are rare, and a copy
+/// made after them is revealed by the next change.
+const DIGITS: [Digit; 3] =
+    [Digit { shift: 16, bits: 16 }, Digit { shift: 8, bits: 8 }, Digit { shift: 0, bits: 8 }];
+
+impl Digit {
+    fn mask(self) -> u64 {
+        ((1 << self.bits) - 1) << self.shift
+    }
+
+    /// A value that is not zero: zero marks a place that is still free.
+    fn draw(self, random: u64) -> u64 {
+        (random % ((1 << self.bits) - 1) + 1) << self.shift
+    }
 }
 
-/// Of a slice that is opened; `has_changed` says whether its last incarnation, or one before, has changed anything
+/// The generation of a slice that is opened; `has_changed` says whether its last incarnation, or one before, has changed anything
 /// since the opening before.
 pub(crate) fn opened(generation: u64, has_changed: bool, random: u64) -> u64 {
     let [first, others @ ..] = DIGITS;
     // Zero is a disk that was prepared and never opened.
     if has_changed || generation == 0 {
-        return advanced(generation) & !mask(first) | digit(first, random);
+        return advanced(generation) & !first.mask() | first.draw(random);
     }
-    let free = others.into_iter().find(|place| generation & mask(*place) == 0);
-    free.map_or(generation, |place| generation | digit(place, random))
+    let free = others.into_iter().find(|place| generation & place.mask() == 0);
+    free.map_or(generation, |place| generation | place.draw(random))
 }
 
-/// Of a slice whose changes since its opening are in a checkpoint.
+/// The generation of a slice whose changes since its opening are in a checkpoint.
 pub(crate) fn advanced(generation: u64) -> u64 {
     let [first, ..] = DIGITS;
-    ((generation >> 32) + 1) << 32 | generation & mask(first)
+    ((generation >> COUNT_SHIFT) + 1) << COUNT_SHIFT | generation & first.mask()
 }
 
 /// Whether the slice has ever held anything. Its first opening counts as one.
 pub fn has_held(generation: u64) -> bool {
-    generation >> 32 > 1
+    generation >> COUNT_SHIFT > 1
 }
 
 /// Whether a slice that comes with generation `found` is an older copy of the one that was `known` to the cluster.
 pub fn is_older(found: u64, known: u64) -> bool {
-    let digits = DIGITS.into_iter().filter(|place| known & mask(*place) != 0).map(mask).sum::<u64>();
+    let digits = DIGITS.into_iter().filter(|place| known & place.mask() != 0).map(Digit::mask).sum::<u64>();
     let goes_on = (found ^ known) & digits == 0;
-    found >> 32 < known >> 32 || found >> 32 == known >> 32 && !goes_on
+    found >> COUNT_SHIFT < known >> COUNT_SHIFT || found >> COUNT_SHIFT == known >> COUNT_SHIFT && !goes_on
 }
 
 #[cfg(test)]

@@ -151,7 +151,7 @@ fn identity(object: ObjectId) -> u64 {
 /// The bucket of an object.
 #[inline]
 pub fn bucket_of(object: ObjectId) -> usize {
-    (identity(object) >> 58) as usize
+    (identity(object) >> (u64::BITS - DIGEST_BUCKETS.ilog2())) as usize
 }
 
 /// What an object adds to its bucket's digest; zero when there is none.
@@ -166,12 +166,15 @@ pub fn digest_of(object: ObjectId, presence: Presence) -> u64 {
     mix(epoch.wrapping_add(version.counter << 1 | kind))
 }
 
+/// The cursor of a pool whose pass over the index is done.
+const ALL_COUNTED: u32 = u32::MAX;
+
 /// The groups of one pool.
 struct TrackedPool {
     pool: PoolId,
     count: u32,
     of: GroupOf,
-    /// Slots before it are counted; `u32::MAX`: all are.
+    /// Slots before it are counted.
     cursor: u32,
     /// Objects of the log that are in the history already; `None`: all are.
     seeded: Option<usize>,
@@ -185,11 +188,18 @@ impl TrackedPool {
     }
 }
 
+/// A slot that has changed, and the group of its object.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct HistoryEntry {
+    slot: u32,
+    group: u32,
+}
+
 /// Everything this module keeps for a slice.
 pub(crate) struct Groups {
     pools: Vec<TrackedPool>,
-    /// Slots that changed and their groups, oldest first.
-    history: VecDeque<(u32, u32)>,
+    /// The oldest first.
+    history: VecDeque<HistoryEntry>,
     history_max: usize,
     /// Objects in the notes of all groups.
     noted: usize,
@@ -207,24 +217,29 @@ impl Groups {
             group.tombstones.len() * size_of::<ObjectId>()
                 + group.images.capacity() * size_of::<(ImageId, u64)>()
         };
+
         groups.map(|group| size_of::<Group>() + lists(group)).sum::<usize>()
             + self.noted * NOTE_BYTES
-            + self.pools.iter().map(|pool| pool.groups.capacity() * 8).sum::<usize>()
-            + self.history.capacity() * 8
+            + self
+                .pools
+                .iter()
+                .map(|pool| pool.groups.capacity() * size_of::<Option<Box<Group>>>())
+                .sum::<usize>()
+            + self.history.capacity() * size_of::<HistoryEntry>()
     }
 
-    fn at(&self, pool: PoolId) -> Option<&TrackedPool> {
+    fn pool(&self, pool: PoolId) -> Option<&TrackedPool> {
         self.pools.iter().find(|tracked| tracked.pool == pool)
     }
 
     fn remember(&mut self, slot: u32, group: u32) {
-        if self.history.back() == Some(&(slot, group)) || self.history_max == 0 {
+        if self.history.back() == Some(&HistoryEntry { slot, group }) || self.history_max == 0 {
             return;
         }
         if self.history.len() >= self.history_max {
             self.history.pop_front();
         }
-        self.history.push_back((slot, group));
+        self.history.push_back(HistoryEntry { slot, group });
     }
 
     /// An object in `slot` has changed. `masks` are its blocks of data before and after.
@@ -270,7 +285,7 @@ impl SliceStore {
     /// Begins to keep account of a pool's groups, from scratch unless it is being kept for the same number
     /// of groups. `true` when there is a pass over the index to be made (`track_step`).
     pub fn track(&mut self, pool: PoolId, count: u32, of: GroupOf) -> bool {
-        if self.groups.at(pool).is_some_and(|tracked| tracked.count == count) {
+        if self.groups.pool(pool).is_some_and(|tracked| tracked.count == count) {
             return false;
         }
         self.groups.retain(|tracked| tracked != pool);
@@ -287,13 +302,13 @@ impl SliceStore {
     /// Goes on with the pass over the index, looking at no more than `max` slots; `true` when it is done for
     /// all pools.
     pub fn track_step(&mut self, max: u32) -> bool {
-        let Some(at) = self.groups.pools.iter().position(|tracked| tracked.cursor != u32::MAX) else {
+        let Some(at) = self.groups.pools.iter().position(|tracked| tracked.cursor != ALL_COUNTED) else {
             return true;
         };
         if self.seed_step(at, max) {
             self.count_step(at, max);
         }
-        self.groups.pools.iter().all(|tracked| tracked.cursor == u32::MAX)
+        self.groups.pools.iter().all(|tracked| tracked.cursor == ALL_COUNTED)
     }
 
     /// Puts into the history what the log says: a process that has just opened the slice has no other. `true`
@@ -301,7 +316,9 @@ impl SliceStore {
     fn seed_step(&mut self, at: usize, max: u32) -> bool {
         let Some(pool) = self.groups.pools.get_mut(at) else { return true };
         let Some(from) = pool.seeded else { return true };
-        let (id, count, of) = (pool.pool, pool.count, pool.of);
+        let id = pool.pool;
+        let count = pool.count;
+        let of = pool.of;
         let end = from.saturating_add(max as usize).min(self.active.objects());
         pool.seeded = (end < self.active.objects()).then_some(end);
         for head in from..end {
@@ -329,15 +346,15 @@ impl SliceStore {
                     presence,
                     [0, self.stacks.data_of(&self.index, object, slot)],
                 );
-                entry.change_shard([None, self.index.tags.shard(slot)]);
+                entry.change_shard([None, self.index.tags().shard(slot)]);
             }
         }
-        pool.cursor = if end < self.index.slots() { end } else { u32::MAX };
+        pool.cursor = if end < self.index.slots() { end } else { ALL_COUNTED };
     }
 
     /// What the slice holds of a group; `None` while that is not known (see `track`).
     pub fn group(&self, pool: PoolId, group: u32) -> Option<&Group> {
-        let tracked = self.groups.at(pool).filter(|tracked| tracked.cursor == u32::MAX)?;
+        let tracked = self.groups.pool(pool).filter(|tracked| tracked.cursor == ALL_COUNTED)?;
         Some(tracked.groups.get(group as usize)?.as_deref().unwrap_or(&EMPTY))
     }
 
@@ -346,28 +363,32 @@ impl SliceStore {
         let Groups { pools, noted, .. } = &mut self.groups;
         let tracked = pools.iter_mut().find(|tracked| tracked.pool == pool);
         if let Some(entry) = tracked.and_then(|tracked| tracked.entry(group)) {
-            *noted -= entry.notes.want(wanted);
+            if wanted {
+                entry.notes.start();
+            } else {
+                *noted -= entry.notes.stop();
+            }
         }
     }
 
     /// The blocks in which an object differs from an earlier state of it (`digest_of`): `None` when that is not known.
     pub fn changed_since(&self, object: ObjectId, state: u64) -> Option<u32> {
-        let tracked = self.groups.at(object.pool)?;
+        let tracked = self.groups.pool(object.pool)?;
         let group = (tracked.of)(object, tracked.count);
         tracked.groups.get(group as usize)?.as_deref()?.notes.since(object, state)
     }
 
     /// Objects of a group that changed last, each once, the latest first, as far as remembered and up to
-    /// `HINTS_MAX`. Some may
-    /// have been removed, others may be missing.
+    /// `HINTS_MAX`. Some may have been removed, others may be missing.
     pub fn history(&self, pool: PoolId, group: u32) -> Vec<ObjectId> {
-        let Some(tracked) = self.groups.at(pool) else { return Vec::new() };
+        let Some(tracked) = self.groups.pool(pool) else { return Vec::new() };
         let mut seen = BTreeSet::new();
         let mut found = Vec::new();
-        for (slot, of) in self.groups.history.iter().rev() {
+        for HistoryEntry { slot, group: of } in self.groups.history.iter().rev() {
             if found.len() >= HINTS_MAX {
                 break;
             }
+
             if *of == group
                 && seen.insert(*slot)
                 && let Some(object) = self.index.object(*slot)

@@ -7,25 +7,31 @@
 //!
 //! Hash tables find rows. There are many small ones, so that growing one moves some thousand entries and not millions.
 //! A new object takes the lowest free slot, which keeps pages dense. A chunk of free slots takes no memory.
+//!
+//! # Invariants
+//!
+//! - An object has at most one slot, and keeps it until it is purged.
+//! - A purged slot is not found, but names its row until a checkpoint releases it. A row exists as long as a slot names it.
 
 use std::collections::BTreeMap;
 
 use hashbrown::HashTable;
+use reactor::invariant::OrBug;
 use wire::shard::{Marks, Stripe};
 use wire::{Epoch, ImageId, ObjectId, PoolId, Version};
 
+use crate::chunked::Places;
 use crate::lists::Lists;
 use crate::page::{PAGES_MAX, SLOTS_PER_PAGE, SlotState};
-use crate::seg::Places;
-use crate::tags::Tags;
-use crate::tentative::ShardState;
+use crate::tags::{Tags, UnstoredBlocks};
+use crate::tentative::{ShardState, Stability};
 use crate::types::Presence;
 
 /// Objects of a full slice for each hash table. If every object has one block and its own row, a table has 26,000 entries, and
 /// grows in two milliseconds.
-const OBJECTS_PER_SHARD: u64 = 809;
+const OBJECTS_PER_TABLE: u64 = 809;
 /// A hash table shrinks when it takes more bytes than this for each row; a full one takes about 6.
-const SHARD_BYTES_PER_ROW_MAX: usize = 48;
+const TABLE_BYTES_PER_ROW_MAX: usize = 48;
 /// Bits of an object's index that are its place in its row.
 const ROW_BITS: u32 = 5;
 const PLACE_MASK: u32 = (1 << ROW_BITS) - 1;
@@ -33,6 +39,9 @@ const PLACE_MASK: u32 = (1 << ROW_BITS) - 1;
 const NIL: u32 = u32::MAX;
 const STATE_SHIFT: u32 = 30;
 const ROW_MASK: u32 = (1 << STATE_SHIFT) - 1;
+const FREE: u32 = SlotState::Free as u32;
+const LIVE: u32 = SlotState::Live as u32;
+const TOMBSTONE: u32 = SlotState::Tombstone as u32;
 /// State of a slot that is purged and may not be reused before the next checkpoint.
 const PURGED: u32 = 3;
 /// Stands for the epoch of a version that does not fit a slot.
@@ -44,7 +53,7 @@ const WIDE_BYTES: usize = 40;
 
 /// What is known of a slot without its page.
 #[derive(Clone, Copy, Default)]
-struct Meta {
+struct SlotEntry {
     /// State in the two upper bits, the row in the others.
     row: u32,
     /// Bit i: block i is written.
@@ -94,7 +103,7 @@ impl Row {
     }
 }
 
-/// A list of slots through `Meta::counter`.
+/// A list of slots through `SlotEntry::counter`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SlotList {
     head: u32,
@@ -107,18 +116,18 @@ impl Default for SlotList {
 }
 
 pub(crate) struct Index {
-    slots: Places<Meta>,
+    slots: Places<SlotEntry>,
     rows: Places<Row>,
     lists: Lists<u32>,
     /// Rows that have a list.
     listed: u32,
-    shards: Vec<HashTable<u32>>,
+    tables: Vec<HashTable<u32>>,
     /// By slot, versions whose epoch or counter is too large for it.
     wide: BTreeMap<u32, Version>,
     objects: u64,
     tombstones: u64,
     data_blocks: u64,
-    pub(crate) tags: Tags,
+    tags: Tags,
     /// The part of `data_blocks` that is of coded objects.
     coded_blocks: u64,
 }
@@ -134,13 +143,13 @@ pub(crate) fn mix(mut x: u64) -> u64 {
 impl Index {
     /// For a slice of `blocks` blocks.
     pub(crate) fn new(blocks: u64) -> Self {
-        let shards = (blocks / wire::OBJECT_BLOCKS as u64).div_ceil(OBJECTS_PER_SHARD).max(1);
+        let tables = (blocks / wire::OBJECT_BLOCKS as u64).div_ceil(OBJECTS_PER_TABLE).max(1);
         Self {
             slots: Places::new(),
             rows: Places::new(),
             lists: Lists::default(),
             listed: 0,
-            shards: (0..shards).map(|_| HashTable::new()).collect(),
+            tables: (0..tables).map(|_| HashTable::new()).collect(),
             wide: BTreeMap::new(),
             objects: 0,
             tombstones: 0,
@@ -154,15 +163,28 @@ impl Index {
     pub(crate) fn slots(&self) -> u32 {
         self.slots.len()
     }
+
     pub(crate) fn objects(&self) -> u64 {
         self.objects
     }
+
     pub(crate) fn tombstones(&self) -> u64 {
         self.tombstones
     }
+
     /// Written blocks of replicated objects.
     pub(crate) fn data_blocks(&self) -> u64 {
         self.data_blocks - self.coded_blocks
+    }
+
+    #[inline]
+    pub(crate) fn tags(&self) -> &Tags {
+        &self.tags
+    }
+
+    /// The newer state of a shard is no longer tentative.
+    pub(crate) fn set_stable(&mut self, slot: u32) {
+        self.tags.set_stable(slot);
     }
 
     /// Bytes allocated.
@@ -170,20 +192,20 @@ impl Index {
         self.slots.bytes()
             + self.rows.bytes()
             + self.lists.bytes()
-            + self.shards.iter().map(|s| s.allocation_size() + size_of::<HashTable<u32>>()).sum::<usize>()
+            + self.tables.iter().map(|s| s.allocation_size() + size_of::<HashTable<u32>>()).sum::<usize>()
             + self.wide.len() * WIDE_BYTES
             + self.tags.bytes()
     }
 
-    fn shard_of(&self, hash: u64) -> usize {
-        ((((hash >> 20) & 0xffff_ffff) * self.shards.len() as u64) >> 32) as usize
+    fn table_of(&self, hash: u64) -> usize {
+        ((((hash >> 20) & 0xffff_ffff) * self.tables.len() as u64) >> 32) as usize
     }
 
     #[inline]
     fn find_row(&self, wanted: &Row) -> Option<u32> {
         let hash = wanted.hash();
         let is_it = |id: &u32| self.rows.get(*id).is_some_and(|row| row.is(wanted));
-        self.shards.get(self.shard_of(hash))?.find(hash, is_it).copied()
+        self.tables.get(self.table_of(hash))?.find(hash, is_it).copied()
     }
 
     /// The slot of an object, live or tombstone.
@@ -211,22 +233,23 @@ impl Index {
 
     /// The object a slot holds or (purged) held; `None` for a free one.
     pub(crate) fn object(&self, slot: u32) -> Option<ObjectId> {
-        let meta = self.slots.get(slot).filter(|meta| meta.row >> STATE_SHIFT != 0)?;
-        let row = self.rows.get(meta.row & ROW_MASK)?;
-        let index = row.number << ROW_BITS | u64::from(meta.epoch & PLACE_MASK);
+        let entry = self.slots.get(slot).filter(|entry| entry.row >> STATE_SHIFT != FREE)?;
+        let row = self.rows.get(entry.row & ROW_MASK)?;
+        let index = row.number << ROW_BITS | u64::from(entry.epoch & PLACE_MASK);
         Some(ObjectId { pool: PoolId(row.pool), image: ImageId(row.image), index })
     }
 
     #[inline]
     pub(crate) fn presence(&self, slot: u32) -> Presence {
-        let Some(meta) = self.slots.get(slot) else { return Presence::Absent };
-        let version = match meta.epoch >> ROW_BITS {
+        let Some(entry) = self.slots.get(slot) else { return Presence::Absent };
+        let version = match entry.epoch >> ROW_BITS {
             WIDE => self.wide.get(&slot).copied().unwrap_or_default(),
-            epoch => Version { epoch: Epoch(epoch.into()), counter: meta.counter.into() },
+            epoch => Version { epoch: Epoch(epoch.into()), counter: entry.counter.into() },
         };
-        match meta.row >> STATE_SHIFT {
-            1 => Presence::Live(version),
-            2 => Presence::Tombstone(version),
+
+        match entry.row >> STATE_SHIFT {
+            LIVE => Presence::Live(version),
+            TOMBSTONE => Presence::Tombstone(version),
             _ => Presence::Absent,
         }
     }
@@ -246,7 +269,8 @@ impl Index {
     /// The newer state of a slot.
     #[inline]
     pub(crate) fn held(&self, slot: u32) -> ShardState {
-        let (presence, [whiteouts, lost]) = (self.presence(slot), self.tags.unstored(slot));
+        let presence = self.presence(slot);
+        let UnstoredBlocks { whiteouts, lost } = self.tags.unstored(slot);
         let marks = Marks { data: self.mask(slot) & !(whiteouts | lost), whiteouts, lost };
         let marks = matches!(presence, Presence::Live(_)).then_some(marks);
         ShardState {
@@ -255,14 +279,14 @@ impl Index {
         }
     }
 
-    /// Sets it, for a coded object.
-    pub(crate) fn set_held(&mut self, slot: u32, held: ShardState, is_tentative: bool) {
+    /// Sets the newer state of a coded object.
+    pub(crate) fn set_held(&mut self, slot: u32, held: ShardState, stability: Stability) {
         let had = self.tags.shard(slot).map_or(0, |_| self.mask(slot));
         let has = held.stripe.marks.unwrap_or_default().present();
         self.coded_blocks = self.coded_blocks + u64::from(has.count_ones()) - u64::from(had.count_ones());
         let state = if held.shard.is_some() { SlotState::Live } else { SlotState::Tombstone };
         self.set(slot, state, held.stripe.version, has);
-        self.tags.set(slot, held.live(), is_tentative);
+        self.tags.set(slot, held.live(), stability);
     }
 
     /// Takes a slot for a new object: a free one, else a new one. `None` when there can be no more.
@@ -275,11 +299,13 @@ impl Index {
     /// Puts an object that has no slot into one that is not listed as free.
     pub(crate) fn place(&mut self, slot: u32, object: ObjectId) -> Option<()> {
         self.slots.grow(slot + 1);
-        let (new, place) = (Row::of(object), object.index as u32 & PLACE_MASK);
+        let new = Row::of(object);
+        let place = object.index as u32 & PLACE_MASK;
         let id = self.find_row(&new).or_else(|| self.add_row(new))?;
         self.rows.get_mut(id)?.users += 1;
         self.link(id, place, Some(slot))?;
-        *self.slots.get_mut(slot)? = Meta { row: id | 1 << STATE_SHIFT, mask: 0, epoch: place, counter: 0 };
+        *self.slots.get_mut(slot)? =
+            SlotEntry { row: id | LIVE << STATE_SHIFT, mask: 0, epoch: place, counter: 0 };
         self.objects += 1;
         Some(())
     }
@@ -287,25 +313,29 @@ impl Index {
     fn add_row(&mut self, row: Row) -> Option<u32> {
         let id = self.rows.take(ROW_MASK)?;
         *self.rows.get_mut(id)? = row;
-        let (shard, rows) = (self.shard_of(row.hash()), &self.rows);
-        self.shards.get_mut(shard)?.insert_unique(row.hash(), id, |id| rows.get(*id).map_or(0, Row::hash));
+        let table = self.table_of(row.hash());
+        let rows = &self.rows;
+        self.tables.get_mut(table)?.insert_unique(row.hash(), id, |id| rows.get(*id).map_or(0, Row::hash));
         Some(id)
     }
 
     /// Gives a place of a row its slot, or none.
     fn link(&mut self, id: u32, place: u32, slot: Option<u32>) -> Option<()> {
         let mut row = *self.rows.get(id)?;
-        let (mut slots, mut len) = ([0; 1 << ROW_BITS], 0);
+        let mut slots = [0; 1 << ROW_BITS];
+        let mut len = 0;
         let before = row;
         row.present = row.present & !(1 << place) | u32::from(slot.is_some()) << place;
         for (at, to) in wire::layers::blocks(row.present).zip(&mut slots) {
             *to = if at as u32 == place { slot? } else { self.nth_slot(&before, before.rank(at as u32))? };
             len += 1;
         }
+
         if before.slots & LISTED != 0 {
             self.lists.remove(before.slots & !LISTED, before.present.count_ones());
             self.listed -= 1;
         }
+
         let [first, ..] = slots;
         let slots = slots.get(..len)?;
         row.slots = first;
@@ -313,6 +343,7 @@ impl Index {
             row.slots = LISTED | self.lists.add(slots);
             self.listed += 1;
         }
+
         *self.rows.get_mut(id)? = row;
         Some(())
     }
@@ -324,30 +355,31 @@ impl Index {
     }
 
     fn change(&mut self, slot: u32, state: u32, version: Version, mask: u32) {
-        let Some(meta) = self.slots.get_mut(slot) else { return };
-        let was = meta.row >> STATE_SHIFT;
-        self.tombstones = self.tombstones + u64::from(state == 2) - u64::from(was == 2);
+        let Some(entry) = self.slots.get_mut(slot).or_bug() else { return };
+        let was = entry.row >> STATE_SHIFT;
+        self.tombstones = self.tombstones + u64::from(state == TOMBSTONE) - u64::from(was == TOMBSTONE);
         self.data_blocks =
-            self.data_blocks + u64::from(mask.count_ones()) - u64::from(meta.mask.count_ones());
+            self.data_blocks + u64::from(mask.count_ones()) - u64::from(entry.mask.count_ones());
         let fits = version.epoch.0 < u64::from(WIDE) && version.counter <= u64::from(u32::MAX);
         if !fits {
             self.wide.insert(slot, version);
-        } else if meta.epoch >> ROW_BITS == WIDE {
+        } else if entry.epoch >> ROW_BITS == WIDE {
             self.wide.remove(&slot);
         }
+
         let epoch = if fits { version.epoch.0 as u32 } else { WIDE };
-        *meta = Meta {
-            row: meta.row & ROW_MASK | state << STATE_SHIFT,
+        *entry = SlotEntry {
+            row: entry.row & ROW_MASK | state << STATE_SHIFT,
             mask,
-            epoch: epoch << ROW_BITS | meta.epoch & PLACE_MASK,
+            epoch: epoch << ROW_BITS | entry.epoch & PLACE_MASK,
             counter: version.counter as u32,
         };
     }
 
     /// Takes an object out of the index; the slot keeps its identity in `list` until the list is released.
     pub(crate) fn remove(&mut self, slot: u32, list: &mut SlotList) {
-        let Some(meta) = self.slots.get(slot).copied() else { return };
-        self.link(meta.row & ROW_MASK, meta.epoch & PLACE_MASK, None);
+        let Some(entry) = self.slots.get(slot).copied().or_bug() else { return };
+        self.link(entry.row & ROW_MASK, entry.epoch & PLACE_MASK, None).or_bug();
         self.objects -= 1;
         let next = std::mem::replace(&mut list.head, slot);
         self.change(slot, PURGED, Version { epoch: Epoch(0), counter: next.into() }, 0);
@@ -357,11 +389,12 @@ impl Index {
     pub(crate) fn release(&mut self, list: &mut SlotList, max: usize) -> bool {
         for _ in 0..max {
             let slot = list.head;
-            let Some(meta) = self.slots.get_mut(slot).map(std::mem::take) else { break };
-            list.head = meta.counter;
-            self.leave_row(meta.row & ROW_MASK);
-            self.slots.give(slot);
+            let Some(entry) = self.slots.get_mut(slot).map(std::mem::take) else { break };
+            list.head = entry.counter;
+            self.leave_row(entry.row & ROW_MASK).or_bug();
+            self.slots.free(slot);
         }
+
         if self.listed == 0 {
             self.lists = Lists::default();
         }
@@ -374,20 +407,21 @@ impl Index {
         row.users -= 1;
         if row.users == 0 {
             let hash = row.hash();
-            let (at, rows) = (self.shard_of(hash), &self.rows);
-            let shard = self.shards.get_mut(at)?;
-            shard.find_entry(hash, |other| *other == id).ok()?.remove();
-            if shard.allocation_size() / SHARD_BYTES_PER_ROW_MAX > shard.len() + 1 {
-                shard.shrink_to(2 * shard.len() + 1, |id| rows.get(*id).map_or(0, Row::hash));
+            let at = self.table_of(hash);
+            let rows = &self.rows;
+            let table = self.tables.get_mut(at)?;
+            table.find_entry(hash, |other| *other == id).ok()?.remove();
+            if table.allocation_size() / TABLE_BYTES_PER_ROW_MAX > table.len() + 1 {
+                table.shrink_to(2 * table.len() + 1, |id| rows.get(*id).map_or(0, Row::hash));
             }
-            self.rows.give(id);
+            self.rows.free(id);
         }
         Some(())
     }
 
     /// Makes a slot without an identity available.
     pub(crate) fn add_free(&mut self, slot: u32) {
-        self.slots.give(slot);
+        self.slots.free(slot);
     }
 
     /// Makes slots up to `slots` exist (free, in no list: for open).
@@ -435,7 +469,7 @@ mod tests {
         assert!(index.slots() < 6_000, "freed slots are used first");
         model.values().for_each(|(slot, _)| index.remove(*slot, &mut list));
         assert!(index.release(&mut list, usize::MAX));
-        assert!(index.wide.is_empty() && index.listed == 0 && index.shards.iter().all(HashTable::is_empty));
+        assert!(index.wide.is_empty() && index.listed == 0 && index.tables.iter().all(HashTable::is_empty));
     }
 
     #[test]

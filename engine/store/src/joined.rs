@@ -43,7 +43,8 @@ impl<D> Joined<D> {
         }
         let (ssd, superblock) = self.ssd.as_ref()?;
         let Some(offset) = offset.checked_sub(SLICES) else { return Some((ssd, offset - SSD)) };
-        let (at, offset) = ((offset / SLICE_BYTES) as usize, offset % SLICE_BYTES);
+        let at = (offset / SLICE_BYTES) as usize;
+        let offset = offset % SLICE_BYTES;
         let ((first, len), back) = superblock.front_of(at).zip(superblock.slices.get(at))?;
         Some(if offset < len { (ssd, first + offset) } else { (&self.disk, back.offset + offset - len) })
     }
@@ -66,6 +67,7 @@ pub(crate) fn check_table(device: &dyn ReadAt, fast: &Fast, report: &mut CheckRe
         report.findings.push(Finding::NoSsd(fast.ssd));
         return false;
     }
+
     let offsets = DiskSuper::offsets().map(|offset| SSD + offset);
     let copies = offsets.map(|offset| read(device, offset, BLOCK_BYTES, &mut report.findings));
     let [a, b] = copies.each_ref().map(Vec::as_slice);
@@ -77,6 +79,7 @@ pub(crate) fn check_table(device: &dyn ReadAt, fast: &Fast, report: &mut CheckRe
             return false;
         }
     };
+
     for (copy, (bytes, offset)) in copies.iter().zip(offsets).enumerate() {
         if SsdSuper::decode(bytes, SSD).as_ref() != Ok(&table) {
             report.findings.push(Finding::TableCopy { copy });

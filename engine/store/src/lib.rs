@@ -5,18 +5,32 @@
 //! Everything but the two superblock copies is copy-on-write. A mutation is durable when the *commit* that
 //! holds its record and its data is; a *checkpoint* moves what the log says into object pages.
 //!
-//! It may know `wire` and `reactor`'s traits. Start reading at `types` (what callers see), then `write`
-//! and `log` (commits), `tentative` (shards), `overlay` (what the log says that pages do not yet say), `checkpoint`, `open`; `memory` is what a read finds
-//! its blocks by, `placing` and `moves` keep them in order, on a hard disk with `front` and `write_back`, and `groups` is what copies are compared by. The bytes on disk are owned by `superblock`, `page` and `commit`; `docs/internals/disk-format.md`
-//! tells the same to people. Damage to those bytes is the matter of `anchor`, `gap`, `salvage` and `scrub`.
+//! It may know `wire` and `reactor`'s traits. `docs/internals/disk-format.md` specifies the bytes.
+//!
+//! | subject | modules |
+//! |---|---|
+//! | what callers see; start here | `types`, `store` |
+//! | writing | `write`, `tentative` (shards), `append`, `log` |
+//! | reading | `read`, `parked`, `fetch` |
+//! | where blocks are | `index`, `overlay`, `maps`, `table`, `memory` |
+//! | checkpoints | `checkpoint_policy`, `checkpoint`, `super_writer` |
+//! | opening | `open`, `replay`, `load`, `incarnation` |
+//! | free space and order | `alloc`, `room`, `placing`, `moves`, `discard` |
+//! | hard disks | `front`, `write_back`, `pair` |
+//! | comparing copies | `groups`, `since` |
+//! | stored layouts | `superblock`, `commit`, `page`, `ssd`, `catalog` |
+//! | damage | `anchor`, `gap`, `parity`, `salvage`, `scrub`; offline `check` and `walk` |
 
 #![forbid(unsafe_code)]
 
 mod alloc;
 mod anchor;
+mod append;
 mod catalog;
 pub mod check;
 mod checkpoint;
+mod checkpoint_policy;
+mod chunked;
 pub mod commit;
 mod defrag;
 mod device;
@@ -47,17 +61,19 @@ mod placing;
 pub mod planted;
 mod prefetch;
 mod progress;
+mod queue;
 mod read;
 mod replay;
 mod room;
 mod salvage;
+mod scans;
 mod scrub;
-mod seg;
 mod since;
 mod slot_set;
 pub mod ssd;
 mod stacks;
 mod store;
+mod super_writer;
 pub mod superblock;
 mod table;
 mod tags;

@@ -6,8 +6,8 @@
 
 use wire::OBJECT_BLOCKS;
 
+use crate::chunked::ChunkedVec;
 use crate::page::BlockRef;
-use crate::seg::Seg;
 
 /// No piece.
 const NIL: u32 = u32::MAX;
@@ -18,9 +18,9 @@ const SETTLED: u32 = 1 << 31;
 
 /// A changed block: address (40 bits), mark, checksum.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub(crate) struct Entry([u32; 3]);
+pub(crate) struct PackedChange([u32; 3]);
 
-impl Entry {
+impl PackedChange {
     pub(crate) fn new(to: BlockRef, settled: bool) -> Self {
         let mark = if settled { SETTLED } else { 0 };
         Self([to.addr as u32, (to.addr >> 32) as u32 & 0xff | mark, to.crc])
@@ -43,7 +43,7 @@ pub(crate) trait Element: Copy + Default {
     fn link(&mut self) -> &mut u32;
 }
 
-impl Element for Entry {
+impl Element for PackedChange {
     fn link(&mut self) -> &mut u32 {
         &mut self.0[0]
     }
@@ -57,7 +57,7 @@ impl Element for u32 {
 
 /// All lists of one owner, who knows their lengths.
 pub(crate) struct Lists<T> {
-    entries: Seg<T>,
+    entries: ChunkedVec<T>,
     /// Per size the first free piece.
     free: [u32; CLASSES],
 }
@@ -69,7 +69,7 @@ fn class_of(len: u32) -> usize {
 
 impl<T: Element> Default for Lists<T> {
     fn default() -> Self {
-        Self { entries: Seg::new(), free: [NIL; CLASSES] }
+        Self { entries: ChunkedVec::new(), free: [NIL; CLASSES] }
     }
 }
 
@@ -107,10 +107,12 @@ impl<T: Element> Lists<T> {
                     *place = moved;
                 }
             }
+
             if len > 0 {
                 self.give(list, class_of(len));
             }
         }
+
         // The free place after the last one comes to the front of those that move on.
         let behind = self.get_mut(to, len + 1).get_mut(at..).unwrap_or(&mut []);
         behind.rotate_right(1);
@@ -128,7 +130,9 @@ impl<T: Element> Lists<T> {
     /// A new list of these entries.
     pub(crate) fn add(&mut self, entries: &[T]) -> u32 {
         let list = self.make(entries.len() as u32);
-        self.get_mut(list, entries.len() as u32).iter_mut().zip(entries).for_each(|(to, from)| *to = *from);
+        for (to, from) in self.get_mut(list, entries.len() as u32).iter_mut().zip(entries) {
+            *to = *from;
+        }
         list
     }
 
@@ -144,6 +148,7 @@ impl<T: Element> Lists<T> {
             *free = self.entries.get_mut(first as usize).map_or(NIL, |e| *e.link());
             return first;
         }
+
         // A whole object's worth at a time: a piece then never lies across two chunks.
         let fresh = self.entries.len() as u32;
         self.entries.grow(fresh as usize + OBJECT_BLOCKS);
@@ -170,7 +175,7 @@ mod tests {
     #[test]
     fn an_entry_says_what_it_was_told() {
         for (addr, settled) in [(0, true), (1, false), ((1 << 40) - 1, true), (0x12_3456_789a, false)] {
-            let entry = Entry::new(BlockRef { addr, crc: 77 }, settled);
+            let entry = PackedChange::new(BlockRef { addr, crc: 77 }, settled);
             assert_eq!((entry.to(), entry.settled()), (BlockRef { addr, crc: 77 }, settled));
         }
     }
@@ -181,7 +186,7 @@ mod tests {
         let mut at = vec![NIL; 1000];
         for len in 0..OBJECT_BLOCKS as u32 {
             for list in &mut at {
-                *list = lists.insert(*list, len, len as usize, Entry::default());
+                *list = lists.insert(*list, len, len as usize, PackedChange::default());
             }
         }
         assert!(lists.entries.len() <= 2 * 1000 * OBJECT_BLOCKS + CLASSES * OBJECT_BLOCKS);

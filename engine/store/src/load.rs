@@ -8,12 +8,15 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
+use reactor::invariant::OrBug;
 use reactor::{DiskError, Env, IoBuf};
 use wire::BLOCK_BYTES;
 
-use crate::open::{EMPTY, INDEX, Opening, PARITY};
-use crate::page::{BlockRef, NODE_ENTRIES, check_block, node_entry, tree_shape};
+use crate::alloc::Extent;
+use crate::open::Opening;
+use crate::page::{BlockRef, NODE_ENTRIES, ROOT_LEVEL, check_block, node_entry, tree_shape};
 use crate::parity::{Parity, height_of};
+use crate::queue::{OpenOp, OpenTask};
 use crate::salvage::{DamagedPart, READ_TRIES};
 use crate::store::SliceStore;
 use crate::types::OpenError;
@@ -29,24 +32,23 @@ const READS_MAX: usize = 16;
 /// Pages looked at in one step, and those without a block among them.
 const PAGES_STEP: u32 = 65_536;
 const EMPTY_PAGES_STEP: u32 = 512;
-const ROOT_LEVEL: u8 = 2;
 
 /// A node or a page.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Entry {
+struct IndexBlock {
     block: u64,
     number: u32,
 }
 
 /// A read of some entries, in order.
 struct Span {
-    entries: Vec<Entry>,
+    entries: Vec<IndexBlock>,
     tries: u8,
 }
 
 /// A bad node or page, with the error if it is unreadable.
-struct BadEntry {
-    entry: Entry,
+struct BadIndexBlock {
+    entry: IndexBlock,
     error: Option<DiskError>,
 }
 
@@ -56,14 +58,14 @@ pub(crate) struct Loading {
     /// The level of the nodes that are being read; `None` for the pages.
     level: Option<u8>,
     /// What is left of that level, and what is known of the one below. A heap sorts in bounded steps.
-    queue: BinaryHeap<Reverse<Entry>>,
-    below: BinaryHeap<Reverse<Entry>>,
+    queue: BinaryHeap<Reverse<IndexBlock>>,
+    below: BinaryHeap<Reverse<IndexBlock>>,
     /// By the number of their first entry.
     reads: BTreeMap<u32, Span>,
     /// The next page that may be without a block.
     empty_cursor: u32,
     /// The block of this level that waits for the parity.
-    bad: Option<BadEntry>,
+    bad: Option<BadIndexBlock>,
     /// Level 0 nodes that are bad, or beneath a bad one.
     lost_nodes: BTreeSet<u32>,
 }
@@ -96,176 +98,220 @@ pub(crate) fn first_page_of(level: u8, node: u32) -> u32 {
 }
 
 impl SliceStore {
-    pub(crate) fn begin_loading(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
-        self.table.root = BlockRef { addr: self.superblock.root, crc: self.superblock.root_crc };
-        o.loading.level = Some(ROOT_LEVEL);
+    pub(crate) fn begin_loading(
+        &mut self,
+        env: &mut dyn Env,
+        opening: &mut Opening,
+    ) -> Result<(), OpenError> {
+        self.table.set_node(
+            ROOT_LEVEL,
+            0,
+            BlockRef { addr: self.superblock.root, crc: self.superblock.root_crc },
+        );
+        opening.loading.level = Some(ROOT_LEVEL);
         if self.superblock.root != 0 {
-            o.loading.queue.push(Reverse(Entry { block: self.superblock.root, number: 0 }));
+            opening.loading.queue.push(Reverse(IndexBlock { block: self.superblock.root, number: 0 }));
         }
-        self.load(env, o)
+        self.load(env, opening)
     }
 
     /// Submits reads, and goes down when a level is done.
-    fn load(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
-        while let Some(span) = o.loading.next_span() {
-            self.read_span(env, o, span);
+    fn load(&mut self, env: &mut dyn Env, opening: &mut Opening) -> Result<(), OpenError> {
+        while let Some(span) = opening.loading.next_span() {
+            self.read_span(env, opening, span)?;
         }
-        if !o.loading.reads.is_empty() {
-            return Ok(());
-        }
-        if let Some(parity) = self.superblock.parity_of(o.loading.level).filter(|_| o.loading.bad.is_some()) {
-            self.open_read(env, PARITY, 0, parity.addr, 1);
+
+        if !opening.loading.reads.is_empty() {
             return Ok(());
         }
 
-        let Some(level) = o.loading.level else { return self.end_of_pages(env, o) };
-        o.loading.level = level.checked_sub(1);
-        o.loading.queue = std::mem::take(&mut o.loading.below);
-        match o.loading.level {
+        if let Some(parity) =
+            self.superblock.parity_of(opening.loading.level).filter(|_| opening.loading.bad.is_some())
+        {
+            return self.open_read(env, OpenOp::Parity, Extent::block(parity.addr));
+        }
+
+        let Some(level) = opening.loading.level else { return self.mark_log(env, opening) };
+        opening.loading.level = level.checked_sub(1);
+        opening.loading.queue = std::mem::take(&mut opening.loading.below);
+        match opening.loading.level {
             None => {
                 self.allow_maps();
-                return self.open_empty_pages(env, o);
+                return self.open_empty_pages(env, opening);
             }
-            Some(0) => o.loading.below.reserve(o.loading.queue.len() * NODE_ENTRIES),
+            Some(0) => opening.loading.below.reserve(opening.loading.queue.len() * NODE_ENTRIES),
             Some(_) => {}
         }
-        self.load(env, o)
+        self.load(env, opening)
     }
 
-    fn read_span(&mut self, env: &mut dyn Env, o: &mut Opening, span: Span) {
-        if let (Some(&first), Some(&last)) = (span.entries.first(), span.entries.last()) {
-            o.loading.reads.insert(first.number, span);
-            self.open_read(env, INDEX, first.number, first.block, last.block - first.block + 1);
-        }
+    fn read_span(&mut self, env: &mut dyn Env, opening: &mut Opening, span: Span) -> Result<(), OpenError> {
+        let Some((&first, &last)) = span.entries.first().zip(span.entries.last()).or_bug() else {
+            return Ok(());
+        };
+        opening.loading.reads.insert(first.number, span);
+
+        let extent = Extent { start: first.block, len: last.block - first.block + 1 };
+        self.open_read(env, OpenOp::Index { first: first.number }, extent)
     }
 
-    pub(crate) fn open_empty_pages(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
-        let first = o.loading.empty_cursor;
+    pub(crate) fn open_empty_pages(
+        &mut self,
+        env: &mut dyn Env,
+        opening: &mut Opening,
+    ) -> Result<(), OpenError> {
+        let first = opening.loading.empty_cursor;
         let mut empty = 0;
         for page in first..self.table.len() {
             if empty >= EMPTY_PAGES_STEP || page - first >= PAGES_STEP {
-                o.loading.empty_cursor = page;
-                self.pause(env, EMPTY);
-                return Ok(());
+                opening.loading.empty_cursor = page;
+                return self.yield_before(env, OpenTask::EmptyPages);
             }
             if self.table.get(page).addr != 0 {
                 continue;
             }
 
-            if page < self.superblock.pages && o.loading.lost_nodes.contains(&(page / NODE_ENTRIES as u32)) {
-                self.drop_logged_objects(o, page)?;
+            if page < self.superblock.pages
+                && opening.loading.lost_nodes.contains(&(page / NODE_ENTRIES as u32))
+            {
+                self.drop_logged_objects(opening, page)?;
             }
+
             self.open_page(page, None)?;
             empty += 1;
         }
-        self.load(env, o)
+        self.load(env, opening)
     }
 
     pub(crate) fn span_read(
         &mut self,
         env: &mut dyn Env,
-        o: &mut Opening,
+        opening: &mut Opening,
         first: u32,
         read: Result<IoBuf, DiskError>,
     ) -> Result<(), OpenError> {
-        let Some(Span { entries, tries }) = o.loading.reads.remove(&first) else { return Ok(()) };
+        let Some(Span { entries, tries }) = opening.loading.reads.remove(&first).or_bug() else {
+            return Ok(());
+        };
         let start = entries.first().map_or(0, |entry| entry.block);
 
         for entry in entries {
             match &read {
                 Ok(buf) => {
                     let bytes = buf.as_slice().chunks(BLOCK_BYTES).nth((entry.block - start) as usize);
-                    self.take_entry(o, entry, bytes.unwrap_or_default())?;
+                    self.take_entry(opening, entry, bytes.unwrap_or_default())?;
                 }
                 Err(_) if tries < READ_TRIES => {
-                    self.read_span(env, o, Span { entries: vec![entry], tries: tries + 1 })
+                    self.read_span(env, opening, Span { entries: vec![entry], tries: tries + 1 })?
                 }
-                Err(error) => self.put_aside(o, BadEntry { entry, error: Some(*error) })?,
+                Err(error) => self.defer_to_parity(opening, BadIndexBlock { entry, error: Some(*error) })?,
             }
         }
-        self.load(env, o)
+        self.load(env, opening)
     }
 
-    fn take_entry(&mut self, o: &mut Opening, entry: Entry, bytes: &[u8]) -> Result<(), OpenError> {
-        let level = o.loading.level;
+    fn take_entry(
+        &mut self,
+        opening: &mut Opening,
+        entry: IndexBlock,
+        bytes: &[u8],
+    ) -> Result<(), OpenError> {
+        let level = opening.loading.level;
         let place = match level {
             Some(level) => self.table.node(level, entry.number),
             None => self.table.get(entry.number),
         };
+
         if check_block(bytes, self.geometry.slice, level, entry.number, place.crc).is_err() {
-            return self.put_aside(o, BadEntry { entry, error: None });
+            return self.defer_to_parity(opening, BadIndexBlock { entry, error: None });
         }
 
-        self.open_entry(o, entry, bytes)?;
+        self.open_entry(opening, entry, bytes)?;
         if level.is_none() {
             self.maps.found(entry.number, bytes);
         }
         Ok(())
     }
 
-    fn put_aside(&mut self, o: &mut Opening, bad: BadEntry) -> Result<(), OpenError> {
-        if o.loading.bad.is_some() || self.superblock.parity_of(o.loading.level).is_none() {
-            return self.lose_entry(o, bad);
+    fn defer_to_parity(&mut self, opening: &mut Opening, bad: BadIndexBlock) -> Result<(), OpenError> {
+        if opening.loading.bad.is_some() || self.superblock.parity_of(opening.loading.level).is_none() {
+            return self.lose_entry(opening, bad);
         }
-        o.loading.bad = Some(bad);
+        opening.loading.bad = Some(bad);
         Ok(())
     }
 
     pub(crate) fn parity_read(
         &mut self,
         env: &mut dyn Env,
-        o: &mut Opening,
+        opening: &mut Opening,
         read: Result<IoBuf, DiskError>,
     ) -> Result<(), OpenError> {
-        if read.is_err() && o.tries < READ_TRIES {
-            o.tries += 1;
-            return self.load(env, o);
+        if read.is_err() && opening.retries.take() {
+            return self.load(env, opening);
         }
-        o.tries = 0;
+        opening.retries.reset();
 
-        let Some(bad) = o.loading.bad.take() else { return Ok(()) };
-        match read.ok().and_then(|buf| self.restore(o.loading.level, bad.entry, buf.as_slice())) {
-            Some(bytes) => self.open_restored(o, bad.entry, &bytes)?,
-            None => self.lose_entry(o, bad)?,
+        let Some(bad) = opening.loading.bad.take().or_bug() else { return Ok(()) };
+        match read.ok().and_then(|buf| self.restore(opening.loading.level, bad.entry, buf.as_slice())) {
+            Some(bytes) => self.open_restored(opening, bad.entry, &bytes)?,
+            None => self.lose_entry(opening, bad)?,
         }
-        self.load(env, o)
+        self.load(env, opening)
     }
 
-    fn restore(&self, level: Option<u8>, entry: Entry, parity: &[u8]) -> Option<Vec<u8>> {
+    fn restore(&self, level: Option<u8>, entry: IndexBlock, parity: &[u8]) -> Option<Vec<u8>> {
         let digest = self.superblock.parity_of(level)?.digest;
-        let others = self.table.parity.get(height_of(level))?;
+        let others = self.table.parity().get(height_of(level))?;
         Parity::decode(parity, self.geometry.slice, level, digest)?.restore(entry.number, others)
     }
 
     /// A checkpoint gives the block a new place before the slice serves.
-    fn open_restored(&mut self, o: &mut Opening, entry: Entry, bytes: &[u8]) -> Result<(), OpenError> {
+    fn open_restored(
+        &mut self,
+        opening: &mut Opening,
+        entry: IndexBlock,
+        bytes: &[u8],
+    ) -> Result<(), OpenError> {
         let slice = self.geometry.slice.0;
         tracing::warn!(slice, block = entry.block, "a bad block of the index is restored from parity");
         self.counters.corrupt += 1;
-        self.open_entry(o, entry, bytes)?;
+        self.open_entry(opening, entry, bytes)?;
 
-        if let Some(level) = o.loading.level {
-            self.rewrite_page(first_page_of(level, entry.number));
+        if let Some(level) = opening.loading.level {
+            self.active.rewrite_page(first_page_of(level, entry.number));
         } else {
             // This pins its map, which could not be read again.
             self.maps.changed(entry.number, Some(bytes));
-            self.rewrite_page(entry.number);
+            self.active.rewrite_page(entry.number);
         }
         Ok(())
     }
 
-    fn open_entry(&mut self, o: &mut Opening, entry: Entry, bytes: &[u8]) -> Result<(), OpenError> {
+    fn open_entry(
+        &mut self,
+        opening: &mut Opening,
+        entry: IndexBlock,
+        bytes: &[u8],
+    ) -> Result<(), OpenError> {
         self.use_block(entry.block)?;
-        if let Some(level) = o.loading.level {
-            return self.open_node(o, level, entry, bytes);
+        if let Some(level) = opening.loading.level {
+            return self.open_node(opening, level, entry, bytes);
         }
+
         self.open_page(entry.number, Some(bytes))?;
         self.table.parity_of_pages().toggle_block(entry.number, bytes);
-        o.report.pages += 1;
+        opening.report.pages += 1;
         Ok(())
     }
 
-    fn open_node(&mut self, o: &mut Opening, level: u8, node: Entry, bytes: &[u8]) -> Result<(), OpenError> {
+    fn open_node(
+        &mut self,
+        opening: &mut Opening,
+        level: u8,
+        node: IndexBlock,
+        bytes: &[u8],
+    ) -> Result<(), OpenError> {
         let (maps, tops) = tree_shape(self.superblock.pages);
         let children = match level {
             0 => self.superblock.pages,
@@ -278,9 +324,10 @@ impl SliceStore {
             if child.addr >= self.blocks {
                 return Err(OpenError::Damaged { block: node.block });
             }
+
             if child.addr != 0 {
                 self.set_place(level.checked_sub(1), number, child);
-                o.loading.below.push(Reverse(Entry { block: child.addr, number }));
+                opening.loading.below.push(Reverse(IndexBlock { block: child.addr, number }));
             }
         }
         Ok(())
@@ -293,19 +340,24 @@ impl SliceStore {
         }
     }
 
-    fn lose_entry(&mut self, o: &mut Opening, BadEntry { entry, error }: BadEntry) -> Result<(), OpenError> {
-        self.do_without(o, DamagedPart::Index, entry.block, error)?;
-        self.set_place(o.loading.level, entry.number, BlockRef::default());
+    fn lose_entry(
+        &mut self,
+        opening: &mut Opening,
+        BadIndexBlock { entry, error }: BadIndexBlock,
+    ) -> Result<(), OpenError> {
+        self.tolerate_loss(opening, DamagedPart::Index, entry.block, error)?;
+        self.set_place(opening.loading.level, entry.number, BlockRef::default());
 
-        let Some(level) = o.loading.level else {
-            self.rewrite_page(entry.number);
-            self.drop_logged_objects(o, entry.number)?;
+        let Some(level) = opening.loading.level else {
+            self.active.rewrite_page(entry.number);
+            self.drop_logged_objects(opening, entry.number)?;
             return self.open_page(entry.number, None);
         };
+
         let pages = first_page_of(level, entry.number)
             ..first_page_of(level, entry.number + 1).min(self.superblock.pages);
-        self.rewrite_page(pages.start);
-        o.loading.lost_nodes.extend(pages.step_by(NODE_ENTRIES).map(|page| page / NODE_ENTRIES as u32));
+        self.active.rewrite_page(pages.start);
+        opening.loading.lost_nodes.extend(pages.step_by(NODE_ENTRIES).map(|page| page / NODE_ENTRIES as u32));
         Ok(())
     }
 }

@@ -4,11 +4,12 @@
 //! appends what is to stay and frees the rest: that closes gaps, and beyond the allowance it drops the maps that nobody has
 //! used since the last sweep. Memory is taken and given back in whole chunks.
 
+use reactor::invariant::OrBug;
 use wire::layout::Field;
 
+use crate::chunked::ChunkedVec;
 use crate::layout::bytes_at;
-use crate::packed::{MAP_BYTES_MAX, Map, SLACK_BYTES, Width, pack};
-use crate::seg::Seg;
+use crate::packed::{AddressWidth, BlockMap, MAP_BYTES_MAX, SLACK_BYTES, pack};
 
 /// A chunk: just below what allocators map by itself. At its end some 1.5 KiB stay unused.
 const CHUNK_BYTES: usize = (128 << 10) - 64;
@@ -33,6 +34,14 @@ const USED: u8 = 1;
 /// No sweep may drop the map.
 const PINNED: u8 = 2;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SweepMode {
+    /// Only closes gaps.
+    Compact,
+    /// Also drops the maps that are neither used nor pinned.
+    Evict,
+}
+
 #[derive(Default)]
 struct Chunk {
     /// Empty when the chunk is not in use.
@@ -43,9 +52,9 @@ struct Chunk {
 }
 
 pub(crate) struct Maps {
-    width: Width,
+    width: AddressWidth,
     /// Per page where its map is, in units, plus one; 0 = not in memory.
-    places: Seg<u32>,
+    places: ChunkedVec<u32>,
     chunks: Vec<Chunk>,
     unused: Vec<usize>,
     /// The memory of the chunk that was freed last.
@@ -74,8 +83,8 @@ impl Maps {
     /// For a slice of this many blocks.
     pub(crate) fn new(blocks: u64) -> Self {
         Self {
-            width: Width::of(blocks),
-            places: Seg::new(),
+            width: AddressWidth::of(blocks),
+            places: ChunkedVec::new(),
             chunks: Vec::new(),
             unused: Vec::new(),
             spare: Box::default(),
@@ -117,9 +126,9 @@ impl Maps {
 
     /// A page's map, if it is in memory.
     #[inline]
-    pub(crate) fn get(&self, page: u32) -> Option<Map<'_>> {
+    pub(crate) fn get(&self, page: u32) -> Option<BlockMap<'_>> {
         let (chunk, at) = self.place(page)?;
-        Some(Map { bytes: self.chunks.get(chunk)?.bytes.get(at + HEADER_BYTES..)?, width: self.width })
+        Some(BlockMap { bytes: self.chunks.get(chunk)?.bytes.get(at + HEADER_BYTES..)?, width: self.width })
     }
 
     #[inline]
@@ -134,10 +143,16 @@ impl Maps {
         self.flags(page).map(|flags| *flags |= USED).is_some()
     }
 
-    /// Keeps a map in memory, or lets it go again.
-    pub(crate) fn pin(&mut self, page: u32, pinned: bool) {
+    /// Keeps a map in memory until `unpin`, if it is there.
+    pub(crate) fn pin(&mut self, page: u32) {
         if let Some(flags) = self.flags(page) {
-            *flags = if pinned { *flags | PINNED } else { *flags & !PINNED };
+            *flags |= PINNED;
+        }
+    }
+
+    pub(crate) fn unpin(&mut self, page: u32) {
+        if let Some(flags) = self.flags(page) {
+            *flags &= !PINNED;
         }
     }
 
@@ -177,14 +192,17 @@ impl Maps {
             if before == len {
                 return put_map(&mut chunk.bytes, at, page, len, flags, self.scratch.as_slice());
             }
+
             chunk.live -= before;
             let is_empty = chunk.live == 0;
-            (self.live, self.gaps) = (self.live - before, self.gaps + before);
+            self.live -= before;
+            self.gaps += before;
             self.set_place(page, 0);
             if is_empty {
-                self.sweep_chunk(number, false);
+                self.sweep_chunk(number, SweepMode::Compact);
             }
         }
+
         if len > 0 {
             self.add(page, len, flags);
         }
@@ -215,13 +233,16 @@ impl Maps {
             self.chunks.len() - 1
         });
         self.tail = Some(number);
-        let Some(chunk) = self.chunks.get_mut(number) else { return (number, 0) };
+        let Some(chunk) = self.chunks.get_mut(number).or_bug() else { return (number, 0) };
         if chunk.bytes.is_empty() {
             let spare = std::mem::take(&mut self.spare);
             chunk.bytes = if spare.is_empty() { vec![0; CHUNK_BYTES].into() } else { spare };
         }
+
         let at = chunk.end;
-        (chunk.end, chunk.live, self.live) = (at + len, chunk.live + len, self.live + len);
+        chunk.end = at + len;
+        chunk.live += len;
+        self.live += len;
         self.set_place(page, number as u32 * UNITS + (at / UNIT) as u32 + 1);
         (number, at)
     }
@@ -233,44 +254,51 @@ impl Maps {
             if !drops && self.gaps <= self.live / GAPS_SHARE + CHUNK_BYTES {
                 return false;
             }
-            let is_due = |c: &Chunk| c.end > 0 && (drops || c.end - c.live > c.live / GAPS_SHARE);
+
+            let is_due =
+                |chunk: &Chunk| chunk.end > 0 && (drops || chunk.end - chunk.live > chunk.live / GAPS_SHARE);
             let mut round = (1..=self.chunks.len()).map(|step| (self.hand + step) % self.chunks.len());
             let Some(next) = round.find(|at| self.chunks.get(*at).is_some_and(is_due)) else { return false };
             self.hand = next;
-            self.sweep_chunk(next, drops);
+            self.sweep_chunk(next, if drops { SweepMode::Evict } else { SweepMode::Compact });
         }
         true
     }
 
-    fn sweep_chunk(&mut self, number: usize, drops: bool) {
-        let Some(old) = self.chunks.get_mut(number).map(std::mem::take) else { return };
+    /// Appends the maps of a chunk that are to stay, and frees it.
+    fn sweep_chunk(&mut self, number: usize, mode: SweepMode) {
+        let Some(old) = self.chunks.get_mut(number).or_bug().map(std::mem::take) else { return };
         self.tail = self.tail.filter(|tail| *tail != number);
-        (self.live, self.gaps) = (self.live - old.live, self.gaps - (old.end - old.live));
+        self.live -= old.live;
+        self.gaps -= old.end - old.live;
+
         let mut at = 0;
         while at < old.end {
-            let (page, len) = (PAGE.in_record(at).get(&old.bytes), length_at(&old.bytes, at));
-            let flags = FLAGS.in_record(at).get(&old.bytes);
-            if self.place(page) == Some((number, at)) {
-                self.set_place(page, 0);
-                if flags != 0 || !drops {
-                    let flags = if drops { flags & !USED } else { flags };
-                    let (to, offset) = self.take(page, len);
-                    if let Some(chunk) = self.chunks.get_mut(to) {
-                        put_map(
-                            &mut chunk.bytes,
-                            offset,
-                            page,
-                            len,
-                            flags,
-                            bytes_at(&old.bytes, at + HEADER_BYTES, len - HEADER_BYTES),
-                        );
-                    }
-                }
+            let map = bytes_at(&old.bytes, at, length_at(&old.bytes, at));
+            let is_gap = self.place(PAGE.get(map)) != Some((number, at));
+            if !is_gap {
+                self.sweep_map(map, mode);
             }
-            at += len.max(UNIT);
+            at += map.len().max(UNIT);
         }
+
         self.unused.push(number);
         self.spare = old.bytes;
+    }
+
+    /// Appends a map again, given with its header, or evicts it.
+    fn sweep_map(&mut self, map: &[u8], mode: SweepMode) {
+        let page = PAGE.get(map);
+        let mut flags = FLAGS.get(map);
+        if mode == SweepMode::Evict {
+            if flags == 0 {
+                return self.set_place(page, 0);
+            }
+            flags &= !USED;
+        }
+
+        let (number, at) = self.take(page, map.len());
+        put_map(&mut self.chunks[number].bytes, at, page, map.len(), flags, &map[HEADER_BYTES..]);
     }
 }
 
@@ -324,9 +352,9 @@ mod tests {
                 assert_eq!(maps.get(page as u32).unwrap().record(0).block(0).crc, *value as u32);
                 if step % 3 == 0 {
                     *value = mix(!step);
-                    maps.pin(page as u32, true);
+                    maps.pin(page as u32);
                     maps.changed(page as u32, Some(&page_of(*value)));
-                    maps.pin(page as u32, false);
+                    maps.unpin(page as u32);
                 }
                 assert!(maps.bytes() <= allowance.min(maps.wanted()) + 5 * CHUNK_BYTES, "{}", maps.bytes());
             }

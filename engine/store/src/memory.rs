@@ -7,32 +7,30 @@ use reactor::{DiskError, DiskOp, Env, IoBuf};
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS};
 
 use crate::overlay::Overlay;
-use crate::page::{BlockRef, SLOTS_PER_PAGE, check_page};
-use crate::store::{OpKind, SliceStore};
+use crate::page::{BlockRef, Damaged, check_page, page_of, record_of};
+use crate::queue::OpKind;
+use crate::store::SliceStore;
 use crate::types::StoreError;
 
 /// Chunks of maps given up in one call of `set_memory`: 32 MiB, in some five milliseconds.
 const SHRINK_CHUNKS: usize = 256;
-/// Calls of `rest` without a checkpoint after which an empty overlay gives its memory back.
-const SPARE_RESTS: u32 = 20;
-
-/// The page and the record of a slot.
-#[inline]
-pub(crate) fn page_of(slot: u32) -> (u32, usize) {
-    (slot / SLOTS_PER_PAGE as u32, slot as usize % SLOTS_PER_PAGE)
-}
+/// The time without a checkpoint after which an empty overlay gives its memory back.
+const SHRINK_AFTER_S: u32 = 20;
 
 impl SliceStore {
     /// Changes `StoreOptions::memory_bytes`. To be called about once a second, also with the same number: the index grows, and
     /// memory is given back in steps.
     pub fn set_memory(&mut self, bytes: usize) {
         self.options.memory_bytes = bytes;
-        if self.checkpoint.is_idle() && self.active.rests >= SPARE_RESTS {
-            let unused =
-                [&mut self.active, &mut self.frozen].into_iter().filter(|overlay| overlay.is_empty());
-            unused.for_each(|overlay| *overlay = Overlay::new());
+        if self.checkpoint.is_idle() && self.active.age_s() >= SHRINK_AFTER_S {
+            for overlay in [&mut self.active, &mut self.frozen] {
+                if overlay.is_empty() {
+                    *overlay = Overlay::new();
+                }
+            }
             self.undecided.shrink();
         }
+
         self.allow_maps();
         self.maps.sweep(SHRINK_CHUNKS);
     }
@@ -48,8 +46,8 @@ impl SliceStore {
             + self.space.bytes()
             + self.table.bytes()
             + self.maps.places_bytes()
-            + self.moves.scattered.bytes()
-            + self.moves.defrag.bytes()
+            + self.scans.bytes()
+            + self.defrag.bytes()
             + self.write_back.bytes()
     }
 
@@ -60,16 +58,14 @@ impl SliceStore {
     /// Where a block is that the active overlay does not have; `None` when that is not in memory.
     #[inline]
     pub(crate) fn block_beneath(&self, slot: u32, block: usize) -> Option<BlockRef> {
-        let (page, record) = page_of(slot);
         let frozen = self.frozen.block(slot, block).map(|change| change.to);
-        frozen.or_else(|| Some(self.maps.get(page)?.record(record).block(block)))
+        frozen.or_else(|| Some(self.maps.get(page_of(slot))?.record(record_of(slot)).block(block)))
     }
 
     /// Where all blocks of an object are, changes not yet durable included; `None` when that is not in memory. Of a shard, the
     /// stable state.
     pub(crate) fn blocks_of(&self, slot: u32) -> Option<[BlockRef; OBJECT_BLOCKS]> {
-        let (page, record) = page_of(slot);
-        let stored = self.maps.get(page).map(|map| map.record(record).blocks());
+        let stored = self.maps.get(page_of(slot)).map(|map| map.record(record_of(slot)).blocks());
         let mut missing = if stored.is_some() { 0 } else { self.own_mask(slot) };
         let mut blocks = stored.unwrap_or_default();
         for change in self.frozen.changes(slot, u32::MAX).chain(self.active.changes(slot, u32::MAX)) {
@@ -81,31 +77,17 @@ impl SliceStore {
 
     /// Begins to read a page whose map is not in memory, unless that is in flight.
     pub(crate) fn load_page(&mut self, env: &mut dyn Env, page: u32) -> Result<(), StoreError> {
-        if !self.reads.parked.is_loading(page) {
-            self.read_page(env, page)?;
-            self.reads.parked.begin_loading(page);
-            self.counters.page_misses += 1;
+        if self.parked.is_loading(page) {
+            return Ok(());
         }
-        Ok(())
-    }
 
-    fn read_page(&mut self, env: &mut dyn Env, page: u32) -> Result<(), StoreError> {
-        let buf = Self::buffer(env, BLOCK_BYTES).ok_or(StoreError::Busy)?;
-        self.submit(
-            env,
-            OpKind::Page { page },
-            DiskOp::Read { offset: self.byte_of(self.table.get(page).addr), buf },
-        );
-        Ok(())
-    }
+        let buf = Self::buffer(env, BLOCK_BYTES).map_err(|_| StoreError::Busy)?;
+        let offset = self.offset_of(self.table.get(page).addr);
+        self.submit(env, OpKind::Page { page }, DiskOp::Read { offset, buf });
 
-    fn page_error(&mut self, page: u32, buf: &IoBuf, result: Result<(), DiskError>) -> Option<StoreError> {
-        if result.is_err() {
-            return Some(StoreError::Io);
-        }
-        check_page(buf.as_slice(), self.geometry.slice, page, self.table.get(page).crc).err()?;
-        self.counters.corrupt += 1;
-        Some(StoreError::Corrupt)
+        self.parked.begin_loading(page);
+        self.counters.page_misses += 1;
+        Ok(())
     }
 
     pub(crate) fn page_read(
@@ -115,11 +97,16 @@ impl SliceStore {
         buf: &IoBuf,
         result: Result<(), DiskError>,
     ) {
-        let error = self.page_error(page, buf, result);
-        match error {
-            None => self.maps.loaded(page, buf.as_slice()),
-            Some(error) => self.checkpoint_page_failed(page, error),
+        let result = result.map_err(|_| StoreError::Io).and_then(|()| {
+            check_page(buf.as_slice(), self.geometry.slice, page, self.table.get(page).crc)
+                .map_err(|Damaged| StoreError::Corrupt)
+        });
+        self.counters.corrupt += u64::from(result == Err(StoreError::Corrupt));
+
+        match result {
+            Ok(()) => self.maps.loaded(page, buf.as_slice()),
+            Err(error) => self.checkpoint_page_failed(page, error),
         }
-        self.resume_page(env, page, error);
+        self.resume_page(env, page, result);
     }
 }

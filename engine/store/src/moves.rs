@@ -12,149 +12,206 @@
 //! On a hard disk there are other reasons, and moves are made in batches (`write_back`).
 //!
 //! The owner says when (`move_next`). What is to do is in memory only, and is found again by the next reads.
+//!
+//! # Invariants
+//!
+//! - A block that a move has taken is either logged or given back when the move ends. Until then it counts as soon free.
+//! - A move changes neither a version nor a checksum, so it cannot make a bad block look good.
 
+use std::ops::Range;
+
+use reactor::invariant::OrBug;
 use reactor::{DiskError, DiskOp, Env, IoBuf};
 use wire::layers::blocks;
 use wire::{BLOCK_BYTES, BlockCrcs, OBJECT_BLOCKS, ObjectId, block_crc};
 
-use crate::alloc::Run;
 use crate::commit::Runs;
-use crate::defrag::Defrag;
-use crate::page::{BlockRef, WHITEOUT};
-use crate::placing::{LARGE_BLOCKS, home_of};
+use crate::page::{BlockRef, WHITEOUT, mask_where};
+use crate::placing::home_of;
 use crate::planted::Bug;
-use crate::slot_set::SlotSet;
-use crate::store::{OpKind, SliceStore, StoreState};
+use crate::queue::OpKind;
+use crate::scans::{is_scattered, pieces_of};
+use crate::store::{SliceStore, StoreState};
 use crate::types::{MOVES_MAX, StoreError};
 use crate::write_back::BATCH_OBJECTS;
 
-/// Objects that may be read in order at once, in small reads, and be noticed.
-const SCANS: usize = 16;
-/// Blocks are scattered when they lie in more than one piece for this many. One overwritten block does not make an object so.
-const BLOCKS_PER_PIECE_MIN: u32 = 8;
-/// Slots looked at in one step of clearing: some 20 microseconds.
+/// Slots examined in one step of clearing: some 20 microseconds.
 const CLEAR_SLOTS_STEP: u32 = 128;
 /// A stretch that is cleared has this part of the free space, so that its blocks find holes.
 const CLEAR_SHARE: u64 = 4;
 /// Nothing is cleared on a slice of which less than this part is free: it would move much and gain little.
 const CLEAR_FREE_SHARE: u64 = 20;
-/// Calls of `rest`, one a second, for which nothing is cleared after clearing the whole slice did not help.
-const CLEAR_PAUSE_RESTS: u32 = 3_600;
-/// What a device operation costs beside its bytes, and a look at a slot, in bytes that take as long to read.
+/// How long nothing is cleared after clearing the whole slice did not help.
+const CLEAR_PAUSE_S: u32 = 3_600;
+/// What a device operation costs beside its bytes, and what examining a slot costs, in bytes that take as long to read.
 const PIECE_COST_BYTES: u64 = 12 << 10;
-pub(crate) const LOOK_COST_BYTES: u64 = 256;
+pub(crate) const SCAN_COST_BYTES: u64 = 256;
 
-/// An object that is being read in order.
-#[derive(Clone, Copy, Default)]
-struct Scan {
-    slot: u32,
-    /// The block and the address that would follow.
-    next: u32,
-    addr: u64,
-    blocks: u32,
-    pieces: u32,
+/// Where the blocks of a move go.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MoveTarget {
+    /// Side by side.
+    InOrder,
+    Holes,
 }
 
-pub(crate) struct Move {
-    pub(crate) object: ObjectId,
-    /// Its blocks are to lie side by side; else they go into holes.
-    pub(crate) in_order: bool,
-    /// Where they were and where they go, by block of the object.
-    pub(crate) from: [BlockRef; OBJECT_BLOCKS],
+struct Move {
+    object: ObjectId,
+    target: MoveTarget,
+    /// Where its blocks were and where they go, by block of the object; 0 for none.
+    from: [BlockRef; OBJECT_BLOCKS],
     to: [u64; OBJECT_BLOCKS],
     /// What was read, while it waits for the rest of its batch.
-    pub(crate) data: Option<IoBuf>,
-    writes: u8,
-    pub(crate) failed: bool,
+    data: Option<IoBuf>,
+    writes_in_flight: u8,
+    has_failed: bool,
+}
+
+/// What a move of a batch has read.
+pub(crate) struct MoveData {
+    pub(crate) object: ObjectId,
+    pub(crate) target: MoveTarget,
+    pub(crate) from: [BlockRef; OBJECT_BLOCKS],
+    /// The blocks of `from`, back to back.
+    pub(crate) data: IoBuf,
+}
+
+/// The clearing of one stretch after the other.
+#[derive(Default)]
+struct Clearing {
+    /// The next slot to examine, while a stretch is being cleared.
+    next_slot: Option<u32>,
+    next_stretch: u64,
+    /// Blocks of the stretches that were cleared since there were enough long runs.
+    cleared: u64,
+    pause_s: u32,
+}
+
+impl Clearing {
+    /// Begins with the next stretch of a slice, unless that would not help now.
+    fn begin(&mut self, blocks: u64, free: u64) -> Option<Range<u64>> {
+        if self.cleared >= blocks {
+            self.cleared = 0;
+            self.pause_s = CLEAR_PAUSE_S;
+        }
+
+        if free < blocks / CLEAR_FREE_SHARE || self.pause_s > 0 {
+            return None;
+        }
+
+        let stretch = self.next_stretch..(self.next_stretch + free / CLEAR_SHARE).min(blocks);
+        self.next_stretch = stretch.end % blocks;
+        self.cleared += stretch.end - stretch.start;
+        self.next_slot = Some(0);
+        Some(stretch)
+    }
 }
 
 #[derive(Default)]
 pub(crate) struct Moves {
-    scans: [Scan; SCANS],
-    /// Objects that are to be written in order.
-    pub(crate) scattered: SlotSet,
-    pub(crate) defrag: Defrag,
-    /// Empty before the first one.
+    /// By id. Empty before the first move.
     in_flight: Vec<Option<Move>>,
     running: usize,
-    /// Blocks that moves have taken and no record names yet.
     taken: u64,
+    moved_blocks: u64,
     wants_long_run: bool,
-    /// The next slot to look at while a stretch is cleared, and where the next stretch begins.
-    clearing: Option<u32>,
-    next_stretch: u64,
-    /// Blocks of the stretches cleared since there were enough long runs.
-    cleared: u64,
-    pause: u32,
-    pub(crate) moved_blocks: u64,
-    /// Blocks that were read in order, and the runs that they lay in.
-    pub(crate) ordered_blocks: u64,
-    pub(crate) ordered_pieces: u64,
-}
-
-/// Runs that the blocks of data lie in.
-pub(crate) fn pieces_of(blocks: &[BlockRef]) -> u32 {
-    let addresses = blocks.iter().map(|block| block.addr).filter(|addr| *addr > WHITEOUT);
-    addresses.fold((0, 0), |(pieces, next), addr| (pieces + u32::from(addr != next), addr + 1)).0
-}
-
-fn is_scattered(blocks: u32, pieces: u32) -> bool {
-    u64::from(blocks) >= LARGE_BLOCKS && pieces * BLOCKS_PER_PIECE_MIN > blocks
+    clearing: Clearing,
 }
 
 impl Moves {
+    /// Blocks that moves have taken and no record names yet.
     pub(crate) fn taken(&self) -> u64 {
         self.taken
     }
 
-    pub(crate) fn rest(&mut self) {
-        self.pause = self.pause.saturating_sub(1);
+    pub(crate) fn moved_blocks(&self) -> u64 {
+        self.moved_blocks
     }
 
-    pub(crate) fn long_run_wanted(&mut self) {
+    pub(crate) fn tick(&mut self) {
+        self.clearing.pause_s = self.clearing.pause_s.saturating_sub(1);
+    }
+
+    pub(crate) fn request_long_run(&mut self) {
         self.wants_long_run = true;
     }
 
-    /// A range of an object is read, from block `first` on.
-    #[inline]
-    pub(crate) fn note_read(&mut self, slot: u32, first: u32, found: &[BlockRef]) {
-        self.defrag.note_read();
-        let Some(scan) = self.scans.get_mut(slot as usize % SCANS) else { return };
-        // Reads of sectors meet a block twice, and those of a layer leave out what other layers have.
-        if scan.slot != slot || first + 1 < scan.next {
-            *scan = Scan { slot, ..Scan::default() };
-        }
-        let again = usize::from(first < scan.next);
-        scan.next = first + found.len() as u32;
-        for block in found.iter().skip(again).filter(|block| block.addr != 0) {
-            scan.pieces += u32::from(block.addr != scan.addr);
-            (scan.addr, scan.blocks) = (block.addr + 1, scan.blocks + 1);
-        }
-        if u64::from(scan.blocks) >= LARGE_BLOCKS {
-            let (blocks, pieces) = (std::mem::take(&mut scan.blocks), std::mem::take(&mut scan.pieces));
-            self.ordered_blocks += u64::from(blocks);
-            self.ordered_pieces += u64::from(pieces);
-            if is_scattered(blocks, pieces) {
-                self.scattered.insert(slot);
-            }
-        }
+    /// The object and the id of each move in flight.
+    pub(crate) fn objects(&self) -> Vec<(ObjectId, usize)> {
+        self.in_flight
+            .iter()
+            .enumerate()
+            .filter_map(|(id, entry)| Some((entry.as_ref()?.object, id)))
+            .collect()
     }
 
-    /// Those in flight, with their numbers.
-    pub(crate) fn all(&self) -> impl Iterator<Item = (usize, &Move)> {
-        self.in_flight.iter().enumerate().filter_map(|(id, this)| Some((id, this.as_ref()?)))
+    /// Whether the reads of a batch have all ended.
+    pub(crate) fn are_read(&self) -> bool {
+        self.in_flight.iter().flatten().all(|entry| entry.data.is_some() || entry.has_failed)
+    }
+
+    /// `None` if the move has failed.
+    pub(crate) fn take_data(&mut self, id: usize) -> Option<MoveData> {
+        let entry = self.get(id)?;
+        Some(MoveData {
+            object: entry.object,
+            target: entry.target,
+            from: entry.from,
+            data: entry.data.take()?,
+        })
     }
 
     /// A block of a move goes to `addr`, which has been taken for it.
-    pub(crate) fn take_place(&mut self, id: usize, block: usize, addr: u64) {
-        if let Some(to) = self.get(id).and_then(|this| this.to.get_mut(block)) {
-            *to = addr;
+    pub(crate) fn set_place(&mut self, id: usize, block: usize, addr: u64) {
+        if let Some(entry) = self.get(id) {
+            entry.to[block] = addr;
             self.taken += 1;
         }
     }
 
-    pub(crate) fn get(&mut self, id: usize) -> Option<&mut Move> {
-        self.in_flight.get_mut(id)?.as_mut()
+    /// A move that is in flight.
+    #[track_caller]
+    fn get(&mut self, id: usize) -> Option<&mut Move> {
+        self.in_flight.get_mut(id).and_then(Option::as_mut).or_bug()
+    }
+
+    fn vacant_id(&mut self, limit: usize) -> Option<usize> {
+        self.in_flight.resize_with(limit, || None);
+        self.in_flight.iter().position(Option::is_none)
+    }
+
+    fn insert(&mut self, id: usize, object: ObjectId, target: MoveTarget) {
+        self.in_flight[id] = Some(Move {
+            object,
+            target,
+            from: Default::default(),
+            to: Default::default(),
+            data: None,
+            writes_in_flight: 0,
+            has_failed: false,
+        });
+        self.running += 1;
+    }
+
+    /// The new places of these blocks belong to their object now.
+    fn mark_logged(&mut self, id: usize, mask: u32) {
+        let Some(entry) = self.get(id) else { return };
+        for block in blocks(mask) {
+            entry.to[block] = 0;
+        }
+
+        self.taken -= u64::from(mask.count_ones());
+        self.moved_blocks += u64::from(mask.count_ones());
+    }
+
+    /// Ends a move, and passes the blocks that it has taken and not logged to `release`.
+    fn remove(&mut self, id: usize, mut release: impl FnMut(u64)) {
+        let Some(entry) = self.in_flight.get_mut(id).and_then(Option::take).or_bug() else { return };
+        for block in entry.to.into_iter().filter(|block| *block != 0) {
+            release(block);
+            self.taken -= 1;
+        }
+        self.running -= 1;
     }
 }
 
@@ -162,15 +219,12 @@ impl SliceStore {
     /// Whether `move_next` has something to do.
     #[inline]
     pub fn wants_moves(&self) -> bool {
-        let moves = &self.moves;
-        let writes_back =
-            self.is_on_hard_disk() && self.write_back.waiting() > 0 && !self.write_back.is_stuck;
-        (moves.scattered.len() > 0
-            || moves.wants_long_run
-            || moves.defrag.is_active
-            || moves.clearing.is_some()
-            || writes_back)
-            && self.life == StoreState::Running
+        let has_work = self.scans.scattered_count() > 0
+            || self.moves.wants_long_run
+            || self.defrag.is_active()
+            || self.moves.clearing.next_slot.is_some()
+            || self.is_on_hard_disk() && self.write_back.has_work();
+        has_work && self.state == StoreState::Running
     }
 
     /// Moves that have begun and not ended; `MOVES_MAX` at most, or one batch.
@@ -179,29 +233,31 @@ impl SliceStore {
         self.moves.running
     }
 
-    /// Takes the next step: begins a move, or looks for one. Returns what that costs, in bytes that take as long to read; `None`
+    /// Takes the next step: begins a move, or searches for one. Returns what that costs, in bytes that take as long to read; `None`
     /// when nothing can be done before something else has happened. `flush` has to follow.
     pub fn move_next(&mut self) -> Option<u64> {
         if self.is_on_hard_disk() {
-            return self.wants_moves().then(|| self.begin_batch())?;
+            return if self.wants_moves() { self.begin_batch() } else { None };
         }
-        self.moves.defrag.check_budget(self.moves.moved_blocks);
+
+        self.defrag.check_budget(self.moves.moved_blocks);
         if !self.wants_moves() || self.moves.running == MOVES_MAX || self.is_short_of_space() {
             return None;
         }
-        if let Some(slot) = self.moves.clearing {
+        if let Some(slot) = self.moves.clearing.next_slot {
             return Some(self.clear_step(slot));
         }
+
         // Large writes get long runs first.
-        let lacks_runs = self.space.long_blocks() < self.long_reserve() / 2;
         self.moves.wants_long_run = false;
-        if lacks_runs {
+        if self.space.long_blocks() < self.long_reserve() / 2 {
             self.begin_clearing();
-            return Some(LOOK_COST_BYTES);
+            return Some(SCAN_COST_BYTES);
         }
-        self.moves.cleared = 0;
-        let slot = self.moves.scattered.take().or_else(|| self.next_quiet());
-        Some(slot.and_then(|slot| self.put_in_order(slot)).unwrap_or(LOOK_COST_BYTES))
+        self.moves.clearing.cleared = 0;
+
+        let slot = self.scans.take_scattered().or_else(|| self.next_quiet());
+        Some(slot.and_then(|slot| self.put_in_order(slot)).unwrap_or(SCAN_COST_BYTES))
     }
 
     /// The blocks of an object that take space here.
@@ -210,69 +266,81 @@ impl SliceStore {
     }
 
     fn put_in_order(&mut self, slot: u32) -> Option<u64> {
-        let object = self.index.object(slot).filter(|_| !self.index.tags.is_tentative(slot))?;
+        let object = self.index.object(slot)?;
+        if self.index.tags().is_tentative(slot) {
+            return None;
+        }
+
         let mask = self.stored_mask(slot, object);
-        // Without its map in memory, the read that has found it scattered is believed.
+        // Without the object's map in memory, the read that has found it scattered is believed.
         let pieces = self.blocks_of(slot).map_or(mask.count_ones(), |blocks| pieces_of(&blocks));
-        is_scattered(mask.count_ones(), pieces).then(|| self.begin_move(object, mask, true, pieces + 1))?
+        if !is_scattered(mask.count_ones(), pieces) {
+            return None;
+        }
+
+        self.begin_move(object, mask, MoveTarget::InOrder, pieces + 1)
     }
 
     fn begin_clearing(&mut self) {
-        let (free, moves) = (self.space.free_blocks(), &mut self.moves);
-        if moves.cleared >= self.blocks {
-            (moves.cleared, moves.pause) = (0, CLEAR_PAUSE_RESTS);
+        match self.moves.clearing.begin(self.blocks, self.space.free_blocks()) {
+            Some(stretch) => self.space.keep_clear(stretch),
+            None => {
+                // Without long runs nothing can be put in order.
+                self.scans.forget_scattered();
+                self.defrag.pause();
+            }
         }
-        if free < self.blocks / CLEAR_FREE_SHARE || moves.pause > 0 {
-            // Nothing can be put in order now.
-            moves.scattered = SlotSet::default();
-            moves.defrag.is_active = false;
-            return;
-        }
-        let stretch = moves.next_stretch..(moves.next_stretch + free / CLEAR_SHARE).min(self.blocks);
-        moves.next_stretch = stretch.end % self.blocks;
-        moves.cleared += stretch.end - stretch.start;
-        moves.clearing = Some(0);
-        self.space.keep_clear = stretch;
     }
 
-    /// Looks at some slots from `first` on, up to one whose object has stray blocks in the stretch.
+    /// Examines some slots from `first` on, up to one whose object has stray blocks in the stretch. Returns the cost.
     fn clear_step(&mut self, first: u32) -> u64 {
         let end = first.saturating_add(CLEAR_SLOTS_STEP).min(self.index.slots());
-        let found = (first..end).find_map(|slot| Some((slot, self.strays(slot)?, self.index.object(slot)?)));
-        let next = found.map_or(end, |(slot, ..)| slot + 1);
-        self.moves.clearing = (first < end).then_some(next);
-        let cost =
-            found.and_then(|(_, mask, object)| self.begin_move(object, mask, false, 2 * mask.count_ones()));
-        u64::from(next - first + 1) * LOOK_COST_BYTES + cost.unwrap_or(0)
+        let mut cost = SCAN_COST_BYTES;
+        self.moves.clearing.next_slot = None;
+
+        for slot in first..end {
+            self.moves.clearing.next_slot = Some(slot + 1);
+            cost += SCAN_COST_BYTES;
+
+            let strays = self.strays(slot);
+            if strays != 0
+                && let Some(object) = self.index.object(slot)
+            {
+                return cost
+                    + self
+                        .begin_move(object, strays, MoveTarget::Holes, 2 * strays.count_ones())
+                        .unwrap_or(0);
+            }
+        }
+        cost
     }
 
-    /// The blocks of an object that lie in the stretch and not in its home, if there are any.
-    fn strays(&self, slot: u32) -> Option<u32> {
-        let found = self.blocks_of(slot).filter(|_| !self.index.tags.is_tentative(slot))?;
-        let is_inside =
-            |block: &BlockRef| block.addr > WHITEOUT && self.space.keep_clear.contains(&block.addr);
-        let home = found.iter().any(is_inside).then(|| home_of(&found).unwrap_or_default())?;
-        let is_stray = |block: &BlockRef| is_inside(block) && !home.contains(&block.addr);
-        Some(found.iter().rev().fold(0, |mask, block| mask << 1 | u32::from(is_stray(block))))
-            .filter(|m| *m != 0)
+    /// The blocks of an object that lie in the stretch and not in its home, and that can be moved now.
+    fn strays(&self, slot: u32) -> u32 {
+        let Some(found) = self.blocks_of(slot) else { return 0 };
+        let is_inside = |block: &BlockRef| block.addr > WHITEOUT && self.space.is_kept_clear(block.addr);
+        if self.index.tags().is_tentative(slot) || !found.iter().any(is_inside) {
+            return 0;
+        }
+
+        let home = home_of(&found).unwrap_or_default();
+        mask_where(&found, |block| is_inside(block) && !home.contains(&block.addr))
     }
 
+    /// Begins to read for a move, and returns the move's cost. `None` if there is no room for another move or read.
     pub(crate) fn begin_move(
         &mut self,
         object: ObjectId,
         mask: u32,
-        in_order: bool,
-        pieces: u32,
+        target: MoveTarget,
+        device_ops: u32,
     ) -> Option<u64> {
-        let most = if self.is_on_hard_disk() { BATCH_OBJECTS } else { MOVES_MAX };
-        self.moves.in_flight.resize_with(most, || None);
-        let id = self.moves.in_flight.iter().position(Option::is_none)?;
+        let limit = if self.is_on_hard_disk() { BATCH_OBJECTS } else { MOVES_MAX };
+        let id = self.moves.vacant_id(limit)?;
         self.read_to_move(id as u64, object, mask).ok()?;
-        let (from, to) = Default::default();
-        *self.moves.in_flight.get_mut(id)? =
-            Some(Move { object, in_order, from, to, data: None, writes: 0, failed: false });
-        self.moves.running += 1;
-        Some(u64::from(pieces) * PIECE_COST_BYTES + 2 * u64::from(mask.count_ones()) * BLOCK_BYTES as u64)
+        self.moves.insert(id, object, target);
+
+        Some(u64::from(device_ops) * PIECE_COST_BYTES + 2 * u64::from(mask.count_ones()) * BLOCK_BYTES as u64)
     }
 
     /// The read of a move has ended: `data` has the blocks of `mask`, which lay at `found`. A bad block stays where it is.
@@ -284,99 +352,126 @@ impl SliceStore {
         found: &[BlockRef],
         data: Option<IoBuf>,
     ) {
-        let usable = self.life == StoreState::Running
+        let is_usable = self.state == StoreState::Running
             && !self.is_short_of_space()
-            && found.iter().all(|b| b.addr != 0);
-        let (trusts, too_early) = (
-            self.options.planted.has(Bug::MoveTrustsBytes),
-            self.options.planted.has(Bug::MoveLoggedTooEarly),
-        );
+            && found.iter().all(|block| block.addr != 0);
         let is_batch = self.is_on_hard_disk();
-        let (Some(this), Some(data)) = (self.moves.get(id), data.filter(|_| usable)) else {
-            // A batch gives it up later, and remembers what is left in the front.
-            if let Some(this) = self.moves.get(id).filter(|_| is_batch) {
-                this.failed = true;
-                return;
+        let Some(entry) = self.moves.get(id) else { return };
+
+        let Some(data) = data.filter(|_| is_usable) else {
+            // A batch gives the move up later, and remembers what is left in the front.
+            entry.has_failed = true;
+            if !is_batch {
+                self.end_move(id);
             }
-            return self.end_move(id);
-        };
-        for ((block, at), bytes) in blocks(mask).zip(found).zip(data.as_slice().chunks(BLOCK_BYTES)) {
-            let crc = if trusts { block_crc(bytes) } else { at.crc };
-            this.from.get_mut(block).into_iter().for_each(|from| *from = BlockRef { crc, ..*at });
-        }
-        if is_batch {
-            this.data = Some(data);
             return;
+        };
+
+        for (block, place) in blocks(mask).zip(found) {
+            entry.from[block] = *place;
         }
-        let (in_order, mut places, mut done) = (this.in_order, blocks(mask), 0);
-        while done < found.len() {
-            let left = (found.len() - done) as u64;
-            let run = if in_order { self.space.take_long(left) } else { self.space.take_short(left) };
-            let Some((run, this)) = run.zip(self.moves.get(id)) else { break };
-            for (addr, block) in (run.start..run.start + run.len).zip(places.by_ref()) {
-                this.to.get_mut(block).into_iter().for_each(|to| *to = addr);
+        if self.options.planted.has(Bug::MoveTrustsBytes) {
+            for (block, bytes) in blocks(mask).zip(data.as_slice().chunks(BLOCK_BYTES)) {
+                entry.from[block].crc = block_crc(bytes);
             }
-            this.writes += 1;
-            self.moves.taken += run.len;
-            let mut bufs = self.take_vec();
-            bufs.push(data.slice(done * BLOCK_BYTES, run.len as usize * BLOCK_BYTES));
-            let op = DiskOp::Write { offset: self.byte_of(run.start), bufs, durable: !too_early };
-            self.submit(env, OpKind::Move { id: id as u8 }, op);
-            done += run.len as usize;
         }
-        if done == 0 {
+
+        if is_batch {
+            entry.data = Some(data);
+        } else {
+            self.write_move(env, id, mask, &data);
+        }
+    }
+
+    /// Writes as many blocks of a move as find a place.
+    fn write_move(&mut self, env: &mut dyn Env, id: usize, mask: u32, data: &IoBuf) {
+        let mut durable = true;
+        if self.options.planted.has(Bug::MoveLoggedTooEarly) {
+            durable = false;
+        }
+
+        let mut unplaced = blocks(mask);
+        let mut offset = 0;
+        while offset < data.len()
+            && let Some(entry) = self.moves.get(id)
+        {
+            let left = ((data.len() - offset) / BLOCK_BYTES) as u64;
+            let extent = match entry.target {
+                MoveTarget::InOrder => self.space.take_long(left),
+                MoveTarget::Holes => self.space.take_short(left),
+            };
+            let Some(extent) = extent else { break };
+
+            entry.writes_in_flight += 1;
+            for (addr, block) in extent.blocks().zip(&mut unplaced) {
+                self.moves.set_place(id, block, addr);
+            }
+
+            let bufs = self.vecs.take_with(data.slice(offset, extent.bytes()));
+            let write = DiskOp::Write { offset: self.offset_of(extent.start), bufs, durable };
+            self.submit(env, OpKind::Move { id: id as u8 }, write);
+            offset += extent.bytes();
+        }
+
+        if offset == 0 {
             self.end_move(id);
         }
     }
 
-    /// A device write of a move has ended. A file whose file system is full has taken nothing, and nothing needs those blocks.
-    pub(crate) fn move_written(&mut self, env: &mut dyn Env, id: usize, result: Result<(), DiskError>) {
-        if let Some(error) = result.err().filter(|error| *error != DiskError::NoSpace) {
-            self.fail(StoreError::Failed(error));
+    /// Fails the store for a move's failed write. But a file whose file system is full has taken nothing, and nothing needs those blocks.
+    pub(crate) fn check_move_write(&mut self, result: Result<(), DiskError>) {
+        match result {
+            Ok(()) | Err(DiskError::NoSpace) => {}
+            Err(error) => self.fail(StoreError::Failed(error)),
         }
-        let Some(this) = self.moves.get(id) else { return };
-        this.failed |= result.is_err();
-        this.writes -= 1;
-        if this.writes == 0 {
+    }
+
+    pub(crate) fn move_written(&mut self, env: &mut dyn Env, id: usize, result: Result<(), DiskError>) {
+        self.check_move_write(result);
+
+        let Some(entry) = self.moves.get(id) else { return };
+        entry.has_failed |= result.is_err();
+        entry.writes_in_flight -= 1;
+        if entry.writes_in_flight == 0 {
             self.log_move(env, id);
             self.end_move(id);
         }
     }
 
-    /// Logs the new places of the blocks that have not changed meanwhile.
-    pub(crate) fn log_move(&mut self, env: &mut dyn Env, id: usize) -> Option<()> {
-        let (blindly, trusts) = (
-            self.options.planted.has(Bug::MoveIgnoresChanges),
-            self.options.planted.has(Bug::MoveTrustsBytes),
-        );
-        let (object, failed) = self.moves.get(id).map(|this| (this.object, this.failed))?;
-        let slot = self.index.find(object).filter(|_| !failed)?;
-        let now = self.blocks_of(slot)?;
-        let this = self.moves.get(id)?;
-        let (mut mask, mut crcs, mut runs) = (0, BlockCrcs::default(), Runs::default());
-        for (block, ((now, from), to)) in now.iter().zip(&this.from).zip(&this.to).enumerate() {
-            if *to != 0 && (now == from || blindly && now.addr > WHITEOUT || trusts && now.addr == from.addr)
-            {
+    /// Logs the new places of the blocks that have not changed meanwhile. A move that cannot be logged has only been in vain.
+    pub(crate) fn log_move(&mut self, env: &mut dyn Env, id: usize) {
+        let Some(&mut Move { object, from, to, has_failed: false, .. }) = self.moves.get(id) else { return };
+        // The object may have been purged, or its map evicted.
+        let Some(slot) = self.index.find(object) else { return };
+        let Some(now) = self.blocks_of(slot) else { return };
+
+        let mut mask = 0;
+        let mut crcs = BlockCrcs::default();
+        let mut runs = Runs::default();
+        for block in blocks(mask_where(&to, |addr| *addr != 0)) {
+            let mut is_unchanged = now[block] == from[block];
+            if self.options.planted.has(Bug::MoveIgnoresChanges) {
+                is_unchanged |= now[block].addr > WHITEOUT;
+            }
+            if self.options.planted.has(Bug::MoveTrustsBytes) {
+                is_unchanged |= now[block].addr == from[block].addr;
+            }
+
+            if is_unchanged {
                 mask |= 1 << block;
-                crcs.push(from.crc);
-                runs.push(*to, 1);
+                crcs.push(from[block].crc);
+                runs.push(to[block], 1);
             }
         }
-        self.log_moved(env, slot, (mask != 0).then_some(mask)?, &crcs, &runs).ok()?;
-        let this = self.moves.get(id)?;
-        blocks(mask).for_each(|block| this.to.get_mut(block).into_iter().for_each(|to| *to = 0));
-        self.moves.taken -= u64::from(mask.count_ones());
-        self.moves.moved_blocks += u64::from(mask.count_ones());
-        Some(())
+
+        if mask != 0 && self.log_moved(env, slot, mask, &crcs, &runs).is_ok() {
+            self.moves.mark_logged(id, mask);
+        }
     }
 
-    /// Gives back what a move has taken and not logged.
     pub(crate) fn end_move(&mut self, id: usize) {
-        let Some(this) = self.moves.in_flight.get_mut(id).and_then(Option::take) else { return };
-        for start in this.to.into_iter().filter(|to| *to != 0) {
-            self.space.release_run(Run { start, len: 1 });
-            self.moves.taken -= 1;
-        }
-        self.moves.running -= 1;
+        self.moves.remove(id, |block| {
+            self.space.release(block);
+        });
     }
 }

@@ -9,49 +9,59 @@
 //! them, however many there are.
 
 use hashbrown::HashTable;
+use reactor::invariant::OrBug;
+use reactor::prefetch;
 use wire::Version;
 use wire::shard::{Marks, Shard};
 
-use reactor::prefetch;
-
+use crate::chunked::ChunkedVec;
 use crate::commit::{RecordKind, RecordRef};
 use crate::index::SlotList;
-use crate::lists::{Entry, Lists};
-use crate::page::{BlockRef, Paged, SLOTS_PER_PAGE, SlotState};
-use crate::seg::Seg;
+use crate::lists::{Lists, PackedChange};
+use crate::page::{BlockRef, PagedState, SlotState, page_of};
 
 /// Hash tables of an overlay. Growing one moves its entries: at 130,000 changed objects some 2000, and not all of
 /// them, which takes milliseconds.
 const TABLES: usize = 64;
 
-/// A changed object.
+/// A changed object: the *head* of its list of changed blocks.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Head {
-    pub(crate) slot: u32,
+pub(crate) struct ChangedObject {
+    slot: u32,
     /// Where its list of changed blocks begins.
     list: u32,
     /// Changed blocks.
     mask: u32,
     /// Blocks changed by commits up to `commit` that were not durable when the last of them was made.
-    pub(crate) pending: u32,
+    pending: u32,
     /// What it was before this generation: see `before`.
     state: SlotState,
     version: Version,
     shard: Option<Shard>,
     marks: [u32; 2],
     /// The last commit that changed it.
-    pub(crate) commit: u64,
+    commit: u64,
 }
 
-impl Head {
+impl ChangedObject {
     /// What the object was when this generation began. A checkpoint of the former one writes that, and one of this takes it out of
     /// the parity.
-    pub(crate) fn before(&self) -> Paged {
+    pub(crate) fn before(&self) -> PagedState {
         let shard = self.shard.map(|shard| (shard, Marks::from_words(self.marks)));
-        Paged { presence: self.state.with(self.version), shard }
+        PagedState { presence: self.state.with(self.version), shard }
     }
 
-    fn set_before(&mut self, before: Paged) {
+    #[inline]
+    pub(crate) fn commit(&self) -> u64 {
+        self.commit
+    }
+
+    #[inline]
+    pub(crate) fn pending(&self) -> u32 {
+        self.pending
+    }
+
+    fn set_before(&mut self, before: PagedState) {
         self.state = SlotState::of(before.presence);
         self.version = before.presence.version().unwrap_or_default();
         self.shard = before.shard.map(|(shard, _)| shard);
@@ -61,7 +71,7 @@ impl Head {
 
 /// What one look-up of a block found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Change {
+pub(crate) struct BlockChange {
     pub(crate) block: usize,
     pub(crate) to: BlockRef,
     /// What the page names for this block has been released already, or there is nothing.
@@ -78,28 +88,28 @@ struct Bucket {
 
 pub(crate) struct Overlay {
     tables: [HashTable<Bucket>; TABLES],
-    heads: Seg<Head>,
-    lists: Lists<Entry>,
+    heads: ChunkedVec<ChangedObject>,
+    lists: Lists<PackedChange>,
     entries: usize,
     /// Bit per page with a changed object.
     pages: Vec<u64>,
     page_count: u32,
     /// Commit blocks of this generation.
-    pub(crate) log_blocks: Vec<u64>,
+    log_blocks: Vec<u64>,
     /// Blocks of data that its records have brought, and one for each record without.
-    pub(crate) data_blocks: u64,
+    data_blocks: u64,
     /// Slots purged in this generation.
-    pub(crate) purged: SlotList,
+    purged: SlotList,
     /// Blocks that only the merge can release.
-    pub(crate) unsettled: u64,
+    unsettled: u64,
     /// It holds a deletion or a purge.
-    pub(crate) has_removals: bool,
-    /// Calls of `SliceStore::rest` since the first of those.
-    pub(crate) removal_rests: u32,
-    /// The same since it began.
-    pub(crate) rests: u32,
+    has_removals: bool,
+    /// Seconds since the first removal.
+    removal_age_s: u32,
+    /// Seconds since this generation began.
+    age_s: u32,
     /// One of its pages is bad on the disk.
-    pub(crate) has_bad_page: bool,
+    has_bad_page: bool,
 }
 
 fn hash_slot(slot: u32) -> u64 {
@@ -107,7 +117,7 @@ fn hash_slot(slot: u32) -> u64 {
     x ^ (x >> 29)
 }
 
-/// By bits that the table itself does not use: it takes the lowest and the highest ones.
+/// Chooses a table by bits that the table itself does not use: it takes the lowest and the highest ones.
 fn table_of(hash: u64) -> usize {
     (hash >> 32) as usize % TABLES
 }
@@ -116,7 +126,7 @@ impl Overlay {
     pub(crate) fn new() -> Self {
         Self {
             tables: [const { HashTable::new() }; TABLES],
-            heads: Seg::new(),
+            heads: ChunkedVec::new(),
             lists: Lists::default(),
             entries: 0,
             pages: Vec::new(),
@@ -125,8 +135,8 @@ impl Overlay {
             purged: SlotList::default(),
             unsettled: 0,
             has_removals: false,
-            removal_rests: 0,
-            rests: 0,
+            removal_age_s: 0,
+            age_s: 0,
             data_blocks: 0,
             has_bad_page: false,
         }
@@ -136,32 +146,104 @@ impl Overlay {
     pub(crate) fn objects(&self) -> usize {
         self.heads.len()
     }
+
     /// The slot of the n-th changed object.
     pub(crate) fn slot_at(&self, n: usize) -> Option<u32> {
         self.heads.get(n).map(|head| head.slot)
     }
+
     /// Changed blocks.
     pub(crate) fn entries(&self) -> usize {
         self.entries
     }
+
     /// Pages with changed objects.
     pub(crate) fn page_count(&self) -> u32 {
         self.page_count
     }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.page_count == 0 && self.log_blocks.is_empty()
     }
+
     /// Blocks that a replay of this generation passes.
     pub(crate) fn logged(&self) -> u64 {
         self.data_blocks + self.log_blocks.len() as u64
+    }
+
+    #[inline]
+    pub(crate) fn log_blocks(&self) -> &[u64] {
+        &self.log_blocks
+    }
+
+    #[inline]
+    pub(crate) fn add_log_block(&mut self, block: u64) {
+        self.log_blocks.push(block);
+    }
+
+    pub(crate) fn pop_log_block(&mut self) -> Option<u64> {
+        self.log_blocks.pop()
+    }
+
+    /// Takes over all commit blocks of `others`.
+    pub(crate) fn adopt_log_blocks(&mut self, others: &mut Vec<u64>) {
+        self.log_blocks.append(others);
+    }
+
+    /// Hands all commit blocks over to `others`.
+    pub(crate) fn cede_log_blocks(&mut self, others: &mut Vec<u64>) {
+        others.append(&mut self.log_blocks);
+    }
+
+    pub(crate) fn purged_mut(&mut self) -> &mut SlotList {
+        &mut self.purged
+    }
+
+    #[inline]
+    pub(crate) fn unsettled(&self) -> u64 {
+        self.unsettled
+    }
+
+    /// The merge has released this many of the unsettled blocks.
+    pub(crate) fn settle(&mut self, blocks: u64) {
+        self.unsettled = self.unsettled.checked_sub(blocks).or_bug().unwrap_or(0);
+    }
+
+    /// A shard has become a tombstone.
+    pub(crate) fn note_removal(&mut self) {
+        self.has_removals = true;
+    }
+
+    /// A second has passed.
+    pub(crate) fn tick(&mut self) {
+        self.removal_age_s += u32::from(self.has_removals);
+        self.age_s = self.age_s.saturating_add(1);
+    }
+
+    pub(crate) fn age_s(&self) -> u32 {
+        self.age_s
+    }
+
+    pub(crate) fn removal_age_s(&self) -> u32 {
+        self.removal_age_s
+    }
+
+    /// Asks for a checkpoint that writes this page, the nodes above it and the superblocks, and that frees the log.
+    pub(crate) fn rewrite_page(&mut self, page: u32) {
+        self.mark_page(page);
+        self.has_bad_page = true;
+    }
+
+    pub(crate) fn has_bad_page(&self) -> bool {
+        self.has_bad_page
     }
 
     pub(crate) fn bytes(&self) -> usize {
         self.tables.iter().map(HashTable::allocation_size).sum::<usize>()
             + self.heads.bytes()
             + self.lists.bytes()
-            + self.pages.capacity() * 8
-            + self.log_blocks.capacity() * 8
+            + self.pages.capacity() * size_of::<u64>()
+            + self.log_blocks.capacity() * size_of::<u64>()
     }
 
     /// Forgets everything, keeps the memory.
@@ -174,8 +256,12 @@ impl Overlay {
         self.page_count = 0;
         self.log_blocks.clear();
         self.purged = SlotList::default();
-        (self.unsettled, self.data_blocks, self.rests) = (0, 0, 0);
-        (self.has_removals, self.removal_rests, self.has_bad_page) = (false, 0, false);
+        self.unsettled = 0;
+        self.data_blocks = 0;
+        self.age_s = 0;
+        self.has_removals = false;
+        self.removal_age_s = 0;
+        self.has_bad_page = false;
     }
 
     #[inline]
@@ -188,7 +274,7 @@ impl Overlay {
     }
 
     #[inline]
-    pub(crate) fn head(&self, slot: u32) -> Option<&Head> {
+    pub(crate) fn head(&self, slot: u32) -> Option<&ChangedObject> {
         self.heads.get(self.find(slot)? as usize)
     }
 
@@ -210,16 +296,16 @@ impl Overlay {
     }
 
     /// The change of one block, if any.
-    pub(crate) fn block(&self, slot: u32, block: usize) -> Option<Change> {
+    pub(crate) fn block(&self, slot: u32, block: usize) -> Option<BlockChange> {
         self.changes(slot, 1 << block).next()
     }
 
     /// Changes of an object, of the blocks of `wanted`, in their order.
-    pub(crate) fn changes(&self, slot: u32, wanted: u32) -> Changes<'_> {
-        let Some(head) = self.head(slot) else { return Changes { list: &[], mask: 0, wanted: 0 } };
+    pub(crate) fn changes(&self, slot: u32, wanted: u32) -> BlockChanges<'_> {
+        let Some(head) = self.head(slot) else { return BlockChanges { list: &[], mask: 0, wanted: 0 } };
         let wanted = wanted & head.mask;
         let list = if wanted == 0 { &[] } else { self.lists.get(head.list, head.mask.count_ones()) };
-        Changes { list, mask: head.mask, wanted }
+        BlockChanges { list, mask: head.mask, wanted }
     }
 
     /// Records that a record changes an object, which was `before`; creates its entry. Returns a handle for `replace` and `add`.
@@ -227,7 +313,7 @@ impl Overlay {
     pub(crate) fn touch(
         &mut self,
         record: &RecordRef<'_>,
-        before: Paged,
+        before: PagedState,
         commit: u64,
         durable: u64,
         pending: u32,
@@ -238,17 +324,18 @@ impl Overlay {
         let at = match self.find(slot) {
             Some(at) => at,
             None => {
-                let mut head = Head { slot, ..Head::default() };
+                let mut head = ChangedObject { slot, ..ChangedObject::default() };
                 head.set_before(before);
                 let at = self.heads.push(head) as u32;
                 let hash = hash_slot(slot);
                 if let Some(table) = self.tables.get_mut(table_of(hash)) {
                     table.insert_unique(hash, Bucket { slot, head: at }, |bucket| hash_slot(bucket.slot));
                 }
-                self.mark_page(slot / SLOTS_PER_PAGE as u32);
+                self.mark_page(page_of(slot));
                 at
             }
         };
+
         if let Some(head) = self.heads.get_mut(at as usize) {
             head.pending = if head.commit > durable { head.pending | pending } else { pending };
             head.commit = commit;
@@ -257,13 +344,13 @@ impl Overlay {
     }
 
     /// An opening has read the page of an object that the log changes.
-    pub(crate) fn set_before(&mut self, slot: u32, before: Paged) {
+    pub(crate) fn set_before(&mut self, slot: u32, before: PagedState) {
         if let Some(head) = self.find(slot).and_then(|at| self.heads.get_mut(at as usize)) {
             head.set_before(before);
         }
     }
 
-    pub(crate) fn mark_page(&mut self, page: u32) {
+    fn mark_page(&mut self, page: u32) {
         let word = (page / 64) as usize;
         if word >= self.pages.len() {
             self.pages.resize(word + 1, 0);
@@ -296,7 +383,7 @@ impl Overlay {
         }
         let entry = self.lists.get_mut(head.list, head.mask.count_ones()).get_mut(rank(head.mask, block))?;
         let was = entry.to();
-        *entry = Entry::new(to, entry.settled());
+        *entry = PackedChange::new(to, entry.settled());
         Some(was)
     }
 
@@ -309,9 +396,9 @@ impl Overlay {
 
     /// Adds a block that is not in the overlay.
     pub(crate) fn add(&mut self, head: u32, block: usize, to: BlockRef, settled: bool) {
-        let Some(head) = self.heads.get_mut(head as usize) else { return };
+        let Some(head) = self.heads.get_mut(head as usize).or_bug() else { return };
         let at = rank(head.mask, block);
-        head.list = self.lists.insert(head.list, head.mask.count_ones(), at, Entry::new(to, settled));
+        head.list = self.lists.insert(head.list, head.mask.count_ones(), at, PackedChange::new(to, settled));
         head.mask |= 1 << block;
         self.entries += 1;
         self.unsettled += u64::from(!settled);
@@ -324,22 +411,22 @@ fn rank(mask: u32, block: usize) -> usize {
 }
 
 /// Changes of one object.
-pub(crate) struct Changes<'a> {
-    list: &'a [Entry],
+pub(crate) struct BlockChanges<'a> {
+    list: &'a [PackedChange],
     mask: u32,
     wanted: u32,
 }
 
-impl Iterator for Changes<'_> {
-    type Item = Change;
-    fn next(&mut self) -> Option<Change> {
+impl Iterator for BlockChanges<'_> {
+    type Item = BlockChange;
+    fn next(&mut self) -> Option<BlockChange> {
         if self.wanted == 0 {
             return None;
         }
         let block = self.wanted.trailing_zeros() as usize;
         self.wanted &= self.wanted - 1;
         let entry = self.list.get(rank(self.mask, block))?;
-        Some(Change { block, to: entry.to(), settled: entry.settled() })
+        Some(BlockChange { block, to: entry.to(), settled: entry.settled() })
     }
 }
 
@@ -378,7 +465,7 @@ mod tests {
                     runs: &runs,
                     shard: None,
                 };
-                let head = overlay.touch(&record, Paged::ABSENT, 1, 0, 1 << block);
+                let head = overlay.touch(&record, PagedState::ABSENT, 1, 0, 1 << block);
                 let was = overlay.replace(head, block, to).map(|was| (was.addr, was.crc));
                 if was.is_none() {
                     overlay.add(head, block, to, slot % 2 == 0);

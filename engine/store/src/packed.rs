@@ -38,9 +38,9 @@ pub(crate) const MAP_BYTES_MAX: usize = STARTS_BYTES
 
 /// Bits of an address.
 #[derive(Clone, Copy)]
-pub(crate) struct Width(usize);
+pub(crate) struct AddressWidth(usize);
 
-impl Width {
+impl AddressWidth {
     /// For a slice of this many blocks.
     pub(crate) fn of(blocks: u64) -> Self {
         Self((u64::BITS - blocks.leading_zeros()).min(Address::BYTES as u32 * u8::BITS) as usize)
@@ -48,11 +48,14 @@ impl Width {
 }
 
 /// Packs a page into `out`; returns the length.
-pub(crate) fn pack(page: &[u8], width: Width, out: &mut [u8; MAP_BYTES_MAX]) -> usize {
+pub(crate) fn pack(page: &[u8], width: AddressWidth, out: &mut [u8; MAP_BYTES_MAX]) -> usize {
     let mut end = STARTS_BYTES;
     for i in 0..SLOTS_PER_PAGE {
-        let (record, begin) = (Slot::of(page, i), end);
-        let (mut written, mut firsts, mut next) = (0u32, 0u32, 0);
+        let record = Slot::of(page, i);
+        let begin = end;
+        let mut written = 0u32;
+        let mut firsts = 0u32;
+        let mut next = 0;
         end += MASKS_BYTES;
         for block in 0..OBJECT_BLOCKS {
             let BlockRef { addr, crc } = record.block(block);
@@ -64,12 +67,15 @@ pub(crate) fn pack(page: &[u8], width: Width, out: &mut [u8; MAP_BYTES_MAX]) -> 
                 end += CRC_BYTES;
             }
         }
-        let (mut bits, mut held) = (0u64, 0);
+        let mut bits = 0u64;
+        let mut held = 0;
         for block in blocks(firsts) {
             bits |= (record.block(block).addr & !(u64::MAX << width.0)) << held;
             held += width.0;
             Field::at(end).put(out, bits);
-            (end, bits, held) = (end + held / 8, bits >> (held & !7), held % 8);
+            end += held / 8;
+            bits >>= held & !7;
+            held %= 8;
         }
         end += usize::from(held > 0);
         STARTS.element(i).put(out, begin as u16);
@@ -81,18 +87,18 @@ pub(crate) fn pack(page: &[u8], width: Width, out: &mut [u8; MAP_BYTES_MAX]) -> 
 
 /// A page's map.
 #[derive(Clone, Copy)]
-pub(crate) struct Map<'a> {
+pub(crate) struct BlockMap<'a> {
     /// From its beginning, and `SLACK_BYTES` or more beyond its end.
     pub(crate) bytes: &'a [u8],
-    pub(crate) width: Width,
+    pub(crate) width: AddressWidth,
 }
 
-impl<'a> Map<'a> {
+impl<'a> BlockMap<'a> {
     /// Record `i`.
     #[inline]
-    pub(crate) fn record(self, i: usize) -> Record<'a> {
+    pub(crate) fn record(self, i: usize) -> PackedRecord<'a> {
         let bytes = self.bytes.get(usize::from(STARTS.element(i).get(self.bytes))..).unwrap_or_default();
-        Record { bytes, width: self.width, written: WRITTEN.get(bytes), firsts: FIRSTS.get(bytes) }
+        PackedRecord { bytes, width: self.width, written: WRITTEN.get(bytes), firsts: FIRSTS.get(bytes) }
     }
 
     /// Begins to bring a record into the processor's caches, as far as this block needs it.
@@ -115,14 +121,14 @@ impl<'a> Map<'a> {
 
 /// One object of a map.
 #[derive(Clone, Copy)]
-pub(crate) struct Record<'a> {
+pub(crate) struct PackedRecord<'a> {
     bytes: &'a [u8],
-    width: Width,
+    width: AddressWidth,
     written: u32,
     firsts: u32,
 }
 
-impl Record<'_> {
+impl PackedRecord<'_> {
     /// Address and checksum of a block, which is below `OBJECT_BLOCKS`.
     #[inline]
     pub(crate) fn block(&self, block: usize) -> BlockRef {
@@ -130,22 +136,26 @@ impl Record<'_> {
             return BlockRef::default();
         }
         let up_to = u32::MAX >> (OBJECT_BLOCKS - 1 - block);
-        let (written, firsts) = (self.written & up_to, self.firsts & up_to);
+        let written = self.written & up_to;
+        let firsts = self.firsts & up_to;
         let behind = written.checked_shr(u32::BITS - firsts.leading_zeros()).map_or(0, u32::count_ones);
         let start = self.start((firsts.count_ones() as usize).saturating_sub(1), self.written.count_ones());
         BlockRef { addr: nth_of_run(start, behind as u8), crc: self.crc(written.count_ones() as usize - 1) }
     }
 
-    /// The same for all blocks, at a third of the cost of each.
+    /// All blocks, at a third of what `block` costs for each.
     pub(crate) fn blocks(&self) -> [BlockRef; OBJECT_BLOCKS] {
         let mut all = [BlockRef::default(); OBJECT_BLOCKS];
-        self.each(|block, at| all.get_mut(block).into_iter().for_each(|to| *to = at));
+        self.each(|block, place| all[block] = place);
         all
     }
 
     #[inline]
     fn each(&self, mut f: impl FnMut(usize, BlockRef)) {
-        let (count, mut left, mut runs, mut addr) = (self.written.count_ones(), self.written, 0, 0);
+        let count = self.written.count_ones();
+        let mut left = self.written;
+        let mut runs = 0;
+        let mut addr = 0;
         for nth in 0..count as usize {
             let block = left.trailing_zeros() as usize;
             left &= left - 1;
@@ -191,9 +201,9 @@ mod tests {
                 SlotMut::of(&mut page, at as usize / 32).set_block(at as usize % 32, to);
             }
             let (width, mut bytes, mut back) =
-                (Width::of(slice_blocks), [0xff; MAP_BYTES_MAX], [0; BLOCK_BYTES]);
+                (AddressWidth::of(slice_blocks), [0xff; MAP_BYTES_MAX], [0; BLOCK_BYTES]);
             let len = pack(&page, width, &mut bytes);
-            let map = Map { bytes: &bytes[..len + SLACK_BYTES], width };
+            let map = BlockMap { bytes: &bytes[..len + SLACK_BYTES], width };
             map.unpack(&mut back);
             for (i, block) in (0..12).flat_map(|i| (0..32).map(move |block| (i, block))) {
                 assert_eq!(map.record(i).block(block), Slot::of(&page, i).block(block), "seed {seed}");

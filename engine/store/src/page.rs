@@ -49,6 +49,8 @@ pub const WHITEOUT: u64 = 1;
 pub const SLOTS_PER_PAGE: usize = 12;
 /// Entries in a node.
 pub const NODE_ENTRIES: usize = 336;
+/// The level of the one node at the top of the page map.
+pub(crate) const ROOT_LEVEL: u8 = 2;
 /// Pages three levels of nodes can name: 455 million objects, 54 TiB of fully written ones.
 pub const PAGES_MAX: u64 = (NODE_ENTRIES * NODE_ENTRIES * NODE_ENTRIES) as u64;
 const PAGE_MAGIC: u32 = u32::from_le_bytes(*b"DRYO");
@@ -103,6 +105,30 @@ pub(crate) fn nth_of_run(start: u64, nth: u8) -> u64 {
     if start == WHITEOUT { WHITEOUT } else { start + u64::from(nth) }
 }
 
+/// The slots of a page.
+pub(crate) fn slots_of(page: u32) -> std::ops::Range<u32> {
+    let first = page * SLOTS_PER_PAGE as u32;
+    first..first + SLOTS_PER_PAGE as u32
+}
+
+/// The page of a slot.
+#[inline]
+pub(crate) fn page_of(slot: u32) -> u32 {
+    slot / SLOTS_PER_PAGE as u32
+}
+
+/// The place of a slot's record in its page.
+#[inline]
+pub(crate) fn record_of(slot: u32) -> usize {
+    slot as usize % SLOTS_PER_PAGE
+}
+
+/// The mask of those blocks of an object that satisfy `predicate`.
+#[inline]
+pub(crate) fn mask_where<T>(blocks: &[T; OBJECT_BLOCKS], predicate: impl Fn(&T) -> bool) -> u32 {
+    blocks.iter().rev().fold(0, |mask, block| mask << 1 | u32::from(predicate(block)))
+}
+
 /// State of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(u8)]
@@ -146,12 +172,12 @@ impl SlotState {
 
 /// What a record says of its object, but for the blocks.
 #[derive(Clone, Copy)]
-pub(crate) struct Paged {
+pub(crate) struct PagedState {
     pub(crate) presence: Presence,
     pub(crate) shard: Option<(Shard, Marks)>,
 }
 
-impl Paged {
+impl PagedState {
     pub(crate) const ABSENT: Self = Self::replica(Presence::Absent);
 
     pub(crate) const fn replica(presence: Presence) -> Self {
@@ -183,6 +209,7 @@ fn check(block: &[u8], magic: u32, slice: SliceId, number: u64, level: u8) -> Re
     {
         return Err(Damaged);
     }
+
     let crc = checksum_after(header::CRC, block);
     if crc != header::CRC.get(block) { Err(Damaged) } else { Ok(crc) }
 }
@@ -217,7 +244,8 @@ impl<'a> Slot<'a> {
     pub fn of(page: &'a [u8], i: usize) -> Self {
         Self(bytes_at(page, HEADER_BYTES + i * RECORD_BYTES, RECORD_BYTES))
     }
-    /// Whose it is.
+
+    /// Its object.
     pub fn object(&self) -> ObjectId {
         ObjectId {
             pool: PoolId(record::POOL.get(self.0)),
@@ -225,14 +253,17 @@ impl<'a> Slot<'a> {
             index: record::INDEX.get(self.0),
         }
     }
+
     /// Its version.
     pub fn version(&self) -> Version {
         Version { epoch: Epoch(record::EPOCH.get(self.0)), counter: record::COUNTER.get(self.0) }
     }
+
     /// Its state; `None` when the byte means nothing.
     pub fn state(&self) -> Option<SlotState> {
         SlotState::from_u8(record::STATE.get(self.0))
     }
+
     /// Which shard it is and the whole object's marks, if it is a live shard.
     pub fn shard(&self) -> Result<Option<(Shard, Marks)>, Damaged> {
         let marks = Marks::from_words([record::FIRST_MARKS.get(self.0), record::SECOND_MARKS.get(self.0)]);
@@ -242,6 +273,12 @@ impl<'a> Slot<'a> {
             bits => Shard::from_bits(bits).map(|shard| Some((shard, marks))).ok_or(Damaged),
         }
     }
+
+    /// Addresses and checksums of all blocks.
+    pub(crate) fn blocks(&self) -> [BlockRef; OBJECT_BLOCKS] {
+        std::array::from_fn(|block| self.block(block))
+    }
+
     /// Address and checksum of a block.
     pub fn block(&self, i: usize) -> BlockRef {
         if i >= OBJECT_BLOCKS {
@@ -265,10 +302,12 @@ impl<'a> SlotMut<'a> {
                 .unwrap_or(&mut []),
         )
     }
+
     /// As `Slot::block`.
     pub fn block(&self, i: usize) -> BlockRef {
         Slot(self.0).block(i)
     }
+
     /// Sets a block; address 0 makes it unwritten.
     pub fn set_block(&mut self, i: usize, to: BlockRef) {
         if i < OBJECT_BLOCKS {
@@ -276,7 +315,8 @@ impl<'a> SlotMut<'a> {
             record::CRCS.element(i).put(self.0, to.crc);
         }
     }
-    /// Sets what is not a block.
+
+    /// Sets the object, its version and its state.
     pub fn set_head(&mut self, object: ObjectId, version: Version, state: SlotState) {
         record::POOL.put(self.0, object.pool.0);
         record::IMAGE.put(self.0, object.image.0);
@@ -285,15 +325,17 @@ impl<'a> SlotMut<'a> {
         record::COUNTER.put(self.0, version.counter);
         record::STATE.put(self.0, state as u8);
     }
-    /// Makes it a shard.
+
+    /// Makes the record a shard.
     pub fn set_shard(&mut self, shard: Shard, marks: Marks) {
         let [first, second] = marks.to_words();
         record::SHARD_BITS.put(self.0, shard.to_bits());
         record::FIRST_MARKS.put(self.0, first);
         record::SECOND_MARKS.put(self.0, second);
     }
+
     /// Sets all but its blocks, or makes it free.
-    pub(crate) fn set_state(&mut self, object: Option<ObjectId>, state: Paged) {
+    pub(crate) fn set_state(&mut self, object: Option<ObjectId>, state: PagedState) {
         let Some((object, version)) = object.zip(state.presence.version()) else { return self.clear() };
         self.0.get_mut(..record::SECOND_MARKS.end()).unwrap_or_default().fill(0);
         self.set_head(object, version, SlotState::of(state.presence));
@@ -301,10 +343,12 @@ impl<'a> SlotMut<'a> {
             self.set_shard(shard, marks);
         }
     }
+
     pub(crate) fn bytes(&self) -> &[u8] {
         self.0
     }
-    /// Makes it free.
+
+    /// Makes the record free.
     pub fn clear(&mut self) {
         self.0.fill(0);
     }

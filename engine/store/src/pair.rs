@@ -2,83 +2,202 @@
 //!
 //! The rest of the store sees one device. A flush reaches the SSD, then the hard disk if that has anything to flush.
 //!
-//! Whenever something has become durable on the hard disk, its count is raised there, and only then does the store hear of it.
+//! Whenever something has become durable on the hard disk, its count is raised there, and only then does the store get the completion.
 //! Commits and superblocks repeat the count. So a hard disk that lacks a block which the SSD points to has a lower count than
 //! the SSD knows of, and the slice does not open. `ssd` has the bytes.
+//!
+//! # Invariants
+//!
+//! - At most one count is being written, and it goes to the copy that has the older one.
+//! - A durable write or a flush of the hard disk completes for the store only after a count that began after it.
 
 use std::collections::VecDeque;
 
-use reactor::{DiskError, DiskOp, Env, Token};
+use reactor::invariant::OrBug;
+use reactor::{DiskError, DiskIndex, DiskOp, Env, Token};
 use wire::BLOCK_BYTES;
 
-use crate::alloc::Run;
+use crate::alloc::Extent;
 use crate::open::Opening;
 use crate::planted::Bug;
-use crate::ssd::{COUNT_BLOCKS, Count};
-use crate::store::{OpKind, SliceStore, StoreState};
-use crate::types::{Front, OpenError, StoreError};
+use crate::queue::{DeviceQueue, OpKind, Request};
+use crate::ssd::{COUNT_BLOCKS, COUNT_COPIES, Count};
+use crate::store::{SliceStore, StoreState};
+use crate::types::{Front, NO_MEMORY, OpenError, StoreError};
 
-pub(crate) struct Pair {
-    front: Front,
-    /// Operations that wait for room at the hard disk. Those of the SSD never wait behind them.
-    pub(crate) backlog: VecDeque<(OpKind, DiskOp)>,
-    /// By token: the operation is the hard disk's.
-    is_back: Vec<bool>,
-    /// The hard disk has ended writes for which no flush was asked yet, and the flushes of it that the store still waits for.
-    is_dirty: bool,
-    flushes: u32,
-    /// The count that is durable, and which copy gets the next one.
-    count: Count,
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum PairDevice {
+    Ssd,
+    HardDisk,
+}
+
+/// The count of write-backs, and the completions that wait for it.
+#[derive(Default)]
+struct CountKeeper {
+    durable: Count,
+    in_flight: Option<Count>,
     next_copy: u64,
-    pub(crate) is_counting: bool,
     /// Counts to be written although nothing waits for them.
-    rewrites: u8,
-    /// Ended operations that the count in flight covers, and those that wait for the next one.
-    covered: Vec<(OpKind, DiskOp)>,
-    waiting: Vec<(OpKind, DiskOp)>,
+    rewrites: u64,
+    /// Completed operations that the count in flight covers, and those that wait for the next one.
+    covered: Vec<Request>,
+    waiting: Vec<Request>,
     /// The copies as the opening has read them, and the write-backs that the log knows of.
     copies: Vec<Result<Option<Count>, DiskError>>,
     logged: u64,
+}
+
+impl CountKeeper {
+    /// The next count, if one is needed and none is in flight. It covers all that waits.
+    fn begin(&mut self, commit: u64) -> Option<Count> {
+        if self.in_flight.is_some() || self.waiting.is_empty() && self.rewrites == 0 {
+            return None;
+        }
+
+        self.rewrites = self.rewrites.saturating_sub(1);
+        std::mem::swap(&mut self.covered, &mut self.waiting);
+        self.in_flight = Some(Count { write_backs: self.durable.write_backs + 1, commit });
+        self.in_flight
+    }
+
+    /// Returns the operations that the count has covered.
+    fn complete(&mut self, result: Result<(), DiskError>) -> Vec<Request> {
+        if let Some(count) = self.in_flight.take().or_bug()
+            && result.is_ok()
+        {
+            self.durable = count;
+            self.next_copy = (self.next_copy + 1) % COUNT_COPIES;
+        }
+        std::mem::take(&mut self.covered)
+    }
+
+    /// Goes on from the copies that an opening has read.
+    fn adopt(&mut self, copies: [Option<Count>; 2]) -> Result<(), OpenError> {
+        let [first, second] = copies.map(|copy| copy.map(|count| count.write_backs));
+        self.next_copy = u64::from(first > second);
+        self.durable = Count::choose(copies)?;
+        Ok(())
+    }
+}
+
+pub(crate) struct Pair {
+    front: Front,
+    /// Operations that wait for room. Those of the SSD never wait behind the hard disk's.
+    ssd_backlog: VecDeque<Request>,
+    disk_backlog: VecDeque<Request>,
+    /// The device of each operation, by its id in the queue.
+    devices: Vec<PairDevice>,
+    /// The hard disk has completed writes for which no flush was asked yet.
+    is_dirty: bool,
+    /// Flushes of the hard disk that the store still waits for.
+    flushes: u32,
+    count: CountKeeper,
     probes_back: bool,
-    /// The last operation that failed was the SSD's.
-    blames_ssd: bool,
+    /// The device of the last operation that failed.
+    blamed: Option<PairDevice>,
 }
 
 impl Pair {
     pub(crate) fn new(front: Front) -> Box<Self> {
         Box::new(Self {
             front,
-            backlog: VecDeque::new(),
-            is_back: Vec::new(),
+            ssd_backlog: VecDeque::new(),
+            disk_backlog: VecDeque::new(),
+            devices: Vec::new(),
             // What the last process wrote may be in the drive's cache.
             is_dirty: true,
             flushes: 0,
-            count: Count::default(),
-            next_copy: 0,
-            is_counting: false,
-            rewrites: 0,
-            covered: Vec::new(),
-            waiting: Vec::new(),
-            copies: Vec::new(),
-            logged: 0,
+            count: CountKeeper::default(),
             probes_back: false,
-            blames_ssd: false,
+            blamed: None,
         })
     }
 
-    fn blocks(&self) -> u64 {
+    fn front_blocks(&self) -> u64 {
         self.front.len / BLOCK_BYTES as u64
+    }
+
+    pub(crate) fn is_counting(&self) -> bool {
+        self.count.in_flight.is_some()
     }
 
     /// The opening has met a commit that knows of this many write-backs.
     pub(crate) fn note_logged(&mut self, write_backs: u64) {
-        self.logged = self.logged.max(write_backs);
+        self.count.logged = self.count.logged.max(write_backs);
     }
 
-    /// The first block of the device that the next probe reads: each in turn, and one that has failed again.
-    pub(crate) fn probed_block(&mut self, has_failed: bool) -> u64 {
-        self.probes_back ^= !has_failed;
-        if self.probes_back { self.blocks() } else { 0 }
+    /// The first block of the device that the next probe reads: each in turn, but the same again after a failure.
+    pub(crate) fn next_probed_block(&mut self, probes_failed: u32) -> u64 {
+        if probes_failed == 0 {
+            self.probes_back = !self.probes_back;
+        }
+        if self.probes_back { self.front_blocks() } else { 0 }
+    }
+
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.ssd_backlog.is_empty() || !self.disk_backlog.is_empty()
+    }
+
+    pub(crate) fn ssd_backlog_len(&self) -> usize {
+        self.ssd_backlog.len()
+    }
+
+    pub(crate) fn clear_backlogs(&mut self) {
+        self.ssd_backlog.clear();
+        self.disk_backlog.clear();
+    }
+
+    /// Queues an operation for the device that has its blocks. Its offset counts as if the whole slice began at `slice_offset`.
+    fn route(&mut self, mut request: Request, slice_offset: u64) {
+        let offset = match &mut request.op {
+            DiskOp::Flush => return self.ssd_backlog.push_back(request),
+            DiskOp::Read { offset, .. }
+            | DiskOp::ReadParts { offset, .. }
+            | DiskOp::Write { offset, .. }
+            | DiskOp::Discard { offset, .. } => offset,
+        };
+
+        let in_slice = *offset - slice_offset;
+        if in_slice < self.front.len {
+            *offset = self.front.offset + in_slice;
+            self.ssd_backlog.push_back(request);
+        } else {
+            *offset -= self.front.len;
+            self.disk_backlog.push_back(request);
+        }
+    }
+
+    /// Submits as much as each device has room for.
+    #[inline(never)]
+    pub(crate) fn drain_backlogs(
+        &mut self,
+        env: &mut dyn Env,
+        queue: &mut DeviceQueue,
+        hard_disk: DiskIndex,
+    ) {
+        self.drain(env, queue, PairDevice::Ssd, self.front.ssd);
+        self.drain(env, queue, PairDevice::HardDisk, hard_disk);
+    }
+
+    fn drain(&mut self, env: &mut dyn Env, queue: &mut DeviceQueue, device: PairDevice, disk: DiskIndex) {
+        let backlog = match device {
+            PairDevice::Ssd => &mut self.ssd_backlog,
+            PairDevice::HardDisk => &mut self.disk_backlog,
+        };
+
+        while let Some(Request { kind, op }) = backlog.pop_front() {
+            let id = match queue.try_submit(env, disk, kind, op) {
+                Ok(id) => id as usize,
+                Err(refused) => return backlog.push_front(refused),
+            };
+
+            self.devices.resize(self.devices.len().max(id + 1), PairDevice::Ssd);
+            self.devices[id] = device;
+        }
+    }
+
+    fn device_of(&self, id: usize) -> Option<PairDevice> {
+        self.devices.get(id).copied()
     }
 }
 
@@ -86,75 +205,41 @@ impl SliceStore {
     /// Of a slice on two devices: the blocks below this one lie on the SSD.
     #[inline]
     pub fn pair_front(&self) -> Option<u64> {
-        self.pair.as_ref().map(|pair| pair.blocks())
+        self.pair.as_deref().map(Pair::front_blocks)
     }
 
-    /// An operation has failed, of which the store will not hear.
+    /// An operation has failed whose completion the store will not get.
     pub fn blame(&mut self, token: Token) {
-        let id = token.0.wrapping_sub(self.tokens.first) as usize;
-        self.pair.iter_mut().for_each(|pair| pair.blames_ssd = pair.is_back.get(id) == Some(&false));
+        if let Some(pair) = &mut self.pair {
+            pair.blamed = pair.device_of(self.queue.id_of(token));
+        }
     }
 
     /// Whether the SSD in front has the oldest operation, if the slice `hangs`, and else the last one that failed.
     pub fn blames_ssd(&self, hangs: bool) -> bool {
         let Some(pair) = self.pair.as_deref() else { return false };
-        let ops = self.ops.kinds.iter().zip(self.ops.started.iter().zip(&pair.is_back));
-        let oldest =
-            ops.filter(|(kind, _)| !matches!(kind, OpKind::Idle | OpKind::Discard)).map(|op| op.1).min();
-        if hangs { oldest.is_some_and(|(_, is_back)| !is_back) } else { pair.blames_ssd }
+        if !hangs {
+            return pair.blamed == Some(PairDevice::Ssd);
+        }
+
+        let oldest = self.queue.start_times().map(|(id, started)| (started, pair.device_of(id))).min();
+        matches!(oldest, Some((_, Some(PairDevice::Ssd))))
     }
 
     /// What commits and superblocks say of the hard disk.
     #[inline]
     pub(crate) fn write_backs(&self) -> u64 {
-        self.pair.as_ref().map_or(0, |pair| pair.count.write_backs)
-    }
-
-    /// Queues an operation for its device, and sends out what that has room for.
-    #[inline(never)]
-    pub(crate) fn submit_to_pair(&mut self, env: &mut dyn Env, kind: OpKind, mut op: DiskOp) {
-        let Some(pair) = self.pair.as_deref_mut() else { return };
-        let (first, front) = (self.geometry.offset, pair.front);
-        let mut queue = &mut self.ops.backlog;
-        match &mut op {
-            DiskOp::Flush => {}
-            DiskOp::Read { offset, .. }
-            | DiskOp::ReadParts { offset, .. }
-            | DiskOp::Write { offset, .. }
-            | DiskOp::Discard { offset, .. } => {
-                if *offset - first < front.len {
-                    *offset = *offset - first + front.offset;
-                } else {
-                    *offset -= front.len;
-                    queue = &mut pair.backlog;
-                }
-            }
-        }
-        queue.push_back((kind, op));
-        self.drain_pair(env);
+        self.pair.as_ref().map_or(0, |pair| pair.count.durable.write_backs)
     }
 
     #[inline(never)]
-    pub(crate) fn drain_pair(&mut self, env: &mut dyn Env) {
-        let Some(mut pair) = self.pair.take() else { return };
-        let mut of_front = std::mem::take(&mut self.ops.backlog);
-        let queues = [(pair.front.ssd, &mut of_front, false), (self.disk, &mut pair.backlog, true)];
-        for (disk, queue, is_back) in queues {
-            while let Some((kind, op)) = queue.pop_front() {
-                // The token that it gets.
-                let id = self.ops.free.last().map_or(self.ops.kinds.len(), |id| *id as usize);
-                if let Some(refused) = self.try_submit(env, disk, kind, op) {
-                    queue.push_front(refused);
-                    break;
-                }
-                pair.is_back.resize(pair.is_back.len().max(id + 1), false);
-                pair.is_back.get_mut(id).into_iter().for_each(|to| *to = is_back);
-            }
-        }
-        (self.ops.backlog, self.pair) = (of_front, Some(pair));
+    pub(crate) fn submit_to_pair(&mut self, env: &mut dyn Env, kind: OpKind, op: DiskOp) {
+        let Some(pair) = self.pair.as_deref_mut().or_bug() else { return };
+        pair.route(Request { kind, op }, self.geometry.offset);
+        pair.drain_backlogs(env, &mut self.queue, self.disk);
     }
 
-    /// One of the devices has ended an operation.
+    /// One of the devices has completed an operation.
     #[inline(never)]
     pub(crate) fn pair_completed(
         &mut self,
@@ -164,127 +249,129 @@ impl SliceStore {
         result: Result<(), DiskError>,
         op: DiskOp,
     ) {
-        let (id, is_hasty) =
-            ((token.0 - self.tokens.first) as usize, self.options.planted.has(Bug::CountComesLate));
-        let Some(pair) = self.pair.as_deref_mut() else { return };
-        let is_back = pair.is_back.get(id) == Some(&true);
+        let Some(pair) = self.pair.as_deref_mut().or_bug() else { return };
+        let device = pair.device_of(self.queue.id_of(token)).or_bug();
+        let is_back = device == Some(PairDevice::HardDisk);
         if result.is_err() && kind != OpKind::Discard {
-            pair.blames_ssd = !is_back;
+            pair.blamed = device;
         }
-        match (kind, op) {
-            (OpKind::Count, DiskOp::Read { buf, .. }) => {
-                pair.copies.push(result.map(|()| Count::decode(buf.as_slice(), self.geometry.slice)));
-                self.read_count(env);
-            }
-            (OpKind::Count, DiskOp::Write { bufs, .. }) => {
-                let written = bufs.first().and_then(|buf| Count::decode(buf.as_slice(), self.geometry.slice));
-                if let (Some(count), Ok(())) = (written, result) {
-                    (pair.count, pair.next_copy) = (count, pair.next_copy ^ 1);
+
+        match op {
+            DiskOp::Read { buf, .. } if kind == OpKind::Count => {
+                pair.count.copies.push(result.map(|()| Count::decode(buf.as_slice(), self.geometry.slice)));
+                if let Err(why) = self.read_count(env) {
+                    self.open_failed(why);
                 }
-                self.recycle(bufs);
-                self.counted(env, result);
             }
-            (_, op) if result.is_err() => self.completed(env, kind, result, op),
-            (_, DiskOp::Flush) if !is_back && (pair.is_dirty || pair.flushes > 0) => {
-                (pair.is_dirty, pair.flushes) = (false, pair.flushes + 1);
-                pair.backlog.push_back((kind, DiskOp::Flush));
+            DiskOp::Write { bufs, .. } if kind == OpKind::Count => {
+                self.vecs.recycle(bufs);
+                self.count_written(env, result);
             }
-            (_, op @ (DiskOp::Flush | DiskOp::Write { durable: true, .. })) if is_back => {
-                if is_hasty && self.life != StoreState::Opening {
+            _ if result.is_err() => self.completed(env, kind, result, op),
+            DiskOp::Flush if !is_back && (pair.is_dirty || pair.flushes > 0) => {
+                pair.is_dirty = false;
+                pair.flushes += 1;
+                pair.disk_backlog.push_back(Request { kind, op });
+            }
+            DiskOp::Flush | DiskOp::Write { durable: true, .. } if is_back => {
+                if self.options.planted.has(Bug::CountComesLate) && self.state != StoreState::Opening {
                     return self.completed(env, kind, result, op);
                 }
-                pair.waiting.push((kind, op));
+
+                pair.count.waiting.push(Request { kind, op });
                 self.write_count(env);
             }
-            (_, op) => {
+            _ => {
                 pair.is_dirty |= is_back && matches!(op, DiskOp::Write { .. });
                 self.completed(env, kind, result, op);
             }
         }
     }
 
-    /// Writes both copies of the count again.
+    /// Writes all copies of the count again.
     pub(crate) fn rewrite_counts(&mut self, env: &mut dyn Env) {
-        self.pair.iter_mut().for_each(|pair| pair.rewrites = 2);
+        let Some(pair) = self.pair.as_deref_mut().or_bug() else { return };
+        pair.count.rewrites = COUNT_COPIES;
         self.write_count(env);
     }
 
     /// Raises the count for all that waits, unless one is in flight.
     fn write_count(&mut self, env: &mut dyn Env) {
-        let Some(pair) = self.pair.as_deref_mut() else { return };
-        if pair.is_counting || pair.waiting.is_empty() && pair.rewrites == 0 {
-            return;
-        }
-        pair.is_counting = true;
-        pair.rewrites = pair.rewrites.saturating_sub(1);
-        std::mem::swap(&mut pair.covered, &mut pair.waiting);
-        // The log may lose an empty commit at its end, and be none the older.
-        let named = self.log.named.min(self.log.anchor.commit.max(self.superblock.checkpoint));
-        // What an opening has found is named only by the superblock that it ends with.
-        let commit = if self.life == StoreState::Opening { pair.count.commit } else { named };
-        let (next, block) =
-            (Count { write_backs: pair.count.write_backs + 1, commit }, pair.blocks() + pair.next_copy);
-        let Some(mut buf) = Self::buffer(env, BLOCK_BYTES) else {
-            return self.counted(env, Err(DiskError::Io(0)));
+        let Some(pair) = self.pair.as_deref_mut().or_bug() else { return };
+        let commit = if self.state == StoreState::Opening {
+            // What an opening has found is named only by the superblock that it ends with.
+            pair.count.durable.commit
+        } else {
+            // The log may lose an empty commit at its end, and be none the older.
+            self.log.named().min(self.log.anchor().commit.max(self.superblock.checkpoint))
         };
-        buf.as_mut_slice().into_iter().for_each(|bytes| next.encode_into(self.geometry.slice, bytes));
-        let mut bufs = self.take_vec();
-        bufs.push(buf);
-        self.submit(env, OpKind::Count, DiskOp::Write { offset: self.byte_of(block), bufs, durable: true });
+
+        let Some(count) = pair.count.begin(commit) else { return };
+        let block = pair.front_blocks() + pair.count.next_copy;
+        let Ok(mut buf) = Self::buffer(env, BLOCK_BYTES) else {
+            return self.count_written(env, Err(NO_MEMORY));
+        };
+        count.encode_into(self.geometry.slice, Self::bytes_of(&mut buf));
+
+        let bufs = self.vecs.take_with(buf);
+        self.submit(env, OpKind::Count, DiskOp::Write { offset: self.offset_of(block), bufs, durable: true });
     }
 
-    /// The store hears of the operations that a count has covered.
-    fn counted(&mut self, env: &mut dyn Env, result: Result<(), DiskError>) {
-        let Some(pair) = self.pair.as_deref_mut() else { return };
-        let covered = std::mem::take(&mut pair.covered);
-        pair.is_counting = false;
-        pair.flushes -= covered.iter().filter(|(_, op)| matches!(op, DiskOp::Flush)).count() as u32;
-        if let Some(error) = result.err().filter(|_| self.life != StoreState::Opening) {
+    /// Passes on the completions that a count has covered.
+    fn count_written(&mut self, env: &mut dyn Env, result: Result<(), DiskError>) {
+        let Some(pair) = self.pair.as_deref_mut().or_bug() else { return };
+        let covered = pair.count.complete(result);
+        pair.flushes -= covered.iter().filter(|request| matches!(request.op, DiskOp::Flush)).count() as u32;
+
+        // An opening gets the error with its flush.
+        if let Err(error) = result
+            && self.state != StoreState::Opening
+        {
             self.fail(StoreError::Failed(error));
         }
-        covered.into_iter().for_each(|(kind, op)| self.completed(env, kind, result, op));
+
+        for Request { kind, op } in covered {
+            self.completed(env, kind, result, op);
+        }
         self.write_count(env);
     }
 
     /// An opening begins with the copies of the count, one by one, as either may be unreadable.
-    pub(crate) fn read_count(&mut self, env: &mut dyn Env) {
-        let Some(pair) = self.pair.as_deref_mut().filter(|_| self.life == StoreState::Opening) else {
-            return;
+    pub(crate) fn read_count(&mut self, env: &mut dyn Env) -> Result<(), OpenError> {
+        // The store may have been closed meanwhile.
+        let Some(pair) = self.pair.as_deref_mut().filter(|_| self.state == StoreState::Opening) else {
+            return Ok(());
         };
-        let copies = match *pair.copies.as_slice() {
-            [Err(error), Err(_)] => return self.open_failed(OpenError::Disk(error)),
-            [first, second] => [first, second].map(Result::unwrap_or_default),
+        let start = pair.front_blocks();
+
+        match *pair.count.copies.as_slice() {
+            [Err(error), Err(_)] => Err(OpenError::Disk(error)),
+            [first, second] => {
+                // An unreadable copy counts as a damaged one.
+                pair.count.adopt([first, second].map(|copy| copy.unwrap_or(None)))?;
+                self.space.mark(Extent { start, len: COUNT_BLOCKS });
+                self.read_superblocks(env)
+            }
             _ => {
-                let block = pair.blocks() + pair.copies.len() as u64;
-                let Some(buf) = Self::buffer(env, BLOCK_BYTES) else {
-                    return self.open_failed(OpenError::Disk(DiskError::Io(0)));
-                };
-                return self.submit(env, OpKind::Count, DiskOp::Read { offset: self.byte_of(block), buf });
+                let block = start + pair.count.copies.len() as u64;
+                let buf = Self::buffer(env, BLOCK_BYTES)?;
+                self.submit(env, OpKind::Count, DiskOp::Read { offset: self.offset_of(block), buf });
+                Ok(())
             }
-        };
-        let [first, second] = copies.map(|copy| copy.map(|count| count.write_backs));
-        pair.next_copy = u64::from(first > second);
-        match Count::choose(copies) {
-            Ok(count) => {
-                pair.count = count;
-                let start = pair.blocks();
-                self.space.mark(Run { start, len: COUNT_BLOCKS });
-                self.read_supers(env);
-            }
-            Err(error) => self.open_failed(error.into()),
         }
     }
 
-    /// The log is known: whether both devices have come equally far.
-    pub(crate) fn check_pair(&mut self, o: &Opening) -> Result<(), OpenError> {
-        if let Some(pair) = self.pair.as_deref_mut().filter(|_| o.has_lost_commits) {
-            pair.count.commit = pair.count.commit.min(o.last);
+    /// Checks, once the log is replayed, that the devices of a pair have come equally far.
+    pub(crate) fn check_pair(&mut self, opening: &Opening) -> Result<(), OpenError> {
+        let Some(Pair { count, .. }) = self.pair.as_deref_mut() else { return Ok(()) };
+        let last = opening.replay.last();
+        if opening.salvage.has_lost_commits() {
+            count.durable.commit = count.durable.commit.min(last);
         }
 
-        let Some(pair) = self.pair.as_deref().filter(|_| !self.options.planted.has(Bug::PairTrustsDevices))
-        else {
+        if self.options.planted.has(Bug::PairTrustsDevices) {
             return Ok(());
-        };
-        Ok(pair.count.goes_with(pair.logged.max(self.superblock.write_backs), o.last)?)
+        }
+        Ok(count.durable.goes_with(count.logged.max(self.superblock.write_backs), last)?)
     }
 }

@@ -35,7 +35,7 @@ pub struct ParityRef {
 pub(crate) struct Parity {
     level: Option<u8>,
     body: Box<[u8; BODY_BYTES]>,
-    pub(crate) digest: u64,
+    digest: u64,
 }
 
 fn xor(into: &mut [u8], bytes: &[u8]) {
@@ -47,6 +47,10 @@ fn xor(into: &mut [u8], bytes: &[u8]) {
 impl Parity {
     pub(crate) fn new(level: Option<u8>) -> Self {
         Self { level, body: Box::new([0; BODY_BYTES]), digest: 0 }
+    }
+
+    pub(crate) fn digest(&self) -> u64 {
+        self.digest
     }
 
     /// Adds a record, or takes it out again. Records are numbered through their whole level. One of zeroes changes nothing.
@@ -61,7 +65,7 @@ impl Parity {
         self.digest ^= mix(u64::from(number) << u32::BITS | u64::from(block_crc(record)));
     }
 
-    /// The same for all records of a page or node.
+    /// Toggles all records of a page or node.
     pub(crate) fn toggle_block(&mut self, number: u32, block: &[u8]) {
         let record_bytes = if self.level.is_some() { ENTRY_BYTES } else { RECORD_BYTES };
         let first = number * (BODY_BYTES / record_bytes) as u32;

@@ -6,11 +6,11 @@ use std::collections::VecDeque;
 
 use hashbrown::HashTable;
 use reactor::Env;
+use reactor::invariant::OrBug;
 
 use crate::index::mix;
-use crate::read::Reads;
 use crate::store::SliceStore;
-use crate::types::StoreError;
+use crate::types::{READS_MAX, StoreError};
 
 /// What a read waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,93 +21,129 @@ pub(crate) enum Awaited {
     Page(u32),
 }
 
-/// They are in lists of their own, by what they wait for.
-#[derive(Default)]
-pub(crate) struct Parked {
-    commits: VecDeque<(u64, u32)>,
-    /// The last commit that was durable when they were looked at.
-    durable: u64,
-    pages: HashTable<Loading>,
+/// A read that waits for a commit.
+struct CommitWaiter {
+    commit: u64,
+    read: u32,
 }
 
-/// A page that is being read.
-struct Loading {
+/// A page that is being read, with the first and the last read that wait for it.
+struct PageLoad {
     page: u32,
-    /// The first and the last read that wait for it. Each knows the next.
-    line: Option<(u32, u32)>,
+    first: Option<u32>,
+    last: Option<u32>,
+}
+
+/// The ids of waiting reads, by what they wait for.
+#[derive(Default)]
+pub(crate) struct Parked {
+    commits: VecDeque<CommitWaiter>,
+    /// The last commit that was durable when `commits` was gone through.
+    durable: u64,
+    pages: HashTable<PageLoad>,
+    /// By read, the next one that waits for the same page.
+    next: Vec<Option<u32>>,
 }
 
 impl Parked {
     pub(crate) fn is_loading(&self, page: u32) -> bool {
-        self.pages.find(mix(page.into()), |loading| loading.page == page).is_some()
+        self.pages.find(mix(page.into()), |load| load.page == page).is_some()
     }
 
     pub(crate) fn begin_loading(&mut self, page: u32) {
-        self.pages
-            .insert_unique(mix(page.into()), Loading { page, line: None }, |other| mix(other.page.into()));
+        let load = PageLoad { page, first: None, last: None };
+        self.pages.insert_unique(mix(page.into()), load, |other| mix(other.page.into()));
     }
-}
 
-impl Reads {
-    pub(crate) fn park(&mut self, id: u32, awaited: Awaited) {
-        match awaited {
-            Awaited::Commit(number) => self.parked.commits.push_back((number, id)),
-            Awaited::Page(page) => {
-                let loading = self.parked.pages.find_mut(mix(page.into()), |loading| loading.page == page);
-                let Some(Loading { line, .. }) = loading else { return };
-                let before = line.map(|(_, last)| last);
-                *line = Some((line.map_or(id, |(first, _)| first), id));
-                self.set_next(id, None);
-                if let Some(before) = before {
-                    self.set_next(before, Some(id));
-                }
-            }
+    /// Returns the first read that has waited for the page.
+    fn end_loading(&mut self, page: u32) -> Option<u32> {
+        let (load, _) =
+            self.pages.find_entry(mix(page.into()), |load| load.page == page).ok().or_bug()?.remove();
+        load.first
+    }
+
+    pub(crate) fn park(&mut self, read: u32, awaited: Awaited) {
+        let page = match awaited {
+            Awaited::Commit(commit) => return self.commits.push_back(CommitWaiter { commit, read }),
+            Awaited::Page(page) => page,
+        };
+
+        let Some(load) = self.pages.find_mut(mix(page.into()), |load| load.page == page).or_bug() else {
+            return;
+        };
+
+        self.next.resize(READS_MAX, None);
+        match load.last.replace(read) {
+            Some(last) => self.next[last as usize] = Some(read),
+            None => load.first = Some(read),
         }
     }
 
-    /// They have ended, all of them.
-    pub(crate) fn forget_parked(&mut self) {
-        self.parked.commits.clear();
-        self.parked.pages.clear();
+    /// Unlinks a read that has waited for a page, and returns the next one.
+    fn take_next(&mut self, read: u32) -> Option<u32> {
+        self.next.get_mut(read as usize).or_bug()?.take()
+    }
+
+    /// How many waiters have to be gone through with `rotate`, now that this commit is durable.
+    #[inline]
+    fn advance(&mut self, durable: u64) -> usize {
+        if self.durable == durable {
+            return 0;
+        }
+        self.durable = durable;
+        self.commits.len()
+    }
+
+    /// Takes the first waiter if its commit is durable, and else puts it last.
+    fn rotate(&mut self) -> Option<u32> {
+        let waiter = self.commits.pop_front()?;
+        if waiter.commit <= self.durable {
+            return Some(waiter.read);
+        }
+        self.commits.push_back(waiter);
+        None
+    }
+
+    pub(crate) fn clear(&mut self) {
+        *self = Self::default();
     }
 }
 
 impl SliceStore {
-    /// Tries those reads again that may go on now.
+    /// Resumes the reads whose commits have become durable.
     pub(crate) fn resume_parked(&mut self, env: &mut dyn Env) {
-        // Of a store that has failed none waits any longer.
-        let durable = if self.is_running() { self.log.durable } else { u64::MAX };
-        if self.reads.parked.durable != durable {
-            self.reads.parked.durable = durable;
-            for _ in 0..self.reads.parked.commits.len() {
-                match self.reads.parked.commits.pop_front() {
-                    Some((number, id)) if number <= durable => self.advance_read(env, id),
-                    Some(waits) => self.reads.parked.commits.push_back(waits),
-                    None => break,
-                }
+        // In a store that has failed no read waits any longer.
+        let durable = if self.is_running() { self.log.durable() } else { u64::MAX };
+        for _ in 0..self.parked.advance(durable) {
+            if let Some(id) = self.parked.rotate() {
+                self.advance_read(env, id);
             }
         }
+
         self.submit_parts(env);
     }
 
-    /// A page has been read, or could not be.
-    pub(crate) fn resume_page(&mut self, env: &mut dyn Env, page: u32, error: Option<StoreError>) {
-        let loading = self.reads.parked.pages.find_entry(mix(page.into()), |loading| loading.page == page);
-        let mut next = loading.ok().and_then(|found| found.remove().0.line).map(|(first, _)| first);
+    /// Resumes the reads that have waited for a page, or fails them with it.
+    pub(crate) fn resume_page(&mut self, env: &mut dyn Env, page: u32, result: Result<(), StoreError>) {
+        let mut next = self.parked.end_loading(page);
         while let Some(id) = next {
-            next = self.reads.next(id);
-            if let Some(error) = error {
-                self.reads.fail(id, error);
+            next = self.parked.take_next(id);
+            match result {
+                Ok(()) => self.advance_read(env, id),
+                Err(error) => self.end_read(id, Err(error)),
             }
-            self.advance_read(env, id);
         }
     }
 
-    /// The commit that has to be durable before these blocks of an object may be read, or, with all of its state, the
-    /// whole object.
-    pub(crate) fn awaited_commit(&self, slot: u32, whole: bool, mask: u32) -> Option<u64> {
+    /// The commit that has to be durable before these blocks of an object may be read. With `None` the read also returns the object's
+    /// state, and so waits for every change of it.
+    pub(crate) fn awaited_commit(&self, slot: u32, blocks: Option<u32>) -> Option<u64> {
         let heads = [&self.active, &self.frozen].into_iter().filter_map(|overlay| overlay.head(slot));
-        let awaited = heads.filter(|h| h.commit > self.log.durable && (whole || h.pending & mask != 0));
-        awaited.map(|head| head.commit).max()
+        heads
+            .filter(|head| {
+                head.commit() > self.log.durable() && blocks.is_none_or(|blocks| head.pending() & blocks != 0)
+            })
+            .map(|head| head.commit())
+            .max()
     }
 }

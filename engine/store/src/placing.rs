@@ -12,14 +12,16 @@ use std::ops::Range;
 
 use wire::OBJECT_BLOCKS;
 
-use crate::alloc::{LONG_BLOCKS, Run};
+use crate::alloc::{Extent, LONG_BLOCKS};
 use crate::page::{BlockRef, WHITEOUT};
 use crate::store::SliceStore;
 
 /// Blocks from which on a write is large, and this many of an object's blocks make a home.
 pub(crate) const LARGE_BLOCKS: u64 = 16;
 /// Blocks taken from free space at a time for commits and their data to lie side by side: 4 MiB.
-const EXTENT_BLOCKS: u64 = 1024;
+pub(crate) const EXTENT_BLOCKS: u64 = 1024;
+/// An extent has at most this part of the free space.
+pub(crate) const EXTENT_SHARE: u64 = 32;
 /// Long runs are scarce below half of the free space, or below this part of the slice if that is less.
 const LONG_SHARE: u64 = 8;
 /// A slice is crowded when less than this part of it is free.
@@ -30,7 +32,8 @@ pub(crate) fn home_of(blocks: &[BlockRef; OBJECT_BLOCKS]) -> Option<Range<u64>> 
     let mut addresses = blocks.map(|block| block.addr);
     addresses.sort_unstable();
     let addresses = addresses.get(addresses.partition_point(|addr| *addr <= WHITEOUT)..)?;
-    let (mut best, mut first) = (&addresses[..0], 0);
+    let mut best = &addresses[..0];
+    let mut first = 0;
     for (last, addr) in addresses.iter().enumerate() {
         first += addresses.iter().skip(first).take_while(|from| addr - **from >= LONG_BLOCKS).count();
         if last - first >= best.len() {
@@ -56,8 +59,8 @@ impl SliceStore {
     }
 
     /// Takes a run for the log's head. On a crowded slice it is for commit blocks, which a checkpoint frees together.
-    pub(crate) fn take_extent(&mut self, least: u64) -> Option<Run> {
-        let want = EXTENT_BLOCKS.min(self.space.free_blocks() / 32).max(least);
+    pub(crate) fn take_extent(&mut self, least: u64) -> Option<Extent> {
+        let want = EXTENT_BLOCKS.min(self.space.free_blocks() / EXTENT_SHARE).max(least);
         if self.is_on_hard_disk() {
             return self.space.take(want.min(self.front_share()).max(least));
         }
@@ -69,9 +72,9 @@ impl SliceStore {
 
     /// Takes a place apart from the log's head for up to `want` blocks of an object, from `block` on. `None` when the head is
     /// where they belong.
-    pub(crate) fn take_apart(&mut self, slot: u32, block: usize, want: u64) -> Option<Run> {
+    pub(crate) fn take_apart(&mut self, slot: u32, block: usize, want: u64) -> Option<Extent> {
         if want >= LARGE_BLOCKS {
-            self.moves.long_run_wanted();
+            self.moves.request_long_run();
             return self.space.take(want);
         }
         if !self.is_crowded() {
@@ -80,7 +83,7 @@ impl SliceStore {
         self.take_near(slot, block, want).or_else(|| self.space.take_short(want))
     }
 
-    fn take_near(&mut self, slot: u32, block: usize, len: u64) -> Option<Run> {
+    fn take_near(&mut self, slot: u32, block: usize, len: u64) -> Option<Extent> {
         let blocks = self.blocks_of(slot)?;
         let old = blocks.get(block)?.addr;
         let home = home_of(&blocks)?;
@@ -97,10 +100,10 @@ impl SliceStore {
     }
 
     /// Takes a place for blocks whose home has no hole: beside the last ones of that kind, and not in another object's home.
-    fn take_away(&mut self, len: u64) -> Option<Run> {
-        let beside = self.space.take_in(self.log.away..self.log.away + len, len);
+    fn take_away(&mut self, len: u64) -> Option<Extent> {
+        let beside = self.space.take_in(self.away_cursor..self.away_cursor + len, len);
         let run = beside.or_else(|| self.space.take_long(len))?;
-        self.log.away = run.start + run.len;
+        self.away_cursor = run.end();
         Some(run)
     }
 }

@@ -5,14 +5,14 @@
 
 use wire::{FrameKind, Header};
 
-use crate::memory::page_of;
+use crate::page::{page_of, record_of};
 use crate::store::SliceStore;
 
 /// Writes in one batch; further ones are not prefetched.
 const WRITES_MAX: usize = 64;
 
 #[derive(Clone, Copy)]
-struct Coming<'a> {
+struct ComingWrite<'a> {
     store: &'a SliceStore,
     header: &'a Header,
     slot: Option<u32>,
@@ -20,7 +20,7 @@ struct Coming<'a> {
 
 /// Writes that stores are about to get. Their headers need not be valid.
 pub struct ComingWrites<'a> {
-    writes: [Option<Coming<'a>>; WRITES_MAX],
+    writes: [Option<ComingWrite<'a>>; WRITES_MAX],
     len: usize,
 }
 
@@ -31,11 +31,11 @@ impl Default for ComingWrites<'_> {
 }
 
 impl<'a> ComingWrites<'a> {
-    /// One more.
+    /// Adds a write to the batch.
     #[inline]
     pub fn add(&mut self, store: &'a SliceStore, header: &'a Header) {
         if let Some(place) = self.writes.get_mut(self.len) {
-            *place = Some(Coming { store, header, slot: None });
+            *place = Some(ComingWrite { store, header, slot: None });
             self.len += 1;
         }
     }
@@ -46,9 +46,13 @@ impl<'a> ComingWrites<'a> {
         for write in writes.iter_mut().flatten() {
             write.slot = write.store.index.find(write.header.object);
         }
+
         let found =
             || writes.iter().flatten().filter_map(|write| Some((write.store, write.header, write.slot?)));
-        found().for_each(|(store, _, slot)| store.prefetch_slot(slot));
+        for (store, _, slot) in found() {
+            store.prefetch_slot(slot);
+        }
+
         for (store, header, slot) in found() {
             // The frames of shards have a mask there.
             let is_mask = matches!(header.kind, FrameKind::SubShard | FrameKind::SubRead);
@@ -65,9 +69,11 @@ impl SliceStore {
     /// Prefetches what it takes to enter settled states into the overlay.
     pub(crate) fn prefetch_settled(&self, slots: &[u32]) {
         let slots = || slots.iter().rev().take(WRITES_MAX).copied();
-        slots().for_each(|slot| self.prefetch_slot(slot));
+        for slot in slots() {
+            self.prefetch_slot(slot);
+        }
         for state in slots().filter_map(|slot| self.undecided.get(slot)).filter(|state| state.mask != 0) {
-            self.undecided.lists.get(state.list, 1).first().map(reactor::prefetch);
+            self.undecided.prefetch_blocks(state);
             self.prefetch_block(state.slot, state.mask.trailing_zeros());
         }
     }
@@ -77,17 +83,16 @@ impl SliceStore {
     pub(crate) fn prefetch_slot(&self, slot: u32) {
         self.index.prefetch(slot);
         self.active.prefetch(slot);
-        self.maps.get(page_of(slot).0).and_then(|map| map.bytes.first()).map(reactor::prefetch);
+        self.maps.get(page_of(slot)).and_then(|map| map.bytes.first()).map(reactor::prefetch);
     }
 
     /// Prefetches the address of a block, wherever it is noted.
     #[inline]
     pub(crate) fn prefetch_block(&self, slot: u32, block: u32) {
-        let (page, record) = page_of(slot);
         let is_changed =
             [&self.active, &self.frozen].iter().any(|overlay| overlay.prefetch_block(slot, block));
-        if !is_changed && let Some(map) = self.maps.get(page) {
-            map.prefetch(record, block as usize);
+        if !is_changed && let Some(map) = self.maps.get(page_of(slot)) {
+            map.prefetch(record_of(slot), block as usize);
         }
     }
 }

@@ -4,15 +4,21 @@
 //! wants was changed by a commit still on its way, it waits for that commit. Unwritten blocks cost no
 //! device read. A block may have been superseded and reused while it was being fetched: its checksum tells,
 //! and the read starts again if the mapping has changed, else the block is corrupt.
+//!
+//! # Invariants
+//!
+//! - A read that is not idle is in exactly one place: among the fresh ones, parked, or with the device.
+//! - All fresh reads are started before the index changes.
+//! - No block is returned that does not match its checksum.
 
+use reactor::invariant::{OrBug, holds};
 use reactor::{DiskError, Env, IoBuf, prefetch};
 use wire::crc::{LOST_BLOCK_CRC, ZERO_BLOCK_CRC};
 use wire::shard::Shard;
 use wire::{BLOCK_BYTES, BlockCrcs, OBJECT_BLOCKS, ObjectId, Version, block_crc};
 
-use crate::memory::page_of;
-use crate::page::{BlockRef, WHITEOUT};
-use crate::parked::{Awaited, Parked};
+use crate::page::{BlockRef, WHITEOUT, page_of, record_of};
+use crate::parked::Awaited;
 use crate::planted::Bug;
 use crate::store::SliceStore;
 use crate::types::*;
@@ -22,7 +28,7 @@ use crate::write::range_mask;
 /// during the fetch and its reuse by another one; more in a row means something else is wrong.
 const RETRIES_MAX: u8 = 64;
 
-/// What a read is at.
+/// The stage of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum ReadStage {
     /// Slot in the table is free.
@@ -38,23 +44,23 @@ enum ReadStage {
 
 /// What a read is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Kind {
+enum ReadKind {
     #[default]
     Range,
     /// The written blocks of a mask, packed.
     Object,
-    /// The same for a move, whose number is the ticket.
+    /// As `Object`, for a move whose number is the ticket.
     Move,
-    /// The same of one version of a shard: `Read::exactly`.
+    /// As `Object`, of one version of a shard: `Read::exactly`.
     Shard,
 }
 
 #[derive(Default)]
 struct Read {
-    step: ReadStage,
+    stage: ReadStage,
     ticket: u64,
     object: ObjectId,
-    kind: Kind,
+    kind: ReadKind,
     /// Wanted blocks.
     mask: u32,
     exactly: Option<(Shard, Version)>,
@@ -67,25 +73,44 @@ struct Read {
     suspect: Option<StoreError>,
     failed: Option<StoreError>,
     data: Option<IoBuf>,
-    /// The next read that waits for the same page.
-    next: Option<u32>,
 }
 
 impl Read {
-    fn begin(&mut self, ticket: u64, object: ObjectId, mask: u32, kind: Kind) {
-        self.step = ReadStage::Fresh;
-        (self.ticket, self.object, self.mask, self.kind) = (ticket, object, mask, kind);
+    fn begin(&mut self, ticket: u64, object: ObjectId, mask: u32, kind: ReadKind) {
+        self.stage = ReadStage::Fresh;
+        self.ticket = ticket;
+        self.object = object;
+        self.mask = mask;
+        self.kind = kind;
         self.resolved = ResolvedAt::Start;
         self.outstanding = 0;
         self.retries = 0;
         self.suspect = None;
         self.failed = None;
     }
+
+    /// Compares the fetched blocks with their checksums. `Corrupt` goes before `Lost`.
+    #[inline]
+    fn verify(&self) -> Result<(), StoreError> {
+        let bytes = self.data.as_ref().map(IoBuf::as_slice).unwrap_or_default();
+        let mut result = Ok(());
+
+        for (block, place) in bytes.chunks(BLOCK_BYTES).zip(self.found.blocks()) {
+            if place.addr == 0 || block_crc(block) == place.crc {
+                continue;
+            }
+            if place.crc != LOST_BLOCK_CRC {
+                return Err(StoreError::Corrupt);
+            }
+            result = Err(StoreError::Lost);
+        }
+        result
+    }
 }
 
 /// Whether the mapping of what a read wants is known.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Resolved {
+enum Resolution {
     Known,
     NotBefore(Awaited),
     /// There is no memory to read its page into, or the shard does not have what it wants.
@@ -109,7 +134,9 @@ impl ResolvedRead {
         self.presence = presence;
         self.written = 0;
         self.count = count as u8;
-        self.blocks.iter_mut().take(count).for_each(|block| *block = BlockRef::default());
+        for block in self.blocks.iter_mut().take(count) {
+            *block = BlockRef::default();
+        }
     }
 
     /// Where a block of the object is, one of `wanted`.
@@ -129,14 +156,19 @@ impl ResolvedRead {
     }
 }
 
+/// A read at `ReadStage::Fresh`, with its object's slot once that was looked up.
+struct FreshRead {
+    id: u32,
+    slot: Option<u32>,
+}
+
 /// Reads in progress.
 #[derive(Default)]
 pub(crate) struct Reads {
     table: Vec<Read>,
     free: Vec<u32>,
-    pub(crate) parked: Parked,
-    /// Reads at `ReadStage::Fresh` in the order of their submission, and the slot of each once it was looked up.
-    fresh: Vec<(u32, Option<u32>)>,
+    /// In the order of their submission.
+    fresh: Vec<FreshRead>,
     /// As many of `fresh` were looked up. They stay valid: a change starts all of them first.
     located: usize,
     /// For the next resolution.
@@ -148,35 +180,61 @@ impl Reads {
         self.table.len() - self.free.len()
     }
 
-    pub(crate) fn next(&self, id: u32) -> Option<u32> {
-        self.table.get(id as usize)?.next
-    }
-
-    pub(crate) fn set_next(&mut self, id: u32, next: Option<u32>) {
-        if let Some(read) = self.table.get_mut(id as usize) {
-            read.next = next;
-        }
-    }
-
     /// The buffer that a read's blocks go to.
     #[inline]
     pub(crate) fn data(&mut self, id: u32) -> Option<&mut Option<IoBuf>> {
         self.table.get_mut(id as usize).map(|read| &mut read.data)
     }
 
-    /// The ticket of a read that will be handled soon; what it needs is asked of memory.
+    /// The ticket of a read that will be handled soon; what it needs is prefetched.
     #[inline]
     pub(crate) fn coming(&self, id: u32) -> Option<u64> {
-        let read = self.table.get(id as usize).filter(|read| read.kind != Kind::Move)?;
+        let read = self.table.get(id as usize).filter(|read| read.kind != ReadKind::Move)?;
         prefetch(&*read.found);
         Some(read.ticket)
     }
 
-    /// What it waited for will not come.
-    pub(crate) fn fail(&mut self, id: u32, error: StoreError) {
-        if let Some(read) = self.table.get_mut(id as usize) {
-            read.failed = Some(error);
+    /// The device has brought back the buffer of a read that it had whole.
+    #[inline]
+    pub(crate) fn return_buffer(&mut self, id: u32, buf: IoBuf) {
+        if let Some(read) = self.get_mut(id) {
+            read.data = Some(buf);
         }
+    }
+
+    /// Every id that was ever given out has its entry.
+    #[inline(always)]
+    fn get(&self, id: u32) -> Option<&Read> {
+        self.table.get(id as usize).or_bug()
+    }
+
+    #[inline(always)]
+    fn get_mut(&mut self, id: u32) -> Option<&mut Read> {
+        self.table.get_mut(id as usize).or_bug()
+    }
+
+    /// Adds a fresh read.
+    #[inline]
+    fn begin(
+        &mut self,
+        ticket: u64,
+        object: ObjectId,
+        mask: u32,
+        kind: ReadKind,
+    ) -> Result<&mut Read, StoreError> {
+        if self.in_progress() >= READS_MAX {
+            return Err(StoreError::Busy);
+        }
+
+        let id = self.free.pop().unwrap_or_else(|| {
+            self.table.push(Read::default());
+            self.table.len() as u32 - 1
+        });
+        self.fresh.push(FreshRead { id, slot: None });
+
+        let read = &mut self.table[id as usize];
+        read.begin(ticket, object, mask, kind);
+        Ok(read)
     }
 }
 
@@ -191,7 +249,7 @@ impl SliceStore {
         blocks: u32,
     ) -> Result<(), StoreError> {
         let mask = range_mask(first_block, blocks).ok_or(StoreError::Invalid)?;
-        self.begin_read(ticket, object, mask, Kind::Range)
+        self.begin_read(ticket, object, mask, ReadKind::Range)
     }
 
     /// Reads all written blocks of an object with its version, all durable; `StoreEvent::Object` brings them.
@@ -199,14 +257,14 @@ impl SliceStore {
         self.read_blocks(ticket, object, u32::MAX)
     }
 
-    /// The same for those of its blocks whose bits are set in `mask`.
+    /// As `read_object`, for the blocks whose bits are set in `mask`.
     pub fn read_blocks(&mut self, ticket: u64, object: ObjectId, mask: u32) -> Result<(), StoreError> {
-        self.begin_read(ticket, object, mask, Kind::Object)
+        self.begin_read(ticket, object, mask, ReadKind::Object)
     }
 
-    /// The same for a move; `move_read` gets them.
+    /// As `read_blocks`, for a move: `move_read` gets them.
     pub(crate) fn read_to_move(&mut self, id: u64, object: ObjectId, mask: u32) -> Result<(), StoreError> {
-        self.begin_read(id, object, mask, Kind::Move)
+        self.begin_read(id, object, mask, ReadKind::Move)
     }
 
     /// Reads those of a shard's own blocks in `mask` that it stores, at exactly this version, tentative or stable. Ends with
@@ -221,11 +279,8 @@ impl SliceStore {
     ) -> Result<(), StoreError> {
         self.state()?;
         self.shard_states(object).find(shard, version).ok_or(StoreError::OtherVersion)?;
-        self.begin_read(ticket, object, mask, Kind::Shard)?;
-        let id = self.reads.fresh.last().map(|(id, _)| *id as usize);
-        if let Some(read) = id.and_then(|id| self.reads.table.get_mut(id)) {
-            read.exactly = Some((shard, version));
-        }
+
+        self.reads.begin(ticket, object, mask, ReadKind::Shard)?.exactly = Some((shard, version));
         Ok(())
     }
 
@@ -234,32 +289,26 @@ impl SliceStore {
     pub fn noted_crc(&self, object: ObjectId, block: usize) -> Option<u32> {
         let slot = self.index.find(object)?;
         if let Some(state) = self.undecided.get(slot) {
-            let own = state.blocks(&self.undecided.lists).find(|(own, _)| *own == block);
+            let own = self.undecided.blocks_of(state).find(|(own, _)| *own == block);
             if own.is_some() || state.part.gone >> block & 1 == 1 {
                 return own.map(|(_, at)| at.crc);
             }
         }
+
         let changed = self.active.block(slot, block).map(|change| change.to);
         let noted = changed.or_else(|| self.block_beneath(slot, block))?;
         (noted.addr != 0).then_some(noted.crc)
     }
 
-    fn begin_read(&mut self, ticket: u64, object: ObjectId, mask: u32, kind: Kind) -> Result<(), StoreError> {
+    fn begin_read(
+        &mut self,
+        ticket: u64,
+        object: ObjectId,
+        mask: u32,
+        kind: ReadKind,
+    ) -> Result<(), StoreError> {
         self.state()?;
-        if self.reads.in_progress() >= READS_MAX {
-            return Err(StoreError::Busy);
-        }
-        let id = match self.reads.free.pop() {
-            Some(id) => id,
-            None => {
-                self.reads.table.push(Read::default());
-                self.reads.table.len() as u32 - 1
-            }
-        };
-        if let Some(read) = self.reads.table.get_mut(id as usize) {
-            read.begin(ticket, object, mask, kind);
-        }
-        self.reads.fresh.push((id, None));
+        self.reads.begin(ticket, object, mask, kind)?;
         Ok(())
     }
 
@@ -271,17 +320,20 @@ impl SliceStore {
     pub fn locate_fresh(&mut self) {
         let Reads { table, fresh, located, .. } = &mut self.reads;
         let first = std::mem::replace(located, fresh.len());
-        for (id, slot) in fresh.iter_mut().skip(first) {
+        for FreshRead { id, slot } in fresh.iter_mut().skip(first) {
             *slot = table.get(*id as usize).and_then(|read| self.index.find(read.object));
         }
+
         // A lone read has nobody to wait with.
         if fresh.len() == 1 {
             return;
         }
-        for slot in self.reads.fresh.iter().skip(first).filter_map(|(_, slot)| *slot) {
+
+        for slot in self.reads.fresh.iter().skip(first).filter_map(|fresh| fresh.slot) {
             self.prefetch_slot(slot);
         }
-        for (id, slot) in self.reads.fresh.iter().skip(first) {
+
+        for FreshRead { id, slot } in self.reads.fresh.iter().skip(first) {
             if let (Some(read), Some(slot)) = (self.reads.table.get(*id as usize), slot) {
                 self.prefetch_block(*slot, read.mask.trailing_zeros());
             }
@@ -295,61 +347,64 @@ impl SliceStore {
         if self.reads.fresh.is_empty() {
             return;
         }
+
         self.locate_fresh();
         self.reads.located = 0;
         let mut fresh = std::mem::take(&mut self.reads.fresh);
-        for (id, slot) in fresh.drain(..) {
-            if let Some(read) =
-                self.reads.table.get_mut(id as usize).filter(|read| read.step == ReadStage::Fresh)
-            {
-                read.step = ReadStage::Parked;
+        for FreshRead { id, slot } in fresh.drain(..) {
+            if let Some(read) = self.reads.get_mut(id) {
+                holds(read.stage == ReadStage::Fresh);
+                read.stage = ReadStage::Parked;
                 self.advance_located(env, id, slot);
             }
         }
+
         self.reads.fresh = fresh;
         self.submit_parts(env);
     }
 
     /// Resolves a read; goes on to fetch, or parks it.
     pub(crate) fn advance_read(&mut self, env: &mut dyn Env, id: u32) {
-        let Some(object) = self.reads.table.get(id as usize).map(|read| read.object) else { return };
+        let Some(object) = self.reads.get(id).map(|read| read.object) else { return };
         let slot = self.index.find(object);
         self.advance_located(env, id, slot);
     }
 
-    /// The same for a read whose object is in `slot` now, if anywhere.
+    /// As `advance_read`, for a read whose object is in `slot` now, if anywhere.
     fn advance_located(&mut self, env: &mut dyn Env, id: u32, slot: Option<u32>) {
-        let Some(read) = self.reads.table.get(id as usize) else { return };
-        if read.step != ReadStage::Parked {
-            return;
-        }
-        if let Some(error) = read.failed {
-            self.finish_read(env, id, Err(error));
-            return;
-        }
+        let Some(read) = self.reads.get(id) else { return };
+        holds(read.stage == ReadStage::Parked);
         if let Err(error) = self.state()
             && !self.is_running()
         {
             self.finish_read(env, id, Err(error));
             return;
         }
-        let (whole, mask) = (read.kind != Kind::Range, read.mask);
+
+        let Read { kind, mask, .. } = *read;
         // Boxed, and exchanged with the read's own: nothing here moves half a kilobyte for one block.
         let mut to = self.reads.scratch.take().unwrap_or_default();
-        let resolved = self.resolve(env, id, slot, whole, mask, &mut to);
-        let Some(read) = self.reads.table.get_mut(id as usize) else { return };
-        if resolved != Resolved::Known {
+        let resolved = self.resolve(env, id, slot, kind, mask, &mut to);
+        let Some(read) = self.reads.table.get_mut(id as usize).or_bug() else { return };
+        if resolved != Resolution::Known {
             self.reads.scratch = Some(to);
             read.resolved = ResolvedAt::Later;
             return match resolved {
-                Resolved::NotBefore(awaited) => self.reads.park(id, awaited),
-                Resolved::Never(error) => self.finish_read(env, id, Err(error)),
-                Resolved::Known => {}
+                Resolution::NotBefore(awaited) => self.parked.park(id, awaited),
+                Resolution::Never(error) => self.finish_read(env, id, Err(error)),
+                Resolution::Known => {}
             };
         }
-        if let (Some(slot), false, 0) = (slot, whole, read.retries) {
-            self.moves.note_read(slot, mask.trailing_zeros(), to.blocks());
+
+        if let Some(slot) = slot
+            && kind == ReadKind::Range
+            && read.retries == 0
+        {
+            self.defrag.note_read();
+            self.scans.note_read(slot, mask.trailing_zeros(), to.blocks());
         }
+
+        // A block that has failed its checksum is bad unless it has moved meanwhile.
         let bad = read.suspect.take().filter(|_| read.found.is_same(&to));
         std::mem::swap(&mut read.found, &mut to);
         self.reads.scratch = Some(to);
@@ -358,7 +413,8 @@ impl SliceStore {
             self.finish_read(env, id, Err(error));
             return;
         }
-        read.step = ReadStage::Fetching;
+
+        read.stage = ReadStage::Fetching;
         self.fetch(env, id);
     }
 
@@ -368,82 +424,104 @@ impl SliceStore {
         env: &mut dyn Env,
         id: u32,
         slot: Option<u32>,
-        whole: bool,
+        kind: ReadKind,
         mask: u32,
         found: &mut ResolvedRead,
-    ) -> Resolved {
-        let nothing = if whole { 0 } else { mask.count_ones() as usize };
+    ) -> Resolution {
+        // A range has zeroes for its unwritten blocks. All other reads leave those out.
+        let is_packed = kind != ReadKind::Range;
+        let nothing = if is_packed { 0 } else { mask.count_ones() as usize };
         let Some(slot) = slot else {
             found.set_empty(Presence::Absent, nothing);
-            return Resolved::Known;
+            return Resolution::Known;
         };
-        if let Some(commit) = self.awaited_commit(slot, whole, mask) {
-            return Resolved::NotBefore(Awaited::Commit(commit));
+        if let Some(commit) = self.awaited_commit(slot, (!is_packed).then_some(mask)) {
+            return Resolution::NotBefore(Awaited::Commit(commit));
         }
+
         let mut missing = if self.index.is_coded(slot) {
             match self.resolve_shard(id, slot, found) {
                 Ok(missing) => missing,
-                Err(error) => return Resolved::Never(error),
+                Err(error) => return Resolution::Never(error),
             }
         } else {
             let written = self.index.mask(slot) & mask;
             found.set_empty(
                 self.index.presence(slot),
-                if whole { written } else { mask }.count_ones() as usize,
+                if is_packed { written } else { mask }.count_ones() as usize,
             );
             found.written = written;
             written
         };
+
         if missing == 0 {
-            return Resolved::Known;
+            return Resolution::Known;
         }
-        let wanted = if whole { found.written } else { mask };
+
+        let wanted = if is_packed { found.written } else { mask };
         for overlay in [&self.active, &self.frozen] {
             for change in overlay.changes(slot, missing) {
                 found.put(wanted, change.block, change.to);
                 missing &= !(1 << change.block);
             }
         }
+
         if missing == 0 {
-            return Resolved::Known;
+            return Resolution::Known;
         }
-        let (page, record) = page_of(slot);
+
+        self.resolve_in_map(env, slot, wanted, missing, found)
+    }
+
+    /// Finds the `missing` ones of the `wanted` blocks in the object's map, or begins to read its page.
+    #[inline(always)]
+    fn resolve_in_map(
+        &mut self,
+        env: &mut dyn Env,
+        slot: u32,
+        wanted: u32,
+        missing: u32,
+        found: &mut ResolvedRead,
+    ) -> Resolution {
+        let page = page_of(slot);
         self.maps.touch(page);
-        let Some(record) = self.maps.get(page).map(|map| map.record(record)) else {
-            let loads = self.load_page(env, page).is_ok();
-            return if loads {
-                Resolved::NotBefore(Awaited::Page(page))
-            } else {
-                Resolved::Never(StoreError::Busy)
+        let Some(record) = self.maps.get(page).map(|map| map.record(record_of(slot))) else {
+            return match self.load_page(env, page) {
+                Ok(()) => Resolution::NotBefore(Awaited::Page(page)),
+                Err(error) => Resolution::Never(error),
             };
         };
         self.counters.page_hits += 1;
+
         if missing.is_power_of_two() {
             let block = missing.trailing_zeros() as usize;
             found.put(wanted, block, record.block(block));
-        } else {
-            let stored = record.blocks().into_iter().enumerate();
-            stored
-                .filter(|(block, _)| missing >> block & 1 == 1)
-                .for_each(|(block, at)| found.put(wanted, block, at));
+            return Resolution::Known;
         }
-        Resolved::Known
+
+        for (block, place) in record.blocks().into_iter().enumerate() {
+            if missing >> block & 1 == 1 {
+                found.put(wanted, block, place);
+            }
+        }
+        Resolution::Known
     }
 
     /// Chooses the state of a shard that a read wants, and finds the blocks that a tentative one has brought. Returns those that are
     /// left to find.
     #[inline(never)]
     fn resolve_shard(&self, id: u32, slot: u32, found: &mut ResolvedRead) -> Result<u32, StoreError> {
-        let read = self.reads.table.get(id as usize).ok_or(StoreError::Invalid)?;
+        let read = self.reads.get(id).ok_or(StoreError::Invalid)?;
         let mut held = self.index.held(slot);
-        let mut tentative = self.index.tags.is_tentative(slot).then(|| self.undecided.get(slot)).flatten();
-        if let (Kind::Shard, Some((shard, version))) = (read.kind, read.exactly)
+        let mut tentative = self.tentative_of(slot);
+        if let (ReadKind::Shard, Some((shard, version))) = (read.kind, read.exactly)
             && !held.is(shard, version)
         {
             let stable = tentative.take().map(|state| state.stable);
             held = stable.filter(|stable| stable.is(shard, version)).ok_or(StoreError::OtherVersion)?;
         }
-        if let (Kind::Range, Some((shard, marks))) = (read.kind, held.live()) {
+
+        if let (ReadKind::Range, Some((shard, marks))) = (read.kind, held.live()) {
             if marks.lost & read.mask != 0 {
                 return Err(StoreError::Lost);
             }
@@ -451,30 +529,35 @@ impl SliceStore {
                 return Err(StoreError::OtherVersion);
             }
         }
-        let is_range = read.kind == Kind::Range;
+
+        let is_range = read.kind == ReadKind::Range;
         let stored = if is_range { held.stripe.marks.unwrap_or_default().data } else { held.stored() };
         let written = stored & read.mask;
         let wanted = if is_range { read.mask } else { written };
         found.set_empty(held.presence(), wanted.count_ones() as usize);
         found.written = written;
         let Some(state) = tentative else { return Ok(written) };
-        let own = state.blocks(&self.undecided.lists).filter(|(block, _)| written >> block & 1 == 1);
-        own.for_each(|(block, at)| found.put(wanted, block, at));
+        let own = self.undecided.blocks_of(state).filter(|(block, _)| written >> block & 1 == 1);
+        for (block, at) in own {
+            found.put(wanted, block, at);
+        }
         Ok(written & !state.mask)
     }
 
     /// Gives a resolved read its buffer and its parts; `submit_parts` follows.
     fn fetch(&mut self, env: &mut dyn Env, id: u32) {
-        let Some(read) = self.reads.table.get_mut(id as usize) else { return };
+        let Some(read) = self.reads.table.get_mut(id as usize).or_bug() else { return };
         let blocks = read.found.blocks();
         read.data = None;
         if !blocks.is_empty() {
-            let Some(mut data) = Self::buffer(env, blocks.len() * BLOCK_BYTES) else {
+            let Ok(mut data) = Self::buffer(env, blocks.len() * BLOCK_BYTES) else {
                 return self.finish_read(env, id, Err(StoreError::Busy));
             };
+
             read.outstanding = self.fetches.add(id, blocks, &mut data);
             read.data = Some(data);
         }
+
         if read.outstanding == 0 {
             self.finish_read(env, id, Ok(()));
         }
@@ -482,12 +565,11 @@ impl SliceStore {
 
     /// A part of a read has ended.
     pub(crate) fn part_read(&mut self, env: &mut dyn Env, id: u32, result: Result<(), DiskError>) {
-        let (skips, trusts) =
-            (self.options.planted.has(Bug::SkipReadChecksum), self.options.planted.has(Bug::MoveTrustsBytes));
-        let Some(read) = self.reads.table.get_mut(id as usize) else { return };
+        let Some(read) = self.reads.table.get_mut(id as usize).or_bug() else { return };
         if result.is_err() {
             read.failed = Some(StoreError::Io);
         }
+
         read.outstanding = read.outstanding.saturating_sub(1);
         if read.outstanding > 0 {
             return;
@@ -495,13 +577,16 @@ impl SliceStore {
         if let Some(error) = read.failed {
             return self.finish_read(env, id, Err(error));
         }
-        let verify = !(skips || trusts && read.kind == Kind::Move);
-        let bytes = read.data.as_ref().map(IoBuf::as_slice).unwrap_or_default();
-        let blocks = bytes.chunks(BLOCK_BYTES).zip(read.found.blocks());
-        for (_, bad) in blocks.filter(|(b, e)| e.addr != 0 && block_crc(b) != e.crc && verify) {
-            let lost = bad.crc == LOST_BLOCK_CRC && read.suspect != Some(StoreError::Corrupt);
-            read.suspect = Some(if lost { StoreError::Lost } else { StoreError::Corrupt });
+
+        read.suspect = read.verify().err();
+        if self.options.planted.has(Bug::SkipReadChecksum) {
+            read.suspect = None;
         }
+
+        if self.options.planted.has(Bug::MoveTrustsBytes) && read.kind == ReadKind::Move {
+            read.suspect = None;
+        }
+
         if read.suspect.is_none() {
             self.finish_read(env, id, Ok(()));
         } else if read.retries >= RETRIES_MAX {
@@ -509,19 +594,19 @@ impl SliceStore {
         } else {
             read.retries += 1;
             read.resolved = ResolvedAt::Later;
-            read.step = ReadStage::Parked;
+            read.stage = ReadStage::Parked;
             self.advance_read(env, id);
         }
     }
 
     /// Every read in progress ends here and now, whatever the device still does.
     pub(crate) fn fail_reads(&mut self, why: StoreError) {
-        self.reads.forget_parked();
+        self.parked.clear();
         self.fetches.forget();
         self.reads.fresh.clear();
         self.reads.located = 0;
         for id in 0..self.reads.table.len() as u32 {
-            if self.reads.table.get(id as usize).is_some_and(|read| read.step != ReadStage::Idle) {
+            if self.reads.get(id).is_some_and(|read| read.stage != ReadStage::Idle) {
                 self.end_read(id, Err(why));
             }
         }
@@ -529,47 +614,55 @@ impl SliceStore {
 
     #[inline]
     fn finish_read(&mut self, env: &mut dyn Env, id: u32, result: Result<(), StoreError>) {
-        let is_move = |read: &&mut Read| read.kind == Kind::Move && result.is_ok();
+        let is_move = |read: &&mut Read| read.kind == ReadKind::Move && result.is_ok();
         let Some(read) = self.reads.table.get_mut(id as usize).filter(is_move) else {
             return self.end_read(id, result);
         };
-        let (ticket, data, ResolvedRead { written, count, blocks, .. }) =
-            (read.ticket, read.data.take(), *read.found);
-        read.step = ReadStage::Idle;
+
+        let ticket = read.ticket;
+        let data = read.data.take();
+        let ResolvedRead { written, count, blocks, .. } = *read.found;
+        read.stage = ReadStage::Idle;
         self.reads.free.push(id);
         self.move_read(env, ticket as usize, written, blocks.get(..count.into()).unwrap_or_default(), data);
     }
 
-    fn end_read(&mut self, id: u32, result: Result<(), StoreError>) {
-        let Some(read) = self.reads.table.get_mut(id as usize) else { return };
-        let (ticket, object, data) = (read.ticket, read.object, read.data.take());
+    /// Frees a read's entry, and reports its result.
+    pub(crate) fn end_read(&mut self, id: u32, result: Result<(), StoreError>) {
+        let Some(read) = self.reads.table.get_mut(id as usize).or_bug() else { return };
+        let ticket = read.ticket;
+        let object = read.object;
+        let data = read.data.take();
         let crcs: BlockCrcs = read
             .found
             .blocks()
             .iter()
             .map(|block| if block.addr == 0 { ZERO_BLOCK_CRC } else { block.crc })
             .collect();
-        let (presence, mask, resolved) = (read.found.presence, read.found.written, read.resolved);
-        read.step = ReadStage::Idle;
+        let presence = read.found.presence;
+        let mask = read.found.written;
+        let resolved = read.resolved;
+        read.stage = ReadStage::Idle;
         self.reads.free.push(id);
         let event = match read.kind {
-            Kind::Move => {
+            ReadKind::Move => {
                 let bad = result.err().filter(|error| error.is_bad_block());
                 self.events.extend(bad.map(|error| StoreEvent::BadBlock { object, error }));
                 return self.end_move(ticket as usize);
             }
+
             // The object has become a tombstone meanwhile, or has gone.
-            Kind::Shard
+            ReadKind::Shard
                 if read.exactly.map(|(_, version)| version)
                     != Some(presence.version().unwrap_or_default()) =>
             {
                 StoreEvent::Object { ticket, result: result.and(Err(StoreError::OtherVersion)) }
             }
-            Kind::Object | Kind::Shard => StoreEvent::Object {
+            ReadKind::Object | ReadKind::Shard => StoreEvent::Object {
                 ticket,
                 result: result.map(|()| ObjectData { presence, mask, data, crcs }),
             },
-            Kind::Range => {
+            ReadKind::Range => {
                 let data = result.and_then(|()| data.ok_or(StoreError::Busy));
                 StoreEvent::Read {
                     ticket,

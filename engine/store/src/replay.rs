@@ -3,363 +3,523 @@
 //! Commits are read in windows of neighbouring blocks, since the next one mostly lies after the data of the one
 //! before. A commit waits until one after it names it as durable; those that nothing names so are verified with
 //! their data at the end. Where the chain breaks, `gap` says whether it goes on.
+//!
+//! # Invariants
+//!
+//! - Commits are applied in the order of their numbers, and none is left out.
+//! - A commit is applied only if it is known to have been durable, or all its data matches its checksums.
 
+use std::collections::VecDeque;
 use std::ops::{ControlFlow, Range};
 
+use reactor::invariant::{OrBug, holds};
 use reactor::{DiskError, Env, IoBuf};
 use wire::crc::is_as_written;
 use wire::layers::blocks;
-use wire::{BLOCK_BYTES, OBJECT_BLOCKS, block_crc};
+use wire::{BLOCK_BYTES, block_crc};
 
-use crate::anchor::Anchor;
-use crate::commit::{CommitHeader, Record, RecordKind, Records};
-use crate::gap::{Outcome, Search};
-use crate::open::{LOG, Opening, TAIL, WALK};
-use crate::page::{BlockRef, Paged, SLOTS_PER_PAGE, SlotState, WHITEOUT};
+use crate::alloc::Extent;
+use crate::commit::{CommitHeader, ExpectedCommit, Record, RecordKind, RecordRef, Records};
+use crate::gap::{GapOutcome, GapSearch, WINDOW_BLOCKS};
+use crate::open::Opening;
+use crate::page::{BlockRef, Damaged, PagedState, SlotState, WHITEOUT, page_of};
 use crate::planted::Bug;
-use crate::salvage::{DamagedPart, READ_TRIES};
+use crate::queue::{OpenOp, OpenTask};
+use crate::salvage::DamagedPart;
 use crate::store::SliceStore;
-use crate::tentative::ShardState;
+use crate::superblock::SliceSuper;
+use crate::tentative::{ShardState, Stability};
 use crate::types::*;
 use crate::undecided::Tentative;
 
-/// Blocks of the log read at a time: one read of 256 KiB, as each waits for the one before.
-pub(crate) const WINDOW_BLOCKS: u64 = 64;
 /// Records of the log decoded or replayed in one step, each counted once for both: half a millisecond.
 const RECORDS_STEP: usize = 1024;
-
 /// Commits that one opening restores. Each may take a walk through the whole log.
 const RESTORED_MAX: usize = 64;
 
+/// After a block, the walk has either reached the log's end, or goes on and has decoded this many records.
+type WalkStep = ControlFlow<(), usize>;
+
 /// A commit that the walk has accepted and replay has not applied.
 #[derive(Clone)]
-pub(crate) struct Pending {
+pub(crate) struct PendingCommit {
     pub(crate) header: CommitHeader,
     pub(crate) addr: u64,
     pub(crate) block: IoBuf,
 }
 
-impl Opening {
-    /// The block of the log that is to be looked at next.
-    fn wanted(&self) -> u64 {
-        self.search.as_ref().map_or(self.at, |search| search.at)
+impl PendingCommit {
+    fn records(&self, slice_blocks: u64) -> impl Iterator<Item = Record> {
+        Records::new(self.block.as_slice(), &self.header, slice_blocks).flatten()
     }
 }
 
-impl SliceStore {
-    fn next_window(&self, o: &Opening) -> Range<u64> {
-        let wanted = o.wanted();
-        match &o.search {
-            _ if o.one_by_one.contains(&wanted) => wanted..wanted + 1,
-            Some(search) => search.window(),
-            None => wanted..self.superblock.device_of(wanted).end.min(wanted + WINDOW_BLOCKS),
+#[derive(Default)]
+pub(crate) struct Replay {
+    /// The commit that continues the chain, and its block.
+    expected: ExpectedCommit,
+    expected_block: u64,
+    /// The part of the log that was read last, and where it begins.
+    window: Option<IoBuf>,
+    window_start: u64,
+    /// Blocks that could not be read together: beside the log lies what nobody needs.
+    one_by_one: Range<u64>,
+
+    /// The chain has broken: the search past the break, and the error if the commit's block is unreadable.
+    search: Option<GapSearch>,
+    gap_error: Option<DiskError>,
+    /// Commits that were restored from their successors, and have yet to be written back.
+    restored: Vec<PendingCommit>,
+
+    /// The highest commit that is known to have been durable.
+    durable: u64,
+    pending: VecDeque<PendingCommit>,
+    /// Data of the first pending commit that has yet to be verified.
+    unverified: VecDeque<BlockRef>,
+
+    last: u64,
+    last_change: u64,
+    next_block: u64,
+    /// For `Bug::ApplyRecordTwice`: the first record of the last commit.
+    planted_record: Option<Record>,
+}
+
+impl Replay {
+    pub(crate) fn new(superblock: &SliceSuper) -> Self {
+        Self {
+            expected: ExpectedCommit::first_of(superblock),
+            expected_block: superblock.log,
+            durable: superblock.durable(),
+            last: superblock.checkpoint,
+            last_change: superblock.checkpoint,
+            next_block: superblock.log,
+            ..Self::default()
         }
     }
 
-    pub(crate) fn read_window(&mut self, env: &mut dyn Env, o: &mut Opening) {
-        let window = self.next_window(o);
-        o.window_start = window.start;
-        self.open_read(env, LOG, 0, window.start, window.end - window.start);
+    /// The last commit that was applied.
+    pub(crate) fn last(&self) -> u64 {
+        self.last
+    }
+
+    /// The last applied commit that does more than repeat tentative records.
+    pub(crate) fn last_change(&self) -> u64 {
+        self.last_change
+    }
+
+    /// Where the log goes on after the last applied commit.
+    pub(crate) fn next_block(&self) -> u64 {
+        self.next_block
+    }
+
+    /// Takes a commit that was restored and applied.
+    pub(crate) fn pop_restored(&mut self) -> Option<PendingCommit> {
+        self.restored.retain(|commit| commit.header.number <= self.last);
+        self.restored.pop()
+    }
+
+    /// The block that the walk needs next.
+    fn wanted(&self) -> u64 {
+        self.search.as_ref().map_or(self.expected_block, GapSearch::wanted)
+    }
+
+    fn next_window(&self, superblock: &SliceSuper) -> Range<u64> {
+        let wanted = self.wanted();
+        match &self.search {
+            _ if self.one_by_one.contains(&wanted) => wanted..wanted + 1,
+            Some(search) => search.window(),
+            None => wanted..superblock.device_of(wanted).end.min(wanted + WINDOW_BLOCKS),
+        }
+    }
+
+    fn wanted_in<'a>(&self, window: &'a IoBuf) -> Option<&'a [u8]> {
+        let nth = self.wanted().checked_sub(self.window_start)?;
+        window.as_slice().chunks_exact(BLOCK_BYTES).nth(nth as usize)
+    }
+
+    /// Appends the expected commit to the chain.
+    fn accept(&mut self, header: CommitHeader, bytes: &[u8]) -> Result<(), OpenError> {
+        // A copy, since a part of the window would hold all its memory while the commit waits.
+        let block = IoBuf::copy_of(bytes)?;
+        self.pending.push_back(PendingCommit { header, addr: self.expected_block, block });
+
+        self.durable = self.durable.max(header.durable);
+        self.expected.number += 1;
+        self.expected_block = header.next;
+        Ok(())
+    }
+
+    /// The first pending commit, if it is known to have been durable.
+    fn first_durable(&self) -> Option<&PendingCommit> {
+        self.pending.front().filter(|commit| commit.header.number <= self.durable)
+    }
+
+    /// Lists the data of the first pending commit, unless that is known to have been durable.
+    fn list_unverified(&mut self) {
+        let Some(commit) = self.pending.front().filter(|commit| commit.header.number > self.durable) else {
+            return;
+        };
+
+        for record in commit.records(self.expected.blocks).filter(|record| !record.is_repeated()) {
+            record.as_ref().each_block(|_, addr, crc| {
+                if addr != WHITEOUT {
+                    self.unverified.push_back(BlockRef { addr, crc });
+                }
+            });
+        }
+    }
+
+    /// The first unverified blocks, as far as one read brings them.
+    fn next_unverified(&self) -> Option<Extent> {
+        let start = self.unverified.front()?.addr;
+        let window = self.unverified.iter().zip(start..start + WINDOW_BLOCKS);
+        Some(Extent { start, len: window.take_while(|(block, addr)| block.addr == *addr).count() as u64 })
+    }
+
+    /// Whether the bytes of `next_unverified` match their checksums.
+    fn verify(&mut self, bytes: &[u8]) -> bool {
+        bytes.chunks(BLOCK_BYTES).all(|block| {
+            self.unverified
+                .pop_front()
+                .or_bug()
+                .is_some_and(|logged| is_as_written(block_crc(block), logged.crc))
+        })
+    }
+}
+
+/// Walking the chain.
+impl SliceStore {
+    pub(crate) fn read_window(&mut self, env: &mut dyn Env, opening: &mut Opening) -> Result<(), OpenError> {
+        let Range { start, end } = opening.replay.next_window(&self.superblock);
+        opening.replay.window_start = start;
+        self.open_read(env, OpenOp::LogWindow, Extent { start, len: end - start })
+    }
+
+    pub(crate) fn window_read(
+        &mut self,
+        env: &mut dyn Env,
+        opening: &mut Opening,
+        read: Result<IoBuf, DiskError>,
+    ) -> Result<(), OpenError> {
+        match read {
+            Ok(buf) => {
+                opening.retries.reset();
+                opening.replay.window = Some(buf);
+                self.walk_log(env, opening)
+            }
+            Err(error) => self.window_failed(env, opening, error),
+        }
     }
 
     /// A window is read block by block, and a block of the chain several times, before the walk goes on without it.
-    pub(crate) fn window_failed(
+    fn window_failed(
         &mut self,
         env: &mut dyn Env,
-        o: &mut Opening,
+        opening: &mut Opening,
         error: DiskError,
     ) -> Result<(), OpenError> {
-        if !o.one_by_one.contains(&o.wanted()) {
-            o.one_by_one = self.next_window(o);
-        } else if o.tries < READ_TRIES && o.search.as_ref().is_none_or(Search::follows_chain) {
-            o.tries += 1;
-        } else {
-            o.tries = 0;
-            if o.search.is_none() {
-                o.gap_error = Some(error);
-            }
-            if self.take_block(o, &[])?.is_break() {
-                return self.next_tail(env, o);
-            }
+        let replay = &mut opening.replay;
+        if !replay.one_by_one.contains(&replay.wanted()) {
+            replay.one_by_one = replay.next_window(&self.superblock);
+            return self.read_window(env, opening);
         }
-        self.read_window(env, o);
-        Ok(())
-    }
+        if replay.search.as_ref().is_none_or(GapSearch::follows_chain) && opening.retries.take() {
+            return self.read_window(env, opening);
+        }
 
-    /// Walks the chain as far as this window shows it, some records at a time.
-    pub(crate) fn walk_log(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
-        let Some(buf) = o.window.take() else { return Ok(()) };
-        let mut records = 0;
-        loop {
-            if records >= RECORDS_STEP {
-                o.window = Some(buf);
-                self.pause(env, WALK);
-                return Ok(());
-            }
-            if let Some(durable) = o.pending.front().filter(|p| p.header.number <= o.durable) {
-                records += usize::from(durable.header.records);
-                self.apply_pending(o)?;
-                continue;
-            }
-            let Some(at) =
-                o.wanted().checked_sub(o.window_start).filter(|at| (*at as usize) < buf.len() / BLOCK_BYTES)
-            else {
-                self.read_window(env, o);
-                return Ok(());
-            };
-            let block = buf.slice(at as usize * BLOCK_BYTES, BLOCK_BYTES);
-            match self.take_block(o, block.as_slice())? {
-                ControlFlow::Continue(decoded) => records += decoded,
-                ControlFlow::Break(()) => return self.next_tail(env, o),
-            }
+        opening.retries.reset();
+        if replay.search.is_none() {
+            replay.gap_error = Some(error);
+        }
+
+        match self.take_block(opening, &[])? {
+            WalkStep::Continue(_) => self.read_window(env, opening),
+            WalkStep::Break(()) => self.replay_tail(env, opening),
         }
     }
 
-    /// Takes the wanted block, which is empty if it cannot be read. Continues with the number of its records, or ends the log.
-    fn take_block(&mut self, o: &mut Opening, bytes: &[u8]) -> Result<ControlFlow<(), usize>, OpenError> {
-        if let Some(search) = o.search.as_mut() {
-            return search
-                .take(bytes)
-                .map_or(Ok(ControlFlow::Continue(0)), |outcome| self.end_search(o, outcome));
-        }
-
-        let Some(header) = o.expect.accepts_with_records(bytes) else {
-            let mut predecessor = self.log.carried.clone();
-            if let Some(last) = o.pending.back() {
-                predecessor.set(last.addr, last.block.as_slice());
-            }
-            o.search = Some(Search::new(self.superblock, o.expect, o.at, predecessor));
-            return Ok(ControlFlow::Continue(0));
+    /// Walks the chain as far as the window shows it, some records at a time.
+    pub(crate) fn walk_log(&mut self, env: &mut dyn Env, opening: &mut Opening) -> Result<(), OpenError> {
+        let Some(window) = opening.replay.window.take().or_bug() else {
+            return self.read_window(env, opening);
         };
 
-        o.durable = o.durable.max(header.durable);
-        self.pair.iter_mut().for_each(|pair| pair.note_logged(header.write_backs));
-        // The window's memory would be held by a slice of it: keep a copy while the commit waits.
-        let block = IoBuf::copy_of(bytes).map_err(|_| OpenError::Disk(DiskError::Io(0)))?;
-        o.pending.push_back(Pending { header, addr: o.at, block });
-        o.expect.number += 1;
-        o.at = header.next;
-        Ok(ControlFlow::Continue(header.records.into()))
-    }
-
-    fn end_search(&mut self, o: &mut Opening, outcome: Outcome) -> Result<ControlFlow<(), usize>, OpenError> {
-        o.search = None;
-        let error = o.gap_error.take();
-        match outcome {
-            Outcome::Restored(bytes) if o.restored.len() < RESTORED_MAX => {
-                let flow = self.take_block(o, &bytes)?;
-                o.restored.extend(o.pending.back().cloned());
-                return Ok(flow);
+        let mut records = 0;
+        while records < RECORDS_STEP {
+            if let Some(commit) = opening.replay.first_durable() {
+                records += usize::from(commit.header.records);
+                self.apply_pending(opening)?;
+                continue;
             }
-            Outcome::End if error.is_none() => return Ok(ControlFlow::Break(())),
-            // The unreadable block may hold an acknowledged commit.
-            Outcome::End | Outcome::Restored(_) => {}
-            Outcome::Lost { last } => o.durable = o.durable.max(last),
+
+            let Some(block) = opening.replay.wanted_in(&window) else {
+                return self.read_window(env, opening);
+            };
+            match self.take_block(opening, block)? {
+                WalkStep::Continue(decoded) => records += decoded,
+                WalkStep::Break(()) => return self.replay_tail(env, opening),
+            }
         }
-        self.do_without(o, DamagedPart::Log, o.at, error).map(ControlFlow::Break)
+
+        opening.replay.window = Some(window);
+        self.yield_before(env, OpenTask::WalkLog)
     }
 
-    fn apply_pending(&mut self, o: &mut Opening) -> Result<(), OpenError> {
-        let Some(pending) = o.pending.pop_front() else { return Ok(()) };
-        let again = if self.options.planted.has(Bug::ApplyRecordTwice) { o.twice.take() } else { None };
-        let count = pending.header.records;
-        let lost = self.options.planted.has(Bug::LoseLastRecord) && count > 1;
-        let records = Records::new(pending.block.as_slice(), &pending.header, self.blocks);
-        let mut repeats = count > 0;
-        for (i, record) in records.flatten().enumerate() {
-            repeats &= record.is_repeated();
-            if i == 0 {
-                o.twice = Some(record);
+    /// Takes the wanted block, which is empty if it cannot be read.
+    fn take_block(&mut self, opening: &mut Opening, bytes: &[u8]) -> Result<WalkStep, OpenError> {
+        let replay = &mut opening.replay;
+        if let Some(search) = &mut replay.search {
+            return match search.take(bytes) {
+                Some(outcome) => self.end_search(opening, outcome),
+                None => Ok(WalkStep::Continue(0)),
+            };
+        }
+
+        let Some(header) = replay.expected.accepts_with_records(bytes) else {
+            let mut predecessor = self.log.carried().clone();
+            if let Some(last) = replay.pending.back() {
+                predecessor.set(last.addr, last.block.as_slice());
             }
-            if lost && i + 1 == usize::from(count) {
+            replay.search =
+                Some(GapSearch::new(self.superblock, replay.expected, replay.expected_block, predecessor));
+            return Ok(WalkStep::Continue(0));
+        };
+
+        if let Some(pair) = &mut self.pair {
+            pair.note_logged(header.write_backs);
+        }
+        replay.accept(header, bytes)?;
+        Ok(WalkStep::Continue(header.records.into()))
+    }
+
+    fn end_search(&mut self, opening: &mut Opening, outcome: GapOutcome) -> Result<WalkStep, OpenError> {
+        let replay = &mut opening.replay;
+        replay.search = None;
+        let error = replay.gap_error.take();
+
+        match outcome {
+            GapOutcome::Restored(bytes) if replay.restored.len() < RESTORED_MAX => {
+                let step = self.take_block(opening, &bytes)?;
+                opening.replay.restored.extend(opening.replay.pending.back().cloned());
+                return Ok(step);
+            }
+            GapOutcome::End if error.is_none() => return Ok(WalkStep::Break(())),
+            // The unreadable block may hold an acknowledged commit.
+            GapOutcome::End | GapOutcome::Restored(_) => {}
+            GapOutcome::Lost { last } => replay.durable = replay.durable.max(last),
+        }
+
+        self.tolerate_loss(opening, DamagedPart::Log, opening.replay.expected_block, error)
+            .map(WalkStep::Break)
+    }
+
+    /// The chain has ended. Commits that nothing names as durable count if their data is whole.
+    fn replay_tail(&mut self, env: &mut dyn Env, opening: &mut Opening) -> Result<(), OpenError> {
+        while !opening.replay.pending.is_empty() {
+            opening.replay.list_unverified();
+            if self.options.planted.has(Bug::AcceptTornCommit) {
+                opening.replay.unverified.clear();
+            }
+
+            if let Some(extent) = opening.replay.next_unverified() {
+                return self.open_read(env, OpenOp::TailData, extent);
+            }
+            self.apply_pending(opening)?;
+        }
+
+        self.begin_tree(env, opening)
+    }
+
+    pub(crate) fn tail_read(
+        &mut self,
+        env: &mut dyn Env,
+        opening: &mut Opening,
+        read: Result<IoBuf, DiskError>,
+    ) -> Result<(), OpenError> {
+        match &read {
+            Ok(buf) => {
+                opening.retries.reset();
+                if !opening.replay.verify(buf.as_slice()) {
+                    return self.cut_tail(env, opening);
+                }
+            }
+            Err(_) if opening.retries.take() => {}
+            Err(error) => {
+                // Data that cannot be read may or may not be that of an acknowledged commit.
+                self.tolerate_loss(opening, DamagedPart::Log, opening.replay.next_block, Some(*error))?;
+                return self.cut_tail(env, opening);
+            }
+        }
+
+        if let Some(extent) = opening.replay.next_unverified() {
+            return self.open_read(env, OpenOp::TailData, extent);
+        }
+
+        self.apply_pending(opening)?;
+        self.replay_tail(env, opening)
+    }
+
+    /// Ends the log before the first pending commit.
+    fn cut_tail(&mut self, env: &mut dyn Env, opening: &mut Opening) -> Result<(), OpenError> {
+        opening.report.cut = opening.replay.pending.len() as u64;
+        opening.replay.pending.clear();
+        opening.replay.unverified.clear();
+        self.begin_tree(env, opening)
+    }
+}
+
+/// Applying commits.
+impl SliceStore {
+    fn apply_pending(&mut self, opening: &mut Opening) -> Result<(), OpenError> {
+        let Opening { replay, report, .. } = opening;
+        let Some(commit) = replay.pending.pop_front().or_bug() else { return Ok(()) };
+        let header = commit.header;
+        holds(header.number == replay.last + 1);
+
+        let mut has_changes = false;
+        for (nth, record) in (1..).zip(commit.records(self.blocks)) {
+            has_changes |= !record.is_repeated();
+            if self.options.planted.has(Bug::LoseLastRecord) && nth > 1 && nth == header.records {
                 break;
             }
-            self.replay(&record, pending.header.number, pending.addr)?;
-            o.report.records += 1;
+
+            self.replay(&record, header.number, commit.addr)?;
+            report.records += 1;
         }
-        if let Some(record) = again
+
+        if self.options.planted.has(Bug::ApplyRecordTwice)
+            && let Some(record) =
+                std::mem::replace(&mut replay.planted_record, commit.records(self.blocks).next())
             && self.index.presence(record.slot) != Presence::Absent
         {
-            self.replay(&record, pending.header.number, pending.addr)?;
+            self.replay(&record, header.number, commit.addr)?;
         }
-        o.report.commits += 1;
-        o.last = pending.header.number;
-        o.next = pending.header.next;
-        self.log.carried.set(pending.addr, pending.block.as_slice());
-        if count > 0 {
-            self.log.anchor = Anchor { commit: o.last, block: pending.addr, next: o.next };
+
+        report.commits += 1;
+        replay.last = header.number;
+        replay.next_block = header.next;
+        if has_changes {
+            replay.last_change = header.number;
         }
-        if count > 0 && !repeats {
-            o.last_change = o.last;
-        }
-        if repeats && self.active.is_empty() {
-            self.undecided.log_blocks.push(pending.addr);
+
+        self.log.replayed(&header, commit.addr, commit.block.as_slice());
+        let only_repeats = header.records > 0 && !has_changes;
+        if only_repeats && self.active.is_empty() {
+            self.undecided.add_log_block(commit.addr);
         } else {
-            self.active.log_blocks.push(pending.addr);
+            self.active.add_log_block(commit.addr);
         }
         Ok(())
     }
 
-    /// Lays a record into the overlay. What the object was before is not known yet: `open_page` puts the
+    /// Lays a record of the commit at `addr` into the overlay. What the object was before is not known yet: `open_page` puts the
     /// page beneath it later.
-    pub(crate) fn replay(&mut self, record: &Record, number: u64, addr: u64) -> Result<(), OpenError> {
-        let damaged = Err(OpenError::Damaged { block: addr });
-        let slot = record.slot;
+    pub(crate) fn replay(&mut self, record: &Record, commit: u64, addr: u64) -> Result<(), OpenError> {
+        let damaged = OpenError::Damaged { block: addr };
+        let Record { slot, object, .. } = *record;
         if slot > self.index.slots() {
-            return damaged;
+            return Err(damaged);
         }
-        match self.index.object(slot) {
-            None => {
-                if self.index.find(record.object).is_some() {
-                    return Err(OpenError::Duplicate { object: record.object });
-                }
-                if self.index.place(slot, record.object).is_none() {
-                    return damaged;
-                }
-            }
-            Some(object) => {
-                if object != record.object || self.index.presence(slot) == Presence::Absent {
-                    return damaged;
-                }
-            }
+
+        let fits = match self.index.object(slot) {
+            Some(known) => known == object && self.index.presence(slot) != Presence::Absent,
+            None if self.index.find(object).is_some() => return Err(OpenError::Duplicate { object }),
+            None => self.index.place(slot, object).is_some(),
+        };
+        if !fits {
+            return Err(damaged);
         }
-        self.table.grow(slot / SLOTS_PER_PAGE as u32 + 1);
+
+        self.table.grow(page_of(slot) + 1);
+        self.replay_change(&record.as_ref(), commit).map_err(|Damaged| damaged)
+    }
+
+    fn replay_change(&mut self, record: &RecordRef<'_>, commit: u64) -> Result<(), Damaged> {
+        let slot = record.slot;
         let (state, emptied) = match record.kind {
             RecordKind::Write => (SlotState::Live, 0),
             RecordKind::Zero => (SlotState::Live, record.mask),
             RecordKind::Replace => (SlotState::Live, !record.mask),
             RecordKind::Delete => (SlotState::Tombstone, u32::MAX),
             RecordKind::Purge => (SlotState::Free, u32::MAX),
-            RecordKind::Shard | RecordKind::Stable => {
-                return self.replay_shard(record, number).map_or(damaged, Ok);
-            }
+            RecordKind::Shard | RecordKind::Stable => return self.replay_shard(record, commit),
         };
-        if self.undecided.take(slot).map(|state| self.undecided.forget(&state)).is_some()
-            || self.index.is_coded(slot)
-        {
+
+        let tentative = self.undecided.take(slot);
+        if let Some(tentative) = &tentative {
+            self.undecided.forget(tentative);
+        }
+        if tentative.is_some() || self.index.is_coded(slot) {
+            // Of these records only deletions and purges apply to a shard.
             if state == SlotState::Live {
-                return damaged;
+                return Err(Damaged);
             }
-            self.index.set_held(slot, ShardState::default(), false);
+            self.index.set_held(slot, ShardState::default(), Stability::Stable);
         }
-        let head = self.active.touch(&record.as_ref(), Paged::ABSENT, number, number, 0);
-        let mut lay = |block: usize, to: BlockRef| self.active.lay(head, block, to);
-        record.as_ref().each_block(|block, addr, crc| lay(block, BlockRef { addr, crc }));
-        for block in (0..OBJECT_BLOCKS).filter(|b| emptied >> b & 1 == 1) {
-            lay(block, BlockRef::default());
+
+        let head = self.touch_replayed(record, commit);
+        record.each_block(|block, addr, crc| self.active.lay(head, block, BlockRef { addr, crc }));
+        for block in blocks(emptied) {
+            self.active.lay(head, block, BlockRef::default());
         }
+
         if state == SlotState::Free {
-            self.index.remove(slot, &mut self.active.purged);
+            self.index.remove(slot, self.active.purged_mut());
         } else {
             self.index.set(slot, state, record.version, 0);
         }
         Ok(())
     }
 
-    /// The same for a shard. Until its page is read, the index has its stable state as far as the log tells it.
-    fn replay_shard(&mut self, record: &Record, number: u64) -> Option<()> {
-        let (record, former) = (record.as_ref(), self.undecided.take(record.slot));
-        let settle = |store: &mut Self, state: &Tentative| {
-            let head = store.active.touch(&record, Paged::ABSENT, number, number, 0);
-            state.blocks(&store.undecided.lists).for_each(|(block, to)| store.active.lay(head, block, to));
-            blocks(state.part.gone).for_each(|block| store.active.lay(head, block, BlockRef::default()));
-            store.active.has_removals |= state.part.live.is_none();
-            store.index.set_held(record.slot, state.held(), false);
-            store.undecided.forget(state);
-        };
+    /// Until a shard's page is read, the index has its stable state as far as the log knows it.
+    fn replay_shard(&mut self, record: &RecordRef<'_>, commit: u64) -> Result<(), Damaged> {
+        let former = self.undecided.take(record.slot);
         let Some(part) = record.shard else {
-            settle(self, &former.filter(|state| state.version == record.version)?);
-            return Some(());
+            let settled = former.filter(|state| state.version == record.version).ok_or(Damaged)?;
+            self.replay_stable(record, commit, &settled);
+            return Ok(());
         };
-        match former {
-            _ if part.settles => settle(self, &former?),
-            Some(former) => self.undecided.forget(&former),
-            None => {}
+
+        if part.settles {
+            self.replay_stable(record, commit, &former.ok_or(Damaged)?);
+        } else if let Some(former) = &former {
+            self.undecided.forget(former);
         }
-        let state = self.undecided.make(&record, part, ShardState::default());
+
+        let state = self.undecided.make(record, part, ShardState::default());
         if part.is_stable {
-            settle(self, &state);
-            return Some(());
+            self.replay_stable(record, commit, &state);
+            return Ok(());
         }
+
         if !part.is_repeated {
-            self.active.touch(&record, Paged::ABSENT, number, number, 0);
+            self.touch_replayed(record, commit);
         }
         self.undecided.insert(state);
-        Some(())
+        Ok(())
     }
 
-    /// The chain has ended. Commits that nothing names as durable count if their data is whole.
-    fn next_tail(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
-        while let Some(pending) = o.pending.front() {
-            if pending.header.number > o.durable && !self.options.planted.has(Bug::AcceptTornCommit) {
-                let records = Records::new(pending.block.as_slice(), &pending.header, self.blocks);
-                for record in records.flatten().filter(|record| !record.is_repeated()) {
-                    record.as_ref().each_block(|_, addr, crc| {
-                        o.verify.extend((addr != WHITEOUT).then_some((addr, crc)))
-                    });
-                }
-            }
-            if !o.verify.is_empty() {
-                self.read_tail(env, o);
-                return Ok(());
-            }
-            self.apply_pending(o)?;
-        }
-        self.begin_tree(env, o)
-    }
-
-    fn read_tail(&mut self, env: &mut dyn Env, o: &mut Opening) {
-        let first = o.verify.front().map_or(2, |v| v.0);
-        let n = o
-            .verify
-            .iter()
-            .zip(first..first + WINDOW_BLOCKS)
-            .take_while(|((addr, _), expected)| addr == expected)
-            .count();
-        self.open_read(env, TAIL, 0, first, n as u64);
-    }
-
-    /// Data that cannot be read may or may not be that of an acknowledged commit.
-    pub(crate) fn tail_failed(
-        &mut self,
-        env: &mut dyn Env,
-        o: &mut Opening,
-        error: DiskError,
-    ) -> Result<(), OpenError> {
-        if o.tries < READ_TRIES {
-            o.tries += 1;
-            self.read_tail(env, o);
-            return Ok(());
+    /// Moves a state of a shard into the overlay.
+    fn replay_stable(&mut self, record: &RecordRef<'_>, commit: u64, state: &Tentative) {
+        let head = self.touch_replayed(record, commit);
+        for (block, place) in self.undecided.blocks_of(state) {
+            self.active.lay(head, block, place);
         }
 
-        self.do_without(o, DamagedPart::Log, o.next, Some(error))?;
-        self.cut_tail(env, o)
+        for block in blocks(state.part.gone) {
+            self.active.lay(head, block, BlockRef::default());
+        }
+
+        if state.part.live.is_none() {
+            self.active.note_removal();
+        }
+
+        self.index.set_held(record.slot, state.held(), Stability::Stable);
+        self.undecided.forget(state);
     }
 
-    fn cut_tail(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
-        o.report.cut = o.pending.len() as u64;
-        o.pending.clear();
-        o.verify.clear();
-        self.begin_tree(env, o)
-    }
-
-    pub(crate) fn open_tail(
-        &mut self,
-        env: &mut dyn Env,
-        o: &mut Opening,
-        buf: &IoBuf,
-    ) -> Result<(), OpenError> {
-        for block in buf.as_slice().chunks(BLOCK_BYTES) {
-            let Some((_, crc)) = o.verify.pop_front() else { break };
-            if !is_as_written(block_crc(block), crc) {
-                return self.cut_tail(env, o);
-            }
-        }
-        if !o.verify.is_empty() {
-            self.read_tail(env, o);
-            return Ok(());
-        }
-        self.apply_pending(o)?;
-        self.next_tail(env, o)
+    /// `Overlay::touch` for a commit that is durable, so that no read waits for it.
+    fn touch_replayed(&mut self, record: &RecordRef<'_>, commit: u64) -> u32 {
+        self.active.touch(record, PagedState::ABSENT, commit, commit, 0)
     }
 }

@@ -10,6 +10,9 @@ const RESERVE_SHARE: u64 = 64;
 const RESERVE_BLOCKS_MIN: u64 = 768;
 const RESERVE_BLOCKS_MAX: u64 = 32_768;
 
+/// What a mutation may take beside its data: its commit block, the next commit's block, one more page and one more node.
+const MUTATION_OVERHEAD_BLOCKS: u64 = 4;
+
 /// A mutation's effect on the space it needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SpaceEffect {
@@ -29,53 +32,59 @@ impl SliceStore {
 
     /// Blocks that can be used now.
     pub(crate) fn available(&self) -> u64 {
-        self.space.free_blocks() + self.log.head.len
+        self.space.free_blocks() + self.log.head().len
     }
 
-    /// Whether there is room for a mutation.
-    pub(crate) fn admit(&mut self, need: SpaceEffect, data_blocks: u64) -> Result<(), StoreError> {
+    /// Blocks that a mutation has to leave free. The less it adds, the more of the reserve it may use.
+    #[inline]
+    pub(crate) fn kept_from(&self, effect: SpaceEffect) -> u64 {
+        let reserve = self.reserve();
+        let kept = match effect {
+            SpaceEffect::Grow => reserve,
+            SpaceEffect::Same => reserve / 2,
+            SpaceEffect::Shrink => reserve / 4,
+        };
+        self.checkpoint_need() + kept
+    }
+
+    /// Whether what is free now will be used soon.
+    pub(crate) fn is_short_of_space(&self) -> bool {
+        self.available() < 2 * self.kept_from(SpaceEffect::Grow)
+    }
+
+    /// Checks that there is room for a mutation. `Busy` means that there will be.
+    pub(crate) fn admit(&mut self, effect: SpaceEffect, data_blocks: u64) -> Result<(), StoreError> {
         if self.log.is_full() || self.overlay_is_full() {
             return Err(StoreError::Busy);
         }
-        let reserve = self.reserve();
-        let keep = self.checkpoint_need()
-            + match need {
-                SpaceEffect::Grow => reserve,
-                SpaceEffect::Same => reserve / 2,
-                SpaceEffect::Shrink => reserve / 4,
-            };
-        // Its data, its commit block, the next commit's block, one more page and node.
-        let want = keep + data_blocks + 4;
-        if self.available() >= want {
+
+        let needed = self.kept_from(effect) + data_blocks + MUTATION_OVERHEAD_BLOCKS;
+        if self.available() >= needed {
             return Ok(());
         }
-        self.log.want_space = true;
-        if self.available() + self.recyclable() + self.passing_need() >= want {
-            Err(StoreError::Busy)
-        } else {
-            Err(StoreError::NoSpace)
+
+        self.log.request_space();
+        let mut expected = self.available() + self.recyclable() + self.passing_need();
+        if self.options.planted.has(Bug::TentativeIsSoonFree) {
+            expected += self.undecided.former_blocks();
         }
+
+        Err(if expected >= needed { StoreError::Busy } else { StoreError::NoSpace })
     }
 
     /// Blocks that commits, moves or the drive will free without any further mutation.
     pub(crate) fn soon_free(&self) -> u64 {
-        self.log.recyclable() + self.discards.blocks() + self.moves.taken() + self.undecided.settled_blocks
+        self.log.recyclable() + self.discards.blocks() + self.moves.taken() + self.undecided.settled_blocks()
     }
 
-    /// The same with those that a checkpoint will free. Not among them is what the fate of a tentative state frees: that fate may
+    /// `soon_free`, and the blocks that a checkpoint will free. Not among them is what the fate of a tentative state frees: that fate may
     /// depend on the very change that asks for room.
     fn recyclable(&self) -> u64 {
-        let tentative = if self.options.planted.has(Bug::TentativeIsSoonFree) {
-            self.undecided.former_blocks()
-        } else {
-            0
-        };
         self.soon_free()
-            + tentative
-            + self.active.unsettled
-            + self.frozen.unsettled
-            + self.active.log_blocks.len() as u64
-            + self.frozen.log_blocks.len() as u64
+            + self.active.unsettled()
+            + self.frozen.unsettled()
+            + self.active.log_blocks().len() as u64
+            + self.frozen.log_blocks().len() as u64
             + self.checkpoint.old_blocks()
     }
 }

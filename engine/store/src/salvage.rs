@@ -10,7 +10,7 @@ use wire::{OBJECT_BLOCKS, Version};
 
 use crate::commit::{Record, RecordKind, Runs};
 use crate::open::Opening;
-use crate::page::SLOTS_PER_PAGE;
+use crate::page::slots_of;
 use crate::store::SliceStore;
 use crate::types::{OpenError, Presence};
 
@@ -30,11 +30,42 @@ pub enum DamagedPart {
     Index,
 }
 
+/// What an opening may drop, and has dropped.
+#[derive(Default)]
+pub(crate) struct Salvage {
+    is_allowed: bool,
+    has_lost_commits: bool,
+    unreadable_blocks: u32,
+}
+
+impl Salvage {
+    pub(crate) fn has_lost_commits(&self) -> bool {
+        self.has_lost_commits
+    }
+}
+
+/// Counts the repetitions of a read that fails.
+#[derive(Default)]
+pub(crate) struct ReadRetries(u8);
+
+impl ReadRetries {
+    /// Whether the read is to be repeated once more.
+    pub(crate) fn take(&mut self) -> bool {
+        let has_more = self.0 < READ_TRIES;
+        self.0 += u8::from(has_more);
+        has_more
+    }
+
+    pub(crate) fn reset(&mut self) {
+        self.0 = 0;
+    }
+}
+
 impl SliceStore {
     /// Lets an opening that has just begun drop what is damaged.
     pub fn salvage(&mut self) {
         if let Some(opening) = self.opening.as_mut() {
-            opening.salvages = true;
+            opening.salvage.is_allowed = true;
         }
     }
 
@@ -44,33 +75,33 @@ impl SliceStore {
     }
 
     /// A needed block is bad: unreadable with this error, else of wrong contents. `Ok` if the opening goes on without it.
-    pub(crate) fn do_without(
+    pub(crate) fn tolerate_loss(
         &mut self,
-        o: &mut Opening,
+        opening: &mut Opening,
         part: DamagedPart,
         block: u64,
         error: Option<DiskError>,
     ) -> Result<(), OpenError> {
         let why = error.map_or(OpenError::Damaged { block }, OpenError::Disk);
-        if !o.salvages {
+        if !opening.salvage.is_allowed {
             self.damaged_part = Some(part);
             return Err(why);
         }
 
-        o.unreadable_blocks += u32::from(error.is_some());
-        if o.unreadable_blocks > UNREADABLE_MAX {
+        opening.salvage.unreadable_blocks += u32::from(error.is_some());
+        if opening.salvage.unreadable_blocks > UNREADABLE_MAX {
             return Err(why);
         }
 
         tracing::error!(slice = self.geometry.slice.0, block, %why, "the slice is salvaged: {part}");
         self.counters.corrupt += 1;
-        o.has_lost_commits |= part == DamagedPart::Log;
+        opening.salvage.has_lost_commits |= part == DamagedPart::Log;
         Ok(())
     }
 
     /// Drops what the log says of a lost page's objects: that is only a part of each, under the version of the whole.
-    pub(crate) fn drop_logged_objects(&mut self, o: &Opening, page: u32) -> Result<(), OpenError> {
-        for slot in (page * SLOTS_PER_PAGE as u32..).take(SLOTS_PER_PAGE) {
+    pub(crate) fn drop_logged_objects(&mut self, opening: &Opening, page: u32) -> Result<(), OpenError> {
+        for slot in slots_of(page) {
             let Some(object) = self.index.object(slot) else { continue };
             if self.index.presence(slot) == Presence::Absent {
                 continue;
@@ -86,14 +117,8 @@ impl SliceStore {
                 runs: Runs::default(),
                 shard: None,
             };
-            self.replay(&purge, o.last, o.next)?;
+            self.replay(&purge, opening.replay.last(), opening.replay.next_block())?;
         }
         Ok(())
-    }
-
-    /// Asks for a checkpoint that writes this page, the nodes above it and the superblocks, and that frees the log.
-    pub(crate) fn rewrite_page(&mut self, page: u32) {
-        self.active.mark_page(page);
-        self.active.has_bad_page = true;
     }
 }

@@ -4,23 +4,23 @@
 //! They are read one at a time, at a pace that gives each its turn while all objects are scrubbed once. A checkpoint replaces a bad
 //! one. If that is a page whose map is not in memory, the checkpoint finds it unreadable (`unread`).
 
+use reactor::invariant::OrBug;
 use reactor::{DiskError, DiskOp, Env, IoBuf};
 use wire::shard::Shard;
 use wire::{BLOCK_BYTES, ObjectId};
 
 use crate::commit;
 use crate::load::first_page_of;
-use crate::page::{BlockRef, check_node, check_page};
+use crate::page::{BlockRef, check_node, check_page, tree_shape};
 use crate::parity::{LEVELS, Parity, ParityRef};
-use crate::ssd::Count;
-use crate::store::{OpKind, SliceStore, StoreState};
-use crate::superblock::SliceSuper;
+use crate::queue::OpKind;
+use crate::ssd::{COUNT_COPIES, Count};
+use crate::store::{SliceStore, StoreState};
+use crate::superblock::{SUPER_COPIES, SliceSuper};
 use crate::types::StoreError;
 
 /// Structures without a block that one step passes over.
 const SKIPPED_STEP: u64 = 4096;
-/// Copies of the superblock, and of a pair's count.
-const COPIES: u64 = 2;
 
 /// What a block holds. It compares unequal once the block may have been written again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,11 +36,33 @@ enum Structure {
 #[derive(Default)]
 pub(crate) struct StructureScrub {
     /// How many are to be read, and the part of a further one, in units of one over the number of objects.
-    pub(crate) due: u64,
+    due: u64,
     remainder: u64,
     position: u64,
     /// The block that is being read.
     reading: Option<(u64, Structure)>,
+}
+
+impl StructureScrub {
+    #[inline]
+    pub(crate) fn is_due(&self) -> bool {
+        self.due > 0
+    }
+
+    /// One of `objects` is scrubbed, which makes its share of the structures due.
+    fn earn(&mut self, structures: u64, objects: u64) {
+        // A quarter more, as the log grows meanwhile.
+        self.remainder += structures + structures / 4;
+        self.due = structures.min(self.due + self.remainder / objects);
+        self.remainder %= objects;
+    }
+
+    /// Takes the next position that is due.
+    fn advance(&mut self, structures: u64) -> u64 {
+        self.due -= 1;
+        self.position = (self.position + 1).min(structures) % structures;
+        self.position
+    }
 }
 
 impl SliceStore {
@@ -52,7 +74,7 @@ impl SliceStore {
         object: ObjectId,
         mask: u32,
     ) -> Result<(), StoreError> {
-        let shard = self.index.find(object).and_then(|slot| self.index.tags.shard(slot));
+        let shard = self.index.find(object).and_then(|slot| self.index.tags().shard(slot));
         if mask >> shard.map_or(0, Shard::first) & 1 == 1 {
             self.earn_structures();
             self.scrub_structure(env);
@@ -63,7 +85,7 @@ impl SliceStore {
         self.read_blocks(ticket, object, mask)
     }
 
-    /// Moves in flight, and the read of a structure: work of which no event tells.
+    /// Moves in flight, and the read of a structure: work that ends without an event.
     pub fn own_work(&self) -> usize {
         self.moves_in_flight() + usize::from(self.structure_scrub.reading.is_some())
     }
@@ -72,27 +94,23 @@ impl SliceStore {
     fn earn_structures(&mut self) {
         let structures = self.structure_counts().iter().sum::<u64>();
         let objects = (self.index.objects() - self.index.tombstones()).max(1);
-        let scrub = &mut self.structure_scrub;
-        // A quarter more, as the log grows meanwhile.
-        scrub.remainder += structures + structures / 4;
-        scrub.due = structures.min(scrub.due + scrub.remainder / objects);
-        scrub.remainder %= objects;
+        self.structure_scrub.earn(structures, objects);
     }
 
     /// How many there are of each kind, in the order of `structure`.
     fn structure_counts(&self) -> [u64; 8] {
-        let commits = (self.undecided.log_blocks.len() + self.active.log_blocks.len()) as u64;
-        let not_durable = self.log.next_number - 1 - self.log.durable;
-        let table = &self.table;
+        let commits = (self.undecided.log_blocks().len() + self.active.log_blocks().len()) as u64;
+        let not_durable = self.log.last_begun() - self.log.durable();
+        let (maps, tops) = tree_shape(self.table.len());
         let durable = commits.saturating_sub(not_durable);
         [
-            table.maps.len() as u64,
-            table.tops.len() as u64,
+            maps as u64,
+            tops as u64,
             1,
-            table.len().into(),
+            self.table.len().into(),
             LEVELS.len() as u64,
-            COPIES,
-            COPIES,
+            SUPER_COPIES,
+            COUNT_COPIES,
             durable,
         ]
     }
@@ -114,57 +132,60 @@ impl SliceStore {
                     .then_some((addr, Structure::Node { level, number, crc }));
             }
         }
+
         if let Some(number) = among(pages) {
             let BlockRef { addr, crc } = self.table.get(number);
-            return (addr != 0 && !self.wants_page(number))
+            return (addr != 0 && !self.checkpoint.wants_page(number))
                 .then_some((addr, Structure::Page { number, crc }));
         }
+
         if let Some(height) = among(parities) {
             let level = *LEVELS.get(height as usize)?;
             let ParityRef { addr, digest } = self.superblock.parity_of(level)?;
             return Some((addr, Structure::Parity { level, digest, checkpoint: self.superblock.checkpoint }));
         }
+
         if let Some(copy) = among(superblocks) {
             let held = Structure::Superblock {
                 number: self.superblock.number,
                 anchor: self.superblock.anchor.commit,
             };
-            return (!self.is_writing_superblock()).then_some((copy.into(), held));
+            return (!self.super_writer.is_writing()).then_some((copy.into(), held));
         }
+
         if let Some(copy) = among(counts) {
             let block = self.pair_front()? + u64::from(copy);
             let held = Structure::Count { write_backs: self.write_backs() };
-            return (!self.pair.as_ref()?.is_counting).then_some((block, held));
+            return (!self.pair.as_ref()?.is_counting()).then_some((block, held));
         }
 
         let nth = among(commits)? as usize;
-        let block = self.undecided.log_blocks.iter().chain(&self.active.log_blocks).nth(nth)?;
+        let block = self.undecided.log_blocks().iter().chain(self.active.log_blocks()).nth(nth)?;
         Some((*block, Structure::Commit { checkpoint: self.superblock.checkpoint }))
     }
 
-    /// Reads the next one that is due.
+    /// Reads the next structure that is due.
     pub(crate) fn scrub_structure(&mut self, env: &mut dyn Env) {
-        if self.structure_scrub.reading.is_some() || self.life != StoreState::Running {
+        if self.structure_scrub.reading.is_some() || self.state != StoreState::Running {
             return;
         }
 
         let structures = self.structure_counts().iter().sum::<u64>();
         for _ in 0..self.structure_scrub.due.min(SKIPPED_STEP) {
-            self.structure_scrub.due -= 1;
-            self.structure_scrub.position = (self.structure_scrub.position + 1).min(structures) % structures;
-            let Some((block, structure)) = self.structure(self.structure_scrub.position) else { continue };
-            let Some(buf) = Self::buffer(env, BLOCK_BYTES) else { return };
+            let position = self.structure_scrub.advance(structures);
+            let Some((block, structure)) = self.structure(position) else { continue };
+            let Ok(buf) = Self::buffer(env, BLOCK_BYTES) else { return };
 
             self.structure_scrub.reading = Some((block, structure));
-            return self.submit(env, OpKind::Structure, DiskOp::Read { offset: self.byte_of(block), buf });
+            return self.submit(env, OpKind::Structure, DiskOp::Read { offset: self.offset_of(block), buf });
         }
     }
 
     pub(crate) fn structure_read(&mut self, env: &mut dyn Env, buf: &IoBuf, result: Result<(), DiskError>) {
-        let Some((block, structure)) = self.structure_scrub.reading.take() else { return };
+        let Some((block, structure)) = self.structure_scrub.reading.take().or_bug() else { return };
         let is_unchanged = self.structure(self.structure_scrub.position) == Some((block, structure));
         if !is_unchanged
-            || self.life != StoreState::Running
+            || self.state != StoreState::Running
             || result.is_ok() && self.is_sound(structure, buf.as_slice())
         {
             return;
@@ -180,10 +201,10 @@ impl SliceStore {
         self.counters.corrupt += u64::from(result.is_ok());
         match structure {
             Structure::Count { .. } => self.rewrite_counts(env),
-            Structure::Node { level, number, .. } => self.rewrite_page(first_page_of(level, number)),
-            Structure::Page { number, .. } => self.rewrite_page(number),
+            Structure::Node { level, number, .. } => self.active.rewrite_page(first_page_of(level, number)),
+            Structure::Page { number, .. } => self.active.rewrite_page(number),
             Structure::Superblock { .. } | Structure::Parity { .. } | Structure::Commit { .. } => {
-                self.rewrite_page(0)
+                self.active.rewrite_page(0)
             }
         }
     }

@@ -32,7 +32,7 @@ pub(crate) enum Touched {
 
 /// An earlier state of an object, and the blocks changed since.
 #[derive(Clone, Copy, Debug)]
-struct Earlier {
+struct EarlierState {
     state: u64,
     blocks: u32,
 }
@@ -40,16 +40,16 @@ struct Earlier {
 /// The states that copies may be left at: the first one noted, and the last one before a new epoch. A copy that came
 /// back, was made equal in part and went away again is at either.
 #[derive(Clone, Copy, Debug)]
-struct Since {
-    first: Earlier,
-    last: Earlier,
+struct ObjectNote {
+    first: EarlierState,
+    last: EarlierState,
 }
 
 /// The notes of one group.
 #[derive(Debug)]
 pub(crate) struct Notes {
     wanted: bool,
-    objects: BTreeMap<ObjectId, Since>,
+    objects: BTreeMap<ObjectId, ObjectNote>,
 }
 
 impl Notes {
@@ -57,10 +57,15 @@ impl Notes {
         Self { wanted: false, objects: BTreeMap::new() }
     }
 
-    /// Begins to take notes, or forgets them; how many there are no longer.
-    pub(crate) fn want(&mut self, wanted: bool) -> usize {
-        self.wanted = wanted;
-        if wanted { 0 } else { std::mem::take(&mut self.objects).len() }
+    /// Begins to take notes, or goes on with that.
+    pub(crate) fn start(&mut self) {
+        self.wanted = true;
+    }
+
+    /// Forgets all notes, and returns how many they were.
+    pub(crate) fn stop(&mut self) -> usize {
+        self.wanted = false;
+        std::mem::take(&mut self.objects).len()
     }
 
     /// An object has changed. `noted` counts the notes of all groups.
@@ -75,28 +80,30 @@ impl Notes {
         if !self.wanted {
             return;
         }
+
         let (Touched::Blocks(blocks), Some(was), Some(is)) = (touched, before.version(), after.version())
         else {
             // A copy without the object needs all of it.
             *noted -= usize::from(self.objects.remove(&object).is_some());
             return;
         };
+
         if let Some(since) = self.objects.get_mut(&object) {
             since.first.blocks |= blocks;
             since.last.blocks |= blocks;
             if was.epoch != is.epoch {
-                since.last = Earlier { state: digest_of(object, before), blocks };
+                since.last = EarlierState { state: digest_of(object, before), blocks };
             }
         } else if *noted < NOTED_OBJECTS_MAX {
-            let earlier = Earlier { state: digest_of(object, before), blocks };
-            self.objects.insert(object, Since { first: earlier, last: earlier });
+            let earlier = EarlierState { state: digest_of(object, before), blocks };
+            self.objects.insert(object, ObjectNote { first: earlier, last: earlier });
             *noted += 1;
         }
     }
 
     /// The blocks changed since the object was in this state, if that is known.
     pub(crate) fn since(&self, object: ObjectId, state: u64) -> Option<u32> {
-        let Since { first, last } = self.objects.get(&object)?;
+        let ObjectNote { first, last } = self.objects.get(&object)?;
         [last, first].into_iter().find(|earlier| earlier.state == state).map(|earlier| earlier.blocks)
     }
 

@@ -1,4 +1,4 @@
-//! A set of slots, at one bit each.
+//! A set of slots or other small numbers, at one bit each.
 
 /// Slots, which are taken out in turn.
 #[derive(Default)]
@@ -60,6 +60,11 @@ impl SlotSet {
         let slot = self.word as u32 * 64 + word.trailing_zeros();
         *word &= *word - 1;
         Some(slot)
+    }
+
+    pub(crate) fn take_lowest(&mut self) -> Option<u32> {
+        self.word = 0;
+        self.take()
     }
 
     /// Goes on with the next word, so that slots which come back at once do not keep the others waiting.

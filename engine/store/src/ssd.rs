@@ -48,6 +48,8 @@ pub const SHARES_MAX: usize = 64;
 /// Blocks at the beginning of a back that are never free: two copies of the count, then nothing. So no run, and no read over a
 /// shorter gap, lies on both devices.
 pub const COUNT_BLOCKS: u64 = 256;
+/// The copies of a count, which take turns.
+pub(crate) const COUNT_COPIES: u64 = 2;
 /// Longest path of an SSD that a disk remembers.
 pub const PATH_BYTES_MAX: usize = 510;
 /// What a share has for writes, and the part of a small disk that it has instead.
@@ -144,22 +146,24 @@ impl Fast {
         fast::SSD.put(block, self.ssd.0);
         fast::SHARE_OFFSET.put(block, self.share.offset);
         fast::SHARE_LEN.put(block, self.share.len);
-        let path = Some(self.path.as_bytes()).filter(|path| path.len() <= PATH_BYTES_MAX).unwrap_or_default();
+
+        let path = if self.path.len() <= PATH_BYTES_MAX { self.path.as_bytes() } else { &[] };
         fast::PATH_BYTES.put(block, path.len() as u16);
-        block
-            .get_mut(PATH_START..PATH_START + path.len())
-            .into_iter()
-            .for_each(|to| to.copy_from_slice(path));
+        if let Some(stored) = block.get_mut(PATH_START..PATH_START + path.len()) {
+            stored.copy_from_slice(path);
+        }
     }
 
     pub(crate) fn decode(block: &[u8], disk: DiskUuid, slices: usize) -> Result<Self, SuperError> {
         let share = Share { disk, offset: fast::SHARE_OFFSET.get(block), len: fast::SHARE_LEN.get(block) };
-        let (path, slices) = (usize::from(fast::PATH_BYTES.get(block)), slices.max(1) as u64);
+        let path = usize::from(fast::PATH_BYTES.get(block));
+        let slices = slices.max(1) as u64;
         let divides = share.len.is_multiple_of(slices * SLICE_ALIGN_BYTES);
         if share.end().is_none() || !divides || share.len / slices < SLICE_BYTES_MIN || path > PATH_BYTES_MAX
         {
             return Err(SuperError::Invalid);
         }
+
         let path = std::str::from_utf8(bytes_at(block, PATH_START, path)).unwrap_or_default().to_owned();
         Ok(Self { ssd: DiskUuid(fast::SSD.get(block)), share, path })
     }
@@ -201,6 +205,7 @@ impl SsdSuper {
             share::OFFSET.in_record(at).put(&mut block, share.offset);
             share::LEN.in_record(at).put(&mut block, share.len);
         }
+
         seal_common(&mut block, SSD_MAGIC);
         block
     }
@@ -214,6 +219,7 @@ impl SsdSuper {
             offset: share::OFFSET.in_record(at).get(block),
             len: share::LEN.in_record(at).get(block),
         };
+
         let shares: Vec<Share> =
             (SHARES_START..).step_by(SHARE_ENTRY_BYTES).take(count.min(SHARES_MAX)).map(share).collect();
         let end = shares.iter().try_fold(0, |end, share| share.end().filter(|_| share.offset >= end));
@@ -267,12 +273,14 @@ impl SsdSuper {
         if self.shares.len() >= SHARES_MAX {
             return Err(PrepareError::Shares);
         }
-        let Some((offset, _)) = self.gaps().filter(|gap| gap.1 >= len).min_by_key(|gap| gap.1) else {
+
+        let Some((offset, _)) = self.gaps().filter(|&(_, gap)| gap >= len).min_by_key(|&(_, gap)| gap) else {
             return Err(PrepareError::SsdFull {
                 need: len,
-                have: self.gaps().map(|gap| gap.1).max().unwrap_or(0),
+                have: self.gaps().map(|(_, gap)| gap).max().unwrap_or(0),
             });
         };
+
         let share = Share { disk, offset, len };
         self.shares.insert(self.shares.partition_point(|other| other.offset < offset), share);
         self.number += 1;
@@ -402,18 +410,21 @@ impl DiskPlan {
         if front < SLICE_BYTES_MIN {
             return Err(PrepareError::SmallShare { need: slices * SLICE_BYTES_MIN });
         }
+
         let share = table.give(self.disk, front * slices)?;
         let path = if path.len() <= PATH_BYTES_MAX { path } else { "" };
         superblock.fast = Some(Fast { ssd: table.ssd, share, path: path.to_owned() });
-        let (mut ssd, mut disk) = (Vec::new(), Vec::new());
+        let mut ssd = Vec::new();
+        let mut disk = Vec::new();
         for (at, entry) in (0..).zip(&superblock.slices) {
             let empty = SliceSuper::empty(entry.slice, (front + entry.len) / BLOCK_BYTES as u64);
             let fresh = SliceSuper { features: FEATURE_PAIR, front: front / BLOCK_BYTES as u64, ..empty };
             ssd.push((share.offset + at * front, self.first_blocks(fresh)));
             let mut block = vec![0; BLOCK_BYTES];
             Count::default().encode_into(entry.slice, &mut block);
-            disk.push((entry.offset, block.repeat(2)));
+            disk.push((entry.offset, block.repeat(COUNT_COPIES as usize)));
         }
+
         for at in DiskSuper::offsets().into_iter().rev() {
             ssd.push((at, table.encode()));
             disk.push((at, superblock.encode()));

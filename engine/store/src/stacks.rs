@@ -13,14 +13,34 @@ use wire::{ImageId, Layer, ObjectId};
 /// What an entry takes, with its share of the map.
 const ENTRY_BYTES: usize = 60;
 
+/// The written blocks of an object, and the whiteouts among them.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct BlockMasks {
+    pub(crate) written: u32,
+    pub(crate) whiteouts: u32,
+}
+
+impl BlockMasks {
+    /// The blocks that take space.
+    #[inline]
+    pub(crate) fn data(self) -> u32 {
+        self.written & !self.whiteouts
+    }
+
+    #[inline]
+    fn level(self, layer: Layer) -> Level {
+        Level { layer, present: self.written, data: self.data() }
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Stacks {
-    /// Of each live object the written blocks, and the whiteouts among them.
-    objects: BTreeMap<ObjectId, (u32, u32)>,
+    /// The live objects.
+    objects: BTreeMap<ObjectId, BlockMasks>,
     /// How many of them each layer of an image has, if any.
     layers: BTreeMap<(ImageId, Layer), u64>,
     /// Whiteouts of replicated objects, in all.
-    pub(crate) whiteouts: u64,
+    whiteouts: u64,
 }
 
 impl Stacks {
@@ -29,14 +49,37 @@ impl Stacks {
         if object.layer() == Layer::BASE {
             return 0;
         }
-        self.objects.get(&object).map_or(0, |(_, whiteouts)| *whiteouts)
+        self.objects.get(&object).map_or(0, |masks| masks.whiteouts)
     }
 
     /// The written blocks of a whole object that are no whiteouts.
     #[inline]
     pub(crate) fn data_of(&self, index: &Index, object: ObjectId, slot: u32) -> u32 {
-        let [of_shard, _] = index.tags.unstored(slot);
+        let of_shard = index.tags().unstored(slot).whiteouts;
         index.mask(slot) & !(self.whiteouts_of(object) | of_shard)
+    }
+
+    pub(crate) fn whiteouts(&self) -> u64 {
+        self.whiteouts
+    }
+
+    /// Sets the masks of an object, or `None` if it is not live. Returns those that it had.
+    #[inline]
+    fn update(&mut self, object: ObjectId, masks: Option<BlockMasks>) -> Option<BlockMasks> {
+        let before = match masks {
+            Some(masks) => self.objects.insert(object, masks),
+            None => self.objects.remove(&object),
+        };
+
+        if masks.is_some() != before.is_some() {
+            let layer = (object.image.base(), object.layer());
+            let count = self.layers.entry(layer).or_default();
+            *count = if masks.is_some() { *count + 1 } else { *count - 1 };
+            if *count == 0 {
+                self.layers.remove(&layer);
+            }
+        }
+        before
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -52,23 +95,12 @@ impl SliceStore {
         self.stacks.whiteouts -= u64::from(before.count_ones());
     }
 
-    /// The same for a shard, whose whiteouts are not counted. Returns those that the object had.
+    /// As `restack`, for a shard, whose whiteouts are not counted. Returns those that the object had.
     #[inline]
     pub(crate) fn put_in_stack(&mut self, object: ObjectId, slot: u32, whiteouts: u32) -> u32 {
         let is_live = matches!(self.index.presence(slot), Presence::Live(_));
-        let before = match is_live {
-            true => self.stacks.objects.insert(object, (self.index.mask(slot), whiteouts)),
-            false => self.stacks.objects.remove(&object),
-        };
-        if is_live != before.is_some() {
-            let layer = (object.image.base(), object.layer());
-            let count = self.stacks.layers.entry(layer).or_default();
-            *count = if is_live { *count + 1 } else { count.saturating_sub(1) };
-            if *count == 0 {
-                self.stacks.layers.remove(&layer);
-            }
-        }
-        before.map_or(0, |(_, whiteouts)| whiteouts)
+        let masks = is_live.then(|| BlockMasks { written: self.index.mask(slot), whiteouts });
+        self.stacks.update(object, masks).map_or(0, |before| before.whiteouts)
     }
 
     /// The live objects of a stack, from this one's layer downwards; mutations not yet durable included.
@@ -81,19 +113,21 @@ impl SliceStore {
             .range(..=top)
             .rev()
             .take_while(move |(object, _)| object.in_layer(Layer::BASE) == base);
-        let upper = upper.map(|(object, (present, whiteouts))| Level {
-            layer: object.layer(),
-            present: *present,
-            data: present & !whiteouts,
-        });
-        upper.chain(std::iter::once(base).filter_map(|base| {
-            let slot = self
-                .index
-                .find(base)
-                .filter(|slot| matches!(self.index.presence(*slot), Presence::Live(_)))?;
-            let (present, [whiteouts, _]) = (self.index.mask(slot), self.index.tags.unstored(slot));
-            Some(Level { layer: Layer::BASE, present, data: present & !whiteouts })
-        }))
+
+        // The base layer is looked up only if the caller gets that far.
+        let lowest = std::iter::once(base).filter_map(|base| self.base_level(base));
+        upper.map(|(object, masks)| masks.level(object.layer())).chain(lowest)
+    }
+
+    #[inline]
+    fn base_level(&self, object: ObjectId) -> Option<Level> {
+        let slot = self.index.find(object)?;
+        if !matches!(self.index.presence(slot), Presence::Live(_)) {
+            return None;
+        }
+
+        let whiteouts = self.index.tags().unstored(slot).whiteouts;
+        Some(BlockMasks { written: self.index.mask(slot), whiteouts }.level(Layer::BASE))
     }
 
     /// The first index of an image, from this object's on, at which it has an object above the base layer.

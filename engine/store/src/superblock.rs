@@ -92,6 +92,8 @@ pub const FEATURES_REQUIRED: u64 = FEATURES_OF_LAYERS | FEATURE_SHARDS | FEATURE
 pub const DISK_SUPER_B_BYTES: u64 = 512 << 10;
 /// Where the first slice begins: 1 MiB, a multiple of every erase block and stripe in use.
 pub const FIRST_SLICE_BYTES: u64 = 1 << 20;
+/// The copies of a slice's superblock, which are its first blocks.
+pub(crate) const SUPER_COPIES: u64 = 2;
 /// Most slices of a disk: their table fits in the superblock, and no host has more cores for one disk.
 pub const SLICES_MAX: usize = 128;
 /// Largest slice: 2^40 blocks, what an address can say.
@@ -232,7 +234,7 @@ impl SliceEntry {
     }
 }
 
-/// Whose a disk is, and where its metadata is to be found. A node that has lost its own part of the metadata knows by
+/// The group that a disk belongs to, and where its metadata is to be found. A node that has lost its own part of the metadata knows by
 /// this that there is some.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DiskLabel {
@@ -254,6 +256,7 @@ impl DiskLabel {
                 IpAddr::V4(ip) => ip.to_ipv6_mapped(),
                 IpAddr::V6(ip) => ip,
             };
+
             let at = VOTERS_START + i * VOTER_BYTES;
             voter::NODE.in_record(at).put(block, node.0);
             voter::IP.in_record(at).put(block, ip.octets());
@@ -270,6 +273,7 @@ impl DiskLabel {
         if count > VOTERS_MAX as u64 {
             return Err(SuperError::Invalid);
         }
+
         let voter = |i: usize| {
             let at = VOTERS_START + i * VOTER_BYTES;
             let ip = Ipv6Addr::from(voter::IP.in_record(at).get(block)).to_canonical();
@@ -278,6 +282,7 @@ impl DiskLabel {
                 SocketAddr::new(ip, voter::PORT.in_record(at).get(block)),
             )
         };
+
         let voters = (0..count as usize).map(voter).collect();
         Ok(Some(Self { group, revision: Revision(disk::REVISION.get(block)), voters }))
     }
@@ -296,7 +301,7 @@ pub struct DiskSuper {
     pub disk_bytes: u64,
     /// Its slices.
     pub slices: Vec<SliceEntry>,
-    /// Whose it is; `None` until its node has been part of a metadata group.
+    /// Its metadata group; `None` until its node has been part of a metadata group.
     pub belongs: Option<DiskLabel>,
     /// The SSD in front of it.
     pub fast: Option<Fast>,
@@ -306,6 +311,7 @@ pub(crate) fn check_common(bytes: &[u8], magic: u64) -> Result<(), SuperError> {
     if bytes.len() < BLOCK_BYTES {
         return Err(SuperError::Truncated);
     }
+
     let block = bytes_at(bytes, 0, BLOCK_BYTES);
     if common::MAGIC.get(block) != magic {
         return Err(if block.iter().all(|b| *b == 0) { SuperError::Blank } else { SuperError::NotOurs });
@@ -313,10 +319,12 @@ pub(crate) fn check_common(bytes: &[u8], magic: u64) -> Result<(), SuperError> {
     if checksum_after(common::CRC, block) != common::CRC.get(block) {
         return Err(SuperError::BadCrc);
     }
+
     let version = common::FORMAT_NUMBER.get(block);
     if version != FORMAT_VERSION {
         return Err(SuperError::BadVersion(version));
     }
+
     let unknown = common::REQUIRED_FEATURES.get(block) & !FEATURES_REQUIRED;
     if unknown != 0 {
         return Err(SuperError::BadFeatures(unknown));
@@ -346,13 +354,16 @@ impl DiskSuper {
             slice_entry::OFFSET.in_record(at).put(&mut block, entry.offset);
             slice_entry::LEN.in_record(at).put(&mut block, entry.len);
         }
+
         if let Some(belongs) = &self.belongs {
             belongs.encode_into(&mut block);
         }
+
         if let Some(fast) = &self.fast {
             common::REQUIRED_FEATURES.put(&mut block, FEATURE_PAIR);
             fast.encode_into(&mut block);
         }
+
         seal_common(&mut block, DISK_MAGIC);
         block
     }
@@ -362,8 +373,8 @@ impl DiskSuper {
         check_common(bytes, DISK_MAGIC)?;
         let count = disk::SLICE_COUNT.get(bytes) as usize;
         let node = disk::NODE.get(bytes);
-        let (disk, is_pair) =
-            (DiskUuid(disk::DISK.get(bytes)), common::REQUIRED_FEATURES.get(bytes) & FEATURE_PAIR != 0);
+        let disk = DiskUuid(disk::DISK.get(bytes));
+        let is_pair = common::REQUIRED_FEATURES.get(bytes) & FEATURE_PAIR != 0;
         let found = Self {
             cluster: ClusterId(disk::CLUSTER.get(bytes)),
             disk,
@@ -382,17 +393,20 @@ impl DiskSuper {
             belongs: DiskLabel::decode(bytes)?,
             fast: is_pair.then(|| Fast::decode(bytes, disk, count)).transpose()?,
         };
+
         if count > SLICES_MAX || !count.is_power_of_two() {
             return Err(SuperError::Invalid);
         }
+
         let mut end = FIRST_SLICE_BYTES;
         for entry in &found.slices {
             let last = entry.offset.checked_add(entry.len).ok_or(SuperError::Invalid)?;
-            if entry.offset < end || !usable(entry.offset, entry.len) {
+            if entry.offset < end || !is_valid_place(entry.offset, entry.len) {
                 return Err(SuperError::Invalid);
             }
             end = last;
         }
+
         if let Some(cluster) = cluster
             && cluster != found.cluster
         {
@@ -444,7 +458,7 @@ impl DiskSuper {
 }
 
 /// Whether a slice can lie there.
-pub(crate) fn usable(offset: u64, len: u64) -> bool {
+pub(crate) fn is_valid_place(offset: u64, len: u64) -> bool {
     let block = BLOCK_BYTES as u64;
     offset.is_multiple_of(block)
         && len.is_multiple_of(block)
@@ -503,7 +517,7 @@ const PARITY_STARTS: [usize; LEVELS.len()] = [192, 208, 224, 240];
 impl SliceSuper {
     /// Of a slice without a checkpoint, whose log begins after the two superblocks.
     pub(crate) fn empty(slice: SliceId, blocks: u64) -> Self {
-        Self { slice, blocks, log: 2, ..Self::default() }
+        Self { slice, blocks, log: SUPER_COPIES, ..Self::default() }
     }
 
     /// The parity of a level, if there is one.
@@ -547,6 +561,7 @@ impl SliceSuper {
             parity_ref::BLOCK.in_record(at).put(block, parity.addr);
             parity_ref::DIGEST.in_record(at).put(block, parity.digest);
         }
+
         common::REQUIRED_FEATURES.put(block, self.features);
         seal_common(block, SLICE_MAGIC);
     }
@@ -582,22 +597,25 @@ impl SliceSuper {
                 digest: parity_ref::DIGEST.in_record(at).get(block),
             }),
         };
-        let inside = |at: u64| at >= 2 && at < found.blocks;
-        if found.blocks > SLICE_BLOCKS_MAX
-            || !inside(found.log)
-            || (found.root != 0 && !inside(found.root))
-            || (found.root == 0) != (found.pages == 0)
-            || u64::from(found.pages) > crate::page::PAGES_MAX
-            || found.checkpoint == u64::MAX
-            || found.parity.iter().any(|parity| parity.addr != 0 && !inside(parity.addr))
-            || found.anchor.commit == u64::MAX
-            || found.anchor.block.max(found.anchor.next) >= found.blocks
-            || (found.front == 0) != (found.features & FEATURE_PAIR == 0)
-            || found.front >= found.blocks
-        {
-            return Err(SuperError::Invalid);
-        }
-        Ok(found)
+
+        if found.is_possible() { Ok(found) } else { Err(SuperError::Invalid) }
+    }
+
+    /// Whether a store can have written these values. Everything else relies on that.
+    fn is_possible(&self) -> bool {
+        let is_inside = |block: u64| (SUPER_COPIES..self.blocks).contains(&block);
+        let is_none_or_inside = |block: u64| block == 0 || is_inside(block);
+
+        let log_fits = is_inside(self.log)
+            && self.checkpoint.max(self.anchor.commit) < u64::MAX
+            && self.anchor.block.max(self.anchor.next) < self.blocks;
+        let index_fits = is_none_or_inside(self.root)
+            && (self.root == 0) == (self.pages == 0)
+            && u64::from(self.pages) <= crate::page::PAGES_MAX
+            && self.parity.iter().all(|parity| is_none_or_inside(parity.addr));
+        let front_fits = (self.front == 0) == (self.features & FEATURE_PAIR == 0) && self.front < self.blocks;
+
+        self.blocks <= SLICE_BLOCKS_MAX && log_fits && index_fits && front_fits
     }
 
     /// The newer valid copy, or why there is none.
@@ -671,15 +689,18 @@ impl DiskPlan {
         if count > SLICES_MAX || !count.is_power_of_two() {
             return Err(PrepareError::SliceCount(count));
         }
+
         let mut ids = self.slices.clone();
         ids.sort_unstable();
         if ids.first() == Some(&SliceId(0)) || ids.windows(2).any(|w| w.first() == w.last()) {
             return Err(PrepareError::SliceIds);
         }
+
         let need = FIRST_SLICE_BYTES + SLICE_BYTES_MIN * count as u64;
         if self.disk_bytes < need {
             return Err(PrepareError::TooSmall { have: self.disk_bytes, need });
         }
+
         let each =
             (self.disk_bytes - FIRST_SLICE_BYTES) / count as u64 / SLICE_ALIGN_BYTES * SLICE_ALIGN_BYTES;
         let each = each.min(SLICE_BLOCKS_MAX * BLOCK_BYTES as u64);
@@ -708,8 +729,8 @@ impl DiskPlan {
     pub(crate) fn first_blocks(&self, empty: SliceSuper) -> Vec<u8> {
         let mut block = vec![0; BLOCK_BYTES];
         SliceSuper { cluster: self.cluster, disk: self.disk, number: 1, ..empty }.encode_into(&mut block);
-        let mut bytes = block.repeat(2);
-        bytes.resize(3 * BLOCK_BYTES, 0);
+        let mut bytes = block.repeat(SUPER_COPIES as usize);
+        bytes.resize(bytes.len() + BLOCK_BYTES, 0);
         bytes
     }
 
@@ -722,6 +743,7 @@ impl DiskPlan {
             let empty = SliceSuper::empty(entry.slice, entry.len / BLOCK_BYTES as u64);
             writes.push((entry.offset, self.first_blocks(empty)));
         }
+
         let block = disk.encode();
         writes.push((DISK_SUPER_B_BYTES, block.clone()));
         writes.push((0, block));

@@ -1,38 +1,40 @@
 //! Where pages are: the page table, always in memory, 12 bytes per page of 12 objects.
 
+use crate::chunked::ChunkedVec;
 use crate::page::{BlockRef, ENTRY_BYTES, NODE_ENTRIES, put_entry, tree_shape};
 use crate::parity::{LEVELS, Parity, height_of};
-use crate::seg::Seg;
 
+/// A `BlockRef` without its padding.
 #[derive(Clone, Copy, Default)]
-struct Packed([u32; 3]);
+struct PackedRef([u32; 3]);
 
-impl Packed {
+impl PackedRef {
     fn get(self) -> BlockRef {
         let [low, high, crc] = self.0;
         BlockRef { addr: u64::from(low) | u64::from(high) << 32, crc }
     }
-    fn of(r: BlockRef) -> Self {
-        Self([r.addr as u32, (r.addr >> 32) as u32, r.crc])
+
+    fn of(place: BlockRef) -> Self {
+        Self([place.addr as u32, (place.addr >> 32) as u32, place.crc])
     }
 }
 
 /// The page map, in memory.
 pub(crate) struct PageTable {
-    pages: Seg<Packed>,
+    pages: ChunkedVec<PackedRef>,
     stored: u64,
     /// Level 0 and level 1 nodes.
-    pub(crate) maps: Vec<BlockRef>,
-    pub(crate) tops: Vec<BlockRef>,
-    pub(crate) root: BlockRef,
+    maps: Vec<BlockRef>,
+    tops: Vec<BlockRef>,
+    root: BlockRef,
     /// Of each level, as the table names it.
-    pub(crate) parity: [Parity; LEVELS.len()],
+    parity: [Parity; LEVELS.len()],
 }
 
 impl PageTable {
     pub(crate) fn new() -> Self {
         Self {
-            pages: Seg::new(),
+            pages: ChunkedVec::new(),
             stored: 0,
             maps: Vec::new(),
             tops: Vec::new(),
@@ -59,11 +61,13 @@ impl PageTable {
         if pages <= self.len() {
             return;
         }
+
         self.pages.grow(pages as usize);
         let (maps, tops) = tree_shape(self.len());
         if self.maps.len() < maps {
             self.maps.resize(maps, BlockRef::default());
         }
+
         if self.tops.len() < tops {
             self.tops.resize(tops, BlockRef::default());
         }
@@ -71,31 +75,43 @@ impl PageTable {
 
     #[inline]
     pub(crate) fn get(&self, page: u32) -> BlockRef {
-        self.pages.get(page as usize).map_or(BlockRef::default(), |p| p.get())
+        self.pages.get(page as usize).map_or(BlockRef::default(), |packed| packed.get())
     }
 
     pub(crate) fn set(&mut self, page: u32, to: BlockRef) {
-        if let Some(p) = self.pages.get_mut(page as usize) {
-            let old = std::mem::replace(p, Packed::of(to)).get();
+        if let Some(packed) = self.pages.get_mut(page as usize) {
+            let old = std::mem::replace(packed, PackedRef::of(to)).get();
             self.stored = self.stored + u64::from(to.addr != 0) - u64::from(old.addr != 0);
             self.entry_changed(0, page, old, to);
         }
     }
 
-    /// What entry `entry` of node `number` of `level` must say.
-    pub(crate) fn child(&self, level: u8, number: usize, entry: usize) -> BlockRef {
-        let at = number * NODE_ENTRIES + entry;
+    /// What the entries of a node must say.
+    pub(crate) fn children(&self, level: u8, node: u32) -> impl Iterator<Item = BlockRef> {
+        (node as usize * NODE_ENTRIES..).take(NODE_ENTRIES).map(move |entry| self.child(level, entry))
+    }
+
+    /// An entry of the nodes of a level, numbered through all of them.
+    fn child(&self, level: u8, entry: usize) -> BlockRef {
         match level {
-            0 => self.get(at as u32),
-            1 => self.maps.get(at).copied().unwrap_or_default(),
-            _ => self.tops.get(at).copied().unwrap_or_default(),
+            0 => self.get(entry as u32),
+            1 => self.maps.get(entry).copied().unwrap_or_default(),
+            _ => self.tops.get(entry).copied().unwrap_or_default(),
         }
+    }
+
+    pub(crate) fn root(&self) -> BlockRef {
+        self.root
+    }
+
+    pub(crate) fn parity(&self) -> &[Parity; LEVELS.len()] {
+        &self.parity
     }
 
     /// Where a node is.
     pub(crate) fn node(&self, level: u8, number: u32) -> BlockRef {
         match level {
-            0 | 1 => self.child(level + 1, 0, number as usize),
+            0 | 1 => self.child(level + 1, number as usize),
             _ => self.root,
         }
     }

@@ -4,25 +4,33 @@ use std::collections::BTreeMap;
 
 use wire::shard::{Marks, Shard};
 
-use crate::seg::Seg;
+use crate::chunked::ChunkedVec;
+use crate::tentative::Stability;
 
 /// `Shard::to_bits` of the newer state, if that is live.
 const SHARD: u16 = 0xfff;
-/// It has whiteouts or lost blocks.
+/// The object has whiteouts or lost blocks.
 const UNSTORED: u16 = 1 << 12;
-/// The log says that it is tentative.
+/// The log says that the newer state is tentative.
 const TENTATIVE: u16 = 1 << 13;
 /// What whiteouts and lost blocks take, with their share of the map.
 const UNSTORED_BYTES: usize = 24;
 
+/// The blocks of a whole object that are written, and that no shard stores.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct UnstoredBlocks {
+    pub(crate) whiteouts: u32,
+    pub(crate) lost: u32,
+}
+
 pub(crate) struct Tags {
-    tags: Seg<u16>,
-    unstored: BTreeMap<u32, [u32; 2]>,
+    tags: ChunkedVec<u16>,
+    unstored: BTreeMap<u32, UnstoredBlocks>,
 }
 
 impl Tags {
     pub(crate) fn new() -> Self {
-        Self { tags: Seg::new(), unstored: BTreeMap::new() }
+        Self { tags: ChunkedVec::new(), unstored: BTreeMap::new() }
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -56,27 +64,36 @@ impl Tags {
 
     /// The whiteouts and the lost blocks of the whole object.
     #[inline]
-    pub(crate) fn unstored(&self, slot: u32) -> [u32; 2] {
+    pub(crate) fn unstored(&self, slot: u32) -> UnstoredBlocks {
         if self.get(slot) & UNSTORED == 0 {
-            [0; 2]
+            UnstoredBlocks::default()
         } else {
             self.unstored.get(&slot).copied().unwrap_or_default()
         }
     }
 
-    pub(crate) fn set(&mut self, slot: u32, live: Option<(Shard, Marks)>, is_tentative: bool) {
-        let mut tag = live.map_or(0, |(shard, _)| shard.to_bits()) | if is_tentative { TENTATIVE } else { 0 };
+    pub(crate) fn set(&mut self, slot: u32, live: Option<(Shard, Marks)>, stability: Stability) {
+        let mut tag = live.map_or(0, |(shard, _)| shard.to_bits());
+        if stability == Stability::Tentative {
+            tag |= TENTATIVE;
+        }
+
         if let Some((_, marks)) = live.filter(|(_, marks)| marks.whiteouts | marks.lost != 0) {
-            self.unstored.insert(slot, [marks.whiteouts, marks.lost]);
+            self.unstored.insert(slot, UnstoredBlocks { whiteouts: marks.whiteouts, lost: marks.lost });
             tag |= UNSTORED;
         } else if self.get(slot) & UNSTORED != 0 {
             self.unstored.remove(&slot);
         }
+
         self.tags.grow(slot as usize + 1);
-        self.tags.get_mut(slot as usize).into_iter().for_each(|to| *to = tag);
+        if let Some(to) = self.tags.get_mut(slot as usize) {
+            *to = tag;
+        }
     }
 
     pub(crate) fn set_stable(&mut self, slot: u32) {
-        self.tags.get_mut(slot as usize).into_iter().for_each(|tag| *tag &= !TENTATIVE);
+        if let Some(tag) = self.tags.get_mut(slot as usize) {
+            *tag &= !TENTATIVE;
+        }
     }
 }

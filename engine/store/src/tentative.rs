@@ -9,15 +9,14 @@ use wire::shard::{Base, Marks, Shard, ShardNote, Stripe};
 use wire::{BLOCK_BYTES, Layer, ObjectId, Version};
 
 use crate::commit::{RecordKind, RecordRef, Runs, ShardPart};
-use crate::memory::page_of;
-use crate::page::Paged;
+use crate::page::{PagedState, page_of};
 use crate::planted::Bug;
 use crate::room::SpaceEffect;
 use crate::since::Touched;
 use crate::store::SliceStore;
 use crate::superblock::{FEATURE_SHARDS, FEATURES_OF_LAYERS};
 use crate::types::{Presence, StoreError, TENTATIVE_MAX};
-use crate::write::check_data;
+use crate::write::{LostBlocks, check_data};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stability {
@@ -67,8 +66,8 @@ impl ShardState {
     }
 
     #[inline]
-    pub(crate) fn paged(self) -> Paged {
-        Paged { presence: self.presence(), shard: self.live() }
+    pub(crate) fn paged(self) -> PagedState {
+        PagedState { presence: self.presence(), shard: self.live() }
     }
 
     /// The shard's own blocks that take space in this state.
@@ -122,7 +121,6 @@ impl ShardStates {
     }
 }
 
-/// What a change that brings the blocks of `mask` does to the space, from `base` to `new`.
 impl ShardChange<'_> {
     /// Whether the change keeps blocks of its base, rather than bringing the whole shard.
     #[inline]
@@ -171,13 +169,14 @@ impl SliceStore {
         let ShardChange { object, version, note, mask, data, crcs } = change;
         self.state()?;
         // Recovery brings a shard with bad blocks where its rows cannot be computed.
-        check_data(mask, data, crcs, note.is_stable)?;
+        let lost = if note.is_stable { LostBlocks::Allowed } else { LostBlocks::Refused };
+        check_data(mask, data, crcs, lost)?;
 
         let slot = self.index.find(object);
         let states = slot.map_or_else(ShardStates::default, |slot| self.states_of(slot));
         let old = states.newest();
         let base = states.base_of(&note).ok_or(StoreError::OtherVersion)?;
-        let has_tentative = slot.is_some_and(|slot| self.index.tags.is_tentative(slot));
+        let has_tentative = slot.is_some_and(|slot| self.index.tags().is_tentative(slot));
 
         let mut part = ShardPart {
             live: note.marks.map(|marks| (note.shard, marks)),
@@ -202,7 +201,7 @@ impl SliceStore {
             return Err(StoreError::Busy);
         }
         if self.undecided.len() >= TENTATIVE_MAX && !note.is_stable && !has_tentative {
-            self.undecided.hurry();
+            self.undecided.expedite();
             return Err(StoreError::Busy);
         }
 
@@ -212,7 +211,7 @@ impl SliceStore {
 
         let stable = slot.map_or_else(ShardState::default, |slot| self.logged_stable(slot));
         let slot = slot.or_else(|| self.index.insert(object)).ok_or(StoreError::NoSpace)?;
-        self.table.grow(page_of(slot).0 + 1);
+        self.table.grow(page_of(slot) + 1);
 
         // `runs` is a scratch buffer, which has to go back on every path.
         let mut runs = self.runs.take().unwrap_or_default();
@@ -334,7 +333,7 @@ impl SliceStore {
         let mut new = part.held(version);
         self.index_shard(slot, object, new, Stability::Stable);
         if kind == RecordKind::Purge {
-            self.index.remove(slot, &mut self.active.purged);
+            self.index.remove(slot, self.active.purged_mut());
             new = ShardState::default();
         }
 
@@ -344,7 +343,7 @@ impl SliceStore {
 
     /// Logs a move of a shard's blocks: a stable change that leaves version and marks as they are.
     pub(crate) fn note_moved_shard(&mut self, record: RecordRef<'_>) -> Result<(), StoreError> {
-        if self.index.tags.is_tentative(record.slot) {
+        if self.index.tags().is_tentative(record.slot) {
             return Err(StoreError::Busy);
         }
 
@@ -363,7 +362,7 @@ impl SliceStore {
         state: ShardState,
         stability: Stability,
     ) {
-        self.index.set_held(slot, state, stability == Stability::Tentative);
+        self.index.set_held(slot, state, stability);
         if object.layer() != Layer::BASE {
             self.put_in_stack(object, slot, state.stripe.marks.unwrap_or_default().whiteouts);
         }

@@ -1,6 +1,6 @@
 //! What callers of the store see: options, errors, events, statistics.
 
-use reactor::{DiskError, DiskIndex, IoBuf, Planted};
+use reactor::{DiskError, DiskIndex, IoBuf, NoBuffers, Planted};
 use thiserror::Error;
 use wire::{BlockCrcs, ClusterId, ObjectId, SliceId, Status, Version};
 
@@ -77,7 +77,7 @@ pub struct StoreOptions {
     pub dirty_objects_max: u32,
     /// Changes remembered as hints for comparing copies (`groups`), 8 bytes each.
     pub history_changes: usize,
-    /// Tells the drive what is free, if it wants to know.
+    /// Discards free space, if the drive supports that.
     pub discard: bool,
     /// The slice lies on a hard disk: small writes are gathered at its start, and written back in order. An SSD in front implies it.
     pub hard_disk: bool,
@@ -221,6 +221,21 @@ pub enum OpenError {
     NoSpace,
 }
 
+/// `ENOMEM`: the result of a device operation for which not even the heap had a buffer.
+pub(crate) const NO_MEMORY: DiskError = DiskError::Io(12);
+
+impl From<NoBuffers> for StoreError {
+    fn from(_: NoBuffers) -> Self {
+        Self::Failed(NO_MEMORY)
+    }
+}
+
+impl From<NoBuffers> for OpenError {
+    fn from(_: NoBuffers) -> Self {
+        Self::Disk(NO_MEMORY)
+    }
+}
+
 /// What `open` found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OpenReport {
@@ -267,7 +282,7 @@ pub struct ReadData {
     pub crcs: BlockCrcs,
     /// What was there when the read was resolved.
     pub presence: Presence,
-    /// When that was.
+    /// When the read was resolved.
     pub resolved: ResolvedAt,
 }
 
@@ -294,35 +309,35 @@ pub struct ObjectData {
     pub crcs: BlockCrcs,
 }
 
-/// What the store tells its owner.
+/// What the store reports to its owner.
 #[derive(Debug)]
 pub enum StoreEvent {
     /// The slice is open, or is not.
     Opened(Result<OpenReport, OpenError>),
     /// A mutation is durable, and all before it; or failed.
     Done {
-        /// As given.
+        /// The caller's ticket.
         ticket: u64,
         /// What became of it.
         result: Result<(), StoreError>,
     },
     /// `read` ended.
     Read {
-        /// As given.
+        /// The caller's ticket.
         ticket: u64,
         /// The data.
         result: Result<ReadData, StoreError>,
     },
     /// `read_object` ended.
     Object {
-        /// As given.
+        /// The caller's ticket.
         ticket: u64,
         /// The object.
         result: Result<ObjectData, StoreError>,
     },
     /// A block that was to be moved is bad. It stays where it is.
     BadBlock {
-        /// Whose it is.
+        /// The block's object.
         object: ObjectId,
         /// What is wrong with it.
         error: StoreError,
@@ -394,15 +409,15 @@ pub struct StoreStats {
     pub reads: u64,
     /// Blocks that failed their checksum.
     pub corrupt: u64,
-    /// Bytes of free space that the drive has been told of.
+    /// Bytes of free space that were discarded.
     pub discarded_bytes: u64,
     /// Bytes of memory for index, free space map and page table.
     pub index_bytes: u64,
     /// Bytes of memory for changes not yet checkpointed.
     pub overlay_bytes: u64,
-    /// Bytes of memory for block maps, and what they may take when all are there.
+    /// Bytes of memory for block maps.
     pub map_bytes: u64,
-    /// See `map_bytes`.
+    /// Bytes that the block maps would take if all were in memory.
     pub all_maps_bytes: u64,
     /// Blocks of data that were read in order.
     pub ordered_blocks: u64,

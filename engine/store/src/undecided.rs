@@ -5,22 +5,28 @@
 //!
 //! A checkpoint frees the log up to its cut, and pages hold no tentative state. So it repeats all tentative records right after the
 //! cut, before anything else can speak of them.
+//!
+//! # Invariants
+//!
+//! - Once the slice is open, it has a state here exactly for the slots that the index tags as tentative.
+//! - A state owns the blocks that it has brought, from `make` until `forget`. By then they are in the overlay, or superseded.
 
 use std::collections::BTreeMap;
 
 use hashbrown::HashTable;
 use reactor::Env;
+use reactor::invariant::OrBug;
 use wire::layers::blocks;
 use wire::{BlockCrcs, Layer, ObjectId, Version};
 
 use crate::commit::{RecordKind, RecordRef, Runs, ShardPart};
 use crate::index::mix;
-use crate::lists::{Entry, Lists};
+use crate::lists::{Lists, PackedChange};
 use crate::page::BlockRef;
 use crate::planted::Bug;
 use crate::store::{SliceStore, StoreState};
 use crate::tentative::ShardState;
-use crate::write::Target;
+use crate::write::ChangeTarget;
 
 /// What an entry of `layered` takes, with its share of the map.
 const MAPPED_BYTES: usize = 48;
@@ -46,14 +52,6 @@ impl Tentative {
         self.part.held(self.version)
     }
 
-    /// The blocks that it has brought.
-    pub(crate) fn blocks<'a>(
-        &self,
-        lists: &'a Lists<Entry>,
-    ) -> impl Iterator<Item = (usize, BlockRef)> + use<'a> {
-        blocks(self.mask).zip(lists.get(self.list, self.mask.count_ones()).iter().map(Entry::to))
-    }
-
     /// The blocks of the stable state that it supersedes.
     fn former(&self) -> u32 {
         if self.mask == 0 { self.part.gone } else { self.stable.stored() & self.mask | self.part.gone }
@@ -63,22 +61,22 @@ impl Tentative {
 #[derive(Default)]
 pub(crate) struct Undecided {
     states: HashTable<Tentative>,
-    pub(crate) lists: Lists<Entry>,
+    lists: Lists<PackedChange>,
     /// The slots of those above the base layer, so that a stack's are found with one look-up.
     layered: BTreeMap<ObjectId, u32>,
     /// Slots that were settled since the last time that this was logged, and how many still are.
     settling: Vec<u32>,
     settled: usize,
-    /// That is to be logged even if it takes a commit of its own.
+    /// The settled states are to be logged even if that takes a commit of its own.
     is_urgent: bool,
     /// Blocks of stable shards, and those among them that settled states supersede.
-    pub(crate) stable_blocks: u64,
-    pub(crate) settled_blocks: u64,
+    stable_blocks: u64,
+    settled_blocks: u64,
     /// Blocks that the states here have brought.
     own_blocks: u64,
     /// The commits in which the last checkpoint has repeated tentative records. They are no reason for another one, which would
     /// only write them again; so no overlay has them.
-    pub(crate) log_blocks: Vec<u64>,
+    log_blocks: Vec<u64>,
 }
 
 impl Undecided {
@@ -91,6 +89,40 @@ impl Undecided {
     #[inline]
     pub(crate) fn open(&self) -> usize {
         self.states.len() - self.settled
+    }
+
+    /// The blocks that a state has brought, with their numbers in the shard.
+    #[inline]
+    pub(crate) fn blocks_of<'a>(
+        &'a self,
+        state: &Tentative,
+    ) -> impl Iterator<Item = (usize, BlockRef)> + use<'a> {
+        blocks(state.mask)
+            .zip(self.lists.get(state.list, state.mask.count_ones()).iter().map(PackedChange::to))
+    }
+
+    #[inline]
+    pub(crate) fn prefetch_blocks(&self, state: &Tentative) {
+        self.lists.get(state.list, 1).first().map(reactor::prefetch);
+    }
+
+    /// A stable shard has gained and lost the blocks of these masks.
+    #[inline]
+    pub(crate) fn count_stable(&mut self, gained: u32, lost: u32) {
+        self.stable_blocks += u64::from(gained.count_ones());
+        self.stable_blocks -= u64::from(lost.count_ones());
+    }
+
+    pub(crate) fn settled_blocks(&self) -> u64 {
+        self.settled_blocks
+    }
+
+    pub(crate) fn log_blocks(&self) -> &[u64] {
+        &self.log_blocks
+    }
+
+    pub(crate) fn add_log_block(&mut self, block: u64) {
+        self.log_blocks.push(block);
     }
 
     /// Blocks of all states of all shards.
@@ -113,12 +145,14 @@ impl Undecided {
     /// Gives its memory back if it is empty.
     pub(crate) fn shrink(&mut self) {
         if self.states.is_empty() {
-            (self.states, self.lists, self.settling) = (HashTable::new(), Lists::default(), Vec::new());
+            self.states = HashTable::new();
+            self.lists = Lists::default();
+            self.settling = Vec::new();
         }
     }
 
     /// What is settled does not wait for a commit any longer.
-    pub(crate) fn hurry(&mut self) {
+    pub(crate) fn expedite(&mut self) {
         self.is_urgent = self.settled > 0;
     }
 
@@ -138,7 +172,7 @@ impl Undecided {
         slots
     }
 
-    /// Those of this object's stack, but for the base layer.
+    /// The slots with a state in this object's stack, but for the base layer.
     pub(crate) fn above_base(&self, object: ObjectId) -> impl Iterator<Item = u32> + '_ {
         self.layered.range(object.in_layer(Layer::BASE)..=object.in_layer(Layer::MAX)).map(|(_, slot)| *slot)
     }
@@ -150,7 +184,9 @@ impl Undecided {
         let list = if len == 0 { 0 } else { self.lists.make(len) };
         let mut entries = self.lists.get_mut(list, len).iter_mut();
         record.each_block(|_, addr, crc| {
-            entries.next().into_iter().for_each(|entry| *entry = Entry::new(BlockRef { addr, crc }, true));
+            if let Some(entry) = entries.next() {
+                *entry = PackedChange::new(BlockRef { addr, crc }, true);
+            }
         });
         self.own_blocks += u64::from(len);
         Tentative { slot, object, version, part: *part, mask, list, stable, is_settled: false }
@@ -198,7 +234,7 @@ impl Undecided {
 impl SliceStore {
     #[inline]
     pub(crate) fn tentative_of(&self, slot: u32) -> Option<&Tentative> {
-        if self.index.tags.is_tentative(slot) { self.undecided.get(slot) } else { None }
+        if self.index.tags().is_tentative(slot) { self.undecided.get(slot).or_bug() } else { None }
     }
 
     /// The state of a coded object that the overlays and its page hold.
@@ -217,53 +253,62 @@ impl SliceStore {
         mut stable: ShardState,
         pending: u32,
     ) {
-        self.log_record(record, ticket);
-        let commit = self.log.next_number - 1;
+        self.log.add_record(record, ticket);
+        let commit = self.log.last_begun();
         let head = self.touch_shard(record, stable, commit, pending);
-        if self.index.tags.is_tentative(record.slot)
-            && let Some(former) = self.undecided.take(record.slot)
+        if self.index.tags().is_tentative(record.slot)
+            && let Some(former) = self.undecided.take(record.slot).or_bug()
         {
             if part.settles {
                 stable = former.held();
-                self.enter(head, &former);
+                self.enter_overlay(head, &former);
             } else {
-                self.log
-                    .released
-                    .extend(former.blocks(&self.undecided.lists).map(|(_, at)| (commit, at.addr)));
+                for (_, place) in self.undecided.blocks_of(&former) {
+                    self.log.supersede(place.addr);
+                }
                 self.undecided.forget(&former);
             }
         }
+
         let state = self.undecided.make(record, part, stable);
         if part.is_stable {
-            self.enter(head, &state);
+            self.enter_overlay(head, &state);
         } else {
             self.undecided.insert(state);
         }
     }
 
     fn touch_shard(&mut self, record: &RecordRef<'_>, stable: ShardState, commit: u64, pending: u32) -> u32 {
-        self.active.touch(record, stable.paged(), commit, self.log.durable, pending)
+        self.active.touch(record, stable.paged(), commit, self.log.durable(), pending)
     }
 
     /// A state enters the overlay, by a record of the commit being built.
-    fn enter(&mut self, head: u32, state: &Tentative) {
-        self.active.has_removals |= state.part.live.is_none();
+    fn enter_overlay(&mut self, head: u32, state: &Tentative) {
+        if state.part.live.is_none() {
+            self.active.note_removal();
+        }
+
         if state.mask | state.part.gone == 0 {
             return;
         }
-        let (target, released) =
-            (Target { head, slot: state.slot, had: state.stable.stored() }, self.log.released.len());
+
+        let target = ChangeTarget { head, slot: state.slot, had: state.stable.stored() };
+        let superseded_before = self.log.superseded_count();
         for (nth, block) in blocks(state.mask).enumerate() {
-            let to = self.undecided.lists.get(state.list, state.mask.count_ones()).get(nth).map(Entry::to);
-            self.change_block(target, block, to.unwrap_or_default());
+            let to =
+                self.undecided.lists.get(state.list, state.mask.count_ones()).get(nth).map(PackedChange::to);
+            self.change_block(target, block, to.or_bug().unwrap_or_default());
         }
-        blocks(state.part.gone).for_each(|block| self.change_block(target, block, BlockRef::default()));
+
+        for block in blocks(state.part.gone) {
+            self.change_block(target, block, BlockRef::default());
+        }
+
         if state.is_settled && self.options.planted.has(Bug::FreeWhenStableInMemory) {
-            self.log.released.truncate(released);
+            self.log.steal_superseded(superseded_before);
         }
-        let former = target.had & (state.mask | state.part.gone);
-        self.undecided.stable_blocks += u64::from(state.mask.count_ones());
-        self.undecided.stable_blocks -= u64::from(former.count_ones());
+
+        self.undecided.count_stable(state.mask, target.had & (state.mask | state.part.gone));
         self.undecided.forget(state);
     }
 
@@ -271,10 +316,10 @@ impl SliceStore {
     #[inline]
     pub(crate) fn log_settled(&mut self, env: &mut dyn Env) {
         if !self.undecided.settling.is_empty()
-            && (self.log.is_building()
+            && (self.log.building().is_some()
                 || self.undecided.is_urgent
-                || self.log.want_space
-                || self.life == StoreState::Closing)
+                || self.log.wants_space()
+                || self.state == StoreState::Closing)
         {
             self.log_all_settled(env);
         }
@@ -286,23 +331,35 @@ impl SliceStore {
         let mut runs = self.runs.take().unwrap_or_default();
         runs.clear();
         while let Some(slot) = self.undecided.settling.pop() {
+            // A later change may have taken the state along.
             let Some(state) = self.undecided.get(slot).filter(|state| state.is_settled).copied() else {
                 continue;
             };
+
             let Tentative { object, version, .. } = state;
-            let (kind, runs) = (RecordKind::Stable, &*runs);
-            let record = RecordRef { kind, slot, object, version, mask: 0, crcs: &[], runs, shard: None };
+            let record = RecordRef {
+                kind: RecordKind::Stable,
+                slot,
+                object,
+                version,
+                mask: 0,
+                crcs: &[],
+                runs: &runs,
+                shard: None,
+            };
+
             if self.log_rider(env, &record).is_err() {
                 break;
             }
+
             // No read waits for this record.
-            let awaited = self.active.head(slot).map_or(0, |head| head.commit);
+            let awaited = self.active.head(slot).map_or(0, |head| head.commit());
             let head = self.touch_shard(&record, state.stable, awaited, 0);
             self.undecided.take(slot);
-            self.index.tags.set_stable(slot);
-            self.enter(head, &state);
+            self.index.set_stable(slot);
+            self.enter_overlay(head, &state);
             if state.former() != 0 {
-                self.log.last_data = self.log.next_number - 1;
+                self.log.await_naming(self.log.last_begun());
             }
         }
         self.runs = Some(runs);
@@ -310,28 +367,39 @@ impl SliceStore {
 
     /// A checkpoint has just made its cut: all tentative records follow it, in commits of their own.
     pub(crate) fn repeat_tentative(&mut self, env: &mut dyn Env) {
-        self.frozen.log_blocks.append(&mut self.undecided.log_blocks);
+        self.frozen.adopt_log_blocks(&mut self.undecided.log_blocks);
         if self.options.planted.has(Bug::CheckpointForgetsTentative) {
             return;
         }
+
         for slot in self.undecided.slots() {
-            let Some(state) = self.undecided.get(slot).copied() else { continue };
-            let (mut crcs, mut runs) = (BlockCrcs::default(), Runs::default());
-            for (_, at) in state.blocks(&self.undecided.lists) {
+            let Some(state) = self.undecided.get(slot).or_bug().copied() else { continue };
+            let mut crcs = BlockCrcs::default();
+            let mut runs = Runs::default();
+            for (_, at) in self.undecided.blocks_of(&state) {
                 crcs.push(at.crc);
                 runs.push(at.addr, 1);
             }
+
             let Tentative { object, version, mask, .. } = state;
             let part = ShardPart { settles: false, is_repeated: true, ..state.part };
-            let (kind, crcs, runs, shard) = (RecordKind::Shard, crcs.as_slice(), &runs, Some(&part));
-            if self
-                .log_rider(env, &RecordRef { kind, slot, object, version, mask, crcs, runs, shard })
-                .is_err()
-            {
+            let record = RecordRef {
+                kind: RecordKind::Shard,
+                slot,
+                object,
+                version,
+                mask,
+                crcs: crcs.as_slice(),
+                runs: &runs,
+                shard: Some(&part),
+            };
+
+            if self.log_rider(env, &record).is_err() {
                 return;
             }
         }
+
         self.seal_commit();
-        self.undecided.log_blocks.append(&mut self.active.log_blocks);
+        self.active.cede_log_blocks(&mut self.undecided.log_blocks);
     }
 }

@@ -3,21 +3,23 @@
 //! A mutation goes at once into the commit being built (`log`): its data gets blocks, its record is written into the commit block,
 //! index and overlay change.
 
+use reactor::invariant::impossible;
 use reactor::{Env, IoBuf};
 use wire::crc::{ZERO_BLOCK_CRC, is_as_written};
 use wire::{BLOCK_BYTES, BlockCrcs, Layer, OBJECT_BLOCKS, ObjectId, Version, block_crc};
 
 use crate::commit::{RecordKind, RecordRef, Runs};
-use crate::page::{BlockRef, Paged, SLOTS_PER_PAGE, SlotState, WHITEOUT};
+use crate::page::{BlockRef, PagedState, SlotState, WHITEOUT, page_of};
 use crate::planted::Bug;
 use crate::room::SpaceEffect;
 use crate::since::Touched;
+use crate::stacks::BlockMasks;
 use crate::store::SliceStore;
 use crate::types::*;
 
 /// The object whose blocks a record changes.
 #[derive(Clone, Copy)]
-pub(crate) struct Target {
+pub(crate) struct ChangeTarget {
     /// Its entry in the active overlay.
     pub(crate) head: u32,
     pub(crate) slot: u32,
@@ -33,6 +35,54 @@ struct Mutation<'a> {
     mask: u32,
     data: &'a [IoBuf],
     crcs: &'a BlockCrcs,
+}
+
+impl Mutation<'_> {
+    /// How it counts for admission. `slot` is the object's, if it has one; `had` and `brings` are masks of blocks that take space.
+    #[inline]
+    fn space_effect(&self, slot: Option<u32>, had: u32, brings: u32) -> SpaceEffect {
+        match self.kind {
+            RecordKind::Write | RecordKind::Replace if slot.is_none() => SpaceEffect::Grow,
+            RecordKind::Write if brings & !had != 0 => SpaceEffect::Grow,
+            // What was there goes, wherever in the object it lay.
+            RecordKind::Replace if brings.count_ones() > had.count_ones() => SpaceEffect::Grow,
+            RecordKind::Write | RecordKind::Replace if brings == 0 => SpaceEffect::Shrink,
+            RecordKind::Write | RecordKind::Replace => SpaceEffect::Same,
+            RecordKind::Zero if slot.is_none() => SpaceEffect::Grow,
+            // A new record that frees nothing here leaves the last of the reserve to those that do.
+            RecordKind::Delete if slot.is_none() => SpaceEffect::Same,
+            _ => SpaceEffect::Shrink,
+        }
+    }
+
+    #[inline]
+    fn touched(&self) -> Touched {
+        match self.kind {
+            RecordKind::Write | RecordKind::Zero => Touched::Blocks(self.mask),
+            _ => Touched::Everything,
+        }
+    }
+
+    #[inline]
+    fn record<'a>(&'a self, slot: u32, runs: &'a Runs) -> RecordRef<'a> {
+        let Self { kind, object, version, mask, crcs, .. } = *self;
+        RecordRef { kind, slot, object, version, mask, crcs: crcs.as_slice(), runs, shard: None }
+    }
+
+    /// The blocks of zeroes that it brings, with their bytes or by their checksums alone.
+    fn zero_blocks(&self) -> u32 {
+        static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+
+        let mut data = self.data.iter().flat_map(|buf| buf.as_slice().chunks(BLOCK_BYTES));
+        let mut zeroes = 0;
+        for (block, crc) in wire::layers::blocks(self.mask).zip(self.crcs.as_slice()) {
+            let bytes = data.next();
+            if *crc == ZERO_BLOCK_CRC && bytes.is_none_or(|bytes| bytes == ZEROES) {
+                zeroes |= 1 << block;
+            }
+        }
+        zeroes
+    }
 }
 
 /// Bits `first .. first + blocks`; `None` when they do not lie in an object.
@@ -108,8 +158,12 @@ impl SliceStore {
         if object.layer() == Layer::BASE {
             return self.trim(env, ticket, object, version, mask);
         }
+
         let mut crcs = BlockCrcs::default();
-        (0..blocks).for_each(|_| crcs.push(ZERO_BLOCK_CRC));
+        for _ in 0..blocks {
+            crcs.push(ZERO_BLOCK_CRC);
+        }
+
         self.mutate(
             env,
             Mutation { kind: RecordKind::Write, ticket, object, version, mask, data: &[], crcs: &crcs },
@@ -136,11 +190,11 @@ impl SliceStore {
         object: ObjectId,
         version: Version,
     ) -> Result<(), StoreError> {
-        let kind = if self.options.planted.has(Bug::ForgetTombstone) {
-            RecordKind::Purge
-        } else {
-            RecordKind::Delete
-        };
+        let mut kind = RecordKind::Delete;
+        if self.options.planted.has(Bug::ForgetTombstone) {
+            kind = RecordKind::Purge;
+        }
+
         self.mutate_bare(env, kind, ticket, object, version, 0)
     }
 
@@ -172,80 +226,80 @@ impl SliceStore {
         self.mutate(env, Mutation { kind, ticket, object, version, mask, data: &[], crcs: &crcs })
     }
 
-    fn mutate(&mut self, env: &mut dyn Env, m: Mutation<'_>) -> Result<(), StoreError> {
+    fn mutate(&mut self, env: &mut dyn Env, mutation: Mutation<'_>) -> Result<(), StoreError> {
+        let Mutation { kind, ticket, object, version, mask, data, crcs } = mutation;
         self.state()?;
-        let layered = m.object.layer() != Layer::BASE;
-        let whiteouts = if layered { whiteouts_in(&m) } else { 0 };
-        if m.kind.has_data() && (whiteouts != m.mask || !m.data.is_empty()) {
+
+        let is_layered = object.layer() != Layer::BASE;
+        let whiteouts = if is_layered { mutation.zero_blocks() } else { 0 };
+        if kind.has_data() && (whiteouts != mask || !data.is_empty()) {
             // Recovery brings an object with lost blocks as they are: bad, whoever reads them.
-            check_data(m.mask, m.data, m.crcs.as_slice(), m.kind == RecordKind::Replace)?;
+            let lost = if kind == RecordKind::Replace { LostBlocks::Allowed } else { LostBlocks::Refused };
+            check_data(mask, data, crcs.as_slice(), lost)?;
         }
-        if layered && !self.enable_layers(env) {
+        if is_layered && !self.enable_layers(env) {
             return Err(StoreError::Busy);
         }
+
         self.start_fresh(env);
-        let slot = self.index.find(m.object);
-        if let Some(slot) = slot.filter(|slot| self.index.is_coded(*slot)) {
-            return self.remove_shard(env, m.kind, m.ticket, slot, m.object, m.version);
+        match self.index.find(object) {
+            Some(slot) if self.index.is_coded(slot) => {
+                self.remove_shard(env, kind, ticket, slot, object, version)
+            }
+            slot => self.mutate_replica(env, &mutation, slot, whiteouts),
         }
-        let written = slot.map_or(0, |slot| self.index.mask(slot));
-        // Blocks of data: those that are there, and those that come.
-        let had = written & !self.stacks.whiteouts_of(m.object);
-        let brings = if m.kind.has_data() { m.mask & !whiteouts } else { 0 };
-        let data_blocks = brings.count_ones() as usize;
-        let need = match m.kind {
-            RecordKind::Write | RecordKind::Replace if slot.is_none() => SpaceEffect::Grow,
-            RecordKind::Write if brings & !had != 0 => SpaceEffect::Grow,
-            // What was there goes, wherever in the object it lay.
-            RecordKind::Replace if brings.count_ones() > had.count_ones() => SpaceEffect::Grow,
-            RecordKind::Write | RecordKind::Replace if brings == 0 => SpaceEffect::Shrink,
-            RecordKind::Write | RecordKind::Replace => SpaceEffect::Same,
-            RecordKind::Zero if slot.is_none() => SpaceEffect::Grow,
-            // A new record that frees nothing here leaves the last of the reserve to those that do.
-            RecordKind::Delete if slot.is_none() => SpaceEffect::Same,
-            _ => SpaceEffect::Shrink,
+    }
+
+    /// Applies a valid mutation if there is room for it. `whiteouts` are those of its blocks that take no space.
+    #[inline(always)]
+    fn mutate_replica(
+        &mut self,
+        env: &mut dyn Env,
+        mutation: &Mutation<'_>,
+        slot: Option<u32>,
+        whiteouts: u32,
+    ) -> Result<(), StoreError> {
+        let object = mutation.object;
+        let had = BlockMasks {
+            written: slot.map_or(0, |slot| self.index.mask(slot)),
+            whiteouts: self.stacks.whiteouts_of(object),
         };
-        self.admit(need, data_blocks as u64)?;
-        self.make_room(env, m.crcs.len())?;
+
+        let brings = if mutation.kind.has_data() { mutation.mask & !whiteouts } else { 0 };
+        let data_blocks = u64::from(brings.count_ones());
+        self.admit(mutation.space_effect(slot, had.data(), brings), data_blocks)?;
+        self.make_room(env, mutation.crcs.len())?;
+
         let before = slot.map_or(Presence::Absent, |slot| self.index.presence(slot));
-        let slot = match slot {
-            Some(slot) => slot,
-            None => self.index.insert(m.object).ok_or(StoreError::NoSpace)?,
-        };
-        self.table.grow(slot / SLOTS_PER_PAGE as u32 + 1);
-        // Taken out while the store changes itself by it, boxed: no copy of half a kilobyte for one block.
+        let slot = slot.or_else(|| self.index.insert(object)).ok_or(StoreError::NoSpace)?;
+        self.table.grow(page_of(slot) + 1);
+
+        // The scratch is boxed, so that one block costs no copy of half a kilobyte. After an error here the store has failed.
         let mut runs = self.runs.take().unwrap_or_default();
         runs.clear();
-        let placed = match whiteouts {
-            0 => self.place_data(slot, m.mask.trailing_zeros() as usize, m.data, &mut runs),
-            _ => self.place_sparse(slot, &m, whiteouts, &mut runs),
-        };
-        if placed.is_ok() {
-            let Mutation { kind, object, version, mask, .. } = m;
-            let record = RecordRef {
-                kind,
-                slot,
-                object,
-                version,
-                mask,
-                crcs: m.crcs.as_slice(),
-                runs: &runs,
-                shard: None,
-            };
-            self.note(&record, Some(m.ticket), before, [written, had]);
-            self.counters.written_data_bytes += (data_blocks * BLOCK_BYTES) as u64;
-            let has = self.index.mask(slot) & (had & !m.mask | brings);
-            if layered {
-                self.restack(m.object, slot, self.index.mask(slot) & !has);
-            }
-            let touched = match m.kind {
-                RecordKind::Write | RecordKind::Zero => Touched::Blocks(m.mask),
-                _ => Touched::Everything,
-            };
-            self.groups.changed(slot, m.object, before, self.index.presence(slot), [had, has], touched);
+        match whiteouts {
+            0 => self.place_data(slot, mutation.mask.trailing_zeros() as usize, mutation.data, &mut runs)?,
+            _ => self.place_sparse(slot, mutation, whiteouts, &mut runs)?,
         }
+
+        self.apply_record(&mutation.record(slot, &runs), Some(mutation.ticket), before, had);
         self.runs = Some(runs);
-        placed
+
+        let has = self.index.mask(slot) & (had.data() & !mutation.mask | brings);
+        if object.layer() != Layer::BASE {
+            self.restack(object, slot, self.index.mask(slot) & !has);
+        }
+
+        self.groups.changed(
+            slot,
+            object,
+            before,
+            self.index.presence(slot),
+            [had.data(), has],
+            mutation.touched(),
+        );
+        self.counters.written_data_bytes += data_blocks * BLOCK_BYTES as u64;
+        Ok(())
     }
 
     /// Logs that blocks of an object lie elsewhere now, where they are durable already (`moves`). It gets none of the reserve.
@@ -265,36 +319,47 @@ impl SliceStore {
         let (Some(object), Presence::Live(version)) = (self.index.object(slot), before) else {
             return Err(StoreError::Invalid);
         };
-        let (kind, crcs) = (RecordKind::Write, crcs.as_slice());
+
+        let kind = RecordKind::Write;
+        let crcs = crcs.as_slice();
         let record = RecordRef { kind, slot, object, version, mask, crcs, runs, shard: None };
         if self.index.is_coded(slot) {
             self.note_moved_shard(record)?;
         } else {
-            self.note(&record, None, before, [self.index.mask(slot), self.data_mask(object)]);
+            let had =
+                BlockMasks { written: self.index.mask(slot), whiteouts: self.stacks.whiteouts_of(object) };
+            self.apply_record(&record, None, before, had);
         }
-        self.log.last_data = self.log.next_number - 1;
+
+        self.log.await_naming(self.log.last_begun());
         Ok(())
     }
 
-    /// Writes a record, and changes index and overlay as it says. `had` are the blocks written before, `data` those without
-    /// whiteouts. A move has no ticket, and no read waits for it.
-    fn note(&mut self, record: &RecordRef<'_>, ticket: Option<u64>, before: Presence, [had, data]: [u32; 2]) {
-        self.log_record(record, ticket);
-        let commit = self.log.next_number - 1;
+    /// Writes a record, and changes index and overlay as it says. A move has no ticket, and no read waits for it.
+    fn apply_record(
+        &mut self,
+        record: &RecordRef<'_>,
+        ticket: Option<u64>,
+        before: Presence,
+        had: BlockMasks,
+    ) {
+        self.log.add_record(record, ticket);
+        let commit = self.log.last_begun();
         let (state, mask) = match record.kind {
-            RecordKind::Write => (SlotState::Live, had | record.mask),
-            RecordKind::Zero => (SlotState::Live, had & !record.mask),
+            RecordKind::Write => (SlotState::Live, had.written | record.mask),
+            RecordKind::Zero => (SlotState::Live, had.written & !record.mask),
             RecordKind::Replace => (SlotState::Live, record.mask),
             RecordKind::Delete => (SlotState::Tombstone, 0),
             RecordKind::Purge => (SlotState::Free, 0),
-            RecordKind::Shard | RecordKind::Stable => return,
+            RecordKind::Shard | RecordKind::Stable => return impossible(),
         };
-        let gone = had & !mask;
+
+        let gone = had.written & !mask;
         let changed = gone | if record.kind.has_data() && ticket.is_some() { record.mask } else { 0 };
         let slot = record.slot;
-        let durable = self.log.durable;
-        let head = self.active.touch(record, Paged::replica(before), commit, durable, changed);
-        let target = Target { head, slot, had: data };
+        let durable = self.log.durable();
+        let head = self.active.touch(record, PagedState::replica(before), commit, durable, changed);
+        let target = ChangeTarget { head, slot, had: had.data() };
         record.each_block(|block, addr, crc| self.change_block(target, block, BlockRef { addr, crc }));
         let mut bits = gone;
         while bits != 0 {
@@ -302,19 +367,21 @@ impl SliceStore {
             bits &= bits - 1;
             self.change_block(target, block, BlockRef::default());
         }
+
         if record.kind == RecordKind::Purge {
-            self.index.remove(slot, &mut self.active.purged);
+            self.index.remove(slot, self.active.purged_mut());
         } else {
             self.index.set(slot, state, record.version, mask);
         }
     }
 
-    pub(crate) fn change_block(&mut self, target: Target, block: usize, to: BlockRef) {
-        let Target { head, slot, had } = target;
-        let commit = self.log.next_number - 1;
+    /// Gives a block of an object a new place, or none, and supersedes the old one. If that is not in memory, the checkpoint finds it.
+    pub(crate) fn change_block(&mut self, target: ChangeTarget, block: usize, to: BlockRef) {
+        let ChangeTarget { head, slot, had } = target;
         if to.addr < self.space.front() && to.addr > WHITEOUT {
             self.note_in_front(slot);
         }
+
         let before = match self.active.replace(head, block, to) {
             Some(before) => before.addr,
             None => {
@@ -326,29 +393,29 @@ impl SliceStore {
                 beneath.unwrap_or(0)
             }
         };
+
         if before <= WHITEOUT {
             return;
         }
         if self.options.planted.has(Bug::ReuseTooEarly) {
-            self.free_superseded(before);
-        } else {
-            self.log.released.push_back((commit, before));
+            return self.free_superseded(before);
         }
+        self.log.supersede(before);
     }
 
-    /// The same for data of which some blocks become whiteouts.
+    /// As `place_data`, for data of which some blocks become whiteouts.
     fn place_sparse(
         &mut self,
         slot: u32,
-        m: &Mutation<'_>,
+        mutation: &Mutation<'_>,
         whiteouts: u32,
         runs: &mut Runs,
     ) -> Result<(), StoreError> {
-        let mut data = m
+        let mut data = mutation
             .data
             .iter()
             .flat_map(|buf| (0..buf.len()).step_by(BLOCK_BYTES).map(|at| buf.slice(at, BLOCK_BYTES)));
-        for block in wire::layers::blocks(m.mask) {
+        for block in wire::layers::blocks(mutation.mask) {
             match data.next().filter(|_| whiteouts >> block & 1 == 0) {
                 Some(bytes) => self.place_data(slot, block, &[bytes], runs)?,
                 None => runs.push(WHITEOUT, 1),
@@ -358,36 +425,37 @@ impl SliceStore {
     }
 }
 
-/// The blocks of zeroes that a mutation brings, with their bytes or by their checksums alone.
-fn whiteouts_in(m: &Mutation<'_>) -> u32 {
-    static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
-    let mut data = m.data.iter().flat_map(|buf| buf.as_slice().chunks(BLOCK_BYTES));
-    wire::layers::blocks(m.mask).zip(m.crcs.as_slice()).fold(0, |found, (block, crc)| {
-        let bytes = data.next();
-        found | u32::from(*crc == ZERO_BLOCK_CRC && bytes.is_none_or(|bytes| bytes == ZEROES)) << block
-    })
+/// Whether data may have blocks whose checksum marks them as lost.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LostBlocks {
+    Allowed,
+    Refused,
 }
 
-/// Lengths, alignment and checksums of what a mutation brings. A wrong checksum on disk would make replay
+/// Checks lengths, alignment and checksums of what a mutation brings. A wrong checksum on disk would make replay
 /// take the commit for torn and cut the log, so it is refused here.
 #[inline]
 pub(crate) fn check_data(
     mask: u32,
     data: &[IoBuf],
     crcs: &[u32],
-    may_be_lost: bool,
+    lost: LostBlocks,
 ) -> Result<(), StoreError> {
     let blocks = mask.count_ones() as usize;
     let bytes: usize = data.iter().map(IoBuf::len).sum();
     if crcs.len() != blocks
         || bytes != blocks * BLOCK_BYTES
-        || data.iter().any(|b| !b.len().is_multiple_of(BLOCK_BYTES) || b.is_empty())
+        || data.iter().any(|buf| !buf.len().is_multiple_of(BLOCK_BYTES) || buf.is_empty())
     {
         return Err(StoreError::Invalid);
     }
-    let computed = data.iter().flat_map(|b| b.as_slice().chunks(BLOCK_BYTES)).map(block_crc);
-    let fits = |is: u32, said: u32| if may_be_lost { is_as_written(is, said) } else { is == said };
-    if computed.zip(crcs).any(|(is, said)| !fits(is, *said)) {
+
+    let computed = data.iter().flat_map(|buf| buf.as_slice().chunks(BLOCK_BYTES)).map(block_crc);
+    let fits = |actual: u32, given: u32| {
+        if lost == LostBlocks::Allowed { is_as_written(actual, given) } else { actual == given }
+    };
+
+    if computed.zip(crcs).any(|(actual, given)| !fits(actual, *given)) {
         return Err(StoreError::Corrupt);
     }
     Ok(())

@@ -7,19 +7,25 @@
 //! names the commit that made them.
 //!
 //! What is to do is in memory only. Opening finds it again: it is all data that lies in the front.
+//!
+//! # Invariants
+//!
+//! - There is one batch at a time, and all moves in flight belong to it.
+//! - No move is logged before the flush that covers its blocks has completed.
 
 use std::collections::VecDeque;
 
+use reactor::invariant::impossible;
 use reactor::{DiskError, DiskOp, Env, IOV_MAX, IoBuf};
 use wire::layers::blocks;
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS, ObjectId};
 
-use crate::moves::LOOK_COST_BYTES;
-use crate::page::{BlockRef, WHITEOUT};
+use crate::moves::{MoveData, MoveTarget, SCAN_COST_BYTES};
+use crate::page::{BlockRef, WHITEOUT, mask_where};
 use crate::planted::Bug;
+use crate::queue::OpKind;
 use crate::slot_set::SlotSet;
-use crate::store::{OpKind, SliceStore, StoreState};
-use crate::types::StoreError;
+use crate::store::{SliceStore, StoreState};
 
 /// Objects of a row: 4 MiB of an image, which are on one slice.
 const ROW_OBJECTS: u64 = 32;
@@ -27,14 +33,14 @@ const ROW_OBJECTS: u64 = 32;
 pub(crate) const BATCH_OBJECTS: usize = ROW_OBJECTS as usize;
 const BATCH_RUNS: u32 = 48;
 /// Marked objects looked at for one batch.
-const BATCH_LOOKS: u64 = 256;
+const BATCH_CANDIDATES_MAX: u64 = 256;
 /// A row is scattered when reading it takes more seeks than this: they would take longer than its bytes, twice over.
 const ROW_SEEKS_MAX: u64 = 4;
 /// Blocks that pass the head in less time than it takes to ask for them apart.
 pub(crate) const NEAR_BLOCKS: u64 = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-enum Phase {
+enum BatchPhase {
     #[default]
     Reading,
     /// This many device writes are out.
@@ -43,17 +49,61 @@ enum Phase {
     Logging,
 }
 
+/// A commit has put data of an object into the front.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FrontWrite {
+    commit: u64,
+    slot: u32,
+}
+
+/// A batch while it is put together.
+#[derive(Default)]
+struct BatchPlan {
+    cost: u64,
+    runs: u32,
+    blocks: u64,
+    /// Objects that have to wait, and whether one of them waits for a checkpoint.
+    deferred: Vec<u32>,
+    needs_checkpoint: bool,
+}
+
+/// A block of an object, and where it is to be; 0 while that is open.
+#[derive(Clone, Copy)]
+struct BlockPlace {
+    block: usize,
+    addr: u64,
+    is_moving: bool,
+}
+
+impl BlockPlace {
+    fn is_open(&self) -> bool {
+        self.is_moving && self.addr == 0
+    }
+}
+
+/// An object that a batch has placed, and the address after its last block.
+#[derive(Clone, Copy)]
+struct PlacedObject {
+    object: ObjectId,
+    end: u64,
+}
+
+struct BlockWrite {
+    addr: u64,
+    buf: IoBuf,
+}
+
 #[derive(Default)]
 pub(crate) struct WriteBack {
     /// Objects that have data in the front.
     marked: SlotSet,
-    /// Those that are marked once this commit is named as durable.
-    unnamed: VecDeque<(u64, u32)>,
+    /// Objects that are marked once their commit is named as durable.
+    unnamed: VecDeque<FrontWrite>,
     /// Of the batch, if there are moves in flight.
-    phase: Phase,
-    failed: bool,
+    phase: BatchPhase,
+    has_failed: bool,
     /// Nothing could be done, and nothing is tried before the next commit or second.
-    pub(crate) is_stuck: bool,
+    is_stuck: bool,
 }
 
 impl WriteBack {
@@ -61,8 +111,33 @@ impl WriteBack {
         self.marked.len()
     }
 
+    #[inline]
+    pub(crate) fn has_work(&self) -> bool {
+        self.waiting() > 0 && !self.is_stuck
+    }
+
+    /// Something has happened that may let a waiting object go.
+    pub(crate) fn resume(&mut self) {
+        self.is_stuck = false;
+    }
+
+    fn mark_when_named(&mut self, entry: FrontWrite) {
+        if self.unnamed.back() != Some(&entry) {
+            self.unnamed.push_back(entry);
+        }
+    }
+
+    fn mark_named(&mut self, named: u64) {
+        while let Some(&FrontWrite { commit, slot }) = self.unnamed.front()
+            && commit <= named
+        {
+            self.unnamed.pop_front();
+            self.marked.insert(slot);
+        }
+    }
+
     pub(crate) fn bytes(&self) -> usize {
-        self.marked.bytes() + self.unnamed.capacity() * size_of::<(u64, u32)>()
+        self.marked.bytes() + self.unnamed.capacity() * size_of::<FrontWrite>()
     }
 }
 
@@ -71,22 +146,21 @@ fn row_of(object: ObjectId) -> impl DoubleEndedIterator<Item = ObjectId> {
     (first..=first + (ROW_OBJECTS - 1)).map(move |index| ObjectId { index, ..object })
 }
 
-fn mask_of(found: &[BlockRef; OBJECT_BLOCKS], is: impl Fn(u64) -> bool) -> u32 {
-    found.iter().rev().fold(0, |mask, block| mask << 1 | u32::from(block.addr > WHITEOUT && is(block.addr)))
+/// The blocks of data whose address satisfies `predicate`.
+fn mask_of(found: &[BlockRef; OBJECT_BLOCKS], predicate: impl Fn(u64) -> bool) -> u32 {
+    mask_where(found, |block| block.addr > WHITEOUT && predicate(block.addr))
 }
 
 impl SliceStore {
     /// The commit being built puts a block of this object into the front.
     #[cold]
     pub(crate) fn note_in_front(&mut self, slot: u32) {
-        let commit = self.log.next_number - 1;
-        self.log.last_data = commit;
-        if self.write_back.unnamed.back() != Some(&(commit, slot)) {
-            self.write_back.unnamed.push_back((commit, slot));
-        }
+        let commit = self.log.last_begun();
+        self.log.await_naming(commit);
+        self.write_back.mark_when_named(FrontWrite { commit, slot });
     }
 
-    /// Marks an object if any of these blocks of it lies in the front. Opening asks this of any disk, as its class is told later.
+    /// Marks an object if any of these blocks of it lies in the front. Opening asks this of any disk, as its class is known only later.
     #[inline]
     pub(crate) fn find_in_front(&mut self, slot: u32, found: &[BlockRef; OBJECT_BLOCKS]) {
         let end = self.front_end();
@@ -101,7 +175,7 @@ impl SliceStore {
         if let Some((_, slot)) = last.filter(|(last, _)| *last == object)
             && self.scattered_row(object).is_some()
         {
-            self.moves.scattered.insert(slot);
+            self.scans.mark_scattered(slot);
         }
     }
 
@@ -109,7 +183,9 @@ impl SliceStore {
     fn scattered_row(&self, object: ObjectId) -> Option<u64> {
         let slots = row_of(object).filter_map(|other| self.index.find(other));
         let addresses = slots.filter_map(|slot| self.blocks_of(slot)).flatten().map(|block| block.addr);
-        let (mut count, mut seeks, mut next) = (0, 0, 0);
+        let mut count = 0;
+        let mut seeks = 0;
+        let mut next = 0;
         for addr in addresses.filter(|addr| *addr > WHITEOUT) {
             count += 1;
             if addr >= self.space.front() {
@@ -125,12 +201,14 @@ impl SliceStore {
         if self.moves_in_flight() > 0 || self.is_short_of_space() {
             return None;
         }
-        (self.write_back.phase, self.write_back.failed) = (Phase::Reading, false);
+
+        self.write_back.phase = BatchPhase::Reading;
+        self.write_back.has_failed = false;
         // Rows are few, and would never have their turn beside a steady writer.
         if !self.moves_are_urgent()
-            && let Some(slot) = self.moves.scattered.take()
+            && let Some(slot) = self.scans.take_scattered()
         {
-            return Some(self.begin_row(slot).unwrap_or(0) + ROW_OBJECTS * LOOK_COST_BYTES);
+            return Some(self.begin_row(slot).unwrap_or(0) + ROW_OBJECTS * SCAN_COST_BYTES);
         }
         (!self.write_back.is_stuck).then(|| self.begin_write_back())
     }
@@ -138,199 +216,281 @@ impl SliceStore {
     fn begin_row(&mut self, slot: u32) -> Option<u64> {
         let object = self.index.object(slot)?;
         let count = self.scattered_row(object)?;
-        // In shorter runs it would be scattered again.
-        (2 * self.space.aim_back(count) >= count).then_some(())?;
-        let begin = |other| {
-            let slot = self.index.find(other).filter(|slot| !self.index.tags.is_tentative(*slot))?;
-            let mask = Some(self.stored_mask(slot, other)).filter(|mask| *mask != 0)?;
-            self.begin_move(other, mask, true, 1)
-        };
-        Some(row_of(object).filter_map(begin).sum())
+        // In shorter runs the row would be scattered again.
+        if 2 * self.space.aim_back(count) < count {
+            return None;
+        }
+
+        let mut cost = 0;
+        for member in row_of(object) {
+            let Some(slot) = self.index.find(member) else { continue };
+            let mask = self.stored_mask(slot, member);
+            if mask != 0 && !self.index.tags().is_tentative(slot) {
+                cost += self.begin_move(member, mask, MoveTarget::InOrder, 1).unwrap_or(0);
+            }
+        }
+        Some(cost)
     }
 
+    /// Begins the moves of one batch, and returns their cost.
     fn begin_write_back(&mut self) -> u64 {
-        let (mut cost, mut runs, mut count, mut is_unsettled) = (0, 0, 0, false);
-        let too_early = self.options.planted.has(Bug::HoleFilledTooEarly);
-        if too_early {
-            for (_, block) in self.log.released.drain(..) {
+        if self.options.planted.has(Bug::HoleFilledTooEarly) {
+            for block in self.log.steal_superseded(0) {
                 self.space.release(block);
             }
         }
-        let mut later = Vec::new();
-        for _ in 0..BATCH_LOOKS {
-            if self.moves_in_flight() == BATCH_OBJECTS || runs >= BATCH_RUNS {
+
+        let mut batch = BatchPlan::default();
+        for _ in 0..BATCH_CANDIDATES_MAX {
+            if self.moves_in_flight() == BATCH_OBJECTS || batch.runs >= BATCH_RUNS {
                 break;
             }
             let Some(slot) = self.write_back.marked.take() else { break };
-            cost += LOOK_COST_BYTES;
-            let Some(object) = self.index.object(slot) else { continue };
-            // Without its map all of it is read, which brings the map.
-            let in_front =
-                self.blocks_of(slot).map(|found| mask_of(&found, |addr| addr < self.space.front()));
-            let mask = in_front.unwrap_or_else(|| self.stored_mask(slot, object));
-            if mask == 0 {
-                continue;
-            }
-            // Where the map was not in memory, only a checkpoint frees the hole.
-            let mut changes = self.active.changes(slot, mask).chain(self.frozen.changes(slot, mask));
-            let has_no_hole = changes.any(|change| !change.settled);
-            is_unsettled |= has_no_hole;
-            let unnamed = self.active.head(slot).map(|head| head.commit).filter(|at| *at > self.log.named);
-            self.log.last_data = self.log.last_data.max(unnamed.unwrap_or(0));
-            let (len, pieces) = (u64::from(mask.count_ones()), (mask & !(mask << 1)).count_ones());
-            let waits = has_no_hole
-                || unnamed.is_some() && !too_early
-                || self.index.tags.is_tentative(slot)
-                || self.space.back_free() < count + len;
-            match (!waits).then(|| self.begin_move(object, mask, false, 2 * pieces)).flatten() {
-                Some(more) => (cost, runs, count) = (cost + more, runs + pieces, count + len),
-                None => later.push(slot),
-            }
+            self.add_to_batch(&mut batch, slot);
         }
-        if count == 0 && !later.is_empty() {
+
+        if batch.blocks == 0 && !batch.deferred.is_empty() {
             self.write_back.is_stuck = true;
-            self.log.want_space |= is_unsettled;
+            if batch.needs_checkpoint {
+                self.log.request_space();
+            }
             self.name_last_commit();
         }
-        if !later.is_empty() || runs >= BATCH_RUNS {
+
+        if !batch.deferred.is_empty() || batch.runs >= BATCH_RUNS {
             self.write_back.marked.pass();
         }
-        later.into_iter().for_each(|slot| self.write_back.marked.insert(slot));
-        self.pay(count);
-        cost
+        for slot in batch.deferred {
+            self.write_back.marked.insert(slot);
+        }
+
+        self.front.credit(batch.blocks);
+        batch.cost
     }
 
-    /// Takes the batch as far as it can go, begins the next one if that is urgent, and gives the answers that are due.
-    pub(crate) fn step_write_back(&mut self, env: &mut dyn Env) {
-        let WriteBack { marked, unnamed, .. } = &mut self.write_back;
-        while let Some(&(_, slot)) = unnamed.front().filter(|(commit, _)| *commit <= self.log.named) {
-            unnamed.pop_front();
-            marked.insert(slot);
+    /// Begins to move what an object has in the front, or defers that.
+    fn add_to_batch(&mut self, batch: &mut BatchPlan, slot: u32) {
+        batch.cost += SCAN_COST_BYTES;
+        // The object may have been purged since it was marked.
+        let Some(object) = self.index.object(slot) else { return };
+        let mask = match self.blocks_of(slot) {
+            Some(found) => mask_of(&found, |addr| addr < self.space.front()),
+            // All of it is read, which brings its map.
+            None => self.stored_mask(slot, object),
+        };
+
+        if mask == 0 {
+            return;
         }
+
+        // Where the map was not in memory, only a checkpoint frees the hole.
+        let needs_checkpoint = self
+            .active
+            .changes(slot, mask)
+            .chain(self.frozen.changes(slot, mask))
+            .any(|change| !change.settled);
+        batch.needs_checkpoint |= needs_checkpoint;
+
+        let last_change = self.active.head(slot).map_or(0, |head| head.commit());
+        let mut needs_naming = last_change > self.log.named();
+        if needs_naming {
+            self.log.await_naming(last_change);
+        }
+
+        if self.options.planted.has(Bug::HoleFilledTooEarly) {
+            needs_naming = false;
+        }
+
+        let len = u64::from(mask.count_ones());
+        let runs = (mask & !(mask << 1)).count_ones();
+        let waits = needs_checkpoint
+            || needs_naming
+            || self.index.tags().is_tentative(slot)
+            || self.space.back_free() < batch.blocks + len;
+        if !waits && let Some(cost) = self.begin_move(object, mask, MoveTarget::Holes, 2 * runs) {
+            batch.cost += cost;
+            batch.runs += runs;
+            batch.blocks += len;
+        } else {
+            batch.deferred.push(slot);
+        }
+    }
+
+    /// Takes the batch as far as it can go, begins the next one if that is urgent, and releases the acknowledgements that are due.
+    pub(crate) fn step_write_back(&mut self, env: &mut dyn Env) {
+        self.write_back.mark_named(self.log.named());
+
         if self.moves_in_flight() > 0 {
             match self.write_back.phase {
-                Phase::Reading if self.moves.all().all(|(_, this)| this.data.is_some() || this.failed) => {
-                    self.write_moves(env)
-                }
-                Phase::Logging => self.log_batch(env),
-                _ => {}
+                BatchPhase::Reading if self.moves.are_read() => self.write_moves(env),
+                BatchPhase::Logging => self.log_batch(env),
+                BatchPhase::Reading | BatchPhase::Writing(_) | BatchPhase::Flushing => {}
             }
         }
-        if self.life == StoreState::Running && self.moves_are_urgent() && self.begin_batch().is_some() {
+
+        if self.state == StoreState::Running && self.moves_are_urgent() && self.begin_batch().is_some() {
             self.start_fresh(env);
         }
-        self.give_answers(env.now());
+        self.release_acks(env.now());
     }
 
     fn write_moves(&mut self, env: &mut dyn Env) {
-        let mut batch: Vec<_> = self.moves.all().map(|(id, this)| (this.object, id)).collect();
-        batch.sort_unstable();
-        let (mut writes, mut last) = (Vec::new(), None);
-        if self.life == StoreState::Running {
-            for (object, id) in batch {
-                last = self.place_move(id, last, &mut writes).map(|end| (object, end));
+        let mut writes = Vec::new();
+        if self.state == StoreState::Running {
+            let mut batch = self.moves.objects();
+            batch.sort_unstable();
+
+            let mut last = None;
+            for (_, id) in batch {
+                last = self.place_move(id, last, &mut writes);
             }
         }
+
         if writes.is_empty() {
             return self.log_batch(env);
         }
-        writes.sort_unstable_by_key(|(addr, _)| *addr);
-        let runs = writes.chunk_by(|a, b| a.0 + 1 == b.0).flat_map(|run| run.chunks(IOV_MAX));
+
+        writes.sort_unstable_by_key(|write| write.addr);
         let mut count = 0;
-        for run in runs {
-            let mut bufs = self.take_vec();
-            bufs.extend(run.iter().map(|(_, buf)| buf.clone()));
-            let offset = self.byte_of(run.first().map_or(0, |(addr, _)| *addr));
-            self.submit(env, OpKind::Batch, DiskOp::Write { offset, bufs, durable: false });
+        for run in writes.chunk_by(|a, b| a.addr + 1 == b.addr).flat_map(|run| run.chunks(IOV_MAX)) {
+            let mut bufs = self.vecs.take();
+            bufs.extend(run.iter().map(|write| write.buf.clone()));
+            self.submit(
+                env,
+                OpKind::Batch,
+                DiskOp::Write { offset: self.offset_of(run[0].addr), bufs, durable: false },
+            );
             count += 1;
         }
-        self.write_back.phase = Phase::Writing(count);
+        self.write_back.phase = BatchPhase::Writing(count);
     }
 
-    /// Gives the blocks of a move their places, and adds them to `writes`. `last` is the object that was placed before it, and where
-    /// that ends. Returns where this one ends.
+    /// Gives the blocks of a move their places, and adds them to `writes`. `last` is what this has returned for the move before.
     fn place_move(
         &mut self,
         id: usize,
-        last: Option<(ObjectId, u64)>,
-        writes: &mut Vec<(u64, IoBuf)>,
-    ) -> Option<u64> {
+        last: Option<PlacedObject>,
+        writes: &mut Vec<BlockWrite>,
+    ) -> Option<PlacedObject> {
         let front = self.space.front();
-        let this = self.moves.get(id)?;
-        let (object, in_order, from, data) = (this.object, this.in_order, this.from, this.data.take()?);
-        let (read, moving) = (mask_of(&from, |_| true), mask_of(&from, |addr| in_order || addr < front));
+        let MoveData { object, target, from, data } = self.moves.take_data(id)?;
         let now = self.blocks_of(self.index.find(object)?)?;
-        // Where the object's blocks are to be, in their order; 0 while that is open.
-        let stored = mask_of(&now, |_| true) | moving;
-        let stays = |block: usize| now.get(block).filter(|at| moving >> block & 1 == 0 && at.addr >= front);
-        let mut places: Vec<_> = blocks(stored).map(|b| (b, stays(b).map_or(0, |at| at.addr))).collect();
-        let is_open = |(block, addr): &(usize, u64)| *addr == 0 && moving >> block & 1 == 1;
-        let anchors: Vec<_> =
-            (0..).zip(&places).filter(|(_, at)| at.1 != 0).map(|(n, at)| (n, at.1)).collect();
-        for (nth, place) in (0u64..).zip(&mut places).filter(|(_, place)| is_open(place)) {
-            let (before, after) = anchors.split_at(anchors.partition_point(|(other, _)| *other < nth));
-            let holes =
-                before.last().into_iter().chain(after.first()).chain(anchors.first()).chain(anchors.last());
-            let mut holes = holes.map(|(other, addr)| (addr + nth).saturating_sub(*other));
-            place.1 = holes.find(|hole| *hole >= front && self.space.take_at(*hole, 1) == 1).unwrap_or(0);
+
+        let moving = mask_of(&from, |addr| target == MoveTarget::InOrder || addr < front);
+        let mut places = Vec::new();
+        for block in blocks(mask_of(&now, |_| true) | moving) {
+            let is_moving = moving >> block & 1 == 1;
+            let stays_in_back = !is_moving && now[block].addr >= front;
+            places.push(BlockPlace {
+                block,
+                addr: if stays_in_back { now[block].addr } else { 0 },
+                is_moving,
+            });
         }
-        let mut left = places.iter().filter(|place| is_open(place)).count() as u64;
-        let behind = (!in_order && anchors.is_empty()).then(|| self.end_of_former(object, last)).flatten();
+
+        let is_new = target == MoveTarget::Holes && places.iter().all(|place| place.addr == 0);
+        let after = if is_new { self.end_of_former(object, last) } else { None };
+        self.place_in_holes(&mut places);
+        self.place_in_runs(&mut places, after);
+
+        let read = mask_of(&from, |_| true);
+        for &BlockPlace { block, addr, .. } in
+            places.iter().filter(|place| place.is_moving && place.addr != 0)
+        {
+            let nth = (read & ((1 << block) - 1)).count_ones() as usize;
+            writes.push(BlockWrite { addr, buf: data.slice(nth * BLOCK_BYTES, BLOCK_BYTES) });
+            self.moves.set_place(id, block, addr);
+        }
+
+        let end = places.last()?.addr + 1;
+        (end > front).then_some(PlacedObject { object, end })
+    }
+
+    /// Puts each open block where it would lie in one run with a block that stays: a nearest one, the first or the last.
+    fn place_in_holes(&mut self, places: &mut [BlockPlace]) {
+        let front = self.space.front();
+        let staying: Vec<_> =
+            (0u64..).zip(places.iter().map(|place| place.addr)).filter(|(_, addr)| *addr != 0).collect();
+
+        for (nth, place) in (0u64..).zip(places).filter(|(_, place)| place.is_open()) {
+            let (before, after) = staying.split_at(staying.partition_point(|(other, _)| *other < nth));
+            for (other, addr) in
+                [before.last(), after.first(), staying.first(), staying.last()].into_iter().flatten()
+            {
+                let hole = (addr + nth).saturating_sub(*other);
+                if hole >= front && self.space.take_at(hole, 1) == 1 {
+                    place.addr = hole;
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Puts the blocks that are still open side by side: from the address `after` on if they fit there, else into the back's next runs.
+    fn place_in_runs(&mut self, places: &mut [BlockPlace], after: Option<u64>) {
+        let mut left = places.iter().filter(|place| place.is_open()).count() as u64;
+        // A commit block may lie in between.
         let mut run =
-            behind.and_then(|end| self.space.take_in(end..end + left + 1, left)).unwrap_or_default();
-        for place in places.iter_mut().filter(|place| is_open(place)) {
+            after.and_then(|start| self.space.take_in(start..start + left + 1, left)).unwrap_or_default();
+
+        for place in places.iter_mut().filter(|place| place.is_open()) {
             if run.len == 0 {
                 let Some(next) = self.space.take_back(left) else { break };
                 run = next;
             }
-            place.1 = run.start;
-            (run.start, run.len, left) = (run.start + 1, run.len - 1, left - 1);
+
+            place.addr = run.take_first(1).start;
+            left -= 1;
         }
-        for (block, addr) in places.iter().filter(|(block, addr)| moving >> block & 1 == 1 && *addr != 0) {
-            let nth = (read & ((1 << block) - 1)).count_ones() as usize;
-            writes.push((*addr, data.slice(nth * BLOCK_BYTES, BLOCK_BYTES)));
-            self.moves.take_place(id, *block, *addr);
-        }
-        places.last().map(|(_, addr)| addr + 1).filter(|end| *end > front)
     }
 
     /// Where the object before this one in its image ends, if that is in the back.
-    fn end_of_former(&self, object: ObjectId, last: Option<(ObjectId, u64)>) -> Option<u64> {
+    fn end_of_former(&self, object: ObjectId, last: Option<PlacedObject>) -> Option<u64> {
         let former = ObjectId { index: object.index.checked_sub(1)?, ..object };
-        last.filter(|(other, _)| *other == former).map(|(_, end)| end).or_else(|| {
-            let found = self.blocks_of(self.index.find(former)?)?;
-            let addr = found.iter().rfind(|block| block.addr > WHITEOUT)?.addr;
-            (addr >= self.space.front()).then_some(addr + 1)
-        })
+        if let Some(last) = last
+            && last.object == former
+        {
+            return Some(last.end);
+        }
+
+        let found = self.blocks_of(self.index.find(former)?)?;
+        let addr = found.iter().rfind(|block| block.addr > WHITEOUT)?.addr;
+        (addr >= self.space.front()).then_some(addr + 1)
     }
 
-    /// A write of the batch has ended, or its flush. A file whose file system is full has taken nothing, and nothing needs it.
+    /// A write of the batch has ended, or its flush.
     pub(crate) fn batch_written(&mut self, env: &mut dyn Env, result: Result<(), DiskError>) {
-        if let Some(error) = result.err().filter(|error| *error != DiskError::NoSpace) {
-            self.fail(StoreError::Failed(error));
-        }
-        self.write_back.failed |= result.is_err();
-        self.write_back.phase = match self.write_back.phase {
-            Phase::Writing(1) if self.is_running() && !self.options.planted.has(Bug::MoveLoggedTooEarly) => {
-                self.submit(env, OpKind::Batch, DiskOp::Flush);
-                Phase::Flushing
-            }
-            Phase::Writing(left @ 2..) => Phase::Writing(left - 1),
-            _ => Phase::Logging,
+        self.check_move_write(result);
+        self.write_back.has_failed |= result.is_err();
+
+        let mut next = match self.write_back.phase {
+            BatchPhase::Writing(left @ 2..) => BatchPhase::Writing(left - 1),
+            BatchPhase::Writing(_) if self.is_running() => BatchPhase::Flushing,
+            BatchPhase::Writing(_) | BatchPhase::Flushing => BatchPhase::Logging,
+            BatchPhase::Reading | BatchPhase::Logging => return impossible(),
         };
+        if self.options.planted.has(Bug::MoveLoggedTooEarly) && next == BatchPhase::Flushing {
+            next = BatchPhase::Logging;
+        }
+
+        self.write_back.phase = next;
+        if next == BatchPhase::Flushing {
+            self.submit(env, OpKind::Batch, DiskOp::Flush);
+        }
     }
 
     fn log_batch(&mut self, env: &mut dyn Env) {
-        self.write_back.phase = Phase::Logging;
-        if self.life == StoreState::Running && (self.log.is_full() || self.overlay_is_full()) {
+        self.write_back.phase = BatchPhase::Logging;
+        if self.state == StoreState::Running && (self.log.is_full() || self.overlay_is_full()) {
             return;
         }
-        let before = self.moves.moved_blocks;
-        let batch: Vec<_> = self.moves.all().map(|(id, this)| (id, this.object)).collect();
-        for (id, object) in batch {
-            if !self.write_back.failed {
+
+        let before = self.moves.moved_blocks();
+        for (object, id) in self.moves.objects() {
+            if !self.write_back.has_failed {
                 self.log_move(env, id);
             }
+
             self.end_move(id);
             if let Some(slot) = self.index.find(object) {
                 match self.blocks_of(slot) {
@@ -339,6 +499,6 @@ impl SliceStore {
                 }
             }
         }
-        self.write_back.is_stuck = self.moves.moved_blocks == before;
+        self.write_back.is_stuck = self.moves.moved_blocks() == before;
     }
 }

@@ -346,7 +346,7 @@ fn decayed_after_the_last_commit(rest: bool) -> (Presence, Result<Vec<u64>, Stor
     if rest {
         let before = env.writes;
         for _ in 0..5 {
-            store.rest();
+            store.tick();
             settle(&mut env, &mut store);
         }
         assert_eq!(env.writes - before, 2, "an empty commit and the anchor, once");

@@ -33,7 +33,7 @@ impl Slice {
     }
 
     fn rested(mut self) -> Self {
-        self.store.rest();
+        self.store.tick();
         settle(&mut self.env, &mut self.store);
         self
     }

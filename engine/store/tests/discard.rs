@@ -8,7 +8,7 @@ const OBJECT: u64 = 32 * B as u64;
 /// This many seconds as a node's core spends them on a slice with nothing to do.
 fn rest(env: &mut TestEnv, store: &mut SliceStore, seconds: u32) {
     for _ in 0..seconds {
-        store.rest();
+        store.tick();
         store.discard(env);
         settle(env, store);
     }

@@ -248,7 +248,7 @@ impl Full {
     /// Half a minute with nothing to do.
     fn rest(&mut self) {
         for _ in 0..40 {
-            self.store.rest();
+            self.store.tick();
             settle(&mut self.env, &mut self.store);
         }
     }

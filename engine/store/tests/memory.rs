@@ -90,7 +90,7 @@ fn a_read_reads_one_block_and_a_write_none() {
     large.reopen(StoreOptions { dirty_objects_max: 1300, ..StoreOptions::default() });
     large.write(1, (0..2_000).map(|page| (page * 12, 0)));
     for (seconds, checkpoints) in [(590, 0), (20, 1)] {
-        (0..seconds).for_each(|_| large.store.rest());
+        (0..seconds).for_each(|_| large.store.tick());
         settle(&mut large.env, &mut large.store);
         assert_eq!(large.store.stats().checkpoints, checkpoints);
     }
@@ -148,7 +148,7 @@ fn changes_keep_to_a_small_budget_and_give_their_memory_back() {
     assert!(large.store.stats().overlay_bytes < BUDGET as u64 / 2, "{:?}", large.store.stats());
     large.store.delete(&mut large.env, 0, object(1, 0), version(2)).unwrap();
     for _ in 0..60 {
-        large.store.rest();
+        large.store.tick();
         large.store.set_memory(BUDGET);
         settle(&mut large.env, &mut large.store);
     }

@@ -51,7 +51,7 @@ fn what_is_read_in_order_and_found_scattered_is_written_again_and_nothing_else()
 /// Lets seconds pass, and returns the blocks that were moved.
 fn idle(env: &mut TestEnv, store: &mut SliceStore, seconds: u32) -> u64 {
     let second = |_| {
-        store.rest();
+        store.tick();
         settle(env, store);
         move_all(env, store)
     };

@@ -223,7 +223,7 @@ fn making_stable_writes_nothing_until_a_commit_or_a_rest() {
     slice.cut();
     assert_eq!(slice.store.tentative().collect::<Vec<_>>(), [(object(1, 1), version(3))]);
     slice.make_stable(1, 3);
-    slice.store.rest();
+    slice.store.tick();
     slice.settle();
     slice.cut();
     assert_eq!(slice.store.tentative().count(), 0);
@@ -327,7 +327,7 @@ fn a_scattered_shard_is_put_in_order_but_not_beside_a_tentative_state() {
     // A change that comes while the move is in flight ends it.
     for (counter, moved) in [(9, 0), (10, 16)] {
         slice.make_stable(0, counter);
-        slice.store.rest();
+        slice.store.tick();
         scan(&mut slice);
         slice.store.move_next().unwrap();
         assert_eq!(slice.store.moves_in_flight(), 1);

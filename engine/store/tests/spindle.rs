@@ -53,7 +53,7 @@ impl Timed {
             }
             if env.time >= *rested + SECOND {
                 *rested = env.time;
-                store.rest();
+                store.tick();
             }
             store.flush(env);
             let mut events: Vec<_> = std::iter::from_fn(|| store.poll()).collect();

@@ -155,7 +155,7 @@ fn a_page_that_stays_unreadable_stops_checkpoints_and_nothing_else() {
     change(&mut env, &mut store, 0, 100).unwrap();
     let reads = env.reads;
     for _ in 0..10 {
-        store.rest();
+        store.tick();
         settle(&mut env, &mut store);
     }
     assert_eq!((store.state(), store.stats().checkpoints), (Ok(()), 0));
@@ -172,7 +172,7 @@ fn a_page_that_stays_unreadable_stops_checkpoints_and_nothing_else() {
     assert!(taken > 150 && store.state() == Ok(()));
     assert_eq!(change(&mut env, &mut store, taken, 1), Err(StoreError::Busy));
     env.unreadable.clear();
-    store.rest();
+    store.tick();
     settle(&mut env, &mut store);
     assert!(store.stats().checkpoints > 0 && !store.is_stuck());
     change(&mut env, &mut store, taken, 100).unwrap();

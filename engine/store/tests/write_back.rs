@@ -135,7 +135,7 @@ fn cut_at_every_point_once(seed: u64, medium: Medium, options: StoreOptions) -> 
             write_now(&mut env, &mut store, o, 2, block, &[2]).unwrap();
             values[block as usize] = 2;
         }
-        store.rest();
+        store.tick();
         settle(&mut env, &mut store);
         store.move_next().unwrap();
         let (buf, crcs) = data(&mut env, &[3]);

@@ -189,7 +189,7 @@ impl Run {
         }
         match self.env.below(60) {
             // Long enough for a checkpoint after a removal.
-            0 => (0..30).for_each(|_| self.store.rest()),
+            0 => (0..30).for_each(|_| self.store.tick()),
             1..=3 => self.store.discard(&mut self.env),
             4..=9 => drop(self.store.track_step(2)),
             10..=25 => drop(self.store.move_next()),

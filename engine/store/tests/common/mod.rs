@@ -513,7 +513,7 @@ pub fn move_all(env: &mut TestEnv, store: &mut SliceStore) -> u64 {
 /// The same on a hard disk, where objects wait for their holes.
 pub fn write_back_all(env: &mut TestEnv, store: &mut SliceStore) -> u64 {
     let round = |_| {
-        store.rest();
+        store.tick();
         settle(env, store);
         move_all(env, store)
     };

@@ -4,12 +4,12 @@
 const CHUNK: usize = 4096;
 
 /// The array. Indices are `u32`-sized by convention of its users.
-pub(crate) struct Seg<T> {
+pub(crate) struct ChunkedVec<T> {
     chunks: Vec<Box<[T]>>,
     len: usize,
 }
 
-impl<T: Copy + Default> Seg<T> {
+impl<T: Copy + Default> ChunkedVec<T> {
     pub(crate) fn new() -> Self {
         Self { chunks: Vec::new(), len: 0 }
     }
@@ -104,7 +104,7 @@ impl<T: Copy + Default> Seg<T> {
 
 /// An array whose elements are taken and given back. The lowest free one is taken first, and a chunk of free ones takes no memory.
 pub(crate) struct Places<T> {
-    elements: Seg<T>,
+    elements: ChunkedVec<T>,
     /// The free ones, one bit each.
     free: Vec<u64>,
     /// No word before this one has a free one.
@@ -115,7 +115,7 @@ impl<T: Copy + Default> Places<T> {
     const WORDS_PER_CHUNK: usize = CHUNK / 64;
 
     pub(crate) fn new() -> Self {
-        Self { elements: Seg::new(), free: Vec::new(), first: 0 }
+        Self { elements: ChunkedVec::new(), free: Vec::new(), first: 0 }
     }
 
     /// Elements there are, free ones included.
@@ -151,7 +151,7 @@ impl<T: Copy + Default> Places<T> {
         Some(at as u32)
     }
 
-    pub(crate) fn give(&mut self, place: u32) {
+    pub(crate) fn free(&mut self, place: u32) {
         self.grow(place + 1);
         let at = place as usize / 64;
         self.free.resize(self.free.len().max(at + 1), 0);

@@ -1,0 +1,149 @@
+//! Writing a slice's superblock: a new one goes to all copies, and an anchor (`anchor`) to one.
+//!
+//! # Invariants
+//!
+//! - At most one copy is being written, so a power cut tears at most one.
+//! - Nothing relies on a new superblock before all its copies are durable.
+
+use reactor::invariant::{OrBug, holds};
+use reactor::{DiskError, DiskOp, Env};
+use wire::BLOCK_BYTES;
+
+use crate::anchor::Anchor;
+use crate::queue::OpKind;
+use crate::store::{SliceStore, StoreState};
+use crate::superblock::{SUPER_COPIES, SliceSuper};
+use crate::types::{OpenError, StoreError};
+
+/// A superblock on its way to a block.
+struct CopyWrite {
+    superblock: SliceSuper,
+    block: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct SuperWriter {
+    /// The new superblock, and how many of its copies are durable.
+    next: Option<SliceSuper>,
+    copies_written: u64,
+    is_anchor_due: bool,
+    anchor_in_flight: Option<Anchor>,
+    /// The copy that got the last anchor.
+    anchor_copy: u64,
+}
+
+impl SuperWriter {
+    pub(crate) fn is_writing(&self) -> bool {
+        self.next.is_some() || self.is_writing_anchor()
+    }
+
+    pub(crate) fn is_writing_anchor(&self) -> bool {
+        self.anchor_in_flight.is_some()
+    }
+
+    pub(crate) fn request_anchor(&mut self) {
+        self.is_anchor_due = true;
+    }
+
+    #[inline]
+    pub(crate) fn is_anchor_due(&self) -> bool {
+        self.is_anchor_due && !self.is_writing()
+    }
+
+    /// The write of an anchor that is due, if the log has come further than `current` knows.
+    fn begin_anchor(&mut self, current: &SliceSuper, anchor: Anchor) -> Option<CopyWrite> {
+        self.is_anchor_due = false;
+        if anchor.commit <= current.anchor.commit.max(current.checkpoint) {
+            return None;
+        }
+
+        self.anchor_in_flight = Some(anchor);
+        self.anchor_copy = (self.anchor_copy + 1) % SUPER_COPIES;
+        Some(CopyWrite { superblock: SliceSuper { anchor, ..*current }, block: self.anchor_copy })
+    }
+
+    fn begin(&mut self, next: SliceSuper) {
+        holds(self.next.is_none());
+        self.next = Some(next);
+        self.copies_written = 0;
+    }
+
+    /// The next write of a new superblock, unless it has to wait for an anchor.
+    fn next_write(&self) -> Option<CopyWrite> {
+        let superblock = self.next.filter(|_| !self.is_writing_anchor())?;
+
+        // The first copy is the one that has the older superblock if only one could be written last time.
+        Some(CopyWrite { superblock, block: (superblock.number + self.copies_written) % SUPER_COPIES })
+    }
+
+    /// Returns the new superblock if that was its last copy.
+    fn copy_written(&mut self) -> Option<SliceSuper> {
+        self.copies_written += 1;
+        self.next.take_if(|_| self.copies_written == SUPER_COPIES)
+    }
+}
+
+impl SliceStore {
+    /// Begins to replace the superblock. `next` gets the next number, and the log's anchor.
+    pub(crate) fn write_superblock(&mut self, env: &mut dyn Env, next: SliceSuper) {
+        self.super_writer.begin(SliceSuper {
+            number: self.superblock.number + 1,
+            anchor: self.log.anchor(),
+            ..next
+        });
+        self.write_next_copy(env);
+    }
+
+    fn write_next_copy(&mut self, env: &mut dyn Env) {
+        if let Some(write) = self.super_writer.next_write() {
+            self.submit_copy(env, OpKind::Super, &write);
+        }
+    }
+
+    pub(crate) fn super_written(&mut self, env: &mut dyn Env, result: Result<(), DiskError>) {
+        let is_opening = self.state == StoreState::Opening;
+        match result {
+            Err(error) if is_opening => return self.open_failed(OpenError::Disk(error)),
+            Err(error) => return self.fail(StoreError::Failed(error)),
+            // The store was closed while it opened.
+            Ok(()) if !is_opening && self.checkpoint.is_idle() => return,
+            Ok(()) => {}
+        }
+
+        let Some(durable) = self.super_writer.copy_written() else { return self.write_next_copy(env) };
+        self.superblock = durable;
+
+        if is_opening {
+            self.finish_opening(env);
+        } else {
+            self.begin_release();
+        }
+    }
+
+    pub(crate) fn write_anchor(&mut self, env: &mut dyn Env) {
+        if let Some(write) = self.super_writer.begin_anchor(&self.superblock, self.log.anchor()) {
+            self.submit_copy(env, OpKind::Anchor, &write);
+        }
+    }
+
+    pub(crate) fn anchor_written(&mut self, env: &mut dyn Env, result: Result<(), DiskError>) {
+        let Some(anchor) = self.super_writer.anchor_in_flight.take().or_bug() else { return };
+        if let Err(error) = result {
+            return self.fail(StoreError::Failed(error));
+        }
+
+        self.superblock.anchor = anchor;
+        self.write_next_copy(env);
+    }
+
+    fn submit_copy(&mut self, env: &mut dyn Env, kind: OpKind, write: &CopyWrite) {
+        let mut buf = match Self::buffer(env, BLOCK_BYTES) {
+            Ok(buf) => buf,
+            Err(error) => return self.fail(error.into()),
+        };
+        write.superblock.encode_into(Self::bytes_of(&mut buf));
+
+        let bufs = self.vecs.take_with(buf);
+        self.submit(env, kind, DiskOp::Write { offset: self.offset_of(write.block), bufs, durable: true });
+    }
+}
