@@ -262,6 +262,7 @@ fn run() -> Result<(), Failed> {
     };
     let count = count / lanes.len() as u64;
     let mut universe = Universe::new(1);
+    universe.trace.covers_contents = false;
     let told = ControlInbox::default();
     let mut cores = Vec::new();
     for node in 1..=NODES {

@@ -9,6 +9,8 @@ use wire::{CONTROL_CORE, CoreId, Header};
 /// Hash and, when asked for, print of every delivered event.
 pub struct Trace {
     hash: u64,
+    /// Whether the hash covers written bytes and whole headers. That work would distort a count of instructions.
+    pub covers_contents: bool,
     /// Print a line per event to standard error, between these virtual times.
     pub verbose: Option<(Nanos, Nanos)>,
     /// Says what a mesh message is: its type is the services' own.
@@ -17,7 +19,12 @@ pub struct Trace {
 
 impl Default for Trace {
     fn default() -> Self {
-        Self { hash: 0x5151_7c4e_d51e_2c5b, verbose: None, describe_mesh: |_| String::new() }
+        Self {
+            hash: 0x5151_7c4e_d51e_2c5b,
+            covers_contents: true,
+            verbose: None,
+            describe_mesh: |_| String::new(),
+        }
     }
 }
 
@@ -75,7 +82,9 @@ impl Trace {
                     let first = buf.as_slice().get(..8).and_then(|b| b.try_into().ok());
                     self.mix(first.map_or(0, u64::from_le_bytes));
                 }
-                if let DiskOp::Write { offset, bufs, durable } = op {
+                if self.covers_contents
+                    && let DiskOp::Write { offset, bufs, durable } = op
+                {
                     self.mix(offset | u64::from(*durable));
                     for buf in bufs {
                         self.mix_block(buf.as_slice());
@@ -112,10 +121,13 @@ impl Trace {
         self.mix(header.epoch.0);
         self.mix(header.object.image.0 ^ header.object.index.rotate_left(32));
         self.mix(header.version.epoch.0.rotate_left(32) ^ header.version.counter);
-        self.mix(u64::from(header.block) << 32 | u64::from(header.blocks) << 8 | u64::from(header.flags));
-        self.mix(header.slice.0);
-        self.mix(header.primary.0);
-        self.mix(header.argument);
+
+        if self.covers_contents {
+            self.mix(u64::from(header.block) << 32 | u64::from(header.blocks) << 8 | u64::from(header.flags));
+            self.mix(header.slice.0);
+            self.mix(header.primary.0);
+            self.mix(header.argument);
+        }
     }
 }
 
