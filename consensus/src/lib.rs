@@ -54,7 +54,7 @@ pub use group::{GROUP_KEY, Group};
 pub use kv::{Item, Kv};
 pub use members::{KnownVoters, VOTERS_KEY};
 pub use node::MetaNode;
-pub use status::{MetaCounters, MetaStatus, Standing};
+pub use status::{MetaCounters, MetaStatus, MetaUsage, Standing};
 
 /// The stored formats, for the fuzzer (`sim/decoders`) and its first inputs.
 pub mod internals {

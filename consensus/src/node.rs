@@ -22,6 +22,7 @@ use crate::context::{Ctx, MetaConfig, MetaOutput};
 use crate::error::{MetaError, WaitReason};
 use crate::journal::{Journal, OpenProgress, Opening, Recovered};
 use crate::kv::Kv;
+use crate::members::KnownVoters;
 use crate::planted::Bug;
 use crate::requests::Requests;
 use crate::running::Running;
@@ -31,7 +32,7 @@ use crate::waiting::Waiting;
 use reactor::invariant::{OrBug, holds};
 use reactor::{DiskError, DiskOp, Env, Mono, Token};
 use std::collections::VecDeque;
-use wire::control::{MetaRequest, VoterAddress};
+use wire::control::MetaRequest;
 use wire::{NodeId, Status};
 
 const TICK_NS: u64 = META_TICK_MS * 1_000_000;
@@ -402,13 +403,12 @@ impl MetaNode {
     }
 
     /// Who votes, as far as this node knows.
-    pub fn latest_voters(&self) -> Option<(u64, Vec<VoterAddress>)> {
+    pub fn latest_voters(&self) -> Option<KnownVoters> {
         match &self.phase {
             Phase::Running(running) => Some(running.latest_voters(&self.config)),
             Phase::Waiting(waiting) => waiting.successors().cloned(),
             _ => None,
         }
-        .map(|known| (known.index, known.voters))
     }
 
     /// The local replica. It is complete only when `is_ready`, and may be behind the leader's.

@@ -32,10 +32,10 @@ pub struct MetaStatus {
     pub applied_index: u64,
     /// Last entry covered by the snapshot on disk.
     pub snapshot_index: u64,
-    /// Log blocks in use and in all.
-    pub log_blocks: (u64, u64),
-    /// Bytes of durable keys, and how many there may be.
-    pub key_bytes: (u64, u64),
+    /// The blocks of the ring.
+    pub log_blocks: MetaUsage,
+    /// The bytes of the durable keys.
+    pub key_bytes: MetaUsage,
     /// Requests of this node in progress.
     pub requests: usize,
 }
@@ -55,4 +55,11 @@ pub enum Standing {
     Learner,
     /// It votes.
     Voter,
+}
+
+/// How much of a part of the region is in use.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct MetaUsage {
+    pub used: u64,
+    pub capacity: u64,
 }

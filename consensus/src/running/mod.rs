@@ -37,7 +37,7 @@ use crate::members::{KnownVoters, Members};
 use crate::memlog::MemLog;
 use crate::position::LogPosition;
 use crate::reads::{FillRequest, ReadRounds};
-use crate::status::MetaStatus;
+use crate::status::{MetaStatus, MetaUsage};
 use crate::transfer::Transfers;
 use election::{ElectionTimer, Leadership, RollCall};
 use filling::{Fills, check_not_rolled_back};
@@ -249,8 +249,11 @@ impl Running {
             commit_index: self.commit_index(),
             applied_index: self.applied_index(),
             snapshot_index: self.journal.snapshot_index(),
-            log_blocks: (self.journal.used_blocks(), geometry.ring_blocks),
-            key_bytes: (self.machine.kv().durable_bytes(), geometry.key_bytes_max()),
+            log_blocks: MetaUsage { used: self.journal.used_blocks(), capacity: geometry.ring_blocks },
+            key_bytes: MetaUsage {
+                used: self.machine.kv().durable_bytes(),
+                capacity: geometry.key_bytes_max(),
+            },
             requests: 0,
         }
     }

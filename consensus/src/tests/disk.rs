@@ -99,7 +99,7 @@ fn the_log_is_compacted_again_and_again_and_never_fills() {
     }
     let status = w.node(0).status();
     assert!(status.snapshot_index > 400, "{status:?}");
-    assert!(status.log_blocks.0 < status.log_blocks.1 / 2, "{status:?}");
+    assert!(status.log_blocks.used < status.log_blocks.capacity / 2, "{status:?}");
     w.crash(0);
     w.start(0);
     w.elect();

@@ -97,9 +97,9 @@ impl ControlCore {
             metrics.leader.set(i64::from(node.is_serving()));
             metrics.commit_index.set(int(status.commit_index));
             metrics.applied_index.set(int(status.applied_index));
-            metrics.log_blocks_used.set(int(status.log_blocks.0));
-            let (used, most) = status.key_bytes;
-            metrics.meta_used.set(used as f64 / most.max(1) as f64);
+            metrics.log_blocks_used.set(int(status.log_blocks.used));
+            let keys = status.key_bytes;
+            metrics.meta_used.set(keys.used as f64 / keys.capacity.max(1) as f64);
         } else {
             metrics.leader.set(0);
         }

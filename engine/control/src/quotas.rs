@@ -90,7 +90,7 @@ impl ControlCore {
 
     fn metadata_capacity(&self) -> Option<u64> {
         let MetaRoute::Voter(voter) = &self.meta else { return None };
-        let (_, most) = voter.status().key_bytes;
+        let most = voter.status().key_bytes.capacity;
         (most > 0).then(|| most - most / NEW_KEYS_LEAVE_PART)
     }
 

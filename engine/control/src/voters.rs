@@ -194,11 +194,12 @@ impl ControlCore {
     /// the group knows or was told when it was removed. Log indexes and revisions are the same numbers.
     fn present_voters(&self) -> Vec<Voter> {
         let own = self.meta_node();
-        let latest = own.and_then(|own| own.latest_voters()).filter(|(_, voters)| !voters.is_empty());
-        let latest = latest.filter(|(index, _)| *index > self.mirror.revision().0);
+        let latest = own.and_then(|own| own.latest_voters()).filter(|known| !known.voters.is_empty());
+        let latest = latest.filter(|known| known.index > self.mirror.revision().0);
         let addr_of = |node: NodeId, address: &str| self.address_of(node).or_else(|| address.parse().ok());
         let mut present: Vec<Voter> = match latest {
-            Some((_, voters)) => voters
+            Some(known) => known
+                .voters
                 .iter()
                 .filter_map(|latest| {
                     Some(Voter { node: latest.node, addr: addr_of(latest.node, &latest.address)? })
@@ -290,11 +291,11 @@ impl ControlCore {
 
     /// Publishes how full this voter's store is, once it is nearly full.
     pub(crate) fn publish_metadata_use(&mut self) {
-        let (used, most) = match &self.meta {
+        let keys = match &self.meta {
             MetaRoute::Voter(node) => node.status().key_bytes,
-            _ => (0, 0),
+            _ => consensus::MetaUsage::default(),
         };
-        let percent = (used * 100 / most.max(1)).min(100) as u8;
+        let percent = (keys.used * 100 / keys.capacity.max(1)).min(100) as u8;
 
         // Every client hears of a change, so the figure does not follow a store that wavers by a percent.
         let published = &mut self.registrar.live.metadata_percent;
