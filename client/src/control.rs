@@ -20,7 +20,7 @@ use cluster_id_check::{CheckProgress, ClusterIdCheck, FirstContact};
 use placement::{Handle, Introduction, Program, key};
 use quorum_probe::{PROBE_TIMEOUT_MS, QuorumProbe};
 use reactor::invariant::OrBug;
-use reactor::session::{Backoff, Keepalive, Link, MetaClient, MetaEvent, Refusal, Stage, Wait};
+use reactor::session::{Backoff, Keepalive, Link, LinkStage, MetaClient, MetaEvent, Refusal, Wait};
 use reactor::{CloseReason, ConnId, Env, Event, Frame, Mono, frames};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -192,7 +192,7 @@ impl Control {
     }
 
     pub(crate) fn on_pong(&mut self, now: Mono) {
-        self.link.heard(now);
+        self.link.record_activity(now);
     }
 
     pub(crate) fn on_closed(&mut self, env: &mut dyn Env, reason: CloseReason) -> Vec<ControlEvent> {
@@ -244,7 +244,7 @@ impl Control {
                 self.refusal.get_or_insert(NodeRefusal { by, error });
             }
             // We close after a refusal, and so does the node. Either may have been first.
-            _ if matches!(self.link.stage(), Stage::Closing(_)) => {}
+            _ if matches!(self.link.stage(), LinkStage::Closing(_)) => {}
             CloseReason::Local => {}
             _ => self.refusal = self.refusal.take().filter(|refusal| refusal.by != by),
         }
@@ -272,7 +272,7 @@ impl Control {
 
         let group = greeting.header.group();
         identity.bind(greeting.hello.cluster, group);
-        self.is_restricted = greeting.restricts();
+        self.is_restricted = greeting.is_restricted();
         self.link.failures = 0;
         self.refusal = None;
         self.denied_since = None;
@@ -471,7 +471,7 @@ impl Control {
 
     /// Takes a control message.
     pub(crate) fn on_message(&mut self, env: &mut dyn Env, frame: &Frame) -> Option<ControlEvent> {
-        self.link.heard(env.now());
+        self.link.record_activity(env.now());
         if !self.is_up() {
             return None;
         }
@@ -564,10 +564,12 @@ impl Control {
         }
 
         match self.link.stage() {
-            Stage::Down { retry_at } if retry_at <= now => self.connect(env),
-            Stage::Down { retry_at } => self.wake_by(retry_at),
-            Stage::Up(_) if !activity.is_busy => self.link.watch(env, KEEPALIVE_IDLE, activity.is_late),
-            _ => self.link.watch(env, KEEPALIVE_BUSY, activity.is_late),
+            LinkStage::Down { retry_at } if retry_at <= now => self.connect(env),
+            LinkStage::Down { retry_at } => self.wake_by(retry_at),
+            LinkStage::Up(_) if !activity.is_busy => {
+                self.link.poll_keepalive(env, KEEPALIVE_IDLE, activity.is_late)
+            }
+            _ => self.link.poll_keepalive(env, KEEPALIVE_BUSY, activity.is_late),
         }
 
         let expired = self.expire_calls(now);

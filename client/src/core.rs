@@ -554,7 +554,7 @@ impl ClientCore {
             FrameKind::Pong if control.owns(conn) => control.on_pong(env.now()),
             FrameKind::Pong => {
                 if let Some((_, peer)) = io.peers.by_conn(conn) {
-                    peer.link.heard(env.now());
+                    peer.link.record_activity(env.now());
                 }
             }
             // A peer can send any frame, and the rest is not for clients.

@@ -48,7 +48,7 @@ use crate::slab::Slab;
 use crate::spread::Spread;
 use crate::usage::{ImageUsage, Usage};
 use reactor::invariant::{OrBug, holds, impossible};
-use reactor::session::{Backoff, Stage};
+use reactor::session::{Backoff, LinkStage};
 use reactor::{Env, IoBuf, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wire::{BLOCK_BYTES, ImageId, PoolId, SessionId};
@@ -314,10 +314,10 @@ impl Io {
             }
 
             match peer.link.stage() {
-                Stage::Down { retry_at } if retry_at > now => self.wake_by(retry_at),
-                Stage::Down { .. } | Stage::Up(_) => self.requeue_waiting(index),
+                LinkStage::Down { retry_at } if retry_at > now => self.wake_by(retry_at),
+                LinkStage::Down { .. } | LinkStage::Up(_) => self.requeue_waiting(index),
                 // The hello or the end of the connection will requeue the parts.
-                Stage::Connecting(_) | Stage::Greeting(_) | Stage::Closing(_) => {}
+                LinkStage::Connecting(_) | LinkStage::Greeting(_) | LinkStage::Closing(_) => {}
             }
         }
     }

@@ -10,7 +10,7 @@ use crate::list::List;
 use crate::part::Part;
 use crate::slab::Slab;
 use reactor::invariant::{OrBug, holds};
-use reactor::session::{Backoff, Keepalive, Link, Stage};
+use reactor::session::{Backoff, Keepalive, Link, LinkStage};
 use reactor::{ConnId, Env, Mono};
 use std::net::SocketAddr;
 use wire::{NodeId, SessionId};
@@ -92,7 +92,7 @@ impl Peer {
         if self.sent_count == 0 {
             // The peer's silence counts from here: it owed nothing before.
             self.last_used = env.now();
-            self.link.heard(self.last_used);
+            self.link.record_activity(self.last_used);
         }
         self.sent.push_back(parts, index, |part| &mut part.in_sent);
         self.sent_count += 1;
@@ -124,7 +124,7 @@ impl Peer {
     pub(crate) fn tick(&mut self, env: &mut dyn Env, is_late: bool) {
         if self.sent_count > 0 || self.link.ready().is_none() {
             self.last_used = env.now();
-            self.link.watch(env, KEEPALIVE, is_late);
+            self.link.poll_keepalive(env, KEEPALIVE, is_late);
         } else if self.waiting.is_empty() && env.now() >= self.last_used.plus_ms(IDLE_CONNECTION_MS) {
             self.link.release(env);
         }
@@ -214,7 +214,7 @@ impl Peers {
                 continue;
             }
             match peer.link.stage() {
-                Stage::Down { .. } => peer.is_vacant = true,
+                LinkStage::Down { .. } => peer.is_vacant = true,
                 _ => peer.link.close(env),
             }
         }

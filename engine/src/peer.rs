@@ -14,7 +14,7 @@ use crate::session::Conn;
 use crate::shared::Shared;
 use crate::stable::StableQueue;
 use reactor::invariant::OrBug;
-use reactor::session::{Link, Stage};
+use reactor::session::{Link, LinkStage};
 use reactor::{ConnId, Env, Frame, Mono};
 use std::net::SocketAddr;
 use wire::{FrameKind, Header, NodeId, SessionId, Status};
@@ -149,7 +149,7 @@ impl Shared {
         let mut next = Mono(u64::MAX);
         for at in 0..self.peers.len() {
             let needed = self.peers.get(at).filter(|peer| peer.needed);
-            if let Some(Stage::Down { retry_at: due }) = needed.map(|peer| peer.link.stage()) {
+            if let Some(LinkStage::Down { retry_at: due }) = needed.map(|peer| peer.link.stage()) {
                 if due <= now {
                     self.connect_peer(env, at);
                 } else {

@@ -153,7 +153,7 @@ impl Shared {
     pub(crate) fn on_hello(&mut self, env: &mut dyn Env, conn: ConnId, frame: Frame) {
         let me = self.identity();
         let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return };
-        let (caller, status) = match self.gate.hear(env, &mut inbound.accepted, &me, &frame) {
+        let (caller, status) = match self.gate.on_frame(env, &mut inbound.accepted, &me, &frame) {
             HandshakeEvent::More => return,
             HandshakeEvent::Refused => return self.dismiss_inbound(env, conn),
             HandshakeEvent::Garbage => return self.drop_inbound(env, conn),

@@ -435,7 +435,7 @@ impl Receiver {
         }
 
         // A reply without a payload, such as an error, also releases the buffer that was expected.
-        let expected = if header.kind as u8 & 1 == 1 { self.expected.remove(&header.request) } else { None };
+        let expected = if header.kind.is_reply() { self.expected.remove(&header.request) } else { None };
         if lengths.payload == 0 {
             self.start += head;
             events.push_back(Event::Frame { conn, frame: Frame { header, crcs, payload: None } });

@@ -180,7 +180,7 @@ impl<L: Lead> Frontend<L> {
     fn on_handshake_frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: &Frame) {
         let Some(GatewayConnection { accepted, .. }) = self.connections.get_mut(&conn) else { return };
 
-        let (greeting, status) = match self.gate.hear(env, accepted, &self.identity, frame) {
+        let (greeting, status) = match self.gate.on_frame(env, accepted, &self.identity, frame) {
             HandshakeEvent::More => return,
             HandshakeEvent::Refused | HandshakeEvent::Garbage => return self.close_after_flush(env, conn),
             HandshakeEvent::Hello(greeting, status) => (greeting, status),

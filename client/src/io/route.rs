@@ -13,7 +13,7 @@ use crate::planted::Bug;
 use crate::spread::{self, ShardOutcome, Spread};
 use placement::pg_of;
 use reactor::invariant::{OrBug, holds};
-use reactor::session::Stage;
+use reactor::session::LinkStage;
 use reactor::{ConnId, Env, Frame};
 use wire::shard::Code;
 use wire::{Epoch, ObjectId, PgId, Status};
@@ -104,8 +104,8 @@ impl Io {
     fn dial(&mut self, env: &mut dyn Env, map: &ClusterMap, peer: PeerIndex) -> Option<ConnId> {
         let peer = self.peers.get_mut(peer).or_bug()?;
         match peer.link.stage() {
-            Stage::Up(conn) => Some(conn),
-            Stage::Down { retry_at } if env.now() >= retry_at => {
+            LinkStage::Up(conn) => Some(conn),
+            LinkStage::Down { retry_at } if env.now() >= retry_at => {
                 peer.connect(env, map.session_of(peer.node()));
                 None
             }

@@ -11,7 +11,7 @@ use crate::map::ClusterMap;
 use crate::op::Ticket;
 use crate::part::{IoKind, OpState, Part, PartState};
 use reactor::invariant::OrBug;
-use reactor::session::{Identity, Stage};
+use reactor::session::{Identity, LinkStage};
 use reactor::{ConnId, Env, Frame, IoBuf};
 use wire::frame::{FLAG_FULL, FLAG_LAYERS, FLAG_RESENT};
 use wire::{BlockCrcs, FrameKind, Header};
@@ -134,12 +134,12 @@ impl Io {
             return;
         };
         match peer.link.stage() {
-            Stage::Up(conn) => return self.transmit(env, conn, index),
-            Stage::Down { retry_at } if env.now() >= retry_at => {
+            LinkStage::Up(conn) => return self.transmit(env, conn, index),
+            LinkStage::Down { retry_at } if env.now() >= retry_at => {
                 peer.connect(env, map.session_of(peer.node()))
             }
-            Stage::Down { retry_at } => self.wake_by(retry_at),
-            Stage::Connecting(_) | Stage::Greeting(_) | Stage::Closing(_) => {}
+            LinkStage::Down { retry_at } => self.wake_by(retry_at),
+            LinkStage::Connecting(_) | LinkStage::Greeting(_) | LinkStage::Closing(_) => {}
         }
         self.wait_for_peer(index);
     }

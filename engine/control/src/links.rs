@@ -4,7 +4,7 @@
 use crate::config::{RECONNECT_MAX_MS, RECONNECT_MIN_MS, Voter};
 use crate::frames::{self, ControlFrame};
 use crate::identity::NodeIdentity;
-use reactor::session::{self, Backoff, Refusal, Stage};
+use reactor::session::{self, Backoff, LinkStage, Refusal};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use wire::access::Key;
 use wire::control::ControlMsg;
@@ -102,7 +102,7 @@ impl Link {
 
     /// Connects when it is time, and gives up on a peer that does not greet.
     pub fn on_tick(&mut self, env: &mut dyn Env) {
-        if matches!(self.session.stage(), Stage::Down { retry_at } if env.now() >= retry_at) {
+        if matches!(self.session.stage(), LinkStage::Down { retry_at } if env.now() >= retry_at) {
             self.session.connect(env, self.voter.addr);
         }
         self.session.expire_hello(env, HELLO_TIMEOUT_MS);

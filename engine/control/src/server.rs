@@ -327,7 +327,7 @@ impl Server {
     fn on_hello(&mut self, env: &mut dyn Env, me: &NodeIdentity, conn: ConnId, frame: &Frame) {
         let identity = me.identity();
         let Some(session) = self.sessions.get_mut(&conn).or_bug() else { return };
-        let (caller, status) = match self.gate.hear(env, &mut session.accepted, &identity, frame) {
+        let (caller, status) = match self.gate.on_frame(env, &mut session.accepted, &identity, frame) {
             HandshakeEvent::More => return,
             HandshakeEvent::Refused => return self.close_after_flush(env, conn),
             HandshakeEvent::Garbage => return self.abort_for_violation(env, conn, &"no hello"),

@@ -5,7 +5,7 @@ use crate::config::{RECONNECT_MAX_MS, RECONNECT_MIN_MS};
 use crate::msg::ToControl;
 use crate::primary::PgEvent;
 use reactor::invariant::OrBug;
-use reactor::session::{Backoff, Refusal, Stage};
+use reactor::session::{Backoff, LinkStage, Refusal};
 use reactor::{CloseReason, ConnId, Env, Frame};
 
 const RECONNECT: Backoff = Backoff { min_ms: RECONNECT_MIN_MS, max_ms: RECONNECT_MAX_MS };
@@ -14,11 +14,11 @@ impl DataCore {
     pub(crate) fn on_peer_frame(&mut self, env: &mut dyn Env, at: usize, from: ConnId, frame: Frame) {
         let Some(peer) = self.shared.peers.get_mut(at).or_bug() else { return };
         match peer.link.stage() {
-            Stage::Up(conn) if conn == from => {
+            LinkStage::Up(conn) if conn == from => {
                 self.note_peer_alive(env, at, frame.header.kind);
                 self.route_reply(env, at, frame);
             }
-            Stage::Greeting(conn) if conn == from => self.on_peer_hello(env, at, &frame),
+            LinkStage::Greeting(conn) if conn == from => self.on_peer_hello(env, at, &frame),
             // A connection that we gave up: what it still says no longer counts.
             _ => {}
         }

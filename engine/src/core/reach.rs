@@ -6,7 +6,7 @@ use crate::msg::ToControl;
 use crate::primary::PgEvent;
 use crate::slab::Key;
 use reactor::invariant::OrBug;
-use reactor::session::Stage;
+use reactor::session::LinkStage;
 use reactor::{Env, Frame, IoBuf};
 use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, Status, block_crc};
 
@@ -39,14 +39,14 @@ impl DataCore {
             let Some(peer) = self.shared.peers.get_mut(at).filter(|peer| peer.needed) else { continue };
             match peer.link.stage() {
                 // `Closed` follows and does the rest.
-                Stage::Up(conn) if peer.quiet_ticks >= UNREACHABLE_TICKS => {
+                LinkStage::Up(conn) if peer.quiet_ticks >= UNREACHABLE_TICKS => {
                     tracing::warn!(node = %peer.node, addr = %peer.addr, "connection given up: the peer is silent");
                     env.close(conn, false);
                 }
-                Stage::Up(_) if pings_all || peer.quiet_ticks.is_multiple_of(PING_TICKS) => {
+                LinkStage::Up(_) if pings_all || peer.quiet_ticks.is_multiple_of(PING_TICKS) => {
                     self.ping_peer(env, at)
                 }
-                Stage::Connecting(_) | Stage::Greeting(_) if peer.state_ticks >= OPENING_TICKS => {
+                LinkStage::Connecting(_) | LinkStage::Greeting(_) if peer.state_ticks >= OPENING_TICKS => {
                     peer.link.close(env)
                 }
                 // Nothing is overdue, or `retry_peers` will connect.

@@ -396,7 +396,7 @@ fn decode_header(buffer: &ReceiveBuffer, bytes: u32) -> Result<(Header, BlockCrc
 
 /// Takes the memory that was set aside for this reply, if it fits. A request has only one reply, so it is forgotten either way.
 fn take_expected(expected: &mut Vec<(u64, IoBuf)>, header: &Header) -> Option<IoBuf> {
-    if expected.is_empty() || header.kind as u8 & 1 == 0 {
+    if expected.is_empty() || !header.kind.is_reply() {
         return None;
     }
 

@@ -70,7 +70,7 @@ fn has_room(half_open: impl Iterator<Item = Option<IpAddr>>, from: Option<IpAddr
 
 /// Why a frame that has come over TCP cannot be an honest peer's, if so.
 fn tcp_violation(header: &Header, has_peer_switched: bool, link: Option<&Link>) -> Option<&'static str> {
-    let is_answer = header.kind as u8 & 1 == 1;
+    let is_answer = header.kind.is_reply();
     if has_peer_switched {
         Some("a frame behind the last")
     } else if is_answer && link.is_some_and(|link| link.uses_lent(header.request)) {

@@ -48,7 +48,7 @@ impl Accepted {
         }
     }
 
-    /// The peer's role; `None` until it is let in. Until then its frames go to `Gate::hear`.
+    /// The peer's role; `None` until it is let in. Until then its frames go to `Gate::on_frame`.
     #[inline]
     pub fn role(&self) -> Option<Role> {
         self.role

@@ -114,7 +114,7 @@ impl Gate {
     }
 
     /// Takes a frame of a peer that has no role yet.
-    pub fn hear(
+    pub fn on_frame(
         &mut self,
         env: &mut dyn Env,
         peer: &mut Accepted,

@@ -43,7 +43,7 @@ pub struct Greeting {
 
 impl Greeting {
     /// Of an answer: whether the caller's key is less than an administrator's.
-    pub fn restricts(&self) -> bool {
+    pub fn is_restricted(&self) -> bool {
         self.header.is_restricted()
     }
 }

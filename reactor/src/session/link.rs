@@ -13,7 +13,7 @@ const BAD_PROOF: Refusal = Refusal::Denied(Denial::BadProof, None);
 
 /// The state of a link's connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Stage {
+pub enum LinkStage {
     /// No connection.
     Down {
         /// When the next one may be made.
@@ -66,7 +66,7 @@ enum ProofStage {
 /// An outgoing connection, and those that follow it. The owner passes on the events of `conn`.
 #[derive(Debug)]
 pub struct Link {
-    stage: Stage,
+    stage: LinkStage,
     /// Connections that have ended since the last success. What a success is the owner knows, and resets this.
     pub failures: u32,
     last_activity: Mono,
@@ -78,7 +78,7 @@ pub struct Link {
 
 impl Default for Link {
     fn default() -> Self {
-        let stage = Stage::Down { retry_at: Mono(0) };
+        let stage = LinkStage::Down { retry_at: Mono(0) };
         Self { stage, failures: 0, last_activity: Mono(0), pinged: None, key: None, proving: None }
     }
 }
@@ -86,7 +86,7 @@ impl Default for Link {
 impl Link {
     /// The state of its connection.
     #[inline]
-    pub fn stage(&self) -> Stage {
+    pub fn stage(&self) -> LinkStage {
         self.stage
     }
 
@@ -94,31 +94,33 @@ impl Link {
     #[inline]
     pub fn conn(&self) -> Option<ConnId> {
         match self.stage {
-            Stage::Down { .. } => None,
-            Stage::Connecting(c) | Stage::Greeting(c) | Stage::Up(c) | Stage::Closing(c) => Some(c),
+            LinkStage::Down { .. } => None,
+            LinkStage::Connecting(c) | LinkStage::Greeting(c) | LinkStage::Up(c) | LinkStage::Closing(c) => {
+                Some(c)
+            }
         }
     }
 
     /// Its connection, if that is ready.
     #[inline]
     pub fn ready(&self) -> Option<ConnId> {
-        if let Stage::Up(conn) = self.stage { Some(conn) } else { None }
+        if let LinkStage::Up(conn) = self.stage { Some(conn) } else { None }
     }
 
     /// Starts a connection. One that it had before must have been closed.
     pub fn connect(&mut self, env: &mut dyn Env, addr: SocketAddr) -> ConnId {
         let conn = env.connect(addr, Framing::Frames);
-        self.stage = Stage::Connecting(conn);
-        self.heard(env.now());
+        self.stage = LinkStage::Connecting(conn);
+        self.record_activity(env.now());
         conn
     }
 
     /// Takes `Event::Connected`, and says hello or begins the proof. False when the connection was closed meanwhile: it says nothing then,
     /// and `incarnation` is unused.
     pub fn connected(&mut self, env: &mut dyn Env, me: &Identity, incarnation: u64) -> bool {
-        let Stage::Connecting(conn) = self.stage else { return false };
-        self.stage = Stage::Greeting(conn);
-        self.heard(env.now());
+        let LinkStage::Connecting(conn) = self.stage else { return false };
+        self.stage = LinkStage::Greeting(conn);
+        self.record_activity(env.now());
         self.key = me.key;
         self.proving = None;
 
@@ -142,12 +144,12 @@ impl Link {
 
     /// Whether the first step of the proof is unanswered. Nodes that know no keys close the connection then.
     pub fn awaits_handshake(&self) -> bool {
-        matches!((self.stage, &self.proving), (Stage::Greeting(_), Some(ProofStage::Handshake(..))))
+        matches!((self.stage, &self.proving), (LinkStage::Greeting(_), Some(ProofStage::Handshake(..))))
     }
 
     /// The connection, if it was made with another key than this one. The owner replaces it before nodes drop the old key.
     pub fn outdated(&self, key: Option<Key>) -> Option<ConnId> {
-        let (Stage::Greeting(conn) | Stage::Up(conn)) = self.stage else { return None };
+        let (LinkStage::Greeting(conn) | LinkStage::Up(conn)) = self.stage else { return None };
         (self.key != key).then_some(conn)
     }
 
@@ -161,8 +163,8 @@ impl Link {
         frame: &Frame,
     ) -> Option<Result<Greeting, Refusal>> {
         // Frames may still arrive on a connection that this side has closed.
-        let Stage::Greeting(conn) = self.stage else { return None };
-        self.heard(env.now());
+        let LinkStage::Greeting(conn) = self.stage else { return None };
+        self.record_activity(env.now());
 
         let header = &frame.header;
         let is_refused = header.kind == FrameKind::ProofReply && header.status != Status::Ok;
@@ -183,7 +185,7 @@ impl Link {
         };
 
         match answer {
-            Ok(_) => self.stage = Stage::Up(conn),
+            Ok(_) => self.stage = LinkStage::Up(conn),
             Err(_) => self.close(env),
         }
         Some(answer)
@@ -229,9 +231,9 @@ impl Link {
 
     /// Closes the connection, if there is one and that has not been done.
     pub fn close(&mut self, env: &mut dyn Env) {
-        if let Stage::Connecting(conn) | Stage::Greeting(conn) | Stage::Up(conn) = self.stage {
+        if let LinkStage::Connecting(conn) | LinkStage::Greeting(conn) | LinkStage::Up(conn) = self.stage {
             env.close(conn, false);
-            self.stage = Stage::Closing(conn);
+            self.stage = LinkStage::Closing(conn);
         }
     }
 
@@ -239,15 +241,15 @@ impl Link {
     /// and the connection's remaining events are not its own.
     pub fn release(&mut self, env: &mut dyn Env) {
         match self.stage {
-            Stage::Up(conn) => env.close(conn, true),
+            LinkStage::Up(conn) => env.close(conn, true),
             _ => self.close(env),
         }
-        self.stage = Stage::Down { retry_at: Mono(0) };
+        self.stage = LinkStage::Down { retry_at: Mono(0) };
     }
 
     /// Takes `Event::Closed`, and counts a failure.
     pub fn closed(&mut self, retry_at: Mono) {
-        self.stage = Stage::Down { retry_at };
+        self.stage = LinkStage::Down { retry_at };
         self.failures = self.failures.saturating_add(1);
     }
 
@@ -261,21 +263,22 @@ impl Link {
 
     /// Notes a sign of life.
     #[inline]
-    pub fn heard(&mut self, now: Mono) {
+    pub fn record_activity(&mut self, now: Mono) {
         self.last_activity = now;
         self.pinged = None;
     }
 
     /// Closes a connection whose hello has been unanswered for longer than this.
     pub fn expire_hello(&mut self, env: &mut dyn Env, timeout_ms: u64) {
-        if matches!(self.stage, Stage::Greeting(_)) && env.now() > self.last_activity.plus_ms(timeout_ms) {
+        if matches!(self.stage, LinkStage::Greeting(_)) && env.now() > self.last_activity.plus_ms(timeout_ms)
+        {
             self.close(env);
         }
     }
 
     /// Pings a silent peer, and disconnects one that stays silent. `late`: this side did not run for a while.
-    pub fn watch(&mut self, env: &mut dyn Env, keepalive: Keepalive, late: bool) {
-        let (Stage::Greeting(conn) | Stage::Up(conn)) = self.stage else { return };
+    pub fn poll_keepalive(&mut self, env: &mut dyn Env, keepalive: Keepalive, late: bool) {
+        let (LinkStage::Greeting(conn) | LinkStage::Up(conn)) = self.stage else { return };
         let now = env.now();
 
         if let Some(wait) = &mut self.pinged {

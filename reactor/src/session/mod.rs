@@ -3,7 +3,7 @@
 //!
 //! The side that connects has a `Link`, the side that listens a `Gate` and an `Accepted`. Each says who it is in a hello, which the
 //! other checks against its own `Identity`. A caller with a secret proves it first (`proof`). There is no other way for a link to be
-//! `Stage::Up`, or for an accepted connection to have a role. From then on the owner sends and receives by itself, and frames do not pass through here.
+//! `LinkStage::Up`, or for an accepted connection to have a role. From then on the owner sends and receives by itself, and frames do not pass through here.
 //! Only on a connection to a control core it has a `MetaClient` for that.
 //!
 //! Owners decide whom to connect to, how long to wait, and what becomes of requests in flight when a connection ends.
@@ -29,6 +29,6 @@ pub use accepted::Accepted;
 pub use cipher::{Cipher, Ciphers, MESSAGE_BYTES_MAX, TAG_BYTES};
 pub use gate::{Denials, Gate, HandshakeEvent, WAITING_MAX};
 pub use hello::{Greeting, Identity, Refusal, hello_frame, parse_hello};
-pub use link::{Backoff, Keepalive, Link, Stage};
+pub use link::{Backoff, Keepalive, Link, LinkStage};
 pub use metadata::{MetaClient, MetaEvent};
 pub use wait::Wait;

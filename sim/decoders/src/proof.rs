@@ -116,7 +116,9 @@ pub fn run(bytes: &[u8]) {
         }
         if step % 2 == 1 {
             link.answered(env, &caller, None, &frame);
-        } else if let HandshakeEvent::Hello(greeting, status) = gate.hear(env, &mut accepted, &node, &frame) {
+        } else if let HandshakeEvent::Hello(greeting, status) =
+            gate.on_frame(env, &mut accepted, &node, &frame)
+        {
             let is_in = gate.answer(env, &mut accepted, &node, &greeting, 0, status);
             assert!(!is_in || !is_forged && step == 2, "a node has let in what was changed on the way");
         }

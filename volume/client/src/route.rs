@@ -6,7 +6,7 @@ use crate::{
 };
 use client::{StallNote, StallTimer};
 use placement::stalls::Blocker;
-use reactor::session::{Backoff, Identity, Link, Refusal, Stage};
+use reactor::session::{Backoff, Identity, Link, LinkStage, Refusal};
 use reactor::{ConnId, Event, Frame, Mono, frames};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -208,12 +208,12 @@ impl<P: Protocol> Route<P> {
             && self.volatile_releases.is_empty());
         let needs_link = !is_local && (self.has_pending_calls() || has_replays);
         match (self.link.stage(), leader) {
-            (Stage::Down { retry_at }, Some(address)) if needs_link && retry_at <= now => {
+            (LinkStage::Down { retry_at }, Some(address)) if needs_link && retry_at <= now => {
                 let conn = event_loop.with(|_, env| self.link.connect(env, address));
                 event_loop.claim_connection(conn);
                 self.link_address = Some(address);
             }
-            (Stage::Greeting(_), _) => {
+            (LinkStage::Greeting(_), _) => {
                 event_loop.with(|_, env| self.link.expire_hello(env, HANDSHAKE_TIMEOUT_MS))
             }
             _ => {}

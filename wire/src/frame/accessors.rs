@@ -274,7 +274,7 @@ impl Header {
         self
     }
 
-    /// The seed of the weights for the sums of a shard's rows. Zero asks for no sums.
+    /// Unless it is zero, a deep `SubVerify` asks for sums of what is read. For a shard it is the seed of their weights.
     #[inline]
     pub fn scrub_seed(&self) -> u64 {
         expect_kind!(self, SubVerify);

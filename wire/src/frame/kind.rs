@@ -83,7 +83,7 @@ kinds! {
     /// Primary to member (scrub): what do you hold of `object`? If `is_deep_scrub`, the member first reads
 /// `scrub_blocks` and compares each with its checksum.
     SubVerify = 38,
-    /// Its answer: one `VerifyEntry` in the payload, then the sum of each row of a shard; the status says `Corrupt` or `Io` when a block is bad.
+    /// Its answer: one `VerifyEntry` in the payload, then any sums of what was read; the status says `Corrupt` or `Io` when a block is bad.
     SubVerifyReply = 39,
     /// Liveness of a connection.
     Ping = 40,
@@ -123,6 +123,12 @@ kinds! {
 }
 
 impl FrameKind {
+    /// Whether a frame of this kind answers a request.
+    #[inline]
+    pub fn is_reply(self) -> bool {
+        self as u8 & 1 == 1
+    }
+
     /// Whether a frame of this kind carries per-block checksums (true) or one for the payload.
     pub fn has_block_crcs(self) -> bool {
         !matches!(
