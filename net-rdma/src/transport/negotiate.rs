@@ -70,10 +70,9 @@ fn has_room(half_open: impl Iterator<Item = Option<IpAddr>>, from: Option<IpAddr
 
 /// Why a frame that has come over TCP cannot be an honest peer's, if so.
 fn tcp_violation(header: &Header, has_peer_switched: bool, link: Option<&Link>) -> Option<&'static str> {
-    let is_answer = header.kind.is_reply();
     if has_peer_switched {
         Some("a frame behind the last")
-    } else if is_answer && link.is_some_and(|link| link.uses_lent(header.request)) {
+    } else if header.kind.is_reply() && link.is_some_and(|link| link.uses_lent(header.request)) {
         // The host program would write to its memory again, and the peer would read what that is.
         Some("an answer over TCP to a request over RDMA")
     } else {
