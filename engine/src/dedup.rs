@@ -66,9 +66,9 @@ impl DedupLog {
         self.is_complete
     }
 
-    /// Records that there is nothing more to learn. Returns whether that was so before.
-    pub(crate) fn mark_complete(&mut self) -> bool {
-        std::mem::replace(&mut self.is_complete, true)
+    /// Records that there is nothing more to learn.
+    pub(crate) fn mark_complete(&mut self) {
+        self.is_complete = true;
     }
 
     /// Records that the own copy may lack some of the changes.

@@ -4,7 +4,7 @@
 //! a late run counts only if all its objects still have their versions.
 
 use crate::layers::Layered;
-use crate::op::Stage;
+use crate::op::OpStage;
 use crate::planted::Bug;
 use crate::shared::Shared;
 use crate::slab::Key;
@@ -200,8 +200,8 @@ impl Shared {
         from_shards: bool,
     ) -> Result<Option<Gathered>, Status> {
         let op = self.ops.get_mut(key).ok_or(Status::NotActive)?;
-        op.stage = Stage::Started;
-        op.obj = Key::NONE;
+        op.stage = OpStage::Started;
+        op.entry = Key::NONE;
         let header = op.header;
         let stack = header.object;
 

@@ -1,26 +1,25 @@
-//! What is in flight on the primary: client operations, and per object the queues that order them.
+//! What is in flight on a primary: operations, and for each object the queues that order them.
 //!
-//! Operations of one object form two singly linked lists through the operation table: *in flight* (a
-//! version is assigned, copies are being written) and *waiting* (for an overlapping write, a recovery of
-//! the object, or whatever waits before them). An object without either has no entry at all, so that a
-//! read of a quiet object touches one hash slot.
+//! The operations of one object form two singly linked lists through the operation table. Those *in flight* have a version, and
+//! their copies are being written. The *waiting* ones are behind an overlapping change, the object's lock, or another waiter.
+//! An object with neither has no entry, so a read of a quiet object touches one hash slot.
+//!
+//! # Invariants
+//!
+//! - An operation is in at most one list.
+//! - `ObjectEntry::inflight` has only changes that have started, in the order of their versions.
+//! - `ObjectEntry::inflight_mask` covers the blocks of all of them.
 
+use crate::member_set::MemberSet;
 use crate::metrics::OpClass;
 use crate::slab::{Key, Slab};
-use crate::stripe::Decoded;
-use crate::stripe::PackedBlocks;
+use crate::stripe::{ALL_BLOCKS, Decoded, PackedBlocks};
 use engine_store::Presence;
+use reactor::invariant::{OrBug, holds, impossible};
 use reactor::{ConnId, IoBuf, Mono};
-use wire::frame::FLAG_PART;
+use wire::frame::{FLAG_PART, FLAG_RESENT};
 use wire::shard::{Marks, Stripe};
-use wire::{BlockCrcs, FrameKind, Header, ObjectId, Version};
-
-/// Bit of an operation's `pending` for the primary's own store.
-pub(crate) const LOCAL: u32 = 1 << 31;
-/// Bit of an operation's `pending` that holds its answer back while its PG is not active.
-pub(crate) const HOLD: u32 = 1 << 30;
-/// Most members beside the primary: bits 0..24 of `pending`. The widest code has that many while all its shards move.
-pub(crate) const MEMBERS_MAX: usize = 24;
+use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, ObjectId, Version};
 
 /// What an operation does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,26 +28,36 @@ pub(crate) enum OpKind {
     Write,
     Zero,
     Delete,
-    /// Forgetting a tombstone everywhere; the primary's own idea, no client waits for it.
+    /// Removes a tombstone from all copies.
     Purge,
-    /// What an object is to be (`newest`, `fetch`, `compact`), as a change of the primary's own. `Op::header` is that of the frame
-    /// that members get.
+    /// Applies a `primary::decision`. `Op::header` is that of the frame that members get.
     Decide,
 }
 
 impl OpKind {
-    /// Whether it is the primary's own: no client waits for it, and recovery brings nothing before it ends.
+    /// Whether the primary makes this change by itself. No client waits for it, and it locks its object against recovery.
     pub(crate) fn is_own(self) -> bool {
         matches!(self, Self::Purge | Self::Decide)
     }
 }
 
-/// Where an operation stands.
+/// The class under which a client's operation is counted.
+pub(crate) fn class_of(kind: OpKind) -> Option<OpClass> {
+    match kind {
+        OpKind::Read => Some(OpClass::Read),
+        OpKind::Write => Some(OpClass::Write),
+        OpKind::Zero => Some(OpClass::Zero),
+        OpKind::Delete => Some(OpClass::Delete),
+        OpKind::Purge | OpKind::Decide => None,
+    }
+}
+
+/// How far an operation has come.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Stage {
+pub(crate) enum OpStage {
     /// In its PG's queue: the PG is not active, or not yet at the operation's epoch.
     Queued,
-    /// In its object's waiting list.
+    /// In its object's waiting list, or paused for a snapshot.
     Waiting,
     /// A change for which other blocks are being read: the one that a piece belongs into, or those of its rows.
     Merging,
@@ -56,11 +65,11 @@ pub(crate) enum Stage {
     Joined,
     /// A read at the store, or a change with a version on its way to all copies.
     Started,
-    /// A change whose PG was lost meanwhile: only the own store's completion is still awaited.
+    /// A change whose primary has stepped down. Only the local store's completion is still awaited.
     Orphan,
 }
 
-/// Who wants an answer.
+/// Where an operation's answer goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Client {
     pub(crate) conn: ConnId,
@@ -73,75 +82,70 @@ pub(crate) struct Charge {
     pub(crate) bytes: u32,
 }
 
-/// One operation.
+/// One read or change of one object.
 pub(crate) struct Op {
     pub(crate) kind: OpKind,
-    pub(crate) stage: Stage,
+    pub(crate) stage: OpStage,
     pub(crate) pg: Key,
-    /// The object's entry; `NONE` for a read that did not have to wait.
-    pub(crate) obj: Key,
+    /// The object's entry; `NONE` for a read that is at the store.
+    pub(crate) entry: Key,
     /// `None` once answered, or when the client has gone.
     pub(crate) client: Option<Client>,
     pub(crate) charge: Charge,
-    /// As requested; its epoch follows the PG's through contiguous epochs.
+    /// The request. Its epoch follows the PG's for as long as the primary stays.
     pub(crate) header: Header,
     pub(crate) crcs: BlockCrcs,
     pub(crate) payload: Option<IoBuf>,
-    /// Bit i = block i of the object is touched.
+    /// The blocks of the object that it touches.
     pub(crate) mask: u32,
     /// Assigned when a change starts.
     pub(crate) version: Version,
-    /// The version that the change was made for.
+    /// The version that the change builds on.
     pub(crate) before: Version,
-    /// Who has not yet got it durably: member bits, `LOCAL`, `HOLD`.
-    pub(crate) pending: u32,
-    /// Order of start: resends follow it.
+    /// The copies on which the change is not yet durable.
+    pub(crate) pending: MemberSet,
+    /// The change's number within its PG. Changes are sent again in this order.
     pub(crate) seq: u64,
     pub(crate) arrived: Mono,
-    /// Next in the object's list.
+    /// The next operation in the object's list.
     pub(crate) next: Key,
-    /// Reads that came back corrupt so far.
+    /// How often its read has met a bad block.
     pub(crate) retries: u8,
-    /// Index of the own slice, once admitted.
+    /// The index of the local slice, once admitted.
     pub(crate) at: usize,
-    /// A change sent again that was carried out before: it is only answered.
-    pub(crate) done_before: bool,
-    /// A change that waits until an object of its stack may be read (`primary::layered`).
+    /// The client has sent a change again that was applied before, so it is only answered.
+    pub(crate) is_duplicate: bool,
+    /// It waits until an object of its stack may be read (`primary::layered`).
     pub(crate) as_reader: bool,
-    /// A read that a member answers (`sealed`): no primary owns it.
+    /// A member answers this read (`sealed`), and no primary owns it.
     pub(crate) on_copy: bool,
-    /// Of a change in a coded pool.
+    /// Set for a change in a coded pool.
     pub(crate) coded: Option<Box<Encoding>>,
 }
 
 impl Op {
-    /// A change that has a version and is not yet everywhere.
-    pub(crate) fn is_in_flight(&self) -> bool {
-        self.stage == Stage::Started && self.kind != OpKind::Read
-    }
-
-    /// A change of the primary's own, of the whole object that the header names.
-    pub(crate) fn own(kind: OpKind, pg: Key, obj: Key, header: Header, now: Mono) -> Self {
+    /// A change without a client, of the whole object that the header names.
+    pub(crate) fn own(kind: OpKind, pg: Key, entry: Key, header: Header, now: Mono) -> Self {
         Self {
             kind,
-            stage: Stage::Waiting,
+            stage: OpStage::Waiting,
             pg,
-            obj,
+            entry,
             client: None,
             charge: Charge::default(),
             header,
             crcs: BlockCrcs::default(),
             payload: None,
-            mask: u32::MAX,
+            mask: ALL_BLOCKS,
             version: Version::default(),
             before: Version::default(),
-            pending: 0,
+            pending: MemberSet::EMPTY,
             seq: 0,
             arrived: now,
             next: Key::NONE,
             retries: 0,
             at: 0,
-            done_before: false,
+            is_duplicate: false,
             as_reader: false,
             on_copy: false,
             coded: None,
@@ -152,160 +156,47 @@ impl Op {
         self.header.object
     }
 
+    /// Whether it is a change that has a version and is not yet on all copies.
+    pub(crate) fn is_in_flight(&self) -> bool {
+        self.stage == OpStage::Started && self.kind != OpKind::Read
+    }
+
+    /// Whether it is a write of less than a block, which has yet to be merged into that block.
+    pub(crate) fn is_piece(&self) -> bool {
+        self.kind == OpKind::Write && self.payload.as_ref().is_some_and(|data| data.len() < BLOCK_BYTES)
+    }
+
+    #[inline]
+    pub(crate) fn is_resent_change(&self) -> bool {
+        self.header.flags & FLAG_RESENT != 0 && self.kind != OpKind::Read
+    }
+
+    /// Whether the client of a waiting operation has sent it again, or given it up.
+    #[inline]
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.client.is_none() && self.kind != OpKind::Purge
+    }
+
+    /// Whether this coded change is to be undone, because a member had no room for it.
+    pub(crate) fn is_refused(&self) -> bool {
+        self.coded.as_ref().is_some_and(|encoding| encoding.is_refused)
+    }
+
+    /// Whether it leaves a tombstone.
+    #[inline]
+    pub(crate) fn deletes(&self) -> bool {
+        self.kind == OpKind::Delete || self.header.kind == FrameKind::SubDelete
+    }
+
     /// Whether it takes the place of whatever a member has of the object.
     pub(crate) fn replaces(&self) -> bool {
         match self.kind {
             OpKind::Delete => true,
             OpKind::Decide => self.header.flags & FLAG_PART == 0,
-            _ => false,
-        }
-    }
-}
-
-/// What keeps an object for itself.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Exclusive {
-    /// Nothing: operations may start.
-    Free,
-    /// A recovery (`recovery::Repair`) of this object.
-    Repair(Key),
-    /// A change of the primary's own.
-    Own,
-    /// Blocks are being read that a change needs.
-    Merge,
-    /// A good state of it is being fetched (`fetch::Fetch`).
-    Fetch(Key),
-    /// A scrub (`scrub::Check`) compares its copies.
-    Scrub(Key),
-}
-
-/// A queue of operations: head and tail of a list through the table.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Queue {
-    pub(crate) head: Key,
-    tail: Key,
-}
-
-impl Queue {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.head.is_none()
-    }
-
-    pub(crate) fn push(&mut self, ops: &mut Slab<Op>, key: Key) {
-        if let Some(op) = ops.get_mut(key) {
-            op.next = Key::NONE;
-        }
-        match ops.get_mut(self.tail) {
-            Some(last) if !self.tail.is_none() => last.next = key,
-            _ => self.head = key,
-        }
-        self.tail = key;
-    }
-
-    pub(crate) fn push_front(&mut self, ops: &mut Slab<Op>, key: Key) {
-        if let Some(op) = ops.get_mut(key) {
-            op.next = self.head;
-        }
-        if self.head.is_none() {
-            self.tail = key;
-        }
-        self.head = key;
-    }
-
-    pub(crate) fn pop(&mut self, ops: &mut Slab<Op>) -> Option<Key> {
-        if self.head.is_none() {
-            return None;
-        }
-        let key = self.head;
-        self.head = ops.get(key).map_or(Key::NONE, |op| op.next);
-        if self.head.is_none() {
-            self.tail = Key::NONE;
-        }
-        Some(key)
-    }
-
-    /// Takes one out of the middle that has left the table already; `next` is what followed it. Lists
-    /// are as short as one object's concurrency.
-    pub(crate) fn unlink(&mut self, ops: &mut Slab<Op>, key: Key, next: Key) {
-        let mut before = Key::NONE;
-        let mut at = self.head;
-        while !at.is_none() {
-            if at == key {
-                match ops.get_mut(before) {
-                    Some(op) if !before.is_none() => op.next = next,
-                    _ => self.head = next,
-                }
-                if self.tail == key {
-                    self.tail = before;
-                }
-                return;
-            }
-            before = at;
-            at = ops.get(at).map_or(Key::NONE, |op| op.next);
+            OpKind::Read | OpKind::Write | OpKind::Zero | OpKind::Purge => false,
         }
     }
 
-    /// The keys, first to last.
-    pub(crate) fn iter<'a>(&self, ops: &'a Slab<Op>) -> impl Iterator<Item = (Key, &'a Op)> {
-        let mut at = self.head;
-        std::iter::from_fn(move || {
-            let op = ops.get(at)?;
-            let key = at;
-            at = op.next;
-            Some((key, op))
-        })
-    }
-}
-
-/// An object with something in flight.
-pub(crate) struct Obj {
-    pub(crate) id: ObjectId,
-    /// The next entry of its stack.
-    pub(crate) sibling: Key,
-    pub(crate) pg: Key,
-    pub(crate) inflight: Queue,
-    /// Union of the in-flight changes' blocks. All of them in a coded pool, where a read may need any.
-    pub(crate) inflight_mask: u32,
-    pub(crate) waiting: Queue,
-    pub(crate) exclusive: Exclusive,
-    /// What the primary's store holds once everything started is through.
-    pub(crate) presence: Presence,
-}
-
-impl Obj {
-    /// Whether these blocks are being changed or repaired.
-    #[inline]
-    pub(crate) fn hinders_reading(&self, mask: u32) -> bool {
-        self.inflight_mask & mask != 0 || matches!(self.exclusive, Exclusive::Fetch(_))
-    }
-
-    /// Nothing is in flight: the entry can go.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.inflight.is_empty() && self.waiting.is_empty() && self.exclusive == Exclusive::Free
-    }
-}
-
-/// Blocks `block .. block + blocks` as a mask; all of the object for a change of the whole object.
-pub(crate) fn range_mask(block: u32, blocks: u16) -> u32 {
-    if block >= 32 {
-        return 0;
-    }
-    let ones = if blocks >= 32 { u32::MAX } else { (1u32 << blocks) - 1 };
-    ones << block
-}
-
-/// How a client operation is counted; a purge is nobody's.
-pub(crate) fn class_of(kind: OpKind) -> Option<OpClass> {
-    match kind {
-        OpKind::Read => Some(OpClass::Read),
-        OpKind::Write => Some(OpClass::Write),
-        OpKind::Zero => Some(OpClass::Zero),
-        OpKind::Delete => Some(OpClass::Delete),
-        OpKind::Purge | OpKind::Decide => None,
-    }
-}
-
-impl Op {
     /// A discard that deletes its object still counts as a discard.
     #[inline]
     pub(crate) fn counted_as(&self) -> OpKind {
@@ -315,6 +206,182 @@ impl Op {
             self.kind
         }
     }
+}
+
+/// Which job keeps changes of an object from starting.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ObjectLock {
+    Free,
+    /// A `Recovery` brings the object to members.
+    Recovery(Key),
+    /// A change of the primary's own is in flight.
+    OwnChange,
+    /// Blocks are being read that a change needs.
+    Merge,
+    /// A `Fetch` looks for a good state of the object. Only this lock also stops reads.
+    Fetch(Key),
+    /// A `ScrubCheck` compares the copies.
+    Scrub(Key),
+}
+
+/// A queue of operations: head and tail of a list through the table.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct OpQueue {
+    head: Key,
+    tail: Key,
+}
+
+impl OpQueue {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.head.is_none()
+    }
+
+    /// The first operation, or `Key::NONE`.
+    #[inline]
+    pub(crate) fn front(&self) -> Key {
+        self.head
+    }
+
+    pub(crate) fn push(&mut self, ops: &mut Slab<Op>, key: Key) {
+        if let Some(op) = ops.get_mut(key) {
+            op.next = Key::NONE;
+        }
+
+        match ops.get_mut(self.tail) {
+            Some(last) => last.next = key,
+            None => self.head = key,
+        }
+        self.tail = key;
+    }
+
+    pub(crate) fn push_front(&mut self, ops: &mut Slab<Op>, key: Key) {
+        if let Some(op) = ops.get_mut(key).or_bug() {
+            op.next = self.head;
+        }
+
+        if self.is_empty() {
+            self.tail = key;
+        }
+        self.head = key;
+    }
+
+    pub(crate) fn pop(&mut self, ops: &mut Slab<Op>) -> Option<Key> {
+        if self.is_empty() {
+            return None;
+        }
+
+        let key = self.head;
+        self.head = ops.get(key).or_bug().map_or(Key::NONE, |op| op.next);
+        if self.is_empty() {
+            self.tail = Key::NONE;
+        }
+        Some(key)
+    }
+
+    /// Removes an operation that has already left the table, and was followed by `next`. The search is short, since a list has only
+    /// the concurrent operations of one object.
+    pub(crate) fn unlink(&mut self, ops: &mut Slab<Op>, key: Key, next: Key) {
+        let mut previous = Key::NONE;
+        let mut current = self.head;
+        while current != key {
+            let Some(op) = ops.get(current) else { return impossible() };
+            previous = current;
+            current = op.next;
+        }
+
+        match ops.get_mut(previous) {
+            Some(op) => op.next = next,
+            None => self.head = next,
+        }
+        if self.tail == key {
+            self.tail = previous;
+        }
+    }
+
+    /// The operations with their keys, first to last.
+    pub(crate) fn iter<'a>(&self, ops: &'a Slab<Op>) -> impl Iterator<Item = (Key, &'a Op)> {
+        let mut next = self.head;
+        std::iter::from_fn(move || {
+            let key = next;
+            let op = ops.get(key)?;
+            next = op.next;
+            Some((key, op))
+        })
+    }
+
+    #[inline]
+    pub(crate) fn any(&self, ops: &Slab<Op>, is_wanted: impl Fn(&Op) -> bool) -> bool {
+        self.iter(ops).any(|(_, op)| is_wanted(op))
+    }
+
+    /// The keys of the wanted operations, for work that changes the queue on its way.
+    pub(crate) fn select(&self, ops: &Slab<Op>, is_wanted: impl Fn(&Op) -> bool) -> Vec<Key> {
+        self.iter(ops).filter(|(_, op)| is_wanted(op)).map(|(key, _)| key).collect()
+    }
+
+    /// The union of the operations' blocks.
+    #[inline]
+    pub(crate) fn blocks(&self, ops: &Slab<Op>) -> u32 {
+        self.iter(ops).fold(0, |mask, (_, op)| mask | op.mask)
+    }
+}
+
+/// An object that has operations, or is locked.
+pub(crate) struct ObjectEntry {
+    pub(crate) id: ObjectId,
+    /// The next entry of its stack.
+    pub(crate) sibling: Key,
+    pub(crate) pg: Key,
+    pub(crate) inflight: OpQueue,
+    /// The blocks of the changes in flight. In a coded pool it has all blocks, since a read may need any of them.
+    pub(crate) inflight_mask: u32,
+    pub(crate) waiting: OpQueue,
+    pub(crate) lock: ObjectLock,
+    /// What the local store holds once all changes in flight are durable.
+    pub(crate) presence: Presence,
+}
+
+impl ObjectEntry {
+    #[inline]
+    pub(crate) fn is_locked(&self) -> bool {
+        !matches!(self.lock, ObjectLock::Free)
+    }
+
+    /// Whether these blocks are being changed or repaired.
+    #[inline]
+    pub(crate) fn hinders_reading(&self, mask: u32) -> bool {
+        self.inflight_mask & mask != 0 || matches!(self.lock, ObjectLock::Fetch(_))
+    }
+
+    /// Whether nothing works on the object. Operations may still wait for it.
+    #[inline]
+    pub(crate) fn is_quiescent(&self) -> bool {
+        self.inflight.is_empty() && !self.is_locked()
+    }
+
+    /// Whether the entry can be dropped.
+    #[inline]
+    pub(crate) fn is_idle(&self) -> bool {
+        self.is_quiescent() && self.waiting.is_empty()
+    }
+
+    /// Checks the module's invariants for the entry with this key.
+    pub(crate) fn check_invariants(&self, key: Key, ops: &Slab<Op>) {
+        holds(!self.inflight.any(ops, |op| !op.is_in_flight() || op.entry != key));
+        holds(!self.waiting.any(ops, |op| op.stage != OpStage::Waiting || op.entry != key));
+        holds(self.inflight.iter(ops).is_sorted_by_key(|(_, op)| op.version));
+        holds(self.inflight.blocks(ops) & !self.inflight_mask == 0);
+    }
+}
+
+/// The blocks `block .. block + blocks` as a mask, as far as they lie within an object.
+pub(crate) fn range_mask(block: u32, blocks: u16) -> u32 {
+    if block >= u32::BITS {
+        return 0;
+    }
+
+    let ones = if u32::from(blocks) >= u32::BITS { ALL_BLOCKS } else { (1 << blocks) - 1 };
+    ones << block
 }
 
 /// The additional state of an operation that changes a coded object.
@@ -341,7 +408,6 @@ pub(crate) struct Encoding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use wire::FrameKind;
 
     fn op(ops: &mut Slab<Op>) -> Key {
         let header = Header::new(FrameKind::Read, 0);
@@ -352,7 +418,7 @@ mod tests {
     fn queues_keep_order_through_removals_at_every_place() {
         for removed in 0..4 {
             let mut ops = Slab::with_capacity(4);
-            let mut queue = Queue::default();
+            let mut queue = OpQueue::default();
             let mut keys: Vec<Key> = (0..4).map(|_| op(&mut ops)).collect();
             for key in &keys[1..] {
                 queue.push(&mut ops, *key);

@@ -16,10 +16,10 @@ pub(crate) struct Rounds {
     /// Changes in flight that make such a state everybody's.
     pub(crate) deciding: usize,
     pub(crate) recovering: RecoveryRound,
-    /// Repairs in flight that no client waits for.
-    pub(crate) repairs_background: usize,
-    /// Repairs that a full store made wait, each behind its PG.
-    pub(crate) repairs_parked: Vec<(Key, Key)>,
+    /// Recoveries in flight that no client waits for.
+    pub(crate) background_recoveries: usize,
+    /// Recoveries that a full store made wait, each behind its PG.
+    pub(crate) parked_recoveries: Vec<(Key, Key)>,
     /// PGs with tombstones to purge.
     pub(crate) purging: VecDeque<Key>,
     /// Purges in flight.

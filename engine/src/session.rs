@@ -13,7 +13,7 @@ use crate::config::{CONNS_MAX, SESSIONS_MAX, SHARED_CONNS_MAX};
 use crate::hash::Table;
 use crate::metrics::OpClass;
 use crate::msg::ToControl;
-use crate::op::{OpKind, Stage, class_of};
+use crate::op::{OpKind, OpStage, class_of};
 use crate::planted::Bug;
 use crate::read_quota::ConnectionReads;
 use crate::rights::RightsCache;
@@ -234,7 +234,7 @@ impl Shared {
                 if op.client.is_some_and(|client| client.conn == conn) {
                     op.client = None;
                     self.fairness.refund(op.charge);
-                    if op.stage != Stage::Started {
+                    if op.stage != OpStage::Started {
                         op.payload = None;
                     }
                 }

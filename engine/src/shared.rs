@@ -19,7 +19,7 @@ use crate::layers::LayerTable;
 use crate::load::LoadMeter;
 use crate::metrics::CoreMetrics;
 use crate::msg::{MeshMessage, ToControl};
-use crate::op::{Obj, Op};
+use crate::op::{ObjectEntry, Op};
 use crate::peer::Peer;
 use crate::planted::Bug;
 use crate::read_quota::ReadQuota;
@@ -40,7 +40,7 @@ use std::sync::Arc;
 use wire::frame::FLAG_BACKGROUND;
 use wire::{CONTROL_CORE, Header, ObjectId, SessionId, SliceId, Status};
 
-/// The part of a data core that its primaries borrow (`primary::Context`).
+/// The part of a data core that its primaries borrow (`primary::PgContext`).
 pub(crate) struct Shared {
     pub(crate) config: DataCoreConfig,
     pub(crate) metrics: Arc<CoreMetrics>,
@@ -62,8 +62,8 @@ pub(crate) struct Shared {
     pub(crate) peer_index: BTreeMap<SocketAddr, usize>,
     // Memory for all primaries, bounded per core. Each adds and removes its entries through `slab::Owned`.
     pub(crate) ops: Slab<Op>,
-    pub(crate) objs: Slab<Obj>,
-    pub(crate) obj_index: Table<ObjectId, Key>,
+    pub(crate) entries: Slab<ObjectEntry>,
+    pub(crate) entry_index: Table<ObjectId, Key>,
     pub(crate) gathers: Slab<Gather>,
     pub(crate) coders: Coders,
     pub(crate) compactor: Compactor,
@@ -140,8 +140,8 @@ impl Shared {
             peers: Vec::new(),
             peer_index: BTreeMap::new(),
             ops: Slab::with_capacity(CLIENT_OPS_MAX + PURGE_PARALLEL),
-            objs: Slab::with_capacity(CLIENT_OPS_MAX),
-            obj_index: Table::with_capacity_and_hasher(CLIENT_OPS_MAX * 2, Default::default()),
+            entries: Slab::with_capacity(CLIENT_OPS_MAX),
+            entry_index: Table::with_capacity_and_hasher(CLIENT_OPS_MAX * 2, Default::default()),
             gathers: Slab::with_capacity(0),
             coders: Coders::default(),
             compactor: Compactor::new(),

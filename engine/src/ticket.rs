@@ -7,7 +7,7 @@ pub(crate) const OP: u8 = 1;
 /// A sub-operation as a member (`SubOp`).
 pub(crate) const SUB: u8 = 2;
 /// A recovery reads its object.
-pub(crate) const REPAIR_READ: u8 = 3;
+pub(crate) const RECOVERY_READ: u8 = 3;
 /// A scrub reads an object.
 pub(crate) const SCRUB: u8 = 4;
 /// Something left behind is being erased.

@@ -11,7 +11,8 @@ use super::pg::Pg;
 use crate::config::{
     CLIENT_BUFFER_PARTS, CLIENT_OP_COST_BYTES, CLIENT_OPS_MAX, CONN_OPS_MAX, CONTENDED_BUFFER_PARTS, Fraction,
 };
-use crate::op::{Charge, Client, Op, OpKind, Stage, class_of, range_mask};
+use crate::member_set::MemberSet;
+use crate::op::{Charge, Client, Op, OpKind, OpStage, class_of, range_mask};
 use crate::planted::Bug;
 use crate::primary::PgEvent;
 use crate::primary::merge::is_piece;
@@ -117,9 +118,9 @@ impl DataCore {
         // Not `..Op::own(…)`: that costs every operation 58 instructions.
         let key = self.shared.ops.insert(Op {
             kind,
-            stage: Stage::Queued,
+            stage: OpStage::Queued,
             pg,
-            obj: Key::NONE,
+            entry: Key::NONE,
             client: Some(Client { conn }),
             charge,
             header,
@@ -128,13 +129,13 @@ impl DataCore {
             mask,
             version: Version::default(),
             before: Version::default(),
-            pending: 0,
+            pending: MemberSet::EMPTY,
             seq: 0,
             arrived: now,
             next: Key::NONE,
             retries: 0,
             at: 0,
-            done_before: false,
+            is_duplicate: false,
             as_reader: false,
             on_copy: false,
             coded: None,

@@ -8,8 +8,8 @@
 use super::DataCore;
 use super::pg::Pg;
 use crate::config::PGS_MAX;
+use crate::member_set::MEMBERS_MAX;
 use crate::msg::{PgReport, PgUpdate, ToControl};
-use crate::op::MEMBERS_MAX;
 use crate::planted::Bug;
 use crate::primary::{MemberState, PgEvent, Primary};
 use crate::slab::Key;
@@ -173,7 +173,7 @@ impl DataCore {
 
         match pg.primary.as_deref().filter(|primary| primary.slice == own.slice) {
             Some(primary) if primary.epoch == epoch => Transition::SameEpoch,
-            Some(primary) if primary.served && Epoch(primary.epoch.0 + 1) == epoch => {
+            Some(primary) if primary.peering.has_served() && Epoch(primary.epoch.0 + 1) == epoch => {
                 Transition::Contiguous { own, from: primary.epoch }
             }
             _ => Transition::Fresh(own),
@@ -226,12 +226,10 @@ impl DataCore {
     fn new_members(&mut self, env: &mut dyn Env, slice: SliceId, update: &PgUpdate) -> Vec<MemberState> {
         let mut members = Vec::new();
         for acting in update.record.acting.iter().filter(|acting| **acting != slice) {
-            let in_sync = update.record.in_sync.contains(acting);
             match update.members.iter().find(|member| member.slice == *acting) {
                 Some(member) => {
                     let peer = self.shared.peer_at(env, member);
-                    let position = update.record.positions.get(acting).copied().unwrap_or_default();
-                    members.push(MemberState { position, ..MemberState::new(member, peer, in_sync) });
+                    members.push(MemberState::new(member, peer, &update.record));
                 }
                 None => tracing::error!(pg = %update.pg, slice = %acting, "acting member without an address"),
             }
@@ -285,7 +283,7 @@ impl DataCore {
     /// Ends the primaries that were shown a newer epoch, once the lease is over: their next record may never come.
     pub(crate) fn end_superseded(&mut self, env: &mut dyn Env) {
         if !self.shared.lease_holds(env) {
-            for key in self.primaries(|primary| primary.superseded) {
+            for key in self.primaries(|primary| primary.peering.is_superseded()) {
                 self.step_down(env, key, Status::StaleEpoch);
             }
         }

@@ -4,7 +4,7 @@ use super::DataCore;
 use crate::layers::Garbage;
 use crate::msg::{LayerChange, Record, ToControl};
 use crate::planted::Bug;
-use crate::primary::PgEvent;
+use crate::primary::{PgEvent, Primary};
 use placement::gaps::{EmptyGaps, GAPS_KEPT, IMAGES_MAX};
 use placement::layers::{Layers, Seen};
 use reactor::Env;
@@ -43,7 +43,7 @@ impl DataCore {
         for image in self.shared.cluster_settings.layers.settle(settled) {
             self.review_layers(env, image, garbage);
         }
-        self.step_all(env, |primary| !primary.paused.is_empty(), || PgEvent::Resume);
+        self.step_all(env, Primary::has_paused_ops, || PgEvent::Resume);
     }
 
     /// Draws the conclusions from a change of an image or of its layers.

@@ -42,7 +42,7 @@ use crate::config::{DataCoreConfig, REACH_TICK_MS, TICK_MS};
 use crate::hash::Table;
 use crate::load::LoadMeter;
 use crate::msg::{MeshMessage, PgUpdate, ToControl, ToData};
-use crate::primary::{PgEvent, Primary, Work};
+use crate::primary::{BackgroundWork, PgEvent, Primary};
 use crate::shared::{Shared, ShutdownStage};
 use crate::slab::{Key, Slab};
 use inventory::Inventories;
@@ -65,7 +65,7 @@ const INITIAL_SUB_OPS: usize = 1024;
 /// One data core: owns slices and the PGs whose members they are.
 pub struct DataCore {
     pub(crate) shared: Shared,
-    pub(crate) work: Work,
+    pub(crate) work: BackgroundWork,
     /// The process, from the control core.
     process: Option<SessionId>,
     /// Ticks since `process` was set; the list of PGs is complete shortly after.
@@ -89,7 +89,7 @@ impl DataCore {
     pub fn new(config: DataCoreConfig) -> Self {
         Self {
             shared: Shared::new(config),
-            work: Work::new(),
+            work: BackgroundWork::new(),
             process: None,
             ticks_known: 0,
             pgs: Slab::with_capacity(INITIAL_PGS),

@@ -64,7 +64,7 @@ impl DataCore {
                 BackgroundTurn::Wait(until) => return shared.wake_at(env, until),
             };
             // The end of a move, or of a repair, wakes the loop.
-            if in_flight >= in_flight_max || shared.rounds.repairs_background > 0 {
+            if in_flight >= in_flight_max || shared.rounds.background_recoveries > 0 {
                 return;
             }
             if steps == MOVE_STEPS_PER_EVENT {

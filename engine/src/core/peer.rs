@@ -72,7 +72,7 @@ impl DataCore {
     pub(crate) fn forget_peers(&mut self, env: &mut dyn Env) {
         let mut needed = vec![false; self.shared.peers.len()];
         for (_, pg) in self.pgs.iter() {
-            for member in pg.primary.iter().flat_map(|primary| &primary.members) {
+            for member in pg.primary.iter().flat_map(|primary| primary.members.iter()) {
                 if let Some(slot) = needed.get_mut(member.peer).or_bug() {
                     *slot = true;
                 }

@@ -14,7 +14,7 @@
 
 use crate::local_member::LocalMember;
 use crate::msg::PgUpdate;
-use crate::primary::{Context, Primary, Work};
+use crate::primary::{BackgroundWork, PgContext, Primary};
 use crate::shared::Shared;
 use crate::slab::Key;
 use placement::PgRecord;
@@ -106,11 +106,11 @@ impl Pg {
         &'a mut self,
         env: &'a mut dyn Env,
         shared: &'a mut Shared,
-        work: &'a mut Work,
-    ) -> Option<(&'a mut Primary, Context<'a>)> {
+        work: &'a mut BackgroundWork,
+    ) -> Option<(&'a mut Primary, PgContext<'a>)> {
         let primary = self.primary.as_deref_mut()?;
         let update = self.update.as_ref().or_bug()?;
         let local = self.locals.get_mut(primary.local).or_bug()?;
-        Some((primary, Context::new(env, shared, work, update, local)))
+        Some((primary, PgContext::new(env, shared, work, update, local)))
     }
 }

@@ -2,9 +2,9 @@
 
 use super::DataCore;
 use crate::msg::ToControl;
-use crate::op::Stage;
+use crate::op::OpStage;
 use crate::pg_state::{PG_FLAGS, PG_STATES};
-use crate::primary::{Job, PgEvent};
+use crate::primary::{PgEvent, PgJob};
 use crate::reach::SLICE_FAILED;
 use crate::slab::Key;
 use crate::slices::SliceState;
@@ -16,7 +16,7 @@ impl DataCore {
     /// Reports what has changed; returns when the next report is due, if one is.
     pub(crate) fn send_reports(&mut self, env: &mut dyn Env) -> Option<Mono> {
         let mut due = std::mem::take(&mut self.shared.rounds.reports);
-        due.retain(|&key| self.step(env, key, PgEvent::Turn(Job::Report)));
+        due.retain(|&key| self.step(env, key, PgEvent::Turn(PgJob::Report)));
 
         let next = due
             .iter()
@@ -80,7 +80,7 @@ impl DataCore {
         let metrics = &self.shared.metrics;
         let throttled = self.shared.fairness.held();
         let waiting =
-            self.shared.ops.iter().filter(|(_, op)| matches!(op.stage, Stage::Queued | Stage::Waiting));
+            self.shared.ops.iter().filter(|(_, op)| matches!(op.stage, OpStage::Queued | OpStage::Waiting));
         metrics.client_ops.set((self.shared.ops.len() + throttled) as u64);
         metrics.client_ops_waiting.set((waiting.count() + throttled) as u64);
         metrics.sub_ops.set(self.subs.len() as u64);
@@ -101,7 +101,7 @@ impl DataCore {
                 followed += 1;
                 continue;
             };
-            missing += primary.missing();
+            missing += primary.members.missing_copies();
             if let Some(count) = by_state.get_mut(primary.state_of(&cx) as usize).or_bug() {
                 *count += 1;
             }

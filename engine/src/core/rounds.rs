@@ -5,8 +5,7 @@ use crate::config::{
     PIECE_OBJECTS, PURGE_PARALLEL, RECOVERY_PARALLEL, RECOVERY_PARALLEL_BUSY, SCAN_SLOTS_PER_STEP,
     SCAN_STEPS_PER_EVENT,
 };
-use crate::primary::damage::DAMAGED_OBJECTS_MAX;
-use crate::primary::{Job, PgEvent};
+use crate::primary::{PgEvent, PgJob};
 use crate::share::BackgroundTurn;
 use crate::slab::Key;
 use reactor::Env;
@@ -66,7 +65,7 @@ impl DataCore {
 
         for _ in 0..SCAN_STEPS_PER_EVENT {
             let Some(key) = self.shared.rounds.scans.pop_front() else { break };
-            self.step(env, key, PgEvent::Turn(Job::Scan));
+            self.step(env, key, PgEvent::Turn(PgJob::Scan));
         }
 
         let more = self.work.discarded.free_some();
@@ -93,18 +92,18 @@ impl DataCore {
         while self.work.may_decide(&self.shared.rounds)
             && let Some(key) = self.shared.rounds.divergent.pop_front()
         {
-            if self.step(env, key, PgEvent::Turn(Job::Divergence)) {
+            if self.step(env, key, PgEvent::Turn(PgJob::Divergence)) {
                 paused.push_back(key);
             }
         }
         self.shared.rounds.divergent.append(&mut paused);
     }
 
-    /// Starts background repairs up to the bound: few while clients are served, one PG after the other.
+    /// Starts background recoveries up to the bound: few while clients are served, one PG after the other.
     pub(crate) fn pump_recovery(&mut self, env: &mut dyn Env) {
-        if !self.shared.rounds.repairs_parked.is_empty() {
-            for (pg, repair) in std::mem::take(&mut self.shared.rounds.repairs_parked) {
-                self.step(env, pg, PgEvent::Turn(Job::Retry(repair)));
+        if !self.shared.rounds.parked_recoveries.is_empty() {
+            for (pg, recovery) in std::mem::take(&mut self.shared.rounds.parked_recoveries) {
+                self.step(env, pg, PgEvent::Turn(PgJob::Retry(recovery)));
             }
         }
 
@@ -113,7 +112,7 @@ impl DataCore {
         while let Some(urgency) = self.shared.rounds.recovering.due(&self.shared.cluster_settings.settings) {
             let Some(key) = self.shared.rounds.recovering.queue(urgency).pop_front() else { break };
             if self.may_recover(env, key) {
-                self.step(env, key, PgEvent::Turn(Job::Recovery(urgency)));
+                self.step(env, key, PgEvent::Turn(PgJob::Recovery(urgency)));
             } else if self.shared.has_spindles {
                 waiting.push((urgency, key));
             } else {
@@ -136,7 +135,7 @@ impl DataCore {
             BackgroundTurn::Beside => RECOVERY_PARALLEL_BUSY,
             BackgroundTurn::Wait(_) => return false,
         };
-        self.repairs_on_flash() < bound
+        self.recoveries_on_flash() < bound
     }
 
     pub(crate) fn pump_purges(&mut self, env: &mut dyn Env) {
@@ -145,7 +144,7 @@ impl DataCore {
                 return;
             }
             let Some(key) = self.shared.rounds.purging.pop_front() else { return };
-            self.step(env, key, PgEvent::Turn(Job::Purge));
+            self.step(env, key, PgEvent::Turn(PgJob::Purge));
         }
         self.shared.wake_in(env, 0);
     }
@@ -168,7 +167,7 @@ impl DataCore {
         let piece_steps = if self.shared.has_spindles { PIECE_OBJECTS } else { 0 };
         for _ in 0..SCAN_STEPS_PER_EVENT + piece_steps {
             let Some(&key) = self.shared.rounds.scrubbing.front() else { return };
-            if !self.step(env, key, PgEvent::Turn(Job::Scrub)) {
+            if !self.step(env, key, PgEvent::Turn(PgJob::Scrub)) {
                 return;
             }
         }
@@ -177,11 +176,12 @@ impl DataCore {
 
     /// Forgets lost objects beyond the core's bound.
     pub(crate) fn bound_losses(&mut self, env: &dyn Env) {
-        while self.work.damaged.lost > DAMAGED_OBJECTS_MAX {
+        while self.work.damaged.has_too_many_losses() {
             let primaries = self.pgs.iter_mut().filter_map(|(_, pg)| pg.primary.as_deref_mut());
-            let losses = primaries.filter_map(|primary| Some((primary.spare_loss(env.now())?, primary)));
-            let Some(((.., object), primary)) = losses.max_by_key(|(loss, _)| *loss) else { return };
-            primary.damage.forget_loss(&mut self.work.damaged, object);
+            let losses =
+                primaries.filter_map(|primary| Some((primary.most_evictable_loss(env.now())?, primary)));
+            let Some((loss, primary)) = losses.max_by_key(|(loss, _)| *loss) else { return };
+            primary.damage.evict_loss(&mut self.work.damaged, loss.object);
         }
     }
 }

@@ -4,9 +4,10 @@
 //! stepped down, or has given that work up. Changes in the own store are the exception, as their entries stay until they end.
 
 use super::DataCore;
-use crate::op::{LOCAL, Op, Stage};
+use crate::member_set::MemberSet;
+use crate::op::{Op, OpStage};
 use crate::peer::request;
-use crate::primary::{Context, Outcome, PgEvent, Phase, Primary};
+use crate::primary::{PgContext, PgEvent, PgPhase, Primary, StepOutcome};
 use crate::reach::{CUT_OFF, SLICE_FAILED};
 use crate::slab::Key;
 use crate::slices::SliceLife;
@@ -24,13 +25,13 @@ pub(super) struct ReadTarget {
 }
 
 impl DataCore {
-    /// The primary of a PG, for the data path: its events have no `Outcome`. All others go through `step`.
+    /// The primary of a PG, for the data path: its events have no `StepOutcome`. All others go through `step`.
     #[inline(always)]
     pub(crate) fn enter<'a>(
         &'a mut self,
         env: &'a mut dyn Env,
         pg: Key,
-    ) -> Option<(&'a mut Primary, Context<'a>)> {
+    ) -> Option<(&'a mut Primary, PgContext<'a>)> {
         self.pgs.get_mut(pg)?.enter(env, &mut self.shared, &mut self.work)
     }
 
@@ -39,7 +40,7 @@ impl DataCore {
         let Some((primary, mut cx)) = self.enter(env, pg) else { return false };
         primary.step(event, &mut cx);
 
-        let Outcome { activated, scans, cut_off, again } = cx.outcome;
+        let StepOutcome { activated, scans, cut_off, again } = cx.outcome;
         if activated {
             self.recheck_queue(env, pg);
         }
@@ -103,7 +104,7 @@ impl DataCore {
                 | FrameKind::SubDeleteReply
                 | FrameKind::SubPurgeReply,
                 request::PUSH,
-            ) => (owner(ticket::REPAIR_READ), PgEvent::PushReply(key, &frame.header)),
+            ) => (owner(ticket::RECOVERY_READ), PgEvent::PushReply(key, &frame.header)),
             (FrameKind::SubReadReply, request::FETCH) => {
                 (owner(ticket::FETCH), PgEvent::FetchReply(key, frame))
             }
@@ -150,7 +151,7 @@ impl DataCore {
             ticket::COMPLETE => {
                 // A store that fails takes its primary with it.
                 if result.is_ok() {
-                    self.step(env, key, PgEvent::Completed);
+                    self.step(env, key, PgEvent::WinnerStored);
                 }
                 self.on_change_ended(env, key, at);
             }
@@ -200,7 +201,7 @@ impl DataCore {
         }
 
         let event = match class {
-            ticket::REPAIR_READ => PgEvent::RepairRead(key, result),
+            ticket::RECOVERY_READ => PgEvent::RecoveryRead(key, result),
             ticket::SCRUB => PgEvent::CheckRead(key, result),
             ticket::FETCH => PgEvent::FetchRead(key, result),
             ticket::ROWS => PgEvent::RowsRead(key, result),
@@ -223,7 +224,7 @@ impl DataCore {
             slice.metrics.change_latency.record(env.now().since(op.arrived));
         }
 
-        if stage == Stage::Orphan {
+        if stage == OpStage::Orphan {
             self.shared.ops.remove(key);
             return self.on_change_ended(env, pg, at);
         }
@@ -239,7 +240,7 @@ impl DataCore {
             Err(error) => {
                 tracing::error!(%object, %error, "own store could not keep a change");
                 if let Some(op) = self.shared.ops.get_mut(key) {
-                    op.pending &= !LOCAL;
+                    op.pending -= MemberSet::LOCAL;
                 }
                 self.on_change_ended(env, pg, at);
                 self.give_away(env, pg, SLICE_FAILED);
@@ -251,10 +252,12 @@ impl DataCore {
     fn read_target(&self, class: u8, key: Key) -> Option<ReadTarget> {
         let (pg, object) = match class {
             ticket::OP => self.shared.ops.get(key).map(|op| (op.pg, op.object())),
-            ticket::REPAIR_READ => self.work.repairs.get(key).map(|repair| (repair.pg, repair.object)),
+            ticket::RECOVERY_READ => {
+                self.work.recoveries.get(key).map(|recovery| (recovery.pg, recovery.object))
+            }
             ticket::FETCH => self.work.fetches.get(key).map(|fetch| (fetch.pg, fetch.object)),
             ticket::ROWS => self.work.rows.get(key).map(|rows| (rows.pg, rows.found.object)),
-            ticket::SCRUB => self.work.checks.get(key).map(|check| (check.pg, check.object)),
+            ticket::SCRUB => self.work.checks.get(key).map(|check| (check.pg, check.piece.object)),
             ticket::COMPACT => self.shared.compactor.jobs.get(key).map(|job| (job.pg, job.object)),
             ticket::GATHER.. => self.shared.gathers.get(key).map(|gather| (gather.pg, gather.object(class))),
             ticket::SUB => self.subs.get(key).map(|sub| (sub.pg, sub.header.object)),
@@ -273,7 +276,8 @@ impl DataCore {
         }
 
         let is_activating = local.activating.is_some();
-        let is_settling = pg.primary.as_ref().is_some_and(|primary| primary.phase == Phase::Settling);
+        let is_settling =
+            pg.primary.as_ref().is_some_and(|primary| primary.peering.phase() == PgPhase::Settling);
         if is_activating {
             self.poll_activation(env, key, at);
         }

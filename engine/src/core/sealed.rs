@@ -4,7 +4,7 @@ use super::DataCore;
 use super::pg::Pg;
 use crate::gather::Gathered;
 use crate::local_member::LocalMember;
-use crate::op::{Stage, range_mask};
+use crate::op::{OpStage, range_mask};
 use crate::planted::Bug;
 use crate::sealed::Seal;
 use crate::slab::Key;
@@ -142,7 +142,7 @@ impl DataCore {
         let Some(op) = self.shared.ops.get_mut(key).or_bug() else { return };
         op.at = at;
         op.on_copy = true;
-        op.stage = Stage::Started;
+        op.stage = OpStage::Started;
         let header = op.header;
 
         let local = self.pgs.get(op.pg).and_then(|pg| pg.local(header.slice));

@@ -74,14 +74,14 @@ impl DataCore {
     }
 
     fn repairs_on(&self, slices: impl Fn(usize) -> bool) -> usize {
-        let background = self.work.repairs.iter().filter(|(_, repair)| repair.background);
-        background.filter(|(_, repair)| self.slice_of(repair.pg).is_some_and(&slices)).count()
+        let background = self.work.recoveries.iter().filter(|(_, recovery)| recovery.is_background());
+        background.filter(|(_, recovery)| self.slice_of(recovery.pg).is_some_and(&slices)).count()
     }
 
-    /// Repairs in the background that count against the core's bound: those of hard disks have their own.
-    pub(crate) fn repairs_on_flash(&self) -> usize {
+    /// Recoveries in the background that count against the core's bound: those of hard disks have their own.
+    pub(crate) fn recoveries_on_flash(&self) -> usize {
         if !self.shared.has_spindles {
-            return self.shared.rounds.repairs_background;
+            return self.shared.rounds.background_recoveries;
         }
         self.repairs_on(|at| self.shared.piece_left(at).is_none())
     }
@@ -175,7 +175,7 @@ impl DataCore {
                 Some(_) => SpindleUser::Client,
             },
             (ticket::GATHER.., _) => SpindleUser::Client,
-            (ticket::REPAIR_READ | ticket::SCRUB | ticket::COMPACT | ticket::ERASE, _) => {
+            (ticket::RECOVERY_READ | ticket::SCRUB | ticket::COMPACT | ticket::ERASE, _) => {
                 SpindleUser::Background
             }
             _ => SpindleUser::Unknown,

@@ -199,7 +199,7 @@ impl Fairness {
 
     fn sample(&mut self, write: &Op, took_ns: u64) {
         // What was answered without a drive says nothing of the baseline.
-        if write.header.blocks > SAMPLE_BLOCKS_MAX || write.done_before || took_ns == 0 {
+        if write.header.blocks > SAMPLE_BLOCKS_MAX || write.is_duplicate || took_ns == 0 {
             return;
         }
 

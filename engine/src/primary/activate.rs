@@ -5,218 +5,253 @@
 //! recovered. For the same reason a primary that restarts is followed by a member that lived on, and leads again when all is
 //! clean.
 
-use super::own_list::OwnList;
-use super::{Context, Link, Listing, Phase, Primary};
-use crate::op::HOLD;
+use super::state::members::{Comparison, SentSeals};
+use super::{MemberLink, MemberState, PgContext, PgPhase, Primary};
+use crate::member_set::MemberSet;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
 use reactor::Frame;
 use reactor::invariant::OrBug;
-use wire::{FrameKind, Header, Status};
+use wire::{FrameKind, Status};
 
-/// Pause before a member that would not activate is asked again, in milliseconds.
+/// The pause before a member that would not activate is asked again.
 const ACTIVATE_RETRY_MS: u64 = 20;
 
 impl Primary {
-    /// Moves a primary forward as far as it can go now.
-    pub(super) fn advance(&mut self, cx: &mut Context) {
-        loop {
-            match self.phase {
-                Phase::Settling => {
-                    // What the own slice holds of the PG has to be known, for comparing.
-                    let Some(group) = self.held(cx).filter(|_| cx.local.inflight == 0) else { return };
-                    self.phase = Phase::Activating;
-                    self.stamped = self.stamped.max(group.stamped);
-                    cx.local.dedup.prune(self.id.pool, cx.shared.store_ref(self.at));
-                }
-                Phase::Activating => {
-                    if self.members.iter().any(|member| member.link != Link::Up) {
-                        return self.activate_members(cx);
-                    }
-                    self.phase = Phase::Comparing;
-                    self.hints = None;
-                }
-                Phase::Scanning { .. } | Phase::Sorting => return,
-                Phase::Comparing => {
-                    if self.members.iter().any(|member| member.listing != Listing::Done) {
-                        return self.compare_members(cx);
-                    }
-                    let is_fenced = !cx.update.awaits_dropped || cx.bug(Bug::NearReadUnfenced);
-                    if is_fenced && !self.has_to_wait(cx) {
-                        self.become_active(cx);
-                    }
-                    return;
-                }
-                Phase::Active => return,
+    /// Goes through as many phases as are possible now.
+    pub(super) fn advance_peering(&mut self, cx: &mut PgContext) {
+        if self.peering.phase() == PgPhase::Settling
+            && cx.local.inflight == 0
+            && let Some(group) = self.local_group(cx)
+        {
+            self.peering.observe_epoch(group.stamped);
+            self.peering.start_activating();
+            cx.local.dedup.prune(self.id.pool, cx.shared.store_ref(self.at));
+        }
+
+        if self.peering.phase() == PgPhase::Activating {
+            if !self.members.iter().all(MemberState::is_up) {
+                return self.activate_members(cx);
             }
+            self.peering.start_comparing();
+        }
+
+        if self.peering.phase() == PgPhase::Comparing {
+            if !self.members.iter().all(MemberState::is_compared) {
+                return self.compare_members(cx);
+            }
+            self.finish_peering(cx);
         }
     }
 
-    pub(super) fn activate_members(&mut self, cx: &mut Context) {
+    /// All members are compared. Begins to serve, unless the result asks for something else first.
+    fn finish_peering(&mut self, cx: &mut PgContext) {
+        // A member that the record has dropped may answer reads until it learns of that.
+        let mut is_fenced = !cx.update.awaits_dropped;
+        if cx.planted.has(Bug::NearReadUnfenced) {
+            is_fenced = true;
+        }
+        if !is_fenced {
+            return;
+        }
+
+        self.divergences.remove_deleted();
+        let suppliers = self.unasked_origin_suppliers();
+        if self.needs_unused_epoch(cx) {
+            self.request_unused_epoch(cx);
+        } else if !suppliers.is_empty() {
+            self.request_origins(cx, suppliers);
+        } else if self.should_step_aside() {
+            self.step_aside(cx);
+        } else {
+            self.become_active(cx);
+        }
+    }
+
+    pub(super) fn activate_members(&mut self, cx: &mut PgContext) {
         for index in 0..self.members.len() {
             self.send_activate(cx, index);
         }
     }
 
     /// Asks a member to promise the epoch, unless that is in progress or done.
-    pub(super) fn send_activate(&mut self, cx: &mut Context, index: usize) {
-        if self.phase == Phase::Settling {
+    pub(super) fn send_activate(&mut self, cx: &mut PgContext, index: usize) {
+        let Some(member) = self.members.get(index).or_bug() else { return };
+        let is_connected = cx.shared.peers.get(member.peer).is_some_and(|peer| peer.link.ready().is_some());
+        if self.peering.phase() == PgPhase::Settling || member.link != MemberLink::Down || !is_connected {
             return;
         }
+
+        let wants_origins = !cx.local.dedup.is_complete() || member.supplies_origins;
+        let header = self.header_for(member, FrameKind::Activate, self.key.tagged(request::ACTIVATE));
+        cx.send_peer_header(member.peer, header.with_wants_origins(wants_origins));
+        self.members[index].link = MemberLink::Activating;
+    }
+
+    /// Asks for the promise again, since the member has restarted or its core does not know this primary.
+    pub(super) fn reactivate(&mut self, cx: &mut PgContext, index: usize) {
         let Some(member) = self.members.get_mut(index).or_bug() else { return };
-        let up = cx.shared.peers.get(member.peer).is_some_and(|peer| peer.link.ready().is_some());
-        if member.link != Link::Down || !up {
-            return;
-        }
-        member.link = Link::Activating;
-        let wants_origins = !cx.local.dedup.is_complete() || member.recalled;
-        if let Some((peer, header)) =
-            self.question(index, FrameKind::Activate, self.key.tagged(request::ACTIVATE))
-        {
-            cx.send_peer_header(peer, header.with_wants_origins(wants_origins));
+        if member.is_up() {
+            member.link = MemberLink::Down;
+            self.send_activate(cx, index);
         }
     }
 
-    pub(super) fn activate_reply(&mut self, cx: &mut Context, frame: &Frame) {
+    pub(super) fn on_activate_reply(&mut self, cx: &mut PgContext, frame: &Frame) {
         let header = &frame.header;
-        let believed = cx.bug(Bug::BelieveRestarted);
-        let slice = header.slice;
-        let Some(index) = self.member_index(slice) else { return };
-        let Some(member) = self.members.get_mut(index).or_bug() else { return };
+        let Some(index) = self.members.index_of(header.slice) else { return };
         if header.status == Status::StaleEpoch {
             return self.supersede(header.epoch);
         }
-        if header.epoch != self.epoch || member.link != Link::Activating {
+
+        // The reply may be to a request of an earlier epoch or connection.
+        let member = &mut self.members[index];
+        if header.epoch != self.epoch || member.link != MemberLink::Activating {
             return;
         }
-        if header.status != Status::Ok {
-            // It cannot follow now (its store is not open, or it stops): a new record is due, or it
-            // will be asked again.
-            tracing::debug!(pg = %header.pg, %slice, status = %header.status, "member does not activate");
-            member.link = Link::Down;
-            return cx.wake_in(ACTIVATE_RETRY_MS);
+
+        if header.status == Status::Ok {
+            self.on_promise(cx, index, frame);
+        } else {
+            // Its store is not open, or it is stopping. It is asked again until a record goes on without it.
+            tracing::debug!(pg = %header.pg, slice = %header.slice, status = %header.status, "member does not activate");
+            member.link = MemberLink::Down;
+            cx.wake_in(ACTIVATE_RETRY_MS);
         }
-        (member.link, member.sealed) = (Link::Up, wire::Revision(0));
-        (member.sealed_at, member.quiet_at, member.knows_fence) = (self.seq, None, header.knows_fence());
-        member.takes_lost_blocks = header.takes_lost_blocks();
-        let process = header.member_process();
-        let restarted = member.process.replace(process).is_some_and(|before| before != process) && !believed;
-        let compared = member.listing == Listing::Done;
-        if compared && restarted {
+    }
+
+    fn on_promise(&mut self, cx: &mut PgContext, index: usize, frame: &Frame) {
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
+        let process = frame.header.member_process();
+        let was_compared = member.is_compared();
+
+        let mut has_restarted = member.process.is_some_and(|previous| previous != process);
+        if cx.planted.has(Bug::BelieveRestarted) {
+            has_restarted = false;
+        }
+
+        member.link = MemberLink::Up;
+        member.process = Some(process);
+        member.seals = SentSeals::at_promise(self.last_seq);
+        member.knows_fence = frame.header.knows_fence();
+        member.takes_lost_blocks = frame.header.takes_lost_blocks();
+
+        if was_compared && has_restarted {
             self.compare_restarted(cx, index);
         }
-        self.hear_origins(cx, index, frame);
-        if compared && !restarted {
-            self.resend(cx, index);
+        self.receive_dedup_log(cx, index, frame);
+        if was_compared && !has_restarted {
+            self.resend_all(cx, index);
         }
-        self.ask_again(cx, index);
-        self.advance(cx);
-        self.teach_members(cx);
+
+        self.send_comparison_request(cx, index);
+        self.advance_peering(cx);
+        self.send_dedup_logs(cx);
     }
 
-    /// A member's process is another one and its record the same: it came back before anybody missed it. What it has
-    /// confirmed is on its disk, if the disk tells the truth; comparing costs little and does not rely on that.
-    fn compare_restarted(&mut self, cx: &mut Context, index: usize) {
-        self.abandon_repairs(cx);
-        self.abandon_scrubs(cx);
-        if self.phase == Phase::Active {
-            self.phase = Phase::Comparing;
-        }
-        self.whole_ticks = 0;
-        // Before the primary serves, the newest state of an object may have been this member's.
-        let all = !self.served;
-        if all {
+    /// Compares a member again that has restarted before anybody missed it. That costs little, and does not trust its disk.
+    fn compare_restarted(&mut self, cx: &mut PgContext, restarted: usize) {
+        self.abandon_jobs(cx);
+        self.peering.compare_again();
+        self.purging.restart_retention();
+
+        // Before the primary serves, this member may have held winners, and their runners-up are not remembered.
+        let mut to_compare = MemberSet::of(restarted);
+        if !self.peering.has_served() {
             self.divergences.clear();
+            to_compare = self.members.all();
         }
-        let is_compared = |at: usize| all || at == index;
-        let kept: Vec<u32> =
-            (0..self.members.len()).map(|at| if is_compared(at) { 0 } else { 1 << at }).collect();
-        for (_, member) in self.members.iter_mut().enumerate().filter(|(at, _)| is_compared(*at)) {
-            member.listing = Listing::Needed;
+
+        let mut previous_indexes = Vec::new();
+        for (index, member) in self.members.iter_mut().enumerate() {
+            if to_compare.contains(index) {
+                member.comparison = Comparison::Needed;
+                previous_indexes.push(None);
+            } else {
+                previous_indexes.push(Some(index));
+            }
         }
-        self.carry_over(cx, self.epoch, self.epoch, &kept);
-        self.report_later(cx);
+
+        self.suspend_changes(cx, &previous_indexes);
+        self.schedule_report(cx);
     }
 
-    /// Sends a member again everything that it has not confirmed, in the order of the first time. What it
-    /// has already it confirms again.
-    fn resend(&mut self, cx: &mut Context, index: usize) {
-        let bit = 1u32 << index;
-        let mut due = self.ops.select(&cx.shared.ops, |op| op.pending & bit != 0);
-        due.sort_unstable_by_key(|at| cx.shared.ops.get(*at).map(|op| op.seq));
-        let mut lacked = Vec::new();
-        for at in due {
-            if cx.bug(Bug::ForgetResend) {
-                self.bits_done(cx, at, bit);
-                continue;
-            }
-            let Some(op) = cx.shared.ops.get(at).or_bug() else { continue };
-            // What it lacks as a whole, recovery brings.
-            if self.recovery_brings(op.object()) & bit != 0 && !op.replaces() {
-                lacked.push(op.obj);
-            } else {
-                cx.shared.metrics.resent.add(1);
-                self.send_change(cx, at, index);
-            }
-        }
-        for obj in lacked {
-            self.repair_for_inflight(cx, obj);
-        }
-        self.resend_repairs(cx, index);
+    /// Sends a member everything again that it has not answered.
+    fn resend_all(&mut self, cx: &mut PgContext, index: usize) {
+        self.resend_changes(cx, index);
+        self.resend_pushes(cx, index);
         self.redirect_row_reads(cx, index);
         self.resend_fetches(cx, index);
         self.resend_checks(cx, index);
     }
 
-    /// A change that left out whoever lacked its object may have lost other copies since: then it waits for recovery to
-    /// bring it there, as it would have if it had begun now.
-    fn want_copies(&mut self, cx: &mut Context, key: Key) {
-        let Some(op) = cx.shared.ops.get(key).or_bug() else { return };
-        if op.kind.is_own() || op.is_refused() {
-            // Recovery brings nothing before it ends, and nobody relies on its copies.
-            return;
+    /// Changes go out in their original order. The member confirms again those that it has.
+    fn resend_changes(&mut self, cx: &mut PgContext, index: usize) {
+        let mut unconfirmed = self.ops.select(&cx.shared.ops, |op| op.pending.contains(index));
+        unconfirmed.sort_unstable_by_key(|key| cx.shared.ops.get(*key).map(|op| op.seq));
+        if cx.planted.has(Bug::ForgetResend) {
+            for key in unconfirmed.drain(..) {
+                self.confirm(cx, key, MemberSet::of(index));
+            }
         }
-        let lacking = self.recovery_brings(op.object());
-        if !self.is_enough_without(cx, op.object(), lacking)
-            && let Some(op) = cx.shared.ops.get_mut(key)
-        {
-            op.pending |= lacking;
+
+        let mut to_recover = Vec::new();
+        for key in unconfirmed {
+            let Some(op) = cx.shared.ops.get(key).or_bug() else { continue };
+            if self.left_to_recovery(op.object()).contains(index) && !op.replaces() {
+                to_recover.push(op.entry);
+            } else {
+                cx.shared.metrics.resent.add(1);
+                self.send_change(cx, key, index);
+            }
+        }
+
+        for entry_key in to_recover {
+            self.recover_for_inflight(cx, entry_key);
         }
     }
 
-    fn become_active(&mut self, cx: &mut Context) {
-        self.settle_origins(cx);
-        if !self.served {
+    fn become_active(&mut self, cx: &mut PgContext) {
+        self.complete_dedup_log(cx);
+        if !self.peering.has_served() {
             self.settle_agreed(cx);
         }
-        self.phase = Phase::Active;
-        self.served = true;
-        (self.own, self.hints) = (OwnList::default(), None);
-        for at in self.ops.select(&cx.shared.ops, |op| op.pending & HOLD != 0) {
-            self.want_copies(cx, at);
-            self.bits_done(cx, at, HOLD);
-        }
-        // Objects in flight that an in-sync member lacks hold up their clients: first.
-        for at in self.objs.keys(&cx.shared.objs) {
-            self.repair_for_inflight(cx, at);
-            self.progress(cx, at);
-        }
-        self.teach_members(cx);
+        self.peering.become_active();
         cx.outcome.activated = true;
-        self.search_former(cx);
-        self.want_divergences(cx);
-        self.want_recovery(cx);
-        self.want_purge(cx);
-        self.check_in_sync(cx);
-        self.report_later(cx);
+
+        // What clients wait for comes first.
+        for key in self.ops.select(&cx.shared.ops, |op| op.pending.intersects(MemberSet::PEERING)) {
+            self.require_enough_copies(cx, key);
+            self.confirm(cx, key, MemberSet::PEERING);
+        }
+        for entry_key in self.entries.keys(&cx.shared.entries) {
+            self.recover_for_inflight(cx, entry_key);
+            self.start_waiters(cx, entry_key);
+        }
+
+        self.send_dedup_logs(cx);
+        self.start_former_search(cx);
+        self.schedule_divergences(cx);
+        self.schedule_recovery(cx);
+        self.schedule_purge(cx);
+        self.publish_in_sync(cx);
+        self.schedule_report(cx);
     }
 
-    /// A member has restarted, or its core has not heard of this primary: activate, then send again.
-    pub(super) fn reactivate(&mut self, cx: &mut Context, index: usize) {
-        if let Some(member) = self.members.get_mut(index).filter(|member| member.link == Link::Up) {
-            member.link = Link::Down;
-            self.send_activate(cx, index);
+    /// A change that left members out may have lost other copies since. It then waits for their recovery, as a new one would.
+    fn require_enough_copies(&mut self, cx: &mut PgContext, key: Key) {
+        let Some(op) = cx.shared.ops.get(key).or_bug() else { return };
+        // Nobody relies on the copies of these, and recovery cannot begin before they end.
+        if op.kind.is_own() || op.is_refused() {
+            return;
+        }
+
+        let left_out = self.left_to_recovery(op.object());
+        if !self.has_enough_copies_without(cx, op.object(), left_out)
+            && let Some(op) = cx.shared.ops.get_mut(key)
+        {
+            op.pending |= left_out;
         }
     }
 }

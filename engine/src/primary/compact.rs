@@ -3,203 +3,327 @@
 //! No view can tell any of them, and each begins when all members have the one before, so a failover at any point is harmless.
 //! Nothing is locked: a client's change in between makes the stack be planned again.
 
-use super::fetch::State;
-use super::{Context, Primary};
-use crate::compaction::{CompactionStage, PAUSE_MAX_MS};
+use super::decision::{Decision, DecisionKind};
+use super::{PgContext, Primary};
+use crate::compaction::{CompactionJob, CompactionStage, PAUSE_MAX_MS};
 use crate::config::RECOVERY_COST_BYTES;
 use crate::gather::stamp_of;
-use crate::op::{Encoding, Exclusive, OpKind};
+use crate::op::{Encoding, ObjectLock, OpKind};
 use crate::planted::Bug;
 use crate::slab::Key;
-use crate::stripe::Decoded;
+use crate::stripe::ALL_BLOCKS;
 use crate::ticket;
+use engine_store::{SliceStore, StoreError};
 use placement::tree::{Compaction, needless_whiteouts};
-use wire::frame::{FLAG_PART, FLAG_RECOVERY};
+use reactor::invariant::OrBug;
 use wire::layers::Level;
-use wire::{BLOCK_BYTES, FrameKind, Header, Layer, ObjectId};
+use wire::{BLOCK_BYTES, Layer, ObjectId};
 
-/// How long a job waits for a stack that clients keep busy, in milliseconds.
+/// How long a job waits for a stack that clients keep busy.
 const TIMEOUT_MS: u64 = 200;
 
+/// Why a stack is left for another pass.
+#[derive(Debug)]
+enum CompactionObstacle {
+    /// The job, the image's record or the store is gone.
+    Gone,
+    StackChanged,
+    SliceFull,
+    /// A new version would be on N shards only, and one more failure would lose data that an absent member still protects.
+    NoSpareShard,
+    Unreadable,
+    ChangeRefused,
+}
+
+type CompactionResult<T> = Result<T, CompactionObstacle>;
+
+/// A job's stack, as it is at the start of a turn.
+struct CompactedStack {
+    job: Key,
+    /// The object that the job has read last, or any of the stack.
+    object: ObjectId,
+    levels: Vec<Level>,
+}
+
+/// The blocks that a step changes in one object.
+struct ChangedBlocks {
+    object: ObjectId,
+    mask: u32,
+}
+
+fn local_store<'a>(cx: &'a PgContext) -> CompactionResult<&'a SliceStore> {
+    cx.store_ref().ok_or(CompactionObstacle::Gone)
+}
+
+fn job_mut<'a>(cx: &'a mut PgContext, key: Key) -> CompactionResult<&'a mut CompactionJob> {
+    cx.shared.compactor.jobs.get_mut(key).or_bug().ok_or(CompactionObstacle::Gone)
+}
+
+impl CompactedStack {
+    fn stamp(&self, cx: &PgContext) -> CompactionResult<u64> {
+        Ok(stamp_of(local_store(cx)?, self.object, self.levels.iter().map(|level| level.layer)))
+    }
+
+    /// The next step, or `None` if the stack is compact.
+    fn plan(&self, cx: &PgContext, progress: &CompactionStage) -> CompactionResult<Option<Compaction>> {
+        let layered = cx.shared.cluster_settings.layers.of(self.object.image);
+        let layered = layered.filter(|layered| layered.record().is_some()).ok_or(CompactionObstacle::Gone)?;
+
+        let mut has_changed = match progress {
+            CompactionStage::Read(stamp, _) | CompactionStage::Copied(stamp) => *stamp != self.stamp(cx)?,
+            _ => false,
+        };
+        if cx.planted.has(Bug::MoveIgnoresWrites) {
+            has_changed = false;
+        }
+        if has_changed {
+            return Err(CompactionObstacle::StackChanged);
+        }
+
+        if matches!(progress, CompactionStage::Copied(_)) {
+            return Ok(Some(Compaction::Delete(self.object.layer())));
+        }
+
+        let mut inherits = layered.parent_at(self.object).is_some();
+        if cx.planted.has(Bug::WhiteoutsOfCloneDropped) {
+            inherits = false;
+        }
+        Ok(layered.tree.compaction(&self.levels, inherits))
+    }
+
+    /// `None` for a deletion, which needs no parity.
+    fn changed_by(&self, store: &SliceStore, step: Compaction) -> Option<ChangedBlocks> {
+        match step {
+            Compaction::Trim(layer, blocks) => {
+                let object = self.object.in_layer(layer);
+                Some(ChangedBlocks { object, mask: blocks & store.data_mask(object) })
+            }
+            Compaction::Move { from, to } => {
+                let mask = store.written_mask(self.object.in_layer(from));
+                Some(ChangedBlocks { object: self.object.in_layer(to), mask })
+            }
+            Compaction::Delete(_) => None,
+        }
+    }
+}
+
+/// Whether an object of the head has no data, and its whiteouts hide nothing.
+fn is_needless(cx: &PgContext, object: ObjectId) -> bool {
+    let Some(layered) = cx.shared.cluster_settings.layers.of(object.image) else { return false };
+    let Ok(head) = layered.view(None) else { return false };
+    let Some(store) = cx.store_ref() else { return false };
+
+    let mut stack = store.stack(object);
+    let Some(top) = stack.next() else { return false };
+    top.data == 0 && needless_whiteouts(head, top, stack, layered.parent_at(object).is_some()) == top.present
+}
+
 impl Primary {
-    /// Takes a job as far as it goes now, and asks for another turn unless it is over.
-    pub(super) fn compact(&mut self, cx: &mut Context, key: Key) {
-        let Some(job) = cx.shared.compactor.jobs.get(key) else { return };
-        let (object, until) = (job.object, job.since.plus_ms(TIMEOUT_MS));
-        if !self.serves() || !cx.lease_holds() || self.unequal_in_stack(object).next().is_some() {
+    /// Asks once for passes over the garbage that the previous primary may have left.
+    pub(super) fn resume_compaction(&mut self, cx: &mut PgContext) {
+        if self.has_resumed_compaction {
             return;
         }
-        let table = &cx.shared.cluster_settings.layers;
-        let is_own = self.entries_in_stack(cx, object).any(|obj| obj.exclusive == Exclusive::Own);
-        if is_own || matches!(job.progress, CompactionStage::Reading(_)) {
-            cx.outcome.again = true;
-            return;
-        }
-        if self.entries_in_stack(cx, object).next().is_some()
-            || table.of(object.image).is_some_and(|layered| layered.changed > table.settled)
-        {
-            cx.outcome.again = cx.now() < until;
-            return cx.wake_at(until);
-        }
-        let progress = self.next_compaction(cx, key, object).unwrap_or(CompactionStage::Left);
-        cx.outcome.again = !matches!(progress, CompactionStage::Done | CompactionStage::Left);
-        if let Some(job) = cx.shared.compactor.jobs.get_mut(key) {
-            (job.progress, job.since) = (progress, cx.env.now());
+        self.has_resumed_compaction = true;
+
+        cx.shared.rounds.orphan_returned |= self.local_group(cx).is_some_and(|group| group.empty > 0);
+        for record in cx.shared.cluster_settings.layers.records() {
+            if record.pools().contains(self.id.pool) {
+                cx.shared.compactor.want(record.image, cx.env.now());
+            }
         }
     }
 
-    /// Asks for a pass if an object of the head has no data and hides nothing. Unlike in the base layer, the discard cannot
-    /// delete it: what it hides depends on other objects, which may be changing.
-    pub(super) fn compact_if_empty(cx: &mut Context, object: ObjectId) {
-        let is_empty = || {
-            let layered = cx.shared.cluster_settings.layers.of(object.image)?;
-            let mut stack = cx.store_ref()?.stack(object);
-            let level = stack.next().filter(|level| level.data == 0)?;
-            let inherits = layered.parent_at(object).is_some();
-            Some(needless_whiteouts(layered.view(None).ok()?, level, stack, inherits) == level.present)
-        };
-        if is_empty() == Some(true) && !cx.bug(Bug::EmptyObjectsStay) {
+    /// Asks for a pass if a discard has made an object needless. Unlike in the base layer, the discard cannot delete it: what it
+    /// hides depends on other objects, which may be changing.
+    pub(super) fn compact_if_empty(cx: &mut PgContext, object: ObjectId) {
+        if cx.planted.has(Bug::EmptyObjectsStay) {
+            return;
+        }
+
+        if is_needless(cx, object) {
             cx.shared.compactor.want(object.image.base(), cx.env.now().plus_ms(PAUSE_MAX_MS));
         }
     }
 
-    fn next_compaction(&mut self, cx: &mut Context, key: Key, object: ObjectId) -> Option<CompactionStage> {
-        let progress = std::mem::take(&mut cx.shared.compactor.jobs.get_mut(key)?.progress);
-        let layered = cx
-            .shared
-            .cluster_settings
-            .layers
-            .of(object.image)
-            .filter(|layered| layered.record().is_some())?;
-        let levels: Vec<Level> = cx.store_ref()?.stack(object.in_layer(Layer::MAX)).collect();
-        let stamp =
-            |cx: &Context| Some(stamp_of(cx.store_ref()?, object, levels.iter().map(|level| level.layer)));
-        if let CompactionStage::Read(before, _) | CompactionStage::Copied(before) = progress
-            && Some(before) != stamp(cx)
-            && !cx.bug(Bug::MoveIgnoresWrites)
-        {
-            return None;
+    /// Takes a job as far as it goes now, and asks for another turn unless it is over.
+    pub(super) fn on_compaction_turn(&mut self, cx: &mut PgContext, key: Key) {
+        let Some(job) = cx.shared.compactor.jobs.get(key).or_bug() else { return };
+        let object = job.object;
+        if !self.serves() || !cx.lease_holds() || self.unequal_in_stack(object).next().is_some() {
+            return;
         }
-        let step = match progress {
-            CompactionStage::Copied(_) => Some(Compaction::Delete(object.layer())),
-            _ => layered.tree.compaction(
-                &levels,
-                layered.parent_at(object).is_some() && !cx.bug(Bug::WhiteoutsOfCloneDropped),
-            ),
-        };
-        if let Some(Compaction::Move { from, to }) = step
+
+        let is_step_in_flight = cx.entries_in_stack(object).any(|entry| entry.lock == ObjectLock::OwnChange);
+        if is_step_in_flight || matches!(job.progress, CompactionStage::Reading(_)) {
+            cx.outcome.again = true;
+            return;
+        }
+
+        let layers = &cx.shared.cluster_settings.layers;
+        let is_unsettled = layers.of(object.image).is_some_and(|layered| layered.changed > layers.settled);
+        if is_unsettled || cx.entries_in_stack(object).next().is_some() {
+            let deadline = job.since.plus_ms(TIMEOUT_MS);
+            cx.outcome.again = cx.now() < deadline;
+            return cx.wake_at(deadline);
+        }
+
+        let progress = self.advance_compaction(cx, key, object).unwrap_or_else(|obstacle| {
+            tracing::trace!(%object, ?obstacle, "a stack is left for the next pass of compaction");
+            CompactionStage::Left
+        });
+        cx.outcome.again = !matches!(progress, CompactionStage::Done | CompactionStage::Left);
+
+        let Some(job) = cx.shared.compactor.jobs.get_mut(key).or_bug() else { return };
+        job.progress = progress;
+        job.since = cx.env.now();
+    }
+
+    fn advance_compaction(
+        &mut self,
+        cx: &mut PgContext,
+        key: Key,
+        object: ObjectId,
+    ) -> CompactionResult<CompactionStage> {
+        let progress = std::mem::take(&mut job_mut(cx, key)?.progress);
+        let store = local_store(cx)?;
+        let stack =
+            CompactedStack { job: key, object, levels: store.stack(object.in_layer(Layer::MAX)).collect() };
+        let Some(step) = stack.plan(cx, &progress)? else { return Ok(CompactionStage::Done) };
+
+        if let Compaction::Move { from, to } = step
             && self.is_full_for(
                 cx,
                 OpKind::Write,
                 object.in_layer(to),
-                cx.store_ref()?.data_mask(object.in_layer(from)),
+                store.data_mask(object.in_layer(from)),
             )
         {
-            return None;
+            return Err(CompactionObstacle::SliceFull);
         }
-        let change = match step {
-            Some(Compaction::Trim(layer, blocks)) => {
-                Some((layer, blocks & cx.store_ref()?.data_mask(object.in_layer(layer))))
-            }
-            Some(Compaction::Move { from, to }) => {
-                Some((to, cx.store_ref()?.written_mask(object.in_layer(from))))
-            }
-            _ => None,
-        };
-        // The new version would be on N shards only: one more failure would lose old data that the absent member still protects.
-        let in_sync = || self.count(cx, self.in_sync_of(u32::MAX)) as usize;
-        if change.is_some() && self.is_coded() && in_sync() <= cx.update.pool.scheme().needed() {
-            return None;
-        }
-        // In a coded pool the blocks for the new parity come first: the change itself must start at once, or not at all.
+
         let mut coded = None;
-        if let Some((target, changed)) = change.map(|(layer, changed)| (object.in_layer(layer), changed))
-            && let needed @ 1.. = self.untouched_blocks(cx, target, changed)
-            && !matches!(progress, CompactionStage::Read(_, Err(_)))
+        if self.is_coded()
+            && let Some(changed) = stack.changed_by(store, step)
         {
-            let stripe = Self::stripe_of(cx, target);
-            let job = cx.shared.compactor.jobs.get_mut(key)?;
-            let is_fit = |untouched: &Decoded| {
-                (untouched.object, untouched.stripe, untouched.wanted) == (target, stripe, needed)
-            };
-            let Some(untouched) = job.untouched.clone().filter(is_fit) else {
-                job.object = target;
-                self.read_newest(cx, key.tagged(ticket::COMPACT_UNTOUCHED), target, needed);
-                return stamp(cx).map(CompactionStage::Reading);
-            };
-            coded = Some(Encoding::with_untouched(Some(untouched)));
-        }
-        match (step, progress) {
-            (None, _) => return Some(CompactionStage::Done),
-            (Some(Compaction::Delete(layer)), _) => self.own_change(
-                cx,
-                object.in_layer(layer),
-                FrameKind::SubDelete,
-                State { sound: u32::MAX, ..State::default() },
-            )?,
-            (Some(Compaction::Trim(layer, blocks)), _) => self.own_change(
-                cx,
-                object.in_layer(layer),
-                FrameKind::SubZero,
-                State { blocks, sound: blocks, coded, ..State::default() },
-            )?,
-            (_, CompactionStage::Read(_, Err(error))) => {
-                let obj = self.make(cx, object)?;
-                if error.is_bad_block() {
-                    self.repair(cx, obj);
-                }
-                self.drop_idle(cx, obj);
-                return None;
+            if self.copies_with(cx, self.members.promotable()) <= cx.update.pool.scheme().needed() {
+                return Err(CompactionObstacle::NoSpareShard);
             }
-            (Some(Compaction::Move { from, to }), CompactionStage::Read(_, Ok(read)))
-                if from == object.layer() =>
-            {
-                let state = State {
-                    blocks: read.mask,
-                    sound: read.mask,
-                    crcs: read.crcs,
-                    payload: read.data,
-                    back_to: None,
-                    coded,
-                };
-                self.own_change(cx, object.in_layer(to), FrameKind::SubPush, state)?;
-                cx.shared.metrics.compacted_bytes.add(u64::from(read.mask.count_ones()) * BLOCK_BYTES as u64);
-                return stamp(cx).map(CompactionStage::Copied);
-            }
-            (Some(Compaction::Move { from, .. }), _) => {
-                let source = object.in_layer(from);
-                let data = cx.store_ref()?.data_mask(source);
-                if self.damage.lost_since(source).is_some() {
-                    return None;
+
+            // The blocks for the new parity are read first, since a decision starts at once or not at all.
+            let needed = self.untouched_blocks(cx, changed.object, changed.mask);
+            if needed != 0 && !matches!(progress, CompactionStage::Read(_, Err(_))) {
+                coded = self.poll_untouched(cx, key, changed.object, needed)?;
+                if coded.is_none() {
+                    return stack.stamp(cx).map(CompactionStage::Reading);
                 }
-                match self.is_coded() {
-                    true => self.read_newest(cx, key.tagged(ticket::COMPACT), source, u32::MAX),
-                    false => cx.store().ok()?.read_object(key.tagged(ticket::COMPACT), source).ok()?,
-                }
-                cx.shared.compactor.jobs.get_mut(key)?.object = source;
-                cx.shared.spend(
-                    self.at,
-                    cx.env.now(),
-                    RECOVERY_COST_BYTES + 2 * u64::from(data.count_ones()) * BLOCK_BYTES as u64,
-                );
-                return stamp(cx).map(CompactionStage::Reading);
             }
         }
-        Some(CompactionStage::Planning)
+
+        self.run_compaction_step(cx, &stack, step, progress, coded)
     }
 
-    fn own_change(
+    /// Returns the untouched blocks if the job has them at the object's present version, and else starts reading them.
+    fn poll_untouched(
         &mut self,
-        cx: &mut Context,
+        cx: &mut PgContext,
+        key: Key,
         object: ObjectId,
-        kind: FrameKind,
-        state: State,
-    ) -> Option<()> {
-        let flags = if kind == FrameKind::SubDelete { FLAG_RECOVERY } else { FLAG_RECOVERY | FLAG_PART };
-        let obj = self.make(cx, object)?;
-        let started = self.carry_out(cx, obj, Header { flags, ..Header::new(kind, 0) }, state);
-        self.drop_idle(cx, obj);
-        cx.shared.spend(self.at, cx.env.now(), RECOVERY_COST_BYTES);
-        started.then_some(())
+        needed: u32,
+    ) -> CompactionResult<Option<Box<Encoding>>> {
+        let stripe = Self::stripe_of(cx, object);
+        let job = job_mut(cx, key)?;
+        if job
+            .untouched
+            .as_ref()
+            .is_some_and(|read| read.object == object && read.stripe == stripe && read.wanted == needed)
+        {
+            return Ok(Some(Encoding::with_untouched(job.untouched.clone())));
+        }
+
+        job.object = object;
+        self.read_newest(cx, key.tagged(ticket::COMPACT_UNTOUCHED), object, needed);
+        Ok(None)
+    }
+
+    fn run_compaction_step(
+        &mut self,
+        cx: &mut PgContext,
+        stack: &CompactedStack,
+        step: Compaction,
+        progress: CompactionStage,
+        coded: Option<Box<Encoding>>,
+    ) -> CompactionResult<CompactionStage> {
+        let object = stack.object;
+        match step {
+            Compaction::Delete(layer) => {
+                self.start_compaction_change(cx, object.in_layer(layer), Decision::delete())?;
+                Ok(CompactionStage::Planning)
+            }
+            Compaction::Trim(layer, blocks) => {
+                let trim = Decision { blocks, sound: blocks, coded, ..Decision::new(DecisionKind::Trim) };
+                self.start_compaction_change(cx, object.in_layer(layer), trim)?;
+                Ok(CompactionStage::Planning)
+            }
+            Compaction::Move { from, to } => match progress {
+                CompactionStage::Read(_, Err(error)) => {
+                    self.on_move_unreadable(cx, object, error);
+                    Err(CompactionObstacle::Unreadable)
+                }
+                CompactionStage::Read(_, Ok(read)) if from == object.layer() => {
+                    let bytes = u64::from(read.mask.count_ones()) * BLOCK_BYTES as u64;
+                    let copy = Decision { coded, ..Decision::patch(read) };
+                    self.start_compaction_change(cx, object.in_layer(to), copy)?;
+
+                    cx.shared.metrics.compacted_bytes.add(bytes);
+                    stack.stamp(cx).map(CompactionStage::Copied)
+                }
+                _ => {
+                    self.read_for_move(cx, stack.job, object.in_layer(from))?;
+                    stack.stamp(cx).map(CompactionStage::Reading)
+                }
+            },
+        }
+    }
+
+    fn read_for_move(&mut self, cx: &mut PgContext, key: Key, source: ObjectId) -> CompactionResult<()> {
+        let data_blocks = local_store(cx)?.data_mask(source);
+        if self.damage.is_found_lost(source) {
+            return Err(CompactionObstacle::Unreadable);
+        }
+
+        let ticket = key.tagged(ticket::COMPACT);
+        if self.is_coded() {
+            self.read_newest(cx, ticket, source, ALL_BLOCKS);
+        } else if cx.store().and_then(|store| store.read_object(ticket, source)).is_err() {
+            return Err(CompactionObstacle::Unreadable);
+        }
+
+        job_mut(cx, key)?.object = source;
+        cx.charge_copy(data_blocks);
+        Ok(())
+    }
+
+    fn on_move_unreadable(&mut self, cx: &mut PgContext, object: ObjectId, error: StoreError) {
+        if let Some(entry_key) = self.ensure_entry(cx, object) {
+            if error.is_bad_block() {
+                self.start_repair(cx, entry_key);
+            }
+            self.drop_if_idle(cx, entry_key);
+        }
+    }
+
+    fn start_compaction_change(
+        &mut self,
+        cx: &mut PgContext,
+        object: ObjectId,
+        decision: Decision,
+    ) -> CompactionResult<()> {
+        let entry_key = self.ensure_entry(cx, object).ok_or(CompactionObstacle::Gone)?;
+        let has_started = self.start_decision(cx, entry_key, decision);
+        self.drop_if_idle(cx, entry_key);
+
+        cx.charge(RECOVERY_COST_BYTES);
+        if has_started { Ok(()) } else { Err(CompactionObstacle::ChangeRefused) }
     }
 }

@@ -1,149 +1,176 @@
 //! What a new record does to a primary: it goes on under the same epoch or the next, or steps down. `config_change`
 //! decides which.
 
-use super::newest::Divergence;
-use super::own_list::OwnList;
-use super::{Context, Link, Listing, MemberState, Phase, Primary};
-use crate::config::SUPERSEDED_TICKS_MAX;
-use crate::op::{HOLD, LOCAL, Stage};
+use super::state::members::Members;
+use super::{MemberLink, MemberState, PgContext, Primary};
+use crate::member_set::MemberSet;
+use crate::op::OpStage;
 use crate::slab::Key;
 use reactor::invariant::OrBug;
-use wire::{Epoch, Status};
+use wire::{Epoch, Header, Status};
+
+/// Lets a member keep its comparison from the previous epoch. Returns its index there, or `None` if it has to be compared.
+fn inherit_comparison(member: &mut MemberState, previous: &mut Members) -> Option<usize> {
+    let index =
+        previous.iter().position(|old| old.slice == member.slice && old.position == member.position)?;
+    member.inherit(&mut previous[index]).then_some(index)
+}
+
+fn discard_members(cx: &mut PgContext, mut members: Members) {
+    for member in members.iter_mut() {
+        cx.work.discarded.add(std::mem::take(&mut member.missing));
+    }
+}
 
 impl Primary {
-    /// Same epoch: in-sync marks and addresses may have changed.
-    pub(super) fn refresh(&mut self, cx: &mut Context) {
+    pub(super) fn on_first_epoch(&mut self, cx: &mut PgContext) {
+        self.damage.adopt(self.id.pool, &cx.update.lost);
+        self.advance_peering(cx);
+        self.schedule_report(cx);
+    }
+
+    /// Within an epoch, only the in-sync set and the members' addresses change.
+    pub(super) fn on_same_epoch(&mut self, cx: &mut PgContext) {
         let mut moved = Vec::new();
-        for member in &cx.update.members {
-            let Some(index) = self.member_index(member.slice) else { continue };
-            let Some(state) = self.members.get_mut(index).or_bug() else { continue };
-            let peer = cx.shared.peer_at(cx.env, member);
-            state.in_sync = cx.update.record.in_sync.contains(&member.slice);
-            state.node = member.node;
-            if state.peer != peer {
-                state.peer = peer;
-                state.link = Link::Down;
+        for named in &cx.update.members {
+            // The record also names the primary, and slices that do not act.
+            let Some(index) = self.members.index_of(named.slice) else { continue };
+            let member = &mut self.members[index];
+            member.in_sync = cx.update.record.in_sync.contains(&named.slice);
+            member.node = named.node;
+
+            let peer = cx.shared.peer_at(cx.env, named);
+            if member.peer != peer {
+                member.peer = peer;
+                member.link = MemberLink::Down;
                 moved.push(index);
             }
         }
+
         for index in moved {
             self.send_activate(cx, index);
         }
-        self.advance(cx);
-        self.want_recovery(cx);
-        self.want_purge(cx);
-        self.report_later(cx);
+        self.advance_peering(cx);
+
+        self.schedule_recovery(cx);
+        self.schedule_purge(cx);
+        self.schedule_report(cx);
     }
 
-    /// The very next epoch: members that stay keep what is known of them.
-    pub(super) fn contiguous(&mut self, cx: &mut Context, mut members: Vec<MemberState>) {
-        self.abandon_repairs(cx);
-        self.abandon_scrubs(cx);
-        self.divergences.values_mut().for_each(Divergence::hurry);
-        let mut old = std::mem::take(&mut self.members);
-        // Bit of the old numbering for each new member; 0 = it has to be listed.
-        let mut kept = Vec::with_capacity(members.len());
-        for member in &mut members {
-            let was = old.iter().position(|o| (o.slice, o.position) == (member.slice, member.position));
-            let mut bit = 0;
-            if let Some(was) = was
-                && let Some(known) = old.get_mut(was)
-                && known.listing == Listing::Done
-                && known.desynced.is_none()
-            {
-                member.listing = Listing::Done;
-                member.missing = std::mem::take(&mut known.missing);
-                member.process = known.process;
-                member.behind = known.behind;
-                bit = 1u32 << was;
-            }
-            kept.push(bit);
+    /// Nobody else was primary in between, so operations go on, and members that stay need no comparison.
+    pub(super) fn on_next_epoch(&mut self, cx: &mut PgContext, members: Vec<MemberState>) {
+        self.abandon_jobs(cx);
+        self.divergences.retry_damaged();
+        self.purging.restart_retention();
+        self.peering.enter_next_epoch();
+
+        let mut previous = std::mem::replace(&mut self.members, Members::new(members));
+        let mut previous_indexes = Vec::with_capacity(self.members.len());
+        for member in self.members.iter_mut() {
+            previous_indexes.push(inherit_comparison(member, &mut previous));
         }
-        self.members = members;
-        let before = self.epoch;
-        self.epoch = cx.update.record.epoch;
-        self.superseded = false;
-        self.cut_off_ticks = 0;
-        self.whole_ticks = 0;
-        self.phase = Phase::Activating;
-        self.own = OwnList::default();
-        old.into_iter().for_each(|member| cx.work.discarded.add(member.missing));
-        self.carry_over(cx, before, cx.update.record.epoch, &kept);
-        self.advance(cx);
-        self.report_later(cx);
+        discard_members(cx, previous);
+
+        let next_epoch = cx.update.record.epoch;
+        for key in self.ops.select(&cx.shared.ops, |op| op.header.epoch == self.epoch) {
+            if let Some(op) = cx.shared.ops.get_mut(key).or_bug() {
+                op.header.epoch = next_epoch;
+            }
+        }
+        self.epoch = next_epoch;
+
+        self.suspend_changes(cx, &previous_indexes);
+        self.advance_peering(cx);
+        self.schedule_report(cx);
     }
 
-    /// Operations in flight follow their PG into the next epoch, or through another comparison.
-    pub(super) fn carry_over(&mut self, cx: &mut Context, before: Epoch, after: Epoch, kept: &[u32]) {
-        for key in self.ops.keys(&cx.shared.ops) {
+    /// Holds the changes in flight back until the PG is active again. `previous_indexes` has each member's index so far, or `None`
+    /// if it has to be compared: it then counts as lacking all of them.
+    pub(super) fn suspend_changes(&mut self, cx: &mut PgContext, previous_indexes: &[Option<usize>]) {
+        for key in self.ops.select(&cx.shared.ops, |op| op.is_in_flight()) {
             let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { continue };
-            // Nobody else was primary in between: what was admitted stays admitted.
-            if op.header.epoch == before {
-                op.header.epoch = after;
-            }
-            if op.is_in_flight() {
-                let mut pending = (op.pending & LOCAL) | HOLD;
-                for (index, bit) in kept.iter().enumerate() {
-                    // A member that is yet to be listed counts as lacking everything in flight.
-                    if *bit == 0 || op.pending & bit != 0 {
-                        pending |= 1 << index;
-                    }
+
+            let mut pending = MemberSet::PEERING | (op.pending & MemberSet::LOCAL);
+            for (index, previous) in previous_indexes.iter().enumerate() {
+                if previous.is_none_or(|previous| op.pending.contains(previous)) {
+                    pending.insert(index);
                 }
-                op.pending = pending;
             }
+            op.pending = pending;
         }
     }
 
-    /// A member has shown a newer epoch: start nothing more until its record arrives. That record may
-    /// well name this process again; then what is in flight goes on. What was shown is no promise of ours:
-    /// it may be wrong, and only records are believed for good.
-    pub(crate) fn supersede(&mut self, epoch: Epoch) {
-        if self.epoch < epoch && !self.superseded {
-            self.superseded = true;
-            self.superseded_ticks = 0;
+    /// Ends all jobs that rely on the members' indexes or comparisons. Those that are still needed start again later.
+    pub(super) fn abandon_jobs(&mut self, cx: &mut PgContext) {
+        self.abandon_fetches(cx);
+        self.abandon_row_reads(cx);
+        self.abandon_recoveries(cx);
+        self.abandon_scrubs(cx);
+    }
+
+    pub(super) fn shows_newer_epoch(&self, reply: &Header) -> bool {
+        reply.status == Status::StaleEpoch && reply.epoch > self.epoch
+    }
+
+    /// If a member's epoch is newer, starts nothing more until its record arrives. That record may name this process again, and then
+    /// what is in flight goes on. The member may be wrong, so its epoch does not become a promise.
+    pub(crate) fn supersede(&mut self, shown: Epoch) {
+        if shown > self.epoch {
+            self.peering.supersede();
         }
     }
 
-    /// While the lease holds nobody else can have become primary without asking this process; so a record that has not
-    /// come after several ticks does not exist, or is of no consequence yet. Members are asked for the promise once more:
-    /// they hold the present record, or a newer one.
-    pub(super) fn outwait_epoch(&mut self, cx: &mut Context) {
-        if !self.superseded {
-            return;
-        }
-        self.superseded_ticks += 1;
-        if self.superseded_ticks < SUPERSEDED_TICKS_MAX {
+    /// While the lease holds, nobody else can become primary without this process's consent. So a record that has not come after
+    /// several ticks does not exist, or does not matter yet, and the members are asked for their promises again.
+    pub(super) fn expire_supersession(&mut self, cx: &mut PgContext) {
+        if !self.peering.expire_supersession() {
             return;
         }
         tracing::error!(pg = %self.id, epoch = %self.epoch, "no record of the newer epoch that a member has shown");
-        self.superseded = false;
-        self.members.iter_mut().for_each(|member| member.link = Link::Down);
+
+        for member in self.members.iter_mut() {
+            member.link = MemberLink::Down;
+        }
         self.activate_members(cx);
-        // Nothing was started meanwhile, whatever ended.
-        for obj in self.objs.keys(&cx.shared.objs) {
-            self.progress(cx, obj);
+
+        for entry_key in self.entries.keys(&cx.shared.entries) {
+            self.start_waiters(cx, entry_key);
         }
     }
 
-    /// Gives back all that it has of the core. Changes that the own store still works on are left to the core.
-    pub(super) fn resign(&mut self, cx: &mut Context, waiting: Status) {
-        self.abandon_repairs(cx);
-        self.abandon_scrubs(cx);
+    /// Gives back all that the primary has in the core's tables. Operations that have changed nothing get `unstarted`.
+    pub(super) fn step_down(&mut self, cx: &mut PgContext, unstarted: Status) {
+        self.abandon_jobs(cx);
         for key in self.ops.keys(&cx.shared.ops) {
-            let Some(op) = cx.shared.ops.get(key).or_bug() else { continue };
-            let (kind, in_flight) = (op.kind, op.is_in_flight() || op.stage == Stage::Joined);
-            cx.answer(key, if in_flight { Status::Unknown } else { waiting }, None);
-            self.end_own(cx, kind);
-            if let Some(op) = cx.shared.ops.get_mut(key).filter(|op| op.pending & LOCAL != 0) {
-                (op.stage, op.payload, op.obj) = (Stage::Orphan, None, Key::NONE);
-            } else {
-                self.ops.discard(&mut cx.shared.ops, key);
-            }
+            self.abandon_op(cx, key, unstarted);
         }
-        self.drop_objects(cx);
-        self.rows.keys(&cx.work.rows).into_iter().for_each(|key| self.deliver_rows(cx, key));
+        self.drop_all_entries(cx);
+
+        // Gathers and jobs of compaction outlive the primary, and must not wait for these reads for good.
+        for key in self.row_reads.keys(&cx.work.rows) {
+            self.deliver_rows(cx, key);
+        }
+
         self.damage.clear(&mut cx.work.damaged);
-        self.members.drain(..).for_each(|member| cx.work.discarded.add(member.missing));
+        discard_members(cx, std::mem::take(&mut self.members));
         cx.shared.rounds.reports_due = true;
+    }
+
+    /// Answers an operation. If the local store still works on it, it is left to the core.
+    fn abandon_op(&mut self, cx: &mut PgContext, key: Key, unstarted: Status) {
+        let Some(op) = cx.shared.ops.get(key).or_bug() else { return };
+        let status =
+            if op.is_in_flight() || op.stage == OpStage::Joined { Status::Unknown } else { unstarted };
+        cx.release_background_slot(op.kind);
+        cx.answer(key, status, None);
+
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
+        if op.pending.intersects(MemberSet::LOCAL) {
+            op.stage = OpStage::Orphan;
+            op.payload = None;
+            op.entry = Key::NONE;
+        } else {
+            self.ops.discard(&mut cx.shared.ops, key);
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Everything that can happen to a primary, and where it goes.
 
-use super::{Context, MemberState, Primary};
+use super::{MemberState, PgContext, Primary};
 use crate::gather::Gathered;
 use crate::rounds::Urgency;
 use crate::slab::Key;
@@ -9,24 +9,24 @@ use placement::ScrubDepth;
 use reactor::Frame;
 use wire::{Header, ObjectId, SliceId, Status};
 
-/// One event. A key names the operation, repair, fetch or check that it concerns.
+/// One event. A key names the operation or job that it concerns.
 pub(crate) enum PgEvent<'a> {
-    /// A client's operation may start, and belongs to the primary from now on.
+    /// A client's operation belongs to the primary from now on.
     Admitted(Key),
-    /// The own store has made a change durable.
+    /// The local store has made a change durable.
     Stored(Key),
+    /// The local store has made the winner of a coded object's divergence durable.
+    WinnerStored,
 
-    // The own store has read something.
+    // The local store has read something.
     Read(Key, Result<ReadData, StoreError>),
     Gathered(Key, Gathered),
-    RepairRead(Key, Result<ObjectData, StoreError>),
+    RecoveryRead(Key, Result<ObjectData, StoreError>),
     FetchRead(Key, Result<ObjectData, StoreError>),
     CheckRead(Key, Result<ObjectData, StoreError>),
     RowsRead(Key, Result<ObjectData, StoreError>),
-    /// All that can be had of some blocks of a coded object is here.
+    /// A read of shards has all that can be had.
     RowsFound(Key),
-    /// The own store has taken the winner of a coded object's divergence.
-    Completed,
 
     // A member has answered.
     ChangeReply(Key, &'a Header),
@@ -48,7 +48,7 @@ pub(crate) enum PgEvent<'a> {
     SameEpoch,
     /// The record of the very next epoch, with these members.
     NextEpoch(Vec<MemberState>),
-    /// The own slice has finished earlier changes, or has counted what it holds.
+    /// The local slice has finished earlier changes, or has counted what it holds.
     Settled,
     /// It gives the PG away; `StepDown` follows.
     GiveAway,
@@ -60,35 +60,35 @@ pub(crate) enum PgEvent<'a> {
     PeerDown(usize),
     /// Some peer has been silent for too long.
     PeerSilent,
-    /// Meanwhile another one has been heard, for the first time since the last look.
+    /// While one peer is silent, another has sent its first frame of this tick.
     PeerHeard,
     /// A peer is within reach again.
     PeerBack,
     /// Members that did not activate are asked again.
     RetryLinks,
-    /// Once per tick: what waits for the control core is said again.
+    /// Once per tick: requests to the control core that are still open are sent again.
     Repeat,
-    /// Once per tick: what has paused goes on.
+    /// Once per tick: work that has paused goes on.
     Tick,
 
     /// The control core wants the PG scrubbed.
     Scrub(ScrubDepth),
     /// An object of a removed image lies on this slice.
     Orphan(SliceId, ObjectId),
-    /// A revision has settled: what was paused may go on.
+    /// A revision of the layers has settled, so paused operations may go on.
     Resume,
-    /// The turn of a `compaction::CompactionJob`.
+    /// The turn of a job of compaction.
     Compact(Key),
     /// A turn that it has asked for (`Rounds`).
-    Turn(Job),
+    Turn(PgJob),
 }
 
 /// Work that the PGs of a core do in turn.
-pub(crate) enum Job {
+pub(crate) enum PgJob {
     Scan,
     Divergence,
     Recovery(Urgency),
-    /// A repair that a full store made wait.
+    /// A recovery that a busy store made wait.
     Retry(Key),
     Purge,
     Scrub,
@@ -96,65 +96,82 @@ pub(crate) enum Job {
 }
 
 impl Primary {
-    /// Handles one event. Inlined, so that on the data path only the call of its handler remains.
+    /// Handles one event. It is inlined, so that on the data path only the call of the handler remains.
     #[inline(always)]
-    pub(crate) fn step(&mut self, event: PgEvent, cx: &mut Context) {
+    pub(crate) fn step(&mut self, event: PgEvent, cx: &mut PgContext) {
         match event {
-            PgEvent::Admitted(op) => self.begin(cx, op),
-            PgEvent::Stored(op) => self.stored(cx, op),
-            PgEvent::Read(op, result) => self.read_done(cx, op, result),
-            PgEvent::Gathered(op, gathered) => self.gathered(cx, op, gathered),
-            PgEvent::Resume => self.resume(cx),
-            PgEvent::Compact(job) => self.compact(cx, job),
-            PgEvent::RepairRead(key, result) => self.repair_read_done(cx, key, result),
-            PgEvent::FetchRead(key, result) => self.fetch_read_done(cx, key, result),
-            PgEvent::CheckRead(key, result) => self.check_read_done(cx, key, result),
-            PgEvent::RowsRead(key, result) => self.rows_read(cx, key, result),
-            PgEvent::RowsReply(key, frame) => self.rows_reply(cx, key, frame),
+            PgEvent::Admitted(op) => self.on_admitted(cx, op),
+            PgEvent::Stored(op) => self.on_stored(cx, op),
+            PgEvent::WinnerStored => self.on_winner_stored(cx),
+
+            PgEvent::Read(op, result) => self.on_read(cx, op, result),
+            PgEvent::Gathered(op, gathered) => self.on_gathered(cx, op, gathered),
+            PgEvent::RecoveryRead(key, result) => self.on_recovery_read(cx, key, result),
+            PgEvent::FetchRead(key, result) => self.on_fetch_read(cx, key, result),
+            PgEvent::CheckRead(key, result) => self.on_check_read(cx, key, result),
+            PgEvent::RowsRead(key, result) => self.on_rows_read(cx, key, result),
             PgEvent::RowsFound(key) => self.deliver_rows(cx, key),
-            PgEvent::RebuildReply(key, frame) => self.rebuild_reply(cx, key, frame),
-            PgEvent::Completed => self.on_winner_stored(cx),
-            PgEvent::ChangeReply(op, header) => self.sub_reply(cx, op, header),
-            PgEvent::PushReply(key, header) => self.push_reply(cx, key, header),
-            PgEvent::FetchReply(key, frame) => self.fetch_reply(cx, key, frame),
-            PgEvent::VerifyReply(key, frame) => self.verify_reply(cx, key, frame),
-            PgEvent::ActivateReply(frame) => self.activate_reply(cx, frame),
-            PgEvent::OriginsReply(header) => self.origins_reply(cx, header),
-            PgEvent::DigestsReply(frame) => self.digests_reply(cx, frame),
-            PgEvent::LookupReply(frame) => self.lookup_reply(cx, frame),
-            PgEvent::ListReply(frame) => self.list_reply(cx, frame),
-            PgEvent::ScrubListReply(frame) => self.scrub_listed(cx, frame),
-            PgEvent::FirstEpoch => {
-                self.adopt_losses(cx);
-                self.advance(cx);
-                self.report_later(cx);
-            }
-            PgEvent::SameEpoch => self.refresh(cx),
-            PgEvent::NextEpoch(members) => self.contiguous(cx, members),
-            PgEvent::Settled => self.advance(cx),
-            PgEvent::GiveAway => self.report_stopping(cx),
-            PgEvent::StepDown(status) => self.resign(cx, status),
-            PgEvent::PeerUp(peer) => self.peer_up(cx, peer),
-            PgEvent::PeerDown(peer) => self.peer_down(cx, peer),
-            PgEvent::PeerSilent => self.go_on_without(cx),
-            PgEvent::PeerHeard => self.leave_out(cx),
-            PgEvent::PeerBack => self.cut_off_ticks = 0,
+
+            PgEvent::ChangeReply(op, header) => self.on_change_reply(cx, op, header),
+            PgEvent::PushReply(key, header) => self.on_push_reply(cx, key, header),
+            PgEvent::FetchReply(key, frame) => self.on_fetch_reply(cx, key, frame),
+            PgEvent::RowsReply(key, frame) => self.on_rows_reply(cx, key, frame),
+            PgEvent::RebuildReply(key, frame) => self.on_rebuild_reply(cx, key, frame),
+            PgEvent::VerifyReply(key, frame) => self.on_verify_reply(cx, key, frame),
+            PgEvent::ActivateReply(frame) => self.on_activate_reply(cx, frame),
+            PgEvent::OriginsReply(header) => self.on_origins_reply(cx, header),
+            PgEvent::DigestsReply(frame) => self.on_digests_reply(cx, frame),
+            PgEvent::LookupReply(frame) => self.on_lookup_reply(cx, frame),
+            PgEvent::ListReply(frame) => self.on_list_reply(cx, frame),
+            PgEvent::ScrubListReply(frame) => self.on_scrub_list_reply(cx, frame),
+
+            PgEvent::FirstEpoch => self.on_first_epoch(cx),
+            PgEvent::SameEpoch => self.on_same_epoch(cx),
+            PgEvent::NextEpoch(members) => self.on_next_epoch(cx, members),
+            PgEvent::Settled => self.advance_peering(cx),
+            PgEvent::GiveAway => self.publish_stopping(cx),
+            PgEvent::StepDown(status) => self.step_down(cx, status),
+
+            PgEvent::PeerUp(peer) => self.on_peer_up(cx, peer),
+            PgEvent::PeerDown(peer) => self.on_peer_down(cx, peer),
+            PgEvent::PeerSilent => self.on_peer_silent(cx),
+            PgEvent::PeerHeard => self.publish_unreachable(cx),
+            PgEvent::PeerBack => self.peering.reset_cut_off(),
             PgEvent::RetryLinks => self.activate_members(cx),
-            PgEvent::Repeat => self.repeat(cx),
-            PgEvent::Tick => {
-                self.outwait_epoch(cx);
-                self.resume_recovery(cx);
-                self.tend_layers(cx);
-            }
-            PgEvent::Scrub(depth) => self.scrub(cx, depth),
+            PgEvent::Repeat => self.republish(cx),
+            PgEvent::Tick => self.on_tick(cx),
+
+            PgEvent::Scrub(depth) => self.request_scrub(cx, depth),
             PgEvent::Orphan(slice, object) => self.delete_orphan(cx, slice, object),
-            PgEvent::Turn(Job::Scan) => self.scan_turn(cx),
-            PgEvent::Turn(Job::Divergence) => self.divergence_turn(cx),
-            PgEvent::Turn(Job::Recovery(urgency)) => self.recovery_turn(cx, urgency),
-            PgEvent::Turn(Job::Retry(repair)) => self.step_repair(cx, repair),
-            PgEvent::Turn(Job::Purge) => self.purge_turn(cx),
-            PgEvent::Turn(Job::Scrub) => self.scrub_turn(cx),
-            PgEvent::Turn(Job::Report) => self.report_turn(cx),
+            PgEvent::Resume => self.resume_paused_ops(cx),
+            PgEvent::Compact(job) => self.on_compaction_turn(cx, job),
+            PgEvent::Turn(PgJob::Scan) => self.on_scan_turn(cx),
+            PgEvent::Turn(PgJob::Divergence) => self.on_divergence_turn(cx),
+            PgEvent::Turn(PgJob::Recovery(urgency)) => self.on_recovery_turn(cx, urgency),
+            PgEvent::Turn(PgJob::Retry(recovery)) => self.poll_recovery(cx, recovery),
+            PgEvent::Turn(PgJob::Purge) => self.on_purge_turn(cx),
+            PgEvent::Turn(PgJob::Scrub) => self.on_scrub_turn(cx),
+            PgEvent::Turn(PgJob::Report) => self.on_report_turn(cx),
+        }
+    }
+
+    fn on_tick(&mut self, cx: &mut PgContext) {
+        if cfg!(debug_assertions) {
+            self.check_invariants(cx);
+        }
+        self.expire_supersession(cx);
+
+        // Pauses may have ended, and links may have come back.
+        self.schedule_divergences(cx);
+        self.schedule_recovery(cx);
+        self.age_tombstones(cx);
+        self.schedule_purge(cx);
+        self.retry_stalled_changes(cx);
+        self.resume_paused_ops(cx);
+
+        if self.serves() && cx.lease_holds() && !self.divergences.awaits_any() {
+            self.resume_compaction(cx);
+            self.send_seals(cx);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! One way to a good state of an object: for a divergence's winner (`newest`), and for an own copy that has bad blocks.
 //!
-//! A `Fetch` holds its object from the first question on. What it finds goes out as a change of the primary's own
-//! (`OpKind::Decide`), so that order, epochs and repetition are those of every change.
+//! A `Fetch` locks its object from the first request on. What it finds goes out as a change of the primary's own
+//! (`decision`), so that order, epochs and repetition are those of every change.
 //!
 //! Two disks that lose one block each mostly lose different ones. So where no copy is good as a whole, the object is put
 //! together block by block, and most often nothing is lost. What is good nowhere is lost. The object must not stay with its
@@ -21,507 +21,517 @@
 //! good copy holds an unacknowledged write, that write wins; sent again, it may take effect a second time.
 
 use super::coded::{Rebuild, RewriteCause};
-use super::damage::Damage;
-use super::newest::Divergence;
-use super::{Context, Link, Listing, Primary};
+use super::decision::Decision;
+use super::state::assembly::{AssembledBlocks, Assembly};
+use super::state::damage::Damage;
+use super::state::divergences::Divergence;
+use super::state::recoveries::PushContent;
+use super::{PgContext, Primary};
 use crate::config::{DECISION_RETRY_MS, LOST_LOOK_MS, RECOVERY_RETRY_MS};
-use crate::op::{Encoding, Exclusive, Op, OpKind};
+use crate::op::{ObjectEntry, ObjectLock, Op, OpKind};
 use crate::peer::request;
-use crate::planted::Bug;
 use crate::slab::Key;
-use crate::stripe::ZEROES;
 use crate::ticket;
 use engine_store::{ObjectData, Presence, StoreError};
 use reactor::invariant::OrBug;
 use reactor::{Frame, IoBuf};
-use wire::crc::{LOST_BLOCK_CRC, ZERO_BLOCK_CRC};
-use wire::frame::{FLAG_PART, FLAG_RECOVERY};
-use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, OBJECT_BLOCKS, ObjectId, SliceId, Status, Version};
+use wire::crc::LOST_BLOCK_CRC;
+use wire::{BLOCK_BYTES, FrameKind, Header, ObjectId, SliceId, Status, Version};
 
-/// What an object becomes by a change of the primary's own.
-#[derive(Default)]
-pub(crate) struct State {
-    /// Blocks that are written, as a mask.
-    pub(crate) blocks: u32,
-    /// Blocks that are sound after it, or others than before.
-    pub(crate) sound: u32,
-    pub(crate) crcs: BlockCrcs,
-    pub(crate) payload: Option<IoBuf>,
-    /// Changes behind this version may be gone: they are carried out when they are sent again.
-    pub(crate) back_to: Option<Version>,
-    /// In a coded pool: its base, and the blocks that its parity needs.
-    pub(crate) coded: Option<Box<Encoding>>,
+/// For `Primary::end_fetch`: the object may be tried again at once.
+pub(super) const NO_PAUSE_MS: u64 = 0;
+
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum FetchPurpose {
+    /// The local copy is in the wanted state, and only its bad blocks are replaced.
+    #[default]
+    Repair,
+    /// The local copy is read to see whether blocks on record as lost still are. No other copy is read, since each failed read would
+    /// count against that disk, and nothing is changed.
+    Recheck,
+    /// The local copy is replaced by the winner of a divergence.
+    Winner,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FetchSource {
+    Local,
+    Member(SliceId),
+}
+
+/// What becomes of an assembled object.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AssemblyUse {
+    /// The blocks that were bad on the primary are written to all copies.
+    Patch,
+    /// It replaces all copies.
+    Replace,
+    /// It is pushed to the members that lack it, with marks for its lost blocks.
+    Push,
 }
 
 /// A good state of an object on its way to the primary.
 #[derive(Default)]
 pub(crate) struct Fetch {
     pub(crate) pg: Key,
-    pub(crate) obj: Key,
+    pub(super) entry: Key,
     pub(crate) object: ObjectId,
+    purpose: FetchPurpose,
     version: Version,
-    /// Copies that have blocks of it, `None` is the own one. The first `holders` are in its very state. What others that are
-    /// in sync differ in was never acknowledged, so that where a block is good on no holder, theirs will do.
-    /// Empty while changes of the object are in flight.
-    sources: Vec<Option<SliceId>>,
-    holders: usize,
-    /// The one that is being asked, by its place in `sources`.
-    asked: usize,
-    /// One that could not be asked may have what the others have lost.
-    away: bool,
-    /// It only checks whether blocks that an earlier primary has recorded as lost still are. It reads no other copy, since
-    /// each failed read would count against that disk, and it changes nothing.
-    is_recheck: bool,
-    /// Block by block.
-    pub(crate) pieces: Option<Pieces>,
-    /// A coded object has no good copy to fetch, and is put together from shards.
-    pub(crate) rebuild: Option<Box<Rebuild>>,
+    /// The copies to ask, in order. It is empty while changes in flight drain.
+    sources: Vec<FetchSource>,
+    /// How many of the first sources have exactly `version`. Other members in sync differ only in changes that were never
+    /// acknowledged, so their block will do where no holder has a good one.
+    holder_count: usize,
+    /// The index of the source that is being asked.
+    current: usize,
+    /// A source could not be asked, and may have what the others have lost.
+    has_absent_source: bool,
+    /// Set while the object is fetched block by block.
+    pub(crate) assembly: Option<Assembly>,
+    /// Set in a coded pool, where the object is computed from shards and there are no sources.
+    pub(super) rebuild: Option<Box<Rebuild>>,
 }
 
 impl Fetch {
-    /// What a divergence's winner is fetched with: from one of its holders, as a whole.
-    pub(crate) fn whole(
-        pg: Key,
-        obj: Key,
-        object: ObjectId,
-        version: Version,
-        sources: Vec<Option<SliceId>>,
-        holders: usize,
-    ) -> Self {
-        Self { pg, obj, object, version, sources, holders, ..Self::default() }
+    pub(super) fn of_shards(rebuild: Rebuild) -> Self {
+        Self { rebuild: Some(Box::new(rebuild)), ..Self::default() }
     }
 
-    /// The own copy is in the state that is wanted: only what is bad in it is to be written.
-    fn is_repair(&self) -> bool {
-        self.sources.first().is_none_or(Option::is_none)
-    }
-
-    /// Whether this member is being asked.
+    /// Whether it waits for this member's reply.
     pub(crate) fn asks(&self, slice: SliceId) -> bool {
-        self.sources.get(self.asked) == Some(&Some(slice))
+        self.sources.get(self.current) == Some(&FetchSource::Member(slice))
+    }
+
+    fn is_for_winner(&self) -> bool {
+        self.purpose == FetchPurpose::Winner
+    }
+
+    fn asks_holder(&self) -> bool {
+        self.current < self.holder_count
+    }
+
+    /// The source to ask, unless all have been tried. Only holders are asked for the whole object.
+    fn current_source(&self) -> Option<FetchSource> {
+        self.sources.get(self.current).copied().filter(|_| self.assembly.is_some() || self.asks_holder())
+    }
+
+    /// No source had what was asked for: goes from the whole object to single blocks, or gives the current block up.
+    fn exhaust_sources(&mut self) {
+        self.current = 0;
+        match &mut self.assembly {
+            None => self.assembly = Some(Assembly::default()),
+            Some(assembly) => assembly.push_lost(),
+        }
+    }
+
+    /// Whether a reply has exactly the wanted content. In another state of the object, the block's checksum shows that.
+    fn is_exact(&self, reply: &Frame) -> bool {
+        let expected_crc = self.assembly.as_ref().and_then(Assembly::expected_crc);
+        let has_expected_crc = expected_crc.is_some_and(|crc| reply.crcs.as_slice().first() == Some(&crc));
+        has_expected_crc || (self.asks_holder() && reply.header.version == self.version)
+    }
+
+    /// Goes on to the next source after a member's reply without usable data.
+    fn skip_member(&mut self, reply: &Header) {
+        let is_holder = self.asks_holder();
+        if let Some(assembly) = &mut self.assembly {
+            if reply.status == Status::Io {
+                assembly.mark_unread();
+            }
+            if is_holder && assembly.expected_crc().is_none() {
+                assembly.set_expected_crc(reply.noted_crc());
+            }
+        }
+        self.current += 1;
     }
 }
 
-/// What has been found of an object.
-#[derive(Default)]
-pub(crate) struct Pieces {
-    /// The block that is being looked for.
-    pub(crate) block: u32,
-    /// Those found, and those lost.
-    written: u32,
-    lost: u32,
-    /// Those that were not good here.
-    repaired: u32,
-    /// Those that may turn up a moment later: some disk did not read them. The others fail their checksums everywhere.
-    unread: u32,
-    /// The checksum of the block that is being looked for, as it was here or on another holder.
-    noted_crc: Option<u32>,
-    /// Some are taken from copies in which they may be others, the oldest at this version.
-    back_to: Option<Version>,
-    data: Vec<u8>,
-    crcs: BlockCrcs,
+fn bytes_in(buffer: Option<&IoBuf>) -> &[u8] {
+    buffer.map_or(&[], IoBuf::as_slice)
 }
 
-impl Pieces {
-    /// Goes on to the next block. `None`: this one is good nowhere.
-    fn keep(&mut self, found: Option<(&[u8], &[u32])>) {
-        let (bytes, crcs) = match found {
-            // Not there in an older state, and in the own one bad: only a whole object takes blocks away.
-            Some(([], _)) if self.repaired >> self.block & 1 == 1 => (&ZEROES[..], &[ZERO_BLOCK_CRC][..]),
-            Some(found) => found,
-            None => (&ZEROES[..], &[LOST_BLOCK_CRC][..]),
-        };
-        if !bytes.is_empty() {
-            self.written |= 1 << self.block;
-            self.data.extend_from_slice(bytes);
-            crcs.iter().for_each(|crc| self.crcs.push(*crc));
-        }
-        if found.is_none() {
-            self.lost |= 1 << self.block;
-        }
-        self.block += 1;
-        self.noted_crc = None;
-    }
-
-    /// The blocks of `mask`, back to back.
-    fn blocks(&self, mask: u32) -> (Vec<u8>, BlockCrcs) {
-        let (mut data, mut crcs) = (Vec::new(), BlockCrcs::default());
-        let numbers = (0..OBJECT_BLOCKS).filter(|block| self.written >> block & 1 == 1);
-        let found = self.data.chunks_exact(BLOCK_BYTES).zip(self.crcs.as_slice());
-        for (_, (bytes, crc)) in numbers.zip(found).filter(|(block, _)| mask >> block & 1 == 1) {
-            data.extend_from_slice(bytes);
-            crcs.push(*crc);
-        }
-        (data, crcs)
-    }
+/// Whether a member's reply has arrived with all the blocks that it names.
+fn is_intact(reply: &Frame) -> bool {
+    let bytes = bytes_in(reply.payload.as_ref());
+    bytes.len() == reply.header.returned_blocks().count_ones() as usize * BLOCK_BYTES
+        && reply.crcs.matches(bytes)
 }
 
 impl Primary {
-    /// The own copy of an object has bad blocks. False when nothing can be done about that now.
-    pub(super) fn repair(&mut self, cx: &mut Context, obj_key: Key) -> bool {
-        self.read_by_blocks(cx, obj_key, false)
+    /// Locks an object for a fetch, and returns the key of that.
+    pub(super) fn insert_fetch(
+        &mut self,
+        cx: &mut PgContext,
+        entry_key: Key,
+        object: ObjectId,
+        fetch: Fetch,
+    ) -> Key {
+        let key = self
+            .fetches
+            .insert(&mut cx.work.fetches, Fetch { pg: self.key, entry: entry_key, object, ..fetch });
+        cx.set_lock(entry_key, ObjectLock::Fetch(key));
+        key
     }
 
-    /// Starts a repair, or only a `Fetch::is_recheck`.
-    pub(super) fn read_by_blocks(&mut self, cx: &mut Context, obj_key: Key, is_recheck: bool) -> bool {
+    /// Starts fetching the winner of a replicated object's divergence. Returns false if that fails at once.
+    pub(super) fn fetch_winner(
+        &mut self,
+        cx: &mut PgContext,
+        entry_key: Key,
+        object: ObjectId,
+        version: Version,
+    ) -> bool {
+        let Some(winner) = self.divergences.get(object).and_then(Divergence::winner).or_bug() else {
+            return false;
+        };
+        let holders = winner.holders();
+        let others = self.members.iter().filter(|member| member.in_sync && !holders.contains(&member.slice));
+
+        let mut sources: Vec<FetchSource> = holders.iter().copied().map(FetchSource::Member).collect();
+        sources.push(FetchSource::Local);
+        sources.extend(others.map(|member| FetchSource::Member(member.slice)));
+
+        let fetch = Fetch {
+            purpose: FetchPurpose::Winner,
+            version,
+            sources,
+            holder_count: holders.len(),
+            ..Fetch::default()
+        };
+        let key = self.insert_fetch(cx, entry_key, object, fetch);
+        self.advance_fetch(cx, key);
+        cx.work.fetches.get(key).is_some()
+    }
+
+    pub(super) fn may_repair(&self, entry: &ObjectEntry) -> bool {
+        self.serves() && !self.divergences.awaits(entry.id) && !entry.is_locked()
+    }
+
+    /// Starts the repair of an object with bad blocks. Returns false if that is not possible now.
+    pub(super) fn start_repair(&mut self, cx: &mut PgContext, entry_key: Key) -> bool {
+        self.start_block_search(cx, entry_key, FetchPurpose::Repair)
+    }
+
+    /// Starts a repair or a recheck.
+    pub(super) fn start_block_search(
+        &mut self,
+        cx: &mut PgContext,
+        entry_key: Key,
+        purpose: FetchPurpose,
+    ) -> bool {
         if self.is_coded() {
-            return self.rewrite(cx, obj_key, RewriteCause::Repair);
+            return self.start_rewrite(cx, entry_key, RewriteCause::Repair);
         }
-        let Some(obj) = cx.shared.objs.get_mut(obj_key).or_bug() else { return false };
-        let object = obj.id;
-        if !self.serves() || self.awaits(object) || obj.exclusive != Exclusive::Free {
+
+        let Some(entry) = cx.shared.entries.get(entry_key).or_bug() else { return false };
+        if !self.may_repair(entry) {
             return false;
         }
-        let mut fetch = Fetch::whole(self.key, obj_key, object, Version::default(), Vec::new(), 0);
-        (fetch.pieces, fetch.is_recheck) = (Some(Pieces::default()), is_recheck);
-        obj.exclusive = Exclusive::Fetch(self.fetches.insert(&mut cx.work.fetches, fetch));
-        self.begin_repair(cx, obj_key);
+
+        let fetch = Fetch { purpose, assembly: Some(Assembly::default()), ..Fetch::default() };
+        let key = self.insert_fetch(cx, entry_key, entry.id, fetch);
+        self.poll_repair(cx, key);
         true
     }
 
-    /// Looks for the blocks once no change of the object is in flight.
-    pub(super) fn begin_repair(&mut self, cx: &mut Context, obj_key: Key) {
-        let Some(Exclusive::Fetch(key)) = cx.shared.objs.get(obj_key).map(|obj| obj.exclusive) else {
-            return;
-        };
-        if cx.work.fetches.get(key).is_none_or(|fetch| !fetch.sources.is_empty()) {
+    /// Begins to look for the blocks, once no change of the object is in flight.
+    pub(super) fn poll_repair(&mut self, cx: &mut PgContext, key: Key) {
+        let Some(fetch) = cx.work.fetches.get(key).or_bug() else { return };
+        let Fetch { entry: entry_key, object, .. } = *fetch;
+        if !fetch.sources.is_empty() {
             return;
         }
-        self.give_back(cx, obj_key);
-        let Some(obj) = cx.shared.objs.get(obj_key).filter(|obj| obj.inflight.is_empty()) else { return };
+
+        self.abort_changes_awaiting_recovery(cx, entry_key);
+        let Some(entry) = cx.shared.entries.get(entry_key).or_bug() else { return };
+        if !entry.inflight.is_empty() {
+            return;
+        }
         if self.is_coded() {
-            return self.begin_rewrite(cx, key, obj.id);
+            return self.read_for_rewrite(cx, key, object);
         }
-        let Presence::Live(version) = obj.presence else { return self.end_fetch(cx, key, 0) };
+
+        // One of the changes may have deleted the object.
+        let Presence::Live(version) = entry.presence else { return self.end_fetch(cx, key, NO_PAUSE_MS) };
         let Some(fetch) = cx.work.fetches.get_mut(key).or_bug() else { return };
-        let is_recheck = fetch.is_recheck;
-        let members = || self.members.iter().filter(move |_| !is_recheck);
-        let equal = members().filter(|member| !member.missing.contains_key(&obj.id));
-        let others = members().filter(|member| member.missing.contains_key(&obj.id));
         fetch.version = version;
-        fetch.holders = 1 + equal.clone().count();
-        fetch.sources =
-            [None].into_iter().chain(equal.chain(others).map(|member| Some(member.slice))).collect();
-        self.ask_holder(cx, key);
+        fetch.sources = vec![FetchSource::Local];
+        fetch.holder_count = 1;
+
+        if fetch.purpose == FetchPurpose::Repair {
+            let lacking = self.members.lacking(object);
+            let sources = |set| self.members.among(set).map(|member| FetchSource::Member(member.slice));
+            fetch.sources.extend(sources(!lacking));
+            fetch.holder_count = fetch.sources.len();
+            fetch.sources.extend(sources(lacking));
+        }
+        self.advance_fetch(cx, key);
     }
 
-    /// Changes in flight that only wait for members to get the object would wait for its repair, and the repair for them.
-    /// So they end here, as in a failover: their clients send them again, and they are known or carried out once more.
-    fn give_back(&mut self, cx: &mut Context, obj_key: Key) {
-        let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return };
-        let lacking = self.recovery_brings(obj.id);
-        let waiting = obj
-            .inflight
-            .iter(&cx.shared.ops)
-            .filter(|(_, op)| op.pending & !lacking == 0 && !op.is_refused());
-        let waiting: Vec<Key> = waiting.map(|(key, _)| key).collect();
-        for key in waiting {
+    /// Ends the changes that wait only for recovery, which waits for the repair, which would wait for them. As in a failover, their
+    /// clients send them again.
+    fn abort_changes_awaiting_recovery(&mut self, cx: &mut PgContext, entry_key: Key) {
+        let Some(entry) = cx.shared.entries.get(entry_key).or_bug() else { return };
+        let left_out = self.left_to_recovery(entry.id);
+        let awaits_recovery = |op: &Op| (op.pending - left_out).is_empty() && !op.is_refused();
+
+        for key in entry.inflight.select(&cx.shared.ops, awaits_recovery) {
             self.answer_change(cx, key, Status::Unknown);
-            self.take_out(cx, key);
+            self.retire_change(cx, key);
         }
     }
 
-    /// Asks the next holder for the object, or for the next block of it.
-    pub(super) fn ask_holder(&mut self, cx: &mut Context, key: Key) {
-        loop {
-            let Some(fetch) = cx.work.fetches.get_mut(key).or_bug() else { return };
-            let piece = fetch.pieces.as_ref().map(|pieces| 1 << pieces.block);
-            let object = fetch.object;
-            let source = fetch.sources.get(fetch.asked).copied();
-            // What a holder has is worth waiting for: it comes back, or the next record goes without it.
-            if fetch.away && fetch.asked >= fetch.holders {
+    /// Asks the next source for the object or its current block, or ends the fetch.
+    fn advance_fetch(&mut self, cx: &mut PgContext, key: Key) {
+        while let Some(fetch) = cx.work.fetches.get_mut(key).or_bug() {
+            if fetch.assembly.as_ref().is_some_and(Assembly::is_complete) {
+                return self.finish_assembly(cx, key);
+            }
+            // An absent source is worth waiting for: it comes back, or the next record goes on without it.
+            if fetch.has_absent_source && !fetch.asks_holder() {
                 return self.end_fetch(cx, key, RECOVERY_RETRY_MS);
             }
-            if let Some(source) = source.filter(|_| piece.is_some() || fetch.asked < fetch.holders) {
-                let Some(slice) = source else {
+
+            let object = fetch.object;
+            let block = fetch.assembly.as_ref().map(Assembly::current_mask);
+            match fetch.current_source() {
+                None => fetch.exhaust_sources(),
+                Some(FetchSource::Local) => {
                     let ticket = key.tagged(ticket::FETCH);
-                    let blocks = piece.unwrap_or(0);
-                    let read = cx.store().and_then(|store| store.read_blocks(ticket, object, blocks));
-                    return if read.is_err() {
-                        self.cannot_ask(cx, key)
-                    };
-                };
-                let index = self.member_index(slice);
-                let is_there = |index: &usize| {
-                    let member = self.members.get(*index);
-                    member.is_some_and(|member| member.link == Link::Up && member.listing == Listing::Done)
-                };
-                let Some(index) = index.filter(is_there) else {
-                    (fetch.away, fetch.asked) = (true, fetch.asked + 1);
-                    continue;
-                };
-                let question = self.question(index, FrameKind::SubRead, key.tagged(request::FETCH));
-                let Some((peer, mut header)) = question else { return };
-                header.object = object;
-                return cx.send_peer_header(peer, header.with_selected_blocks(piece));
-            }
-            fetch.asked = 0;
-            match &mut fetch.pieces {
-                None => fetch.pieces = Some(Pieces::default()),
-                Some(pieces) => pieces.keep(None),
-            }
-            if fetch.pieces.as_ref().is_some_and(|pieces| pieces.block as usize >= OBJECT_BLOCKS) {
-                return self.put_together(cx, key);
+                    let block = block.or_bug().unwrap_or_default();
+                    if cx.store().and_then(|store| store.read_blocks(ticket, object, block)).is_err() {
+                        self.on_source_unavailable(cx, key);
+                    }
+                    return;
+                }
+                Some(FetchSource::Member(slice)) => {
+                    if let Some(member) =
+                        self.members.iter().find(|member| member.slice == slice && member.is_peered())
+                    {
+                        let header = self.header_for(member, FrameKind::SubRead, key.tagged(request::FETCH));
+                        return cx.send_peer_header(
+                            member.peer,
+                            Header { object, ..header }.with_selected_blocks(block),
+                        );
+                    }
+                    fetch.has_absent_source = true;
+                    fetch.current += 1;
+                }
             }
         }
     }
 
-    /// Somebody cannot look now, which says nothing of what he has.
-    fn cannot_ask(&mut self, cx: &mut Context, key: Key) {
-        if let Some(fetch) = cx.work.fetches.get_mut(key) {
-            fetch.away = true;
+    /// A source cannot read now, which says nothing of what it has.
+    fn on_source_unavailable(&mut self, cx: &mut PgContext, key: Key) {
+        if let Some(fetch) = cx.work.fetches.get_mut(key).or_bug() {
+            fetch.has_absent_source = true;
         }
         self.end_fetch(cx, key, RECOVERY_RETRY_MS);
     }
 
-    /// A block was found: on to the next one.
-    fn found(&mut self, cx: &mut Context, key: Key, bytes: &[u8], crcs: &[u32]) {
-        let Some(fetch) = cx.work.fetches.get_mut(key).or_bug() else { return };
-        let Some(pieces) = fetch.pieces.as_mut().or_bug() else { return };
-        pieces.keep(Some((bytes, crcs)));
-        fetch.asked = 0;
-        if pieces.block as usize >= OBJECT_BLOCKS {
-            return self.put_together(cx, key);
-        }
-        self.ask_holder(cx, key);
-    }
-
-    /// A member's answer.
-    pub(super) fn fetch_reply(&mut self, cx: &mut Context, key: Key, frame: Frame) {
+    pub(super) fn on_fetch_reply(&mut self, cx: &mut PgContext, key: Key, frame: Frame) {
         let header = frame.header;
-        let Some(fetch) = cx.work.fetches.get_mut(key) else { return };
-        let is_repair = fetch.is_repair();
-        if !fetch.asks(header.slice) {
+        // A request that was sent again may be answered twice.
+        let Some(fetch) = cx.work.fetches.get_mut(key).filter(|fetch| fetch.asks(header.slice)) else {
             return;
+        };
+        let Some(index) = self.members.index_of(header.slice).or_bug() else { return };
+        if self.shows_newer_epoch(&header) {
+            return self.supersede(header.epoch);
         }
-        let is_holder = fetch.asked < fetch.holders;
-        let in_sync = self.member(header.slice).is_some_and(|member| member.in_sync);
-        // In another state of the object the block may still be the same: its checksum tells.
-        let noted_crc = fetch.pieces.as_ref().and_then(|pieces| pieces.noted_crc);
-        let equal = noted_crc.is_some() && noted_crc.as_ref() == frame.crcs.as_slice().first();
-        let same = equal || is_holder && header.version == fetch.version;
-        let will_do = same || in_sync && (is_repair || !is_holder);
-        let blocks = header.returned_blocks().count_ones() as usize;
-        let bytes = frame.payload.as_ref().map_or(&[][..], IoBuf::as_slice);
-        let is_whole = bytes.len() == blocks * BLOCK_BYTES && frame.crcs.matches(bytes);
-        match header.status {
-            Status::StaleEpoch if header.epoch > self.epoch => self.supersede(header.epoch),
-            Status::Ok if will_do && is_whole => {
-                let Some(pieces) = &mut fetch.pieces else {
-                    let (crcs, payload) = (frame.crcs, frame.payload);
-                    let state = State {
-                        blocks: header.returned_blocks(),
-                        sound: u32::MAX,
-                        crcs,
-                        payload,
-                        ..State::default()
-                    };
-                    return self.take_over(cx, key, FLAG_RECOVERY, state);
-                };
-                if is_repair {
-                    pieces.repaired |= 1 << pieces.block;
-                }
-                if !same {
-                    let oldest = pieces.back_to.map_or(header.version, |oldest| oldest.min(header.version));
-                    pieces.back_to = Some(oldest);
-                }
-                self.found(cx, key, bytes, frame.crcs.as_slice());
-            }
-            Status::Ok if is_whole && is_holder && !is_repair => self.has_lost_it(cx, key, header.slice),
-            Status::NotFound if is_holder && !is_repair => self.has_lost_it(cx, key, header.slice),
-            Status::Ok | Status::NotFound | Status::Corrupt | Status::Io => {
-                if let Some(pieces) = &mut fetch.pieces {
-                    pieces.unread |= u32::from(header.status == Status::Io) << pieces.block;
-                    pieces.noted_crc = noted_crc.or(header.noted_crc().filter(|_| is_holder));
-                }
-                fetch.asked += 1;
-                self.ask_holder(cx, key);
-            }
-            _ => {
-                if let Some(index) = self.member_index(header.slice) {
-                    self.resync_link(cx, index);
-                }
-                self.cannot_ask(cx, key);
-            }
+
+        let has_data = header.status == Status::Ok && is_intact(&frame);
+        let held_winner = fetch.is_for_winner() && fetch.asks_holder();
+        let may_stand_in = self.members[index].in_sync && !held_winner;
+
+        if has_data && (fetch.is_exact(&frame) || may_stand_in) {
+            self.accept_fetched(cx, key, frame);
+        } else if held_winner && (has_data || header.status == Status::NotFound) {
+            // The holder's disk has gone back since it was compared.
+            self.divergences.remove_holder(fetch.object, header.slice);
+            self.end_fetch(cx, key, NO_PAUSE_MS);
+        } else if matches!(header.status, Status::Ok | Status::NotFound | Status::Corrupt | Status::Io) {
+            fetch.skip_member(&header);
+            self.advance_fetch(cx, key);
+        } else {
+            self.reset_link(cx, index);
+            self.on_source_unavailable(cx, key);
         }
     }
 
-    /// The own store has read a block, or could not.
-    pub(super) fn fetch_read_done(
+    /// Takes the whole object, or the current block, from a member's reply.
+    fn accept_fetched(&mut self, cx: &mut PgContext, key: Key, frame: Frame) {
+        let Some(fetch) = cx.work.fetches.get_mut(key).or_bug() else { return };
+        let is_exact = fetch.is_exact(&frame);
+        let Frame { header, crcs, payload } = frame;
+
+        let Some(assembly) = &mut fetch.assembly else {
+            let presence = Presence::Live(header.version);
+            let data = ObjectData { presence, mask: header.returned_blocks(), data: payload, crcs };
+            return self.apply_fetched(cx, key, Decision::replace(data, 0));
+        };
+
+        if fetch.purpose == FetchPurpose::Repair {
+            assembly.mark_repaired();
+        }
+        if !is_exact {
+            assembly.mark_taken_from(header.version);
+        }
+        assembly.push_found(bytes_in(payload.as_ref()), crcs.as_slice());
+
+        fetch.current = 0;
+        self.advance_fetch(cx, key);
+    }
+
+    /// The local store has read the current block, or could not.
+    pub(super) fn on_fetch_read(
         &mut self,
-        cx: &mut Context,
+        cx: &mut PgContext,
         key: Key,
         result: Result<ObjectData, StoreError>,
     ) {
-        let Some(fetch) = cx.work.fetches.get_mut(key) else { return };
-        let (object, is_repair) = (fetch.object, fetch.is_repair());
-        let Some(pieces) = &mut fetch.pieces else { return };
-        match result {
+        let Some(fetch) = cx.work.fetches.get_mut(key).or_bug() else { return };
+        let is_holder = fetch.asks_holder();
+        let Some(assembly) = fetch.assembly.as_mut().or_bug() else { return };
+
+        match &result {
             Ok(read) if matches!(read.presence, Presence::Live(_)) => {
-                let bytes = read.data.as_ref().map_or(&[][..], IoBuf::as_slice);
-                return self.found(cx, key, bytes, read.crcs.as_slice());
+                assembly.push_found(bytes_in(read.data.as_ref()), read.crcs.as_slice());
+                fetch.current = 0;
             }
-            Err(error) if error.is_bad_block() && is_repair => {
+            Err(error) if !error.is_bad_block() => return self.on_source_unavailable(cx, key),
+            Err(error) if is_holder => {
+                // The checksum is taken now, since the store may soon evict it.
                 let store = cx.shared.slices.get(self.at).and_then(|slice| slice.store.as_deref());
-                // Asked for now, as the store may soon have it no longer in memory.
-                let noted = store.and_then(|store| store.noted_crc(object, pieces.block as usize));
-                pieces.noted_crc = noted.filter(|crc| *crc != LOST_BLOCK_CRC);
-                if noted.is_none() || error == StoreError::Io {
-                    pieces.unread |= 1 << pieces.block;
+                let noted_crc = store.and_then(|store| store.noted_crc(fetch.object, assembly.current()));
+                assembly.set_expected_crc(noted_crc.filter(|crc| *crc != LOST_BLOCK_CRC));
+
+                if noted_crc.is_none() || *error == StoreError::Io {
+                    assembly.mark_unread();
                 }
+                fetch.current += 1;
             }
-            Err(error) if !error.is_bad_block() => return self.cannot_ask(cx, key),
-            _ => {}
+            // The local copy is a loser, and cannot stand in for the winner's block.
+            Ok(_) | Err(_) => fetch.current += 1,
         }
-        fetch.asked += 1;
-        self.ask_holder(cx, key);
+        self.advance_fetch(cx, key);
     }
 
     /// Every block is found or lost.
-    fn put_together(&mut self, cx: &mut Context, key: Key) {
+    fn finish_assembly(&mut self, cx: &mut PgContext, key: Key) {
         let Some(fetch) = cx.work.fetches.get_mut(key).or_bug() else { return };
-        let (obj, object) = (fetch.obj, fetch.object);
-        let (version, is_repair) = (fetch.version, fetch.is_repair());
-        let Some(pieces) = fetch.pieces.take().or_bug() else { return };
-        let lost = pieces.lost;
-        if fetch.is_recheck {
-            self.found_sound(cx, object, !lost);
-            return self.end_fetch(cx, key, 0);
+        let Some(assembly) = fetch.assembly.take().or_bug() else { return };
+        let Fetch { entry: entry_key, object, purpose, .. } = *fetch;
+        let lost = assembly.lost();
+
+        if purpose == FetchPurpose::Recheck {
+            self.record_readable(cx, object, !lost);
+            return self.end_fetch(cx, key, NO_PAUSE_MS);
         }
-        let mut is_settled = true;
+
+        // A mark might take the place of the last good block, so lost blocks are given up as late as possible.
+        let mut gives_up_lost = false;
         if lost != 0 {
-            self.note_lost(cx, object, lost);
-            // The mark might take the place of the last good block.
-            is_settled =
-                self.has_waited(cx, object) || lost & pieces.unread == 0 && self.is_needed_now(cx, obj);
+            self.record_loss(cx, object, lost);
+            gives_up_lost = self.damage.is_overdue(object, cx.now())
+                || (assembly.is_loss_certain() && self.blocks_clients(cx, entry_key));
         }
-        // What is bad only here comes first, and has not to wait.
-        let is_lacked = || self.lacking(object) != 0;
-        let passes_on = is_repair && pieces.repaired == 0 && lost != 0 && is_settled && is_lacked();
-        let whole = passes_on || !is_repair && is_settled;
-        if !whole && pieces.repaired == 0 {
+
+        if purpose == FetchPurpose::Winner && (lost == 0 || gives_up_lost) {
+            self.use_assembly(cx, key, &assembly, AssemblyUse::Replace);
+        } else if assembly.repaired() != 0 {
+            self.use_assembly(cx, key, &assembly, AssemblyUse::Patch);
+        } else if gives_up_lost && !self.members.lacking(object).is_empty() {
+            self.use_assembly(cx, key, &assembly, AssemblyUse::Push);
+        } else {
             if lost == 0 {
-                self.forget_damage(cx, object);
+                self.clear_damage(cx, object);
             }
-            return self.end_fetch(cx, key, LOST_LOOK_MS);
+            self.end_fetch(cx, key, LOST_LOOK_MS);
         }
-        let (blocks, sound, flags) = match whole {
-            true => (pieces.written, !lost, FLAG_RECOVERY),
-            false => (pieces.repaired, pieces.repaired, FLAG_RECOVERY | FLAG_PART),
-        };
-        let (bytes, crcs) = pieces.blocks(blocks);
-        let payload = if bytes.is_empty() { Ok(None) } else { IoBuf::copy_of(&bytes).map(Some) };
-        let Ok(payload) = payload else { return self.end_fetch(cx, key, RECOVERY_RETRY_MS) };
-        if passes_on {
-            self.fetches.discard(&mut cx.work.fetches, key);
-            let presence = Presence::Live(version);
-            return self.pass_on(cx, obj, ObjectData { presence, mask: blocks, data: payload, crcs });
-        }
-        self.take_over(
-            cx,
-            key,
-            flags,
-            State { blocks, sound, crcs, payload, back_to: pieces.back_to, coded: None },
-        );
     }
 
-    /// Whether clients wait for members that lack an object, or for the primary to have it.
-    pub(super) fn is_needed_now(&self, cx: &Context, obj: Key) -> bool {
-        let Some(obj) = cx.shared.objs.get(obj).or_bug() else { return false };
-        let lacking = self.lacking(obj.id);
-        // Nobody can read or change what one in sync lacks.
-        let all_wait = self.awaits(obj.id) || self.in_sync_of(lacking) != 0;
-        let changes = || obj.waiting.iter(&cx.shared.ops).any(|(_, op)| op.kind != OpKind::Read);
-        all_wait || changes() && !self.is_enough_without(cx, obj.id, lacking)
-    }
-
-    /// What was found becomes everybody's.
-    pub(super) fn take_over(&mut self, cx: &mut Context, key: Key, flags: u8, state: State) {
-        self.take_over_as(cx, key, Header { flags, ..Header::new(FrameKind::SubPush, 0) }, state);
-    }
-
-    /// The same with any kind of change.
-    pub(super) fn take_over_as(&mut self, cx: &mut Context, key: Key, push: Header, state: State) {
+    fn use_assembly(&mut self, cx: &mut PgContext, key: Key, assembly: &Assembly, usage: AssemblyUse) {
         let Some(fetch) = cx.work.fetches.get(key).or_bug() else { return };
-        let (obj, is_repair) =
-            (fetch.obj, fetch.is_repair() && !(self.is_coded() && self.awaits(fetch.object)));
-        if !self.carry_out(cx, obj, push, state) {
+        let presence = Presence::Live(fetch.version);
+        let mask = if usage == AssemblyUse::Patch { assembly.repaired() } else { assembly.written() };
+
+        let AssembledBlocks { data, crcs } = assembly.extract(mask);
+        let buffer = if data.is_empty() { Ok(None) } else { IoBuf::copy_of(&data).map(Some) };
+        let Ok(data) = buffer else { return self.end_fetch(cx, key, RECOVERY_RETRY_MS) };
+        let found = ObjectData { presence, mask, data, crcs };
+
+        let decision = match usage {
+            AssemblyUse::Patch => Decision::patch(found),
+            AssemblyUse::Replace => Decision::replace(found, assembly.lost()),
+            AssemblyUse::Push => return self.push_fetched(cx, key, presence, PushContent::Replica(found)),
+        };
+        self.apply_fetched(cx, key, Decision { back_to: assembly.oldest_source(), ..decision });
+    }
+
+    /// Whether clients cannot go on before the primary, or the members that lack it, have an object.
+    pub(super) fn blocks_clients(&self, cx: &PgContext, entry_key: Key) -> bool {
+        let Some(entry) = cx.shared.entries.get(entry_key).or_bug() else { return false };
+        let has_waiting_change = entry.waiting.any(&cx.shared.ops, |op| op.kind != OpKind::Read);
+
+        self.is_contested(entry.id)
+            || (has_waiting_change
+                && !self.has_enough_copies_without(cx, entry.id, self.members.lacking(entry.id)))
+    }
+
+    /// Ends a fetch with a decision, which takes over the object's lock.
+    pub(super) fn apply_fetched(&mut self, cx: &mut PgContext, key: Key, decision: Decision) {
+        let Some(fetch) = cx.work.fetches.get(key).or_bug() else { return };
+        let is_winner =
+            if self.is_coded() { self.divergences.awaits(fetch.object) } else { fetch.is_for_winner() };
+        if !self.start_decision(cx, fetch.entry, decision) {
             return self.end_fetch(cx, key, DECISION_RETRY_MS);
         }
+
         self.fetches.discard(&mut cx.work.fetches, key);
-        let done = if is_repair { &cx.shared.metrics.repaired } else { &cx.shared.metrics.taken_over };
-        done.add(1);
+        let counter = if is_winner { &cx.shared.metrics.taken_over } else { &cx.shared.metrics.repaired };
+        counter.add(1);
     }
 
-    /// Makes what an object is to be a change of the primary's own. `header` says it as members are told.
-    pub(super) fn carry_out(
-        &mut self,
-        cx: &mut Context,
-        obj_key: Key,
-        mut header: Header,
-        state: State,
-    ) -> bool {
-        let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return false };
-        let object = obj.id;
-        let divergence = self.divergences.get(&object);
-        (header.pg, header.object) = (self.id, object);
-        header = header.with_block_mask(state.blocks);
-        header.version.counter = divergence.map_or(0, |divergence| divergence.counter);
-        let memory = divergence.and_then(Divergence::memory).filter(|_| !cx.bug(Bug::LeaveOriginsBehind));
-        let before = self.remember_as(cx, object, memory, state.back_to);
-        self.recognise_again(cx, obj_key);
-        let mut op = Op::own(OpKind::Decide, self.key, obj_key, header, cx.now());
-        (op.mask, op.crcs, op.payload, op.coded) = (state.sound, state.crcs, state.payload, state.coded);
-        let op = self.ops.insert(&mut cx.shared.ops, op);
-        cx.shared.rounds.deciding += 1;
-        self.start_change(cx, op, obj_key);
-        let started = cx.shared.ops.get(op).is_some();
-        if started {
-            self.divergences.remove(&object);
-            cx.shared.rounds.orphan_returned |= cx.shared.is_of_removed_image(object);
-        } else {
-            self.remember_as(cx, object, before, None);
-            self.recognise_again(cx, obj_key);
-            self.pause_divergences(cx, DECISION_RETRY_MS);
-        }
-        started
-    }
-
-    /// The object does not get here now: whoever cannot go on without it hears so, and it is tried again later.
-    pub(super) fn end_fetch(&mut self, cx: &mut Context, key: Key, retry_ms: u64) {
+    /// Ends a fetch without a change. Waiters that need the object fail, and a winner is tried again after `pause_ms`.
+    pub(super) fn end_fetch(&mut self, cx: &mut PgContext, key: Key, pause_ms: u64) {
         let Some(fetch) = self.fetches.remove(&mut cx.work.fetches, key).or_bug() else { return };
-        let retry_at = cx.now().plus_ms(retry_ms);
-        let awaited = self.put_off(fetch.object, retry_at);
-        if awaited && fetch.away {
-            self.note_damage(cx, fetch.object, Damage::Unfound);
-            self.pause_divergences(cx, retry_ms);
+        let object = fetch.object;
+
+        if self.divergences.awaits(object) {
+            self.divergences.postpone(object, cx.now().plus_ms(pause_ms));
+            if fetch.has_absent_source {
+                self.record_damage(cx, object, Damage::Unfound);
+                self.pause_divergences(cx, pause_ms);
+            }
         }
-        let lacking = self.lacking(fetch.object);
-        self.pause_targets(cx, lacking);
-        self.set_exclusive(cx, fetch.obj, Exclusive::Free);
-        self.turn_away(cx, fetch.obj, self.excuse(fetch.object));
-        self.drop_idle(cx, fetch.obj);
-        self.want_recovery(cx);
+        self.pause_recovery(cx, self.members.lacking(object));
+
+        cx.unlock(fetch.entry);
+        self.fail_waiters(cx, fetch.entry, self.divergences.failure_status(object));
+        self.drop_if_idle(cx, fetch.entry);
+        self.schedule_recovery(cx);
     }
 
-    /// A member is reachable again: it is asked again what it was being asked.
-    pub(super) fn resend_fetches(&mut self, cx: &mut Context, index: usize) {
+    /// Repeats the open requests to a member that has promised again.
+    pub(super) fn resend_fetches(&mut self, cx: &mut PgContext, index: usize) {
         let Some(slice) = self.members.get(index).or_bug().map(|member| member.slice) else { return };
         for key in self.fetches.select(&cx.work.fetches, |fetch| fetch.asks(slice)) {
-            self.ask_holder(cx, key);
+            self.advance_fetch(cx, key);
         }
-        let waits =
-            |fetch: &Fetch| fetch.rebuild.as_ref().is_some_and(|rebuild| rebuild.waiting >> index & 1 == 1);
-        for key in self.fetches.select(&cx.work.fetches, waits) {
+
+        let awaits_member =
+            |fetch: &Fetch| fetch.rebuild.as_ref().is_some_and(|rebuild| rebuild.waiting.contains(index));
+        for key in self.fetches.select(&cx.work.fetches, awaits_member) {
             self.retry_rebuild(cx, key);
         }
     }
 
-    /// The PG's configuration changes: what was being fetched is fetched again under the next one, if at all.
-    pub(super) fn abandon_fetches(&mut self, cx: &mut Context) {
+    pub(super) fn abandon_fetches(&mut self, cx: &mut PgContext) {
         for key in self.fetches.keys(&cx.work.fetches) {
-            if let Some(fetch) = self.fetches.remove(&mut cx.work.fetches, key) {
-                self.set_exclusive(cx, fetch.obj, Exclusive::Free);
+            if let Some(fetch) = self.fetches.remove(&mut cx.work.fetches, key).or_bug() {
+                cx.unlock(fetch.entry);
             }
         }
     }

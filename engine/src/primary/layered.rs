@@ -4,347 +4,398 @@
 //! An operation first waits, as a reader, at every object of its stack whose state could still be undone. Then a change goes to the
 //! highest object that no snapshot has, else to a new one in the head's layer. Whenever it has waited, all of that is decided again.
 
-use super::{Context, Link, MemberState, Primary};
+use super::order::QueuePlace;
+use super::state::recoveries::RecoveryPriority;
+use super::{PgContext, Primary};
 use crate::compaction::PAUSE_MAX_MS;
 use crate::gather::Gathered;
 use crate::layers::Layered;
-use crate::msg::PgUpdate;
-use crate::op::{Obj, Op, OpKind, Stage, range_mask};
+use crate::op::{Op, OpKind, OpStage, range_mask};
 use crate::planted::Bug;
-use crate::sealed::Seal;
-use crate::shared::Shared;
 use crate::slab::Key;
-use placement::layers::{Layers, Lineage};
+use crate::stripe::ALL_BLOCKS;
+use engine_store::SliceStore;
+use placement::layers::Lineage;
 use placement::tree::{flattened, sources};
 use reactor::invariant::OrBug;
 use wire::frame::{FLAG_BACKGROUND, FLAG_LAYERS, FLAG_OVER_PARENT, FLAG_RESENT};
-use wire::layers::{Ended, Level, Referral};
-use wire::{FrameKind, Header, Layer, OBJECT_BLOCKS, ObjectId, Status};
+use wire::layers::{Level, Referral};
+use wire::{Layer, OBJECT_BLOCKS, ObjectId, Status};
 
-/// What an operation does next.
+/// What an operation on a stack does next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Route {
+pub(super) enum LayerRoute {
     /// It waits for a snapshot or rollback to settle.
     Pause,
     /// It waits until this layer's object may be read.
     Await(Layer),
     Read,
-    /// It changes the first layer. A write of less than a block is merged with the second.
-    Change(Layer, Layer),
-    /// It was made before, in this layer.
-    Repeat(Layer),
+    /// It changes `target`. A write of less than a block is merged with the block in `source`.
+    Change {
+        target: Layer,
+        source: Layer,
+    },
+    /// It was applied before, in this layer.
+    Duplicate(Layer),
+    /// Its client has to ask the image's parent.
     Refer(Referral),
     /// There is nothing to change.
     Done,
 }
 
+impl LayerRoute {
+    /// A change that needs no other layer.
+    pub(super) fn change(layer: Layer) -> Self {
+        Self::Change { target: layer, source: layer }
+    }
+}
+
+/// The stack of a change, as the image's head sees it.
+struct HeadStack<'a> {
+    op: &'a Op,
+    layered: &'a Layered,
+    head: &'a Lineage,
+    store: &'a SliceStore,
+}
+
+impl HeadStack<'_> {
+    /// The objects of the stack, from the top down.
+    #[inline]
+    fn levels(&self) -> impl Iterator<Item = Level> {
+        self.store.stack(self.op.object().in_layer(self.head.layer))
+    }
+
+    #[inline]
+    fn top(&self) -> Option<Layer> {
+        self.levels().map(|level| level.layer).find(|layer| self.head.has(*layer))
+    }
+
+    /// The layer that the change goes to.
+    #[inline]
+    fn target(&self, cx: &PgContext) -> Layer {
+        let mut frozen_top = self.layered.frozen_top;
+        if cx.planted.has(Bug::WriteIntoSnapshot) && !self.head.gaps.is_empty() {
+            frozen_top = None;
+        }
+
+        // A clone's base layer is reserved for flattening.
+        if self.layered.parent_at(self.op.object()).is_some() {
+            frozen_top = frozen_top.max(Some(Layer::BASE));
+        }
+
+        let top = self.top().unwrap_or(Layer::BASE);
+        if Some(top) > frozen_top { top } else { self.head.layer }
+    }
+
+    /// Those of the change's blocks that the head inherits from its parent, given those that it has itself.
+    fn inherited(&self, present: u32) -> Referral {
+        self.layered.referral(self.op.object(), self.op.mask & !present)
+    }
+
+    fn route_write(&self, cx: &PgContext, target: Layer) -> Result<LayerRoute, Status> {
+        let op = self.op;
+        let inherited = self.inherited(flattened(self.head, self.levels(), op.mask).present);
+
+        if op.is_piece() {
+            if inherited.blocks != 0 {
+                return Ok(LayerRoute::Refer(inherited));
+            }
+            let source =
+                sources(self.head, self.levels(), op.mask).next().map_or(target, |level| level.layer);
+            return Ok(LayerRoute::Change { target, source });
+        }
+
+        // A copy-up was merged with the parent's block, so it is stale once the clone has its own.
+        let mut is_stale_copy_up = op.header.flags & FLAG_OVER_PARENT != 0 && inherited.blocks == 0;
+        if cx.planted.has(Bug::CopyUpOverwrites) {
+            is_stale_copy_up = false;
+        }
+
+        if is_stale_copy_up { Err(Status::Exists) } else { Ok(LayerRoute::change(target)) }
+    }
+
+    fn route_discard(&self, cx: &PgContext, target: Layer) -> LayerRoute {
+        let own = flattened(self.head, self.levels(), self.op.mask);
+        if own.data != 0 {
+            return LayerRoute::change(target);
+        }
+
+        let inherited = self.inherited(own.present);
+        if inherited.blocks == 0 {
+            return LayerRoute::Done;
+        }
+        if cx.planted.has(Bug::DiscardShowsParent) {
+            return LayerRoute::Done;
+        }
+
+        // Guests discard all their free space, so a new object is made only once the client has found data in the parent.
+        if self.op.header.flags & FLAG_OVER_PARENT != 0 || self.top() == Some(target) {
+            LayerRoute::change(target)
+        } else {
+            LayerRoute::Refer(inherited)
+        }
+    }
+}
+
+/// Whether an operation on the head waits for all primaries to learn of a rollback or, if it is a change, of a snapshot.
+#[inline]
+fn must_pause(cx: &PgContext, op: &Op, layered: &Layered) -> bool {
+    if cx.planted.has(Bug::CutWithoutPause) {
+        return false;
+    }
+
+    let awaited = if op.kind == OpKind::Read { layered.rolled_back } else { layered.cut };
+    awaited > cx.shared.cluster_settings.layers.settled
+}
+
 impl Primary {
-    /// Takes an operation to its next step. It has just been the first in the waiting list of `from`, if of any.
-    pub(super) fn route(&mut self, cx: &mut Context, key: Key, from: Key) {
+    /// Takes an operation to its next step. `waited_at` is the entry whose first waiter it has just been, or `Key::NONE`.
+    pub(super) fn route(&mut self, cx: &mut PgContext, key: Key, waited_at: Key) {
         let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
         if op.kind == OpKind::Read && op.header.is_block_query() {
-            op.mask = u32::MAX;
+            op.mask = ALL_BLOCKS;
         }
-        let route = self.route_of(cx, key);
-        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
-        let (layer, source) = match route {
-            Err(status) => return self.fail(cx, key, status),
-            Ok(Route::Done) => return self.gathered(cx, key, Gathered::Answer(Status::Ok, None, None)),
-            Ok(Route::Refer(referral)) => {
-                return self.gathered(cx, key, Gathered::Answer(Status::Inherited, None, Some(referral)));
-            }
-            Ok(Route::Pause) => {
-                (op.stage, op.obj) = (Stage::Waiting, Key::NONE);
-                return self.paused.push(key);
-            }
-            Ok(Route::Read) => {
-                return match cx.shared.gather(cx.env, key, self.is_coded()) {
-                    Ok(None) => (),
-                    Ok(Some(gathered)) => self.gathered(cx, key, gathered),
-                    Err(status) => self.fail(cx, key, status),
-                };
-            }
-            Ok(Route::Await(layer) | Route::Repeat(layer)) => (layer, layer),
-            Ok(Route::Change(layer, source)) => (layer, source),
+
+        let route = match self.route_of(cx, key) {
+            Ok(route) => route,
+            Err(status) => return self.conclude(cx, key, status),
         };
-        let (object, as_reader) = (op.object().in_layer(layer), route == Ok(Route::Await(layer)));
-        (op.header.object, op.as_reader, op.done_before) =
-            (object, as_reader, route == Ok(Route::Repeat(layer)));
-        if op.kind == OpKind::Delete {
-            (op.kind, op.header.block, op.header.blocks) = (OpKind::Zero, 0, OBJECT_BLOCKS as u16);
+        match route {
+            LayerRoute::Done => self.on_gathered(cx, key, Gathered::Answer(Status::Ok, None, None)),
+            LayerRoute::Refer(referral) => {
+                self.on_gathered(cx, key, Gathered::Answer(Status::Inherited, None, Some(referral)));
+            }
+            LayerRoute::Pause => self.pause_op(cx, key),
+            LayerRoute::Read => match cx.shared.gather(cx.env, key, self.is_coded()) {
+                // The result comes as `PgEvent::Gathered`.
+                Ok(None) => {}
+                Ok(Some(gathered)) => self.on_gathered(cx, key, gathered),
+                Err(status) => self.conclude(cx, key, status),
+            },
+            LayerRoute::Await(layer)
+            | LayerRoute::Duplicate(layer)
+            | LayerRoute::Change { target: layer, .. } => {
+                self.enter_layer(cx, key, layer, route, waited_at);
+            }
         }
-        let merges = op.is_piece() && !op.done_before;
-        let Some(obj) = self.make(cx, object) else { return self.fail(cx, key, Status::NotPrimary) };
-        if as_reader || !self.may_start(cx, key, obj, obj == from) {
-            self.wait(cx, key, obj, obj == from);
-            self.start_repair(cx, obj, false);
+    }
+
+    /// Binds an operation to one object of its stack, where it starts or waits.
+    #[inline]
+    fn enter_layer(&mut self, cx: &mut PgContext, key: Key, layer: Layer, route: LayerRoute, waited_at: Key) {
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
+        let object = op.object().in_layer(layer);
+        let as_reader = matches!(route, LayerRoute::Await(_));
+        let is_piece = op.is_piece();
+        op.header.object = object;
+        op.as_reader = as_reader;
+        op.is_duplicate = matches!(route, LayerRoute::Duplicate(_));
+
+        // Deleting one layer's object would uncover those below it.
+        if op.kind == OpKind::Delete {
+            op.kind = OpKind::Zero;
+            op.header.block = 0;
+            op.header.blocks = OBJECT_BLOCKS as u16;
+        }
+
+        let Some(entry_key) = self.ensure_entry(cx, object) else {
+            return self.conclude(cx, key, Status::NotPrimary);
+        };
+        let place = if entry_key == waited_at { QueuePlace::Front } else { QueuePlace::Back };
+        if as_reader || !self.may_start(cx, key, entry_key, place) {
+            Self::enqueue(cx, key, entry_key, place);
+            self.start_recovery(cx, entry_key, RecoveryPriority::Foreground);
         } else {
             if cx.shared.cluster_settings.layers.of(object.image).is_some_and(Layered::is_forked) {
                 cx.shared.compactor.want(object.image.base(), cx.env.now().plus_ms(PAUSE_MAX_MS));
             }
-            if merges { self.start_merge(cx, key, obj, source) } else { self.start_change(cx, key, obj) }
+            match route {
+                LayerRoute::Change { source, .. } if is_piece => self.start_merge(cx, key, entry_key, source),
+                _ => self.start_change(cx, key, entry_key),
+            }
         }
-        self.drop_idle(cx, obj);
+        self.drop_if_idle(cx, entry_key);
     }
 
-    pub(super) fn route_of(&self, cx: &Context, key: Key) -> Result<Route, Status> {
-        let op = cx
-            .shared
-            .ops
-            .get(key)
-            .filter(|op| op.client.is_some() && self.serves())
-            .ok_or(Status::NotActive)?;
-        let (header, stack, settings) = (&op.header, op.object(), &cx.shared.cluster_settings);
-        let Some(layered) = settings.layers.of(stack.image) else {
-            let is_flat = header.flags & FLAG_BACKGROUND != 0
-                && header.snapshot().is_none()
-                && settings.images.size_of(stack.image) > 0;
-            return if is_flat { Ok(Route::Done) } else { Err(settings.images.unknown(stack.image)) };
+    fn pause_op(&mut self, cx: &mut PgContext, key: Key) {
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
+        op.stage = OpStage::Waiting;
+        op.entry = Key::NONE;
+        self.paused.push(key);
+    }
+
+    pub(super) fn resume_paused_ops(&mut self, cx: &mut PgContext) {
+        for key in std::mem::take(&mut self.paused) {
+            self.route(cx, key, Key::NONE);
+        }
+    }
+
+    /// Decides an operation's next step, or why it fails.
+    pub(super) fn route_of(&self, cx: &PgContext, key: Key) -> Result<LayerRoute, Status> {
+        let op = cx.shared.ops.get(key).or_bug().ok_or(Status::NotActive)?;
+        if op.client.is_none() || !self.serves() {
+            return Err(Status::NotActive);
+        }
+
+        let header = &op.header;
+        let image = header.object.image;
+        let settings = &cx.shared.cluster_settings;
+        let is_on_head = header.snapshot().is_none();
+        let is_flattening = is_on_head && header.flags & FLAG_BACKGROUND != 0;
+        let is_change = op.kind != OpKind::Read;
+
+        let Some(layered) = settings.layers.of(image) else {
+            let is_flat_already = is_flattening && settings.images.size_of(image) > 0;
+            return if is_flat_already { Ok(LayerRoute::Done) } else { Err(settings.images.unknown(image)) };
         };
         let view = layered.view(header.snapshot())?;
-        let changes = op.kind != OpKind::Read;
-        // An older client would take what a clone inherits for zeroes.
-        let is_old =
+
+        // A client that knows no layers would take what a clone inherits for zeroes.
+        let misreads_clone =
             header.flags & FLAG_LAYERS == 0 && layered.record().is_some_and(|record| record.parent.is_some());
-        if is_old || changes && header.snapshot().is_some() {
+        if misreads_clone || (is_change && !is_on_head) {
             return Err(Status::Invalid);
         }
-        if header.snapshot().is_none() {
-            if (if changes { layered.cut } else { layered.rolled_back }) > settings.layers.settled
-                && !cx.bug(Bug::CutWithoutPause)
-            {
-                return Ok(Route::Pause);
-            }
-            if header.flags & FLAG_BACKGROUND != 0 {
-                return self.route_flattening(cx, op, layered);
-            }
+
+        if is_on_head && must_pause(cx, op, layered) {
+            Ok(LayerRoute::Pause)
+        } else if is_flattening {
+            self.route_flattening(cx, op, layered)
+        } else if is_change {
+            self.route_change(cx, op, layered, view)
+        } else {
+            Ok(self.route_read(cx, op, view))
         }
-        if changes {
-            return self.route_change(cx, op, layered, view);
+    }
+
+    #[inline]
+    fn route_read(&self, cx: &PgContext, op: &Op, view: &Lineage) -> LayerRoute {
+        let is_read = |layer| view.has(layer) || op.header.since().is_some();
+
+        let mut uncertain = self.first_uncertain_layer(cx, op, is_read);
+        if cx.planted.has(Bug::LowerLayersNotAwaited) {
+            uncertain = self.first_uncertain_layer(cx, op, |layer| is_read(layer) && layer == view.layer);
         }
-        let counts = |layer| {
-            (view.has(layer) || header.since().is_some())
-                && (layer == view.layer || !cx.bug(Bug::LowerLayersNotAwaited))
-        };
-        Ok(self.first_unsure(cx, op, counts).unwrap_or(Route::Read))
+        uncertain.map_or(LayerRoute::Read, LayerRoute::Await)
     }
 
     fn route_change(
         &self,
-        cx: &Context,
+        cx: &PgContext,
         op: &Op,
         layered: &Layered,
         head: &Lineage,
-    ) -> Result<Route, Status> {
+    ) -> Result<LayerRoute, Status> {
         if let Some(status) = cx.shared.refusal(op) {
             return Err(status);
         }
-        let (stack, flags, store) = (op.object(), op.header.flags, cx.store_ref().ok_or(Status::NotActive)?);
-        let levels = || store.stack(stack.in_layer(head.layer));
-        let inherits = layered.parent_at(stack).is_some();
-        let top = levels().map(|level| level.layer).find(|layer| head.has(*layer));
-        let frozen =
-            if cx.bug(Bug::WriteIntoSnapshot) && !head.gaps.is_empty() { None } else { layered.frozen_top };
-        let is_free = |layer: &Layer| Some(*layer) > frozen.max(inherits.then_some(Layer::BASE));
-        let target = Some(top.unwrap_or(Layer::BASE)).filter(is_free).unwrap_or(head.layer);
-        // A plain write needs nothing of its target but its place in the order.
-        let is_blind =
-            op.kind == OpKind::Write && !op.is_piece() && flags & (FLAG_RESENT | FLAG_OVER_PARENT) == 0;
-        if let Some(route) = self.first_unsure(cx, op, |layer| !is_blind || layer != target) {
-            return Ok(route);
+
+        let stack = HeadStack { op, layered, head, store: cx.store_ref().ok_or(Status::NotActive)? };
+        let target = stack.target(cx);
+
+        // A blind write needs nothing of its target but a place in its order.
+        let is_blind = op.kind == OpKind::Write
+            && !op.is_piece()
+            && op.header.flags & (FLAG_RESENT | FLAG_OVER_PARENT) == 0;
+        if let Some(layer) = self.first_uncertain_layer(cx, op, |layer| !is_blind || layer != target) {
+            return Ok(LayerRoute::Await(layer));
         }
         if is_blind {
-            return Ok(Route::Change(target, target));
+            return Ok(LayerRoute::change(target));
         }
-        if flags & FLAG_RESENT != 0
-            && let Some(layer) = cx.local.dedup.layer_of(stack, op.header.origin())
-            && (layer == target || !cx.bug(Bug::RepeatedAfterSnapshot))
-        {
-            return Ok(Route::Repeat(layer));
-        }
-        let own = flattened(head, levels(), op.mask);
-        let referral = layered.referral(stack, op.mask & !own.present);
-        let (is_inherited, over_parent) = (referral.blocks != 0, flags & FLAG_OVER_PARENT != 0);
-        Ok(match op.kind {
-            OpKind::Write if op.is_piece() && is_inherited => Route::Refer(referral),
-            OpKind::Write if op.is_piece() => Route::Change(
-                target,
-                sources(head, levels(), op.mask).next().map_or(target, |level| level.layer),
-            ),
-            OpKind::Write if over_parent && !is_inherited && !cx.bug(Bug::CopyUpOverwrites) => {
-                return Err(Status::Exists);
+
+        if op.is_resent_change() {
+            let mut applied_in = cx.local.dedup.layer_of(op.object(), op.header.origin());
+            if cx.planted.has(Bug::RepeatedAfterSnapshot) {
+                applied_in = applied_in.filter(|layer| *layer == target);
             }
-            OpKind::Write => Route::Change(target, target),
-            _ if own.data != 0 => Route::Change(target, target),
-            _ if !is_inherited || cx.bug(Bug::DiscardShowsParent) => Route::Done,
-            // A new object only for whiteouts that hide something: guests discard all their free space.
-            _ if over_parent || top == Some(target) => Route::Change(target, target),
-            _ => Route::Refer(referral),
-        })
+            if let Some(layer) = applied_in {
+                return Ok(LayerRoute::Duplicate(layer));
+            }
+        }
+
+        if op.kind == OpKind::Write {
+            stack.route_write(cx, target)
+        } else {
+            Ok(stack.route_discard(cx, target))
+        }
     }
 
     /// Flattening asks which blocks any view inherits, and writes them beneath all others, where no writer can be in its way.
-    fn route_flattening(&self, cx: &Context, op: &Op, layered: &Layered) -> Result<Route, Status> {
+    fn route_flattening(&self, cx: &PgContext, op: &Op, layered: &Layered) -> Result<LayerRoute, Status> {
         let stack = op.object();
-        match op.kind {
-            _ if layered.parent_at(stack).is_none() => Ok(Route::Done),
-            OpKind::Write if !op.is_piece() => Ok(Route::Change(Layer::BASE, Layer::BASE)),
-            OpKind::Read => {
-                let levels: Vec<Level> =
-                    cx.store_ref().ok_or(Status::NotActive)?.stack(stack.in_layer(Layer::MAX)).collect();
-                let inherited = match cx.bug(Bug::FlattenForgetsSnapshots) {
-                    false => layered.tree.walk(&levels, |_, _| {}),
-                    true => !flattened(layered.view(None)?, levels, u32::MAX).present,
-                };
-                Ok(self
-                    .first_unsure(cx, op, |_| true)
-                    .unwrap_or(Route::Refer(layered.referral(stack, inherited))))
-            }
-            _ => Err(Status::Invalid),
+        if layered.parent_at(stack).is_none() {
+            return Ok(LayerRoute::Done);
         }
+        if op.kind == OpKind::Write && !op.is_piece() {
+            return Ok(LayerRoute::change(Layer::BASE));
+        }
+        if op.kind != OpKind::Read {
+            return Err(Status::Invalid);
+        }
+
+        let store = cx.store_ref().ok_or(Status::NotActive)?;
+        let levels: Vec<Level> = store.stack(stack.in_layer(Layer::MAX)).collect();
+        let mut inherited = layered.tree.walk(&levels, |_, _| {});
+        if cx.planted.has(Bug::FlattenForgetsSnapshots) {
+            inherited = !flattened(layered.view(None)?, levels, ALL_BLOCKS).present;
+        }
+
+        Ok(match self.first_uncertain_layer(cx, op, |_| true) {
+            Some(layer) => LayerRoute::Await(layer),
+            None => LayerRoute::Refer(layered.referral(stack, inherited)),
+        })
     }
 
-    /// The wait for an object of an operation's stack that may not be read now, among the layers that count.
-    fn first_unsure(&self, cx: &Context, op: &Op, counts: impl Fn(Layer) -> bool) -> Option<Route> {
-        let is_unsure =
-            |object: &ObjectId| self.awaits(*object) || self.in_sync_of(self.lacking(*object)) != 0;
-        let is_busy = |obj: &&Obj| obj.hinders_reading(op.mask) && !cx.bug(Bug::ReadOverlappingInflight);
-        let busy = self.entries_in_stack(cx, op.object()).filter(is_busy).map(|obj| obj.id);
-        busy.chain(self.unequal_in_stack(op.object()).filter(is_unsure))
-            .map(ObjectId::layer)
-            .find(|layer| counts(*layer))
-            .map(Route::Await)
+    /// Among the layers that matter to an operation, the first whose state a failover could still undo.
+    fn first_uncertain_layer(
+        &self,
+        cx: &PgContext,
+        op: &Op,
+        matters: impl Fn(Layer) -> bool,
+    ) -> Option<Layer> {
+        let busy = cx.entries_in_stack(op.object()).filter(|entry| entry.hinders_reading(op.mask));
+        let mut first_busy = busy.map(|entry| entry.id.layer()).find(|layer| matters(*layer));
+        if cx.planted.has(Bug::ReadOverlappingInflight) {
+            first_busy = None;
+        }
+
+        first_busy.or_else(|| {
+            let contested = self.unequal_in_stack(op.object()).filter(|object| self.is_contested(*object));
+            contested.map(ObjectId::layer).find(|layer| matters(*layer))
+        })
+    }
+
+    /// Whether an object's winner is elsewhere, or a promotable member lacks it. Nobody can read it then.
+    pub(super) fn is_contested(&self, object: ObjectId) -> bool {
+        self.divergences.awaits(object) || self.members.any_promotable(self.members.lacking(object))
     }
 
     /// The objects of a stack in which some member differs.
     pub(super) fn unequal_in_stack(&self, stack: ObjectId) -> impl Iterator<Item = ObjectId> {
-        let missing = self
-            .members
-            .iter()
-            .filter(|member| !member.missing.is_empty())
-            .flat_map(move |member| member.missing.range(stack.stack()));
-        self.divergences
-            .range(stack.stack())
-            .map(|(object, _)| *object)
-            .chain(missing.map(|(object, _)| *object))
+        let incomplete = self.members.iter().filter(|member| !member.missing.is_empty());
+        let missing = incomplete.flat_map(move |member| member.missing.range(stack.stack()));
+        self.divergences.objects_in(stack.stack()).chain(missing.map(|(object, _)| *object))
     }
 
-    /// Whether the index may answer an image scan: what it says of a snapshot's blocks must not be undone by a failover.
-    pub(crate) fn may_scan_image(&self, shared: &Shared, request: &Header) -> bool {
-        let first = ObjectId { index: 0, ..request.object }.in_layer(Layer::BASE);
-        let image = first..=ObjectId { index: u64::MAX, ..first }.in_layer(Layer::MAX);
-        let is_older = |op: &Op| {
-            op.is_in_flight()
-                && op.arrived <= shared.cluster_settings.layers.seen_at
-                && image.contains(&op.object())
-        };
-        let mut possible = self.members.iter().filter(|member| member.in_sync || member.vouched_for);
-        let may_be_undone = request.snapshot().or(request.since()).is_some()
-            && (possible.any(|member| member.missing.range(image.clone()).next().is_some())
-                || !self.ops.select(&shared.ops, is_older).is_empty());
-        // A shrink erases what the answer shows past the end, so a discard there must be final before it hides a block.
-        let end = shared.cluster_settings.images.size_of(first.image).div_ceil(wire::OBJECT_BYTES as u64);
-        let past_end = ObjectId { index: end, ..first }..=*image.end();
-        let hides = |op: &Op| {
-            matches!(op.kind, OpKind::Zero | OpKind::Delete)
-                && op.is_in_flight()
-                && past_end.contains(&op.object())
-        };
-        let may_be_undone = may_be_undone || end > 0 && !self.ops.select(&shared.ops, hides).is_empty();
-        !self.awaits_any_of(&image) && (!may_be_undone || shared.bug(Bug::ScanShowsUnconfirmed))
-    }
-
-    /// Whether every copy has durably deleted what this one has of the layers that rollbacks have cut out of an image.
-    pub(crate) fn speaks_for_gaps(&self, shared: &Shared, update: &PgUpdate, record: &Layers) -> bool {
-        let is_in_gap = |op: &Op| {
-            let object = op.object();
-            op.is_in_flight() && object.image.base() == record.image && !record.head.has(object.layer())
-        };
-        self.serves()
-            && self.is_whole(update)
-            && self.awaited() == 0
-            && self.ops.select(&shared.ops, is_in_gap).is_empty()
-    }
-
-    /// Ends an operation that has changed nothing.
-    pub(super) fn gathered(&mut self, cx: &mut Context, key: Key, gathered: Gathered) {
+    /// Continues an operation with the result of reading its stack.
+    pub(super) fn on_gathered(&mut self, cx: &mut PgContext, key: Key, gathered: Gathered) {
         match gathered {
             Gathered::Answer(status, data, referral) => {
                 cx.shared.refer(key, referral);
                 self.answer_read(cx, key, status, data);
             }
-            Gathered::Coded(id) => {
-                for (ticket, object, block, length) in
-                    cx.shared.gathers.get(id).map(|gather| gather.runs(id)).into_iter().flatten()
-                {
+            Gathered::Coded(gather_key) => {
+                let Some(gather) = cx.shared.gathers.get(gather_key).or_bug() else { return };
+                for (ticket, object, block, length) in gather.runs(gather_key) {
                     self.read_newest(cx, ticket, object, range_mask(block, length));
                 }
             }
             Gathered::Moved => self.route(cx, key, Key::NONE),
             Gathered::Failed(object, error) => {
-                if let Some(op) = cx.shared.ops.get_mut(key) {
-                    op.header.object = object;
-                }
-                self.blocks_read(cx, key, Err(error));
-            }
-        }
-    }
-
-    pub(super) fn resume(&mut self, cx: &mut Context) {
-        std::mem::take(&mut self.paused).into_iter().for_each(|key| self.route(cx, key, Key::NONE));
-    }
-
-    /// Once per tick: seals members (`sealed`), and takes up the garbage that the last primary may have left.
-    pub(super) fn tend_layers(&mut self, cx: &mut Context) {
-        self.resume(cx);
-        if !self.serves() || !cx.lease_holds() || self.awaited() > 0 {
-            return;
-        }
-        let table = &cx.shared.cluster_settings.layers;
-        if !std::mem::replace(&mut self.swept, true) {
-            cx.shared.rounds.orphan_returned |= self.held(cx).is_some_and(|group| group.empty > 0);
-            for record in table.records().filter(|record| record.pools().contains(self.id.pool)) {
-                cx.shared.compactor.want(record.image, cx.env.now());
-            }
-        }
-        let (settled, is_older) = (table.settled, |op: &Op| op.is_in_flight() && op.arrived <= table.seen_at);
-        let may_be_undone = || {
-            self.members.iter().any(|member| (member.in_sync || member.vouched_for) && !member.is_complete())
-                || !self.ops.select(&cx.shared.ops, is_older).is_empty()
-        };
-        // Any member may be the next primary, and has to know the fence.
-        let covers_images = self.members.iter().all(|member| member.knows_fence);
-        let seq = self.seq;
-        let is_due =
-            |member: &MemberState| member.sealed != settled || covers_images && member.quiet_at != Some(seq);
-        if !self.members.iter().any(is_due) || may_be_undone() {
-            return;
-        }
-        if self.is_coded() {
-            cx.local.seal = Seal::own(self.epoch, settled);
-        }
-        let in_flight = self.ops.select(&cx.shared.ops, Op::is_in_flight);
-        let oldest = in_flight.into_iter().filter_map(|key| Some(cx.shared.ops.get(key)?.seq)).min();
-        for index in 0..self.members.len() {
-            if let Some((peer, mut header)) = self.question(index, FrameKind::SubSeal, 0)
-                && let Some(member) = self
-                    .members
-                    .get_mut(index)
-                    .filter(|member| member.in_sync && member.link == Link::Up && is_due(member))
-            {
-                member.sealed = settled;
-                header = header
-                    .with_sealed_revision(settled)
-                    .with_sealed_process(member.process.unwrap_or_default());
-                let ended = match oldest {
-                    _ if !covers_images => None,
-                    None => Some(Ended::All),
-                    Some(oldest) => (oldest > member.sealed_at).then_some(Ended::Earlier),
-                };
-                if let Some(ended) = ended {
-                    (member.sealed_at, member.quiet_at) = (seq, (ended == Ended::All).then_some(seq));
-                }
-                cx.send_peer_header(peer, header.with_ended(ended));
+                let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
+                op.header.object = object;
+                self.on_read_error(cx, key, error);
             }
         }
     }

@@ -1,32 +1,39 @@
 //! The primary of one placement group: a state machine that the core enters through `Primary::step`.
 //!
-//! It owns the order of its operations, its objects' entries, repairs, fetches, scrubs, divergences and damage, and sees no
-//! other PG. Effects go through its `Context` at once, with no queue in between. Its entries lie in tables of the core,
-//! so an idle PG takes no memory for them.
+//! It sees no other PG. Its effects go through a `PgContext` at once, with no queue in between. Its operations and jobs lie in
+//! tables of the core, so an idle PG takes no memory for them. What it remembers is divided among the parts in `state`; the other
+//! modules are the protocol that drives those parts:
 //!
-//! Read `objects`, `append`, `commit`, `read` and `layered` (the data path), then `epoch`, `activate`, `peering` and `listing` (from
-//! record to serving), `newest` (who wins where copies differ), and `recovery`, `push`, `fetch`, `priority`, `purge` and
-//! `scrub` (the background). `coded` has what erasure codes add to all of that.
+//! | subject | modules, in the order of reading |
+//! |---|---|
+//! | the data path | `objects`, `order`, `append`, `commit`, `read`, `merge`, `dedup` |
+//! | snapshots and clones | `layered`, `seal`, `compact` |
+//! | from a record to serving | `epoch`, `activate`, `peering`, `listing`, `reach`, `report` |
+//! | copies that differ or are bad | `newest`, `decision`, `fetch`, `damage`, `former` |
+//! | the background | `recovery`, `push`, `priority`, `purge`, `scrub` |
+//! | what erasure codes add to all of that | `coded` |
 //!
-//! The phases of a PG on its primary:
+//! # Invariants
 //!
-//! ```text
-//!  record names      own changes durable,   all members      every member
-//!  this process      own slice counted      promised         compared
-//!  ─────────────► settling ───────────► activating ─► comparing ─────────► active
-//!                     ▲                                 │    ▲
-//!                     │ fresh epoch                     ▼    │ a member differs beyond digests and history
-//!                  (stepped down) ◄── any state      scanning
-//!                     a newer epoch, a lost lease, a record without this primary
-//! ```
+//! A member is *promotable* if it is in sync, or has been reported as such.
+//!
+//! - The PG is active only while every member is compared.
+//! - A change is acknowledged only when it is durable here and on every promotable member, and while the lease holds.
+//! - A read shows nothing that a failover could undo: no change in flight, and no state that a promotable member lacks.
+//! - The versions of an object rise, and a version never names two contents.
+//! - An object has at most one lock, and the job that it names exists.
+//! - A coded object has at most one change in flight.
+//!
+//! `Primary::check_invariants` checks what can be seen from within. The simulator's judges check the rest.
 
 mod activate;
 mod append;
-pub(crate) mod coded;
+mod coded;
 mod commit;
 mod compact;
 mod context;
-pub(crate) mod damage;
+mod damage;
+mod decision;
 mod dedup;
 mod epoch;
 mod event;
@@ -34,135 +41,94 @@ pub(crate) mod fetch;
 mod former;
 mod layered;
 mod listing;
-mod members;
 pub(crate) mod merge;
 mod newest;
 mod objects;
-pub(crate) mod own_list;
+mod order;
 pub(crate) mod peering;
-pub(crate) mod priority;
+mod priority;
 mod purge;
 mod push;
 mod reach;
 mod read;
-pub(crate) mod recovery;
+mod recovery;
 mod report;
-pub(crate) mod scrub;
+mod scrub;
+mod seal;
+pub(crate) mod state;
 mod work;
 
+pub(crate) use context::{PgContext, StepOutcome};
+pub(crate) use event::{PgEvent, PgJob};
+pub(crate) use state::members::{MemberLink, MemberState};
+pub(crate) use state::peering::PgPhase;
+pub(crate) use work::BackgroundWork;
+
 use crate::local_member::LocalMember;
-use crate::op::{MEMBERS_MAX, Obj, Op};
-use crate::rounds::Urgency;
+use crate::member_set::MemberSet;
+use crate::op::{ObjectEntry, ObjectLock, Op};
 use crate::slab::{Key, Owned};
 use coded::RowRead;
-pub(crate) use context::{Context, Outcome};
-use damage::DamageList;
 use engine_store::Group;
-pub(crate) use event::{Job, PgEvent};
 use fetch::Fetch;
-pub(crate) use members::{DedupSync, Link, Listing, MemberState, StateHash};
-use newest::Divergence;
-use own_list::OwnList;
-use reactor::Mono;
-use recovery::Repair;
-use report::Reported;
-use scrub::{Check, Run};
-use std::collections::{BTreeMap, VecDeque};
+use reactor::invariant::{OrBug, holds};
+use state::damage::DamageList;
+use state::divergences::Divergences;
+use state::members::Members;
+use state::peering::Peering;
+use state::purging::Purging;
+use state::rebuilds::Rebuilds;
+use state::recoveries::Recoveries;
+use state::reports::Reports;
+use state::scrubs::Scrubs;
 use wire::shard::Shard;
 use wire::{Epoch, FrameKind, Header, ObjectId, PgId, SliceId};
-pub(crate) use work::Work;
 
-/// How far a primary is under its record.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) enum Phase {
-    /// Its own earlier changes must be durable before its own list counts.
-    #[default]
-    Settling,
-    /// Members are asked to promise the epoch.
-    Activating,
-    /// The own objects are listed, in buckets in which a member differs.
-    Scanning { cursor: u32 },
-    /// They are put in order.
-    Sorting,
-    /// Members are compared.
-    Comparing,
-    /// Serving.
-    Active,
-}
+/// The request number of a frame whose reply is of no interest.
+const NO_REPLY: u64 = 0;
 
 /// A PG whose primary is on this core.
 #[derive(Default)]
 pub(crate) struct Primary {
+    // Who it is. Only the epoch changes.
     id: PgId,
-    /// Of its `Pg` in the core's table.
+    /// The key of its `Pg` in the core's table.
     key: Key,
-    /// Index of its own slice into `Pg::locals`.
-    pub(crate) local: usize,
-    ops: Owned<Op>,
-    objs: Owned<Obj>,
-    repairs: Owned<Repair>,
-    fetches: Owned<Fetch>,
-    checks: Owned<Check>,
-    /// What its own slice holds, in a coded pool.
-    shard: Option<Shard>,
-    rows: Owned<RowRead>,
-    /// Objects with a bad shard, each with the positions that a scrub has found wrong.
-    rewrites: BTreeMap<ObjectId, u32>,
-    /// Divergences whose winner the own store is taking, in order.
-    completing: VecDeque<Key>,
-    /// Changes started so far.
-    seq: u64,
-    /// Scrubs asked for, the one that runs or is next first.
-    scrubs: VecDeque<Run>,
-    pub(crate) damage: DamageList,
-    /// Operations that wait for a snapshot or rollback to settle.
-    pub(crate) paused: Vec<Key>,
-    /// It has asked for the compaction that its predecessor may have left unfinished.
-    swept: bool,
-    /// Index into the core's slices.
-    pub(crate) at: usize,
     pub(crate) slice: SliceId,
+    /// The index of its slice in `Pg::locals`.
+    pub(crate) local: usize,
+    /// The index of its slice among those of the core.
+    pub(crate) at: usize,
+    /// What its slice holds, in a coded pool.
+    shard: Option<Shard>,
     pub(crate) epoch: Epoch,
-    pub(crate) phase: Phase,
-    /// It has been active under this epoch or one that leads contiguously to it.
-    pub(crate) served: bool,
-    /// A member has shown a newer epoch: nothing more is started under this one.
-    pub(crate) superseded: bool,
-    /// Ticks since then.
-    superseded_ticks: u32,
-    /// Ticks in which others could serve without it, and it could not without them.
-    cut_off_ticks: u32,
-    /// The other acting members; their order gives the bits of `Op::pending`.
-    pub(crate) members: Vec<MemberState>,
-    /// Objects of which a member has, or had, a newer state than the primary.
-    divergences: BTreeMap<ObjectId, Divergence>,
-    /// None of them is begun before then.
-    divergences_at: Mono,
-    /// In the core's list of PGs with divergences to resolve.
-    in_divergences: bool,
-    /// The highest epoch met in any version.
-    stamped: Epoch,
-    /// Ticks for which every wanted copy has been there and complete under this epoch.
-    whole_ticks: u32,
-    /// The last tombstone that was looked at for purging.
-    purge_next: Option<ObjectId>,
-    /// Own objects, while listing.
-    own: OwnList,
-    /// Own objects that changed last, once they are wanted for comparing.
-    hints: Option<Vec<ObjectId>>,
-    /// What was last told to the control core, and when.
-    reported: Option<Reported>,
-    reported_at: Mono,
-    /// Whether a report waits for its interval.
-    report_due: bool,
-    /// In the core's round of PGs with something to recover, and in which queue.
-    in_recovery: Option<Urgency>,
-    /// In the core's list of PGs with tombstones to purge.
-    in_purging: bool,
+
+    // What it has in flight.
+    ops: Owned<Op>,
+    entries: Owned<ObjectEntry>,
+    fetches: Owned<Fetch>,
+    row_reads: Owned<RowRead>,
+    /// The `Op::seq` of the latest change.
+    last_seq: u64,
+    /// The operations that wait for a snapshot or rollback to settle.
+    paused: Vec<Key>,
+    /// It has asked for the compaction that its predecessor may have left unfinished.
+    has_resumed_compaction: bool,
+
+    // Its parts.
+    pub(crate) members: Members,
+    pub(crate) peering: Peering,
+    pub(crate) damage: DamageList,
+    divergences: Divergences,
+    recoveries: Recoveries,
+    rebuilds: Rebuilds,
+    purging: Purging,
+    scrubs: Scrubs,
+    reports: Reports,
 }
 
 impl Primary {
-    /// A primary on the slice `own`, its PG's `locals[local]`, that knows nothing of its members yet.
+    /// A primary on the slice `own`, which is its PG's `locals[local]`. It knows nothing of its members' objects yet.
     pub(crate) fn new(
         key: Key,
         id: PgId,
@@ -172,86 +138,78 @@ impl Primary {
         members: Vec<MemberState>,
     ) -> Self {
         let LocalMember { at, slice, shard, .. } = *own;
-        Self { id, key, local, at, slice, shard, epoch, members, ..Self::default() }
+        Self { id, key, local, at, slice, shard, epoch, members: Members::new(members), ..Self::default() }
     }
 
     /// Whether operations may start.
+    #[inline]
     pub(crate) fn serves(&self) -> bool {
-        self.phase == Phase::Active && !self.superseded
+        self.peering.is_active() && !self.peering.is_superseded()
     }
 
     pub(crate) fn has_link_down(&self) -> bool {
-        self.members.iter().any(|member| member.link == Link::Down)
+        self.members.iter().any(|member| member.link == MemberLink::Down)
     }
 
     pub(crate) fn uses_peer(&self, peer: usize) -> bool {
         self.members.iter().any(|member| member.peer == peer)
     }
 
-    fn member_index(&self, slice: SliceId) -> Option<usize> {
-        self.members.iter().position(|member| member.slice == slice)
+    pub(crate) fn has_paused_ops(&self) -> bool {
+        !self.paused.is_empty()
     }
 
-    fn member(&self, slice: SliceId) -> Option<&MemberState> {
-        self.members.iter().find(|member| member.slice == slice)
+    /// The members that get an object's changes in flight only through recovery, because they lack the object. In a coded pool
+    /// promotable members get the change itself, or leave: it must not become stable on fewer.
+    fn left_to_recovery(&self, object: ObjectId) -> MemberSet {
+        let lacking = self.members.lacking(object);
+        if self.is_coded() { lacking - self.members.promotable() } else { lacking }
     }
 
-    /// Bits of all other members.
-    fn all_members(&self) -> u32 {
-        (1u32 << self.members.len().min(MEMBERS_MAX)) - 1
+    /// How many copies, or distinct shards, the primary and these members have together.
+    fn copies_with(&self, cx: &PgContext, members: MemberSet) -> usize {
+        let slices = self.members.among(members).map(|member| member.slice).chain([self.slice]);
+        cx.update.pool.scheme().count(&cx.update.record, slices)
     }
 
-    /// Bits of the members that lack `object`.
-    fn lacking(&self, object: ObjectId) -> u32 {
-        let mut bits = 0;
-        for (at, member) in self.members.iter().enumerate() {
-            if !member.missing.is_empty() && member.missing.contains_key(&object) {
-                bits |= 1 << at;
-            }
-        }
-        bits
-    }
-
-    /// Of these members, the ones that could become primary, or might by now.
-    fn in_sync_of(&self, bits: u32) -> u32 {
-        let possible = |(_, member): &(usize, &MemberState)| member.in_sync || member.vouched_for;
-        let in_sync = self.members.iter().enumerate().filter(possible);
-        in_sync.fold(0, |found, (at, _)| found | 1 << at) & bits
-    }
-
-    /// Of the members that lack an object, those that get a change of it in flight only by recovery. In a coded pool those in
-    /// sync get the change itself, or leave: it must not become stable on fewer.
-    fn recovery_brings(&self, object: ObjectId) -> u32 {
-        let lacking = self.lacking(object);
-        if self.is_coded() { lacking & !self.in_sync_of(lacking) } else { lacking }
-    }
-
-    /// How many copies, or distinct shards, the primary and these members have.
-    fn count(&self, cx: &Context, bits: u32) -> u32 {
-        let members = self.members.iter().enumerate().filter(|(index, _)| bits >> index & 1 == 1);
-        let slices = members.map(|(_, member)| member.slice).chain([self.slice]);
-        cx.update.pool.scheme().count(&cx.update.record, slices) as u32
-    }
-
-    /// Object copies still to be recovered.
-    pub(crate) fn missing(&self) -> u64 {
-        self.members.iter().map(|member| member.missing.len() as u64).sum()
-    }
-
-    /// Where a member of a PG is reached, and a header that asks it something as the PG's primary.
-    fn question(&self, index: usize, kind: FrameKind, request: u64) -> Option<(usize, Header)> {
-        let member = self.members.get(index)?;
+    /// The header of a request to a member, with the fields by which it fences other primaries.
+    #[inline]
+    fn header_for(&self, member: &MemberState, kind: FrameKind, request: u64) -> Header {
         let mut header = Header::new(kind, request);
         header.pg = self.id;
         header.object.pool = self.id.pool;
         header.epoch = self.epoch;
         header.slice = member.slice;
         header.primary = self.slice;
-        Some((member.peer, header))
+        header
     }
 
-    /// What the own slice holds of the PG; `None` while that is not known.
-    fn held<'a>(&self, cx: &'a Context) -> Option<&'a Group> {
+    /// What the local slice holds of the PG, or `None` while it is still counting.
+    fn local_group<'a>(&self, cx: &'a PgContext) -> Option<&'a Group> {
         cx.shared.group(self.at, self.id)
+    }
+
+    /// Runs once per tick in debug builds.
+    fn check_invariants(&self, cx: &PgContext) {
+        // A planted bug has to be caught by its effect on clients.
+        if cx.planted.any() {
+            return;
+        }
+
+        holds(!self.peering.is_active() || self.members.iter().all(MemberState::is_compared));
+
+        for key in self.entries.keys(&cx.shared.entries) {
+            let Some(entry) = cx.shared.entries.get(key).or_bug() else { continue };
+            entry.check_invariants(key, &cx.shared.ops);
+
+            holds(!self.is_coded() || entry.inflight.iter(&cx.shared.ops).count() <= 1);
+            holds(match entry.lock {
+                ObjectLock::Free | ObjectLock::Merge => true,
+                ObjectLock::OwnChange => entry.inflight.any(&cx.shared.ops, |op| op.kind.is_own()),
+                ObjectLock::Recovery(job) => cx.work.recoveries.get(job).is_some(),
+                ObjectLock::Fetch(job) => cx.work.fetches.get(job).is_some(),
+                ObjectLock::Scrub(job) => cx.work.checks.get(job).is_some(),
+            });
+        }
     }
 }

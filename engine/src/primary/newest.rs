@@ -19,369 +19,236 @@
 //! for a person (`drystone disk accept`); a good copy that starts later than that finds the group gone on without it, and is
 //! made equal to the others.
 
-use super::fetch::{Fetch, State};
-use super::{Context, Link, MemberState, Phase, Primary};
+use super::decision::Decision;
+use super::state::divergences::{Winner, is_newer};
+use super::state::members::Desync;
+use super::{MemberLink, MemberState, PgContext, Primary};
 use crate::config::{BEHIND_OBJECTS_MAX, EPOCHS_SKIPPED};
+use crate::member_set::MemberSet;
 use crate::msg::ToControl;
-use crate::op::Exclusive;
-use crate::planted::{Bug, Planted};
+use crate::planted::Bug;
 use crate::slab::Key;
 use engine_store::Presence;
-use reactor::Mono;
+use placement::PgRecord;
 use reactor::invariant::OrBug;
-use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
-use wire::frame::{FLAG_PART, FLAG_RECOVERY};
-use wire::{Epoch, FrameKind, Header, ObjectId, OriginEntry, SliceId, Status, Version};
+use wire::{Epoch, ObjectId};
 
-/// Whether one state of an object is newer than another. The epoch counts first: a dead primary may have counted further
-/// than its successor has acknowledged.
-fn is_newer(one: Presence, other: Presence) -> bool {
-    let age = |presence: Presence| {
-        let Version { epoch, counter } = presence.version().unwrap_or_default();
-        (epoch, counter, matches!(presence, Presence::Live(_)))
-    };
-    age(one) > age(other)
-}
-
-/// An object of which a member has a newer state than the primary.
-#[derive(Debug, Default)]
-pub(crate) struct Divergence {
-    /// The newest state of the members in sync; `None`: the primary's own.
-    winner: Option<Winner>,
-    /// The highest counter met in a version.
-    pub(crate) counter: u64,
-    /// Somebody has more of it than a tombstone.
-    exists: bool,
-    /// Not tried again before then.
-    retry_at: Mono,
-    /// No version of a coded object can be read: what its clients hear.
-    damaged: Option<Status>,
-}
-
-#[derive(Debug)]
-struct Winner {
-    presence: Presence,
-    holders: Vec<SliceId>,
-    /// What the first holder knows of its changes.
-    memory: Vec<OriginEntry>,
-}
-
-impl Divergence {
-    /// What is known of the changes that made the winner.
-    pub(crate) fn memory(&self) -> Option<Vec<OriginEntry>> {
-        self.winner.as_ref().map(|winner| winner.memory.clone())
-    }
-
-    /// There are other members now: it may be tried at once.
-    pub(crate) fn hurry(&mut self) {
-        if self.damaged.is_some() {
-            self.retry_at = Mono::default();
-        }
-    }
+/// Whether a member's state of an object may win over that of a primary that has not served.
+fn competes(record: &PgRecord, member: &MemberState, own: Presence, theirs: Presence) -> bool {
+    let epoch = theirs.version().unwrap_or_default().epoch;
+    let was_purged = own == Presence::Absent && record.whole_at.is_some_and(|whole_at| epoch < whole_at);
+    member.in_sync || (record.merging.contains(&member.slice) && !was_purged)
 }
 
 impl Primary {
-    /// What a member has of an object beside the primary's own.
-    pub(crate) fn compare(&mut self, cx: &Context, index: usize, object: ObjectId, theirs: Presence) {
+    /// Compares a member's state of an object with the primary's.
+    pub(super) fn compare_object(
+        &mut self,
+        cx: &PgContext,
+        index: usize,
+        object: ObjectId,
+        theirs: Presence,
+    ) {
         let own = cx.shared.comparable(self.at, self.shard, object);
-        let (served, is_coded) = (self.served, self.is_coded());
-        let in_flight = match self.changes_in_flight(cx, object) {
-            // Whether the member has the base of such a change, or of the winner, shows when it is sent.
-            in_flight if is_coded && (in_flight > 0 || self.awaits(object)) => u64::MAX,
-            in_flight => in_flight,
-        };
+        let tolerated_lag = self.tolerated_lag(cx, object);
+        self.peering.observe_epoch(theirs.version().unwrap_or_default().epoch);
+
         let Some(member) = self.members.get_mut(index).or_bug() else { return };
-        member.compare(object, own, theirs, in_flight);
+        member.compare_object(object, own, theirs, tolerated_lag);
         member.lags |= is_newer(own, theirs);
-        let version = theirs.version().unwrap_or_default();
-        self.stamped = self.stamped.max(version.epoch);
+
+        if own != theirs {
+            self.record_divergence(cx, index, object, own, theirs);
+        }
+    }
+
+    /// How many changes of an object a member may lack without having lost one that it had confirmed.
+    fn tolerated_lag(&self, cx: &PgContext, object: ObjectId) -> u64 {
+        let in_flight =
+            self.entry(cx, object).map_or(0, |entry| entry.inflight.iter(&cx.shared.ops).count() as u64);
+
+        // Whether the member has the base of a coded change, or of a winner, shows when that is sent.
+        if self.is_coded() && (in_flight > 0 || self.divergences.awaits(object)) {
+            u64::MAX
+        } else {
+            in_flight
+        }
+    }
+
+    /// Records a difference, unless pushing the primary's state is all that it takes.
+    fn record_divergence(
+        &mut self,
+        cx: &PgContext,
+        index: usize,
+        object: ObjectId,
+        own: Presence,
+        theirs: Presence,
+    ) {
+        let Some(member) = self.members.get(index).or_bug() else { return };
         let record = &cx.update.record;
-        let is_merged = record.merging.contains(&member.slice);
-        let lags = is_coded
-            && !served
-            && own != theirs
-            && (member.in_sync || is_merged)
-            && !cx.bug(Bug::NoDivergenceWhenNewest);
-        if !is_newer(theirs, own) && !lags {
+        let is_fresh = !self.peering.has_served();
+        let is_coded = self.is_coded();
+
+        // Even where the primary has the newest version of a coded object, too few others may have it.
+        let mut may_lack_shards =
+            is_coded && is_fresh && (member.in_sync || record.merging.contains(&member.slice));
+        if cx.planted.has(Bug::NoDivergenceWhenNewest) {
+            may_lack_shards = false;
+        }
+        if !is_newer(theirs, own) && !may_lack_shards {
             return;
         }
-        let divergence = self.divergences.entry(object).or_default();
-        divergence.exists |= [own, theirs].iter().any(|presence| matches!(presence, Presence::Live(_)));
-        divergence.counter = divergence.counter.max(version.counter);
-        let was_purged =
-            own == Presence::Absent && record.whole_at.is_some_and(|whole| version.epoch < whole);
-        let competes = member.in_sync || is_merged && !was_purged;
-        if served || !competes && !cx.bug(Bug::OutOfSyncCompetes) {
-            return;
+
+        let mut may_win = is_fresh && competes(record, member, own, theirs);
+        if cx.planted.has(Bug::OutOfSyncCompetes) {
+            may_win = is_fresh;
         }
-        match &mut divergence.winner {
-            // Who wins is asked later (`coded::divergence`).
-            winner if is_coded => {
-                *winner = Some(Winner { presence: theirs, holders: Vec::new(), memory: Vec::new() })
-            }
-            Some(winner) if winner.presence == theirs => {
-                if !winner.holders.contains(&member.slice) {
-                    winner.holders.push(member.slice);
-                }
-            }
-            Some(winner) if !is_newer(theirs, winner.presence) => {}
-            winner => {
-                *winner = Some(Winner { presence: theirs, holders: vec![member.slice], memory: Vec::new() });
-            }
+
+        let divergence = self.divergences.record(object, own, theirs);
+        if may_win && is_coded {
+            divergence.nominate_shard(theirs);
+        } else if may_win {
+            divergence.nominate(theirs, member.slice);
         }
     }
 
-    /// Whether an object's winner has yet to get here: nobody may read or change it.
-    pub(crate) fn awaits(&self, object: ObjectId) -> bool {
-        !self.divergences.is_empty() && self.divergences.get(&object).is_some_and(|c| c.winner.is_some())
-    }
-
-    /// Whether the index may be wrong about some of these objects. What is damaged does not keep the others from being scanned.
-    pub(crate) fn awaits_any_of(&self, objects: &RangeInclusive<ObjectId>) -> bool {
-        self.divergences
-            .range(objects.clone())
-            .any(|(_, divergence)| divergence.winner.is_some() && divergence.damaged.is_none())
-    }
-
-    /// The winner of a coded object's divergence is known, with the highest counter that was met.
-    pub(super) fn name_winner(&mut self, object: ObjectId, counter: u64, memory: Vec<OriginEntry>) {
-        if let Some(divergence) = self.divergences.get_mut(&object) {
-            divergence.counter = divergence.counter.max(counter);
-            divergence.winner.iter_mut().for_each(|winner| winner.memory.clone_from(&memory));
-        }
-    }
-
-    pub(super) fn memory_of(&self, object: ObjectId) -> Option<Vec<OriginEntry>> {
-        self.divergences.get(&object).and_then(Divergence::memory)
-    }
-
-    pub(super) fn mark_damaged(&mut self, object: ObjectId, status: Status) {
-        self.divergences.entry(object).and_modify(|divergence| divergence.damaged = Some(status));
-    }
-
-    pub(super) fn is_damaged(&self, object: ObjectId) -> bool {
-        self.divergences.get(&object).is_some_and(|divergence| divergence.damaged.is_some())
-    }
-
-    pub(super) fn has_damaged(&self) -> bool {
-        self.divergences.values().any(|divergence| divergence.damaged.is_some())
-    }
-
-    /// What those hear who cannot go on without an object that does not get here now.
-    pub(super) fn excuse(&self, object: ObjectId) -> Status {
-        self.divergences.get(&object).and_then(|divergence| divergence.damaged).unwrap_or(Status::NotActive)
-    }
-
-    /// Whether it has to be decided first which state of an object members get.
-    pub(crate) fn is_divergent(&self, object: ObjectId, planted: Planted) -> bool {
-        let divergence = self.divergences.get(&object);
-        divergence
-            .is_some_and(|divergence| divergence.winner.is_some() || !planted.has(Bug::UndoneWithoutStamp))
-    }
-
-    /// An object's winner is not tried before then. False when there is none.
-    pub(crate) fn put_off(&mut self, object: ObjectId, until: Mono) -> bool {
-        let divergence = self.divergences.get_mut(&object).filter(|divergence| divergence.winner.is_some());
-        divergence.map(|divergence| divergence.retry_at = until).is_some()
-    }
-
-    fn winner_from(&mut self, slice: SliceId, object: ObjectId) -> Option<&mut Winner> {
-        let winner = self.divergences.get_mut(&object)?.winner.as_mut()?;
-        (winner.holders.first() == Some(&slice)).then_some(winner)
-    }
-
-    pub(crate) fn awaited(&self) -> usize {
-        self.divergences.values().filter(|divergence| divergence.winner.is_some()).count()
-    }
-
-    /// All members are compared. Whether something else has to come before the primary serves.
-    pub(super) fn has_to_wait(&mut self, cx: &mut Context) -> bool {
-        // An object that is gone everywhere: recovery sees to its tombstones.
-        self.divergences.retain(|_, divergence| divergence.exists);
-        self.wants_epoch(cx) || self.recall(cx) || self.steps_aside(cx)
-    }
-
-    /// Versions must not fall, and one must not name two contents. With an epoch that was used before (the metadata has gone
-    /// back) they would.
-    fn wants_epoch(&mut self, cx: &mut Context) -> bool {
-        let reuses = cx.bug(Bug::ReuseEpochs);
-        let (pg, epoch, slice, stamped) = (self.id, self.epoch, self.slice, self.stamped);
-        let is_used = stamped > epoch || stamped == epoch && !self.served;
-        if !is_used || reuses {
+    /// Whether the metadata has gone back to an epoch that was used before. Versions would then fall, or name two contents.
+    pub(super) fn needs_unused_epoch(&self, cx: &PgContext) -> bool {
+        if cx.planted.has(Bug::ReuseEpochs) {
             return false;
         }
-        tracing::warn!(%pg, %epoch, %stamped, "disks know later epochs than the metadata: going on behind them");
-        cx.tell(ToControl::Renew { pg, epoch, slice, above: Epoch(stamped.0 + EPOCHS_SKIPPED) });
-        true
+
+        self.peering.is_epoch_used(self.epoch)
     }
 
-    /// Asks those who hold winners which changes they know: with a state comes the memory of what made it.
-    fn recall(&mut self, cx: &mut Context) -> bool {
-        let winners = self.divergences.values().filter_map(|divergence| divergence.winner.as_ref());
-        let holders: BTreeSet<SliceId> =
-            winners.filter_map(|winner| winner.holders.first().copied()).collect();
-        let mut asked = false;
-        for member in &mut self.members {
-            if holders.contains(&member.slice) && !member.recalled {
-                (member.recalled, member.link, asked) = (true, Link::Down, true);
-            }
-        }
-        if asked {
-            self.phase = Phase::Activating;
-            self.activate_members(cx);
-        }
-        asked
+    pub(super) fn request_unused_epoch(&self, cx: &mut PgContext) {
+        let stamped = self.peering.highest_epoch();
+        tracing::warn!(pg = %self.id, epoch = %self.epoch, %stamped, "disks know later epochs than the metadata: going on behind them");
+
+        let above = Epoch(stamped.0 + EPOCHS_SKIPPED);
+        cx.send_control(ToControl::Renew { pg: self.id, epoch: self.epoch, slice: self.slice, above });
     }
 
-    /// A member that was asked has said which changes it knows.
-    pub(super) fn remember(&mut self, index: usize, entries: &[OriginEntry]) {
-        let pool = self.id.pool;
-        let Some(member) = self.members.get(index).filter(|member| member.recalled) else { return };
-        let slice = member.slice;
-        let object = |entry: &OriginEntry| ObjectId { pool, image: entry.image, index: entry.index };
-        // It may have said so before.
-        for entry in entries {
-            if let Some(winner) = self.winner_from(slice, object(entry)) {
-                winner.memory.clear();
-            }
-        }
-        for entry in entries {
-            if let Some(winner) = self.winner_from(slice, object(entry)) {
-                winner.memory.push(*entry);
-            }
-        }
+    /// The holders of winners that have yet to be asked for their dedup logs.
+    pub(super) fn unasked_origin_suppliers(&self) -> MemberSet {
+        let suppliers = self.divergences.origin_suppliers();
+        self.members.select(|member| suppliers.contains(&member.slice) && !member.supplies_origins)
     }
 
-    /// A primary that lacks more than what can have been in flight when the last one died has gone back in time. If some
-    /// member has all that it has, that one leads, and this one is recovered like any other: were the others to fail while
-    /// it still takes over what they have, nobody would know that it lacks something.
-    fn steps_aside(&mut self, cx: &mut Context) -> bool {
-        let has_all = |member: &MemberState| member.in_sync && !member.lags;
-        if self.served
-            || self.is_coded()
-            || self.awaited() <= BEHIND_OBJECTS_MAX
-            || !self.members.iter().any(has_all)
-        {
-            return false;
+    /// Has these members promise again, since a dedup log comes only with a promise.
+    pub(super) fn request_origins(&mut self, cx: &mut PgContext, suppliers: MemberSet) {
+        for index in suppliers.iter() {
+            let Some(member) = self.members.get_mut(index).or_bug() else { continue };
+            member.supplies_origins = true;
+            member.link = MemberLink::Down;
         }
-        let (pg, epoch, slice, objects) = (self.id, self.epoch, self.slice, self.awaited());
-        tracing::warn!(%pg, %slice, objects, "this copy has gone back in time: another one leads");
+
+        self.peering.activate_again();
+        self.activate_members(cx);
+    }
+
+    /// Whether the local copy has gone back in time, and a member in sync has all that it has. That member should lead: if the others
+    /// failed while this primary still fetches their objects, nobody would know that it lacks some.
+    pub(super) fn should_step_aside(&self) -> bool {
+        !self.peering.has_served()
+            && !self.is_coded()
+            && self.divergences.awaited_count() > BEHIND_OBJECTS_MAX
+            && self.members.iter().any(|member| member.in_sync && !member.lags)
+    }
+
+    pub(super) fn step_aside(&self, cx: &mut PgContext) {
+        let objects = self.divergences.awaited_count();
+        tracing::warn!(pg = %self.id, slice = %self.slice, objects, "this copy has gone back in time: another one leads");
         cx.shared.metrics.gone_back.add(1);
-        cx.tell(ToControl::Behind { pg, epoch, slice });
-        true
+        cx.send_control(ToControl::Behind { pg: self.id, epoch: self.epoch, slice: self.slice });
     }
 
-    /// Members that are called in sync and lack as much have gone back in time, too: the record must not count on them.
-    pub(super) fn part_with_the_old(&mut self, cx: &mut Context) {
-        // Someone else may be the only one with a winner that is not here yet.
-        if self.phase != Phase::Active || self.awaited() > 0 {
+    /// Takes the members that have gone back in time out of the in-sync set, so that the record does not count on them.
+    pub(super) fn desync_gone_back(&mut self, cx: &mut PgContext) {
+        // Such a member may still be the only holder of some winner.
+        if !self.peering.is_active() || self.divergences.awaits_any() {
             return;
         }
-        let is_old = |m: &MemberState| m.behind && m.in_sync && m.missing.len() > BEHIND_OBJECTS_MAX;
-        for index in 0..self.members.len() {
-            if self.members.get(index).is_some_and(is_old) {
-                cx.shared.metrics.gone_back.add(1);
-                self.desync(cx, index, false);
-            }
+
+        let gone_back = self.members.select(|member| {
+            member.lagged_at_start && member.in_sync && member.missing.len() > BEHIND_OBJECTS_MAX
+        });
+        for index in gone_back.iter() {
+            cx.shared.metrics.gone_back.add(1);
+            self.desync(cx, index, Desync::Behind);
         }
     }
 
-    /// Puts a PG in the round of divergences if it awaits a winner.
-    pub(super) fn want_divergences(&mut self, cx: &mut Context) {
-        let waits = || {
-            !self.rewrites.is_empty()
-                || self.divergences.values().any(|divergence| divergence.winner.is_some())
-        };
-        if self.phase == Phase::Active && !self.in_divergences && waits() {
-            self.in_divergences = true;
+    /// Joins the round of divergences if the PG awaits a winner or a rewrite.
+    pub(super) fn schedule_divergences(&mut self, cx: &mut PgContext) {
+        if !self.peering.is_active() || self.divergences.is_scheduled() {
+            return;
+        }
+
+        if self.rebuilds.has_rewrites() || self.divergences.awaits_any() {
+            self.divergences.mark_scheduled();
             cx.shared.rounds.divergent.push_back(self.key);
         }
     }
 
-    fn next_divergent(&self, cx: &Context, now: Mono) -> Option<ObjectId> {
-        let is_free = |object: &ObjectId| {
-            self.find(cx, *object).is_none_or(|(_, obj)| obj.exclusive == Exclusive::Free)
-        };
-        let mut divergences = self.divergences.iter();
-        let due = divergences.find(|(object, divergence)| {
-            divergence.winner.is_some() && divergence.retry_at <= now && is_free(object)
-        });
-        let bad = || self.rewrites.keys().find(|object| !self.awaits(**object) && is_free(object));
-        due.map(|(object, _)| object).or_else(bad).copied()
-    }
-
-    /// Lets the winner of an object's divergence take the place of all other states. False when that cannot begin now.
-    pub(super) fn decide(&mut self, cx: &mut Context, obj_key: Key) -> bool {
-        let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return false };
-        let (object, own) = (obj.id, obj.presence);
-        if obj.exclusive != Exclusive::Free || !obj.inflight.is_empty() {
-            return false;
-        }
-        let Some(divergence) = self.divergences.get(&object) else { return false };
-        if cx.now() < divergence.retry_at {
-            self.turn_away(cx, obj_key, self.excuse(object));
-            return false;
-        }
-        let state = divergence.winner.as_ref().map_or(own, |winner| winner.presence);
-        match (&divergence.winner, state) {
-            (Some(_), _) if self.is_coded() => self.ask_states(cx, obj_key, object),
-            (Some(winner), Presence::Live(version)) => {
-                let in_sync = self.members.iter().filter(|member| member.in_sync).map(|member| member.slice);
-                let others = in_sync.filter(|slice| !winner.holders.contains(slice)).map(Some);
-                let holders = winner.holders.iter().copied().map(Some);
-                let sources: Vec<Option<SliceId>> = holders.chain([None]).chain(others).collect();
-                let fetch = Fetch::whole(self.key, obj_key, object, version, sources, winner.holders.len());
-                let key = self.fetches.insert(&mut cx.work.fetches, fetch);
-                self.set_exclusive(cx, obj_key, Exclusive::Fetch(key));
-                self.ask_holder(cx, key);
-                cx.work.fetches.get(key).is_some()
-            }
-            // It stays as it is, and gets a new version.
-            (None, Presence::Live(_)) => {
-                let stamp = Header { flags: FLAG_RECOVERY | FLAG_PART, ..Header::new(FrameKind::SubPush, 0) };
-                self.carry_out(cx, obj_key, stamp, State::default())
-            }
-            _ => {
-                let delete = Header { flags: FLAG_RECOVERY, ..Header::new(FrameKind::SubDelete, 0) };
-                self.carry_out(cx, obj_key, delete, State { sound: u32::MAX, ..State::default() })
-            }
-        }
-    }
-
-    /// A holder has another state than when it was compared: its disk went back since.
-    pub(super) fn has_lost_it(&mut self, cx: &mut Context, key: Key, slice: SliceId) {
-        let Some(object) = cx.work.fetches.get(key).or_bug().map(|fetch| fetch.object) else { return };
-        if let Some(divergence) = self.divergences.get_mut(&object)
-            && let Some(winner) = &mut divergence.winner
-        {
-            winner.holders.retain(|holder| *holder != slice);
-            if winner.holders.is_empty() {
-                divergence.winner = None;
-            }
-        }
-        self.end_fetch(cx, key, 0);
-    }
-
-    pub(super) fn pause_divergences(&mut self, cx: &mut Context, ms: u64) {
+    pub(super) fn pause_divergences(&mut self, cx: &mut PgContext, ms: u64) {
         let until = cx.now().plus_ms(ms);
-        self.divergences_at = until;
-        self.want_divergences(cx);
+        self.divergences.pause(until);
+        self.schedule_divergences(cx);
         cx.wake_at(until);
     }
 
-    /// Begins to resolve the next divergence, unless that is paused.
-    pub(super) fn divergence_turn(&mut self, cx: &mut Context) {
-        if cx.now() < self.divergences_at {
+    /// Begins to resolve the next divergence, or else the next rewrite.
+    pub(super) fn on_divergence_turn(&mut self, cx: &mut PgContext) {
+        if self.divergences.is_paused(cx.now()) {
             cx.outcome.again = true;
             return;
         }
-        self.in_divergences = false;
-        let Some(object) = self.next_divergent(cx, cx.now()) else { return };
-        let Some(obj) = self.make(cx, object) else { return };
-        if if self.awaits(object) { self.decide(cx, obj) } else { self.repair(cx, obj) } {
-            self.want_divergences(cx);
+        self.divergences.begin_turn();
+
+        // If nothing can start now, the next tick schedules the PG again.
+        let Some(object) = self.next_divergent(cx) else { return };
+        let Some(entry_key) = self.ensure_entry(cx, object) else { return };
+
+        let has_started = if self.divergences.awaits(object) {
+            self.resolve_divergence(cx, entry_key)
+        } else {
+            self.start_repair(cx, entry_key)
+        };
+        if has_started {
+            self.schedule_divergences(cx);
         }
-        self.drop_idle(cx, obj);
+        self.drop_if_idle(cx, entry_key);
+    }
+
+    fn next_divergent(&self, cx: &PgContext) -> Option<ObjectId> {
+        let rewrites = self.rebuilds.rewrites().filter(|object| !self.divergences.awaits(*object));
+        let mut candidates = self.divergences.due(cx.now()).chain(rewrites);
+        candidates.find(|object| self.entry(cx, *object).is_none_or(|entry| !entry.is_locked()))
+    }
+
+    /// Lets the winner of an object's divergence replace all other states. Returns false if that cannot begin now.
+    pub(super) fn resolve_divergence(&mut self, cx: &mut PgContext, entry_key: Key) -> bool {
+        let Some(entry) = cx.shared.entries.get(entry_key).or_bug() else { return false };
+        let object = entry.id;
+        let Some(divergence) = self.divergences.get(object).or_bug() else { return false };
+        if !entry.is_quiescent() {
+            return false;
+        }
+        if !divergence.is_due(cx.now()) {
+            self.fail_waiters(cx, entry_key, self.divergences.failure_status(object));
+            return false;
+        }
+
+        match divergence.winner().map(Winner::presence) {
+            Some(_) if self.is_coded() => self.query_states(cx, entry_key, object),
+            Some(Presence::Live(version)) => self.fetch_winner(cx, entry_key, object, version),
+            None if matches!(entry.presence, Presence::Live(_)) => {
+                self.start_decision(cx, entry_key, Decision::stamp())
+            }
+            Some(Presence::Tombstone(_) | Presence::Absent) | None => {
+                self.start_decision(cx, entry_key, Decision::delete())
+            }
+        }
     }
 }

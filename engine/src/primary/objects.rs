@@ -1,123 +1,139 @@
-//! The entries of objects with something in flight. Only this module uses their index, which leads to the first
-//! entry of each stack.
+//! The entries of objects that have operations or a lock. Only this module uses their index, which leads to the first entry of
+//! each stack.
 
-use super::{Context, Primary};
-use crate::op::{Exclusive, Obj, Queue, Stage};
-use crate::slab::Key;
-use crate::slab::Slab;
+use super::{PgContext, Primary};
+use crate::op::{ObjectEntry, ObjectLock, OpQueue};
+use crate::slab::{Key, Slab};
 use reactor::invariant::OrBug;
 use wire::{Layer, ObjectId};
 
+/// The entries of a stack from `next` on, with their keys.
 #[inline]
-fn siblings(objs: &Slab<Obj>, mut next: Key) -> impl Iterator<Item = (Key, &Obj)> {
+fn siblings(table: &Slab<ObjectEntry>, mut next: Key) -> impl Iterator<Item = (Key, &ObjectEntry)> {
     std::iter::from_fn(move || {
-        let obj = objs.get(next)?;
-        Some((std::mem::replace(&mut next, obj.sibling), obj))
+        let key = next;
+        let entry = table.get(key)?;
+        next = entry.sibling;
+        Some((key, entry))
     })
 }
 
-impl Primary {
-    /// An object's entry, if it has one.
-    #[inline]
-    pub(super) fn find<'a>(&self, cx: &'a Context, object: ObjectId) -> Option<(Key, &'a Obj)> {
-        let first = *cx.shared.obj_index.get(&object.in_layer(Layer::BASE))?;
-        siblings(&cx.shared.objs, first).find(|(_, obj)| obj.id.image == object.image && obj.pg == self.key)
-    }
-
+impl PgContext<'_> {
     /// The entries of all layers of an object.
-    pub(super) fn entries_in_stack<'a>(
-        &self,
-        cx: &'a Context,
-        object: ObjectId,
-    ) -> impl Iterator<Item = &'a Obj> {
-        let first = cx.shared.obj_index.get(&object.in_layer(Layer::BASE));
-        siblings(&cx.shared.objs, first.copied().unwrap_or(Key::NONE)).map(|(_, obj)| obj)
+    pub(super) fn entries_in_stack(&self, object: ObjectId) -> impl Iterator<Item = &ObjectEntry> {
+        let first = self.shared.entry_index.get(&object.in_layer(Layer::BASE));
+        siblings(&self.shared.entries, first.copied().unwrap_or(Key::NONE)).map(|(_, entry)| entry)
     }
 
-    /// An object's entry, made when needed. The caller ends with `drop_idle`.
-    pub(super) fn make(&mut self, cx: &mut Context, object: ObjectId) -> Option<Key> {
-        let store = cx.shared.slices.get(self.at)?.store.as_deref()?;
-        let first = cx.shared.obj_index.entry(object.in_layer(Layer::BASE)).or_insert(Key::NONE);
-        if let Some((key, obj)) =
-            siblings(&cx.shared.objs, *first).find(|(_, obj)| obj.id.image == object.image)
-        {
-            return (obj.pg == self.key).then_some(key);
+    pub(super) fn set_lock(&mut self, entry_key: Key, lock: ObjectLock) {
+        if let Some(entry) = self.shared.entries.get_mut(entry_key).or_bug() {
+            entry.lock = lock;
         }
-        let obj = Obj {
+    }
+
+    pub(super) fn unlock(&mut self, entry_key: Key) {
+        if let Some(entry) = self.shared.entries.get_mut(entry_key) {
+            entry.lock = ObjectLock::Free;
+        }
+    }
+
+    /// An entry's lock. One that has been dropped since is free.
+    #[inline]
+    pub(super) fn lock_of(&self, entry_key: Key) -> ObjectLock {
+        self.shared.entries.get(entry_key).map_or(ObjectLock::Free, |entry| entry.lock)
+    }
+}
+
+impl Primary {
+    #[inline]
+    fn find_entry<'a>(&self, cx: &'a PgContext, object: ObjectId) -> Option<(Key, &'a ObjectEntry)> {
+        let first = *cx.shared.entry_index.get(&object.in_layer(Layer::BASE))?;
+        siblings(&cx.shared.entries, first)
+            .find(|(_, entry)| entry.id.image == object.image && entry.pg == self.key)
+    }
+
+    #[inline]
+    pub(super) fn entry<'a>(&self, cx: &'a PgContext, object: ObjectId) -> Option<&'a ObjectEntry> {
+        self.find_entry(cx, object).map(|(_, entry)| entry)
+    }
+
+    pub(super) fn entry_key(&self, cx: &PgContext, object: ObjectId) -> Option<Key> {
+        self.find_entry(cx, object).map(|(key, _)| key)
+    }
+
+    /// Whether an object has no entry, and no member lacks it.
+    #[inline]
+    pub(super) fn is_at_rest(&self, cx: &PgContext, object: ObjectId) -> bool {
+        self.entry(cx, object).is_none() && self.members.lacking(object).is_empty()
+    }
+
+    /// Finds or makes an object's entry. The caller ends with `drop_if_idle`.
+    ///
+    /// Returns `None` if the object is not this primary's to work on: its store is gone, or another PG has the entry during a split.
+    pub(super) fn ensure_entry(&mut self, cx: &mut PgContext, object: ObjectId) -> Option<Key> {
+        let store = cx.shared.slices.get(self.at)?.store.as_deref()?;
+        let first = cx.shared.entry_index.entry(object.in_layer(Layer::BASE)).or_insert(Key::NONE);
+        if let Some((key, entry)) =
+            siblings(&cx.shared.entries, *first).find(|(_, entry)| entry.id.image == object.image)
+        {
+            return (entry.pg == self.key).then_some(key);
+        }
+
+        let entry = ObjectEntry {
             id: object,
             sibling: *first,
             pg: self.key,
-            inflight: Queue::default(),
+            inflight: OpQueue::default(),
             inflight_mask: 0,
-            waiting: Queue::default(),
-            exclusive: Exclusive::Free,
+            waiting: OpQueue::default(),
+            lock: ObjectLock::Free,
             presence: store.lookup(object),
         };
-        *first = self.objs.insert(&mut cx.shared.objs, obj);
+        *first = self.entries.insert(&mut cx.shared.entries, entry);
         Some(*first)
     }
 
+    /// Drops an entry that is idle, unless a nested call has done so.
+    pub(super) fn drop_if_idle(&mut self, cx: &mut PgContext, key: Key) {
+        if cx.shared.entries.get(key).is_some_and(ObjectEntry::is_idle) {
+            self.drop_entry(cx, key);
+        }
+    }
+
+    pub(super) fn drop_all_entries(&mut self, cx: &mut PgContext) {
+        for key in self.entries.keys(&cx.shared.entries) {
+            self.drop_entry(cx, key);
+        }
+    }
+
     #[inline]
-    fn drop_entry(&mut self, cx: &mut Context, key: Key) {
-        let Some(&Obj { id, sibling, .. }) = cx.shared.objs.get(key).or_bug() else { return };
+    fn drop_entry(&mut self, cx: &mut PgContext, key: Key) {
+        let Some(&ObjectEntry { id, sibling, .. }) = cx.shared.entries.get(key).or_bug() else { return };
         let stack = id.in_layer(Layer::BASE);
-        let first = cx.shared.obj_index.remove(&stack).filter(|first| *first != key).unwrap_or(sibling);
+
+        // Most stacks have one entry, so removing first saves a second lookup.
+        let first = cx.shared.entry_index.remove(&stack).filter(|first| *first != key).unwrap_or(sibling);
         if !first.is_none() {
-            cx.shared.obj_index.insert(stack, first);
-            let before = siblings(&cx.shared.objs, first)
-                .find(|(_, obj)| obj.sibling == key)
-                .map(|(before, _)| before);
-            if let Some(before) = before.and_then(|before| cx.shared.objs.get_mut(before)) {
-                before.sibling = sibling;
+            cx.shared.entry_index.insert(stack, first);
+
+            let previous = siblings(&cx.shared.entries, first).find(|(_, entry)| entry.sibling == key);
+            if let Some((previous, _)) = previous
+                && let Some(previous) = cx.shared.entries.get_mut(previous)
+            {
+                previous.sibling = sibling;
             }
         }
-        self.objs.discard(&mut cx.shared.objs, key);
+
+        self.entries.discard(&mut cx.shared.entries, key);
     }
 
-    pub(super) fn drop_objects(&mut self, cx: &mut Context) {
-        for key in self.objs.keys(&cx.shared.objs) {
-            self.drop_entry(cx, key);
-        }
-    }
-
-    /// Says what keeps an object for itself from now on.
-    pub(super) fn set_exclusive(&self, cx: &mut Context, obj: Key, exclusive: Exclusive) {
-        if let Some(obj) = cx.shared.objs.get_mut(obj) {
-            obj.exclusive = exclusive;
-        }
-    }
-
-    /// The own store has got another state of a held object.
-    pub(super) fn look_again(&self, cx: &mut Context, object: ObjectId) {
-        let presence = cx.store_ref().map(|store| store.lookup(object));
-        if let Some((obj, presence)) = self.find(cx, object).and_then(|(key, _)| Some((key, presence?))) {
-            cx.shared.objs.get_mut(obj).into_iter().for_each(|obj| obj.presence = presence);
-        }
-    }
-
-    /// Changes of an object that have a version and are not yet everywhere.
-    pub(super) fn changes_in_flight(&self, cx: &Context, object: ObjectId) -> u64 {
-        self.find(cx, object).map_or(0, |(_, obj)| obj.inflight.iter(&cx.shared.ops).count() as u64)
-    }
-
-    pub(super) fn drop_idle(&mut self, cx: &mut Context, key: Key) {
-        if let Some(obj) = cx.shared.objs.get(key)
-            && obj.is_idle()
+    /// Updates a locked object's entry, after the local store has taken a state that no operation brought.
+    pub(super) fn reload_presence(&self, cx: &mut PgContext, object: ObjectId) {
+        if let Some(presence) = cx.store_ref().map(|store| store.lookup(object))
+            && let Some(key) = self.entry_key(cx, object).or_bug()
+            && let Some(entry) = cx.shared.entries.get_mut(key)
         {
-            self.drop_entry(cx, key);
-        }
-    }
-
-    pub(super) fn wait(&mut self, cx: &mut Context, key: Key, obj: Key, front: bool) {
-        let Some(entry) = cx.shared.objs.get_mut(obj).or_bug() else { return };
-        if let Some(op) = cx.shared.ops.get_mut(key) {
-            op.stage = Stage::Waiting;
-            op.obj = obj;
-        }
-        if front {
-            entry.waiting.push_front(&mut cx.shared.ops, key);
-        } else {
-            entry.waiting.push(&mut cx.shared.ops, key);
+            entry.presence = presence;
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Comparing: what does every member hold that the primary does not, and the other way round?
 //!
-//! Whatever a member has not as the primary has it is pushed, deleted or purged, once the primary has the newest state
+//! An object in which a member differs is pushed, deleted or purged, once the primary has the newest state
 //! of each object itself (`newest`).
 //!
-//! Three ways, from cheap to dear, so that a short outage costs what changed in it and not what is stored:
+//! Three ways, from cheap to expensive, so that a short outage costs what changed in it and not what is stored:
 //! 1. Digests (`engine_store::Group`): equal ones end it.
 //! 2. The primary's history: objects that changed last, the latest first, are looked up on the member. Each
 //!    difference found is taken out of the digests; when nothing is left in them, everything is found.
@@ -17,27 +17,36 @@
 //! parts of some 1000 objects, so that with a million objects no step of comparing them takes longer than 3 ms
 //! (`a_million_objects_are_compared_in_short_steps`).
 
-use super::own_list::OwnList;
-use super::{Context, Link, Listing, MemberState, Phase, Primary, StateHash};
-use crate::config::LOOKUP_OBJECTS;
+use super::state::members::{Comparison, Desync};
+use super::{MemberLink, MemberState, PgContext, PgPhase, Primary};
+use crate::config::{LOOKUP_OBJECTS, RECONNECT_MAX_MS};
+use crate::member_set::MemberSet;
 use crate::op::Op;
 use crate::payload::{attach, bytes_of};
 use crate::peer::request;
 use crate::planted::Bug;
-use engine_store::{DIGEST_BUCKETS, Digests, Presence, bucket_of, digest_of};
+use engine_store::{DIGEST_BUCKETS, Digests, Presence, bucket_of};
 use reactor::Frame;
 use reactor::invariant::OrBug;
 use std::collections::BTreeMap;
 use wire::{FrameKind, ListEntry, LookupEntry, ObjectId, Status};
 
-/// What an entry of a list says.
-pub(crate) fn presence_of(entry: &ListEntry) -> Presence {
+const DIGEST_BYTES: usize = size_of::<u64>();
+const ALL_BUCKETS: u64 = u64::MAX;
+
+/// A reply that a member's comparison was waiting for.
+pub(super) struct ComparisonReply<'a> {
+    pub(super) index: usize,
+    pub(super) payload: &'a [u8],
+}
+
+pub(super) fn presence_of(entry: &ListEntry) -> Presence {
     if entry.tombstone { Presence::Tombstone(entry.version) } else { Presence::Live(entry.version) }
 }
 
-/// Whether an object lies in one of these digest buckets.
+/// Whether an object lies in a mask of digest buckets.
 pub(crate) fn is_in(object: ObjectId, buckets: u64) -> bool {
-    buckets >> bucket_of(object) & 1 == 1
+    buckets & (1 << bucket_of(object)) != 0
 }
 
 /// The payload of `SubDigestsReply`.
@@ -45,251 +54,253 @@ pub fn encode(digests: &Digests) -> Vec<u8> {
     digests.iter().flat_map(|digest| digest.to_le_bytes()).collect()
 }
 
-/// `None` when it is not exactly one digest per bucket.
+/// Returns `None` unless there is exactly one digest for each bucket.
 pub fn decode(bytes: &[u8]) -> Option<Digests> {
-    let (words, rest) = bytes.as_chunks::<8>();
-    let words: &[[u8; 8]; DIGEST_BUCKETS] = words.try_into().ok()?;
+    let (words, rest) = bytes.as_chunks::<DIGEST_BYTES>();
+    let words: &[[u8; DIGEST_BYTES]; DIGEST_BUCKETS] = words.try_into().ok()?;
     rest.is_empty().then(|| words.map(u64::from_le_bytes))
 }
 
-impl MemberState {
-    /// An object on both sides; a difference goes from the digests into `missing`.
-    pub(crate) fn compare(&mut self, object: ObjectId, own: Presence, theirs: Presence, in_flight: u64) {
-        let held = digest_of(object, theirs);
-        let changes = |presence: Presence| presence.version().map_or(0, |version| version.counter);
-        if own != theirs && changes(own).saturating_sub(changes(theirs)) > in_flight {
-            self.lost = true;
-        }
-        if own != theirs
-            && self.missing.insert(object, StateHash(held)).is_none()
-            && let Some(digest) = self.diff.get_mut(bucket_of(object))
-        {
-            *digest ^= digest_of(object, own) ^ held;
-        }
-    }
-
-    /// Buckets whose digests differ by more than what is known to be missing.
-    pub(crate) fn unexplained(&self) -> u64 {
-        let differs = self.diff.iter().enumerate().filter(|(_, digest)| **digest != 0);
-        differs.fold(0, |mask, (bucket, _)| mask | 1 << bucket)
-    }
-}
-
 impl Primary {
-    /// Moves the comparison forward: members not asked yet are asked for their digests; once all others are
-    /// done or known to differ, the own objects are listed for those that differ.
-    pub(super) fn compare_members(&mut self, cx: &mut Context) {
-        let believe = cx.bug(Bug::SkipListOnFreshPrimary);
-        let objects = self.held(cx).map_or(0, |group| group.objects + group.tombstones.len() as u64);
-        let mut start = Vec::new();
-        for (index, member) in self.members.iter_mut().enumerate() {
-            if member.listing == Listing::Needed {
-                cx.work.discarded.add(std::mem::take(&mut member.missing));
-                (member.listing, member.lost, member.lags) = (Listing::Digests, false, false);
-                member.diff.clear();
-                start.push(index);
-            }
+    /// Starts the comparisons that have not begun. Once only listings remain, the local objects are scanned for all of them.
+    pub(super) fn compare_members(&mut self, cx: &mut PgContext) {
+        let needs_no_reply =
+            |member: &MemberState| matches!(member.comparison, Comparison::Done | Comparison::NeedsListing);
+        if self.members.iter().all(needs_no_reply) {
+            return self.start_scan(cx);
         }
-        let settled = |member: &MemberState| matches!(member.listing, Listing::Done | Listing::Differs);
-        if self.members.iter().all(settled) {
-            self.own = OwnList::for_objects(objects);
-            self.phase = Phase::Scanning { cursor: 0 };
-            cx.shared.rounds.scans.push_back(self.key);
-            cx.outcome.scans = true;
+
+        let unstarted = self.members.select(|member| member.comparison == Comparison::Needed);
+        for index in unstarted.iter() {
+            cx.work.discarded.add(self.members[index].start_comparison());
+        }
+
+        for index in unstarted.iter() {
+            if cx.planted.has(Bug::SkipListOnFreshPrimary) {
+                self.finish_comparison(cx, index);
+                continue;
+            }
+            self.send_comparison_request(cx, index);
+        }
+    }
+
+    /// Sends the request that a member's comparison waits for. If its link is down, its next promise leads here again.
+    pub(super) fn send_comparison_request(&mut self, cx: &mut PgContext, index: usize) {
+        let Some(member) = self.members.get(index).or_bug() else { return };
+        if !member.is_up() {
             return;
         }
-        for index in start {
-            if believe {
-                self.compared(cx, index);
-            } else {
-                self.ask_again(cx, index);
-            }
-        }
-    }
 
-    /// Asks a member what it is being asked for, the first time or after its connection came back.
-    pub(super) fn ask_again(&mut self, cx: &mut Context, index: usize) {
-        let Some(member) = self.members.get(index).filter(|member| member.link == Link::Up) else { return };
-        match member.listing {
-            Listing::Digests => self.ask_member(cx, index, FrameKind::SubDigests, 0, &[]),
-            Listing::Looking { from } => {
-                let mut bytes = Vec::with_capacity(member.asked.len() * LookupEntry::BYTES);
-                for object in &member.asked {
+        let request = self.key.tagged(request::LIST);
+        let frame = match member.comparison {
+            Comparison::Digests => attach(self.header_for(member, FrameKind::SubDigests, request), &[]),
+            Comparison::Lookup { next } => {
+                let mut bytes = Vec::with_capacity(member.lookups.len() * LookupEntry::BYTES);
+                for object in &member.lookups {
                     LookupEntry { image: object.image, index: object.index }.encode(&mut bytes);
                 }
-                self.ask_member(cx, index, FrameKind::SubLookup, from as u32, &bytes);
+                attach(
+                    self.header_for(member, FrameKind::SubLookup, request).with_cursor(next as u32),
+                    &bytes,
+                )
             }
-            Listing::Running { .. } => self.send_list(cx, index),
-            Listing::Needed | Listing::Differs | Listing::Sweeping { .. } | Listing::Done => {}
+            Comparison::Listing { cursor } => {
+                let header = self.header_for(member, FrameKind::List, request).with_cursor(cursor);
+                return cx.send_peer_header(member.peer, header.with_buckets(member.listed_buckets));
+            }
+            Comparison::Needed
+            | Comparison::NeedsListing
+            | Comparison::Sweeping { .. }
+            | Comparison::Done => return,
+        };
+
+        match frame {
+            Some(frame) => cx.send_peer(member.peer, frame),
+            None => self.reset_link(cx, index),
         }
     }
 
-    fn ask_member(&mut self, cx: &mut Context, index: usize, kind: FrameKind, number: u32, bytes: &[u8]) {
-        let request = self.key.tagged(request::LIST);
-        let Some((peer, header)) = self.question(index, kind, request) else { return };
-        match attach(header.with_cursor(number), bytes) {
-            Some(frame) => cx.send_peer(peer, frame),
-            None => self.resync_link(cx, index),
-        }
-    }
-
-    /// A reply that answers what this primary asks of that member now: the member's number, and the payload. Any
-    /// other is seen to here.
-    pub(super) fn expected<'a>(
+    /// Returns a good reply from a member whose comparison is at `step`. Late and failed replies end here.
+    pub(super) fn accept_comparison_reply<'a>(
         &mut self,
-        cx: &mut Context,
+        cx: &mut PgContext,
         frame: &'a Frame,
-        asked: Listing,
-    ) -> Option<(usize, &'a [u8])> {
+        step: Comparison,
+    ) -> Option<ComparisonReply<'a>> {
         let header = &frame.header;
-        let index = self.member_index(header.slice)?;
-        let listing = self.members.get(index)?.listing;
-        if header.status == Status::StaleEpoch && header.epoch > self.epoch {
+        let index = self.members.index_of(header.slice)?;
+        if self.shows_newer_epoch(header) {
             self.supersede(header.epoch);
             return None;
         }
-        if header.epoch != self.epoch || self.phase != Phase::Comparing || listing != asked {
+
+        let is_awaited = header.epoch == self.epoch
+            && self.peering.phase() == PgPhase::Comparing
+            && self.members[index].comparison == step;
+        if !is_awaited {
             return None;
         }
-        let Some(bytes) = bytes_of(frame).filter(|_| header.status == Status::Ok) else {
+
+        let Some(payload) = bytes_of(frame).filter(|_| header.status == Status::Ok) else {
             tracing::warn!(pg = %header.pg, slice = %header.slice, status = %header.status, "comparing failed");
-            self.resync_link(cx, index);
+            self.reset_link(cx, index);
             return None;
         };
-        Some((index, bytes))
+        Some(ComparisonReply { index, payload })
     }
 
-    /// A member's digests.
-    pub(super) fn digests_reply(&mut self, cx: &mut Context, frame: &Frame) {
-        let Some((index, bytes)) = self.expected(cx, frame, Listing::Digests) else { return };
-        let Some(theirs) = decode(bytes) else { return self.resync_link(cx, index) };
-        let Some(own) = self.held(cx).map(|group| group.digests) else { return };
-        // Equal digests say nothing of epochs that the metadata has forgotten.
-        self.stamped = self.stamped.max(frame.header.stamped_epoch());
-        let is_blind = frame.header.has_strays()
-            || self.held(cx).is_some_and(|group| cx.shared.has_strays(group, self.shard));
-        if is_blind {
-            return self.list_buckets(cx, index, u64::MAX);
+    pub(super) fn on_digests_reply(&mut self, cx: &mut PgContext, frame: &Frame) {
+        let Some(ComparisonReply { index, payload }) =
+            self.accept_comparison_reply(cx, frame, Comparison::Digests)
+        else {
+            return;
+        };
+        let Some(theirs) = decode(payload) else { return self.reset_link(cx, index) };
+        // The local slice may be closing, or counting again for a split. A new epoch follows both.
+        let Some(group) = self.local_group(cx) else { return };
+
+        // Even a member with equal digests may know an epoch that the metadata has forgotten.
+        self.peering.observe_epoch(frame.header.stamped_epoch());
+
+        // Digests do not show that a shard belongs to another position.
+        if frame.header.has_strays() || cx.shared.has_strays(group, self.shard) {
+            return self.request_listing(cx, index, ALL_BUCKETS);
         }
-        // A member without any object: the history would name them all one by one.
-        let empty = theirs.iter().all(|digest| *digest == 0);
-        if own != theirs && !empty && self.hints.is_none() {
-            self.hints = cx.store_ref().map(|store| store.history(self.id.pool, self.id.index));
-        }
-        let Some(member) = self.members.get_mut(index).or_bug() else { return };
-        member.diff = own.iter().zip(&theirs).map(|(own, theirs)| own ^ theirs).collect();
-        if own == theirs {
+
+        self.members[index].compare_digests(&group.digests, &theirs);
+        if group.digests == theirs {
             cx.shared.metrics.compared_by_digest.add(1);
-            self.compared(cx, index);
-        } else if empty {
-            self.differs(cx, index);
+            self.finish_comparison(cx, index);
+        } else if theirs.iter().all(|digest| *digest == 0) {
+            // The member is empty, so its list costs less than the lookups.
+            self.list_unexplained(cx, index);
         } else {
-            self.look_up(cx, index, 0);
+            self.peering
+                .ensure_history(|| cx.store_ref().map(|store| store.history(self.id.pool, self.id.index)));
+            self.look_up_history(cx, index, 0);
         }
     }
 
-    /// Asks a member for the next objects of the history in buckets that differ, from hint `from` on.
-    fn look_up(&mut self, cx: &mut Context, index: usize, from: usize) {
-        let hints = self.hints.as_deref().unwrap_or(&[]);
+    /// Asks a member for the objects of the history, from `next` on, whose buckets still differ.
+    fn look_up_history(&mut self, cx: &mut PgContext, index: usize, mut next: usize) {
         let Some(member) = self.members.get_mut(index).or_bug() else { return };
-        let unexplained = member.unexplained();
-        member.asked.clear();
-        let mut at = from;
-        while let Some(object) = hints.get(at)
-            && member.asked.len() < LOOKUP_OBJECTS
+        let unexplained = member.unexplained_buckets();
+
+        member.lookups.clear();
+        while let Some(object) = self.peering.history().get(next)
+            && member.lookups.len() < LOOKUP_OBJECTS
         {
             if is_in(*object, unexplained) {
-                member.asked.push(*object);
+                member.lookups.push(*object);
             }
-            at += 1;
+            next += 1;
         }
-        if !member.asked.is_empty() {
-            member.listing = Listing::Looking { from: at };
-            return self.ask_again(cx, index);
-        }
-        self.differs(cx, index);
-    }
 
-    /// The history does not explain all of a member's difference: the buckets with the rest of it are listed.
-    fn differs(&mut self, cx: &mut Context, index: usize) {
-        if cx.bug(Bug::TrustHistory) {
-            return self.compared(cx, index);
-        }
-        let buckets = self.members.get(index).map_or(0, MemberState::unexplained);
-        self.list_buckets(cx, index, buckets);
-    }
-
-    fn list_buckets(&mut self, cx: &mut Context, index: usize, buckets: u64) {
-        let Some(member) = self.members.get_mut(index).or_bug() else { return };
-        member.asked = Vec::new();
-        member.mask = buckets;
-        member.listing = Listing::Differs;
-        cx.shared.metrics.compared_by_list.add(1);
-        self.advance(cx);
-    }
-
-    /// What a member holds of the objects that it was asked for.
-    pub(super) fn lookup_reply(&mut self, cx: &mut Context, frame: &Frame) {
-        let from = frame.header.answered_cursor() as usize;
-        let Some((index, bytes)) = self.expected(cx, frame, Listing::Looking { from }) else { return };
-        let Some(entries) = ListEntry::decode_all(bytes) else { return self.resync_link(cx, index) };
-        let theirs: BTreeMap<ObjectId, Presence> =
-            entries.map(|entry| (entry.object, presence_of(&entry))).collect();
-        let Some(member) = self.members.get_mut(index).or_bug() else { return };
-        for object in std::mem::take(&mut member.asked) {
-            let theirs = theirs.get(&object).copied().unwrap_or(Presence::Absent);
-            self.compare(cx, index, object, theirs);
-        }
-        let Some(member) = self.members.get(index).or_bug() else { return };
-        if member.unexplained() == 0 {
-            cx.shared.metrics.compared_by_history.add(1);
-            self.compared(cx, index);
+        if member.lookups.is_empty() {
+            self.list_unexplained(cx, index);
         } else {
-            self.look_up(cx, index, from);
+            member.comparison = Comparison::Lookup { next };
+            self.send_comparison_request(cx, index);
         }
     }
 
-    /// A member is compared: its changes in flight are now either confirmed by it or missing.
-    pub(super) fn compared(&mut self, cx: &mut Context, index: usize) {
-        let bit = 1u32 << index;
+    pub(super) fn on_lookup_reply(&mut self, cx: &mut PgContext, frame: &Frame) {
+        let next = frame.header.answered_cursor() as usize;
+        let Some(ComparisonReply { index, payload }) =
+            self.accept_comparison_reply(cx, frame, Comparison::Lookup { next })
+        else {
+            return;
+        };
+        let Some(entries) = ListEntry::decode_all(payload) else { return self.reset_link(cx, index) };
+
+        let found: BTreeMap<ObjectId, Presence> =
+            entries.map(|entry| (entry.object, presence_of(&entry))).collect();
+        for object in std::mem::take(&mut self.members[index].lookups) {
+            let theirs = found.get(&object).copied().unwrap_or(Presence::Absent);
+            self.compare_object(cx, index, object, theirs);
+        }
+
+        if self.members[index].unexplained_buckets() == 0 {
+            cx.shared.metrics.compared_by_history.add(1);
+            self.finish_comparison(cx, index);
+        } else {
+            self.look_up_history(cx, index, next);
+        }
+    }
+
+    fn list_unexplained(&mut self, cx: &mut PgContext, index: usize) {
+        if cx.planted.has(Bug::TrustHistory) {
+            return self.finish_comparison(cx, index);
+        }
+
+        let Some(member) = self.members.get(index).or_bug() else { return };
+        self.request_listing(cx, index, member.unexplained_buckets());
+    }
+
+    fn request_listing(&mut self, cx: &mut PgContext, index: usize, buckets: u64) {
         let Some(member) = self.members.get_mut(index).or_bug() else { return };
-        member.listing = Listing::Done;
-        (member.diff, member.asked) = Default::default();
+        member.comparison = Comparison::NeedsListing;
+        member.listed_buckets = buckets;
+        member.lookups = Vec::new();
+
+        cx.shared.metrics.compared_by_list.add(1);
+        self.advance_peering(cx);
+    }
+
+    pub(super) fn finish_comparison(&mut self, cx: &mut PgContext, index: usize) {
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
+        member.finish_comparison();
         if !member.missing.is_empty() {
             tracing::info!(slice = %member.slice, missing = member.missing.len(), "member has to be recovered");
         }
-        // One that was vouched for may be a possible primary by now, whether or not the record says so here.
-        let in_sync = member.in_sync || member.vouched_for;
-        // Beside a primary that has served, it is no copy to rely on until it is recovered.
-        let lost = in_sync && self.served && member.lost;
-        member.behind = in_sync && !self.served && member.lags;
-        // Lacking it and yet a possible primary: the answer must wait until recovery has brought it. An own change has
-        // no answer, and recovery could not bring anything before it ends.
-        let settled = |op: &Op| !in_sync || op.kind.is_own() || !member.missing.contains_key(&op.object());
-        // A shard cannot be computed before enough members have it: the change itself is sent again.
-        let is_due = |op: &Op| in_sync && op.coded.is_some() && member.missing.contains_key(&op.object());
-        let done = self.ops.select(&cx.shared.ops, |op| op.pending & bit != 0 && settled(op) && !is_due(op));
-        let due = self.ops.select(&cx.shared.ops, |op| op.pending & bit != 0 && is_due(op));
-        due.iter()
-            .filter_map(|at| cx.shared.ops.get(*at))
-            .for_each(|op| _ = member.missing.remove(&op.object()));
-        due.into_iter().for_each(|at| self.send_change(cx, at, index));
-        for at in done {
-            self.bits_done(cx, at, bit);
+
+        // Only a primary that has served knows which changes were in flight, and so which ones the member had confirmed.
+        let has_served = self.peering.has_served();
+        let has_gone_back = member.is_promotable() && has_served && member.lacks_confirmed;
+        member.lagged_at_start = member.is_promotable() && !has_served && member.lags;
+
+        self.settle_pending_changes(cx, index);
+        if has_gone_back {
+            self.desync(cx, index, Desync::Behind);
         }
-        if lost {
-            self.desync(cx, index, false);
-        }
-        self.advance(cx);
+        self.advance_peering(cx);
     }
 
-    /// Starts over with a member: activate, and list if it was being listed.
-    pub(super) fn resync_link(&mut self, cx: &mut Context, index: usize) {
+    /// Decides which changes in flight go on waiting for a member that has just been compared.
+    fn settle_pending_changes(&mut self, cx: &mut PgContext, index: usize) {
         let Some(member) = self.members.get_mut(index).or_bug() else { return };
-        member.link = Link::Down;
-        if matches!(member.listing, Listing::Digests | Listing::Looking { .. } | Listing::Running { .. }) {
-            member.listing = Listing::Needed;
+        let is_needed = |op: &Op| member.is_promotable() && member.lacks(op.object());
+
+        // Recovery cannot compute a shard before enough members have the version, so a coded change is itself sent again.
+        let is_resent = |op: &Op| is_needed(op) && op.coded.is_some();
+        // Any other waits for recovery, unless it is the primary's own: that has no answer, and locks recovery out.
+        let keeps_waiting = |op: &Op| is_resent(op) || (is_needed(op) && !op.kind.is_own());
+
+        let to_resend = self.ops.select(&cx.shared.ops, |op| op.pending.contains(index) && is_resent(op));
+        let to_confirm =
+            self.ops.select(&cx.shared.ops, |op| op.pending.contains(index) && !keeps_waiting(op));
+
+        for op in to_resend.iter().filter_map(|key| cx.shared.ops.get(*key)) {
+            member.missing.remove(&op.object());
         }
-        cx.wake_in(crate::config::RECONNECT_MAX_MS);
+        for key in to_resend {
+            self.send_change(cx, key, index);
+        }
+        for key in to_confirm {
+            self.confirm(cx, key, MemberSet::of(index));
+        }
+    }
+
+    /// Starts over with a member after a pause: it has to promise again, and a comparison that awaits its reply begins anew.
+    pub(super) fn reset_link(&mut self, cx: &mut PgContext, index: usize) {
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
+        member.link = MemberLink::Down;
+        if matches!(
+            member.comparison,
+            Comparison::Digests | Comparison::Lookup { .. } | Comparison::Listing { .. }
+        ) {
+            member.comparison = Comparison::Needed;
+        }
+        cx.wake_in(RECONNECT_MAX_MS);
     }
 }

@@ -8,125 +8,139 @@
 //! A new epoch pauses the PG for a moment and ends its scrub. Discards leave tombstones all the time, so one is asked for only
 //! between scrubs, and only when the tombstones are many or have waited for long.
 
-use super::{Context, Link, Phase, Primary};
+use super::order::QueuePlace;
+use super::state::purging::NextTombstone;
+use super::{PgContext, Primary};
 use crate::config::ERASE_COST_BYTES;
 use crate::msg::{PgUpdate, ToControl};
 use crate::op::{Op, OpKind};
 use crate::planted::Bug;
-use engine_store::Group;
-use std::ops::Bound;
-use wire::{FrameKind, Header, ObjectId, SliceId};
-
-/// Tombstones looked at in one turn of a PG: those of objects in use are passed over.
-const LOOK_AT: usize = 16;
-/// Tombstones are many when a PG has at most this many objects for each.
-const OBJECTS_PER_TOMBSTONE: u64 = 8;
-/// Fewer get their new epoch after this many times `TOMBSTONES_S`: an hour.
-const FEW_WAIT_TIMES: u32 = 24;
+use engine_store::SliceStore;
+use wire::{FrameKind, Header, ObjectId, SliceId, Status};
 
 impl Primary {
     /// Whether every member that placement wants acts, is in sync and lacks nothing.
     pub(super) fn is_whole(&self, update: &PgUpdate) -> bool {
-        self.phase == Phase::Active
+        self.peering.is_active()
             && update.record.is_whole(update.pool.copies)
-            && self.members.iter().all(|member| member.link == Link::Up && member.is_complete())
+            && self.members.iter().all(|member| member.is_up() && member.is_complete())
     }
 
-    /// Whether every copy of a PG has had its tombstones for long enough.
-    fn may_purge(&self, cx: &Context) -> bool {
-        self.is_whole(cx.update)
-            && (self.whole_ticks > cx.shared.config.tombstones_s || cx.bug(Bug::PurgeAtOnce))
+    /// Whether every copy has had the tombstones of earlier epochs for long enough.
+    fn may_purge(&self, cx: &PgContext) -> bool {
+        let mut has_waited = self.purging.has_retained_for(cx.shared.config.tombstones_s);
+        if cx.planted.has(Bug::PurgeAtOnce) {
+            has_waited = true;
+        }
+
+        has_waited && self.is_whole(cx.update)
     }
 
-    /// Counts for how long a PG has been whole under its epoch, once per tick. What is left when all older tombstones are
-    /// purged waits for another epoch.
-    pub(super) fn count_whole(&mut self, cx: &mut Context) {
-        let (whole, idle, after) =
-            (self.is_whole(cx.update), cx.shared.rounds.purges == 0, cx.shared.config.tombstones_s);
-        self.whole_ticks = if whole { self.whole_ticks.saturating_add(1) } else { 0 };
-        let looked_through = self.whole_ticks > after.saturating_add(1) && !self.in_purging && idle;
-        let (pg, epoch, slice) = (self.id, self.epoch, self.slice);
-        let waited = self.whole_ticks > after.saturating_mul(FEW_WAIT_TIMES);
-        let is_worth_it = |group: &Group| match group.tombstones.len() as u64 {
-            0 => false,
-            tombstones => waited || tombstones * OBJECTS_PER_TOMBSTONE >= group.objects,
-        };
-        if looked_through && self.scrubs.is_empty() && self.held(cx).is_some_and(is_worth_it) {
-            cx.tell(ToControl::Renew { pg, epoch, slice, above: epoch });
+    fn is_purgeable(&self, cx: &PgContext, store: &SliceStore, object: ObjectId) -> bool {
+        let mut is_of_earlier_epoch = store.lookup(object).version().unwrap_or_default().epoch < self.epoch;
+        if cx.planted.has(Bug::PurgeAtOnce) {
+            is_of_earlier_epoch = true;
+        }
+
+        is_of_earlier_epoch && self.entry(cx, object).is_none()
+    }
+
+    /// Runs once per tick. Asks for a new epoch when only the tombstones of this one are left, and they are worth it.
+    pub(super) fn age_tombstones(&mut self, cx: &mut PgContext) {
+        if !self.is_whole(cx.update) {
+            return self.purging.restart_retention();
+        }
+        self.purging.count_whole_tick();
+
+        let is_idle = cx.shared.rounds.purges == 0 && self.scrubs.is_empty();
+        let retention_s = cx.shared.config.tombstones_s;
+        if is_idle
+            && self.local_group(cx).is_some_and(|group| self.purging.needs_new_epoch(group, retention_s))
+        {
+            cx.send_control(ToControl::Renew {
+                pg: self.id,
+                epoch: self.epoch,
+                slice: self.slice,
+                above: self.epoch,
+            });
         }
     }
 
-    /// Puts a PG in the round of purging if it has something to purge and may.
-    pub(super) fn want_purge(&mut self, cx: &mut Context) {
-        let waiting = !self.in_purging && self.held(cx).is_some_and(|group| !group.tombstones.is_empty());
-        if waiting && self.may_purge(cx) {
-            self.in_purging = true;
+    /// Joins the round of purging if the PG has tombstones, and may purge.
+    pub(super) fn schedule_purge(&mut self, cx: &mut PgContext) {
+        if self.purging.is_scheduled() || !self.may_purge(cx) {
+            return;
+        }
+
+        if self.local_group(cx).is_some_and(|group| !group.tombstones.is_empty()) {
+            self.purging.mark_scheduled();
             cx.shared.rounds.purging.push_back(self.key);
         }
     }
 
-    /// Starts one purge, if there is one among the next tombstones; false when all have been looked at.
-    fn purge_one(&mut self, cx: &mut Context) -> bool {
-        let (Some(store), Some(group)) = (cx.store_ref(), self.held(cx)) else { return false };
-        let from = self.purge_next.map_or(Bound::Unbounded, Bound::Excluded);
-        let next = group.tombstones.range((from, Bound::Unbounded)).take(LOOK_AT);
-        let looked_at: Vec<ObjectId> = next.copied().collect();
-        let is_due = |object: &&ObjectId| {
-            let version = store.lookup(**object).version().unwrap_or_default();
-            let earlier = version.epoch < self.epoch || cx.bug(Bug::PurgeAtOnce);
-            earlier && self.find(cx, **object).is_none()
-        };
-        let found = looked_at.iter().find(is_due).copied();
-        let last = looked_at.last().copied().filter(|_| looked_at.len() == LOOK_AT);
-        let next = found.or(last);
-        self.purge_next = next;
-        let Some(object) = found else { return next.is_some() };
-        let Some(obj) = self.make(cx, object) else { return false };
-        let mut header = Header::new(FrameKind::SubPurge, 0);
-        header.pg = self.id;
-        header.object = object;
-        let op = Op::own(OpKind::Purge, self.key, obj, header, cx.now());
-        let op = self.ops.insert(&mut cx.shared.ops, op);
-        cx.shared.rounds.purges += 1;
-        if self.may_start(cx, op, obj, true) {
-            self.launch(cx, op, obj);
-        } else {
-            self.fail(cx, op, wire::Status::Busy);
+    /// Starts one purge, if one of the next tombstones is due. After the last one or a failure, the next tick goes on.
+    pub(super) fn on_purge_turn(&mut self, cx: &mut PgContext) {
+        self.purging.begin_turn();
+        if !cx.lease_holds() || !self.may_purge(cx) {
+            return;
         }
-        let started = cx.shared.objs.get(obj).is_some_and(|obj| !obj.is_idle());
-        self.drop_idle(cx, obj);
-        started
+
+        let Some(store) = cx.store_ref() else { return };
+        let Some(group) = self.local_group(cx) else { return };
+        let candidates = self.purging.candidates(group);
+        let first_due = candidates.iter().copied().find(|object| self.is_purgeable(cx, store, *object));
+
+        let goes_on = match self.purging.advance(&candidates, first_due) {
+            NextTombstone::Due(object) => self.start_purge(cx, object),
+            NextTombstone::NotYetFound => true,
+            NextTombstone::End => false,
+        };
+        if goes_on {
+            self.schedule_purge(cx);
+        }
     }
 
-    pub(super) fn purge_turn(&mut self, cx: &mut Context) {
-        self.in_purging = false;
-        if cx.lease_holds() && self.may_purge(cx) && self.purge_one(cx) {
-            self.want_purge(cx);
+    /// Returns whether the purge is in flight.
+    fn start_purge(&mut self, cx: &mut PgContext, object: ObjectId) -> bool {
+        let Some(entry_key) = self.ensure_entry(cx, object) else { return false };
+        let header = Header { pg: self.id, object, ..Header::new(FrameKind::SubPurge, 0) };
+        let op = Op::own(OpKind::Purge, self.key, entry_key, header, cx.now());
+        let key = self.ops.insert(&mut cx.shared.ops, op);
+        cx.shared.rounds.purges += 1;
+
+        if self.may_start(cx, key, entry_key, QueuePlace::Front) {
+            self.start_op(cx, key, entry_key);
+        } else {
+            self.conclude(cx, key, Status::Busy);
         }
+
+        self.drop_if_idle(cx, entry_key);
+        cx.shared.ops.get(key).is_some()
     }
 
     /// Starts the deletion of an orphan or an empty object, if this slice is its primary and nothing else is in flight on it.
     /// Asks for another turn if the store is busy.
-    pub(super) fn delete_orphan(&mut self, cx: &mut Context, slice: SliceId, object: ObjectId) {
-        if slice != self.slice || self.find(cx, object).is_some() || !cx.lease_holds() {
+    pub(super) fn delete_orphan(&mut self, cx: &mut PgContext, slice: SliceId, object: ObjectId) {
+        if slice != self.slice || self.entry(cx, object).is_some() || !cx.lease_holds() {
             return;
         }
-        let Some(obj) = self.make(cx, object) else { return };
-        let mut header = Header::new(FrameKind::Delete, 0);
-        (header.pg, header.object) = (self.id, object);
-        let op = Op::own(OpKind::Delete, self.key, obj, header, cx.now());
-        let op = self.ops.insert(&mut cx.shared.ops, op);
-        if self.may_start(cx, op, obj, true) {
-            self.launch(cx, op, obj);
-            let serves = cx.store_ref().is_some_and(|store| store.state().is_ok());
-            cx.outcome.again = serves && cx.shared.ops.get(op).is_none();
+
+        let Some(entry_key) = self.ensure_entry(cx, object) else { return };
+        let header = Header { pg: self.id, object, ..Header::new(FrameKind::Delete, 0) };
+        let op = Op::own(OpKind::Delete, self.key, entry_key, header, cx.now());
+        let key = self.ops.insert(&mut cx.shared.ops, op);
+
+        if self.may_start(cx, key, entry_key, QueuePlace::Front) {
+            self.start_op(cx, key, entry_key);
+            if cx.shared.ops.get(key).is_some() {
+                cx.shared.rounds.deleting.push(key);
+                cx.shared.share.spend(cx.env.now(), ERASE_COST_BYTES);
+            } else {
+                cx.outcome.again = cx.store_ref().is_some_and(|store| store.state().is_ok());
+            }
         } else {
-            self.ops.discard(&mut cx.shared.ops, op);
+            self.ops.discard(&mut cx.shared.ops, key);
         }
-        if cx.shared.ops.get(op).is_some() {
-            cx.shared.rounds.deleting.push(op);
-            cx.shared.share.spend(cx.env.now(), ERASE_COST_BYTES);
-        }
-        self.drop_idle(cx, obj);
+        self.drop_if_idle(cx, entry_key);
     }
 }

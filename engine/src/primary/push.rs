@@ -1,167 +1,175 @@
 //! Pushes: what a member that lacks an object is sent of it.
 //!
 //! All written blocks, or only those changed since the state in which the member has it (`engine_store::changed_since`). The
-//! member looks whether it still has that state, and refuses a part that does not fit.
+//! member checks that it still has that state, and refuses a part that does not fit.
 
 use super::coded::shard_frame;
-use super::recovery::RepairStage;
-use super::{Context, Link, Primary, StateHash};
+use super::state::members::StateHash;
+use super::state::recoveries::{PushContent, PushExtent, Recovery};
+use super::{MemberState, PgContext, Primary};
+use crate::member_set::MemberSet;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
-use crate::stripe::{Decoded, PackedBlocks};
+use crate::stripe::Decoded;
 use engine_store::{Presence, StoreError};
 use reactor::invariant::OrBug;
 use reactor::{Frame, IoBuf};
 use wire::frame::{FLAG_BACKGROUND, FLAG_PART, FLAG_RECOVERY};
-use wire::layers::blocks;
-use wire::shard::{Base, Marks, Shard, ShardNote};
-use wire::{BlockCrcs, FrameKind, ObjectId};
-
-/// How much of an object is sent.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Push {
-    /// Everything written.
-    Whole,
-    /// These blocks, all of them written.
-    Part(u32),
-}
-
-impl Push {
-    /// The blocks to read for it, written or not.
-    pub(crate) fn blocks(self) -> u32 {
-        match self {
-            Self::Whole => u32::MAX,
-            Self::Part(blocks) => blocks,
-        }
-    }
-}
+use wire::shard::{Base, Shard, ShardNote};
+use wire::{BlockCrcs, FrameKind, Header, ObjectId};
 
 impl Primary {
-    /// What these members need of an object that they lack: one push for all.
-    pub(super) fn plan_push(&self, cx: &Context, object: ObjectId, targets: u32) -> Push {
-        let Some(store) = cx.store_ref() else { return Push::Whole };
+    /// The one push that gives all these members what they lack of an object.
+    pub(super) fn plan_push(&self, cx: &PgContext, object: ObjectId, targets: MemberSet) -> PushExtent {
+        let Some(store) = cx.store_ref() else { return PushExtent::Whole };
+
         let mut blocks = 0;
-        for (index, member) in self.members.iter().enumerate() {
-            if targets >> index & 1 == 0 {
-                continue;
-            }
-            let held = member.missing.get(&object).copied().unwrap_or(StateHash::NOTHING);
-            match store.changed_since(object, held.0) {
+        for member in self.members.among(targets) {
+            let StateHash(base) = member.stale_state(object);
+            match store.changed_since(object, base) {
                 Some(changed) => blocks |= changed,
-                None => return Push::Whole,
+                None => return PushExtent::Whole,
             }
         }
-        if cx.bug(Bug::PushTooLittle) {
+        if cx.planted.has(Bug::PushTooLittle) {
             blocks &= blocks.wrapping_sub(1);
         }
-        // A part brings blocks; only the whole object takes away what was discarded.
-        if blocks == 0 || blocks & !store.written_mask(object) != 0 {
-            Push::Whole
-        } else {
-            Push::Part(blocks)
-        }
+
+        // A part only brings blocks. It takes the whole object to remove those that were discarded.
+        let has_discards = blocks & !store.written_mask(object) != 0;
+        if blocks == 0 || has_discards { PushExtent::Whole } else { PushExtent::Part(blocks) }
     }
 
-    /// Whether one of these members holds parity.
-    fn wants_parity(&self, targets: u32) -> bool {
-        blocks(targets).filter_map(|index| self.shard_of(index)).any(Shard::is_parity)
+    fn shards_of(&self, members: MemberSet) -> impl Iterator<Item = Shard> {
+        members.iter().filter_map(|index| self.shard_of(index))
     }
 
     /// Reads what these members need of an object.
     pub(super) fn read_for_push(
         &mut self,
-        cx: &mut Context,
+        cx: &mut PgContext,
         ticket: u64,
         object: ObjectId,
-        push: Push,
-        targets: u32,
+        extent: PushExtent,
+        targets: MemberSet,
     ) -> Result<(), StoreError> {
         let Some(code) = self.shard.map(Shard::code) else {
-            return cx.store()?.read_blocks(ticket, object, push.blocks());
+            return cx.store()?.read_blocks(ticket, object, extent.blocks());
         };
-        let runs = blocks(targets)
-            .filter_map(|index| self.shard_of(index))
-            .fold(0, |runs, shard| runs | shard.run());
-        let wanted = match self.wants_parity(targets) {
-            true => code.blocks_in(code.rows_of(push.blocks())),
-            false => push.blocks() & runs,
+
+        let wanted = if self.shards_of(targets).any(Shard::is_parity) {
+            code.blocks_in(code.rows_of(extent.blocks()))
+        } else {
+            extent.blocks() & self.shards_of(targets).fold(0, |blocks, shard| blocks | shard.run())
         };
         self.read_newest(cx, ticket, object, wanted);
         Ok(())
     }
 
-    /// Computes the shards that the members in `targets` need from the blocks that were read.
+    /// Computes the shards that these members need from the blocks that were read.
     pub(super) fn shards_for_push(
         &self,
-        cx: &mut Context,
+        cx: &mut PgContext,
         found: &Decoded,
-        push: Push,
-        targets: u32,
-    ) -> Result<(Marks, Vec<PackedBlocks>), StoreError> {
-        let code = self.shard.ok_or(StoreError::Invalid)?.code();
+        extent: PushExtent,
+        targets: MemberSet,
+    ) -> Result<PushContent, StoreError> {
+        let code = self.shard.or_bug().ok_or(StoreError::Invalid)?.code();
         let mut marks = found.marks();
-        if cx.bug(Bug::MarksFromBytes) {
+        if cx.planted.has(Bug::MarksFromBytes) {
             marks.whiteouts = 0;
         }
 
-        let changed = push.blocks() & found.wanted;
-        let pieces = if self.wants_parity(targets) {
+        let changed = extent.blocks() & found.wanted;
+        let pieces = if self.shards_of(targets).any(Shard::is_parity) {
             found.blocks.encode(cx.env, cx.shared.coders.of(code), changed, marks.data)
         } else {
             found.blocks.split(cx.env, code, changed & marks.data)
         };
-        Ok((marks, pieces.ok_or(StoreError::Busy)?))
+        Ok(PushContent::Shards { marks, pieces: pieces.ok_or(StoreError::Busy)? })
     }
 
-    pub(super) fn send_to_all(&mut self, cx: &mut Context, key: Key) {
-        for index in 0..self.members.len() {
+    pub(super) fn start_pushes(
+        &self,
+        cx: &mut PgContext,
+        key: Key,
+        presence: Presence,
+        content: PushContent,
+    ) {
+        let Some(recovery) = cx.work.recoveries.get_mut(key).or_bug() else { return };
+        recovery.start_sending(presence, content);
+
+        for index in recovery.targets().iter() {
             self.send_push(cx, key, index);
         }
     }
 
-    pub(super) fn send_push(&mut self, cx: &mut Context, key: Key, index: usize) {
-        let Some(repair) = cx.work.repairs.get(key).or_bug() else { return };
+    /// Repeats the open pushes to a member that has promised again.
+    pub(super) fn resend_pushes(&mut self, cx: &mut PgContext, index: usize) {
+        for key in self.recoveries.keys(&cx.work.recoveries) {
+            self.send_push(cx, key, index);
+        }
+        self.schedule_recovery(cx);
+    }
+
+    fn send_push(&self, cx: &mut PgContext, key: Key, index: usize) {
+        let Some(recovery) = cx.work.recoveries.get(key).or_bug() else { return };
         let Some(member) = self.members.get(index).or_bug() else { return };
-        if repair.step != RepairStage::Sending || repair.targets >> index & 1 == 0 || member.link != Link::Up
-        {
+        if !recovery.is_sending_to(index) || !member.is_up() {
             return;
         }
-        let kind = match repair.presence {
+
+        let mut header = self.push_header(key, recovery, member);
+        let frame = match recovery.content() {
+            PushContent::Nothing => Frame { header, crcs: BlockCrcs::default(), payload: None },
+            PushContent::Replica(read) => {
+                header.payload_len = read.data.as_ref().map_or(0, IoBuf::len) as u32;
+                Frame {
+                    header: header.with_block_mask(read.mask),
+                    crcs: read.crcs.clone(),
+                    payload: read.data.clone(),
+                }
+            }
+            PushContent::Shards { marks, pieces } => {
+                let Some(shard) = self.shard_of(index).or_bug() else { return };
+                let base = match recovery.extent() {
+                    PushExtent::Whole => Base::Keeps(header.version),
+                    PushExtent::Part(_) => Base::Changes(header.version),
+                };
+                let changed = recovery.extent().blocks();
+                shard_frame(
+                    header,
+                    ShardNote { shard, base, marks: Some(*marks), changed, is_stable: true },
+                    pieces,
+                )
+            }
+        };
+
+        cx.shared.metrics.recovered_bytes.add(u64::from(frame.header.payload_len));
+        self.send_object_origins(cx, member, header.object, header.version);
+        cx.send_peer(member.peer, frame);
+    }
+
+    fn push_header(&self, key: Key, recovery: &Recovery, member: &MemberState) -> Header {
+        let kind = match recovery.presence() {
             Presence::Live(_) => FrameKind::SubPush,
             Presence::Tombstone(_) => FrameKind::SubDelete,
             Presence::Absent => FrameKind::SubPurge,
         };
-        let Some((peer, mut header)) = self.question(index, kind, key.tagged(request::PUSH)) else { return };
+        let mut header = self.header_for(member, kind, key.tagged(request::PUSH));
+        header.object = recovery.object;
+        header.version = recovery.presence().version().unwrap_or_default();
+
         header.flags = FLAG_RECOVERY;
-        if repair.background && !member.in_sync {
+        if recovery.is_background() && !member.in_sync {
             header.flags |= FLAG_BACKGROUND;
         }
-        header.object = repair.object;
-        header.version = repair.presence.version().unwrap_or_default();
-        if repair.push != Push::Whole && kind == FrameKind::SubPush {
+        if recovery.extent() != PushExtent::Whole && kind == FrameKind::SubPush {
+            let StateHash(base) = member.stale_state(recovery.object);
             header.flags |= FLAG_PART;
-            let base = member.missing.get(&repair.object).copied().unwrap_or(StateHash::NOTHING);
-            header = header.with_base_digest(base.0);
+            header = header.with_base_digest(base);
         }
-        let mut frame = Frame { header, crcs: BlockCrcs::default(), payload: None };
-        if let Some(data) = &repair.data {
-            header.payload_len = data.data.as_ref().map_or(0, IoBuf::len) as u32;
-            header = header.with_block_mask(data.mask);
-            frame = Frame { header, crcs: data.crcs.clone(), payload: data.data.clone() };
-        } else if let Some(((marks, pieces), shard)) = repair.shards.as_ref().zip(self.shard_of(index)) {
-            let base = if repair.push == Push::Whole { Base::Keeps } else { Base::Changes }(header.version);
-            let note = ShardNote {
-                shard,
-                base,
-                marks: Some(*marks),
-                changed: repair.push.blocks(),
-                is_stable: true,
-            };
-            frame = shard_frame(header, note, pieces);
-        }
-        cx.shared.metrics.recovered_bytes.add(u64::from(frame.header.payload_len));
-        self.send_object_origins(cx, index, header.object, header.version);
-        cx.send_peer(peer, frame);
+        header
     }
 }

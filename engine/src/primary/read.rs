@@ -5,120 +5,144 @@
 //! store looked its blocks up late. Lease and PG are checked again when the data is there. A bad block is
 //! never returned: the own copy is repaired from another member, then read again.
 
-use super::{Context, Primary};
-use crate::op::{Op, Stage};
+use super::order::QueuePlace;
+use super::{PgContext, Primary};
+use crate::op::{Op, OpStage};
 use crate::planted::Bug;
 use crate::slab::Key;
+use crate::stripe::ALL_BLOCKS;
 use crate::ticket;
 use engine_store::{ReadData, ResolvedAt, StoreError};
 use reactor::IoBuf;
 use reactor::invariant::OrBug;
 use wire::frame::FLAG_LAYERS;
-use wire::{BlockCrcs, Status};
+use wire::{BlockCrcs, Header, ObjectId, Status};
 
 /// How often one read may ask for a repair before it gives up.
 const REPAIRS_MAX: u8 = 2;
 
+/// The answer to a read that the store has failed.
+fn failure_status(error: StoreError) -> Status {
+    match error {
+        // The slice is on its way out, so the client retries under the next record.
+        StoreError::NotOpen
+        | StoreError::Failed(_)
+        | StoreError::Damaged
+        | StoreError::Abandoned
+        | StoreError::Io => Status::NotActive,
+        other => other.status(),
+    }
+}
+
 impl Primary {
-    pub(super) fn start_read(&mut self, cx: &mut Context, key: Key) {
+    pub(super) fn start_read(&mut self, cx: &mut PgContext, key: Key) {
         let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
-        op.stage = Stage::Started;
-        op.obj = Key::NONE;
-        let (object, block, blocks) = (op.object(), op.header.block, op.header.blocks);
-        // What is left of it is zeroes, or a base layer long overwritten.
-        if op.header.flags & FLAG_LAYERS != 0 && cx.shared.cluster_settings.images.was_removed(object.image) {
-            return self.fail(cx, key, Status::NotFound);
+        op.stage = OpStage::Started;
+        op.entry = Key::NONE;
+        let Header { object, block, blocks, flags, .. } = op.header;
+
+        // What is left of a removed image is zeroes, or a base layer that was overwritten long ago.
+        if flags & FLAG_LAYERS != 0 && cx.shared.cluster_settings.images.was_removed(object.image) {
+            return self.conclude(cx, key, Status::NotFound);
         }
         if op.header.is_block_query() {
-            return self.tell_written(cx, key);
+            return self.answer_block_query(cx, key, object);
         }
-        cx.shared.slices.get(self.at).into_iter().for_each(|slice| slice.metrics.reads.add(1));
-        let result = self.read_range(cx, key.tagged(ticket::OP), object, block, blocks);
-        if let Err(error) = result {
-            let status = match error {
-                // The slice is on its way out: a new record is due.
-                StoreError::NotOpen
-                | StoreError::Failed(_)
-                | StoreError::Damaged
-                | StoreError::Abandoned
-                | StoreError::Io => Status::NotActive,
-                other => other.status(),
-            };
-            self.fail(cx, key, status);
+
+        if let Some(slice) = cx.shared.slices.get(self.at) {
+            slice.metrics.reads.add(1);
+        }
+        if let Err(error) = self.read_range(cx, key.tagged(ticket::OP), object, block, blocks) {
+            self.conclude(cx, key, failure_status(error));
         }
     }
 
-    /// Answers which blocks of an object are written, those included that are being written.
-    fn tell_written(&mut self, cx: &mut Context, key: Key) {
-        let Some(object) = cx.shared.ops.get(key).or_bug().map(|op| op.object()) else { return };
-        let in_flight =
-            self.find(cx, object).into_iter().flat_map(|(_, obj)| obj.inflight.iter(&cx.shared.ops));
-        let in_flight = in_flight.fold(0, |mask, (_, op)| mask | op.mask);
-        let written = cx.store_ref().map_or(u32::MAX, |store| store.written_mask(object));
-        if let Some(op) = cx.shared.ops.get_mut(key) {
-            op.header = op.header.with_written_blocks(written | in_flight);
-        }
-        let status = if cx.lease_holds() { Status::Ok } else { Status::NotActive };
-        self.fail(cx, key, status);
-    }
+    /// Answers which blocks of an object may be written, including those with a change in flight.
+    fn answer_block_query(&mut self, cx: &mut PgContext, key: Key, object: ObjectId) {
+        let in_flight = self.entry(cx, object).map_or(0, |entry| entry.inflight.blocks(&cx.shared.ops));
+        let written = cx.store_ref().map_or(ALL_BLOCKS, |store| store.written_mask(object));
 
-    /// A read at the store has ended: a client's, or that of a block into which a write is to be merged.
-    pub(super) fn read_done(&mut self, cx: &mut Context, key: Key, result: Result<ReadData, StoreError>) {
-        let Some((stage, obj)) = cx.shared.ops.get(key).map(|op| (op.stage, op.obj)) else { return };
-        if stage != Stage::Merging {
-            return self.blocks_read(cx, key, result);
-        }
-        self.end_merge(cx, obj);
-        match result {
-            Ok(block) => self.merge_into(cx, key, obj, block),
-            result => self.blocks_read(cx, key, result),
-        }
-        self.progress(cx, obj);
-    }
-
-    pub(super) fn blocks_read(&mut self, cx: &mut Context, key: Key, result: Result<ReadData, StoreError>) {
-        if let Ok(read) = &result
-            && read.resolved == ResolvedAt::Later
-            && self.may_hold_unconfirmed(cx, key)
-        {
-            // Dropped: what it holds of a change in flight may still be lost.
-            return self.read_again_later(cx, key);
-        }
         let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
+        op.header = op.header.with_written_blocks(written | in_flight);
+
+        let status = cx.ok_under_lease(Status::NotActive);
+        self.conclude(cx, key, status);
+    }
+
+    /// A client's read has ended, or that of a block into which a write is to be merged.
+    pub(super) fn on_read(&mut self, cx: &mut PgContext, key: Key, result: Result<ReadData, StoreError>) {
+        // A primary that steps down discards its operations before their reads of shards.
+        let Some(&Op { stage, entry: entry_key, .. }) = cx.shared.ops.get(key) else { return };
+        if stage == OpStage::Merging {
+            return self.on_merge_read(cx, key, entry_key, result);
+        }
+
         match result {
-            Ok(read) => {
-                op.version = read.presence.version().unwrap_or_default();
-                self.answer_read(cx, key, Status::Ok, Some((read.data, read.crcs)));
-            }
-            Err(error)
-                if error.is_bad_block() && self.damage.is_known_lost(cx.env.now(), op.object(), op.mask) =>
-            {
-                self.fail(cx, key, Status::Corrupt)
-            }
-            Err(error) if error.is_bad_block() && op.retries < REPAIRS_MAX && op.client.is_some() => {
-                op.retries += 1;
-                self.read_again_repaired(cx, key);
-            }
-            // Others had a good copy each time, and the device does not read it back: its slice is on its way out, and
-            // the client asks again until another one is primary.
-            Err(error) if error.is_bad_block() => self.fail(cx, key, Status::NotActive),
-            Err(
-                StoreError::Failed(_) | StoreError::Damaged | StoreError::Abandoned | StoreError::NotOpen,
-            ) => self.fail(cx, key, Status::NotActive),
-            Err(error) => self.fail(cx, key, error.status()),
+            Ok(read) => self.on_read_data(cx, key, read),
+            Err(error) => self.on_read_error(cx, key, error),
         }
     }
 
-    /// Answers what was found, if this primary still speaks for the PG.
+    #[inline(always)]
+    fn on_read_data(&mut self, cx: &mut PgContext, key: Key, read: ReadData) {
+        if read.resolved == ResolvedAt::Later
+            && let Some(entry_key) = self.entry_with_overlapping_change(cx, key)
+        {
+            // The data may hold a change that can still be lost, so it is read again when that has ended.
+            return Self::enqueue(cx, key, entry_key, QueuePlace::Front);
+        }
+
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
+        op.version = read.presence.version().unwrap_or_default();
+        self.answer_read(cx, key, Status::Ok, Some((read.data, read.crcs)));
+    }
+
+    /// The entry of a read's object, if a change of the read's blocks is in flight.
+    fn entry_with_overlapping_change(&self, cx: &PgContext, key: Key) -> Option<Key> {
+        if cx.planted.has(Bug::ReadOverlappingInflight) {
+            return None;
+        }
+
+        let op = cx.shared.ops.get(key).or_bug()?;
+        let entry_key = self.entry_key(cx, op.object())?;
+        let entry = cx.shared.entries.get(entry_key)?;
+        (entry.inflight_mask & op.mask != 0).then_some(entry_key)
+    }
+
+    #[cold]
+    pub(super) fn on_read_error(&mut self, cx: &mut PgContext, key: Key, error: StoreError) {
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
+        let object = op.object();
+        if !error.is_bad_block() {
+            return self.conclude(cx, key, failure_status(error));
+        }
+        if self.damage.was_just_searched(object, op.mask, cx.env.now()) {
+            return self.conclude(cx, key, Status::Corrupt);
+        }
+        // A device that does not read its repairs back is on its way out. The client retries until another member is primary.
+        if op.retries >= REPAIRS_MAX || op.client.is_none() {
+            return self.conclude(cx, key, Status::NotActive);
+        }
+
+        op.retries += 1;
+        let Some(entry_key) = self.ensure_entry(cx, object) else {
+            return self.conclude(cx, key, Status::NotActive);
+        };
+        tracing::warn!(%object, "bad local copy: repairing it from another member");
+        Self::enqueue(cx, key, entry_key, QueuePlace::Front);
+        self.start_repair(cx, entry_key);
+    }
+
+    /// Answers with what was read, if this primary still speaks for the PG.
     #[inline]
     pub(super) fn answer_read(
         &mut self,
-        cx: &mut Context,
+        cx: &mut PgContext,
         key: Key,
         status: Status,
         data: Option<(IoBuf, BlockCrcs)>,
     ) {
-        if self.superseded {
+        if self.peering.is_superseded() {
             cx.answer(key, Status::StaleEpoch, None);
         } else if cx.lease_holds() {
             cx.answer(key, status, data);
@@ -126,28 +150,5 @@ impl Primary {
             cx.answer(key, Status::NotActive, None);
         }
         self.ops.discard(&mut cx.shared.ops, key);
-    }
-
-    /// Whether a change that others have yet to confirm is in flight over what a read wants.
-    fn may_hold_unconfirmed(&self, cx: &Context, key: Key) -> bool {
-        let Some(op) = cx.shared.ops.get(key).or_bug() else { return false };
-        self.find(cx, op.object()).is_some_and(|(_, obj)| obj.inflight_mask & op.mask != 0)
-            && !cx.bug(Bug::ReadOverlappingInflight)
-    }
-
-    /// Reads once more when the changes in flight have ended, ahead of everything else that waits.
-    fn read_again_later(&mut self, cx: &mut Context, key: Key) {
-        if let Some((obj, _)) = cx.shared.ops.get(key).and_then(|op| self.find(cx, op.object())) {
-            self.wait(cx, key, obj, true);
-        }
-    }
-
-    /// Waits for a repair of the own copy, ahead of everything else that waits.
-    fn read_again_repaired(&mut self, cx: &mut Context, key: Key) {
-        let Some(object) = cx.shared.ops.get(key).map(Op::object).or_bug() else { return };
-        let Some(obj) = self.make(cx, object) else { return self.fail(cx, key, Status::NotActive) };
-        tracing::warn!(%object, "bad local copy: repairing it from another member");
-        self.wait(cx, key, obj, true);
-        self.repair(cx, obj);
     }
 }

@@ -1,6 +1,6 @@
 //! Recovery of single objects: making members equal to the primary.
 //!
-//! A `Repair` holds its object while it runs: changes that arrive wait, so that what is read here is what the
+//! A `Recovery` locks its object while it runs: changes that arrive wait, so that what is read here is what the
 //! members then have. A client's operation that cannot go on without a member that lacks its object starts one
 //! at once, ahead of the background's round. Where the own copy turns out to be bad, that is repaired first (`fetch`).
 //!
@@ -9,410 +9,368 @@
 //! member cannot become primary. *Limits:* changes of an object wait while it is recovered; with fewer copies beside the
 //! member, a write brings the object first.
 
-use super::push::Push;
-use super::{Context, Link, Primary, StateHash};
-use crate::config::*;
-use crate::op::{Exclusive, LOCAL, Obj};
+use super::state::members::Desync;
+use super::state::recoveries::{PushContent, PushExtent, Recovery, RecoveryPriority, RecoveryStage};
+use super::{PgContext, Primary};
+use crate::config::RECOVERY_RETRY_MS;
+use crate::member_set::MemberSet;
+use crate::op::{ObjectEntry, ObjectLock};
+use crate::planted::Bug;
 use crate::rounds::Urgency;
 use crate::slab::Key;
-use crate::stripe::{Decoded, PackedBlocks};
+use crate::stripe::Decoded;
 use crate::ticket;
 use engine_store::{ObjectData, Presence, StoreError};
 use reactor::invariant::OrBug;
-use std::ops::Bound;
-use wire::crc::LOST_BLOCK_CRC;
-use wire::shard::Marks;
 use wire::{Header, ObjectId, Status};
 
-/// How far a repair is.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum RepairStage {
-    /// Changes in flight must become durable here first.
-    Draining,
-    /// The own store reads the object.
-    Reading,
-    /// Members are getting it.
-    Sending,
-}
-
-/// The recovery of one object.
-pub(crate) struct Repair {
-    pub(crate) pg: Key,
-    pub(crate) obj: Key,
-    pub(crate) object: ObjectId,
-    pub(crate) step: RepairStage,
-    /// Members that have not confirmed yet.
-    pub(crate) targets: u32,
-    pub(crate) background: bool,
-    /// How much of the object members are getting.
-    pub(crate) push: Push,
-    pub(crate) presence: Presence,
-    pub(crate) data: Option<ObjectData>,
-    /// In its place for a coded object: the marks, and what each position gets.
-    pub(crate) shards: Option<(Marks, Vec<PackedBlocks>)>,
-}
-
 impl Primary {
-    /// Begins a repair of an object that nothing holds. False when there is nothing to do.
-    pub(super) fn start_repair(&mut self, cx: &mut Context, obj_key: Key, background: bool) -> bool {
-        let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return false };
-        let (object, free) = (obj.id, obj.exclusive == Exclusive::Free);
-        let targets = self.lacking(object);
-        if !free || !self.serves() {
+    /// Starts making all copies of an object equal. Returns false if that is not needed, or not possible now.
+    pub(super) fn start_recovery(
+        &mut self,
+        cx: &mut PgContext,
+        entry_key: Key,
+        priority: RecoveryPriority,
+    ) -> bool {
+        let Some(entry) = cx.shared.entries.get(entry_key).or_bug() else { return false };
+        if entry.is_locked() || !self.serves() {
             return false;
         }
-        // Members must not get what a newer state may take the place of. What is in flight is newer than any of them.
-        let is_open = self.is_divergent(object, cx.shared.config.planted);
-        if is_open && (obj.inflight.is_empty() || self.awaits(object)) {
-            return (!background || cx.may_decide()) && self.decide(cx, obj_key);
+
+        if self.needs_decision(cx, entry) {
+            let has_slot = priority == RecoveryPriority::Foreground || cx.may_decide();
+            return has_slot && self.resolve_divergence(cx, entry_key);
         }
-        if targets == 0 {
+        if self.members.lacking(entry.id).is_empty() {
             return false;
         }
-        let Some(key) = self.hold(cx, obj_key, background) else { return false };
-        self.step_repair(cx, key);
+
+        let Some(key) = self.insert_recovery(cx, entry_key, priority) else { return false };
+        self.poll_recovery(cx, key);
         true
     }
 
-    /// The repair of an object for the members that lack it.
-    fn hold(&mut self, cx: &mut Context, obj_key: Key, background: bool) -> Option<Key> {
-        let obj = cx.shared.objs.get_mut(obj_key)?;
-        let repair = Repair {
-            pg: obj.pg,
-            obj: obj_key,
-            object: obj.id,
-            step: RepairStage::Draining,
-            targets: self.lacking(obj.id),
-            background,
-            push: Push::Whole,
-            presence: Presence::Absent,
-            data: None,
-            shards: None,
-        };
-        let key = self.repairs.insert(&mut cx.work.repairs, repair);
-        obj.exclusive = Exclusive::Repair(key);
-        cx.shared.rounds.repairs_background += usize::from(background);
+    /// Whether some member's state outranks the one that would be pushed. A change in flight outranks every loser by itself.
+    fn needs_decision(&self, cx: &PgContext, entry: &ObjectEntry) -> bool {
+        let mut needs_stamp = self.divergences.get(entry.id).is_some() && entry.inflight.is_empty();
+        if cx.planted.has(Bug::UndoneWithoutStamp) {
+            needs_stamp = false;
+        }
+
+        needs_stamp || self.divergences.awaits(entry.id)
+    }
+
+    /// Locks an object for its recovery on the members that lack it.
+    fn insert_recovery(
+        &mut self,
+        cx: &mut PgContext,
+        entry_key: Key,
+        priority: RecoveryPriority,
+    ) -> Option<Key> {
+        let entry = cx.shared.entries.get_mut(entry_key).or_bug()?;
+        let recovery = Recovery::new(entry_key, entry, self.members.lacking(entry.id), priority);
+        if recovery.is_background() {
+            cx.shared.rounds.background_recoveries += 1;
+        }
+
+        let key = self.recoveries.insert(&mut cx.work.recoveries, recovery);
+        entry.lock = ObjectLock::Recovery(key);
         Some(key)
     }
 
-    /// Members get an object that the own store cannot read as a whole, with marks in the place of lost blocks.
-    pub(super) fn pass_on(&mut self, cx: &mut Context, obj_key: Key, found: ObjectData) {
-        let Some(key) = self.hold(cx, obj_key, false) else { return };
-        if let Some(repair) = cx.work.repairs.get_mut(key) {
-            (repair.step, repair.presence, repair.data) = (RepairStage::Sending, found.presence, Some(found));
+    /// Removes a recovery, and unlocks its object.
+    fn remove_recovery(&mut self, cx: &mut PgContext, key: Key) -> Option<Recovery> {
+        let recovery = self.recoveries.remove(&mut cx.work.recoveries, key).or_bug()?;
+        if recovery.is_background() {
+            cx.shared.rounds.background_recoveries = cx.shared.rounds.background_recoveries.saturating_sub(1);
         }
-        self.send_to_all(cx, key);
+
+        cx.unlock(recovery.entry);
+        Some(recovery)
     }
 
-    /// The same for a coded object, with what each position gets.
-    pub(super) fn pass_on_shards(
+    /// Turns a fetch into the recovery of an object that cannot be read as a whole.
+    pub(super) fn push_fetched(
         &mut self,
-        cx: &mut Context,
-        obj_key: Key,
-        found: &Decoded,
-        shards: Vec<PackedBlocks>,
+        cx: &mut PgContext,
+        fetch_key: Key,
+        presence: Presence,
+        content: PushContent,
     ) {
-        let Some(key) = self.hold(cx, obj_key, false) else { return };
-        if let Some(repair) = cx.work.repairs.get_mut(key) {
-            repair.step = RepairStage::Sending;
-            repair.presence = Presence::Live(found.stripe.version);
-            repair.shards = Some((found.marks(), shards));
-        }
-        self.send_to_all(cx, key);
-    }
-
-    /// Changes in flight that a possible primary lacks wait for recovery to bring them.
-    pub(super) fn repair_for_inflight(&mut self, cx: &mut Context, obj_key: Key) {
-        let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return };
-        let lacking = self.recovery_brings(obj.id);
-        if obj.inflight.iter(&cx.shared.ops).any(|(_, op)| op.pending & lacking != 0) {
-            self.start_repair(cx, obj_key, false);
-        }
-    }
-
-    /// A change of the object became durable here, or ended: a repair may have waited for that.
-    pub(super) fn repair_after_local(&mut self, cx: &mut Context, obj: Key) {
-        match cx.shared.objs.get(obj).map(|obj| obj.exclusive) {
-            Some(Exclusive::Repair(key)) => self.step_repair(cx, key),
-            Some(Exclusive::Fetch(_)) => self.begin_repair(cx, obj),
-            _ => {}
-        }
-    }
-
-    pub(super) fn step_repair(&mut self, cx: &mut Context, key: Key) {
-        let Some(repair) = cx.work.repairs.get(key).filter(|repair| repair.step == RepairStage::Draining)
+        let Some(entry_key) =
+            self.fetches.remove(&mut cx.work.fetches, fetch_key).or_bug().map(|fetch| fetch.entry)
         else {
             return;
         };
-        let Some(obj) = cx.shared.objs.get(repair.obj).or_bug() else { return };
-        let (object, presence) = (repair.object, obj.presence);
-        // Shards are computed from those of the other members, so these must have the change, too.
-        let sources = if self.is_coded() { !self.recovery_brings(object) } else { LOCAL };
-        if obj.inflight.iter(&cx.shared.ops).any(|(_, op)| op.pending & sources != 0 || op.is_refused()) {
-            return;
-        }
-        let targets = repair.targets;
-        let push = self.plan_push(cx, object, targets);
-        let mut step = RepairStage::Sending;
-        if matches!(presence, Presence::Live(_)) {
-            let ticket = key.tagged(ticket::REPAIR_READ);
-            match self.read_for_push(cx, ticket, object, push, targets) {
-                Ok(()) => step = RepairStage::Reading,
-                Err(StoreError::Busy) => return cx.shared.rounds.repairs_parked.push((self.key, key)),
-                Err(error) => return self.end_repair(cx, key, error.status()),
-            }
-        }
-        if let Some(repair) = cx.work.repairs.get_mut(key) {
-            repair.step = step;
-            repair.presence = presence;
-            repair.push = push;
-        }
-        if step == RepairStage::Sending {
-            self.send_to_all(cx, key);
+        if let Some(key) = self.insert_recovery(cx, entry_key, RecoveryPriority::Foreground) {
+            self.start_pushes(cx, key, presence, content);
         }
     }
 
-    pub(super) fn repair_read_done(
+    /// Starts an object's recovery if a change in flight waits for it.
+    pub(super) fn recover_for_inflight(&mut self, cx: &mut PgContext, entry_key: Key) {
+        let Some(entry) = cx.shared.entries.get(entry_key).or_bug() else { return };
+        let left_out = self.left_to_recovery(entry.id);
+        if entry.inflight.any(&cx.shared.ops, |op| op.pending.intersects(left_out)) {
+            self.start_recovery(cx, entry_key, RecoveryPriority::Foreground);
+        }
+    }
+
+    /// A change of the object has been confirmed or has ended. A recovery or repair may have waited for that.
+    pub(super) fn poll_draining_job(&mut self, cx: &mut PgContext, entry_key: Key) {
+        match cx.lock_of(entry_key) {
+            ObjectLock::Recovery(key) => self.poll_recovery(cx, key),
+            ObjectLock::Fetch(key) => self.poll_repair(cx, key),
+            ObjectLock::Free | ObjectLock::OwnChange | ObjectLock::Merge | ObjectLock::Scrub(_) => {}
+        }
+    }
+
+    /// Reads the object, once the changes in flight are on the copies that it is read from.
+    pub(super) fn poll_recovery(&mut self, cx: &mut PgContext, key: Key) {
+        // A recovery that was parked may have been abandoned since.
+        let Some(recovery) = cx.work.recoveries.get(key) else { return };
+        if recovery.stage() != RecoveryStage::Draining {
+            return;
+        }
+
+        let Some(entry) = cx.shared.entries.get(recovery.entry).or_bug() else { return };
+        let ObjectEntry { id: object, presence, .. } = *entry;
+        let sources = if self.is_coded() { !self.left_to_recovery(object) } else { MemberSet::LOCAL };
+        if entry.inflight.any(&cx.shared.ops, |op| op.pending.intersects(sources) || op.is_refused()) {
+            return;
+        }
+        if !matches!(presence, Presence::Live(_)) {
+            return self.start_pushes(cx, key, presence, PushContent::Nothing);
+        }
+
+        let targets = recovery.targets();
+        let extent = self.plan_push(cx, object, targets);
+        match self.read_for_push(cx, key.tagged(ticket::RECOVERY_READ), object, extent, targets) {
+            Ok(()) => {
+                if let Some(recovery) = cx.work.recoveries.get_mut(key).or_bug() {
+                    recovery.start_reading(presence, extent);
+                }
+            }
+            Err(StoreError::Busy) => cx.shared.rounds.parked_recoveries.push((self.key, key)),
+            Err(error) => self.end_recovery(cx, key, error.status()),
+        }
+    }
+
+    pub(super) fn on_recovery_read(
         &mut self,
-        cx: &mut Context,
+        cx: &mut PgContext,
         key: Key,
         result: Result<ObjectData, StoreError>,
     ) {
-        let may_decide = cx.may_decide();
-        let Some(repair) = cx.work.repairs.get_mut(key).filter(|repair| repair.step == RepairStage::Reading)
-        else {
-            return;
-        };
         match result {
-            Ok(data) => {
-                repair.presence = data.presence;
-                repair.data = Some(data);
-                repair.step = RepairStage::Sending;
-                self.send_to_all(cx, key);
-            }
-            // As many at once as divergences.
-            Err(error) if error.is_bad_block() && (!repair.background || may_decide) => {
-                if let Some(repair) = self.release(cx, key) {
-                    self.repair(cx, repair.obj);
-                }
-            }
-            Err(error) => self.end_repair(cx, key, error.status()),
+            Ok(data) => self.start_pushes(cx, key, data.presence, PushContent::Replica(data)),
+            Err(error) => self.on_recovery_read_error(cx, key, error),
         }
     }
 
-    /// The blocks of a coded object are here.
-    pub(super) fn repair_decoded(&mut self, cx: &mut Context, key: Key, found: Result<Decoded, StoreError>) {
-        let Some(repair) = cx.work.repairs.get(key).filter(|repair| repair.step == RepairStage::Reading)
-        else {
-            return;
-        };
-        let (push, targets) = (repair.push, repair.targets);
-        match found.and_then(|found| self.shards_for_push(cx, &found, push, targets)) {
-            Ok(shards) => {
-                if let Some(repair) = cx.work.repairs.get_mut(key) {
-                    (repair.step, repair.shards) = (RepairStage::Sending, Some(shards));
-                }
-                self.send_to_all(cx, key);
-            }
-            Err(error) => self.repair_read_done(cx, key, Err(error)),
+    /// The blocks of a coded object have been read.
+    pub(super) fn on_recovery_decoded(
+        &mut self,
+        cx: &mut PgContext,
+        key: Key,
+        result: Result<Decoded, StoreError>,
+    ) {
+        // The reads of abandoned recoveries are delivered, too.
+        let Some(recovery) = cx.work.recoveries.get(key) else { return };
+        let presence = recovery.presence();
+        let extent = recovery.extent();
+        let targets = recovery.targets();
+
+        match result.and_then(|found| self.shards_for_push(cx, &found, extent, targets)) {
+            Ok(shards) => self.start_pushes(cx, key, presence, shards),
+            Err(error) => self.on_recovery_read_error(cx, key, error),
         }
     }
 
-    /// A member is reachable again: what repairs want of it goes out again.
-    pub(super) fn resend_repairs(&mut self, cx: &mut Context, index: usize) {
-        for key in self.repairs.keys(&cx.work.repairs) {
-            self.send_push(cx, key, index);
+    fn on_recovery_read_error(&mut self, cx: &mut PgContext, key: Key, error: StoreError) {
+        let Some(recovery) = cx.work.recoveries.get(key).or_bug() else { return };
+        let entry_key = recovery.entry;
+
+        // In the background, repairs share their bound with divergences.
+        if error.is_bad_block() && (!recovery.is_background() || cx.may_decide()) {
+            self.remove_recovery(cx, key);
+            self.start_repair(cx, entry_key);
+        } else {
+            self.end_recovery(cx, key, error.status());
         }
-        self.want_recovery(cx);
     }
 
-    pub(super) fn push_reply(&mut self, cx: &mut Context, key: Key, header: &Header) {
-        let now = cx.now();
-        let Some(repair) = cx.work.repairs.get_mut(key) else { return };
-        let (obj, object) = (repair.obj, repair.object);
-        let Some(index) = self.member_index(header.slice) else { return };
-        let Some(member) = self.members.get_mut(index).or_bug() else { return };
-        member.quiet_at = None;
-        let bit = 1u32 << index;
-        if repair.step != RepairStage::Sending || repair.targets & bit == 0 {
+    pub(super) fn on_push_reply(&mut self, cx: &mut PgContext, key: Key, header: &Header) {
+        let Some(recovery) = cx.work.recoveries.get_mut(key).or_bug() else { return };
+        let Some(index) = self.members.index_of(header.slice) else { return };
+        let member = &mut self.members[index];
+        member.seals.record_push();
+
+        // The push may have been sent twice, or the recovery has started over.
+        if !recovery.is_sending_to(index) {
             return;
         }
+
         match header.status {
-            Status::Ok => {
-                repair.targets &= !bit;
-                let last = repair.targets == 0;
-                member.missing.remove(&object);
-                cx.shared.metrics.recovered_objects.add(1);
-                let covered: Vec<Key> = match cx.shared.objs.get(obj) {
-                    Some(obj) => obj.inflight.iter(&cx.shared.ops).map(|(at, _)| at).collect(),
-                    None => Vec::new(),
-                };
-                for at in covered {
-                    self.bits_done(cx, at, bit);
-                }
-                self.note_room(cx, index, Status::Ok);
-                self.teach_members(cx);
-                self.check_in_sync(cx);
-                if last {
-                    self.end_repair(cx, key, Status::Ok);
-                }
-            }
             Status::StaleEpoch => self.supersede(header.epoch),
             Status::NotActive | Status::NotPrimary | Status::NotFound => self.reactivate(cx, index),
+            // A record without the member follows.
             Status::ShuttingDown => {}
-            Status::OutOfSync if repair.push != Push::Whole => {
-                // It has another state of the object than it had when it was compared.
-                member.missing.insert(object, StateHash::NOTHING);
-                repair.step = RepairStage::Draining;
-                repair.data = None;
-                self.step_repair(cx, key);
+            Status::OutOfSync if recovery.extent() != PushExtent::Whole => {
+                // The member has another state of the object than when it was compared.
+                member.mark_wholly_missing(recovery.object);
+                recovery.restart();
+                self.poll_recovery(cx, key);
             }
             status => {
-                if status != Status::NoSpace || !member.too_full {
-                    tracing::warn!(%object, slice = %header.slice, %status, "member cannot take an object");
+                let was_last = recovery.remove_target(index);
+                if status == Status::Ok {
+                    self.on_push_stored(cx, key, index);
+                } else {
+                    self.on_push_refused(cx, key, index, status);
                 }
-                repair.targets &= !bit;
-                let last = repair.targets == 0;
-                member.retry_at = now.plus_ms(RECOVERY_RETRY_MS);
-                let background = repair.background;
-                let possible = self.in_sync_of(bit) != 0;
-                match status {
-                    Status::Io => self.desync(cx, index, true),
-                    Status::NoSpace if possible => self.desync(cx, index, false),
-                    Status::NoSpace if !background => self.leave_behind(cx, obj, index),
-                    _ => {}
-                }
-                self.note_room(cx, index, status);
-                if last {
-                    self.end_repair(cx, key, status);
+
+                if was_last {
+                    self.end_recovery(cx, key, status);
                 }
             }
         }
     }
 
-    /// Lets the object go.
-    fn release(&mut self, cx: &mut Context, key: Key) -> Option<Repair> {
-        let repair = self.repairs.remove(&mut cx.work.repairs, key)?;
-        cx.shared.rounds.repairs_background -=
-            usize::from(repair.background).min(cx.shared.rounds.repairs_background);
-        self.set_exclusive(cx, repair.obj, Exclusive::Free);
-        Some(repair)
+    fn on_push_stored(&mut self, cx: &mut PgContext, key: Key, index: usize) {
+        let Some(recovery) = cx.work.recoveries.get(key).or_bug() else { return };
+        let Some(entry) = cx.shared.entries.get(recovery.entry).or_bug() else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
+        member.missing.remove(&recovery.object);
+        cx.shared.metrics.recovered_objects.add(1);
+
+        // The object was read with all changes in flight in it.
+        for op_key in entry.inflight.select(&cx.shared.ops, |_| true) {
+            self.confirm(cx, op_key, MemberSet::of(index));
+        }
+
+        self.update_fullness(cx, index, Status::Ok);
+        self.send_dedup_logs(cx);
+        self.publish_in_sync(cx);
     }
 
-    /// Lets the object go. After a failure, whoever still cannot start hears the reason.
-    fn end_repair(&mut self, cx: &mut Context, key: Key, status: Status) {
-        let Some(repair) = self.release(cx, key).or_bug() else { return };
-        let has_marks = repair.data.is_some_and(|data| data.crcs.as_slice().contains(&LOST_BLOCK_CRC))
-            // A shard can be whole although other blocks of its object are not.
-            || self.is_coded() && self.damage.is_lost(repair.object);
-        if status == Status::Ok && !has_marks {
-            self.forget_damage(cx, repair.object);
-        } else if repair.background {
-            self.pause_targets(cx, repair.targets);
+    fn on_push_refused(&mut self, cx: &mut PgContext, key: Key, index: usize, status: Status) {
+        let Some(recovery) = cx.work.recoveries.get(key).or_bug() else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
+        if status != Status::NoSpace || !member.is_too_full {
+            tracing::warn!(object = %recovery.object, slice = %member.slice, %status, "member cannot take an object");
         }
-        if repair.background && matches!(status, Status::Ok | Status::NoSpace) {
-            // A nearly full member refuses what comes in the background only: for whoever waits it is tried once more.
-            self.repair_for_inflight(cx, repair.obj);
-        } else if status != Status::Ok {
-            let reason = if status == Status::NoSpace { status } else { Status::NotActive };
-            self.turn_away(cx, repair.obj, reason);
+        member.pause_recovery(cx.now().plus_ms(RECOVERY_RETRY_MS));
+
+        match status {
+            Status::Io => self.desync(cx, index, Desync::Failed),
+            Status::NoSpace if member.is_promotable() => self.desync(cx, index, Desync::Behind),
+            Status::NoSpace if !recovery.is_background() => {
+                self.proceed_without_full(cx, recovery.entry, index)
+            }
+            // The object is still missing, and is tried again after the pause.
+            _ => {}
         }
-        self.progress(cx, repair.obj);
-        self.want_recovery(cx);
-        self.want_purge(cx);
-        self.report_counts(cx);
+        self.update_fullness(cx, index, status);
     }
 
-    /// For a while the background leaves members alone that could not get an object. What failed once may fail at once and
-    /// every time, when the own store closes for instance: the next attempt in the same turn would be the first of an
-    /// endless number.
-    pub(super) fn pause_targets(&mut self, cx: &mut Context, targets: u32) {
-        let until = cx.now().plus_ms(RECOVERY_RETRY_MS);
-        for (index, member) in self.members.iter_mut().enumerate() {
-            if targets >> index & 1 == 1 {
-                member.retry_at = member.retry_at.max(until);
+    /// Ends a recovery. After a failure, the waiters that needed it fail too.
+    fn end_recovery(&mut self, cx: &mut PgContext, key: Key, status: Status) {
+        let Some(recovery) = self.remove_recovery(cx, key) else { return };
+        let Recovery { entry: entry_key, object, .. } = recovery;
+
+        // A shard can be whole although other blocks of its object are lost.
+        let is_still_damaged = recovery.has_lost_blocks() || (self.is_coded() && self.damage.is_lost(object));
+        let is_background = recovery.is_background();
+        let unanswered = recovery.targets();
+        // The waiters may need its buffers.
+        drop(recovery);
+
+        if status == Status::Ok && !is_still_damaged {
+            self.clear_damage(cx, object);
+        } else if is_background {
+            self.pause_recovery(cx, unanswered);
+        }
+
+        match status {
+            // A nearly full member refuses only the background, so a change that waits gets an attempt of its own.
+            Status::Ok | Status::NoSpace if is_background => self.recover_for_inflight(cx, entry_key),
+            Status::Ok => {}
+            Status::NoSpace => self.fail_waiters(cx, entry_key, Status::NoSpace),
+            _ => self.fail_waiters(cx, entry_key, Status::NotActive),
+        }
+        self.start_waiters(cx, entry_key);
+
+        self.schedule_recovery(cx);
+        self.schedule_purge(cx);
+        self.schedule_count_report(cx);
+    }
+
+    /// Lets the background leave these members alone for a while. What has failed may fail at once and every time, for instance
+    /// while the local store closes, and the core's turn would then never end.
+    pub(super) fn pause_recovery(&mut self, cx: &PgContext, members: MemberSet) {
+        for index in members.iter() {
+            if let Some(member) = self.members.get_mut(index).or_bug() {
+                member.pause_recovery(cx.now().plus_ms(RECOVERY_RETRY_MS));
             }
         }
     }
 
-    /// The PG's configuration changes: repairs start over under the next one, if at all.
-    pub(super) fn abandon_repairs(&mut self, cx: &mut Context) {
-        self.abandon_fetches(cx);
-        self.abandon_rows(cx);
-        for key in self.repairs.keys(&cx.work.repairs) {
-            self.release(cx, key);
+    pub(super) fn abandon_recoveries(&mut self, cx: &mut PgContext) {
+        for key in self.recoveries.keys(&cx.work.recoveries) {
+            self.remove_recovery(cx, key);
         }
     }
 
-    /// A recovery in the background costs its share: what is read here, and what is sent to one member.
-    fn charge_repair(&mut self, cx: &mut Context, object: ObjectId) {
-        let targets = self.lacking(object);
-        let written = cx.store_ref().map_or(0, |store| store.written_mask(object));
-        let blocks = (written & self.plan_push(cx, object, targets).blocks()).count_ones();
-        let bytes = 2 * u64::from(blocks) * wire::BLOCK_BYTES as u64;
-        cx.shared.spend(self.at, cx.env.now(), RECOVERY_COST_BYTES + bytes);
-    }
-
-    /// The next object to recover on some reachable member of a PG, going round.
-    fn next_missing(&mut self, cx: &Context) -> Option<ObjectId> {
-        let (now, is_coded) = (cx.now(), self.is_coded());
-        // What is marked as lost does not turn up any more.
-        let is_final = |object: ObjectId| {
-            is_coded && Self::stripe_of(cx, object).marks.is_some_and(|marks| marks.lost != 0)
-        };
-        let due = |(object, _): &(&ObjectId, &StateHash)| {
-            !self.damage.is_postponed(**object, now) || is_final(**object)
-        };
-        for member in &mut self.members {
-            if member.link != Link::Up || member.missing.is_empty() || now < member.retry_at {
-                continue;
-            }
-            let after = member.next.map_or(Bound::Unbounded, Bound::Excluded);
-            let behind = member.missing.range((after, Bound::Unbounded)).find(due);
-            let found = behind.or_else(|| member.missing.iter().find(due)).map(|(object, _)| *object);
-            member.next = found;
-            if found.is_some() {
-                return found;
-            }
-        }
-        None
-    }
-
-    /// Starts the next repair in the background.
-    pub(super) fn recovery_turn(&mut self, cx: &mut Context, urgency: Urgency) {
-        if self.in_recovery.take_if(|queue| *queue == urgency).is_none() {
+    /// Starts the background's next recovery. On a hard disk it starts several neighbours, to be read together.
+    pub(super) fn on_recovery_turn(&mut self, cx: &mut PgContext, urgency: Urgency) {
+        if !self.recoveries.begin_turn(urgency) {
             return;
         }
-        // A hard disk gets a whole piece of neighbours.
+
+        // If nothing can start now, the next tick schedules the PG again.
         for _ in 0..cx.shared.piece_left(self.at).unwrap_or(1) {
             let Some(object) = self.next_missing(cx) else { return };
-            let Some(obj) = self.make(cx, object) else { return };
-            let started = self.start_repair(cx, obj, true);
-            if started {
-                self.charge_repair(cx, object);
-                self.want_recovery(cx);
+            let Some(entry_key) = self.ensure_entry(cx, object) else { return };
+            if !self.start_recovery(cx, entry_key, RecoveryPriority::Background) {
+                return self.drop_if_idle(cx, entry_key);
             }
-            self.drop_idle(cx, obj);
-            if !started {
-                return;
-            }
+
+            let written = cx.store_ref().map_or(0, |store| store.written_mask(object));
+            let extent = self.plan_push(cx, object, self.members.lacking(object));
+            cx.charge_copy(written & extent.blocks());
+
+            self.schedule_recovery(cx);
+            self.drop_if_idle(cx, entry_key);
         }
     }
 
-    /// Joins the rounds again: members may have paused, or their links come back.
-    pub(super) fn resume_recovery(&mut self, cx: &mut Context) {
-        self.want_divergences(cx);
-        self.want_recovery(cx);
-        self.count_whole(cx);
-        self.want_purge(cx);
-        for key in self.ops.select(&cx.shared.ops, |op| op.is_refused() && op.pending == 0) {
-            self.finish(cx, key);
+    /// The next object to recover, from the first member that has one due.
+    fn next_missing(&mut self, cx: &PgContext) -> Option<ObjectId> {
+        let now = cx.now();
+        let is_coded = self.is_coded();
+
+        // Blocks that are marked as lost do not turn up any more, so there is nothing to wait for.
+        let is_marked =
+            |object| is_coded && Self::stripe_of(cx, object).marks.is_some_and(|marks| marks.lost != 0);
+        let is_due = |object: &ObjectId| !self.damage.is_postponed(*object, now) || is_marked(*object);
+        self.members.iter_mut().find_map(|member| member.advance_recovery(now, is_due))
+    }
+
+    /// Runs once per tick, for the changes in flight that no further event would move on.
+    pub(super) fn retry_stalled_changes(&mut self, cx: &mut PgContext) {
+        // A busy store may have refused to undo these.
+        for key in self.ops.select(&cx.shared.ops, |op| op.is_refused() && op.pending.is_empty()) {
+            self.finish_change(cx, key);
         }
-        // What a repair that failed was to bring is still waited for, and a repair may wait for less than it did.
-        let is_held_up = |obj: &Obj| obj.exclusive != Exclusive::Free || self.lacking(obj.id) != 0;
-        for obj in self.objs.select(&cx.shared.objs, |obj| !obj.inflight.is_empty() && is_held_up(obj)) {
-            self.repair_after_local(cx, obj);
-            self.repair_for_inflight(cx, obj);
+
+        // Their recovery may have failed, or may now need fewer copies to drain.
+        let is_stalled = |entry: &ObjectEntry| {
+            !entry.inflight.is_empty() && (entry.is_locked() || !self.members.lacking(entry.id).is_empty())
+        };
+        for entry_key in self.entries.select(&cx.shared.entries, is_stalled) {
+            self.poll_draining_job(cx, entry_key);
+            self.recover_for_inflight(cx, entry_key);
         }
     }
 }

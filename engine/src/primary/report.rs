@@ -1,184 +1,184 @@
-//! What a primary tells the control core about its PG and members. `crate::pg_state` lists the states.
+//! What a primary reports to the control core about its PG and members. `crate::pg_state` lists the states.
 
-use super::{Context, Link, Phase, Primary};
+use super::state::members::Desync;
+use super::state::reports::{PgCondition, PgCounts, ReportAction};
+use super::{MemberState, PgContext, Primary};
 use crate::config::{QUOTA_REPORT_INTERVAL_MS, REPORT_INTERVAL_MS};
 use crate::msg::{PgReport, ToControl};
-use crate::pg_state::{PG_FLAGS, PgFlags, PgState};
+use crate::pg_state::{PgFlags, PgState};
+use crate::rounds::Urgency;
 use crate::shared::Shared;
-use placement::PgWord;
 use reactor::Mono;
-use wire::{BLOCK_BYTES, Epoch};
+use reactor::invariant::OrBug;
+use wire::BLOCK_BYTES;
 
-/// What a primary has last told the control core of a PG.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Reported {
-    state: PgState,
-    flags: PgFlags,
-    epoch: Epoch,
-    objects: u64,
-    bytes: u64,
-    missing: u64,
-    images_digest: Option<u64>,
+#[inline]
+fn has_quotas(shared: &Shared) -> bool {
+    shared.cluster_settings.images.over_quota.is_some()
 }
 
-impl Reported {
-    /// State and flags, as people read them: `active+clean+inconsistent`.
-    fn name(&self) -> String {
-        let flags = PG_FLAGS.iter().zip(self.flags.set()).filter(|(_, set)| *set);
-        PgWord::join(self.state.words().chain(flags.map(|(flag, _)| *flag)))
-    }
+fn interval_ms(shared: &Shared) -> u64 {
+    if has_quotas(shared) { QUOTA_REPORT_INTERVAL_MS } else { REPORT_INTERVAL_MS }
 }
 
 impl Primary {
-    pub(crate) fn state_of(&self, cx: &Context) -> PgState {
-        let copies = self.count(cx, self.all_members()) as usize;
-        let all = usize::from(cx.update.pool.copies);
-        let in_sync = cx.update.is_in_sync();
+    pub(crate) fn state_of(&self, cx: &PgContext) -> PgState {
+        let copies = self.copies_with(cx, self.members.all());
         if copies < usize::from(cx.update.pool.min_copies) {
-            PgState::Incomplete
-        } else if !cx.lease_holds() {
-            PgState::Down
-        } else if self.phase != Phase::Active {
-            PgState::Peering
-        } else {
-            let too_full = self.members.iter().any(|m| m.too_full && !m.missing.is_empty());
-            match (self.missing() > 0, copies >= all) {
-                (true, true) if too_full => PgState::TooFull,
-                (true, false) if too_full => PgState::DegradedTooFull,
-                (true, true) => PgState::Recovering,
-                (true, false) => PgState::DegradedRecovering,
-                (false, true) if in_sync && self.members.iter().all(|m| m.desynced.is_none()) => {
-                    PgState::Clean
-                }
-                (false, _) => PgState::Degraded,
-            }
+            return PgState::Incomplete;
+        }
+        if !cx.lease_holds() {
+            return PgState::Down;
+        }
+        if !self.peering.is_active() {
+            return PgState::Peering;
+        }
+
+        let has_all_copies = copies >= usize::from(cx.update.pool.copies);
+        if self.members.iter().any(|member| member.is_too_full && !member.missing.is_empty()) {
+            return if has_all_copies { PgState::TooFull } else { PgState::DegradedTooFull };
+        }
+        if self.members.missing_copies() > 0 {
+            return if has_all_copies { PgState::Recovering } else { PgState::DegradedRecovering };
+        }
+
+        let all_follow =
+            cx.update.is_in_sync() && self.members.iter().all(|member| member.desync().is_none());
+        if has_all_copies && all_follow { PgState::Clean } else { PgState::Degraded }
+    }
+
+    pub(crate) fn flags_of(&self, cx: &PgContext) -> PgFlags {
+        PgFlags {
+            misplaced: self.urgency(cx) == Some(Urgency::Misplaced),
+            inconsistent: self.damage.has_inconsistent(),
+            unfound: self.damage.has_unfound(),
         }
     }
 
-    /// A PG's state may have changed: report it at the end of this batch.
-    pub(super) fn report_later(&mut self, cx: &mut Context) {
-        self.report_counts(cx);
+    fn counts(&self, cx: &PgContext) -> PgCounts {
+        let group = self.local_group(cx);
+        PgCounts {
+            objects: group.map_or(0, |group| group.objects),
+            bytes: group.map_or(0, |group| group.blocks * BLOCK_BYTES as u64),
+            missing: self.members.missing_copies(),
+            images_digest: group.map(|group| group.images_digest),
+        }
+    }
+
+    /// The PG's state may have changed: reports it at the end of this batch.
+    pub(super) fn schedule_report(&mut self, cx: &mut PgContext) {
+        self.schedule_count_report(cx);
         cx.shared.rounds.reports_due = true;
     }
 
-    /// A PG's counts have changed: report them with the next interval.
-    pub(super) fn report_counts(&mut self, cx: &mut Context) {
-        if !self.report_due {
-            self.report_due = true;
+    /// The PG's counts may have changed: reports them after their interval.
+    pub(super) fn schedule_count_report(&mut self, cx: &mut PgContext) {
+        if !self.reports.is_scheduled() {
+            self.reports.mark_scheduled();
             cx.shared.rounds.reports.push(self.key);
         }
     }
 
     /// A change has begun. Quotas cannot wait for the next tick to count it.
     #[inline]
-    pub(super) fn report_for_quotas(&mut self, cx: &mut Context) {
-        if cx.shared.cluster_settings.images.over_quota.is_some() && !self.report_due {
-            self.report_counts(cx);
-            cx.shared.wake_in(cx.env, QUOTA_REPORT_INTERVAL_MS);
-        }
-    }
-
-    /// The primary of a PG gives it away, and reports nothing more: what it said last must not stand until there is
-    /// another.
-    pub(super) fn report_stopping(&mut self, cx: &mut Context) {
-        let (id, epoch) = (self.id, self.epoch);
-        let (objects, bytes, missing) =
-            self.reported.map_or((0, 0, 0), |last| (last.objects, last.bytes, last.missing));
-        let state = PgState::Stopping.name();
-        cx.tell(ToControl::PgReport(PgReport {
-            pg: id,
-            epoch,
-            state,
-            objects,
-            bytes,
-            missing,
-            images: None,
-        }));
-    }
-
-    /// Tells the control core of members that have caught up.
-    pub(super) fn check_in_sync(&mut self, cx: &mut Context) {
-        // In a coded pool a member that equals the primary may lack a winner just as the primary does.
-        if self.phase != Phase::Active || self.is_coded() && self.awaited() > 0 {
-            return;
-        }
-        let mut caught_up = false;
-        for index in 0..self.members.len() {
-            let is_due = self.members.get(index).is_some_and(|member| {
-                let is_new = !member.in_sync && !member.announced && member.link == Link::Up;
-                is_new && member.is_complete() && !self.would_forget_former(cx, member.slice)
-            });
-            if let Some(member) = self.members.get_mut(index).filter(|_| is_due) {
-                (member.announced, member.vouched_for, caught_up) = (true, true, true);
-                cx.tell(ToControl::InSync { pg: self.id, epoch: self.epoch, slice: member.slice });
-            }
-        }
-        if caught_up {
-            self.report_later(cx);
+    pub(super) fn schedule_quota_report(&mut self, cx: &mut PgContext) {
+        if has_quotas(cx.shared) && !self.reports.is_scheduled() {
+            self.schedule_count_report(cx);
+            cx.wake_in(QUOTA_REPORT_INTERVAL_MS);
         }
     }
 
     /// When changed counts may be reported next.
     pub(crate) fn report_at(&self, shared: &Shared) -> Mono {
-        let has_quotas = shared.cluster_settings.images.over_quota.is_some();
-        self.reported_at.plus_ms(if has_quotas { QUOTA_REPORT_INTERVAL_MS } else { REPORT_INTERVAL_MS })
+        self.reports.counts_due_at(interval_ms(shared))
     }
 
-    /// Reports what has changed, or waits for its interval.
-    pub(super) fn report_turn(&mut self, cx: &mut Context) {
-        let (objects, blocks) = self.held(cx).map_or((0, 0), |group| (group.objects, group.blocks));
-        let (epoch, bytes, missing) = (self.epoch, blocks * BLOCK_BYTES as u64, self.missing());
-        let images_digest = self.held(cx).map(|group| group.images_digest);
-        let report = Reported {
-            state: self.state_of(cx),
-            flags: self.flags_of(cx),
-            epoch,
-            objects,
-            bytes,
-            missing,
-            images_digest,
-        };
-        let condition = |report: Reported| (report.state, report.flags, report.epoch);
-        let urgent = self.reported.is_none_or(|was| condition(was) != condition(report));
-        let changed = self.reported != Some(report);
-        if changed && !urgent && cx.now() < self.report_at(cx.shared) {
-            cx.outcome.again = true;
-            return;
-        }
-        self.report_due = false;
-        if urgent {
-            self.record_losses(cx);
-        }
-        if changed {
-            (self.reported, self.reported_at) = (Some(report), cx.now());
-            let state = report.name();
-            let images = self.held(cx).map(|group| group.images.clone());
-            cx.tell(ToControl::PgReport(PgReport {
-                pg: self.id,
-                epoch,
-                state,
-                objects,
-                bytes,
-                missing,
-                images,
-            }));
-        }
-    }
+    pub(super) fn on_report_turn(&mut self, cx: &mut PgContext) {
+        let condition = PgCondition { state: self.state_of(cx), flags: self.flags_of(cx), epoch: self.epoch };
+        let counts = self.counts(cx);
 
-    /// Says again what waits for the control core.
-    pub(super) fn repeat(&mut self, cx: &mut Context) {
-        for member in &mut self.members {
-            (member.announced, member.left_out) = (false, false);
-            if let Some(failed) = member.desynced {
-                cx.tell(ToControl::OutOfSync { pg: self.id, epoch: self.epoch, slice: member.slice, failed });
+        match self.reports.take_turn(cx.now(), interval_ms(cx.shared), condition, counts) {
+            ReportAction::Nothing => {}
+            ReportAction::Wait => cx.outcome.again = true,
+            ReportAction::SendCounts => self.publish_report(cx, condition),
+            ReportAction::SendCondition => {
+                self.publish_losses(cx);
+                self.publish_report(cx, condition);
             }
         }
-        // What keeps a compared primary from serving is said again, too.
-        self.advance(cx);
-        self.part_with_the_old(cx);
-        self.teach_members(cx);
-        self.check_in_sync(cx);
+    }
+
+    fn report_with_state(&self, state: String) -> PgReport {
+        let PgCounts { objects, bytes, missing, .. } = self.reports.last_counts();
+        PgReport { pg: self.id, epoch: self.epoch, state, objects, bytes, missing, images: None }
+    }
+
+    fn publish_report(&self, cx: &mut PgContext, condition: PgCondition) {
+        let images = self.local_group(cx).map(|group| group.images.clone());
+        cx.send_control(ToControl::PgReport(PgReport { images, ..self.report_with_state(condition.name()) }));
+    }
+
+    /// The primary gives its PG away. Its last state must not stand until a successor reports.
+    pub(super) fn publish_stopping(&self, cx: &mut PgContext) {
+        cx.send_control(ToControl::PgReport(self.report_with_state(PgState::Stopping.name())));
+    }
+
+    /// Reports the members that have caught up. They are promotable from then on.
+    pub(super) fn publish_in_sync(&mut self, cx: &mut PgContext) {
+        // In a coded pool a member that equals the primary may lack a winner just as the primary does.
+        if !self.peering.is_active() || (self.is_coded() && self.divergences.awaits_any()) {
+            return;
+        }
+
+        let caught_up = self
+            .members
+            .select(|member| member.needs_announcing() && !self.would_forget_former(cx, member.slice));
+        for index in caught_up.iter() {
+            let member = &mut self.members[index];
+            member.mark_announced();
+            cx.send_control(ToControl::InSync { pg: self.id, epoch: self.epoch, slice: member.slice });
+        }
+
+        if !caught_up.is_empty() {
+            self.schedule_report(cx);
+        }
+    }
+
+    /// Asks for an epoch in which a member that cannot follow is out of sync.
+    pub(super) fn desync(&mut self, cx: &mut PgContext, index: usize, reason: Desync) {
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
+        if member.raise_desync(reason) {
+            tracing::warn!(pg = %self.id, slice = %member.slice, failed = reason == Desync::Failed, "member is out of sync");
+            cx.shared.metrics.out_of_sync.add(1);
+            self.publish_desync(cx, &self.members[index]);
+        }
+    }
+
+    fn publish_desync(&self, cx: &mut PgContext, member: &MemberState) {
+        if let Some(reason) = member.desync() {
+            let failed = reason == Desync::Failed;
+            cx.send_control(ToControl::OutOfSync {
+                pg: self.id,
+                epoch: self.epoch,
+                slice: member.slice,
+                failed,
+            });
+        }
+    }
+
+    /// Repeats all requests that the record does not reflect yet. They may have been dropped, or their transactions have failed.
+    pub(super) fn republish(&mut self, cx: &mut PgContext) {
+        for index in 0..self.members.len() {
+            self.members[index].expire_reports();
+            self.publish_desync(cx, &self.members[index]);
+        }
+
+        // A primary that is compared and does not serve repeats its request for another epoch here.
+        self.advance_peering(cx);
+        self.desync_gone_back(cx);
+        self.send_dedup_logs(cx);
+        self.publish_in_sync(cx);
         self.review_damage(cx);
-        self.report_counts(cx);
+        self.schedule_count_report(cx);
     }
 }

@@ -1,34 +1,36 @@
-//! The background work of all primaries of a core. The tables are bounded per core; each primary adds and removes its entries
+//! The background work of all primaries of a core. The tables are bounded per core, and each primary adds and removes its entries
 //! through `slab::Owned`.
 
 use super::coded::RowRead;
-use super::damage::DamageCount;
 use super::fetch::Fetch;
-use super::own_list::Discarded;
-use super::recovery::Repair;
-use super::scrub::Check;
+use super::state::damage::DamageCount;
+use super::state::members::MissingObjects;
+use super::state::recoveries::Recovery;
+use super::state::scrubs::ScrubCheck;
 use crate::config::{DECISIONS_PARALLEL, RECOVERY_PARALLEL, SCRUB_PARALLEL};
 use crate::rounds::Rounds;
 use crate::slab::Slab;
 
-pub(crate) struct Work {
-    pub(crate) repairs: Slab<Repair>,
+/// The entries of a map that are freed in one step, which takes some 0.2 ms.
+const FREED_PER_STEP: usize = 4096;
+
+pub(crate) struct BackgroundWork {
+    pub(crate) recoveries: Slab<Recovery>,
     pub(crate) fetches: Slab<Fetch>,
-    pub(crate) checks: Slab<Check>,
+    pub(crate) checks: Slab<ScrubCheck>,
     pub(crate) rows: Slab<RowRead>,
-    /// Stale maps of missing objects, freed in small steps.
-    pub(crate) discarded: Discarded,
+    pub(crate) discarded: DiscardedMaps,
     pub(crate) damaged: DamageCount,
 }
 
-impl Work {
+impl BackgroundWork {
     pub(crate) fn new() -> Self {
         Self {
-            repairs: Slab::with_capacity(RECOVERY_PARALLEL),
+            recoveries: Slab::with_capacity(RECOVERY_PARALLEL),
             fetches: Slab::with_capacity(DECISIONS_PARALLEL),
             checks: Slab::with_capacity(SCRUB_PARALLEL),
             rows: Slab::with_capacity(0),
-            discarded: Discarded::default(),
+            discarded: DiscardedMaps::default(),
             damaged: DamageCount::default(),
         }
     }
@@ -36,5 +38,30 @@ impl Work {
     /// Whether another divergence may be resolved in the background.
     pub(crate) fn may_decide(&self, rounds: &Rounds) -> bool {
         self.fetches.len() + rounds.deciding < DECISIONS_PARALLEL
+    }
+}
+
+/// Large maps that are no longer needed. They are freed in steps, since a million entries take 30 ms.
+#[derive(Default)]
+pub(crate) struct DiscardedMaps(Vec<MissingObjects>);
+
+impl DiscardedMaps {
+    pub(super) fn add(&mut self, map: MissingObjects) {
+        if map.len() > FREED_PER_STEP {
+            self.0.push(map);
+        }
+    }
+
+    /// Takes one step. Returns whether more is left.
+    pub(crate) fn free_some(&mut self) -> bool {
+        if let Some(map) = self.0.last_mut() {
+            for _ in 0..FREED_PER_STEP {
+                if map.pop_first().is_none() {
+                    self.0.pop();
+                    break;
+                }
+            }
+        }
+        !self.0.is_empty()
     }
 }

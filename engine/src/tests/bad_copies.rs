@@ -4,7 +4,7 @@ use super::cluster::*;
 use super::data::damage;
 use crate::config::LOST_LOOK_MS;
 use crate::disk_health::READ_ERRORS_MAX;
-use crate::primary::damage::DAMAGED_OBJECTS_MAX;
+use crate::primary::state::damage::DAMAGED_OBJECTS_MAX;
 use crate::slab::Key;
 use crate::ticket;
 use crate::{PgState, ToControl, ToData};
@@ -181,7 +181,7 @@ fn a_lost_block_does_not_keep_the_rest_from_having_copies_however_many_were_lost
     let pg = core.pg_key(PG).unwrap();
     let damage = &mut core.pgs.get_mut(pg).unwrap().primary.as_mut().unwrap().damage;
     (0..DAMAGED_OBJECTS_MAX as u64)
-        .for_each(|n| damage.note_lost(&mut core.work.damaged, now, object(100 + n), 1));
+        .for_each(|n| damage.record_loss(&mut core.work.damaged, now, object(100 + n), 1));
     c.decide(0, &[0, 1, 2], &[0]);
     c.pass(125_000);
     c.wait("in sync", |c| {

@@ -610,10 +610,10 @@ impl Cluster {
     pub(super) fn assert_idle(&self, node: usize) {
         let core = &self.nodes[&node].core;
         assert_eq!(
-            (core.shared.ops.len(), core.subs.len(), core.shared.objs.len(), core.work.repairs.len()),
+            (core.shared.ops.len(), core.subs.len(), core.shared.entries.len(), core.work.recoveries.len()),
             (0, 0, 0, 0)
         );
-        assert_eq!(core.shared.obj_index.len(), 0);
+        assert_eq!(core.shared.entry_index.len(), 0);
         assert!(core.pgs.iter().all(|(_, pg)| pg.locals.iter().all(|local| local.inflight == 0)));
     }
 }

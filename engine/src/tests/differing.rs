@@ -44,7 +44,7 @@ fn a_change_is_still_known_when_the_repair_that_would_undo_it_comes_to_nothing()
     c.world.borrow_mut().lose(0, 2);
     assert_eq!((damage(&c, 1, 0x5c), damage(&c, 2, 0x5b)), (1, 1));
     c.decide(1, &[1, 2], &[1, 2]);
-    let is_late = |fetch: &Fetch| fetch.pieces.as_ref().is_some_and(|pieces| pieces.block > 4);
+    let is_late = |fetch: &Fetch| fetch.assembly.as_ref().is_some_and(|assembly| assembly.current() > 4);
     c.wait("the bad block is there", |c| {
         c.nodes[&1].core.work.fetches.iter().any(|(_, fetch)| is_late(fetch))
     });

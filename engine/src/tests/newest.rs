@@ -236,7 +236,7 @@ fn what_is_not_divergent_is_served_at_once() {
     power_cut(&mut c, back.into());
     c.decide(0, &ALL, &ALL);
     let serves = |c: &Cluster| {
-        c.nodes[&0].core.pgs.iter().any(|(_, pg)| pg.primary.as_ref().is_some_and(|p| p.served))
+        c.nodes[&0].core.pgs.iter().any(|(_, pg)| pg.primary.as_ref().is_some_and(|p| p.peering.has_served()))
     };
     c.wait("active", |c| serves(c));
     c.world.borrow_mut().hold(2, 0);

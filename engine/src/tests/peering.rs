@@ -229,7 +229,12 @@ fn longest_steps(lacks: impl Fn(u64) -> bool) -> [Duration; 2] {
     c.wait_state(0, PgState::Recovering);
     let lacking = (0..MILLION).filter(|n| lacks(*n)).count();
     assert_eq!(
-        c.nodes[&0].core.pgs.iter().map(|(_, pg)| pg.primary.as_ref().unwrap().missing()).sum::<u64>(),
+        c.nodes[&0]
+            .core
+            .pgs
+            .iter()
+            .map(|(_, pg)| pg.primary.as_ref().unwrap().members.missing_copies())
+            .sum::<u64>(),
         lacking as u64
     );
     let peering = c.longest.replace(Duration::ZERO);

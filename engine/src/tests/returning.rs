@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use crate::planted::Planted;
-use crate::primary::StateHash;
+use crate::primary::state::members::StateHash;
 use crate::{PgState, ToControl, ToData};
 use engine_store::{Presence, digest_of};
 use placement::Settings;
@@ -232,7 +232,7 @@ fn a_part_that_does_not_fit_what_a_member_has_is_followed_by_the_whole_object() 
     c.wait_state(0, PgState::Recovering);
     // The primary takes the member for newer than it is.
     for (_, pg) in c.nodes.get_mut(&0).unwrap().core.pgs.iter_mut() {
-        for member in &mut pg.primary.as_mut().unwrap().members {
+        for member in pg.primary.as_mut().unwrap().members.iter_mut() {
             member.missing.values_mut().for_each(|held| *held = StateHash(state));
         }
     }

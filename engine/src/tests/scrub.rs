@@ -4,7 +4,7 @@ use super::cluster::{Cluster, PG, object, slice};
 use crate::PgState;
 use crate::msg::{ScrubReport, ToControl, ToData};
 use crate::planted::Planted;
-use crate::primary::Link;
+use crate::primary::MemberLink;
 use engine_store::Presence;
 use placement::{ScrubDepth, Settings};
 use reactor::{ConnId, Env};
@@ -178,7 +178,7 @@ fn a_scrub_waits_for_a_member_that_is_away_for_a_moment() {
     c.world.borrow_mut().break_between(0, 2);
     c.wait("the connection is gone", |c| {
         let mut primaries = c.nodes[&0].core.pgs.iter().filter_map(|(_, pg)| pg.primary.as_deref());
-        primaries.any(|primary| primary.members.iter().any(|member| member.link == Link::Down))
+        primaries.any(|primary| primary.members.iter().any(|member| member.link == MemberLink::Down))
     });
     assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 1, "its copies are not passed over");
     assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 0);

@@ -241,11 +241,11 @@ impl DataCore {
         read: Option<ObjectData>,
     ) {
         let shard = self.shard_for(request);
-        let (entry, sums) = self.shared.verified(at, shard, request.object, read, request.scrub_seed());
+        let summary = self.shared.summarise_copy(at, shard, request.object, read, request.scrub_seed());
 
         let mut bytes = Vec::with_capacity(VerifyEntry::BYTES);
-        entry.encode(&mut bytes);
-        bytes.extend(sums);
+        summary.entry.encode(&mut bytes);
+        bytes.extend(summary.sums);
         self.shared.answer_entries(env, conn, request.reply(FrameKind::SubVerifyReply, Status::Ok), &bytes);
     }
 }

@@ -10,28 +10,30 @@
 //! (`PgRecord::accepted_at`); then what cannot be read of that version is marked as lost. Older data shards stand in for it only
 //! under `Settings::accept_stale`.
 
-use super::{OWN, has_bit, shard_frame, store_shard};
+use super::{shard_frame, store_shard};
 use crate::config::{DECISION_RETRY_MS, LOST_LOOK_MS};
-use crate::op::{Encoding, Exclusive, LOCAL};
+use crate::member_set::{MemberSet, OWN};
+use crate::op::Encoding;
 use crate::payload::bytes_of;
 use crate::peer::request;
 use crate::planted::Bug;
-use crate::primary::fetch::{Fetch, State};
-use crate::primary::{Context, Link, Primary, StateHash};
+use crate::primary::decision::{Decision, DecisionKind};
+use crate::primary::fetch::{Fetch, NO_PAUSE_MS};
+use crate::primary::state::members::Desync;
+use crate::primary::{MemberState, PgContext, Primary};
 use crate::shards::{states_from, states_of};
 use crate::slab::Key;
 use crate::stripe::{ALL_BLOCKS, Decoded};
 use crate::ticket;
 use engine_store::StoreError;
 use reactor::Frame;
-use reactor::invariant::OrBug;
-use wire::frame::{FLAG_PART, FLAG_RECOVERY};
-use wire::layers::blocks;
+use reactor::invariant::{OrBug, impossible};
+use wire::frame::FLAG_RECOVERY;
 use wire::shard::{Base, Shard, ShardNote, Stripe};
 use wire::{Epoch, FrameKind, Header, ObjectId, OriginEntry, Status, Version};
 
 /// The two states that a member has of an object.
-pub(super) struct MemberStates {
+pub(super) struct ShardReport {
     /// The member's index, or `OWN`.
     member: usize,
     shard: Shard,
@@ -42,7 +44,7 @@ pub(super) struct MemberStates {
     origins: Vec<OriginEntry>,
 }
 
-impl MemberStates {
+impl ShardReport {
     fn has(&self, state: Stripe) -> bool {
         self.stable == state || self.newest == state
     }
@@ -55,8 +57,8 @@ pub(super) enum RebuildPhase {
     Draining,
     /// The object is being read, to be written again (`rewrite`).
     Rewriting,
-    /// The object is being read with a stale member's help (`stale`). `untried` is the mask of the remaining stale members.
-    TryingStale { untried: u32 },
+    /// The object is being read with a stale member's help (`stale`). `untried` has the remaining stale members.
+    TryingStale { untried: MemberSet },
     /// The members are reporting their states.
     Querying,
     /// The winner is being read.
@@ -71,9 +73,9 @@ pub(super) enum RebuildPhase {
 #[derive(Default)]
 pub(crate) struct Rebuild {
     pub(super) phase: RebuildPhase,
-    /// The mask of members that have not answered.
-    pub(crate) waiting: u32,
-    pub(super) reports: Vec<MemberStates>,
+    /// The members that have not answered.
+    pub(crate) waiting: MemberSet,
+    pub(super) reports: Vec<ShardReport>,
     pub(super) winner: Stripe,
     /// What was found before older shards were tried.
     pub(super) found: Decoded,
@@ -84,16 +86,16 @@ pub(crate) struct Rebuild {
 }
 
 impl Rebuild {
-    fn competitors(&self) -> impl Iterator<Item = &MemberStates> {
+    fn competitors(&self) -> impl Iterator<Item = &ShardReport> {
         self.reports.iter().filter(|report| report.competes)
     }
 
-    /// The mask of members that have a state.
-    fn holders(&self, state: Stripe) -> u32 {
-        let mut members = 0;
+    /// The members that have a state.
+    fn holders(&self, state: Stripe) -> MemberSet {
+        let mut members = MemberSet::EMPTY;
         for report in &self.reports {
             if report.has(state) {
-                members |= 1 << report.member;
+                members.insert(report.member);
             }
         }
         members
@@ -134,19 +136,19 @@ impl Rebuild {
 
     /// Whether the floor is on a disk that went back to before a deletion whose tombstone is purged. In that case enough others had the
     /// object when the PG was last whole, and now have nothing, or still the tombstone. `members` were in sync at that time.
-    fn was_purged(&self, needed: u32, whole_at: Option<Epoch>, members: u32) -> bool {
+    fn was_purged(&self, needed: u32, whole_at: Option<Epoch>, members: MemberSet) -> bool {
         let floor = self.floor();
 
         let mut without_object = self.holders(Stripe::default());
         for report in &self.reports {
             if report.newest.marks.is_none() && report.newest.version > floor.version {
-                without_object |= 1 << report.member;
+                without_object.insert(report.member);
             }
         }
 
         whole_at.is_some_and(|whole| floor.version.epoch < whole)
             && self.shard_count(floor) < needed
-            && (without_object & members).count_ones() >= needed
+            && (without_object & members).len() >= needed
     }
 
     /// Fewer than N shards can restore a sparse object. But if other members in sync have nothing, they may have purged its tombstone.
@@ -173,7 +175,7 @@ impl Rebuild {
     }
 
     /// The unfound blocks for which a member's data shard may stand in.
-    fn salvageable_from(&self, report: &MemberStates) -> u32 {
+    fn salvageable_from(&self, report: &ShardReport) -> u32 {
         let stored = report.shard.run() & report.newest.marks.unwrap_or_default().data;
         stored & self.found.unfound() & self.may_be_stale
     }
@@ -187,61 +189,51 @@ fn sorted_origins<'a>(entries: impl Iterator<Item = &'a OriginEntry>) -> Vec<Ori
 }
 
 impl Primary {
-    pub(super) fn rebuild_mut<'a>(cx: &'a mut Context, key: Key) -> Option<&'a mut Rebuild> {
+    pub(super) fn rebuild_mut<'a>(cx: &'a mut PgContext, key: Key) -> Option<&'a mut Rebuild> {
         cx.work.fetches.get_mut(key)?.rebuild.as_deref_mut()
     }
 
-    /// Gives a `Rebuild` exclusive use of an object. Returns the key of its `Fetch`.
-    pub(super) fn start_rebuild(&mut self, cx: &mut Context, obj: Key, rebuild: Rebuild) -> Key {
-        let object = cx.shared.objs.get(obj).map(|obj| obj.id).unwrap_or_default();
-        let mut fetch = Fetch::whole(self.key, obj, object, Version::default(), Vec::new(), 0);
-        fetch.rebuild = Some(Box::new(rebuild));
-
-        let key = self.fetches.insert(&mut cx.work.fetches, fetch);
-        self.set_exclusive(cx, obj, Exclusive::Fetch(key));
-        key
-    }
-
     /// Asks all members for their states of a divergent object. Returns false if one of them cannot be asked now.
-    pub(crate) fn ask_states(&mut self, cx: &mut Context, obj: Key, object: ObjectId) -> bool {
+    pub(crate) fn query_states(&mut self, cx: &mut PgContext, entry_key: Key, object: ObjectId) -> bool {
         let Some(store) = cx.store_ref() else { return false };
-        let Some(shard) = self.shard else { return false };
-        if self.members.iter().any(|member| member.link != Link::Up) {
+        let Some(shard) = self.shard.or_bug() else { return false };
+        if !self.members.iter().all(MemberState::is_up) {
             return false;
         }
 
         let [stable, newest] = states_of(store, object, shard);
         let origins = cx.local.dedup.of(object).copied().collect();
-        let own = MemberStates { member: OWN, shard, competes: true, stable, newest, origins };
+        let own = ShardReport { member: OWN, shard, competes: true, stable, newest, origins };
         let rebuild = Rebuild {
             phase: RebuildPhase::Querying,
-            waiting: self.all_members(),
+            waiting: self.members.all(),
             reports: vec![own],
             ..Rebuild::default()
         };
-        let request = self.start_rebuild(cx, obj, rebuild).tagged(request::FETCH);
+        let request =
+            self.insert_fetch(cx, entry_key, object, Fetch::of_shards(rebuild)).tagged(request::FETCH);
 
-        for member in 0..self.members.len() {
-            if let Some((peer, header)) = self.question(member, FrameKind::SubStates, request) {
-                cx.send_peer_header(peer, Header { object, ..header });
-            }
+        for member in self.members.iter() {
+            let header = self.header_for(member, FrameKind::SubStates, request);
+            cx.send_peer_header(member.peer, Header { object, ..header });
         }
         true
     }
 
     /// Handles the reply of a member that reports its states, or has stored the winner.
-    pub(crate) fn rebuild_reply(&mut self, cx: &mut Context, key: Key, frame: &Frame) {
+    pub(crate) fn on_rebuild_reply(&mut self, cx: &mut PgContext, key: Key, frame: &Frame) {
         let header = &frame.header;
-        let Some(member) = self.member_index(header.slice) else { return };
+        let Some(member) = self.members.index_of(header.slice) else { return };
         let Some(shard) = self.shard_of(member) else { return };
-        let competes = self.in_sync_of(1 << member) != 0 || cx.update.record.merging.contains(&header.slice);
+        let competes =
+            self.members[member].is_promotable() || cx.update.record.merging.contains(&header.slice);
 
         let phase = match header.kind {
             FrameKind::SubStatesReply => RebuildPhase::Querying,
             _ => RebuildPhase::Completing,
         };
         let Some(rebuild) = Self::rebuild_mut(cx, key) else { return };
-        if rebuild.phase != phase || !has_bit(rebuild.waiting, member) {
+        if rebuild.phase != phase || !rebuild.waiting.contains(member) {
             return;
         }
 
@@ -249,30 +241,33 @@ impl Primary {
             Status::Ok if phase == RebuildPhase::Completing => return self.count_reply(cx, key, member),
             Status::Ok => {
                 if let Some(([stable, newest], origins)) = bytes_of(frame).and_then(states_from) {
-                    rebuild.reports.push(MemberStates { member, shard, competes, stable, newest, origins });
+                    rebuild.reports.push(ShardReport { member, shard, competes, stable, newest, origins });
                     return self.count_reply(cx, key, member);
                 }
             }
             Status::StaleEpoch => self.supersede(header.epoch),
             Status::NotActive | Status::NotPrimary | Status::NotFound => self.reactivate(cx, member),
-            Status::NoSpace | Status::Io => self.desync(cx, member, header.status == Status::Io),
+            Status::NoSpace => self.desync(cx, member, Desync::Behind),
+            Status::Io => self.desync(cx, member, Desync::Failed),
+            // The member is busy or stopping, so the retry is all that it takes.
             _ => {}
         }
         self.retry_rebuild(cx, key);
     }
 
     /// The local store has made a winner durable. It completes them in the order in which it got them.
-    pub(crate) fn on_winner_stored(&mut self, cx: &mut Context) {
-        if let Some(key) = self.completing.pop_front() {
+    pub(crate) fn on_winner_stored(&mut self, cx: &mut PgContext) {
+        if let Some(key) = self.rebuilds.pop_stored() {
             self.count_reply(cx, key, OWN);
         }
     }
 
     /// Notes a member's answer, and starts the next phase after the last one.
-    fn count_reply(&mut self, cx: &mut Context, key: Key, member: usize) {
+    fn count_reply(&mut self, cx: &mut PgContext, key: Key, member: usize) {
+        // The local store also completes the winners of rebuilds that were given up.
         let Some(rebuild) = Self::rebuild_mut(cx, key) else { return };
-        rebuild.waiting &= !(1 << member);
-        if rebuild.waiting != 0 {
+        rebuild.waiting.remove(member);
+        if !rebuild.waiting.is_empty() {
             return;
         }
 
@@ -284,32 +279,32 @@ impl Primary {
     }
 
     /// Gives a rebuild up. It starts from the beginning after a short pause.
-    pub(crate) fn retry_rebuild(&mut self, cx: &mut Context, key: Key) {
-        self.end_fetch(cx, key, 0);
+    pub(crate) fn retry_rebuild(&mut self, cx: &mut PgContext, key: Key) {
+        self.end_fetch(cx, key, NO_PAUSE_MS);
         self.pause_divergences(cx, DECISION_RETRY_MS);
     }
 
-    /// The mask of members in sync, the primary included.
-    fn in_sync_with_own(&self) -> u32 {
-        LOCAL | self.in_sync_of(u32::MAX)
+    /// The members in sync, the primary included.
+    fn in_sync_with_own(&self) -> MemberSet {
+        MemberSet::LOCAL | self.members.promotable()
     }
 
-    /// The mask of members that were in sync when the PG was last whole.
-    fn in_sync_when_whole(&self, cx: &Context) -> u32 {
+    /// The members that were in sync when the PG was last whole.
+    fn in_sync_when_whole(&self, cx: &PgContext) -> MemberSet {
         let mut members = self.in_sync_with_own();
         for slice in &cx.update.record.lapsed {
-            if let Some(member) = self.member_index(*slice) {
-                members |= 1 << member;
+            if let Some(member) = self.members.index_of(*slice) {
+                members.insert(member);
             }
         }
         members
     }
 
     /// Chooses the winner, and reads it if a member in sync lacks it. `below` is an earlier choice that could not be read.
-    fn choose_winner(&mut self, cx: &mut Context, key: Key, below: Option<Version>) {
+    fn choose_winner(&mut self, cx: &mut PgContext, key: Key, below: Option<Version>) {
         let mut needed = cx.update.pool.scheme().needed() as u32;
-        if cx.bug(Bug::RollBackUnlessAllHaveIt) {
-            needed = self.count(cx, self.all_members());
+        if cx.planted.has(Bug::RollBackUnlessAllHaveIt) {
+            needed = self.copies_with(cx, self.members.all()) as u32;
         }
         let in_sync_when_whole = self.in_sync_when_whole(cx);
 
@@ -327,17 +322,17 @@ impl Primary {
         rebuild.phase = RebuildPhase::Reading;
 
         let mut origins = rebuild.origins_of_winner();
-        if cx.shared.bug(Bug::OriginsSurviveUndo) {
+        if cx.planted.has(Bug::OriginsSurviveUndo) {
             origins = sorted_origins(rebuild.reports.iter().flat_map(|report| &report.origins));
         }
         let holders = rebuild.holders(winner);
-        let lacking = self.in_sync_with_own() & !holders;
-        self.name_winner(object, rebuild.highest_counter(), origins);
+        let lacking = self.in_sync_with_own() - holders;
+        self.divergences.record_coded_winner(object, rebuild.highest_counter(), origins);
 
-        if winner.marks.is_none() || lacking == 0 {
+        if winner.marks.is_none() || lacking.is_empty() {
             return self.stamp(cx, key);
         }
-        if cx.bug(Bug::StampBeforeCompleting) && holders & LOCAL != 0 {
+        if cx.planted.has(Bug::StampBeforeCompleting) && holders.contains(OWN) {
             return self.stamp(cx, key);
         }
         self.read_rows(cx, key.tagged(ticket::FETCH), Decoded::new(object, winner, ALL_BLOCKS), !holders);
@@ -346,16 +341,17 @@ impl Primary {
     /// Continues a rebuild with the blocks that could be read for it.
     pub(super) fn on_rebuild_read(
         &mut self,
-        cx: &mut Context,
+        cx: &mut PgContext,
         key: Key,
         result: Result<Decoded, StoreError>,
     ) {
+        // The reads of abandoned rebuilds are delivered, too.
         let Some(Fetch { rebuild: Some(rebuild), .. }) = cx.work.fetches.get_mut(key) else { return };
         let Ok(found) = result else { return self.retry_rebuild(cx, key) };
 
         match rebuild.phase {
             RebuildPhase::Rewriting => {
-                let stale = self.lacking(found.object);
+                let stale = self.members.lacking(found.object);
                 self.try_stale(cx, key, found, stale);
             }
             RebuildPhase::TryingStale { untried } => self.on_stale_read(cx, key, &found, untried),
@@ -367,7 +363,8 @@ impl Primary {
                 rebuild.found.blocks.add(piece);
                 self.salvage(cx, key);
             }
-            _ => {
+            RebuildPhase::Draining | RebuildPhase::Querying | RebuildPhase::Completing => impossible(),
+            RebuildPhase::Reading => {
                 if found.unfound() == 0 && !rebuild.may_be_deleted(found.stripe) {
                     self.complete_winner(cx, key, &found);
                 } else if found.stripe != rebuild.floor() {
@@ -380,18 +377,18 @@ impl Primary {
     }
 
     /// Sends the winner to the members in sync that lack it.
-    fn complete_winner(&mut self, cx: &mut Context, key: Key, found: &Decoded) {
+    fn complete_winner(&mut self, cx: &mut PgContext, key: Key, found: &Decoded) {
         let Some(own) = self.shard.or_bug() else { return };
         let Some(rebuild) = Self::rebuild_mut(cx, key).or_bug() else { return };
         let object = found.object;
         let winner = found.stripe;
 
-        let targets = self.in_sync_with_own() & !rebuild.holders(winner);
+        let targets = self.in_sync_with_own() - rebuild.holders(winner);
         rebuild.phase = RebuildPhase::Completing;
         rebuild.waiting = targets;
 
         let mut base = rebuild.base_of(winner).unwrap_or(winner.version);
-        if cx.bug(Bug::CompletingDropsBase) {
+        if cx.planted.has(Bug::CompletingDropsBase) {
             base = winner.version;
         }
         let note = ShardNote {
@@ -405,9 +402,9 @@ impl Primary {
         let Some(pieces) = found.encode_all(cx.env, cx.shared.coders.of(own.code())) else {
             return self.retry_rebuild(cx, key);
         };
-        self.remember_as(cx, object, self.memory_of(object), None);
+        Self::replace_origins(cx, object, self.divergences.origins_of(object), None);
 
-        if targets & LOCAL != 0 {
+        if targets.contains(OWN) {
             // The completion is addressed to the PG, which outlives this primary.
             let ticket = self.key.tagged(ticket::COMPLETE);
             let Ok(store) = cx.shared.store(self.at) else { return self.retry_rebuild(cx, key) };
@@ -416,75 +413,76 @@ impl Primary {
             }
 
             cx.local.inflight += 1;
-            self.completing.push_back(key);
-            self.look_again(cx, object);
+            self.rebuilds.push_storing(key);
+            self.reload_presence(cx, object);
         }
 
         let request = key.tagged(request::FETCH);
-        for member in blocks(targets & !LOCAL) {
-            let Some((peer, header)) = self.question(member, FrameKind::SubShard, request) else { continue };
-            let Some(shard) = self.shard_of(member) else { continue };
+        for index in (targets - MemberSet::LOCAL).iter() {
+            let Some(member) = self.members.get(index).or_bug() else { continue };
+            let Some(shard) = self.shard_of(index).or_bug() else { continue };
 
+            let header = self.header_for(member, FrameKind::SubShard, request);
             let header = Header { flags: FLAG_RECOVERY, object, version: winner.version, ..header };
             self.send_object_origins(cx, member, object, winner.version);
-            cx.send_peer(peer, shard_frame(header, ShardNote { shard, ..note }, &pieces));
+            cx.send_peer(member.peer, shard_frame(header, ShardNote { shard, ..note }, &pieces));
         }
     }
 
     /// Gives the winner a version above every loser. All members in sync must have the winner by now.
-    fn stamp(&mut self, cx: &mut Context, key: Key) {
+    fn stamp(&mut self, cx: &mut PgContext, key: Key) {
         let Some(fetch) = cx.work.fetches.get(key).or_bug() else { return };
-        let Some(rebuild) = &fetch.rebuild else { return };
+        let Some(rebuild) = fetch.rebuild.as_deref().or_bug() else { return };
         let object = fetch.object;
         let winner = rebuild.winner;
 
-        let mut recipients = u32::MAX;
-        if cx.bug(Bug::StampBeforeCompleting) {
+        let mut recipients = MemberSet::EVERYONE;
+        if cx.planted.has(Bug::StampBeforeCompleting) {
             recipients = rebuild.holders(winner);
         }
         self.set_recipients(object, recipients);
-        self.forget_damage(cx, object);
+        self.clear_damage(cx, object);
 
-        if cx.bug(Bug::UndoneWithoutStamp) && Self::stripe_of(cx, object) == winner {
-            self.divergences.remove(&object);
-            for member in &mut self.members {
-                member.missing.insert(object, StateHash::NOTHING);
+        if cx.planted.has(Bug::UndoneWithoutStamp) && Self::stripe_of(cx, object) == winner {
+            self.divergences.remove(object);
+            for member in self.members.iter_mut() {
+                member.mark_wholly_missing(object);
             }
-            return self.end_fetch(cx, key, 0);
+            return self.end_fetch(cx, key, NO_PAUSE_MS);
         }
 
-        let header = match winner.marks {
-            Some(_) => Header { flags: FLAG_RECOVERY | FLAG_PART, ..Header::new(FrameKind::SubPush, 0) },
-            None => Header { flags: FLAG_RECOVERY, ..Header::new(FrameKind::SubDelete, 0) },
-        };
-        let state = State { coded: Some(Encoding::on_base(winner)), ..State::default() };
-        self.take_over_as(cx, key, header, state);
+        let kind = if winner.marks.is_some() { DecisionKind::Patch } else { DecisionKind::Delete };
+        self.apply_fetched(
+            cx,
+            key,
+            Decision { coded: Some(Encoding::on_base(winner)), ..Decision::new(kind) },
+        );
     }
 
-    /// Lets the members of a mask get the decision as a change, if they are in sync. All others get it by recovery.
-    fn set_recipients(&mut self, object: ObjectId, members: u32) {
-        let recipients = self.in_sync_of(members);
+    /// Lets these members get the decision as a change, if they are in sync. All others get it by recovery.
+    fn set_recipients(&mut self, object: ObjectId, members: MemberSet) {
+        let recipients = members & self.members.promotable();
         for (index, member) in self.members.iter_mut().enumerate() {
-            if has_bit(recipients, index) {
+            if recipients.contains(index) {
                 member.missing.remove(&object);
             } else {
-                member.missing.insert(object, StateHash::NOTHING);
+                member.mark_wholly_missing(object);
             }
         }
     }
 
     /// The floor cannot be read as a whole: salvages what is left if that is allowed, and else marks the object as damaged.
-    fn handle_damaged(&mut self, cx: &mut Context, key: Key, found: Decoded) {
+    fn handle_damaged(&mut self, cx: &mut PgContext, key: Key, found: Decoded) {
         let object = found.object;
         let lost = if found.unfound() == 0 { found.marks().present() } else { found.lost_or_unfound() };
-        self.note_lost(cx, object, lost);
+        self.record_loss(cx, object, lost);
 
         let needed = cx.update.pool.scheme().needed() as u32;
         let is_accepted =
             cx.update.record.accepted_at.is_some_and(|epoch| found.stripe.version.epoch < epoch);
         let accepts_stale = cx.shared.cluster_settings.settings.accept_stale;
         let has_all_positions = self.has_all_positions(cx);
-        let is_final = self.has_waited(cx, object) || (has_all_positions && !found.had_io_error);
+        let is_final = self.damage.is_overdue(object, cx.now()) || (has_all_positions && !found.had_io_error);
 
         let Some(rebuild) = Self::rebuild_mut(cx, key).or_bug() else { return };
         // With enough holders the cause is bad blocks, as in `rewrite`, and nothing older may take their place.
@@ -497,12 +495,12 @@ impl Primary {
         }
 
         let status = if has_all_positions { Status::Corrupt } else { Status::NotActive };
-        self.mark_damaged(object, status);
+        self.divergences.mark_damaged(object, status);
         self.end_fetch(cx, key, LOST_LOOK_MS);
     }
 
     /// Reads the next older data shard that has unfound blocks. After the last one, the object is written with what there is.
-    fn salvage(&mut self, cx: &mut Context, key: Key) {
+    fn salvage(&mut self, cx: &mut PgContext, key: Key) {
         let Some(rebuild) = Self::rebuild_mut(cx, key).or_bug() else { return };
         let source = rebuild
             .reports
@@ -513,12 +511,12 @@ impl Primary {
         let Some(source) = source else {
             let found = std::mem::take(&mut rebuild.found);
             tracing::error!(object = %found.object, lost = format!("{:#x}", found.unfound()), "going on with what is left");
-            self.set_recipients(found.object, u32::MAX);
+            self.set_recipients(found.object, MemberSet::EVERYONE);
             return self.write_whole(cx, key, &found);
         };
 
         let older = Decoded::new(rebuild.found.object, source.newest, rebuild.salvageable_from(source));
-        let other_members = !(1 << source.member);
+        let other_members = !MemberSet::of(source.member);
         rebuild.may_be_stale &= !older.wanted;
         self.read_rows(cx, key.tagged(ticket::FETCH), older, other_members);
     }

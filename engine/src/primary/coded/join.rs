@@ -1,17 +1,17 @@
 //! Writes that wait for one coded object become one version. Otherwise a database's log would be written at depth 1.
 //!
-//! The first of them is the change in flight; the others are answered with it. Members hear their origins ahead of it, and
+//! The first of them is the change in flight; the others are answered with it. Members get their origins ahead of it, and
 //! remember them when they take it.
 
 use super::write::MarksEdit;
 use crate::dedup::DedupLog;
-use crate::op::{Op, OpKind, Stage};
+use crate::op::{Op, OpKind, OpStage};
 use crate::payload::attach;
-use crate::primary::layered::Route;
-use crate::primary::{Context, Primary};
+use crate::primary::layered::LayerRoute;
+use crate::primary::{NO_REPLY, PgContext, Primary};
 use crate::slab::Key;
 use crate::stripe::ALL_BLOCKS;
-use reactor::invariant::OrBug;
+use reactor::invariant::{OrBug, holds};
 use wire::crc::ZERO_BLOCK_CRC;
 use wire::frame::{FLAG_BACKGROUND, FLAG_OVER_PARENT, FLAG_PART, FLAG_RESENT};
 use wire::shard::Code;
@@ -30,7 +30,7 @@ pub(super) struct WriteBatch {
 pub(super) struct NeedsBlocks(pub(super) u32);
 
 /// The writes that have joined a change.
-fn joined_of<'a>(cx: &'a Context, key: Key) -> &'a [Key] {
+fn joined_of<'a>(cx: &'a PgContext, key: Key) -> &'a [Key] {
     match cx.shared.ops.get(key) {
         Some(Op { coded: Some(encoding), .. }) => &encoding.joined,
         _ => &[],
@@ -39,7 +39,7 @@ fn joined_of<'a>(cx: &'a Context, key: Key) -> &'a [Key] {
 
 impl Primary {
     /// Whether a waiting operation is a plain write that could start as it is.
-    fn may_join(&self, cx: &Context, key: Key, op: &Op) -> bool {
+    fn may_join(&self, cx: &PgContext, key: Key, op: &Op) -> bool {
         let layer = op.object().layer();
         op.kind == OpKind::Write
             && op.client.is_some()
@@ -48,7 +48,7 @@ impl Primary {
             && op.crcs.as_slice().first() != Some(&ZERO_BLOCK_CRC)
             && cx.shared.refusal(op).is_none()
             && (cx.shared.cluster_settings.is_plain(&op.header)
-                || self.route_of(cx, key) == Ok(Route::Change(layer, layer)))
+                || self.route_of(cx, key) == Ok(LayerRoute::change(layer)))
             && !self.lacks_space_for(cx, op.kind, op.object(), op.mask)
             && op.piece().is_sound()
     }
@@ -57,9 +57,9 @@ impl Primary {
     /// `already_read` is the mask of untouched blocks at hand, or `None` if no read has been made for this change.
     pub(super) fn plan_batch(
         &self,
-        cx: &Context,
+        cx: &PgContext,
         key: Key,
-        obj: Key,
+        entry_key: Key,
         code: Code,
         first: MarksEdit,
         already_read: Option<u32>,
@@ -73,8 +73,8 @@ impl Primary {
         let mut ready_count = 0;
 
         let is_write = cx.shared.ops.get(key).is_some_and(|op| op.kind == OpKind::Write);
-        if is_write && let Some(obj) = cx.shared.objs.get(obj) {
-            for (waiting_key, op) in obj.waiting.iter(&cx.shared.ops).take(JOINED_MAX) {
+        if is_write && let Some(entry) = cx.shared.entries.get(entry_key) {
+            for (waiting_key, op) in entry.waiting.iter(&cx.shared.ops).take(JOINED_MAX) {
                 if !self.may_join(cx, waiting_key, op) {
                     break;
                 }
@@ -99,34 +99,33 @@ impl Primary {
     }
 
     /// Takes the writes that join a change off the waiting list, once that change has its version.
-    pub(crate) fn join(&mut self, cx: &mut Context, key: Key, obj: Key) {
+    pub(crate) fn join(&mut self, cx: &mut PgContext, key: Key, entry_key: Key) {
         let Some(version) = cx.shared.ops.get(key).or_bug().map(|op| op.version) else { return };
         let joined = joined_of(cx, key).to_vec();
 
         let mut joined_blocks = 0;
         for joined_key in joined {
-            if let Some(obj) = cx.shared.objs.get_mut(obj) {
-                obj.waiting.pop(&mut cx.shared.ops);
-            }
+            let first_waiter = Self::dequeue(cx, entry_key);
+            holds(first_waiter == Some(joined_key));
 
             let Some(op) = cx.shared.ops.get_mut(joined_key).or_bug() else { continue };
-            op.stage = Stage::Joined;
+            op.stage = OpStage::Joined;
             op.version = version;
             joined_blocks |= op.mask;
             cx.local.dedup.record(op.object(), op.header.origin(), version);
             cx.shared.metrics.joined_writes.add(1);
         }
 
-        if let Some(op) = cx.shared.ops.get_mut(key) {
+        if let Some(op) = cx.shared.ops.get_mut(key).or_bug() {
             op.mask |= joined_blocks;
         }
-        if let Some(obj) = cx.shared.objs.get_mut(obj) {
-            obj.inflight_mask = ALL_BLOCKS;
+        if let Some(entry) = cx.shared.entries.get_mut(entry_key).or_bug() {
+            entry.inflight_mask = ALL_BLOCKS;
         }
     }
 
     /// Sends a member the origins of the writes that have joined the change that follows.
-    pub(crate) fn send_joined(&self, cx: &mut Context, key: Key, change: Header, peer: usize) {
+    pub(crate) fn send_joined(&self, cx: &mut PgContext, key: Key, change: Header, peer: usize) {
         let entries: Vec<OriginEntry> = joined_of(cx, key)
             .iter()
             .filter_map(|joined_key| cx.shared.ops.get(*joined_key))
@@ -141,7 +140,7 @@ impl Primary {
             return;
         }
 
-        let header = Header { kind: FrameKind::SubOrigins, flags: FLAG_PART, request: 0, ..change };
+        let header = Header { kind: FrameKind::SubOrigins, flags: FLAG_PART, request: NO_REPLY, ..change };
         if let Some(frame) = attach(header, &DedupLog::encode(entries.iter())) {
             cx.send_peer(peer, frame);
         }
@@ -149,7 +148,7 @@ impl Primary {
 
     /// Answers a change, and the writes that have joined it.
     #[inline]
-    pub(crate) fn answer_change(&self, cx: &mut Context, key: Key, status: Status) {
+    pub(crate) fn answer_change(&self, cx: &mut PgContext, key: Key, status: Status) {
         cx.answer(key, status, None);
 
         if self.is_coded() {
@@ -161,7 +160,7 @@ impl Primary {
     }
 
     /// Discards the writes that have joined a change. They must have been answered.
-    pub(crate) fn end_joined(&mut self, cx: &mut Context, key: Key) {
+    pub(crate) fn end_joined(&mut self, cx: &mut PgContext, key: Key) {
         let joined = joined_of(cx, key).to_vec();
         for joined_key in joined {
             self.ops.discard(&mut cx.shared.ops, joined_key);

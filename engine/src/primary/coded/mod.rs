@@ -20,17 +20,14 @@ pub(crate) use divergence::Rebuild;
 pub(crate) use rewrite::RewriteCause;
 pub(crate) use rows::RowRead;
 
-use super::{Context, Primary};
-use crate::op::LOCAL;
+use super::{PgContext, Primary};
+use crate::member_set::{MemberSet, OWN};
 use crate::planted::Bug;
 use crate::stripe::PackedBlocks;
 use engine_store::{ShardChange, SliceStore, StoreError};
 use reactor::{Frame, IoBuf};
 use wire::shard::{Position, Shard, ShardNote, Stripe};
 use wire::{FrameKind, Header, ObjectId, Version};
-
-/// The primary's own index. A set of members is a mask with one bit for each index.
-pub(super) const OWN: usize = LOCAL.trailing_zeros() as usize;
 
 #[inline]
 fn has_bit(mask: u32, index: usize) -> bool {
@@ -90,36 +87,32 @@ impl Primary {
         self.shard?.code().shard(position)
     }
 
-    /// The mask of members that hold a position.
-    fn holders_of(&self, position: Position) -> u32 {
-        let Some(own) = self.shard else { return 0 };
-
-        let mut holders = if own.position() == position { LOCAL } else { 0 };
-        for (index, member) in self.members.iter().enumerate() {
-            if member.position == position {
-                holders |= 1 << index;
-            }
+    /// The copies that hold a position.
+    fn holders_of(&self, position: Position) -> MemberSet {
+        let mut holders = self.members.select(|member| member.position == position);
+        if self.shard.is_some_and(|own| own.position() == position) {
+            holders.insert(OWN);
         }
         holders
     }
 
     /// Whether every position has a member: nobody who is away could supply a shard.
-    fn has_all_positions(&self, cx: &Context) -> bool {
-        self.count(cx, self.all_members()) >= u32::from(cx.update.pool.copies)
+    fn has_all_positions(&self, cx: &PgContext) -> bool {
+        self.copies_with(cx, self.members.all()) >= usize::from(cx.update.pool.copies)
     }
 
     /// The newest state of an object in the local store.
-    pub(super) fn stripe_of(cx: &Context, object: ObjectId) -> Stripe {
+    pub(super) fn stripe_of(cx: &PgContext, object: ObjectId) -> Stripe {
         cx.store_ref().map(|store| store.shard_states(object).newest().stripe).unwrap_or_default()
     }
 
     /// Makes a version stable here and on the members. All members in sync must have it.
-    pub(super) fn declare_stable(&mut self, cx: &mut Context, object: ObjectId, version: Version) {
+    pub(super) fn declare_stable(&mut self, cx: &mut PgContext, object: ObjectId, version: Version) {
         if let Ok(store) = cx.shared.store(self.at) {
             store.make_stable(cx.env, object, version);
         }
 
-        for member in &self.members {
+        for member in self.members.iter() {
             let entry = wire::StableEntry {
                 slice: member.slice,
                 pg: self.id.index,
@@ -132,10 +125,10 @@ impl Primary {
     }
 
     /// Runs when a new primary has compared its members. A version that is tentative here and not divergent is on all of them.
-    pub(super) fn settle_agreed(&mut self, cx: &mut Context) {
+    pub(super) fn settle_agreed(&mut self, cx: &mut PgContext) {
         for (object, version) in cx.shared.tentative_in(self.at, cx.update) {
-            let mut is_agreed = !self.awaits(object);
-            if cx.bug(Bug::StableWhileDivergent) {
+            let mut is_agreed = !self.divergences.awaits(object);
+            if cx.planted.has(Bug::StableWhileDivergent) {
                 is_agreed = true;
             }
 

@@ -9,23 +9,24 @@
 
 use super::divergence::{Rebuild, RebuildPhase};
 use crate::config::{LOST_LOOK_MS, RECOVERY_RETRY_MS};
-use crate::op::{Encoding, Exclusive};
+use crate::member_set::MemberSet;
+use crate::op::Encoding;
 use crate::planted::Bug;
-use crate::primary::damage::Damage;
-use crate::primary::fetch::State;
-use crate::primary::{Context, Primary};
+use crate::primary::decision::Decision;
+use crate::primary::fetch::{Fetch, NO_PAUSE_MS};
+use crate::primary::state::damage::Damage;
+use crate::primary::state::recoveries::PushContent;
+use crate::primary::state::scrubs::{ScrubCheck, ShardSums};
+use crate::primary::{PgContext, Primary};
 use crate::slab::Key;
 use crate::stripe::{ALL_BLOCKS, Decoded, PackedBlocks};
 use crate::ticket;
 use engine_erasure::{SUM_BYTES, Verdict};
+use engine_store::Presence;
 use reactor::invariant::OrBug;
 use wire::ObjectId;
-use wire::frame::FLAG_RECOVERY;
 use wire::layers::blocks;
 use wire::shard::Position;
-
-/// The most objects of one PG that wait for a rewrite. Further ones are found again by the next read or scrub.
-const REWRITES_MAX: usize = 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RewriteCause {
@@ -44,39 +45,36 @@ enum PreferredHolder {
 
 impl Primary {
     /// Queues an object that has a bad shard. The shards at `wrong_positions` have good checksums and the wrong content.
-    pub(crate) fn want_rewrite(&mut self, cx: &mut Context, object: ObjectId, wrong_positions: u32) {
-        if self.rewrites.len() < REWRITES_MAX || self.rewrites.contains_key(&object) {
-            *self.rewrites.entry(object).or_default() |= wrong_positions;
-        }
-
-        self.note_damage(cx, object, Damage::Inconsistent);
-        self.want_divergences(cx);
+    pub(crate) fn schedule_rewrite(&mut self, cx: &mut PgContext, object: ObjectId, wrong_positions: u32) {
+        self.rebuilds.queue_rewrite(object, wrong_positions);
+        self.record_damage(cx, object, Damage::Inconsistent);
+        self.schedule_divergences(cx);
     }
 
-    /// Takes an object for exclusive use, to see what can be read of it. Returns false if that is not possible now.
-    pub(crate) fn rewrite(&mut self, cx: &mut Context, obj_key: Key, cause: RewriteCause) -> bool {
-        let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return false };
-        if !self.serves() || self.awaits(obj.id) || obj.exclusive != Exclusive::Free {
+    /// Locks an object, to see what can be read of it. Returns false if that is not possible now.
+    pub(crate) fn start_rewrite(&mut self, cx: &mut PgContext, entry_key: Key, cause: RewriteCause) -> bool {
+        let Some(entry) = cx.shared.entries.get(entry_key).or_bug() else { return false };
+        if !self.may_repair(entry) {
             return false;
         }
 
         let rebuild = Rebuild { blocks_write: cause == RewriteCause::FailedWrite, ..Rebuild::default() };
-        self.start_rebuild(cx, obj_key, rebuild);
-        self.begin_repair(cx, obj_key);
+        let key = self.insert_fetch(cx, entry_key, entry.id, Fetch::of_shards(rebuild));
+        self.poll_repair(cx, key);
         true
     }
 
     /// Starts reading the object, once no change of it is in flight.
-    pub(crate) fn begin_rewrite(&mut self, cx: &mut Context, key: Key, object: ObjectId) {
-        let Some(rebuild) = Self::rebuild_mut(cx, key) else { return };
+    pub(crate) fn read_for_rewrite(&mut self, cx: &mut PgContext, key: Key, object: ObjectId) {
+        let Some(rebuild) = Self::rebuild_mut(cx, key).or_bug() else { return };
         if rebuild.phase != RebuildPhase::Draining {
             return;
         }
         rebuild.phase = RebuildPhase::Rewriting;
 
         // The object stays queued until the rewrite ends, since a change of members, or one that is away, may cut it off.
-        let wrong_positions = self.rewrites.get(&object).copied().unwrap_or(0);
-        let mut last_resort = self.lacking(object);
+        let wrong_positions = self.rebuilds.wrong_positions(object);
+        let mut last_resort = self.members.lacking(object);
         for position in blocks(wrong_positions) {
             last_resort |= self.holders_of(Position(position as u8));
         }
@@ -86,31 +84,31 @@ impl Primary {
     }
 
     /// Decides what to write, once all that can be read of the object is here.
-    pub(super) fn end_rewrite(&mut self, cx: &mut Context, key: Key, found: Decoded) {
+    pub(super) fn end_rewrite(&mut self, cx: &mut PgContext, key: Key, found: Decoded) {
         let Some(fetch) = cx.work.fetches.get(key).or_bug() else { return };
         let Some(rebuild) = fetch.rebuild.as_deref().or_bug() else { return };
-        let obj = fetch.obj;
+        let entry_key = fetch.entry;
         let blocks_write = rebuild.blocks_write;
         let object = found.object;
 
-        let was_queued = self.rewrites.remove(&object).is_some();
+        let was_queued = self.rebuilds.remove_rewrite(object);
         let has_bad_shard = was_queued || found.has_bad_shard;
         let lost = found.lost_or_unfound();
         // What a former member has supplied must be kept before it leaves again.
         let has_regained = self.has_former(cx) && self.damage.lost_blocks(object) & !lost != 0;
 
         if lost != 0 {
-            self.note_lost(cx, object, lost);
+            self.record_loss(cx, object, lost);
         } else if !has_bad_shard || found.stripe.marks.is_none() {
-            self.forget_damage(cx, object);
-            return self.end_fetch(cx, key, 0);
+            self.clear_damage(cx, object);
+            return self.end_fetch(cx, key, NO_PAUSE_MS);
         }
 
-        let gives_up_unfound = if self.has_waited(cx, object) {
-            blocks_write || self.lacking(object) != 0
+        let gives_up_unfound = if self.damage.is_overdue(object, cx.now()) {
+            blocks_write || !self.members.lacking(object).is_empty()
         } else {
             let is_certain = self.has_all_positions(cx) && !found.had_io_error;
-            is_certain && (blocks_write || self.is_needed_now(cx, obj))
+            is_certain && (blocks_write || self.blocks_clients(cx, entry_key))
         };
         let is_complete = found.unfound() == 0;
         let must_write = if is_complete { has_bad_shard } else { gives_up_unfound || has_regained };
@@ -122,22 +120,22 @@ impl Primary {
             return self.write_whole(cx, key, &found);
         }
 
-        let Some(shards) = self.shards_with_lost(cx, &found) else {
+        let Some(pieces) = self.shards_with_lost(cx, &found) else {
             return self.end_fetch(cx, key, RECOVERY_RETRY_MS);
         };
-        self.fetches.discard(&mut cx.work.fetches, key);
-        self.pass_on_shards(cx, obj, &found, shards);
+        let shards = PushContent::Shards { marks: found.marks(), pieces };
+        self.push_fetched(cx, key, Presence::Live(found.stripe.version), shards);
     }
 
     /// Whether recovery can go on without marking blocks as lost that a former member may yet supply.
-    fn may_leave_unmarked(&self, cx: &Context, object: ObjectId) -> bool {
-        let lacking = self.lacking(object);
-        let mut targets = blocks(lacking).filter_map(|index| self.members.get(index));
-        Self::misses_former(cx) && lacking != 0 && targets.all(|member| member.takes_lost_blocks)
+    fn may_leave_unmarked(&self, cx: &PgContext, object: ObjectId) -> bool {
+        let lacking = self.members.lacking(object);
+        let mut targets = self.members.among(lacking);
+        Self::misses_former(cx) && !lacking.is_empty() && targets.all(|member| member.takes_lost_blocks)
     }
 
     /// All shards, with lost blocks where they cannot be computed. Returns `None` if there is no memory.
-    fn shards_with_lost(&self, cx: &mut Context, found: &Decoded) -> Option<Vec<PackedBlocks>> {
+    fn shards_with_lost(&self, cx: &mut PgContext, found: &Decoded) -> Option<Vec<PackedBlocks>> {
         let code = self.shard?.code();
         let pieces = found.encode_all(cx.env, cx.shared.coders.of(code))?;
 
@@ -148,40 +146,28 @@ impl Primary {
     }
 
     /// Replaces the object by the blocks that were found, and marks the others as lost.
-    pub(super) fn write_whole(&mut self, cx: &mut Context, key: Key, found: &Decoded) {
+    pub(super) fn write_whole(&mut self, cx: &mut PgContext, key: Key, found: &Decoded) {
         let lost = found.lost_or_unfound();
         if lost == 0 {
-            self.forget_damage(cx, found.object);
+            self.clear_damage(cx, found.object);
         }
 
         let mut found = found.clone();
-        if cx.bug(Bug::LostBecomesZeroes) {
+        if cx.planted.has(Bug::LostBecomesZeroes) {
             found.stripe.marks = found.stripe.marks.map(|marks| marks.without(lost));
         }
 
         let Ok(read) = found.to_object(cx.env) else { return self.end_fetch(cx, key, RECOVERY_RETRY_MS) };
-        let state = State {
-            blocks: read.mask,
-            sound: !lost,
-            crcs: read.crcs,
-            payload: read.data,
-            coded: Some(Encoding::on_base(found.stripe)),
-            back_to: None,
-        };
-        self.take_over(cx, key, FLAG_RECOVERY, state);
+        let coded = Some(Encoding::on_base(found.stripe));
+        self.apply_fetched(cx, key, Decision { coded, ..Decision::replace(read, lost) });
     }
 
     /// Judges the scrub of a coded object from the sums (`engine_erasure::Weights`) of the shards that were read, by member.
     ///
     /// Returns the number of errors other than bad shards. Where a row's shards do not fit together and the wrong one cannot be
     /// identified, the data wins over the parity.
-    pub(crate) fn judge_shards(
-        &mut self,
-        cx: &mut Context,
-        object: ObjectId,
-        has_bad_shard: bool,
-        sums: &[(usize, Vec<u8>)],
-    ) -> u64 {
+    pub(crate) fn judge_shards(&mut self, cx: &mut PgContext, check: &ScrubCheck) -> u64 {
+        let object = check.piece.object;
         let Some(code) = self.shard.or_bug().map(|shard| shard.code()) else { return 0 };
 
         // The old and the new holder of a position are each compared with all the others.
@@ -195,7 +181,7 @@ impl Primary {
         let mut is_inconsistent = false;
         for &preferred in passes {
             for row in 0..code.rows() as usize {
-                let row_sums = self.sums_of_row(sums, row, preferred);
+                let row_sums = self.sums_of_row(check.sums(), row, preferred);
                 match cx.shared.coders.of(code).check(&row_sums) {
                     Verdict::Agree => continue,
                     Verdict::Wrong(position) => {
@@ -211,17 +197,17 @@ impl Primary {
             }
         }
 
-        let mut needs_rewrite = is_inconsistent || has_bad_shard;
-        if cx.bug(Bug::ScrubRepairsNothing) {
+        let mut needs_rewrite = is_inconsistent || check.has_bad_copy();
+        if cx.planted.has(Bug::ScrubRepairsNothing) {
             needs_rewrite = false;
         }
         if needs_rewrite {
-            self.want_rewrite(cx, object, wrong_positions);
+            self.schedule_rewrite(cx, object, wrong_positions);
         }
 
         let lost = Self::stripe_of(cx, object).marks.unwrap_or_default().lost;
         if lost != 0 {
-            self.note_lost(cx, object, lost);
+            self.record_loss(cx, object, lost);
         }
         u64::from(is_inconsistent) + u64::from(lost != 0)
     }
@@ -229,12 +215,12 @@ impl Primary {
     /// One sum for each position of a row, in the order of positions.
     fn sums_of_row(
         &self,
-        sums: &[(usize, Vec<u8>)],
+        sums: &[ShardSums],
         row: usize,
         preferred: PreferredHolder,
     ) -> Vec<(Position, [u8; SUM_BYTES])> {
         let mut row_sums = Vec::new();
-        for (member, bytes) in sums {
+        for ShardSums { member, bytes } in sums {
             let (by_row, _) = bytes.as_chunks::<SUM_BYTES>();
             if let Some(shard) = self.shard_of(*member)
                 && let Some(sum) = by_row.get(row)
@@ -252,8 +238,9 @@ impl Primary {
         row_sums
     }
 
-    fn slices_of(&self, members: u32) -> Vec<u64> {
-        blocks(members)
+    fn slices_of(&self, members: MemberSet) -> Vec<u64> {
+        members
+            .iter()
             .map(|index| self.members.get(index).map_or(self.slice, |member| member.slice).0)
             .collect()
     }

@@ -6,10 +6,12 @@
 //!
 //! The result is handed over at the end of the batch, never inside the call that asks for it.
 
-use super::{OWN, has_bit};
+use super::has_bit;
+use crate::member_set::{MemberSet, OWN};
+use crate::op::range_mask;
 use crate::peer::request;
 use crate::planted::Bug;
-use crate::primary::{Context, Link, Primary};
+use crate::primary::{PgContext, Primary};
 use crate::slab::Key;
 use crate::stripe::{BadBlock, Decoded, PackedBlocks};
 use crate::ticket;
@@ -25,7 +27,7 @@ type RowsByMember = [u16; u32::BITS as usize];
 
 const ALL_ROWS: u16 = u16::MAX;
 
-/// A read of blocks from the shards of one object. Its sets of members are masks.
+/// A read of blocks from the shards of one object.
 pub(crate) struct RowRead {
     pub(crate) pg: Key,
     /// Identifies who gets the result, like the ticket of a read of the store.
@@ -35,27 +37,27 @@ pub(crate) struct RowRead {
     /// The local version when the read began. Once that has changed, members may have dropped the wanted one.
     began_at: Version,
     /// Members that have not answered.
-    waiting: u32,
+    waiting: MemberSet,
     /// The rows that each member was asked for in this round.
     asked: RowsByMember,
     /// The rows that each member cannot supply.
     failed: RowsByMember,
     /// Members that are asked only where the others are too few.
-    last_resort: u32,
+    last_resort: MemberSet,
     /// Members with a bad block among several. They are asked for one block at a time.
-    suspect: u32,
+    suspect: MemberSet,
     /// Members that cannot read now, which says nothing of what they have.
-    unavailable: u32,
+    unavailable: MemberSet,
     /// Members that answer from whatever version they have (`stale`).
-    stale: u32,
+    stale: MemberSet,
     /// The result is queued for delivery.
     is_finished: bool,
 }
 
 impl RowRead {
     /// The first of some members that has not failed to supply a row.
-    fn supplier(&self, members: u32, row: usize) -> Option<usize> {
-        blocks(members).find(|member| !has_bit(self.failed[*member].into(), row))
+    fn supplier(&self, members: MemberSet, row: usize) -> Option<usize> {
+        members.iter().find(|member| !has_bit(self.failed[*member].into(), row))
     }
 
     fn has_parity(&self, shard: Shard, row: usize) -> bool {
@@ -68,7 +70,7 @@ impl RowRead {
         &self,
         code: Code,
         row: usize,
-        holders: impl Fn(Shard) -> u32,
+        holders: impl Fn(Shard) -> MemberSet,
         requests: &mut RowsByMember,
     ) -> bool {
         let absent = code.blocks_in(1 << row) & self.found.marks().data & !self.found.blocks.mask();
@@ -121,7 +123,7 @@ impl Primary {
     #[inline]
     pub(crate) fn read_range(
         &mut self,
-        cx: &mut Context,
+        cx: &mut PgContext,
         ticket: u64,
         object: ObjectId,
         block: u32,
@@ -132,29 +134,35 @@ impl Primary {
             return store.read(ticket, object, block, count.into());
         }
 
-        self.read_newest(cx, ticket, object, crate::op::range_mask(block, count));
+        self.read_newest(cx, ticket, object, range_mask(block, count));
         Ok(())
     }
 
     /// Reads blocks of a coded object at its newest version.
-    pub(crate) fn read_newest(&mut self, cx: &mut Context, ticket: u64, object: ObjectId, wanted: u32) {
+    pub(crate) fn read_newest(&mut self, cx: &mut PgContext, ticket: u64, object: ObjectId, wanted: u32) {
         let found = Decoded::new(object, Self::stripe_of(cx, object), wanted);
-        self.read_rows(cx, ticket, found, self.lacking(object));
+        self.read_rows(cx, ticket, found, self.members.lacking(object));
     }
 
     /// Reads the wanted blocks that `found` does not have yet.
-    pub(super) fn read_rows(&mut self, cx: &mut Context, ticket: u64, found: Decoded, last_resort: u32) {
-        self.read_rows_with_stale(cx, ticket, found, last_resort, 0);
+    pub(super) fn read_rows(
+        &mut self,
+        cx: &mut PgContext,
+        ticket: u64,
+        found: Decoded,
+        last_resort: MemberSet,
+    ) {
+        self.read_rows_with_stale(cx, ticket, found, last_resort, MemberSet::EMPTY);
     }
 
     /// Like `read_rows`, but the `stale` members may supply wrong blocks, so the caller has to verify the result.
     pub(super) fn read_rows_with_stale(
         &mut self,
-        cx: &mut Context,
+        cx: &mut PgContext,
         ticket: u64,
         found: Decoded,
-        last_resort: u32,
-        stale: u32,
+        last_resort: MemberSet,
+        stale: MemberSet,
     ) {
         let read = RowRead {
             pg: self.key,
@@ -162,54 +170,49 @@ impl Primary {
             began_at: Self::stripe_of(cx, found.object).version,
             found,
             parity: Vec::new(),
-            waiting: 0,
+            waiting: MemberSet::EMPTY,
             asked: RowsByMember::default(),
             failed: RowsByMember::default(),
             last_resort,
             suspect: stale,
             stale,
-            unavailable: 0,
+            unavailable: MemberSet::EMPTY,
             is_finished: false,
         };
 
-        let key = self.rows.insert(&mut cx.work.rows, read);
+        let key = self.row_reads.insert(&mut cx.work.rows, read);
         self.advance_row_read(cx, key);
     }
 
     /// Once all members have answered, asks for what is still needed, or finishes the read.
-    fn advance_row_read(&mut self, cx: &mut Context, key: Key) {
+    fn advance_row_read(&mut self, cx: &mut PgContext, key: Key) {
         let Some(code) = self.shard.map(Shard::code).or_bug() else { return };
 
-        let mut disconnected = 0;
-        for (index, member) in self.members.iter().enumerate() {
-            if member.link != Link::Up {
-                disconnected |= 1 << index;
-            }
-        }
+        let disconnected = self.members.select(|member| !member.is_up());
 
         // If every request of a round fails at once, the next round follows immediately.
         while let Some(read) = cx.work.rows.get_mut(key)
-            && read.waiting == 0
+            && read.waiting.is_empty()
             && !read.is_finished
         {
             read.unavailable |= disconnected;
             self.plan_round(code, read);
-            if read.waiting == 0 {
+            if read.waiting.is_empty() {
                 return Self::finish_row_read(cx, key);
             }
 
             let RowRead { waiting, asked, stale, .. } = *read;
             let object = read.found.object;
             let wanted_version = read.found.stripe.version;
-            for member in blocks(waiting) {
-                let version = if has_bit(stale, member) { Version::default() } else { wanted_version };
+            for member in waiting.iter() {
+                let version = if stale.contains(member) { Version::default() } else { wanted_version };
                 if let Err(error) = self.request_rows(cx, key, member, object, version, asked[member])
                     && let Some(read) = cx.work.rows.get_mut(key)
                 {
-                    read.waiting &= !(1 << member);
+                    read.waiting.remove(member);
                     match error {
                         StoreError::OtherVersion => read.failed[member] = ALL_ROWS,
-                        _ => read.unavailable |= 1 << member,
+                        _ => read.unavailable.insert(member),
                     }
                 }
             }
@@ -218,8 +221,8 @@ impl Primary {
 
     /// Sets `asked` and `waiting` for the next round of requests.
     fn plan_round(&self, code: Code, read: &mut RowRead) {
-        let available = |shard: Shard| self.holders_of(shard.position()) & !read.unavailable;
-        let preferred = |shard: Shard| available(shard) & !read.last_resort;
+        let available = |shard: Shard| self.holders_of(shard.position()) - read.unavailable;
+        let preferred = |shard: Shard| available(shard) - read.last_resort;
 
         let mut requests = RowsByMember::default();
         for row in blocks(code.rows_of(read.found.unfound())) {
@@ -234,10 +237,10 @@ impl Primary {
             if *rows == 0 {
                 continue;
             }
-            if has_bit(read.suspect, member) {
+            if read.suspect.contains(member) {
                 *rows = 1 << rows.trailing_zeros();
             }
-            read.waiting |= 1 << member;
+            read.waiting.insert(member);
         }
         read.asked = requests;
     }
@@ -245,7 +248,7 @@ impl Primary {
     /// Asks a member, or the local store, for rows of its shard. After an error no answer follows.
     fn request_rows(
         &self,
-        cx: &mut Context,
+        cx: &mut PgContext,
         key: Key,
         member: usize,
         object: ObjectId,
@@ -255,17 +258,21 @@ impl Primary {
         let shard = self.shard_of(member).ok_or(StoreError::Invalid)?;
         let mask = u32::from(rows) << shard.first();
 
-        if let Some((peer, header)) = self.question(member, FrameKind::SubRead, key.tagged(request::ROWS)) {
-            cx.send_peer_header(peer, Header { object, version, ..header }.with_selected_blocks(Some(mask)));
+        if let Some(member) = self.members.get(member) {
+            let header = self.header_for(member, FrameKind::SubRead, key.tagged(request::ROWS));
+            cx.send_peer_header(
+                member.peer,
+                Header { object, version, ..header }.with_selected_blocks(Some(mask)),
+            );
             return Ok(());
         }
         cx.store()?.read_shard(key.tagged(ticket::ROWS), object, shard, version, mask)
     }
 
     /// Handles a member's answer to `request_rows`.
-    pub(crate) fn rows_reply(&mut self, cx: &mut Context, key: Key, frame: Frame) {
+    pub(crate) fn on_rows_reply(&mut self, cx: &mut PgContext, key: Key, frame: Frame) {
         let Frame { header, crcs, payload } = frame;
-        let Some(member) = self.member_index(header.slice) else { return };
+        let Some(member) = self.members.index_of(header.slice) else { return };
 
         let piece = PackedBlocks { mask: header.returned_blocks(), data: payload, crcs };
         let result = match header.status {
@@ -278,17 +285,23 @@ impl Primary {
         match header.status {
             Status::StaleEpoch => self.supersede(header.epoch),
             Status::NotActive | Status::NotPrimary => self.reactivate(cx, member),
+            // Any other status concerns this read alone.
             _ => {}
         }
 
         if let Some(crc) = header.noted_crc() {
-            self.note_bad_block(cx, key, member, crc);
+            self.record_bad_block(cx, key, member, crc);
         }
         self.on_shard_read(cx, key, member, result);
     }
 
     /// Handles the local store's answer to `request_rows`.
-    pub(crate) fn rows_read(&mut self, cx: &mut Context, key: Key, result: Result<ObjectData, StoreError>) {
+    pub(crate) fn on_rows_read(
+        &mut self,
+        cx: &mut PgContext,
+        key: Key,
+        result: Result<ObjectData, StoreError>,
+    ) {
         let error = match result {
             Ok(ObjectData { mask, data, crcs, .. }) => {
                 return self.on_shard_read(cx, key, OWN, Ok(PackedBlocks { mask, data, crcs }));
@@ -304,7 +317,7 @@ impl Primary {
             if let Some(crc) =
                 cx.shared.noted_crc(self.at, read.found.object, read.found.stripe.version, asked)
             {
-                self.note_bad_block(cx, key, OWN, crc);
+                self.record_bad_block(cx, key, OWN, crc);
             }
         }
 
@@ -318,9 +331,9 @@ impl Primary {
     }
 
     /// Records the checksum that the one block which a member was asked for should have had.
-    fn note_bad_block(&self, cx: &mut Context, key: Key, member: usize, crc: u32) {
+    fn record_bad_block(&self, cx: &mut PgContext, key: Key, member: usize, crc: u32) {
         if let Some(read) = cx.work.rows.get_mut(key)
-            && has_bit(read.waiting, member)
+            && read.waiting.contains(member)
             && let Some(shard) = self.shard_of(member)
         {
             let row = read.asked[member].trailing_zeros() as usize;
@@ -330,18 +343,18 @@ impl Primary {
 
     fn on_shard_read(
         &mut self,
-        cx: &mut Context,
+        cx: &mut PgContext,
         key: Key,
         member: usize,
         result: Result<PackedBlocks, Status>,
     ) {
         let Some(read) = cx.work.rows.get_mut(key) else { return };
         let Some(shard) = self.shard_of(member) else { return };
-        let bit = 1 << member;
-        if read.waiting & bit == 0 {
+        // The read may have gone on without a member whose connection was lost.
+        if !read.waiting.contains(member) {
             return;
         }
-        read.waiting &= !bit;
+        read.waiting.remove(member);
 
         let asked = read.asked[member];
         match result {
@@ -349,8 +362,8 @@ impl Primary {
             Ok(piece) if shard.is_parity() => read.parity.push((shard.position(), piece)),
             Ok(piece) => read.found.blocks.add(piece),
             Err(status @ (Status::Corrupt | Status::Io)) => {
-                read.suspect |= bit;
-                read.last_resort |= bit;
+                read.suspect.insert(member);
+                read.last_resort.insert(member);
                 // Only a request for a single row tells which row is bad.
                 if asked.is_power_of_two() {
                     read.failed[member] |= asked;
@@ -361,48 +374,48 @@ impl Primary {
                 // A rebuild repairs the bad shards that it meets by itself.
                 let (class, _) = Key::untag(read.ticket);
                 let object = read.found.object;
-                if class != ticket::FETCH && self.lacking(object) & bit == 0 {
+                if class != ticket::FETCH && !self.members.lacking(object).contains(member) {
                     tracing::warn!(%object, position = shard.position().0, %status, "bad shard: computing it from others");
-                    self.want_rewrite(cx, object, 0);
+                    self.schedule_rewrite(cx, object, 0);
                 }
             }
             Err(Status::OutOfSync | Status::NotFound) => read.failed[member] = ALL_ROWS,
-            Err(_) => read.unavailable |= bit,
+            Err(_) => read.unavailable.insert(member),
         }
 
         self.advance_row_read(cx, key);
     }
 
     /// Lets the reads that wait for a member go on without it, because the connection to it was lost.
-    pub(crate) fn redirect_row_reads(&mut self, cx: &mut Context, member: usize) {
-        for key in self.rows.select(&cx.work.rows, |read| has_bit(read.waiting, member)) {
+    pub(crate) fn redirect_row_reads(&mut self, cx: &mut PgContext, member: usize) {
+        for key in self.row_reads.select(&cx.work.rows, |read| read.waiting.contains(member)) {
             self.on_shard_read(cx, key, member, Err(Status::Busy));
         }
     }
 
     /// Queues a read's result for `deliver_rows`.
-    fn finish_row_read(cx: &mut Context, key: Key) {
+    fn finish_row_read(cx: &mut PgContext, key: Key) {
         if let Some(read) = cx.work.rows.get_mut(key)
             && !read.is_finished
         {
             read.is_finished = true;
-            read.waiting = 0;
+            read.waiting = MemberSet::EMPTY;
             cx.shared.rounds.decoded.push_back(key);
         }
     }
 
     /// Finishes all reads, because the members' indexes change. A caller that has not got its blocks asks again.
-    pub(crate) fn abandon_rows(&mut self, cx: &mut Context) {
-        for key in self.rows.keys(&cx.work.rows) {
+    pub(crate) fn abandon_row_reads(&mut self, cx: &mut PgContext) {
+        for key in self.row_reads.keys(&cx.work.rows) {
             if let Some(read) = cx.work.rows.get_mut(key) {
-                read.unavailable = u32::MAX;
+                read.unavailable = MemberSet::EVERYONE;
             }
             Self::finish_row_read(cx, key);
         }
     }
 
     /// Computes the blocks that no member has supplied. Fails with `Busy` if some are missing that the next attempt may find.
-    fn decode(&self, cx: &mut Context, read: RowRead) -> Result<Decoded, StoreError> {
+    fn decode(&self, cx: &mut PgContext, read: RowRead) -> Result<Decoded, StoreError> {
         let RowRead { mut found, parity, began_at, unavailable, .. } = read;
         let code = self.shard.ok_or(StoreError::Invalid)?.code();
         let unfound = found.unfound();
@@ -424,17 +437,19 @@ impl Primary {
                 continue;
             }
 
-            let piece = if cx.bug(Bug::AbsentShardIsZeroes) {
-                found.blocks.pack(cx.env, shard.run() & unfound)
-            } else {
-                found.blocks.decode(cx.env, cx.shared.coders.of(code), shard, unfound, data_blocks, &parity)
-            };
+            let coder = cx.shared.coders.of(code);
+            let mut piece = found.blocks.decode(cx.env, coder, shard, unfound, data_blocks, &parity);
+            if cx.planted.has(Bug::AbsentShardIsZeroes) {
+                piece = found.blocks.pack(cx.env, shard.run() & unfound);
+            }
+
             let piece = piece.ok_or(StoreError::Busy)?;
             cx.shared.metrics.decoded_blocks.add(piece.mask.count_ones().into());
             found.blocks.add(piece);
         }
 
-        if found.unfound() != 0 && (unavailable != 0 || Self::stripe_of(cx, found.object).version != began_at)
+        if found.unfound() != 0
+            && (!unavailable.is_empty() || Self::stripe_of(cx, found.object).version != began_at)
         {
             return Err(StoreError::Busy);
         }
@@ -442,8 +457,8 @@ impl Primary {
     }
 
     /// Decodes a finished read, and passes the result to the owner of its ticket.
-    pub(crate) fn deliver_rows(&mut self, cx: &mut Context, key: Key) {
-        let Some(read) = self.rows.remove(&mut cx.work.rows, key) else { return };
+    pub(crate) fn deliver_rows(&mut self, cx: &mut PgContext, key: Key) {
+        let Some(read) = self.row_reads.remove(&mut cx.work.rows, key) else { return };
         let (class, owner) = Key::untag(read.ticket);
         let found = self.decode(cx, read);
 
@@ -455,16 +470,16 @@ impl Primary {
         let found = found.and_then(Decoded::require_complete);
         match class {
             ticket::UNTOUCHED => self.on_untouched_read(cx, owner, found),
-            ticket::REPAIR_READ => self.repair_decoded(cx, owner, found),
+            ticket::RECOVERY_READ => self.on_recovery_decoded(cx, owner, found),
             ticket::COMPACT | ticket::COMPACT_UNTOUCHED => {
                 cx.shared.compaction_decoded(cx.env, class, owner, found)
             }
             _ => {
                 let data = found.and_then(|found| found.into_read(cx.env));
                 if class == ticket::OP {
-                    self.read_done(cx, owner, data);
+                    self.on_read(cx, owner, data);
                 } else if let Some((op, gathered)) = cx.shared.run_read(class, owner, data) {
-                    self.gathered(cx, op, gathered);
+                    self.on_gathered(cx, op, gathered);
                 }
             }
         }

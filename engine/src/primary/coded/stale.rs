@@ -5,28 +5,36 @@
 //! as the errors of two could cancel.
 
 use super::divergence::RebuildPhase;
-use crate::primary::{Context, Primary};
+use crate::member_set::MemberSet;
+use crate::primary::{PgContext, Primary};
 use crate::slab::Key;
 use crate::stripe::{Decoded, PackedBlocks};
 use crate::ticket;
 use reactor::invariant::OrBug;
 
 impl Primary {
-    /// Tries the next member of the mask `untried` for the unfound blocks. After the last one, the rewrite ends.
-    pub(super) fn try_stale(&mut self, cx: &mut Context, key: Key, found: Decoded, untried: u32) {
-        if untried == 0 || found.unfound() == 0 || found.bad.is_empty() {
+    /// Tries the next member of `untried` for the unfound blocks. After the last one, the rewrite ends.
+    pub(super) fn try_stale(&mut self, cx: &mut PgContext, key: Key, found: Decoded, untried: MemberSet) {
+        let may_help = found.unfound() != 0 && !found.bad.is_empty();
+        let Some(index) = untried.iter().next().filter(|_| may_help) else {
             return self.end_rewrite(cx, key, found);
-        }
+        };
 
-        let member = 1 << untried.trailing_zeros();
+        let member = MemberSet::of(index);
         let Some(rebuild) = Self::rebuild_mut(cx, key).or_bug() else { return };
-        rebuild.phase = RebuildPhase::TryingStale { untried: untried & !member };
+        rebuild.phase = RebuildPhase::TryingStale { untried: untried - member };
         rebuild.found = found.clone();
         self.read_rows_with_stale(cx, key.tagged(ticket::FETCH), found, member, member);
     }
 
     /// Keeps what can be verified of a read that used a stale member's blocks, and tries the next member.
-    pub(super) fn on_stale_read(&mut self, cx: &mut Context, key: Key, guess: &Decoded, untried: u32) {
+    pub(super) fn on_stale_read(
+        &mut self,
+        cx: &mut PgContext,
+        key: Key,
+        guess: &Decoded,
+        untried: MemberSet,
+    ) {
         let Some(rebuild) = Self::rebuild_mut(cx, key).or_bug() else { return };
         let mut found = std::mem::take(&mut rebuild.found);
         let Some(proven) = self.proven_blocks(cx, &found, guess) else { return self.retry_rebuild(cx, key) };
@@ -36,7 +44,7 @@ impl Primary {
     }
 
     /// The unfound blocks of the rows in which the guess reproduces a bad block. Returns `None` if there is no memory.
-    fn proven_blocks(&self, cx: &mut Context, found: &Decoded, guess: &Decoded) -> Option<PackedBlocks> {
+    fn proven_blocks(&self, cx: &mut PgContext, found: &Decoded, guess: &Decoded) -> Option<PackedBlocks> {
         let code = self.shard?.code();
         let shards = guess.encode_all(cx.env, cx.shared.coders.of(code))?;
 

@@ -1,6 +1,6 @@
 //! Changes of a coded object.
 //!
-//! New parity needs the *untouched* blocks of the rows that a change writes to. The object is held while they are read, as for a write of
+//! New parity needs the *untouched* blocks of the rows that a change writes to. The object is locked while they are read, as for a write of
 //! less than a block, and all that let the change begin is checked again afterwards. Members get whole blocks, or only version and
 //! marks.
 //!
@@ -9,10 +9,12 @@
 
 use super::join::{NeedsBlocks, WriteBatch};
 use super::{RewriteCause, shard_frame, store_shard};
-use crate::op::{Encoding, Exclusive, LOCAL, Op, OpKind, Stage};
+use crate::member_set::MemberSet;
+use crate::op::{Encoding, ObjectLock, Op, OpKind, OpStage};
 use crate::planted::Bug;
-use crate::primary::layered::Route;
-use crate::primary::{Context, Primary};
+use crate::primary::layered::LayerRoute;
+use crate::primary::order::QueuePlace;
+use crate::primary::{PgContext, Primary};
 use crate::slab::Key;
 use crate::stripe::{ALL_BLOCKS, BlockMap, Decoded, PackedBlocks, ZEROES};
 use crate::ticket;
@@ -115,21 +117,12 @@ impl Op {
         let mask = if self.kind == OpKind::Decide { self.header.block_mask() } else { self.mask };
         PackedBlocks { mask, data: self.payload.clone(), crcs: self.crcs.clone() }
     }
-
-    /// Whether this change is to be undone, because a member had no room for it.
-    pub(crate) fn is_refused(&self) -> bool {
-        self.coded.as_ref().is_some_and(|encoding| encoding.is_refused)
-    }
-
-    fn deletes(&self) -> bool {
-        self.kind == OpKind::Delete || self.header.kind == FrameKind::SubDelete
-    }
 }
 
 /// Adds a batch's payloads to the untouched blocks in `row_blocks`, and computes what each position gets.
 #[inline]
 fn encode_batch(
-    cx: &mut Context,
+    cx: &mut PgContext,
     key: Key,
     code: Code,
     batch: &WriteBatch,
@@ -149,14 +142,14 @@ fn encode_batch(
 
     let data_blocks = batch.edit.after.data;
     let mut changed = batch.edit.changed_blocks();
-    if cx.bug(Bug::TrimLeavesParity) {
+    if cx.planted.has(Bug::TrimLeavesParity) {
         changed &= data_blocks;
     }
     let pieces = row_blocks.encode(cx.env, cx.shared.coders.of(code), changed, data_blocks);
 
     // The local store verifies only its own shard. The payload is checked after encoding, so that damage meanwhile shows too.
     let mut is_sound = first.kind != OpKind::Write || first.piece().is_sound();
-    if cx.bug(Bug::PayloadUnchecked) {
+    if cx.planted.has(Bug::PayloadUnchecked) {
         is_sound = true;
     }
     if !is_sound {
@@ -167,14 +160,14 @@ fn encode_batch(
 
 impl Primary {
     /// The other blocks that a change of `changed` may need for its parity. There are none in a replicated pool.
-    pub(crate) fn untouched_blocks(&self, cx: &Context, object: ObjectId, changed: u32) -> u32 {
+    pub(crate) fn untouched_blocks(&self, cx: &PgContext, object: ObjectId, changed: u32) -> u32 {
         let Some(code) = self.shard.map(Shard::code) else { return 0 };
         let data_blocks = Self::stripe_of(cx, object).marks.unwrap_or_default().data;
         code.blocks_in(code.rows_of(changed)) & data_blocks & !changed
     }
 
     /// Computes the shards of a change that may start. Returns false if the change has failed, or waits for its untouched blocks.
-    pub(crate) fn encode(&mut self, cx: &mut Context, key: Key, obj: Key) -> bool {
+    pub(crate) fn encode(&mut self, cx: &mut PgContext, key: Key, entry_key: Key) -> bool {
         let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return false };
         let Some(code) = self.shard.or_bug().map(Shard::code) else { return false };
         let object = op.object();
@@ -191,7 +184,7 @@ impl Primary {
             && let Some(read) = encoding.untouched.take()
         {
             let mut is_current = read.stripe == base;
-            if cx.bug(Bug::RowsOfAnotherVersion) {
+            if cx.planted.has(Bug::RowsOfAnotherVersion) {
                 is_current = true;
             }
             if is_current && read.object == object {
@@ -207,10 +200,10 @@ impl Primary {
         }
 
         let already_read = untouched.as_ref().map(BlockMap::mask);
-        let batch = match self.plan_batch(cx, key, obj, code, edit, already_read) {
+        let batch = match self.plan_batch(cx, key, entry_key, code, edit, already_read) {
             Ok(batch) => batch,
             Err(NeedsBlocks(needed)) => {
-                self.read_untouched(cx, key, obj, needed);
+                self.read_untouched(cx, key, entry_key, needed);
                 return false;
             }
         };
@@ -219,7 +212,7 @@ impl Primary {
         let pieces = match encode_batch(cx, key, code, &batch, &mut row_blocks) {
             Ok(pieces) => pieces,
             Err(status) => {
-                self.fail(cx, key, status);
+                self.conclude(cx, key, status);
                 return false;
             }
         };
@@ -244,28 +237,31 @@ impl Primary {
     }
 
     /// Reads a change's untouched blocks. No other change of the object starts until they are here.
-    fn read_untouched(&mut self, cx: &mut Context, key: Key, obj: Key, needed: u32) {
+    fn read_untouched(&mut self, cx: &mut PgContext, key: Key, entry_key: Key, needed: u32) {
         // A change of the primary's own has to bring these blocks itself.
         let Some(op) = cx.shared.ops.get_mut(key).filter(|op| !op.kind.is_own()) else {
-            return self.fail(cx, key, Status::Busy);
+            return self.conclude(cx, key, Status::Busy);
         };
-        op.stage = Stage::Merging;
-        op.obj = obj;
+        op.stage = OpStage::Merging;
+        op.entry = entry_key;
         let object = op.object();
 
-        if !cx.bug(Bug::RowsOfAnotherVersion) {
-            self.set_exclusive(cx, obj, Exclusive::Merge);
-        }
         self.read_newest(cx, key.tagged(ticket::UNTOUCHED), object, needed);
+
+        if cx.planted.has(Bug::RowsOfAnotherVersion) {
+            return;
+        }
+        cx.set_lock(entry_key, ObjectLock::Merge);
     }
 
     /// Starts the change whose untouched blocks have been read, if it still may start.
     pub(super) fn on_untouched_read(
         &mut self,
-        cx: &mut Context,
+        cx: &mut PgContext,
         key: Key,
         result: Result<Decoded, StoreError>,
     ) {
+        // A primary that steps down discards its operations before their reads.
         let Some(op) = cx.shared.ops.get_mut(key) else { return };
         let object = op.object();
         let header = op.header;
@@ -273,50 +269,52 @@ impl Primary {
         let failure = result.as_ref().err().copied();
         op.coded = Some(Encoding::with_untouched(result.ok()));
 
-        let Some(obj) = self.make(cx, object) else { return self.fail(cx, key, Status::NotPrimary) };
-        self.end_merge(cx, obj);
+        let Some(entry_key) = self.ensure_entry(cx, object) else {
+            return self.conclude(cx, key, Status::NotPrimary);
+        };
+        Self::release_merge_lock(cx, entry_key);
 
         let mut is_routed = cx.shared.cluster_settings.is_plain(&header)
-            || matches!(self.route_of(cx, key), Ok(Route::Change(layer, _)) if layer == object.layer());
-        if cx.bug(Bug::NoCheckAfterRows) {
+            || matches!(self.route_of(cx, key), Ok(LayerRoute::Change { target, .. }) if target == object.layer());
+        if cx.planted.has(Bug::NoCheckAfterRows) {
             is_routed = true;
         }
-        let may_start = is_routed && self.may_start(cx, key, obj, true);
+        let may_start = is_routed && self.may_start(cx, key, entry_key, QueuePlace::Front);
         let was_merged = header.kind == FrameKind::Write && (header.payload_len as usize) < BLOCK_BYTES;
 
         match failure {
             _ if !has_client => self.ops.discard(&mut cx.shared.ops, key),
             // The client retries until the untouched blocks are repaired or given up.
             Some(error) if error.is_bad_block() => {
-                self.fail(cx, key, Status::NotActive);
-                self.rewrite(cx, obj, RewriteCause::FailedWrite);
+                self.conclude(cx, key, Status::NotActive);
+                self.start_rewrite(cx, entry_key, RewriteCause::FailedWrite);
             }
-            Some(_) => self.fail(cx, key, Status::Busy),
-            None if may_start => self.start_change(cx, key, obj),
+            Some(_) => self.conclude(cx, key, Status::Busy),
+            None if may_start => self.start_change(cx, key, entry_key),
             // A write of less than a block cannot wait, since the block that it was merged into may change meanwhile.
-            None if was_merged => self.fail(cx, key, Status::Busy),
-            None if is_routed => self.wait(cx, key, obj, true),
-            None => self.route(cx, key, obj),
+            None if was_merged => self.conclude(cx, key, Status::Busy),
+            None if is_routed => Self::enqueue(cx, key, entry_key, QueuePlace::Front),
+            None => self.route(cx, key, entry_key),
         }
-        self.progress(cx, obj);
+        self.start_waiters(cx, entry_key);
     }
 
     /// Marks a change to be undone, because a member has no room for it. Returns false if undoing it would not help.
-    pub(crate) fn undo_later(&mut self, cx: &mut Context, key: Key, member: usize) -> bool {
+    pub(crate) fn undo_later(&mut self, cx: &mut PgContext, key: Key, member: usize) -> bool {
         let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return false };
-        let left_out = self.recovery_brings(op.object());
+        let left_out = self.left_to_recovery(op.object());
         let Some(encoding) = &mut op.coded else { return false };
         if encoding.changed == 0 || encoding.marks.is_none() {
             return false;
         }
 
         encoding.is_refused = true;
-        self.bits_done(cx, key, (1 << member) | left_out);
+        self.confirm(cx, key, MemberSet::of(member) | left_out);
         true
     }
 
     /// Concludes a change that has ended on all members. Returns true if it is committed; otherwise it stays in flight, to be undone.
-    pub(crate) fn commit_or_undo(&mut self, cx: &mut Context, key: Key) -> bool {
+    pub(crate) fn commit_or_undo(&mut self, cx: &mut PgContext, key: Key) -> bool {
         let Some(op) = cx.shared.ops.get(key).or_bug() else { return false };
         if let Some(encoding) = &op.coded
             && encoding.is_refused
@@ -333,11 +331,11 @@ impl Primary {
     }
 
     /// Turns a refused change into one that restores its base under the next version.
-    fn start_undo(&mut self, cx: &mut Context, key: Key, base: Stripe) {
+    fn start_undo(&mut self, cx: &mut PgContext, key: Key, base: Stripe) {
         let Some(op) = cx.shared.ops.get(key).or_bug() else { return };
         let Some(shard) = self.shard.or_bug() else { return };
         let object = op.object();
-        let obj_key = op.obj;
+        let entry_key = op.entry;
         let version = Version { epoch: self.epoch, counter: op.version.counter + 1 };
         let undo = Encoding {
             base: Some(base),
@@ -355,25 +353,25 @@ impl Primary {
 
         self.end_joined(cx, key);
         let mut back_to = Some(base.version);
-        if cx.bug(Bug::OriginsSurviveUndo) {
+        if cx.planted.has(Bug::OriginsSurviveUndo) {
             back_to = None;
         }
-        self.remember_as(cx, object, None, back_to);
-        self.recognise_again(cx, obj_key);
+        Self::replace_origins(cx, object, None, back_to);
+        Self::redetect_duplicates(cx, entry_key);
 
-        let members = self.all_members() & !self.recovery_brings(object);
+        let members = self.members.all() - self.left_to_recovery(object);
         let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
-        let Some(obj) = cx.shared.objs.get_mut(obj_key).or_bug() else { return };
-        obj.presence =
+        let Some(entry) = cx.shared.entries.get_mut(entry_key).or_bug() else { return };
+        entry.presence =
             if base.marks.is_some() { Presence::Live(version) } else { Presence::Tombstone(version) };
         op.version = version;
         op.mask = 0;
-        op.pending = LOCAL | members;
+        op.pending = MemberSet::LOCAL | members;
         op.coded = Some(Box::new(undo));
 
         cx.local.inflight += 1;
         cx.shared.metrics.undone_changes.add(1);
-        for member in blocks(members) {
+        for member in members.iter() {
             self.send_change(cx, key, member);
         }
     }

@@ -1,0 +1,13 @@
+//! The parts of a primary's state. Each keeps its own invariants, causes no effect, and knows neither `Primary` nor its context.
+
+pub(crate) mod assembly;
+pub(crate) mod damage;
+pub(crate) mod divergences;
+pub(crate) mod members;
+pub(crate) mod own_list;
+pub(crate) mod peering;
+pub(crate) mod purging;
+pub(crate) mod rebuilds;
+pub(crate) mod recoveries;
+pub(crate) mod reports;
+pub(crate) mod scrubs;

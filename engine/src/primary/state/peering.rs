@@ -1,0 +1,194 @@
+//! How far a primary has come from its record to serving.
+//!
+//! ```text
+//!            own changes durable,      all members        every member
+//!            own slice counted         have promised      is compared
+//!  Settling ───────────────► Activating ───────► Comparing ───────► Active
+//!                               ▲                 │     ▲  ◄───────
+//!                the next epoch,│                 ▼     │   a member has restarted
+//!                or dedup logs are needed   Scanning ─► Sorting
+//! ```
+//!
+//! # Invariants
+//!
+//! - The phase changes only along these arrows.
+//! - Only a primary that has served goes on into the next epoch.
+//! - `highest_epoch` never falls.
+
+use super::own_list::OwnList;
+use crate::config::SUPERSEDED_TICKS_MAX;
+use reactor::invariant::holds;
+use wire::{Epoch, ObjectId};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum PgPhase {
+    /// Earlier changes must be durable on the local slice before its contents count.
+    #[default]
+    Settling,
+    /// Members are asked to promise the epoch.
+    Activating,
+    /// The local objects are listed, because a member differs by more than the history explains.
+    Scanning {
+        cursor: u32,
+    },
+    /// That list is sorted.
+    Sorting,
+    Comparing,
+    Active,
+}
+
+#[derive(Default)]
+pub(crate) struct Peering {
+    phase: PgPhase,
+    has_served: bool,
+    /// A member has shown a newer epoch, so nothing more is started under this one.
+    is_superseded: bool,
+    superseded_ticks: u32,
+    /// Ticks in which the others could serve without the primary, and it could not without them.
+    cut_off_ticks: u32,
+    /// The highest epoch in any version on any member.
+    highest_epoch: Epoch,
+    own_list: OwnList,
+    /// The local objects that changed last, once a comparison has needed them.
+    history: Option<Vec<ObjectId>>,
+}
+
+impl Peering {
+    #[inline]
+    pub(crate) fn phase(&self) -> PgPhase {
+        self.phase
+    }
+
+    #[inline]
+    pub(crate) fn is_active(&self) -> bool {
+        matches!(self.phase, PgPhase::Active)
+    }
+
+    /// Whether the primary has been active under this epoch, or under one that leads to it without a gap.
+    pub(crate) fn has_served(&self) -> bool {
+        self.has_served
+    }
+
+    #[inline]
+    pub(crate) fn is_superseded(&self) -> bool {
+        self.is_superseded
+    }
+
+    #[track_caller]
+    fn transition(&mut self, from: PgPhase, to: PgPhase) {
+        holds(self.phase == from);
+        self.phase = to;
+    }
+
+    pub(crate) fn start_activating(&mut self) {
+        self.transition(PgPhase::Settling, PgPhase::Activating);
+    }
+
+    pub(crate) fn activate_again(&mut self) {
+        self.transition(PgPhase::Comparing, PgPhase::Activating);
+    }
+
+    pub(crate) fn start_comparing(&mut self) {
+        self.transition(PgPhase::Activating, PgPhase::Comparing);
+        self.history = None;
+    }
+
+    /// Stops serving for another comparison. Any earlier phase leads to one anyway.
+    pub(crate) fn compare_again(&mut self) {
+        if self.is_active() {
+            self.phase = PgPhase::Comparing;
+        }
+    }
+
+    pub(crate) fn start_scanning(&mut self, objects: u64) {
+        self.transition(PgPhase::Comparing, PgPhase::Scanning { cursor: 0 });
+        self.own_list = OwnList::for_objects(objects);
+    }
+
+    /// Adds a page of local objects. The last page has no `next` cursor.
+    pub(crate) fn add_scanned(&mut self, objects: impl Iterator<Item = ObjectId>, next: Option<u32>) {
+        holds(matches!(self.phase, PgPhase::Scanning { .. }));
+        for object in objects {
+            self.own_list.push(object);
+        }
+        self.phase = next.map_or(PgPhase::Sorting, |cursor| PgPhase::Scanning { cursor });
+    }
+
+    /// Sorts a part of the list, or returns to comparing if none is left.
+    pub(crate) fn sort_next(&mut self) {
+        if !self.own_list.sort_next() {
+            self.transition(PgPhase::Sorting, PgPhase::Comparing);
+        }
+    }
+
+    pub(crate) fn become_active(&mut self) {
+        self.transition(PgPhase::Comparing, PgPhase::Active);
+        self.has_served = true;
+        self.own_list = OwnList::default();
+        self.history = None;
+    }
+
+    pub(crate) fn enter_next_epoch(&mut self) {
+        holds(self.has_served);
+        self.phase = PgPhase::Activating;
+        self.is_superseded = false;
+        self.cut_off_ticks = 0;
+        self.own_list = OwnList::default();
+    }
+
+    pub(crate) fn own_list_mut(&mut self) -> &mut OwnList {
+        &mut self.own_list
+    }
+
+    pub(crate) fn history(&self) -> &[ObjectId] {
+        self.history.as_deref().unwrap_or_default()
+    }
+
+    /// Loads the history once for all members, whose lookups keep positions in it.
+    pub(crate) fn ensure_history(&mut self, load: impl FnOnce() -> Option<Vec<ObjectId>>) {
+        if self.history.is_none() {
+            self.history = load();
+        }
+    }
+
+    pub(crate) fn highest_epoch(&self) -> Epoch {
+        self.highest_epoch
+    }
+
+    pub(crate) fn observe_epoch(&mut self, epoch: Epoch) {
+        self.highest_epoch = self.highest_epoch.max(epoch);
+    }
+
+    /// Whether another primary has already made versions with this epoch or a later one.
+    pub(crate) fn is_epoch_used(&self, epoch: Epoch) -> bool {
+        self.highest_epoch > epoch || (self.highest_epoch == epoch && !self.has_served)
+    }
+
+    pub(crate) fn supersede(&mut self) {
+        if !self.is_superseded {
+            self.is_superseded = true;
+            self.superseded_ticks = 0;
+        }
+    }
+
+    /// Counts a tick of waiting for the newer epoch's record. Returns true if that ends the wait.
+    pub(crate) fn expire_supersession(&mut self) -> bool {
+        if !self.is_superseded {
+            return false;
+        }
+
+        self.superseded_ticks += 1;
+        self.is_superseded = self.superseded_ticks < SUPERSEDED_TICKS_MAX;
+        !self.is_superseded
+    }
+
+    /// Counts a tick of being cut off, and returns their number.
+    pub(crate) fn count_cut_off_tick(&mut self) -> u32 {
+        self.cut_off_ticks += 1;
+        self.cut_off_ticks
+    }
+
+    pub(crate) fn reset_cut_off(&mut self) {
+        self.cut_off_ticks = 0;
+    }
+}
