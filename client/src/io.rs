@@ -48,8 +48,8 @@ use crate::slab::Slab;
 use crate::spread::Spread;
 use crate::usage::{ImageUsage, Usage};
 use reactor::invariant::{OrBug, holds, impossible};
-use reactor::session::{Backoff, LinkStage};
-use reactor::{Env, IoBuf, Mono};
+use reactor::session::LinkStage;
+use reactor::{Backoff, Env, IoBuf, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wire::{BLOCK_BYTES, ImageId, PoolId, SessionId};
 

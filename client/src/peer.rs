@@ -10,8 +10,8 @@ use crate::list::List;
 use crate::part::Part;
 use crate::slab::Slab;
 use reactor::invariant::{OrBug, holds};
-use reactor::session::{Backoff, Keepalive, Link, LinkStage};
-use reactor::{ConnId, Env, Mono};
+use reactor::session::{Keepalive, Link, LinkStage};
+use reactor::{Backoff, ConnId, Env, Mono};
 use std::net::SocketAddr;
 use wire::{NodeId, SessionId};
 

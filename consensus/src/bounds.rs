@@ -1,5 +1,7 @@
 //! Every bound of the metadata store, each with its reason.
 
+use reactor::Backoff;
+
 /// Length of a tick. Heartbeats go out every second tick; see `ELECTION_TICKS_MIN`.
 pub const META_TICK_MS: u64 = 50;
 /// Ticks between a leader's heartbeats: three of them fit into the shortest election timeout.
@@ -125,8 +127,8 @@ pub const KEEP_BYTES: u64 = 4 << 20;
 pub const NEW_KEYS_LEAVE_PART: u64 = 8;
 /// Part of a snapshot area that keys may not use: dedup table, header, room for every entry's growth.
 pub const IMAGE_RESERVE_BYTES: u64 = 320 * 1024;
-/// Pause before a region that has failed is opened again, in milliseconds: at first, and at most.
-pub const REOPEN_MS: std::ops::RangeInclusive<u64> = 500..=8_000;
+/// Pause before a region that has failed is opened again.
+pub const REOPEN: Backoff = Backoff { min_ms: 500, max_ms: 8_000 };
 /// How long such a voter must work before the failure counts as over, in milliseconds: enough to write a snapshot.
 pub const REOPEN_PROBATION_MS: u64 = 2_000;
 /// Ticks after which an operation on the region counts as hung: 10 s, far longer than a busy disk takes.

@@ -1,15 +1,14 @@
 //! A voter whose region fails or hangs, as when its file system is full, stops at once and opens the region again later. To the group
 //! that is a crash and a restart: it has promised only what was durable, and it reads nothing before its last write has ended.
 
-use crate::bounds::{HANG_TICKS, REOPEN_MS, REOPEN_PROBATION_MS};
-use reactor::{DiskError, Mono, Token};
+use crate::bounds::{HANG_TICKS, REOPEN, REOPEN_PROBATION_MS};
+use reactor::{DiskError, Mono, Retry, Token};
 
 /// A failure of the region that is not known to be over.
 #[derive(Debug)]
 pub(crate) struct RegionFault {
     error: DiskError,
-    pause_ms: u64,
-    reopen_at: Mono,
+    retry: Retry,
     /// The earlier operations that may still change the region.
     in_flight: Vec<Token>,
     /// Since when the voter works again.
@@ -19,9 +18,9 @@ pub(crate) struct RegionFault {
 impl RegionFault {
     /// The pause doubles while the fault `before` is not over.
     pub fn new(before: Option<Self>, error: DiskError, in_flight: Vec<Token>, now: Mono) -> Self {
-        let pause_ms =
-            before.map_or(*REOPEN_MS.start(), |before| (before.pause_ms * 2).min(*REOPEN_MS.end()));
-        Self { error, pause_ms, reopen_at: now.plus_ms(pause_ms), in_flight, working_since: None }
+        let mut retry = before.map(|before| before.retry).unwrap_or_default();
+        retry.failed(now, REOPEN);
+        Self { error, retry, in_flight, working_since: None }
     }
 
     pub fn error(&self) -> DiskError {
@@ -34,7 +33,7 @@ impl RegionFault {
 
     /// Whether it is time to open the region again.
     pub fn is_due(&self, now: Mono) -> bool {
-        now >= self.reopen_at && self.in_flight.is_empty()
+        self.retry.is_due(now) && self.in_flight.is_empty()
     }
 
     /// Notes that the voter works, and returns whether it has done so for long enough that the fault is over.

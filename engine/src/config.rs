@@ -4,7 +4,7 @@ use crate::memory::MemoryBudget;
 use crate::metrics::CoreMetrics;
 use crate::planted::Planted;
 use engine_store::{SliceGeometry, StoreOptions};
-use reactor::DiskIndex;
+use reactor::{Backoff, DiskIndex};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use wire::{ClusterId, NodeId};
@@ -257,11 +257,9 @@ pub const ERASE_BUSY_MS: u64 = 10;
 /// How long after a start, or after PGs have left, what they left behind is looked for, in milliseconds: they leave
 /// by the dozen.
 pub const ORPHANS_FIRST_MS: u64 = 1_000;
-/// How long after a pass that had to leave something there the next one is made, in milliseconds; twice as long each
-/// time, up to `ORPHANS_RETRY_MAX_MS`. A pass takes a core some 15 ns a slot.
-pub const ORPHANS_RETRY_MS: u64 = 10_000;
-/// See `ORPHANS_RETRY_MS`: with ten million slots a quarter of a percent of a core.
-pub const ORPHANS_RETRY_MAX_MS: u64 = 60_000;
+/// How long after a pass that had to leave something there the next one is made. A pass takes a core some 15 ns a slot, so with
+/// ten million slots the longest pause costs a quarter of a percent of a core.
+pub const ORPHANS_RETRY: Backoff = Backoff { min_ms: 10_000, max_ms: 60_000 };
 
 // Reports, housekeeping and shutdown.
 

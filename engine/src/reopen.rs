@@ -13,11 +13,13 @@
 //! superblock is read holds up the start of its node; a slice that others could replace, and that was given up for anything
 //! but a hang or damage, stays out until its process starts again.
 
+use crate::config::TICK_MS;
 use crate::disk_health::Fault;
 use engine_store::OpenError;
+use reactor::Backoff;
 
-/// Ticks before a slice is opened again, at most: it takes twice as many with each failure.
-const PAUSE_TICKS_MAX: u32 = 256;
+/// The pause before a slice is opened again. It is counted in ticks, so it stands still with the process.
+const PAUSE: Backoff = Backoff { min_ms: TICK_MS, max_ms: 256 * TICK_MS };
 /// Ticks of service after which earlier failures are forgotten.
 const CALM_TICKS: u32 = 600;
 
@@ -36,7 +38,7 @@ pub(crate) struct ReopenBackoff {
     /// Failures since it last served for long.
     failures: u32,
     /// Ticks until it is tried.
-    pause: u32,
+    pause: u64,
     /// Ticks for which it has served.
     served: u32,
     /// A new store is being opened in place of the former one.
@@ -51,7 +53,7 @@ pub(crate) struct ReopenBackoff {
 
 impl ReopenBackoff {
     pub(crate) fn on_failure(&mut self, fault: Fault) {
-        self.pause = (1 << self.failures.min(31)).min(PAUSE_TICKS_MAX);
+        self.pause = PAUSE.pause_ms(self.failures) / TICK_MS;
         self.failures += 1;
         self.served = 0;
         self.is_opening = false;

@@ -1,29 +1,28 @@
 //! Addresses to which RDMA failed to connect: they get TCP for a while.
 
-use reactor::Mono;
+use reactor::{Backoff, Mono, Retry};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// How long after the first failure RDMA is not tried, and at most after repeated ones, in milliseconds. A client that
+/// How long RDMA is not tried after a failure. A client that
 /// has lost its link must go on within a second or two: it goes on over TCP and tries RDMA with a later connection.
-const PAUSE_MIN_MS: u64 = 2_000;
-const PAUSE_MAX_MS: u64 = 60_000;
+const PAUSE: Backoff = Backoff { min_ms: 2_000, max_ms: 60_000 };
 /// How long a link must have lasted for a failure to count as the first one, in milliseconds: as long as the longest
 /// pause. One that comes about and breaks at once, again and again, would otherwise be tried for ever.
-const LASTING_MS: u64 = PAUSE_MAX_MS;
+const LASTING_MS: u64 = PAUSE.max_ms;
 /// How long a peer that declined is not asked again, in milliseconds.
 const DECLINED_MS: u64 = 60_000;
-/// How long a peer is not asked again that had no room, at first and at most, in milliseconds.
-const BUSY_MS: u64 = 1_000;
-const BUSY_MAX_MS: u64 = 32_000;
+/// How long a peer is not asked again that had no room.
+const BUSY_PAUSE: Backoff = Backoff { min_ms: 1_000, max_ms: 32_000 };
 /// Addresses remembered: more than a cluster has cores. Beyond, all are forgotten, and tried once more.
 const PEERS_MAX: usize = 65_536;
 
+#[derive(Default)]
 struct Pause {
-    until: Mono,
-    ms: u64,
-    /// The last pause for lack of room, if that was the last answer.
-    busy_ms: u64,
+    /// Counts the failures of the path.
+    path: Retry,
+    /// Counts the refusals in a row for lack of room.
+    busy: Retry,
     /// Since when there have been links again and none has failed.
     works: Option<Mono>,
 }
@@ -35,21 +34,25 @@ pub(crate) struct Peers(BTreeMap<SocketAddr, Pause>);
 impl Peers {
     /// Whether to try RDMA with this peer now.
     pub(crate) fn may_try(&self, peer: SocketAddr, now: Mono) -> bool {
-        self.0.get(&peer).is_none_or(|pause| pause.until <= now)
+        self.0.get(&peer).is_none_or(|pause| pause.path.is_due(now) && pause.busy.is_due(now))
     }
 
     /// It came to nothing or broke. Returns for how many milliseconds it is not tried again.
     pub(crate) fn failed(&mut self, peer: SocketAddr, now: Mono) -> u64 {
-        let is_recent = |pause: &&Pause| pause.works.is_none_or(|at| at.plus_ms(LASTING_MS) > now);
-        let pause = self.0.get(&peer).filter(is_recent);
-        let ms = pause.map_or(PAUSE_MIN_MS, |pause| (pause.ms * 2).min(PAUSE_MAX_MS));
-        self.pause(peer, now.plus_ms(ms), ms);
-        ms
+        let pause = self.entry(peer);
+        if pause.works.take().is_some_and(|since| since.plus_ms(LASTING_MS) <= now) {
+            pause.path.succeeded();
+        }
+
+        pause.busy = Retry::default();
+        pause.path.failed(now, PAUSE)
     }
 
     /// The peer does not want it.
     pub(crate) fn declined(&mut self, peer: SocketAddr, now: Mono) {
-        self.pause(peer, now.plus_ms(DECLINED_MS), DECLINED_MS);
+        let pause = self.entry(peer);
+        pause.works = None;
+        pause.path.failed(now, Backoff::constant(DECLINED_MS));
     }
 
     /// The peer has no room just now, which says nothing about the path to it.
@@ -59,26 +62,24 @@ impl Peers {
             return;
         }
 
-        let busy_ms = self.0.get(&peer).map_or(0, |pause| pause.busy_ms * 2).clamp(BUSY_MS, BUSY_MAX_MS);
-        // Half of the first pause: a failure doubles it.
-        let ms = self.0.get(&peer).map_or(PAUSE_MIN_MS / 2, |pause| pause.ms);
-        self.pause(peer, now.plus_ms(busy_ms), ms).busy_ms = busy_ms;
+        let pause = self.entry(peer);
+        pause.works = None;
+        pause.busy.failed(now, BUSY_PAUSE);
     }
 
     /// There is a link. Whether it lasts remains to be seen.
     pub(crate) fn works(&mut self, peer: SocketAddr, now: Mono) {
         if let Some(pause) = self.0.get_mut(&peer) {
             pause.works.get_or_insert(now);
-            pause.busy_ms = 0;
+            pause.busy.succeeded();
         }
     }
 
-    fn pause(&mut self, peer: SocketAddr, until: Mono, ms: u64) -> &mut Pause {
+    fn entry(&mut self, peer: SocketAddr) -> &mut Pause {
         if self.0.len() >= PEERS_MAX {
             self.0.clear();
         }
-        self.0.remove(&peer);
-        self.0.entry(peer).or_insert(Pause { until, ms, busy_ms: 0, works: None })
+        self.0.entry(peer).or_default()
     }
 }
 
@@ -119,10 +120,10 @@ mod tests {
             pauses.push(ms);
         }
         peers.busy(peer, now);
-        assert!(!peers.may_try(peer, now) && peers.may_try(peer, now.plus_ms(BUSY_MS)));
-        now = now.plus_ms(BUSY_MS);
+        assert!(!peers.may_try(peer, now) && peers.may_try(peer, now.plus_ms(BUSY_PAUSE.min_ms)));
+        now = now.plus_ms(BUSY_PAUSE.min_ms);
         assert_eq!(pauses, [2000, 4000, 8000, 16_000, 32_000, 60_000, 60_000, 60_000]);
         peers.works(peer, now);
-        assert_eq!(peers.failed(peer, now.plus_ms(LASTING_MS)), PAUSE_MIN_MS);
+        assert_eq!(peers.failed(peer, now.plus_ms(LASTING_MS)), PAUSE.min_ms);
     }
 }

@@ -17,6 +17,7 @@ pub mod invariant;
 mod limits;
 mod planted;
 mod prefetch;
+mod retry;
 pub mod session;
 
 pub use buf::{Arena, IoBuf, NoBuffers, RawBuf};
@@ -24,3 +25,4 @@ pub use env::*;
 pub use limits::{CORE_CONNECTIONS_MAX, ClientPriority, Shortage};
 pub use planted::{BUGS_CAN_BE_PLANTED, Planted};
 pub use prefetch::{prefetch, prefetch_all};
+pub use retry::{Backoff, Retry};

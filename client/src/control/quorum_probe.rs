@@ -5,8 +5,7 @@
 //! operations wait for long. A node that does not answer it is left for the next one.
 
 use placement::key;
-use reactor::Mono;
-use reactor::session::Backoff;
+use reactor::{Backoff, Mono};
 use wire::control::MetaRequest;
 
 /// How long a node may leave a request without an answer of the store: longer than an election takes. It doubles with each node that

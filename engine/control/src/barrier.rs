@@ -20,8 +20,8 @@ use engine::ToData;
 use engine::msg::{self, Record};
 use placement::gaps::EmptyGaps;
 use placement::layers::{Seen, seen_key};
-use reactor::Mono;
-use reactor::invariant::{OrBug, holds};
+use reactor::invariant::OrBug;
+use reactor::{Mono, Retry};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::control::MetaRequest;
@@ -40,10 +40,9 @@ pub(crate) struct Barrier {
     settled: Revision,
     /// The value for `/seen/N`.
     own: Seen,
-    /// The revision that was written last. It is not written again before `repeat_at`.
+    /// The revision that was written last. It is not written again before `retry` is due.
     written: Revision,
-    repeat_at: Mono,
-    in_flight: bool,
+    retry: Retry,
 }
 
 impl Barrier {
@@ -103,7 +102,7 @@ impl Barrier {
 
     /// Lets the next write go out without a pause.
     pub(crate) fn expedite(&mut self) {
-        self.repeat_at = Mono(0);
+        self.retry.schedule(Mono(0));
     }
 
     /// The write that is due.
@@ -116,14 +115,14 @@ impl Barrier {
     ) -> Option<MetaRequest> {
         let is_empty = self.own.revision == Revision(0) && self.own.records.is_none();
         let is_published = view.layers.seen.get(&node) == Some(&self.own);
-        let is_too_soon = self.written == self.own.revision && now < self.repeat_at;
-        if is_empty || is_published || is_too_soon || self.in_flight {
+        let is_too_soon = self.written == self.own.revision && !self.retry.is_due(now);
+        if is_empty || is_published || is_too_soon || self.retry.is_in_flight() {
             return None;
         }
 
         self.written = self.own.revision;
-        self.repeat_at = now.plus_ms(REPEAT_MS);
-        self.in_flight = true;
+        self.retry.schedule(now.plus_ms(REPEAT_MS));
+        self.retry.started();
 
         let writes = vec![put_leased(seen_key(node), &self.own, session)];
         Some(MetaRequest::Txn { compares: vec![while_live(node, session)], writes })
@@ -131,8 +130,7 @@ impl Barrier {
 
     /// The view shows whether the write has succeeded.
     pub(crate) fn on_reply(&mut self) {
-        holds(self.in_flight);
-        self.in_flight = false;
+        self.retry.ended();
     }
 }
 

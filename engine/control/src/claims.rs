@@ -28,8 +28,8 @@ use crate::view::{PgEntry, View};
 use engine::msg::generation;
 use meta::txn::disks::dead_host_advice;
 use placement::{Disk, DiskFailure, DiskRecord, FailureReason, PgRecord, SliceMark, key, legacy};
-use reactor::Mono;
 use reactor::invariant::holds;
+use reactor::{Mono, Retry};
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 use wire::control::{Compare, MetaRequest, Write};
@@ -382,8 +382,7 @@ fn is_recovering(view: &View, disk: &Disk) -> bool {
 #[derive(Default)]
 pub struct GenerationMarks {
     generations: Generations,
-    next: Mono,
-    in_flight: bool,
+    retry: Retry,
 }
 
 impl GenerationMarks {
@@ -412,20 +411,19 @@ impl GenerationMarks {
         process: SessionId,
         now: Mono,
     ) -> Option<MetaRequest> {
-        if now < self.next || self.in_flight {
+        if !self.retry.is_due(now) {
             return None;
         }
 
-        self.next = now.plus_ms(POLL_MS);
+        self.retry.schedule(now.plus_ms(POLL_MS));
         let request = self.write(config, view, session, process)?;
-        self.next = now.plus_ms(MARK_MS);
-        self.in_flight = true;
+        self.retry.schedule(now.plus_ms(MARK_MS));
         Some(request)
     }
 
     /// The write of the generations that have risen beyond the records in the view, if any have.
     pub fn write(
-        &self,
+        &mut self,
         config: &ControlConfig,
         view: &View,
         session: SessionId,
@@ -444,12 +442,17 @@ impl GenerationMarks {
             compares.push(Compare::ModRevision { key: key::disk(disk.uuid), revision });
             writes.push(put(key::disk(disk.uuid), &new));
         }
-        (!writes.is_empty()).then_some(MetaRequest::Txn { compares, writes })
+        if writes.is_empty() {
+            return None;
+        }
+
+        self.retry.started();
+        Some(MetaRequest::Txn { compares, writes })
     }
 
     /// A write that has failed is made up for by the next one.
     pub fn on_reply(&mut self) {
-        self.in_flight = false;
+        self.retry.ended();
     }
 }
 

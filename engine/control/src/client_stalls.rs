@@ -4,8 +4,7 @@ use crate::records::{put_leased, while_live};
 use crate::server::Server;
 use crate::view::View;
 use placement::stalls::client_stalls_key;
-use reactor::Mono;
-use reactor::invariant::holds;
+use reactor::{Mono, Retry};
 use wire::control::{MetaRequest, Write};
 use wire::{NodeId, SessionId};
 
@@ -16,8 +15,7 @@ const WRITE_INTERVAL_MS: u64 = 3_000;
 
 #[derive(Default)]
 pub(crate) struct StallPublisher {
-    next_check: Mono,
-    in_flight: bool,
+    retry: Retry,
 }
 
 impl StallPublisher {
@@ -30,17 +28,17 @@ impl StallPublisher {
         session: SessionId,
         now: Mono,
     ) -> Option<MetaRequest> {
-        if now < self.next_check || self.in_flight {
+        if !self.retry.is_due(now) {
             return None;
         }
-        self.next_check = now.plus_ms(CHECK_INTERVAL_MS);
+        self.retry.schedule(now.plus_ms(CHECK_INTERVAL_MS));
 
         let has_stalls = server.expire_stall_reports(now);
         if !has_stalls && !view.troubles().client_stalls().contains_key(&node) {
             return None;
         }
-        self.next_check = now.plus_ms(WRITE_INTERVAL_MS);
-        self.in_flight = true;
+        self.retry.schedule(now.plus_ms(WRITE_INTERVAL_MS));
+        self.retry.started();
 
         let key = client_stalls_key(node);
         let write = if has_stalls {
@@ -52,7 +50,6 @@ impl StallPublisher {
     }
 
     pub(crate) fn on_reply(&mut self) {
-        holds(self.in_flight);
-        self.in_flight = false;
+        self.retry.ended();
     }
 }

@@ -16,12 +16,12 @@ use crate::drive::Requester;
 use crate::records::{put, while_live};
 use crate::units::MS_PER_S;
 use crate::view::View;
-use reactor::invariant::{OrBug, holds};
+use reactor::invariant::OrBug;
 
 use engine::ToData;
 use engine::msg::DamagedPart;
 use placement::{DiskRecord, PgRecord, ScrubDepth, ScrubRecord, key};
-use reactor::{Env, Mono};
+use reactor::{Env, Mono, Retry};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, MetaRequest};
 use wire::{CoreId, PgId, SliceId};
@@ -45,8 +45,7 @@ pub(crate) struct DamagedSlices {
     /// Copies on slices whose log was cut. Moves may be among the lost commits, and change no version: only a deep scrub finds the
     /// blocks whose old places were used again.
     unscrubbed: BTreeSet<(PgId, SliceId)>,
-    next_poll: Mono,
-    in_flight: usize,
+    retry: Retry,
 }
 
 /// What a damaged slice needs next.
@@ -67,8 +66,7 @@ impl DamagedSlices {
     }
 
     pub(crate) fn on_reply(&mut self) {
-        holds(self.in_flight > 0);
-        self.in_flight = self.in_flight.saturating_sub(1);
+        self.retry.ended();
     }
 
     fn keeping_places(&self) -> Vec<SliceId> {
@@ -116,10 +114,10 @@ impl ControlCore {
 
     pub(crate) fn plan_salvages(&mut self, env: &mut dyn Env) {
         let now = env.now();
-        if now < self.damaged.next_poll || self.damaged.in_flight > 0 {
+        if !self.damaged.retry.is_due(now) {
             return;
         }
-        self.damaged.next_poll = now.plus_ms(POLL_MS);
+        self.damaged.retry.schedule(now.plus_ms(POLL_MS));
 
         let mut requests = Vec::from_iter(self.damaged.plan_scrub(&self.view));
         for slice in Vec::from_iter(self.damaged.slices.keys().copied()) {
@@ -128,7 +126,7 @@ impl ControlCore {
         self.registrar.set_salvaging(self.damaged.keeping_places());
 
         for request in requests {
-            self.damaged.in_flight += 1;
+            self.damaged.retry.started();
             self.submit(env, Requester::Salvage, request);
         }
     }

@@ -4,8 +4,8 @@
 use crate::config::{RECONNECT_MAX_MS, RECONNECT_MIN_MS, Voter};
 use crate::frames::{self, ControlFrame};
 use crate::identity::NodeIdentity;
-use reactor::session::{self, Backoff, LinkStage, Refusal};
-use reactor::{CloseReason, ConnId, Env, Frame, Mono};
+use reactor::session::{self, LinkStage, Refusal};
+use reactor::{Backoff, CloseReason, ConnId, Env, Frame, Mono};
 use wire::access::Key;
 use wire::control::ControlMsg;
 use wire::{GroupId, NodeId};

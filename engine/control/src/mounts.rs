@@ -4,8 +4,7 @@ use crate::mirror::Mirror;
 use crate::records::{put_leased, while_live};
 use meta::mounts::NodeMounts;
 use placement::{files, key};
-use reactor::Mono;
-use reactor::invariant::holds;
+use reactor::{Mono, Retry};
 use wire::control::MetaRequest;
 use wire::{NodeId, SessionId};
 
@@ -14,8 +13,7 @@ const INTERVAL_MS: u64 = 500;
 
 #[derive(Default)]
 pub(crate) struct MountPublisher {
-    due: Mono,
-    in_flight: bool,
+    retry: Retry,
 }
 
 impl MountPublisher {
@@ -28,10 +26,10 @@ impl MountPublisher {
         session: SessionId,
         now: Mono,
     ) -> Option<MetaRequest> {
-        if self.in_flight || now < self.due {
+        if !self.retry.is_due(now) {
             return None;
         }
-        self.due = now.plus_ms(INTERVAL_MS);
+        self.retry.schedule(now.plus_ms(INTERVAL_MS));
 
         let name = meta::mounts::key_of(node);
         let published = mirror.get(&name);
@@ -45,13 +43,12 @@ impl MountPublisher {
             return None;
         }
 
-        self.in_flight = true;
+        self.retry.started();
         let compares = vec![while_live(node, session)];
         Some(MetaRequest::Txn { compares, writes: vec![write] })
     }
 
     pub(crate) fn on_reply(&mut self) {
-        holds(self.in_flight);
-        self.in_flight = false;
+        self.retry.ended();
     }
 }

@@ -29,8 +29,8 @@ use crate::stop::StopStage;
 use engine::ToData;
 use engine::msg::{Fault, Opened, OpenedDisk};
 use placement::{Disk, NewDisk, Node, key};
-use reactor::invariant::{OrBug, holds};
-use reactor::{Env, Mono};
+use reactor::invariant::OrBug;
+use reactor::{Env, Mono, Retry};
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
@@ -85,8 +85,7 @@ enum NewDiskStage {
 struct DiskRequest {
     ticket: u64,
     stage: NewDiskStage,
-    in_flight: bool,
-    not_before: Mono,
+    retry: Retry,
 }
 
 impl DiskRequest {
@@ -151,17 +150,16 @@ impl NewDisks {
 
     pub(crate) fn on_reply(&mut self, disk: DiskUuid, reply: &MetaReply, now: Mono) {
         let Some(request) = self.requests.get_mut(&disk).or_bug() else { return };
-        holds(request.in_flight);
-        request.in_flight = false;
+        request.retry.ended();
 
         if !matches!(reply, MetaReply::Applied { .. }) {
-            request.not_before = now.plus_ms(RETRY_MS);
+            request.retry.schedule(now.plus_ms(RETRY_MS));
         }
     }
 
     fn begin(&mut self, disk: DiskUuid, stage: NewDiskStage) {
         self.last_ticket += 1;
-        let request = DiskRequest { ticket: self.last_ticket, stage, in_flight: false, not_before: Mono(0) };
+        let request = DiskRequest { ticket: self.last_ticket, stage, retry: Retry::default() };
         self.requests.insert(disk, request);
     }
 
@@ -193,7 +191,7 @@ impl ControlCore {
         }
         stored.retain(|_, new| new.refused.is_none());
 
-        let idle = self.new_disks.requests.iter().filter(|(_, request)| !request.in_flight);
+        let idle = self.new_disks.requests.iter().filter(|(_, request)| !request.retry.is_in_flight());
         let ended: Vec<DiskUuid> =
             idle.map(|(uuid, _)| *uuid).filter(|uuid| !stored.contains_key(uuid)).collect();
         for uuid in ended {
@@ -242,7 +240,7 @@ impl ControlCore {
     /// Registers the disk once all its slices have reported, or writes into the request why it is refused.
     fn advance_request(&mut self, env: &mut dyn Env, uuid: DiskUuid, new: NewDisk) {
         let Some(request) = self.new_disks.requests.get(&uuid).or_bug() else { return };
-        if request.in_flight || env.now() < request.not_before || !self.registrar.is_registered() {
+        if !request.retry.is_due(env.now()) || !self.registrar.is_registered() {
             return;
         }
 
@@ -268,7 +266,7 @@ impl ControlCore {
         };
 
         if let Some(request) = self.new_disks.requests.get_mut(&uuid).or_bug() {
-            request.in_flight = true;
+            request.retry.started();
             self.submit(env, Requester::NewDisk(uuid), txn);
         }
     }

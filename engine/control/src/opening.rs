@@ -21,8 +21,7 @@ use crate::drive::Requester;
 use crate::lease::RETRY_MS;
 use crate::records::{put, while_live};
 use placement::{Disk, Feature, key};
-use reactor::invariant::holds;
-use reactor::{Env, Mono};
+use reactor::{Env, Mono, Retry};
 use wire::SliceId;
 use wire::control::{Compare, MetaRequest};
 
@@ -35,8 +34,7 @@ pub(crate) struct OpeningDisks {
     started: Mono,
     /// The node registers whether or not all its disks are open.
     is_deferring: bool,
-    in_flight: bool,
-    next_claim: Mono,
+    retry: Retry,
 }
 
 impl OpeningDisks {
@@ -46,9 +44,8 @@ impl OpeningDisks {
 
     /// A claim has been answered. The map shows whether it succeeded.
     pub(crate) fn on_reply(&mut self, now: Mono) {
-        holds(self.in_flight);
-        self.in_flight = false;
-        self.next_claim = now.plus_ms(RETRY_MS);
+        self.retry.ended();
+        self.retry.schedule(now.plus_ms(RETRY_MS));
     }
 }
 
@@ -96,8 +93,7 @@ impl ControlCore {
     /// Lets the disks serve that have opened since the registration.
     pub(crate) fn admit_opened_disks(&mut self, env: &mut dyn Env) {
         let registration = &self.registrar.registration;
-        if registration.opening().is_empty() || self.opening.in_flight || env.now() < self.opening.next_claim
-        {
+        if registration.opening().is_empty() || !self.opening.retry.is_due(env.now()) {
             return;
         }
 
@@ -107,7 +103,7 @@ impl ControlCore {
             match self.admission(&disk) {
                 Admission::Wait => {}
                 Admission::Claim(request) => {
-                    self.opening.in_flight = true;
+                    self.opening.retry.started();
                     return self.submit(env, Requester::OpenedDisk, request);
                 }
                 Admission::Decided => {

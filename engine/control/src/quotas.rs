@@ -5,13 +5,12 @@ use crate::core::ControlCore;
 use crate::drive::{MetaRoute, Requester};
 use crate::records::{put_leased, while_live};
 use crate::units::NS_PER_MS;
-use reactor::invariant::holds;
 
 use consensus::bounds::NEW_KEYS_LEAVE_PART;
 use engine::ToData;
 use placement::files::VOLUME_BYTES;
 use placement::quotas::{Account, NodeUsage, OVER_QUOTA, USAGE};
-use reactor::{Env, Mono};
+use reactor::{Env, Mono, Retry};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::ImageId;
@@ -38,7 +37,7 @@ struct EnforcedQuotas {
 #[derive(Default)]
 pub(crate) struct Quotas {
     is_stale: bool,
-    in_flight: bool,
+    retry: Retry,
     polled_at: Mono,
     published_at: Mono,
     /// `None` while there are no quotas.
@@ -55,8 +54,7 @@ impl Quotas {
 
     /// The mirror shows whether the write has succeeded.
     pub(crate) fn on_reply(&mut self) {
-        holds(self.in_flight);
-        self.in_flight = false;
+        self.retry.ended();
     }
 }
 
@@ -126,7 +124,7 @@ impl ControlCore {
     }
 
     fn publish_usage(&mut self, env: &mut dyn Env, own: &NodeUsage) {
-        if self.quotas.in_flight || !self.registrar.is_registered() {
+        if self.quotas.retry.is_in_flight() || !self.registrar.is_registered() {
             self.quotas.is_stale = true;
             return;
         }
@@ -144,7 +142,7 @@ impl ControlCore {
         writes.retain(|write| !self.mirror.reflects(write));
 
         if !writes.is_empty() {
-            self.quotas.in_flight = true;
+            self.quotas.retry.started();
             self.quotas.published_at = env.now();
             let compares = vec![while_live(node, session)];
             self.submit(env, Requester::Usage, MetaRequest::Txn { compares, writes });

@@ -23,7 +23,7 @@ use crate::view::View;
 use crate::{expiry, layout, retention};
 use meta::{audit, domains};
 use reactor::invariant::{OrBug, holds};
-use reactor::{Mono, WallMs};
+use reactor::{Mono, Retry, WallMs};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{MetaReply, MetaRequest};
 use wire::{NodeId, Status};
@@ -50,12 +50,11 @@ impl From<MetaRequest> for CleanupTxn {
 #[derive(Default)]
 pub struct Reconciler {
     planted: Planted,
-    next: Mono,
+    retry: Retry,
     down_since: BTreeMap<NodeId, Mono>,
     /// When a node's whole rack was last down. Its time runs from then: the hosts of a rack come back one by one.
     domain_down_at: BTreeMap<NodeId, Mono>,
     leads_since: Option<Mono>,
-    in_flight: usize,
     clock: Clock,
     readers: SnapshotReaders,
     /// What each step of the last pass ends, for the log.
@@ -74,13 +73,12 @@ impl Reconciler {
 
     /// Whether it is time for `plan`.
     pub fn is_due(&self, now: Mono) -> bool {
-        now >= self.next && self.in_flight == 0
+        self.retry.is_due(now)
     }
 
     /// Whatever the answer, the next pass starts from the map.
     pub fn on_reply(&mut self) {
-        holds(self.in_flight > 0);
-        self.in_flight = self.in_flight.saturating_sub(1);
+        self.retry.ended();
     }
 
     /// The requests for snapshots, for what expires and for the audit log. To be called after `plan`. Their replies go to
@@ -105,7 +103,9 @@ impl Reconciler {
         }
         steps.extend(layout::plan(view, mirror).into_iter().map(CleanupTxn::from));
 
-        self.in_flight += steps.len();
+        for _ in &steps {
+            self.retry.started();
+        }
         self.expiries = steps.iter_mut().map(|step| step.expiry.take()).collect();
         steps.into_iter().map(|step| step.request).collect()
     }
@@ -141,8 +141,8 @@ impl Reconciler {
 
     /// The requests that are due; each is to be followed by `on_reply`.
     pub fn plan(&mut self, view: &View, roster: &Roster, is_leader: bool, now: Mono) -> Vec<MetaRequest> {
-        holds(self.in_flight == 0);
-        self.next = now.plus_ms(POLL_MS);
+        holds(!self.retry.is_in_flight());
+        self.retry.schedule(now.plus_ms(POLL_MS));
         self.track_down_nodes(view, roster, now);
 
         self.leads_since = is_leader.then(|| self.leads_since.unwrap_or(now));
@@ -164,7 +164,9 @@ impl Reconciler {
             tracing::info!(?dead, ?request, "the reconciler asks for a change");
         }
 
-        self.in_flight = requests.len();
+        for _ in &requests {
+            self.retry.started();
+        }
         requests
     }
 

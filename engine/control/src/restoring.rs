@@ -69,10 +69,10 @@ impl ControlCore {
         }
 
         self.request_inventories(now);
-        if !self.inventories.in_flight
+        if !self.inventories.retry.is_in_flight()
             && let Some(request) = self.next_request()
         {
-            self.inventories.in_flight = true;
+            self.inventories.retry.started();
             self.submit(env, Requester::Inventory, request);
         }
     }

@@ -18,11 +18,10 @@ use crate::records::put;
 use crate::view::{View, parse};
 use engine::ToData;
 use engine::msg::ImageName;
-use reactor::invariant::holds;
 
 use placement::access::{ACCESS, NEXT_SECRET, SECRET_CHANGE, SecretChange, SecretStep, kept_by};
 use placement::{key, layers};
-use reactor::{Env, Mono};
+use reactor::{Env, Mono, Retry};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::access::{Clients, Denial, Keyring, NodeSecrets, Secret};
@@ -46,8 +45,7 @@ pub(crate) struct Secrets {
     /// The images whose names the data cores have yet to get; `None` while no key needs names.
     renamed: Option<BTreeSet<ImageId>>,
     /// When the next transaction may be sent.
-    due: Mono,
-    in_flight: bool,
+    retry: Retry,
     /// When refused callers may be logged next.
     log_at: Mono,
     /// When a refusal by a voter may be logged next.
@@ -177,9 +175,8 @@ impl Secrets {
     }
 
     pub(crate) fn on_reply(&mut self, now: Mono) {
-        holds(self.in_flight);
-        self.in_flight = false;
-        self.due = now.plus_ms(PAUSE_MS);
+        self.retry.ended();
+        self.retry.schedule(now.plus_ms(PAUSE_MS));
     }
 
     /// Logs that a voter does not let this node in.
@@ -318,7 +315,7 @@ impl ControlCore {
         if self.secrets.is_stale {
             self.forward_access(env);
         }
-        if self.secrets.in_flight || env.now() < self.secrets.due {
+        if !self.secrets.retry.is_due(env.now()) {
             return;
         }
 
@@ -333,7 +330,7 @@ impl ControlCore {
         }
 
         if let Some(request) = request {
-            self.secrets.in_flight = true;
+            self.secrets.retry.started();
             self.submit(env, Requester::Access, request);
         }
     }

@@ -6,10 +6,9 @@
 use crate::core::ControlCore;
 use crate::drive::Requester;
 use crate::records::{put_leased, while_live};
-use reactor::invariant::holds;
 
 use placement::split::{NAMED_MAX, OldClient, Report, Split, Stage, report_key, split_key};
-use reactor::{Env, Mono};
+use reactor::{Env, Mono, Retry};
 use std::collections::BTreeMap;
 use wire::PoolId;
 use wire::control::{Compare, MetaRequest};
@@ -30,20 +29,18 @@ struct RecentClients {
 
 #[derive(Default)]
 pub(crate) struct SplitReporter {
-    next_poll: Mono,
+    retry: Retry,
     recent: BTreeMap<PoolId, RecentClients>,
-    in_flight: usize,
 }
 
 impl SplitReporter {
     /// To be called when a split has come further.
     pub(crate) fn expedite(&mut self) {
-        self.next_poll = Mono(0);
+        self.retry.schedule(Mono(0));
     }
 
     pub(crate) fn on_reply(&mut self) {
-        holds(self.in_flight > 0);
-        self.in_flight = self.in_flight.saturating_sub(1);
+        self.retry.ended();
     }
 
     /// Notes the older clients that are connected, and returns those to report.
@@ -60,13 +57,17 @@ impl ControlCore {
     pub(crate) fn plan_split_reports(&mut self, env: &mut dyn Env) {
         let now = env.now();
         let node = self.config.node;
-        if now < self.split_reporter.next_poll || self.split_reporter.in_flight > 0 {
+        if !self.split_reporter.retry.is_due(now) {
             return;
         }
 
         let splits = Vec::from_iter(self.view.splits.all());
         let all_wait = splits.iter().all(|(_, split, _)| split.stage == Stage::Waiting);
-        self.split_reporter.next_poll = now.plus_ms(if all_wait { WAITING_POLL_MS } else { ACTIVE_POLL_MS });
+        self.split_reporter.retry.schedule(now.plus_ms(if all_wait {
+            WAITING_POLL_MS
+        } else {
+            ACTIVE_POLL_MS
+        }));
         self.split_reporter.recent.retain(|_, recent| now < recent.until);
 
         for (pool, split, of) in splits {
@@ -88,7 +89,7 @@ impl ControlCore {
             let write = put_leased(report_key(pool, node), &report, session);
             let compares =
                 vec![Compare::ModRevision { key: split_key(pool), revision: of }, while_live(node, session)];
-            self.split_reporter.in_flight += 1;
+            self.split_reporter.retry.started();
             self.submit(env, Requester::SplitReport, MetaRequest::Txn { compares, writes: vec![write] });
         }
     }

@@ -22,8 +22,7 @@
 
 use super::DataCore;
 use crate::config::{
-    ERASE_BUSY_MS, ERASE_COST_BYTES, ERASE_PARALLEL, ORPHANS_FIRST_MS, ORPHANS_RETRY_MAX_MS,
-    ORPHANS_RETRY_MS, SCAN_SLOTS_PER_STEP,
+    ERASE_BUSY_MS, ERASE_COST_BYTES, ERASE_PARALLEL, ORPHANS_FIRST_MS, ORPHANS_RETRY, SCAN_SLOTS_PER_STEP,
 };
 use crate::msg::{OrphanScope, ToControl};
 use crate::planted::Bug;
@@ -35,7 +34,7 @@ use crate::ticket;
 use engine_store::{ListCursor, ListEntry, Presence, StoreError};
 use placement::pg_of;
 use reactor::invariant::OrBug;
-use reactor::{Env, Mono};
+use reactor::{Env, Mono, Retry};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use wire::{ObjectId, PgId, PoolId, SliceId};
@@ -45,7 +44,7 @@ pub(crate) struct OrphanSweep {
     /// When the next one begins, if one has to be made.
     due: Option<Mono>,
     /// How long after a pass that had to leave something the next one is made.
-    retry_ms: u64,
+    retry: Retry,
     pass: Option<SweepPass>,
     /// Objects whose erasing is not durable yet.
     erasing: usize,
@@ -84,7 +83,7 @@ enum SweepAction {
 
 impl OrphanSweep {
     pub(crate) fn new() -> Self {
-        Self { due: None, retry_ms: ORPHANS_RETRY_MS, pass: None, erasing: 0 }
+        Self { due: None, retry: Retry::default(), pass: None, erasing: 0 }
     }
 
     /// A pool has this many PGs: what was heard under another count says nothing of them.
@@ -104,7 +103,7 @@ impl OrphanSweep {
 impl DataCore {
     /// Asks for a pass soon, or for another after the present one.
     pub(crate) fn schedule_orphan_sweep(&mut self, env: &mut dyn Env) {
-        self.orphans.retry_ms = ORPHANS_RETRY_MS;
+        self.orphans.retry = Retry::default();
         self.schedule_sweep_in(env, ORPHANS_FIRST_MS);
     }
 
@@ -146,7 +145,7 @@ impl DataCore {
     fn continue_sweep(&mut self, env: &mut dyn Env) {
         let Some(mut pass) = self.orphans.pass.take().or_bug() else { return };
         // A full outbox drops the question. The core's tick comes by here, so it is then asked again.
-        pass.asked_at = pass.asked_at.filter(|asked_at| env.now() < asked_at.plus_ms(ORPHANS_RETRY_MS));
+        pass.asked_at = pass.asked_at.filter(|asked_at| env.now() < asked_at.plus_ms(ORPHANS_RETRY.min_ms));
 
         if pass.asked_at.is_some() {
             // The answer wakes the loop.
@@ -168,8 +167,7 @@ impl DataCore {
             tracing::info!(objects = pass.erased, "erased what placement groups that have left had here");
         }
         if pass.is_incomplete {
-            let ms = self.orphans.retry_ms;
-            self.orphans.retry_ms = (ms * 2).min(ORPHANS_RETRY_MAX_MS);
+            let ms = self.orphans.retry.failed(env.now(), ORPHANS_RETRY);
             self.schedule_sweep_in(env, ms);
         }
         self.update_sweep_gauge();
@@ -249,7 +247,7 @@ impl DataCore {
                     return pass.pause(env.now());
                 }
                 if !self.shared.rounds.deleting.is_empty() {
-                    self.orphans.retry_ms = ORPHANS_RETRY_MS;
+                    self.orphans.retry = Retry::default();
                 }
             }
             SweepAction::Erase => {

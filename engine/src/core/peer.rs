@@ -5,8 +5,8 @@ use crate::config::{RECONNECT_MAX_MS, RECONNECT_MIN_MS};
 use crate::msg::ToControl;
 use crate::primary::PgEvent;
 use reactor::invariant::OrBug;
-use reactor::session::{Backoff, LinkStage, Refusal};
-use reactor::{CloseReason, ConnId, Env, Frame};
+use reactor::session::{LinkStage, Refusal};
+use reactor::{Backoff, CloseReason, ConnId, Env, Frame};
 
 const RECONNECT: Backoff = Backoff { min_ms: RECONNECT_MIN_MS, max_ms: RECONNECT_MAX_MS };
 

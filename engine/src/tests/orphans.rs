@@ -1,7 +1,7 @@
 //! What PGs leave behind on slices: erased once the control core says so, and nothing else is.
 
 use super::cluster::*;
-use crate::config::ORPHANS_RETRY_MS;
+use crate::config::ORPHANS_RETRY;
 use crate::msg::OrphanScope;
 use crate::planted::Planted;
 use crate::{ToControl, ToData};
@@ -154,7 +154,7 @@ fn a_busy_store_delays_erasing_by_moments_only() {
     // Checkpoints take a while on this disk, and nothing is accepted that would make the next one too large.
     c.world.borrow_mut().disks.get_mut(&2).unwrap().slow_ns = 5_000_000;
     answer(&mut c, settled());
-    c.pass(ORPHANS_RETRY_MS - 1_000);
+    c.pass(ORPHANS_RETRY.min_ms - 1_000);
     assert_eq!(c.nodes[&2].core.shared.metrics.erased.get(), MANY, "before a second pass was due");
     assert_eq!(c.nodes[&2].core.shared.store_ref(0).unwrap().stats().objects, 0);
 }

@@ -6,10 +6,10 @@ use crate::interrupt::abort_on;
 use crate::request::{FuseResult, RequestContext};
 use files_protocol::{Attr, Body, Credentials, Error, Files, Lock, LockKind, Op, Reply};
 use fuser::{Errno, FileHandle};
+use reactor::Backoff;
 
-// If the leader does not queue a waiter, the pause before it asks again doubles from the first value to the second.
-const BACKOFF_FIRST_MS: u64 = 2;
-const BACKOFF_MAX_MS: u64 = 200;
+/// The pause before a waiter asks again, if the leader does not queue it.
+const BACKOFF: Backoff = Backoff { min_ms: 2, max_ms: 200 };
 
 pub struct LockRequest {
     pub owner: OwnerId,
@@ -74,7 +74,7 @@ impl RequestContext {
             client.gateway.call(credentials, self.handle, op).await
         };
 
-        let mut backoff_ms = BACKOFF_FIRST_MS;
+        let mut conflicts = 0;
         loop {
             match client.with_lease(&self.credentials, self.handle, self.fh, attempt).await {
                 Ok(Reply { body: Body::Conflict(_), .. }) => {}
@@ -85,15 +85,15 @@ impl RequestContext {
 
             // As on a local file system, `flock` drops the old lock at the first conflict. Otherwise two owners that both turn a
             // shared lock into an exclusive one would wait for each other.
-            if request.is_flock && backoff_ms == BACKOFF_FIRST_MS {
+            if request.is_flock && conflicts == 0 {
                 client.unlock(self.handle, request.owner).await;
             }
             if !request.waits {
                 return Err(Errno::EAGAIN);
             }
 
-            self.wait_for_turn(&request.lock, backoff_ms).await?;
-            backoff_ms = (backoff_ms * 2).min(BACKOFF_MAX_MS);
+            self.wait_for_turn(&request.lock, BACKOFF.pause_ms(conflicts)).await?;
+            conflicts = conflicts.saturating_add(1);
         }
     }
 
@@ -111,7 +111,7 @@ impl RequestContext {
 
         // The place expires by itself, so the signal need not wait for a leader that is away.
         let withdrawal = call(Lock { kind: LockKind::None, ..lock.clone() });
-        abort_on(self.client.gateway.sleep(BACKOFF_MAX_MS), withdrawal).await;
+        abort_on(self.client.gateway.sleep(BACKOFF.max_ms), withdrawal).await;
         Err(Errno::EINTR)
     }
 }

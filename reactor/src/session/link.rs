@@ -29,22 +29,6 @@ pub enum LinkStage {
     Closing(ConnId),
 }
 
-/// A pause that doubles with each failure.
-#[derive(Clone, Copy, Debug)]
-pub struct Backoff {
-    /// The first one, in milliseconds.
-    pub min_ms: u64,
-    /// The longest.
-    pub max_ms: u64,
-}
-
-impl Backoff {
-    /// The pause after this many earlier failures.
-    pub fn pause_ms(self, failures: u32) -> u64 {
-        self.min_ms.saturating_mul(1 << failures.min(32)).min(self.max_ms)
-    }
-}
-
 /// How long a peer may be silent.
 #[derive(Clone, Copy, Debug)]
 pub struct Keepalive {

@@ -29,6 +29,6 @@ pub use accepted::Accepted;
 pub use cipher::{Cipher, Ciphers, MESSAGE_BYTES_MAX, TAG_BYTES};
 pub use gate::{Denials, Gate, HandshakeEvent, WAITING_MAX};
 pub use hello::{Greeting, Identity, Refusal, hello_frame, parse_hello};
-pub use link::{Backoff, Keepalive, Link, LinkStage};
+pub use link::{Keepalive, Link, LinkStage};
 pub use metadata::{MetaClient, MetaEvent};
 pub use wait::Wait;

@@ -6,8 +6,8 @@ use crate::{
 };
 use client::{StallNote, StallTimer};
 use placement::stalls::Blocker;
-use reactor::session::{Backoff, Identity, Link, LinkStage, Refusal};
-use reactor::{ConnId, Event, Frame, Mono, frames};
+use reactor::session::{Identity, Link, LinkStage, Refusal};
+use reactor::{Backoff, ConnId, Event, Frame, Mono, frames};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use volume::codec::decode;

@@ -14,8 +14,8 @@
 //! - At most `HAND_OVERS` are in progress, and each has a deadline.
 
 use placement::PgRecord;
-use reactor::Mono;
 use reactor::invariant::holds;
+use reactor::{Backoff, Mono, Retry};
 use std::collections::BTreeMap;
 use wire::{PgId, SliceId};
 
@@ -26,9 +26,9 @@ pub const HAND_OVER_AFTER_MS: u64 = 2_000;
 pub const HAND_OVERS: usize = 8;
 /// How long the present primary may take to consent before it is reinstated, in milliseconds.
 pub const CONSENT_MS: u64 = 300;
-/// After hand-overs that got no consent there are none for this long, in milliseconds; twice as long after
+/// After hand-overs that got no consent there are none for this long; twice as long after
 /// the next that get none. They failed and cost their PGs `CONSENT_MS`.
-pub const HAND_OVER_PAUSE_MS: std::ops::RangeInclusive<u64> = 5_000..=600_000;
+pub const HAND_OVER_PAUSE: Backoff = Backoff { min_ms: 5_000, max_ms: 600_000 };
 
 /// Why a PG should have another primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -68,9 +68,7 @@ pub struct HandOvers {
     wanted: BTreeMap<PgId, WantedHandover>,
     in_progress: BTreeMap<PgId, PendingHandover>,
     /// No hand-over begins before then.
-    from: Mono,
-    /// The next pause after a failure.
-    pause_ms: u64,
+    retry: Retry,
     /// The last hand-over has succeeded: several at once may be tried.
     succeeded: bool,
     /// Last arrival or departure of a node.
@@ -80,7 +78,7 @@ pub struct HandOvers {
 impl HandOvers {
     /// For a director that begins to lead now.
     pub fn new(now: Mono) -> Self {
-        Self { from: now, pause_ms: *HAND_OVER_PAUSE_MS.start(), quiet_since: now, ..Self::default() }
+        Self { retry: Retry::at(now), quiet_since: now, ..Self::default() }
     }
 
     /// A node has come or gone.
@@ -105,7 +103,7 @@ impl HandOvers {
             self.wanted.remove(&pg);
             if record.primary != Some(done.former) {
                 self.succeeded = true;
-                self.pause_ms = *HAND_OVER_PAUSE_MS.start();
+                self.retry.succeeded();
             }
         }
     }
@@ -133,9 +131,8 @@ impl HandOvers {
     fn failed(&mut self, now: Mono) {
         self.succeeded = false;
         // Those that fail together are one trial: what stood in the way of one stood in the way of all.
-        if now >= self.from {
-            self.from = now.plus_ms(self.pause_ms);
-            self.pause_ms = (self.pause_ms * 2).min(*HAND_OVER_PAUSE_MS.end());
+        if self.retry.is_due(now) {
+            self.retry.failed(now, HAND_OVER_PAUSE);
         }
     }
 
@@ -148,7 +145,7 @@ impl HandOvers {
                     && now >= self.quiet_since.plus_ms(HAND_OVER_AFTER_MS)
             }
         };
-        ripe && self.in_progress.len() < at_once && now >= self.from
+        ripe && self.in_progress.len() < at_once && self.retry.is_due(now)
     }
 
     /// The PG would like another primary than this one. Returns whether the first half is to be written now.
@@ -201,7 +198,7 @@ mod tests {
         for index in 0..8 {
             assert_eq!(hand_overs.poll_consent(pg(index), true, at(CONSENT_MS)), ConsentWait::Proceed);
         }
-        let first = *HAND_OVER_PAUSE_MS.start();
+        let first = HAND_OVER_PAUSE.min_ms;
         assert!(begun(&mut hand_overs, 0..9, at(CONSENT_MS + first - 1)).is_empty());
         let again = CONSENT_MS + first;
         assert_eq!(

@@ -6,13 +6,13 @@
 //! nobody serves there is nothing to stop, and the pause stays short.
 
 use placement::PgRecord;
-use reactor::Mono;
+use reactor::{Backoff, Mono, Retry};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{PgId, SliceId};
 
-/// How long a live member that a primary has dropped stays out, in milliseconds: at first, and at most. The trial at
+/// How long a live member that a primary has dropped stays out. The trial at
 /// the end stops I/O for half a second if it fails: a hundredth of the time in the long run.
-pub const HOLD_MS: std::ops::RangeInclusive<u64> = 5_000..=60_000;
+pub const HOLD: Backoff = Backoff { min_ms: 5_000, max_ms: 60_000 };
 /// A member that was not dropped again for this long, in milliseconds, starts over.
 pub const CALM_MS: u64 = 60_000;
 
@@ -20,8 +20,7 @@ pub const CALM_MS: u64 = 60_000;
 struct HoldDown {
     /// The earlier end that counts while nobody serves the PG.
     until_unserved: Mono,
-    until: Mono,
-    pause_ms: u64,
+    retry: Retry,
     /// The primary that has dropped the member. `None` if it stepped back itself, which counts for every primary.
     by: Option<SliceId>,
 }
@@ -29,7 +28,7 @@ struct HoldDown {
 impl HoldDown {
     /// Whether the member stays out of a PG with this record.
     fn binds(&self, record: Option<&PgRecord>, now: Mono) -> bool {
-        let Some(record) = record else { return now < self.until };
+        let Some(record) = record else { return !self.retry.is_due(now) };
 
         let is_primary_replaced = match record.primary {
             Some(primary) => Some(primary) != self.by,
@@ -39,7 +38,7 @@ impl HoldDown {
             return false;
         }
 
-        let end = if record.primary.is_some() { self.until } else { self.until_unserved };
+        let end = if record.primary.is_some() { self.retry.due_at() } else { self.until_unserved };
         now < end
     }
 }
@@ -56,15 +55,13 @@ impl HoldDowns {
     pub fn on_dropped(&mut self, pg: PgId, slice: SliceId, primary: Option<SliceId>, now: Mono) {
         let by = primary.filter(|primary| *primary != slice);
         let before = self.holds.get(&(pg, slice));
-        if before.is_some_and(|hold| hold.by == by && now < hold.until) {
+        if before.is_some_and(|hold| hold.by == by && !hold.retry.is_due(now)) {
             return; // left out because it is held
         }
 
-        let first = *HOLD_MS.start();
-        let most = *HOLD_MS.end();
-        let pause_ms = before.map_or(first, |hold| (hold.pause_ms * 2).min(most));
-        let hold =
-            HoldDown { until_unserved: now.plus_ms(first), until: now.plus_ms(pause_ms), pause_ms, by };
+        let mut retry = before.map(|hold| hold.retry).unwrap_or_default();
+        retry.failed(now, HOLD);
+        let hold = HoldDown { until_unserved: now.plus_ms(HOLD.min_ms), retry, by };
         self.holds.insert((pg, slice), hold);
         self.deadlines.insert((hold.until_unserved, pg, slice));
     }
@@ -84,11 +81,11 @@ impl HoldDowns {
         while let Some(&(at, pg, slice)) = self.deadlines.first().filter(|(at, ..)| *at <= now) {
             self.deadlines.remove(&(at, pg, slice));
             let Some(hold) = self.holds.get(&(pg, slice)) else { continue };
-            let calm = hold.until.plus_ms(CALM_MS);
+            let calm = hold.retry.due_at().plus_ms(CALM_MS);
             let next = if now < hold.until_unserved {
                 hold.until_unserved
-            } else if now < hold.until {
-                hold.until
+            } else if !hold.retry.is_due(now) {
+                hold.retry.due_at()
             } else {
                 calm
             };
@@ -128,10 +125,10 @@ mod tests {
         let (pg, slice, now) = (PgId { pool: PoolId(1), index: 0 }, SliceId(3), Mono(0));
         let mut holds = HoldDowns::default();
         holds.on_dropped(pg, slice, None, now);
-        let again = now.plus_ms(*HOLD_MS.start() + 1);
+        let again = now.plus_ms(HOLD.min_ms + 1);
         holds.on_dropped(pg, slice, None, again);
         // The second time it stays out for longer where somebody serves, as long as the first time where nobody does.
-        let later = again.plus_ms(*HOLD_MS.start() + 1);
+        let later = again.plus_ms(HOLD.min_ms + 1);
         let record = |primary: Option<u64>| PgRecord { primary: primary.map(SliceId), ..PgRecord::default() };
         assert_eq!(holds.of(pg, Some(&record(Some(4))), later), [slice].into());
         assert_eq!(holds.of(pg, Some(&record(None)), later), [].into());

@@ -21,17 +21,15 @@ use crate::view::View;
 use meta::split::{SplitBlocker, inheritance, stopped, wait_of};
 use placement::split::{Split, Stage, split_key};
 use placement::{PgRecord, Pool, key};
-use reactor::Mono;
+use reactor::{Backoff, Mono};
 use std::collections::BTreeMap;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{PgId, PoolId, Revision};
 
 /// How long primaries may take to stop, in milliseconds, and one more for each PG: some leases.
 const PAUSE_MS: u64 = 3_000;
-/// Time until a pause that was given up is tried again, in milliseconds; twice as long after each further one.
-const RETRY_MS: std::ops::RangeInclusive<u64> = 5_000..=600_000;
-/// More doublings than any pause needs. It keeps the shift from overflowing.
-const DOUBLINGS_MAX: u32 = 16;
+/// Time until a pause that was given up is tried again.
+const RETRY: Backoff = Backoff { min_ms: 5_000, max_ms: 600_000 };
 /// Time between two checks of a split that waits, or whose transaction is in flight, in milliseconds.
 const WAITING_POLL_MS: u64 = 200;
 /// Time between two checks of a split that has begun, in milliseconds.
@@ -174,7 +172,7 @@ fn next_stage(view: &View, id: PoolId, split: Split, passed_ms: u64, planted: Pl
 
     let retry_ms = match split.attempts {
         0 => 0,
-        attempts => (RETRY_MS.start() << (attempts - 1).min(DOUBLINGS_MAX)).min(*RETRY_MS.end()),
+        attempts => RETRY.pause_ms(attempts - 1),
     };
     let mut blocker = wait_of(view, pool);
     if planted.has(Bug::MovesBeforeCatalogues) && split.stage == Stage::Dividing {

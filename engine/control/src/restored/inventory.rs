@@ -5,7 +5,7 @@ use crate::view::View;
 use engine::msg::SliceInventory;
 use placement::restored::{DOUBTS_MAX, Held, HeldImage, HeldShards, PgSet, Restored};
 use placement::{Image, key};
-use reactor::Mono;
+use reactor::{Mono, Retry};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use wire::shard::{Code, Position};
@@ -28,22 +28,21 @@ pub struct Inventories {
     pools: BTreeMap<PoolId, u32>,
     /// The newest catalogue on the node's disks.
     catalogue: Option<Arc<Catalogue>>,
-    pub(crate) in_flight: bool,
-    next_poll: Mono,
+    pub(crate) retry: Retry,
 }
 
 impl Inventories {
     pub(crate) fn is_due(&self, now: Mono) -> bool {
-        now >= self.next_poll
+        now >= self.retry.due_at()
     }
 
     pub(crate) fn begin_pass(&mut self, now: Mono) {
-        self.next_poll = now.plus_ms(POLL_MS);
+        self.retry.schedule(now.plus_ms(POLL_MS));
     }
 
     /// Frees everything, as the metadata needs no confirmation.
     pub(crate) fn reset(&mut self) {
-        *self = Self { next_poll: self.next_poll, ..Self::default() };
+        *self = Self { retry: Retry::at(self.retry.due_at()), ..Self::default() };
     }
 
     pub(crate) fn catalogue(&self) -> Option<&Catalogue> {
@@ -86,13 +85,12 @@ impl Inventories {
     pub(crate) fn on_counted(&mut self, slice: SliceId, inventory: SliceInventory) {
         self.requested.remove(&slice);
         self.counted.insert(slice, inventory);
-        self.next_poll = Mono(0);
+        self.retry.schedule(Mono(0));
     }
 
     /// A transaction that has failed is planned again from what the view says then.
     pub(crate) fn on_reply(&mut self, now: Mono) {
-        self.in_flight = false;
-        self.next_poll = now.plus_ms(POLL_MS / 2);
+        self.retry = Retry::at(now.plus_ms(POLL_MS / 2));
     }
 }
 
