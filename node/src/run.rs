@@ -111,7 +111,7 @@ pub fn run(
         memory.look();
         secrets.look(&now, &status);
         keeper.look(&status);
-        workers.look(config, &now);
+        workers.poll(config, &now);
         match (&now.phase, end.take()) {
             (Phase::Failed(error), _) => return Err(failed(error.to_string())),
             (_, Some((_, Err(error)))) => return Err(failed(error.to_string())),

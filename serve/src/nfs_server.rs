@@ -2,7 +2,7 @@
 
 use crate::leader_thread::LocalGateway;
 use crate::nfs::{NfsListener, NfsStats};
-use crate::parts::{PartThread, join_all};
+use crate::parts::{PartThread, thread_error};
 use crate::{client_error, locked};
 use admin::Error;
 use files_gateway::{FilesProtocol, Gateway};
@@ -48,7 +48,7 @@ impl NfsServer {
         let thread = support_os::process::spawn_thread("nfs", move || worker.run(&ready_sender))?;
 
         let Ok(NfsReady { gateway, address }) = ready.recv() else {
-            join_all([thread])?;
+            support_os::supervised::join(thread).map_err(thread_error)?;
             return Err(client_error("NFS has not started"));
         };
         Ok(Self { gateway, address, stats, drain, stop, thread })

@@ -8,13 +8,14 @@ use admin::cluster::Contact;
 use admin::files::ReservedPorts;
 use meta::view::View;
 use placement::files::FsOptions;
-use reactor::{Framing, Mono, Token};
+use reactor::{Backoff, Framing, Mono, Token};
 use serve_election::PartFailure;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::thread::JoinHandle;
 use support_http::Tls;
 use support_metrics::http::Http;
+use support_os::supervised::{SupervisedThread, ThreadFailure};
 use volume_client::{ClientConfig, EventLoop};
 use wire::ImageId;
 
@@ -23,14 +24,11 @@ const RETRY_MS: u64 = 2_000;
 
 pub(crate) type PartThread = JoinHandle<Result<(), Error>>;
 
-/// Waits for all threads, and returns the first error.
-pub(crate) fn join_all(threads: impl IntoIterator<Item = PartThread>) -> Result<(), Error> {
-    let mut result = Ok(());
-    for thread in threads {
-        let outcome = thread.join().unwrap_or_else(|_| Err(client_error("a thread has panicked")));
-        result = result.and(outcome);
+pub(crate) fn thread_error(failure: ThreadFailure<Error>) -> Error {
+    match failure {
+        ThreadFailure::Returned(error) => error,
+        other => client_error(other),
     }
-    result
 }
 
 fn reload_certificate(tls: Option<&Tls>, part: &str, now_s: u64) -> Result<(), String> {
@@ -49,13 +47,14 @@ pub(crate) struct Part<T> {
     is_optional: bool,
     pub running: Option<T>,
     /// The threads of its last run. It starts again only when they have ended.
-    draining: Vec<PartThread>,
+    draining: SupervisedThread<Error>,
     failure: Option<String>,
 }
 
 impl<T> Part<T> {
     fn new(name: &'static str) -> Self {
-        Self { name, is_optional: false, running: None, draining: Vec::new(), failure: None }
+        let draining = SupervisedThread::new(name, Backoff::constant(RETRY_MS), Mono(0));
+        Self { name, is_optional: false, running: None, draining, failure: None }
     }
 
     fn report(&mut self, sentence: String) {
@@ -69,14 +68,14 @@ impl<T> Part<T> {
         self.report(format!("has no {}: {why}", self.name));
     }
 
-    fn ensure_started(&mut self, start: impl FnOnce() -> Result<T, Error>) {
-        if self.running.is_some() || !self.draining.iter().all(JoinHandle::is_finished) {
-            return;
-        }
-
+    fn ensure_started(&mut self, now: Mono, start: impl FnOnce() -> Result<T, Error>) {
         // The error of the last run stays on record until the next attempt.
-        if let Err(error) = join_all(self.draining.drain(..)) {
-            self.fail(error);
+        if self.draining.poll(now)
+            && let Some(why) = self.draining.failure().map(ToString::to_string)
+        {
+            self.fail(why);
+        }
+        if self.running.is_some() || !self.draining.is_due(now) {
             return;
         }
 
@@ -93,7 +92,7 @@ impl<T> Part<T> {
 
     fn stop(&mut self, stop: fn(T) -> Vec<PartThread>) {
         if let Some(server) = self.running.take() {
-            self.draining.extend(stop(server));
+            self.draining.adopt(stop(server));
         }
     }
 
@@ -201,32 +200,32 @@ impl Parts {
         });
         self.api.reload_files(|api, name| reload_certificate(api.tls(), name, now_s));
 
-        self.start_missing(event_loop, setup, view);
+        self.start_missing(event_loop, setup, view, now);
     }
 
-    fn start_missing(&mut self, event_loop: &mut EventLoop, setup: &ClientConfig, view: &View) {
+    fn start_missing(&mut self, event_loop: &mut EventLoop, setup: &ClientConfig, view: &View, now: Mono) {
         let settings = &self.settings;
 
         if let Some(address) = settings.nfs {
-            self.nfs.ensure_started(|| {
+            self.nfs.ensure_started(now, || {
                 check_no_node_conflict(view, address)?;
                 NfsServer::start(setup.clone(), address, settings.portmap)
             });
         }
 
         if let Some(ip) = settings.s3 {
-            self.s3.ensure_started(|| S3Server::new(ip, settings));
+            self.s3.ensure_started(now, || S3Server::new(ip, settings));
         }
 
         if let Some(api) = &settings.api {
-            self.api.ensure_started(|| {
+            self.api.ensure_started(now, || {
                 check_no_node_conflict(view, api.address())?;
                 api::Server::start(&self.contact, api)
             });
         }
 
         if let Some(address) = settings.metrics {
-            self.metrics.ensure_started(|| {
+            self.metrics.ensure_started(now, || {
                 check_no_node_conflict(view, address)?;
                 start_metrics(event_loop, address, settings)
             });
@@ -256,9 +255,9 @@ impl Parts {
         [*nfs, portmap, *metrics, api].into_iter().flatten().map(|address| address.port()).collect()
     }
 
-    pub(crate) fn failures(&self) -> Vec<PartFailure> {
+    pub(crate) fn failures(&self) -> impl Iterator<Item = PartFailure> {
         let failures = [self.nfs.failure(), self.s3.failure(), self.api.failure(), self.metrics.failure()];
-        failures.into_iter().flatten().collect()
+        failures.into_iter().flatten()
     }
 
     pub(crate) fn close_api(&mut self) {
@@ -274,11 +273,11 @@ impl Parts {
     pub(crate) fn close_gateways(&mut self) -> Result<(), Error> {
         self.s3.stop(S3Server::stop);
         self.nfs.stop(NfsServer::stop);
-        join_all(self.nfs.draining.drain(..))
+        self.nfs.draining.join().map_err(thread_error)
     }
 
     /// Waits for the requests that were in flight when the parts were closed.
-    pub(crate) fn drain(self) -> Result<(), Error> {
-        join_all(self.s3.draining.into_iter().chain(self.api.draining))
+    pub(crate) fn drain(mut self) -> Result<(), Error> {
+        self.s3.draining.join().and(self.api.draining.join()).map_err(thread_error)
     }
 }

@@ -374,7 +374,7 @@ impl Supervisor {
             s3_bound: s3.map(|server| server.ip),
             candidate_for: None,
             ports: self.parts.ports(),
-            part_failures: self.parts.failures(),
+            part_failures: self.parts.failures().chain(self.rechecks.failure()).collect(),
             clock_waits: self.clock_waits(),
         };
 

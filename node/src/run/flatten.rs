@@ -49,11 +49,11 @@ pub(super) fn run(work: &Work, cluster: &mut Cluster, image: &Image) -> Result<O
         work.record(cluster, None)?;
     }
     tracing::info!(image = %image.id, done_bytes, total_bytes, "flattening");
-    let (left, patience) = (done_bytes / OBJECT..total_bytes.div_ceil(OBJECT), Some(work.patience()));
+    let left = done_bytes / OBJECT..total_bytes.div_ceil(OBJECT);
     let mut scan = FootprintScan {
         cluster,
         via: open,
-        timeout: patience,
+        timeout: Some(work.timeout()),
         stop: &work.stop,
         rest_factor: SCAN_REST_FACTOR,
     };
@@ -93,8 +93,8 @@ impl Pass<'_> {
         mut recorded: Option<u64>,
     ) -> Result<Option<Stall>, Error> {
         let mut objects = objects.peekable();
-        let (mut record, mut patience) =
-            (Deadline::after(RECORD_EVERY), Deadline::after(self.work.patience()));
+        let mut record = Deadline::after(RECORD_EVERY);
+        let mut deadline = Deadline::after(self.work.timeout());
         // Not beyond the first object: that is no progress.
         recorded = recorded.map(|recorded| objects.peek().map_or(recorded, |(first, _)| *first));
         loop {
@@ -124,11 +124,11 @@ impl Pass<'_> {
             }
             match (cluster.next_io_until(Deadline::after(LOOK))?, oldest.or(next)) {
                 (Some(done), _) => self.ended(done.user, done.result)?,
-                (None, Some(oldest)) if patience.passed() => return Err(failed(oldest, IoError::TimedOut)),
+                (None, Some(oldest)) if deadline.passed() => return Err(failed(oldest, IoError::TimedOut)),
                 (None, Some(_)) => continue,
                 (None, None) => {}
             }
-            patience = Deadline::after(self.work.patience());
+            deadline = Deadline::after(self.work.timeout());
         }
     }
 

@@ -13,80 +13,107 @@ use admin::users::{self, QueryScope};
 use engine_control::StatusInner;
 use placement::trouble::{Job, Stall};
 use placement::{Access, Image, ImageState, key};
+use reactor::{Backoff, Mono};
 use std::collections::BTreeMap;
-use std::thread::JoinHandle;
 use std::time::Duration;
 use support_os::Stop;
-use support_os::deadline::Deadline;
-use support_os::process::spawn_or_log;
+use support_os::supervised::{SupervisedThread, ThreadFailure};
 use wire::ImageId;
 use wire::control::Write;
 
 /// Jobs of one kind that are worked on at once.
 const WORKERS_MAX: usize = 4;
-/// How long a worker waits for an answer, and the pause before the next try. Both grow with the tries, up to the factor.
+/// How long a worker waits for an answer. That grows with the tries, up to the factor.
 const TIMEOUT: Duration = Duration::from_secs(15);
-const RETRY: Duration = Duration::from_secs(1);
-const FACTOR_MAX: u32 = 20;
+const TIMEOUT_FACTOR_MAX: u32 = 20;
+const RETRY: Backoff = Backoff { min_ms: 1_000, max_ms: 10_000 };
 /// How long a shrink or an import is left to its command before the leader looks at it.
-const GRACE: Duration = Duration::from_secs(2);
+const GRACE_MS: u64 = 2_000;
 /// Requests of a shrink in flight.
 const SHRINK_DEPTH: usize = 16;
 
 #[derive(Default)]
 pub(super) struct Workers {
-    running: BTreeMap<(ImageId, Job), (JoinHandle<()>, Stop)>,
-    known: BTreeMap<(ImageId, Job), Tries>,
+    workers: BTreeMap<(ImageId, Job), Worker>,
     ledger: Ledger,
 }
 
-struct Tries {
-    count: u32,
-    next: Deadline,
-    /// It had a `Stall` on record at the last look.
+struct Worker {
+    thread: SupervisedThread<Error>,
+    /// The job had a `Stall` on record at the last poll.
     was_stalled: bool,
 }
 
 impl Workers {
     /// Starts and ends workers.
-    pub(super) fn look(&mut self, config: &NodeConfig, now: &StatusInner) {
-        self.known.retain(|job, _| now.jobs.contains_key(job));
-        for (&(image, job), &is_stalled) in &now.jobs {
-            let first = || {
-                let next = Deadline::after(if job == Job::Flatten { Duration::ZERO } else { GRACE });
-                Tries { count: 0, next, was_stalled: is_stalled }
-            };
-            let tries = self.known.entry((image, job)).or_insert_with(first);
-            // It has got further, or somebody has asked for it again.
-            if std::mem::replace(&mut tries.was_stalled, is_stalled) && !is_stalled {
-                *tries = first();
+    pub(super) fn poll(&mut self, config: &NodeConfig, status: &StatusInner) {
+        let now = support_os::deadline::mono();
+        self.follow_jobs(status, now);
+        self.reap(status, now);
+        self.start_next(config, status, now);
+    }
+
+    fn follow_jobs(&mut self, status: &StatusInner, now: Mono) {
+        for (&(image, job), &is_stalled) in &status.jobs {
+            let first_at = if job == Job::Flatten { now } else { now.plus_ms(GRACE_MS) };
+            let worker = self.workers.entry((image, job)).or_insert_with(|| Worker {
+                thread: SupervisedThread::new(job.name(), RETRY, first_at),
+                was_stalled: is_stalled,
+            });
+
+            // The job has got further, or somebody has asked for it again.
+            if worker.was_stalled && !is_stalled {
+                worker.thread.reset(first_at);
             }
+            worker.was_stalled = is_stalled;
         }
-        self.running.retain(|job, (thread, stop)| {
-            match self.known.get_mut(job) {
-                Some(tries) => tries.next = Deadline::after(RETRY * FACTOR_MAX.min(tries.count)),
-                None => stop.request(),
-            }
-            !thread.is_finished()
-        });
-        let has_place =
-            |job: Job| self.running.keys().filter(|(_, other)| *other == job).count() < WORKERS_MAX;
-        let may_start = |(key, tries): &(&(ImageId, Job), &mut Tries)| {
-            tries.next.passed() && !self.running.contains_key(key) && has_place(key.1)
-        };
-        let next = self.known.iter_mut().filter(may_start).min_by_key(|(_, tries)| tries.count);
-        let Some((&(image, job), tries)) = next else { return };
-        (tries.count, tries.next) = (tries.count.saturating_add(1), Deadline::after(RETRY));
-        let cluster = now.control.map(|own| own.to_string());
-        let contact = Contact { cluster, transport: Some(config.transport), ..Contact::default() };
-        let stop = Stop::never();
-        let work = Work { image, job, tries: tries.count, stop: stop.clone(), ledger: self.ledger.clone() };
-        let thread = spawn_or_log(job.name(), move || {
-            if let Err(error) = contact.connect().and_then(|mut cluster| work.run(&mut cluster)) {
+    }
+
+    fn reap(&mut self, status: &StatusInner, now: Mono) {
+        self.workers.retain(|&(image, job), Worker { thread, .. }| {
+            if thread.poll(now)
+                && let Some(error) = thread.failure()
+            {
                 tracing::warn!(%image, job = job.name(), %error, "it will be tried again");
             }
+
+            let is_wanted = status.jobs.contains_key(&(image, job));
+            if !is_wanted {
+                thread.cancel();
+            }
+            is_wanted || thread.is_running()
         });
-        self.running.extend(thread.map(|thread| ((image, job), (thread, stop))));
+    }
+
+    /// Starts the job that is due and has had the fewest tries.
+    fn start_next(&mut self, config: &NodeConfig, status: &StatusInner, now: Mono) {
+        let running = self.workers.iter().filter(|(_, worker)| worker.thread.is_running());
+        let running: Vec<Job> = running.map(|((_, job), _)| *job).collect();
+        let has_place = |job: &Job| running.iter().filter(|other| *other == job).count() < WORKERS_MAX;
+
+        let due =
+            self.workers.iter_mut().filter(|((_, job), worker)| worker.thread.is_due(now) && has_place(job));
+        let Some((&(image, job), worker)) = due.min_by_key(|(_, worker)| worker.thread.runs()) else {
+            return;
+        };
+
+        // A try records its own error, but only the next one can record its panic.
+        let panic =
+            worker.thread.lasting_failure().filter(|failure| matches!(failure, ThreadFailure::Panicked(_)));
+        let panic = panic.map(|failure| Stall::Failed { error: failure.to_string() });
+
+        let cluster = status.control.map(|own| own.to_string());
+        let contact = Contact { cluster, transport: Some(config.transport), ..Contact::default() };
+        let tries = worker.thread.runs().saturating_add(1);
+        let ledger = self.ledger.clone();
+        worker.thread.spawn(now, move |stop| {
+            let work = Work { image, job, tries, stop, ledger };
+            let mut cluster = contact.connect()?;
+            if panic.is_some() {
+                work.record(&mut cluster, panic)?;
+            }
+            work.run(&mut cluster)
+        });
     }
 }
 
@@ -101,8 +128,8 @@ pub(super) struct Work {
 
 impl Work {
     /// How long it waits for an answer.
-    pub(super) fn patience(&self) -> Duration {
-        TIMEOUT * FACTOR_MAX.min(self.tries)
+    pub(super) fn timeout(&self) -> Duration {
+        TIMEOUT * TIMEOUT_FACTOR_MAX.min(self.tries)
     }
 
     /// What is on record. What another version has recorded may not be readable.
@@ -130,9 +157,9 @@ impl Work {
             (None, _) => Ok(None),
             (Some((image, _)), Job::Flatten) => flatten::run(self, cluster, &image),
             (Some(_), Job::Shrink) => {
-                let (bar, patience) = (Bar::hidden(), Some(self.patience()));
-                let pace =
-                    TransferOptions { depth: SHRINK_DEPTH, bar: &bar, stop: &self.stop, timeout: patience };
+                let bar = Bar::hidden();
+                let timeout = Some(self.timeout());
+                let pace = TransferOptions { depth: SHRINK_DEPTH, bar: &bar, stop: &self.stop, timeout };
                 admin::data::shrink::finish(cluster, self.image, pace).map(|()| None)
             }
             (Some(_), Job::Import) => self.check_import(cluster),
@@ -153,7 +180,7 @@ impl Work {
 
     /// An import has its image open, except for a moment at its start and its end. So it takes two looks to call it cut off.
     fn check_import(&self, cluster: &mut Cluster) -> Result<Option<Stall>, Error> {
-        for pause in [Duration::ZERO, GRACE] {
+        for pause in [Duration::ZERO, Duration::from_millis(GRACE_MS)] {
             cluster.pause(pause)?;
             let image = cluster.get::<Image>(&key::image(self.image))?;
             let is_importing = image.is_some_and(|(image, _)| image.state() == ImageState::Importing);

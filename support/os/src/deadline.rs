@@ -2,6 +2,8 @@
 
 #![allow(clippy::disallowed_methods, reason = "tools live outside the seam")]
 
+use reactor::Mono;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 /// Longer timeouts are cut to this, because they could overflow an `Instant`.
@@ -38,6 +40,12 @@ impl Stopwatch {
     pub fn elapsed(&self) -> Duration {
         self.0.elapsed()
     }
+}
+
+/// Monotonic time for a `reactor::Retry` on a thread without an environment. It cannot be compared with an environment's time.
+pub fn mono() -> Mono {
+    static FIRST_CALL: LazyLock<Stopwatch> = LazyLock::new(Stopwatch::start);
+    Mono(FIRST_CALL.elapsed().as_nanos() as u64)
 }
 
 /// The wall clock in milliseconds since 1970, or 0 if it is set to an earlier time.

@@ -13,6 +13,7 @@ pub mod process;
 pub mod procfs;
 pub mod signatures;
 mod stop;
+pub mod supervised;
 
 pub use error::Error;
 pub use stop::Stop;

@@ -15,10 +15,11 @@ use crate::threading::Threading;
 use crate::{Error, process};
 use admin::cluster::{Contact, service_addresses};
 use admin::context::Context;
+use reactor::{Backoff, Retry};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::Stop;
-use support_os::deadline::{Deadline, Stopwatch};
+use support_os::deadline::{Deadline, Stopwatch, mono};
 use support_os::notify::{self, Notifier};
 
 /// How long the kernel's messages are waited for: how long a signal, or a new record, may go unseen.
@@ -27,9 +28,8 @@ const TURN: Duration = Duration::from_millis(250);
 const HURRY: Duration = Duration::from_millis(25);
 /// How long a device's requests may stand still before it gets another connection unasked.
 const STILL: Duration = Duration::from_secs(8);
-/// Between two tries for one device: at first, and at most.
-const PAUSE: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(8);
+/// The pause between two tries for one device.
+const PAUSE: Backoff = Backoff { min_ms: 250, max_ms: 8_000 };
 /// A server that lasted this long was a good one.
 const GOOD: Duration = Duration::from_secs(60);
 /// How long programs that need the devices wait at the host's start for images that cannot be had yet.
@@ -37,8 +37,7 @@ const START_LIMIT: Duration = Duration::from_secs(60);
 
 /// Something that is tried until it succeeds.
 struct Task {
-    due: Deadline,
-    pause: Duration,
+    retry: Retry,
     since: Stopwatch,
     /// The last error that was told: once is enough.
     told: String,
@@ -46,21 +45,15 @@ struct Task {
 
 impl Task {
     fn new() -> Self {
-        Self {
-            due: Deadline::after(Duration::ZERO),
-            pause: PAUSE,
-            since: Stopwatch::start(),
-            told: String::new(),
-        }
+        Self { retry: Retry::default(), since: Stopwatch::start(), told: String::new() }
     }
 
-    /// Has been tried: the next time is later.
-    fn tried(&mut self) {
-        self.due = Deadline::after(self.pause);
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
+    /// Waits for the shortest pause, without counting a failure.
+    fn postpone(&mut self) {
+        self.retry.schedule(mono().plus_ms(PAUSE.min_ms));
     }
 
-    fn failed(&mut self, image: &str, error: &Error) {
+    fn log_once(&mut self, image: &str, error: &Error) {
         let text = error.to_string();
         if self.told != text {
             tracing::warn!("{image}: {text}");
@@ -186,7 +179,7 @@ impl Watch<'_> {
     fn map_missing(&mut self, stop: &Stop, context: &dyn Context) {
         let (contact, store) = (self.contact, self.store);
         self.missing.retain(|image, (record, task)| {
-            if !task.due.passed() || stop.is_requested() {
+            if !task.retry.is_due(mono()) || stop.is_requested() {
                 return true;
             }
             // Somebody may have unmapped it meanwhile.
@@ -210,12 +203,12 @@ impl Watch<'_> {
                 }
                 Err(Error::Map(MapError::Fenced(_))) => false,
                 Ok(None) => {
-                    task.due = Deadline::after(PAUSE);
+                    task.postpone();
                     true
                 }
                 Err(error) => {
-                    task.failed(image, &error);
-                    task.tried();
+                    task.log_once(image, &error);
+                    task.retry.failed(mono(), PAUSE);
                     true
                 }
             }
@@ -230,7 +223,7 @@ impl Watch<'_> {
         {
             let Some(error) = error else { continue };
             if let Some(care) = self.devices.get_mut(&backend) {
-                care.task.failed(backend.as_str(), &error);
+                care.task.log_once(backend.as_str(), &error);
             }
             if running.iter().any(|(found, _)| *found == backend)
                 && let Err(error) = self.store.tell(&backend, Some(&error.to_string()))
@@ -240,13 +233,13 @@ impl Watch<'_> {
         }
         for (backend, record) in &running {
             let task = &mut self.devices.entry(backend.clone()).or_insert_with(WatchedDevice::new).task;
-            if self.servers.has(backend) || !task.due.passed() || stop.is_requested() {
+            if self.servers.has(backend) || !task.retry.is_due(mono()) || stop.is_requested() {
                 continue;
             }
             if task.since.elapsed() >= GOOD {
-                task.pause = PAUSE;
+                task.retry.succeeded();
             }
-            task.tried();
+            task.retry.failed(mono(), PAUSE);
             task.since = Stopwatch::start();
             let cluster = self.contact.cluster.clone().or_else(|| self.store.service_cluster());
             let started = Directory::connect(self.contact, self.store).and_then(|directory| {
@@ -254,7 +247,7 @@ impl Watch<'_> {
                 self.servers.start(self.store, (backend, record), directory.id, addresses)
             });
             if let Err(error) = started {
-                task.failed(&record.image, &error);
+                task.log_once(&record.image, &error);
             }
         }
     }
@@ -262,7 +255,8 @@ impl Watch<'_> {
     /// Gives new connections to devices that need them. Returns how long the next turn may wait.
     fn connect(&mut self, stop: &Stop) -> Duration {
         let (contact, store, kernel) = (self.contact, self.store, &mut self.kernel);
-        let wanted = self.devices.iter_mut().filter(|(_, care)| care.wanted && care.task.due.passed());
+        let wanted =
+            self.devices.iter_mut().filter(|(_, care)| care.wanted && care.task.retry.is_due(mono()));
         let records: BTreeMap<Backend, Record> = store.all_running().into_iter().collect();
         let (mut directory, mut wait) = (None, TURN);
         for (backend, WatchedDevice { wanted, task, .. }) in wanted {
@@ -280,16 +274,17 @@ impl Watch<'_> {
                     }
                     task.told.clear();
                     *wanted = false;
-                    task.due = Deadline::after(PAUSE);
+                    task.postpone();
                 }
                 Err(error) => {
-                    task.failed(&record.image, &error);
+                    task.log_once(&record.image, &error);
                     match error {
                         Error::Map(MapError::NoService { .. } | MapError::NoAnswer { .. }) => wait = HURRY,
                         Error::Map(MapError::Fenced(_)) => {
-                            (*wanted, task.due) = (false, Deadline::after(PAUSE))
+                            *wanted = false;
+                            task.postpone();
                         }
-                        _ => task.due = Deadline::after(PAUSE),
+                        _ => task.postpone(),
                     }
                 }
             }
