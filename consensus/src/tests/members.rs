@@ -231,7 +231,7 @@ fn who_was_removed_and_comes_back_neither_votes_nor_disturbs() {
         let outside = |w: &World| w.node(gone).standing() == Standing::Outside;
         assert!(w.run_until(3_000, outside), "{}", w.describe());
         // It is told where to go on: all whom it knew may have been removed.
-        let (_, told) = w.node(gone).latest_voters().unwrap();
+        let told = w.node(gone).latest_voters().unwrap().voters;
         let mut present = vec![leader, (leader + 2) % 3, 3];
         present.sort_unstable();
         assert_eq!(told, present.into_iter().map(World::address).collect::<Vec<_>>());
@@ -274,7 +274,7 @@ fn a_learner_that_was_given_up_while_it_was_away_hears_of_it() {
     w.run_ms(1_000);
     w.heal();
     assert!(w.run_until(3_000, |w| w.node(3).standing() == Standing::Outside), "{}", w.describe());
-    assert_eq!(w.node(3).latest_voters().unwrap().1.len(), 3, "it is told where to go on");
+    assert_eq!(w.node(3).latest_voters().unwrap().voters.len(), 3, "it is told where to go on");
 }
 
 /// How many entries a new voter lacks when it begins to vote.
