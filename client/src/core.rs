@@ -601,6 +601,7 @@ impl Service for ClientCore {
     fn start(&mut self, env: &mut dyn Env) {
         self.cx.identity.draw_session(env);
         self.cx.io.start(self.session());
+        self.holds.start(self.session());
         self.cx.control.start(env);
         self.settle(env);
     }

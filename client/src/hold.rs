@@ -44,7 +44,7 @@ use records::{HoldChange, HoldRecords};
 use release::Releases;
 use std::collections::BTreeMap;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
-use wire::{HoldNumber, ImageId, ObjectId, Status};
+use wire::{HoldNumber, ImageId, ObjectId, SessionId, Status};
 
 /// Placement groups to whose primaries a number is announced at once.
 const ANNOUNCE_BATCH: usize = 512;
@@ -118,10 +118,14 @@ impl Holds {
         Self {
             acquisitions: Vec::new(),
             calls: BTreeMap::new(),
-            lease: HoldLease::default(),
+            lease: HoldLease::new(SessionId(0)),
             releases: Releases::default(),
             is_former: Box::new(|_, _| false),
         }
+    }
+
+    pub(crate) fn start(&mut self, session: SessionId) {
+        self.lease = HoldLease::new(session);
     }
 
     pub(crate) fn set_former(&mut self, is_former: IsFormer) {
@@ -232,10 +236,10 @@ impl Holds {
     ) {
         if let Some(ticket) = self.calls.remove(&call) {
             self.advance(env, cx, ticket, result);
-        } else if let Some(sent) = self.lease.on_reply(cx, call, result) {
+        } else if let Some(grant) = self.lease.on_reply(env.now(), cx, call, result) {
             self.lease.revive_holds(env, cx);
             self.releases.inquire_suspects(env, cx);
-            self.lease.extend_volumes(env, cx, sent);
+            self.lease.extend_volumes(env, cx, grant);
         } else if let Some(released) = self.releases.on_reply(env, cx, call, result) {
             let has_waited = |it: &Acquisition| {
                 it.claim.id == released && matches!(it.stage, AcquireStage::AwaitingRelease)
@@ -380,7 +384,7 @@ impl Holds {
         match ruling {
             Ok(ClaimRuling::Change(change)) => {
                 self.set_stage(claim, AcquireStage::Leasing(change));
-                let request = HoldLease::request(cx);
+                let request = self.lease.prepare_request(cx);
                 self.call(env, cx, claim, request);
             }
             Ok(ClaimRuling::Granted(number)) => {

@@ -8,10 +8,11 @@ use crate::context::ClientContext;
 use crate::control::{CallId, CallResult};
 use crate::image::{OpenImage, OpenImages};
 use crate::options::OpenMode;
+use reactor::session::{LeaseGrant, LeaseHolder, LeaseTerms, Renewal, RenewalTicket, usable_ms};
 use reactor::{Env, Mono};
 use std::collections::BTreeMap;
-use wire::ImageId;
 use wire::control::{MetaReply, MetaRequest};
+use wire::{ImageId, SessionId};
 
 /// How long a silent holder counts as alive, in milliseconds.
 const LEASE_MS: u64 = 6_000;
@@ -21,37 +22,34 @@ pub(super) const RENEWAL_TIMEOUT_MS: u64 = LEASE_MS / RENEWALS_PER_LEASE;
 /// The lease of a client that holds a volume: how long its file system stands still after its death.
 const VOLUME_LEASE_MS: u64 = 2_000;
 /// The part of it that the holder relies on, as clocks may run apart.
-const VOLUME_SURE_MS: u64 = VOLUME_LEASE_MS * 21 / 25;
+const VOLUME_SURE_MS: u64 = usable_ms(VOLUME_LEASE_MS);
 const VOLUME_RENEWAL_MS: u64 = 300;
 
 enum LeaseCall {
-    Renewal {
-        sent: Mono,
-    },
+    Renewal(RenewalTicket),
     /// Writes an image's sign of life again.
     Revival,
-    /// The same for a volume, which is then held for the term of the renewal that was sent at this time.
-    VolumeRevival {
-        id: ImageId,
-        sent: Mono,
-    },
+    /// The same for a volume, which is then held until the end of this grant.
+    VolumeRevival(ImageId, LeaseGrant),
 }
 
-#[derive(Default)]
 pub(super) struct HoldLease {
-    due: Mono,
+    holder: LeaseHolder,
     calls: BTreeMap<CallId, LeaseCall>,
 }
 
-fn ttl_ms(images: &OpenImages) -> u64 {
+fn terms_for(images: &OpenImages) -> LeaseTerms {
     let wants_volume = images.values().any(|image| image.is_volume && image.mode == OpenMode::Exclusive);
-    if wants_volume { VOLUME_LEASE_MS } else { LEASE_MS }
+    let ttl_ms = if wants_volume { VOLUME_LEASE_MS } else { LEASE_MS };
+    let renew_ms = if images.holds_volume() { VOLUME_RENEWAL_MS } else { ttl_ms / RENEWALS_PER_LEASE };
+    LeaseTerms { ttl_ms, renew_ms }
 }
 
-/// A renewal that was sent at this time has been granted, and the volume has had no other holder.
-fn extend_volume(images: &mut OpenImages, id: ImageId, sent: Mono) {
+/// The volume's sign of life has been in the store since this grant.
+fn extend_volume(images: &mut OpenImages, id: ImageId, grant: LeaseGrant) {
+    let end = grant.limited_to(VOLUME_LEASE_MS).end();
     for (_, image) in images.iter_mut().filter(|(_, image)| image.id == id) {
-        image.held_until = image.held_until.max(sent.plus_ms(VOLUME_SURE_MS));
+        image.held_until = image.held_until.max(end);
     }
 }
 
@@ -61,9 +59,15 @@ pub(crate) fn is_volume_at_risk(images: &OpenImages, now: Mono) -> bool {
 }
 
 impl HoldLease {
-    /// The request that creates or renews the lease.
-    pub(super) fn request(cx: &ClientContext) -> MetaRequest {
-        MetaRequest::LeaseKeep { lease: cx.identity.session().0, ttl_ms: ttl_ms(&cx.io.images) }
+    pub(super) fn new(session: SessionId) -> Self {
+        let terms = LeaseTerms { ttl_ms: LEASE_MS, renew_ms: LEASE_MS / RENEWALS_PER_LEASE };
+        Self { holder: LeaseHolder::new(session.0, terms), calls: BTreeMap::new() }
+    }
+
+    /// The request that creates or renews the lease, on the terms that the open images need.
+    pub(super) fn prepare_request(&mut self, cx: &ClientContext) -> MetaRequest {
+        self.holder.set_terms(terms_for(&cx.io.images));
+        self.holder.request()
     }
 
     pub(super) fn has_calls(&self) -> bool {
@@ -71,41 +75,46 @@ impl HoldLease {
     }
 
     pub(super) fn renew_if_due(&mut self, env: &mut dyn Env, cx: &mut ClientContext, now: Mono) {
-        if cx.io.images.grants().next().is_some() && now >= self.due {
+        if cx.io.images.grants().next().is_some() && now >= self.holder.due() {
             self.renew(env, cx, now);
         }
     }
 
     pub(super) fn renew(&mut self, env: &mut dyn Env, cx: &mut ClientContext, now: Mono) {
-        let images = &cx.io.images;
-        self.due = now.plus_ms(if images.holds_volume() {
-            VOLUME_RENEWAL_MS
-        } else {
-            ttl_ms(images) / RENEWALS_PER_LEASE
-        });
-
-        let request = Self::request(cx);
+        let request = self.prepare_request(cx);
+        let ticket = self.holder.start_renewal(now);
         if let Ok(call) = cx.control.call(env, request, RENEWAL_TIMEOUT_MS) {
-            self.calls.insert(call, LeaseCall::Renewal { sent: now });
+            self.calls.insert(call, LeaseCall::Renewal(ticket));
         }
     }
 
-    /// Takes the result of any call. If it was a renewal that has succeeded, returns when that was sent.
+    /// Takes the result of any call, and returns the grant if that was a renewal. What has failed is repeated with the next one.
     pub(super) fn on_reply(
         &mut self,
+        now: Mono,
         cx: &mut ClientContext,
         call: CallId,
         result: &CallResult,
-    ) -> Option<Mono> {
+    ) -> Option<LeaseGrant> {
         match (self.calls.remove(&call)?, result) {
-            (LeaseCall::Renewal { sent }, Ok(_)) => return Some(sent),
-            (LeaseCall::VolumeRevival { id, sent }, Ok(MetaReply::Applied { .. })) => {
-                extend_volume(&mut cx.io.images, id, sent)
+            (LeaseCall::Renewal(ticket), Ok(reply)) => match self.holder.on_reply(now, ticket, reply) {
+                Renewal::Extended(grant) => Some(grant),
+                Renewal::Lapsed(grant) => {
+                    // No volume is relied on until the store has confirmed it again.
+                    for (_, image) in cx.io.images.iter_mut() {
+                        image.held_until = image.held_until.min(now);
+                    }
+                    self.holder.resume(grant);
+                    Some(grant)
+                }
+                Renewal::Failed => None,
+            },
+            (LeaseCall::VolumeRevival(id, grant), Ok(MetaReply::Applied { .. })) => {
+                extend_volume(&mut cx.io.images, id, grant);
+                None
             }
-            // What has failed is repeated with the next renewal.
-            _ => {}
+            _ => None,
         }
-        None
     }
 
     /// Writes the signs of life again that have gone because the lease had lapsed.
@@ -118,18 +127,18 @@ impl HoldLease {
         }
     }
 
-    /// Extends the holds of volumes after a renewal. If the lease may have lapsed before it, the store has to confirm each.
-    pub(super) fn extend_volumes(&mut self, env: &mut dyn Env, cx: &mut ClientContext, sent: Mono) {
+    /// Extends the holds of volumes after a renewal. The store has to confirm one that is new, or may have lapsed.
+    pub(super) fn extend_volumes(&mut self, env: &mut dyn Env, cx: &mut ClientContext, renewal: LeaseGrant) {
         let hold_of = |image: &OpenImage| Some((image.id, image.fence.own_grant()?, image.held_until));
         let volumes: Vec<_> =
             cx.io.images.values().filter(|image| image.is_volume).filter_map(hold_of).collect();
         for (id, grant, held_until) in volumes {
             if env.now() < held_until && cx.map.is_holder_alive(id) {
-                extend_volume(&mut cx.io.images, id, sent);
+                extend_volume(&mut cx.io.images, id, renewal);
             } else if let Ok(call) =
                 cx.control.call(env, revive(id, grant, cx.identity.session()), VOLUME_SURE_MS)
             {
-                self.calls.insert(call, LeaseCall::VolumeRevival { id, sent });
+                self.calls.insert(call, LeaseCall::VolumeRevival(id, renewal));
             }
         }
     }
