@@ -22,6 +22,7 @@ use formats::FormatGate;
 use leaders::LeaderElection;
 use peers::Peers;
 use placement::files::{FsOptions, Kind, Network, service_key};
+use reactor::session::{LeaseHolder, LeaseTerms, Renewal, RenewalTicket, usable_ms};
 use reactor::{Mono, Planted};
 use std::collections::BTreeMap;
 use wire::control::{KeyValue, MetaReply, MetaRequest, Write};
@@ -92,11 +93,9 @@ pub struct Election {
     leaders: LeaderElection,
     formats: FormatGate,
     address: AddressElection,
-    /// When each renewal in flight was sent. Those that are too old to extend the lease are dropped.
-    renewals: BTreeMap<Ticket, Mono>,
-    /// Counted from the sending of a renewal, so the metadata never ends the lease earlier.
-    lease_until: Mono,
-    renew_at: Mono,
+    lease: LeaseHolder,
+    /// The renewals in flight. Those that are too old to extend the lease are dropped.
+    renewals: BTreeMap<Ticket, RenewalTicket>,
     /// The deadline of the handover, once the service stops.
     leave_by: Option<Mono>,
     planted: Planted<Bug>,
@@ -111,8 +110,7 @@ impl Election {
             formats: FormatGate::new(migrate_after_ms),
             address: AddressElection::default(),
             renewals: BTreeMap::new(),
-            lease_until: Mono(0),
-            renew_at: Mono(0),
+            lease: LeaseHolder::new(session.0, LeaseTerms { ttl_ms: LEASE_MS, renew_ms: RENEW_MS }),
             leave_by: None,
             planted,
         }
@@ -130,16 +128,21 @@ impl Election {
     pub fn on_reply(&mut self, now: Mono, ticket: Ticket, reply: &MetaReply) {
         self.check_lease(now);
 
-        match (self.renewals.remove(&ticket), reply) {
-            (Some(sent), MetaReply::Lease { ttl_ms: 1.. }) => {
-                let mut start = sent;
-                if self.planted.has(Bug::LeaseCountedFromReply) {
-                    start = now;
-                }
-                self.lease_until = self.lease_until.max(start.plus_ms(LEASE_MS));
-            }
-            (None, MetaReply::Applied { .. }) => self.address.on_applied(ticket),
-            _ => {}
+        if let Some(renewal) = self.renewals.remove(&ticket) {
+            self.on_renewed(now, renewal, reply);
+        } else if let MetaReply::Applied { .. } = reply {
+            self.address.on_applied(ticket);
+        }
+    }
+
+    fn on_renewed(&mut self, now: Mono, mut renewal: RenewalTicket, reply: &MetaReply) {
+        if self.planted.has(Bug::LeaseCountedFromReply) {
+            renewal.sent = now.plus_ms(LEASE_MS - usable_ms(LEASE_MS));
+        }
+
+        // `check_lease` has just given up all that depended on the former lease.
+        if let Renewal::Lapsed(grant) = self.lease.on_reply(now, renewal, reply) {
+            self.lease.resume(grant);
         }
     }
 
@@ -148,9 +151,9 @@ impl Election {
         self.leaders.on_ended(now, volume, result);
     }
 
-    /// A renewal also succeeds after the lease has ended, and then begins a new one. So a lapse has to be noticed here.
+    /// Gives up what depends on the lease, if that may have expired.
     fn check_lease(&mut self, now: Mono) {
-        if now < self.lease_until {
+        if now < self.lease.valid_until() {
             return;
         }
 
@@ -168,7 +171,7 @@ impl Election {
         }
         self.check_lease(now);
 
-        let is_tick = now >= self.renew_at;
+        let is_tick = now >= self.lease.due();
         if is_tick {
             self.renew(now, host);
         }
@@ -178,7 +181,7 @@ impl Election {
             return;
         };
 
-        let has_lease = now < self.lease_until;
+        let has_lease = now < self.lease.valid_until();
         let context = StepContext {
             now,
             is_tick,
@@ -198,11 +201,10 @@ impl Election {
     }
 
     fn renew(&mut self, now: Mono, host: &mut dyn Host) {
-        self.renew_at = now.plus_ms(RENEW_MS);
-        self.renewals.retain(|_, sent| now < sent.plus_ms(LEASE_MS));
+        self.renewals.retain(|_, renewal| now < renewal.sent.plus_ms(LEASE_MS));
 
-        let ticket = host.send(MetaRequest::LeaseKeep { lease: self.peers.session.0, ttl_ms: LEASE_MS });
-        self.renewals.insert(ticket, now);
+        let renewal = self.lease.start_renewal(now);
+        self.renewals.insert(host.send(self.lease.request()), renewal);
     }
 
     fn publish(&self, mut own: Record, host: &mut dyn Host) {
