@@ -2,26 +2,21 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::data::stream::lease::start_renewer;
-use crate::data::stream::periodic::PeriodicThread;
-use crate::error::StreamError;
+use crate::cluster_lock::ClusterLock;
 use crate::files::display_name;
 use meta::txn::edit::REPAIR_TARGET;
 use placement::Image;
 
-/// Keeps other repairs of a volume out. It is a lease, so that of a killed command expires. The image's hold fences a paused one.
+/// Keeps other repairs of a volume out. The image's hold fences a repair that was paused, and has lost its lock.
 pub struct RepairLock {
-    _renewer: PeriodicThread,
+    _lock: ClusterLock,
 }
 
 impl RepairLock {
     pub fn acquire(cluster: &Cluster, image: &Image) -> Result<Self, Error> {
-        match start_renewer(cluster.contact.clone(), image.id, REPAIR_TARGET.to_owned()) {
-            Err(Error::Stream(StreamError::Running(holder))) => {
-                let what = format!("repair {}", display_name(&image.name));
-                Err(Error::refused(what, format!("another repair is running, as {holder}")))
-            }
-            renewer => Ok(Self { _renewer: renewer? }),
-        }
+        let what = format!("repair {}", display_name(&image.name));
+        let on_conflict =
+            move |holder| Error::refused(what.clone(), format!("another repair is running, as {holder}"));
+        Ok(Self { _lock: ClusterLock::acquire(&cluster.contact, image.id, REPAIR_TARGET, on_conflict)? })
     }
 }

@@ -5,6 +5,7 @@ use crate::Error;
 use client::{AdminDone, AdminError};
 use meta::txn::{self, Keys};
 use placement::key;
+use reactor::session::{LeaseHolder, Renewal};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -53,6 +54,13 @@ impl Cluster {
             }
             reply => Ok(reply),
         }
+    }
+
+    /// Renews a lease, and waits for the reply.
+    pub(crate) fn renew_lease(&mut self, holder: &mut LeaseHolder) -> Result<Renewal, Error> {
+        let ticket = holder.start_renewal(self.client.now());
+        let reply = self.request("change metadata", holder.request())?;
+        Ok(holder.on_reply(self.client.now(), ticket, &reply))
     }
 
     fn round_trip(&mut self, what: &str, request: MetaRequest) -> Result<MetaReply, Error> {

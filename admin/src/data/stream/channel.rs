@@ -1,9 +1,9 @@
 //! The two pipes between `image send` and its receiver. Messages are lines of JSON; a stream follows its message as it is.
 
-use super::periodic::PeriodicThread;
 use crate::Error;
 use crate::data::transfer::{InterruptibleReader, STOP_POLL};
 use crate::error::StreamError;
+use crate::periodic::PeriodicThread;
 use rustix::event::{PollFd, PollFlags, poll};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

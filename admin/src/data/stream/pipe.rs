@@ -2,7 +2,6 @@
 
 use super::claim::Claim;
 use super::format::Reader;
-use super::periodic::PeriodicThread;
 use super::receive;
 use super::send::OutgoingStream;
 use super::source::{ExportSource, temporary_name};
@@ -11,6 +10,7 @@ use crate::cluster::{Cluster, Contact};
 use crate::context::{Bar, ProgressEvent, Unattended};
 use crate::data::transfer::{InterruptibleReader, OnLost, TransferOptions};
 use crate::error::{StreamError, doing};
+use crate::periodic::PeriodicThread;
 use client::OpenMode;
 use meta::space::available_below;
 use meta::txn::forecast::NodeReports;

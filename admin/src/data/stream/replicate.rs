@@ -268,6 +268,8 @@ impl<'a> SendSession<'a> {
             sent?;
         }
 
+        // The cleanup is left to a run that has taken over during the transfer.
+        lease.check(self.cluster)?;
         self.finish(&snapshot)?;
         Ok(SessionOutcome::Done)
     }

@@ -4,11 +4,11 @@
 //! would do harm, and then it is watched for writers.
 
 use super::changes::ImageView;
-use super::periodic::PeriodicThread;
 use crate::Error;
 use crate::cluster::{Cluster, Contact, OpenImage};
 use crate::context::Context;
 use crate::error::StreamError;
+use crate::periodic::PeriodicThread;
 use crate::users::{self, QueryScope};
 use crate::words::dated_name;
 use client::OpenMode;

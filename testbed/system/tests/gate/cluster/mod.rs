@@ -7,6 +7,7 @@ mod founding;
 mod joining;
 mod known_failures;
 mod large_hosts;
+mod locks;
 mod memlock;
 mod opening;
 mod settings;

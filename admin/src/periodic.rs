@@ -1,4 +1,4 @@
-//! A thread for periodic work that has to continue while a transfer is blocked on a slow pipe.
+//! A thread for periodic work that has to continue while its command is blocked, as on a slow pipe.
 
 use crate::Error;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
