@@ -12,19 +12,21 @@ use crate::workers::{PermitPools, acquire, semaphore, spawn_worker};
 use admin::Error;
 use admin::cluster::{Cluster, Contact};
 use placement::files::SERVICES;
-use std::cell::{Cell, RefCell, RefMut};
+use reactor::Mono;
+use reactor::session::LeaseHolder;
+use std::cell::{RefCell, RefMut};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use wire::access::{Key, KeyRole};
+use wire::control::MetaRequest;
 
 /// How long a service trusts that no other has ended a session.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a request waits for that check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a lease is renewed within its time to live.
-const RENEWALS_PER_TTL: u32 = 4;
 /// How many threads may run for each purpose.
 const WORKERS_MAX: usize = 4;
 
@@ -34,7 +36,10 @@ pub(crate) struct SharedSessions {
     /// Anybody can cause a lookup, so those have permits of their own.
     lookups: Arc<Semaphore>,
     upkeep: Arc<Semaphore>,
-    renewed: Cell<Instant>,
+    /// These only schedule renewals. A logout at any service revokes a lease, so `redeem` relies on none and reads the record.
+    leases: RefCell<BTreeMap<Digest, LeaseHolder>>,
+    /// The origin of their clock.
+    started: Instant,
 }
 
 enum Lookup {
@@ -73,7 +78,8 @@ impl SharedSessions {
             publications: PermitPools::new(WORKERS_MAX),
             lookups: semaphore(WORKERS_MAX),
             upkeep: semaphore(WORKERS_MAX),
-            renewed: Cell::new(Instant::now()),
+            leases: RefCell::default(),
+            started: Instant::now(),
         }
     }
 
@@ -197,19 +203,36 @@ impl SharedSessions {
     pub async fn maintain(&self, own: Contact) {
         self.withdraw(own.clone()).await;
 
-        let tokens = self.local().shared_sessions();
-        if tokens.is_empty() || self.renewed.get().elapsed() < record::LEASE_TTL / RENEWALS_PER_TTL {
+        let requests = self.start_due_renewals();
+        if requests.is_empty() {
             return;
         }
 
         let renew = move |cluster: &mut Cluster| {
-            for token in tokens {
-                record::keep(cluster, token, TokenKind::Session)?;
-            }
-            Ok(())
+            requests.into_iter().try_for_each(|request| cluster.attempt(request))
         };
-        if call(&self.upkeep, own, renew).await.is_ok() {
-            self.renewed.set(Instant::now());
+        if call(&self.upkeep, own, renew).await.is_err() {
+            for holder in self.leases.borrow_mut().values_mut() {
+                holder.expedite();
+            }
         }
+    }
+
+    /// Keeps one lease for each shared session, and returns the requests of those that are due.
+    fn start_due_renewals(&self) -> Vec<MetaRequest> {
+        let now = Mono(self.started.elapsed().as_nanos() as u64);
+        let mut former = self.leases.take();
+
+        let mut requests = Vec::new();
+        for token in self.local().shared_sessions() {
+            let mut holder =
+                former.remove(&token).unwrap_or_else(|| record::lease_holder(token, TokenKind::Session));
+            if now >= holder.due() {
+                holder.start_renewal(now);
+                requests.push(holder.request());
+            }
+            self.leases.borrow_mut().insert(token, holder);
+        }
+        requests
     }
 }

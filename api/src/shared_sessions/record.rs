@@ -6,6 +6,7 @@ use admin::Error;
 use admin::cluster::Cluster;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use reactor::session::{LeaseHolder, LeaseTerms};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -15,7 +16,9 @@ use wire::control::{MetaRequest, Write};
 
 const PREFIX: &str = "/api-tickets/";
 /// How long a record outlives the last service that renews it.
-pub(super) const LEASE_TTL: Duration = Duration::from_secs(180);
+const LEASE_TTL: Duration = Duration::from_secs(180);
+/// How often a lease is renewed within its time to live.
+const RENEWALS_PER_TTL: u64 = 4;
 /// How many records a cluster keeps. Nodes need leases too.
 const RECORDS_MAX: usize = 960;
 /// The part of them that tenants cannot take.
@@ -82,7 +85,7 @@ pub(super) fn publish(
     let text = encrypt(token, &contents).ok_or_else(|| refused("it cannot be encrypted"))?;
 
     let token = Digest::of(token);
-    keep(cluster, token, kind)?;
+    cluster.attempt(lease_holder(token, kind).request())?;
     let put = Write::Put { key: name(token), value: json!(text).to_string(), lease: Some(lease(token)) };
     cluster.txn(Vec::new(), vec![put]).map(drop)
 }
@@ -109,14 +112,14 @@ pub(super) fn fetch(
 
     let age = Duration::from_millis(cluster.clock()?.date_ms.saturating_sub(contents.issued_ms));
     let Some(remaining) = kind.lifetime().checked_sub(age) else { return Ok(None) };
-    keep(cluster, Digest::of(token), kind)?;
+    cluster.attempt(lease_holder(Digest::of(token), kind).request())?;
     Ok(Some(SharedTicket { key, remaining }))
 }
 
-/// Creates or renews the lease. That never brings back a record which is gone.
-pub(super) fn keep(cluster: &mut Cluster, token: Digest, kind: TokenKind) -> Result<(), Error> {
+/// The holder of a record's lease. A renewal never brings back a record which is gone.
+pub(super) fn lease_holder(token: Digest, kind: TokenKind) -> LeaseHolder {
     let ttl_ms = LEASE_TTL.min(kind.lifetime()).as_millis() as u64;
-    cluster.attempt(MetaRequest::LeaseKeep { lease: lease(token), ttl_ms })
+    LeaseHolder::new(lease(token), LeaseTerms { ttl_ms, renew_ms: ttl_ms / RENEWALS_PER_TTL })
 }
 
 /// Returns whether the record is gone.
