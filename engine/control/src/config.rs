@@ -21,9 +21,6 @@ use wire::{ClusterId, DiskUuid, GroupId, NodeId, Revision, SessionId, SliceId};
 pub const LEASE_TTL_MS: u64 = 800;
 /// Time between two renewals, in milliseconds: two in a row may be lost without a gap in authority.
 pub const LEASE_RENEW_MS: u64 = 200;
-/// Part of a lease that authority leaves out, in percent: clocks of two nodes may differ in rate by so
-/// much. chrony slews a clock by up to a twelfth, so a slowed one may run at 11/13 of the rate of a hastened one.
-pub const DRIFT_MARGIN_PERCENT: u64 = 16;
 /// The connections of which a restricted key gets its share. Administrators and nodes may have more.
 pub const CONNS_MAX: usize = 4_096;
 /// Metadata requests of one connection in flight.

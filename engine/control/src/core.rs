@@ -154,7 +154,7 @@ impl ControlCore {
             split_reporter: SplitReporter::default(),
             director: Director::new(config.planted),
             reconciler: Reconciler::new(config.planted, config.meta),
-            registrar: Registrar::new(session),
+            registrar: Registrar::new(&config, session),
             marks: GenerationMarks::default(),
             damaged: DamagedSlices::default(),
             new_disks: NewDisks::default(),
@@ -509,7 +509,7 @@ pub(crate) fn draw_session(env: &mut dyn Env) -> SessionId {
 impl Service for ControlCore {
     fn start(&mut self, env: &mut dyn Env) {
         let session = self.config.session.unwrap_or_else(|| draw_session(env));
-        self.registrar = Registrar::new(session);
+        self.registrar = Registrar::new(&self.config, session);
         self.next_session = draw_session(env);
         self.next_ticket = 1;
         self.last_tick = env.now();

@@ -9,18 +9,20 @@
 //!
 //! # Invariants
 //!
-//! - Authority is counted from the moment a renewal was sent, less a margin for drift. So it ends before the lease does.
-//! - A renewal counts only if a linearizable read after it still finds `/live/N` with this session. A lease that had run out
-//!   and was created again by the renewal itself gives no authority, because the key went with the old one.
+//! - Authority lasts until the end of a grant, and so ends before the lease does: `reactor::session::LeaseHolder` has the argument.
+//! - Every grant counts only once a linearizable read after it has found `/live/N` with this session. So the node also notices a
+//!   lease that was revoked, or lost with the voters' memory.
+//! - A node that has left never registers again.
 //! - A session whose lease was lost is never used again.
 //! - At most one update of `/live/N` is in flight.
 
-use crate::config::{ControlConfig, ControlError, DRIFT_MARGIN_PERCENT};
+use crate::config::{ControlConfig, ControlError};
 use crate::planted::Bug;
 use crate::records::{put, put_leased, while_live};
 use crate::registration::{Fetched, Readiness, RefusedSlice, Registration, RegistrationKey, RegistrationTxn};
 use placement::{Announcement, Cluster, Live, key};
 use reactor::invariant::holds;
+use reactor::session::{LeaseGrant, LeaseHolder, LeaseTerms, Renewal, RenewalTicket};
 use reactor::{Mono, WallMs};
 use wire::control::{Compare, KeyValue, MetaReply, MetaRequest};
 use wire::{DiskUuid, Revision, SessionId, SliceId};
@@ -38,15 +40,15 @@ pub enum RegistrarRequest {
     /// Creates `/cluster`.
     CreateCluster,
     /// Creates the lease.
-    Grant { sent: Mono },
+    Grant(RenewalTicket),
     /// Takes disks that have gone back in time out of some in-sync sets, ahead of the registration.
     DropOldCopies,
-    /// Writes the registration, under the lease that was requested at `sent`.
-    Register { sent: Mono },
+    /// Writes the registration, under this grant.
+    Register(LeaseGrant),
     /// Renews the lease.
-    Renew { sent: Mono, session: SessionId },
-    /// Reads `/live/N` to confirm the renewal that was requested at `sent`.
-    Confirm { sent: Mono, session: SessionId },
+    Renew(RenewalTicket),
+    /// Reads `/live/N` to confirm this grant.
+    Confirm(LeaseGrant),
     /// Rewrites `/live/N`.
     UpdateLive,
     /// Revokes the lease at a clean stop.
@@ -96,7 +98,7 @@ pub struct Registrar {
     session: SessionId,
     pub(crate) registration: Registration,
     renewals_in_flight: u32,
-    next_renewal: Mono,
+    lease: LeaseHolder,
     /// The lease is left to run out.
     is_lapsing: bool,
     /// What the node has to announce in `/live/N`. The registrar adds the session and the slices that are being opened.
@@ -109,13 +111,13 @@ pub struct Registrar {
 }
 
 impl Registrar {
-    pub fn new(session: SessionId) -> Self {
+    pub fn new(config: &ControlConfig, session: SessionId) -> Self {
         Self {
             stage: RegistrationStage::Waiting(Mono(0)),
             session,
             registration: Registration::new(session),
             renewals_in_flight: 0,
-            next_renewal: Mono(0),
+            lease: lease_of(config, session),
             is_lapsing: false,
             live: Live::default(),
             salvaging: Vec::new(),
@@ -172,7 +174,7 @@ impl Registrar {
             Waiting(until) if now >= until => self.attempt(config, now),
             AwaitingView { revision, until } if view_revision >= revision => {
                 self.stage = Registered { revision };
-                self.next_renewal = now;
+                self.lease.expedite();
 
                 let mut actions =
                     vec![RegistrarAction::Registered(self.session), RegistrarAction::Authority(until)];
@@ -184,7 +186,7 @@ impl Registrar {
             }
             Registered { .. } | AwaitingView { .. } => {
                 let update = self.update_live(config);
-                let renewal = self.renew(config, now);
+                let renewal = self.renew(now);
                 update.into_iter().chain(renewal).collect()
             }
             Waiting(_) | Reading | Granting | Writing | Left => Vec::new(),
@@ -204,8 +206,9 @@ impl Registrar {
             Ok(Readiness::AwaitsMetadata) => self.retry_later(now),
             Ok(Readiness::Ready { refused }) => {
                 self.stage = RegistrationStage::Granting;
-                let grant =
-                    RegistrarAction::Submit(RegistrarRequest::Grant { sent: now }, self.keep_lease(config));
+                let ticket = self.lease.start_renewal(now);
+                self.lease.expedite();
+                let grant = RegistrarAction::Submit(RegistrarRequest::Grant(ticket), self.lease.request());
                 vec![RegistrarAction::Refuse(refused), grant]
             }
             Err(error) => vec![RegistrarAction::Fail(error)],
@@ -219,10 +222,6 @@ impl Registrar {
 
     fn retry_later(&mut self, now: Mono) -> Vec<RegistrarAction> {
         self.wait_until(now.plus_ms(RETRY_MS))
-    }
-
-    fn keep_lease(&self, config: &ControlConfig) -> MetaRequest {
-        MetaRequest::LeaseKeep { lease: self.session.0, ttl_ms: config.lease_ttl_ms }
     }
 
     fn on_lease_lost(
@@ -240,21 +239,21 @@ impl Registrar {
 
         self.registration.forget_records();
         self.published = None;
+        self.lease = lease_of(config, self.session);
         self.renewals_in_flight = 0;
         self.is_lapsing = false;
         self.stage = RegistrationStage::Waiting(now);
         vec![RegistrarAction::Lost(self.session)]
     }
 
-    fn renew(&mut self, config: &ControlConfig, now: Mono) -> Option<RegistrarAction> {
-        if now < self.next_renewal || self.renewals_in_flight >= RENEWALS_MAX || self.is_lapsing {
+    fn renew(&mut self, now: Mono) -> Option<RegistrarAction> {
+        if now < self.lease.due() || self.renewals_in_flight >= RENEWALS_MAX || self.is_lapsing {
             return None;
         }
         self.renewals_in_flight += 1;
-        self.next_renewal = now.plus_ms(config.lease_renew_ms);
 
-        let renewal = RegistrarRequest::Renew { sent: now, session: self.session };
-        Some(RegistrarAction::Submit(renewal, self.keep_lease(config)))
+        let renewal = RegistrarRequest::Renew(self.lease.start_renewal(now));
+        Some(RegistrarAction::Submit(renewal, self.lease.request()))
     }
 
     /// The value for `/live/N`. Slices that are being opened are also listed as failed, for readers that do not know `opening`.
@@ -296,9 +295,12 @@ impl Registrar {
         reply: MetaReply,
     ) -> Vec<RegistrarAction> {
         use RegistrarRequest::*;
-        use RegistrationStage::{AwaitingView, Granting, Reading, Writing};
+        use RegistrationStage::{AwaitingView, Granting, Left, Reading, Writing};
 
         match (request, reply, self.stage) {
+            // A late reply must not start another registration.
+            (Read(_) | CreateCluster | Renew(_) | Confirm(_), _, Left) => Vec::new(),
+
             (Read(RegistrationKey::Cluster), MetaReply::Range { items, revision, .. }, _) => {
                 match Fetched::<Cluster>::find(&items, key::CLUSTER).record {
                     Some(cluster) if cluster.id != config.cluster => {
@@ -318,38 +320,48 @@ impl Registrar {
             (Read(_), _, Reading) => self.retry_later(now),
             (CreateCluster, ..) => self.wait_until(now),
 
-            (Grant { .. }, MetaReply::Lease { ttl_ms: 0 }, Granting) => self.retry_later(now),
-            (Grant { sent }, MetaReply::Lease { .. }, Granting) => self.register(config, sent, now),
-            (Register { sent }, MetaReply::Applied { revision }, Writing) => {
-                self.stage = AwaitingView { revision, until: authority_end(config, sent, now) };
+            (Grant(ticket), reply @ MetaReply::Lease { .. }, Granting) => {
+                match self.lease.on_reply(now, ticket, &reply) {
+                    Renewal::Extended(grant) | Renewal::Lapsed(grant) => self.register(config, grant, now),
+                    Renewal::Failed => self.retry_later(now),
+                }
+            }
+            (Register(grant), MetaReply::Applied { revision }, Writing)
+                if grant.lease() == self.session.0 =>
+            {
+                self.stage = AwaitingView { revision, until: self.confirm(config, grant, now) };
                 Vec::new()
             }
             // A comparison may have failed, or there are more old copies to drop.
-            (Grant { .. } | Register { .. } | DropOldCopies, _, Granting | Writing) => {
+            (Grant(_) | Register(_) | DropOldCopies, _, Granting | Writing) => {
                 self.registration.forget_node_records();
                 self.retry_later(now)
             }
             // The attempt that sent the request has been given up.
-            (Read(_) | Grant { .. } | Register { .. } | DropOldCopies, ..) => Vec::new(),
+            (Read(_) | Grant(_) | Register(_) | DropOldCopies, ..) => Vec::new(),
 
             // The session that sent the request has been lost.
-            (Renew { session, .. } | Confirm { session, .. }, ..) if session != self.session => Vec::new(),
-            (Renew { .. }, MetaReply::Lease { ttl_ms: 0 }, _) => {
-                self.on_lease_lost(config, now, next_session)
+            (Renew(ticket), ..) if ticket.lease != self.session.0 => Vec::new(),
+            (Confirm(grant), ..) if grant.lease() != self.session.0 => Vec::new(),
+
+            (Renew(ticket), reply @ MetaReply::Lease { .. }, _) => {
+                match self.lease.on_reply(now, ticket, &reply) {
+                    Renewal::Extended(grant) | Renewal::Lapsed(grant) => {
+                        vec![RegistrarAction::Submit(Confirm(grant), read(key::live(config.node)))]
+                    }
+                    Renewal::Failed => self.on_lease_lost(config, now, next_session),
+                }
             }
-            (Renew { sent, session }, MetaReply::Lease { .. }, _) => {
-                vec![RegistrarAction::Submit(Confirm { sent, session }, read(key::live(config.node)))]
-            }
-            (Confirm { sent, session }, MetaReply::Range { items, .. }, _) => {
+            (Confirm(grant), MetaReply::Range { items, .. }, _) => {
                 self.end_renewal();
                 let live = Fetched::<Live>::find(&items, &key::live(config.node)).record;
-                if live.is_some_and(|live| live.session == session) {
-                    vec![RegistrarAction::Authority(authority_end(config, sent, now))]
+                if live.is_some_and(|live| live.session == self.session) {
+                    vec![RegistrarAction::Authority(self.confirm(config, grant, now))]
                 } else {
                     self.on_lease_lost(config, now, next_session)
                 }
             }
-            (Renew { .. } | Confirm { .. }, ..) => {
+            (Renew(_) | Confirm(_), ..) => {
                 self.end_renewal();
                 Vec::new()
             }
@@ -360,6 +372,16 @@ impl Registrar {
             }
             (Revoke, ..) => vec![RegistrarAction::Revoked],
         }
+    }
+
+    /// The store has had `/live/N` with this session since the grant. Returns the end of the authority that this gives.
+    fn confirm(&mut self, config: &ControlConfig, grant: LeaseGrant, now: Mono) -> Mono {
+        self.lease.resume(grant);
+
+        if config.planted.has(Bug::LeaseWithoutMargin) {
+            return now.plus_ms(config.lease_ttl_ms);
+        }
+        grant.end()
     }
 
     fn end_renewal(&mut self) {
@@ -403,16 +425,14 @@ impl Registrar {
         vec![RegistrarAction::Submit(RegistrarRequest::CreateCluster, MetaRequest::Txn { compares, writes })]
     }
 
-    fn register(&mut self, config: &ControlConfig, sent: Mono, now: Mono) -> Vec<RegistrarAction> {
+    fn register(&mut self, config: &ControlConfig, grant: LeaseGrant, now: Mono) -> Vec<RegistrarAction> {
         let live = self.live_record();
         let action = match self.registration.plan(config, &live, &self.live.failed) {
             RegistrationTxn::Outdated => return self.retry_later(now),
             RegistrationTxn::DropOldCopies(txn) => {
                 RegistrarAction::Submit(RegistrarRequest::DropOldCopies, txn)
             }
-            RegistrationTxn::Register(txn) => {
-                RegistrarAction::Submit(RegistrarRequest::Register { sent }, txn)
-            }
+            RegistrationTxn::Register(txn) => RegistrarAction::Submit(RegistrarRequest::Register(grant), txn),
         };
 
         self.published = Some(live);
@@ -439,28 +459,17 @@ fn read(key: String) -> MetaRequest {
     MetaRequest::Range { prefix: key, limit: 1 }
 }
 
-/// The end of the authority that a renewal gives which was sent at `sent`.
-fn authority_end(config: &ControlConfig, sent: Mono, now: Mono) -> Mono {
-    let mut end = sent.plus_ms(authority_ms(config.lease_ttl_ms));
-    if config.planted.has(Bug::LeaseWithoutMargin) {
-        end = now.plus_ms(config.lease_ttl_ms);
-    }
-    end
-}
-
-/// How much of a lease its owner uses.
-fn authority_ms(ttl_ms: u64) -> u64 {
-    ttl_ms * (100 - DRIFT_MARGIN_PERCENT) / 100
+fn lease_of(config: &ControlConfig, session: SessionId) -> LeaseHolder {
+    LeaseHolder::new(session.0, LeaseTerms { ttl_ms: config.lease_ttl_ms, renew_ms: config.lease_renew_ms })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crate::config::{LEASE_RENEW_MS, LEASE_TTL_MS, TICK_MS};
 
     #[test]
     fn authority_ends_first_on_slewed_clocks_and_outlasts_two_lost_renewals() {
-        let authority = authority_ms(LEASE_TTL_MS);
+        let authority = reactor::session::usable_ms(LEASE_TTL_MS);
         let (slowed_owner, hastened_leader) = (authority * 12 / 11, LEASE_TTL_MS * 12 / 13);
         assert!(
             slowed_owner < hastened_leader,

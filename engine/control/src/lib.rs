@@ -76,8 +76,8 @@ mod voters;
 
 pub use clock::CLOCK_INTERVAL_MS;
 pub use config::{
-    Awaited, CONNS_MAX, ControlConfig, ControlError, ControlStatus, DRIFT_MARGIN_PERCENT, DiskLabel,
-    LEASE_RENEW_MS, LEASE_TTL_MS, LinksPage, MetaRegion, Phase, StartupProblem, StatusInner, Voter,
+    Awaited, CONNS_MAX, ControlConfig, ControlError, ControlStatus, DiskLabel, LEASE_RENEW_MS, LEASE_TTL_MS,
+    LinksPage, MetaRegion, Phase, StartupProblem, StatusInner, Voter,
 };
 pub use copies::MetaCopy;
 pub use core::ControlCore;
