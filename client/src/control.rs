@@ -11,12 +11,14 @@
 
 mod addresses;
 mod cluster_id_check;
+mod membership;
 mod quorum_probe;
 
 use crate::error::AdminError;
 use crate::identity::{ClientIdentity, Plane};
 use addresses::{AddressRing, AddressSource};
 use cluster_id_check::{CheckProgress, ClusterIdCheck, FirstContact};
+use membership::Membership;
 use placement::{Handle, Introduction, Program, key};
 use quorum_probe::{PROBE_TIMEOUT_MS, QuorumProbe};
 use reactor::invariant::OrBug;
@@ -39,6 +41,8 @@ const META_RETRY_MS: u64 = 50;
 
 /// How long nodes may refuse the key before requests fail, in milliseconds: one node may hear of a new key later than another.
 const DENIED_MS: u64 = 700;
+/// The same for a rejection: see `membership`.
+pub(crate) const REJECTED_MS: u64 = 1_000;
 
 /// Prefixes that a node takes in one subscription.
 const PREFIXES_MAX: usize = 64;
@@ -117,6 +121,7 @@ pub(crate) struct Control {
     next_ticket: CallId,
     quorum_probe: QuorumProbe,
     id_check: ClusterIdCheck,
+    membership: Membership,
     /// The last refusal. It explains a failure better than the other nodes do, which are merely not there.
     refusal: Option<NodeRefusal>,
     /// Since when every greeting that was answered has been refused for the key.
@@ -142,6 +147,7 @@ impl Control {
             next_ticket: 1,
             quorum_probe: QuorumProbe::default(),
             id_check: ClusterIdCheck::default(),
+            membership: Membership::default(),
             refusal: None,
             denied_since: None,
             is_restricted: false,
@@ -198,6 +204,7 @@ impl Control {
     pub(crate) fn on_closed(&mut self, env: &mut dyn Env, reason: CloseReason) -> Vec<ControlEvent> {
         self.last_close = Some(reason);
         self.update_refusal(reason);
+        self.membership.on_closed(env.now(), &self.addrs);
         self.is_introduced = false;
 
         // A transaction that was sent and not answered may have been applied; all else is asked again.
@@ -277,6 +284,12 @@ impl Control {
         self.refusal = None;
         self.denied_since = None;
 
+        if group == identity.group() {
+            self.membership.on_own_group();
+        } else {
+            self.membership.on_unnamed_group(env.now());
+        }
+
         if let Some(group) = group
             && let Some(deadline) = self.id_check.start(env, FirstContact { group, addr }, self.addrs.given())
         {
@@ -302,6 +315,10 @@ impl Control {
             // Such a node counts as one that is not there.
             Refusal::Malformed | Refusal::TooOld | Refusal::OtherNode(_) => return,
         };
+
+        if let Refusal::OtherCluster(_) | Refusal::OtherGroup(_) = refusal {
+            self.membership.on_foreign(by, &error);
+        }
         self.refusal = Some(NodeRefusal { by, error });
     }
 
@@ -335,6 +352,16 @@ impl Control {
     pub(crate) fn is_denied_for(&self, now: Mono, ms: u64) -> bool {
         self.denied_since.is_some_and(|since| now >= since.plus_ms(ms))
             && self.refusal.as_ref().is_some_and(|refusal| refusal.error.denial().is_some())
+    }
+
+    /// Why nodes reject this client, if they have done so for this long: see `membership`.
+    pub(crate) fn rejection(&self, now: Mono, for_ms: u64) -> Option<&AdminError> {
+        self.membership.rejection(now, for_ms)
+    }
+
+    /// Whether nodes of another group or cluster are all that answers.
+    pub(crate) fn meets_only_foreign_nodes(&self) -> bool {
+        !self.is_up() && self.membership.has_met_foreign_node()
     }
 
     /// Replaces a connection that was made with another key, unless the outcome of a transaction would be lost with it.
@@ -559,8 +586,7 @@ impl Control {
             self.resume(env);
         }
         if let Some(error) = self.id_check.failure().cloned() {
-            let all: Vec<CallId> = self.calls.keys().copied().collect();
-            return all.into_iter().filter_map(|ticket| self.end_call(ticket, Err(error.clone()))).collect();
+            return self.fail_calls(&error);
         }
 
         match self.link.stage() {
@@ -570,6 +596,10 @@ impl Control {
                 self.link.poll_keepalive(env, KEEPALIVE_IDLE, activity.is_late)
             }
             _ => self.link.poll_keepalive(env, KEEPALIVE_BUSY, activity.is_late),
+        }
+
+        if self.membership.is_recheck_due(now) && self.changes_in_flight().next().is_none() {
+            self.link.close(env);
         }
 
         let expired = self.expire_calls(now);
@@ -617,7 +647,16 @@ impl Control {
         }
     }
 
+    fn fail_calls(&mut self, error: &AdminError) -> Vec<ControlEvent> {
+        let all: Vec<CallId> = self.calls.keys().copied().collect();
+        all.into_iter().filter_map(|ticket| self.end_call(ticket, Err(error.clone()))).collect()
+    }
+
     fn expire_calls(&mut self, now: Mono) -> Vec<ControlEvent> {
+        if let Some(error) = self.rejection(now, REJECTED_MS).cloned() {
+            return self.fail_calls(&error);
+        }
+
         let is_denied = self.is_denied_for(now, DENIED_MS);
         let expired = self.calls.iter().filter(|(_, call)| is_denied || call.deadline <= now);
         let expired: Vec<CallId> = expired.map(|(ticket, _)| *ticket).collect();

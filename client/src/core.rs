@@ -1,8 +1,8 @@
 //! The client as a whole: its interface, and the routing of events to its parts.
 
 use crate::context::ClientContext;
-use crate::control::{Activity, CallId, CallResult, ControlEvent};
-use crate::error::{IoError, SubmitError};
+use crate::control::{Activity, CallId, CallResult, ControlEvent, REJECTED_MS};
+use crate::error::{AdminError, IoError, SubmitError};
 use crate::hold::{Holds, is_volume_at_risk, number_after};
 use crate::identity::Plane;
 use crate::image::OpenImage;
@@ -38,6 +38,8 @@ const LATE_MS: u64 = 200;
 
 /// How long the cluster may refuse the key before operations fail, in milliseconds: time to put a new one in place.
 const DENIED_IO_MS: u64 = 10_000;
+/// The same for a rejection. A service ends before that, so that its users send their requests to the next one and see no error.
+const REJECTED_IO_MS: u64 = 4_000;
 
 /// Images of one cluster, served from within one core.
 ///
@@ -398,6 +400,12 @@ impl ClientCore {
         self.cx.control.connected_to()
     }
 
+    /// The refusal, while the nodes belong to another metadata group or cluster than this client, as after `meta rebuild`. All requests
+    /// fail then, and only a new client can use those nodes.
+    pub fn rejection(&self) -> Option<&AdminError> {
+        self.cx.control.rejection(self.cx.io.now(), REJECTED_MS)
+    }
+
     /// Whether the key is less than an administrator's, once a node has answered.
     pub fn is_restricted(&self) -> bool {
         self.cx.control.is_restricted()
@@ -443,6 +451,10 @@ impl ClientCore {
         let is_late = now > due.plus_ms(LATE_MS);
 
         self.update_key(env);
+        if self.cx.control.rejection(now, REJECTED_IO_MS).is_some() {
+            self.cx.io.abort_all(env, IoError::REJECTED);
+        }
+
         // Stalls are sampled first, since the tick takes parts from where they wait.
         self.stalls.tick(env, &self.cx);
         self.cx.io.tick(env, is_late);

@@ -79,11 +79,18 @@ impl IoError {
     pub const FENCED: Self = Self::Refused(Status::Fenced);
     /// The client's key does not allow it, or was removed.
     pub const DENIED: Self = Self::Refused(Status::DENIED);
+    /// The nodes belong to another metadata group or cluster now.
+    pub(crate) const REJECTED: Self = Self::Refused(Status::OtherGroup);
 }
+
+const RESTART_ADVICE: &str = "if the metadata was rebuilt or restored, start this program again";
 
 fn refused_io(status: Status) -> String {
     match status {
         Status::DENIED => "permission denied: the key does not allow it, or was removed".to_owned(),
+        Status::OtherGroup => {
+            format!("refused: the nodes belong to another metadata group now; {RESTART_ADVICE}")
+        }
         _ => format!("refused: {status}"),
     }
 }
@@ -214,6 +221,9 @@ fn refused(at: &str, status: Status) -> String {
         Some(denial) => format!("refused at {at}: {denial}{}", advice(denial)),
         None if status == Status::Busy => {
             format!("the node at {at} refused the connection: this key has used up its share of connections")
+        }
+        None if status == Status::OtherGroup => {
+            format!("the node at {at} refused the connection: {status}; {RESTART_ADVICE}")
         }
         None => format!("the node at {at} refused the connection: {status}"),
     }

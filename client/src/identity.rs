@@ -66,6 +66,10 @@ impl ClientIdentity {
         self.identity.cluster
     }
 
+    pub(crate) fn group(&self) -> Option<GroupId> {
+        self.identity.group
+    }
+
     pub(crate) fn key(&self) -> Option<Key> {
         self.identity.key
     }

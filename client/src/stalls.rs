@@ -111,6 +111,8 @@ impl Stalls {
     /// The client's own condition, where that explains a blocker.
     fn root_cause(env: &dyn Env, cx: &ClientContext, blocker: Blocker) -> Blocker {
         match blocker {
+            // The node is not to blame if it has gone over to rebuilt metadata.
+            Blocker::UnreachableNode { .. } if cx.control.meets_only_foreign_nodes() => Blocker::Metadata,
             Blocker::UnreachableNode { .. } | Blocker::UnreachableLeader { .. } => match env.shortage() {
                 Some(Shortage::OpenFiles { limit }) => Blocker::OpenFiles { limit: limit as u64 },
                 Some(Shortage::Connections { limit }) => Blocker::Connections { limit: limit as u64 },

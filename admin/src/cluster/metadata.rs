@@ -175,7 +175,7 @@ impl Cluster {
     }
 
     /// Calls `on_change` with the current values of a prefix and then with every change, until it returns `false` or the cluster
-    /// refuses the caller's key.
+    /// refuses the caller: for its key, or after a rebuild of the metadata.
     pub fn watch(
         &mut self,
         prefix: &str,
@@ -191,7 +191,9 @@ impl Cluster {
                         return Ok(());
                     }
                 }
-                Some(AdminDone::Meta { result: Err(source), .. }) if source.denial().is_some() => {
+                Some(AdminDone::Meta { result: Err(source), .. })
+                    if source.denial().is_some() || self.client.rejection().is_some() =>
+                {
                     return Err(Error::Admin { what: format!("watch {prefix}"), source });
                 }
                 Some(_) => {}

@@ -13,6 +13,7 @@ mod own_image;
 mod process;
 pub mod reconnect;
 pub mod record;
+mod rejections;
 pub mod service;
 pub mod snippets;
 pub mod threading;

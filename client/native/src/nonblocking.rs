@@ -315,6 +315,12 @@ impl Client {
         self.core.service().is_busy()
     }
 
+    /// The refusal, while the nodes belong to another metadata group or cluster than this client.
+    #[doc(hidden)]
+    pub fn rejection(&self) -> Option<&client::AdminError> {
+        self.core.service().rejection()
+    }
+
     /// Its session, whose number is also that of its lease.
     #[doc(hidden)]
     pub fn session(&self) -> wire::SessionId {

@@ -1,5 +1,6 @@
 //! The control addresses that a client tries in turn: first those that it was given, then those of the live nodes in its map.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 /// See `ClientCore::set_address_source`.
@@ -35,6 +36,10 @@ impl AddressRing {
 
     pub(super) fn given(&self) -> &[SocketAddr] {
         &self.given
+    }
+
+    pub(super) fn distinct(&self) -> BTreeSet<SocketAddr> {
+        self.given.iter().chain(&self.learned).copied().collect()
     }
 
     /// How many tries make one round; at least one.

@@ -86,6 +86,8 @@ pub struct FakeCluster {
     pub stall_reports: Vec<placement::stalls::StallReport>,
     /// Control requests the metadata store answers with this instead.
     pub meta_misdeeds: Vec<Status>,
+    /// The metadata group that is named at these addresses.
+    pub groups: BTreeMap<SocketAddr, Option<wire::GroupId>>,
     pub refuse_hello: Option<Status>,
     /// How the connection has ended by the time that the client reads that refusal.
     pub close_after_refusal: Option<reactor::CloseReason>,
@@ -156,6 +158,7 @@ impl FakeCluster {
             performed: Vec::new(),
             misdeeds: Vec::new(),
             meta_misdeeds: Vec::new(),
+            groups: BTreeMap::new(),
             refuse_hello: None,
             close_after_refusal: None,
             wants_keys: false,
@@ -375,6 +378,7 @@ impl FakeCluster {
         };
 
         let mut answer = Packet::message(FrameKind::Hello, answer.encode());
+        answer.header = answer.header.with_group(self.groups.get(&at).copied().flatten());
         if self.wants_keys {
             answer.header.blocks = wire::access::Denial::NoKey as u16;
         } else {

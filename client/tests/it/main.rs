@@ -8,6 +8,7 @@ mod allocations;
 mod cluster;
 mod coded;
 mod failover;
+mod groups;
 mod property;
 mod rules;
 mod sharing;

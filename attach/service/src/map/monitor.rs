@@ -51,7 +51,7 @@ impl Monitor {
         image.map(|image| image.disk_bytes())
     }
 
-    /// Takes changes for one turn, and returns the client unless it has failed.
+    /// Takes changes for one turn, and returns the client unless it has failed or is rejected.
     fn follow(&self, mut client: Client) -> Option<Client> {
         let turn = Deadline::after(TURN);
         while !turn.passed() {
@@ -67,6 +67,12 @@ impl Monitor {
                     }
                 }
             }
+        }
+
+        if client.rejection().is_some() {
+            // The next client's watch begins with all images of the new metadata.
+            self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
+            return None;
         }
         Some(client)
     }

@@ -1,5 +1,6 @@
 //! The I/O threads of ublk devices.
 
+use crate::rejections::Rejections;
 use crate::service::{attach_for, core_for, failed};
 use crate::threading::{Threading, UBLK_ARENA_BYTES};
 use crate::{Error, own_image};
@@ -42,11 +43,14 @@ fn make_core(addresses: &NodeAddresses, spin: Duration) -> Result<ForeignCore<At
     core_for(service, net_rdma::Choice::from_environment(), spin, UBLK_ARENA_BYTES)
 }
 
-fn run(mut own: IoLoop<Attach>, exit: &AtomicBool) {
+fn run(mut own: IoLoop<Attach>, place: usize, rejections: &Rejections, exit: &AtomicBool) {
     let mut meter = Meter::register();
     while !exit.load(Ordering::Relaxed) {
         if let Err(error) = own.turn(TURN) {
             return tracing::error!("an I/O thread has failed: {error}");
+        }
+        if let Err(error) = rejections.update(place, own.core.service_mut().client()) {
+            return tracing::warn!("an I/O thread ends, and its devices get a new one: {error}");
         }
         meter.publish_with(own.core.now().0, || own.core.service().usages());
     }
@@ -57,18 +61,20 @@ impl ThreadPool {
     pub fn start(addresses: &NodeAddresses, threading: Threading) -> Result<Self, Error> {
         let (io, commands) = IoThreads::new(threading.threads.max(1), false);
         let mut pool = Self { io, threads: Vec::new(), exit: Arc::default() };
+        let rejections = Arc::new(Rejections::new(commands.len()));
 
         for (place, commands) in commands.into_iter().enumerate() {
             let addresses = addresses.clone();
             let io = pool.io.clone();
             let exit = pool.exit.clone();
+            let rejections = rejections.clone();
             let (on_failure, failure) = channel();
             pool.threads.push(spawn_thread(&format!("map-{place}"), move || {
                 let core = make_core(&addresses, threading.spin);
                 match core.and_then(|core| io.join(place, commands, core).map_err(|error| failed(&error))) {
                     Ok(own) => {
                         drop(on_failure);
-                        run(own, &exit);
+                        run(own, place, &rejections, &exit);
                     }
                     Err(error) => drop(on_failure.send(error)),
                 }

@@ -4,6 +4,7 @@
 use super::pages::Front;
 use super::{TURN, failed};
 use crate::Error;
+use crate::rejections::Rejections;
 use attach_devices::{Commands, IoLoop, IoThreads, Meter};
 use attach_nbd::Handover;
 use reactor::Service;
@@ -33,6 +34,7 @@ struct Shared {
     senders: Vec<Sender<Command>>,
     /// Threads that have been stopped and have no connections left. They stay as workers until `exit`.
     drained: AtomicUsize,
+    rejections: Rejections,
     exit: AtomicBool,
 }
 
@@ -49,6 +51,7 @@ struct Loop {
     io: IoLoop<Front>,
     commands: Receiver<Command>,
     shared: Arc<Shared>,
+    place: usize,
     is_drained: bool,
 }
 
@@ -61,11 +64,19 @@ impl Loop {
         for_devices: Commands,
     ) -> Result<Self, Error> {
         let io = shared.threads.join(place, for_devices, make()?).map_err(|error| failed(&error))?;
-        Ok(Self { io, commands, shared, is_drained: false })
+        Ok(Self { io, commands, shared, place, is_drained: false })
     }
 
     fn turn(&mut self) -> Result<(), Error> {
         self.io.turn(TURN).map_err(|error| failed(&error))?;
+
+        // The service ends, and leaves its requests unanswered: its clients send them to the next one.
+        if let Err(source) =
+            self.shared.rejections.update(self.place, self.io.core.service_mut().attach.client())
+        {
+            return Err(admin::Error::Admin { what: "stay in the cluster".to_owned(), source }.into());
+        }
+
         while let Ok(command) = self.commands.try_recv() {
             self.obey(command);
         }
@@ -121,6 +132,7 @@ impl Threads {
         let (io_threads, mut for_devices) = IoThreads::new(senders.len(), register_memory);
         let shared = Arc::new(Shared {
             threads: io_threads,
+            rejections: Rejections::new(senders.len()),
             senders,
             drained: AtomicUsize::new(0),
             exit: AtomicBool::new(false),

@@ -1,6 +1,7 @@
 //! `meta rebuild` and `meta restore` take the newest state, and report what is gone.
 
-use drystone::OpenMode;
+use drystone::{IoError, OpenMode, blocking};
+use testbed_system::nbd::{Attached, Raw, spawn};
 use testbed_system::restoring::*;
 use testbed_system::{TestCluster, pattern, wait_until};
 
@@ -18,6 +19,36 @@ fn a_rebuild_on_a_host_that_was_down_takes_what_the_others_know() {
     confirm(&cluster);
     assert_images(&cluster, &expected);
     assert!(cluster.ok(&["trash", "ls", "--json"]).trim() == "[]");
+}
+
+#[test]
+fn clients_of_the_former_metadata_fail_or_end_instead_of_waiting() {
+    let mut cluster = TestCluster::with_image(1, MIB as u64);
+    let mut attached = Attached::start(&cluster);
+    let mut disk = Raw::connect(&attached.socket, "i");
+    disk.write(0, &pattern(1, 4096)).unwrap();
+    let client = cluster.client();
+    let image = client.open("i", OpenMode::ReadOnly).unwrap();
+
+    wait_for_catalogues(&cluster);
+    cluster.fleet.stop_all().unwrap();
+    disk.send(0, 0, 4096).unwrap();
+    lose_metadata(&cluster, 0);
+    revive(&cluster, 0, &["rebuild"]);
+    cluster.fleet.start_all().unwrap();
+
+    wait_until("the service to end", || attached.child.try_wait().unwrap().is_some());
+    assert!(!attached.child.wait().unwrap().success());
+
+    let refused = image.read_at(0, &mut [0; 4096]).unwrap_err();
+    assert!(matches!(refused, blocking::Error::Io(IoError::Refused(wire::Status::OtherGroup))), "{refused}");
+    let refused = client.open("i", OpenMode::ReadOnly).err().unwrap().to_string();
+    assert!(refused.contains("rebuilt or restored"), "{refused}");
+
+    attached.child = spawn(&cluster, &attached.socket, &[]);
+    let mut disk = Raw::connect(&attached.socket, "i");
+    assert_eq!(disk.read(0, 4096), Ok(pattern(1, 4096)));
+    disk.write(0, &pattern(2, 4096)).unwrap();
 }
 
 #[test]
