@@ -106,8 +106,9 @@ pub enum AdminError {
         /// How the last attempt ended.
         last: Option<CloseReason>,
     },
-    /// A node answered and the metadata store did not, in time.
-    #[error("the metadata store did not answer in time (last answer: {last})")]
+    /// A node answered and the metadata store did not, in time. With `Status::NotPrimary` it was the primaries of an image's pool that
+    /// did not: all of them have to learn of its new holder.
+    #[error("{}", no_answer(*.last))]
     NoAnswer {
         /// What it said last.
         last: Status,
@@ -229,7 +230,18 @@ fn refused(at: &str, status: Status) -> String {
     }
 }
 
+fn no_answer(last: Status) -> String {
+    if (AdminError::NoAnswer { last }) == AdminError::POOL_NOT_SERVING {
+        return "some placement groups of the image's pool do not serve, and all have to learn of its new writer".to_owned();
+    }
+    format!("the metadata store did not answer in time (last answer: {last})")
+}
+
 impl AdminError {
+    /// An image cannot be held because its pool does not serve. The metadata store never answers with this status.
+    #[doc(hidden)]
+    pub const POOL_NOT_SERVING: Self = Self::NoAnswer { last: Status::NotPrimary };
+
     /// The node at this address has refused the client's key.
     #[doc(hidden)]
     pub fn denied(at: impl ToString, denial: Denial) -> Self {

@@ -44,7 +44,7 @@ use records::{HoldChange, HoldRecords};
 use release::Releases;
 use std::collections::BTreeMap;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
-use wire::{HoldNumber, ImageId, ObjectId, SessionId, Status};
+use wire::{HoldNumber, ImageId, ObjectId, SessionId};
 
 /// Placement groups to whose primaries a number is announced at once.
 const ANNOUNCE_BATCH: usize = 512;
@@ -278,7 +278,11 @@ impl Holds {
     /// Gives up what has taken too long, repeats what has found no room, and renews the lease.
     pub(crate) fn tick(&mut self, env: &mut dyn Env, cx: &mut ClientContext, now: Mono) {
         for claim in self.claims_where(|it| it.claim.deadline <= now) {
-            let error = cx.control.timeout_error();
+            let stage = self.find(claim.ticket).map(|it| &it.stage);
+            let error = match stage {
+                Some(AcquireStage::Announcing { .. }) if cx.control.is_up() => AdminError::POOL_NOT_SERVING,
+                _ => cx.control.timeout_error(),
+            };
             self.finish(env, cx, claim, Err(error));
         }
         for claim in
@@ -446,7 +450,10 @@ impl Holds {
         match announced.result {
             Ok(()) => self.announce_next(env, cx, claim),
             Err(IoError::Invalid) => self.finish(env, cx, claim, Err(AdminError::CannotHold)),
-            Err(_) => self.finish(env, cx, claim, Err(AdminError::NoAnswer { last: Status::Unknown })),
+            Err(_) => {
+                let error = cx.control.timeout_error();
+                self.finish(env, cx, claim, Err(error));
+            }
         }
     }
 
@@ -497,10 +504,10 @@ fn end_opening(
     }
 
     if result.is_err() {
-        if cx.io.is_shared() {
-            // Announcements to a stopped pool would go on for ever, once more for each attempt.
-            cx.io.abandon(claim.handle);
-        }
+        // Announcements to a stopped pool would go on for ever, once more for each attempt. And the next opening must not share a
+        // hold that not all primaries know.
+        cx.io.abandon(claim.handle);
+        cx.io.images.drop_grant(claim.handle);
         cx.close_image(env, claim.handle);
     }
     cx.report(AdminDone::Opened { ticket: claim.ticket, result: result.map(|()| claim.handle) });

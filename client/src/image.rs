@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - An entry stays until it has been closed and its last operation has ended. So every operation finds its image.
-//! - A hold is queued for release when the last entry that has it goes, and not before.
+//! - A hold is queued for release when no entry has it any more, and not before.
 //! - `is_removed` and `is_replaced` never become false again.
 
 use crate::bounds::IMAGES_MAX;
@@ -280,10 +280,23 @@ impl OpenImages {
             other.usage.add(&image.usage);
         }
 
-        if let Some(grant) = image.fence.own_grant()
-            && self.grant_of(image.id).is_none()
+        self.release_if_unused(image.id, image.fence.own_grant());
+    }
+
+    /// Takes the hold from a handle that has never been used, without waiting for its announcements to end.
+    pub(crate) fn drop_grant(&mut self, handle: ImageHandle) {
+        let Some(image) = self.by_handle_mut(handle) else { return };
+        let id = image.id;
+        let grant = image.fence.own_grant();
+        image.fence.set_grant(HoldGrant::default());
+        self.release_if_unused(id, grant);
+    }
+
+    fn release_if_unused(&mut self, id: ImageId, grant: Option<HoldGrant>) {
+        if let Some(grant) = grant
+            && self.grant_of(id).is_none()
         {
-            self.queue_release(image.id, grant);
+            self.queue_release(id, grant);
         }
     }
 

@@ -78,6 +78,9 @@ fn request_hint(error: &RequestError) -> Option<&'static str> {
             "the metadata is full: remove pools, images or snapshots that are not needed, \
              or see docs/operate/growing.md"
         }
+        _ if *error == RequestError::POOL_NOT_SERVING => {
+            "`drystone status` says what does not serve; repeat the command when all does"
+        }
         RequestError::NoAnswer { .. } => {
             "more than half of the voters must be running: start the missing nodes (`systemctl start drystone`). \
              If they run, this node's log says why it cannot reach them"

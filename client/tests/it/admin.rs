@@ -222,3 +222,29 @@ fn a_watch_neither_skips_nor_repeats_across_connections() {
     world.client.watch(&mut world.env, vec![]);
     assert_eq!(world.perform(image, Op::Read { offset: 0, buf: empty(1) }).result, Ok(()));
 }
+
+#[test]
+fn every_exclusive_open_in_a_pool_that_does_not_serve_fails_and_names_the_pool() {
+    for is_hung in [false, true] {
+        let mut world = World::new(1, Options { admin_timeout_ms: 1_000, ..Options::default() }, MIB);
+        let open = |world: &mut World| {
+            let ticket = world.client.open(&mut world.env, "disk", OpenMode::Exclusive);
+            world.wait_open(ticket)
+        };
+
+        let primary = world.cluster.record(0).primary;
+        world.answering = !is_hung;
+        world.cluster.set_primary(0, primary.filter(|_| is_hung));
+        for _ in 0..2 {
+            let error = open(&mut world).unwrap_err();
+            assert!(
+                matches!(error, AdminError::NoAnswer { .. }) && error.to_string().contains("pool"),
+                "{error}"
+            );
+        }
+
+        world.answering = true;
+        world.cluster.set_primary(0, primary);
+        open(&mut world).unwrap();
+    }
+}
