@@ -61,6 +61,8 @@ struct Move {
     /// Where its blocks were and where they go, by block of the object; 0 for none.
     from: [BlockRef; OBJECT_BLOCKS],
     to: [u64; OBJECT_BLOCKS],
+    /// The blocks whose places in `from` have been given out again. Neither address nor checksum need show that they have changed.
+    reused: u32,
     /// What was read, while it waits for the rest of its batch.
     data: Option<IoBuf>,
     writes_in_flight: u8,
@@ -169,6 +171,20 @@ impl Moves {
         }
     }
 
+    /// New contents of some object's block lie at `addr`.
+    #[inline]
+    pub(crate) fn note_placed(&mut self, block: usize, addr: u64) {
+        if self.running == 0 {
+            return;
+        }
+
+        for entry in self.in_flight.iter_mut().flatten() {
+            if entry.from[block].addr == addr && addr > WHITEOUT {
+                entry.reused |= 1 << block;
+            }
+        }
+    }
+
     /// A move that is in flight.
     #[track_caller]
     fn get(&mut self, id: usize) -> Option<&mut Move> {
@@ -186,6 +202,7 @@ impl Moves {
             target,
             from: Default::default(),
             to: Default::default(),
+            reused: 0,
             data: None,
             writes_in_flight: 0,
             has_failed: false,
@@ -440,7 +457,9 @@ impl SliceStore {
 
     /// Logs the new places of the blocks that have not changed meanwhile. A move that cannot be logged has only been in vain.
     pub(crate) fn log_move(&mut self, env: &mut dyn Env, id: usize) {
-        let Some(&mut Move { object, from, to, has_failed: false, .. }) = self.moves.get(id) else { return };
+        let Some(&mut Move { object, from, to, reused, has_failed: false, .. }) = self.moves.get(id) else {
+            return;
+        };
         // The object may have been purged, or its map evicted.
         let Some(slot) = self.index.find(object) else { return };
         let Some(now) = self.blocks_of(slot) else { return };
@@ -449,7 +468,7 @@ impl SliceStore {
         let mut crcs = BlockCrcs::default();
         let mut runs = Runs::default();
         for block in blocks(mask_where(&to, |addr| *addr != 0)) {
-            let mut is_unchanged = now[block] == from[block];
+            let mut is_unchanged = now[block] == from[block] && reused >> block & 1 == 0;
             if self.options.planted.has(Bug::MoveIgnoresChanges) {
                 is_unchanged |= now[block].addr > WHITEOUT;
             }

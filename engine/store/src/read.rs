@@ -2,14 +2,16 @@
 //!
 //! A read sees every mutation submitted before it, and returns nothing that is not durable: when a block it
 //! wants was changed by a commit still on its way, it waits for that commit. Unwritten blocks cost no
-//! device read. A block may have been superseded and reused while it was being fetched: its checksum tells,
-//! and the read starts again if the mapping has changed, else the block is corrupt.
+//! device read. A block may have been superseded and reused while it was being fetched. Its checksum need not tell, as different
+//! blocks may share one. So each device write marks the reads that it overtakes, and those start again.
 //!
 //! # Invariants
 //!
 //! - A read that is not idle is in exactly one place: among the fresh ones, parked, or with the device.
 //! - All fresh reads are started before the index changes.
-//! - No block is returned that does not match its checksum.
+//! - No block is returned that does not match its checksum, or whose place was written while it was fetched.
+
+use std::ops::Range;
 
 use reactor::invariant::{OrBug, holds};
 use reactor::{DiskError, Env, IoBuf, prefetch};
@@ -71,6 +73,8 @@ struct Read {
     retries: u8,
     /// A block failed its checksum: the mapping must have changed, or this is what the read ends with.
     suspect: Option<StoreError>,
+    /// One of its blocks has been reused since the fetch began.
+    is_overtaken: bool,
     failed: Option<StoreError>,
     data: Option<IoBuf>,
 }
@@ -171,6 +175,8 @@ pub(crate) struct Reads {
     fresh: Vec<FreshRead>,
     /// As many of `fresh` were looked up. They stay valid: a change starts all of them first.
     located: usize,
+    /// One bit for each id. It is set for all reads that are fetching, and cleared only by `mark_overtaken`.
+    maybe_fetching: Vec<u32>,
     /// For the next resolution.
     scratch: Option<Box<ResolvedRead>>,
 }
@@ -178,6 +184,21 @@ pub(crate) struct Reads {
 impl Reads {
     pub(crate) fn in_progress(&self) -> usize {
         self.table.len() - self.free.len()
+    }
+
+    /// These blocks of the slice are about to be written or discarded.
+    pub(crate) fn mark_overtaken(&mut self, blocks: Range<u64>) {
+        for (bits, reads) in self.maybe_fetching.iter_mut().zip(self.table.chunks_mut(u32::BITS as usize)) {
+            for bit in wire::layers::blocks(*bits) {
+                let read = &mut reads[bit];
+                if read.stage == ReadStage::Fetching {
+                    let is_reused = |place: &BlockRef| place.addr != 0 && blocks.contains(&place.addr);
+                    read.is_overtaken |= read.found.blocks().iter().any(is_reused);
+                } else {
+                    *bits &= !(1 << bit);
+                }
+            }
+        }
     }
 
     /// The buffer that a read's blocks go to.
@@ -228,6 +249,7 @@ impl Reads {
 
         let id = self.free.pop().unwrap_or_else(|| {
             self.table.push(Read::default());
+            self.maybe_fetching.resize(self.table.len().div_ceil(u32::BITS as usize), 0);
             self.table.len() as u32 - 1
         });
         self.fresh.push(FreshRead { id, slot: None });
@@ -415,6 +437,8 @@ impl SliceStore {
         }
 
         read.stage = ReadStage::Fetching;
+        read.is_overtaken = false;
+        self.reads.maybe_fetching[(id / u32::BITS) as usize] |= 1 << (id % u32::BITS);
         self.fetch(env, id);
     }
 
@@ -578,7 +602,7 @@ impl SliceStore {
             return self.finish_read(env, id, Err(error));
         }
 
-        read.suspect = read.verify().err();
+        read.suspect = if read.is_overtaken { None } else { read.verify().err() };
         if self.options.planted.has(Bug::SkipReadChecksum) {
             read.suspect = None;
         }
@@ -587,7 +611,7 @@ impl SliceStore {
             read.suspect = None;
         }
 
-        if read.suspect.is_none() {
+        if read.suspect.is_none() && !read.is_overtaken {
             self.finish_read(env, id, Ok(()));
         } else if read.retries >= RETRIES_MAX {
             self.finish_read(env, id, Err(StoreError::Corrupt));

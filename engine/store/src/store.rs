@@ -525,12 +525,31 @@ impl SliceStore {
     /// Sends an operation out, or queues it when a bound is reached.
     pub(crate) fn submit(&mut self, env: &mut dyn Env, kind: OpKind, op: DiskOp) {
         self.queue.count(&op);
+        if self.reads.in_progress() > 0
+            && let Some(blocks) = self.blocks_changed_by(&op)
+        {
+            self.reads.mark_overtaken(blocks);
+        }
 
         if self.pair.is_some() {
             self.submit_to_pair(env, kind, op);
         } else {
             self.queue.submit(env, self.disk, kind, op);
         }
+    }
+
+    #[inline]
+    fn blocks_changed_by(&self, op: &DiskOp) -> Option<std::ops::Range<u64>> {
+        let bytes = match op {
+            DiskOp::Write { offset, bufs, .. } => {
+                *offset..offset + bufs.iter().map(IoBuf::len).sum::<usize>() as u64
+            }
+            DiskOp::Discard { offset, len } => *offset..offset + len,
+            DiskOp::Read { .. } | DiskOp::ReadParts { .. } | DiskOp::Flush => return None,
+        };
+
+        let block_at = |offset: u64| (offset - self.geometry.offset) / BLOCK_BYTES as u64;
+        Some(block_at(bytes.start)..block_at(bytes.end))
     }
 
     fn drain_backlog(&mut self, env: &mut dyn Env) {

@@ -378,6 +378,7 @@ impl SliceStore {
     /// Gives a block of an object a new place, or none, and supersedes the old one. If that is not in memory, the checkpoint finds it.
     pub(crate) fn change_block(&mut self, target: ChangeTarget, block: usize, to: BlockRef) {
         let ChangeTarget { head, slot, had } = target;
+        self.moves.note_placed(block, to.addr);
         if to.addr < self.space.front() && to.addr > WHITEOUT {
             self.note_in_front(slot);
         }

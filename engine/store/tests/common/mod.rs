@@ -165,6 +165,13 @@ impl TestEnv {
         self.in_flight.len()
     }
 
+    /// The operations that are in flight reach the medium only after `meanwhile`.
+    pub fn delay_in_flight(&mut self, meanwhile: impl FnOnce(&mut Self)) {
+        let delayed = std::mem::take(&mut self.in_flight);
+        meanwhile(self);
+        self.in_flight.extend(delayed);
+    }
+
     fn look(&self, block: u64) -> Option<&Block> {
         self.cached.get(&block).or_else(|| self.stable.get(&block))
     }
@@ -567,6 +574,13 @@ pub fn fill(block: &mut [u8], value: u64) {
         let x = if value == 0 { 0 } else { value.wrapping_mul(i as u64 * 2 + 1) };
         *word = x.to_le_bytes();
     }
+}
+
+/// A block whose sectors end with their own CRC-32. All of them have one checksum, and so has any mix of their sectors.
+pub fn self_checked(fill: u8) -> Vec<u8> {
+    let mut sector = vec![fill; SECTOR_BYTES - 4];
+    sector.extend(block_crc(&sector).to_le_bytes());
+    sector.repeat(B / SECTOR_BYTES)
 }
 
 /// The value a block was filled with.
