@@ -30,7 +30,9 @@
 //! | 72 | 8 | block of the predecessor |
 //! | 80 | 2 | its records |
 //! | 82 | 2 | their bytes |
-//! | 84 | 44 | zero |
+//! | 84 | 20 | zero |
+//! | 104 | 12 | the `fingerprint` of its data |
+//! | 116 | 12 | that of the predecessor |
 //! | 128 | | records, back to back; then a copy of the predecessor's |
 //!
 //! Record:
@@ -53,6 +55,7 @@
 //! beyond the checksum's. A slice with nothing in flight says within a second, in an empty commit, that its last one is
 //! durable: a block that decays at rest is then found by its checksum, and not taken for a torn commit.
 
+use crate::fingerprint::Fingerprint;
 use crate::layout::{Address, bytes_at, checksum_after};
 use crate::page::{WHITEOUT, nth_of_run};
 use crate::superblock::{SUPER_COPIES, SliceSuper};
@@ -76,9 +79,11 @@ pub(crate) const RECORDS_BYTES_MAX: usize = (BLOCK_BYTES - HEADER) / 2;
 pub(crate) const SHARD_RECORDS_MIN: usize = RECORDS_BYTES_MAX
     / (2 * RECORD_FIXED_BYTES + SHARD_PART_BYTES + OBJECT_BLOCKS / 2 * (CRC_BYTES + RUN_BYTES));
 
+const _: () = assert!(RECORDS_BYTES_MAX / RECORD_FIXED_BYTES <= Fingerprint::RECORDS_MAX);
+
 /// The fields of a commit block's header.
 mod header {
-    use super::Field;
+    use super::{Field, Fingerprint};
 
     pub(super) const MAGIC: Field<u32> = Field::at(0);
     pub(super) const CRC: Field<u32> = Field::at(4);
@@ -94,6 +99,8 @@ mod header {
     pub(super) const CARRIED_BLOCK: Field<u64> = Field::at(72);
     pub(super) const CARRIED_RECORDS: Field<u16> = Field::at(80);
     pub(super) const CARRIED_BYTES: Field<u16> = Field::at(82);
+    pub(super) const FINGERPRINT: Field<Fingerprint> = Field::at(104);
+    pub(super) const CARRIED_FINGERPRINT: Field<Fingerprint> = Field::at(116);
 }
 
 /// The fields that every record begins with.
@@ -219,6 +226,17 @@ pub(crate) fn log_key(block: &[u8]) -> u64 {
     header::LOG_KEY.get(block)
 }
 
+/// The fingerprint of a valid commit block.
+pub(crate) fn fingerprint(block: &[u8]) -> Fingerprint {
+    header::FINGERPRINT.get(block)
+}
+
+/// Sets the fingerprint of a commit block that is not sealed yet.
+#[inline]
+pub(crate) fn set_fingerprint(block: &mut [u8], fingerprint: Fingerprint) {
+    header::FINGERPRINT.put(block, fingerprint);
+}
+
 /// A commit as its successor carries it.
 #[derive(Clone, Default)]
 pub(crate) struct Carried {
@@ -226,6 +244,7 @@ pub(crate) struct Carried {
     pub(crate) block: u64,
     records: u16,
     bytes: Vec<u8>,
+    fingerprint: Fingerprint,
 }
 
 impl Carried {
@@ -234,6 +253,7 @@ impl Carried {
     pub(crate) fn set(&mut self, block: u64, commit: &[u8]) {
         self.block = block;
         self.records = header::RECORDS.get(commit);
+        self.fingerprint = fingerprint(commit);
         self.bytes.clear();
         self.bytes.extend_from_slice(bytes_at(commit, HEADER, header::RECORDS_BYTES.get(commit).into()));
     }
@@ -246,6 +266,7 @@ impl Carried {
             block: header::CARRIED_BLOCK.get(successor),
             records: header::CARRIED_RECORDS.get(successor),
             bytes,
+            fingerprint: header::CARRIED_FINGERPRINT.get(successor),
         })
     }
 
@@ -258,6 +279,7 @@ impl Carried {
             header::LOG_KEY.put(successor, log_key);
             header::CARRIED_BLOCK.put(successor, self.block);
             header::CARRIED_RECORDS.put(successor, self.records);
+            header::CARRIED_FINGERPRINT.put(successor, self.fingerprint);
             header::CARRIED_BYTES.put(successor, self.bytes.len() as u16);
         }
         seal_blank(successor, header);
@@ -268,6 +290,7 @@ impl Carried {
         let mut block = vec![0; HEADER];
         block.extend_from_slice(&self.bytes);
         block.resize(BLOCK_BYTES, 0);
+        set_fingerprint(&mut block, self.fingerprint);
 
         let header = CommitHeader { records: self.records, used: self.bytes.len() as u16, ..header };
         predecessor.seal_successor(&mut block, &header, log_key);

@@ -36,6 +36,7 @@ mod defrag;
 mod device;
 mod discard;
 mod fetch;
+mod fingerprint;
 mod front;
 mod gap;
 pub mod generation;

@@ -18,6 +18,7 @@ use reactor::{IOV_MAX, IoBuf};
 use crate::alloc::Extent;
 use crate::anchor::Anchor;
 use crate::commit::{self, Carried, CommitHeader, HEADER, RECORDS_BYTES_MAX, RecordRef, record_bytes_max};
+use crate::fingerprint::Fingerprint;
 use crate::queue::VecPool;
 use crate::superblock::SliceSuper;
 use crate::types::{COMMITS_IN_FLIGHT_MAX, COMMITS_SEALED_MAX};
@@ -48,6 +49,7 @@ pub(crate) struct Commit {
     /// The records that only restate what the store knows (`undecided`), and do not count as mutations.
     riders: u16,
     data_blocks: usize,
+    fingerprint: Fingerprint,
     /// The first piece begins with the commit block.
     pieces: Vec<Piece>,
     tickets: Vec<u64>,
@@ -283,10 +285,11 @@ impl Log {
         }
     }
 
-    /// Adds data to the commit being built. It joins the last piece if it continues that.
+    /// Adds data of the next record to the commit being built. It joins the last piece if it continues that.
     pub(crate) fn add_data(&mut self, extent: Extent, buf: IoBuf, vecs: &mut VecPool) {
         let Some(commit) = self.building.as_mut().or_bug() else { return };
         commit.data_blocks += extent.len as usize;
+        commit.fingerprint.add(commit.records, extent.start, buf.as_slice());
 
         match commit.pieces.last_mut() {
             Some(last) if last.extent.end() == extent.start && last.bufs.len() < IOV_MAX => {
@@ -333,6 +336,7 @@ impl Log {
         };
 
         if let Some(block) = block_in(&mut commit.pieces).or_bug() {
+            commit::set_fingerprint(block, commit.fingerprint);
             self.carried.seal_successor(block, &header, superblock.log_key);
             self.carried.set(commit.block, block);
         }

@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! - Commits are applied in the order of their numbers, and none is left out.
-//! - A commit is applied only if it is known to have been durable, or all its data matches its checksums.
+//! - A commit is applied only if it is known to have been durable, or all its data matches its checksums and its fingerprint.
 
 use std::collections::VecDeque;
 use std::ops::{ControlFlow, Range};
@@ -19,7 +19,8 @@ use wire::layers::blocks;
 use wire::{BLOCK_BYTES, block_crc};
 
 use crate::alloc::Extent;
-use crate::commit::{CommitHeader, ExpectedCommit, Record, RecordKind, RecordRef, Records};
+use crate::commit::{self, CommitHeader, ExpectedCommit, Record, RecordKind, RecordRef, Records};
+use crate::fingerprint::FingerprintCheck;
 use crate::gap::{GapOutcome, GapSearch, WINDOW_BLOCKS};
 use crate::open::Opening;
 use crate::page::{BlockRef, Damaged, PagedState, SlotState, WHITEOUT, page_of};
@@ -54,6 +55,13 @@ impl PendingCommit {
     }
 }
 
+/// A block of a commit's data, and the number of its record in that commit.
+struct UnverifiedBlock {
+    record: u16,
+    addr: u64,
+    crc: u32,
+}
+
 #[derive(Default)]
 pub(crate) struct Replay {
     /// The commit that continues the chain, and its block.
@@ -75,7 +83,8 @@ pub(crate) struct Replay {
     durable: u64,
     pending: VecDeque<PendingCommit>,
     /// Data of the first pending commit that has yet to be verified.
-    unverified: VecDeque<BlockRef>,
+    unverified: VecDeque<UnverifiedBlock>,
+    fingerprint: FingerprintCheck,
 
     last: u64,
     last_change: u64,
@@ -160,10 +169,12 @@ impl Replay {
             return;
         };
 
-        for record in commit.records(self.expected.blocks).filter(|record| !record.is_repeated()) {
+        self.fingerprint = FingerprintCheck::new(commit::fingerprint(commit.block.as_slice()));
+        let records = (0..).zip(commit.records(self.expected.blocks));
+        for (nth, record) in records.filter(|(_, record)| !record.is_repeated()) {
             record.as_ref().each_block(|_, addr, crc| {
                 if addr != WHITEOUT {
-                    self.unverified.push_back(BlockRef { addr, crc });
+                    self.unverified.push_back(UnverifiedBlock { record: nth, addr, crc });
                 }
             });
         }
@@ -176,14 +187,17 @@ impl Replay {
         Some(Extent { start, len: window.take_while(|(block, addr)| block.addr == *addr).count() as u64 })
     }
 
-    /// Whether the bytes of `next_unverified` match their checksums.
+    /// Whether the bytes of `next_unverified` match their checksums and, if they are the commit's last, its fingerprint.
     fn verify(&mut self, bytes: &[u8]) -> bool {
-        bytes.chunks(BLOCK_BYTES).all(|block| {
-            self.unverified
-                .pop_front()
-                .or_bug()
-                .is_some_and(|logged| is_as_written(block_crc(block), logged.crc))
-        })
+        for block in bytes.chunks(BLOCK_BYTES) {
+            let Some(logged) = self.unverified.pop_front().or_bug() else { return false };
+            if !is_as_written(block_crc(block), logged.crc) {
+                return false;
+            }
+            self.fingerprint.add(logged.record, logged.addr, block);
+        }
+
+        !self.unverified.is_empty() || self.fingerprint.matches()
     }
 }
 

@@ -11,7 +11,8 @@ use wire::{BLOCK_BYTES, OBJECT_BLOCKS, ObjectId, SliceId, Version, block_crc};
 
 use crate::alloc::{Bitmap, Extent};
 use crate::check::{CheckOptions, CheckReport, Finding, ObjectState, ReadAt, Repair, SliceReport, read};
-use crate::commit::{Carried, CommitHeader, ExpectedCommit, Record, RecordKind, Records};
+use crate::commit::{self, Carried, CommitHeader, ExpectedCommit, Record, RecordKind, Records};
+use crate::fingerprint::{Fingerprint, FingerprintCheck};
 use crate::gap::{GapOutcome, GapSearch};
 use crate::page::{
     BlockRef, Damaged, NODE_ENTRIES, ROOT_LEVEL, SLOTS_PER_PAGE, Slot, SlotState, WHITEOUT, check_block,
@@ -140,6 +141,7 @@ struct ChainedCommit {
     header: CommitHeader,
     block: u64,
     records: Vec<Record>,
+    fingerprint: Fingerprint,
 }
 
 /// The log, as far as it can be followed.
@@ -252,7 +254,12 @@ impl Walk<'_> {
 
             let Some(header) = expected.accepts_with_records(&bytes) else { return chain };
             let records = Records::new(&bytes, &header, superblock.blocks).flatten().collect();
-            chain.commits.push(ChainedCommit { header, block, records });
+            chain.commits.push(ChainedCommit {
+                header,
+                block,
+                records,
+                fingerprint: commit::fingerprint(&bytes),
+            });
             chain.durable = chain.durable.max(header.durable);
 
             predecessor.set(block, &bytes);
@@ -263,13 +270,17 @@ impl Walk<'_> {
 
     fn has_whole_data(&mut self, commit: &ChainedCommit) -> bool {
         let mut is_whole = true;
-        for record in commit.records.iter().filter(|record| !record.is_repeated()) {
+        let mut fingerprint = FingerprintCheck::new(commit.fingerprint);
+        for (nth, record) in (0..).zip(&commit.records).filter(|(_, record)| !record.is_repeated()) {
             record.as_ref().each_block(|_, addr, crc| {
-                is_whole =
-                    is_whole && (addr == WHITEOUT || is_as_written(block_crc(&self.read(addr, 1)), crc));
+                if is_whole && addr != WHITEOUT {
+                    let block = self.read(addr, 1);
+                    is_whole = is_as_written(block_crc(&block), crc);
+                    fingerprint.add(nth, addr, &block);
+                }
             });
         }
-        is_whole
+        is_whole && fingerprint.matches()
     }
 
     /// Looks past a break in the log. Most of what this reads is not needed, so an error is no finding.

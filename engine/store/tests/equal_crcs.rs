@@ -82,3 +82,36 @@ fn a_slow_move_does_not_undo_a_write_that_has_come_to_the_same_place() {
         assert_eq!(store.stats().moved_bytes, 31 * B as u64);
     }
 }
+
+#[test]
+fn a_power_cut_does_not_make_leftovers_pass_for_a_write() {
+    let leftovers = self_checked(99).repeat(2048);
+    let mut outcomes = std::collections::BTreeSet::new();
+
+    for seed in 0..100 {
+        let atomic = if seed % 4 == 0 { 512 } else { B };
+        let env = &mut TestEnv::new(20 << 20, DiskKind { atomic, discard: 0, ..DiskKind::default() }, seed);
+        env.write_bytes(1 << 20, &leftovers);
+        let geometry = prepare(env);
+        let store = &mut open(env, geometry);
+        write(env, store, object(1, 0), 0, 1);
+
+        // The second commit can restore the first one's block.
+        submit(env, store, object(1, 0), 0, 2);
+        submit(env, store, object(2, 0), 0, 3);
+        env.power_cut();
+
+        let mut offline = None;
+        check::check_with(env, env.size, CheckOptions::default(), &mut |state| {
+            if state.object == object(1, 0) {
+                offline = Some(state.version);
+            }
+        });
+        let store = &mut open(env, geometry);
+        store.read(0, object(1, 0), 0, 1).unwrap();
+        let fill = await_read(env, store);
+        assert_eq!(offline, Some(version(fill.into())), "seed {seed}");
+        outcomes.insert(fill);
+    }
+    assert_eq!(outcomes, [1, 2].into());
+}
