@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use engine_erasure::Coder;
+use engine_store::{has_shared_crc, plurality};
 use wire::layers::Level;
 use wire::shard::{Code, Marks, Shard};
 use wire::{BLOCK_BYTES, Version};
@@ -138,8 +139,25 @@ impl BlockReader {
         block: usize,
         to: &mut [u8],
     ) -> bool {
-        chosen.holding(block).any(|part| found.read(disks, part, block, to))
-            || self.decode(found, disks, chosen, block, to).is_some()
+        let mut holders = chosen.holding(block);
+        if !holders.any(|part| found.read(disks, part, block, to)) {
+            return self.decode(found, disks, chosen, block, to).is_some();
+        }
+        if !has_shared_crc(to) {
+            return true;
+        }
+
+        // A misplaced block would match this checksum, too, so the copies vote.
+        let mut copies = vec![to.to_vec()];
+        for part in holders {
+            if found.read(disks, part, block, to) {
+                copies.push(to.to_vec());
+            }
+        }
+
+        let Some(winner) = plurality(&copies) else { return false };
+        to.copy_from_slice(winner);
+        true
     }
 
     fn decode(

@@ -93,6 +93,16 @@ fn hides_objects(finding: &Finding) -> bool {
         )
 }
 
+/// Whether a block stands for lost contents. One in 2^32 blocks of real data has the same checksum, and matches it.
+fn is_marked_lost(device: &dyn ReadAt, offset: u64, crc: u32) -> bool {
+    if crc != LOST_BLOCK_CRC {
+        return false;
+    }
+
+    let mut bytes = vec![0; BLOCK_BYTES];
+    device.read_at(offset, &mut bytes).is_err() || block_crc(&bytes) != crc
+}
+
 fn stretch_of(object: ObjectId) -> (ImageId, u64) {
     (object.image.base(), object.index / PG_STRIPE_OBJECTS)
 }
@@ -119,7 +129,7 @@ impl<'a> DiskScan<'a> {
                 }
 
                 if is_wanted {
-                    let stored = found.add_part(number, state);
+                    let stored = found.add_part(number, disk.device, state);
                     if wanted.is_some() {
                         found.add_places(state, stored);
                     }
@@ -159,13 +169,14 @@ impl<'a> DiskScan<'a> {
     }
 
     /// Returns the mask of the blocks that the part stores.
-    fn add_part(&mut self, disk: u32, state: &ObjectState) -> u32 {
+    fn add_part(&mut self, disk: u32, device: &dyn ReadAt, state: &ObjectState) -> u32 {
         let ObjectState { object, version, is_live, is_tentative, shard, .. } = *state;
         let mut own = Marks { lost: state.unknown, ..Marks::default() };
         for (block, place) in state.blocks.iter().enumerate().filter(|(_, place)| place.addr != 0) {
+            let offset = state.slice_offset + place.addr * BLOCK_BYTES as u64;
             match place.addr {
                 WHITEOUT => own.whiteouts |= 1 << block,
-                _ if place.crc == LOST_BLOCK_CRC && shard.is_none() => own.lost |= 1 << block,
+                _ if shard.is_none() && is_marked_lost(device, offset, place.crc) => own.lost |= 1 << block,
                 _ => own.data |= 1 << block,
             }
         }

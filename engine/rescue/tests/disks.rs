@@ -487,3 +487,31 @@ fn what_is_no_disk_of_the_cluster_is_refused() {
     plan.writes().unwrap().into_iter().for_each(|(offset, bytes)| other.write_bytes(offset, &bytes));
     assert!(matches!(list(&other), Error::OtherCluster { .. }));
 }
+
+/// Each disk has one of these blocks at the start of the image, all at one version.
+fn with_first_blocks(copies: &[Vec<u8>]) -> Cluster {
+    let mut cluster = Cluster::new(copies.len() as u8, copies.len() as u8, None);
+    for ((env, store), bytes) in cluster.disks.iter_mut().zip(copies) {
+        let data = [reactor::IoBuf::copy_of(bytes).unwrap()];
+        store.write(env, 0, object(1, 0), version(1), 0, &data, &BlockCrcs::of(bytes)).unwrap();
+        settle(env, store);
+    }
+    cluster
+}
+
+#[test]
+fn copies_that_differ_under_equal_crcs_vote_and_a_tie_is_reported() {
+    let cluster = with_first_blocks(&[9, 1, 1].map(self_checked));
+    assert!(cluster.export(0b111, "a").0[..B] == self_checked(1));
+    assert_eq!(cluster.lost(0b011, "a", &[]), [blocks(0..1)]);
+}
+
+#[test]
+fn data_with_the_checksum_of_a_lost_block_is_rescued() {
+    let mut block = vec![7; B - 4];
+    block.extend([97, 90, 2, 30]);
+    assert_eq!(block_crc(&block), crc::LOST_BLOCK_CRC);
+
+    let cluster = with_first_blocks(std::slice::from_ref(&block));
+    assert!(cluster.export(1, "a").0[..B] == block);
+}
