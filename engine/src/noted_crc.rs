@@ -1,4 +1,5 @@
-//! The checksum that a bad block should have had. It proves that a block in another state of the object is the same.
+//! The checksum that a bad block should have had. It identifies that block in another state of the object, unless a whole format
+//! of blocks shares it (`engine_store::has_shared_crc`).
 
 use crate::shared::Shared;
 use wire::crc::LOST_BLOCK_CRC;

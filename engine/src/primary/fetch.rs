@@ -13,7 +13,8 @@
 //! on without them for `LOST_AFTER_MS`, and then the blocks are looked for once more. Members without which clients cannot
 //! go on get the object at once, where the blocks fail their checksums and every disk could read them.
 //!
-//! The checksum of a bad block is still known, so a copy in another state of the object will do where the block is the same.
+//! The checksum of a bad block is still known, so a copy in another state of the object will do where the block has that checksum,
+//! unless a whole format of blocks shares it.
 //! Writes that only wait for a member to be brought the object end there, with an unknown outcome, and their clients send
 //! them again. A copy that is only away is waited for, as in any failover. One that has left is asked when it returns (`former`).
 //!
@@ -32,7 +33,7 @@ use crate::op::{ObjectEntry, ObjectLock, Op, OpKind};
 use crate::peer::request;
 use crate::slab::Key;
 use crate::ticket;
-use engine_store::{ObjectData, Presence, StoreError};
+use engine_store::{ObjectData, Presence, StoreError, has_shared_crc};
 use reactor::invariant::OrBug;
 use reactor::{Frame, IoBuf};
 use wire::crc::LOST_BLOCK_CRC;
@@ -125,11 +126,12 @@ impl Fetch {
         }
     }
 
-    /// Whether a reply has exactly the wanted content. In another state of the object, the block's checksum shows that.
+    /// Whether a reply has exactly the wanted content. In another state of the object, the block's checksum may show that.
     fn is_exact(&self, reply: &Frame) -> bool {
         let expected_crc = self.assembly.as_ref().and_then(Assembly::expected_crc);
         let has_expected_crc = expected_crc.is_some_and(|crc| reply.crcs.as_slice().first() == Some(&crc));
-        has_expected_crc || (self.asks_holder() && reply.header.version == self.version)
+        let is_same_block = has_expected_crc && !has_shared_crc(bytes_in(reply.payload.as_ref()));
+        is_same_block || (self.asks_holder() && reply.header.version == self.version)
     }
 
     /// Goes on to the next source after a member's reply without usable data.

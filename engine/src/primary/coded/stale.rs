@@ -3,6 +3,9 @@
 //! Nobody may know any more which rows those are. But the holder of a bad block still has its checksum. So a row that lacks one shard
 //! is computed with a stale one, and counts if the bad block comes out with that checksum. Only one stale member is used at a time,
 //! as the errors of two could cancel.
+//!
+//! A change between two blocks with one checksum would leave that of the computed block right, and its contents wrong. So a row does not
+//! count if any of its data has a checksum that a whole format shares.
 
 use super::divergence::RebuildPhase;
 use crate::member_set::MemberSet;
@@ -10,7 +13,9 @@ use crate::primary::{PgContext, Primary};
 use crate::slab::Key;
 use crate::stripe::{Decoded, PackedBlocks};
 use crate::ticket;
+use engine_store::has_shared_crc;
 use reactor::invariant::OrBug;
+use wire::layers::blocks;
 
 impl Primary {
     /// Tries the next member of `untried` for the unfound blocks. After the last one, the rewrite ends.
@@ -53,6 +58,14 @@ impl Primary {
             let computed = super::piece_of(&shards, bad.shard).and_then(|piece| piece.get(bad.block()));
             if computed.is_some_and(|(_, crc)| crc == bad.crc) {
                 rows |= 1 << bad.row;
+            }
+        }
+
+        for piece in shards.iter().take(code.data().into()) {
+            for block in blocks(piece.mask) {
+                if piece.get(block).is_some_and(|(bytes, _)| has_shared_crc(bytes)) {
+                    rows &= !code.rows_of(1 << block);
+                }
             }
         }
 
