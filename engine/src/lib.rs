@@ -70,6 +70,7 @@ mod stripe;
 #[cfg(test)]
 mod tests;
 mod ticket;
+mod vote;
 
 pub use crate::core::DataCore;
 pub use config::{DISK_PROBE_S, DISK_TIMEOUT_S, DataCoreConfig, ScrubRate, SliceConfig, TOMBSTONES_S};

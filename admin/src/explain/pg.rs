@@ -242,6 +242,9 @@ impl Explainer<'_> {
         }
         if pg.is(PgWord::Inconsistent) {
             causes.push("a scrub has found bad copies, which are being repaired");
+            if !pg.is_coded() {
+                self.advise("if the primary logs that no copy has a majority, write those blocks again");
+            }
         }
         if pg.is(PgWord::Unfound) {
             if pg.is_coded() {

@@ -10,6 +10,7 @@ use super::fetch::FetchPurpose;
 use super::state::damage::{Damage, EvictableLoss};
 use super::{PgContext, Primary};
 use crate::msg::ToControl;
+use crate::vote::ContentVote;
 use engine_store::SliceStore;
 use placement::trouble::{COVERS_MAX, LostBlocks, LostObject};
 use reactor::Mono;
@@ -110,7 +111,7 @@ impl Primary {
         if self.damage.is_lost(object)
             && let Some(entry_key) = self.ensure_entry(cx, object)
         {
-            self.start_block_search(cx, entry_key, FetchPurpose::Recheck);
+            self.start_block_search(cx, entry_key, FetchPurpose::Recheck, ContentVote::default());
             self.drop_if_idle(cx, entry_key);
         }
     }

@@ -33,6 +33,7 @@ use crate::op::{ObjectEntry, ObjectLock, Op, OpKind};
 use crate::peer::request;
 use crate::slab::Key;
 use crate::ticket;
+use crate::vote::ContentVote;
 use engine_store::{ObjectData, Presence, StoreError, has_shared_crc};
 use reactor::invariant::OrBug;
 use reactor::{Frame, IoBuf};
@@ -63,7 +64,7 @@ enum FetchSource {
 /// What becomes of an assembled object.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AssemblyUse {
-    /// The blocks that were bad on the primary are written to all copies.
+    /// The blocks that were bad on the primary, or outvoted anywhere, are written to all copies.
     Patch,
     /// It replaces all copies.
     Replace,
@@ -88,6 +89,8 @@ pub(crate) struct Fetch {
     current: usize,
     /// A source could not be asked, and may have what the others have lost.
     has_absent_source: bool,
+    /// What a scrub has decided for blocks that differ between holders.
+    vote: ContentVote,
     /// Set while the object is fetched block by block.
     pub(crate) assembly: Option<Assembly>,
     /// Set in a coded pool, where the object is computed from shards and there are no sources.
@@ -132,6 +135,11 @@ impl Fetch {
         let has_expected_crc = expected_crc.is_some_and(|crc| reply.crcs.as_slice().first() == Some(&crc));
         let is_same_block = has_expected_crc && !has_shared_crc(bytes_in(reply.payload.as_ref()));
         is_same_block || (self.asks_holder() && reply.header.version == self.version)
+    }
+
+    /// Whether these contents of the current block have lost a scrub's vote.
+    fn is_outvoted(&self, data: Option<&IoBuf>) -> bool {
+        self.assembly.as_ref().is_some_and(|assembly| self.vote.rejects(assembly.current(), bytes_in(data)))
     }
 
     /// Goes on to the next source after a member's reply without usable data.
@@ -212,15 +220,16 @@ impl Primary {
 
     /// Starts the repair of an object with bad blocks. Returns false if that is not possible now.
     pub(super) fn start_repair(&mut self, cx: &mut PgContext, entry_key: Key) -> bool {
-        self.start_block_search(cx, entry_key, FetchPurpose::Repair)
+        self.start_block_search(cx, entry_key, FetchPurpose::Repair, ContentVote::default())
     }
 
-    /// Starts a repair or a recheck.
+    /// Starts a repair or a recheck. The object must not have changed since the `vote`.
     pub(super) fn start_block_search(
         &mut self,
         cx: &mut PgContext,
         entry_key: Key,
         purpose: FetchPurpose,
+        vote: ContentVote,
     ) -> bool {
         if self.is_coded() {
             return self.start_rewrite(cx, entry_key, RewriteCause::Repair);
@@ -231,7 +240,7 @@ impl Primary {
             return false;
         }
 
-        let fetch = Fetch { purpose, assembly: Some(Assembly::default()), ..Fetch::default() };
+        let fetch = Fetch { purpose, vote, assembly: Some(Assembly::default()), ..Fetch::default() };
         let key = self.insert_fetch(cx, entry_key, entry.id, fetch);
         self.poll_repair(cx, key);
         true
@@ -343,7 +352,8 @@ impl Primary {
             return self.supersede(header.epoch);
         }
 
-        let has_data = header.status == Status::Ok && is_intact(&frame);
+        let has_data =
+            header.status == Status::Ok && is_intact(&frame) && !fetch.is_outvoted(frame.payload.as_ref());
         let held_winner = fetch.is_for_winner() && fetch.asks_holder();
         let may_stand_in = self.members[index].in_sync && !held_winner;
 
@@ -395,10 +405,15 @@ impl Primary {
     ) {
         let Some(fetch) = cx.work.fetches.get_mut(key).or_bug() else { return };
         let is_holder = fetch.asks_holder();
+        let is_outvoted = result.as_ref().is_ok_and(|read| fetch.is_outvoted(read.data.as_ref()));
         let Some(assembly) = fetch.assembly.as_mut().or_bug() else { return };
 
         match &result {
+            Ok(_) if is_outvoted => fetch.current += 1,
             Ok(read) if matches!(read.presence, Presence::Live(_)) => {
+                if fetch.vote.has_winner_for(assembly.current()) {
+                    assembly.mark_repaired();
+                }
                 assembly.push_found(bytes_in(read.data.as_ref()), read.crcs.as_slice());
                 fetch.current = 0;
             }

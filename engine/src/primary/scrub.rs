@@ -2,9 +2,10 @@
 //! the loss of a disk finds out.
 //!
 //! A light run compares versions and which blocks are written, which is in memory; a deep one has every copy read,
-//! piece by piece, and compared with its checksums, and the checksums compared with each other. A `ScrubCheck` locks its
-//! object for one piece: changes wait, reads go on. What differs is given to recovery: a bad own copy is fetched from another member, any other is
-//! made equal to the primary's. Shards differ by design: in place of checksums their sums are compared (`coded::rewrite`).
+//! piece by piece, and compared with its checksums, and its contents with the other copies (`vote`).
+//! A `ScrubCheck` locks its object for one piece: changes wait, reads go on. A bad own copy and outvoted blocks are repaired (`fetch`).
+//! A member's copy that is bad or in another state is made equal to the primary's. Shards differ by design, so their sums are checked
+//! against the code (`coded::rewrite`).
 //!
 //! The control core says which PG is due (`ToData::Scrub`) and gets a report. A run ends with its epoch,
 //! unreported: the control core asks the next primary.
@@ -12,6 +13,7 @@
 //! *Limits:* a deep check of an object holds up its writers for as long as the slowest copy takes to read 32 KiB; a run that
 //! an epoch's end interrupts starts over; checkpoints and logs at rest are read when a slice opens, not by scrub.
 
+use super::fetch::FetchPurpose;
 use super::state::damage::Damage;
 use super::state::scrubs::{MemberFinding, MemberPage, ScrubCheck, ScrubPiece, ScrubSource, ScrubUnit};
 use super::{PgContext, Primary};
@@ -26,26 +28,31 @@ use crate::share::BackgroundTurn;
 use crate::shared::Shared;
 use crate::slab::Key;
 use crate::ticket;
+use crate::vote::{ContentVote, block_hashes};
 use engine_store::{ObjectData, Presence, StoreError};
 use placement::ScrubDepth;
 use reactor::Frame;
 use reactor::invariant::OrBug;
 use wire::shard::Shard;
-use wire::{BLOCK_BYTES, FrameKind, Holds, ListEntry, ObjectId, Status, VerifyEntry, block_crc};
+use wire::{
+    BLOCK_BYTES, FrameKind, Holds, ListEntry, OBJECT_BYTES, ObjectId, Status, VerifyEntry, block_crc,
+};
 
 /// What a check costs of the rate beside its reads: a message to each member.
 const CHECK_COST_BYTES: u64 = BLOCK_BYTES as u64;
 /// The pause after a piece that some copy was too busy to read.
 const BUSY_PAUSE_MS: u64 = 10;
-/// The seed that asks for no sums of shards.
+/// The seed that asks for no sums or hashes. Primaries before 0.9.0 send it in replicated pools.
 const NO_SEED: u64 = 0;
+/// Any other seed asks a copy for the hashes of its blocks.
+const HASHES_SEED: u64 = 1;
 const NS_PER_S: u64 = 1_000_000_000;
 
 /// What a scrub compares of one copy.
 #[derive(Default)]
 pub(crate) struct CopySummary {
     pub(crate) entry: VerifyEntry,
-    /// The sums of a shard's rows, if it was read.
+    /// The sums of a shard's rows or the hashes of a copy's blocks, if it was read.
     pub(crate) sums: Vec<u8>,
 }
 
@@ -78,6 +85,11 @@ impl Shared {
         } else if let Some(read) = read {
             presence = read.presence;
             digest = digest_of_words(read.crcs.as_slice());
+            if seed != NO_SEED
+                && let Some(data) = &read.data
+            {
+                sums = block_hashes(data.as_slice());
+            }
         }
 
         let holds = match presence {
@@ -242,7 +254,7 @@ impl Primary {
             return false;
         }
 
-        let seed = if is_coded { cx.env.random() } else { NO_SEED };
+        let seed = if is_coded { cx.env.random() } else { HASHES_SEED };
         let check = run.new_check(self.key, entry_key, piece, seed);
         let key = self.scrubs.insert_check(&mut cx.work.checks, check);
         entry.lock = ObjectLock::Scrub(key);
@@ -421,7 +433,8 @@ impl Primary {
             self.record_readable(cx, object, check.blocks);
         }
 
-        let errors = self.judge_copies(cx, &check);
+        let vote = self.compare_contents(&check);
+        let errors = self.judge_copies(cx, &check) + vote.dissenters().count() as u64;
         if errors > 0 {
             cx.shared.metrics.scrub_errors.add(errors);
             self.record_damage(cx, object, Damage::Inconsistent);
@@ -430,17 +443,41 @@ impl Primary {
             }
         }
 
-        let mut needs_repair = check.own().is_err();
+        let mut needs_repair = check.own().is_err() || vote.has_winners();
         if cx.planted.has(Bug::ScrubRepairsNothing) {
             needs_repair = false;
         }
         if needs_repair {
-            self.start_repair(cx, check.entry);
+            self.start_block_search(cx, check.entry, FetchPurpose::Repair, vote);
         }
 
         self.schedule_recovery(cx);
         self.schedule_report(cx);
         self.start_waiters(cx, check.entry);
+    }
+
+    /// Has the copies that match their checksums vote on each block, and logs those that lose or tie.
+    fn compare_contents(&self, check: &ScrubCheck) -> ContentVote {
+        // An incomplete check is repeated, and its missing vote might change the outcome.
+        let Some(own) = check.own().ok().filter(|_| !self.is_coded() && !check.is_incomplete()) else {
+            return ContentVote::default();
+        };
+        let hashes = check.sums().map(|sums| (sums.member, sums.bytes.as_slice()));
+        let vote = ContentVote::count(own.mask & check.blocks, hashes);
+
+        let object = check.piece.object;
+        for (member, mask) in vote.dissenters() {
+            let slice = self.members.get(member).map_or(self.slice, |member| member.slice);
+            for block in wire::layers::blocks(mask) {
+                let offset = object.index * OBJECT_BYTES as u64 + (block * BLOCK_BYTES) as u64;
+                if vote.has_winner_for(block) {
+                    tracing::error!(%object, offset, %slice, "scrub: wrong block with a valid checksum");
+                } else {
+                    tracing::error!(%object, offset, %slice, "scrub: copies differ, and none has a majority");
+                }
+            }
+        }
+        vote
     }
 
     /// Logs what is wrong, and marks members' copies for recovery. Returns the number of errors.

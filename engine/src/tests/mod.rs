@@ -7,6 +7,7 @@ mod data;
 mod dedup;
 mod differing;
 mod disks;
+mod equal_crcs;
 mod failover;
 mod fairness;
 mod full;

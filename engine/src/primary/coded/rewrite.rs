@@ -16,7 +16,7 @@ use crate::primary::decision::Decision;
 use crate::primary::fetch::{Fetch, NO_PAUSE_MS};
 use crate::primary::state::damage::Damage;
 use crate::primary::state::recoveries::PushContent;
-use crate::primary::state::scrubs::{ScrubCheck, ShardSums};
+use crate::primary::state::scrubs::{CopySums, ScrubCheck};
 use crate::primary::{PgContext, Primary};
 use crate::slab::Key;
 use crate::stripe::{ALL_BLOCKS, Decoded, PackedBlocks};
@@ -181,7 +181,7 @@ impl Primary {
         let mut is_inconsistent = false;
         for &preferred in passes {
             for row in 0..code.rows() as usize {
-                let row_sums = self.sums_of_row(check.sums(), row, preferred);
+                let row_sums = self.sums_of_row(check, row, preferred);
                 match cx.shared.coders.of(code).check(&row_sums) {
                     Verdict::Agree => continue,
                     Verdict::Wrong(position) => {
@@ -215,12 +215,12 @@ impl Primary {
     /// One sum for each position of a row, in the order of positions.
     fn sums_of_row(
         &self,
-        sums: &[ShardSums],
+        check: &ScrubCheck,
         row: usize,
         preferred: PreferredHolder,
     ) -> Vec<(Position, [u8; SUM_BYTES])> {
         let mut row_sums = Vec::new();
-        for ShardSums { member, bytes } in sums {
+        for CopySums { member, bytes, .. } in check.sums() {
             let (by_row, _) = bytes.as_chunks::<SUM_BYTES>();
             if let Some(shard) = self.shard_of(*member)
                 && let Some(sum) = by_row.get(row)

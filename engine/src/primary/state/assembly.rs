@@ -57,7 +57,7 @@ impl Assembly {
         self.lost
     }
 
-    /// The blocks that were bad on the primary, and came from a member.
+    /// The blocks to write to all copies: those that were bad on the primary, or outvoted on any copy.
     pub(crate) fn repaired(&self) -> u32 {
         self.repaired
     }

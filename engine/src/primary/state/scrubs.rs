@@ -145,6 +145,7 @@ impl ScrubRun {
             waiting: MemberSet::EMPTY,
             is_incomplete: false,
             own: Ok(VerifyEntry::default()),
+            reference: VerifyEntry::default(),
             members: Vec::new(),
             sums: Vec::new(),
         }
@@ -187,11 +188,13 @@ pub(crate) struct MemberFinding {
     pub(crate) finding: CopyFinding,
 }
 
-/// The sums (`engine_erasure::Weights`) of the rows of one shard.
-pub(crate) struct ShardSums {
+/// The sums (`engine_erasure::Weights`) of a shard's rows, or the hashes (`vote`) of a copy's blocks.
+pub(crate) struct CopySums {
     /// The member's index, or `OWN`.
     pub(crate) member: usize,
     pub(crate) bytes: Vec<u8>,
+    /// The state that they are of.
+    entry: VerifyEntry,
 }
 
 /// The comparison of all copies of one piece.
@@ -201,7 +204,7 @@ pub(crate) struct ScrubCheck {
     pub(crate) piece: ScrubPiece,
     /// The mask of the piece's blocks.
     pub(crate) blocks: u32,
-    /// The seed of the weights, in a coded pool.
+    /// See `Header::scrub_seed`.
     pub(crate) seed: u64,
     depth: ScrubDepth,
     /// False while changes in flight drain.
@@ -210,8 +213,10 @@ pub(crate) struct ScrubCheck {
     /// A member was too busy to read its copy.
     is_incomplete: bool,
     own: CopyFinding,
+    /// The state of the local copy, even if that is bad.
+    reference: VerifyEntry,
     members: Vec<MemberFinding>,
-    sums: Vec<ShardSums>,
+    sums: Vec<CopySums>,
 }
 
 impl ScrubCheck {
@@ -239,8 +244,9 @@ impl ScrubCheck {
         &self.members
     }
 
-    pub(crate) fn sums(&self) -> &[ShardSums] {
-        &self.sums
+    /// The sums of the copies that are in the local one's state. Others would not fit them.
+    pub(crate) fn sums(&self) -> impl Iterator<Item = &CopySums> {
+        self.sums.iter().filter(|sums| sums.entry == self.reference)
     }
 
     pub(crate) fn has_bad_copy(&self) -> bool {
@@ -253,15 +259,15 @@ impl ScrubCheck {
         self.has_asked = true;
         self.waiting = copies;
         self.own = Ok(indexed);
+        self.reference = indexed;
     }
 
     /// Records what a member, or `OWN`, holds.
     pub(crate) fn record_copy(&mut self, member: usize, entry: VerifyEntry, sums: Vec<u8>) {
         self.record(member, Ok(entry));
-
-        // The sums of a shard in another state would not fit the others.
-        if self.own.ok().is_none_or(|own| own == entry) {
-            self.sums.push(ShardSums { member, bytes: sums });
+        self.sums.push(CopySums { member, bytes: sums, entry });
+        if member == OWN {
+            self.reference = entry;
         }
     }
 

@@ -1,0 +1,144 @@
+//! Blocks that differ and have one checksum, because they end with their own CRC-32.
+
+use super::cluster::{Cluster, object};
+use super::scrub::scrub;
+use crate::planted::Planted;
+use crate::{PgState, ToData};
+use placement::{ScrubDepth, Settings};
+use reactor::ConnId;
+use wire::{BLOCK_BYTES, FrameKind, Header, Status, block_crc};
+
+fn self_checked(fill: u8) -> Vec<u8> {
+    let mut block = vec![fill; BLOCK_BYTES - 4];
+    block.extend(block_crc(&block).to_le_bytes());
+    block
+}
+
+fn plain(fill: u8) -> Vec<u8> {
+    vec![fill; BLOCK_BYTES]
+}
+
+fn put(c: &mut Cluster, conn: ConnId, block: u32, bytes: Vec<u8>) {
+    let header = Header { object: object(0), block, blocks: 1, ..Header::new(FrameKind::Write, 0) };
+    let write = c.request(conn, header, Some(bytes));
+    assert_eq!(c.status(write), Status::Ok);
+}
+
+/// The first byte of a block.
+fn get(c: &mut Cluster, conn: ConnId, block: u32) -> Result<u8, Status> {
+    let read = c.read(conn, 0, block);
+    match c.status(read) {
+        Status::Ok => Ok(c.replies[&read].payload.as_ref().unwrap().as_slice()[0]),
+        status => Err(status),
+    }
+}
+
+fn replace_on_disk(c: &mut Cluster, node: usize, old: &[u8], new: Vec<u8>) {
+    c.disk(node, |disk| *disk.blocks.values_mut().find(|block| block[..] == *old).unwrap() = new.into());
+}
+
+/// One object whose blocks are filled with their numbers.
+fn filled(seed: u64) -> (Cluster, ConnId) {
+    let mut c = Cluster::new(seed);
+    c.decide(0, &[0, 1, 2], &[0, 1, 2]);
+    let conn = c.dial(0, 1);
+    for block in 1..32 {
+        put(&mut c, conn, block.into(), self_checked(block));
+    }
+    (c, conn)
+}
+
+fn lead(c: &mut Cluster, node: usize, members: &[usize]) -> ConnId {
+    c.decide(node, members, members);
+    c.dial(node, 2)
+}
+
+#[test]
+fn a_deep_scrub_repairs_copies_that_are_each_wrong_in_other_blocks() {
+    for seed in 0..4 {
+        let (mut c, _) = filled(seed);
+        assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 0);
+        for (node, block) in [(1, 1), (0, 9), (2, 10), (1, 11), (0, 31)] {
+            replace_on_disk(&mut c, node, &self_checked(block), self_checked(99));
+        }
+
+        assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 1);
+        c.pass(100);
+        c.wait("no longer reported", |c| !c.reported_as(0, "active+clean+inconsistent"));
+        assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 0);
+
+        for node in 0..3 {
+            let conn = lead(&mut c, node, &[0, 1, 2]);
+            for block in 1..32 {
+                assert_eq!(get(&mut c, conn, block.into()), Ok(block), "node {node}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_tie_is_reported_and_overwrites_no_copy() {
+    let (mut c, _) = filled(5);
+    replace_on_disk(&mut c, 0, &self_checked(7), self_checked(98));
+    replace_on_disk(&mut c, 1, &self_checked(7), self_checked(99));
+    for _ in 0..2 {
+        assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 1);
+        c.pass(100);
+    }
+    let conn = lead(&mut c, 2, &[0, 1, 2]);
+    assert_eq!(get(&mut c, conn, 7), Ok(7));
+
+    let conn = lead(&mut c, 0, &[0, 1, 2]);
+    c.wait_state(0, PgState::Clean);
+    scrub(&mut c, ScrubDepth::Deep);
+    c.wait("reported", |c| c.reported_as(0, "active+clean+inconsistent"));
+
+    put(&mut c, conn, 7, self_checked(7));
+    assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 0);
+}
+
+/// Node 1 returns with an outdated object, and block 0 is bad on the primary. Returns what that block then reads as.
+fn read_with_outdated_member(
+    c: &mut Cluster,
+    conn: ConnId,
+    in_sync: &[usize],
+    bad: &[u8],
+) -> Result<u8, Status> {
+    c.tell(0, ToData::Settings(Settings { norecover: true, ..Settings::default() }));
+    replace_on_disk(c, 0, bad, plain(0xee));
+    c.decide(0, &[in_sync, &[1]].concat(), in_sync);
+    c.pass(100);
+
+    // The first read starts the repair.
+    get(c, conn, 0).or_else(|_| {
+        c.pass(200);
+        get(c, conn, 0)
+    })
+}
+
+#[test]
+fn an_outdated_copy_does_not_pass_for_the_new_block() {
+    let mut c = Cluster::new(6);
+    c.min_copies = 1;
+    c.decide(0, &[0, 1, 2], &[0, 1, 2]);
+    let conn = c.dial(0, 1);
+    put(&mut c, conn, 0, self_checked(1));
+    c.decide(0, &[0], &[0]);
+    put(&mut c, conn, 0, self_checked(2));
+
+    assert_eq!(read_with_outdated_member(&mut c, conn, &[0], &self_checked(2)), Err(Status::Corrupt));
+}
+
+#[test]
+fn an_outdated_shard_helps_only_in_rows_whose_checksums_prove_something() {
+    // Blocks 0 and 16 are one row, and 17 is in the next.
+    for (old, changed, expected) in [(plain(1), 17, Ok(0x50)), (self_checked(1), 16, Err(Status::Corrupt))] {
+        let (mut c, conn) = Cluster::coded(2, 1, Planted::none());
+        put(&mut c, conn, 0, plain(0x50));
+        put(&mut c, conn, 16, old);
+        c.decide(0, &[0, 2], &[0, 2]);
+        put(&mut c, conn, changed, self_checked(2));
+
+        assert_eq!(read_with_outdated_member(&mut c, conn, &[0, 2], &plain(0x50)), expected);
+    }
+}
