@@ -59,8 +59,8 @@ pub use status::{MetaCounters, MetaStatus, MetaUsage, Standing};
 /// The stored formats, for the fuzzer (`sim/decoders`) and its first inputs.
 pub mod internals {
     pub use crate::journal::blocks::{
-        Geometry, HardState, LOG_PAYLOAD_BYTES, LogRecord, SnapshotHeader, Superblock, decode_log_block,
-        encode_batch,
+        Anchor, Geometry, HardState, LOG_PAYLOAD_BYTES, LogRecord, SnapshotHeader, Superblock,
+        decode_log_block, encode_batch,
     };
     pub use crate::journal::recover::{ReadableBlocks, recover};
     pub use crate::machine::StateMachine;

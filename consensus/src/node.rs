@@ -290,7 +290,7 @@ impl MetaNode {
             match phase {
                 Phase::Opening(opening) => opening.submit_backlog(ctx.env),
                 Phase::Waiting(waiting) => waiting.on_tick(ctx),
-                Phase::Running(running) => running.on_tick(ctx, pause_ns),
+                Phase::Running(running) => running.on_tick(ctx, pause_ns)?,
                 Phase::Moving | Phase::Stalled | Phase::Failed => {}
             }
             Ok(())

@@ -2,16 +2,22 @@
 //! or restore a copy of the metadata.
 
 use crate::error::MetaError;
-use crate::journal::blocks::{Geometry, HardState, SnapshotHeader, StoredSnapshot, Superblock};
+use crate::journal::blocks::{Geometry, HardState, SUPER_BLOCKS, SnapshotHeader, StoredSnapshot, Superblock};
 use crate::kv::Item;
 use crate::machine::StateMachine;
 use crate::machine::image::{self, ImageParts, StateImage};
 use crate::members::{Members, VOTERS_KEY};
 use crate::planted::Planted;
 use wire::control::VoterAddress;
-use wire::{ClusterId, NodeId, Revision};
+use wire::{BLOCK_BYTES, ClusterId, NodeId, Revision};
 
 const FIRST_TERM: u64 = 1;
+
+/// The offsets of the blocks that say whose region this is. It holds no usable state if all of them are blank.
+pub fn identity_offsets(region_len: u64) -> impl Iterator<Item = u64> {
+    let superblocks = (0..SUPER_BLOCKS).map(|block| block * BLOCK_BYTES as u64);
+    superblocks.chain([Geometry::of_region(region_len).anchor_offset()])
+}
 
 /// A group's first state, in the region of its first voter.
 ///

@@ -3,9 +3,9 @@
 use crate::config::{NodeConfig, Voter};
 use crate::run::meta_file;
 use crate::{Error, disks, own_secret};
-use consensus::region::Bootstrap;
+use consensus::region::{Bootstrap, identity_offsets};
 use consensus::{GROUP_KEY, Group};
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use wire::control::VoterAddress;
 use wire::{GroupId, Revision};
@@ -28,6 +28,18 @@ pub(crate) fn beginning(config: &NodeConfig, revision: Revision, keys: Vec<(Stri
     }
 }
 
+/// Whether a region has no copy of its superblock, not even a damaged one.
+pub(crate) fn is_region_blank(region: &File) -> std::io::Result<bool> {
+    let mut block = [0; wire::BLOCK_BYTES];
+    for offset in identity_offsets(region.metadata()?.len()) {
+        region.read_exact_at(&mut block, offset)?;
+        if block.iter().any(|byte| *byte != 0) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// Writes a first state into the region of a node that is stopped. A region that holds a state is refused, unless it is to be
 /// `replaced`.
 pub(crate) fn write_region(config: &NodeConfig, beginning: &Bootstrap, replaced: bool) -> Result<(), Error> {
@@ -39,9 +51,7 @@ pub(crate) fn write_region(config: &NodeConfig, beginning: &Bootstrap, replaced:
         beginning.writes(file.info().size_bytes, log_id).map_err(|error| refused(error.to_string()))?;
     let io = |source| Error::io(format!("write {}", file.path().display()), source);
     let region = OpenOptions::new().read(true).write(true).open(file.path()).map_err(io)?;
-    let mut first = vec![0; 2 * wire::BLOCK_BYTES];
-    region.read_exact_at(&mut first, 0).map_err(io)?;
-    if !replaced && first.iter().any(|byte| *byte != 0) {
+    if !replaced && !is_region_blank(&region).map_err(io)? {
         return Err(refused("it holds metadata already: start the node, it continues from there".into()));
     }
     for (offset, bytes) in writes {

@@ -16,12 +16,11 @@ use placement::restored::{RESTORED, Restored};
 use reactor::backend::DiskFile;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::OpenOptions;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use support_os::deadline::wall_ms;
 use support_os::paths::open_directory_of;
 use wire::access::{Clients, NodeSecrets};
-use wire::{BLOCK_BYTES, GroupId, Revision};
+use wire::{GroupId, Revision};
 
 /// Names shown of many.
 const NAMES_MAX: usize = 12;
@@ -266,13 +265,8 @@ fn set_region_aside(config: &NodeConfig) -> Result<Option<PathBuf>, Error> {
     }
     // A running node holds the same lock.
     let _held = DiskFile::open(&path)?;
-    let mut first = vec![0; 2 * BLOCK_BYTES];
-    OpenOptions::new()
-        .read(true)
-        .open(&path)
-        .and_then(|mut region| region.read_exact(&mut first))
-        .map_err(io)?;
-    if first.iter().all(|byte| *byte == 0) {
+    let region = OpenOptions::new().read(true).open(&path).map_err(io)?;
+    if found::is_region_blank(&region).map_err(io)? {
         return Ok(None);
     }
     let aside = (1..)

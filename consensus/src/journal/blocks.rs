@@ -1,6 +1,7 @@
 //! The layout of the region: superblock, snapshot headers, log blocks and the records in them.
 //!
 //! The region is cut into 4096-byte blocks: two copies of the superblock, snapshot area A, snapshot area B, and the log, a ring.
+//! The last block of area A is the anchor.
 //! Everything is little-endian. Each block carries a CRC-32 of all that follows it, so a block is either what was written or invalid.
 //! A decoder cannot tell a blank block from a torn or damaged one, and returns `None` for all three: `recover` tells them apart.
 
@@ -93,7 +94,18 @@ impl Geometry {
         self.area_offset(AREAS) + slot * BLOCK_BYTES as u64
     }
 
-    /// The size of the largest image that fits into an area.
+    /// The offset of the anchor. Even in the smallest region it is 1 MiB from the superblocks and from the ring.
+    pub fn anchor_offset(&self) -> u64 {
+        self.area_offset(1) - BLOCK_BYTES as u64
+    }
+
+    /// Whether an image reaches into the anchor's block. Only releases before 0.9.0 write such a one.
+    pub(crate) fn covers_anchor(&self, snapshot: &StoredSnapshot) -> bool {
+        let start = self.image_offset(snapshot.area, 0);
+        (start..start + snapshot.header.len).contains(&self.anchor_offset())
+    }
+
+    /// The size of the largest image that an area can hold.
     pub fn image_bytes_max(&self) -> u64 {
         self.area_blocks.saturating_sub(1) * BLOCK_BYTES as u64
     }
@@ -103,9 +115,10 @@ impl Geometry {
         self.image_bytes_max().saturating_sub(IMAGE_RESERVE_BYTES)
     }
 
+    /// A new image has to leave the last block to the anchor.
     pub(crate) fn check_image_size(&self, image: &[u8]) -> Result<(), MetaError> {
         let bytes = image.len() as u64;
-        let max = self.image_bytes_max();
+        let max = self.image_bytes_max().saturating_sub(BLOCK_BYTES as u64);
         if bytes > max { Err(MetaError::SnapshotTooLarge { bytes, max }) } else { Ok(()) }
     }
 
@@ -117,7 +130,7 @@ impl Geometry {
     }
 }
 
-/// The identity of a region. It is written once, in two copies, when the region is formatted.
+/// The identity of a region. It changes only when the region is formatted. It has two copies, and a third in the anchor.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Superblock {
     pub cluster: ClusterId,
@@ -173,9 +186,17 @@ impl Superblock {
     }
 
     pub fn decode(block: &[u8]) -> Option<Self> {
+        Self::decode_as(Self::MAGIC, block)
+    }
+
+    fn decode_as(magic: Magic, block: &[u8]) -> Option<Self> {
         let voter_count = Self::VOTER_COUNT.get(block) as usize;
         let ring_blocks = Self::RING_BLOCKS.get(block);
-        if Self::version(block)? != VERSION || voter_count > VOTERS_MAX || ring_blocks == 0 {
+        if !is_valid(magic, block)
+            || Self::VERSION.get(block) != VERSION
+            || voter_count > VOTERS_MAX
+            || ring_blocks == 0
+        {
             return None;
         }
 
@@ -194,11 +215,42 @@ impl Superblock {
         let copy = |block| RegionWrite { offset: block * BLOCK_BYTES as u64, bytes: self.encode() };
         let mut writes = Vec::from_iter((0..SUPER_BLOCKS).map(copy));
 
+        // The old anchor may be all that shows the old log to be damaged, so it has to outlast the old superblocks.
+        writes.push(Anchor { superblock: self.clone(), log_end: 0 }.write());
+
         if let Some(StoredSnapshot { header, image, area }) = first {
             writes.extend((0..).map_while(|piece| self.geometry.image_write(*area, image, piece)));
             writes.push(RegionWrite { offset: self.geometry.area_offset(*area), bytes: header.encode() });
         }
         writes
+    }
+}
+
+/// A superblock under another magic, with one more field: see the module `anchor`. All its fields lie in the first sector.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Anchor {
+    pub superblock: Superblock,
+    /// The log was durable up to the block before this one. A seal at the end does not count, since its loss costs nothing.
+    pub log_end: u64,
+}
+
+impl Anchor {
+    const MAGIC: Magic = *b"DRMA";
+    const LOG_END: Field<u64> = Field::at(256);
+
+    pub fn encode(&self) -> Vec<u8> {
+        let mut block = self.superblock.encode();
+        Self::LOG_END.put(&mut block, self.log_end);
+        finish(Self::MAGIC, block)
+    }
+
+    pub fn decode(block: &[u8]) -> Option<Self> {
+        let superblock = Superblock::decode_as(Self::MAGIC, block)?;
+        Some(Self { superblock, log_end: counter(Self::LOG_END, block)? })
+    }
+
+    pub(crate) fn write(&self) -> RegionWrite {
+        RegionWrite { offset: self.superblock.geometry.anchor_offset(), bytes: self.encode() }
     }
 }
 
@@ -321,6 +373,8 @@ pub struct LogBlockHeader {
     pub position: u16,
     /// The blocks of the batch.
     pub count: u16,
+    /// The index of the snapshot that was durable when the block was written. Releases before 0.9.0 leave it 0.
+    pub snapshot_index: u64,
 }
 
 impl LogBlockHeader {
@@ -331,6 +385,7 @@ impl LogBlockHeader {
     const POSITION: Field<u16> = Field::at(32);
     const COUNT: Field<u16> = Field::at(34);
     const PAYLOAD_BYTES: Field<u16> = Field::at(36);
+    const SNAPSHOT_INDEX: Field<u64> = Field::at(40);
 
     fn encode_block(&self, payload: &[u8]) -> Vec<u8> {
         let mut block = Vec::with_capacity(BLOCK_BYTES);
@@ -341,6 +396,7 @@ impl LogBlockHeader {
         Self::POSITION.put(&mut block, self.position);
         Self::COUNT.put(&mut block, self.count);
         Self::PAYLOAD_BYTES.put(&mut block, payload.len() as u16);
+        Self::SNAPSHOT_INDEX.put(&mut block, self.snapshot_index);
 
         block.extend_from_slice(payload);
         block.resize(BLOCK_BYTES, 0);
@@ -360,6 +416,7 @@ pub fn decode_log_block(block: &[u8]) -> Option<(LogBlockHeader, &[u8])> {
         batch: counter(LogBlockHeader::BATCH, block)?,
         position: LogBlockHeader::POSITION.get(block),
         count: LogBlockHeader::COUNT.get(block),
+        snapshot_index: LogBlockHeader::SNAPSHOT_INDEX.get(block),
     };
     let len = usize::from(LogBlockHeader::PAYLOAD_BYTES.get(block));
     let payload = block.get(LOG_HEADER_BYTES..BLOCK_BYTES)?.get(..len)?;
@@ -443,13 +500,13 @@ impl LogRecord {
 }
 
 /// Cuts a batch's payload into log blocks, back to back.
-pub fn encode_batch(log_id: u64, first: u64, batch: u64, payload: &[u8]) -> Vec<u8> {
+pub fn encode_batch(log_id: u64, first: u64, batch: u64, snapshot_index: u64, payload: &[u8]) -> Vec<u8> {
     let count = payload.len().div_ceil(LOG_PAYLOAD_BYTES).max(1) as u16;
     let mut out = Vec::with_capacity(usize::from(count) * BLOCK_BYTES);
     for position in 0..count {
         let piece = payload.chunks(LOG_PAYLOAD_BYTES).nth(usize::from(position)).unwrap_or(&[]);
         let number = first + u64::from(position);
-        let header = LogBlockHeader { log_id, number, batch, position, count };
+        let header = LogBlockHeader { log_id, number, batch, position, count, snapshot_index };
         out.extend_from_slice(&header.encode_block(piece));
     }
     out

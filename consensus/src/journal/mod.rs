@@ -1,6 +1,9 @@
 //! The durable memory of a voter: its log and its snapshots, in a region of a disk.
 //!
 //! `blocks` has the layout. `open` reads or formats a region, `recover` decides what its log blocks mean, and `writer` appends.
+//! `anchor` guards against the loss of adjacent blocks.
+
+mod anchor;
 
 pub(crate) mod blocks;
 mod io;

@@ -1,4 +1,4 @@
-//! Opening the journal. It reads the superblocks, the snapshot headers, the ring and the newest snapshot, decides what counts,
+//! Opening the journal. It reads the superblocks, the anchor, the snapshot headers, the ring and the newest snapshot, decides what counts,
 //! and erases the remains of a torn batch. Or it formats the region.
 //!
 //! # Invariants
@@ -8,8 +8,8 @@
 //! - All that is recovered is durable: the last stage flushes the device, in whose cache an earlier run's last write may sit.
 
 use super::blocks::{
-    AREAS, Geometry, HardState, RegionWrite, SUPER_BLOCKS, SnapshotHeader, StoredSnapshot, Superblock,
-    VERSION, decode_log_block,
+    AREAS, Anchor, Geometry, HardState, RegionWrite, SUPER_BLOCKS, SnapshotHeader, StoredSnapshot,
+    Superblock, VERSION, decode_log_block,
 };
 use super::io::{RegionIo, RegionLocation};
 use super::recover::{ReadableBlocks, RecoveredLog, recover};
@@ -68,6 +68,7 @@ pub struct Recovered {
 enum OpenStage {
     #[default]
     Superblocks,
+    Anchor,
     SnapshotHeader {
         area: usize,
     },
@@ -80,7 +81,8 @@ enum OpenStage {
         writes: VecDeque<RegionWrite>,
         initial: InitialState,
     },
-    Erase(Recovered),
+    /// A torn batch is erased, and lost superblocks are written again.
+    Repair(Recovered),
     Flush(Recovered),
 }
 
@@ -108,6 +110,7 @@ pub struct Opening {
     /// The valid copies.
     superblocks: Vec<Superblock>,
     are_superblocks_blank: bool,
+    anchor: Option<Anchor>,
     /// The areas with a valid header. Their images are not read yet.
     snapshots: Vec<StoredSnapshot>,
     log_blocks: ReadableBlocks,
@@ -134,6 +137,7 @@ impl Opening {
             unreadable: Vec::new(),
             superblocks: Vec::new(),
             are_superblocks_blank: true,
+            anchor: None,
             snapshots: Vec::new(),
             log_blocks: ReadableBlocks::new(),
         }))
@@ -233,6 +237,10 @@ impl Opening {
     fn finish_stage(mut self: Box<Self>, env: &mut dyn Env, bytes: &[u8]) -> OpenResult {
         match std::mem::take(&mut self.stage) {
             OpenStage::Superblocks => self.on_superblocks(env, bytes),
+            OpenStage::Anchor => {
+                self.anchor = Anchor::decode(bytes);
+                self.read_snapshot_header(env, 0)
+            }
             OpenStage::SnapshotHeader { area } => self.on_snapshot_header(env, area, bytes),
             OpenStage::Ring { first_slot } => self.on_ring(env, first_slot, bytes),
             OpenStage::Image(mut snapshot) => {
@@ -240,11 +248,10 @@ impl Opening {
                 self.continue_image(env, snapshot)
             }
             OpenStage::Format { writes, initial } => self.continue_format(env, writes, initial),
-            OpenStage::Erase(recovered) => self.flush(env, recovered),
+            OpenStage::Repair(recovered) => self.flush(env, recovered),
             OpenStage::Flush(recovered) => {
                 let Recovered { superblock, snapshot, log, .. } = &recovered;
-                let journal =
-                    Journal::new(self.io, superblock.log_id, snapshot.as_ref(), log, self.config.planted);
+                let journal = Journal::new(self.io, superblock, snapshot.as_ref(), log, self.config.planted);
                 Ok(OpenProgress::Open(Box::new(journal), Box::new(recovered)))
             }
         }
@@ -258,7 +265,9 @@ impl Opening {
 
         self.superblocks = bytes.chunks(BLOCK_BYTES).filter_map(Superblock::decode).collect();
         self.are_superblocks_blank = bytes.iter().all(|byte| *byte == 0);
-        self.read_snapshot_header(env, 0)
+
+        let offset = self.geometry.anchor_offset();
+        self.read(env, OpenStage::Anchor, offset, BLOCK_BYTES)
     }
 
     fn read_snapshot_header(self: Box<Self>, env: &mut dyn Env, area: usize) -> OpenResult {
@@ -294,7 +303,12 @@ impl Opening {
 
     /// The superblock, if its valid copies agree with each other and with the configuration.
     fn superblock(&self) -> Result<&Superblock, MetaError> {
-        let superblock = self.superblocks.first().ok_or(MetaError::SuperblockDamaged)?;
+        let anchor = self.anchor.as_ref().filter(|anchor| anchor.is_of_latest_formatting(&self.log_blocks));
+        let superblock = self
+            .superblocks
+            .first()
+            .or(anchor.map(|anchor| &anchor.superblock))
+            .ok_or(MetaError::SuperblockDamaged)?;
         if self.superblocks.iter().any(|other| other != superblock) {
             return Err(MetaError::SuperblockDamaged);
         }
@@ -317,6 +331,7 @@ impl Opening {
         }
 
         let log_id = self.superblock()?.log_id;
+        self.anchor.take_if(|anchor| anchor.superblock.log_id != log_id);
         self.log_blocks.retain(|_, (header, _)| header.log_id == log_id);
         self.snapshots.retain(|snapshot| snapshot.header.log_id == log_id);
 
@@ -352,14 +367,20 @@ impl Opening {
     fn recover(&self, snapshot: Option<StoredSnapshot>) -> Result<Recovered, MetaError> {
         let header = snapshot.as_ref().map(|snapshot| &snapshot.header);
         let log = recover(header, &self.log_blocks)?;
-        self.check_unreadable(&log, header.map_or(0, |header| header.index))?;
+        self.check_unreadable(&log)?;
+        if let Some(anchor) = &self.anchor {
+            anchor.check_log(&log)?;
+        }
+
         Ok(Recovered { superblock: self.superblock()?.clone(), snapshot, log, fill_nonce: None })
     }
 
     /// An unreadable block may hold a newer snapshot's header, or the last batch.
-    fn check_unreadable(&self, log: &RecoveredLog, index: u64) -> Result<(), MetaError> {
-        if (0..AREAS).any(|area| self.unreadable.contains(&self.geometry.area_offset(area))) {
-            return Err(MetaError::SnapshotDamaged { index });
+    fn check_unreadable(&self, log: &RecoveredLog) -> Result<(), MetaError> {
+        if !log.rules_out_other_snapshot
+            && (0..AREAS).any(|area| self.unreadable.contains(&self.geometry.area_offset(area)))
+        {
+            return Err(MetaError::SnapshotDamaged { index: log.snapshot_index });
         }
 
         let mut end = log.next_number..log.next_number + log.torn_blocks.max(1);
@@ -377,13 +398,18 @@ impl Opening {
         if snapshot.is_none() && log.entries.is_empty() && superblock.voters.is_empty() {
             return Ok(OpenProgress::Blank);
         }
-        if log.torn_blocks == 0 {
-            return self.flush(env, recovered);
-        }
 
         let zeroes = vec![0; log.torn_blocks as usize * BLOCK_BYTES];
-        let tokens = self.io.write_ring(env, log.next_number, &zeroes)?;
-        self.enter(OpenStage::Erase(recovered), tokens)
+        let mut tokens = self.io.write_ring(env, log.next_number, &zeroes)?;
+        if self.superblocks.is_empty() {
+            tokens.push(self.io.write(env, 0, &superblock.encode().repeat(SUPER_BLOCKS as usize))?);
+        }
+
+        if tokens.is_empty() {
+            self.flush(env, recovered)
+        } else {
+            self.enter(OpenStage::Repair(recovered), tokens)
+        }
     }
 
     /// Makes the next write, or opens the region after the last.

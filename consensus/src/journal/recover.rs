@@ -39,6 +39,11 @@ pub struct RecoveredLog {
     /// The number of the next block to be written.
     pub next_number: u64,
     pub next_batch: u64,
+    /// See `Anchor::log_end`.
+    pub needed_end: u64,
+    /// The log ends with a seal that names no newer snapshot. Since a batch with its commit index precedes every snapshot from
+    /// the leader, the other area can then hold nothing that this log lacks.
+    pub rules_out_other_snapshot: bool,
     /// So many blocks from `next_number` on may hold remains of a torn batch. They must be erased before anything is written,
     /// since they could later pass for proof of damage.
     pub torn_blocks: u64,
@@ -73,6 +78,10 @@ impl RecoveredLog {
 
         let mut max_index = 0;
         for record in LogRecord::decode_all(payload).ok_or_else(damaged)? {
+            if !matches!(record, LogRecord::Seal { .. }) {
+                self.needed_end = first + u64::from(header.count);
+            }
+
             match record {
                 LogRecord::HardState(hard) => self.hard = self.hard.merge(hard),
                 LogRecord::Seal { commit } => self.hard.commit = self.hard.commit.max(commit),
@@ -87,6 +96,8 @@ impl RecoveredLog {
         self.batches.push(BatchInfo { first, batch: header.batch, max_index });
         self.next_number += u64::from(header.count);
         self.next_batch = header.batch + 1;
+        let is_seal = self.needed_end < self.next_number;
+        self.rules_out_other_snapshot = is_seal && (1..=self.snapshot_index).contains(&header.snapshot_index);
         Ok(())
     }
 
@@ -117,6 +128,7 @@ impl RecoveredLog {
 
         if let Some(batch) = torn_batch {
             self.next_batch = batch + 1;
+            self.rules_out_other_snapshot = false;
         }
         Ok(())
     }
@@ -132,6 +144,7 @@ pub fn recover(
         log.hard = snapshot.hard;
         log.snapshot_index = snapshot.index;
         log.next_number = snapshot.log_start;
+        log.needed_end = snapshot.log_start;
         log.next_batch = snapshot.batch_before + 1;
     }
 
@@ -161,7 +174,7 @@ mod tests {
         for (i, records) in batches.iter().enumerate() {
             let mut payload = Vec::new();
             records.iter().for_each(|record| record.encode(&mut payload));
-            let bytes = encode_batch(1, number, i as u64 + 1, &payload);
+            let bytes = encode_batch(1, number, i as u64 + 1, 0, &payload);
             for block in bytes.chunks(BLOCK_BYTES) {
                 let (head, payload) = decode_log_block(block).unwrap();
                 found.insert(head.number, (head, payload.to_vec()));

@@ -5,8 +5,8 @@ use wire::BLOCK_BYTES;
 
 /// How often a block is read before it counts as unreadable.
 const TRIES: u8 = 4;
-/// With more unreadable blocks the device has failed.
-const UNREADABLE_MAX: usize = 16;
+/// With more unreadable blocks the device has failed. A flash page of 64 KiB touches up to 17.
+const UNREADABLE_MAX: usize = 64;
 /// Stands for an unreadable block. It is neither valid nor blank.
 const FILLER: [u8; BLOCK_BYTES] = [0xff; BLOCK_BYTES];
 

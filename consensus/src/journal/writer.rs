@@ -6,9 +6,13 @@
 //! - No log block from the durable snapshot's `log_start` on is overwritten, and that start never moves back.
 //! - One snapshot is written at a time, over the older of the two. Its header follows when its image is durable.
 //! - A snapshot from the leader is a barrier: earlier records are written before it, and later ones after it.
+//!   The log skips a block there, so that a replay that has lost that snapshot's header meets a gap, and not an older state.
+
+use super::anchor::AnchorWriter;
 
 use super::blocks::{
-    AREAS, Geometry, HardState, LOG_PAYLOAD_BYTES, LogRecord, SnapshotHeader, StoredSnapshot, encode_batch,
+    AREAS, Geometry, HardState, LOG_PAYLOAD_BYTES, LogRecord, SnapshotHeader, StoredSnapshot, Superblock,
+    encode_batch,
 };
 use super::io::RegionIo;
 use super::recover::{BatchInfo, RecoveredLog};
@@ -104,12 +108,18 @@ pub struct Journal {
     next_area: usize,
     entries_since_snapshot: u64,
     saving: Option<SnapshotWrite>,
+
+    anchor: AnchorWriter,
+    /// See `Anchor::log_end`.
+    durable_end: u64,
+    /// The durable snapshot takes the anchor's block, so there is no anchor before the next.
+    is_anchor_covered: bool,
 }
 
 impl Journal {
     pub(super) fn new(
         io: RegionIo,
-        log_id: u64,
+        superblock: &Superblock,
         snapshot: Option<&StoredSnapshot>,
         log: &RecoveredLog,
         planted: Planted,
@@ -117,7 +127,7 @@ impl Journal {
         Self {
             geometry: io.geometry(),
             io,
-            log_id,
+            log_id: superblock.log_id,
             planted,
             log_start: snapshot.map_or(0, |snapshot| snapshot.header.log_start),
             next_block: log.next_number,
@@ -133,6 +143,9 @@ impl Journal {
             next_area: snapshot.map_or(0, |snapshot| (snapshot.area + 1) % AREAS),
             entries_since_snapshot: 0,
             saving: None,
+            anchor: AnchorWriter::new(superblock.clone()),
+            durable_end: log.needed_end,
+            is_anchor_covered: snapshot.is_some_and(|snapshot| superblock.geometry.covers_anchor(snapshot)),
         }
     }
 
@@ -158,7 +171,8 @@ impl Journal {
     /// The writes that may still change the region.
     pub fn in_flight(&self) -> Vec<Token> {
         let batch = self.writing.iter().flat_map(|writing| &writing.tokens);
-        self.io.in_flight(batch.chain(self.saving.iter().map(|saving| &saving.token)))
+        let snapshot = self.saving.iter().map(|saving| &saving.token);
+        self.io.in_flight(batch.chain(snapshot).chain(self.anchor.in_flight()))
     }
 
     pub fn used_blocks(&self) -> u64 {
@@ -204,6 +218,19 @@ impl Journal {
         }
     }
 
+    /// Writes the anchor if more of the log has become durable.
+    pub fn update_anchor(&mut self, env: &mut dyn Env) -> Result<(), MetaError> {
+        if self.is_anchor_covered { Ok(()) } else { self.anchor.update(env, &mut self.io, self.durable_end) }
+    }
+
+    fn has_queued_install(&self) -> bool {
+        self.queue.iter().any(|queued| matches!(queued, Queued::Install { .. }))
+    }
+
+    fn is_installing(&self) -> bool {
+        self.saving.as_ref().is_some_and(|saving| saving.install_seq.is_some())
+    }
+
     /// Queues a snapshot that replaces all entries appended so far.
     pub fn install(&mut self, last: LogPosition, image: Vec<u8>) -> Result<(), MetaError> {
         self.geometry.check_image_size(&image)?;
@@ -219,8 +246,7 @@ impl Journal {
     /// Starts the next write, unless it has to wait for one in flight.
     pub fn pump(&mut self, env: &mut dyn Env) -> Result<(), MetaError> {
         self.io.submit_backlog(env);
-        let is_installing = self.saving.as_ref().is_some_and(|saving| saving.install_seq.is_some());
-        if self.writing.is_some() || is_installing {
+        if self.writing.is_some() || self.is_installing() {
             return Ok(());
         }
 
@@ -234,6 +260,8 @@ impl Journal {
                 let image = std::mem::take(image);
                 self.queue.pop_front();
 
+                // The skipped block stops a replay that begins at the older snapshot.
+                self.next_block += 1;
                 let snapshot = self.new_snapshot(last, image, self.upcoming_batch());
                 self.start_snapshot(env, snapshot, Some(self.dequeued_seq()))
             }
@@ -296,7 +324,7 @@ impl Journal {
             return Ok(());
         }
 
-        let bytes = encode_batch(self.log_id, batch.first, batch.batch, &payload);
+        let bytes = encode_batch(self.log_id, batch.first, batch.batch, self.snapshot_index, &payload);
         let tokens = self.io.write_ring(env, batch.first, &bytes)?;
         self.writing = Some(BatchWrite { tokens, last_seq: self.dequeued_seq() });
 
@@ -310,6 +338,7 @@ impl Journal {
 
     /// Takes the completion of a successful write.
     pub fn on_disk(&mut self, env: &mut dyn Env, token: Token) -> Result<Option<JournalEvent>, MetaError> {
+        self.anchor.on_disk(token);
         if let Some(saving) = self.saving.take_if(|saving| saving.token == token) {
             if saving.is_writing_header {
                 return Ok(Some(self.finish_snapshot(saving)));
@@ -318,7 +347,7 @@ impl Journal {
             return Ok(None);
         }
 
-        // A token that is not the batch's either is from before the region was opened again.
+        // A token that nobody knows is from before the region was opened again.
         if let Some(writing) = &mut self.writing {
             writing.tokens.retain(|other| *other != token);
         }
@@ -327,6 +356,10 @@ impl Journal {
     }
 
     fn finish_batch(&mut self, seq: u64) -> JournalEvent {
+        if self.needs_seal {
+            self.durable_end = self.next_block;
+        }
+
         if let Some(rewrite) = &self.rewrite
             && let Some(first_block) = rewrite.first_block
             && *rewrite.seqs.end() <= seq
@@ -347,9 +380,7 @@ impl Journal {
     pub fn is_compaction_due(&self) -> bool {
         let is_long = self.used_blocks() > self.geometry.ring_blocks / COMPACT_RING_PARTS
             || self.entries_since_snapshot > COMPACT_ENTRIES;
-        is_long
-            && self.saving.is_none()
-            && self.queue.iter().all(|queued| matches!(queued, Queued::Record(_)))
+        is_long && self.saving.is_none() && !self.has_queued_install()
     }
 
     /// The first batch that a replay needs after a snapshot up to `index`.
@@ -439,9 +470,15 @@ impl Journal {
         self.snapshot_index = index;
         self.entries_since_snapshot = 0;
         self.drop_batches_before(log_start);
+        self.durable_end = self.durable_end.max(log_start);
+        self.is_anchor_covered = false;
 
         match saving.install_seq {
-            Some(seq) => JournalEvent::Installed { index, seq },
+            Some(seq) => {
+                // The gap shows only if a block follows it.
+                self.needs_seal = true;
+                JournalEvent::Installed { index, seq }
+            }
             None => JournalEvent::Saved { index },
         }
     }

@@ -259,7 +259,7 @@ impl Running {
     }
 
     /// `pause_ns` is for how long this process has been paused since the last tick.
-    pub fn on_tick(&mut self, ctx: &mut Ctx<'_>, pause_ns: u64) {
+    pub fn on_tick(&mut self, ctx: &mut Ctx<'_>, pause_ns: u64) -> Result<(), MetaError> {
         self.ticks += 1;
         self.tick_raft(ctx);
         if let Some(leading) = &mut self.leading {
@@ -277,6 +277,7 @@ impl Running {
         self.seek_ephemeral(ctx);
         self.advance_membership(ctx);
         self.probe_membership(ctx);
+        self.journal.update_anchor(ctx.env)
     }
 
     /// Takes a packet from another node of this cluster.

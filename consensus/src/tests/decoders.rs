@@ -86,7 +86,7 @@ fn image() -> Vec<u8> {
 fn every_bit_of_a_block_counts() {
     let mut payload = Vec::new();
     LogRecord::Entry { index: 3, term: 2, data: vec![7; 100] }.encode(&mut payload);
-    let block = encode_batch(1, 5, 6, &payload);
+    let block = encode_batch(1, 5, 6, 0, &payload);
     assert!(decode_log_block(&block).is_some());
     for bit in 0..block.len() * 8 {
         let mut damaged = block.clone();
@@ -109,7 +109,7 @@ fn counters_at_the_end_of_their_range_are_damage() {
     ] {
         assert_eq!(SnapshotHeader::decode(&head.encode()), None);
     }
-    let log = |number, batch| decode_log_block(&encode_batch(1, number, batch, &[1])).is_some();
+    let log = |number, batch| decode_log_block(&encode_batch(1, number, batch, 0, &[1])).is_some();
     assert_eq!([log(5, 6), log(u64::MAX, 6), log(5, u64::MAX)], [true, false, false]);
 }
 

@@ -271,7 +271,8 @@ fn foreign_damaged_and_misused_regions_are_named() {
     assert!(matches!(reopen(&mut w, &|c| c.region_len = 1 << 40), MetaError::Config(_)));
     assert!(matches!(reopen(&mut w, &|c| c.disk = reactor::DiskIndex(3)), MetaError::Config(_)));
     assert!(matches!(reopen(&mut w, &|c| c.voters.push(NodeId(2))), MetaError::Config(_)));
-    for block in [256, 257] {
+    // The last is the anchor.
+    for block in [256, 257, 256 + 513] {
         w.slots[0].env.block_mut(block).unwrap().fill(0);
     }
     assert_eq!(reopen(&mut w, &|_| {}), MetaError::SuperblockDamaged);

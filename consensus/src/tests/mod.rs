@@ -9,4 +9,5 @@ mod leases;
 mod members;
 #[cfg(feature = "planted")]
 mod planted;
+mod runs;
 mod world;

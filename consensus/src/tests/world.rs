@@ -74,6 +74,8 @@ pub struct TestEnv {
     pub failing: u64,
     /// No operation ends.
     pub hangs: bool,
+    /// The blocks whose reads fail until they are written.
+    pub unreadable: BTreeSet<u64>,
 }
 
 impl TestEnv {
@@ -84,6 +86,7 @@ impl TestEnv {
                 continue;
             }
             let at = offset + (i * SECTOR) as u64;
+            self.unreadable.remove(&(at / BLOCK_BYTES as u64));
             let block = self
                 .blocks
                 .entry(at / BLOCK_BYTES as u64)
@@ -97,6 +100,12 @@ impl TestEnv {
         let DiskOp::Write { offset, bufs, .. } = op else { return None };
         let parts: Vec<&[u8]> = bufs.iter().map(|buf| buf.as_slice()).collect();
         Some((*offset, parts.concat()))
+    }
+
+    fn fails_to_read(&self, op: &DiskOp) -> bool {
+        let DiskOp::Read { offset, buf } = op else { return false };
+        let first = offset / BLOCK_BYTES as u64;
+        self.unreadable.range(first..first + (buf.as_slice().len() / BLOCK_BYTES) as u64).next().is_some()
     }
 
     fn perform(&mut self, op: &mut DiskOp) {
@@ -351,6 +360,7 @@ impl World {
                     writes: 0,
                     failing: 0,
                     hangs: false,
+                    unreadable: BTreeSet::new(),
                 },
                 node: None,
                 watch: Watch::default(),
@@ -628,6 +638,7 @@ impl World {
                         env.store(offset, &bytes, || self.random.chance(share));
                         Err(DiskError::NoSpace)
                     }
+                    _ if env.fails_to_read(&op) => Err(DiskError::Io(5)),
                     _ => {
                         env.perform(&mut op);
                         Ok(())

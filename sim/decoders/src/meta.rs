@@ -1,7 +1,7 @@
 //! What the metadata store reads from its region on a disk, and images and members, which also come from other voters.
 
 use consensus::internals::{
-    ImageParts, LogRecord, Members, ReadableBlocks, Reader, SnapshotHeader, StateMachine, Superblock,
+    Anchor, ImageParts, LogRecord, Members, ReadableBlocks, Reader, SnapshotHeader, StateMachine, Superblock,
     decode_image, decode_log_block, encode_image, recover,
 };
 use consensus::planted::Planted;
@@ -35,6 +35,9 @@ fn region(mut bytes: &[u8], sealed: bool) {
         }
         if let Some(known) = Superblock::decode(&block) {
             assert_eq!(Superblock::decode(&known.encode()), Some(known), "decoding is not stable");
+        }
+        if let Some(anchor) = Anchor::decode(&block) {
+            assert_eq!(Anchor::decode(&anchor.encode()), Some(anchor), "decoding is not stable");
         }
         if let Some(head) = SnapshotHeader::decode(&block) {
             assert_eq!(SnapshotHeader::decode(&head.encode()), Some(head), "decoding is not stable");

@@ -66,7 +66,7 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     for (batch, records) in (1..).zip(batches) {
         let mut payload = Vec::new();
         records.iter().for_each(|record| record.encode(&mut payload));
-        let bytes = encode_batch(5, number, batch, &payload);
+        let bytes = encode_batch(5, number, batch, 0, &payload);
         number += (bytes.len() / BLOCK_BYTES) as u64;
         log.extend(bytes.chunks(BLOCK_BYTES).map(<[u8]>::to_vec));
     }
