@@ -111,6 +111,28 @@ mod tests {
     }
 
     #[test]
+    fn no_flash_page_takes_both_catalogues() {
+        let contents = vec![9; engine_store::CATALOG_BYTES_MAX];
+        let catalog = Catalog { number: 1, disk: DISK, contents }.encode().unwrap();
+        let mut sound = vec![0; FIRST_SLICE_BYTES as usize];
+        for at in CATALOG_OFFSETS {
+            sound[at as usize..][..catalog.len()].copy_from_slice(&catalog);
+        }
+
+        for page_bytes in [16 << 10, 64 << 10] {
+            for page in (0..sound.len()).step_by(page_bytes) {
+                let mut device = Device(sound.clone(), None);
+                device.0[page..][..page_bytes].fill(0);
+                assert_eq!(
+                    catalogs(&device, DISK).iter().flatten().count(),
+                    1,
+                    "{page_bytes} bytes at {page}"
+                );
+            }
+        }
+    }
+
+    #[test]
     fn an_unreadable_first_block_does_not_make_a_disk_blank() {
         assert!(superblocks(&Device(vec![0; FIRST_SLICE_BYTES as usize], Some(0))).is_err());
     }
