@@ -1,8 +1,8 @@
 //! The database of a volume: opening, statements and transactions.
 
 use crate::disk::spares::{Renewal, VitalPages};
-use crate::disk::{Disk, LOG_BYTES_MAX, OpenMode, is_blank, writes_of_blocks};
-use crate::identity::{LOG_FILLED, was_log_filled};
+use crate::disk::{Disk, LOG_BYTES_MAX, LostEnd, OpenMode, is_blank, writes_of_blocks};
+use crate::identity::{LOG_FILLED, VolumeIdentity, was_log_filled};
 use crate::step::OpenSteps;
 use crate::vfs::Vfs;
 use crate::{Completion, Contents, Device, Error, FIRST_FORMAT, Io, Result};
@@ -63,22 +63,38 @@ fn require_unused(disk: &mut Disk) -> Result {
 impl Database {
     /// Opens the database, and creates it if the image is new.
     pub fn open_live(device: Box<dyn Device>, contents: &Contents) -> Result<Self> {
-        Self::open_as(device, contents, OpenMode::Live)
+        Self::open_as(device, contents, OpenMode::Live, None)
     }
 
     /// Opens the database of a snapshot. No write reaches the device, and the tables are always shown in the newest format.
     pub fn open_snapshot(device: Box<dyn Device>, contents: &Contents) -> Result<Self> {
-        Self::open_as(device, contents, OpenMode::Snapshot)
+        Self::open_as(device, contents, OpenMode::Snapshot, None)
     }
 
-    pub(crate) fn open_as(device: Box<dyn Device>, contents: &Contents, mode: OpenMode) -> Result<Self> {
+    /// Opens the database of a live image under its hold. That can restore the end of a log that `open_live` has to refuse.
+    pub fn open_held(device: Box<dyn Device>, contents: &Contents, holder: &VolumeIdentity) -> Result<Self> {
+        Self::open_as(device, contents, OpenMode::Live, Some(holder))
+    }
+
+    pub(crate) fn open_as(
+        device: Box<dyn Device>,
+        contents: &Contents,
+        mode: OpenMode,
+        holder: Option<&VolumeIdentity>,
+    ) -> Result<Self> {
         let mut disk = Disk::new(device, mode);
         let header = disk.read_if_intact(0, BLOCK_BYTES).map_err(Error::Device)?;
         let may_be_new = header.as_deref().is_some_and(is_blank);
         let required =
             header.filter(|_| !may_be_new).map(|header| contents.required_by(&header)).transpose()?;
 
-        let restored = disk.restore_log().map_err(Error::Device)?;
+        let lost_end = if holder.is_some() { LostEnd::Presume } else { LostEnd::Leave };
+        let restored = disk.restore_log(lost_end).map_err(Error::Device)?;
+        if restored.is_end_presumed {
+            // The spare pages are presumed with it, so none may be written back yet.
+            disk.mode = OpenMode::ReadOnly;
+        }
+
         disk.load_spares().map_err(Error::Device)?;
         disk.load_database_size(!may_be_new).map_err(Error::Device)?;
         if disk.database_bytes == 0 {
@@ -87,8 +103,15 @@ impl Database {
 
         let mut database = Self::connect(disk, contents)?;
         database.configure()?;
+        if let Some(holder) = holder.filter(|_| restored.is_end_presumed) {
+            if !database.has_schema()? || !holder.follows_mirroring_leader(&database)? {
+                return Err(Error::LostCommits);
+            }
+            database.disk().mode = mode;
+        }
+
         if database.has_schema()? {
-            database.verify_recovery(writes_of_blocks(restored))?;
+            database.verify_recovery(writes_of_blocks(restored.blocks))?;
         } else if may_be_new {
             require_unused(&mut database.vfs.disk.borrow_mut())?;
             database.batch(&format!("BEGIN; {SCHEMA} {}", contents.schema))?;

@@ -14,6 +14,7 @@ mod mirror;
 mod restored;
 pub(crate) mod spares;
 
+pub(crate) use mirror::LostEnd;
 pub(crate) use restored::restored;
 
 use crate::chunks::{CHUNK_PAGES, ChunkCache};

@@ -7,6 +7,8 @@ use wire::{HoldNumber, ImageId, Layer};
 const HOLD: &str = "hold";
 /// The setting with the [`fingerprint`] of the last leader that wrote filler ahead of the log, which earlier releases do not.
 pub(crate) const LOG_FILLED: &str = "log filled";
+/// The setting with the [`fingerprint`] of the last leader that is known to have mirrored the log. Releases from 0.9.0 on write it.
+const LOG_MIRRORED: &str = "log mirrored";
 
 /// Hashes the identity that every release stores when it takes over. The hold alone would not do, since each image counts its own.
 /// It is 0 before the first leader. The result is stored, so the function must not change.
@@ -40,18 +42,32 @@ pub struct VolumeIdentity {
     pub seed: u64,
 }
 
+impl VolumeIdentity {
+    fn settings(&self) -> [(&'static str, u64); 3] {
+        // SQLite's integers are signed, so only 63 bits of the cluster fit.
+        [("cluster", self.cluster >> 1), ("image", self.image.0), ("generation", self.generation)]
+    }
+
+    /// Whether the database names a leader that mirrored the log, and nobody else has held the image between that one and this.
+    /// The mirror then has every acknowledged commit.
+    pub(crate) fn follows_mirroring_leader(&self, db: &Database) -> Result<bool> {
+        for (name, value) in self.settings() {
+            if db.setting(name)? != Some(value) {
+                return Ok(false);
+            }
+        }
+
+        let holds_since = db.setting(HOLD)?.and_then(|last| self.hold.0.checked_sub(last));
+        let has_mirrored = db.setting(LOG_MIRRORED)? == Some(fingerprint(|name| db.setting(name))?);
+        Ok(has_mirrored && matches!(holds_since, Some(0 | 1)))
+    }
+}
+
 /// Records the identity in the database, and returns whether it has changed, as after a clone, a copy or a rollback.
 /// Such a volume has no use for the stored replies, which are deleted, nor for its former clients, which the caller evicts.
 pub fn claim_volume(db: &Database, identity: &VolumeIdentity) -> Result<bool> {
-    let settings = [
-        // SQLite's integers are signed, so only 63 bits fit.
-        ("cluster", identity.cluster >> 1),
-        ("image", identity.image.0),
-        ("generation", identity.generation),
-    ];
-
     let mut has_changed = false;
-    for (name, value) in settings {
+    for (name, value) in identity.settings() {
         if db.setting(name)? != Some(value) {
             db.set(name, value)?;
             db.execute("DELETE FROM replies", [])?;
@@ -61,6 +77,9 @@ pub fn claim_volume(db: &Database, identity: &VolumeIdentity) -> Result<bool> {
 
     // This makes the commit differ from any torn one whose remains lie after it in the log.
     db.set(HOLD, identity.hold.0)?;
-    db.set(LOG_FILLED, fingerprint(|name| db.setting(name))?)?;
+
+    let leader = fingerprint(|name| db.setting(name))?;
+    db.set(LOG_FILLED, leader)?;
+    db.set(LOG_MIRRORED, leader)?;
     Ok(has_changed)
 }

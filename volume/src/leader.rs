@@ -209,7 +209,7 @@ impl<K: VolumeKind> Leader<K> {
         let db = if identity.snapshot.is_some() {
             Database::open_snapshot(device, &K::CONTENTS)?
         } else {
-            Database::open_live(device, &K::CONTENTS)?
+            Database::open_held(device, &K::CONTENTS, &identity)?
         };
 
         Self::start(db, identity, config, now, None)
@@ -224,7 +224,7 @@ impl<K: VolumeKind> Leader<K> {
         now: Now,
         write_fault: Fault,
     ) -> Result<Self> {
-        let db = Database::open_as(device, &K::CONTENTS, OpenMode::ReadOnly)?;
+        let db = Database::open_as(device, &K::CONTENTS, OpenMode::ReadOnly, Some(&identity))?;
         Self::start(db, identity, config, now, Some(write_fault))
     }
 

@@ -1,4 +1,4 @@
-//! Loses each block of an aged volume's header, log and database in turn, and each placement group. The real leaders are judged
+//! Loses each block of an aged volume's header, log and database in turn, each run of blocks, and each placement group. The real leaders are judged
 //! before and after the real repair, which is also cut off at each of its writes.
 //!
 //! `file_system` and `store` build the volumes and know what they hold. `layout` says what a loss has touched. `medium` is the image,
@@ -11,6 +11,7 @@ pub mod figures;
 mod file_system;
 mod layout;
 mod medium;
+mod runs;
 mod store;
 
 pub use file_system::FileSystem;
@@ -117,11 +118,19 @@ struct Case {
     loss: Loss,
 }
 
+impl Case {
+    fn is_run(&self) -> bool {
+        self.name.starts_with(runs::CLASS)
+    }
+}
+
 struct Sweep<F> {
     fixture: F,
     sound: Medium,
     layout: Layout,
     first_unused_address: u64,
+    /// The hold of the sound volume's last leader.
+    last_hold: u64,
     counts: Counts,
 }
 
@@ -130,8 +139,15 @@ pub fn run<F: Fixture>(selection: &Selection, seed: u64) -> Checked {
     let fixture = F::build(&sound)?;
     let db = Database::open_snapshot(sound.device(), &F::Volume::CONTENTS)?;
     let layout = Layout::read(&db, &sound, F::TREES)?;
-    let mut sweep =
-        Sweep { fixture, sound, layout, first_unused_address: Space::end(&db)?, counts: Counts::new() };
+    let last_hold = db.setting("hold")?.ok_or("nobody has led the volume")?;
+    let mut sweep = Sweep {
+        fixture,
+        sound,
+        layout,
+        first_unused_address: Space::end(&db)?,
+        last_hold,
+        counts: Counts::new(),
+    };
 
     if selection.case.is_none() {
         sweep.judge_containment()?;
@@ -143,7 +159,9 @@ pub fn run<F: Fixture>(selection: &Selection, seed: u64) -> Checked {
     let cases = sweep.select(selection, seed)?;
     let mut failed = 0;
     for (index, case) in cases.iter().enumerate() {
-        if let Err(wrong) = sweep.run_case(case, index % selection.cut_every == 0) {
+        // The repair after a run takes the same steps as after a single block, so it is not cut off.
+        let cuts_off = index % selection.cut_every == 0 && !case.is_run();
+        if let Err(wrong) = sweep.run_case(case, cuts_off) {
             failed += 1;
             println!("{} FAILED: {:.400}", case.name, wrong.to_string());
             if selection.case.is_some() {
@@ -184,6 +202,10 @@ impl<F: Fixture> Sweep<F> {
             }
             add(class, place, [*block].into());
         }
+        for run in runs::all(&written) {
+            add(run.class, run.first.to_string(), run.blocks);
+        }
+        add("together".to_owned(), "end".to_owned(), self.layout.end_of_log_with_mirror(&written));
         for (page, blocks) in self.layout.tails() {
             add("bare/tail".to_owned(), page.to_string(), blocks);
         }
@@ -255,9 +277,13 @@ impl<F: Fixture> Sweep<F> {
     fn run_case(&mut self, case: &Case, cuts_off: bool) -> Checked {
         self.judge_undoing(case).map_err(|wrong| format!("while the page is away: {wrong}"))?;
 
-        let mut impact = self.layout.impact(&case.blocks);
         let damaged = self.sound.copy();
         damaged.lose(&case.blocks, case.loss);
+        let mut impact = if case.is_run() {
+            self.take_over_after_run(&damaged, &case.blocks)?
+        } else {
+            self.layout.impact(&case.blocks)
+        };
 
         // As in a cluster, the repair finds what leaders have left who ran on the damage.
         let has_added =

@@ -72,7 +72,7 @@ pub(super) fn writes_of(address: u64, bytes: &[u8]) -> Vec<Io> {
 }
 
 impl Log {
-    fn field(&self, at: usize, range: Range<usize>) -> &[u8] {
+    pub(super) fn field(&self, at: usize, range: Range<usize>) -> &[u8] {
         field(&self.bytes, at, range)
     }
 

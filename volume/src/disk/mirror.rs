@@ -5,6 +5,7 @@
 //!
 //! A commit is written to both copies at once, and acknowledged when both have it. A new header reaches the mirror first.
 //! Earlier releases write only the log, so the mirror is believed only as far as the remains of the log prove it current.
+//! Where a hole hides the log's end, a leader has another proof: the numbers of the holds, if they leave no room for such a release.
 //!
 //! # Invariants
 //!
@@ -28,6 +29,24 @@ const WORD_BYTES: usize = 8;
 const LINE_BYTES: usize = 8 * WORD_BYTES;
 const BITMAP_BYTES: usize = BLOCK_BYTES / LINE_BYTES;
 const RECORD_BYTES_MAX: usize = FRAME_BYTES + BITMAP_BYTES;
+
+/// How far a hole may reach past the mirror's last commit. Filler always reaches further, so its end can be seen.
+const HOLE_BYTES_MAX: usize = 96 << 10;
+
+/// What is done if a hole hides whether the log ends like its mirror.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LostEnd {
+    Leave,
+    /// The end is restored too. The caller has to prove the mirror current before it writes or answers anything.
+    Presume,
+}
+
+#[derive(Default)]
+pub(crate) struct RestoredLog {
+    /// The blocks by their addresses.
+    pub blocks: BTreeMap<u64, Vec<u8>>,
+    pub is_end_presumed: bool,
+}
 
 /// The offset in a log of the last frame of each page.
 #[derive(Default)]
@@ -230,15 +249,30 @@ impl Disk {
         }
     }
 
+    /// Whether nothing that is left of the log differs from a whole mirror, or goes on after it.
+    fn may_end_like(&mut self, mirrored: &MirroredLog) -> Result<bool, Fault> {
+        let end = mirrored.last_commit.end;
+        self.load_log(end + HOLE_BYTES_MAX + FRAME_BYTES)?;
+
+        let log = &self.log;
+        let agrees = |block| log.is_block_blank(block) || log.block(block) == mirrored.block(block);
+        let mut later_frames = (end..end + HOLE_BYTES_MAX).step_by(FRAME_BYTES);
+        let first_visible =
+            later_frames.find(|frame| !log.is_block_blank((frame + FRAME_SALT.start) / BLOCK_BYTES));
+        let has_ended = first_visible
+            .is_some_and(|frame| log.field(frame, FRAME_SALT) != field(&mirrored.bytes, 0, HEADER_SALT));
+        Ok(mirrored.is_whole && has_ended && blocks_of(0..mirrored.bytes.len()).all(agrees))
+    }
+
     /// Whether no checkpoint was ever completed, so that there has been only one log.
     fn is_first_log(&mut self) -> Result<bool, Fault> {
         let first_page = self.read_if_intact(DATABASE_AT, BLOCK_BYTES)?.unwrap_or_default();
         Ok(word_at(&first_page, IN_HEADER_DATABASE_SIZE_OFFSET as usize) == Some(1))
     }
 
-    /// Restores lost blocks of the log in memory, before its recovery. Returns them by their addresses.
-    pub(crate) fn restore_log(&mut self) -> Result<BTreeMap<u64, Vec<u8>>, Fault> {
-        let mut restored = BTreeMap::new();
+    /// Restores lost blocks of the log in memory, before its recovery.
+    pub(crate) fn restore_log(&mut self, lost_end: LostEnd) -> Result<RestoredLog, Fault> {
+        let mut restored = RestoredLog::default();
         if !self.has_hole_in_log()? {
             return Ok(restored);
         }
@@ -248,7 +282,11 @@ impl Disk {
         }
 
         self.load_log(mirrored.last_commit.end + 2 * FRAME_BYTES)?;
-        let has_same_end = self.ends_like(&mirrored);
+        let is_end_proven = self.ends_like(&mirrored);
+        restored.is_end_presumed =
+            !is_end_proven && lost_end == LostEnd::Presume && self.may_end_like(&mirrored)?;
+
+        let has_same_end = is_end_proven || restored.is_end_presumed;
         let proven_bytes = if has_same_end { mirrored.bytes.len() } else { mirrored.last_commit.start };
         let (lost, kept): (Vec<_>, Vec<_>) =
             (0..proven_bytes / BLOCK_BYTES).partition(|block| self.log.is_block_blank(*block));
@@ -258,7 +296,7 @@ impl Disk {
         if is_same_log && kept.iter().all(|block| self.log.block(*block) == mirrored.block(*block)) {
             for block in lost {
                 self.log.restore_block(block, mirrored.block(block));
-                restored.insert(LOG_AT + (block * BLOCK_BYTES) as u64, mirrored.block(block).to_vec());
+                restored.blocks.insert(LOG_AT + (block * BLOCK_BYTES) as u64, mirrored.block(block).to_vec());
             }
         }
         Ok(restored)

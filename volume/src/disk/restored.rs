@@ -1,6 +1,6 @@
 //! An image as it reads with the help of its `mirror` and `spares`, for those who read it without SQLite.
 
-use super::{Disk, OpenMode};
+use super::{Disk, LostEnd, OpenMode};
 use crate::{Completion, Device, Error, Fault, Io, Range, Result};
 use placement::losses::Ledger;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ struct Restored {
 /// Writes nothing. A longer read still fails at a block without a good copy, and has to be repeated for single blocks.
 pub(crate) fn restored(device: Box<dyn Device>) -> Result<Box<dyn Device>> {
     let mut disk = Disk::new(device, OpenMode::Snapshot);
-    let mut blocks = disk.restore_log().map_err(Error::Device)?;
+    let mut blocks = disk.restore_log(LostEnd::Leave).map_err(Error::Device)?.blocks;
     disk.load_spares().map_err(Error::Device)?;
     blocks.extend(disk.restore_pages().map_err(Error::Device)?);
     Ok(Box::new(Restored { device: disk.device, blocks, reads: BTreeMap::new() }))

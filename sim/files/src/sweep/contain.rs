@@ -139,6 +139,7 @@ impl<F: Fixture> Sweep<F> {
         Self::judge_torn_clone()
             .map_err(|wrong| format!("in a clone that an earlier release has led: {wrong}"))?;
         copies::judge_earlier_release().map_err(|wrong| format!("after an earlier release: {wrong}"))?;
+        copies::judge_next_holder().map_err(|wrong| format!("under the next hold: {wrong}"))?;
         copies::judge_every_alignment().map_err(|wrong| format!("at the end of the log: {wrong}"))?;
         copies::judge_cost().map_err(|wrong| format!("the cost of the mirror: {wrong}"))?;
         copies::judge_outage().map_err(|wrong| format!("in an outage: {wrong}"))?;

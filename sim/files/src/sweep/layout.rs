@@ -220,6 +220,12 @@ impl Layout {
         })
     }
 
+    /// The end of the log, and the mirror. A commit writes both at once, so a drive that has both may store them side by side.
+    pub fn end_of_log_with_mirror(&self, written: &BTreeSet<u64>) -> BTreeSet<u64> {
+        let mirror = written.range(MIRROR_AT / BLOCK..block_of(1)).copied();
+        mirror.chain([self.last_log_block - 1, self.last_log_block]).collect()
+    }
+
     /// The class of a block, and its place there.
     pub fn describe(&self, block: u64) -> (String, String) {
         let Some(number) = page_in(block) else {

@@ -5,11 +5,12 @@ use crate::Checked;
 use crate::cuts::CONTENTS;
 use crate::image::{BLOCK, DATABASE_AT, MIRROR_AT, SPARES_AT};
 use crate::sweep::medium::{Loss, Medium};
+use crate::sweep::runs::under_hold;
 use placement::losses::LEDGER_AT;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use volume::{Database, Range};
+use volume::{Database, Range, VolumeIdentity, claim_volume};
 
 const COMMITS: u64 = 4;
 /// No log here reaches further.
@@ -84,6 +85,48 @@ pub(super) fn judge_earlier_release() -> Checked {
         let refused = refusals(&medium)?;
         ensure!(refused.iter().all(|run| run.end - run.start > 1), "one block stops all: {refused:?}");
     }
+    Ok(())
+}
+
+/// Loses each run of the log, and opens the volume under a hold. Returns how often it is refused, and then it must be untouched.
+fn refusals_to(holder: VolumeIdentity, medium: &Medium) -> Checked<u64> {
+    let expected = state_of(medium)?;
+    let mut refused = 0;
+    for run in LOG_BLOCKS.flat_map(|first| [first..first + 4, first..first + 16]) {
+        let damaged = medium.copy();
+        damaged.lose(&BTreeSet::from_iter(run.clone()), Loss::Error);
+        match Database::open_held(damaged.device(), &CONTENTS, &holder) {
+            Err(error) if error.is_damage() && damaged.writes() == 0 => refused += 1,
+            Err(error) => return Err(error.into()),
+            Ok(_) => {
+                ensure!(state_of(&damaged)? == expected, "the loss of {run:?} brings back an older state")
+            }
+        }
+    }
+    Ok(refused)
+}
+
+/// The numbers of the holds prove the mirror current, but never after an earlier release has led.
+pub(super) fn judge_next_holder() -> Checked {
+    let medium = Medium::default();
+    let db = lead(&medium, 0..0)?;
+    claim_volume(&db, &under_hold(1))?;
+    db.checkpoint()?;
+    (0..COMMITS).try_for_each(|_| add_row(&db))?;
+    for hold in [1, 2] {
+        ensure!(refusals_to(under_hold(hold), &medium)? == 0, "a run stops hold {hold}");
+    }
+
+    let earlier = lead(&medium, SPARES_AT..DATABASE_AT)?;
+    earlier.set("hold", 2)?;
+    earlier.set("changed", 1)?;
+    refusals_to(under_hold(3), &medium)?;
+    refusals_to(VolumeIdentity { image: wire::ImageId(7), ..under_hold(1) }, &medium)?;
+
+    // From here on the database names the earlier release's hold, whatever the stale mirror has.
+    earlier.checkpoint()?;
+    add_row(&earlier)?;
+    refusals_to(under_hold(3), &medium)?;
     Ok(())
 }
 
