@@ -3,6 +3,7 @@
 use super::world::{CLUSTER, Options, World, put};
 use crate::Standing;
 use crate::codec::{Body, Command, Packet, RequestId};
+use crate::journal::blocks::Superblock;
 use crate::members::VOTERS_KEY;
 #[cfg(feature = "planted")]
 use crate::planted::Bug;
@@ -275,6 +276,29 @@ fn a_learner_that_was_given_up_while_it_was_away_hears_of_it() {
     w.heal();
     assert!(w.run_until(3_000, |w| w.node(3).standing() == Standing::Outside), "{}", w.describe());
     assert_eq!(w.node(3).latest_voters().unwrap().voters.len(), 3, "it is told where to go on");
+}
+
+#[test]
+fn a_learner_that_was_given_up_before_it_was_filled_hears_of_it() {
+    let mut w = world(2_200, 3, 2);
+    let leader = w.elect();
+    w.crash(4);
+    assert!(begun(&w.change(leader, &[3, 4], &[])));
+    assert!(w.run_until(3_000, |w| w.node(3).standing() == Standing::Learner), "{}", w.describe());
+    w.crash(3);
+
+    // The leader had more entries than its snapshot covered, and they have not arrived.
+    for copy in [256, 257] {
+        let block = w.slots[3].env.block_mut(copy).unwrap();
+        let superblock = Superblock { owes: 1_000, ..Superblock::decode(block).unwrap() };
+        block.copy_from_slice(&superblock.encode());
+    }
+
+    assert!(begun(&w.call(leader, MetaRequest::CancelVoters)));
+    w.settled(leader);
+    w.run_ms(1_000);
+    w.start(3);
+    assert!(w.run_until(3_000, |w| w.node(3).standing() == Standing::Outside), "{}", w.describe());
 }
 
 /// How many entries a new voter lacks when it begins to vote.
