@@ -238,6 +238,8 @@ impl SliceState {
             objects: stats.objects - stats.tombstones.min(stats.objects),
             service_us: self.watch.service_us(),
             read_errors: self.watch.errors(),
+            // The control core knows this of the whole disk.
+            stalled_percent: None,
             erasing: self.erasing,
             opening_percent: self.store.as_deref().and_then(SliceStore::opening_percent),
             ssd_share_full: self.store.as_deref().is_some_and(SliceStore::ssd_share_is_full),

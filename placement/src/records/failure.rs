@@ -19,6 +19,10 @@ pub enum DiskFailure {
     MissingSsd,
     /// The SSD in front of the disk has failed.
     Ssd,
+    /// The disk is suspect: many of its reads have failed.
+    Worn,
+    /// The disk is suspect: it is slow beside its peers, or stutters.
+    Slow,
     /// Any other reason, also one of a later release.
     #[serde(other)]
     Other,
@@ -28,6 +32,11 @@ impl DiskFailure {
     /// Whether the SSD in front of the disk is at fault.
     pub fn is_of_ssd(self) -> bool {
         matches!(self, Self::MissingSsd | Self::Ssd)
+    }
+
+    /// Whether the disk is only suspect: it stays open, and is tried again.
+    pub fn is_suspicion(self) -> bool {
+        matches!(self, Self::Worn | Self::Slow)
     }
 
     /// Whether the node has started without the disk.

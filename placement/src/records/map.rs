@@ -641,6 +641,12 @@ pub struct Live {
     /// Slices of the node that may hold the only copy of something, and will soon be of no use: copies leave them first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing: Vec<SliceId>,
+    /// Those of `failing` whose disk is suspect for its read errors. They stay in their PGs until they are replaced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub worn: Vec<SliceId>,
+    /// Those of `failing` whose disk is suspect for being slow. They act only where a PG needs them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub slow: Vec<SliceId>,
     /// Slices of the node that have reached the threshold `full`: clients are to put nothing more on them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub full: Vec<SliceId>,
@@ -797,6 +803,9 @@ pub struct SliceStat {
     /// Reads that failed lately, as far as not forgotten.
     #[serde(default)]
     pub read_errors: u64,
+    /// The share of the recent time for which its disk has stalled beyond what its load explains, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stalled_percent: Option<u8>,
     /// It is erasing orphans: objects of removed images.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub erasing: bool,
