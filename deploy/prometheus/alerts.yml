@@ -354,7 +354,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of slice {{ $labels.slice }} on {{ $labels.instance }} needs {{ $value | humanizeDuration }} per operation"
-          description: "Others of its class are eight times as fast; every write waits for the slowest copy. `drystone disk ls` names the disk. From sixteen times on it goes out by itself."
+          description: "Others of its class are eight times as fast; every write waits for the slowest copy. `drystone disk ls` names the disk. If it keeps stalling, it is emptied automatically."
       - alert: DrystoneDiskErrors
         expr: increase(drystone_slice_failures_total[10m]) > 0 or increase(drystone_slice_corrupt_reads_total[10m]) > 0
         labels: {severity: warning}

@@ -462,7 +462,7 @@ tests:
           - exp_labels: {severity: warning, instance: a, slice: "4", class: ssd, paired: "false"}
             exp_annotations:
               summary: "The disk of slice 4 on a needs 50ms per operation"
-              description: "Others of its class are eight times as fast; every write waits for the slowest copy. `drystone disk ls` names the disk. From sixteen times on it goes out by itself."
+              description: "Others of its class are eight times as fast; every write waits for the slowest copy. `drystone disk ls` names the disk. If it keeps stalling, it is emptied automatically."
   # A rack is down only when all nodes that answer say so: one that is cut off sees the others as down.
   - interval: 1m
     input_series:

@@ -18,7 +18,7 @@
 //! | changes that are sent again | `dedup` |
 //! | the step from one record to the next | `core::config_change` |
 //! | background work beside clients | `rounds`, `share` |
-//! | disks, and their failures | `slices`, `disk_health`, `reopen` |
+//! | disks, and their failures | `slices`, `disk_health`, `stalls`, `reopen` |
 //! | erasure-coded pools | `primary::coded`, `shards`, `stable`, `stripe` |
 //!
 //! Two names recur. `at: usize` is the index of a slice in `Shared::slices`, which never shrinks. A `Key` names an entry of a
@@ -66,6 +66,7 @@ mod shared;
 mod slab;
 mod slices;
 mod stable;
+mod stalls;
 mod stripe;
 #[cfg(test)]
 mod tests;

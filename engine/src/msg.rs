@@ -2,10 +2,11 @@
 //!
 //! Control only: no client data takes this way. Each direction has a type of its own, so a core handles all that it can receive.
 
-pub use crate::disk_health::Fault;
+pub use crate::disk_health::{Fault, WORN_READ_ERRORS};
 pub use crate::images::ImageEnd;
 pub use crate::inventory::SliceInventory;
 pub use crate::rights::ImageName;
+pub use crate::stalls::{DeviceWork, StallReport};
 pub use engine_store::{DamagedPart, generation};
 
 use crate::config::SliceConfig;
@@ -231,13 +232,6 @@ pub enum ToData {
         /// The slice.
         slice: SliceId,
     },
-    /// From this much time per operation on this slice's disk is an outlier among the cluster's.
-    SlowFrom {
-        /// The slice.
-        slice: SliceId,
-        /// Microseconds; 0: no time is too long beside the others.
-        us: u64,
-    },
     /// Whether a slice lies on a hard disk.
     Spindle {
         /// The slice.
@@ -393,6 +387,13 @@ pub enum ToControl {
         stat: placement::SliceStat,
         /// As in `Opened`; 0 while it is not known.
         generation: u64,
+    },
+    /// A slice's device has kept operations waiting for long. Sent at most once per tick.
+    Stalled {
+        /// The slice.
+        slice: SliceId,
+        /// When, and for how much work.
+        report: StallReport,
     },
     /// A scrub has been through all objects of a PG.
     Scrubbed(ScrubReport),

@@ -7,13 +7,14 @@
 //! - The top byte of a disk token names its slice.
 
 use crate::config::{DataCoreConfig, SLICES_MAX, SliceConfig};
-use crate::disk_health::{DiskWatch, Fault, NO_CHECKPOINTS};
+use crate::disk_health::{DiskWatch, Fault, NO_CHECKPOINTS, SliceFault};
 use crate::metrics::SliceMetrics;
 use crate::msg::ToControl;
 use crate::reopen::ReopenBackoff;
 use crate::share::SpindleAccount;
 use crate::shared::Shared;
 use crate::slab::KEY_BITS;
+use crate::stalls::StallLog;
 use engine_store::{Group, SliceStore, StoreError, StoreOptions, StoreStats, TokenRange};
 use placement::{FailureReason, Memory, SliceCondition, SliceStat};
 use reactor::invariant::OrBug;
@@ -78,8 +79,9 @@ pub(crate) struct SliceState {
     pub(crate) readable_ticks: u32,
     /// What its device has shown.
     pub(crate) watch: DiskWatch,
+    pub(crate) stalls: StallLog,
     /// What is wrong with a slice that stays because nobody else has what it holds.
-    pub(crate) kept_despite: Option<(Fault, FailureReason)>,
+    pub(crate) kept_despite: Option<SliceFault>,
     pub(crate) reopen: ReopenBackoff,
     pub(crate) metrics: Arc<SliceMetrics>,
     /// What it has added to the needs of the node, and its share.
@@ -109,6 +111,7 @@ impl SliceState {
             erasing: false,
             readable_ticks: 0,
             watch: DiskWatch::default(),
+            stalls: StallLog::new(),
             kept_despite: None,
             reopen: ReopenBackoff::default(),
             metrics: core.metrics.slice(config.geometry.slice),
@@ -253,7 +256,7 @@ impl SliceState {
     fn failure(&self) -> Option<FailureReason> {
         match (&self.life, &self.kept_despite) {
             (SliceLife::Open, _) if self.failing => Some(NO_CHECKPOINTS.into()),
-            (SliceLife::Open, Some((Fault::Hang, why))) => {
+            (SliceLife::Open, Some(SliceFault { fault: Fault::Hang, why })) => {
                 Some(why.code.with_text(format!("{why}, and nobody else has all that it holds")))
             }
             (SliceLife::Failed(why), _) => Some(why.clone()),

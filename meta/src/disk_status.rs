@@ -49,8 +49,11 @@ pub struct DiskStatus {
     /// The code of `reason`.
     #[serde(skip)]
     pub failure: Option<DiskFailure>,
-    /// Why a slice that still serves will soon accept no more writes. Its data is being copied elsewhere.
+    /// Why a slice that still serves is suspect, or will soon accept no more writes. Its data is being copied elsewhere.
     pub failing: Option<String>,
+    /// The code of `failing`, if the disk is only suspect.
+    #[serde(skip)]
+    pub suspicion: Option<DiskFailure>,
     /// The progress of opening the disk, in percent. Null unless it is being opened.
     pub opening_percent: Option<u8>,
     /// The total capacity of the slices, in bytes.
@@ -94,7 +97,8 @@ impl DiskStatus {
 
         let reason =
             if slices_failed > 0 { Some(failure_reason(node, disk, traits.behind, &stats)) } else { None };
-        let failing = stats.iter().find_map(|stat| match stat.state() {
+        let first_failing = stats.iter().find(|stat| stat.is_failing());
+        let failing = first_failing.and_then(|stat| match stat.state() {
             SliceCondition::Failing(reason) => Some(reason.to_owned()),
             _ => None,
         });
@@ -118,6 +122,7 @@ impl DiskStatus {
             reason,
             failure: first_failed.and_then(|stat| stat.failure_on(node, disk)),
             failing,
+            suspicion: first_failing.and_then(|stat| stat.code).filter(|code| code.is_suspicion()),
             opening_percent: if is_opening { Some(mean_opening_percent(&stats)) } else { None },
             size_bytes: disk.slices.iter().map(|slice| slice.size_bytes).sum(),
             used_bytes: stats.iter().map(|stat| stat.used_bytes).sum(),
@@ -175,6 +180,8 @@ impl DiskStatus {
             format!("opening, {percent}%")
         } else if !self.up {
             "node down".to_owned()
+        } else if self.suspicion == Some(DiskFailure::Slow) {
+            "slow".to_owned()
         } else if self.failing.is_some() {
             "failing".to_owned()
         } else if self.slow_beside_us.is_some() {

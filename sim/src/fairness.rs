@@ -57,9 +57,9 @@ impl Rates {
 
 /// What the harness shares with a client.
 #[derive(Default)]
-struct Progress {
-    job: Cell<Option<Job>>,
-    done: Cell<u64>,
+pub(crate) struct Progress {
+    pub(crate) job: Cell<Option<Job>>,
+    pub(crate) done: Cell<u64>,
 }
 
 struct Tenant {
@@ -119,7 +119,7 @@ impl Service for Tenant {
     }
 }
 
-fn options(seed: u64, hardware: Hardware) -> Options {
+pub(crate) fn options(seed: u64, hardware: Hardware) -> Options {
     let latency_ns = hardware.drive_us * US;
     let mut options = Options {
         copies: 3,
@@ -144,7 +144,7 @@ fn options(seed: u64, hardware: Hardware) -> Options {
 }
 
 impl World {
-    fn start_tenant(&mut self, image: usize) -> Result<Rc<Progress>, Over> {
+    pub(crate) fn start_tenant(&mut self, image: usize) -> Result<Rc<Progress>, Over> {
         let progress = Rc::<Progress>::default();
         let tenant = Tenant {
             core: ClientCore::new(self.cluster.control_addrs(), client::Options::default()),

@@ -34,6 +34,7 @@ mod spindles;
 mod splits;
 mod stalls;
 mod survivors;
+pub mod suspects;
 pub mod sweep;
 mod threads;
 mod trips;

@@ -1,6 +1,7 @@
-//! What an image keeps of its rate beside another. `docs/reference/performance.md` has the figures that these tests print.
+//! What an image keeps of its rate beside another, or beside a bad drive. `docs/reference/performance.md` has the figures that these tests print.
 
 use sim::fairness::{Hardware, Job, compare};
+use sim::suspects::{Ailment, rates_beside};
 
 const DRIVE_BOUND: Hardware = Hardware { core_mb_s: 4_000, drive_mb_s: 1_000, drive_us: 20 };
 const WRITER: Job = Job { writes: true, is_random: true, bytes: 4 << 10, depth: 1 };
@@ -64,4 +65,28 @@ fn slow_drives_are_shared() {
 fn the_window_widens_for_drives_with_a_long_latency() {
     let hardware = Hardware { core_mb_s: 3_000, drive_us: 1_000, ..DRIVE_BOUND };
     assert_kept(hardware, 700, [(STREAM, 40), (WRITER, 28)]);
+}
+
+/// A writer loses its rate beside the drive, and has four fifths of it in every second from the thirtieth on.
+fn assert_rate_returns(hosts: usize, depth: usize, ailment: Ailment) {
+    let percents =
+        rates_beside(1, hosts, ailment, Job { depth, ..WRITER }).unwrap_or_else(|why| panic!("{why:?}"));
+    let seconds = percents.iter().rposition(|percent| *percent < 80).map_or(0, |last| last + 1);
+    println!("modelled: {hosts} hosts, depth {depth}, {ailment:?}: back after {seconds} s: {percents:?}");
+    assert!((1..=30).contains(&seconds));
+}
+
+#[test]
+fn a_writer_has_its_rate_back_beside_a_drive_that_stutters() {
+    assert_rate_returns(3, 1, Ailment::Stutters { pause_ms: 1_000, period_s: 2 });
+}
+
+#[test]
+#[ignore = "further figures: `make sim` runs them"]
+fn a_writer_has_its_rate_back_beside_any_bad_drive() {
+    assert_rate_returns(3, 1, Ailment::Slow(30));
+    assert_rate_returns(4, 1, Ailment::Slow(1_000));
+    assert_rate_returns(4, 16, Ailment::Slow(100));
+    assert_rate_returns(4, 1, Ailment::Stutters { pause_ms: 250, period_s: 1 });
+    assert_rate_returns(4, 16, Ailment::Stutters { pause_ms: 3_000, period_s: 10 });
 }

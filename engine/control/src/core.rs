@@ -29,11 +29,11 @@ use crate::restored::Inventories;
 use crate::scrubs::Scrubs;
 use crate::secrets::Secrets;
 use crate::server::{PeerRequest, Server};
-use crate::slow_disks::SlowDisks;
 use crate::spindles::Spindles;
 use crate::splits::SplitReporter;
 use crate::stats::Stats;
 use crate::stop::StopStage;
+use crate::suspects::Suspects;
 use crate::view::View;
 use consensus::MetaNode;
 use engine::msg::{Opened, PgReport};
@@ -107,7 +107,7 @@ pub struct ControlCore {
     pub(crate) new_disks: NewDisks,
     pub(crate) opening: OpeningDisks,
     pub(crate) inventories: Inventories,
-    pub(crate) slow_disks: SlowDisks,
+    pub(crate) suspects: Suspects,
     pub(crate) spindles: Spindles,
 
     // The data cores.
@@ -180,7 +180,7 @@ impl ControlCore {
             stats: Stats::default(),
             quotas: Quotas::default(),
             scrubs: Scrubs::default(),
-            slow_disks: SlowDisks::default(),
+            suspects: Suspects::default(),
             spindles: Spindles::default(),
             stall_publisher: StallPublisher::default(),
             authority_until: Mono(0),
@@ -433,6 +433,7 @@ impl ControlCore {
                 self.new_disks.on_disk_opened(&mut self.feed, ticket, result)
             }
             ToControl::DiskFailing { disk, why } => self.on_disk_failing(disk, &why),
+            ToControl::Stalled { slice, report } => self.on_stalls(slice, report),
             ToControl::DiskGrown { disk, unused_bytes } => self.registrar.set_grown(disk, unused_bytes),
 
             ToControl::SliceOpened { slice, result } => self.on_slice_opened(slice, result),

@@ -532,8 +532,9 @@ impl ControlCore {
             self.feed.send(core, msg);
         }
 
-        for (core, msg) in self.slow_disks.update(&self.mirror, &self.view, own, now) {
-            self.feed.send(core, msg);
+        if self.suspects.is_due(now) {
+            self.suspects.poll(&self.mirror, &self.view, own, &mut self.stats, now);
+            self.update_failing_slices();
         }
     }
 

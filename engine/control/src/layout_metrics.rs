@@ -45,7 +45,7 @@ impl LayoutMetrics {
                 node.disks.iter().find(|disk| disk.slices.iter().any(|one| one.id == slice))
             });
             let (class, paired) =
-                disk.map(|disk| crate::slow_disks::kind_of(view, disk.uuid)).unwrap_or_default();
+                disk.map(|disk| crate::suspects::peers::kind_of(view, disk.uuid)).unwrap_or_default();
             self.classes
                 .with_label_values::<&str>(&[
                     &slice.to_string(),

@@ -65,12 +65,12 @@ mod retention;
 mod scrubs;
 mod secrets;
 mod server;
-mod slow_disks;
 mod space_metrics;
 mod spindles;
 mod splits;
 mod stats;
 mod stop;
+mod suspects;
 mod units;
 mod voters;
 

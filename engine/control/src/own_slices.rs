@@ -19,8 +19,8 @@ use crate::claims::DiskRefusal;
 use crate::config::StartupProblem;
 use crate::core::ControlCore;
 use engine::ToData;
-use engine::msg::{DamagedPart, Fault, Opened};
-use placement::{Disk, FailureReason, Node, SliceCondition, SliceStat};
+use engine::msg::{DamagedPart, Fault, Opened, StallReport};
+use placement::{Disk, DiskFailure, FailureReason, Node, SliceCondition, SliceStat};
 use reactor::Mono;
 use std::net::SocketAddr;
 use wire::{CoreId, DiskUuid, SliceId};
@@ -81,7 +81,7 @@ impl ControlCore {
 
         self.stats.update_slice(slice, stat);
         self.registrar.live.ssd_share_full = self.stats.ssd_share_full();
-        self.registrar.live.failing = self.stats.failing();
+        self.update_failing_slices();
         self.update_full_slices();
     }
 
@@ -89,7 +89,24 @@ impl ControlCore {
         for slice in self.config.disk(disk).into_iter().flat_map(|disk| &disk.slices) {
             self.stats.mark_failing(slice.id, why.clone());
         }
-        self.registrar.live.failing = self.stats.failing();
+        self.update_failing_slices();
+    }
+
+    pub(crate) fn on_stalls(&mut self, slice: SliceId, report: StallReport) {
+        // A disk that is being added is not among the node's own yet.
+        if let Some(disk) =
+            self.config.disks.iter().find(|disk| disk.slices.iter().any(|own| own.id == slice))
+        {
+            self.suspects.record_stalls(disk.uuid, report);
+        }
+    }
+
+    /// Announces which of this node's slices are to be emptied, and why.
+    pub(crate) fn update_failing_slices(&mut self) {
+        let live = &mut self.registrar.live;
+        live.failing = self.stats.failing();
+        live.worn = self.stats.slices_with(DiskFailure::Worn);
+        live.slow = self.stats.slices_with(DiskFailure::Slow);
     }
 
     /// Announces on which of this node's slices clients may put nothing more.

@@ -1,4 +1,4 @@
-//! `/stats/N`: what this node's cores report, for `status`, and for other nodes to compare their disks with (`slow_disks`).
+//! `/stats/N`: what this node's cores report, for `status`, and for other nodes to compare their disks with (`suspects`).
 //! It is written seldom, in parts of bounded size, and ends with the node's lease.
 
 use crate::clock::{CLOCK_INTERVAL_MS, OFF_MAX_MS};
@@ -7,7 +7,9 @@ use crate::records::while_live;
 use crate::units::NS_PER_MS;
 use engine::msg::PgReport;
 use meta::restored::record_json;
-use placement::{FailureReason, LimitMet, NodeStats, PgStat, Settings, SliceCondition, SliceStat, key};
+use placement::{
+    DiskFailure, FailureReason, LimitMet, NodeStats, PgStat, Settings, SliceCondition, SliceStat, key,
+};
 use reactor::{Mono, Shortage, WallMs};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{MetaReply, MetaRequest, Write};
@@ -18,6 +20,26 @@ const FIRST_PART: u32 = 0;
 /// Large values are written less often: this many bytes add a millisecond to the pause.
 const BYTES_PER_PAUSE_MS: u64 = 1024;
 
+/// What the control core thinks of a whole disk (`suspects`).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct DiskAssessment {
+    pub(crate) suspicion: Option<FailureReason>,
+    pub(crate) stalled_percent: Option<u8>,
+}
+
+impl DiskAssessment {
+    /// Replaces any earlier assessment. A slice that has a fault of its own keeps its state.
+    fn apply_to(&self, stat: &mut SliceStat) {
+        stat.stalled_percent = self.stalled_percent;
+        if matches!(stat.state(), SliceCondition::Open) || stat.code.is_some_and(DiskFailure::is_suspicion) {
+            let why = self.suspicion.as_ref();
+            stat.state =
+                why.map_or(SliceCondition::Open, |why| SliceCondition::Failing(&why.text)).to_string();
+            stat.code = why.map(|why| why.code);
+        }
+    }
+}
+
 /// The PGs are published in order, in parts of `STATS_PGS_PER_KEY`.
 #[derive(Default)]
 pub struct Stats {
@@ -25,6 +47,7 @@ pub struct Stats {
     slices: BTreeMap<SliceId, SliceStat>,
     /// Slices that are lost when the process ends, and why.
     failing: BTreeMap<SliceId, FailureReason>,
+    assessments: BTreeMap<SliceId, DiskAssessment>,
     limit_met: Option<LimitMet>,
     /// The parts that have to be written.
     dirty: BTreeSet<u32>,
@@ -87,8 +110,29 @@ impl Stats {
         }
     }
 
+    pub(crate) fn set_assessment(&mut self, slice: SliceId, assessment: &DiskAssessment) {
+        let before = self.assessments.insert(slice, assessment.clone());
+        if before.as_ref() != Some(assessment)
+            && let Some(stat) = self.slices.get(&slice)
+        {
+            self.update_slice(slice, stat.clone());
+        }
+    }
+
+    pub(crate) fn slice(&self, slice: SliceId) -> Option<&SliceStat> {
+        self.slices.get(&slice)
+    }
+
+    /// The slices whose state has this reason.
+    pub(crate) fn slices_with(&self, code: DiskFailure) -> Vec<SliceId> {
+        self.slices().filter(|(_, stat)| stat.code == Some(code)).map(|(slice, _)| slice).collect()
+    }
+
     /// A slice's counters.
     pub fn update_slice(&mut self, slice: SliceId, mut stat: SliceStat) {
+        if let Some(assessment) = self.assessments.get(&slice) {
+            assessment.apply_to(&mut stat);
+        }
         if let Some(why) = self.failing.get(&slice).filter(|_| stat.is_open()) {
             stat.state = SliceCondition::Failing(&why.text).to_string();
             stat.code = Some(why.code);
@@ -113,6 +157,7 @@ impl Stats {
 
     /// The slice is no longer this node's.
     pub fn forget_slice(&mut self, slice: SliceId) {
+        self.assessments.remove(&slice);
         if self.slices.remove(&slice).is_some() {
             self.dirty.insert(FIRST_PART);
         }

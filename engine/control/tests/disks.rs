@@ -334,36 +334,6 @@ fn off_the_map_it_is_forgotten(rig: &mut Rig, nodes: &[usize], client: &mut Clie
 }
 
 #[test]
-fn the_slowest_disk_of_all_hears_from_when_on_it_is_an_outlier() {
-    let mut rig = Rig::new(&[1, 2, 3]);
-    let nodes: Vec<usize> = (1..=4).map(|id| rig.start_node(id)).collect();
-    rig.until(3000, "all registered", |rig| registered(rig, &nodes));
-    let told = |rig: &Rig, node: usize| {
-        rig.with_told(nodes[node], |(_, core, msg)| match msg {
-            ToData::SlowFrom { slice, us } => Some((core.0, *slice, *us)),
-            _ => None,
-        })
-    };
-    for (node, id) in (0..4).zip(1..) {
-        for core in 0..2 {
-            let stat = SliceStat {
-                service_us: if id == 3 { 131_072 } else { 4096 },
-                state: "open".into(),
-                ..SliceStat::default()
-            };
-            let slice = slice(id, core);
-            rig.tell(nodes[node], core, ToControl::SliceStat { slice, stat, generation: 1 });
-        }
-    }
-    rig.until(3000, "it to hear", |rig| told(rig, 2).len() >= 2);
-    let last: Vec<_> = told(&rig, 2).into_iter().rev().take(2).collect();
-    assert!(last.contains(&(0, slice(3, 0), 65_536)) && last.contains(&(1, slice(3, 1), 65_536)), "{last:?}");
-    rig.run(3000);
-    // The others hear at most of a time before all had spoken, and that it is over.
-    assert!([0, 1, 3].iter().all(|node| told(&rig, *node).last().is_none_or(|(.., us)| *us == 0)));
-}
-
-#[test]
 fn generations_are_recorded_while_a_node_runs_and_never_go_back() {
     let (mut rig, nodes, mut client) = cluster(&[]);
     let disk = rig.config(2).disks[0].uuid;

@@ -1,7 +1,7 @@
 //! The core watches its disks, and gives slices up. `crate::disk_health` has the rules.
 
 use super::DataCore;
-use crate::disk_health::{DeviceUse, DiskCondition, Fault, NO_CHECKPOINTS, PROBES_MAX};
+use crate::disk_health::{DeviceUse, Fault, NO_CHECKPOINTS, SliceFault};
 use crate::msg::ToControl;
 use crate::slices::SliceLife;
 use placement::{DiskFailure, FailureReason, PgRecord, legacy};
@@ -16,70 +16,74 @@ const READABLE_TICKS: u32 = 300;
 const KNOWN_TICKS: u32 = 5;
 
 impl DataCore {
-    /// Looks at every slice's device; once per tick.
+    /// Checks every slice's device. Called once per tick.
     pub(crate) fn poll_disks(&mut self, env: &mut dyn Env) {
         for at in 0..self.shared.slices.len() {
-            let timeout = self.shared.config.disk_timeout_s;
-            let probe = self.shared.config.disk_probe_s;
-            let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { continue };
-            if matches!(slice.life, SliceLife::Failed(_)) {
-                self.poll_reopen(env, at);
-                continue;
+            let Some(slice) = self.shared.slices.get(at).or_bug() else { continue };
+            match slice.life {
+                SliceLife::Open | SliceLife::Opening => self.poll_device(env, at),
+                SliceLife::Failed(_) => self.poll_reopen(env, at),
+                SliceLife::Closed => {}
             }
-            let Some(store) = slice.store.as_deref_mut() else { continue };
-            if !matches!(slice.life, SliceLife::Open | SliceLife::Opening) {
-                continue;
-            }
-
-            let (ended, busy_ns) = store.device_use(env);
-            // A slice may wait long for a head that works for the others.
-            let ended = slice.head.as_ref().map_or(ended, |head| head.spindle.operations());
-            let now = DeviceUse { oldest: store.oldest_operation(), ended, busy_ns };
-            let failed = store.probes_failed();
-            let stuck = store.is_stuck();
-            let verdict = match slice.watch.tick(now, timeout) {
-                DiskCondition::Fine if failed >= PROBES_MAX => DiskCondition::Bad(
-                    format!("disk does not answer: the last {failed} reads of its superblock failed").into(),
-                ),
-                verdict => verdict,
-            };
-            if slice.watch.wants_probe(probe, failed) {
-                store.probe(env);
-                slice.has_unflushed |= store.has_backlog();
-            }
-            slice.reopen.tick_serving();
-
-            let wrong = match verdict {
-                DiskCondition::Fine => None,
-                DiskCondition::Stuck(why) => Some((Fault::Hang, why)),
-                DiskCondition::Bad(why) => Some((Fault::Disk, why)),
-            };
-            match wrong {
-                Some((fault, why)) if self.can_spare(at) => self.give_up(env, at, why, fault),
-                wrong => self.keep_slice(at, wrong),
-            }
-            self.leave_slice(env, at, stuck);
+            self.report_stalls(env, at);
         }
+
         self.ticks_known = self.ticks_known.saturating_add(u32::from(self.process.is_some()));
     }
 
-    /// A slice stays, whatever is `wrong` with its disk: it holds the only copy of something.
-    fn keep_slice(&mut self, at: usize, wrong: Option<(Fault, FailureReason)>) {
+    fn report_stalls(&mut self, env: &dyn Env, at: usize) {
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
-        let fault = |wrong: &Option<(Fault, FailureReason)>| wrong.as_ref().map(|(fault, _)| *fault);
-        // Said once, in the words of that moment.
-        if fault(&wrong) == fault(&slice.kept_despite) {
+        if let Some(report) = slice.stalls.tick(env.now())
+            && slice.is_open()
+        {
+            let slice = slice.id;
+            self.shared.send_control(ToControl::Stalled { slice, report });
+        }
+    }
+
+    fn poll_device(&mut self, env: &mut dyn Env, at: usize) {
+        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
+        let Some(store) = slice.store.as_deref_mut() else { return };
+        slice.reopen.tick_serving();
+
+        let (ended, busy_ns) = store.device_use(env);
+        // A slice may wait long for a head that works for the others.
+        let ended = slice.head.as_ref().map_or(ended, |head| head.spindle.operations());
+        slice.watch.tick(DeviceUse {
+            oldest: store.oldest_operation(),
+            ended,
+            busy_ns,
+            probes_failed: store.probes_failed(),
+        });
+        if slice.watch.wants_probe(self.shared.config.disk_probe_s) {
+            store.probe(env);
+            slice.has_unflushed |= store.has_backlog();
+        }
+
+        let is_stuck = store.is_stuck();
+        match slice.watch.fault(self.shared.config.disk_timeout_s) {
+            Some(SliceFault { fault, why }) if self.can_spare(at) => self.give_up(env, at, why, fault),
+            found => self.keep_slice(at, found),
+        }
+        self.leave_slice(env, at, is_stuck);
+    }
+
+    /// Records the fault, if any, despite which a slice stays. It keeps the words of its first tick, and is logged once.
+    fn keep_slice(&mut self, at: usize, found: Option<SliceFault>) {
+        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
+        if found.as_ref().map(|found| found.fault) == slice.kept_despite.as_ref().map(|known| known.fault) {
             return;
         }
+
         let id = slice.id;
         let disk = slice.disk().0;
-        match &wrong {
-            Some((_, why)) => {
+        match &found {
+            Some(SliceFault { why, .. }) => {
                 tracing::warn!(slice = %id, disk, why = why.text, "a bad slice stays: it holds the only copy of something");
             }
             None => tracing::info!(slice = %id, disk, "the slice's disk is well again"),
         }
-        slice.kept_despite = wrong;
+        slice.kept_despite = found;
     }
 
     /// Gives up a slice that will soon take no more changes, so that it is salvaged. While a PG cannot serve without
@@ -131,13 +135,6 @@ impl DataCore {
 
     fn records(&self) -> impl Iterator<Item = &PgRecord> {
         self.updates().map(|update| &update.record)
-    }
-
-    /// The control core knows how fast other disks are.
-    pub(crate) fn set_outlier_bound(&mut self, slice: SliceId, us: u64) {
-        if let Some(slice) = self.shared.slice_at(slice).and_then(|at| self.shared.slices.get_mut(at)) {
-            slice.watch.outlier_from(us.saturating_mul(1000));
-        }
     }
 
     /// Applies a `ToData::GiveUp`.

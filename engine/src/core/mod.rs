@@ -215,7 +215,6 @@ impl DataCore {
             ToData::OrphanScope { slice, pool, scope } => self.orphan_scope(slice, pool, scope),
             ToData::TakeInventory { slice, pools } => self.take_inventory(env, slice, pools),
             ToData::OpenSlices { slices } => self.shared.add_slices(env, slices),
-            ToData::SlowFrom { slice, us } => self.set_outlier_bound(slice, us),
             ToData::Spindle { slice, spindle } => self.set_spindle(env, slice, spindle),
             ToData::GiveUp { slice, why, fault } => self.on_give_up(env, slice, why, fault),
             ToData::Salvage { slice } => self.salvage_slice(env, slice),

@@ -6,6 +6,7 @@ use crate::disk_health::Fault;
 use crate::msg::{Opened, ToControl};
 use crate::planted::Bug;
 use crate::slices::{SliceLife, slice_of_token};
+use crate::stalls::{HARD_DISK_STALL_NS, STALL_NS};
 use engine_store::{OpenError, OpenReport, SliceStore, StoreError};
 use placement::DiskFailure;
 use reactor::invariant::OrBug;
@@ -31,6 +32,16 @@ impl DataCore {
 
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let Some(store) = slice.store.as_deref_mut() else { return };
+        if let Some(started) = store.started_at(token) {
+            let now = env.now();
+            let stall_ns = if slice.head.is_some() { HARD_DISK_STALL_NS } else { STALL_NS };
+            if now.since(started) < stall_ns {
+                slice.stalls.record_prompt(&op);
+            } else {
+                slice.stalls.record_stall(&op, started..now);
+            }
+        }
+
         store.on_event(env, token, result, op);
         slice.has_unflushed = true;
         if slice.head.is_some() {

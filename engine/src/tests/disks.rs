@@ -1,7 +1,7 @@
-//! Disks that fail, vanish, hang or crawl: the slice goes, its node and its PG go on.
+//! Disks that fail, vanish, or hang: the slice goes, its node and its PG go on. Those that decay or crawl are only reported.
 
 use super::cluster::*;
-use crate::disk_health::{Fault, PROBES_MAX, READ_ERRORS_MAX, SLOW_OUT_TICKS};
+use crate::disk_health::{Fault, PROBES_MAX, WORN_READ_ERRORS};
 use crate::{DISK_PROBE_S, DISK_TIMEOUT_S, ToControl, ToData};
 use reactor::{ConnId, DiskError};
 use wire::Status;
@@ -77,20 +77,19 @@ fn a_disk_that_fails_while_nobody_waits_for_it_is_noticed() {
 }
 
 #[test]
-fn one_unreadable_read_is_answered_from_another_copy_and_many_take_the_slice_out() {
-    let objects = READ_ERRORS_MAX as u64 * 2;
+fn many_bad_blocks_are_repaired_and_reported_and_the_slice_stays() {
+    let objects = WORN_READ_ERRORS + 10;
     let (mut cluster, conn) = clean(4, objects);
-    cluster.disk(0, |disk| disk.unreadable = Some(DiskError::Io(5)));
-    let mut asked = 0;
-    while cluster.slice_failed(0).is_none() && asked < objects {
-        let request = cluster.read(conn, asked, 0);
-        let status = cluster.status(request);
-        assert!(matches!(status, Status::Ok | Status::NotActive), "{status:?}");
-        asked += 1;
+    for index in 1..objects {
+        assert_eq!(super::data::damage(&cluster, 0, index as u8), 1);
+        assert_eq!(cluster.get(conn, index, 0), index as u8);
     }
-    cluster.wait("its slice to go", |c| c.slice_failed(0).is_some());
-    assert!(cluster.slice_failed(0).unwrap().contains("too many read errors"));
-    others_take_over(&mut cluster, 0, 1, objects);
+
+    cluster.pass(10_000);
+    assert_eq!(cluster.slice_failed(0), None);
+    assert!(cluster.told().iter().any(
+        |(_, msg)| matches!(msg, ToControl::SliceStat { stat, .. } if stat.read_errors >= WORN_READ_ERRORS)
+    ));
 }
 
 #[test]
@@ -98,7 +97,7 @@ fn read_errors_do_not_take_out_the_only_copy() {
     let mut cluster = Cluster::new(5);
     cluster.decide(0, &[0, 1, 2], &[0, 1, 2]);
     let conn = cluster.dial(0, 1);
-    let objects = READ_ERRORS_MAX as u64 * 3;
+    let objects = WORN_READ_ERRORS * 3;
     (0..objects).for_each(|index| cluster.put(conn, index, 0, index as u8));
     cluster.decide(0, &[0], &[0]);
     let conn = cluster.dial(0, 2);
@@ -241,50 +240,23 @@ fn a_process_that_was_stopped_does_not_take_its_absence_for_a_hanging_disk() {
 }
 
 #[test]
-fn a_disk_that_crawls_for_long_goes_and_one_that_pauses_stays() {
+fn a_disk_that_crawls_is_reported_and_stays() {
     let (mut cluster, conn) = clean(12, 4);
     cluster.disk(1, |disk| disk.slow_ns = 2_000_000_000);
-    for _ in 0..5 {
+    for _ in 0..60 {
         cluster.put(conn, 0, 1, 9);
     }
-    cluster.disk(1, |disk| disk.slow_ns = 0);
-    cluster.pass(60_000);
-    assert_eq!(cluster.slice_failed(1), None);
-    cluster.disk(1, |disk| disk.slow_ns = 2_000_000_000);
-    let mut writes = 0;
-    while cluster.slice_failed(1).is_none() {
-        assert!(writes < 10 * SLOW_OUT_TICKS, "it stays for ever");
-        writes += 1;
-        let request = cluster.write(conn, 0, 1, 9);
-        cluster.wait("an answer or the end", |c| {
-            c.replies.contains_key(&request) || c.slice_failed(1).is_some()
-        });
-    }
-    assert!(cluster.slice_failed(1).unwrap().contains("too slow"));
-    others_take_over(&mut cluster, 1, 0, 4);
-}
 
-#[test]
-fn a_disk_that_is_an_outlier_among_others_goes_and_one_that_is_as_slow_among_its_like_stays() {
-    let (mut cluster, conn) = clean(15, 4);
-    cluster.disk(1, |disk| disk.slow_ns = 60_000_000);
-    let write_for_long = |cluster: &mut Cluster| {
-        for _ in 0..40 * u64::from(SLOW_OUT_TICKS) {
-            let request = cluster.write(conn, 0, 1, 9);
-            cluster.wait("an answer or the end", |c| {
-                c.replies.contains_key(&request) || c.slice_failed(1).is_some()
-            });
-            if cluster.slice_failed(1).is_some() {
-                return;
-            }
-        }
-    };
-    write_for_long(&mut cluster);
     assert_eq!(cluster.slice_failed(1), None);
-    cluster.tell(1, ToData::SlowFrom { slice: slice(1), us: 40_000 });
-    write_for_long(&mut cluster);
-    assert!(cluster.slice_failed(1).unwrap().contains("slow beside the others"));
-    others_take_over(&mut cluster, 1, 0, 4);
+    let reports = |node| {
+        cluster
+            .told()
+            .iter()
+            .filter(|(from, msg)| *from == node && matches!(msg, ToControl::Stalled { .. }))
+            .count()
+    };
+    assert!(reports(1) >= 50, "{}", reports(1));
+    assert_eq!(reports(0) + reports(2), 0);
 }
 
 #[test]

@@ -1,18 +1,23 @@
 //! What the store knows of its device: how long operations take, which is the oldest, and how to go on
 //! without it.
 
-use reactor::{DiskError, DiskOp, Env, Mono};
-use wire::BLOCK_BYTES;
-
 use crate::queue::OpKind;
 use crate::store::{SliceStore, StoreState};
 use crate::superblock::SUPER_COPIES;
 use crate::types::StoreError;
+use reactor::{DiskError, DiskOp, Env, Mono, Token};
+use wire::BLOCK_BYTES;
 
 impl SliceStore {
     /// When the oldest operation began that the device has not completed.
     pub fn oldest_operation(&self) -> Option<Mono> {
         self.queue.start_times().map(|(_, started)| started).min()
+    }
+
+    /// When the operation with this token was submitted, if it is in flight.
+    #[inline]
+    pub fn started_at(&self, token: Token) -> Option<Mono> {
+        self.queue.started_at(token)
     }
 
     /// Operations completed, and the time in which there was one in flight, until now.

@@ -254,6 +254,12 @@ impl DeviceQueue {
         Some(id)
     }
 
+    #[inline]
+    pub(crate) fn started_at(&self, token: Token) -> Option<Mono> {
+        let used = self.uses.get(self.id_of(token))?;
+        (!matches!(used.kind, OpKind::Idle)).then_some(used.started)
+    }
+
     /// Frees the token of a completion, and returns what it was for. `None` if this queue has not given it out.
     #[inline]
     pub(crate) fn complete(&mut self, token: Token, now: Mono) -> Option<OpKind> {

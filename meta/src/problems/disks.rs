@@ -6,7 +6,7 @@ use crate::names::slice_name;
 use crate::txn::disks::{PENDING_REPLACEMENT, slices_of};
 use crate::txn::{counted, format_bytes, format_millis};
 use crate::view::View;
-use placement::{PgRecord, Settings, SliceStat};
+use placement::{DiskFailure, PgRecord, Settings, SliceStat};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{DiskUuid, SliceId};
 
@@ -55,6 +55,9 @@ fn worst_fault(disk: &DiskStatus) -> Option<Problem> {
         return Some(problem(ProblemKind::DiskOpening, disk, &what, "it serves as soon as it is open"));
     }
     if let Some(reason) = &disk.failing {
+        if let Some(suspicion) = disk.suspicion {
+            return Some(suspect(disk, suspicion, reason));
+        }
         let what = format!("is failing: {reason}. Copies are being made elsewhere");
         return Some(problem(ProblemKind::DiskFailing, disk, &what, "leave its node running until then"));
     }
@@ -71,6 +74,13 @@ fn worst_fault(disk: &DiskStatus) -> Option<Problem> {
         let what = format!("has had {} lately", counted(disk.read_errors, "read error", "read errors"));
         problem(ProblemKind::DiskReadErrors, disk, &what, disk.remedy(""))
     })
+}
+
+fn suspect(disk: &DiskStatus, suspicion: DiskFailure, reason: &str) -> Problem {
+    let kind =
+        if suspicion == DiskFailure::Slow { ProblemKind::DiskSlow } else { ProblemKind::DiskReadErrors };
+    let what = format!("is suspect: {reason}. It stays readable, and is emptied where there is room");
+    problem(kind, disk, &what, disk.remedy(""))
 }
 
 fn drained(view: &View, disk: &DiskStatus) -> Option<Problem> {

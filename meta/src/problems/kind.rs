@@ -86,7 +86,7 @@ kinds! {
     DiskFailing = "disk_failing", Warning;
     /// A disk is being opened.
     DiskOpening = "disk_opening", Warning;
-    /// A disk is much slower than the others of its class.
+    /// A disk is much slower than the others of its class, or stutters.
     DiskSlow = "disk_slow", Warning;
     /// Reads of a disk have failed lately.
     DiskReadErrors = "disk_read_errors", Warning;

@@ -2,7 +2,7 @@
 
 use super::{Drawback, View};
 use placement::layout::Weight;
-use placement::{DrainScope, Feature, Topology};
+use placement::{DiskFailure, DrainScope, Feature, Topology};
 use std::collections::BTreeSet;
 use wire::{NodeId, SessionId, SliceId};
 
@@ -37,6 +37,15 @@ impl View {
     pub fn is_failing(&self, slice: SliceId) -> bool {
         let live = self.home(slice).and_then(|home| self.live.get(&home.node));
         live.is_some_and(|live| live.failing.contains(&slice))
+    }
+
+    /// Why a slice is failing, if that is because its disk is suspect.
+    pub fn suspicion(&self, slice: SliceId) -> Option<DiskFailure> {
+        let live = self.live.get(&self.home(slice)?.node)?;
+        if live.slow.contains(&slice) {
+            return Some(DiskFailure::Slow);
+        }
+        live.worn.contains(&slice).then_some(DiskFailure::Worn)
     }
 
     /// What speaks against a slice as a primary.

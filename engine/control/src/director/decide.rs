@@ -26,7 +26,7 @@ use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
 use meta::pg::has_minimum;
 pub use meta::pg::{begin_hand_over, may_serve};
-use placement::{PgRecord, PgTarget, Pool, Scheme};
+use placement::{DiskFailure, PgRecord, PgTarget, Pool, Scheme};
 use reactor::invariant::holds;
 use std::collections::BTreeSet;
 use wire::{Epoch, NodeId, SessionId, SliceId};
@@ -147,6 +147,14 @@ impl PgSituation<'_> {
             add_if_up(&mut acting, *slice);
         }
 
+        // A member that has left only because it is suspect comes back rather than let the PG stop.
+        for slice in record.lapsed.iter().filter(|slice| self.view.suspicion(**slice).is_some()) {
+            let is_usable = !self.view.gone().has(*slice) && !self.view.is_emptied(*slice);
+            if is_usable && !has_minimum(&acting, record, self.pool, scheme) {
+                add_if_up(&mut acting, *slice);
+            }
+        }
+
         self.within_bounds(self.without_failing(acting, record, fence), record, fence)
     }
 
@@ -177,21 +185,32 @@ impl PgSituation<'_> {
         acting
     }
 
-    /// Members on failing slices leave as soon as enough others have everything: a write would wait for a store that
-    /// may take no more, and what they hold can still be read until then.
+    /// Members on failing slices leave as soon as enough others have everything, since each write would wait for them. Until then,
+    /// what they hold can still be read.
     fn without_failing(
         &self,
         mut acting: Vec<SliceId>,
         record: &PgRecord,
         fence: PrimaryFence,
     ) -> Vec<SliceId> {
-        let fails = |slice: &SliceId| self.view.is_failing(*slice);
-        let whole = acting.iter().copied().filter(|slice| record.in_sync.contains(slice) && !fails(slice));
-        if self.scheme().count(record, whole) >= usize::from(self.pool.min_copies.max(1)) {
-            acting.retain(|slice| {
-                !fails(slice) || fence == PrimaryFence::Only(*slice) || record.merging.contains(slice)
-            });
+        let scheme = self.scheme();
+        let is_sound = |slice: &SliceId| record.in_sync.contains(slice) && !self.view.is_failing(*slice);
+        let sound = scheme.count(record, acting.iter().copied().filter(is_sound));
+        if sound < usize::from(self.pool.min_copies.max(1)) {
+            return acting;
         }
+
+        let lacks_parity = scheme.code().is_some() && sound <= scheme.needed();
+        let stays = |slice: SliceId| match self.view.suspicion(slice) {
+            None => !self.view.is_failing(slice),
+            // It may have the only means to repair a bad block of the others.
+            Some(DiskFailure::Slow) => lacks_parity || record.former.contains(&slice),
+            // A worn member holds nobody up, so it stays until its replacement is complete.
+            Some(_) => true,
+        };
+        acting.retain(|slice| {
+            stays(*slice) || fence == PrimaryFence::Only(*slice) || record.merging.contains(slice)
+        });
         acting
     }
 

@@ -5,6 +5,7 @@ mod loss;
 mod random;
 mod reach;
 mod restored;
+mod suspects;
 mod world;
 
 use engine_control::Planted;

@@ -18,9 +18,9 @@ use wire::{NodeId, OBJECT_BYTES, SliceId};
 /// bytes in memory.
 const SLOW: Duration = Duration::from_millis(60);
 /// Sectors that become unreadable: some of them hold what was overwritten since, and the others are fewer than the
-/// read errors that take a slice out.
+/// read errors that make a disk suspect.
 const BAD_SECTORS: usize = 40;
-/// Sectors that decay in a round: a disk that is hit in each of them still has fewer read errors than take a slice out.
+/// Sectors that decay in a round: a disk that is hit in each of them still has fewer read errors than make it suspect.
 const ROTTEN_SECTORS: usize = 8;
 
 fn two_disks(_: &Form) -> Setting {
@@ -107,13 +107,7 @@ fn goes_out(stage: &mut Stage, victim: usize) -> Result<(), ChaosError> {
     let bad = stage.rig.faulty_slices(victim)?;
     stage.rig.wait_until("the disk's slices to be given up", |rig| Ok(failed(rig, victim)? == bad))?;
     stage.say("its slices are out");
-    stage.operations(400)?;
-    stage.rig.wait_clean()?;
-    let elsewhere = |rig: &mut Rig| {
-        Ok(rig.records()?.values().all(|record| !record.acting.iter().any(|slice| bad.contains(slice))))
-    };
-    stage.rig.wait_until("all copies to be elsewhere", elsewhere)?;
-    stage.say("every placement group is clean without it");
+    wait_clean_without(stage, &bad)?;
     if failed(&mut stage.rig, victim)? != bad {
         return Err(ChaosError::Demand("slices of the node's other disk have failed".into()));
     }
@@ -130,6 +124,16 @@ fn goes_out(stage: &mut Stage, victim: usize) -> Result<(), ChaosError> {
         }
         None => return Err(ChaosError::Demand(format!("`disk ls` does not name the disk:\n{status}"))),
     }
+    Ok(())
+}
+
+fn wait_clean_without(stage: &mut Stage, bad: &BTreeSet<SliceId>) -> Result<(), ChaosError> {
+    stage.operations(400)?;
+    stage.rig.wait_clean()?;
+    stage.rig.wait_until("all copies to be elsewhere", |rig| {
+        Ok(rig.records()?.values().all(|record| !record.acting.iter().any(|slice| bad.contains(slice))))
+    })?;
+    stage.say("every placement group is clean without it");
     Ok(())
 }
 
@@ -299,11 +303,27 @@ fn bit_rot(stage: &mut Stage) -> Result<(), ChaosError> {
 /// A disk that is much slower than the others.
 pub const SLOW_DISK: Scenario = Scenario {
     name: "disk-slow",
-    about: "a disk is more than thirty times slower than its peers: it is named, and goes out",
+    about: "a disk is more than thirty times slower than its peers: it is named and emptied, and stays open",
     needs_links: true,
     setting: two_disks,
     run: slow,
 };
+
+/// The second disk's slices, and no others, are suspect. None is closed, and their copies are made elsewhere.
+fn is_emptied(stage: &mut Stage, victim: usize) -> Result<(), ChaosError> {
+    let bad = stage.rig.faulty_slices(victim)?;
+    stage.rig.wait_until("the disk to be suspect", |rig| {
+        let live = rig.admin.get::<Live>(&key::live(NodeId(victim as u64 + 1)))?;
+        Ok(live.is_some_and(|(live, _)| BTreeSet::from_iter(live.slow) == bad))
+    })?;
+    stage.say("it is suspect");
+
+    wait_clean_without(stage, &bad)?;
+    if !failed(&mut stage.rig, victim)?.is_empty() {
+        return Err(ChaosError::Demand("a slice was closed for being slow".into()));
+    }
+    Ok(())
+}
 
 fn slow(stage: &mut Stage) -> Result<(), ChaosError> {
     for _ in 0..stage.form.rounds() {
@@ -319,7 +339,7 @@ fn slow(stage: &mut Stage) -> Result<(), ChaosError> {
         })?;
         let during = stage.mean_latency(100)?;
         stage.say(&format!("it is named; an operation takes clients {during:?}, {before:?} before"));
-        goes_out(stage, victim)?;
+        is_emptied(stage, victim)?;
         let after = stage.mean_latency(600)?;
         stage.say(&format!("without it an operation takes {after:?}"));
         if after > before * 4 + Duration::from_millis(5) {
