@@ -34,12 +34,6 @@ pub(crate) fn reply_kind(request: FrameKind) -> Option<FrameKind> {
     FrameKind::from_u8(request as u8 + 1)
 }
 
-/// Requests have the even kinds.
-#[inline]
-pub(crate) fn is_request(kind: FrameKind) -> bool {
-    (kind as u8).is_multiple_of(2)
-}
-
 /// A connection of this core.
 pub(crate) enum Conn {
     /// Opened by somebody else.

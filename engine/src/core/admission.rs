@@ -16,7 +16,7 @@ use crate::op::{Charge, Client, Op, OpKind, OpStage, class_of, range_mask};
 use crate::planted::Bug;
 use crate::primary::PgEvent;
 use crate::primary::merge::is_piece;
-use crate::session::{Conn, is_request};
+use crate::session::Conn;
 use crate::share::BackgroundTurn;
 use crate::slab::Key;
 use crate::stripe::ALL_BLOCKS;
@@ -80,7 +80,7 @@ impl DataCore {
             FrameKind::Delete => OpKind::Delete,
             FrameKind::List => return self.scan_image(env, conn, &header),
             FrameKind::Ping => return self.shared.answer_status(env, conn, &header, Status::Ok),
-            kind if is_request(kind) && !matches!(kind, FrameKind::Control | FrameKind::Hello) => {
+            kind if !kind.is_reply() && !matches!(kind, FrameKind::Control | FrameKind::Hello) => {
                 return self.shared.answer_status(env, conn, &header, Status::Invalid);
             }
             _ => return self.shared.drop_inbound(env, conn),

@@ -1,7 +1,7 @@
 //! The core takes frames of connections that others have opened. `crate::session` has the rules.
 
 use super::DataCore;
-use crate::session::{Conn, is_request, reply_kind};
+use crate::session::{Conn, reply_kind};
 use placement::Feature;
 use reactor::{CloseReason, ConnId, Env, Frame};
 use wire::control::Role;
@@ -44,7 +44,7 @@ impl DataCore {
             (_, None) => Err(Status::NotPrimary),
         };
         let Err(status) = checked else { return true };
-        if is_request(header.kind) && reply_kind(header.kind).is_some() {
+        if !header.kind.is_reply() && reply_kind(header.kind).is_some() {
             self.shared.answer_status(env, conn, header, status);
         } else {
             self.shared.drop_inbound(env, conn);
