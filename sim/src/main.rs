@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
   sim --coded --seeds 300         the same over erasure-coded pools; --coded=4+2 for one code
   sim --seed 17 --trace           one seed, with every event on standard error
   sim --replay-file sim/seeds.txt the failures of the past
-  sim --sweep --sample 3          one bad block during one outage: three cases of each scene
+  sim --sweep --sample 3          one fault of a drive during one outage: three cases of each scene
   sim --planted                   proof that deliberate bugs are noticed
   sim --planted --quick           the same with those that a few seeds are enough for"
 )]
@@ -70,12 +70,15 @@ struct Args {
     /// Only planted bugs whose name contains this.
     #[arg(long, value_name = "TEXT", requires = "planted")]
     bug: Option<String>,
-    /// Damage each block in use on one host in turn, during each ordinary outage.
+    /// Inject each fault of one host's drives in turn, during each ordinary outage.
     #[arg(long, group = "traced", conflicts_with_all = ["seeds", "for_secs", "replay_file", "planted"])]
     sweep: bool,
-    /// Only the cases of the sweep whose names begin like this; `*` stands for any part: `coded/*/out/*/data`.
+    /// Only the cases of the sweep whose names begin like this; `*` stands for any rest of a part: `coded,pairs/*/*/late*/data`.
     #[arg(long, value_name = "PATTERN", requires = "sweep", default_value = "*")]
     case: String,
+    /// Leave out the cases of the sweep that match a pattern in this file, such as `sim/sweep-findings.txt`.
+    #[arg(long, value_name = "FILE", requires = "sweep")]
+    except: Option<std::path::PathBuf>,
     /// Only this many cases of each scene of the sweep, drawn by the seed `--from`.
     #[arg(long, value_name = "COUNT", requires = "sweep")]
     sample: Option<usize>,

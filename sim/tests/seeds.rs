@@ -58,7 +58,7 @@ fn a_line_of_that_file_may_name_a_code() {
 fn the_judge_of_the_sweep_notices_a_bad_block_that_stays() {
     let scenes = Scene::all();
     let scene = scenes.iter().find(|scene| scene.to_string() == "copies-3/member-1/all-up/no-cut").unwrap();
-    let case = scene.cases().unwrap().into_iter().find(|case| case.block.role == Role::Data).unwrap();
+    let case = scene.cases().unwrap().into_iter().find(|case| case.role() == Role::Data).unwrap();
     assert_eq!(case.run(None), Ok(CaseOutcome::Whole));
 
     let why = case.run(Some(Planted::Engine(engine::planted::Bug::ScrubRepairsNothing))).unwrap_err();

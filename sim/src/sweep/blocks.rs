@@ -34,6 +34,10 @@ pub enum Role {
     Journal,
     /// The voter's snapshot of the metadata.
     Snapshot,
+    /// All of a device that has a slice, or its front.
+    Drive,
+    /// All of the voter's metadata region.
+    Region,
 }
 
 impl Role {
@@ -49,6 +53,8 @@ impl Role {
             Self::Data => "data",
             Self::Journal => "journal",
             Self::Snapshot => "snapshot",
+            Self::Drive => "drive",
+            Self::Region => "region",
         }
     }
 }
@@ -60,6 +66,13 @@ pub struct Block {
     pub role: Role,
     pub(super) disk: DiskId,
     pub(super) number: u64,
+}
+
+impl Block {
+    /// Whether reading it gives something else than was written.
+    pub(super) fn is_damaged(self, cluster: &Cluster) -> bool {
+        cluster.universe.disks[self.disk].damaged_blocks().contains(&self.number)
+    }
 }
 
 fn contents(disk: &SimDisk, number: u64) -> Vec<u8> {

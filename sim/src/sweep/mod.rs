@@ -1,27 +1,27 @@
-//! The sweep: each block in use on one host decays in turn, in each way, during each ordinary outage.
+//! The sweep: each fault of one host's drives in turn, during each ordinary outage.
 //!
 //! Random seeds seldom meet one particular block during one particular outage, so these cases are listed. A `Scene` is a small aged
-//! cluster and an outage. It runs the same way up to the moment of the damage, so one run lists its blocks (`blocks`), and each
-//! `Case` then repeats that run (`script`) and is judged (`judge`).
+//! cluster and an outage. It runs the same way up to the moment of the damage, so one run lists its blocks (`blocks`) and what can
+//! happen to them (`fault`). Each `Case` then repeats that run (`script`) and is judged (`judge`) by what it may cost (`allowance`).
 
+mod allowance;
 mod blocks;
 mod client;
+mod fault;
 mod judge;
 mod script;
 
-pub use blocks::{Block, Role};
+pub use blocks::Role;
 pub use judge::CaseOutcome;
 
 use crate::run::{Planted, STEPS_MAX, panic_text};
 use crate::world::Over;
+use allowance::Allowance;
+use fault::Fault;
 use script::Script;
-use sim_env::disk::Damage;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// The ways in which a block decays, with their names.
-const DAMAGES: [(Damage, &str); 3] =
-    [(Damage::BitRot, "bytes"), (Damage::Zeroed, "zeroes"), (Damage::Unreadable, "error")];
 /// The orders in which three hosts can boot.
 const BOOT_ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
 
@@ -70,6 +70,8 @@ pub struct Scene {
     absence: Absence,
     /// After the damage all hosts lose power, and boot in this order.
     boot_order: Option<[usize; 3]>,
+    /// The last of them comes minutes after the others, not seconds.
+    boots_late: bool,
 }
 
 impl Scene {
@@ -87,7 +89,12 @@ impl Scene {
             let victims = if layout == Layout::Coded { layout.width() } else { layout.width().min(2) };
             for victim in 0..usize::from(victims) {
                 for &(absence, boot_order) in &outages {
-                    scenes.push(Self { layout, victim, absence, boot_order });
+                    let scene = Self { layout, victim, absence, boot_order, boots_late: false };
+                    scenes.push(scene);
+                    // These take long, so each host is late after just one order of the others.
+                    if boot_order.is_some_and(|[first, second, _]| first < second) {
+                        scenes.push(Self { boots_late: true, ..scene });
+                    }
                 }
             }
         }
@@ -96,9 +103,8 @@ impl Scene {
 
     /// Its cases, or what went wrong even before any damage.
     pub fn cases(self) -> Result<Vec<Case>, String> {
-        let blocks = self.play(None, |script| Ok(script.blocks_in_use()))?;
-        let cases_of = |block| DAMAGES.map(|(damage, _)| Case { scene: self, block, damage });
-        Ok(blocks.into_iter().flat_map(cases_of).collect())
+        let faults = self.play(None, |script| Ok(script.faults()))?;
+        Ok(faults.into_iter().map(|fault| Case { scene: self, fault }).collect())
     }
 
     /// Runs up to the moment of the damage, and goes on with `rest`. A panic is a violation like any other.
@@ -132,37 +138,45 @@ impl fmt::Display for Scene {
         };
         write!(f, "/member-{}/{absence}", self.victim)?;
 
+        let boot = if self.boots_late { "late" } else { "boot" };
         match self.boot_order {
-            Some([first, second, third]) => write!(f, "/boot-{first}{second}{third}"),
+            Some([first, second, third]) => write!(f, "/{boot}-{first}{second}{third}"),
             None => write!(f, "/no-cut"),
         }
     }
 }
 
-/// One bad block in a scene.
+/// One fault in a scene.
 #[derive(Clone, Copy, Debug)]
 pub struct Case {
     scene: Scene,
-    /// The block.
-    pub block: Block,
-    damage: Damage,
+    fault: Fault,
 }
 
 impl Case {
+    /// What its fault is aimed at.
+    pub fn role(self) -> Role {
+        self.fault.role()
+    }
+
+    /// The kind of its fault, which is the last part of its name.
+    pub fn kind(self) -> String {
+        self.fault.kind()
+    }
+
     /// Runs it. The error is what the judge has against it.
     pub fn run(self, planted: Option<Planted>) -> Result<CaseOutcome, String> {
         self.scene.play(planted, |script| {
-            script.spoil(self.block, self.damage);
-            script.after_damage()?;
-            script.judge(self)
+            let touched = script.inject(self.fault);
+            let allowance = Allowance::of(script, self.fault, &touched);
+            script.after_damage(self.fault)?;
+            script.judge(&allowance, &touched)
         })
     }
 }
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Block { role, disk, number } = self.block;
-        let damage = DAMAGES.iter().find(|(damage, _)| *damage == self.damage).map_or("", |(_, name)| name);
-        write!(f, "{}/{}/{disk}:{number}/{damage}", self.scene, role.name())
+        write!(f, "{}/{}", self.scene, self.fault)
     }
 }

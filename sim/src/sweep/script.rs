@@ -2,6 +2,7 @@
 
 use super::blocks::{self, Block, Role};
 use super::client::{Model, Request, SweepClient};
+use super::fault::Fault;
 use super::{Absence, Layout, Scene};
 use crate::options::Options;
 use crate::run::Planted;
@@ -9,9 +10,11 @@ use crate::world::{Over, World};
 use client::ClientCore;
 use engine_control::txn::change::change_settings;
 use sim_env::clock::{MS, Nanos, SEC};
-use sim_env::disk::{Damage, Spindle};
+use sim_env::disk::{SimDisk, Spindle};
 use sim_env::net::NetOptions;
+use sim_env::universe::DiskId;
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use wire::control::{MetaRequest, Write};
 use wire::shard::Code;
@@ -37,17 +40,28 @@ const OUT_AFTER_S: u64 = 10;
 pub(super) const REST_NS: Nanos = 2_500 * MS;
 /// The time between two boots: longer than voters and then placement groups wait for one that is late.
 const BOOT_GAP_NS: Nanos = 25 * SEC;
+/// The same for a host that boots late: longer than lost blocks are waited for, and than tombstones are kept.
+const LATE_BOOT_GAP_NS: Nanos = 180 * SEC;
 /// How long a host stays out: longer than a lost block is waited for.
 const OUT_NS: Nanos = (OUT_AFTER_S + 75) * SEC;
 /// The longest that the cluster may take for what it does by itself.
 pub(super) const LIMIT_NS: Nanos = 100 * SEC;
 
+/// Acknowledged writes of the client.
+struct WriteBatch {
+    blocks: Vec<u64>,
+    /// How many writes each device had taken before them, and afterwards.
+    before: Vec<usize>,
+    after: Vec<usize>,
+}
+
 pub(super) struct Script {
     pub(super) scene: Scene,
     pub(super) world: World,
     pub(super) model: Rc<RefCell<Model>>,
-    /// The node that has the bad block.
+    /// The node that has the fault.
     pub(super) victim: usize,
+    batches: Vec<WriteBatch>,
 }
 
 impl Script {
@@ -68,7 +82,12 @@ impl Script {
             discard_bytes: 0,
             ..Options::draw_trips(1)
         };
-        Self { scene, world: World::new(options, planted, None), model: Rc::default(), victim: 0 }
+
+        let mut world = World::new(options, planted, None);
+        for disk in &mut world.cluster.universe.disks {
+            disk.record_writes();
+        }
+        Self { scene, world, model: Rc::default(), victim: 0, batches: Vec::new() }
     }
 
     /// Ages the cluster, and begins the other host's absence.
@@ -84,12 +103,11 @@ impl Script {
         self.world.cluster.start_program(self.world.cluster.clients[0], Box::new(client));
 
         self.write((0..OLD_OBJECTS).map(|object| object * OBJECT).chain(OLD_WRITES))?;
-        self.world.cluster.stop_node(self.victim);
-        self.world.pass(REST_NS)?;
-        self.world.bring_all_back();
-        self.world.pass(REST_NS)?;
+        self.restart_victim()?;
         self.compact_journal()?;
-        self.write(LOGGED_WRITES)?;
+        for block in LOGGED_WRITES {
+            self.write([block])?;
+        }
 
         match self.scene.absence {
             Absence::None => {}
@@ -102,7 +120,17 @@ impl Script {
             }
         }
         self.world.pass(REST_NS)?;
-        self.write(LATE_WRITES)?;
+        for block in LATE_WRITES {
+            self.write([block])?;
+        }
+        self.world.pass(REST_NS)
+    }
+
+    /// Stops it in order, which takes a checkpoint, and starts it again.
+    pub(super) fn restart_victim(&mut self) -> Result<(), Over> {
+        self.world.cluster.stop_node(self.victim);
+        self.world.pass(REST_NS)?;
+        self.world.bring_all_back();
         self.world.pass(REST_NS)
     }
 
@@ -132,7 +160,7 @@ impl Script {
         Ok(())
     }
 
-    pub(super) fn blocks_in_use(&self) -> Vec<Block> {
+    fn blocks_in_use(&self) -> Vec<Block> {
         let mut blocks = Vec::from_iter(blocks::of_slice(&self.world.cluster, self.victim));
         // The metadata does not know who is primary, so one member of each layout stands for all.
         if self.scene.victim == 0 {
@@ -141,32 +169,84 @@ impl Script {
         blocks
     }
 
-    pub(super) fn spoil(&mut self, block: Block, damage: Damage) {
-        if block.role == Role::BareIndex {
-            let in_use = blocks::of_slice(&self.world.cluster, self.victim);
-            for parity in in_use.into_iter().filter(|block| block.role == Role::Parity) {
-                self.spoil(parity, damage);
-            }
+    /// All that can happen to the victim's drives now.
+    pub(super) fn faults(&self) -> Vec<Fault> {
+        let mut in_use = self.blocks_in_use();
+        let mut faults = Vec::new();
+        if !self.scene.boots_late {
+            faults.extend(Fault::of_single_blocks(&in_use));
         }
 
-        let disk = &mut self.world.cluster.universe.disks[block.disk];
-        // The place of the next commit may never have been written.
-        if !disk.damage(block.number, damage) {
-            disk.preload(block.number * wire::BLOCK_BYTES as u64, &[1; wire::BLOCK_BYTES]);
-            assert!(disk.damage(block.number, damage), "{block:?} cannot be damaged");
+        in_use.retain(|block| block.role != Role::BareIndex);
+        faults.extend(Fault::of_runs(&in_use));
+        faults.extend(Fault::of_writes(&self.world.cluster, &in_use));
+
+        // A slice goes back as far as the client's first write, and a voter as far as its compaction.
+        let node = &self.world.cluster.nodes[self.victim];
+        for disk in node.devices() {
+            faults.extend(self.rollbacks(Role::Drive, disk, &self.batches[0]));
         }
+        if in_use.iter().any(|block| block.role == Role::Journal) {
+            faults.extend(self.rollbacks(Role::Region, node.meta_disk, &self.batches[1]));
+        }
+        faults
+    }
+
+    fn rollbacks(&self, role: Role, disk: DiskId, oldest: &WriteBatch) -> impl Iterator<Item = Fault> {
+        let writes = oldest.before[disk]..self.device_writes()[disk];
+        writes.map(move |write| Fault::Rollback { role, disk, write })
+    }
+
+    /// Returns the blocks in use that the fault has damaged.
+    pub(super) fn inject(&mut self, fault: Fault) -> Vec<Block> {
+        let mut blocks = self.blocks_in_use();
+        fault.inject(&mut self.world.cluster, self.victim, &blocks);
+        blocks.retain(|block| block.role != Role::BareIndex && block.is_damaged(&self.world.cluster));
+        blocks
+    }
+
+    fn device_writes(&self) -> Vec<usize> {
+        self.world.cluster.universe.disks.iter().map(SimDisk::recorded_writes).collect()
+    }
+
+    fn blocks_of(&self, is_meant: impl Fn(&WriteBatch) -> bool) -> BTreeSet<u64> {
+        self.batches.iter().filter(|batch| is_meant(batch)).flat_map(|batch| batch.blocks.clone()).collect()
+    }
+
+    /// The image's blocks that the client has written.
+    pub(super) fn written_blocks(&self) -> BTreeSet<u64> {
+        self.blocks_of(|_| true)
+    }
+
+    /// The image's blocks whose writes have their records in this commit.
+    pub(super) fn recorded_in(&self, commit: Block) -> BTreeSet<u64> {
+        let disk = commit.disk;
+        let write = self.world.cluster.universe.disks[disk].last_write_to(commit.number);
+        self.blocks_of(|batch| {
+            write.is_some_and(|write| (batch.before[disk]..batch.after[disk]).contains(&write))
+        })
+    }
+
+    /// The image's blocks whose writes a rollback undoes.
+    pub(super) fn forgotten_by(&self, fault: Fault) -> BTreeSet<u64> {
+        let Fault::Rollback { role: Role::Drive, disk, write } = fault else { return BTreeSet::new() };
+        self.blocks_of(|batch| write < batch.after[disk])
     }
 
     /// The rest of the outage, until all hosts run.
-    pub(super) fn after_damage(&mut self) -> Result<(), Over> {
+    pub(super) fn after_damage(&mut self, fault: Fault) -> Result<(), Over> {
         if let Some([first, second, _]) = self.scene.boot_order {
             (0..self.world.cluster.nodes.len()).for_each(|node| self.world.cluster.power_off(node));
             // One voter alone decides nothing, so a longer wait would change nothing.
             self.world.cluster.bring_back(first);
             self.world.pass(REST_NS)?;
             self.world.cluster.bring_back(second);
-            self.world.pass(BOOT_GAP_NS)?;
-        } else if self.scene.absence == Absence::Out {
+            self.world.pass(if self.scene.boots_late { LATE_BOOT_GAP_NS } else { BOOT_GAP_NS })?;
+        } else if matches!(fault, Fault::Rollback { .. }) {
+            self.world.cluster.bring_back(self.victim);
+            self.world.pass(REST_NS)?;
+        }
+        if self.scene.absence == Absence::Out {
             self.world.pass(OUT_NS)?;
         }
 
@@ -179,7 +259,11 @@ impl Script {
     }
 
     fn write(&mut self, blocks: impl IntoIterator<Item = u64>) -> Result<(), Over> {
-        self.request(blocks.into_iter().map(Request::Write).collect())?;
+        let blocks = Vec::from_iter(blocks);
+        let before = self.device_writes();
+        self.request(blocks.iter().copied().map(Request::Write).collect())?;
+        self.batches.push(WriteBatch { blocks, before, after: self.device_writes() });
+
         let failed = self.model.borrow().failed.clone();
         self.require(failed.is_empty(), || format!("writes of the blocks {failed:?} have failed"))
     }

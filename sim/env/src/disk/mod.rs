@@ -9,6 +9,7 @@
 //! sample likewise; so operations in flight together happen in any order, as the contract says.
 
 mod fault;
+mod history;
 mod spindle;
 #[cfg(test)]
 mod tests;
@@ -20,6 +21,7 @@ use crate::clock::Nanos;
 use crate::rng::Stream;
 use fault::Overlay;
 use hashbrown::HashMap;
+use history::PastWrite;
 use reactor::{DiskError, DiskIndex, DiskInfo, DiskOp, IoBuf, Token};
 use std::collections::BTreeMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -178,6 +180,8 @@ pub struct SimDisk {
     queued: BTreeMap<usize, usize>,
     overlays: BTreeMap<u64, Overlay>,
     armed: Option<(WriteFault, Mark)>,
+    /// `None` unless writes are recorded.
+    history: Option<Vec<PastWrite>>,
     next_seq: u64,
     next_op: u64,
     completions: u64,
@@ -210,6 +214,7 @@ impl SimDisk {
             queued: BTreeMap::new(),
             overlays: BTreeMap::new(),
             armed: None,
+            history: None,
             next_seq: 1,
             next_op: 1,
             completions: 0,
@@ -341,6 +346,7 @@ impl SimDisk {
                 let len = total_len(bufs);
                 check_range(&self.info, *offset, len)?;
                 let cells: Vec<(u64, Cell)> = cells_of(*offset / BLOCK, bufs, &mut self.next_seq);
+                self.record_write(*offset / BLOCK, &cells);
                 for (block, cell) in &cells {
                     let before = self.visible.insert(*block, cell.clone());
                     self.overlays.remove(block);

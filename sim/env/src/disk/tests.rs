@@ -210,3 +210,23 @@ fn a_disk_that_is_put_back_is_what_it_was_and_an_exchanged_one_is_empty() {
     disk.exchange_for_empty();
     assert_eq!(read(&mut disk, 0).unwrap()[0], 0);
 }
+
+#[test]
+fn past_writes_can_be_lost_misdirected_and_rolled_back() {
+    let after = |fault: fn(&mut SimDisk)| {
+        let mut disk = disk(1, 4096, false);
+        disk.record_writes();
+        write(&mut disk, 0, 1, 3, true);
+        write(&mut disk, 0, 2, 2, true);
+        write(&mut disk, 1, 3, 1, true);
+        fault(&mut disk);
+        disk.power_cut();
+        [0, 1, 2, 3].map(|block| read(&mut disk, block).unwrap()[0])
+    };
+
+    assert_eq!(after(|_| ()), [2, 3, 1, 0]);
+    assert_eq!(after(|disk| disk.lose_write(1)), [1, 3, 1, 0]);
+    assert_eq!(after(|disk| disk.misdirect_write(1, 2)), [1, 3, 2, 2]);
+    assert_eq!(after(|disk| disk.roll_back_to(1)), [1, 1, 1, 0]);
+    assert_eq!(after(|disk| disk.roll_back_to(0)), [0; 4]);
+}
