@@ -31,9 +31,24 @@ pub(super) struct Model {
     pub(super) failed: BTreeSet<u64>,
     /// The blocks that were ever read with other contents.
     pub(super) wrong: BTreeSet<u64>,
+    /// The blocks whose last write no running host can know of. They may read as before it.
+    pub(super) unknowable: BTreeSet<u64>,
+    /// One of those was read so.
+    pub(super) was_stale: bool,
 }
 
 impl Model {
+    fn check_contents(&mut self, block: u64, bytes: &[u8]) {
+        let expected = self.values.get(&block).copied();
+        let found = recognise(BlockAddress { image: 0, block }, bytes);
+
+        if self.unknowable.contains(&block) && found.map(|value| value + 1) == expected {
+            self.was_stale = true;
+        } else if found != expected {
+            self.wrong.insert(block);
+        }
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.in_flight == 0
     }
@@ -100,12 +115,8 @@ impl Service for SweepClient {
             }
 
             model.failed.remove(&block);
-            let expected = model.values.get(&block).copied();
-            if done
-                .buf
-                .is_some_and(|buf| recognise(BlockAddress { image: 0, block }, buf.as_slice()) != expected)
-            {
-                model.wrong.insert(block);
+            if let Some(buf) = done.buf {
+                model.check_contents(block, buf.as_slice());
             }
         }
 

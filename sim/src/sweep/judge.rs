@@ -15,6 +15,8 @@ use std::collections::BTreeSet;
 pub enum CaseOutcome {
     /// All data is back, and the bad block is repaired or free.
     Whole,
+    /// Like `Whole`, but writes that a drive had rolled back were missing until the only host that had them booted.
+    Restored,
     /// Blocks without a good copy fail and are listed. All others are right.
     Listed,
     /// The only complete copy could not tell what it lacks. It was reported, and served again once a person had accepted that.
@@ -58,7 +60,7 @@ impl Script {
         self.require(still_bad.is_empty(), || {
             format!("bad blocks are still in use after a deep scrub: {still_bad:?}")
         })?;
-        Ok(CaseOutcome::Whole)
+        Ok(if self.model.borrow().was_stale { CaseOutcome::Restored } else { CaseOutcome::Whole })
     }
 
     /// Returns why the placement group has not become clean. It looks seldom, since decoding the map costs more than the cluster.

@@ -61,6 +61,8 @@ pub(super) struct Script {
     pub(super) model: Rc<RefCell<Model>>,
     /// The node that has the fault.
     pub(super) victim: usize,
+    /// The other members that have taken all writes.
+    witnesses: Vec<usize>,
     batches: Vec<WriteBatch>,
 }
 
@@ -87,7 +89,7 @@ impl Script {
         for disk in &mut world.cluster.universe.disks {
             disk.record_writes();
         }
-        Self { scene, world, model: Rc::default(), victim: 0, batches: Vec::new() }
+        Self { scene, world, model: Rc::default(), victim: 0, witnesses: Vec::new(), batches: Vec::new() }
     }
 
     /// Ages the cluster, and begins the other host's absence.
@@ -96,6 +98,9 @@ impl Script {
         let hosts = self.hosts_by_member();
         self.victim = hosts[self.scene.victim];
         let other = hosts[(self.scene.victim + 1) % usize::from(self.scene.layout.width()).max(2)];
+        self.witnesses = hosts[..usize::from(self.scene.layout.width())].to_vec();
+        self.witnesses
+            .retain(|host| *host != self.victim && (*host != other || self.scene.absence == Absence::None));
 
         let options = client::Options { io_timeout_ms: Some(IO_TIMEOUT_MS), ..client::Options::default() };
         let core = ClientCore::new(self.world.cluster.control_addrs(), options);
@@ -252,10 +257,26 @@ impl Script {
 
         // Reads may fail now, but must not be wrong. Without an outage, the scrub is to be the first that meets the block.
         if self.scene.absence != Absence::None || self.scene.boot_order.is_some() {
+            self.model.borrow_mut().unknowable = self.known_only_to_last_host(fault);
             self.read_all()?;
+            self.model.borrow_mut().unknowable.clear();
         }
         self.world.bring_all_back();
         self.world.pass(REST_NS)
+    }
+
+    /// The blocks whose last write a rollback has left only on the host that boots last. The others cannot tell that from an ordinary
+    /// power cut, after which they have to serve.
+    fn known_only_to_last_host(&self, fault: Fault) -> BTreeSet<u64> {
+        if self.scene.boot_order.is_none_or(|[.., last]| self.witnesses != [last]) {
+            return BTreeSet::new();
+        }
+
+        let mut blocks = self.forgotten_by(fault);
+        if self.scene.absence != Absence::None {
+            blocks.retain(|block| LATE_WRITES.contains(block));
+        }
+        blocks
     }
 
     fn write(&mut self, blocks: impl IntoIterator<Item = u64>) -> Result<(), Over> {
