@@ -163,7 +163,8 @@ pub(super) fn of_region(cluster: &Cluster, node: usize) -> Vec<Block> {
         decode_log_block(&bytes).is_some_and(|(found, _)| found.number == *position)
     };
     let superblocks = 0..geometry.area_offset(0) / BLOCK;
-    let journal = superblocks.chain((head.log_start..).take_while(is_written).map(place));
+    let anchor = geometry.anchor_offset() / BLOCK;
+    let journal = superblocks.chain([anchor]).chain((head.log_start..).take_while(is_written).map(place));
     let snapshot = first..=first + head.len.div_ceil(BLOCK);
 
     let mut blocks: Vec<Block> = journal.map(|number| Block { role: Role::Journal, disk, number }).collect();
