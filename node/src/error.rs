@@ -197,6 +197,12 @@ pub enum DiskProblem {
     /// Never prepared.
     #[error("the disk is blank: it was never prepared")]
     Blank,
+    /// An access at the node's start has not ended in time.
+    #[error("the disk hangs: it has not answered within {timeout_s} s")]
+    Hung {
+        /// `node.disk_timeout`.
+        timeout_s: u32,
+    },
     /// The path names a directory.
     #[error("it is a directory, and a disk is a block device or a regular file")]
     Directory,
@@ -339,6 +345,9 @@ impl DiskProblem {
     fn hint(&self, path: &str) -> Option<String> {
         Some(match self {
             Self::Blank => format!("prepare it: drystone disk prepare {path}"),
+            Self::Hung { .. } => {
+                "`dmesg` may say why. If the drive is only slow to wake, raise node.disk_timeout".into()
+            }
             Self::Directory => format!(
                 "`lsblk` lists the devices. For a trial, make a file and name that: `truncate -s 20G {path}/disk`"
             ),

@@ -1,6 +1,7 @@
-//! What a running node writes on its disks outside its loops. A process of its own does it, `drystone disk note`: one that
+//! A node's accesses to its disks outside its loops. A process of its own makes them, `drystone disk note`: one that
 //! waits for a drive that hangs cannot be ended, and as a thread it would keep the whole node with it.
 
+use crate::disks::pairs::{self, Search};
 use crate::{Error, disks};
 pub use engine_store::DiskLabel;
 use engine_store::DiskSuper;
@@ -75,4 +76,29 @@ pub fn write(disk: &Path, note: Note<'_>) -> Result<(), Error> {
 /// What that process does with a label.
 pub fn label(disk: &Path, label: &DiskLabel, owner: &Owner) -> Result<(), Error> {
     if owner.owns(label.group, &disks::peek(disk)?) { disks::stamp(disk, label) } else { Ok(()) }
+}
+
+/// Has a process `probe` a disk, and waits for its end.
+pub(crate) fn probe_in_child(disk: &Path) -> Result<(), Error> {
+    run_with_input(Command::new(THIS_PROGRAM).args(["disk", "note", "--probe", "--"]).arg(disk), &[])?;
+    Ok(())
+}
+
+/// Reads what a starting node is about to read of a disk and of the SSD in front of it. Nothing is locked or written.
+pub fn probe(disk: &Path) -> Result<(), Error> {
+    crate::run::die_with_parent()?;
+
+    // Opening a FIFO or a terminal would wait, too.
+    if !disk.is_file() && crate::mapper::Block::at(disk).is_none() {
+        return Err(reactor::backend::DiskOpenError::WrongKind(disk.into()).into());
+    }
+
+    let superblock = disks::peek(disk)?;
+    if let Some(fast) = &superblock.fast {
+        pairs::find(disk, fast, &[], Search::Everywhere)?;
+    }
+
+    let file = disks::open_as(disk, std::fs::OpenOptions::new().read(true))?;
+    disks::twins::catalogs(&file, superblock.disk);
+    Ok(())
 }

@@ -18,6 +18,7 @@ mod missing;
 mod region;
 mod room;
 mod stamp;
+mod startup_disks;
 
 use crate::backup::Keeper;
 use crate::config::NodeConfig;

@@ -527,6 +527,7 @@ impl Service for ControlCore {
             self.fail(error);
         }
         self.update_node_record();
+        self.publish_awaited(env.now());
     }
 
     fn event(&mut self, env: &mut dyn Env, event: Event) {

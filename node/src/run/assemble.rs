@@ -4,12 +4,13 @@ use super::late::LatePlan;
 use super::memo::Memo;
 use super::memory::Memory;
 use super::metrics::{DataCollector, LoopCollector};
+use super::missing::MissingDisk;
 use super::region;
+use super::startup_disks::StartupDisks;
 use crate::Error;
 use crate::check::{self, network};
-use crate::config::{NodeConfig, Poll, check_tilde, host_allows_locking};
+use crate::config::{NodeConfig, Poll, host_allows_locking};
 use crate::disks::{self, OwnDisk};
-use crate::error::DiskProblem;
 use crate::layout::{CoreSettings, Drive, Layout, Processors};
 use crate::secrets::SecretFile;
 use admin::error::at;
@@ -26,17 +27,15 @@ use placement::files::Network;
 use placement::{Disk, Slice};
 use prometheus::Registry;
 use reactor::DiskIndex;
-use reactor::backend::{
-    CoreOptions, CorePlan, CoreStats, Cpu, DiskFile, DiskOpenError, LateDisks, Polling, Transport,
-};
+use reactor::backend::{CoreOptions, CorePlan, CoreStats, Cpu, DiskFile, LateDisks, Polling, Transport};
 use std::fs::OpenOptions;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use support_os::paths::write_durably;
-use support_os::{notify, procfs};
+use support_os::procfs;
 use wire::access::Keyring;
 use wire::{CONTROL_CORE, CoreId, SliceId};
 
@@ -57,8 +56,8 @@ pub struct Assembled {
     pub late: LatePlan,
     /// The disks that it starts with.
     pub disks: Vec<OwnDisk>,
-    /// Disks of the configuration that are not there.
-    pub missing: Vec<PathBuf>,
+    /// Disks of the configuration that are not there, or do not answer.
+    pub missing: Vec<MissingDisk>,
     /// Its budget of memory.
     pub memory: Memory,
     /// Its file of secrets.
@@ -70,7 +69,9 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     let failed = |why: String| Error::cannot_run(config.id, why);
     check::kernel(config)?;
     let memo = Memo::of(config).read();
-    let ProbedDisks { disks, mut problems, missing } = open_disks(config, memo.is_some())?;
+    let status = Arc::new(ControlStatus::default());
+    let StartupDisks { disks, drives, mut problems, missing } =
+        StartupDisks::open(config, memo.is_some(), &status)?;
     let cluster_network = own_cluster_network(config, &mut problems);
     let labels: Vec<DiskLabel> = disks.iter().filter_map(label_of).collect();
     let remembered = labels.iter().chain(&memo).flat_map(|known| &known.voters).map(|voter| voter.node);
@@ -78,7 +79,6 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
         config.voters.iter().map(|voter| voter.node).chain(remembered).all(|node| node == config.id);
     let (meta, lack) = region::open(config, is_only_voter)?;
 
-    let drives: Vec<Drive> = disks.iter().map(|disk| Drive::of(disk.file.path(), &disk.superblock)).collect();
     let slices: usize = drives.iter().map(|drive| drive.slices).sum();
     let mut layout = plan_layout(config, &drives, missing.len());
     let cores = layout.core_count();
@@ -101,8 +101,6 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
 
     let memory = Memory::new(config, cores);
     let registry = Registry::new();
-    let status = Arc::new(ControlStatus::default());
-    disks.iter().for_each(|disk| crate::backup::offer(disk.file.path(), &status));
     let secrets = SecretFile::open(&config.data_dir, config.cluster, &status)?;
     // Without this a node that has lost its directory would let anybody read its disks.
     if secrets.known.is_none() && status.get().catalogue.is_some_and(|catalogue| catalogue.is_closed()) {
@@ -159,7 +157,6 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     registry.register(Box::new(collector)).map_err(|error| failed(error.to_string()))?;
 
     let mut control = control_config(config, &disks, &hands, meta.as_deref(), registry, status.clone());
-    disks.iter().for_each(|disk| crate::disks::class::offer(disk, &status));
     control.last_voters.extend(memo.iter().flat_map(|memo| &memo.voters));
     // Disks that were prepared again may be meant for a new cluster: the directory does not bind them to the old one.
     control.disk_labels.extend(memo.filter(|_| disks.is_empty()));
@@ -207,66 +204,6 @@ fn own_cluster_network(config: &NodeConfig, problems: &mut Vec<StartupProblem>) 
         problems.push(StartupProblem { disk: None, what, lacks_ssd: false });
         None
     })
-}
-
-/// The disks of the configuration, as a start finds them.
-#[derive(Default)]
-struct ProbedDisks {
-    disks: Vec<OwnDisk>,
-    /// What is wrong with those that the node has to do without.
-    problems: Vec<StartupProblem>,
-    /// Those of them that are not there.
-    missing: Vec<PathBuf>,
-}
-
-/// Opens the node's disks. A broken one must take neither the others nor the node's vote with it. Only a node that has never been a
-/// member fails when it can use none, and one whose disks another process has.
-fn open_disks(config: &NodeConfig, is_member: bool) -> Result<ProbedDisks, Error> {
-    let ProbedDisks { mut disks, mut problems, mut missing } = ProbedDisks::default();
-    let mut first = None;
-    for (at, path) in config.disks.iter().enumerate() {
-        notify::report_opening(at, config.disks.len());
-        let names: Vec<PathBuf> =
-            disks.iter().map(|disk| disk.file.path().into()).chain([path.clone()]).collect();
-        let named =
-            check_tilde("node.disks", path).and_then(|()| check::distinct(&names)).map_err(Error::from);
-        match named.and_then(|()| disks::open_for_node(path, config.cluster, config.id)) {
-            Ok(disk) => {
-                let same = disks.iter().find(|other| other.superblock.disk == disk.superblock.disk);
-                if let Some(other) = same {
-                    let problem = DiskProblem::Twice { other: other.file.path().into() };
-                    return Err(Error::Disk { path: path.clone(), problem });
-                }
-                disks.push(disk);
-            }
-            Err(error) => {
-                tracing::error!(path = %path.display(), %error, "the node starts without a disk");
-                let lacks_ssd = matches!(error, Error::Disk { problem: DiskProblem::NoSsd { .. }, .. });
-                problems.push(StartupProblem {
-                    disk: Some(path.display().to_string()),
-                    what: error.to_string(),
-                    lacks_ssd,
-                });
-                // A name in /dev may have gone to another drive.
-                if matches!(error, Error::DiskOpen(DiskOpenError::Missing(_)))
-                    || lacks_ssd
-                    || crate::mapper::is_drive_name(path)
-                {
-                    missing.push(path.clone());
-                }
-                first = first.or(Some(error));
-            }
-        }
-    }
-    match first {
-        Some(error)
-            if disks.is_empty()
-                && (!is_member || matches!(error, Error::DiskOpen(DiskOpenError::InUse(_)))) =>
-        {
-            Err(error)
-        }
-        _ => Ok(ProbedDisks { disks, problems, missing }),
-    }
 }
 
 fn data_config(

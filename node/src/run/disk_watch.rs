@@ -21,9 +21,9 @@ pub fn watch(own: &OwnDisk, control: Poster) {
     let (disk, prepared_bytes) = (own.superblock.disk, own.superblock.disk_bytes);
     let (path, file) = (own.file.path().display().to_string(), Arc::downgrade(&own.file));
     let (ssd, mut told) = (own.ssd.as_ref().map(Arc::downgrade).unwrap_or_default(), 0);
-    let of_ssd = own.ssd.as_ref().zip(own.superblock.fast.as_ref());
-    let table = of_ssd.and_then(|(ssd, fast)| Watched::open(ssd, fast.ssd));
+    let ssd_uuid = own.superblock.fast.as_ref().map(|fast| fast.ssd);
     let look = move || {
+        let table = ssd.upgrade().zip(ssd_uuid).and_then(|(ssd, uuid)| Watched::open(&ssd, uuid));
         let mut was_wiped = false;
         while let Some(file) = file.upgrade() {
             let is_gone = |file: &DiskFile| file.device().is_none() && file.is_deleted();

@@ -1,6 +1,6 @@
 //! Disks of the configuration that were not there when the node started: kernels find drives in their own time. The node
 //! takes each when it comes, in the way of `disk add`: under its configured path, or by its identity under any name in `/dev`.
-//! The same goes for a mapping that is opened late.
+//! The same goes for a mapping that is opened late, and for a drive that hung at the start.
 
 use crate::disks::pairs::{self, Search};
 use crate::error::DiskProblem;
@@ -14,6 +14,7 @@ use placement::{Live, Node, key};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
 use std::time::Duration;
 use support_os::process::spawn_or_log;
 use wire::{DiskUuid, NodeId};
@@ -25,21 +26,37 @@ const SCAN_PAUSE: Duration = Duration::from_secs(3);
 /// Looks for an SSD where it was, before all drives are searched again.
 const NEAR_LOOKS: u32 = 30;
 
+/// A disk that the node has started without.
+pub struct MissingDisk {
+    pub path: PathBuf,
+    /// The thread that still waits for the drive, if that has hung.
+    pub hung_access: Option<JoinHandle<()>>,
+}
+
 /// Looks for each disk until it is there, in a thread of its own, because a drive may hang. `control` is the node's own
 /// address.
 #[allow(clippy::disallowed_methods, reason = "the process around the cores, outside the seam")]
-pub fn look_for(disks: impl IntoIterator<Item = PathBuf>, node: NodeId, control: SocketAddr) {
-    let disks: Vec<PathBuf> = disks.into_iter().collect();
-    if disks.iter().any(|path| is_drive_name(path)) {
+pub fn look_for(disks: impl IntoIterator<Item = MissingDisk>, node: NodeId, control: SocketAddr) {
+    let disks: Vec<MissingDisk> = disks.into_iter().collect();
+    let hung = disks.iter().filter(|disk| disk.hung_access.is_some());
+    let hung: Vec<PathBuf> = hung.map(|disk| disk.path.clone()).collect();
+    if disks.iter().any(|disk| disk.hung_access.is_none() && is_drive_name(&disk.path)) {
         spawn_or_log("find-disk", move || {
             let mut drives = Drives::default();
-            while !matches!(drives.take_renamed(node, control), Ok(0)) {
+            while !matches!(drives.take_renamed(node, control, &hung), Ok(0)) {
                 std::thread::sleep(SCAN_PAUSE);
             }
         });
     }
-    for path in disks {
+    for MissingDisk { path, hung_access } in disks {
         let look = move || {
+            // A second access would hang too, or meet the lock of the first.
+            if let Some(thread) = hung_access
+                && thread.join().is_err()
+            {
+                return;
+            }
+
             let mut searches = (0..NEAR_LOOKS).map(|_| Search::Near).chain([Search::Everywhere]).cycle();
             while let Err(error) = take(&path, node, control, searches.next().unwrap_or(Search::Near)) {
                 if !may_pass(&error) {
@@ -58,8 +75,8 @@ pub fn look_for(disks: impl IntoIterator<Item = PathBuf>, node: NodeId, control:
 struct Drives(BTreeMap<(PathBuf, String), Option<DiskUuid>>);
 
 impl Drives {
-    /// Takes disks of the node's record that it runs without; returns how many those were.
-    fn take_renamed(&mut self, node: NodeId, control: SocketAddr) -> Result<usize, Error> {
+    /// Takes disks of the node's record that it runs without; returns how many those were. The `hung` drives are not read.
+    fn take_renamed(&mut self, node: NodeId, control: SocketAddr, hung: &[PathBuf]) -> Result<usize, Error> {
         let mut cluster = Cluster::at(&[control])?;
         let records = (cluster.get::<Node>(&key::node(node))?, cluster.get::<Live>(&key::live(node))?);
         let (Some((Node { mut disks, problems, .. }, _)), Some((live, _))) = records else {
@@ -70,7 +87,8 @@ impl Drives {
             !problems.is_empty() && disk.slices.iter().all(|slice| live.failed.contains(&slice.id))
         });
         let before = std::mem::take(&mut self.0);
-        for drive in unclaimed_drives() {
+        let is_hung = |path: &Path| hung.iter().any(|other| crate::config::is_same_path(other, path));
+        for drive in unclaimed_drives().filter(|(path, _)| !is_hung(path)) {
             let read = || match disks::peek(&drive.0) {
                 Err(error) if may_pass(&error) => None,
                 found => Some(found.ok().map(|found| found.disk)),

@@ -8,7 +8,7 @@ use crate::config::{self, NodeConfig};
 use crate::note::{self, Note, Owner};
 use engine_control::{Phase, StatusInner, Voter};
 use engine_store::DiskLabel;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use support_os::process::spawn_or_log;
 use wire::{ClusterId, GroupId, NodeId, Revision};
@@ -59,12 +59,15 @@ impl Stamper {
             of_node: Some(self.node),
             succeeds: status.succeeds.clone(),
         };
+        // Not even the name of a missing disk is looked up: its file system may hang.
+        let is_absent =
+            |path: &Path| status.missing_disks.contains(&path.display().to_string()) || !path.exists();
         for stamp in &mut self.stamps {
             let busy = stamp.writing.as_ref().is_some_and(|thread| !thread.is_finished());
             // One that comes late is written on then.
             if !busy
                 && stamp.written.as_ref() != Some(now)
-                && !matches!(&stamp.place, StampTarget::Disk(path) if !path.exists())
+                && !matches!(&stamp.place, StampTarget::Disk(path) if is_absent(path))
                 && (status.phase == Phase::Registered || !matches!(stamp.place, StampTarget::Config(_)))
             {
                 stamp.written = Some(now.clone());

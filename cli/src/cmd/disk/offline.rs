@@ -253,7 +253,10 @@ fn noted(notes: &[String]) -> Vec<String> {
 #[derive(Args, Debug)]
 pub struct NoteArgs {
     disk: PathBuf,
-    #[arg(long, required_unless_present = "group")]
+    /// Only read the disk, to see whether it answers
+    #[arg(long, conflicts_with_all = ["group", "backup_for"])]
+    probe: bool,
+    #[arg(long, required_unless_present_any = ["group", "probe"])]
     backup_for: Option<DiskUuid>,
     #[arg(long, requires = "revision")]
     group: Option<GroupId>,
@@ -272,8 +275,12 @@ pub struct NoteArgs {
     succeeds: Vec<GroupId>,
 }
 
-/// `disk note`, the process that writes on a disk for a running node.
+/// `disk note`, the process that reads or writes a disk for a node.
 pub fn note(args: &NoteArgs) -> Result<(), Error> {
+    if args.probe {
+        return note::probe(&args.disk);
+    }
+
     let owner = Owner { of_cluster: args.of_cluster, of_node: args.of_node, succeeds: args.succeeds.clone() };
     if let (Some(group), Some(revision)) = (args.group, args.revision) {
         let voters = args.voter.iter().map(|voter| (voter.node, voter.address)).collect();

@@ -4,7 +4,7 @@ use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use testbed_system::disk_rig::*;
-use testbed_system::{DISK_BYTES, TestCluster};
+use testbed_system::{DISK_BYTES, TestCluster, wait_until};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 /// One of a disk's two slices may have nothing to do: then a probe finds what has become of it.
@@ -154,4 +154,45 @@ fn a_node_starts_without_the_disk_that_is_no_longer_its_own_and_says_so() {
     cluster.fleet.wait_ready(1).unwrap();
     wait_for_problem(&cluster, &["node 2", "belongs to cluster 00000000000000000000000000000abc"]);
     goes_out(cluster, load, &disk, "is not there");
+}
+
+#[test]
+fn a_node_starts_and_stops_beside_a_hung_drive_and_takes_it_when_it_answers() {
+    need_mounts();
+    let dir = testbed_system::temp_dir();
+    let mut under = Mount::ext4(&dir.path().join("mnt"), &dir.path().join("ext4"), 256 << 20);
+    let device = Loop::new(&under.at.join("backing"), DISK_BYTES);
+    let path = device.device.to_str().unwrap();
+
+    let mut cluster = TestCluster::prepared(1);
+    cluster.fleet.add_disk(0, device.device.clone()).unwrap();
+    cluster.fleet.start_all().unwrap();
+    cluster.fleet.stop(0).unwrap();
+
+    // A loop device works in order, so reads hang behind a write to the frozen file system. This one changes nothing.
+    tool("blockdev", &["--flushbufs", path]);
+    under.freeze();
+    let mut writer = Command::new("dd")
+        .args([format!("if={path}"), format!("of={path}")])
+        .args(["bs=4096", "skip=4096", "seek=4096", "count=1", "iflag=direct", "oflag=direct", "status=none"])
+        .spawn()
+        .unwrap();
+    let in_flight = Path::new("/sys/block").join(device.device.file_name().unwrap()).join("inflight");
+    wait_until("the write to hang", || !std::fs::read_to_string(&in_flight).unwrap().ends_with(" 0\n"));
+
+    cluster.fleet.add_flags(&["--disk-timeout", "3"]);
+    cluster.fleet.start_all().unwrap();
+    cluster.fleet.stop(0).unwrap();
+    cluster.fleet.start_all().unwrap();
+    wait_for_problem(&cluster, &[path, "the disk hangs"]);
+    cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "4"]);
+    cluster.wait_clean();
+
+    under.thaw();
+    assert!(writer.wait().unwrap().success());
+    wait_until("the disk to serve", || {
+        let status = admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap();
+        let is_named = status.problem_list.iter().any(|problem| problem.sentence.contains(path));
+        !is_named && status.disks.iter().filter(|disk| disk.slices_failed == 0).count() == 2
+    });
 }
