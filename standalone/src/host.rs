@@ -2,9 +2,8 @@
 
 use crate::directory::{Directory, RELEASE_POLL, RELEASE_TIMEOUT};
 use crate::options::{Options, check_address};
-use crate::{missing, ports, space};
+use crate::{missing, ports, relocation, space};
 use admin::context::Context;
-use admin::standalone::LOCK_FILE;
 use admin::units::ByteSize;
 use admin::words::shell_word;
 use node::Error;
@@ -15,7 +14,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use support_os::deadline::poll_until;
-use support_os::paths::directory_of;
 
 pub const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// Hosts that join become voters until there are three.
@@ -66,7 +64,7 @@ impl Host {
         directory.save_state()?;
 
         if is_founded {
-            follow_move(directory)?;
+            relocation::follow(directory, &read_config(directory)?)?;
         } else {
             found(directory, control, options, context)?;
         }
@@ -156,29 +154,6 @@ fn change_address(directory: &Directory, control: SocketAddr, context: &dyn Cont
         context.note("warning: this node's address has changed: correct cluster.voters on the other hosts, and restart them");
     }
     Ok(())
-}
-
-/// Corrects the absolute paths in `node.toml` after the directory was moved or copied. A copy must never open the original's disk.
-fn follow_move(directory: &Directory) -> Result<(), Error> {
-    let config = read_config(directory)?;
-    let data_dir = directory.data_dir();
-    let old_root = directory_of(&config.data_dir);
-    let is_copy = old_root != directory.path && old_root.join(LOCK_FILE).exists();
-    if config.data_dir == data_dir || !(is_copy || data_dir.exists()) {
-        return Ok(());
-    }
-
-    edit::change(&directory.config_file(), |document| {
-        document.set("node", "data_dir", data_dir.display().to_string());
-        for disk in &config.disks {
-            if let Ok(relative) = disk.strip_prefix(old_root) {
-                // One call would keep the old name if a symbolic link still leads from there to the same file.
-                document.swap_disk(Some(disk), None);
-                document.swap_disk(None, Some(&directory.path.join(relative)));
-            }
-        }
-        Ok(())
-    })
 }
 
 fn warn_of_ignored_flags(

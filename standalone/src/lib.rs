@@ -14,6 +14,7 @@ mod missing;
 pub mod options;
 mod ports;
 mod provision;
+mod relocation;
 mod retry;
 mod space;
 mod supervisor;

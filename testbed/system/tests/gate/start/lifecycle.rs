@@ -117,3 +117,29 @@ fn two_first_starts_at_once_choose_different_ports() {
     assert_ne!(one.line("nfs-ls"), other.line("nfs-ls"));
     assert_ne!(one.line("aws"), other.line("aws"));
 }
+
+#[test]
+fn a_copy_that_shares_a_disk_with_its_original_is_refused_until_it_has_its_own() {
+    let user = User::new();
+    let original = user.start("data $FLAGS");
+    user.ok(". data/env; drystone disk add $PWD/more --create 1GiB --slices 1");
+    user.store(&original);
+    original.interrupt();
+
+    let original_time = user.ok("cp -a data trial; stat -c %y more");
+    let shared = format!("both use {}", user.path("more").display());
+    user.refused("trial", &shared);
+
+    // Another name of the same disk does not help.
+    user.ok("ln -s ../more trial/more; sed -i 's|/more|/trial/more|' trial/node.toml");
+    user.refused("trial", "both use");
+
+    user.ok("rm trial/more; cp -a more trial/");
+    let copy = user.start("trial");
+    user.compare(&copy);
+    copy.interrupt();
+    assert_eq!(user.ok("stat -c %y more"), original_time);
+
+    user.ok("mv data moved; ln -s moved data");
+    user.compare(&user.start("moved"));
+}
