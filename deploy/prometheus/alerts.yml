@@ -361,6 +361,17 @@ groups:
         annotations:
           summary: "Drystone slice {{ $labels.slice }} on {{ $labels.instance }} met device errors or bad checksums"
           description: "Answers came from other copies or shards. Consider replacing the disk."
+      - alert: DrystoneDriveWearingOut
+        # A drive without a threshold does not count its spare capacity. A critical warning is a problem, and has that alert.
+        expr: |
+          (
+            drystone_nvme_wear_ratio >= 0.9
+            or drystone_nvme_spare_ratio < (1 + (drystone_nvme_spare_threshold_ratio > 0)) / 2
+          ) unless drystone_nvme_critical_warning > 0
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.device }} on {{ $labels.instance }} is wearing out"
+          description: "`drystone disk ls` shows its wear and spare capacity. Plan its replacement."
       - alert: DrystoneScrubErrors
         expr: increase(drystone_scrub_errors_total[1h]) > 0
         labels: {severity: warning}

@@ -514,3 +514,26 @@ tests:
             exp_annotations:
               summary: "Drystone needs attention: node_fault (b)"
               description: "`drystone status` has the cause and the remedy."
+
+  - name: a drive is named before it warns by itself
+    interval: 1m
+    input_series:
+      - {series: 'drystone_nvme_wear_ratio{instance="a", device="worn"}', values: '0.9x5'}
+      - {series: 'drystone_nvme_wear_ratio{instance="a", device="warning"}', values: '1.1x5'}
+      - {series: 'drystone_nvme_critical_warning{instance="a", device="warning"}', values: '4x5'}
+      - {series: 'drystone_nvme_spare_ratio{instance="a", device="depleted"}', values: '0.5x5'}
+      - {series: 'drystone_nvme_spare_threshold_ratio{instance="a", device="depleted"}', values: '0.1x5'}
+      - {series: 'drystone_nvme_spare_ratio{instance="a", device="virtual"}', values: '0x5'}
+      - {series: 'drystone_nvme_spare_threshold_ratio{instance="a", device="virtual"}', values: '0x5'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: DrystoneDriveWearingOut
+        exp_alerts:
+          - exp_labels: {severity: info, instance: a, device: worn}
+            exp_annotations:
+              summary: "worn on a is wearing out"
+              description: "`drystone disk ls` shows its wear and spare capacity. Plan its replacement."
+          - exp_labels: {severity: info, instance: a, device: depleted}
+            exp_annotations:
+              summary: "depleted on a is wearing out"
+              description: "`drystone disk ls` shows its wear and spare capacity. Plan its replacement."

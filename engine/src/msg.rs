@@ -439,6 +439,13 @@ pub enum ToControl {
         /// The reason.
         why: FailureReason,
     },
+    /// The NVMe drives of a disk have been asked for their health.
+    DriveHealth {
+        /// The disk.
+        disk: wire::DiskUuid,
+        /// The worst that they report.
+        health: placement::NvmeHealth,
+    },
     /// A disk is larger than when it was prepared.
     DiskGrown {
         /// The disk.

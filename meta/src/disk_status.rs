@@ -5,7 +5,7 @@ use crate::txn::layout::factor;
 use crate::txn::{format_bytes, quoted};
 use crate::view::View;
 use placement::layout::Layout;
-use placement::{Disk, DiskFailure, Live, Node, NodeStats, SliceCondition, SliceStat};
+use placement::{Disk, DiskFailure, Live, Node, NodeStats, NvmeHealth, SliceCondition, SliceStat};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -68,6 +68,8 @@ pub struct DiskStatus {
     pub read_errors: u64,
     /// The median `service_us` of the other disks of the class, if this disk is much slower than they are. Otherwise null.
     pub slow_beside_us: Option<u64>,
+    /// The health of the disk's NVMe drive, or of the worst of several. Null if it has none, or the node may not read that.
+    pub nvme: Option<NvmeHealth>,
     /// The SSD in front of the disk, if that is the cause of the failure.
     #[serde(skip)]
     pub blamed_ssd: Option<DiskUuid>,
@@ -131,6 +133,7 @@ impl DiskStatus {
             service_us: stats.iter().map(|stat| stat.service_us).filter(|us| *us > 0).min().unwrap_or(0),
             read_errors: stats.iter().map(|stat| stat.read_errors).sum(),
             slow_beside_us: None,
+            nvme: report.and_then(|report| report.nvme.get(&disk.uuid)).cloned(),
             blamed_ssd: if is_ssd_at_fault { traits.behind } else { None },
         }
     }
@@ -186,6 +189,8 @@ impl DiskStatus {
             "failing".to_owned()
         } else if self.slow_beside_us.is_some() {
             "slow".to_owned()
+        } else if let Some(warnings) = self.nvme.as_ref().and_then(NvmeHealth::warnings) {
+            format!("warning: {warnings}")
         } else if self.is_drained() {
             "drained".to_owned()
         } else if self.unused_bytes > 0 {

@@ -66,6 +66,22 @@ impl Block {
         beneath.find_map(|device| device.controller_within(depth))
     }
 
+    /// The NVMe namespaces and partitions that it is, or is made of.
+    pub fn nvme_devices(&self) -> Vec<PathBuf> {
+        self.nvme_devices_within(DEPTH_MAX)
+    }
+
+    fn nvme_devices_within(&self, depth: usize) -> Vec<PathBuf> {
+        let Some(depth) = depth.checked_sub(1) else { return Vec::new() };
+        let Ok(real) = self.0.canonicalize() else { return Vec::new() };
+        if let Some(name) = real.file_name().filter(|name| name.as_encoded_bytes().starts_with(b"nvme")) {
+            return vec![Path::new("/dev").join(name)];
+        }
+
+        let slaves = if real.join("partition").exists() { "../slaves" } else { "slaves" };
+        self.linked(slaves).flat_map(|below| below.nvme_devices_within(depth)).collect()
+    }
+
     /// Whether it is a mapped image, or made of one.
     pub fn is_on_image(&self) -> bool {
         self.has_image_within(DEPTH_MAX)
@@ -119,6 +135,8 @@ mod tests {
         assert_eq!(block("nvme0n1").mapping(), None);
         assert_eq!(block("nvme0n1").holder().unwrap().mapping().unwrap(), Path::new("/dev/mapper/own"));
         assert!(block("dm-0").holder().is_none());
+        assert_eq!(block("dm-0").nvme_devices(), [Path::new("/dev/nvme0n1")]);
+        assert!(block("dm-2").nvme_devices().is_empty());
         let on_image = ["nvme0n1", "dm-0", "nbd0p2", "dm-1", "dm-2"].map(|name| block(name).is_on_image());
         assert_eq!(on_image, [false, false, true, true, true]);
     }

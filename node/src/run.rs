@@ -7,6 +7,7 @@
 mod assemble;
 
 mod disk_watch;
+mod drive_health;
 mod flatten;
 mod jobs;
 mod late;

@@ -36,6 +36,7 @@ pub use records::image_pools::{FIRST_DATA_OBJECT, ImagePools};
 pub use records::limits::LimitMet;
 pub use records::map::*;
 pub use records::memory::{MEMORY_BYTES_MIN, Memory, memory_budget};
+pub use records::nvme::NvmeHealth;
 pub use records::state::{PgWord, SliceCondition};
 pub use records::users::{Access, Handle, ImageUser, Introduction, Program, USERS, user_key, users_of};
 pub use records::{

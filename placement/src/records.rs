@@ -39,6 +39,7 @@ pub mod losses;
 pub mod map;
 pub mod memory;
 mod network;
+pub mod nvme;
 mod pg_record;
 pub mod quotas;
 pub mod restored;

@@ -47,6 +47,7 @@ export function diskState(disk) {
   if (!disk.up) return { tone: "error", word: "host down" };
   if (typeof disk.opening_percent === "number") return { tone: "warning", word: `opening, ${disk.opening_percent}%` };
   if (disk.failing) return { tone: "warning", word: "failing" };
+  if (disk.nvme?.critical_warning) return { tone: "warning", word: "drive warning" };
   if (full !== "idle") return { tone: full, word: full === "error" ? "full" : "nearly full" };
   if (disk.slow_beside_us) return { tone: "warning", word: "slow" };
   if (disk.read_errors > 0) return { tone: "warning", word: "read errors" };

@@ -47,6 +47,7 @@ mod metrics;
 mod mirror;
 mod mounts;
 mod new_disks;
+mod nvme_metrics;
 mod opening;
 mod orphans;
 mod own_group;

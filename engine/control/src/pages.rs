@@ -5,8 +5,8 @@ use crate::core::ControlCore;
 use crate::drive::MetaRoute;
 use crate::health::HealthInputs;
 use crate::metrics::ControlMetrics;
-use crate::problem_metrics;
 use crate::units::{MS_PER_S, NS_PER_S};
+use crate::{nvme_metrics, problem_metrics};
 use reactor::{ConnId, Env, Mono, WallMs};
 use support_metrics::http::Page;
 use wire::pages::{HEALTHY, UNREGISTERED};
@@ -85,9 +85,11 @@ impl ControlCore {
         self.set_cluster_gauges(metrics);
         self.lag_ns = 0;
 
-        let is_leader = self.director.is_leading();
-        let problems = self.health.latest().map(|found| problem_metrics::families(found, is_leader));
-        metrics.text(problems.unwrap_or_default())
+        let mut families = nvme_metrics::families(&self.config.disks, &self.stats);
+        if let Some(assessment) = self.health.latest() {
+            families.extend(problem_metrics::families(assessment, self.director.is_leading()));
+        }
+        metrics.text(families)
     }
 
     fn set_consensus_gauges(&self, metrics: &ControlMetrics) {

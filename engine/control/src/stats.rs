@@ -8,12 +8,13 @@ use crate::units::NS_PER_MS;
 use engine::msg::PgReport;
 use meta::restored::record_json;
 use placement::{
-    DiskFailure, FailureReason, LimitMet, NodeStats, PgStat, Settings, SliceCondition, SliceStat, key,
+    DiskFailure, FailureReason, LimitMet, NodeStats, NvmeHealth, PgStat, Settings, SliceCondition, SliceStat,
+    key,
 };
 use reactor::{Mono, Shortage, WallMs};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{MetaReply, MetaRequest, Write};
-use wire::{NodeId, PgId, PoolId, SessionId, SliceId};
+use wire::{DiskUuid, NodeId, PgId, PoolId, SessionId, SliceId};
 
 /// The part that also holds the slices and the wall clock.
 const FIRST_PART: u32 = 0;
@@ -49,6 +50,8 @@ pub struct Stats {
     failing: BTreeMap<SliceId, FailureReason>,
     assessments: BTreeMap<SliceId, DiskAssessment>,
     limit_met: Option<LimitMet>,
+    /// Bounded by the disks that a process can open. Readers ignore those that are not in the node's record.
+    nvme: BTreeMap<DiskUuid, NvmeHealth>,
     /// The parts that have to be written.
     dirty: BTreeSet<u32>,
     /// The parts that were written under this session.
@@ -155,6 +158,17 @@ impl Stats {
         }
     }
 
+    pub fn set_drive_health(&mut self, disk: DiskUuid, health: NvmeHealth) {
+        if self.drive_health(disk) != Some(&health) {
+            self.nvme.insert(disk, health);
+            self.dirty.insert(FIRST_PART);
+        }
+    }
+
+    pub fn drive_health(&self, disk: DiskUuid) -> Option<&NvmeHealth> {
+        self.nvme.get(&disk)
+    }
+
     /// The slice is no longer this node's.
     pub fn forget_slice(&mut self, slice: SliceId) {
         self.assessments.remove(&slice);
@@ -248,7 +262,7 @@ impl Stats {
         }
 
         let slices = self.slices.iter().map(|(slice, stat)| (slice.to_string(), stat.clone())).collect();
-        NodeStats { pgs, slices, wall_ms: Some(wall.0), limit_met: self.limit_met }
+        NodeStats { pgs, slices, wall_ms: Some(wall.0), limit_met: self.limit_met, nvme: self.nvme.clone() }
     }
 
     /// A part whose write has failed is written again.

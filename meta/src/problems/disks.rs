@@ -23,6 +23,7 @@ pub(super) fn check(&Facts { view, reports, date_ms, .. }: &Facts) -> Vec<Proble
     let mut problems = blocked_merges(view, &disks);
     for disk in &disks {
         problems.extend(worst_fault(disk));
+        problems.extend(drive_warning(disk));
         problems.extend(drained(view, disk));
         problems.extend(rolled_back(view, disk));
         problems.extend(full_ssd_share(view, disk));
@@ -81,6 +82,17 @@ fn suspect(disk: &DiskStatus, suspicion: DiskFailure, reason: &str) -> Problem {
         if suspicion == DiskFailure::Slow { ProblemKind::DiskSlow } else { ProblemKind::DiskReadErrors };
     let what = format!("is suspect: {reason}. It stays readable, and is emptied where there is room");
     problem(kind, disk, &what, disk.remedy(""))
+}
+
+fn drive_warning(disk: &DiskStatus) -> Option<Problem> {
+    let health = disk.nvme.as_ref()?;
+    let what = format!("has a critical warning from {}: {}", health.device, health.warnings()?);
+    let remedy = format!(
+        "`nvme smart-log {}` on {} says more. Unless cooling ends the warning, empty the disk with \
+         `drystone disk drain {}`, and replace the drive",
+        health.device, disk.host, disk.disk
+    );
+    Some(problem(ProblemKind::DriveWarning, disk, &what, remedy))
 }
 
 fn drained(view: &View, disk: &DiskStatus) -> Option<Problem> {

@@ -90,6 +90,8 @@ kinds! {
     DiskSlow = "disk_slow", Warning;
     /// Reads of a disk have failed lately.
     DiskReadErrors = "disk_read_errors", Warning;
+    /// An NVMe drive reports a critical warning.
+    DriveWarning = "drive_warning", Warning;
     /// A disk has gone back in time, and is being recovered.
     DiskRolledBack = "disk_rolled_back", Warning;
     /// A disk is drained, or is being drained.

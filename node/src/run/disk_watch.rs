@@ -18,6 +18,8 @@ const LOOK_PAUSE: Duration = Duration::from_secs(1);
 /// Watches a disk in a thread of its own, because a file system may hang.
 #[allow(clippy::disallowed_methods, reason = "the process around the cores, outside the seam")]
 pub fn watch(own: &OwnDisk, control: Poster) {
+    super::drive_health::watch(own, control.clone());
+
     let (disk, prepared_bytes) = (own.superblock.disk, own.superblock.disk_bytes);
     let (path, file) = (own.file.path().display().to_string(), Arc::downgrade(&own.file));
     let (ssd, mut told) = (own.ssd.as_ref().map(Arc::downgrade).unwrap_or_default(), 0);

@@ -769,6 +769,9 @@ pub struct NodeStats {
     /// Why it takes no further clients, if that is so.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit_met: Option<super::limits::LimitMet>,
+    /// The health of the NVMe drives beneath its disks, as far as it may read that.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub nvme: BTreeMap<DiskUuid, super::nvme::NvmeHealth>,
 }
 
 /// A PG as its primary sees it.

@@ -7,6 +7,7 @@ pub mod error;
 pub mod kernel;
 pub mod netlink;
 pub mod notify;
+pub mod nvme;
 pub mod paths;
 pub mod ports;
 pub mod process;

@@ -65,6 +65,8 @@ pub struct DrivePlan {
     pub atomic_4k: bool,
     /// It must be written in order within zones (NVMe only).
     pub zoned: bool,
+    /// The bits of the critical warning in its SMART log (plain NVMe only).
+    pub critical_warning: u8,
     /// Bytes of each partition, at most `PARTITIONS_MAX`; none: a drive of `bytes` without a table.
     pub partitions: &'static [u64],
     /// Bytes of a drive without partitions.
@@ -120,7 +122,8 @@ impl Drive {
 
     /// QEMU's options for it. The machine's page cache stays out of it: a write ends when the file has it.
     fn options(&self) -> String {
-        let DrivePlan { serial, bus, cache, sector_bytes, atomic_4k, zoned, .. } = self.plan;
+        let DrivePlan { serial, bus, cache, sector_bytes, atomic_4k, zoned, critical_warning, .. } =
+            self.plan;
         let format = match self.format {
             Format::Raw => "format=raw".to_owned(),
             Format::Qcow2 => format!("format=qcow2,l2-cache-size={MAP_CACHE_BYTES},cache-clean-interval=0"),
@@ -144,7 +147,7 @@ impl Drive {
                     self.image.display()
                 );
             }
-            Bus::Nvme => format!("nvme,id=c-{serial}"),
+            Bus::Nvme => format!("nvme,id=c-{serial},smart_critical_warning={critical_warning}"),
             Bus::Scsi => "scsi-hd,bus=scsi.0,dpofua=on".to_owned(),
         };
         format!(

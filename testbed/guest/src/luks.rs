@@ -29,6 +29,7 @@ const DRIVE: DrivePlan = DrivePlan {
     sector_bytes: 512,
     atomic_4k: false,
     zoned: false,
+    critical_warning: 0,
     partitions: &[],
     bytes: 256 << 20,
 };

@@ -35,8 +35,8 @@ const NODE_FILES: u64 = 512 << 20;
 
 /// Drives of the ordinary tests: without partitions, with them, one with sectors of 4 KiB to be pulled out, one with
 /// zones, and one for the loop's own disks: two of the conformance suite's sizes, and one to measure on.
-/// The last one is an SSD in front of others, to be pulled out, too.
-const TEST_DRIVES: [DrivePlan; 6] = [
+/// `fast` is an SSD in front of others, to be pulled out, too. `worn` warns of its spare capacity and its reliability.
+const TEST_DRIVES: [DrivePlan; 7] = [
     DrivePlan { bytes: NODE_DISK, partitions: &[], ..PLAIN },
     DrivePlan {
         serial: "parts",
@@ -48,6 +48,7 @@ const TEST_DRIVES: [DrivePlan; 6] = [
     DrivePlan { serial: "loop", partitions: &[4 << 20, 8 << 20, 64 << 20], ..PLAIN },
     DrivePlan { serial: "zoned", zoned: true, bytes: NODE_DISK, partitions: &[], ..PLAIN },
     DrivePlan { serial: "fast", partitions: &[128 << 20], ..PLAIN },
+    DrivePlan { serial: "worn", critical_warning: 0b101, ..PLAIN },
 ];
 
 const PLAIN: DrivePlan = DrivePlan {
@@ -57,6 +58,7 @@ const PLAIN: DrivePlan = DrivePlan {
     sector_bytes: 512,
     atomic_4k: false,
     zoned: false,
+    critical_warning: 0,
     partitions: &[NODE_DISK],
     bytes: 0,
 };

@@ -68,7 +68,7 @@ pub struct ReplaceArgs {
 /// `disk ls`.
 pub fn list(global: &Global) -> Result<(), Error> {
     let disks = ClusterStatus::read(&mut global.connect()?)?.disks;
-    let table = Table::of(&disks)
+    let mut table = Table::of(&disks)
         .with("NODE", |disk| disk.node)
         .with("HOST", |disk| &disk.host)
         .with("DISK", |disk| disk.disk)
@@ -78,8 +78,17 @@ pub fn list(global: &Global) -> Result<(), Error> {
         .with(">SLICES", |disk| format!("{}/{}", disk.slices - disk.slices_failed, disk.slices))
         .with(">USED", |disk| ByteSize(disk.used_bytes))
         .with(">SIZE", |disk| ByteSize(disk.size_bytes))
-        .with(">PER OP", |disk| or_dash((disk.service_us > 0).then(|| format_millis(disk.service_us))))
-        .with("STATE", |disk| disk.state());
+        .with(">PER OP", |disk| or_dash((disk.service_us > 0).then(|| format_millis(disk.service_us))));
+
+    if disks.iter().any(|disk| disk.nvme.is_some()) {
+        table = table
+            .with(">WEAR", |disk| or_dash(disk.nvme.as_ref().map(|nvme| format!("{}%", nvme.wear_percent))))
+            .with(">SPARE", |disk| {
+                or_dash(disk.nvme.as_ref().map(|nvme| format!("{}%", nvme.spare_percent)))
+            });
+    }
+
+    let table = table.with("STATE", |disk| disk.state());
     Ok(global.either(&disks, &table.text())?)
 }
 

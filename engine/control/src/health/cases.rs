@@ -64,6 +64,10 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
         DiskSlow => report_slice(world, json!({"service_us": 65_536})),
         DiskReadErrors => report_slice(world, json!({"read_errors": 2})),
         DiskDrained => world.patch(layout::disk_key(DISK), json!({"weight": layout::Weight::NONE})),
+        DriveWarning => {
+            let health = placement::NvmeHealth { critical_warning: 1, ..Default::default() };
+            world.patch(key::stats(NODE), json!({"nvme": {DISK.to_string(): health}}));
+        }
         DiskGrown => world.patch(key::live(NODE), json!({"grown": {DISK.to_string(): 1 << 30}})),
         SsdShareFull => world.patch(key::live(NODE), json!({"ssd_share_full": [SLICE]})),
         DiskRolledBack => {

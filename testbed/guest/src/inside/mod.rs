@@ -350,6 +350,12 @@ pub const TESTS: &[Test] = &[
         run: serving::a_drive_is_pulled_and_its_node_lives_on,
     },
     Test {
+        name: "a_drives_critical_warning_is_a_problem",
+        about: "the SMART logs of a sound namespace and of a worn drive's partition, in status, disk ls and metrics",
+        phases: ORDINARY,
+        run: serving::a_drives_critical_warning_is_a_problem,
+    },
+    Test {
         name: "an_ssd_is_pulled_and_takes_its_disks_out",
         about: "hot removal of the SSD in front of two disks: it is named, and clients go on",
         phases: ORDINARY,

@@ -49,6 +49,38 @@ pub fn three_nodes_serve_an_image_from_drives(context: &Context) -> Result<(), G
     nodes.end(&[])
 }
 
+pub fn a_drives_critical_warning_is_a_problem(context: &Context) -> Result<(), GuestError> {
+    const WARNINGS: &str = "its spare capacity is below the threshold, and its reliability is degraded";
+
+    let files = files(Path::new("/run/worn"))?;
+    let sound = Drive::with_serial("blank")?.path();
+    let worn = Drive::with_serial("worn")?.partition(1)?;
+    wipe(&sound)?;
+    let nodes = Nodes::start_with(context, files.path(), &[vec![sound, worn.clone()]], 0, &[])?;
+
+    let status = nodes.wait_for("both logs", |status| {
+        status.disks.iter().filter(|disk| disk.nvme.is_some()).count() == 2
+    })?;
+    let problems =
+        Vec::from_iter(status.problem_list.iter().filter(|problem| problem.kind.name() == "drive_warning"));
+    let expected = format!("{}: {WARNINGS}", worn.display());
+    demand(matches!(problems[..], [problem] if problem.sentence.ends_with(&expected)), || {
+        format!("{problems:?}")
+    })?;
+
+    let table = nodes.command(&["disk", "ls"])?;
+    demand(["WEAR", "SPARE", WARNINGS].iter().all(|words| table.contains(words)), || table.clone())?;
+
+    let page = nodes.metrics()?.concat();
+    for name in ["wear_ratio", "spare_ratio", "spare_threshold_ratio", "critical_warning"] {
+        demand(page.contains(&format!("# TYPE drystone_nvme_{name} ")), || format!("no {name} in {page}"))?;
+    }
+    let bits = nodes.counter(0, "drystone_nvme_critical_warning")?;
+    demand(bits == f64::from(0b101), || format!("the metrics have the warning {bits}"))?;
+
+    nodes.end(&[])
+}
+
 /// Stock fio writes an image through the engine, reads it back and verifies it.
 fn verify_with_fio(context: &Context, nodes: &Nodes) -> Result<(), GuestError> {
     const NAME: &str = "fio";
