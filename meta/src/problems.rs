@@ -29,7 +29,7 @@ mod work;
 
 pub use crate::names::name_of;
 pub use access::{SecretChangeWait, left_out_of_secret};
-pub use damage::{bad_data_digest, may_heal};
+pub use damage::{awaits_shards, bad_data_digest, may_heal};
 pub use disks::{MergeSource, merge_sources};
 pub use evaluation::{Assessment, Evaluation, list, of_images, of_keys};
 pub use files::{is_repair_snapshot, why_leaderless, why_unanswered};

@@ -247,7 +247,9 @@ impl Explainer<'_> {
             }
         }
         if pg.is(PgWord::Unfound) {
-            if pg.is_coded() {
+            if meta::problems::awaits_shards(&self.state.view, pg.id) {
+                causes.push("some objects cannot be decoded, and requests for them wait for a missing disk");
+            } else if pg.is_coded() {
                 causes.push("some blocks have too few good shards, and reading them fails");
             } else {
                 causes.push("some blocks have no good copy, and reading them fails");

@@ -136,6 +136,8 @@ struct PoolDamage {
     has_absent_member: bool,
     /// The first affected PG that waits for its loss to be accepted.
     undecided: Option<PgId>,
+    /// In an affected PG reads wait, and do not fail.
+    is_stalled: bool,
 }
 
 impl PoolDamage {
@@ -154,9 +156,20 @@ impl PoolDamage {
             if lost.undecided && damage.undecided.is_none() {
                 damage.undecided = Some(*pg);
             }
+            damage.is_stalled |= awaits_shards(view, *pg);
         }
         damage
     }
+}
+
+/// Whether requests wait for a PG's objects that cannot be decoded. Its primary fails them only when all positions act, because
+/// an absent one may have what is missing.
+pub fn awaits_shards(view: &View, pg: PgId) -> bool {
+    let Some((entry, pool)) = view.pgs().get(&pg).zip(view.pools().get(&pg.pool)) else { return false };
+
+    let positions = pool.scheme().count(&entry.record, entry.record.acting.iter().copied());
+    let is_undecided = view.troubles().lost(pg).is_some_and(|lost| lost.undecided);
+    is_undecided && positions < usize::from(pool.copies)
 }
 
 fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Problem> {
@@ -173,6 +186,12 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Probl
     let mut advice = Vec::new();
     if damage.has_absent_member {
         advice.push("first bring back any disk of the pool that is down".to_owned());
+    }
+    if damage.is_stalled {
+        advice.push(
+            "while a shard has no disk, clients and backups wait for objects that cannot be decoded"
+                .to_owned(),
+        );
     }
     if let Some(pg) = damage.undecided {
         advice.push(format!(
@@ -203,9 +222,10 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Probl
         Some(_) if offsets.iter().all(|offset| *offset >= DATA_AT) => "in its data".to_owned(),
         Some(_) => "in its names and its data".to_owned(),
     };
+    let outcome = if damage.is_stalled { "waits for a missing disk or fails" } else { "fails" };
     let or_more = if damage.has_unlisted { " or more" } else { "" };
     let what = format!(
-        "has {}{or_more} of which {}, {place}: reading {} fails in {}",
+        "has {}{or_more} of which {}, {place}: reading {} {outcome} in {}",
         counted(offsets.len(), "block", "blocks"),
         if damage.is_coded { "too few shards are good" } else { "no copy is good" },
         plural(offsets.len(), "it", "them"),

@@ -1,5 +1,5 @@
 use super::cases::provoke;
-use super::world::{PG, World};
+use super::world::{PG, POOL, World, slices};
 use super::{RECORDS_PER_TURN, REUSE_MS};
 use meta::problems::ProblemKind::{self, *};
 use meta::problems::Severity;
@@ -186,4 +186,21 @@ fn turns_at_the_reference_cluster() {
 
     assert_eq!(listed(&mut world)[..2], [(NodeDown, None), (PgsNotServing, Some(0))]);
     println!("{:.1?} in all: {best:.1?}", best.values().sum::<std::time::Duration>());
+}
+
+#[test]
+fn reads_of_undecodable_objects_are_said_to_wait_only_while_a_shard_has_no_disk() {
+    let says_wait = |acting: &[u64], undecided: bool| {
+        let mut world = provoked(LostBlocks);
+        world.patch(key::pool(POOL), json!({"code": wire::shard::Code::new(2, 1).unwrap()}));
+        world.patch(key::pg(PG), json!({"acting": slices(acting), "positions": {"1": 0, "2": 1, "3": 2}}));
+        world.patch(placement::trouble::lost_key(PG), json!({"undecided": undecided}));
+
+        let problem = world.assess().problems.iter().find(|problem| problem.kind == LostBlocks).unwrap();
+        problem.sentence.contains("waits for a missing disk")
+    };
+
+    assert!(says_wait(&[1, 2], true));
+    assert!(!says_wait(&[1, 2, 3], true));
+    assert!(!says_wait(&[1, 2], false));
 }
