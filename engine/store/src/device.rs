@@ -8,6 +8,9 @@ use crate::types::StoreError;
 use reactor::{DiskError, DiskOp, Env, Mono, Token};
 use wire::BLOCK_BYTES;
 
+/// How the magic of every block begins that a probe reads.
+const PROBED_MAGIC_START: &[u8] = b"DRYS";
+
 impl SliceStore {
     /// When the oldest operation began that the device has not completed.
     pub fn oldest_operation(&self) -> Option<Mono> {
@@ -40,11 +43,19 @@ impl SliceStore {
         self.submit(env, OpKind::Probe, op);
     }
 
-    pub(crate) fn probed(&mut self, result: Result<(), DiskError>) {
-        self.counters.probes_failed = if result.is_ok() { 0 } else { self.counters.probes_failed + 1 };
+    /// A device that was zeroed or overwritten answers, too, so the block has to be one of ours. Lesser decay is left to the scrub,
+    /// which can repair it.
+    pub(crate) fn probed(&mut self, result: Result<(), DiskError>, op: &DiskOp) {
+        let is_ours =
+            matches!(op, DiskOp::Read { buf, .. } if buf.as_slice().starts_with(PROBED_MAGIC_START));
+        if result.is_ok() && is_ours {
+            self.counters.probes_failed = 0;
+        } else {
+            self.counters.probes_failed += 1;
+        }
     }
 
-    /// Probes in a row that could not read anything, up to the last one.
+    /// Probes in a row that have found no superblock, up to the last one.
     pub fn probes_failed(&self) -> u32 {
         self.counters.probes_failed
     }

@@ -293,7 +293,7 @@ impl SliceStore {
                 self.vecs.recycle(bufs);
                 self.anchor_written(env, result);
             }
-            (OpKind::Probe, _) => self.probed(result),
+            (OpKind::Probe, op) => self.probed(result, &op),
             (OpKind::Discard, _) => self.discarded(env, result),
             (OpKind::Open(step), op) => self.opening_event(env, step, result, op),
             // The environment brings back the operation that it was given.

@@ -96,6 +96,17 @@ fn an_idle_disk_that_is_cut_short_is_noticed_although_nobody_uses_it() {
 }
 
 #[test]
+fn an_idle_disk_that_is_zeroed_is_noticed_although_nobody_uses_it() {
+    let cluster = cluster_with(ordinary, PROBED);
+    let disk = cluster.fleet.nodes[1].more_disks[0].clone();
+    let path = disk.to_str().unwrap();
+    tool("fallocate", &["--punch-hole", "--length", &DISK_BYTES.to_string(), path]);
+
+    wait_for_problem(&cluster, &[path, "node 2", "superblock"]);
+    wait_clean_elsewhere(&cluster, &disk);
+}
+
+#[test]
 fn a_disk_whose_file_system_is_full_goes_out_and_its_node_serves_from_the_other() {
     need_mounts();
     let dir = testbed_system::temp_dir();
