@@ -180,7 +180,7 @@ impl DiskWatch {
         if failed < PROBES_MAX {
             return None;
         }
-        let why = format!("disk does not answer: the last {failed} reads of its superblock failed");
+        let why = format!("disk does not answer, or was wiped: the last {failed} reads found no superblock");
         Some(SliceFault { fault: Fault::Disk, why: why.into() })
     }
 }
