@@ -273,6 +273,9 @@ impl ControlCore {
         self.publish_awaited(now);
         self.director.on_tick(&self.view, now);
 
+        if let Some(group) = self.own_group.record() {
+            self.server.evict_other_groups(env, group.identity);
+        }
         self.server.on_tick(env);
         self.poll_secrets_file(env);
         self.report_denials(now);

@@ -41,7 +41,7 @@ use wire::access::Keyring;
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::frame::CONTROL_PAYLOAD_BYTES_MAX;
 use wire::subscription::{is_covered, key_and_item};
-use wire::{NodeId, Revision, Status};
+use wire::{GroupId, NodeId, Revision, Status};
 
 /// How often the keys of open connections count as used, in milliseconds.
 const KEY_USES_MS: u64 = 60_000;
@@ -93,6 +93,8 @@ impl EncodedChanges {
 
 struct Session {
     accepted: Accepted,
+    /// The metadata group that a client has named in its hello, if it was let in before this node had metadata.
+    unchecked_group: Option<GroupId>,
     requests: usize,
     prefixes: Rc<Vec<String>>,
     subscribed: bool,
@@ -199,6 +201,7 @@ impl Server {
 
         let session = Session {
             accepted,
+            unchecked_group: None,
             requests: 0,
             prefixes: Rc::new(Vec::new()),
             subscribed: false,
@@ -341,6 +344,9 @@ impl Server {
             _ => status,
         };
         let Some(session) = self.sessions.get_mut(&conn).or_bug() else { return };
+        if caller.hello.role == Role::Client && me.group.is_none() {
+            session.unchecked_group = caller.header.group();
+        }
         if !self.gate.answer(env, &mut session.accepted, &identity, &caller, caller.hello.incarnation, status)
         {
             self.counters.refused += 1;
@@ -549,6 +555,21 @@ impl Server {
 
         for conn in self.surplus_outboxes() {
             self.counters.slow += 1;
+            self.abort(env, conn);
+        }
+    }
+
+    /// Disconnects the clients of another group than this one. Until a node has metadata it greets with the group of its disks, which
+    /// after a rebuild is the former one. Such a client learns from its next greeting that its own group is gone.
+    pub fn evict_other_groups(&mut self, env: &mut dyn Env, own: GroupId) {
+        let mut evicted = Vec::new();
+        for (conn, session) in &mut self.sessions {
+            if session.unchecked_group.take().is_some_and(|group| group != own) && !session.closing {
+                evicted.push(*conn);
+            }
+        }
+
+        for conn in evicted {
             self.abort(env, conn);
         }
     }
