@@ -58,10 +58,10 @@ pub fn compare(found: &SliceReport, stats: &StoreStats) -> Result<(), String> {
     ))
 }
 
-/// Whether a slice without objects has its space back: all it may keep are its superblocks, the two upper levels of
+/// Whether a slice without objects has its space back: all it may keep are its three superblocks, the two upper levels of
 /// the page map, the parity of all four, and the place of the next commit.
 pub fn is_given_back(found: &SliceReport) -> Result<(), String> {
-    let own = 2 + 2 + 4 + 1;
+    let own = 3 + 2 + 4 + 1;
     if found.objects == 0 && found.data_blocks == 0 && found.used_blocks <= own {
         return Ok(());
     }
