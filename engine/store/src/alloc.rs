@@ -444,6 +444,39 @@ impl Bitmap {
         self.claim(best)
     }
 
+    /// Where log and index are to end: with the front, while that has room.
+    fn preferred_end(&self) -> u64 {
+        if self.front_free > 0 { self.front } else { self.blocks }
+    }
+
+    /// Takes up to `want` blocks for the log that do not lie in `avoided`.
+    pub(crate) fn take_outside(&mut self, avoided: Range<u64>, want: u64) -> Option<Extent> {
+        let end = self.preferred_end();
+        self.claim(self.best_in([avoided.end..end, 0..avoided.start.min(end)], want))
+    }
+
+    /// Takes the next free block from `from` on, in whole words and once round, whose bit in its word is among `allowed`. `None` if a
+    /// bounded search meets none.
+    pub(crate) fn take_among(&mut self, allowed: u64, from: u64) -> Option<u64> {
+        let end = self.preferred_end();
+        let mut at = from.next_multiple_of(WORD_BITS);
+
+        for _ in 0..SCAN_STEPS_MAX {
+            if at >= end {
+                at = 0;
+            }
+
+            let free = self.free_from(at) & allowed;
+            if free != 0 {
+                return self.claim(Extent::block(at + u64::from(free.trailing_zeros()))).map(|run| run.start);
+            }
+
+            let is_group_full = self.groups.get((at / GROUP_BLOCKS) as usize) == Some(&0);
+            at = (at + 1).next_multiple_of(if is_group_full { GROUP_BLOCKS } else { WORD_BITS });
+        }
+        None
+    }
+
     /// Free blocks among the first 64 of a range.
     pub(crate) fn free_in(&self, range: Range<u64>) -> u64 {
         (self.free_from(range.start) & ones(range.end - range.start)).count_ones().into()

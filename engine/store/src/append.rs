@@ -63,15 +63,6 @@ impl SliceStore {
         Ok(())
     }
 
-    /// Moves a head that is too short to an extent of `least` blocks, or else to any longer one. It stays if none is found.
-    fn renew_head(&mut self, least: u64) {
-        let Some(found) = self.take_extent(least) else { return };
-
-        let is_better = found.len > self.log.head().len;
-        let unused = if is_better { self.log.replace_head(found) } else { found };
-        self.space.release_run(unused);
-    }
-
     /// Gives blocks to data that begins at `block` of an object, lists them in `runs`, and adds the data to the commit being built.
     pub(crate) fn place_data(
         &mut self,
@@ -133,22 +124,6 @@ impl SliceStore {
         Ok(self.log.take_from_head(want))
     }
 
-    /// Gives the head `least` blocks if it can, and fails the store if there is not even one.
-    #[inline]
-    fn refill_head(&mut self, least: u64) -> Result<(), StoreError> {
-        if self.log.head().len >= least {
-            return Ok(());
-        }
-
-        self.renew_head(least);
-        if self.log.head().len == 0 {
-            // `admit` keeps free blocks, so the accounting is wrong.
-            self.fail(StoreError::NoSpace);
-            return Err(StoreError::NoSpace);
-        }
-        Ok(())
-    }
-
     /// When nothing is in flight, an empty commit follows the last one. It carries that one's records, and names it as durable.
     pub(crate) fn name_last_commit(&mut self) {
         if self.is_running() && self.available() > self.kept_from(SpaceEffect::Shrink) {
@@ -162,10 +137,13 @@ impl SliceStore {
         let least =
             if self.long_runs_are_scarce() { 1 } else { (1 + commit.data_blocks()).min(EXTENT_LEFT_MAX) };
 
-        let follows = self.is_on_hard_disk() && self.follow_large_writes();
-        if follows || self.refill_head(least).is_ok() {
-            self.log.seal();
+        if self.refill_head(least).is_err() {
+            return;
         }
+        self.separate_lanes(least);
+
+        let detour = if self.is_on_hard_disk() { self.follow_large_writes() } else { None };
+        self.log.seal(detour);
     }
 
     /// Submits as many commits as may be in flight.

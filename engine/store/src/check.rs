@@ -8,7 +8,9 @@ use wire::shard::{Marks, Shard};
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, OBJECT_BLOCKS, ObjectId, SliceId, Version};
 
 use crate::joined;
+use crate::label;
 use crate::page::BlockRef;
+use crate::spare::SpareSearch;
 use crate::ssd::PairError;
 use crate::superblock::{DiskSuper, SliceEntry, SliceSuper, SuperError};
 use crate::walk::walk;
@@ -81,7 +83,7 @@ pub enum Finding {
     /// The two devices do not go together.
     #[error(transparent)]
     Pair(PairError),
-    /// Neither copy of a slice's superblock is usable.
+    /// No copy of a slice's superblock is usable.
     #[error("slice {slice}: superblock: {error}")]
     NoSlice {
         /// The slice.
@@ -94,7 +96,7 @@ pub enum Finding {
     SliceCopy {
         /// The slice.
         slice: SliceId,
-        /// 0 or 1.
+        /// 0 or 1, or 2 for the spare.
         copy: usize,
         /// What is wrong; `None` = valid but older (a cut while updating).
         error: Option<SuperError>,
@@ -348,7 +350,12 @@ pub fn check_with(
     let copies = DiskSuper::offsets().map(|offset| read(device, offset, BLOCK_BYTES, &mut report.findings));
     let decoded = copies.each_ref().map(|copy| DiskSuper::decode(copy, disk_bytes, options.cluster));
     let [a, b] = copies.each_ref().map(Vec::as_slice);
-    let disk = match DiskSuper::choose(a, b, disk_bytes, options.cluster) {
+    let chosen = DiskSuper::choose(a, b, disk_bytes, options.cluster).or_else(|error| {
+        let are_lost = decoded.iter().all(|copy| copy.as_ref().is_err_and(|error| error.is_loss()));
+        let rebuilt = if are_lost { label::rebuild(device, disk_bytes) } else { None };
+        DiskSuper::decode(&rebuilt.ok_or(error)?.encode(), disk_bytes, options.cluster)
+    });
+    let disk = match chosen {
         Ok(disk) => disk,
         Err(error) => {
             report.findings.push(Finding::NoDisk(error));
@@ -371,7 +378,9 @@ pub fn check_with(
             len: entry.len.saturating_add(front),
             ..*entry
         };
-        check_slice(device, &disk.front_of(at).map_or(*entry, whole), options, &mut report, visit);
+        let front = disk.front_of(at);
+        let first_device_bytes = front.map_or(entry.len, |(_, len)| len);
+        check_slice(device, &front.map_or(*entry, whole), first_device_bytes, options, &mut report, visit);
     }
 
     report.disk = Some(disk);
@@ -382,6 +391,7 @@ pub fn check_with(
 fn check_slice(
     device: &dyn ReadAt,
     entry: &SliceEntry,
+    first_device_bytes: u64,
     options: CheckOptions,
     report: &mut CheckReport,
     visit: &mut dyn FnMut(&ObjectState),
@@ -390,7 +400,11 @@ fn check_slice(
     let offsets = [entry.offset, entry.offset + block];
     let copies = offsets.map(|offset| read(device, offset, BLOCK_BYTES, &mut report.findings));
     let [a, b] = copies.each_ref().map(Vec::as_slice);
-    let found = match SliceSuper::choose(a, b) {
+    let chosen = match SliceSuper::choose_of(entry.slice, a, b) {
+        Err(error) if error.is_loss() => find_spare(device, entry, first_device_bytes / block).ok_or(error),
+        chosen => chosen,
+    };
+    let found = match chosen {
         Ok(found) => found,
         Err(error) => {
             report.findings.push(Finding::NoSlice { slice: entry.slice, error });
@@ -407,8 +421,12 @@ fn check_slice(
         return;
     }
 
-    for (copy, (bytes, offset)) in copies.iter().zip(offsets).enumerate() {
-        let error = match SliceSuper::decode(bytes) {
+    let spare = found
+        .spare()
+        .map(|place| read(device, entry.offset + place * block, BLOCK_BYTES, &mut report.findings));
+    for (copy, (bytes, place)) in copies.iter().chain(&spare).zip(found.copies()).enumerate() {
+        let offset = entry.offset + place * block;
+        let error = match SliceSuper::decode_copy(place, bytes) {
             Ok(same) if found == (SliceSuper { anchor: found.anchor, ..same }) => continue,
             Ok(_) => None,
             Err(error) => Some(error),
@@ -416,7 +434,7 @@ fn check_slice(
 
         report.findings.push(Finding::SliceCopy { slice: entry.slice, copy, error });
         let mut bytes = vec![0; BLOCK_BYTES];
-        found.encode_into(&mut bytes);
+        found.encode_copy(place, &mut bytes);
         report.repairs.push(Repair {
             offset,
             bytes,
@@ -424,6 +442,17 @@ fn check_slice(
         });
     }
     walk(device, entry.offset, found, options, visit, report);
+}
+
+/// Most of what this reads is not needed, so an error is no finding.
+fn find_spare(device: &dyn ReadAt, entry: &SliceEntry, blocks: u64) -> Option<SliceSuper> {
+    let mut search = SpareSearch::new(entry.slice, blocks);
+    let mut bytes = vec![0; BLOCK_BYTES];
+    while let Some(place) = search.wanted() {
+        let is_read = device.read_at(entry.offset + place * BLOCK_BYTES as u64, &mut bytes).is_ok();
+        search.take(if is_read { &bytes } else { &[] });
+    }
+    search.result()
 }
 
 pub(crate) fn read(device: &dyn ReadAt, offset: u64, len: usize, findings: &mut Vec<Finding>) -> Vec<u8> {

@@ -2,7 +2,7 @@
 //!
 //! At a commit boundary the active overlay becomes the frozen one; when its commits are durable, the pages
 //! it touches are merged and written to new places, then the nodes above them and the parity, then (after a flush) the
-//! superblock's two copies, one after the other. Only then are the old pages, the old nodes and the log
+//! superblock's copies, one after the other. Only then are the old pages, the old nodes and the log
 //! blocks free. A cut at any point leaves the former checkpoint and a longer log. A page without objects is not
 //! written, nor is a level 0 node without pages.
 //!
@@ -22,12 +22,14 @@ use reactor::invariant::{OrBug, holds};
 use reactor::{DiskError, DiskOp, Env, IoBuf};
 use wire::BLOCK_BYTES;
 
+use crate::alloc::Extent;
 use crate::generation;
+use crate::layout::TWIN_GAP_BLOCKS;
 use crate::overlay::{ChangedObject, Overlay};
 use crate::page::{
-    BlockRef, NODE_ENTRIES, PagedState, ROOT_LEVEL, SlotMut, seal_node, seal_page, set_node_entry, slots_of,
+    BlockRef, NODE_ENTRIES, PagedState, ROOT_LEVEL, SlotMut, page_of, seal_node, seal_page, slots_of,
 };
-use crate::parity::{LEVELS, ParityRef};
+use crate::parity::{LEVELS, ParityRef, blocks_of_stripe};
 use crate::planted::Bug;
 use crate::queue::OpKind;
 use crate::slot_set::SlotSet;
@@ -64,12 +66,25 @@ struct BatchPage {
     is_ready: bool,
 }
 
+#[derive(Clone, Copy, Default)]
+struct MergedPage {
+    page: u32,
+    crc: u32,
+}
+
+/// Neighbouring blocks that will be one device write.
+struct GatheredWrite {
+    start: u64,
+    bufs: Vec<IoBuf>,
+}
+
 #[derive(Default)]
 pub(crate) struct Checkpoint {
     phase: CheckpointPhase,
-    /// The last commit that it contains, and the block of the next one.
+    /// The last commit that it contains, and the blocks of the next two.
     commit: u64,
     log: u64,
+    after_log: u64,
     /// The last commit that it waits for: after its own come those that repeat the tentative records.
     awaited: u64,
     /// Commits with records were made since the opening. A checkpoint without any must not raise the generation.
@@ -165,7 +180,8 @@ impl SliceStore {
         self.checkpoint.enter(CheckpointPhase::WaitDurable);
         self.checkpoint.has_changes = self.log.has_records();
         self.checkpoint.commit = self.log.last_begun();
-        self.checkpoint.log = self.log.head().start;
+        self.checkpoint.log = self.log.next_block();
+        self.checkpoint.after_log = self.log.other_lane().start;
         self.checkpoint.next_page = 0;
         std::mem::swap(&mut self.active, &mut self.frozen);
 
@@ -251,8 +267,7 @@ impl SliceStore {
     fn merge_batch(&mut self, env: &mut dyn Env, batch: &[BatchPage]) -> Result<(), StoreError> {
         let mut buf = Self::buffer(env, batch.len() * BLOCK_BYTES)?;
         let (blocks, _) = Self::bytes_of(&mut buf).as_chunks_mut::<BLOCK_BYTES>();
-        let mut pages = [0; BATCH];
-        let mut crcs = [0; BATCH];
+        let mut merged = [MergedPage::default(); BATCH];
         let mut count = 0;
 
         for &BatchPage { page, .. } in batch {
@@ -260,8 +275,7 @@ impl SliceStore {
                 self.move_page(page, BlockRef::default());
                 continue;
             };
-            pages[count] = page;
-            crcs[count] = crc;
+            merged[count] = MergedPage { page, crc };
             count += 1;
         }
 
@@ -273,9 +287,7 @@ impl SliceStore {
             return Ok(());
         }
 
-        self.write_index_blocks(env, &buf, count, |store, nth, addr| {
-            store.move_page(pages[nth], BlockRef { addr, crc: crcs[nth] });
-        })
+        self.write_pages(env, &buf, &merged[..count])
     }
 
     /// Makes a page as it was at the checkpoint's last commit, and its map. Returns its checksum; `None` when it has no objects.
@@ -305,15 +317,19 @@ impl SliceStore {
         }
     }
 
-    /// Brings a record that has the blocks of the former checkpoint up to `state`, and the parity with it.
+    /// Brings a record that has the blocks of the former checkpoint up to `state`. It leaves its stripe of the parity, and
+    /// `write_pages` adds it to the next.
     fn merge_record(&mut self, slot: u32, state: PagedState, mut record: SlotMut<'_>) {
         let object = self.index.object(slot);
-        let Some(former) = self.frozen.head(slot).map(ChangedObject::before) else {
-            return record.set_state(object, state);
-        };
+        let former = self.frozen.head(slot).map(ChangedObject::before);
+        record.set_state(object, former.unwrap_or(state));
 
-        record.set_state(object, former);
-        self.table.parity_of_pages().toggle(slot, record.bytes());
+        let old_addr = self.table.get(page_of(slot)).addr;
+        self.table.parity_of_pages().toggle_record(old_addr, slot, record.bytes());
+        if former.is_none() {
+            return;
+        }
+        self.table.parity_of_pages().toggle_digest(slot, record.bytes());
 
         let mut settled = 0;
         for change in self.frozen.changes(slot, u32::MAX) {
@@ -334,7 +350,7 @@ impl SliceStore {
         self.frozen.settle(settled);
 
         record.set_state(object, state);
-        self.table.parity_of_pages().toggle(slot, record.bytes());
+        self.table.parity_of_pages().toggle_digest(slot, record.bytes());
     }
 
     /// Gives a page its new place, or none.
@@ -344,26 +360,42 @@ impl SliceStore {
         self.checkpoint.mark_parent(0, page);
     }
 
-    /// Writes the first `count` blocks of a buffer to free places. `placed` gets the position and the address of each.
-    fn write_index_blocks(
+    /// Writes the pages that a buffer begins with to free places.
+    fn write_pages(
         &mut self,
         env: &mut dyn Env,
         buf: &IoBuf,
-        count: usize,
-        placed: impl Fn(&mut Self, usize, u64),
+        pages: &[MergedPage],
     ) -> Result<(), StoreError> {
-        let mut done = 0;
-        while done < count {
-            let extent = self.space.take_for_index((count - done) as u64).ok_or(StoreError::NoSpace)?;
-            for (nth, addr) in (done..).zip(extent.blocks()) {
-                placed(self, nth, addr);
+        let mut unplaced = pages.iter().zip(buf.as_slice().chunks(BLOCK_BYTES));
+        let mut offset = 0;
+
+        while unplaced.len() > 0 {
+            let extent = self.take_index_blocks(unplaced.len() as u64)?;
+            for (addr, (&MergedPage { page, crc }, bytes)) in extent.blocks().zip(&mut unplaced) {
+                self.move_page(page, BlockRef { addr, crc });
+                self.table.parity_of_pages().toggle_body(addr, bytes);
             }
 
-            let bufs = self.vecs.take_with(buf.slice(done * BLOCK_BYTES, extent.bytes()));
+            let bufs = self.vecs.take_with(buf.slice(offset, extent.bytes()));
             self.submit_index_write(env, extent.start, bufs);
-            done += extent.len as usize;
+            offset += extent.bytes();
         }
         Ok(())
+    }
+
+    fn take_index_blocks(&mut self, want: u64) -> Result<Extent, StoreError> {
+        self.reclaim_lanes();
+        self.space.take_for_index(want).ok_or(StoreError::NoSpace)
+    }
+
+    /// Adds a block to a write. If it does not continue that, the write is submitted and another one begins.
+    fn gather(&mut self, env: &mut dyn Env, write: &mut GatheredWrite, addr: u64, buf: IoBuf) {
+        if addr != write.start + write.bufs.len() as u64 {
+            let full = std::mem::replace(write, GatheredWrite { start: addr, bufs: self.vecs.take() });
+            self.submit_index_write(env, full.start, full.bufs);
+        }
+        write.bufs.push(buf);
     }
 
     fn submit_index_write(&mut self, env: &mut dyn Env, start: u64, bufs: Vec<IoBuf>) {
@@ -397,8 +429,7 @@ impl SliceStore {
     }
 
     fn write_nodes(&mut self, env: &mut dyn Env, level: u8) -> Result<(), StoreError> {
-        let mut bufs = self.vecs.take();
-        let mut start = 0;
+        let mut write = GatheredWrite { start: 0, bufs: self.vecs.take() };
         let mut count = 0;
 
         while count < BATCH
@@ -409,18 +440,13 @@ impl SliceStore {
                 continue;
             }
 
-            let addr = self.space.take_for_index(1).ok_or(StoreError::NoSpace)?.start;
+            let addr = self.take_index_blocks(1)?.start;
             let buf = self.build_node(env, level, node, addr)?;
-            if addr != start + bufs.len() as u64 {
-                self.submit_index_write(env, start, bufs);
-                bufs = self.vecs.take();
-                start = addr;
-            }
-            bufs.push(buf);
+            self.gather(env, &mut write, addr, buf);
             count += 1;
         }
 
-        self.submit_index_write(env, start, bufs);
+        self.submit_index_write(env, write.start, write.bufs);
         Ok(())
     }
 
@@ -434,9 +460,7 @@ impl SliceStore {
         let mut buf = Self::buffer(env, BLOCK_BYTES)?;
         let bytes = Self::bytes_of(&mut buf);
         bytes.fill(0);
-        for (nth, child) in self.table.children(level, node).enumerate() {
-            set_node_entry(bytes, nth, child);
-        }
+        self.table.encode_entries(level, node, bytes);
 
         let crc = seal_node(bytes, self.geometry.slice, level, node.into(), self.checkpoint.commit);
         self.move_node(level, node, BlockRef { addr, crc });
@@ -452,27 +476,48 @@ impl SliceStore {
 
     fn write_parity(&mut self, env: &mut dyn Env) -> Result<(), StoreError> {
         self.checkpoint.enter(CheckpointPhase::Parity);
-        for former in self.superblock.parity {
-            self.checkpoint.retire(former.addr);
+        for former in self.superblock.parity.iter().flat_map(ParityRef::blocks) {
+            self.checkpoint.retire(former);
         }
 
-        let mut buf = Self::buffer(env, LEVELS.len() * BLOCK_BYTES)?;
-        for (parity, block) in
-            self.table.parity().iter().zip(Self::bytes_of(&mut buf).chunks_mut(BLOCK_BYTES))
-        {
-            parity.encode_into(block, self.geometry.slice, self.checkpoint.commit);
+        let mut write = GatheredWrite { start: 0, bufs: self.vecs.take() };
+        for height in 0..LEVELS.len() {
+            let mut stored =
+                ParityRef { digest: self.table.parity()[height].digest(), ..ParityRef::default() };
+            for stripe in self.table.parity()[height].stored_stripes() {
+                let mut buf = Self::buffer(env, BLOCK_BYTES)?;
+                let bytes = Self::bytes_of(&mut buf);
+                self.table.parity()[height].encode_stripe(
+                    stripe,
+                    bytes,
+                    self.geometry.slice,
+                    self.checkpoint.commit,
+                );
+
+                stored.stripes[stripe] = self.take_parity_block(stripe)?;
+                self.gather(env, &mut write, stored.stripes[stripe], buf);
+            }
+            self.checkpoint.parity[height] = stored;
         }
 
-        self.write_index_blocks(env, &buf, LEVELS.len(), |store, height, addr| {
-            store.checkpoint.parity[height] =
-                ParityRef { addr, digest: store.table.parity()[height].digest() };
-        })
+        self.submit_index_write(env, write.start, write.bufs);
+        Ok(())
     }
 
-    /// Asks for a checkpoint if the stored parity is not that of the index which an opening has read. Earlier releases write none.
+    /// A block in the stripe itself, beyond a gap after the root, which this checkpoint has written last. Failing that, any block.
+    fn take_parity_block(&mut self, stripe: usize) -> Result<u64, StoreError> {
+        let from = self.table.root().addr + 1 + TWIN_GAP_BLOCKS;
+        match self.space.take_among(blocks_of_stripe(stripe), from) {
+            Some(block) => Ok(block),
+            None => Ok(self.take_index_blocks(1)?.start),
+        }
+    }
+
+    /// Asks for a checkpoint if the stored parity is not that of the index which an opening has read. Earlier releases write none,
+    /// or none in stripes.
     pub(crate) fn renew_parity(&mut self) {
         let mut levels = self.superblock.parity.iter().zip(self.table.parity());
-        if levels.any(|(stored, found)| stored.digest != found.digest()) {
+        if levels.any(|(stored, found)| stored.unstriped != 0 || stored.digest != found.digest()) {
             self.active.rewrite_page(0);
         }
     }
@@ -508,6 +553,7 @@ impl SliceStore {
         let next = SliceSuper {
             checkpoint: self.checkpoint.commit,
             log: self.checkpoint.log,
+            after_log: self.checkpoint.after_log,
             root: root.addr,
             root_crc: root.crc,
             parity: self.checkpoint.parity,

@@ -6,7 +6,6 @@ use reactor::Env;
 
 use crate::commit::SHARD_RECORDS_MIN;
 use crate::page::tree_shape;
-use crate::parity::LEVELS;
 use crate::store::{SliceStore, StoreState};
 
 /// Commits that make a checkpoint due, as a share of the slice (1/32), and its bounds: replay reads that many blocks.
@@ -39,8 +38,8 @@ const CLOSING_PAGES_MAX: u32 = 65_536;
 const REMOVAL_WAIT_S_MAX: u32 = 30;
 /// Where space is short, a checkpoint is made once it gives back this part of the reserve.
 const RECLAIM_SHARE: u64 = 8;
-/// The part of `checkpoint_need` that is there even with nothing to write.
-const NEED_AT_REST: u64 = 2 + LEVELS.len() as u64;
+/// The part of `checkpoint_need` that is there even with nothing to write, beside the parity.
+const NEED_AT_REST: u64 = 2;
 
 impl SliceStore {
     /// Blocks that the running checkpoint and the next one may take before they give any back.
@@ -58,7 +57,11 @@ impl SliceStore {
     fn need_of(&self, pages: u32) -> u64 {
         let pages = u64::from(pages);
         let (maps, tops) = tree_shape(self.table.len());
-        pages + pages.min(maps as u64) + pages.min(tops as u64) + NEED_AT_REST
+        pages
+            + pages.min(maps as u64)
+            + pages.min(tops as u64)
+            + self.table.parity_blocks_max()
+            + NEED_AT_REST
     }
 
     /// `need_of` with some tentative states. Each may change a page without asking for room, and be logged twice more.

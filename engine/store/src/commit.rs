@@ -30,7 +30,9 @@
 //! | 72 | 8 | block of the predecessor |
 //! | 80 | 2 | its records |
 //! | 82 | 2 | their bytes |
-//! | 84 | 20 | zero |
+//! | 84 | 4 | zero |
+//! | 88 | 8 | block that the commit after the next one is expected at, or 0 |
+//! | 96 | 8 | block of the predecessor's predecessor, or 0 |
 //! | 104 | 12 | the `fingerprint` of its data |
 //! | 116 | 12 | that of the predecessor |
 //! | 128 | | records, back to back; then a copy of the predecessor's |
@@ -99,6 +101,8 @@ mod header {
     pub(super) const CARRIED_BLOCK: Field<u64> = Field::at(72);
     pub(super) const CARRIED_RECORDS: Field<u16> = Field::at(80);
     pub(super) const CARRIED_BYTES: Field<u16> = Field::at(82);
+    pub(super) const AFTER_NEXT: Field<u64> = Field::at(88);
+    pub(super) const BEFORE_CARRIED: Field<u64> = Field::at(96);
     pub(super) const FINGERPRINT: Field<Fingerprint> = Field::at(104);
     pub(super) const CARRIED_FINGERPRINT: Field<Fingerprint> = Field::at(116);
 }
@@ -155,6 +159,8 @@ pub struct CommitHeader {
     pub incarnation: u64,
     /// Block of the next commit.
     pub next: u64,
+    /// Block that the commit after the next one is expected at; 0 if that is not known.
+    pub after_next: u64,
     /// Highest commit known durable when it was submitted.
     pub durable: u64,
     /// Write-backs that the hard disk of a pair had counted by then.
@@ -191,6 +197,7 @@ fn seal_blank(block: &mut [u8], header: &CommitHeader) {
     header::NUMBER.put(block, header.number);
     header::INCARNATION.put(block, header.incarnation);
     header::NEXT.put(block, header.next);
+    header::AFTER_NEXT.put(block, header.after_next);
     header::DURABLE.put(block, header.durable);
     header::RECORDS.put(block, header.records);
     header::RECORDS_BYTES.put(block, header.used);
@@ -213,6 +220,7 @@ pub fn decode(block: &[u8]) -> Option<CommitHeader> {
         number: header::NUMBER.get(block),
         incarnation: header::INCARNATION.get(block),
         next: header::NEXT.get(block),
+        after_next: header::AFTER_NEXT.get(block),
         durable: header::DURABLE.get(block),
         write_backs: header::WRITE_BACKS.get(block),
         records: header::RECORDS.get(block),
@@ -242,6 +250,8 @@ pub(crate) fn set_fingerprint(block: &mut [u8], fingerprint: Fingerprint) {
 pub(crate) struct Carried {
     /// The commit's own block.
     pub(crate) block: u64,
+    /// The block of its own predecessor; 0 if that is not known.
+    pub(crate) previous: u64,
     records: u16,
     bytes: Vec<u8>,
     fingerprint: Fingerprint,
@@ -252,6 +262,7 @@ impl Carried {
     #[inline]
     pub(crate) fn set(&mut self, block: u64, commit: &[u8]) {
         self.block = block;
+        self.previous = header::CARRIED_BLOCK.get(commit);
         self.records = header::RECORDS.get(commit);
         self.fingerprint = fingerprint(commit);
         self.bytes.clear();
@@ -264,6 +275,7 @@ impl Carried {
         let bytes = successor.get(start..start + usize::from(header::CARRIED_BYTES.get(successor)))?.to_vec();
         (log_key(successor) != 0).then(|| Self {
             block: header::CARRIED_BLOCK.get(successor),
+            previous: header::BEFORE_CARRIED.get(successor),
             records: header::CARRIED_RECORDS.get(successor),
             bytes,
             fingerprint: header::CARRIED_FINGERPRINT.get(successor),
@@ -278,6 +290,7 @@ impl Carried {
             place.copy_from_slice(&self.bytes);
             header::LOG_KEY.put(successor, log_key);
             header::CARRIED_BLOCK.put(successor, self.block);
+            header::BEFORE_CARRIED.put(successor, self.previous);
             header::CARRIED_RECORDS.put(successor, self.records);
             header::CARRIED_FINGERPRINT.put(successor, self.fingerprint);
             header::CARRIED_BYTES.put(successor, self.bytes.len() as u16);

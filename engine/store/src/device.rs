@@ -2,8 +2,8 @@
 //! without it.
 
 use crate::queue::OpKind;
+use crate::ssd::SPARE_COUNT_BLOCK;
 use crate::store::{SliceStore, StoreState};
-use crate::superblock::SUPER_COPIES;
 use crate::types::StoreError;
 use reactor::{DiskError, DiskOp, Env, Mono, Token};
 use wire::BLOCK_BYTES;
@@ -28,8 +28,8 @@ impl SliceStore {
         (self.queue.counters().completed, self.queue.busy_ns(env))
     }
 
-    /// Reads one copy of the superblock, so that a device that nobody uses shows whether it is still there. The other
-    /// copy after one that could not be read: one bad sector is no dead device. Nothing is written, and nothing is done
+    /// Reads one copy of the superblock, so that a device that nobody uses shows whether it is still there. The spare
+    /// follows a copy that could not be read: one bad stretch is no dead device. Nothing is written, and nothing is done
     /// while the device has something to do anyway.
     pub fn probe(&mut self, env: &mut dyn Env) {
         let is_idle = self.queue.in_flight() == 0 && !self.has_backlog();
@@ -37,8 +37,12 @@ impl SliceStore {
             return;
         }
         let Ok(buf) = Self::buffer(env, BLOCK_BYTES) else { return };
-        let copy = u64::from(self.counters.probes_failed) % SUPER_COPIES;
-        let first = self.pair.as_mut().map_or(0, |pair| pair.next_probed_block(self.counters.probes_failed));
+        let failed = self.counters.probes_failed;
+        let first = self.pair.as_mut().map_or(0, |pair| pair.next_probed_block(failed));
+        let spare = if first == 0 { self.superblock.spare } else { SPARE_COUNT_BLOCK };
+        let copies = [0, spare.max(1), 1];
+        let copy = copies[failed as usize % copies.len()];
+
         let op = DiskOp::Read { offset: self.offset_of(first + copy), buf };
         self.submit(env, OpKind::Probe, op);
     }

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 use reactor::Mono;
 
-use crate::alloc::WORD_BITS;
+use crate::alloc::{Extent, WORD_BITS};
 use crate::planted::Bug;
 use crate::store::{SliceStore, StoreState};
 use crate::types::StoreEvent;
@@ -19,7 +19,7 @@ use crate::write::range_mask;
 /// The front of a hard disk without an SSD: 2 %, at least 2 MiB, in whole words of the map of free space.
 const FRONT_SHARE: u64 = 50;
 const FRONT_BLOCKS_MIN: u64 = 512;
-/// Of the front's room, this part is kept from data, this much log makes a checkpoint due, and the log's head takes no more.
+/// Of the front's room, this part is kept from data, this much log makes a checkpoint due, and the log's two lanes take no more.
 const ROOM_SHARE: u64 = 8;
 /// A shorter log makes no checkpoint due, however small the front.
 const FRONT_LOG_BLOCKS_MIN: u64 = 64;
@@ -144,8 +144,8 @@ impl SliceStore {
     }
 
     pub(crate) fn front_free(&self) -> u64 {
-        let head = self.log.head();
-        self.space.front_free() + if head.start < self.space.front() { head.len } else { 0 }
+        let in_front = |lane: Extent| if lane.start < self.space.front() { lane.len } else { 0 };
+        self.space.front_free() + in_front(self.log.head()) + in_front(self.log.other_lane())
     }
 
     /// See `ROOM_SHARE`.
@@ -189,16 +189,14 @@ impl SliceStore {
         free < reserve + len && self.space.back_free() >= len
     }
 
-    /// A commit is sealed. After one of large writes alone the next is expected to be the same, so its block is put before its data, in
-    /// the back. Returns whether the head has moved there.
-    pub(crate) fn follow_large_writes(&mut self) -> bool {
+    /// A commit is sealed. After one of large writes alone the next is expected to be the same. Then this takes a block for it in the
+    /// back, before its data.
+    pub(crate) fn follow_large_writes(&mut self) -> Option<u64> {
         if !self.front.end_commit() {
-            return false;
+            return None;
         }
 
-        let Some(next) = self.space.take_back(1) else { return false };
-        self.space.release_run(self.log.replace_head(next));
-        true
+        self.space.take_back(1).map(|extent| extent.start)
     }
 
     /// Acknowledges the mutations that are due. They wait only while write-back is at work, whose completions bring the store back.

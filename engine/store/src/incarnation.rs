@@ -9,6 +9,7 @@ use crate::generation;
 use crate::open::Opening;
 use crate::queue::OpenOp;
 use crate::replay::Replay;
+use crate::spare::SpareSearch;
 use crate::store::{SliceStore, StoreState};
 use crate::superblock::{SUPER_COPIES, SliceSuper};
 use crate::types::*;
@@ -18,6 +19,14 @@ use crate::types::*;
 pub(crate) struct SuperSearch {
     /// The read of the first copy, where each has to be read alone.
     first_copy: Option<Result<IoBuf, DiskError>>,
+    /// Once both copies are found lost.
+    fallback: Option<SpareFallback>,
+}
+
+struct SpareFallback {
+    search: SpareSearch,
+    /// What the opening fails with if there is no spare.
+    cause: OpenError,
 }
 
 impl SliceStore {
@@ -35,7 +44,8 @@ impl SliceStore {
         let Ok(buf) = read else { return self.open_read(env, OpenOp::SuperblockCopy, Extent::block(0)) };
 
         let (first, second) = buf.as_slice().split_at_checked(BLOCK_BYTES).unwrap_or_default();
-        self.adopt_superblock(env, opening, SliceSuper::choose(first, second)?)
+        let found = SliceSuper::choose_of(self.geometry.slice, first, second);
+        self.copies_read(env, opening, found.map_err(OpenError::Super))
     }
 
     pub(crate) fn superblock_copy_read(
@@ -50,11 +60,57 @@ impl SliceStore {
         };
 
         let found = match (&first, &read) {
-            (Err(error), Err(_)) => return Err(OpenError::Disk(*error)),
-            (Ok(only), Err(_)) | (Err(_), Ok(only)) => SliceSuper::decode(only.as_slice())?,
-            (Ok(first), Ok(second)) => SliceSuper::choose(first.as_slice(), second.as_slice())?,
+            (Err(error), Err(_)) => return self.copies_read(env, opening, Err(OpenError::Disk(*error))),
+            (Ok(only), Err(_)) | (Err(_), Ok(only)) => SliceSuper::decode(only.as_slice()),
+            (Ok(first), Ok(second)) => {
+                SliceSuper::choose_of(self.geometry.slice, first.as_slice(), second.as_slice())
+            }
         };
-        self.adopt_superblock(env, opening, found)
+        self.copies_read(env, opening, found.map_err(OpenError::Super))
+    }
+
+    fn copies_read(
+        &mut self,
+        env: &mut dyn Env,
+        opening: &mut Opening,
+        found: Result<SliceSuper, OpenError>,
+    ) -> Result<(), OpenError> {
+        match found {
+            Ok(found) => self.adopt_superblock(env, opening, found),
+            Err(OpenError::Super(refusal)) if !refusal.is_loss() => Err(refusal.into()),
+            Err(cause) => {
+                let search = SpareSearch::new(self.geometry.slice, self.pair_front().unwrap_or(self.blocks));
+                self.search_spare(env, opening, SpareFallback { search, cause })
+            }
+        }
+    }
+
+    fn search_spare(
+        &mut self,
+        env: &mut dyn Env,
+        opening: &mut Opening,
+        mut fallback: SpareFallback,
+    ) -> Result<(), OpenError> {
+        if let Some(place) = fallback.search.wanted() {
+            opening.superblocks.fallback = Some(fallback);
+            return self.open_read(env, OpenOp::SparePlace, Extent::block(place));
+        }
+
+        let spare = fallback.search.result().ok_or(fallback.cause)?;
+        tracing::warn!(slice = self.geometry.slice.0, "both superblocks are restored from the spare");
+        self.counters.corrupt += SUPER_COPIES;
+        self.adopt_superblock(env, opening, spare)
+    }
+
+    pub(crate) fn spare_place_read(
+        &mut self,
+        env: &mut dyn Env,
+        opening: &mut Opening,
+        read: Result<IoBuf, DiskError>,
+    ) -> Result<(), OpenError> {
+        let Some(mut fallback) = opening.superblocks.fallback.take().or_bug() else { return Ok(()) };
+        fallback.search.take(read.as_ref().map_or(&[], IoBuf::as_slice));
+        self.search_spare(env, opening, fallback)
     }
 
     fn adopt_superblock(
@@ -81,11 +137,13 @@ impl SliceStore {
     /// All that replay has seen is durable. Writes the superblock that cuts off whatever lies past the log's end.
     pub(crate) fn begin_incarnation(&mut self, env: &mut dyn Env, opening: &Opening) {
         let has_changed = opening.replay.last_change() > self.superblock.cut;
+        let is_log_empty = opening.replay.last() == self.superblock.checkpoint;
         let random = env.random();
 
         let next = SliceSuper {
             incarnation: self.superblock.incarnation + 1,
             cut: opening.replay.last(),
+            after_log: if is_log_empty { self.log.other_lane().start } else { self.superblock.after_log },
             write_backs: self.write_backs(),
             generation: generation::opened(self.superblock.generation, has_changed, random),
             log_key: if self.superblock.log_key == 0 { random.max(1) } else { self.superblock.log_key },

@@ -3,6 +3,9 @@
 use wire::layout::{Field, Fixed};
 use wire::{BLOCK_BYTES, block_crc};
 
+/// Blocks that lie between a structure and its copy: 1 MiB. A drive loses whole flash pages or tracks, not single blocks.
+pub(crate) const TWIN_GAP_BLOCKS: u64 = 256;
+
 /// The number of a block in its slice, as records store it: in 40 bits.
 #[derive(Clone, Copy)]
 pub(crate) struct Address(pub(crate) u64);

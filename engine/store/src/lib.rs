@@ -19,7 +19,7 @@
 //! | hard disks | `front`, `write_back`, `pair` |
 //! | comparing copies | `groups`, `since` |
 //! | stored layouts | `superblock`, `commit`, `page`, `ssd`, `catalog` |
-//! | damage | `anchor`, `gap`, `parity`, `salvage`, `scrub`; offline `check` and `walk` |
+//! | damage | `lanes`, `anchor`, `gap`, `parity`, `spare`, `salvage`, `scrub`; offline `check`, `label` and `walk` |
 
 #![forbid(unsafe_code)]
 
@@ -44,6 +44,8 @@ mod groups;
 mod incarnation;
 mod index;
 mod joined;
+mod label;
+mod lanes;
 mod layout;
 mod lists;
 mod load;
@@ -72,6 +74,7 @@ mod scans;
 mod scrub;
 mod since;
 mod slot_set;
+mod spare;
 pub mod ssd;
 mod stacks;
 mod store;

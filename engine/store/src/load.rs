@@ -3,7 +3,7 @@
 //! Checkpoints leave pages in no order of their numbers. So each level is read in order of address, across small gaps, which a hard
 //! disk does at its full rate. Where such a read fails, its blocks are read one by one.
 //!
-//! The first bad block of a level is put aside, and computed from the level's `parity` once all others are read.
+//! The bad blocks of a level are put aside, and computed from the level's `parity` once all others are read.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -15,7 +15,7 @@ use wire::BLOCK_BYTES;
 use crate::alloc::Extent;
 use crate::open::Opening;
 use crate::page::{BlockRef, NODE_ENTRIES, ROOT_LEVEL, check_block, node_entry, tree_shape};
-use crate::parity::{Parity, height_of};
+use crate::parity::{Erasure, ParityRef, STRIPES, height_of};
 use crate::queue::{OpenOp, OpenTask};
 use crate::salvage::{DamagedPart, READ_TRIES};
 use crate::store::SliceStore;
@@ -64,13 +64,31 @@ pub(crate) struct Loading {
     reads: BTreeMap<u32, Span>,
     /// The next page that may be without a block.
     empty_cursor: u32,
-    /// The block of this level that waits for the parity.
-    bad: Option<BadIndexBlock>,
+    /// The blocks of this level that wait for the parity, and the first of them with the parity that was read.
+    bad: Vec<BadIndexBlock>,
+    erasures: Vec<Erasure>,
     /// Level 0 nodes that are bad, or beneath a bad one.
     lost_nodes: BTreeSet<u32>,
 }
 
 impl Loading {
+    /// The next block of parity that a bad block needs.
+    fn next_parity_block(&mut self, stored: &ParityRef) -> Option<u64> {
+        loop {
+            let bad = self.bad.get(self.erasures.len())?;
+            match stored.block_for(bad.entry.block) {
+                Some(block) => return Some(block),
+                None => self.add_parity(&[]),
+            }
+        }
+    }
+
+    fn add_parity(&mut self, parity: &[u8]) {
+        if let Some(BadIndexBlock { entry, .. }) = self.bad.get(self.erasures.len()).or_bug() {
+            self.erasures.push(Erasure { number: entry.number, addr: entry.block, parity: parity.to_vec() });
+        }
+    }
+
     fn next_span(&mut self) -> Option<Span> {
         if self.reads.len() >= READS_MAX {
             return None;
@@ -125,10 +143,13 @@ impl SliceStore {
             return Ok(());
         }
 
-        if let Some(parity) =
-            self.superblock.parity_of(opening.loading.level).filter(|_| opening.loading.bad.is_some())
+        if !opening.loading.bad.is_empty()
+            && let Some(stored) = self.superblock.parity_of(opening.loading.level)
         {
-            return self.open_read(env, OpenOp::Parity, Extent::block(parity.addr));
+            if let Some(block) = opening.loading.next_parity_block(&stored) {
+                return self.open_read(env, OpenOp::Parity, Extent::block(block));
+            }
+            self.restore_level(opening, &stored)?;
         }
 
         let Some(level) = opening.loading.level else { return self.mark_log(env, opening) };
@@ -234,10 +255,11 @@ impl SliceStore {
     }
 
     fn defer_to_parity(&mut self, opening: &mut Opening, bad: BadIndexBlock) -> Result<(), OpenError> {
-        if opening.loading.bad.is_some() || self.superblock.parity_of(opening.loading.level).is_none() {
+        if opening.loading.bad.len() == STRIPES || self.superblock.parity_of(opening.loading.level).is_none()
+        {
             return self.lose_entry(opening, bad);
         }
-        opening.loading.bad = Some(bad);
+        opening.loading.bad.push(bad);
         Ok(())
     }
 
@@ -252,18 +274,22 @@ impl SliceStore {
         }
         opening.retries.reset();
 
-        let Some(bad) = opening.loading.bad.take().or_bug() else { return Ok(()) };
-        match read.ok().and_then(|buf| self.restore(opening.loading.level, bad.entry, buf.as_slice())) {
-            Some(bytes) => self.open_restored(opening, bad.entry, &bytes)?,
-            None => self.lose_entry(opening, bad)?,
-        }
+        opening.loading.add_parity(read.as_ref().map_or(&[], IoBuf::as_slice));
         self.load(env, opening)
     }
 
-    fn restore(&self, level: Option<u8>, entry: IndexBlock, parity: &[u8]) -> Option<Vec<u8>> {
-        let digest = self.superblock.parity_of(level)?.digest;
-        let others = self.table.parity().get(height_of(level))?;
-        Parity::decode(parity, self.geometry.slice, level, digest)?.restore(entry.number, others)
+    fn restore_level(&mut self, opening: &mut Opening, stored: &ParityRef) -> Result<(), OpenError> {
+        let erasures = std::mem::take(&mut opening.loading.erasures);
+        let sound = &self.table.parity()[height_of(opening.loading.level)];
+        let restored = sound.restore(self.geometry.slice, stored, &erasures);
+
+        for (nth, bad) in std::mem::take(&mut opening.loading.bad).into_iter().enumerate() {
+            match &restored {
+                Ok(blocks) => self.open_restored(opening, bad.entry, &blocks[nth])?,
+                Err(_) => self.lose_entry(opening, bad)?,
+            }
+        }
+        Ok(())
     }
 
     /// A checkpoint gives the block a new place before the slice serves.
@@ -300,7 +326,7 @@ impl SliceStore {
         }
 
         self.open_page(entry.number, Some(bytes))?;
-        self.table.parity_of_pages().toggle_block(entry.number, bytes);
+        self.table.parity_of_pages().add_block(entry.block, entry.number, bytes);
         opening.report.pages += 1;
         Ok(())
     }

@@ -6,7 +6,8 @@
 //! # Invariants
 //!
 //! - Commits have consecutive numbers, and pass each stage in that order. So a commit counts as durable only when all before it do.
-//! - Unless a commit is being built, the head has at least one block: the one that the last commit names as its successor.
+//! - The blocks that the last sealed commit announces for the next two are held: both lanes (`lanes`) have at least one block, but
+//!   for the head while a commit is being built.
 //! - A superseded block is reused only when the superseding commit is named. Until then replay may have to verify the commit that
 //!   wrote the block (see `commit`).
 
@@ -42,8 +43,9 @@ pub(crate) struct Piece {
 pub(crate) struct Commit {
     number: u64,
     block: u64,
-    /// The block of its successor, once it is sealed.
+    /// The blocks of the next two commits, once it is sealed.
     next: u64,
+    after_next: u64,
     records: u16,
     records_bytes: usize,
     /// The records that only restate what the store knows (`undecided`), and do not count as mutations.
@@ -115,6 +117,10 @@ struct Superseded {
 #[derive(Default)]
 pub(crate) struct Log {
     head: Extent,
+    other_lane: Extent,
+    /// The block of the next commit, if that lies in neither lane.
+    detour: Option<u64>,
+
     last_begun: u64,
     durable: u64,
     named: u64,
@@ -158,7 +164,8 @@ impl Log {
     }
 
     /// Goes on after commit `last`, which the opening's superblock names.
-    pub(crate) fn resume(&mut self, last: u64, head: Extent) {
+    pub(crate) fn resume(&mut self, last: u64, head: Extent, other_lane: Extent) {
+        self.other_lane = other_lane;
         self.head = head;
         self.last_begun = last;
         self.durable = last;
@@ -223,10 +230,35 @@ impl Log {
 
 /// The stages of a commit.
 impl Log {
-    /// The blocks that are held for the next commits and their data.
+    /// The lane of the commit being built, or else of the next one.
     #[inline]
     pub(crate) fn head(&self) -> Extent {
         self.head
+    }
+
+    #[inline]
+    pub(crate) fn other_lane(&self) -> Extent {
+        self.other_lane
+    }
+
+    /// Where the next commit will lie, while none is being built.
+    #[inline]
+    pub(crate) fn next_block(&self) -> u64 {
+        self.detour.unwrap_or(self.head.start)
+    }
+
+    /// Blocks that are taken for the next commits and their data.
+    #[inline]
+    pub(crate) fn held_blocks(&self) -> u64 {
+        self.head.len + self.other_lane.len + u64::from(self.detour.is_some())
+    }
+
+    /// Gives up all but the first block of each lane.
+    pub(crate) fn shrink_lanes(&mut self) -> [Extent; 2] {
+        [&mut self.head, &mut self.other_lane].map(|lane| {
+            let first = lane.take_first(1);
+            std::mem::replace(lane, first)
+        })
     }
 
     /// Moves the head, and returns what was left of the old one.
@@ -254,11 +286,11 @@ impl Log {
         self.spare_blocks.push(block);
     }
 
-    /// Begins a commit at the head, and returns its block. `bufs` has one block of zeroes.
+    /// Begins a commit, and returns its block. `bufs` has one block of zeroes.
     #[inline]
     pub(crate) fn begin(&mut self, bufs: Vec<IoBuf>) -> u64 {
         holds(self.building.is_none());
-        let block = self.head.take_first(1).start;
+        let block = self.detour.take().unwrap_or_else(|| self.head.take_first(1).start);
         self.last_begun += 1;
 
         let Commit { mut pieces, tickets, .. } = self.spare_commits.pop().unwrap_or_default();
@@ -300,12 +332,18 @@ impl Log {
         }
     }
 
-    /// Seals the commit being built. Its successor will lie at the head.
+    /// Seals the commit being built. Its successor will lie in the other lane, or at the block `detour`.
     #[inline]
-    pub(crate) fn seal(&mut self) {
-        holds(self.head.len > 0);
+    pub(crate) fn seal(&mut self, detour: Option<u64>) {
+        holds(self.head.len > 0 && self.other_lane.len > 0);
         let Some(mut commit) = self.building.take().or_bug() else { return };
-        commit.next = self.head.start;
+
+        self.detour = detour;
+        if detour.is_none() {
+            std::mem::swap(&mut self.head, &mut self.other_lane);
+        }
+        commit.next = self.next_block();
+        commit.after_next = self.other_lane.start;
 
         self.has_records |= commit.records > 0;
         if commit.data_blocks > 0 {
@@ -329,6 +367,7 @@ impl Log {
             number: commit.number,
             incarnation: superblock.incarnation,
             next: commit.next,
+            after_next: commit.after_next,
             durable: self.durable,
             write_backs,
             records: commit.records,

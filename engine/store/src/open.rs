@@ -3,7 +3,7 @@
 //! The log is walked first (`replay`), into the overlay, without touching the index of free space; then every page is
 //! read once (`load`) and what the overlay says is laid over it, so that exactly the blocks in use are marked, each
 //! once. The time is linear in what is stored. At the end the device is flushed (what replay has seen may
-//! have been in a volatile cache only) and both superblock copies name a new incarnation and the last valid
+//! have been in a volatile cache only) and all superblock copies name a new incarnation and the last valid
 //! commit: nothing left over from past the log's end can ever be taken for valid again.
 //!
 //! # Invariants
@@ -20,7 +20,7 @@ use crate::commit::ShardPart;
 use crate::incarnation::SuperSearch;
 use crate::load::Loading;
 use crate::page::{BlockRef, PagedState, SLOTS_PER_PAGE, Slot, SlotState, WHITEOUT, page_of, slots_of};
-use crate::placing::{EXTENT_BLOCKS, EXTENT_SHARE};
+use crate::parity::ParityRef;
 use crate::planted::Bug;
 use crate::queue::{OpKind, OpenOp, OpenTask};
 use crate::replay::{PendingCommit, Replay};
@@ -122,6 +122,7 @@ impl SliceStore {
         match step {
             OpenOp::Superblocks => self.superblocks_read(env, opening, read),
             OpenOp::SuperblockCopy => self.superblock_copy_read(env, opening, read),
+            OpenOp::SparePlace => self.spare_place_read(env, opening, read),
             OpenOp::LogWindow => self.window_read(env, opening, read),
             OpenOp::TailData => self.tail_read(env, opening, read),
             OpenOp::Index { first } => self.span_read(env, opening, first, read),
@@ -341,7 +342,8 @@ impl SliceStore {
         }
 
         let mut others = self.undecided.log_blocks().to_vec();
-        others.extend(self.superblock.parity.iter().map(|parity| parity.addr).filter(|addr| *addr != 0));
+        others.extend(self.superblock.parity.iter().flat_map(ParityRef::blocks));
+        others.extend(self.superblock.spare());
         for block in others {
             self.use_block(block)?;
         }
@@ -350,18 +352,6 @@ impl SliceStore {
         self.resume_log(&opening.replay)?;
         opening.report.objects = self.index.objects();
         self.write_restored(env, opening);
-        Ok(())
-    }
-
-    /// Gives the log a head that begins with the block which its last commit names.
-    fn resume_log(&mut self, replay: &Replay) -> Result<(), OpenError> {
-        let mut head = Extent::block(replay.next_block());
-        self.use_extent(head)?;
-
-        let want = (self.space.free_blocks() / EXTENT_SHARE).min(EXTENT_BLOCKS - head.len);
-        head.len += self.space.take_at(head.end(), want);
-        self.space.set_cursor(head.end());
-        self.log.resume(replay.last(), head);
         Ok(())
     }
 

@@ -8,7 +8,7 @@
 //!
 //! # Invariants
 //!
-//! - At most one count is being written, and it goes to the copy that has the older one.
+//! - At most one count is being written, and it goes to the copy that has the older one. Then it goes to the spare, if that is due.
 //! - A durable write or a flush of the hard disk completes for the store only after a count that began after it.
 
 use std::collections::VecDeque;
@@ -21,7 +21,7 @@ use crate::alloc::Extent;
 use crate::open::Opening;
 use crate::planted::Bug;
 use crate::queue::{DeviceQueue, OpKind, Request};
-use crate::ssd::{COUNT_BLOCKS, COUNT_COPIES, Count};
+use crate::ssd::{COUNT_BLOCKS, COUNT_COPIES, Count, SPARE_COUNT_BLOCK, SPARE_COUNT_LAG};
 use crate::store::{SliceStore, StoreState};
 use crate::types::{Front, NO_MEMORY, OpenError, StoreError};
 
@@ -37,6 +37,8 @@ struct CountKeeper {
     durable: Count,
     in_flight: Option<Count>,
     next_copy: u64,
+    /// The count from which on the spare has to be written again.
+    spare_due: u64,
     /// Counts to be written although nothing waits for them.
     rewrites: u64,
     /// Completed operations that the count in flight covers, and those that wait for the next one.
@@ -60,6 +62,13 @@ impl CountKeeper {
         self.in_flight
     }
 
+    /// A write of the count in flight has succeeded. Returns that count if it has yet to go to the spare.
+    fn next_for_spare(&mut self) -> Option<Count> {
+        let count = self.in_flight.filter(|count| count.write_backs >= self.spare_due)?;
+        self.spare_due = count.write_backs + SPARE_COUNT_LAG;
+        Some(count)
+    }
+
     /// Returns the operations that the count has covered.
     fn complete(&mut self, result: Result<(), DiskError>) -> Vec<Request> {
         if let Some(count) = self.in_flight.take().or_bug()
@@ -71,12 +80,25 @@ impl CountKeeper {
         std::mem::take(&mut self.covered)
     }
 
-    /// Goes on from the copies that an opening has read.
-    fn adopt(&mut self, copies: [Option<Count>; 2]) -> Result<(), OpenError> {
-        let [first, second] = copies.map(|copy| copy.map(|count| count.write_backs));
-        self.next_copy = u64::from(first > second);
-        self.durable = Count::choose(copies)?;
-        Ok(())
+    /// Goes on from the copies that an opening has read, or returns the block of the back that it has to read next.
+    fn adopt(&mut self) -> Result<Option<u64>, OpenError> {
+        match *self.copies.as_slice() {
+            [] | [_] => return Ok(Some(self.copies.len() as u64)),
+            [Ok(None) | Err(_), Ok(None) | Err(_)] => return Ok(Some(SPARE_COUNT_BLOCK)),
+            [first, second] => {
+                // An unreadable copy counts as a damaged one.
+                let copies = [first, second].map(|copy| copy.unwrap_or(None));
+                let [first, second] = copies.map(|copy| copy.map(|count| count.write_backs));
+                self.next_copy = u64::from(first > second);
+                self.durable = Count::choose(copies)?;
+            }
+            [Err(error), Err(_), Ok(None) | Err(_)] => return Err(OpenError::Disk(error)),
+            [.., spare] => {
+                self.durable = Count::from_spare(spare.unwrap_or(None))?;
+                self.rewrites = COUNT_COPIES;
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -292,6 +314,7 @@ impl SliceStore {
     pub(crate) fn rewrite_counts(&mut self, env: &mut dyn Env) {
         let Some(pair) = self.pair.as_deref_mut().or_bug() else { return };
         pair.count.rewrites = COUNT_COPIES;
+        pair.count.spare_due = 0;
         self.write_count(env);
     }
 
@@ -308,6 +331,10 @@ impl SliceStore {
 
         let Some(count) = pair.count.begin(commit) else { return };
         let block = pair.front_blocks() + pair.count.next_copy;
+        self.submit_count(env, count, block);
+    }
+
+    fn submit_count(&mut self, env: &mut dyn Env, count: Count, block: u64) {
         let Ok(mut buf) = Self::buffer(env, BLOCK_BYTES) else {
             return self.count_written(env, Err(NO_MEMORY));
         };
@@ -320,6 +347,13 @@ impl SliceStore {
     /// Passes on the completions that a count has covered.
     fn count_written(&mut self, env: &mut dyn Env, result: Result<(), DiskError>) {
         let Some(pair) = self.pair.as_deref_mut().or_bug() else { return };
+        if result.is_ok()
+            && let Some(count) = pair.count.next_for_spare()
+        {
+            let block = pair.front_blocks() + SPARE_COUNT_BLOCK;
+            return self.submit_count(env, count, block);
+        }
+
         let covered = pair.count.complete(result);
         pair.flushes -= covered.iter().filter(|request| matches!(request.op, DiskOp::Flush)).count() as u32;
 
@@ -344,21 +378,14 @@ impl SliceStore {
         };
         let start = pair.front_blocks();
 
-        match *pair.count.copies.as_slice() {
-            [Err(error), Err(_)] => Err(OpenError::Disk(error)),
-            [first, second] => {
-                // An unreadable copy counts as a damaged one.
-                pair.count.adopt([first, second].map(|copy| copy.unwrap_or(None)))?;
-                self.space.mark(Extent { start, len: COUNT_BLOCKS });
-                self.read_superblocks(env)
-            }
-            _ => {
-                let block = start + pair.count.copies.len() as u64;
-                let buf = Self::buffer(env, BLOCK_BYTES)?;
-                self.submit(env, OpKind::Count, DiskOp::Read { offset: self.offset_of(block), buf });
-                Ok(())
-            }
-        }
+        let Some(copy) = pair.count.adopt()? else {
+            self.space.mark(Extent { start, len: COUNT_BLOCKS });
+            return self.read_superblocks(env);
+        };
+
+        let buf = Self::buffer(env, BLOCK_BYTES)?;
+        self.submit(env, OpKind::Count, DiskOp::Read { offset: self.offset_of(start + copy), buf });
+        Ok(())
     }
 
     /// Checks, once the log is replayed, that the devices of a pair have come equally far.

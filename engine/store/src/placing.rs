@@ -62,7 +62,7 @@ impl SliceStore {
     pub(crate) fn take_extent(&mut self, least: u64) -> Option<Extent> {
         let want = EXTENT_BLOCKS.min(self.space.free_blocks() / EXTENT_SHARE).max(least);
         if self.is_on_hard_disk() {
-            return self.space.take(want.min(self.front_share()).max(least));
+            return self.space.take(want.min(self.front_share() / 2).max(least));
         }
         if self.long_runs_are_scarce() && !self.is_crowded() {
             return self.space.take_short(want);

@@ -65,6 +65,8 @@ pub(crate) enum OpenOp {
     Superblocks,
     /// One copy, where they cannot be read together.
     SuperblockCopy,
+    /// A block that may have the spare superblock.
+    SparePlace,
     LogWindow,
     /// Data of a commit that is not known to be durable.
     TailData,
@@ -301,12 +303,17 @@ impl DeviceQueue {
 }
 
 /// Emptied vectors for the buffers of writes, so that a write allocates nothing.
-#[derive(Default)]
 pub(crate) struct VecPool(Vec<Vec<IoBuf>>);
 
 impl VecPool {
     /// Buffers that a new vector has room for: a usual batch, so that vectors stop growing early.
     const CAPACITY: usize = 64;
+    /// Vectors that are there from the start: for a step of a checkpoint whose blocks all lie apart.
+    const INITIAL: usize = 32;
+
+    pub(crate) fn new() -> Self {
+        Self((0..Self::INITIAL).map(|_| Vec::with_capacity(Self::CAPACITY)).collect())
+    }
 
     #[inline]
     pub(crate) fn take(&mut self) -> Vec<IoBuf> {

@@ -1,6 +1,6 @@
 //! Replay: the log, from the checkpoint to its end, into the overlay.
 //!
-//! Commits are read in windows of neighbouring blocks, since the next one mostly lies after the data of the one
+//! Commits are read in windows of neighbouring blocks, since the next one of a lane mostly lies after the data of the one
 //! before. A commit waits until one after it names it as durable; those that nothing names so are verified with
 //! their data at the end. Where the chain breaks, `gap` says whether it goes on.
 //!
@@ -22,6 +22,7 @@ use crate::alloc::Extent;
 use crate::commit::{self, CommitHeader, ExpectedCommit, Record, RecordKind, RecordRef, Records};
 use crate::fingerprint::FingerprintCheck;
 use crate::gap::{GapOutcome, GapSearch, WINDOW_BLOCKS};
+use crate::layout::TWIN_GAP_BLOCKS;
 use crate::open::Opening;
 use crate::page::{BlockRef, Damaged, PagedState, SlotState, WHITEOUT, page_of};
 use crate::planted::Bug;
@@ -35,8 +36,8 @@ use crate::undecided::Tentative;
 
 /// Records of the log decoded or replayed in one step, each counted once for both: half a millisecond.
 const RECORDS_STEP: usize = 1024;
-/// Commits that one opening restores. Each may take a walk through the whole log.
-const RESTORED_MAX: usize = 64;
+/// Commits that one opening restores: as many as 1 MiB can have. Each may take a walk through the whole log.
+const RESTORED_MAX: usize = TWIN_GAP_BLOCKS as usize;
 
 /// After a block, the walk has either reached the log's end, or goes on and has decoded this many records.
 type WalkStep = ControlFlow<(), usize>;
@@ -55,6 +56,19 @@ impl PendingCommit {
     }
 }
 
+/// Neighbouring blocks that were read together.
+struct LogWindow {
+    start: u64,
+    buf: IoBuf,
+}
+
+impl LogWindow {
+    fn block(&self, block: u64) -> Option<IoBuf> {
+        let offset = block.checked_sub(self.start)? as usize * BLOCK_BYTES;
+        (offset < self.buf.len()).then(|| self.buf.slice(offset, BLOCK_BYTES))
+    }
+}
+
 /// A block of a commit's data, and the number of its record in that commit.
 struct UnverifiedBlock {
     record: u16,
@@ -67,8 +81,11 @@ pub(crate) struct Replay {
     /// The commit that continues the chain, and its block.
     expected: ExpectedCommit,
     expected_block: u64,
-    /// The part of the log that was read last, and where it begins.
-    window: Option<IoBuf>,
+    /// The block that the commit after that one is expected at.
+    announced_block: u64,
+    /// One window for each lane, the last used one first.
+    windows: [Option<LogWindow>; 2],
+    /// Where the window begins that is being read.
     window_start: u64,
     /// Blocks that could not be read together: beside the log lies what nobody needs.
     one_by_one: Range<u64>,
@@ -89,6 +106,7 @@ pub(crate) struct Replay {
     last: u64,
     last_change: u64,
     next_block: u64,
+    after_next_block: u64,
     /// For `Bug::ApplyRecordTwice`: the first record of the last commit.
     planted_record: Option<Record>,
 }
@@ -98,10 +116,12 @@ impl Replay {
         Self {
             expected: ExpectedCommit::first_of(superblock),
             expected_block: superblock.log,
+            announced_block: superblock.after_log,
             durable: superblock.durable(),
             last: superblock.checkpoint,
             last_change: superblock.checkpoint,
             next_block: superblock.log,
+            after_next_block: superblock.after_log,
             ..Self::default()
         }
     }
@@ -119,6 +139,11 @@ impl Replay {
     /// Where the log goes on after the last applied commit.
     pub(crate) fn next_block(&self) -> u64 {
         self.next_block
+    }
+
+    /// Where the last applied commit expects the one after the next; 0 if it does not say.
+    pub(crate) fn after_next_block(&self) -> u64 {
+        self.after_next_block
     }
 
     /// Takes a commit that was restored and applied.
@@ -141,9 +166,19 @@ impl Replay {
         }
     }
 
-    fn wanted_in<'a>(&self, window: &'a IoBuf) -> Option<&'a [u8]> {
-        let nth = self.wanted().checked_sub(self.window_start)?;
-        window.as_slice().chunks_exact(BLOCK_BYTES).nth(nth as usize)
+    /// The wanted block, if a window has it.
+    fn find_wanted(&mut self) -> Option<IoBuf> {
+        let wanted = self.wanted();
+        let mut windows = self.windows.iter().enumerate();
+        let (nth, block) = windows.find_map(|(nth, window)| Some((nth, window.as_ref()?.block(wanted)?)))?;
+        self.windows.swap(0, nth);
+        Some(block)
+    }
+
+    /// Replaces the window that was not used last.
+    fn add_window(&mut self, buf: IoBuf) {
+        let [_, older] = &mut self.windows;
+        *older = Some(LogWindow { start: self.window_start, buf });
     }
 
     /// Appends the expected commit to the chain.
@@ -155,6 +190,7 @@ impl Replay {
         self.durable = self.durable.max(header.durable);
         self.expected.number += 1;
         self.expected_block = header.next;
+        self.announced_block = header.after_next;
         Ok(())
     }
 
@@ -218,7 +254,7 @@ impl SliceStore {
         match read {
             Ok(buf) => {
                 opening.retries.reset();
-                opening.replay.window = Some(buf);
+                opening.replay.add_window(buf);
                 self.walk_log(env, opening)
             }
             Err(error) => self.window_failed(env, opening, error),
@@ -254,10 +290,6 @@ impl SliceStore {
 
     /// Walks the chain as far as the window shows it, some records at a time.
     pub(crate) fn walk_log(&mut self, env: &mut dyn Env, opening: &mut Opening) -> Result<(), OpenError> {
-        let Some(window) = opening.replay.window.take().or_bug() else {
-            return self.read_window(env, opening);
-        };
-
         let mut records = 0;
         while records < RECORDS_STEP {
             if let Some(commit) = opening.replay.first_durable() {
@@ -266,16 +298,15 @@ impl SliceStore {
                 continue;
             }
 
-            let Some(block) = opening.replay.wanted_in(&window) else {
+            let Some(block) = opening.replay.find_wanted() else {
                 return self.read_window(env, opening);
             };
-            match self.take_block(opening, block)? {
+            match self.take_block(opening, block.as_slice())? {
                 WalkStep::Continue(decoded) => records += decoded,
                 WalkStep::Break(()) => return self.replay_tail(env, opening),
             }
         }
 
-        opening.replay.window = Some(window);
         self.yield_before(env, OpenTask::WalkLog)
     }
 
@@ -294,8 +325,13 @@ impl SliceStore {
             if let Some(last) = replay.pending.back() {
                 predecessor.set(last.addr, last.block.as_slice());
             }
-            replay.search =
-                Some(GapSearch::new(self.superblock, replay.expected, replay.expected_block, predecessor));
+            replay.search = Some(GapSearch::new(
+                self.superblock,
+                replay.expected,
+                replay.expected_block,
+                replay.announced_block,
+                predecessor,
+            ));
             return Ok(WalkStep::Continue(0));
         };
 
@@ -412,6 +448,7 @@ impl SliceStore {
         report.commits += 1;
         replay.last = header.number;
         replay.next_block = header.next;
+        replay.after_next_block = header.after_next;
         if has_changes {
             replay.last_change = header.number;
         }

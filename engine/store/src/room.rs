@@ -32,7 +32,7 @@ impl SliceStore {
 
     /// Blocks that can be used now.
     pub(crate) fn available(&self) -> u64 {
-        self.space.free_blocks() + self.log.head().len
+        self.space.free_blocks() + self.log.held_blocks()
     }
 
     /// Blocks that a mutation has to leave free. The less it adds, the more of the reserve it may use.

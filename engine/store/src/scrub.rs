@@ -12,15 +12,17 @@ use wire::{BLOCK_BYTES, ObjectId};
 use crate::commit;
 use crate::load::first_page_of;
 use crate::page::{BlockRef, check_node, check_page, tree_shape};
-use crate::parity::{LEVELS, Parity, ParityRef};
+use crate::parity::{LEVELS, check_parity};
 use crate::queue::OpKind;
-use crate::ssd::{COUNT_COPIES, Count};
+use crate::ssd::{Count, SPARE_COUNT_BLOCK};
 use crate::store::{SliceStore, StoreState};
-use crate::superblock::{SUPER_COPIES, SliceSuper};
+use crate::superblock::SliceSuper;
 use crate::types::StoreError;
 
 /// Structures without a block that one step passes over.
 const SKIPPED_STEP: u64 = 4096;
+/// The blocks of a pair's back that have its count.
+const COUNT_PLACES: [u64; 3] = [0, 1, SPARE_COUNT_BLOCK];
 
 /// What a block holds. It compares unequal once the block may have been written again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -108,11 +110,17 @@ impl SliceStore {
             tops as u64,
             1,
             self.table.len().into(),
-            LEVELS.len() as u64,
-            SUPER_COPIES,
-            COUNT_COPIES,
+            self.parity_blocks().count() as u64,
+            self.superblock.copies().count() as u64,
+            COUNT_PLACES.len() as u64,
             durable,
         ]
+    }
+
+    /// Each block of parity, with its level.
+    fn parity_blocks(&self) -> impl Iterator<Item = (Option<u8>, u64)> {
+        let levels = LEVELS.into_iter().zip(&self.superblock.parity);
+        levels.flat_map(|(level, parity)| parity.blocks().map(move |block| (level, block)))
     }
 
     /// The block at a position. `None` where there is none, or it is being written.
@@ -139,22 +147,23 @@ impl SliceStore {
                 .then_some((addr, Structure::Page { number, crc }));
         }
 
-        if let Some(height) = among(parities) {
-            let level = *LEVELS.get(height as usize)?;
-            let ParityRef { addr, digest } = self.superblock.parity_of(level)?;
+        if let Some(nth) = among(parities) {
+            let (level, addr) = self.parity_blocks().nth(nth as usize)?;
+            let digest = self.superblock.parity_of(level)?.digest;
             return Some((addr, Structure::Parity { level, digest, checkpoint: self.superblock.checkpoint }));
         }
 
         if let Some(copy) = among(superblocks) {
+            let block = self.superblock.copies().nth(copy as usize)?;
             let held = Structure::Superblock {
                 number: self.superblock.number,
                 anchor: self.superblock.anchor.commit,
             };
-            return (!self.super_writer.is_writing()).then_some((copy.into(), held));
+            return (!self.super_writer.is_writing()).then_some((block, held));
         }
 
         if let Some(copy) = among(counts) {
-            let block = self.pair_front()? + u64::from(copy);
+            let block = self.pair_front()? + COUNT_PLACES[copy as usize];
             let held = Structure::Count { write_backs: self.write_backs() };
             return (!self.pair.as_ref()?.is_counting()).then_some((block, held));
         }
@@ -186,7 +195,7 @@ impl SliceStore {
         let is_unchanged = self.structure(self.structure_scrub.position) == Some((block, structure));
         if !is_unchanged
             || self.state != StoreState::Running
-            || result.is_ok() && self.is_sound(structure, buf.as_slice())
+            || result.is_ok() && self.is_sound(block, structure, buf.as_slice())
         {
             return;
         }
@@ -209,18 +218,17 @@ impl SliceStore {
         }
     }
 
-    fn is_sound(&self, structure: Structure, bytes: &[u8]) -> bool {
+    fn is_sound(&self, block: u64, structure: Structure, bytes: &[u8]) -> bool {
         let slice = self.geometry.slice;
         match structure {
-            Structure::Superblock { number, .. } => {
-                SliceSuper::decode(bytes).is_ok_and(|found| found.number == number)
-            }
+            Structure::Superblock { number, .. } => SliceSuper::decode_copy(block, bytes)
+                .is_ok_and(|found| found.slice == slice && found.number == number),
             Structure::Count { .. } => Count::decode(bytes, slice).is_some(),
             Structure::Node { level, number, crc } => {
                 check_node(bytes, slice, level, number.into(), crc).is_ok()
             }
             Structure::Page { number, crc } => check_page(bytes, slice, number, crc).is_ok(),
-            Structure::Parity { level, digest, .. } => Parity::decode(bytes, slice, level, digest).is_some(),
+            Structure::Parity { level, digest, .. } => check_parity(bytes, slice, level, digest).is_ok(),
             Structure::Commit { checkpoint } => commit::decode(bytes)
                 .is_some_and(|header| header.slice == slice && header.number > checkpoint),
         }

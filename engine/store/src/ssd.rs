@@ -17,7 +17,7 @@
 //! | 76 | 20 | zero |
 //! | 96 | 32 each | per share, by first byte: disk (16), first byte (8), bytes (8) |
 //!
-//! Count, 4096 bytes, blocks 0 and 1 of a back:
+//! Count, 4096 bytes, blocks 0 and 1 of a back, and its spare in block 255:
 //!
 //! | at | bytes | field |
 //! |---|---|---|
@@ -45,11 +45,15 @@ pub const SSD_MAGIC: u64 = u64::from_le_bytes(*b"DRYSFAST");
 pub const COUNT_MAGIC: u64 = u64::from_le_bytes(*b"DRYSBACK");
 /// Most shares of one SSD.
 pub const SHARES_MAX: usize = 64;
-/// Blocks at the beginning of a back that are never free: two copies of the count, then nothing. So no run, and no read over a
+/// Blocks at the beginning of a back that are never free: they have only the copies of the count. So no run, and no read over a
 /// shorter gap, lies on both devices.
 pub const COUNT_BLOCKS: u64 = 256;
 /// The copies of a count, which take turns.
 pub(crate) const COUNT_COPIES: u64 = 2;
+/// The block of a back that has a third copy, far from the others.
+pub const SPARE_COUNT_BLOCK: u64 = COUNT_BLOCKS - 1;
+/// The spare is written again when it would be this far behind, since that may cost a rotation.
+pub(crate) const SPARE_COUNT_LAG: u64 = 16;
 /// Longest path of an SSD that a disk remembers.
 pub const PATH_BYTES_MAX: usize = 510;
 /// What a share has for writes, and the part of a small disk that it has instead.
@@ -367,6 +371,12 @@ impl Count {
             [Some(one), None] | [None, Some(one)] => Ok(Self { write_backs: one.write_backs + 1, ..one }),
             [None, None] => Err(PairError::NoCount),
         }
+    }
+
+    /// The count of a back that has lost both copies: as far as it can have come beside this spare.
+    pub(crate) fn from_spare(spare: Option<Self>) -> Result<Self, PairError> {
+        let spare = spare.ok_or(PairError::NoCount)?;
+        Ok(Self { write_backs: spare.write_backs + SPARE_COUNT_LAG, ..spare })
     }
 
     /// Whether the back goes with a front that `knows` of this many write-backs, and whose log ends at commit `last`.

@@ -185,7 +185,7 @@ impl SliceStore {
             salvaged: None,
             queue: DeviceQueue::new(tokens),
             abandoned: false,
-            vecs: VecPool::default(),
+            vecs: VecPool::new(),
             runs: None,
             events: VecDeque::with_capacity(EVENTS_CAPACITY),
             counters: Counters::default(),

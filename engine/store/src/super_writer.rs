@@ -1,4 +1,4 @@
-//! Writing a slice's superblock: a new one goes to all copies, and an anchor (`anchor`) to one.
+//! Writing a slice's superblock: a new one goes to both copies and the spare (`spare`), and an anchor (`anchor`) to one.
 //!
 //! # Invariants
 //!
@@ -11,6 +11,7 @@ use wire::BLOCK_BYTES;
 
 use crate::anchor::Anchor;
 use crate::queue::OpKind;
+use crate::spare;
 use crate::store::{SliceStore, StoreState};
 use crate::superblock::{SUPER_COPIES, SliceSuper};
 use crate::types::{OpenError, StoreError};
@@ -72,6 +73,11 @@ impl SuperWriter {
     fn next_write(&self) -> Option<CopyWrite> {
         let superblock = self.next.filter(|_| !self.is_writing_anchor())?;
 
+        // The spare comes last, so its block is written only once the other copies name it.
+        if self.copies_written == SUPER_COPIES {
+            return Some(CopyWrite { superblock, block: superblock.spare });
+        }
+
         // The first copy is the one that has the older superblock if only one could be written last time.
         Some(CopyWrite { superblock, block: (superblock.number + self.copies_written) % SUPER_COPIES })
     }
@@ -79,19 +85,30 @@ impl SuperWriter {
     /// Returns the new superblock if that was its last copy.
     fn copy_written(&mut self) -> Option<SliceSuper> {
         self.copies_written += 1;
-        self.next.take_if(|_| self.copies_written == SUPER_COPIES)
+        self.next.take_if(|next| self.copies_written == next.copies().count() as u64)
     }
 }
 
 impl SliceStore {
     /// Begins to replace the superblock. `next` gets the next number, and the log's anchor.
     pub(crate) fn write_superblock(&mut self, env: &mut dyn Env, next: SliceSuper) {
+        let spare = self.spare_block();
         self.super_writer.begin(SliceSuper {
             number: self.superblock.number + 1,
             anchor: self.log.anchor(),
+            spare,
             ..next
         });
         self.write_next_copy(env);
+    }
+
+    /// The block of the spare, which is taken now if there is none yet. It is 0 if no place is free.
+    pub(crate) fn spare_block(&mut self) -> u64 {
+        let mut places = spare::places(self.superblock.device_of(0).end);
+        self.superblock
+            .spare()
+            .or_else(|| places.find(|place| self.space.take_at(*place, 1) == 1))
+            .unwrap_or(0)
     }
 
     fn write_next_copy(&mut self, env: &mut dyn Env) {
@@ -141,7 +158,7 @@ impl SliceStore {
             Ok(buf) => buf,
             Err(error) => return self.fail(error.into()),
         };
-        write.superblock.encode_into(Self::bytes_of(&mut buf));
+        write.superblock.encode_copy(write.block, Self::bytes_of(&mut buf));
 
         let bufs = self.vecs.take_with(buf);
         self.submit(env, kind, DiskOp::Write { offset: self.offset_of(write.block), bufs, durable: true });

@@ -29,7 +29,7 @@
 //! | 3440 | 16 | its share of that: first byte, bytes |
 //! | 3456 | 2 | bytes of the path at which the SSD was seen last, at most 510; then that path |
 //!
-//! Slice superblock, 4096 bytes, blocks 0 and 1 of the slice:
+//! Slice superblock, 4096 bytes, blocks 0 and 1 of the slice, and with the magic `DRYSPARE` its spare:
 //!
 //! | at | bytes | field |
 //! |---|---|---|
@@ -54,8 +54,11 @@
 //! | 152 | 8 | write-backs that the hard disk had counted |
 //! | 160 | 8 | log key: see `gap` |
 //! | 168 | 24 | anchor: commit, its block, and that of its successor; see `anchor` |
-//! | 192 | 64 | for each level of the index: the block of its parity, and its digest; see `parity` |
-//! | 256 | | zero |
+//! | 192 | 64 | before 0.9.0, for each level of the index: the block of its parity, and its digest |
+//! | 256 | 8 | block that the second commit after the checkpoint is expected at, or 0 |
+//! | 264 | 8 | block of the spare, or 0; see `spare` |
+//! | 272 | 136 each | for each level of the index: its digest, and the blocks of its 16 stripes; see `parity` |
+//! | 816 | | zero |
 
 use crate::anchor::Anchor;
 use crate::layout::{bytes_at, checksum_after};
@@ -72,6 +75,8 @@ use wire::{BLOCK_BYTES, ClusterId, DiskUuid, GroupId, NodeId, Revision, SliceId}
 pub const DISK_MAGIC: u64 = u64::from_le_bytes(*b"DRYSDISK");
 /// First bytes of a slice.
 pub const SLICE_MAGIC: u64 = u64::from_le_bytes(*b"DRYSLICE");
+/// First bytes of a slice's spare superblock.
+pub const SPARE_MAGIC: u64 = u64::from_le_bytes(*b"DRYSPARE");
 /// The format this code writes.
 pub const FORMAT_VERSION: u32 = 1;
 /// Of a slice: the upper 24 bits of an object's image are its layer, and do not count for its placement group.
@@ -177,14 +182,8 @@ mod slice {
     pub(super) const ANCHOR_COMMIT: Field<u64> = Field::at(168);
     pub(super) const ANCHOR_BLOCK: Field<u64> = Field::at(176);
     pub(super) const ANCHOR_NEXT: Field<u64> = Field::at(184);
-}
-
-/// The fields of a `ParityRef`.
-mod parity_ref {
-    use super::Field;
-
-    pub(super) const BLOCK: Field<u64> = Field::at(0);
-    pub(super) const DIGEST: Field<u64> = Field::at(8);
+    pub(super) const AFTER_LOG: Field<u64> = Field::at(256);
+    pub(super) const SPARE: Field<u64> = Field::at(264);
 }
 
 /// Why a superblock is not usable.
@@ -214,6 +213,13 @@ pub enum SuperError {
     /// The checksum is right and the contents are impossible.
     #[error("impossible contents")]
     Invalid,
+}
+
+impl SuperError {
+    /// Whether the block is no superblock any more, rather than one that is refused.
+    pub(crate) fn is_loss(self) -> bool {
+        matches!(self, Self::Blank | Self::NotOurs | Self::BadCrc)
+    }
 }
 
 /// One slice in the disk's table.
@@ -489,6 +495,10 @@ pub struct SliceSuper {
     pub checkpoint: u64,
     /// Block of the next commit.
     pub log: u64,
+    /// Block that the commit after that one is expected at; 0 if that is not known.
+    pub after_log: u64,
+    /// Block of the spare superblock; 0 if there is none.
+    pub spare: u64,
     /// Block of the root, 0 for none.
     pub root: u64,
     /// Checksum of the root.
@@ -511,18 +521,24 @@ pub struct SliceSuper {
     pub parity: [ParityRef; LEVELS.len()],
 }
 
-/// Where a slice's superblock has each `ParityRef`.
-const PARITY_STARTS: [usize; LEVELS.len()] = [192, 208, 224, 240];
-
 impl SliceSuper {
     /// Of a slice without a checkpoint, whose log begins after the two superblocks.
     pub(crate) fn empty(slice: SliceId, blocks: u64) -> Self {
         Self { slice, blocks, log: SUPER_COPIES, ..Self::default() }
     }
 
+    pub(crate) fn spare(&self) -> Option<u64> {
+        (self.spare != 0).then_some(self.spare)
+    }
+
+    /// The blocks of all its copies.
+    pub(crate) fn copies(&self) -> impl Iterator<Item = u64> + use<> {
+        (0..SUPER_COPIES).chain(self.spare())
+    }
+
     /// The parity of a level, if there is one.
     pub(crate) fn parity_of(&self, level: Option<u8>) -> Option<ParityRef> {
-        self.parity.get(height_of(level)).copied().filter(|parity| parity.addr != 0)
+        self.parity.get(height_of(level)).copied().filter(|parity| parity.blocks().next().is_some())
     }
 
     /// The last commit that it knows to be durable. What the cut names was verified then, and flushed.
@@ -547,6 +563,8 @@ impl SliceSuper {
         slice::CUT.put(block, self.cut);
         slice::CHECKPOINT.put(block, self.checkpoint);
         slice::LOG.put(block, self.log);
+        slice::AFTER_LOG.put(block, self.after_log);
+        slice::SPARE.put(block, self.spare);
         slice::ROOT.put(block, self.root);
         slice::ROOT_CRC.put(block, self.root_crc);
         slice::PAGES.put(block, self.pages);
@@ -557,18 +575,38 @@ impl SliceSuper {
         slice::ANCHOR_COMMIT.put(block, self.anchor.commit);
         slice::ANCHOR_BLOCK.put(block, self.anchor.block);
         slice::ANCHOR_NEXT.put(block, self.anchor.next);
-        for (at, parity) in PARITY_STARTS.into_iter().zip(self.parity) {
-            parity_ref::BLOCK.in_record(at).put(block, parity.addr);
-            parity_ref::DIGEST.in_record(at).put(block, parity.digest);
+        for (height, parity) in self.parity.iter().enumerate() {
+            parity.encode_into(block, height);
         }
 
         common::REQUIRED_FEATURES.put(block, self.features);
         seal_common(block, SLICE_MAGIC);
     }
 
-    /// Reads one copy.
+    /// Writes the copy that lies at the block `place` of the slice.
+    pub fn encode_copy(&self, place: u64, block: &mut [u8]) {
+        self.encode_into(block);
+        if place >= SUPER_COPIES {
+            common::MAGIC.put(block, SPARE_MAGIC);
+        }
+    }
+
+    /// Reads one of the first two copies.
     pub fn decode(block: &[u8]) -> Result<Self, SuperError> {
-        check_common(block, SLICE_MAGIC)?;
+        Self::decode_with(block, SLICE_MAGIC)
+    }
+
+    pub(crate) fn decode_spare(block: &[u8]) -> Result<Self, SuperError> {
+        Self::decode_with(block, SPARE_MAGIC)
+    }
+
+    /// Reads the copy that lies at the block `place` of the slice.
+    pub(crate) fn decode_copy(place: u64, block: &[u8]) -> Result<Self, SuperError> {
+        if place < SUPER_COPIES { Self::decode(block) } else { Self::decode_spare(block) }
+    }
+
+    fn decode_with(block: &[u8], magic: u64) -> Result<Self, SuperError> {
+        check_common(block, magic)?;
         let found = Self {
             cluster: ClusterId(slice::CLUSTER.get(block)),
             disk: DiskUuid(slice::DISK.get(block)),
@@ -579,6 +617,8 @@ impl SliceSuper {
             cut: slice::CUT.get(block),
             checkpoint: slice::CHECKPOINT.get(block),
             log: slice::LOG.get(block),
+            after_log: slice::AFTER_LOG.get(block),
+            spare: slice::SPARE.get(block),
             root: slice::ROOT.get(block),
             root_crc: slice::ROOT_CRC.get(block),
             pages: slice::PAGES.get(block),
@@ -592,10 +632,7 @@ impl SliceSuper {
                 block: slice::ANCHOR_BLOCK.get(block),
                 next: slice::ANCHOR_NEXT.get(block),
             },
-            parity: PARITY_STARTS.map(|at| ParityRef {
-                addr: parity_ref::BLOCK.in_record(at).get(block),
-                digest: parity_ref::DIGEST.in_record(at).get(block),
-            }),
+            parity: std::array::from_fn(|height| ParityRef::decode(block, height)),
         };
 
         if found.is_possible() { Ok(found) } else { Err(SuperError::Invalid) }
@@ -612,10 +649,22 @@ impl SliceSuper {
         let index_fits = is_none_or_inside(self.root)
             && (self.root == 0) == (self.pages == 0)
             && u64::from(self.pages) <= crate::page::PAGES_MAX
-            && self.parity.iter().all(|parity| is_none_or_inside(parity.addr));
+            && self.parity.iter().flat_map(ParityRef::blocks).all(is_inside);
         let front_fits = (self.front == 0) == (self.features & FEATURE_PAIR == 0) && self.front < self.blocks;
 
-        self.blocks <= SLICE_BLOCKS_MAX && log_fits && index_fits && front_fits
+        self.blocks <= SLICE_BLOCKS_MAX
+            && is_none_or_inside(self.spare)
+            && log_fits
+            && index_fits
+            && front_fits
+    }
+
+    /// As `choose`, but a copy of this slice goes before one of another, which a misdirected write has left.
+    pub(crate) fn choose_of(slice: SliceId, a: &[u8], b: &[u8]) -> Result<Self, SuperError> {
+        match [a, b].map(|copy| Self::decode(copy).ok().filter(|found| found.slice == slice)) {
+            [Some(own), None] | [None, Some(own)] => Ok(own),
+            _ => Self::choose(a, b),
+        }
     }
 
     /// The newer valid copy, or why there is none.

@@ -1,8 +1,8 @@
 //! Where pages are: the page table, always in memory, 12 bytes per page of 12 objects.
 
 use crate::chunked::ChunkedVec;
-use crate::page::{BlockRef, ENTRY_BYTES, NODE_ENTRIES, put_entry, tree_shape};
-use crate::parity::{LEVELS, Parity, height_of};
+use crate::page::{BlockRef, ENTRY_BYTES, NODE_ENTRIES, put_entry, set_node_entry, tree_shape};
+use crate::parity::{LEVELS, Parity, STRIPES, height_of};
 
 /// A `BlockRef` without its padding.
 #[derive(Clone, Copy, Default)]
@@ -23,6 +23,7 @@ impl PackedRef {
 pub(crate) struct PageTable {
     pages: ChunkedVec<PackedRef>,
     stored: u64,
+    parity_blocks_max: u64,
     /// Level 0 and level 1 nodes.
     maps: Vec<BlockRef>,
     tops: Vec<BlockRef>,
@@ -36,6 +37,7 @@ impl PageTable {
         Self {
             pages: ChunkedVec::new(),
             stored: 0,
+            parity_blocks_max: LEVELS.len() as u64,
             maps: Vec::new(),
             tops: Vec::new(),
             root: BlockRef::default(),
@@ -64,6 +66,8 @@ impl PageTable {
 
         self.pages.grow(pages as usize);
         let (maps, tops) = tree_shape(self.len());
+        self.parity_blocks_max =
+            [pages as usize, maps, tops, 1].iter().map(|blocks| STRIPES.min(*blocks) as u64).sum();
         if self.maps.len() < maps {
             self.maps.resize(maps, BlockRef::default());
         }
@@ -125,18 +129,44 @@ impl PageTable {
         };
         if let Some(old) = node.map(|node| std::mem::replace(node, to)) {
             self.entry_changed(level + 1, number, old, to);
+            self.node_moved(level, number, old.addr, to.addr);
         }
     }
 
     /// An entry in a node of this level has changed.
     fn entry_changed(&mut self, level: u8, number: u32, old: BlockRef, new: BlockRef) {
+        let addr = self.node(level, number / NODE_ENTRIES as u32).addr;
         // No node names the root.
         let Some(parity) = self.parity.get_mut(height_of(Some(level))) else { return };
+
         for place in [old, new] {
             let mut entry = [0; ENTRY_BYTES];
             put_entry(&mut entry, 0, place);
-            parity.toggle(number, &entry);
+            parity.toggle_digest(number, &entry);
+            parity.toggle_record(addr, number, &entry);
         }
+    }
+
+    /// Takes a node's entries along into the stripe of its new address. Until it has one, they count under address 0.
+    fn node_moved(&mut self, level: u8, node: u32, old: u64, new: u64) {
+        let mut block = [0; wire::BLOCK_BYTES];
+        self.encode_entries(level, node, &mut block);
+
+        for addr in [old, new] {
+            self.parity[height_of(Some(level))].toggle_body(addr, &block);
+        }
+    }
+
+    pub(crate) fn encode_entries(&self, level: u8, node: u32, block: &mut [u8]) {
+        for (nth, child) in self.children(level, node).enumerate() {
+            set_node_entry(block, nth, child);
+        }
+    }
+
+    /// The most blocks of parity that a checkpoint writes.
+    #[inline]
+    pub(crate) fn parity_blocks_max(&self) -> u64 {
+        self.parity_blocks_max
     }
 
     pub(crate) fn parity_of_pages(&mut self) -> &mut Parity {

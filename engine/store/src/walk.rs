@@ -18,8 +18,8 @@ use crate::page::{
     BlockRef, Damaged, NODE_ENTRIES, ROOT_LEVEL, SLOTS_PER_PAGE, Slot, SlotState, WHITEOUT, check_block,
     mask_where, node_entry, tree_shape,
 };
-use crate::parity::{Parity, ParityRef, height_of};
-use crate::ssd::{COUNT_BLOCKS, Count};
+use crate::parity::{Erasure, Parity, ParityRef, STRIPES, check_parity, height_of};
+use crate::ssd::{COUNT_BLOCKS, Count, SPARE_COUNT_BLOCK};
 use crate::superblock::{SUPER_COPIES, SliceSuper};
 
 /// Walks the slice that begins at byte `offset`, and shows every state of every object to `visit`.
@@ -46,6 +46,9 @@ pub(crate) fn walk(
         repairs: Vec::new(),
     };
 
+    if let Some(spare) = superblock.spare() {
+        walk.use_block(spare);
+    }
     walk.replay_log();
     walk.read_index();
     walk.finish();
@@ -229,13 +232,15 @@ impl Walk<'_> {
         let mut chain = Chain { commits: Vec::new(), durable: superblock.durable(), is_broken: false };
         let mut expected = ExpectedCommit::first_of(&superblock);
         let mut block = superblock.log;
+        let mut announced = superblock.after_log;
         let mut predecessor = Carried::default();
 
         loop {
             let mut bytes = self.read(block, 1);
             if expected.accepts_with_records(&bytes).is_none() {
                 let ExpectedCommit { slice, number, .. } = expected;
-                match self.search(GapSearch::new(superblock, expected, block, predecessor.clone())) {
+                match self.search(GapSearch::new(superblock, expected, block, announced, predecessor.clone()))
+                {
                     GapOutcome::End => {}
                     GapOutcome::Restored(restored) => {
                         self.findings.push(Finding::Commit { slice, number, block });
@@ -264,6 +269,7 @@ impl Walk<'_> {
 
             predecessor.set(block, &bytes);
             block = header.next;
+            announced = header.after_next;
             expected.number += 1;
         }
     }
@@ -318,7 +324,9 @@ impl Walk<'_> {
         }
 
         let copies = [front, front + 1].map(|block| Count::decode(&self.read(block, 1), slice));
-        let fits = Count::choose(copies).and_then(|count| count.goes_with(write_backs, last));
+        let count = Count::choose(copies)
+            .or_else(|_| Count::from_spare(Count::decode(&self.read(front + SPARE_COUNT_BLOCK, 1), slice)));
+        let fits = count.and_then(|count| count.goes_with(write_backs, last));
         if let Err(error) = fits {
             // The place of a commit may hold newer data of the other device's true partner.
             self.repairs.clear();
@@ -379,34 +387,63 @@ impl Walk<'_> {
                 continue;
             }
 
-            sound.toggle_block(number, &bytes);
+            sound.add_block(at.addr, number, &bytes);
             take(self, number, at, &bytes);
         }
 
-        let is_whole = bad.is_empty() && self.lost_pages.is_empty();
-        let stored = self.read_parity(level, is_whole.then_some(&sound));
-        for (number, at) in bad {
-            match stored.as_ref().and_then(|stored| stored.restore(number, &sound)) {
-                Some(bytes) => {
+        let restored = self.superblock.parity_of(level).ok_or(Damaged).and_then(|stored| {
+            let is_whole = bad.is_empty() && self.lost_pages.is_empty();
+            let blocks = self.read_parity(level, &stored, is_whole.then_some(&sound));
+            let erasure = |&(number, BlockRef { addr, .. })| {
+                let parity = stored.block_for(addr).and_then(|block| blocks.get(&block));
+                Erasure { number, addr, parity: parity.cloned().unwrap_or_default() }
+            };
+            if bad.len() > STRIPES {
+                return Err(Damaged);
+            }
+            sound.restore(slice, &stored, &Vec::from_iter(bad.iter().map(erasure)))
+        });
+
+        for (nth, (number, at)) in bad.into_iter().enumerate() {
+            match &restored {
+                Ok(blocks) => {
                     self.findings.push(Finding::Restorable { slice, block: at.addr });
-                    take(self, number, at, &bytes);
+                    take(self, number, at, &blocks[nth]);
                 }
-                None => self.lose(level, number, at.addr),
+                Err(Damaged) => self.lose(level, number, at.addr),
             }
         }
     }
 
-    /// Reads a level's parity, and compares it where the whole level is known.
-    fn read_parity(&mut self, level: Option<u8>, expected: Option<&Parity>) -> Option<Parity> {
-        let ParityRef { addr, digest } = self.superblock.parity_of(level)?;
-        self.use_block(addr);
+    /// Reads the blocks of a level's parity, and compares them where the whole level is known.
+    fn read_parity(
+        &mut self,
+        level: Option<u8>,
+        stored: &ParityRef,
+        expected: Option<&Parity>,
+    ) -> BTreeMap<u64, Vec<u8>> {
+        let slice = self.slice();
+        let mut blocks = BTreeMap::new();
+        let stripes = if stored.unstriped == 0 { STRIPES as u64 } else { 1 };
 
-        let stored = Parity::decode(&self.read(addr, 1), self.slice(), level, digest)
-            .filter(|stored| expected.is_none_or(|expected| stored == expected));
-        if stored.is_none() {
-            self.findings.push(Finding::Parity { slice: self.slice(), block: addr });
+        for stripe in 0..stripes {
+            let block = stored.block_for(stripe);
+            let bytes = block.map(|block| self.read(block, 1)).unwrap_or_default();
+            let mut is_sound = expected
+                .is_none_or(|expected| expected.difference(stored, stripe, &bytes) == [0; BLOCK_BYTES]);
+
+            if let Some(block) = block {
+                is_sound &=
+                    check_parity(&bytes, slice, level, expected.map_or(stored.digest, Parity::digest))
+                        .is_ok();
+                self.use_block(block);
+                blocks.insert(block, bytes);
+            }
+            if !is_sound {
+                self.findings.push(Finding::Parity { slice, block: block.unwrap_or(0) });
+            }
         }
-        stored
+        blocks
     }
 
     fn lose(&mut self, level: Option<u8>, number: u32, block: u64) {

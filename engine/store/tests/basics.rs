@@ -323,13 +323,14 @@ fn a_slice_of_another_cluster_or_identity_is_refused() {
     ));
     let odd = SliceGeometry { len: geometry.len - 1, ..geometry };
     assert_eq!(try_open(&mut env, odd, StoreOptions::default()).err(), Some(OpenError::Geometry));
-    // One damaged copy is survived, two are not.
+    // One damaged copy is survived, all three are not.
     env.damage(geometry.offset + 100);
     open(&mut env, geometry);
     env.damage(geometry.offset + B as u64 + 100);
     open(&mut env, geometry);
-    env.damage(geometry.offset + 100);
-    env.damage(geometry.offset + B as u64 + 100);
+    for copy in [0, 1, SPARE_BLOCK] {
+        env.damage(geometry.offset + copy * B as u64 + 100);
+    }
     assert_eq!(
         try_open(&mut env, geometry, StoreOptions::default()).err(),
         Some(OpenError::Super(SuperError::BadCrc))

@@ -58,7 +58,9 @@ fn whiteouts_are_no_data_in_the_log_or_in_pages() {
 
 #[test]
 fn every_superblock_copy_is_repaired_from_its_twin() {
-    for offset in [0, superblock::DISK_SUPER_B_BYTES, 1 << 20, (1 << 20) + B as u64] {
+    for offset in
+        DiskSuper::offsets().into_iter().chain([0, 1, SPARE_BLOCK].map(|block| (1 << 20) + block * B as u64))
+    {
         let (mut env, geometry) = filled();
         env.damage(offset + 64);
         let report = check_disk(&env);
@@ -84,7 +86,7 @@ fn damage_is_named() {
         env.damage(at + 2000);
         assert!(matches!(check_disk(&env).findings[..], [Finding::Restorable { .. }]));
 
-        for _level in 0..4 {
+        for _ in 0..env.blocks_with(b"DRYP").count() {
             env.damage(find(&env, b"DRYP"));
         }
         let report = check_disk(&env);

@@ -66,7 +66,7 @@ impl Slice {
     fn find(&self, magic: &[u8]) -> Vec<u64> {
         let mut bytes = vec![0; B];
         let mut found = Vec::new();
-        for block in (self.first_block()..).take(1500) {
+        for block in (self.first_block()..).take(4000) {
             self.env.read_bytes(block * B as u64, &mut bytes);
             if bytes.starts_with(magic) {
                 found.push((u64::from_le_bytes(bytes[16..24].try_into().unwrap()), block));
@@ -216,19 +216,12 @@ fn one_bad_block_of_each_level_of_the_index_is_restored() {
 }
 
 #[test]
-fn two_bad_pages_are_not_taken_for_one() {
-    let mut slice = Slice::new(Medium::Flash).checkpointed();
-    slice.find(b"DRYO").into_iter().for_each(|block| WAYS[0](&mut slice.env, block));
-    slice.assert_needs_salvage(DamagedPart::Index, 0..0);
-}
-
-#[test]
 fn the_index_of_an_earlier_release_gets_its_parity_without_a_write() {
     let mut slice = Slice::new(Medium::Flash).checkpointed();
     let page = slice.find(b"DRYO")[1];
     let mut bytes = vec![0; B];
     SliceSuper { parity: Default::default(), ..*slice.store.superblock() }.encode_into(&mut bytes);
-    slice.find(b"DRYS").into_iter().for_each(|block| slice.env.write_bytes(block * B as u64, &bytes));
+    slice.find(b"DRYSLICE").into_iter().for_each(|block| slice.env.write_bytes(block * B as u64, &bytes));
     slice.reopen(false).unwrap();
 
     let mut slice = slice.rested();

@@ -80,6 +80,7 @@ fn commit_block() -> Vec<u8> {
         number: 61,
         incarnation: 4,
         next: 900,
+        after_next: 1900,
         durable: 60,
         write_backs: 0,
         records: 3,

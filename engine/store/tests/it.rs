@@ -21,5 +21,6 @@ mod pair;
 mod planted;
 mod shards;
 mod spindle;
+mod stretches;
 mod unreadable;
 mod write_back;

@@ -16,7 +16,9 @@ fn slice(mib: u64, options: StoreOptions) -> (TestEnv, SliceGeometry, SliceStore
 fn scatter(env: &mut TestEnv, store: &mut SliceStore, o: ObjectId) -> Vec<u64> {
     for block in (0..32).rev() {
         write_now(env, store, o, 1, block, &[100 + u64::from(block)]).unwrap();
-        write_now(env, store, object(9, o.index), 1, 0, &[1, 2]).unwrap();
+        for _lane in 0..2 {
+            write_now(env, store, object(9, o.index), 1, 0, &[1, 2]).unwrap();
+        }
     }
     (100..132).collect()
 }
@@ -124,15 +126,15 @@ fn reads_are_joined_over_commit_blocks_and_a_bad_sector_fails_only_its_own() {
     for (block, value) in values.iter().enumerate() {
         write_now(&mut env, &mut store, object(1, 1), 1, block as u32, &[*value]).unwrap();
     }
-    assert_eq!(device_reads(&mut env, &mut store, object(1, 1), &values), 1);
-    // The second commit block, then the third block of data.
+    assert_eq!(device_reads(&mut env, &mut store, object(1, 1), &values), 2, "one for each lane of the log");
+    // In the first lane: the second commit block, then the third block of data.
     for (bad, failures) in [(None, 0), (Some(4), 0), (Some(7), 1)] {
         env.lose(bad.map(|block| geometry.offset / B as u64 + block));
         let before = env.reads;
         (0..8).for_each(|block| store.read(block.into(), object(1, 1), block, 1).unwrap());
         let is_right = |event: &&StoreEvent| matches!(event, StoreEvent::Read { ticket, result: Ok(read) } if values_of(&read.data) == [ticket + 1]);
         assert_eq!(settle(&mut env, &mut store).iter().filter(is_right).count(), 8 - failures);
-        assert_eq!(env.reads - before, if bad.is_some() { 9 } else { 1 });
+        assert_eq!(env.reads - before, if bad.is_some() { 2 + 4 } else { 2 });
     }
 }
 

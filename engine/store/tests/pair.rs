@@ -215,6 +215,7 @@ fn one_bad_copy_of_the_count_is_survived_and_the_back_of_another_disk_is_not() {
     let mut block = vec![0; B];
     Count { write_backs: 1 << 40, commit: 0 }.encode_into(SliceId(1), &mut block);
     rig.env.write_bytes(first, &block.repeat(2));
+    rig.env.write_bytes(first + ssd::SPARE_COUNT_BLOCK * B as u64, &block);
     assert_eq!(rig.open(), Err(OpenError::Pair(PairError::NoCount)));
     let alone = check::check(&rig.env, DISK_BYTES, CheckOptions::default());
     assert_eq!(alone.findings, [Finding::NoSsd(DiskUuid(10))]);
@@ -249,4 +250,17 @@ fn shares_are_given_out_again_one_by_one() {
     (1..=SHARES_MAX as u64).for_each(|disk| drop(give(&mut large, disk, 16 * MIB).unwrap()));
     assert_eq!(give(&mut large, 99, 16 * MIB), Err(PrepareError::Shares));
     assert_eq!([1, 4].map(|shards| share_bytes(20_000_000_000_000, 1, shards) / 1_000_000_000), [68, 248]);
+}
+
+#[test]
+fn the_spare_stands_in_for_both_copies_of_the_count() {
+    let mut rig = Rig::new(2, None);
+    for writes in [1, 70, 300] {
+        rig.write(writes);
+        rig.close();
+        rig.env.write_bytes(rig.geometry.offset, &[0; 16 * B]);
+        assert_eq!(check_disk(&rig.env).findings, []);
+        rig.open().unwrap();
+    }
+    assert_eq!(rig.wrong(), 0);
 }

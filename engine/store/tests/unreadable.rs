@@ -83,7 +83,7 @@ fn one_superblock_copy_that_cannot_be_read_is_replaced_by_the_other() {
     }
     let (mut env, geometry) = killed(1);
     let first = geometry.offset / B as u64;
-    env.lose([first, first + 1]);
+    env.lose([first, first + 1, first + SPARE_BLOCK]);
     assert_eq!(try_default(&mut env, geometry).err(), Some(UNREADABLE));
     // The other one says why it is of no use.
     env.unreadable.remove(&first);

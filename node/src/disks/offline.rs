@@ -104,6 +104,13 @@ pub fn check<'a>(
     let signatures = Disk::new(&file).map_err(problem)?;
     let leftovers = report.disk.as_ref().map_or(Ok(Vec::new()), |disk| beside(&signatures, disk));
     let leftovers = leftovers.map_err(problem)?;
+    // The check finds slices without the disk's superblock. But where others have left their signature, the disk may be theirs by now.
+    if !leftovers.is_empty()
+        && let Err(error @ Error::Disk { problem: DiskProblem::Foreign { .. }, .. }) = peek(path)
+    {
+        return Err(error);
+    }
+
     let mut repaired = 0;
     if repair {
         signatures.wipe_signatures(&leftovers).map_err(problem)?;

@@ -13,6 +13,8 @@ use reactor::*;
 use wire::*;
 
 pub const B: usize = BLOCK_BYTES;
+/// Where a new slice has its spare superblock.
+pub const SPARE_BLOCK: u64 = 511;
 type Block = Rc<[u8]>;
 
 /// Where the SSD of a pair lies among the test's bytes, and its size.
@@ -134,6 +136,23 @@ impl TestEnv {
             time: 1,
             pair: None,
         }
+    }
+
+    /// Another device with all that this one has stored.
+    pub fn copy(&self) -> Self {
+        Self {
+            stable: self.stable.clone(),
+            pair: self.pair.clone(),
+            ..Self::new(self.size, self.kind, self.rng)
+        }
+    }
+
+    /// The stored blocks that begin like this.
+    pub fn blocks_with<'a>(&'a self, magic: &'a [u8]) -> impl Iterator<Item = (u64, &'a [u8])> {
+        self.stable
+            .iter()
+            .map(|(block, bytes)| (*block, &**bytes))
+            .filter(move |(_, bytes)| bytes.starts_with(magic))
     }
 
     pub fn below(&mut self, n: u64) -> u64 {
