@@ -152,7 +152,7 @@ impl Cluster {
         let mut rng = Stream::new(options.seed, "cluster");
         let primaries = Rc::new(RefCell::new(Primaries::default()));
         let lookout = Rc::new(RefCell::new(Lookout::default()));
-        universe.observer = Some(Box::new(Watcher(primaries.clone(), lookout.clone())));
+        universe.observer = Some(Box::new(Watcher::new(primaries.clone(), lookout.clone())));
         universe.trace.describe_mesh =
             |msg| match (msg.downcast_ref::<ToData>(), msg.downcast_ref::<ToControl>()) {
                 (Some(msg), _) => format!("{msg:?}"),

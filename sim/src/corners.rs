@@ -78,7 +78,16 @@ impl Options {
                 }
                 (options.net.reset_ppm, options.net.corrupt_ppm) = (1_000, 300);
                 options.fault_for_ns = 3 * SEC;
-                FaultWeights { reset: 20, clog: 20, kill: 3, ..FaultWeights::default() }
+                // After a cut, a new connection can be there before the old one is retransmitted.
+                let cuts = if focus == Focus::GivingUp { 20 } else { 0 };
+                FaultWeights {
+                    reset: 20,
+                    clog: 20,
+                    kill: 3,
+                    partition: cuts,
+                    one_way: cuts,
+                    ..FaultWeights::default()
+                }
             }
             Focus::Churn => {
                 options.fault_for_ns = 700 * MS;

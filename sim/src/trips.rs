@@ -84,7 +84,7 @@ impl Chains {
 struct Tracker(Rc<RefCell<Chains>>);
 
 impl Observer for Tracker {
-    fn frame_sent(&mut self, _: Nanos, from: HostId, to: HostId, header: &Header) {
+    fn frame_sent(&mut self, _: Nanos, from: HostId, to: HostId, _: reactor::ConnId, header: &Header) {
         let chains = &mut *self.0.borrow_mut();
         // Nobody waits for these two.
         if header.object.image.0 != 0 && !matches!(header.kind, FrameKind::SubStable | FrameKind::SubSeal) {

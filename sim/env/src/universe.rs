@@ -148,7 +148,7 @@ impl Default for SchedOptions {
 /// Sees what passes, for checkers. Must not influence anything.
 pub trait Observer {
     /// A frame was handed to the network by a living core.
-    fn frame_sent(&mut self, at: Nanos, from: HostId, to: HostId, header: &Header);
+    fn frame_sent(&mut self, at: Nanos, from: HostId, to: HostId, conn: reactor::ConnId, header: &Header);
     /// A mesh message was posted.
     fn mesh_posted(&mut self, at: Nanos, host: HostId, from: CoreId, to: CoreId, msg: &MeshMsg);
     /// A core has given a disk an operation.

@@ -4,6 +4,7 @@ pub mod history;
 pub mod linear;
 pub mod primaries;
 pub mod replicas;
+pub mod sessions;
 pub mod shards;
 pub mod space;
 pub mod waits;

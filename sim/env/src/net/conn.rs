@@ -305,7 +305,7 @@ impl Universe {
         if let Some((from, to)) = self.net.conns.get(&index).and_then(|conn| conn.hosts(end))
             && let Some(observer) = &mut self.observer
         {
-            observer.frame_sent(self.now, from, to, &frame.header);
+            observer.frame_sent(self.now, from, to, id, &frame.header);
         }
         self.net_push(index, end, item, size)
     }
