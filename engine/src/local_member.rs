@@ -4,7 +4,7 @@ use crate::dedup::DedupLog;
 use crate::sealed::{Seal, Unconfirmed};
 use reactor::ConnId;
 use wire::shard::Shard;
-use wire::{Epoch, Header, ObjectId, SliceId, Version};
+use wire::{Epoch, Header, InFlightBound, ObjectId, SliceId, Version};
 
 /// What one of the core's slices does in a PG.
 #[derive(Debug, Default)]
@@ -22,6 +22,8 @@ pub(crate) struct LocalMember {
     pub(crate) unrecorded_ticks: u32,
     /// Which clients' changes it has seen.
     pub(crate) dedup: DedupLog,
+    /// What a primary has last stated in this process (`core::in_flight`).
+    pub(crate) in_flight_bound: Option<InFlightBound>,
     pub(crate) seal: Seal,
     pub(crate) unconfirmed: Unconfirmed,
     /// What it holds in a coded pool.

@@ -182,6 +182,12 @@ impl Op {
         self.coded.as_ref().is_some_and(|encoding| encoding.is_refused)
     }
 
+    /// By how much a change that has started raises its object's counter.
+    #[inline]
+    pub(crate) fn counter_step(&self) -> u64 {
+        self.version.counter - self.before.counter
+    }
+
     /// Whether it leaves a tombstone.
     #[inline]
     pub(crate) fn deletes(&self) -> bool {

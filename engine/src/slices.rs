@@ -21,7 +21,7 @@ use reactor::invariant::OrBug;
 use reactor::{ConnId, DiskIndex, Env, Frame, Token};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use wire::{PgId, SliceId};
+use wire::{InFlightBound, PgId, SliceId};
 
 /// Disk operations one store may have in flight: twice its reads, so that reads of several parts and the
 /// commits beside them find tokens.
@@ -82,6 +82,8 @@ pub(crate) struct SliceState {
     pub(crate) stalls: StallLog,
     /// What is wrong with a slice that stays because nobody else has what it holds.
     pub(crate) kept_despite: Option<SliceFault>,
+    /// The bound for PGs whose primaries have stated none (`core::in_flight`).
+    pub(crate) inherited_in_flight: InFlightBound,
     pub(crate) reopen: ReopenBackoff,
     pub(crate) metrics: Arc<SliceMetrics>,
     /// What it has added to the needs of the node, and its share.
@@ -102,6 +104,7 @@ impl SliceState {
             tokens: TokenRange { first, count: TOKENS_PER_SLICE },
             store: None,
             life: SliceLife::Opening,
+            inherited_in_flight: InFlightBound::UNKNOWN,
             parked: VecDeque::new(),
             head: None,
             deferred: VecDeque::new(),
@@ -266,6 +269,14 @@ impl SliceState {
 }
 
 impl Shared {
+    /// Makes a store's bound cover the change that it gets next.
+    #[inline]
+    pub(crate) fn raise_in_flight(&mut self, at: usize, bound: InFlightBound) {
+        if let Some(store) = self.slices.get_mut(at).and_then(|slice| slice.store.as_deref_mut()) {
+            store.set_in_flight(store.in_flight().max(bound));
+        }
+    }
+
     pub(crate) fn open_slices(&mut self, env: &mut dyn Env) {
         for slice in &mut self.slices {
             slice.open(env, &self.config);

@@ -6,6 +6,7 @@
 //! - Primary otherwise: *fresh*. Nothing is known of the members; everything is compared.
 
 use super::DataCore;
+use super::in_flight::bequeath_bounds;
 use super::pg::Pg;
 use crate::config::PGS_MAX;
 use crate::member_set::MEMBERS_MAX;
@@ -120,6 +121,7 @@ impl DataCore {
         for key in finished {
             if let Some(pg) = self.pgs.remove(key).or_bug() {
                 self.pg_index.remove(&pg.id);
+                bequeath_bounds(&pg.locals, &mut self.shared.slices);
             }
         }
 

@@ -16,6 +16,7 @@ mod disk_health;
 mod fairness;
 mod gather;
 mod images;
+mod in_flight;
 mod inventory;
 mod layers;
 mod member;
@@ -160,6 +161,7 @@ impl DataCore {
         self.shared.publish_denials();
         self.forget_peers(env);
 
+        self.lower_in_flight_bounds();
         self.shared.rest_stores(env);
         self.shared.just_full.expire(env.now());
         self.shared.fairness.tick(env.now());

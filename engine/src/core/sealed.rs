@@ -13,7 +13,8 @@ use crate::ticket;
 use engine_store::{ReadData, StoreError};
 use reactor::Env;
 use reactor::invariant::OrBug;
-use wire::{FrameKind, Header, Status, Version};
+use wire::layers::Ended;
+use wire::{FrameKind, Header, InFlightBound, Status, Version};
 
 /// Whether a member's seal is of the present epoch, and of the store that is open now, which peers know as `process`.
 #[inline]
@@ -38,6 +39,10 @@ impl DataCore {
         if let Some(ended) = header.ended() {
             local.seal.covers_images = true;
             local.unconfirmed.forget(ended);
+            if ended == Ended::All {
+                local.in_flight_bound = Some(InFlightBound::ZERO);
+            }
+
             for (object, version) in std::mem::take(&mut local.tentative) {
                 if let Ok(store) = self.shared.store(local.at) {
                     store.make_stable(env, object, version);

@@ -1,6 +1,7 @@
 //! The core takes what its stores have done. `crate::slices` has the rules.
 
 use super::DataCore;
+use super::in_flight::inherit_bound;
 use super::route::ReadTarget;
 use crate::disk_health::Fault;
 use crate::msg::{Opened, ToControl};
@@ -141,6 +142,7 @@ impl DataCore {
         let id = slice.id;
         tracing::info!(slice = %id, objects = report.objects, commits = report.commits, "slice is open");
         slice.life = SliceLife::Open;
+        inherit_bound(slice);
         let opened =
             Opened { size_bytes: slice.stat(&slice.stats()).size_bytes, generation: slice.generation() };
 

@@ -7,6 +7,7 @@
 //! - Passes for orphans and for compaction drop what they knew of the old count.
 
 use super::DataCore;
+use super::in_flight::bequeath_bounds;
 use crate::dedup::DedupLog;
 use crate::msg::PgUpdate;
 use crate::planted::Bug;
@@ -119,6 +120,7 @@ impl DataCore {
             self.step_down(env, key, Status::StaleEpoch);
             self.refuse_queue(env, key, Status::StaleEpoch);
             let Some(pg) = self.pgs.get_mut(key).or_bug() else { continue };
+            bequeath_bounds(&pg.locals, &mut self.shared.slices);
             self.splits.draining.extend(pg.locals.iter().map(|local| (pool, local.at)));
 
             let Some(update) = &mut pg.update else { continue };

@@ -44,6 +44,7 @@ impl Primary {
 
         let version = self.next_version(op, entry.presence);
         let object = op.object();
+        let counter_step = version.counter - entry.presence.version().unwrap_or_default().counter;
         let needs_encoding = self.is_coded() && op.kind != OpKind::Purge;
         let makes_whiteouts = makes_whiteouts(op);
         let mut recipients = self.recipients(cx, op);
@@ -59,6 +60,8 @@ impl Primary {
         if needs_encoding && !self.encode(cx, key, entry_key) {
             return;
         }
+
+        cx.set_in_flight_bound(self.in_flight_bound(counter_step));
         if let Err(error) = self.store_change(cx, key, version) {
             let status = if error == StoreError::NotOpen { Status::NotActive } else { error.status() };
             return self.conclude(cx, key, status);
@@ -163,6 +166,7 @@ impl Primary {
         op.before = entry.presence.version().unwrap_or_default();
         op.pending = MemberSet::LOCAL | recipients;
         op.at = self.at;
+        self.unconfirmed_changes += op.counter_step();
 
         entry.inflight_mask |= op.mask;
         entry.presence = if op.kind == OpKind::Purge {
@@ -255,6 +259,11 @@ impl Primary {
         if op.kind == OpKind::Decide {
             header.flags = op.header.flags;
             header = header.with_base_digest(digest_of(header.object, Presence::Live(op.before)));
+        }
+
+        // A member that is being recovered may have any number of older changes that were never confirmed.
+        if member.is_level() {
+            header = header.with_in_flight(self.in_flight_bound(0));
         }
 
         let frame = if let Some(encoding) = &op.coded

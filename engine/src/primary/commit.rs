@@ -153,7 +153,10 @@ impl Primary {
 
     /// Discards a change in flight that has been answered.
     pub(super) fn retire_change(&mut self, cx: &mut PgContext, key: Key) {
-        let Some(&Op { entry: entry_key, next, .. }) = cx.shared.ops.get(key).or_bug() else { return };
+        let Some(op) = cx.shared.ops.get(key).or_bug() else { return };
+        let Op { entry: entry_key, next, .. } = *op;
+        self.unconfirmed_changes -= op.counter_step();
+
         if self.is_coded() {
             self.end_joined(cx, key);
         }

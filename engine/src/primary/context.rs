@@ -10,7 +10,7 @@ use crate::shared::Shared;
 use crate::slab::Key;
 use engine_store::{SliceStore, StoreError};
 use reactor::{Env, Frame, IoBuf, Mono};
-use wire::{BLOCK_BYTES, BlockCrcs, Header, Status};
+use wire::{BLOCK_BYTES, BlockCrcs, Header, InFlightBound, Status};
 
 /// What the core has to do after a step.
 #[derive(Clone, Copy, Default)]
@@ -99,6 +99,13 @@ impl<'a> PgContext<'a> {
 
     pub(super) fn wake_in(&mut self, ms: u64) {
         self.shared.wake_in(self.env, ms);
+    }
+
+    /// States the bound of the local copy. That has to precede each change of it.
+    #[inline]
+    pub(super) fn set_in_flight_bound(&mut self, bound: InFlightBound) {
+        self.local.in_flight_bound = Some(bound);
+        self.shared.raise_in_flight(self.local.at, bound);
     }
 
     /// Whether the background may start another fetch or decision.

@@ -110,6 +110,8 @@ pub(crate) struct Primary {
     row_reads: Owned<RowRead>,
     /// The `Op::seq` of the latest change.
     last_seq: u64,
+    /// By how much the changes in flight raise their objects' counters.
+    unconfirmed_changes: u64,
     /// The operations that wait for a snapshot or rollback to settle.
     paused: Vec<Key>,
     /// It has asked for the compaction that its predecessor may have left unfinished.
@@ -197,6 +199,10 @@ impl Primary {
         }
 
         holds(!self.peering.is_active() || self.members.iter().all(MemberState::is_compared));
+
+        let in_flight = self.ops.select(&cx.shared.ops, Op::is_in_flight);
+        let steps = in_flight.into_iter().filter_map(|key| cx.shared.ops.get(key)).map(Op::counter_step);
+        holds(self.unconfirmed_changes == steps.sum::<u64>());
 
         for key in self.entries.keys(&cx.shared.entries) {
             let Some(entry) = cx.shared.entries.get(key).or_bug() else { continue };

@@ -561,6 +561,7 @@ impl SliceStore {
             pages: if root.addr == 0 { 0 } else { self.table.len() },
             generation: if self.checkpoint.has_changes { generation::advanced(before) } else { before },
             write_backs: self.write_backs(),
+            in_flight: self.in_flight(),
             ..self.superblock
         };
 

@@ -24,7 +24,8 @@
 //! | 40 | 8 | highest commit known to be durable when this one was submitted |
 //! | 48 | 2 | records |
 //! | 50 | 2 | bytes of records |
-//! | 52 | 4 | zero |
+//! | 52 | 2 | changes that can be in flight to other copies, plus 1; 0 = unknown |
+//! | 54 | 2 | zero |
 //! | 56 | 8 | of a pair: write-backs that the hard disk had counted; else zero |
 //! | 64 | 8 | the slice's log key; 0 if it does not carry its predecessor |
 //! | 72 | 8 | block of the predecessor |
@@ -64,7 +65,7 @@ use crate::superblock::{SUPER_COPIES, SliceSuper};
 use crate::tentative::ShardState;
 use wire::layout::Field;
 use wire::shard::{Marks, Shard, Stripe};
-use wire::{BLOCK_BYTES, Epoch, ImageId, OBJECT_BLOCKS, ObjectId, PoolId, SliceId, Version};
+use wire::{BLOCK_BYTES, Epoch, ImageId, InFlightBound, OBJECT_BLOCKS, ObjectId, PoolId, SliceId, Version};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"DRYC");
 /// Bytes before the first record.
@@ -96,6 +97,7 @@ mod header {
     pub(super) const DURABLE: Field<u64> = Field::at(40);
     pub(super) const RECORDS: Field<u16> = Field::at(48);
     pub(super) const RECORDS_BYTES: Field<u16> = Field::at(50);
+    pub(super) const IN_FLIGHT: Field<u16> = Field::at(52);
     pub(super) const WRITE_BACKS: Field<u64> = Field::at(56);
     pub(super) const LOG_KEY: Field<u64> = Field::at(64);
     pub(super) const CARRIED_BLOCK: Field<u64> = Field::at(72);
@@ -165,6 +167,8 @@ pub struct CommitHeader {
     pub durable: u64,
     /// Write-backs that the hard disk of a pair had counted by then.
     pub write_backs: u64,
+    /// See `SliceStore::in_flight`.
+    pub in_flight: InFlightBound,
     /// Records.
     pub records: u16,
     /// Bytes of records.
@@ -201,6 +205,7 @@ fn seal_blank(block: &mut [u8], header: &CommitHeader) {
     header::DURABLE.put(block, header.durable);
     header::RECORDS.put(block, header.records);
     header::RECORDS_BYTES.put(block, header.used);
+    header::IN_FLIGHT.put(block, header.in_flight.encode());
     header::WRITE_BACKS.put(block, header.write_backs);
     let crc = checksum_after(header::CRC, block);
     header::CRC.put(block, crc);
@@ -222,6 +227,7 @@ pub fn decode(block: &[u8]) -> Option<CommitHeader> {
         next: header::NEXT.get(block),
         after_next: header::AFTER_NEXT.get(block),
         durable: header::DURABLE.get(block),
+        in_flight: InFlightBound::decode(header::IN_FLIGHT.get(block)),
         write_backs: header::WRITE_BACKS.get(block),
         records: header::RECORDS.get(block),
         used: header::RECORDS_BYTES.get(block),

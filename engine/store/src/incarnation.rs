@@ -130,6 +130,7 @@ impl SliceStore {
         }
 
         self.superblock = found;
+        self.log.restore_bound(found.in_flight);
         opening.replay = Replay::new(&found);
         self.grow_index(env, opening)
     }

@@ -15,6 +15,7 @@ use std::collections::VecDeque;
 
 use reactor::invariant::{OrBug, holds};
 use reactor::{IOV_MAX, IoBuf};
+use wire::InFlightBound;
 
 use crate::alloc::Extent;
 use crate::anchor::Anchor;
@@ -143,6 +144,10 @@ pub(crate) struct Log {
     /// The last commit that has to be named even if no mutation follows it.
     to_name: u64,
     wants_empty_commit: bool,
+
+    /// `SliceStore::in_flight`, and what the last commit says of it.
+    bound: InFlightBound,
+    logged_bound: InFlightBound,
 }
 
 /// How far the log has come.
@@ -158,9 +163,25 @@ impl Log {
     /// An opening has applied the commit at `block`.
     pub(crate) fn replayed(&mut self, header: &CommitHeader, block: u64, bytes: &[u8]) {
         self.carried.set(block, bytes);
+        self.restore_bound(header.in_flight);
         if header.records > 0 {
             self.anchor = Anchor { commit: header.number, block, next: header.next };
         }
+    }
+
+    pub(crate) fn restore_bound(&mut self, bound: InFlightBound) {
+        self.bound = bound;
+        self.logged_bound = bound;
+    }
+
+    #[inline]
+    pub(crate) fn bound(&self) -> InFlightBound {
+        self.bound
+    }
+
+    #[inline]
+    pub(crate) fn set_bound(&mut self, bound: InFlightBound) {
+        self.bound = bound;
     }
 
     /// Goes on after commit `last`, which the opening's superblock names.
@@ -362,6 +383,7 @@ impl Log {
     #[inline]
     pub(crate) fn finish_block(&mut self, commit: &mut Commit, superblock: &SliceSuper, write_backs: u64) {
         commit.names_durable = self.durable;
+        self.logged_bound = self.bound;
         let header = CommitHeader {
             slice: superblock.slice,
             number: commit.number,
@@ -370,6 +392,7 @@ impl Log {
             after_next: commit.after_next,
             durable: self.durable,
             write_backs,
+            in_flight: self.bound,
             records: commit.records,
             used: commit.records_bytes as u16,
         };
@@ -468,11 +491,12 @@ impl Log {
         self.to_name = self.to_name.max(commit);
     }
 
-    /// Asks for an empty commit if the log is idle, and its last commit has to be named or carried. Pages have the records of commits
-    /// up to `checkpointed`.
+    /// Asks for an empty commit if the log is idle, and its last commit has to be named or carried, or the bound has fallen. Pages
+    /// have the records of commits up to `checkpointed`.
     pub(crate) fn request_empty_commit(&mut self, checkpointed: u64) {
+        let has_bound_fallen = self.bound < self.logged_bound && self.durable > 0;
         let is_uncarried = self.anchor.commit == self.durable && self.durable > checkpointed;
-        if self.is_idle() && (self.to_name > self.named || is_uncarried) {
+        if self.is_idle() && (self.to_name > self.named || is_uncarried || has_bound_fallen) {
             self.wants_empty_commit = true;
         }
     }

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 
 use reactor::invariant::{OrBug, impossible};
 use reactor::{DiskError, DiskIndex, DiskOp, Env, IoBuf, Mono, NoBuffers, Token};
-use wire::{BLOCK_BYTES, ObjectId};
+use wire::{BLOCK_BYTES, InFlightBound, ObjectId};
 
 use crate::alloc::Bitmap;
 use crate::checkpoint::Checkpoint;
@@ -336,6 +336,18 @@ impl SliceStore {
     /// the core, so that another store's completion may be what makes room: `flush` must be called then.
     pub fn has_backlog(&self) -> bool {
         self.queue.backlog_len() > 0 || self.pair.as_deref().is_some_and(Pair::has_backlog)
+    }
+
+    /// How many of the slice's changes other copies may lack. The store only keeps this for its owner, through restarts.
+    #[inline]
+    pub fn in_flight(&self) -> InFlightBound {
+        self.log.bound()
+    }
+
+    /// Sets `in_flight` from the next commit on. If it falls, the next `tick` sees to such a commit.
+    #[inline]
+    pub fn set_in_flight(&mut self, bound: InFlightBound) {
+        self.log.set_bound(bound);
     }
 
     /// To be called once a second, before `flush`.

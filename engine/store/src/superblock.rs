@@ -58,7 +58,9 @@
 //! | 256 | 8 | block that the second commit after the checkpoint is expected at, or 0 |
 //! | 264 | 8 | block of the spare, or 0; see `spare` |
 //! | 272 | 136 each | for each level of the index: its digest, and the blocks of its 16 stripes; see `parity` |
-//! | 816 | | zero |
+//! | 816 | 208 | zero |
+//! | 1024 | 2 | changes that can be in flight, as in a commit |
+//! | 1026 | | zero |
 
 use crate::anchor::Anchor;
 use crate::layout::{bytes_at, checksum_after};
@@ -69,7 +71,7 @@ use reactor::DiskIndex;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use thiserror::Error;
 use wire::layout::Field;
-use wire::{BLOCK_BYTES, ClusterId, DiskUuid, GroupId, NodeId, Revision, SliceId};
+use wire::{BLOCK_BYTES, ClusterId, DiskUuid, GroupId, InFlightBound, NodeId, Revision, SliceId};
 
 /// First bytes of a disk.
 pub const DISK_MAGIC: u64 = u64::from_le_bytes(*b"DRYSDISK");
@@ -177,6 +179,7 @@ mod slice {
     pub(super) const PAGES: Field<u32> = Field::at(132);
     pub(super) const GENERATION: Field<u64> = Field::at(136);
     pub(super) const FRONT: Field<u64> = Field::at(144);
+    pub(super) const IN_FLIGHT: Field<u16> = Field::at(1024);
     pub(super) const WRITE_BACKS: Field<u64> = Field::at(152);
     pub(super) const LOG_KEY: Field<u64> = Field::at(160);
     pub(super) const ANCHOR_COMMIT: Field<u64> = Field::at(168);
@@ -513,6 +516,8 @@ pub struct SliceSuper {
     pub front: u64,
     /// Write-backs that the hard disk behind it had counted.
     pub write_backs: u64,
+    /// `SliceStore::in_flight` at the checkpoint. Later commits replace it.
+    pub in_flight: InFlightBound,
     /// A random number that the slice's commits have, and no client knows; 0 after a release that has none.
     pub log_key: u64,
     /// How far the log is known to have come.
@@ -570,6 +575,7 @@ impl SliceSuper {
         slice::PAGES.put(block, self.pages);
         slice::GENERATION.put(block, self.generation);
         slice::FRONT.put(block, self.front);
+        slice::IN_FLIGHT.put(block, self.in_flight.encode());
         slice::WRITE_BACKS.put(block, self.write_backs);
         slice::LOG_KEY.put(block, self.log_key);
         slice::ANCHOR_COMMIT.put(block, self.anchor.commit);
@@ -625,6 +631,7 @@ impl SliceSuper {
             generation: slice::GENERATION.get(block),
             features: common::REQUIRED_FEATURES.get(block),
             front: slice::FRONT.get(block),
+            in_flight: InFlightBound::decode(slice::IN_FLIGHT.get(block)),
             write_backs: slice::WRITE_BACKS.get(block),
             log_key: slice::LOG_KEY.get(block),
             anchor: Anchor {

@@ -83,6 +83,7 @@ fn commit_block() -> Vec<u8> {
         after_next: 1900,
         durable: 60,
         write_backs: 0,
+        in_flight: wire::InFlightBound::ZERO,
         records: 3,
         used: used as u16,
     };

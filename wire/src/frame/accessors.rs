@@ -17,7 +17,7 @@
 //! | `List` | `buckets` | `cursor` | `question` | |
 //! | `ListReply` | | `next_cursor` | `next_cursor` | `answered_cursor` |
 //! | `SubLookup`, its reply | | `cursor` | | `answered_cursor` |
-//! | `SubDigestsReply` | | | `has_strays` | |
+//! | `SubDigestsReply` | | `in_flight` | `has_strays` | |
 //! | `SubRead` | | `selected_blocks` | `selected_blocks` | |
 //! | `SubReadReply` | `noted_crc` | `returned_blocks` | its population | |
 //! | `SubVerify` | `scrub_seed` | `scrub_blocks` | `is_deep_scrub` | |
@@ -28,6 +28,7 @@
 //! | `Hello` | | `is_restricted` | `denial` | |
 //!
 //! `version.epoch` is a client's `hold`, or the `stamped_epoch` of a `SubDigestsReply`. The `object` of a `Hello` is its `group`.
+//! The top three flags of a primary's change are its `in_flight`.
 //! `crate::layers` has the accessors for snapshots and clones, which also reuse `slice` and `primary`.
 //!
 //! Debug builds check the kind wherever a wrong one is this program's own mistake: in every setter, and in the getters of

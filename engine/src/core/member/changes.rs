@@ -161,6 +161,9 @@ impl DataCore {
             self.shared.fairness.note(now, header);
         }
 
+        let bound = header.in_flight();
+        self.shared.raise_in_flight(at, bound);
+
         let key = self.subs.insert(SubOp::new(conn, *header, pg, at, now));
         if let Err(error) = self.submit_change(env, at, key.tagged(ticket::SUB), frame) {
             self.subs.remove(key);
@@ -175,6 +178,7 @@ impl DataCore {
             if local.shard.is_none() {
                 local.unconfirmed.note(header);
             }
+            local.in_flight_bound = Some(bound);
             local.inflight += 1;
         }
         Ok(())

@@ -30,6 +30,7 @@ impl DataCore {
         let bytes = encode(&group.digests);
         let reply = request
             .reply(FrameKind::SubDigestsReply, Status::Ok)
+            .with_in_flight(self.in_flight_bound_for(at, request))
             .with_stamped_epoch(group.stamped)
             .with_strays(self.shared.has_strays(group, self.shard_for(request)));
         self.shared.answer_entries(env, conn, reply, &bytes);

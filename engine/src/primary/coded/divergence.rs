@@ -30,7 +30,7 @@ use reactor::Frame;
 use reactor::invariant::{OrBug, impossible};
 use wire::frame::FLAG_RECOVERY;
 use wire::shard::{Base, Shard, ShardNote, Stripe};
-use wire::{Epoch, FrameKind, Header, ObjectId, OriginEntry, Status, Version};
+use wire::{Epoch, FrameKind, Header, InFlightBound, ObjectId, OriginEntry, Status, Version};
 
 /// The two states that a member has of an object.
 pub(super) struct ShardReport {
@@ -405,6 +405,7 @@ impl Primary {
         Self::replace_origins(cx, object, self.divergences.origins_of(object), None);
 
         if targets.contains(OWN) {
+            cx.set_in_flight_bound(InFlightBound::UNKNOWN);
             // The completion is addressed to the PG, which outlives this primary.
             let ticket = self.key.tagged(ticket::COMPLETE);
             let Ok(store) = cx.shared.store(self.at) else { return self.retry_rebuild(cx, key) };

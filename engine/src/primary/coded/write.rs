@@ -345,6 +345,7 @@ impl Primary {
             ..Encoding::default()
         };
 
+        cx.set_in_flight_bound(self.in_flight_bound(1));
         // A store that is busy is asked again with the next tick.
         let Ok(store) = cx.shared.store(self.at) else { return };
         if undo.store(store, cx.env, key.tagged(ticket::OP), object, version, shard).is_err() {
@@ -365,6 +366,7 @@ impl Primary {
         entry.presence =
             if base.marks.is_some() { Presence::Live(version) } else { Presence::Tombstone(version) };
         op.version = version;
+        self.unconfirmed_changes += 1;
         op.mask = 0;
         op.pending = MemberSet::LOCAL | members;
         op.coded = Some(Box::new(undo));

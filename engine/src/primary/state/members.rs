@@ -214,6 +214,12 @@ impl MemberState {
         self.comparison == Comparison::Done
     }
 
+    /// Whether it differs from the primary only by changes in flight.
+    #[inline]
+    pub(crate) fn is_level(&self) -> bool {
+        self.is_compared() && self.missing.is_empty()
+    }
+
     /// Whether it has promised the epoch and is compared.
     pub(crate) fn is_peered(&self) -> bool {
         self.is_up() && self.is_compared()
@@ -227,10 +233,7 @@ impl MemberState {
 
     /// Whether it has all of the primary's objects, and its dedup log.
     pub(crate) fn is_complete(&self) -> bool {
-        self.is_compared()
-            && self.missing.is_empty()
-            && self.desync.is_none()
-            && self.dedup == DedupSync::Complete
+        self.is_level() && self.desync.is_none() && self.dedup == DedupSync::Complete
     }
 
     #[inline]
