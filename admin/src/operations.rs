@@ -19,6 +19,7 @@ pub mod image;
 pub mod import;
 pub mod join;
 pub mod key;
+pub mod late;
 pub mod layout;
 mod names_pool;
 pub mod node;
@@ -72,6 +73,7 @@ pub fn definitions() -> impl Iterator<Item = &'static Definition> {
         disk::OPERATIONS,
         scrub::OPERATIONS,
         repair::OPERATIONS,
+        late::OPERATIONS,
         settings::OPERATIONS,
         cluster_name::OPERATIONS,
         raw::OPERATIONS,

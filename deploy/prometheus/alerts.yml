@@ -9,7 +9,7 @@ groups:
         expr: |
           max by (kind, subject) (drystone_problem{
             severity="error",
-            kind!~"no_quorum|pgs_not_serving|pgs_unfound|slices_full|unreadable|lost_blocks|damaged_names|lost_data"
+            kind!~"no_quorum|pgs_not_serving|pgs_unfound|slices_full|unreadable|lost_blocks|damaged_names|lost_data|writes_in_conflict"
           })
         for: 15s
         labels: {severity: critical}
@@ -141,7 +141,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Drystone image {{ $labels.image }} is damaged: {{ $labels.kind }}"
-          description: "Reading a part of it fails, or of its snapshots or clones. `drystone status` says where, and what to do."
+          description: "A part of it, or of its snapshots or clones, cannot be read or lacks writes. `drystone status` says where, and what to do."
       - alert: DrystoneScheduleOverdue
         expr: max by (image) (drystone_image_problem{kind="schedule_overdue"})
         for: 5m

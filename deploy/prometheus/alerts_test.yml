@@ -187,7 +187,7 @@ tests:
           - exp_labels: {severity: critical, image: vm1, kind: lost_blocks}
             exp_annotations:
               summary: "Drystone image vm1 is damaged: lost_blocks"
-              description: "Reading a part of it fails, or of its snapshots or clones. `drystone status` says where, and what to do."
+              description: "A part of it, or of its snapshots or clones, cannot be read or lacks writes. `drystone status` says where, and what to do."
       - alertname: DrystoneScheduleOverdue
         eval_time: 6m
         exp_alerts:

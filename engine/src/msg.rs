@@ -11,6 +11,7 @@ pub use engine_store::{DamagedPart, generation};
 
 use crate::config::SliceConfig;
 use crate::load::CoreLoad;
+use placement::late::LateCopies;
 use placement::layers::{Layers, Lineage, Seen};
 use placement::trouble::LostBlocks;
 use placement::{Disk, FailureReason, PgRecord, Pool, ScrubDepth, Settings};
@@ -50,6 +51,8 @@ pub struct PgUpdate {
     pub members: Vec<Member>,
     /// The lost blocks that are on record.
     pub lost: LostBlocks,
+    /// The late copies that are on record.
+    pub late: LateCopies,
     /// A member that was dropped may not know it yet, and answer reads: its primary must not begin to serve.
     pub awaits_dropped: bool,
 }
@@ -405,6 +408,15 @@ pub enum ToControl {
         epoch: Epoch,
         /// All its lost blocks.
         lost: LostBlocks,
+    },
+    /// A PG has other late copies than `PgUpdate::late` says. Repeated until they are on record.
+    Late {
+        /// The PG.
+        pg: PgId,
+        /// The epoch for which the message holds.
+        epoch: Epoch,
+        /// All its late copies.
+        copies: LateCopies,
     },
     /// A slice holds something of this pool: what of it may be erased? Answered with `OrphanScope`, always.
     AskOrphanScope {

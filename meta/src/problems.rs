@@ -14,6 +14,7 @@ mod evaluation;
 mod files;
 mod folding;
 mod kind;
+mod late;
 mod layout;
 mod legacy;
 mod limits;
@@ -35,6 +36,7 @@ pub use evaluation::{Assessment, Evaluation, list, of_images, of_keys};
 pub use files::{is_repair_snapshot, why_leaderless, why_unanswered};
 pub use folding::{Abridged, abridge};
 pub use kind::{ProblemKind, Severity};
+pub use late::AffectedRanges;
 pub use layout::{of_layout, unused_class};
 pub use legacy::{ClusterProblem, ImageProblem};
 pub use metadata::{METADATA_WARNING_PERCENT, no_quorum};
@@ -53,6 +55,7 @@ pub fn reads_images() -> Vec<String> {
     [
         crate::clock::CLOCK,
         trouble::LOST,
+        placement::late::LATE,
         trouble::STALLED,
         FLATTENING,
         layers::OPTIONS,

@@ -24,6 +24,7 @@ pub mod import;
 mod io_limits;
 pub mod join;
 mod keys;
+pub mod late;
 pub mod layout;
 pub mod losses;
 pub mod moves;

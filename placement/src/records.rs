@@ -31,6 +31,7 @@ pub mod files;
 pub mod gaps;
 pub mod hold;
 pub mod image_pools;
+pub mod late;
 pub mod layers;
 pub mod layout;
 pub mod legacy;

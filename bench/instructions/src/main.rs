@@ -229,6 +229,7 @@ fn update(lane: Lane) -> PgUpdate {
         revision: Revision(1),
         members: (1..=NODES).map(member).collect(),
         lost: Default::default(),
+        late: Default::default(),
         awaits_dropped: false,
     }
 }

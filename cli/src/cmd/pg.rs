@@ -6,6 +6,7 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::listings::{ListedPg, PgListing};
 use admin::operations::Operation;
+use admin::operations::late::ResolvePg;
 use admin::operations::repair::AcceptPg;
 use admin::operations::scrub::{Repair, Scrub};
 use clap::Subcommand;
@@ -36,6 +37,13 @@ pub enum PgCommand {
     #[command(after_help = "Example:
   drystone pg accept 2.7 --accept-data-loss")]
     Accept(WithConsent<AcceptPg>),
+    /// Decide on acknowledged writes that a drive has forgotten, and that a late copy still had
+    ///
+    /// Without --keep this only ends the report of writes that came back by themselves.
+    #[command(after_help = "Examples:
+  drystone pg resolve --dry-run
+  drystone pg resolve 1.7 --keep current")]
+    Resolve(WithConsent<ResolvePg>),
 }
 
 /// Runs the command.
@@ -45,6 +53,7 @@ pub fn run(global: &Global, command: PgCommand) -> Result<(), Error> {
         PgCommand::Ls { pool } => list(global, cluster, pool.as_deref()),
         PgCommand::Scrub(change) => scrub(&global.asking(change.consent), cluster, &change.request),
         PgCommand::Repair(change) => global.change(cluster, change),
+        PgCommand::Resolve(change) => global.change(cluster, change),
         PgCommand::Accept(change) => global.change(cluster, change),
     }
 }

@@ -272,6 +272,7 @@ impl Feed {
                 .filter_map(|slice| member(view, self.node, slice))
                 .collect(),
             lost: view.troubles().lost(pg).cloned().unwrap_or_default(),
+            late: view.troubles().late().get(&pg).cloned().unwrap_or_default(),
             awaits_dropped: self.fence.holds_back(pg),
         })
     }

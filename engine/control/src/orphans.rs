@@ -26,8 +26,10 @@ pub fn orphan_scope(
         return if view.was_removed(pool) { OrphanScope::PoolRemoved } else { OrphanScope::Unknown };
     };
 
-    // What a PG has left behind may be the last good copy of a block that it has lost.
-    let sound = view.pgs_of_pool(pool).filter(|(pg, _)| view.troubles().lost(**pg).is_none());
+    // What a PG has left behind may be the last good copy of a block that it has lost, or of writes that it has forgotten.
+    let sound = view
+        .pgs_of_pool(pool)
+        .filter(|(pg, _)| view.troubles().lost(**pg).is_none() && !view.troubles().keeps_writes(**pg, slice));
     let settled = sound.filter(|(_, entry)| is_settled(entry, known.copies, slice));
     OrphanScope::Of { pg_count: known.pg_count, settled: settled.map(|(pg, _)| pg.index).collect() }
 }

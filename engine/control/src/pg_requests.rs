@@ -2,7 +2,7 @@
 //! and consent to a hand-over. Each becomes a transaction that compares the record's revision; when the
 //! record has changed meanwhile the request is looked at again, and forgotten when it no longer applies.
 //!
-//! Lost blocks are recorded here too. Their primary repeats them until it sees them on record, so nothing is tried again.
+//! Lost blocks and late copies are recorded here too. Their primary repeats them until it sees them on record, so nothing is tried again.
 //!
 //! # Invariants
 //!
@@ -13,6 +13,7 @@ use crate::config::{PG_REQUEST_TXNS_MAX, PG_REQUESTS_MAX, PG_REQUESTS_PER_TXN};
 use crate::director::decide::{PgRequest, finish_hand_over, fulfil};
 use crate::director::{PlannedTxn, put_record};
 use crate::records::put;
+use placement::late::{LateCopies, late_key};
 use reactor::invariant::{OrBug, holds};
 
 use crate::view::{PgEntry, View};
@@ -49,8 +50,10 @@ pub struct PgRequests {
     next_batch: u64,
     /// Lost blocks that are to be recorded, and the epoch of the primary that has named them.
     lost: BTreeMap<PgId, (Epoch, LostBlocks)>,
-    /// The transaction that records some: one at a time, so that they keep their order.
-    lost_batch: Option<u64>,
+    /// The same for late copies.
+    late: BTreeMap<PgId, (Epoch, LateCopies)>,
+    /// The transaction that records either: one at a time, so that they keep their order.
+    finding_batch: Option<u64>,
 }
 
 impl PgRequests {
@@ -69,9 +72,35 @@ impl PgRequests {
         self.lost.insert(pg, (epoch, lost));
     }
 
+    /// A primary's core names all late copies of its PG.
+    pub fn note_late(&mut self, pg: PgId, epoch: Epoch, copies: LateCopies) {
+        self.late.insert(pg, (epoch, copies));
+    }
+
+    /// Like `plan_lost`. A person's decision changes the epoch, so no earlier message overwrites it.
+    fn plan_late(&mut self, view: &View) -> Option<PlannedTxn> {
+        while self.finding_batch.is_none() {
+            let (pg, (epoch, copies)) = self.late.pop_first()?;
+            if let Some(entry) = view.pgs().get(&pg).filter(|entry| entry.record.epoch == epoch) {
+                let key = late_key(pg);
+                let write = if copies.is_empty() { Write::Delete { key } } else { put(key, &copies) };
+                return Some(self.begin_finding(pg, entry, vec![write]));
+            }
+        }
+        None
+    }
+
+    fn begin_finding(&mut self, pg: PgId, entry: &PgEntry, writes: Vec<Write>) -> PlannedTxn {
+        self.next_batch += 1;
+        self.finding_batch = Some(self.next_batch);
+
+        let compares = vec![Compare::ModRevision { key: key::pg(pg), revision: entry.revision }];
+        PlannedTxn { batch: self.next_batch, request: MetaRequest::Txn { compares, writes } }
+    }
+
     /// The transaction holds only while the PG's record does, so the next primary begins with all that this one has recorded.
     fn plan_lost(&mut self, view: &View) -> Option<PlannedTxn> {
-        while self.lost_batch.is_none() {
+        while self.finding_batch.is_none() {
             let (pg, (epoch, lost)) = self.lost.pop_first()?;
             let Some(entry) = view.pgs().get(&pg).filter(|entry| entry.record.epoch == epoch) else {
                 continue;
@@ -85,11 +114,7 @@ impl PgRequests {
                 writes.push(put_record(pg, &record));
             }
 
-            let compares = vec![Compare::ModRevision { key: key::pg(pg), revision: entry.revision }];
-            self.next_batch += 1;
-            self.lost_batch = Some(self.next_batch);
-            let request = MetaRequest::Txn { compares, writes };
-            return Some(PlannedTxn { batch: self.next_batch, request });
+            return Some(self.begin_finding(pg, entry, writes));
         }
         None
     }
@@ -132,7 +157,7 @@ impl PgRequests {
 
     /// The transactions that are due.
     pub fn plan(&mut self, view: &View, own: SessionId) -> Vec<PlannedTxn> {
-        let mut txns = Vec::from_iter(self.plan_lost(view));
+        let mut txns = Vec::from_iter(self.plan_late(view).or_else(|| self.plan_lost(view)));
         while self.in_flight.len() < PG_REQUEST_TXNS_MAX
             && let Some(txn) = self.plan_batch(view, own)
         {
@@ -218,7 +243,7 @@ impl PgRequests {
     /// Conflicts and failures are tried again: at once where the record is another one by
     /// now, else when it changes or at the next `retry`.
     pub fn on_reply(&mut self, view: &View, batch: u64, reply: &MetaReply) {
-        self.lost_batch.take_if(|own| *own == batch);
+        self.finding_batch.take_if(|own| *own == batch);
         // The batch may be one of lost blocks, or of an earlier session.
         let Some(pgs) = self.in_flight.remove(&batch) else { return };
         for (at, pg) in (0..).zip(pgs) {

@@ -57,10 +57,17 @@ impl Primary {
         }
 
         self.divergences.remove_deleted();
-        let suppliers = self.unasked_origin_suppliers();
         if self.needs_unused_epoch(cx) {
-            self.request_unused_epoch(cx);
-        } else if !suppliers.is_empty() {
+            return self.request_unused_epoch(cx);
+        }
+
+        self.review_late_copies(cx);
+        if self.late.awaits_record(&cx.update.late, cx.now()) {
+            return;
+        }
+
+        let suppliers = self.unasked_origin_suppliers();
+        if !suppliers.is_empty() {
             self.request_origins(cx, suppliers);
         } else if self.should_step_aside() {
             self.step_aside(cx);
@@ -199,7 +206,8 @@ impl Primary {
         let mut to_recover = Vec::new();
         for key in unconfirmed {
             let Some(op) = cx.shared.ops.get(key).or_bug() else { continue };
-            if self.left_to_recovery(op.object()).contains(index) && !op.replaces() {
+            let is_left_out = self.left_to_recovery(op.object()).contains(index) && !op.replaces();
+            if is_left_out || self.keepers(op.object()).contains(index) {
                 to_recover.push(op.entry);
             } else {
                 cx.shared.metrics.resent.add(1);
@@ -248,10 +256,18 @@ impl Primary {
         }
 
         let left_out = self.left_to_recovery(op.object());
+        // Recovery does not come to a keeper, so a change waits for one only if the others cannot be enough.
+        let keepers = self.keepers(op.object());
+        let awaited = if self.has_enough_copies_without(cx, op.object(), keepers) {
+            left_out - keepers
+        } else {
+            left_out
+        };
+
         if !self.has_enough_copies_without(cx, op.object(), left_out)
             && let Some(op) = cx.shared.ops.get_mut(key)
         {
-            op.pending |= left_out;
+            op.pending |= awaited;
         }
     }
 }

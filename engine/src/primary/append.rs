@@ -54,7 +54,7 @@ impl Primary {
         {
             op.kind = OpKind::Delete;
             op.mask = ALL_BLOCKS;
-            recipients = self.members.all();
+            recipients = self.members.all() - self.keepers(object);
         }
 
         if needs_encoding && !self.encode(cx, key, entry_key) {
@@ -140,7 +140,7 @@ impl Primary {
             // Nobody relies on these members, so a decision need not wait for them.
             self.members.lacking(op.object()) - self.members.promotable()
         } else {
-            MemberSet::EMPTY
+            self.keepers(op.object())
         };
         self.members.all() - left_out
     }

@@ -24,6 +24,7 @@ fn discard_members(cx: &mut PgContext, mut members: Members) {
 
 impl Primary {
     pub(super) fn on_first_epoch(&mut self, cx: &mut PgContext) {
+        self.late.adopt(&cx.update.late);
         self.damage.adopt(self.id.pool, &cx.update.lost);
         self.advance_peering(cx);
         self.schedule_report(cx);

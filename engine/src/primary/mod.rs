@@ -9,7 +9,7 @@
 //! | the data path | `objects`, `order`, `append`, `commit`, `read`, `merge`, `dedup` |
 //! | snapshots and clones | `layered`, `seal`, `compact` |
 //! | from a record to serving | `epoch`, `activate`, `peering`, `listing`, `reach`, `report` |
-//! | copies that differ or are bad | `newest`, `decision`, `fetch`, `damage`, `former` |
+//! | copies that differ or are bad | `newest`, `late`, `decision`, `fetch`, `damage`, `former` |
 //! | the background | `recovery`, `push`, `priority`, `purge`, `scrub` |
 //! | what erasure codes add to all of that | `coded` |
 //!
@@ -21,6 +21,7 @@
 //! - A change is acknowledged only when it is durable here and on every promotable member, and while the lease holds.
 //! - A read shows nothing that a failover could undo: no change in flight, and no state that a promotable member lacks.
 //! - The versions of an object rise, and a version never names two contents.
+//! - An object that a late copy keeps is never overwritten there.
 //! - An object has at most one lock, and the job that it names exists.
 //! - A coded object has at most one change in flight.
 //!
@@ -39,6 +40,7 @@ mod epoch;
 mod event;
 pub(crate) mod fetch;
 mod former;
+mod late;
 mod layered;
 mod listing;
 pub(crate) mod merge;
@@ -74,6 +76,7 @@ use fetch::Fetch;
 use reactor::invariant::{OrBug, holds};
 use state::damage::DamageList;
 use state::divergences::Divergences;
+use state::late::LateFindings;
 use state::members::Members;
 use state::peering::Peering;
 use state::purging::Purging;
@@ -122,6 +125,7 @@ pub(crate) struct Primary {
     pub(crate) peering: Peering,
     pub(crate) damage: DamageList,
     divergences: Divergences,
+    late: LateFindings,
     recoveries: Recoveries,
     rebuilds: Rebuilds,
     purging: Purging,

@@ -16,8 +16,7 @@
 //! that lacks more than what can have been in flight does not lead, or leaves the in-sync set, until it is recovered. After a
 //! start of everything a placement group waits ten seconds for copies in sync that are late. *Limits:* if all copies went
 //! back, the newest of what is left wins, or, where the cluster remembers that the disks had come further, the last one waits
-//! for a person (`drystone disk accept`); a good copy that starts later than that finds the group gone on without it, and is
-//! made equal to the others.
+//! for a person (`drystone disk accept`). For a good copy that starts later than that, see `late`.
 
 use super::decision::Decision;
 use super::state::divergences::{Winner, is_newer};
@@ -50,6 +49,7 @@ impl Primary {
         theirs: Presence,
     ) {
         let own = cx.shared.comparable(self.at, self.shard, object);
+        self.collect_suspect(cx, index, object, own, theirs);
         let tolerated_lag = self.tolerated_lag(cx, object);
         self.peering.observe_epoch(theirs.version().unwrap_or_default().epoch);
 
@@ -152,6 +152,7 @@ impl Primary {
     pub(super) fn should_step_aside(&self) -> bool {
         !self.peering.has_served()
             && !self.is_coded()
+            && !self.members.iter().any(|member| member.late.has_winners())
             && self.divergences.awaited_count() > BEHIND_OBJECTS_MAX
             && self.members.iter().any(|member| member.in_sync && !member.lags)
     }

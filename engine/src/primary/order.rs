@@ -110,9 +110,9 @@ impl Primary {
         if entry.is_locked() {
             return false;
         }
-        // A deletion replaces whatever a member has, so it needs no recovery first.
+        // A deletion replaces whatever a member has, so it leaves out only those that keep the object.
         if op.kind == OpKind::Delete {
-            return true;
+            return self.may_leave_out(cx, op, entry, self.keepers(entry.id));
         }
 
         let awaits_its_block = op.is_piece() && entry.inflight_mask & op.mask != 0;
@@ -143,8 +143,8 @@ impl Primary {
         left_out: MemberSet,
     ) -> bool {
         let mut needed = usize::from(cx.update.pool.min_copies);
-        // Members get an object with lost blocks late, and meanwhile the pool's own minimum has to do.
-        if !self.damage.is_found_lost(object) {
+        // Members get an object with lost blocks late, as they do a kept one. Meanwhile the pool's own minimum has to do.
+        if !self.damage.is_found_lost(object) && self.keepers(object).is_empty() {
             needed = needed.max(COPIES_BESIDE_RECOVERY_MIN as usize);
         }
 

@@ -159,6 +159,7 @@ impl Primary {
         // The local slice may be closing, or counting again for a split. A new epoch follows both.
         let Some(group) = self.local_group(cx) else { return };
 
+        self.members[index].late.restart(frame.header.in_flight());
         // Even a member with equal digests may know an epoch that the metadata has forgotten.
         self.peering.observe_epoch(frame.header.stamped_epoch());
 

@@ -41,7 +41,7 @@ impl Primary {
             let has_slot = priority == RecoveryPriority::Foreground || cx.may_decide();
             return has_slot && self.resolve_divergence(cx, entry_key);
         }
-        if self.members.lacking(entry.id).is_empty() {
+        if self.recovery_targets(entry.id).is_empty() {
             return false;
         }
 
@@ -68,7 +68,7 @@ impl Primary {
         priority: RecoveryPriority,
     ) -> Option<Key> {
         let entry = cx.shared.entries.get_mut(entry_key).or_bug()?;
-        let recovery = Recovery::new(entry_key, entry, self.members.lacking(entry.id), priority);
+        let recovery = Recovery::new(entry_key, entry, self.recovery_targets(entry.id), priority);
         if recovery.is_background() {
             cx.shared.rounds.background_recoveries += 1;
         }
@@ -97,11 +97,13 @@ impl Primary {
         presence: Presence,
         content: PushContent,
     ) {
-        let Some(entry_key) =
-            self.fetches.remove(&mut cx.work.fetches, fetch_key).or_bug().map(|fetch| fetch.entry)
-        else {
-            return;
-        };
+        let Some(fetch) = cx.work.fetches.get(fetch_key).or_bug() else { return };
+        let entry_key = fetch.entry;
+        if self.recovery_targets(fetch.object).is_empty() {
+            return self.end_fetch(cx, fetch_key, RECOVERY_RETRY_MS);
+        }
+
+        self.fetches.discard(&mut cx.work.fetches, fetch_key);
         if let Some(key) = self.insert_recovery(cx, entry_key, RecoveryPriority::Foreground) {
             self.start_pushes(cx, key, presence, content);
         }

@@ -179,6 +179,9 @@ impl Primary {
         self.send_dedup_logs(cx);
         self.publish_in_sync(cx);
         self.review_damage(cx);
+        if self.serves() {
+            self.publish_late_copies(cx);
+        }
         self.schedule_count_report(cx);
     }
 }

@@ -48,6 +48,7 @@ pub(super) struct Cluster {
     pub(super) nodes: BTreeMap<usize, Node>,
     pub(super) paused: BTreeSet<usize>,
     pub(super) record: PgRecord,
+    pub(super) late: placement::late::LateCopies,
     geometry: BTreeMap<usize, SliceConfig>,
     /// Of the nodes that are up, as far as the director knows.
     pub(super) sessions: BTreeMap<usize, SessionId>,
@@ -107,6 +108,7 @@ impl Cluster {
             nodes: BTreeMap::new(),
             paused: BTreeSet::new(),
             record: PgRecord::default(),
+            late: BTreeMap::new(),
             geometry: BTreeMap::new(),
             sessions: BTreeMap::new(),
             client_env,
@@ -254,6 +256,7 @@ impl Cluster {
             revision,
             members,
             lost: Default::default(),
+            late: self.late.clone(),
             awaits_dropped: false,
         }
     }
@@ -337,6 +340,22 @@ impl Cluster {
         }
         if changed {
             self.announce();
+        }
+    }
+
+    /// Does what the control core does with `Late` and `InSync`, for five seconds.
+    pub(super) fn obey_late(&mut self) {
+        for _ in 0..50 {
+            self.pass(100);
+            let copies = self.told().iter().rev().find_map(|(_, msg)| match msg {
+                ToControl::Late { epoch, copies, .. } if *epoch == self.record.epoch => Some(copies.clone()),
+                _ => None,
+            });
+            if let Some(copies) = copies.filter(|copies| *copies != self.late) {
+                self.late = copies;
+                self.announce();
+            }
+            self.obey_in_sync();
         }
     }
 

@@ -15,6 +15,7 @@ mod holds;
 mod images;
 mod inventory;
 mod late;
+mod late_copies;
 mod layers;
 mod merge;
 mod moves;

@@ -2,8 +2,8 @@
 
 use super::folding::fold;
 use super::{
-    Facts, Problem, access, backups, clients, clocks, damage, disks, files, layout, limits, metadata, nodes,
-    pgs, pools, quotas, restore, services, work,
+    Facts, Problem, access, backups, clients, clocks, damage, disks, files, late, layout, limits, metadata,
+    nodes, pgs, pools, quotas, restore, services, work,
 };
 use crate::pg_count::PgShortage;
 use crate::pg_tally::PgTally;
@@ -45,6 +45,8 @@ const IMAGE_CHECKS: &[ImageCheck] = &[
     |view, _| damage::unreadable(view),
     |view, _| damage::damaged(view).collect(),
     |view, _| damage::lost_blocks(view),
+    |view, _| late::kept(view),
+    |view, _| late::restored(view),
     |view, _| damage::unavailable_parents(view),
     work::overdue_schedules,
     |view, _| backups::failing(view).collect(),

@@ -64,6 +64,10 @@ kinds! {
     DamagedNames = "damaged_names", Error;
     /// Files or objects have lost data, or may have since a loss was accepted.
     LostData = "lost_data", Error;
+    /// A late copy keeps acknowledged writes that a drive has forgotten, until a person decides.
+    WritesInConflict = "writes_in_conflict", Error;
+    /// Such writes have come back, after older data was served.
+    WritesRestored = "writes_restored", Warning;
     /// The metadata was restored, and nobody has confirmed it.
     RestoreUnconfirmed = "restore_unconfirmed", Warning;
     /// All nodes of a rack, room or site are down.

@@ -35,6 +35,8 @@ impl ImageProblem {
         ProblemKind::LostBlocks,
         ProblemKind::DamagedNames,
         ProblemKind::LostData,
+        ProblemKind::WritesInConflict,
+        ProblemKind::WritesRestored,
         ProblemKind::ParentUnavailable,
         ProblemKind::ScheduleOverdue,
         ProblemKind::BackupFailing,

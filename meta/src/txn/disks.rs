@@ -86,6 +86,9 @@ fn may_have_newest(view: &View, pg: PgId, record: &PgRecord, slices: &BTreeSet<S
     if record.merging.iter().chain(&record.former).any(|slice| slices.contains(slice)) {
         return true;
     }
+    if slices.iter().any(|slice| view.troubles().keeps_writes(pg, *slice)) {
+        return true;
+    }
     if !record.lapsed.iter().any(|slice| slices.contains(slice)) {
         return false;
     }

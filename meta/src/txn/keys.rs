@@ -38,6 +38,7 @@ pub fn reads_map() -> Vec<String> {
         placement::restored::RESTORED,
         placement::restored::HELD,
         placement::trouble::LOST,
+        placement::late::LATE,
         placement::split::SPLITS,
         super::disks::LOSSES,
         key::LIVE,

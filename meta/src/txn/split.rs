@@ -10,6 +10,7 @@ pub use progress::{SplitBlocker, describe, wait_of};
 use super::pg_count::PGS_PER_CORE_MAX;
 use super::{AdminError, Keys, find_pool, last_word, put};
 use crate::view::View;
+use placement::late::late_key;
 use placement::split::{FACTOR_MAX, Split, Stage, split_key};
 use placement::trouble::{LostBlocks, LostObject, lost_key};
 use placement::{Feature, PG_COUNT_MAX, PgRecord, Pool, key, pg_of};
@@ -154,7 +155,7 @@ pub fn stopped(record: &PgRecord) -> PgRecord {
     PgRecord { epoch: Epoch(record.epoch.0 + 1), primary: None, primary_session: None, ..record.clone() }
 }
 
-/// What goes with the records of a parent's children: they were scrubbed when it was, and each gets its lost blocks.
+/// What goes with the records of a parent's children: they were scrubbed when it was, and each gets its late copies and lost blocks.
 pub fn inheritance(view: &View, split: Split, parent: PgId) -> Vec<Write> {
     // These records consist of numbers and lists, so `put` cannot fail.
     let mut writes = Vec::new();
@@ -163,6 +164,16 @@ pub fn inheritance(view: &View, split: Split, parent: PgId) -> Vec<Write> {
     if scrub_revision != Revision(0) {
         for child in split.children(parent) {
             writes.extend(put(key::scrub(child), &scrub).ok().or_bug());
+        }
+    }
+
+    if let Some(copies) = view.troubles().late().get(&parent) {
+        for pg in split.children(parent).chain([parent]) {
+            let mut copies = copies.clone();
+            for list in copies.values_mut().flat_map(|copy| [&mut copy.restored, &mut copy.kept]) {
+                list.objects.retain(|object| pg_of(object.in_pool(pg.pool), split.to) == pg);
+            }
+            writes.extend(put(late_key(pg), &copies).ok().or_bug());
         }
     }
 

@@ -3,17 +3,19 @@
 use super::{id_after, parse, set, track_presence};
 use crate::key::{LEFT_OUT, SEND_HISTORY, SENDING};
 use crate::sends::Destination;
+use placement::late::{LateCopies, LateCopy, parse_late_key};
 use placement::layers::FLATTENING;
 use placement::stalls::{CLIENT_STALLS, NodeStalls};
 use placement::trouble::{self, Job, LostBlocks, Stall};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::KeyValue;
-use wire::{ImageId, NodeId, PgId};
+use wire::{ImageId, NodeId, PgId, SliceId};
 
 /// The records of `placement::trouble`, the clones that are being flattened and the runs of `image send`, parsed: a part of the `View`.
 #[derive(Debug, Default)]
 pub struct Troubles {
     pub(crate) lost: BTreeMap<PgId, LostBlocks>,
+    late: BTreeMap<PgId, LateCopies>,
     /// What restored metadata lacks, by key.
     pub(crate) omitted: BTreeMap<String, OmittedRecords>,
     pub(crate) stalls: BTreeMap<(ImageId, Job), Stall>,
@@ -25,10 +27,15 @@ pub struct Troubles {
 }
 
 impl Troubles {
-    /// Applies the change of a key, if it belongs here. Returns the PG if its lost blocks have changed.
+    /// Applies the change of a key, if it belongs here. Returns the PG if its lost blocks or late copies have changed.
     pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Option<PgId> {
         if let Some(pg) = trouble::parse_lost_key(name) {
             set(&mut self.lost, pg, item.and_then(parse));
+            return Some(pg);
+        }
+
+        if let Some(pg) = parse_late_key(name) {
+            set(&mut self.late, pg, item.and_then(parse));
             return Some(pg);
         }
 
@@ -51,6 +58,21 @@ impl Troubles {
     /// A PG's lost blocks, if it has any.
     pub fn lost(&self, pg: PgId) -> Option<&LostBlocks> {
         self.lost.get(&pg)
+    }
+
+    /// The PGs that have late copies.
+    pub fn late(&self) -> &BTreeMap<PgId, LateCopies> {
+        &self.late
+    }
+
+    /// The late copies of one PG.
+    pub fn late_copies(&self, pg: PgId) -> impl Iterator<Item = &LateCopy> {
+        self.late.get(&pg).into_iter().flat_map(LateCopies::values)
+    }
+
+    /// Whether a slice keeps writes of a PG until a person decides.
+    pub fn keeps_writes(&self, pg: PgId, slice: SliceId) -> bool {
+        self.late.get(&pg).and_then(|copies| copies.get(&slice)).is_some_and(|copy| !copy.kept.is_empty())
     }
 
     /// The PGs that have lost blocks.

@@ -454,7 +454,8 @@ impl LeaderState {
             .collect();
         if writes.is_empty() {
             let lost = Write::DeletePrefix { prefix: placement::trouble::lost_of(id) };
-            writes = vec![delete(key::pool(id)), delete(key::pool_name(&pool.name)), lost];
+            let late = Write::DeletePrefix { prefix: placement::late::late_of(id) };
+            writes = vec![delete(key::pool(id)), delete(key::pool_name(&pool.name)), lost, late];
         }
         Some(MetaRequest::Txn { compares: vec![Compare::Exists { key: key::pool(id) }], writes })
     }

@@ -129,6 +129,11 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
             let object = json!({"image": IMAGE, "layer": 0, "index": 0, "blocks": 1});
             world.patch(trouble::lost_key(PG), json!({"objects": [object]}));
         }
+        WritesInConflict | WritesRestored => {
+            let list = if kind == WritesRestored { "restored" } else { "kept" };
+            let object = json!({"image": IMAGE, "layer": 0, "index": 0});
+            world.patch(placement::late::late_key(PG), json!({"1": {list: {"objects": [object]}}}));
+        }
         ParentUnavailable => clone_into_other_pool(world),
         ScheduleOverdue => {
             world.patch(key_of(layers::OPTIONS, IMAGE), json!({"image": IMAGE, "schedule": {"60": 1}}));

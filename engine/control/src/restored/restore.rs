@@ -40,7 +40,7 @@ pub(super) const NOT_TAKEN: [&str; 12] = [
 ];
 /// Only the newest state knows which hosts and disks there are and how they stand, which blocks are lost, how long the cluster has run, and which
 /// keys and tokens were removed. Quotas go with the keys.
-const OF_THE_NEWEST: [&str; 13] = [
+const OF_THE_NEWEST: [&str; 14] = [
     placement::layout::NODES,
     placement::layout::DISKS,
     key::NODES,
@@ -49,6 +49,7 @@ const OF_THE_NEWEST: [&str; 13] = [
     key::JOINED,
     key::LAST_NODE,
     trouble::LOST,
+    placement::late::LATE,
     crate::clock::CLOCK,
     access::KEYS,
     access::KEY_USES,

@@ -37,7 +37,7 @@ pub(super) struct ShardReport {
     /// The member's index, or `OWN`.
     member: usize,
     shard: Shard,
-    /// The member may name the winner, because it is in sync or is to be merged.
+    /// The member may name the winner, because it is in sync, is to be merged, or restores forgotten writes.
     competes: bool,
     stable: Stripe,
     newest: Stripe,
@@ -225,8 +225,9 @@ impl Primary {
         let header = &frame.header;
         let Some(member) = self.members.index_of(header.slice) else { return };
         let Some(shard) = self.shard_of(member) else { return };
-        let competes =
-            self.members[member].is_promotable() || cx.update.record.merging.contains(&header.slice);
+        let competes = self.members[member].is_promotable()
+            || self.members[member].late.has_winners()
+            || cx.update.record.merging.contains(&header.slice);
 
         let phase = match header.kind {
             FrameKind::SubStatesReply => RebuildPhase::Querying,

@@ -6,6 +6,7 @@
 //! - Once a member is compared, it equals the primary except in `missing` and in the changes in flight.
 //! - `desync` only gets worse within an epoch, and `was_ever_announced` is never cleared.
 
+use super::late::LateMember;
 use crate::member_set::{MEMBERS_MAX, MemberSet};
 use crate::msg::Member;
 use engine_store::{Digests, Presence, bucket_of, digest_of};
@@ -171,6 +172,7 @@ pub(crate) struct MemberState {
     pub(crate) lags: bool,
     /// It lagged when the primary began to serve, although the record calls it in sync.
     pub(crate) lagged_at_start: bool,
+    pub(crate) late: LateMember,
 
     // For recovery.
     /// The object that the background has recovered last.
@@ -314,7 +316,8 @@ impl MemberState {
 
         let start = self.recovery_cursor.map_or(Bound::Unbounded, Bound::Excluded);
         let candidates = self.missing.range((start, Bound::Unbounded)).chain(&self.missing);
-        self.recovery_cursor = candidates.map(|(object, _)| *object).find(is_due);
+        self.recovery_cursor =
+            candidates.map(|(object, _)| *object).find(|object| !self.late.keeps(*object) && is_due(object));
         self.recovery_cursor
     }
 
@@ -356,6 +359,7 @@ impl MemberState {
 
         self.comparison = Comparison::Done;
         self.missing = std::mem::take(&mut previous.missing);
+        self.late = std::mem::take(&mut previous.late);
         self.process = previous.process;
         self.lagged_at_start = previous.lagged_at_start;
         true

@@ -3,6 +3,7 @@
 pub(crate) mod assembly;
 pub(crate) mod damage;
 pub(crate) mod divergences;
+pub(crate) mod late;
 pub(crate) mod members;
 pub(crate) mod own_list;
 pub(crate) mod peering;

@@ -3,6 +3,7 @@
 mod accepting;
 mod background;
 pub mod damage;
+mod late_copies;
 mod loss_records;
 mod lost_data;
 mod old_copies;

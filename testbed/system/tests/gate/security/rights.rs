@@ -198,6 +198,7 @@ pg/scrub {"pgs": ["9.0"]}
 pg/repair {"pgs": ["9.0"]}
 disk/accept {"disk": "none"}
 pg/accept {"pg": "9.0"}
+pg/resolve {}
 meta/confirm {}
 settings/set {"name": "full", "value": "96%"}
 settings/unset {"name": "full"}

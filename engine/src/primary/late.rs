@@ -1,0 +1,247 @@
+//! Late copies: a member comes back after the PG has gone on without it, and has acknowledged writes that all drives in sync have forgotten.
+//!
+//! A member that is ahead usually has only writes that were in flight. Those must stay undone, since readers have seen that. But
+//! it also knows how many can have been in flight (`core::in_flight`). If it is further ahead, that proves the others' loss, and its
+//! states from those epochs are the better ones:
+//!
+//! - An object that nobody has written since is *restored*: the member's state wins its divergence (`newest`).
+//! - Any other is *kept*, as is a coded one with too few late shards. Clients go on with the current state, nothing overwrites
+//!   the member's, and so the member stays out of sync until a person chooses (`placement::late::Resolution`).
+//!
+//! The finding goes on record before the PG serves, since recovery destroys the proof. `docs/operate/late-copies.md` has the limits.
+
+use super::state::divergences::{Divergence, Winner, is_newer};
+use super::state::late::{Suspect, epoch_of, surplus};
+use super::{MemberState, PgContext, Primary};
+use crate::member_set::MemberSet;
+use crate::msg::ToControl;
+use engine_store::{Presence, digest_of};
+use placement::late::{ConflictChoice, Resolution};
+use reactor::invariant::OrBug;
+use std::collections::BTreeSet;
+use wire::{Layer, OBJECT_BYTES, ObjectId};
+
+/// What becomes of a late copy's state of an object.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LateVerdict {
+    Restore,
+    /// It wins because a person has chosen it.
+    Chosen,
+    Keep,
+    /// Recovery may overwrite it.
+    Release,
+}
+
+/// Whether a state is from before the PG was last whole. Its object may have been deleted and purged since, and perhaps made again.
+fn may_have_been_purged(cx: &PgContext, state: Presence) -> bool {
+    cx.update.record.whole_at.is_none_or(|whole_at| epoch_of(state) < whole_at)
+}
+
+impl Primary {
+    /// Notes a difference that may be a forgotten write. It is called before the object counts as missing.
+    pub(super) fn collect_suspect(
+        &mut self,
+        cx: &PgContext,
+        index: usize,
+        object: ObjectId,
+        own: Presence,
+        theirs: Presence,
+    ) {
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
+        let record = &cx.update.record;
+        let competes_anyway = member.is_promotable() || record.merging.contains(&member.slice);
+        let is_deleted_on_both = !matches!(own, Presence::Live(_)) && !matches!(theirs, Presence::Live(_));
+        if competes_anyway
+            || theirs == Presence::Absent
+            || theirs == own
+            || is_deleted_on_both
+            || member.lacks(object)
+        {
+            return;
+        }
+
+        let is_comparable = (own != Presence::Absent && is_newer(theirs, own))
+            || !may_have_been_purged(cx, theirs)
+            || self.late.covers(member.slice, epoch_of(theirs));
+        if !is_comparable || cx.shared.is_of_removed_image(object) {
+            return;
+        }
+
+        let changed_since =
+            cx.store_ref().and_then(|store| store.changed_since(object, digest_of(object, theirs)));
+        if changed_since.is_none() {
+            member.late.add_suspect(Suspect { object, theirs }, own);
+        }
+    }
+
+    /// Decides on all suspects, once every member is compared. Kept objects are judged again, since further shards may have come.
+    pub(super) fn review_late_copies(&mut self, cx: &mut PgContext) {
+        for index in 0..self.members.len() {
+            self.detect_forgotten_writes(cx, index);
+
+            let member = &mut self.members[index];
+            member.late.keep_suspects(self.late.copies().get(&member.slice));
+        }
+
+        for index in 0..self.members.len() {
+            for (object, theirs) in self.members[index].late.kept().clone() {
+                self.apply_late_verdict(cx, index, Suspect { object, theirs });
+            }
+        }
+        self.publish_late_copies(cx);
+    }
+
+    /// The state that an object has, or is about to get from a member.
+    fn current_state(&self, cx: &PgContext, object: ObjectId) -> Presence {
+        let winner = self.divergences.get(object).and_then(Divergence::winner);
+        winner.map_or_else(|| cx.shared.comparable(self.at, self.shard, object), Winner::presence)
+    }
+
+    /// Whether the members in sync differ in a coded object. Its divergence then uses the shards of all members.
+    fn is_being_rebuilt(&self, object: ObjectId) -> bool {
+        self.is_coded() && self.divergences.awaits(object)
+    }
+
+    /// Records a finding if a member is further ahead than changes in flight explain.
+    fn detect_forgotten_writes(&mut self, cx: &PgContext, index: usize) {
+        let Some(member) = self.members.get(index).or_bug() else { return };
+
+        let mut changes = 0u64;
+        let mut epochs = BTreeSet::new();
+        for &Suspect { object, theirs } in member.late.ahead() {
+            let ahead = surplus(theirs, self.current_state(cx, object));
+            if ahead > 0
+                && !self.is_being_rebuilt(object)
+                && !self.late.covers(member.slice, epoch_of(theirs))
+            {
+                changes = changes.saturating_add(ahead);
+                epochs.insert(epoch_of(theirs));
+            }
+        }
+
+        if member.late.bound().is_exceeded_by(changes) {
+            tracing::error!(pg = %self.id, slice = %member.slice, changes, "a late copy has acknowledged writes that the others have forgotten");
+            // The loss may reach further back than its proof does.
+            for epoch in epochs.into_iter().chain(cx.update.record.whole_at) {
+                self.late.add_epoch(member.slice, epoch, cx.now());
+            }
+        } else if changes > 0 {
+            tracing::info!(pg = %self.id, slice = %member.slice, changes, "changes that can have been in flight are undone");
+        }
+    }
+
+    fn late_verdict(&self, cx: &PgContext, member: &MemberState, suspect: Suspect) -> LateVerdict {
+        let Suspect { object, theirs } = suspect;
+        let current = self.current_state(cx, object);
+        let is_ahead = is_newer(theirs, current);
+
+        // One epoch has one history, so the current state then contains the member's.
+        if self.is_being_rebuilt(object) || (!is_ahead && epoch_of(theirs) == epoch_of(current)) {
+            return LateVerdict::Release;
+        }
+
+        if self.late.was_restored_as(suspect, current) {
+            return LateVerdict::Release;
+        }
+
+        let may_be_deleted = current == Presence::Absent && may_have_been_purged(cx, theirs);
+        if is_ahead
+            && !may_be_deleted
+            && !Self::has_image_moved_on(cx, suspect)
+            && self.can_restore(cx, suspect)
+        {
+            return LateVerdict::Restore;
+        }
+
+        match self.late.copies().get(&member.slice).and_then(|copy| copy.resolution.as_ref()) {
+            Some(Resolution { choice: ConflictChoice::Current, .. }) => LateVerdict::Release,
+            Some(Resolution { choice: ConflictChoice::Late, epoch, objects })
+                if objects.contains(&object.into())
+                    && epoch_of(current) < *epoch
+                    && !self.divergences.awaits(object) =>
+            {
+                LateVerdict::Chosen
+            }
+            Some(_) | None => LateVerdict::Keep,
+        }
+    }
+
+    /// Whether the object's range has since been written in another layer, or cut off.
+    fn has_image_moved_on(cx: &PgContext, Suspect { object, theirs }: Suspect) -> bool {
+        let Some(store) = cx.store_ref() else { return true };
+        let size = cx.shared.cluster_settings.images.size_of(object.image.base());
+        let is_past_end = size > 0 && object.index >= size.div_ceil(OBJECT_BYTES as u64);
+
+        let mut stack = store.stack(object.in_layer(Layer::MAX));
+        is_past_end
+            || stack.any(|level| epoch_of(store.lookup(object.in_layer(level.layer))) > epoch_of(theirs))
+    }
+
+    /// Whether the late copies have enough shards of a state. A deletion needs none.
+    fn can_restore(&self, cx: &PgContext, Suspect { object, theirs }: Suspect) -> bool {
+        let scheme = cx.update.pool.scheme();
+        let holders = self.members.iter().filter(|member| member.late.kept().get(&object) == Some(&theirs));
+
+        matches!(theirs, Presence::Tombstone(_))
+            || scheme.count(&cx.update.record, holders.map(|member| member.slice)) >= scheme.needed()
+    }
+
+    fn apply_late_verdict(&mut self, cx: &PgContext, index: usize, suspect: Suspect) {
+        let Some(member) = self.members.get(index).or_bug() else { return };
+        let slice = member.slice;
+
+        match self.late_verdict(cx, member, suspect) {
+            LateVerdict::Keep => {}
+            LateVerdict::Release => self.members[index].late.release(suspect.object),
+            LateVerdict::Chosen => self.nominate_late(cx, index, suspect),
+            LateVerdict::Restore => {
+                tracing::warn!(object = %suspect.object, %slice, "forgotten writes are restored from a late copy");
+                self.late.add_restored(slice, suspect.object);
+                self.nominate_late(cx, index, suspect);
+            }
+        }
+    }
+
+    fn nominate_late(&mut self, cx: &PgContext, index: usize, Suspect { object, theirs }: Suspect) {
+        let is_coded = self.is_coded();
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
+        member.late.release_as_winner(object);
+
+        let own = cx.shared.comparable(self.at, self.shard, object);
+        let divergence = self.divergences.record(object, own, theirs);
+        if is_coded {
+            divergence.nominate_shard(theirs);
+        } else {
+            divergence.nominate(theirs, member.slice);
+        }
+    }
+
+    /// The members on which an object is kept. They get neither its changes nor its recovery.
+    pub(super) fn keepers(&self, object: ObjectId) -> MemberSet {
+        self.members.select(|member| member.late.keeps(object))
+    }
+
+    pub(super) fn recovery_targets(&self, object: ObjectId) -> MemberSet {
+        self.members.lacking(object) - self.keepers(object)
+    }
+
+    /// Brings the findings up to date, and sends them to the control core if they differ from the record. All members must be reviewed.
+    pub(super) fn publish_late_copies(&mut self, cx: &mut PgContext) {
+        let is_removed = |object| cx.shared.is_of_removed_image(object);
+        for member in self.members.iter_mut() {
+            member.late.release_all(is_removed);
+            self.late.update_kept(member.slice, &member.late);
+        }
+        self.late.prune(&cx.update.record, cx.update.pool.copies, |listed| {
+            is_removed(listed.in_pool(self.id.pool))
+        });
+
+        if *self.late.copies() != cx.update.late {
+            cx.send_control(ToControl::Late {
+                pg: self.id,
+                epoch: self.epoch,
+                copies: self.late.copies().clone(),
+            });
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! All drives in sync forget their last writes at a power cut, and a member that has them boots late.
+
+use super::cluster::*;
+use super::newest::contents;
+use crate::planted::Planted;
+use placement::late::{ConflictChoice, LATE_LISTED_MAX, ObjectList, Resolution};
+use reactor::ConnId;
+use wire::{Epoch, Status};
+
+const ALL: [usize; 3] = [0, 1, 2];
+const OLD: u8 = 1;
+const FORGOTTEN: u8 = 2;
+const SINCE: u8 = 3;
+/// By then every slice has stored that nothing is in flight.
+const REST_MS: u64 = 2_500;
+
+/// The next epoch of a PG that was whole in its first one. The first member in sync leads.
+fn lead(c: &mut Cluster, acting: &[usize], in_sync: &[usize]) -> ConnId {
+    c.record = c.next_record(in_sync[0], acting, in_sync);
+    c.record.whole_at = Some(Epoch(1));
+    c.announce();
+    c.lease(in_sync[0], 60_000);
+    c.obey_late();
+
+    let now = c.world.borrow().now;
+    c.dial(in_sync[0], now)
+}
+
+fn restart_all(c: &mut Cluster) {
+    let nodes = Vec::from_iter(c.nodes.keys().copied());
+    nodes.iter().for_each(|node| c.crash(*node));
+    nodes.iter().for_each(|node| c.start(*node));
+}
+
+fn replicated() -> (Cluster, ConnId) {
+    let mut c = Cluster::new(1);
+    c.decide(0, &ALL, &ALL);
+    let conn = c.dial(0, 1);
+    (c, conn)
+}
+
+/// Writes the objects below 5. Then the `forgetful` nodes lose what `work` does, and go on alone.
+fn forget(
+    (mut c, conn): (Cluster, ConnId),
+    forgetful: &[usize],
+    work: impl FnOnce(&mut Cluster, ConnId),
+) -> (Cluster, ConnId) {
+    (0..5).for_each(|n| c.put(conn, n, 0, OLD));
+    c.pass(REST_MS);
+    let disks = Vec::from_iter(forgetful.iter().map(|node| contents(&mut c, *node)));
+    work(&mut c, conn);
+
+    let nodes = Vec::from_iter(c.nodes.keys().copied());
+    nodes.iter().for_each(|node| c.crash(*node));
+    for (node, old) in forgetful.iter().zip(disks) {
+        c.disk(*node, |disk| *disk = old);
+    }
+    nodes.iter().for_each(|node| c.start(*node));
+
+    let conn = lead(&mut c, forgetful, forgetful);
+    assert_eq!(c.get(conn, 0, 0), OLD);
+    (c, conn)
+}
+
+fn overwrite(c: &mut Cluster, conn: ConnId) {
+    (0..4).for_each(|n| c.put(conn, n, 0, FORGOTTEN));
+}
+
+fn indexes(list: &ObjectList) -> Vec<u64> {
+    list.objects.iter().map(|object| object.index).collect()
+}
+
+/// What `pg resolve` does for node 2.
+fn resolve(c: &mut Cluster, choice: ConflictChoice) -> ConnId {
+    c.record.epoch.0 += 1;
+    let copy = c.late.get_mut(&slice(2)).unwrap();
+    let objects = std::mem::take(&mut copy.kept).objects;
+    copy.restored = ObjectList::default();
+    copy.resolution = Some(Resolution { choice, epoch: Epoch(c.record.epoch.0 + 1), objects });
+    lead(c, &ALL, &[0, 1])
+}
+
+#[test]
+fn forgotten_changes_come_back_from_a_former_member_or_primary() {
+    for (forgetful, late) in [([0, 1], 2), ([1, 2], 0)] {
+        let (mut c, _) = forget(replicated(), &forgetful, |c, conn| {
+            c.put(conn, 0, 0, FORGOTTEN);
+            c.put(conn, 9, 0, FORGOTTEN);
+            let request = c.delete(conn, 1);
+            assert_eq!(c.status(request), Status::Ok);
+        });
+
+        let conn = lead(&mut c, &ALL, &forgetful);
+        assert_eq!([0, 1, 2, 9].map(|n| c.get(conn, n, 0)), [FORGOTTEN, 0, OLD, FORGOTTEN]);
+        assert_eq!(indexes(&c.late[&slice(late)].restored), [0, 1, 9]);
+        assert_eq!(c.record.in_sync.len(), 3);
+    }
+}
+
+#[test]
+fn a_single_write_comes_back_after_a_rest_and_further_restarts() {
+    let (mut c, _) = forget(replicated(), &[0, 1], |c, conn| {
+        c.put(conn, 0, 0, FORGOTTEN);
+        c.pass(REST_MS);
+    });
+    restart_all(&mut c);
+
+    let conn = lead(&mut c, &ALL, &[1, 0]);
+    assert_eq!(c.get(conn, 0, 0), FORGOTTEN);
+}
+
+#[test]
+fn writes_that_were_in_flight_stay_undone_however_many() {
+    for (writes, slow) in [(1, [1, 2]), (3, [0, 1]), (100, [1, 2]), (100, [0, 1])] {
+        let (mut c, _) = forget(replicated(), &slow, |c, conn| {
+            c.world.borrow_mut().hold(0, 1);
+            for n in 0..writes {
+                c.write(conn, n % 7, 0, FORGOTTEN);
+            }
+            c.pass(REST_MS);
+            c.world.borrow_mut().lose(0, 1);
+        });
+        assert!(!c.equal(&ALL));
+        restart_all(&mut c);
+
+        let conn = lead(&mut c, &ALL, &slow);
+        assert_eq!([0, 6].map(|n| c.get(conn, n, 0)), [OLD, 0]);
+        assert!(c.late.is_empty());
+        assert_eq!(c.record.in_sync.len(), 3);
+    }
+}
+
+#[test]
+fn what_was_written_since_is_kept_through_changes_and_restarts_until_a_person_chooses() {
+    for (choice, expected) in
+        [(ConflictChoice::Current, [OLD, SINCE, 0]), (ConflictChoice::Late, [FORGOTTEN, 0, FORGOTTEN])]
+    {
+        let (mut c, conn) = forget(replicated(), &[0, 1], overwrite);
+        // Object 1 overtakes the late copy's counter, and object 4 has lost nothing.
+        for n in [0, 1, 1, 1, 4] {
+            c.put(conn, n, 1, SINCE);
+        }
+        let kept = [0, 1].map(|n| c.presence(2, n));
+
+        let conn = lead(&mut c, &ALL, &[0, 1]);
+        assert_eq!([0, 2].map(|n| c.get(conn, n, 0)), [OLD, FORGOTTEN]);
+        c.put(conn, 0, 2, SINCE);
+        let request = c.delete(conn, 1);
+        assert_eq!(c.status(request), Status::Ok);
+
+        restart_all(&mut c);
+        lead(&mut c, &ALL, &[1, 0]);
+        assert_eq!([0, 1].map(|n| c.presence(2, n)), kept);
+        assert_eq!(indexes(&c.late[&slice(2)].kept), [0, 1]);
+        assert_eq!(indexes(&c.late[&slice(2)].restored), [2, 3]);
+        assert_eq!(c.record.in_sync.len(), 2);
+
+        let conn = resolve(&mut c, choice);
+        assert_eq!([c.get(conn, 0, 0), c.get(conn, 0, 1), c.get(conn, 1, 0)], expected);
+        assert_eq!(c.record.in_sync.len(), 3);
+        assert!(c.late.is_empty());
+    }
+}
+
+#[test]
+fn the_late_state_replaces_only_objects_that_were_listed() {
+    let last = LATE_LISTED_MAX as u64;
+    let (mut c, conn) =
+        forget(replicated(), &[0, 1], |c, conn| (0..=last).for_each(|n| c.put(conn, n, 0, FORGOTTEN)));
+    (0..=last).for_each(|n| c.put(conn, n, 0, SINCE));
+    lead(&mut c, &ALL, &[0, 1]);
+    assert!(c.late[&slice(2)].kept.more);
+
+    let conn = resolve(&mut c, ConflictChoice::Late);
+    assert_eq!([last - 1, last].map(|n| c.get(conn, n, 0)), [FORGOTTEN, SINCE]);
+    assert_eq!(indexes(&c.late[&slice(2)].kept), [last]);
+}
+
+#[test]
+fn a_pg_serves_although_its_finding_cannot_be_recorded() {
+    let (mut c, conn) = forget(replicated(), &[0, 1], overwrite);
+    c.decide(0, &ALL, &[0, 1]);
+    c.pass(5_000);
+    assert_eq!(c.get(conn, 0, 0), FORGOTTEN);
+}
+
+#[test]
+fn late_shards_are_kept_until_there_are_enough_to_restore() {
+    let (mut c, _) = forget(Cluster::coded(2, 2, Planted::none()), &[0, 1], overwrite);
+    let conn = lead(&mut c, &ALL, &[0, 1]);
+    assert_eq!(c.get(conn, 0, 0), OLD);
+    assert_eq!(indexes(&c.late[&slice(2)].kept), [0, 1, 2, 3]);
+
+    let conn = lead(&mut c, &[0, 1, 2, 3], &[0, 1]);
+    assert_eq!([0, 3, 4].map(|n| c.get(conn, n, 0)), [FORGOTTEN, FORGOTTEN, OLD]);
+    assert_eq!(indexes(&c.late[&slice(2)].restored), [0, 1, 2, 3]);
+    assert_eq!(c.record.in_sync.len(), 4);
+}
+
+#[test]
+fn a_person_gives_up_shards_that_are_too_few() {
+    let (mut c, _) = forget(Cluster::coded(2, 1, Planted::none()), &[0, 1], overwrite);
+    let kept = c.presence(2, 0);
+    let conn = lead(&mut c, &ALL, &[0, 1]);
+    c.put(conn, 0, 1, SINCE);
+    assert_eq!(c.presence(2, 0), kept);
+
+    let conn = resolve(&mut c, ConflictChoice::Current);
+    assert_eq!([0, 1].map(|block| c.get(conn, 0, block)), [OLD, SINCE]);
+    assert_eq!(c.record.in_sync.len(), 3);
+}
