@@ -319,3 +319,15 @@ fn members_that_are_merged_compete_and_bring_back_nothing_that_was_purged() {
     c.recover(0);
     c.wait("equal", |c| c.equal(&ALL));
 }
+
+#[cfg(feature = "planted")]
+#[test]
+fn each_planted_bug_is_seen_by_its_case() {
+    use crate::planted::Bug::*;
+    let bugs = [OutOfSyncCompetes, UndoneWithoutStamp, LeaveOriginsBehind, PurgeAtOnce, ReuseEpochs];
+
+    for (bug, case) in bugs.into_iter().zip(ALL_CASES) {
+        case(Planted::none());
+        assert!(std::panic::catch_unwind(|| case(Planted::with(bug))).is_err(), "{} is missed", bug.name());
+    }
+}
