@@ -209,3 +209,21 @@ fn a_person_gives_up_shards_that_are_too_few() {
     assert_eq!([0, 1].map(|block| c.get(conn, 0, block)), [OLD, SINCE]);
     assert_eq!(c.record.in_sync.len(), 3);
 }
+
+#[test]
+fn a_write_that_only_the_second_late_copy_can_prove_is_kept() {
+    let (mut c, _) = forget(replicated(), &[0], |c, conn| {
+        c.put(conn, 0, 0, FORGOTTEN);
+        c.crash(1);
+        c.start(1);
+
+        let conn = lead(c, &[0, 2], &[0, 2]);
+        (1..4).for_each(|n| c.put(conn, n, 0, FORGOTTEN));
+    });
+    lead(&mut c, &[0, 1], &[0]);
+    assert!(c.late.is_empty());
+
+    lead(&mut c, &ALL, &[0, 1]);
+    assert_eq!(indexes(&c.late[&slice(2)].kept), [0]);
+    assert_eq!(indexes(&c.late[&slice(2)].restored), [1, 2, 3]);
+}
