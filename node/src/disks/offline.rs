@@ -105,10 +105,15 @@ pub fn check<'a>(
     let leftovers = report.disk.as_ref().map_or(Ok(Vec::new()), |disk| beside(&signatures, disk));
     let leftovers = leftovers.map_err(problem)?;
     // The check finds slices without the disk's superblock. But where others have left their signature, the disk may be theirs by now.
-    if !leftovers.is_empty()
+    if report.disk.is_some()
         && let Err(error @ Error::Disk { problem: DiskProblem::Foreign { .. }, .. }) = peek(path)
     {
-        return Err(error);
+        let known = signatures.find_known().map_err(problem)?;
+        if !leftovers.is_empty()
+            || known.iter().any(|signature| signature.at < engine_store::superblock::FIRST_SLICE_BYTES)
+        {
+            return Err(error);
+        }
     }
 
     let mut repaired = 0;

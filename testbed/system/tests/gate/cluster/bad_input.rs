@@ -374,6 +374,24 @@ fn one_flipped_bit_in_one_superblock_copy_is_survived_and_repaired() {
     cluster.fleet.start_all().unwrap();
 }
 
+#[test]
+fn a_lost_first_mib_is_repaired_unless_the_disk_has_changed_hands() {
+    let mut cluster = TestCluster::prepared(1);
+    let disk = cluster.fleet.nodes[0].disk.clone();
+    let repair = ["disk", "check", disk.to_str().unwrap(), "--repair"];
+    let mut first = vec![0; 1 << 20];
+
+    first[4086..4096].copy_from_slice(b"SWAPSPACE2");
+    open_rw(&disk).write_all_at(&first, 0).unwrap();
+    let refusal = cluster.fails(&repair);
+    assert!(refusal.contains("swap"), "{refusal}");
+
+    first.fill(0);
+    open_rw(&disk).write_all_at(&first, 0).unwrap();
+    cluster.ok(&repair);
+    cluster.fleet.start_all().unwrap();
+}
+
 fn a_disk_in_use_is_left_alone(cluster: &mut TestCluster) {
     let disk = cluster.fleet.nodes[0].disk.clone();
     let disk = disk.to_str().unwrap();
