@@ -20,6 +20,7 @@ pub mod found;
 pub mod layout;
 mod mapper;
 pub mod note;
+pub mod parent;
 pub mod rescue;
 pub mod restore;
 pub mod run;

@@ -86,7 +86,7 @@ pub(crate) fn probe_in_child(disk: &Path) -> Result<(), Error> {
 
 /// Reads what a starting node is about to read of a disk and of the SSD in front of it. Nothing is locked or written.
 pub fn probe(disk: &Path) -> Result<(), Error> {
-    crate::run::die_with_parent()?;
+    crate::parent::die_with_parent()?;
 
     // Opening a FIFO or a terminal would wait, too.
     if !disk.is_file() && crate::mapper::Block::at(disk).is_none() {

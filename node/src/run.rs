@@ -34,7 +34,6 @@ use engine_control::{Awaited, Phase, StatusInner};
 use late::Opener;
 use reactor::backend::{LaunchError, Running, open_files};
 pub use region::take_space;
-use rustix::process::Signal;
 use stamp::Stamper;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -51,12 +50,6 @@ const STOP_LIMIT: Duration = Duration::from_secs(8);
 const STARTING_POLL: Duration = Duration::from_millis(5);
 /// How often a registered node is looked at.
 const RUNNING_POLL: Duration = Duration::from_millis(100);
-
-/// Asks the kernel to end this process when the one that started it ends.
-pub fn die_with_parent() -> Result<(), Error> {
-    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
-        .map_err(|error| Error::io("tie this process to its parent", error.into()))
-}
 
 /// How a core ended.
 type Ended = (CoreId, Result<(), LaunchError>);

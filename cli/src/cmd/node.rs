@@ -190,7 +190,7 @@ pub fn run(global: &Global, mut args: NodeArgs) -> Result<(), Error> {
     }
 
     if args.die_with_parent {
-        node::run::die_with_parent()?;
+        node::parent::die_with_parent()?;
     }
     if args.check && args.local.id.is_none() {
         args.local.config.get_or_insert_with(node::config::default_path);

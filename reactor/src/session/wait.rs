@@ -1,7 +1,6 @@
 //! Waiting for a peer, on a core that does not always run.
 
-use crate::Mono;
-use crate::env::NS_PER_MS;
+use crate::{Mono, NS_PER_MS};
 
 /// A wait for an answer.
 ///
