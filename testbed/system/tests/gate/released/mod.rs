@@ -13,6 +13,7 @@ mod parity;
 mod program_of_27a3a16;
 mod stores;
 mod surface;
+mod twins;
 mod versions;
 mod volumes;
 
