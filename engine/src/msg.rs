@@ -458,6 +458,11 @@ pub enum ToControl {
         /// The worst that they report.
         health: placement::NvmeHealth,
     },
+    /// A disk has become shorter while the node runs.
+    DiskTruncated {
+        /// The disk.
+        disk: wire::DiskUuid,
+    },
     /// A disk is larger than when it was prepared.
     DiskGrown {
         /// The disk.

@@ -438,6 +438,7 @@ impl ControlCore {
             ToControl::DiskFailing { disk, why } => self.on_disk_failing(disk, &why),
             ToControl::Stalled { slice, report } => self.on_stalls(slice, report),
             ToControl::DriveHealth { disk, health } => self.stats.set_drive_health(disk, health),
+            ToControl::DiskTruncated { disk } => self.on_disk_truncated(disk),
             ToControl::DiskGrown { disk, unused_bytes } => self.registrar.set_grown(disk, unused_bytes),
 
             ToControl::SliceOpened { slice, result } => self.on_slice_opened(slice, result),

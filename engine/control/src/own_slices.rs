@@ -92,6 +92,15 @@ impl ControlCore {
         self.update_failing_slices();
     }
 
+    /// Gives up a disk's slices where other copies are there. Their cores may never notice the cut themselves: a write past the end
+    /// of a file extends it, and what was lost then reads as bad blocks.
+    pub(crate) fn on_disk_truncated(&mut self, disk: DiskUuid) {
+        for slice in self.config.disk(disk).into_iter().flat_map(|disk| &disk.slices) {
+            let why = reactor::DiskError::Truncated.to_string().into();
+            self.feed.send(CoreId(slice.core), ToData::GiveUp { slice: slice.id, why, fault: Fault::Disk });
+        }
+    }
+
     pub(crate) fn on_stalls(&mut self, slice: SliceId, report: StallReport) {
         // A disk that is being added is not among the node's own yet.
         if let Some(disk) =

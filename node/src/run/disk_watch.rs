@@ -1,6 +1,6 @@
 //! What happens to a disk behind the node's back, for the control core. A file that somebody deletes keeps working and is lost
 //! with the process, so its copies have to be made elsewhere before that. The same holds behind an SSD whose table is wiped. A disk
-//! that is made larger has space that nobody uses.
+//! that is made larger has space that nobody uses, and one that is cut short has failed.
 
 use crate::disks::OwnDisk;
 use crate::disks::pairs::Watched;
@@ -24,9 +24,11 @@ pub fn watch(own: &OwnDisk, control: Poster) {
     let (path, file) = (own.file.path().display().to_string(), Arc::downgrade(&own.file));
     let (ssd, mut told) = (own.ssd.as_ref().map(Arc::downgrade).unwrap_or_default(), 0);
     let ssd_uuid = own.superblock.fast.as_ref().map(|fast| fast.ssd);
+    let needed_bytes = prepared_bytes.min(own.file.info().size_bytes);
     let look = move || {
         let table = ssd.upgrade().zip(ssd_uuid).and_then(|(ssd, uuid)| Watched::open(&ssd, uuid));
         let mut was_wiped = false;
+        let mut is_cut_reported = false;
         while let Some(file) = file.upgrade() {
             let is_gone = |file: &DiskFile| file.device().is_none() && file.is_deleted();
             // One look may have met a command that writes the table.
@@ -47,7 +49,12 @@ pub fn watch(own: &OwnDisk, control: Poster) {
             {
                 return tracing::error!(path, "what a disk holds is lost when this process ends: {why}");
             }
-            let unused_bytes = file.current_bytes().map_or(told, |bytes| unused_bytes(prepared_bytes, bytes));
+            let current_bytes = file.current_bytes();
+            if !is_cut_reported && current_bytes.iter().any(|bytes| *bytes < needed_bytes) {
+                is_cut_reported = control.post(ToControl::DiskTruncated { disk }.into_mesh()).is_ok();
+            }
+
+            let unused_bytes = current_bytes.map_or(told, |bytes| unused_bytes(prepared_bytes, bytes));
             if unused_bytes != told
                 && control.post(ToControl::DiskGrown { disk, unused_bytes }.into_mesh()).is_ok()
             {
