@@ -19,7 +19,11 @@ fn with_data(nodes: u64, scheme: &str) -> (TestCluster, Vec<u8>) {
 }
 
 /// Damages blocks of the first node that begin with `magic`, counted from the highest number down.
-fn spoil(cluster: &TestCluster, magic: &[u8], which: std::ops::Range<usize>) {
+fn spoil(
+    cluster: &TestCluster,
+    magic: &[u8],
+    which: impl std::slice::SliceIndex<[(u64, u64)], Output = [(u64, u64)]>,
+) {
     let file = std::fs::File::options().read(true).write(true).open(&cluster.fleet.nodes[0].disk).unwrap();
     let mut found = Vec::new();
     let mut from = 0;
@@ -34,6 +38,12 @@ fn spoil(cluster: &TestCluster, magic: &[u8], which: std::ops::Range<usize>) {
 
     found.sort_by(|one, other| other.cmp(one));
     found[which].iter().for_each(|(_, at)| file.write_all_at(b"decayed", at + 200).unwrap());
+}
+
+/// Damages two pages, and the parity that would restore them.
+fn lose_two_pages(cluster: &TestCluster) {
+    spoil(cluster, b"DRYO", 1..3);
+    spoil(cluster, b"DRYP", ..);
 }
 
 /// The third node has missed writes, the second is down, and the first has lost two of its commits.
@@ -92,7 +102,7 @@ fn only_the_objects_of_bad_pages_are_recovered() {
         |cluster: &TestCluster| cluster.admin().value::<Node>(&key::node(NodeId(1))).unwrap().unwrap().disks;
     let before = disks(&cluster);
     cluster.fleet.stop(0).unwrap();
-    spoil(&cluster, b"DRYO", 1..3);
+    lose_two_pages(&cluster);
     cluster.start_node(0);
 
     wait_until("recovery", || total(&cluster, "drystone_recovered_objects_total") > 0.0);
@@ -120,7 +130,7 @@ fn a_sole_copy_with_two_bad_pages_waits_for_a_person_through_restarts() {
     for is_first in [true, false] {
         cluster.fleet.stop(0).unwrap();
         if is_first {
-            spoil(&cluster, b"DRYO", 1..3);
+            lose_two_pages(&cluster);
         }
         cluster.start_node(0);
         wait_for_problem(&cluster, &["its index is damaged", "drystone disk accept"]);
