@@ -481,6 +481,40 @@ fn a_lease_without_margin_is_seen() {
     assert!(longest > engine_control::LEASE_TTL_MS * 84 / 100, "authority for {longest} ms only");
 }
 
+/// Whether a node gives its data cores the same session again after it has lost its lease.
+fn reuses_lost_session(planted: Planted) -> bool {
+    let mut rig = Rig::new(&[1, 2, 3]);
+    let start = |id: u64| {
+        let config = ControlConfig { planted, ..rig.config(id) };
+        rig.start(config, None)
+    };
+    let nodes: Vec<usize> = (1..=3).map(start).collect();
+    rig.until(3000, "all registered", |rig| registered(rig, &nodes));
+    rig.run(1000);
+
+    let follower = *nodes.iter().find(|node| !rig.status(**node).leading).unwrap();
+    let old = rig.status(follower).session.unwrap();
+    let sent_before = identities(&rig, follower).len();
+    rig.cut(follower, true);
+    rig.run(3000);
+    rig.cut(follower, false);
+
+    rig.until(5000, "the loss to be noticed", |rig| identities(rig, follower).len() > sent_before);
+    identities(&rig, follower)[sent_before..].contains(&old)
+}
+
+#[test]
+fn a_session_is_not_used_again_after_its_lease_was_lost() {
+    assert!(!reuses_lost_session(Planted::none()));
+}
+
+/// The test above can fail.
+#[cfg(feature = "planted")]
+#[test]
+fn a_session_that_outlives_its_lease_is_seen() {
+    assert!(reuses_lost_session(Planted::with(engine_control::planted::Bug::KeepSessionAfterLostLease)));
+}
+
 #[test]
 fn a_stop_does_not_wait_for_ever_for_others_to_take_over() {
     let (mut rig, nodes) = cluster(&[1, 2, 3]);
