@@ -8,6 +8,12 @@ use std::path::Path;
 
 /// The offsets at which a disk's file has a block that is this but for its first byte.
 pub fn places_of(disk: &Path, contents: &[u8]) -> Vec<u64> {
+    let places = find_places(disk, contents);
+    assert!(!places.is_empty(), "the block is not on {}", disk.display());
+    places
+}
+
+fn find_places(disk: &Path, contents: &[u8]) -> Vec<u64> {
     let file = std::fs::OpenOptions::new().read(true).open(disk).unwrap();
     let mut block = vec![0; BLOCK];
     let mut places = Vec::new();
@@ -19,7 +25,6 @@ pub fn places_of(disk: &Path, contents: &[u8]) -> Vec<u64> {
         }
         at = data + BLOCK as u64;
     }
-    assert!(!places.is_empty(), "the block is not on {}", disk.display());
     places
 }
 
@@ -30,6 +35,17 @@ pub fn flip(disk: &Path, contents: &[u8]) {
         let mut first = [0];
         file.read_exact_at(&mut first, at).unwrap();
         file.write_all_at(&[first[0] ^ 1], at).unwrap();
+    }
+}
+
+/// Undoes a flip on the nodes that still have the block. One that got the object with a mark for the loss has freed it.
+pub fn flip_back(cluster: &TestCluster, contents: &[u8]) {
+    let mut disks: Vec<_> = cluster.fleet.nodes.iter().map(|node| &node.disk).collect();
+    disks.retain(|disk| !find_places(disk, contents).is_empty());
+    assert!(!disks.is_empty(), "no node has the block");
+
+    for disk in disks {
+        flip(disk, contents);
     }
 }
 

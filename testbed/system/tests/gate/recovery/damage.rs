@@ -100,7 +100,7 @@ fn blocks_that_a_scrub_found_lost_outlast_their_primary_and_go_one_by_one() {
 
     // A block that reads again, as after a cable was replaced, is not lost.
     cluster.fleet.stop_all().unwrap();
-    cluster.fleet.nodes.iter().for_each(|node| flip(&node.disk, &data[MIB / 2..]));
+    testbed_system::damage::flip_back(&cluster, &data[MIB / 2..]);
     cluster.fleet.start_all().unwrap();
     await_count(&cluster, 1);
     cluster.write("i", BLOCK, &pattern(4, BLOCK));
