@@ -11,6 +11,7 @@ use admin::operations::repair::AcceptPg;
 use admin::operations::scrub::{Repair, Scrub};
 use clap::Subcommand;
 use placement::PgRecord;
+use placement::late::ConflictChoice;
 
 /// What to do with placement groups.
 #[derive(Subcommand, Debug)]
@@ -39,7 +40,8 @@ pub enum PgCommand {
     Accept(WithConsent<AcceptPg>),
     /// Decide on acknowledged writes that a drive has forgotten, and that a late copy still had
     ///
-    /// Without --keep this only ends the report of writes that came back by themselves.
+    /// Without --keep this only ends the report of writes that came back by themselves. With --keep late, snapshots taken
+    /// since those writes change too, and backups need a full send.
     #[command(after_help = "Examples:
   drystone pg resolve --dry-run
   drystone pg resolve 1.7 --keep current")]
@@ -53,9 +55,19 @@ pub fn run(global: &Global, command: PgCommand) -> Result<(), Error> {
         PgCommand::Ls { pool } => list(global, cluster, pool.as_deref()),
         PgCommand::Scrub(change) => scrub(&global.asking(change.consent), cluster, &change.request),
         PgCommand::Repair(change) => global.change(cluster, change),
-        PgCommand::Resolve(change) => global.change(cluster, change),
+        PgCommand::Resolve(change) => resolve(global, cluster, change),
         PgCommand::Accept(change) => global.change(cluster, change),
     }
+}
+
+fn resolve(global: &Global, cluster: &mut Cluster, change: WithConsent<ResolvePg>) -> Result<(), Error> {
+    if change.request.keep == Some(ConflictChoice::Late) {
+        cli_output::aside(
+            "`--keep late` also changes the snapshots taken since the forgotten writes, and their clones. Incremental backups \
+             miss that: afterwards send these images in full, with `drystone image send --as NEW_NAME`",
+        );
+    }
+    global.change(cluster, change)
 }
 
 fn scrub(global: &Global, cluster: &mut Cluster, request: &Scrub) -> Result<(), Error> {

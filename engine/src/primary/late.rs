@@ -4,7 +4,7 @@
 //! it also knows how many can have been in flight (`core::in_flight`). If it is further ahead, that proves the others' loss, and its
 //! states from those epochs are the better ones:
 //!
-//! - An object that nobody has written since is *restored*: the member's state wins its divergence (`newest`).
+//! - An object that nobody has written since, and no snapshot reads, is *restored*: the member's state wins its divergence (`newest`).
 //! - Any other is *kept*, as is a coded one with too few late shards. Clients go on with the current state, nothing overwrites
 //!   the member's, and so the member stays out of sync until a person chooses (`placement::late::Resolution`).
 //!
@@ -35,6 +35,17 @@ enum LateVerdict {
 /// Whether a state is from before the PG was last whole. Its object may have been deleted and purged since, and perhaps made again.
 fn may_have_been_purged(cx: &PgContext, state: Presence) -> bool {
     cx.update.record.whole_at.is_none_or(|whole_at| epoch_of(state) < whole_at)
+}
+
+/// Whether a snapshot reads an object, or this core cannot tell. Clones and incremental backups rely on snapshots never changing.
+fn may_be_in_snapshot(cx: &PgContext, object: ObjectId) -> bool {
+    let settings = &cx.shared.cluster_settings;
+    let layer = object.layer();
+    let Some(layered) = settings.layers.of(object.image) else {
+        return layer != Layer::BASE || settings.images.is_news(object.image.base());
+    };
+
+    layered.record().is_none_or(|record| !record.head.has(layer) || Some(layer) <= layered.frozen_top)
 }
 
 impl Primary {
@@ -147,6 +158,7 @@ impl Primary {
         let may_be_deleted = current == Presence::Absent && may_have_been_purged(cx, theirs);
         if is_ahead
             && !may_be_deleted
+            && !may_be_in_snapshot(cx, object)
             && !Self::has_image_moved_on(cx, suspect)
             && self.can_restore(cx, suspect)
         {

@@ -1,11 +1,12 @@
 //! All drives in sync forget their last writes at a power cut, and a member that has them boots late.
 
 use super::cluster::*;
+use super::layers::{read_snapshot, register, settle, snapshot, tell_layers};
 use super::newest::contents;
 use crate::planted::Planted;
 use placement::late::{ConflictChoice, LATE_LISTED_MAX, ObjectList, Resolution};
 use reactor::ConnId;
-use wire::{Epoch, Status};
+use wire::{Epoch, SliceId, Status};
 
 const ALL: [usize; 3] = [0, 1, 2];
 const OLD: u8 = 1;
@@ -226,4 +227,22 @@ fn a_write_that_only_the_second_late_copy_can_prove_is_kept() {
     lead(&mut c, &ALL, &[0, 1]);
     assert_eq!(indexes(&c.late[&slice(2)].kept), [0]);
     assert_eq!(indexes(&c.late[&slice(2)].restored), [1, 2, 3]);
+}
+
+#[test]
+fn a_snapshot_changes_only_if_a_person_chooses_the_late_state() {
+    for (choice, expected) in [(ConflictChoice::Current, OLD), (ConflictChoice::Late, FORGOTTEN)] {
+        let (mut c, _) = forget(replicated(), &[0, 1], overwrite);
+        register(&mut c);
+        tell_layers(&mut c, 20, &snapshot());
+        settle(&mut c, 20);
+
+        let conn = lead(&mut c, &ALL, &[0, 1]);
+        assert_eq!(read_snapshot(&mut c, conn, SliceId(0)), Ok(OLD));
+        assert_eq!(indexes(&c.late[&slice(2)].kept), [0, 1, 2, 3]);
+
+        let conn = resolve(&mut c, choice);
+        assert_eq!(read_snapshot(&mut c, conn, SliceId(0)), Ok(expected));
+        assert_eq!(c.record.in_sync.len(), 3);
+    }
 }
