@@ -49,6 +49,12 @@ fn may_be_in_snapshot(cx: &PgContext, object: ObjectId) -> bool {
 }
 
 impl Primary {
+    /// Whether a finding covers a replica's state. The rules here then decide on it, even if its member is being merged.
+    pub(super) fn is_late_state(&self, index: usize, theirs: Presence) -> bool {
+        let Some(member) = self.members.get(index).or_bug() else { return false };
+        !self.is_coded() && !member.is_promotable() && self.late.covers(member.slice, epoch_of(theirs))
+    }
+
     /// Notes a difference that may be a forgotten write. It is called before the object counts as missing.
     pub(super) fn collect_suspect(
         &mut self,
@@ -58,9 +64,10 @@ impl Primary {
         own: Presence,
         theirs: Presence,
     ) {
+        let is_late = self.is_late_state(index, theirs);
         let Some(member) = self.members.get_mut(index).or_bug() else { return };
         let record = &cx.update.record;
-        let competes_anyway = member.is_promotable() || record.merging.contains(&member.slice);
+        let competes_anyway = member.is_promotable() || (record.merging.contains(&member.slice) && !is_late);
         let is_deleted_on_both = !matches!(own, Presence::Live(_)) && !matches!(theirs, Presence::Live(_));
         if competes_anyway
             || theirs == Presence::Absent

@@ -99,7 +99,8 @@ impl Primary {
             return;
         }
 
-        let mut may_win = is_fresh && competes(record, member, own, theirs);
+        let mut may_win =
+            is_fresh && competes(record, member, own, theirs) && !self.is_late_state(index, theirs);
         if cx.planted.has(Bug::OutOfSyncCompetes) {
             may_win = is_fresh;
         }

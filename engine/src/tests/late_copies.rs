@@ -246,3 +246,25 @@ fn a_snapshot_changes_only_if_a_person_chooses_the_late_state() {
         assert_eq!(c.record.in_sync.len(), 3);
     }
 }
+
+/// The first record after a rebuild of the metadata merges the late copy.
+#[test]
+fn conflicts_stay_open_while_their_copy_is_merged() {
+    let (mut c, conn) = forget(replicated(), &[0, 1], overwrite);
+    c.put(conn, 1, 0, SINCE);
+    register(&mut c);
+    tell_layers(&mut c, 20, &snapshot());
+    settle(&mut c, 20);
+    lead(&mut c, &ALL, &[0, 1]);
+
+    c.record.epoch.0 += 1;
+    c.record = c.next_record(0, &ALL, &[0, 1]);
+    c.record.merging = vec![slice(2)];
+    c.announce();
+    c.obey_late();
+    assert_eq!([0, 1].map(|n| c.get(conn, n, 0)), [OLD, SINCE]);
+    assert_eq!(indexes(&c.late[&slice(2)].kept), [0, 1, 2, 3]);
+
+    let conn = resolve(&mut c, ConflictChoice::Late);
+    assert_eq!([0, 1].map(|n| c.get(conn, n, 0)), [FORGOTTEN; 2]);
+}

@@ -20,13 +20,23 @@ pub(super) fn first(holdings: &Holdings, situation: &PgSituation<'_>, pg: PgId) 
     if let Some(code) = situation.pool.code {
         return Some(PgRecord { epoch, ..coded_first(situation, holdings.found(code, pg)) });
     }
+
+    // A late copy that counted as in sync would lose the objects that it keeps. It is merged, since its finding may be outdated.
+    let copies = situation.view.troubles().late().get(&pg);
+    let is_late = |slice: &SliceId| {
+        copies.and_then(|copies| copies.get(slice)).is_some_and(|copy| copy.epochs.is_some())
+    };
+    let has_others = !holders.iter().all(is_late);
+    let (merging, in_sync) = holders.iter().copied().partition(|slice| has_others && is_late(slice));
+
     Some(PgRecord {
         epoch,
         target: situation.aim.target.clone(),
-        acting: holders.clone(),
+        acting: holders,
         primary: None,
         primary_session: None,
-        in_sync: holders,
+        in_sync,
+        merging,
         ..PgRecord::default()
     })
 }
