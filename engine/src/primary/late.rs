@@ -94,6 +94,8 @@ impl Primary {
 
     /// Decides on all suspects, once every member is compared. Kept objects are judged again, since further shards may have come.
     pub(super) fn review_late_copies(&mut self, cx: &mut PgContext) {
+        self.retract_unfinished_restores(cx);
+
         for index in 0..self.members.len() {
             self.detect_forgotten_writes(cx, index);
 
@@ -107,6 +109,25 @@ impl Primary {
             }
         }
         self.publish_late_copies(cx);
+    }
+
+    /// An object goes on record as restored before it is fetched, and its holder may have left in between.
+    fn retract_unfinished_restores(&mut self, cx: &PgContext) {
+        let record = &cx.update.record;
+        for (slice, copy) in self.late.copies().clone() {
+            let has_left = !record.acting.contains(&slice) && !record.in_sync.contains(&slice);
+            let Some(forgotten) = copy.epochs.filter(|_| has_left) else { continue };
+
+            for listed in copy.restored.objects {
+                let object = listed.in_pool(self.id.pool);
+                // Restoring gives an object a version of a later epoch. While this primary still awaits it, nobody can write it.
+                let is_restored = epoch_of(self.current_state(cx, object)) > *forgotten.end();
+                let is_awaited = self.peering.has_served() && self.divergences.awaits(object);
+                if !is_restored && !is_awaited {
+                    self.late.retract_restored(slice, object, cx.now());
+                }
+            }
+        }
     }
 
     /// The state that an object has, or is about to get from a member.
@@ -210,7 +231,7 @@ impl Primary {
         let slice = member.slice;
 
         match self.late_verdict(cx, member, suspect) {
-            LateVerdict::Keep => {}
+            LateVerdict::Keep => self.late.retract_restored(slice, suspect.object, cx.now()),
             LateVerdict::Release => self.members[index].late.release(suspect.object),
             LateVerdict::Chosen => self.nominate_late(cx, index, suspect),
             LateVerdict::Restore => {

@@ -3,6 +3,7 @@
 use super::cluster::*;
 use super::layers::{read_snapshot, register, settle, snapshot, tell_layers};
 use super::newest::contents;
+use crate::msg::ToControl;
 use crate::planted::Planted;
 use placement::late::{ConflictChoice, LATE_LISTED_MAX, ObjectList, Resolution};
 use reactor::ConnId;
@@ -267,4 +268,31 @@ fn conflicts_stay_open_while_their_copy_is_merged() {
 
     let conn = resolve(&mut c, ConflictChoice::Late);
     assert_eq!([0, 1].map(|n| c.get(conn, n, 0)), [FORGOTTEN; 2]);
+}
+
+#[test]
+fn an_object_is_kept_if_its_holder_left_before_it_was_restored() {
+    let (mut c, _) = forget(replicated(), &[0, 1], overwrite);
+    c.decide(0, &ALL, &[0, 1]);
+    c.pass(100);
+    // The finding goes on record, but its primary never learns of that.
+    let finding = c.told().iter().rev().find_map(|(_, msg)| match msg {
+        ToControl::Late { copies, .. } => Some(copies.clone()),
+        _ => None,
+    });
+    c.late = finding.unwrap();
+    assert_eq!(indexes(&c.late[&slice(2)].restored), [0, 1, 2, 3]);
+    restart_all(&mut c);
+
+    let conn = lead(&mut c, &[0, 1], &[0, 1]);
+    assert!(c.late[&slice(2)].restored.is_empty());
+    // Two writes lead to the counter that restoring would have given.
+    (1..3).for_each(|block| c.put(conn, 0, block, SINCE));
+
+    lead(&mut c, &ALL, &[0, 1]);
+    assert_eq!(indexes(&c.late[&slice(2)].kept), [0]);
+    assert_eq!(indexes(&c.late[&slice(2)].restored), [1, 2, 3]);
+
+    let conn = resolve(&mut c, ConflictChoice::Late);
+    assert_eq!(c.get(conn, 0, 0), FORGOTTEN);
 }

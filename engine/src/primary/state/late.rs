@@ -164,6 +164,16 @@ impl LateFindings {
         self.copies.entry(slice).or_default().restored.insert(object);
     }
 
+    /// Lists an object as kept if it is on record as restored. Otherwise a client's write could pass for its restoration.
+    pub(crate) fn retract_restored(&mut self, slice: SliceId, object: ObjectId, now: Mono) {
+        if let Some(copy) = self.copies.get_mut(&slice)
+            && copy.restored.objects.remove(&object.into())
+        {
+            copy.kept.insert(object);
+            self.record_deadline = now.plus_ms(RECORD_TIMEOUT_MS);
+        }
+    }
+
     pub(crate) fn update_kept(&mut self, slice: SliceId, member: &LateMember) {
         if let Some(copy) = self.copies.get_mut(&slice) {
             copy.kept = member.kept.keys().copied().collect();
