@@ -349,6 +349,35 @@ fn taking_a_learner_for_caught_up_is_noticed() {
     assert!(early(1));
 }
 
+/// Whether a replacement has a step in which the old and the new voters decide together.
+fn passes_through_joint_step(planted: Planted) -> bool {
+    let mut w = World::new(2_300, Options { spares: 1, region: 4 << 20, planted, ..Options::default() });
+    let leader = w.elect();
+    let gone = (leader + 1) % 3;
+    w.converge();
+    w.submit(leader, World::change_request(&[3], &[gone]));
+
+    let mut was_joint = false;
+    let is_replaced = w.run_until(10_000, |w| {
+        let node = w.node(leader);
+        was_joint |= node.kv().range(VOTERS_KEY).any(|(_, item)| item.value.contains("leaving"));
+        !node.members().contains(&World::id(gone))
+    });
+    assert!(is_replaced, "{}", w.describe());
+    was_joint
+}
+
+#[test]
+fn voters_change_through_a_joint_step() {
+    assert!(passes_through_joint_step(Planted::none()));
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn skipping_the_joint_step_is_noticed() {
+    assert!(!passes_through_joint_step(Planted::with(Bug::MembersNotJoint)));
+}
+
 #[test]
 fn members_outlive_restarts_in_the_log_and_in_snapshots() {
     for seed in 0..12u64 {
