@@ -5,9 +5,12 @@ use super::{faults, leases};
 use crate::planted::{Bug, Planted};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+/// Every change of timing deals the seeds anew, and the rarest bug takes some hundreds.
+const SEEDS_MAX: u64 = 3_000;
+
 /// Seeds until the bug is noticed.
 fn noticed(mut attempt: impl FnMut(u64) -> Result<(), String>) -> Option<(u64, String)> {
-    (0..100).find_map(|seed| match catch_unwind(AssertUnwindSafe(|| attempt(seed))) {
+    (0..SEEDS_MAX).find_map(|seed| match catch_unwind(AssertUnwindSafe(|| attempt(seed))) {
         Ok(Ok(())) => None,
         Ok(Err(error)) => Some((seed, error)),
         Err(panic) => Some((seed, panic.downcast_ref::<String>().cloned().unwrap_or_default())),
