@@ -39,6 +39,9 @@ impl Primary {
         let Some(op) = cx.shared.ops.get(key).or_bug() else { return };
         let Some(entry) = cx.shared.entries.get(entry_key).or_bug() else { return };
         if let Some(status) = self.immediate_answer(cx, op, entry) {
+            if self.removes_nothing(op, entry) {
+                self.late.on_hole_erased(self.epoch);
+            }
             return self.conclude(cx, key, status);
         }
 

@@ -186,6 +186,7 @@ impl Primary {
         let may_be_deleted = current == Presence::Absent && may_have_been_purged(cx, theirs);
         if is_ahead
             && !may_be_deleted
+            && !self.late.may_have_erased(theirs, current)
             && !may_be_in_snapshot(cx, object)
             && !Self::has_image_moved_on(cx, suspect)
             && self.can_restore(cx, suspect)

@@ -296,3 +296,17 @@ fn an_object_is_kept_if_its_holder_left_before_it_was_restored() {
     let conn = resolve(&mut c, ConflictChoice::Late);
     assert_eq!(c.get(conn, 0, 0), FORGOTTEN);
 }
+
+#[test]
+fn an_object_that_only_the_late_copy_has_stays_deleted() {
+    let (mut c, conn) = forget(replicated(), &[0, 1], |c, conn| {
+        overwrite(c, conn);
+        c.put(conn, 9, 0, FORGOTTEN);
+    });
+    let request = c.delete(conn, 9);
+    assert_eq!(c.status(request), Status::Ok);
+
+    let conn = lead(&mut c, &ALL, &[0, 1]);
+    assert_eq!([0, 9].map(|n| c.get(conn, n, 0)), [FORGOTTEN, 0]);
+    assert_eq!(indexes(&c.late[&slice(2)].kept), [9]);
+}

@@ -121,9 +121,20 @@ pub(crate) struct LateFindings {
     copies: LateCopies,
     /// Until then the PG does not serve unless the record is up to date.
     record_deadline: Mono,
+    /// The last epoch in which this primary has answered the discard or deletion of an object that it did not have.
+    hole_erased_in: Epoch,
 }
 
 impl LateFindings {
+    pub(crate) fn on_hole_erased(&mut self, epoch: Epoch) {
+        self.hole_erased_in = epoch;
+    }
+
+    /// Whether a client may have erased a late copy's object since, which leaves no trace where the others have a hole.
+    pub(crate) fn may_have_erased(&self, theirs: Presence, current: Presence) -> bool {
+        !matches!(current, Presence::Live(_)) && self.hole_erased_in > epoch_of(theirs)
+    }
+
     pub(crate) fn adopt(&mut self, record: &LateCopies) {
         self.copies.clone_from(record);
     }
