@@ -256,7 +256,7 @@ fn conflicts_stay_open_while_their_copy_is_merged() {
     register(&mut c);
     tell_layers(&mut c, 20, &snapshot());
     settle(&mut c, 20);
-    lead(&mut c, &ALL, &[0, 1]);
+    let conn = lead(&mut c, &ALL, &[0, 1]);
 
     c.record.epoch.0 += 1;
     c.record = c.next_record(0, &ALL, &[0, 1]);
