@@ -1,6 +1,6 @@
 //! The checks see deliberate bugs.
 
-use super::world::{Options, World};
+use super::world::{Options, Region, World};
 use super::{faults, leases};
 use crate::planted::{Bug, Planted};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -62,6 +62,32 @@ fn forgetting_the_vote_is_noticed() {
     };
     assert!(is_kept(Planted::none()));
     assert!(!is_kept(Planted::with(Bug::VoteNotPersisted)));
+}
+
+/// The leader dies just after it has begun to fill a blank voter. That one cannot tell whether the third has all confirmed writes.
+#[test]
+fn the_vote_of_an_unfilled_voter_is_noticed() {
+    let has_election = |seed, planted| {
+        let mut w =
+            World::new(seed, Options { planted, delay_us: 4_000, region: 4 << 20, ..Options::default() });
+        let leader = w.elect();
+        let blank = (leader + 2) % 3;
+        w.put(leader, "/confirmed", "1");
+        w.converge();
+
+        w.crash(blank);
+        w.slots[blank].env.put_back(Region::default());
+        w.start(blank);
+        assert!(w.run_until(5_000, |w| !w.slots[blank].env.copy().is_blank()));
+        w.crash(leader);
+
+        // A term rises only when a majority has promised its votes.
+        let third = (leader + 1) % 3;
+        let term = w.node(third).status().term;
+        w.run_until(15_000, |w| w.node(third).status().term > term)
+    };
+    assert!(!(0..10).any(|seed| has_election(seed, Planted::none())));
+    assert!((0..10).any(|seed| has_election(seed, Planted::with(Bug::UnfilledVotes))));
 }
 
 #[test]
