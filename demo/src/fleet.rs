@@ -28,16 +28,24 @@ use wire::{ClusterId, NodeId};
 pub const READY_LIMIT: Duration = Duration::from_secs(30);
 /// How long a node may take to stop cleanly.
 pub const STOP_LIMIT: Duration = Duration::from_secs(10);
+/// How long the threads of a process may take to obey SIGSTOP, and how often that is checked.
+const PAUSE_LIMIT: Duration = Duration::from_secs(10);
+const PAUSE_POLL: Duration = Duration::from_millis(1);
 /// Longest `ready` line.
 const READY_LINE_BYTES_MAX: usize = 64 << 10;
 
 /// Sends a signal to a child process. After SIGSTOP it waits until all threads have stopped: on a busy machine they go on answering
-/// for a while.
+/// for a while. The wait is bounded, since a mount's thread that sleeps in the kernel on its own file system never stops.
 pub fn send_signal(child: Pid, signal: Signal) -> std::io::Result<()> {
     kill_process(child, signal)?;
     if signal == Signal::STOP {
         let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        rustix::io::retry_on_intr(|| waitid(WaitId::Pid(child), options))?;
+        support_os::deadline::wait_for(PAUSE_LIMIT, PAUSE_POLL, |has_expired| {
+            match waitid(WaitId::Pid(child), options | WaitIdOptions::NOHANG) {
+                Ok(None) if !has_expired => None,
+                result => Some(result),
+            }
+        })?;
     }
     Ok(())
 }
