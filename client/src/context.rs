@@ -74,7 +74,7 @@ impl ClientContext {
         self.follow_data_path(env);
     }
 
-    /// Subscribes anew if the data path needs other keys. An image that is closed is followed until its last operation has ended.
+    /// Subscribes again if the data path needs other keys. An image that is closed is followed until its last operation has ended.
     #[inline]
     pub(crate) fn follow_data_path(&mut self, env: &mut dyn Env) {
         if self.io.take_needs_other_keys() {

@@ -142,7 +142,8 @@ mod tests {
 
     #[test]
     fn among_ten_thousand_images_a_busy_one_is_counted_exactly_in_bounded_memory() {
-        let (mut meter, busy) = (LoadMeter::new(), ImageId(20_000));
+        let mut meter = LoadMeter::new();
+        let busy = ImageId(20_000);
         let room = (meter.load.images.capacity(), meter.places.capacity());
         for _ in 0..2 {
             for image in 0..10_000 {

@@ -9,7 +9,7 @@ pub(crate) const OWN: usize = 31;
 /// The index of `MemberSet::PEERING`.
 const PEERING: usize = 30;
 
-/// A set of indexes into a primary's members. A new epoch numbers them anew.
+/// A set of indexes into a primary's members. A new epoch renumbers them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct MemberSet(u32);
 

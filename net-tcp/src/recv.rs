@@ -586,7 +586,9 @@ mod tests {
 
         #[test]
         fn nothing_of_an_altered_record_is_delivered(at: prop::sample::Index, bit in 0u8..8) {
-            let (arena, mut receiver, mut events) = (Arena::new(1 << 20).unwrap(), Receiver::new(OfferPolicy::Decline), VecDeque::new());
+            let arena = Arena::new(1 << 20).unwrap();
+            let mut receiver = Receiver::new(OfferPolicy::Decline);
+            let mut events = VecDeque::new();
             let mut stream = encrypted(&frame(FrameKind::Write, 1, 4096).0, &mut receiver);
             *at.get_mut(&mut stream) ^= 1u8 << bit;
             receiver.choose_targets();
@@ -602,7 +604,8 @@ mod tests {
         let (arena, stream) = (Arena::new(8 << 20).unwrap(), frame(FrameKind::Write, 1, 4096).0.repeat(300));
         let cases = [(usize::MAX, STREAM_BYTES_MAX), (60_000, STREAM_BYTES)];
         for (most, size) in cases {
-            let (mut receiver, mut rest) = (Receiver::new(OfferPolicy::Decline), stream.as_slice());
+            let mut receiver = Receiver::new(OfferPolicy::Decline);
+            let mut rest = stream.as_slice();
             while !rest.is_empty() {
                 receiver.choose_targets();
                 receiver.on_received(fill(&receiver, &mut rest, most), true, CONN, &mut VecDeque::new());

@@ -301,7 +301,8 @@ mod tests {
     fn both_sides_know_the_round_trip_from_the_handshake_on() {
         let (there, here) = connection();
         let peer = there.local_addr().unwrap();
-        let (there, here) = (SharedSocket(there.into()), SharedSocket(here));
+        let there = SharedSocket(there.into());
+        let here = SharedSocket(here);
         assert!(there.round_trip_us().is_some() && here.round_trip_us().is_some());
         assert_eq!(there.local(), Some(peer));
         let (unconnected, at) = listen("127.0.0.1:0".parse().unwrap()).unwrap();

@@ -239,7 +239,8 @@ mod tests {
             vec![LogRecord::Entry { index: 3, term: 2, data: vec![9] }],
         ]);
         let hard = HardState { term: 2, vote: 0, commit: 3 };
-        let (log_start, batch_before) = (0, 0);
+        let log_start = 0;
+        let batch_before = 0;
         let head =
             SnapshotHeader { log_id: 1, index: 3, term: 2, log_start, batch_before, len: 0, crc: 0, hard };
         let log = recover(Some(&head), &found).unwrap();

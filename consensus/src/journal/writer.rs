@@ -272,7 +272,7 @@ impl Journal {
         BatchInfo { first: self.next_block, batch: self.next_batch, max_index: 0 }
     }
 
-    /// Takes the next record out of the queue, if it belongs into a batch that has so many bytes already.
+    /// Takes the next record out of the queue, if it fits in a batch that has this many bytes already.
     fn dequeue_record(&mut self, batch_bytes: usize) -> Option<LogRecord> {
         let seq = self.dequeued_seq() + 1;
         let free_bytes =

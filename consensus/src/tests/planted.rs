@@ -5,7 +5,7 @@ use super::{faults, leases};
 use crate::planted::{Bug, Planted};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Every change of timing deals the seeds anew, and the rarest bug takes some hundreds.
+/// Every change of timing changes what each seed does, and the rarest bug can take more than a hundred.
 const SEEDS_MAX: u64 = 3_000;
 
 /// Seeds until the bug is noticed.

@@ -450,7 +450,7 @@ impl GenerationMarks {
         Some(MetaRequest::Txn { compares, writes })
     }
 
-    /// A write that has failed is made up for by the next one.
+    /// The next write also covers what a failed one has left out.
     pub fn on_reply(&mut self) {
         self.retry.ended();
     }

@@ -115,7 +115,9 @@ mod tests {
 
     #[test]
     fn a_copy_is_of_one_revision_and_has_no_leases_in_it() {
-        let (mut mirror, view, mut copies) = (Mirror::default(), View::default(), MetaCopier::default());
+        let mut mirror = Mirror::default();
+        let view = View::default();
+        let mut copies = MetaCopier::default();
         let large = |key| item(key, None, STEP_BYTES);
         mirror.apply(&[large("/a"), large("/b"), item("/live/1", Some(9), 1)]);
         mirror.finish(Revision(4));

@@ -380,7 +380,7 @@ impl ControlCore {
                 tracing::error!(%voter, %theirs, "a voter belongs to another cluster")
             }
             Refusal::OtherGroup(theirs) => self.own_group.log_foreign_voter(&self.config, now, voter, theirs),
-            // The link has logged what else a person can mend.
+            // The link has logged what else a person can fix.
             _ => {}
         }
     }

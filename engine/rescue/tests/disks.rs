@@ -177,7 +177,8 @@ impl Cluster {
 
     /// Damages one of a disk's own blocks of an object's newest state, if it has it.
     fn damage(&mut self, disk: usize, object: ObjectId, block: usize) {
-        let (env, mut newest) = (&mut self.disks[disk].0, None::<ObjectState>);
+        let env = &mut self.disks[disk].0;
+        let mut newest = None::<ObjectState>;
         check_with(env, env.size, CheckOptions::default(), &mut |state| {
             newest = newest.filter(|_| state.object != object).or((state.object == object).then_some(*state))
         });

@@ -43,7 +43,8 @@ mod tests {
 
     #[test]
     fn two_streams_differ() {
-        let (mut a, mut b) = (RandomStream::seeded().unwrap(), RandomStream::seeded().unwrap());
+        let mut a = RandomStream::seeded().unwrap();
+        let mut b = RandomStream::seeded().unwrap();
         assert_ne!(a.next(), b.next());
     }
 }
