@@ -6,11 +6,13 @@ use crate::model::{File, Tree, pattern};
 use crate::work::Work;
 use crate::{Checked, Simulation, cuts};
 use files::{Bug, FileSystemConfig, Leader, Request};
+use files_gateway::FilesProtocol;
 use files_protocol::*;
 use reactor::Mono;
 use sim_env::rng::Stream;
 use std::collections::{BTreeMap, BTreeSet};
 use volume::{Fault, Limits, Now, ReplyTo, VolumeIdentity, WallTime};
+use volume_client::{Protocol, ReplayLog};
 use wire::HoldNumber;
 
 /// How often each thing has happened.
@@ -19,8 +21,6 @@ pub type Counts = BTreeMap<&'static str, u64>;
 const GROUPS: usize = 3;
 /// How long a hold lasts, in milliseconds.
 const HOLD_MS: u64 = 2_000;
-/// How long a gateway repeats opens and closes.
-const RECENT_MS: u64 = 1_000;
 /// Turns within which a leader has to answer when nothing disturbs it.
 const TURNS_MAX: usize = 1000;
 /// The request of a call whose answer nobody waits for.
@@ -76,7 +76,7 @@ pub struct World {
     now: Now,
     /// The gateway's connection. Answers on earlier ones are lost.
     connection: u64,
-    recent: Vec<(u64, Call)>,
+    replays: ReplayLog<Call>,
     renew_at_ms: u64,
     groups: Vec<Group>,
     /// Groups that have not looked at their file since the last takeover.
@@ -109,7 +109,7 @@ impl Simulation for World {
             format: volume::FIRST_FORMAT,
             now,
             connection: 0,
-            recent: Vec::new(),
+            replays: ReplayLog::default(),
             renew_at_ms: 0,
             groups: Vec::new(),
             wary: BTreeSet::new(),
@@ -259,9 +259,9 @@ impl World {
     fn connect(&mut self) {
         self.leader.iter_mut().for_each(|leader| leader.forget(self.connection));
         self.connection += 1;
-        self.recent =
-            std::mem::take(&mut self.recent).into_iter().map(|(_, call)| (self.now_ms(), call)).collect();
-        self.recent.clone().into_iter().for_each(|(_, call)| self.send(UNHEARD, call));
+        for call in self.replays.restart([]) {
+            self.send(UNHEARD, call);
+        }
         (0..GROUPS).for_each(|index| self.send_batch(index));
     }
 
@@ -276,7 +276,7 @@ impl World {
         for (request, call) in self.unanswered(index) {
             self.steps.push(format!("{:>7} ms  {request}: {}", self.now_ms(), words(&call)));
             if let Op::Join { .. } = call.op {
-                self.recent.retain(|(_, it)| it.credentials.client != call.credentials.client);
+                self.replays.retain(|it| it.credentials.client != call.credentials.client);
             }
         }
         if self.leader.is_some() && self.rng.below(16) == 0 {
@@ -321,18 +321,15 @@ impl World {
             Err(Error::Quota | Error::NoSpace) => "answers: no space, or over quota",
             Err(_) => "answers: other refusals",
         });
-        self.recent.retain(|(at_ms, _)| at_ms + RECENT_MS >= now_ms);
-        let call = self.groups[index].batch.steps.get(at).ok_or("an answer to nothing")?.call.clone();
-        let open = Op::Open { read: false, write: false };
+
+        let batch = &self.groups[index].batch;
+        let call = batch.steps.get(at).ok_or("an answer to nothing")?.call.clone();
+        let sent_at = Mono(0).plus_ms(batch.sent_ms);
+        self.replays.on_answer(FilesProtocol::replay_of(call.clone(), answer), sent_at, self.now.mono);
+
         match (call.op, answer) {
-            (Op::Open { .. }, Ok(_)) => self.remember(Call { op: open, ..call }),
-            (op @ Op::AddShare(_), Ok(Reply { body: Body::None, .. })) => self.remember(Call { op, ..call }),
             (_, Err(Error::Unsupported)) => {
                 ensure!(self.format < files::FORMAT, "the volume is not migrated")
-            }
-            (Op::Close, Ok(_)) => self.remember(Call { op: Op::Close, ..call }),
-            (Op::Create(Create { open: true, .. }), Ok(Reply { child: Some(child), .. })) => {
-                self.remember(Call { handle: child.handle, op: open, ..call });
             }
             (Op::Adopt { address, len, owner, .. }, Err(_)) => self.abandon(owner, address, len.into()),
             _ => {}
@@ -341,13 +338,6 @@ impl World {
             self.send_batch(index);
         }
         Ok(())
-    }
-
-    /// Only the last of each client and file: a close that is repeated before an open would destroy a file without a name.
-    fn remember(&mut self, call: Call) {
-        self.recent
-            .retain(|(_, it)| (it.credentials.client, it.handle) != (call.credentials.client, call.handle));
-        self.recent.push((self.now_ms(), call));
     }
 
     fn send_as(&mut self, client: ClientId, op: Op) {

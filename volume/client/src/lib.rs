@@ -19,6 +19,7 @@ mod openings;
 mod promise;
 mod protocol;
 mod repair;
+mod replay_log;
 mod route;
 
 pub use catalog::{Catalog, VolumeInfo, VolumeRef, follow_losses};
@@ -34,6 +35,7 @@ pub use openings::OpeningGuard;
 pub use promise::{Promise, promise};
 pub use protocol::{AnswerOf, Durability, LogEvent, Protocol, Replay, ReplayKey, send_message};
 pub use repair::{RepairRequest, Repairer};
+pub use replay_log::ReplayLog;
 pub use route::IN_FLIGHT_MAX;
 
 use reactor::backend::CoreError;

@@ -1,14 +1,14 @@
 //! The connection to the leader of one volume or snapshot, and the calls that wait for its answers.
 
 use crate::{
-    AnswerOf, CallMailbox, ChangeLog, Durability, EventLoop, Promise, Protocol, Replay, ReplayKey,
+    AnswerOf, CallMailbox, ChangeLog, Durability, EventLoop, Promise, Protocol, Replay, ReplayKey, ReplayLog,
     send_message,
 };
 use client::{StallNote, StallTimer};
 use placement::stalls::Blocker;
 use reactor::session::{Identity, Link, LinkStage, Refusal};
 use reactor::{Backoff, ConnId, Event, Frame, Mono, frames};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use volume::codec::decode;
 use wire::ImageId;
@@ -19,8 +19,6 @@ const RECONNECT_BACKOFF: Backoff = Backoff { min_ms: 20, max_ms: 250 };
 const HANDSHAKE_TIMEOUT_MS: u64 = 2_000;
 /// How long a leader may refuse the key before calls fail. It is time enough to put a new key in place.
 const DENIAL_GRACE_MS: u64 = 10_000;
-/// A leader that still answers has made durable all that it answered this long ago.
-const DURABLE_AFTER_MS: u64 = 1_000;
 /// The most replays that are kept for the successor of a leader that only reads, and the most releases.
 const VOLATILE_MAX: usize = 1 << 16;
 
@@ -39,19 +37,14 @@ struct PendingCall<P: Protocol> {
     call: P::Call,
     /// `None` for a replay, whose answer nobody waits for.
     promise: Option<Promise<AnswerOf<P>>>,
-    is_sent: bool,
-}
-
-struct ReplayEntry<P: Protocol> {
-    logged_at: Mono,
-    replay: Replay<P::Call>,
+    sent_at: Option<Mono>,
 }
 
 pub(crate) struct Route<P: Protocol> {
     /// All calls without an answer, by id.
     pending: BTreeMap<u64, PendingCall<P>>,
     send_queue: VecDeque<u64>,
-    /// Invariant: this is the number of pending calls with `is_sent`.
+    /// Invariant: this is the number of pending calls that are sent.
     in_flight: usize,
     /// A leader in this process. It takes precedence over the link.
     local_leader: Option<CallMailbox<P>>,
@@ -59,8 +52,7 @@ pub(crate) struct Route<P: Protocol> {
     link_address: Option<SocketAddr>,
     denied_since: Option<Mono>,
     pub changes: ChangeLog<P>,
-    /// The opens and closes that the leader has answered lately, and may not have made durable. The next leader gets them again.
-    replay_log: VecDeque<ReplayEntry<P>>,
+    replay_log: ReplayLog<P::Call>,
     /// The replays of what a leader that only reads has answered. They do not expire.
     volatile_replays: BTreeMap<ReplayKey, P::Call>,
     /// Its other volatile calls, which release locks, by id. None may be kept once a leader has granted a lock again.
@@ -68,7 +60,7 @@ pub(crate) struct Route<P: Protocol> {
     /// The leader or the connection has changed, so all calls have to be sent again.
     needs_resend: bool,
     stall_timer: StallTimer,
-    /// The newest call at the last sample. Ids rise, so calls need no timestamp.
+    /// The newest call at the last sample. Ids rise, so they tell which calls are older.
     last_sampled_id: u64,
 }
 
@@ -83,7 +75,7 @@ impl<P: Protocol> Route<P> {
             link_address: None,
             denied_since: None,
             changes: ChangeLog::default(),
-            replay_log: VecDeque::new(),
+            replay_log: ReplayLog::default(),
             volatile_replays: BTreeMap::new(),
             volatile_releases: BTreeMap::new(),
             needs_resend: false,
@@ -126,7 +118,7 @@ impl<P: Protocol> Route<P> {
         now: Mono,
     ) -> Option<StallNote> {
         let is_due = |pending: &PendingCall<P>| {
-            let is_in_progress = pending.is_sent && P::is_long_running(&pending.call);
+            let is_in_progress = pending.sent_at.is_some() && P::is_long_running(&pending.call);
             pending.promise.as_ref().is_some_and(Promise::is_awaited) && !is_in_progress
         };
         let old_calls = self.pending.range(..=self.last_sampled_id).filter(|(_, pending)| is_due(pending));
@@ -145,7 +137,7 @@ impl<P: Protocol> Route<P> {
     }
 
     pub(crate) fn enqueue(&mut self, id: u64, call: P::Call, promise: Promise<AnswerOf<P>>) {
-        self.pending.insert(id, PendingCall { call, promise: Some(promise), is_sent: false });
+        self.pending.insert(id, PendingCall { call, promise: Some(promise), sent_at: None });
         self.send_queue.push_back(id);
     }
 
@@ -163,15 +155,16 @@ impl<P: Protocol> Route<P> {
 
         self.send_queue.clear();
         self.in_flight = 0;
-        self.replay_log.clear();
+        self.replay_log = ReplayLog::default();
         self.volatile_replays.clear();
         self.volatile_releases.clear();
     }
 
     /// Drops the calls whose callers have stopped waiting. Those that were sent stay, as they count against the leader's bound.
     pub(crate) fn drop_cancelled_calls(&mut self) {
-        self.pending
-            .retain(|_, pending| pending.is_sent || pending.promise.as_ref().is_none_or(Promise::is_awaited));
+        self.pending.retain(|_, pending| {
+            pending.sent_at.is_some() || pending.promise.as_ref().is_none_or(Promise::is_awaited)
+        });
         self.send_queue.retain(|id| self.pending.contains_key(id));
     }
 
@@ -190,9 +183,9 @@ impl<P: Protocol> Route<P> {
 
         if self.needs_resend {
             self.needs_resend = false;
-            self.requeue_all(ids, now);
+            self.requeue_all(ids);
         }
-        self.send_queued(event_loop);
+        self.send_queued(event_loop, now);
     }
 
     fn maintain_link(&mut self, event_loop: &mut EventLoop, leader: Option<SocketAddr>, now: Mono) {
@@ -228,13 +221,13 @@ impl<P: Protocol> Route<P> {
 
     fn mark_all_unsent(&mut self) {
         for pending in self.pending.values_mut() {
-            pending.is_sent = false;
+            pending.sent_at = None;
         }
         self.in_flight = 0;
     }
 
     /// Queues the replay log, and behind it the calls that are still awaited, which may depend on it.
-    fn requeue_all(&mut self, ids: &mut IdCounter, now: Mono) {
+    fn requeue_all(&mut self, ids: &mut IdCounter) {
         self.pending.retain(|_, pending| pending.promise.as_ref().is_some_and(Promise::is_awaited));
         self.mark_all_unsent();
         self.send_queue.clear();
@@ -248,21 +241,10 @@ impl<P: Protocol> Route<P> {
             let id = self.queue_replay(ids, call.clone());
             self.volatile_releases.insert(id, call);
         }
-        for (key, call) in std::mem::take(&mut self.volatile_replays) {
-            self.replay_log.push_front(ReplayEntry { logged_at: now, replay: Replay { key, call } });
-        }
 
-        // The newest entry comes first, and supersedes the others with its key.
-        let mut seen = BTreeSet::new();
-        for ReplayEntry { replay, .. } in std::mem::take(&mut self.replay_log).into_iter().rev() {
-            if !seen.insert(replay.key) {
-                continue;
-            }
-
-            self.queue_replay(ids, replay.call.clone());
-
-            // This leader, too, may fail before it has made the call durable.
-            self.replay_log.push_back(ReplayEntry { logged_at: now, replay });
+        let volatile = std::mem::take(&mut self.volatile_replays);
+        for call in self.replay_log.restart(volatile.into_iter().map(|(key, call)| Replay { key, call })) {
+            self.queue_replay(ids, call);
         }
 
         self.send_queue.extend(awaited);
@@ -270,18 +252,18 @@ impl<P: Protocol> Route<P> {
 
     fn queue_replay(&mut self, ids: &mut IdCounter, call: P::Call) -> u64 {
         let id = ids.allocate();
-        self.pending.insert(id, PendingCall { call, promise: None, is_sent: false });
+        self.pending.insert(id, PendingCall { call, promise: None, sent_at: None });
         self.send_queue.push_back(id);
         id
     }
 
-    fn send_queued(&mut self, event_loop: &mut EventLoop) {
+    fn send_queued(&mut self, event_loop: &mut EventLoop, now: Mono) {
         let mut local_batch = Vec::new();
         while self.in_flight < IN_FLIGHT_MAX
             && let Some(id) = self.send_queue.pop_front()
         {
             let Some(pending) = self.pending.get_mut(&id) else { continue };
-            pending.is_sent = true;
+            pending.sent_at = Some(now);
             self.in_flight += 1;
 
             if self.local_leader.is_some() {
@@ -377,8 +359,8 @@ impl<P: Protocol> Route<P> {
     }
 
     pub(crate) fn on_answer(&mut self, id: u64, mut answer: AnswerOf<P>, now: Mono) {
-        let Some(PendingCall { call, promise, is_sent }) = self.pending.remove(&id) else { return };
-        if is_sent {
+        let Some(PendingCall { call, promise, sent_at }) = self.pending.remove(&id) else { return };
+        if sent_at.is_some() {
             self.in_flight -= 1;
         }
 
@@ -395,13 +377,8 @@ impl<P: Protocol> Route<P> {
         }
         let Some(promise) = promise else { return };
 
-        while self.replay_log.front().is_some_and(|entry| entry.logged_at.plus_ms(DURABLE_AFTER_MS) < now) {
-            self.replay_log.pop_front();
-        }
-        if let Some(replay) = P::replay_of(call, &answer) {
-            self.replay_log.push_back(ReplayEntry { logged_at: now, replay });
-        }
-
+        // The call counts as unsent if this is a late answer of the former leader.
+        self.replay_log.on_answer(P::replay_of(call, &answer), sent_at.unwrap_or(Mono(0)), now);
         promise.resolve(answer);
     }
 }
