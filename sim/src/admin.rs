@@ -29,6 +29,8 @@ pub struct AdminState {
     pub answers: BTreeMap<u64, Result<MetaReply, String>>,
     /// What no correct store would have told.
     pub violations: Vec<String>,
+    /// How often the client looks for requests, if not every `LOOK_MS`.
+    pub(crate) poll_ms: Option<u64>,
 }
 
 /// The token of the timer that looks for requests.
@@ -247,7 +249,10 @@ impl Service for Admin {
 
     fn event(&mut self, env: &mut dyn Env, event: Event) {
         match event {
-            Event::Timer { token: LOOK } => env.set_timer(env.now().plus_ms(LOOK_MS), LOOK),
+            Event::Timer { token: LOOK } => {
+                let poll_ms = self.board.borrow().poll_ms.unwrap_or(LOOK_MS);
+                env.set_timer(env.now().plus_ms(poll_ms), LOOK);
+            }
             event => self.core.event(env, event),
         }
     }

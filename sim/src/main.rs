@@ -76,9 +76,15 @@ struct Args {
     /// Only the cases of the sweep whose names begin like this; `*` stands for any rest of a part: `coded,pairs/*/*/late*/data`.
     #[arg(long, value_name = "PATTERN", requires = "sweep", default_value = "*")]
     case: String,
-    /// Leave out the cases of the sweep that match a pattern in this file, such as `sim/sweep-findings.txt`.
-    #[arg(long, value_name = "FILE", requires = "sweep")]
-    except: Option<std::path::PathBuf>,
+    /// Only the K-th of N parts of the sweep's scenes, counted from 1.
+    #[arg(long, value_name = "K/N", requires = "sweep", default_value = "1/1")]
+    shard: sweep_command::Shard,
+    /// Print the names of the sweep's cases instead of running them.
+    #[arg(long, requires = "sweep")]
+    list: bool,
+    /// Be the worker process for the scene with this index.
+    #[arg(long, requires = "sweep", hide = true)]
+    worker: Option<usize>,
     /// Only this many cases of each scene of the sweep, drawn by the seed `--from`.
     #[arg(long, value_name = "COUNT", requires = "sweep")]
     sample: Option<usize>,
@@ -105,7 +111,7 @@ struct Args {
     /// before.
     #[arg(long)]
     plain: bool,
-    /// Run each seed twice and compare the hashes of everything delivered.
+    /// Run each seed twice and compare the hashes of everything delivered. A case of the sweep runs forked, and then alone.
     #[arg(long)]
     twice: bool,
     /// Print the hash of each seed's trace. Two builds that behave alike print the same hashes.

@@ -1,10 +1,112 @@
 //! `sim --sweep`: chooses cases, runs them, and prints how they ended.
+//!
+//! Each scene runs in a worker process, because only a process with one thread can fork safely.
 
 use crate::{Args, in_parallel, workers};
-use sim::sweep::{Case, CaseOutcome, Scene};
+use serde::{Deserialize, Serialize};
+use sim::sweep::{Case, CaseOutcome, Scene, Verdict};
 use sim_env::rng::Stream;
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::ExitCode;
+use std::io::{self, BufRead, BufReader};
+use std::process::{Command, ExitCode, Stdio};
+use std::str::FromStr;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// The least time between two lines of progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Every `count`-th scene.
+#[derive(Clone, Copy)]
+pub(crate) struct Shard {
+    first: usize,
+    count: usize,
+}
+
+impl FromStr for Shard {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.split_once('/').map(|(number, count)| (number.parse::<usize>(), count.parse())) {
+            Some((Ok(number), Ok(count))) if (1..=count).contains(&number) => {
+                Ok(Self { first: number - 1, count })
+            }
+            _ => Err("expected K/N, with K from 1 to N"),
+        }
+    }
+}
+
+/// A line of a worker's output.
+#[derive(Serialize, Deserialize)]
+enum Report {
+    /// This many cases of the scene match the pattern.
+    Matched(usize),
+    /// A run has ended. Its cases follow.
+    Run,
+    Case {
+        name: String,
+        kind: String,
+        outcome: Result<CaseOutcome, String>,
+    },
+    SceneFailed(String),
+}
+
+impl Report {
+    fn send(&self) {
+        println!("{}", serde_json::json!(self));
+    }
+}
+
+#[derive(Default)]
+struct KindCounts {
+    outcomes: BTreeMap<CaseOutcome, usize>,
+    failed: usize,
+}
+
+#[derive(Default)]
+struct Totals {
+    kinds: BTreeMap<String, KindCounts>,
+    matched: usize,
+    cases: usize,
+    runs: usize,
+    failed: usize,
+}
+
+impl Totals {
+    /// Counts a report, and prints it if it is a failure.
+    fn add(&mut self, scene: Scene, report: Report) {
+        match report {
+            Report::Matched(count) => self.matched += count,
+            Report::Run => self.runs += 1,
+            Report::Case { name, kind, outcome } => {
+                self.cases += 1;
+                let counts = self.kinds.entry(kind).or_default();
+                match outcome {
+                    Ok(outcome) => *counts.outcomes.entry(outcome).or_default() += 1,
+                    Err(why) => {
+                        counts.failed += 1;
+                        self.failed += 1;
+                        println!("FAILED {name}: {why}");
+                    }
+                }
+            }
+            Report::SceneFailed(why) => {
+                self.failed += 1;
+                println!("FAILED {scene}: {why}");
+            }
+        }
+    }
+
+    fn print(&self) {
+        for (kind, KindCounts { outcomes, failed }) in &self.kinds {
+            let cases = failed + outcomes.values().sum::<usize>();
+            println!("{kind:<12} {cases:>6} cases, {failed} failed, {outcomes:?}");
+        }
+
+        let Self { matched, cases, runs, failed, .. } = self;
+        println!("sweep: {cases} of {matched} cases ran in {runs} distinct runs, {failed} failed");
+    }
+}
 
 /// Whether a name has these parts between its slashes. A part may list alternatives with commas, and a final `*` stands for any
 /// rest of it. Parts that only one of them has do not count.
@@ -17,11 +119,9 @@ fn matches(name: &str, pattern: &str) -> bool {
         .all(|(part, list)| list.split(',').any(|wanted| fits(part, wanted)))
 }
 
-/// The patterns of `--except`.
-fn read_exceptions(args: &Args) -> std::io::Result<Vec<String>> {
-    let Some(path) = &args.except else { return Ok(Vec::new()) };
-    let text = std::fs::read_to_string(path)?;
-    Ok(text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect())
+fn matching(args: &Args, mut cases: Vec<Case>) -> Vec<Case> {
+    cases.retain(|case| matches(&case.to_string(), &args.case));
+    cases
 }
 
 /// The cases of a scene that are to run. A sample draws the role first, or the few blocks of the index would seldom be in it.
@@ -40,54 +140,102 @@ fn choose(args: &Args, scene: Scene, mut cases: Vec<Case>) -> Vec<Case> {
 }
 
 pub(crate) fn run(args: &Args) -> ExitCode {
-    let exceptions = match read_exceptions(args) {
-        Ok(patterns) => patterns,
-        Err(error) => {
-            eprintln!("cannot read the file of --except: {error}");
-            return ExitCode::FAILURE;
+    let scenes = Scene::all().into_iter().filter(|scene| matches(&scene.to_string(), &args.case));
+    let scenes = Vec::from_iter(scenes.skip(args.shard.first).step_by(args.shard.count));
+
+    let has_passed = match args.worker {
+        Some(index) => {
+            work(args, scenes[index]);
+            true
+        }
+        None if args.list => list(args, &scenes),
+        None => run_scenes(args, &scenes),
+    };
+    if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn list(args: &Args, scenes: &[Scene]) -> bool {
+    for &scene in scenes {
+        match scene.cases() {
+            Ok(cases) => {
+                choose(args, scene, matching(args, cases)).iter().for_each(|case| println!("{case}"))
+            }
+            Err(why) => {
+                println!("FAILED {scene}: {why}");
+                return false;
+            }
+        }
+    }
+    true
+}
+
+/// Returns whether there were cases, and all have passed.
+fn run_scenes(args: &Args, scenes: &[Scene]) -> bool {
+    let totals = Mutex::new(Totals::default());
+    let lock = || totals.lock().unwrap_or_else(PoisonError::into_inner);
+    let run_scene = |index: usize| {
+        let add = |report| lock().add(scenes[index], report);
+        if let Err(error) = run_worker(index, add) {
+            add(Report::SceneFailed(format!("its worker has failed: {error}")));
         }
     };
 
-    let mut failed = 0;
-    let mut scenes = Scene::all();
-    scenes.retain(|scene| matches(&scene.to_string(), &args.case));
-
-    let mut cases = Vec::new();
-    let mut existing = 0;
-    let mut excepted = 0;
-    let list = |scene: Scene| (scene, scene.cases());
-    in_parallel(workers(args), scenes, None, list, |(scene, listed)| match listed {
-        Ok(mut listed) => {
-            listed.retain(|case| matches(&case.to_string(), &args.case));
-            existing += listed.len();
-            excepted += listed
-                .extract_if(.., |case| {
-                    let name = case.to_string();
-                    exceptions.iter().any(|pattern| matches(&name, pattern))
-                })
-                .count();
-            cases.extend(choose(args, scene, listed));
-        }
-        Err(why) => {
-            failed += 1;
-            println!("FAILED {scene}: {why}");
+    let mut done = 0;
+    let mut printed_at = Instant::now();
+    in_parallel(workers(args), (0..scenes.len()).collect(), None, run_scene, |()| {
+        done += 1;
+        if printed_at.elapsed() >= PROGRESS_INTERVAL {
+            printed_at = Instant::now();
+            let Totals { cases, failed, .. } = *lock();
+            eprintln!("{done} of {} scenes are done: {cases} cases, {failed} failed", scenes.len());
         }
     });
 
-    let count = cases.len();
-    let mut verdicts: BTreeMap<String, BTreeMap<CaseOutcome, u64>> = BTreeMap::new();
-    let judge = |case: Case| (case, case.run(None));
-    in_parallel(workers(args), cases, None, judge, |(case, ended)| match ended {
-        Ok(verdict) => *verdicts.entry(case.kind()).or_default().entry(verdict).or_default() += 1,
-        Err(why) => {
-            failed += 1;
-            println!("FAILED {case}: {why}");
-        }
-    });
+    let totals = lock();
+    totals.print();
+    totals.failed == 0 && totals.cases > 0
+}
 
-    for (kind, counts) in verdicts {
-        println!("{kind:<12} {counts:?}");
+/// Starts the worker of a scene, and passes its reports on until it ends.
+fn run_worker(index: usize, add: impl Fn(Report)) -> io::Result<()> {
+    let (reader, writer) = io::pipe()?;
+    // This path leads to the same program even after a build has replaced its file.
+    let mut worker = Command::new("/proc/self/exe")
+        .args(std::env::args_os().skip(1))
+        .arg(format!("--worker={index}"))
+        .stdin(Stdio::null())
+        .stdout(writer)
+        .spawn()?;
+
+    let read = BufReader::new(reader).lines().try_for_each(|line| {
+        add(serde_json::from_str(&line?)?);
+        Ok(())
+    });
+    let status = worker.wait()?;
+    read.and(if status.success() { Ok(()) } else { Err(io::Error::other(status.to_string())) })
+}
+
+/// The worker's side.
+fn work(args: &Args, scene: Scene) {
+    let select = |cases| {
+        let cases = matching(args, cases);
+        Report::Matched(cases.len()).send();
+        choose(args, scene, cases)
+    };
+    let report = |cases: &[Case], verdict: Verdict| {
+        Report::Run.send();
+        for case in cases {
+            let outcome = match args.twice.then(|| case.run_alone(None)) {
+                Some(alone) if alone != verdict => {
+                    Err(format!("forked it ends as {verdict:?}, but alone as {alone:?}"))
+                }
+                _ => verdict.outcome.clone(),
+            };
+            Report::Case { name: case.to_string(), kind: case.kind(), outcome }.send();
+        }
+    };
+
+    if let Err(why) = scene.run_cases(select, report) {
+        Report::SceneFailed(why).send();
     }
-    println!("sweep: {count} of {existing} cases ran, {failed} failed, {excepted} are excepted");
-    if failed == 0 && count > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -22,7 +22,7 @@ use wire::control::{MetaReply, MetaRequest};
 /// Harness tags.
 const TICK: u64 = 1;
 const STRIKE: u64 = 2;
-/// How often conditions are looked at.
+/// How often conditions are looked at, by default.
 const TICK_NS: u64 = 5 * MS;
 /// From the start of the processes to PGs that are active and clean.
 const START_LIMIT_NS: u64 = 30 * SEC;
@@ -78,6 +78,7 @@ pub(crate) struct World {
     pub(crate) nemesis: Nemesis,
     pub(crate) violations: Vec<String>,
     next_request: u64,
+    tick_ns: u64,
     pub(crate) striking: bool,
     /// The request that makes an image grow, while it is in progress.
     growing: Option<u64>,
@@ -124,6 +125,7 @@ impl World {
             nemesis,
             violations: Vec::new(),
             next_request: 1,
+            tick_ns: TICK_NS,
             striking: false,
             growing: None,
             splitter: crate::splits::Splitter::new(options.seed),
@@ -138,6 +140,12 @@ impl World {
         };
         world.cluster.universe.call_at(TICK_NS, TICK);
         world
+    }
+
+    /// Sets how often the harness looks at conditions, and its client for requests.
+    pub(crate) fn set_poll_interval(&mut self, ms: u64) {
+        self.tick_ns = ms * MS;
+        self.cluster.board.borrow_mut().poll_ms = Some(ms);
     }
 
     fn seen(self) -> Seen {
@@ -303,7 +311,7 @@ impl World {
             }
             StepOutcome::Harness(ambush::STRIKE) => self.nemesis.end_ambush(&mut self.cluster, self.striking),
             StepOutcome::Harness(TICK) => {
-                self.cluster.universe.call_at(self.cluster.universe.now + TICK_NS, TICK);
+                self.cluster.universe.call_at(self.cluster.universe.now + self.tick_ns, TICK);
                 self.look_at_memory();
                 self.nemesis.repair_due(&mut self.cluster);
                 self.cluster.supervise();
@@ -384,7 +392,7 @@ impl World {
         loop {
             self.step()?;
             let now = self.cluster.universe.now;
-            if now < looked + TICK_NS {
+            if now < looked + self.tick_ns {
                 continue;
             }
             looked = now;

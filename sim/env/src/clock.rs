@@ -31,7 +31,10 @@ impl NodeClock {
 
     /// The node's monotonic clock at virtual time `t`.
     pub fn local(&self, t: Nanos) -> Mono {
-        let drift = i128::from(t) * i128::from(self.drift_ppm) / 1_000_000;
+        let product = i128::from(t) * i128::from(self.drift_ppm);
+        // Every event reads the clock several times, and a division of 128 bits is slow.
+        let drift =
+            i64::try_from(product).map_or_else(|_| product / 1_000_000, |small| (small / 1_000_000).into());
         let local = i128::from(self.origin) + i128::from(t) + drift;
         Mono(u64::try_from(local.max(0)).unwrap_or(u64::MAX))
     }

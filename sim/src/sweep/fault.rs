@@ -97,19 +97,19 @@ impl Fault {
         }
     }
 
-    /// Lets it happen to a node that has these blocks in use. A rollback leaves the node without power.
-    pub(super) fn inject(self, cluster: &mut Cluster, node: usize, in_use: &[Block]) {
+    /// Damages a node that has these blocks in use. A rollback is no damage at rest, and does nothing here.
+    pub(super) fn damage(self, cluster: &mut Cluster, in_use: &[Block]) {
         match self {
             Self::Decay { block, damage, run_blocks } => {
                 if block.role == Role::BareIndex {
                     for parity in in_use.iter().filter(|block| block.role == Role::Parity) {
-                        decay(cluster, parity.disk, parity.number, damage);
+                        cluster.universe.disks[parity.disk].decay(parity.number, damage);
                     }
                 }
 
                 let first = block.number / run_blocks * run_blocks;
                 for number in first..first + run_blocks {
-                    decay(cluster, block.disk, number, damage);
+                    cluster.universe.disks[block.disk].decay(number, damage);
                 }
             }
             Self::LostWrite { block, write } => cluster.universe.disks[block.disk].lose_write(write),
@@ -117,20 +117,8 @@ impl Fault {
                 let distance = block.number.cast_signed() - source.cast_signed();
                 cluster.universe.disks[block.disk].misdirect_write(write, distance);
             }
-            Self::Rollback { disk, write, .. } => {
-                cluster.power_off(node);
-                cluster.universe.disks[disk].roll_back_to(write);
-            }
+            Self::Rollback { .. } => {}
         }
-    }
-}
-
-fn decay(cluster: &mut Cluster, disk: DiskId, number: u64, damage: Damage) {
-    let disk = &mut cluster.universe.disks[disk];
-    // The place of the next commit, or a part of a run, may never have been written.
-    if !disk.damage(number, damage) {
-        disk.preload(number * BLOCK_BYTES as u64, &[1; BLOCK_BYTES]);
-        assert!(disk.damage(number, damage), "block {number} cannot be damaged");
     }
 }
 

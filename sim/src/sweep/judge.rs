@@ -8,10 +8,11 @@ use crate::world::Over;
 use engine_control::txn::{disks::accept_disk, want_scrub};
 use placement::trouble::{LOST, LostBlocks};
 use placement::{Live, ScrubDepth, key};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// How a case has ended rightly.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum CaseOutcome {
     /// All data is back, and the bad block is repaired or free.
     Whole,

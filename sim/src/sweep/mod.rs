@@ -2,25 +2,29 @@
 //!
 //! Random seeds seldom meet one particular block during one particular outage, so these cases are listed. A `Scene` is a small aged
 //! cluster and an outage. It runs the same way up to the moment of the damage, so one run lists its blocks (`blocks`) and what can
-//! happen to them (`fault`). Each `Case` then repeats that run (`script`) and is judged (`judge`) by what it may cost (`allowance`).
+//! happen to them (`fault`). Each `Case` goes on from there (`script`, `injection`) and is judged (`judge`) by what it may cost
+//! (`allowance`). The cases of a scene share as much of their runs as they can (`batch`).
 
 mod allowance;
+mod batch;
 mod blocks;
 mod client;
 mod fault;
+mod fork;
+mod injection;
 mod judge;
 mod script;
 
 pub use blocks::Role;
+pub use injection::Verdict;
 pub use judge::CaseOutcome;
 
-use crate::run::{Planted, STEPS_MAX, panic_text};
+use crate::run::{Planted, STEPS_MAX};
 use crate::world::Over;
-use allowance::Allowance;
 use fault::Fault;
-use script::Script;
+use injection::Injection;
+use script::{Script, Stage};
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// The orders in which three hosts can boot.
 const BOOT_ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
@@ -103,23 +107,38 @@ impl Scene {
 
     /// Its cases, or what went wrong even before any damage.
     pub fn cases(self) -> Result<Vec<Case>, String> {
-        let faults = self.play(None, |script| Ok(script.faults()))?;
-        Ok(faults.into_iter().map(|fault| Case { scene: self, fault }).collect())
+        self.play(None, |script| Ok(self.cases_of(script)))
     }
 
-    /// Runs up to the moment of the damage, and goes on with `rest`. A panic is a violation like any other.
+    fn cases_of(self, script: &Script) -> Vec<Case> {
+        script.faults().into_iter().map(|fault| Case { scene: self, fault }).collect()
+    }
+
+    /// Runs the cases that `choose` keeps. `report` gets the verdict of each run, with all cases that are this same run.
+    ///
+    /// It forks, so the process must have no other thread. The error is what went wrong without any damage.
+    pub fn run_cases(
+        self,
+        choose: impl FnOnce(Vec<Case>) -> Vec<Case>,
+        mut report: impl FnMut(&[Case], Verdict),
+    ) -> Result<(), String> {
+        fork::prepare();
+        self.play(None, |script| {
+            let faults = choose(self.cases_of(script)).into_iter().map(|case| case.fault).collect();
+            batch::run(script, faults, |faults, verdict| {
+                report(&Vec::from_iter(faults.iter().map(|&fault| Case { scene: self, fault })), verdict);
+            })
+        })
+    }
+
+    /// Runs up to the moment of the damage, and goes on with `rest`.
     fn play<T>(
         self,
         planted: Option<Planted>,
         rest: impl FnOnce(&mut Script) -> Result<T, Over>,
     ) -> Result<T, String> {
         sim_env::steps::begin_run(STEPS_MAX);
-        let ended = catch_unwind(AssertUnwindSafe(|| {
-            let mut script = Script::new(self, planted);
-            let result = script.before_damage().and_then(|()| rest(&mut script));
-            result.map_err(|Over| script.world.violations.join("; "))
-        }));
-        ended.unwrap_or_else(|panic| Err(panic_text(&*panic)))
+        Script::new(self, planted).guarded(|script| script.before_damage().and_then(|()| rest(script)))
     }
 }
 
@@ -166,12 +185,20 @@ impl Case {
 
     /// Runs it. The error is what the judge has against it.
     pub fn run(self, planted: Option<Planted>) -> Result<CaseOutcome, String> {
-        self.scene.play(planted, |script| {
-            let touched = script.inject(self.fault);
-            let allowance = Allowance::of(script, self.fault, &touched);
-            script.after_damage(self.fault)?;
-            script.judge(&allowance, &touched)
-        })
+        self.run_alone(planted).outcome
+    }
+
+    /// Runs it from the start, and shares nothing with other cases.
+    pub fn run_alone(self, planted: Option<Planted>) -> Verdict {
+        let verdict = self.scene.play(planted, |script| {
+            let in_use = script.blocks_in_use();
+            let injection = Injection::plan(script, self.fault, &in_use);
+            for stage in Stage::ALL.into_iter().filter(|stage| *stage < injection.stage) {
+                script.play_stage(stage, None)?;
+            }
+            Ok(injection.run(script))
+        });
+        verdict.unwrap_or_else(Verdict::aborted)
     }
 }
 

@@ -5,16 +5,18 @@ use super::client::{Model, Request, SweepClient};
 use super::fault::Fault;
 use super::{Absence, Layout, Scene};
 use crate::options::Options;
-use crate::run::Planted;
+use crate::run::{Planted, panic_text};
 use crate::world::{Over, World};
 use client::ClientCore;
 use engine_control::txn::change::change_settings;
+use serde::{Deserialize, Serialize};
 use sim_env::clock::{MS, Nanos, SEC};
 use sim_env::disk::{SimDisk, Spindle};
 use sim_env::net::NetOptions;
 use sim_env::universe::DiskId;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use wire::control::{MetaRequest, Write};
 use wire::shard::Code;
@@ -46,6 +48,28 @@ const LATE_BOOT_GAP_NS: Nanos = 180 * SEC;
 const OUT_NS: Nanos = (OUT_AFTER_S + 75) * SEC;
 /// The longest that the cluster may take for what it does by itself.
 pub(super) const LIMIT_NS: Nanos = 100 * SEC;
+
+/// How often the harness polls after the damage. At its usual rate it would take more steps than the idle cluster.
+const POLL_MS: u64 = 50;
+
+/// A part of the outage after the damage. In some scenes nothing happens in it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(super) enum Stage {
+    PowerCut,
+    FirstBoot,
+    /// The second host boots, and the last one, or one that is out, stays away.
+    Wait,
+    Read,
+    /// All hosts come back.
+    Return,
+    /// The outage is over, and the judge begins.
+    End,
+}
+
+impl Stage {
+    pub(super) const ALL: [Self; 6] =
+        [Self::PowerCut, Self::FirstBoot, Self::Wait, Self::Read, Self::Return, Self::End];
+}
 
 /// Acknowledged writes of the client.
 struct WriteBatch {
@@ -128,6 +152,7 @@ impl Script {
         for block in LATE_WRITES {
             self.write([block])?;
         }
+        self.world.set_poll_interval(POLL_MS);
         self.world.pass(REST_NS)
     }
 
@@ -165,7 +190,7 @@ impl Script {
         Ok(())
     }
 
-    fn blocks_in_use(&self) -> Vec<Block> {
+    pub(super) fn blocks_in_use(&self) -> Vec<Block> {
         let mut blocks = Vec::from_iter(blocks::of_slice(&self.world.cluster, self.victim));
         // The metadata does not know who is primary, so one member of each layout stands for all.
         if self.scene.victim == 0 {
@@ -202,12 +227,22 @@ impl Script {
         writes.map(move |write| Fault::Rollback { role, disk, write })
     }
 
-    /// Returns the blocks in use that the fault has damaged.
-    pub(super) fn inject(&mut self, fault: Fault) -> Vec<Block> {
-        let mut blocks = self.blocks_in_use();
-        fault.inject(&mut self.world.cluster, self.victim, &blocks);
-        blocks.retain(|block| block.role != Role::BareIndex && block.is_damaged(&self.world.cluster));
-        blocks
+    /// The stage at which the victim boots, if the scene cuts its power.
+    pub(super) fn boot_of_victim(&self) -> Option<Stage> {
+        let place = self.scene.boot_order?.iter().position(|host| *host == self.victim)?;
+        Some([Stage::FirstBoot, Stage::Wait, Stage::Return][place])
+    }
+
+    /// Rolls a device of the victim back. In a scene without a power cut, the victim alone has one.
+    pub(super) fn roll_back(&mut self, disk: DiskId, write: usize) -> Result<(), Over> {
+        if self.scene.boot_order.is_some() {
+            self.world.cluster.universe.disks[disk].roll_back_to(write);
+            return Ok(());
+        }
+
+        self.world.cluster.power_off(self.victim);
+        self.world.cluster.universe.disks[disk].roll_back_to(write);
+        self.boot(self.victim, REST_NS)
     }
 
     fn device_writes(&self) -> Vec<usize> {
@@ -238,31 +273,55 @@ impl Script {
         self.blocks_of(|batch| write < batch.after[disk])
     }
 
-    /// The rest of the outage, until all hosts run.
-    pub(super) fn after_damage(&mut self, fault: Fault) -> Result<(), Over> {
-        if let Some([first, second, _]) = self.scene.boot_order {
-            (0..self.world.cluster.nodes.len()).for_each(|node| self.world.cluster.power_off(node));
+    /// Plays one stage. `fault` is the one that has been injected so far.
+    pub(super) fn play_stage(&mut self, stage: Stage, fault: Option<Fault>) -> Result<(), Over> {
+        let Scene { absence, boot_order, boots_late, .. } = self.scene;
+        match (stage, boot_order) {
+            (Stage::PowerCut, Some(_)) => {
+                (0..self.world.cluster.nodes.len()).for_each(|node| self.world.cluster.power_off(node));
+                Ok(())
+            }
             // One voter alone decides nothing, so a longer wait would change nothing.
-            self.world.cluster.bring_back(first);
-            self.world.pass(REST_NS)?;
-            self.world.cluster.bring_back(second);
-            self.world.pass(if self.scene.boots_late { LATE_BOOT_GAP_NS } else { BOOT_GAP_NS })?;
-        } else if matches!(fault, Fault::Rollback { .. }) {
-            self.world.cluster.bring_back(self.victim);
-            self.world.pass(REST_NS)?;
+            (Stage::FirstBoot, Some([first, ..])) => self.boot(first, REST_NS),
+            (Stage::Wait, Some([_, second, _])) => {
+                self.boot(second, if boots_late { LATE_BOOT_GAP_NS } else { BOOT_GAP_NS })
+            }
+            (Stage::Wait, None) if absence == Absence::Out => self.world.pass(OUT_NS),
+            // Without an outage, the scrub is to be the first that meets the block.
+            (Stage::Read, None) if absence == Absence::None => Ok(()),
+            (Stage::Read, _) => self.read_during_outage(fault),
+            (Stage::Return, _) => {
+                self.world.bring_all_back();
+                self.world.pass(REST_NS)
+            }
+            (Stage::PowerCut | Stage::FirstBoot | Stage::Wait, None) | (Stage::End, _) => Ok(()),
         }
-        if self.scene.absence == Absence::Out {
-            self.world.pass(OUT_NS)?;
-        }
+    }
 
-        // Reads may fail now, but must not be wrong. Without an outage, the scrub is to be the first that meets the block.
-        if self.scene.absence != Absence::None || self.scene.boot_order.is_some() {
+    fn boot(&mut self, node: usize, wait: Nanos) -> Result<(), Over> {
+        self.world.cluster.bring_back(node);
+        self.world.pass(wait)
+    }
+
+    /// Reads may fail now, but must not be wrong.
+    fn read_during_outage(&mut self, fault: Option<Fault>) -> Result<(), Over> {
+        if let Some(fault) = fault {
             self.model.borrow_mut().unknowable = self.known_only_to_last_host(fault);
-            self.read_all()?;
-            self.model.borrow_mut().unknowable.clear();
         }
-        self.world.bring_all_back();
-        self.world.pass(REST_NS)
+        self.read_all()?;
+        self.model.borrow_mut().unknowable.clear();
+        Ok(())
+    }
+
+    /// Runs a part of the script, and returns its violations as text. A panic is a violation like any other.
+    pub(super) fn guarded<T>(
+        &mut self,
+        part: impl FnOnce(&mut Self) -> Result<T, Over>,
+    ) -> Result<T, String> {
+        match catch_unwind(AssertUnwindSafe(|| part(self))) {
+            Ok(result) => result.map_err(|Over| self.world.violations.join("; ")),
+            Err(panic) => Err(panic_text(&*panic)),
+        }
     }
 
     /// The blocks whose last write a rollback has left only on the host that boots last. The others cannot tell that from an ordinary

@@ -1,17 +1,50 @@
 //! Injected damage of a disk's contents, kept apart from the pristine contents.
 
 use super::{Cell, Data, IntMap, SimDisk};
+use crate::rng::Stream;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use wire::BLOCK_BYTES;
 
 /// What a read of a damaged block sees, until the block is written again.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) enum Overlay {
     /// An I/O error: a latent sector error.
     Unreadable,
     /// Other bytes than were written.
     Content(Data),
 }
+
+impl Overlay {
+    fn of(damage: Damage, data: &[u8], rng: &mut Stream) -> Self {
+        match damage {
+            Damage::Unreadable => Self::Unreadable,
+            Damage::Zeroed => Self::Content(None),
+            Damage::BitRot => {
+                let mut bytes = data.to_vec();
+                for _ in 0..rng.between(1, 5) {
+                    let bit = rng.below(BLOCK_BYTES as u64 * 8) as usize;
+                    if let Some(byte) = bytes.get_mut(bit / 8) {
+                        *byte ^= 1 << (bit % 8);
+                    }
+                }
+                Self::Content(Some(Rc::from(bytes)))
+            }
+            Damage::ZeroedSector => {
+                let mut bytes = data.to_vec();
+                let sector = rng.below(BLOCK_BYTES as u64 / 512) as usize;
+                if let Some(sector) = bytes.chunks_mut(512).nth(sector) {
+                    sector.fill(0);
+                }
+                Self::Content(Some(Rc::from(bytes)))
+            }
+        }
+    }
+}
+
+/// The damaged blocks of a disk, and how each of them reads.
+#[derive(Clone, PartialEq, Eq)]
+pub struct DamageSet(BTreeMap<u64, Overlay>);
 
 /// Damage to data at rest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -68,30 +101,49 @@ impl SimDisk {
     /// Damages a block at rest. False when nothing was ever written there.
     pub fn damage(&mut self, block: u64, damage: Damage) -> bool {
         let Some(data) = self.visible.get(&block).and_then(|cell| cell.data.clone()) else { return false };
-        let overlay = match damage {
-            Damage::Unreadable => Overlay::Unreadable,
-            Damage::Zeroed => Overlay::Content(None),
-            Damage::BitRot => {
-                let mut bytes = data.to_vec();
-                for _ in 0..self.rng.between(1, 5) {
-                    let bit = self.rng.below(BLOCK_BYTES as u64 * 8) as usize;
-                    if let Some(byte) = bytes.get_mut(bit / 8) {
-                        *byte ^= 1 << (bit % 8);
-                    }
-                }
-                Overlay::Content(Some(Rc::from(bytes)))
-            }
-            Damage::ZeroedSector => {
-                let mut bytes = data.to_vec();
-                let sector = self.rng.below(BLOCK_BYTES as u64 / 512) as usize;
-                if let Some(sector) = bytes.chunks_mut(512).nth(sector) {
-                    sector.fill(0);
-                }
-                Overlay::Content(Some(Rc::from(bytes)))
-            }
-        };
-        self.overlays.insert(block, overlay);
+        self.overlays.insert(block, Overlay::of(damage, &data, &mut self.rng));
         true
+    }
+
+    /// Damages any block, also one that was never written. It draws nothing from the disk's stream, so the run stays the same until
+    /// the block is read.
+    pub fn decay(&mut self, block: u64, damage: Damage) {
+        let data = self.visible.get(&block).and_then(|cell| cell.data.as_deref());
+        let overlay =
+            Overlay::of(damage, data.unwrap_or(&[1; BLOCK_BYTES]), &mut Stream::new(block, "decay"));
+        self.overlays.insert(block, overlay);
+    }
+
+    /// Lifts all damage at rest, and returns it.
+    pub fn take_damage(&mut self) -> DamageSet {
+        DamageSet(std::mem::take(&mut self.overlays))
+    }
+
+    /// Applies damage that was taken.
+    pub fn apply_damage(&mut self, damage: &DamageSet) {
+        self.overlays.extend(damage.0.clone());
+    }
+
+    /// Records from now on which blocks are read or changed.
+    pub fn record_accesses(&mut self) {
+        self.accessed = Some(BTreeSet::new());
+    }
+
+    /// Whether a recorded access would have met this damage.
+    pub fn has_accessed(&self, damage: &DamageSet) -> bool {
+        self.accessed.as_ref().is_some_and(|accessed| damage.0.keys().any(|block| accessed.contains(block)))
+    }
+
+    pub(super) fn note_access(&mut self, block: u64) {
+        if let Some(accessed) = &mut self.accessed {
+            accessed.insert(block);
+        }
+    }
+
+    /// The block gets new contents.
+    pub(super) fn lift_overlay(&mut self, block: u64) {
+        self.note_access(block);
+        self.overlays.remove(&block);
     }
 
     /// The next written block that has the mark suffers this.

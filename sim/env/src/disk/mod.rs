@@ -14,7 +14,7 @@ mod spindle;
 #[cfg(test)]
 mod tests;
 
-pub use fault::{Contents, Damage, Mark, WriteFault};
+pub use fault::{Contents, Damage, DamageSet, Mark, WriteFault};
 pub use spindle::{Head, HeadCounters, Spindle};
 
 use crate::clock::Nanos;
@@ -23,7 +23,7 @@ use fault::Overlay;
 use hashbrown::HashMap;
 use history::PastWrite;
 use reactor::{DiskError, DiskIndex, DiskInfo, DiskOp, IoBuf, Token};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::rc::Rc;
 use wire::BLOCK_BYTES;
@@ -182,6 +182,8 @@ pub struct SimDisk {
     armed: Option<(WriteFault, Mark)>,
     /// `None` unless writes are recorded.
     history: Option<Vec<PastWrite>>,
+    /// The blocks that were read or changed. `None` unless accesses are recorded.
+    accessed: Option<BTreeSet<u64>>,
     next_seq: u64,
     next_op: u64,
     completions: u64,
@@ -215,6 +217,7 @@ impl SimDisk {
             overlays: BTreeMap::new(),
             armed: None,
             history: None,
+            accessed: None,
             next_seq: 1,
             next_op: 1,
             completions: 0,
@@ -349,7 +352,7 @@ impl SimDisk {
                 self.record_write(*offset / BLOCK, &cells);
                 for (block, cell) in &cells {
                     let before = self.visible.insert(*block, cell.clone());
-                    self.overlays.remove(block);
+                    self.lift_overlay(*block);
                     if let Some((fault, mark)) = self.armed
                         && cell.data.as_deref().is_some_and(mark)
                     {
@@ -375,7 +378,7 @@ impl SimDisk {
                         let cell = Cell { seq: self.next_seq, data: data.clone() };
                         self.next_seq += 1;
                         self.visible.insert(block, cell.clone());
-                        self.overlays.remove(&block);
+                        self.lift_overlay(block);
                         flight.applied.push((block, cell));
                     }
                 }
@@ -394,6 +397,7 @@ impl SimDisk {
         let mut failed = false;
         for (at, chunk) in into.chunks_mut(BLOCK_BYTES).enumerate() {
             let block = first + at as u64;
+            self.note_access(block);
             match self.overlays.get(&block) {
                 Some(Overlay::Unreadable) => failed = true,
                 Some(Overlay::Content(data)) => copy_block(data.as_deref(), chunk),
@@ -442,7 +446,7 @@ impl SimDisk {
                 let base = self.visible.get(&block).cloned();
                 if let Some(cell) = self.cut_cell(keep, base.as_ref(), cell) {
                     self.visible.insert(block, cell.clone());
-                    self.overlays.remove(&block);
+                    self.lift_overlay(block);
                     kept.push((block, cell));
                 }
             }
@@ -492,7 +496,7 @@ impl SimDisk {
     }
 
     fn show(&mut self, block: u64, cell: Option<Cell>) {
-        self.overlays.remove(&block);
+        self.lift_overlay(block);
         match cell {
             Some(cell) => self.visible.insert(block, cell),
             None => self.visible.remove(&block),

@@ -295,6 +295,10 @@ impl Universe {
             Ok((header, crcs)) => {
                 // Memory of somebody else may be gone by the time of delivery.
                 let payload = match frame.payload {
+                    // A control message reaches no disk, so it is spared the costly alignment.
+                    Some(payload) if !payload.is_arena() && header.kind == wire::FrameKind::Control => {
+                        IoBuf::from_vec(payload.as_slice().to_vec()).ok()
+                    }
                     Some(payload) if !payload.is_arena() => IoBuf::copy_of(payload.as_slice()).ok(),
                     other => other,
                 };
