@@ -91,6 +91,9 @@ impl CountKeeper {
                 let [first, second] = copies.map(|copy| copy.map(|count| count.write_backs));
                 self.next_copy = u64::from(first > second);
                 self.durable = Count::choose(copies)?;
+                if copies.contains(&None) {
+                    self.rewrites = COUNT_COPIES;
+                }
             }
             [Err(error), Err(_), Ok(None) | Err(_)] => return Err(OpenError::Disk(error)),
             [.., spare] => {
@@ -141,6 +144,15 @@ impl Pair {
 
     pub(crate) fn is_counting(&self) -> bool {
         self.count.in_flight.is_some()
+    }
+
+    /// The write-backs that a copy of the count has to show while none is being written. The spare is the last copy.
+    pub(crate) fn expected_count(&self, copy: u64) -> u64 {
+        let count = &self.count;
+        if copy == COUNT_COPIES {
+            return count.spare_due.saturating_sub(SPARE_COUNT_LAG);
+        }
+        count.durable.write_backs.saturating_sub(u64::from(copy == count.next_copy))
     }
 
     /// The opening has met a commit that knows of this many write-backs.

@@ -157,14 +157,14 @@ impl SliceStore {
             let block = self.superblock.copies().nth(copy as usize)?;
             let held = Structure::Superblock {
                 number: self.superblock.number,
-                anchor: self.superblock.anchor.commit,
+                anchor: self.super_writer.stored_anchor(copy as usize),
             };
             return (!self.super_writer.is_writing()).then_some((block, held));
         }
 
         if let Some(copy) = among(counts) {
             let block = self.pair_front()? + COUNT_PLACES[copy as usize];
-            let held = Structure::Count { write_backs: self.write_backs() };
+            let held = Structure::Count { write_backs: self.pair.as_ref()?.expected_count(copy.into()) };
             return (!self.pair.as_ref()?.is_counting()).then_some((block, held));
         }
 
@@ -221,9 +221,14 @@ impl SliceStore {
     fn is_sound(&self, block: u64, structure: Structure, bytes: &[u8]) -> bool {
         let slice = self.geometry.slice;
         match structure {
-            Structure::Superblock { number, .. } => SliceSuper::decode_copy(block, bytes)
-                .is_ok_and(|found| found.slice == slice && found.number == number),
-            Structure::Count { .. } => Count::decode(bytes, slice).is_some(),
+            Structure::Superblock { number, anchor } => {
+                SliceSuper::decode_copy(block, bytes).is_ok_and(|found| {
+                    found.slice == slice && found.number == number && found.anchor.commit == anchor
+                })
+            }
+            Structure::Count { write_backs } => {
+                Count::decode(bytes, slice).is_some_and(|found| found.write_backs == write_backs)
+            }
             Structure::Node { level, number, crc } => {
                 check_node(bytes, slice, level, number.into(), crc).is_ok()
             }

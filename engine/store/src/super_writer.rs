@@ -31,6 +31,8 @@ pub(crate) struct SuperWriter {
     anchor_in_flight: Option<Anchor>,
     /// The copy that got the last anchor.
     anchor_copy: u64,
+    /// The commit of the anchor in each copy, the spare last.
+    stored_anchors: [u64; SUPER_COPIES as usize + 1],
 }
 
 impl SuperWriter {
@@ -40,6 +42,10 @@ impl SuperWriter {
 
     pub(crate) fn is_writing_anchor(&self) -> bool {
         self.anchor_in_flight.is_some()
+    }
+
+    pub(crate) fn stored_anchor(&self, copy: usize) -> u64 {
+        self.stored_anchors[copy]
     }
 
     pub(crate) fn request_anchor(&mut self) {
@@ -129,6 +135,7 @@ impl SliceStore {
 
         let Some(durable) = self.super_writer.copy_written() else { return self.write_next_copy(env) };
         self.superblock = durable;
+        self.super_writer.stored_anchors.fill(durable.anchor.commit);
 
         if is_opening {
             self.finish_opening(env);
@@ -150,6 +157,7 @@ impl SliceStore {
         }
 
         self.superblock.anchor = anchor;
+        self.super_writer.stored_anchors[self.super_writer.anchor_copy as usize] = anchor.commit;
         self.write_next_copy(env);
     }
 
