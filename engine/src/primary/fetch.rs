@@ -15,6 +15,7 @@
 //!
 //! The checksum of a bad block is still known, so a copy in another state of the object will do where the block has that checksum,
 //! unless a whole format of blocks shares it.
+//! Nothing else stands in for a block of a merged or late copy, since the members in sync lack acknowledged writes then.
 //! Writes that only wait for a member to be brought the object end there, with an unknown outcome, and their clients send
 //! them again. A copy that is only away is waited for, as in any failover. One that has left is asked when it returns (`former`).
 //!
@@ -89,6 +90,8 @@ pub(crate) struct Fetch {
     current: usize,
     /// A source could not be asked, and may have what the others have lost.
     has_absent_source: bool,
+    /// The winner comes from a merged or late copy, so another state of a block may lack an acknowledged write.
+    needs_exact: bool,
     /// What a scrub has decided for blocks that differ between holders.
     vote: ContentVote,
     /// Set while the object is fetched block by block.
@@ -131,10 +134,13 @@ impl Fetch {
 
     /// Whether a reply has exactly the wanted content. In another state of the object, the block's checksum may show that.
     fn is_exact(&self, reply: &Frame) -> bool {
+        self.is_same_block(reply.payload.as_ref(), reply.crcs.as_slice())
+            || (self.asks_holder() && reply.header.version == self.version)
+    }
+
+    fn is_same_block(&self, data: Option<&IoBuf>, crcs: &[u32]) -> bool {
         let expected_crc = self.assembly.as_ref().and_then(Assembly::expected_crc);
-        let has_expected_crc = expected_crc.is_some_and(|crc| reply.crcs.as_slice().first() == Some(&crc));
-        let is_same_block = has_expected_crc && !has_shared_crc(bytes_in(reply.payload.as_ref()));
-        is_same_block || (self.asks_holder() && reply.header.version == self.version)
+        expected_crc.is_some_and(|crc| crcs.first() == Some(&crc)) && !has_shared_crc(bytes_in(data))
     }
 
     /// Whether these contents of the current block have lost a scrub's vote.
@@ -202,8 +208,12 @@ impl Primary {
         sources.push(FetchSource::Local);
         sources.extend(others.map(|member| FetchSource::Member(member.slice)));
 
+        let is_merged = holders.iter().any(|holder| cx.update.record.merging.contains(holder));
+        let is_late = holders.iter().any(|holder| self.late.covers(*holder, version.epoch));
+
         let fetch = Fetch {
             purpose: FetchPurpose::Winner,
+            needs_exact: is_merged || is_late,
             version,
             sources,
             holder_count: holders.len(),
@@ -355,7 +365,7 @@ impl Primary {
         let has_data =
             header.status == Status::Ok && is_intact(&frame) && !fetch.is_outvoted(frame.payload.as_ref());
         let held_winner = fetch.is_for_winner() && fetch.asks_holder();
-        let may_stand_in = self.members[index].in_sync && !held_winner;
+        let may_stand_in = self.members[index].in_sync && !held_winner && !fetch.needs_exact;
 
         if has_data && (fetch.is_exact(&frame) || may_stand_in) {
             self.accept_fetched(cx, key, frame);
@@ -406,10 +416,14 @@ impl Primary {
         let Some(fetch) = cx.work.fetches.get_mut(key).or_bug() else { return };
         let is_holder = fetch.asks_holder();
         let is_outvoted = result.as_ref().is_ok_and(|read| fetch.is_outvoted(read.data.as_ref()));
+        let is_outdated = fetch.needs_exact
+            && result
+                .as_ref()
+                .is_ok_and(|read| !fetch.is_same_block(read.data.as_ref(), read.crcs.as_slice()));
         let Some(assembly) = fetch.assembly.as_mut().or_bug() else { return };
 
         match &result {
-            Ok(_) if is_outvoted => fetch.current += 1,
+            Ok(_) if is_outvoted || is_outdated => fetch.current += 1,
             Ok(read) if matches!(read.presence, Presence::Live(_)) => {
                 if fetch.vote.has_winner_for(assembly.current()) {
                     assembly.mark_repaired();
@@ -439,7 +453,7 @@ impl Primary {
     fn finish_assembly(&mut self, cx: &mut PgContext, key: Key) {
         let Some(fetch) = cx.work.fetches.get_mut(key).or_bug() else { return };
         let Some(assembly) = fetch.assembly.take().or_bug() else { return };
-        let Fetch { entry: entry_key, object, purpose, .. } = *fetch;
+        let Fetch { entry: entry_key, object, purpose, needs_exact, .. } = *fetch;
         let lost = assembly.lost();
 
         if purpose == FetchPurpose::Recheck {
@@ -451,7 +465,10 @@ impl Primary {
         let mut gives_up_lost = false;
         if lost != 0 {
             self.record_loss(cx, object, lost);
-            gives_up_lost = self.damage.is_overdue(object, cx.now())
+            // Until such a winner is applied, clients cannot read its good blocks either.
+            let withholds_good_blocks = needs_exact && assembly.written() != lost;
+            gives_up_lost = withholds_good_blocks
+                || self.damage.is_overdue(object, cx.now())
                 || (assembly.is_loss_certain() && self.blocks_clients(cx, entry_key));
         }
 
