@@ -1,4 +1,4 @@
-//! Slices that do not open because their log or index is damaged (`store::salvage`).
+//! Slices that do not open because their log, index or pair of devices is damaged (`store::salvage`).
 //!
 //! Such a slice may lack acknowledged writes, so it must not be the witness of any PG. It stays closed, and untouched, until each of
 //! its PGs has another member in sync that is up. Then it leaves the in-sync sets like a disk that went back in time (`claims`).
@@ -43,7 +43,7 @@ struct DamagedSlice {
 pub(crate) struct DamagedSlices {
     slices: BTreeMap<SliceId, DamagedSlice>,
     /// Copies on slices whose log was cut. Moves may be among the lost commits, and change no version: only a deep scrub finds the
-    /// blocks whose old places were used again.
+    /// blocks whose old places were used again. The same holds for what one device of a pair has forgotten.
     unscrubbed: BTreeSet<(PgId, SliceId)>,
     retry: Retry,
 }
@@ -147,7 +147,7 @@ impl ControlCore {
             SalvageStep::Submit(request) => return Some(request),
             SalvageStep::Salvage(core) => {
                 damaged.is_ordered = true;
-                if damaged.part == DamagedPart::Log {
+                if damaged.part != DamagedPart::Index {
                     self.damaged.unscrubbed.extend(self.view.pgs_of_slice(slice).map(|pg| (pg, slice)));
                 }
                 self.feed.send(core, ToData::Salvage { slice });
@@ -188,15 +188,23 @@ impl ControlCore {
             }
         }
 
-        let OldCopyRemoval { mut compares, mut writes, .. } = old.removal(&[&disk], self.config.planted);
-        if writes.is_empty() && known.gone_back {
+        let OldCopyRemoval { mut compares, mut writes, is_complete } =
+            old.removal(&[&disk], self.config.planted);
+
+        // The slice goes on from whatever the salvage finds, which must not count as another rollback at its next start.
+        let mut record = DiskRecord { gone_back: true, ..known.clone() };
+        if is_complete && let Some(mark) = record.slices.iter_mut().find(|mark| mark.slice == slice) {
+            mark.generation = 0;
+        }
+
+        if writes.is_empty() && record == *known {
             let Some(own) = disk.slices.first().or_bug() else { return SalvageStep::Wait };
             return SalvageStep::Salvage(CoreId(own.core));
         }
 
         compares.push(while_live(node, session));
         compares.push(Compare::ModRevision { key: key::disk(disk.uuid), revision });
-        writes.push(put(key::disk(disk.uuid), &DiskRecord { gone_back: true, ..known.clone() }));
+        writes.push(put(key::disk(disk.uuid), &record));
         if let Some(guard) = old.guard() {
             compares.push(guard.compare);
             writes.push(guard.write);

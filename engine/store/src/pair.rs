@@ -4,7 +4,7 @@
 //!
 //! Whenever something has become durable on the hard disk, its count is raised there, and only then does the store get the completion.
 //! Commits and superblocks repeat the count. So a hard disk that lacks a block which the SSD points to has a lower count than
-//! the SSD knows of, and the slice does not open. `ssd` has the bytes.
+//! the SSD knows of, and the slice opens only by a `salvage`. `ssd` has the bytes.
 //!
 //! # Invariants
 //!
@@ -21,7 +21,8 @@ use crate::alloc::Extent;
 use crate::open::Opening;
 use crate::planted::Bug;
 use crate::queue::{DeviceQueue, OpKind, Request};
-use crate::ssd::{COUNT_BLOCKS, COUNT_COPIES, Count, SPARE_COUNT_BLOCK, SPARE_COUNT_LAG};
+use crate::salvage::DamagedPart;
+use crate::ssd::{COUNT_BLOCKS, COUNT_COPIES, Count, PairError, SPARE_COUNT_BLOCK, SPARE_COUNT_LAG};
 use crate::store::{SliceStore, StoreState};
 use crate::types::{Front, NO_MEMORY, OpenError, StoreError};
 
@@ -47,6 +48,8 @@ struct CountKeeper {
     /// The copies as the opening has read them, and the write-backs that the log knows of.
     copies: Vec<Result<Option<Count>, DiskError>>,
     logged: u64,
+    /// The opening has found no usable copy.
+    is_lost: bool,
 }
 
 impl CountKeeper {
@@ -97,7 +100,9 @@ impl CountKeeper {
             }
             [Err(error), Err(_), Ok(None) | Err(_)] => return Err(OpenError::Disk(error)),
             [.., spare] => {
-                self.durable = Count::from_spare(spare.unwrap_or(None))?;
+                let found = Count::from_spare(spare.unwrap_or(None));
+                self.is_lost = found.is_err();
+                self.durable = found.unwrap_or_default();
                 self.rewrites = COUNT_COPIES;
             }
         }
@@ -401,7 +406,7 @@ impl SliceStore {
     }
 
     /// Checks, once the log is replayed, that the devices of a pair have come equally far.
-    pub(crate) fn check_pair(&mut self, opening: &Opening) -> Result<(), OpenError> {
+    pub(crate) fn check_pair(&mut self, opening: &mut Opening) -> Result<(), OpenError> {
         let Some(Pair { count, .. }) = self.pair.as_deref_mut() else { return Ok(()) };
         let last = opening.replay.last();
         if opening.salvage.has_lost_commits() {
@@ -411,6 +416,18 @@ impl SliceStore {
         if self.options.planted.has(Bug::PairTrustsDevices) {
             return Ok(());
         }
-        Ok(count.durable.goes_with(count.logged.max(self.superblock.write_backs), last)?)
+
+        let known = count.logged.max(self.superblock.write_backs);
+        let verdict =
+            if count.is_lost { Err(PairError::NoCount) } else { count.durable.goes_with(known, last) };
+        let Err(why) = verdict else { return Ok(()) };
+
+        // Only a salvage gets to write this. It skips some counts, so that the original of an older hard disk is the older one from now on.
+        count.durable = Count {
+            write_backs: count.durable.write_backs.max(known) + SPARE_COUNT_LAG,
+            commit: count.durable.commit.min(last),
+        };
+        count.rewrites = COUNT_COPIES;
+        self.tolerate_damage(opening, DamagedPart::Pair, why.into())
     }
 }

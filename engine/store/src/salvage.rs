@@ -1,4 +1,4 @@
-//! Opening a slice whose log or index has lost a block for good.
+//! Opening a slice whose log or index has lost a block for good, or whose two devices have not come equally far (`pair`).
 //!
 //! Such a slice cannot tell what it lacks, so it does not open, changes nothing, and names the damaged part. Its owner decides
 //! whether the cluster can do without what is lost. If so it opens the slice again with `salvage`: the log then ends at its gap, and
@@ -28,6 +28,9 @@ pub enum DamagedPart {
     /// An object page, or a node above some.
     #[error("its index is damaged, so it may have lost objects")]
     Index,
+    /// One device of a pair has gone back. The records stay, but the blocks that they refer to may hold something else.
+    #[error("its pair of devices is damaged, so it may have lost acknowledged writes")]
+    Pair,
 }
 
 /// What an opening may drop, and has dropped.
@@ -83,17 +86,26 @@ impl SliceStore {
         error: Option<DiskError>,
     ) -> Result<(), OpenError> {
         let why = error.map_or(OpenError::Damaged { block }, OpenError::Disk);
+        opening.salvage.unreadable_blocks += u32::from(error.is_some());
+        if opening.salvage.unreadable_blocks > UNREADABLE_MAX {
+            return Err(why);
+        }
+        self.tolerate_damage(opening, part, why)
+    }
+
+    /// Fails with `why` unless the opening is a salvage.
+    pub(crate) fn tolerate_damage(
+        &mut self,
+        opening: &mut Opening,
+        part: DamagedPart,
+        why: OpenError,
+    ) -> Result<(), OpenError> {
         if !opening.salvage.is_allowed {
             self.damaged_part = Some(part);
             return Err(why);
         }
 
-        opening.salvage.unreadable_blocks += u32::from(error.is_some());
-        if opening.salvage.unreadable_blocks > UNREADABLE_MAX {
-            return Err(why);
-        }
-
-        tracing::error!(slice = self.geometry.slice.0, block, %why, "the slice is salvaged: {part}");
+        tracing::error!(slice = self.geometry.slice.0, %why, "the slice is salvaged: {part}");
         self.counters.corrupt += 1;
         opening.salvage.has_lost_commits |= part == DamagedPart::Log;
         Ok(())

@@ -264,3 +264,39 @@ fn the_spare_stands_in_for_both_copies_of_the_count() {
     }
     assert_eq!(rig.wrong(), 0);
 }
+
+#[test]
+fn a_pair_whose_devices_disagree_is_salvaged_and_then_opens_as_usual() {
+    for older in [Some(DISK), Some(SSD), None] {
+        let mut rig = Rig::new(1, None);
+        if let Some(device) = older {
+            rig.go_back(device, true);
+        } else {
+            rig.close();
+            rig.env.write_bytes(rig.geometry.offset, &vec![0; (DISK_BYTES - rig.geometry.offset) as usize]);
+        }
+
+        let open = |rig: &mut Rig| {
+            SliceStore::open(
+                &mut rig.env,
+                reactor::DiskIndex(0),
+                rig.geometry,
+                StoreOptions::default(),
+                TOKENS,
+            )
+        };
+        let mut store = open(&mut rig);
+        settle(&mut rig.env, &mut store);
+        assert_eq!((store.damaged_part(), store.stats().device_writes), (Some(DamagedPart::Pair), 0));
+
+        let mut store = open(&mut rig);
+        store.salvage();
+        assert!(matches!(settle(&mut rig.env, &mut store)[0], StoreEvent::Opened(Ok(_))), "{older:?}");
+
+        rig.cut();
+        rig.open().unwrap();
+        rig.write(OBJECTS);
+        rig.run(u64::MAX);
+        assert_eq!(rig.wrong(), 0);
+    }
+}
