@@ -144,6 +144,7 @@ impl SliceStore {
         let next = SliceSuper {
             incarnation: self.superblock.incarnation + 1,
             cut: opening.replay.last(),
+            earlier_cuts: self.superblock.earlier_cuts.with_newest(self.superblock.cut),
             after_log: if is_log_empty { self.log.other_lane().start } else { self.superblock.after_log },
             write_backs: self.write_backs(),
             generation: generation::opened(self.superblock.generation, has_changed, random),

@@ -63,6 +63,7 @@
 //! | 1026 | | zero |
 
 use crate::anchor::Anchor;
+use crate::cuts::{Cuts, EarlierCuts};
 use crate::layout::{bytes_at, checksum_after};
 use crate::parity::{LEVELS, ParityRef, height_of};
 use crate::ssd::{self, Fast, SHARES_MAX};
@@ -494,6 +495,8 @@ pub struct SliceSuper {
     /// Last valid commit when this incarnation began. Commits up to it belong to earlier incarnations,
     /// commits after it must belong to this one: a leftover of a cut log can never be taken again.
     pub cut: u64,
+    /// The cuts of the incarnations before.
+    pub earlier_cuts: EarlierCuts,
     /// Last commit contained in the pages.
     pub checkpoint: u64,
     /// Block of the next commit.
@@ -551,6 +554,11 @@ impl SliceSuper {
         self.checkpoint.max(self.cut).max(self.anchor.commit)
     }
 
+    /// Where the log ended at the last openings.
+    pub fn cuts(&self) -> Cuts {
+        Cuts { incarnation: self.incarnation, cut: self.cut, earlier: self.earlier_cuts }
+    }
+
     /// The blocks of the slice that lie on the same device as this one.
     pub(crate) fn device_of(&self, block: u64) -> std::ops::Range<u64> {
         if block < self.front { 0..self.front } else { self.front..self.blocks }
@@ -566,6 +574,7 @@ impl SliceSuper {
         slice::NUMBER.put(block, self.number);
         slice::INCARNATION.put(block, self.incarnation);
         slice::CUT.put(block, self.cut);
+        self.earlier_cuts.encode_into(block);
         slice::CHECKPOINT.put(block, self.checkpoint);
         slice::LOG.put(block, self.log);
         slice::AFTER_LOG.put(block, self.after_log);
@@ -621,6 +630,7 @@ impl SliceSuper {
             number: slice::NUMBER.get(block),
             incarnation: slice::INCARNATION.get(block),
             cut: slice::CUT.get(block),
+            earlier_cuts: EarlierCuts::decode(block),
             checkpoint: slice::CHECKPOINT.get(block),
             log: slice::LOG.get(block),
             after_log: slice::AFTER_LOG.get(block),
