@@ -7,7 +7,7 @@ pub use crate::images::ImageEnd;
 pub use crate::inventory::SliceInventory;
 pub use crate::rights::ImageName;
 pub use crate::stalls::{DeviceWork, StallReport};
-pub use engine_store::{DamagedPart, generation};
+pub use engine_store::{Cuts, DamagedPart, generation};
 
 use crate::config::SliceConfig;
 use crate::load::CoreLoad;
@@ -112,6 +112,8 @@ pub struct Opened {
     pub size_bytes: u64,
     /// How far it has come, durably. By this an older copy of a slice is known for one (`generation::is_older`).
     pub generation: u64,
+    /// These reveal a rollback within one generation.
+    pub cuts: Cuts,
 }
 
 /// What has become of a record.
@@ -390,6 +392,13 @@ pub enum ToControl {
         stat: placement::SliceStat,
         /// As in `Opened`; 0 while it is not known.
         generation: u64,
+    },
+    /// A slice has made further changes durable. Sent about once a second.
+    Committed {
+        /// The slice.
+        slice: SliceId,
+        /// The last of them.
+        log: placement::LogMark,
     },
     /// A slice's device has kept operations waiting for long. Sent at most once per tick.
     Stalled {

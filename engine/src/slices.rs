@@ -16,7 +16,7 @@ use crate::shared::Shared;
 use crate::slab::KEY_BITS;
 use crate::stalls::StallLog;
 use engine_store::{Group, SliceStore, StoreError, StoreOptions, StoreStats, TokenRange};
-use placement::{FailureReason, Memory, SliceCondition, SliceStat};
+use placement::{FailureReason, LogMark, Memory, SliceCondition, SliceStat};
 use reactor::invariant::OrBug;
 use reactor::{ConnId, DiskIndex, Env, Frame, Token};
 use std::collections::VecDeque;
@@ -89,6 +89,9 @@ pub(crate) struct SliceState {
     /// What it has added to the needs of the node, and its share.
     memory: Memory,
     reported: Option<SliceReport>,
+    reported_log: Option<LogMark>,
+    /// What a former store had committed, until the slice is open again. A drive that was reset may have lost its cache.
+    pub(crate) required_commit: u64,
 }
 
 impl SliceState {
@@ -120,6 +123,8 @@ impl SliceState {
             metrics: core.metrics.slice(config.geometry.slice),
             memory: Memory::default(),
             reported: None,
+            reported_log: None,
+            required_commit: 0,
         }
     }
 
@@ -128,7 +133,12 @@ impl SliceState {
         let hard_disk = core.store.hard_disk || self.head.is_some();
         let options = StoreOptions { cluster: Some(core.cluster), memory_bytes, hard_disk, ..core.store };
 
-        let store = SliceStore::open(env, self.config.disk, self.config.geometry, options, self.tokens);
+        if let Some(log) = self.committed() {
+            self.required_commit = log.commit;
+        }
+
+        let mut store = SliceStore::open(env, self.config.disk, self.config.geometry, options, self.tokens);
+        store.require_commit(self.required_commit);
         self.store = Some(Box::new(store));
         self.has_unflushed = true;
     }
@@ -222,6 +232,11 @@ impl SliceState {
     /// See `Opened::generation`.
     pub(crate) fn generation(&self) -> u64 {
         self.store.as_deref().map_or(0, |store| store.superblock().generation)
+    }
+
+    fn committed(&self) -> Option<LogMark> {
+        let store = self.store.as_deref()?;
+        Some(LogMark { incarnation: store.superblock().incarnation, commit: store.committed()? })
     }
 
     pub(crate) fn stats(&self) -> StoreStats {
@@ -358,6 +373,19 @@ impl Shared {
                     generation: report.generation,
                 });
             }
+            self.publish_committed(at);
+        }
+    }
+
+    fn publish_committed(&mut self, at: usize) {
+        if !self.is_outbox_full()
+            && let Some(slice) = self.slices.get_mut(at).or_bug()
+            && let Some(log) = slice.committed()
+            && slice.reported_log != Some(log)
+        {
+            slice.reported_log = Some(log);
+            let slice = slice.id;
+            self.send_control(ToControl::Committed { slice, log });
         }
     }
 

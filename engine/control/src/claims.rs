@@ -3,12 +3,12 @@
 //! A slice that the records call in sync is believed to hold every acknowledged write. That is wrong when
 //! its disk is not the one that held them: an older copy of it (a snapshot brought back, a clone started
 //! instead of the original), or a disk that had been replaced and comes back. So the cluster remembers, per
-//! slice, the highest generation that it has heard of (`Opened::generation`), and a process registers with
+//! slice, the highest generation and commit that it has heard of (`SliceMark`), and a process registers with
 //! slices that continue from there, or takes them out of every in-sync set in the same transaction (`OldCopies`): what they
 //! lack is recovered like that of a disk which was away. Only where nobody else is in sync is such a disk refused, for a
 //! person to decide; then it is merged with what other disks have (`director::salvage`). A coded PG that cannot spare the
 //! disk keeps it in sync, and compares all objects; that needs another one in sync which has not gone back, to say what is newest.
-//! How far a slice has come is recorded about once a minute and at a clean stop (`GenerationMarks`). An older copy
+//! The module `marks` records how far a slice has come. An older copy
 //! stays one, however often it is opened (`engine::msg::generation`).
 //!
 //! Retired disks stay known for good. A copy that is younger than the last record is found when its PGs are compared.
@@ -18,37 +18,61 @@
 //! - A recorded generation falls only together with the flag `gone_back`.
 //! - Removing old copies never empties an in-sync set.
 
-use crate::config::ControlConfig;
 use crate::config::StartupProblem;
 use crate::director::put_record;
 use crate::director::salvage::salvage;
 use crate::planted::{Bug, Planted};
-use crate::records::{GuardedWrite, put, while_live};
+use crate::records::{GuardedWrite, put};
 use crate::view::{PgEntry, View};
-use engine::msg::generation;
+use engine::msg::{Cuts, Opened, generation};
 use meta::txn::disks::dead_host_advice;
-use placement::{Disk, DiskFailure, DiskRecord, FailureReason, PgRecord, SliceMark, key, legacy};
+use placement::{Disk, DiskFailure, DiskRecord, FailureReason, LogMark, PgRecord, SliceMark, key, legacy};
 use reactor::invariant::holds;
-use reactor::{Mono, Retry};
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
-use wire::control::{Compare, MetaRequest, Write};
+use wire::control::{Compare, Write};
 use wire::{DiskUuid, Epoch, GroupId, NodeId, PgId, Revision, SessionId, SliceId};
 
-/// Time between two records of generations, in milliseconds. A copy that a disk is exchanged for goes
-/// unnoticed only when it is younger than this.
-pub const MARK_MS: u64 = 60_000;
-/// Time between two polls while there is nothing to record, in milliseconds.
-const POLL_MS: u64 = 250;
-/// Disks in one transaction: some kilobytes each where there are many slices.
-const DISKS_PER_TXN: usize = 16;
 /// Placement groups that disks leave with one transaction: some 300 bytes each, within what the metadata store takes at once.
 const REMOVAL_PGS_MAX: usize = 400;
 /// Bytes of PG records in such a transaction: records of coded pools are longer.
 const REMOVAL_BYTES_MAX: usize = 160 << 10;
 
-/// Generations of this node's slices, as their stores say.
-pub type Generations = BTreeMap<SliceId, u64>;
+/// How far this node's slices have come, as their stores say.
+pub type Generations = BTreeMap<SliceId, SliceProgress>;
+
+/// How far a slice has come.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SliceProgress {
+    pub(crate) generation: u64,
+    /// `None` until it has opened.
+    pub(crate) cuts: Option<Cuts>,
+    /// Its last durable change under this process.
+    pub(crate) log: Option<LogMark>,
+}
+
+impl From<&Opened> for SliceProgress {
+    fn from(opened: &Opened) -> Self {
+        Self { generation: opened.generation, cuts: Some(opened.cuts), log: None }
+    }
+}
+
+impl SliceProgress {
+    /// Whether the slice continues from what an earlier process has recorded.
+    fn check(&self, disk: DiskUuid, mark: &SliceMark) -> Result<(), DiskRefusal> {
+        let slice = mark.slice;
+        if generation::is_older(self.generation, mark.generation) {
+            return Err(DiskRefusal::OldCopy { disk, slice, found: self.generation, known: mark.generation });
+        }
+
+        if let Some(LogMark { incarnation, commit }) = mark.log
+            && self.cuts.is_some_and(|cuts| cuts.lacks(incarnation, commit))
+        {
+            return Err(DiskRefusal::LostCommit { disk, slice, commit });
+        }
+        Ok(())
+    }
+}
 
 /// Why a disk must not serve.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -92,6 +116,20 @@ pub enum DiskRefusal {
         /// The generation on record.
         known: u64,
     },
+    /// The cluster has seen a later state of it, within one generation.
+    #[error(
+        "disk {disk} {}, and no other has everything that it held: slice {slice} has lost commit {commit}, which the drive had \
+         reported as durable (`drystone disk accept {disk} --dry-run` says what is lost if it is merged with the other copies)",
+        legacy::OLD_COPY
+    )]
+    LostCommit {
+        /// The disk.
+        disk: DiskUuid,
+        /// One of its slices.
+        slice: SliceId,
+        /// The commit on record.
+        commit: u64,
+    },
     /// It was there, and the node was started without it.
     #[error("disk {disk} ({path}) {}: it was when the node last ran", legacy::MISSING)]
     Missing {
@@ -114,7 +152,7 @@ impl DiskRefusal {
             |path| problems.iter().any(|problem| problem.lacks_ssd && problem.disk.as_ref() == Some(path));
         let code = match self {
             Self::Retired { .. } => DiskFailure::Retired,
-            Self::OldCopy { .. } => DiskFailure::OldCopy,
+            Self::OldCopy { .. } | Self::LostCommit { .. } => DiskFailure::OldCopy,
             Self::Missing { path, .. } if lacks_ssd(path) => DiskFailure::MissingSsd,
             Self::Missing { .. } => DiskFailure::Missing,
             Self::OtherNode { .. } | Self::OtherGroup { .. } => DiskFailure::Other,
@@ -124,7 +162,7 @@ impl DiskRefusal {
 
     /// Whether the disk has gone back in time.
     pub fn is_old(&self) -> bool {
-        matches!(self, Self::OldCopy { .. })
+        matches!(self, Self::OldCopy { .. } | Self::LostCommit { .. })
     }
 
     /// Whether the disk belongs to another node or another cluster.
@@ -134,7 +172,7 @@ impl DiskRefusal {
 
     /// Whether the disk's slices stay in the map, as failed ones of this node.
     pub fn keeps_its_place(&self) -> bool {
-        matches!(self, Self::OldCopy { .. } | Self::Missing { .. })
+        self.is_old() || matches!(self, Self::Missing { .. })
     }
 }
 
@@ -160,10 +198,8 @@ pub fn judge(
     }
 
     for mark in &known.slices {
-        if let Some(&found) = generations.get(&mark.slice)
-            && generation::is_older(found, mark.generation)
-        {
-            return Err(DiskRefusal::OldCopy { disk, slice: mark.slice, found, known: mark.generation });
+        if let Some(found) = generations.get(&mark.slice) {
+            found.check(disk, mark)?;
         }
     }
     Ok(())
@@ -336,8 +372,12 @@ pub fn record(
     known: Option<&DiskRecord>,
 ) -> DiskRecord {
     let remembered = |slice: SliceId| {
-        let marks = known.into_iter().flat_map(|known| &known.slices);
-        marks.filter(|mark| mark.slice == slice).map(|mark| mark.generation).max().unwrap_or(0)
+        let mut marks = known.into_iter().flat_map(|known| &known.slices);
+        marks.find(|mark| mark.slice == slice).copied().unwrap_or(SliceMark {
+            slice,
+            generation: 0,
+            log: None,
+        })
     };
     let mut gone_back = known.is_some_and(|known| known.gone_back);
     // A process that registers again names the generations that it began with.
@@ -346,114 +386,27 @@ pub fn record(
     let mut slices = Vec::new();
     for slice in &disk.slices {
         let before = remembered(slice.id);
-        let generation = match generations.get(&slice.id) {
+        let mark = match generations.get(&slice.id) {
             // A slice that has gone back continues from where it is: its own digits tell it from the disk as it was.
-            Some(&found) if is_new && generation::is_older(found, before) => {
+            Some(found) if is_new && found.check(disk.uuid, &before).is_err() => {
                 gone_back = true;
-                found
+                SliceMark { generation: found.generation, log: found.log, ..before }
             }
-            Some(&found) => found.max(before),
+            Some(found) => {
+                // The generation of a new opening covers all earlier commits.
+                let is_covered = is_new && found.cuts.is_some();
+                let log = if is_covered { found.log } else { found.log.max(before.log) };
+                SliceMark { generation: found.generation.max(before.generation), log, ..before }
+            }
             None => before,
         };
-        slices.push(SliceMark { slice: slice.id, generation });
+        slices.push(mark);
     }
 
     // A person's consent lasts until the damaged slices have opened.
     let has_closed_slice = disk.slices.iter().any(|slice| !generations.contains_key(&slice.id));
     let may_be_old = has_closed_slice && known.is_some_and(|known| known.may_be_old);
     DiskRecord { node, process, slices, retired: None, gone_back, may_be_old }
-}
-
-/// Whether a PG that remembers a copy on this disk has not recovered from its loss yet.
-fn is_recovering(view: &View, disk: &Disk) -> bool {
-    let on_disk = |slice: &SliceId| disk.slices.iter().any(|own| own.id == *slice);
-    view.pgs().values().any(|PgEntry { record, .. }| {
-        // A shard stays in sync where too few others are. The next disk that comes back must not take it for a good one.
-        let is_short = record.whole_at.is_some() || record.in_sync.len() < record.target.len();
-        let is_short_of_shards = is_short && !record.positions.is_empty();
-        let is_in_doubt = !record.merging.is_empty() || is_short_of_shards;
-
-        let has_left = record.lapsed.iter().chain(&record.merging).any(on_disk);
-        has_left || is_in_doubt && record.in_sync.iter().any(on_disk)
-    })
-}
-
-/// Records the generations of the node's slices while it runs.
-#[derive(Default)]
-pub struct GenerationMarks {
-    generations: Generations,
-    retry: Retry,
-}
-
-impl GenerationMarks {
-    /// A slice has opened or written a checkpoint.
-    pub fn advance(&mut self, slice: SliceId, generation: u64) {
-        let known = self.generations.entry(slice).or_default();
-        *known = generation.max(*known);
-    }
-
-    /// A slice is damaged, so its superblock does not say how far it has come.
-    pub fn forget(&mut self, slice: SliceId) {
-        self.generations.remove(&slice);
-    }
-
-    /// The highest generation that each slice has reported.
-    pub fn generations(&self) -> &Generations {
-        &self.generations
-    }
-
-    /// The write that is due: `session` is the running one, `process` the first of this process.
-    pub fn plan(
-        &mut self,
-        config: &ControlConfig,
-        view: &View,
-        session: SessionId,
-        process: SessionId,
-        now: Mono,
-    ) -> Option<MetaRequest> {
-        if !self.retry.is_due(now) {
-            return None;
-        }
-
-        self.retry.schedule(now.plus_ms(POLL_MS));
-        let request = self.write(config, view, session, process)?;
-        self.retry.schedule(now.plus_ms(MARK_MS));
-        Some(request)
-    }
-
-    /// The write of the generations that have risen beyond the records in the view, if any have.
-    pub fn write(
-        &mut self,
-        config: &ControlConfig,
-        view: &View,
-        session: SessionId,
-        process: SessionId,
-    ) -> Option<MetaRequest> {
-        let mut compares = vec![while_live(config.node, session)];
-        let mut writes = Vec::new();
-        for disk in &config.disks {
-            let Some((known, revision)) = view.disk(disk.uuid) else { continue };
-            let is_claimed = known.process == process && known.retired.is_none();
-            let mut new = record(config.node, process, disk, &self.generations, Some(known));
-            new.gone_back = new.gone_back && is_recovering(view, disk);
-            if !is_claimed || new == *known || writes.len() >= DISKS_PER_TXN {
-                continue;
-            }
-            compares.push(Compare::ModRevision { key: key::disk(disk.uuid), revision });
-            writes.push(put(key::disk(disk.uuid), &new));
-        }
-        if writes.is_empty() {
-            return None;
-        }
-
-        self.retry.started();
-        Some(MetaRequest::Txn { compares, writes })
-    }
-
-    /// The next write also covers what a failed one has left out.
-    pub fn on_reply(&mut self) {
-        self.retry.ended();
-    }
 }
 
 #[cfg(test)]
@@ -475,13 +428,17 @@ mod tests {
         count << 32 | mark << 16
     }
 
+    fn progress(count: u64, mark: u64) -> SliceProgress {
+        SliceProgress { generation: generation(count, mark), ..SliceProgress::default() }
+    }
+
     fn known(process: SessionId, count: u64) -> DiskRecord {
-        let generations = [(SliceId(1), generation(count, 1)), (SliceId(2), generation(5, 1))];
+        let generations = [(SliceId(1), progress(count, 1)), (SliceId(2), progress(5, 1))];
         record(OWN, process, &disk(), &generations.into(), None)
     }
 
     fn verdict(found: u64, known: &DiskRecord) -> Result<(), DiskRefusal> {
-        let generations = [(SliceId(1), generation(found, 2)), (SliceId(2), generation(5, 1))];
+        let generations = [(SliceId(1), progress(found, 2)), (SliceId(2), progress(5, 1))];
         judge(OWN, NOW, &disk(), &generations.into(), Some(known))
     }
 
@@ -498,6 +455,21 @@ mod tests {
         }
         // A process that registers once more comes with what it has recorded itself.
         assert_eq!(verdict(8, &known(NOW, 8)), Ok(()));
+    }
+
+    #[test]
+    fn a_slice_must_have_the_commit_on_record() {
+        let mut known = known(BEFORE, 8);
+        known.slices[0].log = Some(LogMark { incarnation: 3, commit: 50 });
+
+        for (cut, is_old) in [(49, true), (50, false)] {
+            let cuts = Some(Cuts { incarnation: 4, cut, ..Cuts::default() });
+            let found = [(SliceId(1), SliceProgress { cuts, ..progress(9, 2) })].into();
+            assert_eq!(judge(OWN, NOW, &disk(), &found, Some(&known)).is_err_and(|why| why.is_old()), is_old);
+
+            let claim = record(OWN, NOW, &disk(), &found, Some(&known));
+            assert_eq!((claim.gone_back, claim.slices[0].log), (is_old, None));
+        }
     }
 
     #[test]
@@ -543,7 +515,7 @@ mod tests {
 
     #[test]
     fn a_slice_that_did_not_open_is_not_forgotten() {
-        let opened = [(SliceId(2), generation(9, 3))];
+        let opened = [(SliceId(2), progress(9, 3))];
         let again = record(OWN, NOW, &disk(), &opened.into(), Some(&known(BEFORE, 8)));
         let marks: Vec<u64> = again.slices.iter().map(|mark| mark.generation).collect();
         assert_eq!(marks, [generation(8, 1), generation(9, 3)]);

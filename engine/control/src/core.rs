@@ -2,7 +2,6 @@
 //! follows from it is planned once for each turn of the loop, in `drive`.
 
 use crate::barrier::Barrier;
-use crate::claims::GenerationMarks;
 use crate::client_stalls::StallPublisher;
 use crate::config::*;
 use crate::copies::MetaCopier;
@@ -15,6 +14,7 @@ use crate::health::HealthMonitor;
 use crate::identity::NodeIdentity;
 use crate::lease::Registrar;
 use crate::links::{Link, LinkEvent};
+use crate::marks::GenerationMarks;
 use crate::metrics::ControlMetrics;
 use crate::mirror::Mirror;
 use crate::mounts::MountPublisher;
@@ -446,6 +446,7 @@ impl ControlCore {
                 self.on_slice_damaged(slice, part, why, env.now())
             }
             ToControl::SliceFailed { slice, why, fault } => self.on_slice_failed(slice, why, fault),
+            ToControl::Committed { slice, log } => self.on_committed(slice, log),
             ToControl::SliceStat { slice, stat, generation } => self.on_slice_stat(slice, stat, generation),
             ToControl::SliceInventory { slice, inventory } => self.inventories.on_counted(slice, inventory),
             ToControl::AskOrphanScope { slice, pool } => {

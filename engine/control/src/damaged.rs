@@ -195,6 +195,7 @@ impl ControlCore {
         let mut record = DiskRecord { gone_back: true, ..known.clone() };
         if is_complete && let Some(mark) = record.slices.iter_mut().find(|mark| mark.slice == slice) {
             mark.generation = 0;
+            mark.log = None;
         }
 
         if writes.is_empty() && record == *known {

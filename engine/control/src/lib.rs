@@ -43,6 +43,7 @@ mod layout;
 mod layout_metrics;
 mod lease;
 mod links;
+pub mod marks;
 mod metrics;
 mod mirror;
 mod mounts;

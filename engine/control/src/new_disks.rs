@@ -288,7 +288,7 @@ impl ControlCore {
             let opened =
                 result.clone().map_err(|why| NewDiskError::Slice { disk: uuid, slice: slice.id, why })?;
             slice.size_bytes = opened.size_bytes;
-            generations.insert(slice.id, opened.generation);
+            generations.insert(slice.id, (&opened).into());
         }
 
         let node = self.config.node;

@@ -20,7 +20,7 @@ use crate::config::StartupProblem;
 use crate::core::ControlCore;
 use engine::ToData;
 use engine::msg::{DamagedPart, Fault, Opened, StallReport};
-use placement::{Disk, DiskFailure, FailureReason, Node, SliceCondition, SliceStat};
+use placement::{Disk, DiskFailure, FailureReason, LogMark, Node, SliceCondition, SliceStat};
 use reactor::Mono;
 use std::net::SocketAddr;
 use wire::{CoreId, DiskUuid, SliceId};
@@ -39,7 +39,7 @@ impl ControlCore {
 
     pub(crate) fn record_opening(&mut self, slice: SliceId, result: Result<Opened, String>) {
         if let Ok(opened) = &result {
-            self.marks.advance(slice, opened.generation);
+            self.marks.on_opened(slice, opened);
         }
         self.opened.insert(slice, result);
     }
@@ -83,6 +83,12 @@ impl ControlCore {
         self.registrar.live.ssd_share_full = self.stats.ssd_share_full();
         self.update_failing_slices();
         self.update_full_slices();
+    }
+
+    pub(crate) fn on_committed(&mut self, slice: SliceId, log: LogMark) {
+        if !self.damaged.has(slice) {
+            self.marks.on_committed(slice, log);
+        }
     }
 
     pub(crate) fn on_disk_failing(&mut self, disk: DiskUuid, why: &FailureReason) {

@@ -4,10 +4,10 @@ use crate::rig::*;
 use engine::msg::{Fault, Opened, OpenedDisk};
 use engine::{ToControl, ToData};
 use engine_control::Phase;
-use engine_control::claims;
+use engine_control::marks;
 use engine_control::txn::{self, PoolSpec};
 use placement::{
-    Disk, DiskRecord, FailureDomain, NewDisk, PgRecord, Retired, Slice, SliceMark, SliceStat, key,
+    Disk, DiskRecord, FailureDomain, LogMark, NewDisk, PgRecord, Retired, Slice, SliceMark, SliceStat, key,
 };
 use reactor::Framing;
 use std::collections::BTreeMap;
@@ -22,6 +22,10 @@ fn registered(rig: &Rig, nodes: &[usize]) -> bool {
 
 /// Three nodes of two slices on one disk each, and a pool of three copies.
 fn cluster(clocks: &[i64]) -> (Rig, Vec<usize>, Client) {
+    cluster_with(3, clocks)
+}
+
+fn cluster_with(copies: u8, clocks: &[i64]) -> (Rig, Vec<usize>, Client) {
     let mut rig = Rig::new(&[1, 2, 3]);
     let nodes: Vec<usize> = (1..=3).map(|id| rig.start_node(id)).collect();
     rig.set_clocks(&nodes.iter().copied().zip(clocks.iter().copied()).collect::<Vec<_>>());
@@ -31,7 +35,7 @@ fn cluster(clocks: &[i64]) -> (Rig, Vec<usize>, Client) {
     let _: Hello = client.hello(&mut rig, None);
     let spec = PoolSpec {
         name: "p".into(),
-        copies: 3,
+        copies,
         min_copies: None,
         code: None,
         pg_count: Some(PGS as u32),
@@ -91,7 +95,7 @@ fn open(rig: &mut Rig, nodes: &[usize], ticket: u64, generations: [u64; 2]) {
             !records(rig, nodes[0]).values().any(|record| record.names(slice)),
             "nothing counts on it yet"
         );
-        let result = Ok(Opened { size_bytes: 1 << 30, generation });
+        let result = Ok(Opened { size_bytes: 1 << 30, generation, cuts: Default::default() });
         rig.tell(nodes[1], core, ToControl::SliceOpened { slice, result });
         rig.run(50);
     }
@@ -131,7 +135,7 @@ fn a_running_node_takes_a_disk_claims_it_and_is_given_placement_groups_for_it() 
 #[test]
 fn an_older_copy_of_a_disk_gets_nothing_from_a_running_node() {
     let (mut rig, nodes, mut client) = cluster(&[]);
-    let marks = NEW_SLICES.map(|slice| SliceMark { slice, generation: 9 }).to_vec();
+    let marks = NEW_SLICES.map(|slice| SliceMark { slice, generation: 9, log: None }).to_vec();
     let known = DiskRecord {
         node: wire::NodeId(2),
         process: wire::SessionId(5),
@@ -229,7 +233,7 @@ fn a_slice_that_had_failed_leads_again_when_it_is_back_and_nobody_else_without_i
     assert_eq!(rig.status(nodes[1]).failed_slices.len(), 1);
     let free = |record: &PgRecord| record.primary.is_none() && record.acting[0] == bad;
     assert!(before.iter().all(|pg| free(&records(&rig, nodes[0])[pg])), "it may be back and serve");
-    let result = Ok(Opened { size_bytes: 1 << 30, generation: 9 });
+    let result = Ok(Opened { size_bytes: 1 << 30, generation: 9, cuts: Default::default() });
     rig.tell(nodes[1], 0, ToControl::SliceOpened { slice: bad, result });
     rig.until(2000, "it to lead again", |rig| led(rig) == before);
     assert!(rig.status(nodes[1]).failed_slices.is_empty());
@@ -344,11 +348,36 @@ fn generations_are_recorded_while_a_node_runs_and_never_go_back() {
         rig.tell(nodes[1], 0, msg);
     };
     say(&mut rig, before + 500);
-    rig.run(2 * claims::MARK_MS);
+    rig.run(2 * marks::MARK_MS);
     assert_eq!(mark(&mut rig, &mut client), before + 500);
     say(&mut rig, before);
-    rig.run(2 * claims::MARK_MS);
+    rig.run(2 * marks::MARK_MS);
     assert_eq!(mark(&mut rig, &mut client), before + 500);
+}
+
+#[test]
+fn commits_are_recorded_each_second_for_an_only_copy_and_else_each_minute() {
+    for (copies, expected_writes) in [(1, 4..=6), (3, 0..=0)] {
+        let (mut rig, nodes, mut client) = cluster_with(copies, &[]);
+        let disk = rig.config(2).disks[0].uuid;
+        let mut revisions = vec![disk_record(&mut rig, &mut client, disk).1];
+        let last = LogMark { incarnation: 1, commit: 50 };
+
+        for commit in 1..=last.commit {
+            rig.tell(
+                nodes[1],
+                0,
+                ToControl::Committed { slice: slice(2, 0), log: LogMark { commit, ..last } },
+            );
+            rig.run(100);
+            revisions.push(disk_record(&mut rig, &mut client, disk).1);
+        }
+        revisions.dedup();
+        assert!(expected_writes.contains(&(revisions.len() - 1)), "{copies} copies: {revisions:?}");
+
+        rig.run(if copies == 1 { 1100 } else { marks::MARK_MS });
+        assert_eq!(disk_record(&mut rig, &mut client, disk).0.slices[0].log, Some(last));
+    }
 }
 
 /// What a cluster does whose third node dies and returns: how its records change, and when.

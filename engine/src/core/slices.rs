@@ -139,12 +139,20 @@ impl DataCore {
             Err(error) => return self.on_open_error(env, at, &error),
         };
 
+        let Some(cuts) = slice.store.as_deref().or_bug().map(|store| store.superblock().cuts()) else {
+            return;
+        };
+
         let id = slice.id;
         tracing::info!(slice = %id, objects = report.objects, commits = report.commits, "slice is open");
         slice.life = SliceLife::Open;
+        slice.required_commit = 0;
         inherit_bound(slice);
-        let opened =
-            Opened { size_bytes: slice.stat(&slice.stats()).size_bytes, generation: slice.generation() };
+        let opened = Opened {
+            size_bytes: slice.stat(&slice.stats()).size_bytes,
+            generation: slice.generation(),
+            cuts,
+        };
 
         if is_reopened {
             self.on_slice_reopened(env, at);

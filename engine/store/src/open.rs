@@ -176,6 +176,7 @@ impl SliceStore {
 
     /// The log is replayed. Goes on with the index beneath it.
     pub(crate) fn begin_tree(&mut self, env: &mut dyn Env, opening: &mut Opening) -> Result<(), OpenError> {
+        self.check_log_end(opening)?;
         self.check_pair(opening)?;
         self.grow_to(self.superblock.pages.max(self.table.len()));
         self.begin_loading(env, opening)

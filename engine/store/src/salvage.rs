@@ -39,6 +39,8 @@ pub(crate) struct Salvage {
     is_allowed: bool,
     has_lost_commits: bool,
     unreadable_blocks: u32,
+    /// The log is damaged if it ends before this commit.
+    required_commit: u64,
 }
 
 impl Salvage {
@@ -70,6 +72,26 @@ impl SliceStore {
         if let Some(opening) = self.opening.as_mut() {
             opening.salvage.is_allowed = true;
         }
+    }
+
+    /// The last durable commit with records, if this incarnation has written it. No power cut takes it away.
+    pub fn committed(&self) -> Option<u64> {
+        let commit = self.log.anchor().commit;
+        (self.log.has_records() && commit > self.superblock.cut).then_some(commit)
+    }
+
+    /// Tells an opening that has just begun what a former store of the slice had `committed`.
+    pub fn require_commit(&mut self, commit: u64) {
+        if let Some(opening) = self.opening.as_mut() {
+            opening.salvage.required_commit = commit;
+        }
+    }
+
+    pub(crate) fn check_log_end(&mut self, opening: &mut Opening) -> Result<(), OpenError> {
+        if opening.replay.last() >= opening.salvage.required_commit {
+            return Ok(());
+        }
+        self.tolerate_loss(opening, DamagedPart::Log, opening.replay.next_block(), None)
     }
 
     /// What has kept the slice from opening, if a salvage would get past it.

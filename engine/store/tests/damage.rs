@@ -293,3 +293,21 @@ fn one_deep_scrub_replaces_any_bad_structure() {
         }
     }
 }
+
+#[test]
+fn a_log_that_ends_before_what_the_former_store_had_committed_is_damaged() {
+    for is_lost in [false, true] {
+        let mut slice = Slice::new(Medium::Flash);
+        let last = *slice.find(b"DRYC").last().unwrap();
+        if is_lost {
+            WAYS[1](&mut slice.env, last);
+        }
+
+        let mut store =
+            SliceStore::open(&mut slice.env, DiskIndex(0), slice.geometry, StoreOptions::default(), TOKENS);
+        store.require_commit(slice.store.committed().unwrap());
+        settle(&mut slice.env, &mut store);
+        assert_eq!(store.damaged_part(), is_lost.then_some(DamagedPart::Log));
+        assert_eq!(store.committed(), None);
+    }
+}

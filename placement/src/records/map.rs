@@ -11,7 +11,7 @@
 //! | `/holds/ID` | [`Hold`](crate::Hold) | whoever takes an image for itself |
 //! | `/holds/ID/alive` | session, bound to its lease | the same, as long as it lives |
 //! | `/nodes/ID` | [`Node`] | that node, at start |
-//! | `/disks/UUID` | [`DiskRecord`] | the disk's node, at start and about once a minute; `disk retire` |
+//! | `/disks/UUID` | [`DiskRecord`] | the disk's node, at start and once a minute, or each second for an only copy; `disk retire` |
 //! | `/new-disks/ID/UUID` | [`NewDisk`] | `disk add` / `replace`; gone when the running node has taken the disk |
 //! | `/live/ID` | [`Live`], bound to the node's lease, in memory | that node, at start |
 //! | `/stats/ID` | [`NodeStats`], bound to the node's lease, in memory | that node, when it changes |
@@ -541,8 +541,20 @@ pub struct DiskRecord {
 pub struct SliceMark {
     /// Its number.
     pub slice: SliceId,
-    /// How far it has come (`store::generation`).
+    /// How far it has come (`store::generation`). It is 0 if that is not known.
     pub generation: u64,
+    /// The last commit that it is known to have made durable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub log: Option<LogMark>,
+}
+
+/// A commit of a slice's log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct LogMark {
+    /// How often the slice had been opened when it wrote the commit.
+    pub incarnation: u64,
+    /// The commit's number.
+    pub commit: u64,
 }
 
 /// A disk's end.

@@ -16,7 +16,7 @@ fn cluster(nodes: u64, copies: u8, min_copies: u8) -> World {
 /// The same with the records of its disks, and settled.
 pub fn with_disks(mut world: World) -> World {
     for id in 1..=world.view.nodes().len() as u64 {
-        let slices = node(id).slices().map(|slice| SliceMark { slice, generation: 1 }).collect();
+        let slices = node(id).slices().map(|slice| SliceMark { slice, generation: 1, log: None }).collect();
         let record = DiskRecord {
             node: NodeId(id),
             process: SessionId(1),

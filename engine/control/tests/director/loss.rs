@@ -12,7 +12,10 @@ impl World {
         let record = DiskRecord {
             node: NodeId(id),
             process: SessionId(1),
-            slices: slices.iter().map(|slice| SliceMark { slice: *slice, generation: 1 }).collect(),
+            slices: slices
+                .iter()
+                .map(|slice| SliceMark { slice: *slice, generation: 1, log: None })
+                .collect(),
             retired: Some(Retired { loss_accepted, ..Retired::default() }),
             gone_back: false,
             may_be_old: false,

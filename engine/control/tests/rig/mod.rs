@@ -306,7 +306,7 @@ impl Rig {
                 core,
                 ToControl::SliceOpened {
                     slice: slice(id, core),
-                    result: Ok(Opened { size_bytes: 1 << 30, generation }),
+                    result: Ok(Opened { size_bytes: 1 << 30, generation, cuts: Default::default() }),
                 },
             );
         }
