@@ -13,6 +13,7 @@ use crate::shared::Shared;
 use crate::slab::{Key, Slab};
 use crate::stripe::Decoded;
 use crate::ticket;
+use crate::vote::Confirmation;
 use engine_store::{ObjectData, StoreError};
 use reactor::{Env, Mono};
 use std::collections::BTreeMap;
@@ -35,6 +36,8 @@ pub(crate) enum CompactionStage {
     /// The store reads an object that is to move.
     Reading(u64),
     Read(u64, Result<ObjectData, StoreError>),
+    /// The other copies vote on what was read.
+    Confirming(u64, ObjectData, Box<Confirmation>),
     /// Its blocks have gone to their new place.
     Copied(u64),
     Done,

@@ -39,6 +39,8 @@ pub(crate) mod request {
     pub(crate) const FETCH: u8 = 8;
     /// Blocks of a shard (`coded::RowRead`).
     pub(crate) const ROWS: u8 = 9;
+    /// The hashes of blocks that a `CompactionJob` is about to move.
+    pub(crate) const COMPACT: u8 = 10;
 }
 
 /// A core of another node, or of this one.

@@ -1,7 +1,7 @@
 //! The blocks of a coded object in memory, and their way into shards and back (`wire::shard`).
 
 use engine_erasure::Coder;
-use engine_store::{ObjectData, Presence, ReadData, ResolvedAt, StoreError};
+use engine_store::{ObjectData, Presence, ReadData, ResolvedAt, StoreError, is_shared_crc};
 use reactor::{Env, IoBuf};
 use wire::crc::{LOST_BLOCK_CRC, ZERO_BLOCK_CRC};
 use wire::layers::blocks;
@@ -34,6 +34,24 @@ pub(crate) struct PackedBlocks {
 }
 
 impl PackedBlocks {
+    pub(crate) fn of(read: &ObjectData) -> Self {
+        Self { mask: read.mask, data: read.data.clone(), crcs: read.crcs.clone() }
+    }
+
+    /// The blocks whose checksum a whole format shares, so that it proves nothing.
+    pub(crate) fn unproven(&self) -> u32 {
+        let is_unproven =
+            |block: &usize| self.get(*block).is_some_and(|(bytes, crc)| is_shared_crc(crc, bytes));
+        blocks(self.mask).filter(is_unproven).fold(0, |mask, block| mask | 1 << block)
+    }
+
+    /// The same piece without some blocks. Returns `None` if there is no memory.
+    pub(crate) fn without(&self, env: &mut dyn Env, mask: u32) -> Option<Self> {
+        let mut all = BlockMap::default();
+        all.add(self.clone());
+        all.pack(env, self.mask & !mask)
+    }
+
     /// The index of a block within `data` and `crcs`.
     fn index_of(&self, block: usize) -> usize {
         (self.mask & ((1 << block) - 1)).count_ones() as usize
@@ -92,6 +110,19 @@ impl BlockMap {
             self.mask |= piece.mask;
             self.pieces.push(piece);
         }
+    }
+
+    /// See `PackedBlocks::unproven`.
+    pub(crate) fn unproven(&self) -> u32 {
+        self.pieces.iter().fold(0, |mask, piece| mask | piece.unproven())
+    }
+
+    /// Forgets some blocks. Returns `None` if there is no memory.
+    pub(crate) fn remove(&mut self, env: &mut dyn Env, mask: u32) -> Option<()> {
+        let rest = self.pack(env, self.mask & !mask)?;
+        *self = Self::default();
+        self.add(rest);
+        Some(())
     }
 
     /// A block and its checksum. An absent block reads as zeroes.
@@ -217,7 +248,7 @@ impl BlockMap {
     }
 
     /// The blocks of a row that are known, data before parity. A hole is known to be zeroes.
-    fn known_in_row<'a>(
+    pub(crate) fn known_in_row<'a>(
         &'a self,
         code: Code,
         row: usize,
@@ -314,6 +345,8 @@ pub(crate) struct Decoded {
     pub(crate) had_io_error: bool,
     /// Some shard had a bad block.
     pub(crate) has_bad_shard: bool,
+    /// The shards of some row contradict each other. More than N have this version then, so it must not be rolled back.
+    pub(crate) is_disputed: bool,
     /// The bad blocks of known checksum that no other holder of the position has supplied.
     pub(crate) bad: Vec<BadBlock>,
 }

@@ -1,4 +1,4 @@
-//! The comparison of copies by their contents, in a deep scrub of a replicated pool.
+//! The comparison of copies by their contents, in a deep scrub of a replicated pool and before a copy is spread.
 //!
 //! Equal checksums do not prove equal blocks: all blocks that end with their own CRC-32 have the same one, under any seed. So each copy
 //! sends a SHA-256 of each block. Where these differ, every copy still matches its checksum, and only a vote can tell which is right.
@@ -9,13 +9,16 @@
 //! - The primary's copy counts like any other.
 //! - A tie has no winner, since either side may be the last good copy.
 
+use crate::stripe::PackedBlocks;
 use engine_store::plurality;
 use ring::digest::{SHA256, digest};
 use std::collections::BTreeMap;
-use wire::BLOCK_BYTES;
 use wire::layers::blocks;
 use wire::layout::Fixed;
+use wire::{BLOCK_BYTES, ObjectId, SliceId, VerifyEntry, Version};
 
+/// The scrub seed that asks a copy for the hashes of its blocks. Any but zero does.
+pub(crate) const HASHES_SEED: u64 = 1;
 const HASH_BYTES: usize = 16;
 
 /// The first half of a block's SHA-256.
@@ -85,6 +88,94 @@ impl ContentVote {
     /// Whether other contents than these have won for a block.
     pub(crate) fn rejects(&self, block: usize, bytes: &[u8]) -> bool {
         self.winners.get(&block).is_some_and(|winner| *winner != hash_of(bytes))
+    }
+}
+
+/// A vote on those blocks of the local copy whose checksums prove nothing (`primary::confirm`).
+#[derive(Clone)]
+pub(crate) struct Confirmation {
+    pub(crate) object: ObjectId,
+    pub(crate) mask: u32,
+    version: Version,
+    waiting: Vec<SliceId>,
+    /// Each copy's `block_hashes`, the local one's first.
+    ballots: Vec<Vec<u8>>,
+    has_failed: bool,
+}
+
+pub(crate) enum ConfirmationOutcome {
+    Confirmed,
+    /// Some local block has lost.
+    Outvoted(ContentVote),
+    /// The blocks of this mask have no winner, and the other local ones have won.
+    Tied(u32),
+    /// A member could not answer now, and its vote might change the outcome.
+    Incomplete,
+}
+
+impl Confirmation {
+    /// Returns `None` if there is nothing to vote on, or no other holder.
+    pub(crate) fn new(
+        object: ObjectId,
+        version: Version,
+        local: &PackedBlocks,
+        holders: impl Iterator<Item = SliceId>,
+    ) -> Option<Self> {
+        let mask = local.unproven();
+        if mask == 0 {
+            return None;
+        }
+
+        let waiting: Vec<SliceId> = holders.collect();
+        if waiting.is_empty() {
+            return None;
+        }
+
+        let own = blocks(mask).filter_map(|block| local.get(block)).flat_map(|(bytes, _)| hash_of(bytes));
+        Some(Self { object, mask, version, waiting, ballots: vec![own.collect()], has_failed: false })
+    }
+
+    pub(crate) fn awaits(&self, slice: SliceId) -> bool {
+        self.waiting.contains(&slice)
+    }
+
+    /// Takes the payload of a `SubVerifyReply`. A copy of another version abstains.
+    pub(crate) fn record_summary(&mut self, slice: SliceId, summary: &[u8]) {
+        if let Some((entry, hashes)) = summary.split_at_checked(VerifyEntry::BYTES)
+            && VerifyEntry::decode(entry).is_some_and(|entry| entry.version == self.version)
+        {
+            self.ballots.push(hashes.to_vec());
+        }
+        self.waiting.retain(|waiting| *waiting != slice);
+    }
+
+    pub(crate) fn record_abstention(&mut self, slice: SliceId) {
+        self.record_summary(slice, &[]);
+    }
+
+    pub(crate) fn record_failure(&mut self) {
+        self.has_failed = true;
+    }
+
+    /// `None` while answers are awaited.
+    pub(crate) fn outcome(&self) -> Option<ConfirmationOutcome> {
+        const LOCAL_BALLOT: usize = 0;
+
+        if self.has_failed {
+            return Some(ConfirmationOutcome::Incomplete);
+        }
+        if !self.waiting.is_empty() {
+            return None;
+        }
+
+        let vote = ContentVote::count(self.mask, self.ballots.iter().map(Vec::as_slice).enumerate());
+        Some(match vote.dissenters.get(&LOCAL_BALLOT).copied() {
+            None => ConfirmationOutcome::Confirmed,
+            Some(mask) if blocks(mask).any(|block| vote.has_winner_for(block)) => {
+                ConfirmationOutcome::Outvoted(vote)
+            }
+            Some(mask) => ConfirmationOutcome::Tied(mask),
+        })
     }
 }
 

@@ -171,6 +171,13 @@ impl Coder {
         }
     }
 
+    /// `check` for the blocks of a row themselves.
+    pub fn check_blocks<'a>(&mut self, row: impl Iterator<Item = (Position, &'a [u8])>) -> Verdict {
+        let weights = Weights::new(0);
+        let sums: Vec<_> = row.map(|(position, block)| (position, weights.sum(block))).collect();
+        self.check(&sums)
+    }
+
     /// Whether the first N sums decode to all the others.
     fn agree(&mut self, sums: &[(Position, [u8; SUM_BYTES])], without: Option<Position>) -> bool {
         let mut sums = sums.iter().filter(|(position, _)| Some(*position) != without);

@@ -95,6 +95,12 @@ impl DataCore {
             (FrameKind::SubLookupReply, request::LIST) => (key, PgEvent::LookupReply(&frame)),
             (FrameKind::ListReply, request::LIST) => (key, PgEvent::ListReply(&frame)),
             (FrameKind::ListReply, request::SCRUB_LIST) => (key, PgEvent::ScrubListReply(&frame)),
+            (FrameKind::SubVerifyReply, request::PUSH) => {
+                (owner(ticket::RECOVERY_READ), PgEvent::RecoveryHashes(key, &frame))
+            }
+            (FrameKind::SubVerifyReply, request::COMPACT) => {
+                (owner(ticket::COMPACT), PgEvent::CompactionHashes(key, &frame))
+            }
             (FrameKind::SubVerifyReply, request::VERIFY) => {
                 (owner(ticket::SCRUB), PgEvent::VerifyReply(key, &frame))
             }

@@ -4,23 +4,29 @@
 //! Nothing is locked: a client's change in between makes the stack be planned again.
 
 use super::decision::{Decision, DecisionKind};
+use super::fetch::FetchPurpose;
 use super::{PgContext, Primary};
 use crate::compaction::{CompactionJob, CompactionStage, PAUSE_MAX_MS};
 use crate::config::RECOVERY_COST_BYTES;
 use crate::gather::stamp_of;
 use crate::op::{Encoding, ObjectLock, OpKind};
+use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
 use crate::stripe::ALL_BLOCKS;
 use crate::ticket;
-use engine_store::{SliceStore, StoreError};
+use crate::vote::{Confirmation, ConfirmationOutcome};
+use engine_store::{ObjectData, SliceStore, StoreError};
 use placement::tree::{Compaction, needless_whiteouts};
+use reactor::Frame;
 use reactor::invariant::OrBug;
 use wire::layers::Level;
 use wire::{BLOCK_BYTES, Layer, ObjectId};
 
 /// How long a job waits for a stack that clients keep busy.
 const TIMEOUT_MS: u64 = 200;
+/// How long it waits for the hashes of other copies. Requests that a connection has lost are not repeated.
+const CONFIRMATION_TIMEOUT_MS: u64 = 10_000;
 
 /// Why a stack is left for another pass.
 #[derive(Debug)]
@@ -32,6 +38,8 @@ enum CompactionObstacle {
     /// A new version would be on N shards only, and one more failure would lose data that an absent member still protects.
     NoSpareShard,
     Unreadable,
+    /// The other copies have not confirmed the blocks that are to move.
+    Unconfirmed,
     ChangeRefused,
 }
 
@@ -70,7 +78,9 @@ impl CompactedStack {
         let layered = layered.filter(|layered| layered.record().is_some()).ok_or(CompactionObstacle::Gone)?;
 
         let mut has_changed = match progress {
-            CompactionStage::Read(stamp, _) | CompactionStage::Copied(stamp) => *stamp != self.stamp(cx)?,
+            CompactionStage::Read(stamp, _)
+            | CompactionStage::Confirming(stamp, ..)
+            | CompactionStage::Copied(stamp) => *stamp != self.stamp(cx)?,
             _ => false,
         };
         if cx.planted.has(Bug::MoveIgnoresWrites) {
@@ -157,6 +167,13 @@ impl Primary {
         let is_step_in_flight = cx.entries_in_stack(object).any(|entry| entry.lock == ObjectLock::OwnChange);
         if is_step_in_flight || matches!(job.progress, CompactionStage::Reading(_)) {
             cx.outcome.again = true;
+            return;
+        }
+
+        if let CompactionStage::Confirming(_, _, confirmation) = &job.progress
+            && confirmation.outcome().is_none()
+        {
+            cx.outcome.again = cx.now() < job.since.plus_ms(CONFIRMATION_TIMEOUT_MS);
             return;
         }
 
@@ -270,13 +287,15 @@ impl Primary {
                     self.on_move_unreadable(cx, object, error);
                     Err(CompactionObstacle::Unreadable)
                 }
-                CompactionStage::Read(_, Ok(read)) if from == object.layer() => {
-                    let bytes = u64::from(read.mask.count_ones()) * BLOCK_BYTES as u64;
-                    let copy = Decision { coded, ..Decision::patch(read) };
-                    self.start_compaction_change(cx, object.in_layer(to), copy)?;
-
-                    cx.shared.metrics.compacted_bytes.add(bytes);
-                    stack.stamp(cx).map(CompactionStage::Copied)
+                CompactionStage::Read(stamp, Ok(read)) if from == object.layer() => {
+                    match self.start_confirmation(cx, stack.job.tagged(request::COMPACT), object, &read) {
+                        Some(confirmation) => Ok(CompactionStage::Confirming(stamp, read, confirmation)),
+                        None => self.copy_to_layer(cx, stack, to, read, coded),
+                    }
+                }
+                CompactionStage::Confirming(_, read, confirmation) if from == object.layer() => {
+                    self.require_confirmed(cx, &confirmation)?;
+                    self.copy_to_layer(cx, stack, to, read, coded)
                 }
                 _ => {
                     self.read_for_move(cx, stack.job, object.in_layer(from))?;
@@ -284,6 +303,52 @@ impl Primary {
                 }
             },
         }
+    }
+
+    fn copy_to_layer(
+        &mut self,
+        cx: &mut PgContext,
+        stack: &CompactedStack,
+        layer: Layer,
+        read: ObjectData,
+        coded: Option<Box<Encoding>>,
+    ) -> CompactionResult<CompactionStage> {
+        let bytes = u64::from(read.mask.count_ones()) * BLOCK_BYTES as u64;
+        let copy = Decision { coded, ..Decision::patch(read) };
+        self.start_compaction_change(cx, stack.object.in_layer(layer), copy)?;
+
+        cx.shared.metrics.compacted_bytes.add(bytes);
+        stack.stamp(cx).map(CompactionStage::Copied)
+    }
+
+    /// A member has voted on blocks that are to move (`confirm`).
+    pub(super) fn on_compaction_hashes(&mut self, cx: &mut PgContext, key: Key, reply: &Frame) {
+        self.on_hashes_status(cx, &reply.header);
+
+        if let Some(job) = cx.shared.compactor.jobs.get_mut(key)
+            && let CompactionStage::Confirming(_, _, confirmation) = &mut job.progress
+        {
+            Self::count_hashes(confirmation, reply);
+            cx.shared.wake_in(cx.env, 0);
+        }
+    }
+
+    /// Fails unless the local blocks have won, and starts the repair of those that have lost.
+    fn require_confirmed(&mut self, cx: &mut PgContext, confirmation: &Confirmation) -> CompactionResult<()> {
+        let outcome = confirmation.outcome().or_bug().ok_or(CompactionObstacle::Unconfirmed)?;
+        self.report_dissent(cx, confirmation.object, &outcome);
+
+        match outcome {
+            ConfirmationOutcome::Confirmed => return Ok(()),
+            ConfirmationOutcome::Outvoted(vote) => {
+                if let Some(entry_key) = self.ensure_entry(cx, confirmation.object) {
+                    self.start_block_search(cx, entry_key, FetchPurpose::Repair, vote);
+                    self.drop_if_idle(cx, entry_key);
+                }
+            }
+            ConfirmationOutcome::Tied(_) | ConfirmationOutcome::Incomplete => {}
+        }
+        Err(CompactionObstacle::Unconfirmed)
     }
 
     fn read_for_move(&mut self, cx: &mut PgContext, key: Key, source: ObjectId) -> CompactionResult<()> {

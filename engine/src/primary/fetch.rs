@@ -14,7 +14,7 @@
 //! go on get the object at once, where the blocks fail their checksums and every disk could read them.
 //!
 //! The checksum of a bad block is still known, so a copy in another state of the object will do where the block has that checksum,
-//! unless a whole format of blocks shares it.
+//! unless a whole format of blocks shares it. Such a block is asked of all holders, which vote; a tie counts as lost.
 //! Nothing else stands in for a block of a merged or late copy, since the members in sync lack acknowledged writes then.
 //! Writes that only wait for a member to be brought the object end there, with an unknown outcome, and their clients send
 //! them again. A copy that is only away is waited for, as in any failover. One that has left is asked when it returns (`former`).
@@ -35,7 +35,7 @@ use crate::peer::request;
 use crate::slab::Key;
 use crate::ticket;
 use crate::vote::ContentVote;
-use engine_store::{ObjectData, Presence, StoreError, has_shared_crc};
+use engine_store::{ObjectData, Presence, StoreError, has_shared_crc, plurality};
 use reactor::invariant::OrBug;
 use reactor::{Frame, IoBuf};
 use wire::crc::LOST_BLOCK_CRC;
@@ -94,6 +94,8 @@ pub(crate) struct Fetch {
     needs_exact: bool,
     /// What a scrub has decided for blocks that differ between holders.
     vote: ContentVote,
+    /// The holders' replies for the current block, if its checksum proves nothing and `vote` has not decided it.
+    ballots: Vec<Frame>,
     /// Set while the object is fetched block by block.
     pub(crate) assembly: Option<Assembly>,
     /// Set in a coded pool, where the object is computed from shards and there are no sources.
@@ -146,6 +148,37 @@ impl Fetch {
     /// Whether these contents of the current block have lost a scrub's vote.
     fn is_outvoted(&self, data: Option<&IoBuf>) -> bool {
         self.assembly.as_ref().is_some_and(|assembly| self.vote.rejects(assembly.current(), bytes_in(data)))
+    }
+
+    /// Whether a holder's reply has blocks that only the other holders can confirm.
+    fn needs_vote(&self, reply: &Frame) -> bool {
+        let is_decided =
+            self.assembly.as_ref().is_some_and(|assembly| self.vote.has_winner_for(assembly.current()));
+        self.holder_count > 1
+            && !is_decided
+            && self.asks_holder()
+            && reply.header.version == self.version
+            && bytes_in(reply.payload.as_ref()).chunks(BLOCK_BYTES).any(has_shared_crc)
+    }
+
+    /// Keeps a reply for the vote on its block. A whole object is asked for again, block by block.
+    fn add_ballot(&mut self, reply: Frame) {
+        if self.assembly.is_none() {
+            return self.exhaust_sources();
+        }
+        self.ballots.push(reply);
+        self.current += 1;
+    }
+
+    /// Ends the vote on the current block. Returns the winner, or `None` for a tie.
+    fn close_vote(&mut self) -> Option<Frame> {
+        let mut ballots = std::mem::take(&mut self.ballots);
+        self.current = 0;
+
+        let contents: Vec<&[u8]> = ballots.iter().map(|reply| bytes_in(reply.payload.as_ref())).collect();
+        let winner = plurality(&contents)?;
+        let at = contents.iter().position(|content| content == winner)?;
+        Some(ballots.swap_remove(at))
     }
 
     /// Goes on to the next source after a member's reply without usable data.
@@ -314,6 +347,14 @@ impl Primary {
                 return self.end_fetch(cx, key, RECOVERY_RETRY_MS);
             }
 
+            if !fetch.ballots.is_empty() && !fetch.asks_holder() {
+                match fetch.close_vote() {
+                    Some(winner) => return self.accept_fetched(cx, key, winner),
+                    None => fetch.exhaust_sources(),
+                }
+                continue;
+            }
+
             let object = fetch.object;
             let block = fetch.assembly.as_ref().map(Assembly::current_mask);
             match fetch.current_source() {
@@ -367,7 +408,10 @@ impl Primary {
         let held_winner = fetch.is_for_winner() && fetch.asks_holder();
         let may_stand_in = self.members[index].in_sync && !held_winner && !fetch.needs_exact;
 
-        if has_data && (fetch.is_exact(&frame) || may_stand_in) {
+        if has_data && fetch.needs_vote(&frame) {
+            fetch.add_ballot(frame);
+            self.advance_fetch(cx, key);
+        } else if has_data && (fetch.is_exact(&frame) || may_stand_in) {
             self.accept_fetched(cx, key, frame);
         } else if held_winner && (has_data || header.status == Status::NotFound) {
             // The holder's disk has gone back since it was compared.
@@ -402,6 +446,7 @@ impl Primary {
         }
         assembly.push_found(bytes_in(payload.as_ref()), crcs.as_slice());
 
+        fetch.ballots.clear();
         fetch.current = 0;
         self.advance_fetch(cx, key);
     }

@@ -32,6 +32,7 @@ mod append;
 mod coded;
 mod commit;
 mod compact;
+mod confirm;
 mod context;
 mod damage;
 mod decision;

@@ -105,7 +105,7 @@ impl Primary {
         }
     }
 
-    /// Repeats the open pushes to a member that has promised again.
+    /// Repeats the open pushes and requests for hashes to a member that has promised again.
     pub(super) fn resend_pushes(&mut self, cx: &mut PgContext, index: usize) {
         for key in self.recoveries.keys(&cx.work.recoveries) {
             self.send_push(cx, key, index);
@@ -116,6 +116,10 @@ impl Primary {
     fn send_push(&self, cx: &mut PgContext, key: Key, index: usize) {
         let Some(recovery) = cx.work.recoveries.get(key).or_bug() else { return };
         let Some(member) = self.members.get(index).or_bug() else { return };
+        if let Some(unconfirmed) = &recovery.unconfirmed {
+            let confirmation = unconfirmed.confirmation.clone();
+            return self.request_hashes(cx, key.tagged(request::PUSH), &confirmation, member);
+        }
         if !recovery.is_sending_to(index) || !member.is_up() {
             return;
         }

@@ -9,18 +9,24 @@
 //! member cannot become primary. *Limits:* changes of an object wait while it is recovered; with fewer copies beside the
 //! member, a write brings the object first.
 
+use super::fetch::FetchPurpose;
 use super::state::members::Desync;
-use super::state::recoveries::{PushContent, PushExtent, Recovery, RecoveryPriority, RecoveryStage};
+use super::state::recoveries::{
+    PushContent, PushExtent, Recovery, RecoveryPriority, RecoveryStage, UnconfirmedRead,
+};
 use super::{PgContext, Primary};
 use crate::config::RECOVERY_RETRY_MS;
 use crate::member_set::MemberSet;
 use crate::op::{ObjectEntry, ObjectLock};
+use crate::peer::request;
 use crate::planted::Bug;
 use crate::rounds::Urgency;
 use crate::slab::Key;
-use crate::stripe::Decoded;
+use crate::stripe::{Decoded, PackedBlocks};
 use crate::ticket;
+use crate::vote::{ConfirmationOutcome, ContentVote};
 use engine_store::{ObjectData, Presence, StoreError};
+use reactor::Frame;
 use reactor::invariant::OrBug;
 use wire::{Header, ObjectId, Status};
 
@@ -164,10 +170,60 @@ impl Primary {
         key: Key,
         result: Result<ObjectData, StoreError>,
     ) {
-        match result {
-            Ok(data) => self.start_pushes(cx, key, data.presence, PushContent::Replica(data)),
-            Err(error) => self.on_recovery_read_error(cx, key, error),
+        let read = match result {
+            Ok(read) => read,
+            Err(error) => return self.on_recovery_read_error(cx, key, error),
+        };
+        let Some(&Recovery { object, .. }) = cx.work.recoveries.get(key).or_bug() else { return };
+        let Some(confirmation) = self.start_confirmation(cx, key.tagged(request::PUSH), object, &read) else {
+            return self.start_pushes(cx, key, read.presence, PushContent::Replica(read));
+        };
+
+        if let Some(recovery) = cx.work.recoveries.get_mut(key).or_bug() {
+            recovery.unconfirmed = Some(Box::new(UnconfirmedRead { read, confirmation }));
         }
+    }
+
+    /// A member has voted on what a recovery has read (`confirm`).
+    pub(super) fn on_recovery_hashes(&mut self, cx: &mut PgContext, key: Key, reply: &Frame) {
+        self.on_hashes_status(cx, &reply.header);
+
+        let Some(recovery) = cx.work.recoveries.get_mut(key) else { return };
+        let Some(unconfirmed) = &mut recovery.unconfirmed else { return };
+        Self::count_hashes(&mut unconfirmed.confirmation, reply);
+        let Some(outcome) = unconfirmed.confirmation.outcome() else { return };
+        let Some(unconfirmed) = recovery.unconfirmed.take().or_bug() else { return };
+        let UnconfirmedRead { read, confirmation } = *unconfirmed;
+
+        self.report_dissent(cx, confirmation.object, &outcome);
+        match outcome {
+            ConfirmationOutcome::Confirmed => {
+                self.start_pushes(cx, key, read.presence, PushContent::Replica(read))
+            }
+            ConfirmationOutcome::Outvoted(vote) => self.repair_before_recovery(cx, key, vote),
+            ConfirmationOutcome::Tied(blocks) => self.push_without(cx, key, &read, blocks),
+            ConfirmationOutcome::Incomplete => self.end_recovery(cx, key, Status::Busy),
+        }
+    }
+
+    /// Pushes an object with the marks of lost blocks in the place of some.
+    fn push_without(&mut self, cx: &mut PgContext, key: Key, read: &ObjectData, blocks: u32) {
+        let Some(recovery) = cx.work.recoveries.get_mut(key).or_bug() else { return };
+
+        // Stores take such marks only with a whole object.
+        if recovery.extent() != PushExtent::Whole {
+            for index in recovery.targets().iter() {
+                self.members[index].mark_wholly_missing(recovery.object);
+            }
+            recovery.restart();
+            return self.poll_recovery(cx, key);
+        }
+
+        let Some(PackedBlocks { mask, data, crcs }) = PackedBlocks::of(read).with_lost(cx.env, blocks) else {
+            return self.end_recovery(cx, key, Status::Busy);
+        };
+        let presence = read.presence;
+        self.start_pushes(cx, key, presence, PushContent::Replica(ObjectData { presence, mask, data, crcs }));
     }
 
     /// The blocks of a coded object have been read.
@@ -190,15 +246,23 @@ impl Primary {
     }
 
     fn on_recovery_read_error(&mut self, cx: &mut PgContext, key: Key, error: StoreError) {
+        if error.is_bad_block() {
+            self.repair_before_recovery(cx, key, ContentVote::default());
+        } else {
+            self.end_recovery(cx, key, error.status());
+        }
+    }
+
+    fn repair_before_recovery(&mut self, cx: &mut PgContext, key: Key, vote: ContentVote) {
         let Some(recovery) = cx.work.recoveries.get(key).or_bug() else { return };
         let entry_key = recovery.entry;
 
         // In the background, repairs share their bound with divergences.
-        if error.is_bad_block() && (!recovery.is_background() || cx.may_decide()) {
+        if !recovery.is_background() || cx.may_decide() {
             self.remove_recovery(cx, key);
-            self.start_repair(cx, entry_key);
+            self.start_block_search(cx, entry_key, FetchPurpose::Repair, vote);
         } else {
-            self.end_recovery(cx, key, error.status());
+            self.end_recovery(cx, key, Status::Corrupt);
         }
     }
 

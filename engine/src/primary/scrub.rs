@@ -28,7 +28,7 @@ use crate::share::BackgroundTurn;
 use crate::shared::Shared;
 use crate::slab::Key;
 use crate::ticket;
-use crate::vote::{ContentVote, block_hashes};
+use crate::vote::{ContentVote, HASHES_SEED, block_hashes};
 use engine_store::{ObjectData, Presence, StoreError};
 use placement::ScrubDepth;
 use reactor::Frame;
@@ -44,8 +44,6 @@ const CHECK_COST_BYTES: u64 = BLOCK_BYTES as u64;
 const BUSY_PAUSE_MS: u64 = 10;
 /// The seed that asks for no sums or hashes. Primaries before 0.9.0 send it in replicated pools.
 const NO_SEED: u64 = 0;
-/// Any other seed asks a copy for the hashes of its blocks.
-const HASHES_SEED: u64 = 1;
 const NS_PER_S: u64 = 1_000_000_000;
 
 /// What a scrub compares of one copy.

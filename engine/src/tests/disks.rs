@@ -93,6 +93,26 @@ fn many_bad_blocks_are_repaired_and_reported_and_the_slice_stays() {
 }
 
 #[test]
+fn a_worn_drive_still_supplies_the_shards_that_repair_another() {
+    let (mut cluster, conn) = Cluster::coded(2, 1, crate::Planted::none());
+    let last = WORN_READ_ERRORS + 10;
+    for index in 1..=last {
+        cluster.put(conn, index, 0, index as u8);
+    }
+    cluster.put(conn, last, 16, 200);
+
+    for index in 1..last {
+        assert_eq!(super::data::damage(&cluster, 0, index as u8), 1);
+        assert_eq!(cluster.get(conn, index, 0), index as u8);
+    }
+    cluster.pass(10_000);
+    assert_eq!(cluster.slice_failed(0), None);
+
+    assert_eq!(super::data::damage(&cluster, 1, 200), 1);
+    assert_eq!(cluster.get(conn, last, 16), 200);
+}
+
+#[test]
 fn read_errors_do_not_take_out_the_only_copy() {
     let mut cluster = Cluster::new(5);
     cluster.decide(0, &[0, 1, 2], &[0, 1, 2]);

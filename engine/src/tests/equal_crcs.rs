@@ -1,12 +1,14 @@
 //! Blocks that differ and have one checksum, because they end with their own CRC-32.
 
 use super::cluster::{Cluster, object};
+use super::layers::{register, settle, snapshot, tell_layers};
 use super::scrub::scrub;
+use crate::msg::{LayerChange, Record};
 use crate::planted::Planted;
 use crate::{PgState, ToData};
 use placement::{ScrubDepth, Settings};
 use reactor::ConnId;
-use wire::{BLOCK_BYTES, FrameKind, Header, Status, block_crc};
+use wire::{BLOCK_BYTES, FrameKind, Header, Layer, Status, block_crc};
 
 fn self_checked(fill: u8) -> Vec<u8> {
     let mut block = vec![fill; BLOCK_BYTES - 4];
@@ -141,4 +143,140 @@ fn an_outdated_shard_helps_only_in_rows_whose_checksums_prove_something() {
 
         assert_eq!(read_with_outdated_member(&mut c, conn, &[0, 2], &plain(0x50)), expected);
     }
+}
+
+fn has_on_disk(c: &mut Cluster, node: usize, bytes: &[u8]) -> bool {
+    let mut is_there = false;
+    c.disk(node, |disk| is_there = disk.blocks.values().any(|block| block[..] == *bytes));
+    is_there
+}
+
+/// Node 2 misses a write of block 0, which the primary's drive may then misplace, and is recovered.
+fn recovered(is_misplaced: bool) -> (Cluster, ConnId) {
+    let (mut c, conn) = filled(7);
+    c.decide(0, &[0, 1], &[0, 1]);
+    put(&mut c, conn, 0, self_checked(50));
+    if is_misplaced {
+        replace_on_disk(&mut c, 0, &self_checked(50), self_checked(99));
+    }
+
+    c.decide(0, &[0, 1, 2], &[0, 1]);
+    c.pass(3_000);
+    c.obey_in_sync();
+    c.pass(1_000);
+    assert!(c.equal(&[0, 1, 2]));
+    (c, conn)
+}
+
+#[test]
+fn recovery_copies_a_block_that_the_other_copy_confirms() {
+    let (mut c, _) = recovered(false);
+    assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 0);
+    c.assert_idle(0);
+}
+
+#[test]
+fn recovery_gives_no_majority_to_a_misplaced_block() {
+    let (mut c, conn) = recovered(true);
+    assert!(!has_on_disk(&mut c, 2, &self_checked(99)));
+    c.wait("reported", |c| c.reported_as(0, "active+clean+inconsistent"));
+
+    for _ in 0..2 {
+        assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 1);
+        c.pass(1_000);
+    }
+    assert!(!has_on_disk(&mut c, 1, &self_checked(99)));
+
+    put(&mut c, conn, 0, self_checked(50));
+    assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 0);
+}
+
+#[test]
+fn recovery_repairs_a_primary_that_is_outvoted() {
+    let (mut c, conn) = filled(8);
+    replace_on_disk(&mut c, 0, &self_checked(7), self_checked(99));
+    c.positions = vec![0; 4];
+    c.prepare(3);
+    c.start(3);
+    c.decide(0, &[0, 1, 2, 3], &[0, 1, 2]);
+    c.pass(3_000);
+
+    assert!(c.equal(&[0, 1, 2, 3]));
+    assert!(has_on_disk(&mut c, 3, &self_checked(7)));
+    assert_eq!(get(&mut c, conn, 7), Ok(7));
+}
+
+#[test]
+fn a_repair_takes_no_block_on_which_the_other_copies_differ() {
+    let (mut c, conn) = filled(9);
+    replace_on_disk(&mut c, 0, &self_checked(6), plain(0xee));
+    assert_eq!(get(&mut c, conn, 6), Ok(6));
+
+    replace_on_disk(&mut c, 0, &self_checked(7), plain(0xee));
+    replace_on_disk(&mut c, 1, &self_checked(7), self_checked(99));
+    assert!(get(&mut c, conn, 7).is_err());
+
+    let conn = lead(&mut c, 2, &[0, 1, 2]);
+    assert_eq!(get(&mut c, conn, 7), Ok(7));
+}
+
+#[test]
+fn compaction_moves_no_misplaced_block() {
+    let mut replicated = Cluster::new(10);
+    let conn = lead(&mut replicated, 0, &[0, 1, 2]);
+
+    for (mut c, conn) in [(replicated, conn), Cluster::coded(2, 2, Planted::none())] {
+        register(&mut c);
+        for block in 0..4 {
+            put(&mut c, conn, block, plain(1));
+        }
+        tell_layers(&mut c, 20, &snapshot());
+        settle(&mut c, 20);
+        put(&mut c, conn, 0, self_checked(2));
+        replace_on_disk(&mut c, 0, &self_checked(2), self_checked(99));
+
+        tell_layers(&mut c, 21, &[LayerChange::Snapshot(Layer::BASE, Record::Gone)]);
+        settle(&mut c, 21);
+        c.pass(5_000);
+
+        let store = c.nodes[&0].core.shared.store_ref(0).unwrap();
+        assert_eq!(store.stack(object(0).in_layer(Layer::MAX)).count(), 1);
+        assert_eq!(get(&mut c, conn, 0), Ok(2));
+    }
+}
+
+#[test]
+fn no_shard_is_recovered_from_a_misplaced_block() {
+    let (mut c, conn) = Cluster::coded(2, 3, Planted::none());
+    c.decide(0, &[0, 2, 3, 4], &[0, 2, 3, 4]);
+    put(&mut c, conn, 0, self_checked(1));
+    put(&mut c, conn, 16, plain(2));
+    replace_on_disk(&mut c, 0, &self_checked(1), self_checked(99));
+
+    c.decide(0, &[0, 1, 2, 3, 4], &[0, 2, 3, 4]);
+    c.recover(0);
+    assert!(has_on_disk(&mut c, 1, &plain(2)));
+
+    assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 1);
+    c.pass(1_000);
+    assert_eq!(get(&mut c, conn, 0), Ok(1));
+}
+
+#[test]
+fn a_single_parity_is_not_made_to_fit_a_misplaced_block() {
+    let (mut c, conn) = Cluster::coded(2, 1, Planted::none());
+    put(&mut c, conn, 0, self_checked(1));
+    put(&mut c, conn, 16, plain(2));
+    replace_on_disk(&mut c, 0, &self_checked(1), self_checked(99));
+
+    assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 1);
+    c.wait("reported", |c| c.reported_as(0, "active+clean+unfound"));
+    c.pass(2_000);
+    assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 1);
+    c.pass(2_000);
+    assert_eq!(get(&mut c, conn, 16), Ok(2));
+
+    put(&mut c, conn, 0, self_checked(1));
+    c.wait("no longer reported", |c| c.reported_as(0, "active+clean"));
+    assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 0);
 }

@@ -102,7 +102,7 @@ pub use joined::Joined;
 pub use parity::ParityRef;
 pub use planted::Bug;
 pub use prefetch::ComingWrites;
-pub use residues::{has_shared_crc, plurality};
+pub use residues::{has_shared_crc, is_shared_crc, plurality};
 pub use salvage::DamagedPart;
 pub use ssd::{Fast, PairError, PairWrites, Share, SsdSuper};
 pub use store::SliceStore;

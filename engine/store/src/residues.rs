@@ -35,9 +35,14 @@ fn residue(seed: u32, final_xor: u32, record_bytes: usize) -> u32 {
 
 /// Whether all blocks of some known format have the checksum of this one. An equal checksum is then no sign of equal contents.
 pub fn has_shared_crc(block: &[u8]) -> bool {
-    match block_crc(block) {
+    is_shared_crc(block_crc(block), block)
+}
+
+/// `has_shared_crc` for a block whose checksum is known.
+pub fn is_shared_crc(crc: u32, block: &[u8]) -> bool {
+    match crc {
         // This is also the residue of a CRC without seed and inversion.
-        ZERO_BLOCK_CRC => block.iter().any(|byte| *byte != 0),
+        ZERO_BLOCK_CRC => block != [0; BLOCK_BYTES],
         crc => RESIDUES.contains(&crc),
     }
 }

@@ -368,7 +368,7 @@ impl Primary {
             RebuildPhase::Reading => {
                 if found.unfound() == 0 && !rebuild.may_be_deleted(found.stripe) {
                     self.complete_winner(cx, key, &found);
-                } else if found.stripe != rebuild.floor() {
+                } else if found.stripe != rebuild.floor() && !found.is_disputed {
                     self.choose_winner(cx, key, Some(found.stripe.version));
                 } else {
                     self.handle_damaged(cx, key, found);

@@ -165,7 +165,7 @@ impl Primary {
     /// Judges the scrub of a coded object from the sums (`engine_erasure::Weights`) of the shards that were read, by member.
     ///
     /// Returns the number of errors other than bad shards. Where a row's shards do not fit together and the wrong one cannot be
-    /// identified, the data wins over the parity.
+    /// identified, the data wins over the parity, unless its checksums prove nothing (`rows`).
     pub(crate) fn judge_shards(&mut self, cx: &mut PgContext, check: &ScrubCheck) -> u64 {
         let object = check.piece.object;
         let Some(code) = self.shard.or_bug().map(|shard| shard.code()) else { return 0 };
@@ -190,7 +190,7 @@ impl Primary {
                         wrong_positions |= 1 << position.0;
                     }
                     Verdict::Unclear => {
-                        tracing::error!(%object, row, "scrub: parity does not fit the data, and is computed again");
+                        tracing::error!(%object, row, "scrub: parity does not fit the data");
                     }
                 }
                 is_inconsistent = true;

@@ -4,6 +4,9 @@
 //! and parity are asked for, and the block is computed. Members answer for exactly that version or not at all, so whoever has it
 //! will do, in sync or not; those that are thought to lack it are asked last.
 //!
+//! What a repair, a recovery or a compaction reads is stored again, and would make a misplaced block fit its parity. So they *cross-check*
+//! each row that has a checksum which a whole format shares: all its shards are read, and compared with the code.
+//!
 //! The result is handed over at the end of the batch, never inside the call that asks for it.
 
 use super::has_bit;
@@ -15,6 +18,7 @@ use crate::primary::{PgContext, Primary};
 use crate::slab::Key;
 use crate::stripe::{BadBlock, Decoded, PackedBlocks};
 use crate::ticket;
+use engine_erasure::Verdict;
 use engine_store::{ObjectData, StoreError};
 use reactor::Frame;
 use reactor::invariant::OrBug;
@@ -110,6 +114,75 @@ impl RowRead {
             }
         }
         needed == 0
+    }
+
+    /// The rows to cross-check. Clients' reads and writes have none, and a guess from stale shards is verified by its caller.
+    fn unproven_rows(&self, code: Code) -> u32 {
+        let (class, _) = Key::untag(self.ticket);
+        let is_stored_again = matches!(
+            class,
+            ticket::FETCH | ticket::RECOVERY_READ | ticket::COMPACT | ticket::COMPACT_UNTOUCHED
+        );
+        if !is_stored_again || !self.stale.is_empty() {
+            return 0;
+        }
+
+        let in_data = code.rows_of(self.found.blocks.unproven());
+        self.parity.iter().fold(in_data, |rows, (_, piece)| rows | piece.unproven())
+    }
+
+    /// Adds to `requests` every block of a row that is not here yet.
+    #[cold]
+    fn plan_whole_row(
+        &self,
+        code: Code,
+        row: usize,
+        holders: impl Fn(Shard) -> MemberSet,
+        requests: &mut RowsByMember,
+    ) {
+        let absent = code.blocks_in(1 << row) & self.found.marks().data & !self.found.blocks.mask();
+
+        for shard in code.shards() {
+            let is_absent =
+                if shard.is_parity() { !self.has_parity(shard, row) } else { shard.run() & absent != 0 };
+            let is_requested = holders(shard).iter().any(|member| has_bit(requests[member].into(), row));
+            if is_absent
+                && !is_requested
+                && let Some(member) = self.supplier(holders(shard), row)
+            {
+                requests[member] |= 1 << row;
+            }
+        }
+    }
+
+    /// Forgets the wrong block of a row, which is then decoded. If the code cannot name it, all that may be wrong are forgotten
+    /// with the parity, and so become unfound. Returns `None` if there is no memory.
+    #[cold]
+    fn cross_check(&mut self, cx: &mut PgContext, code: Code, row: usize) -> Option<()> {
+        let known = self.found.blocks.known_in_row(code, row, self.found.marks().data, &self.parity);
+        let culprit = match cx.shared.coders.of(code).check_blocks(known) {
+            Verdict::Agree => return Some(()),
+            Verdict::Wrong(position) => Some(position),
+            Verdict::Unclear => None,
+        };
+        tracing::error!(object = %self.found.object, row, ?culprit, "wrong shard with a valid checksum");
+        self.found.has_bad_shard = true;
+        self.found.is_disputed |= culprit.is_none();
+
+        let doubted = match culprit {
+            Some(position) => {
+                code.data_shards().find(|shard| shard.position() == position).map_or(0, Shard::run)
+            }
+            None => self.found.blocks.unproven(),
+        };
+        self.found.blocks.remove(cx.env, doubted & code.blocks_in(1 << row))?;
+
+        for (position, piece) in &mut self.parity {
+            if culprit.is_none_or(|culprit| culprit == *position) {
+                *piece = piece.without(cx.env, 1 << row)?;
+            }
+        }
+        Some(())
     }
 
     /// The blocks of its shard that a member was asked for.
@@ -231,6 +304,10 @@ impl Primary {
                 requests = before;
                 read.plan_row(code, row, available, &mut requests);
             }
+        }
+
+        for row in blocks(read.unproven_rows(code)) {
+            read.plan_whole_row(code, row, available, &mut requests);
         }
 
         for (member, rows) in requests.iter_mut().enumerate() {
@@ -415,9 +492,13 @@ impl Primary {
     }
 
     /// Computes the blocks that no member has supplied. Fails with `Busy` if some are missing that the next attempt may find.
-    fn decode(&self, cx: &mut PgContext, read: RowRead) -> Result<Decoded, StoreError> {
-        let RowRead { mut found, parity, began_at, unavailable, .. } = read;
+    fn decode(&self, cx: &mut PgContext, mut read: RowRead) -> Result<Decoded, StoreError> {
         let code = self.shard.ok_or(StoreError::Invalid)?.code();
+        for row in blocks(read.unproven_rows(code)) {
+            read.cross_check(cx, code, row).ok_or(StoreError::Busy)?;
+        }
+
+        let RowRead { mut found, parity, began_at, unavailable, .. } = read;
         let unfound = found.unfound();
         let data_blocks = found.marks().data;
 

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - A recovery goes from `Draining`, through `Reading` if the object has blocks, to `Sending`. Only a refused partial push
+//! - A recovery goes from `Draining`, through `Reading` if the object has blocks, to `Sending`. Only a partial push that will not do
 //!   takes it back to the start.
 //! - Its targets only get fewer.
 //! - A PG's turn counts only in the queue in which it was scheduled last.
@@ -12,6 +12,7 @@ use crate::op::ObjectEntry;
 use crate::rounds::Urgency;
 use crate::slab::{Key, Owned, Slab};
 use crate::stripe::{ALL_BLOCKS, PackedBlocks};
+use crate::vote::Confirmation;
 use engine_store::{ObjectData, Presence};
 use reactor::invariant::holds;
 use wire::ObjectId;
@@ -65,6 +66,12 @@ pub(crate) enum PushContent {
     },
 }
 
+/// What a recovery has read, while the other copies vote on it.
+pub(crate) struct UnconfirmedRead {
+    pub(crate) read: ObjectData,
+    pub(crate) confirmation: Box<Confirmation>,
+}
+
 /// The recovery of one object.
 pub(crate) struct Recovery {
     pub(crate) pg: Key,
@@ -77,6 +84,8 @@ pub(crate) struct Recovery {
     extent: PushExtent,
     presence: Presence,
     content: PushContent,
+    /// Set only at the end of `Reading`.
+    pub(crate) unconfirmed: Option<Box<UnconfirmedRead>>,
 }
 
 impl Recovery {
@@ -96,6 +105,7 @@ impl Recovery {
             extent: PushExtent::Whole,
             presence: Presence::Absent,
             content: PushContent::Nothing,
+            unconfirmed: None,
         }
     }
 
