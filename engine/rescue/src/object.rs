@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use engine_erasure::Coder;
+use engine_erasure::{Coder, Verdict};
 use engine_store::{has_shared_crc, plurality};
 use wire::layers::Level;
 use wire::shard::{Code, Marks, Shard};
@@ -141,7 +141,7 @@ impl BlockReader {
     ) -> bool {
         let mut holders = chosen.holding(block);
         if !holders.any(|part| found.read(disks, part, block, to)) {
-            return self.decode(found, disks, chosen, block, to).is_some();
+            return self.decode(found, disks, chosen, block, None, to).is_some();
         }
         if !has_shared_crc(to) {
             return true;
@@ -156,16 +156,21 @@ impl BlockReader {
         }
 
         let Some(winner) = plurality(&copies) else { return false };
+        if chosen.code().is_some() {
+            return self.decode(found, disks, chosen, block, Some(winner), to).is_some();
+        }
         to.copy_from_slice(winner);
         true
     }
 
+    /// Computes a block from its row, or checks the one that was `stored` against it.
     fn decode(
         &mut self,
         found: &DiskScan<'_>,
         disks: &[Disk<'_>],
         chosen: &ChosenVersion<'_>,
         block: usize,
+        stored: Option<&[u8]>,
         to: &mut [u8],
     ) -> Option<()> {
         let code =
@@ -173,15 +178,33 @@ impl BlockReader {
         let wanted = code.data_shards().find(|shard| shard.run() >> block & 1 == 1)?.position();
         self.row.resize(usize::from(code.width()) * BLOCK_BYTES, 0);
         let others = chosen.row_of(code, block).zip(self.row.chunks_mut(BLOCK_BYTES));
-        let good = others.filter_map(|((shard, stored), bytes)| {
+        let mut good = others.filter_map(|((shard, stored), bytes)| {
             bytes.fill(0);
             let is_good =
                 stored.is_none_or(|(mut parts, own)| parts.any(|part| found.read(disks, part, own, bytes)));
             is_good.then_some((shard.position(), &*bytes))
         });
-        let sources: Vec<_> = good.take(code.data().into()).collect();
+        let needed = usize::from(code.data());
+        let mut sources: Vec<_> = good.by_ref().take(needed).collect();
+        sources.extend(stored.map(|bytes| (wanted, bytes)));
+
         let coder =
             self.coder.take().filter(|coder| coder.code() == code).unwrap_or_else(|| Coder::new(code));
-        self.coder.insert(coder).decode(&sources, wanted, to).ok()
+        let coder = self.coder.insert(coder);
+
+        if sources.iter().any(|(_, bytes)| has_shared_crc(bytes)) {
+            sources.extend(good);
+            match coder.check_blocks(sources.iter().copied()) {
+                Verdict::Agree => {}
+                Verdict::Wrong(wrong) => sources.retain(|(position, _)| *position != wrong),
+                Verdict::Unclear => return None,
+            }
+        }
+
+        if let Some((_, bytes)) = sources.iter().find(|(position, _)| *position == wanted) {
+            to.copy_from_slice(bytes);
+            return Some(());
+        }
+        coder.decode(sources.get(..needed)?, wanted, to).ok()
     }
 }

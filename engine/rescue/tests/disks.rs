@@ -508,6 +508,32 @@ fn copies_that_differ_under_equal_crcs_vote_and_a_tie_is_reported() {
 }
 
 #[test]
+fn a_wrong_shard_with_a_valid_crc_is_computed_from_the_others_or_reported() {
+    let mut cluster = Cluster::coded(2, 2);
+    let code = cluster.code.unwrap();
+    let mut shards = encode(code, &[self_checked(1).repeat(16), self_checked(2).repeat(16)].concat());
+    shards[0] = self_checked(9);
+
+    let marks = Marks { data: 1 | 1 << 16, whiteouts: 0, lost: 0 };
+    for (((env, store), shard), bytes) in cluster.disks.iter_mut().zip(code.shards()).zip(&shards) {
+        let base = Base::Keeps(Default::default());
+        let change = ShardChange {
+            object: object(1, 0),
+            version: version(1),
+            note: ShardNote { shard, base, marks: Some(marks), changed: u32::MAX, is_stable: false },
+            mask: shard.part_of(marks.data),
+            data: &[reactor::IoBuf::copy_of(&bytes[..B]).unwrap()],
+            crcs: &[block_crc(&bytes[..B])],
+        };
+        store.change_shard(env, 0, change).unwrap();
+        settle(env, store);
+    }
+
+    assert!(cluster.export(0b1111, "a").0[..B] == self_checked(1));
+    assert_eq!(cluster.lost(0b1101, "a", &[]), [blocks(0..1), blocks(16..17)]);
+}
+
+#[test]
 fn data_with_the_checksum_of_a_lost_block_is_rescued() {
     let mut block = vec![7; B - 4];
     block.extend([97, 90, 2, 30]);
