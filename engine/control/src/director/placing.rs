@@ -54,6 +54,13 @@ impl LeaderState {
         Self::all_but(view, &failed.flat_map(|(_, failed)| failed).copied().collect())
     }
 
+    /// Like `placeable_after_repairs`, but also with the slices of suspect disks.
+    fn placeable_with_suspects(&self, view: &View) -> Arc<Topology> {
+        let sound = self.placeable_after_repairs(view);
+        let is_only_suspect = |slice| view.suspicion(slice).is_some() && view.serves(slice);
+        Arc::new(view.topology().only(|spot| sound.spot(spot.slice).is_some() || is_only_suspect(spot.slice)))
+    }
+
     fn all_but(view: &View, failed: &BTreeSet<SliceId>) -> Arc<Topology> {
         Arc::new(view.topology().only(|spot| !failed.contains(&spot.slice)))
     }
@@ -135,12 +142,18 @@ impl LeaderState {
     }
 
     /// The slices for a pool: never those of emptied nodes, which somebody may take away at any time; those of nodes that are out,
-    /// and those in doubt, only where the others are too few.
+    /// and those in doubt, only where the others are too few. Suspect disks come last, and only for PGs that could not be created else.
     fn room_for(&self, view: &View, pool: &Pool) -> Arc<Topology> {
         let is_enough = |room: &Topology| fits(room, pool).is_ok();
         let all = self.topology.without(&self.emptied);
         let enough = [all.without(&self.out), all].into_iter().find(is_enough);
-        Arc::new(enough.unwrap_or_else(|| self.placeable_after_repairs(view).without(&self.emptied)))
+        let room = enough.unwrap_or_else(|| self.placeable_after_repairs(view).without(&self.emptied));
+
+        let lacks_pgs = view.pgs_of_pool(pool.id).count() < pool.pg_count as usize;
+        if lacks_pgs && !is_enough(&room) {
+            return Arc::new(self.placeable_with_suspects(view).without(&self.emptied));
+        }
+        Arc::new(room)
     }
 }
 

@@ -2,8 +2,8 @@
 
 use super::world::*;
 use placement::DiskFailure::{self, Slow, Worn};
-use placement::{Live, key};
-use wire::{NodeId, SliceId};
+use placement::{Live, Pool, key};
+use wire::{NodeId, PoolId, SliceId};
 
 const ALL: usize = PGS as usize;
 
@@ -95,5 +95,37 @@ fn a_slow_disk_that_has_left_comes_back_when_its_pgs_would_stop() {
     assert!(!left.is_empty());
     for (pg, _) in left {
         assert!(world.records()[pg].record.primary.is_some(), "{pg}");
+    }
+}
+
+#[test]
+fn a_new_pool_serves_beside_a_suspect_disk_and_uses_it_only_if_it_must() {
+    for (mut world, code, kept) in [
+        (World::new(3, 3, 2), Worn, 2 * ALL),
+        (World::new(3, 3, 2), Slow, 0),
+        (World::new(4, 3, 2), Worn, 0),
+        (World::coded(3, 2, 1), Worn, 2 * ALL),
+        (World::coded(3, 2, 1), Slow, 2 * ALL),
+    ] {
+        suspect(&mut world, 3, code);
+        settle(&mut world);
+
+        let pool = Pool { id: PoolId(POOL.0 + 1), name: "new".into(), ..world.view.pools()[&POOL].clone() };
+        world.put(&key::pool(pool.id), &pool);
+        settle(&mut world);
+        assert_eq!(world.records().len(), 2 * ALL);
+        assert_eq!((acts_in(&world, 3), world.primaries_of(3)), (kept, 0), "{code:?}");
+    }
+}
+
+#[test]
+fn a_disk_that_becomes_suspect_while_another_host_is_away_stays() {
+    for code in [Worn, Slow] {
+        let mut world = World::new(3, 3, 2);
+        world.live_on(1500);
+        world.expire(3);
+        suspect(&mut world, 1, code);
+        settle(&mut world);
+        assert_eq!(acts_in(&world, 1), ALL);
     }
 }
