@@ -18,7 +18,7 @@
 //! - A recorded generation falls only together with the flag `gone_back`.
 //! - Removing old copies never empties an in-sync set.
 
-use crate::config::StartupProblem;
+use crate::config::{StartupCause, StartupProblem};
 use crate::director::put_record;
 use crate::director::salvage::salvage;
 use crate::planted::{Bug, Planted};
@@ -148,12 +148,18 @@ fn display_generation(generation: u64) -> String {
 impl DiskRefusal {
     /// What the node publishes for the disk's slices. `problems` are those of its start.
     pub fn reason(&self, problems: &[StartupProblem]) -> FailureReason {
-        let lacks_ssd =
-            |path| problems.iter().any(|problem| problem.lacks_ssd && problem.disk.as_ref() == Some(path));
+        let has_cause = |path, cause| {
+            problems.iter().any(|problem| problem.cause == cause && problem.disk.as_ref() == Some(path))
+        };
         let code = match self {
             Self::Retired { .. } => DiskFailure::Retired,
             Self::OldCopy { .. } | Self::LostCommit { .. } => DiskFailure::OldCopy,
-            Self::Missing { path, .. } if lacks_ssd(path) => DiskFailure::MissingSsd,
+            Self::Missing { path, .. } if has_cause(path, StartupCause::MissingSsd) => {
+                DiskFailure::MissingSsd
+            }
+            Self::Missing { path, .. } if has_cause(path, StartupCause::HungDisk) => {
+                return DiskFailure::Missing.with_text("it has hung since the node started");
+            }
             Self::Missing { .. } => DiskFailure::Missing,
             Self::OtherNode { .. } | Self::OtherGroup { .. } => DiskFailure::Other,
         };

@@ -130,8 +130,19 @@ pub struct StartupProblem {
     pub disk: Option<String>,
     /// What is wrong.
     pub what: String,
+    /// The same for programs.
+    pub cause: StartupCause,
+}
+
+/// The causes of a `StartupProblem` that are told apart.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StartupCause {
     /// The disk is there, but the SSD in front of it is not.
-    pub lacks_ssd: bool,
+    MissingSsd,
+    /// The disk is there, but does not answer.
+    HungDisk,
+    /// Anything else.
+    Other,
 }
 
 /// Everything a control core must know.

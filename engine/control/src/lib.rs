@@ -79,7 +79,7 @@ mod voters;
 pub use clock::CLOCK_INTERVAL_MS;
 pub use config::{
     Awaited, CONNS_MAX, ControlConfig, ControlError, ControlStatus, DiskLabel, LEASE_RENEW_MS, LEASE_TTL_MS,
-    LinksPage, MetaRegion, Phase, StartupProblem, StatusInner, Voter,
+    LinksPage, MetaRegion, Phase, StartupCause, StartupProblem, StatusInner, Voter,
 };
 pub use copies::MetaCopy;
 pub use core::ControlCore;

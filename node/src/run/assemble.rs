@@ -18,7 +18,8 @@ use admin::links;
 use engine::metrics::CoreMetrics;
 use engine::{DataCore, DataCoreConfig, Planted, SliceConfig};
 use engine_control::{
-    ControlConfig, ControlCore, ControlStatus, DiskLabel, LinksPage, MetaRegion, StartupProblem, Voter,
+    ControlConfig, ControlCore, ControlStatus, DiskLabel, LinksPage, MetaRegion, StartupCause,
+    StartupProblem, Voter,
 };
 use engine_store::StoreOptions;
 use net_rdma::Plan;
@@ -162,7 +163,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     control.disk_labels.extend(memo.filter(|_| disks.is_empty()));
     control.metrics_token = config.metrics_token()?;
     control.problems = problems;
-    control.problems.extend(lack.map(|what| StartupProblem { disk: None, what, lacks_ssd: false }));
+    control.problems.extend(lack.map(|what| StartupProblem { disk: None, what, cause: StartupCause::Other }));
     control.links = Some(LinksPage::new(move || links::render_page(&linked)));
     plans.push(control_core(control, meta, stats, config.spin_us));
     Ok(Assembled { plans, status, late, disks, missing, memory, secrets })
@@ -201,7 +202,7 @@ fn own_cluster_network(config: &NodeConfig, problems: &mut Vec<StartupProblem>) 
     crate::cluster_network::find(config).unwrap_or_else(|error| {
         let what = format!("{error}. It replicates over the public network until it is restarted");
         tracing::warn!("{what}");
-        problems.push(StartupProblem { disk: None, what, lacks_ssd: false });
+        problems.push(StartupProblem { disk: None, what, cause: StartupCause::Other });
         None
     })
 }

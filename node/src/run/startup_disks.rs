@@ -10,7 +10,7 @@ use crate::disks::{self, OwnDisk};
 use crate::error::DiskProblem;
 use crate::layout::Drive;
 use crate::{Error, check, note};
-use engine_control::{ControlStatus, StartupProblem};
+use engine_control::{ControlStatus, StartupCause, StartupProblem};
 use reactor::backend::DiskOpenError;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -165,17 +165,21 @@ impl StartupDisks {
         };
         tracing::error!(path = %path.display(), %error, "the node starts without a disk");
 
-        let lacks_ssd = matches!(error, Error::Disk { problem: DiskProblem::NoSsd { .. }, .. });
+        let cause = match error {
+            Error::Disk { problem: DiskProblem::NoSsd { .. }, .. } => StartupCause::MissingSsd,
+            Error::Disk { problem: DiskProblem::Hung { .. }, .. } => StartupCause::HungDisk,
+            _ => StartupCause::Other,
+        };
         self.problems.push(StartupProblem {
             disk: Some(path.display().to_string()),
             what: error.to_string(),
-            lacks_ssd,
+            cause,
         });
 
         // A name in /dev may have gone to another drive.
         let is_absent =
             matches!(error, Error::DiskOpen(DiskOpenError::Missing(_))) || crate::mapper::is_drive_name(path);
-        if is_absent || lacks_ssd || hung_access.is_some() {
+        if is_absent || cause != StartupCause::Other {
             self.missing.push(MissingDisk { path: path.to_owned(), hung_access });
         }
         error

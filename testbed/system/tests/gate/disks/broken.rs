@@ -196,6 +196,8 @@ fn a_node_starts_and_stops_beside_a_hung_drive_and_takes_it_when_it_answers() {
     cluster.fleet.stop(0).unwrap();
     cluster.fleet.start_all().unwrap();
     wait_for_problem(&cluster, &[path, "the disk hangs"]);
+    wait_for_problem(&cluster, &[path, "has hung since the node started"]);
+    assert!(!cluster.ok(&["disk", "ls"]).contains("not there"));
     cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "4"]);
     cluster.wait_clean();
 
