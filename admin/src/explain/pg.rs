@@ -241,7 +241,7 @@ impl Explainer<'_> {
             self.advise("make room: `drystone explain full`");
         }
         if pg.is(PgWord::Inconsistent) {
-            causes.push("a scrub has found bad copies, which are being repaired");
+            causes.push("some copies are bad or differ, and are repaired where the right one can be told");
             if !pg.is_coded() {
                 self.advise("if the primary logs that no copy has a majority, write those blocks again");
             }

@@ -33,12 +33,12 @@ pub(super) fn check(view: &View, pool: &Pool, tally: &PgTally) -> Vec<Problem> {
 
     if tally.inconsistent > 0 {
         let pgs = counted(tally.inconsistent, "PG has", "PGs have");
-        let what = format!("{pgs} bad {} that are being repaired", copies_or_shards(pool));
+        let what = format!("{pgs} bad or differing {}", copies_or_shards(pool));
         problems.push(problem(
             ProblemKind::PgsInconsistent,
             pool,
             &what,
-            "if that lasts, see `drystone explain pg`",
+            "they are repaired where the right one can be told; if that lasts, see `drystone explain pg`",
         ));
     }
     problems
