@@ -1,4 +1,4 @@
-//! Whether NVMe drives can be polled, SSDs told what is free, and whether others may take the node's disks for theirs.
+//! Whether NVMe drives can be polled and monitored, SSDs told what is free, and whether others may take the node's disks for theirs.
 
 use super::{Finding, Host};
 use crate::disks;
@@ -61,6 +61,31 @@ pub(super) fn poll_queues(host: &Host) -> Finding {
         cores
     );
     Finding::note(CHECK, found, WHY, fix)
+}
+
+/// The lines of a drop-in that let the packaged service read SMART logs.
+const HEALTH_DROP_IN: [&str; 3] =
+    ["[Service]", "CapabilityBoundingSet=CAP_SYS_ADMIN", "AmbientCapabilities=CAP_SYS_ADMIN"];
+
+/// Whether the node's service may read the SMART logs. There is no finding without NVMe drives, or without the service.
+pub(super) fn health_log(host: &Host) -> Option<Finding> {
+    const CHECK: &str = "NVMe health";
+    const WHY: &str = "`disk ls`, `status` and the metrics show no wear, spare capacity or critical warnings";
+
+    let capabilities = host.capabilities.as_deref()?;
+    if !host.names("sys/block").iter().any(|name| is_namespace(name)) {
+        return None;
+    }
+    if capabilities.split_whitespace().any(|name| name.eq_ignore_ascii_case("CAP_SYS_ADMIN")) {
+        return Some(Finding::ok(CHECK, "the node's service may read it"));
+    }
+
+    let fix = format!(
+        "add the lines `{}` with `systemctl edit drystone`, and restart the node. That capability is nearly as \
+         powerful as root, so you may prefer smartd",
+        HEALTH_DROP_IN.join("`, `")
+    );
+    Some(Finding::note(CHECK, "the node's service lacks CAP_SYS_ADMIN to read it", WHY, fix))
 }
 
 /// Whether a node can tell SSDs what is free, which it does when `node.discard` is true.
@@ -212,6 +237,20 @@ mod tests {
         assert_eq!(finding.verdict, FindingLevel::Problem);
         assert!(finding.found.ends_with("srv/my disk: btrfs at byte 65600"), "{}", finding.found);
         assert!(finding.fix.unwrap().contains("disk check --repair '/"));
+    }
+
+    #[test]
+    fn a_service_that_may_not_read_smart_logs_gets_the_drop_in_of_the_manual() {
+        let tree = Tree::new();
+        let with = |names: &str| health_log(&Host { capabilities: Some(names.into()), ..tree.host() });
+        assert_eq!(with(""), None);
+
+        tree.put("sys/block/nvme0n1/queue/io_poll", "0");
+        assert_eq!(with("cap_net_admin cap_sys_admin").unwrap().verdict, FindingLevel::Ok);
+
+        let fix = with("").unwrap().fix.unwrap();
+        assert!(HEALTH_DROP_IN.iter().all(|line| fix.contains(line)), "{fix}");
+        assert!(include_str!("../../../docs/operate/nvme-health.md").contains(&HEALTH_DROP_IN.join("\n")));
     }
 
     #[test]

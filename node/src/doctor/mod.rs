@@ -119,6 +119,8 @@ pub struct Host {
     pub memory: Option<u64>,
     /// What systemd lets the node's service have, if that is limited.
     pub memory_max: Option<u64>,
+    /// The `AmbientCapabilities` of the node's service, if that is installed.
+    pub capabilities: Option<String>,
     /// The node's disks.
     pub disks: Vec<PathBuf>,
     /// Whether this program can use RDMA at all.
@@ -189,6 +191,7 @@ pub fn examine(host: &Host) -> Vec<Finding> {
         drives::leftovers(host),
         dma::iommu(host),
     ];
+    findings.extend(drives::health_log(host));
     findings.extend(dma::largest_transfer(host));
     findings.extend(memory::examine(host));
     findings.extend(attach::examine(host));
@@ -267,6 +270,7 @@ pub fn host(settings: CoreSettings<'_>, buffer_bytes: u64, disks: Vec<PathBuf>) 
         buffer_bytes,
         memory: None,
         memory_max: systemd::property("MemoryMax").and_then(|limit| limit.parse().ok()),
+        capabilities: systemd::property("AmbientCapabilities"),
         disks,
         rdma_built: cfg!(feature = "rdma"),
         may_use,

@@ -47,6 +47,7 @@ impl Tree {
             buffer_bytes: 64 << 20,
             memory: None,
             memory_max: None,
+            capabilities: None,
             disks: Vec::new(),
             rdma_built: true,
             may_use: anything,

@@ -89,7 +89,17 @@ pub fn list(global: &Global) -> Result<(), Error> {
     }
 
     let table = table.with("STATE", |disk| disk.state());
-    Ok(global.either(&disks, &table.text())?)
+    global.either(&disks, &table.text())?;
+
+    let mut serving = disks.iter().filter(|disk| disk.up && disk.slices_failed == 0);
+    let unmonitored = serving.find(|disk| disk.class.as_deref() == Some("nvme") && disk.nvme.is_none());
+    if let Some(disk) = unmonitored.filter(|_| !global.json) {
+        cli_output::aside(&format!(
+            "note: a node needs CAP_SYS_ADMIN to report the health of NVMe drives: see `drystone doctor` on {}",
+            disk.host
+        ));
+    }
+    Ok(())
 }
 
 fn finish(global: &Global, done: Option<String>) -> Result<(), Error> {
