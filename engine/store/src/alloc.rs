@@ -455,26 +455,28 @@ impl Bitmap {
         self.claim(self.best_in([avoided.end..end, 0..avoided.start.min(end)], want))
     }
 
-    /// Takes the next free block from `from` on, in whole words and once round, whose bit in its word is among `allowed`. `None` if a
-    /// bounded search meets none.
-    pub(crate) fn take_among(&mut self, allowed: u64, from: u64) -> Option<u64> {
+    /// Takes up to `want` blocks of a range.
+    pub(crate) fn take_within(&mut self, range: Range<u64>, want: u64) -> Option<Extent> {
+        self.claim(self.best_in([range, 0..0], want))
+    }
+
+    /// Takes a block that is congruent to `like` modulo `modulus`: the next one from `from` on, once round the front and then in the back.
+    /// `None` if a bounded search meets none.
+    pub(crate) fn take_congruent(&mut self, like: u64, modulus: u64, from: u64) -> Option<u64> {
         let end = self.preferred_end();
-        let mut at = from.next_multiple_of(WORD_BITS);
+        let from = from.max(self.index_end).min(end);
+        let align = |at: u64| at + (like + modulus - at % modulus) % modulus;
+        let step = |at: &u64| match self.groups.get((at / GROUP_BLOCKS) as usize) {
+            Some(0) => Some(align((at + 1).next_multiple_of(GROUP_BLOCKS))),
+            _ => Some(at + modulus),
+        };
 
-        for _ in 0..SCAN_STEPS_MAX {
-            if at >= end {
-                at = 0;
-            }
-
-            let free = self.free_from(at) & allowed;
-            if free != 0 {
-                return self.claim(Extent::block(at + u64::from(free.trailing_zeros()))).map(|run| run.start);
-            }
-
-            let is_group_full = self.groups.get((at / GROUP_BLOCKS) as usize) == Some(&0);
-            at = (at + 1).next_multiple_of(if is_group_full { GROUP_BLOCKS } else { WORD_BITS });
-        }
-        None
+        let block = [from..end, 0..from, end..self.blocks].into_iter().find_map(|range| {
+            let candidates =
+                std::iter::successors(Some(align(range.start)), step).take(SCAN_STEPS_MAX as usize);
+            candidates.take_while(|at| *at < range.end).find(|at| self.free_from(*at) & 1 == 1)
+        })?;
+        self.claim(Extent::block(block)).map(|run| run.start)
     }
 
     /// Free blocks among the first 64 of a range.

@@ -24,12 +24,10 @@ use wire::BLOCK_BYTES;
 
 use crate::alloc::Extent;
 use crate::generation;
-use crate::layout::TWIN_GAP_BLOCKS;
 use crate::overlay::{ChangedObject, Overlay};
 use crate::page::{
     BlockRef, NODE_ENTRIES, PagedState, ROOT_LEVEL, SlotMut, page_of, seal_node, seal_page, slots_of,
 };
-use crate::parity::{LEVELS, ParityRef, blocks_of_stripe};
 use crate::planted::Bug;
 use crate::queue::OpKind;
 use crate::slot_set::SlotSet;
@@ -73,9 +71,9 @@ struct MergedPage {
 }
 
 /// Neighbouring blocks that will be one device write.
-struct GatheredWrite {
-    start: u64,
-    bufs: Vec<IoBuf>,
+pub(crate) struct GatheredWrite {
+    pub(crate) start: u64,
+    pub(crate) bufs: Vec<IoBuf>,
 }
 
 #[derive(Default)]
@@ -97,8 +95,6 @@ pub(crate) struct Checkpoint {
     replaced: Vec<u64>,
     /// By level, the nodes that have yet to be written.
     dirty_nodes: [SlotSet; ROOT_LEVEL as usize + 1],
-    /// The parity that it has written.
-    parity: [ParityRef; LEVELS.len()],
 }
 
 impl Checkpoint {
@@ -145,7 +141,7 @@ impl Checkpoint {
     }
 
     /// Frees a block of the former checkpoint at the end of this one. Block 0 stands for none.
-    fn retire(&mut self, block: u64) {
+    pub(crate) fn retire(&mut self, block: u64) {
         if block != 0 {
             self.replaced.push(block);
         }
@@ -213,7 +209,7 @@ impl SliceStore {
             }
             CheckpointPhase::Pages => self.step_pages(env)?,
             CheckpointPhase::Nodes { level } => self.step_nodes(env, level)?,
-            CheckpointPhase::Parity => self.begin_flush(env),
+            CheckpointPhase::Parity => self.step_parity(env)?,
             CheckpointPhase::Release => self.step_release(),
             CheckpointPhase::Idle
             | CheckpointPhase::WaitDurable
@@ -384,13 +380,13 @@ impl SliceStore {
         Ok(())
     }
 
-    fn take_index_blocks(&mut self, want: u64) -> Result<Extent, StoreError> {
+    pub(crate) fn take_index_blocks(&mut self, want: u64) -> Result<Extent, StoreError> {
         self.reclaim_lanes();
         self.space.take_for_index(want).ok_or(StoreError::NoSpace)
     }
 
     /// Adds a block to a write. If it does not continue that, the write is submitted and another one begins.
-    fn gather(&mut self, env: &mut dyn Env, write: &mut GatheredWrite, addr: u64, buf: IoBuf) {
+    pub(crate) fn gather(&mut self, env: &mut dyn Env, write: &mut GatheredWrite, addr: u64, buf: IoBuf) {
         if addr != write.start + write.bufs.len() as u64 {
             let full = std::mem::replace(write, GatheredWrite { start: addr, bufs: self.vecs.take() });
             self.submit_index_write(env, full.start, full.bufs);
@@ -398,7 +394,7 @@ impl SliceStore {
         write.bufs.push(buf);
     }
 
-    fn submit_index_write(&mut self, env: &mut dyn Env, start: u64, bufs: Vec<IoBuf>) {
+    pub(crate) fn submit_index_write(&mut self, env: &mut dyn Env, start: u64, bufs: Vec<IoBuf>) {
         if bufs.is_empty() {
             return self.vecs.recycle(bufs);
         }
@@ -421,7 +417,13 @@ impl SliceStore {
             }
         }
 
-        if self.table.root().addr == 0 {
+        self.checkpoint.enter(CheckpointPhase::Parity);
+        self.begin_parity();
+        self.step_parity(env)
+    }
+
+    fn step_parity(&mut self, env: &mut dyn Env) -> Result<(), StoreError> {
+        if self.parity_writer.is_done() {
             self.begin_flush(env);
             return Ok(());
         }
@@ -474,54 +476,6 @@ impl SliceStore {
         self.checkpoint.mark_parent(level + 1, node);
     }
 
-    fn write_parity(&mut self, env: &mut dyn Env) -> Result<(), StoreError> {
-        self.checkpoint.enter(CheckpointPhase::Parity);
-        for former in self.superblock.parity.iter().flat_map(ParityRef::blocks) {
-            self.checkpoint.retire(former);
-        }
-
-        let mut write = GatheredWrite { start: 0, bufs: self.vecs.take() };
-        for height in 0..LEVELS.len() {
-            let mut stored =
-                ParityRef { digest: self.table.parity()[height].digest(), ..ParityRef::default() };
-            for stripe in self.table.parity()[height].stored_stripes() {
-                let mut buf = Self::buffer(env, BLOCK_BYTES)?;
-                let bytes = Self::bytes_of(&mut buf);
-                self.table.parity()[height].encode_stripe(
-                    stripe,
-                    bytes,
-                    self.geometry.slice,
-                    self.checkpoint.commit,
-                );
-
-                stored.stripes[stripe] = self.take_parity_block(stripe)?;
-                self.gather(env, &mut write, stored.stripes[stripe], buf);
-            }
-            self.checkpoint.parity[height] = stored;
-        }
-
-        self.submit_index_write(env, write.start, write.bufs);
-        Ok(())
-    }
-
-    /// A block in the stripe itself, beyond a gap after the root, which this checkpoint has written last. Failing that, any block.
-    fn take_parity_block(&mut self, stripe: usize) -> Result<u64, StoreError> {
-        let from = self.table.root().addr + 1 + TWIN_GAP_BLOCKS;
-        match self.space.take_among(blocks_of_stripe(stripe), from) {
-            Some(block) => Ok(block),
-            None => Ok(self.take_index_blocks(1)?.start),
-        }
-    }
-
-    /// Asks for a checkpoint if the stored parity is not that of the index which an opening has read. Earlier releases write none,
-    /// or none in stripes.
-    pub(crate) fn renew_parity(&mut self) {
-        let mut levels = self.superblock.parity.iter().zip(self.table.parity());
-        if levels.any(|(stored, found)| stored.unstriped != 0 || stored.digest != found.digest()) {
-            self.active.rewrite_page(0);
-        }
-    }
-
     /// A write of pages, nodes or parity has ended.
     pub(crate) fn checkpoint_written(&mut self, result: Result<(), DiskError>) {
         if let Err(error) = result {
@@ -556,7 +510,8 @@ impl SliceStore {
             after_log: self.checkpoint.after_log,
             root: root.addr,
             root_crc: root.crc,
-            parity: self.checkpoint.parity,
+            parity: Default::default(),
+            parity_map: self.parity_writer.written,
             // Without a root, the table has only pages that came after the checkpoint.
             pages: if root.addr == 0 { 0 } else { self.table.len() },
             generation: if self.checkpoint.has_changes { generation::advanced(before) } else { before },

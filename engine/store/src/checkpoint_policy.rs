@@ -45,23 +45,19 @@ impl SliceStore {
     /// Blocks that the running checkpoint and the next one may take before they give any back.
     pub(crate) fn checkpoint_need(&self) -> u64 {
         let frozen = if self.checkpoint.is_idle() { 0 } else { self.need_of(self.frozen.page_count()) };
-        self.need_with(self.active.page_count(), self.undecided.len()) + frozen
+        self.need_with(self.active.page_count(), self.undecided.len()) + frozen + self.parity_growth_max()
     }
 
     /// The part of `checkpoint_need` that ends with the checkpoints.
     pub(crate) fn passing_need(&self) -> u64 {
-        self.checkpoint_need() - self.need_with(0, self.undecided.open())
+        self.checkpoint_need() - self.need_with(0, self.undecided.open()) - self.parity_growth_max()
     }
 
     /// The need of a checkpoint of this many pages.
     fn need_of(&self, pages: u32) -> u64 {
         let pages = u64::from(pages);
         let (maps, tops) = tree_shape(self.table.len());
-        pages
-            + pages.min(maps as u64)
-            + pages.min(tops as u64)
-            + self.table.parity_blocks_max()
-            + NEED_AT_REST
+        pages + pages.min(maps as u64) + pages.min(tops as u64) + NEED_AT_REST
     }
 
     /// `need_of` with some tentative states. Each may change a page without asking for room, and be logged twice more.

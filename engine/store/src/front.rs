@@ -148,6 +148,11 @@ impl SliceStore {
         self.space.front_free() + in_front(self.log.head()) + in_front(self.log.other_lane())
     }
 
+    /// `front_free` once a checkpoint has written its parity. Writers slow down by this, so that no checkpoint crowds their data out.
+    fn front_headroom(&self) -> u64 {
+        self.front_free().saturating_sub(self.table.parity_blocks_max())
+    }
+
     /// See `ROOM_SHARE`.
     pub(crate) fn front_share(&self) -> u64 {
         self.front_room() / ROOM_SHARE
@@ -155,7 +160,7 @@ impl SliceStore {
 
     /// Whether the front is more than half full, and has data to write back. The store then does that by itself.
     pub fn moves_are_urgent(&self) -> bool {
-        self.write_back.waiting() > 0 && self.front_free() < self.front_room() / 2
+        self.write_back.waiting() > 0 && self.front_headroom() < self.front_room() / 2
     }
 
     /// Whether the log has taken its part of the front.
@@ -179,7 +184,8 @@ impl SliceStore {
         let free = self.front_free();
         let half = self.front_room() / 2;
         let reserve = self.front_share();
-        let price = 2 * BLOCK_PAYS * half.saturating_sub(free.max(reserve)) / (half - reserve).max(1);
+        let price = 2 * BLOCK_PAYS * half.saturating_sub(self.front_headroom().max(reserve))
+            / (half - reserve).max(1);
         self.front.owed += len * price;
         self.front.has_small = true;
 

@@ -13,6 +13,8 @@ use crate::replay::Replay;
 use crate::store::SliceStore;
 use crate::types::{OpenError, StoreError};
 
+/// Each lane holds at least one block.
+pub(crate) const LANES: u64 = 2;
 /// On a hard disk the lanes need no more distance than this part of the front. That matters only below 400 MiB.
 const FRONT_GAP_SHARE: u64 = 8;
 

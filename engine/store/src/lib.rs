@@ -13,12 +13,12 @@
 //! | writing | `write`, `tentative` (shards), `append`, `log` |
 //! | reading | `read`, `parked`, `fetch` |
 //! | where blocks are | `index`, `overlay`, `maps`, `table`, `memory` |
-//! | checkpoints | `checkpoint_policy`, `checkpoint`, `super_writer` |
+//! | checkpoints | `checkpoint_policy`, `checkpoint`, `parity_writer`, `super_writer` |
 //! | opening | `open`, `replay`, `load`, `incarnation` |
 //! | free space and order | `alloc`, `room`, `placing`, `moves`, `discard` |
 //! | hard disks | `front`, `write_back`, `pair` |
 //! | comparing copies | `groups`, `since` |
-//! | stored layouts | `superblock`, `commit`, `page`, `ssd`, `catalog` |
+//! | stored layouts | `superblock`, `commit`, `page`, `parity_map`, `ssd`, `catalog` |
 //! | damage | `lanes`, `anchor`, `gap`, `parity`, `spare`, `salvage`, `scrub`; offline `check`, `label` and `walk` |
 
 #![forbid(unsafe_code)]
@@ -60,6 +60,8 @@ mod packed;
 pub mod page;
 mod pair;
 mod parity;
+mod parity_map;
+mod parity_writer;
 mod parked;
 mod placing;
 pub mod planted;
@@ -99,7 +101,7 @@ pub use cuts::{Cuts, EarlierCuts};
 pub use defrag::DefragOptions;
 pub use groups::{DIGEST_BUCKETS, Digests, Group, GroupOf, HINTS_MAX, HISTORY_CHANGES, bucket_of, digest_of};
 pub use joined::Joined;
-pub use parity::ParityRef;
+pub use parity_map::{InlineParity, ParityMapRef};
 pub use planted::Bug;
 pub use prefetch::ComingWrites;
 pub use residues::{has_shared_crc, is_shared_crc, plurality};

@@ -15,7 +15,8 @@ use wire::BLOCK_BYTES;
 use crate::alloc::Extent;
 use crate::open::Opening;
 use crate::page::{BlockRef, NODE_ENTRIES, ROOT_LEVEL, check_block, node_entry, tree_shape};
-use crate::parity::{Erasure, ParityRef, STRIPES, height_of};
+use crate::parity::{Erasure, STRIPES, StoredParity, height_of};
+use crate::parity_map::{ParityMap, ParityMapRef};
 use crate::queue::{OpenOp, OpenTask};
 use crate::salvage::{DamagedPart, READ_TRIES};
 use crate::store::SliceStore;
@@ -73,7 +74,7 @@ pub(crate) struct Loading {
 
 impl Loading {
     /// The next block of parity that a bad block needs.
-    fn next_parity_block(&mut self, stored: &ParityRef) -> Option<u64> {
+    fn next_parity_block(&mut self, stored: &StoredParity) -> Option<u64> {
         loop {
             let bad = self.bad.get(self.erasures.len())?;
             match stored.block_for(bad.entry.block) {
@@ -116,11 +117,46 @@ pub(crate) fn first_page_of(level: u8, node: u32) -> u32 {
 }
 
 impl SliceStore {
-    pub(crate) fn begin_loading(
+    /// Loading begins with the first usable copy of the parity map.
+    pub(crate) fn read_parity_map(
         &mut self,
         env: &mut dyn Env,
         opening: &mut Opening,
+        copy: u8,
     ) -> Result<(), OpenError> {
+        if let Some(block) = self.superblock.parity_map.blocks().nth(copy.into()) {
+            return self.open_read(env, OpenOp::ParityMap { copy }, Extent::block(block));
+        }
+
+        // What a lost map lists is free from now on. So the next superblock must not name it, in case it becomes readable again.
+        self.superblock.parity_map = ParityMapRef::default();
+        self.parity_map = ParityMap::from_inline(&self.superblock.parity);
+        self.begin_loading(env, opening)
+    }
+
+    pub(crate) fn parity_map_read(
+        &mut self,
+        env: &mut dyn Env,
+        opening: &mut Opening,
+        copy: u8,
+        read: Result<IoBuf, DiskError>,
+    ) -> Result<(), OpenError> {
+        if read.is_err() && opening.retries.take() {
+            return self.read_parity_map(env, opening, copy);
+        }
+        opening.retries.reset();
+
+        let sound =
+            read.ok().filter(|buf| self.superblock.parity_map.matches(buf.as_slice(), self.geometry.slice));
+        let Some(map) = sound.and_then(|buf| ParityMap::decode(buf.as_slice(), self.blocks)) else {
+            return self.read_parity_map(env, opening, copy + 1);
+        };
+
+        self.parity_map = map;
+        self.begin_loading(env, opening)
+    }
+
+    fn begin_loading(&mut self, env: &mut dyn Env, opening: &mut Opening) -> Result<(), OpenError> {
         self.table.set_node(
             ROOT_LEVEL,
             0,
@@ -144,7 +180,7 @@ impl SliceStore {
         }
 
         if !opening.loading.bad.is_empty()
-            && let Some(stored) = self.superblock.parity_of(opening.loading.level)
+            && let Some(stored) = self.parity_map.level(opening.loading.level).cloned()
         {
             if let Some(block) = opening.loading.next_parity_block(&stored) {
                 return self.open_read(env, OpenOp::Parity, Extent::block(block));
@@ -255,8 +291,7 @@ impl SliceStore {
     }
 
     fn defer_to_parity(&mut self, opening: &mut Opening, bad: BadIndexBlock) -> Result<(), OpenError> {
-        if opening.loading.bad.len() == STRIPES || self.superblock.parity_of(opening.loading.level).is_none()
-        {
+        if opening.loading.bad.len() == STRIPES || self.parity_map.level(opening.loading.level).is_none() {
             return self.lose_entry(opening, bad);
         }
         opening.loading.bad.push(bad);
@@ -278,7 +313,7 @@ impl SliceStore {
         self.load(env, opening)
     }
 
-    fn restore_level(&mut self, opening: &mut Opening, stored: &ParityRef) -> Result<(), OpenError> {
+    fn restore_level(&mut self, opening: &mut Opening, stored: &StoredParity) -> Result<(), OpenError> {
         let erasures = std::mem::take(&mut opening.loading.erasures);
         let sound = &self.table.parity()[height_of(opening.loading.level)];
         let restored = sound.restore(self.geometry.slice, stored, &erasures);

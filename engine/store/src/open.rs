@@ -20,7 +20,6 @@ use crate::commit::ShardPart;
 use crate::incarnation::SuperSearch;
 use crate::load::Loading;
 use crate::page::{BlockRef, PagedState, SLOTS_PER_PAGE, Slot, SlotState, WHITEOUT, page_of, slots_of};
-use crate::parity::ParityRef;
 use crate::planted::Bug;
 use crate::queue::{OpKind, OpenOp, OpenTask};
 use crate::replay::{PendingCommit, Replay};
@@ -125,6 +124,7 @@ impl SliceStore {
             OpenOp::SparePlace => self.spare_place_read(env, opening, read),
             OpenOp::LogWindow => self.window_read(env, opening, read),
             OpenOp::TailData => self.tail_read(env, opening, read),
+            OpenOp::ParityMap { copy } => self.parity_map_read(env, opening, copy, read),
             OpenOp::Index { first } => self.span_read(env, opening, first, read),
             OpenOp::Parity => self.parity_read(env, opening, read),
             OpenOp::Yield(task) => self.resume_task(env, opening, task),
@@ -179,7 +179,7 @@ impl SliceStore {
         self.check_log_end(opening)?;
         self.check_pair(opening)?;
         self.grow_to(self.superblock.pages.max(self.table.len()));
-        self.begin_loading(env, opening)
+        self.read_parity_map(env, opening, 0)
     }
 
     /// Takes in the objects of a page. One without bytes has only what the log says.
@@ -343,7 +343,7 @@ impl SliceStore {
         }
 
         let mut others = self.undecided.log_blocks().to_vec();
-        others.extend(self.superblock.parity.iter().flat_map(ParityRef::blocks));
+        others.extend(self.parity_map.blocks().chain(self.superblock.parity_map.blocks()));
         others.extend(self.superblock.spare());
         for block in others {
             self.use_block(block)?;

@@ -395,12 +395,13 @@ pub(crate) fn put_entry(bytes: &mut [u8], at: usize, to: BlockRef) {
 }
 
 /// Checks a block of parity. Its digest stands in the place of a number.
-pub(crate) fn check_parity(block: &[u8], slice: SliceId, height: u8, digest: u64) -> Result<(), Damaged> {
-    check(block, PARITY_MAGIC, slice, digest, height).map(drop)
+pub(crate) fn check_parity(block: &[u8], slice: SliceId, height: u8) -> Result<u32, Damaged> {
+    // Earlier releases have the level's digest as the number.
+    check(block, PARITY_MAGIC, slice, header::NUMBER.get(block), height)
 }
 
-pub(crate) fn seal_parity(block: &mut [u8], slice: SliceId, height: u8, digest: u64, checkpoint: u64) {
-    seal(block, PARITY_MAGIC, slice, digest, height, checkpoint);
+pub(crate) fn seal_parity(block: &mut [u8], slice: SliceId, height: u8, checkpoint: u64) -> u32 {
+    seal(block, PARITY_MAGIC, slice, 0, height, checkpoint)
 }
 
 /// Level 0 and level 1 nodes that `pages` pages need.

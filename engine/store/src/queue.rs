@@ -70,6 +70,9 @@ pub(crate) enum OpenOp {
     LogWindow,
     /// Data of a commit that is not known to be durable.
     TailData,
+    ParityMap {
+        copy: u8,
+    },
     /// Nodes or pages, by the number of the first.
     Index {
         first: u32,

@@ -42,7 +42,8 @@ impl SliceStore {
         let kept = match effect {
             SpaceEffect::Grow => reserve,
             SpaceEffect::Same => reserve / 2,
-            SpaceEffect::Shrink => reserve / 4,
+            // What is left has to hold the new parity beside the old.
+            SpaceEffect::Shrink => (reserve / 4).max(self.table.parity_blocks_max() + reserve / 8),
         };
         self.checkpoint_need() + kept
     }

@@ -31,7 +31,8 @@ enum Structure {
     Count { write_backs: u64 },
     Node { level: u8, number: u32, crc: u32 },
     Page { number: u32, crc: u32 },
-    Parity { level: Option<u8>, digest: u64, checkpoint: u64 },
+    Parity { height: usize, stripe: usize, superblock: u64 },
+    ParityMap { superblock: u64 },
     Commit { checkpoint: u64 },
 }
 
@@ -110,17 +111,26 @@ impl SliceStore {
             tops as u64,
             1,
             self.table.len().into(),
-            self.parity_blocks().count() as u64,
+            self.table.parity_blocks_max(),
             self.superblock.copies().count() as u64,
             COUNT_PLACES.len() as u64,
             durable,
         ]
     }
 
-    /// Each block of parity, with its level.
-    fn parity_blocks(&self) -> impl Iterator<Item = (Option<u8>, u64)> {
-        let levels = LEVELS.into_iter().zip(&self.superblock.parity);
-        levels.flat_map(|(level, parity)| parity.blocks().map(move |block| (level, block)))
+    /// The blocks of the parity and of its map.
+    fn parity_blocks(&self) -> impl Iterator<Item = (u64, Structure)> {
+        let superblock = self.superblock.number;
+        let maps = self
+            .superblock
+            .parity_map
+            .blocks()
+            .map(move |block| (block, Structure::ParityMap { superblock }));
+        let stripes = self.parity_map.levels.iter().enumerate().flat_map(move |(height, level)| {
+            let stored = level.stripes.iter().enumerate().filter(|(_, block)| **block != 0);
+            stored.map(move |(stripe, block)| (*block, Structure::Parity { height, stripe, superblock }))
+        });
+        maps.chain(stripes)
     }
 
     /// The block at a position. `None` where there is none, or it is being written.
@@ -148,9 +158,7 @@ impl SliceStore {
         }
 
         if let Some(nth) = among(parities) {
-            let (level, addr) = self.parity_blocks().nth(nth as usize)?;
-            let digest = self.superblock.parity_of(level)?.digest;
-            return Some((addr, Structure::Parity { level, digest, checkpoint: self.superblock.checkpoint }));
+            return self.parity_blocks().nth(nth as usize).filter(|_| self.checkpoint.is_idle());
         }
 
         if let Some(copy) = among(superblocks) {
@@ -212,9 +220,10 @@ impl SliceStore {
             Structure::Count { .. } => self.rewrite_counts(env),
             Structure::Node { level, number, .. } => self.active.rewrite_page(first_page_of(level, number)),
             Structure::Page { number, .. } => self.active.rewrite_page(number),
-            Structure::Superblock { .. } | Structure::Parity { .. } | Structure::Commit { .. } => {
-                self.active.rewrite_page(0)
-            }
+            Structure::Superblock { .. }
+            | Structure::Parity { .. }
+            | Structure::ParityMap { .. }
+            | Structure::Commit { .. } => self.active.rewrite_page(0),
         }
     }
 
@@ -233,7 +242,11 @@ impl SliceStore {
                 check_node(bytes, slice, level, number.into(), crc).is_ok()
             }
             Structure::Page { number, crc } => check_page(bytes, slice, number, crc).is_ok(),
-            Structure::Parity { level, digest, .. } => check_parity(bytes, slice, level, digest).is_ok(),
+            Structure::Parity { height, stripe, .. } => {
+                check_parity(bytes, slice, LEVELS[height]).is_ok()
+                    && self.table.parity()[height].agrees_with(&self.parity_map.levels[height], stripe, bytes)
+            }
+            Structure::ParityMap { .. } => self.superblock.parity_map.matches(bytes, slice),
             Structure::Commit { checkpoint } => commit::decode(bytes)
                 .is_some_and(|header| header.slice == slice && header.number > checkpoint),
         }

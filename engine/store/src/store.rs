@@ -27,6 +27,8 @@ use crate::moves::Moves;
 use crate::open::Opening;
 use crate::overlay::Overlay;
 use crate::pair::Pair;
+use crate::parity_map::ParityMap;
+use crate::parity_writer::ParityWriter;
 use crate::parked::Parked;
 use crate::planted::Bug;
 use crate::queue::{DeviceQueue, OpKind, VecPool};
@@ -110,6 +112,8 @@ pub struct SliceStore {
     pub(crate) log: Log,
     pub(crate) front: FrontState,
     pub(crate) checkpoint: Checkpoint,
+    pub(crate) parity_map: ParityMap,
+    pub(crate) parity_writer: ParityWriter,
     pub(crate) page_retry: PageRetry,
     pub(crate) superblock: SliceSuper,
     pub(crate) super_writer: SuperWriter,
@@ -169,6 +173,8 @@ impl SliceStore {
             structure_scrub: StructureScrub::default(),
             super_writer: SuperWriter::default(),
             page_retry: PageRetry::default(),
+            parity_map: ParityMap::default(),
+            parity_writer: ParityWriter::default(),
             log: Log::new(),
             reads: Reads::default(),
             parked: Parked::default(),

@@ -57,15 +57,17 @@
 //! | 192 | 64 | before 0.9.0, for each level of the index: the block of its parity, and its digest |
 //! | 256 | 8 | block that the second commit after the checkpoint is expected at, or 0 |
 //! | 264 | 8 | block of the spare, or 0; see `spare` |
-//! | 272 | 136 each | for each level of the index: its digest, and the blocks of its 16 stripes; see `parity` |
+//! | 272 | 136 each | in 0.9.0, for each level of the index: its digest, and the blocks of its 16 stripes; see `parity` |
 //! | 816 | 208 | zero |
 //! | 1024 | 2 | changes that can be in flight, as in a commit |
 //! | 1026 | | zero |
+//! | 2016 | 20 | the blocks of both copies of the `parity_map`, or 0, and its checksum |
 
 use crate::anchor::Anchor;
 use crate::cuts::{Cuts, EarlierCuts};
 use crate::layout::{bytes_at, checksum_after};
-use crate::parity::{LEVELS, ParityRef, height_of};
+use crate::parity::LEVELS;
+use crate::parity_map::{InlineParity, ParityMapRef};
 use crate::ssd::{self, Fast, SHARES_MAX};
 use crate::types::{Front, SLICE_BYTES_MIN, SliceGeometry};
 use reactor::DiskIndex;
@@ -188,6 +190,8 @@ mod slice {
     pub(super) const ANCHOR_NEXT: Field<u64> = Field::at(184);
     pub(super) const AFTER_LOG: Field<u64> = Field::at(256);
     pub(super) const SPARE: Field<u64> = Field::at(264);
+    pub(super) const PARITY_MAP: Field<u64> = Field::at(2016);
+    pub(super) const PARITY_MAP_CRC: Field<u32> = Field::at(2032);
 }
 
 /// Why a superblock is not usable.
@@ -525,8 +529,10 @@ pub struct SliceSuper {
     pub log_key: u64,
     /// How far the log is known to have come.
     pub anchor: Anchor,
-    /// The parity of the index, from the pages up.
-    pub parity: [ParityRef; LEVELS.len()],
+    /// The parity of the index as an earlier release has stored it, from the pages up.
+    pub parity: [InlineParity; LEVELS.len()],
+    /// Where the parity of the index is listed.
+    pub parity_map: ParityMapRef,
 }
 
 impl SliceSuper {
@@ -542,11 +548,6 @@ impl SliceSuper {
     /// The blocks of all its copies.
     pub(crate) fn copies(&self) -> impl Iterator<Item = u64> + use<> {
         (0..SUPER_COPIES).chain(self.spare())
-    }
-
-    /// The parity of a level, if there is one.
-    pub(crate) fn parity_of(&self, level: Option<u8>) -> Option<ParityRef> {
-        self.parity.get(height_of(level)).copied().filter(|parity| parity.blocks().next().is_some())
     }
 
     /// The last commit that it knows to be durable. What the cut names was verified then, and flushed.
@@ -593,6 +594,10 @@ impl SliceSuper {
         for (height, parity) in self.parity.iter().enumerate() {
             parity.encode_into(block, height);
         }
+        for (copy, addr) in self.parity_map.copies.into_iter().enumerate() {
+            slice::PARITY_MAP.element(copy).put(block, addr);
+        }
+        slice::PARITY_MAP_CRC.put(block, self.parity_map.crc);
 
         common::REQUIRED_FEATURES.put(block, self.features);
         seal_common(block, SLICE_MAGIC);
@@ -649,7 +654,11 @@ impl SliceSuper {
                 block: slice::ANCHOR_BLOCK.get(block),
                 next: slice::ANCHOR_NEXT.get(block),
             },
-            parity: std::array::from_fn(|height| ParityRef::decode(block, height)),
+            parity: std::array::from_fn(|height| InlineParity::decode(block, height)),
+            parity_map: ParityMapRef {
+                copies: std::array::from_fn(|copy| slice::PARITY_MAP.element(copy).get(block)),
+                crc: slice::PARITY_MAP_CRC.get(block),
+            },
         };
 
         if found.is_possible() { Ok(found) } else { Err(SuperError::Invalid) }
@@ -666,7 +675,12 @@ impl SliceSuper {
         let index_fits = is_none_or_inside(self.root)
             && (self.root == 0) == (self.pages == 0)
             && u64::from(self.pages) <= crate::page::PAGES_MAX
-            && self.parity.iter().flat_map(ParityRef::blocks).all(is_inside);
+            && self
+                .parity
+                .iter()
+                .flat_map(InlineParity::blocks)
+                .chain(self.parity_map.blocks())
+                .all(is_inside);
         let front_fits = (self.front == 0) == (self.features & FEATURE_PAIR == 0) && self.front < self.blocks;
 
         self.blocks <= SLICE_BLOCKS_MAX

@@ -3,6 +3,7 @@
 use crate::chunked::ChunkedVec;
 use crate::page::{BlockRef, ENTRY_BYTES, NODE_ENTRIES, put_entry, set_node_entry, tree_shape};
 use crate::parity::{LEVELS, Parity, STRIPES, height_of};
+use crate::parity_map::MAP_COPIES;
 
 /// A `BlockRef` without its padding.
 #[derive(Clone, Copy, Default)]
@@ -37,7 +38,7 @@ impl PageTable {
         Self {
             pages: ChunkedVec::new(),
             stored: 0,
-            parity_blocks_max: LEVELS.len() as u64,
+            parity_blocks_max: (LEVELS.len() + MAP_COPIES) as u64,
             maps: Vec::new(),
             tops: Vec::new(),
             root: BlockRef::default(),
@@ -66,8 +67,10 @@ impl PageTable {
 
         self.pages.grow(pages as usize);
         let (maps, tops) = tree_shape(self.len());
-        self.parity_blocks_max =
-            [pages as usize, maps, tops, 1].iter().map(|blocks| STRIPES.min(*blocks) as u64).sum();
+        self.parity_blocks_max = [pages as usize, maps, tops, 1, MAP_COPIES]
+            .iter()
+            .map(|blocks| STRIPES.min(*blocks) as u64)
+            .sum();
         if self.maps.len() < maps {
             self.maps.resize(maps, BlockRef::default());
         }
@@ -110,6 +113,19 @@ impl PageTable {
 
     pub(crate) fn parity(&self) -> &[Parity; LEVELS.len()] {
         &self.parity
+    }
+
+    pub(crate) fn parity_mut(&mut self, height: usize) -> &mut Parity {
+        &mut self.parity[height]
+    }
+
+    /// The address of each page or node of a level, or 0.
+    pub(crate) fn addresses(&self, height: usize) -> impl Iterator<Item = u64> {
+        let count = [self.pages.len(), self.maps.len(), self.tops.len(), 1][height];
+        (0..count as u32).map(move |number| match LEVELS[height] {
+            Some(level) => self.node(level, number).addr,
+            None => self.get(number).addr,
+        })
     }
 
     /// Where a node is.

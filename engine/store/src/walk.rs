@@ -18,7 +18,8 @@ use crate::page::{
     BlockRef, Damaged, NODE_ENTRIES, ROOT_LEVEL, SLOTS_PER_PAGE, Slot, SlotState, WHITEOUT, check_block,
     mask_where, node_entry, tree_shape,
 };
-use crate::parity::{Erasure, Parity, ParityRef, STRIPES, check_parity, height_of};
+use crate::parity::{Erasure, Parity, STRIPES, StoredParity, check_parity, height_of};
+use crate::parity_map::ParityMap;
 use crate::ssd::{COUNT_BLOCKS, Count, SPARE_COUNT_BLOCK};
 use crate::superblock::{SUPER_COPIES, SliceSuper};
 
@@ -38,6 +39,7 @@ pub(crate) fn walk(
         options,
         visit,
         space: Bitmap::new(superblock.blocks, SUPER_COPIES),
+        parity_map: ParityMap::from_inline(&superblock.parity),
         changed: BTreeMap::new(),
         lost_pages: Vec::new(),
         objects: Vec::new(),
@@ -50,6 +52,7 @@ pub(crate) fn walk(
         walk.use_block(spare);
     }
     walk.replay_log();
+    walk.read_parity_map();
     walk.read_index();
     walk.finish();
 
@@ -162,6 +165,7 @@ struct Walk<'a> {
     options: CheckOptions,
     visit: &'a mut dyn FnMut(&ObjectState),
     space: Bitmap,
+    parity_map: ParityMap,
     changed: BTreeMap<u32, LoggedObject>,
     /// Pages that are damaged, or lie beneath a damaged node.
     lost_pages: Vec<Range<u64>>,
@@ -350,6 +354,18 @@ impl Walk<'_> {
         }
     }
 
+    fn read_parity_map(&mut self) {
+        let SliceSuper { slice, blocks, parity_map, .. } = self.superblock;
+        for block in parity_map.blocks() {
+            self.use_block(block);
+            let bytes = self.read(block, 1);
+            match ParityMap::decode(&bytes, blocks).filter(|_| parity_map.matches(&bytes, slice)) {
+                Some(map) => self.parity_map = map,
+                None => self.findings.push(Finding::Parity { slice, block }),
+            }
+        }
+    }
+
     /// The page map from the root down, then every page.
     fn read_index(&mut self) {
         let (maps, tops) = tree_shape(self.superblock.pages);
@@ -391,7 +407,7 @@ impl Walk<'_> {
             take(self, number, at, &bytes);
         }
 
-        let restored = self.superblock.parity_of(level).ok_or(Damaged).and_then(|stored| {
+        let restored = self.parity_map.level(level).cloned().ok_or(Damaged).and_then(|stored| {
             let is_whole = bad.is_empty() && self.lost_pages.is_empty();
             let blocks = self.read_parity(level, &stored, is_whole.then_some(&sound));
             let erasure = |&(number, BlockRef { addr, .. })| {
@@ -419,23 +435,20 @@ impl Walk<'_> {
     fn read_parity(
         &mut self,
         level: Option<u8>,
-        stored: &ParityRef,
+        stored: &StoredParity,
         expected: Option<&Parity>,
     ) -> BTreeMap<u64, Vec<u8>> {
         let slice = self.slice();
         let mut blocks = BTreeMap::new();
-        let stripes = if stored.unstriped == 0 { STRIPES as u64 } else { 1 };
 
-        for stripe in 0..stripes {
-            let block = stored.block_for(stripe);
+        for stripe in 0..stored.stripes.len() {
+            let block = stored.block_for(stripe as u64);
             let bytes = block.map(|block| self.read(block, 1)).unwrap_or_default();
-            let mut is_sound = expected
-                .is_none_or(|expected| expected.difference(stored, stripe, &bytes) == [0; BLOCK_BYTES]);
+            let mut is_sound = expected.is_none_or(|expected| expected.agrees_with(stored, stripe, &bytes));
 
             if let Some(block) = block {
-                is_sound &=
-                    check_parity(&bytes, slice, level, expected.map_or(stored.digest, Parity::digest))
-                        .is_ok();
+                is_sound &= check_parity(&bytes, slice, level).is_ok()
+                    && expected.is_none_or(|expected| expected.digest() == stored.digest);
                 self.use_block(block);
                 blocks.insert(block, bytes);
             }

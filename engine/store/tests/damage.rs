@@ -220,7 +220,7 @@ fn the_index_of_an_earlier_release_gets_its_parity_without_a_write() {
     let mut slice = Slice::new(Medium::Flash).checkpointed();
     let page = slice.find(b"DRYO")[1];
     let mut bytes = vec![0; B];
-    SliceSuper { parity: Default::default(), ..*slice.store.superblock() }.encode_into(&mut bytes);
+    SliceSuper { parity_map: Default::default(), ..*slice.store.superblock() }.encode_into(&mut bytes);
     slice.find(b"DRYSLICE").into_iter().for_each(|block| slice.env.write_bytes(block * B as u64, &bytes));
     slice.reopen(false).unwrap();
 

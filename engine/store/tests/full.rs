@@ -272,8 +272,8 @@ fn purged_objects_give_back_their_pages_and_their_memory() {
     for _ in 0..2 {
         let left = f.store.stats();
         assert_eq!((left.objects, check_disk(&f.env).slices[0].pages), (1, 1));
-        // A block of each of the four levels, and its parity.
-        assert!(left.used_bytes <= before.used_bytes + 8 * BLOCK_BYTES as u64, "{left:?}");
+        // A block of each of the four levels, its parity, and both copies of the parity map.
+        assert!(left.used_bytes <= before.used_bytes + 10 * BLOCK_BYTES as u64, "{left:?}");
         assert!(left.index_bytes < most.index_bytes / 2, "{} of {}", left.index_bytes, most.index_bytes);
         assert!(left.map_bytes <= 3 << 17 && left.all_maps_bytes < 256, "{left:?}");
         f.env.power_cut();

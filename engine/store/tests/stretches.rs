@@ -149,30 +149,14 @@ fn commits_stay_apart_on_a_slice_that_is_full_and_aged() {
 }
 
 #[test]
-fn any_64_kib_of_the_index_are_restored() {
-    for medium in MEDIA {
-        let mut slice = Slice::new(medium, 1024);
-        for _ in 0..2 {
-            slice.write(250);
-            slice.checkpoint();
-        }
-
-        for magic in [b"DRYO", b"DRYN", b"DRYP"] {
-            for Range { start, end } in slice.stretches_with(magic, 16) {
-                slice.assert_survives(&(start..end));
-                slice.assert_survives(&(start + 7..end + 7));
-            }
-        }
-    }
-}
-
-#[test]
 fn two_bad_pages_of_one_stripe_are_not_taken_for_one() {
     let mut slice = Slice::new(Medium::Flash, 64);
-    slice.write(250);
+    slice.write(4000);
     slice.checkpoint();
-    let pages: Vec<u64> = slice.env.blocks_with(b"DRYO").map(|(block, _)| block).collect();
-    for page in pages.iter().filter(|page| *page % 16 == pages[0] % 16) {
+    let pages = in_use(&slice.env, b"DRYO");
+    let partner =
+        |page: u64| pages.iter().find(|other| **other > page && (*other - page).is_multiple_of(MIB_BLOCKS));
+    for page in pages.iter().find_map(|page| Some([page, partner(*page)?])).unwrap() {
         slice.env.damage(page * B as u64 + 200);
     }
 

@@ -106,6 +106,8 @@ pub struct TestEnv {
     pub head: Option<sim_env::disk::Head>,
     pub time: u64,
     pair: Option<DiskSuper>,
+    /// The blocks that the offline check has read singly, in order.
+    checked: std::cell::RefCell<Vec<u64>>,
 }
 
 impl TestEnv {
@@ -135,6 +137,7 @@ impl TestEnv {
             head: None,
             time: 1,
             pair: None,
+            checked: Default::default(),
         }
     }
 
@@ -664,6 +667,9 @@ pub fn read_now(
 
 impl ReadAt for TestEnv {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
+        if buf.len() == B {
+            self.checked.borrow_mut().push(offset / B as u64);
+        }
         self.read_bytes(offset, buf);
         Ok(())
     }
@@ -687,6 +693,16 @@ pub fn check_disk(env: &TestEnv) -> CheckReport {
         ),
         None => engine_store::check::check(env, env.size, options),
     }
+}
+
+/// The blocks in use that begin like this, in the order in which the check reads them.
+pub fn in_use(env: &TestEnv, magic: &[u8]) -> Vec<u64> {
+    env.checked.take();
+    check_disk(env);
+
+    let mut blocks = env.checked.take();
+    blocks.retain(|block| env.look(*block).is_some_and(|bytes| bytes.starts_with(magic)));
+    blocks
 }
 
 /// One device of a pair, and where it begins.
