@@ -23,6 +23,7 @@ use reactor::{DiskError, DiskOp, Env, IoBuf};
 use wire::BLOCK_BYTES;
 
 use crate::alloc::Extent;
+use crate::exposure::Exposure;
 use crate::generation;
 use crate::overlay::{ChangedObject, Overlay};
 use crate::page::{
@@ -180,6 +181,7 @@ impl SliceStore {
         self.checkpoint.after_log = self.log.other_lane().start;
         self.checkpoint.next_page = 0;
         std::mem::swap(&mut self.active, &mut self.frozen);
+        self.exposure = Exposure::default();
 
         self.repeat_tentative(env);
         self.checkpoint.awaited = self.log.last_begun();

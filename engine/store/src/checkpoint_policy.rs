@@ -149,6 +149,7 @@ impl SliceStore {
         self.has_grown(1) && !waits
             || self.active.removal_age_s() >= REMOVAL_WAIT_S_MAX
             || self.active.has_bad_page()
+            || self.exposure.needs_checkpoint()
             || self.log_fills_front()
     }
 

@@ -202,6 +202,7 @@ impl SliceStore {
             return None;
         }
 
+        self.exposure.note_detour();
         self.space.take_back(1).map(|extent| extent.start)
     }
 

@@ -4,7 +4,7 @@
 //! one together with its copy. That costs no write: a commit still lies before its data.
 //!
 //! The distance is a way of placing blocks, and no rule of the format. It is not kept where no free block is that far away, nor between
-//! commits that follow large writes into the back of a hard disk (`front`).
+//! commits that follow large writes into the back of a hard disk (`front`). A checkpoint follows then (`exposure`).
 
 use crate::alloc::{Extent, WORD_BITS};
 use crate::layout::TWIN_GAP_BLOCKS;

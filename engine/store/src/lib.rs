@@ -19,7 +19,7 @@
 //! | hard disks | `front`, `write_back`, `pair` |
 //! | comparing copies | `groups`, `since` |
 //! | stored layouts | `superblock`, `commit`, `page`, `parity_map`, `ssd`, `catalog` |
-//! | damage | `lanes`, `anchor`, `gap`, `parity`, `spare`, `salvage`, `scrub`; offline `check`, `label` and `walk` |
+//! | damage | `lanes`, `exposure`, `anchor`, `gap`, `parity`, `spare`, `salvage`, `scrub`; offline `check`, `label` and `walk` |
 
 #![forbid(unsafe_code)]
 
@@ -36,6 +36,7 @@ mod cuts;
 mod defrag;
 mod device;
 mod discard;
+mod exposure;
 mod fetch;
 mod fingerprint;
 mod front;

@@ -17,6 +17,7 @@ use crate::alloc::Bitmap;
 use crate::checkpoint::Checkpoint;
 use crate::defrag::Defrag;
 use crate::discard::Discards;
+use crate::exposure::Exposure;
 use crate::fetch::Fetches;
 use crate::front::FrontState;
 use crate::groups::Groups;
@@ -110,6 +111,7 @@ pub struct SliceStore {
     /// Where the data of the mutation at hand lies, kept for reuse.
     pub(crate) runs: Option<Box<crate::commit::Runs>>,
     pub(crate) log: Log,
+    pub(crate) exposure: Exposure,
     pub(crate) front: FrontState,
     pub(crate) checkpoint: Checkpoint,
     pub(crate) parity_map: ParityMap,
@@ -176,6 +178,7 @@ impl SliceStore {
             parity_map: ParityMap::default(),
             parity_writer: ParityWriter::default(),
             log: Log::new(),
+            exposure: Exposure::default(),
             reads: Reads::default(),
             parked: Parked::default(),
             fetches: Fetches::default(),
@@ -360,6 +363,7 @@ impl SliceStore {
     pub fn tick(&mut self) {
         self.page_retry.resume();
         self.active.tick();
+        self.exposure.tick(self.active.log_blocks());
         self.moves.tick();
         self.tick_defrag();
         self.write_back.resume();
