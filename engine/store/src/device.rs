@@ -2,7 +2,6 @@
 //! without it.
 
 use crate::queue::OpKind;
-use crate::ssd::SPARE_COUNT_BLOCK;
 use crate::store::{SliceStore, StoreState};
 use crate::types::StoreError;
 use reactor::{DiskError, DiskOp, Env, Mono, Token};
@@ -39,7 +38,8 @@ impl SliceStore {
         let Ok(buf) = Self::buffer(env, BLOCK_BYTES) else { return };
         let failed = self.counters.probes_failed;
         let first = self.pair.as_mut().map_or(0, |pair| pair.next_probed_block(failed));
-        let spare = if first == 0 { self.superblock.spare } else { SPARE_COUNT_BLOCK };
+        let [.., spare_count] = self.superblock.count_blocks();
+        let spare = if first == 0 { self.superblock.spare } else { spare_count.saturating_sub(first) };
         let copies = [0, spare.max(1), 1];
         let copy = copies[failed as usize % copies.len()];
 

@@ -132,7 +132,7 @@ impl SliceStore {
         self.superblock = found;
         self.log.restore_bound(found.in_flight);
         opening.replay = Replay::new(&found);
-        self.grow_index(env, opening)
+        if self.pair.is_some() { self.read_count(env) } else { self.grow_index(env, opening) }
     }
 
     /// All that replay has seen is durable. Writes the superblock that cuts off whatever lies past the log's end.

@@ -52,8 +52,7 @@ impl SliceStore {
     pub(crate) fn start_opening(&mut self, env: &mut dyn Env) {
         self.opening = Some(Box::default());
 
-        let started = if self.pair.is_some() { self.read_count(env) } else { self.read_superblocks(env) };
-        if let Err(why) = started {
+        if let Err(why) = self.read_superblocks(env) {
             self.open_failed(why);
         }
     }
@@ -344,7 +343,7 @@ impl SliceStore {
 
         let mut others = self.undecided.log_blocks().to_vec();
         others.extend(self.parity_map.blocks().chain(self.superblock.parity_map.blocks()));
-        others.extend(self.superblock.spare());
+        others.extend(self.superblock.spares());
         for block in others {
             self.use_block(block)?;
         }

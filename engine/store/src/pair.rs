@@ -20,7 +20,7 @@ use wire::BLOCK_BYTES;
 use crate::alloc::Extent;
 use crate::open::Opening;
 use crate::planted::Bug;
-use crate::queue::{DeviceQueue, OpKind, Request};
+use crate::queue::{DeviceQueue, OpKind, OpenTask, Request};
 use crate::salvage::DamagedPart;
 use crate::ssd::{COUNT_BLOCKS, COUNT_COPIES, Count, PairError, SPARE_COUNT_BLOCK, SPARE_COUNT_LAG};
 use crate::store::{SliceStore, StoreState};
@@ -83,11 +83,11 @@ impl CountKeeper {
         std::mem::take(&mut self.covered)
     }
 
-    /// Goes on from the copies that an opening has read, or returns the block of the back that it has to read next.
+    /// Goes on from the copies that an opening has read, or returns the number of the copy that it has to read next.
     fn adopt(&mut self) -> Result<Option<u64>, OpenError> {
         match *self.copies.as_slice() {
             [] | [_] => return Ok(Some(self.copies.len() as u64)),
-            [Ok(None) | Err(_), Ok(None) | Err(_)] => return Ok(Some(SPARE_COUNT_BLOCK)),
+            [Ok(None) | Err(_), Ok(None) | Err(_)] => return Ok(Some(COUNT_COPIES)),
             [first, second] => {
                 // An unreadable copy counts as a damaged one.
                 let copies = [first, second].map(|copy| copy.unwrap_or(None));
@@ -327,6 +327,14 @@ impl SliceStore {
         }
     }
 
+    /// What the next superblock says of the count's spare. A pair of an earlier release takes a block for it now.
+    pub(crate) fn spare_count_block(&mut self) -> u64 {
+        let Some(back) = self.pair_front().filter(|_| self.superblock.spare_count == 0) else {
+            return self.superblock.spare_count;
+        };
+        self.space.take_within(back + SPARE_COUNT_BLOCK..self.blocks, 1).map_or(0, |run| run.start)
+    }
+
     /// Writes all copies of the count again.
     pub(crate) fn rewrite_counts(&mut self, env: &mut dyn Env) {
         let Some(pair) = self.pair.as_deref_mut().or_bug() else { return };
@@ -367,8 +375,8 @@ impl SliceStore {
         if result.is_ok()
             && let Some(count) = pair.count.next_for_spare()
         {
-            let block = pair.front_blocks() + SPARE_COUNT_BLOCK;
-            return self.submit_count(env, count, block);
+            let [.., spare] = self.superblock.count_blocks();
+            return self.submit_count(env, count, spare);
         }
 
         let covered = pair.count.complete(result);
@@ -387,7 +395,7 @@ impl SliceStore {
         self.write_count(env);
     }
 
-    /// An opening begins with the copies of the count, one by one, as either may be unreadable.
+    /// After the superblock an opening reads the copies of the count, one by one, as either may be unreadable.
     pub(crate) fn read_count(&mut self, env: &mut dyn Env) -> Result<(), OpenError> {
         // The store may have been closed meanwhile.
         let Some(pair) = self.pair.as_deref_mut().filter(|_| self.state == StoreState::Opening) else {
@@ -397,11 +405,12 @@ impl SliceStore {
 
         let Some(copy) = pair.count.adopt()? else {
             self.space.mark(Extent { start, len: COUNT_BLOCKS });
-            return self.read_superblocks(env);
+            return self.yield_before(env, OpenTask::GrowIndex);
         };
 
+        let block = self.superblock.count_blocks()[copy as usize];
         let buf = Self::buffer(env, BLOCK_BYTES)?;
-        self.submit(env, OpKind::Count, DiskOp::Read { offset: self.offset_of(start + copy), buf });
+        self.submit(env, OpKind::Count, DiskOp::Read { offset: self.offset_of(block), buf });
         Ok(())
     }
 

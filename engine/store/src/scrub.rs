@@ -14,15 +14,13 @@ use crate::load::first_page_of;
 use crate::page::{BlockRef, check_node, check_page, tree_shape};
 use crate::parity::{LEVELS, check_parity};
 use crate::queue::OpKind;
-use crate::ssd::{Count, SPARE_COUNT_BLOCK};
+use crate::ssd::{COUNT_PLACES, Count};
 use crate::store::{SliceStore, StoreState};
 use crate::superblock::SliceSuper;
 use crate::types::StoreError;
 
 /// Structures without a block that one step passes over.
 const SKIPPED_STEP: u64 = 4096;
-/// The blocks of a pair's back that have its count.
-const COUNT_PLACES: [u64; 3] = [0, 1, SPARE_COUNT_BLOCK];
 
 /// What a block holds. It compares unequal once the block may have been written again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -113,7 +111,7 @@ impl SliceStore {
             self.table.len().into(),
             self.table.parity_blocks_max(),
             self.superblock.copies().count() as u64,
-            COUNT_PLACES.len() as u64,
+            COUNT_PLACES as u64,
             durable,
         ]
     }
@@ -171,7 +169,7 @@ impl SliceStore {
         }
 
         if let Some(copy) = among(counts) {
-            let block = self.pair_front()? + COUNT_PLACES[copy as usize];
+            let block = self.superblock.count_blocks()[copy as usize];
             let held = Structure::Count { write_backs: self.pair.as_ref()?.expected_count(copy.into()) };
             return (!self.pair.as_ref()?.is_counting()).then_some((block, held));
         }

@@ -17,7 +17,7 @@
 //! | 76 | 20 | zero |
 //! | 96 | 32 each | per share, by first byte: disk (16), first byte (8), bytes (8) |
 //!
-//! Count, 4096 bytes, blocks 0 and 1 of a back, and its spare in block 255:
+//! Count, 4096 bytes, blocks 0 and 1 of a back, and its spare:
 //!
 //! | at | bytes | field |
 //! |---|---|---|
@@ -50,8 +50,12 @@ pub const SHARES_MAX: usize = 64;
 pub const COUNT_BLOCKS: u64 = 256;
 /// The copies of a count, which take turns.
 pub(crate) const COUNT_COPIES: u64 = 2;
-/// The block of a back that has a third copy, far from the others.
-pub const SPARE_COUNT_BLOCK: u64 = COUNT_BLOCKS - 1;
+/// Those, and the spare.
+pub(crate) const COUNT_PLACES: usize = COUNT_COPIES as usize + 1;
+/// The first block of a back that is 1 MiB from both copies. The spare takes the first free one from here on.
+pub const SPARE_COUNT_BLOCK: u64 = COUNT_BLOCKS + 1;
+/// Where release 0.9.0 has the spare.
+pub(crate) const NEAR_SPARE_COUNT_BLOCK: u64 = COUNT_BLOCKS - 1;
 /// The spare is written again when it would be this far behind, since that may cost a rotation.
 pub(crate) const SPARE_COUNT_LAG: u64 = 16;
 /// Longest path of an SSD that a disk remembers.
@@ -428,7 +432,13 @@ impl DiskPlan {
         let mut disk = Vec::new();
         for (at, entry) in (0..).zip(&superblock.slices) {
             let empty = SliceSuper::empty(entry.slice, (front + entry.len) / BLOCK_BYTES as u64);
-            let fresh = SliceSuper { features: FEATURE_PAIR, front: front / BLOCK_BYTES as u64, ..empty };
+            let back = front / BLOCK_BYTES as u64;
+            let fresh = SliceSuper {
+                features: FEATURE_PAIR,
+                front: back,
+                spare_count: back + SPARE_COUNT_BLOCK,
+                ..empty
+            };
             ssd.push((share.offset + at * front, self.first_blocks(fresh)));
             let mut block = vec![0; BLOCK_BYTES];
             Count::default().encode_into(entry.slice, &mut block);

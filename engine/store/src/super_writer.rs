@@ -99,10 +99,12 @@ impl SliceStore {
     /// Begins to replace the superblock. `next` gets the next number, and the log's anchor.
     pub(crate) fn write_superblock(&mut self, env: &mut dyn Env, next: SliceSuper) {
         let spare = self.spare_block();
+        let spare_count = self.spare_count_block();
         self.super_writer.begin(SliceSuper {
             number: self.superblock.number + 1,
             anchor: self.log.anchor(),
             spare,
+            spare_count,
             ..next
         });
         self.write_next_copy(env);
@@ -134,8 +136,12 @@ impl SliceStore {
         }
 
         let Some(durable) = self.super_writer.copy_written() else { return self.write_next_copy(env) };
+        let has_count_moved = durable.spare_count != self.superblock.spare_count;
         self.superblock = durable;
         self.super_writer.stored_anchors.fill(durable.anchor.commit);
+        if has_count_moved {
+            self.rewrite_counts(env);
+        }
 
         if is_opening {
             self.finish_opening(env);

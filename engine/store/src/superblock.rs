@@ -62,6 +62,7 @@
 //! | 1024 | 2 | changes that can be in flight, as in a commit |
 //! | 1026 | | zero |
 //! | 2016 | 20 | the blocks of both copies of the `parity_map`, or 0, and its checksum |
+//! | 2040 | 8 | with `FEATURE_PAIR`: block of the count's spare, or 0 |
 
 use crate::anchor::Anchor;
 use crate::cuts::{Cuts, EarlierCuts};
@@ -192,6 +193,7 @@ mod slice {
     pub(super) const SPARE: Field<u64> = Field::at(264);
     pub(super) const PARITY_MAP: Field<u64> = Field::at(2016);
     pub(super) const PARITY_MAP_CRC: Field<u32> = Field::at(2032);
+    pub(super) const SPARE_COUNT: Field<u64> = Field::at(2040);
 }
 
 /// Why a superblock is not usable.
@@ -533,6 +535,8 @@ pub struct SliceSuper {
     pub parity: [InlineParity; LEVELS.len()],
     /// Where the parity of the index is listed.
     pub parity_map: ParityMapRef,
+    /// Block of the spare of a pair's count; 0 if it lies where release 0.9.0 has it.
+    pub spare_count: u64,
 }
 
 impl SliceSuper {
@@ -543,6 +547,18 @@ impl SliceSuper {
 
     pub(crate) fn spare(&self) -> Option<u64> {
         (self.spare != 0).then_some(self.spare)
+    }
+
+    /// The blocks of the spares that it names.
+    pub(crate) fn spares(&self) -> impl Iterator<Item = u64> + use<> {
+        [self.spare, self.spare_count].into_iter().filter(|block| *block != 0)
+    }
+
+    /// The blocks of a pair's count: both copies, and the spare.
+    pub(crate) fn count_blocks(&self) -> [u64; ssd::COUNT_PLACES] {
+        let spare =
+            if self.spare_count == 0 { self.front + ssd::NEAR_SPARE_COUNT_BLOCK } else { self.spare_count };
+        [self.front, self.front + 1, spare]
     }
 
     /// The blocks of all its copies.
@@ -598,6 +614,7 @@ impl SliceSuper {
             slice::PARITY_MAP.element(copy).put(block, addr);
         }
         slice::PARITY_MAP_CRC.put(block, self.parity_map.crc);
+        slice::SPARE_COUNT.put(block, self.spare_count);
 
         common::REQUIRED_FEATURES.put(block, self.features);
         seal_common(block, SLICE_MAGIC);
@@ -640,6 +657,7 @@ impl SliceSuper {
             log: slice::LOG.get(block),
             after_log: slice::AFTER_LOG.get(block),
             spare: slice::SPARE.get(block),
+            spare_count: slice::SPARE_COUNT.get(block),
             root: slice::ROOT.get(block),
             root_crc: slice::ROOT_CRC.get(block),
             pages: slice::PAGES.get(block),
@@ -685,6 +703,7 @@ impl SliceSuper {
 
         self.blocks <= SLICE_BLOCKS_MAX
             && is_none_or_inside(self.spare)
+            && is_none_or_inside(self.spare_count)
             && log_fits
             && index_fits
             && front_fits

@@ -20,7 +20,7 @@ use crate::page::{
 };
 use crate::parity::{Erasure, Parity, STRIPES, StoredParity, check_parity, height_of};
 use crate::parity_map::ParityMap;
-use crate::ssd::{COUNT_BLOCKS, Count, SPARE_COUNT_BLOCK};
+use crate::ssd::{COUNT_BLOCKS, Count};
 use crate::superblock::{SUPER_COPIES, SliceSuper};
 
 /// Walks the slice that begins at byte `offset`, and shows every state of every object to `visit`.
@@ -48,7 +48,7 @@ pub(crate) fn walk(
         repairs: Vec::new(),
     };
 
-    if let Some(spare) = superblock.spare() {
+    for spare in superblock.spares() {
         walk.use_block(spare);
     }
     walk.replay_log();
@@ -327,9 +327,10 @@ impl Walk<'_> {
             self.use_block(block);
         }
 
-        let copies = [front, front + 1].map(|block| Count::decode(&self.read(block, 1), slice));
-        let count = Count::choose(copies)
-            .or_else(|_| Count::from_spare(Count::decode(&self.read(front + SPARE_COUNT_BLOCK, 1), slice)));
+        let [copies @ .., spare] = self.superblock.count_blocks();
+        let copies = copies.map(|block| Count::decode(&self.read(block, 1), slice));
+        let count =
+            Count::choose(copies).or_else(|_| Count::from_spare(Count::decode(&self.read(spare, 1), slice)));
         let fits = count.and_then(|count| count.goes_with(write_backs, last));
         if let Err(error) = fits {
             // The place of a commit may hold newer data of the other device's true partner.
