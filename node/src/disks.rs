@@ -12,6 +12,7 @@ pub(crate) mod twins;
 use crate::Error;
 use crate::error::{DiskProblem, Preparation};
 use crate::mapper::{self, Block};
+use engine_store::ssd::SPARE_LABEL_BYTES;
 use engine_store::superblock::FIRST_SLICE_BYTES;
 use engine_store::{DiskLabel, DiskPlan, DiskSuper, SliceSuper, SuperError};
 use pairs::Search;
@@ -195,10 +196,21 @@ pub fn open_for_node(path: &Path, cluster: ClusterId, node: NodeId) -> Result<Ow
         has_moved = ssd != Path::new(&fast.path);
         fast.path = ssd.to_string_lossy().into_owned();
     }
-    if found.node.replace(node).is_none() || has_moved {
+    if found.node.replace(node).is_none() || has_moved || lacks_spare(path, found)? {
         write_super(path, found)?;
     }
     Ok(disk)
+}
+
+/// Whether a disk behind an SSD has no current spare of its superblock. Earlier releases write none.
+fn lacks_spare(path: &Path, superblock: &DiskSuper) -> Result<bool, Error> {
+    if superblock.fast.is_none() {
+        return Ok(false);
+    }
+
+    let mut block = vec![0; BLOCK_BYTES];
+    Ok(open(path, false)?.read_exact_at(&mut block, SPARE_LABEL_BYTES).is_err()
+        || block != superblock.encode())
 }
 
 /// Refuses a disk of another cluster or node.
@@ -293,12 +305,13 @@ pub fn stamp(path: &Path, belongs: &DiskLabel) -> Result<(), Error> {
     Ok(())
 }
 
-/// Writes both copies, the second only when the first is durable: a torn write leaves one good copy.
+/// Writes each copy only when the one before is durable: a torn write leaves one good copy.
 fn write_super(path: &Path, superblock: &DiskSuper) -> Result<(), Error> {
     let file = open(path, true)?;
     let block = superblock.encode();
     let [first, second] = DiskSuper::offsets();
-    for at in [second, first] {
+    let spare = superblock.fast.as_ref().map(|_| SPARE_LABEL_BYTES);
+    for at in [second, first].into_iter().chain(spare) {
         file.write_all_at(&block, at).and_then(|()| file.sync_all()).map_err(|error| problem(path, error))?;
     }
     Ok(())

@@ -43,9 +43,11 @@ impl DataCore {
             }
         }
 
+        // What the store does not count as use leaves a hard disk idle, too.
+        let used_before = slice.head.is_some().then(|| store.device_use(env).0);
         store.on_event(env, token, result, op);
         slice.has_unflushed = true;
-        if slice.head.is_some() {
+        if used_before.is_some_and(|before| store.device_use(env).0 != before) {
             self.on_spindle_completion(env, at);
         }
         self.drain_store(env, at);

@@ -3,7 +3,7 @@
 //!
 //! It lies in the first MiB, in the two gaps that the superblock copies leave. Each holds a whole catalogue, and a new one
 //! goes where the older one is: a torn write leaves the other. Versions that know nothing of it never look there. Not in
-//! the slices, because it must be readable when none of them opens.
+//! the slices, because it must be readable when none of them opens. The first slice keeps a third copy (`spare_catalog`).
 //!
 //! | at | bytes | field |
 //! |---|---|---|
@@ -40,6 +40,35 @@ pub const CATALOG_OFFSETS: [u64; 2] = [BLOCK_BYTES as u64, DISK_SUPER_B_BYTES + 
 
 const _: () = assert!(DISK_SUPER_B_BYTES * 2 == FIRST_SLICE_BYTES);
 
+/// What the first block of a catalogue says. It differs between any two catalogues.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CatalogHeader {
+    pub(crate) number: u64,
+    pub(crate) blocks: usize,
+    end: usize,
+    crc: u32,
+}
+
+impl CatalogHeader {
+    pub(crate) fn decode(bytes: &[u8], disk: DiskUuid) -> Option<Self> {
+        let is_ours = MAGIC.get(bytes) == CATALOG_MAGIC
+            && FORMAT_NUMBER.get(bytes) == VERSION
+            && DISK.get(bytes) == disk.0;
+        let len = CONTENTS_BYTES.get(bytes) as usize;
+        if !is_ours || len > CATALOG_BYTES_MAX {
+            return None;
+        }
+
+        let end = HEADER_BYTES + len;
+        Some(Self { number: NUMBER.get(bytes), blocks: end.div_ceil(BLOCK_BYTES), end, crc: CRC.get(bytes) })
+    }
+
+    /// Whether these bytes begin with the whole catalogue.
+    pub(crate) fn matches(&self, bytes: &[u8]) -> bool {
+        bytes.get(CRC.end()..self.end).map(block_crc) == Some(self.crc)
+    }
+}
+
 /// A catalogue as it lies on a disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Catalog {
@@ -74,18 +103,8 @@ impl Catalog {
 
     /// The catalogue at the beginning of these bytes, if one of this disk is there, whole.
     pub fn decode(bytes: &[u8], disk: DiskUuid) -> Option<Self> {
-        let len = CONTENTS_BYTES.get(bytes) as usize;
-        if MAGIC.get(bytes) != CATALOG_MAGIC || FORMAT_NUMBER.get(bytes) != VERSION || len > CATALOG_BYTES_MAX
-        {
-            return None;
-        }
-
-        let end = HEADER_BYTES + len;
-        if block_crc(bytes.get(CRC.end()..end)?) != CRC.get(bytes) || DISK.get(bytes) != disk.0 {
-            return None;
-        }
-
-        Some(Self { number: NUMBER.get(bytes), disk, contents: bytes.get(HEADER_BYTES..end)?.to_vec() })
+        let header = CatalogHeader::decode(bytes, disk).filter(|header| header.matches(bytes))?;
+        Some(Self { number: header.number, disk, contents: bytes.get(HEADER_BYTES..header.end)?.to_vec() })
     }
 }
 

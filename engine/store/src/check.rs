@@ -1,12 +1,13 @@
 //! Offline check of a disk: walks everything, says what it finds, and what may safely be repaired.
 //!
-//! Safe to repair are superblock copies, which have twins, and commits that their successors carry. Everything else is repaired from
-//! other replicas or shards, by the cluster.
+//! Safe to repair are superblocks and catalogues, which have twins, and commits that their successors carry. Everything else is
+//! repaired from other replicas or shards, by the cluster.
 
 use thiserror::Error;
 use wire::shard::{Marks, Shard};
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, OBJECT_BLOCKS, ObjectId, SliceId, Version};
 
+use crate::catalog::{CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog};
 use crate::joined;
 use crate::label;
 use crate::page::BlockRef;
@@ -68,6 +69,9 @@ pub enum Finding {
         /// What is wrong.
         error: SuperError,
     },
+    /// The newest catalogue is lost, but for its spare.
+    #[error("the disk's copy of the metadata is damaged; its first slice has a spare")]
+    Catalog,
     /// The disk has an SSD in front, which is not here.
     #[error("its SSD {0} is missing, and the index of all that it holds with it")]
     NoSsd(DiskUuid),
@@ -238,9 +242,11 @@ impl Finding {
     pub fn severity(&self) -> Severity {
         match self {
             Self::LogEnd { .. } => Severity::Note,
-            Self::TableCopy { .. } | Self::DiskCopy { .. } | Self::SliceCopy { .. } | Self::Commit { .. } => {
-                Severity::Repairable
-            }
+            Self::Catalog
+            | Self::TableCopy { .. }
+            | Self::DiskCopy { .. }
+            | Self::SliceCopy { .. }
+            | Self::Commit { .. } => Severity::Repairable,
             _ => Severity::Damage,
         }
     }
@@ -371,7 +377,12 @@ pub fn check_with(
         }
     }
 
-    let has_slices = disk.fast.as_ref().is_none_or(|fast| joined::check_table(device, fast, &mut report));
+    let has_slices =
+        disk.fast.as_ref().is_none_or(|fast| joined::check_table(device, &disk, fast, &mut report));
+    if has_slices {
+        check_catalogs(device, &disk, &mut report);
+    }
+
     for (at, entry) in disk.slices.iter().enumerate().filter(|_| has_slices) {
         let whole = |(_, front)| SliceEntry {
             offset: joined::slice_offset(at),
@@ -385,6 +396,46 @@ pub fn check_with(
 
     report.disk = Some(disk);
     report
+}
+
+/// The copy of a catalogue that a disk's first slice has, even if the disk's first MiB is lost.
+pub fn spare_catalog(device: &dyn ReadAt, disk_bytes: u64) -> Option<Catalog> {
+    let [a, b] = DiskSuper::offsets().map(|offset| read(device, offset, BLOCK_BYTES, &mut Vec::new()));
+    let disk =
+        DiskSuper::choose(&a, &b, disk_bytes, None).ok().or_else(|| label::rebuild(device, disk_bytes))?;
+    read_spare_catalog(device, &disk)
+}
+
+/// What cannot be read fails its checksum, and the node replaces it when it starts.
+fn read_spare_catalog(device: &dyn ReadAt, disk: &DiskSuper) -> Option<Catalog> {
+    let first = *disk.slices.first()?;
+    let entry = match disk.front_of(0) {
+        Some((_, len)) => SliceEntry { offset: joined::slice_offset(0), len, ..first },
+        None => first,
+    };
+    let read_block =
+        |block: u64| read(device, entry.offset + block * BLOCK_BYTES as u64, BLOCK_BYTES, &mut Vec::new());
+
+    let chosen = SliceSuper::choose_of(entry.slice, &read_block(0), &read_block(1)).ok();
+    let superblock = chosen.or_else(|| find_spare(device, &entry, entry.len / BLOCK_BYTES as u64))?;
+    let bytes: Vec<u8> = superblock.spare_catalog.iter().flat_map(read_block).collect();
+    Catalog::decode(&bytes, disk.disk)
+}
+
+/// A spare that is newer than all whole catalogues takes the place of a damaged one.
+fn check_catalogs(device: &dyn ReadAt, disk: &DiskSuper, report: &mut CheckReport) {
+    let Some(spare) = read_spare_catalog(device, disk) else { return };
+    let found = CATALOG_OFFSETS
+        .map(|offset| Catalog::decode(&read(device, offset, CATALOG_GAP_BYTES, &mut Vec::new()), disk.disk));
+
+    if found.iter().flatten().all(|catalog| catalog.number < spare.number)
+        && let Some(damaged) = found.iter().position(Option::is_none)
+        && let Some(bytes) = spare.encode()
+    {
+        report.findings.push(Finding::Catalog);
+        let what = "the disk's copy of the metadata".to_owned();
+        report.repairs.push(Repair { offset: CATALOG_OFFSETS[damaged], bytes, what });
+    }
 }
 
 /// Checks one slice, adding to the report.

@@ -541,13 +541,18 @@ impl SliceStore {
         self.enable(env, FEATURE_NAMES_POOLS)
     }
 
-    /// A feature is enabled by a checkpoint that consists of nothing but its superblock.
+    /// Begins a checkpoint that consists of nothing but its superblock.
+    pub(crate) fn update_superblock(&mut self, env: &mut dyn Env, next: SliceSuper) {
+        holds(self.checkpoint.is_idle());
+        self.checkpoint.enter(CheckpointPhase::Superblock);
+        self.write_superblock(env, next);
+    }
+
     #[inline]
     pub(crate) fn enable(&mut self, env: &mut dyn Env, features: u64) -> bool {
         let is_enabled = self.superblock.features & features == features;
         if !is_enabled && self.state == StoreState::Running && self.checkpoint.is_idle() {
-            self.checkpoint.enter(CheckpointPhase::Superblock);
-            self.write_superblock(
+            self.update_superblock(
                 env,
                 SliceSuper { features: self.superblock.features | features, ..self.superblock },
             );

@@ -24,7 +24,9 @@ impl SliceStore {
 
     /// Operations completed, and the time in which there was one in flight, until now.
     pub fn device_use(&self, env: &dyn Env) -> (u64, u64) {
-        (self.queue.counters().completed, self.queue.busy_ns(env))
+        let total = self.total_use(env);
+        let ignored = self.catalog_copier.own_use();
+        (total.operations - ignored.operations, total.busy_ns.saturating_sub(ignored.busy_ns))
     }
 
     /// Reads one copy of the superblock, so that a device that nobody uses shows whether it is still there. The spare

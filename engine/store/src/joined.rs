@@ -6,6 +6,7 @@
 use wire::BLOCK_BYTES;
 
 use crate::check::{CheckReport, Finding, ReadAt, Repair, read};
+use crate::label;
 use crate::ssd::{Fast, SsdSuper};
 use crate::superblock::{DiskSuper, SLICE_BLOCKS_MAX};
 
@@ -61,8 +62,22 @@ impl<D: ReadAt> ReadAt for Joined<D> {
     }
 }
 
+/// The SSD of a `Joined`.
+struct SsdOf<'a>(&'a dyn ReadAt);
+
+impl ReadAt for SsdOf<'_> {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
+        self.0.read_at(SSD.saturating_add(offset), buf)
+    }
+}
+
 /// Checks the SSD's table; whether the disk's slices can be looked for there.
-pub(crate) fn check_table(device: &dyn ReadAt, fast: &Fast, report: &mut CheckReport) -> bool {
+pub(crate) fn check_table(
+    device: &dyn ReadAt,
+    disk: &DiskSuper,
+    fast: &Fast,
+    report: &mut CheckReport,
+) -> bool {
     if !device.has_ssd() {
         report.findings.push(Finding::NoSsd(fast.ssd));
         return false;
@@ -71,7 +86,10 @@ pub(crate) fn check_table(device: &dyn ReadAt, fast: &Fast, report: &mut CheckRe
     let offsets = DiskSuper::offsets().map(|offset| SSD + offset);
     let copies = offsets.map(|offset| read(device, offset, BLOCK_BYTES, &mut report.findings));
     let [a, b] = copies.each_ref().map(Vec::as_slice);
-    let table = SsdSuper::choose(a, b, SSD).map_err(Finding::NoTable);
+    let table = SsdSuper::choose(a, b, SSD).or_else(|error| {
+        let rebuilt = if error.is_loss() { label::rebuild_table(&SsdOf(device), SSD, disk) } else { None };
+        rebuilt.ok_or(Finding::NoTable(error))
+    });
     let table = match table.and_then(|table| table.serves(fast).map(|()| table).map_err(Finding::Pair)) {
         Ok(table) => table,
         Err(finding) => {

@@ -19,7 +19,7 @@
 //! | hard disks | `front`, `write_back`, `pair` |
 //! | comparing copies | `groups`, `since` |
 //! | stored layouts | `superblock`, `commit`, `page`, `parity_map`, `ssd`, `catalog` |
-//! | damage | `lanes`, `exposure`, `anchor`, `gap`, `parity`, `spare`, `salvage`, `scrub`; offline `check`, `label` and `walk` |
+//! | damage | `lanes`, `exposure`, `anchor`, `gap`, `parity`, `spare`, `spare_catalog`, `salvage`, `scrub`; offline `check`, `label` and `walk` |
 
 #![forbid(unsafe_code)]
 
@@ -46,7 +46,7 @@ mod groups;
 mod incarnation;
 mod index;
 mod joined;
-mod label;
+pub mod label;
 mod lanes;
 mod layout;
 mod lists;
@@ -79,6 +79,7 @@ mod scrub;
 mod since;
 mod slot_set;
 mod spare;
+mod spare_catalog;
 pub mod ssd;
 mod stacks;
 mod store;

@@ -196,7 +196,10 @@ impl Pair {
             | DiskOp::Discard { offset, .. } => offset,
         };
 
-        let in_slice = *offset - slice_offset;
+        // The catalogues lie before the slice.
+        let Some(in_slice) = offset.checked_sub(slice_offset) else {
+            return self.disk_backlog.push_back(request);
+        };
         if in_slice < self.front.len {
             *offset = self.front.offset + in_slice;
             self.ssd_backlog.push_back(request);

@@ -54,6 +54,8 @@ pub(crate) enum OpKind {
     Probe,
     /// A copy of the count of write-backs (`pair`).
     Count,
+    /// A read of a catalogue, or a write of its copy (`spare_catalog`).
+    Catalog,
     Discard,
     Open(OpenOp),
 }

@@ -45,7 +45,7 @@ pub const SSD_MAGIC: u64 = u64::from_le_bytes(*b"DRYSFAST");
 pub const COUNT_MAGIC: u64 = u64::from_le_bytes(*b"DRYSBACK");
 /// Most shares of one SSD.
 pub const SHARES_MAX: usize = 64;
-/// Blocks at the beginning of a back that are never free: they have only the copies of the count. So no run, and no read over a
+/// Blocks at the beginning of a back that are never free: they have only the count and `SPARE_LABEL_BYTES`. So no run, and no read over a
 /// shorter gap, lies on both devices.
 pub const COUNT_BLOCKS: u64 = 256;
 /// The copies of a count, which take turns.
@@ -58,6 +58,8 @@ pub const SPARE_COUNT_BLOCK: u64 = COUNT_BLOCKS + 1;
 pub(crate) const NEAR_SPARE_COUNT_BLOCK: u64 = COUNT_BLOCKS - 1;
 /// The spare is written again when it would be this far behind, since that may cost a rotation.
 pub(crate) const SPARE_COUNT_LAG: u64 = 16;
+/// Where a disk behind an SSD has a third copy of its superblock: in the middle of its first back's `COUNT_BLOCKS`.
+pub const SPARE_LABEL_BYTES: u64 = FIRST_SLICE_BYTES + COUNT_BLOCKS / 2 * BLOCK_BYTES as u64;
 /// Longest path of an SSD that a disk remembers.
 pub const PATH_BYTES_MAX: usize = 510;
 /// What a share has for writes, and the part of a small disk that it has instead.
@@ -445,6 +447,7 @@ impl DiskPlan {
             disk.push((entry.offset, block.repeat(COUNT_COPIES as usize)));
         }
 
+        disk.push((SPARE_LABEL_BYTES, superblock.encode()));
         for at in DiskSuper::offsets().into_iter().rev() {
             ssd.push((at, table.encode()));
             disk.push((at, superblock.encode()));

@@ -37,6 +37,7 @@ use crate::read::Reads;
 use crate::salvage::DamagedPart;
 use crate::scans::ScanDetector;
 use crate::scrub::StructureScrub;
+use crate::spare_catalog::CatalogCopier;
 use crate::stacks::Stacks;
 use crate::super_writer::SuperWriter;
 use crate::superblock::{SUPER_COPIES, SliceSuper, is_valid_place};
@@ -132,6 +133,7 @@ pub struct SliceStore {
     pub(crate) write_back: WriteBack,
     pub(crate) discards: Discards,
     pub(crate) structure_scrub: StructureScrub,
+    pub(crate) catalog_copier: CatalogCopier,
 
     // Opening.
     pub(crate) opening: Option<Box<Opening>>,
@@ -173,6 +175,7 @@ impl SliceStore {
             table: PageTable::new(),
             maps: Maps::new(blocks),
             structure_scrub: StructureScrub::default(),
+            catalog_copier: CatalogCopier::default(),
             super_writer: SuperWriter::default(),
             page_retry: PageRetry::default(),
             parity_map: ParityMap::default(),
@@ -302,6 +305,7 @@ impl SliceStore {
                 self.vecs.recycle(bufs);
                 self.anchor_written(env, result);
             }
+            (OpKind::Catalog, op) => self.catalog_completed(env, result, op),
             (OpKind::Probe, op) => self.probed(result, &op),
             (OpKind::Discard, _) => self.discarded(env, result),
             (OpKind::Open(step), op) => self.opening_event(env, step, result, op),
@@ -331,6 +335,7 @@ impl SliceStore {
             self.step_checkpoint(env);
             if self.super_writer.is_anchor_due() {
                 self.write_anchor(env);
+                self.step_spare_catalog(env);
             }
 
             if self.structure_scrub.is_due() {
@@ -365,6 +370,7 @@ impl SliceStore {
         self.active.tick();
         self.exposure.tick(self.active.log_blocks());
         self.moves.tick();
+        self.catalog_copier.tick();
         self.tick_defrag();
         self.write_back.resume();
         self.update_front();
@@ -401,6 +407,7 @@ impl SliceStore {
             && self.log.is_idle()
             && self.checkpoints_are_over()
             && !self.super_writer.is_writing_anchor()
+            && !self.catalog_copier.is_in_flight()
             && self.discards.is_idle()
             && self.moves_in_flight() == 0
             && self.reads.in_progress() == 0

@@ -63,6 +63,7 @@
 //! | 1026 | | zero |
 //! | 2016 | 20 | the blocks of both copies of the `parity_map`, or 0, and its checksum |
 //! | 2040 | 8 | with `FEATURE_PAIR`: block of the count's spare, or 0 |
+//! | 2048 | 8 each | up to 127 blocks of the `spare_catalog` |
 
 use crate::anchor::Anchor;
 use crate::cuts::{Cuts, EarlierCuts};
@@ -194,6 +195,7 @@ mod slice {
     pub(super) const PARITY_MAP: Field<u64> = Field::at(2016);
     pub(super) const PARITY_MAP_CRC: Field<u32> = Field::at(2032);
     pub(super) const SPARE_COUNT: Field<u64> = Field::at(2040);
+    pub(super) const SPARE_CATALOG: Field<u64> = Field::at(2048);
 }
 
 /// Why a superblock is not usable.
@@ -483,6 +485,23 @@ pub(crate) fn is_valid_place(offset: u64, len: u64) -> bool {
         && offset.checked_add(len).is_some()
 }
 
+/// The blocks of a slice that have a copy of a catalogue, in order, followed by zeroes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CatalogBlocks(pub(crate) [u64; DISK_SUPER_B_BYTES as usize / BLOCK_BYTES - 1]);
+
+impl Default for CatalogBlocks {
+    fn default() -> Self {
+        Self([0; _])
+    }
+}
+
+impl CatalogBlocks {
+    /// The blocks in use.
+    pub fn iter(&self) -> impl Iterator<Item = u64> + use<> {
+        self.0.into_iter().take_while(|block| *block != 0)
+    }
+}
+
 /// A slice's superblock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SliceSuper {
@@ -537,6 +556,8 @@ pub struct SliceSuper {
     pub parity_map: ParityMapRef,
     /// Block of the spare of a pair's count; 0 if it lies where release 0.9.0 has it.
     pub spare_count: u64,
+    /// Where it has a copy of the disk's catalogue.
+    pub spare_catalog: CatalogBlocks,
 }
 
 impl SliceSuper {
@@ -551,7 +572,10 @@ impl SliceSuper {
 
     /// The blocks of the spares that it names.
     pub(crate) fn spares(&self) -> impl Iterator<Item = u64> + use<> {
-        [self.spare, self.spare_count].into_iter().filter(|block| *block != 0)
+        [self.spare, self.spare_count]
+            .into_iter()
+            .filter(|block| *block != 0)
+            .chain(self.spare_catalog.iter())
     }
 
     /// The blocks of a pair's count: both copies, and the spare.
@@ -615,6 +639,9 @@ impl SliceSuper {
         }
         slice::PARITY_MAP_CRC.put(block, self.parity_map.crc);
         slice::SPARE_COUNT.put(block, self.spare_count);
+        for (nth, addr) in self.spare_catalog.iter().enumerate() {
+            slice::SPARE_CATALOG.element(nth).put(block, addr);
+        }
 
         common::REQUIRED_FEATURES.put(block, self.features);
         seal_common(block, SLICE_MAGIC);
@@ -658,6 +685,9 @@ impl SliceSuper {
             after_log: slice::AFTER_LOG.get(block),
             spare: slice::SPARE.get(block),
             spare_count: slice::SPARE_COUNT.get(block),
+            spare_catalog: CatalogBlocks(std::array::from_fn(|nth| {
+                slice::SPARE_CATALOG.element(nth).get(block)
+            })),
             root: slice::ROOT.get(block),
             root_crc: slice::ROOT_CRC.get(block),
             pages: slice::PAGES.get(block),
@@ -702,8 +732,7 @@ impl SliceSuper {
         let front_fits = (self.front == 0) == (self.features & FEATURE_PAIR == 0) && self.front < self.blocks;
 
         self.blocks <= SLICE_BLOCKS_MAX
-            && is_none_or_inside(self.spare)
-            && is_none_or_inside(self.spare_count)
+            && self.spares().all(is_inside)
             && log_fits
             && index_fits
             && front_fits

@@ -81,6 +81,8 @@ pub struct StoreOptions {
     pub discard: bool,
     /// The slice lies on a hard disk: small writes are gathered at its start, and written back in order. An SSD in front implies it.
     pub hard_disk: bool,
+    /// The disk has catalogues, and its first slice keeps a copy of the newest.
+    pub spare_catalog: bool,
     /// When quiet objects are put in order.
     pub defrag: crate::DefragOptions,
     /// A deliberate bug.
@@ -99,6 +101,7 @@ impl Default for StoreOptions {
             history_changes: crate::groups::HISTORY_CHANGES,
             discard: true,
             hard_disk: false,
+            spare_catalog: false,
             defrag: crate::DefragOptions::default(),
             planted: Planted::none(),
             eager_reuse: false,

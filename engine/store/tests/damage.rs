@@ -231,6 +231,32 @@ fn the_index_of_an_earlier_release_gets_its_parity_without_a_write() {
 }
 
 #[test]
+fn the_sixteen_stripes_of_an_earlier_release_restore_a_page_and_are_replaced() {
+    let mut slice = Slice::new(Medium::Flash).checkpointed();
+    let pages = slice.find(b"DRYO");
+    let mut earlier = *slice.store.superblock();
+    let mut bytes = vec![0; B];
+    let map = std::mem::take(&mut earlier.parity_map).copies[0];
+    slice.env.read_bytes(slice.env.block_of(map) * B as u64, &mut bytes);
+
+    // Each page is alone in its stripe, whether there are 16 or 256.
+    earlier.parity[0].digest = u64::from_le_bytes(bytes[64..72].try_into().unwrap());
+    for page in pages.iter().map(|page| *page as usize) {
+        earlier.parity[0].stripes[page % 16] = listed_block(&bytes, 128 + 5 * (page % 256));
+    }
+    earlier.encode_into(&mut bytes);
+    slice.env.write_bytes(slice.env.first_byte(), &bytes.repeat(2));
+
+    for page in pages {
+        WAYS[0](&mut slice.env, page);
+    }
+    slice.reopen(false).unwrap();
+    assert_ne!(slice.store.superblock().parity_map, ParityMapRef::default());
+    assert_eq!(check_disk(&slice.env).slices[0].used_blocks - 1, slice.store.stats().used_bytes / B as u64);
+    slice.assert_holds(0..OBJECTS);
+}
+
+#[test]
 fn a_salvage_drops_only_what_lies_beneath_the_bad_block() {
     for (medium, spoil) in MEDIA.into_iter().flat_map(|medium| WAYS.map(|spoil| (medium, spoil))) {
         let known = Slice::new(medium).checkpointed();

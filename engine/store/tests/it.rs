@@ -9,6 +9,7 @@ mod crash;
 mod damage;
 mod decode;
 mod discard;
+mod distances;
 mod equal_crcs;
 mod failures;
 mod figures;

@@ -1,11 +1,12 @@
 //! Disks that no node has open are read as a whole, together with their SSDs: to check them, and to rescue images.
 
 use super::pairs::{self, Search};
-use super::{beside, peek, problem};
+use super::{beside, open, peek, problem, signatures, size_of};
 use crate::Error;
 use crate::error::DiskProblem;
-use engine_store::Joined;
 use engine_store::check::{CheckOptions, CheckReport, Finding, Severity};
+use engine_store::superblock::FIRST_SLICE_BYTES;
+use engine_store::{DiskSuper, Fast, Joined, label};
 use reactor::backend::{DiskFile, DiskOpenError};
 use rustix::fs::OFlags;
 use serde_json::{Value, json};
@@ -22,11 +23,39 @@ const LOCK_LIMIT: Duration = Duration::from_secs(2);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
 /// A disk or an SSD as the store reads it.
-pub struct Device(File);
+pub struct Device(pub File);
 
 impl engine_store::ReadAt for Device {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
         self.0.read_exact_at(buf, offset)
+    }
+}
+
+/// As `peek`, but a disk behind an SSD may have lost its first MiB.
+fn peek_or_spare(path: &Path) -> Result<DiskSuper, Error> {
+    let spare = || label::spare(&Device(open(path, false).ok()?), size_of(path)?);
+    peek(path).or_else(|error| spare().ok_or(error))
+}
+
+/// An SSD that has lost its table, and on which nobody else has left a signature since.
+pub(crate) fn ssd_without_table(path: &Path) -> Option<Device> {
+    if matches!(pairs::table(path), Ok(Some(_)) | Err(Error::DiskOpen(_))) {
+        return None;
+    }
+
+    let others = signatures(path, |disk| disk.find_known());
+    let is_taken = others.is_ok_and(|others| others.iter().any(|other| other.at < FIRST_SLICE_BYTES));
+    let device = Device(open(path, false).ok()?);
+    (!is_taken && label::has_fronts(&device)).then_some(device)
+}
+
+/// As `pairs::find`. An SSD without a table counts only if a person has named it.
+fn find_ssd(path: &Path, disk: &DiskSuper, fast: &Fast, named: &[PathBuf]) -> Result<PathBuf, Error> {
+    let has_front =
+        |ssd: &&PathBuf| ssd_without_table(ssd).is_some_and(|ssd| label::has_front_of(&ssd, disk));
+    match named.iter().find(has_front) {
+        Some(ssd) => Ok(ssd.clone()),
+        None => pairs::find(path, fast, named, Search::Everywhere),
     }
 }
 
@@ -50,8 +79,8 @@ pub fn open_to_read(path: &Path, ssds: &[PathBuf]) -> Result<(Joined<Device>, u6
     };
     wait_for(LOCK_LIMIT, LOCK_PAUSE, lock).map_err(|error| failed(error.into()))?;
     let bytes = file.seek(SeekFrom::End(0)).map_err(failed)?;
-    let pair = peek(path).ok().and_then(|superblock| {
-        let ssd = pairs::find(path, superblock.fast.as_ref()?, ssds, Search::Everywhere).ok()?;
+    let pair = peek_or_spare(path).ok().and_then(|superblock| {
+        let ssd = find_ssd(path, &superblock, superblock.fast.as_ref()?, ssds).ok()?;
         Some((OpenOptions::new().read(true).open(ssd).ok()?, superblock))
     });
     let device = match pair {
@@ -87,11 +116,13 @@ pub fn check<'a>(
     let open = |path: &Path| OpenOptions::new().read(true).write(repair).open(path).map_err(problem);
     let (file, disk) = (open(path)?, Device(open(path)?));
     // Only who has a disk uses its share, so the SSD is not locked.
-    let device = match peek(path) {
+    let device = match peek_or_spare(path) {
         Err(error @ Error::Disk { problem: DiskProblem::IsSsd(_), .. }) => return Err(error),
-        Ok(ref superblock @ engine_store::DiskSuper { fast: Some(ref own), .. }) => {
-            fast.iter().try_for_each(|ssd| pairs::check_named(path, own, ssd))?;
-            let ssd = pairs::find(path, own, fast.as_slice(), Search::Everywhere)?;
+        Ok(ref superblock @ DiskSuper { fast: Some(ref own), .. }) => {
+            if let Some(ssd) = fast.as_ref().filter(|ssd| ssd_without_table(ssd).is_none()) {
+                pairs::check_named(path, own, ssd)?;
+            }
+            let ssd = find_ssd(path, superblock, own, fast.as_slice())?;
             Joined::new(disk, Device(open(&ssd)?), superblock.clone())
         }
         _ => Joined::alone(disk),
@@ -109,9 +140,7 @@ pub fn check<'a>(
         && let Err(error @ Error::Disk { problem: DiskProblem::Foreign { .. }, .. }) = peek(path)
     {
         let known = signatures.find_known().map_err(problem)?;
-        if !leftovers.is_empty()
-            || known.iter().any(|signature| signature.at < engine_store::superblock::FIRST_SLICE_BYTES)
-        {
+        if !leftovers.is_empty() || known.iter().any(|signature| signature.at < FIRST_SLICE_BYTES) {
             return Err(error);
         }
     }

@@ -1,11 +1,12 @@
 //! The disks of a rescue, and the newest metadata that any of them has.
 
 use crate::Error;
-use crate::backup::{Backup, read_disk};
+use crate::backup::{Backup, read_disk, unpack};
 use crate::disks::{offline, pairs};
 use engine_control::restored::newest_of;
 use engine_rescue::{Disk, Records};
 use engine_store::Joined;
+use engine_store::check::spare_catalog;
 use placement::layers::{self, Layers, Snapshot};
 use placement::losses::KnownLosses;
 use placement::{Image, Pool, key};
@@ -27,8 +28,9 @@ pub struct LockedDisks {
 
 impl LockedDisks {
     pub fn open(paths: &[PathBuf]) -> Result<Self, Error> {
-        let (ssds, others): (Vec<_>, Vec<_>) =
-            paths.iter().cloned().partition(|path| matches!(pairs::table(path), Ok(Some(_))));
+        let (ssds, others): (Vec<_>, Vec<_>) = paths.iter().cloned().partition(|path| {
+            matches!(pairs::table(path), Ok(Some(_))) || offline::ssd_without_table(path).is_some()
+        });
 
         let mut disks = Vec::new();
         for path in others {
@@ -37,7 +39,9 @@ impl LockedDisks {
         }
 
         let backups = paths.iter().filter_map(|path| read_disk(path).ok().flatten());
-        let newest = newest_of(backups);
+        let spares =
+            disks.iter().filter_map(|disk| unpack(&spare_catalog(&disk.device, disk.bytes)?.contents));
+        let newest = newest_of(backups.chain(spares));
         let losses = newest.as_ref().map(|backup| KnownLosses::read(|key| backup.keys.get(key)));
         Ok(Self { disks, losses, records: newest.map(records_of).unwrap_or_default() })
     }

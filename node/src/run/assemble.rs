@@ -229,6 +229,7 @@ fn data_config(
             cluster: Some(config.cluster),
             discard: config.discard,
             defrag: config.defrag,
+            spare_catalog: true,
             ..StoreOptions::default()
         },
         memory: Some(memory.budget.clone()),

@@ -2,11 +2,15 @@
 
 use crate::{TestCluster, failure, pattern, said, wait_until};
 use drystone::OpenMode;
+use engine_store::superblock::FIRST_SLICE_BYTES;
+use engine_store::{CATALOG_OFFSETS, SliceSuper};
 use node::backup::{Backup, read_disk};
 use placement::losses::{VOLUME_LOSSES, VolumeLosses};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::process::Command;
+use wire::BLOCK_BYTES;
 
 /// Images with the seed of their bytes and their size.
 pub type Contents = BTreeMap<String, (u64, usize)>;
@@ -156,5 +160,17 @@ pub fn assert_images(cluster: &TestCluster, expected: &BTreeMap<&str, Vec<u8>>) 
     assert_eq!(names, expected.keys().copied().collect());
     for (name, bytes) in expected {
         assert!(cluster.export(name) == *bytes, "image {name} has other contents or another size");
+    }
+}
+
+/// Destroys both catalogues of a stopped node's disk, and their spare.
+pub fn lose_catalogues(disk: &std::path::Path) {
+    let file = std::fs::File::options().read(true).write(true).open(disk).unwrap();
+    let mut copies = [[0; BLOCK_BYTES]; 2];
+    file.read_exact_at(copies.as_flattened_mut(), FIRST_SLICE_BYTES).unwrap();
+
+    let spare = SliceSuper::choose(&copies[0], &copies[1]).unwrap().spare_catalog.iter();
+    for offset in spare.map(|block| FIRST_SLICE_BYTES + block * BLOCK_BYTES as u64).chain(CATALOG_OFFSETS) {
+        file.write_all_at(&[0; BLOCK_BYTES], offset).unwrap();
     }
 }

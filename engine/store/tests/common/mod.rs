@@ -167,6 +167,13 @@ impl TestEnv {
         self.pair.as_ref().map_or(1 << 20, |disk| SSD_AT + disk.fast.as_ref().unwrap().share.offset)
     }
 
+    /// Where a block of the slice lies among the test's blocks.
+    pub fn block_of(&self, addr: u64) -> u64 {
+        let front = self.pair.as_ref().and_then(|disk| disk.front_of(0)).map_or(0, |(_, len)| len);
+        let offset = addr * B as u64;
+        (if offset < front { self.first_byte() + offset } else { (1 << 20) + offset - front }) / B as u64
+    }
+
     /// The operation that ends next.
     fn next_to_end(&mut self) -> usize {
         let Some(head) = &mut self.head else {
@@ -213,6 +220,17 @@ impl TestEnv {
             block[..from.len()].copy_from_slice(from);
             self.stable.insert(offset / B as u64 + i as u64, block.into());
         }
+    }
+
+    /// These blocks read as zeroes.
+    pub fn erase(&mut self, blocks: std::ops::Range<u64>) {
+        self.stable.retain(|block, _| !blocks.contains(block));
+    }
+
+    pub fn repair(&mut self, repair: &Repair) {
+        let devices = self.pair.clone().map_or(Joined::alone(0), |disk| Joined::new(0, SSD_AT, disk));
+        let (base, offset) = devices.locate(repair.offset).unwrap();
+        self.write_bytes(base + offset, &repair.bytes);
     }
 
     /// Flips bits of a byte on the device.
@@ -684,7 +702,14 @@ pub fn features(env: &TestEnv) -> [u64; 2] {
 }
 
 pub fn check_disk(env: &TestEnv) -> CheckReport {
-    let options = CheckOptions { cluster: Some(CLUSTER), verify_data: true };
+    check_as(env, CheckOptions { cluster: Some(CLUSTER), verify_data: true })
+}
+
+pub fn check_structures(env: &TestEnv) -> CheckReport {
+    check_as(env, CheckOptions { cluster: Some(CLUSTER), verify_data: false })
+}
+
+fn check_as(env: &TestEnv, options: CheckOptions) -> CheckReport {
     match env.pair.clone() {
         Some(disk) => engine_store::check::check(
             &Joined::new(Device(env, 0), Device(env, SSD_AT), disk),
@@ -698,11 +723,22 @@ pub fn check_disk(env: &TestEnv) -> CheckReport {
 /// The blocks in use that begin like this, in the order in which the check reads them.
 pub fn in_use(env: &TestEnv, magic: &[u8]) -> Vec<u64> {
     env.checked.take();
-    check_disk(env);
+    let commits = check_structures(env).slices[0].commits;
+
+    // It also reads the place of the next commit, which may have any leftover.
+    let stored = |block: u64| env.look(env.block_of(block)).unwrap();
+    let log = SliceSuper::choose(stored(0), stored(1)).unwrap().log;
+    let log_end = (0..commits).fold(log, |block, _| commit::decode(stored(block)).unwrap().next);
 
     let mut blocks = env.checked.take();
+    blocks.retain(|block| *block != env.block_of(log_end));
     blocks.retain(|block| env.look(*block).is_some_and(|bytes| bytes.starts_with(magic)));
     blocks
+}
+
+/// The address at an offset of the parity map.
+pub fn listed_block(map: &[u8], offset: usize) -> u64 {
+    map[offset..offset + 5].iter().rev().fold(0, |addr, byte| addr << 8 | u64::from(*byte))
 }
 
 /// One device of a pair, and where it begins.
@@ -710,6 +746,9 @@ struct Device<'a>(&'a TestEnv, u64);
 
 impl ReadAt for Device<'_> {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
+        if self.1 == SSD_AT && offset >= SSD_BYTES {
+            return Err(std::io::ErrorKind::UnexpectedEof.into());
+        }
         self.0.read_at(self.1 + offset, buf)
     }
 }

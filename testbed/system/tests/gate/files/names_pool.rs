@@ -255,10 +255,7 @@ fn the_objects_tell_both_pools_where_no_record_is_left() {
     cluster.fleet.stop_all().unwrap();
 
     lose_metadata(&cluster, 0);
-    let disk = std::fs::OpenOptions::new().read(true).write(true).open(&cluster.fleet.nodes[0].disk).unwrap();
-    for at in engine_store::CATALOG_OFFSETS {
-        disk.write_all_at(&[0; 4096], at).unwrap();
-    }
+    testbed_system::restoring::lose_catalogues(&cluster.fleet.nodes[0].disk);
     let rescued = cluster.dir.path().join("rescued");
     run(
         &cluster,

@@ -1,10 +1,11 @@
 //! `disk rescue` on the disks of a cluster that was killed.
 
 use drystone::OpenMode;
+use node::disks::offline::Device;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::process::Output;
-use testbed_system::restoring::{lose_metadata, run, wait_for_catalogues_of};
-use testbed_system::{TestCluster, pattern};
+use testbed_system::restoring::{lose_catalogues, lose_metadata, run, wait_for_catalogues_of};
+use testbed_system::{TestCluster, pattern, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -100,9 +101,35 @@ fn the_disks_of_a_killed_cluster_give_back_what_was_acknowledged() {
     let listed: serde_json::Value =
         serde_json::from_slice(&rescue(&cluster, &ALL, &["--json"]).stdout).unwrap();
     for node in &cluster.fleet.nodes {
-        let disk = std::fs::OpenOptions::new().write(true).open(&node.disk).unwrap();
-        engine_store::CATALOG_OFFSETS.iter().for_each(|at| disk.write_all_at(&[0; 4096], *at).unwrap());
+        lose_catalogues(&node.disk);
     }
     let (output, bytes) = exported(&cluster, &[0, 1, 4, 5], &listed["images"][0]["id"].to_string());
     assert!(bytes == a && said(&output).contains("no disk has a catalogue"), "{}", said(&output));
+}
+
+#[test]
+fn a_disk_without_its_first_mib_is_rescued_by_name_and_repaired() {
+    let mut cluster = TestCluster::prepared(1);
+    cluster.fleet.start_all().unwrap();
+    run(&cluster, "pool create p --copies 1 --pgs 4");
+    cluster.wait_clean();
+    run(&cluster, "image create kept --pool p --size 4MiB");
+    let bytes = pattern(1, 4 * MIB);
+    cluster.client().open("kept", OpenMode::ReadWrite).unwrap().write_at(0, &bytes).unwrap();
+
+    let path = cluster.fleet.nodes[0].disk.clone();
+    let disk = Device(std::fs::File::options().read(true).write(true).open(&path).unwrap());
+    wait_until("the spare catalogue has the image", || {
+        let spare = engine_store::check::spare_catalog(&disk, path.metadata().unwrap().len());
+        let backup = spare.and_then(|spare| node::backup::unpack(&spare.contents));
+        backup.is_some_and(|backup| backup.below(placement::key::IMAGES).next().is_some())
+    });
+    cluster.fleet.stop_all().unwrap();
+    disk.0.write_all_at(&vec![0; MIB], 0).unwrap();
+    assert!(exported(&cluster, &[0], "kept").1 == bytes);
+
+    run(&cluster, &format!("disk check --repair {}", path.display()));
+    assert!(node::backup::read_disk(&path).unwrap().is_some());
+    cluster.fleet.start_all().unwrap();
+    cluster.wait_clean();
 }

@@ -250,8 +250,7 @@ fn objects_stay_in_the_directory_whatever_their_keys_and_lost_data_is_named() {
 
     // A block of the second part decays, and so does the catalogue.
     damage::spoil(&rig.cluster, &second[4096..]);
-    let disk = File::options().write(true).open(&rig.cluster.fleet.nodes[0].disk).unwrap();
-    engine_store::CATALOG_OFFSETS.iter().for_each(|at| disk.write_all_at(&[0; 4096], *at).unwrap());
+    testbed_system::restoring::lose_catalogues(&rig.cluster.fleet.nodes[0].disk);
 
     let rescued = Rescued::from(&rig.cluster, &[0], &number);
     rescued.assert_damaged("box/large", &large);
