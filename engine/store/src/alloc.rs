@@ -11,7 +11,7 @@
 //!
 //! # Invariants
 //!
-//! - All counts and the bits of long runs follow from the words. Only `account` changes them.
+//! - All counts and the bits of long runs follow from the words. Only `account` and `count_free` change them.
 //! - The bits past the last block are set, so no run reaches beyond the slice.
 
 use std::ops::Range;
@@ -168,7 +168,21 @@ impl Bitmap {
 
     /// Marks a block free. `false` when it was free already or is outside.
     pub(crate) fn release(&mut self, at: u64) -> bool {
-        self.release_run(Extent::block(at))
+        let bit = at % WORD_BITS;
+        let word = self.words.get_mut((at / WORD_BITS) as usize);
+        let Some(word) = word.filter(|word| at < self.blocks && **word >> bit & 1 == 1) else { return false };
+        *word ^= 1 << bit;
+
+        // Each overwrite comes here, and mostly leaves a short hole within one word. Both counts include the block, and are 64 if the
+        // hole reaches the word's edge.
+        let above = u64::from((*word >> bit).trailing_zeros());
+        let below = u64::from((*word << (WORD_BITS - 1 - bit)).leading_zeros());
+        if above + below > LONG_BLOCKS {
+            self.account(at, 1);
+        } else {
+            self.count_free(at, 1);
+        }
+        true
     }
 
     /// Marks a run free.
@@ -201,7 +215,7 @@ impl Bitmap {
 
     /// The word of block `at` has this many free blocks more.
     fn account(&mut self, at: u64, change: i64) {
-        for word in (at / WORD_BITS).saturating_sub(1)..=at / WORD_BITS {
+        for word in (at / WORD_BITS).saturating_sub(1)..at / WORD_BITS + 1 {
             // Taking makes no long run, and freeing ends none.
             let was_long = self.begins_long(word);
             if was_long == (change <= 0)
@@ -217,6 +231,12 @@ impl Bitmap {
             }
         }
 
+        self.count_free(at, change);
+    }
+
+    /// As `account`, where no long run begins or ends.
+    #[inline]
+    fn count_free(&mut self, at: u64, change: i64) {
         if at < self.front {
             self.front_free = self.front_free.wrapping_add_signed(change);
         }
@@ -730,7 +750,11 @@ mod tests {
             for step in 0..300 {
                 let want = 1 + draw(step) % 70;
                 match draw(1000 + step) % 5 {
-                    0 | 1 if !held.is_empty() => {
+                    0 if !held.is_empty() => {
+                        let run: Extent = held.swap_remove(want as usize % held.len());
+                        assert!(run.blocks().all(|block| map.release(block)));
+                    }
+                    1 if !held.is_empty() => {
                         assert!(map.release_run(held.swap_remove(want as usize % held.len())))
                     }
                     2 => held.extend(map.take_long(want).inspect(|run| assert!(run.len >= want.min(32)))),
