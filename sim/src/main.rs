@@ -79,6 +79,9 @@ struct Args {
     /// Only the K-th of N parts of the sweep's scenes, counted from 1.
     #[arg(long, value_name = "K/N", requires = "sweep", default_value = "1/1")]
     shard: sweep_command::Shard,
+    /// Only every N-th case of each role and fault in a scene of the sweep, but at least one. Similar scenes take the others in turn.
+    #[arg(long, value_name = "N", requires = "sweep", default_value = "1")]
+    stride: std::num::NonZeroUsize,
     /// Print the names of the sweep's cases instead of running them.
     #[arg(long, requires = "sweep")]
     list: bool,

@@ -124,8 +124,25 @@ fn matching(args: &Args, mut cases: Vec<Case>) -> Vec<Case> {
     cases
 }
 
+/// Every `stride`-th item of each class, but at least one. Any `stride` consecutive turns take all items.
+fn every_nth<T, C: Ord>(items: Vec<T>, class_of: impl Fn(&T) -> C, stride: usize, turn: usize) -> Vec<T> {
+    let mut classes: BTreeMap<C, Vec<T>> = BTreeMap::new();
+    for item in items {
+        classes.entry(class_of(&item)).or_default().push(item);
+    }
+
+    let pick = |class: Vec<T>| {
+        let first = turn % stride.min(class.len());
+        class.into_iter().skip(first).step_by(stride)
+    };
+    classes.into_values().flat_map(pick).collect()
+}
+
 /// The cases of a scene that are to run. A sample draws the role first, or the few blocks of the index would seldom be in it.
 fn choose(args: &Args, scene: Scene, mut cases: Vec<Case>) -> Vec<Case> {
+    if args.stride.get() > 1 {
+        cases = every_nth(cases, |case| (case.role(), case.kind()), args.stride.get(), scene.turn());
+    }
     let Some(count) = args.sample else { return cases };
 
     let mut rng = Stream::new(args.from.unwrap_or(1), &scene.to_string());
@@ -237,5 +254,18 @@ fn work(args: &Args, scene: Scene) {
 
     if let Err(why) = scene.run_cases(select, report) {
         Report::SceneFailed(why).send();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stride_keeps_each_class_and_takes_all_items_in_turn() {
+        let at = |turn| every_nth(vec![10, 11, 12, 13, 20, 21, 30], |item| item / 10, 3, turn);
+        assert_eq!(at(3), [10, 13, 21, 30]);
+        assert_eq!(at(4), [11, 20, 30]);
+        assert_eq!(at(5), [12, 21, 30]);
     }
 }

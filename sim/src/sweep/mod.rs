@@ -66,7 +66,7 @@ enum Absence {
 }
 
 /// A cluster and an outage.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Scene {
     layout: Layout,
     /// The member whose host has the bad block. The first is the primary.
@@ -103,6 +103,15 @@ impl Scene {
             }
         }
         scenes
+    }
+
+    /// A number that rises by one with the next order of booting, and also with the next member or layout.
+    pub fn turn(self) -> usize {
+        let mut earlier = Vec::from_iter(Self::all().into_iter().take_while(|scene| *scene != self));
+        earlier.retain(|scene| scene.absence == self.absence && scene.boots_late == self.boots_late);
+
+        let is_same_member = |scene: &Self| scene.layout == self.layout && scene.victim == self.victim;
+        earlier.iter().filter(|scene| is_same_member(scene) || scene.boot_order == self.boot_order).count()
     }
 
     /// Its cases, or what went wrong even before any damage.
