@@ -53,7 +53,10 @@ pub fn salvage(
     }
 
     let whole_at = if survivors.know_deletions(&new.in_sync) { old.whole_at } else { None };
-    Some(PgRecord { whole_at, ..new.after(old) })
+
+    // What the record says of its absentees held for the copies that are given up now.
+    let is_history_lost = is_accepted || whole_at.is_none();
+    Some(PgRecord { whole_at, ..new.after(old) }.without_absentees(|_| is_history_lost))
 }
 
 /// What is left of a PG's members.

@@ -22,6 +22,7 @@
 //! - `limits`: the limit on connections that a node has met.
 //! - `memory`: the memory budget that a node publishes.
 
+pub mod absentee;
 pub mod access;
 pub mod cluster_network;
 mod directory_export;

@@ -1,5 +1,6 @@
 //! The record of a placement group.
 
+use super::absentee::{ABSENTEES_MAX, Absentee, AbsenteeUpdate};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,6 +47,10 @@ pub struct PgRecord {
     /// enough shards goes on with what can be read of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accepted_at: Option<Epoch>,
+    /// Copies that have left `in_sync` and may have writes that the others have forgotten, the last one first. No listing shows them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(skip)]
+    pub absentees: Vec<Absentee>,
 }
 
 /// Members remembered in `PgRecord::lapsed`: a PG that has left this many behind is not saved by a further one.
@@ -64,7 +69,79 @@ impl PgRecord {
             self.whole_at = Some(old.epoch);
         }
         self.former.retain(|slice| !self.in_sync.contains(slice));
+        self.track_absentees(old);
         self.without_forgotten_positions()
+    }
+
+    fn track_absentees(&mut self, old: &Self) {
+        self.absentees.retain(|absentee| !self.in_sync.contains(&absentee.slice));
+
+        // A member that leaves at the end of a move has given all that it has.
+        if self.target.iter().all(|slice| self.in_sync.contains(slice)) {
+            return;
+        }
+        for &slice in &old.in_sync {
+            if !self.in_sync.contains(&slice) {
+                self.add_absentee(Absentee {
+                    slice,
+                    confirmed: None,
+                    unpurged: self.whole_at,
+                    holes_erased: false,
+                });
+            }
+        }
+    }
+
+    fn add_absentee(&mut self, absentee: Absentee) {
+        if self.absentee(absentee.slice).is_none() {
+            self.absentees.insert(0, absentee);
+            self.absentees.truncate(ABSENTEES_MAX);
+        }
+    }
+
+    /// The entry of a slice in `absentees`.
+    pub fn absentee(&self, slice: SliceId) -> Option<&Absentee> {
+        self.absentees.iter().find(|absentee| absentee.slice == slice)
+    }
+
+    /// This record without some of its absentees.
+    pub fn without_absentees(mut self, is_released: impl Fn(SliceId) -> bool) -> Self {
+        self.absentees.retain(|absentee| !is_released(absentee.slice));
+        self.without_forgotten_positions()
+    }
+
+    /// This record after an update by its primary. What is purged or erased concerns all absentees.
+    pub fn with_absentee_update(mut self, slice: SliceId, update: AbsenteeUpdate) -> Self {
+        match update {
+            AbsenteeUpdate::Confirmed { since } => {
+                if let Some(absentee) = self.absentees.iter_mut().find(|absentee| absentee.slice == slice) {
+                    absentee.confirmed = Some(since..self.epoch);
+                }
+            }
+            AbsenteeUpdate::Purging => {
+                for absentee in &mut self.absentees {
+                    absentee.unpurged = None;
+                }
+            }
+            AbsenteeUpdate::ErasingHoles => {
+                for absentee in &mut self.absentees {
+                    absentee.holes_erased = true;
+                }
+            }
+            AbsenteeUpdate::Merged => {
+                if self.merging.contains(&slice) {
+                    self.merging.retain(|merged| *merged != slice);
+                    self.add_absentee(Absentee {
+                        slice,
+                        confirmed: None,
+                        unpurged: None,
+                        holes_erased: true,
+                    });
+                }
+            }
+            AbsenteeUpdate::Released => return self.without_absentees(|absentee| absentee == slice),
+        }
+        self
     }
 
     /// This record once it is known whether the PG has lost blocks.
@@ -79,7 +156,10 @@ impl PgRecord {
     fn without_forgotten_positions(mut self) -> Self {
         let mut positions = std::mem::take(&mut self.positions);
         positions.retain(|slice, _| {
-            self.names(*slice) || self.lapsed.contains(slice) || self.former.contains(slice)
+            self.names(*slice)
+                || self.lapsed.contains(slice)
+                || self.former.contains(slice)
+                || self.absentee(*slice).is_some()
         });
         self.positions = positions;
         self

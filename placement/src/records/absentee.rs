@@ -1,0 +1,45 @@
+//! What a PG's record remembers of copies that have left its in-sync set, until they are compared again.
+//!
+//! Any of them may turn out to be the last one with writes that the other drives have forgotten (`late`). Older programs drop these
+//! entries when they write the record. Without one, a primary assumes that anything may have been erased.
+
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+use wire::{Epoch, SliceId};
+
+/// The absentees of one PG. The oldest gives way, so that a transaction full of records stays within its bound.
+pub const ABSENTEES_MAX: usize = 6;
+
+/// Such a copy. It erases nothing of the PG, and acts when it is up, wherever placement wants the copies.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Absentee {
+    /// Its slice.
+    pub slice: SliceId,
+    /// All changes of these epochs have reached all members in sync, so none of them was left in flight.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirmed: Option<Range<Epoch>>,
+    /// No tombstone of this epoch or a later one has been purged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unpurged: Option<Epoch>,
+    /// Since it left, a client may have erased blocks that the PG did not have. No version shows that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub holes_erased: bool,
+}
+
+/// What a primary has the record say of an absentee.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AbsenteeUpdate {
+    /// Sets `Absentee::confirmed`, up to the record's epoch.
+    Confirmed {
+        /// The primary's first epoch.
+        since: Epoch,
+    },
+    /// The primary is about to purge tombstones.
+    Purging,
+    /// It is about to answer the erasure of a hole.
+    ErasingHoles,
+    /// A member that was being merged has only conflicts left. It becomes an absentee, without which the PG may serve.
+    Merged,
+    /// The copy is compared, and has nothing that the PG needs.
+    Released,
+}
