@@ -11,6 +11,7 @@ pub use engine_store::{Cuts, DamagedPart, generation};
 
 use crate::config::SliceConfig;
 use crate::load::CoreLoad;
+use placement::absentee::AbsenteeUpdate;
 use placement::late::LateCopies;
 use placement::layers::{Layers, Lineage, Seen};
 use placement::trouble::LostBlocks;
@@ -417,6 +418,17 @@ pub enum ToControl {
         epoch: Epoch,
         /// All its lost blocks.
         lost: LostBlocks,
+    },
+    /// A PG's record is to say something of an absentee. Repeated until it does.
+    Absentee {
+        /// The PG.
+        pg: PgId,
+        /// The epoch for which the message holds.
+        epoch: Epoch,
+        /// The absentee.
+        slice: SliceId,
+        /// What the record is to say.
+        update: AbsenteeUpdate,
     },
     /// A PG has other late copies than `PgUpdate::late` says. Repeated until they are on record.
     Late {

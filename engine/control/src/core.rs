@@ -469,6 +469,9 @@ impl ControlCore {
                 requests.add(pg, epoch, slice, PgRequest::Renew { above })
             }
             ToControl::GivesAway { pg, epoch, slice } => requests.add(pg, epoch, slice, PgRequest::GivesAway),
+            ToControl::Absentee { pg, epoch, slice, update } => {
+                requests.add(pg, epoch, slice, PgRequest::Absentee(update))
+            }
             ToControl::Late { pg, epoch, copies } => requests.note_late(pg, epoch, copies),
             ToControl::Lost { pg, epoch, lost } => requests.note_lost(pg, epoch, lost),
             ToControl::Scrubbed(report) => self.scrubs.on_report(from, report),

@@ -34,10 +34,13 @@ pub fn orphan_scope(
     OrphanScope::Of { pg_count: known.pg_count, settled: settled.map(|(pg, _)| pg.index).collect() }
 }
 
-/// Whether a PG has as many copies as it should, all where placement wants them and in sync, and none on this slice.
+/// Whether a PG has as many copies as it should, all where placement wants them and in sync, and expects nothing of this slice.
 fn is_settled(entry: &PgEntry, copies: u8, slice: SliceId) -> bool {
     let record = &entry.record;
-    record.primary.is_some() && record.is_whole(copies) && !record.names(slice)
+    record.primary.is_some()
+        && record.is_whole(copies)
+        && !record.names(slice)
+        && record.absentee(slice).is_none()
 }
 
 #[cfg(test)]
@@ -134,6 +137,18 @@ mod tests {
     fn only_what_is_whole_elsewhere_may_go() {
         let view = view(Some(PROCESS));
         let expected = OrphanScope::Of { pg_count: 8, settled: [0].into() };
+        assert_eq!(orphan_scope(&view, NODE, PROCESS, OWN, POOL), expected);
+    }
+
+    #[test]
+    fn a_copy_that_was_replaced_in_its_absence_stays_until_it_is_compared() {
+        let mut view = view(Some(PROCESS));
+        let before = record(&[200, 100], &[200, 100], &[200, 100]);
+        let absentees = record(&[200, 100], &[200], &[200]).after(&before).absentees;
+        let replaced = PgRecord { absentees, ..record(&[200, 300], &[200, 300], &[200, 300]) };
+        put(&mut view, &key::pg(PgId { pool: POOL, index: 0 }), &replaced);
+
+        let expected = OrphanScope::Of { pg_count: 8, settled: [].into() };
         assert_eq!(orphan_scope(&view, NODE, PROCESS, OWN, POOL), expected);
     }
 

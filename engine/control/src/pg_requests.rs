@@ -31,10 +31,14 @@ struct MemberRequest {
 }
 
 impl MemberRequest {
-    /// The later epoch wins. Within one epoch, a complaint outweighs `InSync`.
+    /// The later epoch wins. Within one epoch a complaint outweighs `InSync`, and that makes an absentee's update needless.
     fn outweighs(self, new: Self) -> bool {
-        let is_worse = self.request != PgRequest::InSync && new.request == PgRequest::InSync;
-        self.epoch > new.epoch || self.epoch == new.epoch && is_worse
+        let weight = |request| match request {
+            PgRequest::Absentee(_) => 0,
+            PgRequest::InSync => 1,
+            _ => 2,
+        };
+        (self.epoch, weight(self.request)) > (new.epoch, weight(new.request))
     }
 }
 

@@ -175,7 +175,7 @@ impl DataCore {
 
         match pg.primary.as_deref().filter(|primary| primary.slice == own.slice) {
             Some(primary) if primary.epoch == epoch => Transition::SameEpoch,
-            Some(primary) if primary.peering.has_served() && Epoch(primary.epoch.0 + 1) == epoch => {
+            Some(primary) if primary.can_continue_under(&update.record) => {
                 Transition::Contiguous { own, from: primary.epoch }
             }
             _ => Transition::Fresh(own),

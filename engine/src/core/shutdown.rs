@@ -45,6 +45,7 @@ impl DataCore {
         self.shared.life = ShutdownStage::Closing(deadline);
         self.shared.wake_at(env, deadline);
 
+        self.lower_in_flight_bounds();
         for slice in &mut self.shared.slices {
             slice.close(env);
         }

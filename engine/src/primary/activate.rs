@@ -226,6 +226,7 @@ impl Primary {
             self.settle_agreed(cx);
         }
         self.peering.become_active();
+        self.update_promotable_distance();
         cx.outcome.activated = true;
 
         // What clients wait for comes first.
@@ -244,6 +245,7 @@ impl Primary {
         self.schedule_recovery(cx);
         self.schedule_purge(cx);
         self.publish_in_sync(cx);
+        self.publish_absentees(cx);
         self.schedule_report(cx);
     }
 

@@ -39,8 +39,8 @@ impl Primary {
         let Some(op) = cx.shared.ops.get(key).or_bug() else { return };
         let Some(entry) = cx.shared.entries.get(entry_key).or_bug() else { return };
         if let Some(status) = self.immediate_answer(cx, op, entry) {
-            if self.removes_nothing(op, entry) {
-                self.late.on_hole_erased(self.epoch);
+            if self.may_erase_holes(op, entry) && self.defer_hole_erasure(cx, key) {
+                return;
             }
             return self.conclude(cx, key, status);
         }
@@ -90,8 +90,13 @@ impl Primary {
         if op.is_duplicate {
             return Some(cx.ok_under_lease(Status::Unknown));
         }
-        if self.removes_nothing(op, entry) {
-            return Some(cx.ok_under_lease(Status::NotActive));
+        if self.may_erase_holes(op, entry) {
+            if Self::absentee_relying_on_holes(cx).is_some() {
+                return Some(Status::NotActive);
+            }
+            if self.removes_nothing(op, entry) {
+                return Some(cx.ok_under_lease(Status::NotActive));
+            }
         }
         if op.kind == OpKind::Purge && !matches!(entry.presence, Presence::Tombstone(_)) {
             return Some(Status::NotFound);
@@ -102,6 +107,13 @@ impl Primary {
             return Some(Status::NoSpace);
         }
         None
+    }
+
+    /// Whether a change erases blocks without giving their objects a version. A shrink does: it skips the objects that it does not find.
+    #[inline(always)]
+    fn may_erase_holes(&self, op: &Op, entry: &ObjectEntry) -> bool {
+        matches!(op.kind, OpKind::Zero | OpKind::Delete)
+            && (op.header.truncation().is_some() || self.removes_nothing(op, entry))
     }
 
     /// Whether a discard or deletion finds its object gone already.
@@ -264,10 +276,7 @@ impl Primary {
             header = header.with_base_digest(digest_of(header.object, Presence::Live(op.before)));
         }
 
-        // A member that is being recovered may have any number of older changes that were never confirmed.
-        if member.is_level() {
-            header = header.with_in_flight(self.in_flight_bound(0));
-        }
+        header = header.with_in_flight(self.in_flight_bound_of(member));
 
         let frame = if let Some(encoding) = &op.coded
             && let Some(shard) = self.shard_of(index)

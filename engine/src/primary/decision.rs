@@ -2,6 +2,7 @@
 //!
 //! A decision is ordered, fenced and sent again like any change. Its version is above all that members have shown.
 
+use super::state::late::counter;
 use super::{PgContext, Primary};
 use crate::config::DECISION_RETRY_MS;
 use crate::op::{Encoding, Op, OpKind};
@@ -96,9 +97,10 @@ impl Decision {
 impl Primary {
     /// Starts a decision, which ends the object's divergence. Returns false if it was refused, and has changed nothing.
     pub(super) fn start_decision(&mut self, cx: &mut PgContext, entry_key: Key, decision: Decision) -> bool {
-        let Some(object) = cx.shared.entries.get(entry_key).or_bug().map(|entry| entry.id) else {
-            return false;
-        };
+        let Some(entry) = cx.shared.entries.get(entry_key).or_bug() else { return false };
+        let object = entry.id;
+        let skipped = self.divergences.highest_counter(object).saturating_sub(counter(entry.presence));
+        self.add_decision_distance(object, skipped + 1);
 
         // The dedup log changes first, since members get its entries ahead of the change.
         let mut origins = self.divergences.origins_of(object);

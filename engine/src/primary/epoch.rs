@@ -6,8 +6,9 @@ use super::{MemberLink, MemberState, PgContext, Primary};
 use crate::member_set::MemberSet;
 use crate::op::OpStage;
 use crate::slab::Key;
+use placement::PgRecord;
 use reactor::invariant::OrBug;
-use wire::{Epoch, Header, Status};
+use wire::{Epoch, Header, SliceId, Status};
 
 /// Lets a member keep its comparison from the previous epoch. Returns its index there, or `None` if it has to be compared.
 fn inherit_comparison(member: &mut MemberState, previous: &mut Members) -> Option<usize> {
@@ -24,7 +25,7 @@ fn discard_members(cx: &mut PgContext, mut members: Members) {
 
 impl Primary {
     pub(super) fn on_first_epoch(&mut self, cx: &mut PgContext) {
-        self.late.adopt(&cx.update.late);
+        self.late.adopt(self.id.pool, &cx.update.late, &cx.update.record);
         self.damage.adopt(self.id.pool, &cx.update.lost);
         self.advance_peering(cx);
         self.schedule_report(cx);
@@ -58,6 +59,16 @@ impl Primary {
         self.schedule_report(cx);
     }
 
+    /// Whether a record with another epoch lets this primary go on. If a late copy takes awaited winners away, a fresh primary
+    /// decides on those objects again, so that their clients do not wait for it.
+    pub(crate) fn can_continue_under(&self, record: &PgRecord) -> bool {
+        let is_leaving =
+            |slice: &SliceId| self.members.index_of(*slice).is_some() && !record.acting.contains(slice);
+        let loses_winners = self.late.copies().keys().any(is_leaving) && self.divergences.awaits_any();
+
+        self.peering.has_served() && Epoch(self.epoch.0 + 1) == record.epoch && !loses_winners
+    }
+
     /// Nobody else was primary in between, so operations go on, and members that stay need no comparison.
     pub(super) fn on_next_epoch(&mut self, cx: &mut PgContext, members: Vec<MemberState>) {
         self.abandon_jobs(cx);
@@ -88,6 +99,8 @@ impl Primary {
     /// Holds the changes in flight back until the PG is active again. `previous_indexes` has each member's index so far, or `None`
     /// if it has to be compared: it then counts as lacking all of them.
     pub(super) fn suspend_changes(&mut self, cx: &mut PgContext, previous_indexes: &[Option<usize>]) {
+        self.update_promotable_distance();
+
         for key in self.ops.select(&cx.shared.ops, |op| op.is_in_flight()) {
             let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { continue };
 
@@ -141,6 +154,7 @@ impl Primary {
 
     /// Gives back all that the primary has in the core's tables. Operations that have changed nothing get `unstarted`.
     pub(super) fn step_down(&mut self, cx: &mut PgContext, unstarted: Status) {
+        self.lower_in_flight_bound(cx);
         self.abandon_jobs(cx);
         for key in self.ops.keys(&cx.shared.ops) {
             self.abandon_op(cx, key, unstarted);

@@ -174,7 +174,7 @@ impl Primary {
         self.resume_paused_ops(cx);
 
         if self.serves() && cx.lease_holds() && !self.divergences.awaits_any() {
-            cx.set_in_flight_bound(self.in_flight_bound(0));
+            self.lower_in_flight_bound(cx);
             self.resume_compaction(cx);
             self.send_seals(cx);
         }

@@ -1,10 +1,10 @@
 //! Late copies: a member comes back after the PG has gone on without it, and has acknowledged writes that all drives in sync have forgotten.
 //!
 //! A member that is ahead usually has only writes that were in flight. Those must stay undone, since readers have seen that. But
-//! it also knows how many can have been in flight (`core::in_flight`). If it is further ahead, that proves the others' loss, and its
-//! states from those epochs are the better ones:
+//! it also knows how many can have been in flight (`core::in_flight`). If it is further ahead, or has changes that the record calls
+//! confirmed (`absentees`), that proves the others' loss. Its states from those epochs are then the better ones:
 //!
-//! - An object that nobody has written since, and no snapshot reads, is *restored*: the member's state wins its divergence (`newest`).
+//! - An object that nobody can have written or erased since, and no snapshot reads, is *restored*: the member's state wins its divergence (`newest`).
 //! - Any other is *kept*, as is a coded one with too few late shards. Clients go on with the current state, nothing overwrites
 //!   the member's, and so the member stays out of sync until a person chooses (`placement::late::Resolution`).
 //!
@@ -19,7 +19,7 @@ use engine_store::{Presence, digest_of};
 use placement::late::{ConflictChoice, Resolution};
 use reactor::invariant::OrBug;
 use std::collections::BTreeSet;
-use wire::{Layer, OBJECT_BYTES, ObjectId};
+use wire::{Epoch, Layer, OBJECT_BYTES, ObjectId, SliceId};
 
 /// What becomes of a late copy's state of an object.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,6 +37,20 @@ fn may_have_been_purged(cx: &PgContext, state: Presence) -> bool {
     cx.update.record.whole_at.is_none_or(|whole_at| epoch_of(state) < whole_at)
 }
 
+/// Whether a client may have erased blocks that only a late copy has. That leaves no version where the others lack the object or,
+/// in an image with layers, the blocks.
+fn may_have_been_erased(cx: &PgContext, slice: SliceId, object: ObjectId, current: Presence) -> bool {
+    let has_layers = cx.shared.cluster_settings.layers.of(object.image).is_some();
+    let may_be_hole = has_layers || !matches!(current, Presence::Live(_));
+    may_be_hole && cx.update.record.absentee(slice).is_none_or(|absentee| absentee.holes_erased)
+}
+
+/// The first epoch of which all tombstones are left. For a copy that was replaced, it can precede the PG's last time of being whole.
+fn first_unpurged_epoch(cx: &PgContext, slice: SliceId) -> Option<Epoch> {
+    let record = &cx.update.record;
+    record.absentee(slice).and_then(|absentee| absentee.unpurged).or(record.whole_at)
+}
+
 /// Whether a snapshot reads an object, or this core cannot tell. Clones and incremental backups rely on snapshots never changing.
 fn may_be_in_snapshot(cx: &PgContext, object: ObjectId) -> bool {
     let settings = &cx.shared.cluster_settings;
@@ -49,10 +63,16 @@ fn may_be_in_snapshot(cx: &PgContext, object: ObjectId) -> bool {
 }
 
 impl Primary {
-    /// Whether a finding covers a replica's state. The rules here then decide on it, even if its member is being merged.
+    /// Whether a finding covers a member's state. The rules here then decide on it, even if its member is being merged.
     pub(super) fn is_late_state(&self, index: usize, theirs: Presence) -> bool {
         let Some(member) = self.members.get(index).or_bug() else { return false };
-        !self.is_coded() && !member.is_promotable() && self.late.covers(member.slice, epoch_of(theirs))
+        !member.is_promotable() && self.late.covers(member.slice, epoch_of(theirs))
+    }
+
+    /// Whether two states surely count their changes from the same beginning. A purge lets an object begin again.
+    pub(super) fn is_comparable(cx: &PgContext, slice: SliceId, own: Presence, theirs: Presence) -> bool {
+        (own != Presence::Absent && is_newer(theirs, own))
+            || first_unpurged_epoch(cx, slice).is_some_and(|first| epoch_of(theirs) >= first)
     }
 
     /// Notes a difference that may be a forgotten write. It is called before the object counts as missing.
@@ -78,9 +98,7 @@ impl Primary {
             return;
         }
 
-        let is_comparable = (own != Presence::Absent && is_newer(theirs, own))
-            || !may_have_been_purged(cx, theirs)
-            || self.late.covers(member.slice, epoch_of(theirs));
+        let is_comparable = is_late || Self::is_comparable(cx, member.slice, own, theirs);
         if !is_comparable || cx.shared.is_of_removed_image(object) {
             return;
         }
@@ -158,10 +176,15 @@ impl Primary {
             }
         }
 
-        if member.late.bound().is_exceeded_by(changes) {
+        let confirmed =
+            cx.update.record.absentee(member.slice).and_then(|absentee| absentee.confirmed.as_ref());
+        let has_confirmed =
+            confirmed.is_some_and(|confirmed| epochs.iter().any(|epoch| confirmed.contains(epoch)));
+
+        if has_confirmed || member.late.bound().is_exceeded_by(changes) {
             tracing::error!(pg = %self.id, slice = %member.slice, changes, "a late copy has acknowledged writes that the others have forgotten");
             // The loss may reach further back than its proof does.
-            for epoch in epochs.into_iter().chain(cx.update.record.whole_at) {
+            for epoch in epochs.into_iter().chain(first_unpurged_epoch(cx, member.slice)) {
                 self.late.add_epoch(member.slice, epoch, cx.now());
             }
         } else if changes > 0 {
@@ -186,7 +209,7 @@ impl Primary {
         let may_be_deleted = current == Presence::Absent && may_have_been_purged(cx, theirs);
         if is_ahead
             && !may_be_deleted
-            && !self.late.may_have_erased(theirs, current)
+            && !may_have_been_erased(cx, member.slice, object, current)
             && !may_be_in_snapshot(cx, object)
             && !Self::has_image_moved_on(cx, suspect)
             && self.can_restore(cx, suspect)

@@ -161,6 +161,7 @@ impl Primary {
             Err(status) => return self.conclude(cx, key, status),
         };
         match route {
+            LayerRoute::Done | LayerRoute::Refer(_) if self.defer_hole_erasure(cx, key) => {}
             LayerRoute::Done => self.on_gathered(cx, key, Gathered::Answer(Status::Ok, None, None)),
             LayerRoute::Refer(referral) => {
                 self.on_gathered(cx, key, Gathered::Answer(Status::Inherited, None, Some(referral)));

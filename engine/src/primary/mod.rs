@@ -27,6 +27,7 @@
 //!
 //! `Primary::check_invariants` checks what can be seen from within. The simulator's judges check the rest.
 
+mod absentees;
 mod activate;
 mod append;
 mod coded;
@@ -41,6 +42,7 @@ mod epoch;
 mod event;
 pub(crate) mod fetch;
 mod former;
+mod in_flight;
 mod late;
 mod layered;
 mod listing;
@@ -105,6 +107,7 @@ pub(crate) struct Primary {
     pub(crate) at: usize,
     /// What its slice holds, in a coded pool.
     shard: Option<Shard>,
+    first_epoch: Epoch,
     pub(crate) epoch: Epoch,
 
     // What it has in flight.
@@ -116,6 +119,8 @@ pub(crate) struct Primary {
     last_seq: u64,
     /// By how much the changes in flight raise their objects' counters.
     unconfirmed_changes: u64,
+    /// By how many further changes the promotable members may differ (`in_flight`).
+    promotable_distance: u64,
     /// The operations that wait for a snapshot or rollback to settle.
     paused: Vec<Key>,
     /// It has asked for the compaction that its predecessor may have left unfinished.
@@ -145,7 +150,18 @@ impl Primary {
         members: Vec<MemberState>,
     ) -> Self {
         let LocalMember { at, slice, shard, .. } = *own;
-        Self { id, key, local, at, slice, shard, epoch, members: Members::new(members), ..Self::default() }
+        Self {
+            id,
+            key,
+            local,
+            at,
+            slice,
+            shard,
+            first_epoch: epoch,
+            epoch,
+            members: Members::new(members),
+            ..Self::default()
+        }
     }
 
     /// Whether operations may start.

@@ -50,6 +50,7 @@ impl Primary {
     ) {
         let own = cx.shared.comparable(self.at, self.shard, object);
         self.collect_suspect(cx, index, object, own, theirs);
+        self.count_distance(cx, index, object, own, theirs);
         let tolerated_lag = self.tolerated_lag(cx, object);
         self.peering.observe_epoch(theirs.version().unwrap_or_default().epoch);
 

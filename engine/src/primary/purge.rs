@@ -16,6 +16,7 @@ use crate::msg::{PgUpdate, ToControl};
 use crate::op::{Op, OpKind};
 use crate::planted::Bug;
 use engine_store::SliceStore;
+use placement::absentee::AbsenteeUpdate;
 use wire::{FrameKind, Header, ObjectId, SliceId, Status};
 
 impl Primary {
@@ -26,8 +27,12 @@ impl Primary {
             && self.members.iter().all(|member| member.is_up() && member.is_complete())
     }
 
-    /// Whether every copy has had the tombstones of earlier epochs for long enough.
     fn may_purge(&self, cx: &PgContext) -> bool {
+        self.has_retained_tombstones(cx) && Self::absentee_relying_on_tombstones(cx).is_none()
+    }
+
+    /// Whether every copy has had the tombstones of earlier epochs for long enough.
+    fn has_retained_tombstones(&self, cx: &PgContext) -> bool {
         let mut has_waited = self.purging.has_retained_for(cx.shared.config.tombstones_s);
         if cx.planted.has(Bug::PurgeAtOnce) {
             has_waited = true;
@@ -51,6 +56,14 @@ impl Primary {
             return self.purging.restart_retention();
         }
         self.purging.count_whole_tick();
+
+        // A copy that was replaced in its absence may never return, so tombstones do not wait for it.
+        if let Some(slice) = Self::absentee_relying_on_tombstones(cx)
+            && self.has_retained_tombstones(cx)
+            && self.local_group(cx).is_some_and(|group| !group.tombstones.is_empty())
+        {
+            return self.update_absentee(cx, slice, AbsenteeUpdate::Purging);
+        }
 
         let is_idle = cx.shared.rounds.purges == 0 && self.scrubs.is_empty();
         let retention_s = cx.shared.config.tombstones_s;

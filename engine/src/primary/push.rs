@@ -174,6 +174,6 @@ impl Primary {
             header.flags |= FLAG_PART;
             header = header.with_base_digest(base);
         }
-        header
+        header.with_in_flight(self.in_flight_bound_of(member))
     }
 }

@@ -181,6 +181,7 @@ impl Primary {
         self.review_damage(cx);
         if self.serves() {
             self.publish_late_copies(cx);
+            self.publish_absentees(cx);
         }
         self.schedule_count_report(cx);
     }

@@ -9,7 +9,7 @@ use crate::sealed::Seal;
 use crate::shared::Shared;
 use placement::layers::Layers;
 use std::ops::RangeInclusive;
-use wire::{FrameKind, Header, InFlightBound, Layer, OBJECT_BYTES, ObjectId};
+use wire::{FrameKind, Header, Layer, OBJECT_BYTES, ObjectId};
 
 /// The objects of `any_object`'s image from an index on, in all layers.
 fn objects_from(any_object: ObjectId, index: u64) -> RangeInclusive<ObjectId> {
@@ -24,17 +24,7 @@ fn may_be_in_snapshot(shared: &Shared, op: &Op) -> bool {
 }
 
 impl Primary {
-    /// How many changes a promotable member may lack (`core::in_flight`), if `added` more start.
-    #[inline]
-    pub(super) fn in_flight_bound(&self, added: u64) -> InFlightBound {
-        if self.members.iter().all(|member| member.is_level() || !member.is_promotable()) {
-            InFlightBound::of(self.unconfirmed_changes + added)
-        } else {
-            InFlightBound::UNKNOWN
-        }
-    }
-
-    fn has_change_in_flight(&self, shared: &Shared, is_wanted: impl Fn(&Op) -> bool) -> bool {
+    pub(super) fn has_change_in_flight(&self, shared: &Shared, is_wanted: impl Fn(&Op) -> bool) -> bool {
         !self.ops.select(&shared.ops, |op| op.is_in_flight() && is_wanted(op)).is_empty()
     }
 

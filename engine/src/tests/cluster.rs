@@ -343,7 +343,7 @@ impl Cluster {
         }
     }
 
-    /// Does what the control core does with `Late` and `InSync`, for five seconds.
+    /// Does what the control core does with `Late`, `Absentee` and `InSync`, for five seconds.
     pub(super) fn obey_late(&mut self) {
         for _ in 0..50 {
             self.pass(100);
@@ -355,7 +355,24 @@ impl Cluster {
                 self.late = copies;
                 self.announce();
             }
+            self.obey_absentees();
             self.obey_in_sync();
+        }
+    }
+
+    fn obey_absentees(&mut self) {
+        let mut record = self.record.clone();
+        for (_, msg) in self.told().iter() {
+            if let ToControl::Absentee { epoch, slice, update, .. } = msg
+                && *epoch == record.epoch
+            {
+                record = record.with_absentee_update(*slice, *update);
+            }
+        }
+
+        if record != self.record {
+            self.record = record;
+            self.announce();
         }
     }
 

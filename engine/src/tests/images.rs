@@ -9,7 +9,7 @@ use wire::{BLOCK_BYTES, FrameKind, Header, ImageId, OBJECT_BYTES, Revision, Stat
 
 const IMAGE: ImageId = ImageId(1);
 
-fn resize(c: &mut Cluster, bytes: usize, revision: u64) {
+pub(super) fn resize(c: &mut Cluster, bytes: usize, revision: u64) {
     c.tell(
         0,
         ToData::Image {
@@ -26,7 +26,7 @@ fn write(c: &mut Cluster, conn: ConnId, index: u64, block: u32) -> Status {
     c.status(request)
 }
 
-fn truncate(c: &mut Cluster, conn: ConnId, index: u64, revision: u64) -> Status {
+pub(super) fn truncate(c: &mut Cluster, conn: ConnId, index: u64, revision: u64) -> Status {
     let mut header = Header::new(FrameKind::Delete, 0).with_truncation(Revision(revision));
     header.object = object(index);
     let request = c.request(conn, header, None);

@@ -1,13 +1,16 @@
 //! All drives in sync forget their last writes at a power cut, and a member that has them boots late.
 
 use super::cluster::*;
+use super::images::{resize, truncate};
 use super::layers::{read_snapshot, register, settle, snapshot, tell_layers};
 use super::newest::contents;
 use crate::msg::ToControl;
 use crate::planted::Planted;
+use engine_store::Presence;
+use placement::PgRecord;
 use placement::late::{ConflictChoice, LATE_LISTED_MAX, ObjectList, Resolution};
 use reactor::ConnId;
-use wire::{Epoch, SliceId, Status};
+use wire::{Epoch, OBJECT_BYTES, SliceId, Status};
 
 const ALL: [usize; 3] = [0, 1, 2];
 const OLD: u8 = 1;
@@ -16,10 +19,14 @@ const SINCE: u8 = 3;
 /// By then every slice has stored that nothing is in flight.
 const REST_MS: u64 = 2_500;
 
-/// The next epoch of a PG that was whole in its first one. The first member in sync leads.
+/// The next record, as the director completes it. The first member in sync leads.
+fn successor(c: &Cluster, acting: &[usize], in_sync: &[usize]) -> PgRecord {
+    let PgRecord { target, whole_at, absentees, .. } = c.record.clone();
+    PgRecord { target, whole_at, absentees, ..c.next_record(in_sync[0], acting, in_sync) }.after(&c.record)
+}
+
 fn lead(c: &mut Cluster, acting: &[usize], in_sync: &[usize]) -> ConnId {
-    c.record = c.next_record(in_sync[0], acting, in_sync);
-    c.record.whole_at = Some(Epoch(1));
+    c.record = successor(c, acting, in_sync);
     c.announce();
     c.lease(in_sync[0], 60_000);
     c.obey_late();
@@ -219,7 +226,8 @@ fn a_write_that_only_the_second_late_copy_can_prove_is_kept() {
         c.crash(1);
         c.start(1);
 
-        let conn = lead(c, &[0, 2], &[0, 2]);
+        // A fresh primary does not know that the write was confirmed.
+        let conn = lead(c, &[0, 2], &[2, 0]);
         (1..4).for_each(|n| c.put(conn, n, 0, FORGOTTEN));
     });
     lead(&mut c, &[0, 1], &[0]);
@@ -265,6 +273,7 @@ fn conflicts_stay_open_while_their_copy_is_merged() {
     c.obey_late();
     assert_eq!([0, 1].map(|n| c.get(conn, n, 0)), [OLD, SINCE]);
     assert_eq!(indexes(&c.late[&slice(2)].kept), [0, 1, 2, 3]);
+    assert!(c.record.merging.is_empty(), "the PG may serve without the late copy");
 
     let conn = resolve(&mut c, ConflictChoice::Late);
     assert_eq!([0, 1].map(|n| c.get(conn, n, 0)), [FORGOTTEN; 2]);
@@ -297,16 +306,186 @@ fn an_object_is_kept_if_its_holder_left_before_it_was_restored() {
     assert_eq!(c.get(conn, 0, 0), FORGOTTEN);
 }
 
+/// An erasure succeeds once the record allows for it.
+fn erase(c: &mut Cluster, attempt: impl Fn(&mut Cluster) -> Status) {
+    assert_eq!(attempt(c), Status::NotActive);
+    c.obey_late();
+    assert_eq!(attempt(c), Status::Ok);
+}
+
+fn discard(c: &mut Cluster, conn: ConnId, index: u64, block: u32) -> Status {
+    let request = c.zero(conn, index, block, 1);
+    c.status(request)
+}
+
+fn overwrite_and_create(c: &mut Cluster, conn: ConnId) {
+    overwrite(c, conn);
+    c.put(conn, 9, 0, FORGOTTEN);
+}
+
 #[test]
-fn an_object_that_only_the_late_copy_has_stays_deleted() {
-    let (mut c, conn) = forget(replicated(), &[0, 1], |c, conn| {
+fn an_object_that_only_the_late_copy_has_stays_erased_under_another_primary() {
+    let erasures: [fn(&mut Cluster, ConnId) -> Status; 3] = [
+        |c, conn| discard(c, conn, 9, 0),
+        |c, conn| {
+            let request = c.delete(conn, 9);
+            c.status(request)
+        },
+        // A shrink deletes only the objects that it finds.
+        |c, conn| {
+            resize(c, 4 * OBJECT_BYTES, 5);
+            truncate(c, conn, 4, 5)
+        },
+    ];
+    for erasure in erasures {
+        let (mut c, conn) = forget(replicated(), &[0, 1], overwrite_and_create);
+        erase(&mut c, |c| erasure(c, conn));
+        restart_all(&mut c);
+        register(&mut c);
+
+        let conn = lead(&mut c, &ALL, &[1, 0]);
+        assert_eq!([0, 9].map(|n| c.get(conn, n, 0)), [FORGOTTEN, 0]);
+        assert!(indexes(&c.late[&slice(2)].kept).contains(&9));
+    }
+}
+
+#[test]
+fn a_block_that_only_the_late_copy_has_stays_erased_in_an_image_with_layers() {
+    let (mut c, conn) =
+        forget(replicated(), &[0, 1], |c, conn| (0..4).for_each(|n| c.put(conn, n, 1, FORGOTTEN)));
+    let [head, _] = snapshot();
+    register(&mut c);
+    tell_layers(&mut c, 20, &[head]);
+    settle(&mut c, 20);
+    erase(&mut c, |c| discard(c, conn, 0, 1));
+
+    let conn = lead(&mut c, &ALL, &[1, 0]);
+    assert_eq!(c.get(conn, 0, 1), 0);
+    assert_eq!(indexes(&c.late[&slice(2)].kept), [0, 1, 2, 3]);
+}
+
+#[test]
+fn a_hole_is_not_filled_if_an_older_release_has_written_the_record() {
+    let (mut c, _) = forget(replicated(), &[0, 1], overwrite_and_create);
+    c.record.absentees.clear();
+
+    lead(&mut c, &ALL, &[0, 1]);
+    assert_eq!(indexes(&c.late[&slice(2)].kept), [9]);
+}
+
+#[test]
+fn the_last_write_before_a_member_or_primary_left_comes_back() {
+    for (others, leaving) in [([0, 1], 2), ([1, 2], 0)] {
+        let (mut c, _) = forget(replicated(), &others, |c, conn| {
+            c.put(conn, 9, 0, FORGOTTEN);
+            lead(c, &others, &others);
+        });
+
+        let conn = lead(&mut c, &ALL, &others);
+        assert_eq!(c.get(conn, 9, 0), FORGOTTEN);
+        assert_eq!(indexes(&c.late[&slice(leaving)].restored), [9]);
+    }
+}
+
+#[test]
+fn a_copy_that_was_just_recovered_proves_forgotten_writes() {
+    let (mut c, _) = forget(replicated(), &[0, 1], |c, _| {
+        let conn = lead(c, &[0, 1], &[0, 1]);
         overwrite(c, conn);
-        c.put(conn, 9, 0, FORGOTTEN);
+        c.record = successor(c, &ALL, &[0, 1]);
+        c.announce();
+        c.wait("recovery", |c| c.equal(&ALL));
+        c.pass(100);
     });
-    let request = c.delete(conn, 9);
-    assert_eq!(c.status(request), Status::Ok);
 
     let conn = lead(&mut c, &ALL, &[0, 1]);
-    assert_eq!([0, 9].map(|n| c.get(conn, n, 0)), [FORGOTTEN, 0]);
+    assert_eq!([0, 3].map(|n| c.get(conn, n, 0)), [FORGOTTEN; 2]);
+}
+
+#[test]
+fn clients_go_on_if_the_late_copy_leaves_while_its_objects_are_restored() {
+    let last = LATE_LISTED_MAX as u64 - 1;
+    let (mut c, _) =
+        forget(replicated(), &[0, 1], |c, conn| (0..=last).for_each(|n| c.put(conn, n, 0, FORGOTTEN)));
+    c.record = successor(&c, &ALL, &[0, 1]);
+    c.announce();
+    // The primary begins to serve when it has waited long enough for its finding to be recorded.
+    let old = c.presence(0, 0);
+    c.wait("the first object", |c| c.presence(0, 0) != old);
+    c.crash(2);
+    c.obey_late();
+
+    let conn = lead(&mut c, &[0, 1], &[0, 1]);
+    assert_eq!(c.get(conn, last, 0), 0);
+    assert!(indexes(&c.late[&slice(2)].kept).contains(&last));
+
+    c.start(2);
+    let conn = lead(&mut c, &ALL, &[0, 1]);
+    assert_eq!(c.get(conn, last, 0), FORGOTTEN);
+}
+
+/// The PG becomes whole without node 2.
+fn replace_late_copy(c: &mut Cluster) {
+    c.copies = 2;
+    c.record.target.pop();
+    lead(c, &[0, 1], &[0, 1]);
+    assert_eq!(c.record.whole_at, None);
+}
+
+#[test]
+fn a_replaced_copy_is_released_only_when_it_keeps_nothing() {
+    let (mut c, _) = forget(replicated(), &[0, 1], overwrite_and_create);
+    replace_late_copy(&mut c);
+
+    let conn = lead(&mut c, &ALL, &[0, 1]);
+    assert_eq!(c.get(conn, 0, 0), FORGOTTEN);
     assert_eq!(indexes(&c.late[&slice(2)].kept), [9]);
+    assert!(c.record.absentee(slice(2)).is_some());
+
+    let conn = resolve(&mut c, ConflictChoice::Late);
+    assert_eq!(c.get(conn, 9, 0), FORGOTTEN);
+    assert!(c.record.absentees.is_empty());
+}
+
+#[test]
+fn objects_that_were_purged_since_are_not_taken_for_forgotten() {
+    let (mut c, conn) = forget(replicated(), &[0, 1], |_, _| {});
+    let request = c.delete(conn, 1);
+    assert_eq!(c.status(request), Status::Ok);
+    replace_late_copy(&mut c);
+
+    c.obey_late();
+    assert_eq!(c.presence(0, 1), Presence::Absent);
+
+    lead(&mut c, &ALL, &[0, 1]);
+    assert!(c.late.is_empty() && c.record.absentees.is_empty());
+}
+
+#[test]
+fn a_coded_conflict_stays_open_while_its_shard_is_merged() {
+    let (mut c, _) = forget(Cluster::coded(2, 1, Planted::none()), &[0, 1], overwrite);
+    let kept = c.presence(2, 0);
+    let conn = lead(&mut c, &ALL, &[0, 1]);
+    c.put(conn, 1, 0, SINCE);
+
+    c.record.epoch.0 += 1;
+    c.record = PgRecord { merging: vec![slice(2)], ..c.next_record(0, &ALL, &[0, 1]) };
+    c.announce();
+    c.obey_late();
+    assert_eq!([0, 1].map(|n| c.get(conn, n, 0)), [OLD, SINCE]);
+    assert_eq!(indexes(&c.late[&slice(2)].kept), [0, 1, 2, 3]);
+    assert_eq!(c.presence(2, 0), kept);
+    assert!(c.record.merging.is_empty());
+}
+
+#[test]
+fn a_conflict_that_ends_because_only_the_late_copy_is_left_is_reported() {
+    let (mut c, conn) = forget(replicated(), &[0, 1], overwrite);
+    c.put(conn, 1, 0, SINCE);
+    lead(&mut c, &ALL, &[0, 1]);
+
+    c.min_copies = 1;
+    let conn = lead(&mut c, &[2], &[2]);
+    assert_eq!(c.get(conn, 1, 0), FORGOTTEN);
+    assert_eq!(indexes(&c.late[&slice(2)].restored), [0, 1, 2, 3]);
 }

@@ -26,6 +26,7 @@ use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
 use meta::pg::has_minimum;
 pub use meta::pg::{begin_hand_over, may_serve};
+use placement::absentee::AbsenteeUpdate;
 use placement::{DiskFailure, PgRecord, PgTarget, Pool, Scheme};
 use reactor::invariant::holds;
 use std::collections::BTreeSet;
@@ -147,6 +148,13 @@ impl PgSituation<'_> {
             add_if_up(&mut acting, *slice);
         }
 
+        // Absentees may have writes that the others have forgotten. An emptied one joins only a PG that cannot come to rely on it.
+        for slice in record.absentees.iter().map(|absentee| absentee.slice) {
+            if !self.view.gone().has(slice) && (is_complete || !self.view.is_emptied(slice)) {
+                add_if_up(&mut acting, slice);
+            }
+        }
+
         // A member that has left only because it is suspect comes back rather than let the PG stop.
         for slice in record.lapsed.iter().filter(|slice| self.view.suspicion(**slice).is_some()) {
             let is_usable = !self.view.gone().has(*slice) && !self.view.is_emptied(*slice);
@@ -237,7 +245,13 @@ impl PgSituation<'_> {
             self.aim.clash.filter(|_| !self.settling && !self.view.holdings().are_hints_for(self.pool.id))?;
         both.sort_by_key(worth);
         let [goes, stays] = both;
-        if former == Some(goes) || old.merging.contains(&goes) || old.former.contains(&goes) {
+        let is_being_compared =
+            old.absentee(goes).is_some() && old.acting.contains(&goes) && old.primary.is_some();
+        if former == Some(goes)
+            || old.merging.contains(&goes)
+            || old.former.contains(&goes)
+            || is_being_compared
+        {
             return None;
         }
 
@@ -253,7 +267,14 @@ impl PgSituation<'_> {
         new = PgRecord { epoch: Epoch(old.epoch.0 + 1), ..new.after(old) };
         new.lapsed.retain(|slice| *slice != goes);
         new.positions.remove(&goes);
-        Some(new)
+        Some(new.without_absentees(|slice| slice == goes))
+    }
+
+    /// Nothing is to be expected of a slice that is retired, or that leaves while it is up and in sync, because it is failing.
+    fn without_needless_absentees(&self, old: &PgRecord, new: PgRecord) -> PgRecord {
+        let is_dismissed =
+            |slice| old.in_sync.contains(&slice) && self.is_up(slice) && self.view.is_failing(slice);
+        new.without_absentees(|slice| self.view.gone().has(slice) || is_dismissed(slice))
     }
 
     /// The record to write, or `None` when the present one is as good as it can be now.
@@ -263,6 +284,7 @@ impl PgSituation<'_> {
             .or_else(|| self.with_members(old).map(|new| checked_successor(old, new)))
             .or_else(|| without_given_up(self.view, old))
             .or_else(|| self.without_clash(old))
+            .map(|new| self.without_needless_absentees(old, new))
             .filter(|new| !self.view.gone().strands(self.scheme(), old, new))
     }
 
@@ -458,7 +480,8 @@ pub fn finish_hand_over(view: &View, entry: &PgEntry, pool: &Pool, own: SessionI
         .chain(&record.in_sync)
         .chain(&record.merging)
         .chain(&record.lapsed)
-        .chain(&record.former);
+        .chain(&record.former)
+        .chain(record.absentees.iter().map(|absentee| &absentee.slice));
     let held = others.filter(|slice| !record.acting.contains(slice)).copied().collect();
     let situation = PgSituation {
         view,
@@ -496,6 +519,8 @@ pub enum PgRequest {
         /// The highest epoch that may have been used.
         above: Epoch,
     },
+    /// It is an absentee, and need not act.
+    Absentee(AbsenteeUpdate),
 }
 
 /// The record after a primary's request; `None` when it does not apply (any more). `own` is the process
@@ -510,7 +535,13 @@ pub fn fulfil(
 ) -> Option<PgRecord> {
     let record = &entry.record;
     let primary = record.primary?;
-    if record.epoch != epoch || record.primary_session != Some(own) || !record.acting.contains(&slice) {
+    if record.epoch != epoch || record.primary_session != Some(own) {
+        return None;
+    }
+    if let PgRequest::Absentee(update) = request {
+        return Some(record.clone().with_absentee_update(slice, update)).filter(|new| new != record);
+    }
+    if !record.acting.contains(&slice) {
         return None;
     }
 
@@ -549,7 +580,9 @@ fn fulfil_for_primary(record: &PgRecord, primary: SliceId, request: PgRequest) -
         PgRequest::Failed | PgRequest::GivesAway => {}
         PgRequest::Behind if new.in_sync.iter().any(is_other) => new.in_sync.retain(is_other),
         // Members are measured against the primary, and the last one in sync stays so.
-        PgRequest::Behind | PgRequest::OutOfSync | PgRequest::Unreachable => return None,
+        PgRequest::Behind | PgRequest::OutOfSync | PgRequest::Unreachable | PgRequest::Absentee(_) => {
+            return None;
+        }
     }
 
     // The request is the consent: the primary's core has stopped serving.
@@ -573,7 +606,9 @@ fn fulfil_for_member(
         // The member goes on acting, and is recovered.
         PgRequest::OutOfSync => {}
         PgRequest::Failed | PgRequest::Unreachable => acting.retain(is_other),
-        PgRequest::GivesAway | PgRequest::Behind | PgRequest::Renew { .. } => return None,
+        PgRequest::GivesAway | PgRequest::Behind | PgRequest::Renew { .. } | PgRequest::Absentee(_) => {
+            return None;
+        }
     }
 
     // It may be the primary that is cut off, so that must not end the PG's service.

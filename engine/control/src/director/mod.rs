@@ -32,6 +32,7 @@ use bundle::Bundle;
 use decide::{PgSituation, begin_hand_over};
 use handover::{ConsentWait, HandOvers, HandoverReason};
 use hold_down::HoldDowns;
+use placement::absentee::Absentee;
 use placement::{Assigner, PgRecord, PgTarget, PlacementError, Pool, Positions, Topology, key};
 use reactor::Mono;
 use split::{SplitOutcome, SplitTracker};
@@ -40,7 +41,7 @@ use std::sync::Arc;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
-/// PG records in one transaction: some 300 bytes each and 3,000 at most, below a transaction's bound, and few enough
+/// PG records in one transaction: some 300 bytes each and 3,800 at most, below a transaction's bound, and few enough
 /// that one conflict does not throw away much.
 pub const PGS_PER_TXN: usize = 64;
 /// Transactions on their way at once: enough to hide a commit's latency; the leader decides each against
@@ -354,6 +355,16 @@ impl Director {
     }
 }
 
+/// The view's index does not have these PGs once the absentee has been replaced.
+fn pgs_with_absentee_on(view: &View, node: NodeId) -> impl Iterator<Item = PgId> {
+    let is_on_node =
+        move |absentee: &Absentee| view.home(absentee.slice).is_some_and(|home| home.node == node);
+    view.pgs()
+        .iter()
+        .filter(move |(_, entry)| entry.record.absentees.iter().any(is_on_node))
+        .map(|(pg, _)| *pg)
+}
+
 impl LeaderState {
     /// Whether members that are not here yet may be on their way.
     fn is_settling(&self) -> bool {
@@ -391,6 +402,7 @@ impl LeaderState {
         // The node may be a former member of PGs with lost blocks, and new pools may be waiting for it.
         self.dirty.extend(view.troubles().with_lost_blocks());
         self.dirty_pools.extend(view.pools().keys());
+        self.dirty.extend(pgs_with_absentee_on(view, node));
     }
 
     fn on_restored_change(&mut self, view: &View) {
@@ -422,7 +434,8 @@ impl LeaderState {
         for slice in view.dropped() {
             // What fails but still serves may be needed again at once.
             let pauses = view.up(*slice).is_some() && !view.is_failing(*slice);
-            if pauses && entry.record.target.contains(slice) {
+            let is_wanted = entry.record.target.contains(slice) || entry.record.absentee(*slice).is_some();
+            if pauses && is_wanted {
                 self.hold_downs.on_dropped(pg, *slice, view.former_primary(), now);
             }
         }

@@ -17,28 +17,28 @@ pub(super) fn first(holdings: &Holdings, situation: &PgSituation<'_>, pg: PgId) 
         return situation.first().map(|record| PgRecord { epoch, ..record });
     }
 
-    if let Some(code) = situation.pool.code {
-        return Some(PgRecord { epoch, ..coded_first(situation, holdings.found(code, pg)) });
-    }
-
-    // A late copy that counted as in sync would lose the objects that it keeps. It is merged, since its finding may be outdated.
-    let copies = situation.view.troubles().late().get(&pg);
-    let is_late = |slice: &SliceId| {
-        copies.and_then(|copies| copies.get(slice)).is_some_and(|copy| copy.epochs.is_some())
+    let record = match situation.pool.code {
+        Some(code) => coded_first(situation, holdings.found(code, pg)),
+        None => PgRecord {
+            target: situation.aim.target.clone(),
+            acting: holders.clone(),
+            in_sync: holders,
+            ..PgRecord::default()
+        },
     };
-    let has_others = !holders.iter().all(is_late);
-    let (merging, in_sync) = holders.iter().copied().partition(|slice| has_others && is_late(slice));
+    Some(PgRecord { epoch, ..with_late_copies_merging(situation, pg, record) })
+}
 
-    Some(PgRecord {
-        epoch,
-        target: situation.aim.target.clone(),
-        acting: holders,
-        primary: None,
-        primary_session: None,
-        in_sync,
-        merging,
-        ..PgRecord::default()
-    })
+/// A late copy that counted as in sync would lose the objects that it keeps. It is merged, since its finding may be outdated.
+fn with_late_copies_merging(situation: &PgSituation<'_>, pg: PgId, mut record: PgRecord) -> PgRecord {
+    for (late, copy) in situation.view.troubles().late().get(&pg).into_iter().flatten() {
+        let can_be_spared = situation.pool.scheme().suffice(&record, |slice| slice != *late);
+        if copy.epochs.is_some() && record.in_sync.contains(late) && can_be_spared {
+            record.in_sync.retain(|slice| slice != late);
+            record.merging.push(*late);
+        }
+    }
+    record
 }
 
 /// The first record of a coded placement group. Where too few positions were found, empty slices fill them up: the primary then

@@ -1,4 +1,5 @@
 //! The director: what must hold is checked at every record written.
+mod absentees;
 mod admin;
 mod coded;
 mod loss;

@@ -2,6 +2,7 @@
 
 use super::*;
 use engine_control::restored::{ConfirmBlocker, confirm, settle, unheard};
+use placement::late::{LateCopies, LateCopy, late_key};
 use placement::restored::{Held, HeldImage, HeldShards, Known, PgSet, RESTORED, Restored, held_key};
 use placement::{Image, NextId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -185,6 +186,24 @@ fn hear_shards(world: &mut World, pool: PoolId, holders: &[(u64, u8)]) {
         world.put(&held_key(slice), &Held { shards: shards.into_iter().collect(), ..held(slice, 7, pgs) });
     }
     settle_all(world);
+}
+
+#[test]
+fn a_late_shard_is_merged_unless_the_others_are_too_few() {
+    let pg = wire::PgId { pool: POOL, index: 0 };
+    let late = SliceId(11);
+    let holders = [(11, 2), (20, 0), (41, 1)];
+
+    for (found, is_merged) in [(3, true), (2, false)] {
+        let mut world = restore(World::coded(4, 2, 1));
+        let copy = LateCopy { epochs: Some(Epoch(1)..=Epoch(2)), ..LateCopy::default() };
+        world.put(&late_key(pg), &LateCopies::from([(late, copy)]));
+        hear_shards(&mut world, POOL, &holders[..found]);
+
+        let record = world.record(pg);
+        assert_eq!(record.merging.contains(&late), is_merged, "{record:?}");
+        assert_eq!(record.in_sync.contains(&late), !is_merged, "{record:?}");
+    }
 }
 
 #[test]

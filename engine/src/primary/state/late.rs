@@ -11,7 +11,7 @@ use placement::PgRecord;
 use placement::late::{LateCopies, LateCopy, ListedObject, ObjectList};
 use reactor::Mono;
 use std::collections::BTreeMap;
-use wire::{Epoch, InFlightBound, ObjectId, SliceId};
+use wire::{Epoch, InFlightBound, ObjectId, PoolId, SliceId};
 
 /// How long a PG waits for a finding to be on record. It must not stop for good if the metadata is full.
 const RECORD_TIMEOUT_MS: u64 = 3_000;
@@ -21,7 +21,8 @@ pub(crate) fn epoch_of(presence: Presence) -> Epoch {
     presence.version().unwrap_or_default().epoch
 }
 
-fn counter(presence: Presence) -> u64 {
+/// How many changes have led to a state.
+pub(crate) fn counter(presence: Presence) -> u64 {
     presence.version().unwrap_or_default().counter
 }
 
@@ -121,22 +122,20 @@ pub(crate) struct LateFindings {
     copies: LateCopies,
     /// Until then the PG does not serve unless the record is up to date.
     record_deadline: Mono,
-    /// The last epoch in which this primary has answered the discard or deletion of an object that it did not have.
-    hole_erased_in: Epoch,
 }
 
 impl LateFindings {
-    pub(crate) fn on_hole_erased(&mut self, epoch: Epoch) {
-        self.hole_erased_in = epoch;
-    }
+    pub(crate) fn adopt(&mut self, pool: PoolId, recorded: &LateCopies, record: &PgRecord) {
+        self.copies.clone_from(recorded);
 
-    /// Whether a client may have erased a late copy's object since, which leaves no trace where the others have a hole.
-    pub(crate) fn may_have_erased(&self, theirs: Presence, current: Presence) -> bool {
-        !matches!(current, Presence::Live(_)) && self.hole_erased_in > epoch_of(theirs)
-    }
-
-    pub(crate) fn adopt(&mut self, record: &LateCopies) {
-        self.copies.clone_from(record);
+        // A late copy counts as in sync if the others are lost. Its states then compete like any, and that must be reported.
+        for (_, copy) in self.copies.iter_mut().filter(|(slice, _)| record.in_sync.contains(slice)) {
+            let kept = std::mem::take(&mut copy.kept);
+            copy.restored.more |= kept.more;
+            for listed in kept.objects {
+                copy.restored.insert(listed.in_pool(pool));
+            }
+        }
     }
 
     pub(crate) fn copies(&self) -> &LateCopies {
@@ -202,7 +201,8 @@ impl LateFindings {
             copy.restored.objects.retain(|object| !is_removed(object));
             copy.kept.objects.retain(|object| !is_removed(object));
 
-            let is_replaced = copy.kept.is_empty() && record.is_whole(wanted_copies);
+            let is_replaced =
+                copy.kept.is_empty() && record.is_whole(wanted_copies) && record.absentee(*slice).is_none();
             if is_replaced || record.in_sync.contains(slice) {
                 copy.epochs = None;
                 copy.kept = ObjectList::default();

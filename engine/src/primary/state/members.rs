@@ -166,6 +166,8 @@ pub(crate) struct MemberState {
     /// The mask of digest buckets for `Comparison::Listing`.
     pub(crate) listed_buckets: u64,
     pub(crate) missing: MissingObjects,
+    /// By how many changes those objects differ, at most (`primary::in_flight`).
+    pub(crate) distance: u32,
     /// It lacks more changes of some object than are in flight.
     pub(crate) lacks_confirmed: bool,
     /// Some object is older there than on the primary.
@@ -252,11 +254,16 @@ impl MemberState {
         self.missing.insert(object, StateHash::NOTHING);
     }
 
+    pub(crate) fn add_distance(&mut self, changes: u64) {
+        self.distance = self.distance.saturating_add(u32::try_from(changes).unwrap_or(u32::MAX));
+    }
+
     /// Forgets the last comparison. Returns its result, which may be too large to free in one step.
     pub(crate) fn start_comparison(&mut self) -> MissingObjects {
         self.comparison = Comparison::Digests;
         self.lacks_confirmed = false;
         self.lags = false;
+        self.distance = 0;
         self.digest_diff.clear();
         std::mem::take(&mut self.missing)
     }
@@ -360,6 +367,7 @@ impl MemberState {
         self.comparison = Comparison::Done;
         self.missing = std::mem::take(&mut previous.missing);
         self.late = std::mem::take(&mut previous.late);
+        self.distance = previous.distance;
         self.process = previous.process;
         self.lagged_at_start = previous.lagged_at_start;
         true

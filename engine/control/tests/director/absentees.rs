@@ -1,0 +1,35 @@
+//! Copies that were replaced while their host was away.
+
+use super::world::*;
+use engine_control::director::decide::PgRequest;
+use placement::absentee::AbsenteeUpdate;
+use placement::key;
+use wire::{NodeId, PgId};
+
+const PG: PgId = PgId { pool: POOL, index: 0 };
+
+#[test]
+fn a_replaced_copy_acts_until_its_primary_releases_it() {
+    for mut world in [World::new(4, 3, 2), World::coded(4, 2, 1)] {
+        world.live_on(1500);
+        let absent = world.record(PG).target[2];
+        let position = world.record(PG).positions.get(&absent).copied();
+        let node = absent.0 / 10;
+
+        world.expire(node);
+        world.put(&key::out(NodeId(node)), &true);
+        world.live_on(30_000);
+        assert!(world.record(PG).is_whole(3) && !world.record(PG).names(absent));
+
+        world.register(node);
+        world.advance(1500);
+        let record = world.record(PG);
+        assert!(!record.target.contains(&absent));
+        assert_eq!(record.positions.get(&absent).copied(), position);
+
+        let member = record.acting.iter().position(|slice| *slice == absent).unwrap();
+        world.request(PG, member, PgRequest::Absentee(AbsenteeUpdate::Released));
+        world.advance(1500);
+        assert!(world.record(PG).is_whole(3) && world.record(PG).absentees.is_empty());
+    }
+}
