@@ -10,6 +10,7 @@ use clap::Args;
 use meta::problems::{AffectedRanges, name_of};
 use meta::txn::late::{reads_resolve_pg, resolve_pg};
 use meta::txn::listed;
+use placement::Pool;
 use placement::late::{ConflictChoice, LateCopies};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -20,6 +21,8 @@ pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<ResolvePg>("pg/r
 
 const CHOICES: &str = "`--keep current` gives up the late copy's writes. In a replicated pool, `--keep late` gives up what was written \
                        to those ranges since";
+const SNAPSHOTS_CHANGE: &str = "the snapshots taken since the forgotten writes change too, and so do their clones. Incremental backups \
+                                miss that: afterwards send these images in full, with `drystone image send --as NEW_NAME`";
 
 /// Acknowledges the writes that late copies have restored, and decides on those that they keep.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
@@ -58,12 +61,29 @@ fn check_late_is_usable(current: &ClusterState, pg: PgId, copies: &LateCopies) -
     Ok(())
 }
 
+/// Refuses to lower a pool's copies while one of them keeps writes.
+pub(super) fn check_copies_can_go(current: &ClusterState, changed: &Pool) -> Result<(), Error> {
+    let mut pgs = current.view.troubles().late().clone();
+    pgs.retain(|pg, copies| pg.pool == changed.id && copies.values().any(|copy| !copy.kept.is_empty()));
+
+    let is_lowered = current.view.pools().get(&changed.id).is_some_and(|pool| changed.copies < pool.copies);
+    if !is_lowered || pgs.is_empty() {
+        return Ok(());
+    }
+
+    let why = format!(
+        "a late copy keeps acknowledged writes of {}. Decide on them first: `drystone pg resolve --dry-run` shows the choices",
+        named(&pgs)
+    );
+    Err(Error::refused(format!("lower the copies of pool {}", changed.name), why))
+}
+
 impl Operation for ResolvePg {
     const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = BTreeMap<PgId, LateCopies>;
     type Reply = Done;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         let current = ClusterState::with_problems(cluster)?;
         let view = &current.view;
 
@@ -99,6 +119,10 @@ impl Operation for ResolvePg {
         );
         if self.keep.is_none() && !kept.is_empty() {
             plan.warn(CHOICES);
+        }
+        if self.keep == Some(ConflictChoice::Late) && !kept.is_empty() {
+            plan.warn(SNAPSHOTS_CHANGE);
+            context.note_warnings(&plan);
         }
         Ok(Planned::Confirm(pgs, plan))
     }

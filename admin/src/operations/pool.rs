@@ -1,5 +1,6 @@
 //! Pools are made, changed and removed.
 
+use super::late::check_copies_can_go;
 use super::quota_settings::{QuotaSettings, note_warnings};
 use super::{
     ApplyResult, Definition, Done, Operation, Outcome, PlanResult, Planned, RequiredRole, done, require,
@@ -510,6 +511,8 @@ impl Operation for Change {
         }
 
         let (pool, request) = change_pool(&current.keys, &self.pool, &change)?;
+        check_copies_can_go(&current, &pool)?;
+
         let what = format!(
             "keep {} in pool {}, and serve with at least {}",
             pool.kept(),

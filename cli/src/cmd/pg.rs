@@ -11,7 +11,6 @@ use admin::operations::repair::AcceptPg;
 use admin::operations::scrub::{Repair, Scrub};
 use clap::Subcommand;
 use placement::PgRecord;
-use placement::late::ConflictChoice;
 
 /// What to do with placement groups.
 #[derive(Subcommand, Debug)]
@@ -55,19 +54,9 @@ pub fn run(global: &Global, command: PgCommand) -> Result<(), Error> {
         PgCommand::Ls { pool } => list(global, cluster, pool.as_deref()),
         PgCommand::Scrub(change) => scrub(&global.asking(change.consent), cluster, &change.request),
         PgCommand::Repair(change) => global.change(cluster, change),
-        PgCommand::Resolve(change) => resolve(global, cluster, change),
+        PgCommand::Resolve(change) => global.change(cluster, change),
         PgCommand::Accept(change) => global.change(cluster, change),
     }
-}
-
-fn resolve(global: &Global, cluster: &mut Cluster, change: WithConsent<ResolvePg>) -> Result<(), Error> {
-    if change.request.keep == Some(ConflictChoice::Late) {
-        cli_output::aside(
-            "`--keep late` also changes the snapshots taken since the forgotten writes, and their clones. Incremental backups \
-             miss that: afterwards send these images in full, with `drystone image send --as NEW_NAME`",
-        );
-    }
-    global.change(cluster, change)
 }
 
 fn scrub(global: &Global, cluster: &mut Cluster, request: &Scrub) -> Result<(), Error> {

@@ -1,8 +1,11 @@
 //! Two drives forget their last writes at a power cut, and the third host boots late.
 
 use super::damage::{assert_has, await_health, read_block};
+use node::backup::read_disk;
+use placement::late::LATE;
 use serde_json::{Value, json};
 use testbed_system::put_back::{Part, back_up, cut_power, put_back};
+use testbed_system::restoring::{confirm, lose_metadata, revive};
 use testbed_system::trees::{BLOCK, MIB, becomes};
 use testbed_system::{TestCluster, pattern, wait_until};
 use wire::OBJECT_BYTES;
@@ -20,7 +23,7 @@ fn await_object_in(cluster: &TestCluster, kind: &str, offset: usize) {
 }
 
 #[test]
-fn forgotten_writes_come_back_or_wait_for_a_decision_and_are_reported_through_a_restart() {
+fn forgotten_writes_come_back_or_wait_for_a_decision_and_are_reported_through_a_restart_and_a_restore() {
     let mut cluster = TestCluster::with_image(3, 2 * MIB as u64);
     let [old, forgotten, since] = [1, 2, 3].map(|seed| pattern(seed, BLOCK));
     cluster.write("i", 0, &old);
@@ -43,20 +46,41 @@ fn forgotten_writes_come_back_or_wait_for_a_decision_and_are_reported_through_a_
     assert!(read_block(&cluster, "i", 0) == Ok(old));
     cluster.write("i", MIB, &since);
 
+    let older_metadata = cluster.dir.path().join("meta.json");
+    let older_metadata = older_metadata.to_str().unwrap();
+    cluster.ok(&["meta", "backup", older_metadata]);
+
     cluster.start_node(2);
     await_object_in(&cluster, "writes_restored", 0);
     await_object_in(&cluster, "writes_in_conflict", MIB);
     assert!(read_block(&cluster, "i", 0) == Ok(forgotten.clone()));
 
     assert_has(&cluster.run("pg resolve --dry-run"), "--keep late");
+    assert_has(&cluster.data("pg resolve --keep late --dry-run").to_string(), "snapshots");
+    assert_has(&cluster.fails(&["pool", "set", "p", "--copies", "2", "--yes"]), "pg resolve");
+
     cut_power(&mut cluster);
     cluster.fleet.start_all().unwrap();
-    assert!(read_block(&cluster, "i", MIB) == Ok(since));
+    assert!(read_block(&cluster, "i", MIB) == Ok(since.clone()));
     await_object_in(&cluster, "writes_restored", 0);
+    await_object_in(&cluster, "writes_in_conflict", MIB);
+
+    wait_until("a catalogue to have the findings", || {
+        let catalogue = read_disk(&cluster.fleet.nodes[0].disk).unwrap();
+        catalogue.is_some_and(|catalogue| catalogue.below(LATE).next().is_some())
+    });
+    cut_power(&mut cluster);
+    for node in 0..3 {
+        lose_metadata(&cluster, node);
+    }
+    revive(&cluster, 0, &["restore", older_metadata]);
+    cluster.fleet.start_all().unwrap();
+    confirm(&cluster);
+    assert!(read_block(&cluster, "i", MIB) == Ok(since));
     await_object_in(&cluster, "writes_in_conflict", MIB);
 
     cluster.run("pg resolve --keep late --yes");
     await_health(&cluster, "ok");
     assert!(read_block(&cluster, "i", MIB) == Ok(forgotten));
-    wait_until("the records to go", || cluster.admin().range(placement::late::LATE).unwrap().is_empty());
+    wait_until("the records to go", || cluster.admin().range(LATE).unwrap().is_empty());
 }
