@@ -14,6 +14,8 @@
 use crate::hash::Table;
 use crate::op::OpKind;
 use crate::shared::Shared;
+use engine_store::MirroredImages;
+use placement::files::{COPIES, DATA_AT, VOLUME_BYTES};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::{BLOCK_BYTES, Header, ImageId, OBJECT_BYTES, ObjectId, PoolId, Revision, Status};
@@ -33,6 +35,8 @@ pub struct ImageEnd {
 #[derive(Debug, Default)]
 pub(crate) struct Images {
     ends: Table<ImageId, ImageEnd>,
+    /// The file systems and stores among them.
+    volumes: Arc<BTreeSet<ImageId>>,
     /// Numbers are never reused: a lower one that is not listed has been removed.
     complete_below: ImageId,
     /// Some image has had a names pool since this core started.
@@ -47,10 +51,25 @@ impl Images {
     pub(crate) fn insert(&mut self, image: ImageId, end: ImageEnd) {
         self.ends.insert(image, end);
         self.has_names_pools |= end.names_pool.is_some();
+        if end.size_bytes == VOLUME_BYTES && !self.volumes.contains(&image) {
+            Arc::make_mut(&mut self.volumes).insert(image);
+        }
     }
 
     pub(crate) fn remove(&mut self, image: ImageId) {
         self.ends.remove(&image);
+        if self.volumes.contains(&image) {
+            Arc::make_mut(&mut self.volumes).remove(&image);
+        }
+    }
+
+    pub(crate) fn mirrored(&self) -> MirroredImages {
+        let index = |offset| offset / OBJECT_BYTES as u64;
+        MirroredImages {
+            images: self.volumes.clone(),
+            copies: index(COPIES.start)..index(COPIES.end),
+            originals_end: index(DATA_AT),
+        }
     }
 
     /// Records that all images below this number have been inserted. Returns the previous number.

@@ -24,10 +24,10 @@ use std::collections::{BTreeMap, VecDeque};
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 pub(crate) const LOG_AT: u64 = 1 << 20;
-const SPARES_AT: u64 = 260 << 20;
+const SPARES_AT: u64 = placement::files::COPIES.start;
 const MIRROR_AT: u64 = 296 << 20;
 /// The mirror of the longest log ends before this.
-pub(crate) const COPIES_END: u64 = 560 << 20;
+pub(crate) const COPIES_END: u64 = placement::files::COPIES.end;
 pub(crate) const DATABASE_AT: u64 = 1 << 30;
 /// The log is kept in memory, too. A checkpoint is due long before.
 pub(crate) const LOG_BYTES_MAX: usize = 256 << 20;

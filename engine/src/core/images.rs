@@ -13,7 +13,7 @@ impl DataCore {
         let images = &mut self.shared.cluster_settings.images;
         if let Some(end) = end {
             images.insert(image, end);
-            self.bar_older_programs(env);
+            self.update_stores(env);
         } else {
             images.remove(image);
             self.schedule_orphan_sweep(env);
@@ -22,11 +22,13 @@ impl DataCore {
         self.review_layers(env, image, Garbage::Unchanged);
     }
 
-    /// Marks every slice once the cluster has a names pool: an older program would take such a volume for an empty one. A slice that
-    /// is busy is marked at a later tick.
-    pub(crate) fn bar_older_programs(&mut self, env: &mut dyn Env) {
-        if self.shared.cluster_settings.images.has_names_pools {
-            for store in self.shared.slices.iter_mut().filter_map(|slice| slice.open_store().ok()) {
+    /// Tells every slice which images are volumes, and marks it once the cluster has a names pool: an older program would take such
+    /// a volume for an empty one. A slice that is busy or opening follows at a later tick.
+    pub(crate) fn update_stores(&mut self, env: &mut dyn Env) {
+        let images = &self.shared.cluster_settings.images;
+        for store in self.shared.slices.iter_mut().filter_map(|slice| slice.open_store().ok()) {
+            store.set_mirrored_images(images.mirrored());
+            if images.has_names_pools {
                 store.enable_names_pools(env);
             }
         }

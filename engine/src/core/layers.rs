@@ -117,7 +117,7 @@ impl DataCore {
 
     /// Reports how far this core is with layers: after each change, and once per tick.
     pub(crate) fn report_layers(&mut self, env: &mut dyn Env) {
-        self.bar_older_programs(env);
+        self.update_stores(env);
 
         let revision = self.shared.cluster_settings.layers.seen;
         if revision == Revision(0) {

@@ -106,6 +106,11 @@ impl SliceStore {
                         None
                     };
                     place = apart.map_or_else(|| self.take_from_head(left), Ok)?;
+                    if self.mirrored.is_some()
+                        && let Some(object) = self.index.object(slot)
+                    {
+                        place = self.confine(object, place);
+                    }
                 }
 
                 let extent = place.take_first(((buf.len() - offset) / BLOCK_BYTES) as u64);

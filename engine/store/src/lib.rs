@@ -26,6 +26,7 @@
 mod alloc;
 mod anchor;
 mod append;
+mod bands;
 mod catalog;
 pub mod check;
 mod checkpoint;
@@ -97,6 +98,7 @@ mod write;
 mod write_back;
 
 pub use anchor::Anchor;
+pub use bands::MirroredImages;
 pub use catalog::{CATALOG_BYTES_MAX, CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog};
 pub use check::{CheckOptions, CheckReport, Finding, ReadAt, Repair, Severity, SliceReport};
 pub use cuts::{Cuts, EarlierCuts};

@@ -291,7 +291,7 @@ impl SliceStore {
         let mask = self.stored_mask(slot, object);
         // Without the object's map in memory, the read that has found it scattered is believed.
         let pieces = self.blocks_of(slot).map_or(mask.count_ones(), |blocks| pieces_of(&blocks));
-        if !is_scattered(mask.count_ones(), pieces) {
+        if !is_scattered(mask.count_ones(), pieces) && !self.is_misplaced(slot) {
             return None;
         }
 
@@ -420,6 +420,8 @@ impl SliceStore {
             let Some(extent) = extent else { break };
 
             entry.writes_in_flight += 1;
+            let object = entry.object;
+            let extent = self.confine(object, extent);
             for (addr, block) in extent.blocks().zip(&mut unplaced) {
                 self.moves.set_place(id, block, addr);
             }

@@ -14,6 +14,7 @@ use reactor::{DiskError, DiskIndex, DiskOp, Env, IoBuf, Mono, NoBuffers, Token};
 use wire::{BLOCK_BYTES, InFlightBound, ObjectId};
 
 use crate::alloc::Bitmap;
+use crate::bands::MirroredImages;
 use crate::checkpoint::Checkpoint;
 use crate::defrag::Defrag;
 use crate::discard::Discards;
@@ -109,6 +110,7 @@ pub struct SliceStore {
     pub(crate) space: Bitmap,
     /// The end of the last blocks that were placed away from their home (`placing`).
     pub(crate) away_cursor: u64,
+    pub(crate) mirrored: Option<MirroredImages>,
     /// Where the data of the mutation at hand lies, kept for reuse.
     pub(crate) runs: Option<Box<crate::commit::Runs>>,
     pub(crate) log: Log,
@@ -166,6 +168,7 @@ impl SliceStore {
             blocks,
             space: Bitmap::new(blocks, SUPER_COPIES),
             away_cursor: 0,
+            mirrored: None,
             index: Index::new(blocks),
             groups: Groups::new(options.history_changes),
             stacks: Stacks::default(),

@@ -20,6 +20,7 @@ use reactor::{DiskError, DiskOp, Env, IOV_MAX, IoBuf};
 use wire::layers::blocks;
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS, ObjectId};
 
+use crate::alloc::Extent;
 use crate::moves::{MoveData, MoveTarget, SCAN_COST_BYTES};
 use crate::page::{BlockRef, WHITEOUT, mask_where};
 use crate::planted::Bug;
@@ -179,7 +180,7 @@ impl SliceStore {
         }
     }
 
-    /// The blocks of an object's row, if those in the back are scattered.
+    /// The blocks of an object's row, if those in the back are scattered, or some are outside their band.
     fn scattered_row(&self, object: ObjectId) -> Option<u64> {
         let slots = row_of(object).filter_map(|other| self.index.find(other));
         let addresses = slots.filter_map(|slot| self.blocks_of(slot)).flatten().map(|block| block.addr);
@@ -193,7 +194,15 @@ impl SliceStore {
                 next = addr + 1;
             }
         }
-        (seeks > ROW_SEEKS_MAX).then_some(count)
+
+        // Bands interrupt a row, however often it is moved.
+        let needs_move = match self.band_of(object) {
+            Some(_) => {
+                row_of(object).filter_map(|other| self.index.find(other)).any(|slot| self.is_misplaced(slot))
+            }
+            None => seeks > ROW_SEEKS_MAX,
+        };
+        needs_move.then_some(count)
     }
 
     /// `move_next` on a hard disk.
@@ -390,8 +399,8 @@ impl SliceStore {
 
         let is_new = target == MoveTarget::Holes && places.iter().all(|place| place.addr == 0);
         let after = if is_new { self.end_of_former(object, last) } else { None };
-        self.place_in_holes(&mut places);
-        self.place_in_runs(&mut places, after);
+        self.place_in_holes(object, &mut places);
+        self.place_in_runs(object, &mut places, after);
 
         let read = mask_of(&from, |_| true);
         for &BlockPlace { block, addr, .. } in
@@ -407,7 +416,8 @@ impl SliceStore {
     }
 
     /// Puts each open block where it would lie in one run with a block that stays: a nearest one, the first or the last.
-    fn place_in_holes(&mut self, places: &mut [BlockPlace]) {
+    fn place_in_holes(&mut self, object: ObjectId, places: &mut [BlockPlace]) {
+        let band = self.band_of(object);
         let front = self.space.front();
         let staying: Vec<_> =
             (0u64..).zip(places.iter().map(|place| place.addr)).filter(|(_, addr)| *addr != 0).collect();
@@ -418,7 +428,8 @@ impl SliceStore {
                 [before.last(), after.first(), staying.first(), staying.last()].into_iter().flatten()
             {
                 let hole = (addr + nth).saturating_sub(*other);
-                if hole >= front && self.space.take_at(hole, 1) == 1 {
+                let is_allowed = hole >= front && band.is_none_or(|band| band.contains(Extent::block(hole)));
+                if is_allowed && self.space.take_at(hole, 1) == 1 {
                     place.addr = hole;
                     break;
                 }
@@ -427,16 +438,18 @@ impl SliceStore {
     }
 
     /// Puts the blocks that are still open side by side: from the address `after` on if they fit there, else into the back's next runs.
-    fn place_in_runs(&mut self, places: &mut [BlockPlace], after: Option<u64>) {
+    fn place_in_runs(&mut self, object: ObjectId, places: &mut [BlockPlace], after: Option<u64>) {
         let mut left = places.iter().filter(|place| place.is_open()).count() as u64;
         // A commit block may lie in between.
-        let mut run =
-            after.and_then(|start| self.space.take_in(start..start + left + 1, left)).unwrap_or_default();
+        let mut run = after
+            .and_then(|start| self.space.take_in(start..start + left + 1, left))
+            .map(|run| self.confine(object, run))
+            .unwrap_or_default();
 
         for place in places.iter_mut().filter(|place| place.is_open()) {
             if run.len == 0 {
                 let Some(next) = self.space.take_back(left) else { break };
-                run = next;
+                run = self.confine(object, next);
             }
 
             place.addr = run.take_first(1).start;

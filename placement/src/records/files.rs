@@ -27,6 +27,8 @@ pub const PREFIX: &str = "fs/";
 pub const VOLUME_BYTES: u64 = 1 << 62;
 /// Where a volume's file data begins. Writes before that may pass the threshold `full`, so that files can be removed.
 pub const DATA_AT: u64 = 16 << 40;
+/// Where a volume keeps the copies of its log and of its vital pages. Slices store these far from the rest of its names.
+pub const COPIES: std::ops::Range<u64> = 260 << 20..560 << 20;
 /// Exports of one file system, with those of its directories.
 pub const EXPORTS_MAX: usize = 64;
 
