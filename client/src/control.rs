@@ -122,6 +122,8 @@ pub(crate) struct Control {
     quorum_probe: QuorumProbe,
     id_check: ClusterIdCheck,
     membership: Membership,
+    /// A snapshot or an answer of the store has been passed on.
+    has_metadata: bool,
     /// The last refusal. It explains a failure better than the other nodes do, which are merely not there.
     refusal: Option<NodeRefusal>,
     /// Since when every greeting that was answered has been refused for the key.
@@ -148,6 +150,7 @@ impl Control {
             quorum_probe: QuorumProbe::default(),
             id_check: ClusterIdCheck::default(),
             membership: Membership::default(),
+            has_metadata: false,
             refusal: None,
             denied_since: None,
             is_restricted: false,
@@ -302,7 +305,9 @@ impl Control {
         let refused = |status| AdminError::Refused { at: by.to_string(), status };
         let error = match refusal {
             Refusal::OtherCluster(_) => refused(Status::WrongCluster),
-            Refusal::OtherGroup(_) => refused(Status::OtherGroup),
+            // A node that had no metadata yet has named the former group, and nothing here depends on that.
+            Refusal::Successor(group) if !self.has_metadata => return identity.rebind(group),
+            Refusal::OtherGroup(_) | Refusal::Successor(_) => refused(Status::OtherGroup),
             Refusal::Refused(status) => refused(status),
             Refusal::Denied(denial, cluster) => {
                 identity.on_denied(now, cluster);
@@ -316,8 +321,10 @@ impl Control {
             Refusal::Malformed | Refusal::TooOld | Refusal::OtherNode(_) => return,
         };
 
-        if let Refusal::OtherCluster(_) | Refusal::OtherGroup(_) = refusal {
-            self.membership.on_foreign(by, &error);
+        match refusal {
+            Refusal::OtherCluster(_) | Refusal::OtherGroup(_) => self.membership.on_foreign(by, &error),
+            Refusal::Successor(_) => self.membership.on_successor(by, &error),
+            _ => {}
         }
         self.refusal = Some(NodeRefusal { by, error });
     }
@@ -510,16 +517,18 @@ impl Control {
                 return Some(ControlEvent::Changes { revision, changes });
             }
             MetaEvent::Snapshot(revision, items) => {
+                self.has_metadata = true;
                 let prefixes = self.meta.prefixes().to_vec();
                 self.subscribe(env);
                 return Some(ControlEvent::Snapshot { revision, prefixes, items });
             }
+            MetaEvent::Stale if self.link.ready().is_some_and(|conn| self.meta.probe_store(env, conn)) => {}
             MetaEvent::Stale => {
                 // The node lags behind our map. This ends the round, for a pause: perhaps no node has caught up yet.
                 self.link.failures = self.addrs.round_len() - 1;
                 self.link.close(env);
             }
-            MetaEvent::Broken => self.link.close(env),
+            MetaEvent::RolledBack | MetaEvent::Broken => self.link.close(env),
             // Nothing is complete yet, or the message is not for clients.
             _ => {}
         }
@@ -545,6 +554,7 @@ impl Control {
             }
         }
 
+        self.has_metadata = true;
         self.quorum_probe.on_answer();
         self.end_call(ticket, Ok(reply))
     }

@@ -22,7 +22,7 @@ pub(crate) enum Plane {
 }
 
 pub(crate) struct ClientIdentity {
-    /// Cluster and metadata group are learned from the first node that answers, and never change.
+    /// Cluster and metadata group are learned from the first node that answers. They never change once metadata was read.
     identity: Identity<'static>,
     key_source: KeySource,
     /// The cluster that has asked for a key. Unlike `identity.cluster` it binds nothing.
@@ -82,6 +82,10 @@ impl ClientIdentity {
     pub(crate) fn bind(&mut self, cluster: Option<ClusterId>, group: Option<GroupId>) {
         self.identity.cluster = self.identity.cluster.or(cluster);
         self.identity.group = self.identity.group.or(group);
+    }
+
+    pub(crate) fn rebind(&mut self, group: GroupId) {
+        self.identity.group = Some(group);
     }
 
     /// A node has refused the key. If it has named its cluster, the source may have a key for that.

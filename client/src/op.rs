@@ -144,6 +144,7 @@ pub enum AdminDone {
     },
     /// To `watch`: what has changed since the last one. The first has every present key. None is skipped
     /// and none repeated, also across a change of connection; then several revisions may come as one.
+    /// If the metadata has lost changes, each key that went back is deleted and put again in one report.
     Watch {
         /// From `watch`.
         ticket: AdminTicket,

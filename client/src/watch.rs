@@ -3,15 +3,31 @@
 
 use crate::op::AdminTicket;
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use wire::Revision;
 use wire::control::{Change, KeyValue};
 use wire::subscription::{Difference, is_covered, key_and_item};
 
+/// Metadata that has gone back far may use a revision again, so the value counts too.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct KeyVersion {
+    revision: Revision,
+    digest: u64,
+}
+
+impl KeyVersion {
+    fn of(item: &KeyValue) -> Self {
+        let mut hasher = DefaultHasher::new();
+        item.value.hash(&mut hasher);
+        Self { revision: item.mod_revision, digest: hasher.finish() }
+    }
+}
+
 pub(crate) struct Watch {
     pub ticket: AdminTicket,
     prefixes: Vec<String>,
-    /// Revisions of the keys as last reported; `None` before the first report.
-    mirror: Option<BTreeMap<String, Revision>>,
+    /// The keys as last reported; `None` before the first report.
+    mirror: Option<BTreeMap<String, KeyVersion>>,
 }
 
 impl Watch {
@@ -30,11 +46,19 @@ impl Watch {
         let old = self.mirror.take().unwrap_or_default();
 
         let watched = items.iter().filter(|item| is_covered(&item.key, &self.prefixes));
-        let Difference { puts: mut changes, deletes } =
-            Difference::between(&old, watched.clone(), |kept, item| *kept == item.mod_revision);
+        let Difference { puts, deletes } =
+            Difference::between(&old, watched.clone(), |kept, item| *kept == KeyVersion::of(item));
+
+        // If the metadata has lost what was reported of a key, that is withdrawn first. So the revision of a key never falls while
+        // the key exists, and a watcher that keeps only the newest follows too.
+        let is_rolled_back =
+            |item: &&KeyValue| old.get(&item.key).is_some_and(|kept| kept.revision >= item.mod_revision);
+        let rolled_back = puts.iter().filter_map(|put| key_and_item(put).1).filter(is_rolled_back);
+        let mut changes = Vec::from_iter(rolled_back.map(|item| Change::Delete { key: item.key.clone() }));
+        changes.extend(puts);
         changes.extend(deletes);
 
-        self.mirror = Some(watched.map(|item| (item.key.clone(), item.mod_revision)).collect());
+        self.mirror = Some(watched.map(|item| (item.key.clone(), KeyVersion::of(item))).collect());
         (is_first || !changes.is_empty()).then_some(changes)
     }
 
@@ -49,13 +73,13 @@ impl Watch {
             changes.iter().enumerate().map(|(at, change)| (key_and_item(change).0, at)).collect();
         for (at, change) in changes.iter().enumerate() {
             let (key, item) = key_and_item(change);
-            let now = item.map(|item| item.mod_revision);
+            let now = item.map(KeyVersion::of);
             if !is_covered(key, &self.prefixes) || last.get(key) != Some(&at) {
                 continue;
             }
 
             let before = match now {
-                Some(revision) => mirror.insert(key.to_owned(), revision),
+                Some(version) => mirror.insert(key.to_owned(), version),
                 None => mirror.remove(key),
             };
             if before != now {
@@ -94,6 +118,16 @@ mod tests {
         assert_eq!(third, None);
         let gone = Change::Delete { key: "/a/3".into() };
         assert_eq!(watch.apply_changes(std::slice::from_ref(&gone)), Some(vec![gone]));
+    }
+
+    #[test]
+    fn a_key_that_has_gone_back_is_withdrawn_and_put_again() {
+        for older in [item("/a", 3), KeyValue { value: "2".into(), ..item("/a", 5) }] {
+            let mut watch = Watch::new(AdminTicket(1), vec!["/".into()]);
+            watch.apply_snapshot(&[item("/a", 5)]);
+            let expected = vec![Change::Delete { key: "/a".into() }, Change::Put(older.clone())];
+            assert_eq!(watch.apply_snapshot(&[older]), Some(expected));
+        }
     }
 
     #[test]

@@ -123,7 +123,7 @@ impl ClusterIdCheck {
         let mut probe = self.probes.swap_remove(at);
         probe.link.close(env);
 
-        if let Err(Refusal::OtherGroup(Some(theirs))) = answer
+        if let Err(Refusal::OtherGroup(Some(theirs)) | Refusal::Successor(theirs)) = answer
             && let Some(first) = self.first.filter(|first| first.group != theirs)
         {
             self.failure =

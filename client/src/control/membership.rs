@@ -2,8 +2,9 @@
 //!
 //! `meta rebuild` and `meta restore` found a new group. A client of the former one must not go on there, since its map and its holds
 //! are void, and it must not wait for ever either. But a node of another group may also be a stray, beside a cluster that is only
-//! down. So a client is *rejected* only when more than half of the addresses that it knows lead to another group or cluster, and a
-//! whole round has found no node of its own. It goes on trying, and the first such node ends the rejection.
+//! down. So a client is *rejected* only when it has met its group's successor, or more than half of the addresses that it knows lead
+//! to another group or cluster, and a whole round has then found no node of its own.
+//! It goes on trying, and the first such node ends the rejection.
 
 use super::addresses::AddressRing;
 use crate::error::AdminError;
@@ -19,7 +20,9 @@ const RECHECK: Backoff = Backoff { min_ms: 2_000, max_ms: 60_000 };
 pub(super) struct Membership {
     /// The known addresses that have led to another group or cluster.
     foreign: BTreeMap<SocketAddr, AdminError>,
-    /// Connections that have ended since those became the majority.
+    /// One of them belongs to a group that has replaced the client's.
+    has_successor: bool,
+    /// Connections that have ended since then, or since they became the majority.
     tries: u32,
     rejected_since: Option<Mono>,
     /// Set while the connected node has named no group.
@@ -46,6 +49,11 @@ impl Membership {
         self.foreign.insert(addr, error.clone());
     }
 
+    pub(super) fn on_successor(&mut self, addr: SocketAddr, error: &AdminError) {
+        self.on_foreign(addr, error);
+        self.has_successor = true;
+    }
+
     pub(super) fn on_closed(&mut self, now: Mono, addrs: &AddressRing) {
         self.recheck_at = None;
         if self.foreign.is_empty() {
@@ -55,7 +63,7 @@ impl Membership {
         let known = addrs.distinct();
         self.foreign.retain(|addr, _| known.contains(addr));
         let is_majority = 2 * self.foreign.len() > known.len();
-        self.tries = if is_majority { self.tries.saturating_add(1) } else { 0 };
+        self.tries = if is_majority || self.has_successor { self.tries.saturating_add(1) } else { 0 };
 
         if self.tries >= addrs.round_len() {
             self.rejected_since.get_or_insert(now);

@@ -73,7 +73,7 @@ pub struct FakeCluster {
     pub nodes: Vec<FakeNode>,
     pub image: Image,
     keys: BTreeMap<String, (String, Revision)>,
-    revision: Revision,
+    pub revision: Revision,
     /// Frames pushed to subscribers by changes.
     pub pushed: Vec<(u64, Packet)>,
     subscriptions: BTreeMap<u64, Vec<String>>,
@@ -88,6 +88,8 @@ pub struct FakeCluster {
     pub meta_misdeeds: Vec<Status>,
     /// The metadata group that is named at these addresses.
     pub groups: BTreeMap<SocketAddr, Option<wire::GroupId>>,
+    /// The group that those succeed. Clients of any other are refused.
+    pub predecessor: Option<wire::GroupId>,
     pub refuse_hello: Option<Status>,
     /// How the connection has ended by the time that the client reads that refusal.
     pub close_after_refusal: Option<reactor::CloseReason>,
@@ -159,6 +161,7 @@ impl FakeCluster {
             misdeeds: Vec::new(),
             meta_misdeeds: Vec::new(),
             groups: BTreeMap::new(),
+            predecessor: None,
             refuse_hello: None,
             close_after_refusal: None,
             wants_keys: false,
@@ -369,16 +372,26 @@ impl FakeCluster {
             return Vec::new();
         }
         *newest = hello.incarnation;
+
+        let group = self.groups.get(&at).copied().flatten();
+        let is_foreign = packet
+            .header
+            .group()
+            .zip(group)
+            .is_some_and(|(theirs, own)| theirs != own && Some(theirs) != self.predecessor);
         let answer = Hello {
             cluster: Some(self.id),
             role: Role::Node(NodeId(1)),
             session: SessionId(1),
             incarnation: 1,
-            refused: self.refuse_hello.map_or(0, |status| status as u8),
+            refused: self
+                .refuse_hello
+                .or(is_foreign.then_some(Status::OtherGroup))
+                .map_or(0, |status| status as u8),
         };
 
         let mut answer = Packet::message(FrameKind::Hello, answer.encode());
-        answer.header = answer.header.with_group(self.groups.get(&at).copied().flatten());
+        answer.header = answer.header.with_group(group);
         if self.wants_keys {
             answer.header.blocks = wire::access::Denial::NoKey as u16;
         } else {

@@ -93,3 +93,50 @@ fn a_stray_node_fails_nothing_even_while_all_others_are_down() {
         assert_eq!(world.wait_io().result, Ok(()));
     }
 }
+
+#[test]
+fn one_node_of_the_successor_is_enough_to_end_the_wait() {
+    let (mut world, image) = disconnected(1);
+    world.cluster.predecessor = OWN;
+    set_group(&mut world, 0..1, OTHER);
+    for node in 1..NODES {
+        world.kill(node);
+    }
+    assert_eq!(world.perform(image, write()).result, Err(IoError::Refused(Status::OtherGroup)));
+}
+
+#[test]
+fn a_client_that_has_read_nothing_of_the_former_group_joins_its_successor() {
+    let mut world = World::new(1, Options::default(), 1 << 20);
+    set_group(&mut world, 0..NODES, OWN);
+    run_for(&mut world, 500);
+    assert!(world.client.connected_to().is_some());
+
+    world.cluster.predecessor = OWN;
+    set_group(&mut world, 0..NODES, OTHER);
+    for conn in world.conns_to(|_| true) {
+        world.cut(conn);
+    }
+    let ticket = world.client.open(&mut world.env, "disk", OpenMode::ReadWrite);
+    let image = world.wait_open(ticket).unwrap();
+    assert_eq!(world.perform(image, write()).result, Ok(()));
+}
+
+#[test]
+fn a_client_follows_its_own_group_back_to_an_older_revision() {
+    let (mut world, image) = disconnected(1);
+    world.kill(0);
+    for pg in 0..PGS {
+        world.cluster.set_primary(pg, Some(world.cluster.nodes[1].slice));
+    }
+    world.cluster.revision = wire::Revision(1);
+
+    let ticket = world.client.watch(&mut world.env, vec!["/".to_owned()]);
+    run_for(&mut world, 5_000);
+    let report = world.client.poll_admin();
+    assert!(
+        matches!(report, Some(client::AdminDone::Watch { ticket: of, .. }) if of == ticket),
+        "{report:?}"
+    );
+    assert_eq!(world.perform(image, write()).result, Ok(()));
+}

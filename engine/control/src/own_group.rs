@@ -117,6 +117,7 @@ impl ControlCore {
         for link in &mut self.links {
             link.greet_as(env, identity);
         }
+        self.server.evict_other_groups(env, identity);
 
         let revision = group_revision.max(voters_revision);
         let voters = self.voters_to_remember();

@@ -93,7 +93,7 @@ impl EncodedChanges {
 
 struct Session {
     accepted: Accepted,
-    /// The metadata group that a client has named in its hello, if it was let in before this node had metadata.
+    /// The metadata group that a client has named in its hello or learned from the answer, if it was let in before this node had metadata.
     unchecked_group: Option<GroupId>,
     requests: usize,
     prefixes: Rc<Vec<String>>,
@@ -337,15 +337,19 @@ impl Server {
             HandshakeEvent::Hello(caller, status) => (caller, status),
         };
 
+        // A client of another group takes its admission for proof that its own was replaced, which only the metadata can say.
+        let is_foreign = caller.header.group().zip(me.group_id).is_some_and(|(theirs, own)| theirs != own);
+        let lacks_metadata = me.lacks_metadata || (is_foreign && me.group.is_none());
+
         let status = match caller.hello.role {
             role if role == identity.role && status != Status::WrongCluster => Status::Invalid,
-            Role::Client if me.lacks_metadata && status == Status::Ok => Status::NoMetadata,
+            Role::Client if lacks_metadata && status == Status::Ok => Status::NoMetadata,
             Role::Client if status == Status::Ok && !self.admit_client(env, conn) => Status::Busy,
             _ => status,
         };
         let Some(session) = self.sessions.get_mut(&conn).or_bug() else { return };
         if caller.hello.role == Role::Client && me.group.is_none() {
-            session.unchecked_group = caller.header.group();
+            session.unchecked_group = caller.header.group().or(me.group_id);
         }
         if !self.gate.answer(env, &mut session.accepted, &identity, &caller, caller.hello.incarnation, status)
         {

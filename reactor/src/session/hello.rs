@@ -60,6 +60,9 @@ pub enum Refusal {
     /// The peer belongs to another metadata group with the same cluster identity; to this one, if it says.
     #[error("it belongs to another metadata group")]
     OtherGroup(Option<GroupId>),
+    /// The peer's metadata group has replaced this client's, by a rebuild or a restore.
+    #[error("its metadata was rebuilt or restored")]
+    Successor(GroupId),
     /// The peer refuses this side.
     #[error("it refuses the connection: {0}")]
     Refused(Status),
@@ -153,6 +156,15 @@ impl Identity<'_> {
             && self.cluster.is_some_and(|own| own != theirs)
         {
             return Err(Refusal::OtherCluster(theirs));
+        }
+
+        // A node admits a client of another group only if its own group succeeds that one.
+        if is_client
+            && status == Status::Ok
+            && self.is_other_group(&header)
+            && let Some(theirs) = header.group()
+        {
+            return Err(Refusal::Successor(theirs));
         }
 
         // A node may stop over another group, so it goes by the reason that the peer gives, if there is one.

@@ -3,7 +3,8 @@
 //!
 //! # Invariants
 //!
-//! - No snapshot is passed on that is older than a revision which the owner has seen, on this connection or an earlier one.
+//! - No snapshot is passed on that is older than a revision which the owner has seen, on this connection or an earlier one,
+//!   unless a linearizable read has proved that the store has lost that revision.
 //! - Changes are passed on only after a whole snapshot of the same connection.
 //! - At most one snapshot is being received, and each request is answered at most once.
 
@@ -17,6 +18,12 @@ use wire::subscription::is_covered;
 const ITEMS_MAX: usize = 1 << 20;
 /// Most bytes of its keys and values: more than twice what the metadata store can hold.
 const BYTES_MAX: usize = 512 << 20;
+/// After this many stale snapshots in a row, the store itself may have gone back.
+const STALE_SNAPSHOTS_MAX: u32 = 3;
+/// The ticket of the read that finds that out. Owners count theirs from 1.
+const PROBE_TICKET: u64 = u64::MAX;
+/// Only the revision of the answer matters.
+const PROBE_PREFIX: &str = "/cluster";
 
 /// What a received message means for the owner.
 #[derive(Debug, PartialEq)]
@@ -32,8 +39,10 @@ pub enum MetaEvent {
     /// The next changes. While a snapshot is coming they belong to the subscription before it.
     Changes(Revision, Vec<Change>),
     /// The snapshot is older than what was passed on already: its node may be cut off, or have just restarted. The connection
-    /// is to be closed.
+    /// is to be closed, unless `probe_store` keeps it.
     Stale,
+    /// The store has lost revisions that were passed on. The connection is to be closed, and the next brings an older snapshot.
+    RolledBack,
     /// No node sends this. The connection is to be closed.
     Broken,
 }
@@ -60,6 +69,8 @@ pub struct MetaClient {
     has_snapshot: bool,
     /// The latest revision that was passed on.
     newest: Revision,
+    /// The stale snapshots since the last good one, or the last probe.
+    stale_snapshots: u32,
 }
 
 impl MetaClient {
@@ -70,7 +81,28 @@ impl MetaClient {
 
     /// The connection has ended, and with it the subscription and the wait for answers.
     pub fn closed(&mut self) {
-        *self = Self::new(self.newest);
+        *self = Self { stale_snapshots: self.stale_snapshots, ..Self::new(self.newest) };
+    }
+
+    /// Follows `MetaEvent::Stale`. Returns whether it has asked the store for its revision, so that the connection has to stay.
+    pub fn probe_store(&mut self, env: &mut dyn Env, conn: ConnId) -> bool {
+        if self.stale_snapshots < STALE_SNAPSHOTS_MAX {
+            return false;
+        }
+
+        self.stale_snapshots = 0;
+        self.ask(env, conn, PROBE_TICKET, MetaRequest::Range { prefix: PROBE_PREFIX.to_owned(), limit: 1 })
+    }
+
+    fn on_probe_reply(&mut self, reply: &MetaReply) -> MetaEvent {
+        match *reply {
+            MetaReply::Range { revision, .. } if revision < self.newest => {
+                tracing::warn!(seen = %self.newest, %revision, "the metadata has gone back to an older revision");
+                self.newest = revision;
+                MetaEvent::RolledBack
+            }
+            _ => MetaEvent::Stale,
+        }
     }
 
     /// Sends a request. False when that is not possible now.
@@ -141,8 +173,14 @@ impl MetaClient {
     pub fn take(&mut self, msg: ControlMsg) -> MetaEvent {
         match msg {
             ControlMsg::MetaReply { ticket, reply } if self.pending.remove(&ticket).is_some() => {
-                MetaEvent::Reply(ticket, reply)
+                if ticket == PROBE_TICKET {
+                    self.on_probe_reply(&reply)
+                } else {
+                    MetaEvent::Reply(ticket, reply)
+                }
             }
+            // They follow the stale snapshot.
+            ControlMsg::Changes { .. } if self.waits_for(PROBE_TICKET) => MetaEvent::Nothing,
             ControlMsg::Snapshot { revision, items, more } => self.add_part(revision, items, more),
             ControlMsg::Changes { revision, changes } if self.has_snapshot => {
                 self.newest = self.newest.max(revision);
@@ -169,12 +207,14 @@ impl MetaClient {
             return MetaEvent::Part;
         }
         if revision < self.newest {
+            self.stale_snapshots = self.stale_snapshots.saturating_add(1);
             return MetaEvent::Stale;
         }
 
         let items = std::mem::take(&mut parts.items);
         self.partial_snapshot = None;
         self.has_snapshot = true;
+        self.stale_snapshots = 0;
         self.newest = revision;
         MetaEvent::Snapshot(revision, items)
     }
