@@ -27,6 +27,12 @@ pub const SEEK_TICKS: u64 = 20;
 /// Ticks after a start in which a voter stands for election only when it has heard all others: ten seconds, in which machines
 /// that were switched on together are all up.
 pub const COMMON_START_TICKS: u64 = 200;
+/// The least number of terms that a leap skips: more elections than a drive forgets.
+pub const LEAP_TERMS: u64 = 1 << 16;
+/// The entries of a leap: more than most clusters commit in the seconds that a drive forgets. They take 21 KiB of the log.
+pub const LEAP_ENTRIES: u64 = 1_024;
+/// The leaps that stay on record, for a voter that is absent during all of them.
+pub const LEAPS_MAX: usize = 64;
 /// Ticks between repetitions of a message that a start waits for.
 pub const RESEND_TICKS: u64 = 2;
 /// Ticks for which a node without a state announces that every `RESEND_TICKS`: founding a group and filling a voter take less.

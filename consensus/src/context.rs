@@ -10,7 +10,7 @@ use crate::requests::Requests;
 use crate::status::MetaCounters;
 use reactor::{DiskIndex, Env};
 use std::collections::{BTreeSet, VecDeque};
-use wire::control::{Change, MetaReply, VoterAddress};
+use wire::control::{Change, KeyValue, MetaReply, VoterAddress};
 use wire::{ClusterId, GroupId, NodeId, Revision};
 
 /// What a voter must know.
@@ -26,6 +26,8 @@ pub struct MetaConfig {
     /// The group that this node's disks belong to, and a revision that its metadata had at that time: a region that ends
     /// before it went back to an older state.
     pub seen: Option<(GroupId, Revision)>,
+    /// A revision that this node's disks know to be committed, or 0. Its region need not have it, but every leader must.
+    pub committed: Revision,
     /// Where nodes are reached, as far as configured: published when the members change.
     pub addresses: Vec<VoterAddress>,
     /// The cluster.
@@ -115,6 +117,14 @@ pub enum MetaOutput {
     /// This node has no state to go on from. It waits until a leader fills it, or until all configured voters found a group
     /// (`MetaNode::set_free`). Its replica stays as it is meanwhile.
     Waits(WaitReason),
+    /// The group has lost committed changes that this voter has. It keeps its region, and takes no part, until the owner has
+    /// saved these keys and called `MetaNode::release_region`.
+    Diverged {
+        /// Their revision, in the history that was lost.
+        revision: Revision,
+        /// All keys.
+        items: Vec<KeyValue>,
+    },
     /// This voter has stopped for good. The last output but for replies.
     Failed(MetaError),
 }

@@ -68,6 +68,12 @@ pub enum MetaError {
         /// Entry that was acknowledged.
         expected: u64,
     },
+    /// The other voters have gone on without entries that this one knows to be committed.
+    #[error("the other voters have forgotten committed entries, up to {index}")]
+    Diverged {
+        /// The last committed entry here.
+        index: u64,
+    },
     /// The consensus library refused the recovered state.
     #[error("consensus library: {0}")]
     Raft(String),
@@ -82,6 +88,7 @@ impl MetaError {
                 | Self::SnapshotDamaged { .. }
                 | Self::LogDamaged { .. }
                 | Self::EntriesLost { .. }
+                | Self::Diverged { .. }
         )
     }
 }

@@ -9,7 +9,7 @@
 //! | `node` | the phases of a voter. Start reading here |
 //! | `running`, `waiting`, `stalled` | a voter with a state, without one, and with a failed disk |
 //! | `journal`, `region` | the durable log and snapshots; a group's first state |
-//! | `machine`, `kv`, `members` | the replicated state |
+//! | `machine`, `kv`, `members`, `leap` | the replicated state |
 //! | `leader` | what only a leader knows: pending proposals, and the deadlines of leases |
 //! | `requests`, `reads`, `transfer` | requests, linearizable reads and snapshots in flight |
 //! | `codec`, `check`, `guard`, `memlog` | messages, their validation, and the adapters to the crate `raft` |
@@ -29,6 +29,7 @@ mod guard;
 mod journal;
 mod kv;
 mod leader;
+mod leap;
 mod machine;
 mod members;
 mod memlog;
@@ -52,6 +53,7 @@ pub use context::{MetaConfig, MetaOutput};
 pub use error::{MetaError, WaitReason};
 pub use group::{GROUP_KEY, Group};
 pub use kv::{Item, Kv};
+pub use leap::{LEAPS, Leap};
 pub use members::{KnownVoters, VOTERS_KEY};
 pub use node::MetaNode;
 pub use status::{MetaCounters, MetaStatus, MetaUsage, Standing};

@@ -3,7 +3,8 @@
 //! | phase | ends with |
 //! |---|---|
 //! | opening | running; waiting, if the region is blank or damaged; stalled, if the disk fails |
-//! | running | waiting, if entries turn out to be lost; stalled |
+//! | running | waiting, if entries turn out to be lost; diverged, if the others have lost some; stalled |
+//! | diverged | waiting, once the owner has saved the keys |
 //! | waiting | opening, which formats the region |
 //! | stalled | opening, after a pause |
 //!
@@ -21,7 +22,7 @@ use crate::codec::Packet;
 use crate::context::{Ctx, MetaConfig, MetaOutput};
 use crate::error::{MetaError, WaitReason};
 use crate::journal::{Journal, OpenProgress, Opening, Recovered};
-use crate::kv::Kv;
+use crate::kv::{Kv, key_value};
 use crate::members::KnownVoters;
 use crate::planted::Bug;
 use crate::requests::Requests;
@@ -45,6 +46,10 @@ enum Phase {
     Opening(Box<Opening>),
     Waiting(Box<Waiting>),
     Running(Box<Running>),
+    Diverged {
+        error: MetaError,
+        in_flight: Vec<Token>,
+    },
     Stalled,
     Failed,
 }
@@ -122,6 +127,7 @@ impl MetaNode {
         match &self.phase {
             Phase::Opening(opening) => opening.in_flight(),
             Phase::Running(running) => running.journal().in_flight(),
+            Phase::Diverged { in_flight, .. } => in_flight.clone(),
             _ => Vec::new(),
         }
     }
@@ -183,14 +189,29 @@ impl MetaNode {
 
     /// Gives up the state. The node waits to be filled if that can help, and fails otherwise.
     fn stop(&mut self, env: &mut dyn Env, error: MetaError) {
-        if error.can_be_filled() {
-            let in_flight = self.leave_phase();
-            self.requests.retry_all();
-            self.start_waiting(env, WaitReason::Lost(error), in_flight);
+        if let MetaError::Diverged { .. } = error {
+            let items = self.kv().range("").map(|(key, item)| key_value(key, item)).collect();
+            self.out.push_back(MetaOutput::Diverged { revision: self.kv().revision(), items });
+            self.phase = Phase::Diverged { error, in_flight: self.leave_phase() };
+        } else if error.can_be_filled() {
+            self.await_fill(env, error);
         } else {
             self.phase = Phase::Failed;
             self.requests.fail_all();
             self.out.push_back(MetaOutput::Failed(error));
+        }
+    }
+
+    fn await_fill(&mut self, env: &mut dyn Env, error: MetaError) {
+        let in_flight = self.leave_phase();
+        self.requests.retry_all();
+        self.start_waiting(env, WaitReason::Lost(error), in_flight);
+    }
+
+    /// The keys of `MetaOutput::Diverged` are saved, so a leader may fill the region.
+    pub fn release_region(&mut self, env: &mut dyn Env) {
+        if let Phase::Diverged { error, .. } = &self.phase {
+            self.await_fill(env, error.clone());
         }
     }
 
@@ -258,6 +279,8 @@ impl MetaNode {
         self.dispatch(env, |phase, ctx| {
             if let Phase::Waiting(waiting) = phase {
                 waiting.on_disk(token);
+            } else if let Phase::Diverged { in_flight, .. } = phase {
+                in_flight.retain(|other| *other != token);
             } else if let Phase::Running(running) = phase {
                 result?;
                 running.on_disk(ctx, token)?;
@@ -291,7 +314,7 @@ impl MetaNode {
                 Phase::Opening(opening) => opening.submit_backlog(ctx.env),
                 Phase::Waiting(waiting) => waiting.on_tick(ctx),
                 Phase::Running(running) => running.on_tick(ctx, pause_ns)?,
-                Phase::Moving | Phase::Stalled | Phase::Failed => {}
+                Phase::Moving | Phase::Diverged { .. } | Phase::Stalled | Phase::Failed => {}
             }
             Ok(())
         });
@@ -385,7 +408,7 @@ impl MetaNode {
     pub fn standing(&self) -> Standing {
         match &self.phase {
             Phase::Waiting(waiting) if waiting.successors().is_some() => Standing::Outside,
-            Phase::Waiting(_) => Standing::Waits,
+            Phase::Waiting(_) | Phase::Diverged { .. } => Standing::Waits,
             Phase::Running(running) => running.standing(),
             Phase::Stalled => Standing::Stalled,
             Phase::Moving | Phase::Opening(_) | Phase::Failed => Standing::Unknown,

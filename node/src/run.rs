@@ -21,7 +21,7 @@ mod room;
 mod stamp;
 mod startup_disks;
 
-use crate::backup::Keeper;
+use crate::backup::{DivergedFiles, Keeper};
 use crate::config::NodeConfig;
 use crate::{Error, check};
 use admin::context::Context;
@@ -97,6 +97,7 @@ pub fn run(
     let ended = watch_cores(running).map_err(|error| failed(format!("cannot watch its cores: {error}")))?;
     let mut ready = false;
     let mut lacking = check::lacking_address(config);
+    let mut diverged = DivergedFiles::new(&config.data_dir);
     let mut stopping: Option<Deadline> = None;
     let mut end: Option<Ended> = None;
     loop {
@@ -106,6 +107,7 @@ pub fn run(
         memory.look();
         secrets.look(&now, &status);
         keeper.look(&status);
+        diverged.poll(&status);
         workers.poll(config, &now);
         match (&now.phase, end.take()) {
             (Phase::Failed(error), _) => return Err(failed(error.to_string())),

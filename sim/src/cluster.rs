@@ -528,6 +528,7 @@ impl Cluster {
                 node.status.kept_copy(copy.revision);
                 node.catalogue = Some(copy);
             }
+            node.status.saved_diverged();
             if node.state != NodeState::Running || !matches!(node.status.get().phase, Phase::Failed(_)) {
                 continue;
             }

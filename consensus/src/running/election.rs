@@ -7,11 +7,12 @@ use crate::context::Ctx;
 use crate::memlog::MemLog;
 use crate::planted::Bug;
 use crate::position::LogPosition;
+use raft::eraftpb::{Message, MessageType};
 use raft::{Raft, StateRole};
 use reactor::Env;
 use reactor::invariant::holds;
 use std::collections::BTreeMap;
-use wire::NodeId;
+use wire::{NodeId, Revision};
 
 /// The ticks between the candidacies of two voters that know that their leader is gone.
 const TAKEOVER_STAGGER_TICKS: usize = 2;
@@ -63,13 +64,26 @@ impl ElectionTimer {
 /// If all were started together, one region may have gone back to an older state. Its vote could elect a leader that lacks what
 /// was committed with its help. So a voter campaigns only if all have answered and none has a newer log. The roll call ends
 /// when there is a leader or a voter that has kept running, or after `COMMON_START_TICKS`.
-#[derive(Default)]
+///
+/// If the node's disks prove its log outdated, only a leader ends the roll call, or the answers of all that none has more.
 pub struct RollCall {
+    /// See `MetaConfig::committed`.
+    committed: Revision,
     answers: BTreeMap<NodeId, LogPosition>,
     is_complete: bool,
 }
 
 impl RollCall {
+    pub fn new(committed: Revision) -> Self {
+        Self { committed, answers: BTreeMap::new(), is_complete: false }
+    }
+
+    /// Whether a log that ends here lacks committed entries which another voter may have.
+    fn is_outdated(&self, last_index: u64) -> bool {
+        let is_lost = self.is_complete && self.answers.values().all(|other| other.index < self.committed.0);
+        last_index < self.committed.0 && !is_lost
+    }
+
     fn allows_campaign(&self, own: LogPosition) -> bool {
         self.is_complete && self.answers.values().all(|other| *other <= own)
     }
@@ -117,8 +131,18 @@ impl Running {
         }
     }
 
+    pub(super) fn is_log_outdated(&self) -> bool {
+        self.roll_call.as_ref().is_some_and(|call| call.is_outdated(self.last_index()))
+    }
+
+    /// Such a candidate could win only with the vote of one that has forgotten entries.
+    pub(super) fn is_from_outdated_candidate(&self, message: &Message) -> bool {
+        matches!(message.get_msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote)
+            && self.roll_call.as_ref().is_some_and(|call| call.is_outdated(message.index))
+    }
+
     fn tick_roll_call(&mut self, ctx: &mut Ctx<'_>) {
-        if self.leader().is_some() || self.ticks >= COMMON_START_TICKS {
+        if self.leader().is_some() || (self.ticks >= COMMON_START_TICKS && !self.is_log_outdated()) {
             self.roll_call = None;
         }
         if ctx.config.planted.has(Bug::StartsAlone) {
@@ -155,7 +179,17 @@ impl Running {
         if self.roll_call.is_some() {
             self.record_in_roll_call(from, last);
         } else {
+            self.is_verified &= self.leader().is_some();
             self.send_position(ctx, from);
+        }
+    }
+
+    /// The peer has kept running, so this is no start of everything.
+    pub(super) fn on_peer_running(&mut self, from: NodeId, last: LogPosition) {
+        if self.is_log_outdated() {
+            self.record_in_roll_call(from, last);
+        } else {
+            self.roll_call = None;
         }
     }
 
@@ -168,6 +202,7 @@ impl Running {
 
         if !call.is_complete && voters.iter().all(|node| *node == me || call.answers.contains_key(node)) {
             call.is_complete = true;
+            self.is_verified = true;
             let rank = voters.iter().filter(|node| **node < me).count();
             self.raw.raft.election_elapsed =
                 self.election_timer.timeout_ticks.saturating_sub(START_TICKS * (rank + 1));

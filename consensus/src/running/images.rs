@@ -5,6 +5,7 @@ use super::Running;
 use crate::bounds::{EPHEMERAL_WAIT_TICKS, RESEND_TICKS};
 use crate::codec::{Body, Chunk, Op, RequestId};
 use crate::context::Ctx;
+use crate::error::MetaError;
 use crate::machine::RequestHistory;
 use crate::machine::image::{self, ImageParts, StateImage};
 use crate::members::is_majority;
@@ -111,34 +112,49 @@ impl Running {
         }
     }
 
-    pub(super) fn on_chunk(&mut self, ctx: &mut Ctx<'_>, from: NodeId, chunk: &Chunk) {
+    pub(super) fn on_chunk(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        from: NodeId,
+        chunk: &Chunk,
+    ) -> Result<(), MetaError> {
         if let Some(receipt) = self.transfers.on_chunk(from, chunk, self.ticks) {
             ctx.send(from, Body::ChunkAck { transfer: chunk.transfer, upto: receipt.upto });
             if let Some(image) = receipt.image {
-                self.on_image(ctx, from, &image);
+                self.on_image(ctx, from, &image)?;
             }
         }
+        Ok(())
     }
 
-    fn on_image(&mut self, ctx: &mut Ctx<'_>, from: NodeId, received: &EncodedImage) {
+    fn on_image(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        from: NodeId,
+        received: &EncodedImage,
+    ) -> Result<(), MetaError> {
         let Ok(image) = image::decode(&received.bytes) else {
             ctx.counters.refused += 1;
-            return;
+            return Ok(());
         };
 
         match received.kind {
-            TransferKind::Snapshot => self.on_snapshot(ctx, from, received.term, image),
+            TransferKind::Snapshot if received.term < self.raw.raft.term || self.is_leader() => {}
+            TransferKind::Snapshot => {
+                self.check_snapshot(received.term, &image)?;
+                self.on_snapshot(ctx, from, received.term, image);
+            }
             TransferKind::Ephemeral => {
                 self.ephemeral_image = Some(image);
                 self.install_ephemeral_if_due(ctx);
             }
         }
+        Ok(())
     }
 
     /// Offers a leader's snapshot to Raft.
     fn on_snapshot(&mut self, ctx: &mut Ctx<'_>, from: NodeId, term: u64, image: StateImage) {
-        let is_stale = term < self.raw.raft.term || self.is_leader();
-        if is_stale || !image.durable || image.index == 0 {
+        if !image.durable || image.index == 0 {
             return;
         }
 

@@ -232,10 +232,10 @@ impl Running {
     /// A node without a vote never campaigns, and so would never learn that it was removed while it was away. Without a leader
     /// it therefore sends a pre-vote to the voters that it knows. That changes nobody's state, and nobody counts the answers.
     pub(super) fn probe_membership(&self, ctx: &mut Ctx<'_>) {
-        // While a node owes entries its election timer stands still, and so does not show whether there is a leader.
+        // While a node lacks entries its election timer stands still, and so does not show whether there is a leader.
         let is_leaderless_learner =
             self.election_timer.has_expired(&self.raw.raft) && !self.members().is_voter(self.me());
-        let may_be_forgotten = is_leaderless_learner || self.owes_entries();
+        let may_be_forgotten = is_leaderless_learner || self.owes_entries() || self.is_log_outdated();
         if !may_be_forgotten || !self.ticks.is_multiple_of(SEEK_TICKS) {
             return;
         }

@@ -1,7 +1,7 @@
 //! A voter in operation. It drives Raft, the journal and the state machine.
 //!
 //! This file takes the events, and `ready` carries out what Raft decides. The others have one subject each: `election`,
-//! `requests`, `membership`, `images` and `filling`.
+//! `requests`, `membership`, `images`, `filling` and `leaps`.
 //!
 //! # Invariants
 //!
@@ -13,6 +13,7 @@
 mod election;
 mod filling;
 mod images;
+mod leaps;
 mod membership;
 mod persist;
 mod ready;
@@ -63,6 +64,10 @@ pub struct Running {
 
     election_timer: ElectionTimer,
     roll_call: Option<RollCall>,
+    /// A leader or a complete roll call has followed the last start of a voter. Otherwise an election leaps.
+    is_verified: bool,
+    /// This leader serves only when it has applied this entry.
+    serves_from: u64,
     /// What the owner was last told.
     published_leadership: Leadership,
     leading: Option<LeaderState>,
@@ -155,7 +160,9 @@ impl Running {
             is_hard_state_dirty: false,
             received_bytes: 0,
             to_apply: VecDeque::new(),
-            roll_call: Some(RollCall::default()),
+            roll_call: Some(RollCall::new(ctx.config.committed)),
+            is_verified: false,
+            serves_from: 0,
             published_leadership: Leadership::default(),
             leading: None,
             reads: ReadRounds::new(ctx.requests.session()),
@@ -288,7 +295,7 @@ impl Running {
             Body::Answer { session, seq, reply } if session == ctx.requests.session() => {
                 ctx.requests.complete(seq, reply)
             }
-            Body::Chunk(chunk) => self.on_chunk(ctx, from, &chunk),
+            Body::Chunk(chunk) => self.on_chunk(ctx, from, &chunk)?,
             Body::ChunkAck { transfer, upto } => self.on_chunk_ack(ctx, from, transfer, upto),
             Body::WantEphemeral => self.on_want_ephemeral(ctx, from),
             Body::EphemeralLost => self.on_ephemeral_lost(from),
@@ -298,8 +305,9 @@ impl Running {
             Body::Here { log_term, index, started: true } => {
                 self.on_peer_started(ctx, from, LogPosition { term: log_term, index })
             }
-            // The peer has kept running, so this is no start of everything.
-            Body::Here { started: false, .. } => self.roll_call = None,
+            Body::Here { log_term, index, started: false } => {
+                self.on_peer_running(from, LogPosition { term: log_term, index })
+            }
             // These are late: an answer to an earlier run of this node, and a grant for a wait that is over.
             Body::Answer { .. } | Body::Fill { .. } => {}
         }
@@ -341,9 +349,13 @@ impl Running {
             return Ok(());
         }
 
+        if self.is_from_outdated_candidate(&message) {
+            return Ok(());
+        }
+        self.check_append(&message)?;
+
         match guard::judge(&self.raw.raft, &message) {
-            // An error means that Raft has ignored the message: its peer is unknown, or there is no leader to pass it on to.
-            Admission::Step => drop(self.raw.step(message)),
+            Admission::Step => self.step(ctx.env, message),
             Admission::Drop => ctx.counters.refused += 1,
             // The leader has sent this before it began to fill this voter.
             Admission::Halt(MetaError::EntriesLost { .. }) if owes_entries => ctx.counters.refused += 1,

@@ -75,6 +75,12 @@ impl Running {
         self.reads.abort_all(ctx.requests);
         ctx.requests.retry_all();
 
+        self.is_verified |= current.leader.is_some();
+        self.serves_from = 0;
+        if self.is_leader() {
+            self.finish_leap();
+        }
+
         self.published_leadership = current;
         ctx.out.push_back(MetaOutput::Leader {
             leader: current.leader,
@@ -238,7 +244,10 @@ impl Running {
 
     /// A leader serves once it has applied an entry of its own term, and knows the ephemeral keys.
     fn start_serving(&mut self, ctx: &mut Ctx<'_>) {
-        if !self.is_leader() || !self.raw.raft.apply_to_current_term() {
+        if !self.is_leader()
+            || !self.raw.raft.apply_to_current_term()
+            || self.applied_index() < self.serves_from
+        {
             return;
         }
 

@@ -244,6 +244,7 @@ fn foreign_damaged_and_misused_regions_are_named() {
             voters: vec![NodeId(1)],
             remembered: Vec::new(),
             seen: None,
+            committed: wire::Revision(0),
             addresses: Vec::new(),
             cluster: super::world::CLUSTER,
             disk: reactor::DiskIndex(0),

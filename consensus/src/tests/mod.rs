@@ -5,6 +5,7 @@ mod disk;
 mod faults;
 mod founding;
 mod group;
+mod leaps;
 mod leases;
 mod members;
 #[cfg(feature = "planted")]

@@ -245,6 +245,8 @@ pub struct Slot {
     pub watch: Watch,
     /// Why it stopped by itself, or what it has lost.
     pub failed: Option<MetaError>,
+    /// The keys that it has handed over when it diverged.
+    pub diverged: Option<Vec<KeyValue>>,
     /// Its disks belong to no metadata.
     pub free: bool,
     life: u32,
@@ -365,6 +367,7 @@ impl World {
                 node: None,
                 watch: Watch::default(),
                 failed: None,
+                diverged: None,
                 free: true,
                 life: 0,
                 origin_ns: random.below(1 << 40),
@@ -409,6 +412,7 @@ impl World {
             voters: (0..self.options.voters as usize).map(Self::id).collect(),
             remembered: Vec::new(),
             seen: None,
+            committed: Revision(0),
             addresses: (0..self.options.voters as usize).map(Self::address).collect(),
             cluster: CLUSTER,
             disk: DiskIndex(0),
@@ -560,6 +564,7 @@ impl World {
                     assert_eq!(Some(known), leader, "two leaders in term {term}");
                 }
             }
+            MetaOutput::Diverged { items, .. } => self.slots[node].diverged = Some(items),
             MetaOutput::Waits(WaitReason::Blank) => {}
             MetaOutput::Waits(WaitReason::Lost(error)) | MetaOutput::Failed(error) => {
                 self.slots[node].failed = Some(error);
@@ -793,7 +798,7 @@ impl World {
 
 /// Whether the store has not written the key by itself.
 fn is_foreign(item: &KeyValue) -> bool {
-    item.key != crate::GROUP_KEY && item.key != crate::VOTERS_KEY
+    item.key != crate::GROUP_KEY && item.key != crate::VOTERS_KEY && !item.key.starts_with(crate::LEAPS)
 }
 
 /// A transaction that puts one key.

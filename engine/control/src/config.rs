@@ -261,6 +261,9 @@ pub enum ControlError {
     /// The configuration is invalid.
     #[error("bad configuration: {0}")]
     Config(&'static str),
+    /// The voters have lost changes that this process has acted on.
+    #[error("the metadata has lost changes that this node has acted on: start the node again")]
+    MetadataRolledBack,
     /// The metadata voter has stopped.
     #[error("metadata store: {0}")]
     Meta(#[from] consensus::MetaError),
@@ -362,6 +365,10 @@ pub struct StatusInner {
     pub copy: Option<Arc<MetaCopy>>,
     /// The revision of the last copy that the node's disks have got (`ControlStatus::kept_copy`).
     pub kept: Revision,
+    /// Metadata with changes that the other voters have lost, until it is saved (`ControlStatus::saved_diverged`).
+    pub diverged: Option<Arc<MetaCopy>>,
+    /// A file with such metadata, while there is one (`ControlStatus::set_diverged_file`).
+    pub diverged_file: Option<String>,
     /// What the node's file of secrets is to say, until whoever assembled it has written that (`ControlStatus::kept_secrets`).
     pub secrets: Option<NodeSecrets>,
     /// What that file says, until the control core takes it (`ControlStatus::offer_secrets`).
@@ -391,6 +398,21 @@ impl ControlStatus {
     /// The copy of this revision is on all disks of the node that take it.
     pub fn kept_copy(&self, revision: Revision) {
         self.set(|status| status.kept = revision);
+    }
+
+    /// See `StatusInner::diverged`.
+    pub fn diverged(&self) -> Option<Arc<MetaCopy>> {
+        self.lock().diverged.clone()
+    }
+
+    /// The diverged metadata is durable outside the region.
+    pub fn saved_diverged(&self) {
+        self.lock().diverged = None;
+    }
+
+    /// Sets the file that the node reports.
+    pub fn set_diverged_file(&self, path: Option<String>) {
+        self.lock().diverged_file = path;
     }
 
     /// Hands the control core the catalogue of one of its disks. To be called before the core hears of that disk.

@@ -85,6 +85,8 @@ pub struct ControlCore {
     pub(crate) mirror: Mirror,
     pub(crate) view: View,
     pub(crate) copies: MetaCopier,
+    /// The voter waits until `StatusInner::diverged` is saved.
+    pub(crate) is_saving_diverged: bool,
 
     // The registration.
     pub(crate) registrar: Registrar,
@@ -161,6 +163,7 @@ impl ControlCore {
             opening: OpeningDisks::default(),
             inventories: Inventories::default(),
             copies: MetaCopier::default(),
+            is_saving_diverged: false,
             meta: MetaRoute::None,
             spare: None,
             voters_seen: Revision(0),
@@ -268,14 +271,12 @@ impl ControlCore {
         env.set_timer(now.plus_ms(TICK_MS), TICK);
 
         self.tick_meta_route(env);
+        self.poll_diverged(env);
         self.publish_voting_fault();
         self.defer_slow_disks(now);
         self.publish_awaited(now);
         self.director.on_tick(&self.view, now);
 
-        if let Some(group) = self.own_group.record() {
-            self.server.evict_other_groups(env, group.identity);
-        }
         self.server.on_tick(env);
         self.poll_secrets_file(env);
         self.report_denials(now);

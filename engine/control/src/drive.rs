@@ -7,6 +7,7 @@
 //! - Every reply belongs to a request in flight, and reaches its requester once.
 
 use crate::config::{Awaited, ControlError, Phase};
+use crate::copies::MetaCopy;
 use crate::core::{ControlCore, draw_session};
 use crate::lease::{RegistrarAction, RegistrarRequest};
 use crate::links::{Uplink, UplinkEvent};
@@ -194,6 +195,7 @@ impl ControlCore {
                     self.own_group.begin_wait(env.now(), reason);
                     self.update_may_found(env);
                 }
+                MetaOutput::Diverged { revision, items } => self.on_diverged(MetaCopy { revision, items }),
                 MetaOutput::Failed(error) => self.fail(error.into()),
             }
         }
@@ -216,6 +218,7 @@ impl ControlCore {
                     self.apply_incoming(env, &mut unlimited);
                     self.queue_changes(revision, self.mirror.difference(&items));
                 }
+                UplinkEvent::RolledBack => self.fail(ControlError::MetadataRolledBack),
                 UplinkEvent::OtherCluster(theirs) => self.on_other_cluster(theirs),
                 UplinkEvent::Denied(voter, why) => self.secrets.log_denied_by(env.now(), voter, why),
                 UplinkEvent::OtherGroup(voter, theirs) => {
@@ -263,6 +266,13 @@ impl ControlCore {
             incoming.applied = to;
             // An empty revision costs time, too.
             *budget -= (to - from).max(1);
+
+            if from == 0 && self.is_rolled_back_by(&changes) {
+                self.fail(ControlError::MetadataRolledBack);
+            }
+            if self.stop == StopStage::Done {
+                return;
+            }
 
             let part = changes.get(from..to).or_bug().unwrap_or_default();
             self.mirror.apply(part);
@@ -398,6 +408,7 @@ impl ControlCore {
         if serving != self.director.is_leading() {
             if serving {
                 self.director.lead(&self.view, env.now());
+                self.director.set_last_leap(self.last_leap());
             } else {
                 self.director.resign();
             }

@@ -64,6 +64,7 @@ mod registration;
 pub mod restored;
 mod restoring;
 mod retention;
+mod rollback;
 mod scrubs;
 mod secrets;
 mod server;

@@ -11,6 +11,7 @@
 //! - The route changes only when all received changes have been applied, and the new route starts no earlier than the mirror.
 
 use crate::config::{ControlConfig, ControlError, DiskLabel, Voter};
+use crate::copies::MetaCopy;
 use crate::core::{ControlCore, META_TOKENS};
 use crate::drive::MetaRoute;
 use crate::links::{Link, Uplink, UplinkCandidates};
@@ -47,15 +48,18 @@ pub(crate) struct VoterEntry {
     pub address: Option<String>,
 }
 
+/// The revision of the metadata's copy on this node's disks.
+fn copied_revision(config: &ControlConfig, label: &DiskLabel) -> Option<Revision> {
+    config.status.get().catalogue?.revision_in(label.group)
+}
+
 /// A revision that this node's metadata region must have reached, by the word of its disks.
 ///
 /// An only voter has stored all that it has applied, and no other would bring it up to date. So its disks' copy of the metadata counts
 /// too. Otherwise an older region would give the numbers of later images out again, with their data.
 fn stored_revision(config: &ControlConfig, label: &DiskLabel) -> Revision {
     let is_only_voter = matches!(label.voters.as_slice(), [voter] if voter.node == config.node);
-    let copied = config.status.get().catalogue.and_then(|catalogue| catalogue.revision_in(label.group));
-
-    match copied {
+    match copied_revision(config, label) {
         Some(revision) if is_only_voter => revision.max(label.revision),
         _ => label.revision,
     }
@@ -71,6 +75,7 @@ fn meta_config(config: &ControlConfig) -> Option<MetaConfig> {
         voters: config.voters.iter().map(|voter| voter.node).collect(),
         remembered: remembered.map(|voter| voter.node).collect(),
         seen: newest.map(|label| (label.group, stored_revision(config, label))),
+        committed: newest.and_then(|label| copied_revision(config, label)).unwrap_or_default(),
         addresses: config.voters.iter().map(address).collect(),
         cluster: config.cluster,
         disk: region.disk,
@@ -251,6 +256,7 @@ impl ControlCore {
             match output {
                 MetaOutput::Send { to, bytes } => self.send_raft(env, to, bytes),
                 MetaOutput::Reply { ticket, reply } => self.on_reply(env, ticket, reply),
+                MetaOutput::Diverged { revision, items } => self.on_diverged(MetaCopy { revision, items }),
                 MetaOutput::Failed(error) => self.spare_failed(&error),
                 MetaOutput::Waits(WaitReason::Lost(error)) => {
                     tracing::warn!(node = %self.config.node, %error, "this node's part of the metadata waits to be filled");

@@ -136,6 +136,8 @@ kinds! {
     TooFewPgs = "too_few_pgs", Warning;
     /// A metadata voter is down.
     VoterDown = "voter_down", Warning;
+    /// The metadata has lost committed changes, which a node keeps in a file.
+    MetadataRolledBack = "metadata_rolled_back", Warning;
     /// A voter cannot write its metadata region.
     CannotVote = "cannot_vote", Warning;
     /// A node that was emptied still votes.

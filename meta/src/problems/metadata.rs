@@ -23,6 +23,7 @@ pub(super) fn check(&Facts { view, roster, .. }: &Facts) -> Vec<Problem> {
     problems.extend(missing_voters(view, roster).or_else(|| single_voter(view, roster)));
     problems.extend(roster.voters.iter().filter_map(|voter| unfit_voter(view, roster, *voter)));
     problems.extend(roster.joining.iter().map(|node| joining_voter(view, *node)));
+    problems.extend(view.live().keys().filter_map(|node| rolled_back(view, *node)));
     problems
 }
 
@@ -53,6 +54,18 @@ fn unfit_voter(view: &View, roster: &Roster, voter: NodeId) -> Option<Problem> {
         let sentence = format!("{name} is still a metadata voter");
         Problem::new(ProblemKind::VoterLeaving, subject, sentence, vote_outlook(view, roster, voter))
     })
+}
+
+fn rolled_back(view: &View, node: NodeId) -> Option<Problem> {
+    let file = view.live().get(&node)?.diverged_metadata.as_ref()?;
+    let name = node_name(view, node);
+    let sentence = format!(
+        "the metadata has lost changes while {name} was away, because another voter's drive forgot them"
+    );
+    let remedy = format!(
+        "that node keeps them in {file}: compare it with a new backup as docs/operate/forgotten-metadata.md says, then move it away"
+    );
+    Some(Problem::new(ProblemKind::MetadataRolledBack, Subject::node(view, node), sentence, remedy))
 }
 
 fn joining_voter(view: &View, node: NodeId) -> Problem {

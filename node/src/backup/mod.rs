@@ -8,10 +8,12 @@
 //! no format changes; objects of a reserved pool would have no bound, but need a slice that opens.
 
 mod disks;
+mod diverged;
 mod keeper;
 mod rotation;
 
 pub use disks::{offer, pack, read as read_disk, unpack, write as write_disk};
+pub use diverged::DivergedFiles;
 pub use engine_control::restored::{Backup, BackupError};
 pub use keeper::{Keeper, OpenedAt, kept_in, write_private};
 

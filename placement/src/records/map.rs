@@ -668,6 +668,9 @@ pub struct Live {
     /// Why the node cannot write its metadata region. It follows another voter meanwhile.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cannot_vote: Option<String>,
+    /// A file of this node with committed changes of the metadata that the other voters have lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub diverged_metadata: Option<String>,
     /// Disks that are larger than when they were prepared, and by how many bytes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub grown: BTreeMap<DiskUuid, u64>,

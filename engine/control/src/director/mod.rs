@@ -59,6 +59,8 @@ pub const SETTLE_MS: u64 = 1_000;
 pub const COMMON_START_MS: u64 = 10_000;
 /// Pause after the metadata store could not take a transaction, in milliseconds.
 const RETRY_MS: u64 = 20;
+/// The epochs that a PG skips after a leap of the metadata: more than it can have had in the time that was forgotten.
+const LEAP_EPOCHS: u64 = 500;
 
 /// A transaction to submit; its reply goes to `Director::on_reply` with the same number.
 #[derive(Clone, PartialEq, Debug)]
@@ -103,6 +105,8 @@ struct LeaderState {
     /// The end of `SETTLE_MS`. The first tick after it sets `settled`.
     settle_until: Mono,
     settled: bool,
+    /// A record from before this revision may have had successors that are lost.
+    last_leap: Revision,
     /// The end of `COMMON_START_MS`, while the whole cluster is starting.
     starting_until: Option<Mono>,
     /// No transaction is planned before then.
@@ -194,6 +198,13 @@ impl Director {
         leading.infer_failures_of_absent(view);
         leading.topology = leading.placeable(view);
         self.leading = Some(leading);
+    }
+
+    /// Follows `lead`, with the revision of the last `consensus::Leap`.
+    pub fn set_last_leap(&mut self, revision: Revision) {
+        if let Some(leading) = &mut self.leading {
+            leading.last_leap = revision;
+        }
     }
 
     /// It leads no longer. Transactions on their way may still succeed.
@@ -558,7 +569,9 @@ impl LeaderState {
         };
 
         let record = match entry {
-            Some(entry) => self.next_or_hand_over(&situation, pg, entry, now),
+            Some(entry) => self
+                .next_or_hand_over(&situation, pg, entry, now)
+                .map(|next| self.above_lost_epochs(view, entry, next)),
             None => restored::first(view.holdings(), &situation, pg),
         };
         self.lost = lost;
@@ -566,6 +579,23 @@ impl LeaderState {
             self.restarted.remove(&pg);
         }
         record
+    }
+
+    /// An absent member may have writes of epochs that the metadata has forgotten. If those were used again, one version would
+    /// name two contents, and no comparison would find them. A primary that has lived on knows its epochs itself.
+    fn above_lost_epochs(&self, view: &View, old: &PgEntry, mut next: PgRecord) -> PgRecord {
+        let has_lived_on =
+            old.record.primary_session.is_some_and(|session| view.node_of_session(session).is_some());
+        if old.revision >= self.last_leap || has_lived_on {
+            return next;
+        }
+
+        let is_accepted = next.accepted_at == Some(next.epoch);
+        next.epoch.0 += LEAP_EPOCHS;
+        if is_accepted {
+            next.accepted_at = Some(next.epoch);
+        }
+        next
     }
 
     fn next_or_hand_over(

@@ -21,6 +21,9 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
     match kind {
         NoQuorum => world.has_lease = false,
         MetadataFull => world.patch(key::live(NODE), json!({"metadata_percent": 80})),
+        MetadataRolledBack => {
+            world.patch(key::live(NODE), json!({"diverged_metadata": "/backups/diverged-9.json"}))
+        }
         CannotVote => world.patch(key::live(NODE), json!({"cannot_vote": "its disk is full"})),
         VoterLeaving => world.patch(key::drain(NODE), json!({"scope": "everything"})),
         VoterJoining => world.roster.joining.push(NodeId(4)),

@@ -27,6 +27,8 @@ pub enum UplinkEvent {
     Snapshot(Revision, Vec<KeyValue>),
     /// The next changes.
     Changes(Revision, Vec<Change>),
+    /// The store has lost changes that were reported.
+    RolledBack,
     /// A voter belongs to this other cluster.
     OtherCluster(ClusterId),
     /// This voter belongs to another metadata group.
@@ -429,6 +431,8 @@ impl Uplink {
             MetaEvent::Changes(revision, changes) => {
                 self.events.push(UplinkEvent::Changes(revision, changes))
             }
+            MetaEvent::RolledBack => self.events.push(UplinkEvent::RolledBack),
+            MetaEvent::Stale if self.link.ready().is_some_and(|conn| self.meta.probe_store(env, conn)) => {}
             // Another voter is tried, or this one again when it has caught up.
             MetaEvent::Stale | MetaEvent::Broken => self.link.drop_connection(env),
             // Among the rest are replies that the hedge has already delivered.

@@ -48,6 +48,21 @@ fn a_dead_primary_stays_until_its_lease_is_over_and_is_replaced_then() {
 }
 
 #[test]
+fn after_a_leap_of_the_metadata_no_forgotten_epoch_is_used_again() {
+    let mut world = World::new(3, 3, 2);
+    world.direct(false);
+    world.director.set_last_leap(wire::Revision(world.revision + 1));
+
+    for epoch in [502, 503] {
+        for node in 1..=3 {
+            world.register(node);
+        }
+        world.direct(false);
+        assert!(world.view.pgs().values().all(|entry| entry.record.epoch.0 == epoch));
+    }
+}
+
+#[test]
 fn a_restarted_primary_is_replaced_without_waiting_and_leads_again_when_all_is_clean() {
     let mut world = World::new(3, 3, 2);
     world.direct(false);

@@ -4,6 +4,7 @@ mod accepting;
 mod background;
 pub mod damage;
 mod late_copies;
+mod late_voter;
 mod loss_records;
 mod lost_data;
 mod old_copies;
