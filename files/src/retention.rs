@@ -19,6 +19,8 @@ use volume::{Result, Settlement, Steps, UndoMap};
 pub(crate) const RETAINER: u64 = 0;
 /// The most files that are retained. Beyond that the oldest goes early.
 const RETAINED_MAX: usize = 4096;
+/// Expiries are rounded up to a multiple of this. Files that expired one by one would add their pages to every commit of a long `rm -r`.
+const EXPIRY_GRANULARITY_NS: u64 = 500_000_000;
 
 /// What the hidden files of an account take.
 #[derive(Clone, Copy, Default)]
@@ -46,7 +48,8 @@ pub(crate) struct Retention {
 impl Retention {
     fn enqueue(&mut self, inode: Inode, now: Mono) {
         let number = self.queue.last_key_value().map_or(0, |(last, _)| last + 1);
-        self.queue.insert(number, RetainedFile { inode, expires: now.plus_ms(RETENTION_MS) });
+        let expires = Mono(now.plus_ms(RETENTION_MS).0.next_multiple_of(EXPIRY_GRANULARITY_NS));
+        self.queue.insert(number, RetainedFile { inode, expires });
     }
 
     fn dequeue(&mut self) -> Option<RetainedFile> {

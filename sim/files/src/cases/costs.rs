@@ -44,3 +44,21 @@ fn a_short_open_writes_nothing_and_others_outlast_a_takeover() {
     volume.pass(30);
     assert_eq!(volume.blocks(), 2);
 }
+
+#[test]
+fn files_that_are_removed_one_by_one_are_destroyed_in_batches() {
+    const STEP_MS: u64 = 25;
+    let mut volume = Volume::new(1);
+    for _ in 0..1_000 / STEP_MS {
+        volume.now.mono = volume.now.mono.plus_ms(STEP_MS);
+        volume.create("file");
+        volume.remove("file");
+    }
+
+    let commits = volume.leader.commits();
+    for _ in 0..2 * RETENTION_MS / STEP_MS {
+        volume.now.mono = volume.now.mono.plus_ms(STEP_MS);
+        volume.turn();
+    }
+    assert_eq!(volume.leader.commits() - commits, 2);
+}
