@@ -359,6 +359,7 @@ impl Cluster {
                     history_changes: self.options.history_changes,
                     discard: true,
                     hard_disk: false,
+                    spare_catalog: true,
                     defrag: self.options.defrag(),
                     planted: self.planted.and_then(Planted::store).into(),
                     eager_reuse: self.options.eager_reuse,

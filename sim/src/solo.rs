@@ -703,6 +703,7 @@ pub fn run(seed: u64, planted: Option<engine_store::Bug>, trace: Option<(u64, u6
         history_changes: engine_store::HISTORY_CHANGES,
         discard: true,
         hard_disk: false,
+        spare_catalog: false,
         defrag: engine_store::DefragOptions::default(),
         planted: planted.into(),
         eager_reuse: options.eager_reuse,
