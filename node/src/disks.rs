@@ -42,6 +42,15 @@ pub struct OwnDisk {
     pub ssd: Option<Arc<DiskFile>>,
 }
 
+/// A disk or an SSD as the store reads it.
+pub struct Device(pub File);
+
+impl engine_store::ReadAt for Device {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
+        self.0.read_exact_at(buf, offset)
+    }
+}
+
 /// What the cores of a node with these disks do I/O through: the disks, then the SSD of each that has one. So each has room of
 /// its own at an SSD that it shares.
 pub(crate) fn files(disks: &[OwnDisk]) -> Vec<Arc<DiskFile>> {

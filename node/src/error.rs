@@ -344,7 +344,10 @@ impl DiskProblem {
     /// `path` is a shell's word.
     fn hint(&self, path: &str) -> Option<String> {
         Some(match self {
-            Self::Blank => format!("prepare it: drystone disk prepare {path}"),
+            Self::Blank => format!(
+                "if it was in use and has lost its first MiB, `drystone disk check {path} --repair` restores that. Otherwise \
+                 prepare it: drystone disk prepare {path}"
+            ),
             Self::Hung { .. } => {
                 "`dmesg` may say why. If the drive is only slow to wake, raise node.disk_timeout".into()
             }

@@ -1,7 +1,7 @@
 //! Disks that no node has open are read as a whole, together with their SSDs: to check them, and to rescue images.
 
-use super::pairs::{self, Search};
-use super::{beside, open, peek, problem, signatures, size_of};
+use super::pairs::{self, Search, ssd_without_table};
+use super::{Device, beside, open, peek, problem, size_of};
 use crate::Error;
 use crate::error::DiskProblem;
 use engine_store::check::{CheckOptions, CheckReport, Finding, Severity};
@@ -10,7 +10,7 @@ use engine_store::{DiskSuper, Fast, Joined, label};
 use reactor::backend::{DiskFile, DiskOpenError};
 use rustix::fs::OFlags;
 use serde_json::{Value, json};
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{OpenOptions, TryLockError};
 use std::io::{ErrorKind, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -22,31 +22,10 @@ use support_os::signatures::{Disk, Signature};
 const LOCK_LIMIT: Duration = Duration::from_secs(2);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
-/// A disk or an SSD as the store reads it.
-pub struct Device(pub File);
-
-impl engine_store::ReadAt for Device {
-    fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
-        self.0.read_exact_at(buf, offset)
-    }
-}
-
 /// As `peek`, but a disk behind an SSD may have lost its first MiB.
 fn peek_or_spare(path: &Path) -> Result<DiskSuper, Error> {
     let spare = || label::spare(&Device(open(path, false).ok()?), size_of(path)?);
     peek(path).or_else(|error| spare().ok_or(error))
-}
-
-/// An SSD that has lost its table, and on which nobody else has left a signature since.
-pub(crate) fn ssd_without_table(path: &Path) -> Option<Device> {
-    if matches!(pairs::table(path), Ok(Some(_)) | Err(Error::DiskOpen(_))) {
-        return None;
-    }
-
-    let others = signatures(path, |disk| disk.find_known());
-    let is_taken = others.is_ok_and(|others| others.iter().any(|other| other.at < FIRST_SLICE_BYTES));
-    let device = Device(open(path, false).ok()?);
-    (!is_taken && label::has_fronts(&device)).then_some(device)
 }
 
 /// As `pairs::find`. An SSD without a table counts only if a person has named it.

@@ -9,8 +9,12 @@ use crate::error::DiskProblem;
 use admin::cluster::Cluster;
 use admin::state::ClusterState;
 use admin::units::ByteSize;
+use admin::words::shell_word;
 use engine_store::ssd::{Count, share_bytes};
-use engine_store::{DiskPlan, DiskSuper, Fast, PairError, PairWrites, PrepareError, SsdSuper, SuperError};
+use engine_store::superblock::FIRST_SLICE_BYTES;
+use engine_store::{
+    DiskPlan, DiskSuper, Fast, PairError, PairWrites, PrepareError, SliceSuper, SsdSuper, SuperError, label,
+};
 use placement::{DiskFailure, Feature, NodeStats, key};
 use reactor::backend::{DiskFile, DiskOpenError};
 use rustix::fs::{FlockOperation, fcntl_lock};
@@ -79,6 +83,26 @@ pub(crate) fn usable_table(ssd: &Path, existing: Existing) -> Result<Option<SsdS
     }
 }
 
+/// An SSD that has lost its table, and on which nobody else has left a signature since.
+pub(crate) fn ssd_without_table(path: &Path) -> Option<disks::Device> {
+    if matches!(table(path), Ok(Some(_)) | Err(Error::DiskOpen(_))) {
+        return None;
+    }
+
+    let others = disks::signatures(path, |disk| disk.find_known());
+    let is_taken = others.is_ok_and(|others| others.iter().any(|other| other.at < FIRST_SLICE_BYTES));
+    let device = disks::Device(disks::open(path, false).ok()?);
+    (!is_taken && label::has_fronts(&device)).then_some(device)
+}
+
+/// Whether disks of this cluster may still depend on an SSD that looks blank.
+fn has_shares_without_table(ssd: &Path, cluster: ClusterId) -> bool {
+    let Some(disks::Device(file)) = ssd_without_table(ssd) else { return false };
+    let mut copies = [[0; BLOCK_BYTES]; 2];
+    file.read_exact_at(copies.as_flattened_mut(), FIRST_SLICE_BYTES).is_ok()
+        && SliceSuper::choose(&copies[0], &copies[1]).is_ok_and(|front| front.cluster == cluster)
+}
+
 /// An SSD that a node has open. Its table is read through the page cache, so a look costs the drive nothing.
 pub(crate) struct Watched {
     file: File,
@@ -133,6 +157,11 @@ pub fn find(path: &Path, fast: &Fast, named: &[PathBuf], search: Search) -> Resu
     }
     let instead = match table(last) {
         Ok(Some(other)) => format!("that is SSD {} now", other.ssd),
+        Ok(None) if ssd_without_table(last).is_some() => format!(
+            "that has no table of shares now, which `drystone disk check {} --repair --fast {}` restores",
+            shell_word(path),
+            shell_word(last)
+        ),
         Ok(None) => "that has no table of shares now".to_owned(),
         Err(error) => error.to_string(),
     };
@@ -328,6 +357,10 @@ impl<'a> Pairing<'a> {
         let lock = disks::lock(ssd)?;
         let holds = match disks::read_super(&lock) {
             Ok(found) => Some(format!("it is Drystone disk {} of cluster {}", found.disk, found.cluster)),
+            Err(_) if has_shares_without_table(ssd, cluster) => Some(
+                "it has shares of this cluster, and has lost their table. `drystone disk check DISK --repair --fast SSD` restores that"
+                    .to_owned(),
+            ),
             Err(error) => disks::other_contents(error)?,
         };
         match holds.filter(|_| self.existing == Existing::Keep) {

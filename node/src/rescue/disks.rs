@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::backup::{Backup, read_disk, unpack};
-use crate::disks::{offline, pairs};
+use crate::disks::{Device, offline, pairs};
 use engine_control::restored::newest_of;
 use engine_rescue::{Disk, Records};
 use engine_store::Joined;
@@ -14,7 +14,7 @@ use std::path::PathBuf;
 
 struct LockedDisk {
     name: String,
-    device: Joined<offline::Device>,
+    device: Joined<Device>,
     bytes: u64,
 }
 
@@ -29,7 +29,7 @@ pub struct LockedDisks {
 impl LockedDisks {
     pub fn open(paths: &[PathBuf]) -> Result<Self, Error> {
         let (ssds, others): (Vec<_>, Vec<_>) = paths.iter().cloned().partition(|path| {
-            matches!(pairs::table(path), Ok(Some(_))) || offline::ssd_without_table(path).is_some()
+            matches!(pairs::table(path), Ok(Some(_))) || pairs::ssd_without_table(path).is_some()
         });
 
         let mut disks = Vec::new();

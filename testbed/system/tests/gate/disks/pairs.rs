@@ -233,7 +233,7 @@ fn a_lost_ssd_takes_its_disks_out_and_does_not_block_its_successor() {
 }
 
 #[test]
-fn an_ssd_whose_table_is_wiped_is_noticed_while_its_node_runs() {
+fn an_ssd_whose_table_is_wiped_is_noticed_protected_and_repaired() {
     isolated(|| {
         let mut host = host(1);
         host.create(&format!("--voters 1 --disk a {FAST}"));
@@ -242,6 +242,15 @@ fn an_ssd_whose_table_is_wiped_is_noticed_while_its_node_runs() {
         let ssd = std::fs::OpenOptions::new().write(true).open(host.path("ssd")).unwrap();
         ssd.write_all_at(&vec![0; 1 << 20], 0).unwrap();
         host.wait_for_status("is failing: the SSD in front of it has lost its table of shares");
+        assert_holds(&host, &bytes);
+
+        host.kill();
+        let cluster = host.json("disk info a")[0]["cluster"].as_str().unwrap().to_owned();
+        host.refuses(&format!("disk prepare b --cluster-id {cluster} {FAST}"), "has lost their table");
+        host.refuses("disk check a", "--repair --fast");
+
+        host.ok("disk check a --repair --fast ssd");
+        host.start();
         assert_holds(&host, &bytes);
     });
 }

@@ -1,7 +1,7 @@
 //! `disk rescue` on the disks of a cluster that was killed.
 
 use drystone::OpenMode;
-use node::disks::offline::Device;
+use node::disks::Device;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::process::Output;
 use testbed_system::restoring::{lose_catalogues, lose_metadata, run, wait_for_catalogues_of};
