@@ -406,6 +406,11 @@ impl ClientCore {
         self.cx.control.rejection(self.cx.io.now(), REJECTED_MS)
     }
 
+    /// Whether this client has gone on with the successor of its first metadata group, because it had read nothing of that.
+    pub fn has_joined_successor(&self) -> bool {
+        self.cx.identity.is_rebound()
+    }
+
     /// Whether the key is less than an administrator's, once a node has answered.
     pub fn is_restricted(&self) -> bool {
         self.cx.control.is_restricted()

@@ -24,6 +24,8 @@ pub(crate) enum Plane {
 pub(crate) struct ClientIdentity {
     /// Cluster and metadata group are learned from the first node that answers. They never change once metadata was read.
     identity: Identity<'static>,
+    /// The first group was replaced before any of its metadata was read.
+    is_rebound: bool,
     key_source: KeySource,
     /// The cluster that has asked for a key. Unlike `identity.cluster` it binds nothing.
     challenger: Option<ClusterId>,
@@ -44,6 +46,7 @@ impl ClientIdentity {
             identity,
             key_source: Box::new(|_| None),
             challenger: None,
+            is_rebound: false,
             reload_at: Mono(0),
             incarnation: 0,
         }
@@ -86,6 +89,11 @@ impl ClientIdentity {
 
     pub(crate) fn rebind(&mut self, group: GroupId) {
         self.identity.group = Some(group);
+        self.is_rebound = true;
+    }
+
+    pub(crate) fn is_rebound(&self) -> bool {
+        self.is_rebound
     }
 
     /// A node has refused the key. If it has named its cluster, the source may have a key for that.
