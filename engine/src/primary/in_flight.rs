@@ -72,7 +72,7 @@ impl Primary {
         self.update_promotable_distance();
     }
 
-    /// Forgets the distances of members that have caught up, and states the bound of the local copy anew.
+    /// Forgets the distances of members that have caught up, and states the bound of the local copy again.
     pub(super) fn lower_in_flight_bound(&mut self, cx: &mut PgContext) {
         if !self.peering.is_active() || self.divergences.awaits_any() {
             return;
