@@ -62,6 +62,11 @@ fn may_be_in_snapshot(cx: &PgContext, object: ObjectId) -> bool {
     layered.record().is_none_or(|record| !record.head.has(layer) || Some(layer) <= layered.frozen_top)
 }
 
+/// Whether a state may be the deletion that ends a compaction. That is right only together with the merged layer, which may be kept.
+fn may_end_compaction(cx: &PgContext, Suspect { object, theirs }: Suspect) -> bool {
+    matches!(theirs, Presence::Tombstone(_)) && cx.shared.cluster_settings.layers.of(object.image).is_some()
+}
+
 impl Primary {
     /// Whether a finding covers a member's state. The rules here then decide on it, even if its member is being merged.
     pub(super) fn is_late_state(&self, index: usize, theirs: Presence) -> bool {
@@ -211,6 +216,7 @@ impl Primary {
             && !may_be_deleted
             && !may_have_been_erased(cx, member.slice, object, current)
             && !may_be_in_snapshot(cx, object)
+            && !may_end_compaction(cx, suspect)
             && !Self::has_image_moved_on(cx, suspect)
             && self.can_restore(cx, suspect)
         {

@@ -4,13 +4,13 @@ use super::cluster::*;
 use super::images::{resize, truncate};
 use super::layers::{read_snapshot, register, settle, snapshot, tell_layers};
 use super::newest::contents;
-use crate::msg::ToControl;
+use crate::msg::{LayerChange, Record, ToControl};
 use crate::planted::Planted;
 use engine_store::Presence;
 use placement::PgRecord;
 use placement::late::{ConflictChoice, LATE_LISTED_MAX, ObjectList, Resolution};
 use reactor::ConnId;
-use wire::{Epoch, OBJECT_BYTES, SliceId, Status};
+use wire::{Epoch, Layer, OBJECT_BYTES, SliceId, Status};
 
 const ALL: [usize; 3] = [0, 1, 2];
 const OLD: u8 = 1;
@@ -48,16 +48,11 @@ fn replicated() -> (Cluster, ConnId) {
     (c, conn)
 }
 
-/// Writes the objects below 5. Then the `forgetful` nodes lose what `work` does, and go on alone.
-fn forget(
-    (mut c, conn): (Cluster, ConnId),
-    forgetful: &[usize],
-    work: impl FnOnce(&mut Cluster, ConnId),
-) -> (Cluster, ConnId) {
-    (0..5).for_each(|n| c.put(conn, n, 0, OLD));
+/// All nodes restart, and the `forgetful` ones lose what `work` does.
+fn roll_back(c: &mut Cluster, forgetful: &[usize], work: impl FnOnce(&mut Cluster)) {
     c.pass(REST_MS);
-    let disks = Vec::from_iter(forgetful.iter().map(|node| contents(&mut c, *node)));
-    work(&mut c, conn);
+    let disks = Vec::from_iter(forgetful.iter().map(|node| contents(c, *node)));
+    work(c);
 
     let nodes = Vec::from_iter(c.nodes.keys().copied());
     nodes.iter().for_each(|node| c.crash(*node));
@@ -65,6 +60,16 @@ fn forget(
         c.disk(*node, |disk| *disk = old);
     }
     nodes.iter().for_each(|node| c.start(*node));
+}
+
+/// Writes the objects below 5. Then the `forgetful` nodes lose what `work` does, and go on alone.
+fn forget(
+    (mut c, conn): (Cluster, ConnId),
+    forgetful: &[usize],
+    work: impl FnOnce(&mut Cluster, ConnId),
+) -> (Cluster, ConnId) {
+    (0..5).for_each(|n| c.put(conn, n, 0, OLD));
+    roll_back(&mut c, forgetful, |c| work(c, conn));
 
     let conn = lead(&mut c, forgetful, forgetful);
     assert_eq!(c.get(conn, 0, 0), OLD);
@@ -254,6 +259,31 @@ fn a_snapshot_changes_only_if_a_person_chooses_the_late_state() {
         assert_eq!(read_snapshot(&mut c, conn, SliceId(0)), Ok(expected));
         assert_eq!(c.record.in_sync.len(), 3);
     }
+}
+
+#[test]
+fn a_forgotten_compaction_is_not_restored_by_half() {
+    let take_snapshot = |c: &mut Cluster| {
+        register(c);
+        tell_layers(c, 20, &snapshot());
+        settle(c, 20);
+    };
+    let (mut c, conn) = replicated();
+    (0..4).for_each(|block| c.put(conn, 0, block, OLD));
+    take_snapshot(&mut c);
+    c.put(conn, 0, 1, SINCE);
+
+    roll_back(&mut c, &[0, 1], |c| {
+        tell_layers(c, 21, &[LayerChange::Snapshot(Layer::BASE, Record::Gone)]);
+        settle(c, 21);
+        c.pass(3 * REST_MS);
+    });
+    take_snapshot(&mut c);
+    lead(&mut c, &[0, 1], &[0, 1]);
+
+    let conn = lead(&mut c, &ALL, &[0, 1]);
+    assert!(indexes(&c.late[&slice(2)].kept).contains(&0));
+    assert_eq!(c.get(conn, 0, 1), SINCE);
 }
 
 /// The first record after a rebuild of the metadata merges the late copy.
