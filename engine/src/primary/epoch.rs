@@ -82,6 +82,7 @@ impl Primary {
             previous_indexes.push(inherit_comparison(member, &mut previous));
         }
         discard_members(cx, previous);
+        self.divergences.remove_departed(|object| !self.members.lacking(object).is_empty());
 
         let next_epoch = cx.update.record.epoch;
         for key in self.ops.select(&cx.shared.ops, |op| op.header.epoch == self.epoch) {

@@ -189,6 +189,11 @@ impl Divergences {
         self.by_object.retain(|_, divergence| divergence.has_live_copy);
     }
 
+    /// Forgets the losing states of members that have left, since no recovery would end those. A member that returns shows them again.
+    pub(crate) fn remove_departed(&mut self, is_lacked: impl Fn(ObjectId) -> bool) {
+        self.by_object.retain(|object, divergence| divergence.winner.is_some() || is_lacked(*object));
+    }
+
     pub(crate) fn clear(&mut self) {
         self.by_object.clear();
     }
