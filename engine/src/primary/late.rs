@@ -203,7 +203,14 @@ impl Primary {
         let is_ahead = is_newer(theirs, current);
 
         // One epoch has one history, so the current state then contains the member's.
-        if self.is_being_rebuilt(object) || (!is_ahead && epoch_of(theirs) == epoch_of(current)) {
+        if !is_ahead && epoch_of(theirs) == epoch_of(current) {
+            return LateVerdict::Release;
+        }
+
+        // A rebuild weighs the member's shard too, unless the members in sync differ in what was written since.
+        let is_rebuilt = self.is_being_rebuilt(object);
+        let own = cx.shared.comparable(self.at, self.shard, object);
+        if is_rebuilt && epoch_of(own).max(epoch_of(current)) <= epoch_of(theirs) {
             return LateVerdict::Release;
         }
 
@@ -213,6 +220,7 @@ impl Primary {
 
         let may_be_deleted = current == Presence::Absent && may_have_been_purged(cx, theirs);
         if is_ahead
+            && !is_rebuilt
             && !may_be_deleted
             && !may_have_been_erased(cx, member.slice, object, current)
             && !may_be_in_snapshot(cx, object)

@@ -225,6 +225,28 @@ fn a_person_gives_up_shards_that_are_too_few() {
 }
 
 #[test]
+fn a_shard_stays_kept_when_a_failover_interrupts_a_write_of_its_object() {
+    for in_sync in [[0, 1], [1, 0]] {
+        let (mut c, _) = forget(Cluster::coded(2, 1, Planted::none()), &[0, 1], overwrite);
+        let kept = c.presence(2, 0);
+        let conn = lead(&mut c, &ALL, &[0, 1]);
+        c.put(conn, 0, 1, SINCE);
+
+        c.world.borrow_mut().hold(0, 1);
+        c.write(conn, 0, 2, SINCE);
+        c.pass(20);
+        c.crash(0);
+        c.world.borrow_mut().lose(0, 1);
+        c.start(0);
+
+        let conn = lead(&mut c, &ALL, &in_sync);
+        assert_eq!(c.get(conn, 0, 1), SINCE);
+        assert_eq!(indexes(&c.late[&slice(2)].kept), [0, 1, 2, 3]);
+        assert_eq!(c.presence(2, 0), kept);
+    }
+}
+
+#[test]
 fn a_write_that_only_the_second_late_copy_can_prove_is_kept() {
     let (mut c, _) = forget(replicated(), &[0], |c, conn| {
         c.put(conn, 0, 0, FORGOTTEN);
