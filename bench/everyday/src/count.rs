@@ -1,7 +1,7 @@
 //! What the rows cost the cluster, and the most that they may cost.
 
 use crate::systems::Drystone;
-use crate::work::Work;
+use crate::work::{Row, Work};
 use admin::scrape::data_core_sum;
 use cli_output::Table;
 use support_os::deadline::Stopwatch;
@@ -15,6 +15,8 @@ type Counts = [f64; 3];
 /// What two mounts and their cluster may cost in a second, whatever the work.
 const IDLE: Counts = [2.0 * IDLE_REQUESTS_PER_SECOND, 2.0, 0.5];
 const NOTHING: Counts = [0.0; 3];
+/// How often a row that relies on the page cache is tried while the kernel reclaims pages.
+const ATTEMPTS_MAX: usize = 3;
 
 /// For the full work, without and with write-back. Those without are about a twentieth above what was measured, and guard against
 /// growth: the aim for `untar` is 700 MB.
@@ -37,37 +39,73 @@ pub fn run(work: &Work) -> bool {
 
     for (index, (mode, flags)) in [("default", &[][..]), ("writeback", WRITE_BACK)].into_iter().enumerate() {
         let system = Drystone::start(&work.scratch, &binary(), flags);
-        let count_after = |script| {
-            work.run(&system.paths(), script);
-            // Nodes publish their counters once a second.
-            work.run(&system.paths(), "sync .; sleep 1.2");
-            read_counters(&system.rig)
-        };
 
         for row in &work.rows {
-            let before = count_after(row.setup);
-            let watch = Stopwatch::start();
-            let after = count_after(row.script);
-            let seconds = watch.elapsed().as_secs_f64().ceil();
-
             let limits = LIMITS.iter().find(|(name, _)| *name == row.name).map(|(_, limits)| limits[index]);
-            let mut cells = vec![row.name.to_owned(), mode.to_owned()];
-            let mut is_over = false;
-            for (kind, idle) in IDLE.into_iter().enumerate() {
-                let count = after[kind] - before[kind];
-                let limit = limits.map(|limits| limits[kind] * work.tenths as f64 / 10.0 + idle * seconds);
-                is_over |= limit.is_some_and(|limit| count > limit);
-                cells.extend([format!("{count:.0}"), cli_output::or_dash(limit.map(f64::round))]);
-            }
 
-            cells.push(if is_over { "TOO MANY" } else { "" }.to_owned());
-            table.row(cells);
-            has_passed &= !is_over;
+            for attempt in 1..=ATTEMPTS_MAX {
+                let reclaimed_before = reclaimed_pages();
+                let CountedRow { cells, is_over } = count_row(work, &system, row, limits);
+                let may_be_evicted = limits == Some(NOTHING) && reclaimed_pages() != reclaimed_before;
+                let is_repeated = is_over && may_be_evicted && attempt < ATTEMPTS_MAX;
+
+                let verdict = if is_repeated {
+                    "repeated, as the kernel has reclaimed pages"
+                } else if is_over {
+                    "TOO MANY"
+                } else {
+                    ""
+                };
+                table.row(
+                    [vec![row.name.to_owned(), mode.to_owned()], cells, vec![verdict.to_owned()]].concat(),
+                );
+
+                if !is_repeated {
+                    has_passed &= !is_over;
+                    break;
+                }
+            }
         }
     }
 
     println!("{}", table.text().trim_end());
     has_passed
+}
+
+struct CountedRow {
+    /// Each count, and its limit.
+    cells: Vec<String>,
+    is_over: bool,
+}
+
+fn count_row(work: &Work, system: &Drystone, row: &Row, limits: Option<Counts>) -> CountedRow {
+    let count_after = |script| {
+        work.run(&system.paths(), script);
+        // Nodes publish their counters once a second.
+        work.run(&system.paths(), "sync .; sleep 1.2");
+        read_counters(&system.rig)
+    };
+
+    let before = count_after(row.setup);
+    let watch = Stopwatch::start();
+    let after = count_after(row.script);
+    let seconds = watch.elapsed().as_secs_f64().ceil();
+
+    let mut cells = Vec::new();
+    let mut is_over = false;
+    for (kind, idle) in IDLE.into_iter().enumerate() {
+        let count = after[kind] - before[kind];
+        let limit = limits.map(|limits| limits[kind] * work.tenths as f64 / 10.0 + idle * seconds);
+        is_over |= limit.is_some_and(|limit| count > limit);
+        cells.extend([format!("{count:.0}"), cli_output::or_dash(limit.map(f64::round))]);
+    }
+    CountedRow { cells, is_over }
+}
+
+/// The pages of files that the kernel has reclaimed since it booted. Those that a mount invalidates are not among them.
+fn reclaimed_pages() -> Option<u64> {
+    let vmstat = std::fs::read_to_string("/proc/vmstat").ok()?;
+    vmstat.lines().find_map(|line| line.strip_prefix("pgsteal_file ")?.parse().ok())
 }
 
 fn read_counters(rig: &Rig) -> Counts {
