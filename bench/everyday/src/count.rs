@@ -44,9 +44,9 @@ pub fn run(work: &Work) -> bool {
             let limits = LIMITS.iter().find(|(name, _)| *name == row.name).map(|(_, limits)| limits[index]);
 
             for attempt in 1..=ATTEMPTS_MAX {
-                let reclaimed_before = reclaimed_pages();
+                let refaults_before = refaults();
                 let CountedRow { cells, is_over } = count_row(work, &system, row, limits);
-                let may_be_evicted = limits == Some(NOTHING) && reclaimed_pages() != reclaimed_before;
+                let may_be_evicted = limits == Some(NOTHING) && refaults() != refaults_before;
                 let is_repeated = is_over && may_be_evicted && attempt < ATTEMPTS_MAX;
 
                 let verdict = if is_repeated {
@@ -102,10 +102,10 @@ fn count_row(work: &Work, system: &Drystone, row: &Row, limits: Option<Counts>) 
     CountedRow { cells, is_over }
 }
 
-/// The pages of files that the kernel has reclaimed since it booted. Those that a mount invalidates are not among them.
-fn reclaimed_pages() -> Option<u64> {
+/// How many pages of files were read again after the kernel had reclaimed them. Those that a mount invalidates are not among them.
+fn refaults() -> Option<u64> {
     let vmstat = std::fs::read_to_string("/proc/vmstat").ok()?;
-    vmstat.lines().find_map(|line| line.strip_prefix("pgsteal_file ")?.parse().ok())
+    vmstat.lines().find_map(|line| line.strip_prefix("workingset_refault_file ")?.parse().ok())
 }
 
 fn read_counters(rig: &Rig) -> Counts {
