@@ -2,6 +2,7 @@
 
 use crate::txn::some_of;
 use crate::view::View;
+use placement::Release;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Describes an upgrade that is half done. A node that is down counts with the version that it last registered.
@@ -21,8 +22,11 @@ pub fn mixed(view: &View) -> Option<String> {
         return None;
     }
 
+    let mut oldest_first = Vec::from_iter(programs_by_version);
+    oldest_first.sort_by_key(|(version, _)| Release::parse(version));
+
     let mut versions = Vec::new();
-    for (version, programs) in programs_by_version {
+    for (version, programs) in oldest_first {
         versions.push(format!("{version} on {}", some_of(&Vec::from_iter(programs))));
     }
     Some(format!(
