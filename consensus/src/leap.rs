@@ -30,6 +30,15 @@ impl Leap {
         Revision(self.base.index.saturating_add(LEAP_ENTRIES))
     }
 
+    pub fn term(self) -> u64 {
+        self.term
+    }
+
+    /// The last revision that is surely not lost.
+    pub fn base_revision(self) -> Revision {
+        Revision(self.base.index)
+    }
+
     /// Whether a revision is void, if it was seen without this record.
     pub fn voids(self, seen: Revision) -> bool {
         seen.0 > self.base.index

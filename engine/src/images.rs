@@ -16,6 +16,7 @@ use crate::op::OpKind;
 use crate::shared::Shared;
 use engine_store::MirroredImages;
 use placement::files::{COPIES, DATA_AT, VOLUME_BYTES};
+use placement::skips::Skips;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::{BLOCK_BYTES, Header, ImageId, OBJECT_BYTES, ObjectId, PoolId, Revision, Status};
@@ -37,8 +38,9 @@ pub(crate) struct Images {
     ends: Table<ImageId, ImageEnd>,
     /// The file systems and stores among them.
     volumes: Arc<BTreeSet<ImageId>>,
-    /// Numbers are never reused: a lower one that is not listed has been removed.
+    /// Numbers are never reused: a lower one that is not listed has been removed, unless it was skipped.
     complete_below: ImageId,
+    pub(crate) skips: Arc<Skips>,
     /// Some image has had a names pool since this core started.
     pub(crate) has_names_pools: bool,
     /// See `ToData::OverQuota`.
@@ -79,7 +81,21 @@ impl Images {
 
     /// Whether an image is known to be gone, as opposed to not known yet.
     pub(crate) fn was_removed(&self, image: ImageId) -> bool {
-        image < self.complete_below && !self.ends.contains_key(&image)
+        image < self.complete_below && !self.ends.contains_key(&image) && !self.skips.has_image(image)
+    }
+
+    /// Whether only forgotten changes of the metadata can have created an image.
+    pub(crate) fn is_skipped(&self, image: ImageId) -> bool {
+        self.skips.has_image(image) && !self.ends.contains_key(&image)
+    }
+
+    /// The images that may have forgotten layers, in no order.
+    pub(crate) fn older_than_skips(&self) -> Vec<ImageId> {
+        self.ends.keys().copied().filter(|image| self.skips.may_affect(*image)).collect()
+    }
+
+    pub(crate) fn contains(&self, image: ImageId) -> bool {
+        self.ends.contains_key(&image)
     }
 
     #[inline]
@@ -95,7 +111,9 @@ impl Images {
     /// Whether this core has yet to hear of an image.
     #[inline]
     pub(crate) fn is_news(&self, image: ImageId) -> bool {
-        image >= self.complete_below && self.are_confirmed() && !self.ends.contains_key(&image)
+        (image >= self.complete_below || self.skips.has_image(image))
+            && self.are_confirmed()
+            && !self.ends.contains_key(&image)
     }
 
     /// The answer to a request for layers of which nothing is known.

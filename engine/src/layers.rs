@@ -37,12 +37,14 @@ pub(crate) struct Layered {
     pub(crate) changed: Revision,
     /// Records that cannot be read; `None` is its own.
     damaged: BTreeSet<Option<Layer>>,
+    /// A slice has objects above its head (`core::forgotten`).
+    pub(crate) is_head_too_low: bool,
 }
 
 impl Layered {
     /// Its record, if all of its records can be relied on.
     pub(crate) fn record(&self) -> Option<&Layers> {
-        self.record.as_ref().filter(|_| self.damaged.is_empty())
+        self.record.as_ref().filter(|_| self.damaged.is_empty() && !self.is_head_too_low)
     }
 
     /// A snapshot's layers, or the head's. `NotActive` where this core may just not have heard yet.

@@ -190,6 +190,8 @@ pub enum ToData {
         /// Where it ends; `None` when it is gone.
         end: Option<ImageEnd>,
     },
+    /// The numbers that `AllImages` does not speak for. It follows the images and layers of its revision.
+    Skips(Arc<placement::skips::Skips>),
     /// `Image` has been sent for every image with a lower number. Objects of other such numbers are orphans.
     AllImages {
         /// The number.
@@ -270,6 +272,15 @@ pub enum ToData {
     TakeLoad,
     /// Finish what is in flight, close the slices, answer `Stopped`.
     Stop,
+}
+
+/// What a core's slices hold that the metadata has forgotten.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ForgottenObjects {
+    /// Images whose numbers were skipped.
+    pub images: BTreeSet<ImageId>,
+    /// Images with objects above their heads, and those heads.
+    pub heads: BTreeMap<ImageId, Layer>,
 }
 
 /// What the control core receives.
@@ -455,6 +466,8 @@ pub enum ToControl {
     },
     /// How far this core is with layers; repeated now and then.
     Seen(Seen),
+    /// Repeated for as long as there are any.
+    Forgotten(ForgottenObjects),
     /// The answer to `Records`.
     RecordsSeen(Revision),
     /// The answer to `TakeLoad`.

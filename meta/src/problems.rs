@@ -78,6 +78,7 @@ pub fn reads() -> Vec<String> {
         crate::mounts::MOUNTS,
         placement::stalls::CLIENT_STALLS,
         LEFT_OUT,
+        placement::skips::SKIPS,
     ];
     [reads_images(), crate::txn::access::reads_access(), others.map(str::to_owned).to_vec()].concat()
 }

@@ -50,6 +50,7 @@ pub fn reads_confirm() -> Vec<String> {
         key::PGS,
         key::IMAGES,
         layers::LAYERS,
+        placement::skips::SKIPS,
     ];
     all.map(str::to_owned).to_vec()
 }
@@ -257,11 +258,12 @@ pub fn confirm(view: &View, without_missing: bool) -> Result<Option<MetaRequest>
         None => {}
     }
 
-    let writes = vec![
+    let mut writes = vec![
         Write::Delete { key: RESTORED.into() },
         Write::DeletePrefix { prefix: HELD.into() },
         Write::DeletePrefix { prefix: LEFT_OUT.into() },
     ];
+    writes.extend(crate::forgotten::end_skips(view));
     Ok(Some(MetaRequest::Txn { compares, writes }))
 }
 

@@ -20,6 +20,7 @@ pub use troubles::{OmittedRecords, Troubles};
 
 use gone::RetiredSlices;
 use placement::layout::Layout;
+use placement::skips::Skips;
 use placement::{
     Cluster, DiskRecord, Drain, Image, ImagePools, Live, NextId, Node, PgRecord, Pool, Scheme, ScrubRecord,
     Settings, key,
@@ -143,6 +144,7 @@ pub struct View {
     guard: Revision,
     settings: Settings,
     next_id: NextId,
+    skips: Skips,
     holdings: Holdings,
     /// Snapshots and clones.
     pub layers: LayerMap,
@@ -211,7 +213,7 @@ impl View {
         Some((image, end))
     }
 
-    /// Images below this number are known, or were removed. Restored records vouch for none until a person confirms them.
+    /// Images below this number are known, skipped or removed. Restored records vouch for none until a person confirms them.
     pub fn all_images_below(&self) -> ImageId {
         if self.holdings.are_hints() { ImageId(0) } else { self.next_id.image }
     }
@@ -295,7 +297,11 @@ impl View {
 
     /// Whether there was such a pool and it has been removed.
     pub fn was_removed(&self, pool: PoolId) -> bool {
-        pool < self.next_id.pool && !self.pools.contains_key(&pool)
+        pool < self.next_id.pool && !self.pools.contains_key(&pool) && !self.skips.has_pool(pool)
+    }
+
+    pub fn skips(&self) -> &Skips {
+        &self.skips
     }
 
     /// Snapshots and clones.

@@ -6,6 +6,7 @@
 //! - `legacy`: the parsers for the sentences of peers that publish no codes.
 //! - `features`: what a node of an earlier release may lack.
 //! - `restored`: keys that stand beside the map after metadata was restored.
+//! - `skips`: the numbers that forgotten changes of the metadata may have issued.
 //! - `layout`: racks, classes and weights, and what pools ask of them.
 //! - `layers`: the records of snapshots and clones.
 //! - `trouble`: the records of lost blocks, and of background work that stands still.
@@ -45,6 +46,7 @@ pub mod nvme;
 mod pg_record;
 pub mod quotas;
 pub mod restored;
+pub mod skips;
 pub mod split;
 pub mod stalls;
 pub mod state;

@@ -91,6 +91,8 @@ pub struct Node {
     pub(crate) status: Arc<ControlStatus>,
     /// The copy of the metadata on its disks.
     pub(crate) catalogue: Option<Arc<MetaCopy>>,
+    /// The metadata that it has saved because the other voters had forgotten it.
+    pub diverged: Option<Arc<MetaCopy>>,
     /// When that one was seen to have ended by itself.
     ended_at: Option<u64>,
 }
@@ -529,7 +531,13 @@ impl Cluster {
                 node.status.kept_copy(copy.revision);
                 node.catalogue = Some(copy);
             }
-            node.status.saved_diverged();
+            if let Some(copy) = node.status.diverged() {
+                if let Some(state) = Backup::of(&copy, 0) {
+                    node.status.offer_diverged_state(state);
+                }
+                node.diverged = Some(copy);
+                node.status.saved_diverged();
+            }
             if node.state != NodeState::Running || !matches!(node.status.get().phase, Phase::Failed(_)) {
                 continue;
             }
@@ -713,6 +721,7 @@ fn prepare(universe: &mut Universe, options: &Options, rng: &mut Stream, index: 
         starts: 0,
         status: Arc::default(),
         catalogue: None,
+        diverged: None,
         ended_at: None,
     }
 }

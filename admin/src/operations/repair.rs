@@ -8,10 +8,13 @@ use crate::retirement::{ResolvedDisk, resolve_disk};
 use crate::state::ClusterState;
 use crate::{Error, listings, salvage};
 use clap::Args;
+use meta::forgotten;
 use meta::problems::UnconfirmedRestore;
 use meta::restored::{ConfirmBlocker, LEFT_OUT, OmittedRecords, confirm, reads_confirm, record_loss};
 use meta::txn::disks::{accept_disk, accept_pg, reads_accept_pg, slices_of};
-use meta::txn::{listed, reads_map, some_of};
+use meta::txn::{Keys, listed, reads_map, some_of};
+use meta::view::View;
+use placement::skips::SKIPS;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
@@ -177,7 +180,7 @@ impl Operation for AcceptPg {
     }
 }
 
-/// Ends the caution after the metadata was restored.
+/// Ends the caution after the metadata was restored, or has forgotten changes.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ConfirmRestore {
@@ -202,7 +205,7 @@ impl Operation for ConfirmRestore {
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let keys = cluster.keys(&reads_confirm())?;
         let view = keys.view()?;
-        let Some(restore) = UnconfirmedRestore::of(&view) else { return nothing_to_confirm() };
+        let Some(restore) = UnconfirmedRestore::of(&view) else { return self.plan_forgotten(&keys, &view) };
 
         // The view passes over damaged records, and the warnings would lack what they say.
         keys.all::<OmittedRecords>(LEFT_OUT)?;
@@ -232,6 +235,7 @@ impl Operation for ConfirmRestore {
         plan.effects.push(format!("the metadata was restored from {}", restore.from));
         describe_blocker(&mut plan, restore.obstacle.as_ref());
         plan.extend(restore.warnings.into_iter().map(Effect::Warning));
+        warn_of_forgotten(&mut plan, &view);
 
         let damaged = view.image_records().values().filter(|image| image.damaged.is_some());
         let damaged: Vec<&str> = damaged.map(|image| image.name.as_str()).collect();
@@ -248,6 +252,38 @@ impl Operation for ConfirmRestore {
             MetaReply::Applied { .. } => done(result),
             _ => Err(Error::Changed { what: "the restored metadata".into() }),
         }
+    }
+}
+
+impl ConfirmRestore {
+    fn plan_forgotten(&self, keys: &Keys, view: &View) -> PlanResult<Self> {
+        if forgotten::warnings(view).is_empty() {
+            return nothing_to_confirm();
+        }
+
+        let what = "confirm the metadata without its forgotten changes";
+        let absent = forgotten::absent_nodes(view);
+        if !absent.is_empty() && !self.without_missing {
+            let why = format!(
+                "more may turn up on {}, where the node or a disk is down. Bring that back; if it is lost, add --without-missing",
+                listed(&absent, "node", "nodes")
+            );
+            return Err(Error::refused(what, why));
+        }
+
+        let effect = "the data of forgotten images and pools is erased, and forgotten snapshots can no longer be restored";
+        let mut plan = Plan::new(what.into(), effect.to_owned());
+        warn_of_forgotten(&mut plan, view);
+
+        let compares = vec![keys.unchanged(SKIPS.to_owned())];
+        let writes = Vec::from_iter(forgotten::end_skips(view));
+        Ok(Planned::Confirm(Confirmation { compares, writes, result: format!("confirmed: {effect}") }, plan))
+    }
+}
+
+fn warn_of_forgotten(plan: &mut Plan, view: &View) {
+    for warning in forgotten::warnings(view) {
+        plan.warn(warning);
     }
 }
 

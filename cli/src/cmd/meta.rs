@@ -96,7 +96,7 @@ pub enum MetaCommand {
     #[command(after_help = "Example:
   drystone meta set-aside --config /etc/drystone/node.toml --yes")]
     SetAside(Box<Here>),
-    /// After a restore: all images are right, so what nobody claims may be erased again
+    /// After a restore or forgotten changes: all images are right, so what nobody claims may be erased again
     #[command(after_help = "Examples:
   drystone meta confirm
   drystone meta confirm --without-missing          a host is lost, too: continue with what the others have")]

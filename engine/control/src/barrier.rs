@@ -64,7 +64,7 @@ impl Barrier {
             feed.broadcast(|| ToData::Layers { revision: self.sent, changes: Arc::clone(&changes) });
             self.merge_reports();
         }
-        feed.flush_images(view.all_images_below());
+        feed.flush_images(view.all_images_below(), view.skips());
 
         if self.settled < self.sent && view.settled() > self.settled {
             self.settled = view.settled();

@@ -369,6 +369,8 @@ pub struct StatusInner {
     pub diverged: Option<Arc<MetaCopy>>,
     /// A file with such metadata, while there is one (`ControlStatus::set_diverged_file`).
     pub diverged_file: Option<String>,
+    /// The contents of those files, until the control core takes them (`ControlStatus::offer_diverged_state`).
+    pub diverged_states: Vec<Arc<Backup>>,
     /// What the node's file of secrets is to say, until whoever assembled it has written that (`ControlStatus::kept_secrets`).
     pub secrets: Option<NodeSecrets>,
     /// What that file says, until the control core takes it (`ControlStatus::offer_secrets`).
@@ -408,6 +410,15 @@ impl ControlStatus {
     /// The diverged metadata is durable outside the region.
     pub fn saved_diverged(&self) {
         self.lock().diverged = None;
+    }
+
+    /// Hands the control core the contents of such a file, so that it reports the images concerned.
+    pub fn offer_diverged_state(&self, state: Backup) {
+        self.lock().diverged_states.push(Arc::new(state));
+    }
+
+    pub(crate) fn take_diverged_states(&self) -> Vec<Arc<Backup>> {
+        std::mem::take(&mut self.lock().diverged_states)
     }
 
     /// Sets the file that the node reports.

@@ -29,6 +29,7 @@ use crate::restored::Inventories;
 use crate::scrubs::Scrubs;
 use crate::secrets::Secrets;
 use crate::server::{PeerRequest, Server};
+use crate::skips::SkipRecorder;
 use crate::spindles::Spindles;
 use crate::splits::SplitReporter;
 use crate::stats::Stats;
@@ -87,6 +88,7 @@ pub struct ControlCore {
     pub(crate) copies: MetaCopier,
     /// The voter waits until `StatusInner::diverged` is saved.
     pub(crate) is_saving_diverged: bool,
+    pub(crate) skips: SkipRecorder,
 
     // The registration.
     pub(crate) registrar: Registrar,
@@ -164,6 +166,7 @@ impl ControlCore {
             inventories: Inventories::default(),
             copies: MetaCopier::default(),
             is_saving_diverged: false,
+            skips: SkipRecorder::default(),
             meta: MetaRoute::None,
             spare: None,
             voters_seen: Revision(0),
@@ -478,6 +481,7 @@ impl ControlCore {
             ToControl::Scrubbed(report) => self.scrubs.on_report(from, report),
 
             ToControl::Seen(seen) => self.barrier.on_report(from, seen),
+            ToControl::Forgotten(report) => self.skips.on_report(report),
             ToControl::RecordsSeen(revision) => self.feed.fence.on_answer(from, revision),
             ToControl::Load(load) => self.serve(env, |server, context| server.on_load(context, from, &load)),
             ToControl::Denied(denials) => self.server.denials_mut().merge(denials),

@@ -79,12 +79,14 @@ pub enum Requester {
     Salvage,
     /// What a slice holds, or what follows from that, after metadata was restored.
     Inventory,
+    /// A skip of numbers, or what was forgotten before it.
+    Skips,
 }
 
 /// The changes of one revision, until all of them have been applied.
 pub struct IncomingRevision {
     revision: Revision,
-    changes: Rc<Vec<Change>>,
+    pub(crate) changes: Rc<Vec<Change>>,
     applied: usize,
 }
 
@@ -119,7 +121,8 @@ impl ControlCore {
             self.feed.send(core, engine::ToData::TakeLoad);
         }
 
-        for (call, request) in self.server.take_submissions() {
+        for (call, mut request) in self.server.take_submissions() {
+            self.guard_numbers(&mut request);
             self.submit(env, Requester::Client(call), request);
         }
     }
@@ -412,6 +415,7 @@ impl ControlCore {
             } else {
                 self.director.resign();
             }
+            self.skips.on_leadership_change();
             self.config.status.set(|status| status.leading = serving);
         }
     }
@@ -422,6 +426,7 @@ impl ControlCore {
         let now = env.now();
         let is_first_round = round == 0;
 
+        self.plan_skips(env);
         self.plan_registration(env, now);
         if is_first_round
             && self.may_copy()
@@ -625,6 +630,7 @@ impl ControlCore {
             Requester::Director(batch) => self.director.on_reply(batch, &reply, now),
             Requester::PgRequests(batch) => self.pg_requests.on_reply(&self.view, batch, &reply),
             Requester::Scrubs => self.scrubs.on_reply(&reply, now),
+            Requester::Skips => self.skips.on_reply(),
             Requester::Mounts => self.mounts.on_reply(),
             Requester::Reconciler => self.reconciler.on_reply(),
             Requester::Retention(step) => self.reconciler.on_retention_reply(step, &reply),

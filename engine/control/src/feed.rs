@@ -12,10 +12,12 @@ use crate::view::{PgEntry, View};
 use engine::msg::{ImageEnd, Member, PgUpdate};
 use engine::{MeshMessage, ToData};
 use placement::Settings;
+use placement::skips::Skips;
 use reactor::invariant::{OrBug, holds};
 use reactor::{Env, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::discriminant;
+use std::sync::Arc;
 use wire::{CoreId, HoldNumber, ImageId, NodeId, PgId, SessionId, SliceId};
 
 /// The messages for one data core.
@@ -72,6 +74,8 @@ pub struct Feed {
     with_losses: BTreeSet<ImageId>,
     /// The content of the last `ToData::AllImages`.
     images_below: ImageId,
+    /// The content of the last `ToData::Skips`.
+    skips: Arc<Skips>,
     /// Changes of images in a revision that is still being parsed.
     images: BTreeMap<ImageId, Option<ImageEnd>>,
     pub(crate) fence: ReadFence,
@@ -137,10 +141,16 @@ impl Feed {
         self.images.insert(image, end);
     }
 
-    /// Sends the staged images. With them the cores know all images below this number.
-    pub fn flush_images(&mut self, below: ImageId) {
+    /// Sends the staged images. With them the cores know all images below this number, but for the skipped ones.
+    pub fn flush_images(&mut self, below: ImageId, skips: &Skips) {
         for (image, end) in std::mem::take(&mut self.images) {
             self.broadcast(|| ToData::Image { image, end });
+        }
+        // Unconfirmed records vouch for no image, and their restore finds the unknown layers itself.
+        if below != ImageId(0) && *self.skips != *skips {
+            let skips = Arc::new(skips.clone());
+            self.broadcast(|| ToData::Skips(Arc::clone(&skips)));
+            self.skips = skips;
         }
         if std::mem::replace(&mut self.images_below, below) != below {
             self.broadcast(|| ToData::AllImages { below });

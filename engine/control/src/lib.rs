@@ -68,6 +68,7 @@ mod rollback;
 mod scrubs;
 mod secrets;
 mod server;
+mod skips;
 mod space_metrics;
 mod spindles;
 mod splits;
@@ -84,7 +85,7 @@ pub use config::{
 };
 pub use copies::MetaCopy;
 pub use core::ControlCore;
-pub use meta::{clock, date, planted, problems, space, split, txn, view};
+pub use meta::{clock, date, forgotten, planted, problems, space, split, txn, view};
 pub use metrics::ControlMetrics;
 pub use new_disks::{NEW_DISKS_MAX, NewDiskError};
 pub use planted::Planted;

@@ -57,11 +57,17 @@ impl ControlCore {
 
     /// The revision of the last leap, or 0.
     pub(crate) fn last_leap(&self) -> Revision {
-        self.mirror
-            .range(LEAPS)
-            .filter_map(|item| leap_in(item))
-            .map(Leap::revision)
-            .max()
-            .unwrap_or_default()
+        self.leaps().map(Leap::revision).max().unwrap_or_default()
+    }
+
+    /// The leaps on record, the oldest first.
+    pub(crate) fn leaps(&self) -> impl Iterator<Item = Leap> {
+        self.mirror.range(LEAPS).filter_map(|item| leap_in(item))
+    }
+
+    /// Whether a leap is among the changes that are still to be applied.
+    pub(crate) fn is_leap_incoming(&self) -> bool {
+        let changes = self.incoming.iter().flat_map(|incoming| incoming.changes.iter());
+        changes.filter_map(|change| key_and_item(change).1).any(|item| leap_in(item).is_some())
     }
 }

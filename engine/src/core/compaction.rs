@@ -87,6 +87,11 @@ impl DataCore {
         // If this image needs no pass, the next one must not wait for an event.
         self.shared.wake_in(env, 0);
 
+        // A forgotten snapshot can be restored only while its layers are apart.
+        if self.shared.cluster_settings.images.skips.findings.contains_key(&image) {
+            return None;
+        }
+
         let pools = self.shared.cluster_settings.layers.of(image)?.record()?.pools();
         pools.iter().find_map(|pool| self.pass_over(image, pool, now))
     }

@@ -40,7 +40,7 @@ impl DataCore {
         let before = settings.images.mark_complete(below);
 
         // Images may have come and gone unseen.
-        if (before.0.max(1)..below.0).any(|image| settings.images.was_removed(ImageId(image))) {
+        if (before.0.max(1)..below.0).any(|image| !settings.images.contains(ImageId(image))) {
             let newer: BTreeSet<ImageId> = settings.layers.ids().filter(|image| *image >= before).collect();
             for image in newer {
                 self.review_layers(env, image, Garbage::Unchanged);

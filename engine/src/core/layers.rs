@@ -118,6 +118,7 @@ impl DataCore {
     /// Reports how far this core is with layers: after each change, and once per tick.
     pub(crate) fn report_layers(&mut self, env: &mut dyn Env) {
         self.update_stores(env);
+        self.report_forgotten();
 
         let revision = self.shared.cluster_settings.layers.seen;
         if revision == Revision(0) {

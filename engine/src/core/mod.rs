@@ -14,6 +14,7 @@ mod compaction;
 mod config_change;
 mod disk_health;
 mod fairness;
+mod forgotten;
 mod gather;
 mod images;
 mod in_flight;
@@ -42,7 +43,7 @@ mod unknown_epochs;
 use crate::config::{DataCoreConfig, REACH_TICK_MS, TICK_MS};
 use crate::hash::Table;
 use crate::load::LoadMeter;
-use crate::msg::{MeshMessage, PgUpdate, ToControl, ToData};
+use crate::msg::{ForgottenObjects, MeshMessage, PgUpdate, ToControl, ToData};
 use crate::primary::{BackgroundWork, PgEvent, Primary};
 use crate::shared::{Shared, ShutdownStage};
 use crate::slab::{Key, Slab};
@@ -75,6 +76,7 @@ pub struct DataCore {
     pg_index: Table<PgId, Key>,
     pub(crate) subs: Slab<SubOp>,
     orphans: OrphanSweep,
+    forgotten: ForgottenObjects,
     splits: split::Splits,
     inventories: Inventories,
     /// Slices with a pass over what they hold to be made (`track_groups`), in turn.
@@ -97,6 +99,7 @@ impl DataCore {
             pg_index: Table::default(),
             subs: Slab::with_capacity(INITIAL_SUB_OPS),
             orphans: OrphanSweep::new(),
+            forgotten: ForgottenObjects::default(),
             splits: split::Splits::default(),
             inventories: Inventories::default(),
             tracking: VecDeque::new(),
@@ -202,6 +205,7 @@ impl DataCore {
             ToData::Full { slices } => self.shared.cluster_settings.full = slices,
             ToData::Hold { image, hold } => self.shared.cluster_settings.holds.update(image, hold),
             ToData::Image { image, end } => self.update_image(env, image, end),
+            ToData::Skips(skips) => self.update_skips(env, skips),
             ToData::AllImages { below } => self.complete_images(env, below),
             ToData::Layers { revision, changes } => self.update_layers(env, revision, &changes),
             ToData::Settled(revision) => self.settle_layers(env, revision),

@@ -225,6 +225,9 @@ impl DataCore {
         if image != image.base() && !entry.tombstone && settings.images.size_of(image.base()) > 0 {
             settings.layers.expect(image);
         }
+        if !entry.tombstone {
+            self.record_if_forgotten(image.base());
+        }
 
         match self.sweep_action(pass, slice, entry) {
             SweepAction::Keep => {}

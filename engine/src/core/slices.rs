@@ -162,6 +162,7 @@ impl DataCore {
             // The pass that followed the node's registration has skipped this slice.
             self.schedule_orphan_sweep(env);
         }
+        self.find_forgotten_layers();
         self.shared.send_control(ToControl::SliceOpened { slice: id, result: Ok(opened) });
         self.reconsider_all(env);
     }

@@ -218,6 +218,12 @@ impl Primary {
             return LateVerdict::Release;
         }
 
+        // Nobody can have opened an image since the metadata has forgotten it, so nothing conflicts with its objects.
+        let is_forgotten = cx.shared.cluster_settings.images.is_skipped(object.image.base());
+        if is_forgotten && is_ahead && !is_rebuilt && self.can_restore(cx, suspect) {
+            return LateVerdict::Restore;
+        }
+
         let may_be_deleted = current == Presence::Absent && may_have_been_purged(cx, theirs);
         if is_ahead
             && !is_rebuilt

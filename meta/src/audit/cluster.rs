@@ -14,6 +14,7 @@ use placement::files::{self, Network};
 use placement::layout;
 use placement::quotas::{Account, QUOTAS, QuotaRecord};
 use placement::restored::{HELD, RESTORED, Restored};
+use placement::skips::{SKIPS, Skips};
 use placement::{DiskRecord, Drain, NewDisk, Node, PgRecord, Pool, ScrubRecord, Settings, key};
 use serde::Serialize;
 use serde_json::Value;
@@ -47,7 +48,7 @@ impl AuditEvent {
 
 impl<'a, S: Source> Classifier<'a, S> {
     /// The rule for each prefix or single key. A change that includes others comes before them.
-    const RULES: [(&'static str, Rule<'a, S>); 20] = [
+    const RULES: [(&'static str, Rule<'a, S>); 21] = [
         (key::POOLS, Self::classify_pool),
         (key::NODES, Self::classify_node),
         (key::JOINED, Self::classify_join),
@@ -62,6 +63,7 @@ impl<'a, S: Source> Classifier<'a, S> {
         (key::SETTINGS, Self::classify_settings),
         (CLUSTER_NAME, Self::classify_name),
         (RESTORED, Self::classify_confirmation),
+        (SKIPS, Self::classify_skips),
         (access::KEYS, Self::classify_key),
         (QUOTAS, Self::classify_quota),
         (key::JOIN_TOKENS, Self::classify_token),
@@ -310,6 +312,7 @@ impl<'a, S: Source> Classifier<'a, S> {
         if self.deletes(name) {
             self.claim_below(HELD);
             self.claim_below(LEFT_OUT);
+            self.claim(SKIPS);
             return Some(AuditEvent::new("confirmed", "restore", ""));
         }
 
@@ -319,6 +322,13 @@ impl<'a, S: Source> Classifier<'a, S> {
             0 => None,
             slices => Some(AuditEvent::new("gave_up_missing", "restore", "").with("slices", slices)),
         }
+    }
+
+    fn classify_skips(&mut self, name: &str) -> Option<AuditEvent> {
+        let old: Skips = self.old_value(name)?;
+        let new: Skips = self.new_value(name)?;
+        (new == old.ended())
+            .then(|| AuditEvent::new("confirmed", "restore", "").with("forgotten", old.findings.len()))
     }
 
     fn classify_key(&mut self, name: &str) -> Option<AuditEvent> {

@@ -24,6 +24,7 @@ pub(super) fn check(&Facts { view, roster, .. }: &Facts) -> Vec<Problem> {
     problems.extend(roster.voters.iter().filter_map(|voter| unfit_voter(view, roster, *voter)));
     problems.extend(roster.joining.iter().map(|node| joining_voter(view, *node)));
     problems.extend(view.live().keys().filter_map(|node| rolled_back(view, *node)));
+    problems.extend(forgotten_images(view));
     problems
 }
 
@@ -66,6 +67,16 @@ fn rolled_back(view: &View, node: NodeId) -> Option<Problem> {
         "that node keeps them in {file}: compare it with a new backup as docs/operate/forgotten-metadata.md says, then move it away"
     );
     Some(Problem::new(ProblemKind::MetadataRolledBack, Subject::node(view, node), sentence, remedy))
+}
+
+fn forgotten_images(view: &View) -> Option<Problem> {
+    let warnings = crate::forgotten::warnings(view);
+    if warnings.is_empty() {
+        return None;
+    }
+
+    let remedy = "check or restore these images as docs/operate/forgotten-metadata.md says, then run `drystone meta confirm`";
+    Some(Problem::new(ProblemKind::MetadataRolledBack, Subject::metadata(), warnings.join("; "), remedy))
 }
 
 fn joining_voter(view: &View, node: NodeId) -> Problem {

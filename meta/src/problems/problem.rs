@@ -166,8 +166,12 @@ impl Problem {
         remedy: String,
     ) -> Self {
         let subject = Subject::image(view, image);
-        let removed = if view.is_gone(image) { "removed " } else { "" };
-        let sentence = format!("{removed}image {} {what}", subject.name);
+        let state = match view.is_gone(image) {
+            true if view.skips().has_image(image) => "forgotten ",
+            true => "removed ",
+            false => "",
+        };
+        let sentence = format!("{state}image {} {what}", subject.name);
         Self::new(kind, subject, sentence, remedy)
     }
 

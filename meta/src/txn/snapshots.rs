@@ -5,6 +5,7 @@
 use super::{AdminError, ImageSize, Keys, TxnBuilder, check_name, image_of, layers_of, require_ready};
 use crate::planted::Bug;
 use placement::layers::{self, ANCESTORS_MAX, GAPS_MAX, Layers, SNAPSHOTS_MAX, Seen, Snapshot, key_of};
+use placement::skips::{SKIPS, Skips};
 use placement::{Feature, Hold, Image, key, restored};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -87,7 +88,7 @@ pub fn reads_create(group: &[NewSnapshot]) -> Vec<String> {
         reads.push(key_of(layers::LAYERS, new.image));
         reads.push(layers::snapshot_name_key(new.image, &new.name));
     }
-    reads.extend([key::NODES, restored::RESTORED].map(str::to_owned));
+    reads.extend([key::NODES, restored::RESTORED, SKIPS].map(str::to_owned));
     reads
 }
 
@@ -145,6 +146,7 @@ fn add_snapshot(txn: &mut TxnBuilder<'_>, new: &NewSnapshot, now_ms: u64) -> Res
     record.snapshots += 1;
 
     txn.require_unchanged(key::image(image.id));
+    txn.require_unchanged(SKIPS.to_owned());
     txn.put_layers(&record)?;
     txn.put(snapshot.key(), &snapshot)?;
     txn.put(name_key, &snapshot.lineage.layer)?;
@@ -192,12 +194,17 @@ struct NextLayer {
 impl NextLayer {
     fn prepare(keys: &Keys, id: ImageId) -> Result<Self, AdminError> {
         let image = require_ready(image_of(keys, id)?)?;
-        let record = layers_of(keys, id)?.unwrap_or(Layers {
+        let mut record = layers_of(keys, id)?.unwrap_or(Layers {
             image: id,
             pool: image.pool,
             names_pool: image.names_pool,
             ..Layers::default()
         });
+
+        let skips: Skips = keys.get(SKIPS)?.unwrap_or_default();
+        if skips.is_due_for(&record) {
+            skips.skip_layers(&mut record);
+        }
 
         if keys.contains(restored::RESTORED) {
             return Err(LayerError::Restored.into());
@@ -223,6 +230,7 @@ pub fn reads(image: ImageId, layer: Layer) -> Vec<String> {
         key::hold(image),
         layers::SEEN.to_owned(),
         restored::RESTORED.to_owned(),
+        SKIPS.to_owned(),
     ]
 }
 
@@ -310,6 +318,7 @@ pub fn roll_back(keys: &Keys, id: ImageId, layer: Layer) -> Result<MetaRequest, 
     let mut txn = TxnBuilder::new(keys);
     txn.require_unchanged(snapshot.key());
     txn.require_unchanged(key::holder_alive(id));
+    txn.require_unchanged(SKIPS.to_owned());
     // A holder that has only lost its lease must not keep writing.
     if let Some(hold) = keys.get::<Hold>(&key::hold(id))?
         && !hold.free

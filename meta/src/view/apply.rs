@@ -89,6 +89,9 @@ impl View {
         } else if name == key::NEXT_ID {
             self.next_id = item.and_then(parse).unwrap_or_default();
             ViewChange::Other
+        } else if name == placement::skips::SKIPS {
+            self.skips = item.and_then(parse).unwrap_or_default();
+            ViewChange::Layers
         } else if name == key::CLUSTER {
             self.cluster = item.and_then(parse);
             ViewChange::Cluster

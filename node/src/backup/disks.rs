@@ -31,13 +31,14 @@ const ELSEWHERE: [&str; 9] = [
     meta::rates::CAPACITY_HISTORY,
 ];
 /// What a rebuild cannot do without, images apart.
-const NEEDED: [&str; 9] = [
+const NEEDED: [&str; 10] = [
     meta::txn::disks::LOSSES,
     placement::access::ACCESS,
     placement::layout::LAYOUT,
     key::CLUSTER,
     GROUP_KEY,
     key::NEXT_ID,
+    placement::skips::SKIPS,
     key::POOLS,
     key::NODES,
     key::DISKS,

@@ -5,6 +5,7 @@ use super::keeper::{kept_in, write_private};
 use crate::Error;
 use admin::error::at;
 use engine_control::{ControlStatus, MetaCopy};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -20,35 +21,37 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Saves and watches those files, on a thread because their drive may hang.
 pub struct DivergedFiles {
     dir: PathBuf,
-    /// It returns whether there is a file.
-    worker: Option<JoinHandle<bool>>,
-    may_exist: bool,
+    worker: Option<JoinHandle<BTreeSet<PathBuf>>>,
+    /// The files that the last worker has found and offered to the control core.
+    known: Option<BTreeSet<PathBuf>>,
     due: Deadline,
 }
 
 impl DivergedFiles {
     /// For a node with this directory.
     pub fn new(data_dir: &Path) -> Self {
-        Self { dir: kept_in(data_dir), worker: None, may_exist: true, due: Deadline::after(Duration::ZERO) }
+        Self { dir: kept_in(data_dir), worker: None, known: None, due: Deadline::after(Duration::ZERO) }
     }
 
     /// Starts what is due.
     pub fn poll(&mut self, status: &Arc<ControlStatus>) {
         if let Some(worker) = self.worker.take_if(|worker| worker.is_finished()) {
-            self.may_exist = worker.join().unwrap_or(true);
+            self.known = worker.join().ok();
         }
 
-        let has_work = self.may_exist || status.diverged().is_some();
+        let has_work =
+            self.known.as_ref().is_none_or(|known| !known.is_empty()) || status.diverged().is_some();
         if has_work && self.worker.is_none() && self.due.passed() {
             let dir = self.dir.clone();
             let status = status.clone();
+            let known = self.known.clone().unwrap_or_default();
             self.due = Deadline::after(POLL_INTERVAL);
-            self.worker = spawn_or_log("keep-diverged", move || update(&dir, &status));
+            self.worker = spawn_or_log("keep-diverged", move || update(&dir, &known, &status));
         }
     }
 }
 
-fn update(dir: &Path, status: &ControlStatus) -> bool {
+fn update(dir: &Path, known: &BTreeSet<PathBuf>, status: &ControlStatus) -> BTreeSet<PathBuf> {
     if let Some(copy) = status.diverged() {
         match save(dir, &copy) {
             Ok(()) => status.saved_diverged(),
@@ -58,9 +61,17 @@ fn update(dir: &Path, status: &ControlStatus) -> bool {
 
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    let first = names.filter(|name| name.starts_with(FILE_PREFIX) && name.ends_with(FILE_SUFFIX)).min();
-    status.set_diverged_file(first.as_ref().map(|name| dir.join(name).display().to_string()));
-    first.is_some()
+    let names = names.filter(|name| name.starts_with(FILE_PREFIX) && name.ends_with(FILE_SUFFIX));
+    let files = BTreeSet::from_iter(names.map(|name| dir.join(name)));
+
+    for file in files.difference(known) {
+        match std::fs::read_to_string(file).ok().and_then(|text| Backup::decode(&text).ok()) {
+            Some(state) => status.offer_diverged_state(state),
+            None => tracing::error!(file = %file.display(), "the diverged metadata cannot be read"),
+        }
+    }
+    status.set_diverged_file(files.first().map(|file| file.display().to_string()));
+    files
 }
 
 fn save(dir: &Path, copy: &MetaCopy) -> Result<(), Error> {

@@ -147,6 +147,9 @@ pub struct Layers {
     /// Its name when it was removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former_name: Option<String>,
+    /// The layers that forgotten changes of the metadata may have used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skipped: Option<super::skips::SkippedLayers>,
 }
 
 /// An image as it was.

@@ -93,6 +93,9 @@ pub struct Stamp {
     pub revision: Revision,
     /// A checksum of its records of pools, images and snapshots.
     pub digest: u32,
+    /// Its newest skip. Releases before 0.10.0 do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skip: Option<super::skips::SkipId>,
 }
 
 impl Stamp {
@@ -104,8 +107,13 @@ impl Stamp {
     }
 
     /// Whether it is the later one. A group that was restored from an old state can have lower revisions than its predecessor.
+    /// So can a state that has forgotten the other one.
     pub fn is_after(&self, other: &Self) -> bool {
-        self.succeeds(other) || !other.succeeds(self) && self.revision > other.revision
+        let is_later = match self.skip.zip(other.skip) {
+            Some((own, theirs)) if own != theirs && self.groups == other.groups => own > theirs,
+            _ => self.revision > other.revision,
+        };
+        self.succeeds(other) || !other.succeeds(self) && is_later
     }
 }
 
@@ -159,7 +167,7 @@ pub enum Doubt {
     OlderRecords,
     /// It has layers above its recorded head, and is taken to consist of all of them.
     UnknownLayers,
-    /// See `Source::forked_above`.
+    /// The metadata has forgotten changes of it (`skips`), or see `Source::forked_above`.
     Forked,
 }
 
@@ -173,7 +181,7 @@ impl std::fmt::Display for Doubt {
                 "a snapshot or rollback is not recorded, and a rollback would be undone in part"
             }
             Self::Forked => {
-                "they were written while the cluster ran on older metadata, and may mix two pasts"
+                "the cluster has run on older metadata, so they and their snapshots may mix two pasts or lack data"
             }
         })
     }

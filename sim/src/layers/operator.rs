@@ -295,8 +295,8 @@ impl Operator {
             }
             Kind::RollBack => {
                 let request = snapshots::roll_back(keys, id, source?).ok()?;
-                let head = keys.get::<Layers>(&key_of(layers::LAYERS, id)).ok()??.head.layer;
-                Some(("rollback", Effect::RollBack((id, source?), Layer(head.0 + 1)), request))
+                let head = keys.after(&request).get::<Layers>(&key_of(layers::LAYERS, id)).ok()??.head.layer;
+                Some(("rollback", Effect::RollBack((id, source?), head), request))
             }
             Kind::Resize if bytes != image.size_bytes => {
                 let (_, request) = txn::resize_image(keys, &image.name, bytes, true).ok()?;

@@ -4,6 +4,8 @@
 //! Each mishap leaves every write on some disk, so everything must come back whole. `tree` gives the commands and judges,
 //! `hands` is its client.
 
+#[cfg(test)]
+mod forgotten;
 mod hands;
 mod tree;
 
@@ -87,10 +89,7 @@ struct Run<'a> {
 
 impl World {
     pub(crate) fn go_ways_back(&mut self) -> Result<(), Over> {
-        let rng = Stream::new(self.cluster.options.seed, "mishaps");
-        let (counter, tree) = Default::default();
-        let mut run = Run { world: self, rng, counter, tree, serial: 0, file: None };
-        run.start_client();
+        let mut run = Run::new(self);
         run.create()?;
         run.work(Command::ALL)?;
         run.file = run.metadata();
@@ -114,7 +113,15 @@ impl World {
     }
 }
 
-impl Run<'_> {
+impl<'a> Run<'a> {
+    fn new(world: &'a mut World) -> Self {
+        let rng = Stream::new(world.cluster.options.seed, "mishaps");
+        let mut run =
+            Self { world, rng, counter: Rc::default(), tree: BTreeMap::new(), serial: 0, file: None };
+        run.start_client();
+        run
+    }
+
     fn note(&mut self, what: &'static str, detail: impl std::fmt::Debug) {
         self.world.nemesis.say(&self.world.cluster, &format!("{what}: {detail:?}"));
         *self.world.nemesis.counts.entry(what).or_default() += 1;
@@ -389,7 +396,8 @@ impl Run<'_> {
             self.world.cluster.power_off(node);
             self.world.cluster.region(node).exchange_for_empty();
         }
-        self.found_again(host)?;
+        let file = self.file.clone().filter(|_| self.rng.chance(400_000));
+        self.found_from(host, file)?;
         let mut others: Vec<usize> = (0..nodes).filter(|node| *node != host).collect();
         self.rng.shuffle(&mut others);
         for node in [host].into_iter().chain(others) {
@@ -440,8 +448,7 @@ impl Run<'_> {
     }
 
     /// `meta rebuild` or `meta restore` on a host without power. Clients of the old group end.
-    fn found_again(&mut self, host: usize) -> Result<(), Over> {
-        let file = self.file.clone().filter(|_| self.rng.chance(400_000));
+    fn found_from(&mut self, host: usize, file: Option<Backup>) -> Result<(), Over> {
         self.note(if file.is_some() { "meta restore" } else { "meta rebuild" }, host + 1);
         let own = &self.world.cluster.nodes[host];
         let disks = own.catalogue.as_ref().and_then(|copy| Backup::of(copy, 0));

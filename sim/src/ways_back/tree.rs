@@ -163,9 +163,13 @@ impl Run<'_> {
     }
 
     pub(super) fn create(&mut self) -> Result<(), Over> {
+        self.create_in(POOL)
+    }
+
+    pub(super) fn create_in(&mut self, pool: &str) -> Result<(), Over> {
         let (name, size_blocks) = (self.fresh_name(), window(WINDOWS - 1).end);
         let made = self
-            .command("image created", |keys| txn::create_image(keys, POOL, &name, size_blocks * BLOCK, 0))?;
+            .command("image created", |keys| txn::create_image(keys, pool, &name, size_blocks * BLOCK, 0))?;
         self.add(made, Contents { size_blocks, blocks: Blocks::new() }).map(drop)
     }
 
@@ -206,7 +210,12 @@ impl Run<'_> {
         self.errand(&name, OpenMode::ReadWrite, steps).map(drop)
     }
 
-    fn clone_of(&mut self, image: ImageId, layer: Layer, is_larger: bool) -> Result<Option<ImageId>, Over> {
+    pub(super) fn clone_of(
+        &mut self,
+        image: ImageId,
+        layer: Layer,
+        is_larger: bool,
+    ) -> Result<Option<ImageId>, Over> {
         let mut head = self.tree[&image].snapshots[&layer].1.clone();
         head.size_blocks = if is_larger { window(WINDOWS - 1).end } else { head.size_blocks };
         let size_bytes = Some(head.size_blocks * BLOCK);
@@ -235,7 +244,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn give(&mut self, command: Command, id: ImageId) -> Result<(), Over> {
+    pub(super) fn give(&mut self, command: Command, id: ImageId) -> Result<(), Over> {
         let layers: Vec<Layer> = self.tree[&id].snapshots.keys().copied().collect();
         let plain = |request: Result<MetaRequest, AdminError>| request.map(|request| ((), request));
         match (command, self.rng.pick(&layers).copied()) {
@@ -284,7 +293,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn remove(&mut self, id: ImageId) -> Result<(), Over> {
+    pub(super) fn remove(&mut self, id: ImageId) -> Result<(), Over> {
         if self.command("image removed", |keys| Ok(((), images::remove(keys, id)?)))?.is_some() {
             self.tree.remove(&id);
         }
@@ -344,6 +353,33 @@ impl Run<'_> {
                 let (has, had) = (found.get(block), wanted.blocks.get(block));
                 self.fail(format!("block {block} of {name} has {has:?}, and had {had:?}"))
             }
+            None => Ok(()),
+        }
+    }
+
+    /// One image is as it was, whatever has become of its snapshots.
+    #[cfg(test)]
+    pub(super) fn judge_head(&mut self, id: ImageId) -> Result<(), Over> {
+        let Volume { name, head, .. } = self.tree[&id].clone();
+        self.compare(&name, self.view().image_bytes(id).unwrap_or(0), &head)
+    }
+
+    /// Every image and snapshot on record can be read, and none is reported as unreadable.
+    #[cfg(test)]
+    pub(super) fn read_everything(&mut self) -> Result<(), Over> {
+        let view = self.view();
+        for image in view.image_records().values() {
+            let snapshots = view.layers().snapshots_of(image.id).filter(|snapshot| !snapshot.hidden);
+            let specs = snapshots
+                .map(|snapshot| (format!("{}@{}", image.name, snapshot.name), snapshot.size_bytes()));
+            for (name, bytes) in specs.chain([(image.name.clone(), image.size_bytes)]) {
+                let windows = Contents { size_blocks: bytes / BLOCK, blocks: Blocks::new() }.windows();
+                self.errand(&name, OpenMode::ReadOnly, windows.into_iter().map(Step::Read).collect())?;
+            }
+        }
+
+        match problems::of_images(&view, 0).iter().find(|problem| problem.kind == ProblemKind::Unreadable) {
+            Some(problem) => self.fail(format!("{problem:?}")),
             None => Ok(()),
         }
     }

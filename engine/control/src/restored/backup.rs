@@ -4,6 +4,7 @@ use crate::copies::MetaCopy;
 use consensus::{GROUP_KEY, Group};
 use placement::access::SECRETS;
 use placement::restored::{Age, Known, RESTORED, Restored, Stamp};
+use placement::skips::{SKIPS, Skips};
 use placement::{Cluster, Image, NextId, key, layers};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -67,6 +68,10 @@ impl Backup {
         self.get(RESTORED)
     }
 
+    pub(super) fn skips(&self) -> Skips {
+        self.get(SKIPS).unwrap_or_default()
+    }
+
     /// How much it knows, compared with other states.
     pub fn age(&self) -> Age {
         let groups =
@@ -77,6 +82,7 @@ impl Backup {
             groups: groups.collect(),
             revision: self.revision,
             digest: wire::block_crc(records.as_bytes()),
+            skip: Some(self.skips().newest),
         };
         let source = self.restored().and_then(|restored| restored.source);
         Age { basis: source.map_or_else(|| own.clone(), |source| source.age.basis), own }
@@ -98,32 +104,35 @@ impl Backup {
         }
 
         let Some(Restored { known_below, new_pools, source, .. }) = self.restored() else {
-            return Horizon { known_below: next, new_from: next, next };
+            return Horizon { known_below: next, new_from: next, next, skips: self.skips() };
         };
         Horizon {
             known_below: Known { image: known_below.image.min(next.image), ..known_below },
             new_from: Known { pool: new_pools, image: source.map_or(next.image, |source| source.new_images) },
             next,
+            skips: self.skips(),
         }
     }
 }
 
 /// The numbers for which a missing record means "removed". Restored metadata has a gap in them until it is confirmed: between
-/// what its source knew and what was created since.
-#[derive(Clone, Copy)]
+/// what its source knew and what was created since. Skipped numbers are gaps too.
 pub(super) struct Horizon {
     pub known_below: Known,
     pub new_from: Known,
     next: Known,
+    skips: Skips,
 }
 
 impl Horizon {
     pub fn has_pool(&self, id: PoolId) -> bool {
-        id < self.known_below.pool || (self.new_from.pool..self.next.pool).contains(&id)
+        let is_passed = id < self.known_below.pool || (self.new_from.pool..self.next.pool).contains(&id);
+        is_passed && !self.skips.has_pool(id)
     }
 
     pub fn has_image(&self, id: ImageId) -> bool {
-        id < self.known_below.image || (self.new_from.image..self.next.image).contains(&id)
+        let is_passed = id < self.known_below.image || (self.new_from.image..self.next.image).contains(&id);
+        is_passed && !self.skips.has_image(id)
     }
 }
 

@@ -121,7 +121,7 @@ fn unexplained(
     let end_of =
         |counts: &BTreeMap<_, u64>| counts.get(&(pool, image)).map_or(0, |count| count * OBJECT_BYTES as u64);
     let Some((end, top)) = recorded(view, id) else {
-        return (id >= restored.known_below.image).then(|| HeldImage {
+        return (id >= restored.known_below.image || view.skips().has_image(id)).then(|| HeldImage {
             pool,
             image,
             bytes: end_of(&inventory.images),
@@ -159,7 +159,9 @@ pub(crate) fn held(
     inventory: &SliceInventory,
     catalogue: Option<&Catalogue>,
 ) -> Held {
-    let is_new = |pool: PoolId| pool >= restored.known_below.pool && pool < restored.new_pools;
+    let is_new = |pool: PoolId| {
+        (pool >= restored.known_below.pool || view.skips().has_pool(pool)) && pool < restored.new_pools
+    };
     let has_record = |pool: PoolId| view.pools().contains_key(&pool);
     let unknown =
         inventory.images.keys().map(|(pool, _)| *pool).filter(|pool| is_new(*pool) && !has_record(*pool));

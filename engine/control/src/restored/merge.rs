@@ -3,8 +3,10 @@
 //! The newer state describes the objects that are on the disks, so it decides. The older one adds only what the newer one
 //! cannot know: records that found no room in a catalogue, or that somebody has deleted or overwritten by hand. An image that
 //! was removed between the two has been erased. It comes back only where a person's file asks for it, and then as damaged.
+//! If the newer state has forgotten the older one (`fork`), images and snapshots come back from that, and all that differ are doubtful.
 
 use super::OmittedRecords;
+use super::fork::{forgotten_changes, is_unissued};
 use super::layers::{Spare, carry_over, left_out};
 use super::{Backup, LEFT_OUT};
 pub(crate) use meta::restored::record_json;
@@ -136,6 +138,24 @@ impl ImageRecords {
         }
     }
 
+    /// Adds the snapshots that were forgotten, unless a rollback on either side has put them on another branch than the head.
+    fn add_forgotten(&mut self, forgotten: &Self) {
+        self.doubt = Some(Doubt::Forked);
+        let Some(record) = &self.layers else { return };
+
+        let visible = self.snapshots.values().filter(|snapshot| !snapshot.hidden);
+        let mut taken: BTreeSet<String> = visible.map(|snapshot| snapshot.name.clone()).collect();
+        for (layer, mut snapshot) in forgotten.snapshots.clone() {
+            let is_missing = is_unissued(record, layer) && !self.snapshots.contains_key(&layer);
+            if is_missing && snapshot.lineage.gaps == record.head.gaps {
+                if !snapshot.hidden {
+                    claim(&mut taken, &mut snapshot.name, layer.0.into());
+                }
+                self.snapshots.insert(layer, snapshot);
+            }
+        }
+    }
+
     /// Brings back an image that was removed since the older state. What is left of it for clones stays as it is.
     fn add_erased(&mut self, older: &Self, is_parent: impl Fn(Layer) -> bool) {
         let was_of_use = |image: &&Image| match image.state() {
@@ -182,7 +202,7 @@ impl ImageRecords {
 
         if let Some(record) = self.layers.as_mut().filter(|record| record.head.layer <= *top) {
             record.head = Lineage { layer: Layer(top.0 + 1), gaps: snapshot.lineage.gaps.clone() };
-            self.doubt = Some(Doubt::OlderRecords);
+            self.doubt = self.doubt.max(Some(Doubt::OlderRecords));
         }
     }
 
@@ -286,7 +306,7 @@ fn add_older(all: &mut BTreeMap<ImageId, ImageRecords>, newer: &Backup, older: &
     let parents = all.values().chain(unknown).filter_map(|own| own.layers.as_ref()?.parent);
     let parents: BTreeSet<(ImageId, Layer)> = parents.map(|parent| (parent.image, parent.layer)).collect();
 
-    for (id, old) in older_records {
+    for (id, old) in older_records.clone() {
         let own = all.entry(id).or_default();
         let is_known = horizon.has_image(id);
         let has_none = own.image.is_none() && own.layers.is_none();
@@ -308,6 +328,12 @@ fn add_older(all: &mut BTreeMap<ImageId, ImageRecords>, newer: &Backup, older: &
             if id < wanted.image {
                 own.add_erased(&old, |layer| parents.contains(&(id, layer)));
             }
+        }
+    }
+
+    for id in forgotten_changes(newer, older).into_keys() {
+        if let Some(own) = all.get_mut(&id).filter(|own| own.image.is_some()) {
+            own.add_forgotten(older_records.get(&id).unwrap_or(&ImageRecords::default()));
         }
     }
 }

@@ -16,6 +16,7 @@
 
 mod backup;
 mod catalogue;
+mod fork;
 mod inventory;
 mod layers;
 mod merge;
@@ -27,6 +28,7 @@ mod text;
 
 pub use backup::{Backup, newest_of};
 pub use catalogue::Catalogue;
+pub(crate) use fork::forgotten_changes;
 pub use inventory::Inventories;
 pub(crate) use inventory::held;
 pub use layers::{Spare, spares, without};

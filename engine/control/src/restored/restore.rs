@@ -41,7 +41,7 @@ pub(super) const NOT_TAKEN: [&str; 13] = [
 ];
 /// Only the newest state knows which hosts and disks there are and how they stand, which blocks are lost, how long the cluster has run, and which
 /// keys and tokens were removed. Quotas go with the keys.
-const OF_THE_NEWEST: [&str; 14] = [
+const OF_THE_NEWEST: [&str; 15] = [
     placement::layout::NODES,
     placement::layout::DISKS,
     key::NODES,
@@ -56,6 +56,7 @@ const OF_THE_NEWEST: [&str; 14] = [
     access::KEY_USES,
     placement::quotas::QUOTAS,
     key::JOIN_TOKENS,
+    placement::skips::SKIPS,
 ];
 
 /// The state that a new group begins with.
