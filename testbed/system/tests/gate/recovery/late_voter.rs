@@ -2,6 +2,7 @@
 
 use super::damage::{assert_has, read_block};
 use testbed_system::put_back::{Part, back_up, put_back};
+use testbed_system::restoring::confirm;
 use testbed_system::trees::{BLOCK, MIB};
 use testbed_system::{TestCluster, pattern, wait_until};
 
@@ -20,6 +21,7 @@ fn forgotten_changes_are_kept_and_reported_and_all_nodes_go_on() {
     cluster.fleet.kill(AWAY).unwrap();
     let older = back_up(&cluster, FORGETFUL, Part::Both);
     cluster.write("i", 0, &pattern(1, BLOCK));
+    cluster.run("image create lost --size 1MiB --pool p");
     cluster.run("meta put /notes/forgotten 1");
     // A voter stores that an entry is committed together with a later one.
     cluster.run("meta put /notes/later 1");
@@ -41,6 +43,11 @@ fn forgotten_changes_are_kept_and_reported_and_all_nodes_go_on() {
     let file = paths.find(|path| path.contains("/diverged-")).unwrap();
     assert_has(&std::fs::read_to_string(&file).unwrap(), "/notes/forgotten");
     assert!(cluster.admin().range("/notes/").unwrap().is_empty());
+
+    let names_image = || cluster.data("status").to_string().contains("the creation of image number 2");
+    wait_until("the forgotten image's report", names_image);
+    confirm(&cluster);
+    wait_until("that report to end", || !names_image());
 
     let is_reported = || cluster.data("status").to_string().contains(&file);
     wait_until("the report", is_reported);
