@@ -39,8 +39,8 @@ fn describe(forgotten: Forgotten, names: &[String]) -> String {
             )
         }
         Forgotten::Change => format!(
-            "the metadata has forgotten a change to the snapshots, size or parent of {images}, or a rollback, so contents and \
-             snapshots may be wrong"
+            "the metadata may have forgotten a rollback, or a change to the snapshots, size or parent, of {images}, \
+             whose contents and snapshots may then be wrong"
         ),
         Forgotten::Removal => {
             format!("the metadata has forgotten the removal of {images}, whose data may be erased already")

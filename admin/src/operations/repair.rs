@@ -205,7 +205,7 @@ impl Operation for ConfirmRestore {
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let keys = cluster.keys(&reads_confirm())?;
         let view = keys.view()?;
-        let Some(restore) = UnconfirmedRestore::of(&view) else { return self.plan_forgotten(&keys, &view) };
+        let Some(restore) = UnconfirmedRestore::of(&view) else { return plan_forgotten(&keys, &view) };
 
         // The view passes over damaged records, and the warnings would lack what they say.
         keys.all::<OmittedRecords>(LEFT_OUT)?;
@@ -255,30 +255,30 @@ impl Operation for ConfirmRestore {
     }
 }
 
-impl ConfirmRestore {
-    fn plan_forgotten(&self, keys: &Keys, view: &View) -> PlanResult<Self> {
-        if forgotten::warnings(view).is_empty() {
-            return nothing_to_confirm();
-        }
-
-        let what = "confirm the metadata without its forgotten changes";
-        let absent = forgotten::absent_nodes(view);
-        if !absent.is_empty() && !self.without_missing {
-            let why = format!(
-                "more may turn up on {}, where the node or a disk is down. Bring that back; if it is lost, add --without-missing",
-                listed(&absent, "node", "nodes")
-            );
-            return Err(Error::refused(what, why));
-        }
-
-        let effect = "the data of forgotten images and pools is erased, and forgotten snapshots can no longer be restored";
-        let mut plan = Plan::new(what.into(), effect.to_owned());
-        warn_of_forgotten(&mut plan, view);
-
-        let compares = vec![keys.unchanged(SKIPS.to_owned())];
-        let writes = Vec::from_iter(forgotten::end_skips(view));
-        Ok(Planned::Confirm(Confirmation { compares, writes, result: format!("confirmed: {effect}") }, plan))
+fn plan_forgotten(keys: &Keys, view: &View) -> PlanResult<ConfirmRestore> {
+    if forgotten::warnings(view).is_empty() {
+        return nothing_to_confirm();
     }
+
+    let what = "confirm the metadata without its forgotten changes";
+    let absent = forgotten::absent_nodes(view);
+    if !absent.is_empty() {
+        let why = format!(
+            "more may turn up on {}, where the node or a disk is down. Bring that back, or give it up with \
+             `drystone node rm` or `drystone disk retire`",
+            listed(&absent, "node", "nodes")
+        );
+        return Err(Error::refused(what, why));
+    }
+
+    let effect =
+        "the data of forgotten images and pools is erased, and forgotten snapshots can no longer be restored";
+    let mut plan = Plan::new(what.into(), effect.to_owned());
+    warn_of_forgotten(&mut plan, view);
+
+    let compares = vec![keys.unchanged(SKIPS.to_owned())];
+    let writes = Vec::from_iter(forgotten::end_skips(view));
+    Ok(Planned::Confirm(Confirmation { compares, writes, result: format!("confirmed: {effect}") }, plan))
 }
 
 fn warn_of_forgotten(plan: &mut Plan, view: &View) {

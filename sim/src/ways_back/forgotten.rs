@@ -3,15 +3,15 @@
 use super::Run;
 use super::tree::{Command, Volume};
 use crate::options::Options;
-use crate::world::{Over, World};
+use crate::world::{Over, POOL, World};
 use engine_control::forgotten::{end_skips, warnings};
 use engine_control::restored::{self, Backup};
 use engine_control::txn::{self, PoolSpec};
-use placement::skips::Forgotten;
+use placement::skips::{Forgotten, SKIPS};
 use placement::{FailureDomain, ScrubPlan};
 use sim_env::clock::SEC;
 use std::collections::BTreeMap;
-use wire::control::MetaRequest;
+use wire::control::{MetaRequest, Write};
 use wire::{ImageId, PoolId};
 
 const FORGETFUL: usize = 0;
@@ -189,6 +189,27 @@ impl Run<'_> {
         self.tree = aftermath.recoverable;
         self.judge()
     }
+}
+
+#[test]
+fn no_number_is_issued_while_a_skip_is_due() {
+    play(|run| {
+        run.cut_power();
+        run.world.cluster.bring_back(FORGETFUL);
+        run.world.cluster.bring_back(AWAY);
+        run.world.pass(BOOT_NS)?;
+        let next = run.view().all_images_below();
+
+        // Without its record the skip is due again, until a node next polls.
+        let writes = vec![Write::Delete { key: SKIPS.to_owned() }];
+        run.world
+            .change("deletion", |_| Ok(MetaRequest::Txn { compares: Vec::new(), writes: writes.clone() }))?;
+        assert!(run.view().skips().open.is_empty());
+
+        run.world.change("image", |keys| Ok(txn::create_image(keys, POOL, "early", 1 << 20, 0)?.1))?;
+        assert!(run.view().skips().has_image(next));
+        Ok(())
+    });
 }
 
 #[test]
