@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
+use wire::shard::Position;
 use wire::{Epoch, SliceId};
 
 /// The absentees of one PG. The oldest gives way, so that a transaction full of records stays within its bound.
@@ -24,6 +25,27 @@ pub struct Absentee {
     /// Since it left, a client may have erased blocks that the PG did not have. No version shows that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub holes_erased: bool,
+    /// It comes from an [`Absence`] of this epoch. Only its earlier changes are known to be late.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub absent_in: Option<Epoch>,
+}
+
+/// An absentee outside its PG's record, in `late::LateCopy`: the record has no room for it, or is lost with the metadata.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Absence {
+    /// It was out of sync in this epoch.
+    pub epoch: Epoch,
+    /// The members that were in sync.
+    pub in_sync: Vec<SliceId>,
+    /// Its shard, in a coded pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub position: Option<Position>,
+    /// See `Absentee::confirmed`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirmed: Option<Range<Epoch>>,
+    /// See `Absentee::unpurged`. If it is outdated, deleted objects are reported as conflicts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unpurged: Option<Epoch>,
 }
 
 /// What a primary has the record say of an absentee.

@@ -3,6 +3,7 @@
 //! `/late/POOL/INDEX` holds a PG's [`LateCopies`]. The node of its primary writes it, and so does `drystone pg resolve`, which also
 //! makes the primary start afresh. Older programs leave the key alone.
 
+use super::absentee::Absence;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +45,9 @@ pub struct LateCopy {
     pub kept: ObjectList,
     /// The latest such decision.
     pub resolution: Option<Resolution>,
+    /// The copy has yet to be compared, although the PG's record may not say so.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub absence: Option<Absence>,
 }
 
 /// A person's decision on kept objects.

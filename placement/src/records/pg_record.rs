@@ -1,6 +1,6 @@
 //! The record of a placement group.
 
-use super::absentee::{ABSENTEES_MAX, Absentee, AbsenteeUpdate};
+use super::absentee::{ABSENTEES_MAX, Absence, Absentee, AbsenteeUpdate};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,6 +87,7 @@ impl PgRecord {
                     confirmed: None,
                     unpurged: self.whole_at,
                     holes_erased: false,
+                    absent_in: None,
                 });
             }
         }
@@ -102,6 +103,33 @@ impl PgRecord {
     /// The entry of a slice in `absentees`.
     pub fn absentee(&self, slice: SliceId) -> Option<&Absentee> {
         self.absentees.iter().find(|absentee| absentee.slice == slice)
+    }
+
+    /// What is to be remembered of an absentee outside this record.
+    pub fn absence_of(&self, absentee: &Absentee) -> Absence {
+        // A member that is being merged may have acknowledged writes of later epochs.
+        let is_merged = self.merging.contains(&absentee.slice);
+        Absence {
+            epoch: if is_merged { absentee.absent_in.unwrap_or_default() } else { self.epoch },
+            in_sync: self.in_sync.clone(),
+            position: self.positions.get(&absentee.slice).copied(),
+            confirmed: absentee.confirmed.clone(),
+            unpurged: absentee.unpurged,
+        }
+    }
+
+    /// Lists a slice as an absentee again. Nobody has noted meanwhile whether holes were erased.
+    pub fn recall_absentee(&mut self, slice: SliceId, absence: &Absence) {
+        self.add_absentee(Absentee {
+            slice,
+            confirmed: absence.confirmed.clone(),
+            unpurged: absence.unpurged,
+            holes_erased: true,
+            absent_in: Some(absence.epoch),
+        });
+        if let Some(position) = absence.position {
+            self.positions.entry(slice).or_insert(position);
+        }
     }
 
     /// This record without some of its absentees.
@@ -136,6 +164,7 @@ impl PgRecord {
                         confirmed: None,
                         unpurged: None,
                         holes_erased: true,
+                        absent_in: None,
                     });
                 }
             }
