@@ -106,7 +106,7 @@ impl PgListing {
             if pool.is_none_or(|pool| pg.pool == pool) {
                 pgs.push(ListedPg {
                     pg,
-                    record: record.clone().without_absentees(|_| true),
+                    record: PgRecord { untrusted: Vec::new(), ..record.clone().without_absentees(|_| true) },
                     stat: state.reports.latest(pg).cloned(),
                     scrub: scrubs.remove(&pg).unwrap_or_default(),
                 });

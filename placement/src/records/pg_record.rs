@@ -51,6 +51,11 @@ pub struct PgRecord {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(skip)]
     pub absentees: Vec<Absentee>,
+    /// Copies out of sync whose blocks may not fit their versions, because their slice was salvaged. All their objects are
+    /// recovered. No listing shows them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(skip)]
+    pub untrusted: Vec<SliceId>,
 }
 
 /// Members remembered in `PgRecord::lapsed`: a PG that has left this many behind is not saved by a further one.
@@ -69,8 +74,9 @@ impl PgRecord {
             self.whole_at = Some(old.epoch);
         }
         self.former.retain(|slice| !self.in_sync.contains(slice));
+        self.untrusted.retain(|slice| !self.in_sync.contains(slice));
         self.track_absentees(old);
-        self.without_forgotten_positions()
+        self.without_forgotten_slices()
     }
 
     fn track_absentees(&mut self, old: &Self) {
@@ -135,7 +141,7 @@ impl PgRecord {
     /// This record without some of its absentees.
     pub fn without_absentees(mut self, is_released: impl Fn(SliceId) -> bool) -> Self {
         self.absentees.retain(|absentee| !is_released(absentee.slice));
-        self.without_forgotten_positions()
+        self.without_forgotten_slices()
     }
 
     /// This record after an update by its primary. What is purged or erased concerns all absentees.
@@ -179,19 +185,26 @@ impl PgRecord {
             self.lapsed.iter().copied().filter(|slice| !self.former.contains(slice)).collect();
         self.former.splice(0..0, new);
         self.former.truncate(if has_lost_blocks { LAPSED_MAX } else { 0 });
-        self.without_forgotten_positions()
+        self.without_forgotten_slices()
     }
 
-    fn without_forgotten_positions(mut self) -> Self {
+    fn without_forgotten_slices(mut self) -> Self {
         let mut positions = std::mem::take(&mut self.positions);
-        positions.retain(|slice, _| {
-            self.names(*slice)
-                || self.lapsed.contains(slice)
-                || self.former.contains(slice)
-                || self.absentee(*slice).is_some()
-        });
+        positions.retain(|slice, _| self.remembers(*slice));
         self.positions = positions;
+
+        let mut untrusted = std::mem::take(&mut self.untrusted);
+        untrusted.retain(|slice| self.remembers(*slice));
+        self.untrusted = untrusted;
         self
+    }
+
+    /// Whether the record names a slice, or counts on its having something of the PG.
+    pub fn remembers(&self, slice: SliceId) -> bool {
+        self.names(slice)
+            || self.lapsed.contains(&slice)
+            || self.former.contains(&slice)
+            || self.absentee(slice).is_some()
     }
 
     fn all_named(&self) -> impl Iterator<Item = SliceId> {
