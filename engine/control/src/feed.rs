@@ -11,7 +11,9 @@ use crate::fence::ReadFence;
 use crate::view::{PgEntry, View};
 use engine::msg::{ImageEnd, Member, PgUpdate};
 use engine::{MeshMessage, ToData};
+use meta::salvage::may_return;
 use placement::Settings;
+use placement::late::LateCopies;
 use placement::skips::Skips;
 use reactor::invariant::{OrBug, holds};
 use reactor::{Env, Mono};
@@ -282,10 +284,19 @@ impl Feed {
                 .filter_map(|slice| member(view, self.node, slice))
                 .collect(),
             lost: view.troubles().lost(pg).cloned().unwrap_or_default(),
-            late: view.troubles().late().get(&pg).cloned().unwrap_or_default(),
+            late: late_copies(view, pg),
             awaits_dropped: self.fence.holds_back(pg),
         })
     }
+}
+
+/// A PG's late copies, without the absences of slices that will never return. The primary then removes those entries.
+fn late_copies(view: &View, pg: PgId) -> LateCopies {
+    let mut copies = view.troubles().late().get(&pg).cloned().unwrap_or_default();
+    for (slice, copy) in &mut copies {
+        copy.absence.take_if(|_| !may_return(view, *slice));
+    }
+    copies
 }
 
 /// How the node `from` reaches a slice.

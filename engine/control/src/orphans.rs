@@ -29,7 +29,8 @@ pub fn orphan_scope(
     // What a PG has left behind may be the last good copy of a block that it has lost, or of writes that it has forgotten.
     let sound = view
         .pgs_of_pool(pool)
-        .filter(|(pg, _)| view.troubles().lost(**pg).is_none() && !view.troubles().keeps_writes(**pg, slice));
+        .filter(|(pg, _)| view.troubles().lost(**pg).is_none() && !view.troubles().keeps_writes(**pg, slice))
+        .filter(|(pg, _)| view.troubles().absences(**pg).all(|(absent, _)| absent != slice));
     let settled = sound.filter(|(_, entry)| is_settled(entry, known.copies, slice));
     OrphanScope::Of { pg_count: known.pg_count, settled: settled.map(|(pg, _)| pg.index).collect() }
 }
@@ -147,6 +148,16 @@ mod tests {
         let absentees = record(&[200, 100], &[200], &[200]).after(&before).absentees;
         let replaced = PgRecord { absentees, ..record(&[200, 300], &[200, 300], &[200, 300]) };
         put(&mut view, &key::pg(PgId { pool: POOL, index: 0 }), &replaced);
+
+        let expected = OrphanScope::Of { pg_count: 8, settled: [].into() };
+        assert_eq!(orphan_scope(&view, NODE, PROCESS, OWN, POOL), expected);
+    }
+
+    #[test]
+    fn so_does_an_absentee_for_which_the_record_has_no_room() {
+        let mut view = view(Some(PROCESS));
+        let late = serde_json::json!({"100": {"absence": {"epoch": 2, "in_sync": [200]}}});
+        put(&mut view, &placement::late::late_key(PgId { pool: POOL, index: 0 }), &late);
 
         let expected = OrphanScope::Of { pg_count: 8, settled: [].into() };
         assert_eq!(orphan_scope(&view, NODE, PROCESS, OWN, POOL), expected);

@@ -3,7 +3,8 @@
 //! # Invariants
 //!
 //! - The record says that holes are erased, or that tombstones are purged, before that happens.
-//! - An absentee is released only when all that it had to give is on the members in sync, and its finding is on record.
+//! - An absentee is released only when all that it had to give is on the members in sync, and its finding is on record. One for
+//!   which the record has no room is released only when its absence is stored with the late copies.
 
 use super::{PgContext, Primary};
 use crate::msg::ToControl;
@@ -44,6 +45,8 @@ impl Primary {
 
     /// Sends the updates that the record does not reflect yet. The primary must be serving.
     pub(super) fn publish_absentees(&self, cx: &mut PgContext) {
+        self.release_excess_absentees(cx);
+
         let record = &cx.update.record;
         if (record.absentees.is_empty() && record.merging.is_empty()) || self.divergences.awaits_any() {
             return;
@@ -52,6 +55,15 @@ impl Primary {
         if self.are_promotable_members_level() {
             self.publish_confirmed_epochs(cx);
             self.publish_compared_members(cx);
+        }
+    }
+
+    fn release_excess_absentees(&self, cx: &mut PgContext) {
+        let record = &cx.update.record;
+        for slice in record.excess_absentees().map(|absentee| absentee.slice) {
+            if cx.update.late.get(&slice).is_some_and(|copy| copy.absence.is_some()) {
+                self.update_absentee(cx, slice, AbsenteeUpdate::Released);
+            }
         }
     }
 

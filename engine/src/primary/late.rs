@@ -316,6 +316,7 @@ impl Primary {
             member.late.release_all(is_removed);
             self.late.update_kept(member.slice, &member.late);
         }
+        self.late.update_absences(&cx.update.late, &cx.update.record);
         self.late.prune(&cx.update.record, cx.update.pool.copies, |listed| {
             is_removed(listed.in_pool(self.id.pool))
         });

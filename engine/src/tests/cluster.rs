@@ -360,7 +360,7 @@ impl Cluster {
         }
     }
 
-    fn obey_absentees(&mut self) {
+    pub(super) fn obey_absentees(&mut self) {
         let mut record = self.record.clone();
         for (_, msg) in self.told().iter() {
             if let ToControl::Absentee { epoch, slice, update, .. } = msg

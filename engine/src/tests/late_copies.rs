@@ -8,6 +8,7 @@ use crate::msg::{LayerChange, Record, ToControl};
 use crate::planted::Planted;
 use engine_store::Presence;
 use placement::PgRecord;
+use placement::absentee::ABSENTEES_MAX;
 use placement::late::{ConflictChoice, LATE_LISTED_MAX, ObjectList, Resolution};
 use reactor::ConnId;
 use wire::{Epoch, Layer, OBJECT_BYTES, SliceId, Status};
@@ -540,4 +541,26 @@ fn a_conflict_that_ends_because_only_the_late_copy_is_left_is_reported() {
     let conn = lead(&mut c, &[2], &[2]);
     assert_eq!(c.get(conn, 1, 0), FORGOTTEN);
     assert_eq!(indexes(&c.late[&slice(2)].restored), [0, 1, 2, 3]);
+}
+
+#[test]
+fn an_absentee_leaves_a_full_record_only_when_its_absence_is_stored() {
+    let (mut c, _) = forget(replicated(), &[0, 1], overwrite_and_create);
+    c.record.in_sync.extend((0..ABSENTEES_MAX).map(|n| slice(10 + n)));
+    c.record = successor(&c, &[0, 1], &[0, 1]);
+    c.announce();
+    c.pass(REST_MS);
+    c.obey_absentees();
+    assert!(c.record.absentee(slice(2)).is_some());
+
+    replace_late_copy(&mut c);
+    assert_eq!(c.record.absentees.len(), ABSENTEES_MAX);
+    restart_all(&mut c);
+    lead(&mut c, &[0, 1], &[1, 0]);
+
+    c.record.recall_absentee(slice(2), c.late[&slice(2)].absence.as_ref().unwrap());
+    let conn = lead(&mut c, &ALL, &[1, 0]);
+    assert_eq!(c.get(conn, 0, 0), FORGOTTEN);
+    assert_eq!(indexes(&c.late[&slice(2)].kept), [9]);
+    assert_eq!(c.late[&slice(2)].absence, None);
 }

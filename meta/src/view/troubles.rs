@@ -3,6 +3,7 @@
 use super::{id_after, parse, set, track_presence};
 use crate::key::{LEFT_OUT, SEND_HISTORY, SENDING};
 use crate::sends::Destination;
+use placement::absentee::Absence;
 use placement::late::{LateCopies, LateCopy, parse_late_key};
 use placement::layers::FLATTENING;
 use placement::stalls::{CLIENT_STALLS, NodeStalls};
@@ -68,6 +69,12 @@ impl Troubles {
     /// The late copies of one PG.
     pub fn late_copies(&self, pg: PgId) -> impl Iterator<Item = &LateCopy> {
         self.late.get(&pg).into_iter().flat_map(LateCopies::values)
+    }
+
+    /// The copies of a PG that have yet to be compared, although its record may not say so.
+    pub fn absences(&self, pg: PgId) -> impl Iterator<Item = (SliceId, &Absence)> {
+        let copies = self.late.get(&pg).into_iter().flatten();
+        copies.filter_map(|(slice, copy)| Some((*slice, copy.absence.as_ref()?)))
     }
 
     /// Whether a slice keeps writes of a PG until a person decides.

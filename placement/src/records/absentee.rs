@@ -8,7 +8,8 @@ use std::ops::Range;
 use wire::shard::Position;
 use wire::{Epoch, SliceId};
 
-/// The absentees of one PG. The oldest gives way, so that a transaction full of records stays within its bound.
+/// The absentees that stay in a PG's record, so that a transaction full of records is within its bound. The primary moves older
+/// ones out ([`Absence`]).
 pub const ABSENTEES_MAX: usize = 6;
 
 /// Such a copy. It erases nothing of the PG, and acts when it is up, wherever placement wants the copies.
@@ -62,6 +63,6 @@ pub enum AbsenteeUpdate {
     ErasingHoles,
     /// A member that was being merged has only conflicts left. It becomes an absentee, without which the PG may serve.
     Merged,
-    /// The copy is compared, and has nothing that the PG needs.
+    /// The copy is compared, and has nothing that the PG needs. Or its [`Absence`] is on record.
     Released,
 }

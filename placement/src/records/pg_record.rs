@@ -102,13 +102,17 @@ impl PgRecord {
     fn add_absentee(&mut self, absentee: Absentee) {
         if self.absentee(absentee.slice).is_none() {
             self.absentees.insert(0, absentee);
-            self.absentees.truncate(ABSENTEES_MAX);
         }
     }
 
     /// The entry of a slice in `absentees`.
     pub fn absentee(&self, slice: SliceId) -> Option<&Absentee> {
         self.absentees.iter().find(|absentee| absentee.slice == slice)
+    }
+
+    /// The absentees that are to move out of this record.
+    pub fn excess_absentees(&self) -> impl Iterator<Item = &Absentee> {
+        self.absentees.iter().skip(ABSENTEES_MAX).filter(|absentee| !self.acting.contains(&absentee.slice))
     }
 
     /// What is to be remembered of an absentee outside this record.

@@ -72,7 +72,7 @@ enum PrimaryFence {
 }
 
 impl PgSituation<'_> {
-    fn is_up(&self, slice: SliceId) -> bool {
+    pub(super) fn is_up(&self, slice: SliceId) -> bool {
         self.view.up(slice).is_some() && !self.held.contains(&slice)
     }
 

@@ -12,6 +12,7 @@
 //! - Every transaction that writes PG records also compares `/guard`.
 //! - Batch numbers are never used again, so the reply to an earlier leadership matches nothing.
 
+mod absentees;
 mod bundle;
 pub mod decide;
 pub mod handover;
@@ -32,7 +33,6 @@ use bundle::Bundle;
 use decide::{PgSituation, begin_hand_over};
 use handover::{ConsentWait, HandOvers, HandoverReason};
 use hold_down::HoldDowns;
-use placement::absentee::Absentee;
 use placement::{Assigner, PgRecord, PgTarget, PlacementError, Pool, Positions, Topology, key};
 use reactor::Mono;
 use split::{SplitOutcome, SplitTracker};
@@ -366,16 +366,6 @@ impl Director {
     }
 }
 
-/// The view's index does not have these PGs once the absentee has been replaced.
-fn pgs_with_absentee_on(view: &View, node: NodeId) -> impl Iterator<Item = PgId> {
-    let is_on_node =
-        move |absentee: &Absentee| view.home(absentee.slice).is_some_and(|home| home.node == node);
-    view.pgs()
-        .iter()
-        .filter(move |(_, entry)| entry.record.absentees.iter().any(is_on_node))
-        .map(|(pg, _)| *pg)
-}
-
 impl LeaderState {
     /// Whether members that are not here yet may be on their way.
     fn is_settling(&self) -> bool {
@@ -413,7 +403,7 @@ impl LeaderState {
         // The node may be a former member of PGs with lost blocks, and new pools may be waiting for it.
         self.dirty.extend(view.troubles().with_lost_blocks());
         self.dirty_pools.extend(view.pools().keys());
-        self.dirty.extend(pgs_with_absentee_on(view, node));
+        self.dirty.extend(absentees::pgs_awaiting(view, node));
     }
 
     fn on_restored_change(&mut self, view: &View) {
@@ -569,8 +559,8 @@ impl LeaderState {
         };
 
         let record = match entry {
-            Some(entry) => self
-                .next_or_hand_over(&situation, pg, entry, now)
+            Some(entry) => absentees::with_returned(&situation, pg, &entry.record)
+                .or_else(|| self.next_or_hand_over(&situation, pg, entry, now))
                 .map(|next| self.above_lost_epochs(view, entry, next)),
             None => restored::first(view.holdings(), &situation, pg),
         };

@@ -190,6 +190,19 @@ impl LateFindings {
         }
     }
 
+    /// Keeps the recorded absences until their copies act, and adds the absentees for which the PG's record has no room.
+    pub(crate) fn update_absences(&mut self, recorded: &LateCopies, record: &PgRecord) {
+        for (slice, copy) in &mut self.copies {
+            let absence = recorded.get(slice).and_then(|copy| copy.absence.clone());
+            copy.absence = absence.filter(|_| !record.acting.contains(slice));
+        }
+
+        for absentee in record.excess_absentees() {
+            let copy = self.copies.entry(absentee.slice).or_default();
+            copy.absence.get_or_insert_with(|| record.absence_of(absentee));
+        }
+    }
+
     /// Forgets removed objects, and copies of which nothing is left to protect or to report.
     pub(crate) fn prune(
         &mut self,
@@ -201,8 +214,8 @@ impl LateFindings {
             copy.restored.objects.retain(|object| !is_removed(object));
             copy.kept.objects.retain(|object| !is_removed(object));
 
-            let is_replaced =
-                copy.kept.is_empty() && record.is_whole(wanted_copies) && record.absentee(*slice).is_none();
+            let is_awaited = copy.absence.is_some() || record.absentee(*slice).is_some();
+            let is_replaced = copy.kept.is_empty() && record.is_whole(wanted_copies) && !is_awaited;
             if is_replaced || record.in_sync.contains(slice) {
                 copy.epochs = None;
                 copy.kept = ObjectList::default();
