@@ -8,9 +8,10 @@ use crate::mirror::Mirror;
 use crate::view::{View, ViewChange};
 use placement::access::SECRETS;
 use reactor::Mono;
+use std::collections::BTreeSet;
 use std::rc::Rc;
-use wire::Revision;
 use wire::control::KeyValue;
+use wire::{PgId, Revision};
 
 /// How long after a change a copy begins, in milliseconds: pools and images are made several at a time.
 const SETTLE_MS: u64 = 1_000;
@@ -40,6 +41,8 @@ pub struct MetaCopier {
     due: Option<Mono>,
     last: Option<Mono>,
     copying: Option<Copying>,
+    /// The PGs whose records have absentees.
+    with_absentees: BTreeSet<PgId>,
 }
 
 impl MetaCopier {
@@ -58,11 +61,8 @@ impl MetaCopier {
             | ViewChange::Cluster
             | ViewChange::Restored => true,
             ViewChange::Disk(disk) => view.disk(disk).is_some_and(|(record, _)| record.retired.is_some()),
-            ViewChange::Live { .. }
-            | ViewChange::Pg(_)
-            | ViewChange::Scrub(_)
-            | ViewChange::Hold(_)
-            | ViewChange::Other => false,
+            ViewChange::Pg(pg) => self.track_absentees(view, pg),
+            ViewChange::Live { .. } | ViewChange::Scrub(_) | ViewChange::Hold(_) | ViewChange::Other => false,
         };
 
         if needs_copy {
@@ -70,6 +70,16 @@ impl MetaCopier {
             let at = self.last.map_or(soon, |last| soon.max(last.plus_ms(PAUSE_MS)));
             self.due = Some(self.due.map_or(at, |due| due.min(at)));
         }
+    }
+
+    /// Returns whether a PG has absentees, or had some before its last change.
+    fn track_absentees(&mut self, view: &View, pg: PgId) -> bool {
+        if view.pgs().get(&pg).is_none_or(|entry| entry.record.absentees.is_empty()) {
+            return self.with_absentees.remove(&pg);
+        }
+
+        self.with_absentees.insert(pg);
+        true
     }
 
     /// Copies for one step, and returns the copy when it is complete.
@@ -111,6 +121,23 @@ mod tests {
     fn item(key: &str, lease: Option<u64>, bytes: usize) -> Change {
         let value = "1".repeat(bytes);
         Change::Put(KeyValue { key: key.into(), value, mod_revision: Revision(4), lease })
+    }
+
+    #[test]
+    fn a_copy_follows_when_an_absence_begins_or_ends() {
+        let mut view = View::default();
+        let mut copies = MetaCopier::default();
+        let absent = r#"{"slice":2}"#;
+
+        for (absentees, is_due) in [("", false), (absent, true), ("", true), ("", false)] {
+            let key = placement::key::pg(PgId { pool: PoolId(1), index: 0 });
+            let value =
+                format!(r#"{{"epoch":1,"target":[],"acting":[],"in_sync":[1],"absentees":[{absentees}]}}"#);
+            let change =
+                view.apply(&Change::Put(KeyValue { key, value, mod_revision: Revision(4), lease: None }));
+            copies.on_view_change(&view, change, Mono(0));
+            assert_eq!(copies.due.take().is_some(), is_due);
+        }
     }
 
     #[test]

@@ -97,7 +97,8 @@ impl Primary {
         for member in self.members.iter() {
             let slice = member.slice;
             let has_conflicts = !member.late.kept().is_empty();
-            if has_conflicts && record.merging.contains(&slice) {
+            let was_absent = record.absentee(slice).is_some_and(|absentee| absentee.absent_in.is_some());
+            if (has_conflicts || was_absent) && record.merging.contains(&slice) {
                 self.update_absentee(cx, slice, AbsenteeUpdate::Merged);
             } else if !has_conflicts && !record.target.contains(&slice) && record.absentee(slice).is_some() {
                 self.update_absentee(cx, slice, AbsenteeUpdate::Released);

@@ -67,6 +67,13 @@ fn may_end_compaction(cx: &PgContext, Suspect { object, theirs }: Suspect) -> bo
     matches!(theirs, Presence::Tombstone(_)) && cx.shared.cluster_settings.layers.of(object.image).is_some()
 }
 
+/// Whether a member is merged after a restore of the metadata, and its state is from before the PG went on without it.
+pub(super) fn predates_absence(cx: &PgContext, slice: SliceId, theirs: Presence) -> bool {
+    let record = &cx.update.record;
+    let absent_in = record.absentee(slice).and_then(|absentee| absentee.absent_in);
+    record.merging.contains(&slice) && absent_in.is_some_and(|epoch| epoch_of(theirs) < epoch)
+}
+
 impl Primary {
     /// Whether a finding covers a member's state. The rules here then decide on it, even if its member is being merged.
     pub(super) fn is_late_state(&self, index: usize, theirs: Presence) -> bool {
@@ -92,7 +99,9 @@ impl Primary {
         let is_late = self.is_late_state(index, theirs);
         let Some(member) = self.members.get_mut(index).or_bug() else { return };
         let record = &cx.update.record;
-        let competes_anyway = member.is_promotable() || (record.merging.contains(&member.slice) && !is_late);
+        let was_absent = predates_absence(cx, member.slice, theirs);
+        let is_merged = record.merging.contains(&member.slice) && !is_late && !was_absent;
+        let competes_anyway = member.is_promotable() || is_merged;
         let is_deleted_on_both = !matches!(own, Presence::Live(_)) && !matches!(theirs, Presence::Live(_));
         if competes_anyway
             || theirs == Presence::Absent
@@ -103,7 +112,9 @@ impl Primary {
             return;
         }
 
-        let is_comparable = is_late || Self::is_comparable(cx, member.slice, own, theirs);
+        let is_comparable = is_late
+            || (was_absent && is_newer(theirs, own))
+            || Self::is_comparable(cx, member.slice, own, theirs);
         if !is_comparable || cx.shared.is_of_removed_image(object) {
             return;
         }
@@ -170,14 +181,18 @@ impl Primary {
 
         let mut changes = 0u64;
         let mut epochs = BTreeSet::new();
+        // Restored records are only hints, so the newest state of an object is never undone on their word.
+        let mut would_win_merge = false;
         for &Suspect { object, theirs } in member.late.ahead() {
-            let ahead = surplus(theirs, self.current_state(cx, object));
+            let current = self.current_state(cx, object);
+            let ahead = surplus(theirs, current);
             if ahead > 0
                 && !self.is_being_rebuilt(object)
                 && !self.late.covers(member.slice, epoch_of(theirs))
             {
                 changes = changes.saturating_add(ahead);
                 epochs.insert(epoch_of(theirs));
+                would_win_merge |= predates_absence(cx, member.slice, theirs) && is_newer(theirs, current);
             }
         }
 
@@ -186,7 +201,7 @@ impl Primary {
         let has_confirmed =
             confirmed.is_some_and(|confirmed| epochs.iter().any(|epoch| confirmed.contains(epoch)));
 
-        if has_confirmed || member.late.bound().is_exceeded_by(changes) {
+        if has_confirmed || would_win_merge || member.late.bound().is_exceeded_by(changes) {
             tracing::error!(pg = %self.id, slice = %member.slice, changes, "a late copy has acknowledged writes that the others have forgotten");
             // The loss may reach further back than its proof does.
             for epoch in epochs.into_iter().chain(first_unpurged_epoch(cx, member.slice)) {

@@ -19,6 +19,7 @@
 //! for a person (`drystone disk accept`). For a good copy that starts later than that, see `late`.
 
 use super::decision::Decision;
+use super::late::predates_absence;
 use super::state::divergences::{Winner, is_newer};
 use super::state::members::Desync;
 use super::{MemberLink, MemberState, PgContext, Primary};
@@ -100,8 +101,8 @@ impl Primary {
             return;
         }
 
-        let mut may_win =
-            is_fresh && competes(record, member, own, theirs) && !self.is_late_state(index, theirs);
+        let is_late = self.is_late_state(index, theirs) || predates_absence(cx, member.slice, theirs);
+        let mut may_win = is_fresh && competes(record, member, own, theirs) && !is_late;
         if cx.planted.has(Bug::OutOfSyncCompetes) {
             may_win = is_fresh;
         }

@@ -8,7 +8,7 @@ use crate::msg::{LayerChange, Record, ToControl};
 use crate::planted::Planted;
 use engine_store::Presence;
 use placement::PgRecord;
-use placement::absentee::ABSENTEES_MAX;
+use placement::absentee::{ABSENTEES_MAX, AbsenteeUpdate};
 use placement::late::{ConflictChoice, LATE_LISTED_MAX, ObjectList, Resolution};
 use reactor::ConnId;
 use wire::{Epoch, Layer, OBJECT_BYTES, SliceId, Status};
@@ -563,4 +563,61 @@ fn an_absentee_leaves_a_full_record_only_when_its_absence_is_stored() {
     assert_eq!(c.get(conn, 0, 0), FORGOTTEN);
     assert_eq!(indexes(&c.late[&slice(2)].kept), [9]);
     assert_eq!(c.late[&slice(2)].absence, None);
+}
+
+/// The first record after a rebuild of the metadata, from a catalogue that was written under the record `known`.
+fn rebuild(c: &mut Cluster, known: &PgRecord) -> ConnId {
+    restart_all(c);
+    c.record = PgRecord { merging: vec![slice(2)], ..c.next_record(0, &ALL, &[0, 1]) };
+    c.record.recall_absentee(slice(2), &known.absence_of(&known.absentees[0]));
+    c.announce();
+    c.lease(0, 60_000);
+    c.obey_late();
+
+    assert!(c.record.merging.is_empty(), "the PG may serve without the late copy");
+    c.dial(0, 2)
+}
+
+#[test]
+fn a_copy_that_was_away_at_a_rebuild_is_judged_as_a_late_one() {
+    let coded = Cluster::coded(2, 1, Planted::none());
+    for (cluster, kept, untouched) in [(replicated(), &[1, 9][..], FORGOTTEN), (coded, &[0, 1, 2, 3, 9], OLD)]
+    {
+        let (mut c, conn) = forget(cluster, &[0, 1], overwrite_and_create);
+        let known = c.record.clone();
+        c.put(conn, 1, 0, SINCE);
+        erase(&mut c, |c| discard(c, conn, 9, 0));
+
+        let conn = rebuild(&mut c, &known);
+        assert_eq!([0, 1, 9].map(|n| c.get(conn, n, 0)), [untouched, SINCE, 0]);
+        assert_eq!(indexes(&c.late[&slice(2)].kept), kept);
+        assert_eq!(c.late[&slice(2)].restored.objects.len(), 5 - kept.len());
+    }
+}
+
+#[test]
+fn a_rebuild_reports_a_newest_state_that_proves_no_loss() {
+    let (mut c, _) = forget(replicated(), &[0, 1], |c, conn| c.put(conn, 9, 0, FORGOTTEN));
+    let known = c.record.clone().with_absentee_update(slice(2), AbsenteeUpdate::Purging);
+
+    rebuild(&mut c, &known);
+    assert_eq!(indexes(&c.late[&slice(2)].kept), [9]);
+}
+
+#[test]
+fn a_rebuild_reports_nothing_of_an_ordinary_absence_or_of_one_that_was_over() {
+    for was_over in [false, true] {
+        let (mut c, mut conn) = forget(replicated(), &[0, 1], |_, _| {});
+        let known = c.record.clone();
+        if was_over {
+            lead(&mut c, &ALL, &[0, 1]);
+            c.min_copies = 1;
+            conn = lead(&mut c, &[2], &[2]);
+        }
+        [0, 9].into_iter().for_each(|n| c.put(conn, n, 0, SINCE));
+
+        let conn = rebuild(&mut c, &known);
+        assert_eq!([0, 9].map(|n| c.get(conn, n, 0)), [SINCE; 2]);
+        assert!(c.late.is_empty() && c.equal(&ALL));
+    }
 }

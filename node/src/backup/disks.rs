@@ -1,8 +1,8 @@
 //! Backups on the node's disks, in the catalogue beside the superblocks: what a rebuild needs, seconds after it has changed.
 //!
-//! Left out is what follows from the slices (placement groups, dates of scrubs), the keys of names, which repeat the records,
-//! and the audit log. What is left is compressed: some 15,000 images with ordinary names fit. Beyond that snapshots are left out,
-//! then labels, then the newest images; the copies in the node's directory have all of them.
+//! Left out is what follows from the slices (placement groups but for their absentees, dates of scrubs), the keys of names,
+//! which repeat the records, and the audit log. What is left is compressed: some 15,000 images with ordinary names fit. Beyond that
+//! snapshots are left out, then labels, then the newest images; the copies in the node's directory have all of them.
 
 use super::Backup;
 use crate::Error;
@@ -43,6 +43,8 @@ const NEEDED: [&str; 10] = [
     key::NODES,
     key::DISKS,
 ];
+/// The room that absent copies may take from snapshots and images. It is enough for over a thousand placement groups.
+const ABSENCES_BYTES_MAX: usize = CATALOG_BYTES_MAX / 8;
 /// Largest text that is unpacked: far more than the metadata store can hold.
 const TEXT_BYTES_MAX: usize = 1 << 30;
 /// How hard to compress: what makes it smaller costs more than it is worth.
@@ -54,10 +56,21 @@ pub fn pack(backup: &Backup) -> Vec<u8> {
     part.keys.retain(|key, _| !ELSEWHERE.iter().any(|prefix| key.starts_with(prefix)));
     // They tell an image whose record was destroyed by hand from one that was removed and erased.
     part.keys.extend(backup.names_without_record().into_iter().map(|(id, name)| (name, id.to_string())));
-    let whole = compress(&part);
+
+    let absences = backup.absences();
+    let mut with_absences = part.clone();
+    with_absences.keys.extend(absences.clone());
+    let whole = compress(&with_absences);
     if whole.len() <= CATALOG_BYTES_MAX {
         return whole;
     }
+
+    if absences.is_empty() || whole.len() <= compress(&part).len() + ABSENCES_BYTES_MAX {
+        part = with_absences;
+    } else {
+        part.note_omitted(&absences);
+    }
+
     let spares = spares(&part);
     if let Some(packed) = fit(spares.len(), |keep| without(&part, spares.split_at(keep).1)) {
         return packed;
@@ -218,6 +231,38 @@ pub(super) mod tests {
         assert_eq!(kept + found.left_out, 60_000);
         assert!(kept > 15_000, "{kept}");
         assert!(found.keys.contains_key(&format!("{}{:020}", key::IMAGES, 1)));
+    }
+
+    /// A full catalogue of a cluster with 600 slices, in which each of these PGs of pool 1 has an absentee.
+    fn rebuilt_with_absentees(pgs: u32) -> Backup {
+        let mut backup = with_images(20_000);
+        for index in 0..pgs {
+            let slice = |nth: u32| {
+                let number = wire::block_crc(text(&[index, nth]).as_bytes()) % 600;
+                u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 11
+            };
+            let record = serde_json::json!({
+                "epoch": index % 97 + 1, "target": [], "acting": [], "in_sync": [slice(0), slice(1)],
+                "absentees": [{"slice": slice(2), "unpurged": index % 97}],
+            });
+            backup.keys.insert(key::pg(wire::PgId { pool: PoolId(1), index }), text(&record));
+        }
+
+        let disks = unpack(&pack(&backup));
+        let state = restore(GroupId(5), None, disks.as_ref(), &BTreeSet::new(), String::new(), 7).unwrap();
+        Backup { keys: state.keys.into_iter().collect(), ..backup }
+    }
+
+    #[test]
+    fn a_rebuild_knows_the_absent_copies_or_doubts_the_images_of_their_pools() {
+        for (pgs, known) in [(1_200, 1_200), (4_096, 0)] {
+            let state = rebuilt_with_absentees(pgs);
+            assert_eq!(state.below(placement::late::LATE).count(), known);
+
+            let doubts = state.get::<restored::Restored>(restored::RESTORED).unwrap().doubts;
+            assert_eq!(doubts.is_empty(), known > 0);
+            assert!(doubts.keys().all(|image| image.0.is_multiple_of(4)), "only those of pool 1");
+        }
     }
 
     const GOLDEN: ImageId = ImageId(1);

@@ -61,7 +61,7 @@ pub enum AbsenteeUpdate {
     Purging,
     /// It is about to answer the erasure of a hole.
     ErasingHoles,
-    /// A member that was being merged has only conflicts left. It becomes an absentee, without which the PG may serve.
+    /// A member that was being merged has nothing left but conflicts, if any. It becomes an absentee, without which the PG may serve.
     Merged,
     /// The copy is compared, and has nothing that the PG needs. Or its [`Absence`] is on record.
     Released,

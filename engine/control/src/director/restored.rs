@@ -4,6 +4,7 @@ use super::decide::PgSituation;
 use crate::restored::HOLDERS_MAX;
 use crate::view::Holdings;
 use placement::PgRecord;
+use placement::absentee::{ABSENTEES_MAX, Absence};
 use wire::{Epoch, PgId, SliceId};
 
 /// The record of a placement group that does not exist yet; `None` while it has to wait.
@@ -26,7 +27,38 @@ pub(super) fn first(holdings: &Holdings, situation: &PgSituation<'_>, pg: PgId) 
             ..PgRecord::default()
         },
     };
-    Some(PgRecord { epoch, ..with_late_copies_merging(situation, pg, record) })
+    let record = with_late_copies_merging(situation, pg, record);
+    Some(PgRecord { epoch, ..with_absentees(situation, pg, record) })
+}
+
+/// Copies that were away do not count as in sync, so that the primary judges them as late ones. They are merged, since they may
+/// have returned and taken writes after the catalogue was written.
+fn with_absentees(situation: &PgSituation<'_>, pg: PgId, mut record: PgRecord) -> PgRecord {
+    for (absent, absence) in situation.view.troubles().absences(pg) {
+        if record.in_sync.contains(&absent) && has_witnesses(situation, absence) {
+            let mut merged = record.clone();
+            merged.in_sync.retain(|slice| *slice != absent);
+            merged.merging.push(absent);
+
+            // The others may have forgotten all that they had.
+            fill_up(situation, &mut merged);
+            if situation.pool.scheme().suffice(&merged, |_| true) {
+                record = merged;
+            }
+        }
+
+        let has_room = record.absentees.len() < ABSENTEES_MAX;
+        if record.merging.contains(&absent) || has_room && !record.in_sync.contains(&absent) {
+            record.recall_absentee(absent, absence);
+        }
+    }
+    record
+}
+
+/// Whether enough is left of the members that went on without a copy. Otherwise it is as good as any other.
+fn has_witnesses(situation: &PgSituation<'_>, absence: &Absence) -> bool {
+    let witnesses = absence.in_sync.iter().filter(|slice| situation.view.holdings().of(**slice).is_some());
+    witnesses.count() >= situation.pool.scheme().needed()
 }
 
 /// A late copy that counted as in sync would lose the objects that it keeps. It is merged, since its finding may be outdated.
@@ -45,21 +77,28 @@ fn with_late_copies_merging(situation: &PgSituation<'_>, pg: PgId, mut record: P
 /// reports what it cannot decode.
 fn coded_first(situation: &PgSituation<'_>, found: PgRecord) -> PgRecord {
     let aim = situation.aim;
-    let scheme = situation.pool.scheme();
     let stays = |slice: &SliceId| aim.positions.get(slice) == found.positions.get(slice);
     let in_sync = found.in_sync.iter().copied().filter(stays).collect();
     let mut record =
         PgRecord { target: aim.target.clone(), positions: aim.positions.clone(), in_sync, ..found };
-    let mut spares = aim.target.clone();
+
+    fill_up(situation, &mut record);
+    PgRecord { acting: record.in_sync.clone(), ..record }
+}
+
+/// Counts empty targets as in sync, until there are enough members to serve.
+fn fill_up(situation: &PgSituation<'_>, record: &mut PgRecord) {
+    let scheme = situation.pool.scheme();
+    let mut spares = situation.aim.target.clone();
+    spares.retain(|slice| !record.merging.contains(slice) && record.absentee(*slice).is_none());
     spares.sort_by_key(|slice| situation.view.up(*slice).is_none());
 
     for slice in spares {
-        let before = scheme.count(&record, record.in_sync.iter().copied());
+        let before = scheme.count(record, record.in_sync.iter().copied());
         if before < scheme.needed()
-            && scheme.count(&record, record.in_sync.iter().copied().chain([slice])) > before
+            && scheme.count(record, record.in_sync.iter().copied().chain([slice])) > before
         {
             record.in_sync.push(slice);
         }
     }
-    PgRecord { acting: record.in_sync.clone(), ..record }
 }

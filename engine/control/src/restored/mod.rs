@@ -10,10 +10,11 @@
 //!    know, and says above which epoch everything begins (`settle`, `/restored`).
 //! 4. The director makes the placement groups: members in sync are all slices that hold something of them (`Holdings`).
 //!    The newest state of each object wins among these when the group comes up, as always. In a coded pool the shards tell
-//!    each member's position, and placement begins with where they lie.
+//!    each member's position, and placement begins with where they lie. Copies that were away are judged as late ones (`absences`).
 //! 5. None of them is let go, and nothing is erased as an orphan, until `/restored` is gone (`confirm`). A slice that comes
 //!    late, and may have what nobody else has, does not serve until then.
 
+mod absences;
 mod backup;
 mod catalogue;
 mod fork;

@@ -2,6 +2,7 @@
 //!
 //! What follows from the disks themselves is left out: the nodes say it when they are up (`placement::restored`).
 
+use super::absences::add_absences;
 use super::merge::{MERGED, Merged, merge, record_json};
 use super::{Backup, OmittedRecords};
 use consensus::{GROUP_KEY, Group, VOTERS_KEY};
@@ -106,6 +107,7 @@ pub(super) fn combine(newer: &Backup, older: Option<&Backup>, settings: &Backup,
     let hosts = OF_THE_NEWEST.iter().flat_map(|prefix| newer.below(prefix));
     let rest = settings.keys.iter().filter(|(key, _)| is_setting(key)).chain(hosts);
     merged.keys.extend(rest.map(|(key, value)| (key.clone(), value.clone())));
+    add_absences(&mut merged, newer);
 
     // Whichever state a pool comes from, it keeps to its classes and racks.
     let spreads = older.into_iter().chain([newer]).flat_map(|backup| backup.below(placement::layout::POOLS));

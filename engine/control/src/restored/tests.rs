@@ -409,3 +409,21 @@ fn going_on_without_a_host_names_the_placement_groups_that_only_it_may_hold() {
     assert_eq!(confirm(&now.view(), false), Err(ConfirmBlocker::Late("2 (h)".into())));
     assert!(confirm(&now.view(), true).is_ok_and(|step| step.is_some()));
 }
+
+#[test]
+fn absent_copies_come_from_the_newest_state() {
+    let pg = PgId { pool: POOL, index: 0 };
+    let with_absentees = |revision, absentees| {
+        let record = json!({"epoch": 5, "target": [], "acting": [], "in_sync": [1], "absentees": absentees});
+        state(revision, 1).with(key::pg(pg), record)
+    };
+    let absent =
+        |state: &Backup| Vec::from_iter(state.view().troubles().absences(pg).map(|(slice, _)| slice.0));
+
+    let mut state = after_restore(5, Some(&with_absentees(10, json!([{"slice": 2}]))), None);
+    assert_eq!(absent(&state), [2]);
+    state.hear(&with_absentees(20, json!([{"slice": 3}])), 9);
+    assert_eq!(absent(&state), [3]);
+    state.hear(&with_absentees(30, json!([])), 9);
+    assert!(absent(&state).is_empty());
+}

@@ -207,6 +207,31 @@ fn a_late_shard_is_merged_unless_the_others_are_too_few() {
 }
 
 #[test]
+fn a_copy_that_was_away_is_an_absentee_again_unless_the_others_are_lost() {
+    let pg = wire::PgId { pool: POOL, index: 0 };
+    let absent = SliceId(11);
+    let holders = [(11, 2), (20, 0), (41, 1)];
+
+    // In the second case the others have forgotten all that they had.
+    let cases = [(3, [20, 41], true), (1, [20, 41], true), (1, [50, 60], false)];
+    for ((found, in_sync, is_late), is_coded) in
+        cases.into_iter().flat_map(|case| [(case, true), (case, false)])
+    {
+        let mut world = restore(if is_coded { World::coded(4, 2, 1) } else { World::new(4, 2, 1) });
+        world.put(&late_key(pg), &serde_json::json!({"11": {"absence": {"epoch": 5, "in_sync": in_sync}}}));
+        hear_shards(&mut world, POOL, &holders[..found]);
+
+        let record = world.record(pg);
+        assert!(record.primary.is_some() && record.acting.contains(&absent), "{record:?}");
+        assert_eq!(record.merging.contains(&absent), is_late, "{record:?}");
+        assert_eq!(
+            record.absentee(absent).and_then(|absentee| absentee.absent_in),
+            is_late.then_some(Epoch(5))
+        );
+    }
+}
+
+#[test]
 fn positions_come_from_the_shards() {
     // In turn: all three; an old and a new holder of one; one position lost; two lost, of which the other has two holders.
     let cases: [&[(u64, u8)]; 4] = [
