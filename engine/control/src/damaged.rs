@@ -7,7 +7,8 @@
 //!
 //! # Invariants
 //!
-//! - A slice is salvaged only when the view shows its disk as gone back, and no PG record is left to change for it.
+//! - A slice is salvaged only when the view shows its disk as gone back, and no PG record is left to change for it (also
+//!   by `untrusted`).
 //! - No step is planned while a transaction of the last one is in flight.
 
 use crate::claims::{OldCopies, OldCopyRemoval};
@@ -15,12 +16,13 @@ use crate::core::ControlCore;
 use crate::drive::Requester;
 use crate::records::{put, while_live};
 use crate::units::MS_PER_S;
+use crate::untrusted;
 use crate::view::View;
 use reactor::invariant::OrBug;
 
 use engine::ToData;
 use engine::msg::DamagedPart;
-use placement::{DiskRecord, PgRecord, ScrubDepth, ScrubRecord, key};
+use placement::{DiskRecord, PgRecord, key};
 use reactor::{Env, Mono, Retry};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, MetaRequest};
@@ -42,8 +44,7 @@ struct DamagedSlice {
 #[derive(Default)]
 pub(crate) struct DamagedSlices {
     slices: BTreeMap<SliceId, DamagedSlice>,
-    /// Copies on slices whose log was cut. Moves may be among the lost commits, and change no version: only a deep scrub finds the
-    /// blocks whose old places were used again. The same holds for what one device of a pair has forgotten.
+    /// Copies that are marked as `untrusted`. Releases before 0.10.0 drop that mark, so a deep scrub follows their recovery.
     unscrubbed: BTreeSet<(PgId, SliceId)>,
     retry: Retry,
 }
@@ -84,9 +85,8 @@ impl DamagedSlices {
         let (pg, slice) = *self.unscrubbed.iter().find(is_back)?;
         self.unscrubbed.remove(&(pg, slice));
 
-        let (record, _) = view.scrub(pg);
-        let writes = vec![put(key::scrub(pg), &ScrubRecord { wanted: Some(ScrubDepth::Deep), ..record })];
-        Some(MetaRequest::Txn { compares: vec![Compare::Exists { key: key::pg(pg) }], writes })
+        let scrub = untrusted::request_deep_scrub(view, pg);
+        Some(MetaRequest::Txn { compares: vec![scrub.compare], writes: vec![scrub.write] })
     }
 }
 
@@ -147,13 +147,24 @@ impl ControlCore {
             SalvageStep::Submit(request) => return Some(request),
             SalvageStep::Salvage(core) => {
                 damaged.is_ordered = true;
-                if damaged.part != DamagedPart::Index {
-                    self.damaged.unscrubbed.extend(self.view.pgs_of_slice(slice).map(|pg| (pg, slice)));
-                }
+                let marked =
+                    self.view.pgs().iter().filter(|(_, entry)| entry.record.untrusted.contains(&slice));
+                self.damaged.unscrubbed.extend(marked.map(|(pg, _)| (*pg, slice)));
                 self.feed.send(core, ToData::Salvage { slice });
             }
         }
         None
+    }
+
+    /// Lost index pages only cost objects. But moves may be among lost commits, and the old places of their blocks be in use again.
+    fn next_marking_step(&self, slice: SliceId) -> Option<SalvageStep> {
+        if self.damaged.slices.get(&slice).or_bug()?.part == DamagedPart::Index {
+            return None;
+        }
+        if untrusted::is_still_acting(&self.view, slice) {
+            return Some(SalvageStep::Wait);
+        }
+        untrusted::plan_marks(&self.view, slice).map(SalvageStep::Submit)
     }
 
     fn next_salvage_step(&self, slice: SliceId) -> SalvageStep {
@@ -200,7 +211,7 @@ impl ControlCore {
 
         if writes.is_empty() && record == *known {
             let Some(own) = disk.slices.first().or_bug() else { return SalvageStep::Wait };
-            return SalvageStep::Salvage(CoreId(own.core));
+            return self.next_marking_step(slice).unwrap_or(SalvageStep::Salvage(CoreId(own.core)));
         }
 
         compares.push(while_live(node, session));

@@ -76,6 +76,7 @@ mod stats;
 mod stop;
 mod suspects;
 mod units;
+mod untrusted;
 mod voters;
 
 pub use clock::CLOCK_INTERVAL_MS;

@@ -1,7 +1,7 @@
 //! Disks and clocks that are not what they should be, as the control core sees them.
 
 use crate::rig::*;
-use engine::msg::{Fault, Opened, OpenedDisk};
+use engine::msg::{DamagedPart, Fault, Opened, OpenedDisk};
 use engine::{ToControl, ToData};
 use engine_control::Phase;
 use engine_control::marks;
@@ -410,5 +410,45 @@ fn wall_clocks_that_are_hours_or_years_apart_change_nothing() {
     assert!(right.len() > 2, "something happens");
     for wrong in [[-9 * HOUR_MS, 0, 24 * HOUR_MS], [400 * 24 * HOUR_MS, -30 * 365 * 24 * HOUR_MS, 0]] {
         assert!(history(&wrong) == right, "{wrong:?}");
+    }
+}
+
+#[test]
+fn the_records_distrust_a_pair_from_before_its_salvage_and_through_a_restart() {
+    for copies in [3, 1] {
+        let (mut rig, nodes, mut client) = cluster_with(copies, &[]);
+        let damaged = slice(2, 0);
+        let mut own = records(&rig, nodes[0]);
+        own.retain(|_, record| record.names(damaged));
+        assert!(!own.is_empty());
+
+        let why = "its hard disk is older".into();
+        rig.tell(nodes[1], 0, ToControl::SliceDamaged { slice: damaged, part: DamagedPart::Pair, why });
+        rig.run(2000);
+        rig.consent(nodes[1]);
+        if copies == 1 {
+            let disk = rig.config(2).disks[0].uuid;
+            let record = DiskRecord { may_be_old: true, ..disk_record(&mut rig, &mut client, disk).0 };
+            let value = serde_json::to_string(&record).unwrap();
+            let writes = vec![Write::Put { key: key::disk(disk), value, lease: None }];
+            client.ask(&mut rig, MetaRequest::Txn { compares: vec![], writes });
+        }
+        rig.until(10_000, "the salvage", |rig| {
+            rig.told(nodes[1]).iter().any(|(_, msg)| msg.starts_with("Salvage"))
+        });
+
+        rig.kill(nodes[1]);
+        let restarted = rig.start(rig.config(2), Some(nodes[1]));
+        rig.until(10_000, "the restart", |rig| registered(rig, &[restarted]));
+        rig.run(2000);
+
+        let view = rig.core(restarted).view();
+        for pg in own.keys() {
+            if copies == 1 {
+                assert_eq!(view.scrub(*pg).0.wanted, Some(placement::ScrubDepth::Deep));
+            } else {
+                assert_eq!(view.pgs()[pg].record.untrusted, [damaged]);
+            }
+        }
     }
 }

@@ -58,6 +58,9 @@ impl Primary {
         let Some(member) = self.members.get_mut(index).or_bug() else { return };
         member.compare_object(object, own, theirs, tolerated_lag);
         member.lags |= is_newer(own, theirs);
+        if matches!(theirs, Presence::Live(_)) && member.is_untrusted(&cx.update.record) {
+            member.mark_wholly_missing(object);
+        }
 
         if own != theirs {
             self.record_divergence(cx, index, object, own, theirs);

@@ -163,8 +163,9 @@ impl Primary {
         // Even a member with equal digests may know an epoch that the metadata has forgotten.
         self.peering.observe_epoch(frame.header.stamped_epoch());
 
-        // Digests do not show that a shard belongs to another position.
-        if frame.header.has_strays() || cx.shared.has_strays(group, self.shard) {
+        // Digests do not show that a shard belongs to another position, nor what a salvage has left in doubt.
+        let is_untrusted = self.members[index].is_untrusted(&cx.update.record);
+        if is_untrusted || frame.header.has_strays() || cx.shared.has_strays(group, self.shard) {
             return self.request_listing(cx, index, ALL_BUCKETS);
         }
 

@@ -1,6 +1,6 @@
 //! Blocks that differ and have one checksum, because they end with their own CRC-32.
 
-use super::cluster::{Cluster, object};
+use super::cluster::{Cluster, object, slice};
 use super::layers::{register, settle, snapshot, tell_layers};
 use super::scrub::scrub;
 use crate::msg::{LayerChange, Record};
@@ -279,4 +279,39 @@ fn a_single_parity_is_not_made_to_fit_a_misplaced_block() {
     put(&mut c, conn, 0, self_checked(1));
     c.wait("no longer reported", |c| c.reported_as(0, "active+clean"));
     assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 0);
+}
+
+#[test]
+fn an_untrusted_copy_is_neither_read_nor_in_sync_before_all_of_it_is_recovered() {
+    for has_missed_write in [false, true] {
+        let mut replicated = Cluster::new(11);
+        let conn = lead(&mut replicated, 0, &[0, 1, 2]);
+
+        for (mut c, conn) in [(replicated, conn), Cluster::coded(2, 1, Planted::none())] {
+            put(&mut c, conn, 16, self_checked(1));
+            c.decide(0, &[0, 2], &[0, 2]);
+            if has_missed_write {
+                put(&mut c, conn, 17, plain(2));
+            }
+            c.pass(100);
+            replace_on_disk(&mut c, 1, &self_checked(1), self_checked(99));
+
+            c.tell(0, ToData::Settings(Settings { norecover: true, ..Settings::default() }));
+            c.record = c.next_record(0, &[0, 1, 2], &[0, 2]);
+            c.record.untrusted.push(slice(1));
+            c.announce();
+            c.pass(100);
+            c.obey_in_sync();
+            assert_eq!(c.record.in_sync.len(), 2);
+            assert_eq!(get(&mut c, conn, 16), Ok(1));
+
+            c.tell(0, ToData::Settings(Settings::default()));
+            c.wait("in sync", |c| {
+                c.obey_in_sync();
+                c.record.in_sync.len() == 3
+            });
+            let conn = lead(&mut c, 1, &[0, 1, 2]);
+            assert_eq!(get(&mut c, conn, 16), Ok(1));
+        }
+    }
 }

@@ -433,9 +433,18 @@ impl Primary {
         }
         read.waiting.remove(member);
 
+        let is_untrusted = self
+            .members
+            .get(member)
+            .is_some_and(|state| state.is_untrusted(&cx.update.record) && state.lacks(read.found.object));
+
         let asked = read.asked[member];
         match result {
             Ok(piece) if piece.mask != read.asked_blocks(member, shard) => read.failed[member] |= asked,
+            // Only a checksum can vouch for such a member's block. Its other rows are asked for again.
+            Ok(piece) if is_untrusted && piece.unproven() != 0 => {
+                read.failed[member] |= (piece.unproven() >> shard.first()) as u16
+            }
             Ok(piece) if shard.is_parity() => read.parity.push((shard.position(), piece)),
             Ok(piece) => read.found.blocks.add(piece),
             Err(status @ (Status::Corrupt | Status::Io)) => {

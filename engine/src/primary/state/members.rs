@@ -235,6 +235,11 @@ impl MemberState {
         self.in_sync || self.was_ever_announced
     }
 
+    /// Whether its blocks may be wrong even where its versions are right.
+    pub(crate) fn is_untrusted(&self, record: &placement::PgRecord) -> bool {
+        record.untrusted.contains(&self.slice) && !self.is_promotable()
+    }
+
     /// Whether it has all of the primary's objects, and its dedup log.
     pub(crate) fn is_complete(&self) -> bool {
         self.is_level() && self.desync.is_none() && self.dedup == DedupSync::Complete
