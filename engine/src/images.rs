@@ -65,6 +65,10 @@ impl Images {
         }
     }
 
+    pub(crate) fn is_volume(&self, image: ImageId) -> bool {
+        self.volumes.contains(&image.base())
+    }
+
     pub(crate) fn mirrored(&self) -> MirroredImages {
         let index = |offset| offset / OBJECT_BYTES as u64;
         MirroredImages {

@@ -3,19 +3,25 @@
 use super::{ApplyResult, Definition, Done, Operation, PlanResult, Planned, RequiredRole, done, fields};
 use crate::cluster::Cluster;
 use crate::context::Context;
+use crate::files::wait_until_closed;
 use crate::plan::Plan;
 use crate::state::ClusterState;
 use crate::{Error, listings};
 use clap::Args;
+use meta::names::display_name;
 use meta::problems::{AffectedRanges, name_of};
+use meta::txn::files::split_volume_name;
 use meta::txn::late::{reads_resolve_pg, resolve_pg};
-use meta::txn::listed;
-use placement::Pool;
-use placement::late::{ConflictChoice, LateCopies};
+use meta::txn::{last_word, listed, losses};
+use meta::view::View;
+use placement::files::{DATA_AT, VOLUME_BYTES};
+use placement::late::{ConflictChoice, LateCopies, ObjectList};
+use placement::losses::VOLUME_LOSSES;
+use placement::{Image, Pool};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use std::collections::BTreeMap;
-use wire::PgId;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::{ImageId, OBJECT_BYTES, PgId};
 
 pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<ResolvePg>("pg/resolve")];
 
@@ -23,6 +29,10 @@ const CHOICES: &str = "`--keep current` gives up the late copy's writes. In a re
                        to those ranges since";
 const SNAPSHOTS_CHANGE: &str = "the snapshots taken since the forgotten writes change too, and so do their clones. Incremental backups \
                                 miss that: afterwards send these images in full, with `drystone image send --as NEW_NAME`";
+const VOLUMES_STAY_STOPPED: &str =
+    "start the file systems and stores only when `drystone status` shows no conflict of theirs";
+const VOLUMES_LOSE_DATA: &str = "files and S3 objects that lack blocks fail to read afterwards, and blocks of zeroes may count as lost too. \
+                                 `drystone fs check` and `drystone s3 check` list them";
 
 /// Acknowledges the writes that late copies have restored, and decides on those that they keep.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
@@ -59,6 +69,77 @@ fn check_late_is_usable(current: &ClusterState, pg: PgId, copies: &LateCopies) -
         }
     }
     Ok(())
+}
+
+fn volumes(view: &View) -> impl Iterator<Item = &Image> {
+    view.image_records().values().filter(|image| image.size_bytes == VOLUME_BYTES)
+}
+
+/// The volumes of which `--keep late` replaces objects.
+fn volumes_in_conflict<'a>(view: &'a View, pgs: &BTreeMap<PgId, LateCopies>) -> Vec<&'a Image> {
+    let kept = pgs.values().flat_map(LateCopies::values).flat_map(|copy| &copy.kept.objects);
+    let images: BTreeSet<ImageId> = kept.map(|object| object.image).collect();
+    volumes(view).filter(|volume| images.contains(&volume.id)).collect()
+}
+
+/// A leader would go on from the names in its memory, and append to a log that no longer fits them.
+fn check_stopped(cluster: &mut Cluster, volume: &Image, action: &str) -> Result<(), Error> {
+    // One in the trash has no leader.
+    let Some((kind, name)) = split_volume_name(&volume.name) else { return Ok(()) };
+    if cluster.options(volume.id)?.fs.stopped {
+        return Ok(());
+    }
+
+    let why = format!(
+        "{} is in service: run `drystone {} stop {}` first",
+        display_name(&volume.name),
+        kind.command(),
+        last_word(name)
+    );
+    Err(Error::refused(action, why))
+}
+
+/// What `--keep current` may take from files whose names have survived.
+#[derive(Default)]
+struct DataAtRisk {
+    pgs: BTreeSet<PgId>,
+    volumes: BTreeSet<ImageId>,
+}
+
+impl DataAtRisk {
+    fn of(view: &View, pgs: &BTreeMap<PgId, LateCopies>) -> Self {
+        let first_index = DATA_AT / OBJECT_BYTES as u64;
+
+        let mut at_risk = Self::default();
+        for volume in volumes(view) {
+            let may_have_data = |kept: &ObjectList| {
+                kept.more
+                    || kept
+                        .objects
+                        .iter()
+                        .any(|object| object.image == volume.id && object.index >= first_index)
+            };
+            for (pg, copies) in pgs {
+                if pg.pool == volume.pool && copies.values().any(|copy| may_have_data(&copy.kept)) {
+                    at_risk.pgs.insert(*pg);
+                    at_risk.volumes.insert(volume.id);
+                }
+            }
+        }
+        at_risk
+    }
+
+    /// Has such files fail to read. They would otherwise read as zeroes, and pass every check.
+    fn record_loss(self, cluster: &mut Cluster, view: &View) -> Result<(), Error> {
+        if self.volumes.is_empty() {
+            return Ok(());
+        }
+
+        let pgs = Vec::from_iter(self.pgs);
+        cluster.apply("the losses of volumes", &[VOLUME_LOSSES.to_owned()], |keys| {
+            losses::give_up_data(keys, view, &pgs, |image| self.volumes.contains(&image))
+        })
+    }
 }
 
 /// Refuses to lower a pool's copies while one of them keeps writes.
@@ -98,6 +179,9 @@ impl Operation for ResolvePg {
 
         let what = format!("resolve the late copies of {}", named(&pgs));
         if self.keep == Some(ConflictChoice::Late) {
+            for volume in volumes_in_conflict(view, &pgs) {
+                check_stopped(cluster, volume, &what)?;
+            }
             for (pg, copies) in &pgs {
                 check_late_is_usable(&current, *pg, copies)
                     .map_err(|why| Error::refused(what.clone(), why))?;
@@ -111,7 +195,7 @@ impl Operation for ResolvePg {
         };
         let kept = AffectedRanges::by_image(view, pgs.keys().copied(), |copy| &copy.kept);
 
-        let mut plan = Plan::new(what, "writes that were restored are no longer reported".to_owned());
+        let mut plan = Plan::new(what, "any report of restored writes ends".to_owned());
         plan.extend(
             kept.iter().map(|(image, ranges)| {
                 format!("{fate} image {} {}", name_of(view, *image), ranges.describe())
@@ -122,12 +206,30 @@ impl Operation for ResolvePg {
         }
         if self.keep == Some(ConflictChoice::Late) && !kept.is_empty() {
             plan.warn(SNAPSHOTS_CHANGE);
+            if !volumes_in_conflict(view, &pgs).is_empty() {
+                plan.warn(VOLUMES_STAY_STOPPED);
+            }
+            context.note_warnings(&plan);
+        }
+        if self.keep == Some(ConflictChoice::Current) && !DataAtRisk::of(view, &pgs).volumes.is_empty() {
+            plan.warn(VOLUMES_LOSE_DATA);
             context.note_warnings(&plan);
         }
         Ok(Planned::Confirm(pgs, plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pgs: Self::Subject) -> ApplyResult<Self> {
+        let view = &ClusterState::with_problems(cluster)?.view;
+        match self.keep {
+            Some(ConflictChoice::Current) => DataAtRisk::of(view, &pgs).record_loss(cluster, view)?,
+            Some(ConflictChoice::Late) => {
+                for volume in volumes_in_conflict(view, &pgs) {
+                    wait_until_closed(cluster, volume)?;
+                }
+            }
+            None => {}
+        }
+
         for (pg, shown) in &pgs {
             cluster.apply("the placement group", &reads_resolve_pg(*pg), |keys| {
                 resolve_pg(keys, *pg, shown, self.keep)

@@ -4,7 +4,8 @@
 //! it also knows how many can have been in flight (`core::in_flight`). If it is further ahead, or has changes that the record calls
 //! confirmed (`absentees`), that proves the others' loss. Its states from those epochs are then the better ones:
 //!
-//! - An object that nobody can have written or erased since, and no snapshot reads, is *restored*: the member's state wins its divergence (`newest`).
+//! - An object that nobody can have written or erased since, and no snapshot or volume has, is *restored*: the member's state
+//!   wins its divergence (`newest`).
 //! - Any other is *kept*, as is a coded one with too few late shards. Clients go on with the current state, nothing overwrites
 //!   the member's, and so the member stays out of sync until a person chooses (`placement::late::Resolution`).
 //!
@@ -65,6 +66,12 @@ fn may_be_in_snapshot(cx: &PgContext, object: ObjectId) -> bool {
 /// Whether a state may be the deletion that ends a compaction. That is right only together with the merged layer, which may be kept.
 fn may_end_compaction(cx: &PgContext, Suspect { object, theirs }: Suspect) -> bool {
     matches!(theirs, Presence::Tombstone(_)) && cx.shared.cluster_settings.layers.of(object.image).is_some()
+}
+
+/// Whether an object belongs to a file system or a store. Its names and data are right only together, and its leader has gone on
+/// from the older state: files that it lists would lose their data to a forgotten removal.
+fn is_of_volume(cx: &PgContext, object: ObjectId) -> bool {
+    cx.shared.cluster_settings.images.is_volume(object.image)
 }
 
 /// Whether a member is merged after a restore of the metadata, and its state is from before the PG went on without it.
@@ -202,7 +209,8 @@ impl Primary {
             confirmed.is_some_and(|confirmed| epochs.iter().any(|epoch| confirmed.contains(epoch)));
 
         if has_confirmed || would_win_merge || member.late.bound().is_exceeded_by(changes) {
-            tracing::error!(pg = %self.id, slice = %member.slice, changes, "a late copy has acknowledged writes that the others have forgotten");
+            let others = Vec::from_iter(cx.update.record.in_sync.iter().map(|slice| slice.0));
+            tracing::error!(pg = %self.id, slice = %member.slice, changes, ?others, "a late copy has acknowledged writes that the others have forgotten");
             // The loss may reach further back than its proof does.
             for epoch in epochs.into_iter().chain(first_unpurged_epoch(cx, member.slice)) {
                 self.late.add_epoch(member.slice, epoch, cx.now());
@@ -246,6 +254,7 @@ impl Primary {
             && !may_have_been_erased(cx, member.slice, object, current)
             && !may_be_in_snapshot(cx, object)
             && !may_end_compaction(cx, suspect)
+            && !is_of_volume(cx, object)
             && !Self::has_image_moved_on(cx, suspect)
             && self.can_restore(cx, suspect)
         {

@@ -621,3 +621,22 @@ fn a_rebuild_reports_nothing_of_an_ordinary_absence_or_of_one_that_was_over() {
         assert!(c.late.is_empty() && c.equal(&ALL));
     }
 }
+
+#[test]
+fn no_part_of_a_volume_comes_back_by_itself() {
+    for (choice, expected) in [(ConflictChoice::Current, [OLD, OLD]), (ConflictChoice::Late, [FORGOTTEN, 0])]
+    {
+        let (mut c, _) = forget(replicated(), &[0, 1], |c, conn| {
+            overwrite(c, conn);
+            assert_eq!(discard(c, conn, 4, 0), Status::Ok);
+        });
+        resize(&mut c, placement::files::VOLUME_BYTES as usize, 5);
+
+        let conn = lead(&mut c, &ALL, &[0, 1]);
+        assert_eq!([0, 4].map(|n| c.get(conn, n, 0)), [OLD, OLD]);
+        assert_eq!(indexes(&c.late[&slice(2)].kept), [0, 1, 2, 3, 4]);
+
+        let conn = resolve(&mut c, choice);
+        assert_eq!([0, 4].map(|n| c.get(conn, n, 0)), expected);
+    }
+}

@@ -56,14 +56,15 @@ impl AffectedRanges {
 }
 
 pub(super) fn kept(view: &View) -> Vec<Problem> {
-    let what = "may lack acknowledged writes that a drive has forgotten. A late copy keeps them, but they cannot come back by themselves";
+    let what = "may lack acknowledged writes that a drive has forgotten. A late copy keeps what it has of them, which cannot come back by itself";
     let advice = "`drystone pg resolve --dry-run` shows the choices";
     problems(view, ProblemKind::WritesInConflict, |copy| &copy.kept, what, advice)
 }
 
 pub(super) fn restored(view: &View) -> Vec<Problem> {
     let what = "got acknowledged writes back from a late copy. A drive had forgotten them, so older data was served meanwhile";
-    let advice = "restart what has read it since, replace the drive that forgets writes, then run `drystone pg resolve`";
+    let advice = "restart what has read it since, replace the drive that forgets writes (the primary's log names the candidates), \
+                  then run `drystone pg resolve`";
     problems(view, ProblemKind::WritesRestored, |copy| &copy.restored, what, advice)
 }
 
@@ -77,7 +78,7 @@ fn problems(
     let mut problems = Vec::new();
     for (image, affected) in AffectedRanges::by_image(view, view.troubles().late().keys().copied(), list_of) {
         let advice = match split_volume_name(&super::name_of(view, image)) {
-            Some((volume_kind, name)) => format!("{advice}; {}", check_advice(volume_kind, name)),
+            Some((volume_kind, name)) => format!("{advice}; afterwards {}", check_advice(volume_kind, name)),
             None => advice.to_owned(),
         };
 

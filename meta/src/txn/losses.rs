@@ -176,12 +176,33 @@ fn with_readers(view: &View, mut loss: Loss) -> AcceptedLoss {
 /// The writes that tell volumes of PGs that are given up, if that concerns any. The caller compares the key.
 pub(crate) fn give_up(keys: &Keys, view: &View, pgs: &[PgId]) -> Result<Vec<Write>, AdminError> {
     writes_of(keys, |records| {
-        add_losses(records, view, pgs);
+        add_losses(records, view, pgs, |_| {});
         records.forget_removed(view);
     })
 }
 
-fn add_losses(Records { record, index }: &mut Records, view: &View, pgs: &[PgId]) {
+/// Tells the readers of some images that their data in these PGs may be incomplete. Reads `VOLUME_LOSSES`.
+pub fn give_up_data(
+    keys: &Keys,
+    view: &View,
+    pgs: &[PgId],
+    is_hit: impl Fn(ImageId) -> bool,
+) -> Result<MetaRequest, AdminError> {
+    txn_of(keys, |records| {
+        add_losses(records, view, pgs, |AcceptedLoss { loss, volumes }| {
+            volumes.retain(|_, images| images.iter().any(|image| is_hit(*image)));
+            loss.data_of.extend(volumes.values().flatten());
+        });
+        records.forget_removed(view);
+    })
+}
+
+fn add_losses(
+    Records { record, index }: &mut Records,
+    view: &View,
+    pgs: &[PgId],
+    narrow: impl Fn(&mut AcceptedLoss),
+) {
     // Restored PGs have no epochs until they begin.
     let restored_at = view.holdings().restored.as_ref().map_or(0, |(_, revision)| revision.0);
 
@@ -201,7 +222,8 @@ fn add_losses(Records { record, index }: &mut Records, view: &View, pgs: &[PgId]
         };
 
         if !loss.pgs.is_empty() {
-            let accepted = with_readers(view, loss);
+            let mut accepted = with_readers(view, loss);
+            narrow(&mut accepted);
             record.verdicts.extend(accepted.volumes.keys().map(|volume| (*volume, VolumeVerdict::Unchecked)));
             index.add(&accepted);
             record.accepted.push(accepted);

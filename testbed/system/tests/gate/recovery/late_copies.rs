@@ -2,13 +2,17 @@
 
 use super::damage::{assert_has, await_health, read_block};
 use node::backup::read_disk;
-use placement::late::LATE;
+use placement::files::DATA_AT;
+use placement::key;
+use placement::late::{LATE, late_key};
+use placement::losses::{VOLUME_LOSSES, VolumeLosses};
 use serde_json::{Value, json};
 use testbed_system::put_back::{Part, back_up, cut_power, put_back};
 use testbed_system::restoring::{confirm, lose_metadata, revive};
 use testbed_system::trees::{BLOCK, MIB, becomes};
 use testbed_system::{TestCluster, pattern, wait_until};
-use wire::OBJECT_BYTES;
+use wire::control::Write;
+use wire::{OBJECT_BYTES, PgId};
 
 /// More than can be in flight while one client writes at depth 1.
 const REWRITES: usize = 4;
@@ -67,7 +71,7 @@ fn forgotten_writes_come_back_or_wait_for_a_decision_and_are_reported_through_a_
 
     wait_until("a catalogue to have the findings", || {
         let catalogue = read_disk(&cluster.fleet.nodes[0].disk).unwrap();
-        catalogue.is_some_and(|catalogue| catalogue.below(LATE).next().is_some())
+        catalogue.is_some_and(|catalogue| catalogue.below(LATE).any(|(_, copies)| copies.contains("index")))
     });
     cut_power(&mut cluster);
     for node in 0..3 {
@@ -83,4 +87,34 @@ fn forgotten_writes_come_back_or_wait_for_a_decision_and_are_reported_through_a_
     await_health(&cluster, "ok");
     assert!(read_block(&cluster, "i", MIB) == Ok(forgotten));
     wait_until("the records to go", || cluster.admin().range(LATE).unwrap().is_empty());
+}
+
+#[test]
+fn a_volume_must_be_stopped_for_the_late_state_and_learns_of_data_that_is_given_up() {
+    let cluster = TestCluster::start(1);
+    cluster.run("pool create p --copies 1 --pgs 1");
+    cluster.wait_clean();
+    cluster.run("fs create home --pool p");
+    cluster.run("fs create other --pool p");
+
+    // A primary that finds epochs skipped takes over the findings on record.
+    let mut admin = cluster.admin();
+    let home = admin.images().unwrap().into_iter().find(|image| image.name == "fs/home").unwrap();
+    let pg = PgId { pool: home.pool, index: 0 };
+    let mut record: Value = admin.value(&key::pg(pg)).unwrap().unwrap();
+    record["epoch"] = json!(1000);
+    let object = json!({"image": home.id, "layer": 0, "index": DATA_AT / OBJECT_BYTES as u64});
+    let changes = [(late_key(pg), json!({"1": {"kept": {"objects": [object]}}})), (key::pg(pg), record)];
+    let writes = changes.map(|(key, value)| Write::Put { key, value: value.to_string(), lease: None });
+    admin.txn(Vec::new(), writes.into()).unwrap();
+
+    let keep_late = ["pg", "resolve", "--keep", "late", "--yes"];
+    assert_has(&cluster.fails(&keep_late), "drystone fs stop home");
+    cluster.run("fs stop home");
+    assert_has(&cluster.fails(&keep_late), "bring it back first");
+
+    cluster.run("pg resolve --keep current --yes");
+    let losses: VolumeLosses = admin.value(VOLUME_LOSSES).unwrap().unwrap();
+    assert!(losses.verdicts.keys().eq([&home.id]));
+    assert_eq!(losses.accepted[0].loss.data_of, [home.id].into());
 }
