@@ -40,13 +40,21 @@ pub(super) fn check(&Facts { view, date_ms, .. }: &Facts, room: &Topology, pool:
 fn unplaceable(view: &View, room: &Topology, pool: &Pool) -> Option<Problem> {
     let reason = fits(room, pool).err()?;
 
+    // A suspicion may be over in a minute, and is no reason to give up a copy.
+    let all = view.topology();
+    let is_suspect = |slice| view.suspicion(slice).is_some() && !view.is_emptied(slice);
+    if fits(&all.only(|spot| room.spot(spot.slice).is_some() || is_suspect(spot.slice)), pool).is_ok() {
+        let what = format!("cannot be placed without the disks that are suspect: {reason}");
+        let remedy = "wait until they are tried again, or add or replace a disk";
+        return Some(Problem::of_pool(ProblemKind::PoolUnplaceable, pool, &what, remedy));
+    }
+
     let what =
         format!("cannot be placed without the nodes and disks that are drained, out or failed: {reason}");
     let remedy = shared_host_warning(view).unwrap_or_else(|| too_few_domains_advice(pool));
     let problem = Problem::of_pool(ProblemKind::PoolUnplaceable, pool, &what, remedy);
 
     // Failures are the cause only if the pool would fit without them.
-    let all = view.topology();
     let repaired = all.only(|spot| room.spot(spot.slice).is_some() || !view.serves(spot.slice));
     if fits(&repaired, pool).is_err() {
         return Some(problem);

@@ -1,5 +1,5 @@
 use super::cases::provoke;
-use super::world::{PG, POOL, World, slices};
+use super::world::{NODE, PG, POOL, SLICE, World, slices};
 use super::{RECORDS_PER_TURN, REUSE_MS};
 use meta::problems::ProblemKind::{self, *};
 use meta::problems::Severity;
@@ -203,4 +203,14 @@ fn reads_of_undecodable_objects_are_said_to_wait_only_while_a_shard_has_no_disk(
     assert!(says_wait(&[1, 2], true));
     assert!(!says_wait(&[1, 2, 3], true));
     assert!(!says_wait(&[1, 2], false));
+}
+
+#[test]
+fn a_suspect_disk_is_no_reason_to_give_up_a_copy() {
+    let mut world = World::new();
+    world.patch(key::live(NODE), json!({"failing": [SLICE], "slow": [SLICE]}));
+
+    let problems = &world.assess().problems;
+    let text = format!("{:?}", problems.iter().find(|problem| problem.kind == PoolUnplaceable).unwrap());
+    assert!(text.contains("suspect") && !text.contains("--copies"), "{text}");
 }
