@@ -112,6 +112,9 @@ impl Explainer<'_> {
         for slice in pg.record.slices() {
             if !view.serves(slice) {
                 causes.insert(self.diagnose_down_slice(slice));
+            } else if pg.is_suspect(slice) {
+                causes.insert(format!("the disk of {} is suspect", self.state.slice_name(slice)));
+                self.advise("wait until the suspect disk is tried again, or replace it: `drystone status` has the reason");
             }
         }
         causes.extend(self.diagnose_unfound(pg));
@@ -192,14 +195,16 @@ impl Explainer<'_> {
         let PgRecord { target, acting, .. } = pg.record;
         let mut causes = Vec::new();
 
-        let has_unreached_target =
-            pg.serving_slices().any(|slice| target.contains(&slice) && !acting.contains(&slice));
+        let has_unreached_target = pg
+            .serving_slices()
+            .any(|slice| target.contains(&slice) && !acting.contains(&slice) && !pg.is_suspect(slice));
         if pg.is(PgWord::Active) && has_unreached_target {
             causes.push("the primary has not reached a copy that is up");
             self.advise("look at the network: `drystone status --links`");
         }
 
-        if fits(usable, pg.pool).is_err() {
+        let keeps_suspect = target.iter().any(|slice| pg.is_suspect(*slice));
+        if !keeps_suspect && fits(usable, pg.pool).is_err() {
             causes.push("the pool has too few failure domains for its copies");
             self.advise(too_few_domains_advice(pg.pool));
         }
@@ -355,6 +360,10 @@ impl<'a> PgContext<'a> {
         self.state.pg_is(self.id, self.record, flag)
     }
 
+    fn is_suspect(&self, slice: SliceId) -> bool {
+        self.state.view.suspicion(slice).is_some()
+    }
+
     fn is_coded(&self) -> bool {
         self.pool.code.is_some()
     }
@@ -392,5 +401,55 @@ impl<'a> PgContext<'a> {
             parts.push("to be replaced".to_owned());
         }
         parts.join(", ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+    use super::*;
+    use meta::txn::Keys;
+    use placement::{Live, key};
+    use serde_json::json;
+    use wire::control::{MetaRequest, Write};
+    use wire::{NodeId, PoolId, SessionId};
+
+    /// Three copies on three hosts, of which the third has left because its disk is slow.
+    fn with_slow_disk() -> ClusterState {
+        let pool = json!({"id": 1, "name": "p", "copies": 3, "min_copies": 2, "pg_count": 1});
+        let record =
+            json!({"epoch": 2, "target": [1, 2, 3], "acting": [1, 2], "in_sync": [1, 2], "lapsed": [3]});
+        let mut items =
+            vec![(key::pool(PoolId(1)), pool), (key::pg(PgId { pool: PoolId(1), index: 0 }), record)];
+
+        for id in 1..=3 {
+            let disk = json!({"uuid": format!("{id:032x}"), "slices": [{"id": id, "core": 0, "size_bytes": 1 << 30}]});
+            let node = json!({"id": id, "host": format!("h{id}"), "control": "127.0.0.1:9", "cores": ["127.0.0.1:9"], "disks": [disk]});
+            let slow = Vec::from_iter((id == 3).then_some(SliceId(id)));
+            let live = Live { session: SessionId(id), failing: slow.clone(), slow, ..Live::default() };
+            items.extend([(key::node(NodeId(id)), node), (key::live(NodeId(id)), json!(live))]);
+        }
+
+        let writes =
+            items.into_iter().map(|(key, value)| Write::Put { key, value: value.to_string(), lease: None });
+        let keys =
+            Keys::default().after(&MetaRequest::Txn { compares: Vec::new(), writes: writes.collect() });
+        ClusterState::from_keys(keys, Default::default()).unwrap()
+    }
+
+    #[test]
+    fn a_suspect_disk_is_named_as_the_cause_and_counts_as_a_reserve() {
+        let state = &with_slow_disk();
+        let (irreplaceable, findings, advice) = Default::default();
+        let mut explainer = Explainer { state, problems: &[], irreplaceable, findings, advice };
+        explainer.explain_all_pgs();
+
+        let findings = explainer.findings.concat();
+        assert!(findings.contains("is suspect") && !findings.contains("failure domains"), "{findings}");
+        assert_eq!(
+            state.stop_warnings(NodeId(1)),
+            ["WARNING: while node 1 is stopped, 1 PG depends on a suspect disk"]
+        );
     }
 }

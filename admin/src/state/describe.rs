@@ -33,7 +33,20 @@ impl ClusterState {
             return warnings;
         }
 
-        let stopping = self.pg_records().filter(|(pg, record)| self.pg_depends_on(*pg, record, node)).count();
+        let mut stopping = 0;
+        let mut on_suspects = 0;
+        for (pg, record) in self.pg_records().filter(|(pg, record)| self.pg_depends_on(*pg, record, node)) {
+            if self.pg_depends_on(pg, &self.with_suspects_acting(record), node) {
+                stopping += 1;
+            } else {
+                on_suspects += 1;
+            }
+        }
+
+        if on_suspects > 0 {
+            let pgs = counted(on_suspects, "PG depends", "PGs depend");
+            warnings.push(format!("WARNING: while node {node} is stopped, {pgs} on a suspect disk"));
+        }
         if stopping > 0 {
             warnings.push(format!(
                 "WARNING: while node {node} is stopped, {} minimum and cannot \
@@ -49,6 +62,17 @@ impl ClusterState {
             ));
         }
         warnings
+    }
+
+    /// A member that has left only because it is suspect comes back rather than let its placement group stop.
+    fn with_suspects_acting(&self, record: &PgRecord) -> PgRecord {
+        let may_return = |slice: &&SliceId| {
+            self.view.suspicion(**slice).is_some()
+                && !self.view.is_emptied(**slice)
+                && !record.acting.contains(slice)
+        };
+        let acting = record.acting.iter().chain(record.lapsed.iter().filter(may_return));
+        PgRecord { acting: acting.copied().collect(), ..record.clone() }
     }
 
     /// Whether a placement group has an acting member on `node`, and could not serve without it.
