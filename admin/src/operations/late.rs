@@ -99,6 +99,33 @@ fn check_stopped(cluster: &mut Cluster, volume: &Image, action: &str) -> Result<
     Err(Error::refused(action, why))
 }
 
+/// Refuses to leave out a PG that may keep objects of a volume.
+fn check_whole(
+    view: &View,
+    volume: &Image,
+    pgs: &BTreeMap<PgId, LateCopies>,
+    action: &str,
+) -> Result<(), Error> {
+    let may_have_volume =
+        |kept: &ObjectList| kept.more || kept.objects.iter().any(|object| object.image == volume.id);
+
+    let mut left_out = view.troubles().late().clone();
+    left_out.retain(|pg, copies| {
+        let is_in_pool = volume.pools().iter().any(|pool| pool == pg.pool);
+        is_in_pool && !pgs.contains_key(pg) && copies.values().any(|copy| may_have_volume(&copy.kept))
+    });
+    if left_out.is_empty() {
+        return Ok(());
+    }
+
+    let why = format!(
+        "{} can only be decided as a whole: name {} too",
+        display_name(&volume.name),
+        named(&left_out)
+    );
+    Err(Error::refused(action, why))
+}
+
 /// What `--keep current` may take from files whose names have survived.
 #[derive(Default)]
 struct DataAtRisk {
@@ -181,6 +208,7 @@ impl Operation for ResolvePg {
         if self.keep == Some(ConflictChoice::Late) {
             for volume in volumes_in_conflict(view, &pgs) {
                 check_stopped(cluster, volume, &what)?;
+                check_whole(view, volume, &pgs, &what)?;
             }
             for (pg, copies) in &pgs {
                 check_late_is_usable(&current, *pg, copies)
@@ -220,11 +248,13 @@ impl Operation for ResolvePg {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pgs: Self::Subject) -> ApplyResult<Self> {
         let view = &ClusterState::with_problems(cluster)?.view;
+        let mut late_volumes = Vec::new();
         match self.keep {
             Some(ConflictChoice::Current) => DataAtRisk::of(view, &pgs).record_loss(cluster, view)?,
             Some(ConflictChoice::Late) => {
                 for volume in volumes_in_conflict(view, &pgs) {
                     wait_until_closed(cluster, volume)?;
+                    late_volumes.push(volume.id);
                 }
             }
             None => {}
@@ -232,7 +262,7 @@ impl Operation for ResolvePg {
 
         for (pg, shown) in &pgs {
             cluster.apply("the placement group", &reads_resolve_pg(*pg), |keys| {
-                resolve_pg(keys, *pg, shown, self.keep)
+                resolve_pg(keys, *pg, shown, self.keep, &late_volumes)
             })?;
         }
         done(format!("recorded for {}; `drystone status` shows any conflict that is left", named(&pgs)))

@@ -190,7 +190,7 @@ impl ControlCore {
                     && self.mirror.revision_of(&key_of(LAYERS, object.image)) > judged_at
             })
         })?;
-        resolve_pg(&Keys::of(&self.mirror, &reads_resolve_pg(*pg)), *pg, &LateCopies::new(), None).ok()
+        resolve_pg(&Keys::of(&self.mirror, &reads_resolve_pg(*pg)), *pg, &LateCopies::new(), None, &[]).ok()
     }
 
     /// Most leaps lose nothing, and their skips end by themselves.

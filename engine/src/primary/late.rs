@@ -262,14 +262,13 @@ impl Primary {
         }
 
         match self.late.copies().get(&member.slice).and_then(|copy| copy.resolution.as_ref()) {
-            Some(Resolution { choice: ConflictChoice::Current, .. }) => LateVerdict::Release,
-            Some(Resolution { choice: ConflictChoice::Late, epoch, objects })
-                if objects.contains(&object.into())
-                    && epoch_of(current) < *epoch
+            Some(resolution)
+                if resolution.chooses_late(object.into(), epoch_of(current))
                     && !self.divergences.awaits(object) =>
             {
                 LateVerdict::Chosen
             }
+            Some(Resolution { choice: ConflictChoice::Current, .. }) => LateVerdict::Release,
             Some(_) | None => LateVerdict::Keep,
         }
     }

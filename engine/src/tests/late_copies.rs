@@ -11,7 +11,7 @@ use placement::PgRecord;
 use placement::absentee::{ABSENTEES_MAX, AbsenteeUpdate};
 use placement::late::{ConflictChoice, LATE_LISTED_MAX, ObjectList, Resolution};
 use reactor::ConnId;
-use wire::{Epoch, Layer, OBJECT_BYTES, SliceId, Status};
+use wire::{Epoch, ImageId, Layer, OBJECT_BYTES, SliceId, Status};
 
 const ALL: [usize; 3] = [0, 1, 2];
 const OLD: u8 = 1;
@@ -87,11 +87,17 @@ fn indexes(list: &ObjectList) -> Vec<u64> {
 
 /// What `pg resolve` does for node 2.
 fn resolve(c: &mut Cluster, choice: ConflictChoice) -> ConnId {
+    resolve_with_volumes(c, choice, &[])
+}
+
+fn resolve_with_volumes(c: &mut Cluster, choice: ConflictChoice, volumes: &[ImageId]) -> ConnId {
     c.record.epoch.0 += 1;
+    let epoch = Epoch(c.record.epoch.0 + 1);
+    let volumes = volumes.iter().map(|volume| (*volume, epoch)).collect();
     let copy = c.late.get_mut(&slice(2)).unwrap();
     let objects = std::mem::take(&mut copy.kept).objects;
     copy.restored = ObjectList::default();
-    copy.resolution = Some(Resolution { choice, epoch: Epoch(c.record.epoch.0 + 1), objects });
+    copy.resolution = Some(Resolution { choice, epoch, objects, volumes });
     lead(c, &ALL, &[0, 1])
 }
 
@@ -639,4 +645,18 @@ fn no_part_of_a_volume_comes_back_by_itself() {
         let conn = resolve(&mut c, choice);
         assert_eq!([0, 4].map(|n| c.get(conn, n, 0)), expected);
     }
+}
+
+#[test]
+fn the_late_state_of_a_volume_replaces_unlisted_objects_too() {
+    let last = LATE_LISTED_MAX as u64;
+    let (mut c, _) =
+        forget(replicated(), &[0, 1], |c, conn| (0..=last).for_each(|n| c.put(conn, n, 0, FORGOTTEN)));
+    resize(&mut c, placement::files::VOLUME_BYTES as usize, 5);
+    lead(&mut c, &ALL, &[0, 1]);
+    assert!(c.late[&slice(2)].kept.more);
+
+    let conn = resolve_with_volumes(&mut c, ConflictChoice::Late, &[object(0).image]);
+    assert_eq!([0, last].map(|n| c.get(conn, n, 0)), [FORGOTTEN; 2]);
+    assert!(c.late.is_empty());
 }

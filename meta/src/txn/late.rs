@@ -4,7 +4,7 @@ use super::{AdminError, Keys, put};
 use placement::late::{ConflictChoice, LateCopies, ObjectList, Resolution, late_key};
 use placement::{PgRecord, key};
 use wire::control::MetaRequest;
-use wire::{Epoch, PgId};
+use wire::{Epoch, ImageId, PgId};
 
 /// The prefixes that `resolve_pg` reads.
 pub fn reads_resolve_pg(pg: PgId) -> Vec<String> {
@@ -12,11 +12,13 @@ pub fn reads_resolve_pg(pg: PgId) -> Vec<String> {
 }
 
 /// Acknowledges a PG's restored objects and, with a choice, decides its kept ones. A list that is no longer as `shown` stays as it is.
+/// All kept objects of `late_volumes` take the late state, listed or not.
 pub fn resolve_pg(
     keys: &Keys,
     pg: PgId,
     shown: &LateCopies,
     choice: Option<ConflictChoice>,
+    late_volumes: &[ImageId],
 ) -> Result<MetaRequest, AdminError> {
     let record: PgRecord =
         keys.get(&key::pg(pg))?.ok_or_else(|| AdminError::not_found("placement group", pg))?;
@@ -33,8 +35,12 @@ pub fn resolve_pg(
             && copy.kept == shown.kept
             && !copy.kept.is_empty()
         {
+            // The objects of an earlier decision may still be on their way.
+            let mut volumes = copy.resolution.take().map(|earlier| earlier.volumes).unwrap_or_default();
+            volumes.extend(late_volumes.iter().map(|volume| (*volume, epoch)));
+
             copy.resolution =
-                Some(Resolution { choice, epoch, objects: std::mem::take(&mut copy.kept).objects });
+                Some(Resolution { choice, epoch, objects: std::mem::take(&mut copy.kept).objects, volumes });
         }
     }
 

@@ -57,8 +57,20 @@ pub struct Resolution {
     pub choice: ConflictChoice,
     /// The first epoch after it. Nothing that is written from then on is given up.
     pub epoch: Epoch,
-    /// The objects that the person was shown. `ConflictChoice::Late` overwrites no others.
+    /// The objects that the person was shown. `ConflictChoice::Late` overwrites no others, except in `volumes`.
     pub objects: BTreeSet<ListedObject>,
+    /// The file systems and stores whose late state was chosen as a whole, now or earlier, each with the `epoch` of that decision.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volumes: BTreeMap<ImageId, Epoch>,
+}
+
+impl Resolution {
+    /// Whether the late state is to replace an object that was last changed in this epoch.
+    pub fn chooses_late(&self, object: ListedObject, changed_in: Epoch) -> bool {
+        let is_listed = self.choice == ConflictChoice::Late && self.objects.contains(&object);
+        let decided_in = if is_listed { Some(&self.epoch) } else { self.volumes.get(&object.image) };
+        decided_in.is_some_and(|decided_in| changed_in < *decided_in)
+    }
 }
 
 /// One of the two states of a kept object.
