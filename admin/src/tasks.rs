@@ -132,11 +132,15 @@ impl TaskCollector<'_> {
 
     fn add_recovery(&mut self) {
         let forecast = self.state.forecast();
+        let mut late_copies = self.state.view.troubles().late().values().flat_map(|copies| copies.values());
+        let has_conflicts = late_copies.any(|copy| !copy.kept.is_empty());
+        let obstacle = if has_conflicts { ", but late copies wait for `drystone pg resolve`" } else { "" };
+
         if forecast.copies > 0 {
             self.add(
                 "recovery",
                 "all pools",
-                format!("{}; see `drystone explain pg`", describe_forecast(&forecast)),
+                format!("{}{obstacle}; see `drystone explain pg`", describe_forecast(&forecast)),
             );
         }
     }

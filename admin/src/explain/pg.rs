@@ -218,6 +218,11 @@ impl Explainer<'_> {
     }
 
     fn diagnose_recovery(&mut self, pg: &PgContext) -> Option<&'static str> {
+        if self.state.view.troubles().late_copies(pg.id).any(|copy| !copy.kept.is_empty()) {
+            self.advise("decide the conflict: `drystone pg resolve --dry-run` shows the choices");
+            return Some("a late copy keeps forgotten writes, and stays incomplete until you decide");
+        }
+
         let has_incomplete_member = pg.record.acting.iter().any(|slice| !pg.record.in_sync.contains(slice));
         if !pg.is(PgWord::Active) || !has_incomplete_member {
             return None;

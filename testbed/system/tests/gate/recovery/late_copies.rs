@@ -59,6 +59,9 @@ fn forgotten_writes_come_back_or_wait_for_a_decision_and_are_reported_through_a_
     await_object_in(&cluster, "writes_in_conflict", MIB);
     assert!(read_block(&cluster, "i", 0) == Ok(forgotten.clone()));
 
+    for command in ["explain pg", "tasks"] {
+        wait_until("the conflict to be named", || cluster.run(command).contains("pg resolve"));
+    }
     assert_has(&cluster.run("pg resolve --dry-run"), "--keep late");
     assert_has(&cluster.data("pg resolve --keep late --dry-run").to_string(), "snapshots");
     assert_has(&cluster.fails(&["pool", "set", "p", "--copies", "2", "--yes"]), "pg resolve");
