@@ -111,7 +111,7 @@ impl StreamError {
                 "`drystone snap ls` shows which snapshots the target has".into()
             }
             Self::Diverged { image, snapshot } => {
-                let new_name = dated_name("changed", support_os::deadline::wall_ms(), |_| false);
+                let new_name = dated_name("changed", support_os::deadline::wall_ms(), []);
                 let kept = meta::txn::last_word(&format!("{image}@{new_name}"));
                 let base = meta::txn::last_word(&format!("{image}@{snapshot}"));
                 format!(

@@ -519,7 +519,7 @@ impl VolumeRepair {
             date_ms += 1;
         }
 
-        let name = dated_name(snapshot_prefix, date_ms, |name| taken.iter().any(|other| other.name == name));
+        let name = dated_name(snapshot_prefix, date_ms, taken.iter().map(|other| &other.name));
         take_snapshot_for(cluster, self.image.id, name, date_ms, SnapshotPurpose::Repair)
     }
 

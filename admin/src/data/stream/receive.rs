@@ -405,8 +405,7 @@ pub(super) fn plan_preparation(
 
     // An unchanged hold number shows that nobody has attached the copy for writing since its last backup.
     if last.is_none() && hold_number(cluster, image.id)? == copy.hold {
-        let name =
-            dated_name("kept", wall_ms(), |name| snapshots.iter().any(|snapshot| snapshot.name == name));
+        let name = dated_name("kept", wall_ms(), snapshots.iter().map(|snapshot| &snapshot.name));
         return Ok(Preparation { back_to, keep_as: Some(name) });
     }
 

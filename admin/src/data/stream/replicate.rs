@@ -497,8 +497,10 @@ impl<'a> SendSession<'a> {
         let now_ms = self.now_ms;
         let mut taken: BTreeSet<String> =
             self.source_snapshots.values().map(|snapshot| snapshot.name.clone()).collect();
+        taken.extend(self.target_state.snapshots.iter().map(|backup| backup.snapshot.name.clone()));
+
         loop {
-            let name = dated_name("send", now_ms, |name| taken.contains(name) || self.target_has_name(name));
+            let name = dated_name("send", now_ms, &taken);
             if self.job.dry_run {
                 let lineage = placement::layers::Lineage { layer: wire::Layer::MAX, gaps: Vec::new() };
                 return Ok(Snapshot {

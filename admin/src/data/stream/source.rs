@@ -47,7 +47,7 @@ pub fn take_temporary(cluster: &mut Cluster, image: ImageId, purpose: &str) -> R
 }
 
 pub(super) fn temporary_name(purpose: &str) -> Result<String, Error> {
-    let dated = dated_name(purpose, wall_ms(), |_| false);
+    let dated = dated_name(purpose, wall_ms(), []);
     let random_24_bits = (random_u128()? as u32) >> 8;
     Ok(format!("{dated}-{random_24_bits:06x}"))
 }
