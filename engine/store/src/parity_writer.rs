@@ -108,7 +108,7 @@ impl SliceStore {
                 self.last_checkpointed(),
             );
 
-            let block = self.take_stripe_block(height, stripe)?;
+            let block = self.take_stripe_block(height, stripe, write.start)?;
             self.parity_map.levels[height].stripes[stripe] = block;
             self.gather(env, &mut write, block, buf);
             count += 1;
@@ -153,11 +153,20 @@ impl SliceStore {
         Ok(())
     }
 
-    /// Any block of the stripe itself is far enough from its members. The search begins where the checkpoint has written last.
-    fn take_stripe_block(&mut self, height: usize, stripe: usize) -> Result<u64, StoreError> {
-        if let Some(block) = self.space.take_congruent(stripe as u64, STRIPES as u64, self.table.root().addr)
-        {
-            return Ok(block);
+    /// Any block of the stripe itself is far enough from its members.
+    ///
+    /// The search goes on from `last_write`, so stripes gather in the slice's first holes. Beside the new pages they would cut up the long
+    /// runs that large writes need. They only go there if the slice's start is full.
+    fn take_stripe_block(
+        &mut self,
+        height: usize,
+        stripe: usize,
+        last_write: u64,
+    ) -> Result<u64, StoreError> {
+        for from in [last_write, self.table.root().addr] {
+            if let Some(block) = self.space.take_congruent(stripe as u64, STRIPES as u64, from) {
+                return Ok(block);
+            }
         }
 
         let level = self.table.addresses(height).take(EXAMINED_MAX);
