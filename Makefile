@@ -246,7 +246,8 @@ chaos: tools-chaos everything
 CONSISTENCY = $(or $(PROGRAMS),$(BUILT))/consistency --histories $(TARGET)/consistency $(or $(FLAGS),--seed 1 --rounds 1)
 consistency: $(if $(PROGRAMS),,everything)
 	$(CONSISTENCY) local
-	$(if $(filter files::mount,$(SKIP)),@echo "consistency: FUSE is SKIPPED on this machine",$(CONSISTENCY) fuse && $(CONSISTENCY) fuse --writeback)
+	$(if $(filter files::mount,$(SKIP)),@echo "consistency: FUSE is SKIPPED on this machine",$(CONSISTENCY) fuse && $(CONSISTENCY) fuse --writeback \
+		&& $(CONSISTENCY) partition --writeback)
 	$(CONSISTENCY) s3
 
 ## make failover [TRIALS=50]: the longest pause that a client sees when a node dies, hangs, is cut off, or stops.

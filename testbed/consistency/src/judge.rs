@@ -6,6 +6,7 @@ pub mod listing;
 pub mod locks;
 pub mod log;
 pub mod object;
+pub mod overwrites;
 pub mod register;
 #[cfg(test)]
 mod tests;

@@ -1,12 +1,13 @@
 //! Checks what several clients see at once, through the real kernel, while leaders are killed (docs/internals/consistency.md).
 //!
-//! `files` and `s3` have the workloads, `runner` and `stage` run them, and `judge` decides whether their histories are allowed.
+//! `files`, `partition` and `s3` have the workloads, `runner` and `stage` run them, and `judge` decides whether their histories are allowed.
 
 mod files;
 mod finding;
 mod history;
 mod judge;
 mod kernel;
+mod partition;
 mod record;
 mod round;
 mod runner;
@@ -15,9 +16,11 @@ mod stage;
 mod tally;
 
 use clap::{Parser, Subcommand};
+use files::admin::Admin;
 use files::promises::{Promises, Protocol};
-use files::targets::{Fuse, Given, Local};
+use files::targets::{FILE_SYSTEM, Fuse, Given, Local};
 use finding::{Anomaly, Checked};
+use partition::targets::{PartitionedFuse, PartitionedGiven};
 use runner::{Report, Target};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -25,8 +28,6 @@ use std::time::Duration;
 use support_os::deadline::{Deadline, wall_ms};
 use tally::Tally;
 
-/// Rounds leave their data behind, so a long run starts a new cluster after this many.
-const ROUNDS_PER_TARGET: u64 = 20;
 /// Rounds that are added when the scheduler has kept the clients of a workload apart.
 const EXTRA_ROUNDS_MAX: u64 = 5;
 
@@ -48,6 +49,9 @@ struct Cli {
     /// Run only these workloads
     #[arg(long, global = true, value_name = "NAME", value_delimiter = ',')]
     only: Vec<String>,
+    /// The length of each partition [default: 1 to 120, by the seed]
+    #[arg(long, global = true, value_name = "SECONDS")]
+    cut: Option<u64>,
     /// Go on after a round with findings
     #[arg(long, global = true)]
     keep_going: bool,
@@ -69,6 +73,12 @@ enum Subject {
         #[arg(long)]
         writeback: bool,
     },
+    /// FUSE mounts on two hosts, one of which is cut off in each round; needs root
+    Partition {
+        /// Mount with -o writeback
+        #[arg(long)]
+        writeback: bool,
+    },
     /// Two S3 gateways of a cluster that is started for them
     S3,
     /// Existing mounts of one file system
@@ -82,6 +92,15 @@ enum Subject {
         /// A bash command that kills the leader's service and starts it again
         #[arg(long, value_name = "COMMAND")]
         failover: String,
+        /// A bash command that stands for `drystone`; adds quotas and snapshots
+        #[arg(long, value_name = "COMMAND")]
+        admin: Option<String>,
+        /// The file system's name, for --admin
+        #[arg(long, value_name = "NAME", default_value = FILE_SYSTEM)]
+        file_system: String,
+        /// Run partitions: a bash command that takes `down` or `up` for the first mount's network
+        #[arg(long, value_name = "COMMAND", requires = "admin")]
+        link: Option<String>,
         /// The same directory on each mount
         #[arg(required = true, num_args = 2..)]
         dirs: Vec<PathBuf>,
@@ -89,16 +108,25 @@ enum Subject {
 }
 
 impl Subject {
-    fn start(&self) -> Checked<Box<dyn Target>> {
+    fn start(&self, seed: u64, cut_s: Option<u64>) -> Checked<Box<dyn Target>> {
         Ok(match self {
             Self::Local => Box::new(Local::new()?),
             Self::Fuse { writeback } => Box::new(Fuse::start(*writeback)),
+            Self::Partition { writeback } => Box::new(PartitionedFuse::start(*writeback, seed, cut_s)?),
             Self::S3 => Box::new(s3::Store::start()),
-            Self::Mounted { protocol, cached_names, failover, dirs } => Box::new(Given {
-                mounts: dirs.clone(),
-                promises: Promises { fresh_names: !cached_names, ..protocol.promises() },
-                failover_command: failover.clone(),
-            }),
+            Self::Mounted { protocol, cached_names, failover, admin, file_system, link, dirs } => {
+                let admin = admin.clone().map(|command| Admin { command, file_system: file_system.clone() });
+                let given = Given {
+                    mounts: dirs.clone(),
+                    promises: Promises { fresh_names: !cached_names, ..protocol.promises() },
+                    failover_command: failover.clone(),
+                    admin: admin.clone(),
+                };
+                match admin.zip(link.as_ref()) {
+                    Some((admin, link)) => Box::new(PartitionedGiven::new(given, admin, link, seed, cut_s)),
+                    None => Box::new(given),
+                }
+            }
         })
     }
 }
@@ -121,7 +149,7 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: &Cli, tally: &mut Tally) -> Checked {
-    if matches!(cli.subject, Subject::Fuse { .. } | Subject::S3) {
+    if matches!(cli.subject, Subject::Fuse { .. } | Subject::Partition { .. } | Subject::S3) {
         let beside = std::env::current_exe()?.with_file_name("drystone");
         testbed_system::choose_binary(cli.drystone.clone().unwrap_or(beside));
     }
@@ -131,14 +159,15 @@ fn run(cli: &Cli, tally: &mut Tally) -> Checked {
     let deadline = Deadline::after(Duration::from_secs(cli.seconds));
     println!("consistency: from seed {first_seed}");
 
-    let mut target = cli.subject.start()?;
+    let mut target = cli.subject.start(first_seed, cli.cut)?;
     while wants_round(cli, tally, deadline) {
-        if tally.rounds > 0 && tally.rounds.is_multiple_of(ROUNDS_PER_TARGET) {
+        let seed = first_seed.wrapping_add(tally.rounds);
+        if tally.rounds > 0 && tally.rounds.is_multiple_of(target.rounds()) {
             target.check_volume();
-            target = cli.subject.start()?;
+            drop(target);
+            target = cli.subject.start(seed, cli.cut)?;
         }
 
-        let seed = first_seed.wrapping_add(tally.rounds);
         let mut workloads = target.workloads(seed);
         if let Some(name) = cli.only.iter().find(|name| workloads.iter().all(|it| it.name != *name)) {
             return Anomaly::Inconclusive.found(format!("there is no workload '{name}' here"));

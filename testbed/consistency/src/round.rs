@@ -73,6 +73,11 @@ impl Round {
         self.steps.load(SeqCst)
     }
 
+    /// For workloads that are paced by their target's fault, and make no steps.
+    pub fn request_failover(&self) {
+        self.furthest_percent.fetch_max(self.kill_percent, SeqCst);
+    }
+
     pub fn is_failover_due(&self) -> bool {
         self.failover_began.get().is_none() && self.furthest_percent.load(SeqCst) >= self.kill_percent
     }

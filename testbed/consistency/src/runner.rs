@@ -11,8 +11,10 @@ use support_os::Stop;
 use support_os::deadline::Deadline;
 
 /// A round hangs if no client begins a step for this long. It is twice the lease of a lock.
-const HANG_LIMIT: Duration = Duration::from_secs(180);
+pub const HANG_LIMIT: Duration = Duration::from_secs(180);
 const POLL: Duration = Duration::from_millis(10);
+/// Rounds leave their data behind, so a long run starts a new cluster after this many.
+const ROUNDS_PER_TARGET: u64 = 20;
 
 type Program = Box<dyn FnOnce(&Stage) -> Checked<Evidence> + Send>;
 
@@ -25,6 +27,11 @@ pub struct Workload {
 /// What is checked.
 pub trait Target {
     fn hosts(&self) -> usize;
+
+    /// How many rounds it serves.
+    fn rounds(&self) -> u64 {
+        ROUNDS_PER_TARGET
+    }
 
     /// They use names that no round with another seed uses.
     fn workloads(&self, seed: u64) -> Vec<Workload>;
@@ -73,6 +80,7 @@ pub fn run(target: &mut dyn Target, workloads: Vec<Workload>, seed: u64, stop: &
             let began = round.begin_failover();
             killed_at = target.fail_over(seed)?.then_some(began);
             round.end_failover();
+            hang = Deadline::after(HANG_LIMIT);
         }
 
         let steps = round.steps();

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 /// Half of the steps follow a pause of up to this many milliseconds. The others follow at once, and so meet warm caches.
 const PAUSE_MS_MAX: u64 = 60;
+const POLL_MS: u64 = 10;
 /// Upper bounds of a record's length: within a page, over a few pages, and long enough to bypass the leader. The last is also the
 /// longest atomic append.
 const SMALL_BYTES: u64 = 300;
@@ -47,12 +48,16 @@ impl Stage {
 
     /// Runs this many clients on each host, to their end.
     pub fn run(&self, per_host: usize, program: impl Fn(&mut Client<'_>) -> Checked + Sync) -> Checked {
+        self.run_clients(per_host * self.round.hosts, program)
+    }
+
+    pub fn run_clients(&self, count: usize, program: impl Fn(&mut Client<'_>) -> Checked + Sync) -> Checked {
         let run_one = |client: &mut Client<'_>| {
             kernel::unshare_descriptors()?;
             program(client)
         };
         std::thread::scope(|scope| {
-            for index in 0..per_host * self.round.hosts {
+            for index in 0..count {
                 scope.spawn(move || {
                     let mut client = self.client(index);
                     if let Err(mut finding) = run_one(&mut client) {
@@ -66,6 +71,16 @@ impl Stage {
 
         lock(&self.failure).take().map_or(Ok(()), Err)
     }
+}
+
+/// Runs threads of one client, which share its descriptors.
+pub fn in_parallel<T: Send>(count: usize, work: impl Fn(usize) -> Checked<T> + Sync) -> Checked<Vec<T>> {
+    let work = &work;
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..count).map(|index| scope.spawn(move || work(index))).collect();
+        let panicked = |_| Anomaly::Error.found("a client has panicked");
+        threads.into_iter().map(|thread| thread.join().unwrap_or_else(panicked)).collect()
+    })
 }
 
 impl Client<'_> {
@@ -103,6 +118,13 @@ impl Client<'_> {
         }
 
         std::thread::park_timeout(Duration::from_millis(pause_ms));
+        Ok(())
+    }
+
+    pub fn wait_until(&self, condition: impl Fn() -> bool) -> Checked {
+        while !condition() {
+            self.wait(POLL_MS)?;
+        }
         Ok(())
     }
 

@@ -17,6 +17,8 @@ pub const EXIT: &str = "exit";
 pub const ACKED: &str = "acked";
 /// What the guest wants done to a service of the host, which removes the file then.
 pub const ORDER: &str = "order";
+/// What the last order `fs ...` has printed.
+pub const ANSWER: &str = "answer";
 
 /// What a boot is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -2,7 +2,7 @@
 
 use crate::error::GuestError;
 use crate::machine::{Running, start};
-use crate::manifest::ORDER;
+use crate::manifest::{ANSWER, ORDER};
 use crate::program;
 use admin::cluster::Cluster;
 use demo::fleet::{Fleet, FleetPlan};
@@ -65,7 +65,12 @@ impl Served {
     /// Does what the guest has asked for, if anything.
     pub fn obey(&mut self, share: &Path) -> Result<(), GuestError> {
         let Ok(order) = std::fs::read_to_string(share.join(ORDER)) else { return Ok(()) };
-        self.carry_out(order.trim())?;
+        if order.starts_with("fs ") {
+            let printed = program::run(&mut self.command(order.trim()))?;
+            std::fs::write(share.join(ANSWER), printed).map_err(GuestError::io("answer an order"))?;
+        } else {
+            self.carry_out(order.trim())?;
+        }
         std::fs::remove_file(share.join(ORDER)).map_err(GuestError::io("confirm an order"))
     }
 
@@ -76,10 +81,6 @@ impl Served {
         }
         if order == "lose replies" {
             return self.lose_replies();
-        }
-
-        if order.starts_with("fs ") {
-            return program::run(&mut self.command(order)).map(drop);
         }
 
         let unknown = || GuestError::Missing(format!("the meaning of '{order}'"));

@@ -166,3 +166,7 @@ pub fn link(from: &Path, to: &Path) -> std::io::Result<()> {
 pub fn unlink(path: &Path) -> std::io::Result<()> {
     retry(|| std::fs::remove_file(path))
 }
+
+pub fn create_dir(path: &Path) -> std::io::Result<()> {
+    retry(|| std::fs::create_dir(path))
+}

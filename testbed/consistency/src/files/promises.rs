@@ -17,6 +17,10 @@ pub struct Promises {
     pub open_files_persist: bool,
     /// A name that a rename replaces keeps its place in a listing.
     pub stable_cookies: bool,
+    /// The leader knows of buffered writes: they have space, snapshots recall them, and they never land on later ones.
+    pub managed_buffers: bool,
+    /// A host that loses a lock can write none of the files that it had open. Otherwise that holds only for the locked file.
+    pub fences_all_files: bool,
 }
 
 /// Those of a local file system, and of FUSE.
@@ -28,9 +32,18 @@ pub const POSIX: Promises = Promises {
     locks: true,
     open_files_persist: true,
     stable_cookies: true,
+    managed_buffers: true,
+    fences_all_files: true,
 };
 
-const NFS: Promises = Promises { fresh_reads: false, write_through: false, atomic_appends: false, ..POSIX };
+const NFS: Promises = Promises {
+    fresh_reads: false,
+    write_through: false,
+    atomic_appends: false,
+    managed_buffers: false,
+    fences_all_files: false,
+    ..POSIX
+};
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum Protocol {

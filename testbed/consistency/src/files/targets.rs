@@ -1,5 +1,6 @@
 //! The file systems that are checked.
 
+use super::admin::Admin;
 use super::promises::{POSIX, Promises};
 use crate::finding::{Anomaly, Checked};
 use crate::runner::{Target, Workload};
@@ -13,7 +14,7 @@ use testbed_system::files::rig::Rig;
 
 const HOSTS: usize = 3;
 const SERVICES: usize = 2;
-const FILE_SYSTEM: &str = "home";
+pub const FILE_SYSTEM: &str = "home";
 /// A mount that is stopped for this long loses its leases, and keeps its locks.
 const STOP: Duration = Duration::from_secs(6);
 
@@ -39,7 +40,7 @@ impl Target for Local {
     }
 
     fn workloads(&self, seed: u64) -> Vec<Workload> {
-        super::workloads(&vec![self.dir.path().to_owned(); HOSTS], self.promises, seed)
+        super::workloads(&vec![self.dir.path().to_owned(); HOSTS], self.promises, None, seed)
     }
 
     fn fail_over(&mut self, _seed: u64) -> Checked<bool> {
@@ -88,7 +89,9 @@ impl Target for Fuse {
     fn workloads(&self, seed: u64) -> Vec<Workload> {
         let paths = self.mounts.each_ref().map(|mount| mount.path.clone());
         let is_write_back = self.flags == WRITE_BACK;
-        let mut all = super::workloads(&paths, Promises { write_through: !is_write_back, ..POSIX }, seed);
+        let promises = Promises { write_through: !is_write_back, ..POSIX };
+        let admin = Admin::of(&self.rig.cluster, FILE_SYSTEM);
+        let mut all = super::workloads(&paths, promises, Some(admin), seed);
 
         let victim = Mounted::new(&self.rig.cluster, FILE_SYSTEM, "victim", self.flags);
         let program = Box::new(move |stage: &Stage| super::crash::run(stage, &victim, &paths, is_write_back));
@@ -126,6 +129,7 @@ impl Target for Fuse {
 pub struct Given {
     pub mounts: Vec<PathBuf>,
     pub promises: Promises,
+    pub admin: Option<Admin>,
     /// For bash.
     pub failover_command: String,
 }
@@ -136,7 +140,7 @@ impl Target for Given {
     }
 
     fn workloads(&self, seed: u64) -> Vec<Workload> {
-        super::workloads(&self.mounts, self.promises, seed)
+        super::workloads(&self.mounts, self.promises, self.admin.clone(), seed)
     }
 
     fn fail_over(&mut self, _seed: u64) -> Checked<bool> {

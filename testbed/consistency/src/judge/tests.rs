@@ -1,7 +1,7 @@
 //! Each judge accepts a correct history, and refuses it after one thing in it is made wrong.
 
 use super::object::{Condition, Etag, Object, Version, VersionId};
-use super::{directory, linearizable, listing, locks, log, object, register};
+use super::{directory, linearizable, listing, locks, log, object, overwrites, register};
 use crate::finding::Anomaly::{self, *};
 use crate::finding::Checked;
 use crate::history::{Event, Evidence, NEVER, Time};
@@ -283,4 +283,19 @@ fn versions_must_be_kept_once_and_in_order() {
         let text = format!("{wrong:?}");
         assert_eq!(judge(wrong), Some(NotLinearizable), "{text}");
     }
+}
+
+#[test]
+fn an_unsynced_overwrite_may_be_dropped_but_never_lands_on_a_later_one() {
+    use overwrites::Op::{Read, Synced, Wrote};
+    let verdict = |ops: Vec<_>| anomaly(overwrites::judge(&in_turn(ops)));
+
+    assert_eq!(verdict(vec![Wrote(A), Wrote(B), Read(A)]), None);
+    assert_eq!(verdict(vec![Wrote(A), Wrote(B), Synced(B), Read(B)]), None);
+    assert_eq!(verdict(vec![Wrote(A), Wrote(B), Synced(B), Read(A)]), Some(Lost));
+    assert_eq!(verdict(vec![Wrote(A), Wrote(B), Read(B), Read(A)]), Some(Lost));
+    assert_eq!(verdict(vec![Read(A), Wrote(A)]), Some(Fabricated));
+
+    let blocked = [at(0..9, Wrote(A)), at(1..2, Wrote(B)), at(3..4, Synced(B)), at(10..11, Read(A))];
+    assert_eq!(anomaly(overwrites::judge(&blocked)), None);
 }

@@ -320,6 +320,18 @@ pub const TESTS: &[Test] = &[
         run: |context| nfs::run(context, "consistent 4.1 all"),
     },
     Test {
+        name: "consistency_of_v3_in_partitions",
+        about: "only by name: the consistency checker cuts a mount by NFS 3 off",
+        phases: NFS,
+        run: |context| nfs::run(context, "partitioned 3 1"),
+    },
+    Test {
+        name: "consistency_of_v4_in_partitions",
+        about: "only by name: the same by NFS 4.1, where it also breaks that mount's locks",
+        phases: NFS,
+        run: |context| nfs::run(context, "partitioned 4.1 2"),
+    },
+    Test {
         name: "csi_mounts",
         about: "only by `make kubernetes-test`: ext4 and XFS through the CSI driver",
         phases: &[Phase::Kubernetes],
