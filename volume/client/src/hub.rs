@@ -2,10 +2,10 @@
 
 use crate::mailbox::Wakeup;
 use crate::openings::{OpeningGuard, Openings};
-use crate::route::{IdCounter, Route};
+use crate::route::Route;
 use crate::{
-    AnswerMailbox, AnswerOf, CallMailbox, Catalog, ChangeLog, ClientConfig, Error, EventLoop, Mailbox,
-    Promise, Protocol, VolumeRef, follow_losses, promise,
+    AnswerMailbox, AnswerOf, CallMailbox, Catalog, ChangeLog, ClientConfig, Error, EventLoop, IdCounter,
+    Mailbox, Promise, Protocol, VolumeRef, follow_losses, promise,
 };
 use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, IoError};
 use placement::Feature;
@@ -143,11 +143,11 @@ impl<P: Protocol> Hub<P> {
 
     /// `None` before the first call, and when the volume is gone.
     pub fn change_log(&mut self, volume: VolumeRef) -> Option<&mut ChangeLog<P>> {
-        self.routes.get_mut(&volume).map(|route| &mut route.changes)
+        self.routes.get_mut(&volume).map(|route| &mut route.calls.changes)
     }
 
     pub fn has_pending_calls(&self, volume: VolumeRef) -> bool {
-        self.routes.get(&volume).is_some_and(Route::has_pending_calls)
+        self.routes.get(&volume).is_some_and(|route| route.calls.has_pending_calls())
     }
 
     /// Carries a call to its leader, and again to the next one after a takeover. Dropping the future ends the wait.
@@ -158,7 +158,7 @@ impl<P: Protocol> Hub<P> {
     ) -> impl Future<Output = AnswerOf<P>> + use<P> {
         let (promise, answer) = promise();
         let id = self.next_id();
-        self.route(volume).enqueue(id, call, promise);
+        self.route(volume).calls.enqueue(id, call, promise);
         answer
     }
 
@@ -231,8 +231,8 @@ impl<P: Protocol> Hub<P> {
         }
 
         for (id, answer) in self.local_answers.take() {
-            if let Some(route) = self.routes.values_mut().find(|route| route.is_pending(id)) {
-                route.on_answer(id, answer, now);
+            if let Some(route) = self.routes.values_mut().find(|route| route.calls.is_pending(id)) {
+                route.calls.on_answer(id, answer, now);
             }
         }
         has_metadata_changed
@@ -281,7 +281,7 @@ impl<P: Protocol> Hub<P> {
     /// Drops the calls that nobody waits for, and closes the routes of the volumes that are gone with this error.
     pub fn prune_routes(&mut self, is_gone: impl Fn(&Self, VolumeRef) -> bool, error: P::Error) {
         for route in self.routes.values_mut() {
-            route.drop_cancelled_calls();
+            route.calls.drop_cancelled_calls();
         }
 
         let gone: Vec<VolumeRef> =
@@ -294,7 +294,7 @@ impl<P: Protocol> Hub<P> {
     /// Fails all calls to a volume, and disconnects from its leader.
     pub fn close_route(&mut self, volume: VolumeRef, error: P::Error) {
         if let Some(mut route) = self.routes.remove(&volume) {
-            route.fail_all(error);
+            route.calls.fail_all(error);
             route.disconnect(&mut self.event_loop);
         }
     }
@@ -305,7 +305,7 @@ impl<P: Protocol> Hub<P> {
     }
 
     fn has_waiting_requests(&self) -> bool {
-        self.routes.values().any(Route::has_pending_calls) || !self.openings.is_empty()
+        self.routes.values().any(|route| route.calls.has_pending_calls()) || !self.openings.is_empty()
     }
 
     /// Has the client log and report the stalled requests that it does not see by itself.

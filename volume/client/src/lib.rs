@@ -1,11 +1,12 @@
 //! `volume_client`: the way to the leaders of volumes, which the gateways of file systems and of S3 share.
 //!
 //! Start reading at [`Hub`]. It follows the volumes and their leaders in the metadata (`catalog`), carries each call to its leader
-//! and sends it again after a takeover (`route`). A [`Protocol`] supplies the messages of one kind of volume.
+//! and sends it again after a takeover (`route`, `call_queue`). A [`Protocol`] supplies the messages of one kind of volume.
 //! Leaders and checks use the same [`EventLoop`], and reach their image through an [`ImageDevice`].
 
 #![forbid(unsafe_code)]
 
+mod call_queue;
 mod catalog;
 mod change_log;
 mod check;
@@ -22,6 +23,7 @@ mod repair;
 mod replay_log;
 mod route;
 
+pub use call_queue::{CallQueue, IN_FLIGHT_MAX, IdCounter};
 pub use catalog::{Catalog, VolumeInfo, VolumeRef, follow_losses};
 pub use change_log::ChangeLog;
 pub use check::{check_volume, stored_ranges};
@@ -36,7 +38,6 @@ pub use promise::{Promise, promise};
 pub use protocol::{AnswerOf, Durability, LogEvent, Protocol, Replay, ReplayKey, send_message};
 pub use repair::{RepairRequest, Repairer};
 pub use replay_log::ReplayLog;
-pub use route::IN_FLIGHT_MAX;
 
 use reactor::backend::CoreError;
 
