@@ -1,9 +1,8 @@
 //! Conversions between the types of the file system's protocol and those of FUSE.
 
-use files_protocol::{
-    Attr, Error, ExtendedMode, FileKind, Handle, Inode, LEADER_WRITE_BYTES_MAX, SetTime, Time,
-};
-use fuser::{Errno, FileAttr, FileType, INodeNo, OpenFlags, TimeOrNow};
+use files_gateway::mount::{self, AccessMode};
+use files_protocol::{Attr, ExtendedMode, FileKind, Handle, LEADER_WRITE_BYTES_MAX, SetTime, Time};
+use fuser::{Errno, FileAttr, FileType, INodeNo, OpenAccMode, OpenFlags, TimeOrNow};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The bits of a mode other than the file's type.
@@ -42,11 +41,6 @@ impl NodeIds {
 
     pub fn handle(self, node: INodeNo) -> Handle {
         Handle::from_file_id(self.root.image, self.swap_top(node.0 ^ self.mask()))
-    }
-
-    /// The handle of a file outside snapshots.
-    pub fn live(self, inode: Inode) -> Handle {
-        Handle { inode, ..Handle::root(self.root.image) }
     }
 
     pub fn node(self, handle: Handle) -> INodeNo {
@@ -114,6 +108,21 @@ pub fn is_sync(flags: OpenFlags) -> bool {
     flags.0 & (libc::O_DSYNC | libc::O_DIRECT) != 0
 }
 
+pub fn open_flags(flags: OpenFlags) -> mount::OpenFlags {
+    let mode = match flags.acc_mode() {
+        OpenAccMode::O_RDONLY => AccessMode::ReadOnly,
+        OpenAccMode::O_WRONLY => AccessMode::WriteOnly,
+        OpenAccMode::O_RDWR => AccessMode::ReadWrite,
+    };
+    mount::OpenFlags {
+        mode,
+        truncates: flags.0 & libc::O_TRUNC != 0,
+        is_exclusive: flags.0 & libc::O_EXCL != 0,
+        is_direct: flags.0 & libc::O_DIRECT != 0,
+        is_sync: is_sync(flags),
+    }
+}
+
 fn system_time(time: Time) -> SystemTime {
     let span = Duration::from_nanos(time.0.unsigned_abs());
     if time.0 < 0 { UNIX_EPOCH - span } else { UNIX_EPOCH + span }
@@ -134,28 +143,6 @@ fn saturating_nanos(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
-pub fn errno(error: Error) -> Errno {
-    match error {
-        Error::NotPermitted => Errno::EPERM,
-        Error::NotFound => Errno::ENOENT,
-        Error::Denied => Errno::EACCES,
-        Error::Exists => Errno::EEXIST,
-        Error::CrossDevice => Errno::EXDEV,
-        Error::NotDirectory => Errno::ENOTDIR,
-        Error::IsDirectory => Errno::EISDIR,
-        Error::Invalid => Errno::EINVAL,
-        Error::TooLarge => Errno::EFBIG,
-        Error::NoSpace => Errno::ENOSPC,
-        Error::ReadOnly => Errno::EROFS,
-        Error::TooManyLinks => Errno::EMLINK,
-        Error::NameTooLong => Errno::ENAMETOOLONG,
-        Error::NotEmpty => Errno::ENOTEMPTY,
-        Error::Quota => Errno::EDQUOT,
-        Error::Stale => Errno::ESTALE,
-        Error::NoAttribute => Errno::ENODATA,
-        Error::PastTheEnd => Errno::ENXIO,
-        Error::TooMany => Errno::ENFILE,
-        Error::Unsupported => Errno::EOPNOTSUPP,
-        _ => Errno::EIO,
-    }
+pub fn to_fuse_errno(errno: mount::Errno) -> Errno {
+    Errno::from_i32(errno.raw_os_error())
 }

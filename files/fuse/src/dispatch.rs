@@ -1,11 +1,10 @@
 //! The loop of the gateway's thread, which runs each of the kernel's requests as a task.
 
-use crate::client::MountClient;
+use crate::env::{MountClient, RequestContext};
 use crate::error::Error;
-use crate::interrupt::Interrupt;
 use crate::kernel::{Job, Message};
-use crate::request::RequestContext;
 use files_gateway::TaskId;
+use files_gateway::mount::Interrupt;
 use fuser::RequestId;
 use reactor::Event;
 use std::cell::RefCell;
@@ -40,9 +39,9 @@ impl Dispatcher {
     /// Serves requests until `should_stop` says so, or the file system is unmounted.
     pub fn run_until(&mut self, should_stop: impl Fn() -> bool) -> Result<(), Error> {
         while !self.is_unmounted && !should_stop() {
-            self.client.gateway.turn(STOP_POLL).map_err(Error::EventLoop)?;
+            self.client.env.gateway.turn(STOP_POLL).map_err(Error::EventLoop)?;
 
-            while let Some(event) = self.client.gateway.next_event() {
+            while let Some(event) = self.client.env.gateway.next_event() {
                 // Messages of other types only wake the loop.
                 if let Event::Mesh { msg, .. } = event
                     && let Ok(message) = msg.downcast::<Message>()
@@ -63,11 +62,7 @@ impl Dispatcher {
                 }
             }
             Message::Forget { node, lookups } => {
-                let handle = self.client.nodes.handle(node);
-                self.client.inodes.forget(handle, lookups);
-                if handle.snapshot.is_none() && self.client.inodes.get(handle).is_none() {
-                    self.client.timeouts.borrow_mut().forget(handle.inode);
-                }
+                self.client.forget(self.client.env.nodes.handle(node), lookups);
             }
             Message::Unmounted => self.is_unmounted = true,
         }
@@ -81,12 +76,12 @@ impl Dispatcher {
             interrupt: interrupt.clone(),
             credentials,
             thread,
-            handle: self.client.nodes.handle(target.node),
+            handle: self.client.env.nodes.handle(target.node),
             fh: target.fh,
         };
 
         let in_flight = self.in_flight.clone();
-        let task = self.client.gateway.spawn(async move {
+        let task = self.client.env.gateway.spawn(async move {
             handler(cx).await;
             in_flight.borrow_mut().remove(&id);
         });
@@ -97,8 +92,8 @@ impl Dispatcher {
 impl Drop for Dispatcher {
     /// The process cannot exit while a notification waits for a page. So requests fail until none does.
     fn drop(&mut self) {
-        let gateway = &self.client.gateway;
-        let notifications = self.client.notifications.stop();
+        let gateway = &self.client.env.gateway;
+        let notifications = self.client.env.notifications.stop();
 
         while notifications.strong_count() > 0 && gateway.turn(STOP_POLL).is_ok() {
             // A reply that is dropped is sent as `EIO`.

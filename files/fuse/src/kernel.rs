@@ -1,13 +1,14 @@
 //! The thread that reads the kernel's requests. It hands each to the gateway's thread, which answers it.
 
-use crate::client::OwnerId;
-use crate::convert::{MODE_BITS, OFFSET_MAX, decode_dev, errno, from_time_or_now, is_sync, kind_of};
-use crate::data::{IoPath, WriteRequest};
-use crate::interrupt::abort_on;
-use crate::lock::LockRequest;
+use crate::convert::{
+    MODE_BITS, NodeIds, OFFSET_MAX, decode_dev, from_time_or_now, is_sync, kind_of, open_flags, to_fuse_errno,
+};
+use crate::env::RequestContext;
 use crate::mount_point::XATTR_NAME_SYNC;
-use crate::reply;
-use crate::request::{FuseResult, Opened, RequestContext};
+use crate::reply::{self, FuseResult};
+use files_gateway::mount::{
+    self, IoPath, KernelResult, LockRequest, Opened, OwnerId, WriteRequest, abort_on, errno,
+};
 use files_protocol::{
     AclKind, AttrChanges, Create, Credentials, ExtendedMode, FileKind, IO_BYTES_MAX, Lock, LockKind, Op,
     RemoveMode, RenameMode, SetTime, XattrMode,
@@ -53,16 +54,20 @@ pub struct Job {
 /// The file of a request, and the open through which it is used.
 pub struct Target {
     pub node: INodeNo,
-    pub fh: Option<FileHandle>,
+    pub fh: Option<mount::FileHandle>,
 }
 
 impl Target {
+    fn new(node: INodeNo, fh: Option<FileHandle>) -> Self {
+        Self { node, fh: fh.map(|fh| mount::FileHandle(fh.0)) }
+    }
+
     fn node(node: INodeNo) -> Self {
         Self { node, fh: None }
     }
 
     fn open(node: INodeNo, fh: FileHandle) -> Self {
-        Self { node, fh: Some(fh) }
+        Self::new(node, Some(fh))
     }
 }
 
@@ -76,6 +81,7 @@ pub enum Message {
 
 pub struct RequestReader {
     pub poster: Poster,
+    pub nodes: NodeIds,
     /// This stop is requested when the gateway's thread takes no more messages.
     pub ended: Stop,
     /// What the kernel offers. This is empty until `init`.
@@ -124,14 +130,14 @@ impl RequestReader {
         &self,
         request: &Request,
         target: Target,
-        work: impl AsyncFnOnce(&RequestContext) -> FuseResult<T> + Send + 'static,
+        work: impl AsyncFnOnce(&RequestContext) -> KernelResult<T> + Send + 'static,
         respond: impl FnOnce(FuseResult<T>) + Send + 'static,
     ) {
         let thread = request.pid();
         self.spawn(request, target, async move |cx| {
-            let killed = cx.interrupt.wait_for_kill(&cx.client.gateway, thread);
+            let killed = cx.interrupt.wait_for_kill(&cx.client.env, thread);
             let result = abort_on(killed, work(&cx)).await;
-            respond(result.unwrap_or(Err(Errno::EINTR)));
+            respond(result.unwrap_or(Err(mount::Errno::INTR)).map_err(to_fuse_errno));
         });
     }
 
@@ -140,14 +146,14 @@ impl RequestReader {
         &self,
         request: &Request,
         target: Target,
-        work: impl AsyncFnOnce(&RequestContext) -> FuseResult<u32> + Send + 'static,
+        work: impl AsyncFnOnce(&RequestContext) -> KernelResult<u32> + Send + 'static,
         reply: ReplyWrite,
     ) {
         self.spawn(request, target, async move |cx| {
-            let killed = cx.interrupt.wait_for_kill(&cx.client.gateway, cx.thread);
+            let killed = cx.interrupt.wait_for_kill(&cx.client.env, cx.thread);
             match abort_on(killed, work(&cx)).await {
                 Some(Ok(len)) => reply.written(len),
-                Some(Err(error)) => reply.error(error),
+                Some(Err(error)) => reply.error(to_fuse_errno(error)),
                 None => {
                     cx.client.abandon_write(cx.handle);
                     reply.error(Errno::EINTR);
@@ -169,7 +175,7 @@ impl RequestReader {
     fn spawn_create(&self, request: &Request, parent: INodeNo, create: Create, reply: ReplyEntry) {
         let work =
             async |cx: &RequestContext| cx.call_for_entry(&create.name.clone(), Op::Create(create)).await;
-        self.spawn_killable(request, Target::node(parent), work, reply::entry(reply));
+        self.spawn_killable(request, Target::node(parent), work, reply::entry(reply, self.nodes));
     }
 
     fn spawn_set_acl(
@@ -216,6 +222,11 @@ fn lock_of(owner: LockOwner, kind: i32, first: u64, last: u64, pid: u32) -> Lock
     OwnerId(owner.0).lock(kind, first, last, pid)
 }
 
+/// The kernel names a lock owner only in direct I/O.
+fn io_path(owner: Option<LockOwner>) -> IoPath {
+    if owner.is_some() { IoPath::Direct } else { IoPath::PageCache }
+}
+
 fn bytes(name: &OsStr) -> Vec<u8> {
     name.as_bytes().to_vec()
 }
@@ -254,7 +265,7 @@ impl Filesystem for RequestReader {
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = bytes(name);
         let work = async move |cx: &RequestContext| cx.lookup(&name).await;
-        self.spawn_killable(request, Target::node(parent), work, reply::entry(reply));
+        self.spawn_killable(request, Target::node(parent), work, reply::lookup(reply, self.nodes));
     }
 
     fn forget(&self, _: &Request, node: INodeNo, lookups: u64) {
@@ -263,7 +274,7 @@ impl Filesystem for RequestReader {
 
     fn getattr(&self, request: &Request, node: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
         let work = async |cx: &RequestContext| cx.call_for_attr(Op::GetAttr).await;
-        self.spawn_killable(request, Target { node, fh }, work, reply::attr(reply));
+        self.spawn_killable(request, Target::new(node, fh), work, reply::attr(reply, self.nodes));
     }
 
     fn setattr(
@@ -295,7 +306,7 @@ impl Filesystem for RequestReader {
         let changes = AttrChanges { mode: mode.map(|mode| mode & MODE_BITS), uid, gid, size, atime, mtime };
         let op = Op::SetAttr { changes, ctime: None };
         let work = async |cx: &RequestContext| cx.call_for_attr(op).await;
-        self.spawn_killable(request, Target { node, fh }, work, reply::attr(reply));
+        self.spawn_killable(request, Target::new(node, fh), work, reply::attr(reply, self.nodes));
     }
 
     fn readlink(&self, request: &Request, node: INodeNo, reply: ReplyData) {
@@ -387,7 +398,8 @@ impl Filesystem for RequestReader {
         let name = bytes(name);
         let to_name = bytes(to_name);
         let work = async move |cx: &RequestContext| {
-            cx.call_for_body(Op::Rename { name, to: cx.client.nodes.handle(to), to_name, mode: how }).await
+            cx.call_for_body(Op::Rename { name, to: cx.client.env.nodes.handle(to), to_name, mode: how })
+                .await
         };
         self.spawn_killable(request, Target::node(parent), work, reply::empty(reply));
     }
@@ -395,16 +407,16 @@ impl Filesystem for RequestReader {
     fn link(&self, request: &Request, node: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = bytes(name);
         let work = async move |cx: &RequestContext| {
-            cx.call_for_entry(&name, Op::Link { name: name.clone(), file: cx.client.nodes.handle(node) })
+            cx.call_for_entry(&name, Op::Link { name: name.clone(), file: cx.client.env.nodes.handle(node) })
                 .await
         };
-        self.spawn_killable(request, Target::node(parent), work, reply::entry(reply));
+        self.spawn_killable(request, Target::node(parent), work, reply::entry(reply, self.nodes));
     }
 
     fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let live_flags = cache_flags(self.capabilities, flags);
         let work = async move |cx: &RequestContext| {
-            let Opened { fh, is_cached } = cx.open(flags).await?;
+            let Opened { fh, is_cached } = cx.open(open_flags(flags)).await?;
             if is_cached {
                 return Ok((fh, FopenFlags::FOPEN_KEEP_CACHE));
             }
@@ -415,7 +427,7 @@ impl Filesystem for RequestReader {
         };
 
         let respond = move |result: FuseResult<_>| match result {
-            Ok((fh, cache_flags)) => reply.opened(fh, cache_flags),
+            Ok((mount::FileHandle(fh), cache_flags)) => reply.opened(FileHandle(fh), cache_flags),
             Err(error) => reply.error(error),
         };
         self.spawn_killable(request, Target::node(node), work, respond);
@@ -436,9 +448,9 @@ impl Filesystem for RequestReader {
         let name = bytes(name);
         let mode = ExtendedMode::with_umask(mode, umask);
         let flags = OpenFlags(flags);
-        let respond = reply::created(reply, cache_flags(self.capabilities, flags));
+        let respond = reply::created(reply, self.nodes, cache_flags(self.capabilities, flags));
 
-        let work = async move |cx: &RequestContext| cx.create(&name, mode, flags).await;
+        let work = async move |cx: &RequestContext| cx.create(&name, mode, open_flags(flags)).await;
         self.spawn_killable(request, Target::node(parent), work, respond);
     }
 
@@ -453,7 +465,7 @@ impl Filesystem for RequestReader {
         owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let work = async move |cx: &RequestContext| cx.read(offset, len, IoPath::of(owner)).await;
+        let work = async move |cx: &RequestContext| cx.read(offset, len, io_path(owner)).await;
         let respond = move |result: FuseResult<IoBuf>| match result {
             Ok(data) => reply.data(data.as_slice()),
             Err(error) => reply.error(error),
@@ -477,7 +489,7 @@ impl Filesystem for RequestReader {
         let write = WriteRequest {
             offset,
             bytes: data.to_vec(),
-            path: if is_write_back { IoPath::WriteBack } else { IoPath::of(owner) },
+            path: if is_write_back { IoPath::WriteBack } else { io_path(owner) },
             // Mapped pages are written at their own offset, however the file was opened.
             is_append: flags.0 & libc::O_APPEND != 0 && !is_write_back,
             is_sync: is_sync(flags) && !is_write_back,
@@ -502,8 +514,7 @@ impl Filesystem for RequestReader {
         reply: ReplyWrite,
     ) {
         let work = async move |cx: &RequestContext| {
-            let source =
-                RequestContext { handle: cx.client.nodes.handle(source), fh: Some(source_fh), ..cx.clone() };
+            let source = cx.for_open(cx.client.env.nodes.handle(source), mount::FileHandle(source_fh.0));
             cx.copy_from(&source, source_offset, offset, len).await
         };
         self.spawn_write(request, Target::open(node, fh), work, reply);
@@ -511,7 +522,7 @@ impl Filesystem for RequestReader {
 
     fn flush(&self, request: &Request, node: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
         self.spawn(request, Target::open(node, fh), async move |cx| {
-            reply::empty(reply)(cx.close(OwnerId(owner.0)).await);
+            reply::empty(reply)(cx.close(OwnerId(owner.0)).await.map_err(to_fuse_errno));
         });
     }
 
@@ -528,7 +539,7 @@ impl Filesystem for RequestReader {
         self.spawn(request, Target::node(node), async move |cx| {
             // No program waits for this, and it takes a place among the background requests that the unlock's write-back needs.
             reply.ok();
-            cx.client.release(cx.handle, fh).await;
+            cx.client.release(cx.handle, mount::FileHandle(fh.0)).await;
         });
     }
 
@@ -543,7 +554,7 @@ impl Filesystem for RequestReader {
     fn readdir(&self, request: &Request, node: INodeNo, _: FileHandle, cookie: u64, reply: ReplyDirectory) {
         let buffer_bytes = reply.remaining_capacity();
         let work = async move |cx: &RequestContext| cx.readdir(cookie, buffer_bytes).await;
-        self.spawn_killable(request, Target::node(node), work, reply::directory(reply));
+        self.spawn_killable(request, Target::node(node), work, reply::directory(reply, self.nodes));
     }
 
     fn readdirplus(
@@ -556,7 +567,7 @@ impl Filesystem for RequestReader {
     ) {
         let buffer_bytes = reply.remaining_capacity();
         let work = async move |cx: &RequestContext| cx.readdir_plus(cookie, buffer_bytes).await;
-        self.spawn_killable(request, Target::node(node), work, reply::directory_plus(reply));
+        self.spawn_killable(request, Target::node(node), work, reply::directory_plus(reply, self.nodes));
     }
 
     fn statfs(&self, request: &Request, node: INodeNo, reply: ReplyStatfs) {
@@ -598,14 +609,14 @@ impl Filesystem for RequestReader {
         }
         if name == XATTR_NAME_SYNC.as_bytes() {
             let work = async |cx: &RequestContext| match abort_on(
-                cx.client.gateway.sleep(SYNC_WAIT_MS),
+                cx.client.env.gateway.sleep(SYNC_WAIT_MS),
                 cx.client.sync_all(),
             )
             .await
             {
                 // Nothing can be saved of a file system that is gone.
                 Some(Ok(()) | Err(files_protocol::Error::Stale)) => Ok(Vec::new()),
-                _ => Err(Errno::ETIMEDOUT),
+                _ => Err(mount::Errno::TIMEDOUT),
             };
             return self.spawn_killable(request, Target::node(node), work, reply::xattr(reply, buffer_size));
         }

@@ -1,9 +1,9 @@
 //! A mount from its start to its end. All of this runs on the gateway's thread.
 
 use crate::background::{LOG, log_to_journal, redirect_output_if_detached};
-use crate::client::MountClient;
 use crate::convert::NodeIds;
 use crate::dispatch::Dispatcher;
+use crate::env::{FuseEnv, MountClient};
 use crate::error::Error;
 use crate::kernel::RequestReader;
 use crate::mount_point::{MountPoint, SUBTYPE};
@@ -103,15 +103,14 @@ impl Mount {
             _ => None,
         };
         let client = MountClient::new(
-            gateway.clone(),
-            NodeIds { root, top },
+            FuseEnv::new(gateway.clone(), NodeIds { root, top }),
+            root,
             label.chars().take(LABEL_CHARS_MAX).collect(),
             lease_mode,
         );
         ask_leader(&gateway, &options, client.join(mount_point.client_id))?;
 
-        gateway.spawn(client.clone().renew());
-        gateway.spawn(client.clone().revalidate_periodically());
+        client.start();
         let rejection = watch_for_rejection(&gateway);
 
         options.read_only = options.read_only || !gateway.is_writable(top);
@@ -146,21 +145,22 @@ impl Mount {
     pub fn disconnect(self) {
         self.ended.request();
         // If no leader answers, what the mount holds ends when its lease expires.
-        let _ = self.client.gateway.block_on(SHUTDOWN_TIMEOUT, self.client.leave());
+        let _ = self.client.env.gateway.block_on(SHUTDOWN_TIMEOUT, self.client.leave());
     }
 
     /// Mounts, and starts the thread that reads the kernel's requests.
     fn start_session(&self) -> Result<SessionUnmounter, Error> {
         let path = &self.mount_point.path;
         let reader = RequestReader {
-            poster: self.client.gateway.poster(),
+            poster: self.client.env.gateway.poster(),
+            nodes: self.client.env.nodes,
             ended: self.ended.clone(),
             capabilities: InitFlags::empty(),
         };
         let mut session =
             Session::new(reader, path, &session_config(&self.options)).map_err(at("mount on", path))?;
 
-        self.client.notifications.start(session.notifier());
+        self.client.env.notifications.start(session.notifier());
         let unmounter = session.unmount_callable();
         spawn_thread("fuse", || {
             if let Err(error) = session.run() {
@@ -171,14 +171,9 @@ impl Mount {
     }
 
     fn start_caching(&self) {
-        let client = &self.client;
-        let Some(mode) = client.lease_mode else { return };
+        let Some(holder) = self.client.start_caching() else { return };
 
-        self.holder.set(Some(client.gateway.spawn(client.clone().hold_leases(mode))));
-        client.gateway.spawn(client.clone().register_opens_periodically());
-        if client.is_write_back() {
-            client.gateway.spawn(client.clone().sync_periodically());
-        }
+        self.holder.set(Some(holder));
         if let Err(error) = self.mount_point.set_read_ahead() {
             tracing::info!("large files are read in small pieces: {error}");
         }
@@ -189,10 +184,10 @@ impl Mount {
         let client = &self.client;
         let Some(holder) = self.holder.take() else { return Ok(()) };
 
-        let synced = client.gateway.block_on(FINAL_SYNC_TIMEOUT, client.sync_all());
-        client.gateway.cancel(holder);
+        let synced = client.env.gateway.block_on(FINAL_SYNC_TIMEOUT, client.sync_all());
+        client.env.gateway.cancel(holder);
         // If no leader answers, the leases expire.
-        let _ = client.gateway.block_on(SHUTDOWN_TIMEOUT, client.unsubscribe(is_unmounted));
+        let _ = client.env.gateway.block_on(SHUTDOWN_TIMEOUT, client.unsubscribe(is_unmounted));
 
         let why = match synced {
             Ok(Ok(())) => return Ok(()),

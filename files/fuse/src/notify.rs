@@ -4,45 +4,31 @@
 //! a thread of its own, at most one for each open file, and the answer to I/O of the page cache never waits for a notification.
 
 use files_gateway::Gateway;
+use files_gateway::mount::{Notification, NotificationGuard};
 use fuser::{INodeNo, Notifier};
 use std::cell::RefCell;
 use std::io;
 use std::sync::{Arc, Weak};
 use support_os::process::spawn_thread;
-use tokio::sync::{OwnedMutexGuard, oneshot};
+use tokio::sync::oneshot;
 
 /// The length that stands for the rest of the file.
 const TO_THE_END: i64 = 0;
 /// The offset that leaves all pages alone.
 const NO_PAGES: i64 = -1;
 
-/// Each notification writes back the dirty pages that it drops, and makes the kernel discard the file's attributes that are in flight.
-#[derive(Clone, Copy)]
-pub enum Notification {
-    InvalidateAll,
-    InvalidateRange {
-        offset: u64,
-        len: u32,
-    },
-    /// Invalidates all pages, and raises the size. FUSE can only do that by storing data at the new end.
-    Extend {
-        last_offset: u64,
-        last_byte: u8,
-    },
-}
-
-impl Notification {
-    fn send(self, notifier: &Notifier, node: INodeNo) -> io::Result<()> {
-        match self {
-            Self::InvalidateAll => notifier.inval_inode(node, 0, TO_THE_END),
-            Self::InvalidateRange { offset, len } => notifier.inval_inode(node, offset as i64, len.into()),
-            Self::Extend { last_offset, last_byte } => {
-                // The old last page is padded with zeroes, so it must be gone before the size covers them.
-                notifier.inval_inode(node, 0, TO_THE_END)?;
-                notifier.store(node, last_offset, &[last_byte])?;
-                // The byte may have been overwritten since it was read.
-                notifier.inval_inode(node, last_offset as i64, TO_THE_END)
-            }
+fn deliver(notification: Notification, notifier: &Notifier, node: INodeNo) -> io::Result<()> {
+    match notification {
+        Notification::InvalidateAll => notifier.inval_inode(node, 0, TO_THE_END),
+        Notification::InvalidateRange { offset, len } => {
+            notifier.inval_inode(node, offset as i64, len.into())
+        }
+        Notification::Extend { last_offset, last_byte } => {
+            // The old last page is padded with zeroes, so it must be gone before the size covers them.
+            notifier.inval_inode(node, 0, TO_THE_END)?;
+            notifier.store(node, last_offset, &[last_byte])?;
+            // The byte may have been overwritten since it was read.
+            notifier.inval_inode(node, last_offset as i64, TO_THE_END)
         }
     }
 }
@@ -80,14 +66,14 @@ impl Notifications {
         gateway: &Gateway,
         node: INodeNo,
         notification: Notification,
-        guard: OwnedMutexGuard<()>,
+        guard: NotificationGuard,
     ) -> io::Result<()> {
         let notifier = self.0.borrow().clone().ok_or(io::ErrorKind::NotConnected)?;
         let poster = gateway.poster();
         let (sender, receiver) = oneshot::channel();
 
         let notify = move || {
-            let result = notification.send(&notifier, node);
+            let result = deliver(notification, &notifier, node);
             // If the caller is gone, the guard is released here.
             let _ = sender.send((result, guard));
             // This only wakes the gateway's loop, which is awake if its queue is full.

@@ -1,12 +1,11 @@
 //! Replies to the kernel. Each function here wraps one of `fuser`'s reply objects into a callback for a request's result.
 
-use crate::convert::OFFSET_MAX;
-use crate::listing::DirEntry;
-use crate::request::{FuseResult, OpenedEntry, TimedAttr};
+use crate::convert::{NodeIds, OFFSET_MAX};
+use files_gateway::mount::{DirEntry, Lookup, OpenedEntry, TimedAttr};
 use files_protocol::{Body, Lock, LockKind, NAME_BYTES_MAX};
 use fuser::{
-    Errno, FopenFlags, Generation, ReplyAttr, ReplyCreate, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
-    ReplyEntry, ReplyLock, ReplyLseek, ReplyStatfs, ReplyXattr,
+    Errno, FileAttr, FileHandle, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyDirectory,
+    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyStatfs, ReplyXattr,
 };
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -17,6 +16,8 @@ const GENERATION: Generation = Generation(0);
 /// The unit of `statfs`.
 const BLOCK_BYTES: u32 = 4096;
 
+pub type FuseResult<T> = Result<T, Errno>;
+
 pub fn empty<T>(reply: ReplyEmpty) -> impl FnOnce(FuseResult<T>) + Send {
     move |result| match result {
         Ok(_) => reply.ok(),
@@ -24,23 +25,47 @@ pub fn empty<T>(reply: ReplyEmpty) -> impl FnOnce(FuseResult<T>) + Send {
     }
 }
 
-pub fn entry(reply: ReplyEntry) -> impl FnOnce(FuseResult<TimedAttr>) + Send {
+pub fn entry(reply: ReplyEntry, nodes: NodeIds) -> impl FnOnce(FuseResult<TimedAttr>) + Send {
     move |result| match result {
-        Ok(file) => reply.entry_with_ttls(&file.attr_timeout, &file.name_timeout, &file.attr, GENERATION),
+        Ok(file) => {
+            reply.entry_with_ttls(&file.attr_timeout, &file.name_timeout, &nodes.stat(&file.attr), GENERATION)
+        }
         Err(error) => reply.error(error),
     }
 }
 
-pub fn attr(reply: ReplyAttr) -> impl FnOnce(FuseResult<TimedAttr>) + Send {
+pub fn lookup(reply: ReplyEntry, nodes: NodeIds) -> impl FnOnce(FuseResult<Lookup>) + Send {
     move |result| match result {
-        Ok(file) => reply.attr(&file.attr_timeout, &file.attr),
+        Ok(Lookup::Found(file)) => entry(reply, nodes)(Ok(file)),
+        Ok(Lookup::Missing { directory, name_timeout }) => {
+            // The node 0 makes an entry stand for a missing name, whatever its other attributes.
+            let attr = FileAttr { ino: INodeNo(0), ..nodes.stat(&directory) };
+            reply.entry_with_ttls(&Duration::ZERO, &name_timeout, &attr, GENERATION);
+        }
         Err(error) => reply.error(error),
     }
 }
 
-pub fn created(reply: ReplyCreate, flags: FopenFlags) -> impl FnOnce(FuseResult<OpenedEntry>) + Send {
+pub fn attr(reply: ReplyAttr, nodes: NodeIds) -> impl FnOnce(FuseResult<TimedAttr>) + Send {
     move |result| match result {
-        Ok(entry) => reply.created(&Duration::ZERO, &entry.attr, GENERATION, entry.fh, flags),
+        Ok(file) => reply.attr(&file.attr_timeout, &nodes.stat(&file.attr)),
+        Err(error) => reply.error(error),
+    }
+}
+
+pub fn created(
+    reply: ReplyCreate,
+    nodes: NodeIds,
+    flags: FopenFlags,
+) -> impl FnOnce(FuseResult<OpenedEntry>) + Send {
+    move |result| match result {
+        Ok(entry) => reply.created(
+            &Duration::ZERO,
+            &nodes.stat(&entry.attr),
+            GENERATION,
+            FileHandle(entry.fh.0),
+            flags,
+        ),
         Err(error) => reply.error(error),
     }
 }
@@ -55,11 +80,12 @@ pub fn xattr(reply: ReplyXattr, buffer_size: u32) -> impl FnOnce(FuseResult<Vec<
     }
 }
 
-pub fn directory(mut reply: ReplyDirectory) -> impl FnOnce(FuseResult<Vec<DirEntry>>) + Send {
+pub fn directory(mut reply: ReplyDirectory, nodes: NodeIds) -> impl FnOnce(FuseResult<Vec<DirEntry>>) + Send {
     move |result| match result {
         Ok(entries) => {
             for DirEntry { cookie, name, file } in entries {
-                let is_full = reply.add(file.attr.ino, cookie, file.attr.kind, OsStr::from_bytes(&name));
+                let attr = nodes.stat(&file.attr);
+                let is_full = reply.add(attr.ino, cookie, attr.kind, OsStr::from_bytes(&name));
                 reactor::invariant::holds(!is_full);
             }
             reply.ok();
@@ -68,10 +94,14 @@ pub fn directory(mut reply: ReplyDirectory) -> impl FnOnce(FuseResult<Vec<DirEnt
     }
 }
 
-pub fn directory_plus(mut reply: ReplyDirectoryPlus) -> impl FnOnce(FuseResult<Vec<DirEntry>>) + Send {
+pub fn directory_plus(
+    mut reply: ReplyDirectoryPlus,
+    nodes: NodeIds,
+) -> impl FnOnce(FuseResult<Vec<DirEntry>>) + Send {
     move |result| match result {
         Ok(entries) => {
             for DirEntry { cookie, name, file: TimedAttr { attr, attr_timeout, name_timeout } } in entries {
+                let attr = nodes.stat(&attr);
                 let name = OsStr::from_bytes(&name);
                 let is_full = reply.add_with_ttls(
                     attr.ino,

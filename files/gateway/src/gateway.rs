@@ -3,11 +3,11 @@
 use crate::FilesProtocol;
 use crate::images::ImageState;
 use crate::protocol::volume_of;
+use crate::revival::call_reviving;
 use crate::snapshot_reader::SnapshotReader;
 use client::{AdminDone, AdminError, AdminTicket, ClientCore};
 use files_protocol::{
-    Answer, Attr, Call, Credentials, Error, FileSystem, Files, Handle, IO_BYTES_MAX, IdempotencyKey, Inode,
-    Op,
+    Answer, Attr, Call, Credentials, Error, FileSystem, Files, Handle, IO_BYTES_MAX, IdempotencyKey, Op,
 };
 use reactor::backend::Poster;
 use reactor::{Env, Event, IoBuf, Mono};
@@ -24,8 +24,6 @@ use wire::{ClusterId, ImageId, SessionId};
 
 /// How often idle images and snapshot readers are closed.
 const CLEANUP_INTERVAL_MS: u64 = 500;
-/// How often a file is revived for one call. A takeover, or a close by another client, makes it stale again.
-const REVIVALS_MAX: usize = 8;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct TimerKey {
@@ -256,23 +254,13 @@ impl Gateway {
         self.state().hub.set_local_leader(VolumeRef::live(image), leader);
     }
 
-    /// The memory of the volatile changes since the last `Op::Sync`, or `None` if the file system is gone.
-    pub fn unsynced_bytes(&self, image: ImageId) -> Option<usize> {
-        self.state().hub.change_log(VolumeRef::live(image)).map(|log| log.bytes())
-    }
-
-    /// Takes the files whose volatile changes could not be replayed, each with the reason.
-    pub fn take_failed_changes(&self, image: ImageId) -> BTreeMap<Inode, Error> {
-        let failures = self.state().hub.change_log(VolumeRef::live(image)).map(ChangeLog::take_failures);
-
-        let mut files = BTreeMap::new();
-        for (call, error) in failures.into_iter().flatten() {
-            let Op::Replay { receipt, .. } = call.op else { continue };
-            for inode in receipt.inodes {
-                files.entry(inode).or_insert(error);
-            }
-        }
-        files
+    /// Lends the volatile changes since the last `Op::Sync`. `None` if the file system is gone.
+    pub fn with_change_log<T>(
+        &self,
+        image: ImageId,
+        inspect: impl FnOnce(&mut ChangeLog<FilesProtocol>) -> T,
+    ) -> Option<T> {
+        self.state().hub.change_log(VolumeRef::live(image)).map(inspect)
     }
 
     /// Starts the client's `open` or `meta`, and waits for the result.
@@ -296,20 +284,6 @@ impl Gateway {
         self.write_buffer(credentials, file, offset, buf).await
     }
 
-    /// A mount's kernel relies on a file that it has just looked up, even if another client has unlinked it since.
-    async fn call_reviving(&self, credentials: &Credentials, handle: Handle, op: Op) -> Answer {
-        for _ in 0..REVIVALS_MAX {
-            let answer = self.route_call(credentials, handle, op.clone()).await;
-            if answer != Err(Error::Stale) {
-                return answer;
-            }
-            if self.forward(credentials, handle, Op::Revive).await.is_err() {
-                break;
-            }
-        }
-        Err(Error::Stale)
-    }
-
     /// Carries a call to its leader, with an idempotency key if it has none yet.
     pub(crate) async fn forward(&self, credentials: &Credentials, handle: Handle, op: Op) -> Answer {
         let volume = volume_of(handle);
@@ -329,30 +303,10 @@ impl Gateway {
     }
 }
 
-/// Whether a kernel asks this of a file that it has found by its name, and need not have open.
-fn follows_lookup(op: &Op) -> bool {
-    matches!(
-        op,
-        Op::GetAttr
-            | Op::SetAttr { .. }
-            | Op::Access
-            | Op::ReadLink
-            | Op::Open { .. }
-            | Op::GetXattr { .. }
-            | Op::ListXattrs
-            | Op::SetXattr { .. }
-            | Op::RemoveXattr { .. }
-            | Op::SetAcl { .. }
-            | Op::Space
-    )
-}
-
 impl Files for Gateway {
     async fn call(&self, credentials: &Credentials, handle: Handle, op: Op) -> Answer {
-        if credentials.is_kernel_checked && handle.snapshot.is_none() && follows_lookup(&op) {
-            return self.call_reviving(credentials, handle, op).await;
-        }
-        self.route_call(credentials, handle, op).await
+        call_reviving(credentials, handle, op, async |op| self.route_call(credentials, handle, op).await)
+            .await
     }
 
     async fn read(

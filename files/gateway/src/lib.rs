@@ -2,13 +2,15 @@
 //!
 //! Start reading at `gateway`. Calls go to each file system's leader through the hub of `volume_client`. Reads (`read`) and large
 //! writes (`write`) go directly to the primaries of its image (`images`). Snapshots (`snapshots`) are read by threads of the
-//! gateway's own (`snapshot_reader`). A mount keeps what it has leases for in a `cache`.
+//! gateway's own (`snapshot_reader`). A `mount` keeps what it has leases for in a `cache`.
 
 mod cache;
 mod gateway;
 mod images;
+pub mod mount;
 mod protocol;
 mod read;
+mod revival;
 mod snapshot_reader;
 mod snapshots;
 mod write;
@@ -16,9 +18,10 @@ mod write;
 pub use cache::{Cache, CacheMiss, OutOfStep};
 pub use gateway::Gateway;
 pub use protocol::FilesProtocol;
+pub use revival::call_reviving;
 pub use volume::Findings;
 pub use volume::lost::{Damaged, Probe};
-pub use volume_client::{ClientConfig, Error, TaskId};
+pub use volume_client::{ChangeLog, ClientConfig, Error, TaskId};
 
 /// What the repair of a file system takes.
 pub mod repair {

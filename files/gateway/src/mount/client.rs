@@ -1,17 +1,15 @@
 //! The mount as a client of the leader: its lease, its open files, and who holds locks.
 
-use crate::buffers::WriteBuffers;
-use crate::convert::{NodeIds, is_sync};
-use crate::inodes::InodeTable;
-use crate::notify::Notifications;
-use crate::permissions::RecentModes;
-use crate::timeouts::Timeouts;
-use files_gateway::{Cache, Gateway};
+use super::buffers::WriteBuffers;
+use super::env::{AccessMode, FileHandle, MountEnv, OpenFlags};
+use super::inodes::InodeTable;
+use super::permissions::RecentModes;
+use super::timeouts::Timeouts;
+use crate::Cache;
 use files_protocol::{
-    Answer, ClientId, Credentials, Error, Files, Handle, IdempotencyKey, LEASE_S, LeaseMode, Lock, LockKind,
+    Answer, ClientId, Credentials, Error, Handle, IdempotencyKey, Inode, LEASE_S, LeaseMode, Lock, LockKind,
     Op,
 };
-use fuser::{FileHandle, OpenAccMode, OpenFlags};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -44,7 +42,7 @@ struct LockOwnerState {
 
 /// An open file description.
 pub struct Open {
-    pub mode: OpenAccMode,
+    pub mode: AccessMode,
     pub is_sync: bool,
     /// It reads through the page cache, and relies on the pages of earlier opens.
     pub is_cached: bool,
@@ -84,12 +82,12 @@ struct ClientState {
     abandoned_writes: usize,
 }
 
-pub struct MountClient {
-    pub gateway: Gateway,
-    pub nodes: NodeIds,
+pub struct MountClient<E> {
+    pub env: E,
+    /// The root of the file system or snapshot.
+    pub root: Handle,
     pub inodes: InodeTable,
     pub recent_modes: RecentModes,
-    pub notifications: Notifications,
     /// `None` if the mount caches nothing.
     pub lease_mode: Option<LeaseMode>,
     pub cache: RefCell<Cache>,
@@ -102,13 +100,13 @@ pub struct MountClient {
 }
 
 /// An open that the kernel does not know yet. It is undone when this is dropped.
-pub struct PendingOpen {
-    client: Option<Rc<MountClient>>,
+pub struct PendingOpen<E: MountEnv> {
+    client: Option<Rc<MountClient<E>>>,
     handle: Handle,
     pub fh: FileHandle,
 }
 
-impl PendingOpen {
+impl<E: MountEnv> PendingOpen<E> {
     /// Hands the open over to the kernel, which sees to its release.
     pub fn commit(mut self) -> FileHandle {
         self.client = None;
@@ -116,24 +114,23 @@ impl PendingOpen {
     }
 }
 
-impl Drop for PendingOpen {
+impl<E: MountEnv> Drop for PendingOpen<E> {
     fn drop(&mut self) {
         if let Some(client) = self.client.take() {
             let handle = self.handle;
             let fh = self.fh;
-            client.gateway.clone().spawn(async move { client.release(handle, fh).await });
+            client.clone().env.spawn(async move { client.release(handle, fh).await });
         }
     }
 }
 
-impl MountClient {
-    pub fn new(gateway: Gateway, nodes: NodeIds, label: String, lease_mode: Option<LeaseMode>) -> Rc<Self> {
+impl<E: MountEnv> MountClient<E> {
+    pub fn new(env: E, root: Handle, label: String, lease_mode: Option<LeaseMode>) -> Rc<Self> {
         Rc::new(Self {
-            gateway,
-            nodes,
+            env,
+            root,
             inodes: InodeTable::default(),
             recent_modes: RecentModes::default(),
-            notifications: Notifications::default(),
             lease_mode,
             cache: RefCell::default(),
             out_of_step: Notify::new(),
@@ -144,22 +141,41 @@ impl MountClient {
         })
     }
 
+    /// The handle of a file outside snapshots.
+    pub fn live(&self, inode: Inode) -> Handle {
+        Handle { inode, ..Handle::root(self.root.image) }
+    }
+
+    /// Starts the tasks that follow the first `join`.
+    pub fn start(self: &Rc<Self>) {
+        self.env.spawn(self.clone().renew());
+        self.env.spawn(self.clone().revalidate_periodically());
+    }
+
+    /// Handles FUSE_FORGET.
+    pub fn forget(&self, handle: Handle, lookups: u64) {
+        self.inodes.forget(handle, lookups);
+        if handle.snapshot.is_none() && self.inodes.get(handle).is_none() {
+            self.timeouts.borrow_mut().forget(handle.inode);
+        }
+    }
+
     /// Takes a lease, and opens again the files that are open here. Whoever has had this id before loses what it held.
     pub async fn join(&self, id: ClientId) -> Result<(), Error> {
         let credentials = root_credentials(id);
-        let root = self.nodes.root;
+        let root = self.root;
         if root.snapshot.is_some() {
             // A snapshot has no leases, so this only checks that it can be read.
-            self.gateway.call(&credentials, root, Op::GetAttr).await?;
+            self.env.call(&credentials, root, Op::GetAttr).await?;
         } else {
-            let verifier = self.gateway.with_env(|env| env.random());
-            self.gateway.call(&credentials, root, Op::Join { verifier, label: self.label.clone() }).await?;
+            let verifier = self.env.random();
+            self.env.call(&credentials, root, Op::Join { verifier, label: self.label.clone() }).await?;
         }
 
         for handle in self.open_files() {
             self.mark_registered(handle);
             // This fails for a file that has lost its last name meanwhile, which is stale from now on.
-            let _ = self.gateway.call(&credentials, handle, Op::Open { read: false, write: false }).await;
+            let _ = self.env.call(&credentials, handle, Op::Open { read: false, write: false }).await;
         }
 
         self.state.borrow_mut().id = Some(id);
@@ -169,9 +185,9 @@ impl MountClient {
     /// Keeps the lease alive, and never returns.
     pub async fn renew(self: Rc<Self>) {
         loop {
-            self.gateway.sleep(RENEWAL_INTERVAL_MS).await;
+            self.env.sleep(RENEWAL_INTERVAL_MS).await;
             // `call` deals with an expired lease, and after any other error the next round tries again.
-            let _ = self.call(&Credentials::default(), self.nodes.root, None, Op::Renew).await;
+            let _ = self.call(&Credentials::default(), self.root, None, Op::Renew).await;
         }
     }
 
@@ -179,10 +195,10 @@ impl MountClient {
     pub async fn leave(&self) {
         let id = self.state.borrow_mut().id.take();
         if let Some(id) = id
-            && self.nodes.root.snapshot.is_none()
+            && self.root.snapshot.is_none()
         {
             // If this fails, the lease expires by itself.
-            let _ = self.gateway.call(&root_credentials(id), self.nodes.root, Op::Leave).await;
+            let _ = self.env.call(&root_credentials(id), self.root, Op::Leave).await;
         }
     }
 
@@ -206,13 +222,13 @@ impl MountClient {
         tracing::warn!("the mount's lease has ended; {lost} files have lost locks, and fail until closed");
 
         let client = self.clone();
-        self.gateway.spawn(async move {
+        self.env.spawn(async move {
             loop {
-                let new_id = ClientId(client.gateway.with_env(|env| env.random()));
+                let new_id = ClientId(client.env.random());
                 if client.join(new_id).await.is_ok() {
                     break;
                 }
-                client.gateway.sleep(REJOIN_PAUSE_MS).await;
+                client.env.sleep(REJOIN_PAUSE_MS).await;
             }
         });
     }
@@ -227,15 +243,14 @@ impl MountClient {
         request: impl AsyncFn(&Credentials) -> Result<T, Error>,
     ) -> Result<T, Error> {
         // A change may have been made although the answer is `Expired`: if its first answer was lost, and it was sent again.
-        let key =
-            self.gateway.with_env(|env| u128::from(env.random()) << u64::BITS | u128::from(env.random()));
+        let key = u128::from(self.env.random()) << u64::BITS | u128::from(self.env.random());
         let once = Some(IdempotencyKey(key.to_be_bytes()));
 
         loop {
             self.check_locks_intact(handle, fh)?;
             let id = self.state.borrow().id;
             let Some(id) = id else {
-                self.gateway.sleep(POLL_MS).await;
+                self.env.sleep(POLL_MS).await;
                 continue;
             };
 
@@ -260,7 +275,7 @@ impl MountClient {
             self.flush(handle).await;
         }
         self.check_locks_intact(handle, fh)?;
-        if let Some(answer) = self.cache.borrow().answer(handle, &op, self.gateway.now()) {
+        if let Some(answer) = self.cache.borrow().answer(handle, &op, self.env.now()) {
             return answer;
         }
 
@@ -290,7 +305,7 @@ impl MountClient {
         op: &Op,
     ) -> Answer {
         let request = async |leased: &Credentials| {
-            self.learn_from(handle, op, self.gateway.call(leased, handle, op.clone())).await
+            self.learn_from(handle, op, self.env.call(leased, handle, op.clone())).await
         };
         self.with_lease(credentials, handle, fh, request).await
     }
@@ -307,7 +322,7 @@ impl MountClient {
         self.limit_unsynced().await?;
         let op = Op::Write { offset, bytes: Vec::new() };
         let request = async |leased: &Credentials| {
-            self.learn_from(handle, &op, self.gateway.write(leased, handle, offset, bytes)).await
+            self.learn_from(handle, &op, self.env.write(leased, handle, offset, bytes)).await
         };
         let reply = self.with_lease(credentials, handle, fh, request).await?;
 
@@ -339,8 +354,8 @@ impl MountClient {
 
     pub fn opens_of(&self, handle: Handle) -> OpenSummary {
         let summarize = |file: &mut OpenFile| OpenSummary {
-            is_readable: file.opens.values().any(|open| open.mode != OpenAccMode::O_WRONLY),
-            is_writable: file.opens.values().any(|open| open.mode != OpenAccMode::O_RDONLY),
+            is_readable: file.opens.values().any(|open| open.mode != AccessMode::WriteOnly),
+            is_writable: file.opens.values().any(|open| open.mode != AccessMode::ReadOnly),
             is_cached: file.opens.values().any(|open| open.is_cached),
         };
         self.with_file(handle, summarize).unwrap_or_default()
@@ -389,14 +404,14 @@ impl MountClient {
         state
             .files
             .iter()
-            .filter(|(_, file)| file.opens.values().any(|open| open.mode == OpenAccMode::O_RDWR))
+            .filter(|(_, file)| file.opens.values().any(|open| open.mode == AccessMode::ReadWrite))
             .map(|(handle, _)| *handle)
             .collect()
     }
 
     /// Notes an open. This precedes the request to the leader, so that no concurrent release closes the file behind it.
-    pub fn begin_open(self: &Rc<Self>, handle: Handle, flags: OpenFlags) -> PendingOpen {
-        let mode = flags.acc_mode();
+    pub fn begin_open(self: &Rc<Self>, handle: Handle, flags: OpenFlags) -> PendingOpen<E> {
+        let mode = flags.mode;
         let mut state = self.state.borrow_mut();
         state.last_fh += 1;
         let fh = FileHandle(state.last_fh);
@@ -409,9 +424,9 @@ impl MountClient {
             let file = state.files.entry(handle).or_default();
             file.opens.insert(
                 fh,
-                Open { mode, is_sync: is_sync(flags), is_cached: false, write_error: None, sync_error: None },
+                Open { mode, is_sync: flags.is_sync, is_cached: false, write_error: None, sync_error: None },
             );
-            if mode != OpenAccMode::O_RDONLY {
+            if mode != AccessMode::ReadOnly {
                 self.invalidate_attr(handle.inode);
             }
         }
@@ -479,7 +494,7 @@ impl MountClient {
         self.state.borrow_mut().abandoned_writes += 1;
 
         let client = self.clone();
-        self.gateway.spawn(async move {
+        self.env.spawn(async move {
             // The leader answers this after the file's earlier writes. If it refuses, the file is gone or cannot be written.
             let _ = client.call(&Credentials::default(), handle, None, Op::Punch { offset: 0, len: 0 }).await;
             client.state.borrow_mut().abandoned_writes -= 1;
@@ -492,7 +507,7 @@ impl MountClient {
         self.flush_all().await;
         self.write_back_mappings().await;
         while self.state.borrow().abandoned_writes > 0 {
-            self.gateway.sleep(POLL_MS).await;
+            self.env.sleep(POLL_MS).await;
         }
     }
 
@@ -521,7 +536,7 @@ impl MountClient {
     pub async fn run_detached(self: &Rc<Self>, work: impl AsyncFnOnce(Rc<Self>) + 'static) {
         let client = self.clone();
         let (sender, done) = tokio::sync::oneshot::channel();
-        self.gateway.spawn(async move {
+        self.env.spawn(async move {
             work(client).await;
             // The caller may have stopped waiting.
             let _ = sender.send(());
@@ -535,7 +550,7 @@ impl MountClient {
     async fn release_at_leader(self: &Rc<Self>, handle: Handle, op: Op, is_due: impl Fn() -> bool) {
         let request = async |credentials: &Credentials| {
             if is_due() {
-                self.gateway.call(credentials, handle, op.clone()).await?;
+                self.env.call(credentials, handle, op.clone()).await?;
             }
             Ok(())
         };
@@ -543,7 +558,7 @@ impl MountClient {
         // A key that is suspended may be resumed within the lease.
         let mut result = self.with_lease(&Credentials::default(), handle, None, &request).await;
         while result == Err(Error::Denied) {
-            self.gateway.sleep(REJOIN_PAUSE_MS).await;
+            self.env.sleep(REJOIN_PAUSE_MS).await;
             result = self.with_lease(&Credentials::default(), handle, None, &request).await;
         }
 

@@ -11,14 +11,12 @@
 //! - An exclusive lock is released after all dirty pages are written back.
 //! - Open files are revalidated from time to time, for programs that take no locks.
 
-use crate::client::{MountClient, kernel_credentials};
-use crate::inodes::KernelInode;
-use crate::notify::Notification;
-use files_protocol::{Attr, Credentials, Error, Files, Handle, Op, Reply};
-use fuser::FileHandle;
+use super::client::{MountClient, kernel_credentials};
+use super::env::{FileHandle, MountEnv, Notification, NotificationGuard};
+use super::inodes::KernelInode;
+use files_protocol::{Attr, Credentials, Error, Handle, Op, Reply};
 use futures_util::{StreamExt, stream};
 use std::rc::Rc;
-use tokio::sync::OwnedMutexGuard;
 
 /// The pause between two batches of the periodic revalidation, in milliseconds.
 const POLL_MS: u64 = 1_000;
@@ -38,7 +36,7 @@ enum RefreshCause {
     Lock,
 }
 
-impl MountClient {
+impl<E: MountEnv> MountClient<E> {
     /// Prepares the kernel's cache for these attributes. This must precede each reply that has them, except the reply to a truncation.
     pub async fn prepare_reply(self: &Rc<Self>, attr: &Attr) {
         let handle = Handle { generation: 0, ..attr.handle };
@@ -97,7 +95,7 @@ impl MountClient {
     pub async fn revalidate_periodically(self: Rc<Self>) {
         let mut due = Vec::new();
         loop {
-            self.gateway.sleep(POLL_MS).await;
+            self.env.sleep(POLL_MS).await;
             if due.is_empty() {
                 due = self.open_files();
             }
@@ -200,7 +198,7 @@ impl MountClient {
     }
 
     async fn read_byte(self: &Rc<Self>, handle: Handle, offset: u64) -> Option<u8> {
-        let read = async |credentials: &Credentials| self.gateway.read(credentials, handle, offset, 1).await;
+        let read = async |credentials: &Credentials| self.env.read(credentials, handle, offset, 1).await;
         let (_, bytes) = self.with_lease(&Credentials::default(), handle, None, read).await.ok()?;
         bytes.as_slice().first().copied()
     }
@@ -212,13 +210,13 @@ impl MountClient {
         inode: &KernelInode,
         attr: Attr,
         notification: Notification,
-        guard: OwnedMutexGuard<()>,
+        guard: NotificationGuard,
     ) {
         if !matches!(notification, Notification::InvalidateRange { .. }) {
             inode.is_populated.set(false);
         }
 
-        let sent = self.notifications.send(&self.gateway, self.nodes.node(handle), notification, guard).await;
+        let sent = self.env.notify(handle, notification, guard).await;
         if let Err(error) = sent {
             tracing::warn!("cannot refresh the kernel's cache of inode {}: {error}", handle.inode.0);
             inode.is_populated.set(true);

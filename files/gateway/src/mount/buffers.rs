@@ -1,7 +1,7 @@
 //! The data that a write-back mount has answered and not sent, and the errors that it has yet to report.
 
+use super::env::FileHandle;
 use files_protocol::{Attr, AttrChanges, Error, Handle, IO_BYTES_MAX, LEADER_WRITE_BYTES_MAX};
-use fuser::FileHandle;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;

@@ -1,11 +1,11 @@
 //! The kernel's requests about locks, of both `fcntl` and `flock`.
 
-use crate::client::OwnerId;
-use crate::convert::errno;
-use crate::interrupt::abort_on;
-use crate::request::{FuseResult, RequestContext};
-use files_protocol::{Attr, Body, Credentials, Error, Files, Lock, LockKind, Op, Reply};
-use fuser::{Errno, FileHandle};
+use super::client::OwnerId;
+use super::env::{FileHandle, MountEnv};
+use super::errno::{Errno, KernelResult, errno};
+use super::interrupt::abort_on;
+use super::request::RequestContext;
+use files_protocol::{Attr, Body, Credentials, Error, Lock, LockKind, Op, Reply};
 use reactor::Backoff;
 
 /// The pause before a waiter asks again, if the leader does not queue it.
@@ -19,16 +19,15 @@ pub struct LockRequest {
     pub is_flock: bool,
 }
 
-impl RequestContext {
+impl<E: MountEnv> RequestContext<E> {
     /// Returns a lock that conflicts with this one.
-    pub async fn test_lock(&self, lock: Lock) -> FuseResult<Option<Lock>> {
+    pub async fn test_lock(&self, lock: Lock) -> KernelResult<Option<Lock>> {
         if self.handle.snapshot.is_some() {
             return Ok(None);
         }
 
         let test = async |credentials: &Credentials| {
-            let reply =
-                self.client.gateway.call(credentials, self.handle, Op::TestLock(lock.clone())).await?;
+            let reply = self.client.env.call(credentials, self.handle, Op::TestLock(lock.clone())).await?;
             let Body::Conflict(held) = reply.body else { return Ok(None) };
 
             // A process of another host has no id here.
@@ -39,11 +38,11 @@ impl RequestContext {
     }
 
     /// Takes, converts or releases a lock.
-    pub async fn set_lock(&self, request: &LockRequest) -> FuseResult<()> {
+    pub async fn set_lock(&self, request: &LockRequest) -> KernelResult<()> {
         let lock = &request.lock;
-        let fh = self.fh.ok_or(Errno::EBADF)?;
+        let fh = self.fh.ok_or(Errno::BADF)?;
         if self.handle.snapshot.is_some() {
-            return if lock.kind == LockKind::Write { Err(Errno::EROFS) } else { Ok(()) };
+            return if lock.kind == LockKind::Write { Err(Errno::ROFS) } else { Ok(()) };
         }
 
         self.interrupt.note_change();
@@ -66,12 +65,12 @@ impl RequestContext {
     }
 
     /// Asks the leader until it grants a lock, and returns the file's attributes. Any signal ends the wait.
-    async fn acquire(&self, request: &LockRequest, fh: FileHandle) -> FuseResult<Attr> {
+    async fn acquire(&self, request: &LockRequest, fh: FileHandle) -> KernelResult<Attr> {
         let client = &self.client;
         let attempt = async |credentials: &Credentials| {
             client.note_lock(self.handle, request.owner, fh, LockKind::None);
             let op = Op::Lock { lock: request.lock.clone(), reclaim: false };
-            client.gateway.call(credentials, self.handle, op).await
+            client.env.call(credentials, self.handle, op).await
         };
 
         let mut conflicts = 0;
@@ -79,7 +78,7 @@ impl RequestContext {
             match client.with_lease(&self.credentials, self.handle, self.fh, attempt).await {
                 Ok(Reply { body: Body::Conflict(_), .. }) => {}
                 Ok(reply) => return Ok(reply.attr),
-                Err(Error::TooMany) => return Err(Errno::ENOLCK),
+                Err(Error::TooMany) => return Err(Errno::NOLCK),
                 Err(error) => return Err(errno(error)),
             }
 
@@ -89,7 +88,7 @@ impl RequestContext {
                 client.unlock(self.handle, request.owner).await;
             }
             if !request.waits {
-                return Err(Errno::EAGAIN);
+                return Err(Errno::AGAIN);
             }
 
             self.wait_for_turn(&request.lock, BACKOFF.pause_ms(conflicts)).await?;
@@ -98,11 +97,11 @@ impl RequestContext {
     }
 
     /// Waits in the leader's queue. If that is full, or the leader is too old to have one, it only pauses.
-    async fn wait_for_turn(&self, lock: &Lock, backoff_ms: u64) -> FuseResult<()> {
+    async fn wait_for_turn(&self, lock: &Lock, backoff_ms: u64) -> KernelResult<()> {
         let call = |lock| self.client.call(&self.credentials, self.handle, self.fh, Op::AwaitLock(lock));
         let turn = async {
             if call(lock.clone()).await.is_err() {
-                self.client.gateway.sleep(backoff_ms).await;
+                self.client.env.sleep(backoff_ms).await;
             }
         };
         if abort_on(self.interrupt.wait_for_signal(), turn).await.is_some() {
@@ -111,7 +110,7 @@ impl RequestContext {
 
         // The place expires by itself, so the signal need not wait for a leader that is away.
         let withdrawal = call(Lock { kind: LockKind::None, ..lock.clone() });
-        abort_on(self.client.gateway.sleep(BACKOFF.max_ms), withdrawal).await;
-        Err(Errno::EINTR)
+        abort_on(self.client.env.sleep(BACKOFF.max_ms), withdrawal).await;
+        Err(Errno::INTR)
     }
 }

@@ -3,7 +3,7 @@
 //! A program can fault a page in and dirty it while another one's write to that page is in flight. The page then lacks the
 //! written bytes, and is written back whole. So they are laid over each write-back until the page has been invalidated.
 
-use crate::request::FuseResult;
+use super::errno::KernelResult;
 use files_protocol::Reply;
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -38,7 +38,10 @@ pub struct Overlay {
 }
 
 impl Overlay {
-    pub async fn write_unpatched(&self, write: impl Future<Output = FuseResult<Reply>>) -> FuseResult<Reply> {
+    pub async fn write_unpatched(
+        &self,
+        write: impl Future<Output = KernelResult<Reply>>,
+    ) -> KernelResult<Reply> {
         let _shared = self.unpatched.read().await;
         write.await
     }
@@ -53,8 +56,8 @@ impl Overlay {
         &self,
         offset: u64,
         bytes: &[u8],
-        write: impl AsyncFnOnce(&[u8]) -> FuseResult<Reply>,
-    ) -> FuseResult<(Reply, Rc<Patch>)> {
+        write: impl AsyncFnOnce(&[u8]) -> KernelResult<Reply>,
+    ) -> KernelResult<(Reply, Rc<Patch>)> {
         let _exclusive = self.order.write().await;
         let reply = write(bytes).await?;
 
@@ -69,8 +72,8 @@ impl Overlay {
         &self,
         offset: u64,
         pages: &[u8],
-        write: impl AsyncFnOnce(&[u8]) -> FuseResult<Reply>,
-    ) -> FuseResult<Reply> {
+        write: impl AsyncFnOnce(&[u8]) -> KernelResult<Reply>,
+    ) -> KernelResult<Reply> {
         let _shared = self.order.read().await;
 
         let mut pages = pages.to_vec();

@@ -1,9 +1,9 @@
 //! The kernel's listings of directories.
 
-use crate::convert::errno;
-use crate::request::{FuseResult, RequestContext, TimedAttr};
+use super::env::MountEnv;
+use super::errno::{Errno, KernelResult, errno};
+use super::request::{RequestContext, TimedAttr};
 use files_protocol::{Body, ENTRIES_MAX, Entry, Op};
-use fuser::Errno;
 
 const DOT_COOKIE: u64 = 1;
 const DOT_DOT_COOKIE: u64 = 2;
@@ -19,8 +19,8 @@ pub struct DirEntry {
     pub file: TimedAttr,
 }
 
-impl RequestContext {
-    pub async fn readdir(&self, cookie: u64, buffer_bytes: usize) -> FuseResult<Vec<DirEntry>> {
+impl<E: MountEnv> RequestContext<E> {
+    pub async fn readdir(&self, cookie: u64, buffer_bytes: usize) -> KernelResult<Vec<DirEntry>> {
         let entries = self.list(cookie, buffer_bytes, DIRENT_BYTES).await?;
         let convert =
             |Entry { cookie, name, attr }| DirEntry { cookie, name, file: self.without_timeouts(&attr) };
@@ -28,7 +28,7 @@ impl RequestContext {
     }
 
     /// Each entry but `.` and `..` counts as a lookup, so all must go to the kernel.
-    pub async fn readdir_plus(&self, cookie: u64, buffer_bytes: usize) -> FuseResult<Vec<DirEntry>> {
+    pub async fn readdir_plus(&self, cookie: u64, buffer_bytes: usize) -> KernelResult<Vec<DirEntry>> {
         let mut entries = self.list(cookie, buffer_bytes, DIRENT_PLUS_BYTES).await?;
         for entry in entries.iter_mut().filter(|entry| entry.cookie > DOT_DOT_COOKIE) {
             entry.attr = self.prepare_entry(entry.attr).await?;
@@ -46,10 +46,10 @@ impl RequestContext {
     }
 
     /// The entries after a cookie that fit into a buffer, preceded by `.` and `..` where they are due.
-    async fn list(&self, cookie: u64, buffer_bytes: usize, header_bytes: usize) -> FuseResult<Vec<Entry>> {
+    async fn list(&self, cookie: u64, buffer_bytes: usize, header_bytes: usize) -> KernelResult<Vec<Entry>> {
         let limit = (buffer_bytes / (header_bytes + DIRENT_ALIGNMENT)).clamp(1, ENTRIES_MAX as usize) as u32;
         let reply = self.call(Op::List { cookie, limit }).await.map_err(errno)?;
-        let Body::Entries { entries, .. } = reply.body else { return Err(Errno::EIO) };
+        let Body::Entries { entries, .. } = reply.body else { return Err(Errno::IO) };
 
         let parent = reply.child.unwrap_or(reply.attr);
         let dots = [

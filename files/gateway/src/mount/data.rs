@@ -1,12 +1,12 @@
 //! The kernel's reads and writes.
 
-use crate::convert::errno;
-use crate::inodes::{FailedAppend, KernelInode};
-use crate::interrupt::abort_on;
-use crate::overlay::Patch;
-use crate::request::{FuseResult, RequestContext};
-use files_protocol::{Attr, Credentials, Files, IO_BYTES_MAX, LEADER_WRITE_BYTES_MAX, Reply};
-use fuser::{Errno, LockOwner};
+use super::env::MountEnv;
+use super::errno::{Errno, KernelResult, errno};
+use super::inodes::{FailedAppend, KernelInode};
+use super::interrupt::abort_on;
+use super::overlay::Patch;
+use super::request::RequestContext;
+use files_protocol::{Attr, Credentials, IO_BYTES_MAX, LEADER_WRITE_BYTES_MAX, Reply};
 use reactor::IoBuf;
 use std::rc::Rc;
 
@@ -23,13 +23,6 @@ pub enum IoPath {
     PageCache,
     /// Dirty pages of a mapping.
     WriteBack,
-}
-
-impl IoPath {
-    /// The kernel names a lock owner only in direct I/O.
-    pub fn of(owner: Option<LockOwner>) -> Self {
-        if owner.is_some() { Self::Direct } else { Self::PageCache }
-    }
 }
 
 /// One FUSE_WRITE. A long system call makes several, and an asynchronous one makes them all at once.
@@ -56,9 +49,9 @@ impl WriteRequest {
     }
 }
 
-impl RequestContext {
-    fn begin_io(&self, path: IoPath) -> FuseResult<Rc<KernelInode>> {
-        let inode = self.client.inodes.get(self.handle).ok_or(Errno::ESTALE)?;
+impl<E: MountEnv> RequestContext<E> {
+    fn begin_io(&self, path: IoPath) -> KernelResult<Rc<KernelInode>> {
+        let inode = self.client.inodes.get(self.handle).ok_or(Errno::STALE)?;
         if path != IoPath::Direct {
             inode.has_pages.set(true);
             inode.is_populated.set(true);
@@ -66,7 +59,7 @@ impl RequestContext {
         Ok(inode)
     }
 
-    pub async fn read(&self, offset: u64, len: u32, path: IoPath) -> FuseResult<IoBuf> {
+    pub async fn read(&self, offset: u64, len: u32, path: IoPath) -> KernelResult<IoBuf> {
         let inode = self.begin_io(path)?;
         self.client.flush(self.handle).await;
         if path == IoPath::PageCache {
@@ -78,7 +71,7 @@ impl RequestContext {
         }
 
         let read = async |credentials: &Credentials| {
-            self.client.gateway.read(credentials, self.handle, offset, len).await
+            self.client.env.read(credentials, self.handle, offset, len).await
         };
         let (attr, bytes) =
             self.client.with_lease(&self.credentials, self.handle, self.fh, read).await.map_err(errno)?;
@@ -91,7 +84,7 @@ impl RequestContext {
     }
 
     /// Returns how many bytes are stored.
-    pub async fn write(&self, request: &WriteRequest) -> FuseResult<u32> {
+    pub async fn write(&self, request: &WriteRequest) -> KernelResult<u32> {
         let inode = self.begin_io(request.path)?;
         self.interrupt.note_change();
         if !self.client.is_write_back() {
@@ -115,7 +108,7 @@ impl RequestContext {
     }
 
     /// Fails with the late error of an earlier write.
-    fn try_buffer(&self, inode: &KernelInode, request: &WriteRequest) -> FuseResult<bool> {
+    fn try_buffer(&self, inode: &KernelInode, request: &WriteRequest) -> KernelResult<bool> {
         if request.path == IoPath::WriteBack {
             return Ok(false);
         }
@@ -136,7 +129,7 @@ impl RequestContext {
         Ok(is_buffered)
     }
 
-    async fn write_through(&self, inode: &KernelInode, request: &WriteRequest) -> FuseResult<u32> {
+    async fn write_through(&self, inode: &KernelInode, request: &WriteRequest) -> KernelResult<u32> {
         if request.is_append {
             return self.append(inode, request).await;
         }
@@ -156,7 +149,7 @@ impl RequestContext {
         source_offset: u64,
         offset: u64,
         len: u64,
-    ) -> FuseResult<u32> {
+    ) -> KernelResult<u32> {
         let len = len.min(COPY_BYTES_MAX.into()) as u32;
         let mut copied = 0;
         while copied < len {
@@ -179,7 +172,7 @@ impl RequestContext {
         Ok(copied)
     }
 
-    async fn append(&self, inode: &KernelInode, request: &WriteRequest) -> FuseResult<u32> {
+    async fn append(&self, inode: &KernelInode, request: &WriteRequest) -> KernelResult<u32> {
         let mut failed = inode.extending.lock().await;
         // Nothing of a system call may be stored behind a part that is missing.
         let mut error = match failed.take() {
@@ -213,7 +206,7 @@ impl RequestContext {
         request: &WriteRequest,
         kernel_offset: u64,
         bytes: &[u8],
-    ) -> FuseResult<()> {
+    ) -> KernelResult<()> {
         // An append has no offset, since only the leader knows where the file ends.
         let offset = if request.is_append { None } else { Some(kernel_offset) };
         let (reply, patch) = self.write_through_overlay(inode, request, offset, bytes).await?;
@@ -247,7 +240,7 @@ impl RequestContext {
         request: &WriteRequest,
         offset: Option<u64>,
         bytes: &[u8],
-    ) -> FuseResult<(Reply, Option<Rc<Patch>>)> {
+    ) -> KernelResult<(Reply, Option<Rc<Patch>>)> {
         let write = async |bytes: &[u8]| {
             self.client.write(&self.credentials, self.handle, self.fh, offset, bytes).await.map_err(errno)
         };
@@ -275,7 +268,7 @@ impl RequestContext {
         }
 
         let extension = self.client.run_detached(async move |client| client.prepare_reply(&attr).await);
-        abort_on(self.client.gateway.sleep(INVALIDATION_WAIT_MS), extension).await;
+        abort_on(self.client.env.sleep(INVALIDATION_WAIT_MS), extension).await;
     }
 
     async fn invalidate_pages(&self, offset: Option<u64>, len: u32, reply: Reply, patch: Option<Rc<Patch>>) {
@@ -284,6 +277,6 @@ impl RequestContext {
             client.invalidate_written(handle, offset, len, &reply).await;
             drop(patch);
         });
-        abort_on(self.client.gateway.sleep(INVALIDATION_WAIT_MS), invalidation).await;
+        abort_on(self.client.env.sleep(INVALIDATION_WAIT_MS), invalidation).await;
     }
 }

@@ -1,8 +1,9 @@
 //! Opens that the leader does not know of. A file is opened for reading under its lease alone, because no other host can remove it
 //! without a recall. The open is *registered* before the lease ends, and soon in any case, as the mount may be cut off.
 
-use crate::client::{MountClient, kernel_credentials};
-use files_protocol::{Files, Handle, Op, Reply};
+use super::client::{MountClient, kernel_credentials};
+use super::env::MountEnv;
+use files_protocol::{Handle, Op, Reply};
 use futures_util::{StreamExt, stream};
 use std::rc::Rc;
 
@@ -10,7 +11,7 @@ use std::rc::Rc;
 const REGISTRATION_MS: u64 = 1_000;
 const CONCURRENT_REGISTRATIONS_MAX: usize = 64;
 
-impl MountClient {
+impl<E: MountEnv> MountClient<E> {
     /// Tells the leader of those of these files that are open without its knowledge.
     pub async fn register_opens(self: &Rc<Self>, files: &[Handle]) {
         let register = async |file: &Handle| {
@@ -36,7 +37,7 @@ impl MountClient {
         loop {
             // Most opens have ended before their turn comes.
             let files = self.unregistered_files();
-            self.gateway.sleep(REGISTRATION_MS).await;
+            self.env.sleep(REGISTRATION_MS).await;
             self.register_opens(&files).await;
         }
     }
@@ -49,9 +50,9 @@ impl MountClient {
             _ => return,
         };
 
-        let found = self.cache.borrow().find(directory, name, self.gateway.now());
+        let found = self.cache.borrow().find(directory, name, self.env.now());
         let candidates = match found {
-            Some(inode) => inode.map(|inode| self.nodes.live(inode)).into_iter().collect(),
+            Some(inode) => inode.map(|inode| self.live(inode)).into_iter().collect(),
             None => self.unregistered_files(),
         };
         self.register_opens(&candidates).await;
@@ -60,7 +61,7 @@ impl MountClient {
     /// A removed file loses its lease without a recall. If it was opened meanwhile, the leader still retains it.
     pub async fn register_after_removal(self: &Rc<Self>, reply: &Reply) {
         for inode in reply.removed_files() {
-            self.register_opens(&[self.nodes.live(inode)]).await;
+            self.register_opens(&[self.live(inode)]).await;
         }
     }
 }

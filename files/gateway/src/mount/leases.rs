@@ -1,13 +1,15 @@
 //! The mount as a holder of cache leases: it renews them, lets the kernel rely on them, and gives them back.
 
-use crate::client::MountClient;
-use crate::interrupt::abort_on;
-use files_protocol::{Answer, Attr, Body, Credentials, Error, Files, Handle, Inode, LeaseMode, Op};
+use super::client::MountClient;
+use super::env::MountEnv;
+use super::interrupt::abort_on;
+use files_protocol::{Answer, Attr, Body, Credentials, Error, Handle, Inode, LeaseMode, Op};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, future};
 use reactor::Mono;
 use std::rc::Rc;
 use std::time::Duration;
+use volume_client::TaskId;
 
 /// The pause after the leader has refused a subscription, in milliseconds.
 const RETRY_MS: u64 = 1_000;
@@ -17,9 +19,9 @@ const PAGES_WAIT_MS: u64 = 500;
 const FLUSH_WAIT_MS: u64 = 1_000;
 
 /// A change whose answer the cache has not seen. If its caller is killed first, the mount gives up its leases.
-struct PendingChange<'a>(Option<&'a MountClient>);
+struct PendingChange<'a, E>(Option<&'a MountClient<E>>);
 
-impl Drop for PendingChange<'_> {
+impl<E> Drop for PendingChange<'_, E> {
     fn drop(&mut self) {
         if let Some(client) = self.0 {
             client.cache.borrow_mut().reset(None);
@@ -28,7 +30,7 @@ impl Drop for PendingChange<'_> {
     }
 }
 
-impl MountClient {
+impl<E: MountEnv> MountClient<E> {
     /// Awaits the leader's answer to an operation, and lets the cache learn from it.
     pub async fn learn_from(&self, handle: Handle, op: &Op, call: impl Future<Output = Answer>) -> Answer {
         let miss = self.cache.borrow().miss(handle);
@@ -43,7 +45,7 @@ impl MountClient {
 
     /// The attributes of a file that has a lease.
     pub fn leased_attr(&self, handle: Handle) -> Option<Attr> {
-        self.cache.borrow().lease(handle, self.gateway.now()).map(|(attr, _)| attr)
+        self.cache.borrow().lease(handle, self.env.now()).map(|(attr, _)| attr)
     }
 
     /// Whether the kernel may use attributes without asking. It would lag behind this host's own writes, and skip the check of pages.
@@ -66,12 +68,12 @@ impl MountClient {
         }
 
         let valid_until = self.may_keep_attr(attr).then(|| self.cache.borrow().valid_until());
-        self.timeouts.borrow_mut().for_attr(attr, valid_until, self.gateway.now())
+        self.timeouts.borrow_mut().for_attr(attr, valid_until, self.env.now())
     }
 
     /// The same for a name that leads to a file, or to none.
     pub fn name_timeout(&self, directory: Handle, name: &[u8], file: Option<Handle>) -> Duration {
-        let now = self.gateway.now();
+        let now = self.env.now();
         let cache = self.cache.borrow();
         let inode = file.map(|file| file.inode);
 
@@ -88,24 +90,34 @@ impl MountClient {
 
     /// Makes the kernel ask for a file's attributes again.
     pub fn invalidate_attr(&self, inode: Inode) {
-        if self.timeouts.borrow_mut().take_attr(inode, self.gateway.now()) {
-            self.notifications.invalidate_attr(self.nodes.node(self.nodes.live(inode)));
+        if self.timeouts.borrow_mut().take_attr(inode, self.env.now()) {
+            self.env.invalidate_attr(self.live(inode));
         }
     }
 
+    /// Returns the task that holds the leases, unless the mount caches nothing.
+    pub fn start_caching(self: &Rc<Self>) -> Option<TaskId> {
+        let holder = self.env.spawn(self.clone().hold_leases(self.lease_mode?));
+        self.env.spawn(self.clone().register_opens_periodically());
+        if self.is_write_back() {
+            self.env.spawn(self.clone().sync_periodically());
+        }
+        Some(holder)
+    }
+
     /// Keeps the mount subscribed, and never returns.
-    pub async fn hold_leases(self: Rc<Self>, mode: LeaseMode) {
+    async fn hold_leases(self: Rc<Self>, mode: LeaseMode) {
         loop {
             // The leader may be too old for leases, or unable to write.
             let Ok((valid_until, _)) = self.call_for_term(Op::Subscribe(Some(mode))).await else {
-                self.gateway.sleep(RETRY_MS).await;
+                self.env.sleep(RETRY_MS).await;
                 continue;
             };
 
             self.cache.borrow_mut().reset(Some(valid_until));
             if abort_on(self.out_of_step.notified(), self.follow_recalls()).await.is_none() {
                 // No recall will fetch buffered writes once the leases are gone.
-                let flush = abort_on(self.gateway.sleep(FLUSH_WAIT_MS), self.flush_all());
+                let flush = abort_on(self.env.sleep(FLUSH_WAIT_MS), self.flush_all());
                 future::join(self.drop_caches(), flush).await;
             } else {
                 self.drop_caches().await;
@@ -123,12 +135,12 @@ impl MountClient {
     }
 
     pub async fn call_as_holder(&self, op: Op) -> Answer {
-        self.gateway.call(&Credentials::default(), self.nodes.root, op).await
+        self.env.call(&Credentials::default(), self.root, op).await
     }
 
     /// Returns the end of the new term, and the recalls.
     async fn call_for_term(&self, op: Op) -> Result<(Mono, Vec<Inode>), Error> {
-        let sent_at = self.gateway.now();
+        let sent_at = self.env.now();
         let Body::Recalls { valid_ms, inodes } = self.call_as_holder(op).await?.body else {
             return Err(Error::Io);
         };
@@ -155,10 +167,10 @@ impl MountClient {
 
     async fn give_back(self: &Rc<Self>, inodes: Vec<Inode>) {
         let files: Vec<Handle> =
-            inodes.iter().map(|inode| self.nodes.live(*inode)).filter(|file| self.is_open(*file)).collect();
+            inodes.iter().map(|inode| self.live(*inode)).filter(|file| self.is_open(*file)).collect();
         let hand_over = files.iter().map(async |file| {
             self.flush(*file).await;
-            abort_on(self.gateway.sleep(PAGES_WAIT_MS), self.drop_cached_pages(*file)).await;
+            abort_on(self.env.sleep(PAGES_WAIT_MS), self.drop_cached_pages(*file)).await;
         });
         future::join3(
             self.take_from_kernel(&inodes),
@@ -178,7 +190,7 @@ impl MountClient {
         self.take_from_kernel(&inodes).await;
 
         // The cause may be that the mount was evicted, which this call deals with.
-        let _ = self.call(&Credentials::default(), self.nodes.root, None, Op::Renew).await;
+        let _ = self.call(&Credentials::default(), self.root, None, Op::Renew).await;
         self.register_opens(&self.unregistered_files()).await;
     }
 
@@ -187,9 +199,9 @@ impl MountClient {
             self.invalidate_attr(*inode);
         }
 
-        let wait = self.timeouts.borrow_mut().recall_names(inodes, self.gateway.now());
+        let wait = self.timeouts.borrow_mut().recall_names(inodes, self.env.now());
         if !wait.is_zero() {
-            self.gateway.sleep(wait.as_millis() as u64).await;
+            self.env.sleep(wait.as_millis() as u64).await;
         }
     }
 }

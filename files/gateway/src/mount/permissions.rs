@@ -3,12 +3,12 @@
 //! The kernel enforces ACLs. It drops its copy of one whenever it asks for the file's attributes, or is told that they are invalid.
 //! It then asks for the ACL again, and those attributes tell whether the leader has one.
 
-use crate::convert::errno;
-use crate::request::{FuseResult, RequestContext};
+use super::env::MountEnv;
+use super::errno::{Errno, KernelResult, errno};
+use super::request::RequestContext;
 use files_protocol::{
     ACL_BYTES_MAX, AclKind, Attr, AttrChanges, Credentials, Error, ExtendedMode, Handle, Inode, Op, Time,
 };
-use fuser::Errno;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -41,32 +41,26 @@ impl RecentModes {
     }
 }
 
-/// FUSE does not pass these. A thread in another PID namespace seems to have none, and so loses a set-group-ID bit.
-#[allow(clippy::disallowed_methods, reason = "procfs does not wait for a device")]
-fn supplementary_groups(thread: u32) -> Vec<u32> {
-    let status = std::fs::read(format!("/proc/{thread}/status")).unwrap_or_default();
-    let status = String::from_utf8_lossy(&status);
-    let groups = status.lines().find_map(|line| line.strip_prefix("Groups:")).unwrap_or_default();
-    groups.split_whitespace().filter_map(|gid| gid.parse().ok()).collect()
-}
-
-impl RequestContext {
-    pub async fn get_xattr(&self, name: Vec<u8>) -> FuseResult<Vec<u8>> {
+impl<E: MountEnv> RequestContext<E> {
+    pub async fn get_xattr(&self, name: Vec<u8>) -> KernelResult<Vec<u8>> {
         if AclKind::of_xattr(&name).is_some_and(|kind| self.client.recent_modes.lacks_acl(self.handle, kind))
         {
-            return Err(Errno::ENODATA);
+            return Err(Errno::NODATA);
         }
         self.call_for_bytes(Op::GetXattr { name }).await
     }
 
     /// Sets an ACL, or removes it if there is no value.
-    pub async fn set_acl(&self, kind: AclKind, value: Option<Vec<u8>>) -> FuseResult<()> {
+    pub async fn set_acl(&self, kind: AclKind, value: Option<Vec<u8>>) -> KernelResult<()> {
         if value.as_ref().is_some_and(|value| value.len() > ACL_BYTES_MAX) {
-            return Err(Errno::E2BIG);
+            return Err(Errno::TOOBIG);
         }
 
         let is_removal = value.is_none();
-        let caller = Credentials { groups: supplementary_groups(self.thread), ..self.credentials.clone() };
+        let caller = Credentials {
+            groups: self.client.env.supplementary_groups(self.thread),
+            ..self.credentials.clone()
+        };
         match self.call_as(&caller, Op::SetAcl { kind, value }).await {
             Ok(_) => Ok(()),
             // A leader that does not know ACLs has none.
@@ -76,7 +70,7 @@ impl RequestContext {
     }
 
     /// Clears the set-ID bits of a file whose data an unprivileged caller has changed.
-    pub async fn drop_privileges(&self, attr: &Attr) -> FuseResult<()> {
+    pub async fn drop_privileges(&self, attr: &Attr) -> KernelResult<()> {
         if self.without_privileges(attr).is_some() {
             self.update_attr(|attr| self.without_privileges(attr)).await?;
         }
@@ -88,8 +82,10 @@ impl RequestContext {
         let mut mode = old_mode & !libc::S_ISUID;
 
         // As in Linux, a member of the group keeps set-group-ID on a file that the group may not execute.
-        let is_member =
-            || self.credentials.gid == attr.gid || supplementary_groups(self.thread).contains(&attr.gid);
+        let is_member = || {
+            self.credentials.gid == attr.gid
+                || self.client.env.supplementary_groups(self.thread).contains(&attr.gid)
+        };
         if mode & libc::S_ISGID != 0 && (mode & libc::S_IXGRP != 0 || !is_member()) {
             mode &= !libc::S_ISGID;
         }

@@ -1,13 +1,13 @@
-//! The kernel's requests about names, attributes and opens, as they run on the gateway's thread.
+//! The kernel's requests about names, attributes and opens.
 
-use crate::client::{MountClient, OwnerId, PendingOpen};
-use crate::convert::errno;
-use crate::interrupt::{Interrupt, abort_on};
+use super::client::{MountClient, OwnerId, PendingOpen};
+use super::env::{AccessMode, FileHandle, MountEnv, OpenFlags};
+use super::errno::{Errno, KernelResult, errno};
+use super::interrupt::{Interrupt, abort_on};
 use files_protocol::{
     AclKind, Answer, Attr, AttrChanges, Body, Create, Credentials, Error, ExtendedMode, FileKind, Handle, Op,
     Reply, SetTime,
 };
-use fuser::{Errno, FileAttr, FileHandle, INodeNo, OpenAccMode, OpenFlags};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -18,13 +18,17 @@ const CLOSE_WAIT_MS: u64 = 5_000;
 /// Only root may see the extended attributes of this namespace.
 const XATTR_TRUSTED_PREFIX: &[u8] = b"trusted.";
 
-pub type FuseResult<T> = Result<T, Errno>;
-
-/// A file or a missing name, and how long the kernel may use it without asking.
+/// A file, and how long the kernel may use it without asking.
 pub struct TimedAttr {
-    pub attr: FileAttr,
+    pub attr: Attr,
     pub attr_timeout: Duration,
     pub name_timeout: Duration,
+}
+
+/// The result of FUSE_LOOKUP.
+pub enum Lookup {
+    Found(TimedAttr),
+    Missing { directory: Attr, name_timeout: Duration },
 }
 
 /// The result of FUSE_OPEN.
@@ -36,14 +40,13 @@ pub struct Opened {
 
 /// The result of FUSE_CREATE.
 pub struct OpenedEntry {
-    pub attr: FileAttr,
+    pub attr: Attr,
     pub fh: FileHandle,
 }
 
 /// The caller and the file of one request.
-#[derive(Clone)]
-pub struct RequestContext {
-    pub client: Rc<MountClient>,
+pub struct RequestContext<E> {
+    pub client: Rc<MountClient<E>>,
     pub interrupt: Rc<Interrupt>,
     pub credentials: Credentials,
     /// The caller's thread id.
@@ -53,7 +56,19 @@ pub struct RequestContext {
     pub fh: Option<FileHandle>,
 }
 
-impl RequestContext {
+impl<E: MountEnv> RequestContext<E> {
+    /// The same request, for another open file.
+    pub fn for_open(&self, handle: Handle, fh: FileHandle) -> Self {
+        Self {
+            client: self.client.clone(),
+            interrupt: self.interrupt.clone(),
+            credentials: self.credentials.clone(),
+            handle,
+            fh: Some(fh),
+            ..*self
+        }
+    }
+
     pub async fn call(&self, op: Op) -> Answer {
         self.call_as(&self.credentials, op).await
     }
@@ -77,7 +92,7 @@ impl RequestContext {
 
         // The kernel holds FIFOs, working directories and `O_PATH` files without an open, so the leader does not keep them.
         // They answer as removed ones do on a local file system, unless the whole tree is stale.
-        let root = Handle { snapshot: self.handle.snapshot, ..self.client.nodes.root };
+        let root = Handle { snapshot: self.handle.snapshot, ..self.client.root };
         let root_attr = self.client.call(&self.credentials, root, None, Op::GetAttr).await?.attr;
 
         let last_known = self.client.inodes.get(self.handle).map(|inode| inode.attr());
@@ -90,16 +105,16 @@ impl RequestContext {
         answer
     }
 
-    pub async fn call_for_body(&self, op: Op) -> FuseResult<Body> {
+    pub async fn call_for_body(&self, op: Op) -> KernelResult<Body> {
         Ok(self.call(op).await.map_err(errno)?.body)
     }
 
-    pub async fn call_for_bytes(&self, op: Op) -> FuseResult<Vec<u8>> {
-        let Body::Bytes(bytes) = self.call_for_body(op).await? else { return Err(Errno::EIO) };
+    pub async fn call_for_bytes(&self, op: Op) -> KernelResult<Vec<u8>> {
+        let Body::Bytes(bytes) = self.call_for_body(op).await? else { return Err(Errno::IO) };
         Ok(bytes)
     }
 
-    pub async fn call_for_attr(&self, op: Op) -> FuseResult<TimedAttr> {
+    pub async fn call_for_attr(&self, op: Op) -> KernelResult<TimedAttr> {
         if let Some(attr) = self.client.answer_from_buffer(self.handle, &op) {
             return Ok(self.without_timeouts(&attr));
         }
@@ -122,43 +137,37 @@ impl RequestContext {
 
         // A notification does not make the kernel discard the reply to a `SETATTR`.
         let attr_timeout = if is_stat { self.client.attr_timeout(&attr) } else { Duration::ZERO };
-        Ok(TimedAttr { attr: self.client.nodes.stat(&attr), attr_timeout, name_timeout: Duration::ZERO })
+        Ok(TimedAttr { attr, attr_timeout, name_timeout: Duration::ZERO })
     }
 
     pub fn without_timeouts(&self, attr: &Attr) -> TimedAttr {
-        TimedAttr {
-            attr: self.client.nodes.stat(attr),
-            attr_timeout: Duration::ZERO,
-            name_timeout: Duration::ZERO,
-        }
+        TimedAttr { attr: *attr, attr_timeout: Duration::ZERO, name_timeout: Duration::ZERO }
     }
 
-    async fn call_for_child(&self, op: Op) -> FuseResult<Attr> {
-        self.call(op).await.map_err(errno)?.child.ok_or(Errno::EIO)
+    async fn call_for_child(&self, op: Op) -> KernelResult<Attr> {
+        self.call(op).await.map_err(errno)?.child.ok_or(Errno::IO)
     }
 
     /// Returns the directory entry that an operation finds or creates. It counts as a lookup, so it must go to the kernel.
-    pub async fn call_for_entry(&self, name: &[u8], op: Op) -> FuseResult<TimedAttr> {
+    pub async fn call_for_entry(&self, name: &[u8], op: Op) -> KernelResult<TimedAttr> {
         let child = self.call_for_child(op).await?;
         let child = self.prepare_entry(child).await?;
         Ok(self.register_entry(name, &child))
     }
 
-    pub async fn lookup(&self, name: &[u8]) -> FuseResult<TimedAttr> {
+    pub async fn lookup(&self, name: &[u8]) -> KernelResult<Lookup> {
         match self.call_for_entry(name, Op::Lookup { name: name.to_vec() }).await {
-            Err(Errno::ENOENT) => {}
-            result => return result,
+            Err(Errno::NOENT) => {}
+            result => return result.map(Lookup::Found),
         }
 
-        // The node 0 makes an entry stand for a missing name, whatever its other attributes.
         let name_timeout = self.client.name_timeout(self.handle, name, None);
-        let directory = self.client.leased_attr(self.handle).ok_or(Errno::ENOENT)?;
-        let attr = FileAttr { ino: INodeNo(0), ..self.client.nodes.stat(&directory) };
-        Ok(TimedAttr { attr, attr_timeout: Duration::ZERO, name_timeout })
+        let directory = self.client.leased_attr(self.handle).ok_or(Errno::NOENT)?;
+        Ok(Lookup::Missing { directory, name_timeout })
     }
 
     /// Returns the attributes that the kernel can be given for a directory's entry.
-    pub async fn prepare_entry(&self, mut child: Attr) -> FuseResult<Attr> {
+    pub async fn prepare_entry(&self, mut child: Attr) -> KernelResult<Attr> {
         let handle = Handle { generation: 0, ..child.handle };
         // The attributes may lack writes that were answered before the request, and are still buffered or have landed since.
         if self.client.is_write_back() && self.client.opens_of(handle).is_writable {
@@ -176,26 +185,26 @@ impl RequestContext {
 
         let name_timeout = self.client.name_timeout(self.handle, name, Some(child.handle));
         let attr_timeout = if self.client.may_keep_attr(child) { name_timeout } else { Duration::ZERO };
-        TimedAttr { attr: self.client.nodes.stat(child), attr_timeout, name_timeout }
+        TimedAttr { attr: *child, attr_timeout, name_timeout }
     }
 
-    async fn register_opened_entry(&self, child: &Attr, open: PendingOpen) -> OpenedEntry {
+    async fn register_opened_entry(&self, child: &Attr, open: PendingOpen<E>) -> OpenedEntry {
         self.client.prepare_reply(child).await;
         self.client.inodes.count_lookup(child);
-        OpenedEntry { attr: self.client.nodes.stat(child), fh: open.commit() }
+        OpenedEntry { attr: *child, fh: open.commit() }
     }
 
     /// Notes an open that the leader is told of.
-    fn begin_registered_open(&self, handle: Handle, flags: OpenFlags) -> PendingOpen {
+    fn begin_registered_open(&self, handle: Handle, flags: OpenFlags) -> PendingOpen<E> {
         let open = self.client.begin_open(handle, flags);
         self.client.mark_registered(handle);
         open
     }
 
     /// The names of the extended attributes that the caller may see, each followed by a zero byte.
-    pub async fn list_xattrs(&self) -> FuseResult<Vec<u8>> {
+    pub async fn list_xattrs(&self) -> KernelResult<Vec<u8>> {
         let reply = self.call(Op::ListXattrs).await.map_err(errno)?;
-        let Body::Bytes(names) = reply.body else { return Err(Errno::EIO) };
+        let Body::Bytes(names) = reply.body else { return Err(Errno::IO) };
         let is_root = self.credentials.uid == 0;
 
         let mut visible = Vec::new();
@@ -214,12 +223,12 @@ impl RequestContext {
         Ok(visible)
     }
 
-    pub async fn open(&self, flags: OpenFlags) -> FuseResult<Opened> {
+    pub async fn open(&self, flags: OpenFlags) -> KernelResult<Opened> {
         let op = open_op(flags);
         let leased = self.client.leased_attr(self.handle).filter(|attr| attr.links > 0);
         if let Some(attr) = leased
             && !op.is_write()
-            && flags.0 & libc::O_DIRECT == 0
+            && !flags.is_direct
             && !self.client.opens_of(self.handle).is_writable
         {
             let open = self.client.begin_open(self.handle, flags);
@@ -241,23 +250,28 @@ impl RequestContext {
     }
 
     /// Handles the `close` of one descriptor: it hands buffered writes over, and ends the locks of their owner.
-    pub async fn close(&self, owner: OwnerId) -> FuseResult<()> {
+    pub async fn close(&self, owner: OwnerId) -> KernelResult<()> {
         let client = &self.client;
-        let killed = self.interrupt.wait_for_kill(&client.gateway, self.thread);
+        let killed = self.interrupt.wait_for_kill(&client.env, self.thread);
         let flushed = abort_on(killed, client.flush(self.handle)).await;
-        abort_on(client.gateway.sleep(CLOSE_WAIT_MS), client.unlock(self.handle, owner)).await;
+        abort_on(client.env.sleep(CLOSE_WAIT_MS), client.unlock(self.handle, owner)).await;
 
         let error = client.with_open(self.handle, self.fh, |open| {
-            open.sync_error.filter(|_| open.mode != OpenAccMode::O_RDONLY)
+            open.sync_error.filter(|_| open.mode != AccessMode::ReadOnly)
         });
         match error.flatten() {
             Some(error) => Err(errno(error)),
-            None => flushed.ok_or(Errno::EINTR),
+            None => flushed.ok_or(Errno::INTR),
         }
     }
 
     /// Creates a file and opens it. The kernel has just found the name free, but another host may have been faster.
-    pub async fn create(&self, name: &[u8], mode: ExtendedMode, flags: OpenFlags) -> FuseResult<OpenedEntry> {
+    pub async fn create(
+        &self,
+        name: &[u8],
+        mode: ExtendedMode,
+        flags: OpenFlags,
+    ) -> KernelResult<OpenedEntry> {
         let create = Create { open: true, ..Create::new(name, FileKind::File, mode.0) };
 
         for _ in 0..RACES_MAX {
@@ -266,26 +280,26 @@ impl RequestContext {
                     let open = self.begin_registered_open(Handle { generation: 0, ..attr.handle }, flags);
                     return Ok(self.register_opened_entry(&attr, open).await);
                 }
-                Err(Errno::EEXIST) if flags.0 & libc::O_EXCL == 0 => {}
+                Err(Errno::EXIST) if !flags.is_exclusive => {}
                 Err(error) => return Err(error),
             }
 
             match self.open_existing(name, flags).await {
                 // The other host's file is gone again.
-                Err(Errno::ENOENT) => {}
+                Err(Errno::NOENT) => {}
                 result => return result,
             }
         }
-        Err(Errno::ESTALE)
+        Err(Errno::STALE)
     }
 
     /// The kernel checks no permissions of a file that it takes for new, so the leader does. What the leader cannot decide fails with
     /// `ESTALE`, after which the kernel starts over.
-    async fn open_existing(&self, name: &[u8], flags: OpenFlags) -> FuseResult<OpenedEntry> {
+    async fn open_existing(&self, name: &[u8], flags: OpenFlags) -> KernelResult<OpenedEntry> {
         let found = self.call_for_child(Op::Lookup { name: name.to_vec() }).await?;
         // An ACL may deny access to any of the caller's groups, which only the kernel is sure to know.
         if ExtendedMode(found.mode).has_acl(AclKind::Access) {
-            return Err(Errno::ESTALE);
+            return Err(Errno::STALE);
         }
 
         let handle = Handle { generation: 0, ..found.handle };
@@ -293,7 +307,7 @@ impl RequestContext {
 
         let unchecked = Credentials { is_kernel_checked: false, ..self.credentials.clone() };
         let mut answer = self.client.call(&unchecked, handle, None, open_op(flags)).await;
-        if answer.is_ok() && flags.0 & libc::O_TRUNC != 0 {
+        if answer.is_ok() && flags.truncates {
             let changes = AttrChanges { size: Some(0), mtime: Some(SetTime::Now), ..AttrChanges::default() };
             answer = self.client.call(&unchecked, handle, None, Op::SetAttr { changes, ctime: None }).await;
         }
@@ -302,13 +316,16 @@ impl RequestContext {
             Ok(reply) if reply.attr.kind == FileKind::File => {
                 Ok(self.register_opened_entry(&reply.attr, open).await)
             }
-            Err(Error::Stale) => Err(Errno::ENOENT),
-            _ => Err(Errno::ESTALE),
+            Err(Error::Stale) => Err(Errno::NOENT),
+            _ => Err(Errno::STALE),
         }
     }
 
     /// Sets attributes that depend on the present ones, by compare-and-swap on the `ctime`, and returns the result.
-    pub async fn update_attr(&self, changes_for: impl Fn(&Attr) -> Option<AttrChanges>) -> FuseResult<Attr> {
+    pub async fn update_attr(
+        &self,
+        changes_for: impl Fn(&Attr) -> Option<AttrChanges>,
+    ) -> KernelResult<Attr> {
         for _ in 0..RACES_MAX {
             let attr = self.call(Op::GetAttr).await.map_err(errno)?.attr;
             let Some(changes) = changes_for(&attr) else { return Ok(attr) };
@@ -319,17 +336,17 @@ impl RequestContext {
                 Err(error) => return Err(errno(error)),
             }
         }
-        Err(Errno::EBUSY)
+        Err(Errno::BUSY)
     }
 
     /// A thin pool cannot set space aside: allocation only makes the file longer. If it were refused, the C library would write
     /// each block by itself.
-    pub async fn allocate(&self, offset: u64, len: u64, mode: i32) -> FuseResult<()> {
+    pub async fn allocate(&self, offset: u64, len: u64, mode: i32) -> KernelResult<()> {
         let keeps_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
         let op = match mode & !libc::FALLOC_FL_KEEP_SIZE {
             libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE => Op::Punch { offset, len },
             0 if !keeps_size => Op::CheckQuotas { offset, len },
-            _ => return Err(Errno::EOPNOTSUPP),
+            _ => return Err(Errno::OPNOTSUPP),
         };
         let answer = match self.call(op).await {
             // An older leader checks quotas only when the file is written.
@@ -358,8 +375,8 @@ impl RequestContext {
 }
 
 fn open_op(flags: OpenFlags) -> Op {
-    let mode = flags.acc_mode();
-    let read = mode != OpenAccMode::O_WRONLY;
-    let write = mode != OpenAccMode::O_RDONLY || flags.0 & libc::O_TRUNC != 0;
+    let mode = flags.mode;
+    let read = mode != AccessMode::WriteOnly;
+    let write = mode != AccessMode::ReadOnly || flags.truncates;
     Op::Open { read, write }
 }

@@ -1,10 +1,11 @@
 //! Programs that copy or unpack set a file's times, owner and mode between its last write and its `close`. With write-back those
 //! become one request behind the data, and the program goes on while that is written.
 
-use crate::buffers::{BufferedAttr, FileBuffer};
-use crate::client::MountClient;
-use crate::write_back::FlushScope;
-use files_protocol::{AclKind, Attr, AttrChanges, ExtendedMode, Files, Handle, Op, SetTime, Time};
+use super::buffers::{BufferedAttr, FileBuffer};
+use super::client::MountClient;
+use super::env::MountEnv;
+use super::write_back::FlushScope;
+use files_protocol::{AclKind, Attr, AttrChanges, ExtendedMode, Handle, Op, SetTime, Time};
 use std::rc::Rc;
 
 const BLOCK_BYTES: u64 = 4096;
@@ -45,11 +46,11 @@ fn merged(mut buffered: BufferedAttr, new: &AttrChanges) -> Option<BufferedAttr>
     Some(buffered)
 }
 
-impl MountClient {
+impl<E: MountEnv> MountClient<E> {
     /// Answers a request about attributes from a file's buffer, or returns `None` if that has to be flushed.
     pub fn answer_from_buffer(self: &Rc<Self>, file: Handle, op: &Op) -> Option<Attr> {
         let buffer = self.buffers.borrow().get(file)?;
-        let (attr, grant) = self.cache.borrow().lease(file, self.gateway.now())?;
+        let (attr, grant) = self.cache.borrow().lease(file, self.env.now())?;
         let earlier = buffer.attr.get();
 
         // The kernel's pages are prepared only for attributes from the leader.

@@ -1,6 +1,6 @@
 //! FUSE_INTERRUPT: signals to programs that wait for an answer.
 
-use files_gateway::Gateway;
+use super::env::MountEnv;
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::pin;
@@ -43,37 +43,21 @@ impl Interrupt {
 
     /// Waits for a signal that kills the thread. Programs do not expect `EINTR` from files, and a change may have been made all the
     /// same: so other signals wait, as over NFS.
-    pub async fn wait_for_kill(&self, gateway: &Gateway, thread: u32) {
+    pub async fn wait_for_kill(&self, env: &impl MountEnv, thread: u32) {
         self.wait_for_signal().await;
 
         let mut waited_ms = 0;
         loop {
-            gateway.sleep(KILL_POLL_MS).await;
+            env.sleep(KILL_POLL_MS).await;
             waited_ms += KILL_POLL_MS;
 
             // Without this, nothing could end a program that cannot be seen while there is no leader.
             let gives_up = !self.is_change.get() && waited_ms >= INVISIBLE_WAIT_MS;
-            if is_dying(thread).unwrap_or(gives_up) {
+            if env.is_dying(thread).unwrap_or(gives_up) {
                 return;
             }
         }
     }
-}
-
-/// The kernel turns a fatal signal into a pending `SIGKILL` of each thread. `None` if the thread cannot be seen from here: outside
-/// the mount's PID namespace it has the number 0.
-fn is_dying(thread: u32) -> Option<bool> {
-    // In the `/proc` of another namespace, the number would be somebody else's.
-    let pid_in_proc = std::fs::read_link("/proc/self").ok()?;
-    if pid_in_proc.to_str()? != std::process::id().to_string() {
-        return None;
-    }
-
-    let status = std::fs::read(format!("/proc/{thread}/status")).ok()?;
-    let status = String::from_utf8_lossy(&status);
-    let pending = status.lines().find_map(|line| line.strip_prefix("SigPnd:"))?;
-    let pending = u64::from_str_radix(pending.trim(), 16).ok()?;
-    Some(pending & (1 << (libc::SIGKILL - 1)) != 0)
 }
 
 /// Awaits `work`, but drops it and returns `None` if `event` completes first.

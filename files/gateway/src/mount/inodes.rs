@@ -1,8 +1,8 @@
 //! The inodes that the kernel knows, from their lookup to their `FORGET`.
 
-use crate::overlay::Overlay;
+use super::errno::Errno;
+use super::overlay::Overlay;
 use files_protocol::{Attr, Handle, Time};
-use fuser::Errno;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -3,12 +3,14 @@
 //! Except in `buffered_attrs`, every other request about a file *flushes* its buffer first. A *sync* makes durable
 //! what the leader has answered. The kernel's own write-back cache is not used, since it ignores the sizes that other hosts set.
 
-use crate::buffers::{BufferedAttr, FileBuffer, Run};
-use crate::client::{MountClient, kernel_credentials};
-use files_protocol::{Error, FILE_BYTES_MAX, Files, Handle, LeaseMode, Op, Reply};
-use fuser::FileHandle;
+use super::buffers::{BufferedAttr, FileBuffer, Run};
+use super::client::{MountClient, kernel_credentials};
+use super::env::{FileHandle, MountEnv};
+use files_protocol::{Error, FILE_BYTES_MAX, Handle, Inode, LeaseMode, Op, Reply};
 use futures_util::future::join_all;
+use std::collections::BTreeMap;
 use std::rc::Rc;
+use volume_client::ChangeLog;
 
 /// The interval at which everything is flushed and synced, in milliseconds.
 const SYNC_INTERVAL_MS: u64 = 1_000;
@@ -26,7 +28,7 @@ pub enum FlushScope {
     All,
 }
 
-impl MountClient {
+impl<E: MountEnv> MountClient<E> {
     pub fn is_write_back(&self) -> bool {
         self.lease_mode == Some(LeaseMode::WriteBack)
     }
@@ -39,7 +41,7 @@ impl MountClient {
         offset: Option<u64>,
         bytes: &[u8],
     ) -> bool {
-        let Some((attr, grant)) = self.cache.borrow().lease(file, self.gateway.now()) else { return false };
+        let Some((attr, grant)) = self.cache.borrow().lease(file, self.env.now()) else { return false };
         let has_privileges = attr.mode & (libc::S_ISUID | libc::S_ISGID) != 0;
         let is_too_large = offset.unwrap_or(attr.size).saturating_add(bytes.len() as u64) > FILE_BYTES_MAX;
 
@@ -60,7 +62,7 @@ impl MountClient {
 
     pub fn start_flush(self: &Rc<Self>, file: Handle, scope: FlushScope) {
         let client = self.clone();
-        self.gateway.spawn(async move { client.send_buffered(file, scope).await });
+        self.env.spawn(async move { client.send_buffered(file, scope).await });
     }
 
     pub fn has_buffered(&self, file: Handle) -> bool {
@@ -135,23 +137,38 @@ impl MountClient {
     pub fn clear_obsolete_errors(&self, op: &Op, reply: &Reply) {
         let mut buffers = self.buffers.borrow_mut();
         if matches!(op, Op::SetAttr { changes, .. } if changes.size == Some(0)) {
-            buffers.take_error(self.nodes.live(reply.attr.handle.inode));
+            buffers.take_error(self.live(reply.attr.handle.inode));
         }
         for inode in reply.removed_files() {
-            buffers.take_error(self.nodes.live(inode));
+            buffers.take_error(self.live(inode));
         }
+    }
+
+    fn unsynced_bytes(&self) -> Option<usize> {
+        self.env.with_change_log(|log| log.bytes())
+    }
+
+    /// Takes the files whose volatile changes could not be replayed, each with the reason.
+    fn take_failed_changes(&self) -> BTreeMap<Inode, Error> {
+        let mut files = BTreeMap::new();
+        for (call, error) in self.env.with_change_log(ChangeLog::take_failures).into_iter().flatten() {
+            let Op::Replay { receipt, .. } = call.op else { continue };
+            for inode in receipt.inodes {
+                files.entry(inode).or_insert(error);
+            }
+        }
+        files
     }
 
     /// Makes durable all that the leader has answered.
     pub async fn sync(&self) -> Result<(), Error> {
-        let image = self.nodes.root.image;
         let mut result = Ok(());
-        if self.is_write_back() && self.gateway.unsynced_bytes(image) != Some(0) {
+        if self.is_write_back() && self.unsynced_bytes() != Some(0) {
             result = self.call_as_holder(Op::Sync).await.map(drop);
         }
 
-        for (inode, error) in self.gateway.take_failed_changes(image) {
-            let file = self.nodes.live(inode);
+        for (inode, error) in self.take_failed_changes() {
+            let file = self.live(inode);
             if let Some(known) = self.inodes.get(file) {
                 known.forget_version();
             }
@@ -164,7 +181,7 @@ impl MountClient {
 
     /// This precedes each change, and bounds what is kept for replays.
     pub async fn limit_unsynced(&self) -> Result<(), Error> {
-        if self.gateway.unsynced_bytes(self.nodes.root.image) > Some(UNSYNCED_BYTES_MAX) {
+        if self.unsynced_bytes() > Some(UNSYNCED_BYTES_MAX) {
             self.sync().await?;
         }
         Ok(())
@@ -192,7 +209,7 @@ impl MountClient {
     /// Never returns.
     pub async fn sync_periodically(self: Rc<Self>) {
         loop {
-            self.gateway.sleep(SYNC_INTERVAL_MS).await;
+            self.env.sleep(SYNC_INTERVAL_MS).await;
             // The changes are kept, and the next round tries again.
             let _ = self.sync_all().await;
         }
