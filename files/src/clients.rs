@@ -1,18 +1,25 @@
 //! Clients, their leases, and the files that they have open.
 //!
 //! A lease lives in the leader's memory, and a new leader gives each its whole time. So locks need not be reclaimed.
+//!
+//! A client's id is its fence: every change names it, and is refused from the client's eviction on. A client that is evicted only
+//! because its buffers or replays come too late is *fenced*: its locks and open files wait for the id under which it rejoins.
 
 use crate::inode::InodeRow;
 use crate::state::{Outcome, STEP_ROWS, State};
 use files_protocol::{Body, ClientId, Credentials, Error, Inode, LEASE_S, OWNER_BYTES_MAX};
 use reactor::Mono;
 use reactor::invariant::OrBug;
+use std::collections::BTreeSet;
 use volume::{Owner, Result, Steps, params, require};
 
 /// The most clients of one file system.
 const CLIENTS_MAX: usize = 16_384;
 /// The most files that one client has open.
 const OPENS_MAX: u64 = 1 << 20;
+/// The settings with this prefix are the tombstones of clients that have lost locks. They form a ring.
+const TOMBSTONE: &str = "evicted client ";
+const TOMBSTONES_MAX: u64 = 256;
 /// A close may destroy its file, which touches many rows.
 pub(crate) const CLOSES_PER_STEP: u64 = STEP_ROWS / 10;
 
@@ -24,6 +31,7 @@ pub(crate) struct ClientLease {
     /// A client that joins with another verifier has restarted.
     verifier: i64,
     /// The gateway through which the client has joined last. Requests that another still brings are older.
+    /// A fenced client has the complement, so that the leaders of all releases refuse it.
     pub gateway: i64,
     expires: Mono,
     opens: u64,
@@ -33,6 +41,11 @@ pub(crate) struct ClientLease {
 impl ClientLease {
     pub(crate) fn owner(&self) -> Owner {
         Owner(self.id)
+    }
+
+    fn tombstone(&self, client: ClientId) -> u64 {
+        // SQLite's integers are signed.
+        (client.0 ^ self.verifier.cast_unsigned()) & (u64::MAX >> 1)
     }
 }
 
@@ -135,6 +148,77 @@ impl State {
         self.space.revoke(&self.db, lease.owner())
     }
 
+    /// Evicts a client that may still run, and believe that it has its locks.
+    pub(crate) fn evict_by_force(&mut self, client: ClientId) -> Result {
+        if let Some(lease) = self.leases.get(&client).filter(|lease| lease.locks > 0) {
+            self.db.set(&format!("{TOMBSTONE}{}", lease.id % TOMBSTONES_MAX), lease.tombstone(client))?;
+        }
+        self.evict(client)
+    }
+
+    pub(crate) fn has_tombstone(&self, caller: &Credentials) -> Outcome<bool> {
+        let client = caller.client.ok_or(Error::Invalid)?;
+        let tombstone = self.lease(Some(client))?.tombstone(client);
+        let sql = "SELECT 1 FROM settings WHERE instr(name, ?) = 1 AND value = ?";
+        Ok(self.db.query_u64(sql, params![TOMBSTONE, tombstone])?.is_some())
+    }
+
+    /// Refuses all further requests of a gateway's client, and leaves it its locks and open files.
+    pub(crate) fn fence(&mut self, client: Option<ClientId>, gateway: u64) -> Result {
+        let gateway = gateway.cast_signed();
+        let Some(lease) = self.lease_mut(client).ok().filter(|lease| lease.gateway == gateway) else {
+            return Ok(());
+        };
+        lease.gateway = !gateway;
+
+        let id = lease.id;
+        let sql = "UPDATE clients SET via = ? WHERE id = ? RETURNING label";
+        let label: Option<String> = self.db.query_all(sql, params![!gateway, id], |row| row.get(0))?.pop();
+        self.must_commit = true;
+
+        tracing::warn!(
+            client = label,
+            "a mount is evicted, since changes that it had not synced can no longer be made"
+        );
+        Ok(())
+    }
+
+    pub(crate) fn rejoin(&mut self, caller: &Credentials, gateway: u64, former: ClientId) -> Outcome<Body> {
+        let client = caller.client.ok_or(Error::Invalid)?;
+        let is_repetition = self.leases.contains_key(&client);
+        if !is_repetition {
+            let gateway = gateway.cast_signed();
+            let lease = self.lease(Some(former))?;
+            require(lease.gateway == !gateway, Error::Expired)?;
+
+            let sql = "UPDATE clients SET name = ?, via = ? WHERE id = ?";
+            self.db.execute(sql, params![client.0.cast_signed(), gateway, lease.id])?;
+            self.leases.remove(&former);
+            self.leases.insert(client, ClientLease { gateway, ..lease });
+            self.must_commit = true;
+        }
+
+        self.renew_through(client, gateway)?;
+        Ok(Body::Joined { kept: true })
+    }
+
+    /// A set that has every gateway with a client, fenced or not.
+    pub(crate) fn gateways_with_clients(&self) -> BTreeSet<u64> {
+        self.leases
+            .values()
+            .flat_map(|lease| [lease.gateway, !lease.gateway])
+            .map(i64::cast_unsigned)
+            .collect()
+    }
+
+    /// Whether a write has begun before its client's eviction, and could still land under a successor's lock.
+    pub(crate) fn has_write_of_evicted(&self) -> bool {
+        self.writes
+            .values()
+            .filter_map(|write| write.origin.client)
+            .any(|client| !self.leases.contains_key(&client))
+    }
+
     pub(crate) fn evict_all(&mut self) -> Result {
         while let Some(client) = self.leases.keys().next().copied() {
             self.evict(client)?;
@@ -163,7 +247,7 @@ impl State {
     fn evict_silent(&mut self, client: ClientId, lease: ClientLease) -> Result {
         let label: Option<String> =
             self.db.query_row("SELECT label FROM clients WHERE id = ?", [lease.id], |row| row.get(0))?;
-        self.evict(client)?;
+        self.evict_by_force(client)?;
 
         if lease.locks > 0 {
             tracing::warn!(client = label, "a client was silent for {LEASE_S} s, and has lost its locks");

@@ -7,7 +7,8 @@ use crate::extents::{self, BLOCK, Extent, block_bytes, blocks};
 use crate::inode::{InodeRow, is_root};
 use crate::state::{Outcome, Progress, ReplayedChange, STEP_ROWS, State, clamp_to_sql};
 use files_protocol::{
-    Body, Credentials, Error, FILE_BYTES_MAX, IO_BYTES_MAX, IdempotencyKey, Inode, MappedExtent, Reply,
+    Body, ClientId, Credentials, Error, FILE_BYTES_MAX, IO_BYTES_MAX, IdempotencyKey, Inode, MappedExtent,
+    Reply,
 };
 use volume::{Fault, Io, Range, ReplyTo, Result, Steps, require};
 
@@ -25,6 +26,7 @@ const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
 #[derive(Clone, Copy, Default)]
 pub(crate) struct WriteOrigin {
     pub gateway: u64,
+    pub client: Option<ClientId>,
     pub replayed: Option<ReplayedChange>,
 }
 

@@ -29,12 +29,19 @@ impl State {
     fn dispatch(&mut self, call: &Call, gateway: u64) -> Outcome<Progress> {
         let caller = &call.credentials;
 
-        // These two come before the handle is resolved: a close may destroy the file, and a revival brings it back.
+        // These come before the handle is resolved: a close may destroy the file, and a revival brings it back.
         let mut handle = call.handle;
         match call.op {
             Op::Close if !self.is_snapshot() => {
                 self.close(caller, handle.inode)?;
+                self.space_grants.end(gateway, handle.inode);
                 handle = Handle::root(handle.image);
+            }
+            // A mount that comes back may read a file before it has registered the open.
+            Op::Revive | Op::Map { .. } | Op::Seek { .. }
+                if caller.client.is_some() && self.lapses.may_have_open(gateway, handle.inode) =>
+            {
+                self.retention.unhide(handle.inode);
             }
             Op::Revive if !self.is_snapshot() => self.revive(handle)?,
             _ => {}
@@ -117,6 +124,8 @@ impl State {
 
             Op::Join { .. } if self.is_snapshot() => Body::Joined { kept: true },
             Op::Join { verifier, label } => self.join(caller, gateway, *verifier, label)?,
+            Op::Rejoin(former) => self.rejoin(caller, gateway, *former)?,
+            Op::TestEvicted => Body::Applied(self.has_tombstone(caller)?),
             Op::Leave => {
                 self.evict(caller.client.ok_or(Error::Invalid)?)?;
                 Body::None
@@ -124,7 +133,7 @@ impl State {
             Op::Evict(client) => {
                 require(is_root(caller), Error::NotPermitted)?;
                 require(self.leases.contains_key(client), Error::NotFound)?;
-                self.evict(*client)?;
+                self.evict_by_force(*client)?;
                 Body::None
             }
 
@@ -151,6 +160,7 @@ impl State {
             | Op::Delegate { .. }
             | Op::AwaitRecalls
             | Op::Return(_)
+            | Op::Flush(_)
             | Op::Replay { .. } => Body::None,
         };
         Ok(Progress::Done(self.reply(&file, body)))

@@ -10,12 +10,15 @@
 //! - The changes of one file's data start in the order of their arrival, and its writes finish in the order of their start.
 //! - A write counts in the extents and in the size only when its data is durable.
 //! - No file changes, or is read, against another gateway's lease: see `coherence` and `holders`.
+//! - No change of an evicted client begins, and no lock is granted before those in flight have ended.
 
+mod buffers;
 mod coherence;
 mod holders;
 mod order;
 mod volatile;
 
+use self::buffers::BufferRecalls;
 use self::holders::Grace;
 use self::order::Waiting;
 use crate::acl::use_plain_modes;
@@ -23,8 +26,10 @@ use crate::data::{InFlightWrite, error_of};
 use crate::delegations::{DelegationWaits, Delegations, conflicts_with_delegations};
 use crate::inode::{NO_TREE, is_root};
 use crate::leases::Leases;
+use crate::quota::AccountKey;
 use crate::recall::Recalls;
 use crate::replay::{self, StoredReply};
+use crate::space_grants::Entitlement;
 use crate::state::{FileSystemConfig, NEXT_INODE, Outcome, Progress, State};
 use crate::{Bug, CONTENTS};
 use files_protocol::{
@@ -57,6 +62,12 @@ pub struct Request {
     pub call: Call,
 }
 
+struct QueuedRequest {
+    request: Request,
+    /// Its operation has come in an `Op::Flush`.
+    is_flush: bool,
+}
+
 /// A file system's state, and the requests that wait for it.
 pub struct FileSystemVolume {
     state: State,
@@ -64,10 +75,13 @@ pub struct FileSystemVolume {
     leases: Leases,
     delegation_waits: DelegationWaits,
     grace: Option<Grace>,
+    buffer_recalls: BufferRecalls,
+    /// The connections on which a replay without a client has been refused.
+    ended_replays: BTreeSet<u64>,
     /// The open transaction has changes that have been answered.
     has_volatile_changes: bool,
     /// The requests that have to be tried again, followed by the new ones.
-    queue: VecDeque<Request>,
+    queue: VecDeque<QueuedRequest>,
     /// There is work that needs no completion, so the next turn is due at once.
     is_runnable: bool,
     /// The data to be written at the end of this turn, each piece with the tag of its write.
@@ -92,6 +106,9 @@ impl VolumeKind for FileSystemVolume {
         let mut state = State::new(db, identity, config, now)?;
         state.load_retained()?;
 
+        let mut buffer_recalls = BufferRecalls::default();
+        buffer_recalls.requested = config.flush_request;
+
         Ok(Self {
             inodes_reserved_below: state.next_inode,
             inodes_durable_below: state.next_inode,
@@ -100,6 +117,8 @@ impl VolumeKind for FileSystemVolume {
             leases: Leases::new(config.holder_leases_max),
             delegation_waits: DelegationWaits::default(),
             grace: None,
+            buffer_recalls,
+            ended_replays: BTreeSet::new(),
             has_volatile_changes: false,
             queue: VecDeque::new(),
             is_runnable: false,
@@ -145,8 +164,13 @@ impl VolumeKind for FileSystemVolume {
     }
 
     fn set_config(&mut self, config: FileSystemConfig) {
-        self.state.limits = config.limits;
+        self.set_limits(config.limits);
         self.state.planted = config.planted;
+
+        if config.flush_request > self.buffer_recalls.requested {
+            self.buffer_recalls.requested = config.flush_request;
+            self.is_runnable = true;
+        }
     }
 
     fn prepare_for_loss(&mut self, ledger: &Ledger) -> Result {
@@ -161,13 +185,16 @@ impl VolumeKind for FileSystemVolume {
         self.state.planted.has(bug.into())
     }
 
-    fn enqueue(&mut self, request: Request) {
-        self.queue.push_back(request);
+    fn enqueue(&mut self, mut request: Request) {
+        let is_flush = matches!(request.call.op, Op::Flush(_));
+        request.call.op = request.call.op.into_plain();
+        self.queue.push_back(QueuedRequest { request, is_flush });
         self.is_runnable = true;
     }
 
     fn forget(&mut self, connection: u64) {
-        self.queue.retain(|request| request.reply_to.connection != connection);
+        self.queue.retain(|queued| queued.request.reply_to.connection != connection);
+        self.ended_replays.remove(&connection);
         self.leases.disconnect(connection);
     }
 
@@ -215,11 +242,13 @@ impl VolumeKind for FileSystemVolume {
 
         self.reserve_inode_numbers()?;
         self.serve_queue(outbox)?;
-        self.maintain_holders(outbox)
+        self.maintain_holders(outbox)?;
+        self.advance_buffer_recalls()
     }
 
     fn tick(&mut self, replies: &Replies) -> Result {
         self.state.evict_expired()?;
+        self.end_abandoned_lapses()?;
         self.state.step(State::unmark_idle_hot_files)?;
         self.recalls.tick(replies);
         self.delegation_waits.tick(self.state.now.mono);
@@ -315,6 +344,12 @@ impl FileSystemVolume {
         Ok(self.state.db.attempt(|| self.state.space_of(NO_TREE))?.unwrap_or_default())
     }
 
+    /// The last [`flush_request`](FileSystemConfig::flush_request) that is complete: all that programs had written before it is
+    /// committed, unless their mount does not answer.
+    pub fn flushed(&self) -> u64 {
+        self.buffer_recalls.completed
+    }
+
     /// The number of clients that have a lease.
     pub fn client_count(&self) -> u64 {
         self.state.leases.len() as u64
@@ -357,9 +392,16 @@ impl FileSystemVolume {
         })?;
 
         for (tag, answer) in finished_tags.iter().zip(answers) {
-            if let Some(write) = self.state.writes.remove(tag) {
-                outbox.push(write.reply_to, answer.unwrap_or(Err(Error::Io)));
+            let Some(InFlightWrite { reply_to, origin, .. }) = self.state.writes.remove(tag) else {
+                continue;
+            };
+            let answer = answer.unwrap_or(Err(Error::Io));
+            if let Err(error) = answer
+                && origin.replayed.is_some()
+            {
+                self.end_replays(reply_to, origin.gateway, origin.client, error)?;
             }
+            outbox.push(reply_to, answer);
         }
         Ok(())
     }
@@ -440,16 +482,17 @@ impl FileSystemVolume {
             waiting.add_replay(write.origin.gateway);
         }
 
-        while let Some(mut request) = self.queue.pop_front() {
-            request.call.credentials.idempotency_key = self.idempotency_key(&request, &outbox.replies);
+        while let Some(mut queued) = self.queue.pop_front() {
+            queued.request.call.credentials.idempotency_key =
+                self.idempotency_key(&queued.request, &outbox.replies);
             let is_turn_full = served == TURN_REQUESTS_MAX;
             self.is_runnable |= is_turn_full;
 
-            if !is_turn_full && !waiting.holds_up(&request) && self.serve(&request, &mut waiting, outbox)? {
+            if !is_turn_full && !waiting.holds_up(&queued) && self.serve(&queued, &mut waiting, outbox)? {
                 served += 1;
             } else {
-                waiting.add(&request);
-                deferred.push_back(request);
+                waiting.add(&queued);
+                deferred.push_back(queued);
             }
         }
 
@@ -460,21 +503,27 @@ impl FileSystemVolume {
     /// Returns false if the request has to be tried again.
     fn serve(
         &mut self,
-        request: &Request,
+        queued: &QueuedRequest,
         waiting: &mut Waiting,
         outbox: &mut Outbox<Answer>,
     ) -> Result<bool> {
-        let Request { reply_to, gateway, ref call } = *request;
+        let Request { reply_to, gateway, ref call } = queued.request;
         let key = call.credentials.idempotency_key;
         let may_be_volatile = !self.state.must_commit && key.is_some() && call.op.may_be_volatile();
 
         let progress = self.step(|volume| {
-            let progress = OpError::into_answer(volume.attempt(request, waiting, outbox))?;
+            let progress = OpError::into_answer(volume.attempt(queued, waiting, outbox))?;
             if let Ok(Progress::Done(reply)) = &progress {
                 volume.record(&mut outbox.replies, key, reply)?;
             }
             Ok(progress)
         })?;
+
+        self.state.entitlement = Entitlement::Free;
+        if let Some(account) = self.state.space_grants.contended.take() {
+            self.recall_space(account);
+            return Ok(false);
+        }
 
         match progress.unwrap_or(Err(Error::Io)) {
             Ok(progress @ (Progress::Blocked | Progress::Partial)) => {
@@ -489,6 +538,7 @@ impl FileSystemVolume {
                     waiting.add_replay(gateway);
                 }
                 write.origin.gateway = gateway;
+                write.origin.client = call.credentials.client;
                 self.queue_write(InFlightWrite { reply_to, ..write }, pieces);
             }
             Ok(Progress::Done(mut reply)) if call.credentials.is_kernel_checked && call.op.uses_leases() => {
@@ -507,7 +557,13 @@ impl FileSystemVolume {
                 }
                 outbox.push(reply_to, Ok(reply));
             }
-            Err(error) => outbox.push(reply_to, Err(error)),
+            Err(error) => {
+                // A leader that only reads refuses all changes, and its successor may take them.
+                if matches!(call.op, Op::Replay { .. }) && outbox.write_fault.is_none() {
+                    self.end_replays(reply_to, gateway, call.credentials.client, error)?;
+                }
+                outbox.push(reply_to, Err(error));
+            }
         }
         Ok(true)
     }
@@ -538,26 +594,44 @@ impl FileSystemVolume {
         self.state.writes.insert(tag, write);
     }
 
+    /// Refuses the request of a client that is evicted, and renews the lease of any other.
+    fn admit(&mut self, request: &Request, replies: &Replies) -> Outcome {
+        let Call { credentials, op, .. } = &request.call;
+        if self.state.is_snapshot() {
+            return require(!op.is_write(), Error::ReadOnly);
+        }
+
+        let mut needs_lease = match op {
+            Op::Join { .. } | Op::Rejoin(_) => false,
+            // An evicted mount still learns which of its changes were kept.
+            Op::Replay { .. } => credentials.idempotency_key.is_none_or(|key| replies.get(&key.0).is_none()),
+            _ => true,
+        };
+        if self.state.planted.has(Bug::ServeEvictedClient) && op.changes_files() {
+            needs_lease = false;
+        }
+
+        match credentials.client {
+            Some(client) if needs_lease => self.state.renew_through(client, request.gateway),
+            _ => Ok(()),
+        }
+    }
+
     /// Takes a request as far as it can go in this turn.
     fn attempt(
         &mut self,
-        request: &Request,
+        queued: &QueuedRequest,
         waiting: &Waiting,
         outbox: &mut Outbox<Answer>,
     ) -> Outcome<Progress> {
+        let request = &queued.request;
+        self.admit(request, &outbox.replies)?;
+
         let knows_all_replies = outbox.knows_all_replies();
         let replies = &mut outbox.replies;
         let call = &request.call;
         let gateway = request.gateway;
         let state = &mut self.state;
-
-        if state.is_snapshot() {
-            require(!call.op.is_write(), Error::ReadOnly)?;
-        } else if let Some(client) = call.credentials.client
-            && !matches!(call.op, Op::Join { .. })
-        {
-            state.renew_through(client, gateway)?;
-        }
 
         if let Some(key) = call.credentials.idempotency_key {
             if state.keys_in_flight().any(|other| other == key) {
@@ -593,6 +667,11 @@ impl FileSystemVolume {
                 }
                 state.execute(call, gateway)
             }
+            Op::Lock { .. } if state.has_write_of_evicted() => Ok(Progress::Blocked),
+            Op::SetQuota { .. } if is_root(&call.credentials) => {
+                self.recall_space(AccountKey::FILE_SYSTEM);
+                self.state.execute(call, gateway)
+            }
 
             Op::Subscribe(mode) => self.subscribe(request, mode, waiting.has_change_of(gateway), outbox),
             Op::AwaitRecalls => {
@@ -600,11 +679,11 @@ impl FileSystemVolume {
                 Ok(Progress::Parked)
             }
             Op::Return(ref inodes) => {
-                self.leases.take_back(gateway, inodes);
-                self.after_leases_ended();
+                self.take_back(gateway, inodes);
                 self.state.execute(call, gateway)
             }
-            Op::Replay { ref receipt, ref op } => self.replay_change(call, gateway, receipt, op, replies),
+            Op::Replay { ref receipt, ref op } => self.replay_change(request, receipt, op, replies),
+            _ if queued.is_flush => self.flush(call, gateway),
 
             Op::Delegate { ctime } => self.delegations().delegate(call, gateway, ctime),
             _ if conflicts_with_delegations(&call.op) => {

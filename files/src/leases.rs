@@ -7,7 +7,9 @@
 //! - No renewal takes a holder further than one term past its oldest open recall. That bounds every wait.
 
 use crate::Bug;
-use files_protocol::{Answer, Attr, Body, Error, HOLDER_LEASES_MAX, Inode, LEASE_TERM_MS, LeaseMode, Reply};
+use files_protocol::{
+    Answer, Attr, Body, Error, FLUSH_RECALL, HOLDER_LEASES_MAX, Inode, LEASE_TERM_MS, LeaseMode, Reply,
+};
 use reactor::invariant::OrBug;
 use reactor::{Mono, Planted};
 use std::collections::BTreeMap;
@@ -62,6 +64,8 @@ struct Holder {
     /// The others, each with the time of its recall.
     recalled: BTreeMap<Inode, Mono>,
     unsent: Vec<Inode>,
+    /// It has not returned the last `FLUSH_RECALL`.
+    owes_flush: bool,
     poll: Option<Poll>,
 }
 
@@ -143,7 +147,7 @@ impl Leases {
 
     /// Whether a gateway gets leases unasked, and keeps them through its own changes.
     pub(crate) fn is_cache(&self, gateway: u64) -> bool {
-        matches!(self.mode(gateway), Some(LeaseMode::Cache | LeaseMode::WriteBack))
+        self.mode(gateway).is_some_and(|mode| mode != LeaseMode::Delegations)
     }
 
     pub(crate) fn due(&self) -> Option<Mono> {
@@ -159,6 +163,7 @@ impl Leases {
             granted: BTreeMap::new(),
             recalled: BTreeMap::new(),
             unsent: Vec::new(),
+            owes_flush: false,
             poll: None,
         };
         self.holders.insert(gateway, holder);
@@ -243,6 +248,18 @@ impl Leases {
         self.leases.range((inode, 0)..=(inode, u64::MAX)).map(|((_, holder), lease)| (*holder, *lease))
     }
 
+    /// Whether a gateway has an exclusive lease, be it recalled or not.
+    pub(crate) fn is_exclusive(&self, gateway: u64, inode: Inode) -> bool {
+        self.leases.get(&(inode, gateway)).is_some_and(|lease| lease.is_exclusive)
+    }
+
+    /// All files on which a holder has a lease, each with whether that is exclusive.
+    pub(crate) fn files_of(&self, gateway: u64) -> BTreeMap<Inode, bool> {
+        let Some(holder) = self.holders.get(&gateway) else { return BTreeMap::new() };
+        let inodes = holder.granted.values().chain(holder.recalled.keys());
+        inodes.map(|inode| (*inode, self.is_exclusive(gateway, *inode))).collect()
+    }
+
     fn conflicts(&self, gateway: u64, inode: Inode, access: Access) -> impl Iterator<Item = (u64, Lease)> {
         // An exclusive lease stands alone, so a read looks at no more than one.
         let candidates =
@@ -271,6 +288,34 @@ impl Leases {
         if let Some(holder) = self.holders.get_mut(&gateway).or_bug() {
             self.has_news |= holder.recall(lease.number, self.now);
         }
+    }
+
+    pub(crate) fn recall_if_exclusive(&mut self, gateway: u64, inode: Inode) {
+        if let Some(lease) = self.leases.get(&(inode, gateway)).filter(|lease| lease.is_exclusive) {
+            self.recall(gateway, *lease);
+        }
+    }
+
+    /// Sends `FLUSH_RECALL` to the holders that may have buffers, and returns them.
+    pub(crate) fn recall_buffers(&mut self) -> Vec<u64> {
+        let mut gateways = Vec::new();
+        for (gateway, holder) in self.holders.iter_mut().filter(|(_, holder)| holder.mode != LeaseMode::Cache)
+        {
+            holder.owes_flush = true;
+            holder.unsent.push(FLUSH_RECALL);
+            gateways.push(*gateway);
+        }
+
+        self.has_news |= !gateways.is_empty();
+        gateways
+    }
+
+    /// Whether a holder has yet to return `FLUSH_RECALL`, or a write-back mount a lease that was recalled by this time.
+    pub(crate) fn awaits_buffers(&self, recalled_by: Mono) -> bool {
+        self.holders.values().any(|holder| {
+            holder.owes_flush
+                || (holder.mode.is_write_back() && holder.recalled.values().any(|at| *at <= recalled_by))
+        })
     }
 
     /// Keeps new leases from getting in the way of such an access again.
@@ -360,7 +405,12 @@ impl Leases {
                 self.leases.remove(&(*inode, gateway)).or_bug();
             }
         }
-        holder.unsent.retain(|inode| holder.recalled.contains_key(inode));
+        holder.unsent.retain(|inode| *inode == FLUSH_RECALL || holder.recalled.contains_key(inode));
+
+        // A return that is repeated on a new connection may be that of an earlier recall.
+        if inodes.contains(&FLUSH_RECALL) && holder.connection.is_some() {
+            holder.owes_flush = holder.unsent.contains(&FLUSH_RECALL);
+        }
 
         // A slow return has used up most of the term, so the renewal that it has limited counts now, and is answered at once.
         if let Some(poll) = &mut holder.poll

@@ -5,6 +5,7 @@
 //! another key. `retention` keeps removed files for a moment, and `hot` spares overwrites their commit.
 //! `lock_queue` orders those who wait for locks, and `opens` spares short opens their rows.
 //! `leases` says what gateways may cache, and `delegations` what NFS clients may.
+//! `space_grants` sets space aside for mounts' buffers, and `lapses` remembers the mounts that are away.
 //! `extents` is the arithmetic of file data. `check` reads a snapshot.
 
 #![forbid(unsafe_code)]
@@ -20,6 +21,7 @@ mod extents;
 mod extract;
 mod hot;
 mod inode;
+mod lapses;
 mod leader;
 mod leases;
 mod locate;
@@ -36,6 +38,7 @@ mod replay;
 mod reserved;
 mod retention;
 mod shares;
+mod space_grants;
 mod state;
 
 pub use check::{check, check_with_probe};

@@ -337,7 +337,7 @@ impl State {
         require(file.links > 0, Error::NotFound)?;
         require(file.links < LINKS_MAX, Error::TooManyLinks)?;
         require(file.tree == dir.tree, Error::CrossDevice)?;
-        require(!self.limits.is_pool_full, Error::NoSpace)?;
+        require(!self.is_out_of_space(), Error::NoSpace)?;
 
         let before = dir.stamp();
         let now = self.next_timestamp();
@@ -471,7 +471,7 @@ impl State {
         let is_same_file = displaced.is_some_and(|displaced| displaced.id == file.id);
         if !is_same_file {
             self.check_rename(caller, &rename)?;
-            require(!self.limits.is_pool_full || rename.deletes(), Error::NoSpace)?;
+            require(!self.is_out_of_space() || rename.deletes(), Error::NoSpace)?;
             self.apply_rename(&mut rename)?;
         }
 

@@ -36,9 +36,31 @@ pub enum Bug {
     SyncWithoutCommit,
     /// A replay gets a new time and inode number.
     ReplayAsNew,
+    /// The buffer of a mount that comes back lands on what another host has written since.
+    FlushOverLaterChange,
+    /// A mount's replays go on after one was refused.
+    ReplayPastRefusal,
+    /// An evicted client can still change files.
+    ServeEvictedClient,
+    /// Mounts may buffer whether or not there is space.
+    GrantMissingSpace,
+    /// A snapshot waits neither for buffers nor for volatile changes.
+    SnapshotWithoutRecall,
+    /// A removed file is destroyed while a mount that may have it open is away.
+    ForgetLapsedOpens,
 }
 
 impl Bug {
+    /// The bugs that only mounts with buffers and open files can notice.
+    pub const OF_BUFFERS: [Self; 6] = [
+        Self::FlushOverLaterChange,
+        Self::ReplayPastRefusal,
+        Self::ServeEvictedClient,
+        Self::GrantMissingSpace,
+        Self::SnapshotWithoutRecall,
+        Self::ForgetLapsedOpens,
+    ];
+
     /// The bugs that only holders of leases can notice.
     pub const OF_LEASES: [Self; 8] = [
         Self::AnswerBeforeReturn,

@@ -4,6 +4,7 @@
 //! are *retagged* in steps.
 
 use crate::inode::{InodeRow, NO_TREE, is_root};
+use crate::space_grants::Entitlement;
 use crate::state::{Outcome, Progress, STEP_ROWS, State, clamp_to_sql};
 use files_protocol::{Account, Body, Credentials, Error, Inode, Quota, SpaceUsage};
 use volume::{Result, Row, params, require};
@@ -12,6 +13,9 @@ use volume::{Result, Row, params, require};
 const LISTED_MAX: u64 = 200;
 /// What is called free while nothing is known of the pool.
 const UNKNOWN_FREE_BYTES: u64 = 1 << 40;
+/// How far changes that were answered before a lapse or a takeover may exceed a quota. That covers several mounts' whole buffers.
+const OVERDRAFT_BYTES_MAX: u64 = 256 << 20;
+const OVERDRAFT_FILES_MAX: u64 = 1 << 16;
 /// Retagging one file touches several rows.
 const RETAGS_PER_STEP: u64 = STEP_ROWS / 4;
 
@@ -29,7 +33,7 @@ pub(crate) struct AccountKey {
 }
 
 impl AccountKey {
-    const FILE_SYSTEM: Self = Self { kind: KIND_FILE_SYSTEM, id: 0 };
+    pub(crate) const FILE_SYSTEM: Self = Self { kind: KIND_FILE_SYSTEM, id: 0 };
 
     fn tree(id: u64) -> Self {
         Self { kind: KIND_TREE, id }
@@ -115,13 +119,28 @@ impl State {
     }
 
     fn check_account(&self, key: AccountKey, bytes: u64, files: u64) -> Outcome {
-        let Some(quota) = self.load_quota(key)? else { return Ok(()) };
+        let Some(mut quota) = self.load_quota(key)? else { return Ok(()) };
         let error = if key == AccountKey::FILE_SYSTEM { Error::NoSpace } else { Error::Quota };
+
+        match self.entitlement {
+            Entitlement::Free => {}
+            Entitlement::Granted => return Ok(()),
+            Entitlement::Overdraft => {
+                quota.bytes = quota.bytes.map(|limit| limit.saturating_add(OVERDRAFT_BYTES_MAX));
+                quota.files = quota.files.map(|limit| limit.saturating_add(OVERDRAFT_FILES_MAX));
+            }
+        }
 
         if bytes > 0
             && let Some(limit) = quota.bytes
         {
-            require(quota.used_bytes + self.growth_in_flight(key) + bytes <= limit, error)?;
+            let needed = quota.used_bytes + self.growth_in_flight(key) + bytes;
+            require(needed <= limit, error)?;
+
+            if self.entitlement == Entitlement::Free && needed + self.space_grants.of_account(key) > limit {
+                self.space_grants.contended.set(Some(key));
+                return Err(error.into());
+            }
         }
         if files > 0
             && let Some(limit) = quota.files
@@ -129,6 +148,35 @@ impl State {
             require(quota.used_files + files <= limit, error)?;
         }
         Ok(())
+    }
+
+    /// What a file's quotas and the pool leave, beside all writes in flight and all grants.
+    pub(crate) fn grantable_bytes(&self, file: &InodeRow) -> Result<u64> {
+        let mut free = if self.limits.is_pool_full { 0 } else { u64::MAX };
+        for key in accounts_of(file) {
+            let Some(quota) = self.load_quota(key)? else { continue };
+            let of_pool =
+                if key == AccountKey::FILE_SYSTEM { self.pool_limit(quota.used_bytes) } else { None };
+
+            if let Some(limit) = quota.bytes.into_iter().chain(of_pool).min() {
+                let taken = quota.used_bytes + self.growth_in_flight(key) + self.space_grants.of_account(key);
+                free = free.min(limit.saturating_sub(taken));
+            }
+        }
+        Ok(free)
+    }
+
+    /// The usage at which the file system would fill its pool. The pool's figure is seconds old, and lacks the growth since.
+    fn pool_limit(&self, used_bytes: u64) -> Option<u64> {
+        let reading = &self.space_grants.used_at_pool_reading;
+        let used_then = reading.get().unwrap_or(used_bytes).min(used_bytes);
+        reading.set(Some(used_then));
+        Some(used_then.saturating_add(self.limits.pool_free_bytes?))
+    }
+
+    /// Whether the pool refuses growth. A change that has been answered is tried all the same.
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        self.limits.is_pool_full && self.entitlement == Entitlement::Free
     }
 
     /// Refuses growth past any quota that applies to a file.
@@ -145,7 +193,7 @@ impl State {
 
     /// Refuses growth past a quota, or in a full pool.
     pub(crate) fn check_space(&self, file: &InodeRow, bytes: u64, files: u64) -> Outcome {
-        require(!self.limits.is_pool_full || bytes + files == 0, Error::NoSpace)?;
+        require(!self.is_out_of_space() || bytes + files == 0, Error::NoSpace)?;
         self.check_quotas(file, bytes, files)
     }
 
@@ -187,7 +235,7 @@ impl State {
 
     /// Refuses to add the row of an account in a full pool.
     fn check_new_account(&self, key: AccountKey) -> Outcome {
-        require(!self.limits.is_pool_full || self.load_quota(key)?.is_some(), Error::NoSpace)
+        require(!self.is_out_of_space() || self.load_quota(key)?.is_some(), Error::NoSpace)
     }
 
     /// Refuses to give a file to an account that has no room for it.

@@ -4,8 +4,11 @@
 //! A retained file that nobody has open is *hidden*: it is stale and counts for no quota, until `Op::Revive` asks for it. So clients
 //! that cache names still learn at once that theirs is out of date.
 //!
+//! A mount opens a file under its lease alone. If that has lapsed, the file is *pinned*: it stays retained until the lapse ends.
+//!
 //! In the tables it is a file that a former client has open. A leader that knows nothing of retention simply deletes it.
 
+use crate::Bug;
 use crate::clients::CLOSES_PER_STEP;
 use crate::inode::InodeRow;
 use crate::quota::{AccountKey, accounts_of};
@@ -19,6 +22,7 @@ use volume::{Result, Settlement, Steps, UndoMap};
 pub(crate) const RETAINER: u64 = 0;
 /// The most files that are retained. Beyond that the oldest goes early.
 const RETAINED_MAX: usize = 4096;
+const PINNED_MAX: usize = 1 << 16;
 /// Expiries are rounded up to a multiple of this. Files that expired one by one would add their pages to every commit of a long `rm -r`.
 const EXPIRY_GRANULARITY_NS: u64 = 500_000_000;
 
@@ -37,8 +41,10 @@ struct RetainedFile {
 
 #[derive(Default)]
 pub(crate) struct Retention {
-    /// All retained files by a rising number, and so the oldest first.
+    /// The retained files by a rising number, and so the oldest first.
     queue: UndoMap<u64, RetainedFile>,
+    /// The retained files that are not in `queue`.
+    pinned: UndoMap<Inode, ()>,
     /// Nothing finds a hidden file, so these rows stay as they are stored.
     hidden: UndoMap<Inode, InodeRow>,
     /// The sums over `hidden`. An account without hidden files has no entry.
@@ -57,8 +63,17 @@ impl Retention {
         self.queue.remove(&oldest)
     }
 
+    /// Gives all pinned files their time again, after which those that are still needed are pinned anew.
+    pub(crate) fn unpin_all(&mut self, now: Mono) {
+        while let Some(inode) = self.pinned.keys().next().copied() {
+            self.pinned.remove(&inode);
+            self.enqueue(inode, now);
+        }
+    }
+
     pub(crate) fn settle(&mut self, settlement: Settlement) {
         self.queue.settle(settlement);
+        self.pinned.settle(settlement);
         self.hidden.settle(settlement);
         self.usage.settle(settlement);
     }
@@ -85,7 +100,7 @@ impl Retention {
         }
     }
 
-    fn unhide(&mut self, inode: Inode) {
+    pub(crate) fn unhide(&mut self, inode: Inode) {
         let Some(file) = self.hidden.remove(&inode) else { return };
         for account in accounts_of(&file) {
             let Some(usage) = self.usage.remove(&account).or_bug() else { continue };
@@ -154,6 +169,10 @@ impl State {
 
     /// Ends the retention of some files whose time is over, or whose space the pool needs. Returns whether there may be more.
     pub(crate) fn release_expired(&mut self) -> Result<bool> {
+        if self.limits.is_pool_full {
+            self.retention.unpin_all(self.now.mono);
+        }
+
         for _ in 0..CLOSES_PER_STEP {
             let Some(oldest) = self.retention.queue.values().next() else { return Ok(false) };
             if oldest.expires > self.now.mono && !self.limits.is_pool_full {
@@ -169,7 +188,15 @@ impl State {
     }
 
     fn release_oldest(&mut self) -> Result {
-        if let Some(oldest) = self.retention.dequeue().or_bug() {
+        let Some(oldest) = self.retention.dequeue().or_bug() else { return Ok(()) };
+        let mut may_be_open = self.lapses.may_be_open(oldest.inode);
+        if self.planted.has(Bug::ForgetLapsedOpens) {
+            may_be_open = false;
+        }
+
+        if may_be_open && !self.limits.is_pool_full && self.retention.pinned.len() < PINNED_MAX {
+            self.retention.pinned.insert(oldest.inode, ());
+        } else {
             self.retention.unhide(oldest.inode);
             self.remove_open(oldest.inode, RETAINER)?;
         }

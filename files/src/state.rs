@@ -4,9 +4,11 @@ use crate::Bug;
 use crate::clients::ClientLease;
 use crate::data::InFlightWrite;
 use crate::inode::InodeRow;
+use crate::lapses::Lapses;
 use crate::lock_queue::LockQueue;
 use crate::opens::DeferredOpens;
 use crate::retention::Retention;
+use crate::space_grants::{Entitlement, SpaceGrants};
 use files_protocol::{ClientId, Error, Handle, IdempotencyKey, Inode, Receipt, Reply, Time};
 use placement::losses::Ledger;
 use reactor::{Mono, Planted};
@@ -29,6 +31,8 @@ const CLOCK_SETBACK_NS_MAX: i64 = 1_000_000_000;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FileSystemConfig {
     pub limits: Limits,
+    /// Raising this number asks for all buffers, ahead of a snapshot: see [`flushed`](crate::FileSystemVolume::flushed).
+    pub flush_request: u64,
     /// The simulator lowers the bound on cache leases, so that it is reached.
     pub holder_leases_max: Option<usize>,
     /// Only the simulator plants a bug.
@@ -99,6 +103,10 @@ pub(crate) struct State {
     /// A lost page has kept the takeover from counting all open files and locks.
     pub are_counts_partial: bool,
     pub retention: Retention,
+    pub lapses: Lapses,
+    pub space_grants: SpaceGrants,
+    /// The space that the current request may take.
+    pub entitlement: Entitlement,
     pub deferred_opens: DeferredOpens,
     pub lock_queue: LockQueue,
     /// The writes in flight by their tags, and so in the order of their start.
@@ -162,6 +170,9 @@ impl State {
             leases: UndoMap::default(),
             are_counts_partial: false,
             retention: Retention::default(),
+            lapses: Lapses::default(),
+            space_grants: SpaceGrants::default(),
+            entitlement: Entitlement::Free,
             deferred_opens: DeferredOpens::default(),
             lock_queue: LockQueue::default(),
             writes: BTreeMap::new(),

@@ -2,7 +2,7 @@
 
 use files::{FileSystemConfig, FileSystemVolume};
 use files_gateway::FilesProtocol;
-use files_protocol::{ClientId, Op};
+use files_protocol::{BufferedChange, ClientId, Op};
 use s3::{StoreConfig, StoreStats, StoreVolume};
 use s3_gateway::StoreProtocol;
 use volume::{ReplyTo, VolumeKind};
@@ -94,7 +94,9 @@ impl Lead for files::Leader {
         if let Some(client) = &mut call.credentials.client {
             mark_client(client, &origin);
         }
-        if let Op::Adopt { owner, .. } = &mut call.op {
+        if let Op::Adopt { owner, .. } | Op::Flush(BufferedChange::Adopt { owner, .. }) | Op::Rejoin(owner) =
+            &mut call.op
+        {
             mark_client(owner, &origin);
         }
         files::Request { reply_to: origin.reply_to, gateway: origin.gateway, call }

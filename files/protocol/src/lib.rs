@@ -17,11 +17,14 @@ mod reply;
 
 pub use attr::{Attr, AttrChanges, ChangeStamp, FileKind, Handle, Inode, SetTime, Time};
 pub use error::Error;
-pub use lease::{Change, Grant, HOLDER_LEASES_MAX, LEASE_TERM_MS, LeaseMode, Receipt};
+pub use lease::{
+    Change, FLUSH_RECALL, Grant, HOLDER_LEASES_MAX, LEASE_TERM_MS, LeaseMode, Receipt, SPACE_GRANT_BYTES_MAX,
+    SPACE_GRANT_BYTES_MIN, buffer_cost,
+};
 pub use mode::{ACL_BYTES_MAX, AclKind, ExtendedMode};
 pub use op::{
-    Account, ClientId, Create, Credentials, IdempotencyKey, IfExists, Lock, LockKind, Op, RemoveMode,
-    RenameMode, Share, XattrMode,
+    Account, BufferedChange, ClientId, Create, Credentials, IdempotencyKey, IfExists, Lock, LockKind, Op,
+    RemoveMode, RenameMode, Share, XattrMode,
 };
 pub use reply::{Body, Entry, HeldLock, Location, MappedExtent, Quota, RecalledChange, Reply, SpaceUsage};
 

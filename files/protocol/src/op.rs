@@ -173,6 +173,23 @@ pub enum Account {
     Tree(Inode),
 }
 
+/// The operations that a mount may answer from its buffers, each with the meaning of the [`Op`] of that name.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum BufferedChange {
+    Write {
+        offset: Option<u64>,
+        #[serde(with = "serde_bytes")]
+        bytes: Vec<u8>,
+    },
+    Adopt {
+        offset: u64,
+        len: u32,
+        address: u64,
+        owner: ClientId,
+    },
+    SetAttr(AttrChanges),
+}
+
 /// An operation on the file of a [`Call`](crate::Call). Every [`Reply`](crate::Reply) has that file's attributes, and the
 /// comments say what else it returns.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -382,6 +399,7 @@ pub enum Op {
     /// Makes all changes durable that have been answered.
     Sync,
     /// Makes a volatile change again under its old key, unless it was committed. The gateway's later calls wait for it.
+    /// A refusal evicts the client, so that nothing follows which may have built on the change.
     Replay {
         receipt: Box<Receipt>,
         /// The encoded operation. A nested one would let a message exhaust the decoder's stack.
@@ -395,13 +413,52 @@ pub enum Op {
     },
     /// Returns whether the client's reservation still has [`Share::DELEGATED`] as `Body::Applied`.
     TestDelegation,
+    /// Makes a change that the mount has answered under an exclusive lease. All of these precede its next `Op::Subscribe`. If that
+    /// lease has lapsed and another gateway has changed the file since, the client is evicted and gets `Error::Expired`.
+    Flush(BufferedChange),
+    /// Gives the caller the locks and open files of this client, which was evicted for an `Op::Flush` or `Op::Replay` of the same
+    /// gateway. After any other eviction they are gone, and this fails with `Error::Expired`.
+    Rejoin(ClientId),
+    /// Returns as `Body::Applied` whether the client has lately lost locks by an eviction, and has not restarted since.
+    TestEvicted,
 }
 
 impl Op {
+    /// Wraps the operation in `Op::Flush`, if it is one that can be buffered.
+    pub fn into_flush(self) -> Self {
+        Self::Flush(match self {
+            Self::Write { offset, bytes } => BufferedChange::Write { offset, bytes },
+            Self::Adopt { offset, len, address, owner } => {
+                BufferedChange::Adopt { offset, len, address, owner }
+            }
+            Self::SetAttr { changes, ctime: None } => BufferedChange::SetAttr(changes),
+            other => return other,
+        })
+    }
+
+    /// The inverse of [`Op::into_flush`].
+    pub fn into_plain(self) -> Self {
+        let Self::Flush(change) = self else { return self };
+        match change {
+            BufferedChange::Write { offset, bytes } => Self::Write { offset, bytes },
+            BufferedChange::Adopt { offset, len, address, owner } => {
+                Self::Adopt { offset, len, address, owner }
+            }
+            BufferedChange::SetAttr(changes) => Self::SetAttr { changes, ctime: None },
+        }
+    }
+
     /// Whether the operation changes what caches hold.
     pub fn changes_files(&self) -> bool {
         self.may_be_volatile()
-            || matches!(self, Self::Create(_) | Self::Punch { .. } | Self::Adopt { .. } | Self::SetAcl { .. })
+            || matches!(
+                self,
+                Self::Create(_)
+                    | Self::Punch { .. }
+                    | Self::Adopt { .. }
+                    | Self::SetAcl { .. }
+                    | Self::Flush(_)
+            )
     }
 
     /// Whether the operation can be replayed.
@@ -454,6 +511,7 @@ impl Op {
             | Self::Write { .. }
             | Self::Cancel(_)
             | Self::Sync
+            | Self::Flush(_)
             | Self::Replay { .. }
             | Self::Reserve
             | Self::Adopt { .. }

@@ -5,6 +5,7 @@
 
 use super::FileSystemVolume;
 use crate::inode::InodeRow;
+use crate::lapses::ChangeKind;
 use crate::leases::Access;
 use crate::state::{Outcome, Progress};
 use files_protocol::{Body, Call, Change, FileKind, Grant, Inode, Op, Receipt, Reply};
@@ -14,7 +15,7 @@ impl FileSystemVolume {
     /// Executes a call, unless it has to wait for leases. It leaves the rows that it has changed in `State::changed`.
     pub(super) fn execute_among_leases(&mut self, call: &Call, gateway: u64) -> Outcome<Progress> {
         self.state.changed.get_mut().clear();
-        if !self.leases.has_holders() {
+        if !self.leases.has_holders() && self.state.lapses.is_empty() {
             return self.state.execute(call, gateway);
         }
 
@@ -42,11 +43,26 @@ impl FileSystemVolume {
         }
 
         let written = matches!(progress, Progress::Writing { .. }).then_some(inode);
+        self.note_change_during_lapses(gateway, written, ChangeKind::of(&call.op))?;
         for inode in self.state.changed_inodes().into_iter().chain(written) {
             self.leases.note_change(gateway, inode);
             self.acquire_unasked(gateway, inode, Access::Change);
         }
         Ok(progress)
+    }
+
+    fn note_change_during_lapses(
+        &mut self,
+        gateway: u64,
+        written: Option<Inode>,
+        kind: ChangeKind,
+    ) -> Result {
+        let state = &mut self.state;
+        let files = state.changed.get_mut().iter().filter(|file| file.kind == FileKind::File);
+        for inode in files.map(|file| file.id).chain(written) {
+            state.must_commit |= state.lapses.note_change(&state.db, gateway, inode, kind)?;
+        }
+        Ok(())
     }
 
     /// Returns whether the change has to wait.
@@ -104,6 +120,7 @@ impl FileSystemVolume {
             }
             if self.is_gone(&file) {
                 self.leases.release(gateway, file.id);
+                self.state.space_grants.end(gateway, file.id);
             }
         }
         reply.body = Body::Changed(Change { others, receipt });
@@ -129,7 +146,8 @@ impl FileSystemVolume {
 
             if let Some(lease) = self.leases.granted(gateway, inode) {
                 let lacks_xattrs = self.state.lacks_xattrs(inode)?;
-                Grant { is_exclusive: lease.is_exclusive, lacks_xattrs }.attach(attr);
+                let space_bytes = if lease.is_exclusive { self.grant_space(gateway, inode)? } else { 0 };
+                Grant { is_exclusive: lease.is_exclusive, lacks_xattrs, space_bytes }.attach(attr);
             }
         }
         Ok(())

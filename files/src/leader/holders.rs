@@ -1,13 +1,14 @@
 //! How holders of cache leases come and go, also across a takeover.
 //!
 //! Leases are not stored, but their holders are. A new leader has a *grace period*, in which it reads and changes no file until each
-//! of them has replayed its volatile changes and dropped its caches, or would have expired.
+//! of them has replayed its volatile changes, flushed its buffers and dropped its caches, or would have expired.
 
 use super::{FileSystemVolume, Request};
 use crate::Bug;
+use crate::lapses::{Lapses, LeasedFiles};
 use crate::leases::expiry_of;
 use crate::state::{Outcome, Progress};
-use files_protocol::{Answer, Body, Error, FOURTH_FORMAT, LEASE_TERM_MS, LeaseMode};
+use files_protocol::{Answer, Body, Error, FOURTH_FORMAT, Inode, LEASE_TERM_MS, LeaseMode};
 use reactor::Mono;
 use std::collections::BTreeSet;
 use volume::{Outbox, Result, require};
@@ -19,20 +20,27 @@ pub(super) struct Grace {
     pub end: Option<Mono>,
 }
 
-impl Grace {
-    /// Whether a gateway has missed an earlier grace period, so that others may have cached or changed its files since.
-    pub(super) fn excludes(&self, gateway: u64) -> bool {
-        self.awaited.as_ref().is_some_and(|awaited| !awaited.contains(&gateway))
-    }
-}
-
 impl FileSystemVolume {
+    /// Whether the grace period waits for a gateway, so that nobody has cached or changed its files since the last leader.
+    pub(super) fn is_timely(&self, gateway: u64) -> bool {
+        match &self.grace {
+            Some(Grace { awaited: Some(awaited), .. }) => awaited.contains(&gateway),
+            Some(Grace { awaited: None, .. }) => !self.state.lapses.contains(gateway),
+            None => false,
+        }
+    }
+
     /// The holders in a clone, or in a volume that was rolled back, are not its own.
     pub(super) fn load_holders(&mut self, has_new_identity: bool) -> Result {
         let db = &self.state.db;
         if db.format() < FOURTH_FORMAT {
             return Ok(());
         }
+
+        // Those of a former identity have no clients, and so end at the first tick.
+        let lapses =
+            db.attempt(|| Lapses::load(db, self.state.identity.hold, Inode(self.state.next_inode)))?;
+        self.state.lapses = lapses.unwrap_or_default();
 
         let mut are_foreign = has_new_identity;
         if self.state.planted.has(Bug::ForgetHolders) {
@@ -61,6 +69,8 @@ impl FileSystemVolume {
     ) -> Outcome<Progress> {
         require(self.state.db.format() >= FOURTH_FORMAT && !self.state.is_snapshot(), Error::Unsupported)?;
         let gateway = request.gateway;
+        self.end_lapse(gateway)?;
+
         let awaited = self.grace.as_mut().and_then(|grace| grace.awaited.as_mut());
         if awaited.is_some_and(|awaited| awaited.remove(&gateway)) || self.leases.remove(gateway, outbox) {
             self.forget_holder(gateway)?;
@@ -88,7 +98,53 @@ impl FileSystemVolume {
         Ok(Progress::Done(self.state.reply(&root, body)))
     }
 
+    /// Takes back leases that a holder has returned, with their space.
+    pub(super) fn take_back(&mut self, gateway: u64, inodes: &[Inode]) {
+        self.leases.take_back(gateway, inodes);
+        for inode in inodes {
+            if !self.leases.is_exclusive(gateway, *inode) {
+                self.state.space_grants.end(gateway, *inode);
+            }
+        }
+        self.after_leases_ended();
+    }
+
+    fn begin_lapse(&mut self, gateway: u64, files: LeasedFiles) -> Result {
+        // A leader of an older release may have left the row of an earlier lapse.
+        self.end_lapse(gateway)?;
+
+        // The next leader must not take the gateway's replays and flushes for timely ones.
+        let state = &mut self.state;
+        state.must_commit = true;
+        state.db.attempt(|| state.lapses.begin(&state.db, state.identity.hold, gateway, files))?;
+        Ok(())
+    }
+
+    fn end_lapse(&mut self, gateway: u64) -> Result {
+        let state = &mut self.state;
+        if state.lapses.end(&state.db, gateway)? {
+            state.retention.unpin_all(state.now.mono);
+        }
+        Ok(())
+    }
+
+    /// A mount without a client has no open files, and can flush nothing.
+    pub(super) fn end_abandoned_lapses(&mut self) -> Result {
+        if self.state.lapses.is_empty() {
+            return Ok(());
+        }
+
+        let present = self.state.gateways_with_clients();
+        for gateway in self.state.lapses.gateways() {
+            if !present.contains(&gateway) {
+                self.end_lapse(gateway)?;
+            }
+        }
+        Ok(())
+    }
+
     fn forget_holder(&mut self, gateway: u64) -> Result {
+        self.state.space_grants.end_all(gateway);
         self.after_leases_ended();
 
         let db = &self.state.db;
@@ -108,6 +164,9 @@ impl FileSystemVolume {
     /// Sends recalls and renewals, and ends what has expired.
     pub(super) fn maintain_holders(&mut self, outbox: &mut Outbox<Answer>) -> Result {
         for gateway in self.leases.scan(outbox) {
+            if self.leases.is_cache(gateway) {
+                self.begin_lapse(gateway, LeasedFiles::Known(self.leases.files_of(gateway)))?;
+            }
             self.leases.remove(gateway, outbox);
             self.forget_holder(gateway)?;
         }
@@ -120,8 +179,7 @@ impl FileSystemVolume {
         if let Some(grace) = self.grace.take_if(is_over) {
             self.is_runnable = true;
             for gateway in grace.awaited.into_iter().flatten() {
-                // The next leader must not take its replays for timely ones.
-                self.state.must_commit = true;
+                self.begin_lapse(gateway, LeasedFiles::AllBelow(Inode(self.state.next_inode)))?;
                 self.forget_holder(gateway)?;
             }
         }

@@ -1,6 +1,6 @@
 //! Which requests must not overtake those that wait.
 
-use super::Request;
+use super::QueuedRequest;
 use files_protocol::{ClientId, Inode, Op};
 use std::collections::BTreeSet;
 
@@ -11,6 +11,8 @@ pub(super) struct Waiting {
     files: BTreeSet<Inode>,
     /// The changes that wait, by gateway. One that waits for a lease must not hold up its holder, which may have data to flush.
     changes: BTreeSet<(u64, Inode)>,
+    /// The flushes among them. They overtake their gateway's other changes, which may be waiting for just that.
+    flushes: BTreeSet<(u64, Inode)>,
     /// The opens, locks and share reservations that wait for delegations. Their client's close or unlock must not overtake them.
     client_states: BTreeSet<(Option<ClientId>, Inode)>,
     /// The gateways whose replay has not ended.
@@ -18,7 +20,11 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    pub(super) fn add(&mut self, request: &Request) {
+    pub(super) fn add(&mut self, queued: &QueuedRequest) {
+        let request = &queued.request;
+        if queued.is_flush {
+            self.flushes.insert((request.gateway, request.call.handle.inode));
+        }
         if request.call.op.changes_files() {
             self.changes.insert((request.gateway, request.call.handle.inode));
         }
@@ -42,7 +48,8 @@ impl Waiting {
         self.changes.range((gateway, Inode(0))..=(gateway, Inode(u64::MAX))).next().is_some()
     }
 
-    pub(super) fn holds_up(&self, request: &Request) -> bool {
+    pub(super) fn holds_up(&self, queued: &QueuedRequest) -> bool {
+        let request = &queued.request;
         let inode = request.call.handle.inode;
         if request.call.op.changes_client_state()
             && self.client_states.contains(&(request.call.credentials.client, inode))
@@ -50,7 +57,8 @@ impl Waiting {
             return true;
         }
 
-        let is_file_busy = self.files.contains(&inode) || self.changes.contains(&(request.gateway, inode));
+        let earlier = if queued.is_flush { &self.flushes } else { &self.changes };
+        let is_file_busy = self.files.contains(&inode) || earlier.contains(&(request.gateway, inode));
         self.replaying.contains(&request.gateway) || (is_file_busy && keeps_order(&request.call.op))
     }
 }

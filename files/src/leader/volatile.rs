@@ -5,14 +5,21 @@
 //!
 //! A mount that misses the grace period replays *late*. Each change raises a `ctime`, whatever the clocks say, and a replay gives the
 //! same one again. So that tells whether another host has changed a file meanwhile, and then that host's change stays.
+//!
+//! A program may have built on any answer, so a mount's replays end at their first refusal: what is kept is a prefix of its changes.
 
-use super::FileSystemVolume;
+use super::{FileSystemVolume, Request};
 use crate::Bug;
 use crate::inode::InodeRow;
+use crate::lapses::ChangeKind;
+use crate::space_grants::Entitlement;
 use crate::state::{Outcome, Progress, ReplayedChange};
-use files_protocol::{Call, Error, Handle, Inode, LeaseMode, Op, Receipt, Reply, Time};
+use files_protocol::{Body, Call, ClientId, Error, Handle, Inode, LeaseMode, Op, Receipt, Reply, Time};
 use volume::codec::decode;
-use volume::{OpError, REPLIES_MAX, Replies, Steps, require};
+use volume::{OpError, REPLIES_MAX, Replies, ReplyTo, Result, Steps, require};
+
+/// With less than this left in the pool, the data of a replay might find no room. Changes are then committed before their answer.
+const POOL_FREE_BYTES_MIN: u64 = 16 << 20;
 
 impl FileSystemVolume {
     /// Spares the change that has just been made its commit, if it can be replayed. No commit may have been due before it.
@@ -22,7 +29,10 @@ impl FileSystemVolume {
         reply: &Reply,
         replies: &Replies,
     ) -> Option<Box<Receipt>> {
-        if self.leases.mode(gateway) != Some(LeaseMode::WriteBack) {
+        let limits = self.state.limits;
+        let is_pool_tight =
+            limits.is_pool_full || limits.pool_free_bytes.is_some_and(|free| free < POOL_FREE_BYTES_MIN);
+        if is_pool_tight || !self.leases.mode(gateway).is_some_and(LeaseMode::is_write_back) {
             return None;
         }
 
@@ -72,21 +82,46 @@ impl FileSystemVolume {
     /// Makes a change again that has no stored reply. A refusal is final, since other hosts go on without the change.
     pub(super) fn replay_change(
         &mut self,
-        call: &Call,
-        gateway: u64,
+        request: &Request,
         receipt: &Receipt,
         op: &[u8],
         replies: &mut Replies,
     ) -> Outcome<Progress> {
-        if self.grace.as_ref().is_some_and(|grace| grace.excludes(gateway)) {
+        let Request { reply_to, gateway, ref call } = *request;
+        if self.grace.is_some() && !self.is_timely(gateway) {
             return Ok(Progress::AwaitsLeases);
         }
 
-        let outcome = self.try_replay(call, gateway, receipt, op, replies);
+        let outcome = if self.ended_replays.contains(&reply_to.connection) {
+            Err(Error::Cancelled.into())
+        } else {
+            self.try_replay(call, gateway, receipt, op, replies)
+        };
         if let (Err(OpError::Refused(_)), Some(key)) = (&outcome, call.credentials.idempotency_key) {
             self.state.cancel(replies, Handle::root(call.handle.image), key)?;
         }
         outcome
+    }
+
+    /// Ensures that nothing follows a replay which has failed.
+    pub(super) fn end_replays(
+        &mut self,
+        reply_to: ReplyTo,
+        gateway: u64,
+        client: Option<ClientId>,
+        error: Error,
+    ) -> Result {
+        if self.state.planted.has(Bug::ReplayPastRefusal) {
+            return Ok(());
+        }
+
+        // Older mounts name no client. They also repeat a refused replay after they have subscribed again and gone on.
+        if client.is_some() {
+            self.state.step(|state| state.fence(client, gateway))?;
+        } else if error != Error::Cancelled || !self.is_timely(gateway) {
+            self.ended_replays.insert(reply_to.connection);
+        }
+        Ok(())
     }
 
     fn try_replay(
@@ -97,9 +132,14 @@ impl FileSystemVolume {
         op: &[u8],
         replies: &Replies,
     ) -> Outcome<Progress> {
-        // The change may have been made, and forgotten since.
-        require(replies.next_number().saturating_sub(receipt.next_reply) < REPLIES_MAX, Error::Io)?;
-        let mut op = decode(op).filter(Op::may_be_volatile).ok_or(Error::Invalid)?;
+        // The change may have been made, and forgotten since. That is sure if its mount has been subscribed at this leader.
+        if replies.next_number().saturating_sub(receipt.next_reply) >= REPLIES_MAX {
+            require(self.leases.is_cache(gateway) || self.state.lapses.has_begun_here(gateway), Error::Io)?;
+            let root = self.state.resolve(Handle::root(call.handle.image))?;
+            return Ok(Progress::Replayed(self.state.reply(&root, Body::None)));
+        }
+
+        let mut op = decode(op).map(Op::into_plain).filter(Op::may_be_volatile).ok_or(Error::Invalid)?;
         if receipt.inodes.iter().any(|inode| self.state.is_being_written(*inode)) {
             return Ok(Progress::Blocked);
         }
@@ -107,11 +147,17 @@ impl FileSystemVolume {
 
         let mut change = ReplayedChange::from(receipt);
         if self.grace.is_none() && self.is_superseded(receipt)? {
-            // An append replaces nothing. With its old time it would hide the other host's change from the replays that follow.
-            require(matches!(op, Op::Write { offset: None, .. }), Error::Changed)?;
+            let kind = ChangeKind::of(&op);
+            require(
+                kind == ChangeKind::Append && self.state.lapses.admits(gateway, call.handle.inode, kind),
+                Error::Changed,
+            )?;
+
+            // With its old time the append would hide those of the other host from the replays that follow.
             change.time = self.state.next_timestamp();
         }
 
+        self.state.entitlement = Entitlement::Overdraft;
         self.state.replayed = Some(change);
         if self.state.planted.has(Bug::ReplayAsNew) {
             self.state.replayed = None;

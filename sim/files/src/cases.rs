@@ -1,8 +1,11 @@
 //! Single cases for a file system's leader that the model of a tree does not cover.
 
+mod buffers;
 mod costs;
+mod evictions;
 mod late_replays;
 mod lock_queue;
+mod scene;
 
 use crate::cuts;
 use crate::image::{BLOCK, Blocks, Shared, device};

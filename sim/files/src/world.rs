@@ -419,7 +419,7 @@ impl World {
         leader.set_config(FileSystemConfig {
             limits: self.limits,
             planted: self.bug.into(),
-            holder_leases_max: None,
+            ..FileSystemConfig::default()
         });
         let turned = leader.migrate(self.format).and_then(|()| leader.turn(self.now));
         let is_alive = self.survived(turned)?.is_some();

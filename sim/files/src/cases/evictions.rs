@@ -1,0 +1,136 @@
+//! A mount that comes back: what still lands, what is fenced, and what it keeps.
+
+use super::scene::*;
+use super::*;
+use files::Bug;
+
+const OUTAGES: [&str; 4] = ["w", "tw", "wt", "twtt"];
+
+fn lock() -> Op {
+    let lock = Lock { owner: vec![1], pid: 0, kind: LockKind::Write, first: 0, last: u64::MAX };
+    Op::Lock { lock, reclaim: false }
+}
+
+#[test]
+fn an_old_buffer_never_lands_on_a_later_write() {
+    for (before, after) in OUTAGES.into_iter().flat_map(|before| [(before, ""), (before, "t")]) {
+        for offset in [Some(0), None] {
+            holds_without(Bug::FlushOverLaterChange, |mut scene| {
+                let (file, _) = scene.create(MOUNT, "file");
+                scene.outage(before);
+                scene.ask(OTHER, file, write(Some(0), b"later")).unwrap();
+                scene.outage(after);
+
+                scene.flush(file, offset, b"old") == Err(Error::Expired)
+                    && scene.read(OTHER, file).unwrap() == b"later"
+            });
+        }
+    }
+}
+
+#[test]
+fn an_outage_without_a_conflict_costs_nothing() {
+    for outage in OUTAGES {
+        let mut scene = Scene::new(None);
+        let [file, log, idle] = ["file", "log", "idle"].map(|name| scene.create(MOUNT, name).0);
+        scene.outage(outage);
+        scene.read(OTHER, file).unwrap();
+        scene.ask(OTHER, idle, write(Some(0), b"other")).unwrap();
+        scene.ask(OTHER, log, write(None, b"a")).unwrap();
+
+        scene.flush(file, Some(0), b"kept").unwrap();
+        scene.flush(log, None, b"b").unwrap();
+        assert_eq!(scene.read(OTHER, file).unwrap(), b"kept");
+        assert_eq!(scene.read(OTHER, log).unwrap(), b"ab");
+    }
+}
+
+#[test]
+fn a_new_leader_takes_buffers_before_the_writes_of_others() {
+    let mut scene = Scene::new(None);
+    let (file, _) = scene.create(MOUNT, "file");
+    scene.take_over();
+    let later = scene.send(OTHER, file, write(Some(0), b"new"));
+
+    scene.flush(file, Some(0), b"old one").unwrap();
+    scene.subscribe(LeaseMode::Buffered);
+    scene.poll(later).unwrap().unwrap();
+    assert_eq!(scene.read(OTHER, file).unwrap(), b"new one");
+}
+
+#[test]
+fn a_fence_outlasts_its_leader_and_leaves_the_locks_to_the_next_id() {
+    let mut scene = Scene::new(None);
+    let [file, locked] = ["file", "locked"].map(|name| scene.create(MOUNT, name).0);
+    scene.ask(MOUNT, locked, lock()).unwrap();
+    scene.ask(OTHER, file, write(Some(0), b"later")).unwrap();
+    assert_eq!(scene.flush(file, Some(0), b"old"), Err(Error::Expired));
+
+    scene.take_over();
+    assert_eq!(scene.ask(MOUNT, locked, write(None, b"old")), Err(Error::Expired));
+    scene.client = ClientId(70);
+    for _ in 0..2 {
+        scene.ask(MOUNT, ROOT, Op::Rejoin(ClientId(MOUNT))).unwrap();
+        scene.take_over();
+    }
+
+    scene.ask(MOUNT, locked, write(None, b"new")).unwrap();
+    assert!(
+        matches!(scene.ask(OTHER, locked, lock()).unwrap().body, Body::Conflict(held) if held.client == ClientId(70))
+    );
+    scene.client = ClientId(MOUNT);
+    assert_eq!(scene.ask(MOUNT, locked, write(None, b"old")), Err(Error::Expired));
+}
+
+#[test]
+fn a_client_whose_lock_is_broken_writes_by_no_way() {
+    holds_without(Bug::ServeEvictedClient, |mut scene| {
+        let (file, _) = scene.create(MOUNT, "file");
+        scene.ask(MOUNT, file, lock()).unwrap();
+        let Ok(Body::Reserved { address, .. }) = scene.volume.call(1, ROOT, Op::Reserve) else { panic!() };
+        scene.ask(OTHER, ROOT, Op::Evict(scene.client)).unwrap();
+        scene.take_over();
+
+        let direct = Op::Adopt { offset: 0, len: 1, address, owner: ClientId(1) };
+        let changes =
+            [write(None, b"x"), write(None, b"x").into_flush(), direct.clone(), direct.into_flush()];
+        let is_fenced = changes.into_iter().all(|op| scene.ask(MOUNT, file, op) == Err(Error::Expired));
+
+        assert_eq!(scene.ask(MOUNT, ROOT, Op::Rejoin(scene.client)), Err(Error::Expired));
+        scene.join(MOUNT);
+        for gateway in [MOUNT, OTHER] {
+            assert_eq!(
+                scene.ask(gateway, ROOT, Op::TestEvicted).unwrap().body,
+                Body::Applied(gateway == MOUNT)
+            );
+        }
+        is_fenced
+    });
+}
+
+#[test]
+fn a_broken_lock_passes_on_only_after_its_holders_writes_in_flight() {
+    let mut scene = Scene::new(None);
+    let (file, _) = scene.create(MOUNT, "file");
+    scene.send(MOUNT, file, write(None, b"last"));
+    scene.send(OTHER, ROOT, Op::Evict(scene.client));
+    assert_eq!(scene.ask(OTHER, file, lock()).unwrap().attr.size, 4);
+}
+
+#[test]
+fn a_removed_file_waits_for_a_mount_that_may_have_it_open() {
+    for (before, after) in [("", "www"), ("t", "www"), ("", "wwtww")] {
+        holds_without(Bug::ForgetLapsedOpens, |mut scene| {
+            let file = scene.volume.put("file");
+            scene.ask(MOUNT, file, Op::GetAttr).unwrap();
+            scene.outage(before);
+            scene.ask(OTHER, ROOT, remove("file")).unwrap();
+            scene.outage(after);
+
+            let is_whole = scene.read(MOUNT, file) == Ok(vec![1; BLOCK as usize]);
+            scene.volume.pass(LEASE_S + 15);
+            assert_eq!(scene.volume.blocks(), 0);
+            is_whole
+        });
+    }
+}
