@@ -1,8 +1,10 @@
 //! Gives every inode a path from the root: by its entries, or through `lost+found`.
 
-use super::{Origin, ROOT, Repair};
+use super::{Node, Origin, ROOT, Repair};
 use crate::names::FIRST_COOKIE;
 use crate::state::{NEXT_INODE, STEP_ROWS};
+use files_protocol::NAME_BYTES_MAX;
+use std::collections::{BTreeMap, BTreeSet};
 use volume::repair::{Salvaged, Value};
 use volume::{Result, params};
 
@@ -177,9 +179,22 @@ impl Repair<'_> {
             return Ok(());
         }
 
-        let dir = self.open_lost_and_found()?;
-        self.lost_and_found = Some(dir);
-        for index in nameless {
+        let (top, name) = self.open_private_dir(ROOT, LOST_AND_FOUND.as_bytes())?;
+        self.lost_and_found = Some(top);
+        self.note(format!(
+            "what has lost its name is in /{}, which only root can enter, under the path of its last directory",
+            name.escape_ascii()
+        ));
+
+        // A new entry overwrites the inode's record of its parent, so all places are found first.
+        let mut mirrors = BTreeMap::new();
+        let mut places = Vec::with_capacity(nameless.len());
+        for index in &nameless {
+            places.push(self.mirror_parent(self.nodes[*index], top, &mut mirrors)?);
+            self.rebuild.pace()?;
+        }
+
+        for (index, dir) in nameless.into_iter().zip(places) {
             let node = self.nodes[index];
             if let Some(parent) = self.index_of(node.parent)
                 && let Some(file) = self.load(node.id)?
@@ -187,42 +202,78 @@ impl Repair<'_> {
                 self.delete_entry(Entry { dir: node.parent, cookie: file.cookie, inode: node.id })?;
                 self.nodes[parent].links -= 1;
             }
-            self.add_entry(dir, &format!("#{}", node.id), node.id)?;
+            self.add_entry(dir, format!("#{}", node.id).as_bytes(), node.id)?;
         }
         Ok(())
     }
 
-    /// Anybody may have made a directory of that name, so one that is there is used only if it is closed to all but root.
-    fn open_lost_and_found(&mut self) -> Result<u64> {
-        let sql = "SELECT id FROM entries JOIN inodes ON id = inode WHERE dir = ? AND name = ? AND kind = 2 AND uid = 0 AND mode = ?";
-        let existing = self.rebuild.db().query_u64(sql, params![ROOT, LOST_AND_FOUND.as_bytes(), 0o700])?;
+    /// The directory that an inode is in, or else the one that its row names.
+    fn last_parent(&self, node: Node) -> Result<Option<Node>> {
+        let parent = match node.parent {
+            0 => self.load(node.id)?.map_or(ROOT, |file| file.parent.0),
+            parent => parent,
+        };
+        Ok(self.node(parent).filter(|parent| parent.is_dir))
+    }
 
-        let id = existing.unwrap_or(self.next_inode);
-        let mut name = LOST_AND_FOUND.to_owned();
-        if existing.is_none() {
-            self.rebuild.db().set(NEXT_INODE, id + 1)?;
-            self.insert_inode(id, true, Origin::Intact)?;
-            let sql =
-                "UPDATE inodes SET mtime = ctime, tree = (SELECT tree FROM inodes WHERE id = ?) WHERE id = ?";
-            self.rebuild.execute(sql, [ROOT, id])?;
-            name = self.add_entry(ROOT, LOST_AND_FOUND, id)?;
+    /// Repeats the path of an inode's last directory below `top`, and returns its end. `mirrors` has the directories that are repeated.
+    ///
+    /// The inode does not go back into the directory itself, since that could grant access: its row may name a link that was removed.
+    fn mirror_parent(&mut self, node: Node, top: u64, mirrors: &mut BTreeMap<u64, u64>) -> Result<u64> {
+        let mut mirror = top;
+        let mut path = Vec::new();
+        let mut seen = BTreeSet::from([ROOT, top, node.id]);
+        let mut next = self.last_parent(node)?;
+        while let Some(dir) = next.filter(|dir| seen.insert(dir.id)) {
+            if let Some(known) = mirrors.get(&dir.id) {
+                mirror = *known;
+                break;
+            }
+            path.push(dir.id);
+            next = self.last_parent(dir)?;
         }
 
-        self.note(format!("what has lost its name is in /{name}, which only root can enter"));
-        Ok(id)
+        let sql = "SELECT e.name FROM inodes i JOIN entries e ON (e.dir, e.cookie, e.inode) = (i.parent, i.cookie, i.id) WHERE i.id = ?";
+        for dir in path.into_iter().rev() {
+            let name: Option<Vec<u8>> = self.rebuild.db().query_row(sql, [dir], |row| row.get(0))?;
+            let name = name.unwrap_or_else(|| format!("#{dir}.d").into_bytes());
+            (mirror, _) = self.open_private_dir(mirror, &name)?;
+            mirrors.insert(dir, mirror);
+        }
+        Ok(mirror)
+    }
+
+    /// Returns a directory and its name. Anybody may have made one of the wanted name, so that is used only if it is closed to all but root.
+    fn open_private_dir(&mut self, parent: u64, wanted: &[u8]) -> Result<(u64, Vec<u8>)> {
+        let sql = "SELECT id FROM entries JOIN inodes ON id = inode WHERE dir = ? AND name = ? AND kind = 2 AND uid = 0 AND mode = ?";
+        if let Some(existing) = self.rebuild.db().query_u64(sql, params![parent, wanted, 0o700])? {
+            return Ok((existing, wanted.to_vec()));
+        }
+
+        let id = self.next_inode;
+        self.next_inode += 1;
+        self.rebuild.db().set(NEXT_INODE, self.next_inode)?;
+        self.insert_inode(id, true, Origin::Intact)?;
+
+        let sql =
+            "UPDATE inodes SET mtime = ctime, tree = (SELECT tree FROM inodes WHERE id = ?) WHERE id = ?";
+        self.rebuild.execute(sql, [parent, id])?;
+        Ok((id, self.add_entry(parent, wanted, id)?))
     }
 
     /// Adds an entry, and returns its name, which has a suffix if the wanted one is taken.
-    fn add_entry(&mut self, dir: u64, wanted: &str, inode: u64) -> Result<String> {
+    fn add_entry(&mut self, dir: u64, wanted: &[u8], inode: u64) -> Result<Vec<u8>> {
         let sql = "SELECT max(extra, coalesce((SELECT max(cookie) + 1 FROM entries WHERE dir = ?1), 0)) FROM inodes WHERE id = ?1";
         let cookie = self.rebuild.db().query_u64(sql, [dir])?.unwrap_or(0).max(FIRST_COOKIE as u64);
         let entry = Entry { dir, cookie, inode };
 
         let mut name = wanted.to_owned();
         let mut suffix = 0_u64;
-        while !self.rebuild.insert("entries", &entry.values(name.as_bytes()))? {
+        while !self.rebuild.insert("entries", &entry.values(&name))? {
             suffix += 1;
-            name = format!("{wanted}.{suffix}");
+            let ending = format!(".{suffix}");
+            let kept = wanted.len().min(NAME_BYTES_MAX - ending.len());
+            name = [&wanted[..kept], ending.as_bytes()].concat();
         }
 
         self.count_entry(entry)?;

@@ -185,7 +185,7 @@ fn a_file_system_goes_from_the_warning_to_the_restored_files() {
     assert_eq!(fs::read(path(0)).unwrap(), b"0");
 
     let report = repair(&rig.cluster, "fs", "home", "/film");
-    let nameless = Vec::from_iter(fs::read_dir(mount.at("lost+found")).unwrap().map(Result::unwrap));
+    let nameless = Vec::from_iter(fs::read_dir(mount.at("lost+found/letters")).unwrap().map(Result::unwrap));
     assert_eq!(report["nameless"], nameless.len());
     assert!((1..=NAMES_PER_PAGE_MAX).contains(&nameless.len()));
     for entry in nameless {
