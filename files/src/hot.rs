@@ -10,6 +10,8 @@ use volume::Result;
 const HOT_FILES_MAX: usize = 4096;
 /// How long a file stays hot after its last write.
 const HOT_MS: u64 = 5_000;
+/// An overwrite that was not committed came at most this long after one that was, with a margin for a slow commit.
+const UNCOMMITTED_NS_MAX: i64 = 2 * HOT_MS as i64 * 1_000_000;
 
 impl State {
     pub(crate) fn mark_hot(&mut self, inode: Inode) -> Result {
@@ -64,11 +66,12 @@ impl State {
             return Ok(());
         }
 
+        // The time of the last overwrite is lost. The mtime becomes the latest that is possible, so that no incremental backup misses it.
         // The new ctime is whole milliseconds from now, so it has this leader's microseconds (`State::next_timestamp`).
-        let sql =
-            "UPDATE inodes SET mtime = mtime + 1, ctime = ?1 + max(0, (ctime - ?1) / 1000000 + 2) * 1000000
+        let sql = "UPDATE inodes SET mtime = max(mtime + 1, min(?1, mtime + ?3)),
+            ctime = ?1 + max(0, (ctime - ?1) / 1000000 + 2) * 1000000
             WHERE id = ?2";
-        self.db.execute(sql, [now.0, inode])?;
+        self.db.execute(sql, [now.0, inode, UNCOMMITTED_NS_MAX])?;
         Ok(())
     }
 

@@ -6,6 +6,7 @@ mod evictions;
 mod late_replays;
 mod lock_queue;
 mod scene;
+mod times;
 
 use crate::cuts;
 use crate::image::{BLOCK, Blocks, Shared, device};
