@@ -2,6 +2,7 @@
 
 use clap::Parser;
 use cli_output as output;
+use files_fuse::MountFlags;
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ const EX_FAIL: u8 = 32;
 
 /// This ends before the 90 s that systemd gives a mount.
 const DEFAULT_WAIT_S: u32 = 60;
-const OPTIONS: &str = "writeback, nocache, ro, rw, noexec, exec, allow_other, cluster=HOST:PORT, key_file=FILE, transport=NAME and wait=SECONDS";
+const OPTIONS: &str = "writeback, nocache, ro, rw, noexec, exec, allow_other, norestart, remount, cluster=HOST:PORT, key_file=FILE, transport=NAME and wait=SECONDS";
 /// Options for mount(8) and systemd, beside those that begin with `x-`.
 const USERSPACE: &[&str] = &[
     "defaults", "_netdev", "auto", "noauto", "nofail", "user", "nouser", "users", "owner", "group", "comment",
@@ -33,6 +34,8 @@ const IMPLIED: &[&str] = &[
     "acl",
     "user_xattr",
 ];
+/// At a remount, mount(8) repeats these from the kernel's table.
+const KERNEL: &[&str] = &["user_id", "group_id", "seclabel"];
 
 /// Mount a Drystone file system. This is run by `mount -t drystone`.
 #[derive(Parser)]
@@ -81,6 +84,9 @@ pub fn run() -> ExitCode {
     if args.fake {
         return ExitCode::SUCCESS;
     }
+    if args.is_remount() {
+        return args.remount().map_or_else(|error| fail(EX_FAIL, error), |()| ExitCode::SUCCESS);
+    }
 
     match files_fuse::detach(command) {
         Ok(announcement) if args.verbose => output::aside(&announcement),
@@ -97,6 +103,23 @@ fn fail(code: u8, why: impl std::fmt::Display) -> ExitCode {
 }
 
 impl HelperArgs {
+    fn last_of(&self, names: &[&str]) -> Option<&str> {
+        self.options.iter().map(String::as_str).rfind(|option| names.contains(option))
+    }
+
+    fn is_remount(&self) -> bool {
+        self.last_of(&["remount"]).is_some()
+    }
+
+    fn remount(&self) -> Result<(), files_fuse::Error> {
+        let flags = MountFlags {
+            read_only: self.last_of(&["ro", "rw"]) == Some("ro"),
+            no_exec: self.last_of(&["noexec", "exec"]) == Some("noexec"),
+        };
+        let sync = self.last_of(&["sync", "dirsync"]).map(|_| "sync");
+        files_fuse::remount(&self.dir, flags, self.last_of(&["writeback", "nocache"]).or(sync))
+    }
+
     fn mount_command(&self) -> Result<Command, String> {
         let program =
             std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
@@ -125,7 +148,7 @@ impl HelperArgs {
 
     /// Of two options that contradict each other, the later one counts.
     fn flags(&self) -> Result<Vec<String>, String> {
-        let mut switches = BTreeMap::from([("--verbose", self.verbose)]);
+        let mut switches = BTreeMap::from([("--verbose", self.verbose), ("--restart", true)]);
         let mut values = BTreeMap::from([("--wait", DEFAULT_WAIT_S.to_string())]);
         let mut addresses = Vec::new();
         let mut is_sync = false;
@@ -154,6 +177,9 @@ impl HelperArgs {
                 ("allow_other", "") => {
                     switches.insert("--allow-other", true);
                 }
+                ("restart" | "norestart", "") => {
+                    switches.insert("--restart", name == "restart");
+                }
                 ("cluster", _) => addresses.push(check(!value.is_empty(), "the address of a node")?),
                 ("key_file", _) => {
                     let is_valid = value.starts_with('/') || value == "none";
@@ -167,9 +193,8 @@ impl HelperArgs {
                     values.insert("--wait", check(value.parse::<u32>().is_ok(), "a number of seconds")?);
                 }
 
-                ("remount", _) => {
-                    return Err("a mount cannot be changed: unmount it, and mount it again".into());
-                }
+                ("remount", "") => {}
+                _ if KERNEL.contains(&name) && self.is_remount() => {}
                 (_, "") if IMPLIED.contains(&name) => {}
                 _ if USERSPACE.contains(&name) || name.to_lowercase().starts_with("x-") || self.sloppy => {}
                 ("suid" | "dev", _) => return Err(format!("bad option '{option}': every mount is no{name}")),

@@ -4,7 +4,6 @@ use crate::error::Error;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use support_os::error::doing;
 
@@ -23,17 +22,10 @@ pub fn is_detached() -> bool {
     std::env::var_os(DETACHED).is_some()
 }
 
-/// Runs a command that serves a [`Mount`](crate::Mount) in a session of its own, and returns its announcement. If it fails before
+/// Runs a command that serves a [`Mount`](crate::Mount) in the background, and returns its announcement. If it fails before
 /// that, it says why on this process's standard error, and the result is [`Error::Reported`].
 pub fn detach(mut command: Command) -> Result<String, Error> {
     command.env(DETACHED, "1").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit());
-    // SAFETY: `setsid` is one system call, which may be made between fork and exec.
-    unsafe {
-        command.pre_exec(|| {
-            rustix::process::setsid()?;
-            Ok(())
-        });
-    }
     let mut child = command.spawn().map_err(doing("start the mount's process"))?;
 
     let mut announcement = String::new();
@@ -53,6 +45,14 @@ pub fn detach(mut command: Command) -> Result<String, Error> {
         program: "the mount's process".into(),
         why: format!("ended with {status}"),
     }))
+}
+
+/// Gives a detached mount a session of its own. This follows the mount: an automounter makes all but its own process group wait for that.
+pub(crate) fn leave_session_if_detached() -> Result<(), Error> {
+    if is_detached() {
+        rustix::process::setsid().map_err(std::io::Error::from).map_err(doing("start a session"))?;
+    }
+    Ok(())
 }
 
 /// Makes a detached mount let go of its parent's terminal or pipes, since somebody may be waiting for them to close.

@@ -4,7 +4,7 @@ use crate::convert::{
     MODE_BITS, NodeIds, OFFSET_MAX, decode_dev, from_time_or_now, is_sync, kind_of, open_flags, to_fuse_errno,
 };
 use crate::env::RequestContext;
-use crate::mount_point::XATTR_NAME_SYNC;
+use crate::mount_point::{XATTR_NAME_CACHING, XATTR_NAME_SYNC};
 use crate::reply::{self, FuseResult};
 use files_gateway::mount::{
     self, IoPath, KernelResult, LockRequest, Opened, OwnerId, WriteRequest, abort_on, errno,
@@ -86,6 +86,7 @@ pub struct RequestReader {
     pub ended: Stop,
     /// What the kernel offers. This is empty until `init`.
     pub capabilities: InitFlags,
+    pub caching_option: &'static str,
 }
 
 impl RequestReader {
@@ -606,6 +607,9 @@ impl Filesystem for RequestReader {
         let name = bytes(name);
         if name == XATTR_NAME_CAPS {
             return reply.error(Errno::ENODATA);
+        }
+        if name == XATTR_NAME_CACHING.as_bytes() {
+            return reply::xattr(reply, buffer_size)(Ok(self.caching_option.into()));
         }
         if name == XATTR_NAME_SYNC.as_bytes() {
             let work = async |cx: &RequestContext| match abort_on(

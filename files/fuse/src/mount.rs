@@ -1,12 +1,13 @@
 //! A mount from its start to its end. All of this runs on the gateway's thread.
 
-use crate::background::{LOG, log_to_journal, redirect_output_if_detached};
+use crate::background::{LOG, leave_session_if_detached, log_to_journal, redirect_output_if_detached};
 use crate::convert::NodeIds;
 use crate::dispatch::Dispatcher;
 use crate::env::{FuseEnv, MountClient};
 use crate::error::Error;
 use crate::kernel::RequestReader;
 use crate::mount_point::{MountPoint, SUBTYPE};
+use crate::watchdog::{Watchdog, is_successor};
 use drystone::AdminError;
 use files_gateway::{ClientConfig, Gateway, TaskId};
 use files_protocol::{Credentials, FileKind, Files, Handle, LeaseMode, OWNER_BYTES_MAX, Op};
@@ -15,7 +16,6 @@ use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::Duration;
 use support_os::deadline::Deadline;
-use support_os::error::at;
 use support_os::process::{become_io_flusher, spawn_thread};
 use support_os::{Stop, host_name, notify};
 
@@ -43,6 +43,16 @@ pub enum Caching {
     WriteBack,
 }
 
+impl Caching {
+    fn option(self) -> &'static str {
+        match self {
+            Self::None => "nocache",
+            Self::WriteThrough => "sync",
+            Self::WriteBack => "writeback",
+        }
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct MountOptions {
     /// The file system, such as `home`, `home@monday` for a snapshot, or `home:/alice` for a directory.
@@ -56,6 +66,8 @@ pub struct MountOptions {
     pub caching: Caching,
     /// A stop leaves the dead mount in place.
     pub keep_mounted: bool,
+    /// A watchdog runs this process's command line again if it dies.
+    pub restart: bool,
     /// Once mounted, the process logs to the journal.
     pub journal: bool,
     /// How long to wait for the file system's leader.
@@ -80,11 +92,20 @@ impl Mount {
     /// Starts a gateway, and takes a lease at the file system's leader.
     pub fn connect(
         setup: &ClientConfig,
-        mount_point: MountPoint,
+        mut mount_point: MountPoint,
         mut options: MountOptions,
     ) -> Result<Self, Error> {
         if let Err(why) = become_io_flusher() {
             tracing::info!("{why}");
+        }
+
+        if is_successor() {
+            mount_point.require_dead_mount()?;
+            // A remount may have changed them.
+            if let Some(flags) = mount_point.dead {
+                options.read_only = flags.read_only;
+                options.no_exec = flags.no_exec;
+            }
         }
 
         let name = options.name.as_str();
@@ -108,7 +129,12 @@ impl Mount {
             label.chars().take(LABEL_CHARS_MAX).collect(),
             lease_mode,
         );
-        ask_leader(&gateway, &options, client.join(mount_point.client_id))?;
+
+        if mount_point.dead.is_some() && root.snapshot.is_none() {
+            // Taking the id may remove the dead mount, which has to stay while there is no leader.
+            ask_leader(&gateway, &options, gateway.call(&Credentials::default(), root, Op::Space))?;
+        }
+        ask_leader(&gateway, &options, client.join(mount_point.take_client_id()?))?;
 
         client.start();
         let rejection = watch_for_rejection(&gateway);
@@ -128,12 +154,21 @@ impl Mount {
         let mut dispatcher = Dispatcher::new(self.client.clone());
         self.start_caching();
 
+        leave_session_if_detached()?;
+        let watchdog = self.options.restart.then(Watchdog::start).transpose()?;
+
         let suffix = if self.options.read_only { ", read-only" } else { "" };
         let announcement =
             format!("mounted {} on {}{suffix}", self.options.name, self.mount_point.path.display());
         let mut served = announce(&announcement);
         if served.is_ok() {
             served = self.serve_until_stopped(&mut dispatcher, stop).map_err(E::from);
+        }
+
+        if served.is_ok()
+            && let Some(watchdog) = watchdog
+        {
+            watchdog.dismiss();
         }
 
         self.end_session(unmounter, &mut dispatcher)?;
@@ -156,9 +191,10 @@ impl Mount {
             nodes: self.client.env.nodes,
             ended: self.ended.clone(),
             capabilities: InitFlags::empty(),
+            caching_option: self.options.caching.option(),
         };
-        let mut session =
-            Session::new(reader, path, &session_config(&self.options)).map_err(at("mount on", path))?;
+        let config = session_config(&self.options);
+        let mut session = self.mount_point.attach(|| Session::new(reader, path, &config))?;
 
         self.client.env.notifications.start(session.notifier());
         let unmounter = session.unmount_callable();
@@ -225,6 +261,7 @@ impl Mount {
         }
         if dispatcher.is_unmounted() {
             self.log("is unmounted");
+            self.mount_point.clean_up();
             return Ok(());
         }
         if self.options.keep_mounted {
@@ -239,7 +276,12 @@ impl Mount {
             }
         })?;
         let deadline = Deadline::after(SHUTDOWN_TIMEOUT);
-        dispatcher.run_until(|| deadline.passed() && unmounting.is_finished())
+        dispatcher.run_until(|| deadline.passed() && unmounting.is_finished())?;
+
+        if dispatcher.is_unmounted() {
+            self.mount_point.clean_up();
+        }
+        Ok(())
     }
 }
 

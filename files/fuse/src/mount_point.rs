@@ -1,14 +1,13 @@
 //! The directory that a file system is mounted on.
 
 use crate::error::Error;
+use crate::syscalls::{self, in_private_namespace};
 use files_protocol::{ClientId, IO_BYTES_MAX};
 use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
-use std::ffi::CString;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -21,6 +20,9 @@ use support_os::{host_name, procfs, random_bytes};
 pub const SUBTYPE: &str = "drystone";
 /// To read this attribute makes a mount's changes durable. Linux passes no `syncfs` on, and an `fsync` could wait for ever.
 pub const XATTR_NAME_SYNC: &str = "system.drystone.sync";
+/// This attribute has the mount's caching option.
+pub const XATTR_NAME_CACHING: &str = "system.drystone.caching";
+const CACHING_BYTES_MAX: usize = 32;
 const FUSE_DEVICE: &str = "/dev/fuse";
 /// How long an unmount waits for the mount's process to let go of the file system.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,17 +36,32 @@ pub enum UnmountMode {
     Force,
 }
 
+/// What `mount -o remount` can change.
+#[derive(Clone, Copy, Debug)]
+pub struct MountFlags {
+    pub read_only: bool,
+    pub no_exec: bool,
+}
+
+/// A mount of ours in the kernel's table.
+struct TableEntry {
+    source: String,
+    flags: MountFlags,
+}
+
 /// A directory that is ready to be mounted on.
+///
+/// A dead mount there stays until its successor is attached, so that no program reaches the directory below.
 pub struct MountPoint {
     pub(crate) path: PathBuf,
-    /// Every mount on this directory has the same id until the host restarts, so that it ends the locks of one that has died.
-    pub(crate) client_id: ClientId,
+    /// The flags of the dead mount that is to be replaced.
+    pub(crate) dead: Option<MountFlags>,
     /// While this lock is held, a mount on the same directory in another namespace gets another id.
-    _lock: Option<OwnedFd>,
+    lock: Option<OwnedFd>,
 }
 
 impl MountPoint {
-    /// Checks that this host can mount the file system `name` on a directory. A mount there whose process has died is removed.
+    /// Checks that this host can mount the file system `name` on a directory.
     pub fn claim(name: &str, dir: &Path) -> Result<Self, Error> {
         if !Path::new(FUSE_DEVICE).exists() {
             let why = format!(
@@ -54,21 +71,81 @@ impl MountPoint {
         }
 
         let path = resolve(dir).map_err(at("mount on", dir))?;
-        if let Some(mounted) = mounted_on(&path)? {
-            if !is_dead(&path) {
-                let why = format!("{mounted} is mounted there already; `drystone fs unmount` ends that");
-                return Err(Error::refused(format!("mount on {}", dir.display()), why));
+        let mounted = mounted_on(&path)?;
+        if let Some(TableEntry { source, .. }) = &mounted
+            && !is_dead(&path)
+        {
+            let why = format!("{source} is mounted there already; `drystone fs unmount` ends that");
+            return Err(Error::refused(format!("mount on {}", dir.display()), why));
+        }
+        Ok(Self { path, dead: mounted.map(|entry| entry.flags), lock: None })
+    }
+
+    /// Locks the directory. Every mount on it gets the same id until the host restarts, so that it ends the locks of one that has died.
+    pub(crate) fn take_client_id(&mut self) -> Result<ClientId, Error> {
+        if self.dead.is_some() {
+            self.require_dead_mount()?;
+            match in_private_namespace(|| lock_below_dead_mounts(&self.path)) {
+                Ok(lock) => self.lock = lock,
+                // `fusermount3`, which other users than root depend on, cannot mount on a dead mount.
+                Err(_) => {
+                    remove_dead_mounts(&self.path)?;
+                    self.dead = None;
+                }
             }
-            umount(&path, UnmountMode::Force)?;
+        }
+        if self.dead.is_none() {
+            self.lock = try_lock(&self.path).ok();
         }
 
         // A mount also works without the lock, but then another one may be using the stable id.
-        let lock = try_lock(&path).ok();
-        let client_id = match lock.as_ref().and_then(stable_client_id) {
-            Some(id) => id,
-            None => ClientId(u64::from_le_bytes(random_bytes()?)),
+        match self.lock.as_ref().and_then(stable_client_id) {
+            Some(id) => Ok(id),
+            None => Ok(ClientId(u64::from_le_bytes(random_bytes()?))),
+        }
+    }
+
+    /// Calls `mount`, which mounts on the path, so that the new mount takes the place of a dead one.
+    pub(crate) fn attach<T: Send>(&self, mount: impl FnOnce() -> io::Result<T> + Send) -> Result<T, Error> {
+        let path = &self.path;
+        if self.dead.is_none() {
+            return Ok(mount().map_err(at("mount on", path))?);
+        }
+
+        self.require_dead_mount()?;
+        let mount_aside = || {
+            // `mount` opens the directory first.
+            syscalls::mount(path, c"tmpfs", 0)?;
+            Ok((mount()?, syscalls::clone_mount(path)?))
         };
-        Ok(Self { path, client_id, _lock: lock })
+        let (session, new) = in_private_namespace(mount_aside).map_err(at("mount on", path))?;
+
+        let attached = match syscalls::move_mount(&new, path, libc::MOVE_MOUNT_BENEATH) {
+            Ok(()) => syscalls::umount(path, libc::MNT_DETACH),
+            // Before Linux 6.5 the new mount can only go on top, and the dead one stays until `clean_up`.
+            Err(_) => syscalls::move_mount(&new, path, 0),
+        };
+        // This ends the connection of a mount that is not attached. Otherwise dropping its session would unmount the path.
+        drop(new);
+        attached.map_err(at("mount on", path))?;
+        Ok(session)
+    }
+
+    pub(crate) fn require_dead_mount(&self) -> Result<(), Error> {
+        if has_dead_mount(&self.path)? {
+            return Ok(());
+        }
+        let why = "it has been unmounted or replaced meanwhile";
+        Err(Error::refused(format!("replace the dead mount on {}", self.path.display()), why))
+    }
+
+    /// Removes the dead mounts that an unmount has uncovered.
+    pub(crate) fn clean_up(&self) {
+        if self.dead.is_some()
+            && let Err(error) = remove_dead_mounts(&self.path)
+        {
+            tracing::warn!("{error}");
+        }
     }
 
     /// Lets the page cache of this mount read in the largest requests. FUSE itself can only lower that, and only root may raise it.
@@ -78,6 +155,29 @@ impl MountPoint {
         let setting = format!("/sys/class/bdi/{}:{}/read_ahead_kb", stat.stx_dev_major, stat.stx_dev_minor);
         std::fs::write(setting, (IO_BYTES_MAX >> 10).to_string())
     }
+}
+
+/// This unmounts, and so belongs into a private namespace.
+fn lock_below_dead_mounts(path: &Path) -> io::Result<Option<OwnedFd>> {
+    while has_dead_mount(path).map_err(|error| io::Error::other(error.to_string()))? {
+        syscalls::umount(path, libc::MNT_DETACH)?;
+    }
+
+    // Any other way to open an automount point would trigger it.
+    let below = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    let is_automount = rustix::fs::fstatfs(below)?.f_type == libc::AUTOFS_SUPER_MAGIC;
+    Ok(if is_automount { None } else { try_lock(path).ok() })
+}
+
+pub(crate) fn has_dead_mount(path: &Path) -> Result<bool, Error> {
+    Ok(mounted_on(path)?.is_some() && is_dead(path))
+}
+
+fn remove_dead_mounts(path: &Path) -> Result<(), Error> {
+    while has_dead_mount(path)? {
+        umount(path, UnmountMode::Force)?;
+    }
+    Ok(())
 }
 
 /// An id that depends only on the host, its boot and the directory. Returns `None` if one of them cannot be identified.
@@ -91,14 +191,12 @@ fn stable_client_id(dir: &OwnedFd) -> Option<ClientId> {
 }
 
 /// Unmounts a file system of ours. A dead mount is always forced.
-pub fn unmount(dir: &Path, mut mode: UnmountMode) -> Result<(), Error> {
+pub fn unmount(dir: &Path, mode: UnmountMode) -> Result<(), Error> {
     let path = find_mount(dir)?;
     if mode == UnmountMode::IfIdle && is_dead(&path) {
-        mode = UnmountMode::Force;
+        return remove_dead_mounts(&path);
     }
-    if mode == UnmountMode::IfIdle
-        && rustix::fs::getxattr(&path, XATTR_NAME_SYNC, &mut [0_u8; 0]) == Err(Errno::TIMEDOUT)
-    {
+    if mode == UnmountMode::IfIdle && !try_sync(&path) {
         let why =
             "its last changes are not durable, since no leader takes them; with --force they may be lost";
         return Err(Error::refused(format!("unmount {}", path.display()), why));
@@ -107,10 +205,59 @@ pub fn unmount(dir: &Path, mut mode: UnmountMode) -> Result<(), Error> {
 
     // The mount's process holds the directory's lock until it has given up its lease.
     let deadline = Deadline::after(EXIT_TIMEOUT);
-    while matches!(try_lock(&path), Err(Errno::WOULDBLOCK)) && !deadline.passed() {
+    while matches!(try_lock(&path), Err(Errno::WOULDBLOCK | Errno::NOTCONN)) && !deadline.passed() {
         std::thread::park_timeout(EXIT_POLL);
     }
-    Ok(())
+    remove_dead_mounts(&path)
+}
+
+/// Changes the flags of a mount. `caching` is the option that the caller expects it to have.
+pub fn remount(dir: &Path, flags: MountFlags, caching: Option<&str>) -> Result<(), Error> {
+    let refuse = |why: &str| Err(Error::refused(format!("remount {}", dir.display()), why));
+    let path = resolve(dir).map_err(at("remount", dir))?;
+    let Some(entry) = mounted_on(&path)? else {
+        return refuse("no file system of Drystone is mounted there");
+    };
+
+    if is_dead(&path) {
+        return refuse("its process has ended: mount it again");
+    }
+    if !flags.read_only && entry.source.split(":/").next().is_some_and(|volume| volume.contains('@')) {
+        return refuse("a snapshot can only be read");
+    }
+    if caching.is_some_and(|wanted| !has_caching(&path, wanted)) {
+        return refuse("its caching cannot be changed: unmount it, and mount it again");
+    }
+
+    let mut bits = libc::MS_REMOUNT | libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOATIME;
+    if flags.read_only {
+        bits |= libc::MS_RDONLY;
+    }
+    if flags.no_exec {
+        bits |= libc::MS_NOEXEC;
+    }
+    match syscalls::mount(&path, c"", bits) {
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+            refuse("programs have files open for writing (`fuser -vm DIR` lists them)")
+        }
+        Err(error) => Err(at("remount", dir)(error).into()),
+        Ok(()) if flags.read_only && !try_sync(&path) => {
+            refuse("it is read-only now, but its last changes are not durable, since no leader takes them")
+        }
+        Ok(()) => Ok(()),
+    }
+}
+
+fn has_caching(path: &Path, wanted: &str) -> bool {
+    let mut buffer = [0_u8; CACHING_BYTES_MAX];
+    let len = rustix::fs::getxattr(path, XATTR_NAME_CACHING, &mut buffer).unwrap_or(0);
+    let present = &buffer[..len];
+    present == wanted.as_bytes() || (wanted == "sync" && present == b"nocache")
+}
+
+/// Returns false if no leader takes the mount's last changes.
+fn try_sync(path: &Path) -> bool {
+    rustix::fs::getxattr(path, XATTR_NAME_SYNC, &mut [0_u8; 0]) != Err(Errno::TIMEDOUT)
 }
 
 /// The path of a mount that is to be ended. Refuses a directory on which nothing of ours is mounted.
@@ -130,18 +277,20 @@ fn resolve(dir: &Path) -> io::Result<PathBuf> {
     std::fs::read_link(format!("/proc/self/fd/{}", dir.as_raw_fd()))
 }
 
-/// The name of the file system, if the topmost mount on this directory is ours.
-fn mounted_on(path: &Path) -> Result<Option<String>, Error> {
-    let table_path = Path::new("/proc/self/mounts");
+/// The topmost mount on this directory, if it is ours.
+fn mounted_on(path: &Path) -> Result<Option<TableEntry>, Error> {
+    let table_path = Path::new("/proc/thread-self/mounts");
     let table = std::fs::read(table_path).map_err(at("read", table_path))?;
 
     for line in String::from_utf8_lossy(&table).lines().rev() {
-        let fields: Vec<_> = line.split(' ').take(3).map(procfs::unescape).collect();
-        let [source, target, fs_type] = fields.as_slice() else { continue };
+        let fields: Vec<_> = line.split(' ').take(4).map(procfs::unescape).collect();
+        let [source, target, fs_type, options] = fields.as_slice() else { continue };
 
         if *target == path.to_string_lossy() {
             let is_ours = fs_type.strip_prefix("fuse.") == Some(SUBTYPE);
-            return Ok(if is_ours { Some(source.clone()) } else { None });
+            let has = |wanted| options.split(',').any(|option| option == wanted);
+            let flags = MountFlags { read_only: has("ro"), no_exec: has("noexec") };
+            return Ok(is_ours.then(|| TableEntry { source: source.clone(), flags }));
         }
     }
     Ok(None)
@@ -149,7 +298,10 @@ fn mounted_on(path: &Path) -> Result<Option<String>, Error> {
 
 /// Whether a mount's process is gone. A living one refuses this attribute without asking its leader.
 fn is_dead(path: &Path) -> bool {
-    rustix::fs::getxattr(path, "system.drystone", &mut [0_u8; 0]) == Err(Errno::NOTCONN)
+    matches!(
+        rustix::fs::getxattr(path, "system.drystone", &mut [0_u8; 0]),
+        Err(Errno::NOTCONN | Errno::CONNABORTED)
+    )
 }
 
 fn try_lock(path: &Path) -> Result<OwnedFd, Errno> {
@@ -160,19 +312,12 @@ fn try_lock(path: &Path) -> Result<OwnedFd, Errno> {
 
 /// Unmounts by the system call, or by `fusermount3` if this user may not make that call.
 fn umount(path: &Path, mode: UnmountMode) -> Result<(), Error> {
-    let with_context = at("unmount", path);
-    let c_path = CString::new(path.as_os_str().as_bytes()).map_err(|error| with_context(error.into()))?;
     let flags = match mode {
-        UnmountMode::IfIdle => libc::UMOUNT_NOFOLLOW,
-        UnmountMode::Force => libc::UMOUNT_NOFOLLOW | libc::MNT_FORCE | libc::MNT_DETACH,
+        UnmountMode::IfIdle => 0,
+        UnmountMode::Force => libc::MNT_FORCE | libc::MNT_DETACH,
     };
+    let Err(error) = syscalls::umount(path, flags) else { return Ok(()) };
 
-    // SAFETY: the path ends with a zero byte, and outlives the call.
-    if unsafe { libc::umount2(c_path.as_ptr(), flags) } == 0 {
-        return Ok(());
-    }
-
-    let error = io::Error::last_os_error();
     match error.kind() {
         io::ErrorKind::PermissionDenied => {
             let flags = if mode == UnmountMode::Force { "-uz" } else { "-u" };
@@ -183,6 +328,6 @@ fn umount(path: &Path, mode: UnmountMode) -> Result<(), Error> {
             let why = "programs use it (`fuser -vm DIR` lists them); with --force they get errors";
             Err(Error::refused(format!("unmount {}", path.display()), why))
         }
-        _ => Err(with_context(error).into()),
+        _ => Err(at("unmount", path)(error).into()),
     }
 }

@@ -48,6 +48,9 @@ pub struct MountArgs {
     /// Do not unmount on SIGTERM or SIGINT: programs get errors, and cannot write into the directory below
     #[arg(long)]
     keep_mounted: bool,
+    /// Mount again whenever the mount's process dies
+    #[arg(long)]
+    restart: bool,
     /// Once mounted, log to the journal as drystone-mount
     #[arg(long)]
     journal: bool,
@@ -70,6 +73,10 @@ enum CacheOption {
 }
 
 pub(super) fn mount(global: &Global, args: MountArgs) -> Result<(), Error> {
+    if files_fuse::is_watchdog() {
+        return files_fuse::watch(std::io::stdin(), &args.dir, args.journal).map_err(from_fuse);
+    }
+
     let (volume, _) = split_source(&args.name);
     if let Some(seconds) = args.wait {
         wait_until_served(&global.contact(), volume, Duration::from_secs(seconds.into()))?;
@@ -107,7 +114,6 @@ fn mount_in_foreground(global: &Global, args: &MountArgs) -> Result<(), Error> {
     let contact = global.contact();
     let name = strip_volume_prefix(&args.name);
     let (volume, _) = split_source(name);
-    // The claim removes a dead mount, which should stay if there is nothing to replace it with.
     let leader_timeout = leader_timeout(&contact, volume)?;
     let mount_point = MountPoint::claim(name, &args.dir).map_err(from_fuse)?;
 
@@ -122,6 +128,7 @@ fn mount_in_foreground(global: &Global, args: &MountArgs) -> Result<(), Error> {
             Some(CacheOption::Nocache) => Caching::None,
         },
         keep_mounted: args.keep_mounted,
+        restart: args.restart,
         journal: args.journal,
         leader_timeout,
     };

@@ -58,7 +58,13 @@ fn mount_takes_options_and_directories_and_explains_what_it_refuses() {
         ln -s x a/link
         $DRYSTONE fs snap create home@one
         fails 32 "not a directory" mount -t drystone home:/link b
-        fails 1 "mount it again" mount -o remount,ro a
+
+        fails 32 "open for writing" mount -o remount,ro a 3>>a/x/y/file
+        fails 32 "mount it again" mount -o remount,writeback a
+        mount -o remount,ro,sync a
+        fails 1 "Read-only" touch a/file
+        mount -o remount,rw a
+        touch a/file
 
         mount -t fuse.drystone -o writeback home:/x/y b
         echo new >b/file
@@ -70,6 +76,7 @@ fn mount_takes_options_and_directories_and_explains_what_it_refuses() {
 
         mount -t drystone home@one:/x b
         [ $(cat b/y/file) = old ]
+        fails 32 "only be read" mount -o remount,rw b
         umount b
 
         mount -t drystone -o ro,noexec,nocache home:/x b
@@ -102,7 +109,7 @@ fn a_mount_from_fstab_waits_for_a_leader_logs_and_covers_its_directory_after_sig
 
         mount -T fstab $PWD/a
         [ $(cat a/file) = kept ]
-        umount a
+        $DRYSTONE fs unmount a
         rmdir a
     "#;
     let (mut command, journal) = host(&rig, script);
@@ -117,4 +124,33 @@ fn a_mount_from_fstab_waits_for_a_leader_logs_and_covers_its_directory_after_sig
     journal.accept().unwrap().0.read_to_string(&mut log).unwrap();
     assert!(log.starts_with("drystone-mount\n"), "{log}");
     assert!(log.contains("/a is mounted") && log.contains("/a was stopped"), "{log}");
+}
+
+#[test]
+fn a_killed_mount_comes_back_with_its_flags_and_never_uncovers_its_directory() {
+    let rig = Rig::small(1);
+    let script = r#"
+        touch a/below
+        mount -t drystone home:/ a
+        echo kept >a/file
+        mount -o remount,ro a
+
+        for _ in 1 2; do
+            exec 3<a/file
+            flock -s 3
+            process=$(pgrep --ns $$ -f "^drystone fs mount")
+            kill -KILL $process
+            timeout 60 tail -s 0.02 --pid $process -f /dev/null
+            timeout 60 bash -ec 'until cat a/file 2>/dev/null; do [ ! -e a/below ]; sleep 0.002; done' 3<&-
+
+            [ "$($DRYSTONE fs locks home --json)" = "[]" ]
+            fails 1 "Read-only" touch a/file
+        done
+
+        $DRYSTONE fs unmount a
+        rm a/below
+    "#;
+    let (mut command, _journal) = host(&rig, script);
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{}", said(&output));
 }
