@@ -37,8 +37,8 @@ impl State {
                 self.space_grants.end(gateway, handle.inode);
                 handle = Handle::root(handle.image);
             }
-            // A mount that comes back may read a file before it has registered the open.
-            Op::Revive | Op::Map { .. } | Op::Seek { .. }
+            // A mount that comes back may read a file before it has registered the open, or repeat an open that was lost.
+            Op::Revive | Op::Open { .. } | Op::Map { .. } | Op::Seek { .. }
                 if caller.client.is_some() && self.lapses.may_have_open(gateway, handle.inode) =>
             {
                 self.retention.unhide(handle.inode);

@@ -51,29 +51,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// The bugs that only mounts with buffers and open files can notice.
-    pub const OF_BUFFERS: [Self; 6] = [
-        Self::FlushOverLaterChange,
-        Self::ReplayPastRefusal,
-        Self::ServeEvictedClient,
-        Self::GrantMissingSpace,
-        Self::SnapshotWithoutRecall,
-        Self::ForgetLapsedOpens,
-    ];
-
-    /// The bugs that only holders of leases can notice.
-    pub const OF_LEASES: [Self; 8] = [
-        Self::AnswerBeforeReturn,
-        Self::ExpireHolderEarly,
-        Self::RenewPastRecall,
-        Self::ForgetHolders,
-        Self::UnboundedLeases,
-        Self::ShareVolatileChanges,
-        Self::SyncWithoutCommit,
-        Self::ReplayAsNew,
-    ];
-
-    /// All others.
+    /// The bugs that can be noticed without cache leases.
     pub const ALL: [Self; 8] = [
         Self::ReplyBeforeCommit,
         Self::CommitBeforeData,

@@ -1,8 +1,11 @@
-//! What `/proc` says about the threads that make requests.
+//! What the kernel says about the threads that make requests. One outside the mount's PID namespace has the number 0.
 
-/// The kernel turns a fatal signal into a pending `SIGKILL` of each thread. `None` if the thread cannot be seen from here: outside
-/// the mount's PID namespace it has the number 0.
-pub fn is_dying(thread: u32) -> Option<bool> {
+use files_gateway::mount::ProcessGroup;
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process_group};
+
+/// A field of `/proc/THREAD/status`, or `None` if the thread cannot be seen from here.
+fn status(thread: u32, field: &str) -> Option<String> {
     // In the `/proc` of another namespace, the number would be somebody else's.
     let pid_in_proc = std::fs::read_link("/proc/self").ok()?;
     if pid_in_proc.to_str()? != std::process::id().to_string() {
@@ -11,16 +14,40 @@ pub fn is_dying(thread: u32) -> Option<bool> {
 
     let status = std::fs::read(format!("/proc/{thread}/status")).ok()?;
     let status = String::from_utf8_lossy(&status);
-    let pending = status.lines().find_map(|line| line.strip_prefix("SigPnd:"))?;
-    let pending = u64::from_str_radix(pending.trim(), 16).ok()?;
+    status.lines().find_map(|line| line.strip_prefix(field)).map(|value| value.trim().to_owned())
+}
+
+/// The kernel turns a fatal signal into a pending `SIGKILL` of each thread.
+pub fn is_dying(thread: u32) -> Option<bool> {
+    let pending = u64::from_str_radix(&status(thread, "SigPnd:")?, 16).ok()?;
     Some(pending & (1 << (libc::SIGKILL - 1)) != 0)
 }
 
-/// FUSE does not pass these. A thread in another PID namespace seems to have none, and so loses a set-group-ID bit.
-#[allow(clippy::disallowed_methods, reason = "procfs does not wait for a device")]
+/// FUSE does not pass these. A thread that cannot be seen seems to have none, and so loses a set-group-ID bit.
 pub fn supplementary_groups(thread: u32) -> Vec<u32> {
-    let status = std::fs::read(format!("/proc/{thread}/status")).unwrap_or_default();
-    let status = String::from_utf8_lossy(&status);
-    let groups = status.lines().find_map(|line| line.strip_prefix("Groups:")).unwrap_or_default();
+    let groups = status(thread, "Groups:").unwrap_or_default();
     groups.split_whitespace().filter_map(|gid| gid.parse().ok()).collect()
+}
+
+pub fn process_group(thread: u32) -> ProcessGroup {
+    if thread == 0 {
+        return ProcessGroup::UNKNOWN;
+    }
+
+    // SAFETY: the call takes no pointer. That of `rustix` cannot return the 0 of a group from an outer namespace.
+    let group = unsafe { libc::getpgid(thread.cast_signed()) };
+    u32::try_from(group).map_or(ProcessGroup::UNKNOWN, ProcessGroup)
+}
+
+pub fn is_alive(group: ProcessGroup) -> bool {
+    Pid::from_raw(group.0.cast_signed())
+        .is_some_and(|group| test_kill_process_group(group) != Err(Errno::SRCH))
+}
+
+/// FUSE does not mark a read-ahead. But any other read is of one page, and its thread sleeps interruptibly, whereas one that waits
+/// for the page of a read-ahead is in "disk sleep".
+pub fn is_read_ahead(thread: u32, len: u32) -> bool {
+    // SAFETY: the call takes no pointer.
+    let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    len > page_bytes as u32 || status(thread, "State:").is_some_and(|state| state.starts_with('D'))
 }

@@ -3,8 +3,8 @@
 use crate::callers;
 use crate::convert::NodeIds;
 use crate::notify::Notifications;
-use files_gateway::mount::{self, MountEnv, Notification, NotificationGuard};
-use files_gateway::{ChangeLog, FilesProtocol, Gateway, TaskId};
+use files_gateway::mount::{self, MountEnv, Notification, NotificationGuard, ProcessGroup};
+use files_gateway::{ChangeLog, FilesProtocol, Gateway, TaskId, WriteKind};
 use files_protocol::{Answer, Attr, Credentials, Error, Files, Handle, Op};
 use reactor::{IoBuf, Mono};
 
@@ -60,8 +60,10 @@ impl MountEnv for FuseEnv {
         file: Handle,
         offset: Option<u64>,
         bytes: &[u8],
+        kind: WriteKind,
     ) -> Answer {
-        self.gateway.write(credentials, file, offset, bytes).await
+        let buf = IoBuf::from_vec(bytes.to_vec()).map_err(|_| Error::Io)?;
+        self.gateway.write_buffer(credentials, file, offset, buf, kind).await
     }
 
     fn with_change_log<T>(&self, inspect: impl FnOnce(&mut ChangeLog<FilesProtocol>) -> T) -> Option<T> {
@@ -79,6 +81,18 @@ impl MountEnv for FuseEnv {
         guard: NotificationGuard,
     ) -> std::io::Result<()> {
         self.notifications.send(&self.gateway, self.nodes.node(file), notification, guard).await
+    }
+
+    fn process_group(&self, thread: u32) -> ProcessGroup {
+        callers::process_group(thread)
+    }
+
+    fn is_alive(&self, group: ProcessGroup) -> bool {
+        callers::is_alive(group)
+    }
+
+    fn is_read_ahead(&self, thread: u32, len: u32) -> bool {
+        callers::is_read_ahead(thread, len)
     }
 
     fn is_dying(&self, thread: u32) -> Option<bool> {

@@ -120,7 +120,7 @@ impl Mount {
             format!("{}:{} (process {})", host_name(), mount_point.path.display(), std::process::id());
         let lease_mode = match options.caching {
             Caching::WriteThrough if root.snapshot.is_none() => Some(LeaseMode::Cache),
-            Caching::WriteBack if root.snapshot.is_none() => Some(LeaseMode::WriteBack),
+            Caching::WriteBack if root.snapshot.is_none() => Some(LeaseMode::Buffered),
             _ => None,
         };
         let client = MountClient::new(
@@ -128,6 +128,7 @@ impl Mount {
             root,
             label.chars().take(LABEL_CHARS_MAX).collect(),
             lease_mode,
+            reactor::Planted::none(),
         );
 
         if mount_point.dead.is_some() && root.snapshot.is_none() {

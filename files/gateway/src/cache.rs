@@ -73,6 +73,13 @@ impl Cache {
         }
     }
 
+    /// The space for buffers ends when the file is closed.
+    pub fn end_space_grant(&mut self, handle: Handle) {
+        if let Some(file) = self.files.get_mut(&handle.inode) {
+            file.grant.space_bytes = 0;
+        }
+    }
+
     /// When the leases end, unless they are renewed.
     pub fn valid_until(&self) -> Mono {
         self.valid_until.unwrap_or_default()

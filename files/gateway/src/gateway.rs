@@ -1,10 +1,10 @@
 //! The gateway's loop, its tasks and timers, and the entry points for calls.
 
-use crate::FilesProtocol;
 use crate::images::ImageState;
 use crate::protocol::volume_of;
 use crate::revival::call_reviving;
 use crate::snapshot_reader::SnapshotReader;
+use crate::{FilesProtocol, WriteKind};
 use client::{AdminDone, AdminError, AdminTicket, ClientCore};
 use files_protocol::{
     Answer, Attr, Call, Credentials, Error, FileSystem, Files, Handle, IO_BYTES_MAX, IdempotencyKey, Op,
@@ -281,7 +281,7 @@ impl Gateway {
         bytes: &[u8],
     ) -> Answer {
         let buf = IoBuf::from_vec(bytes.to_vec()).map_err(|_| Error::Io)?;
-        self.write_buffer(credentials, file, offset, buf).await
+        self.write_buffer(credentials, file, offset, buf, WriteKind::Plain).await
     }
 
     /// Carries a call to its leader, with an idempotency key if it has none yet.
@@ -326,7 +326,7 @@ impl Files for Gateway {
         offset: Option<u64>,
         buf: IoBuf,
     ) -> Answer {
-        self.write_buffer(credentials, file, offset, buf).await
+        self.write_buffer(credentials, file, offset, buf, WriteKind::Plain).await
     }
 
     fn file_systems(&self) -> Option<Rc<[FileSystem]>> {

@@ -22,6 +22,7 @@ pub use revival::call_reviving;
 pub use volume::Findings;
 pub use volume::lost::{Damaged, Probe};
 pub use volume_client::{ChangeLog, ClientConfig, Error, TaskId};
+pub use write::WriteKind;
 
 /// What the repair of a file system takes.
 pub mod repair {

@@ -1,6 +1,6 @@
 //! The protocol of file systems, as the hub needs it.
 
-use files_protocol::{Answer, Body, Call, Change, Create, Credentials, Error, Handle, Op, Reply};
+use files_protocol::{Answer, Body, Call, Change, Create, Error, Handle, Op, Reply};
 use placement::files::Kind;
 use reactor::invariant::OrBug;
 use volume_client::{Durability, LogEvent, Protocol, Replay, ReplayKey, VolumeRef, WaitMode};
@@ -45,13 +45,11 @@ impl Protocol for FilesProtocol {
             (Op::Sync, Ok(_) | Err(Error::Unsupported)) => Some(LogEvent::Synced),
             (Op::Replay { .. }, Err(error)) => Some(LogEvent::ReplayFailed(*error)),
             (_, Ok(Reply { body: Body::Changed(Change { receipt: Some(receipt), .. }), .. })) => {
-                let op = volume::codec::encode(&call.op).ok().or_bug()?;
+                let op = volume::codec::encode(&call.op.clone().into_plain()).ok().or_bug()?;
                 let bytes = op.capacity();
 
-                // The change counts even if its client has expired by then.
-                let credentials = Credentials { client: None, ..call.credentials.clone() };
                 let replay = Call {
-                    credentials,
+                    credentials: call.credentials.clone(),
                     handle: call.handle,
                     op: Op::Replay { receipt: receipt.clone(), op },
                 };

@@ -17,6 +17,23 @@ use volume_client::{Promise, VolumeRef, promise};
 const DIRECT_BYTES_MIN: usize = 256 << 10;
 const BLOCK_BYTES: u64 = wire::BLOCK_BYTES as u64;
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WriteKind {
+    /// Its program waits for it.
+    Plain,
+    /// A mount has answered it from a buffer.
+    Flush,
+}
+
+impl WriteKind {
+    pub fn wrap(self, op: Op) -> Op {
+        match self {
+            Self::Plain => op,
+            Self::Flush => op.into_flush(),
+        }
+    }
+}
+
 /// Whole blocks of the reservation, and the image to write them to.
 struct Allocation {
     image: ImageHandle,
@@ -24,12 +41,14 @@ struct Allocation {
 }
 
 impl Gateway {
-    pub(crate) async fn write_buffer(
+    /// Works like [`files_protocol::Files::write_from`].
+    pub async fn write_buffer(
         &self,
         credentials: &Credentials,
         file: Handle,
         offset: Option<u64>,
         buf: IoBuf,
+        kind: WriteKind,
     ) -> Answer {
         if file.snapshot.is_some() || file.inode == Inode::SNAPSHOTS {
             return Err(Error::ReadOnly);
@@ -49,13 +68,13 @@ impl Gateway {
             let gateway = self.clone();
             let credentials = credentials.clone();
             self.spawn(async move {
-                let answer = gateway.write_direct(&credentials, file, offset, &buf, &promise).await;
+                let answer = gateway.write_direct(&credentials, file, offset, &buf, kind, &promise).await;
                 promise.resolve(answer);
             });
             return answer.await;
         }
 
-        self.forward(credentials, file, Op::Write { offset, bytes: buf.as_slice().to_vec() }).await
+        self.forward(credentials, file, kind.wrap(Op::Write { offset, bytes: buf.as_slice().to_vec() })).await
     }
 
     async fn write_direct(
@@ -64,6 +83,7 @@ impl Gateway {
         file: Handle,
         offset: u64,
         buf: &IoBuf,
+        kind: WriteKind,
         caller: &Promise<Answer>,
     ) -> Answer {
         let volume = VolumeRef::live(file.image);
@@ -83,7 +103,7 @@ impl Gateway {
                 _ if !caller.is_awaited() => Err(Error::Io),
                 Ok(()) => {
                     let adopt = Op::Adopt { offset, len: buf.len() as u32, address, owner };
-                    self.forward(credentials, file, adopt).await
+                    self.forward(credentials, file, kind.wrap(adopt)).await
                 }
                 // The file system has another leader.
                 Err(IoError::FENCED) => {

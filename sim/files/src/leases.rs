@@ -1,17 +1,32 @@
-//! Cache leases and write-back: the real leader, and the real `Cache` and `ChangeLog` of several mounts.
+//! Cache leases and write-back: the real leader, and the real state machines of several mounts.
 //!
-//! `world` is one seed with its faults, and `mount` drives a cache as a FUSE mount does. `programs` draws requests. `history` judges
-//! each answer and each cache by a `tree`, to which it applies the changes in the order in which the leader has made them.
+//! `world` is one seed with its faults. Each `host` gives its mount an `env` with a `clock`. Two kinds of work run side by side:
+//!
+//! - `programs` draws single requests. `history` judges each answer and each cache by a `tree`, to which it applies the changes in the
+//!   order in which the leader has made them.
+//! - `applications` make system calls through models of the `kernel` and its `page_cache`, or act as a `delegate` of NFS. They are
+//!   judged only by the `promises` that those calls have made.
 
+mod applications;
+mod bugs;
+mod clock;
+mod delegate;
+mod env;
 mod history;
-mod mount;
+mod host;
+mod kernel;
+mod page_cache;
 mod programs;
+mod promises;
 mod tree;
 mod world;
 
 pub use world::World;
 
 use files_protocol::{Handle, Inode};
+
+/// The first host caches nothing, and reads everything in the end.
+const HOSTS: usize = 6;
 
 /// A handle as a mount makes it, for any generation.
 fn handle_of(inode: Inode) -> Handle {

@@ -52,6 +52,9 @@ pub fn words(call: &Call) -> String {
         Op::Rename { name, to, to_name, mode } => {
             format!("Rename {name:?} to {:?} {to_name:?}, {mode:?}", to.inode)
         }
+        Op::Flush(_) => {
+            return format!("flush of {}", words(&Call { op: call.op.clone().into_plain(), ..call.clone() }));
+        }
         Op::Replay { receipt, .. } => format!("Replay on {:?}", receipt.inodes),
         op => format!("{op:?}"),
     };

@@ -1,9 +1,9 @@
 //! The data that a write-back mount has answered and not sent, and the errors that it has yet to report.
 
 use super::env::FileHandle;
-use files_protocol::{Attr, AttrChanges, Error, Handle, IO_BYTES_MAX, LEADER_WRITE_BYTES_MAX};
+use files_protocol::{Attr, AttrChanges, Error, Handle, IO_BYTES_MAX, LEADER_WRITE_BYTES_MAX, buffer_cost};
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use tokio::sync::Mutex;
 
@@ -57,6 +57,10 @@ pub struct FileBuffer {
     runs: RefCell<VecDeque<Run>>,
     /// What the runs count, including those in flight.
     bytes: Cell<usize>,
+    /// The same in terms of granted space.
+    space_bytes: Cell<u64>,
+    /// The mount was evicted.
+    pub is_fenced: Cell<bool>,
     /// Held while runs are sent.
     pub flushing: Mutex<()>,
 }
@@ -90,6 +94,12 @@ impl FileBuffer {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Lost {
+    Data,
+    Metadata,
+}
+
 #[derive(Default)]
 pub struct WriteBuffers {
     /// The files that have runs or attributes, also in flight.
@@ -97,6 +107,8 @@ pub struct WriteBuffers {
     bytes: usize,
     /// The errors that no `fsync` has reported. As in Linux, they also reach a program that opens the file later.
     unreported: BTreeMap<Handle, Error>,
+    /// Those of these files that have lost writes.
+    lacking_data: BTreeSet<Handle>,
     /// An error for which there was no room. It stands for all files, until the unmount.
     overflow: Option<Error>,
 }
@@ -110,13 +122,15 @@ impl WriteBuffers {
         self.files.keys().copied().collect()
     }
 
-    pub fn has_room(&self, file: Handle, offset: Option<u64>, len: usize) -> bool {
+    pub fn has_room(&self, file: Handle, offset: Option<u64>, len: usize, granted_bytes: u64) -> bool {
         if self.files.get(&file).is_some_and(|buffer| buffer.attr.get().is_some()) {
             return false;
         }
 
         let file_bytes = self.files.get(&file).map_or(0, |buffer| buffer.bytes.get());
+        let space_bytes = self.files.get(&file).map_or(0, |buffer| buffer.space_bytes.get());
         len <= Run::len_max(offset)
+            && space_bytes + buffer_cost(len) <= granted_bytes
             && file_bytes + len <= FILE_BYTES_MAX
             && self.bytes + len <= MOUNT_BYTES_MAX
     }
@@ -134,11 +148,14 @@ impl WriteBuffers {
                     && last.end() == offset
                     && last.bytes.len() + added <= Run::len_max(offset) =>
             {
+                let cost_before = buffer_cost(last.bytes.len());
                 last.bytes.extend_from_slice(bytes);
+                buffer.space_bytes.update(|space| space + buffer_cost(last.bytes.len()) - cost_before);
             }
             last => {
                 has_completed = last.is_some();
                 added += RUN_OVERHEAD_BYTES;
+                buffer.space_bytes.update(|space| space + buffer_cost(bytes.len()));
                 runs.push_back(Run { offset, bytes: bytes.to_vec(), fh });
             }
         }
@@ -154,21 +171,54 @@ impl WriteBuffers {
         let freed: usize = runs.iter().map(|run| run.bytes.len() + RUN_OVERHEAD_BYTES).sum();
         self.bytes -= freed;
 
+        let cost: u64 = runs.iter().map(|run| buffer_cost(run.bytes.len())).sum();
+        buffer.space_bytes.update(|space| space - cost);
         buffer.bytes.update(|bytes| bytes - freed);
         if buffer.bytes.get() == 0 && buffer.attr.get().is_none() {
             self.files.remove(&file);
         }
     }
 
-    pub fn record_error(&mut self, file: Handle, error: Error) {
-        if self.unreported.len() < FAILED_FILES_MAX {
-            self.unreported.insert(file, error);
-        } else {
+    /// Keeps the attributes that are buffered now from being sent. Runs fail with their opens. Returns whether there are buffers.
+    pub fn fence(&self) -> bool {
+        for buffer in self.files.values() {
+            buffer.is_fenced.set(true);
+        }
+        !self.files.is_empty()
+    }
+
+    pub fn record_error(&mut self, file: Handle, error: Error, lost: Lost) {
+        if self.unreported.len() >= FAILED_FILES_MAX {
             self.overflow = Some(error);
+            return;
+        }
+
+        self.unreported.insert(file, error);
+        if lost == Lost::Data {
+            self.lacking_data.insert(file);
         }
     }
 
+    pub fn has_error(&self, file: Handle) -> bool {
+        self.unreported.contains_key(&file)
+    }
+
     pub fn take_error(&mut self, file: Handle) -> Option<Error> {
+        self.lacking_data.remove(&file);
         self.unreported.remove(&file).or(self.overflow)
+    }
+
+    /// Whether the leader lacks answered writes of any file.
+    pub fn has_incomplete_files(&self) -> bool {
+        !self.files.is_empty() || !self.lacking_data.is_empty()
+    }
+
+    pub fn lacks_data(&self, file: Handle) -> bool {
+        self.lacking_data.contains(&file)
+    }
+
+    /// Returns the error of lost writes once. An `fsync` still gets it.
+    pub fn take_data_loss(&mut self, file: Handle) -> Option<Error> {
+        self.unreported.get(&self.lacking_data.take(&file)?).copied()
     }
 }

@@ -1,17 +1,19 @@
 //! The mount as a client of the leader: its lease, its open files, and who holds locks.
 
 use super::buffers::WriteBuffers;
+use super::dependents::Dependents;
 use super::env::{AccessMode, FileHandle, MountEnv, OpenFlags};
 use super::inodes::InodeTable;
 use super::permissions::RecentModes;
+use super::planted::Bug;
+use super::state::{ClientState, LockOwnerState, Open, OpenFile, OpenStage, OpenSummary, OwnerId};
 use super::timeouts::Timeouts;
-use crate::Cache;
+use crate::{Cache, WriteKind};
 use files_protocol::{
-    Answer, ClientId, Credentials, Error, Handle, IdempotencyKey, Inode, LEASE_S, LeaseMode, Lock, LockKind,
-    Op,
+    Answer, ClientId, Credentials, Error, Handle, IdempotencyKey, Inode, LEASE_S, LeaseMode, LockKind, Op,
 };
+use reactor::Planted;
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use tokio::sync::Notify;
 
@@ -19,68 +21,7 @@ use tokio::sync::Notify;
 const POLL_MS: u64 = 10;
 const RENEWAL_INTERVAL_MS: u64 = LEASE_S * 1000 / 3;
 /// The pause after the leader has refused the mount or its key.
-const REJOIN_PAUSE_MS: u64 = 1_000;
-
-/// The owner of a lock: the kernel's id of a process or of an open file.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct OwnerId(pub u64);
-
-impl OwnerId {
-    pub fn lock(self, kind: LockKind, first: u64, last: u64, pid: u32) -> Lock {
-        Lock { owner: self.0.to_be_bytes().to_vec(), pid, kind, first, last }
-    }
-}
-
-/// An owner that has asked for a lock on a file.
-struct LockOwnerState {
-    /// The open that the owner has used last. Releasing it ends the owner's locks.
-    fh: FileHandle,
-    /// A lock has been granted. Ranges are not tracked, so it may have been unlocked since.
-    may_hold: bool,
-    was_exclusive: bool,
-}
-
-/// An open file description.
-pub struct Open {
-    pub mode: AccessMode,
-    pub is_sync: bool,
-    /// It reads through the page cache, and relies on the pages of earlier opens.
-    pub is_cached: bool,
-    /// A late error that the next write reports.
-    pub write_error: Option<Error>,
-    /// A late error that each `close` reports, until an `fsync` has. A child process must not take it from its parent.
-    pub sync_error: Option<Error>,
-}
-
-/// What is true of at least one open of a file.
-#[derive(Clone, Copy, Default)]
-pub struct OpenSummary {
-    pub is_readable: bool,
-    pub is_writable: bool,
-    pub is_cached: bool,
-}
-
-/// A file that is open here, or is being opened.
-#[derive(Default)]
-struct OpenFile {
-    opens: BTreeMap<FileHandle, Open>,
-    /// The opens that existed when locks on the file were lost.
-    lost: BTreeSet<FileHandle>,
-    lockers: BTreeMap<OwnerId, LockOwnerState>,
-}
-
-#[derive(Default)]
-struct ClientState {
-    /// `None` while the mount joins again, and after it has left.
-    id: Option<ClientId>,
-    /// The kernel's limit on open files bounds these.
-    files: BTreeMap<Handle, OpenFile>,
-    /// Those of them that the leader has not been told of: see `opens`.
-    unregistered: BTreeSet<Handle>,
-    last_fh: u64,
-    /// Writes of killed programs that may still land.
-    abandoned_writes: usize,
-}
+pub const REJOIN_PAUSE_MS: u64 = 1_000;
 
 pub struct MountClient<E> {
     pub env: E,
@@ -95,8 +36,12 @@ pub struct MountClient<E> {
     pub out_of_step: Notify,
     pub timeouts: RefCell<Timeouts>,
     pub buffers: RefCell<WriteBuffers>,
+    /// Signals that an open has ended.
+    released: Notify,
     label: String,
-    state: RefCell<ClientState>,
+    pub(super) state: RefCell<ClientState>,
+    pub(super) dependents: RefCell<Dependents>,
+    pub(super) planted: Planted<Bug>,
 }
 
 /// An open that the kernel does not know yet. It is undone when this is dropped.
@@ -109,7 +54,9 @@ pub struct PendingOpen<E: MountEnv> {
 impl<E: MountEnv> PendingOpen<E> {
     /// Hands the open over to the kernel, which sees to its release.
     pub fn commit(mut self) -> FileHandle {
-        self.client = None;
+        if let Some(client) = self.client.take() {
+            client.with_open(self.handle, Some(self.fh), |open| open.stage = OpenStage::Usable);
+        }
         self.fh
     }
 }
@@ -125,7 +72,13 @@ impl<E: MountEnv> Drop for PendingOpen<E> {
 }
 
 impl<E: MountEnv> MountClient<E> {
-    pub fn new(env: E, root: Handle, label: String, lease_mode: Option<LeaseMode>) -> Rc<Self> {
+    pub fn new(
+        env: E,
+        root: Handle,
+        label: String,
+        lease_mode: Option<LeaseMode>,
+        planted: Planted<Bug>,
+    ) -> Rc<Self> {
         Rc::new(Self {
             env,
             root,
@@ -134,10 +87,13 @@ impl<E: MountEnv> MountClient<E> {
             lease_mode,
             cache: RefCell::default(),
             out_of_step: Notify::new(),
+            released: Notify::new(),
             timeouts: RefCell::default(),
             buffers: RefCell::default(),
             label,
             state: RefCell::default(),
+            dependents: RefCell::default(),
+            planted,
         })
     }
 
@@ -172,6 +128,13 @@ impl<E: MountEnv> MountClient<E> {
             self.env.call(&credentials, root, Op::Join { verifier, label: self.label.clone() }).await?;
         }
 
+        self.resume_as(id).await;
+        Ok(())
+    }
+
+    /// Opens the open files under an id that has joined, and lets requests use it.
+    pub(super) async fn resume_as(&self, id: ClientId) {
+        let credentials = root_credentials(id);
         for handle in self.open_files() {
             self.mark_registered(handle);
             // This fails for a file that has lost its last name meanwhile, which is stale from now on.
@@ -179,7 +142,6 @@ impl<E: MountEnv> MountClient<E> {
         }
 
         self.state.borrow_mut().id = Some(id);
-        Ok(())
     }
 
     /// Keeps the lease alive, and never returns.
@@ -202,39 +164,8 @@ impl<E: MountEnv> MountClient<E> {
         }
     }
 
-    /// The lease of this id has ended. The mount joins under a new one, as another mount may have taken the old one.
-    fn handle_expiry(self: &Rc<Self>, id: ClientId) {
-        let mut state = self.state.borrow_mut();
-        if state.id != Some(id) {
-            // Another request has noticed it first.
-            return;
-        }
-        state.id = None;
-
-        let mut lost = 0;
-        for file in state.files.values_mut() {
-            let lockers = std::mem::take(&mut file.lockers);
-            if lockers.values().any(|locker| locker.may_hold) {
-                file.lost = file.opens.keys().copied().collect();
-                lost += 1;
-            }
-        }
-        tracing::warn!("the mount's lease has ended; {lost} files have lost locks, and fail until closed");
-
-        let client = self.clone();
-        self.env.spawn(async move {
-            loop {
-                let new_id = ClientId(client.env.random());
-                if client.join(new_id).await.is_ok() {
-                    break;
-                }
-                client.env.sleep(REJOIN_PAUSE_MS).await;
-            }
-        });
-    }
-
-    /// Makes a request under the lease, and again under the next one if that has ended. It fails on an open that has lost its
-    /// locks, since somebody else may have them now. `request` must make at most one change.
+    /// Makes a request under the lease, and again under the next one if that has ended. It fails on an open that is fenced.
+    /// `request` must make at most one change.
     pub async fn with_lease<T>(
         self: &Rc<Self>,
         credentials: &Credentials,
@@ -247,7 +178,7 @@ impl<E: MountEnv> MountClient<E> {
         let once = Some(IdempotencyKey(key.to_be_bytes()));
 
         loop {
-            self.check_locks_intact(handle, fh)?;
+            self.check_not_fenced(handle, fh)?;
             let id = self.state.borrow().id;
             let Some(id) = id else {
                 self.env.sleep(POLL_MS).await;
@@ -257,7 +188,7 @@ impl<E: MountEnv> MountClient<E> {
             let needs_lease = handle.snapshot.is_none();
             let client = if needs_lease { Some(id) } else { None };
             match request(&Credentials { client, idempotency_key: once, ..credentials.clone() }).await {
-                Err(Error::Expired) if needs_lease => self.handle_expiry(id),
+                Err(Error::Expired) if needs_lease => self.handle_eviction(id),
                 answer => return answer,
             }
         }
@@ -271,10 +202,11 @@ impl<E: MountEnv> MountClient<E> {
         fh: Option<FileHandle>,
         op: Op,
     ) -> Answer {
+        let evictions = self.costly_evictions();
         if op.uses_leases() {
             self.flush(handle).await;
         }
-        self.check_locks_intact(handle, fh)?;
+        self.check_not_fenced(handle, fh)?;
         if let Some(answer) = self.cache.borrow().answer(handle, &op, self.env.now()) {
             return answer;
         }
@@ -285,7 +217,14 @@ impl<E: MountEnv> MountClient<E> {
                 self.limit_unsynced().await?;
             }
             self.register_before_removal(handle, &op).await;
-            let mut reply = self.call_leader(credentials, handle, fh, &op).await?;
+
+            let request = async |leased: &Credentials| {
+                if op.changes_files() && evictions != self.costly_evictions() {
+                    return Err(Error::Io);
+                }
+                self.learn_from(handle, &op, self.env.call(leased, handle, op.clone())).await
+            };
+            let mut reply = self.with_lease(credentials, handle, fh, request).await?;
             if op.changes_files() {
                 // The kernel drops these attributes itself, but would still take those of an older `GETATTR`, with their timeout.
                 reply.attrs_mut().for_each(|attr| self.invalidate_attr(attr.handle.inode));
@@ -297,19 +236,6 @@ impl<E: MountEnv> MountClient<E> {
         .await
     }
 
-    pub async fn call_leader(
-        self: &Rc<Self>,
-        credentials: &Credentials,
-        handle: Handle,
-        fh: Option<FileHandle>,
-        op: &Op,
-    ) -> Answer {
-        let request = async |leased: &Credentials| {
-            self.learn_from(handle, op, self.env.call(leased, handle, op.clone())).await
-        };
-        self.with_lease(credentials, handle, fh, request).await
-    }
-
     /// Sends bytes to the cluster. Without an offset they are appended.
     pub async fn write(
         self: &Rc<Self>,
@@ -318,11 +244,12 @@ impl<E: MountEnv> MountClient<E> {
         fh: Option<FileHandle>,
         offset: Option<u64>,
         bytes: &[u8],
+        kind: WriteKind,
     ) -> Answer {
         self.limit_unsynced().await?;
         let op = Op::Write { offset, bytes: Vec::new() };
         let request = async |leased: &Credentials| {
-            self.learn_from(handle, &op, self.env.write(leased, handle, offset, bytes)).await
+            self.learn_from(handle, &op, self.env.write(leased, handle, offset, bytes, kind)).await
         };
         let reply = self.with_lease(credentials, handle, fh, request).await?;
 
@@ -335,17 +262,6 @@ impl<E: MountEnv> MountClient<E> {
             inode.last_byte.set(bytes.last().copied());
         }
         Ok(reply)
-    }
-
-    /// Fails if the open file has lost its locks.
-    pub fn check_locks_intact(&self, handle: Handle, fh: Option<FileHandle>) -> Result<(), Error> {
-        if let Some(fh) = fh
-            && let Some(file) = self.state.borrow().files.get(&handle)
-            && file.lost.contains(&fh)
-        {
-            return Err(Error::Io);
-        }
-        Ok(())
     }
 
     pub fn is_open(&self, handle: Handle) -> bool {
@@ -424,7 +340,15 @@ impl<E: MountEnv> MountClient<E> {
             let file = state.files.entry(handle).or_default();
             file.opens.insert(
                 fh,
-                Open { mode, is_sync: flags.is_sync, is_cached: false, write_error: None, sync_error: None },
+                Open {
+                    stage: OpenStage::Opening,
+                    is_unlocking: false,
+                    mode,
+                    is_sync: flags.is_sync,
+                    is_cached: false,
+                    write_error: None,
+                    sync_error: None,
+                },
             );
             if mode != AccessMode::ReadOnly {
                 self.invalidate_attr(handle.inode);
@@ -435,6 +359,9 @@ impl<E: MountEnv> MountClient<E> {
 
     /// Ends an open, with the locks that belong to it.
     pub async fn release(self: &Rc<Self>, handle: Handle, fh: FileHandle) {
+        let has_locks = self.find_lock_owner(handle, fh).is_some();
+        self.with_open(handle, Some(fh), |open| open.is_unlocking = has_locks);
+
         self.flush(handle).await;
         while let Some(owner) = self.find_lock_owner(handle, fh) {
             self.unlock(handle, owner).await;
@@ -442,9 +369,9 @@ impl<E: MountEnv> MountClient<E> {
 
         let was_last = self.with_file(handle, |file| {
             file.opens.remove(&fh);
-            file.lost.remove(&fh);
             file.opens.is_empty()
         });
+        self.released.notify_waiters();
         if was_last != Some(true) {
             return;
         }
@@ -459,6 +386,27 @@ impl<E: MountEnv> MountClient<E> {
         if was_registered {
             let is_due = || !self.is_open(handle) || self.is_unregistered(handle);
             self.release_at_leader(handle, Op::Close, is_due).await;
+            self.cache.borrow_mut().end_space_grant(handle);
+        }
+    }
+
+    /// Waits for the end of the locks whose open is closed. The kernel lets `close` return without waiting for that.
+    pub async fn wait_for_releases(&self, handle: Handle) {
+        if self.planted.has(Bug::LockBeforeRelease) {
+            return;
+        }
+
+        let unlocking = |file: &mut OpenFile| {
+            Vec::from_iter(file.opens.iter().filter(|(_, open)| open.is_unlocking).map(|(fh, _)| *fh))
+        };
+        for fh in self.with_file(handle, unlocking).unwrap_or_default() {
+            loop {
+                let released = self.released.notified();
+                if self.with_open(handle, Some(fh), |_| ()).is_none() {
+                    break;
+                }
+                released.await;
+            }
         }
     }
 
@@ -570,7 +518,7 @@ impl<E: MountEnv> MountClient<E> {
         }
     }
 
-    fn with_file<T>(&self, handle: Handle, change: impl FnOnce(&mut OpenFile) -> T) -> Option<T> {
+    pub(super) fn with_file<T>(&self, handle: Handle, change: impl FnOnce(&mut OpenFile) -> T) -> Option<T> {
         self.state.borrow_mut().files.get_mut(&handle).map(change)
     }
 }
@@ -580,6 +528,6 @@ pub fn kernel_credentials() -> Credentials {
     Credentials { is_kernel_checked: true, ..Credentials::default() }
 }
 
-fn root_credentials(id: ClientId) -> Credentials {
+pub fn root_credentials(id: ClientId) -> Credentials {
     Credentials { client: Some(id), ..kernel_credentials() }
 }

@@ -42,6 +42,7 @@ impl<E: MountEnv> MountClient<E> {
         let handle = Handle { generation: 0, ..attr.handle };
         let Some(inode) = self.inodes.get(handle) else { return };
 
+        inode.shrinkage.wait_until_settled(&self.env).await;
         inode.observe(attr);
         let has_shrunk = attr.size < inode.size_floor();
         inode.lower_size(attr.size);
@@ -52,6 +53,7 @@ impl<E: MountEnv> MountClient<E> {
             let cause =
                 if has_old_pages && !has_shrunk { RefreshCause::CachedRead } else { RefreshCause::Reply };
             Box::pin(self.refresh(handle, &inode, cause)).await;
+            inode.shrinkage.wait_until_settled(&self.env).await;
         }
     }
 
@@ -61,6 +63,10 @@ impl<E: MountEnv> MountClient<E> {
         if let Some(inode) = self.inodes.get(handle) {
             inode.has_pages.set(inode.has_pages.get() || inode.is_populated.get());
             inode.lower_size(attr.size);
+            // Without another open, nothing makes the kernel discard the attributes that precede the first read.
+            if self.with_file(handle, |file| file.opens.len()) == Some(1) && inode.observe(attr) {
+                inode.shrinkage.former_size.set(0);
+            }
         }
         self.prepare_reply(attr).await;
     }
@@ -72,7 +78,7 @@ impl<E: MountEnv> MountClient<E> {
         }
     }
 
-    async fn drop_pages(&self, handle: Handle) {
+    pub(super) async fn drop_pages(&self, handle: Handle) {
         if let Some(inode) = self.inodes.get(handle).filter(|inode| inode.has_pages.get()) {
             let guard = inode.refreshing.clone().lock_owned().await;
             // A needless notification could keep a smaller size from the holder of a lock.
@@ -212,6 +218,7 @@ impl<E: MountEnv> MountClient<E> {
         notification: Notification,
         guard: NotificationGuard,
     ) {
+        inode.shrinkage.wait_until_settled(&self.env).await;
         if !matches!(notification, Notification::InvalidateRange { .. }) {
             inode.is_populated.set(false);
         }
@@ -225,6 +232,8 @@ impl<E: MountEnv> MountClient<E> {
 
         inode.pages_ctime.set(inode.pages_ctime.get().max(attr.ctime));
         if matches!(notification, Notification::Extend { .. }) {
+            // The file may have been truncated meanwhile.
+            inode.observe(&attr);
             inode.raise_size(attr.size.min(inode.attr().size));
         }
     }

@@ -5,8 +5,11 @@ use super::errno::{Errno, KernelResult, errno};
 use super::inodes::{FailedAppend, KernelInode};
 use super::interrupt::abort_on;
 use super::overlay::Patch;
+use super::planted::Bug;
 use super::request::RequestContext;
-use files_protocol::{Attr, Credentials, IO_BYTES_MAX, LEADER_WRITE_BYTES_MAX, Reply};
+use super::shrinkage::PageRead;
+use crate::WriteKind;
+use files_protocol::{Attr, Credentials, IO_BYTES_MAX, LEADER_WRITE_BYTES_MAX, Reply, Time};
 use reactor::IoBuf;
 use std::rc::Rc;
 
@@ -61,6 +64,7 @@ impl<E: MountEnv> RequestContext<E> {
 
     pub async fn read(&self, offset: u64, len: u32, path: IoPath) -> KernelResult<IoBuf> {
         let inode = self.begin_io(path)?;
+        let page_read = (path == IoPath::PageCache).then(|| inode.shrinkage.begin_read(offset));
         self.client.flush(self.handle).await;
         if path == IoPath::PageCache {
             // The kernel has taken the size of this host's writes if it asks for their last page.
@@ -76,17 +80,64 @@ impl<E: MountEnv> RequestContext<E> {
         let (attr, bytes) =
             self.client.with_lease(&self.credentials, self.handle, self.fh, read).await.map_err(errno)?;
 
-        // The page cache takes a short read for the end of the file.
-        if path == IoPath::PageCache && bytes.len() < len as usize && inode.observe(&attr) {
-            inode.lower_size(attr.size);
+        if let Some(page_read) = page_read {
+            if bytes.len() < len as usize {
+                self.prepare_short_read(&inode, &page_read, &attr, len, bytes.is_empty()).await?;
+            } else if inode.shrinkage.is_settling(self.client.env.now()) && !self.is_read_ahead(len) {
+                // The caller is on its way to the new end, page by page.
+                inode.shrinkage.pause(self.client.env.now());
+            }
         }
         Ok(bytes)
+    }
+
+    /// The page cache takes a short read for the end of the file. See `shrinkage`.
+    async fn prepare_short_read(
+        &self,
+        inode: &KernelInode,
+        read: &PageRead,
+        attr: &Attr,
+        len: u32,
+        is_past_the_end: bool,
+    ) -> KernelResult<()> {
+        let env = &self.client.env;
+        let shrinkage = &inode.shrinkage;
+        let is_newest = inode.observe(attr);
+
+        let mut is_unexpected =
+            is_past_the_end || attr.size < shrinkage.former_size.get().max(inode.size_floor());
+        if self.client.planted.has(Bug::ShortReadAtOnce) {
+            is_unexpected = false;
+        }
+        if is_unexpected {
+            shrinkage.former_size.update(|size| size.max(inode.size_floor()));
+            shrinkage.wait_for_turn(env, read).await;
+        }
+        if is_newest || is_unexpected {
+            inode.lower_size(attr.size);
+        }
+
+        if is_unexpected && self.is_read_ahead(len) {
+            return Err(Errno::INTR);
+        }
+        if !is_past_the_end && attr.ctime == inode.attr().ctime {
+            shrinkage.former_size.set(0);
+        }
+        Ok(())
+    }
+
+    /// The kernel interrupts only the requests that a thread waits for.
+    fn is_read_ahead(&self, len: u32) -> bool {
+        !self.interrupt.is_raised() && self.client.env.is_read_ahead(self.thread, len)
     }
 
     /// Returns how many bytes are stored.
     pub async fn write(&self, request: &WriteRequest) -> KernelResult<u32> {
         let inode = self.begin_io(request.path)?;
         self.interrupt.note_change();
+        if request.path == IoPath::WriteBack {
+            return Box::pin(self.write_dirty_pages(&inode, request)).await;
+        }
         if !self.client.is_write_back() {
             return Box::pin(self.write_through(&inode, request)).await;
         }
@@ -107,17 +158,32 @@ impl<E: MountEnv> RequestContext<E> {
         Ok(stored)
     }
 
+    async fn write_dirty_pages(&self, inode: &KernelInode, request: &WriteRequest) -> KernelResult<u32> {
+        let handle = self.handle;
+        self.client.flush(handle).await;
+        let result = if self.client.has_fenced_mapping(handle) {
+            Err(Errno::IO)
+        } else {
+            self.write_through(inode, request).await
+        };
+
+        // The kernel takes the pages for clean all the same.
+        if result.is_err() {
+            inode.pages_ctime.set(Time::default());
+            let client = self.client.clone();
+            self.client.env.spawn(async move { client.drop_pages(handle).await });
+        }
+        result
+    }
+
     /// Fails with the late error of an earlier write.
     fn try_buffer(&self, inode: &KernelInode, request: &WriteRequest) -> KernelResult<bool> {
-        if request.path == IoPath::WriteBack {
-            return Ok(false);
-        }
-        self.client.check_locks_intact(self.handle, self.fh).map_err(errno)?;
         if let Some(error) =
             self.client.with_open(self.handle, self.fh, |open| open.write_error.take()).flatten()
         {
             return Err(errno(error));
         }
+        self.client.check_not_fenced(self.handle, self.fh).map_err(errno)?;
 
         let offset = if request.is_append { None } else { Some(request.offset) };
         let is_buffered = !request.is_sync
@@ -230,6 +296,9 @@ impl<E: MountEnv> RequestContext<E> {
         if request.kill_suidgid {
             self.drop_privileges(&reply.attr).await?;
         }
+        if request.path == IoPath::Direct {
+            inode.shrinkage.wait_until_settled(&self.client.env).await;
+        }
         Ok(())
     }
 
@@ -242,7 +311,10 @@ impl<E: MountEnv> RequestContext<E> {
         bytes: &[u8],
     ) -> KernelResult<(Reply, Option<Rc<Patch>>)> {
         let write = async |bytes: &[u8]| {
-            self.client.write(&self.credentials, self.handle, self.fh, offset, bytes).await.map_err(errno)
+            self.client
+                .write(&self.credentials, self.handle, self.fh, offset, bytes, WriteKind::Plain)
+                .await
+                .map_err(errno)
         };
 
         let reply = match (request.path, offset) {

@@ -1,6 +1,7 @@
 //! The seam between a mount and its surroundings: the cluster, the kernel, time and tasks.
 
-use crate::FilesProtocol;
+use super::dependents::ProcessGroup;
+use crate::{FilesProtocol, WriteKind};
 use files_protocol::{Answer, Attr, Credentials, Error, Handle, Op};
 use reactor::{IoBuf, Mono};
 use volume_client::{ChangeLog, TaskId};
@@ -74,6 +75,7 @@ pub trait MountEnv: 'static {
         file: Handle,
         offset: Option<u64>,
         bytes: &[u8],
+        kind: WriteKind,
     ) -> Answer;
 
     /// Lends the volatile changes since the last `Op::Sync`. `None` if the file system is gone.
@@ -94,4 +96,11 @@ pub trait MountEnv: 'static {
     fn is_dying(&self, thread: u32) -> Option<bool>;
 
     fn supplementary_groups(&self, thread: u32) -> Vec<u32>;
+
+    fn process_group(&self, thread: u32) -> ProcessGroup;
+
+    fn is_alive(&self, group: ProcessGroup) -> bool;
+
+    /// Whether an unanswered read of pages is known to be one whose error the kernel ignores.
+    fn is_read_ahead(&self, thread: u32, len: u32) -> bool;
 }

@@ -2,6 +2,7 @@
 
 use super::errno::Errno;
 use super::overlay::Overlay;
+use super::shrinkage::Shrinkage;
 use files_protocol::{Attr, Handle, Time};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -40,6 +41,7 @@ pub struct KernelInode {
     /// Held by a write that extends the file. The mutex is fair, so these keep the kernel's order.
     pub extending: Mutex<Option<FailedAppend>>,
     pub overlay: Overlay,
+    pub shrinkage: Shrinkage,
 }
 
 impl KernelInode {
@@ -56,6 +58,7 @@ impl KernelInode {
             refreshing: Arc::default(),
             extending: Mutex::default(),
             overlay: Overlay::default(),
+            shrinkage: Shrinkage::default(),
         }
     }
 
@@ -66,6 +69,12 @@ impl KernelInode {
     /// Keeps these attributes unless newer ones are known, and returns whether it has.
     pub fn observe(&self, attr: &Attr) -> bool {
         let is_newest = attr.ctime >= self.attr().ctime;
+        let (older, newer) =
+            if is_newest { (self.attr().size, attr.size) } else { (attr.size, self.attr().size) };
+        if newer < older {
+            self.shrinkage.former_size.update(|size| size.max(older));
+        }
+
         if is_newest && self.attr.replace(*attr) != *attr {
             self.last_byte.set(None);
         }

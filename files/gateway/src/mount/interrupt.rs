@@ -27,6 +27,10 @@ impl Interrupt {
         }
     }
 
+    pub fn is_raised(&self) -> bool {
+        self.is_raised.get()
+    }
+
     /// Notes that the request is about to change something, so its program must not repeat it.
     pub fn note_change(&self) {
         self.is_change.set(true);

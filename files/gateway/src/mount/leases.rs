@@ -3,7 +3,8 @@
 use super::client::MountClient;
 use super::env::MountEnv;
 use super::interrupt::abort_on;
-use files_protocol::{Answer, Attr, Body, Credentials, Error, Handle, Inode, LeaseMode, Op};
+use files_protocol::{Answer, Attr, Body, Credentials, Error, FLUSH_RECALL, Handle, Inode, LeaseMode, Op};
+use futures_util::future::Either;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, future};
 use reactor::Mono;
@@ -15,22 +16,27 @@ use volume_client::TaskId;
 const RETRY_MS: u64 = 1_000;
 /// How long a recall waits for the kernel to drop pages. Reads do not depend on that.
 const PAGES_WAIT_MS: u64 = 500;
-/// How long a mount that gives up its leases waits for its buffered writes. A new leader would take none.
-const FLUSH_WAIT_MS: u64 = 1_000;
+/// A sleep of this length that takes twice as long counts as a suspension of the host.
+const SUSPENSION_CHECK_MS: u64 = 1_000;
 
 /// A change whose answer the cache has not seen. If its caller is killed first, the mount gives up its leases.
-struct PendingChange<'a, E>(Option<&'a MountClient<E>>);
+struct PendingChange<'a, E: MountEnv>(Option<&'a MountClient<E>>);
 
-impl<E> Drop for PendingChange<'_, E> {
+impl<E: MountEnv> Drop for PendingChange<'_, E> {
     fn drop(&mut self) {
         if let Some(client) = self.0 {
-            client.cache.borrow_mut().reset(None);
-            client.out_of_step.notify_one();
+            client.give_up_leases();
         }
     }
 }
 
 impl<E: MountEnv> MountClient<E> {
+    /// Stops relying on the leases at once, and has `hold_leases` subscribe again.
+    pub(super) fn give_up_leases(&self) {
+        self.cache.borrow_mut().reset(None);
+        self.out_of_step.notify_one();
+    }
+
     /// Awaits the leader's answer to an operation, and lets the cache learn from it.
     pub async fn learn_from(&self, handle: Handle, op: &Op, call: impl Future<Output = Answer>) -> Answer {
         let miss = self.cache.borrow().miss(handle);
@@ -99,6 +105,7 @@ impl<E: MountEnv> MountClient<E> {
     pub fn start_caching(self: &Rc<Self>) -> Option<TaskId> {
         let holder = self.env.spawn(self.clone().hold_leases(self.lease_mode?));
         self.env.spawn(self.clone().register_opens_periodically());
+        self.env.spawn(self.clone().watch_for_suspension());
         if self.is_write_back() {
             self.env.spawn(self.clone().sync_periodically());
         }
@@ -109,18 +116,41 @@ impl<E: MountEnv> MountClient<E> {
     async fn hold_leases(self: Rc<Self>, mode: LeaseMode) {
         loop {
             // The leader may be too old for leases, or unable to write.
-            let Ok((valid_until, _)) = self.call_for_term(Op::Subscribe(Some(mode))).await else {
+            let Ok(valid_until) = self.subscribe(mode).await else {
                 self.env.sleep(RETRY_MS).await;
                 continue;
             };
 
             self.cache.borrow_mut().reset(Some(valid_until));
-            if abort_on(self.out_of_step.notified(), self.follow_recalls()).await.is_none() {
-                // No recall will fetch buffered writes once the leases are gone.
-                let flush = abort_on(self.env.sleep(FLUSH_WAIT_MS), self.flush_all());
-                future::join(self.drop_caches(), flush).await;
-            } else {
-                self.drop_caches().await;
+            abort_on(self.out_of_step.notified(), self.follow_recalls()).await;
+            self.drop_caches().await;
+        }
+    }
+
+    /// Returns the end of the first term.
+    async fn subscribe(&self, mode: LeaseMode) -> Result<Mono, Error> {
+        let mut term = self.call_for_term(Op::Subscribe(Some(mode))).await;
+        if term == Err(Error::Unsupported) && mode == LeaseMode::Buffered {
+            // An older leader grants no space, so nothing is buffered.
+            term = self.call_for_term(Op::Subscribe(Some(LeaseMode::WriteBack))).await;
+        }
+        term.map(|(valid_until, _)| valid_until)
+    }
+
+    /// The kernel's timeouts stand still while the host is suspended, and leases do not. Never returns.
+    async fn watch_for_suspension(self: Rc<Self>) {
+        loop {
+            let before = self.env.now();
+            self.env.sleep(SUSPENSION_CHECK_MS).await;
+            if self.env.now() < before.plus_ms(2 * SUSPENSION_CHECK_MS) {
+                continue;
+            }
+
+            let inodes = self.timeouts.borrow().inodes();
+            for inode in inodes {
+                if self.timeouts.borrow_mut().take_attr(inode, before) {
+                    self.env.invalidate_attr(self.live(inode));
+                }
             }
         }
     }
@@ -156,13 +186,26 @@ impl<E: MountEnv> MountClient<E> {
                 future::pending().await
             };
             let renewal = abort_on(keep_returning, self.call_for_term(Op::AwaitRecalls)).await;
-            let Some(Ok((valid_until, recalled))) = renewal else { return };
+            let Some(Ok((valid_until, mut recalled))) = renewal else { return };
+
+            if recalled.contains(&FLUSH_RECALL) {
+                recalled.retain(|inode| *inode != FLUSH_RECALL);
+                returns.push(Either::Left(self.flush_for_snapshot()));
+            }
 
             self.cache.borrow_mut().renew(valid_until, &recalled);
             if !recalled.is_empty() {
-                returns.push(self.give_back(recalled));
+                returns.push(Either::Right(self.give_back(recalled)));
             }
         }
+    }
+
+    async fn flush_for_snapshot(self: &Rc<Self>) {
+        self.flush_all().await;
+        self.run_detached(async |client| client.write_back_mappings().await).await;
+
+        // If this fails, so does the next renewal.
+        let _ = self.call_as_holder(Op::Return(vec![FLUSH_RECALL])).await;
     }
 
     async fn give_back(self: &Rc<Self>, inodes: Vec<Inode>) {
@@ -183,11 +226,12 @@ impl<E: MountEnv> MountClient<E> {
         let _ = self.call_as_holder(Op::Return(inodes)).await;
     }
 
-    /// Buffered writes stay, since a new leader takes none before the mount has subscribed again.
+    /// Hands over all that only the leases have protected. Other hosts go on at the next `Op::Subscribe`.
     async fn drop_caches(self: &Rc<Self>) {
         self.cache.borrow_mut().reset(None);
         let inodes = self.timeouts.borrow().inodes();
-        self.take_from_kernel(&inodes).await;
+        future::join(self.take_from_kernel(&inodes), self.flush_all()).await;
+        self.report_failed_replays();
 
         // The cause may be that the mount was evicted, which this call deals with.
         let _ = self.call(&Credentials::default(), self.root, None, Op::Renew).await;

@@ -1,10 +1,10 @@
 //! The kernel's requests about locks, of both `fcntl` and `flock`.
 
-use super::client::OwnerId;
 use super::env::{FileHandle, MountEnv};
 use super::errno::{Errno, KernelResult, errno};
 use super::interrupt::abort_on;
 use super::request::RequestContext;
+use super::state::OwnerId;
 use files_protocol::{Attr, Body, Credentials, Error, Lock, LockKind, Op, Reply};
 use reactor::Backoff;
 
@@ -26,6 +26,7 @@ impl<E: MountEnv> RequestContext<E> {
             return Ok(None);
         }
 
+        self.client.wait_for_releases(self.handle).await;
         let test = async |credentials: &Credentials| {
             let reply = self.client.env.call(credentials, self.handle, Op::TestLock(lock.clone())).await?;
             let Body::Conflict(held) = reply.body else { return Ok(None) };
@@ -56,6 +57,9 @@ impl<E: MountEnv> RequestContext<E> {
             self.client.finish_writes().await;
         }
 
+        if !request.waits {
+            self.client.wait_for_releases(self.handle).await;
+        }
         let attr = self.acquire(request, fh).await?;
         self.client.note_lock(self.handle, request.owner, fh, lock.kind);
         if lock.kind != LockKind::None {

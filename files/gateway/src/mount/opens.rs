@@ -1,9 +1,10 @@
 //! Opens that the leader does not know of. A file is opened for reading under its lease alone, because no other host can remove it
-//! without a recall. The open is *registered* before the lease ends, and soon in any case, as the mount may be cut off.
+//! without a recall. The open is *registered* before the lease ends, and soon in any case. If the mount is cut off before that,
+//! the leader retains removed files until it has subscribed again.
 
 use super::client::{MountClient, kernel_credentials};
 use super::env::MountEnv;
-use files_protocol::{Handle, Op, Reply};
+use files_protocol::{Credentials, Handle, Op, Reply};
 use futures_util::{StreamExt, stream};
 use std::rc::Rc;
 
@@ -25,10 +26,11 @@ impl<E: MountEnv> MountClient<E> {
 
     async fn register_open(self: &Rc<Self>, file: Handle) {
         if self.mark_registered(file) {
-            // This fails for a file that was removed while the mount was cut off, which is stale from now on.
-            let _ = self
-                .call_leader(&kernel_credentials(), file, None, &Op::Open { read: false, write: false })
-                .await;
+            let open = async |leased: &Credentials| {
+                self.env.call(leased, file, Op::Open { read: false, write: false }).await
+            };
+            // This fails for a file that was removed after the mount's client had expired, which is stale from now on.
+            let _ = self.with_lease(&kernel_credentials(), file, None, open).await;
         }
     }
 

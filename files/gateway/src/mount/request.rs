@@ -1,9 +1,10 @@
 //! The kernel's requests about names, attributes and opens.
 
-use super::client::{MountClient, OwnerId, PendingOpen};
+use super::client::{MountClient, PendingOpen};
 use super::env::{AccessMode, FileHandle, MountEnv, OpenFlags};
 use super::errno::{Errno, KernelResult, errno};
 use super::interrupt::{Interrupt, abort_on};
+use super::state::OwnerId;
 use files_protocol::{
     AclKind, Answer, Attr, AttrChanges, Body, Create, Credentials, Error, ExtendedMode, FileKind, Handle, Op,
     Reply, SetTime,
@@ -78,16 +79,29 @@ impl<E: MountEnv> RequestContext<E> {
         if op.is_write() {
             self.interrupt.note_change();
         }
+        if op.changes_files() && self.client.is_write_back() {
+            Box::pin(self.check_for_losses(&op)).await?;
+        }
         let is_stat = op == Op::GetAttr;
+        let is_creation = matches!(op, Op::Create(_));
 
         let answer = self.client.call(credentials, self.handle, self.fh, op).await;
         if let Ok(reply) = &answer {
+            self.note_reply(reply, is_creation);
             for attr in reply.child.iter().chain([&reply.attr]) {
                 self.client.recent_modes.observe(attr);
             }
         }
         if !matches!(answer, Err(Error::Stale)) {
             return answer;
+        }
+
+        // The file may be gone because its creation was lost.
+        if !is_stat
+            && self.client.buffers.borrow().has_error(self.handle)
+            && self.is_misled_about(self.handle.inode)
+        {
+            return Err(Error::Io);
         }
 
         // The kernel holds FIFOs, working directories and `O_PATH` files without an open, so the leader does not keep them.
@@ -133,6 +147,9 @@ impl<E: MountEnv> RequestContext<E> {
             inode.observe(&attr);
             inode.lower_size(attr.size);
             inode.raise_size(attr.size);
+            if inode.attr() == attr {
+                inode.shrinkage.former_size.set(0);
+            }
         }
 
         // A notification does not make the kernel discard the reply to a `SETATTR`.
@@ -256,10 +273,15 @@ impl<E: MountEnv> RequestContext<E> {
         let flushed = abort_on(killed, client.flush(self.handle)).await;
         abort_on(client.env.sleep(CLOSE_WAIT_MS), client.unlock(self.handle, owner)).await;
 
-        let error = client.with_open(self.handle, self.fh, |open| {
-            open.sync_error.filter(|_| open.mode != AccessMode::ReadOnly)
+        let errors = client.with_open(self.handle, self.fh, |open| {
+            (open.mode != AccessMode::ReadOnly).then_some((open.write_error, open.sync_error))
         });
-        match error.flatten() {
+        let Some((unreported, error)) = errors.flatten() else { return flushed.ok_or(Errno::INTR) };
+
+        if client.is_write_back() {
+            self.note_close(unreported);
+        }
+        match error {
             Some(error) => Err(errno(error)),
             None => flushed.ok_or(Errno::INTR),
         }

@@ -1,15 +1,17 @@
-//! Write-back: writes are buffered under an exclusive lease, and the leader answers changes before their commit.
+//! Write-back: writes are buffered under an exclusive lease and within the space granted with it, and the leader answers changes
+//! before their commit.
 //!
 //! Except in `buffered_attrs`, every other request about a file *flushes* its buffer first. A *sync* makes durable
 //! what the leader has answered. The kernel's own write-back cache is not used, since it ignores the sizes that other hosts set.
 
-use super::buffers::{BufferedAttr, FileBuffer, Run};
+use super::buffers::{BufferedAttr, FileBuffer, Lost, Run};
 use super::client::{MountClient, kernel_credentials};
 use super::env::{FileHandle, MountEnv};
-use files_protocol::{Error, FILE_BYTES_MAX, Handle, Inode, LeaseMode, Op, Reply};
+use crate::WriteKind;
+use files_protocol::{Answer, AttrChanges, Credentials, Error, FILE_BYTES_MAX, Handle, LeaseMode, Op, Reply};
 use futures_util::future::join_all;
-use std::collections::BTreeMap;
 use std::rc::Rc;
+use volume::codec::decode;
 use volume_client::ChangeLog;
 
 /// The interval at which everything is flushed and synced, in milliseconds.
@@ -28,9 +30,17 @@ pub enum FlushScope {
     All,
 }
 
+/// A leader of an older release that has taken over knows no `Op::Flush`.
+async fn send_as_flush(send: impl AsyncFn(WriteKind) -> Answer) -> Result<(), Error> {
+    match send(WriteKind::Flush).await {
+        Err(Error::Unsupported) => Box::pin(send(WriteKind::Plain)).await.map(drop),
+        answer => answer.map(drop),
+    }
+}
+
 impl<E: MountEnv> MountClient<E> {
     pub fn is_write_back(&self) -> bool {
-        self.lease_mode == Some(LeaseMode::WriteBack)
+        self.lease_mode.is_some_and(LeaseMode::is_write_back)
     }
 
     /// Buffers a write, or returns false if it has to be made at once.
@@ -49,7 +59,7 @@ impl<E: MountEnv> MountClient<E> {
         if !grant.is_exclusive
             || has_privileges
             || is_too_large
-            || !buffers.has_room(file, offset, bytes.len())
+            || !buffers.has_room(file, offset, bytes.len(), grant.space_bytes)
         {
             return false;
         }
@@ -104,9 +114,8 @@ impl<E: MountEnv> MountClient<E> {
             && let Some(attr) = buffer.attr.get()
         {
             buffer.attr.set(Some(BufferedAttr { is_in_flight: true, ..attr }));
-            let op = Op::SetAttr { changes: attr.changes, ctime: None };
-            if let Err(error) = self.call_leader(&kernel_credentials(), file, None, &op).await {
-                self.report_late(file, error);
+            if let Err(error) = self.send_attr(file, &buffer, attr.changes).await {
+                self.report_late(file, error, Lost::Metadata);
             }
 
             buffer.attr.set(None);
@@ -115,21 +124,44 @@ impl<E: MountEnv> MountClient<E> {
     }
 
     async fn send_run(self: &Rc<Self>, file: Handle, run: &Run) -> Result<(), Error> {
-        self.write(&kernel_credentials(), file, run.fh, run.offset, &run.bytes).await.map(drop)
+        let credentials = kernel_credentials();
+        send_as_flush(async |kind| self.write(&credentials, file, run.fh, run.offset, &run.bytes, kind).await)
+            .await
+    }
+
+    async fn send_attr(
+        self: &Rc<Self>,
+        file: Handle,
+        buffer: &FileBuffer,
+        changes: AttrChanges,
+    ) -> Result<(), Error> {
+        let op = Op::SetAttr { changes, ctime: None };
+        let request = async |leased: &Credentials| {
+            if buffer.is_fenced.get() {
+                return Err(Error::Io);
+            }
+            let send = async |kind: WriteKind| {
+                self.learn_from(file, &op, self.env.call(leased, file, kind.wrap(op.clone()))).await
+            };
+            send_as_flush(send).await
+        };
+        self.with_lease(&kernel_credentials(), file, None, request).await
     }
 
     /// Nothing is stored behind a part that is missing.
     fn discard_runs(&self, file: Handle, buffer: &FileBuffer, error: Error) {
         self.buffers.borrow_mut().retire(file, &buffer.take_all());
-        self.report_late(file, error);
+        self.report_late(file, error, Lost::Data);
     }
 
-    fn report_late(&self, file: Handle, error: Error) {
-        tracing::warn!("changes of inode {} that were not synced have failed: {error}", file.inode.0);
+    fn report_late(&self, file: Handle, error: Error, lost: Lost) {
+        if !self.buffers.borrow().has_error(file) {
+            tracing::warn!("changes of inode {} that were not synced have failed: {error}", file.inode.0);
+        }
         let error =
             if matches!(error, Error::NoSpace | Error::Quota | Error::TooLarge) { error } else { Error::Io };
 
-        self.buffers.borrow_mut().record_error(file, error);
+        self.buffers.borrow_mut().record_error(file, error, lost);
         self.fail_opens(file, error);
     }
 
@@ -148,32 +180,36 @@ impl<E: MountEnv> MountClient<E> {
         self.env.with_change_log(|log| log.bytes())
     }
 
-    /// Takes the files whose volatile changes could not be replayed, each with the reason.
-    fn take_failed_changes(&self) -> BTreeMap<Inode, Error> {
-        let mut files = BTreeMap::new();
+    /// Turns the volatile changes that could not be replayed into late errors.
+    pub(super) fn report_failed_replays(&self) {
         for (call, error) in self.env.with_change_log(ChangeLog::take_failures).into_iter().flatten() {
-            let Op::Replay { receipt, .. } = call.op else { continue };
+            let Op::Replay { receipt, op } = call.op else { continue };
+            self.state.borrow_mut().has_lost_replays = true;
+            self.dependents.borrow_mut().mislead_unsynced(self.env.now());
+
+            let lost = if let Some(Op::Write { .. }) = decode(&op) { Lost::Data } else { Lost::Metadata };
             for inode in receipt.inodes {
-                files.entry(inode).or_insert(error);
+                let file = self.live(inode);
+                if let Some(known) = self.inodes.get(file) {
+                    known.forget_version();
+                }
+                self.invalidate_attr(inode);
+                self.report_late(file, error, lost);
             }
         }
-        files
     }
 
     /// Makes durable all that the leader has answered.
     pub async fn sync(&self) -> Result<(), Error> {
+        let number = self.dependents.borrow_mut().begin_sync();
         let mut result = Ok(());
         if self.is_write_back() && self.unsynced_bytes() != Some(0) {
             result = self.call_as_holder(Op::Sync).await.map(drop);
         }
 
-        for (inode, error) in self.take_failed_changes() {
-            let file = self.live(inode);
-            if let Some(known) = self.inodes.get(file) {
-                known.forget_version();
-            }
-            self.invalidate_attr(inode);
-            self.report_late(file, error);
+        self.report_failed_replays();
+        if result.is_ok() {
+            self.dependents.borrow_mut().end_sync(number);
         }
         // Programs take the errno of an unsupported call for a success.
         result.map_err(|error| if error == Error::Unsupported { Error::Io } else { error })
@@ -191,13 +227,13 @@ impl<E: MountEnv> MountClient<E> {
     pub async fn fsync(self: &Rc<Self>, file: Handle, fh: Option<FileHandle>) -> Result<(), Error> {
         self.flush(file).await;
         self.sync().await?;
-        self.check_locks_intact(file, fh)?;
 
         let of_file = self.buffers.borrow_mut().take_error(file);
         let of_open = self.with_open(file, fh, |open| {
             open.write_error = None;
             open.sync_error.take()
         });
+        self.check_not_fenced(file, fh)?;
         of_open.flatten().or(of_file).map_or(Ok(()), Err)
     }
 
@@ -212,6 +248,7 @@ impl<E: MountEnv> MountClient<E> {
             self.env.sleep(SYNC_INTERVAL_MS).await;
             // The changes are kept, and the next round tries again.
             let _ = self.sync_all().await;
+            self.dependents.borrow_mut().forget_ended(self.env.now(), |group| self.env.is_alive(group));
         }
     }
 }

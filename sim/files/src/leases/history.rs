@@ -1,8 +1,8 @@
 //! The changes that count, and the verdicts on answers and caches. Hosts are indexes into the mounts.
 
-use super::mount::Mount;
+use super::host::Host;
+use super::programs;
 use super::tree::Tree;
-use super::{handle_of, programs};
 use crate::Checked;
 use crate::image::Blocks;
 use files_protocol::*;
@@ -68,6 +68,11 @@ impl History {
         self.late.extend(self.owed.keys());
     }
 
+    /// The replays of an evicted mount may be refused.
+    pub fn note_eviction(&mut self, host: usize) {
+        self.late.extend(self.owed.values().filter(|change| change.host == host).map(|change| change.key));
+    }
+
     /// Judges what would be lost if the leader died now.
     pub fn end_turn(&mut self, has_committed: bool) -> Checked {
         if has_committed {
@@ -80,7 +85,7 @@ impl History {
     }
 
     /// Takes back the changes whose replies a new leader does not find.
-    pub fn take_over(&mut self, stored: &BTreeSet<IdempotencyKey>, mounts: &[Mount]) -> Checked {
+    pub fn take_over(&mut self, stored: &BTreeSet<IdempotencyKey>, mounts: &[Host]) -> Checked {
         self.tree = self.first_tree.clone();
         for change in std::mem::take(&mut self.made) {
             let MadeChange { host, key, inode, ref op, .. } = change;
@@ -108,10 +113,10 @@ impl History {
     }
 
     /// A mount that connects has to have all that it owes.
-    pub fn judge_log(&self, host: usize, mount: &Mount) -> Checked {
+    pub fn judge_log(&self, host: usize, mount: &Host) -> Checked {
         for MadeChange { key, op, inode, .. } in self.owed.values().filter(|change| change.host == host) {
             ensure!(
-                mount.log.replays().iter().any(|call| has_key(call, *key)),
+                mount.replays().iter().any(|call| has_key(call, *key)),
                 "{op:?} of {inode:?} was answered, and is lost"
             );
         }
@@ -125,7 +130,7 @@ impl History {
         call: &Call,
         answer: &Answer,
         leaves: bool,
-        mounts: &[Mount],
+        mounts: &[Host],
     ) -> Checked {
         let key = call.credentials.idempotency_key.ok_or("a call has no key")?;
         let inode = call.handle.inode;
@@ -192,7 +197,7 @@ impl History {
         call: &Call,
         answer: &Answer,
         leaves: bool,
-        mounts: &[Mount],
+        mounts: &[Host],
     ) -> Checked {
         let Op::Replay { receipt, op } = &call.op else { return Ok(()) };
         let op: Op = volume::codec::decode(op).ok_or("a replay is malformed")?;
@@ -214,7 +219,7 @@ impl History {
         self.make(change, reply, mounts)
     }
 
-    fn make(&mut self, mut change: MadeChange, reply: &Reply, mounts: &[Mount]) -> Checked {
+    fn make(&mut self, mut change: MadeChange, reply: &Reply, mounts: &[Host]) -> Checked {
         let touched = self.tree.apply(change.inode, &change.op, change.created);
         change.touched = touched.ok_or_else(|| format!("{:?} should have failed", change.op))?;
         self.tree.judge_attr(&reply.attr)?;
@@ -238,7 +243,7 @@ impl History {
         Ok(())
     }
 
-    fn note_seen(&mut self, host: usize, inode: Inode, mounts: &[Mount]) -> Checked {
+    fn note_seen(&mut self, host: usize, inode: Inode, mounts: &[Host]) -> Checked {
         for (other, mount) in mounts.iter().enumerate().filter(|(other, _)| *other != host) {
             let Some((_, grant)) = mount.lease(inode) else { continue };
             ensure!(!grant.is_exclusive, "{inode:?} is read while host {other} may buffer writes");
@@ -255,15 +260,15 @@ impl History {
     }
 
     /// Whether a mount may differ from the leader on a file, because its own change is on the way between them.
-    fn is_changing(&self, host: usize, mount: &Mount, inode: Inode) -> bool {
+    fn is_changing(&self, host: usize, mount: &Host, inode: Inode) -> bool {
         let is_own = |change: &&MadeChange| change.host == host && change.touched.contains(&inode);
-        let mut awaited = mount.awaited().filter(|call| call.op.changes_files());
+        let mut awaited = mount.awaited().into_iter().filter(|call| call.op.changes_files());
         self.owed.values().any(|change| is_own(&change))
-            || awaited.any(|call| self.made.iter().filter(is_own).any(|change| has_key(call, change.key)))
+            || awaited.any(|call| self.made.iter().filter(is_own).any(|change| has_key(&call, change.key)))
     }
 
     /// Judges every answer that a cache would give now, and returns their number.
-    pub fn judge_cache(&self, host: usize, mount: &Mount, inodes: &BTreeSet<Inode>) -> Checked<u64> {
+    pub fn judge_cache(&self, host: usize, mount: &Host, inodes: &BTreeSet<Inode>) -> Checked<u64> {
         let mut count = 0;
         for &inode in inodes {
             let Some((attr, _)) = mount.lease(inode).filter(|_| !self.is_changing(host, mount, inode)) else {
@@ -276,7 +281,7 @@ impl History {
             );
 
             for op in programs::reads(attr.kind == FileKind::Directory) {
-                let Some(answer) = mount.cache.answer(handle_of(inode), &op, mount.now) else { continue };
+                let Some(answer) = mount.cached_answer(inode, &op) else { continue };
                 self.tree
                     .judge_read(inode, &op, &answer)
                     .map_err(|wrong| format!("the cache of host {host} is stale: {wrong}"))?;
@@ -291,9 +296,10 @@ impl History {
         inode: Inode,
         pieces: &[MappedExtent],
         blocks: &Blocks,
-        mounts: &[Mount],
+        mounts: &[Host],
     ) -> Checked {
-        let awaited = mounts.iter().flat_map(Mount::awaited).map(|call| (call.handle.inode, &call.op));
+        let calls = Vec::from_iter(mounts.iter().flat_map(Host::awaited));
+        let awaited = calls.iter().map(|call| (call.handle.inode, &call.op));
         let mut unfinished = awaited.chain(self.owed.values().map(|change| (change.inode, &change.op)));
         if self.blurred.contains(&inode) || unfinished.any(|(other, op)| other == inode && is_overwrite(op)) {
             return Ok(());

@@ -1,24 +1,34 @@
-//! One seed: leaders, the network, the faults of mounts, and time.
+//! One seed: leaders, the network, and time.
 
+mod faults;
+mod snapshots;
+
+use self::faults::{Episode, Trouble};
+use super::applications::{Application, Job, Scoreboard};
+use super::bugs::Bug;
 use super::history::History;
-use super::mount::Mount;
+use super::host::{Host, Incoming};
+use super::kernel::Process;
+use super::promises::Tick;
 use super::tree::FIRST_MODE;
-use super::{handle_of, programs};
+use super::{HOSTS, handle_of, programs};
 use crate::image::{BLOCK, Blocks, Image, Shared, device};
 use crate::world::{Counts, ask, words};
 use crate::{Checked, Simulation, cuts};
-use files::{Bug, FileSystemConfig, Leader, Request};
+use files::{FileSystemConfig, Leader, Request};
+use files_gateway::mount::MountEnv;
 use files_protocol::*;
 use reactor::Mono;
 use sim_env::rng::Stream;
 use std::collections::{BTreeMap, BTreeSet};
-use volume::{Fault, Now, Range, ReplyTo, VolumeIdentity, VolumeKind, WallTime};
+use std::rc::Rc;
+use volume::{Fault, Now, ReplyTo, VolumeIdentity, VolumeKind, WallTime};
 use wire::HoldNumber;
 
 const STEP_MS: u64 = 5;
 const RUN_MS: u64 = 25_000;
-/// The first host is a plain client, and reads everything in the end.
-const HOSTS: usize = 6;
+/// How long applications may take after the last fault.
+const JOB_MS_MAX: u64 = 30_000;
 /// What one faulty mount may cost a request of another.
 const DELAY_MS_MAX: u64 = 5_000;
 /// The longest wait while all mounts are sound.
@@ -27,20 +37,13 @@ const SOUND_DELAY_MS_MAX: u64 = 1_500;
 const FULL_HOLDERS_MAX: usize = 4;
 const TURNS_PER_STEP_MAX: usize = 100;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Trouble {
-    Hung,
-    /// Its programs go on, but no message gets through.
-    CutOff,
-    /// Only its answers are delayed.
-    Deaf,
-    Stubborn,
-}
-
-struct Episode {
-    host: usize,
-    trouble: Trouble,
-    span_ms: Range,
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scenario {
+    /// The only fault is one mount that never returns a lease. No other can excuse a delay then.
+    OneFault,
+    /// No two hosts use the same file, and no client expires. Nothing excuses an error then.
+    NoConflicts,
+    Everything,
 }
 
 /// A request that the leader has.
@@ -58,12 +61,16 @@ pub struct World {
     leader: Option<Leader>,
     led_since_ms: u64,
     now: Now,
-    mounts: Vec<Mount>,
+    mounts: Vec<Host>,
     /// How many requests the programs of each host still make, and how many at once.
     jobs: [(u64, usize); HOSTS],
     episodes: Vec<Episode>,
-    /// The only fault is one mount that never returns a lease. No other can excuse a delay then.
-    has_one_fault: bool,
+    bug: Option<Bug>,
+    snapshot_requested_at: Option<Tick>,
+    scenario: Scenario,
+    board: Rc<Scoreboard>,
+    /// The clients whose locks an administrator breaks, each with its host.
+    evicted: BTreeMap<ClientId, usize>,
     last_connection: u64,
     /// The lost connection of each host, which the leader notices at the latest when the host connects again.
     half_open: [Option<u64>; HOSTS],
@@ -77,7 +84,7 @@ pub struct World {
 
 impl Simulation for World {
     type Bug = Bug;
-    const BUGS: &[Bug] = &Bug::OF_LEASES;
+    const BUGS: &[Bug] = Bug::ALL;
 
     fn new(seed: u64, bug: Option<Bug>) -> Self {
         let mut rng = Stream::new(seed, "leases");
@@ -85,7 +92,7 @@ impl Simulation for World {
         Self {
             steps: Vec::new(),
             config: FileSystemConfig {
-                planted: bug.into(),
+                planted: bug.and_then(Bug::of_leader).into(),
                 holder_leases_max,
                 ..FileSystemConfig::default()
             },
@@ -97,7 +104,15 @@ impl Simulation for World {
             mounts: Vec::new(),
             jobs: [(0, 0); HOSTS],
             episodes: Vec::new(),
-            has_one_fault: seed % 8 == 1,
+            scenario: match seed % 8 {
+                1 => Scenario::OneFault,
+                5 => Scenario::NoConflicts,
+                _ => Scenario::Everything,
+            },
+            bug,
+            snapshot_requested_at: None,
+            board: Rc::default(),
+            evicted: BTreeMap::new(),
             last_connection: 0,
             half_open: [None; HOSTS],
             submitted: BTreeMap::new(),
@@ -165,14 +180,22 @@ impl World {
             self.inodes.insert(top);
         }
 
-        if self.has_one_fault {
-            self.episodes.push(Episode { host: 1, trouble: Trouble::Stubborn, span_ms: 0..RUN_MS });
-        }
-
         let tops = Vec::from_iter(self.inodes.iter().copied());
         for host in 0..HOSTS {
-            let mode = self.rng.weighted((1, LeaseMode::Cache), &[(2, LeaseMode::WriteBack)]);
-            self.mounts.push(Mount::new((host > 0).then_some(mode), &tops, self.rng.fork()));
+            let mode = self.rng.weighted((1, LeaseMode::Cache), &[(2, LeaseMode::Buffered)]);
+            self.mounts.push(Host::new(
+                (host > 0).then_some(mode),
+                &tops,
+                self.image.clone(),
+                self.bug.and_then(Bug::of_mount),
+                self.rng.fork(),
+            ));
+        }
+
+        self.start_job(0, Job::SetUp);
+        self.finish_jobs()?;
+        if self.scenario == Scenario::OneFault {
+            self.add_episode(1, Trouble::Stubborn, RUN_MS);
         }
         Ok(())
     }
@@ -199,59 +222,25 @@ impl World {
         self.history.take_over(&stored.into_iter().collect(), &self.mounts)
     }
 
-    fn begin_episode(&mut self, host: usize) {
-        let trouble = self.rng.weighted(
-            (1, Trouble::Hung),
-            &[(1, Trouble::CutOff), (1, Trouble::Deaf), (1, Trouble::Stubborn)],
-        );
-        let len_ms = if self.rng.coin() { self.rng.below(500) } else { self.rng.between(3_000, 10_000) };
-        let now_ms = self.now.mono_ms();
-        let span_ms = now_ms..RUN_MS.min(now_ms + len_ms);
+    fn start_job(&mut self, host: usize, job: Job) {
+        // A gateway has one subscription, and only the first host's is free.
+        let host = if job == Job::CacheState { 0 } else { host };
+        let pid = self.board.promises.borrow_mut().tick() as u32;
+        self.log(format!("{job:?} {pid} starts on host {host}"));
+        self.count("applications", 1);
+        self.board.running.update(|running| running + 1);
 
-        self.log(format!("host {host} is {trouble:?} until {}", span_ms.end));
-        self.count("mounts that hang, are cut off or return nothing", 1);
-        self.episodes.push(Episode { host, trouble, span_ms });
+        let mount = &self.mounts[host].mount;
+        let application =
+            Application { process: Process { mount: mount.clone(), pid }, host, board: self.board.clone() };
+        mount.env.spawn(application.run(job));
     }
 
-    fn disturb(&mut self) -> Checked {
-        let any_host = self.rng.below(HOSTS as u64) as usize;
-        if self.rng.below(120) == 0 {
-            self.jobs[any_host] = (self.rng.between(3, 40), self.rng.between(1, 4) as usize);
-            self.mounts[any_host].programs.begin_job(&mut self.rng);
-        }
-
-        if self.has_one_fault {
-            return Ok(());
-        }
-
-        // A mount that comes back may have missed more than one leader.
-        let is_one_back =
-            self.episodes.iter().any(|episode| episode.span_ms.end / STEP_MS == self.now.mono_ms() / STEP_MS);
-        if is_one_back && self.rng.below(3) == 0 {
-            self.take_over()?;
-        }
-
-        let (host, odds) = self.exposed.take().map_or((any_host, 6000), |host| (host, 150));
-        match self.rng.below(odds) {
-            0 => self.take_over()?,
-            1 => self.image.borrow_mut().dies_in = Some(self.rng.below(12)),
-            2 => self.begin_episode(host),
-            3 if self.mounts[host].log.bytes() > 0 => {
-                self.begin_episode(host);
-                self.take_over()?;
-            }
-            4..7 => {
-                self.half_open[host] = self.mounts[host].disconnect().or(self.half_open[host]);
-                self.log(format!("host {host} loses its connection"));
-                self.count("lost connections", 1);
-            }
-            7..11 => {
-                let Some(call) = self.mounts[host].kill_program() else { return Ok(()) };
-                self.history.note_abandoned(call.handle.inode, &call.op);
-                self.log(format!("host {host} abandons {}", words(&call)));
-                self.count("killed programs", 1);
-            }
-            _ => {}
+    fn finish_jobs(&mut self) -> Checked {
+        let end = self.now.mono.plus_ms(JOB_MS_MAX);
+        while self.board.running.get() > 0 {
+            ensure!(self.now.mono < end, "an application hangs");
+            self.step()?;
         }
         Ok(())
     }
@@ -268,7 +257,15 @@ impl World {
             (0..HOSTS).for_each(|host| self.close_half_open(host));
         }
         (0..HOSTS).try_for_each(|host| self.run_mount(host))?;
+        for event in self.board.events.take() {
+            self.log(event);
+        }
+        if let Some(wrong) = self.board.wrong.take() {
+            return Err(wrong.into());
+        }
+
         self.run_leader()?;
+        self.take_due_snapshot()?;
         self.judge_delays()
     }
 
@@ -288,8 +285,7 @@ impl World {
         let episode =
             self.episodes.iter().find(|episode| episode.host == host && episode.span_ms.contains(&now_ms));
         let trouble = episode.map(|episode| episode.trouble);
-        self.mounts[host].set_clock(self.now.mono);
-        self.mounts[host].is_stubborn = trouble == Some(Trouble::Stubborn);
+        self.mounts[host].mount.env.clock.advance_to(self.now.mono);
         if trouble == Some(Trouble::Hung) {
             return Ok(());
         }
@@ -297,12 +293,14 @@ impl World {
         if matches!(trouble, None | Some(Trouble::Stubborn)) {
             self.deliver_answers(host)?;
         }
-        self.mounts[host].maintain_leases();
-        while self.jobs[host].0 > 0 && self.mounts[host].awaited().count() < self.jobs[host].1 {
+        self.mounts[host].executor.run_until_stalled();
+        while self.jobs[host].0 > 0 && self.mounts[host].request_count() < self.jobs[host].1 {
             self.jobs[host].0 -= 1;
             let is_cached = self.mounts[host].run_program();
             self.count("requests that a cache answers", is_cached.into());
         }
+
+        self.mounts[host].send(trouble == Some(Trouble::Stubborn));
         if trouble != Some(Trouble::CutOff) {
             self.deliver_calls(host);
         }
@@ -333,6 +331,16 @@ impl World {
         for _ in 0..self.arrivals(self.mounts[host].outgoing.len()) {
             let Some((request, call)) = self.mounts[host].outgoing.pop_front() else { break };
             self.log(format!("host {host} sends {request}: {}", words(&call)));
+
+            // The tree has no files without a name, so those of the history stay stale, as they do in a full pool.
+            if call.op == Op::Revive && self.inodes.contains(&call.handle.inode) {
+                self.mounts[host].incoming.push_back(Incoming {
+                    id: request,
+                    key: None,
+                    answer: Err(Error::Stale),
+                });
+                continue;
+            }
 
             let reply_to = ReplyTo { connection, request };
             self.submitted
@@ -385,6 +393,11 @@ impl World {
             (_, Ok(Reply { body: Body::Changed(Change { receipt: Some(_), .. }), .. })) => {
                 ("answers: volatile", true)
             }
+            (Op::Delegate { .. }, Ok(Reply { body: Body::Applied(true), .. })) => {
+                ("answers: delegated", true)
+            }
+            (Op::Rejoin(_), Ok(_)) => ("answers: rejoined after a conflict", true),
+            (_, Err(Error::Expired)) => ("answers: fenced", false),
             (op, Ok(_)) => ("answers: done", matches!(op, Op::Sync | Op::Return(_))),
             (_, Err(_)) => ("answers: refused", false),
         };
@@ -395,8 +408,44 @@ impl World {
             self.exposed = Some(host);
         }
 
-        self.history.judge(host, &call, &answer, leaves, &self.mounts)?;
-        match &answer {
+        self.judge_answer(host, &call, &answer, leaves)?;
+
+        let mount = &mut self.mounts[host];
+        if leaves && mount.connection == Some(reply_to.connection) {
+            mount.incoming.push_back(Incoming {
+                id: reply_to.request,
+                key: call.credentials.idempotency_key,
+                answer,
+            });
+        }
+        Ok(())
+    }
+
+    fn judge_answer(&mut self, host: usize, call: &Call, answer: &Answer, leaves: bool) -> Checked {
+        match (&call.op, answer) {
+            (Op::Evict(client), _) => self.history.note_eviction(self.evicted[client]),
+            (Op::Replay { .. }, Err(_)) => {
+                self.board.promises.borrow_mut().excuses.entry(host).or_default().may_lose_opens = true;
+            }
+            // A gateway repeats opens and closes, also those of a client that has left.
+            (op, Err(Error::Expired)) if op.uses_leases() => {
+                ensure!(
+                    self.board.promises.borrow().excuses_of(host).may_be_evicted,
+                    "host {host} is evicted without a cause"
+                );
+                self.history.note_abandoned(call.handle.inode, op);
+                return Ok(());
+            }
+            _ => {}
+        }
+
+        let is_of_holder = matches!(call.op, Op::Subscribe(_) | Op::AwaitRecalls | Op::Return(_) | Op::Sync);
+        if !is_of_holder && !self.inodes.contains(&call.handle.inode) {
+            return Ok(());
+        }
+
+        self.history.judge(host, call, answer, leaves, &self.mounts)?;
+        match answer {
             Ok(Reply { body: Body::Map { pieces, .. }, .. }) => {
                 self.history.judge_data(
                     call.handle.inode,
@@ -409,11 +458,6 @@ impl World {
                 _ = self.inodes.insert(child.handle.inode)
             }
             _ => {}
-        }
-
-        let mount = &mut self.mounts[host];
-        if leaves && mount.connection == Some(reply_to.connection) {
-            mount.incoming.push_back((reply_to.request, answer));
         }
         Ok(())
     }
@@ -437,7 +481,7 @@ impl World {
 
     fn finish_calls(&mut self) -> Checked {
         let end = self.now.mono.plus_ms(DELAY_MS_MAX);
-        while self.mounts.iter().any(|mount| mount.awaited().next().is_some()) {
+        while self.mounts.iter().any(|mount| mount.request_count() > 0) {
             ensure!(self.now.mono < end, "a call gets no answer");
             self.step()?;
         }
@@ -448,8 +492,12 @@ impl World {
     fn read_back(&mut self) -> Checked {
         self.image.borrow_mut().dies_in = None;
         self.jobs = [(0, 0); HOSTS];
+        while self.episodes.iter().any(|episode| self.now.mono_ms() < episode.span_ms.end) {
+            self.step()?;
+        }
         self.finish_calls()?;
-        self.mounts.iter_mut().for_each(|mount| mount.call(Inode::ROOT, Op::Sync));
+        self.finish_jobs()?;
+        self.mounts.iter_mut().for_each(|mount| mount.request(Inode::ROOT, Op::Sync));
         self.finish_calls()?;
 
         self.take_over()?;
@@ -459,9 +507,12 @@ impl World {
             programs::reads(node.is_dir)
                 .into_iter()
                 .chain(data)
-                .for_each(|op| self.mounts[0].call(*inode, op));
+                .for_each(|op| self.mounts[0].request(*inode, op));
         }
         self.finish_calls()?;
+        self.start_job(0, Job::Verify);
+        self.finish_jobs()?;
+        ensure!(self.snapshot_requested_at.is_none(), "a snapshot is never taken");
 
         cuts::check(&self.image.borrow().blocks)?;
         self.image.borrow_mut().wrong.take().map_or(Ok(()), |wrong| Err(wrong.into()))

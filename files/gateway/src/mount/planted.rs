@@ -1,0 +1,13 @@
+//! Deliberate bugs, for proving that the simulator sees them. `reactor::Planted` switches them on.
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Bug {
+    /// An evicted mount goes on writing under its next id.
+    WriteAfterEviction,
+    /// A program whose copy was lost can still remove the original.
+    RemoveAfterLoss,
+    /// A read of pages that meets a truncation is answered like any other.
+    ShortReadAtOnce,
+    /// A request for a lock overtakes the release of a closed file.
+    LockBeforeRelease,
+}

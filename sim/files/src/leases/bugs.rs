@@ -1,0 +1,40 @@
+//! The planted bugs that this simulation has to see.
+
+use files_gateway::mount;
+
+#[derive(Clone, Copy, Debug)]
+pub enum Bug {
+    Leader(files::Bug),
+    Mount(mount::Bug),
+}
+
+impl Bug {
+    pub const ALL: &[Self] = &[
+        Self::Leader(files::Bug::AnswerBeforeReturn),
+        Self::Leader(files::Bug::ExpireHolderEarly),
+        Self::Leader(files::Bug::RenewPastRecall),
+        Self::Leader(files::Bug::ForgetHolders),
+        Self::Leader(files::Bug::UnboundedLeases),
+        Self::Leader(files::Bug::ShareVolatileChanges),
+        Self::Leader(files::Bug::SyncWithoutCommit),
+        Self::Leader(files::Bug::ReplayAsNew),
+        Self::Leader(files::Bug::FlushOverLaterChange),
+        Self::Leader(files::Bug::ReplayPastRefusal),
+        Self::Leader(files::Bug::ServeEvictedClient),
+        Self::Leader(files::Bug::GrantMissingSpace),
+        Self::Leader(files::Bug::SnapshotWithoutRecall),
+        Self::Leader(files::Bug::ForgetLapsedOpens),
+        Self::Mount(mount::Bug::WriteAfterEviction),
+        Self::Mount(mount::Bug::RemoveAfterLoss),
+        Self::Mount(mount::Bug::ShortReadAtOnce),
+        Self::Mount(mount::Bug::LockBeforeRelease),
+    ];
+
+    pub fn of_leader(self) -> Option<files::Bug> {
+        if let Self::Leader(bug) = self { Some(bug) } else { None }
+    }
+
+    pub fn of_mount(self) -> Option<mount::Bug> {
+        if let Self::Mount(bug) = self { Some(bug) } else { None }
+    }
+}
