@@ -10,6 +10,7 @@ use crate::offload::{Job, JobTarget, OwnerId, ProxyLookup};
 use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::Options;
 use crate::pin::Pin;
+use crate::stored_hold::Machine;
 use crate::subscriptions::{Subscriber, Subscription, Subscriptions, image_keys, pool_keys};
 use placement::ImagePools;
 use reactor::{Env, Mono};
@@ -25,6 +26,8 @@ fn proxy_keys(target: JobTarget) -> Vec<String> {
 pub(crate) struct ClientContext {
     pub options: Options,
     pub identity: ClientIdentity,
+    /// See `Machine::boot_id`.
+    pub boot_id: Option<String>,
     pub control: Control,
     pub map: ClusterMap,
     pub io: Io,
@@ -38,6 +41,7 @@ impl ClientContext {
         Self {
             options,
             identity: ClientIdentity::new(),
+            boot_id: None,
             control: Control::new(addrs),
             map: ClusterMap::default(),
             io: Io::new(options),
@@ -45,6 +49,10 @@ impl ClientContext {
             admin_done: VecDeque::new(),
             last_ticket: AdminTicket(0),
         }
+    }
+
+    pub(crate) fn machine(&self) -> Machine {
+        Machine { host: self.control.program().host, boot_id: self.boot_id.clone() }
     }
 
     pub(crate) fn next_ticket(&mut self) -> AdminTicket {

@@ -3,7 +3,8 @@
 use crate::context::ClientContext;
 use crate::control::{Activity, CallId, CallResult, ControlEvent, REJECTED_MS};
 use crate::error::{AdminError, IoError, SubmitError};
-use crate::hold::{Holds, is_volume_at_risk, number_after};
+use crate::fence::HoldState;
+use crate::hold::{Holds, is_volume_at_risk};
 use crate::identity::Plane;
 use crate::image::OpenImage;
 use crate::io::Counters;
@@ -78,6 +79,11 @@ impl ClientCore {
     /// Has nodes told which program this is, for people who ask who has an image open. To be called before the start.
     pub fn set_program(&mut self, program: Program) {
         self.cx.control.set_program(program);
+    }
+
+    /// Tells this machine from others of its name. Fencing tokens then do not outlast a reboot.
+    pub fn set_boot_id(&mut self, boot_id: Option<String>) {
+        self.cx.boot_id = boot_id;
     }
 
     /// Has the audit trail record on whose behalf the following changes are made. It needs `set_program`.
@@ -171,7 +177,16 @@ impl ClientCore {
     /// Takes no more operations for an image. Those in flight complete and are reported.
     pub fn close(&mut self, env: &mut dyn Env, image: ImageHandle) {
         self.cx.close_image(env, image);
+        self.holds.update_reservations(env, &mut self.cx);
         self.settle(env);
+    }
+
+    /// Says that a handle's user may come back with its caches. Closing the handle then suspends the hold instead of freeing it, so
+    /// that `reopen` also learns of writers that hold nothing.
+    pub fn expect_reopening(&mut self, handle: ImageHandle) {
+        if let Some(image) = self.cx.io.images.by_handle_mut(handle) {
+            image.leaves_hold = HoldState::Suspended;
+        }
     }
 
     /// The user of a handle has gone. Its operations that wait end with an error. Those that a node has end with its answer.
@@ -213,11 +228,7 @@ impl ClientCore {
     /// The same of an image or snapshot that has just been opened in any mode.
     pub fn fencing_token(&self, handle: ImageHandle) -> Option<FencingToken> {
         let image = self.image(handle)?;
-        let first = if image.fence.is_successor() {
-            number_after(self.cx.map.hold(image.id).map(|(hold, _)| hold))
-        } else {
-            image.fence.number()
-        };
+        let first = image.fence.first_number();
         Some(FencingToken::new(self.cx.pin(image.id, image.snapshot, image.generation), first))
     }
 
@@ -233,16 +244,19 @@ impl ClientCore {
         (image.is_held_volume() && !image.is_stale()).then_some(image.held_until)
     }
 
-    /// Lets a volume that is open for reading be written under its holder's number, until it has another holder.
+    /// Lets a volume that is open for reading be written under its holder's number, until it has another holder. An import borrows the
+    /// number of its claim in the same way.
     #[doc(hidden)]
     pub fn borrow_hold(&mut self, handle: ImageHandle, number: HoldNumber) {
         if let Some(image) = self.cx.io.images.by_handle_mut(handle)
-            && image.is_volume
+            && (image.is_volume || image.mode == OpenMode::Import)
             && image.snapshot.is_none()
             && !image.fence.is_held()
             && number > image.fence.number()
         {
-            image.mode = OpenMode::ReadWrite;
+            if image.mode != OpenMode::Import {
+                image.mode = OpenMode::ReadWrite;
+            }
             image.fence.borrow_number(number);
             image.fence.update(self.cx.map.hold(image.id).map(|(hold, _)| hold), image.mode);
         }
@@ -533,6 +547,9 @@ impl ClientCore {
             cx.report(AdminDone::Watch { ticket: watch.ticket, revision, changes });
         }
         self.openings.follow_map(env, cx, &mut self.holds);
+        if changed.images {
+            self.holds.update_reservations(env, cx);
+        }
     }
 
     fn on_call_result(&mut self, env: &mut dyn Env, call: CallId, result: CallResult) {

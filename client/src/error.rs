@@ -283,7 +283,7 @@ fn why(last: &Option<CloseReason>) -> String {
 }
 
 /// Reads a refusal that came only as text, as over NBD: [`AdminError::Held`] if it names the program that has this hold.
-pub fn parse_refusal(text: &str, hold: placement::Hold) -> Option<AdminError> {
+pub(crate) fn parse_refusal(text: &str, hold: placement::Hold) -> Option<AdminError> {
     let program = &hold.program;
     let is_named = legacy::names_holder(text, &program.program, program.pid, &program.host);
     is_named.then(|| AdminError::held_by(&hold))

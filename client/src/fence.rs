@@ -17,11 +17,29 @@ pub(crate) struct HoldGrant {
     pub revision: Revision,
 }
 
+/// What a client makes of a hold.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum HoldState {
+    Held,
+    /// See `StoredHold::suspended`.
+    Suspended,
+    Free,
+}
+
+/// The number that an image's next holder gets.
+pub(crate) fn number_after(last: Option<&Hold>) -> HoldNumber {
+    HoldNumber(last.map_or(0, |hold| hold.number.0) + 1)
+}
+
 struct Succession {
+    /// The first number that can be the successor's.
+    first: HoldNumber,
     /// The host whose program loses the image, alive or not. `None`: nobody held it.
     from: Option<String>,
     /// The first change has come, and the hold is being acquired.
     has_begun: bool,
+    /// Somebody else has got the image. No change is sent any more, since primaries would take it once the image is free.
+    is_lost: bool,
 }
 
 #[derive(Default)]
@@ -76,6 +94,7 @@ impl Fence {
             HoldNumber(0) => !hold.free && !self.is_successor() && mode != OpenMode::Removal,
             number => hold.number > number,
         });
+        self.is_fenced |= self.has_lost_succession();
     }
 
     /// Whether changes have to wait until the hold is acquired.
@@ -84,10 +103,20 @@ impl Fence {
         self.succession.is_some()
     }
 
+    pub(crate) fn awaits_first_change(&self) -> bool {
+        self.succession.as_ref().is_some_and(|succession| !succession.has_begun)
+    }
+
+    /// The handle's number, or the first that a successor can get.
+    pub(crate) fn first_number(&self) -> HoldNumber {
+        self.succession.as_ref().map_or(self.grant.number, |succession| succession.first)
+    }
+
     /// The hold will be acquired with the first change, from whoever has it then on the present holder's host.
     pub(crate) fn become_successor(&mut self, record: Option<&Hold>) {
         let from = record.filter(|hold| !hold.free).map(|hold| hold.program.host.clone());
-        self.succession = Some(Succession { from, has_begun: false });
+        self.succession =
+            Some(Succession { first: number_after(record), from, has_begun: false, is_lost: false });
     }
 
     /// Whether the image may be taken from this holder while it lives.
@@ -106,8 +135,14 @@ impl Fence {
 
     /// The image has gone to somebody else.
     pub(crate) fn lose_succession(&mut self) {
-        self.succession = None;
+        if let Some(succession) = &mut self.succession {
+            succession.is_lost = true;
+        }
         self.is_fenced = true;
+    }
+
+    pub(crate) fn has_lost_succession(&self) -> bool {
+        self.succession.as_ref().is_some_and(|succession| succession.is_lost)
     }
 
     /// The next try of a change begins again. The number is dropped, since not all primaries may have heard of it.

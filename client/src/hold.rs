@@ -4,7 +4,8 @@
 //! placement group. A node refuses changes under a lower number, also those that waited, so nothing that the former holder has sent
 //! is made after that. Primaries of later epochs know the number from the store, whose changes reach them in order.
 //!
-//! As long as the holder lives there is a key bound to its lease. When that is gone others may take the image without asking.
+//! As long as the holder lives there is a key bound to its lease. When that is gone others may take the image without asking,
+//! except in a `grace` period.
 //!
 //! The store cannot tell two users of one client apart. So a *private* handle shares its hold with no other, and meets them as another
 //! client would: it refuses them, succeeds them, or is fenced by them.
@@ -17,14 +18,16 @@
 //! - An acquisition does not read the record while this client is releasing the same image.
 
 mod claim;
+mod grace;
 mod lease;
 mod previous_holders;
 mod records;
 mod release;
+mod reservation;
 
-pub(crate) use claim::{HoldClaim, HoldPurpose, number_after};
+pub(crate) use claim::{HoldClaim, HoldPurpose};
 pub(crate) use lease::is_volume_at_risk;
-pub use previous_holders::PreviousHolders;
+pub use records::HoldRecords;
 
 use crate::context::ClientContext;
 use crate::control::{CallId, CallResult};
@@ -36,12 +39,14 @@ use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::OpenMode;
 use crate::planted::Bug;
 use claim::{ClaimRuling, Kinship};
+use grace::GracePeriod;
 use lease::HoldLease;
 use placement::{Hold, key, pg_of};
 use reactor::invariant::{OrBug, holds};
 use reactor::{Env, Mono};
-use records::{HoldChange, HoldRecords};
+use records::HoldChange;
 use release::Releases;
+use reservation::Reservations;
 use std::collections::BTreeMap;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
 use wire::{HoldNumber, ImageId, ObjectId, SessionId};
@@ -58,6 +63,8 @@ enum AcquireStage {
     AwaitingRelease,
     /// The hold's records are being read.
     Reading,
+    /// This holder is in its grace period. The records are read again at the next tick.
+    AwaitingHolder(Hold),
     /// This client's lease is being made or renewed. This change follows.
     Leasing(HoldChange),
     /// The record is getting this number.
@@ -110,6 +117,8 @@ pub(crate) struct Holds {
     calls: BTreeMap<CallId, AdminTicket>,
     lease: HoldLease,
     releases: Releases,
+    reservations: Reservations,
+    grace: GracePeriod,
     is_former: IsFormer,
 }
 
@@ -120,6 +129,8 @@ impl Holds {
             calls: BTreeMap::new(),
             lease: HoldLease::new(SessionId(0)),
             releases: Releases::default(),
+            reservations: Reservations::default(),
+            grace: GracePeriod::default(),
             is_former: Box::new(|_, _| false),
         }
     }
@@ -137,7 +148,7 @@ impl Holds {
     }
 
     pub(crate) fn is_releasing(&self) -> bool {
-        self.releases.in_flight().next().is_some()
+        self.releases.in_flight().next().is_some() || self.reservations.is_cancelling()
     }
 
     /// What an image has to be claimed for before it can be used in this mode, if anything.
@@ -170,6 +181,10 @@ impl Holds {
                 Err(AdminError::held_by(hold))
             }
             Some(_) => Ok(Some(HoldPurpose::Free)),
+            // Only the records say whose reservation this is.
+            None if cx.map.is_holder_alive(id) && cx.map.hold(id).is_some_and(|(hold, _)| hold.free) => {
+                Ok(Some(HoldPurpose::Free))
+            }
             None => Ok(None),
         }
     }
@@ -214,14 +229,16 @@ impl Holds {
         handle: ImageHandle,
     ) {
         // The handle may have gone with that change.
-        let Some(id) = cx.io.images.by_handle(handle).map(|image| image.id) else { return };
+        let Some(image) = cx.io.images.by_handle(handle) else { return };
+        let id = image.id;
+        let first = image.fence.first_number();
         let claim = HoldClaim {
             ticket: cx.next_ticket(),
             id,
             handle,
             purpose: HoldPurpose::Succeed,
             deadline: env.now().plus_ms(cx.options.admin_timeout_ms),
-            unbroken_since: None,
+            unbroken_since: Some(first),
         };
         self.acquire(env, cx, claim);
     }
@@ -234,10 +251,12 @@ impl Holds {
         call: CallId,
         result: &CallResult,
     ) {
+        self.reservations.on_reply(call, result);
         if let Some(ticket) = self.calls.remove(&call) {
             self.advance(env, cx, ticket, result);
         } else if let Some(grant) = self.lease.on_reply(env.now(), cx, call, result) {
             self.lease.revive_holds(env, cx);
+            self.reservations.write_missing(env, cx);
             self.releases.inquire_suspects(env, cx);
             self.lease.extend_volumes(env, cx, grant);
         } else if let Some(released) = self.releases.on_reply(env, cx, call, result) {
@@ -250,8 +269,18 @@ impl Holds {
         }
     }
 
+    /// Makes and cancels reservations, as successors come and go.
+    pub(crate) fn update_reservations(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
+        self.reservations.cancel_unused(env, cx);
+        if self.reservations.note_missing(cx) {
+            let now = env.now();
+            self.lease.renew(env, cx, now);
+        }
+    }
+
     /// Goes on with the acquisitions whose numbers the map shows now.
     pub(crate) fn follow_map(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
+        self.grace.follow_map(env.now(), &cx.map);
         for claim in self.claims_where(|it| matches!(it.stage, AcquireStage::AwaitingMap(_))) {
             let Some(number) = self.find(claim.ticket).and_then(|it| it.pending_number()).or_bug() else {
                 continue;
@@ -281,6 +310,7 @@ impl Holds {
             let stage = self.find(claim.ticket).map(|it| &it.stage);
             let error = match stage {
                 Some(AcquireStage::Announcing { .. }) if cx.control.is_up() => AdminError::POOL_NOT_SERVING,
+                Some(AcquireStage::AwaitingHolder(hold)) => AdminError::held_by(hold),
                 _ => cx.control.timeout_error(),
             };
             self.finish(env, cx, claim, Err(error));
@@ -290,7 +320,15 @@ impl Holds {
         {
             self.announce_next(env, cx, claim);
         }
-        self.lease.renew_if_due(env, cx, now);
+        for claim in self.claims_where(|it| matches!(it.stage, AcquireStage::AwaitingHolder(_))) {
+            self.read_records(env, cx, claim);
+        }
+
+        self.update_reservations(env, cx);
+        let needs_lease = cx.io.images.grants().next().is_some() || !self.reservations.is_empty();
+        if needs_lease && self.lease.is_due(now) {
+            self.lease.renew(env, cx, now);
+        }
     }
 }
 
@@ -375,14 +413,14 @@ impl Holds {
         items: &[KeyValue],
     ) {
         let records = HoldRecords { id: claim.id, items };
-        let host = cx.control.program().host;
-        let mut ruling = claim.rule(&records, &host, env.wall(), |hold| self.kinship(cx, claim.handle, hold));
+        let kinship_of = |hold: &Hold| self.kinship(env.now(), cx, claim.handle, &records, hold);
+        let mut ruling = claim.rule(&records, &cx.machine(), env.wall(), kinship_of);
 
         if cx.options.planted().has(Bug::RestartKeepsHold)
             && let Ok(ClaimRuling::Change(change)) = &mut ruling
             && let Ok(Some(last)) = records.hold()
         {
-            change.number = last.number;
+            change.number = last.hold.number;
         }
 
         match ruling {
@@ -400,12 +438,21 @@ impl Holds {
                     image.fence.become_successor(Some(&hold));
                 }
                 self.finish(env, cx, claim, Ok(()));
+                self.update_reservations(env, cx);
             }
+            Ok(ClaimRuling::Undecided(hold)) => self.set_stage(claim, AcquireStage::AwaitingHolder(hold)),
             Err(error) => self.finish(env, cx, claim, Err(error)),
         }
     }
 
-    fn kinship(&self, cx: &ClientContext, handle: ImageHandle, hold: &Hold) -> Kinship {
+    fn kinship(
+        &self,
+        now: Mono,
+        cx: &ClientContext,
+        handle: ImageHandle,
+        records: &HoldRecords,
+        hold: &Hold,
+    ) -> Kinship {
         let is_acquiring = |rival: ImageHandle| {
             self.acquisitions
                 .iter()
@@ -416,10 +463,16 @@ impl Holds {
             .rivals(handle)
             .any(|(rival, image)| image.fence.number() == hold.number || is_acquiring(rival));
 
+        // Another leader of a volume is as good as the last one.
+        let is_disk = images.by_handle(handle).is_some_and(|image| !image.is_volume);
+
         Kinship {
             is_self: hold.session == cx.identity.session() && !is_of_rival,
             is_former_self: self.is_former_self(hold),
             is_predecessor: images.by_handle(handle).is_some_and(|image| image.fence.is_successor_of(hold)),
+            is_own_sign_of_life: records.is_kept_alive_by(cx.identity.session())
+                && images.rivals(handle).next().is_none(),
+            has_grace: is_disk && self.grace.protects(now, &cx.map, records),
         }
     }
 
@@ -525,7 +578,7 @@ fn end_succession(
     let Some(image) = cx.io.images.get_mut(index).or_bug() else { return };
     match result {
         Ok(()) => image.fence.complete_succession(),
-        Err(AdminError::Held { .. } | AdminError::CannotHold) => {
+        Err(AdminError::Held { .. } | AdminError::Fenced | AdminError::CannotHold) => {
             image.fence.lose_succession();
             cx.io.fail_fenced_changes(env, &[index]);
         }

@@ -11,7 +11,7 @@
 
 use crate::bounds::IMAGES_MAX;
 use crate::error::AdminError;
-use crate::fence::{Fence, HoldGrant};
+use crate::fence::{Fence, HoldGrant, HoldState};
 use crate::index::ImageIndex;
 use crate::list::List;
 use crate::map::{ClusterMap, Revisions};
@@ -73,6 +73,8 @@ pub(crate) struct OpenImage {
     pub detects_zeroes: bool,
 
     pub fence: Fence,
+    /// What becomes of the hold if this handle is the last that has it.
+    pub leaves_hold: HoldState,
     /// Nobody else takes a held volume before this time, unless by force.
     pub held_until: Mono,
     /// The handle shares its hold with no other: see `hold`.
@@ -136,6 +138,7 @@ impl OpenImage {
             is_volume: placement::files::is_volume(&record.name),
             detects_zeroes: false,
             fence: Fence::default(),
+            leaves_hold: HoldState::Free,
             held_until: Mono(0),
             is_private: false,
             proxy_for: None,
@@ -252,10 +255,16 @@ impl OpenImage {
     }
 }
 
+/// A hold that no handle has any more, and what is to become of it.
+pub(crate) struct UnusedHold {
+    pub id: ImageId,
+    pub grant: HoldGrant,
+    pub state: HoldState,
+}
+
 pub(crate) struct OpenImages {
     slab: Slab<OpenImage>,
-    /// Holds that no handle has any more.
-    unused_holds: VecDeque<(ImageId, HoldGrant)>,
+    unused_holds: VecDeque<UnusedHold>,
 }
 
 impl OpenImages {
@@ -280,7 +289,7 @@ impl OpenImages {
             other.usage.add(&image.usage);
         }
 
-        self.release_if_unused(image.id, image.fence.own_grant());
+        self.release_if_unused(image.id, image.fence.own_grant(), image.leaves_hold);
     }
 
     /// Takes the hold from a handle that has never been used, without waiting for its announcements to end.
@@ -289,14 +298,14 @@ impl OpenImages {
         let id = image.id;
         let grant = image.fence.own_grant();
         image.fence.set_grant(HoldGrant::default());
-        self.release_if_unused(id, grant);
+        self.release_if_unused(id, grant, HoldState::Free);
     }
 
-    fn release_if_unused(&mut self, id: ImageId, grant: Option<HoldGrant>) {
+    fn release_if_unused(&mut self, id: ImageId, grant: Option<HoldGrant>, state: HoldState) {
         if let Some(grant) = grant
             && self.grant_of(id).is_none()
         {
-            self.queue_release(id, grant);
+            self.unused_holds.push_back(UnusedHold { id, grant, state });
         }
     }
 
@@ -361,13 +370,9 @@ impl OpenImages {
         all.filter(move |(other, image)| *other != handle && is_rival(image))
     }
 
-    pub(crate) fn queue_release(&mut self, id: ImageId, grant: HoldGrant) {
-        self.unused_holds.push_back((id, grant));
-    }
-
     /// The next hold that is to be released.
     #[inline]
-    pub(crate) fn poll_release(&mut self) -> Option<(ImageId, HoldGrant)> {
+    pub(crate) fn poll_release(&mut self) -> Option<UnusedHold> {
         self.unused_holds.pop_front()
     }
 }

@@ -13,6 +13,7 @@ mod records;
 pub use host::Host;
 
 use crate::index::{NIL, PeerIndex};
+use crate::stored_hold::StoredHold;
 use classes::DiskClasses;
 use placement::key::Key;
 use placement::layers::{self, Snapshot};
@@ -25,7 +26,7 @@ use std::net::SocketAddr;
 use wire::control::{Change, KeyValue};
 use wire::shard::{Code, DATA_SHARDS, Position};
 use wire::subscription::key_and_item;
-use wire::{Epoch, ImageId, Layer, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
+use wire::{Epoch, HoldNumber, ImageId, Layer, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
 /// Most PGs of a pool that a client keeps a table for. Ten times what a thousand hosts need; a key beyond
 /// it is ignored instead of making us allocate by somebody's number.
@@ -96,6 +97,7 @@ pub(crate) struct MapChange {
 pub(crate) struct ClusterMap {
     nodes: BTreeMap<NodeId, Node>,
     live: BTreeMap<NodeId, Live>,
+    live_revisions: BTreeMap<NodeId, Revision>,
     host: Option<Host>,
     /// The slices on that host that are in good health.
     near: BTreeSet<SliceId>,
@@ -103,7 +105,7 @@ pub(crate) struct ClusterMap {
     pools: BTreeMap<PoolId, Pool>,
     images: BTreeMap<ImageId, (Image, Revision)>,
     /// Who holds images, as far as they are open, and whether that client lives.
-    holds: BTreeMap<ImageId, (Hold, Revision)>,
+    holds: BTreeMap<ImageId, (StoredHold, Revision)>,
     alive: BTreeSet<ImageId>,
     generations: BTreeMap<ImageId, u64>,
     snapshots: BTreeMap<(ImageId, Layer), Snapshot>,
@@ -146,7 +148,17 @@ impl ClusterMap {
 
     /// Who holds an image, or did so last, and since which revision.
     pub(crate) fn hold(&self, id: ImageId) -> Option<(&Hold, Revision)> {
-        self.holds.get(&id).map(|(hold, revision)| (hold, *revision))
+        self.holds.get(&id).map(|(stored, revision)| (&stored.hold, *revision))
+    }
+
+    /// See `StoredHold::tenure`.
+    pub(crate) fn tenure(&self, id: ImageId) -> Option<HoldNumber> {
+        self.holds.get(&id)?.0.tenure
+    }
+
+    /// A revision since which the store has not lost its leases: a key that is bound to one is this old.
+    pub(crate) fn leases_kept_since(&self) -> Option<Revision> {
+        self.live_revisions.values().min().copied()
     }
 
     /// Whether the client that holds an image lives.
@@ -207,6 +219,7 @@ impl ClusterMap {
     pub(crate) fn replace(&mut self, items: &[KeyValue], peer_of: PeerOf) -> MapChange {
         self.nodes.clear();
         self.live.clear();
+        self.live_revisions.clear();
         self.classes = DiskClasses::default();
         self.pools.clear();
         self.images.clear();
@@ -250,7 +263,10 @@ impl ClusterMap {
     fn apply_key(&mut self, key: &str, item: Option<&KeyValue>) {
         match Key::of(key) {
             Some(Key::Pg(pg)) => self.apply_pg(pg, item),
-            Some(Key::Live(node)) => update(&mut self.live, node, item, |live, _| live),
+            Some(Key::Live(node)) => {
+                update(&mut self.live, node, item, |live, _| live);
+                update(&mut self.live_revisions, node, item, |_: serde::de::IgnoredAny, revision| revision);
+            }
             Some(Key::Node(id)) => update(&mut self.nodes, id, item, |node, _| node),
             Some(Key::Pool(id)) => update(&mut self.pools, id, item, |pool, _| pool),
             Some(Key::Image(id)) => update(&mut self.images, id, item, |image, revision| (image, revision)),

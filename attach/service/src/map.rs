@@ -23,7 +23,6 @@ use admin::cluster::{Cluster, Contact};
 use admin::context::Context;
 use admin::operations::fields::OrNone;
 use admin::units::Seconds;
-use client::parse_refusal;
 use kernel::{Kernel, ReconnectTimeout};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -168,7 +167,7 @@ impl Directory {
         let Error::Map(MapError::Refused { why, .. } | MapError::Served(why)) = &error else {
             return error;
         };
-        match self.hold(backend).ok().flatten().and_then(|hold| parse_refusal(why, hold)) {
+        match self.parse_refusal(backend, why) {
             Some(source) => Error::Admin(admin::Error::Admin { what: format!("use image '{name}'"), source }),
             None => error,
         }

@@ -10,6 +10,12 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use std::sync::atomic::AtomicBool;
 use support_os::host_name;
 
+/// What tells this host from others of its name, until it reboots.
+pub fn boot_id() -> Option<String> {
+    let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(text.trim().to_owned())
+}
+
 /// Tells whether a holder was a process of this host that has ended: nobody has to wait until it is taken for dead.
 pub fn has_ended() -> impl Fn(&str, u32) -> bool {
     let own = host_name();

@@ -188,6 +188,12 @@ impl Client {
         self.core.with(|client, env| client.reopen(env, name, mode, token))
     }
 
+    /// See `ClientCore::borrow_hold`.
+    #[doc(hidden)]
+    pub fn borrow_hold(&mut self, image: ImageHandle, number: wire::HoldNumber) {
+        self.core.service_mut().borrow_hold(image, number);
+    }
+
     /// See `ClientCore::tenure_of`.
     pub fn tenure_of(&self, image: ImageHandle) -> Option<FencingToken> {
         self.core.service().tenure_of(image)

@@ -3,11 +3,13 @@
 use super::previous_holders::PreviousHolders;
 use super::records::{HoldChange, HoldRecords, put};
 use crate::error::AdminError;
+use crate::fence::{HoldState, number_after};
 use crate::op::{AdminTicket, ImageHandle};
+use crate::stored_hold::{Machine, StoredHold};
 use placement::{Hold, key};
 use reactor::{Mono, WallMs};
 use wire::control::Write;
-use wire::{HoldNumber, ImageId};
+use wire::{HoldNumber, ImageId, SessionId};
 
 /// What the image is taken for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,6 +46,10 @@ pub(super) struct Kinship {
     pub is_former_self: bool,
     /// It is the source of the migration that the handle was opened for.
     pub is_predecessor: bool,
+    /// Its sign of life, or the reservation after it, is this client's, and the handle has no rival.
+    pub is_own_sign_of_life: bool,
+    /// It may live even without a sign of life: see `grace`.
+    pub has_grace: bool,
 }
 
 /// How a claim that is not refused goes on.
@@ -54,75 +60,106 @@ pub(super) enum ClaimRuling {
     Granted(HoldNumber),
     /// The handle is admitted as the successor of this hold.
     Admitted(Hold),
+    /// This holder may yet show that it lives.
+    Undecided(Hold),
 }
 
 impl HoldClaim {
-    /// Decides the claim of a client on `host`.
+    /// Decides the claim of a client on `machine`.
     pub(super) fn rule(
         &self,
         records: &HoldRecords,
-        host: &str,
+        machine: &Machine,
         now: WallMs,
         kinship_of: impl Fn(&Hold) -> Kinship,
     ) -> Result<ClaimRuling, AdminError> {
-        if self.unbroken_since.is_some_and(|first| records.previous_holders().has_lost(host, first)) {
+        if self.unbroken_since.is_some_and(|first| records.is_fenced(machine, first, now)) {
             return Err(AdminError::Fenced);
         }
-        let Some(hold) = records.hold()? else {
-            return Ok(ClaimRuling::Change(self.change(records, None, host, now)));
+        let Some(last) = records.hold()? else {
+            return Ok(ClaimRuling::Change(self.change(records, None, machine, now)));
         };
 
-        let kinship = kinship_of(&hold);
-        if kinship.is_self && hold.free == (self.purpose == HoldPurpose::Free) {
+        let hold = &last.hold;
+        let kinship = kinship_of(hold);
+        if kinship.is_self && !last.suspended && !hold.free && self.purpose != HoldPurpose::Free {
             return Ok(ClaimRuling::Granted(hold.number));
         }
 
-        let is_admitted = records.admits(host, now);
+        // A live holder on another machine of the same name has not ended, whatever its process ID means here.
+        let has_ended =
+            kinship.is_former_self && !(records.has_sign_of_life() && last.is_of_other_boot(machine));
+        let is_admitted = records.admits(&machine.host, now);
         let is_next = is_admitted && records.is_admission_fresh();
         let must_yield = match self.purpose {
             HoldPurpose::TakeOver => true,
-            HoldPurpose::Succeed => is_next || kinship.is_predecessor || kinship.is_former_self,
-            HoldPurpose::Take | HoldPurpose::Free => kinship.is_former_self,
+            // A reservation refuses only new users.
+            _ if hold.free => self.unbroken_since.is_some() || kinship.is_own_sign_of_life,
+            HoldPurpose::Succeed => is_next || kinship.is_predecessor || has_ended,
+            HoldPurpose::Take | HoldPurpose::Free => has_ended,
         };
-        let is_in_the_way = records.is_holder_alive() && !hold.free && !must_yield;
+        let is_in_the_way = records.has_sign_of_life() && !must_yield;
 
-        // The source of a migration may be a successor itself that has not written yet. The hold is free then.
-        if self.purpose == HoldPurpose::Take && (is_in_the_way && is_admitted || hold.free && is_next) {
-            return Ok(ClaimRuling::Admitted(hold));
+        // The source of a migration may be a successor itself that has not written yet, or its service may be restarting.
+        let is_vacant = hold.free || last.suspended;
+        if self.purpose == HoldPurpose::Take && (is_in_the_way && is_admitted || is_vacant && is_next) {
+            return Ok(ClaimRuling::Admitted(last.hold));
         }
         if is_in_the_way {
-            return Err(AdminError::held_by(&hold));
+            return Err(records.refusal_by(hold));
         }
-        Ok(ClaimRuling::Change(self.change(records, Some(&hold), host, now)))
+        if kinship.is_self && hold.free && self.purpose == HoldPurpose::Free {
+            return Ok(ClaimRuling::Granted(hold.number));
+        }
+
+        // The hold that a rollback leaves is of no session.
+        if kinship.has_grace && !must_yield && !is_vacant && hold.session != SessionId(0) {
+            return Ok(ClaimRuling::Undecided(last.hold));
+        }
+        Ok(ClaimRuling::Change(self.change(records, Some(&last), machine, now)))
     }
 
     /// Takes the image under the next number.
-    fn change(&self, records: &HoldRecords, last: Option<&Hold>, host: &str, now: WallMs) -> HoldChange {
+    fn change(
+        &self,
+        records: &HoldRecords,
+        last: Option<&StoredHold>,
+        machine: &Machine,
+        now: WallMs,
+    ) -> HoldChange {
         let mut writes = Vec::new();
-        if let Some(last) = last.filter(|last| last.program.host != host) {
-            writes.push(put(PreviousHolders::key(self.id), &records.previous_holders().with(last)));
+        if let Some(last) = last.filter(|last| !last.is_on(machine)) {
+            writes.push(put(PreviousHolders::key(self.id), &records.previous_holders().with(&last.hold)));
         }
 
+        let next_migration = records.admission().filter(|_| !records.admits(&machine.host, now));
         if self.purpose == HoldPurpose::Succeed {
             // This host's admission is used up. That of the next migration is written again, so that it holds against this holder.
             let key = key::successor(self.id);
-            writes.push(match records.admission().filter(|_| !records.admits(host, now)) {
+            writes.push(match next_migration {
                 Some(next) => Write::Put { key, value: next.value.clone(), lease: None },
                 None => Write::Delete { key },
             });
         }
 
+        // To the destination of a migration, its source is no new user: neither when it returns, nor when it first writes.
+        let is_known_user = self.unbroken_since.is_some();
+        let continues = |last: &&StoredHold| {
+            if last.is_on(machine) {
+                is_known_user || !last.hold.free
+            } else {
+                is_known_user && next_migration.is_some()
+            }
+        };
+        let number = number_after(last.map(|last| &last.hold));
+
         HoldChange {
             id: self.id,
             revision: records.revision(),
-            number: number_after(last),
-            is_free: self.purpose == HoldPurpose::Free,
+            number,
+            state: if self.purpose == HoldPurpose::Free { HoldState::Free } else { HoldState::Held },
+            tenure: last.filter(continues).map_or(Some(number), |last| last.tenure),
             writes,
         }
     }
-}
-
-/// The number that an image's next holder gets.
-pub(crate) fn number_after(last: Option<&Hold>) -> HoldNumber {
-    HoldNumber(last.map_or(0, |hold| hold.number.0) + 1)
 }

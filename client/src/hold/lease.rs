@@ -15,7 +15,7 @@ use wire::control::{MetaReply, MetaRequest};
 use wire::{ImageId, SessionId};
 
 /// How long a silent holder counts as alive, in milliseconds.
-const LEASE_MS: u64 = 6_000;
+pub(super) const LEASE_MS: u64 = 6_000;
 const RENEWALS_PER_LEASE: u64 = 3;
 /// The timeout of a renewal. Two more are sent before the lease is over.
 pub(super) const RENEWAL_TIMEOUT_MS: u64 = LEASE_MS / RENEWALS_PER_LEASE;
@@ -74,10 +74,8 @@ impl HoldLease {
         !self.calls.is_empty()
     }
 
-    pub(super) fn renew_if_due(&mut self, env: &mut dyn Env, cx: &mut ClientContext, now: Mono) {
-        if cx.io.images.grants().next().is_some() && now >= self.holder.due() {
-            self.renew(env, cx, now);
-        }
+    pub(super) fn is_due(&self, now: Mono) -> bool {
+        now >= self.holder.due()
     }
 
     pub(super) fn renew(&mut self, env: &mut dyn Env, cx: &mut ClientContext, now: Mono) {

@@ -9,16 +9,16 @@ const PREVIOUS_HOLDERS_MAX: usize = 32;
 /// The hosts from which an image has passed to another, each with the last number that it had; the latest first. A service that
 /// restarts learns from this that its device was fenced. It has a key of its own, as older clients rewrite the hold's record.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
-pub struct PreviousHolders(Vec<(String, HoldNumber)>);
+pub(super) struct PreviousHolders(Vec<(String, HoldNumber)>);
 
 impl PreviousHolders {
     /// The key of the list. It sorts behind the three keys that older clients read.
-    pub fn key(id: ImageId) -> String {
+    pub(super) fn key(id: ImageId) -> String {
         format!("{}/was", key::hold(id))
     }
 
     /// Whether a host had the image under this number or a later one, and then another host.
-    pub fn has_lost(&self, host: &str, first: HoldNumber) -> bool {
+    pub(super) fn has_lost(&self, host: &str, first: HoldNumber) -> bool {
         self.0.iter().any(|(former, last)| former == host && *last >= first)
     }
 

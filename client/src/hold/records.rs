@@ -3,7 +3,8 @@
 use super::previous_holders::PreviousHolders;
 use crate::context::ClientContext;
 use crate::error::AdminError;
-use crate::fence::HoldGrant;
+use crate::fence::{HoldGrant, HoldState};
+use crate::stored_hold::{Machine, StoredHold};
 use placement::{Hold, Successor, key};
 use reactor::WallMs;
 use reactor::invariant::OrBug;
@@ -14,8 +15,10 @@ use wire::{HoldNumber, ImageId, Revision, SessionId};
 const KEYS_PER_HOLD: u32 = 4;
 
 /// A hold's keys, as one read has found them.
-pub(super) struct HoldRecords<'a> {
+pub struct HoldRecords<'a> {
+    /// The image.
     pub id: ImageId,
+    /// The keys that begin with `key::hold`.
     pub items: &'a [KeyValue],
 }
 
@@ -29,7 +32,7 @@ impl HoldRecords<'_> {
     }
 
     /// `None` if the image has never been held.
-    pub(super) fn hold(&self) -> Result<Option<Hold>, AdminError> {
+    pub(super) fn hold(&self) -> Result<Option<StoredHold>, AdminError> {
         let key = key::hold(self.id);
         let parsed = self.item(&key).map(|item| serde_json::from_str(&item.value));
         parsed.transpose().map_err(|_| AdminError::Malformed { key })
@@ -40,7 +43,49 @@ impl HoldRecords<'_> {
         self.item(&key::hold(self.id)).map_or(Revision(0), |item| item.mod_revision)
     }
 
-    pub(super) fn is_holder_alive(&self) -> bool {
+    /// Whether a user on this machine has lost the image, if `first` is the first number that can have been its own.
+    pub fn is_fenced(&self, machine: &Machine, first: HoldNumber, now: WallMs) -> bool {
+        if self.previous_holders().has_lost(&machine.host, first) {
+            return true;
+        }
+
+        // A successor that has not written was never a holder. It goes on only if it has been admitted again.
+        let Ok(Some(last)) = self.hold() else { return false };
+        let has_other_user = !last.is_on(machine) && last.tenure.is_some_and(|tenure| tenure >= first);
+        has_other_user && !(self.admits(&machine.host, now) && self.is_admission_fresh())
+    }
+
+    /// The refusal by a hold, or by the reservation of a free one, which names no process.
+    pub(super) fn refusal_by(&self, hold: &Hold) -> AdminError {
+        if !hold.free {
+            return AdminError::held_by(hold);
+        }
+        let host = self.successor().map_or_else(|| "another host".to_owned(), |successor| successor.host);
+        AdminError::Held {
+            host,
+            pid: 0,
+            program: "the destination of a migration".to_owned(),
+            since_ms: hold.since_ms,
+        }
+    }
+
+    /// The error behind a refusal that came as text, if that is the one of these records.
+    pub fn parse_refusal(&self, text: &str) -> Option<AdminError> {
+        let hold = self.hold().ok()??.hold;
+        let refusal = self.refusal_by(&hold);
+        if text.contains(&refusal.to_string()) {
+            Some(refusal)
+        } else {
+            crate::error::parse_refusal(text, hold)
+        }
+    }
+
+    pub(super) fn is_kept_alive_by(&self, session: SessionId) -> bool {
+        self.item(&key::holder_alive(self.id)).is_some_and(|item| item.value == session.to_string())
+    }
+
+    /// Under a free hold, this is a successor's reservation.
+    pub(super) fn has_sign_of_life(&self) -> bool {
         self.item(&key::holder_alive(self.id)).is_some()
     }
 
@@ -54,9 +99,13 @@ impl HoldRecords<'_> {
         self.item(&key::successor(self.id))
     }
 
+    pub(super) fn successor(&self) -> Option<Successor> {
+        serde_json::from_str(&self.admission()?.value).ok()
+    }
+
     pub(super) fn admits(&self, host: &str, now: WallMs) -> bool {
-        let successor = self.admission().and_then(|item| serde_json::from_str::<Successor>(&item.value).ok());
-        successor.is_some_and(|next| next.host == host && (next.lasts_ms.is_some() || now.0 < next.until_ms))
+        self.successor()
+            .is_some_and(|next| next.host == host && (next.lasts_ms.is_some() || now.0 < next.until_ms))
     }
 
     /// Whether nobody has taken the image since the admission was written.
@@ -71,25 +120,31 @@ pub(super) struct HoldChange {
     /// The change is made only if the record still has this revision.
     pub revision: Revision,
     pub number: HoldNumber,
-    /// Whether nobody holds the image afterwards, or else this client.
-    pub is_free: bool,
+    pub state: HoldState,
+    /// See `StoredHold::tenure`.
+    pub tenure: Option<HoldNumber>,
     /// Further writes of the same transaction.
     pub writes: Vec<Write>,
 }
 
 impl HoldChange {
-    pub(super) fn release(id: ImageId, grant: HoldGrant) -> Self {
-        Self { id, revision: grant.revision, number: grant.number, is_free: true, writes: Vec::new() }
-    }
-
     pub(super) fn transaction(&self, cx: &ClientContext, now: WallMs) -> MetaRequest {
-        let Self { id, number, is_free, .. } = *self;
+        let Self { id, number, state, tenure, .. } = *self;
         let session = cx.identity.session();
-        let hold = Hold { number, free: is_free, since_ms: now.0, session, program: cx.control.program() };
+        let free = state == HoldState::Free;
+        let hold = Hold { number, free, since_ms: now.0, session, program: cx.control.program() };
+        let stored = StoredHold {
+            hold,
+            boot_id: cx.boot_id.clone(),
+            tenure,
+            suspended: state == HoldState::Suspended,
+        };
 
-        let alive =
-            if is_free { Write::Delete { key: key::holder_alive(id) } } else { sign_of_life(id, session) };
-        let mut writes = vec![put(key::hold(id), &hold), alive];
+        let alive = match state {
+            HoldState::Held => sign_of_life(id, session),
+            HoldState::Suspended | HoldState::Free => Write::Delete { key: key::holder_alive(id) },
+        };
+        let mut writes = vec![put(key::hold(id), &stored), alive];
         writes.extend_from_slice(&self.writes);
         unless_changed(id, self.revision, writes)
     }
@@ -108,6 +163,10 @@ fn sign_of_life(id: ImageId, session: SessionId) -> Write {
 /// Writes the sign of life again, unless somebody has taken the image since this grant.
 pub(super) fn revive(id: ImageId, grant: HoldGrant, session: SessionId) -> MetaRequest {
     unless_changed(id, grant.revision, vec![sign_of_life(id, session)])
+}
+
+pub(super) fn cancel_reservation(id: ImageId, revision: Revision) -> MetaRequest {
+    unless_changed(id, revision, vec![Write::Delete { key: key::holder_alive(id) }])
 }
 
 fn unless_changed(id: ImageId, revision: Revision, writes: Vec<Write>) -> MetaRequest {

@@ -8,7 +8,9 @@ use super::records::{HoldChange, HoldRecords};
 use crate::bounds::IMAGES_MAX;
 use crate::context::ClientContext;
 use crate::control::{CallId, CallResult};
-use crate::fence::HoldGrant;
+use crate::fence::{HoldGrant, HoldState};
+use crate::image::UnusedHold;
+use crate::stored_hold::StoredHold;
 use placement::key;
 use reactor::Env;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,14 +43,17 @@ impl Releases {
 
     #[inline]
     pub(super) fn start_queued(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
-        while let Some((id, grant)) = cx.io.images.poll_release() {
-            self.start(env, cx, id, grant);
+        while let Some(unused) = cx.io.images.poll_release() {
+            self.start(env, cx, unused);
         }
     }
 
     #[cold]
-    fn start(&mut self, env: &mut dyn Env, cx: &mut ClientContext, id: ImageId, grant: HoldGrant) {
-        let request = HoldChange::release(id, grant).transaction(cx, env.wall());
+    fn start(&mut self, env: &mut dyn Env, cx: &mut ClientContext, unused: UnusedHold) {
+        let UnusedHold { id, grant: HoldGrant { number, revision }, state } = unused;
+        let change =
+            HoldChange { id, revision, number, state, tenure: cx.map.tenure(id), writes: Vec::new() };
+        let request = change.transaction(cx, env.wall());
         // A client that can make no call renews no lease either.
         if let Ok(call) = cx.call(env, request) {
             self.in_flight.insert(call, id);
@@ -102,14 +107,12 @@ impl Releases {
     }
 
     fn release_if_stray(&mut self, env: &mut dyn Env, cx: &mut ClientContext, records: &HoldRecords) {
-        if let Ok(Some(hold)) = records.hold()
+        if let Ok(Some(StoredHold { hold, suspended: false, .. })) = records.hold()
             && hold.session == cx.identity.session()
             && !hold.free
         {
-            cx.io
-                .images
-                .queue_release(records.id, HoldGrant { number: hold.number, revision: records.revision() });
-            self.start_queued(env, cx);
+            let grant = HoldGrant { number: hold.number, revision: records.revision() };
+            self.start(env, cx, UnusedHold { id: records.id, grant, state: HoldState::Free });
         }
     }
 }

@@ -204,6 +204,10 @@ impl Io {
     /// Parks a successor's change. The first one has the hold acquired.
     #[cold]
     fn wait_for_succession(&mut self, env: &dyn Env, index: ImageIndex, part: PartIndex) {
+        if self.images.get(index).is_some_and(|image| image.fence.has_lost_succession()) {
+            return self.finish(part, Err(IoError::FENCED));
+        }
+
         if let Some(image) = self.images.get_mut(index).or_bug()
             && image.fence.begin_succession()
         {

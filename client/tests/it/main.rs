@@ -9,6 +9,7 @@ mod cluster;
 mod coded;
 mod failover;
 mod groups;
+mod holds;
 mod property;
 mod rules;
 mod sharing;

@@ -50,7 +50,7 @@ fn flood(world: &mut World, image: ImageHandle, op: fn(u64) -> Op) -> usize {
     (1..).take_while(|nth| world.submit(image, op(*nth), 0) != Err(SubmitError::Busy)).count()
 }
 
-fn run_for(world: &mut World, ms: u64) {
+pub fn run_for(world: &mut World, ms: u64) {
     let end = world.now_ms() + ms;
     while world.now_ms() < end {
         world.step();

@@ -10,22 +10,32 @@ use super::export::Export;
 use crate::Error;
 use crate::device::{self, Backend, Device};
 use crate::error::MapError;
+use crate::own_image::boot_id;
 use crate::record::Store;
 use attach_nbd::problem::Problem;
 use attach_nbd::proto::{self, Command, Request};
-use client::{IoError, PreviousHolders};
+use client::{AdminError, HoldRecords, IoError, Machine};
 use placement::{Hold, key};
+use reactor::WallMs;
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
+use support_os::deadline::wall_ms;
 use support_os::host_name;
 use support_os::process::spawn_thread;
 use wire::HoldNumber;
 
 impl Directory {
     /// Who holds an image, or did so last.
-    pub(super) fn hold(&mut self, backend: &Backend) -> Result<Option<Hold>, Error> {
+    fn hold(&mut self, backend: &Backend) -> Result<Option<Hold>, Error> {
         let Some(image) = backend.image() else { return Ok(None) };
         Ok(self.cluster.value(&key::hold(image))?)
+    }
+
+    /// The error behind a service's refusal of an image, if it is about the image's hold.
+    pub(super) fn parse_refusal(&mut self, backend: &Backend, text: &str) -> Option<AdminError> {
+        let id = backend.image()?;
+        let items = self.cluster.range(&key::hold(id)).ok()?;
+        HoldRecords { id, items: &items }.parse_refusal(text)
     }
 
     /// What to note for a device whose image has just been opened. The destination of a migration has yet to get its number.
@@ -72,8 +82,9 @@ impl Directory {
         let Some((image, first)) = noted.filter(|_| device::find(backend).is_some()) else {
             return Ok(false);
         };
-        let previous = self.cluster.get::<PreviousHolders>(&PreviousHolders::key(image))?;
-        Ok(previous.is_some_and(|(previous, _)| previous.has_lost(&host_name(), first)))
+        let items = self.cluster.range(&key::hold(image))?;
+        let machine = Machine { host: host_name(), boot_id: boot_id() };
+        Ok(HoldRecords { id: image, items: &items }.is_fenced(&machine, first, WallMs(wall_ms())))
     }
 }
 

@@ -1,0 +1,84 @@
+//! Keeps others from an image that its source has given back, and that its successor has not changed yet.
+//!
+//! The successor cannot simply take it: the source may only be reconnecting, or be a successor itself. So it *reserves* the image, by
+//! a sign of life under the free hold. That refuses new users, and leaves open who of the present ones writes first.
+
+use super::records::{cancel_reservation, revive};
+use crate::context::ClientContext;
+use crate::control::{CallId, CallResult};
+use crate::fence::HoldGrant;
+use crate::image::OpenImage;
+use reactor::Env;
+use std::collections::BTreeMap;
+use wire::{ImageId, Revision};
+
+#[derive(Default)]
+pub(super) struct Reservations {
+    /// The images that this client may have reserved, each with the revision of its free hold.
+    made: BTreeMap<ImageId, Revision>,
+    cancellations: BTreeMap<CallId, (ImageId, Revision)>,
+}
+
+/// The free holds of this client's successors that nobody has reserved.
+fn unreserved(cx: &ClientContext) -> impl Iterator<Item = (ImageId, HoldGrant)> {
+    let waiting =
+        cx.io.images.values().filter(|image| image.fence.awaits_first_change() && !image.is_stale());
+    waiting.filter_map(|image| {
+        let (hold, revision) = cx.map.hold(image.id)?;
+        let is_unreserved = hold.free && !cx.map.is_holder_alive(image.id);
+        is_unreserved.then_some((image.id, HoldGrant { number: hold.number, revision }))
+    })
+}
+
+impl Reservations {
+    pub(super) fn is_empty(&self) -> bool {
+        self.made.is_empty()
+    }
+
+    pub(super) fn is_cancelling(&self) -> bool {
+        !self.cancellations.is_empty()
+    }
+
+    /// Notes the reservations that are missing, and returns whether any of them is new. They are written after the next renewal.
+    pub(super) fn note_missing(&mut self, cx: &ClientContext) -> bool {
+        let mut has_new = false;
+        for (id, grant) in unreserved(cx) {
+            has_new |= self.made.insert(id, grant.revision) != Some(grant.revision);
+        }
+        has_new
+    }
+
+    /// Writes the missing reservations. The map shows whether that has worked.
+    pub(super) fn write_missing(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
+        let missing: Vec<_> = unreserved(cx).collect();
+        for (id, grant) in missing {
+            if cx.call(env, revive(id, grant, cx.identity.session())).is_ok() {
+                self.made.insert(id, grant.revision);
+            }
+        }
+    }
+
+    /// Cancels the reservations that have no successor any more.
+    pub(super) fn cancel_unused(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
+        self.made.retain(|&id, &mut revision| {
+            let is_successor =
+                |image: &OpenImage| image.id == id && image.fence.is_successor() && !image.fence.is_fenced();
+            if cx.io.images.values().any(is_successor) {
+                return true;
+            }
+
+            let Ok(call) = cx.call(env, cancel_reservation(id, revision)) else { return true };
+            self.cancellations.insert(call, (id, revision));
+            false
+        });
+    }
+
+    /// Takes the result of any call. A cancellation that has failed is repeated, unless the key has lost its right.
+    pub(super) fn on_reply(&mut self, call: CallId, result: &CallResult) {
+        if let Some((id, revision)) = self.cancellations.remove(&call)
+            && result.as_ref().is_err_and(|error| error.denial().is_none())
+        {
+            self.made.entry(id).or_insert(revision);
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! A hold's record, with the fields that only clients read. Older clients and nodes drop those when they rewrite it.
+
+use placement::Hold;
+use serde::{Deserialize, Serialize};
+use wire::HoldNumber;
+
+/// The machine that a client runs on.
+#[derive(Clone, Debug)]
+pub struct Machine {
+    /// Its host name.
+    pub host: String,
+    /// Its kernel's boot ID, which tells hosts of the same name apart.
+    pub boot_id: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct StoredHold {
+    #[serde(flatten)]
+    pub hold: Hold,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_id: Option<String>,
+    /// The number at which the image last got another user. It stays when a user returns under a new number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenure: Option<HoldNumber>,
+    /// The holder has let go while its user still had the disk. Anybody may take the image at once, but nobody changes it without
+    /// leaving a trace for that user.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub suspended: bool,
+}
+
+impl StoredHold {
+    pub(crate) fn is_of_other_boot(&self, machine: &Machine) -> bool {
+        matches!((&self.boot_id, &machine.boot_id), (Some(stored), Some(own)) if stored != own)
+    }
+
+    pub(crate) fn is_on(&self, machine: &Machine) -> bool {
+        self.hold.program.host == machine.host && !self.is_of_other_boot(machine)
+    }
+}
