@@ -145,6 +145,7 @@ pub struct Handshake {
     gathered: Vec<u8>,
     no_zeroes: bool,
     structured: bool,
+    is_mapped_device: bool,
     selection: Option<Selection>,
     options: u32,
 }
@@ -287,7 +288,9 @@ impl Handshake {
                 put_answer(out, option, answer::ACK, &[]);
             }
             option::INFO | option::GO => match decode_export_request(data) {
-                Some((name, wants_name)) => {
+                Some((name, questions)) => {
+                    self.is_mapped_device = questions.contains(&info::MAPPED_DEVICE);
+                    let wants_name = questions.contains(&info::NAME);
                     return Some(self.ask(ExportRequest::Info { option, wants_name }, name));
                 }
                 None => invalid(out, "not a name and a list of questions"),
@@ -374,6 +377,11 @@ impl Handshake {
         Some((name, !matches!(export_request, ExportRequest::Info { option: option::INFO, .. })))
     }
 
+    /// Whether the client is `drystone map`.
+    pub fn is_mapped_device(&self) -> bool {
+        self.is_mapped_device
+    }
+
     /// Whether the client has asked for structured replies.
     pub fn is_structured(&self) -> bool {
         self.structured
@@ -443,15 +451,11 @@ impl Handshake {
 }
 
 /// The data of `INFO` and `GO`: the name, and whether the server's own spelling of it is wanted.
-fn decode_export_request(data: &[u8]) -> Option<(&str, bool)> {
+fn decode_export_request(data: &[u8]) -> Option<(&str, Vec<u16>)> {
     let mut fields = Fields(data);
     let name = fields.string()?;
-    let questions = fields.u16()?;
-    let mut wants_name = false;
-    for _ in 0..questions {
-        wants_name |= fields.u16()? == info::NAME;
-    }
-    fields.0.is_empty().then_some((name, wants_name))
+    let questions = (0..fields.u16()?).map(|_| fields.u16()).collect::<Option<_>>()?;
+    fields.0.is_empty().then_some((name, questions))
 }
 
 /// The data of the options for metadata contexts.

@@ -56,6 +56,8 @@ pub mod info {
     pub const EXPORT: u16 = 0;
     pub const NAME: u16 = 1;
     pub const BLOCK_SIZE: u16 = 3;
+    /// Drystone's own, and never answered: the client connects a device for `drystone map`. Servers ignore what they do not know.
+    pub const MAPPED_DEVICE: u16 = u16::from_be_bytes(*b"DM");
 }
 
 /// What an export can do.

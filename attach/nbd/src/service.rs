@@ -18,7 +18,7 @@ use crate::outbox::Outbox;
 use crate::problem::{DenialLog, Problem};
 use crate::routes::{Route, Routes};
 use crate::tls::{TlsServer, Tunnel};
-use crate::tokens::{TokenStore, User, why_refused};
+use crate::tokens::{Origin, TokenStore, UNFENCE_ADVICE, User, why_refused};
 use crate::transmission::{Piece, Progress, Transmission};
 use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, OpenMode, Options, Pin};
 use devices::ForDevices;
@@ -174,7 +174,12 @@ impl Attach {
         for place in 0..self.peers.len() as u16 {
             if let Some(Some(peer)) = self.peers.get_mut(usize::from(place)) {
                 match &mut peer.phase {
-                    Phase::Using { transmission, .. } => transmission.end(),
+                    Phase::Using { image, transmission, .. } => {
+                        if peer.connected && !transmission.has_disconnected() {
+                            self.client.expect_reopening(*image);
+                        }
+                        transmission.end();
+                    }
                     Phase::Choosing(_) => {
                         env.close(peer.conn, true);
                         peer.phase = Phase::Closing;
@@ -240,6 +245,9 @@ impl Attach {
             peer.inbox.clear();
             if let Phase::Using { image, transmission, .. } = &mut peer.phase {
                 transmission.end();
+                if reason == CloseReason::TimedOut {
+                    self.client.expect_reopening(*image);
+                }
                 if !transmission.has_disconnected() {
                     self.client.abandon(env, *image);
                 }
@@ -344,18 +352,18 @@ impl Attach {
             && let Some(Some(peer)) = self.peers.get_mut(usize::from(place))
             && let Phase::Choosing(handshake) = &mut peer.phase
         {
-            let user = user_of(env, peer.conn, handshake);
+            let user = user_of(env, peer.conn, peer.from, handshake);
             let name = handshake.chosen().map_or("", |(name, _)| name);
-            let stale = result.as_ref().err().and_then(|error| match Pin::split(name) {
-                (_, Some(_)) => why_refused(error).map(|why| format!("{why}{NEW_PIN}")),
-                (_, None) => self.tokens.as_ref()?.get(user.as_ref()?).and(why_refused(error)),
-            });
+            let known = user
+                .as_ref()
+                .filter(|user| self.tokens.as_ref().is_some_and(|tokens| tokens.get(user).is_some()));
+            let stale = result.as_ref().err().and_then(|error| explain_staleness(error, name, known));
             let export = match (&result, info, stale) {
                 (_, _, Some(why)) => {
                     // QEMU does not show why it cannot reconnect.
                     tracing::warn!(
                         name,
-                        pid = user.as_ref().map(|user| user.pid),
+                        origin = ?user.as_ref().map(|user| user.origin),
                         "a client is refused: {why}"
                     );
                     Err(Refused::Denied(why))
@@ -398,7 +406,7 @@ impl Attach {
             return;
         };
         let next = peer.step_handshake(&self.routes, self.thread);
-        let Peer { conn, connected, inbox, out, phase, .. } = &mut **peer;
+        let Peer { conn, connected, from, inbox, out, phase, .. } = &mut **peer;
         let (conn, connected) = (*conn, *connected);
         let mut refused = None;
         let (mut ended, mut starts_tls) = (false, false);
@@ -425,8 +433,13 @@ impl Attach {
                 Next::Open(name) => {
                     let uses = handshake.chosen().is_some_and(|(_, uses)| uses);
                     let mode = if uses { self.mode.for_name(&name) } else { OpenMode::ReadOnly };
-                    let token =
-                        user_of(env, conn, handshake).and_then(|user| self.tokens.as_ref()?.get(&user));
+                    // While a user's last connection is open, a further one may be a new program's.
+                    let is_connected = |user: &User| {
+                        before.iter().chain(&*after).flatten().any(|other| other.user.as_ref() == Some(user))
+                    };
+                    let returning = user_of(env, conn, *from, handshake)
+                        .filter(|user| is_one_program(user, handshake) || !is_connected(user));
+                    let token = returning.and_then(|user| self.tokens.as_ref()?.get(&user));
                     let ticket = self.client.reopen(env, &name, mode, token);
                     self.asked.insert(ticket, conn);
                 }
@@ -537,11 +550,30 @@ impl Attach {
     }
 }
 
-/// Who is choosing an image. Not for the kernel, which is known by its simple replies: one program connects all devices, and
-/// fences each by itself.
-fn user_of(env: &dyn Env, conn: ConnId, handshake: &Handshake) -> Option<User> {
-    let (image, _) = handshake.chosen().filter(|_| handshake.is_structured())?;
-    Some(User { pid: env.peer_process(conn)?, image: image.to_owned() })
+/// Who is choosing an image. Not for `drystone map`, which connects all devices, and fences each by itself.
+fn user_of(env: &dyn Env, conn: ConnId, from: SocketAddr, handshake: &Handshake) -> Option<User> {
+    let (image, uses) = handshake.chosen().filter(|_| !handshake.is_mapped_device())?;
+    let origin = env.peer_process(conn).map_or(Origin::Address(from.ip()), Origin::Process);
+    let user = User { origin, image: image.to_owned() };
+    (uses || is_one_program(&user, handshake)).then_some(user)
+}
+
+/// An address may stand for several programs. So may a process with simple replies, which hands its connections to the kernel.
+fn is_one_program(user: &User, handshake: &Handshake) -> bool {
+    matches!(user.origin, Origin::Process(_)) && handshake.is_structured()
+}
+
+/// Why an export is no longer the disk that its pin names, or that a `known` user had.
+fn explain_staleness(error: &AdminError, export: &str, known: Option<&User>) -> Option<String> {
+    let is_pinned = Pin::split(export).1.is_some();
+    let mut why = why_refused(error).filter(|_| is_pinned || known.is_some())?;
+    if is_pinned {
+        why += NEW_PIN;
+    }
+    if let Some(User { origin: Origin::Address(_), .. }) = known {
+        why += UNFENCE_ADVICE;
+    }
+    Some(why)
 }
 
 /// The keys of an answer: no more than one list holds.

@@ -3,12 +3,22 @@
 //! before, and since when.
 
 use client::{AdminError, FencingToken};
+use std::net::IpAddr;
 
-/// A process of this host, and an image that it uses.
+/// What a program is recognised by.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Origin {
+    /// Its process on this host.
+    Process(u32),
+    /// Only where it connects from, since NBD has no client identity. All programs outside the service's PID namespace share one.
+    Address(IpAddr),
+}
+
+/// A program, and an image that it uses.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct User {
-    /// The process.
-    pub pid: u32,
+    /// The program.
+    pub origin: Origin,
     /// The image's name.
     pub image: String,
 }
@@ -24,6 +34,9 @@ pub fn why_refused(error: &AdminError) -> Option<String> {
     };
     Some(format!("{why}; to use what has the name now, stop the program and start it again"))
 }
+
+/// Ends the refusal of a program that is known only by its address.
+pub const UNFENCE_ADVICE: &str = ". The service cannot tell this program from the last one that came from there: once that has ended, run `drystone attach unfence IMAGE` on the service's host";
 
 /// Where the next service finds the fencing tokens of this one's users.
 pub trait TokenStore {

@@ -9,6 +9,7 @@ mod threads;
 mod tokens;
 
 pub use machines::{SERIAL_LABEL, SOCKET_PATH_MAX, socket_of};
+pub use tokens::TokenFiles;
 
 use crate::threading::Threading;
 use crate::tls::{KeyFile, PskServer};
@@ -100,6 +101,7 @@ pub(crate) fn attach_for(cluster: &NodeAddresses, mode: OpenMode) -> Attach {
     let addresses = cluster.clone();
     service.client().set_address_source(move || addresses.current());
     service.client().set_host(drystone::this_host());
+    service.client().set_boot_id(own_image::boot_id());
     service.client().enable_zero_detection();
     service
 }
@@ -146,7 +148,7 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     };
     key_of(None);
 
-    let tokens = tokens::TokenFiles::beside(&args.socket);
+    let tokens = TokenFiles::beside(&args.socket);
     let choice = contact.transport.unwrap_or_else(net_rdma::Choice::from_environment);
     let Settings { mode, threading, register_memory, .. } = *args;
     let make_core = {

@@ -106,6 +106,8 @@ where it came from. If the migration fails before that, nothing has changed.")]
     Admit(WithConsent<Admit>),
     /// Make this host's NBD clients of a grown image connect again, so that they learn its size
     Reconnect(ReconnectArgs),
+    /// Accept new programs from the addresses whose last program has lost an image
+    Unfence(UnfenceArgs),
 }
 
 /// Runs the command.
@@ -131,6 +133,17 @@ pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
             Ok(global.done(&format!(
                 "{image}: clients that have an older size reconnect with their next request"
             ))?)
+        }
+        Some(AttachCommand::Unfence(UnfenceArgs { image, socket, dry_run })) => {
+            let tokens = attach_service::service::TokenFiles::beside(&socket);
+            let effect = "the next program from each address counts as a new user";
+            if dry_run {
+                tokens.of_addresses(&image)?;
+                return Ok(global.show_plan(&Plan::with(format!("unfence {image}"), [effect]))?);
+            }
+
+            tokens.unfence(&image)?;
+            Ok(global.done(&format!("{image}: {effect}"))?)
         }
         None => {
             let mode = match (args.read_only, args.shared) {
@@ -172,6 +185,24 @@ Then let the guest read from the disk, and tell QEMU the size with its command b
 Each NBD connection that was made before the image grew is closed at its next request. QEMU needs reconnect-delay, which
 `drystone attach show` sets: without it the guest gets an I/O error. Other images, mapped devices and vhost-user are left alone.")]
 pub struct ReconnectArgs {
+    /// The image's name
+    pub image: String,
+    /// The service's unix socket; DRYSTONE_NBD_SOCKET sets the default
+    #[arg(long, value_name = "PATH", default_value_os_t = default_socket())]
+    pub socket: PathBuf,
+    /// Say what would happen, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+/// Which image, at which service.
+#[derive(Args, Debug)]
+#[command(after_help = "Example, on the service's host:
+  drystone attach unfence vm1
+
+Over TCP, and from another PID namespace, the service cannot tell a new program from one that was fenced. Stop the fenced one
+first: it would reconnect, and write from its stale caches.")]
+pub struct UnfenceArgs {
     /// The image's name
     pub image: String,
     /// The service's unix socket; DRYSTONE_NBD_SOCKET sets the default

@@ -105,12 +105,13 @@ fn asked(image: &str) -> Vec<u8> {
     let mut out = (proto::FIXED_NEWSTYLE | proto::NO_ZEROES).to_be_bytes().to_vec();
     out.extend_from_slice(&proto::OPTION_MAGIC.to_be_bytes());
     out.extend_from_slice(&option::GO.to_be_bytes());
-    // The name's length, the name, and one question. Who asks it may use all sizes that the answer allows.
-    out.extend_from_slice(&(4 + image.len() as u32 + 4).to_be_bytes());
+    // The name's length, the name, and two questions. Who asks the first may use all sizes that the answer allows.
+    out.extend_from_slice(&(4 + image.len() as u32 + 6).to_be_bytes());
     out.extend_from_slice(&(image.len() as u32).to_be_bytes());
     out.extend_from_slice(image.as_bytes());
-    out.extend_from_slice(&1u16.to_be_bytes());
+    out.extend_from_slice(&2u16.to_be_bytes());
     out.extend_from_slice(&info::BLOCK_SIZE.to_be_bytes());
+    out.extend_from_slice(&info::MAPPED_DEVICE.to_be_bytes());
     out
 }
 
@@ -165,6 +166,7 @@ mod tests {
         let mut server = Server::new(Ok(Told { size_bytes: 1 << 30, read_only: true }));
         let (size, flags) = greet(&mut server, "Büro 1").unwrap().unwrap();
         assert_eq!((size, server.image.as_str()), (1 << 30, "Büro 1"));
+        assert!(server.handshake.is_mapped_device());
         assert!(flags & proto::export_flag::READ_ONLY != 0 && flags & proto::export_flag::SEND_DF == 0);
 
         let mut server = Server::new(Err(Refused::Unknown("no such image".to_owned())));

@@ -7,12 +7,13 @@ use crate::record::escaped;
 use crate::{Error, own_image};
 use attach_devices::vhost::{self, DiskOptions};
 use attach_devices::{IoThreads, OpenImage};
-use attach_nbd::tokens::{TokenStore, User};
+use attach_nbd::tokens::{Origin, TokenStore, UNFENCE_ADVICE, User};
 use drystone::{AdminDone, Change, Client, Hosting, NodeAddresses, OpenMode, Options};
 use placement::layers::{self, ImageOptions, Snapshot};
 use placement::{Image, ImageState, files, key};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
@@ -155,24 +156,29 @@ impl Setup {
 
     /// Serves a machine until it goes.
     fn serve(&self, stream: UnixStream, name: &str) {
-        let user = net_tcp::peer_process(&stream).map(|pid| User { pid, image: name.to_owned() });
-        let token = user.as_ref().and_then(|user| self.tokens.get(user));
+        let pid = net_tcp::peer_process(&stream);
+        let origin = pid.map_or(Origin::Address(Ipv4Addr::UNSPECIFIED.into()), Origin::Process);
+        let user = User { origin, image: name.to_owned() };
+        let token = self.tokens.get(&user);
         let opened = own_image::open(&self.threads, name, OpenMode::Exclusive, token, &self.stop);
         match opened.and_then(|image| Ok((serial(&image, name)?, image))) {
             Ok((serial, image)) => {
                 tracing::info!(name, "a virtual machine uses it");
-                if let Some((user, token)) = user.as_ref().zip(image.token) {
-                    self.tokens.keep(user, token);
+                if let Some(token) = image.token {
+                    self.tokens.keep(&user, token);
                 }
 
                 let options = DiskOptions { name, serial: &serial };
                 if let Err(error) = vhost::serve(stream, image, options, &self.stop) {
                     tracing::warn!(name, "a virtual machine's connection has ended: {error}");
-                } else if let Some(user) = user.filter(|_| !self.stop.load(Ordering::Relaxed)) {
+                } else if !self.stop.load(Ordering::Relaxed) {
                     self.tokens.forget(&user);
                 }
             }
-            Err(error) => tracing::warn!("a virtual machine is refused: {error}"),
+            Err(error) => {
+                let advice = if pid.is_none() && token.is_some() { UNFENCE_ADVICE } else { "" };
+                tracing::warn!("a virtual machine is refused: {error}{advice}");
+            }
         }
     }
 }

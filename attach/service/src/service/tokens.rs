@@ -1,24 +1,77 @@
-//! The fencing tokens of the service's users: a file for each, in a folder beside the socket. They need not survive a reboot.
+//! The fencing tokens of the service's users: a file for each, in a folder beside the socket. They end with a reboot.
 
-use crate::own_image::is_over;
-use attach_nbd::tokens::{TokenStore, User};
-use client::FencingToken;
+use crate::Error;
+use crate::own_image::{boot_id, is_over};
+use attach_nbd::tokens::{Origin, TokenStore, User};
+use client::{FencingToken, Pin};
 use rustix::process::Pid;
+use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 use support_os::paths::{with_suffix, write_atomically};
+use wire::block_crc;
 
+/// Nothing tells when a program at an address has ended, so no token is added for one once there are this many files.
+const FILES_MAX: usize = 16_384;
+
+#[derive(Serialize, Deserialize)]
+struct TokenFile {
+    #[serde(flatten)]
+    token: FencingToken,
+    boot_id: Option<String>,
+}
+
+/// How the files of an image's users begin, if those are known only by their addresses.
+fn address_prefix(export: &str) -> String {
+    let (image, _) = Pin::split(export);
+    format!("address-{:08x}-", block_crc(image.as_bytes()))
+}
+
+/// The fencing tokens of one service.
 #[derive(Clone)]
 pub struct TokenFiles(PathBuf);
 
 impl TokenFiles {
+    /// Those of the service at this socket.
     pub fn beside(socket: &Path) -> Self {
         Self(with_suffix(socket, ".users"))
     }
 
+    /// The files of an image's users that are known only by their addresses. It is an error if there are none.
+    pub fn of_addresses(&self, image: &str) -> Result<Vec<PathBuf>, Error> {
+        let files = match fs::read_dir(&self.0).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+            Ok(files) => files,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            Err(error) => return Err(Error::io(format!("read {}", self.0.display()), error)),
+        };
+
+        let prefix = address_prefix(image);
+        let of_image = files.iter().filter(|file| file.file_name().to_string_lossy().starts_with(&prefix));
+        let paths: Vec<PathBuf> = of_image.map(fs::DirEntry::path).collect();
+        if paths.is_empty() {
+            return Err(Error::refused(
+                format!("unfence {image}"),
+                "the service remembers no address for it",
+            ));
+        }
+        Ok(paths)
+    }
+
+    /// Has the service take the next program from each address for a new user of the image.
+    pub fn unfence(&self, image: &str) -> Result<(), Error> {
+        for path in self.of_addresses(image)? {
+            fs::remove_file(&path).map_err(|error| Error::io(format!("remove {}", path.display()), error))?;
+        }
+        Ok(())
+    }
+
     /// An image's name may be too long for a file's.
     fn path(&self, user: &User) -> PathBuf {
-        self.0.join(format!("{}-{:08x}", user.pid, wire::block_crc(user.image.as_bytes())))
+        let origin = match user.origin {
+            Origin::Process(pid) => pid.to_string(),
+            Origin::Address(address) => format!("{}{address}", address_prefix(&user.image)),
+        };
+        self.0.join(format!("{origin}-{:08x}", block_crc(user.image.as_bytes())))
     }
 
     /// Also removes the files of processes that have ended.
@@ -27,16 +80,27 @@ impl TokenFiles {
         let pid = |file: &fs::DirEntry| {
             Pid::from_raw(file.file_name().to_str()?.split_once('-')?.0.parse::<u32>().ok()?.try_into().ok()?)
         };
-        for file in fs::read_dir(&self.0)?.flatten().filter(|file| pid(file).is_some_and(is_over)) {
-            let _ = fs::remove_file(file.path());
+        let mut kept = 0;
+        for file in fs::read_dir(&self.0)?.flatten() {
+            if pid(&file).is_some_and(is_over) {
+                let _ = fs::remove_file(file.path());
+            } else {
+                kept += 1;
+            }
         }
-        write_atomically(&self.path(user), &serde_json::to_vec(&token)?)
+
+        let path = self.path(user);
+        if kept >= FILES_MAX && matches!(user.origin, Origin::Address(_)) && !path.exists() {
+            return Err(io::Error::other("the folder has too many files"));
+        }
+        write_atomically(&path, &serde_json::to_vec(&TokenFile { token, boot_id: boot_id() })?)
     }
 }
 
 impl TokenStore for TokenFiles {
     fn get(&self, user: &User) -> Option<FencingToken> {
-        serde_json::from_slice(&fs::read(self.path(user)).ok()?).ok()
+        let file: TokenFile = serde_json::from_slice(&fs::read(self.path(user)).ok()?).ok()?;
+        (file.boot_id.is_none() || file.boot_id == boot_id()).then_some(file.token)
     }
 
     fn keep(&self, user: &User, token: FencingToken) {

@@ -1,10 +1,16 @@
 //! A virtual machine whose image has passed to another host does not get it back by reconnecting.
 
+use super::reconnecting::{assert_refused, choose, connect, service};
+use drystone::OpenMode;
+use placement::{Hold, key};
 use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
-use testbed_system::nbd::{Attached, Raw, answer, run};
-use testbed_system::{TestCluster, wait_until};
+use testbed_system::nbd::{Attached, Raw, answer, run, serving, spawn};
+use testbed_system::{TestCluster, binary, wait_until};
 use testbed_vhost_front::Front;
+
+const FENCED: &str = "stop the program and start it again";
 
 /// While the service is away another host writes to the image, and gives it back.
 fn lose_the_image(cluster: &TestCluster, served: &mut Attached) {
@@ -70,4 +76,143 @@ fn a_machine_reconnects_by_vhost_user_unless_it_was_fenced() {
     let socket = served.dir.path().join("i.sock");
     wait_until("the image's socket", || socket.exists());
     assert!(front.connect(&socket).is_err());
+}
+
+/// Starts a service in namespaces of its own, after a line of shell.
+fn spawn_apart(
+    cluster: &TestCluster,
+    socket: &std::path::Path,
+    namespaces: &[&str],
+    setup: &str,
+) -> std::process::Child {
+    let mut command = Command::new("unshare");
+    command.args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
+    command.args(namespaces).args(["sh", "-c", &format!("{setup} && exec \"$0\" \"$@\"")]).arg(binary());
+    serving(command.args(["--cluster", &cluster.fleet.cluster_flag(), "attach", "--socket"]).arg(socket))
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "an NBD client knows nothing of the seam")]
+fn an_address_stays_fenced_until_it_is_unfenced() {
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    let free_address = || TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let open = |at: &str| choose(TcpStream::connect(at).unwrap(), "i");
+    let start = |served: &mut Attached| {
+        let at = free_address();
+        served.child = spawn(&cluster, &served.socket, &["--listen", &at]);
+        at
+    };
+    let at = free_address();
+    let mut served = service(&cluster, &["--listen", &at]);
+    let _first = open(&at).unwrap();
+    served.end();
+    let _second = open(&start(&mut served)).expect("a restart alone fences nobody");
+
+    lose_the_image(&cluster, &mut served);
+    served.end();
+    let at = start(&mut served);
+    assert_refused(open(&at), "drystone attach unfence");
+    let unfence = ["attach", "unfence", "i", "--socket", served.socket.to_str().unwrap(), "--dry-run"];
+    cluster.ok(&unfence);
+    assert_refused(open(&at), FENCED);
+    cluster.ok(&unfence[..5]);
+    let _third = open(&at).unwrap();
+
+    served.end();
+    cluster.ok(&["image", "mv", "i", "old"]);
+    cluster.ok(&["image", "create", "i", "-p", "p", "-s", "1M"]);
+    assert_refused(open(&start(&mut served)), "renamed or removed");
+}
+
+#[test]
+fn a_client_outside_the_pid_namespace_stays_fenced() {
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    let dir = testbed_system::temp_dir();
+    let socket = dir.path().join("nbd.sock");
+    let start = || spawn_apart(&cluster, &socket, &["--pid", "--kill-child"], "true");
+    let mut served = Attached { child: start(), socket: socket.clone(), dir };
+    let _user = connect(&socket, "i").unwrap();
+    served.child.kill().and_then(|()| served.child.wait()).unwrap();
+    wait_until("the service to end", || std::os::unix::net::UnixStream::connect(&socket).is_err());
+
+    cluster.ok(&["attach", "admit", "i", "--host", "elsewhere"]);
+    let other = Attached::elsewhere(&cluster);
+    Raw::connect(&other.socket, "i").write(0, &[2; 512]).unwrap();
+    served.child = start();
+    assert_refused(connect(&socket, "i"), "drystone attach unfence");
+}
+
+#[test]
+fn a_writer_without_a_hold_and_a_host_of_the_same_name_both_fence() {
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    cluster.ok(&["image", "create", "j", "-p", "p", "-s", "1M"]);
+    let mut served = Attached::start(&cluster);
+    // These have simple replies.
+    let _users = ["i", "j"].map(|name| Raw::connect(&served.socket, name));
+    served.end();
+
+    let dir = testbed_system::temp_dir();
+    let socket = dir.path().join("nbd.sock");
+    let boot_id = dir.path().join("boot_id");
+    std::fs::write(&boot_id, "another").unwrap();
+    let other_boot = format!("mount --bind {} /proc/sys/kernel/random/boot_id", boot_id.display());
+    let mut other =
+        Attached { child: spawn_apart(&cluster, &socket, &["--mount"], &other_boot), socket, dir };
+    Raw::connect(&other.socket, "i").write(0, &[2; 512]).unwrap();
+    other.end();
+    other.child =
+        spawn_apart(&cluster, &other.socket, &["--uts"], "hostname elsewhere && set -- \"$@\" --shared");
+    Raw::connect(&other.socket, "j").write(0, &[2; 512]).unwrap();
+
+    served.replace(&cluster);
+    for name in ["i", "j"] {
+        assert_refused(connect(&served.socket, name), FENCED);
+    }
+}
+
+#[test]
+fn a_destination_that_has_not_written_keeps_others_out_or_is_fenced() {
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    let mut admin = cluster.admin();
+    let id = admin.image("i").unwrap().id;
+    let mut here = Attached::start(&cluster);
+    let there = Attached::elsewhere(&cluster);
+    let source = connect(&there.socket, "i").unwrap();
+    cluster.ok(&["attach", "admit", "i"]);
+    let _destination = connect(&here.socket, "i").unwrap();
+
+    drop(source);
+    wait_until("the reservation", || {
+        let is_free = admin.value::<Hold>(&key::hold(id)).unwrap().unwrap().free;
+        is_free && !admin.range(&key::holder_alive(id)).unwrap().is_empty()
+    });
+    assert_refused(connect(&there.socket, "i"), "the destination of a migration");
+    assert!(cluster.client().open("i", OpenMode::ReadWrite).is_err());
+
+    lose_the_image(&cluster, &mut here);
+    assert_refused(connect(&here.socket, "i"), FENCED);
+}
+
+#[test]
+fn a_disk_migrates_on_whether_or_not_its_source_writes() {
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    let mut admin = cluster.admin();
+    let id = admin.image("i").unwrap().id;
+    let services = [Attached::elsewhere(&cluster), Attached::start(&cluster)];
+    let hosts = ["elsewhere".to_owned(), support_os::host_name()];
+    let mut source = Raw::connect(&services[1].socket, "i");
+    for (round, writes) in [true, false, false, true, true].into_iter().enumerate() {
+        let to = &services[round % 2];
+        wait_until("the last source to give the image back", || {
+            let hold = admin.value::<Hold>(&key::hold(id)).unwrap().unwrap();
+            hold.free || hold.program.host != hosts[round % 2]
+        });
+        cluster.ok(&["attach", "admit", "i", "--host", &hosts[round % 2]]);
+        let destination = Raw::connect(&to.socket, "i");
+        if writes {
+            source.write(0, &[1; 512]).unwrap();
+        }
+        source = destination;
+    }
+    source.write(0, &[2; 512]).unwrap();
 }

@@ -26,7 +26,7 @@ fn script(cluster: &TestCluster, lines: &str) {
 }
 
 /// Asks for an export as QEMU does. A refusal is the server's words.
-fn choose<S: Read + Write>(mut stream: S, export: &str) -> Result<S, String> {
+pub fn choose<S: Read + Write>(mut stream: S, export: &str) -> Result<S, String> {
     stream.read_exact(&mut [0; 18]).unwrap();
     stream.write_all(&(proto::FIXED_NEWSTYLE | proto::NO_ZEROES).to_be_bytes()).unwrap();
     let go = [&(export.len() as u32).to_be_bytes()[..], export.as_bytes(), &[0, 0]].concat();
@@ -49,19 +49,19 @@ fn choose<S: Read + Write>(mut stream: S, export: &str) -> Result<S, String> {
     Ok(stream)
 }
 
-fn connect(socket: &Path, export: &str) -> Result<UnixStream, String> {
+pub fn connect(socket: &Path, export: &str) -> Result<UnixStream, String> {
     let stream = UnixStream::connect(socket).unwrap();
     stream.set_read_timeout(Some(LIMIT)).unwrap();
     choose(stream, export)
 }
 
-fn service(cluster: &TestCluster, flags: &[&str]) -> Attached {
+pub fn service(cluster: &TestCluster, flags: &[&str]) -> Attached {
     let dir = temp_dir();
     let socket = dir.path().join("nbd.sock");
     Attached { child: spawn(cluster, &socket, flags), dir, socket }
 }
 
-fn assert_refused<S>(result: Result<S, String>, words: &str) {
+pub fn assert_refused<S>(result: Result<S, String>, words: &str) {
     let why = result.err().unwrap_or_else(|| panic!("not refused with '{words}'"));
     assert!(why.contains(words), "{why}");
 }
