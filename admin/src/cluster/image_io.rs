@@ -10,7 +10,7 @@ use meta::txn::edit::Edit;
 use meta::txn::snapshots::LayerError;
 use placement::Image;
 use support_os::deadline::Deadline;
-use wire::ImageId;
+use wire::{HoldNumber, ImageId};
 
 #[derive(Clone, Copy, Debug)]
 pub struct OpenImage {
@@ -110,6 +110,11 @@ impl Cluster {
             return Err(Error::not_found("image", format!("{} with number {}", image.name, image.id)));
         }
         Ok(open)
+    }
+
+    /// Has an import write under this number, so that a higher one fences it.
+    pub(crate) fn borrow_hold(&mut self, image: OpenImage, number: HoldNumber) {
+        self.client.borrow_hold(image.handle, number);
     }
 
     pub fn close(&mut self, image: OpenImage) {

@@ -413,7 +413,7 @@ fn write_and_finish(
     size: Option<u64>,
     options: TransferOptions<'_>,
 ) -> Result<TransferStats, Error> {
-    let open = cluster.open(&image.name, OpenMode::Import)?;
+    let open = cluster.open_exactly(image, OpenMode::Import)?;
     let stats = transfer::import(cluster, open, import, options)?;
 
     // Nothing was written past the end of a pipe: the record alone becomes smaller.

@@ -300,7 +300,9 @@ impl Edit {
             Self::CreateClaimed { name, .. } => {
                 [reads_create_image(name), snapshots::reads_create(&[])].concat()
             }
-            Self::Claim { image, name, .. } => [images::reads_options(*image), reads_image_id(name)].concat(),
+            Self::Claim { image, name, .. } => {
+                [images::reads_options(*image), reads_image_id(name), vec![key::hold(*image)]].concat()
+            }
             Self::Receive { image, stage, step, .. } => step.reads(*image, *stage),
         }
     }

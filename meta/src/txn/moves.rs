@@ -75,7 +75,12 @@ pub fn begin(
 
 /// The prefixes that `finish` reads.
 pub fn reads_finish(source: ImageId, staging: ImageId) -> Vec<String> {
-    let others = vec![key::CLUSTER.to_owned(), key::hold(source), key_of(layers::SNAPSHOT_NAMES, staging)];
+    let others = vec![
+        key::CLUSTER.to_owned(),
+        key::hold(source),
+        key::hold(staging),
+        key_of(layers::SNAPSHOT_NAMES, staging),
+    ];
     [images::reads_remove(source), images::reads_remove(staging), others].concat()
 }
 
@@ -194,12 +199,13 @@ fn switch_over(
 
     // All that is not named here moves along, so that a later field is not forgotten.
     let former = images::options_of(keys, source.id)?;
-    let hold = keys.get::<Hold>(&key::hold(source.id))?.map_or(HoldNumber(0), |hold| hold.number);
+    let hold = hold_number(keys, source.id)?;
+    let staging_hold = hold_number(keys, staging.id)?;
     let options = ImageOptions {
         image: staging.id,
         receiving: None,
         original_id: former.original_id.or(Some(source.id)),
-        copy_of: former.copy_of.map(|record| renumbered(record, hold, pairs)),
+        copy_of: former.copy_of.map(|record| renumbered(record, hold, staging_hold, pairs)),
         ..former
     };
     txn.put(key_of(layers::OPTIONS, staging.id), &options)?;
@@ -217,14 +223,18 @@ fn switch_over(
     txn.put(key::image(image.id), &image)
 }
 
+fn hold_number(keys: &Keys, id: ImageId) -> Result<HoldNumber, AdminError> {
+    Ok(keys.get::<Hold>(&key::hold(id))?.map_or(HoldNumber(0), |hold| hold.number))
+}
+
 /// The record of a target of `image send`, in the staging image's numbers. A number that matched nothing still matches nothing.
-fn renumbered(record: CopyOf, hold: HoldNumber, pairs: &[SnapshotPair]) -> CopyOf {
+fn renumbered(record: CopyOf, hold: HoldNumber, staging_hold: HoldNumber, pairs: &[SnapshotPair]) -> CopyOf {
     let is_last = |pair: &&SnapshotPair| {
         pair.original.as_ref().is_some_and(|original| original.lineage.layer == record.layer)
     };
     CopyOf {
         layer: pairs.iter().find(is_last).map_or(Layer::MAX, |pair| pair.copy.lineage.layer),
-        hold: HoldNumber(if record.hold == hold { 0 } else { u64::MAX }),
+        hold: if record.hold == hold { staging_hold } else { HoldNumber(u64::MAX) },
         ..record
     }
 }

@@ -163,7 +163,7 @@ pub fn receive(
     check_kind(header, name)?;
 
     let mut claim = claim_target(cluster, header, target)?;
-    let applied = cluster.open(name, OpenMode::Import).and_then(|mut open| {
+    let applied = cluster.open_exactly(&claim.image, OpenMode::Import).and_then(|mut open| {
         let received = apply(cluster, &mut claim, &mut open, reader, target.sent, pace);
         cluster.close(open);
         received
@@ -204,6 +204,10 @@ pub(super) fn apply(
 ) -> Result<ReceiveOutcome, Error> {
     let header = &reader.header.clone();
     let preparation = check_applicable(cluster, claim, *open, header, sent, pace.stop)?;
+
+    // The next step proves that the claim is still this command's, and so that the number is no successor's.
+    let hold = hold_number(cluster, claim.image.id)?;
+    cluster.borrow_hold(*open, hold);
 
     let is_new = claim.record.stage == Stage::Filling;
     if is_new {

@@ -1,18 +1,21 @@
 //! The target of a stream in the metadata. While a command has its claim the image is `importing`, so nobody else can open it,
 //! and that survives a kill. Each step is one transaction, after which `Receiving` says how to continue or undo.
+//!
+//! The command writes under the number of the image's free hold. Taking its claim over raises that number, so primaries refuse what
+//! it still has queued.
 
 use crate::txn::snapshots::{self, NewSnapshot};
 use crate::txn::{
-    AdminError, Keys, backups, generations, image_of, images, import, names_pools, put, resize_image,
-    unconditional,
+    AdminError, Keys, TxnBuilder, backups, generations, image_of, images, import, names_pools, put,
+    resize_image, unconditional,
 };
 use placement::files::is_volume;
 use placement::layers::{self, CopyOf, ImageOptions, Receiving, Snapshot, Stage};
-use placement::{Hold, Image, ImageState, key};
+use placement::{Hold, Image, ImageState, Program, key};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use wire::control::{Compare, MetaRequest, Write};
-use wire::{HoldNumber, ImageId, Layer};
+use wire::{HoldNumber, ImageId, Layer, SessionId};
 
 /// What is not found when another command has taken the claim.
 pub(in crate::txn) const NOUN: &str = "claim of this import on image";
@@ -230,6 +233,31 @@ impl TxnChain {
         self.change_options(|options| options.copy_of = Some(copy.clone()))
     }
 
+    /// Gives the image's hold a number that no earlier import has. If it is not free, opening the image does that.
+    fn raise_hold(&mut self) -> Result<(), AdminError> {
+        let last = self.keys.get::<Hold>(&key::hold(self.id))?.unwrap_or_else(|| {
+            let program =
+                Program { host: String::new(), pid: 0, program: "drystone image import".to_owned() };
+            Hold { number: HoldNumber(0), free: true, since_ms: 0, session: SessionId(0), program }
+        });
+        if !last.free {
+            return Ok(());
+        }
+
+        let former = last.number;
+        let number = HoldNumber(former.0 + 1);
+        let mut txn = TxnBuilder::new(&self.keys);
+        txn.put(key::hold(self.id), &Hold { number, ..last })?;
+        self.push(txn.finish());
+
+        // This does not count as attaching a backup for writing.
+        self.change_options(|options| {
+            if let Some(copy) = options.copy_of.as_mut().filter(|copy| copy.hold == former) {
+                copy.hold = number;
+            }
+        })
+    }
+
     fn apply(&mut self, step: &ImportStep, record: &mut Receiving) -> Result<(), AdminError> {
         let hold = self.keys.get::<Hold>(&key::hold(self.id))?.map_or(HoldNumber(0), |hold| hold.number);
 
@@ -329,6 +357,7 @@ pub(super) fn create(
     chain.push(request);
 
     chain.check_can_complete(arrival)?;
+    chain.raise_hold()?;
     chain.finish(arrival.record(owner, 0, Stage::Filling))
 }
 
@@ -348,6 +377,9 @@ pub(super) fn take(
         let (_, guard) = resize_image(keys, &image.name, image.disk_bytes(), false)?;
         chain.push(guard);
         chain.close()?;
+    }
+    if image.state() == ImageState::Importing || !keys.contains(&key::hold(id)) {
+        chain.raise_hold()?;
     }
     chain.finish(Receiving { owner, ..former.unwrap_or_default() })
 }

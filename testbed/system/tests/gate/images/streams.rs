@@ -1,6 +1,8 @@
 //! Streams of snapshots: what they carry, what is refused, and what a cut or a kill leaves.
 
 use drystone::OpenMode;
+use meta::txn::edit::Edit;
+use meta::txn::edit::claim::{ClaimedImage, ImportStep};
 use std::io::Write;
 use std::process::{Child, Stdio};
 use testbed_system::{TestCluster, pattern, said, wait_until};
@@ -243,6 +245,31 @@ fn a_transfer_that_is_cut_or_killed_is_never_seen_and_goes_on_where_it_was() {
     import(cluster, "b", &last);
     [("b", "i"), ("b@1", "i@1"), ("b@2", "i@2")].iter().for_each(|(one, other)| same(cluster, one, other));
     assert_eq!(snapshots(cluster, "b"), ["1", "2"]);
+}
+
+#[test]
+fn an_import_that_has_lost_its_claim_writes_nothing() {
+    let (cluster, [full, next]) = &two_snapshots();
+    import(cluster, "b", full);
+    let (early, late) = next.split_at(5 << 19);
+    let mut hung = feed(cluster, "b", early);
+    wait_until("a checkpoint", || resume_point(cluster) == 2 * MIB);
+
+    // These are the steps of `--abort`, once no node knows of the import's connection.
+    let mut admin = cluster.admin();
+    let image = admin.image("b").unwrap().id;
+    let mut claim: ClaimedImage = admin.edit(Edit::Claim { image, name: "b".into(), owner: 7 }).unwrap();
+    for step in [ImportStep::Rewind, ImportStep::Release] {
+        claim = admin
+            .edit(Edit::Receive { image, name: "b".into(), owner: 7, stage: claim.1.stage, step })
+            .unwrap();
+    }
+    // This returns when all primaries know of those steps.
+    script(cluster, "snap create b@aborted");
+
+    let _ = hung.stdin.as_mut().unwrap().write_all(late);
+    assert!(!hung.wait_with_output().unwrap().status.success());
+    same(cluster, "b", "i@1");
 }
 
 #[test]
