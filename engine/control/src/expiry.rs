@@ -14,6 +14,7 @@ use crate::txn::{Keys, images};
 use crate::units::MS_PER_S;
 use crate::view::View;
 use meta::audit;
+use meta::txn::edit::SENDING;
 use placement::layers::{OPTIONS, TRASH, key_of};
 use placement::{Successor, key};
 use serde::{Deserialize, Serialize};
@@ -144,6 +145,11 @@ impl Expiring<'_> {
         let key = self.record.key.clone();
         let (request, what) = match &self.what {
             ExpirySubject::Trashed(image, name) => {
+                // An export holds a lock on the image.
+                if mirror.range(&key_of(SENDING, *image)).next().is_some() {
+                    return None;
+                }
+
                 let mut request =
                     images::remove(&Keys::of(mirror, &images::reads_remove(*image)), *image).ok()?;
                 if audit == AuditMode::Record

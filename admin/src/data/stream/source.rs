@@ -6,8 +6,9 @@
 use super::changes::ImageView;
 use crate::Error;
 use crate::cluster::{Cluster, Contact, OpenImage};
+use crate::cluster_lock::ClusterLock;
 use crate::context::Context;
-use crate::error::StreamError;
+use crate::error::{Failure, StreamError};
 use crate::periodic::PeriodicThread;
 use crate::users::{self, QueryScope};
 use crate::words::dated_name;
@@ -169,6 +170,20 @@ fn hold_open(contact: Contact, specs: Vec<String>) -> Result<PeriodicThread, Err
     PeriodicThread::start("reader", HOLDER_POLL_EVERY, init, step)
 }
 
+/// Keeps an image in the trash from expiring. `None` for any other image, and for a key that may take no lock.
+fn defer_expiry(cluster: &Cluster, image: &Image) -> Result<Option<ClusterLock>, Error> {
+    if !image.name.starts_with(layers::TRASH) {
+        return Ok(None);
+    }
+
+    let on_conflict = |holder| StreamError::Running(holder).into();
+    match ClusterLock::acquire(&cluster.contact, image.id, &temporary_name("export")?, on_conflict) {
+        Ok(lock) => Ok(Some(lock)),
+        Err(error) if matches!(error.kind(), crate::Kind::Denied | crate::Kind::Full) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
 /// Returns why a snapshot was refused, if the export can go on without one. Any other error is passed on.
 fn refusal_reason(error: Error) -> Result<String, Error> {
     match error {
@@ -210,6 +225,7 @@ pub struct ExportSource {
     owns_snapshot: bool,
     background: Option<PeriodicThread>,
     watch: Option<WriterWatch>,
+    _expiry_lock: Option<ClusterLock>,
 }
 
 impl ExportSource {
@@ -231,6 +247,7 @@ impl ExportSource {
             open,
             owns_snapshot: false,
             background: Some(holder),
+            _expiry_lock: defer_expiry(cluster, image)?,
             watch: None,
         })
     }
@@ -244,6 +261,7 @@ impl ExportSource {
             open,
             owns_snapshot: false,
             background: None,
+            _expiry_lock: None,
             watch: None,
         })
     }
@@ -260,13 +278,16 @@ impl ExportSource {
 
         if let Some(trashed) = cluster.options(image.id)?.trashed {
             // Nobody can write an image in the trash, so it needs neither a snapshot nor a watch.
-            if let Some(ms) = trashed.expires_ms {
+            let lock = defer_expiry(cluster, image)?;
+            if let Some(ms) = trashed.expires_ms
+                && lock.is_none()
+            {
                 context.note(&format!(
                     "note: it is removed at {}, also during this export: `drystone trash restore {name}` keeps it",
                     meta::date::date(ms)
                 ));
             }
-            return Ok(live);
+            return Ok(Self { _expiry_lock: lock, ..live });
         }
 
         let hold = hold_number(cluster, image.id)?;

@@ -282,3 +282,26 @@ fn the_last_hour_of_the_audit_trail_is_that_of_the_cluster() {
     clocks.set(CALLER, 30);
     assert_eq!(clocks.list("log a --since 1h").len(), 1);
 }
+
+#[test]
+fn an_image_in_the_trash_outlasts_its_export() {
+    let clocks = Clocks::start(1);
+    let data = testbed_system::pattern(1, 4 << 20);
+    clocks.cluster.import("i", &data);
+    let mut admin = clocks.cluster.admin();
+    let id = admin.image("i").unwrap().id;
+    clocks.json("trash move i");
+
+    let mut export = clocks.cluster.command(&["image", "export", &format!("trash/{id}"), "-"]);
+    let export = export.stdout(std::process::Stdio::piped()).spawn().unwrap();
+    wait_until("the export's lock", || !admin.range(meta::txn::edit::SENDING).unwrap().is_empty());
+
+    let key = placement::layers::key_of(placement::layers::OPTIONS, id);
+    let mut options: Value = admin.value(&key).unwrap().unwrap();
+    options["trashed"]["expires_ms"] = options["trashed"]["since_ms"].clone();
+    admin.txn(Vec::new(), vec![Write::Put { key, value: options.to_string(), lease: None }]).unwrap();
+    assert_eq!(clocks.trash_after_a_look(), ["i"]);
+
+    assert!(export.wait_with_output().unwrap().stdout == data);
+    wait_until("the image to expire", || clocks.list("trash ls").is_empty());
+}
