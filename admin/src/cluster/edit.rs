@@ -67,12 +67,28 @@ impl Cluster {
 
     /// Commits an edit. The documentation of each [`Edit`] gives the type of its result.
     pub fn edit<T: DeserializeOwned>(&mut self, edit: Edit) -> Result<T, Error> {
-        let what = edit.subject();
-        let result = if self.is_restricted()? {
-            self.retry(what, |cluster| cluster.edit_by_node(&edit))?
-        } else {
-            self.change(what, &edit.reads(), |keys| edit.plan(keys, wall_ms()))?
-        };
+        self.edit_if(edit, |_| Ok(()))
+    }
+
+    /// Like `edit`, but `check` runs between the plan and its commit. What it finds in the keys that the edit compares therefore
+    /// still holds when the edit is made.
+    pub(crate) fn edit_if<T: DeserializeOwned>(
+        &mut self,
+        edit: Edit,
+        check: impl Fn(&mut Self) -> Result<(), Error>,
+    ) -> Result<T, Error> {
+        let is_restricted = self.is_restricted()?;
+        let result = self.retry(edit.subject(), |cluster| {
+            if is_restricted {
+                let plan = cluster.plan_by_node(&edit)?;
+                check(cluster)?;
+                return cluster.commit_by_node(&edit, plan);
+            }
+
+            let (result, request) = edit.plan(&cluster.keys(&edit.reads())?, wall_ms())?;
+            check(cluster)?;
+            Ok(cluster.commit(request)?.then_some(result))
+        })?;
         decode_result(result)
     }
 
@@ -107,9 +123,9 @@ impl Cluster {
         Ok(image)
     }
 
-    /// Has a node plan and commit an edit once. Returns `None` after a conflict with another change.
-    fn edit_by_node(&mut self, edit: &Edit) -> Result<Option<Value>, Error> {
-        let EditPlan { result, seal, writes } = self.plan_by_node(edit)?;
+    /// Has a node commit an edit that it has planned. Returns `None` after a conflict with another change.
+    fn commit_by_node(&mut self, edit: &Edit, plan: EditPlan) -> Result<Option<Value>, Error> {
+        let EditPlan { result, seal, writes } = plan;
 
         match self.call_node::<EditPlan>(&EditRequest::Commit(edit.clone(), seal)) {
             Ok(Some(NodeReply { revision, result: Ok(committed) })) if committed.seal == seal => {

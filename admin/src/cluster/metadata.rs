@@ -290,7 +290,7 @@ impl Cluster {
     }
 
     /// Runs a transaction, and returns whether it was applied.
-    fn commit(&mut self, request: MetaRequest) -> Result<bool, Error> {
+    pub(super) fn commit(&mut self, request: MetaRequest) -> Result<bool, Error> {
         let MetaRequest::Txn { compares, writes } = request else {
             return Err(malformed("change metadata", ""));
         };

@@ -4,9 +4,10 @@ use super::{ApplyResult, Definition, Operation, Outcome, PlanResult, Planned, Re
 use crate::cluster::Cluster;
 use crate::context::{Context, ProgressEvent};
 use crate::data::transfer::TransferOptions;
+use crate::error::Failure;
 use crate::plan::Plan;
 use crate::units::{ByteSize, SizeError};
-use crate::{Error, users};
+use crate::{Error, Kind, users};
 use clap::Args;
 use meta::txn::AdminError;
 use meta::txn::edit::Edit;
@@ -16,6 +17,9 @@ use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 
 pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<Resize>("image/resize")];
+
+/// How often relative growth starts over because somebody else has resized the image.
+const GROW_TRIES: u32 = 32;
 
 /// A size, or a change of one.
 #[derive(Clone, Copy, Debug)]
@@ -101,6 +105,33 @@ impl Resize {
         let Self { shrink, force, .. } = *self;
         Edit::Resize { image: image.id, name: image.name.clone(), size_bytes: size.0, shrink, force }
     }
+
+    /// A relative size counts from the size at the commit. Only growth is recomputed, since a plan has said what shrinking destroys.
+    fn commit(&self, cluster: &mut Cluster, planned: &Image, size: ByteSize) -> Result<Image, Error> {
+        if let NewSize::Exactly(_) = self.size {
+            return cluster.edit(self.edit(planned, size));
+        }
+
+        let changed = || Error::Changed { what: format!("the size of image {}", planned.name) };
+        let mut base = planned.clone();
+        for _ in 0..GROW_TRIES {
+            let is_unchanged = |current: &Image| current.disk_bytes() == base.disk_bytes();
+            let check = |cluster: &mut Cluster| {
+                if is_unchanged(&cluster.image_by_id(planned.id)?) { Ok(()) } else { Err(changed()) }
+            };
+            let refusal = match cluster.edit_if(self.edit(planned, self.size.of(&base)?), check) {
+                Err(refusal) if matches!(refusal.kind(), Kind::Busy | Kind::Invalid) => refusal,
+                outcome => return outcome,
+            };
+
+            let current = cluster.image_by_id(planned.id)?;
+            if is_unchanged(&current) || matches!(self.size, NewSize::Less(_)) {
+                return Err(refusal);
+            }
+            base = current;
+        }
+        Err(changed())
+    }
 }
 
 impl Operation for Resize {
@@ -156,7 +187,7 @@ impl Operation for Resize {
 
         // An interrupted shrink is finished first, so that growing cannot expose old data.
         finish_shrink(context, cluster, &image)?;
-        let resized: Image = cluster.edit(self.edit(&image, size))?;
+        let resized = self.commit(cluster, &image, size)?;
         finish_shrink(context, cluster, &image)?;
 
         let disk_bytes = ByteSize(resized.disk_bytes());

@@ -192,7 +192,14 @@ fn plan(
     let writes = checker.check_writes(&mut txn)?;
     let planned = Some((Purpose::of(edit), writes.to_vec()));
     let writes = visible_writes(writes);
-    let checksum = wire::block_crc(&serde_json::to_vec(&writes).map_err(unreadable)?);
+    let mut sealed = serde_json::to_vec(&writes).map_err(unreadable)?;
+    // The caller may have computed the new size from the present one.
+    if let Edit::Resize { image, .. } = edit
+        && let Some(record) = source.below(&placement::key::image(*image)).next()
+    {
+        sealed.extend(record.value.bytes());
+    }
+    let checksum = wire::block_crc(&sealed);
     let seal = PlanSeal { now_ms, checksum };
 
     if to_commit == Some(seal) {
