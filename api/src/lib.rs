@@ -9,6 +9,7 @@
 
 mod answer;
 mod answers;
+mod cipher;
 mod command;
 pub mod console;
 mod downloads;
@@ -26,6 +27,7 @@ mod seal;
 mod server;
 mod service;
 mod sessions;
+mod shared_requests;
 mod shared_sessions;
 mod site;
 mod status;

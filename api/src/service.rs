@@ -4,6 +4,7 @@ use crate::answer::ApiError;
 use crate::answers::{ReadCache, ReadOutput};
 use crate::outage::OutageProbe;
 use crate::sessions::Digest;
+use crate::shared_requests::SharedRequest;
 use crate::shared_sessions::SharedSessions;
 use crate::status::{StatusMemory, StatusReader};
 use crate::tasks::{Idempotency, Task, TaskContext, TaskControl, TaskResult, Tasks};
@@ -385,10 +386,9 @@ impl Service {
         let Some(idempotency) = idempotency else { return Ok(None) };
 
         match self.tasks.borrow().find_original(caller.owner, idempotency)? {
-            Some(task) if !task.is_visible_to(&caller.view.identity.rights) => Err(ApiError::new(
-                Kind::Denied,
-                "this request was made before, when the key had other rights",
-            )),
+            Some(task) if !task.is_visible_to(&caller.view.identity.rights) => {
+                Err(Idempotency::rights_changed())
+            }
             task => Ok(task),
         }
     }
@@ -420,11 +420,26 @@ impl Service {
         });
         let context = TaskContext::change(task.control.clone(), pipe)
             .with_master_key_file(self.master_key_file.clone());
-        let worker = spawn_worker(permits, move || run_operation(&contact, &context, work));
+        let shared = idempotency.filter(|_| SharedRequest::is_needed_for(operation)).map(|idempotency| {
+            SharedRequest {
+                own: self.own_contact(),
+                owner: caller.owner,
+                rights: caller.view.identity.rights.clone(),
+                idempotency,
+                task: task.id.clone(),
+            }
+        });
+        let worker = spawn_worker(permits, move || {
+            let run = || run_operation(&contact, &context, work);
+            match shared {
+                Some(shared) => shared.run_once(&context, run),
+                None => run().map(Ok),
+            }
+        });
         let service = self.clone();
         let running_task = task.clone();
         spawn_local(async move {
-            let outcome = worker.await;
+            let outcome = worker.await.and_then(|outcome| outcome);
             service.last_change.set(Instant::now());
             running_task.finish(outcome);
         });

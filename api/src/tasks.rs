@@ -8,7 +8,7 @@ use admin::error::ErrorReport;
 use admin::plan::Plan;
 use admin::{Error, Kind};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use wire::access::{KeyRole, Rights};
 
 /// How long a task is kept after its end.
-const RETENTION: Duration = Duration::from_secs(3600);
+pub(crate) const RETENTION: Duration = Duration::from_secs(3600);
 const TASKS_PER_KEY_MAX: usize = 1024;
 const TASKS_MAX: usize = 16_384;
 /// How many of its latest notes a task keeps.
@@ -92,6 +92,10 @@ impl TaskControl {
     /// Records that the cluster has replied. From now on the work may have changed it.
     pub fn mark_begun(&self) {
         self.has_begun.store(true, SeqCst);
+    }
+
+    pub fn has_begun(&self) -> bool {
+        self.has_begun.load(SeqCst)
     }
 
     pub fn notes(&self) -> Vec<String> {
@@ -187,6 +191,7 @@ impl Context for TaskContext {
 }
 
 /// The result of a successful operation, as JSON and as the text that its command prints.
+#[derive(Serialize, Deserialize)]
 pub(crate) struct TaskResult {
     pub result: Value,
     pub text: String,
@@ -201,6 +206,17 @@ pub(crate) struct Idempotency {
     pub key: Digest,
     /// The digest of the route and the fields.
     pub request: Digest,
+}
+
+impl Idempotency {
+    pub fn reused() -> ApiError {
+        ApiError::invalid("this Idempotency-Key was given to another request")
+            .hint("draw a new one for each change")
+    }
+
+    pub fn rights_changed() -> ApiError {
+        ApiError::new(Kind::Denied, "this request was made before, when the key had other rights")
+    }
 }
 
 pub(crate) struct Task {
@@ -279,7 +295,7 @@ impl Task {
 
         match refusal.error.kind {
             Kind::Busy => true,
-            Kind::Unreachable => !self.control.has_begun.load(SeqCst),
+            Kind::Unreachable => !self.control.has_begun(),
             _ => false,
         }
     }
@@ -363,8 +379,7 @@ impl Tasks {
             }
 
             if original.request != retry.request {
-                return Err(ApiError::invalid("this Idempotency-Key was given to another request")
-                    .hint("draw a new one for each change"));
+                return Err(Idempotency::reused());
             }
             return Ok(if task.may_run_again() { None } else { Some(task.clone()) });
         }

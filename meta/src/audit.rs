@@ -154,6 +154,7 @@ fn classify(source: &impl Source, writes: &[Write]) -> Vec<AuditEvent> {
     let mut classifier = Classifier::new(source, writes);
     classifier.classify_images();
     classifier.classify_cluster();
+    classifier.claim_each_below(crate::key::API_REQUESTS);
     classifier.finish()
 }
 

@@ -20,3 +20,6 @@ pub const NOTES: &str = "/audit-notes/";
 
 /// Prefix of `OmittedRecords` keys: on disks, and in restored metadata until it is confirmed.
 pub const LEFT_OUT: &str = "/left-out/";
+
+/// Prefix of the API's records of requests that must not take effect twice.
+pub const API_REQUESTS: &str = "/api-requests/";

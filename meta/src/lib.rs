@@ -36,5 +36,5 @@ pub mod usage;
 pub mod versions;
 pub mod view;
 
-pub use key::CLUSTER_NAME;
+pub use key::{API_REQUESTS, CLUSTER_NAME};
 pub use txn::{pg_count, split};

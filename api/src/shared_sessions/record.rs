@@ -1,13 +1,11 @@
 //! A ticket in the metadata. Its name is the token's digest, and its value is encrypted with the token, so it tells nothing to
 //! those who can read the metadata. It is bound to a lease of its own, and so reaches no disk, backup or audit trail.
 
+use crate::cipher::{decrypt, encrypt};
 use crate::sessions::{Digest, TokenKind};
 use admin::Error;
 use admin::cluster::Cluster;
-use base64::Engine;
-use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use reactor::session::{LeaseHolder, LeaseTerms};
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::time::Duration;
@@ -23,8 +21,6 @@ const RENEWALS_PER_TTL: u64 = 4;
 const RECORDS_MAX: usize = 960;
 /// The part of them that tenants cannot take.
 const RESERVED_RECORDS: usize = RECORDS_MAX / 8;
-/// Each token encrypts only one value.
-const NONCE: [u8; NONCE_LEN] = [0; NONCE_LEN];
 
 /// Services of different releases read this.
 #[derive(Serialize, Deserialize)]
@@ -46,26 +42,6 @@ fn name(token: Digest) -> String {
 
 fn lease(token: Digest) -> u64 {
     u64::from_le_bytes(std::array::from_fn(|index| token.0[index]))
-}
-
-fn cipher(token: &str) -> Option<LessSafeKey> {
-    let secret = Digest::of(&format!("encrypt {token}"));
-    UnboundKey::new(&CHACHA20_POLY1305, &secret.0).ok().map(LessSafeKey::new)
-}
-
-fn encrypt(token: &str, contents: &Contents) -> Option<String> {
-    let mut bytes = serde_json::to_vec(contents).ok()?;
-    cipher(token)?
-        .seal_in_place_append_tag(Nonce::assume_unique_for_key(NONCE), Aad::empty(), &mut bytes)
-        .ok()?;
-    Some(BASE64_URL_SAFE_NO_PAD.encode(bytes))
-}
-
-fn decrypt(token: &str, text: &str) -> Option<Contents> {
-    let mut bytes = BASE64_URL_SAFE_NO_PAD.decode(text).ok()?;
-    let plain =
-        cipher(token)?.open_in_place(Nonce::assume_unique_for_key(NONCE), Aad::empty(), &mut bytes).ok()?;
-    serde_json::from_slice(plain).ok()
 }
 
 pub(super) fn publish(
@@ -101,7 +77,7 @@ pub(super) fn fetch(
     kind: TokenKind,
 ) -> Result<Option<SharedTicket>, Error> {
     let text = cluster.value::<String>(&name(Digest::of(token)))?;
-    let contents = text.and_then(|text| decrypt(token, &text));
+    let contents = text.and_then(|text| decrypt::<Contents>(token, &text));
     let Some(contents) = contents.filter(|contents| contents.kind == kind) else { return Ok(None) };
     let Ok(key) = contents.key.map(|text| text.parse()).transpose() else { return Ok(None) };
 

@@ -59,3 +59,40 @@ fn a_proxy_keeps_its_credentials_and_checks_the_health_without_any() {
         assert!(answer.status == 405 && answer.head.contains("allow: get, head"), "{}", answer.head);
     }
 }
+
+#[test]
+fn a_repeated_request_takes_effect_once_at_all_services() {
+    let rig = ApiRig::closed(1);
+    rig.ok("image create a --pool p --size 1M");
+    rig.ok("snap create a@s");
+    let tenant = rig.with_key("tenant");
+    let admin = rig.admin();
+    let other = rig.another_service();
+    let elsewhere = |client: &Client| Client { address: other.address, ..client.clone() };
+    let send = |client: &Client, route: &str, body: &serde_json::Value| {
+        let header = format!("Idempotency-Key: {route}");
+        client.send("POST", &format!("{route}?wait=60"), &[&header], body.to_string().as_bytes())
+    };
+
+    let requests = [
+        (&tenant, "snap/rollback", json!({"snapshot": "a@s"})),
+        (&tenant, "image/resize", json!({"name": "a", "size": "+1M"})),
+        (&admin, "cluster/token", json!({})),
+    ];
+    let answers = requests.each_ref().map(|(client, route, body)| send(client, route, body).ok());
+    let log = rig.json("log");
+    for ((client, route, body), answer) in requests.iter().zip(&answers) {
+        assert_eq!(send(&elsewhere(client), route, body).ok(), *answer);
+    }
+    assert!(rig.json("log") == log && !log.to_string().contains("api-requests"), "{log}");
+    assert!(!rig.ok("meta get /api-requests/").contains(answers[2]["token"].as_str().unwrap()));
+
+    // Different requests all count, whether a node or the service plans them.
+    let grow = |client: Client| client.post("image/resize?wait=60", requests[1].2.clone()).ok();
+    std::thread::scope(|scope| {
+        for client in [tenant.clone(), elsewhere(&tenant), admin.clone(), elsewhere(&admin)] {
+            scope.spawn(move || grow(client));
+        }
+    });
+    assert_eq!(grow(admin.clone())["disk_bytes"], 7 << 20);
+}
