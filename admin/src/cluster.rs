@@ -5,6 +5,7 @@
 mod addresses;
 mod clock;
 mod edit;
+mod flush;
 mod image_io;
 pub mod layers;
 mod metadata;

@@ -13,6 +13,7 @@ pub mod clock;
 pub mod date;
 pub mod disk_status;
 pub mod domains;
+pub mod flushes;
 mod key;
 pub mod mounts;
 pub mod names;

@@ -28,6 +28,8 @@ pub(crate) struct LeaderStats {
     pub locks: u64,
     pub leases: u64,
     pub has_damaged_names: bool,
+    /// The last request for a flush that is served, if the leader takes those.
+    pub flushed: Option<u64>,
     /// These are all zero for a file system.
     pub store: StoreStats,
 }
@@ -56,7 +58,7 @@ pub(crate) trait Lead: 'static {
     fn is_administrative(call: &CallOf<Self>) -> bool;
 
     /// The supervisor describes every volume as a store. This takes what applies to the kind.
-    fn config(config: StoreConfig) -> <Self::Kind as VolumeKind>::Config;
+    fn config(config: StoreConfig, flush_request: u64) -> <Self::Kind as VolumeKind>::Config;
 
     fn request(origin: CallOrigin, call: CallOf<Self>) -> <Self::Kind as VolumeKind>::Request;
 
@@ -86,8 +88,8 @@ impl Lead for files::Leader {
         matches!(call.op, Op::SetQuota { .. } | Op::Evict(_) | Op::Free { .. })
     }
 
-    fn config(config: StoreConfig) -> FileSystemConfig {
-        FileSystemConfig { limits: config.limits, ..FileSystemConfig::default() }
+    fn config(config: StoreConfig, flush_request: u64) -> FileSystemConfig {
+        FileSystemConfig { limits: config.limits, flush_request, ..FileSystemConfig::default() }
     }
 
     fn request(origin: CallOrigin, mut call: CallOf<Self>) -> files::Request {
@@ -111,6 +113,7 @@ impl Lead for files::Leader {
             clients: file_system.client_count(),
             locks: file_system.lock_count(),
             leases: file_system.lease_count(),
+            flushed: Some(file_system.flushed()),
             ..LeaderStats::default()
         })
     }
@@ -138,7 +141,7 @@ impl Lead for s3::Leader {
         }
     }
 
-    fn config(config: StoreConfig) -> StoreConfig {
+    fn config(config: StoreConfig, _: u64) -> StoreConfig {
         config
     }
 

@@ -7,6 +7,7 @@ use crate::lead::{CallOrigin, Lead, LeaderStats};
 use crate::locked;
 use crate::losses::LossWatch;
 use client::{AdminError, ImageHandle, OpenMode};
+use meta::flushes::LeaderRecord;
 use placement::{files::leader_key, key};
 use reactor::backend::{CoreError, Poster};
 use reactor::invariant::OrBug;
@@ -44,13 +45,15 @@ pub(crate) struct SharedState {
     /// A changed admission, until the thread has taken it.
     pub admission: Option<Admission>,
     pub config: StoreConfig,
+    /// The revision of the newest request for a flush.
+    pub flush_request: u64,
     /// The newest format of the volume's kind that all services can lead.
     pub format: u32,
     /// The volume's share of what the service has for caches.
     pub cache_bytes: u64,
     /// A moment, and the cluster's date then in milliseconds. Stores go by it, and not by this host's clock.
     pub date: Option<(Mono, u64)>,
-    /// The metadata has no record of a leader.
+    /// The metadata has no record of a leader, or one that lacks the last flush.
     pub is_unpublished: bool,
     /// The leader's statistics, from its first turn on.
     pub stats: Option<LeaderStats>,
@@ -255,6 +258,7 @@ struct PublishedRecord {
     used_bytes: u64,
     files: u64,
     has_damaged_names: bool,
+    flushed: Option<u64>,
 }
 
 struct LeaderLoop<'a, L: Lead> {
@@ -455,12 +459,13 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
 
         let mut shared = locked(&self.task.shared);
         if let Some(leader) = &mut self.leader {
-            leader.set_config(L::config(shared.config));
+            leader.set_config(L::config(shared.config, shared.flush_request));
         }
         shared.stats = Some(LeaderStats { requests: self.answered, ..stats });
 
         let must_publish = match &self.published {
             None => true,
+            Some(last) if last.flushed != stats.flushed => true,
             Some(last) if shared.is_unpublished => last.at.plus_ms(PUBLISH_RETRY_MS) <= now,
             Some(last) => {
                 let has_changed = last.used_bytes != stats.used_bytes
@@ -476,8 +481,8 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
 
     fn publish(&mut self, now: Mono, stats: &LeaderStats) {
         let plan = &self.task.plan;
-        let LeaderStats { used_bytes, files, has_damaged_names, .. } = *stats;
-        let record = placement::files::Leader {
+        let LeaderStats { used_bytes, files, has_damaged_names, flushed, .. } = *stats;
+        let leader = placement::files::Leader {
             host: plan.host.clone(),
             address: self.address,
             used_bytes,
@@ -485,7 +490,9 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
             has_damaged_names,
         };
         // A record of strings and numbers always has a JSON form.
-        let Some(value) = serde_json::to_string(&record).ok().or_bug() else { return };
+        let Some(value) = serde_json::to_string(&LeaderRecord { leader, flushed }).ok().or_bug() else {
+            return;
+        };
 
         let mut event_loop = self.pump.event_loop.borrow_mut();
         let lease = Some(event_loop.client().session().0);
@@ -494,7 +501,7 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
             plan.image,
             Write::Put { key: leader_key(plan.image), value, lease },
         );
-        self.published = Some(PublishedRecord { at: now, used_bytes, files, has_damaged_names });
+        self.published = Some(PublishedRecord { at: now, used_bytes, files, has_damaged_names, flushed });
     }
 
     fn wait(&self, now: Mono) -> Result<(), Error> {

@@ -525,7 +525,11 @@ impl Supervisor {
             shared.date = latest.date;
             shared.cache_bytes = latest.cache_bytes;
             shared.format = election.format(*image);
-            shared.is_unpublished = !election.has_leader(*image);
+            shared.flush_request = self.view.files.flush_request(*image).0;
+
+            let published_flush = self.view.files.flushes.get(image).map(|progress| progress.flushed.0);
+            let lacks_flush = published_flush < shared.stats.and_then(|stats| stats.flushed);
+            shared.is_unpublished = !election.has_leader(*image) || lacks_flush;
 
             if admission != leader.admission {
                 shared.admission = Some(admission.clone());

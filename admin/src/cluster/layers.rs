@@ -89,6 +89,8 @@ impl Cluster {
 
     /// Takes snapshots with these names at one instant. No write that begins afterwards is in them.
     pub fn take_snapshots(&mut self, group: &[(ImageId, &str)]) -> Result<Vec<Snapshot>, Error> {
+        self.flush_file_systems(group.iter().map(|(image, _)| *image))?;
+
         let owned = group.iter().map(|&(image, name)| (image, name.to_owned())).collect();
         let taken = self.edit(Edit::Snapshots { group: owned });
 

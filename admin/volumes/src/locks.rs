@@ -108,7 +108,7 @@ impl Operation for Break {
         let what =
             format!("break {} of {}", counted(count, "lock", "locks"), printable(first.label.as_bytes()));
 
-        let effect = "others can take them. If its programs still run, they may write without their locks";
+        let effect = "others can take them. Its programs get I/O errors on the files that they have locked or open for writing";
         Ok(Planned::Confirm(Eviction { leader, first, count }, Plan::with(what, [effect])))
     }
 

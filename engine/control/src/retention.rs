@@ -11,6 +11,7 @@ use crate::records::put;
 use crate::txn::Keys;
 use crate::txn::snapshots::{self, NewSnapshot};
 use crate::view::View;
+use meta::flushes::{FLUSH_WAIT_MS, FlushRequester, TAKEOVER_WAIT_MS};
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
 use placement::{Image, key};
 use std::collections::{BTreeMap, BTreeSet};
@@ -208,5 +209,38 @@ fn take(
     let keys = Keys::of(mirror, &snapshots::reads_create(std::slice::from_ref(&new)));
     let mark = |snapshot: &mut Snapshot| snapshot.running_ms = Some(time.running_ms);
     let (_, request) = snapshots::create_marked(&keys, &new, time.date_ms, mark).ok()?;
-    Some(request.into())
+
+    let overdue_ms = time.date_ms.saturating_sub(period.begin_ms(time.date_ms));
+    let half_period_ms = period.seconds.saturating_mul(1000) / 2;
+    if overdue_ms < TAKEOVER_WAIT_MS.min(half_period_ms) && view.awaits_takeover(image) {
+        return None;
+    }
+    after_flush(view, mirror, image, time, request).map(CleanupTxn::from)
+}
+
+/// The next step towards a snapshot: the request for a flush, none while that is under way, and then the snapshot itself.
+fn after_flush(
+    view: &View,
+    mirror: &Mirror,
+    image: ImageId,
+    time: ClusterTime,
+    mut snapshot: MetaRequest,
+) -> Option<MetaRequest> {
+    let Some(leader) = view.files.flushes.get(&image) else { return Some(snapshot) };
+    let key = FlushRequester::Schedule.key(image);
+    let requested_ms = mirror.get(&key).and_then(|request| request.value.parse().ok());
+    let waited_ms = requested_ms.map(|requested_ms| time.running_ms.abs_diff(requested_ms));
+
+    // A request that is much older was left by a schedule that has changed.
+    let Some(waited_ms) = waited_ms.filter(|waited_ms| *waited_ms < 2 * FLUSH_WAIT_MS) else {
+        return Some(leader.request(image, FlushRequester::Schedule, time.running_ms));
+    };
+    if leader.flushed < mirror.revision_of(&key) && waited_ms < FLUSH_WAIT_MS {
+        return None;
+    }
+
+    if let MetaRequest::Txn { writes, .. } = &mut snapshot {
+        writes.push(Write::Delete { key });
+    }
+    Some(snapshot)
 }

@@ -2,6 +2,7 @@
 
 use super::AuditEvent;
 use super::classifier::Classifier;
+use crate::flushes::FlushRequester;
 use crate::key::{NOTES, SEND_HISTORY, SENDING};
 use crate::note::Note;
 use crate::txn::Source;
@@ -502,6 +503,9 @@ impl<S: Source> Classifier<'_, S> {
 
         self.claim(&alive_key);
         self.claim_leased(&files::leader_key(id));
+        for requester in FlushRequester::ALL {
+            self.claim_leased(&requester.key(id));
+        }
     }
 }
 

@@ -20,8 +20,9 @@ use super::{
     images, import, limit_image, moves, names_pools, new_image, put, reads_create_image, reads_image_id,
     resize_image, send_history, unconditional,
 };
+use crate::flushes::{FlushProgress, FlushRequester};
 use claim::{ImportStep, IncomingSnapshot};
-use placement::files::{Kind, VOLUME_BYTES};
+use placement::files::{Kind, VOLUME_BYTES, leader_key};
 use placement::layers::{ImageOptions, Snapshot, Stage, key_of};
 use placement::losses::{VOLUME_LOSSES, VolumeVerdict};
 use placement::{Image, ImageState, Limits, Successor, key};
@@ -180,6 +181,8 @@ pub enum Edit {
     },
     /// Changes the options of a file system or a store. Returns the `FsOptions`.
     FileSystem { image: ImageId, change: FsChange },
+    /// Asks a file system's leader to flush, if it takes such requests. Returns that leader's lease as an `Option`.
+    RequestFlush { image: ImageId },
     /// Creates a store with its quota and its port. The name is the image's. Returns the `Image`.
     CreateStore {
         pool: String,
@@ -290,6 +293,7 @@ impl Edit {
             Self::Prune { image, layer, .. } => backups::reads_prune(*image, *layer),
             Self::Clone { new, .. } => clones::reads_create(new),
             Self::Flatten { image, .. } | Self::CancelFlatten { image } => clones::reads_flatten(*image),
+            Self::RequestFlush { image } => vec![leader_key(*image)],
             Self::TakeTurn { image, target, .. } => vec![sending_key(*image, target)],
             Self::RecordSend { image, .. } | Self::ForgetSends { image } => send_history::reads(*image),
             Self::MarkLosses { .. } => super::losses::READS.map(str::to_owned).to_vec(),
@@ -413,6 +417,7 @@ impl Edit {
             }
             Self::Flatten { image, done_bytes } => with_result(clones::flatten(keys, *image, *done_bytes)?),
             Self::CancelFlatten { image } => with_result(clones::cancel_flatten(keys, *image)),
+            Self::RequestFlush { image } => plan_flush_request(keys, *image, now_ms),
             Self::TakeTurn { image, target, process, lease } => {
                 plan_take_turn(keys, sending_key(*image, target), process, *lease)
             }
@@ -479,6 +484,13 @@ fn plan_finish_shrink(keys: &Keys, image: ImageId, revision: Revision) -> PlanRe
         return no_result(empty_txn());
     }
     no_result(finish_shrink(&image_of(keys, image)?, revision)?)
+}
+
+fn plan_flush_request(keys: &Keys, image: ImageId, now_ms: u64) -> PlanResult {
+    let leader = keys.items.get(&leader_key(image)).and_then(FlushProgress::of);
+    let request =
+        leader.map_or_else(empty_txn, |leader| leader.request(image, FlushRequester::Command, now_ms));
+    with_result((leader.map(|leader| leader.lease), request))
 }
 
 fn plan_take_turn(keys: &Keys, key: String, process: &str, lease: u64) -> PlanResult {

@@ -1,19 +1,23 @@
 //! The records of `placement::files`, parsed: a part of the `View`.
 
 use super::{View, ViewChange, id_after, parse, set};
+use crate::flushes::{FlushProgress, FlushRequester};
 use crate::mounts::{MOUNTS, NodeMounts};
 use crate::services::Record;
-use placement::Image;
 use placement::files::{self, FsOptions, Kind, Leader, Network, S3Service, Service, ServiceRecord};
 use placement::losses::KnownLosses;
+use placement::{Image, ImageState};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::KeyValue;
-use wire::{ImageId, NodeId};
+use wire::{ImageId, NodeId, Revision};
 
 #[derive(Debug, Default)]
 pub struct FileMap {
     /// The leaders of the file systems and stores that have one.
     pub leaders: BTreeMap<ImageId, Leader>,
+    /// Those of them that flush ahead of a snapshot.
+    pub flushes: BTreeMap<ImageId, FlushProgress>,
+    flush_requests: BTreeMap<(ImageId, FlushRequester), Revision>,
     /// The services that run, by their session as keys have it.
     pub services: BTreeMap<String, Service>,
     /// How the services that know stores answer S3, by their session.
@@ -36,6 +40,9 @@ impl FileMap {
     pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Option<ViewChange> {
         if let Some(image) = files::parse_leader_key(name) {
             set(&mut self.leaders, image, item.and_then(parse));
+            set(&mut self.flushes, image, item.and_then(FlushProgress::of));
+        } else if let Some(request) = FlushRequester::parse_key(name) {
+            set(&mut self.flush_requests, request, item.map(|item| item.mod_revision));
         } else if let Some(session) = name.strip_prefix(files::SERVICES) {
             let record: Option<ServiceRecord> = item.and_then(parse);
             let (service, s3) = record.map(|record| (record.service, record.s3)).unzip();
@@ -56,6 +63,13 @@ impl FileMap {
             return None;
         }
         Some(ViewChange::Other)
+    }
+
+    /// The newest request to flush a file system, or 0.
+    pub fn flush_request(&self, image: ImageId) -> Revision {
+        let requests =
+            FlushRequester::ALL.iter().filter_map(|requester| self.flush_requests.get(&(image, *requester)));
+        requests.max().copied().unwrap_or_default()
     }
 
     /// Whether a volume's pool, or a key that owns it, has reached its quota of bytes.
@@ -81,6 +95,19 @@ impl View {
         let records = self.volume_ids.iter().filter_map(|id| self.image_records.get(id));
         let volumes = records.filter(move |image| Kind::of(&image.name) == Some(kind));
         volumes.map(|image| (image, self.fs_options(image.id)))
+    }
+
+    /// Whether an image is a file system without a leader that a service is about to take over.
+    pub fn awaits_takeover(&self, image: ImageId) -> bool {
+        let is_file_system = |record: &Image| {
+            Kind::of(&record.name) == Some(Kind::FileSystem) && record.state() == ImageState::Ready
+        };
+        let can_lead = |service: &Service| service.may_lead && !service.failures.contains_key(&image);
+
+        self.image_records.get(&image).is_some_and(is_file_system)
+            && !self.files.leaders.contains_key(&image)
+            && !self.fs_options(image).stopped
+            && self.files.services.values().any(can_lead)
     }
 
     fn fs_options(&self, image: ImageId) -> FsOptions {

@@ -1,7 +1,7 @@
 //! What a leader's thread does when its volume fails from damage or for lack of space. Any other service would fail in the same way,
 //! so it keeps the hold, and serves reads. If the volume cannot even be read, it answers every call with an error.
 
-use super::{LeaderLoop, identify};
+use super::{LeaderLoop, SharedState, identify};
 use crate::lead::Lead;
 use crate::locked;
 use reactor::Mono;
@@ -62,7 +62,8 @@ impl<L: Lead> LeaderLoop<'_, L> {
         let event_loop = &self.pump.event_loop;
         let identity = identify(&mut event_loop.borrow_mut(), self.task.plan.image, self.pump.handle);
         let now = self.task.now(&mut event_loop.borrow_mut());
-        let config = L::config(locked(&self.task.shared).config);
+        let SharedState { config, flush_request, .. } = *locked(&self.task.shared);
+        let config = L::config(config, flush_request);
 
         let pump = self.pump.clone();
         let device = ImageDevice::boxed(event_loop, pump.handle, move || pump.handle_events());

@@ -37,6 +37,8 @@ pub fn take_snapshot_for(
     created_ms: u64,
     purpose: SnapshotPurpose,
 ) -> Result<Snapshot, Error> {
+    cluster.flush_file_systems([image])?;
+
     let taken = cluster.edit(Edit::SnapshotFor { image, name, created_ms, purpose })?;
     cluster.settle(cluster.committed())?;
     Ok(taken)

@@ -2,6 +2,7 @@
 //! the keys that its transaction writes, whatever the edit is.
 
 use super::{Edit, REPAIR_TARGET, SENDING, SnapshotPurpose, sending_key};
+use crate::flushes::FlushRequester;
 use crate::key::SEND_HISTORY;
 use crate::rights::{CLIENT_DENIED, image_of_key, reads_ancestors};
 use crate::txn::files::{FsChange, check_image_name};
@@ -172,7 +173,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
             Edit::Nothing { image }
             | Edit::Admit { image, .. }
             | Edit::FileSystem { image, change: FsChange::Note(_) } => self.require(*image, Right::Write),
-            Edit::FindDamage { image } => self.require(*image, Right::Read),
+            Edit::FindDamage { image } | Edit::RequestFlush { image } => self.require(*image, Right::Read),
             Edit::SnapshotFor { image, name, purpose: SnapshotPurpose::Temporary, .. }
                 if name.starts_with("export-") =>
             {
@@ -258,7 +259,7 @@ impl<'a, S: Source> RightsChecker<'a, S> {
                 self.read_only_image = Some(*image);
                 self.require_send(*image)
             }
-            Edit::FindDamage { image } => self.require(*image, Right::Read),
+            Edit::FindDamage { image } | Edit::RequestFlush { image } => self.require(*image, Right::Read),
             Edit::BeginMove { image, pool, name, .. } => {
                 self.require(*image, Right::Write)?;
                 self.require_ancestors(*image)?;
@@ -348,7 +349,8 @@ impl<'a, S: Source> RightsChecker<'a, S> {
 
             let is_open_to_readers = self.read_only_image == Some(image)
                 && READERS_KEYS.iter().any(|prefix| key.starts_with(prefix));
-            let right = if is_open_to_readers { Right::Read } else { Right::Write };
+            let is_flush_request = *key == FlushRequester::Command.key(image);
+            let right = if is_open_to_readers || is_flush_request { Right::Read } else { Right::Write };
             touched.insert((image, right));
         }
         Ok(touched)

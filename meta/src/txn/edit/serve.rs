@@ -86,6 +86,7 @@ impl Purpose {
             | Edit::RollBack { .. }
             | Edit::Admit { .. }
             | Edit::SnapshotFor { .. }
+            | Edit::RequestFlush { .. }
             | Edit::TakeTurn { .. }
             | Edit::RecordSend { .. }
             | Edit::GrowImport { .. }

@@ -207,6 +207,20 @@ fn cloning_and_flattening_need_all_ancestors() {
 }
 
 #[test]
+fn a_reader_asks_for_a_flush_unless_the_leader_is_too_old() {
+    for (flushed, asked) in [(None, None), (Some(0), Some(7))] {
+        let mut keys = cluster();
+        let key = leader_key(VM);
+        let value = json!({"host": "h", "address": "127.0.0.1:1", "flushed": flushed}).to_string();
+        keys.items
+            .insert(key.clone(), KeyValue { key, value, mod_revision: wire::Revision(1), lease: Some(7) });
+
+        assert_eq!(make(&mut keys, &read_only(), Edit::RequestFlush { image: VM }), Ok(json!(asked)));
+        assert_eq!(keys.items.contains_key(&FlushRequester::Command.key(VM)), asked.is_some());
+    }
+}
+
+#[test]
 fn a_reader_takes_and_removes_only_what_export_and_send_need() {
     let mut keys = cluster();
     for (layer, name, purpose) in [(1, "export-1", SnapshotPurpose::Temporary), (2, "send-1", send())] {

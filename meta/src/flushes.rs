@@ -1,0 +1,85 @@
+//! A snapshot of a file system is preceded by a *flush*: its leader recalls the buffers of all mounts, and commits.
+//!
+//! | key | value | written by |
+//! |---|---|---|
+//! | `/holds/IMAGE/writer/flush` | the date in milliseconds | a command |
+//! | `/holds/IMAGE/writer/scheduled-flush` | the cluster's running time in milliseconds | the schedule |
+//!
+//! A request is known by its revision, and the leader's record names the last one that it has served. Requests are bound to the
+//! leader's lease, so none is left behind.
+
+use placement::files::{self, Leader};
+use serde::{Deserialize, Serialize};
+use wire::control::{Compare, KeyValue, MetaRequest, Write};
+use wire::{ImageId, Revision};
+
+/// How long a snapshot waits for a flush. A sound leader needs at most its grace period and one recall.
+pub const FLUSH_WAIT_MS: u64 = 20_000;
+/// How long a snapshot waits for a file system to get a leader.
+pub const TAKEOVER_WAIT_MS: u64 = 5_000;
+
+/// The whole value of [`files::leader_key`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LeaderRecord {
+    #[serde(flatten)]
+    pub leader: Leader,
+    /// The revision of the last request that is served. Stores and older releases take no requests, and leave this out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flushed: Option<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum FlushRequester {
+    Command,
+    Schedule,
+}
+
+impl FlushRequester {
+    pub const ALL: [Self; 2] = [Self::Command, Self::Schedule];
+
+    fn suffix(self) -> &'static str {
+        match self {
+            Self::Command => "/flush",
+            Self::Schedule => "/scheduled-flush",
+        }
+    }
+
+    pub fn key(self, image: ImageId) -> String {
+        files::leader_key(image) + self.suffix()
+    }
+
+    /// The inverse of [`FlushRequester::key`].
+    pub fn parse_key(name: &str) -> Option<(ImageId, Self)> {
+        Self::ALL.into_iter().find_map(|requester| {
+            let image = files::parse_leader_key(name.strip_suffix(requester.suffix())?)?;
+            Some((image, requester))
+        })
+    }
+}
+
+/// A leader that takes requests.
+#[derive(Clone, Copy, Debug)]
+pub struct FlushProgress {
+    pub lease: u64,
+    pub flushed: Revision,
+}
+
+impl FlushProgress {
+    /// Reads a leader's record.
+    pub fn of(item: &KeyValue) -> Option<Self> {
+        let record: LeaderRecord = serde_json::from_str(&item.value).ok()?;
+        Some(Self { lease: item.lease?, flushed: Revision(record.flushed?) })
+    }
+
+    /// The transaction that asks this leader for a flush.
+    pub fn request(self, image: ImageId, requester: FlushRequester, now_ms: u64) -> MetaRequest {
+        MetaRequest::Txn {
+            compares: vec![Compare::Bound { key: files::leader_key(image), lease: self.lease }],
+            writes: vec![Write::Put {
+                key: requester.key(image),
+                value: now_ms.to_string(),
+                lease: Some(self.lease),
+            }],
+        }
+    }
+}
