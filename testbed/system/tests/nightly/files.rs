@@ -2,6 +2,7 @@
 //! `PATH`; testbed/guest/suites has the commands.
 
 mod clients;
+mod evictions;
 mod hosts;
 mod missed_hosts;
 mod network;
