@@ -4,17 +4,21 @@
 //! The invariants:
 //!
 //! - A file counts as untouched only if no other gateway has changed it since the lapse began.
-//! - Each lapse has a row in `settings`. That tells the next leader only whether *all* the mount's files are untouched.
+//! - Each lapse has a row in `settings`. It vouches for the rows of its touched files only while those are complete.
 
 use files_protocol::{Inode, Op};
 use std::collections::BTreeMap;
 use volume::{Database, Result};
 use wire::HoldNumber;
 
-/// The gateway follows this prefix. The value is the last hold whose leader may take all files for untouched, or `TOUCHED`. A leader
-/// of an older release does not raise it, and so leaves it void.
-const SETTING: &str = "lapsed holder ";
-const TOUCHED: u64 = 0;
+/// The gateway follows this prefix. The value is the `voucher` of the last leader that has stored all touched files, or `INCOMPLETE`.
+/// A leader of an older release does not renew it, and so leaves it void.
+const LAPSE: &str = "lapsed holder ";
+const INCOMPLETE: u64 = 0;
+/// The gateway and an inode follow this prefix. The value is a `ChangeKind`.
+const TOUCHED: &str = "touched ";
+/// The most rows of touched files, for all lapses together.
+const STORED_MAX: usize = 8192;
 /// The most inodes that all lapses list together. Beyond that they assume the worst.
 const LISTED_MAX: usize = 1 << 20;
 
@@ -46,14 +50,18 @@ impl LeasedFiles {
     }
 }
 
-/// Appends of different hosts replace nothing of each other, so only they may land in any order.
+/// Appends of different hosts replace nothing of each other, so only they may land in any order. The numbers are stored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ChangeKind {
-    Append,
-    Other,
+    Append = 0,
+    Other = 1,
 }
 
 impl ChangeKind {
+    fn from_number(number: u64) -> Self {
+        if number == Self::Append as u64 { Self::Append } else { Self::Other }
+    }
+
     pub(crate) fn of(op: &Op) -> Self {
         if matches!(op, Op::Write { offset: None, .. }) { Self::Append } else { Self::Other }
     }
@@ -69,27 +77,57 @@ struct Lapse {
 pub(crate) struct Lapses {
     by_gateway: BTreeMap<u64, Lapse>,
     listed: usize,
+    /// An upper bound of the rows of touched files.
+    stored: usize,
 }
 
 fn setting_of(gateway: u64) -> String {
-    format!("{SETTING}{gateway}")
+    format!("{LAPSE}{gateway}")
+}
+
+fn touched_prefix(gateway: u64) -> String {
+    format!("{TOUCHED}{gateway} ")
+}
+
+fn voucher(hold: HoldNumber) -> u64 {
+    hold.0 + 1
+}
+
+/// The number after the prefix, and the value, of each setting that has such a name.
+fn numbered_settings(db: &Database, prefix: &str) -> Result<Vec<(u64, u64)>> {
+    // The colon follows the digits in ASCII.
+    let sql = "SELECT name, value FROM settings WHERE name BETWEEN ?1 AND ?1 || ':'";
+    let rows: Vec<(String, u64)> = db.query_all(sql, [prefix], |row| row.try_into())?;
+    Ok(rows
+        .into_iter()
+        .filter_map(|(name, value)| Some((name.strip_prefix(prefix)?.parse().ok()?, value)))
+        .collect())
 }
 
 impl Lapses {
-    /// Takes over the lapses of earlier leaders.
-    pub(crate) fn load(db: &Database, hold: HoldNumber, next_inode: Inode) -> Result<Self> {
-        let sql = "SELECT name, value FROM settings WHERE instr(name, ?) = 1";
-        let rows: Vec<(String, u64)> = db.query_all(sql, [SETTING], |row| row.try_into())?;
-
+    /// Takes over the lapses of earlier leaders, the last of which had `last_hold`.
+    pub(crate) fn load(
+        db: &Database,
+        last_hold: Option<HoldNumber>,
+        hold: HoldNumber,
+        next_inode: Inode,
+    ) -> Result<Self> {
         let mut lapses = Self::default();
-        for (name, last_hold) in rows {
-            let Some(Ok(gateway)) = name.strip_prefix(SETTING).map(str::parse) else { continue };
-            let files = LeasedFiles::AllBelow(next_inode);
-            if last_hold != TOUCHED && hold.0 <= last_hold {
-                lapses.begin(db, hold, gateway, files)?;
-            } else {
-                lapses.by_gateway.insert(gateway, Lapse { files, touched: None });
+        for (gateway, value) in numbered_settings(db, LAPSE)? {
+            let rows = numbered_settings(db, &touched_prefix(gateway))?;
+            lapses.stored += rows.len();
+
+            let mut touched = None;
+            if last_hold.map(voucher) == Some(value) {
+                db.set(&setting_of(gateway), voucher(hold))?;
+                lapses.listed += rows.len();
+                touched = Some(
+                    rows.into_iter()
+                        .map(|(inode, kind)| (Inode(inode), ChangeKind::from_number(kind)))
+                        .collect(),
+                );
             }
+            lapses.by_gateway.insert(gateway, Lapse { files: LeasedFiles::AllBelow(next_inode), touched });
         }
         Ok(lapses)
     }
@@ -105,7 +143,7 @@ impl Lapses {
             files = LeasedFiles::AllBelow(Inode(u64::MAX));
         }
 
-        db.set(&setting_of(gateway), hold.0 + 1)?;
+        db.set(&setting_of(gateway), voucher(hold))?;
         self.listed += files.listed();
         self.by_gateway.insert(gateway, Lapse { files, touched: Some(BTreeMap::new()) });
         Ok(())
@@ -116,7 +154,10 @@ impl Lapses {
         let Some(lapse) = self.by_gateway.remove(&gateway) else { return Ok(false) };
         self.listed -= lapse.files.listed() + lapse.touched.map_or(0, |touched| touched.len());
 
-        db.attempt(|| db.execute("DELETE FROM settings WHERE name = ?", [setting_of(gateway)]))?;
+        let sql = "DELETE FROM settings WHERE name = ?1 OR name BETWEEN ?2 AND ?2 || ':'";
+        let deleted = db.attempt(|| db.execute(sql, [setting_of(gateway), touched_prefix(gateway)]))?;
+        let touched_rows = deleted.map_or(0, |rows| rows.saturating_sub(1));
+        self.stored = if self.is_empty() { 0 } else { self.stored.saturating_sub(touched_rows) };
         Ok(true)
     }
 
@@ -135,16 +176,24 @@ impl Lapses {
                 continue;
             }
 
-            // The row decides, since the step that has first written it may have been undone.
-            let setting = setting_of(*gateway);
-            if db.setting(&setting)? != Some(TOUCHED) {
-                db.set(&setting, TOUCHED)?;
+            // The rows decide, since the step that has first written one may have been undone.
+            let row = format!("{}{}", touched_prefix(*gateway), inode.0);
+            let stored_kind = db.setting(&row)?.map(ChangeKind::from_number);
+            if stored_kind < Some(kind) && db.setting(&setting_of(*gateway))? != Some(INCOMPLETE) {
+                if self.stored < STORED_MAX {
+                    db.set(&row, kind as u64)?;
+                    self.stored += usize::from(stored_kind.is_none());
+                } else {
+                    db.set(&setting_of(*gateway), INCOMPLETE)?;
+                }
                 has_stored = true;
             }
 
             let strongest = touched.get(&inode).map_or(kind, |earlier| kind.max(*earlier));
             self.listed += usize::from(touched.insert(inode, strongest).is_none());
             if self.listed > LISTED_MAX {
+                db.set(&setting_of(*gateway), INCOMPLETE)?;
+                has_stored = true;
                 self.listed -= touched.len();
                 lapse.touched = None;
             }

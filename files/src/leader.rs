@@ -133,6 +133,7 @@ impl VolumeKind for FileSystemVolume {
         let has_leases = state.step(State::load_leases)?.is_some();
         state.step(|state| state.remove_orphaned_shares())?;
 
+        let last_hold = state.db.attempt(|| volume::last_hold(&state.db))?.flatten();
         let claim = state.step(|state| {
             let has_new_identity = claim_volume(&state.db, &state.identity)?;
             if has_new_identity {
@@ -147,7 +148,7 @@ impl VolumeKind for FileSystemVolume {
         state.step(|state| state.db.execute(sql, [now.0]))?;
 
         state.step(|state| state.recover_hot_files(now))?;
-        self.load_holders(claim == Some(true))?;
+        self.load_holders(claim == Some(true), last_hold)?;
         Ok(has_leases && claim.is_some())
     }
 

@@ -63,6 +63,11 @@ impl VolumeIdentity {
     }
 }
 
+/// The hold of the last leader that has committed anything, until [`claim_volume`] replaces it.
+pub fn last_hold(db: &Database) -> Result<Option<HoldNumber>> {
+    Ok(db.setting(HOLD)?.map(HoldNumber))
+}
+
 /// Records the identity in the database, and returns whether it has changed, as after a clone, a copy or a rollback.
 /// Such a volume has no use for the stored replies, which are deleted, nor for its former clients, which the caller evicts.
 pub fn claim_volume(db: &Database, identity: &VolumeIdentity) -> Result<bool> {

@@ -38,7 +38,7 @@ pub use database::Database;
 pub use device::{Completion, Device, Fault, Io};
 pub use disk::spares::VitalPages;
 pub use format::{FIRST_FORMAT, Migration};
-pub use identity::{VolumeIdentity, claim_volume};
+pub use identity::{VolumeIdentity, claim_volume, last_hold};
 pub use inputs::{Limits, Now, ReplyTo, WallTime};
 pub use leader::{DriverBug, Leader, Outbox, TurnScope, VolumeKind};
 pub use replies::{REPETITION_MS_MAX, REPLIES_MAX, Replies};

@@ -12,6 +12,7 @@ use files_protocol::{Answer, Body, Error, FOURTH_FORMAT, Inode, LEASE_TERM_MS, L
 use reactor::Mono;
 use std::collections::BTreeSet;
 use volume::{Outbox, Result, require};
+use wire::HoldNumber;
 
 pub(super) struct Grace {
     /// The last leader's holders that have not subscribed again. `None` if their table is on a lost page.
@@ -31,15 +32,16 @@ impl FileSystemVolume {
     }
 
     /// The holders in a clone, or in a volume that was rolled back, are not its own.
-    pub(super) fn load_holders(&mut self, has_new_identity: bool) -> Result {
+    pub(super) fn load_holders(&mut self, has_new_identity: bool, last_hold: Option<HoldNumber>) -> Result {
         let db = &self.state.db;
         if db.format() < FOURTH_FORMAT {
             return Ok(());
         }
 
         // Those of a former identity have no clients, and so end at the first tick.
-        let lapses =
-            db.attempt(|| Lapses::load(db, self.state.identity.hold, Inode(self.state.next_inode)))?;
+        let lapses = db.attempt(|| {
+            Lapses::load(db, last_hold, self.state.identity.hold, Inode(self.state.next_inode))
+        })?;
         self.state.lapses = lapses.unwrap_or_default();
 
         let mut are_foreign = has_new_identity;

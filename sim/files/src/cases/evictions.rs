@@ -37,12 +37,38 @@ fn an_outage_without_a_conflict_costs_nothing() {
         scene.read(OTHER, file).unwrap();
         scene.ask(OTHER, idle, write(Some(0), b"other")).unwrap();
         scene.ask(OTHER, log, write(None, b"a")).unwrap();
+        // One more service gets the hold, and dies before its first commit.
+        scene.volume.image.borrow_mut().fence();
+        scene.outage("tt");
 
         scene.flush(file, Some(0), b"kept").unwrap();
         scene.flush(log, None, b"b").unwrap();
         assert_eq!(scene.read(OTHER, file).unwrap(), b"kept");
         assert_eq!(scene.read(OTHER, log).unwrap(), b"ab");
     }
+}
+
+#[test]
+fn beyond_the_bound_of_stored_changes_only_the_same_leader_takes_buffers() {
+    let mut scene = Scene::new(None);
+    let (file, _) = scene.create(MOUNT, "file");
+    scene.outage("w");
+    for number in 0..=8192 {
+        scene.send(
+            OTHER,
+            ROOT,
+            Op::Create(Create::new(number.to_string().as_bytes(), FileKind::File, 0o644)),
+        );
+    }
+    scene.ask(OTHER, ROOT, Op::Sync).unwrap();
+
+    scene.take_over();
+    for number in 0..=8192 {
+        scene.send(OTHER, ROOT, remove(&number.to_string()));
+    }
+    scene.flush(file, None, b"kept").unwrap();
+    scene.take_over();
+    assert_eq!(scene.flush(file, None, b"in doubt"), Err(Error::Expired));
 }
 
 #[test]
