@@ -67,9 +67,10 @@ impl State {
         }
 
         // The time of the last overwrite is lost. The mtime becomes the latest that is possible, so that no incremental backup misses it.
+        // The ctime has to pass the lost one even if this leader's clock is behind.
         // The new ctime is whole milliseconds from now, so it has this leader's microseconds (`State::next_timestamp`).
         let sql = "UPDATE inodes SET mtime = max(mtime + 1, min(?1, mtime + ?3)),
-            ctime = ?1 + max(0, (ctime - ?1) / 1000000 + 2) * 1000000
+            ctime = ?1 + max(0, (ctime + ?3 - ?1) / 1000000 + 2) * 1000000
             WHERE id = ?2";
         self.db.execute(sql, [now.0, inode, UNCOMMITTED_NS_MAX])?;
         Ok(())
