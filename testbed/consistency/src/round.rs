@@ -65,8 +65,12 @@ impl Round {
             return false;
         }
 
-        self.steps.fetch_add(1, SeqCst);
+        self.note_progress();
         true
+    }
+
+    pub fn note_progress(&self) {
+        self.steps.fetch_add(1, SeqCst);
     }
 
     pub fn steps(&self) -> u64 {

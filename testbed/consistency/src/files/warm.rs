@@ -29,6 +29,7 @@ fn prepare(dir: &Workdir<'_>) -> Checked<Vec<Vec<Case>>> {
                 case.observer(path)?.look();
             }
             cases.push(case);
+            dir.stage.round.note_progress();
         }
     }
 
