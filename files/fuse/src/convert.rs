@@ -1,7 +1,7 @@
 //! Conversions between the types of the file system's protocol and those of FUSE.
 
 use files_gateway::mount::{self, AccessMode};
-use files_protocol::{Attr, ExtendedMode, FileKind, Handle, LEADER_WRITE_BYTES_MAX, SetTime, Time};
+use files_protocol::{Attr, ExtendedMode, FileKind, Handle, SetTime, Time};
 use fuser::{Errno, FileAttr, FileType, INodeNo, OpenAccMode, OpenFlags, TimeOrNow};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,7 +12,7 @@ pub const OFFSET_MAX: u64 = i64::MAX as u64;
 /// The unit of `st_blocks`.
 const SECTOR_BYTES: u64 = 512;
 /// The `st_blksize` of regular files. Writes of this size bypass the leader, and appends of this size are atomic.
-const FILE_IO_BYTES: u32 = LEADER_WRITE_BYTES_MAX as u32;
+const FILE_IO_BYTES: u32 = 512 << 10;
 /// The `st_blksize` of all others. The C library allocates as much for each listing.
 const DIRECTORY_IO_BYTES: u32 = 32 << 10;
 

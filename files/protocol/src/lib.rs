@@ -47,8 +47,8 @@ pub const FILE_BYTES_MAX: u64 = 1 << 60;
 pub const LINKS_MAX: u32 = 65_000;
 /// Longest read or write.
 pub const IO_BYTES_MAX: usize = 1 << 20;
-/// Longest write that goes through the leader.
-pub const LEADER_WRITE_BYTES_MAX: usize = 512 << 10;
+/// Longest write that goes through the leader. It fits into a frame with its call, and is the longest that Linux never splits for FUSE.
+pub const LEADER_WRITE_BYTES_MAX: usize = 1020 << 10;
 /// Longest value of an extended attribute. All names of a file's attributes together may be as long.
 pub const XATTR_BYTES_MAX: usize = 64 << 10;
 /// Most entries in one answer.

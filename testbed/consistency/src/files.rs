@@ -54,6 +54,9 @@ fn workloads(mounts: &[PathBuf], promises: Promises, admin: Option<Admin>, seed:
     if promises.fresh_names && promises.fresh_reads {
         add("warm", warm::run);
     }
+    if promises.atomic_appends {
+        add("atomic-append", log::atomic_append);
+    }
     if promises.locks {
         add("lock-in-place", counter::in_place);
     }

@@ -13,8 +13,7 @@ use std::time::Duration;
 /// Half of the steps follow a pause of up to this many milliseconds. The others follow at once, and so meet warm caches.
 const PAUSE_MS_MAX: u64 = 60;
 const POLL_MS: u64 = 10;
-/// Upper bounds of a record's length: within a page, over a few pages, and long enough to bypass the leader. The last is also the
-/// longest atomic append.
+/// Upper bounds of a record's length: within a page, over a few pages, and long enough to bypass the leader.
 const SMALL_BYTES: u64 = 300;
 const MEDIUM_BYTES: u64 = 20_000;
 const LARGE_BYTES: u64 = 512 << 10;

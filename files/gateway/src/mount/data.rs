@@ -259,7 +259,7 @@ impl<E: MountEnv> RequestContext<E> {
         let Some(error) = error else { return Ok(stored) };
 
         // A short request is the last of its system call.
-        if request.bytes.len() > LEADER_WRITE_BYTES_MAX {
+        if request.bytes.len() > IO_BYTES_MAX / 2 {
             *failed = Some(FailedAppend { next_offset: request.end(), error });
         }
         if stored == 0 { Err(error) } else { Ok(stored) }

@@ -19,6 +19,7 @@ const RETRY_MS: u64 = 20;
 /// How often a waiting follower looks whether another client has failed.
 const WAKE: Duration = Duration::from_millis(200);
 const LINE_BYTES_MAX: u64 = 200;
+const ATOMIC_BYTES_MAX: u64 = 1020 << 10;
 /// Several of the kernel's largest requests.
 const LONG_BYTES_MAX: u64 = 3 << 20;
 
@@ -59,6 +60,20 @@ pub(super) fn rotate(dir: &Workdir<'_>) -> Checked<Evidence> {
         rotates: true,
         followers_per_host: 1,
         is_followed_live: true,
+    };
+    run(dir, plan)
+}
+
+/// All hosts make appends up to the longest that is atomic.
+pub(super) fn atomic_append(dir: &Workdir<'_>) -> Checked<Evidence> {
+    let plan = Plan {
+        all_hosts_append: true,
+        steps: 2,
+        appends_per_step: 2,
+        record_bytes_max: Some(ATOMIC_BYTES_MAX),
+        rotates: false,
+        followers_per_host: 1,
+        is_followed_live: false,
     };
     run(dir, plan)
 }

@@ -9,7 +9,7 @@ pub struct Promises {
     pub fresh_reads: bool,
     /// Each write is visible when it returns, and not only after a close.
     pub write_through: bool,
-    /// Appends of up to 512 KiB are atomic between hosts.
+    /// Appends of up to 1020 KiB are atomic between hosts.
     pub atomic_appends: bool,
     /// Locks hold between hosts.
     pub locks: bool,
