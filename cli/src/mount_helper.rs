@@ -17,7 +17,7 @@ const EX_FAIL: u8 = 32;
 
 /// This ends before the 90 s that systemd gives a mount.
 const DEFAULT_WAIT_S: u32 = 60;
-const OPTIONS: &str = "writeback, nocache, ro, rw, noexec, exec, allow_other, norestart, remount, cluster=HOST:PORT, key_file=FILE, transport=NAME and wait=SECONDS";
+const OPTIONS: &str = "writeback, nocache, ro, rw, noexec, exec, allow_other, deny_write, norestart, remount, cluster=HOST:PORT, key_file=FILE, transport=NAME and wait=SECONDS";
 /// Options for mount(8) and systemd, beside those that begin with `x-`.
 const USERSPACE: &[&str] = &[
     "defaults", "_netdev", "auto", "noauto", "nofail", "user", "nouser", "users", "owner", "group", "comment",
@@ -176,6 +176,9 @@ impl HelperArgs {
                 ("sync" | "dirsync", "") => is_sync = true,
                 ("allow_other", "") => {
                     switches.insert("--allow-other", true);
+                }
+                ("deny_write", "") => {
+                    switches.insert("--deny-write", true);
                 }
                 ("restart" | "norestart", "") => {
                     switches.insert("--restart", name == "restart");

@@ -9,6 +9,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 pub const MODE_BITS: u32 = 0o7777;
 /// The kernel's end of a lock that has no end.
 pub const OFFSET_MAX: u64 = i64::MAX as u64;
+/// The kernel adds this to the flags of an open for `execve`.
+const FMODE_EXEC: i32 = 0x20;
 /// The unit of `st_blocks`.
 const SECTOR_BYTES: u64 = 512;
 /// The `st_blksize` of regular files. Writes of this size bypass the leader, and appends of this size are atomic.
@@ -116,6 +118,7 @@ pub fn open_flags(flags: OpenFlags) -> mount::OpenFlags {
     };
     mount::OpenFlags {
         mode,
+        executes: flags.0 & FMODE_EXEC != 0,
         truncates: flags.0 & libc::O_TRUNC != 0,
         is_exclusive: flags.0 & libc::O_EXCL != 0,
         is_direct: flags.0 & libc::O_DIRECT != 0,

@@ -63,6 +63,8 @@ pub struct MountOptions {
     pub allow_other: bool,
     /// Programs cannot be run from the mount.
     pub no_exec: bool,
+    /// Mounts with this option cannot write the programs that each other's hosts run.
+    pub deny_write: bool,
     pub caching: Caching,
     /// A stop leaves the dead mount in place.
     pub keep_mounted: bool,
@@ -137,6 +139,7 @@ impl Mount {
         }
         ask_leader(&gateway, &options, client.join(mount_point.take_client_id()?))?;
 
+        client.denies_writes.set(options.deny_write);
         client.start();
         let rejection = watch_for_rejection(&gateway);
 

@@ -16,6 +16,7 @@ mod dependents;
 mod env;
 mod errno;
 mod eviction;
+mod executables;
 mod inodes;
 mod interrupt;
 mod leases;

@@ -42,6 +42,9 @@ pub struct MountArgs {
     /// Let nobody run programs from this mount
     #[arg(long)]
     no_exec: bool,
+    /// Keep other mounts with this flag, and NFS 4 clients, from writing the programs that run here
+    #[arg(long)]
+    deny_write: bool,
     /// How much to cache. Of several, the last counts
     #[arg(short, long, value_name = "OPTION", value_delimiter = ',')]
     options: Vec<CacheOption>,
@@ -122,6 +125,7 @@ fn mount_in_foreground(global: &Global, args: &MountArgs) -> Result<(), Error> {
         read_only: args.read_only,
         allow_other: args.allow_other,
         no_exec: args.no_exec,
+        deny_write: args.deny_write,
         caching: match args.options.last() {
             Some(CacheOption::Writeback) => Caching::WriteBack,
             Some(CacheOption::Sync) | None => Caching::WriteThrough,

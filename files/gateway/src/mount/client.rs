@@ -11,9 +11,10 @@ use super::timeouts::Timeouts;
 use crate::{Cache, WriteKind};
 use files_protocol::{
     Answer, ClientId, Credentials, Error, Handle, IdempotencyKey, Inode, LEASE_S, LeaseMode, LockKind, Op,
+    Share,
 };
 use reactor::Planted;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use tokio::sync::Notify;
 
@@ -31,6 +32,8 @@ pub struct MountClient<E> {
     pub recent_modes: RecentModes,
     /// `None` if the mount caches nothing.
     pub lease_mode: Option<LeaseMode>,
+    /// See `executables`.
+    pub denies_writes: Cell<bool>,
     pub cache: RefCell<Cache>,
     /// Signals that the cache has missed a change, and was reset.
     pub out_of_step: Notify,
@@ -85,6 +88,7 @@ impl<E: MountEnv> MountClient<E> {
             inodes: InodeTable::default(),
             recent_modes: RecentModes::default(),
             lease_mode,
+            denies_writes: Cell::new(false),
             cache: RefCell::default(),
             out_of_step: Notify::new(),
             released: Notify::new(),
@@ -139,6 +143,12 @@ impl<E: MountEnv> MountClient<E> {
             self.mark_registered(handle);
             // This fails for a file that has lost its last name meanwhile, which is stale from now on.
             let _ = self.env.call(&credentials, handle, Op::Open { read: false, write: false }).await;
+
+            let share = self.share_of(handle);
+            if share != Share::default() {
+                // If another host has come first, the open goes on without its reservation.
+                let _ = self.env.call(&credentials, handle, Op::AddShare(share)).await;
+            }
         }
 
         self.state.borrow_mut().id = Some(id);
@@ -344,6 +354,7 @@ impl<E: MountEnv> MountClient<E> {
                     stage: OpenStage::Opening,
                     is_unlocking: false,
                     mode,
+                    share: Share::default(),
                     is_sync: flags.is_sync,
                     is_cached: false,
                     write_error: None,
@@ -367,12 +378,18 @@ impl<E: MountEnv> MountClient<E> {
             self.unlock(handle, owner).await;
         }
 
+        let share = self.share_of(handle);
         let was_last = self.with_file(handle, |file| {
             file.opens.remove(&fh);
             file.opens.is_empty()
         });
         self.released.notify_waiters();
         if was_last != Some(true) {
+            let kept = self.share_of(handle);
+            if kept != share {
+                self.release_at_leader(handle, Op::DowngradeShare(kept), || self.share_of(handle) == kept)
+                    .await;
+            }
             return;
         }
 

@@ -21,6 +21,8 @@ pub enum AccessMode {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OpenFlags {
     pub mode: AccessMode,
+    /// The open is that of an `execve`.
+    pub executes: bool,
     pub truncates: bool,
     pub is_exclusive: bool,
     pub is_direct: bool,

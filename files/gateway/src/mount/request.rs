@@ -135,6 +135,9 @@ impl<E: MountEnv> RequestContext<E> {
 
         let is_stat = op == Op::GetAttr;
         let truncates = matches!(&op, Op::SetAttr { changes, .. } if changes.size.is_some());
+        if truncates && self.fh.is_none() {
+            self.client.check_not_running(self.handle).await?;
+        }
         let attr = self.call(op).await.map_err(errno)?.attr;
 
         if !truncates {
@@ -246,6 +249,7 @@ impl<E: MountEnv> RequestContext<E> {
         if let Some(attr) = leased
             && !op.is_write()
             && !flags.is_direct
+            && !(flags.executes && self.client.denies_writes.get())
             && !self.client.opens_of(self.handle).is_writable
         {
             let open = self.client.begin_open(self.handle, flags);
@@ -261,6 +265,7 @@ impl<E: MountEnv> RequestContext<E> {
         // Nothing in a snapshot goes away by itself, so its readers need not be known.
         if self.handle.snapshot.is_none() || op.is_write() {
             let attr = self.call(op).await.map_err(errno)?.attr;
+            self.client.reserve_executable(&attr, open.fh, flags).await?;
             self.client.prepare_reply(&attr).await;
         }
         Ok(Opened { fh: open.commit(), is_cached: false })
@@ -300,6 +305,7 @@ impl<E: MountEnv> RequestContext<E> {
             match self.call_for_child(Op::Create(create.clone())).await {
                 Ok(attr) => {
                     let open = self.begin_registered_open(Handle { generation: 0, ..attr.handle }, flags);
+                    self.client.reserve_executable(&attr, open.fh, flags).await?;
                     return Ok(self.register_opened_entry(&attr, open).await);
                 }
                 Err(Errno::EXIST) if !flags.is_exclusive => {}
@@ -326,6 +332,7 @@ impl<E: MountEnv> RequestContext<E> {
 
         let handle = Handle { generation: 0, ..found.handle };
         let open = self.begin_registered_open(handle, flags);
+        self.client.reserve_executable(&found, open.fh, flags).await?;
 
         let unchecked = Credentials { is_kernel_checked: false, ..self.credentials.clone() };
         let mut answer = self.client.call(&unchecked, handle, None, open_op(flags)).await;

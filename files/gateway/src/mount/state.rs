@@ -1,7 +1,7 @@
 //! What a mount has open and locked, and under which id.
 
 use super::env::{AccessMode, FileHandle};
-use files_protocol::{ClientId, Error, Handle, Lock, LockKind};
+use files_protocol::{ClientId, Error, Handle, Lock, LockKind, Share};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The owner of a lock: the kernel's id of a process or of an open file.
@@ -38,6 +38,8 @@ pub struct Open {
     /// Its last descriptor is closed, and its locks are about to end.
     pub is_unlocking: bool,
     pub mode: AccessMode,
+    /// See `executables`.
+    pub share: Share,
     pub is_sync: bool,
     /// It reads through the page cache, and relies on the pages of earlier opens.
     pub is_cached: bool,

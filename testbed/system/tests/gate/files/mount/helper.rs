@@ -154,3 +154,25 @@ fn a_killed_mount_comes_back_with_its_flags_and_never_uncovers_its_directory() {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{}", said(&output));
 }
+
+#[test]
+fn deny_write_keeps_a_running_program_and_its_writers_apart() {
+    let rig = Rig::small(1);
+    let script = r#"
+        soon() { timeout 60 bash -c 'until "$@"; do :; done' bash "$@"; }
+        mount -t drystone -o deny_write home:/ a
+        mount -t drystone -o deny_write,writeback home:/ b
+        cp /bin/bash b/bash
+        fails 126 "Text file busy" a/bash -c : 3>>b/bash
+        soon a/bash -c :
+
+        # This open outlasts the program.
+        exec 3<a/bash
+        fails 1 "Text file busy" a/bash -c 'cp /bin/true b/bash; exit $?'
+        fails 26 "Text file busy" a/bash -c 'perl -e "truncate(q(b/bash), 0) or die \$!"; exit $?'
+        soon cp /bin/true b/bash
+    "#;
+    let (mut command, _journal) = host(&rig, script);
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{}", said(&output));
+}
