@@ -244,10 +244,12 @@ chaos: tools-chaos everything
 ## FUSE is skipped where the tests of mounts are.
 .PHONY: consistency
 CONSISTENCY = $(or $(PROGRAMS),$(BUILT))/consistency --histories $(TARGET)/consistency $(or $(FLAGS),--seed 1 --rounds 1)
+# A partition mostly waits, so it runs beside the others.
+CONSISTENCY_OF_FUSE = $(CONSISTENCY) partition --writeback & $(CONSISTENCY) fuse && $(CONSISTENCY) fuse --writeback; \
+	code=$$?; wait $$! && exit $$code
 consistency: $(if $(PROGRAMS),,everything)
 	$(CONSISTENCY) local
-	$(if $(filter files::mount,$(SKIP)),@echo "consistency: FUSE is SKIPPED on this machine",$(CONSISTENCY) fuse && $(CONSISTENCY) fuse --writeback \
-		&& $(CONSISTENCY) partition --writeback)
+	$(if $(filter files::mount,$(SKIP)),@echo "consistency: FUSE is SKIPPED on this machine",$(CONSISTENCY_OF_FUSE))
 	$(CONSISTENCY) s3
 
 ## make failover [TRIALS=50]: the longest pause that a client sees when a node dies, hangs, is cut off, or stops.
