@@ -120,11 +120,11 @@ impl Served {
         let key = leader_key(cluster.image(&image_name("home"))?.id);
 
         // On a busy machine, the leader may just be changing by itself.
-        let leaders = wait_for(LEADER_LIMIT, LEADER_POLL, |is_late| match cluster.list::<Leader>(&key) {
-            Ok(leaders) if leaders.is_empty() && !is_late => None,
+        let record = wait_for(LEADER_LIMIT, LEADER_POLL, |is_late| match cluster.get::<Leader>(&key) {
+            Ok(None) if !is_late => None,
             result => Some(result),
         })?;
-        let number = leaders.first().and_then(|leader| leader.host.strip_prefix(HOST)?.parse().ok());
+        let number = record.and_then(|(leader, _)| leader.host.strip_prefix(HOST)?.parse().ok());
         number.ok_or_else(|| GuestError::Missing("the file system's leader".into()))
     }
 

@@ -155,11 +155,8 @@ impl Rig {
         let (mut admin, mut found) = (self.cluster.admin(), None);
         let key = leader_key(admin.image(image).unwrap().id);
         wait_until("a leader", || {
-            let leaders: Vec<Leader> = admin.list(&key).unwrap();
-            found = self
-                .services
-                .iter()
-                .position(|it| it.child.is_some() && leaders.iter().any(|leader| leader.host == it.host));
+            let host = admin.get::<Leader>(&key).unwrap().map(|(leader, _)| leader.host);
+            found = self.services.iter().position(|it| it.child.is_some() && host.as_ref() == Some(&it.host));
             found.is_some()
         });
         found.unwrap()
