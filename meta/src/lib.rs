@@ -13,6 +13,7 @@ pub mod clock;
 pub mod date;
 pub mod disk_status;
 pub mod domains;
+pub mod flushes;
 pub mod forgotten;
 mod key;
 pub mod mounts;
@@ -37,5 +38,5 @@ pub mod usage;
 pub mod versions;
 pub mod view;
 
-pub use key::CLUSTER_NAME;
+pub use key::{API_REQUESTS, CLUSTER_NAME};
 pub use txn::{pg_count, split};

@@ -2,7 +2,7 @@
 
 use files::{FileSystemConfig, FileSystemVolume};
 use files_gateway::FilesProtocol;
-use files_protocol::{ClientId, Op};
+use files_protocol::{BufferedChange, ClientId, Op};
 use s3::{StoreConfig, StoreStats, StoreVolume};
 use s3_gateway::StoreProtocol;
 use volume::{ReplyTo, VolumeKind};
@@ -28,6 +28,8 @@ pub(crate) struct LeaderStats {
     pub locks: u64,
     pub leases: u64,
     pub has_damaged_names: bool,
+    /// The last request for a flush that is served, if the leader takes those.
+    pub flushed: Option<u64>,
     /// These are all zero for a file system.
     pub store: StoreStats,
 }
@@ -56,7 +58,7 @@ pub(crate) trait Lead: 'static {
     fn is_administrative(call: &CallOf<Self>) -> bool;
 
     /// The supervisor describes every volume as a store. This takes what applies to the kind.
-    fn config(config: StoreConfig) -> <Self::Kind as VolumeKind>::Config;
+    fn config(config: StoreConfig, flush_request: u64) -> <Self::Kind as VolumeKind>::Config;
 
     fn request(origin: CallOrigin, call: CallOf<Self>) -> <Self::Kind as VolumeKind>::Request;
 
@@ -86,15 +88,17 @@ impl Lead for files::Leader {
         matches!(call.op, Op::SetQuota { .. } | Op::Evict(_) | Op::Free { .. })
     }
 
-    fn config(config: StoreConfig) -> FileSystemConfig {
-        FileSystemConfig { limits: config.limits, ..FileSystemConfig::default() }
+    fn config(config: StoreConfig, flush_request: u64) -> FileSystemConfig {
+        FileSystemConfig { limits: config.limits, flush_request, ..FileSystemConfig::default() }
     }
 
     fn request(origin: CallOrigin, mut call: CallOf<Self>) -> files::Request {
         if let Some(client) = &mut call.credentials.client {
             mark_client(client, &origin);
         }
-        if let Op::Adopt { owner, .. } = &mut call.op {
+        if let Op::Adopt { owner, .. } | Op::Flush(BufferedChange::Adopt { owner, .. }) | Op::Rejoin(owner) =
+            &mut call.op
+        {
             mark_client(owner, &origin);
         }
         files::Request { reply_to: origin.reply_to, gateway: origin.gateway, call }
@@ -109,6 +113,7 @@ impl Lead for files::Leader {
             clients: file_system.client_count(),
             locks: file_system.lock_count(),
             leases: file_system.lease_count(),
+            flushed: Some(file_system.flushed()),
             ..LeaderStats::default()
         })
     }
@@ -136,7 +141,7 @@ impl Lead for s3::Leader {
         }
     }
 
-    fn config(config: StoreConfig) -> StoreConfig {
+    fn config(config: StoreConfig, _: u64) -> StoreConfig {
         config
     }
 

@@ -1,12 +1,13 @@
 //! A mount from its start to its end. All of this runs on the gateway's thread.
 
-use crate::background::{LOG, log_to_journal, redirect_output_if_detached};
-use crate::client::MountClient;
+use crate::background::{LOG, leave_session_if_detached, log_to_journal, redirect_output_if_detached};
 use crate::convert::NodeIds;
 use crate::dispatch::Dispatcher;
+use crate::env::{FuseEnv, MountClient};
 use crate::error::Error;
 use crate::kernel::RequestReader;
 use crate::mount_point::{MountPoint, SUBTYPE};
+use crate::watchdog::{Watchdog, is_successor};
 use drystone::AdminError;
 use files_gateway::{ClientConfig, Gateway, TaskId};
 use files_protocol::{Credentials, FileKind, Files, Handle, LeaseMode, OWNER_BYTES_MAX, Op};
@@ -15,7 +16,6 @@ use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::Duration;
 use support_os::deadline::Deadline;
-use support_os::error::at;
 use support_os::process::{become_io_flusher, spawn_thread};
 use support_os::{Stop, host_name, notify};
 
@@ -43,6 +43,16 @@ pub enum Caching {
     WriteBack,
 }
 
+impl Caching {
+    fn option(self) -> &'static str {
+        match self {
+            Self::None => "nocache",
+            Self::WriteThrough => "sync",
+            Self::WriteBack => "writeback",
+        }
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct MountOptions {
     /// The file system, such as `home`, `home@monday` for a snapshot, or `home:/alice` for a directory.
@@ -53,9 +63,13 @@ pub struct MountOptions {
     pub allow_other: bool,
     /// Programs cannot be run from the mount.
     pub no_exec: bool,
+    /// Mounts with this option cannot write the programs that each other's hosts run.
+    pub deny_write: bool,
     pub caching: Caching,
     /// A stop leaves the dead mount in place.
     pub keep_mounted: bool,
+    /// A watchdog runs this process's command line again if it dies.
+    pub restart: bool,
     /// Once mounted, the process logs to the journal.
     pub journal: bool,
     /// How long to wait for the file system's leader.
@@ -80,11 +94,20 @@ impl Mount {
     /// Starts a gateway, and takes a lease at the file system's leader.
     pub fn connect(
         setup: &ClientConfig,
-        mount_point: MountPoint,
+        mut mount_point: MountPoint,
         mut options: MountOptions,
     ) -> Result<Self, Error> {
         if let Err(why) = become_io_flusher() {
             tracing::info!("{why}");
+        }
+
+        if is_successor() {
+            mount_point.require_dead_mount()?;
+            // A remount may have changed them.
+            if let Some(flags) = mount_point.dead {
+                options.read_only = flags.read_only;
+                options.no_exec = flags.no_exec;
+            }
         }
 
         let name = options.name.as_str();
@@ -99,19 +122,25 @@ impl Mount {
             format!("{}:{} (process {})", host_name(), mount_point.path.display(), std::process::id());
         let lease_mode = match options.caching {
             Caching::WriteThrough if root.snapshot.is_none() => Some(LeaseMode::Cache),
-            Caching::WriteBack if root.snapshot.is_none() => Some(LeaseMode::WriteBack),
+            Caching::WriteBack if root.snapshot.is_none() => Some(LeaseMode::Buffered),
             _ => None,
         };
         let client = MountClient::new(
-            gateway.clone(),
-            NodeIds { root, top },
+            FuseEnv::new(gateway.clone(), NodeIds { root, top }),
+            root,
             label.chars().take(LABEL_CHARS_MAX).collect(),
             lease_mode,
+            reactor::Planted::none(),
         );
-        ask_leader(&gateway, &options, client.join(mount_point.client_id))?;
 
-        gateway.spawn(client.clone().renew());
-        gateway.spawn(client.clone().revalidate_periodically());
+        if mount_point.dead.is_some() && root.snapshot.is_none() {
+            // Taking the id may remove the dead mount, which has to stay while there is no leader.
+            ask_leader(&gateway, &options, gateway.call(&Credentials::default(), root, Op::Space))?;
+        }
+        ask_leader(&gateway, &options, client.join(mount_point.take_client_id()?))?;
+
+        client.denies_writes.set(options.deny_write);
+        client.start();
         let rejection = watch_for_rejection(&gateway);
 
         options.read_only = options.read_only || !gateway.is_writable(top);
@@ -129,12 +158,21 @@ impl Mount {
         let mut dispatcher = Dispatcher::new(self.client.clone());
         self.start_caching();
 
+        leave_session_if_detached()?;
+        let watchdog = self.options.restart.then(Watchdog::start).transpose()?;
+
         let suffix = if self.options.read_only { ", read-only" } else { "" };
         let announcement =
             format!("mounted {} on {}{suffix}", self.options.name, self.mount_point.path.display());
         let mut served = announce(&announcement);
         if served.is_ok() {
             served = self.serve_until_stopped(&mut dispatcher, stop).map_err(E::from);
+        }
+
+        if served.is_ok()
+            && let Some(watchdog) = watchdog
+        {
+            watchdog.dismiss();
         }
 
         self.end_session(unmounter, &mut dispatcher)?;
@@ -146,21 +184,23 @@ impl Mount {
     pub fn disconnect(self) {
         self.ended.request();
         // If no leader answers, what the mount holds ends when its lease expires.
-        let _ = self.client.gateway.block_on(SHUTDOWN_TIMEOUT, self.client.leave());
+        let _ = self.client.env.gateway.block_on(SHUTDOWN_TIMEOUT, self.client.leave());
     }
 
     /// Mounts, and starts the thread that reads the kernel's requests.
     fn start_session(&self) -> Result<SessionUnmounter, Error> {
         let path = &self.mount_point.path;
         let reader = RequestReader {
-            poster: self.client.gateway.poster(),
+            poster: self.client.env.gateway.poster(),
+            nodes: self.client.env.nodes,
             ended: self.ended.clone(),
             capabilities: InitFlags::empty(),
+            caching_option: self.options.caching.option(),
         };
-        let mut session =
-            Session::new(reader, path, &session_config(&self.options)).map_err(at("mount on", path))?;
+        let config = session_config(&self.options);
+        let mut session = self.mount_point.attach(|| Session::new(reader, path, &config))?;
 
-        self.client.notifications.start(session.notifier());
+        self.client.env.notifications.start(session.notifier());
         let unmounter = session.unmount_callable();
         spawn_thread("fuse", || {
             if let Err(error) = session.run() {
@@ -171,14 +211,9 @@ impl Mount {
     }
 
     fn start_caching(&self) {
-        let client = &self.client;
-        let Some(mode) = client.lease_mode else { return };
+        let Some(holder) = self.client.start_caching() else { return };
 
-        self.holder.set(Some(client.gateway.spawn(client.clone().hold_leases(mode))));
-        client.gateway.spawn(client.clone().register_opens_periodically());
-        if client.is_write_back() {
-            client.gateway.spawn(client.clone().sync_periodically());
-        }
+        self.holder.set(Some(holder));
         if let Err(error) = self.mount_point.set_read_ahead() {
             tracing::info!("large files are read in small pieces: {error}");
         }
@@ -189,10 +224,10 @@ impl Mount {
         let client = &self.client;
         let Some(holder) = self.holder.take() else { return Ok(()) };
 
-        let synced = client.gateway.block_on(FINAL_SYNC_TIMEOUT, client.sync_all());
-        client.gateway.cancel(holder);
+        let synced = client.env.gateway.block_on(FINAL_SYNC_TIMEOUT, client.sync_all());
+        client.env.gateway.cancel(holder);
         // If no leader answers, the leases expire.
-        let _ = client.gateway.block_on(SHUTDOWN_TIMEOUT, client.unsubscribe(is_unmounted));
+        let _ = client.env.gateway.block_on(SHUTDOWN_TIMEOUT, client.unsubscribe(is_unmounted));
 
         let why = match synced {
             Ok(Ok(())) => return Ok(()),
@@ -230,6 +265,7 @@ impl Mount {
         }
         if dispatcher.is_unmounted() {
             self.log("is unmounted");
+            self.mount_point.clean_up();
             return Ok(());
         }
         if self.options.keep_mounted {
@@ -244,7 +280,12 @@ impl Mount {
             }
         })?;
         let deadline = Deadline::after(SHUTDOWN_TIMEOUT);
-        dispatcher.run_until(|| deadline.passed() && unmounting.is_finished())
+        dispatcher.run_until(|| deadline.passed() && unmounting.is_finished())?;
+
+        if dispatcher.is_unmounted() {
+            self.mount_point.clean_up();
+        }
+        Ok(())
     }
 }
 

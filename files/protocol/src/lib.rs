@@ -17,11 +17,14 @@ mod reply;
 
 pub use attr::{Attr, AttrChanges, ChangeStamp, FileKind, Handle, Inode, SetTime, Time};
 pub use error::Error;
-pub use lease::{Change, Grant, HOLDER_LEASES_MAX, LEASE_TERM_MS, LeaseMode, Receipt};
+pub use lease::{
+    Change, FLUSH_RECALL, Grant, HOLDER_LEASES_MAX, LEASE_TERM_MS, LeaseMode, Receipt, SPACE_GRANT_BYTES_MAX,
+    SPACE_GRANT_BYTES_MIN, buffer_cost,
+};
 pub use mode::{ACL_BYTES_MAX, AclKind, ExtendedMode};
 pub use op::{
-    Account, ClientId, Create, Credentials, IdempotencyKey, IfExists, Lock, LockKind, Op, RemoveMode,
-    RenameMode, Share, XattrMode,
+    Account, BufferedChange, ClientId, Create, Credentials, IdempotencyKey, IfExists, Lock, LockKind, Op,
+    RemoveMode, RenameMode, Share, XattrMode,
 };
 pub use reply::{Body, Entry, HeldLock, Location, MappedExtent, Quota, RecalledChange, Reply, SpaceUsage};
 
@@ -44,8 +47,8 @@ pub const FILE_BYTES_MAX: u64 = 1 << 60;
 pub const LINKS_MAX: u32 = 65_000;
 /// Longest read or write.
 pub const IO_BYTES_MAX: usize = 1 << 20;
-/// Longest write that goes through the leader.
-pub const LEADER_WRITE_BYTES_MAX: usize = 512 << 10;
+/// Longest write that goes through the leader. It fits into a frame with its call, and is the longest that Linux never splits for FUSE.
+pub const LEADER_WRITE_BYTES_MAX: usize = 1020 << 10;
 /// Longest value of an extended attribute. All names of a file's attributes together may be as long.
 pub const XATTR_BYTES_MAX: usize = 64 << 10;
 /// Most entries in one answer.

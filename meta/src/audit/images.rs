@@ -2,6 +2,7 @@
 
 use super::AuditEvent;
 use super::classifier::Classifier;
+use crate::flushes::FlushRequester;
 use crate::key::{NOTES, SEND_HISTORY, SENDING};
 use crate::note::Note;
 use crate::txn::Source;
@@ -123,7 +124,7 @@ impl<S: Source> Classifier<'_, S> {
     }
 
     /// Changes of single keys are routine. The deletion of the whole prefix is not, and stays unclaimed.
-    fn claim_each_below(&mut self, prefix: &str) {
+    pub(super) fn claim_each_below(&mut self, prefix: &str) {
         for key in self.below(prefix) {
             self.claim(key);
         }
@@ -502,6 +503,9 @@ impl<S: Source> Classifier<'_, S> {
 
         self.claim(&alive_key);
         self.claim_leased(&files::leader_key(id));
+        for requester in FlushRequester::ALL {
+            self.claim_leased(&requester.key(id));
+        }
     }
 }
 

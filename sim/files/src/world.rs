@@ -52,6 +52,9 @@ pub fn words(call: &Call) -> String {
         Op::Rename { name, to, to_name, mode } => {
             format!("Rename {name:?} to {:?} {to_name:?}, {mode:?}", to.inode)
         }
+        Op::Flush(_) => {
+            return format!("flush of {}", words(&Call { op: call.op.clone().into_plain(), ..call.clone() }));
+        }
         Op::Replay { receipt, .. } => format!("Replay on {:?}", receipt.inodes),
         op => format!("{op:?}"),
     };
@@ -419,7 +422,7 @@ impl World {
         leader.set_config(FileSystemConfig {
             limits: self.limits,
             planted: self.bug.into(),
-            holder_leases_max: None,
+            ..FileSystemConfig::default()
         });
         let turned = leader.migrate(self.format).and_then(|()| leader.turn(self.now));
         let is_alive = self.survived(turned)?.is_some();

@@ -65,12 +65,21 @@ impl Round {
             return false;
         }
 
-        self.steps.fetch_add(1, SeqCst);
+        self.note_progress();
         true
+    }
+
+    pub fn note_progress(&self) {
+        self.steps.fetch_add(1, SeqCst);
     }
 
     pub fn steps(&self) -> u64 {
         self.steps.load(SeqCst)
+    }
+
+    /// For workloads that are paced by their target's fault, and make no steps.
+    pub fn request_failover(&self) {
+        self.furthest_percent.fetch_max(self.kill_percent, SeqCst);
     }
 
     pub fn is_failover_due(&self) -> bool {

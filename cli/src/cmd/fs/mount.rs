@@ -42,12 +42,18 @@ pub struct MountArgs {
     /// Let nobody run programs from this mount
     #[arg(long)]
     no_exec: bool,
+    /// Keep other mounts with this flag, and NFS 4 clients, from writing the programs that run here
+    #[arg(long)]
+    deny_write: bool,
     /// How much to cache. Of several, the last counts
     #[arg(short, long, value_name = "OPTION", value_delimiter = ',')]
     options: Vec<CacheOption>,
     /// Do not unmount on SIGTERM or SIGINT: programs get errors, and cannot write into the directory below
     #[arg(long)]
     keep_mounted: bool,
+    /// Mount again whenever the mount's process dies
+    #[arg(long)]
+    restart: bool,
     /// Once mounted, log to the journal as drystone-mount
     #[arg(long)]
     journal: bool,
@@ -70,6 +76,10 @@ enum CacheOption {
 }
 
 pub(super) fn mount(global: &Global, args: MountArgs) -> Result<(), Error> {
+    if files_fuse::is_watchdog() {
+        return files_fuse::watch(std::io::stdin(), &args.dir, args.journal).map_err(from_fuse);
+    }
+
     let (volume, _) = split_source(&args.name);
     if let Some(seconds) = args.wait {
         wait_until_served(&global.contact(), volume, Duration::from_secs(seconds.into()))?;
@@ -107,7 +117,6 @@ fn mount_in_foreground(global: &Global, args: &MountArgs) -> Result<(), Error> {
     let contact = global.contact();
     let name = strip_volume_prefix(&args.name);
     let (volume, _) = split_source(name);
-    // The claim removes a dead mount, which should stay if there is nothing to replace it with.
     let leader_timeout = leader_timeout(&contact, volume)?;
     let mount_point = MountPoint::claim(name, &args.dir).map_err(from_fuse)?;
 
@@ -116,12 +125,14 @@ fn mount_in_foreground(global: &Global, args: &MountArgs) -> Result<(), Error> {
         read_only: args.read_only,
         allow_other: args.allow_other,
         no_exec: args.no_exec,
+        deny_write: args.deny_write,
         caching: match args.options.last() {
             Some(CacheOption::Writeback) => Caching::WriteBack,
             Some(CacheOption::Sync) | None => Caching::WriteThrough,
             Some(CacheOption::Nocache) => Caching::None,
         },
         keep_mounted: args.keep_mounted,
+        restart: args.restart,
         journal: args.journal,
         leader_timeout,
     };

@@ -1,0 +1,237 @@
+//! Mounts whose cache leases have *lapsed*: they expired, or a grace period ended without the mount. Others go on, but the mount may
+//! come back with buffers, and with opens that it has not registered. A lapse ends when the mount subscribes again, or has no client left.
+//!
+//! The invariants:
+//!
+//! - A file counts as untouched only if no other gateway has changed it since the lapse began.
+//! - Each lapse has a row in `settings`. It vouches for the rows of its touched files only while those are complete.
+
+use files_protocol::{Inode, Op};
+use std::collections::BTreeMap;
+use volume::{Database, Result};
+use wire::HoldNumber;
+
+/// The gateway follows this prefix. The value is the `voucher` of the last leader that has stored all touched files, or `INCOMPLETE`.
+/// A leader of an older release does not renew it, and so leaves it void.
+const LAPSE: &str = "lapsed holder ";
+const INCOMPLETE: u64 = 0;
+/// The gateway and an inode follow this prefix. The value is a `ChangeKind`.
+const TOUCHED: &str = "touched ";
+/// The most rows of touched files, for all lapses together.
+const STORED_MAX: usize = 8192;
+/// The most inodes that all lapses list together. Beyond that they assume the worst.
+const LISTED_MAX: usize = 1 << 20;
+
+/// The files on which a mount may have had leases.
+pub(crate) enum LeasedFiles {
+    /// Each comes with whether its lease was exclusive.
+    Known(BTreeMap<Inode, bool>),
+    /// The leases were those of an earlier leader.
+    AllBelow(Inode),
+}
+
+impl LeasedFiles {
+    fn contains(&self, inode: Inode) -> bool {
+        match self {
+            Self::Known(leases) => leases.contains_key(&inode),
+            Self::AllBelow(end) => inode < *end,
+        }
+    }
+
+    fn may_be_buffered(&self, inode: Inode) -> bool {
+        match self {
+            Self::Known(leases) => leases.get(&inode) == Some(&true),
+            Self::AllBelow(end) => inode < *end,
+        }
+    }
+
+    fn listed(&self) -> usize {
+        if let Self::Known(leases) = self { leases.len() } else { 0 }
+    }
+}
+
+/// Appends of different hosts replace nothing of each other, so only they may land in any order. The numbers are stored.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ChangeKind {
+    Append = 0,
+    Other = 1,
+}
+
+impl ChangeKind {
+    fn from_number(number: u64) -> Self {
+        if number == Self::Append as u64 { Self::Append } else { Self::Other }
+    }
+
+    pub(crate) fn of(op: &Op) -> Self {
+        if matches!(op, Op::Write { offset: None, .. }) { Self::Append } else { Self::Other }
+    }
+}
+
+struct Lapse {
+    files: LeasedFiles,
+    /// Those that may be buffered, and that others have changed. `None` if that may be any.
+    touched: Option<BTreeMap<Inode, ChangeKind>>,
+}
+
+#[derive(Default)]
+pub(crate) struct Lapses {
+    by_gateway: BTreeMap<u64, Lapse>,
+    listed: usize,
+    /// An upper bound of the rows of touched files.
+    stored: usize,
+}
+
+fn setting_of(gateway: u64) -> String {
+    format!("{LAPSE}{gateway}")
+}
+
+fn touched_prefix(gateway: u64) -> String {
+    format!("{TOUCHED}{gateway} ")
+}
+
+fn voucher(hold: HoldNumber) -> u64 {
+    hold.0 + 1
+}
+
+/// The number after the prefix, and the value, of each setting that has such a name.
+fn numbered_settings(db: &Database, prefix: &str) -> Result<Vec<(u64, u64)>> {
+    // The colon follows the digits in ASCII.
+    let sql = "SELECT name, value FROM settings WHERE name BETWEEN ?1 AND ?1 || ':'";
+    let rows: Vec<(String, u64)> = db.query_all(sql, [prefix], |row| row.try_into())?;
+    Ok(rows
+        .into_iter()
+        .filter_map(|(name, value)| Some((name.strip_prefix(prefix)?.parse().ok()?, value)))
+        .collect())
+}
+
+impl Lapses {
+    /// Takes over the lapses of earlier leaders, the last of which had `last_hold`.
+    pub(crate) fn load(
+        db: &Database,
+        last_hold: Option<HoldNumber>,
+        hold: HoldNumber,
+        next_inode: Inode,
+    ) -> Result<Self> {
+        let mut lapses = Self::default();
+        for (gateway, value) in numbered_settings(db, LAPSE)? {
+            let rows = numbered_settings(db, &touched_prefix(gateway))?;
+            lapses.stored += rows.len();
+
+            let mut touched = None;
+            if last_hold.map(voucher) == Some(value) {
+                db.set(&setting_of(gateway), voucher(hold))?;
+                lapses.listed += rows.len();
+                touched = Some(
+                    rows.into_iter()
+                        .map(|(inode, kind)| (Inode(inode), ChangeKind::from_number(kind)))
+                        .collect(),
+                );
+            }
+            lapses.by_gateway.insert(gateway, Lapse { files: LeasedFiles::AllBelow(next_inode), touched });
+        }
+        Ok(lapses)
+    }
+
+    pub(crate) fn begin(
+        &mut self,
+        db: &Database,
+        hold: HoldNumber,
+        gateway: u64,
+        mut files: LeasedFiles,
+    ) -> Result {
+        if self.listed + files.listed() > LISTED_MAX {
+            files = LeasedFiles::AllBelow(Inode(u64::MAX));
+        }
+
+        db.set(&setting_of(gateway), voucher(hold))?;
+        self.listed += files.listed();
+        self.by_gateway.insert(gateway, Lapse { files, touched: Some(BTreeMap::new()) });
+        Ok(())
+    }
+
+    /// Returns whether the gateway's leases had lapsed.
+    pub(crate) fn end(&mut self, db: &Database, gateway: u64) -> Result<bool> {
+        let Some(lapse) = self.by_gateway.remove(&gateway) else { return Ok(false) };
+        self.listed -= lapse.files.listed() + lapse.touched.map_or(0, |touched| touched.len());
+
+        let sql = "DELETE FROM settings WHERE name = ?1 OR name BETWEEN ?2 AND ?2 || ':'";
+        let deleted = db.attempt(|| db.execute(sql, [setting_of(gateway), touched_prefix(gateway)]))?;
+        let touched_rows = deleted.map_or(0, |rows| rows.saturating_sub(1));
+        self.stored = if self.is_empty() { 0 } else { self.stored.saturating_sub(touched_rows) };
+        Ok(true)
+    }
+
+    /// Notes that a gateway changes a regular file. Returns whether that has changed a row.
+    pub(crate) fn note_change(
+        &mut self,
+        db: &Database,
+        changer: u64,
+        inode: Inode,
+        kind: ChangeKind,
+    ) -> Result<bool> {
+        let mut has_stored = false;
+        for (gateway, lapse) in &mut self.by_gateway {
+            let Some(touched) = &mut lapse.touched else { continue };
+            if *gateway == changer || !lapse.files.may_be_buffered(inode) {
+                continue;
+            }
+
+            // The rows decide, since the step that has first written one may have been undone.
+            let row = format!("{}{}", touched_prefix(*gateway), inode.0);
+            let stored_kind = db.setting(&row)?.map(ChangeKind::from_number);
+            if stored_kind < Some(kind) && db.setting(&setting_of(*gateway))? != Some(INCOMPLETE) {
+                if self.stored < STORED_MAX {
+                    db.set(&row, kind as u64)?;
+                    self.stored += usize::from(stored_kind.is_none());
+                } else {
+                    db.set(&setting_of(*gateway), INCOMPLETE)?;
+                }
+                has_stored = true;
+            }
+
+            let strongest = touched.get(&inode).map_or(kind, |earlier| kind.max(*earlier));
+            self.listed += usize::from(touched.insert(inode, strongest).is_none());
+            if self.listed > LISTED_MAX {
+                db.set(&setting_of(*gateway), INCOMPLETE)?;
+                has_stored = true;
+                self.listed -= touched.len();
+                lapse.touched = None;
+            }
+        }
+        Ok(has_stored)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_gateway.is_empty()
+    }
+
+    pub(crate) fn gateways(&self) -> Vec<u64> {
+        self.by_gateway.keys().copied().collect()
+    }
+
+    pub(crate) fn contains(&self, gateway: u64) -> bool {
+        self.by_gateway.contains_key(&gateway)
+    }
+
+    /// Whether the gateway is known to have been subscribed at this leader.
+    pub(crate) fn has_begun_here(&self, gateway: u64) -> bool {
+        self.by_gateway.get(&gateway).is_some_and(|lapse| matches!(lapse.files, LeasedFiles::Known(_)))
+    }
+
+    /// Whether a change from before the gateway's lapse conflicts with none that others have made since.
+    pub(crate) fn admits(&self, gateway: u64, inode: Inode, kind: ChangeKind) -> bool {
+        let Some(Lapse { files, touched: Some(touched) }) = self.by_gateway.get(&gateway) else {
+            return false;
+        };
+        files.may_be_buffered(inode)
+            && touched.get(&inode).is_none_or(|other| kind.max(*other) == ChangeKind::Append)
+    }
+
+    pub(crate) fn may_have_open(&self, gateway: u64, inode: Inode) -> bool {
+        self.by_gateway.get(&gateway).is_some_and(|lapse| lapse.files.contains(inode))
+    }
+
+    pub(crate) fn may_be_open(&self, inode: Inode) -> bool {
+        self.by_gateway.values().any(|lapse| lapse.files.contains(inode))
+    }
+}
