@@ -4,7 +4,9 @@ use crate::common::model::{Shape, run};
 use crate::common::*;
 use engine_store::{Bug, StoreOptions};
 
-const SEEDS: u64 = 200;
+/// The rarest bug shows in about one run of some hundreds.
+const SEEDS_MAX: u64 = 1000;
+const CLEAN_SEEDS: u64 = 100;
 
 fn shape(bug: Option<Bug>, seed: u64) -> Shape {
     Shape {
@@ -28,7 +30,7 @@ fn shape(bug: Option<Bug>, seed: u64) -> Shape {
 
 /// Runs seeds until one fails; what it said.
 fn noticed(bug: Bug) -> Option<(u64, String)> {
-    (1..=SEEDS).find_map(|seed| run(seed, shape(Some(bug), seed)).err().map(|why| (seed, why)))
+    (1..=SEEDS_MAX).find_map(|seed| run(seed, shape(Some(bug), seed)).err().map(|why| (seed, why)))
 }
 
 #[test]
@@ -41,7 +43,10 @@ fn every_planted_bug_is_noticed() {
             continue;
         }
         match noticed(*bug) {
-            Some((seed, why)) => println!("{}: seed {seed}: {why:.120}", bug.name()),
+            Some((seed, why)) => {
+                println!("{}: seed {seed}: {why:.120}", bug.name());
+                assert!(run(seed, shape(None, seed)).is_ok(), "seed {seed} also fails without the bug");
+            }
             None => missed.push(bug.name()),
         }
     }
@@ -50,7 +55,7 @@ fn every_planted_bug_is_noticed() {
 
 #[test]
 fn without_a_bug_the_same_runs_pass() {
-    for seed in 1..=SEEDS / 2 {
+    for seed in 1..=CLEAN_SEEDS {
         if let Err(why) = run(seed, shape(None, seed)) {
             panic!("{why}");
         }
