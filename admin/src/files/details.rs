@@ -279,6 +279,9 @@ pub fn export_flags(export: &Export) -> Vec<&'static str> {
     if export.unstable_writes {
         flags.push("unstable-writes");
     }
+    if export.delegations {
+        flags.push("delegations");
+    }
     if export.no_delegations {
         flags.push("no-delegations");
     }

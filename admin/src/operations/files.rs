@@ -320,7 +320,11 @@ pub struct AddExports {
     #[arg(long)]
     #[serde(default)]
     pub unstable_writes: bool,
-    /// Grant no read delegations, so that NFS 4 clients ask the server at every open.
+    /// Grant read delegations: NFS 4 clients open cached files without a request, but see old data while they are cut off.
+    #[arg(long)]
+    #[serde(default)]
+    pub delegations: bool,
+    /// Make services of 0.8.0 and 0.9.0 grant no read delegations; later ones grant none by default.
     #[arg(long)]
     #[serde(default)]
     pub no_delegations: bool,
@@ -373,6 +377,7 @@ impl AddExports {
             look_up_groups: self.look_up_groups,
             any_port: self.any_port,
             unstable_writes: self.unstable_writes,
+            delegations: self.delegations,
             no_delegations: self.no_delegations,
         };
         self.to.iter().map(export).collect()
@@ -400,6 +405,9 @@ impl Operation for AddExports {
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {
         require(!self.to.is_empty(), "export to nobody", "give a network in to")?;
+        let is_contradictory = self.delegations && self.no_delegations;
+        require(!is_contradictory, "export both with and without delegations", "choose one of the two")?;
+
         let image = cluster.file_system(&self.name)?;
         let edit = Edit::FileSystem { image: image.id, change: self.change()? };
         validate_in_dry_run(cluster, context, &edit)?;

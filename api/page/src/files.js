@@ -89,7 +89,7 @@ function setExport(name, old) {
       any_port: box("Any port", old?.any_port, "Admits any user's own NFS client."),
       look_up_groups: box("Look up groups", old?.look_up_groups, "For users in more than 16 groups."),
       unstable_writes: box("Unstable writes", old?.unstable_writes, "Writes are durable after fsync or close."),
-      no_delegations: box("No delegations", old?.no_delegations, "Clients ask at every open."),
+      delegations: box("Delegations", old?.delegations, "Faster opens, but a host that is cut off sees old data."),
     },
     request: (values, edited) =>
       operation("fs/export", {
@@ -101,7 +101,8 @@ function setExport(name, old) {
         any_port: Boolean(values.any_port),
         look_up_groups: Boolean(values.look_up_groups),
         unstable_writes: Boolean(values.unstable_writes),
-        no_delegations: Boolean(values.no_delegations),
+        delegations: Boolean(values.delegations),
+        no_delegations: Boolean(old?.no_delegations) && !values.delegations,
       }),
   });
 }
@@ -209,6 +210,7 @@ function exportTable(fs, isOwn) {
     each.any_port && tag("any port"),
     each.look_up_groups && tag("looks up groups"),
     each.unstable_writes && tag("unstable writes"),
+    each.delegations && tag("delegations"),
     each.no_delegations && tag("no delegations"),
   ];
   /** @param {Export} each */

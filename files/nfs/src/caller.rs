@@ -189,7 +189,7 @@ impl<'a, H: Host> Caller<'a, H> {
             credentials: Credentials { uid, gid, groups, ..Credentials::default() },
             is_read_only: export.read_only || file.snapshot.is_some(),
             allows_unstable_writes: export.unstable_writes,
-            allows_delegations: !export.no_delegations,
+            allows_delegations: export.delegations,
             may_delay: true,
         })
     }

@@ -183,8 +183,9 @@ impl FsOptions {
 
     /// Whether release 0.7.0 would lose an export, or one of its options, if it wrote this record back.
     pub fn has_extended_exports(&self) -> bool {
-        self.all_exports()
-            .any(|(path, export)| path.is_some() || export.unstable_writes || export.no_delegations)
+        self.all_exports().any(|(path, export)| {
+            path.is_some() || export.unstable_writes || export.delegations || export.no_delegations
+        })
     }
 }
 
@@ -218,7 +219,10 @@ pub struct Export {
     /// A write may be acknowledged before it is durable. The client then commits it at `fsync` and `close`.
     #[serde(default)]
     pub unstable_writes: bool,
-    /// NFS 4 clients get no read delegations.
+    /// NFS 4 clients get read delegations. One that is cut off then sees old data, and loses its read locks after 3 seconds.
+    #[serde(default)]
+    pub delegations: bool,
+    /// Services of 0.8.0 and 0.9.0 grant no read delegations either.
     #[serde(default)]
     pub no_delegations: bool,
 }
@@ -238,6 +242,7 @@ impl Export {
             look_up_groups: false,
             any_port: false,
             unstable_writes: false,
+            delegations: false,
             no_delegations: false,
         }
     }

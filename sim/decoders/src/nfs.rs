@@ -109,7 +109,11 @@ impl Files for &World {
 
     fn file_systems(&self) -> Option<Rc<[FileSystem]>> {
         let mut options = FsOptions::default();
-        options.exports.push(Export { unstable_writes: true, ..Export::to("10.0.0.0/8".parse().unwrap()) });
+        options.exports.push(Export {
+            unstable_writes: true,
+            delegations: true,
+            ..Export::to("10.0.0.0/8".parse().unwrap())
+        });
         Some(
             [FileSystem::new(IMAGE, "a", options), FileSystem::new(ImageId(2), "b", FsOptions::default())]
                 .into(),

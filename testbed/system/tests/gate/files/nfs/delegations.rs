@@ -19,7 +19,7 @@ const CB_PATH_DOWN_SESSION: u32 = 0x200;
 /// Each of the files holds "old".
 fn with_files(services: usize, names: &[&str]) -> (Rig, File) {
     let rig = Rig::small(services);
-    export_with(&rig, "");
+    export_with(&rig, "--delegations");
     let (mut client, root) = mounted(&rig, 0);
     for name in names {
         let file = client.make(&v3::create(&root, name.as_bytes(), 0o666)).unwrap();
@@ -57,6 +57,20 @@ fn lock_exclusively(rig: &Rig, service: usize, name: &str) -> Result<(), testbed
     let mut open = writer.open(&root, name, 0o666, 0)?;
     writer.lock(&mut open, ALL, false)?;
     writer.close(&open)
+}
+
+#[test]
+fn only_an_export_that_asks_for_them_grants_delegations() {
+    let (rig, root) = with_files(1, &["file"]);
+    rig.cluster.run("fs export home --to 127.0.0.2 --any-port --read-only");
+    let mut plain = Session::begin(connect(&rig, 0, 2), "plain", 1).unwrap();
+    wait_until("the export", || plain.open(&root, "other", 0o666, 0).map(drop) == refused(Status::ROFS));
+
+    delegated(&mut session(&rig, 0, "holder").0, &root, "file");
+    assert_eq!(visit(&mut plain, &root, "file"), None);
+
+    let both = ["fs", "export", "home", "--to", "127.0.0.3", "--delegations", "--no-delegations"];
+    assert!(rig.cluster.fails(&both).contains("with and without delegations"));
 }
 
 #[test]
