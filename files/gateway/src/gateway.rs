@@ -3,7 +3,7 @@
 use crate::images::ImageState;
 use crate::protocol::volume_of;
 use crate::revival::call_reviving;
-use crate::snapshot_reader::SnapshotReader;
+use crate::snapshot_reader::SnapshotReaders;
 use crate::{FilesProtocol, WriteKind};
 use client::{AdminDone, AdminError, AdminTicket, ClientCore};
 use files_protocol::{
@@ -40,7 +40,7 @@ struct FileSystemList {
 pub(crate) struct GatewayState {
     pub hub: Hub<FilesProtocol>,
     pub images: BTreeMap<VolumeRef, ImageState>,
-    pub readers: BTreeMap<VolumeRef, SnapshotReader>,
+    pub readers: SnapshotReaders,
     timers: BTreeMap<TimerKey, Promise<()>>,
     list: Option<FileSystemList>,
     next_cleanup: Mono,
@@ -135,7 +135,7 @@ impl Gateway {
         let state = GatewayState {
             hub: Hub::start(setup)?,
             images: BTreeMap::new(),
-            readers: BTreeMap::new(),
+            readers: SnapshotReaders::default(),
             timers: BTreeMap::new(),
             list: None,
             next_cleanup: Mono(0),

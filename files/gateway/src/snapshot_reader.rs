@@ -1,4 +1,9 @@
 //! The threads that answer calls to snapshots. Nothing in a snapshot changes, so each gateway runs a read-only leader of its own.
+//!
+//! Beyond `READERS_MAX`, snapshots queue for a reader. The invariants:
+//!
+//! - A reader is never evicted while a call has a ticket for it, so each start serves the calls that have waited for it.
+//! - While snapshots wait, a reader gives out tickets only during its time slice. That bounds every wait.
 
 use crate::FilesProtocol;
 use crate::gateway::GatewayState;
@@ -7,6 +12,7 @@ use files::{Leader, Request};
 use files_protocol::Error;
 use reactor::Mono;
 use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -15,8 +21,12 @@ use std::time::Duration;
 use volume::{Fault, ReplyTo, VolumeIdentity};
 use volume_client::{AnswerMailbox, CallMailbox, ClientConfig, EventLoop, ImageDevice, Mailbox, VolumeRef};
 
-/// The most snapshots that one gateway reads at a time. Beyond that, the reader that has been idle longest is evicted.
+/// The most snapshots that one gateway reads at a time.
 const READERS_MAX: usize = 16;
+/// A reader is not evicted this soon after a call, because a program needs several calls to read a file.
+const LINGER_MS: u64 = 200;
+/// How long a busy reader takes new calls while other snapshots wait.
+const TIME_SLICE_MS: u64 = 2_000;
 /// A reader is stopped after this long without a call.
 const IDLE_TIMEOUT_MS: u64 = 30_000;
 
@@ -29,12 +39,20 @@ struct ReaderControl {
 }
 
 /// The gateway's handle of a reader's thread. Dropping it stops the thread.
-pub(crate) struct SnapshotReader {
+struct SnapshotReader {
     thread: JoinHandle<()>,
     control: Arc<ReaderControl>,
     /// The hub has been given the thread's mailbox.
     is_routed: bool,
+    ticket: ReaderTicket,
     last_used: Mono,
+    slice_end: Mono,
+}
+
+impl SnapshotReader {
+    fn is_evictable(&self, now: Mono) -> bool {
+        !self.ticket.is_shared() && self.last_used.plus_ms(LINGER_MS).min(self.slice_end) <= now
+    }
 }
 
 impl Drop for SnapshotReader {
@@ -43,8 +61,75 @@ impl Drop for SnapshotReader {
     }
 }
 
+/// Each call keeps a clone of the ticket of its reader, or of its place in the queue, until it ends or is dropped.
+#[derive(Clone, Default)]
+pub(crate) struct ReaderTicket(Rc<()>);
+
+impl ReaderTicket {
+    fn is_shared(&self) -> bool {
+        Rc::strong_count(&self.0) > 1
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        Rc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+struct QueuedSnapshot {
+    snapshot: VolumeRef,
+    /// `NAME@SNAPSHOT`.
+    name: String,
+    ticket: ReaderTicket,
+}
+
+#[derive(Default)]
+pub(crate) struct SnapshotReaders {
+    running: BTreeMap<VolumeRef, SnapshotReader>,
+    /// The oldest comes first. A snapshot is listed once, and only while a call waits for it.
+    queue: VecDeque<QueuedSnapshot>,
+}
+
+impl SnapshotReaders {
+    /// Returns `None` if the snapshot has to be queued.
+    pub(crate) fn ticket(&self, snapshot: VolumeRef, now: Mono) -> Option<ReaderTicket> {
+        if let Some(reader) = self.running.get(&snapshot)
+            && (self.queue.is_empty() || now < reader.slice_end)
+        {
+            return Some(reader.ticket.clone());
+        }
+
+        let queued = self.queue.iter().find(|queued| queued.snapshot == snapshot)?;
+        Some(queued.ticket.clone())
+    }
+
+    pub(crate) fn enqueue(&mut self, snapshot: VolumeRef, name: String, now: Mono) -> ReaderTicket {
+        // Another call may have been faster to look up the name.
+        if let Some(ticket) = self.ticket(snapshot, now) {
+            return ticket;
+        }
+
+        let ticket = ReaderTicket::default();
+        self.queue.push_back(QueuedSnapshot { snapshot, name, ticket: ticket.clone() });
+        ticket
+    }
+
+    pub(crate) fn note_answer(&mut self, snapshot: VolumeRef, now: Mono) {
+        if let Some(reader) = self.running.get_mut(&snapshot) {
+            reader.last_used = now;
+        }
+    }
+
+    fn find_victim(&self, now: Mono) -> Option<VolumeRef> {
+        let evictable = self.running.iter().filter(|(_, reader)| reader.is_evictable(now));
+        let (snapshot, _) = evictable.min_by_key(|(_, reader)| reader.last_used)?;
+        Some(*snapshot)
+    }
+}
+
 pub(crate) enum ReaderStatus {
+    /// The ticket is void, so the call needs another.
     Absent,
+    Queued,
     Starting,
     Ready,
 }
@@ -127,16 +212,31 @@ impl ReaderThread {
 }
 
 impl GatewayState {
-    /// Does nothing if the snapshot has a reader already, or if there is no room for one. The caller tries again then.
-    pub(crate) fn start_reader(&mut self, snapshot: VolumeRef, name: String) -> Result<(), Error> {
-        if self.readers.contains_key(&snapshot) {
-            return Ok(());
-        }
-        if self.readers.len() >= READERS_MAX {
-            let Some(victim) = self.longest_idle_reader() else { return Ok(()) };
-            self.stop_reader(victim);
-        }
+    /// Gives readers to the first snapshots in the queue, as far as there is room.
+    fn admit_queued(&mut self, now: Mono) -> Result<(), Error> {
+        self.readers.queue.retain(|queued| queued.ticket.is_shared());
 
+        while let Some(next) = self.readers.queue.pop_front() {
+            if let Some(reader) = self.readers.running.get_mut(&next.snapshot) {
+                reader.slice_end = now.plus_ms(TIME_SLICE_MS);
+                reader.last_used = now;
+                continue;
+            }
+
+            if self.readers.running.len() >= READERS_MAX {
+                let Some(victim) = self.readers.find_victim(now) else {
+                    self.readers.queue.push_front(next);
+                    break;
+                };
+                self.stop_reader(victim);
+            }
+            self.start_reader(next, now)?;
+        }
+        Ok(())
+    }
+
+    fn start_reader(&mut self, queued: QueuedSnapshot, now: Mono) -> Result<(), Error> {
+        let QueuedSnapshot { snapshot, name, ticket } = queued;
         let control = Arc::new(ReaderControl::default());
         let reader = ReaderThread {
             setup: self.hub.setup().clone(),
@@ -149,20 +249,15 @@ impl GatewayState {
         let builder = std::thread::Builder::new().name("snapshot".into());
         let thread = builder.spawn(move || reader.run()).map_err(|_| Error::Io)?;
 
-        let last_used = self.hub.event_loop.mono();
-        self.readers.insert(snapshot, SnapshotReader { thread, control, is_routed: false, last_used });
+        let slice_end = now.plus_ms(TIME_SLICE_MS);
+        let reader = SnapshotReader { thread, control, is_routed: false, ticket, last_used: now, slice_end };
+        self.readers.running.insert(snapshot, reader);
         Ok(())
-    }
-
-    fn longest_idle_reader(&self) -> Option<VolumeRef> {
-        let idle = self.readers.iter().filter(|(snapshot, _)| !self.hub.has_pending_calls(**snapshot));
-        let (snapshot, _) = idle.min_by_key(|(_, reader)| reader.last_used)?;
-        Some(*snapshot)
     }
 
     /// Stops a reader, and returns the error with which its pending calls fail.
     fn stop_reader(&mut self, snapshot: VolumeRef) -> Error {
-        let reader = self.readers.remove(&snapshot);
+        let reader = self.readers.running.remove(&snapshot);
         let has_failed_to_open =
             reader.is_some_and(|reader| reader.thread.is_finished() && reader.control.calls.get().is_none());
 
@@ -174,9 +269,8 @@ impl GatewayState {
     /// Also removes the readers whose threads have ended.
     pub(crate) fn stop_idle_readers(&mut self, now: Mono) {
         let mut expired = Vec::new();
-        for (&snapshot, reader) in &self.readers {
-            let is_idle =
-                !self.hub.has_pending_calls(snapshot) && reader.last_used.plus_ms(IDLE_TIMEOUT_MS) < now;
+        for (&snapshot, reader) in &self.readers.running {
+            let is_idle = !reader.ticket.is_shared() && reader.last_used.plus_ms(IDLE_TIMEOUT_MS) < now;
             if is_idle || reader.thread.is_finished() {
                 expired.push(snapshot);
             }
@@ -187,18 +281,29 @@ impl GatewayState {
         }
     }
 
-    /// Marks a snapshot's reader as used, and routes calls to it as soon as it is ready.
-    pub(crate) fn poll_reader(&mut self, snapshot: VolumeRef) -> Result<ReaderStatus, Error> {
-        let Some(reader) = self.readers.get_mut(&snapshot) else { return Ok(ReaderStatus::Absent) };
+    /// Advances the queue, and routes calls to a ticket's reader as soon as that is ready.
+    pub(crate) fn poll_reader(
+        &mut self,
+        snapshot: VolumeRef,
+        ticket: &ReaderTicket,
+    ) -> Result<ReaderStatus, Error> {
+        let now = self.hub.event_loop.mono();
+        self.admit_queued(now)?;
+        if self.readers.queue.iter().any(|queued| queued.ticket.is_same(ticket)) {
+            return Ok(ReaderStatus::Queued);
+        }
+
+        let reader = self.readers.running.get_mut(&snapshot).filter(|reader| reader.ticket.is_same(ticket));
+        let Some(reader) = reader else { return Ok(ReaderStatus::Absent) };
         if reader.thread.is_finished() {
             return Err(self.stop_reader(snapshot));
         }
-        reader.last_used = self.hub.event_loop.mono();
 
         let Some(calls) = reader.control.calls.get() else { return Ok(ReaderStatus::Starting) };
         if !reader.is_routed {
             self.hub.set_local_leader(snapshot, Some(calls.clone()));
             reader.is_routed = true;
+            reader.slice_end = now.plus_ms(TIME_SLICE_MS);
         }
         Ok(ReaderStatus::Ready)
     }

@@ -3,7 +3,7 @@
 use crate::Gateway;
 use crate::images::RETRY_DELAY_MS;
 use crate::protocol::volume_of;
-use crate::snapshot_reader::ReaderStatus;
+use crate::snapshot_reader::{ReaderStatus, ReaderTicket};
 use client::AdminDone;
 use files_protocol::{
     AclKind, Answer, Attr, Body, Credentials, ENTRIES_MAX, Entry, Error, ExtendedMode, Files, Handle, Inode,
@@ -18,6 +18,8 @@ use wire::control::{MetaReply, MetaRequest};
 const FIRST_COOKIE: u64 = 3;
 /// How often a call checks whether its snapshot's reader has started.
 const READER_POLL_MS: u64 = 5;
+/// How often it checks whether its snapshot has left the queue.
+const QUEUE_POLL_MS: u64 = 25;
 const NS_PER_MS: i64 = 1_000_000;
 
 // The bits of `Body::Access`, named as in access(2).
@@ -129,18 +131,32 @@ impl Gateway {
 
     async fn call_snapshot(&self, credentials: &Credentials, handle: Handle, op: Op) -> Answer {
         let snapshot = volume_of(handle);
+        let mut ticket = self.take_ticket(snapshot).await?;
         loop {
-            let status = self.state().poll_reader(snapshot)?;
+            let status = self.state().poll_reader(snapshot, &ticket)?;
             match status {
-                ReaderStatus::Ready => return self.forward(credentials, handle, op).await,
-                ReaderStatus::Starting => {}
-                ReaderStatus::Absent => {
-                    let name = self.name_of(snapshot).await?;
-                    self.state().start_reader(snapshot, name)?;
-                }
+                ReaderStatus::Ready => break,
+                ReaderStatus::Starting => self.sleep(READER_POLL_MS).await,
+                ReaderStatus::Queued => self.sleep(QUEUE_POLL_MS).await,
+                ReaderStatus::Absent => ticket = self.take_ticket(snapshot).await?,
             }
-            self.sleep(READER_POLL_MS).await;
         }
+
+        let answer = self.forward(credentials, handle, op).await;
+        let now = self.now();
+        self.state().readers.note_answer(snapshot, now);
+        answer
+    }
+
+    async fn take_ticket(&self, snapshot: VolumeRef) -> Result<ReaderTicket, Error> {
+        let now = self.now();
+        if let Some(ticket) = self.state().readers.ticket(snapshot, now) {
+            return Ok(ticket);
+        }
+
+        let name = self.name_of(snapshot).await?;
+        let now = self.now();
+        Ok(self.state().readers.enqueue(snapshot, name, now))
     }
 
     /// Answers a call about `.snapshots` itself.

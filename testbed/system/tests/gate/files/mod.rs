@@ -7,3 +7,4 @@ mod mount;
 mod names_pool;
 mod nfs;
 mod services;
+mod snapshot_readers;
