@@ -338,20 +338,20 @@ fn export_subject(name: &str, directory: Option<&ExportPath>) -> String {
     }
 }
 
-/// Warns of each export of a directory that some of its hosts never meet, because they may mount a directory above it.
+/// Warns of each export of a directory that some of its hosts never meet, because a narrower one lets them mount a directory above it.
 fn shadowed_exports(options: &FsOptions) -> Vec<String> {
     let mut notes = Vec::new();
     for (path, inner) in options.all_exports() {
         let Some(path) = path else { continue };
         let outer = options.all_exports().find(|(above, outer)| {
             let overlaps = outer.to.contains(inner.to.address) || inner.to.contains(outer.to.address);
-            overlaps && above.is_none_or(|above| above.is_above(path))
+            overlaps && !inner.overrides(outer) && above.is_none_or(|above| above.is_above(path))
         });
 
         if let Some((above, outer)) = outer {
             let above = above.map_or("the whole file system", ExportPath::as_str);
             notes.push(format!(
-                "hosts in {} may mount {above}, and that export also applies to them in {path}",
+                "hosts in {} may mount {above}, and that narrower export also applies to them in {path}",
                 outer.to
             ));
         }

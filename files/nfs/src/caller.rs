@@ -1,6 +1,7 @@
 //! The sender of a request, what the exports allow it, and the only path from a request to a file system.
 
 use crate::handle::{self, HandleFormat};
+use crate::nested::ResolvedExport;
 use crate::peer::NOT_EXPORTED;
 use crate::rpc::{NO_ID, NOBODY, ROOT, User};
 use crate::subtree::Located;
@@ -46,6 +47,8 @@ pub(crate) struct Caller<'a, H> {
     pub(crate) handle_format: Cell<HandleFormat>,
     /// The file that this request has last found in an exported directory.
     pub(crate) located: Cell<Option<Located>>,
+    /// The export that this request has last chosen among nested ones.
+    pub(crate) resolved: Cell<Option<ResolvedExport>>,
 }
 
 /// A caller's access to one file system, on the terms of its export.
@@ -168,9 +171,9 @@ impl<'a, H: Host> Caller<'a, H> {
         Status::ACCESS
     }
 
-    /// Checks the export of a file's file system, and maps the caller's identity as that export says.
+    /// Checks the export that applies to a file, and maps the caller's identity as that export says.
     pub(crate) async fn authorize(&'a self, file: Handle) -> Result<FsAccess<'a, H>, Status> {
-        let export = self.check_export(file.image)?;
+        let export = self.export_of(file).await?;
         self.peer.note_file_system(file.image);
 
         let uid = squash(self.user.uid, &export);
@@ -258,6 +261,10 @@ impl<H: Host> FsAccess<'_, H> {
     pub(crate) async fn call(&self, file: Handle, op: Op) -> Result<Reply, Status> {
         if self.is_read_only && op.is_write() {
             return Err(Status::ROFS);
+        }
+
+        if let Op::Link { file: other, .. } | Op::Rename { to: other, .. } = op {
+            Box::pin(self.caller.check_same_rights(file, other)).await?;
         }
 
         // A client that is told to try later does so under another idempotency key, or not at all.

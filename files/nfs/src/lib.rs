@@ -10,6 +10,7 @@
 mod caller;
 mod handle;
 mod mount;
+mod nested;
 mod peer;
 pub mod portmap;
 mod pseudo;
@@ -311,6 +312,7 @@ impl<H: Host> Server<H> {
             reply_budget: *reply_budget,
             handle_format: Cell::default(),
             located: Cell::default(),
+            resolved: Cell::default(),
         };
         let args = &mut Reader(record.as_slice().get(*arguments_offset..).ok_or(RpcError::GarbageArgs)?);
 

@@ -98,7 +98,10 @@ impl Peer {
 
     /// The export that admits the client, or the reason why there is none.
     pub(crate) fn export(&self, exports: &[Export]) -> Result<Export, &'static str> {
-        let export = self.matching_export(exports).ok_or(NOT_EXPORTED)?;
+        self.check_port(self.matching_export(exports).ok_or(NOT_EXPORTED)?)
+    }
+
+    pub(crate) fn check_port(&self, export: Export) -> Result<Export, &'static str> {
         if !export.any_port && self.remote.port() >= IPPORT_RESERVED {
             return Err("its port is not below 1024, and the export lacks --any-port");
         }

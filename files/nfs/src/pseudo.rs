@@ -1,7 +1,6 @@
 //! The pseudo directories between the root of a file system and its exported directories (RFC 8881, section 7.3).
 //!
-//! They are made from the paths that are exported to the caller, and show nothing else. They end at the first such directory, so
-//! the outermost export applies.
+//! They are made from the paths that are exported to the caller, and show nothing else. They end at the first such directory.
 
 use crate::caller::{FsAccess, R_OK, X_OK};
 use crate::handle::HandleFormat;

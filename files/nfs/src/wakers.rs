@@ -43,3 +43,20 @@ pub(crate) async fn unless<T>(
     })
     .await
 }
+
+/// Runs futures side by side, and returns their results in the same order.
+pub(crate) async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
+    let mut slots = Vec::from_iter(futures.map(|future| (Box::pin(future), None)));
+    poll_fn(|context| {
+        let mut progress = Poll::Ready(());
+        for (future, result) in slots.iter_mut().filter(|(_, result)| result.is_none()) {
+            match future.as_mut().poll(context) {
+                Poll::Ready(value) => *result = Some(value),
+                Poll::Pending => progress = Poll::Pending,
+            }
+        }
+        progress
+    })
+    .await;
+    slots.into_iter().filter_map(|(_, result)| result).collect()
+}

@@ -233,6 +233,11 @@ impl Export {
         exports.iter().filter(|export| export.to.contains(client)).max_by_key(|export| export.to.bits)
     }
 
+    /// Whether this export of a directory replaces one of a directory above, for the hosts that both name.
+    pub fn overrides(&self, outer: &Self) -> bool {
+        self.to.bits >= outer.to.bits
+    }
+
     /// An export to a network, with the default options.
     pub fn to(to: Network) -> Self {
         Self {

@@ -125,6 +125,34 @@ fn what_is_moved_out_is_stale_at_every_service_and_what_stays_is_not() {
     wait_until("the export's end", || client.stat(&top) == refused(Status::STALE));
 }
 
+#[test]
+fn a_directory_keeps_its_flags_inside_another_export() {
+    let (rig, mut owner, root) = exported(1);
+    let [open, closed] = ["/home/p/a", "/home/p/b"].map(|path| owner.mount(path).unwrap());
+    let file = owner.make(&v3::create(&closed, b"file", 0o666)).unwrap();
+    let inbox = owner.make(&v3::mkdir(&closed, b"inbox", 0o777)).unwrap();
+
+    rig.cluster.run("fs export home --directory /p/a --to 127.0.0.0/8 --any-port --read-only");
+    rig.cluster.run("fs export home --directory /missing --to 127.0.0.1 --any-port --read-only");
+    rig.cluster.run("fs export home --directory /p/b/inbox --to 127.0.0.1 --any-port");
+    rig.cluster.run("fs export home --directory /p/b --to 127.0.0.1 --any-port --read-only");
+    wait_until("the exports", || owner.run(&v3::write(&file, 0, b"x")) == refused(Status::ROFS));
+
+    assert_eq!(owner.mount("/home/p/b"), Ok(closed.clone()));
+    assert_eq!(owner.run(&v3::named(REMOVE, &closed, b"file")), refused(Status::ROFS));
+    assert_eq!(owner.run(&link(&file, &root, b"out")), refused(Status::ROFS));
+    let (mut session, _) = super::session(&rig, 0, "owner");
+    assert_eq!(session.open(&closed, "file", 0o666, 0).map(drop), refused(Status::ROFS));
+
+    for (directory, uid) in [(&open, 0), (&inbox, 65_534)] {
+        let made = owner.make(&v3::create(directory, b"new", 0o666)).unwrap();
+        assert_eq!(owner.stat(&made).unwrap().uid, uid);
+        assert_eq!(owner.run(&link(&made, &closed, b"in")), refused(Status::XDEV));
+        assert_eq!(owner.run(&v3::rename(directory, b"new", &closed, b"in")), refused(Status::XDEV));
+    }
+    owner.run(&v3::rename(&open, b"new", &root, b"new")).unwrap();
+}
+
 /// Runs operations whose results have no body, and returns the filehandle that they leave.
 fn walk(
     session: &mut Session,
@@ -185,7 +213,8 @@ fn exports_of_directories_are_checked_shown_and_stored_apart() {
     }
 
     rig.cluster.ok(&export("/a"));
-    let nested = rig.cluster.command(&export("/a/b")).output().unwrap();
+    let wider = ["fs", "export", "home", "--to", "127.0.0.0/8", "--directory", "/a/b"];
+    let nested = rig.cluster.command(&wider).output().unwrap();
     assert!(testbed_system::said(&nested).contains("also applies to them in /a/b"));
     assert!(rig.cluster.ok(&["fs", "exports"]).contains("home/a/b"));
     for shown in [&["fs", "info", "home", "--json"][..], &["log", "--json"]] {
