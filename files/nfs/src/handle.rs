@@ -26,7 +26,7 @@ const PSEUDO_BYTES: u32 = 24;
 /// The handle of the pseudo root, the directory in which NFSv4.1 clients find the file systems.
 pub(crate) const PSEUDO_ROOT: &[u8] = b"dry1/top";
 
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum HandleFormat {
     /// The handle names no cluster. This is the only format that release 0.7.0 accepts.
     #[default]

@@ -141,6 +141,7 @@ enum TaskKind {
     WriteBack(Chunk),
     Lease(v4::LeaseTask),
     Delegation(v4::DelegationTask),
+    AwaitLock(v4::LockWaiter),
 }
 
 /// Lets one warning through in each `WARNING_INTERVAL_MS`.
@@ -255,6 +256,7 @@ impl<H: Host> Server<H> {
             .map(TaskKind::WriteBack)
             .or_else(|| self.next_lease_task().map(TaskKind::Lease))
             .or_else(|| self.next_delegation_task().map(TaskKind::Delegation))
+            .or_else(|| self.next_lock_waiter().map(TaskKind::AwaitLock))
             .map(Task)
     }
 
@@ -264,6 +266,7 @@ impl<H: Host> Server<H> {
             TaskKind::WriteBack(chunk) => self.write_back(chunk).await,
             TaskKind::Lease(task) => self.run_lease_task(task).await,
             TaskKind::Delegation(task) => self.run_delegation_task(task).await,
+            TaskKind::AwaitLock(waiter) => self.await_lock(waiter).await,
         }
     }
 

@@ -1,4 +1,4 @@
-//! Read delegations. The caller decides when a recall is answered.
+//! Read delegations and blocking locks. The caller decides when a callback is answered.
 
 use crate::operation::{DELEGRETURN, GETFH, LOCK, OPEN, TEST_STATEID};
 use crate::v4::{Open, Session, StateId};
@@ -7,6 +7,7 @@ use std::io::Write;
 
 const OP_CB_RECALL: u32 = 4;
 const OP_CB_SEQUENCE: u32 = 11;
+const OP_CB_NOTIFY_LOCK: u32 = 13;
 
 /// How an OPEN names its file.
 #[derive(Clone, Copy)]
@@ -55,6 +56,31 @@ impl Session {
 
     /// Waits for a CB_RECALL, answers it with this status, and returns its delegation.
     pub fn answer_recall(&mut self, status: Status) -> Result<StateId, Error> {
+        Ok(Reader(&self.answer_callback(OP_CB_RECALL, status)?).array()?)
+    }
+
+    /// Takes an exclusive lock on the whole file. While that is denied, it asks again only after a CB_NOTIFY_LOCK.
+    pub fn wait_for_lock(&mut self, open: &Open) -> Result<(), Error> {
+        const WRITEW_LT: u32 = 4;
+
+        loop {
+            let result = self.on(&open.file, LOCK, |out| {
+                out.u32(WRITEW_LT).bool(false).u64(0).u64(u64::MAX);
+                out.words(&[1, 0]).raw(&open.open).u32(0).u64(0).bytes(b"locker")
+            });
+            if result != Err(Status::DENIED.into()) {
+                return result.map(drop);
+            }
+
+            let arguments = self.answer_callback(OP_CB_NOTIFY_LOCK, Status::OK)?;
+            if arguments != Writer::new().bytes(&open.file).u64(self.client).bytes(b"locker").to_vec() {
+                return Err(Status::BADXDR.into());
+            }
+        }
+    }
+
+    /// Returns the arguments of the next callback, which must be this operation.
+    fn answer_callback(&mut self, opcode: u32, status: Status) -> Result<Vec<u8>, Error> {
         let call = match self.connection.callbacks.pop_front() {
             Some(call) => call,
             None => self.connection.receive_record()?.to_vec(),
@@ -63,14 +89,17 @@ impl Session {
         let xid = call.u32()?;
         let _headers = call.array::<56>()?;
         let session_and_slots = call.array::<28>()?;
-        let _rest_and_opcode = call.array::<12>()?;
+        let _rest = call.array::<8>()?;
+        if call.u32()? != opcode {
+            return Err(Status::OP_ILLEGAL.into());
+        }
 
         let mut reply = Writer::new();
         reply.words(&[xid, 1, 0, 0, 0, 0]).u32(status.0).bytes(b"").u32(2);
-        reply.words(&[OP_CB_SEQUENCE, 0]).raw(&session_and_slots).u32(0).words(&[OP_CB_RECALL, status.0]);
+        reply.words(&[OP_CB_SEQUENCE, 0]).raw(&session_and_slots).u32(0).words(&[opcode, status.0]);
         let record = Writer::new().u32(LAST_FRAGMENT | reply.size() as u32).raw(&reply.to_vec()).to_vec();
         self.connection.socket().write_all(&record)?;
-        Ok(call.array()?)
+        Ok(call.0.to_vec())
     }
 
     pub fn return_delegation(&mut self, file: &[u8], delegation: StateId) -> Result<(), Error> {

@@ -33,7 +33,7 @@ pub struct Session {
     pub id: [u8; 16],
     /// The number of the last request.
     pub sequence: u32,
-    client: u64,
+    pub(crate) client: u64,
     minor: u32,
 }
 

@@ -1,5 +1,6 @@
-//! A session's back channel, which carries CB_RECALL. It uses one slot.
+//! A session's back channel, which carries CB_RECALL and CB_NOTIFY_LOCK. It uses one slot.
 
+use super::lock_waiters::LockWaiter;
 use super::stateid::{GrantId, StateId};
 use super::version::MinorVersion;
 use crate::handle::HandleFormat;
@@ -13,6 +14,7 @@ const CALLBACK_VERSION: u32 = 1;
 const CB_COMPOUND: u32 = 1;
 const OP_CB_RECALL: u32 = 4;
 const OP_CB_SEQUENCE: u32 = 11;
+const OP_CB_NOTIFY_LOCK: u32 = 13;
 
 /// A back channel must allow this many operations and bytes in a call.
 pub(super) const RECALL_OPERATIONS: u32 = 2;
@@ -69,7 +71,8 @@ pub(super) struct RecallArgs {
 #[derive(Clone, Copy)]
 struct CallInFlight {
     xid: u32,
-    delegation: GrantId,
+    /// This is `None` unless the call is a recall.
+    delegation: Option<GrantId>,
 }
 
 pub(super) struct BackChannel {
@@ -104,7 +107,7 @@ impl BackChannel {
     }
 
     pub(super) fn abandon_call(&mut self) -> Option<GrantId> {
-        self.in_flight.take().map(|call| call.delegation)
+        self.in_flight.take()?.delegation
     }
 
     fn connection(&self) -> Option<Rc<Peer>> {
@@ -129,12 +132,37 @@ impl BackChannel {
     }
 
     pub(super) fn start_recall(&mut self, session: &[u8], xid: u32, args: &RecallArgs) -> Option<Callback> {
+        self.start_call(session, CallInFlight { xid, delegation: Some(args.stateid.other) }, |out| {
+            out.u32(OP_CB_RECALL).u32(args.stateid.seqid).raw(&args.stateid.other);
+            out.bool(false); // truncate
+            out.file_handle(args.file, args.format);
+        })
+    }
+
+    pub(super) fn start_notification(
+        &mut self,
+        session: &[u8],
+        xid: u32,
+        waiter: &LockWaiter,
+    ) -> Option<Callback> {
+        self.start_call(session, CallInFlight { xid, delegation: None }, |out| {
+            out.u32(OP_CB_NOTIFY_LOCK).file_handle(waiter.file, waiter.format);
+            out.u64(waiter.clientid).bytes(&waiter.lock.owner);
+        })
+    }
+
+    fn start_call(
+        &mut self,
+        session: &[u8],
+        call: CallInFlight,
+        write_operation: impl Fn(&mut Writer),
+    ) -> Option<Callback> {
         let peer = self.connection()?;
-        self.in_flight = Some(CallInFlight { xid, delegation: args.stateid.other });
+        self.in_flight = Some(call);
 
         let procedure = [self.params.program, CALLBACK_VERSION, CB_COMPOUND];
         let mut record = Writer::new();
-        record.raw(&rpc::call(xid, procedure, self.params.user.as_ref(), |out| {
+        record.raw(&rpc::call(call.xid, procedure, self.params.user.as_ref(), |out| {
             let callback_ident = 0;
             out.bytes(b"").words(&[self.minor as u32, callback_ident, RECALL_OPERATIONS]);
 
@@ -143,20 +171,18 @@ impl BackChannel {
             out.bool(false); // csa_cachethis
             out.u32(0); // csa_referring_call_lists
 
-            out.u32(OP_CB_RECALL).u32(args.stateid.seqid).raw(&args.stateid.other);
-            out.bool(false); // truncate
-            out.file_handle(args.file, args.format);
+            write_operation(out);
         }));
         Some(Callback { peer, record })
     }
 
-    /// If this is the reply to the call in flight, returns its delegation, and whether the client has accepted the recall.
-    pub(super) fn finish_recall(
+    /// If this is the reply to the call in flight, returns its delegation, and whether the client has accepted the call.
+    pub(super) fn finish_call(
         &mut self,
         peer: &Rc<Peer>,
         xid: u32,
         reply: &[u8],
-    ) -> Option<(GrantId, bool)> {
+    ) -> Option<(Option<GrantId>, bool)> {
         let is_bound = self.peer.as_ref()?.as_ptr() == Rc::as_ptr(peer);
         let call = self.in_flight.take_if(|call| is_bound && call.xid == xid)?;
 

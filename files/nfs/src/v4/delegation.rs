@@ -91,15 +91,14 @@ impl Drop for PendingDelegation<'_> {
 
 impl<'a, H: Host> Compound<'a, H> {
     fn may_delegate(&self, target: &LeasedFile<H>) -> bool {
+        let is_callable = self.is_callable();
         let state = self.state();
-        let session = self.slot.as_ref().and_then(|slot| state.sessions.get(&slot.session));
-        let Some(channel) = session.and_then(|session| session.back_channel.as_ref()) else { return false };
         let Some(client) = state.clients.get(&target.clientid) else { return false };
 
         let is_allowed = target.fs.allows_delegations
             && target.file.snapshot.is_none()
             && !self.caller.server.is_draining.get();
-        let is_responsive = channel.is_up() && client.revoked_delegations.is_empty();
+        let is_responsive = is_callable && client.revoked_delegations.is_empty();
         let has_room =
             state.delegations.all.len() < DELEGATIONS_MAX && client.delegation_count < CLIENT_DELEGATIONS_MAX;
         let is_in_the_way =

@@ -33,9 +33,8 @@ struct LockOwner {
     open: GrantId,
 }
 
-/// Whether the client means to wait makes no difference, since it polls.
-fn read_lock_type(args: &mut Reader<'_>) -> Result<LockKind, Status> {
-    match args.u32()? {
+fn lock_kind(lock_type: u32) -> Result<LockKind, Status> {
+    match lock_type {
         READ_LT | READW_LT => Ok(LockKind::Read),
         WRITE_LT | WRITEW_LT => Ok(LockKind::Write),
         _ => Err(Status::BADXDR),
@@ -152,7 +151,8 @@ impl<'a, H: Host> Compound<'a, H> {
     }
 
     pub(super) async fn lock(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let kind = read_lock_type(args)?;
+        let lock_type = args.u32()?;
+        let kind = lock_kind(lock_type)?;
         let is_reclaim = args.bool()?;
         let range = read_range(args)?;
         let locker = self.read_locker(args)?;
@@ -180,7 +180,12 @@ impl<'a, H: Host> Compound<'a, H> {
         if is_reclaim {
             self.reclaim_lock(&mut target, lock, out).await?;
         } else {
-            self.try_lock(&mut target, Op::Lock { lock, reclaim: false }, out).await?;
+            let result =
+                self.try_lock(&mut target, Op::Lock { lock: lock.clone(), reclaim: false }, out).await;
+            if result == Err(Status::DENIED) && matches!(lock_type, READW_LT | WRITEW_LT) {
+                self.queue_for_lock(&target, lock);
+            }
+            result?;
         }
 
         // The client may have held this lock by itself so far, and must learn if a writer has come in between.
@@ -230,7 +235,7 @@ impl<'a, H: Host> Compound<'a, H> {
     }
 
     pub(super) async fn test_lock(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let kind = read_lock_type(args)?;
+        let kind = lock_kind(args.u32()?)?;
         let range = read_range(args)?;
         let owner = read_lock_owner(args)?;
 
@@ -239,7 +244,7 @@ impl<'a, H: Host> Compound<'a, H> {
     }
 
     pub(super) async fn unlock(&mut self, args: &mut Reader<'_>, out: &mut Writer) -> Result<(), Status> {
-        let _kind = read_lock_type(args)?;
+        let _kind = lock_kind(args.u32()?)?;
         let _seqid = args.u32()?;
         let stateid = self.read_stateid(args)?;
         let range = read_range(args)?;

@@ -11,6 +11,7 @@ mod failover;
 mod io;
 mod lease;
 mod lock;
+mod lock_waiters;
 mod names;
 mod open;
 mod recall;
@@ -26,6 +27,7 @@ mod xattr;
 pub(crate) use attr::synthetic_directory;
 pub use callback::Callback;
 pub(crate) use lease::LeaseTask;
+pub(crate) use lock_waiters::LockWaiter;
 pub(crate) use state::StateTable;
 pub(crate) use subscription::DelegationTask;
 

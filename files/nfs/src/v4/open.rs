@@ -40,6 +40,8 @@ const CLAIM_DELEG_PREV_FH: u32 = 6;
 
 /// Without this flag in the result of OPEN, Linux takes no locks.
 const OPEN4_RESULT_LOCKTYPE_POSIX: u32 = 4;
+/// Without this one, it ignores CB_NOTIFY_LOCK.
+const OPEN4_RESULT_MAY_NOTIFY_LOCK: u32 = 0x20;
 
 /// Tells the leader that a file is open, without a check of permissions.
 const UNCHECKED_OPEN: Op = Op::Open { read: false, write: false };
@@ -118,12 +120,6 @@ fn read_claim(args: &mut Reader<'_>) -> Result<OpenClaim, Status> {
 /// Stands for a directory's unknown `ctime` before a creation. Linux learns from the difference that the file is new.
 fn just_before(after: Time) -> Time {
     Time(after.0.wrapping_sub(1))
-}
-
-/// Writes the part of an `OPEN4resok` between the stateid and the delegation.
-fn write_open_result(change: &ChangeInfo, attrs_set: Bitmap, out: &mut Writer) {
-    change.write(out);
-    out.u32(OPEN4_RESULT_LOCKTYPE_POSIX).bitmap4(attrs_set);
 }
 
 fn check_regular_file(kind: FileKind) -> Result<(), Status> {
@@ -217,9 +213,20 @@ impl<'a, H: Host> Compound<'a, H> {
         };
 
         self.return_stateid(stateid, out);
-        write_open_result(&change, attrs_set, out);
+        self.write_open_result(&change, attrs_set, out);
         write_delegation(delegation, wanted_delegation, out);
         Ok(())
+    }
+
+    /// Writes the part of an `OPEN4resok` between the stateid and the delegation.
+    fn write_open_result(&self, change: &ChangeInfo, attrs_set: Bitmap, out: &mut Writer) {
+        let mut flags = OPEN4_RESULT_LOCKTYPE_POSIX;
+        if self.is_callable() {
+            flags |= OPEN4_RESULT_MAY_NOTIFY_LOCK;
+        }
+
+        change.write(out);
+        out.u32(flags).bitmap4(attrs_set);
     }
 
     async fn truncate(&mut self, target: &mut LeasedFile<'a, H>, share: Share) -> Result<(), Status> {
@@ -285,7 +292,7 @@ impl<'a, H: Host> Compound<'a, H> {
         let stateid = StateId { seqid: 1, other: self.state().generate_id() };
         self.current = Some(FileContext::from_attr(reply.child.ok_or(Status::STALE)?));
         self.return_stateid(stateid, out);
-        write_open_result(&ChangeInfo { atomic: false, before, after }, attrs_set, out);
+        self.write_open_result(&ChangeInfo { atomic: false, before, after }, attrs_set, out);
         write_delegation(None, wanted_delegation, out);
         Ok(())
     }

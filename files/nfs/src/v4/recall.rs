@@ -32,7 +32,7 @@ pub(super) struct Delegations {
     pub(super) subscriptions: BTreeMap<ImageId, Subscription>,
     pub(super) recalls: BTreeMap<GrantId, Recall>,
     pub(super) tasks: VecDeque<DelegationTask>,
-    /// The clients that may have both an unsent recall and a free back channel.
+    /// The clients that may have both an unsent call and a free back channel.
     callable: BTreeSet<u64>,
     /// The recalls to repeat. A client refuses one that has overtaken the reply to its OPEN.
     refused: Vec<GrantId>,
@@ -129,7 +129,11 @@ impl StateTable {
             (session.clientid == clientid && channel.is_ready()).then_some((id, channel))
         })?;
 
-        let id = self.clients.get_mut(&clientid)?.unsent_recalls.pop_first()?;
+        let client = self.clients.get_mut(&clientid)?;
+        let Some(id) = client.unsent_recalls.pop_first() else {
+            return channel.start_notification(session_id, xid, &client.unsent_notifications.pop_front()?);
+        };
+
         let grant = self.grants.get(&id)?;
         let GrantKind::Delegation(format) = grant.kind else { return None };
         let stateid = StateId { seqid: grant.seqid, other: id };
@@ -171,10 +175,11 @@ impl<H: Host> Server<H> {
         let state = &mut *self.state.borrow_mut();
         for session in state.sessions.values_mut() {
             let finished =
-                session.back_channel.as_mut().and_then(|channel| channel.finish_recall(peer, xid, record));
+                session.back_channel.as_mut().and_then(|channel| channel.finish_call(peer, xid, record));
             let Some((id, is_accepted)) = finished else { continue };
 
             state.delegations.callable.insert(session.clientid);
+            let Some(id) = id else { continue };
             match state.delegations.recalls.get_mut(&id) {
                 Some(recall) if is_accepted => recall.is_acknowledged = true,
                 Some(_) => state.delegations.refused.push(id),

@@ -3,6 +3,7 @@
 use super::Replay;
 use super::callback::BackChannel;
 use super::lease::{LeaseAction, LeaseTask, NO_LEASE};
+use super::lock_waiters::LockWaiter;
 use super::recall::Delegations;
 use super::share::PendingOpen;
 use super::stateid::{ALL_ONES, ALL_ZEROS, GrantId, LATEST_SEQID, StateId};
@@ -167,6 +168,10 @@ pub(super) struct Client {
     pub(super) revoked_delegations: BTreeSet<GrantId>,
     pub(super) delegation_count: usize,
     pub(super) unsent_recalls: BTreeSet<GrantId>,
+    /// The owners for which the gateway waits at a leader.
+    pub(super) lock_waiters: Vec<LockWaiter>,
+    /// Those that have to ask again.
+    pub(super) unsent_notifications: VecDeque<LockWaiter>,
     /// When SEQUENCE first told the client of revoked grants.
     pub(super) notified_at: Option<Mono>,
     /// The number of leases that the client has lost.
@@ -256,6 +261,8 @@ pub(crate) struct StateTable {
     pub(super) pending_opens: BTreeMap<u64, PendingOpen>,
     /// There is at most one task for each lease and each file that was open.
     pub(super) tasks: VecDeque<LeaseTask>,
+    /// The waiters that have no task yet.
+    pub(super) new_lock_waiters: VecDeque<LockWaiter>,
     pub(super) delegations: Delegations,
 }
 

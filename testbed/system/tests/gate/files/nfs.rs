@@ -4,6 +4,7 @@ mod addresses;
 mod clients;
 mod delegations;
 mod directories;
+mod locks;
 mod unstable;
 mod v4_2;
 
