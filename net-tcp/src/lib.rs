@@ -24,5 +24,5 @@ mod socket;
 mod table;
 mod transport;
 
-pub use socket::peer_process;
+pub use socket::{peer_process, prepare_for_failover};
 pub use transport::TcpTransport;

@@ -12,6 +12,9 @@ const BACKLOG: i32 = 1024;
 const KEEPALIVE_IDLE_S: i32 = 3;
 const KEEPALIVE_INTERVAL_S: i32 = 1;
 const KEEPALIVE_PROBES: i32 = 3;
+/// The same for a connection that is not tuned, whose client may be far away.
+const LISTENER_KEEPALIVE_S: i32 = 10;
+const LISTENER_KEEPALIVE_PROBES: i32 = 12;
 /// What replaces BBR, which paces every burst by a timer that costs more than the burst: the first that the kernel grants.
 const CONGESTION: [&[u8]; 2] = [b"cubic", b"reno"];
 /// Longest name of a congestion control.
@@ -124,14 +127,14 @@ pub(crate) fn stream(addr: SocketAddr) -> Result<OwnedFd, Errno> {
     if fd < 0 { Err(last_errno()) } else { Ok(unsafe { OwnedFd::from_raw_fd(fd) }) }
 }
 
-fn set_bytes(fd: &OwnedFd, level: i32, option: i32, value: &[u8]) -> Result<(), Errno> {
+fn set_bytes(fd: &impl AsRawFd, level: i32, option: i32, value: &[u8]) -> Result<(), Errno> {
     let len = value.len() as libc::socklen_t;
     // SAFETY: passes live bytes and their length.
     let done = unsafe { libc::setsockopt(fd.as_raw_fd(), level, option, value.as_ptr().cast(), len) };
     if done == 0 { Ok(()) } else { Err(last_errno()) }
 }
 
-fn set(fd: &OwnedFd, level: i32, option: i32, value: i32) -> Result<(), Errno> {
+fn set(fd: &impl AsRawFd, level: i32, option: i32, value: i32) -> Result<(), Errno> {
     set_bytes(fd, level, option, &value.to_ne_bytes())
 }
 
@@ -196,6 +199,22 @@ fn enable_freebind(fd: &OwnedFd, at: SocketAddr) {
         SocketAddr::V4(_) => set(fd, libc::IPPROTO_IP, libc::IP_FREEBIND, 1),
         SocketAddr::V6(_) => set(fd, libc::IPPROTO_IPV6, libc::IPV6_FREEBIND, 1),
     };
+}
+
+/// Makes the kernel probe a listener's connections even after their address has left this host, and even if the process hangs before
+/// it accepts them. A client's answer then reaches the address's new holder, which resets the connection.
+pub fn prepare_for_failover(listener: &impl AsRawFd) {
+    let options = [
+        // This also applies to a socket of IPv6.
+        (libc::IPPROTO_IP, libc::IP_TRANSPARENT, 1),
+        (libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, LISTENER_KEEPALIVE_S),
+        (libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, LISTENER_KEEPALIVE_S),
+        (libc::IPPROTO_TCP, libc::TCP_KEEPCNT, LISTENER_KEEPALIVE_PROBES),
+        (libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1),
+    ];
+
+    // The first option is refused without CAP_NET_ADMIN, but such a process cannot hold an address that moves either.
+    let _ = options.into_iter().try_for_each(|(level, option, value)| set(listener, level, option, value));
 }
 
 /// A listening socket and the address it got.

@@ -296,6 +296,11 @@ impl Transport for TcpTransport {
         token: Token,
     ) -> Result<SocketAddr, NetError> {
         let (fd, bound) = socket::listen(at)?;
+        // The cluster's own protocol has pings, but foreign clients may wait for an answer without end.
+        if matches!(framing, Framing::Raw) {
+            socket::prepare_for_failover(&fd);
+        }
+
         self.add_listener(io, fd, SocketKind::Tcp, framing, token);
         Ok(bound)
     }

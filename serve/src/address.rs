@@ -1,14 +1,18 @@
 //! The service address on this host. It is added with a short lifetime, so the kernel removes it when its service dies or hangs.
 
+mod connections;
 mod neighbours;
 
 use neighbours::{MacAddress, NeighbourSocket};
 use placement::files::Network;
-use serve_election::ADDRESS_LIFETIME_S;
+use reactor::Mono;
+use serve_election::{ADDRESS_LIFETIME_S, Connection, Ticket, TickleHost, Tickles};
 use std::io;
 use std::net::IpAddr;
 use support_os::addresses::{self, host_bits};
 use support_os::netlink::{AttributeReader, Attributes, Socket, u32_at};
+use volume_client::EventLoop;
+use wire::control::{MetaReply, MetaRequest};
 
 /// The size of `struct ifinfomsg`, and the offset of its flags.
 const IFINFOMSG_BYTES: usize = 16;
@@ -106,6 +110,32 @@ impl Assignment {
     }
 }
 
+/// The host while it has the address.
+struct HolderHost<'a> {
+    ip: IpAddr,
+    event_loop: &'a mut EventLoop,
+    failure: Option<io::Error>,
+}
+
+impl TickleHost for HolderHost<'_> {
+    fn send_request(&mut self, request: MetaRequest) -> Ticket {
+        Ticket(self.event_loop.with(|client, env| client.meta(env, request)).0)
+    }
+
+    fn list_connections(&mut self) -> Option<Vec<Connection>> {
+        connections::list(self.ip).map_err(|error| self.failure = Some(error)).ok()
+    }
+
+    fn send_tickle(&mut self, connection: Connection) {
+        // The record may be that of an earlier address.
+        if connection.client.is_ipv4() == self.ip.is_ipv4()
+            && let Err(error) = connections::tickle(self.ip, connection)
+        {
+            self.failure = Some(error);
+        }
+    }
+}
+
 /// Carries out what `serve_election::Host` asks for the address. Dropping it removes the address.
 #[derive(Default)]
 pub(crate) struct ServiceAddress {
@@ -113,6 +143,8 @@ pub(crate) struct ServiceAddress {
     added: Option<Assignment>,
     /// Open during a series of probes, to collect the answers.
     probing: Option<NeighbourSocket>,
+    tickles: Tickles,
+    has_warned_of_tickles: bool,
 }
 
 impl ServiceAddress {
@@ -189,7 +221,30 @@ impl ServiceAddress {
         }
     }
 
+    /// Records the connections at the address, and resets those of its former holders.
+    pub(crate) fn track_connections(&mut self, event_loop: &mut EventLoop) {
+        let Some(Assignment { ip, .. }) = self.added else { return };
+        let now = event_loop.mono();
+        let mut host = HolderHost { ip, event_loop, failure: None };
+        self.tickles.step(now, &mut host);
+
+        if let Some(error) = host.failure
+            && !std::mem::replace(&mut self.has_warned_of_tickles, true)
+        {
+            tracing::warn!(
+                "cannot list or reset connections at {ip}, so clients may wait after a failover: {error}"
+            );
+        }
+    }
+
+    pub(crate) fn on_reply(&mut self, now: Mono, ticket: Ticket, reply: Option<&MetaReply>) {
+        self.tickles.on_reply(now, ticket, reply);
+    }
+
     pub(crate) fn remove(&mut self) {
+        self.tickles = Tickles::default();
+        self.has_warned_of_tickles = false;
+
         if let Some(added) = self.added.take() {
             // If this fails, the kernel removes the address when its lifetime ends.
             let _ = rtnetlink_request(libc::RTM_DELADDR, 0, &added.message(Attributes::default()));

@@ -210,6 +210,7 @@ impl S3Server {
             Some(previous) => previous.listener,
             None => TcpListener::bind((self.ip, number))?,
         };
+        net_tcp::prepare_for_failover(&listener);
         rustix::net::listen(&listener, LISTEN_BACKLOG)?;
         listener.set_nonblocking(true)?;
 

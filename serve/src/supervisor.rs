@@ -223,6 +223,7 @@ impl Supervisor {
         let record = if self.has_metadata { Some(self.record()) } else { None };
         election.step(now, record, &volumes, self);
         self.update_leaders(election);
+        self.address.track_connections(&mut self.event_loop);
 
         let led = self
             .leaders
@@ -270,6 +271,8 @@ impl Supervisor {
         result: Result<MetaReply, AdminError>,
         election: &mut Election,
     ) -> Result<(), Error> {
+        self.address.on_reply(self.event_loop.mono(), Ticket(ticket.0), result.as_ref().ok());
+
         let is_renewal = self.renewals.remove(&ticket);
         match result {
             Ok(reply) if self.readings.is_usage_request(ticket) => {

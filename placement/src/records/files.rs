@@ -8,6 +8,7 @@
 //! | `/services/SESSION` | [`Service`] | each `drystone serve`, under its lease |
 //! | `/service-address` | [`Network`]: an address with the length of its prefix | `fs address` |
 //! | `/service-address/holder` | the session of the service that has it | that service, under its lease |
+//! | `/service-connections` | the clients' ports, by the server's port and the client's address | that service, under a lease that outlasts it |
 
 pub use super::directory_export::{ExportPath, ExportedDirectory, HandleKey, InvalidExportPath};
 pub use super::network::{Network, NotANetwork};
@@ -102,6 +103,8 @@ pub const SERVICES: &str = "/services/";
 pub const ADDRESS: &str = "/service-address";
 /// Key of the session of the service that holds that address.
 pub const ADDRESS_HOLDER: &str = "/service-address/holder";
+/// Key of the connections at that address. Unlike those below [`ADDRESS`], it is hidden from tenants.
+pub const CONNECTIONS: &str = "/service-connections";
 
 /// The image of a file system. A snapshot's name may follow.
 pub fn image_name(name: &str) -> String {

@@ -11,11 +11,13 @@ mod formats;
 mod leaders;
 mod peers;
 mod planted;
+mod tickles;
 
 pub use address::ADDRESS_LIFETIME_S;
 pub use leaders::LEADS_MAX;
 pub use meta::services::{CoverageGaps, Formats, PartFailure, Record, ServiceDetails};
 pub use planted::Bug;
+pub use tickles::{Connection, TickleHost, Tickles};
 
 use address::AddressElection;
 use formats::FormatGate;

@@ -2,7 +2,7 @@
 //! constants are named as in `linux/netlink.h` and `linux/genetlink.h`.
 
 use rustix::io::Errno;
-use rustix::net::netlink::{GENERIC, SocketAddrNetlink};
+use rustix::net::netlink::{GENERIC, SOCK_DIAG, SocketAddrNetlink};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{
     AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, bind, recv, send, socket_with,
@@ -204,6 +204,11 @@ impl Socket {
     /// A socket for addresses and links.
     pub fn routing() -> io::Result<Self> {
         Ok(Self { socket: bind_socket(None, 0)?, sequence: 0 })
+    }
+
+    /// A socket for lists of other sockets.
+    pub fn diagnostics() -> io::Result<Self> {
+        Ok(Self { socket: bind_socket(Some(SOCK_DIAG), 0)?, sequence: 0 })
     }
 
     /// Resolves a family and one of its multicast groups. Returns `None` if the kernel does not have the family.

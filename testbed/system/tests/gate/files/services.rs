@@ -6,7 +6,8 @@ use admin::cluster::Cluster;
 use admin::health::ClusterStatus;
 use meta::txn::edit::Edit;
 use meta::txn::files::{FsChange, Port};
-use placement::files::{FsOptions, SERVICES};
+use placement::files::{CONNECTIONS, FsOptions, SERVICES};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
@@ -95,9 +96,25 @@ fn wait_for_s3(address: &str) {
     wait_until("S3 at the address", || TcpStream::connect_timeout(&at, Duration::from_secs(1)).is_ok());
 }
 
+/// Connections to NFS and S3, which send nothing by themselves.
+fn silent_clients(address: &str) -> [TcpStream; 2] {
+    [2049, 9000].map(|port| TcpStream::connect((address, port)).unwrap())
+}
+
+fn wait_for_resets(clients: [TcpStream; 2]) {
+    for client in clients {
+        wait_until(&format!("the reset of {client:?}"), || client.take_error().unwrap().is_some());
+    }
+}
+
 /// Pulls the holder's cable. The client sends nothing meanwhile, so only an announcement can change its neighbour cache.
-fn fail_over(address: &str) {
+fn fail_over(admin: &mut Cluster, address: &str) {
     wait_for_s3(address);
+    let clients = silent_clients(address);
+    wait_until("the record of the connections", || {
+        let record = json!(admin.list::<Value>(CONNECTIONS).unwrap()).to_string();
+        clients.iter().all(|client| record.contains(&client.local_addr().unwrap().port().to_string()))
+    });
     let [holder, heir] = if holds(1, address) { [1, 2] } else { [2, 1] };
 
     run(&format!("ip link set front{holder} down"));
@@ -106,26 +123,57 @@ fn fail_over(address: &str) {
         run(&format!("ip neigh show {address}")).contains(&format!("00:0{heir} "))
     });
     wait_for_s3(address);
+    wait_for_resets(clients);
     run(&format!("ip link set front{holder} up"));
+}
+
+fn start_node_with_store() -> Host {
+    wire_two_hosts();
+    let mut node = Host::new(1);
+    node.address = "198.51.100.254".to_owned();
+    node.create("--disk a --slices 1");
+    node.start();
+    for line in ["pool create p --copies 1 --pgs 1", "status --wait-clean 60", "s3 create main"] {
+        node.ok(line);
+    }
+    node
+}
+
+fn serve_on(node: &Host, host: usize, flags: &str) -> Service {
+    let command = node.command(&format!("serve --host s{host} --api none{flags}"));
+    let log = node.path(&format!("serve{host}.log"));
+    in_network(host, || Service::start(command, log))
+}
+
+#[test]
+fn connections_that_a_hung_holder_has_never_seen_are_reset() {
+    isolated(|| {
+        let node = start_node_with_store();
+        let holder = serve_on(&node, 1, "");
+        wait_for_s3("192.0.2.1");
+        kill_process(Pid::from_child(&holder.child), Signal::STOP).unwrap();
+
+        // The test moves the addresses itself, so that it need not connect within their lifetime.
+        let clients = ["192.0.2.50", "2001:db8::50"].map(|address| {
+            let flags = if address.contains(':') { " nodad" } else { "" };
+            run(&format!("ip -n 1 address add {address} dev front{flags}"));
+            let clients = silent_clients(address);
+
+            run(&format!("ip -n 1 address flush to {address}"));
+            run(&format!("ip -n 2 address add {address} dev front{flags}"));
+            run(&format!("ip neigh replace {address} lladdr 02:00:00:00:00:02 dev front"));
+            clients
+        });
+        clients.into_iter().for_each(wait_for_resets);
+    });
 }
 
 #[test]
 fn the_address_goes_where_clients_are_answered_and_is_never_a_neighbours() {
     isolated(|| {
-        wire_two_hosts();
-        let mut node = Host::new(1);
-        node.address = "198.51.100.254".to_owned();
-        node.create("--disk a --slices 1");
-        node.start();
-        for line in ["pool create p --copies 1 --pgs 1", "status --wait-clean 60", "s3 create main"] {
-            node.ok(line);
-        }
+        let node = start_node_with_store();
         let admin = &mut Cluster::at(&["198.51.100.254:7700".parse().unwrap()]).unwrap();
-        let serve = |host: usize, flags: &str| {
-            let command = node.command(&format!("serve --host s{host} --api none{flags}"));
-            let log = node.path(&format!("serve{host}.log"));
-            in_network(host, || Service::start(command, log))
-        };
+        let serve = |host, flags: &str| serve_on(&node, host, flags);
 
         node.ok("fs address --yes 192.0.2.50/24");
         let without_s3 = serve(1, " --s3 none");
@@ -136,7 +184,7 @@ fn the_address_goes_where_clients_are_answered_and_is_never_a_neighbours() {
 
         drop(without_s3);
         let _first = serve(1, "");
-        fail_over("192.0.2.50");
+        fail_over(admin, "192.0.2.50");
 
         for (taken, bits) in [("192.0.2.254", 24), ("2001:db8::254", 64)] {
             node.ok("fs address --yes none");
@@ -152,7 +200,7 @@ fn the_address_goes_where_clients_are_answered_and_is_never_a_neighbours() {
 
         node.ok("fs address --yes 2001:db8::50/64");
         assert_eq!(node.json("s3 info main")["endpoint"], "http://[2001:db8::50]:9000");
-        fail_over("2001:db8::50");
+        fail_over(admin, "2001:db8::50");
         for host in [1, 2] {
             assert_says(
                 &run(&format!("ip -n {host} route get 2001:db8::51")),
