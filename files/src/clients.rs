@@ -17,7 +17,7 @@ use volume::{Owner, Result, Steps, params, require};
 const CLIENTS_MAX: usize = 16_384;
 /// The most files that one client has open.
 const OPENS_MAX: u64 = 1 << 20;
-/// The settings with this prefix are the tombstones of clients that have lost locks. They form a ring.
+/// The settings with this prefix are the tombstones of clients that have lost locks or open files. They form a ring.
 const TOMBSTONE: &str = "evicted client ";
 const TOMBSTONES_MAX: u64 = 256;
 /// A close may destroy its file, which touches many rows.
@@ -148,9 +148,9 @@ impl State {
         self.space.revoke(&self.db, lease.owner())
     }
 
-    /// Evicts a client that may still run, and believe that it has its locks.
+    /// Evicts a client that may still run, and believe that it has its locks and open files.
     pub(crate) fn evict_by_force(&mut self, client: ClientId) -> Result {
-        if let Some(lease) = self.leases.get(&client).filter(|lease| lease.locks > 0) {
+        if let Some(lease) = self.leases.get(&client).filter(|lease| lease.locks > 0 || lease.opens > 0) {
             self.db.set(&format!("{TOMBSTONE}{}", lease.id % TOMBSTONES_MAX), lease.tombstone(client))?;
         }
         self.evict(client)

@@ -127,7 +127,8 @@ impl State {
             Op::Rejoin(former) => self.rejoin(caller, gateway, *former)?,
             Op::TestEvicted => Body::Applied(self.has_tombstone(caller)?),
             Op::Leave => {
-                self.evict(caller.client.ok_or(Error::Invalid)?)?;
+                // An NFS gateway also sends this for a client that has fallen silent.
+                self.evict_by_force(caller.client.ok_or(Error::Invalid)?)?;
                 Body::None
             }
             Op::Evict(client) => {

@@ -419,7 +419,7 @@ pub enum Op {
     /// Gives the caller the locks and open files of this client, which was evicted for an `Op::Flush` or `Op::Replay` of the same
     /// gateway. After any other eviction they are gone, and this fails with `Error::Expired`.
     Rejoin(ClientId),
-    /// Returns as `Body::Applied` whether the client has lately lost locks by an eviction, and has not restarted since.
+    /// Returns as `Body::Applied` whether the client has lately lost locks or opens by an eviction, and has not restarted since.
     TestEvicted,
 }
 

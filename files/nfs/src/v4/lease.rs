@@ -216,9 +216,11 @@ impl<'a, H: Host> Compound<'a, H> {
             return Ok(lease.serial);
         }
 
-        let needs_sweep = reply.body == Body::Joined { kept: true };
-        client.leases.insert(image, Lease { serial, renewed, needs_sweep, ..Lease::default() });
-        if needs_sweep && client.has_reclaimed {
+        let was_kept = reply.body == Body::Joined { kept: true };
+        client
+            .leases
+            .insert(image, Lease { serial, renewed, was_kept, needs_sweep: was_kept, ..Lease::default() });
+        if was_kept && client.has_reclaimed {
             state.tasks.push_back(client.task(clientid, image, LeaseAction::Sweep));
         }
         Ok(serial)

@@ -7,6 +7,7 @@ mod attr;
 mod callback;
 mod client;
 mod delegation;
+mod eviction;
 mod failover;
 mod io;
 mod lease;

@@ -171,6 +171,19 @@ impl<'a, H: Host> Compound<'a, H> {
             self.check_delegation(delegation)?;
         }
 
+        if share.access & OPEN4_SHARE_ACCESS_WRITE != 0 {
+            let file = self.current_file_or(Status::ISDIR)?;
+
+            // A client recovers an open by the file's handle, never by its name.
+            let was_lost = self.state().client_mut(self.clientid()?)?.lost_opens.take(file, owner);
+            if was_lost && !is_by_name {
+                return Err(Status::IO);
+            }
+            if is_reclaim {
+                Box::pin(self.check_not_evicted(file)).await?;
+            }
+        }
+
         // The mode may have changed since a reclaimed file was opened. Reads and writes are still checked each time.
         let checked_access = if is_reclaim { 0 } else { share.access };
         let is_created = created.is_some();
@@ -409,8 +422,10 @@ impl<'a, H: Host> Compound<'a, H> {
         let _seqid = args.u32()?;
         let stateid = self.read_stateid(args)?;
 
-        let held = self.with_grant(stateid, Grant::share)?;
         let clientid = self.clientid()?;
+        self.state().client_mut(clientid)?.lost_opens.note_closed(stateid.other);
+
+        let held = self.with_grant(stateid, Grant::share)?;
         let file = self.current_file_or(Status::BAD_STATEID)?;
 
         self.release_locks_under(stateid.other, file).await?;

@@ -2,6 +2,7 @@
 
 use super::Replay;
 use super::callback::BackChannel;
+use super::eviction::LostOpens;
 use super::lease::{LeaseAction, LeaseTask, NO_LEASE};
 use super::lock_waiters::LockWaiter;
 use super::recall::Delegations;
@@ -124,6 +125,8 @@ pub(super) struct Lease {
     pub(super) serial: u64,
     pub(super) renewed: Mono,
     pub(super) is_renewing: bool,
+    /// The leader still knew the client when it joined through this gateway.
+    pub(super) was_kept: bool,
     /// The leader may have locks or share reservations from another gateway's time that the client has not reclaimed.
     pub(super) needs_sweep: bool,
     /// For each bucket of inodes, the serial at which the leader was last told that one of them is closed.
@@ -166,6 +169,7 @@ pub(super) struct Client {
     pub(super) revoked: BTreeSet<GrantId>,
     /// The same for the delegations that it has not returned in time.
     pub(super) revoked_delegations: BTreeSet<GrantId>,
+    pub(super) lost_opens: LostOpens,
     pub(super) delegation_count: usize,
     pub(super) unsent_recalls: BTreeSet<GrantId>,
     /// The owners for which the gateway waits at a leader.
@@ -319,7 +323,7 @@ impl StateTable {
     /// Fails if a client cannot have another grant now.
     pub(super) fn check_grant_limits(&self, clientid: u64) -> Result<(), Status> {
         let client = self.clients.get(&clientid).ok_or(Status::BADSESSION)?;
-        let revoked = client.revoked.len() + client.revoked_delegations.len();
+        let revoked = client.revoked.len().max(client.lost_opens.count()) + client.revoked_delegations.len();
         if self.grants.len() >= GRANTS_MAX || client.grants.len() + revoked >= CLIENT_GRANTS_MAX {
             return Err(Status::DELAY);
         }
@@ -436,6 +440,10 @@ impl StateTable {
             tracing::warn!(client = client.label, %image, "an NFS client has lost its locks and open files");
         }
 
+        for (id, grant) in lost.iter().filter_map(|id| self.grants.get_key_value(id)) {
+            client.lost_opens.note_revoked(*id, grant);
+        }
+
         client.leases.remove(&image);
         client.revoked.extend(&lost);
         client.notified_at = None;
@@ -468,6 +476,7 @@ impl StateTable {
                 client.revoked.clear();
                 client.revoked_delegations.clear();
             }
+            client.lost_opens.expire(client.last_seen);
             client.queue_renewals(*clientid, now, &mut self.tasks);
         }
 

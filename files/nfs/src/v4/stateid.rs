@@ -105,6 +105,8 @@ impl<H: Host> Compound<'_, H> {
 
         let mut state = self.state();
         let client = state.client_mut(clientid)?;
+        client.lost_opens.note_freed(stateid.other, self.caller.server.now());
+
         let was_revoked =
             client.revoked.remove(&stateid.other) || client.revoked_delegations.remove(&stateid.other);
         if was_revoked {

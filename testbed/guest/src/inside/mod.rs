@@ -260,6 +260,12 @@ pub const TESTS: &[Test] = &[
         run: |context| nfs::run(context, "default_version"),
     },
     Test {
+        name: "nfs4_fails_evicted_writers_and_notifies_waiters",
+        about: "only by name: dirty pages after a broken lock, and the wait for a lock",
+        phases: NFS,
+        run: |context| nfs::run(context, "evicted"),
+    },
+    Test {
         name: "nfs4_exports_grant_delegations",
         about: "only by name: cached opens cost no request, and read locks outlast the services",
         phases: NFS,

@@ -1,12 +1,16 @@
 //! Waiting for a lock, and losing it.
 
-use super::{export_with, session};
+use super::{ALL, connect, export_with, refused, session};
+use files_protocol::{Body, Op};
 use rustix::fs::{FlockOperation, flock};
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
+use testbed_nfs_client::Status;
+use testbed_nfs_client::v4::Session;
 use testbed_system::files::mounted::Mounted;
 use testbed_system::files::rig::Rig;
+use testbed_system::files::user::User;
 use testbed_system::wait_until;
 
 #[test]
@@ -41,4 +45,41 @@ fn a_client_gets_its_turn_among_programs_that_always_queue_on_a_mount() {
         client.close(&open).unwrap();
     });
     assert!(turns.into_inner() < TURNS_MAX);
+}
+
+#[test]
+fn an_evicted_client_cannot_recover_its_opens_for_writing_but_can_open_anew() {
+    const NO_CREATE_AND_CLAIM_FH: [u32; 2] = [0, 4];
+
+    let rig = Rig::small(2);
+    export_with(&rig, "");
+    let user = User::keyless(&rig, "home");
+    let (_, root) = session(&rig, 1, "awaits the export");
+    let evicted = |name| {
+        let (mut client, _) = session(&rig, 0, name);
+        let mut guard = client.open(&root, "guard", 0o666, 0).unwrap();
+        client.lock(&mut guard, ALL, false).unwrap();
+        let data = client.open(&root, "data", 0o666, 0).unwrap();
+
+        let Body::Locks(locks) = user.call(user.root, Op::ListLocks { after: 0 }).unwrap().body else {
+            panic!()
+        };
+        user.call(user.root, Op::Evict(locks[0].client)).unwrap();
+        (client, data)
+    };
+    let reclaim =
+        |name, file: &[u8]| Session::resume(connect(&rig, 1, 1), name, 1).unwrap().reopen(file).map(drop);
+
+    let (mut client, data) = evicted("stays");
+    assert_eq!(client.write(&data, 0, b"late"), refused(Status::EXPIRED));
+    let mut open_again = || client.open_as(&data.file, 0, |out| out.words(&NO_CREATE_AND_CLAIM_FH));
+    assert_eq!(open_again().map(drop), refused(Status::IO));
+    let fresh = open_again().unwrap();
+    client.write(&fresh, 0, b"new").unwrap();
+    assert_eq!(reclaim("stays", &data.file), Ok(()));
+
+    evicted("moves");
+    assert_eq!(reclaim("moves", &data.file), refused(Status::IO));
+    assert_eq!(reclaim("never seen", &data.file), Ok(()));
+    assert_eq!(user.get("data").unwrap(), b"new");
 }
