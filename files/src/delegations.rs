@@ -60,7 +60,7 @@ impl Delegations<'_> {
             may_grant && self.is_in_grace
         } else if may_grant && !self.is_in_grace {
             self.leases.acquire(gateway, file.id, Access::Read);
-            self.leases.granted(gateway, file.id).is_some()
+            self.leases.granted(gateway, file.id).is_some_and(|lease| !lease.is_exclusive)
         } else {
             false
         };

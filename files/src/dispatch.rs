@@ -159,6 +159,7 @@ impl State {
             | Op::Cancel(_)
             | Op::Subscribe(_)
             | Op::Delegate { .. }
+            | Op::Buffer
             | Op::AwaitRecalls
             | Op::Return(_)
             | Op::Flush(_)

@@ -686,6 +686,7 @@ impl FileSystemVolume {
             Op::Replay { ref receipt, ref op } => self.replay_change(request, receipt, op, replies),
             _ if queued.is_flush => self.flush(call, gateway),
 
+            Op::Buffer => self.grant_buffer(call, gateway),
             Op::Delegate { ctime } => self.delegations().delegate(call, gateway, ctime),
             _ if conflicts_with_delegations(&call.op) => {
                 self.delegations().execute_conflicting(call, gateway)

@@ -264,7 +264,9 @@ impl Leases {
         // An exclusive lease stands alone, so a read looks at no more than one.
         let candidates =
             self.on(inode).take_while(move |(_, lease)| access == Access::Change || lease.is_exclusive);
-        candidates.filter(move |(holder, _)| *holder != gateway || !self.is_cache(gateway))
+        candidates.filter(move |(holder, lease)| {
+            *holder != gateway || !(lease.is_exclusive || self.is_cache(gateway))
+        })
     }
 
     /// Recalls the leases that stand in a gateway's way. Returns whether there are any.

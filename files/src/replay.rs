@@ -34,6 +34,7 @@ pub(crate) fn is_idempotent(op: &Op) -> bool {
         Op::Open { .. }
         | Op::Lock { .. }
         | Op::AwaitLock(_)
+        | Op::Buffer
         | Op::Reserve
         | Op::Sync
         | Op::Abandon { .. }

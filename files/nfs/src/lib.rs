@@ -34,7 +34,7 @@ pub use v3::procedure;
 pub use v4::{Callback, operation};
 
 use caller::Caller;
-use files_protocol::{Files, IO_BYTES_MAX};
+use files_protocol::{Answer, Credentials, Files, Handle, IO_BYTES_MAX};
 use reactor::{IoBuf, Mono};
 use retransmit::{ConnectionHistory, ConnectionTag};
 use rpc::{CallHeader, MOUNT, MOUNT_V3, NFS, NFS_V3, NFS_V4, NULLPROC, PORTMAP, RpcError};
@@ -63,6 +63,9 @@ pub trait Host {
     type Files: Files;
 
     fn files(&self) -> &Self::Files;
+
+    /// Works like [`Files::write_from`], but sends the change as an `Op::Flush`.
+    async fn flush(&self, credentials: &Credentials, file: Handle, offset: u64, buf: IoBuf) -> Answer;
 
     /// The cluster's id, which is known as soon as the file systems are.
     fn cluster(&self) -> Option<wire::ClusterId>;
@@ -240,7 +243,9 @@ impl<H: Host> Server<H> {
     /// Expires and renews leases, and sends back calls that wait for an unresponsive file system.
     pub fn tick(&self) {
         self.wait_queues.tick(self.now());
-        self.buffers.borrow_mut().tick(self.now());
+        for file in self.buffers.borrow_mut().tick(self.now()) {
+            self.queue_lease_return(file);
+        }
         self.state.borrow_mut().tick(self.now());
 
         self.peers.borrow_mut().retain(|_, peer| peer.strong_count() > 0);

@@ -2,6 +2,9 @@
 //!
 //! A gateway that hangs may deliver its buffers after their client has moved on and committed newer data. So buffered writes name a
 //! client of the leader, which refuses them once that has joined through another gateway. For NFSv3 the host is that client.
+//!
+//! Against other writers a buffer has an exclusive lease with space, like that of a mount. If the gateway hangs past that lease and
+//! the file is changed, the leader refuses the buffer, and the client's COMMIT fails.
 
 use crate::caller::FsAccess;
 use crate::write_buffers::Chunk;
@@ -35,12 +38,7 @@ pub(crate) struct WriteResult {
 impl<H: Host> Server<H> {
     pub(crate) async fn write_back(&self, mut chunk: Chunk) {
         let answer = match chunk.take_data() {
-            Ok(data) => {
-                self.host
-                    .files()
-                    .write_from(&chunk.credentials, chunk.file, Some(chunk.range.start), data)
-                    .await
-            }
+            Ok(data) => self.host.flush(&chunk.credentials, chunk.file, chunk.range.start, data).await,
             Err(error) => Err(error),
         };
 
@@ -50,6 +48,27 @@ impl<H: Host> Server<H> {
             tracing::warn!(image = %chunk.file.image, inode = chunk.file.inode.0, "an unstable NFS write has failed: {error}");
         }
         self.buffers.borrow_mut().finish(&chunk, &answer, self.now());
+    }
+
+    /// Waits for the unstable writes that these files have now.
+    pub(crate) async fn flush_files(&self, files: &[Handle]) {
+        let serial = self.buffers.borrow().last_serial();
+        for file in files {
+            poll_fn(|context| self.buffers.borrow_mut().poll_flushed(*file, serial, context)).await;
+        }
+    }
+
+    /// Returns at a moment when nothing relies on the leases of these files.
+    pub(crate) async fn stop_buffering(&self, files: &[Handle]) {
+        loop {
+            for file in files {
+                self.buffers.borrow_mut().end_lease(*file);
+            }
+            if !files.iter().any(|file| self.buffers.borrow().is_dirty(*file)) {
+                return;
+            }
+            self.flush_files(files).await;
+        }
     }
 }
 
@@ -115,15 +134,11 @@ impl<H: Host> FsAccess<'_, H> {
 
         let client = self.credentials.client.unwrap_or_else(|| self.host_as_client());
         let writer = Credentials { client: Some(client), idempotency_key: None, ..self.credentials.clone() };
-        let buffered = server.buffers.borrow_mut().push(
-            file,
-            &writer,
-            offset,
-            &data,
-            self.caller.record.len(),
-            server.now(),
-        );
-        if let Some(attr) = buffered {
+        let memory_bytes = self.caller.record.len();
+        if self.prepare_buffer(file, &writer, data.len()).await?
+            && let Some(attr) =
+                server.buffers.borrow_mut().push(file, &writer, offset, &data, memory_bytes, server.now())
+        {
             return Ok(WriteResult { before: None, attr, count: data.len() as u32, committed: UNSTABLE });
         }
 
@@ -133,6 +148,27 @@ impl<H: Host> FsAccess<'_, H> {
             server.buffers.borrow_mut().open(file, writer, result.attr, server.now());
         }
         Ok(result)
+    }
+
+    /// Asks for a lease and space if a write needs them. Returns whether the gateway's leases are valid.
+    async fn prepare_buffer(&self, file: Handle, writer: &Credentials, len: usize) -> Result<bool, Status> {
+        let server = self.caller.server;
+        let is_accepted = server.buffers.borrow().accepts(file, writer, server.now());
+        if !is_accepted || !server.ensure_subscribed(file.image).await {
+            return Ok(false);
+        }
+
+        let request = server.buffers.borrow_mut().request_space(file, len);
+        if let Some(request) = request {
+            // After a refusal the write is stable, and reports the error itself.
+            let call = async { Ok(server.host.files().call(writer, file, Op::Buffer).await) };
+            if let Ok(Reply { body: Body::Offset(space_bytes), .. }) =
+                self.wait(file, self.delay_peer(), pin!(call)).await?
+            {
+                server.buffers.borrow_mut().grant_space(file, request, space_bytes);
+            }
+        }
+        Ok(server.is_subscribed(file.image))
     }
 
     /// Returns the file's attributes if they are at hand.

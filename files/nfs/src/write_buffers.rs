@@ -3,11 +3,15 @@
 //! Data waits only while an earlier write of its file is in flight, and adjacent writes are merged meanwhile. The invariants:
 //!
 //! - A file takes unstable writes only from the caller whose stable write has just succeeded, and only while the leader answers.
+//! - Data is buffered only under an exclusive lease, and within its space. The lease is returned only after that data has ended.
 //! - Writes start in the order of their arrival, and never beside one that they overlap.
 //! - Every failure changes the file system's verifier before anybody learns that the write has ended.
 
 use crate::wakers::Wakers;
-use files_protocol::{Answer, Attr, ClientId, Credentials, Error, FILE_BYTES_MAX, Handle, IO_BYTES_MAX};
+use files_protocol::{
+    Answer, Attr, ClientId, Credentials, Error, FILE_BYTES_MAX, Handle, IO_BYTES_MAX, SPACE_GRANT_BYTES_MAX,
+    buffer_cost,
+};
 use reactor::{IoBuf, Mono};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -17,8 +21,8 @@ use wire::ImageId;
 /// Beyond this much buffered data, or this many files, writes are stable.
 const TOTAL_BYTES_MAX: usize = 128 << 20;
 const FILES_MAX: usize = 4096;
-/// Beyond this much for one file, its writer waits.
-const FILE_BUFFER_BYTES_MAX: usize = 16 << 20;
+/// Beyond this much for one file, its writer waits. That leaves room for the largest write in a full grant of space.
+const FILE_BUFFER_BYTES_MAX: u64 = SPACE_GRANT_BYTES_MAX - 2 * IO_BYTES_MAX as u64;
 /// The least memory that a write is charged, which bounds their number.
 const WRITE_BYTES_MIN: usize = 1024;
 const FILE_IN_FLIGHT_MAX: usize = 32;
@@ -39,6 +43,8 @@ pub(crate) struct Chunk {
     pub(crate) range: Range<u64>,
     serial: u64,
     parts: Vec<IoBuf>,
+    /// The sum of the parts' `buffer_cost`.
+    cost: u64,
     memory_bytes: usize,
 }
 
@@ -58,10 +64,28 @@ impl Chunk {
     }
 }
 
+/// An exclusive lease that the leader has been asked for.
+struct BufferLease {
+    serial: u64,
+    /// How far `FileBuffer::accepted_cost` may grow.
+    cost_limit: u64,
+}
+
+/// A question for space. The answer also has to cover the writes that had not ended when it was asked.
+#[derive(Clone, Copy)]
+pub(crate) struct SpaceRequest {
+    lease: u64,
+    ended_cost: u64,
+}
+
 struct FileBuffer {
     /// The caller whose writes are buffered, without an idempotency key.
     writer: Credentials,
     is_accepting: bool,
+    lease: Option<BufferLease>,
+    /// The `buffer_cost` of all writes so far, and of those that have ended.
+    accepted_cost: u64,
+    ended_cost: u64,
     /// The attributes in the leader's newest answer.
     attr: Attr,
     confirmed: Mono,
@@ -83,6 +107,10 @@ impl FileBuffer {
 
     fn is_current(&self, now: Mono) -> bool {
         self.is_accepting && now < self.confirmed.plus_ms(CONFIRMED_MS)
+    }
+
+    fn has_space(&self, len: usize) -> bool {
+        self.lease.as_ref().is_some_and(|lease| self.accepted_cost + buffer_cost(len) <= lease.cost_limit)
     }
 
     fn confirm(&mut self, attr: Attr, now: Mono) {
@@ -163,6 +191,9 @@ impl WriteBuffers {
             let buffer = FileBuffer {
                 writer,
                 is_accepting: true,
+                lease: None,
+                accepted_cost: 0,
+                ended_cost: 0,
                 attr,
                 confirmed: now,
                 end: 0,
@@ -195,6 +226,44 @@ impl WriteBuffers {
         sealed
     }
 
+    /// Whether only a lease and space may be missing for a caller's write to be buffered.
+    pub(crate) fn accepts(&self, file: Handle, writer: &Credentials, now: Mono) -> bool {
+        let has_failed = self.failures.get(&file.image).is_some_and(|failures| now < failures.stable_until);
+        !has_failed
+            && self.files.get(&file).is_some_and(|buffer| buffer.is_current(now) && buffer.writer == *writer)
+    }
+
+    /// Returns `None` unless the leader has to be asked before a write of this length.
+    pub(crate) fn request_space(&mut self, file: Handle, len: usize) -> Option<SpaceRequest> {
+        let buffer = self.files.get_mut(&file).filter(|buffer| !buffer.has_space(len))?;
+        self.last_serial += 1;
+        let lease = buffer.lease.get_or_insert(BufferLease { serial: self.last_serial, cost_limit: 0 });
+        Some(SpaceRequest { lease: lease.serial, ended_cost: buffer.ended_cost })
+    }
+
+    /// Takes the leader's answer, unless the lease has been given up since the request.
+    pub(crate) fn grant_space(&mut self, file: Handle, request: SpaceRequest, space_bytes: u64) {
+        let lease = self.files.get_mut(&file).and_then(|buffer| buffer.lease.as_mut());
+        if let Some(lease) = lease.filter(|lease| lease.serial == request.lease) {
+            lease.cost_limit = request.ended_cost + space_bytes;
+        }
+    }
+
+    /// Stops relying on a file's lease. Returns whether there was one.
+    pub(crate) fn end_lease(&mut self, file: Handle) -> bool {
+        self.files.get_mut(&file).and_then(|buffer| buffer.lease.take()).is_some()
+    }
+
+    pub(crate) fn files_in(&self, image: ImageId) -> Vec<Handle> {
+        self.files.keys().copied().filter(|file| file.image == image).collect()
+    }
+
+    /// The buffered file with this inode. A recall does not name its generation.
+    pub(crate) fn find(&self, file: Handle) -> Option<Handle> {
+        let generations = Handle { generation: 0, ..file }..=Handle { generation: u32::MAX, ..file };
+        self.files.range(generations).map(|(file, _)| *file).next()
+    }
+
     /// Buffers a write, whose data keeps `memory_bytes` alive. Returns the file's provisional attributes, or `None` if the write has to
     /// be stable.
     pub(crate) fn push(
@@ -209,13 +278,12 @@ impl WriteBuffers {
         let memory_bytes = memory_bytes.max(WRITE_BYTES_MIN);
         let end =
             offset.checked_add(data.len() as u64).filter(|end| offset < *end && *end <= FILE_BYTES_MAX)?;
-        let has_failed = self.failures.get(&file.image).is_some_and(|failures| now < failures.stable_until);
-        let buffer =
-            self.files.get_mut(&file).filter(|buffer| buffer.is_current(now) && buffer.writer == *writer)?;
-        if has_failed || self.memory_bytes + memory_bytes > TOTAL_BYTES_MAX {
+        if !self.accepts(file, writer, now) || self.memory_bytes + memory_bytes > TOTAL_BYTES_MAX {
             return None;
         }
 
+        let buffer = self.files.get_mut(&file).filter(|buffer| buffer.has_space(data.len()))?;
+        let cost = buffer_cost(data.len());
         match buffer.queued.back_mut() {
             Some(last)
                 if last.range.end == offset
@@ -223,6 +291,7 @@ impl WriteBuffers {
                     && end - last.range.start <= IO_BYTES_MAX as u64 =>
             {
                 last.range.end = end;
+                last.cost += cost;
                 last.parts.push(data.clone());
                 last.memory_bytes += memory_bytes;
             }
@@ -234,6 +303,7 @@ impl WriteBuffers {
                     range: offset..end,
                     serial: self.last_serial,
                     parts: vec![data.clone()],
+                    cost,
                     memory_bytes,
                 });
             }
@@ -241,6 +311,7 @@ impl WriteBuffers {
 
         self.memory_bytes += memory_bytes;
         buffer.memory_bytes += memory_bytes;
+        buffer.accepted_cost += cost;
         buffer.end = buffer.end.max(end);
         buffer.start_chunks(false, &mut self.ready);
         Some(Attr { size: buffer.attr.size.max(buffer.end), ..buffer.attr })
@@ -253,6 +324,7 @@ impl WriteBuffers {
     pub(crate) fn finish(&mut self, chunk: &Chunk, answer: &Answer, now: Mono) {
         let Some(buffer) = self.files.get_mut(&chunk.file) else { return };
         buffer.in_flight.remove(&chunk.serial);
+        buffer.ended_cost += chunk.cost;
         buffer.memory_bytes -= chunk.memory_bytes;
         self.memory_bytes -= chunk.memory_bytes;
         if !buffer.is_dirty() {
@@ -267,9 +339,10 @@ impl WriteBuffers {
                 failures.stable_until = now.plus_ms(STABLE_AFTER_FAILURE_MS);
                 buffer.is_accepting = false;
 
-                // A write that was only fenced succeeds when the client sends it again.
-                if *error != Error::Expired {
-                    buffer.error = Some(*error);
+                // A write that was only fenced, or has met an older leader, succeeds when the client sends it again.
+                if !matches!(error, Error::Expired | Error::Unsupported) {
+                    // Linux gives up its copy only after a plain error.
+                    buffer.error = Some(if *error == Error::Changed { Error::Io } else { *error });
                     buffer.confirmed = now;
                 }
             }
@@ -280,7 +353,9 @@ impl WriteBuffers {
     }
 
     pub(crate) fn is_full(&self, file: Handle) -> bool {
-        self.files.get(&file).is_some_and(|buffer| buffer.memory_bytes >= FILE_BUFFER_BYTES_MAX)
+        self.files
+            .get(&file)
+            .is_some_and(|buffer| buffer.accepted_cost - buffer.ended_cost >= FILE_BUFFER_BYTES_MAX)
     }
 
     pub(crate) fn poll_room(&mut self, file: Handle, context: &Context<'_>) -> Poll<()> {
@@ -319,14 +394,21 @@ impl WriteBuffers {
         }
     }
 
-    pub(crate) fn tick(&mut self, now: Mono) {
-        self.files.retain(|_, buffer| {
+    /// Returns the files whose leases are no longer needed.
+    pub(crate) fn tick(&mut self, now: Mono) -> Vec<Handle> {
+        let mut idle = Vec::new();
+        self.files.retain(|file, buffer| {
             // Without a leader, the wakers of requests that were given up would pile up.
             buffer.waiters.wake_all();
+
+            if !buffer.is_dirty() && !buffer.is_current(now) && buffer.lease.take().is_some() {
+                idle.push(*file);
+            }
 
             let kept_ms = if buffer.error.is_some() { ERROR_KEPT_MS } else { CONFIRMED_MS };
             buffer.is_dirty() || now < buffer.confirmed.plus_ms(kept_ms)
         });
+        idle
     }
 }
 
@@ -353,6 +435,9 @@ mod tests {
             ctime: time,
         };
         buffers.open(handle, Credentials::default(), attr, Mono(0));
+        if let Some(request) = buffers.request_space(handle, 1) {
+            buffers.grant_space(handle, request, SPACE_GRANT_BYTES_MAX);
+        }
         attr
     }
 
@@ -373,6 +458,22 @@ mod tests {
             buffers.finish(&chunk, &Ok(Reply::new(attr, Body::None)), Mono(0));
         }
         assert!(buffers.is_empty());
+    }
+
+    #[test]
+    fn space_covers_what_is_in_flight_and_ends_with_its_lease() {
+        let buffers = &mut WriteBuffers::default();
+        let file = opened(buffers, 3).handle;
+        assert!(push(buffers, file, 0, 1));
+
+        let overtaken = buffers.request_space(file, SPACE_GRANT_BYTES_MAX as usize).unwrap();
+        buffers.end_lease(file);
+        let request = buffers.request_space(file, 1).unwrap();
+        buffers.grant_space(file, overtaken, SPACE_GRANT_BYTES_MAX);
+        assert!(!push(buffers, file, 1, 1));
+
+        buffers.grant_space(file, request, 2 * buffer_cost(1));
+        assert_eq!([1, 2].map(|offset| push(buffers, file, offset, 1)), [true, false]);
     }
 
     #[test]

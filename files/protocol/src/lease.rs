@@ -22,7 +22,7 @@ pub fn buffer_cost(len: usize) -> u64 {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LeaseMode {
-    /// The gateway asks for each lease, and its own changes recall them, too.
+    /// The gateway asks for each lease, and its own changes recall the shared ones, too.
     Delegations,
     /// Replies to callers with `is_kernel_checked` bring a [`Grant`]. The gateway's own changes make its leases exclusive.
     Cache,

@@ -421,6 +421,9 @@ pub enum Op {
     Rejoin(ClientId),
     /// Returns as `Body::Applied` whether the client has lately lost locks or opens by an eviction, and has not restarted since.
     TestEvicted,
+    /// In `LeaseMode::Delegations`, asks for an exclusive lease, under which unstable writes are sent as `Op::Flush`. Returns as
+    /// `Body::Offset` what a mount gets as `Grant::space_bytes`. A flush that comes too late fails with `Error::Changed`, and evicts nobody.
+    Buffer,
 }
 
 impl Op {
@@ -513,6 +516,7 @@ impl Op {
             | Self::Sync
             | Self::Flush(_)
             | Self::Replay { .. }
+            | Self::Buffer
             | Self::Reserve
             | Self::Adopt { .. }
             | Self::Abandon { .. } => true,

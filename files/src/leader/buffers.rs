@@ -5,11 +5,13 @@
 
 use super::FileSystemVolume;
 use crate::Bug;
+use crate::inode::InodeRow;
 use crate::lapses::ChangeKind;
+use crate::leases::Access;
 use crate::quota::AccountKey;
 use crate::space_grants::{Entitlement, share_of};
 use crate::state::{Outcome, Progress};
-use files_protocol::{Call, Error, FileKind, Inode, LeaseMode, Op, SPACE_GRANT_BYTES_MAX, buffer_cost};
+use files_protocol::{Body, Call, Error, FileKind, Inode, LeaseMode, Op, SPACE_GRANT_BYTES_MAX, buffer_cost};
 use reactor::Mono;
 use volume::{Limits, Result};
 
@@ -53,6 +55,10 @@ impl FileSystemVolume {
         if self.state.planted.has(Bug::FlushOverLaterChange) {
             may_land = true;
         }
+        if !may_land && !call.credentials.is_kernel_checked {
+            // No program builds on an unstable write of NFS before its COMMIT, which reports this.
+            return Err(Error::Changed.into());
+        }
         if !may_land {
             self.state.fence(call.credentials.client, gateway)?;
             return Err(Error::Expired.into());
@@ -84,11 +90,38 @@ impl FileSystemVolume {
         {
             return Ok(0);
         }
+        self.renew_space(gateway, file)
+    }
+
+    /// Answers `Op::Buffer`. It recalls nothing, since the gateway can just as well write through.
+    pub(super) fn grant_buffer(&mut self, call: &Call, gateway: u64) -> Outcome<Progress> {
+        let file = self.state.resolve(call.handle)?;
+        file.require_regular()?;
+
+        let is_written_by_others = self
+            .state
+            .writes
+            .values()
+            .any(|write| write.file.id == file.id && write.origin.gateway != gateway);
+        if self.leases.mode(gateway) == Some(LeaseMode::Delegations)
+            && self.grace.is_none()
+            && !is_written_by_others
+        {
+            self.leases.acquire(gateway, file.id, Access::Change);
+        }
+
+        let is_granted = self.leases.granted(gateway, file.id).is_some_and(|lease| lease.is_exclusive);
+        let space_bytes = if is_granted { self.renew_space(gateway, file)? } else { 0 };
+        Ok(Progress::Done(self.state.reply(&file, Body::Offset(space_bytes))))
+    }
+
+    fn renew_space(&mut self, gateway: u64, file: InodeRow) -> Result<u64> {
+        let state = &mut self.state;
         if state.planted.has(Bug::GrantMissingSpace) {
             return Ok(SPACE_GRANT_BYTES_MAX);
         }
 
-        let left = state.space_grants.end(gateway, inode);
+        let left = state.space_grants.end(gateway, file.id);
         let bytes = state.db.attempt(|| state.grantable_bytes(&file))?.map_or(0, share_of);
         state.space_grants.add(gateway, file, bytes.max(left));
         Ok(bytes)

@@ -166,8 +166,9 @@ impl FileSystemVolume {
     /// Sends recalls and renewals, and ends what has expired.
     pub(super) fn maintain_holders(&mut self, outbox: &mut Outbox<Answer>) -> Result {
         for gateway in self.leases.scan(outbox) {
-            if self.leases.is_cache(gateway) {
-                self.begin_lapse(gateway, LeasedFiles::Known(self.leases.files_of(gateway)))?;
+            let files = self.leases.files_of(gateway);
+            if self.leases.is_cache(gateway) || files.values().any(|is_exclusive| *is_exclusive) {
+                self.begin_lapse(gateway, LeasedFiles::Known(files))?;
             }
             self.leases.remove(gateway, outbox);
             self.forget_holder(gateway)?;

@@ -2,7 +2,9 @@
 
 use super::groups::GroupCache;
 use super::interfaces;
-use files_gateway::Gateway;
+use files_gateway::{Gateway, WriteKind};
+use files_protocol::{Answer, Credentials, Handle};
+use reactor::IoBuf;
 use std::net::IpAddr;
 
 pub(super) struct NfsHost {
@@ -21,6 +23,10 @@ impl files_nfs::Host for NfsHost {
 
     fn files(&self) -> &Gateway {
         &self.gateway
+    }
+
+    async fn flush(&self, credentials: &Credentials, file: Handle, offset: u64, buf: IoBuf) -> Answer {
+        self.gateway.write_buffer(credentials, file, Some(offset), buf, WriteKind::Flush).await
     }
 
     fn cluster(&self) -> Option<wire::ClusterId> {

@@ -83,6 +83,8 @@ impl Files for &World {
             Op::GetXattr { .. } => Body::Bytes(vec![b'x'; files_protocol::XATTR_BYTES_MAX]),
             Op::ListXattrs => Body::Bytes(b"user.a\0trusted.b\0".repeat(fate.into())),
             Op::Seek { offset, .. } => Body::Offset(offset),
+            Op::AwaitRecalls => std::future::pending().await,
+            Op::Buffer => Body::Offset(files_protocol::SPACE_GRANT_BYTES_MAX),
             Op::Cancel(_) => Body::Applied(fate != 7),
             Op::Format => Body::Format(FOURTH_FORMAT),
             Op::Recall(once) => Body::Recalled(vec![RecalledChange {
@@ -130,6 +132,10 @@ impl Host for &World {
 
     fn files(&self) -> &Self {
         self
+    }
+
+    async fn flush(&self, credentials: &Credentials, file: Handle, offset: u64, buf: IoBuf) -> Answer {
+        self.write_from(credentials, file, Some(offset), buf).await
     }
 
     fn cluster(&self) -> Option<ClusterId> {

@@ -101,6 +101,11 @@ impl<H: Host> Server<H> {
         let op = self.state.borrow_mut().prepare_release(task, file);
         let Some(op) = op else { return Ok(()) };
 
+        // A close ends the file's space at the leader.
+        if op == Op::Close && self.buffers.borrow_mut().end_lease(file) {
+            self.queue_lease_return(file);
+        }
+
         match self.host.files().call(credentials, file, op).await {
             Ok(_) | Err(Error::Unsupported | Error::Stale) => Ok(()),
             Err(error) => Err(error),

@@ -1,11 +1,12 @@
-//! The gateway as a holder of a file system's leases. It is one only while it has delegations there, since a takeover waits for holders.
+//! The gateway as a holder of a file system's leases. It is one only while it has delegations or unstable writes there, since a
+//! takeover waits for holders.
 //!
-//! Each delegation is either covered by a lease of the current subscription, or recalled.
+//! Each delegation is either covered by a lease of the current subscription, or recalled. Unstable writes end before the next one.
 
 use super::recall::{RETURN_ALL_MS, RETURN_MS, TIMER_MS};
 use crate::wakers::{Wakers, unless};
 use crate::{Host, Server};
-use files_protocol::{Answer, Body, Credentials, Files, Handle, LEASE_TERM_MS, LeaseMode, Op};
+use files_protocol::{Answer, Body, Credentials, FLUSH_RECALL, Files, Handle, LEASE_TERM_MS, LeaseMode, Op};
 use placement::files::{Export, ExportedDirectory};
 use reactor::Mono;
 use std::future::poll_fn;
@@ -24,8 +25,10 @@ const REFUSED_MS: u64 = 1_000;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum DelegationTask {
     Subscribe(ImageId),
-    /// Returns a file's lease, unless it has a delegation.
+    /// Flushes a file and returns its lease, unless it has a delegation.
     ReturnLease(Handle),
+    /// Flushes all files ahead of a snapshot.
+    FlushAll(ImageId),
     Timer,
 }
 
@@ -46,7 +49,16 @@ impl<H: Host> Server<H> {
         match task {
             DelegationTask::Subscribe(image) => self.run_subscription(image).await,
             DelegationTask::Timer => self.run_recall_timer().await,
+            DelegationTask::FlushAll(image) => {
+                let files = self.buffers.borrow().files_in(image);
+                self.flush_files(&files).await;
+                // This fails only if the leader no longer waits.
+                _ = self.call_as_holder(image, Op::Return(vec![FLUSH_RECALL])).await;
+            }
             DelegationTask::ReturnLease(file) => {
+                let buffered = self.buffers.borrow().find(file);
+                self.stop_buffering(buffered.as_slice()).await;
+
                 if self.state.borrow().delegations_of(file).next().is_none() {
                     // This fails only if the lease is gone already.
                     _ = self.call_as_holder(file.image, Op::Return(vec![file.inode])).await;
@@ -55,8 +67,12 @@ impl<H: Host> Server<H> {
         }
     }
 
-    /// Subscribes if necessary. Returns whether delegations can be granted now.
-    pub(super) async fn ensure_subscribed(&self, image: ImageId) -> bool {
+    pub(crate) fn queue_lease_return(&self, file: Handle) {
+        self.state.borrow_mut().delegations.tasks.push_back(DelegationTask::ReturnLease(file));
+    }
+
+    /// Subscribes if necessary. Returns whether leases can be used now.
+    pub(crate) async fn ensure_subscribed(&self, image: ImageId) -> bool {
         {
             let delegations = &mut self.state.borrow_mut().delegations;
             let subscription = delegations.subscriptions.entry(image).or_insert_with(|| {
@@ -71,7 +87,7 @@ impl<H: Host> Server<H> {
         self.is_subscribed(image)
     }
 
-    pub(super) fn is_subscribed(&self, image: ImageId) -> bool {
+    pub(crate) fn is_subscribed(&self, image: ImageId) -> bool {
         let valid_until = self.with_subscription(image, |subscription| subscription.valid_until);
         valid_until.flatten().is_some_and(|until| self.now() < until)
     }
@@ -139,6 +155,9 @@ impl<H: Host> Server<H> {
                 self.revoke_all(image).await;
             }
 
+            let files = self.buffers.borrow().files_in(image);
+            self.stop_buffering(&files).await;
+
             if answer.is_err() || self.is_idle(image) {
                 // A subscription that cannot be ended expires.
                 _ = self.call_as_holder(image, Op::Subscribe(None)).await;
@@ -166,8 +185,13 @@ impl<H: Host> Server<H> {
             let Body::Recalls { valid_ms, inodes } = reply.body else { return };
             valid_until = sent_at.plus_ms(valid_ms);
 
+            let mut state = self.state.borrow_mut();
             for inode in inodes {
-                self.state.borrow_mut().recall_file(Handle { inode, ..Handle::root(image) }, self.now());
+                if inode == FLUSH_RECALL {
+                    state.delegations.tasks.push_back(DelegationTask::FlushAll(image));
+                } else {
+                    state.recall_file(Handle { inode, ..Handle::root(image) }, self.now());
+                }
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Unstable writes and COMMIT.
 
 use super::{export_with, mounted, refused, session};
+use files_protocol::Op;
 use rustix::process::Signal;
 use testbed_nfs_client::procedure::{FSINFO, SETATTR};
 use testbed_nfs_client::{Connection, File, Reader, Status, operation, v3};
@@ -82,7 +83,7 @@ fn only_the_export_makes_writes_unstable_and_nothing_overtakes_them() {
 }
 
 #[test]
-fn a_quota_stays_hard_and_its_late_error_reaches_the_commit() {
+fn no_write_is_acknowledged_beyond_a_quota() {
     let mut rig = Rig::small(1);
     rig.stop(0);
     rig.cluster.run("fs set home --quota 512KiB");
@@ -91,14 +92,66 @@ fn a_quota_stays_hard_and_its_late_error_reaches_the_commit() {
     let (mut client, root) = mount(&rig, 0);
     let (file, verifier) = buffered_file(&mut client, &root, "file");
 
-    let too_much = pattern(1, 1 << 20);
-    wait_until("the buffer", || {
-        client.write(&file, 0, b"-").is_ok() && client.write(&file, 1, &too_much).is_ok()
+    let piece = pattern(1, 32 << 10);
+    assert_eq!(client.write(&file, 0, &piece.repeat(32)), refused(Status::NOSPC));
+    let accepted =
+        (0..32).take_while(|index| client.write(&file, index * piece.len() as u64, &piece).is_ok()).count();
+    assert_eq!(accepted, 16);
+    assert_eq!(client.commit(&file), Ok(verifier));
+    assert!(client.contents(&file).unwrap() == piece.repeat(accepted));
+}
+
+#[test]
+fn other_gateways_and_snapshots_see_what_is_not_committed() {
+    let rig = Rig::small(1);
+    export_with(&rig, "--unstable-writes");
+    let user = User::keyless(&rig, "home");
+    let (mut client, root) = mount(&rig, 0);
+
+    // Writes that overlap go to the leader one by one, so they pile up.
+    let mut overwrite = |name| {
+        let (file, _) = buffered_file(&mut client, &root, name);
+        for byte in 0..=u8::MAX {
+            client.write(&file, 0, &[byte]).unwrap();
+        }
+    };
+    overwrite("read");
+    assert_eq!(user.get("read").unwrap(), [u8::MAX]);
+    overwrite("saved");
+    rig.cluster.run("fs snap create home@now");
+    assert_eq!(user.get(".snapshots/now/saved").unwrap(), [u8::MAX]);
+}
+
+#[test]
+fn a_gateway_that_has_hung_loses_only_the_buffers_that_another_host_has_overwritten() {
+    let rig = Rig::small(2);
+    export_with(&rig, "--unstable-writes");
+    let gateway = 1 - rig.leader("home");
+    let user = User::keyless(&rig, "home");
+    let (mut client, root) = mount(&rig, gateway);
+
+    // A round counts only if the gateway has stopped with data in both buffers.
+    let mut round = 0;
+    wait_until("a gateway that hangs with buffers", || {
+        round += 1;
+        let names = [format!("kept{round}"), format!("lost{round}")];
+        let [kept, lost] = names.each_ref().map(|name| buffered_file(&mut client, &root, name).0);
+        for byte in 0..=u8::MAX {
+            client.write(&kept, 0, &[byte]).unwrap();
+            client.write(&lost, 0, &[byte]).unwrap();
+        }
+
+        rig.signal(gateway, Signal::STOP);
+        let has_buffers = names.iter().all(|name| user.get(name).unwrap() < vec![u8::MAX - 1]);
+        let found = user.call(user.root, Op::Lookup { name: names[1].clone().into() }).unwrap();
+        user.write(found.child.unwrap().handle, 0, b"new").unwrap();
+        rig.signal(gateway, Signal::CONT);
+
+        let outcomes = [&kept, &lost].map(|file| client.commit(file).map(drop));
+        assert_eq!(names.map(|name| user.get(&name).unwrap()), [&[u8::MAX][..], b"new"]);
+        assert!(!has_buffers || outcomes == [Ok(()), refused(Status::IO)], "{outcomes:?}");
+        has_buffers
     });
-    assert_eq!(client.commit(&file), refused(Status::NOSPC));
-    assert_ne!(client.commit(&file).unwrap(), verifier);
-    assert_eq!(client.write(&file, 1, &too_much), refused(Status::NOSPC));
-    assert_eq!(client.contents(&file).unwrap(), b"-");
 }
 
 #[test]
