@@ -26,6 +26,8 @@ const FILE_BUFFER_BYTES_MAX: u64 = SPACE_GRANT_BYTES_MAX - 2 * IO_BYTES_MAX as u
 /// The least memory that a write is charged, which bounds their number.
 const WRITE_BYTES_MIN: usize = 1024;
 const FILE_IN_FLIGHT_MAX: usize = 32;
+/// Beyond this many queued chunks, a file's writer waits. Those that overlap take one commit each, and a recall must end in time.
+const FILE_QUEUED_MAX: usize = 8;
 /// A chunk of this size is efficient as it is, and merging more would only cost copies.
 const FULL_CHUNK_BYTES: u64 = IO_BYTES_MAX as u64 / 2;
 /// How long after the leader's last answer a file takes unstable writes.
@@ -254,6 +256,10 @@ impl WriteBuffers {
         self.files.get_mut(&file).and_then(|buffer| buffer.lease.take()).is_some()
     }
 
+    pub(crate) fn has_dirty_files(&self, image: ImageId) -> bool {
+        self.files.iter().any(|(file, buffer)| file.image == image && buffer.is_dirty())
+    }
+
     pub(crate) fn files_in(&self, image: ImageId) -> Vec<Handle> {
         self.files.keys().copied().filter(|file| file.image == image).collect()
     }
@@ -353,9 +359,10 @@ impl WriteBuffers {
     }
 
     pub(crate) fn is_full(&self, file: Handle) -> bool {
-        self.files
-            .get(&file)
-            .is_some_and(|buffer| buffer.accepted_cost - buffer.ended_cost >= FILE_BUFFER_BYTES_MAX)
+        self.files.get(&file).is_some_and(|buffer| {
+            buffer.accepted_cost - buffer.ended_cost >= FILE_BUFFER_BYTES_MAX
+                || buffer.queued.len() >= FILE_QUEUED_MAX
+        })
     }
 
     pub(crate) fn poll_room(&mut self, file: Handle, context: &Context<'_>) -> Poll<()> {

@@ -135,7 +135,8 @@ impl<H: Host> Server<H> {
     fn is_idle(&self, image: ImageId) -> bool {
         let last_wanted = self.with_subscription(image, |subscription| subscription.last_wanted);
         let is_wanted = last_wanted.is_some_and(|since| self.now() < since.plus_ms(IDLE_MS));
-        (self.is_draining.get() || !is_wanted) && !self.has_delegations(image)
+        let is_needed = self.has_delegations(image) || self.buffers.borrow().has_dirty_files(image);
+        (self.is_draining.get() || !is_wanted) && !is_needed
     }
 
     async fn run_subscription(&self, image: ImageId) {

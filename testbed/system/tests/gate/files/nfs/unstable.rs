@@ -9,6 +9,9 @@ use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
 use testbed_system::{pattern, wait_until};
 
+/// Tests pile writes up by overwriting one byte with all values up to this one.
+const LAST_BYTE: u8 = 20;
+
 /// Without FSINFO a connection counts as a reconnection, whose first writes are stable.
 fn mount(rig: &Rig, service: usize) -> (Connection, File) {
     let (mut client, root) = mounted(rig, service);
@@ -111,15 +114,15 @@ fn other_gateways_and_snapshots_see_what_is_not_committed() {
     // Writes that overlap go to the leader one by one, so they pile up.
     let mut overwrite = |name| {
         let (file, _) = buffered_file(&mut client, &root, name);
-        for byte in 0..=u8::MAX {
+        for byte in 0..=LAST_BYTE {
             client.write(&file, 0, &[byte]).unwrap();
         }
     };
     overwrite("read");
-    assert_eq!(user.get("read").unwrap(), [u8::MAX]);
+    assert_eq!(user.get("read").unwrap(), [LAST_BYTE]);
     overwrite("saved");
     rig.cluster.run("fs snap create home@now");
-    assert_eq!(user.get(".snapshots/now/saved").unwrap(), [u8::MAX]);
+    assert_eq!(user.get(".snapshots/now/saved").unwrap(), [LAST_BYTE]);
 }
 
 #[test]
@@ -136,19 +139,19 @@ fn a_gateway_that_has_hung_loses_only_the_buffers_that_another_host_has_overwrit
         round += 1;
         let names = [format!("kept{round}"), format!("lost{round}")];
         let [kept, lost] = names.each_ref().map(|name| buffered_file(&mut client, &root, name).0);
-        for byte in 0..=u8::MAX {
+        for byte in 0..=LAST_BYTE {
             client.write(&kept, 0, &[byte]).unwrap();
             client.write(&lost, 0, &[byte]).unwrap();
         }
 
         rig.signal(gateway, Signal::STOP);
-        let has_buffers = names.iter().all(|name| user.get(name).unwrap() < vec![u8::MAX - 1]);
+        let has_buffers = names.iter().all(|name| user.get(name).unwrap() < vec![LAST_BYTE - 1]);
         let found = user.call(user.root, Op::Lookup { name: names[1].clone().into() }).unwrap();
         user.write(found.child.unwrap().handle, 0, b"new").unwrap();
         rig.signal(gateway, Signal::CONT);
 
         let outcomes = [&kept, &lost].map(|file| client.commit(file).map(drop));
-        assert_eq!(names.map(|name| user.get(&name).unwrap()), [&[u8::MAX][..], b"new"]);
+        assert_eq!(names.map(|name| user.get(&name).unwrap()), [&[LAST_BYTE][..], b"new"]);
         assert!(!has_buffers || outcomes == [Ok(()), refused(Status::IO)], "{outcomes:?}");
         has_buffers
     });
