@@ -146,10 +146,6 @@ impl<P: Protocol> Hub<P> {
         self.routes.get_mut(&volume).map(|route| &mut route.calls.changes)
     }
 
-    pub fn has_pending_calls(&self, volume: VolumeRef) -> bool {
-        self.routes.get(&volume).is_some_and(|route| route.calls.has_pending_calls())
-    }
-
     /// Carries a call to its leader, and again to the next one after a takeover. Dropping the future ends the wait.
     pub fn forward(
         &mut self,
