@@ -10,6 +10,7 @@
 mod caller;
 mod handle;
 mod mount;
+mod nested;
 mod peer;
 pub mod portmap;
 mod pseudo;
@@ -33,7 +34,7 @@ pub use v3::procedure;
 pub use v4::{Callback, operation};
 
 use caller::Caller;
-use files_protocol::{Files, IO_BYTES_MAX};
+use files_protocol::{Answer, Credentials, Files, Handle, IO_BYTES_MAX};
 use reactor::{IoBuf, Mono};
 use retransmit::{ConnectionHistory, ConnectionTag};
 use rpc::{CallHeader, MOUNT, MOUNT_V3, NFS, NFS_V3, NFS_V4, NULLPROC, PORTMAP, RpcError};
@@ -62,6 +63,9 @@ pub trait Host {
     type Files: Files;
 
     fn files(&self) -> &Self::Files;
+
+    /// Works like [`Files::write_from`], but sends the change as an `Op::Flush`.
+    async fn flush(&self, credentials: &Credentials, file: Handle, offset: u64, buf: IoBuf) -> Answer;
 
     /// The cluster's id, which is known as soon as the file systems are.
     fn cluster(&self) -> Option<wire::ClusterId>;
@@ -140,6 +144,7 @@ enum TaskKind {
     WriteBack(Chunk),
     Lease(v4::LeaseTask),
     Delegation(v4::DelegationTask),
+    AwaitLock(v4::LockWaiter),
 }
 
 /// Lets one warning through in each `WARNING_INTERVAL_MS`.
@@ -238,7 +243,9 @@ impl<H: Host> Server<H> {
     /// Expires and renews leases, and sends back calls that wait for an unresponsive file system.
     pub fn tick(&self) {
         self.wait_queues.tick(self.now());
-        self.buffers.borrow_mut().tick(self.now());
+        for file in self.buffers.borrow_mut().tick(self.now()) {
+            self.queue_lease_return(file);
+        }
         self.state.borrow_mut().tick(self.now());
 
         self.peers.borrow_mut().retain(|_, peer| peer.strong_count() > 0);
@@ -254,6 +261,7 @@ impl<H: Host> Server<H> {
             .map(TaskKind::WriteBack)
             .or_else(|| self.next_lease_task().map(TaskKind::Lease))
             .or_else(|| self.next_delegation_task().map(TaskKind::Delegation))
+            .or_else(|| self.next_lock_waiter().map(TaskKind::AwaitLock))
             .map(Task)
     }
 
@@ -263,6 +271,7 @@ impl<H: Host> Server<H> {
             TaskKind::WriteBack(chunk) => self.write_back(chunk).await,
             TaskKind::Lease(task) => self.run_lease_task(task).await,
             TaskKind::Delegation(task) => self.run_delegation_task(task).await,
+            TaskKind::AwaitLock(waiter) => self.await_lock(waiter).await,
         }
     }
 
@@ -311,6 +320,7 @@ impl<H: Host> Server<H> {
             reply_budget: *reply_budget,
             handle_format: Cell::default(),
             located: Cell::default(),
+            resolved: Cell::default(),
         };
         let args = &mut Reader(record.as_slice().get(*arguments_offset..).ok_or(RpcError::GarbageArgs)?);
 

@@ -8,6 +8,7 @@
 //! | `/services/SESSION` | [`Service`] | each `drystone serve`, under its lease |
 //! | `/service-address` | [`Network`]: an address with the length of its prefix | `fs address` |
 //! | `/service-address/holder` | the session of the service that has it | that service, under its lease |
+//! | `/service-connections` | the clients' ports, by the server's port and the client's address | that service, under a lease that outlasts it |
 
 pub use super::directory_export::{ExportPath, ExportedDirectory, HandleKey, InvalidExportPath};
 pub use super::network::{Network, NotANetwork};
@@ -102,6 +103,8 @@ pub const SERVICES: &str = "/services/";
 pub const ADDRESS: &str = "/service-address";
 /// Key of the session of the service that holds that address.
 pub const ADDRESS_HOLDER: &str = "/service-address/holder";
+/// Key of the connections at that address. Unlike those below [`ADDRESS`], it is hidden from tenants.
+pub const CONNECTIONS: &str = "/service-connections";
 
 /// The image of a file system. A snapshot's name may follow.
 pub fn image_name(name: &str) -> String {
@@ -183,8 +186,9 @@ impl FsOptions {
 
     /// Whether release 0.7.0 would lose an export, or one of its options, if it wrote this record back.
     pub fn has_extended_exports(&self) -> bool {
-        self.all_exports()
-            .any(|(path, export)| path.is_some() || export.unstable_writes || export.no_delegations)
+        self.all_exports().any(|(path, export)| {
+            path.is_some() || export.unstable_writes || export.delegations || export.no_delegations
+        })
     }
 }
 
@@ -218,7 +222,10 @@ pub struct Export {
     /// A write may be acknowledged before it is durable. The client then commits it at `fsync` and `close`.
     #[serde(default)]
     pub unstable_writes: bool,
-    /// NFS 4 clients get no read delegations.
+    /// NFS 4 clients get read delegations. One that is cut off then sees old data, and loses its read locks after 3 seconds.
+    #[serde(default)]
+    pub delegations: bool,
+    /// Services of 0.8.0 and 0.9.0 grant no read delegations either.
     #[serde(default)]
     pub no_delegations: bool,
 }
@@ -227,6 +234,11 @@ impl Export {
     /// The export for a client: of all that name it, the one with the longest prefix.
     pub fn narrowest(exports: &[Self], client: IpAddr) -> Option<&Self> {
         exports.iter().filter(|export| export.to.contains(client)).max_by_key(|export| export.to.bits)
+    }
+
+    /// Whether this export of a directory replaces one of a directory above, for the hosts that both name.
+    pub fn overrides(&self, outer: &Self) -> bool {
+        self.to.bits >= outer.to.bits
     }
 
     /// An export to a network, with the default options.
@@ -238,6 +250,7 @@ impl Export {
             look_up_groups: false,
             any_port: false,
             unstable_writes: false,
+            delegations: false,
             no_delegations: false,
         }
     }

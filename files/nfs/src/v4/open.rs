@@ -40,6 +40,8 @@ const CLAIM_DELEG_PREV_FH: u32 = 6;
 
 /// Without this flag in the result of OPEN, Linux takes no locks.
 const OPEN4_RESULT_LOCKTYPE_POSIX: u32 = 4;
+/// Without this one, it ignores CB_NOTIFY_LOCK.
+const OPEN4_RESULT_MAY_NOTIFY_LOCK: u32 = 0x20;
 
 /// Tells the leader that a file is open, without a check of permissions.
 const UNCHECKED_OPEN: Op = Op::Open { read: false, write: false };
@@ -120,12 +122,6 @@ fn just_before(after: Time) -> Time {
     Time(after.0.wrapping_sub(1))
 }
 
-/// Writes the part of an `OPEN4resok` between the stateid and the delegation.
-fn write_open_result(change: &ChangeInfo, attrs_set: Bitmap, out: &mut Writer) {
-    change.write(out);
-    out.u32(OPEN4_RESULT_LOCKTYPE_POSIX).bitmap4(attrs_set);
-}
-
 fn check_regular_file(kind: FileKind) -> Result<(), Status> {
     match kind {
         FileKind::File => Ok(()),
@@ -175,6 +171,19 @@ impl<'a, H: Host> Compound<'a, H> {
             self.check_delegation(delegation)?;
         }
 
+        if share.access & OPEN4_SHARE_ACCESS_WRITE != 0 {
+            let file = self.current_file_or(Status::ISDIR)?;
+
+            // A client recovers an open by the file's handle, never by its name.
+            let was_lost = self.state().client_mut(self.clientid()?)?.lost_opens.take(file, owner);
+            if was_lost && !is_by_name {
+                return Err(Status::IO);
+            }
+            if is_reclaim {
+                Box::pin(self.check_not_evicted(file)).await?;
+            }
+        }
+
         // The mode may have changed since a reclaimed file was opened. Reads and writes are still checked each time.
         let checked_access = if is_reclaim { 0 } else { share.access };
         let is_created = created.is_some();
@@ -217,9 +226,20 @@ impl<'a, H: Host> Compound<'a, H> {
         };
 
         self.return_stateid(stateid, out);
-        write_open_result(&change, attrs_set, out);
+        self.write_open_result(&change, attrs_set, out);
         write_delegation(delegation, wanted_delegation, out);
         Ok(())
+    }
+
+    /// Writes the part of an `OPEN4resok` between the stateid and the delegation.
+    fn write_open_result(&self, change: &ChangeInfo, attrs_set: Bitmap, out: &mut Writer) {
+        let mut flags = OPEN4_RESULT_LOCKTYPE_POSIX;
+        if self.is_callable() {
+            flags |= OPEN4_RESULT_MAY_NOTIFY_LOCK;
+        }
+
+        change.write(out);
+        out.u32(flags).bitmap4(attrs_set);
     }
 
     async fn truncate(&mut self, target: &mut LeasedFile<'a, H>, share: Share) -> Result<(), Status> {
@@ -285,7 +305,7 @@ impl<'a, H: Host> Compound<'a, H> {
         let stateid = StateId { seqid: 1, other: self.state().generate_id() };
         self.current = Some(FileContext::from_attr(reply.child.ok_or(Status::STALE)?));
         self.return_stateid(stateid, out);
-        write_open_result(&ChangeInfo { atomic: false, before, after }, attrs_set, out);
+        self.write_open_result(&ChangeInfo { atomic: false, before, after }, attrs_set, out);
         write_delegation(None, wanted_delegation, out);
         Ok(())
     }
@@ -402,8 +422,10 @@ impl<'a, H: Host> Compound<'a, H> {
         let _seqid = args.u32()?;
         let stateid = self.read_stateid(args)?;
 
-        let held = self.with_grant(stateid, Grant::share)?;
         let clientid = self.clientid()?;
+        self.state().client_mut(clientid)?.lost_opens.note_closed(stateid.other);
+
+        let held = self.with_grant(stateid, Grant::share)?;
         let file = self.current_file_or(Status::BAD_STATEID)?;
 
         self.release_locks_under(stateid.other, file).await?;

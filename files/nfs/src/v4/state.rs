@@ -2,7 +2,9 @@
 
 use super::Replay;
 use super::callback::BackChannel;
+use super::eviction::LostOpens;
 use super::lease::{LeaseAction, LeaseTask, NO_LEASE};
+use super::lock_waiters::LockWaiter;
 use super::recall::Delegations;
 use super::share::PendingOpen;
 use super::stateid::{ALL_ONES, ALL_ZEROS, GrantId, LATEST_SEQID, StateId};
@@ -123,6 +125,8 @@ pub(super) struct Lease {
     pub(super) serial: u64,
     pub(super) renewed: Mono,
     pub(super) is_renewing: bool,
+    /// The leader still knew the client when it joined through this gateway.
+    pub(super) was_kept: bool,
     /// The leader may have locks or share reservations from another gateway's time that the client has not reclaimed.
     pub(super) needs_sweep: bool,
     /// For each bucket of inodes, the serial at which the leader was last told that one of them is closed.
@@ -165,8 +169,13 @@ pub(super) struct Client {
     pub(super) revoked: BTreeSet<GrantId>,
     /// The same for the delegations that it has not returned in time.
     pub(super) revoked_delegations: BTreeSet<GrantId>,
+    pub(super) lost_opens: LostOpens,
     pub(super) delegation_count: usize,
     pub(super) unsent_recalls: BTreeSet<GrantId>,
+    /// The owners for which the gateway waits at a leader.
+    pub(super) lock_waiters: Vec<LockWaiter>,
+    /// Those that have to ask again.
+    pub(super) unsent_notifications: VecDeque<LockWaiter>,
     /// When SEQUENCE first told the client of revoked grants.
     pub(super) notified_at: Option<Mono>,
     /// The number of leases that the client has lost.
@@ -256,6 +265,8 @@ pub(crate) struct StateTable {
     pub(super) pending_opens: BTreeMap<u64, PendingOpen>,
     /// There is at most one task for each lease and each file that was open.
     pub(super) tasks: VecDeque<LeaseTask>,
+    /// The waiters that have no task yet.
+    pub(super) new_lock_waiters: VecDeque<LockWaiter>,
     pub(super) delegations: Delegations,
 }
 
@@ -312,7 +323,7 @@ impl StateTable {
     /// Fails if a client cannot have another grant now.
     pub(super) fn check_grant_limits(&self, clientid: u64) -> Result<(), Status> {
         let client = self.clients.get(&clientid).ok_or(Status::BADSESSION)?;
-        let revoked = client.revoked.len() + client.revoked_delegations.len();
+        let revoked = client.revoked.len().max(client.lost_opens.count()) + client.revoked_delegations.len();
         if self.grants.len() >= GRANTS_MAX || client.grants.len() + revoked >= CLIENT_GRANTS_MAX {
             return Err(Status::DELAY);
         }
@@ -429,6 +440,10 @@ impl StateTable {
             tracing::warn!(client = client.label, %image, "an NFS client has lost its locks and open files");
         }
 
+        for (id, grant) in lost.iter().filter_map(|id| self.grants.get_key_value(id)) {
+            client.lost_opens.note_revoked(*id, grant);
+        }
+
         client.leases.remove(&image);
         client.revoked.extend(&lost);
         client.notified_at = None;
@@ -461,6 +476,7 @@ impl StateTable {
                 client.revoked.clear();
                 client.revoked_delegations.clear();
             }
+            client.lost_opens.expire(client.last_seen);
             client.queue_renewals(*clientid, now, &mut self.tasks);
         }
 
