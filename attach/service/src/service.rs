@@ -62,6 +62,8 @@ pub struct Settings {
     pub metrics_token_file: Option<PathBuf>,
     /// How images are opened.
     pub mode: OpenMode,
+    /// Keep clients that are known only by their addresses fenced through a restart.
+    pub fence_addresses: bool,
     /// Take the place of the service that runs at this socket.
     pub replace: bool,
     /// How it uses the CPUs.
@@ -148,7 +150,7 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     };
     key_of(None);
 
-    let tokens = TokenFiles::beside(&args.socket);
+    let tokens = TokenFiles::beside(&args.socket).fence_addresses(args.fence_addresses);
     let choice = contact.transport.unwrap_or_else(net_rdma::Choice::from_environment);
     let Settings { mode, threading, register_memory, .. } = *args;
     let make_core = {

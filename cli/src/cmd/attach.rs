@@ -57,6 +57,9 @@ pub struct AttachArgs {
     /// Let other hosts change an image at the same time: for cluster file systems
     #[arg(long, conflicts_with = "read_only")]
     pub shared: bool,
+    /// Keep TCP clients fenced through a restart, by their addresses. A new program there then needs `attach unfence`
+    #[arg(long)]
+    pub fence_addresses: bool,
     /// Take the place of the service that runs at this socket: an upgrade without systemd. Clients see a pause
     #[arg(long)]
     pub replace: bool,
@@ -163,6 +166,7 @@ pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
                 replace: args.replace,
                 threading: args.threads.threading(),
                 register_memory: args.register_memory,
+                fence_addresses: args.fence_addresses,
             };
             service::serve(&global.contact(), &settings, global)
         }
@@ -200,7 +204,7 @@ pub struct ReconnectArgs {
 #[command(after_help = "Example, on the service's host:
   drystone attach unfence vm1
 
-Over TCP, and from another PID namespace, the service cannot tell a new program from one that was fenced. Stop the fenced one
+For a service with --fence-addresses, which cannot tell a new program from one that was fenced. Stop the fenced one
 first: it would reconnect, and write from its stale caches.")]
 pub struct UnfenceArgs {
     /// The image's name

@@ -29,20 +29,32 @@ fn address_prefix(export: &str) -> String {
 
 /// The fencing tokens of one service.
 #[derive(Clone)]
-pub struct TokenFiles(PathBuf);
+pub struct TokenFiles {
+    folder: PathBuf,
+    fence_addresses: bool,
+}
 
 impl TokenFiles {
     /// Those of the service at this socket.
     pub fn beside(socket: &Path) -> Self {
-        Self(with_suffix(socket, ".users"))
+        Self { folder: with_suffix(socket, ".users"), fence_addresses: false }
+    }
+
+    /// Whether users that are known only by their addresses have tokens too. Their successors then need `unfence`.
+    pub(crate) fn fence_addresses(self, fence_addresses: bool) -> Self {
+        Self { fence_addresses, ..self }
+    }
+
+    fn covers(&self, user: &User) -> bool {
+        self.fence_addresses || matches!(user.origin, Origin::Process(_))
     }
 
     /// The files of an image's users that are known only by their addresses. It is an error if there are none.
     pub fn of_addresses(&self, image: &str) -> Result<Vec<PathBuf>, Error> {
-        let files = match fs::read_dir(&self.0).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        let files = match fs::read_dir(&self.folder).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
             Ok(files) => files,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(error) => return Err(Error::io(format!("read {}", self.0.display()), error)),
+            Err(error) => return Err(Error::io(format!("read {}", self.folder.display()), error)),
         };
 
         let prefix = address_prefix(image);
@@ -71,17 +83,17 @@ impl TokenFiles {
             Origin::Process(pid) => pid.to_string(),
             Origin::Address(address) => format!("{}{address}", address_prefix(&user.image)),
         };
-        self.0.join(format!("{origin}-{:08x}", block_crc(user.image.as_bytes())))
+        self.folder.join(format!("{origin}-{:08x}", block_crc(user.image.as_bytes())))
     }
 
     /// Also removes the files of processes that have ended.
     fn write(&self, user: &User, token: FencingToken) -> io::Result<()> {
-        fs::create_dir_all(&self.0)?;
+        fs::create_dir_all(&self.folder)?;
         let pid = |file: &fs::DirEntry| {
             Pid::from_raw(file.file_name().to_str()?.split_once('-')?.0.parse::<u32>().ok()?.try_into().ok()?)
         };
         let mut kept = 0;
-        for file in fs::read_dir(&self.0)?.flatten() {
+        for file in fs::read_dir(&self.folder)?.flatten() {
             if pid(&file).is_some_and(is_over) {
                 let _ = fs::remove_file(file.path());
             } else {
@@ -99,13 +111,19 @@ impl TokenFiles {
 
 impl TokenStore for TokenFiles {
     fn get(&self, user: &User) -> Option<FencingToken> {
+        if !self.covers(user) {
+            return None;
+        }
+
         let file: TokenFile = serde_json::from_slice(&fs::read(self.path(user)).ok()?).ok()?;
         (file.boot_id.is_none() || file.boot_id == boot_id()).then_some(file.token)
     }
 
     fn keep(&self, user: &User, token: FencingToken) {
-        if let Err(error) = self.write(user, token) {
-            tracing::warn!(?user, %error, folder = %self.0.display(), "fencing will not survive a restart");
+        if self.covers(user)
+            && let Err(error) = self.write(user, token)
+        {
+            tracing::warn!(?user, %error, folder = %self.folder.display(), "fencing will not survive a restart");
         }
     }
 

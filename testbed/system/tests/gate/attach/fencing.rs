@@ -99,11 +99,11 @@ fn an_address_stays_fenced_until_it_is_unfenced() {
     let open = |at: &str| choose(TcpStream::connect(at).unwrap(), "i");
     let start = |served: &mut Attached| {
         let at = free_address();
-        served.child = spawn(&cluster, &served.socket, &["--listen", &at]);
+        served.child = spawn(&cluster, &served.socket, &["--listen", &at, "--fence-addresses"]);
         at
     };
     let at = free_address();
-    let mut served = service(&cluster, &["--listen", &at]);
+    let mut served = service(&cluster, &["--listen", &at, "--fence-addresses"]);
     let _first = open(&at).unwrap();
     served.end();
     let _second = open(&start(&mut served)).expect("a restart alone fences nobody");
@@ -122,6 +122,11 @@ fn an_address_stays_fenced_until_it_is_unfenced() {
     cluster.ok(&["image", "mv", "i", "old"]);
     cluster.ok(&["image", "create", "i", "-p", "p", "-s", "1M"]);
     assert_refused(open(&start(&mut served)), "renamed or removed");
+
+    served.end();
+    let at = free_address();
+    served.child = spawn(&cluster, &served.socket, &["--listen", &at]);
+    open(&at).expect("without the flag, each connection is a new program's");
 }
 
 #[test]
@@ -129,7 +134,8 @@ fn a_client_outside_the_pid_namespace_stays_fenced() {
     let cluster = TestCluster::with_image(1, 1 << 20);
     let dir = testbed_system::temp_dir();
     let socket = dir.path().join("nbd.sock");
-    let start = || spawn_apart(&cluster, &socket, &["--pid", "--kill-child"], "true");
+    let start =
+        || spawn_apart(&cluster, &socket, &["--pid", "--kill-child"], "set -- \"$@\" --fence-addresses");
     let mut served = Attached { child: start(), socket: socket.clone(), dir };
     let _user = connect(&socket, "i").unwrap();
     served.child.kill().and_then(|()| served.child.wait()).unwrap();
