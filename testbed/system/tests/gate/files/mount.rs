@@ -5,6 +5,7 @@
 mod buffers;
 mod caches;
 mod coherence;
+mod fencing;
 mod helper;
 mod syscalls;
 mod write_back;

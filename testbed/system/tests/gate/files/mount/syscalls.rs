@@ -1,7 +1,7 @@
 //! Ways to read and write that the standard library lacks.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
 use std::ptr::null_mut;
 
@@ -34,6 +34,15 @@ impl Mapping {
         let mut byte = [0];
         reader.read_exact(&mut byte).unwrap();
         byte[0]
+    }
+
+    /// Returns false where `store` would get `SIGBUS`.
+    pub fn try_store(&self, offset: usize, byte: u8) -> bool {
+        assert!(offset < self.len);
+        let (reader, mut writer) = io::pipe().unwrap();
+        writer.write_all(&[byte]).unwrap();
+        // SAFETY: the byte lies within the mapping, and no reference points there.
+        unsafe { libc::read(reader.as_raw_fd(), self.start.wrapping_add(offset).cast(), 1) == 1 }
     }
 
     pub fn store(&self, offset: usize, byte: u8) {
