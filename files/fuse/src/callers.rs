@@ -3,6 +3,11 @@
 use files_gateway::mount::ProcessGroup;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process_group};
+use std::collections::BTreeSet;
+
+/// The place of the flags among the fields of `/proc/THREAD/stat` that follow the name.
+const STAT_FLAGS_INDEX: usize = 6;
+const PF_IO_WORKER: u32 = 0x10;
 
 /// A field of `/proc/THREAD/status`, or `None` if the thread cannot be seen from here.
 fn status(thread: u32, field: &str) -> Option<String> {
@@ -50,4 +55,39 @@ pub fn is_read_ahead(thread: u32, len: u32) -> bool {
     // SAFETY: the call takes no pointer.
     let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
     len > page_bytes as u32 || status(thread, "State:").is_some_and(|state| state.starts_with('D'))
+}
+
+fn is_runnable(thread: u32) -> bool {
+    status(thread, "State:").is_some_and(|state| state.starts_with('R'))
+}
+
+/// The threads of a thread's process.
+fn siblings(thread: u32) -> impl Iterator<Item = u32> {
+    let tasks = std::fs::read_dir(format!("/proc/{thread}/task")).into_iter().flatten().flatten();
+    tasks.filter_map(|task| task.file_name().to_str()?.parse().ok())
+}
+
+/// io_uring repeats a read in a worker thread, which has its creator's name until it first runs. Only its flags tell it apart.
+fn is_io_worker(thread: u32) -> bool {
+    let stat = std::fs::read(format!("/proc/{thread}/task/{thread}/stat")).unwrap_or_default();
+    let stat = String::from_utf8_lossy(&stat);
+    let flags = stat.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(STAT_FLAGS_INDEX));
+    flags.and_then(|flags| flags.parse::<u32>().ok()).is_some_and(|flags| flags & PF_IO_WORKER != 0)
+}
+
+/// This also looks at their io_uring workers, and at the mount's other threads.
+pub fn is_any_runnable(threads: &[u32]) -> bool {
+    let current = rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned();
+    let own = siblings(current).filter(|thread| *thread != current);
+    if threads.iter().copied().chain(own).any(is_runnable) {
+        return true;
+    }
+
+    let mut others = BTreeSet::new();
+    for thread in threads {
+        if !others.contains(thread) {
+            others.extend(siblings(*thread));
+        }
+    }
+    others.into_iter().any(|thread| is_io_worker(thread) && is_runnable(thread))
 }

@@ -91,6 +91,10 @@ impl MountEnv for FuseEnv {
         callers::is_alive(group)
     }
 
+    fn is_any_runnable(&self, threads: &[u32]) -> bool {
+        callers::is_any_runnable(threads)
+    }
+
     fn is_read_ahead(&self, thread: u32, len: u32) -> bool {
         callers::is_read_ahead(thread, len)
     }

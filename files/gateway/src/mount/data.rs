@@ -64,7 +64,7 @@ impl<E: MountEnv> RequestContext<E> {
 
     pub async fn read(&self, offset: u64, len: u32, path: IoPath) -> KernelResult<IoBuf> {
         let inode = self.begin_io(path)?;
-        let page_read = (path == IoPath::PageCache).then(|| inode.shrinkage.begin_read(offset));
+        let page_read = (path == IoPath::PageCache).then(|| self.begin_page_read(&inode, offset, len));
         self.client.flush(self.handle).await;
         if path == IoPath::PageCache {
             // The kernel has taken the size of this host's writes if it asks for their last page.
@@ -83,12 +83,17 @@ impl<E: MountEnv> RequestContext<E> {
         if let Some(page_read) = page_read {
             if bytes.len() < len as usize {
                 self.prepare_short_read(&inode, &page_read, &attr, len, bytes.is_empty()).await?;
-            } else if inode.shrinkage.is_settling(self.client.env.now()) && !self.is_read_ahead(len) {
-                // The caller is on its way to the new end, page by page.
-                inode.shrinkage.pause(self.client.env.now());
             }
+            inode.shrinkage.end_read(&page_read, self.client.env.now());
         }
         Ok(bytes)
+    }
+
+    fn begin_page_read(&self, inode: &KernelInode, offset: u64, len: u32) -> Rc<PageRead> {
+        // This may be the kernel's second try, which cannot be refused.
+        let is_guarded = inode.shrinkage.is_settling(&self.client.env) && !self.is_read_ahead(len);
+        inode.shrinkage.note_reader(self.thread);
+        inode.shrinkage.begin_read(offset, is_guarded)
     }
 
     /// The page cache takes a short read for the end of the file. See `shrinkage`.

@@ -103,6 +103,9 @@ pub trait MountEnv: 'static {
 
     fn is_alive(&self, group: ProcessGroup) -> bool;
 
+    /// Whether one of these threads runs or waits for a CPU, or one that carries their requests or a notification.
+    fn is_any_runnable(&self, threads: &[u32]) -> bool;
+
     /// Whether an unanswered read of pages is known to be one whose error the kernel ignores.
     fn is_read_ahead(&self, thread: u32, len: u32) -> bool;
 }

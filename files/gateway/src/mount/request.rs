@@ -141,7 +141,7 @@ impl<E: MountEnv> RequestContext<E> {
         let attr = self.call(op).await.map_err(errno)?.attr;
 
         if !truncates {
-            self.client.prepare_reply(&attr).await;
+            self.prepare_attr_reply(&attr).await;
         } else if let Some(inode) = self.client.inodes.get(self.handle) {
             // The kernel always takes this size. It suspends write-back until then, which a notification would wait for.
             if !inode.is_populated.get() {
@@ -158,6 +158,15 @@ impl<E: MountEnv> RequestContext<E> {
         // A notification does not make the kernel discard the reply to a `SETATTR`.
         let attr_timeout = if is_stat { self.client.attr_timeout(&attr) } else { Duration::ZERO };
         Ok(TimedAttr { attr, attr_timeout, name_timeout: Duration::ZERO })
+    }
+
+    async fn prepare_attr_reply(&self, attr: &Attr) {
+        if let Some(inode) = self.client.inodes.get(attr.handle)
+            && self.client.is_open(self.client.live(attr.handle.inode))
+        {
+            inode.shrinkage.note_reader(self.thread);
+        }
+        self.client.prepare_reply(attr).await;
     }
 
     pub fn without_timeouts(&self, attr: &Attr) -> TimedAttr {
@@ -194,7 +203,7 @@ impl<E: MountEnv> RequestContext<E> {
             child = self.client.call(&self.credentials, handle, None, Op::GetAttr).await.map_err(errno)?.attr;
         }
 
-        self.client.prepare_reply(&child).await;
+        self.prepare_attr_reply(&child).await;
         Ok(child)
     }
 

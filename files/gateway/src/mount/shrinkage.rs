@@ -13,14 +13,27 @@ use reactor::Mono;
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 
-/// A reply takes effect only when its thread runs again.
-const PAUSE_MS: u64 = 50;
+/// A reply takes effect only when its thread runs again. So a pause lasts at least this long, and until no reader waits for a CPU.
+const PAUSE_MS: u64 = 30;
+/// How long a short read waits for threads that stay runnable. They may simply be computing.
+const SCHEDULING_WAIT_MS_MAX: u64 = 2_000;
+/// Threads are looked at one by one, and one may wake another in between.
+const IDLE_POLLS_MIN: u32 = 3;
 const POLL_MS: u64 = 5;
+/// How many of the threads that have last used a file are waited for.
+const READERS_MAX: usize = 32;
 
 /// A read of pages that is in flight.
 pub struct PageRead {
     offset: u64,
-    is_short: Cell<bool>,
+    /// The file does not settle before this read is answered.
+    is_guarded: Cell<bool>,
+}
+
+#[derive(Clone, Copy)]
+struct Pause {
+    next_poll: Mono,
+    idle_polls: u32,
 }
 
 #[derive(Default)]
@@ -28,45 +41,80 @@ pub struct Shrinkage {
     /// A size from before a truncation that the kernel may still have, or 0.
     pub former_size: Cell<u64>,
     reads: RefCell<Vec<Weak<PageRead>>>,
-    paused_until: Cell<Mono>,
+    readers: RefCell<Vec<u32>>,
+    pause: Cell<Option<Pause>>,
+    last_short_read: Cell<Mono>,
 }
 
 impl Shrinkage {
+    /// Notes a thread that asks for pages or attributes.
+    pub fn note_reader(&self, thread: u32) {
+        let mut readers = self.readers.borrow_mut();
+        readers.retain(|reader| *reader != thread);
+        readers.insert(0, thread);
+        readers.truncate(READERS_MAX);
+    }
+
     /// The read counts until the result is dropped.
-    pub fn begin_read(&self, offset: u64) -> Rc<PageRead> {
-        let read = Rc::new(PageRead { offset, is_short: Cell::new(false) });
+    pub fn begin_read(&self, offset: u64, is_guarded: bool) -> Rc<PageRead> {
+        let read = Rc::new(PageRead { offset, is_guarded: is_guarded.into() });
         let mut reads = self.reads.borrow_mut();
         reads.retain(|read| read.strong_count() > 0);
         reads.push(Rc::downgrade(&read));
         read
     }
 
+    /// This precedes the reply. The thread of a guarded read may be on its way to the new end, page by page.
+    pub fn end_read(&self, read: &PageRead, now: Mono) {
+        if read.is_guarded.get() {
+            self.begin_pause(now);
+        }
+    }
+
     fn has_read(&self, matches: impl Fn(&PageRead) -> bool) -> bool {
         self.reads.borrow().iter().filter_map(Weak::upgrade).any(|read| matches(&read))
     }
 
-    pub fn is_settling(&self, now: Mono) -> bool {
-        now < self.paused_until.get() || self.has_read(|read| read.is_short.get())
+    fn begin_pause(&self, now: Mono) {
+        self.pause.set(Some(Pause { next_poll: now.plus_ms(PAUSE_MS), idle_polls: 0 }));
+    }
+
+    /// Returns whether a pause still lasts.
+    fn poll_pause(&self, env: &impl MountEnv) -> bool {
+        let Some(pause) = self.pause.get() else { return false };
+        let now = env.now();
+        if now < pause.next_poll {
+            return true;
+        }
+
+        let may_wait = now < self.last_short_read.get().plus_ms(SCHEDULING_WAIT_MS_MAX);
+        let is_busy = may_wait && env.is_any_runnable(&self.readers.borrow());
+        let idle_polls = if is_busy { 0 } else { pause.idle_polls + 1 };
+
+        let lasts = may_wait && idle_polls < IDLE_POLLS_MIN;
+        self.pause.set(lasts.then_some(Pause { next_poll: now.plus_ms(POLL_MS), idle_polls }));
+        lasts
+    }
+
+    pub fn is_settling(&self, env: &impl MountEnv) -> bool {
+        self.has_read(|read| read.is_guarded.get()) || self.poll_pause(env)
     }
 
     pub async fn wait_until_settled(&self, env: &impl MountEnv) {
-        while self.is_settling(env.now()) {
+        while self.is_settling(env) {
             env.sleep(POLL_MS).await;
         }
-    }
-
-    pub fn pause(&self, now: Mono) {
-        self.paused_until.set(now.plus_ms(PAUSE_MS));
     }
 
     /// Waits until a short read may be answered or refused. Nothing may be awaited between this and the reply.
     pub async fn wait_for_turn(&self, env: &impl MountEnv, read: &PageRead) {
-        read.is_short.set(true);
-        self.pause(env.now());
+        self.last_short_read.set(env.now());
+        read.is_guarded.set(true);
+        self.begin_pause(env.now());
 
-        while env.now() < self.paused_until.get() || self.has_read(|other| other.offset < read.offset) {
+        while self.has_read(|other| other.offset < read.offset) || self.poll_pause(env) {
             env.sleep(POLL_MS).await;
         }
-        self.pause(env.now());
+        self.begin_pause(env.now());
     }
 }

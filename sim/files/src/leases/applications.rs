@@ -50,6 +50,10 @@ pub enum Job {
 }
 
 impl Job {
+    /// These meet their races only under a well-aimed fault.
+    pub const RACY: [Self; 5] =
+        [Self::WriteJournal, Self::ReadLog, Self::Archive, Self::WriteState, Self::HoldConfig];
+
     pub const ORDINARY: [Self; 12] = [
         Self::WriteState,
         Self::ReadState,

@@ -8,11 +8,15 @@ use std::task::Poll;
 use volume_client::{Promise, promise};
 
 const PREEMPTION_MS_MAX: u64 = 10;
+/// The same on a host that is overloaded for a moment.
+const LONG_PREEMPTION_MS_MAX: u64 = 150;
 
 pub struct Clock {
     now: Cell<Mono>,
     speed_percent: u64,
     timers: RefCell<BTreeMap<Mono, Vec<Promise<()>>>>,
+    /// How many threads wait for a CPU.
+    pub preempted: Cell<u32>,
     pub rng: RefCell<Stream>,
 }
 
@@ -22,6 +26,7 @@ impl Clock {
             now: Cell::default(),
             speed_percent: rng.between(95, 105),
             timers: RefCell::default(),
+            preempted: Cell::new(0),
             rng: rng.into(),
         }
     }
@@ -54,7 +59,10 @@ impl Clock {
     /// Sometimes delays a thread, as a scheduler does.
     pub async fn preempt(&self) {
         if self.below(8) == 0 {
-            self.sleep(self.below(PREEMPTION_MS_MAX)).await;
+            let ms_max = if self.below(4) == 0 { LONG_PREEMPTION_MS_MAX } else { PREEMPTION_MS_MAX };
+            self.preempted.update(|count| count + 1);
+            self.sleep(self.below(ms_max)).await;
+            self.preempted.update(|count| count - 1);
         }
     }
 

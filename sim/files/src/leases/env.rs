@@ -156,6 +156,10 @@ impl MountEnv for SimEnv {
         true
     }
 
+    fn is_any_runnable(&self, _: &[u32]) -> bool {
+        self.clock.preempted.get() > 0
+    }
+
     fn is_read_ahead(&self, thread: u32, len: u32) -> bool {
         u64::from(len) > PAGE_BYTES || self.in_disk_sleep.borrow().contains(&thread)
     }

@@ -40,7 +40,16 @@ impl Process {
     }
 
     pub fn change(&self, directory: Handle, op: Op) -> Syscall<'_> {
-        Box::pin(async move { self.request(directory, None).call_for_body(op).await.map(drop) })
+        Box::pin(async move {
+            let inode = self.mount.env.cached(directory);
+            while inode.is_changing.replace(true) {
+                self.mount.env.sleep(1).await;
+            }
+
+            let result = self.request(directory, None).call_for_body(op).await;
+            inode.is_changing.set(false);
+            result.map(drop)
+        })
     }
 
     pub fn lookup<'a>(&'a self, directory: Handle, name: &'a str) -> Syscall<'a, Option<Handle>> {

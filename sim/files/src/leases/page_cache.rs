@@ -29,6 +29,8 @@ pub struct CachedInode {
     /// A reply changes no attribute if this has risen since its request was made.
     pub attr_version: Cell<u64>,
     pub pages: RefCell<BTreeMap<u64, Page>>,
+    /// The kernel makes one change at a time in a directory.
+    pub is_changing: Cell<bool>,
     /// An invalidation waits for a dirty page.
     pub needs_write_back: Cell<bool>,
 }

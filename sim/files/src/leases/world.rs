@@ -68,6 +68,8 @@ pub struct World {
     bug: Option<Bug>,
     snapshot_requested_at: Option<Tick>,
     scenario: Scenario,
+    /// Half of a seed's applications are of one kind, so that they meet.
+    favourite: Job,
     board: Rc<Scoreboard>,
     /// The clients whose locks an administrator breaks, each with its host.
     evicted: BTreeMap<ClientId, usize>,
@@ -111,6 +113,7 @@ impl Simulation for World {
             },
             bug,
             snapshot_requested_at: None,
+            favourite: Job::RACY[seed as usize % Job::RACY.len()],
             board: Rc::default(),
             evicted: BTreeMap::new(),
             last_connection: 0,

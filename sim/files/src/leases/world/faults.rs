@@ -92,7 +92,8 @@ impl World {
         }
 
         if self.rng.below(400) == 0 {
-            let job = self.rng.pick(&Job::ORDINARY).copied().filter(|_| has_conflicts);
+            let drawn = if self.rng.coin() { Some(&self.favourite) } else { self.rng.pick(&Job::ORDINARY) };
+            let job = drawn.copied().filter(|_| has_conflicts);
             self.start_job(host, job.unwrap_or(Job::WritePrivate));
             if job == Some(Job::ReadLog) {
                 self.start_job(host, Job::ReadLog);
