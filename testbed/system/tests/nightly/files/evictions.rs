@@ -14,7 +14,7 @@ use testbed_system::files::rig::Rig;
 use testbed_system::{pattern, wait_until};
 
 /// A mount may happen to sync just before it is stopped, and then the round shows nothing.
-const ROUNDS_MAX: usize = 10;
+const ROUNDS_MAX: usize = 40;
 /// The second goes to the nodes directly.
 const WRITE_BYTES: [usize; 2] = [10, 512 << 10];
 

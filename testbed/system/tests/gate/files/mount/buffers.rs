@@ -14,15 +14,17 @@ fn every_quota_fails_the_write_itself_and_keeps_all_that_was_answered() {
     let rig = Rig::small(1);
     let mount = Mounted::new(&rig.cluster, "home", "a", WRITE_BACK);
 
+    fs::create_dir(mount.at("dir")).unwrap();
+
     // Each limit is lower than those before it.
-    for (account, limit) in [("--tree /", 3 * QUOTA), ("--group 0", 2 * QUOTA), ("--user 0", QUOTA)] {
+    for (account, limit) in [("--tree /dir", 3 * QUOTA), ("--group 0", 2 * QUOTA), ("--user 0", QUOTA)] {
         rig.cluster.run(&format!("fs quota set home {account} --bytes {limit}"));
-        let mut filler = open(mount.at("filler"));
+        let mut filler = open(mount.at("dir/filler"));
         for _ in 0..limit / BLOCK.len() {
             filler.write_all(&BLOCK).unwrap();
         }
 
-        assert_eq!(errno(open(mount.at("new")).write_all(b"x")), Errno::DQUOT, "{account}");
+        assert_eq!(errno(open(mount.at("dir/new")).write_all(b"x")), Errno::DQUOT, "{account}");
         filler.sync_all().unwrap();
         assert_eq!(filler.metadata().unwrap().len(), limit as u64);
         filler.set_len(0).unwrap();
