@@ -1,13 +1,16 @@
 //! Mounts whose cache leases have *lapsed*: they expired, or a grace period ended without the mount. Others go on, but the mount may
 //! come back with buffers, and with opens that it has not registered. A lapse ends when the mount subscribes again, or has no client left.
 //!
+//! An *uncached* mount has no leases, but its last opens die with their leader. So each new leader gives it a lapse, until it has
+//! repeated them.
+//!
 //! The invariants:
 //!
 //! - A file counts as untouched only if no other gateway has changed it since the lapse began.
 //! - Each lapse has a row in `settings`. It vouches for the rows of its touched files only while those are complete.
 
 use files_protocol::{Inode, Op};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use volume::{Database, Result};
 use wire::HoldNumber;
 
@@ -15,6 +18,8 @@ use wire::HoldNumber;
 /// A leader of an older release does not renew it, and so leaves it void.
 const LAPSE: &str = "lapsed holder ";
 const INCOMPLETE: u64 = 0;
+/// The value for an uncached mount. No hold gets this far.
+const UNCACHED: u64 = 1 << 62;
 /// The gateway and an inode follow this prefix. The value is a `ChangeKind`.
 const TOUCHED: &str = "touched ";
 /// The most rows of touched files, for all lapses together.
@@ -76,6 +81,7 @@ struct Lapse {
 #[derive(Default)]
 pub(crate) struct Lapses {
     by_gateway: BTreeMap<u64, Lapse>,
+    uncached: BTreeSet<u64>,
     listed: usize,
     /// An upper bound of the rows of touched files.
     stored: usize,
@@ -114,6 +120,10 @@ impl Lapses {
     ) -> Result<Self> {
         let mut lapses = Self::default();
         for (gateway, value) in numbered_settings(db, LAPSE)? {
+            if value == UNCACHED {
+                lapses.uncached.insert(gateway);
+            }
+
             let rows = numbered_settings(db, &touched_prefix(gateway))?;
             lapses.stored += rows.len();
 
@@ -149,8 +159,27 @@ impl Lapses {
         Ok(())
     }
 
+    /// Notes that a mount opens a file without being subscribed. Returns whether that has changed a row.
+    pub(crate) fn note_uncached(&mut self, db: &Database, gateway: u64) -> Result<bool> {
+        if self.uncached.contains(&gateway) || self.contains(gateway) {
+            return Ok(false);
+        }
+
+        db.set(&setting_of(gateway), UNCACHED)?;
+        Ok(self.uncached.insert(gateway))
+    }
+
+    /// Notes that a gateway has repeated its opens. Returns whether that ends its lapse.
+    pub(crate) fn note_reopened(&mut self, gateway: u64) -> bool {
+        self.uncached.contains(&gateway) && self.by_gateway.remove(&gateway).is_some()
+    }
+
     /// Returns whether the gateway's leases had lapsed.
     pub(crate) fn end(&mut self, db: &Database, gateway: u64) -> Result<bool> {
+        if self.uncached.remove(&gateway) {
+            db.attempt(|| db.execute("DELETE FROM settings WHERE name = ?", [setting_of(gateway)]))?;
+        }
+
         let Some(lapse) = self.by_gateway.remove(&gateway) else { return Ok(false) };
         self.listed -= lapse.files.listed() + lapse.touched.map_or(0, |touched| touched.len());
 
@@ -206,7 +235,7 @@ impl Lapses {
     }
 
     pub(crate) fn gateways(&self) -> Vec<u64> {
-        self.by_gateway.keys().copied().collect()
+        self.by_gateway.keys().chain(&self.uncached).copied().collect()
     }
 
     pub(crate) fn contains(&self, gateway: u64) -> bool {

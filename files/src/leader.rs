@@ -508,6 +508,8 @@ impl FileSystemVolume {
         waiting: &mut Waiting,
         outbox: &mut Outbox<Answer>,
     ) -> Result<bool> {
+        self.track_uncached(&queued.request)?;
+
         let Request { reply_to, gateway, ref call } = queued.request;
         let key = call.credentials.idempotency_key;
         let may_be_volatile = !self.state.must_commit && key.is_some() && call.op.may_be_volatile();

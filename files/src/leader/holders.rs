@@ -8,7 +8,7 @@ use crate::Bug;
 use crate::lapses::{Lapses, LeasedFiles};
 use crate::leases::expiry_of;
 use crate::state::{Outcome, Progress};
-use files_protocol::{Answer, Body, Error, FOURTH_FORMAT, Inode, LEASE_TERM_MS, LeaseMode};
+use files_protocol::{Answer, Body, Create, Error, FOURTH_FORMAT, Inode, LEASE_TERM_MS, LeaseMode, Op};
 use reactor::Mono;
 use std::collections::BTreeSet;
 use volume::{Outbox, Result, require};
@@ -130,14 +130,36 @@ impl FileSystemVolume {
         Ok(())
     }
 
+    /// Follows the opens of uncached mounts. On a new connection their repetitions precede all other requests.
+    pub(super) fn track_uncached(&mut self, request: &Request) -> Result {
+        let Request { gateway, ref call, .. } = *request;
+        let is_holder = self.leases.mode(gateway).is_some() || self.is_timely(gateway);
+        let state = &mut self.state;
+        if is_holder || state.db.format() < FOURTH_FORMAT || state.is_snapshot() {
+            return Ok(());
+        }
+
+        if !call.op.changes_client_state() && state.lapses.note_reopened(gateway) {
+            state.retention.unpin_all(state.now.mono);
+        }
+
+        let is_open = matches!(call.op, Op::Open { .. } | Op::Create(Create { open: true, .. }));
+        if is_open && call.credentials.is_kernel_checked {
+            let has_stored = state.db.attempt(|| state.lapses.note_uncached(&state.db, gateway))?;
+            state.must_commit |= has_stored == Some(true);
+        }
+        Ok(())
+    }
+
     /// A mount without a client has no open files, and can flush nothing.
     pub(super) fn end_abandoned_lapses(&mut self) -> Result {
-        if self.state.lapses.is_empty() {
+        let gateways = self.state.lapses.gateways();
+        if gateways.is_empty() {
             return Ok(());
         }
 
         let present = self.state.gateways_with_clients();
-        for gateway in self.state.lapses.gateways() {
+        for gateway in gateways {
             if !present.contains(&gateway) {
                 self.end_lapse(gateway)?;
             }

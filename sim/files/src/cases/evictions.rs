@@ -160,3 +160,23 @@ fn a_removed_file_waits_for_a_mount_that_may_have_it_open() {
         });
     }
 }
+
+#[test]
+fn an_open_that_dies_with_its_leader_waits_for_its_uncached_mount() {
+    holds_without(Bug::ForgetLapsedOpens, |mut scene| {
+        scene.ask(MOUNT, ROOT, Op::Subscribe(None)).unwrap();
+        let [file, _] = ["file", "unused"].map(|name| scene.volume.put(name));
+        let open = Op::Open { read: true, write: false };
+        scene.ask(MOUNT, file, open.clone()).unwrap();
+
+        scene.take_over();
+        for name in ["file", "unused"] {
+            scene.ask(OTHER, ROOT, remove(name)).unwrap();
+        }
+        scene.outage("wwtww");
+
+        let is_kept = scene.ask(MOUNT, file, open).is_ok() && scene.read(MOUNT, file).is_ok();
+        scene.volume.pass(15);
+        is_kept && scene.volume.blocks() == 1
+    });
+}
