@@ -123,7 +123,7 @@ fn every_planted_bug_of_shards_is_noticed() {
     };
     assert_eq!(noticed(None, 20), None);
     for bug in Bug::of_shards().iter().filter(|bug| **bug != Bug::TentativeIsSoonFree) {
-        let why = noticed(Some(*bug), SEEDS).unwrap_or_else(|| panic!("not noticed: {}", bug.name()));
+        let why = noticed(Some(*bug), SEEDS_MAX).unwrap_or_else(|| panic!("not noticed: {}", bug.name()));
         println!("{}: {why:.150}", bug.name());
     }
 }
