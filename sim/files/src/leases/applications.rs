@@ -21,6 +21,8 @@ const CONFIG: &str = "config";
 const ARCHIVE: &str = "archive";
 
 const QUOTA_BYTES: u64 = 32 * BLOCK;
+/// This outlasts most partitions.
+const LONG_PAUSE_MS: u64 = 16_000;
 const LOG_PAGES: u64 = 20;
 const WHOLE_FILE: u32 = 1 << 16;
 
@@ -377,7 +379,7 @@ impl Application {
         copy.close().await?;
         if self.below(2) == 0 {
             self.expose_to(Job::Archive);
-            self.pause(12_000).await;
+            self.process.mount.env.sleep(LONG_PAUSE_MS).await;
         }
 
         self.process.change(home, Op::Remove { name: name.into(), mode: RemoveMode::File }).await?;

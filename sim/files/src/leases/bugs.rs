@@ -1,5 +1,6 @@
 //! The planted bugs that this simulation has to see.
 
+use super::applications::Job;
 use files_gateway::mount;
 
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +30,24 @@ impl Bug {
         Self::Mount(mount::Bug::ShortReadAtOnce),
         Self::Mount(mount::Bug::LockBeforeRelease),
     ];
+
+    /// The application that is meant to notice a rare bug. A hunt skips the seeds that favour another.
+    pub fn victim(self) -> Option<Job> {
+        match self {
+            Self::Leader(files::Bug::FlushOverLaterChange | files::Bug::SnapshotWithoutRecall) => {
+                Some(Job::WriteState)
+            }
+            Self::Leader(files::Bug::ReplayPastRefusal) | Self::Mount(mount::Bug::RemoveAfterLoss) => {
+                Some(Job::Archive)
+            }
+            Self::Leader(files::Bug::ServeEvictedClient) | Self::Mount(mount::Bug::WriteAfterEviction) => {
+                Some(Job::WriteJournal)
+            }
+            Self::Leader(files::Bug::ForgetLapsedOpens) => Some(Job::HoldConfig),
+            Self::Mount(mount::Bug::ShortReadAtOnce) => Some(Job::ReadLog),
+            _ => None,
+        }
+    }
 
     pub fn of_leader(self) -> Option<files::Bug> {
         if let Self::Leader(bug) = self { Some(bug) } else { None }

@@ -126,6 +126,10 @@ impl Simulation for World {
     }
 
     fn run(&mut self) -> Checked {
+        if self.bug.and_then(Bug::victim).is_some_and(|victim| victim != self.favourite) {
+            return Ok(());
+        }
+
         let broken = reactor::invariant::broken();
         self.set_up()?;
         while self.now.mono_ms() < RUN_MS {
