@@ -26,7 +26,9 @@ pub use world::World;
 use files_protocol::{Handle, Inode};
 
 /// The first host caches nothing, and reads everything in the end.
-const HOSTS: usize = 6;
+const HOSTS: usize = 7;
+/// This host stands for an NFS server. It caches only under delegations, and opens no file as a mount.
+const NFS_HOST: usize = HOSTS - 1;
 
 /// A handle as a mount makes it, for any generation.
 fn handle_of(inode: Inode) -> Handle {

@@ -11,7 +11,7 @@ use super::host::{Host, Incoming};
 use super::kernel::Process;
 use super::promises::Tick;
 use super::tree::FIRST_MODE;
-use super::{HOSTS, handle_of, programs};
+use super::{HOSTS, NFS_HOST, handle_of, programs};
 use crate::image::{BLOCK, Blocks, Image, Shared, device};
 use crate::world::{Counts, ask, words};
 use crate::{Checked, Simulation, cuts};
@@ -191,7 +191,7 @@ impl World {
         for host in 0..HOSTS {
             let mode = self.rng.weighted((1, LeaseMode::Cache), &[(2, LeaseMode::Buffered)]);
             self.mounts.push(Host::new(
-                (host > 0).then_some(mode),
+                (1..NFS_HOST).contains(&host).then_some(mode),
                 &tops,
                 self.image.clone(),
                 self.bug.and_then(Bug::of_mount),
@@ -230,8 +230,11 @@ impl World {
     }
 
     fn start_job(&mut self, host: usize, job: Job) {
-        // A gateway has one subscription, and only the first host's is free.
-        let host = if job == Job::CacheState { 0 } else { host };
+        let host = match job {
+            Job::CacheState => NFS_HOST,
+            _ if host == NFS_HOST => 0,
+            _ => host,
+        };
         let pid = self.board.promises.borrow_mut().tick() as u32;
         self.log(format!("{job:?} {pid} starts on host {host}"));
         self.count("applications", 1);
