@@ -187,6 +187,7 @@ impl<E: MountEnv> MountClient<E> {
         let key = u128::from(self.env.random()) << u64::BITS | u128::from(self.env.random());
         let once = Some(IdempotencyKey(key.to_be_bytes()));
 
+        let mut may_revive = fh.is_some();
         loop {
             self.check_not_fenced(handle, fh)?;
             let id = self.state.borrow().id;
@@ -199,6 +200,13 @@ impl<E: MountEnv> MountClient<E> {
             let client = if needs_lease { Some(id) } else { None };
             match request(&Credentials { client, idempotency_key: once, ..credentials.clone() }).await {
                 Err(Error::Expired) if needs_lease => self.handle_eviction(id),
+                // The file was opened under its lease while this mount removed it, and its registration is still under way.
+                Err(Error::Stale) if needs_lease && may_revive => {
+                    may_revive = false;
+                    Box::pin(self.env.call(&kernel_credentials(), handle, Op::Revive))
+                        .await
+                        .map_err(|_| Error::Stale)?;
+                }
                 answer => return answer,
             }
         }
