@@ -1,12 +1,12 @@
 //! What a person is told of forgotten changes to images (`placement::skips`), and how the skips end.
 
-use crate::problems::name_of;
-use crate::restored::record_json;
+use crate::names::name_of;
 use crate::txn::disks::is_retired;
-use crate::txn::listed;
+use crate::txn::{listed, put};
 use crate::view::View;
 use placement::Node;
 use placement::skips::{FINDINGS_MAX, Forgotten, SKIPS};
+use reactor::invariant::OrBug;
 use std::collections::BTreeMap;
 use wire::NodeId;
 use wire::control::Write;
@@ -60,6 +60,8 @@ pub fn absent_nodes(view: &View) -> Vec<NodeId> {
 
 /// The write that ends all skips, if there are any. The objects of forgotten images and pools are then erased.
 pub fn end_skips(view: &View) -> Option<Write> {
-    let value = record_json(&view.skips().ended());
-    (!view.skips().open.is_empty()).then(|| Write::Put { key: SKIPS.to_owned(), value, lease: None })
+    if view.skips().open.is_empty() {
+        return None;
+    }
+    put(SKIPS.to_owned(), &view.skips().ended()).ok().or_bug()
 }
