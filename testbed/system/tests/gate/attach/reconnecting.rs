@@ -104,6 +104,10 @@ fn users_of_a_service_that_was_away(flags: &[&str], kill: bool) {
     if kill {
         served.child.kill().and_then(|()| served.child.wait()).unwrap();
         wait_for_lease_end(&cluster);
+        // A sharer has no lease, and the kernel closes the sockets of a ring some time after its process.
+        wait_until("the node to lose the service's connections", || {
+            cluster.data("image ls").as_array().unwrap().iter().all(|image| image["users"][0].is_null())
+        });
     } else {
         served.end();
     }
