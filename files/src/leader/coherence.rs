@@ -43,7 +43,11 @@ impl FileSystemVolume {
         }
 
         let written = matches!(progress, Progress::Writing { .. }).then_some(inode);
-        self.note_change_during_lapses(gateway, written, ChangeKind::of(&call.op))?;
+        // A file's names are nothing that a late buffer could overwrite, so rotating a log evicts nobody.
+        if !matches!(call.op, Op::Link { .. } | Op::Rename { .. }) {
+            self.note_change_during_lapses(gateway, written, ChangeKind::of(&call.op))?;
+        }
+
         for inode in self.state.changed_inodes().into_iter().chain(written) {
             self.leases.note_change(gateway, inode);
             self.acquire_unasked(gateway, inode, Access::Change);

@@ -37,6 +37,11 @@ fn an_outage_without_a_conflict_costs_nothing() {
         scene.read(OTHER, file).unwrap();
         scene.ask(OTHER, idle, write(Some(0), b"other")).unwrap();
         scene.ask(OTHER, log, write(None, b"a")).unwrap();
+        scene.ask(OTHER, ROOT, Op::Link { name: b"link".into(), file }).unwrap();
+        let mode = files_protocol::RenameMode::Replace;
+        scene
+            .ask(OTHER, ROOT, Op::Rename { name: b"log".into(), to: ROOT, to_name: b"log.1".into(), mode })
+            .unwrap();
         // One more service gets the hold, and dies before its first commit.
         scene.volume.image.borrow_mut().fence();
         scene.outage("tt");

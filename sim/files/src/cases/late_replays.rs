@@ -5,7 +5,7 @@ use super::*;
 use files::Bug;
 
 /// A write of this length grows the file. A mere overwrite would make it hot, and be committed.
-const LONGER: [u8; 20_000] = [1; _];
+static LONGER: [u8; 20_000] = [1; _];
 
 fn mkdir(name: &str) -> Op {
     Op::Create(Create::new(name.as_bytes(), FileKind::Directory, 0o755))
