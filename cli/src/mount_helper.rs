@@ -17,7 +17,7 @@ const EX_FAIL: u8 = 32;
 
 /// This ends before the 90 s that systemd gives a mount.
 const DEFAULT_WAIT_S: u32 = 60;
-const OPTIONS: &str = "writeback, nocache, ro, rw, noexec, exec, allow_other, deny_write, norestart, remount, cluster=HOST:PORT, key_file=FILE, transport=NAME and wait=SECONDS";
+const OPTIONS: &str = "writeback, nocache, ro, rw, noexec, exec, allow_other, deny_write, restart, remount, cluster=HOST:PORT, key_file=FILE, transport=NAME and wait=SECONDS";
 /// Options for mount(8) and systemd, beside those that begin with `x-`.
 const USERSPACE: &[&str] = &[
     "defaults", "_netdev", "auto", "noauto", "nofail", "user", "nouser", "users", "owner", "group", "comment",
@@ -148,7 +148,7 @@ impl HelperArgs {
 
     /// Of two options that contradict each other, the later one counts.
     fn flags(&self) -> Result<Vec<String>, String> {
-        let mut switches = BTreeMap::from([("--verbose", self.verbose), ("--restart", true)]);
+        let mut switches = BTreeMap::from([("--verbose", self.verbose)]);
         let mut values = BTreeMap::from([("--wait", DEFAULT_WAIT_S.to_string())]);
         let mut addresses = Vec::new();
         let mut is_sync = false;
@@ -180,8 +180,8 @@ impl HelperArgs {
                 ("deny_write", "") => {
                     switches.insert("--deny-write", true);
                 }
-                ("restart" | "norestart", "") => {
-                    switches.insert("--restart", name == "restart");
+                ("restart", "") => {
+                    switches.insert("--restart", true);
                 }
                 ("cluster", _) => addresses.push(check(!value.is_empty(), "the address of a node")?),
                 ("key_file", _) => {

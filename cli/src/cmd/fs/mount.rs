@@ -51,7 +51,7 @@ pub struct MountArgs {
     /// Do not unmount on SIGTERM or SIGINT: programs get errors, and cannot write into the directory below
     #[arg(long)]
     keep_mounted: bool,
-    /// Mount again whenever the mount's process dies
+    /// Mount again whenever the mount's process dies. Not with writeback
     #[arg(long)]
     restart: bool,
     /// Once mounted, log to the journal as drystone-mount
@@ -78,6 +78,11 @@ enum CacheOption {
 pub(super) fn mount(global: &Global, args: MountArgs) -> Result<(), Error> {
     if files_fuse::is_watchdog() {
         return files_fuse::watch(std::io::stdin(), &args.dir, args.journal).map_err(from_fuse);
+    }
+
+    if args.restart && matches!(args.options.last(), Some(CacheOption::Writeback)) {
+        let why = "restart does not go with writeback: programs would go on without the writes that died with the mount";
+        return Err(Error::refused(format!("mount {}", args.name), why));
     }
 
     let (volume, _) = split_source(&args.name);

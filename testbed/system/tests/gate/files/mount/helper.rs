@@ -131,7 +131,8 @@ fn a_killed_mount_comes_back_with_its_flags_and_never_uncovers_its_directory() {
     let rig = Rig::small(1);
     let script = r#"
         touch a/below
-        mount -t drystone home:/ a
+        fails 32 "does not go with writeback" mount -t drystone -o restart,writeback home:/ a
+        mount -t drystone -o restart home:/ a
         echo kept >a/file
         mount -o remount,ro a
 
