@@ -13,6 +13,7 @@ use client::{AdminDone, AdminTicket, ClientCore, ImageHandle, IoDone, IoError, O
 use engine_control::txn::clones::{self, NewClone};
 use engine_control::txn::snapshots::{self, NewSnapshot};
 use engine_control::txn::{self, AdminError, Keys, images};
+use placement::layers::{SNAPSHOTS, Snapshot};
 use placement::{Image, key};
 use reactor::{Env, Event, Service};
 use sim_env::clock::{MS, NodeClock, SEC};
@@ -220,6 +221,13 @@ fn id_of(keys: &Keys, name: &str) -> ImageId {
     images.iter().find(|image| image.name == name).map_or(ImageId(0), |image| image.id)
 }
 
+/// The layer of an image's only snapshot. It is not the base if numbers were skipped before.
+fn layer_of(keys: &Keys, image: ImageId) -> Layer {
+    let snapshots = keys.all::<Snapshot>(SNAPSHOTS).unwrap_or_default();
+    let snapshot = snapshots.iter().find(|snapshot| snapshot.image == image);
+    snapshot.map_or(Layer::BASE, |snapshot| snapshot.lineage.layer)
+}
+
 /// What the harness does with the ballast.
 struct Script<'a> {
     world: &'a mut World,
@@ -338,7 +346,14 @@ impl Script<'_> {
                 let (image, name, pool) = (id_of(keys, GOLD), name.clone(), POOL.to_owned());
                 Ok(clones::create(
                     keys,
-                    &NewClone { image, layer: Layer::BASE, name, pool, names_pool: None, size_bytes: None },
+                    &NewClone {
+                        image,
+                        layer: layer_of(keys, image),
+                        name,
+                        pool,
+                        names_pool: None,
+                        size_bytes: None,
+                    },
                     0,
                 )?
                 .1)
@@ -370,7 +385,7 @@ impl Script<'_> {
         let written = self.fill()?;
         self.snapshot(PLAIN)?;
         self.try_discards(written)?;
-        self.remove(|keys| snapshots::remove(keys, plain, Layer::BASE))?;
+        self.remove(|keys| snapshots::remove(keys, plain, layer_of(keys, plain)))?;
         let all = self.all_of_plain();
         self.insist(Action::Discard, all)?;
         self.await_gone(&[plain])?;
