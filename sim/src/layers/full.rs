@@ -42,8 +42,8 @@ const CLONES: usize = 6;
 const DATA: u8 = 0xb5;
 /// Writes in flight, which have to fit between `full` and the reserve, and other operations.
 const DEPTH: (usize, usize) = (3, 16);
-/// Operations that have `LIMIT_NS` together.
-const BATCH: usize = 2000;
+/// Operations that have `LIMIT_NS` together, for each one in flight. A stalled connection holds up few in flight sooner than many.
+const BATCH_PER_DEPTH: usize = 125;
 /// For those, and for space to return.
 const LIMIT_NS: u64 = 120 * SEC;
 
@@ -141,13 +141,15 @@ impl Jobs {
     }
 }
 
+fn depth_of(action: Action) -> usize {
+    if action == Action::Write { DEPTH.0 } else { DEPTH.1 }
+}
+
 impl Porter {
     /// Starts the next job; `None` when that cannot be done now.
     fn start_next(&mut self, env: &mut dyn Env, jobs: &mut Jobs) -> Option<()> {
         let &(action, Extent { ref image, offset, len }) = jobs.waiting.front()?;
-        if self.opening.is_some()
-            || jobs.in_flight.len() >= if action == Action::Write { DEPTH.0 } else { DEPTH.1 }
-        {
+        if self.opening.is_some() || jobs.in_flight.len() >= depth_of(action) {
             return None;
         }
         let Some(&handle) = self.handles.get(image) else {
@@ -249,12 +251,13 @@ impl Script<'_> {
         let jobs = self.jobs.clone();
         jobs.borrow_mut().waiting.extend(all.into_iter().map(|extent| (action, extent)));
         // Thousands of them take their time on a bad network.
+        let batch = BATCH_PER_DEPTH * depth_of(action);
         let count = || jobs.borrow().left();
         while let left @ 1.. = count() {
             self.world.until(LIMIT_NS, "the ballast's operations", |_| {
                 let jobs = jobs.borrow();
                 let next = jobs.in_flight.values().next().or(jobs.waiting.front());
-                next.filter(|_| jobs.left() + BATCH > left).map(|job| format!("{job:?}"))
+                next.filter(|_| jobs.left() + batch > left).map(|job| format!("{job:?}"))
             })?;
         }
         let Jobs { outcome, wrong, .. } = jobs.take();
