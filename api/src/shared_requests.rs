@@ -167,7 +167,7 @@ impl SharedRequest {
         })
     }
 
-    /// Stores the response, or without one removes the record. It connects anew, since the operation may have changed the secret.
+    /// Stores the response, or without one removes the record. It connects again, since the operation may have changed the secret.
     fn conclude(&self, output: Option<&TaskResult>) -> Result<(), Error> {
         let mut cluster = self.own.connect()?;
         let write = match output {

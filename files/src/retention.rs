@@ -63,7 +63,7 @@ impl Retention {
         self.queue.remove(&oldest)
     }
 
-    /// Gives all pinned files their time again, after which those that are still needed are pinned anew.
+    /// Restarts the time of all pinned files, after which those that are still needed are pinned again.
     pub(crate) fn unpin_all(&mut self, now: Mono) {
         while let Some(inode) = self.pinned.keys().next().copied() {
             self.pinned.remove(&inode);
