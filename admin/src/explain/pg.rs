@@ -446,8 +446,13 @@ mod tests {
     #[test]
     fn a_suspect_disk_is_named_as_the_cause_and_counts_as_a_reserve() {
         let state = &with_slow_disk();
-        let (irreplaceable, findings, advice) = Default::default();
-        let mut explainer = Explainer { state, problems: &[], irreplaceable, findings, advice };
+        let mut explainer = Explainer {
+            state,
+            problems: &[],
+            irreplaceable: Default::default(),
+            findings: Default::default(),
+            advice: Default::default(),
+        };
         explainer.explain_all_pgs();
 
         let findings = explainer.findings.concat();
