@@ -4,6 +4,9 @@
 //! up at any time. Only a waiter whose turn it is keeps others out, as if it had the lock already, so the queue adds no deadlock.
 //!
 //! Older mounts only repeat `Op::Lock`. They get a place too, or the others would never leave the lock free for them.
+//!
+//! Linux's NFS client gives an owner a new name at each attempt. So a client's owners without a process share a place if they want
+//! the same lock. Otherwise each attempt would queue behind the place of the one before, for ever.
 
 use crate::Request;
 use crate::state::{Outcome, Progress, State};
@@ -14,8 +17,10 @@ use volume::{Result, require};
 
 /// `Op::AwaitLock` is answered after this time at the latest, so that its owner has to show that it is alive.
 const LONG_POLL_MS: u64 = 1_000;
-/// How long an owner keeps its place after an answer. Older mounts pause for up to 200 ms.
+/// How long an owner keeps others out after an answer. Older mounts pause for up to 200 ms.
 const GRACE_MS: u64 = 400;
+/// How much later it can still return to its place. Without that, two slow waiters would each arrive in the other's turn.
+const LATE_RETURN_MS: u64 = 5_000;
 const FILES_MAX: usize = 1024;
 const WAITERS_PER_FILE_MAX: usize = 256;
 /// Parked requests count against a gateway's calls in flight, which must leave room for the unlock.
@@ -38,7 +43,7 @@ struct Waiter {
     intent: Intent,
     /// Its unanswered `Op::AwaitLock`. Several threads of one owner may wait for the same lock.
     parked: Vec<Request>,
-    /// When the parked requests are answered. If there are none, the waiter loses its place then.
+    /// When the parked requests are answered. If there are none, the waiter loses its turn then.
     deadline: Mono,
 }
 
@@ -48,7 +53,10 @@ impl Waiter {
     }
 
     fn wants(&self, client: ClientId, lock: &Lock) -> bool {
-        self.client == client && self.lock == *lock
+        let own = &self.lock;
+        let is_same_lock = own.kind == lock.kind && own.first == lock.first && own.last == lock.last;
+        let is_same_owner = own.pid == lock.pid && (own.pid == 0 || own.owner == lock.owner);
+        self.client == client && is_same_lock && is_same_owner
     }
 
     fn conflicts_with(&self, client: ClientId, lock: &Lock) -> bool {
@@ -59,6 +67,12 @@ impl Waiter {
 
     fn has_expired(&self, now: Mono) -> bool {
         self.parked.is_empty() && self.deadline <= now
+    }
+
+    /// Its deadline, or after that the time at which it loses its place.
+    fn review_at(&self, now: Mono) -> Mono {
+        let may_return = self.has_expired(now) && self.intent == Intent::Waits;
+        if may_return { self.deadline.plus_ms(LATE_RETURN_MS) } else { self.deadline }
     }
 }
 
@@ -119,6 +133,7 @@ impl LockQueue {
         if waiter.parked.is_empty() {
             waiter.deadline = now.plus_ms(LONG_POLL_MS);
         }
+        waiter.lock.clone_from(lock);
         waiter.intent = Intent::Waits;
         waiter.parked.push(request.clone());
         self.parked_counts.insert(request.gateway, count + 1);
@@ -132,6 +147,7 @@ impl LockQueue {
             Some(waiter) if waiter.parked.is_empty() => {
                 waiter.intent = waiter.intent.max(Intent::Polls);
                 waiter.deadline = now.plus_ms(GRACE_MS);
+                queue.review_at = queue.review_at.min(now.plus_ms(GRACE_MS));
             }
             Some(_) => {}
             None => queue.enter(client, lock, now),
@@ -144,7 +160,8 @@ impl LockQueue {
         queue.review_at = Mono(0);
 
         let is_ended = |waiter: &mut Waiter| {
-            waiter.has_owner(client, lock) && lock.first <= waiter.lock.first && waiter.lock.last <= lock.last
+            let is_within = lock.first <= waiter.lock.first && waiter.lock.last <= lock.last;
+            waiter.wants(client, lock) || (waiter.has_owner(client, lock) && is_within)
         };
         self.woken.extend(queue.waiters.extract_if(.., is_ended).flat_map(|waiter| waiter.parked));
     }
@@ -233,7 +250,7 @@ impl State {
     fn review_queue(&mut self, inode: Inode) -> Result {
         let now = self.now.mono;
         let mut waiters = self.lock_queue.files.remove(&inode).unwrap_or_default().waiters;
-        waiters.retain(|waiter| !waiter.has_expired(now));
+        waiters.retain(|waiter| !waiter.has_expired(now) || now < waiter.review_at(now));
 
         // If the locks are on a lost page, each waiter learns that after its deadline.
         let next = self.db.attempt(|| self.next_in_line(inode, &waiters, Intent::Polls))?;
@@ -245,7 +262,7 @@ impl State {
             }
         }
 
-        if let Some(review_at) = waiters.iter().map(|waiter| waiter.deadline).min() {
+        if let Some(review_at) = waiters.iter().map(|waiter| waiter.review_at(now)).min() {
             self.lock_queue.files.insert(inode, FileQueue { waiters, review_at });
         }
         Ok(())

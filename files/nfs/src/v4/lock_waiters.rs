@@ -12,6 +12,9 @@ use files_protocol::{Credentials, Files, Handle, Lock, Op};
 
 /// Further owners of one client are not notified, and poll.
 const CLIENT_WAITERS_MAX: usize = 256;
+/// The same for one range of a file. A notification makes Linux repeat all its waits in that file, each under a new owner's name,
+/// so without this bound they would multiply.
+const RANGE_WAITERS_MAX: usize = 4;
 /// The longest name of an owner that fits every back channel.
 const NOTIFIED_OWNER_BYTES_MAX: usize = 64;
 /// The pause before a client asks again, if the leader does not queue it.
@@ -23,6 +26,12 @@ pub(crate) struct LockWaiter {
     pub(super) file: Handle,
     pub(super) format: HandleFormat,
     pub(super) lock: Lock,
+}
+
+impl LockWaiter {
+    fn has_range_of(&self, other: &Self) -> bool {
+        self.file == other.file && self.lock.first == other.lock.first && self.lock.last == other.lock.last
+    }
 }
 
 impl<H: Host> Compound<'_, H> {
@@ -42,7 +51,10 @@ impl<H: Host> Compound<'_, H> {
         let Some(client) = state.clients.get_mut(&target.clientid) else { return };
         let waiter =
             LockWaiter { clientid: target.clientid, file: target.file, format: target.fs.format, lock };
-        let has_room = client.lock_waiters.len() + client.unsent_notifications.len() < CLIENT_WAITERS_MAX;
+        let known = || client.lock_waiters.iter().chain(&client.unsent_notifications);
+        let in_range = known().filter(|other| other.has_range_of(&waiter)).count();
+
+        let has_room = known().count() < CLIENT_WAITERS_MAX && in_range < RANGE_WAITERS_MAX;
         if has_room && !client.lock_waiters.contains(&waiter) {
             client.lock_waiters.push(waiter.clone());
             state.new_lock_waiters.push_back(waiter);

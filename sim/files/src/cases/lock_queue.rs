@@ -121,6 +121,36 @@ fn a_mount_that_polls_gets_its_turn_and_a_single_try_gets_none() {
 }
 
 #[test]
+fn an_nfs_client_keeps_its_place_under_another_owner() {
+    let mut contest = Contest::new(LockKind::Write);
+    let of_owner = |owner: u8| Lock { owner: vec![owner], ..whole(LockKind::Write) };
+    for owner in 1..=3 {
+        contest.send(2, Op::AwaitLock(of_owner(owner)));
+        contest.wait(3, LockKind::Write);
+        contest.pass(if owner < 3 { 1000 } else { 0 });
+    }
+    assert_eq!(contest.unlock(HOLDER), [2]);
+
+    let reply = contest.send(2, Op::Lock { lock: of_owner(4), reclaim: false });
+    assert_eq!(reply.unwrap().unwrap().body, Body::None);
+
+    contest.woken.clear();
+    contest.send(2, Op::Lock { lock: Lock { kind: LockKind::None, ..of_owner(4) }, reclaim: false });
+    assert_eq!(contest.woken, [3]);
+}
+
+#[test]
+fn two_slow_waiters_do_not_keep_each_other_out() {
+    let mut contest = Contest::new(LockKind::Write);
+    (2..=3).for_each(|id| contest.wait(id, LockKind::Write));
+    assert_eq!(contest.unlock(HOLDER), [2]);
+
+    contest.pass(600);
+    assert_eq!(contest.woken, [3]);
+    assert!(contest.takes(2, LockKind::Write));
+}
+
+#[test]
 fn a_blocked_waiter_keeps_nobody_out() {
     let mut contest = Contest::new(LockKind::Read);
     contest.wait(2, LockKind::Write);
