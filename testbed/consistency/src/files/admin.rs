@@ -47,12 +47,20 @@ impl Admin {
 
     /// Evicts the client that has locked a file, unless its lock has ended already.
     pub fn break_locks_on(&self, file: &Path) -> Checked {
+        let Some(client) = self.lock_holder(file)? else { return Ok(()) };
+        let broken = self.run(&["locks", &self.file_system, "--break", &client, "--yes"]);
+
+        // The lock can also end between the two commands.
+        if broken.is_err() && self.lock_holder(file)?.is_none() {
+            return Ok(());
+        }
+        broken.map(drop)
+    }
+
+    fn lock_holder(&self, file: &Path) -> Checked<Option<String>> {
         let listed = self.run(&["locks", &self.file_system])?;
         let line = listed.lines().find(|line| line.starts_with(&format!("/{} ", file.display())));
-        if let Some(client) = line.and_then(|line| line.split_whitespace().nth(CLIENT_COLUMN)) {
-            self.run(&["locks", &self.file_system, "--break", client, "--yes"])?;
-        }
-        Ok(())
+        Ok(line.and_then(|line| line.split_whitespace().nth(CLIENT_COLUMN)).map(str::to_owned))
     }
 }
 

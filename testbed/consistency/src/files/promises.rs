@@ -21,6 +21,8 @@ pub struct Promises {
     pub managed_buffers: bool,
     /// A host that loses a lock can write none of the files that it had open. Otherwise that holds only for the locked file.
     pub fences_all_files: bool,
+    /// Such writes always fail with `EIO`. Linux's NFS client itself gives `EBADF` for some on an open that it could not recover.
+    pub fences_with_eio: bool,
 }
 
 /// Those of a local file system, and of FUSE.
@@ -34,6 +36,7 @@ pub const POSIX: Promises = Promises {
     stable_cookies: true,
     managed_buffers: true,
     fences_all_files: true,
+    fences_with_eio: true,
 };
 
 const NFS: Promises = Promises {
@@ -42,6 +45,7 @@ const NFS: Promises = Promises {
     atomic_appends: false,
     managed_buffers: false,
     fences_all_files: false,
+    fences_with_eio: false,
     ..POSIX
 };
 

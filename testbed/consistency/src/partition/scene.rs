@@ -91,6 +91,7 @@ impl Scene<'_> {
         let is_eviction = |error: &std::io::Error| match error.raw_os_error() {
             // A page of a mapping that cannot be read gives `EFAULT`.
             Some(libc::EIO | libc::EFAULT) => true,
+            Some(libc::EBADF) => !self.dir.promises.fences_with_eio,
             // An evicted client no longer keeps files that have lost their names.
             Some(libc::ESTALE) => self.stake == Stake::Reads,
             _ => false,
