@@ -11,6 +11,7 @@ use std::mem::MaybeUninit;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+const PAGE_BYTES: usize = 4096;
 const READ_BYTES_MAX: usize = 256 << 10;
 const LISTING_BUFFER_BYTES: usize = 2048;
 /// Far more than any workload makes.
@@ -169,4 +170,19 @@ pub fn unlink(path: &Path) -> std::io::Result<()> {
 
 pub fn create_dir(path: &Path) -> std::io::Result<()> {
     retry(|| std::fs::create_dir(path))
+}
+
+/// Syncs each page before it writes the next. Linux's NFS client can send a later page first, and other hosts then read a hole.
+pub fn append_page_by_page(client: &mut Client<'_>, mut file: &File, record: Record) -> Result<()> {
+    let by_ring = client.rng.coin();
+    let start = retry(|| file.metadata())?.len() as usize;
+
+    write_fully(record, |bytes, written| {
+        let room = PAGE_BYTES - (start + written) % PAGE_BYTES;
+        let part = &bytes[..bytes.len().min(room)];
+        let len = if by_ring { kernel::ring_write(file, part, None)? } else { file.write(part)? };
+
+        retry(|| file.sync_data())?;
+        Ok(len)
+    })
 }

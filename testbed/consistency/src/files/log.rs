@@ -189,7 +189,12 @@ impl Log<'_> {
         self.announce(|progress| progress.appends_begun += 1);
 
         let begin = client.now();
-        access::append(client, &opened.file, record)?;
+        if self.needs_direct_io() {
+            access::append_page_by_page(client, &opened.file, record)?;
+        } else {
+            access::append(client, &opened.file, record)?;
+        }
+
         if !self.dir.promises.fresh_reads {
             opened.file.sync_data()?;
         } else if !self.dir.promises.write_through {
