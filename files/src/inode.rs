@@ -13,7 +13,7 @@ pub(crate) const MAY_EXEC: u32 = 1;
 
 // The bits of a mode, by their names in POSIX and Linux.
 pub(crate) const S_IALLUGO: u32 = 0o7777;
-const S_ISUID: u32 = 0o4000;
+pub(crate) const S_ISUID: u32 = 0o4000;
 pub(crate) const S_ISGID: u32 = 0o2000;
 pub(crate) const S_ISVTX: u32 = 0o1000;
 pub(crate) const S_IRWXUGO: u32 = 0o777;

@@ -9,7 +9,8 @@
 //! - A file counts as untouched only if no other gateway has changed it since the lapse began.
 //! - Each lapse has a row in `settings`. It vouches for the rows of its touched files only while those are complete.
 
-use files_protocol::{Inode, Op};
+use crate::footprint::Footprint;
+use files_protocol::Inode;
 use std::collections::{BTreeMap, BTreeSet};
 use volume::{Database, Result};
 use wire::HoldNumber;
@@ -20,11 +21,13 @@ const LAPSE: &str = "lapsed holder ";
 const INCOMPLETE: u64 = 0;
 /// The value for an uncached mount. No hold gets this far.
 const UNCACHED: u64 = 1 << 62;
-/// The gateway and an inode follow this prefix. The value is a `ChangeKind`.
+/// Release 0.10.0 stores other values for touched files. With this bit in a voucher, each finds that of the other void.
+const HAS_FOOTPRINTS: u64 = 1 << 61;
+/// The gateway and an inode follow this prefix. The value is `Footprint::parts`.
 const TOUCHED: &str = "touched ";
 /// The most rows of touched files, for all lapses together.
 const STORED_MAX: usize = 8192;
-/// The most inodes that all lapses list together. Beyond that they assume the worst.
+/// The most inodes and ranges that all lapses list together. Beyond that they assume the worst.
 const LISTED_MAX: usize = 1 << 20;
 
 /// The files on which a mount may have had leases.
@@ -55,27 +58,29 @@ impl LeasedFiles {
     }
 }
 
-/// Appends of different hosts replace nothing of each other, so only they may land in any order. The numbers are stored.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ChangeKind {
-    Append = 0,
-    Other = 1,
+/// What others have done to a file.
+#[derive(Default)]
+struct Touched {
+    footprint: Footprint,
 }
 
-impl ChangeKind {
-    fn from_number(number: u64) -> Self {
-        if number == Self::Append as u64 { Self::Append } else { Self::Other }
-    }
-
-    pub(crate) fn of(op: &Op) -> Self {
-        if matches!(op, Op::Write { offset: None, .. }) { Self::Append } else { Self::Other }
+impl Touched {
+    fn listed(&self) -> usize {
+        1 + self.footprint.range_count()
     }
 }
 
 struct Lapse {
     files: LeasedFiles,
     /// Those that may be buffered, and that others have changed. `None` if that may be any.
-    touched: Option<BTreeMap<Inode, ChangeKind>>,
+    touched: Option<BTreeMap<Inode, Touched>>,
+}
+
+impl Lapse {
+    /// Returns how much was listed.
+    fn forget_touched(&mut self) -> usize {
+        self.touched.take().iter().flat_map(BTreeMap::values).map(Touched::listed).sum()
+    }
 }
 
 #[derive(Default)]
@@ -96,7 +101,7 @@ fn touched_prefix(gateway: u64) -> String {
 }
 
 fn voucher(hold: HoldNumber) -> u64 {
-    hold.0 + 1
+    HAS_FOOTPRINTS | hold.0
 }
 
 /// The number after the prefix, and the value, of each setting that has such a name.
@@ -131,11 +136,8 @@ impl Lapses {
             if last_hold.map(voucher) == Some(value) {
                 db.set(&setting_of(gateway), voucher(hold))?;
                 lapses.listed += rows.len();
-                touched = Some(
-                    rows.into_iter()
-                        .map(|(inode, kind)| (Inode(inode), ChangeKind::from_number(kind)))
-                        .collect(),
-                );
+                let load = |parts| Touched { footprint: Footprint::from_parts(parts) };
+                touched = Some(rows.into_iter().map(|(inode, parts)| (Inode(inode), load(parts))).collect());
             }
             lapses.by_gateway.insert(gateway, Lapse { files: LeasedFiles::AllBelow(next_inode), touched });
         }
@@ -180,8 +182,8 @@ impl Lapses {
             db.attempt(|| db.execute("DELETE FROM settings WHERE name = ?", [setting_of(gateway)]))?;
         }
 
-        let Some(lapse) = self.by_gateway.remove(&gateway) else { return Ok(false) };
-        self.listed -= lapse.files.listed() + lapse.touched.map_or(0, |touched| touched.len());
+        let Some(mut lapse) = self.by_gateway.remove(&gateway) else { return Ok(false) };
+        self.listed -= lapse.files.listed() + lapse.forget_touched();
 
         let sql = "DELETE FROM settings WHERE name = ?1 OR name BETWEEN ?2 AND ?2 || ':'";
         let deleted = db.attempt(|| db.execute(sql, [setting_of(gateway), touched_prefix(gateway)]))?;
@@ -190,41 +192,44 @@ impl Lapses {
         Ok(true)
     }
 
-    /// Notes that a gateway changes a regular file. Returns whether that has changed a row.
+    /// Notes that a gateway changes a file. Returns whether that has changed a row.
     pub(crate) fn note_change(
         &mut self,
         db: &Database,
         changer: u64,
         inode: Inode,
-        kind: ChangeKind,
+        change: &Footprint,
     ) -> Result<bool> {
         let mut has_stored = false;
         for (gateway, lapse) in &mut self.by_gateway {
             let Some(touched) = &mut lapse.touched else { continue };
-            if *gateway == changer || !lapse.files.may_be_buffered(inode) {
+            if *gateway == changer || change.parts() == 0 || !lapse.files.may_be_buffered(inode) {
                 continue;
             }
 
             // The rows decide, since the step that has first written one may have been undone.
             let row = format!("{}{}", touched_prefix(*gateway), inode.0);
-            let stored_kind = db.setting(&row)?.map(ChangeKind::from_number);
-            if stored_kind < Some(kind) && db.setting(&setting_of(*gateway))? != Some(INCOMPLETE) {
+            let stored_parts = db.setting(&row)?;
+            let parts = stored_parts.unwrap_or(0) | change.parts();
+            if stored_parts != Some(parts) && db.setting(&setting_of(*gateway))? != Some(INCOMPLETE) {
                 if self.stored < STORED_MAX {
-                    db.set(&row, kind as u64)?;
-                    self.stored += usize::from(stored_kind.is_none());
+                    db.set(&row, parts)?;
+                    self.stored += usize::from(stored_parts.is_none());
                 } else {
                     db.set(&setting_of(*gateway), INCOMPLETE)?;
                 }
                 has_stored = true;
             }
 
-            let strongest = touched.get(&inode).map_or(kind, |earlier| kind.max(*earlier));
-            self.listed += usize::from(touched.insert(inode, strongest).is_none());
+            self.listed -= touched.get(&inode).map_or(0, Touched::listed);
+            let file = touched.entry(inode).or_default();
+            file.footprint.add(change);
+            self.listed += file.listed();
+
             if self.listed > LISTED_MAX {
                 db.set(&setting_of(*gateway), INCOMPLETE)?;
                 has_stored = true;
-                self.listed -= touched.len();
-                lapse.touched = None;
+                self.listed -= lapse.forget_touched();
             }
         }
         Ok(has_stored)
@@ -248,12 +253,12 @@ impl Lapses {
     }
 
     /// Whether a change from before the gateway's lapse conflicts with none that others have made since.
-    pub(crate) fn admits(&self, gateway: u64, inode: Inode, kind: ChangeKind) -> bool {
+    pub(crate) fn admits(&self, gateway: u64, inode: Inode, change: &Footprint) -> bool {
         let Some(Lapse { files, touched: Some(touched) }) = self.by_gateway.get(&gateway) else {
             return false;
         };
         files.may_be_buffered(inode)
-            && touched.get(&inode).is_none_or(|other| kind.max(*other) == ChangeKind::Append)
+            && touched.get(&inode).is_none_or(|later| !change.conflicts_with(&later.footprint))
     }
 
     pub(crate) fn may_have_open(&self, gateway: u64, inode: Inode) -> bool {

@@ -5,7 +5,8 @@
 //! another key. `retention` keeps removed files for a moment, and `hot` spares overwrites their commit.
 //! `lock_queue` orders those who wait for locks, and `opens` spares short opens their rows.
 //! `leases` says what gateways may cache, and `delegations` what NFS clients may.
-//! `space_grants` sets space aside for mounts' buffers, and `lapses` remembers the mounts that are away.
+//! `space_grants` sets space aside for mounts' buffers, and `lapses` remembers the mounts that are away, with the `footprint` of
+//! what others have changed since.
 //! `extents` is the arithmetic of file data. `check` reads a snapshot.
 
 #![forbid(unsafe_code)]
@@ -19,6 +20,7 @@ mod delegations;
 mod dispatch;
 mod extents;
 mod extract;
+mod footprint;
 mod hot;
 mod inode;
 mod lapses;

@@ -414,7 +414,7 @@ pub enum Op {
     /// Returns whether the client's reservation still has [`Share::DELEGATED`] as `Body::Applied`.
     TestDelegation,
     /// Makes a change that the mount has answered under an exclusive lease. All of these precede its next `Op::Subscribe`. If that
-    /// lease has lapsed and another gateway has changed the file since, the client is evicted and gets `Error::Expired`.
+    /// lease has lapsed and another gateway has made a conflicting change since, the client is evicted and gets `Error::Expired`.
     Flush(BufferedChange),
     /// Gives the caller the locks and open files of this client, which was evicted for an `Op::Flush` or `Op::Replay` of the same
     /// gateway. After any other eviction they are gone, and this fails with `Error::Expired`.

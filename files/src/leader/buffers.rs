@@ -1,12 +1,12 @@
 //! What mounts have buffered: the space for it, whether it may still land, and its recall ahead of a snapshot.
 //!
-//! A *flush* brings a change that a program has had its answer for. It lands unless another gateway has changed the file since, which
-//! takes a lapse of the mount's leases. Then the mount is evicted.
+//! A *flush* brings a change that a program has had its answer for. It lands unless another gateway has made a conflicting change
+//! since, which takes a lapse of the mount's leases. Then the mount is evicted.
 
 use super::FileSystemVolume;
 use crate::Bug;
+use crate::footprint::Footprint;
 use crate::inode::InodeRow;
-use crate::lapses::ChangeKind;
 use crate::leases::Access;
 use crate::quota::AccountKey;
 use crate::space_grants::{Entitlement, share_of};
@@ -51,7 +51,11 @@ impl FileSystemVolume {
 
         let mut may_land = self.is_timely(gateway)
             || self.leases.is_exclusive(gateway, inode)
-            || self.state.lapses.admits(gateway, inode, ChangeKind::of(&call.op));
+            || self.state.lapses.admits(
+                gateway,
+                inode,
+                &Footprint::of(&call.op, &self.state.resolve(call.handle)?),
+            );
         if self.state.planted.has(Bug::FlushOverLaterChange) {
             may_land = true;
         }

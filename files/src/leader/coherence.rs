@@ -4,8 +4,8 @@
 //! A change that is refused therefore recalls no shared lease.
 
 use super::FileSystemVolume;
+use crate::footprint::Footprint;
 use crate::inode::InodeRow;
-use crate::lapses::ChangeKind;
 use crate::leases::Access;
 use crate::state::{Outcome, Progress};
 use files_protocol::{Body, Call, Change, FileKind, Grant, Inode, Op, Receipt, Reply};
@@ -42,29 +42,25 @@ impl FileSystemVolume {
             return Ok(Progress::AwaitsLeases);
         }
 
-        let written = matches!(progress, Progress::Writing { .. }).then_some(inode);
-        // A file's names are nothing that a late buffer could overwrite, so rotating a log evicts nobody.
-        if !matches!(call.op, Op::Link { .. } | Op::Rename { .. }) {
-            self.note_change_during_lapses(gateway, written, ChangeKind::of(&call.op))?;
-        }
+        let written = if let Progress::Writing { write, .. } = &progress { Some(write.file) } else { None };
+        self.note_change_during_lapses(call, gateway, written)?;
 
-        for inode in self.state.changed_inodes().into_iter().chain(written) {
+        for inode in self.state.changed_inodes().into_iter().chain(written.map(|file| file.id)) {
             self.leases.note_change(gateway, inode);
             self.acquire_unasked(gateway, inode, Access::Change);
         }
         Ok(progress)
     }
 
-    fn note_change_during_lapses(
-        &mut self,
-        gateway: u64,
-        written: Option<Inode>,
-        kind: ChangeKind,
-    ) -> Result {
+    fn note_change_during_lapses(&mut self, call: &Call, gateway: u64, written: Option<InodeRow>) -> Result {
         let state = &mut self.state;
-        let files = state.changed.get_mut().iter().filter(|file| file.kind == FileKind::File);
-        for inode in files.map(|file| file.id).chain(written) {
-            state.must_commit |= state.lapses.note_change(&state.db, gateway, inode, kind)?;
+        if state.lapses.is_empty() {
+            return Ok(());
+        }
+
+        for file in state.changed.get_mut().iter().chain(&written) {
+            let change = Footprint::of(&call.op, file);
+            state.must_commit |= state.lapses.note_change(&state.db, gateway, file.id, &change)?;
         }
         Ok(())
     }

@@ -4,14 +4,14 @@
 //! replays of different mounts need no order.
 //!
 //! A mount that misses the grace period replays *late*. Each change raises a `ctime`, whatever the clocks say, and a replay gives the
-//! same one again. So that tells whether another host has changed a file meanwhile, and then that host's change stays.
+//! same one again. So that tells whether another host has changed a file meanwhile. If the two conflict, that host's change stays.
 //!
 //! A program may have built on any answer, so a mount's replays end at their first refusal: what is kept is a prefix of its changes.
 
 use super::{FileSystemVolume, Request};
 use crate::Bug;
+use crate::footprint::Footprint;
 use crate::inode::InodeRow;
-use crate::lapses::ChangeKind;
 use crate::space_grants::Entitlement;
 use crate::state::{Outcome, Progress, ReplayedChange};
 use files_protocol::{Body, Call, ClientId, Error, Handle, Inode, LeaseMode, Op, Receipt, Reply, Time};
@@ -146,14 +146,11 @@ impl FileSystemVolume {
         self.prepare_replay(receipt, &mut op)?;
 
         let mut change = ReplayedChange::from(receipt);
-        if self.grace.is_none() && self.is_superseded(receipt)? {
-            let kind = ChangeKind::of(&op);
-            require(
-                kind == ChangeKind::Append && self.state.lapses.admits(gateway, call.handle.inode, kind),
-                Error::Changed,
-            )?;
+        let superseded = if self.grace.is_none() { self.superseded_files(receipt)? } else { Vec::new() };
+        for file in superseded {
+            require(self.commutes(gateway, &op, &file), Error::Changed)?;
 
-            // With its old time the append would hide those of the other host from the replays that follow.
+            // With its old time the change would hide those of the other host from the replays that follow.
             change.time = self.state.next_timestamp();
         }
 
@@ -181,14 +178,21 @@ impl FileSystemVolume {
         }
     }
 
-    /// Whether another host has changed one of the files since.
-    fn is_superseded(&self, receipt: &Receipt) -> Outcome<bool> {
+    /// The files that another host has changed since.
+    fn superseded_files(&self, receipt: &Receipt) -> Result<Vec<InodeRow>> {
+        let mut files = Vec::new();
         for (inode, old_ctime) in &receipt.old_ctimes {
-            if self.state.find(*inode)?.is_some_and(|file| file.ctime != *old_ctime) {
-                return Ok(true);
-            }
+            files.extend(self.state.find(*inode)?.filter(|file| file.ctime != *old_ctime));
         }
-        Ok(false)
+        Ok(files)
+    }
+
+    /// Whether a late replay leaves intact what other hosts have done to a file. Its data counts as a whole.
+    fn commutes(&self, gateway: u64, op: &Op, file: &InodeRow) -> bool {
+        // The others may have meant whichever file has that name.
+        let takes_name = matches!(op, Op::Remove { .. } | Op::Rename { .. });
+        let change = Footprint::from_parts(Footprint::of(op, file).parts());
+        !takes_name && self.state.lapses.admits(gateway, file.id, &change)
     }
 
     fn prepare_replay(&self, receipt: &Receipt, op: &mut Op) -> Outcome {

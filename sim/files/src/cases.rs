@@ -1,6 +1,7 @@
 //! Single cases for a file system's leader that the model of a tree does not cover.
 
 mod buffers;
+mod conflicts;
 mod costs;
 mod evictions;
 mod late_replays;

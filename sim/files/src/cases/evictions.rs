@@ -69,7 +69,10 @@ fn beyond_the_bound_of_stored_changes_only_the_same_leader_takes_buffers() {
 
     scene.take_over();
     for number in 0..=8192 {
-        scene.send(OTHER, ROOT, remove(&number.to_string()));
+        let mut truncation = Create::new(number.to_string().as_bytes(), FileKind::File, 0o644);
+        truncation.existing = IfExists::Use;
+        truncation.changes.size = Some(0);
+        scene.send(OTHER, ROOT, Op::Create(truncation));
     }
     scene.flush(file, None, b"kept").unwrap();
     scene.take_over();
