@@ -7,7 +7,7 @@
 
 use crate::inode::InodeRow;
 use crate::state::{Outcome, STEP_ROWS, State};
-use files_protocol::{Body, ClientId, Credentials, Error, Inode, LEASE_S, OWNER_BYTES_MAX};
+use files_protocol::{Body, ClientId, Credentials, Error, EvictionCause, Inode, LEASE_S, OWNER_BYTES_MAX};
 use reactor::Mono;
 use reactor::invariant::OrBug;
 use std::collections::BTreeSet;
@@ -29,12 +29,12 @@ pub(crate) struct ClientLease {
     /// The id of the client's row. A client gets another when it has lost what it held.
     pub id: u64,
     /// A client that joins with another verifier has restarted.
-    verifier: i64,
+    pub verifier: i64,
     /// The gateway through which the client has joined last. Requests that another still brings are older.
     /// A fenced client has the complement, so that the leaders of all releases refuse it.
     pub gateway: i64,
     expires: Mono,
-    opens: u64,
+    pub opens: u64,
     pub locks: u64,
 }
 
@@ -163,24 +163,17 @@ impl State {
         Ok(self.db.query_u64(sql, params![TOMBSTONE, tombstone])?.is_some())
     }
 
-    /// Refuses all further requests of a gateway's client, and leaves it its locks and open files.
-    pub(crate) fn fence(&mut self, client: Option<ClientId>, gateway: u64) -> Result {
+    /// Refuses all further requests of a gateway's client, and leaves it its locks and open files. Returns whether that is new.
+    pub(crate) fn fence(&mut self, client: ClientId, gateway: u64) -> Result<bool> {
         let gateway = gateway.cast_signed();
-        let Some(lease) = self.lease_mut(client).ok().filter(|lease| lease.gateway == gateway) else {
-            return Ok(());
+        let Some(lease) = self.leases.get_mut(&client).filter(|lease| lease.gateway == gateway) else {
+            return Ok(false);
         };
         lease.gateway = !gateway;
 
-        let id = lease.id;
-        let sql = "UPDATE clients SET via = ? WHERE id = ? RETURNING label";
-        let label: Option<String> = self.db.query_all(sql, params![!gateway, id], |row| row.get(0))?.pop();
+        self.db.execute("UPDATE clients SET via = ? WHERE id = ?", params![!gateway, lease.id])?;
         self.must_commit = true;
-
-        tracing::warn!(
-            client = label,
-            "a mount is evicted, since changes that it had not synced can no longer be made"
-        );
-        Ok(())
+        Ok(true)
     }
 
     pub(crate) fn rejoin(&mut self, caller: &Credentials, gateway: u64, former: ClientId) -> Outcome<Body> {
@@ -237,22 +230,16 @@ impl State {
 
         for (client, lease) in expired {
             // An eviction that meets a lost page is tried again after another lease.
-            if self.step(|state| state.evict_silent(client, lease))?.is_none() {
+            if self.step(|state| state.evict_silent(client))?.is_none() {
                 self.leases.insert(client, ClientLease { expires: self.lease_end(), ..lease });
             }
         }
         Ok(())
     }
 
-    fn evict_silent(&mut self, client: ClientId, lease: ClientLease) -> Result {
-        let label: Option<String> =
-            self.db.query_row("SELECT label FROM clients WHERE id = ?", [lease.id], |row| row.get(0))?;
-        self.evict_by_force(client)?;
-
-        if lease.locks > 0 {
-            tracing::warn!(client = label, "a client was silent for {LEASE_S} s, and has lost its locks");
-        }
-        Ok(())
+    fn evict_silent(&mut self, client: ClientId) -> Result {
+        self.record_eviction(client, EvictionCause::Expired)?;
+        self.evict_by_force(client)
     }
 
     /// Time in which the leader itself has not run must not count against its clients.

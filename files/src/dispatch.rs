@@ -2,8 +2,8 @@
 
 use crate::Bug;
 use crate::inode::{MAY_WRITE, is_root};
-use crate::state::{Outcome, Progress, State};
-use files_protocol::{Body, Call, Error, Handle, MappedExtent, Op, XattrMode};
+use crate::state::{Outcome, Progress, State, clamp_to_sql};
+use files_protocol::{Body, Call, Error, EvictionCause, Handle, Inode, MappedExtent, Op, XattrMode};
 use volume::{OpError, Steps, require};
 
 impl State {
@@ -104,6 +104,7 @@ impl State {
             Op::ListXattrs => self.list_xattrs(&file)?,
             Op::ListQuotas { after } => self.list_quotas(*after)?,
             Op::CheckQuotas { offset, len } => self.check_quotas_for_range(&file, *offset, *len)?,
+            Op::PathOf(inode) => Body::Bytes(self.path_of(Inode(clamp_to_sql(inode.0)))?),
             Op::Format => Body::Format(self.db.format()),
 
             Op::Open { read, write } => {
@@ -126,14 +127,20 @@ impl State {
             Op::Join { verifier, label } => self.join(caller, gateway, *verifier, label)?,
             Op::Rejoin(former) => self.rejoin(caller, gateway, *former)?,
             Op::TestEvicted => Body::Applied(self.has_tombstone(caller)?),
+            Op::ListEvictions { verifier } => self.list_evictions(*verifier)?,
             Op::Leave => {
+                let client = caller.client.ok_or(Error::Invalid)?;
                 // An NFS gateway also sends this for a client that has fallen silent.
-                self.evict_by_force(caller.client.ok_or(Error::Invalid)?)?;
+                if !caller.is_kernel_checked {
+                    self.record_eviction(client, EvictionCause::Expired)?;
+                }
+                self.evict_by_force(client)?;
                 Body::None
             }
             Op::Evict(client) => {
                 require(is_root(caller), Error::NotPermitted)?;
                 require(self.leases.contains_key(client), Error::NotFound)?;
+                self.record_eviction(*client, EvictionCause::Operator)?;
                 self.evict_by_force(*client)?;
                 Body::None
             }

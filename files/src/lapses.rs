@@ -10,7 +10,7 @@
 //! - Each lapse has a row in `settings`. It vouches for the rows of its touched files only while those are complete.
 
 use crate::footprint::Footprint;
-use files_protocol::Inode;
+use files_protocol::{ClientId, Inode};
 use std::collections::{BTreeMap, BTreeSet};
 use volume::{Database, Result};
 use wire::HoldNumber;
@@ -62,6 +62,7 @@ impl LeasedFiles {
 #[derive(Default)]
 struct Touched {
     footprint: Footprint,
+    last_changer: Option<ClientId>,
 }
 
 impl Touched {
@@ -136,7 +137,7 @@ impl Lapses {
             if last_hold.map(voucher) == Some(value) {
                 db.set(&setting_of(gateway), voucher(hold))?;
                 lapses.listed += rows.len();
-                let load = |parts| Touched { footprint: Footprint::from_parts(parts) };
+                let load = |parts| Touched { footprint: Footprint::from_parts(parts), last_changer: None };
                 touched = Some(rows.into_iter().map(|(inode, parts)| (Inode(inode), load(parts))).collect());
             }
             lapses.by_gateway.insert(gateway, Lapse { files: LeasedFiles::AllBelow(next_inode), touched });
@@ -197,6 +198,7 @@ impl Lapses {
         &mut self,
         db: &Database,
         changer: u64,
+        client: Option<ClientId>,
         inode: Inode,
         change: &Footprint,
     ) -> Result<bool> {
@@ -224,6 +226,7 @@ impl Lapses {
             self.listed -= touched.get(&inode).map_or(0, Touched::listed);
             let file = touched.entry(inode).or_default();
             file.footprint.add(change);
+            file.last_changer = client;
             self.listed += file.listed();
 
             if self.listed > LISTED_MAX {
@@ -259,6 +262,10 @@ impl Lapses {
         };
         files.may_be_buffered(inode)
             && touched.get(&inode).is_none_or(|later| !change.conflicts_with(&later.footprint))
+    }
+
+    pub(crate) fn last_changer(&self, gateway: u64, inode: Inode) -> Option<ClientId> {
+        self.by_gateway.get(&gateway)?.touched.as_ref()?.get(&inode)?.last_changer
     }
 
     pub(crate) fn may_have_open(&self, gateway: u64, inode: Inode) -> bool {

@@ -22,8 +22,9 @@ use self::buffers::BufferRecalls;
 use self::holders::Grace;
 use self::order::Waiting;
 use crate::acl::use_plain_modes;
-use crate::data::{InFlightWrite, error_of};
+use crate::data::{InFlightWrite, WriteOrigin, error_of};
 use crate::delegations::{DelegationWaits, Delegations, conflicts_with_delegations};
+use crate::evictions::LostChange;
 use crate::inode::{NO_TREE, is_root};
 use crate::leases::Leases;
 use crate::quota::AccountKey;
@@ -393,14 +394,18 @@ impl FileSystemVolume {
         })?;
 
         for (tag, answer) in finished_tags.iter().zip(answers) {
-            let Some(InFlightWrite { reply_to, origin, .. }) = self.state.writes.remove(tag) else {
+            let Some(InFlightWrite { reply_to, origin, file, .. }) = self.state.writes.remove(tag) else {
                 continue;
             };
             let answer = answer.unwrap_or(Err(Error::Io));
             if let Err(error) = answer
                 && origin.replayed.is_some()
             {
-                self.end_replays(reply_to, origin.gateway, origin.client, error)?;
+                let WriteOrigin { gateway, client, .. } = origin;
+                self.end_replays(
+                    reply_to,
+                    &LostChange { gateway, client, inode: file.id, name: None, error },
+                )?;
             }
             outbox.push(reply_to, answer);
         }
@@ -562,8 +567,16 @@ impl FileSystemVolume {
             }
             Err(error) => {
                 // A leader that only reads refuses all changes, and its successor may take them.
-                if matches!(call.op, Op::Replay { .. }) && outbox.write_fault.is_none() {
-                    self.end_replays(reply_to, gateway, call.credentials.client, error)?;
+                if let Op::Replay { op, .. } = &call.op
+                    && outbox.write_fault.is_none()
+                {
+                    let op: Option<Op> = volume::codec::decode(op);
+                    let name = op.as_ref().and_then(Op::changed_name);
+                    let client = call.credentials.client;
+                    self.end_replays(
+                        reply_to,
+                        &LostChange { gateway, client, inode: call.handle.inode, name, error },
+                    )?;
                 }
                 outbox.push(reply_to, Err(error));
             }

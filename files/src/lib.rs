@@ -6,7 +6,7 @@
 //! `lock_queue` orders those who wait for locks, and `opens` spares short opens their rows.
 //! `leases` says what gateways may cache, and `delegations` what NFS clients may.
 //! `space_grants` sets space aside for mounts' buffers, and `lapses` remembers the mounts that are away, with the `footprint` of
-//! what others have changed since.
+//! what others have changed since. `evictions` records who was evicted, and why.
 //! `extents` is the arithmetic of file data. `check` reads a snapshot.
 
 #![forbid(unsafe_code)]
@@ -18,6 +18,7 @@ mod clients;
 mod data;
 mod delegations;
 mod dispatch;
+mod evictions;
 mod extents;
 mod extract;
 mod footprint;

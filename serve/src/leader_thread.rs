@@ -335,6 +335,8 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
         if self.leader.is_some() {
             tracing::info!(address = %self.address, "leading {}", self.task.plan.admission.image);
         }
+        // The leader's own warnings do not name its volume.
+        let _span = tracing::warn_span!("leader", of = %self.task.plan.admission.image).entered();
         self.connect_local_gateways();
 
         while self.pump.handle_events() && !self.task.stop.is_requested() {

@@ -8,6 +8,7 @@
 
 mod attr;
 mod error;
+mod eviction;
 mod lease;
 mod mode;
 mod op;
@@ -17,6 +18,7 @@ mod reply;
 
 pub use attr::{Attr, AttrChanges, ChangeStamp, FileKind, Handle, Inode, SetTime, Time};
 pub use error::Error;
+pub use eviction::{Eviction, EvictionCause};
 pub use lease::{
     Change, FLUSH_RECALL, Grant, HOLDER_LEASES_MAX, LEASE_TERM_MS, LeaseMode, Receipt, SPACE_GRANT_BYTES_MAX,
     SPACE_GRANT_BYTES_MIN, buffer_cost,

@@ -424,6 +424,12 @@ pub enum Op {
     /// In `LeaseMode::Delegations`, asks for an exclusive lease, under which unstable writes are sent as `Op::Flush`. Returns as
     /// `Body::Offset` what a mount gets as `Grant::space_bytes`. A flush that comes too late fails with `Error::Changed`, and evicts nobody.
     Buffer,
+    /// Returns the latest evictions as `Body::Evictions`: all, or those of the client that has joined with this verifier.
+    ListEvictions {
+        verifier: Option<u64>,
+    },
+    /// Returns one of a file's paths as `Body::Bytes`. It is only displayed, and begins with `?` if it is not known.
+    PathOf(Inode),
 }
 
 impl Op {
@@ -448,6 +454,17 @@ impl Op {
                 Self::Adopt { offset, len, address, owner }
             }
             BufferedChange::SetAttr(changes) => Self::SetAttr { changes, ctime: None },
+        }
+    }
+
+    /// The name that the operation adds to its directory or takes from it.
+    pub fn changed_name(&self) -> Option<&[u8]> {
+        match self {
+            Self::Create(Create { name, .. })
+            | Self::Link { name, .. }
+            | Self::Remove { name, .. }
+            | Self::Rename { name, .. } => Some(name),
+            _ => None,
         }
     }
 

@@ -1,6 +1,6 @@
 //! Answers.
 
-use crate::{Account, Attr, Change, ChangeStamp, ClientId, IdempotencyKey, Inode, Lock, Share};
+use crate::{Account, Attr, Change, ChangeStamp, ClientId, Eviction, IdempotencyKey, Inode, Lock, Share};
 use serde::{Deserialize, Serialize};
 use wire::HoldNumber;
 
@@ -99,6 +99,8 @@ pub enum Body {
     },
     /// This replaces the body of a change for a gateway that caches. A stored reply lacks it.
     Changed(Change),
+    /// The newest comes first.
+    Evictions(Vec<Eviction>),
 }
 
 /// Where a file is in relation to a directory.

@@ -5,6 +5,7 @@
 
 use super::FileSystemVolume;
 use crate::Bug;
+use crate::evictions::LostChange;
 use crate::footprint::Footprint;
 use crate::inode::InodeRow;
 use crate::leases::Access;
@@ -64,7 +65,14 @@ impl FileSystemVolume {
             return Err(Error::Changed.into());
         }
         if !may_land {
-            self.state.fence(call.credentials.client, gateway)?;
+            let client = call.credentials.client;
+            self.state.evict_after_loss(&LostChange {
+                gateway,
+                client,
+                inode,
+                name: None,
+                error: Error::Changed,
+            })?;
             return Err(Error::Expired.into());
         }
 

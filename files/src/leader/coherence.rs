@@ -60,7 +60,8 @@ impl FileSystemVolume {
 
         for file in state.changed.get_mut().iter().chain(&written) {
             let change = Footprint::of(&call.op, file);
-            state.must_commit |= state.lapses.note_change(&state.db, gateway, file.id, &change)?;
+            state.must_commit |=
+                state.lapses.note_change(&state.db, gateway, call.credentials.client, file.id, &change)?;
         }
         Ok(())
     }

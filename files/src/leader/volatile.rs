@@ -10,11 +10,12 @@
 
 use super::{FileSystemVolume, Request};
 use crate::Bug;
+use crate::evictions::LostChange;
 use crate::footprint::Footprint;
 use crate::inode::InodeRow;
 use crate::space_grants::Entitlement;
 use crate::state::{Outcome, Progress, ReplayedChange};
-use files_protocol::{Body, Call, ClientId, Error, Handle, Inode, LeaseMode, Op, Receipt, Reply, Time};
+use files_protocol::{Body, Call, Error, Handle, Inode, LeaseMode, Op, Receipt, Reply, Time};
 use volume::codec::decode;
 use volume::{OpError, REPLIES_MAX, Replies, ReplyTo, Result, Steps, require};
 
@@ -104,21 +105,15 @@ impl FileSystemVolume {
     }
 
     /// Ensures that nothing follows a replay which has failed.
-    pub(super) fn end_replays(
-        &mut self,
-        reply_to: ReplyTo,
-        gateway: u64,
-        client: Option<ClientId>,
-        error: Error,
-    ) -> Result {
+    pub(super) fn end_replays(&mut self, reply_to: ReplyTo, lost: &LostChange<'_>) -> Result {
         if self.state.planted.has(Bug::ReplayPastRefusal) {
             return Ok(());
         }
 
         // Older mounts name no client. They also repeat a refused replay after they have subscribed again and gone on.
-        if client.is_some() {
-            self.state.step(|state| state.fence(client, gateway))?;
-        } else if error != Error::Cancelled || !self.is_timely(gateway) {
+        if lost.client.is_some() {
+            self.state.step(|state| state.evict_after_loss(lost))?;
+        } else if lost.error != Error::Cancelled || !self.is_timely(lost.gateway) {
             self.ended_replays.insert(reply_to.connection);
         }
         Ok(())

@@ -188,3 +188,56 @@ fn an_open_that_dies_with_its_leader_waits_for_its_uncached_mount() {
         is_kept && scene.volume.blocks() == 1
     });
 }
+
+fn evictions(scene: &mut Scene, verifier: Option<u64>) -> Vec<Eviction> {
+    let Body::Evictions(all) = scene.ask(OTHER, ROOT, Op::ListEvictions { verifier }).unwrap().body else {
+        panic!()
+    };
+    all
+}
+
+#[test]
+fn each_eviction_is_recorded_once_with_its_cause_and_outlasts_its_leader() {
+    let mut scene = Scene::new(None);
+    scene.ask(OTHER, ROOT, Op::Join { verifier: 0, label: "other".into() }).unwrap();
+    let (file, _) = scene.create(MOUNT, "file");
+    scene.ask(MOUNT, file, lock()).unwrap();
+    scene.ask(OTHER, file, write(Some(0), b"later")).unwrap();
+    scene.flush(file, Some(0), b"old").unwrap_err();
+
+    scene.join(MOUNT);
+    scene.subscribe(LeaseMode::Buffered);
+    let create = |name: &str| Op::Create(Create::new(name.as_bytes(), FileKind::File, 0o644));
+    for name in ["taken", "free"] {
+        scene.ask(MOUNT, ROOT, create(name)).unwrap();
+    }
+    scene.outage("tw");
+    scene.ask(OTHER, ROOT, create("taken")).unwrap();
+    scene.replay();
+
+    scene.volume.pass(LEASE_S + 2);
+    scene.take_over();
+    scene.join(OTHER);
+    assert_eq!(
+        Vec::from_iter(evictions(&mut scene, None).into_iter().map(|it| (it.cause, it.lost_locks))),
+        [
+            (EvictionCause::Expired, 1),
+            (EvictionCause::FailedReplay { path: "/taken".into(), error: Error::Exists }, 0),
+            (EvictionCause::Conflict { path: "/file".into(), changed_by: Some("other".into()) }, 0),
+        ]
+    );
+}
+
+#[test]
+fn only_the_latest_evictions_are_kept() {
+    let mut scene = Scene::new(None);
+    for number in 0..=512 {
+        scene.send(MOUNT, ROOT, Op::Join { verifier: !number, label: "€".repeat(300) });
+        scene.send(OTHER, ROOT, Op::Evict(scene.client));
+    }
+
+    assert_eq!(evictions(&mut scene, None).len(), 512);
+    assert_eq!(evictions(&mut scene, Some(!0)), []);
+    let [oldest] = &evictions(&mut scene, Some(!1))[..] else { panic!() };
+    assert_eq!((&oldest.cause, oldest.label.len()), (&EvictionCause::Operator, 99));
+}
