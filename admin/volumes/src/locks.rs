@@ -1,4 +1,4 @@
-//! Who holds locks in a file system, and how a client loses them before its lease ends.
+//! Who holds locks in a file system, how a client loses them before its lease ends, and who was evicted.
 
 use crate::leader::{CALL_LIMIT, Leader, audit, printable};
 use admin::Error;
@@ -9,11 +9,12 @@ use admin::operations::{
 };
 use admin::plan::Plan;
 use clap::Args;
-use files_protocol::{Body, ClientId, HeldLock, LockKind, Op, Reply};
+use files_protocol::{Body, ClientId, EvictionCause, HeldLock, LockKind, Op, Reply};
 use meta::note::{Note, NoteAction};
 use meta::txn::counted;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 pub(super) const OPERATIONS: &[Definition] = &[Definition::of::<Break>("fs/break-locks").command("fs locks")];
 
@@ -70,6 +71,59 @@ pub fn list(cluster: &mut Cluster, name: &str) -> Result<Vec<LockInfo>, Error> {
     let image = cluster.file_system(name)?;
     let leader = Leader::of(cluster, &image, "list the locks of")?;
     Ok(held_locks(&leader)?.iter().map(LockInfo::new).collect())
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CauseCode {
+    Expired,
+    Operator,
+    Conflict,
+    FailedReplay,
+}
+
+/// A client that was evicted.
+#[derive(Debug, Serialize)]
+pub struct EvictionInfo {
+    pub at_ms: u64,
+    pub client: String,
+    /// What that client said of itself.
+    pub label: String,
+    pub lost_locks: u64,
+    pub cause: CauseCode,
+    /// The file of the first change that was lost.
+    pub path: Option<String>,
+    /// The cause in words.
+    pub message: String,
+}
+
+impl EvictionInfo {
+    fn new(eviction: &files_protocol::Eviction) -> Self {
+        let (cause, path) = match &eviction.cause {
+            EvictionCause::Expired => (CauseCode::Expired, None),
+            EvictionCause::Operator => (CauseCode::Operator, None),
+            EvictionCause::Conflict { path, .. } => (CauseCode::Conflict, Some(path)),
+            EvictionCause::FailedReplay { path, .. } => (CauseCode::FailedReplay, Some(path)),
+        };
+        Self {
+            at_ms: Duration::from_nanos(eviction.time.0.max(0).cast_unsigned()).as_millis() as u64,
+            client: client_name(eviction.client),
+            label: printable(eviction.label.as_bytes()),
+            lost_locks: eviction.lost_locks,
+            cause,
+            path: path.map(|path| printable(path.as_bytes())),
+            message: eviction.cause.to_string(),
+        }
+    }
+}
+
+/// The latest evictions from a file system, the oldest first.
+pub fn list_evictions(cluster: &mut Cluster, name: &str) -> Result<Vec<EvictionInfo>, Error> {
+    let image = cluster.file_system(name)?;
+    let leader = Leader::of(cluster, &image, "list the evictions from")?;
+    let reply = leader.call(leader.root, Op::ListEvictions { verifier: None }, CALL_LIMIT)?;
+    let evictions = if let Body::Evictions(evictions) = reply.body { evictions } else { Vec::new() };
+    Ok(evictions.iter().rev().map(EvictionInfo::new).collect())
 }
 
 /// Ends the lease of a client that holds locks.

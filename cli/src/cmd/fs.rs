@@ -102,7 +102,13 @@ NFS trusts these hosts to say who their users are. Of several exports that have 
     Quota(inside::QuotaCommand),
     /// List who holds locks in a file system, or break those of a client
     #[command(after_help = "The locks of a client that has died end by themselves after 90 s.")]
-    Locks(WithConsent<locks::Break>),
+    Locks {
+        #[command(flatten)]
+        change: WithConsent<locks::Break>,
+        /// List the clients that were evicted, and why
+        #[arg(long, conflicts_with = "client")]
+        evictions: bool,
+    },
     /// Check a file system's names, sizes and space, also while it is in use
     #[command(
         after_help = "It reads a snapshot, so the file system may be in use. The exit code is 1 if something is wrong."
@@ -146,7 +152,10 @@ pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
         FsCommand::Info { name } => show::info(global, cluster, &name),
         FsCommand::Exports { name } => show::exports(global, cluster, name.as_deref()),
         FsCommand::Address(change) if change.request.address.is_none() => show::address(global, cluster),
-        FsCommand::Locks(change) if change.request.client.is_none() => {
+        FsCommand::Locks { change, evictions: true } => {
+            inside::list_evictions(global, cluster, &change.request.name)
+        }
+        FsCommand::Locks { change, .. } if change.request.client.is_none() => {
             inside::list_locks(global, cluster, &change.request.name)
         }
         FsCommand::Create(change) => global.change(cluster, change),
@@ -156,7 +165,7 @@ pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
         FsCommand::Export(change) => global.change(cluster, change),
         FsCommand::Unexport(change) => global.change(cluster, change),
         FsCommand::Address(change) => global.change(cluster, change),
-        FsCommand::Locks(change) => global.change(cluster, change),
+        FsCommand::Locks { change, .. } => global.change(cluster, change),
         FsCommand::Rename(change) => volumes.rename(change),
         FsCommand::Rm { name, force, consent } => volumes.remove(&name, force, consent),
         FsCommand::Snap(command) => volumes.snapshots(command),

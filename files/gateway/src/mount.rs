@@ -31,6 +31,7 @@ mod request;
 mod shrinkage;
 mod state;
 mod timeouts;
+mod warnings;
 mod write_back;
 
 pub use client::{MountClient, kernel_credentials};

@@ -7,6 +7,7 @@ use admin::cluster::Cluster;
 use admin::units::ByteSize;
 use admin_volumes::{locks, quota};
 use clap::Subcommand;
+use meta::date::date;
 
 /// What to do with quotas.
 #[derive(Subcommand, Debug)]
@@ -57,5 +58,16 @@ pub(super) fn list_locks(global: &Global, cluster: &mut Cluster, name: &str) -> 
         .with("CLIENT", |line| &line.client)
         .with(">PROCESS", |line| or_dash(line.pid))
         .with("WHO", |line| &line.label);
+    global.either(&all, &table.text())
+}
+
+pub(super) fn list_evictions(global: &Global, cluster: &mut Cluster, name: &str) -> Result<(), Error> {
+    let all = locks::list_evictions(cluster, name)?;
+    let table = Table::of(&all)
+        .with("TIME", |line| date(line.at_ms))
+        .with("CLIENT", |line| &line.client)
+        .with("WHO", |line| &line.label)
+        .with(">LOST LOCKS", |line| line.lost_locks)
+        .with("CAUSE", |line| &line.message);
     global.either(&all, &table.text())
 }

@@ -129,6 +129,7 @@ impl<E: MountEnv> MountClient<E> {
             self.env.call(&credentials, root, Op::GetAttr).await?;
         } else {
             let verifier = self.env.random();
+            self.state.borrow_mut().verifier = verifier;
             self.env.call(&credentials, root, Op::Join { verifier, label: self.label.clone() }).await?;
         }
 

@@ -11,7 +11,7 @@ use super::client::{MountClient, REJOIN_PAUSE_MS, root_credentials};
 use super::env::{AccessMode, FileHandle, MountEnv};
 use super::planted::Bug;
 use super::state::{Open, OpenFile, OpenStage};
-use files_protocol::{ClientId, Error, Handle, Op};
+use files_protocol::{Body, ClientId, Error, Eviction, Handle, Op};
 use std::rc::Rc;
 
 impl<E: MountEnv> MountClient<E> {
@@ -40,9 +40,6 @@ impl<E: MountEnv> MountClient<E> {
             return;
         }
 
-        tracing::warn!(
-            "the mount was evicted; the files that are open for writing fail until they are closed"
-        );
         self.give_up_leases();
         self.report_failed_replays();
         self.fence_writers();
@@ -70,7 +67,13 @@ impl<E: MountEnv> MountClient<E> {
     }
 
     /// The new id is random, since another mount may have taken the former one.
-    async fn rejoin(&self, former: ClientId) {
+    async fn rejoin(self: &Rc<Self>, former: ClientId) {
+        let eviction = self.find_eviction().await;
+        match &eviction {
+            Some(eviction) => tracing::warn!("the mount was evicted: {}", eviction.cause),
+            None => tracing::warn!("the mount was evicted, and the leader has no record of the cause"),
+        }
+
         let id = ClientId(self.env.random());
         if self.env.call(&root_credentials(id), self.root, Op::Rejoin(former)).await.is_ok() {
             self.resume_as(id).await;
@@ -81,8 +84,24 @@ impl<E: MountEnv> MountClient<E> {
             }
         }
 
+        for (handle, file) in &self.state.borrow().files {
+            if file.has_open_at(OpenStage::Fenced) {
+                self.warn_about(
+                    handle.inode,
+                    "descriptors from before the eviction fail until closed".into(),
+                );
+            }
+        }
+
         // These writes fail, and new opens must not find their pages.
         self.write_back_mappings().await;
+    }
+
+    async fn find_eviction(&self) -> Option<Eviction> {
+        let verifier = Some(self.state.borrow().verifier);
+        let reply = self.call_as_holder(Op::ListEvictions { verifier }).await.ok()?;
+        let Body::Evictions(evictions) = reply.body else { return None };
+        evictions.into_iter().next()
     }
 
     fn fence_lock_holders(&self) {
@@ -94,6 +113,8 @@ impl<E: MountEnv> MountClient<E> {
             }
             file.lockers.clear();
         }
-        tracing::warn!("the mount's lease has ended; {count} files have lost locks, and fail until closed");
+        if count > 0 {
+            tracing::warn!("the mount's lease has ended; {count} files have lost locks");
+        }
     }
 }

@@ -52,11 +52,10 @@ impl<E: MountEnv> RequestContext<E> {
             && self.is_misled_about(file.inode)
             && !self.client.buffers.borrow().lacks_data(file)
         {
-            tracing::warn!(
-                "process {} may not remove inode {}, since earlier changes of its process group were lost",
-                self.thread,
-                file.inode.0
-            );
+            let process = self.thread;
+            let message =
+                format!("process {process} may not remove a file, since its group has lost changes");
+            self.client.warn_about(file.inode, message);
             return Err(Error::Io);
         }
         Ok(())

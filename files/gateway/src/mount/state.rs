@@ -69,6 +69,10 @@ impl OpenFile {
         self.lockers.values().any(|locker| locker.may_hold)
     }
 
+    pub fn has_open_at(&self, stage: OpenStage) -> bool {
+        self.opens.values().any(|open| open.stage == stage)
+    }
+
     pub fn fence(&mut self, is_affected: impl Fn(&Open) -> bool) {
         for open in self.opens.values_mut() {
             if open.stage == OpenStage::Usable && is_affected(open) {
@@ -82,6 +86,8 @@ impl OpenFile {
 pub struct ClientState {
     /// `None` while the mount joins again, and after it has left.
     pub id: Option<ClientId>,
+    /// What the mount has last joined with. Unlike its first id, no other mount has had this.
+    pub verifier: u64,
     /// The kernel's limit on open files bounds these.
     pub files: BTreeMap<Handle, OpenFile>,
     /// Those of them that the leader has not been told of: see `opens`.

@@ -149,14 +149,14 @@ impl<E: MountEnv> MountClient<E> {
     }
 
     /// Nothing is stored behind a part that is missing.
-    fn discard_runs(&self, file: Handle, buffer: &FileBuffer, error: Error) {
+    fn discard_runs(self: &Rc<Self>, file: Handle, buffer: &FileBuffer, error: Error) {
         self.buffers.borrow_mut().retire(file, &buffer.take_all());
         self.report_late(file, error, Lost::Data);
     }
 
-    fn report_late(&self, file: Handle, error: Error, lost: Lost) {
+    fn report_late(self: &Rc<Self>, file: Handle, error: Error, lost: Lost) {
         if !self.buffers.borrow().has_error(file) {
-            tracing::warn!("changes of inode {} that were not synced have failed: {error}", file.inode.0);
+            self.warn_about(file.inode, format!("changes that were not synced are lost: {error}"));
         }
         let error =
             if matches!(error, Error::NoSpace | Error::Quota | Error::TooLarge) { error } else { Error::Io };
@@ -181,13 +181,22 @@ impl<E: MountEnv> MountClient<E> {
     }
 
     /// Turns the volatile changes that could not be replayed into late errors.
-    pub(super) fn report_failed_replays(&self) {
+    pub(super) fn report_failed_replays(self: &Rc<Self>) {
         for (call, error) in self.env.with_change_log(ChangeLog::take_failures).into_iter().flatten() {
             let Op::Replay { receipt, op } = call.op else { continue };
             self.state.borrow_mut().has_lost_replays = true;
             self.dependents.borrow_mut().mislead_unsynced(self.env.now());
 
-            let lost = if let Some(Op::Write { .. }) = decode(&op) { Lost::Data } else { Lost::Metadata };
+            // A file whose creation is lost has no path.
+            let op: Option<Op> = decode(&op);
+            if let Some(name) = op.as_ref().and_then(Op::changed_name).map(String::from_utf8_lossy) {
+                self.warn_about(
+                    call.handle.inode,
+                    format!("a change of the entry {name:?} is lost: {error}"),
+                );
+            }
+
+            let lost = if let Some(Op::Write { .. }) = op { Lost::Data } else { Lost::Metadata };
             for inode in receipt.inodes {
                 let file = self.live(inode);
                 if let Some(known) = self.inodes.get(file) {
@@ -200,7 +209,7 @@ impl<E: MountEnv> MountClient<E> {
     }
 
     /// Makes durable all that the leader has answered.
-    pub async fn sync(&self) -> Result<(), Error> {
+    pub async fn sync(self: &Rc<Self>) -> Result<(), Error> {
         let number = self.dependents.borrow_mut().begin_sync();
         let mut result = Ok(());
         if self.is_write_back() && self.unsynced_bytes() != Some(0) {
@@ -216,7 +225,7 @@ impl<E: MountEnv> MountClient<E> {
     }
 
     /// This precedes each change, and bounds what is kept for replays.
-    pub async fn limit_unsynced(&self) -> Result<(), Error> {
+    pub async fn limit_unsynced(self: &Rc<Self>) -> Result<(), Error> {
         if self.unsynced_bytes() > Some(UNSYNCED_BYTES_MAX) {
             self.sync().await?;
         }

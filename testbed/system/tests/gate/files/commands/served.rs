@@ -114,6 +114,9 @@ fn quotas_and_locks_are_listed_and_changed_and_a_check_counts_files() {
     );
     run(cluster, "fs locks home --break 0000000000000007");
     assert_eq!(json(cluster, "fs locks home"), json!([]));
+    let evictions = json(cluster, "fs locks home --evictions");
+    assert_eq!(column(&evictions, "cause"), ["operator"]);
+    assert_eq!((&evictions[0]["label"], &evictions[0]["lost_locks"]), (&json!(r"a\u{1b}test"), &json!(1)));
 
     let checked = json(cluster, "fs check home --free");
     assert_eq!((&checked["used_bytes"], &checked["problems"]), (&json!(8192), &json!([])));
