@@ -19,7 +19,7 @@ use std::rc::Rc;
 use tokio::sync::Notify;
 
 /// How often a request checks whether the mount has joined again, or abandoned writes have ended, in milliseconds.
-const POLL_MS: u64 = 10;
+pub(super) const POLL_MS: u64 = 10;
 const RENEWAL_INTERVAL_MS: u64 = LEASE_S * 1000 / 3;
 /// The pause after the leader has refused the mount or its key.
 pub const REJOIN_PAUSE_MS: u64 = 1_000;
@@ -152,6 +152,7 @@ impl<E: MountEnv> MountClient<E> {
             }
         }
 
+        self.resume_unchanged_files().await;
         self.state.borrow_mut().id = Some(id);
     }
 

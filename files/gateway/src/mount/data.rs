@@ -166,7 +166,7 @@ impl<E: MountEnv> RequestContext<E> {
     async fn write_dirty_pages(&self, inode: &KernelInode, request: &WriteRequest) -> KernelResult<u32> {
         let handle = self.handle;
         self.client.flush(handle).await;
-        let result = if self.client.has_fenced_mapping(handle) {
+        let result = if self.client.has_fenced_mapping(handle).await {
             Err(Errno::IO)
         } else {
             self.write_through(inode, request).await

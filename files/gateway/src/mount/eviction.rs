@@ -3,15 +3,16 @@
 //!
 //! The invariants:
 //!
-//! - Nothing that was buffered, or is written through an open from before the eviction, is sent under a later id.
-//! - Neither is a change that was under way, if locks or answered changes were at stake. It may have built on those.
+//! - Nothing that was buffered, or is written through an open from before the eviction, is sent under a later id. The exception
+//!   is a mount that has merely expired, without locks or unsynced changes: its opens go on if their files are as it last saw them.
+//! - No change that was under way is sent again if locks or answered changes were at stake. It may have built on those.
 //! - No open of a file that has lost its locks can be used.
 
-use super::client::{MountClient, REJOIN_PAUSE_MS, root_credentials};
+use super::client::{MountClient, POLL_MS, REJOIN_PAUSE_MS, root_credentials};
 use super::env::{AccessMode, FileHandle, MountEnv};
 use super::planted::Bug;
 use super::state::{Open, OpenFile, OpenStage};
-use files_protocol::{Body, ClientId, Error, Eviction, Handle, Op};
+use files_protocol::{Body, ClientId, Credentials, Error, Eviction, EvictionCause, Handle, Op};
 use std::rc::Rc;
 
 impl<E: MountEnv> MountClient<E> {
@@ -27,7 +28,11 @@ impl<E: MountEnv> MountClient<E> {
     }
 
     /// Whether dirty pages may come from a fenced open. The kernel writes them back through any open that has the file mapped.
-    pub(super) fn has_fenced_mapping(&self, handle: Handle) -> bool {
+    pub(super) async fn has_fenced_mapping(&self, handle: Handle) -> bool {
+        while self.is_suspended(handle) {
+            self.env.sleep(POLL_MS).await;
+        }
+
         let may_be_mapped =
             |open: &Open| open.stage == OpenStage::Fenced && open.mode == AccessMode::ReadWrite;
         self.with_file(handle, |file| file.opens.values().any(may_be_mapped)) == Some(true)
@@ -54,15 +59,35 @@ impl<E: MountEnv> MountClient<E> {
         }
 
         let mut state = self.state.borrow_mut();
-        for file in state.files.values_mut() {
-            file.fence(|open| open.mode != AccessMode::ReadOnly);
-        }
-
         let had_buffers = self.buffers.borrow().fence();
         let had_locks = state.files.values().any(OpenFile::may_be_locked);
         let has_lost_replays = std::mem::take(&mut state.has_lost_replays);
-        if had_buffers || had_locks || has_lost_replays {
-            state.costly_evictions += 1;
+        let is_costly = had_buffers || had_locks || has_lost_replays;
+        state.costly_evictions += u64::from(is_costly);
+
+        let stage = if is_costly { OpenStage::Fenced } else { OpenStage::Suspended };
+        for file in state.files.values_mut() {
+            file.change_stage(OpenStage::Usable, stage, |open| open.mode != AccessMode::ReadOnly);
+        }
+    }
+
+    fn is_suspended(&self, handle: Handle) -> bool {
+        self.with_file(handle, |file| file.has_open_at(OpenStage::Suspended)) == Some(true)
+    }
+
+    fn end_suspension(&self, handle: Handle, stage: OpenStage) {
+        self.with_file(handle, |file| file.change_stage(OpenStage::Suspended, stage, |_| true));
+    }
+
+    /// This follows the join, so that another long outage is another eviction.
+    pub(super) async fn resume_unchanged_files(&self) {
+        for handle in self.open_files().into_iter().filter(|handle| self.is_suspended(*handle)) {
+            let seen = self.inodes.get(handle).map(|inode| inode.attr().ctime);
+            // Unlike an open, this waits for what other hosts have buffered or have to replay.
+            let answer = self.env.call(&Credentials::default(), handle, Op::GetAttr).await;
+
+            let is_unchanged = answer.is_ok_and(|reply| Some(reply.attr.ctime) == seen);
+            self.end_suspension(handle, if is_unchanged { OpenStage::Usable } else { OpenStage::Fenced });
         }
     }
 
@@ -72,6 +97,15 @@ impl<E: MountEnv> MountClient<E> {
         match &eviction {
             Some(eviction) => tracing::warn!("the mount was evicted: {}", eviction.cause),
             None => tracing::warn!("the mount was evicted, and the leader has no record of the cause"),
+        }
+
+        // The leader also counts a lock whose release was still waiting for its writes.
+        let is_harmless =
+            matches!(eviction, Some(Eviction { cause: EvictionCause::Expired, lost_locks: 0, .. }));
+        if !is_harmless {
+            for handle in self.open_files() {
+                self.end_suspension(handle, OpenStage::Fenced);
+            }
         }
 
         let id = ClientId(self.env.random());

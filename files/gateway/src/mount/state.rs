@@ -28,6 +28,8 @@ pub enum OpenStage {
     /// No program has the open yet.
     Opening,
     Usable,
+    /// The mount was evicted, and has yet to learn whether the open can go on. Its requests wait for the next id.
+    Suspended,
     /// Every use fails: see `eviction`.
     Fenced,
 }
@@ -74,9 +76,13 @@ impl OpenFile {
     }
 
     pub fn fence(&mut self, is_affected: impl Fn(&Open) -> bool) {
+        self.change_stage(OpenStage::Usable, OpenStage::Fenced, is_affected);
+    }
+
+    pub fn change_stage(&mut self, from: OpenStage, to: OpenStage, is_affected: impl Fn(&Open) -> bool) {
         for open in self.opens.values_mut() {
-            if open.stage == OpenStage::Usable && is_affected(open) {
-                open.stage = OpenStage::Fenced;
+            if open.stage == from && is_affected(open) {
+                open.stage = to;
             }
         }
     }
