@@ -1,10 +1,11 @@
 //! `files_gateway`: the file systems of a cluster, for the thread that serves NFS, a mount, or a command.
 //!
 //! Start reading at `gateway`. Calls go to each file system's leader through the hub of `volume_client`. Reads (`read`) and large
-//! writes (`write`) go directly to the primaries of its image (`images`). Snapshots (`snapshots`) are read by threads of the
+//! writes (`write`, `direct`) go directly to the primaries of its image (`images`). Snapshots (`snapshots`) are read by threads of the
 //! gateway's own (`snapshot_reader`). A `mount` keeps what it has leases for in a `cache`.
 
 mod cache;
+mod direct;
 mod gateway;
 mod images;
 pub mod mount;
@@ -16,13 +17,13 @@ mod snapshots;
 mod write;
 
 pub use cache::{Cache, CacheMiss, OutOfStep};
+pub use direct::{DirectEnv, DirectWrite, WriteKind};
 pub use gateway::Gateway;
 pub use protocol::FilesProtocol;
 pub use revival::call_reviving;
 pub use volume::Findings;
 pub use volume::lost::{Damaged, Probe};
 pub use volume_client::{ChangeLog, ClientConfig, Error, TaskId};
-pub use write::WriteKind;
 
 /// What the repair of a file system takes.
 pub mod repair {

@@ -1,44 +1,19 @@
-//! Writes. Small ones and appends go through the leader.
-//!
-//! A large write goes directly to addresses that this gateway has reserved, and the leader then adopts them into the file. So a
-//! write that lands late can only leak space.
+//! Writes. Small ones and appends go through the leader, and the others are `direct`.
 
 use crate::Gateway;
+use crate::direct::{DirectEnv, DirectWrite, WriteKind};
 use crate::images::{RETRY_DELAY_MS, to_file_error};
 use client::{ImageHandle, IoError};
 use files_protocol::{
-    Answer, Body, ClientId, Credentials, Error, Handle, IO_BYTES_MAX, Inode, LEADER_WRITE_BYTES_MAX, Op,
+    Answer, ClientId, Credentials, Error, Handle, IO_BYTES_MAX, Inode, LEADER_WRITE_BYTES_MAX, Op,
 };
 use reactor::IoBuf;
-use volume::{RESERVATION_BYTES, Range};
-use volume_client::{Promise, VolumeRef, promise};
+use volume::Range;
+use volume_client::VolumeRef;
+use wire::HoldNumber;
 
 /// The shortest write that goes directly to the primaries.
 const DIRECT_BYTES_MIN: usize = 256 << 10;
-const BLOCK_BYTES: u64 = wire::BLOCK_BYTES as u64;
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum WriteKind {
-    /// Its program waits for it.
-    Plain,
-    /// A mount has answered it from a buffer.
-    Flush,
-}
-
-impl WriteKind {
-    pub fn wrap(self, op: Op) -> Op {
-        match self {
-            Self::Plain => op,
-            Self::Flush => op.into_flush(),
-        }
-    }
-}
-
-/// Whole blocks of the reservation, and the image to write them to.
-struct Allocation {
-    image: ImageHandle,
-    range: Range,
-}
 
 impl Gateway {
     /// Works like [`files_protocol::Files::write_from`].
@@ -63,149 +38,78 @@ impl Gateway {
         if let Some(offset) = offset
             && buf.len() >= DIRECT_BYTES_MIN
         {
-            // The write gets a task of its own, which gives the addresses back if the caller is dropped.
-            let (promise, answer) = promise();
-            let gateway = self.clone();
-            let credentials = credentials.clone();
-            self.spawn(async move {
-                let answer = gateway.write_direct(&credentials, file, offset, &buf, kind, &promise).await;
-                promise.resolve(answer);
-            });
-            return answer.await;
+            let write = DirectWrite { credentials: credentials.clone(), file, offset, buf, kind };
+            return write
+                .run(VolumeAccess { gateway: self.clone(), volume: VolumeRef::live(file.image) })
+                .await;
         }
 
         self.forward(credentials, file, kind.wrap(Op::Write { offset, bytes: buf.as_slice().to_vec() })).await
     }
+}
 
-    async fn write_direct(
-        &self,
-        credentials: &Credentials,
-        file: Handle,
-        offset: u64,
-        buf: &IoBuf,
-        kind: WriteKind,
-        caller: &Promise<Answer>,
-    ) -> Answer {
-        let volume = VolumeRef::live(file.image);
-        let owner = self.client_id();
+#[derive(Clone)]
+struct VolumeAccess {
+    gateway: Gateway,
+    volume: VolumeRef,
+}
 
-        // The data has the same offset within a block in the volume as in the file.
-        let padding = offset % BLOCK_BYTES;
-        let padded_len = (padding + buf.len() as u64).next_multiple_of(BLOCK_BYTES);
+impl DirectEnv for VolumeAccess {
+    type Image = ImageHandle;
 
-        loop {
-            let Allocation { image, range } = self.allocate(volume, padded_len).await?;
-            let address = range.start + padding;
-
-            let op = client::Op::Write { offset: address, buf: buf.clone() };
-            let write = self.state().hub.submit_io(image, op, buf);
-            let answer = match write.await {
-                _ if !caller.is_awaited() => Err(Error::Io),
-                Ok(()) => {
-                    let adopt = Op::Adopt { offset, len: buf.len() as u32, address, owner };
-                    self.forward(credentials, file, kind.wrap(adopt)).await
-                }
-                // The file system has another leader.
-                Err(IoError::FENCED) => {
-                    self.state().close_image(volume, image);
-                    Err(Error::NotReserved)
-                }
-                Err(error) => Err(to_file_error(error)),
-            };
-
-            if answer.is_err() {
-                self.abandon(volume, range.clone());
-            }
-            if answer != Err(Error::NotReserved) {
-                return answer;
-            }
-
-            self.abandon_reservation_of(volume, range.start);
-            self.sleep(RETRY_DELAY_MS).await;
-        }
+    fn root(&self) -> Handle {
+        Handle::root(self.volume.image)
     }
 
-    async fn allocate(&self, volume: VolumeRef, len: u64) -> Result<Allocation, Error> {
-        loop {
-            let image = self.ensure_open(volume).await?;
-            if let Some(range) = self.take_reserved(volume, len) {
-                return Ok(Allocation { image, range });
-            }
-
-            let gateway = self.clone();
-            self.single_flight(volume, async move { gateway.reserve(volume, image).await }).await?;
-        }
-    }
-
-    fn take_reserved(&self, volume: VolumeRef, len: u64) -> Option<Range> {
-        let mut state = self.state();
-        let reserved = &mut state.touch_image(volume).reserved;
-        if reserved.end - reserved.start < len {
-            return None;
-        }
-
-        let start = reserved.start;
-        reserved.start += len;
-        Some(start..start + len)
-    }
-
-    /// Replaces the rest of the reservation with a new one.
-    async fn reserve(&self, volume: VolumeRef, image: ImageHandle) -> Result<(), Error> {
-        let previous = std::mem::take(&mut self.state().touch_image(volume).reserved);
-        if previous.end == 0 {
-            // A new verifier makes the leader free the reservations that this gateway has forgotten.
-            let verifier = self.state().hub.next_id();
-            let label = format!("gateway on {}", drystone::this_program().host);
-            self.call_as_gateway(volume, Op::Join { verifier, label }).await?;
-        }
-        self.abandon(volume, previous);
-
-        let reply = match self.call_as_gateway(volume, Op::Reserve).await {
-            Ok(reply) => reply,
-            // The caller finds no reservation and tries again, which joins first.
-            Err(Error::Expired) => return Ok(()),
-            Err(error) => return Err(error),
-        };
-        let Body::Reserved { address, len, hold } = reply.body else { return Err(Error::Io) };
-
-        let mut state = self.state();
-        state.hub.event_loop.with(|client, _| client.borrow_hold(image, hold));
-        state.touch_image(volume).reserved = address..address + len;
-        Ok(())
-    }
-
-    /// Gives up the rest of the reservation that an address came from, unless another task has replaced it already.
-    fn abandon_reservation_of(&self, volume: VolumeRef, address: u64) {
-        let rest = self.state().touch_image(volume).reserved.clone();
-        let whole = rest.end.saturating_sub(RESERVATION_BYTES)..rest.end;
-
-        if whole.contains(&address) {
-            self.state().touch_image(volume).reserved.start = rest.end;
-            self.abandon(volume, rest);
-        }
-    }
-
-    /// Gives addresses back to the leader, in the background.
-    fn abandon(&self, volume: VolumeRef, range: Range) {
-        if range.is_empty() {
-            return;
-        }
-
-        let gateway = self.clone();
-        let op = Op::Abandon { address: range.start, len: range.end - range.start };
-        self.spawn(async move {
-            // If this fails, the leader frees the addresses when the lease ends.
-            let _ = gateway.call_as_gateway(volume, op).await;
-        });
-    }
-
-    /// The id under which this gateway holds its reservations.
     fn client_id(&self) -> ClientId {
-        ClientId(self.state().hub.instance_id())
+        ClientId(self.gateway.state().hub.instance_id())
     }
 
-    async fn call_as_gateway(&self, volume: VolumeRef, op: Op) -> Answer {
-        let credentials = Credentials { client: Some(self.client_id()), ..Credentials::default() };
-        self.forward(&credentials, Handle::root(volume.image), op).await
+    fn join_op(&self) -> Op {
+        let verifier = self.gateway.state().hub.next_id();
+        Op::Join { verifier, label: format!("gateway on {}", drystone::this_program().host) }
+    }
+
+    fn with_reservation<T>(&self, change: impl FnOnce(&mut Range) -> T) -> T {
+        change(&mut self.gateway.state().touch_image(self.volume).reserved)
+    }
+
+    async fn forward(&self, credentials: &Credentials, handle: Handle, op: Op) -> Answer {
+        self.gateway.forward(credentials, handle, op).await
+    }
+
+    async fn open_image(&self) -> Result<ImageHandle, Error> {
+        self.gateway.ensure_open(self.volume).await
+    }
+
+    fn borrow_hold(&self, image: ImageHandle, hold: HoldNumber) {
+        self.gateway.state().hub.event_loop.with(|client, _| client.borrow_hold(image, hold));
+    }
+
+    async fn write_image(&self, image: ImageHandle, address: u64, buf: &IoBuf) -> Result<(), Error> {
+        let op = client::Op::Write { offset: address, buf: buf.clone() };
+        let write = self.gateway.state().hub.submit_io(image, op, buf);
+        match write.await {
+            Err(IoError::FENCED) => {
+                self.gateway.state().close_image(self.volume, image);
+                Err(Error::NotReserved)
+            }
+            result => result.map_err(to_file_error),
+        }
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.gateway.spawn(task);
+    }
+
+    async fn pause_before_retry(&self) {
+        self.gateway.sleep(RETRY_DELAY_MS).await;
+    }
+
+    async fn single_flight(
+        &self,
+        work: impl Future<Output = Result<(), Error>> + 'static,
+    ) -> Result<(), Error> {
+        self.gateway.single_flight(self.volume, work).await
     }
 }
