@@ -626,6 +626,9 @@ impl FileSystemVolume {
         if self.state.planted.has(Bug::ServeEvictedClient) && op.changes_files() {
             needs_lease = false;
         }
+        if self.state.planted.has(Bug::AdoptForEvictedClient) && matches!(op, Op::Adopt { .. }) {
+            needs_lease = false;
+        }
 
         match credentials.client {
             Some(client) if needs_lease => self.state.renew_through(client, request.gateway),

@@ -48,6 +48,12 @@ pub enum Bug {
     SnapshotWithoutRecall,
     /// A removed file is destroyed while a mount that may have it open is away.
     ForgetLapsedOpens,
+    /// An evicted client's direct writes still land.
+    AdoptForEvictedClient,
+    /// The unstable writes of an NFS server that comes back land on what another host has written since.
+    UnstableOverLaterChange,
+    /// A mount that has missed one grace period counts as timely in the next.
+    ReplayInLaterGrace,
 }
 
 impl Bug {

@@ -60,6 +60,9 @@ impl FileSystemVolume {
         if self.state.planted.has(Bug::FlushOverLaterChange) {
             may_land = true;
         }
+        if self.state.planted.has(Bug::UnstableOverLaterChange) && !call.credentials.is_kernel_checked {
+            may_land = true;
+        }
         if !may_land && !call.credentials.is_kernel_checked {
             // No program builds on an unstable write of NFS before its COMMIT, which reports this.
             return Err(Error::Changed.into());

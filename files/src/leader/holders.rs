@@ -24,6 +24,10 @@ pub(super) struct Grace {
 impl FileSystemVolume {
     /// Whether the grace period waits for a gateway, so that nobody has cached or changed its files since the last leader.
     pub(super) fn is_timely(&self, gateway: u64) -> bool {
+        if self.state.planted.has(Bug::ReplayInLaterGrace) {
+            return self.grace.is_some();
+        }
+
         match &self.grace {
             Some(Grace { awaited: Some(awaited), .. }) => awaited.contains(&gateway),
             Some(Grace { awaited: None, .. }) => !self.state.lapses.contains(gateway),

@@ -190,6 +190,10 @@ impl<E: MountEnv> MountClient<E> {
         let once = Some(IdempotencyKey(key.to_be_bytes()));
 
         let mut may_revive = fh.is_some();
+        if self.planted.has(Bug::ForgoRevival) {
+            may_revive = false;
+        }
+
         loop {
             self.check_not_fenced(handle, fh)?;
             let id = self.state.borrow().id;

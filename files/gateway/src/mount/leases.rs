@@ -3,6 +3,7 @@
 use super::client::MountClient;
 use super::env::MountEnv;
 use super::interrupt::abort_on;
+use super::planted::Bug;
 use files_protocol::{Answer, Attr, Body, Credentials, Error, FLUSH_RECALL, Handle, Inode, LeaseMode, Op};
 use futures_util::future::Either;
 use futures_util::stream::FuturesUnordered;
@@ -244,6 +245,9 @@ impl<E: MountEnv> MountClient<E> {
         }
 
         let wait = self.timeouts.borrow_mut().recall_names(inodes, self.env.now());
+        if self.planted.has(Bug::ReturnBeforeNamesExpire) {
+            return;
+        }
         if !wait.is_zero() {
             self.env.sleep(wait.as_millis() as u64).await;
         }

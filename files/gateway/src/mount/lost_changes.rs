@@ -39,6 +39,9 @@ impl<E: MountEnv> RequestContext<E> {
     /// A file gets a new name only behind its data.
     async fn check_complete(&self, file: Handle) -> Result<(), Error> {
         self.client.flush(file).await;
+        if self.client.planted.has(Bug::RenameAfterLoss) {
+            return Ok(());
+        }
         self.client.buffers.borrow_mut().take_data_loss(file).map_or(Ok(()), Err)
     }
 

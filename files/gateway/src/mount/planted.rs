@@ -10,4 +10,10 @@ pub enum Bug {
     ShortReadAtOnce,
     /// A request for a lock overtakes the release of a closed file.
     LockBeforeRelease,
+    /// A file whose writes were lost can still replace another.
+    RenameAfterLoss,
+    /// A lease is returned while the kernel still has its names.
+    ReturnBeforeNamesExpire,
+    /// A request that has overtaken the registration of its open finds a removed file stale.
+    ForgoRevival,
 }

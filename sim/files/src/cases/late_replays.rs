@@ -78,3 +78,17 @@ fn a_replay_is_kept_although_others_have_filled_the_quota() {
     scene.ask(OTHER, other, write(None, &LONGER)).unwrap();
     assert_eq!(scene.replay(), [None]);
 }
+
+#[test]
+fn a_mount_that_has_missed_one_grace_period_is_late_in_the_next() {
+    holds_without(Bug::ReplayInLaterGrace, |mut scene| {
+        let file = scene.volume.put("file");
+        scene.ask(MOUNT, file, write(Some(0), &LONGER)).unwrap();
+
+        scene.outage("tw");
+        scene.ask(OTHER, ROOT, Op::Subscribe(Some(LeaseMode::Cache))).unwrap();
+        scene.ask(OTHER, file, write(Some(0), b"later")).unwrap();
+        scene.take_over();
+        scene.replay() == [Some(Error::Changed)]
+    });
+}

@@ -1,5 +1,8 @@
 //! Applications that use mounts through the model of the kernel, and judge what they get.
 
+mod names;
+
+use super::delegate::Delegate;
 use super::handle_of;
 use super::kernel::{File, Process};
 use super::page_cache::PAGE_BYTES;
@@ -33,6 +36,8 @@ pub enum Job {
     ReadState,
     /// Reads the state as an NFS client with a delegation.
     CacheState,
+    /// Writes it as an NFS client with an unstable write.
+    BufferState,
     /// Writes under a lock on another file.
     WriteJournal,
     /// Takes a lock again, without waiting, right after closing its file.
@@ -46,17 +51,34 @@ pub enum Job {
     FillQuota,
     /// Copies a synced file, and removes the original.
     Archive,
-    /// Writes a file that no other host uses.
+    /// Writes a file that no other host writes.
     WritePrivate,
+    /// Changes the mode of such a file, and links it.
+    SharePrivate,
+    /// Looks up the names of a file that another host moves.
+    WatchName,
+    MoveName,
+    /// Opens and reads a file while its own host removes it.
+    OpenWhileRemoving,
     Verify,
 }
 
 impl Job {
     /// These meet their races only under a well-aimed fault.
-    pub const RACY: [Self; 5] =
-        [Self::WriteJournal, Self::ReadLog, Self::Archive, Self::WriteState, Self::HoldConfig];
+    pub const RACY: [Self; 7] = [
+        Self::WriteJournal,
+        Self::ReadLog,
+        Self::Archive,
+        Self::WriteState,
+        Self::HoldConfig,
+        Self::BufferState,
+        Self::WatchName,
+    ];
 
-    pub const ORDINARY: [Self; 12] = [
+    pub const ORDINARY: [Self; 15] = [
+        Self::BufferState,
+        Self::WatchName,
+        Self::OpenWhileRemoving,
         Self::WriteState,
         Self::ReadState,
         Self::CacheState,
@@ -80,6 +102,9 @@ pub struct Scoreboard {
     pub exposed: Cell<Option<(usize, Job)>>,
     pub running: Cell<usize>,
     pub is_delegated: Cell<bool>,
+    /// The directories for `Job::MoveName`, and the entries for `Job::SharePrivate`.
+    watched: RefCell<Vec<Handle>>,
+    private: RefCell<Vec<(Handle, String)>>,
     pub events: RefCell<Vec<String>>,
     pub wrong: RefCell<Option<String>>,
 }
@@ -101,6 +126,7 @@ impl Application {
         let excuses = self.board.promises.borrow().excuses_of(self.host);
         let is_excused = match (job, error.downcast_ref().copied()) {
             (Job::Verify, _) => false,
+            (_, Some(Errno::NOSPC)) => self.board.promises.borrow().was_pool_full,
             (Job::SaveConfig | Job::FillQuota, Some(Errno::DQUOT)) => true,
             (Job::HoldConfig | Job::ReadLog, Some(Errno::IO)) | (_, Some(Errno::STALE | Errno::NOENT)) => {
                 excuses.may_lose_opens
@@ -128,6 +154,11 @@ impl Application {
             Job::FillQuota => self.fill_quota().await,
             Job::Archive => self.archive().await,
             Job::WritePrivate => self.write_private().await,
+            Job::BufferState => self.buffer_state().await,
+            Job::SharePrivate => self.share_private().await,
+            Job::WatchName => self.watch_name().await,
+            Job::MoveName => self.move_name().await,
+            Job::OpenWhileRemoving => self.open_while_removing().await,
             Job::Verify => self.verify().await,
         }
     }
@@ -242,8 +273,35 @@ impl Application {
 
         let judge = |bytes: &[u8]| self.board.promises.borrow().judge_read(STATE, Tick::MAX, bytes);
         let result =
-            super::delegate::cache(&self.process.mount.env, file, || self.expose_to(Job::WriteState), judge)
-                .await;
+            Delegate::cache(&self.process.mount.env, file, || self.expose_to(Job::WriteState), judge).await;
+        self.board.is_delegated.set(false);
+        result
+    }
+
+    async fn buffer_state(&self) -> Checked {
+        let file = self.process.lookup(self.directory(STATE).await?, STATE).await?.ok_or(Errno::NOENT)?;
+        if self.board.is_delegated.replace(true) {
+            return Ok(());
+        }
+
+        let mut delegate = Delegate::join(&self.process.mount.env).await?;
+        if delegate.request_buffer(file).await {
+            let value = self.begin_version(STATE);
+            self.note(STATE, value, |version| &mut version.ordered_at);
+            self.note(STATE, value, |version| &mut version.written_at);
+            self.expose_to(Job::WriteState);
+
+            if delegate.commit_later(file, &encode(value)).await? {
+                self.note(STATE, value, |version| &mut version.synced_at);
+            } else {
+                ensure!(self.board.promises.borrow().excuses_of(self.host).may_be_evicted, "a COMMIT fails");
+            }
+        }
+
+        delegate.leave().await?;
+
+        // A gateway's own reads recall nothing, so this must not meet the next buffer.
+        let result = self.read_version(STATE).await;
         self.board.is_delegated.set(false);
         result
     }
@@ -320,7 +378,7 @@ impl Application {
         let directory = self.directory(CONFIG).await?;
         let value = self.tick();
         let draft = self.process.create(directory, &value.to_string()).await?;
-        draft.write(None, encode(value)).await?;
+        draft.write((self.below(2) == 0).then_some(0), encode(value)).await?;
         self.expose_to(Job::FillQuota);
         self.pause(50).await;
         // A shell ignores this error.
@@ -398,12 +456,16 @@ impl Application {
             file.write(offset, encode(round)).await?;
             written.extend(encode(round));
             if round == 0 {
-                self.expose_to(Job::WritePrivate);
+                self.board.private.borrow_mut().push((home, name.clone()));
+                self.expose_to(if self.below(2) == 0 { Job::WritePrivate } else { Job::SharePrivate });
             }
             self.pause(500).await;
         }
 
+        let mtime = Time(self.tick().cast_signed());
+        file.set_attr(AttrChanges { mtime: Some(SetTime::At(mtime)), ..AttrChanges::default() }).await?;
         file.fsync().await?;
+        ensure!(file.stat().await?.mtime == mtime, "a synced file has another time");
         file.close().await?;
         ensure!(self.read_file(home, &name).await? == written, "a synced file has other contents");
         Ok(())

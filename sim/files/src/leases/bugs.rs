@@ -29,6 +29,11 @@ impl Bug {
         Self::Mount(mount::Bug::RemoveAfterLoss),
         Self::Mount(mount::Bug::ShortReadAtOnce),
         Self::Mount(mount::Bug::LockBeforeRelease),
+        Self::Leader(files::Bug::AdoptForEvictedClient),
+        Self::Leader(files::Bug::UnstableOverLaterChange),
+        Self::Mount(mount::Bug::RenameAfterLoss),
+        Self::Mount(mount::Bug::ReturnBeforeNamesExpire),
+        Self::Mount(mount::Bug::ForgoRevival),
     ];
 
     /// The application that is meant to notice a rare bug. A hunt skips the seeds that favour another.
@@ -40,11 +45,13 @@ impl Bug {
             Self::Leader(files::Bug::ReplayPastRefusal) | Self::Mount(mount::Bug::RemoveAfterLoss) => {
                 Some(Job::Archive)
             }
-            Self::Leader(files::Bug::ServeEvictedClient) | Self::Mount(mount::Bug::WriteAfterEviction) => {
-                Some(Job::WriteJournal)
-            }
+            Self::Leader(files::Bug::ServeEvictedClient | files::Bug::AdoptForEvictedClient)
+            | Self::Mount(mount::Bug::WriteAfterEviction) => Some(Job::WriteJournal),
             Self::Leader(files::Bug::ForgetLapsedOpens) => Some(Job::HoldConfig),
             Self::Mount(mount::Bug::ShortReadAtOnce) => Some(Job::ReadLog),
+            Self::Leader(files::Bug::UnstableOverLaterChange) => Some(Job::BufferState),
+            Self::Mount(mount::Bug::RenameAfterLoss) => Some(Job::SaveConfig),
+            Self::Mount(mount::Bug::ReturnBeforeNamesExpire) => Some(Job::WatchName),
             _ => None,
         }
     }

@@ -9,7 +9,7 @@ use volume_client::{Promise, promise};
 
 const PREEMPTION_MS_MAX: u64 = 10;
 /// The same on a host that is overloaded for a moment.
-const LONG_PREEMPTION_MS_MAX: u64 = 150;
+pub const LONG_PREEMPTION_MS_MAX: u64 = 150;
 
 pub struct Clock {
     now: Cell<Mono>,

@@ -1,10 +1,12 @@
 //! The surroundings of a simulated mount.
 
 use super::clock::Clock;
+use super::direct::{DirectAccess, DirectState};
+use super::name_cache::NameCache;
 use super::page_cache::{CachedInode, PAGE_BYTES};
 use crate::image::Shared;
 use files_gateway::mount::{MountClient, MountEnv, Notification, NotificationGuard, ProcessGroup};
-use files_gateway::{FilesProtocol, WriteKind, call_reviving};
+use files_gateway::{DirectWrite, FilesProtocol, WriteKind, call_reviving};
 use files_protocol::*;
 use reactor::{IoBuf, Mono};
 use std::cell::RefCell;
@@ -14,7 +16,13 @@ use volume_client::{CallQueue, ChangeLog, Executor, IdCounter, TaskId, promise};
 
 pub type Mount = Rc<MountClient<SimEnv>>;
 
+/// One in this many writes with an offset counts as large.
+const DIRECT_ODDS: u64 = 3;
+
 pub struct SimEnv {
+    pub mount: RefCell<Weak<MountClient<Self>>>,
+    direct: Rc<DirectState>,
+    pub names: RefCell<NameCache>,
     pub clock: Rc<Clock>,
     executor: Weak<Executor>,
     image: Shared,
@@ -28,8 +36,12 @@ pub struct SimEnv {
 
 impl SimEnv {
     pub fn new(clock: Clock, executor: &Rc<Executor>, image: Shared) -> Self {
+        let clock = Rc::new(clock);
         Self {
-            clock: Rc::new(clock),
+            mount: RefCell::default(),
+            direct: Rc::new(DirectState::new(clock.clone(), image.clone())),
+            names: RefCell::default(),
+            clock,
             executor: Rc::downgrade(executor),
             image,
             calls: RefCell::default(),
@@ -60,6 +72,10 @@ impl SimEnv {
         let answer = answer.await;
         self.clock.reorder().await;
         answer
+    }
+
+    pub fn count(&self, what: &'static str) {
+        self.image.borrow_mut().count(what);
     }
 
     pub fn cached(&self, file: Handle) -> Rc<CachedInode> {
@@ -119,6 +135,14 @@ impl MountEnv for SimEnv {
         bytes: &[u8],
         kind: WriteKind,
     ) -> Answer {
+        if let Some(offset) = offset
+            && self.clock.below(DIRECT_ODDS) == 0
+        {
+            let mount = self.mount.borrow().upgrade().ok_or(Error::Io)?;
+            let buf = IoBuf::from_vec(bytes.to_vec()).map_err(|_| Error::Io)?;
+            let write = DirectWrite { credentials: credentials.clone(), file, offset, buf, kind };
+            return write.run(DirectAccess { mount, state: self.direct.clone() }).await;
+        }
         self.call(credentials, file, kind.wrap(Op::Write { offset, bytes: bytes.to_vec() })).await
     }
 

@@ -50,6 +50,7 @@ impl Host {
         let executor = Rc::<Executor>::default();
         let env = SimEnv::new(Clock::new(rng.fork()), &executor, image);
         let mount = MountClient::new(env, handle_of(Inode::ROOT), String::new(), mode, bug.into());
+        mount.env.mount.replace(Rc::downgrade(&mount));
 
         let starting = mount.clone();
         mount.env.spawn(async move {

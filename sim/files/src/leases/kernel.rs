@@ -1,7 +1,9 @@
 //! A model of the requests into which Linux turns system calls.
 
+use super::clock::LONG_PREEMPTION_MS_MAX;
 use super::env::{Mount, SimEnv};
 use super::handle_of;
+use super::name_cache::Dentry;
 use super::page_cache::{ALL_PAGES, CachedInode, PAGE_BYTES, Page};
 use super::tree::FIRST_MODE;
 use files_gateway::mount::*;
@@ -39,6 +41,10 @@ impl Process {
         }
     }
 
+    fn forget_name(&self, directory: Handle, name: &[u8]) {
+        self.mount.env.names.borrow_mut().forget(directory, name);
+    }
+
     pub fn change(&self, directory: Handle, op: Op) -> Syscall<'_> {
         Box::pin(async move {
             let inode = self.mount.env.cached(directory);
@@ -46,7 +52,14 @@ impl Process {
                 self.mount.env.sleep(1).await;
             }
 
-            let result = self.request(directory, None).call_for_body(op).await;
+            let result = self.request(directory, None).call_for_body(op.clone()).await;
+            if let Some(name) = op.changed_name() {
+                self.forget_name(directory, name);
+            }
+            if let Op::Rename { to, to_name, .. } = &op {
+                self.forget_name(*to, to_name);
+            }
+
             inode.is_changing.set(false);
             result.map(drop)
         })
@@ -54,16 +67,33 @@ impl Process {
 
     pub fn lookup<'a>(&'a self, directory: Handle, name: &'a str) -> Syscall<'a, Option<Handle>> {
         Box::pin(async move {
-            let attr = match self.request(directory, None).lookup(name.as_bytes()).await {
-                Ok(Lookup::Found(file)) => file.attr,
-                Ok(Lookup::Missing { .. }) | Err(Errno::NOENT) => return Ok(None),
+            let env = &self.mount.env;
+            if let Some(dentry) = env.names.borrow().get(directory, name, env.now()) {
+                env.count("names that a kernel has cached");
+                return Ok(dentry.file);
+            }
+
+            let version = env.names.borrow().version;
+            let (attr, timeout) = match self.request(directory, None).lookup(name.as_bytes()).await {
+                Ok(Lookup::Found(file)) => (Some(file.attr), file.name_timeout),
+                Ok(Lookup::Missing { name_timeout, .. }) => (None, name_timeout),
+                Err(Errno::NOENT) => return Ok(None),
                 Err(error) => return Err(error),
             };
 
+            let file = attr.map(|attr| handle_of(attr.handle.inode));
+            if !timeout.is_zero() {
+                // The timeout starts when the program runs again.
+                let start = env.now().plus_ms(env.clock.below(LONG_PREEMPTION_MS_MAX));
+                let until = start.plus_ns(timeout.as_nanos() as u64);
+                env.names.borrow_mut().insert(version, directory, name, Dentry { file, until });
+            }
+
             // With this version only an inode that is new takes the attributes.
-            let env = &self.mount.env;
-            env.cached(attr.handle).take_attr(&env.clock, 0, &attr, Mono(0)).await;
-            Ok(Some(handle_of(attr.handle.inode)))
+            if let Some(attr) = attr {
+                env.cached(attr.handle).take_attr(&env.clock, 0, &attr, Mono(0)).await;
+            }
+            Ok(file)
         })
     }
 
@@ -83,6 +113,7 @@ impl Process {
                 .request(directory, None)
                 .create(name.as_bytes(), ExtendedMode(FIRST_MODE), flags)
                 .await?;
+            self.forget_name(directory, name.as_bytes());
 
             let file =
                 self.file(handle_of(entry.attr.handle.inode), Opened { fh: entry.fh, is_cached: false });
@@ -97,7 +128,10 @@ impl Process {
                 let handle = self.lookup(directory, name).await?.ok_or(Errno::NOENT)?;
                 let file =
                     match self.request(handle, None).open(OpenFlags { mode, ..OpenFlags::default() }).await {
-                        Err(Errno::STALE) => continue,
+                        Err(Errno::STALE) => {
+                            self.forget_name(directory, name.as_bytes());
+                            continue;
+                        }
                         opened => self.file(handle, opened?),
                     };
 
@@ -267,9 +301,15 @@ impl File {
     }
 
     pub fn truncate(&self, size: u64) -> Syscall<'_> {
+        self.set_attr(AttrChanges { size: Some(size), mtime: Some(SetTime::Now), ..AttrChanges::default() })
+    }
+
+    pub fn stat(&self) -> Syscall<'_, Attr> {
+        Box::pin(async move { Ok(self.request().call_for_attr(Op::GetAttr).await?.attr) })
+    }
+
+    pub fn set_attr(&self, changes: AttrChanges) -> Syscall<'_> {
         Box::pin(async move {
-            let changes =
-                AttrChanges { size: Some(size), mtime: Some(SetTime::Now), ..AttrChanges::default() };
             let reply = self.request().call_for_attr(Op::SetAttr { changes, ctime: None }).await?;
             self.inode.take_attr(&self.env().clock, u64::MAX, &reply.attr, Mono(0)).await;
             Ok(())

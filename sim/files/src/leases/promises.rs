@@ -2,7 +2,8 @@
 
 use super::page_cache::PAGE_BYTES;
 use crate::Checked;
-use std::collections::BTreeMap;
+use files_protocol::Handle;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Orders the events of all hosts. It also serves as a unique value.
 pub type Tick = u64;
@@ -43,6 +44,9 @@ pub struct Promises {
     pub versions: BTreeMap<(&'static str, Tick), Version>,
     /// The documents that were synced, each with the folder of the archive to which it may have moved.
     pub documents: BTreeMap<Tick, u64>,
+    /// The directories in which a rename has been synced.
+    pub moved_in: BTreeSet<Handle>,
+    pub was_pool_full: bool,
 }
 
 impl Promises {

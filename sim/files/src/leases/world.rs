@@ -1,5 +1,7 @@
 //! One seed: leaders, the network, and time.
 
+#[cfg(test)]
+mod expiry;
 mod faults;
 mod snapshots;
 
@@ -41,8 +43,10 @@ const TURNS_PER_STEP_MAX: usize = 100;
 enum Scenario {
     /// The only fault is one mount that never returns a lease. No other can excuse a delay then.
     OneFault,
-    /// No two hosts use the same file, and no client expires. Nothing excuses an error then.
+    /// No changes of two hosts conflict, and no client expires. Nothing excuses an error then.
     NoConflicts,
+    /// Other images fill the pool at times, without the leader's knowledge, while files are saved.
+    FullPool,
     Everything,
 }
 
@@ -91,6 +95,13 @@ impl Simulation for World {
     fn new(seed: u64, bug: Option<Bug>) -> Self {
         let mut rng = Stream::new(seed, "leases");
         let holder_leases_max = (rng.below(4) == 0).then(|| rng.between(1, 5) as usize);
+        let scenario = match seed % 16 {
+            1 | 9 => Scenario::OneFault,
+            5 | 13 => Scenario::NoConflicts,
+            3 => Scenario::FullPool,
+            _ => Scenario::Everything,
+        };
+        let racy = Job::RACY[seed as usize % Job::RACY.len()];
         Self {
             steps: Vec::new(),
             config: FileSystemConfig {
@@ -106,14 +117,10 @@ impl Simulation for World {
             mounts: Vec::new(),
             jobs: [(0, 0); HOSTS],
             episodes: Vec::new(),
-            scenario: match seed % 8 {
-                1 => Scenario::OneFault,
-                5 => Scenario::NoConflicts,
-                _ => Scenario::Everything,
-            },
+            scenario,
             bug,
             snapshot_requested_at: None,
-            favourite: Job::RACY[seed as usize % Job::RACY.len()],
+            favourite: if scenario == Scenario::FullPool { Job::SaveConfig } else { racy },
             board: Rc::default(),
             evicted: BTreeMap::new(),
             last_connection: 0,
@@ -231,7 +238,7 @@ impl World {
 
     fn start_job(&mut self, host: usize, job: Job) {
         let host = match job {
-            Job::CacheState => NFS_HOST,
+            Job::CacheState | Job::BufferState => NFS_HOST,
             _ if host == NFS_HOST => 0,
             _ => host,
         };
@@ -407,6 +414,9 @@ impl World {
                 ("answers: delegated", true)
             }
             (Op::Rejoin(_), Ok(_)) => ("answers: rejoined after a conflict", true),
+            (Op::Adopt { .. } | Op::Flush(BufferedChange::Adopt { .. }), Err(Error::Expired)) => {
+                ("answers: direct write fenced", false)
+            }
             (_, Err(Error::Expired)) => ("answers: fenced", false),
             (op, Ok(_)) => ("answers: done", matches!(op, Op::Sync | Op::Return(_))),
             (_, Err(_)) => ("answers: refused", false),
@@ -434,8 +444,11 @@ impl World {
     fn judge_answer(&mut self, host: usize, call: &Call, answer: &Answer, leaves: bool) -> Checked {
         match (&call.op, answer) {
             (Op::Evict(client), _) => self.history.note_eviction(self.evicted[client]),
-            (Op::Replay { .. }, Err(_)) => {
-                self.board.promises.borrow_mut().excuses.entry(host).or_default().may_lose_opens = true;
+            (Op::Replay { .. }, Err(error)) => {
+                let mut promises = self.board.promises.borrow_mut();
+                let excuses = promises.excuses.entry(host).or_default();
+                excuses.may_lose_opens = true;
+                excuses.may_be_evicted |= self.scenario == Scenario::FullPool && *error == Error::NoSpace;
             }
             // A gateway repeats opens and closes, also those of a client that has left.
             (op, Err(Error::Expired)) if op.uses_leases() => {
@@ -501,6 +514,7 @@ impl World {
     /// After a sync of every mount, a new leader has to have everything.
     fn read_back(&mut self) -> Checked {
         self.image.borrow_mut().dies_in = None;
+        self.image.borrow_mut().is_full = false;
         self.jobs = [(0, 0); HOSTS];
         while self.episodes.iter().any(|episode| self.now.mono_ms() < episode.span_ms.end) {
             self.step()?;

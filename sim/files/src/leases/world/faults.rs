@@ -67,7 +67,7 @@ impl World {
     }
 
     /// Has the next host break the locks of this one.
-    fn evict(&mut self, host: usize) {
+    pub(super) fn evict(&mut self, host: usize) {
         let Some(client) = self.mounts[host].client else { return };
         self.count("evictions by an administrator", 1);
         self.evicted.insert(client, host);
@@ -85,6 +85,10 @@ impl World {
     }
 
     fn draw_work(&mut self, host: usize) {
+        if self.scenario == Scenario::FullPool {
+            return self.draw_saves(host);
+        }
+
         let has_conflicts = self.scenario != Scenario::NoConflicts;
         if has_conflicts && self.rng.below(120) == 0 {
             self.jobs[host] = (self.rng.between(3, 40), self.rng.between(1, 4) as usize);
@@ -101,6 +105,18 @@ impl World {
         }
     }
 
+    fn draw_saves(&mut self, host: usize) {
+        if self.rng.below(100) == 0 {
+            let is_full = self.rng.coin();
+            self.log(format!("the pool is {}", if is_full { "full" } else { "not full" }));
+            self.image.borrow_mut().is_full = is_full;
+            self.board.promises.borrow_mut().was_pool_full |= is_full;
+        }
+        if self.rng.below(200) == 0 {
+            self.start_job(host, Job::SaveConfig);
+        }
+    }
+
     /// Aims a fault and a rival at an application.
     fn ambush(&mut self, host: usize, rival: Job) -> Checked {
         if self.rng.coin() {
@@ -110,7 +126,9 @@ impl World {
             return Ok(());
         }
         let other = (host + self.rng.between(1, HOSTS as u64 - 1) as usize) % HOSTS;
-        self.start_job(other, rival);
+        if self.scenario != Scenario::FullPool {
+            self.start_job(other, rival);
+        }
         if rival == Job::RotateLog || self.scenario == Scenario::OneFault {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! What an evicted mount can no longer write, by the ways that no simulator has.
+//! What an evicted mount can no longer write, with the real kernel and nodes.
 
 use super::syscalls::Mapping;
 use super::{MIB, errno, open, takes};
