@@ -3,6 +3,7 @@
 
 mod clients;
 mod evictions;
+mod full_pool;
 mod hosts;
 mod missed_hosts;
 mod network;
