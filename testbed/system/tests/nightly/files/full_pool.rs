@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use testbed_system::files::mounted::{Mounted, WRITE_BACK};
 use testbed_system::files::rig::Rig;
 use testbed_system::files::user::User;
-use testbed_system::{pattern, wait_until};
+use testbed_system::{TestCluster, pattern, wait_until};
 
 /// A mount may happen to flush just before it is stopped, and then the round shows nothing.
 const ROUNDS_MAX: usize = 10;
@@ -19,8 +19,15 @@ const SAVE: &str = r#"{ printf "%$1s"; : 3>"$2"; read; true; } >"$0.new" && mv "
 
 /// Returns whether all buffers were lost.
 fn save_while_the_pool_fills(limits: &[&[&str]]) -> bool {
-    let rig = Rig::small(1);
-    rig.cluster.ok(&["fs", "create", "other", "--pool", "p"]);
+    // With one placement group, all writes meet the same full slice.
+    let cluster = TestCluster::start(1);
+    cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "1"]);
+    cluster.wait_clean();
+    for name in ["home", "other"] {
+        cluster.ok(&["fs", "create", name, "--pool", "p"]);
+    }
+
+    let rig = Rig::on(cluster, None, 1);
     for limit in limits {
         rig.cluster.ok(limit);
     }
