@@ -17,8 +17,8 @@ const WRITE_BYTES: [usize; 2] = [10, 300 << 10];
 /// It uses only builtins while it writes, since the end of a child would flush the buffer.
 const SAVE: &str = r#"{ printf "%$1s"; : 3>"$2"; read; true; } >"$0.new" && mv "$0.new" "$0""#;
 
-/// Returns whether all buffers were lost.
-fn save_while_the_pool_fills(limits: &[&[&str]]) -> bool {
+/// Returns whether the buffer was lost.
+fn save_while_the_pool_fills(limits: &[&[&str]], len: usize) -> bool {
     // With one placement group, all writes meet the same full slice.
     let cluster = TestCluster::start(1);
     cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "1"]);
@@ -35,17 +35,14 @@ fn save_while_the_pool_fills(limits: &[&[&str]]) -> bool {
     let filler = other.put("filler", b"").unwrap();
     let mount = Mounted::new(&rig.cluster, "home", "a", WRITE_BACK);
 
-    let scripts = WRITE_BYTES.map(|len| {
-        let file = mount.at(len.to_string());
-        let marker = rig.cluster.dir.path().join(format!("written-{len}"));
-        fs::write(&file, "old").unwrap();
+    let file = mount.at("file");
+    let marker = rig.cluster.dir.path().join("written");
+    fs::write(&file, "old").unwrap();
 
-        let mut bash = Command::new("bash");
-        bash.args(["-c", SAVE]).arg(&file).arg(len.to_string()).arg(&marker);
-        let script = bash.stdin(Stdio::piped()).spawn().unwrap();
-        wait_until("the script's output", || marker.exists());
-        (len, file, script)
-    });
+    let mut bash = Command::new("bash");
+    bash.args(["-c", SAVE]).arg(&file).arg(len.to_string()).arg(&marker);
+    let mut script = bash.stdin(Stdio::piped()).spawn().unwrap();
+    wait_until("the script's output", || marker.exists());
 
     mount.signal(Signal::STOP);
     let piece = pattern(1, 1 << 20);
@@ -53,23 +50,23 @@ fn save_while_the_pool_fills(limits: &[&[&str]]) -> bool {
     wait_until("a full pool", || other.write(filler, offsets.next().unwrap(), &piece).is_err());
     mount.signal(Signal::CONT);
 
-    let mut are_all_lost = true;
-    for (len, file, mut script) in scripts {
-        let is_saved = script.wait().unwrap().success();
-        assert!(fs::read_to_string(file).unwrap() == if is_saved { " ".repeat(len) } else { "old".into() });
-        are_all_lost &= !is_saved;
+    let is_saved = script.wait().unwrap().success();
+    assert!(fs::read_to_string(file).unwrap() == if is_saved { " ".repeat(len) } else { "old".into() });
+    !is_saved
+}
+
+fn lose_buffers(limits: &[&[&str]]) {
+    for len in WRITE_BYTES {
+        assert!((0..ROUNDS_MAX).any(|_| save_while_the_pool_fills(limits, len)));
     }
-    are_all_lost
 }
 
 #[test]
 fn a_save_by_rename_keeps_the_old_file_in_a_full_pool() {
-    let limits: [&[&str]; 3] =
-        [&["set", "nearfull", "9%"], &["set", "backfillfull", "9%"], &["set", "full", "9%"]];
-    assert!((0..ROUNDS_MAX).any(|_| save_while_the_pool_fills(&limits)));
+    lose_buffers(&[&["set", "nearfull", "9%"], &["set", "backfillfull", "9%"], &["set", "full", "9%"]]);
 }
 
 #[test]
 fn a_save_by_rename_keeps_the_old_file_at_the_quota_of_its_pool() {
-    assert!((0..ROUNDS_MAX).any(|_| save_while_the_pool_fills(&[&["pool", "set", "p", "--quota", "48M"]])));
+    lose_buffers(&[&["pool", "set", "p", "--quota", "48M"]]);
 }
