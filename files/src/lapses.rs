@@ -250,6 +250,14 @@ impl Lapses {
         self.by_gateway.contains_key(&gateway)
     }
 
+    /// Whether any of these mounts may come back with buffers.
+    pub(crate) fn may_have_buffers(&self) -> bool {
+        self.by_gateway.iter().any(|(gateway, lapse)| match &lapse.files {
+            LeasedFiles::Known(leases) => leases.values().any(|is_exclusive| *is_exclusive),
+            LeasedFiles::AllBelow(_) => !self.uncached.contains(gateway),
+        })
+    }
+
     /// Whether the gateway is known to have been subscribed at this leader.
     pub(crate) fn has_begun_here(&self, gateway: u64) -> bool {
         self.by_gateway.get(&gateway).is_some_and(|lapse| matches!(lapse.files, LeasedFiles::Known(_)))

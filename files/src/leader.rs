@@ -352,6 +352,11 @@ impl FileSystemVolume {
         self.buffer_recalls.completed
     }
 
+    /// The last of those requests that a mount has not answered.
+    pub fn partly_flushed(&self) -> Option<u64> {
+        self.buffer_recalls.partial
+    }
+
     /// The number of clients that have a lease.
     pub fn client_count(&self) -> u64 {
         self.state.leases.len() as u64

@@ -26,6 +26,31 @@ pub struct LeaderRecord {
     /// The revision of the last request that is served. Stores and older releases take no requests, and leave this out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flushed: Option<u64>,
+    /// The revision of the last request that a mount has not answered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partly_flushed: Option<u64>,
+}
+
+/// Why mounts may still have writes in their buffers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum FlushError {
+    #[error("the file system has no leader")]
+    NoLeader,
+    #[error("the file system is stopped, and still mounted")]
+    Stopped,
+    #[error("the file system's leader does not answer")]
+    LeaderTimedOut,
+    #[error("a mount or NFS server does not answer")]
+    MountTimedOut,
+    #[error("the file system's leader cannot be asked to recall them")]
+    Unsupported,
+}
+
+impl FlushError {
+    /// What is said of a snapshot that is taken all the same.
+    pub fn consequence(self) -> String {
+        format!("may lack writes that were not synced, because {self}")
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -62,13 +87,26 @@ impl FlushRequester {
 pub struct FlushProgress {
     pub lease: u64,
     pub flushed: Revision,
+    partly_flushed: Option<Revision>,
 }
 
 impl FlushProgress {
     /// Reads a leader's record.
     pub fn of(item: &KeyValue) -> Option<Self> {
         let record: LeaderRecord = serde_json::from_str(&item.value).ok()?;
-        Some(Self { lease: item.lease?, flushed: Revision(record.flushed?) })
+        Some(Self {
+            lease: item.lease?,
+            flushed: Revision(record.flushed?),
+            partly_flushed: record.partly_flushed.map(Revision),
+        })
+    }
+
+    /// How a request has ended, once it is served.
+    pub fn outcome(self, request: Revision) -> Option<Result<(), FlushError>> {
+        if self.partly_flushed >= Some(request) {
+            return Some(Err(FlushError::MountTimedOut));
+        }
+        (self.flushed >= request).then_some(Ok(()))
     }
 
     /// The transaction that asks this leader for a flush.

@@ -30,6 +30,8 @@ pub(crate) struct LeaderStats {
     pub has_damaged_names: bool,
     /// The last request for a flush that is served, if the leader takes those.
     pub flushed: Option<u64>,
+    /// The last one that a mount has not answered.
+    pub partly_flushed: Option<u64>,
     /// These are all zero for a file system.
     pub store: StoreStats,
 }
@@ -114,6 +116,7 @@ impl Lead for files::Leader {
             locks: file_system.lock_count(),
             leases: file_system.lease_count(),
             flushed: Some(file_system.flushed()),
+            partly_flushed: file_system.partly_flushed(),
             ..LeaderStats::default()
         })
     }

@@ -483,7 +483,7 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
 
     fn publish(&mut self, now: Mono, stats: &LeaderStats) {
         let plan = &self.task.plan;
-        let LeaderStats { used_bytes, files, has_damaged_names, flushed, .. } = *stats;
+        let LeaderStats { used_bytes, files, has_damaged_names, flushed, partly_flushed, .. } = *stats;
         let leader = placement::files::Leader {
             host: plan.host.clone(),
             address: self.address,
@@ -491,8 +491,9 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
             files,
             has_damaged_names,
         };
+        let record = LeaderRecord { leader, flushed, partly_flushed };
         // A record of strings and numbers always has a JSON form.
-        let Some(value) = serde_json::to_string(&LeaderRecord { leader, flushed }).ok().or_bug() else {
+        let Some(value) = serde_json::to_string(&record).ok().or_bug() else {
             return;
         };
 

@@ -89,8 +89,14 @@ impl Cluster {
 
     /// Takes snapshots with these names at one instant. No write that begins afterwards is in them.
     pub fn take_snapshots(&mut self, group: &[(ImageId, &str)]) -> Result<Vec<Snapshot>, Error> {
-        self.flush_file_systems(group.iter().map(|(image, _)| *image))?;
+        self.flush_or_warn(group.iter().map(|(image, _)| *image))?;
+        self.take_snapshots_after_flush(group)
+    }
 
+    pub(crate) fn take_snapshots_after_flush(
+        &mut self,
+        group: &[(ImageId, &str)],
+    ) -> Result<Vec<Snapshot>, Error> {
         let owned = group.iter().map(|&(image, name)| (image, name.to_owned())).collect();
         let taken = self.edit(Edit::Snapshots { group: owned });
 

@@ -255,7 +255,18 @@ impl Operation for Stop {
         Ok(plan_stop(image, "programs that use it wait until it is started again"))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> ApplyResult<Self> {
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, image: Image) -> ApplyResult<Self> {
+        // No failure of the flush prevents the stop, which may be what ends a fault.
+        let failure = match cluster.flush_file_systems([image.id]) {
+            Ok(failed) => failed.first().map(|failed| failed.error.to_string()),
+            Err(error) => Some(error.to_string()),
+        };
+        if let Some(why) = failure {
+            context.note(&format!(
+                "warning: writes that were not synced may stay in the mounts' buffers: {why}"
+            ));
+        }
+
         let others = stop(cluster, &image)?;
         let mut outcome =
             fs_outcome(cluster, image.id, |details| format!("file system {} stopped", details.name))?;

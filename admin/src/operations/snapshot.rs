@@ -65,9 +65,13 @@ impl Operation for Create {
         Ok(Planned::Proceed(group, Plan::with(what, [effect])))
     }
 
-    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, group: Self::Subject) -> ApplyResult<Self> {
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, group: Self::Subject) -> ApplyResult<Self> {
         let group: Vec<_> = group.iter().map(|(image, name)| (*image, name.as_str())).collect();
-        let taken = cluster.take_snapshots(&group)?;
+        let unflushed = cluster.flush_file_systems(group.iter().map(|(image, _)| *image))?;
+        let taken = cluster.take_snapshots_after_flush(&group)?;
+        for failed in unflushed {
+            context.note(&format!("warning: {}", failed.snapshot_warning()));
+        }
 
         let mut reply = Vec::new();
         for (spec, snapshot) in self.snapshots.iter().zip(&taken) {

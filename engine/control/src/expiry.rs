@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
 use wire::{ImageId, NodeId};
 
-/// The target of the log lines that say what has expired. Nodes print them by default.
+/// The target of the log lines that say what has expired, and what a scheduled snapshot may lack. Nodes print them by default.
 pub const LOG: &str = "expiry";
 const COUNTDOWNS: &str = "/countdowns";
 /// Transactions in one pass.
@@ -176,7 +176,7 @@ impl Expiring<'_> {
         let seconds = self.lasts_ms / MS_PER_S;
         Some(CleanupTxn {
             request,
-            expiry: Some(format!("{what}: it was to last for {seconds} s, until {until}")),
+            report: Some(format!("{what}: it was to last for {seconds} s, until {until}")),
         })
     }
 }

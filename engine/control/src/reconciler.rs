@@ -37,13 +37,13 @@ const TIMEOUT_S: u64 = 30;
 /// A transaction of `retention` or `expiry`.
 pub(crate) struct CleanupTxn {
     pub(crate) request: MetaRequest,
-    /// What it ends and why, for the log.
-    pub(crate) expiry: Option<String>,
+    /// What the log says once it is applied.
+    pub(crate) report: Option<String>,
 }
 
 impl From<MetaRequest> for CleanupTxn {
     fn from(request: MetaRequest) -> Self {
-        Self { request, expiry: None }
+        Self { request, report: None }
     }
 }
 
@@ -106,7 +106,7 @@ impl Reconciler {
         for _ in &steps {
             self.retry.started();
         }
-        self.expiries = steps.iter_mut().map(|step| step.expiry.take()).collect();
+        self.expiries = steps.iter_mut().map(|step| step.report.take()).collect();
         steps.into_iter().map(|step| step.request).collect()
     }
 

@@ -11,7 +11,7 @@ use crate::records::put;
 use crate::txn::Keys;
 use crate::txn::snapshots::{self, NewSnapshot};
 use crate::view::View;
-use meta::flushes::{FLUSH_WAIT_MS, FlushRequester, TAKEOVER_WAIT_MS};
+use meta::flushes::{FLUSH_WAIT_MS, FlushError, FlushRequester, TAKEOVER_WAIT_MS};
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
 use placement::{Image, key};
 use std::collections::{BTreeMap, BTreeSet};
@@ -190,7 +190,7 @@ fn remove(mirror: &Mirror, snapshot: &Snapshot, keep: u32) -> Option<CleanupTxn>
     let name = &snapshot.name;
     let taken = date(snapshot.created_ms);
     let expiry = format!("removed snapshot {image}@{name} of {taken}: its schedule keeps the newest {keep}");
-    Some(CleanupTxn { request, expiry: Some(expiry) })
+    Some(CleanupTxn { request, report: Some(expiry) })
 }
 
 fn take(
@@ -215,32 +215,44 @@ fn take(
     if overdue_ms < TAKEOVER_WAIT_MS.min(half_period_ms) && view.awaits_takeover(image) {
         return None;
     }
-    after_flush(view, mirror, image, time, request).map(CleanupTxn::from)
+
+    let (request, flushed) = after_flush(view, mirror, image, time, request)?;
+    let image_name = keys.get::<Image>(&key::image(image)).ok()??.name;
+    let report = flushed
+        .err()
+        .map(|error| format!("created snapshot {image_name}@{}, which {}", new.name, error.consequence()));
+    Some(CleanupTxn { request, report })
 }
 
-/// The next step towards a snapshot: the request for a flush, none while that is under way, and then the snapshot itself.
+/// The next step towards a snapshot: the request for a flush, none while that is under way, and then the snapshot itself, with
+/// the outcome of its flush.
 fn after_flush(
     view: &View,
     mirror: &Mirror,
     image: ImageId,
     time: ClusterTime,
     mut snapshot: MetaRequest,
-) -> Option<MetaRequest> {
-    let Some(leader) = view.files.flushes.get(&image) else { return Some(snapshot) };
+) -> Option<(MetaRequest, Result<(), FlushError>)> {
+    let Some(leader) = view.files.flushes.get(&image) else {
+        let is_mounted = || view.files.mounts.values().any(|node| node.file_systems.contains_key(&image));
+        return Some((snapshot, view.check_unbuffered(image, is_mounted)));
+    };
+
     let key = FlushRequester::Schedule.key(image);
     let requested_ms = mirror.get(&key).and_then(|request| request.value.parse().ok());
     let waited_ms = requested_ms.map(|requested_ms| time.running_ms.abs_diff(requested_ms));
 
     // A request that is much older was left by a schedule that has changed.
     let Some(waited_ms) = waited_ms.filter(|waited_ms| *waited_ms < 2 * FLUSH_WAIT_MS) else {
-        return Some(leader.request(image, FlushRequester::Schedule, time.running_ms));
+        return Some((leader.request(image, FlushRequester::Schedule, time.running_ms), Ok(())));
     };
-    if leader.flushed < mirror.revision_of(&key) && waited_ms < FLUSH_WAIT_MS {
+    let outcome = leader.outcome(mirror.revision_of(&key));
+    if outcome.is_none() && waited_ms < FLUSH_WAIT_MS {
         return None;
     }
 
     if let MetaRequest::Txn { writes, .. } = &mut snapshot {
         writes.push(Write::Delete { key });
     }
-    Some(snapshot)
+    Some((snapshot, outcome.unwrap_or(Err(FlushError::LeaderTimedOut))))
 }

@@ -24,6 +24,8 @@ const RECALL_MS_MAX: u64 = 10_000;
 pub(super) struct BufferRecalls {
     pub requested: u64,
     pub completed: u64,
+    /// The last one that was completed without the buffers of some mount.
+    pub partial: Option<u64>,
     round: Option<Round>,
 }
 
@@ -183,6 +185,10 @@ impl FileSystemVolume {
                     break;
                 }
                 tracing::warn!("a mount or NFS server has not flushed its buffers in time for a snapshot");
+                self.buffer_recalls.partial = Some(round.request);
+            }
+            if self.state.lapses.may_have_buffers() {
+                self.buffer_recalls.partial = Some(round.request);
             }
 
             self.buffer_recalls.completed = round.request;

@@ -1,7 +1,7 @@
 //! The records of `placement::files`, parsed: a part of the `View`.
 
 use super::{View, ViewChange, id_after, parse, set};
-use crate::flushes::{FlushProgress, FlushRequester};
+use crate::flushes::{FlushError, FlushProgress, FlushRequester};
 use crate::mounts::{MOUNTS, NodeMounts};
 use crate::services::Record;
 use placement::files::{self, FsOptions, Kind, Leader, Network, S3Service, Service, ServiceRecord};
@@ -108,6 +108,28 @@ impl View {
             && !self.files.leaders.contains_key(&image)
             && !self.fs_options(image).stopped
             && self.files.services.values().any(can_lead)
+    }
+
+    /// Fails if an image that nobody can be asked to flush may have buffered writes.
+    pub fn check_unbuffered(
+        &self,
+        image: ImageId,
+        is_mounted: impl FnOnce() -> bool,
+    ) -> Result<(), FlushError> {
+        let kind = self.image_records.get(&image).and_then(|record| Kind::of(&record.name));
+        let has_been_led = self.hold(image).is_some();
+
+        if kind != Some(Kind::FileSystem) || !has_been_led {
+            Ok(())
+        } else if self.files.leaders.contains_key(&image) {
+            Err(FlushError::Unsupported)
+        } else if !self.fs_options(image).stopped {
+            Err(FlushError::NoLeader)
+        } else if is_mounted() {
+            Err(FlushError::Stopped)
+        } else {
+            Ok(())
+        }
     }
 
     fn fs_options(&self, image: ImageId) -> FsOptions {

@@ -37,7 +37,7 @@ pub fn take_snapshot_for(
     created_ms: u64,
     purpose: SnapshotPurpose,
 ) -> Result<Snapshot, Error> {
-    cluster.flush_file_systems([image])?;
+    cluster.flush_or_warn([image])?;
 
     let taken = cluster.edit(Edit::SnapshotFor { image, name, created_ms, purpose })?;
     cluster.settle(cluster.committed())?;

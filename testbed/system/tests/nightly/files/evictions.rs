@@ -2,10 +2,13 @@
 
 #![allow(clippy::disallowed_methods, reason = "these tests are about files")]
 
+use admin::context::Context;
+use admin::operations::{Operation, snapshot};
 use meta::flushes::FlushRequester;
 use meta::txn::edit::Edit;
 use placement::layers::ImageOptions;
 use rustix::process::Signal;
+use std::cell::RefCell;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
@@ -140,4 +143,44 @@ fn a_scheduled_snapshot_waits_for_the_buffers() {
     let name = admin.snapshots(image).unwrap().remove(0).name;
     assert_eq!(fs::read(mount.at(format!(".snapshots/{name}/log"))).unwrap(), b"buffered");
     assert_eq!(admin.range(&request).unwrap(), []);
+}
+
+#[test]
+fn snapshots_warn_for_as_long_as_a_mount_does_not_answer() {
+    const WARNING: &str = "a mount or NFS server does not answer";
+    #[derive(Default)]
+    struct Notes(RefCell<String>);
+    impl Context for Notes {
+        fn note(&self, text: &str) {
+            self.0.borrow_mut().push_str(text);
+        }
+    }
+
+    let rig = Rig::small(1);
+    let mount = Mounted::new(&rig.cluster, "home", "a", WRITE_BACK);
+    let mut admin = rig.cluster.admin();
+    let image = admin.image("fs/home").unwrap().id;
+    let warns = |name: &str| {
+        let notes = Notes::default();
+        let request = snapshot::Create { snapshots: vec![format!("fs/home@{name}")] };
+        request.run(&mut rig.cluster.admin(), &notes).unwrap();
+        notes.0.take().contains(WARNING)
+    };
+
+    let mut log = File::create(mount.at("log")).unwrap();
+    log.write_all(b"buffered").unwrap();
+    let mut have_warned = [false; 2];
+    while_stopped(&mount, || {
+        have_warned = ["before-the-lapse", "after-it"].map(warns);
+        let daily = Edit::Schedule { image, periods: vec![(86_400, 2)], at_s: None, off: false };
+        admin.edit::<ImageOptions>(daily).unwrap();
+        wait_until("the schedule", || admin.snapshots(image).unwrap().len() > have_warned.len());
+        Ok(())
+    });
+    assert_eq!(have_warned, [true; 2]);
+    let node_log = rig.cluster.fleet.nodes[0].dir.join("log");
+    wait_until("the schedule's warning", || fs::read_to_string(&node_log).unwrap().contains(WARNING));
+
+    log.sync_all().unwrap();
+    assert!((0..ROUNDS_MAX).any(|round| !warns(&format!("back-{round}"))));
 }

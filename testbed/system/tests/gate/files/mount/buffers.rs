@@ -1,11 +1,14 @@
 //! The buffers of a write-back mount at a quota, and in snapshots.
 
 use super::{errno, open};
+use admin::context::Unattended;
+use admin::operations::{Operation, files};
 use rustix::io::Errno;
 use std::fs;
 use std::io::Write;
 use testbed_system::files::mounted::{Mounted, WRITE_BACK};
 use testbed_system::files::rig::Rig;
+use testbed_system::said;
 
 #[test]
 fn every_quota_fails_the_write_itself_and_keeps_all_that_was_answered() {
@@ -50,4 +53,34 @@ fn a_snapshot_has_what_was_not_synced() {
         }
     }
     assert!(!rig.cluster.ok(&["log"]).contains("flush"));
+}
+
+#[test]
+fn a_stop_recalls_the_buffers_and_a_snapshot_without_a_leader_warns() {
+    let mut rig = Rig::small(1);
+    let mount = Mounted::new(&rig.cluster, "home", "a", WRITE_BACK);
+    let snapshot = |rig: &Rig, name: &str| {
+        let output = rig.cluster.command(&["--json", "fs", "snap", "create", name]).output().unwrap();
+        assert!(output.status.success(), "{}", said(&output));
+        String::from_utf8(output.stderr).unwrap()
+    };
+    assert_eq!(snapshot(&rig, "home@sound"), "");
+
+    // No command is started while the file is open, since that would flush it.
+    let mut admin = rig.cluster.admin();
+    let image = admin.image("fs/home").unwrap().id;
+    let mut log = open(mount.at("log"));
+    log.write_all(b"buffered").unwrap();
+    files::Stop { name: "home".into() }.run(&mut admin, &Unattended).unwrap();
+    admin.take_snapshots(&[(image, "stopped")]).unwrap();
+    files::Start { name: "home".into() }.run(&mut admin, &Unattended).unwrap();
+    drop(log);
+    assert_eq!(fs::read(mount.at(".snapshots/stopped/log")).unwrap(), b"buffered");
+
+    rig.cluster.run("fs stop home");
+    assert!(snapshot(&rig, "home@mounted").contains("still mounted"));
+    rig.stop(0);
+    rig.cluster.run("fs start home");
+    assert!(snapshot(&rig, "home@unled").contains("has no leader"));
+    rig.start_service(0);
 }
