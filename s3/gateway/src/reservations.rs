@@ -2,6 +2,8 @@
 //!
 //! Objects take their addresses from two shared reservations: small ones are packed block by block, and the others are aligned to
 //! the cluster's objects. The largest get a reservation each. A reservation is renewed for as long as anything refers to its lease.
+//!
+//! An upload cannot be repeated once its body is read. So a shared reservation that may have ended is renewed before it is used.
 
 use crate::Store;
 use crate::store::with_timeout;
@@ -13,18 +15,38 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_local;
 use tokio::time::Instant;
 use volume::{RESERVATION_BYTES, Range};
+use wire::HoldNumber;
 
 /// The largest object that shares a reservation.
 const SHARED_BYTES_MAX: u64 = RESERVATION_BYTES / 8;
 const RENEW_INTERVAL: Duration = Duration::from_millis(LEASE_MS / 10);
+/// A reservation that has not been renewed for this long may be about to expire.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(LEASE_MS / 2);
 const BLOCK_BYTES: u64 = wire::BLOCK_BYTES as u64;
 const OBJECT_BYTES: u64 = wire::OBJECT_BYTES as u64;
+
+/// When a reservation was last known to be valid. It ends with time, with a loss of data, or with a repair, which takes the hold.
+#[derive(Clone, Copy)]
+struct Confirmation {
+    at: Instant,
+    loss_updates: u64,
+    hold: HoldNumber,
+}
+
+impl Confirmation {
+    fn is_outdated_by(self, present: Self) -> bool {
+        self.at + CONFIRMATION_TIMEOUT < present.at
+            || self.loss_updates < present.loss_updates
+            || self.hold < present.hold
+    }
+}
 
 pub(crate) struct ReservationLease {
     id: ReservationId,
     /// The generation of the volume in which the addresses were reserved.
     pub generation: u64,
     pub is_lost: Cell<bool>,
+    confirmed: Cell<Confirmation>,
 }
 
 /// Some or all addresses of a reservation.
@@ -65,6 +87,8 @@ pub(crate) struct Reservations {
     next_renewal: Cell<Option<Instant>>,
     /// The generation that the leader has named last.
     generation: Cell<Option<u64>>,
+    /// That leader's hold number.
+    hold: Cell<HoldNumber>,
 }
 
 impl Reservations {
@@ -78,7 +102,8 @@ impl Reservations {
     }
 
     /// Gives up what was reserved in other generations, so that the next upload does not fail on it.
-    pub(crate) fn follow_generation(&self, generation: u64) {
+    pub(crate) fn follow_leader(&self, GarbageMark { generation, hold, .. }: GarbageMark) {
+        self.hold.set(hold);
         if self.generation.replace(Some(generation)) == Some(generation) {
             return;
         }
@@ -113,8 +138,24 @@ impl Store {
         }
     }
 
+    /// What the answer to a call that is made now confirms.
+    fn next_confirmation(&self) -> Confirmation {
+        Confirmation {
+            at: Instant::now(),
+            loss_updates: self.thread().with_hub(|hub| hub.catalog().loss_updates()),
+            hold: self.state.reservations.hold.get(),
+        }
+    }
+
     async fn allocate_from(&self, shared: &SharedReservation, len: u64) -> Result<Allocation, Error> {
         let mut shared = shared.lock().await;
+        if shared
+            .as_ref()
+            .is_some_and(|rest| rest.lease.confirmed.get().is_outdated_by(self.next_confirmation()))
+        {
+            self.renew_reservations().await?;
+        }
+
         if let Some(unusable) = shared.take_if(|rest| rest.lease.is_lost.get() || rest.len() < len) {
             let store = self.clone();
             spawn_local(async move { store.abandon(unusable, 0).await });
@@ -132,10 +173,16 @@ impl Store {
         let random = self.thread().with_hub(|hub| hub.event_loop.with(|_, env| env.random()));
         let id = ReservationId((random >> 1) | 1);
 
+        let confirmed = Cell::new(self.next_confirmation());
         let reply = self.call_untyped(Op::Reserve { reservation: id, len }).await?;
         let Reply::Reserved { address, mark } = reply else { return Err(Error::Unsupported) };
 
-        let lease = Rc::new(ReservationLease { id, generation: mark.generation, is_lost: Cell::new(false) });
+        let lease = Rc::new(ReservationLease {
+            id,
+            generation: mark.generation,
+            is_lost: Cell::new(false),
+            confirmed,
+        });
         self.state.reservations.leases.borrow_mut().push(Rc::downgrade(&lease));
         Ok(Allocation { lease, range: address..address + len })
     }
@@ -145,12 +192,15 @@ impl Store {
         let leases = self.state.reservations.prune_leases();
         let ids = leases.iter().map(|lease| lease.id).collect();
 
+        let confirmation = self.next_confirmation();
         let reply = self.call_untyped(Op::Renew(ids)).await?;
         let Reply::Renewed { lost, mark } = reply else { return Err(Error::Unsupported) };
 
         for lease in &leases {
             if lost.contains(&lease.id) {
                 lease.is_lost.set(true);
+            } else {
+                lease.confirmed.set(confirmation);
             }
         }
         Ok(mark)

@@ -82,7 +82,7 @@ impl Store {
 
         let reply = with_timeout(answer).await?;
         if let Reply::Begun(begun) = &reply {
-            self.state.reservations.follow_generation(begun.mark.generation);
+            self.state.reservations.follow_leader(begun.mark);
         }
         Ok(reply)
     }

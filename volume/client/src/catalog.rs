@@ -41,6 +41,7 @@ pub struct Catalog {
     leaders: BTreeMap<ImageId, SocketAddr>,
     generations: BTreeMap<ImageId, u64>,
     pub(crate) losses: KnownLosses,
+    pub(crate) loss_updates: u64,
     volumes: Option<Rc<[VolumeInfo]>>,
 }
 
@@ -70,6 +71,11 @@ fn insert_or_remove<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V
 }
 
 impl Catalog {
+    /// How often the records of losses have changed.
+    pub fn loss_updates(&self) -> u64 {
+        self.loss_updates
+    }
+
     /// The prefixes of the keys whose changes `apply` needs.
     pub(crate) fn watched_prefixes(kind: Kind) -> Vec<String> {
         vec![

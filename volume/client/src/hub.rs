@@ -204,6 +204,7 @@ impl<P: Protocol> Hub<P> {
                 AdminDone::Watch { changes, .. } => {
                     self.catalog.apply(P::KIND, changes);
                     if follow_losses(&mut self.catalog.losses, changes) {
+                        self.catalog.loss_updates += 1;
                         self.ledgers.clear();
                     }
                     has_metadata_changed = true;

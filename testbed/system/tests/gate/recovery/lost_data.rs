@@ -124,10 +124,7 @@ fn objects_fail_although_no_leader_saw_the_loss() {
     // This gateway still has a reservation from before the loss.
     client.block_on(async |store| {
         assert_eq!(get(&store, "all", "one").await.err(), Some(s3_protocol::Error::Io));
-        if let Err(error) = put(&store, id, "one", &[0; 5000]).await {
-            assert_eq!(error, s3_protocol::Error::ReservationLost);
-            put(&store, id, "one", &[0; 5000]).await.unwrap();
-        }
+        put(&store, id, "one", &[0; 5000]).await.unwrap();
         assert!(get(&store, "all", "one").await.unwrap() == [0; 5000]);
         delete(&store, id, "dir/two").await.unwrap();
     });
