@@ -4,7 +4,7 @@
 //!
 //! `kernel` reads requests on a thread of its own, and posts them to the gateway's thread (`dispatch`). There each becomes a task
 //! of the state machine in `files_gateway::mount`, which makes all decisions. Its `env` reaches the kernel through `notify` and `callers`.
-//! `background` runs a mount in a process of its own, and `watchdog` replaces that when it dies.
+//! `background` runs a mount in a process of its own, and `watchdog` replaces that when it dies, with its `submounts`.
 
 mod background;
 mod callers;
@@ -17,6 +17,7 @@ mod mount;
 mod mount_point;
 mod notify;
 mod reply;
+mod submounts;
 mod syscalls;
 mod watchdog;
 

@@ -6,8 +6,9 @@ use crate::dispatch::Dispatcher;
 use crate::env::{FuseEnv, MountClient};
 use crate::error::Error;
 use crate::kernel::RequestReader;
-use crate::mount_point::{MountPoint, SUBTYPE};
-use crate::watchdog::{Watchdog, is_successor};
+use crate::mount_point::{MountPoint, Replacement, SUBTYPE, require_dead_mount};
+use crate::submounts::Submount;
+use crate::watchdog::{Watchdog, former_directory, is_successor};
 use drystone::AdminError;
 use files_gateway::{ClientConfig, Gateway, TaskId};
 use files_protocol::{Credentials, FileKind, Files, Handle, LeaseMode, OWNER_BYTES_MAX, Op};
@@ -102,7 +103,7 @@ impl Mount {
         }
 
         if is_successor() {
-            mount_point.require_dead_mount()?;
+            require_dead_mount(&mount_point.path)?;
             // A remount may have changed them.
             if let Some(flags) = mount_point.dead {
                 options.read_only = flags.read_only;
@@ -116,7 +117,10 @@ impl Mount {
         let (volume, path) = split_source(name);
         let opened = gateway.block_on(LEADER_TIMEOUT, gateway.open(volume)).map_err(cannot_mount)?;
         let root = opened.map_err(cannot_mount)?;
-        let top = ask_leader(&gateway, &options, find_directory(&gateway, root, path))?;
+        let top = match former_directory() {
+            Some(former) => check_former_directory(&gateway, &options, root, former)?,
+            None => ask_leader(&gateway, &options, find_directory(&gateway, root, path))?,
+        };
 
         let label =
             format!("{}:{} (process {})", host_name(), mount_point.path.display(), std::process::id());
@@ -154,12 +158,17 @@ impl Mount {
         stop: &Stop,
         announce: impl FnOnce(&str) -> Result<(), E>,
     ) -> Result<(), E> {
-        let unmounter = self.start_session()?;
+        let (unmounter, replacement) = self.start_session()?;
         let mut dispatcher = Dispatcher::new(self.client.clone());
-        self.start_caching();
+        self.holder.set(self.client.start_caching());
+        if let Some(replacement) = replacement {
+            self.replace_dead_mount(replacement, &mut dispatcher)?;
+        }
+        self.raise_read_ahead();
 
         leave_session_if_detached()?;
-        let watchdog = self.options.restart.then(Watchdog::start).transpose()?;
+        let start_watchdog = || Watchdog::start(&self.mount_point.path, self.client.env.nodes.top);
+        let watchdog = self.options.restart.then(start_watchdog).transpose()?;
 
         let suffix = if self.options.read_only { ", read-only" } else { "" };
         let announcement =
@@ -188,7 +197,7 @@ impl Mount {
     }
 
     /// Mounts, and starts the thread that reads the kernel's requests.
-    fn start_session(&self) -> Result<SessionUnmounter, Error> {
+    fn start_session(&self) -> Result<(SessionUnmounter, Option<Replacement>), Error> {
         let path = &self.mount_point.path;
         let reader = RequestReader {
             poster: self.client.env.gateway.poster(),
@@ -198,7 +207,7 @@ impl Mount {
             caching_option: self.options.caching.option(),
         };
         let config = session_config(&self.options);
-        let mut session = self.mount_point.attach(|| Session::new(reader, path, &config))?;
+        let (mut session, replacement) = self.mount_point.mount(|| Session::new(reader, path, &config))?;
 
         self.client.env.notifications.start(session.notifier());
         let unmounter = session.unmount_callable();
@@ -207,14 +216,26 @@ impl Mount {
                 tracing::error!("cannot hear the kernel: {error}");
             }
         })?;
-        Ok(unmounter)
+        Ok((unmounter, replacement))
     }
 
-    fn start_caching(&self) {
-        let Some(holder) = self.client.start_caching() else { return };
+    /// This looks up the directories of the submounts, so requests are served meanwhile.
+    fn replace_dead_mount(&self, replacement: Replacement, dispatcher: &mut Dispatcher) -> Result<(), Error> {
+        let submounts = if is_successor() { Submount::inherit_all() } else { Vec::new() };
+        let attaching = spawn_thread("attach", move || replacement.attach(submounts))?;
+        dispatcher.run_until(|| attaching.is_finished())?;
 
-        self.holder.set(Some(holder));
-        if let Err(error) = self.mount_point.set_read_ahead() {
+        let attached = attaching.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        if attached.is_err() {
+            self.end_caching(dispatcher.is_unmounted())?;
+        }
+        attached
+    }
+
+    fn raise_read_ahead(&self) {
+        if self.holder.get().is_some()
+            && let Err(error) = self.mount_point.set_read_ahead()
+        {
             tracing::info!("large files are read in small pieces: {error}");
         }
     }
@@ -303,6 +324,24 @@ async fn find_directory(
         directory = child.ok_or(files_protocol::Error::NotDirectory)?.handle;
     }
     Ok(directory)
+}
+
+/// A successor mounts what its predecessor had, whatever has those names now.
+fn check_former_directory(
+    gateway: &Gateway,
+    options: &MountOptions,
+    root: Handle,
+    former: Handle,
+) -> Result<Handle, Error> {
+    if former.image != root.image || former.snapshot != root.snapshot {
+        return Err(Error::cannot_mount(
+            &options.name,
+            "the name has passed to another file system or snapshot",
+        ));
+    }
+
+    ask_leader(gateway, options, gateway.call(&Credentials::default(), former, Op::GetAttr))?;
+    Ok(former)
 }
 
 fn ask_leader<T>(

@@ -1,6 +1,7 @@
 //! The directory that a file system is mounted on.
 
 use crate::error::Error;
+use crate::submounts::Submount;
 use crate::syscalls::{self, in_private_namespace};
 use files_protocol::{ClientId, IO_BYTES_MAX};
 use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, StatxFlags};
@@ -84,7 +85,7 @@ impl MountPoint {
     /// Locks the directory. Every mount on it gets the same id until the host restarts, so that it ends the locks of one that has died.
     pub(crate) fn take_client_id(&mut self) -> Result<ClientId, Error> {
         if self.dead.is_some() {
-            self.require_dead_mount()?;
+            require_dead_mount(&self.path)?;
             match in_private_namespace(|| lock_below_dead_mounts(&self.path)) {
                 Ok(lock) => self.lock = lock,
                 // `fusermount3`, which other users than root depend on, cannot mount on a dead mount.
@@ -105,38 +106,23 @@ impl MountPoint {
         }
     }
 
-    /// Calls `mount`, which mounts on the path, so that the new mount takes the place of a dead one.
-    pub(crate) fn attach<T: Send>(&self, mount: impl FnOnce() -> io::Result<T> + Send) -> Result<T, Error> {
+    /// Calls `mount`, which mounts on the path. If a dead mount is there, the new one has yet to be attached.
+    pub(crate) fn mount<T: Send>(
+        &self,
+        mount: impl FnOnce() -> io::Result<T> + Send,
+    ) -> Result<(T, Option<Replacement>), Error> {
         let path = &self.path;
         if self.dead.is_none() {
-            return Ok(mount().map_err(at("mount on", path))?);
+            return Ok((mount().map_err(at("mount on", path))?, None));
         }
 
-        self.require_dead_mount()?;
         let mount_aside = || {
             // `mount` opens the directory first.
             syscalls::mount(path, c"tmpfs", 0)?;
-            Ok((mount()?, syscalls::clone_mount(path)?))
+            Ok((mount()?, syscalls::clone_mount(path, 0)?))
         };
-        let (session, new) = in_private_namespace(mount_aside).map_err(at("mount on", path))?;
-
-        let attached = match syscalls::move_mount(&new, path, libc::MOVE_MOUNT_BENEATH) {
-            Ok(()) => syscalls::umount(path, libc::MNT_DETACH),
-            // Before Linux 6.5 the new mount can only go on top, and the dead one stays until `clean_up`.
-            Err(_) => syscalls::move_mount(&new, path, 0),
-        };
-        // This ends the connection of a mount that is not attached. Otherwise dropping its session would unmount the path.
-        drop(new);
-        attached.map_err(at("mount on", path))?;
-        Ok(session)
-    }
-
-    pub(crate) fn require_dead_mount(&self) -> Result<(), Error> {
-        if has_dead_mount(&self.path)? {
-            return Ok(());
-        }
-        let why = "it has been unmounted or replaced meanwhile";
-        Err(Error::refused(format!("replace the dead mount on {}", self.path.display()), why))
+        let (session, mount) = in_private_namespace(mount_aside).map_err(at("mount on", path))?;
+        Ok((session, Some(Replacement { mount, path: path.clone() })))
     }
 
     /// Removes the dead mounts that an unmount has uncovered.
@@ -155,6 +141,48 @@ impl MountPoint {
         let setting = format!("/sys/class/bdi/{}:{}/read_ahead_kb", stat.stx_dev_major, stat.stx_dev_minor);
         std::fs::write(setting, (IO_BYTES_MAX >> 10).to_string())
     }
+}
+
+/// A mount that is to take the place of a dead one, and is attached nowhere yet. Dropping it ends its connection, so that its session
+/// does not unmount the path.
+pub(crate) struct Replacement {
+    mount: OwnedFd,
+    path: PathBuf,
+}
+
+impl Replacement {
+    /// Attaches it together with its submounts, so that no program reaches the directories below those either. Another thread must be
+    /// serving it.
+    pub(crate) fn attach(self, submounts: Vec<Submount>) -> Result<(), Error> {
+        let Self { mount, path } = &self;
+        let assemble = || {
+            syscalls::move_mount(mount, path, 0)?;
+            for submount in submounts {
+                submount.attach_or_warn();
+            }
+
+            // Otherwise the unmount of the originals would propagate to their clones.
+            syscalls::mount(path, c"", libc::MS_REC | libc::MS_PRIVATE)?;
+            syscalls::clone_mount(path, libc::AT_RECURSIVE)
+        };
+        let tree = in_private_namespace(assemble).map_err(at("mount on", path))?;
+
+        require_dead_mount(path)?;
+        let attached = match syscalls::move_mount(&tree, path, libc::MOVE_MOUNT_BENEATH) {
+            Ok(()) => syscalls::umount(path, libc::MNT_DETACH),
+            // Before Linux 6.5 the new mount can only go on top, and the dead one stays until `clean_up`.
+            Err(_) => syscalls::move_mount(&tree, path, 0),
+        };
+        Ok(attached.map_err(at("mount on", path))?)
+    }
+}
+
+pub(crate) fn require_dead_mount(path: &Path) -> Result<(), Error> {
+    if has_dead_mount(path)? {
+        return Ok(());
+    }
+    let why = "it has been unmounted or replaced meanwhile";
+    Err(Error::refused(format!("replace the dead mount on {}", path.display()), why))
 }
 
 /// This unmounts, and so belongs into a private namespace.

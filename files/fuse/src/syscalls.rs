@@ -31,9 +31,9 @@ pub fn umount(path: &Path, flags: i32) -> Result<()> {
 }
 
 /// A copy of a mount that is attached nowhere.
-pub fn clone_mount(path: &Path) -> Result<OwnedFd> {
+pub fn clone_mount(path: &Path, at_flags: i32) -> Result<OwnedFd> {
     let path = c_path(path)?;
-    let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
+    let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | at_flags.cast_unsigned();
     // SAFETY: the path ends with a zero byte, and the new descriptor has no other owner.
     unsafe {
         let fd = check(libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, path.as_ptr(), flags))?;

@@ -107,6 +107,7 @@ fn a_mount_from_fstab_waits_for_a_leader_logs_and_covers_its_directory_after_sig
         timeout 60 tail -s 0.02 --pid $process -f /dev/null
         fails 1 "not connected" touch a/below
 
+        mount -av -T fstab | grep "already mounted"
         mount -T fstab $PWD/a
         [ $(cat a/file) = kept ]
         $DRYSTONE fs unmount a
@@ -150,6 +151,47 @@ fn a_killed_mount_comes_back_with_its_flags_and_never_uncovers_its_directory() {
 
         $DRYSTONE fs unmount a
         rm a/below
+    "#;
+    let (mut command, _journal) = host(&rig, script);
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{}", said(&output));
+}
+
+#[test]
+fn a_killed_mount_comes_back_with_its_own_directory_and_its_submounts() {
+    let rig = Rig::small(1);
+    let script = r#"
+        soon() { timeout 60 bash -ec "until $1; do ${2:-:}; sleep 0.01; done"; }
+        has_clones() {
+            watchdog=$(pgrep --ns $$ -f "^drystone-watchdog.*/a$") || return
+            [ $(grep -l '^flags:.012000000' /proc/$watchdog/fdinfo/* | wc -l) = $1 ]
+        }
+        export -f has_clones
+
+        mount --make-rshared /
+        mount -t drystone home:/ b
+        mkdir -p "b/d/s b/bare" b/d/gone b/d/inner b/other/mine
+        mount -t drystone -o restart home:/d a
+        mount -t drystone -o restart home:/other a/inner
+        mount -t tmpfs none a/gone
+        mount -t tmpfs none "a/s b"
+        mkdir "a/s b/deep"
+        mount -t tmpfs none "a/s b/deep"
+        touch "a/s b/deep/file" a/gone/file
+        soon "has_clones 4"
+        umount a/gone
+        soon "has_clones 3"
+        mv b/d b/e
+        mkdir b/d
+
+        for process in $(pgrep --ns $$ -f "^drystone fs mount.*--restart"); do
+            kill -KILL $process
+            timeout 60 tail -s 0.02 --pid $process -f /dev/null
+        done
+        soon 'touch a/new 2>/dev/null' '[ ! -e "a/s b/bare" ]'
+        ls "a/s b/deep/file" b/e/new
+        fails 2 "No such file" ls a/gone/file
+        soon '[ -e a/inner/mine ]'
     "#;
     let (mut command, _journal) = host(&rig, script);
     let output = command.output().unwrap();
