@@ -106,7 +106,8 @@ pub(crate) struct ClusterMap {
     images: BTreeMap<ImageId, (Image, Revision)>,
     /// Who holds images, as far as they are open, and whether that client lives.
     holds: BTreeMap<ImageId, (StoredHold, Revision)>,
-    alive: BTreeSet<ImageId>,
+    /// The session behind each sign of life.
+    alive: BTreeMap<ImageId, String>,
     generations: BTreeMap<ImageId, u64>,
     snapshots: BTreeMap<(ImageId, Layer), Snapshot>,
     /// Each PG's members that act and are in sync.
@@ -163,7 +164,13 @@ impl ClusterMap {
 
     /// Whether the client that holds an image lives.
     pub(crate) fn is_holder_alive(&self, id: ImageId) -> bool {
-        self.alive.contains(&id)
+        self.alive.contains_key(&id)
+    }
+
+    /// Whether an image's sign of life is its holder's own, and no successor's reservation.
+    pub(crate) fn is_kept_alive_by_holder(&self, id: ImageId) -> bool {
+        self.hold(id)
+            .is_some_and(|(hold, _)| !hold.free && self.alive.get(&id) == Some(&hold.session.to_string()))
     }
 
     /// How often an image's contents were replaced.
@@ -275,8 +282,10 @@ impl ClusterMap {
             Some(Key::Snapshot(image, layer)) => {
                 update(&mut self.snapshots, (image, layer), item, |snapshot, _| snapshot)
             }
-            Some(Key::HolderAlive(image)) if item.is_some() => drop(self.alive.insert(image)),
-            Some(Key::HolderAlive(image)) => drop(self.alive.remove(&image)),
+            Some(Key::HolderAlive(image)) => match item {
+                Some(item) => drop(self.alive.insert(image, item.value.clone())),
+                None => drop(self.alive.remove(&image)),
+            },
             _ => self.classes.apply(key, item),
         }
     }

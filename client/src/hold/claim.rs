@@ -91,17 +91,21 @@ impl HoldClaim {
             kinship.is_former_self && !(records.has_sign_of_life() && last.is_of_other_boot(machine));
         let is_admitted = records.admits(&machine.host, now);
         let is_next = is_admitted && records.is_admission_fresh();
+        let is_reserved = records.is_reserved(hold);
+        let is_present_user = self.unbroken_since.is_some() || kinship.is_own_sign_of_life;
         let must_yield = match self.purpose {
             HoldPurpose::TakeOver => true,
             // A reservation refuses only new users.
-            _ if hold.free => self.unbroken_since.is_some() || kinship.is_own_sign_of_life,
+            _ if hold.free => is_present_user,
+            // A source whose service has restarted may come back without a token.
+            _ if is_reserved => is_present_user || last.is_on(machine),
             HoldPurpose::Succeed => is_next || kinship.is_predecessor || has_ended,
             HoldPurpose::Take | HoldPurpose::Free => has_ended,
         };
         let is_in_the_way = records.has_sign_of_life() && !must_yield;
 
         // The source of a migration may be a successor itself that has not written yet, or its service may be restarting.
-        let is_vacant = hold.free || last.suspended;
+        let is_vacant = hold.free || last.suspended || is_reserved;
         if self.purpose == HoldPurpose::Take && (is_in_the_way && is_admitted || is_vacant && is_next) {
             return Ok(ClaimRuling::Admitted(last.hold));
         }

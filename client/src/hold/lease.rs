@@ -117,7 +117,8 @@ impl HoldLease {
 
     /// Writes the signs of life again that have gone because the lease had lapsed.
     pub(super) fn revive_holds(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
-        let lapsed: Vec<_> = cx.io.images.grants().filter(|(id, _)| !cx.map.is_holder_alive(*id)).collect();
+        let lapsed: Vec<_> =
+            cx.io.images.grants().filter(|(id, _)| !cx.map.is_kept_alive_by_holder(*id)).collect();
         for (id, grant) in lapsed {
             if let Ok(call) = cx.call(env, revive(id, grant, cx.identity.session())) {
                 self.calls.insert(call, LeaseCall::Revival);

@@ -55,9 +55,9 @@ impl HoldRecords<'_> {
         has_other_user && !(self.admits(&machine.host, now) && self.is_admission_fresh())
     }
 
-    /// The refusal by a hold, or by the reservation of a free one, which names no process.
+    /// The refusal by a hold, or by a reservation, which names no process.
     pub(super) fn refusal_by(&self, hold: &Hold) -> AdminError {
-        if !hold.free {
+        if !hold.free && !self.is_reserved(hold) {
             return AdminError::held_by(hold);
         }
         let host = self.successor().map_or_else(|| "another host".to_owned(), |successor| successor.host);
@@ -84,7 +84,12 @@ impl HoldRecords<'_> {
         self.item(&key::holder_alive(self.id)).is_some_and(|item| item.value == session.to_string())
     }
 
-    /// Under a free hold, this is a successor's reservation.
+    /// Whether the sign of life is a successor's, after the holder has released the image or fallen silent.
+    pub(super) fn is_reserved(&self, hold: &Hold) -> bool {
+        self.has_sign_of_life() && (hold.free || !self.is_kept_alive_by(hold.session))
+    }
+
+    /// That of the holder, or a successor's reservation.
     pub(super) fn has_sign_of_life(&self) -> bool {
         self.item(&key::holder_alive(self.id)).is_some()
     }

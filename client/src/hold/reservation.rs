@@ -1,7 +1,8 @@
-//! Keeps others from an image that its source has given back, and that its successor has not changed yet.
+//! Keeps others from an image that its source has given back or has died with, and that its successor has not changed yet.
 //!
 //! The successor cannot simply take it: the source may only be reconnecting, or be a successor itself. So it *reserves* the image, by
-//! a sign of life under the free hold. That refuses new users, and leaves open who of the present ones writes first.
+//! a sign of life under the last hold. That refuses new users, and leaves open who of the present ones writes first.
+//! A source that was only silent replaces the reservation with its own sign of life.
 
 use super::records::{cancel_reservation, revive};
 use crate::context::ClientContext;
@@ -14,18 +15,19 @@ use wire::{ImageId, Revision};
 
 #[derive(Default)]
 pub(super) struct Reservations {
-    /// The images that this client may have reserved, each with the revision of its free hold.
+    /// The images that this client may have reserved, each with the revision of its hold.
     made: BTreeMap<ImageId, Revision>,
     cancellations: BTreeMap<CallId, (ImageId, Revision)>,
 }
 
-/// The free holds of this client's successors that nobody has reserved.
+/// The holds of this client's successors that have no sign of life.
 fn unreserved(cx: &ClientContext) -> impl Iterator<Item = (ImageId, HoldGrant)> {
     let waiting =
         cx.io.images.values().filter(|image| image.fence.awaits_first_change() && !image.is_stale());
     waiting.filter_map(|image| {
         let (hold, revision) = cx.map.hold(image.id)?;
-        let is_unreserved = hold.free && !cx.map.is_holder_alive(image.id);
+        let is_of_source = cx.map.tenure(image.id) < Some(image.fence.first_number());
+        let is_unreserved = (hold.free || is_of_source) && !cx.map.is_holder_alive(image.id);
         is_unreserved.then_some((image.id, HoldGrant { number: hold.number, revision }))
     })
 }
@@ -61,6 +63,10 @@ impl Reservations {
     /// Cancels the reservations that have no successor any more.
     pub(super) fn cancel_unused(&mut self, env: &mut dyn Env, cx: &mut ClientContext) {
         self.made.retain(|&id, &mut revision| {
+            if cx.map.is_kept_alive_by_holder(id) {
+                return false;
+            }
+
             let is_successor =
                 |image: &OpenImage| image.id == id && image.fence.is_successor() && !image.fence.is_fenced();
             if cx.io.images.values().any(is_successor) {

@@ -200,6 +200,38 @@ fn a_destination_that_has_not_written_keeps_others_out_or_is_fenced() {
 }
 
 #[test]
+fn a_destination_keeps_others_out_when_its_source_has_not_released_the_image() {
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    let mut admin = cluster.admin();
+    let id = admin.image("i").unwrap().id;
+    let mut here = Attached::start(&cluster);
+    let there = Attached::elsewhere(&cluster);
+    let _source = connect(&here.socket, "i").unwrap();
+    cluster.ok(&["attach", "admit", "i", "--host", "elsewhere"]);
+    let mut destination = Raw::connect(&there.socket, "i");
+
+    let dir = testbed_system::temp_dir();
+    let socket = dir.path().join("nbd.sock");
+    let third = Attached { child: spawn_apart(&cluster, &socket, &["--uts"], "hostname third"), socket, dir };
+    let mut assert_reserved = || {
+        wait_until("the reservation", || {
+            let holder = admin.value::<Hold>(&key::hold(id)).unwrap().unwrap().session.to_string();
+            admin.range(&key::holder_alive(id)).unwrap().iter().any(|item| item.value != holder)
+        });
+        assert_refused(connect(&third.socket, "i"), "the destination of a migration");
+    };
+
+    here.end();
+    assert_reserved();
+    here.replace(&cluster);
+    let _source = connect(&here.socket, "i").expect("the source may return");
+
+    here.child.kill().unwrap();
+    assert_reserved();
+    destination.write(0, &[2; 512]).unwrap();
+}
+
+#[test]
 fn a_disk_migrates_on_whether_or_not_its_source_writes() {
     let cluster = TestCluster::with_image(1, 1 << 20);
     let mut admin = cluster.admin();
