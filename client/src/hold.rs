@@ -239,6 +239,7 @@ impl Holds {
             purpose: HoldPurpose::Succeed,
             deadline: env.now().plus_ms(cx.options.admin_timeout_ms),
             unbroken_since: Some(first),
+            former_boot: None,
         };
         self.acquire(env, cx, claim);
     }
@@ -414,7 +415,8 @@ impl Holds {
     ) {
         let records = HoldRecords { id: claim.id, items };
         let kinship_of = |hold: &Hold| self.kinship(env.now(), cx, claim.handle, &records, hold);
-        let mut ruling = claim.rule(&records, &cx.machine(), env.wall(), kinship_of);
+        let machine = claim.machine(&records, cx.machine());
+        let mut ruling = claim.rule(&records, &machine, env.wall(), kinship_of);
 
         if cx.options.planted().has(Bug::RestartKeepsHold)
             && let Ok(ClaimRuling::Change(change)) = &mut ruling

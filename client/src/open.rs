@@ -331,7 +331,12 @@ impl Openings {
 
         if let Some(purpose) = purpose {
             let unbroken_since = opening.token.and_then(|token| token.first_hold());
-            holds.acquire(env, cx, HoldClaim { ticket, id, handle, purpose, deadline, unbroken_since });
+            let former_boot = opening.token.and_then(|token| token.boot);
+            holds.acquire(
+                env,
+                cx,
+                HoldClaim { ticket, id, handle, purpose, deadline, unbroken_since, former_boot },
+            );
         } else {
             cx.report(AdminDone::Opened { ticket, result: Ok(handle) });
         }

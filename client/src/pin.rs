@@ -2,6 +2,7 @@
 //! replaced under it. A user that comes back with data in its caches must meet the same disk, or be refused.
 
 use crate::error::AdminError;
+use crate::stored_hold::boot_checksum;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use wire::{ClusterId, HoldNumber, ImageId, Layer};
@@ -62,11 +63,21 @@ pub struct FencingToken {
     /// Missing in what version 0.3.0 has kept.
     #[serde(default)]
     pin: Option<Pin>,
+    /// The checksum of the boot ID under which the service has kept it.
+    #[serde(skip)]
+    pub(crate) boot: Option<u32>,
 }
 
 impl FencingToken {
     pub(crate) fn new(pin: Pin, first: HoldNumber) -> Self {
-        Self { image: pin.image, first, pin: Some(pin) }
+        Self { image: pin.image, first, pin: Some(pin), boot: None }
+    }
+
+    /// For a user that has outlived a reboot of its service's host. A hold from that boot then counts as this host's.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_boot_id(self, boot_id: &str) -> Self {
+        Self { boot: Some(boot_checksum(boot_id)), ..self }
     }
 
     /// The first hold number that can have been the user's, if it has held the image.

@@ -13,6 +13,10 @@ pub struct Machine {
     pub boot_id: Option<String>,
 }
 
+pub(crate) fn boot_checksum(boot_id: &str) -> u32 {
+    wire::block_crc(boot_id.as_bytes())
+}
+
 #[derive(Serialize, Deserialize)]
 pub(crate) struct StoredHold {
     #[serde(flatten)]

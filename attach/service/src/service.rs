@@ -64,6 +64,8 @@ pub struct Settings {
     pub mode: OpenMode,
     /// Keep clients that are known only by their addresses fenced through a restart.
     pub fence_addresses: bool,
+    /// Where those fences outlast a reboot.
+    pub fence_dir: Option<PathBuf>,
     /// Take the place of the service that runs at this socket.
     pub replace: bool,
     /// How it uses the CPUs.
@@ -150,7 +152,11 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     };
     key_of(None);
 
-    let tokens = TokenFiles::beside(&args.socket).fence_addresses(args.fence_addresses);
+    let mut tokens = TokenFiles::beside(&args.socket).fence_addresses(args.fence_addresses);
+    if let Some(dir) = &args.fence_dir {
+        tokens = tokens.with_fence_dir(dir)?;
+    }
+
     let choice = contact.transport.unwrap_or_else(net_rdma::Choice::from_environment);
     let Settings { mode, threading, register_memory, .. } = *args;
     let make_core = {

@@ -60,6 +60,9 @@ pub struct AttachArgs {
     /// Keep TCP clients fenced through a restart, by their addresses. A new program there then needs `attach unfence`
     #[arg(long)]
     pub fence_addresses: bool,
+    /// Like --fence-addresses, and also through a reboot, by files in this directory
+    #[arg(long, env = "DRYSTONE_ATTACH_FENCE_DIR", value_name = "DIR")]
+    pub fence_dir: Option<PathBuf>,
     /// Take the place of the service that runs at this socket: an upgrade without systemd. Clients see a pause
     #[arg(long)]
     pub replace: bool,
@@ -167,6 +170,7 @@ pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
                 threading: args.threads.threading(),
                 register_memory: args.register_memory,
                 fence_addresses: args.fence_addresses,
+                fence_dir: args.fence_dir.clone(),
             };
             service::serve(&global.contact(), &settings, global)
         }

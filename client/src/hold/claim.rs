@@ -5,7 +5,7 @@ use super::records::{HoldChange, HoldRecords, put};
 use crate::error::AdminError;
 use crate::fence::{HoldState, number_after};
 use crate::op::{AdminTicket, ImageHandle};
-use crate::stored_hold::{Machine, StoredHold};
+use crate::stored_hold::{Machine, StoredHold, boot_checksum};
 use placement::{Hold, key};
 use reactor::{Mono, WallMs};
 use wire::control::Write;
@@ -35,6 +35,8 @@ pub(crate) struct HoldClaim {
     pub deadline: Mono,
     /// The claim is refused if this host has lost the image since it had this number.
     pub unbroken_since: Option<HoldNumber>,
+    /// See `FencingToken::with_boot_id`.
+    pub former_boot: Option<u32>,
 }
 
 /// How the last holder is related to the handle that claims the image.
@@ -65,6 +67,18 @@ pub(super) enum ClaimRuling {
 }
 
 impl HoldClaim {
+    /// The claimant's machine. If the last hold is from its former boot, the reboot counts as a restart of the service.
+    pub(super) fn machine(&self, records: &HoldRecords, present: Machine) -> Machine {
+        match records.hold() {
+            Ok(Some(StoredHold { boot_id: Some(boot_id), .. }))
+                if Some(boot_checksum(&boot_id)) == self.former_boot =>
+            {
+                Machine { boot_id: Some(boot_id), ..present }
+            }
+            _ => present,
+        }
+    }
+
     /// Decides the claim of a client on `machine`.
     pub(super) fn rule(
         &self,

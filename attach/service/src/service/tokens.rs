@@ -1,4 +1,7 @@
 //! The fencing tokens of the service's users: a file for each, in a folder beside the socket. They end with a reboot.
+//!
+//! TCP clients outlive a reboot. Their tokens do so too if the service has a *fence directory*. A link beside the socket leads there, so
+//! that `unfence` finds it.
 
 use crate::Error;
 use crate::own_image::{boot_id, is_over};
@@ -8,11 +11,12 @@ use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
-use support_os::paths::{with_suffix, write_atomically};
+use support_os::paths::{with_suffix, write_atomically, write_durably};
 use wire::block_crc;
 
 /// Nothing tells when a program at an address has ended, so no token is added for one once there are this many files.
 const FILES_MAX: usize = 16_384;
+const FILE_MODE: u32 = 0o666;
 
 #[derive(Serialize, Deserialize)]
 struct TokenFile {
@@ -32,17 +36,55 @@ fn address_prefix(export: &str) -> String {
 pub struct TokenFiles {
     folder: PathBuf,
     fence_addresses: bool,
+    fence_dir_link: PathBuf,
+    has_fence_dir: bool,
 }
 
 impl TokenFiles {
     /// Those of the service at this socket.
     pub fn beside(socket: &Path) -> Self {
-        Self { folder: with_suffix(socket, ".users"), fence_addresses: false }
+        Self {
+            folder: with_suffix(socket, ".users"),
+            fence_addresses: false,
+            fence_dir_link: with_suffix(socket, ".fence-dir"),
+            has_fence_dir: false,
+        }
     }
 
     /// Whether users that are known only by their addresses have tokens too. Their successors then need `unfence`.
     pub(crate) fn fence_addresses(self, fence_addresses: bool) -> Self {
         Self { fence_addresses, ..self }
+    }
+
+    /// Makes the fence directory and the link to it. This implies `fence_addresses`.
+    pub(crate) fn with_fence_dir(self, dir: &Path) -> Result<Self, Error> {
+        self.link_fence_dir(dir)
+            .map_err(|error| Error::io(format!("keep fences in {}", dir.display()), error))?;
+        Ok(Self { fence_addresses: true, has_fence_dir: true, ..self })
+    }
+
+    fn link_fence_dir(&self, dir: &Path) -> io::Result<()> {
+        fs::create_dir_all(dir)?;
+        rustix::fs::access(dir, rustix::fs::Access::WRITE_OK)?;
+        fs::create_dir_all(&self.folder)?;
+
+        // A service that is about to be replaced may be using the link.
+        let target = fs::canonicalize(dir)?;
+        match fs::read_link(&self.fence_dir_link) {
+            Ok(former) if former == target => return Ok(()),
+            Ok(_) => fs::remove_file(&self.fence_dir_link)?,
+            Err(_) => {}
+        }
+        std::os::unix::fs::symlink(target, &self.fence_dir_link)
+    }
+
+    /// Programs at the Unix socket have the unspecified address, and end with their host.
+    fn is_durable(&self, user: &User) -> bool {
+        self.has_fence_dir && matches!(user.origin, Origin::Address(address) if !address.is_unspecified())
+    }
+
+    fn folder_of(&self, user: &User) -> &Path {
+        if self.is_durable(user) { &self.fence_dir_link } else { &self.folder }
     }
 
     fn covers(&self, user: &User) -> bool {
@@ -51,11 +93,14 @@ impl TokenFiles {
 
     /// The files of an image's users that are known only by their addresses. It is an error if there are none.
     pub fn of_addresses(&self, image: &str) -> Result<Vec<PathBuf>, Error> {
-        let files = match fs::read_dir(&self.folder).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
-            Ok(files) => files,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(error) => return Err(Error::io(format!("read {}", self.folder.display()), error)),
-        };
+        let mut files = Vec::new();
+        for folder in [&self.folder, &self.fence_dir_link] {
+            match fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+                Ok(found) => files.extend(found),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(Error::io(format!("read {}", folder.display()), error)),
+            }
+        }
 
         let prefix = address_prefix(image);
         let of_image = files.iter().filter(|file| file.file_name().to_string_lossy().starts_with(&prefix));
@@ -83,7 +128,7 @@ impl TokenFiles {
             Origin::Process(pid) => pid.to_string(),
             Origin::Address(address) => format!("{}{address}", address_prefix(&user.image)),
         };
-        self.folder.join(format!("{origin}-{:08x}", block_crc(user.image.as_bytes())))
+        self.folder_of(user).join(format!("{origin}-{:08x}", block_crc(user.image.as_bytes())))
     }
 
     /// Also removes the files of processes that have ended.
@@ -93,8 +138,8 @@ impl TokenFiles {
             Pid::from_raw(file.file_name().to_str()?.split_once('-')?.0.parse::<u32>().ok()?.try_into().ok()?)
         };
         let mut kept = 0;
-        for file in fs::read_dir(&self.folder)?.flatten() {
-            if pid(&file).is_some_and(is_over) {
+        for file in fs::read_dir(self.folder_of(user))?.flatten() {
+            if !self.is_durable(user) && pid(&file).is_some_and(is_over) {
                 let _ = fs::remove_file(file.path());
             } else {
                 kept += 1;
@@ -105,7 +150,13 @@ impl TokenFiles {
         if kept >= FILES_MAX && matches!(user.origin, Origin::Address(_)) && !path.exists() {
             return Err(io::Error::other("the folder has too many files"));
         }
-        write_atomically(&path, &serde_json::to_vec(&TokenFile { token, boot_id: boot_id() })?)
+
+        let bytes = serde_json::to_vec(&TokenFile { token, boot_id: boot_id() })?;
+        if self.is_durable(user) {
+            write_durably(&path, &bytes, FILE_MODE, |_| Ok(()))
+        } else {
+            write_atomically(&path, &bytes)
+        }
     }
 }
 
@@ -116,14 +167,19 @@ impl TokenStore for TokenFiles {
         }
 
         let file: TokenFile = serde_json::from_slice(&fs::read(self.path(user)).ok()?).ok()?;
-        (file.boot_id.is_none() || file.boot_id == boot_id()).then_some(file.token)
+        match &file.boot_id {
+            Some(former) if file.boot_id != boot_id() => {
+                self.is_durable(user).then(|| file.token.with_boot_id(former))
+            }
+            _ => Some(file.token),
+        }
     }
 
     fn keep(&self, user: &User, token: FencingToken) {
         if self.covers(user)
             && let Err(error) = self.write(user, token)
         {
-            tracing::warn!(?user, %error, folder = %self.folder.display(), "fencing will not survive a restart");
+            tracing::warn!(?user, %error, folder = %self.folder_of(user).display(), "fencing will not survive a restart");
         }
     }
 

@@ -130,6 +130,43 @@ fn an_address_stays_fenced_until_it_is_unfenced() {
 }
 
 #[test]
+#[allow(clippy::disallowed_methods, reason = "an NBD client knows nothing of the seam")]
+fn an_address_stays_fenced_through_a_reboot() {
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    let fence_dir = cluster.dir.path().join("fences");
+    let open = |at: &str| choose(TcpStream::connect(at).unwrap(), "i");
+    // Each boot has another ID, and an empty directory for its socket.
+    let boot = |id: &str| {
+        let dir = testbed_system::temp_dir();
+        let socket = dir.path().join("nbd.sock");
+        let boot_id = dir.path().join("boot_id");
+        std::fs::write(&boot_id, id).unwrap();
+
+        let at = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+        let setup = format!(
+            "mount --bind {} /proc/sys/kernel/random/boot_id && set -- \"$@\" --listen {at} --fence-dir {}",
+            boot_id.display(),
+            fence_dir.display()
+        );
+        (Attached { child: spawn_apart(&cluster, &socket, &["--mount"], &setup), socket, dir }, at)
+    };
+
+    for id in ["first", "second", "third"] {
+        let (mut served, at) = boot(id);
+        let _user = open(&at).expect("a reboot alone fences nobody");
+        served.end();
+    }
+    let mut other = Attached::elsewhere(&cluster);
+    Raw::connect(&other.socket, "i").write(0, &[2; 512]).unwrap();
+    other.end();
+
+    let (served, at) = boot("fourth");
+    assert_refused(open(&at), "drystone attach unfence");
+    cluster.ok(&["attach", "unfence", "i", "--socket", served.socket.to_str().unwrap()]);
+    open(&at).unwrap();
+}
+
+#[test]
 fn a_client_outside_the_pid_namespace_stays_fenced() {
     let cluster = TestCluster::with_image(1, 1 << 20);
     let dir = testbed_system::temp_dir();
