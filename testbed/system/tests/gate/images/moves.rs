@@ -6,6 +6,8 @@ use admin::operations::Operation;
 use admin::operations::relocate::MoveImage;
 use admin::{Failure, Kind};
 use drystone::OpenMode;
+use meta::txn::edit::Edit;
+use meta::txn::edit::claim::ClaimedImage;
 use serde_json::json;
 use std::cell::Cell;
 use std::fs::File;
@@ -15,19 +17,12 @@ use testbed_system::damage::places_of;
 use testbed_system::moving::{Belongings, kill_move, pool_name, two_pools};
 use testbed_system::sending::{Pair, script, snapshots, words};
 use testbed_system::trees::{BLOCK, MIB, becomes};
-use testbed_system::{TestCluster, pattern, said};
+use testbed_system::{TestCluster, pattern, said, wait_until};
 
 const MOVE: &str = "image move i --pool cold";
 
 /// Moves `i`, and calls `meanwhile` as each stream begins, with its number from 0.
 fn move_with(cluster: &Rc<TestCluster>, meanwhile: impl Fn(&TestCluster, u32) + 'static) -> Result<(), Kind> {
-    struct Watching(Cell<Option<Bar>>);
-    impl Context for Watching {
-        fn bar(&self, _: &'static str, _: Option<u64>) -> Bar {
-            self.0.take().unwrap()
-        }
-    }
-
     let shared = cluster.clone();
     let streams = Cell::new(0);
     let bar = Bar::new(move |step| {
@@ -35,8 +30,19 @@ fn move_with(cluster: &Rc<TestCluster>, meanwhile: impl Fn(&TestCluster, u32) + 
             meanwhile(&shared, streams.replace(streams.get() + 1));
         }
     });
+    move_with_bar(cluster, bar).map_err(|error| error.kind())
+}
+
+fn move_with_bar(cluster: &TestCluster, bar: Bar) -> Result<(), admin::Error> {
+    struct Watching(Cell<Option<Bar>>);
+    impl Context for Watching {
+        fn bar(&self, _: &'static str, _: Option<u64>) -> Bar {
+            self.0.take().unwrap()
+        }
+    }
+
     let request = MoveImage { name: "i".into(), pool: Some("cold".into()), names_pool: None };
-    request.run(&mut cluster.admin(), &Watching(Cell::new(Some(bar)))).map(drop).map_err(|error| error.kind())
+    request.run(&mut cluster.admin(), &Watching(Cell::new(Some(bar)))).map(drop)
 }
 
 #[test]
@@ -117,6 +123,38 @@ fn a_move_that_is_killed_is_resumed_or_undone() {
     assert_eq!(Belongings::of(cluster), before);
     assert_eq!(cluster.names("image ls --all"), ["i"]);
     assert_eq!(pool_name(cluster), "cold");
+}
+
+#[test]
+fn a_move_that_has_lost_its_claim_writes_nothing() {
+    let cluster = &Rc::new(two_pools());
+    // The first stream ends with this block.
+    let block = pattern(9, BLOCK);
+    let copies = || places_of(&cluster.fleet.nodes[0].disk, &block).len();
+    cluster.write("i", 3 * MIB - BLOCK, &block);
+    script(cluster, "snap rm i@s");
+    let before = Belongings::of(cluster);
+    let originals = copies();
+    assert!(originals > 0);
+
+    let shared = cluster.clone();
+    let has_hung = Cell::new(false);
+    let bar = Bar::new(move |step| {
+        if matches!(step, ProgressEvent::Position(1..)) && !has_hung.replace(true) {
+            // This is the first step of another run, once no node knows of this one's connection.
+            let mut admin = shared.admin();
+            let staging = admin.images().unwrap().into_iter().find(|image| image.name != "i").unwrap();
+            let claim = Edit::Claim { image: staging.id, name: staging.name, owner: 7 };
+            admin.edit::<ClaimedImage>(claim).unwrap();
+            // This returns when all primaries know of that step.
+            script(&shared, "snap create i@taken; snap rm i@taken");
+        }
+    });
+    assert!(move_with_bar(cluster, bar).is_err());
+    assert_eq!(copies(), originals);
+
+    wait_until("the next run", || cluster.command(&words(MOVE)).output().unwrap().status.success());
+    assert_eq!(Belongings::of(cluster), before);
 }
 
 #[test]
