@@ -18,7 +18,7 @@ use classes::DiskClasses;
 use placement::key::Key;
 use placement::layers::{self, Snapshot};
 use placement::layout::LAYOUT;
-use placement::{Hold, Image, Live, Node, PgRecord, Pool, key};
+use placement::{Feature, Hold, Image, Live, Node, PgRecord, Pool, key};
 use reactor::invariant::OrBug;
 use records::update;
 use std::collections::{BTreeMap, BTreeSet};
@@ -171,6 +171,10 @@ impl ClusterMap {
     pub(crate) fn is_kept_alive_by_holder(&self, id: ImageId) -> bool {
         self.hold(id)
             .is_some_and(|(hold, _)| !hold.free && self.alive.get(&id) == Some(&hold.session.to_string()))
+    }
+
+    pub(crate) fn announces(&self, node: NodeId, feature: Feature) -> bool {
+        self.live.get(&node).is_some_and(|live| live.supports(feature))
     }
 
     /// How often an image's contents were replaced.

@@ -7,8 +7,10 @@
 
 use crate::index::{NIL, PartIndex, PeerIndex};
 use crate::list::List;
+use crate::map::ClusterMap;
 use crate::part::Part;
 use crate::slab::Slab;
+use placement::Feature;
 use reactor::invariant::{OrBug, holds};
 use reactor::session::{Keepalive, Link, LinkStage};
 use reactor::{Backoff, ConnId, Env, Mono};
@@ -29,6 +31,8 @@ pub(crate) struct Peer {
     node: NodeId,
     /// The node's process when the connection was made: another one knows nothing of what we sent.
     session: Option<SessionId>,
+    /// That process takes changes that name their generation.
+    checks_generations: bool,
     /// Its failures count from the last answer to an operation.
     pub link: Link,
     /// Parts that wait for the connection, or for room in it.
@@ -48,6 +52,7 @@ impl Peer {
             addr,
             node,
             session: None,
+            checks_generations: false,
             link: Link::default(),
             waiting: Vec::new(),
             sent: List::EMPTY,
@@ -61,10 +66,16 @@ impl Peer {
         self.node
     }
 
-    /// Starts a connection to the node's process with this session.
-    pub(crate) fn connect(&mut self, env: &mut dyn Env, session: Option<SessionId>) {
+    #[inline]
+    pub(crate) fn checks_generations(&self) -> bool {
+        self.checks_generations
+    }
+
+    /// Starts a connection to the node's process that the map shows.
+    pub(crate) fn connect(&mut self, env: &mut dyn Env, map: &ClusterMap) {
         holds(self.link.conn().is_none());
-        self.session = session;
+        self.session = map.session_of(self.node);
+        self.checks_generations = map.announces(self.node, Feature::GenerationFences);
         self.last_used = env.now();
         self.link.connect(env, self.addr);
     }

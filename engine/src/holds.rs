@@ -4,6 +4,8 @@
 //! it. A client that names a higher number is believed at once, so that a new holder can end the time of the one before by
 //! speaking to all primaries.
 //!
+//! A client that shares an image has no number. It names the generation in which it has opened the image, so that a rollback fences it.
+//!
 //! *Limits:* a change that was in flight when its primary heard the number is still made, before anything of the new holder;
 //! the store has no say in it after it was restored from a copy.
 //!
@@ -32,18 +34,22 @@ struct Hold {
 
 /// The holds of all images that were ever held.
 #[derive(Debug, Default)]
-pub(crate) struct Holds(BTreeMap<ImageId, Hold>);
+pub(crate) struct Holds {
+    by_image: BTreeMap<ImageId, Hold>,
+    /// The generations of the images whose contents were ever replaced.
+    generations: BTreeMap<ImageId, u64>,
+}
 
 impl Holds {
     /// Learns of a new holder from its request.
     pub(crate) fn learn(&mut self, request: &Header) {
         let image = request.object.image;
         let number = request.hold();
-        if number == NO_HOLD || self.0.len() >= LEARNED_MAX && !self.0.contains_key(&image) {
+        if number == NO_HOLD || self.by_image.len() >= LEARNED_MAX && !self.by_image.contains_key(&image) {
             return;
         }
 
-        let hold = self.0.entry(image).or_default();
+        let hold = self.by_image.entry(image).or_default();
         if number > hold.number {
             *hold = Hold { number, is_free: false };
         }
@@ -52,26 +58,41 @@ impl Holds {
     /// Applies a `ToData::Hold`.
     pub(crate) fn update(&mut self, image: ImageId, record: Option<(HoldNumber, bool)>) {
         let Some((number, is_free)) = record else {
-            self.0.remove(&image);
+            self.by_image.remove(&image);
             return;
         };
 
-        let hold = self.0.entry(image).or_default();
+        let hold = self.by_image.entry(image).or_default();
         if number >= hold.number {
             *hold = Hold { number, is_free };
         }
     }
 
+    /// Applies a `ToData::Generation`.
+    pub(crate) fn set_generation(&mut self, image: ImageId, generation: Option<u64>) {
+        match generation {
+            Some(generation) => self.generations.insert(image, generation),
+            None => self.generations.remove(&image),
+        };
+    }
+
     /// Why a client's change must not be made, if so.
     pub(crate) fn refusal(&self, kind: OpKind, request: &Header) -> Option<Status> {
-        if self.0.is_empty()
+        if (self.by_image.is_empty() && self.generations.is_empty())
             || !matches!(kind, OpKind::Write | OpKind::Zero)
             || request.truncation().is_some()
         {
             return None;
         }
 
-        let hold = self.0.get(&request.object.image.base())?;
+        let image = request.object.image.base();
+        if let Some(opened_in) = request.generation()
+            && self.generations.get(&image).is_some_and(|present| opened_in < *present)
+        {
+            return Some(Status::Fenced);
+        }
+
+        let hold = self.by_image.get(&image)?;
         match request.hold() {
             // A client from before holds does not know `Fenced`, and would retry for ever.
             NO_HOLD => (!hold.is_free).then_some(Status::Invalid),

@@ -183,6 +183,13 @@ pub enum ToData {
         /// The holder's number, and whether others may, too; `None` when the image is gone.
         hold: Option<(HoldNumber, bool)>,
     },
+    /// An image's contents were replaced.
+    Generation {
+        /// The image.
+        image: ImageId,
+        /// How often that has happened; `None` when the image is gone.
+        generation: Option<u64>,
+    },
     /// An image was created, changed or removed.
     Image {
         /// The image.

@@ -69,6 +69,8 @@ pub enum ViewChange {
     Layers,
     /// Somebody has taken an image or given it back.
     Hold(ImageId),
+    /// An image's generation, which is `None` without a record.
+    Generation { image: ImageId, generation: Option<u64> },
     /// A node registered with other data, or was removed.
     Node(NodeId),
     /// A node came, went, changed its process or its failed slices.

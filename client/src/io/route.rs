@@ -106,7 +106,7 @@ impl Io {
         match peer.link.stage() {
             LinkStage::Up(conn) => Some(conn),
             LinkStage::Down { retry_at } if env.now() >= retry_at => {
-                peer.connect(env, map.session_of(peer.node()));
+                peer.connect(env, map);
                 None
             }
             _ => None,

@@ -14,7 +14,7 @@ use reactor::invariant::OrBug;
 use reactor::session::{Identity, LinkStage};
 use reactor::{ConnId, Env, Frame, IoBuf};
 use wire::frame::{FLAG_FULL, FLAG_LAYERS, FLAG_RESENT};
-use wire::{BlockCrcs, FrameKind, Header};
+use wire::{BlockCrcs, FrameKind, Header, HoldNumber};
 
 /// How often a successor's change checks whether the hold has been acquired, in milliseconds.
 const SUCCESSION_POLL_MS: u64 = 10;
@@ -47,6 +47,14 @@ fn request_header(kind: FrameKind, request: u64, part: &Part, op: &OpState, imag
         }
     }
     header
+}
+
+/// Whether a request is a change that no hold number fences. The commands that replace an image's contents go on across generations.
+#[inline(always)]
+fn is_fenced_by_generation(header: &Header, image: &OpenImage) -> bool {
+    matches!(header.kind, FrameKind::Write | FrameKind::Zero)
+        && header.hold() == HoldNumber(0)
+        && !image.mode.is_administrative()
 }
 
 /// Adds the data of a write, and its checksums.
@@ -135,9 +143,7 @@ impl Io {
         };
         match peer.link.stage() {
             LinkStage::Up(conn) => return self.transmit(env, conn, index),
-            LinkStage::Down { retry_at } if env.now() >= retry_at => {
-                peer.connect(env, map.session_of(peer.node()))
-            }
+            LinkStage::Down { retry_at } if env.now() >= retry_at => peer.connect(env, map),
             LinkStage::Down { retry_at } => self.wake_by(retry_at),
             LinkStage::Connecting(_) | LinkStage::Greeting(_) | LinkStage::Closing(_) => {}
         }
@@ -161,6 +167,11 @@ impl Io {
         let mut header = request_header(kinds.request, request, part, op, image);
         if let Some(slice) = part.copy.filter(|_| part.parent_read.is_none()) {
             header = image.proxy_for.unwrap_or(self.own_changes).read_from_copy(header, slice);
+        }
+        if is_fenced_by_generation(&header, image)
+            && self.peers.get(part.peer).is_some_and(|peer| peer.checks_generations())
+        {
+            header = header.with_generation(image.generation);
         }
 
         let data = match part.kind {

@@ -62,7 +62,11 @@ impl MetaCopier {
             | ViewChange::Restored => true,
             ViewChange::Disk(disk) => view.disk(disk).is_some_and(|(record, _)| record.retired.is_some()),
             ViewChange::Pg(pg) => self.track_absentees(view, pg),
-            ViewChange::Live { .. } | ViewChange::Scrub(_) | ViewChange::Hold(_) | ViewChange::Other => false,
+            ViewChange::Live { .. }
+            | ViewChange::Scrub(_)
+            | ViewChange::Hold(_)
+            | ViewChange::Generation { .. }
+            | ViewChange::Other => false,
         };
 
         if needs_copy {

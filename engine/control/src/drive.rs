@@ -367,6 +367,7 @@ impl ControlCore {
             }
             ViewChange::Disk(disk) => self.on_disk_change(disk),
             ViewChange::Hold(image) => self.feed.set_hold(image, self.view.hold(image)),
+            ViewChange::Generation { image, generation } => self.feed.set_generation(image, generation),
             ViewChange::Access => self.secrets.invalidate(),
             ViewChange::Restored
             | ViewChange::Layers

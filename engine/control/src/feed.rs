@@ -138,6 +138,11 @@ impl Feed {
         self.broadcast(|| ToData::Hold { image, hold });
     }
 
+    /// An image's generation, which waits for nothing either.
+    pub fn set_generation(&mut self, image: ImageId, generation: Option<u64>) {
+        self.broadcast(|| ToData::Generation { image, generation });
+    }
+
     /// Notes where an image ends. `flush_images` sends that after the layers of its revision and ahead of its PGs.
     pub fn stage_image(&mut self, image: ImageId, end: Option<ImageEnd>) {
         self.images.insert(image, end);

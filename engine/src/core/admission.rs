@@ -194,7 +194,7 @@ impl DataCore {
         let key = self.pg_key(header.pg).ok_or(Status::NotPrimary)?;
         let pg = self.pgs.get(key).or_bug().ok_or(Status::NotPrimary)?;
         // Only a read from a member names a slice.
-        let admission = if header.slice == SliceId(0) {
+        let admission = if header.slice == SliceId(0) || header.generation().is_some() {
             self.admission(env, pg, header.epoch)
         } else if let Some(at) = self.sealed_copy(env, pg, header) {
             Admission::OnCopy(at)

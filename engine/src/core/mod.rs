@@ -204,6 +204,9 @@ impl DataCore {
             ToData::OverQuota(images) => self.shared.cluster_settings.images.over_quota = images,
             ToData::Full { slices } => self.shared.cluster_settings.full = slices,
             ToData::Hold { image, hold } => self.shared.cluster_settings.holds.update(image, hold),
+            ToData::Generation { image, generation } => {
+                self.shared.cluster_settings.holds.set_generation(image, generation);
+            }
             ToData::Image { image, end } => self.update_image(env, image, end),
             ToData::Skips(skips) => self.update_skips(env, skips),
             ToData::AllImages { below } => self.complete_images(env, below),

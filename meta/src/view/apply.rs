@@ -38,6 +38,9 @@ impl View {
                 set(&mut self.holds, image, entry);
                 ViewChange::Hold(image)
             }
+            Some(Key::Generation(image)) => {
+                ViewChange::Generation { image, generation: item.and_then(parse) }
+            }
             _ => self.apply_unshared(name, item),
         }
     }

@@ -71,6 +71,8 @@ features! {
     NamesPools = Row::announced("names_pools", "names pools", Release(0, 8), WhenDown::Blocks).with_hello_bit(FLAG_NAMES_POOLS),
     /// Nodes enforce quotas, and know the role `client` and suspended keys.
     Tenants = Row::announced("tenants", "such restrictions of tenants", Release(0, 8), WhenDown::Ignored),
+    /// An older primary refuses a change that names its image's generation.
+    GenerationFences = Row::announced("generation_fences", "fences by generation", Release(0, 11), WhenDown::Ignored),
 }
 
 /// The major and minor number of a version.

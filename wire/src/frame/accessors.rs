@@ -28,6 +28,7 @@
 //! | `Hello` | | `is_restricted` | `denial` | |
 //!
 //! `version.epoch` is a client's `hold`, or the `stamped_epoch` of a `SubDigestsReply`. The `object` of a `Hello` is its `group`.
+//! The `slice` of a `Write` or `Zero` is its `generation`.
 //! The top three flags of a primary's change are its `in_flight`.
 //! `crate::layers` has the accessors for snapshots and clones, which also reuse `slice` and `primary`.
 //!
@@ -37,7 +38,7 @@
 
 use super::{FrameKind, Header};
 use crate::access::{Denial, SecretId};
-use crate::{Epoch, GroupId, HoldNumber, ImageId, Revision, SessionId};
+use crate::{Epoch, GroupId, HoldNumber, ImageId, Revision, SessionId, SliceId};
 use FrameKind::*;
 
 /// Set in the `argument` of a `SubReadReply` whose lower half is a checksum.
@@ -86,6 +87,21 @@ impl Header {
     #[must_use]
     pub fn with_hold(mut self, number: HoldNumber) -> Self {
         self.version.epoch = Epoch(number.0);
+        self
+    }
+
+    /// The generation in which a client without a hold has opened the image. It travels plus one.
+    #[inline]
+    pub fn generation(&self) -> Option<u64> {
+        self.slice.0.checked_sub(1).filter(|_| matches!(self.kind, Write | Zero))
+    }
+
+    /// Sets `generation`.
+    #[inline]
+    #[must_use]
+    pub fn with_generation(mut self, generation: u64) -> Self {
+        expect_kind!(self, Write | Zero);
+        self.slice = SliceId(generation.saturating_add(1));
         self
     }
 

@@ -249,6 +249,7 @@ impl Director {
             | ViewChange::Lost(_)
             | ViewChange::Settings
             | ViewChange::Hold(_)
+            | ViewChange::Generation { .. }
             | ViewChange::Layers
             | ViewChange::Access
             | ViewChange::Other => {}

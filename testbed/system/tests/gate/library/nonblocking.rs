@@ -1,7 +1,7 @@
 //! The client in this thread.
 
 use super::MIB;
-use drystone::{AdminDone, BLOCK_BYTES, Client, ImageHandle, IoBuf, IoDone, Op, OpenMode, Options};
+use drystone::{AdminDone, BLOCK_BYTES, Client, ImageHandle, IoBuf, IoDone, IoError, Op, OpenMode, Options};
 use std::time::Duration;
 use testbed_system::{TestCluster, pattern};
 
@@ -42,6 +42,27 @@ fn must_read(client: &mut Client, data: &[u8]) {
     let done = wait(client);
     assert_eq!(done.result, Ok(()));
     assert!(done.buf.unwrap().as_slice() == data, "{} bytes at {}", data.len(), done.user);
+}
+
+#[test]
+fn a_sharer_that_hangs_across_a_forced_rollback_writes_nothing() {
+    let cluster = TestCluster::with_image(1, MIB);
+    cluster.run("snap create i@empty");
+    let (mut hung, image) = connect(&cluster);
+    write(&mut hung, image, 0, &[1; BLOCK_BYTES]);
+    assert_eq!(wait(&mut hung).result, Ok(()));
+
+    // The client is not polled, and so hears nothing of this.
+    cluster.run("snap rollback i@empty --force");
+    let (mut next, reopened) = connect(&cluster);
+    write(&mut next, reopened, 0, &[2; BLOCK_BYTES]);
+    assert_eq!(wait(&mut next).result, Ok(()));
+
+    write(&mut hung, image, 0, &[3; BLOCK_BYTES]);
+    let result = wait(&mut hung).result;
+    read(&mut next, reopened, 0, BLOCK_BYTES);
+    must_read(&mut next, &[2; BLOCK_BYTES]);
+    assert_eq!(result, Err(IoError::FENCED));
 }
 
 #[test]
