@@ -30,6 +30,7 @@ pub mod layers;
 pub mod layout;
 pub mod pages;
 pub mod prelude;
+pub mod resend;
 pub mod shard;
 pub mod status;
 pub mod subscription;
