@@ -14,6 +14,7 @@ use crate::op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Tick
 use crate::open::{OpenRequest, Openings};
 use crate::options::{OpenMode, Options};
 use crate::pin::FencingToken;
+use crate::registration::Registrations;
 use crate::scan::{ImageScan, ScanResult, ScanWindow};
 use crate::stalls::{StallNote, Stalls};
 use crate::subscriptions::{Subscriber, Subscription};
@@ -50,6 +51,7 @@ pub struct ClientCore {
     cx: ClientContext,
     openings: Openings,
     holds: Holds,
+    registrations: Registrations,
     stalls: Stalls,
     watch: Option<Watch>,
     /// The caller's own metadata requests.
@@ -68,6 +70,7 @@ impl ClientCore {
             cx: ClientContext::new(addrs, options),
             openings: Openings::default(),
             holds: Holds::new(),
+            registrations: Registrations::default(),
             stalls: Stalls::default(),
             watch: None,
             meta_calls: BTreeMap::new(),
@@ -442,6 +445,9 @@ impl ClientCore {
         while let Some(handle) = cx.io.poll_succession() {
             self.holds.start_succession(env, cx, handle);
         }
+        while let Some(handle) = cx.io.poll_registration() {
+            self.registrations.start(env, cx, handle);
+        }
         self.arm_timer(env);
     }
 
@@ -558,6 +564,7 @@ impl ClientCore {
         }
         self.openings.on_reply(env, &mut self.cx, &mut self.holds, call, &result);
         self.holds.on_reply(env, &mut self.cx, call, &result);
+        self.registrations.on_reply(env, &mut self.cx, call, &result);
     }
 
     fn on_frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: &Frame) {

@@ -79,6 +79,8 @@ impl IoError {
     pub const FENCED: Self = Self::Refused(Status::Fenced);
     /// The client's key does not allow it, or was removed.
     pub const DENIED: Self = Self::Refused(Status::DENIED);
+    /// A change was not answered, and repeating it could undo another client's write. As after a timeout, it may have happened.
+    pub const OUTCOME_UNKNOWN: Self = Self::Refused(Status::Unknown);
     /// The nodes belong to another metadata group or cluster now.
     pub(crate) const REJECTED: Self = Self::Refused(Status::OtherGroup);
 }
@@ -88,6 +90,9 @@ const RESTART_ADVICE: &str = "if the metadata was rebuilt or restored, start thi
 fn refused_io(status: Status) -> String {
     match status {
         Status::DENIED => "permission denied: the key does not allow it, or was removed".to_owned(),
+        Status::Unknown => {
+            "outcome unknown: repeating the change could undo another client's write".to_owned()
+        }
         Status::OtherGroup => {
             format!("refused: the nodes belong to another metadata group now; {RESTART_ADVICE}")
         }

@@ -50,6 +50,7 @@ mod peer;
 mod pin;
 #[doc(hidden)]
 pub mod planted;
+mod registration;
 mod scan;
 mod share;
 mod slab;
@@ -62,6 +63,7 @@ mod throttle;
 mod usage;
 mod watch;
 mod window;
+mod writer;
 mod zeroes;
 
 pub use self::core::ClientCore;

@@ -15,6 +15,7 @@ use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::OpenMode;
 use crate::pin::{FencingToken, Pin};
 use crate::subscriptions::{Subscriber, Subscription};
+use crate::writer::Writer;
 use crate::zeroes;
 use placement::access::{ASK_IMAGE, MayOpen};
 use placement::{Image, key, layers};
@@ -169,6 +170,9 @@ impl Opening {
 
         let mut image = OpenImage::new(&cx.map, id, self.snapshot, self.mode)?;
         image.is_private = self.is_private;
+        if self.mode == OpenMode::ReadWrite && !image.is_volume {
+            image.writer = Some(Writer::new(&cx.map, id, cx.identity.session()));
+        }
         if self.mode == OpenMode::Successor {
             image.fence.become_successor(cx.map.hold(id).map(|(hold, _)| hold));
         }

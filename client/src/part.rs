@@ -5,7 +5,9 @@ use crate::index::{ImageIndex, NIL, OpIndex, PeerIndex, SpreadIndex};
 use crate::list::Links;
 use crate::parent_read::{Leg, ParentRead};
 use reactor::{IoBuf, Mono};
-use wire::{BLOCK_BYTES, Epoch, FrameKind, Layer, OBJECT_BLOCKS, OBJECT_BYTES, ObjectId, PgId, SliceId};
+use wire::{
+    BLOCK_BYTES, Epoch, FrameKind, Layer, OBJECT_BLOCKS, OBJECT_BYTES, ObjectId, PgId, Revision, SliceId,
+};
 
 /// A client that offloads parts to other threads, as its workers know it (`offload`).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -136,6 +138,15 @@ pub(crate) enum PartState {
     Offloaded { worker: usize },
 }
 
+/// A change that was sent in a term, and may have been applied (`io::resend`).
+#[derive(Clone, Copy)]
+pub(crate) struct Doubt {
+    /// The PG's epoch of the first such try.
+    pub epoch: Epoch,
+    /// The primary cannot tell, so the blocks are read.
+    pub is_comparing: bool,
+}
+
 /// A piece of an operation within one object.
 pub(crate) struct Part {
     pub op: OpIndex,
@@ -170,6 +181,10 @@ pub(crate) struct Part {
     pub origin: u64,
     /// An earlier try may have reached a primary: later ones say so.
     pub maybe_done: bool,
+    /// The writer's term and the time of the last try. While there is a `doubt`, they stay those of the try that caused it.
+    pub term: Option<Revision>,
+    pub sent_at: Mono,
+    pub doubt: Option<Doubt>,
     /// The copy that is being asked, unless it is the primary.
     pub copy: Option<SliceId>,
     /// Whether the next try may go to a copy.
@@ -216,6 +231,9 @@ impl Part {
             denials: 0,
             origin,
             maybe_done: false,
+            term: None,
+            sent_at: Mono(0),
+            doubt: None,
             copy: None,
             may_ask_copy: true,
             in_window: false,
@@ -267,6 +285,15 @@ impl Part {
 
     pub(crate) fn len_bytes(&self) -> usize {
         self.bytes as usize
+    }
+
+    /// Records that the last try may have been applied.
+    #[inline]
+    pub(crate) fn note_maybe_done(&mut self) {
+        self.maybe_done = true;
+        if self.term.is_some() {
+            self.doubt.get_or_insert(Doubt { epoch: self.epoch, is_comparing: false });
+        }
     }
 
     /// Whether it is a change that a node may have carried out, or still may.

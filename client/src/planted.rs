@@ -25,11 +25,13 @@ pub enum Bug {
     WorkerTakesNextHold,
     /// No node hears of stalled requests.
     StallsNotReported,
+    /// A change is simply sent again, also where others may have written since and the nodes have forgotten it.
+    RepeatedWithoutInquiry,
 }
 
 impl Bug {
     /// Every bug of this room, with its name.
-    pub const ALL: [(Bug, &'static str); 10] = [
+    pub const ALL: [(Bug, &'static str); 11] = [
         (Bug::WriteNotRetriedReportedOk, "write-not-retried-reported-ok"),
         (Bug::OverlapOrderIgnored, "overlap-order-ignored"),
         (Bug::FlushedTakenForFailed, "flushed-taken-for-failed"),
@@ -40,6 +42,7 @@ impl Bug {
         (Bug::WorkerVouchesForAll, "threads-worker-vouches-for-all"),
         (Bug::WorkerTakesNextHold, "threads-worker-takes-next-hold"),
         (Bug::StallsNotReported, "stalls-not-reported"),
+        (Bug::RepeatedWithoutInquiry, "repeated-without-inquiry"),
     ];
 }
 

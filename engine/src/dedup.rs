@@ -9,12 +9,14 @@
 //!
 //! - A log has at most `ORIGINS_PER_PG_MAX` entries, and forgets the oldest first.
 //! - Every entry is of a change that the own copy has, unless the log `is_ahead`. It is pruned before the next promise.
+//! - A complete log has every change of the own copy that was first sent after its `horizon`, unless the object was purged since.
 //! - An announced entry counts only when the change that it was announced for is applied.
 
+use crate::horizon::Horizon;
 use crate::payload::bytes_of;
 use engine_store::SliceStore;
 use reactor::invariant::holds;
-use reactor::{Frame, prefetch};
+use reactor::{Frame, Mono, prefetch};
 use std::collections::VecDeque;
 use wire::frame::FLAG_RECOVERY;
 use wire::{FrameKind, Header, ObjectId, OriginEntry, PoolId, Version};
@@ -45,6 +47,7 @@ pub(crate) struct DedupLog {
     is_complete: bool,
     /// Taught while changes were in flight: entries beyond the own copy are of changes not yet applied.
     is_ahead: bool,
+    pub(crate) horizon: Horizon<ORIGINS_PER_PG_MAX>,
 }
 
 impl std::fmt::Debug for DedupLog {
@@ -67,7 +70,8 @@ impl DedupLog {
     }
 
     /// Records that there is nothing more to learn.
-    pub(crate) fn mark_complete(&mut self) {
+    pub(crate) fn mark_complete(&mut self, now: Mono) {
+        self.horizon.mark_gap(now);
         self.is_complete = true;
     }
 
@@ -102,16 +106,20 @@ impl DedupLog {
             self.ring.pop_front();
         }
         self.ring.push_back(OriginEntry { image: object.image, index: object.index, origin, version });
+        self.horizon.count_entry();
     }
 
     /// Records a sub-operation that the store has accepted.
-    pub(crate) fn note(&mut self, header: &Header) {
+    pub(crate) fn note(&mut self, header: &Header, now: Mono) {
         if header.flags & FLAG_RECOVERY != 0 {
+            // The primary may have forgotten some of the changes that this brings.
+            self.horizon.mark_gap(now);
             self.adopt(header.object, header.version);
             return;
         }
 
         self.record(header.object, header.origin(), header.version);
+        self.horizon.stamp_if_due(|| now);
         if !self.stash.is_empty() && header.kind == FrameKind::SubShard {
             self.unstash(header.object, header.version);
         }
@@ -195,10 +203,10 @@ impl DedupLog {
     }
 
     /// Replaces the log with the primary's.
-    pub(crate) fn replace(&mut self, entries: impl Iterator<Item = OriginEntry>) {
+    pub(crate) fn replace(&mut self, entries: impl Iterator<Item = OriginEntry>, now: Mono) {
         self.ring.clear();
         self.ring.extend(entries.take(ORIGINS_PER_PG_MAX));
-        self.is_complete = true;
+        self.mark_complete(now);
         self.is_ahead = true;
     }
 

@@ -15,7 +15,7 @@
 //! | the ways to a primary | `core::admission`, `core::route` |
 //! | the data path, peering, recovery and scrub of one PG | `primary` |
 //! | the other side of each | `core::member` |
-//! | changes that are sent again | `dedup` |
+//! | changes that are sent again | `dedup`, `horizon` |
 //! | the step from one record to the next | `core::config_change` |
 //! | background work beside clients | `rounds`, `share` |
 //! | disks, and their failures | `slices`, `disk_health`, `stalls`, `reopen` |
@@ -36,6 +36,7 @@ mod fullness;
 mod gather;
 mod hash;
 mod holds;
+mod horizon;
 mod image_scan;
 mod images;
 mod inventory;

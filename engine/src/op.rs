@@ -18,6 +18,7 @@ use engine_store::Presence;
 use reactor::invariant::{OrBug, holds, impossible};
 use reactor::{ConnId, IoBuf, Mono};
 use wire::frame::{FLAG_PART, FLAG_RESENT};
+use wire::resend::FLAG_INQUIRY;
 use wire::shard::{Marks, Stripe};
 use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, ObjectId, Version};
 
@@ -169,6 +170,12 @@ impl Op {
     #[inline]
     pub(crate) fn is_resent_change(&self) -> bool {
         self.header.flags & FLAG_RESENT != 0 && self.kind != OpKind::Read
+    }
+
+    /// Whether its client only asks if an earlier attempt was applied.
+    #[inline]
+    pub(crate) fn is_inquiry(&self) -> bool {
+        self.is_resent_change() && self.header.flags & FLAG_INQUIRY != 0
     }
 
     /// Whether the client of a waiting operation has sent it again, or given it up.

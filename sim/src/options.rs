@@ -308,6 +308,11 @@ impl Options {
         options
     }
 
+    /// Whether several clients of the first workload write an image at once.
+    pub fn has_several_writers(&self, image: usize) -> bool {
+        !self.exclusive && image + self.images < self.clients
+    }
+
     /// Bytes of each image when it is made.
     pub fn first_image_bytes(&self) -> u64 {
         self.apps.as_ref().map_or(self.image_bytes, |mix| mix.first_regions as u64 * mix.region_blocks * 4096)

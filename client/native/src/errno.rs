@@ -20,7 +20,7 @@ pub(crate) fn of_io(error: IoError) -> i32 {
     match error {
         IoError::TimedOut => libc::ETIMEDOUT,
         IoError::NoSpace => libc::ENOSPC,
-        IoError::Device => libc::EIO,
+        IoError::Device | IoError::OUTCOME_UNKNOWN => libc::EIO,
         IoError::Corrupt => libc::EILSEQ,
         IoError::Invalid => libc::EINVAL,
         IoError::NotFound => libc::ENOENT,

@@ -10,6 +10,7 @@ use reactor::invariant::OrBug;
 use reactor::{Frame, IoBuf};
 use wire::frame::{FLAG_BACKGROUND, FLAG_LAYERS, FLAG_OVER_PARENT, FLAG_RESENT};
 use wire::layers::{Referral, blocks, runs};
+use wire::resend::FLAG_TERM;
 use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, HoldNumber, Layer, Status};
 
 static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
@@ -23,7 +24,7 @@ pub(super) fn reframe(frame: &mut Frame, part: &Part, parent_read: &ParentRead) 
         (Leg::Snapshot(object), _) => {
             let read = Header {
                 kind: FrameKind::Read,
-                flags: header.flags & !FLAG_RESENT,
+                flags: header.flags & !(FLAG_RESENT | FLAG_TERM),
                 object: object.in_layer(Layer::BASE),
                 blocks: if part.wants_data_on(leg) { part.blocks.into() } else { 0 },
                 slice: part.copy.unwrap_or_default(),

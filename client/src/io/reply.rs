@@ -1,7 +1,7 @@
 //! From sent to finished: replies, and connections that end without one.
 
 use super::step::NextStep;
-use super::{Io, RETRY};
+use super::{Io, PART_INDEX_BITS, RETRY};
 use crate::bounds::FAULT_TRIES_MAX;
 use crate::error::IoError;
 use crate::index::PartIndex;
@@ -52,7 +52,7 @@ impl Io {
     pub(crate) fn on_reply(&mut self, env: &mut dyn Env, map: &ClusterMap, conn: ConnId, frame: &Frame) {
         // A reply may be late: its part has ended, or has been sent again since.
         let header = &frame.header;
-        let index = header.request as PartIndex;
+        let index = (header.request % (1 << PART_INDEX_BITS)) as PartIndex;
         let sent = PartState::InFlight { request: header.request };
         let Some(part) = self.parts.get_mut(index).filter(|part| part.state == sent) else { return };
         let Some(peer) = self.peers.get_mut(part.peer).or_bug() else { return };
@@ -60,8 +60,10 @@ impl Io {
             return;
         }
 
-        if header.kind != FrameKind::ReadReply && !is_surely_not_done(header.status) {
-            part.maybe_done = true;
+        // A success ends the part, unless its reply names something else.
+        let is_success = header.status == Status::Ok && is_reply_to(part, header);
+        if header.kind != FrameKind::ReadReply && !is_success && !is_surely_not_done(header.status) {
+            part.note_maybe_done();
         }
         let is_helper = part.is_helper();
         let peer_index = part.peer;
@@ -96,6 +98,12 @@ impl Io {
     /// Keeps what a reply brings, and decides how its part goes on.
     #[inline(always)]
     pub(super) fn apply_reply(&mut self, map: &ClusterMap, index: PartIndex, frame: &Frame) -> NextStep {
+        if self.parts.get(index).is_some_and(|part| part.doubt.is_some())
+            && let Some(step) = self.apply_reply_in_doubt(index, frame)
+        {
+            return step;
+        }
+
         let Some(part) = self.parts.get(index).or_bug() else { return BROKEN };
         let header = &frame.header;
         if part.parent_read.is_none() && !is_reply_to(part, header) {
@@ -329,7 +337,7 @@ impl Io {
         }
 
         // Whatever has ended the connection, the request may have arrived.
-        part.maybe_done = true;
+        part.note_maybe_done();
 
         let planted = self.options.planted();
         if planted.has(Bug::WriteNotRetriedReportedOk) && part.kind == IoKind::Write {
@@ -338,6 +346,7 @@ impl Io {
         if planted.has(Bug::FlushedTakenForFailed) && reason == planted::FLUSHED {
             part.origin = self.own_changes.next_origin();
             part.maybe_done = false;
+            part.doubt = None;
         }
 
         self.retry(env, index, 0);

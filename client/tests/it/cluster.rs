@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use wire::control::{Change, ControlMsg, Hello, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::layers::Referral;
+use wire::resend::{Coverage, FLAG_INQUIRY, UNRECOGNISED};
 use wire::shard::{Code, Position};
 use wire::*;
 
@@ -60,6 +61,8 @@ pub enum Misdeed {
     Refuse(Status),
     /// Reads: one bit of the payload is wrong. Others: done as they should be.
     FlipBit,
+    /// An inquiry is not recognised.
+    Forget(Coverage),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -496,6 +499,12 @@ impl FakeCluster {
         let misdeed = self.misdeeds.pop();
         if let Some(Misdeed::Refuse(status)) = misdeed {
             return refuse(status);
+        }
+        if let Some(Misdeed::Forget(coverage)) = misdeed {
+            assert_ne!(header.flags & FLAG_INQUIRY, 0);
+            let mut reply = refuse(UNRECOGNISED);
+            reply.header.version = coverage.encode();
+            return reply;
         }
         let mut reply = refuse(Status::Ok);
         let first = header.object.index * OBJECT_BLOCKS as u64 + u64::from(header.block);

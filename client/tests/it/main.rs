@@ -11,6 +11,7 @@ mod failover;
 mod groups;
 mod holds;
 mod property;
+mod resend;
 mod rules;
 mod sharing;
 mod stalls;

@@ -274,6 +274,7 @@ fn planted_bugs_are_seen() {
     // So does a read of two versions: see `coded`. Only the simulator's clients have workers, and only it has a list of problems.
     let elsewhere = [
         Bug::FlushedTakenForFailed,
+        Bug::RepeatedWithoutInquiry,
         Bug::RestartKeepsHold,
         Bug::ShardVersionsIgnored,
         Bug::RetryOffloaded,

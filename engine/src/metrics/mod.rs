@@ -146,7 +146,7 @@ impl OpMetrics {
             self.ok.add(1);
             self.bytes.add(bytes);
             self.latency.record(now.since(started));
-        } else if status.is_retryable() {
+        } else if status.is_retryable() || status == wire::resend::UNRECOGNISED {
             self.retry.add(1);
         } else {
             self.error.add(1);

@@ -38,6 +38,9 @@ impl Primary {
     pub(super) fn start_change(&mut self, cx: &mut PgContext, key: Key, entry_key: Key) {
         let Some(op) = cx.shared.ops.get(key).or_bug() else { return };
         let Some(entry) = cx.shared.entries.get(entry_key).or_bug() else { return };
+        if op.is_inquiry() && !op.is_duplicate && cx.shared.refusal(op).is_none() {
+            return self.answer_inquiry(cx, key, entry.presence);
+        }
         if let Some(status) = self.immediate_answer(cx, op, entry) {
             if self.may_erase_holes(op, entry) && self.defer_hole_erasure(cx, key) {
                 return;
@@ -196,6 +199,7 @@ impl Primary {
         }
 
         cx.local.dedup.record(op.object(), op.header.origin(), version);
+        cx.local.dedup.horizon.stamp_if_due(|| cx.env.now());
         cx.local.inflight += 1;
         entry.inflight.push(&mut cx.shared.ops, key);
 

@@ -103,7 +103,7 @@ impl Primary {
         self.add_decision_distance(object, skipped + 1);
 
         // The dedup log changes first, since members get its entries ahead of the change.
-        let mut origins = self.divergences.origins_of(object);
+        let mut origins = self.take_winner_origins(cx, object);
         if cx.planted.has(Bug::LeaveOriginsBehind) {
             origins = None;
         }

@@ -3,16 +3,27 @@
 
 use super::state::members::DedupSync;
 use super::{MemberState, NO_REPLY, PgContext, Primary};
+use crate::config::TOMBSTONES_S;
 use crate::dedup::{DedupLog, entries_of};
 use crate::op::Op;
 use crate::payload::attach;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
+use engine_store::Presence;
 use reactor::Frame;
 use reactor::invariant::OrBug;
 use wire::frame::FLAG_RECOVERY;
+use wire::resend::{Coverage, UNRECOGNISED};
 use wire::{FrameKind, Header, ObjectId, OriginEntry, Status, Version};
+
+const NS_PER_S: u64 = 1_000_000_000;
+
+/// Whether entries of one object have all versions with counters from `first` to `last`.
+fn has_counters<'a>(entries: impl Iterator<Item = &'a OriginEntry>, first: u64, last: u64) -> bool {
+    let next = entries.fold(first, |next, entry| next + u64::from(entry.version.counter == next));
+    next > last
+}
 
 impl Primary {
     /// Sets `Op::is_duplicate` for a change that was sent again, and returns it.
@@ -24,6 +35,51 @@ impl Primary {
             op.is_duplicate = false;
         }
         op.is_duplicate
+    }
+
+    /// Answers that the log does not have a change, and for which first attempts this proves that they were not applied.
+    #[cold]
+    pub(super) fn answer_inquiry(&mut self, cx: &mut PgContext, key: Key, presence: Presence) {
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
+        let now = cx.env.now();
+
+        // The entries of a purged object may have been pruned.
+        let within_ns = now.since(cx.local.dedup.horizon.time(now)).min(u64::from(TOMBSTONES_S) * NS_PER_S);
+        let mut coverage = Coverage { after_epoch: self.epoch, within_ns };
+
+        // In a stack, the first attempt may have gone to another object.
+        if cx.shared.cluster_settings.is_plain(&op.header) {
+            if let Some(version) = presence.version() {
+                coverage.after_epoch = version.epoch;
+            }
+
+            // If the log has the object's whole life, any other change was made before a tombstone that has been purged.
+            if has_counters(cx.local.dedup.of(op.object()), 1, presence.version().unwrap_or_default().counter)
+            {
+                coverage.within_ns = within_ns.max(u64::from(cx.shared.config.tombstones_s) * NS_PER_S);
+            }
+        }
+
+        op.version = coverage.encode();
+        let status = if cx.lease_holds() { UNRECOGNISED } else { Status::NotActive };
+        self.conclude(cx, key, status);
+    }
+
+    /// The entries that come with an object's winner, if it has one. Marks a gap unless they explain how it is ahead of the own copy.
+    pub(super) fn take_winner_origins(
+        &self,
+        cx: &mut PgContext,
+        object: ObjectId,
+    ) -> Option<Vec<OriginEntry>> {
+        let origins = self.divergences.origins_of(object)?;
+        let winner = self.divergences.winner_of(object)?.presence().version().unwrap_or_default();
+        let own = cx.store_ref().and_then(|store| store.lookup(object).version()).unwrap_or_default();
+
+        if winner > own && !has_counters(origins.iter(), winner.counter.min(own.counter + 1), winner.counter)
+        {
+            cx.local.dedup.horizon.mark_gap(cx.env.now());
+        }
+        Some(origins)
     }
 
     /// Looks an object's waiters up again, since its new state may have made or undone their first attempts.
@@ -65,6 +121,7 @@ impl Primary {
         member.dedup = if is_complete { DedupSync::Complete } else { DedupSync::Incomplete };
         if member.supplies_origins && !is_complete && self.divergences.awaits_any() {
             cx.shared.metrics.memory_lost_in_part.add(1);
+            cx.local.dedup.horizon.mark_gap(cx.env.now());
         }
 
         // The payload may have been damaged in transit.
@@ -102,7 +159,7 @@ impl Primary {
         if cx.local.dedup.is_complete() {
             return;
         }
-        cx.local.dedup.mark_complete();
+        cx.local.dedup.mark_complete(cx.env.now());
 
         for member in self.members.iter() {
             self.merge_origins(cx, &member.origins, |object| !member.lacks(object));

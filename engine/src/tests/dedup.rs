@@ -4,6 +4,7 @@ use super::cluster::*;
 use crate::planted::Planted;
 use reactor::ConnId;
 use wire::frame::FLAG_RESENT;
+use wire::resend::{Coverage, FLAG_INQUIRY, UNRECOGNISED};
 use wire::{Epoch, FrameKind, Header, Status};
 
 /// The change whose first try is never answered.
@@ -397,4 +398,69 @@ fn memory_is_bounded_and_drops_the_oldest() {
     let newest = write(&mut c, conn, 0, all + 1, FLAG_RESENT);
     assert_eq!(c.status(newest), Status::Ok);
     assert_eq!(recognised(&c, 0), 1, "the oldest is forgotten, the newest is not");
+}
+
+/// How long ago the first try was, at least, in the tests of inquiries.
+const AGE_MS: u64 = 300;
+const AGE_NS: u64 = AGE_MS * 1_000_000;
+
+fn unrecognised(c: &mut Cluster, conn: ConnId, origin: u64) -> Coverage {
+    let inquiry = write(c, conn, 2, origin, FLAG_RESENT | FLAG_INQUIRY);
+    assert_eq!(c.status(inquiry), UNRECOGNISED);
+    c.replies[&inquiry].header.coverage()
+}
+
+#[test]
+fn after_a_failover_every_inquiry_has_a_sure_answer() {
+    let (mut c, _) = unanswered(30, Planted::none());
+    c.pass(AGE_MS);
+    c.crash(0);
+    c.decide(1, &[1, 2], &[1, 2]);
+    let conn = c.dial(1, 1);
+    c.put(conn, 1, 0, 3);
+
+    let known = write(&mut c, conn, 2, FIRST, FLAG_RESENT | FLAG_INQUIRY);
+    assert_eq!(c.status(known), Status::Ok);
+    assert!(unrecognised(&mut c, conn, 0x2222).within_ns >= AGE_NS);
+    assert_eq!(c.get(conn, 1, 0), 3);
+}
+
+#[test]
+fn an_inquiry_after_a_power_cut_undoes_nothing() {
+    let (mut c, _) = unanswered(31, Planted::none());
+    let first_epoch = c.record.epoch;
+    let conn = c.dial(0, 50);
+    c.put(conn, 1, 0, 3);
+    c.pass(AGE_MS);
+    for node in 0..3 {
+        c.crash(node);
+    }
+    for node in 0..3 {
+        c.start(node);
+    }
+    c.decide(1, &[0, 1, 2], &[0, 1, 2]);
+
+    let conn = c.dial(1, 1);
+    let coverage = unrecognised(&mut c, conn, FIRST);
+    assert!(coverage.within_ns < AGE_NS && coverage.after_epoch == first_epoch, "{coverage:?}");
+    assert_eq!(c.get(conn, 1, 0), 3);
+    c.assert_idle(1);
+}
+
+#[test]
+fn an_inquiry_after_too_many_other_changes_undoes_nothing() {
+    let (mut c, _) = unanswered(32, Planted::none());
+    c.lease(0, 60_000);
+    c.pass(10 * AGE_MS);
+    let conn = c.dial(0, 50);
+    for origin in 1..=crate::ORIGINS_PER_PG_MAX as u64 + 64 {
+        let request = write(&mut c, conn, 3, origin, 0);
+        if origin % 64 == 0 {
+            assert_eq!(c.status(request), Status::Ok);
+        }
+    }
+
+    let coverage = unrecognised(&mut c, conn, FIRST);
+    assert!(coverage.within_ns < 10 * AGE_NS && coverage.after_epoch == c.record.epoch, "{coverage:?}");
+    assert_eq!(c.get(conn, 1, 0), 3);
 }

@@ -31,16 +31,6 @@ pub const OVERDUE: Duration = Duration::from_secs(30);
 /// First word of a block that was written.
 pub const MAGIC: u64 = 0x6472_7973_746f_6e65;
 
-/// How clients share an image.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Sharing {
-    /// All write everywhere.
-    Everywhere,
-    /// Each writes blocks of its own, all read everything. For power cuts of the whole cluster: what was in
-    /// flight may then take effect twice, which only other writers of the same block could see.
-    OwnBlocks,
-}
-
 /// Which errors a client may see.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Tolerance {
@@ -48,6 +38,8 @@ pub enum Tolerance {
     Nothing,
     /// `NoSpace` to writes.
     NoSpace,
+    /// `OUTCOME_UNKNOWN` to writes, where every process that remembers them may end.
+    UnknownOutcome,
 }
 
 /// What clients do.
@@ -63,8 +55,6 @@ pub struct LoadPlan {
     pub depth: usize,
     /// Operations of each per second: leaves the CPUs time for the nodes.
     pub rate: u64,
-    /// Who writes what.
-    pub sharing: Sharing,
     /// What may fail.
     pub tolerance: Tolerance,
 }
@@ -291,19 +281,16 @@ impl Worker {
     }
 
     /// Where the next operation goes: often to the hot blocks, sometimes long.
-    fn choose(&mut self, access: Access) -> (u64, u64) {
+    fn choose(&mut self) -> (u64, u64) {
         let span = if self.rng.percent(50) { HOT_BLOCKS.min(self.plan.blocks) } else { self.plan.blocks };
         let first = self.rng.below(span);
-        if access == Access::Write && self.plan.sharing == Sharing::OwnBlocks {
-            return (first - first % self.plan.clients + self.number, 1);
-        }
         let blocks = if self.rng.percent(10) { self.rng.between(2, BLOCKS_MAX) } else { 1 };
         (first, blocks.min(self.plan.blocks - first))
     }
 
     fn submit(&mut self, user: u64) -> Result<(), ChaosError> {
         let access = if self.rng.percent(60) { Access::Write } else { Access::Read };
-        let (first, blocks) = self.choose(access);
+        let (first, blocks) = self.choose();
         let mut buf = buffer(blocks * BLOCK)?;
         let mut stamp = BLANK;
         if access == Access::Write {
@@ -341,6 +328,11 @@ impl Worker {
                 // Of several objects some may have had room.
                 self.remember_write(&op, UNKNOWN);
                 self.timeline.no_space.fetch_add(1, Ordering::Relaxed);
+            }
+            (Err(IoError::OUTCOME_UNKNOWN), Access::Write)
+                if self.plan.tolerance == Tolerance::UnknownOutcome =>
+            {
+                self.remember_write(&op, UNKNOWN);
             }
             (Err(error), access) => {
                 return Err(ChaosError::Demand(format!(

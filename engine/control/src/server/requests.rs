@@ -259,7 +259,9 @@ impl Server {
                     let newest = MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 };
                     Disposition::Submit(newest, Continuation::Plan(value.clone()))
                 }
-                _ if rights::may_hold(context.view, rights, own, compares, writes) => {
+                _ if rights::may_hold(context.view, rights, own, compares, writes)
+                    || rights::may_register(context.view, rights, compares, writes) =>
+                {
                     self.audited(context, session, request, None)
                 }
                 _ => Disposition::Deny,

@@ -174,7 +174,7 @@ impl DataCore {
             slice.metrics.writes.add(1);
         }
         if let Some(local) = self.local_at(pg, at) {
-            local.dedup.note(header);
+            local.dedup.note(header, now);
             if local.shard.is_none() {
                 local.unconfirmed.note(header);
             }
@@ -264,7 +264,7 @@ impl DataCore {
         if header.flags & FLAG_RECOVERY != 0
             && let Some(local) = self.local_at(pg, at)
         {
-            local.dedup.note(header);
+            local.dedup.note(header, env.now());
         }
 
         let last = self
@@ -319,7 +319,7 @@ impl DataCore {
         if header.flags & (FLAG_RECOVERY | FLAG_PART) != 0 {
             local.dedup.expect(header.object, header.version, entries.into_iter());
         } else {
-            local.dedup.replace(entries.into_iter());
+            local.dedup.replace(entries.into_iter(), env.now());
             self.shared.answer_status(env, conn, header, Status::Ok);
         }
     }

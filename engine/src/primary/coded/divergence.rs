@@ -403,7 +403,8 @@ impl Primary {
         let Some(pieces) = found.encode_all(cx.env, cx.shared.coders.of(own.code())) else {
             return self.retry_rebuild(cx, key);
         };
-        Self::replace_origins(cx, object, self.divergences.origins_of(object), None);
+        let origins = self.take_winner_origins(cx, object);
+        Self::replace_origins(cx, object, origins, None);
 
         if targets.contains(OWN) {
             cx.set_in_flight_bound(InFlightBound::UNKNOWN);

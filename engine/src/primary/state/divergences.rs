@@ -134,7 +134,7 @@ impl Divergences {
         self.by_object.values().filter_map(Divergence::winner)
     }
 
-    fn winner_of(&self, object: ObjectId) -> Option<&Winner> {
+    pub(crate) fn winner_of(&self, object: ObjectId) -> Option<&Winner> {
         self.get(object)?.winner()
     }
 

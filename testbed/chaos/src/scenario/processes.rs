@@ -2,7 +2,7 @@
 
 use super::{Scenario, usual};
 use crate::error::ChaosError;
-use crate::load::Sharing;
+use crate::load::Tolerance;
 use crate::rig::POOL;
 use crate::stage::{Form, Setting, Stage};
 use std::time::Duration;
@@ -70,9 +70,9 @@ fn splitbrain(stage: &mut Stage) -> Result<(), ChaosError> {
     Ok(())
 }
 
-fn single_writers(_: &Form) -> Setting {
+fn all_copies_may_end(_: &Form) -> Setting {
     let mut setting = Setting::default();
-    setting.load.sharing = Sharing::OwnBlocks;
+    setting.load.tolerance = Tolerance::UnknownOutcome;
     setting
 }
 
@@ -81,7 +81,7 @@ pub const POWER: Scenario = Scenario {
     name: "power",
     about: "all nodes are killed at once and started again, together and one after the other",
     needs_links: false,
-    setting: single_writers,
+    setting: all_copies_may_end,
     run: power,
 };
 
@@ -203,7 +203,7 @@ fn degraded_host(stage: &mut Stage) -> Result<(), ChaosError> {
 }
 
 fn one_copy_is_enough(form: &Form) -> Setting {
-    let mut setting = single_writers(form);
+    let mut setting = all_copies_may_end(form);
     setting.rig.min_copies = Some(1);
     // The last copy alone must not be the last voter too: metadata needs its majority elsewhere.
     (setting.rig.nodes, setting.rig.voters) = (5, 3);
