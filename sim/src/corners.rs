@@ -26,6 +26,8 @@ pub enum Focus {
     Pauses,
     /// Power cuts, of single nodes and of all at once.
     Power,
+    /// Power cuts of everything, while answers to clients are held up.
+    Forgetting,
     /// A disk whose data decays, and scrubs that look for that.
     Decay,
     /// A disk that confirms what it does not keep, and processes that restart at once.
@@ -100,6 +102,13 @@ impl Options {
                 options.net = draw_rdma(seed, NetOptions::default());
                 (options.disk.write_ns, options.disk.flush_ns) = (MS, 5 * MS);
                 FaultWeights { kill: 5, power: 20, blackout: 20, ..FaultWeights::default() }
+            }
+            Focus::Forgetting => {
+                // The second image has a sole writer, which must see no error.
+                (options.clients, options.images) = (3, 2);
+                (options.fault_every_ns, options.fault_for_ns) = (150 * MS, SEC);
+                (options.safety_ns, options.io_timeout_ms) = (20 * SEC, 0);
+                FaultWeights { clog: 20, blackout: 1, client_kill: 1, ..FaultWeights::default() }
             }
             Focus::Decay => {
                 (options.copies, options.gentle) = (3, true);

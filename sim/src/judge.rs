@@ -124,7 +124,7 @@ impl World {
         let history = self.cluster.desk.history.borrow();
         let mut undecided = 0;
         for (place, ops) in history.blocks() {
-            match judge(place, &ops, &history.taken(place.image), &history.memory) {
+            match judge(place, &ops, &history.taken(place.image)) {
                 Linearizability::Legal => {}
                 Linearizability::Illegal(why) => {
                     self.violations.push(format!("linearizability: {why}"));

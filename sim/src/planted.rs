@@ -165,6 +165,7 @@ fn focus_of(bug: Planted) -> Focus {
         Planted::Client(client::planted::Bug::RestartKeepsHold) => Focus::Holders,
         Planted::Client(client::planted::Bug::WorkerTakesNextHold) => Focus::Holders,
         Planted::Client(client::planted::Bug::WorkerVouchesForAll) => Focus::Uneven,
+        Planted::Client(client::planted::Bug::RepeatedWithoutInquiry) => Focus::Forgetting,
         Planted::Client(_) => Focus::Breaks,
         Planted::Store(_) => Focus::None,
     }
