@@ -200,6 +200,11 @@ impl Cluster {
         Ok(())
     }
 
+    /// See `Client::enable_at_most_once`.
+    pub fn enable_at_most_once(&mut self) {
+        self.client.enable_at_most_once();
+    }
+
     /// Keeps polling the client for `duration`.
     pub fn pause(&mut self, duration: Duration) -> Result<(), Error> {
         let deadline = Deadline::after(duration);

@@ -62,8 +62,6 @@ pub(crate) type CallResult = Result<MetaReply, AdminError>;
 /// A metadata request in flight.
 struct Call {
     request: MetaRequest,
-    /// See `Control::mark_idempotent`.
-    is_idempotent: bool,
     deadline: Mono,
     /// When it was sent on the present connection first; refusals are no answer.
     asked: Option<Wait>,
@@ -75,7 +73,7 @@ struct Call {
 impl Call {
     /// Whether sending it twice could do something twice.
     fn is_change(&self) -> bool {
-        matches!(self.request, MetaRequest::Txn { .. }) && !self.is_idempotent
+        matches!(self.request, MetaRequest::Txn { .. })
     }
 }
 
@@ -485,24 +483,10 @@ impl Control {
 
         let now = env.now();
         let deadline = now.plus_ms(timeout_ms);
-        let call = Call {
-            request,
-            is_idempotent: false,
-            deadline,
-            asked: None,
-            retry_at: now,
-            last: Status::Unknown,
-        };
+        let call = Call { request, deadline, asked: None, retry_at: now, last: Status::Unknown };
         self.calls.insert(ticket, call);
         self.send_calls(env);
         Ok(ticket)
-    }
-
-    /// Lets a transaction be repeated as a read is, so that it does not tie the client to a node that brings no answer.
-    pub(crate) fn mark_idempotent(&mut self, ticket: CallId) {
-        if let Some(call) = self.calls.get_mut(&ticket).or_bug() {
-            call.is_idempotent = true;
-        }
     }
 
     fn send_calls(&mut self, env: &mut dyn Env) {

@@ -14,7 +14,6 @@ use crate::op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Tick
 use crate::open::{OpenRequest, Openings};
 use crate::options::{OpenMode, Options};
 use crate::pin::FencingToken;
-use crate::registration::Registrations;
 use crate::scan::{ImageScan, ScanResult, ScanWindow};
 use crate::stalls::{StallNote, Stalls};
 use crate::subscriptions::{Subscriber, Subscription};
@@ -51,7 +50,6 @@ pub struct ClientCore {
     cx: ClientContext,
     openings: Openings,
     holds: Holds,
-    registrations: Registrations,
     stalls: Stalls,
     watch: Option<Watch>,
     /// The caller's own metadata requests.
@@ -70,7 +68,6 @@ impl ClientCore {
             cx: ClientContext::new(addrs, options),
             openings: Openings::default(),
             holds: Holds::new(),
-            registrations: Registrations::default(),
             stalls: Stalls::default(),
             watch: None,
             meta_calls: BTreeMap::new(),
@@ -132,6 +129,12 @@ impl ClientCore {
     /// operations may be accepted. To be called before an image is opened.
     pub fn enable_fair_sharing(&mut self) {
         self.cx.io.enable_fair_sharing();
+    }
+
+    /// On images that are opened with `ReadWrite` from now on, a retry never undoes another client's write. A change that cannot
+    /// safely be repeated, as after a power cut of the whole cluster, fails with `IoError::OUTCOME_UNKNOWN`.
+    pub fn enable_at_most_once(&mut self) {
+        self.openings.enable_at_most_once();
     }
 
     /// Has the client read the label `detect-zeroes` of each image that it opens for writing from now on.
@@ -445,9 +448,6 @@ impl ClientCore {
         while let Some(handle) = cx.io.poll_succession() {
             self.holds.start_succession(env, cx, handle);
         }
-        while let Some(handle) = cx.io.poll_registration() {
-            self.registrations.start(env, cx, handle);
-        }
         self.arm_timer(env);
     }
 
@@ -564,7 +564,6 @@ impl ClientCore {
         }
         self.openings.on_reply(env, &mut self.cx, &mut self.holds, call, &result);
         self.holds.on_reply(env, &mut self.cx, call, &result);
-        self.registrations.on_reply(env, &mut self.cx, call, &result);
     }
 
     fn on_frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: &Frame) {

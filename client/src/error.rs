@@ -80,6 +80,7 @@ impl IoError {
     /// The client's key does not allow it, or was removed.
     pub const DENIED: Self = Self::Refused(Status::DENIED);
     /// A change was not answered, and repeating it could undo another client's write. As after a timeout, it may have happened.
+    /// It occurs only after `enable_at_most_once`.
     pub const OUTCOME_UNKNOWN: Self = Self::Refused(Status::Unknown);
     /// The nodes belong to another metadata group or cluster now.
     pub(crate) const REJECTED: Self = Self::Refused(Status::OtherGroup);

@@ -24,7 +24,6 @@ use crate::slab::Slab;
 use crate::throttle::Throttle;
 use crate::usage::Usage;
 use crate::window::Window;
-use crate::writer::Writer;
 use placement::{FIRST_DATA_OBJECT, ImagePools, key};
 use reactor::Mono;
 use reactor::invariant::{OrBug, holds};
@@ -72,10 +71,10 @@ pub(crate) struct OpenImage {
     pub is_volume: bool,
     /// See `zeroes`.
     pub detects_zeroes: bool,
+    /// See `io::resend`.
+    pub is_at_most_once: bool,
 
     pub fence: Fence,
-    /// Set if the handle writes a disk without holding it.
-    pub writer: Option<Writer>,
     /// What becomes of the hold if this handle is the last that has it.
     pub leaves_hold: HoldState,
     /// Nobody else takes a held volume before this time, unless by force.
@@ -140,8 +139,8 @@ impl OpenImage {
             generation: map.generation(id),
             is_volume: placement::files::is_volume(&record.name),
             detects_zeroes: false,
+            is_at_most_once: false,
             fence: Fence::default(),
-            writer: None,
             leaves_hold: HoldState::Free,
             held_until: Mono(0),
             is_private: false,

@@ -59,8 +59,6 @@ const SLOW_OP_MS: u64 = 500;
 /// The pause of a part that was refused. The longest is how long a PG's readiness can go unnoticed when no map change
 /// announces it.
 const RETRY: Backoff = Backoff { min_ms: 2, max_ms: 100 };
-/// The low bits of a request number, which have its part's index.
-const PART_INDEX_BITS: u32 = (PARTS_MAX + RESERVES_MAX).next_power_of_two().ilog2();
 
 /// Numbers since the client was made.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -121,8 +119,6 @@ pub(crate) struct Io {
     announced: VecDeque<Announced>,
     /// Successors whose first change has come.
     successions: VecDeque<ImageHandle>,
-    /// Handles whose changes wait for the writer record.
-    registrations: VecDeque<ImageHandle>,
     /// Pools in which ancestors of open images were met.
     ancestor_pools: BTreeSet<PoolId>,
     /// An image has gone, or the map has to follow another pool or image.
@@ -156,7 +152,6 @@ impl Io {
             done: VecDeque::with_capacity(IN_FLIGHT_MAX),
             announced: VecDeque::new(),
             successions: VecDeque::new(),
-            registrations: VecDeque::new(),
             ancestor_pools: BTreeSet::new(),
             needs_other_keys: false,
             counters: Counters::default(),
@@ -229,11 +224,6 @@ impl Io {
     /// The next successor whose changes wait for the hold.
     pub(crate) fn poll_succession(&mut self) -> Option<ImageHandle> {
         self.successions.pop_front()
-    }
-
-    /// The next handle whose changes wait for the writer record.
-    pub(crate) fn poll_registration(&mut self) -> Option<ImageHandle> {
-        self.registrations.pop_front()
     }
 
     /// Whether the keys that the map has to follow have changed since the last call.
@@ -381,10 +371,7 @@ impl Io {
         for (_, op) in self.ops.iter_mut().filter(|(_, op)| images.contains(&op.image)) {
             op.not_before = op.accepted;
         }
-        self.unpark_parts_of(images);
-    }
 
-    fn unpark_parts_of(&mut self, images: &[ImageIndex]) {
         for index in std::mem::take(&mut self.parked) {
             if self.op_of(index).is_some_and(|op| images.contains(&op.image)) {
                 self.make_ready(index);

@@ -50,7 +50,6 @@ mod peer;
 mod pin;
 #[doc(hidden)]
 pub mod planted;
-mod registration;
 mod scan;
 mod share;
 mod slab;
@@ -63,7 +62,6 @@ mod throttle;
 mod usage;
 mod watch;
 mod window;
-mod writer;
 mod zeroes;
 
 pub use self::core::ClientCore;

@@ -18,7 +18,7 @@ use classes::DiskClasses;
 use placement::key::Key;
 use placement::layers::{self, Snapshot};
 use placement::layout::LAYOUT;
-use placement::{Feature, Hold, Image, Live, Node, PgRecord, Pool, Writers, key};
+use placement::{Feature, Hold, Image, Live, Node, PgRecord, Pool, key};
 use reactor::invariant::OrBug;
 use records::update;
 use std::collections::{BTreeMap, BTreeSet};
@@ -108,8 +108,6 @@ pub(crate) struct ClusterMap {
     holds: BTreeMap<ImageId, (StoredHold, Revision)>,
     /// The session behind each sign of life.
     alive: BTreeMap<ImageId, String>,
-    /// Their writer records. One that cannot be parsed keeps its revision, so that it can be replaced.
-    writers: BTreeMap<ImageId, (Option<Writers>, Revision)>,
     generations: BTreeMap<ImageId, u64>,
     snapshots: BTreeMap<(ImageId, Layer), Snapshot>,
     /// Each PG's members that act and are in sync.
@@ -152,20 +150,6 @@ impl ClusterMap {
     /// Who holds an image, or did so last, and since which revision.
     pub(crate) fn hold(&self, id: ImageId) -> Option<(&Hold, Revision)> {
         self.holds.get(&id).map(|(stored, revision)| (&stored.hold, *revision))
-    }
-
-    pub(crate) fn writers(&self, id: ImageId) -> Option<Writers> {
-        self.writers.get(&id)?.0
-    }
-
-    /// The revision of an image's writer record, or 0 without one.
-    pub(crate) fn writers_revision(&self, id: ImageId) -> Revision {
-        self.writers.get(&id).map_or(Revision(0), |(_, revision)| *revision)
-    }
-
-    /// See `writer`.
-    pub(crate) fn writer_term(&self, id: ImageId) -> Revision {
-        self.writers_revision(id).max(self.revisions(id).hold)
     }
 
     /// See `StoredHold::tenure`.
@@ -251,7 +235,6 @@ impl ClusterMap {
         self.pools.clear();
         self.images.clear();
         self.holds.clear();
-        self.writers.clear();
         self.alive.clear();
         self.generations.clear();
         self.snapshots.clear();
@@ -299,7 +282,6 @@ impl ClusterMap {
             Some(Key::Pool(id)) => update(&mut self.pools, id, item, |pool, _| pool),
             Some(Key::Image(id)) => update(&mut self.images, id, item, |image, revision| (image, revision)),
             Some(Key::Hold(image)) => update(&mut self.holds, image, item, |hold, revision| (hold, revision)),
-            Some(Key::Writers(image)) => self.apply_writers(image, item),
             Some(Key::Generation(image)) => update(&mut self.generations, image, item, |count, _| count),
             Some(Key::Snapshot(image, layer)) => {
                 update(&mut self.snapshots, (image, layer), item, |snapshot, _| snapshot)
@@ -310,15 +292,6 @@ impl ClusterMap {
             },
             _ => self.classes.apply(key, item),
         }
-    }
-
-    fn apply_writers(&mut self, image: ImageId, item: Option<&KeyValue>) {
-        match item {
-            Some(item) => {
-                self.writers.insert(image, (serde_json::from_str(&item.value).ok(), item.mod_revision))
-            }
-            None => self.writers.remove(&image),
-        };
     }
 
     /// A PG whose record is gone or cannot be parsed has no primary, so its operations wait.

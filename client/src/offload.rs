@@ -24,7 +24,7 @@ use crate::part::IoKind;
 use reactor::invariant::OrBug;
 use reactor::{IoBuf, Mono};
 use std::collections::BTreeMap;
-use wire::{HoldNumber, ImageId, Layer, PoolId, SessionId};
+use wire::{HoldNumber, ImageId, Layer, PoolId};
 
 /// Jobs of one owner at one worker. A channel has room for as many jobs, and as many outcomes.
 pub const JOBS_MAX: usize = 512;
@@ -48,8 +48,7 @@ pub(crate) struct JobTarget {
     pub(crate) image: ImageId,
     pub(crate) snapshot: Option<Layer>,
     pub(crate) hold: HoldNumber,
-    /// The owner's name in the writer record, if it needs one.
-    pub(crate) writer: Option<SessionId>,
+    pub(crate) is_at_most_once: bool,
 }
 
 /// A read or write within one object. Its buffer travels beside it.

@@ -15,7 +15,6 @@ use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::OpenMode;
 use crate::pin::{FencingToken, Pin};
 use crate::subscriptions::{Subscriber, Subscription};
-use crate::writer::Writer;
 use crate::zeroes;
 use placement::access::{ASK_IMAGE, MayOpen};
 use placement::{Image, key, layers};
@@ -60,6 +59,7 @@ struct Opening {
     token: Option<FencingToken>,
     mode: OpenMode,
     is_private: bool,
+    is_at_most_once: bool,
     deadline: Mono,
     stage: OpenStage,
 }
@@ -170,9 +170,7 @@ impl Opening {
 
         let mut image = OpenImage::new(&cx.map, id, self.snapshot, self.mode)?;
         image.is_private = self.is_private;
-        if self.mode == OpenMode::ReadWrite && !image.is_volume {
-            image.writer = Some(Writer::new(&cx.map, id, cx.identity.session()));
-        }
+        image.is_at_most_once = self.is_at_most_once && self.mode == OpenMode::ReadWrite && !image.is_volume;
         if self.mode == OpenMode::Successor {
             image.fence.become_successor(cx.map.hold(id).map(|(hold, _)| hold));
         }
@@ -196,11 +194,16 @@ pub(crate) struct Openings {
     pending: Vec<Opening>,
     calls: BTreeMap<CallId, OpenCall>,
     reads_labels: bool,
+    is_at_most_once: bool,
 }
 
 impl Openings {
     pub(crate) fn enable_zero_detection(&mut self) {
         self.reads_labels = true;
+    }
+
+    pub(crate) fn enable_at_most_once(&mut self) {
+        self.is_at_most_once = true;
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -231,6 +234,7 @@ impl Openings {
             token: request.token,
             mode: request.mode,
             is_private: request.is_private,
+            is_at_most_once: self.is_at_most_once,
             deadline: env.now().plus_ms(cx.options.admin_timeout_ms),
             stage: OpenStage::Name,
         });

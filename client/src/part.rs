@@ -5,9 +5,7 @@ use crate::index::{ImageIndex, NIL, OpIndex, PeerIndex, SpreadIndex};
 use crate::list::Links;
 use crate::parent_read::{Leg, ParentRead};
 use reactor::{IoBuf, Mono};
-use wire::{
-    BLOCK_BYTES, Epoch, FrameKind, Layer, OBJECT_BLOCKS, OBJECT_BYTES, ObjectId, PgId, Revision, SliceId,
-};
+use wire::{BLOCK_BYTES, Epoch, FrameKind, Layer, OBJECT_BLOCKS, OBJECT_BYTES, ObjectId, PgId, SliceId};
 
 /// A client that offloads parts to other threads, as its workers know it (`offload`).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -138,11 +136,13 @@ pub(crate) enum PartState {
     Offloaded { worker: usize },
 }
 
-/// A change that was sent in a term, and may have been applied (`io::resend`).
+/// A change that must take effect at most once, and may have been applied (`io::resend`).
 #[derive(Clone, Copy)]
 pub(crate) struct Doubt {
     /// The PG's epoch of the first such try.
     pub epoch: Epoch,
+    /// When that try was sent.
+    pub sent_at: Mono,
     /// The primary cannot tell, so the blocks are read.
     pub is_comparing: bool,
 }
@@ -181,9 +181,8 @@ pub(crate) struct Part {
     pub origin: u64,
     /// An earlier try may have reached a primary: later ones say so.
     pub maybe_done: bool,
-    /// The writer's term and the time of the last try. While there is a `doubt`, they stay those of the try that caused it.
-    pub term: Option<Revision>,
-    pub sent_at: Mono,
+    /// The time of the last try, if this is a change that must take effect at most once.
+    pub sent_at: Option<Mono>,
     pub doubt: Option<Doubt>,
     /// The copy that is being asked, unless it is the primary.
     pub copy: Option<SliceId>,
@@ -231,8 +230,7 @@ impl Part {
             denials: 0,
             origin,
             maybe_done: false,
-            term: None,
-            sent_at: Mono(0),
+            sent_at: None,
             doubt: None,
             copy: None,
             may_ask_copy: true,
@@ -291,8 +289,8 @@ impl Part {
     #[inline]
     pub(crate) fn note_maybe_done(&mut self) {
         self.maybe_done = true;
-        if self.term.is_some() {
-            self.doubt.get_or_insert(Doubt { epoch: self.epoch, is_comparing: false });
+        if let Some(sent_at) = self.sent_at {
+            self.doubt.get_or_insert(Doubt { epoch: self.epoch, sent_at, is_comparing: false });
         }
     }
 

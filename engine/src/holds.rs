@@ -5,8 +5,6 @@
 //! speaking to all primaries.
 //!
 //! A client that shares an image has no number. It names the generation in which it has opened the image, so that a rollback fences it.
-//! Among themselves, such clients are ordered by their *terms* (`Header::writer_term`). One that is behind only has to wait for
-//! its map, where it sees that it is not the sole writer.
 //!
 //! *Limits:* a change that was in flight when its primary heard the number is still made, before anything of the new holder;
 //! the store has no say in it after it was restored from a copy.
@@ -18,7 +16,7 @@
 
 use crate::op::OpKind;
 use std::collections::BTreeMap;
-use wire::{Header, HoldNumber, ImageId, Revision, Status};
+use wire::{Header, HoldNumber, ImageId, Status};
 
 /// The most images whose holds are learned from clients. Further ones count only when the control core reports them.
 const LEARNED_MAX: usize = 1 << 16;
@@ -26,23 +24,15 @@ const LEARNED_MAX: usize = 1 << 16;
 const NO_HOLD: HoldNumber = HoldNumber(0);
 
 /// Who may change an image.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct Hold {
     /// The latest holder's number.
     number: HoldNumber,
     /// Clients that never held the image may change it, too.
     is_free: bool,
-    /// The latest term of such clients.
-    term: Revision,
 }
 
-impl Default for Hold {
-    fn default() -> Self {
-        Self { number: NO_HOLD, is_free: true, term: Revision(0) }
-    }
-}
-
-/// The holds of all images that were ever held, or written in a term.
+/// The holds of all images that were ever held.
 #[derive(Debug, Default)]
 pub(crate) struct Holds {
     by_image: BTreeMap<ImageId, Hold>,
@@ -51,35 +41,22 @@ pub(crate) struct Holds {
 }
 
 impl Holds {
-    /// Learns of a new holder or term from a request.
+    /// Learns of a new holder from its request.
     pub(crate) fn learn(&mut self, request: &Header) {
         let image = request.object.image;
         let number = request.hold();
-        let term = request.writer_term();
-        if number == NO_HOLD && term.is_none()
-            || self.by_image.len() >= LEARNED_MAX && !self.by_image.contains_key(&image)
-        {
+        if number == NO_HOLD || self.by_image.len() >= LEARNED_MAX && !self.by_image.contains_key(&image) {
             return;
         }
 
         let hold = self.by_image.entry(image).or_default();
         if number > hold.number {
-            *hold = Hold { number, is_free: false, ..*hold };
-        }
-        if let Some(term) = term {
-            hold.term = hold.term.max(term);
-        }
-    }
-
-    /// Forgets the term of an image that is gone. One that was held goes with its hold's record.
-    pub(crate) fn forget_unheld(&mut self, image: ImageId) {
-        if self.by_image.get(&image).is_some_and(|hold| hold.number == NO_HOLD) {
-            self.by_image.remove(&image);
+            *hold = Hold { number, is_free: false };
         }
     }
 
     /// Applies a `ToData::Hold`.
-    pub(crate) fn update(&mut self, image: ImageId, record: Option<(HoldNumber, bool)>, revision: Revision) {
+    pub(crate) fn update(&mut self, image: ImageId, record: Option<(HoldNumber, bool)>) {
         let Some((number, is_free)) = record else {
             self.by_image.remove(&image);
             return;
@@ -87,7 +64,7 @@ impl Holds {
 
         let hold = self.by_image.entry(image).or_default();
         if number >= hold.number {
-            *hold = Hold { number, is_free, term: hold.term.max(revision) };
+            *hold = Hold { number, is_free };
         }
     }
 
@@ -118,10 +95,7 @@ impl Holds {
         let hold = self.by_image.get(&image)?;
         match request.hold() {
             // A client from before holds does not know `Fenced`, and would retry for ever.
-            NO_HOLD if !hold.is_free => Some(Status::Invalid),
-            NO_HOLD => {
-                request.writer_term().is_some_and(|term| term < hold.term).then_some(Status::NotActive)
-            }
+            NO_HOLD => (!hold.is_free).then_some(Status::Invalid),
             number => (number < hold.number).then_some(Status::Fenced),
         }
     }

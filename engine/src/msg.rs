@@ -182,8 +182,6 @@ pub enum ToData {
         image: ImageId,
         /// The holder's number, and whether others may, too; `None` when the image is gone.
         hold: Option<(HoldNumber, bool)>,
-        /// The revision of its record.
-        revision: Revision,
     },
     /// An image's contents were replaced.
     Generation {

@@ -162,23 +162,6 @@ pub fn may_hold(
         && writes.iter().all(|write| is_hold_write(write, hold_key, session, &numbers))
 }
 
-/// Whether this is the transaction by which the client library changes the writer record of an image that the key may change.
-pub fn may_register(view: &View, rights: &Rights, compares: &[Compare], writes: &[Write]) -> bool {
-    let [Write::Put { key: written, value, lease: None }] = writes else { return false };
-    let [Compare::ModRevision { key: first, .. }, Compare::ModRevision { key: second, .. }] = compares else {
-        return false;
-    };
-    let Some(image) = key::parse_writers(written).filter(|image| *written == key::writers(*image)) else {
-        return false;
-    };
-
-    view.right(rights, image) == Right::Write
-        && first == written
-        && *second == key::image(image)
-        && value.len() <= HOLD_BYTES_MAX
-        && from_str::<placement::Writers>(value).is_ok()
-}
-
 /// Whether the client library would make this write for a hold of `session` with one of these numbers.
 fn is_hold_write(write: &Write, hold_key: &str, session: SessionId, numbers: &RangeInclusive<u64>) -> bool {
     match write {

@@ -31,7 +31,7 @@ pub use positions::{PgTarget, Positions};
 pub use records::cluster_network::ClusterNetwork;
 pub use records::failure::{DiskFailure, FailureReason};
 pub use records::features::{Announcement, Feature, Lack, Release, Unsupported};
-pub use records::hold::{Hold, Successor, Writers};
+pub use records::hold::{Hold, Successor};
 pub use records::image_pools::{FIRST_DATA_OBJECT, ImagePools};
 pub use records::limits::LimitMet;
 pub use records::map::*;

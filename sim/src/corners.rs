@@ -104,7 +104,7 @@ impl Options {
                 FaultWeights { kill: 5, power: 20, blackout: 20, ..FaultWeights::default() }
             }
             Focus::Forgetting => {
-                // The second image has a sole writer, which must see no error.
+                // The second image has a single writer, which retries by default and must see no error.
                 (options.clients, options.images) = (3, 2);
                 (options.fault_every_ns, options.fault_for_ns) = (150 * MS, SEC);
                 (options.safety_ns, options.io_timeout_ms) = (20 * SEC, 0);

@@ -234,6 +234,11 @@ impl WorkClient {
                 true => OpenMode::TakeOver,
                 false => OpenMode::ReadWrite,
             };
+
+            // A single writer keeps the default, and must see no error in a power cut.
+            if self.options.has_several_writers(self.image) {
+                self.core.enable_at_most_once();
+            }
             self.core.open(env, &image_name(self.image), mode);
         }
     }

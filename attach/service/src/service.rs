@@ -62,6 +62,8 @@ pub struct Settings {
     pub metrics_token_file: Option<PathBuf>,
     /// How images are opened.
     pub mode: OpenMode,
+    /// See `ClientCore::enable_at_most_once`.
+    pub at_most_once: bool,
     /// Keep clients that are known only by their addresses fenced through a restart.
     pub fence_addresses: bool,
     /// Where those fences outlast a reboot.
@@ -158,7 +160,7 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     }
 
     let choice = contact.transport.unwrap_or_else(net_rdma::Choice::from_environment);
-    let Settings { mode, threading, register_memory, .. } = *args;
+    let Settings { mode, at_most_once, threading, register_memory, .. } = *args;
     let make_core = {
         let cluster = cluster.clone();
         let tokens = tokens.clone();
@@ -167,6 +169,9 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
             service.client().set_program(this_program());
             service.client().set_key(key_of.clone());
             service.client().set_former(own_image::has_ended());
+            if at_most_once {
+                service.client().enable_at_most_once();
+            }
             service.set_token_store(tokens.clone());
             core_for(Front::new(service, token.clone()), choice, threading.spin, ARENA_BYTES)
         }

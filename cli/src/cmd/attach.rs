@@ -57,6 +57,9 @@ pub struct AttachArgs {
     /// Let other hosts change an image at the same time: for cluster file systems
     #[arg(long, conflicts_with = "read_only")]
     pub shared: bool,
+    /// With --shared: fail a write rather than repeat it over another host's, as after a power cut of the whole cluster
+    #[arg(long, requires = "shared")]
+    pub at_most_once: bool,
     /// Keep TCP clients fenced through a restart, by their addresses. A new program there then needs `attach unfence`
     #[arg(long)]
     pub fence_addresses: bool,
@@ -166,6 +169,7 @@ pub fn run(global: &Global, args: AttachArgs) -> Result<(), Error> {
                 metrics: args.metrics,
                 metrics_token_file: args.metrics_token_file.clone(),
                 mode,
+                at_most_once: args.at_most_once,
                 replace: args.replace,
                 threading: args.threads.threading(),
                 register_memory: args.register_memory,

@@ -118,6 +118,13 @@ int drystone_open_async(struct drystone_client *client,
                         uint32_t mode,
                         uint64_t user);
 
+// On images that are opened with `DRYSTONE_READ_WRITE` from now on, a retry never undoes another client's write.
+// A change that cannot safely be repeated completes with `-EIO`.
+//
+// # Safety
+// `client` came from `drystone_connect`.
+int drystone_enable_at_most_once(struct drystone_client *client);
+
 // Takes no more operations for an image; those in flight complete. A second close gives `-EBADF`.
 //
 // # Safety

@@ -96,6 +96,7 @@ enum Command {
     Info { image: ImageHandle, answer: Sender<Option<ImageInfo>> },
     Io { image: ImageHandle, work: Work, answer: Sender<Result<(), Error>> },
     Close { image: ImageHandle },
+    EnableAtMostOnce,
     Stop,
 }
 
@@ -198,6 +199,11 @@ impl Cluster {
         let worker = HostThread::start("drystone-client", work).map_err(Error::Thread)?;
         let poster = started.recv().map_err(|_| Error::Ended)??;
         Ok(Self { shared: Arc::new(Shared { commands, poster, _worker: worker }) })
+    }
+
+    /// See [`Client::enable_at_most_once`].
+    pub fn enable_at_most_once(&self) -> Result<(), Error> {
+        self.shared.send(Command::EnableAtMostOnce)
     }
 
     /// Opens an image.
@@ -376,6 +382,7 @@ impl Worker {
                 self.submit();
             }
             Command::Close { image } => self.client.close(image),
+            Command::EnableAtMostOnce => self.client.enable_at_most_once(),
             Command::Stop => {}
         }
     }

@@ -344,6 +344,21 @@ fn handle_of(client: &drystone_client, image: u64) -> Result<ImageHandle, Failur
     }
 }
 
+/// On images that are opened with `DRYSTONE_READ_WRITE` from now on, a retry never undoes another client's write.
+/// A change that cannot safely be repeated completes with `-EIO`.
+///
+/// # Safety
+/// `client` came from `drystone_connect`.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn drystone_enable_at_most_once(client: *mut drystone_client) -> c_int {
+    let act = |client: &mut drystone_client| {
+        client.client.enable_at_most_once();
+        Ok(0)
+    };
+    // SAFETY: the caller's promise is this function's.
+    unsafe { enter(client, act) }
+}
+
 /// Takes no more operations for an image; those in flight complete. A second close gives `-EBADF`.
 ///
 /// # Safety

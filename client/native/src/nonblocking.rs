@@ -109,6 +109,12 @@ impl Client {
         self.core.service_mut().set_address_source(move || addresses.current());
     }
 
+    /// On images that are opened with `ReadWrite` from now on, a retry never undoes another client's write. A change that cannot
+    /// safely be repeated, as after a power cut of the whole cluster, fails with `IoError::OUTCOME_UNKNOWN`.
+    pub fn enable_at_most_once(&mut self) {
+        self.core.service_mut().enable_at_most_once();
+    }
+
     /// See `ClientCore::enable_zero_detection`.
     #[doc(hidden)]
     pub fn enable_zero_detection(&mut self) {

@@ -13,7 +13,6 @@ use crate::op::ImageHandle;
 use crate::options::OpenMode;
 use crate::part::{IoKind, OpState, Part, PartState, split};
 use crate::planted::Bug;
-use crate::writer::Writer;
 use placement::pg_of;
 use reactor::invariant::{OrBug, impossible};
 use reactor::{Env, IoBuf, Mono};
@@ -75,7 +74,7 @@ impl Io {
                 image: image.id,
                 snapshot: image.snapshot,
                 hold: image.fence.number(),
-                writer: image.writer.as_ref().and_then(Writer::session),
+                is_at_most_once: image.is_at_most_once,
             },
             revisions: image.revisions,
             own_changes: self.own_changes,
@@ -129,7 +128,7 @@ impl Io {
         // The owner has checked what its own mode allows.
         let mut image = OpenImage::new(map, target.image, target.snapshot, OpenMode::ReadOnly).ok()?;
         image.fence.borrow_number(target.hold);
-        image.writer = target.writer.map(|owner| Writer::on_behalf_of(map, target.image, owner));
+        image.is_at_most_once = target.is_at_most_once;
         image.proxy_for = Some(job.own_changes);
 
         let handle = self.images.insert(image).ok()?;

@@ -17,7 +17,6 @@ impl Io {
             self.update_images(env, map);
             self.update_generations(env, map);
             self.update_fences(env, map);
-            self.update_writers(map);
         }
         if changed.nodes {
             self.peers.close_dead(env, |node| map.session_of(node));

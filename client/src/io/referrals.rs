@@ -10,7 +10,6 @@ use reactor::invariant::OrBug;
 use reactor::{Frame, IoBuf};
 use wire::frame::{FLAG_BACKGROUND, FLAG_LAYERS, FLAG_OVER_PARENT, FLAG_RESENT};
 use wire::layers::{Referral, blocks, runs};
-use wire::resend::FLAG_TERM;
 use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, HoldNumber, Layer, Status};
 
 static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
@@ -24,7 +23,7 @@ pub(super) fn reframe(frame: &mut Frame, part: &Part, parent_read: &ParentRead) 
         (Leg::Snapshot(object), _) => {
             let read = Header {
                 kind: FrameKind::Read,
-                flags: header.flags & !(FLAG_RESENT | FLAG_TERM),
+                flags: header.flags & !FLAG_RESENT,
                 object: object.in_layer(Layer::BASE),
                 blocks: if part.wants_data_on(leg) { part.blocks.into() } else { 0 },
                 slice: part.copy.unwrap_or_default(),

@@ -1,7 +1,7 @@
 //! From sent to finished: replies, and connections that end without one.
 
 use super::step::NextStep;
-use super::{Io, PART_INDEX_BITS, RETRY};
+use super::{Io, RETRY};
 use crate::bounds::FAULT_TRIES_MAX;
 use crate::error::IoError;
 use crate::index::PartIndex;
@@ -52,7 +52,7 @@ impl Io {
     pub(crate) fn on_reply(&mut self, env: &mut dyn Env, map: &ClusterMap, conn: ConnId, frame: &Frame) {
         // A reply may be late: its part has ended, or has been sent again since.
         let header = &frame.header;
-        let index = (header.request % (1 << PART_INDEX_BITS)) as PartIndex;
+        let index = header.request as PartIndex;
         let sent = PartState::InFlight { request: header.request };
         let Some(part) = self.parts.get_mut(index).filter(|part| part.state == sent) else { return };
         let Some(peer) = self.peers.get_mut(part.peer).or_bug() else { return };

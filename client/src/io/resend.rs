@@ -1,4 +1,4 @@
-//! Changes that were not answered, on an image that others may have written since. A second effect could undo their writes.
+//! Unanswered changes of a client that has asked for *at most once*, because a second effect could undo another client's write.
 //!
 //! Such a change is sent again as an *inquiry*, which the primary never applies. The first of these that holds decides:
 //!
@@ -7,13 +7,11 @@
 //! 3. A read finds its data there: it is done.
 //! 4. It was either overwritten or never applied, and nobody can tell which: it fails with `IoError::OUTCOME_UNKNOWN`.
 
+use super::Io;
 use super::step::NextStep;
-use super::{Io, RETRY};
 use crate::error::IoError;
-use crate::index::{ImageIndex, PartIndex};
-use crate::map::ClusterMap;
+use crate::index::PartIndex;
 use crate::part::{Doubt, IoKind, OpState, Part};
-use crate::writer::Writer;
 use reactor::invariant::OrBug;
 use reactor::{Frame, Mono, frames};
 use wire::frame::FLAG_LAYERS;
@@ -25,20 +23,18 @@ const DRIFT_DIVISOR: u64 = 5;
 
 /// Turns the frame of a change in doubt into the one that its stage asks for.
 #[cold]
-pub(super) fn reframe_in_doubt(frame: &mut Frame, part: &Part, doubt: Doubt, writer: &Writer) {
+pub(super) fn reframe_in_doubt(frame: &mut Frame, doubt: Doubt) {
     if doubt.is_comparing {
         let Header { request, pg, epoch, object, block, blocks, .. } = frame.header;
         let read = Header::new(FrameKind::Read, request);
         *frame = frames::bare(Header { flags: FLAG_LAYERS, pg, epoch, object, block, blocks, ..read });
-    } else if frame.header.kind != FrameKind::Read
-        && !part.term.is_some_and(|term| writer.is_sole_since(term))
-    {
+    } else if frame.header.kind != FrameKind::Read {
         frame.header.flags |= FLAG_INQUIRY;
     }
 }
 
-fn covers(coverage: Coverage, part: &Part, doubt: Doubt, now: Mono) -> bool {
-    let age_ns = now.since(part.sent_at);
+fn covers(coverage: Coverage, doubt: Doubt, now: Mono) -> bool {
+    let age_ns = now.since(doubt.sent_at);
     doubt.epoch > coverage.after_epoch || age_ns + age_ns / DRIFT_DIVISOR < coverage.within_ns
 }
 
@@ -67,7 +63,7 @@ impl Io {
             return None;
         }
 
-        if covers(frame.header.coverage(), part, doubt, self.now) {
+        if covers(frame.header.coverage(), doubt, self.now) {
             part.doubt = None;
         } else {
             part.doubt = Some(Doubt { is_comparing: true, ..doubt });
@@ -91,32 +87,5 @@ impl Io {
             return Some(self.count_corrupt());
         };
         Some(if has_effect_of(blocks.as_slice(), part, op) { NextStep::Done } else { UNKNOWN })
-    }
-
-    /// Parks a change until the writer record admits it. The first one has the record changed.
-    #[cold]
-    pub(super) fn wait_for_registration(&mut self, now: Mono, image: ImageIndex, part: PartIndex) {
-        if let Some(writer) = self.images.get_mut(image).and_then(|image| image.writer.as_mut()).or_bug()
-            && writer.begin_registration()
-        {
-            self.registrations.push_back(self.images.handle_of(image));
-        }
-        self.park(part, now.plus_ms(RETRY.max_ms));
-    }
-
-    /// Follows the writer records, and ends the pauses of images that have a new term.
-    pub(super) fn update_writers(&mut self, map: &ClusterMap) {
-        let mut with_new_term = Vec::new();
-        for (index, image) in self.images.iter_mut() {
-            if let Some(writer) = &mut image.writer
-                && writer.update(map, image.id, self.now)
-            {
-                with_new_term.push(index);
-            }
-        }
-
-        if !with_new_term.is_empty() {
-            self.unpark_parts_of(&with_new_term);
-        }
     }
 }

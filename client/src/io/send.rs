@@ -3,7 +3,7 @@
 use super::referrals::reframe;
 use super::resend::reframe_in_doubt;
 use super::step::Detour;
-use super::{Io, PART_INDEX_BITS, RETRY};
+use super::{Io, RETRY};
 use crate::bounds::IN_FLIGHT_MAX;
 use crate::error::IoError;
 use crate::image::OpenImage;
@@ -108,9 +108,6 @@ impl Io {
         if now < op.not_before {
             return self.park(index, op.not_before);
         }
-        if part.kind.changes() && image.writer.as_ref().is_some_and(|writer| !writer.may_write(now)) {
-            return self.wait_for_registration(now, op.image, index);
-        }
         if !self.enter_window(now, index) || !self.enter_share(now, index, bytes) {
             return;
         }
@@ -166,9 +163,9 @@ impl Io {
             return self.wait_for_succession(env, op.image, index);
         }
 
-        // The low bits lead a reply to its part. The others tell it from the replies to earlier tries.
+        // The low half leads a reply to its part. The high half tells it from the replies to earlier tries.
         self.tries = self.tries.wrapping_add(1);
-        let request = u64::from(self.tries) << PART_INDEX_BITS | u64::from(index);
+        let request = u64::from(self.tries) << u32::BITS | u64::from(index);
         let mut header = request_header(kinds.request, request, part, op, image);
         if let Some(slice) = part.copy.filter(|_| part.parent_read.is_none()) {
             header = image.proxy_for.unwrap_or(self.own_changes).read_from_copy(header, slice);
@@ -178,17 +175,6 @@ impl Io {
         {
             header = header.with_generation(image.generation);
         }
-
-        if let Some(writer) = image.writer.as_ref().filter(|_| part.kind.changes()) {
-            if let Some(term) = writer.term() {
-                header = header.with_writer_term(term);
-            }
-            if part.doubt.is_none() {
-                part.term = writer.term();
-                part.sent_at = env.now();
-            }
-        }
-        let request = header.request;
 
         let data = match part.kind {
             IoKind::Read | IoKind::Write => {
@@ -209,13 +195,15 @@ impl Io {
                 None => reframe(&mut frame, part, parent_read),
             }
         }
+
+        if image.is_at_most_once && part.kind.changes() {
+            part.sent_at = Some(env.now());
+        }
         if self.options.planted().has(Bug::RepeatedWithoutInquiry) {
             part.doubt = None;
         }
-        if let Some(doubt) = part.doubt
-            && let Some(writer) = image.writer.as_ref().or_bug()
-        {
-            reframe_in_doubt(&mut frame, part, doubt, writer);
+        if let Some(doubt) = part.doubt {
+            reframe_in_doubt(&mut frame, doubt);
         }
 
         if env.send(conn, frame).is_err() {

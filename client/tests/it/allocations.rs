@@ -113,7 +113,6 @@ fn no_operation_of_a_shared_client_allocates_in_steady_state() {
 }
 
 fn assert_no_allocations(mut world: World, image: client::ImageHandle) {
-    world.register_writer(image);
     world.warm_up(image);
     world.env.blackhole = true;
     let mut memory = vec![0u8; DEPTH * BLOCK_BYTES];

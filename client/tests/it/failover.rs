@@ -209,15 +209,6 @@ fn deafen(world: &mut World) -> SocketAddr {
 }
 
 #[test]
-fn a_node_that_hears_no_news_is_left_when_the_writer_record_waits() {
-    let (mut world, image) = World::opened(12, Options::default(), MIB);
-    deafen(&mut world);
-    let before = world.now_ms();
-    assert_eq!(write(&mut world, image, 1), Ok(()));
-    assert!(world.now_ms() - before < 2500, "{} ms", world.now_ms() - before);
-}
-
-#[test]
 fn a_node_that_hears_no_news_is_left_when_operations_wait() {
     let (mut world, image) = World::opened(12, Options::default(), MIB);
     assert_eq!(write(&mut world, image, 1), Ok(()));
@@ -347,7 +338,6 @@ fn silence_of_a_live_primary_ends_with_another_connection() {
 #[test]
 fn a_client_that_was_not_polled_does_not_blame_the_cluster() {
     let (mut world, image) = World::opened(10, Options::default(), MIB);
-    world.register_writer(image);
     assert_eq!(write(&mut world, image, 1), Ok(()));
     let at = world.client.connected_to();
     let jumps = 20;

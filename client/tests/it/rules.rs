@@ -162,7 +162,6 @@ fn what_cannot_be_done_is_refused_with_its_reason() {
 #[test]
 fn overlapping_operations_go_one_after_the_other_and_others_at_once() {
     let (mut world, image) = World::opened(3, Options::default(), 64 * MIB);
-    world.register_writer(image);
     assert_eq!(world.perform(image, Op::Read { offset: 0, buf: empty(1) }).result, Ok(()));
     world.answering = false;
     let write = |offset, tag| Op::Write { offset, buf: filled(2, tag) };
@@ -229,7 +228,6 @@ fn zeroes_and_deletes_reach_the_cluster() {
 #[test]
 fn bounds_push_back_and_everything_accepted_completes() {
     let (mut world, image) = World::opened(6, Options::default(), 4096 * MIB);
-    world.register_writer(image);
     world.warm_up(image);
     world.answering = false;
     let mut accepted = 0;
@@ -257,7 +255,6 @@ fn bounds_push_back_and_everything_accepted_completes() {
 #[test]
 fn large_operations_wait_behind_a_window_and_small_ones_do_not() {
     let (mut world, image) = World::opened(1, Options::default(), 64 * MIB);
-    world.register_writer(image);
     world.warm_up(image);
     world.answering = false;
     for at in 0..16 {

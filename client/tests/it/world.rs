@@ -253,15 +253,6 @@ impl World {
         assert_eq!(self.conns_to(|to| to.port() >= 200).len(), NODES);
     }
 
-    /// Makes the first change of an empty image, which waits for the writer record, and takes the store's answer.
-    pub fn register_writer(&mut self, image: ImageHandle) {
-        assert_eq!(self.perform(image, Op::WriteZeroes { offset: 0, len: 4096 }).result, Ok(()));
-        while self.env.pipes.values().any(|pipe| pipe.open && !pipe.outbox.is_empty()) {
-            self.step();
-        }
-        self.cluster.performed.clear();
-    }
-
     /// Performs one operation.
     pub fn perform(&mut self, image: ImageHandle, op: Op) -> IoDone {
         let ticket = self.submit(image, op, 0).expect("accepted");

@@ -366,9 +366,7 @@ impl ControlCore {
                 self.update_full_slices();
             }
             ViewChange::Disk(disk) => self.on_disk_change(disk),
-            ViewChange::Hold(image) => {
-                self.feed.set_hold(image, self.view.hold(image), self.view.hold_revision(image))
-            }
+            ViewChange::Hold(image) => self.feed.set_hold(image, self.view.hold(image)),
             ViewChange::Generation { image, generation } => self.feed.set_generation(image, generation),
             ViewChange::Access => self.secrets.invalidate(),
             ViewChange::Restored

@@ -20,7 +20,7 @@ use reactor::{Env, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::discriminant;
 use std::sync::Arc;
-use wire::{CoreId, HoldNumber, ImageId, NodeId, PgId, Revision, SessionId, SliceId};
+use wire::{CoreId, HoldNumber, ImageId, NodeId, PgId, SessionId, SliceId};
 
 /// The messages for one data core.
 #[derive(Default)]
@@ -134,8 +134,8 @@ impl Feed {
     }
 
     /// Who may change an image. It has to be there before later records make a core primary, so it waits for nothing.
-    pub fn set_hold(&mut self, image: ImageId, hold: Option<(HoldNumber, bool)>, revision: Revision) {
-        self.broadcast(|| ToData::Hold { image, hold, revision });
+    pub fn set_hold(&mut self, image: ImageId, hold: Option<(HoldNumber, bool)>) {
+        self.broadcast(|| ToData::Hold { image, hold });
     }
 
     /// An image's generation, which waits for nothing either.

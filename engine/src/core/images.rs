@@ -16,7 +16,6 @@ impl DataCore {
             self.update_stores(env);
         } else {
             images.remove(image);
-            self.shared.cluster_settings.holds.forget_unheld(image);
             self.schedule_orphan_sweep(env);
         }
 

@@ -203,9 +203,7 @@ impl DataCore {
             ToData::Losses { volumes } => self.shared.cluster_settings.images.with_losses = volumes,
             ToData::OverQuota(images) => self.shared.cluster_settings.images.over_quota = images,
             ToData::Full { slices } => self.shared.cluster_settings.full = slices,
-            ToData::Hold { image, hold, revision } => {
-                self.shared.cluster_settings.holds.update(image, hold, revision)
-            }
+            ToData::Hold { image, hold } => self.shared.cluster_settings.holds.update(image, hold),
             ToData::Generation { image, generation } => {
                 self.shared.cluster_settings.holds.set_generation(image, generation);
             }

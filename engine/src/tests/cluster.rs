@@ -488,8 +488,7 @@ impl Cluster {
 
     pub(super) fn request(&mut self, conn: ConnId, mut header: Header, data: Option<Vec<u8>>) -> u64 {
         self.request += 1;
-        // The upper bits may have a writer's term.
-        header.request |= self.request;
+        header.request = self.request;
         if header.pg == PgId::default() {
             header.pg = PG;
         }
@@ -500,7 +499,7 @@ impl Cluster {
         header.payload_len = data.as_ref().map_or(0, Vec::len) as u32;
         let payload = data.map(|data| IoBuf::copy_of(&data).unwrap());
         self.client_env.send(conn, Frame { header, crcs, payload }).unwrap();
-        header.request
+        self.request
     }
 
     pub(super) fn write(&mut self, conn: ConnId, index: u64, block: u32, fill: u8) -> u64 {

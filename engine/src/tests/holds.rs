@@ -4,7 +4,7 @@ use super::cluster::*;
 use crate::ToData;
 use crate::planted::Planted;
 use reactor::ConnId;
-use wire::{BLOCK_BYTES, FrameKind, Header, HoldNumber, ImageId, Revision, Status};
+use wire::{BLOCK_BYTES, FrameKind, Header, HoldNumber, ImageId, Status};
 
 fn write_as(c: &mut Cluster, conn: ConnId, hold: u64, block: u32, fill: u8) -> u64 {
     let mut header = Header::new(FrameKind::Write, 0).with_hold(HoldNumber(hold));
@@ -54,38 +54,19 @@ fn a_new_primary_knows_the_holder_from_the_metadata() {
     let mut c = Cluster::new(92);
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     let image = ImageId(1);
-    c.tell(1, ToData::Hold { image, hold: Some((HoldNumber(7), false)), revision: Revision(1) });
+    c.tell(1, ToData::Hold { image, hold: Some((HoldNumber(7), false)) });
     c.decide(1, &[0, 1, 2], &[0, 1, 2]);
     let conn = c.dial(1, 1);
     for (hold, status) in [(0, Status::Invalid), (6, Status::Fenced), (7, Status::Ok), (8, Status::Ok)] {
         let request = write_as(&mut c, conn, hold, 0, 1);
         assert_eq!(c.status(request), status, "under number {hold}");
     }
-    c.tell(1, ToData::Hold { image, hold: Some((HoldNumber(8), true)), revision: Revision(1) });
+    c.tell(1, ToData::Hold { image, hold: Some((HoldNumber(8), true)) });
     for (hold, status) in [(0, Status::Ok), (7, Status::Fenced), (8, Status::Ok)] {
         let request = write_as(&mut c, conn, hold, 0, 1);
         assert_eq!(c.status(request), status, "under number {hold}, once it was given back");
     }
-    c.tell(1, ToData::Hold { image, hold: None, revision: Revision(1) });
+    c.tell(1, ToData::Hold { image, hold: None });
     let request = write_as(&mut c, conn, 1, 0, 1);
     assert_eq!(c.status(request), Status::Ok);
-}
-
-#[test]
-fn a_writer_waits_that_has_not_seen_a_later_writer_or_holder() {
-    let mut c = Cluster::new(93);
-    c.decide(0, &[0, 1, 2], &[0, 1, 2]);
-    let conn = c.dial(0, 1);
-    let write_in = |c: &mut Cluster, term| {
-        let header = Header { object: object(1), blocks: 1, ..Header::new(FrameKind::Write, 0) };
-        let request = c.request(conn, header.with_writer_term(Revision(term)), Some(vec![1; BLOCK_BYTES]));
-        c.status(request)
-    };
-
-    assert_eq!([5, 6, 5].map(|term| write_in(&mut c, term)), [Status::Ok, Status::Ok, Status::NotActive]);
-    c.tell(0, ToData::Hold { image: ImageId(1), hold: Some((HoldNumber(1), true)), revision: Revision(9) });
-    assert_eq!([6, 9].map(|term| write_in(&mut c, term)), [Status::NotActive, Status::Ok]);
-
-    let of_older_client = write_as(&mut c, conn, 0, 0, 1);
-    assert_eq!(c.status(of_older_client), Status::Ok);
 }

@@ -502,7 +502,6 @@ impl<S: Source> Classifier<'_, S> {
         }
 
         self.claim(&alive_key);
-        self.claim(&key::writers(id));
         self.claim_leased(&files::leader_key(id));
         for requester in FlushRequester::ALL {
             self.claim_leased(&requester.key(id));

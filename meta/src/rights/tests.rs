@@ -102,21 +102,3 @@ fn a_hold_is_only_taken_as_the_library_does_it() {
     assert!(!may_hold(&view, &user(), own, &[], &[hold(VM, 8, own)]));
     assert!(!may_hold(&view, &user(), own, &at(DB, 0), &[hold(DB, 1, own)]));
 }
-
-#[test]
-fn only_a_key_that_may_write_changes_the_writer_record() {
-    let view = cluster().view().unwrap();
-    let may = |rights: &Rights, image, compared, value: &str| {
-        let compares = [key::writers(image), key::image(compared)]
-            .map(|key| Compare::ModRevision { key, revision: Revision(0) });
-        let write = Write::Put { key: key::writers(image), value: value.into(), lease: None };
-        may_register(&view, rights, &compares, &[write])
-    };
-
-    let shared = r#"{"sole":null}"#;
-    assert!(may(&user(), VM, VM, shared));
-    assert!(!may(&read_only(), VM, VM, shared));
-    assert!(!may(&user(), DB, DB, shared));
-    assert!(!may(&user(), VM, DB, shared));
-    assert!(!may(&user(), VM, VM, "text"));
-}

@@ -18,13 +18,6 @@ pub struct Successor {
     pub lasts_ms: Option<u64>,
 }
 
-/// Who writes an image without holding it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Writers {
-    /// The only client that may. `None`: any may.
-    pub sole: Option<SessionId>,
-}
-
 /// Who holds an image, or did so last. The record stays when the image is given back, so that numbers only rise.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hold {

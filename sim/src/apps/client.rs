@@ -415,7 +415,7 @@ impl AppClient {
             }
         }
         let legal = match error {
-            IoError::TimedOut | IoError::OUTCOME_UNKNOWN => true,
+            IoError::TimedOut => true,
             IoError::Device | IoError::Corrupt => self.desk.tolerate.media && !self.looking,
             IoError::NoSpace => self.desk.tolerate.no_space && matches!(flight.what, What::Write(_)),
             _ => false,

@@ -147,7 +147,8 @@ pub struct Pending {
     slots: Vec<usize>,
 }
 
-/// When the nodes may have forgotten a change. A sole writer then stores the same data again, which shows only in the space of layers.
+/// When a change may take effect once more: what the nodes remember of changes made is bounded, and lives in
+/// their processes.
 #[derive(Clone, Default, Debug)]
 pub struct Memory {
     /// Between these stamps a primary began to serve when nobody was left who knew which changes had been

@@ -4,7 +4,11 @@
 //! keep. One that several touch is judged by an exhaustive search with memory (after Wing and Gong, and
 //! Lowe) that keeps each client's own order; that order also keeps the search small.
 //!
-//! A change takes effect once, however often its client has to send it.
+//! A change takes effect once, however often its client has to send it. The one exception: the nodes recognise
+//! a change that is sent again by what their processes remember, so a change that was in flight when all that
+//! knew it had died (or that was outlived by thousands of others) may take effect again, until it is answered
+//! (`Memory`). To the client itself this never shows: what it submits behind it waits.
+//! `judge` makes no such exception, since its clients ask for at most once where they share an image.
 
 use super::history::{BlockAccess, BlockAddress, OpRecord, Stamp, Value, show};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +33,7 @@ pub fn judge(place: BlockAddress, ops: &[OpRecord], taken: &[Stamp]) -> Lineariz
     let clients: BTreeSet<usize> = ops.iter().map(|op| op.client).collect();
     let verdict = match clients.len() {
         0 | 1 => in_order(ops, taken),
-        _ => search(ops),
+        _ => search(ops, &|_| false),
     };
     match verdict {
         Linearizability::Illegal(why) => Linearizability::Illegal(format!("{place}: {why}\n{}", show(ops))),
@@ -111,8 +115,12 @@ struct Point {
     used: Vec<Value>,
 }
 
+/// Which changes may take effect any number of times between submission and answer; all others do once.
+pub type MayRepeat<'a> = &'a dyn Fn(&OpRecord) -> bool;
+
 /// The operations as the search wants them.
 struct Plan<'a> {
+    may_repeat: MayRepeat<'a>,
     /// Per client, its operations of known outcome in order of submission.
     lanes: Vec<Vec<&'a OpRecord>>,
     /// Per client and operation, the earliest end from there on.
@@ -124,10 +132,15 @@ struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    fn new(ops: &'a [OpRecord]) -> Self {
+    fn new(ops: &'a [OpRecord], may_repeat: MayRepeat<'a>) -> Self {
         let mut by_client: BTreeMap<usize, Vec<&OpRecord>> = BTreeMap::new();
-        let mut plan =
-            Plan { lanes: Vec::new(), ends: Vec::new(), zeroings: Vec::new(), unknown: BTreeMap::new() };
+        let mut plan = Plan {
+            may_repeat,
+            lanes: Vec::new(),
+            ends: Vec::new(),
+            zeroings: Vec::new(),
+            unknown: BTreeMap::new(),
+        };
         for op in ops {
             match (op.end, op.did) {
                 (Some(_), _) => by_client.entry(op.client).or_default().push(op),
@@ -178,6 +191,14 @@ impl<'a> Plan<'a> {
         }
     }
 
+    /// Whether this operation may write the value once more, now and again later.
+    fn repeats(&self, lane: usize, at: usize, value: Value, horizon: Stamp) -> bool {
+        let op = self.lanes.get(lane).and_then(|ops| ops.get(at));
+        op.is_some_and(|op| {
+            op.did == BlockAccess::Write(value) && op.start <= horizon && (self.may_repeat)(op)
+        })
+    }
+
     /// What may take effect next after `point`; `None` when everything has.
     fn next(&self, point: &Point) -> Option<Vec<Point>> {
         // Whatever ended before another began comes before it.
@@ -190,6 +211,7 @@ impl<'a> Plan<'a> {
             return None;
         }
         let mut after = Vec::new();
+        let in_flight = |value| candidates.iter().any(|(lane, at)| self.repeats(*lane, *at, value, horizon));
         for &(lane, at) in &candidates {
             let op = self.lanes.get(lane).and_then(|ops| ops.get(at)).filter(|op| op.start <= horizon);
             let Some(op) = op else { continue };
@@ -201,21 +223,22 @@ impl<'a> Plan<'a> {
                 BlockAccess::Write(value) => step.value = value,
                 // A read of what is there changes nothing: it may as well come at once.
                 BlockAccess::Read(value) if value == point.value => return Some(vec![step]),
+                BlockAccess::Read(value) if in_flight(value) => step.value = value,
                 BlockAccess::Read(0) => {
-                    if self.zeroings.get(point.zeroed).is_none_or(|by| by.start > horizon) {
+                    let Some(by) = self.zeroings.get(point.zeroed).filter(|by| by.start <= horizon) else {
                         continue;
-                    }
+                    };
                     step.value = 0;
-                    step.zeroed += 1;
+                    step.zeroed += usize::from(!(self.may_repeat)(by));
                 }
                 BlockAccess::Read(value) => {
                     let by = self.unknown.get(&value).filter(|by| by.start <= horizon);
-                    if by.is_none() || point.used.contains(&value) {
-                        continue;
-                    }
+                    let Some(by) = by.filter(|_| !point.used.contains(&value)) else { continue };
                     step.value = value;
-                    step.used.push(value);
-                    step.used.sort_unstable();
+                    if !(self.may_repeat)(by) {
+                        step.used.push(value);
+                        step.used.sort_unstable();
+                    }
                 }
             }
             after.push(step);
@@ -228,8 +251,8 @@ impl<'a> Plan<'a> {
 /// operations keep their order of submission, except that reads are free among each other. One of unknown
 /// outcome takes effect right before the first
 /// read that needs it, for an effect that nobody reads is none.
-pub fn search(ops: &[OpRecord]) -> Linearizability {
-    let plan = Plan::new(ops);
+pub fn search(ops: &[OpRecord], may_repeat: MayRepeat<'_>) -> Linearizability {
+    let plan = Plan::new(ops, may_repeat);
     let start =
         Point { done: vec![LaneDone::default(); plan.lanes.len()], value: 0, zeroed: 0, used: Vec::new() };
     let mut visited: BTreeSet<Point> = BTreeSet::new();
@@ -384,7 +407,7 @@ mod tests {
             }
             ops.sort_by_key(|op| op.start);
             let fast = zones(&ops);
-            let slow = search(&ops);
+            let slow = search(&ops, &|_| false);
             assert_eq!(
                 matches!(fast, Linearizability::Legal),
                 matches!(slow, Linearizability::Legal),
@@ -400,18 +423,20 @@ mod tests {
     }
 
     #[test]
-    fn a_change_never_comes_back_after_another_whether_it_is_answered_or_not() {
+    fn a_change_that_may_be_forgotten_may_hide_what_others_wrote_until_it_is_answered_but_not_after() {
         let history = |end| {
             [
-                op(0, BlockAccess::Write(1), 1, end),
+                op(0, BlockAccess::Write(1), 1, Some(end)),
                 op(1, BlockAccess::Read(1), 2, Some(3)),
                 op(1, BlockAccess::Write(2), 4, Some(5)),
                 op(1, BlockAccess::Read(1), 8, Some(9)),
             ]
         };
-        for end in [Some(7), None] {
-            assert!(matches!(search(&history(end)), Linearizability::Illegal(_)));
-        }
+        assert!(matches!(search(&history(7), &|_| false), Linearizability::Illegal(_)));
+        assert_eq!(search(&history(7), &|_| true), Linearizability::Legal);
+        let mut answered = history(3);
+        answered[1].end = Some(2);
+        assert!(matches!(search(&answered, &|_| true), Linearizability::Illegal(_)));
     }
 
     #[test]

@@ -524,7 +524,7 @@ impl TreeClient {
                 || model.command.is_some()
         };
         match (error, task) {
-            (IoError::TimedOut, _) | (IoError::OUTCOME_UNKNOWN, Task::Write(..) | Task::Zero(..)) => true,
+            (IoError::TimedOut, _) => true,
             (IoError::NoSpace, Task::Write(..) | Task::Flatten(_)) => fills_up,
             (IoError::NoSpace, Task::Zero(first, _)) if first.unit() < BLOCK as usize => fills_up,
             (IoError::NoSpace, Task::Zero(..) | Task::Truncate(_) | Task::Delete(_)) => {

@@ -34,7 +34,7 @@ impl<'a> Writes<'a> {
         self.0.get(&value).map(|(image, _)| *image)
     }
 
-    /// Whether it may have been made twice in a row, and so lie in two layers.
+    /// Whether it may have been made twice, and so lie in two layers.
     pub(super) fn may_repeat(&self, value: Value) -> bool {
         self.0.get(&value).is_some_and(|(_, op)| self.1.memory.may_be_forgotten(op))
     }
@@ -59,7 +59,9 @@ pub(super) fn contents(mix: &Mix, model: &Model, history: &History) -> (Vec<Stri
     }
     for (place, mut ops) in real {
         ops.sort_by_key(|op| op.start);
-        match search(&ops) {
+        let judge =
+            |ops: &[OpRecord]| search(ops, &|op| op.client < IMPLIED && history.memory.may_be_forgotten(op));
+        match judge(&ops) {
             Linearizability::Legal => {}
             Linearizability::Undecided => undecided += 1,
             Linearizability::Illegal(why) => {
@@ -68,7 +70,7 @@ pub(super) fn contents(mix: &Mix, model: &Model, history: &History) -> (Vec<Stri
                         |op: &&OpRecord| op.start <= last.start || matches!(op.did, BlockAccess::Write(_));
                     ops.iter().filter(counts).copied().collect()
                 };
-                let first = ops.partition_point(|op| search(&up_to(op)) == Linearizability::Legal);
+                let first = ops.partition_point(|op| judge(&up_to(op)) == Linearizability::Legal);
                 let culprit = ops.get(first).copied();
                 ops.retain(|op| culprit.is_none_or(|culprit| Some(op.start) <= culprit.end));
                 wrong.push(format!(

@@ -31,6 +31,18 @@ pub const OVERDUE: Duration = Duration::from_secs(30);
 /// First word of a block that was written.
 pub const MAGIC: u64 = 0x6472_7973_746f_6e65;
 
+/// How clients share an image.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Sharing {
+    /// All write everywhere.
+    Everywhere,
+    /// Each writes blocks of its own, all read everything. For power cuts of the whole cluster: what was in
+    /// flight may then take effect twice, which only other writers of the same block could see.
+    OwnBlocks,
+    /// All write everywhere, and ask for at most once. A write may then fail with `OUTCOME_UNKNOWN`.
+    AtMostOnce,
+}
+
 /// Which errors a client may see.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Tolerance {
@@ -38,8 +50,6 @@ pub enum Tolerance {
     Nothing,
     /// `NoSpace` to writes.
     NoSpace,
-    /// `OUTCOME_UNKNOWN` to writes, where every process that remembers them may end.
-    UnknownOutcome,
 }
 
 /// What clients do.
@@ -55,6 +65,8 @@ pub struct LoadPlan {
     pub depth: usize,
     /// Operations of each per second: leaves the CPUs time for the nodes.
     pub rate: u64,
+    /// Who writes what.
+    pub sharing: Sharing,
     /// What may fail.
     pub tolerance: Tolerance,
 }
@@ -246,6 +258,9 @@ impl Worker {
         rng: Rng,
     ) -> Result<Self, ChaosError> {
         let mut cluster = Cluster::with_options(addresses, options())?;
+        if plan.sharing == Sharing::AtMostOnce {
+            cluster.enable_at_most_once();
+        }
         let image = cluster.open(plan.image, OpenMode::ReadWrite)?;
         let (pending, events) = (BTreeMap::new(), Vec::new());
         Ok(Self { plan, number, timeline, cluster, image, rng, pending, events })
@@ -281,16 +296,19 @@ impl Worker {
     }
 
     /// Where the next operation goes: often to the hot blocks, sometimes long.
-    fn choose(&mut self) -> (u64, u64) {
+    fn choose(&mut self, access: Access) -> (u64, u64) {
         let span = if self.rng.percent(50) { HOT_BLOCKS.min(self.plan.blocks) } else { self.plan.blocks };
         let first = self.rng.below(span);
+        if access == Access::Write && self.plan.sharing == Sharing::OwnBlocks {
+            return (first - first % self.plan.clients + self.number, 1);
+        }
         let blocks = if self.rng.percent(10) { self.rng.between(2, BLOCKS_MAX) } else { 1 };
         (first, blocks.min(self.plan.blocks - first))
     }
 
     fn submit(&mut self, user: u64) -> Result<(), ChaosError> {
         let access = if self.rng.percent(60) { Access::Write } else { Access::Read };
-        let (first, blocks) = self.choose();
+        let (first, blocks) = self.choose(access);
         let mut buf = buffer(blocks * BLOCK)?;
         let mut stamp = BLANK;
         if access == Access::Write {
@@ -329,9 +347,7 @@ impl Worker {
                 self.remember_write(&op, UNKNOWN);
                 self.timeline.no_space.fetch_add(1, Ordering::Relaxed);
             }
-            (Err(IoError::OUTCOME_UNKNOWN), Access::Write)
-                if self.plan.tolerance == Tolerance::UnknownOutcome =>
-            {
+            (Err(IoError::OUTCOME_UNKNOWN), Access::Write) if self.plan.sharing == Sharing::AtMostOnce => {
                 self.remember_write(&op, UNKNOWN);
             }
             (Err(error), access) => {

@@ -31,7 +31,6 @@
 //! The `slice` of a `Write` or `Zero` is its `generation`.
 //! The top three flags of a primary's change are its `in_flight`.
 //! `crate::layers` has the accessors for snapshots and clones, which also reuse `slice` and `primary`.
-//! `crate::resend` has those for writers without a hold, which also reuse `request`.
 //!
 //! Debug builds check the kind wherever a wrong one is this program's own mistake: in every setter, and in the getters of
 //! requests, which are dispatched by kind. A reply is matched by its request number and its kind is the peer's choice, so its

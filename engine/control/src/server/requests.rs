@@ -259,9 +259,7 @@ impl Server {
                     let newest = MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 };
                     Disposition::Submit(newest, Continuation::Plan(value.clone()))
                 }
-                _ if rights::may_hold(context.view, rights, own, compares, writes)
-                    || rights::may_register(context.view, rights, compares, writes) =>
-                {
+                _ if rights::may_hold(context.view, rights, own, compares, writes) => {
                     self.audited(context, session, request, None)
                 }
                 _ => Disposition::Deny,

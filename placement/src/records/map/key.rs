@@ -81,14 +81,6 @@ pub fn successor(id: ImageId) -> String {
 pub fn generation(id: ImageId) -> String {
     format!("{}/was-replaced", hold(id))
 }
-/// Key of an image's [`Writers`](crate::Writers). It too sorts after the keys that older clients read.
-pub fn writers(id: ImageId) -> String {
-    format!("{}/written-by", hold(id))
-}
-/// The image that the key of a writer record names.
-pub fn parse_writers(key: &str) -> Option<ImageId> {
-    key.strip_prefix(HOLDS)?.strip_suffix("/written-by")?.parse().ok()
-}
 /// The image that the key of a generation names.
 pub fn parse_generation(key: &str) -> Option<ImageId> {
     key.strip_prefix(HOLDS)?.strip_suffix("/was-replaced")?.parse().ok()
@@ -194,8 +186,6 @@ pub enum Key {
     HolderAlive(ImageId),
     /// How often an image's contents were replaced.
     Generation(ImageId),
-    /// Who writes an image without holding it.
-    Writers(ImageId),
     /// A snapshot.
     Snapshot(ImageId, wire::Layer),
 }
@@ -214,7 +204,6 @@ impl Key {
             .or_else(|| parse_hold(key).map(Self::Hold))
             .or_else(|| parse_alive(key).map(Self::HolderAlive))
             .or_else(|| parse_generation(key).map(Self::Generation))
-            .or_else(|| parse_writers(key).map(Self::Writers))
             .or_else(|| parse_snapshot_key(key).map(|(image, layer)| Self::Snapshot(image, layer)))
     }
 }

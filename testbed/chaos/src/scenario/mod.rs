@@ -37,13 +37,14 @@ pub use planted::ROLLED_BACK;
 pub const ABOUT_COPIES: [&str; 2] = [processes::MINSIZE_1.name, membership::COPIES.name];
 
 /// All of them, those first that find most.
-pub const ALL: [Scenario; 28] = [
+pub const ALL: [Scenario; 29] = [
     processes::HEAL,
     processes::SPLITBRAIN,
     network::PARTITION,
     network::SLOW_NETWORK,
     network::MISSED_NODE,
     processes::POWER,
+    processes::POWER_SHARED,
     processes::ROLLING_RESTART,
     processes::CONTROL_PLANE,
     processes::DEGRADED_HOST,

@@ -2,7 +2,7 @@
 
 use super::{Scenario, usual};
 use crate::error::ChaosError;
-use crate::load::Tolerance;
+use crate::load::Sharing;
 use crate::rig::POOL;
 use crate::stage::{Form, Setting, Stage};
 use std::time::Duration;
@@ -70,9 +70,9 @@ fn splitbrain(stage: &mut Stage) -> Result<(), ChaosError> {
     Ok(())
 }
 
-fn all_copies_may_end(_: &Form) -> Setting {
+fn single_writers(_: &Form) -> Setting {
     let mut setting = Setting::default();
-    setting.load.tolerance = Tolerance::UnknownOutcome;
+    setting.load.sharing = Sharing::OwnBlocks;
     setting
 }
 
@@ -81,7 +81,22 @@ pub const POWER: Scenario = Scenario {
     name: "power",
     about: "all nodes are killed at once and started again, together and one after the other",
     needs_links: false,
-    setting: all_copies_may_end,
+    setting: single_writers,
+    run: power,
+};
+
+fn overlapping_writers(_: &Form) -> Setting {
+    let mut setting = Setting::default();
+    setting.load.sharing = Sharing::AtMostOnce;
+    setting
+}
+
+/// As `POWER`, while all clients write the same blocks.
+pub const POWER_SHARED: Scenario = Scenario {
+    name: "power_shared",
+    about: "all nodes are killed at once, while clients write the same blocks at most once",
+    needs_links: false,
+    setting: overlapping_writers,
     run: power,
 };
 
@@ -203,7 +218,7 @@ fn degraded_host(stage: &mut Stage) -> Result<(), ChaosError> {
 }
 
 fn one_copy_is_enough(form: &Form) -> Setting {
-    let mut setting = all_copies_may_end(form);
+    let mut setting = single_writers(form);
     setting.rig.min_copies = Some(1);
     // The last copy alone must not be the last voter too: metadata needs its majority elsewhere.
     (setting.rig.nodes, setting.rig.voters) = (5, 3);
