@@ -15,8 +15,11 @@ use std::rc::{Rc, Weak};
 
 /// A reply takes effect only when its thread runs again. So a pause lasts at least this long, and until no reader waits for a CPU.
 const PAUSE_MS: u64 = 30;
-/// How long a short read waits for threads that stay runnable. They may simply be computing.
-const SCHEDULING_WAIT_MS_MAX: u64 = 2_000;
+/// How often a short read polls threads that stay runnable. They may simply be computing. That takes 2 s, and longer on an
+/// overloaded host, where the mount waits for a CPU as they do.
+const POLLS_MAX: u32 = 400;
+/// A pause that nobody polls ends this long after its short read.
+const SCHEDULING_WAIT_MS_MAX: u64 = 30_000;
 /// Threads are looked at one by one, and one may wake another in between.
 const IDLE_POLLS_MIN: u32 = 3;
 const POLL_MS: u64 = 5;
@@ -44,6 +47,7 @@ pub struct Shrinkage {
     readers: RefCell<Vec<u32>>,
     pause: Cell<Option<Pause>>,
     last_short_read: Cell<Mono>,
+    polls_left: Cell<u32>,
 }
 
 impl Shrinkage {
@@ -87,7 +91,10 @@ impl Shrinkage {
             return true;
         }
 
-        let may_wait = now < self.last_short_read.get().plus_ms(SCHEDULING_WAIT_MS_MAX);
+        self.polls_left.update(|polls| polls.saturating_sub(1));
+        let is_recent = now < self.last_short_read.get().plus_ms(SCHEDULING_WAIT_MS_MAX);
+
+        let may_wait = is_recent && self.polls_left.get() > 0;
         let is_busy = may_wait && env.is_any_runnable(&self.readers.borrow());
         let idle_polls = if is_busy { 0 } else { pause.idle_polls + 1 };
 
@@ -109,6 +116,7 @@ impl Shrinkage {
     /// Waits until a short read may be answered or refused. Nothing may be awaited between this and the reply.
     pub async fn wait_for_turn(&self, env: &impl MountEnv, read: &PageRead) {
         self.last_short_read.set(env.now());
+        self.polls_left.set(POLLS_MAX);
         read.is_guarded.set(true);
         self.begin_pause(env.now());
 
