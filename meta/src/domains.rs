@@ -20,9 +20,14 @@ pub struct DownDomain {
 
 /// The domains that are down, without those inside another. One host alone is only a host, and one that is out was lost before.
 pub fn down_domains(view: &View) -> Vec<DownDomain> {
+    domains_without(view, |node| view.live().contains_key(&node))
+}
+
+/// Like `down_domains`, for another meaning of being up.
+pub fn domains_without(view: &View, is_up: impl Fn(NodeId) -> bool) -> Vec<DownDomain> {
     let mut domains: BTreeMap<(Level, &String), Vec<NodeId>> = BTreeMap::new();
     for node in view.nodes().keys() {
-        if view.out().contains(node) && !view.live().contains_key(node) {
+        if view.out().contains(node) && !is_up(*node) {
             continue;
         }
         for (level, label) in view.layout.nodes.get(node).into_iter().flatten() {
@@ -36,7 +41,7 @@ pub fn down_domains(view: &View) -> Vec<DownDomain> {
         let hosts: BTreeSet<_> =
             nodes.iter().filter_map(|node| Some(&view.nodes().get(node)?.host)).collect();
         let is_inside = |larger: &DownDomain| nodes.iter().all(|node| larger.nodes.contains(node));
-        let is_down = !nodes.iter().any(|node| view.live().contains_key(node));
+        let is_down = !nodes.iter().any(|node| is_up(*node));
         if is_down && hosts.len() > 1 && !found.iter().any(is_inside) {
             found.push(DownDomain { level, label: label.clone(), nodes });
         }

@@ -23,7 +23,7 @@ pub const CLIENT_DENIED: &str =
 /// What a monitor does not see.
 const SECRET: [&str; 4] = [access::KEYS, access::KEY_USES, key::JOIN_TOKENS, access::SECRETS];
 /// The keys that every user sees.
-const COMMON_KEYS: [&str; 10] = [
+const COMMON_KEYS: [&str; 11] = [
     key::CLUSTER,
     CLUSTER_NAME,
     key::SETTINGS,
@@ -31,6 +31,7 @@ const COMMON_KEYS: [&str; 10] = [
     LOSSES,
     placement::losses::VOLUME_LOSSES,
     placement::losses::LOSS_INDEX,
+    placement::connectivity::NETWORK_VERDICT,
     restored::RESTORED,
     access::ACCESS,
     USERS,

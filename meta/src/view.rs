@@ -2,6 +2,7 @@
 
 mod access;
 mod apply;
+mod connectivity;
 mod features;
 mod file_map;
 pub mod gone;
@@ -12,6 +13,7 @@ mod splits;
 mod troubles;
 
 pub use access::AccessMap;
+pub use connectivity::Connectivity;
 pub use file_map::FileMap;
 pub use holdings::Holdings;
 pub use layer_map::{LayerChange, LayerMap};
@@ -152,6 +154,8 @@ pub struct View {
     pub access: AccessMap,
     /// Leaders of file systems, and services.
     pub files: FileMap,
+    /// Faulty links, and excluded nodes.
+    pub connectivity: Connectivity,
     /// Racks, classes and weights.
     pub layout: Layout,
     /// Caches `Layout::matters` until the layout changes.

@@ -18,6 +18,7 @@
 //! - `hold`: who has an image for itself.
 //! - `users`: who has an image open, as the nodes say.
 //! - `stalls`: requests that have waited for long, as their clients say.
+//! - `connectivity`: faulty links between nodes, and the nodes that are excluded for them.
 //! - `access`: clients' keys, and changes of the cluster's secret.
 //! - `quotas`: what the images of a key or a pool may take, and what they do take.
 //! - `limits`: the limit on connections that a node has met.
@@ -26,6 +27,7 @@
 pub mod absentee;
 pub mod access;
 pub mod cluster_network;
+pub mod connectivity;
 mod directory_export;
 pub mod failure;
 pub mod features;

@@ -260,6 +260,7 @@ impl Registrar {
     fn live_record(&self) -> Live {
         let mut live = Live {
             session: self.session,
+            first_session: Some(self.process()).filter(|first| *first != self.session),
             announcement: Announcement::of_this_build(),
             opening: self.registration.opening().to_vec(),
             ..self.live.clone()

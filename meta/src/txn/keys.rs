@@ -29,6 +29,7 @@ pub fn reads_map() -> Vec<String> {
         key::NODES,
         key::DRAINS,
         key::OUT,
+        placement::connectivity::NETWORK_VERDICT,
         key::DISKS,
         key::POOLS,
         layout::LAYOUT,

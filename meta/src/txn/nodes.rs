@@ -168,7 +168,7 @@ fn are_many_hosts_down(view: &View) -> bool {
     let mut expected = BTreeSet::new();
 
     for node in view.nodes().values() {
-        if view.live().contains_key(&node.id) {
+        if view.takes_part(node.id) {
             up.insert(node.host.as_str());
             expected.insert(node.host.as_str());
         } else if !view.out().contains(&node.id) && !emptied.contains(&node.id) {
@@ -212,7 +212,8 @@ pub fn mark_out(view: &View, dead: &BTreeSet<NodeId>) -> Option<MetaRequest> {
     let mut compares = Vec::new();
     let mut writes = Vec::new();
     for node in unmarked.filter(|node| node.host == *host) {
-        compares.push(is_down(node.id));
+        let is_excluded = view.connectivity.is_excluded(node.id);
+        compares.push(if is_excluded { view.connectivity.verdict_unchanged() } else { is_down(node.id) });
         writes.push(Write::Put { key: key::out(node.id), value: true.to_string(), lease: None });
     }
     Some(MetaRequest::Txn { compares, writes })
@@ -222,7 +223,7 @@ pub fn mark_out(view: &View, dead: &BTreeSet<NodeId>) -> Option<MetaRequest> {
 pub fn mark_in(view: &View, roster: &Roster) -> Option<MetaRequest> {
     let is_over = |node: &&NodeId| {
         let is_forgotten = !view.nodes().contains_key(node) && !roster.has(**node);
-        view.live().contains_key(node) || is_forgotten
+        view.takes_part(**node) || is_forgotten
     };
 
     let node = *view.out().iter().find(is_over)?;

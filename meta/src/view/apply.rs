@@ -95,6 +95,8 @@ impl View {
         } else if name == key::CLUSTER {
             self.cluster = item.and_then(parse);
             ViewChange::Cluster
+        } else if self.connectivity.apply(name, item) {
+            ViewChange::Other
         } else if let Some(pg) = self.troubles.apply(name, item) {
             ViewChange::Lost(pg)
         } else if let Some(touched) = self.access.apply(name, item) {

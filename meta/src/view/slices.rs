@@ -22,6 +22,11 @@ impl View {
         Some(live.session)
     }
 
+    /// Whether a node is up, and not excluded for its network.
+    pub fn takes_part(&self, node: NodeId) -> bool {
+        self.live.contains_key(&node) && !self.connectivity.is_excluded(node)
+    }
+
     /// Whether a slice's node is up, and is still opening its disk.
     pub fn is_opening(&self, slice: SliceId) -> bool {
         let live = self.home(slice).and_then(|home| self.live.get(&home.node));

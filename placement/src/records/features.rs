@@ -71,6 +71,8 @@ features! {
     NamesPools = Row::announced("names_pools", "names pools", Release(0, 8), WhenDown::Blocks).with_hello_bit(FLAG_NAMES_POOLS),
     /// Nodes enforce quotas, and know the role `client` and suspended keys.
     Tenants = Row::announced("tenants", "such restrictions of tenants", Release(0, 8), WhenDown::Ignored),
+    /// Nodes report their faulty links, and follow the leader's verdict. Beside an older node, each primary's node decides alone.
+    NetworkVerdicts = Row::announced("network_verdicts", "verdicts on the network", Release(0, 11), WhenDown::Ignored),
 }
 
 /// The major and minor number of a version.

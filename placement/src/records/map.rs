@@ -431,6 +431,9 @@ impl Node {
 pub struct Live {
     /// The running process. A new session means that everything in memory was lost.
     pub session: SessionId,
+    /// The first session of the process, if it has lost a lease since. Nodes before 0.11.0 do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_session: Option<SessionId>,
     /// Slices of the node that cannot serve: not opened, or failed since. Their core has given them up.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed: Vec<SliceId>,
@@ -474,6 +477,11 @@ pub struct Live {
 }
 
 impl Live {
+    /// Names the process across the leases that it loses.
+    pub fn process(&self) -> SessionId {
+        self.first_session.unwrap_or(self.session)
+    }
+
     /// Whether the process has a feature of those that nodes announce.
     pub fn supports(&self, feature: Feature) -> bool {
         self.announcement.has(feature)
