@@ -105,7 +105,7 @@ impl Stalls {
                 .and_modify(|merged| merged.merge(&requests))
                 .or_insert(requests);
         }
-        StallReport { stalls: by_blocker.into_values().take(BLOCKERS_MAX).collect() }
+        StallReport { stalls: by_blocker.into_values().take(BLOCKERS_MAX).collect(), misses: Vec::new() }
     }
 
     /// The client's own condition, where that explains a blocker.

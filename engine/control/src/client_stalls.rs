@@ -1,25 +1,30 @@
-//! Publishes what this node's clients report of their stalled requests. Nothing is written while they report none.
+//! Publishes what this node's clients report of their stalled requests and faulty links. Nothing is written while they report none.
 
 use crate::records::{put_leased, while_live};
 use crate::server::Server;
 use crate::view::View;
-use placement::stalls::client_stalls_key;
+use placement::stalls::{ClientMiss, client_stalls_key};
 use reactor::{Mono, Retry};
 use wire::control::{MetaRequest, Write};
 use wire::{NodeId, SessionId};
 
 /// How soon the first report is published.
-const CHECK_INTERVAL_MS: u64 = 500;
-/// The shortest time between two writes, however often clients report. Every node receives each of them.
+const CHECK_INTERVAL_MS: u64 = 200;
+/// The shortest time between two writes, unless the misses of administrators' clients change. Every node receives each write.
 const WRITE_INTERVAL_MS: u64 = 3_000;
 
 #[derive(Default)]
 pub(crate) struct StallPublisher {
     retry: Retry,
+    quiet_until: Mono,
+}
+
+fn trusted(misses: &[ClientMiss]) -> impl Iterator<Item = &ClientMiss> {
+    misses.iter().filter(|miss| miss.reporter.restricted_key.is_none())
 }
 
 impl StallPublisher {
-    /// The key is written for as long as there are stalls, and deleted for as long as it is there, so no failure needs handling.
+    /// The key is written for as long as it differs from the reports, so no failure needs handling.
     pub(crate) fn plan(
         &mut self,
         server: &mut Server,
@@ -33,18 +38,24 @@ impl StallPublisher {
         }
         self.retry.schedule(now.plus_ms(CHECK_INTERVAL_MS));
 
-        let has_stalls = server.expire_stall_reports(now);
-        if !has_stalls && !view.troubles().client_stalls().contains_key(&node) {
+        let has_reports = server.expire_stall_reports(now);
+        let published = view.troubles().client_stalls().get(&node);
+        let published_misses = published.into_iter().flat_map(|record| trusted(&record.misses));
+        if now < self.quiet_until && published_misses.eq(trusted(&server.client_misses())) {
             return None;
         }
-        self.retry.schedule(now.plus_ms(WRITE_INTERVAL_MS));
+
+        let wanted = has_reports.then(|| server.client_stalls());
+        if wanted.as_ref() == published {
+            return None;
+        }
+        self.quiet_until = now.plus_ms(WRITE_INTERVAL_MS);
         self.retry.started();
 
         let key = client_stalls_key(node);
-        let write = if has_stalls {
-            put_leased(key, &server.client_stalls(), session)
-        } else {
-            Write::Delete { key }
+        let write = match wanted {
+            Some(record) => put_leased(key, &record, session),
+            None => Write::Delete { key },
         };
         Some(MetaRequest::Txn { compares: vec![while_live(node, session)], writes: vec![write] })
     }

@@ -1,12 +1,13 @@
 //! Lost blocks, background work, backups and stalled requests: a part of the `View`.
 
 use super::{id_after, parse, set, track_presence};
+use crate::client_misses::missed_nodes;
 use crate::key::{LEFT_OUT, SEND_HISTORY, SENDING};
 use crate::sends::Destination;
 use placement::absentee::Absence;
 use placement::late::{LateCopies, LateCopy, parse_late_key};
 use placement::layers::FLATTENING;
-use placement::stalls::{CLIENT_STALLS, NodeStalls};
+use placement::stalls::{CLIENT_STALLS, ClientMiss, NodeStalls};
 use placement::trouble::{self, Job, LostBlocks, Stall};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::KeyValue;
@@ -25,6 +26,7 @@ pub struct Troubles {
     /// The keys of the runs that have their turn.
     pub(crate) turns: BTreeSet<String>,
     client_stalls: BTreeMap<NodeId, NodeStalls>,
+    missed_nodes: BTreeMap<NodeId, u32>,
 }
 
 impl Troubles {
@@ -50,6 +52,7 @@ impl Troubles {
             set(&mut self.sends, image, item.and_then(parse));
         } else if let Some(node) = id_after(name, CLIENT_STALLS) {
             set(&mut self.client_stalls, node, item.and_then(parse));
+            self.missed_nodes = missed_nodes(self.client_misses());
         } else if name.starts_with(SENDING) {
             track_presence(&mut self.turns, name.to_owned(), item);
         }
@@ -90,6 +93,16 @@ impl Troubles {
     /// The stalled requests that the clients of each node report.
     pub fn client_stalls(&self) -> &BTreeMap<NodeId, NodeStalls> {
         &self.client_stalls
+    }
+
+    /// The faulty links that the clients of all nodes report.
+    pub fn client_misses(&self) -> impl Iterator<Item = &ClientMiss> {
+        self.client_stalls.values().flat_map(|node| &node.misses)
+    }
+
+    /// The nodes that should not be primaries, each with the number of hosts and keys that miss it.
+    pub fn missed_nodes(&self) -> &BTreeMap<NodeId, u32> {
+        &self.missed_nodes
     }
 
     /// The clones that are being flattened.

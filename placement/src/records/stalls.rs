@@ -1,8 +1,9 @@
-//! Requests of clients that have waited for long, and for whom.
+//! Requests of clients that have waited for long, and for whom; and the nodes and leaders that clients miss.
 //!
 //! A client sends a [`StallReport`] to the node that it follows the map through. That node publishes what all its clients report as
 //! [`NodeStalls`]. The key is bound to the node's lease, so it takes no room in the metadata's region, and it is absent while all is well.
 
+use super::connectivity::LinkFault;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,6 +21,8 @@ pub const REPORT_INTERVAL_MS: u64 = 3_000;
 pub const REPORT_TTL_MS: u64 = 10_000;
 /// The most blockers in one report.
 pub const BLOCKERS_MAX: usize = 8;
+/// The most misses in one report.
+pub const MISSES_MAX: usize = 32;
 /// The most images that are named for one blocker.
 pub const NAMED_IMAGES_MAX: usize = 8;
 
@@ -136,10 +139,71 @@ impl StalledRequests {
     }
 }
 
+/// The other end of a client's faulty link.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+pub enum MissTarget {
+    /// Most nodes, so the fault is on the client's side.
+    Cluster,
+    Node {
+        node: NodeId,
+    },
+    /// The service on this host, which leads the volume or has led it lately.
+    Leader {
+        volume: ImageId,
+        host: String,
+    },
+}
+
+impl MissTarget {
+    pub fn node(&self) -> Option<NodeId> {
+        if let Self::Node { node } = self { Some(*node) } else { None }
+    }
+
+    pub fn volume(&self) -> Option<ImageId> {
+        if let Self::Leader { volume, .. } = self { Some(*volume) } else { None }
+    }
+}
+
+impl fmt::Display for MissTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Cluster => f.write_str("most nodes"),
+            Self::Node { node } => write!(f, "node {node}"),
+            Self::Leader { host, .. } => write!(f, "the leader on {host}"),
+        }
+    }
+}
+
+/// A link that a client's probes have shown to be faulty.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Miss {
+    pub target: MissTarget,
+    pub fault: LinkFault,
+    /// The client was served until the leader moved there.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_after_move: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ClientMiss {
+    pub reporter: Reporter,
+    pub miss: Miss,
+}
+
 /// All stalled requests of a client. It replaces the connection's last report. Nodes before 0.8.0 ignore it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StallReport {
     pub stalls: Vec<StalledRequests>,
+    /// Nodes before 0.11.0 ignore these.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub misses: Vec<Miss>,
+}
+
+impl StallReport {
+    pub fn is_empty(&self) -> bool {
+        self.stalls.is_empty() && self.misses.is_empty()
+    }
 }
 
 /// Who has sent a report. The node vouches for key and address; the rest is the client's word.
@@ -166,4 +230,6 @@ pub struct NodeStalls {
     /// The stalled requests for which there was no room here.
     #[serde(default)]
     pub omitted_requests: u64,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub misses: Vec<ClientMiss>,
 }

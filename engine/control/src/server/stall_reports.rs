@@ -1,20 +1,27 @@
-//! What the clients of this node report of their stalled requests. Each connection has at most one report, which ends with it.
+//! What the clients of this node report of their stalled requests and faulty links. Each connection has at most one report, which ends with it.
 
 use super::Server;
 use crate::view::View;
+use meta::client_misses;
 use meta::client_stalls::{sanitize_name, summarize};
-use placement::stalls::{BLOCKERS_MAX, NodeStalls, REPORT_TTL_MS, Reporter, StallReport, StalledRequests};
+use placement::stalls::{
+    BLOCKERS_MAX, ClientMiss, MISSES_MAX, Miss, MissTarget, NodeStalls, REPORT_TTL_MS, Reporter, StallReport,
+    StalledRequests,
+};
 use reactor::{ConnId, Mono};
 use wire::ImageId;
 use wire::access::share::restricted_key;
 use wire::access::{Caller, Right};
 
-/// The longest report that is parsed: about three times the longest of this release.
-const REPORT_BYTES_MAX: usize = 8 << 10;
+/// The longest report that is parsed: about twice the longest of this release.
+const REPORT_BYTES_MAX: usize = 16 << 10;
+/// The longest host name that Linux allows.
+const HOST_BYTES_MAX: usize = 64;
 
 pub(super) struct AcceptedReport {
     reporter: Reporter,
     stalls: Vec<StalledRequests>,
+    misses: Vec<Miss>,
     expires: Mono,
 }
 
@@ -34,6 +41,19 @@ fn may_report(caller: &Caller, view: &View, image: ImageId) -> bool {
     }
 }
 
+fn may_miss(caller: &Caller, view: &View, target: &MissTarget) -> bool {
+    let is_client = !caller.is_restricted() || restricted_key(caller).is_some();
+    match target {
+        MissTarget::Cluster => is_client,
+        MissTarget::Node { node } => is_client && view.live().contains_key(node),
+        MissTarget::Leader { volume, host } => {
+            host.len() <= HOST_BYTES_MAX
+                && !host.contains(char::is_control)
+                && may_report(caller, view, *volume)
+        }
+    }
+}
+
 impl Server {
     /// Replaces a connection's report.
     pub(super) fn accept_stall_report(&mut self, view: &View, conn: ConnId, report: StallReport, now: Mono) {
@@ -48,6 +68,10 @@ impl Server {
         }
         stalls.retain(|requests| !requests.images.is_empty());
 
+        let mut misses = report.misses;
+        misses.truncate(MISSES_MAX);
+        misses.retain(|miss| may_miss(caller, view, &miss.target));
+
         let program = session.uses.program.as_ref();
         let reporter = Reporter {
             restricted_key: restricted_key(caller).map(str::to_owned),
@@ -56,19 +80,28 @@ impl Server {
             program: sanitize_name(program.map_or("", |program| &program.program)),
         };
         let expires = now.plus_ms(REPORT_TTL_MS);
-        self.stall_reports.insert(conn, AcceptedReport { reporter, stalls, expires });
+        self.stall_reports.insert(conn, AcceptedReport { reporter, stalls, misses, expires });
     }
 
-    /// Drops the reports that have ended, and returns whether any stall is left.
+    /// Drops the reports that have ended, and returns whether any is left.
     pub(crate) fn expire_stall_reports(&mut self, now: Mono) -> bool {
-        self.stall_reports.retain(|_, report| now < report.expires && !report.stalls.is_empty());
+        self.stall_reports.retain(|_, report| {
+            now < report.expires && !(report.stalls.is_empty() && report.misses.is_empty())
+        });
         !self.stall_reports.is_empty()
     }
 
     pub(crate) fn client_stalls(&self) -> NodeStalls {
         let reports = self.stall_reports.values();
-        summarize(
-            reports.flat_map(|report| report.stalls.iter().map(|requests| (&report.reporter, requests))),
+        let stalls =
+            reports.flat_map(|report| report.stalls.iter().map(|requests| (&report.reporter, requests)));
+        NodeStalls { misses: self.client_misses(), ..summarize(stalls) }
+    }
+
+    pub(crate) fn client_misses(&self) -> Vec<ClientMiss> {
+        let reports = self.stall_reports.values();
+        client_misses::summarize(
+            reports.flat_map(|report| report.misses.iter().map(|miss| (&report.reporter, miss))),
         )
     }
 }

@@ -21,7 +21,9 @@ fn report(crowd: &mut Crowd, images: &[ImageId]) {
             let introduction =
                 json!({"host": format!("hv{number}"), "pid": 1, "program": "a\nb", "images": []});
 
-            for message in [introduction, json!({"stalls": 7}), json!(StallReport { stalls })] {
+            for message in
+                [introduction, json!({"stalls": 7}), json!(StallReport { stalls, misses: Vec::new() })]
+            {
                 env.send(*conn, frames::control(&ControlMsg::Stats { json: message.to_string() }).unwrap())
                     .unwrap();
             }
