@@ -45,7 +45,8 @@ pub fn missing_copies(view: &View, pool: &Pool, record: &PgRecord) -> usize {
 
 fn down_members(view: &View, record: &PgRecord) -> impl Iterator<Item = SliceId> {
     let members = record.target.iter().chain(&record.in_sync).chain(&record.lapsed).chain(&record.merging);
-    members.copied().filter(|slice| !view.serves(*slice))
+    let is_excluded = |slice| view.home(slice).is_some_and(|home| view.connectivity.is_excluded(home.node));
+    members.copied().filter(move |slice| !view.serves(*slice) || is_excluded(*slice))
 }
 
 impl PgTally {

@@ -19,6 +19,8 @@ mod layout;
 mod legacy;
 mod limits;
 mod metadata;
+mod misses;
+mod network;
 mod nodes;
 mod pgs;
 mod pools;

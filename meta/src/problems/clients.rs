@@ -51,6 +51,11 @@ fn problem(view: &View, ClientStall { reporter, requests }: &ClientStall) -> Pro
         }
     };
     problem.stalled_images.extend(&requests.images);
+
+    // A client on an excluded host misses nodes that are sound.
+    for own in view.nodes().values().filter(|node| node.control.ip() == *address) {
+        problem = problem.caused_by(ProblemKind::NodeExcluded, Scope::Node(own.id));
+    }
     with_causes(problem, view, requests)
 }
 
@@ -98,6 +103,8 @@ fn with_causes(problem: Problem, view: &View, requests: &StalledRequests) -> Pro
     match requests.blocker {
         Blocker::UnreachableNode { node } => problem
             .caused_by(ProblemKind::NodeDown, Scope::Node(node))
+            .caused_by(ProblemKind::NodeExcluded, Scope::Node(node))
+            .caused_by(ProblemKind::NodeUnreachable, Scope::Node(node))
             .caused_by(ProblemKind::ConnectionLimit, Scope::Node(node)),
         Blocker::Node { pool, .. } | Blocker::NoPrimary { pool } => {
             problem.caused_by(ProblemKind::PgsNotServing, Scope::Pool(pool))

@@ -3,7 +3,7 @@
 use super::folding::fold;
 use super::{
     Facts, Problem, access, backups, clients, clocks, damage, disks, files, late, layout, limits, metadata,
-    nodes, pgs, pools, quotas, restore, services, work,
+    misses, network, nodes, pgs, pools, quotas, restore, services, work,
 };
 use crate::pg_count::PgShortage;
 use crate::pg_tally::PgTally;
@@ -30,6 +30,7 @@ const CHECKS: &[Check] = &[
     metadata::check,
     restore::check,
     nodes::check,
+    network::check,
     limits::check,
     |facts| clocks::skew_warnings(facts.view.nodes(), &facts.reports.0),
     disks::check,
@@ -39,6 +40,7 @@ const CHECKS: &[Check] = &[
     services::check,
     access::check,
     clients::check,
+    misses::check,
 ];
 
 const IMAGE_CHECKS: &[ImageCheck] = &[

@@ -56,6 +56,8 @@ macro_rules! kinds {
 kinds! {
     /// A node reaches no majority of the metadata's voters. Only its metrics can say so.
     NoQuorum = "no_quorum", Error;
+    /// Links between nodes are cut, and no part has enough members for some PGs.
+    NetworkPartitioned = "network_partitioned", Error;
     /// A record of an image's layers is missing or damaged, or a restore could not bring it back.
     Unreadable = "unreadable", Error;
     /// An image or one of its snapshots has blocks of which no copy is good.
@@ -74,6 +76,14 @@ kinds! {
     DomainDown = "domain_down", Warning;
     /// A node is down.
     NodeDown = "node_down", Warning;
+    /// The cluster goes on without a rack, room or site, whose links to the rest are faulty.
+    DomainExcluded = "domain_excluded", Warning;
+    /// The cluster goes on without a node whose links are faulty, or which keeps losing its lease.
+    NodeExcluded = "node_excluded", Warning;
+    /// Links are lossy or late between too many hosts to exclude any.
+    NetworkDegraded = "network_degraded", Warning;
+    /// Clients on several hosts have faulty links to a node that the other nodes reach.
+    NodeUnreachable = "node_unreachable", Warning;
     /// A node has registered a fault of its own, such as a disk that it cannot open.
     NodeFault = "node_fault", Warning;
     /// A node is drained.
@@ -190,6 +200,10 @@ kinds! {
     S3Unanswered = "s3_unanswered", Warning;
     /// A store has used 90 % or more of a quota.
     S3NearQuota = "s3_near_quota", Warning;
+    /// A client's links to most nodes are faulty.
+    ClientIsolated = "client_isolated", Warning;
+    /// A client's link to one node, or to a volume's leader, is faulty.
+    ClientLinkFaulty = "client_link_faulty", Warning;
     /// A client's requests have waited for 10 s.
     RequestsStalled = "requests_stalled", Error;
     /// A client's requests have waited for 10 s for space, or for a volume to get a leader.
@@ -200,6 +214,8 @@ kinds! {
     StallsOmitted = "stalls_omitted", Warning;
     /// An upgrade is half done.
     MixedVersions = "mixed_versions", Note;
+    /// A client's links to most nodes are late.
+    ClientDistant = "client_distant", Note;
     /// A pool's images may grow beyond its capacity.
     Overcommitted = "overcommitted", Note;
     /// A key has used 90 % of its quota of space.

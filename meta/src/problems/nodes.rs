@@ -36,7 +36,8 @@ pub(super) fn down(view: &View, node: NodeId) -> Option<Problem> {
 
     let sentence = format!("{} is down: {}", node_name(view, node), recovery_outlook(view, node));
     let remedy = format!("start node {node}, or see `drystone explain node {node}` if it is lost for good");
-    let problem = Problem::new(ProblemKind::NodeDown, Subject::node(view, node), sentence, remedy);
+    let problem = Problem::new(ProblemKind::NodeDown, Subject::node(view, node), sentence, remedy)
+        .caused_by(ProblemKind::NodeExcluded, Scope::Node(node));
     match down_domains(view).iter().find(|domain| domain.nodes.contains(&node)) {
         Some(domain) => Some(problem.caused_by(ProblemKind::DomainDown, scope_of(domain))),
         None => Some(problem),

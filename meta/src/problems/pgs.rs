@@ -57,7 +57,8 @@ fn worst_condition(view: &View, pool: &Pool, tally: &PgTally) -> Option<Problem>
     if tally.stopped() > 0 {
         let what = format!("{} not serve", counted(tally.stopped(), "PG does", "PGs do"));
         let stopped =
-            problem(ProblemKind::PgsNotServing, pool, &what, "`drystone explain pg` says what they wait for");
+            problem(ProblemKind::PgsNotServing, pool, &what, "`drystone explain pg` says what they wait for")
+                .caused_by(ProblemKind::NetworkPartitioned, Scope::Cluster);
         return Some(
             blame(view, stopped, &tally.awaited_slices)
                 .caused_by(ProblemKind::RestoreUnconfirmed, Scope::Metadata),
@@ -92,7 +93,9 @@ fn worst_condition(view: &View, pool: &Pool, tally: &PgTally) -> Option<Problem>
 pub(super) fn blame(view: &View, mut problem: Problem, slices: &BTreeSet<SliceId>) -> Problem {
     let nodes: BTreeSet<NodeId> = slices.iter().filter_map(|slice| Some(view.home(*slice)?.node)).collect();
     for node in nodes.iter().filter_map(|node| view.nodes().get(node)) {
-        problem = problem.caused_by(ProblemKind::NodeDown, Scope::Node(node.id));
+        problem = problem
+            .caused_by(ProblemKind::NodeDown, Scope::Node(node.id))
+            .caused_by(ProblemKind::NodeExcluded, Scope::Node(node.id));
 
         for disk in
             node.disks.iter().filter(|disk| disk.slices.iter().any(|slice| slices.contains(&slice.id)))

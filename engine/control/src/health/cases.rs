@@ -3,10 +3,11 @@
 use super::world::{DISK, IMAGE, NODE, NOW_MS, PG, POOL, SLICE, SLICE_BYTES, World, slices};
 use meta::problems::ProblemKind;
 use meta::txn::disks::PENDING_REPLACEMENT;
+use placement::connectivity::{Exclusion, LinkFault, NETWORK_VERDICT, link_report_key};
 use placement::layers::{self, key_of};
 use placement::losses::{VOLUME_LOSSES, VolumeVerdict};
 use placement::quotas::{Account, NodeUsage, USAGE};
-use placement::stalls::{Blocker, StalledRequests, client_stalls_key};
+use placement::stalls::{Blocker, MissTarget, StalledRequests, client_stalls_key};
 use placement::trouble::{self, Job, Stall};
 use placement::{access, files, key, layout, restored, split};
 use serde_json::{Value, json};
@@ -85,6 +86,34 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
             world.patch(layout::disk_key(DISK), json!({}));
             let retired = json!({"at_ms": NOW_MS, "replaced_by": PENDING_REPLACEMENT});
             world.patch(key::disk(DISK), json!({"retired": retired}));
+        }
+
+        NodeExcluded => {
+            exclude(world, NODE);
+            world.patch(key::pg(PG), json!({"acting": slices(&[1, 2]), "in_sync": slices(&[1, 2])}));
+        }
+        DomainExcluded => {
+            for id in [4, 5] {
+                world.add_node(id);
+                world.patch(layout::node_key(NodeId(id)), json!({"room": "b"}));
+                exclude(world, NodeId(id));
+            }
+            world.patch(NETWORK_VERDICT, json!({"domain": {"level": layout::Level::Room, "label": "b"}}));
+        }
+        NetworkDegraded => world.patch(NETWORK_VERDICT, json!({"widespread": lossy_links(NODE)})),
+        NetworkPartitioned => {
+            world.patch(
+                link_report_key(NODE),
+                json!({"peers": {"1": {"fault": "silent", "path": "cluster"}}}),
+            );
+            world.patch(NETWORK_VERDICT, json!({"partitioned_pgs": 1}));
+        }
+        ClientIsolated => report_miss(world, 1, &MissTarget::Cluster, LinkFault::Silent),
+        ClientDistant => report_miss(world, 1, &MissTarget::Cluster, LinkFault::Late { ms: 30 }),
+        ClientLinkFaulty => report_miss(world, 1, &MissTarget::Node { node: NODE }, LinkFault::Silent),
+        NodeUnreachable => {
+            provoke(world, ClientLinkFaulty);
+            report_miss(world, 2, &MissTarget::Node { node: NODE }, LinkFault::Silent);
         }
 
         RequestsStalled => report_stall(world, None, Blocker::UnreachableNode { node: NODE }),
@@ -304,4 +333,24 @@ fn report_stall(world: &mut World, key: Option<&str>, blocker: Blocker) {
     let reporter = json!({"restricted_key": key, "address": "192.0.2.9", "host": "hv9", "program": "fio"});
     let requests = StalledRequests::new(IMAGE, blocker, 4, 12_000);
     world.patch(client_stalls_key(NODE), json!({"stalls": [{"reporter": reporter, "requests": requests}]}));
+}
+
+/// Hypervisor N reports through node N.
+fn report_miss(world: &mut World, host: u64, target: &MissTarget, fault: LinkFault) {
+    let reporter =
+        json!({"address": format!("192.0.2.{host}"), "host": format!("hv{host}"), "program": "fio"});
+    let entry = json!({"reporter": reporter, "miss": {"target": target, "fault": fault}});
+    world.patch(client_stalls_key(NodeId(host)), json!({"stalls": [], "misses": [entry]}));
+}
+
+fn lossy_links(peer: NodeId) -> Value {
+    let link =
+        json!({"reporter": 1, "peer": peer, "fault": LinkFault::Lossy { percent: 10 }, "path": "public"});
+    json!({"links": [link], "link_count": 2})
+}
+
+fn exclude(world: &mut World, node: NodeId) {
+    let evidence = serde_json::from_value(lossy_links(node)).unwrap();
+    let exclusion = Exclusion { evidence, probation_ms: 5_000, ..Exclusion::default() };
+    world.patch(NETWORK_VERDICT, json!({"excluded": {node.to_string(): exclusion}}));
 }

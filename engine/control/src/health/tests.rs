@@ -214,3 +214,28 @@ fn a_suspect_disk_is_no_reason_to_give_up_a_copy() {
     let text = format!("{:?}", problems.iter().find(|problem| problem.kind == PoolUnplaceable).unwrap());
     assert!(text.contains("suspect") && !text.contains("--copies"), "{text}");
 }
+
+#[test]
+fn an_exclusion_has_its_evidence_and_explains_what_follows() {
+    let mut world = provoked(NodeExcluded);
+    provoke(&mut world, NodeUnreachable);
+    assert_eq!(listed(&mut world), [(NodeExcluded, None), (PgsDegraded, Some(0))]);
+
+    let sentence = world.assess().problems[0].sentence.clone();
+    assert!(
+        ["node 3 (h3)", "10 %", "1 more link", "good for 5"].iter().all(|it| sentence.contains(it)),
+        "{sentence}"
+    );
+
+    world.kill(NODE);
+    assert!(listed(&mut world)[1..].iter().all(|(_, cause)| *cause == Some(0)));
+}
+
+#[test]
+fn it_takes_two_hosts_to_name_a_node() {
+    assert_eq!(listed(&mut provoked(ClientLinkFaulty)), [(ClientLinkFaulty, None)]);
+    assert_eq!(
+        listed(&mut provoked(NodeUnreachable)),
+        [(NodeUnreachable, None), (ClientLinkFaulty, Some(0)), (ClientLinkFaulty, Some(0))]
+    );
+}

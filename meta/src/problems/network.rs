@@ -1,0 +1,137 @@
+//! The leader's verdict on the network between the nodes: who is excluded and why, or why that would not help.
+
+use super::{Facts, Problem, ProblemKind, Scope, Subject};
+use crate::names::node_name;
+use crate::txn::{counted, format_seconds, some_of};
+use crate::view::View;
+use placement::connectivity::{EVIDENCE_LINKS_MAX, Evidence, Exclusion, FaultyLink, LinkFault, LinkPath};
+use std::collections::BTreeMap;
+use wire::NodeId;
+
+pub(super) fn check(&Facts { view, .. }: &Facts) -> Vec<Problem> {
+    let verdict = view.connectivity.verdict();
+    let mut problems = Vec::from_iter(excluded_domain(view));
+    problems.extend(verdict.excluded.iter().map(|(node, exclusion)| excluded_node(view, *node, exclusion)));
+    problems.extend(partition(view));
+
+    if let Some(evidence) = &verdict.widespread {
+        let sentence =
+            format!("the network is slow between too many hosts to exclude any: {}", describe(evidence));
+        let remedy = "check the switches that they share, and their load: `drystone status --links`";
+        problems.push(Problem::new(ProblemKind::NetworkDegraded, Subject::cluster(), sentence, remedy));
+    }
+    problems
+}
+
+/// What usually causes a fault.
+pub(super) fn what_to_check(fault: LinkFault) -> &'static str {
+    match fault {
+        LinkFault::Silent => "check cables, routes and firewalls",
+        LinkFault::NoLargePackets { .. } => "check the MTU of cards and switch ports",
+        LinkFault::Unresponsive => "check the host's load, and the MTU",
+        LinkFault::Flapping | LinkFault::Lossy { .. } => "check cables, optics and the ports' error counters",
+        LinkFault::Late { .. } => "check routes and the load of the links",
+    }
+}
+
+fn describe(evidence: &Evidence) -> String {
+    let describe_link = |link: &FaultyLink| {
+        let noun = match link.path {
+            LinkPath::Public => "link",
+            LinkPath::Cluster => "cluster network's link",
+            LinkPath::Rdma => "RDMA link",
+        };
+        format!("the {noun} between nodes {} and {} {}", link.reporter, link.peer, link.fault)
+    };
+
+    let text = evidence.links.iter().map(describe_link).collect::<Vec<_>>().join(", ");
+    match (evidence.link_count as usize).saturating_sub(evidence.links.len()) {
+        0 => text,
+        more => format!("{text}, and {} faulty", counted(more, "more link is", "more links are")),
+    }
+}
+
+fn excluded_node(view: &View, node: NodeId, exclusion: &Exclusion) -> Problem {
+    let Exclusion { evidence, lost_leases, .. } = exclusion;
+    let mut reasons = Vec::new();
+    if *lost_leases > 0 {
+        reasons.push(format!("it is flapping, and has lost its lease {lost_leases} times"));
+    }
+    if !evidence.links.is_empty() {
+        reasons.push(describe(evidence));
+    }
+
+    let mut sentence = format!("{} is excluded: {}", node_name(view, node), reasons.join(", and "));
+    if evidence.link_count == 1 && *lost_leases == 0 {
+        sentence += ". Either end may be at fault";
+    }
+    if view.connectivity.verdict().needed.contains(&node) {
+        sentence += ". It still serves the PGs that would stop without it";
+    }
+
+    let probation = format_seconds(exclusion.probation_ms.div_ceil(1_000));
+    sentence += &if exclusion.is_on_probation {
+        format!(". Its probes are good now, and it returns within {probation} if they stay so")
+    } else {
+        format!(". It returns once its probes have been good for {probation}")
+    };
+
+    let remedy = what_to_check(evidence.links.first().map_or(LinkFault::Flapping, |link| link.fault));
+    let problem = Problem::new(ProblemKind::NodeExcluded, Subject::node(view, node), sentence, remedy);
+    let members = domain_members(view);
+    match members.first() {
+        Some(first) if members.contains(&node) => {
+            problem.caused_by(ProblemKind::DomainExcluded, Scope::Domain(*first))
+        }
+        _ => problem,
+    }
+}
+
+/// The nodes of the excluded domain.
+fn domain_members(view: &View) -> Vec<NodeId> {
+    let Some(domain) = &view.connectivity.verdict().domain else { return Vec::new() };
+    let members =
+        view.layout.nodes.iter().filter(|(_, labels)| labels.get(&domain.level) == Some(&domain.label));
+    members.map(|(node, _)| *node).collect()
+}
+
+fn excluded_domain(view: &View) -> Option<Problem> {
+    let domain = view.connectivity.verdict().domain.as_ref()?;
+    let members = domain_members(view);
+    let name = format!("{} {}", domain.level, domain.label);
+
+    let sentence = format!(
+        "{name} is excluded, with nodes {}: its links to the other nodes are faulty",
+        some_of(&members)
+    );
+    let remedy = "repair its uplink, and it returns by itself; until then, run its clients elsewhere";
+    let subject = Subject::new(Scope::Domain(*members.first()?), name);
+    Some(Problem::new(ProblemKind::DomainExcluded, subject, sentence, remedy))
+}
+
+fn partition(view: &View) -> Option<Problem> {
+    let pgs = view.connectivity.verdict().partitioned_pgs;
+    if pgs == 0 {
+        return None;
+    }
+
+    let mut cuts = BTreeMap::new();
+    for (&reporter, report) in view.connectivity.reports() {
+        for (&peer, measured) in report.peers.iter().filter(|(_, measured)| measured.fault.is_cut()) {
+            let link = FaultyLink { reporter, peer, fault: measured.fault, path: measured.path };
+            cuts.entry((reporter.min(peer), reporter.max(peer))).or_insert(link);
+        }
+    }
+    let evidence = Evidence {
+        link_count: cuts.len() as u32,
+        links: cuts.into_values().take(EVIDENCE_LINKS_MAX).collect(),
+    };
+
+    let remedy = what_to_check(evidence.links.first()?.fault);
+    let sentence = format!(
+        "the network is partitioned, and no part has enough members for {}: {}",
+        counted(pgs, "PG", "PGs"),
+        describe(&evidence)
+    );
+    Some(Problem::new(ProblemKind::NetworkPartitioned, Subject::cluster(), sentence, remedy))
+}
