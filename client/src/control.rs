@@ -13,6 +13,7 @@ mod addresses;
 mod cluster_id_check;
 mod membership;
 mod quorum_probe;
+mod scout;
 
 use crate::error::AdminError;
 use crate::identity::{ClientIdentity, Plane};
@@ -20,10 +21,11 @@ use addresses::{AddressRing, AddressSource};
 use cluster_id_check::{CheckProgress, ClusterIdCheck, FirstContact};
 use membership::Membership;
 use placement::{Handle, Introduction, Program, key};
-use quorum_probe::{PROBE_TIMEOUT_MS, QuorumProbe};
+use quorum_probe::{PROBE_TIMEOUT_MS, QuorumProbe, probe_request};
 use reactor::invariant::OrBug;
 use reactor::session::{Keepalive, Link, LinkStage, MetaClient, MetaEvent, Refusal, Wait};
-use reactor::{Backoff, CloseReason, ConnId, Env, Event, Frame, Mono, frames};
+use reactor::{Backoff, CONNECT_TIMEOUT_MS, CloseReason, ConnId, Env, Event, Frame, Mono, frames};
+use scout::Scout;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use wire::access::{Denial, Key};
@@ -32,6 +34,10 @@ use wire::{HeaderError, Revision, Status};
 
 /// The pause after every address was tried once. The longest is how long a cluster's return goes unnoticed.
 const ROUND_PAUSE: Backoff = Backoff { min_ms: 20, max_ms: 500 };
+/// How long a host may take to accept a connection while there are others to try. It doubles with each round.
+const CONNECT_TIMEOUT: Backoff = Backoff { min_ms: 250, max_ms: CONNECT_TIMEOUT_MS };
+/// A renewal is overdue after one part in this many of its lease. The rest is enough to try several other nodes.
+const RENEWAL_OVERDUE_PARTS: u64 = 5;
 /// While operations are in flight the map must be fresh within the failover time of two seconds, even if the node it
 /// comes from hangs.
 const KEEPALIVE_BUSY: Keepalive = Keepalive { ping_after_ms: 250, answer_ms: 1000 };
@@ -62,6 +68,7 @@ pub(crate) type CallResult = Result<MetaReply, AdminError>;
 /// A metadata request in flight.
 struct Call {
     request: MetaRequest,
+    started: Mono,
     deadline: Mono,
     /// When it was sent on the present connection first; refusals are no answer.
     asked: Option<Wait>,
@@ -74,6 +81,12 @@ impl Call {
     /// Whether sending it twice could do something twice.
     fn is_change(&self) -> bool {
         matches!(self.request, MetaRequest::Txn { .. })
+    }
+
+    /// When it puts its lease at risk, if it is a renewal.
+    fn overdue_at(&self) -> Option<Mono> {
+        let MetaRequest::LeaseKeep { ttl_ms, .. } = self.request else { return None };
+        Some(self.started.plus_ms(ttl_ms / RENEWAL_OVERDUE_PARTS))
     }
 }
 
@@ -110,6 +123,9 @@ pub(crate) struct Control {
     /// The address of the present or last connection.
     at: Option<SocketAddr>,
     last_close: Option<CloseReason>,
+    /// The wait for the host to accept the connection.
+    connecting: Option<Wait>,
+    scout: Scout,
     /// Prefixes wanted, sorted, none covering another.
     wanted: Vec<String>,
     meta: MetaClient,
@@ -141,6 +157,8 @@ impl Control {
             link: Link::default(),
             at: None,
             last_close: None,
+            connecting: None,
+            scout: Scout::default(),
             wanted: Vec::new(),
             meta: MetaClient::default(),
             introduction: None,
@@ -187,16 +205,41 @@ impl Control {
         self.addrs.set_learned(addrs);
     }
 
+    /// Sets the nodes that are tried last, and left as soon as another one answers.
+    pub(crate) fn set_avoided(&mut self, addrs: impl Iterator<Item = SocketAddr>) {
+        self.addrs.set_avoided(addrs);
+    }
+
     fn connect(&mut self, env: &mut dyn Env) {
         if self.id_check.failure().is_none()
             && let Some(addr) = self.addrs.current()
         {
             self.at = Some(addr);
             self.link.connect(env, addr);
+            self.connecting = Some(Wait::new(env.now()));
+            self.wake_by(env.now().plus_ms(self.connect_timeout_ms()));
+        }
+    }
+
+    fn connect_timeout_ms(&self) -> u64 {
+        match self.addrs.round_len() {
+            1 => CONNECT_TIMEOUT.max_ms,
+            round_len => CONNECT_TIMEOUT.pause_ms(self.link.failures / round_len),
+        }
+    }
+
+    fn expire_connect(&mut self, env: &mut dyn Env, activity: Activity) {
+        let timeout_ms = self.connect_timeout_ms();
+        if self.connecting.as_mut().is_some_and(|wait| wait.is_over(env.now(), timeout_ms, activity.is_late))
+        {
+            self.link.close(env);
+        } else {
+            self.wake_by(env.now().plus_ms(META_RETRY_MS));
         }
     }
 
     pub(crate) fn on_connected(&mut self, env: &mut dyn Env, identity: &mut ClientIdentity) {
+        self.connecting = None;
         identity.greet(env, &mut self.link, Plane::Control);
     }
 
@@ -205,7 +248,12 @@ impl Control {
     }
 
     pub(crate) fn on_closed(&mut self, env: &mut dyn Env, reason: CloseReason) -> Vec<ControlEvent> {
-        self.last_close = Some(reason);
+        let was_given_up = self.connecting.take().is_some() && matches!(reason, CloseReason::Local);
+        self.last_close = Some(if was_given_up { CloseReason::TimedOut } else { reason });
+        if let Some(addr) = self.scout.take_found() {
+            self.addrs.prefer(addr);
+        }
+
         self.update_refusal(reason);
         self.membership.on_closed(env.now(), &self.addrs);
         self.is_introduced = false;
@@ -329,7 +377,7 @@ impl Control {
         self.refusal = Some(NodeRefusal { by, error });
     }
 
-    /// Takes an event if it belongs to the check of the cluster's identity. Returns whether it did.
+    /// Takes an event if it belongs to the scout, or to the check of the cluster's identity. Returns whether it did.
     #[inline]
     pub(crate) fn intercept(
         &mut self,
@@ -337,6 +385,10 @@ impl Control {
         event: &Event,
         identity: &mut ClientIdentity,
     ) -> bool {
+        if self.scout.intercept(env, event, identity) {
+            return true;
+        }
+
         let Some(progress) = self.id_check.on_event(env, event, identity) else { return false };
         match progress {
             CheckProgress::Unchanged => {}
@@ -483,7 +535,12 @@ impl Control {
 
         let now = env.now();
         let deadline = now.plus_ms(timeout_ms);
-        let call = Call { request, deadline, asked: None, retry_at: now, last: Status::Unknown };
+        let call =
+            Call { request, started: now, deadline, asked: None, retry_at: now, last: Status::Unknown };
+        if let Some(at) = call.overdue_at() {
+            self.wake_by(at);
+        }
+
         self.calls.insert(ticket, call);
         self.send_calls(env);
         Ok(ticket)
@@ -529,10 +586,21 @@ impl Control {
                 self.link.close(env);
             }
             MetaEvent::RolledBack | MetaEvent::Broken => self.link.close(env),
-            // Nothing is complete yet, or the message is not for clients.
+            MetaEvent::Part => self.on_snapshot_part(env.now()),
+            // The message is not for clients.
             _ => {}
         }
         None
+    }
+
+    /// Replies queue behind a snapshot. The next node would have to send it all again.
+    fn on_snapshot_part(&mut self, now: Mono) {
+        if !self.is_node_avoided() {
+            self.scout.take_found();
+        }
+        for wait in self.calls.values_mut().filter_map(|call| call.asked.as_mut()) {
+            *wait = Wait::new(now);
+        }
     }
 
     fn on_reply(&mut self, env: &mut dyn Env, ticket: CallId, reply: MetaReply) -> Option<ControlEvent> {
@@ -556,6 +624,10 @@ impl Control {
 
         self.has_metadata = true;
         self.quorum_probe.on_answer();
+        self.addrs.on_answer();
+        if matches!(reply, MetaReply::Lease { .. }) && !self.is_node_avoided() {
+            self.scout.reset(env);
+        }
         self.end_call(ticket, Ok(reply))
     }
 
@@ -602,7 +674,8 @@ impl Control {
         match self.link.stage() {
             LinkStage::Down { retry_at } if retry_at <= now => self.connect(env),
             LinkStage::Down { retry_at } => self.wake_by(retry_at),
-            LinkStage::Up(_) if !activity.is_busy => {
+            LinkStage::Connecting(_) => self.expire_connect(env, activity),
+            LinkStage::Up(_) if !activity.is_busy && !self.awaits_snapshot() => {
                 self.link.poll_keepalive(env, KEEPALIVE_IDLE, activity.is_late)
             }
             _ => self.link.poll_keepalive(env, KEEPALIVE_BUSY, activity.is_late),
@@ -612,6 +685,7 @@ impl Control {
             self.link.close(env);
         }
 
+        self.seek_better_node(env, activity);
         let expired = self.expire_calls(now);
         self.send_calls(env);
         self.probe_quorum(env, activity);
@@ -621,13 +695,49 @@ impl Control {
         expired
     }
 
+    fn awaits_snapshot(&self) -> bool {
+        !self.wanted.is_empty() && !self.meta.is_following()
+    }
+
+    fn is_node_avoided(&self) -> bool {
+        self.connected_to().is_some_and(|addr| self.addrs.is_avoided(addr))
+    }
+
+    /// Leaves a node that is avoided or lets a lease run out, once another has answered.
+    fn seek_better_node(&mut self, env: &mut dyn Env, activity: Activity) {
+        if activity.is_late || !self.has_metadata || self.id_check.blocks() {
+            return;
+        }
+
+        let now = env.now();
+        let overdue = self.calls.values().rfind(|call| call.overdue_at().is_some_and(|at| now >= at));
+        let renewal = overdue.map(|call| call.request.clone());
+        let is_urgent = renewal.is_some();
+        if !is_urgent && !self.is_node_avoided() && !self.scout.has_found() {
+            return self.scout.end_attempt(env);
+        }
+
+        let mut addrs = self.addrs.others();
+        addrs.retain(|addr| is_urgent || !self.addrs.is_avoided(*addr));
+
+        // Only a lease is worth the outcome of a transaction.
+        if let Some(addr) = self.scout.poll(env, &addrs, renewal.unwrap_or_else(probe_request))
+            && (is_urgent || self.changes_in_flight().next().is_none())
+        {
+            self.addrs.prefer(addr);
+            self.link.close(env);
+        }
+        self.wake_by(self.scout.due_at());
+    }
+
     /// A call that waits for a connection is sent when that comes, so only its deadline counts until then.
     fn next_call_due(&self, now: Mono) -> Option<Mono> {
         let due = self.calls.iter().map(|(ticket, call)| {
             let awaits_retry = self.is_up() && !self.meta.waits_for(*ticket);
             if awaits_retry { call.retry_at.max(now.plus_ms(1)).min(call.deadline) } else { call.deadline }
         });
-        due.min()
+        let overdue = self.calls.values().filter_map(Call::overdue_at).filter(|at| *at > now);
+        due.chain(overdue).min()
     }
 
     /// Probes the store if somebody waits and nothing is asked already, and leaves a node that brings no answer.

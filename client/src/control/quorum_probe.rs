@@ -16,6 +16,11 @@ const PROBE_PAUSE_MS: u64 = 1_000;
 /// How long a probe lives, in milliseconds: longer than any node is waited for.
 pub(super) const PROBE_TIMEOUT_MS: u64 = 2 * NODE_TIMEOUT.max_ms;
 
+/// A read that only shows whether the store answers.
+pub(super) fn probe_request() -> MetaRequest {
+    MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 }
+}
+
 #[derive(Default)]
 pub(super) struct QuorumProbe {
     next_probe: Mono,
@@ -24,13 +29,13 @@ pub(super) struct QuorumProbe {
 }
 
 impl QuorumProbe {
-    /// A read that only shows whether the store answers, if one is due.
+    /// The probe, if one is due.
     pub(super) fn poll(&mut self, now: Mono) -> Option<MetaRequest> {
         if now < self.next_probe {
             return None;
         }
         self.next_probe = now.plus_ms(PROBE_PAUSE_MS);
-        Some(MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 })
+        Some(probe_request())
     }
 
     pub(super) fn node_timeout_ms(&self) -> u64 {

@@ -9,6 +9,7 @@ mod cluster;
 mod coded;
 mod failover;
 mod groups;
+mod half_faults;
 mod holds;
 mod property;
 mod rules;

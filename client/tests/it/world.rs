@@ -167,6 +167,8 @@ pub struct World {
     pub control_answering: bool,
     /// So much later than wanted does the client run when nothing but time passes.
     pub behind_ms: u64,
+    /// Attempts to connect to these addresses get no answer.
+    pub unreachable: Vec<SocketAddr>,
     /// Every node answers its first frame in this version, and closes.
     pub other_version: Option<u8>,
 }
@@ -199,6 +201,7 @@ impl World {
             answering: true,
             control_answering: true,
             behind_ms: 0,
+            unreachable: Vec::new(),
             other_version: None,
         };
         world.client.start(&mut world.env);
@@ -321,7 +324,7 @@ impl World {
             let answers = if control { self.control_answering } else { self.answering };
             if pipe.closing.is_some() {
                 acts.push(Act::Close(*conn));
-            } else if pipe.open && pipe.fresh {
+            } else if pipe.open && pipe.fresh && !self.unreachable.contains(&pipe.to) {
                 acts.push(Act::Connected(*conn));
             }
             // What has reached the cluster may be performed although the connection has ended.
