@@ -1,7 +1,8 @@
 //! What the kernel knows of a TCP connection.
 
 use crate::socket::{self, SharedSocket};
-use reactor::backend::{Delivery, LinkSocket};
+use reactor::Delivery;
+use reactor::backend::LinkSocket;
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
 use wire::layout::Field;
@@ -13,10 +14,14 @@ const RETRANSMITS: Field<u8> = Field::at(2);
 const UNACKED: Field<[u8; 4]> = Field::at(24);
 const PMTU: Field<[u8; 4]> = Field::at(60);
 const RTT: Field<[u8; 4]> = Field::at(68);
+const TOTAL_RETRANS: Field<[u8; 4]> = Field::at(100);
 const BYTES_ACKED: Field<[u8; 8]> = Field::at(120);
 const NOTSENT_BYTES: Field<[u8; 4]> = Field::at(144);
+const MIN_RTT: Field<[u8; 4]> = Field::at(148);
+const DATA_SEGS_OUT: Field<[u8; 4]> = Field::at(156);
 const BYTES_SENT: Field<[u8; 8]> = Field::at(200);
 const BYTES_RETRANS: Field<[u8; 8]> = Field::at(208);
+const DSACK_DUPS: Field<[u8; 4]> = Field::at(216);
 const SND_WND: Field<[u8; 4]> = Field::at(228);
 
 /// `TCP_INFO` at one moment.
@@ -54,10 +59,18 @@ impl TcpInfo {
     }
 
     /// It uses only counters that outlast the connection's end.
-    fn delivery(&self) -> Delivery {
+    pub(crate) fn delivery(&self) -> Delivery {
         let acked = self.get_u64(BYTES_ACKED);
         let in_flight = self.get_u64(BYTES_SENT).saturating_sub(self.get_u64(BYTES_RETRANS) + acked);
-        Delivery { acked, in_flight, timeouts: RETRANSMITS.get(&self.0), mtu: self.get_u32(PMTU) }
+        Delivery {
+            acked,
+            in_flight,
+            timeouts: RETRANSMITS.get(&self.0),
+            mtu: self.get_u32(PMTU),
+            segments: self.get_u32(DATA_SEGS_OUT),
+            retransmitted: self.get_u32(TOTAL_RETRANS).saturating_sub(self.get_u32(DSACK_DUPS)),
+            min_round_trip_us: Some(self.get_u32(MIN_RTT)).filter(|us| *us != u32::MAX).unwrap_or(0),
+        }
     }
 }
 

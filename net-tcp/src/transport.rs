@@ -8,6 +8,7 @@
 //! - `dirty`, `starved` and `deadlines` are only hints, which may outlive their connections. A connection's own state decides.
 
 use crate::conn::{Conn, Direction};
+use crate::info::TcpInfo;
 use crate::listener::{AcceptedSocket, Listener};
 use crate::op::SocketOp;
 use crate::recv::{OfferPolicy, ParseOutcome, Receiver};
@@ -16,8 +17,8 @@ use crate::table::{ConnTable, slot_of};
 use reactor::backend::{Transport, TransportIo, open_files};
 use reactor::invariant::OrBug;
 use reactor::{
-    CONNECT_TIMEOUT_MS, CloseReason, ConnId, Event, Frame, Framing, Full, IoBuf, Mono, NetError, Protection,
-    Token,
+    CONNECT_TIMEOUT_MS, CloseReason, ConnId, Delivery, Event, Frame, Framing, Full, IoBuf, Mono, NetError,
+    Protection, Token,
 };
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -378,6 +379,10 @@ impl Transport for TcpTransport {
         if let Some(conn) = self.conns.get_mut(id).filter(|conn| conn.is_usable()) {
             conn.expect(request, into);
         }
+    }
+
+    fn delivery(&self, id: ConnId) -> Option<Delivery> {
+        Some(TcpInfo::of(self.conns.get(id)?.fd())?.delivery())
     }
 
     fn own_address(&self, id: ConnId) -> Option<SocketAddr> {

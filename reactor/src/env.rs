@@ -289,6 +289,25 @@ pub enum Protection {
     Encrypted(Box<Ciphers>),
 }
 
+/// What has become of the bytes sent on a TCP connection, as the kernel knows it.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Delivery {
+    /// Bytes that the peer's kernel has acknowledged.
+    pub acked: u64,
+    /// Bytes sent and not acknowledged.
+    pub in_flight: u64,
+    /// Retransmission timeouts since the last progress.
+    pub timeouts: u8,
+    /// The MTU that the path is believed to have.
+    pub mtu: u32,
+    /// Segments of data sent, with retransmissions. It wraps around.
+    pub segments: u32,
+    /// Retransmissions, without those that the peer has reported as duplicates.
+    pub retransmitted: u32,
+    /// The lowest round-trip time of the last minutes, that of the handshake included, in microseconds. Zero if unknown.
+    pub min_round_trip_us: u32,
+}
+
 /// Connections.
 pub trait Net {
     /// Starts listening. Port 0 lets the kernel choose; the bound address is returned.
@@ -312,6 +331,10 @@ pub trait Net {
     /// an environment whose connections hold nothing back says 0.
     fn unsent(&self, _conn: ConnId) -> usize {
         0
+    }
+    /// The kernel's account of a connection; `None` unless its frames go over TCP. It takes a system call.
+    fn delivery(&self, _conn: ConnId) -> Option<Delivery> {
+        None
     }
     /// The address at which a peer has reached this host.
     fn own_address(&self, _conn: ConnId) -> Option<SocketAddr> {

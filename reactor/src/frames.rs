@@ -3,7 +3,21 @@
 use crate::{Frame, IoBuf};
 use wire::control::ControlMsg;
 use wire::frame::CONTROL_PAYLOAD_BYTES_MAX;
-use wire::{BlockCrcs, FrameKind, Header, block_crc};
+use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, block_crc};
+
+/// The payload of a probe of full size, in blocks: more than a jumbo frame.
+const PADDING_BLOCKS: usize = 3;
+
+/// A ping or pong of full size. It is bare if there is no memory.
+pub fn padded(header: Header) -> Frame {
+    let Ok(payload) = IoBuf::heap(PADDING_BLOCKS * BLOCK_BYTES) else { return bare(header) };
+    let crc = block_crc(&[0; BLOCK_BYTES]);
+    let mut crcs = BlockCrcs::default();
+    for _ in 0..PADDING_BLOCKS {
+        crcs.push(crc);
+    }
+    Frame { header: Header { payload_len: payload.len() as u32, ..header }, crcs, payload: Some(payload) }
+}
 
 /// A frame without a payload.
 pub fn bare(header: Header) -> Frame {

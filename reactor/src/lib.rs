@@ -5,7 +5,7 @@
 //! and client see nothing else of the world. `backend` is the production side: one loop per core on a
 //! thread pinned by glommio, with its own io_uring. The simulator implements the same traits in `sim/`.
 //! `session` opens and accepts connections for all of them, `frames` builds frames that carry no blocks.
-//! `planted` is the switch for deliberate bugs.
+//! `probe` measures network paths. `planted` is the switch for deliberate bugs.
 //!
 //! This room may know `wire` only. Start reading at `env`.
 
@@ -17,6 +17,7 @@ pub mod invariant;
 mod limits;
 mod planted;
 mod prefetch;
+pub mod probe;
 mod retry;
 pub mod session;
 

@@ -35,7 +35,9 @@ use io_uring::{opcode, types};
 use offer_queue::OfferQueue;
 use reactor::backend::{Polled, Transport, TransportIo};
 use reactor::invariant::OrBug;
-use reactor::{CloseReason, ConnId, Event, Frame, Framing, Full, IoBuf, Mono, NetError, Protection, Token};
+use reactor::{
+    CloseReason, ConnId, Delivery, Event, Frame, Framing, Full, IoBuf, Mono, NetError, Protection, Token,
+};
 use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -414,6 +416,13 @@ impl Transport for RdmaTransport {
         {
             path.link.expect(request, into);
         }
+    }
+
+    fn delivery(&self, conn: ConnId) -> Option<Delivery> {
+        if self.conns.find(conn).is_some_and(|entry| entry.has_switched()) {
+            return None;
+        }
+        self.tcp.transport.delivery(conn)
     }
 
     fn own_address(&self, conn: ConnId) -> Option<SocketAddr> {

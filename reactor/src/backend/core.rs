@@ -584,6 +584,10 @@ impl Net for CoreEnv {
         self.transport.expect(conn, request, into);
     }
 
+    fn delivery(&self, conn: ConnId) -> Option<Delivery> {
+        self.transport.delivery(conn)
+    }
+
     fn own_address(&self, conn: ConnId) -> Option<SocketAddr> {
         self.transport.own_address(conn)
     }

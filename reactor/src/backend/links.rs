@@ -3,10 +3,10 @@
 //! The transports change a row when a connection opens, changes over or ends, never for an operation: so a lock does
 //! no harm, and the table is as bounded as the transports' connections are.
 
-use super::black_holes::{BlackHoles, Delivery};
 use super::clock;
 use super::stats::Counter;
-use crate::env::{CloseReason, ConnId, Mono};
+use crate::env::{CloseReason, ConnId, Delivery, Mono};
+use crate::probe::black_holes::BlackHoles;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
@@ -249,7 +249,7 @@ impl LinkRows {
 
     fn list(&mut self, now: Mono) -> Vec<Link> {
         for link in self.links.values() {
-            self.holes.observe(link.peer.ip(), link.since, now, || link.delivery());
+            self.holes.observe(link.peer.ip(), link.since, || link.delivery());
         }
 
         let down = self.history.iter().filter_map(|(peer, history)| {
@@ -353,7 +353,7 @@ impl LinkTable {
 
         // Only outgoing connections have a history.
         let Some(to) = to else { return };
-        if !was_open && matches!(reason, CloseReason::TimedOut | CloseReason::Broken(_)) {
+        if !was_open && reason != CloseReason::Refused {
             rows.holes.clear(to.ip());
         }
 
@@ -424,7 +424,7 @@ mod tests {
             Some(at(9))
         }
         fn delivery(&self) -> Option<Delivery> {
-            Some(Delivery { acked: 0, in_flight: 8948, timeouts: 3, mtu: 9000 })
+            Some(Delivery { acked: 0, in_flight: 8948, timeouts: 3, mtu: 9000, ..Delivery::default() })
         }
     }
 
@@ -517,7 +517,7 @@ mod tests {
     #[test]
     fn a_black_hole_is_shown_without_a_connection_until_small_packets_are_lost_too() {
         let (table, kernel) = (LinkTable::default(), Arc::new(Kernel));
-        for conn in [ConnId(1), ConnId(2)] {
+        for conn in [ConnId(0), ConnId(1), ConnId(2)] {
             table.opened(conn, at(1), false, SocketRef::new(Arc::<Kernel>::downgrade(&kernel)));
             table.closed(conn, None, CloseReason::TimedOut);
         }

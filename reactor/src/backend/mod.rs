@@ -9,7 +9,6 @@
 //! Nothing outside this module and the transports names io_uring, glommio, sockets or threads. Start
 //! reading at `core`.
 
-mod black_holes;
 mod clock;
 mod core;
 mod device;
@@ -38,7 +37,6 @@ mod timers;
 mod transfer;
 mod transport;
 
-pub use self::black_holes::Delivery;
 pub use self::core::host_queues::HostQueues;
 pub use self::device::{Device, DeviceError};
 pub use self::disk::DISK_OPS_MAX;

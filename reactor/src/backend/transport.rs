@@ -6,7 +6,9 @@
 use super::ring::Ring;
 use super::stats::CoreStats;
 use crate::buf::{Arena, IoBuf};
-use crate::env::{CloseReason, ConnId, Event, Frame, Framing, Full, Mono, NetError, Protection, Token};
+use crate::env::{
+    CloseReason, ConnId, Delivery, Event, Frame, Framing, Full, Mono, NetError, Protection, Token,
+};
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
@@ -76,6 +78,10 @@ pub trait Transport {
     /// See `Net::unsent`.
     fn unsent(&self, _conn: ConnId) -> usize {
         0
+    }
+    /// See `Net::delivery`.
+    fn delivery(&self, _conn: ConnId) -> Option<Delivery> {
+        None
     }
     /// See `Net::own_address`.
     fn own_address(&self, _conn: ConnId) -> Option<SocketAddr> {

@@ -22,6 +22,7 @@
 //! | `SubReadReply` | `noted_crc` | `returned_blocks` | its population | |
 //! | `SubVerify` | `scrub_seed` | `scrub_blocks` | `is_deep_scrub` | |
 //! | `SubSeal` | `sealed_revision` | `ended` | | `sealed_process` |
+//! | `Pong` | `segments_sent`, `segments_retransmitted` | | | |
 //! | `Link` | | | `step` | |
 //! | `Proof` | `secret_id` | `cluster_tag` | `step` | |
 //! | `ProofReply` | | `denial` | `step` | |
@@ -272,6 +273,26 @@ impl Header {
     pub fn with_scrub_blocks(mut self, mask: u32) -> Self {
         expect_kind!(self, SubVerify);
         self.block = mask;
+        self
+    }
+
+    /// The TCP segments that the sender of a `Pong` has sent on this connection, or zero if it does not say.
+    pub fn segments_sent(&self) -> u32 {
+        expect_kind!(self, Pong);
+        (self.argument >> u32::BITS) as u32
+    }
+
+    /// How many of them were retransmissions.
+    pub fn segments_retransmitted(&self) -> u32 {
+        expect_kind!(self, Pong);
+        self.argument as u32
+    }
+
+    /// Sets `segments_sent` and `segments_retransmitted`.
+    #[must_use]
+    pub fn with_segments(mut self, sent: u32, retransmitted: u32) -> Self {
+        expect_kind!(self, Pong);
+        self.argument = u64::from(sent) << u32::BITS | u64::from(retransmitted);
         self
     }
 

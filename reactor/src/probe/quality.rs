@@ -1,0 +1,201 @@
+//! Loss and delay of a path that does carry frames.
+//!
+//! Both are the kernel's figures, so a busy CPU at either end changes neither. A saturated link loses and delays packets too. So a
+//! sample says whether either end is *loaded*: then it takes more loss to begin a fault, and no delay does. Load never ends a fault.
+
+use crate::env::Delivery;
+
+/// The share of segments from which a path is lossy. At two percent, timeouts take nearly all of a guest's time.
+const LOSSY_PER_MILLE: u64 = 15;
+/// The same under load: more than congestion control lets a full queue drop.
+const LOSSY_LOADED_PER_MILLE: u64 = 60;
+/// The share below which a lossy path is sound again.
+const SOUND_PER_MILLE: u64 = 5;
+/// Samples that must show a loss, so that one burst or outage is no fault.
+const LOSSY_SAMPLES_MIN: u32 = 5;
+/// Samples before a path is called lossy. As many in a row without a loss end a suspicion, and twice as many a fault.
+const SAMPLES_MIN: u32 = 32;
+/// Samples after which counting begins anew.
+const SAMPLES_MAX: u32 = 128;
+
+/// The round-trip time from which a path is late, in microseconds: several times that between two sites of one city.
+const LATE_US: u32 = 20_000;
+/// The one below which a late path is sound again.
+const PROMPT_US: u32 = 15_000;
+/// Probes in a row that must be slow before the connection is replaced, and again before the path is called late.
+const SLOW_PROBES_MIN: u32 = 12;
+
+/// The samples since a first loss.
+#[derive(Default, Debug)]
+struct LossEpisode {
+    samples: u32,
+    lossy_samples: u32,
+    segments: u64,
+    lost: u64,
+    was_loaded: bool,
+}
+
+/// Estimates a path's loss from the counters of its connections.
+#[derive(Default, Debug)]
+pub struct LossMeter {
+    /// The counters of the present connection at the last sample.
+    counted: Delivery,
+    episode: Option<LossEpisode>,
+    clean_samples: u32,
+    per_mille: Option<u16>,
+}
+
+impl LossMeter {
+    /// The following samples are of a new connection.
+    pub fn on_connected(&mut self) {
+        self.counted = Delivery::default();
+    }
+
+    /// Counts what was sent since the last sample.
+    pub fn sample(&mut self, sent: Delivery, is_loaded: bool) {
+        let segments = sent.segments.wrapping_sub(self.counted.segments);
+        // The counter falls when a retransmission turns out to have been needless.
+        let lost = sent.retransmitted.saturating_sub(self.counted.retransmitted);
+        self.counted = sent;
+        if segments == 0 || (lost == 0 && self.episode.is_none()) {
+            return;
+        }
+
+        self.clean_samples = if lost == 0 { self.clean_samples + 1 } else { 0 };
+        let episode = self.episode.get_or_insert_default();
+        episode.samples += 1;
+        episode.lossy_samples += u32::from(lost > 0);
+        episode.segments += u64::from(segments);
+        episode.lost += u64::from(lost.min(segments));
+        episode.was_loaded |= is_loaded && lost > 0;
+
+        let per_mille = episode.lost * 1000 / episode.segments;
+        let limit = if episode.was_loaded { LOSSY_LOADED_PER_MILLE } else { LOSSY_PER_MILLE };
+        if episode.samples >= SAMPLES_MIN && episode.lossy_samples >= LOSSY_SAMPLES_MIN && per_mille >= limit
+        {
+            self.per_mille.get_or_insert(per_mille as u16);
+        }
+
+        let is_complete = episode.samples >= SAMPLES_MAX;
+        let clean_samples_min = if self.per_mille.is_some() { 2 * SAMPLES_MIN } else { SAMPLES_MIN };
+        if self.clean_samples >= clean_samples_min || (is_complete && per_mille < SOUND_PER_MILLE) {
+            self.episode = None;
+            self.per_mille = None;
+        } else if is_complete {
+            *episode = LossEpisode::default();
+        }
+    }
+
+    /// Whether something was lost lately, so that samples should come faster.
+    pub fn is_suspicious(&self) -> bool {
+        self.episode.is_some()
+    }
+
+    /// The loss with which the fault began, while the path is lossy.
+    pub fn per_mille(&self) -> Option<u16> {
+        self.per_mille
+    }
+}
+
+/// Judges a path by its lowest round-trip time, which a queue that ever drains does not raise.
+#[derive(Default, Debug)]
+pub struct DelayMeter {
+    /// Slow probes in a row that the kernel's figure does not explain.
+    unexplained: u32,
+    /// Those that it does.
+    confirmed: u32,
+    pub(super) has_been_prompt: bool,
+    round_trip_us: Option<u32>,
+}
+
+impl DelayMeter {
+    /// The following samples are of a new connection.
+    pub fn on_connected(&mut self) {
+        self.unexplained = 0;
+    }
+
+    /// Takes a probe that was answered after `answer_us`.
+    pub fn sample(&mut self, answer_us: u64, sent: Delivery, is_loaded: bool) {
+        if is_loaded || answer_us < u64::from(LATE_US) {
+            self.unexplained = 0;
+            self.confirmed = 0;
+        } else if sent.min_round_trip_us < LATE_US {
+            self.unexplained = self.unexplained.saturating_add(1);
+            self.confirmed = 0;
+        } else {
+            self.confirmed = self.confirmed.saturating_add(1);
+        }
+
+        if self.confirmed >= SLOW_PROBES_MIN {
+            self.round_trip_us.get_or_insert(sent.min_round_trip_us);
+        } else if sent.min_round_trip_us < PROMPT_US {
+            self.round_trip_us = None;
+            self.has_been_prompt = true;
+        }
+    }
+
+    /// The kernel remembers its lowest figure for minutes. Only a new connection tells a path that has become late from a busy peer.
+    pub fn needs_new_connection(&self) -> bool {
+        self.unexplained >= SLOW_PROBES_MIN
+    }
+
+    /// The round-trip time with which the fault began, while the path is late.
+    pub fn round_trip_us(&self) -> Option<u32> {
+        self.round_trip_us
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Sends probes of ten segments, of which `lost` says how many are lost.
+    fn send(meter: &mut LossMeter, probes: u32, is_loaded: bool, lost: impl Fn(u32) -> u32) -> Option<u16> {
+        for probe in 0..probes {
+            let mut sent = meter.counted;
+            sent.segments += 10;
+            sent.retransmitted += lost(probe);
+            meter.sample(sent, is_loaded);
+        }
+        meter.per_mille()
+    }
+
+    #[test]
+    fn steady_loss_is_a_fault_until_it_has_ended_whatever_the_load() {
+        for is_loaded in [false, true] {
+            let mut meter = LossMeter::default();
+            assert_eq!(send(&mut meter, 32, is_loaded, |_| 1), Some(100));
+            assert_eq!(send(&mut meter, 500, is_loaded, |probe| u32::from(probe % 10 == 0)), Some(100));
+            assert_eq!(send(&mut meter, 64, is_loaded, |_| 0), None);
+            assert!(!meter.is_suspicious());
+        }
+    }
+
+    #[test]
+    fn a_burst_or_congestion_is_no_fault() {
+        let burst = |probe| if probe < 4 { 10 } else { 0 };
+        assert_eq!(send(&mut LossMeter::default(), 33, false, burst), None);
+
+        let few = |probe| u32::from(probe % 3 == 0);
+        assert_eq!(send(&mut LossMeter::default(), 500, true, few), None);
+        assert!(send(&mut LossMeter::default(), 32, false, few).is_some());
+    }
+
+    #[test]
+    fn slow_answers_are_a_fault_only_if_the_kernel_confirms_them_on_a_link_with_room() {
+        let mut meter = DelayMeter::default();
+        let mut answer_slowly = |min_round_trip_us, is_loaded| {
+            meter.on_connected();
+            for _ in 0..SLOW_PROBES_MIN {
+                meter.sample(60_000, Delivery { min_round_trip_us, ..Delivery::default() }, is_loaded);
+            }
+            (meter.round_trip_us(), meter.needs_new_connection())
+        };
+
+        assert_eq!(answer_slowly(100, false), (None, true), "a busy CPU");
+        assert_eq!(answer_slowly(50_000, true), (None, false), "a full queue");
+        assert_eq!(answer_slowly(50_000, false), (Some(50_000), false));
+        assert_eq!(answer_slowly(50_000, true), (Some(50_000), false));
+        assert_eq!(answer_slowly(100, true), (None, false), "repaired");
+    }
+}
