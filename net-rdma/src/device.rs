@@ -44,6 +44,7 @@ pub struct Device {
     port: RefCell<Port>,
     limits: DeviceLimits,
     ack_timeout: u8,
+    is_software: bool,
     context: NonNull<sys::ibv_context>,
     domain: NonNull<sys::ibv_pd>,
     /// Memory that the host program has lent, each range in a region of its own. There are few.
@@ -201,6 +202,8 @@ impl Device {
             port: RefCell::new(port),
             limits,
             ack_timeout: ACK_TIMEOUT,
+            // Only such a device names a network interface as its parent.
+            is_software: std::path::Path::new(&format!("/sys/class/infiniband/{name}/parent")).exists(),
             context,
             domain,
             lent: RefCell::default(),
@@ -229,6 +232,11 @@ impl Device {
     pub fn emulated(mut self) -> Self {
         self.ack_timeout = EMULATED_ACK_TIMEOUT;
         self
+    }
+
+    /// Soft RoCE acknowledges on a CPU, so its delays say nothing of the network.
+    pub(crate) fn is_software(&self) -> bool {
+        self.is_software
     }
 
     pub(crate) fn is_emulated(&self) -> bool {

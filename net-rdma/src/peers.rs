@@ -1,8 +1,8 @@
-//! Addresses to which RDMA failed to connect: they get TCP for a while.
+//! Addresses to which RDMA failed to connect, and hosts to which it is lossy, late or flapping: they get TCP for a while.
 
 use reactor::{Backoff, Mono, Retry};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// How long RDMA is not tried after a failure. A client that
 /// has lost its link must go on within a second or two: it goes on over TCP and tries RDMA with a later connection.
@@ -17,6 +17,23 @@ const BUSY_PAUSE: Backoff = Backoff { min_ms: 1_000, max_ms: 32_000 };
 /// Addresses remembered: more than a cluster has cores. Beyond, all are forgotten, and tried once more.
 const PEERS_MAX: usize = 65_536;
 
+/// Stalls after which a host is avoided. One outage causes up to three.
+const STALLS_MAX: u32 = 4;
+/// Stalls within this time count once, as one event hits many connections.
+const SAME_STALL_MS: u64 = 500;
+/// The time without a stall after which they are forgotten.
+const STALLS_FORGOTTEN_MS: u64 = 15_000;
+/// How long such a host is avoided. Each new trial delays a few requests.
+const AVOIDANCE: Backoff = Backoff { min_ms: 60_000, max_ms: 960_000 };
+
+/// The recent waits for a host's acknowledgements.
+#[derive(Default)]
+struct HostStalls {
+    count: u32,
+    last: Mono,
+    avoidance: Retry,
+}
+
 #[derive(Default)]
 struct Pause {
     /// Counts the failures of the path.
@@ -29,12 +46,32 @@ struct Pause {
 
 /// What a core has learnt about its peers.
 #[derive(Default)]
-pub(crate) struct Peers(BTreeMap<SocketAddr, Pause>);
+pub(crate) struct Peers {
+    addresses: BTreeMap<SocketAddr, Pause>,
+    hosts: BTreeMap<IpAddr, HostStalls>,
+}
 
 impl Peers {
     /// Whether to try RDMA with this peer now.
     pub(crate) fn may_try(&self, peer: SocketAddr, now: Mono) -> bool {
-        self.0.get(&peer).is_none_or(|pause| pause.path.is_due(now) && pause.busy.is_due(now))
+        self.addresses.get(&peer).is_none_or(|pause| pause.path.is_due(now) && pause.busy.is_due(now))
+            && self.hosts.get(&peer.ip()).is_none_or(|host| host.avoidance.is_due(now))
+    }
+
+    /// A connection has had to wait for an acknowledgement. Returns whether its host is avoided.
+    pub(crate) fn stalled(&mut self, host: IpAddr, now: Mono) -> bool {
+        self.hosts.retain(|_, stalls| now < stalls.last.plus_ms(2 * AVOIDANCE.max_ms));
+        let stalls = self.hosts.entry(host).or_default();
+
+        if stalls.avoidance.is_due(now) && now >= stalls.last.plus_ms(SAME_STALL_MS) {
+            let is_recent = now < stalls.last.plus_ms(STALLS_FORGOTTEN_MS);
+            stalls.count = if is_recent { stalls.count + 1 } else { 1 };
+            stalls.last = now;
+            if stalls.count >= STALLS_MAX {
+                stalls.avoidance.failed(now, AVOIDANCE);
+            }
+        }
+        !stalls.avoidance.is_due(now)
     }
 
     /// It came to nothing or broke. Returns for how many milliseconds it is not tried again.
@@ -69,23 +106,36 @@ impl Peers {
 
     /// There is a link. Whether it lasts remains to be seen.
     pub(crate) fn works(&mut self, peer: SocketAddr, now: Mono) {
-        if let Some(pause) = self.0.get_mut(&peer) {
+        if let Some(pause) = self.addresses.get_mut(&peer) {
             pause.works.get_or_insert(now);
             pause.busy.succeeded();
         }
     }
 
     fn entry(&mut self, peer: SocketAddr) -> &mut Pause {
-        if self.0.len() >= PEERS_MAX {
-            self.0.clear();
+        if self.addresses.len() >= PEERS_MAX {
+            self.addresses.clear();
         }
-        self.0.entry(peer).or_default()
+        self.addresses.entry(peer).or_default()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_host_is_avoided_after_repeated_stalls_and_not_after_a_burst_or_rare_ones() {
+        let peer: SocketAddr = "10.0.0.1:7700".parse().unwrap();
+        for (interval_ms, expected) in [(1_000, Some(4)), (10, None), (STALLS_FORGOTTEN_MS, None)] {
+            let mut peers = Peers::default();
+            let avoided =
+                (1..100).find(|stall| peers.stalled(peer.ip(), Mono(0).plus_ms(stall * interval_ms)));
+            assert_eq!(avoided, expected);
+            assert_eq!(peers.may_try(peer, Mono(0).plus_ms(63_000)), expected.is_none());
+            assert!(peers.may_try(peer, Mono(0).plus_ms(64_000)));
+        }
+    }
 
     #[test]
     fn a_peer_that_stays_full_is_asked_twice_a_minute() {

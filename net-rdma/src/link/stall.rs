@@ -20,10 +20,10 @@ pub(crate) const SLOW_HOLDING_MUCH_MS: u64 = 5_000;
 pub(crate) const PART_MS: u64 = 2 * STALL_MS;
 
 /// The interval at which `AckWatchdog` is polled while a link has outstanding work.
-pub(crate) const ACK_CHECK_MS: u64 = 100;
-/// Polls without an acknowledgement after which the path counts as dead. A primary pings after 500 ms of silence and drops a member after 1,500, so
-/// this leaves it 300 ms to connect by TCP.
-const ACK_CHECKS_MAX: u32 = 6;
+pub(crate) const ACK_CHECK_MS: u64 = 20;
+/// Polls without an acknowledgement after which the path counts as dead: 700 ms. A primary pings after 500 ms of silence, so it has
+/// connected by TCP long before it would report its peer.
+const ACK_CHECKS_MAX: u32 = 34;
 const NS_PER_MS: u64 = 1_000_000;
 
 /// Notices a dead path before the device does, whose firmware may try for seconds. It counts polls, so a pause of our own loop counts once.
@@ -35,6 +35,12 @@ pub(crate) struct AckWatchdog {
 }
 
 impl AckWatchdog {
+    /// Whether the last poll was the first to find no progress. Devices acknowledge without the peer's CPU, and a saturated path
+    /// still makes progress, so a packet was lost or late.
+    pub(crate) fn has_just_stalled(&self) -> bool {
+        self.progress.is_some() && self.silent_polls == 1
+    }
+
     /// To be called every `ACK_CHECK_MS` while it says `Waiting`.
     pub(crate) fn poll(&mut self, link: &Link) -> StallStatus {
         let progress = (link.outstanding() > 0).then(|| link.progress());

@@ -155,7 +155,7 @@ impl RdmaTransport {
         }
     }
 
-    /// Ends connections of ours whose path is dead, so that the next ones use TCP. Accepted ones are left to their peers: a client that
+    /// Ends connections of ours whose path is dead, lossy or late, so that the next ones use TCP. Accepted ones are left to their peers: a client that
     /// does not poll can run out of receives, and then acknowledges nothing either.
     pub(super) fn check_acknowledgements(&mut self, io: &mut TransportIo<'_>) {
         self.ack_check = None;
@@ -166,7 +166,17 @@ impl RdmaTransport {
                 continue;
             }
 
-            match entry.watchdog.poll(&path.link) {
+            let status = entry.watchdog.poll(&path.link);
+            if let Some(to) = entry.to
+                && entry.watchdog.has_just_stalled()
+                && !path.shared.device.is_software()
+                && self.peers.stalled(to.ip(), io.now)
+            {
+                self.fail(io, slot, CloseReason::Broken(libc::EIO), "acknowledgements are often late");
+                continue;
+            }
+
+            match status {
                 StallStatus::Idle => {}
                 StallStatus::Waiting => self.ack_check = Some(io.now.plus_ms(ACK_CHECK_MS)),
                 StallStatus::TimedOut => {

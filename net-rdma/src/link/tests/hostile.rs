@@ -351,6 +351,11 @@ fn a_dead_path_is_found_within_700_ms_and_a_slow_peer_is_none() {
 
     end.link.push(frame(2, 0, &end.arena)).unwrap();
     end.fill();
-    let looks = (1..20).find(|_| watchdog.poll(&end.link) == StallStatus::TimedOut);
+    let mut stalls = 0;
+    let looks = (1..100).find(|_| {
+        stalls += u32::from(watchdog.has_just_stalled());
+        watchdog.poll(&end.link) == StallStatus::TimedOut
+    });
+    assert_eq!(stalls, 1);
     assert_eq!(looks, Some(700 / ACK_CHECK_MS));
 }
