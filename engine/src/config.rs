@@ -132,27 +132,24 @@ pub const RECONNECT_MIN_MS: u64 = 10;
 /// Longest pause before a peer is connected again: a returning node is found within a quarter of the
 /// time that failover may take.
 pub const RECONNECT_MAX_MS: u64 = 250;
-/// The *reach tick*, at which connections to peers are checked, in milliseconds: a fifteenth of `UNREACHABLE_TICKS`, which bounds
-/// by how much a member is found late.
+/// The *reach tick*, at which connections to peers are checked, in milliseconds.
 pub const REACH_TICK_MS: u64 = 100;
-/// Reach ticks without a frame from a peer after which it is pinged: 500 ms, so that two more fit
-/// into the bound below, and idle connections cost two small frames a second.
+/// Reach ticks without a frame from a peer after which it is pinged: idle connections cost two small frames a second.
 pub const PING_TICKS: u32 = 5;
-/// Reach ticks without a frame from a peer after which it is out of reach: its connection is given up, and its PGs go on
-/// without it. 1.5 s: three pings unanswered; longer than the lease of a node that is dead, which is not for us to
-/// find out, and less than the two seconds within which I/O has to go on.
-pub const UNREACHABLE_TICKS: u32 = 15;
-/// Reach ticks that a peer gets which was out of reach when it was needed last: 500 ms. Each of them stops I/O.
-pub const REJOIN_TICKS: u32 = 5;
-/// Reach ticks that a primary gives a member that is up to join it before it gives the PG away: 500 ms. The director needs a few
-/// milliseconds, unless it holds the member out.
-pub const JOINER_TICKS: u32 = 5;
-/// Reach ticks that a primary gives new connections before it gives the PG away: 200 ms. The old ones may only have stalled, and I/O
-/// still goes on within two seconds.
-pub const RECONNECT_TICKS: u32 = 2;
-/// Reach ticks after which a connection that does not come about is tried again: 1 s. The kernel's next attempt for one whose
-/// first packets were lost would come later and later.
+/// Those after which its connection is replaced, if the kernel is retransmitting.
+pub const STUCK_TICKS: u32 = 10;
+/// Those after which it is replaced in any case. RDMA has fallen back to TCP by then.
+pub const UNANSWERED_TICKS: u32 = 15;
+/// Those after which the peer is reported: several new connections have failed, and I/O can still go on within five seconds.
+pub const SILENT_TICKS: u32 = 25;
+/// Reach ticks after which a connection that does not come about is tried again from another port.
+pub const CONNECT_TICKS: u32 = 2;
+/// The same for a silent peer, and for one attempt in `PATIENT_ATTEMPT_EVERY`, so that a very late path connects too. The kernel's
+/// own attempts would come later and later.
 pub const OPENING_TICKS: u32 = 10;
+pub const PATIENT_ATTEMPT_EVERY: u32 = 6;
+/// Reach ticks between two looks at a sound connection's retransmissions, each of which is a system call.
+pub const LOSS_SAMPLE_TICKS: u32 = 30;
 
 // Listing, recovery, and the background's share.
 

@@ -268,6 +268,22 @@ pub enum ToData {
         /// The pools whose placement groups wait for that, and how many groups each has.
         pools: BTreeMap<PoolId, u32>,
     },
+    /// Whether this node's traffic may be saturating its link, which explains some loss and delay.
+    Loaded(bool),
+    /// A peer that the core has reported as silent is down, or has another session.
+    PeerSession {
+        /// The peer.
+        node: NodeId,
+        /// Its present session.
+        session: Option<SessionId>,
+    },
+    /// A primary is cut off from its members, in a cluster whose older nodes allow no verdict. Answered with `GivesAway`.
+    GiveAway {
+        /// The PG.
+        pg: PgId,
+        /// The epoch for which the message holds.
+        epoch: Epoch,
+    },
     /// Somebody asks for the rates: hand over what was counted. Answered with `Load`.
     TakeLoad,
     /// Finish what is in flight, close the slices, answer `Stopped`.
@@ -281,6 +297,15 @@ pub struct ForgottenObjects {
     pub images: BTreeSet<ImageId>,
     /// Images with objects above their heads, and those heads.
     pub heads: BTreeMap<ImageId, Layer>,
+}
+
+/// What a data core knows of the network.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct CoreLinks {
+    /// The nodes of which it cannot reach some core, each with the session that it knows.
+    pub silent: BTreeSet<(NodeId, Option<SessionId>)>,
+    /// The payload that it has served and pushed in the last second.
+    pub traffic_bytes: u64,
 }
 
 /// What the control core receives.
@@ -352,17 +377,9 @@ pub enum ToControl {
         /// The member's store cannot serve at all: leave it out of `acting` too.
         failed: bool,
     },
-    /// The primary cannot reach a member: give the PG a new epoch without it.
-    Unreachable {
-        /// The PG.
-        pg: PgId,
-        /// The epoch for which the message holds.
-        epoch: Epoch,
-        /// The member.
-        slice: SliceId,
-    },
-    /// The primary cannot reach enough members, and others could serve without it. It has stopped, and never serves
-    /// under this epoch again.
+    /// Sent when it changes, and once a second while a peer is silent.
+    Links(CoreLinks),
+    /// The primary has stopped, and never serves under this epoch again.
     GivesAway {
         /// The PG.
         pg: PgId,

@@ -8,12 +8,13 @@
 //! - There is one `Peer` for each address, and its index never changes.
 //! - Only the connection that its link names speaks for a peer. Each has a higher incarnation than the one before.
 
-use crate::config::{REACH_TICK_MS, REJOIN_TICKS, UNREACHABLE_TICKS};
+use crate::config::{PING_TICKS, REACH_TICK_MS, SILENT_TICKS};
 use crate::msg::Member;
 use crate::session::Conn;
 use crate::shared::Shared;
 use crate::stable::StableQueue;
 use reactor::invariant::OrBug;
+use reactor::probe::LossMeter;
 use reactor::session::{Link, LinkStage};
 use reactor::{ConnId, Env, Frame, Mono};
 use std::net::SocketAddr;
@@ -48,21 +49,18 @@ pub(crate) struct Peer {
     pub(crate) addr: SocketAddr,
     pub(crate) node: NodeId,
     /// Its process, as far as the control core knows.
-    process: Option<SessionId>,
+    pub(crate) process: Option<SessionId>,
     pub(crate) link: Link,
-    /// Some PG needs it. Otherwise the link is down and stays so.
+    /// Some PG needs it, or it is silent. Otherwise the link is down and stays so.
     pub(crate) needed: bool,
     /// Counts the connections, so that the peer can refuse what an older one still delivers.
     incarnation: u64,
     /// Reach ticks since something came from it (`reach`).
     pub(crate) quiet_ticks: u32,
-    /// It was silent for too long, and has answered no ping since. A greeting proves too little: it also passes a path that
-    /// drops large packets.
-    pub(crate) out_of_reach: bool,
     /// Reach ticks since the last attempt to connect.
     pub(crate) state_ticks: u32,
-    /// Pings sent on this connection.
-    pub(crate) pings: u32,
+    /// The loss on this connection.
+    pub(crate) loss: LossMeter,
     pub(crate) stable_queue: StableQueue,
 }
 
@@ -76,9 +74,8 @@ impl Peer {
             needed: true,
             incarnation: 0,
             quiet_ticks: 0,
-            out_of_reach: false,
             state_ticks: 0,
-            pings: 0,
+            loss: LossMeter::default(),
             stable_queue: StableQueue::default(),
         }
     }
@@ -87,7 +84,15 @@ impl Peer {
     pub(crate) fn tick(&mut self) {
         self.quiet_ticks = self.quiet_ticks.saturating_add(1);
         self.state_ticks = self.state_ticks.saturating_add(1);
-        self.out_of_reach |= self.quiet_ticks >= UNREACHABLE_TICKS;
+    }
+
+    pub(crate) fn is_silent(&self) -> bool {
+        self.quiet_ticks >= SILENT_TICKS
+    }
+
+    /// Gives the peer its time anew. It stays quiet enough for its next connection to be tested at full size.
+    pub(crate) fn forget_silence(&mut self) {
+        self.quiet_ticks = self.quiet_ticks.min(PING_TICKS);
     }
 }
 
@@ -111,10 +116,11 @@ impl Shared {
         let has_restarted = peer.process.zip(member.session).is_some_and(|(before, now)| before != now);
         peer.node = member.node;
         peer.process = member.session.or(peer.process);
+        if has_restarted || !peer.needed {
+            peer.forget_silence();
+        }
 
         if !peer.needed {
-            peer.quiet_ticks = peer.quiet_ticks.min(UNREACHABLE_TICKS - REJOIN_TICKS);
-            peer.out_of_reach = false;
             self.connect_peer(env, at);
         } else if has_restarted && let Some(conn) = peer.link.ready() {
             // A host that vanishes does not close its connections.
@@ -128,7 +134,6 @@ impl Shared {
         let conn = peer.link.connect(env, peer.addr);
         peer.needed = true;
         peer.state_ticks = 0;
-        peer.pings = 0;
 
         self.conns.insert(conn, Conn::Peer(at));
         self.wake_in(env, REACH_TICK_MS);

@@ -22,6 +22,7 @@ use crate::msg::{MeshMessage, ToControl};
 use crate::op::{ObjectEntry, Op};
 use crate::peer::Peer;
 use crate::planted::Bug;
+use crate::reach::NetworkState;
 use crate::read_quota::ReadQuota;
 use crate::rights::ImageNames;
 use crate::rounds::Rounds;
@@ -60,6 +61,7 @@ pub(crate) struct Shared {
     pub(crate) fairness: Fairness,
     pub(crate) peers: Vec<Peer>,
     pub(crate) peer_index: BTreeMap<SocketAddr, usize>,
+    pub(crate) network: NetworkState,
     // Memory for all primaries, bounded per core. Each adds and removes its entries through `slab::Owned`.
     pub(crate) ops: Slab<Op>,
     pub(crate) entries: Slab<ObjectEntry>,
@@ -139,6 +141,7 @@ impl Shared {
             fairness: Fairness::new(CLIENT_OPS_MAX),
             peers: Vec::new(),
             peer_index: BTreeMap::new(),
+            network: NetworkState::default(),
             ops: Slab::with_capacity(CLIENT_OPS_MAX + PURGE_PARALLEL),
             entries: Slab::with_capacity(CLIENT_OPS_MAX),
             entry_index: Table::with_capacity_and_hasher(CLIENT_OPS_MAX * 2, Default::default()),

@@ -23,6 +23,7 @@ use crate::opening::OpeningDisks;
 use crate::orphans;
 use crate::own_group::OwnGroup;
 use crate::pg_requests::PgRequests;
+use crate::probes::Probes;
 use crate::quotas::Quotas;
 use crate::reconciler::Reconciler;
 use crate::restored::Inventories;
@@ -124,6 +125,7 @@ pub struct ControlCore {
 
     // Clients and other nodes.
     pub(crate) server: Server,
+    pub(crate) probes: Probes,
     pub(crate) secrets: Secrets,
     pub(crate) mounts: MountPublisher,
     pub(crate) stall_publisher: StallPublisher,
@@ -174,6 +176,7 @@ impl ControlCore {
             own_group: OwnGroup::default(),
             links: Vec::new(),
             server: Server::default(),
+            probes: Probes::default(),
             secrets: Secrets::default(),
             http: Http::new(config.metrics_token.clone()),
             scrapes: BTreeMap::new(),
@@ -284,6 +287,7 @@ impl ControlCore {
         self.poll_secrets_file(env);
         self.report_denials(now);
         self.http.on_tick(env);
+        self.tick_probes(env);
 
         self.stats.set_shortage(env.shortage());
         self.update_may_found(env);
@@ -315,6 +319,15 @@ impl ControlCore {
         self.prune_links(env);
     }
 
+    fn tick_probes(&mut self, env: &mut dyn Env) {
+        let node = self.config.node;
+        self.probes.on_tick(env, &self.view, node, &mut self.feed);
+
+        if self.registrar.is_registered() && env.now() < self.authority_until && self.incoming.is_empty() {
+            self.probes.act_without_verdict(env, &self.view, node, &mut self.pg_requests, &mut self.feed);
+        }
+    }
+
     fn on_accepted(&mut self, env: &mut dyn Env, conn: ConnId, token: Token, from: SocketAddr) {
         match token {
             CONTROL_LISTENER => self.server.accept(env, conn, from),
@@ -328,6 +341,7 @@ impl ControlCore {
 
     fn on_connected(&mut self, env: &mut dyn Env, conn: ConnId) {
         let me = self.identity(env.now());
+        self.probes.on_connected(env, &me, conn);
         if let Some(link) = self.links.iter_mut().find(|link| link.owns(conn)) {
             link.on_connected(env, &me);
         } else if let MetaRoute::Remote(uplink) = &mut self.meta
@@ -339,6 +353,7 @@ impl ControlCore {
 
     fn on_closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {
         self.server.on_closed(conn, reason);
+        self.probes.on_closed(env.now(), conn, reason);
         self.http.closed(conn);
         if let Some(link) = self.links.iter_mut().find(|link| link.owns(conn)) {
             let is_gone = link.on_closed(env, reason);
@@ -355,6 +370,10 @@ impl ControlCore {
 
     fn on_frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: &Frame) {
         let me = self.identity(env.now());
+        if self.probes.on_frame(env, &me, conn, frame) {
+            return;
+        }
+
         if let Some(link) = self.links.iter_mut().find(|link| link.owns(conn)) {
             let voter = link.peer();
             match link.on_frame(env, &me, frame) {
@@ -465,9 +484,6 @@ impl ControlCore {
                 let request = if failed { PgRequest::Failed } else { PgRequest::OutOfSync };
                 requests.add(pg, epoch, slice, request);
             }
-            ToControl::Unreachable { pg, epoch, slice } => {
-                requests.add(pg, epoch, slice, PgRequest::Unreachable)
-            }
             ToControl::Behind { pg, epoch, slice } => requests.add(pg, epoch, slice, PgRequest::Behind),
             ToControl::Renew { pg, epoch, slice, above } => {
                 requests.add(pg, epoch, slice, PgRequest::Renew { above })
@@ -484,6 +500,7 @@ impl ControlCore {
             ToControl::Forgotten(report) => self.skips.on_report(report),
             ToControl::RecordsSeen(revision) => self.feed.fence.on_answer(from, revision),
             ToControl::Load(load) => self.serve(env, |server, context| server.on_load(context, from, &load)),
+            ToControl::Links(links) => self.probes.on_core_links(&self.view, &mut self.feed, from, links),
             ToControl::Denied(denials) => self.server.denials_mut().merge(denials),
             ToControl::PeerRefused { node } => {
                 self.on_unreachable(env, node);

@@ -65,6 +65,8 @@ pub enum Requester {
     SplitReport,
     /// The stalled requests of this node's clients.
     ClientStalls,
+    /// This node's faulty links.
+    LinkReport,
     /// The mounts among this node's clients.
     Mounts,
     /// What a scrub found.
@@ -517,6 +519,10 @@ impl ControlCore {
             self.submit(env, Requester::ClientStalls, request);
         }
 
+        if let Some(request) = self.probes.plan(&self.view, node, session, now) {
+            self.submit(env, Requester::LinkReport, request);
+        }
+
         self.plan_split_reports(env);
         if let Some(request) = self.stats.plan(node, session, now, env.wall()) {
             self.submit(env, Requester::Stats(session), request);
@@ -591,6 +597,7 @@ impl ControlCore {
         tracing::info!(node = %self.config.node, %session, "registered");
         self.feed.open(&self.view, session);
         self.stats.restart();
+        self.probes.on_registered(env);
 
         self.publish_awaited(env.now());
         self.config.status.set(|status| {
@@ -639,6 +646,7 @@ impl ControlCore {
             Requester::Salvage => self.damaged.on_reply(),
             Requester::ClientStalls => self.stall_publisher.on_reply(),
             Requester::GenerationMarks => self.marks.on_reply(),
+            Requester::LinkReport => self.probes.on_reply(),
             Requester::Usage => self.quotas.on_reply(),
             Requester::NewDisk(disk) => self.new_disks.on_reply(disk, &reply, now),
             Requester::OpenedDisk => self.opening.on_reply(now),

@@ -12,6 +12,7 @@
 //! | what keeps data safe across failures | `lease`, `registration`, `claims`, `fence`, `barrier`, `director::decide` |
 //! | the route to the metadata | `voters`, `links`, `own_group`, `mirror` |
 //! | the data cores | `feed`, `pg_requests`, `scrubs`, `stats`, `quotas` |
+//! | the links to other nodes | `probes` |
 //! | the node's disks | `own_slices`, `opening`, `new_disks`, `damaged` |
 //! | untrusted peers | `server`, `secrets`, `pages` |
 //! | the leader's work | `director`, `reconciler`, `retention`, `expiry` |
@@ -42,6 +43,7 @@ mod identity;
 mod layout;
 mod layout_metrics;
 mod lease;
+mod link_metrics;
 mod links;
 pub mod marks;
 mod metrics;
@@ -55,6 +57,7 @@ mod own_group;
 mod own_slices;
 mod pages;
 mod pg_requests;
+mod probes;
 mod problem_metrics;
 mod quotas;
 mod readers;

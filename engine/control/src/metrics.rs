@@ -55,6 +55,7 @@ pub struct ControlMetrics {
     pub(crate) thresholds: GaugeVec,
     pub(crate) failed_slices: IntGaugeVec,
     pub(crate) layout: crate::layout_metrics::LayoutMetrics,
+    pub(crate) links: crate::link_metrics::LinkMetrics,
     pub(crate) space: crate::space_metrics::SpaceMetrics,
     registry: Registry,
 }
@@ -149,6 +150,7 @@ impl ControlMetrics {
                 registered(registry, IntGaugeVec::new(opts, &["slice", "disk", "path", "reason"])?)?
             },
             layout: crate::layout_metrics::LayoutMetrics::new(registry)?,
+            links: crate::link_metrics::LinkMetrics::new(registry)?,
             space: crate::space_metrics::SpaceMetrics::new(registry)?,
             registry: registry.clone(),
         };

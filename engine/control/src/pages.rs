@@ -123,6 +123,7 @@ impl ControlCore {
         {
             metrics.closed.with_label_values(&[reason]).set(int(count));
         }
+        metrics.links.set(&self.probes);
         metrics.loop_lag.set(self.lag_ns as f64 / NS_PER_S as f64);
     }
 

@@ -37,7 +37,11 @@ fn dropped() -> (Rig, usize, (CoreId, PgId), usize) {
         .unwrap();
     assert!(!update.awaits_dropped);
     let slice = update.members.iter().find(|m| m.node.0 == member).unwrap().slice;
-    rig.tell(nodes[other], core.0, ToControl::Unreachable { pg, epoch: update.record.epoch, slice });
+    rig.tell(
+        nodes[other],
+        core.0,
+        ToControl::OutOfSync { pg, epoch: update.record.epoch, slice, failed: true },
+    );
     rig.until(100, "dropped", |rig| !fed(rig, nodes[other])[&(core, pg)].record.acting.contains(&slice));
     rig.run(30);
     assert!(fed(&rig, nodes[other])[&(core, pg)].awaits_dropped);

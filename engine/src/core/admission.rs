@@ -79,7 +79,7 @@ impl DataCore {
             FrameKind::Zero => OpKind::Zero,
             FrameKind::Delete => OpKind::Delete,
             FrameKind::List => return self.scan_image(env, conn, &header),
-            FrameKind::Ping => return self.shared.answer_status(env, conn, &header, Status::Ok),
+            FrameKind::Ping => return self.shared.answer_client_ping(env, conn, &header),
             kind if !kind.is_reply() && !matches!(kind, FrameKind::Control | FrameKind::Hello) => {
                 return self.shared.answer_status(env, conn, &header, Status::Invalid);
             }

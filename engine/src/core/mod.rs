@@ -16,6 +16,7 @@ mod disk_health;
 mod fairness;
 mod forgotten;
 mod gather;
+mod give_away;
 mod images;
 mod in_flight;
 mod inventory;
@@ -26,7 +27,6 @@ mod orphans;
 mod peer;
 mod pg;
 mod prefetch;
-mod reach;
 mod read_quota;
 mod reopen;
 mod report;
@@ -145,7 +145,7 @@ impl DataCore {
         if self.shared.watches_peers() {
             if now >= self.reach_at {
                 self.reach_at = now.plus_ms(REACH_TICK_MS);
-                self.poll_peers(env);
+                self.shared.poll_peers(env);
             }
             next = next.min(self.reach_at);
         }
@@ -163,6 +163,7 @@ impl DataCore {
         self.shared.expire_hellos(env);
         self.shared.publish_denials();
         self.forget_peers(env);
+        self.shared.publish_traffic();
 
         self.lower_in_flight_bounds();
         self.shared.rest_stores(env);
@@ -193,6 +194,9 @@ impl DataCore {
             ToData::Lease { until } => self.shared.lease_until = until,
             ToData::Identity { session } => {
                 self.process = Some(session);
+                for peer in &mut self.shared.peers {
+                    peer.forget_silence();
+                }
                 self.shared.cluster_settings.is_awaited = false;
                 self.reconsider_all(env);
                 self.schedule_orphan_sweep(env);
@@ -225,6 +229,9 @@ impl DataCore {
             ToData::GiveUp { slice, why, fault } => self.on_give_up(env, slice, why, fault),
             ToData::Salvage { slice } => self.salvage_slice(env, slice),
             ToData::Forget { slice } => self.shared.metrics.forget(slice),
+            ToData::Loaded(is_loaded) => self.shared.network.is_loaded = is_loaded,
+            ToData::PeerSession { node, session } => self.shared.on_peer_session(node, session),
+            ToData::GiveAway { pg, epoch } => self.on_cut_off(env, pg, epoch),
             ToData::TakeLoad => {
                 let load = self.shared.meter.get_or_insert_with(|| Box::new(LoadMeter::new())).take();
                 self.shared.send_control(ToControl::Load(Box::new(load)));

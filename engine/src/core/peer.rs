@@ -15,7 +15,7 @@ impl DataCore {
         let Some(peer) = self.shared.peers.get_mut(at).or_bug() else { return };
         match peer.link.stage() {
             LinkStage::Up(conn) if conn == from => {
-                self.note_peer_alive(env, at, frame.header.kind);
+                peer.quiet_ticks = 0;
                 self.route_reply(env, at, frame);
             }
             LinkStage::Greeting(conn) if conn == from => self.on_peer_hello(env, at, &frame),
@@ -33,14 +33,9 @@ impl DataCore {
             Some(Err(why)) => {
                 return tracing::warn!(addr = %peer.addr, node = %peer.node, %why, "peer does not welcome us");
             }
-            Some(Ok(_)) => {
-                peer.quiet_ticks = 0;
-                peer.link.failures = 0;
-            }
+            Some(Ok(_)) => peer.link.failures = 0,
         }
-        if peer.out_of_reach {
-            self.ping_peer(env, at);
-        }
+        self.shared.test_new_connection(env, at);
 
         self.shared.metrics.peers_up.add(1);
         self.step_all(env, |primary| primary.uses_peer(at), || PgEvent::PeerUp(at));
@@ -68,7 +63,7 @@ impl DataCore {
         }
     }
 
-    /// Lets go of peers that no PG needs.
+    /// Lets go of peers that no PG needs, unless they are silent.
     pub(crate) fn forget_peers(&mut self, env: &mut dyn Env) {
         let mut needed = vec![false; self.shared.peers.len()];
         for (_, pg) in self.pgs.iter() {
@@ -80,7 +75,7 @@ impl DataCore {
         }
 
         for (peer, needed) in self.shared.peers.iter_mut().zip(needed) {
-            if needed {
+            if needed || peer.is_silent() {
                 continue;
             }
             if peer.link.ready().is_some() {

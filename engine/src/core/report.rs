@@ -1,11 +1,11 @@
 //! What the core tells the control core about its PGs and members, and the gauges.
 
 use super::DataCore;
+use super::give_away::SLICE_FAILED;
 use crate::msg::ToControl;
 use crate::op::OpStage;
 use crate::pg_state::{PG_FLAGS, PG_STATES};
 use crate::primary::{PgEvent, PgJob};
-use crate::reach::SLICE_FAILED;
 use crate::slab::Key;
 use crate::slices::SliceState;
 use reactor::invariant::OrBug;

@@ -4,11 +4,11 @@
 //! stepped down, or has given that work up. Changes in the own store are the exception, as their entries stay until they end.
 
 use super::DataCore;
+use super::give_away::SLICE_FAILED;
 use crate::member_set::MemberSet;
 use crate::op::{Op, OpStage};
 use crate::peer::request;
 use crate::primary::{PgContext, PgEvent, PgPhase, Primary, StepOutcome};
-use crate::reach::{CUT_OFF, SLICE_FAILED};
 use crate::slab::Key;
 use crate::slices::SliceLife;
 use crate::ticket;
@@ -40,15 +40,12 @@ impl DataCore {
         let Some((primary, mut cx)) = self.enter(env, pg) else { return false };
         primary.step(event, &mut cx);
 
-        let StepOutcome { activated, scans, cut_off, again } = cx.outcome;
+        let StepOutcome { activated, scans, again } = cx.outcome;
         if activated {
             self.recheck_queue(env, pg);
         }
         if scans {
             self.pump_scans(env);
-        }
-        if cut_off {
-            self.give_away(env, pg, CUT_OFF);
         }
         again
     }

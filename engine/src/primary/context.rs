@@ -19,8 +19,6 @@ pub(crate) struct StepOutcome {
     pub(crate) activated: bool,
     /// It has joined the round of scans, which need not wait for the end of the batch.
     pub(crate) scans: bool,
-    /// It is cut off from its members and gives the PG away.
-    pub(crate) cut_off: bool,
     /// It wants another turn of the same job.
     pub(crate) again: bool,
 }

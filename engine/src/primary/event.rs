@@ -60,12 +60,6 @@ pub(crate) enum PgEvent<'a> {
     /// The connection to this peer is up.
     PeerUp(usize),
     PeerDown(usize),
-    /// Some peer has been silent for too long.
-    PeerSilent,
-    /// While one peer is silent, another has sent its first frame of this tick.
-    PeerHeard,
-    /// A peer is within reach again.
-    PeerBack,
     /// Members that did not activate are asked again.
     RetryLinks,
     /// Once per tick: requests to the control core that are still open are sent again.
@@ -138,9 +132,6 @@ impl Primary {
 
             PgEvent::PeerUp(peer) => self.on_peer_up(cx, peer),
             PgEvent::PeerDown(peer) => self.on_peer_down(cx, peer),
-            PgEvent::PeerSilent => self.on_peer_silent(cx),
-            PgEvent::PeerHeard => self.publish_unreachable(cx),
-            PgEvent::PeerBack => self.peering.reset_cut_off(),
             PgEvent::RetryLinks => self.activate_members(cx),
             PgEvent::Repeat => self.republish(cx),
             PgEvent::Tick => self.on_tick(cx),

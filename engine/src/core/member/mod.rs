@@ -91,7 +91,7 @@ impl DataCore {
             | FrameKind::SubSeal
             | FrameKind::SubDigests
             | FrameKind::SubLookup => {}
-            FrameKind::Ping => return self.shared.answer_status(env, conn, &frame.header, Status::Ok),
+            FrameKind::Ping => return self.shared.answer_ping(env, conn, &frame.header),
             FrameKind::SubStable => return self.on_stable(env, conn, &frame),
             FrameKind::Read | FrameKind::Write | FrameKind::Zero | FrameKind::Delete => {
                 return self.shared.answer_status(env, conn, &frame.header, Status::Invalid);

@@ -188,8 +188,6 @@ pub(crate) struct MemberState {
 
     // What the control core has been sent.
     desync: Option<Desync>,
-    /// It was reported as unreachable in this tick.
-    pub(crate) is_reported_unreachable: bool,
     /// It was reported as caught up in this tick.
     is_announced: bool,
     /// It was reported as caught up under this epoch.
@@ -360,7 +358,6 @@ impl MemberState {
     /// Lets the reports about this member be sent again, in case they were lost.
     pub(crate) fn expire_reports(&mut self) {
         self.is_announced = false;
-        self.is_reported_unreachable = false;
     }
 
     /// Takes over the comparison from the same member's state in the previous epoch. Returns false if that cannot be trusted.

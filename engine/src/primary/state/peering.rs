@@ -44,8 +44,6 @@ pub(crate) struct Peering {
     /// A member has shown a newer epoch, so nothing more is started under this one.
     is_superseded: bool,
     superseded_ticks: u32,
-    /// Ticks in which the others could serve without the primary, and it could not without them.
-    cut_off_ticks: u32,
     /// The highest epoch in any version on any member.
     highest_epoch: Epoch,
     own_list: OwnList,
@@ -132,7 +130,6 @@ impl Peering {
         holds(self.has_served);
         self.phase = PgPhase::Activating;
         self.is_superseded = false;
-        self.cut_off_ticks = 0;
         self.own_list = OwnList::default();
     }
 
@@ -180,15 +177,5 @@ impl Peering {
         self.superseded_ticks += 1;
         self.is_superseded = self.superseded_ticks < SUPERSEDED_TICKS_MAX;
         !self.is_superseded
-    }
-
-    /// Counts a tick of being cut off, and returns their number.
-    pub(crate) fn count_cut_off_tick(&mut self) -> u32 {
-        self.cut_off_ticks += 1;
-        self.cut_off_ticks
-    }
-
-    pub(crate) fn reset_cut_off(&mut self) {
-        self.cut_off_ticks = 0;
     }
 }

@@ -1,0 +1,278 @@
+//! Measures this node's links to the others, and publishes the faulty ones for the leader to decide on.
+//!
+//! Each node probes one data core of each other node that has disks, at the address that data takes, whether or not a PG uses the
+//! link. So a verdict needs one round of reports, and an excluded node is tried without clients' requests. The data cores add the
+//! peers that only they miss (`engine::reach`).
+//!
+//! # Invariants
+//!
+//! - Nothing is written while all links are sound, or for a peer that is simply down.
+//! - Silence counts only within one session of each end. Other faults count within one process of the peer.
+//! - At most one write is in flight, and none is made for a changed figure alone.
+
+mod fallback;
+mod load;
+
+use crate::feed::Feed;
+use crate::identity::NodeIdentity;
+use crate::records::{put_leased, while_live};
+use crate::view::View;
+use engine::ToData;
+use engine::msg::CoreLinks;
+use fallback::Fallback;
+use load::LoadGauge;
+use placement::Node;
+use placement::connectivity::{LinkFault, LinkPath, LinkReport, PeerFault, link_report_key};
+use reactor::probe::{PathFault, PathProber, ProbeOptions};
+use reactor::session::Identity;
+use reactor::{CloseReason, ConnId, Env, Frame, Mono, Retry};
+use std::collections::BTreeMap;
+use std::mem::discriminant;
+use std::net::SocketAddr;
+use wire::control::{MetaRequest, Role, Write};
+use wire::{CoreId, NodeId, SessionId};
+
+/// How many peers get a probe of full size in each round, on average: 100 KB/s, however large the cluster is.
+const FULL_SIZE_PER_ROUND: u32 = 2;
+/// The shortest time between two writes of the report.
+const WRITE_INTERVAL_MS: u64 = 100;
+
+/// Another node.
+struct ProbedNode {
+    prober: PathProber,
+    path: LinkPath,
+    /// This node has no disks. It may be far away or behind a firewall by design, so only a change for the worse is a fault.
+    is_from_witness: bool,
+    /// `None` while it is down.
+    session: Option<SessionId>,
+    process: Option<SessionId>,
+}
+
+impl ProbedNode {
+    fn fault(&self, is_missed_by_a_core: bool) -> Option<LinkFault> {
+        match self.prober.fault().map(link_fault) {
+            _ if self.is_from_witness && self.prober.answered_at().is_none() => None,
+            Some(LinkFault::Late { .. }) if self.is_from_witness && !self.prober.has_been_prompt() => None,
+            Some(LinkFault::Silent | LinkFault::Unresponsive) if self.session.is_none() => None,
+            Some(fault) if fault.is_cut() => Some(fault),
+            _ if is_missed_by_a_core => Some(LinkFault::Silent),
+            fault => fault,
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Probes {
+    peers: BTreeMap<NodeId, ProbedNode>,
+    /// The last report of each data core.
+    cores: BTreeMap<CoreId, CoreLinks>,
+    load: LoadGauge,
+    report: LinkReport,
+    /// How many entries all nodes' reports had at the last tick.
+    reported_links: usize,
+    retry: Retry,
+    fallback: Fallback,
+}
+
+impl Probes {
+    pub(crate) fn report(&self) -> &LinkReport {
+        &self.report
+    }
+
+    pub(crate) fn slowest_round_trip_ns(&self) -> u64 {
+        let live = self.peers.values().filter(|peer| peer.session.is_some());
+        live.map(|peer| peer.prober.round_trip_ns()).max().unwrap_or_default()
+    }
+
+    pub(crate) fn on_tick(&mut self, env: &mut dyn Env, view: &View, own: NodeId, feed: &mut Feed) {
+        self.follow_view(env, view, own);
+
+        let traffic_bytes = self.cores.values().map(|core| core.traffic_bytes).sum();
+        if let Some(is_loaded) = self.load.update(env.now(), traffic_bytes) {
+            feed.replace(|| ToData::Loaded(is_loaded));
+        }
+
+        let full_size_every = (self.peers.len() as u32).div_ceil(FULL_SIZE_PER_ROUND);
+        let options = ProbeOptions { full_size_every, is_loaded: self.load.is_loaded() };
+        let reported_links = view.connectivity.reports().values().map(|report| report.peers.len()).sum();
+        let mut has_new_suspicion = reported_links > self.reported_links;
+        self.reported_links = reported_links;
+
+        for peer in self.peers.values_mut() {
+            // The process is gone. Its successor will register.
+            if peer.session.is_none() && peer.prober.is_refused() {
+                continue;
+            }
+            let was_overdue = peer.prober.is_overdue();
+            peer.prober.poll(env, options);
+            has_new_suspicion |= peer.prober.is_overdue() && !was_overdue;
+        }
+
+        // The links that one fault has hit should reach the leader together.
+        if has_new_suspicion {
+            self.expedite(env);
+        }
+        self.update_report();
+    }
+
+    fn expedite(&mut self, env: &mut dyn Env) {
+        for peer in self.peers.values_mut() {
+            peer.prober.expedite(env);
+        }
+    }
+
+    fn follow_view(&mut self, env: &mut dyn Env, view: &View, own: NodeId) {
+        let Some(own) = view.nodes().get(&own) else { return };
+        self.peers.retain(|id, peer| {
+            let addr = view.nodes().get(id).and_then(|node| probed_address(own, node));
+            let has_restarted = view.live().get(id).is_some_and(|live| Some(live.process()) != peer.process);
+            let stays = addr == Some(peer.prober.addr()) && !has_restarted;
+            if !stays {
+                peer.prober.close(env);
+            }
+            stays
+        });
+
+        for node in view.nodes().values() {
+            let Some(addr) = probed_address(own, node) else { continue };
+            let live = view.live().get(&node.id);
+            let peer = self.peers.entry(node.id).or_insert_with(|| ProbedNode {
+                prober: PathProber::new(node.id, addr),
+                path: if node.cores.contains(&addr) { LinkPath::Public } else { LinkPath::Cluster },
+                is_from_witness: false,
+                session: None,
+                process: live.map(|live| live.process()),
+            });
+
+            let session = live.map(|live| live.session);
+            if session.is_some() && session != peer.session {
+                peer.prober.restart_wait(env);
+            }
+            peer.session = session;
+            peer.is_from_witness = own.disks.is_empty();
+        }
+    }
+
+    fn update_report(&mut self) {
+        self.report.peers.retain(|node, _| self.peers.contains_key(node));
+
+        for (node, peer) in &self.peers {
+            let is_missed = peer.session.is_some()
+                && self.cores.values().any(|core| core.silent.contains(&(*node, peer.session)));
+            let fault = peer.fault(is_missed);
+            let reported_kind = self.report.peers.get(node).map(|entry| discriminant(&entry.fault));
+            if fault.as_ref().map(discriminant) == reported_kind {
+                continue;
+            }
+
+            if let Some(fault) = fault {
+                tracing::warn!(peer = %node, addr = %peer.prober.addr(), "the link {fault}");
+                self.report.peers.insert(*node, PeerFault { fault, path: peer.path });
+            } else {
+                tracing::info!(peer = %node, "the link is no longer reported");
+                self.report.peers.remove(node);
+            }
+        }
+    }
+
+    /// Takes a data core's report, and tells it which of its silent peers have gone or come back since.
+    pub(crate) fn on_core_links(&mut self, view: &View, feed: &mut Feed, core: CoreId, links: CoreLinks) {
+        for &(node, known) in &links.silent {
+            let session = view.live().get(&node).map(|live| live.session);
+            if session.is_none() || session != known {
+                feed.try_send(core, ToData::PeerSession { node, session });
+            }
+        }
+        self.cores.insert(core, links);
+    }
+
+    /// This node may have been cut off until now, which is no fault of its peers.
+    pub(crate) fn on_registered(&mut self, env: &mut dyn Env) {
+        self.cores.clear();
+        for peer in self.peers.values_mut() {
+            peer.prober.restart_wait(env);
+        }
+        self.update_report();
+    }
+
+    /// The write that is due. The view shows whether it has succeeded.
+    pub(crate) fn plan(
+        &mut self,
+        view: &View,
+        node: NodeId,
+        session: SessionId,
+        now: Mono,
+    ) -> Option<MetaRequest> {
+        let wanted = Some(&self.report).filter(|report| !report.peers.is_empty());
+        if view.connectivity.reports().get(&node) == wanted || !self.retry.is_due(now) {
+            return None;
+        }
+        self.retry.schedule(now.plus_ms(WRITE_INTERVAL_MS));
+        self.retry.started();
+
+        let key = link_report_key(node);
+        let write = match wanted {
+            Some(report) => put_leased(key, report, session),
+            None => Write::Delete { key },
+        };
+        Some(MetaRequest::Txn { compares: vec![while_live(node, session)], writes: vec![write] })
+    }
+
+    pub(crate) fn on_reply(&mut self) {
+        self.retry.ended();
+    }
+
+    fn prober_of(&mut self, conn: ConnId) -> Option<&mut PathProber> {
+        self.peers.values_mut().map(|peer| &mut peer.prober).find(|prober| prober.owns(conn))
+    }
+
+    pub(crate) fn on_connected(&mut self, env: &mut dyn Env, me: &NodeIdentity, conn: ConnId) {
+        if let Some(prober) = self.prober_of(conn) {
+            prober.on_connected(env, &data_identity(me));
+        }
+    }
+
+    /// Returns whether the frame has come on a connection of the probes.
+    pub(crate) fn on_frame(
+        &mut self,
+        env: &mut dyn Env,
+        me: &NodeIdentity,
+        conn: ConnId,
+        frame: &Frame,
+    ) -> bool {
+        let Some(prober) = self.prober_of(conn) else { return false };
+        prober.on_frame(env, &data_identity(me), frame);
+        true
+    }
+
+    pub(crate) fn on_closed(&mut self, now: Mono, conn: ConnId, reason: CloseReason) {
+        if let Some(prober) = self.prober_of(conn) {
+            prober.on_closed(now, reason);
+        }
+    }
+}
+
+/// Probes greet as a data core does, so every release answers them.
+fn data_identity(me: &NodeIdentity) -> Identity<'static> {
+    Identity { key: me.key, ..Identity::new(Some(me.cluster), Role::Node(me.node), me.session) }
+}
+
+/// Where `own` probes `peer`. Different nodes take different cores.
+fn probed_address(own: &Node, peer: &Node) -> Option<SocketAddr> {
+    if own.id == peer.id || peer.disks.is_empty() {
+        return None;
+    }
+    let cores = peer.cores_for(own);
+    cores.get((own.id.0 as usize).checked_rem(cores.len())?).copied()
+}
+
+fn link_fault(fault: PathFault) -> LinkFault {
+    match fault {
+        PathFault::Silent => LinkFault::Silent,
+        PathFault::Unresponsive => LinkFault::Unresponsive,
+        PathFault::LargePacketsLost { mtu } => LinkFault::NoLargePackets { mtu },
+        PathFault::Flapping => LinkFault::Flapping,
+        PathFault::Lossy { per_mille } => LinkFault::Lossy { percent: per_mille.div_ceil(10) as u8 },
+        PathFault::Late { round_trip_us } => LinkFault::Late { ms: round_trip_us / 1000 },
+    }
+}
