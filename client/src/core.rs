@@ -14,12 +14,14 @@ use crate::op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Tick
 use crate::open::{OpenRequest, Openings};
 use crate::options::{OpenMode, Options};
 use crate::pin::FencingToken;
+use crate::reach::{LeaderNote, PROBE_TICK_MS, Reach};
 use crate::scan::{ImageScan, ScanResult, ScanWindow};
 use crate::stalls::{StallNote, Stalls};
 use crate::subscriptions::{Subscriber, Subscription};
 use crate::usage::ImageUsage;
 use crate::watch::Watch;
 use placement::Program;
+use placement::connectivity::LinkFault;
 use placement::stalls::Blocker;
 use reactor::{CloseReason, ConnId, Env, Event, Frame, Mono, Service, Token, frames};
 use std::collections::BTreeMap;
@@ -51,6 +53,7 @@ pub struct ClientCore {
     openings: Openings,
     holds: Holds,
     stalls: Stalls,
+    reach: Reach,
     watch: Option<Watch>,
     /// The caller's own metadata requests.
     meta_calls: BTreeMap<CallId, AdminTicket>,
@@ -69,6 +72,7 @@ impl ClientCore {
             openings: Openings::default(),
             holds: Holds::new(),
             stalls: Stalls::default(),
+            reach: Reach::default(),
             watch: None,
             meta_calls: BTreeMap::new(),
             armed: None,
@@ -353,6 +357,22 @@ impl ClientCore {
         self.stalls.add_note(now, note);
     }
 
+    /// Has a leader probed if calls wait for it, and reported if it is missed. A gateway calls this a few times a second.
+    pub fn note_leader(&mut self, env: &mut dyn Env, note: LeaderNote) {
+        self.reach.note_leader(note);
+        self.arm_timer(env);
+    }
+
+    /// Has a few nodes probed although no request waits. The client must follow the nodes' records.
+    pub fn set_checks_isolation(&mut self, is_wanted: bool) {
+        self.reach.checks_isolation = is_wanted;
+    }
+
+    /// What is wrong with this host's links to most nodes, as far as they are probed.
+    pub fn isolation(&self) -> Option<LinkFault> {
+        self.reach.isolation()
+    }
+
     /// `note_stall` for changes that have failed for lack of space, and that the caller keeps trying.
     pub fn note_space_wait(&mut self, image: ImageHandle, count: u32, waited_ms: u64) {
         let Some(info) = self.info(image) else { return };
@@ -452,7 +472,8 @@ impl ClientCore {
 
     #[inline]
     fn arm_timer(&mut self, env: &mut dyn Env) {
-        let next_tick = env.now().plus_ms(if self.needs_fast_ticks() { TICK_BUSY_MS } else { TICK_IDLE_MS });
+        let usual_ms = if self.needs_fast_ticks() { TICK_BUSY_MS } else { TICK_IDLE_MS };
+        let next_tick = env.now().plus_ms(if self.reach.is_probing() { PROBE_TICK_MS } else { usual_ms });
         let at = [self.cx.io.wake_at(), self.cx.control.wake_at()]
             .into_iter()
             .flatten()
@@ -474,7 +495,10 @@ impl ClientCore {
             self.cx.io.abort_all(env, IoError::REJECTED);
         }
 
-        // Stalls are sampled first, since the tick takes parts from where they wait.
+        // Waits are sampled first, since the tick takes parts from where they wait.
+        if self.reach.tick(env, &mut self.cx) {
+            self.stalls.set_misses(self.reach.report());
+        }
         self.stalls.tick(env, &self.cx);
         self.cx.io.tick(env, is_late);
         self.holds_volume = self.cx.io.images.holds_volume();
@@ -588,7 +612,7 @@ impl ClientCore {
             FrameKind::Pong if control.owns(conn) => control.on_pong(env.now()),
             FrameKind::Pong => {
                 if let Some((_, peer)) = io.peers.by_conn(conn) {
-                    peer.link.record_activity(env.now());
+                    peer.on_answer(env.now());
                 }
             }
             // A peer can send any frame, and the rest is not for clients.
@@ -643,6 +667,9 @@ impl Service for ClientCore {
     fn event(&mut self, env: &mut dyn Env, event: Event) {
         self.cx.io.set_now(env.now());
         if self.cx.control.intercept(env, &event, &mut self.cx.identity) {
+            return;
+        }
+        if self.reach.is_probing() && self.reach.intercept(env, &event, &self.cx.identity) {
             return;
         }
 

@@ -81,6 +81,12 @@ impl ClientIdentity {
         Identity { encrypts: plane == Plane::Control, ..self.identity }
     }
 
+    /// Probers have a session of their own, since a peer keeps only the newest connection of each.
+    pub(crate) fn of_probers(&self, plane: Plane) -> Identity<'static> {
+        let claim = SessionClaim(!self.identity.claim.0);
+        Identity { claim, session: claim.session(), ..self.on(plane) }
+    }
+
     /// Binds the client to what a node has named, unless it is bound already.
     pub(crate) fn bind(&mut self, cluster: Option<ClusterId>, group: Option<GroupId>) {
         self.identity.cluster = self.identity.cluster.or(cluster);

@@ -29,6 +29,7 @@ mod route;
 mod send;
 mod stalled;
 mod step;
+mod waits;
 
 use crate::bounds::{IN_FLIGHT_MAX, OPS_MAX, PARTS_MAX};
 use crate::error::IoError;

@@ -50,6 +50,7 @@ mod peer;
 mod pin;
 #[doc(hidden)]
 pub mod planted;
+mod reach;
 mod scan;
 mod share;
 mod slab;
@@ -75,6 +76,7 @@ pub use options::{OnNoSpace, OpenMode, Options};
 pub use peer::IDLE_CONNECTION_MS;
 pub use pin::{FencingToken, Pin};
 pub use placement::Program;
+pub use reach::LeaderNote;
 pub use scan::{ImageScan, ScanResult, ScanWindow, Space};
 pub use stall_timer::StallTimer;
 pub use stalls::StallNote;

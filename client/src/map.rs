@@ -15,6 +15,7 @@ pub use host::Host;
 use crate::index::{NIL, PeerIndex};
 use crate::stored_hold::StoredHold;
 use classes::DiskClasses;
+use placement::connectivity::{NETWORK_VERDICT, NetworkVerdict};
 use placement::key::Key;
 use placement::layers::{self, Snapshot};
 use placement::layout::LAYOUT;
@@ -98,7 +99,10 @@ pub(crate) struct ClusterMap {
     nodes: BTreeMap<NodeId, Node>,
     live: BTreeMap<NodeId, Live>,
     live_revisions: BTreeMap<NodeId, Revision>,
+    verdict: NetworkVerdict,
     host: Option<Host>,
+    /// The nodes on that host.
+    local: BTreeSet<NodeId>,
     /// The slices on that host that are in good health.
     near: BTreeSet<SliceId>,
     classes: DiskClasses,
@@ -210,6 +214,37 @@ impl ClusterMap {
         self.nodes.values().filter(|node| self.live.contains_key(&node.id)).map(|node| node.control)
     }
 
+    pub(crate) fn control_addr(&self, node: NodeId) -> Option<SocketAddr> {
+        Some(self.nodes.get(&node)?.control)
+    }
+
+    /// The nodes that the cluster goes on without, because their links are faulty.
+    pub(crate) fn excluded(&self) -> impl Iterator<Item = NodeId> {
+        self.verdict.excluded.keys().copied()
+    }
+
+    pub(crate) fn is_excluded(&self, node: NodeId) -> bool {
+        self.verdict.excluded.contains_key(&node)
+    }
+
+    /// The first core of each node that has disks, is live and is not excluded.
+    pub(crate) fn serving_nodes(&self) -> impl Iterator<Item = Endpoint> {
+        let serves = |node: &&Node| {
+            !node.disks.is_empty() && self.live.contains_key(&node.id) && !self.is_excluded(node.id)
+        };
+        self.nodes
+            .values()
+            .filter(serves)
+            .filter_map(|node| Some(Endpoint { addr: *node.cores.first()?, node: node.id }))
+    }
+
+    /// Those of them by which the client can test its own link: the ones on other hosts, if there are any.
+    pub(crate) fn references(&self) -> Vec<Endpoint> {
+        let (local, remote): (Vec<_>, Vec<_>) =
+            self.serving_nodes().partition(|it| self.local.contains(&it.node));
+        if remote.is_empty() { local } else { remote }
+    }
+
     /// The session of a node's running process.
     pub(crate) fn session_of(&self, node: NodeId) -> Option<SessionId> {
         self.live.get(&node).map(|live| live.session)
@@ -220,6 +255,7 @@ impl ClusterMap {
         self.nodes.clear();
         self.live.clear();
         self.live_revisions.clear();
+        self.verdict = NetworkVerdict::default();
         self.classes = DiskClasses::default();
         self.pools.clear();
         self.images.clear();
@@ -277,6 +313,10 @@ impl ClusterMap {
             }
             Some(Key::HolderAlive(image)) if item.is_some() => drop(self.alive.insert(image)),
             Some(Key::HolderAlive(image)) => drop(self.alive.remove(&image)),
+            _ if key == NETWORK_VERDICT => {
+                self.verdict =
+                    item.and_then(|item| serde_json::from_str(&item.value).ok()).unwrap_or_default();
+            }
             _ => self.classes.apply(key, item),
         }
     }
@@ -342,13 +382,13 @@ impl ClusterMap {
         self.departing.clear();
         self.classes.locate(self.nodes.values());
 
-        let local = self.host.as_ref().map(|host| host.local_nodes(self.nodes.values())).unwrap_or_default();
+        self.local = self.host.as_ref().map(|host| host.local_nodes(self.nodes.values())).unwrap_or_default();
         for node in self.nodes.values() {
             let Some(live) = self.live.get(&node.id) else { continue };
             for slice in node.disks.iter().flat_map(|disk| &disk.slices) {
                 if live.leaving || live.failing.contains(&slice.id) || live.failed.contains(&slice.id) {
                     self.departing.insert(slice.id);
-                } else if local.contains(&node.id) {
+                } else if self.local.contains(&node.id) {
                     self.near.insert(slice.id);
                 }
 

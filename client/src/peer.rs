@@ -7,6 +7,7 @@
 
 use crate::index::{NIL, PartIndex, PeerIndex};
 use crate::list::List;
+use crate::map::Endpoint;
 use crate::part::Part;
 use crate::slab::Slab;
 use reactor::invariant::{OrBug, holds};
@@ -22,6 +23,17 @@ const RECONNECT: Backoff = Backoff { min_ms: 2, max_ms: 100 };
 const KEEPALIVE: Keepalive = Keepalive { ping_after_ms: 500, answer_ms: 3000 };
 /// How long a connection to a data core stays without a request, in milliseconds. The next request makes a new one.
 pub const IDLE_CONNECTION_MS: u64 = 120_000;
+
+/// An operation that is seen to be this old may be on a late or lossy path.
+pub(crate) const SLOW_MS: u64 = 10;
+/// A peer that owes an answer and is silent for this long may be cut off.
+pub(crate) const OVERDUE_MS: u64 = 200;
+
+/// A peer for which parts wait.
+pub(crate) struct PeerWait {
+    pub endpoint: Endpoint,
+    pub silent_ms: u64,
+}
 
 /// A data core that serves or has served some PG.
 pub(crate) struct Peer {
@@ -40,6 +52,10 @@ pub(crate) struct Peer {
     last_used: Mono,
     /// Its index can be given to another address.
     is_vacant: bool,
+    /// For how long samples have found it owing an answer, since its last one. New connections do not reset this.
+    silent_ms: Option<u64>,
+    /// Its node is excluded or missed, so it is asked only as a primary.
+    pub is_avoided: bool,
 }
 
 impl Peer {
@@ -54,6 +70,8 @@ impl Peer {
             sent_count: 0,
             last_used: Mono(0),
             is_vacant: false,
+            silent_ms: None,
+            is_avoided: false,
         }
     }
 
@@ -116,6 +134,26 @@ impl Peer {
         Some(oldest)
     }
 
+    #[inline]
+    pub(crate) fn on_answer(&mut self, now: Mono) {
+        self.link.record_activity(now);
+        self.silent_ms = None;
+    }
+
+    pub(crate) fn oldest_part(&self) -> Option<PartIndex> {
+        if self.sent_count > 0 { Some(self.sent.head()) } else { self.waiting.first().copied() }
+    }
+
+    pub(crate) fn silent_ms(&self) -> u64 {
+        self.silent_ms.unwrap_or(0)
+    }
+
+    pub(crate) fn sample_wait(&mut self, step_ms: u64) -> PeerWait {
+        let silent_ms = self.silent_ms.map_or(0, |before_ms| before_ms + step_ms);
+        self.silent_ms = self.oldest_part().and(Some(silent_ms));
+        PeerWait { endpoint: Endpoint { addr: self.addr, node: self.node }, silent_ms }
+    }
+
     pub(crate) fn on_closed(&mut self, env: &mut dyn Env) {
         self.link.back_off(env, RECONNECT.pause_ms(self.link.failures));
     }
@@ -151,7 +189,7 @@ impl Peers {
         0..self.list.len() as PeerIndex
     }
 
-    fn iter_mut(&mut self) -> impl Iterator<Item = (PeerIndex, &mut Peer)> {
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (PeerIndex, &mut Peer)> {
         self.indices().zip(&mut self.list)
     }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 pub(crate) const SAMPLE_INTERVAL_MS: u64 = 1_000;
 /// The most that one sample adds. While a program is stopped or does not poll, its answers may lie unread.
 const STEP_MS_MAX: u64 = 3 * SAMPLE_INTERVAL_MS;
-const NS_PER_MS: u64 = 1_000_000;
+pub(crate) const NS_PER_MS: u64 = 1_000_000;
 
 /// Times the requests that appear in consecutive samples.
 #[derive(Default)]

@@ -1,4 +1,5 @@
-//! Requests that have waited for long are logged, and reported to the node that serves the map (`placement::stalls`).
+//! Requests that have waited for long are logged, and reported to the node that serves the map (`placement::stalls`). So are the
+//! faulty links that `reach` finds.
 //!
 //! The client's timer samples the operations in flight once a second, so the data path does nothing for it. Services
 //! add the requests that wait in front of the client with `note_stall`. While nothing is stalled, nothing is sent or allocated.
@@ -9,7 +10,9 @@ use crate::context::ClientContext;
 use crate::planted::Bug;
 use crate::stall_timer::{SAMPLE_INTERVAL_MS, StallTimer};
 use log::StallLog;
-use placement::stalls::{BLOCKERS_MAX, Blocker, REPORT_INTERVAL_MS, STALL_MS, StallReport, StalledRequests};
+use placement::stalls::{
+    BLOCKERS_MAX, Blocker, MISSES_MAX, Miss, REPORT_INTERVAL_MS, STALL_MS, StallReport, StalledRequests,
+};
 use reactor::{ConnId, Env, Mono, Shortage, frames};
 use std::collections::BTreeMap;
 use wire::ImageId;
@@ -38,7 +41,7 @@ struct KeptNote {
     expires: Mono,
 }
 
-/// A report with stalls that a node has been sent.
+/// A report that is not empty, which a node has been sent.
 #[derive(Clone, Copy)]
 struct SentReport {
     conn: ConnId,
@@ -50,6 +53,7 @@ pub(crate) struct Stalls {
     next_sample: Mono,
     timer: StallTimer,
     notes: BTreeMap<ImageId, KeptNote>,
+    report: StallReport,
     sent: Option<SentReport>,
     log: StallLog,
 }
@@ -65,30 +69,46 @@ impl Stalls {
         }
     }
 
-    /// Samples, logs and reports, if that is due.
-    pub(crate) fn tick(&mut self, env: &mut dyn Env, cx: &ClientContext) {
-        let now = env.now();
-        if now < self.next_sample {
+    /// A change is reported with the next tick.
+    pub(crate) fn set_misses(&mut self, mut misses: Vec<Miss>) {
+        misses.truncate(MISSES_MAX);
+        if misses == self.report.misses {
             return;
         }
-        self.next_sample = now.plus_ms(SAMPLE_INTERVAL_MS);
 
-        let report = self.sample(env, cx);
+        self.log.write_misses(&self.report.misses, &misses);
+        self.report.misses = misses;
+        if let Some(sent) = &mut self.sent {
+            sent.repeat_at = Mono(0);
+        }
+    }
+
+    /// Samples, logs and reports, if that is due.
+    pub(crate) fn tick(&mut self, env: &mut dyn Env, cx: &ClientContext) {
+        if env.now() >= self.next_sample {
+            self.update_stalls(env, cx);
+        }
+
+        if cx.options.planted().has(Bug::StallsNotReported) {
+            return;
+        }
+        self.publish(env, cx);
+    }
+
+    fn update_stalls(&mut self, env: &dyn Env, cx: &ClientContext) {
+        let now = env.now();
+        self.next_sample = now.plus_ms(SAMPLE_INTERVAL_MS);
+        self.report.stalls = self.sample(env, cx);
 
         let name_of = |image: ImageId| {
             let known = cx.map.image(image).map(|record| record.name.clone());
             let noted = || self.notes.get(&image)?.note.name.clone();
             known.or_else(noted).unwrap_or_else(|| format!("image number {image}"))
         };
-        self.log.update(now, &report, name_of);
-
-        if cx.options.planted().has(Bug::StallsNotReported) {
-            return;
-        }
-        self.publish(env, cx, &report);
+        self.log.update(now, &self.report, name_of);
     }
 
-    fn sample(&mut self, env: &dyn Env, cx: &ClientContext) -> StallReport {
+    fn sample(&mut self, env: &dyn Env, cx: &ClientContext) -> Vec<StalledRequests> {
         let now = env.now();
         let mut all = cx.io.sample_stalls(&mut self.timer, now);
 
@@ -105,7 +125,7 @@ impl Stalls {
                 .and_modify(|merged| merged.merge(&requests))
                 .or_insert(requests);
         }
-        StallReport { stalls: by_blocker.into_values().take(BLOCKERS_MAX).collect(), misses: Vec::new() }
+        by_blocker.into_values().take(BLOCKERS_MAX).collect()
     }
 
     /// The client's own condition, where that explains a blocker.
@@ -124,24 +144,24 @@ impl Stalls {
         }
     }
 
-    /// An empty report is only sent to withdraw another. One that cannot be sent is due again with the next sample.
-    fn publish(&mut self, env: &mut dyn Env, cx: &ClientContext, report: &StallReport) {
+    /// An empty report is only sent to withdraw another. One that cannot be sent is due again with the next tick.
+    fn publish(&mut self, env: &mut dyn Env, cx: &ClientContext) {
         let Some(conn) = cx.control.usable() else { return };
         let now = env.now();
 
-        let has_stalls = !report.stalls.is_empty();
+        let has_entries = !self.report.is_empty();
         let is_due = match self.sent {
-            Some(sent) if sent.conn == conn => !has_stalls || now >= sent.repeat_at,
-            _ => has_stalls,
+            Some(sent) if sent.conn == conn => !has_entries || now >= sent.repeat_at,
+            _ => has_entries,
         };
 
         if is_due
-            && let Ok(json) = serde_json::to_string(report)
+            && let Ok(json) = serde_json::to_string(&self.report)
             && let Some(frame) = frames::control(&ControlMsg::Stats { json })
             && env.send(conn, frame).is_ok()
         {
             let repeat_at = now.plus_ms(REPORT_INTERVAL_MS);
-            self.sent = has_stalls.then_some(SentReport { conn, repeat_at });
+            self.sent = has_entries.then_some(SentReport { conn, repeat_at });
         }
     }
 }

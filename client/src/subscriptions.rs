@@ -2,6 +2,7 @@
 
 use crate::op::{AdminTicket, ImageHandle};
 use crate::options::OpenMode;
+use placement::connectivity::NETWORK_VERDICT;
 use placement::{Handle, ImagePools, key, layers};
 use std::collections::BTreeMap;
 use wire::{ImageId, Layer, PoolId};
@@ -11,6 +12,7 @@ pub(crate) enum Subscriber {
     Opening(AdminTicket),
     Image(ImageHandle),
     Watch,
+    Reach,
 }
 
 pub(crate) struct Subscription {
@@ -33,6 +35,10 @@ impl Subscription {
     }
 }
 
+pub(crate) fn node_keys() -> [String; 4] {
+    [key::NODES, key::LIVE, placement::layout::LAYOUT, NETWORK_VERDICT].map(str::to_owned)
+}
+
 pub(crate) fn pool_keys(pool: PoolId) -> [String; 2] {
     [key::pool(pool), key::pgs_of(pool)]
 }
@@ -40,7 +46,7 @@ pub(crate) fn pool_keys(pool: PoolId) -> [String; 2] {
 /// The keys that a client follows while it has an image or a snapshot open.
 pub(crate) fn image_keys(pools: ImagePools, id: ImageId, snapshot: Option<Layer>) -> Vec<String> {
     let mut keys = vec![key::image(id), key::hold(id)];
-    keys.extend([key::NODES, key::LIVE, placement::layout::LAYOUT].map(str::to_owned));
+    keys.extend(node_keys());
     keys.extend(pools.iter().flat_map(pool_keys));
     keys.extend(snapshot.map(|layer| layers::snapshot_key(id, layer)));
     keys
@@ -63,12 +69,12 @@ impl Subscriptions {
     pub(crate) fn retain_images(&mut self, is_open: impl Fn(ImageHandle) -> bool) {
         self.all.retain(|subscriber, _| match subscriber {
             Subscriber::Image(handle) => is_open(*handle),
-            Subscriber::Opening(_) | Subscriber::Watch => true,
+            Subscriber::Opening(_) | Subscriber::Watch | Subscriber::Reach => true,
         });
     }
 
     pub(crate) fn has_images(&self) -> bool {
-        self.all.keys().any(|subscriber| *subscriber != Subscriber::Watch)
+        self.all.keys().any(|subscriber| matches!(subscriber, Subscriber::Opening(_) | Subscriber::Image(_)))
     }
 
     pub(crate) fn prefixes_of(&self, subscriber: Subscriber) -> Option<&[String]> {

@@ -43,8 +43,9 @@ impl Options {
             year: None,
             nodes: Stream::new(seed, "stalls").between(3, 4) as usize,
             voters: 3,
-            copies: 3,
-            min_copies: 2,
+            // With a second copy the primaries would move, and nothing would stall.
+            copies: 1,
+            min_copies: 1,
             images: 1,
             io_timeout_ms: 0,
             safety_ns: SEC,

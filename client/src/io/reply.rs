@@ -66,7 +66,7 @@ impl Io {
         let is_helper = part.is_helper();
         let peer_index = part.peer;
 
-        peer.link.record_activity(env.now());
+        peer.on_answer(env.now());
         peer.link.failures = 0;
         peer.remove_sent(&mut self.parts, index);
         self.in_flight -= 1;

@@ -104,6 +104,7 @@ impl Io {
     fn dial(&mut self, env: &mut dyn Env, map: &ClusterMap, peer: PeerIndex) -> Option<ConnId> {
         let peer = self.peers.get_mut(peer).or_bug()?;
         match peer.link.stage() {
+            _ if peer.is_avoided => None,
             LinkStage::Up(conn) => Some(conn),
             LinkStage::Down { retry_at } if env.now() >= retry_at => {
                 peer.connect(env, map.session_of(peer.node()));

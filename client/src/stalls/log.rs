@@ -1,6 +1,6 @@
-//! What a client logs of its stalled requests. It may be unable to tell any node.
+//! What a client logs of its stalled requests and faulty links. It may be unable to tell any node.
 
-use placement::stalls::StallReport;
+use placement::stalls::{Miss, StallReport};
 use reactor::Mono;
 use tracing::subscriber::NoSubscriber;
 use wire::ImageId;
@@ -31,6 +31,15 @@ impl StallLog {
             for requests in &report.stalls {
                 self.write(&requests.describe(&name_of, requests.blocker));
             }
+        }
+    }
+
+    pub(crate) fn write_misses(&self, before: &[Miss], after: &[Miss]) {
+        for Miss { target, fault, .. } in after.iter().filter(|miss| !before.contains(miss)) {
+            self.write(&format!("the link to {target} {fault}"));
+        }
+        for ended in before.iter().filter(|old| after.iter().all(|miss| miss.target != old.target)) {
+            self.write(&format!("the link to {} is no longer reported as faulty", ended.target));
         }
     }
 

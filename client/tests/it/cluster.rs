@@ -83,6 +83,8 @@ pub struct FakeCluster {
     /// Data requests that were performed, in order.
     pub performed: Vec<Header>,
     pub misdeeds: Vec<Misdeed>,
+    pub miss_reports: Vec<Vec<placement::stalls::Miss>>,
+    /// All reports but those that only concern misses.
     pub stall_reports: Vec<placement::stalls::StallReport>,
     /// Control requests the metadata store answers with this instead.
     pub meta_misdeeds: Vec<Status>,
@@ -152,6 +154,7 @@ impl FakeCluster {
             keys: BTreeMap::new(),
             revision: Revision(10),
             pushed: Vec::new(),
+            miss_reports: Vec::new(),
             stall_reports: Vec::new(),
             subscriptions: BTreeMap::new(),
             greeted: BTreeMap::new(),
@@ -381,7 +384,9 @@ impl FakeCluster {
             .is_some_and(|(theirs, own)| theirs != own && Some(theirs) != self.predecessor);
         let answer = Hello {
             cluster: Some(self.id),
-            role: Role::Node(NodeId(1)),
+            role: Role::Node(
+                self.nodes.iter().find(|node| node.core == at).map_or(NodeId(1), |node| node.id),
+            ),
             session: SessionId(1),
             incarnation: 1,
             refused: self
@@ -433,7 +438,15 @@ impl FakeCluster {
                 vec![part(items, true), part(half, false)]
             }
             ControlMsg::Stats { json } => {
-                self.stall_reports.push(serde_json::from_str(&json).expect("a report of stalls"));
+                let report: placement::stalls::StallReport =
+                    serde_json::from_str(&json).expect("a report of stalls");
+                let had_misses = self.miss_reports.last().is_some_and(|last| !last.is_empty());
+                let had_stalls = self.stall_reports.last().is_some_and(|last| !last.stalls.is_empty());
+                let is_of_misses = had_misses || !report.misses.is_empty();
+                self.miss_reports.push(report.misses.clone());
+                if had_stalls || !report.stalls.is_empty() || !is_of_misses {
+                    self.stall_reports.push(report);
+                }
                 Vec::new()
             }
             other => panic!("a client does not send {other:?}"),

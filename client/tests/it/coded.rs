@@ -169,9 +169,11 @@ fn first_pg() -> u32 {
 #[test]
 fn a_read_that_is_given_up_ends_only_when_all_its_connections_have() {
     let (mut world, image) = coded(Options { io_timeout_ms: Some(300), ..Options::default() });
+    let used = world.conns_to(|to| to.port() >= 200);
+    assert!(used.len() > 1);
     world.answering = false;
     assert_eq!(world.perform(image, Op::Read { offset: 0, buf: empty(32) }).result, Err(IoError::TimedOut));
-    assert!(world.conns_to(|to| to.port() >= 200).is_empty() && !world.client.is_busy());
+    assert!(used.iter().all(|conn| !world.conns_to(|_| true).contains(conn)) && !world.client.is_busy());
 }
 
 #[test]

@@ -12,6 +12,7 @@ mod groups;
 mod half_faults;
 mod holds;
 mod property;
+mod reach;
 mod rules;
 mod sharing;
 mod stalls;

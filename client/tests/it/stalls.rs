@@ -10,7 +10,7 @@ use wire::{NodeId, Status};
 const MIB: u64 = 1 << 20;
 
 /// Node 1 is the primary of everything.
-fn opened(options: Options) -> (World, ImageHandle) {
+pub fn opened(options: Options) -> (World, ImageHandle) {
     let (mut world, image) = World::opened(1, options, MIB);
     let slice = world.cluster.nodes[0].slice;
     (0..PGS).for_each(|pg| world.cluster.set_primary(pg, Some(slice)));
@@ -18,14 +18,14 @@ fn opened(options: Options) -> (World, ImageHandle) {
     (world, image)
 }
 
-fn run_ms(world: &mut World, ms: u64) {
+pub fn run_ms(world: &mut World, ms: u64) {
     let end = world.now_ms() + ms;
     while world.now_ms() < end {
         world.step();
     }
 }
 
-fn submit_write(world: &mut World, image: ImageHandle) {
+pub fn submit_write(world: &mut World, image: ImageHandle) {
     world.submit(image, Op::Write { offset: 0, buf: filled(1, 1) }, 0).unwrap();
 }
 

@@ -163,6 +163,8 @@ pub struct World {
     pub cluster: FakeCluster,
     /// The cluster answers data requests; when false they stay unanswered.
     pub answering: bool,
+    /// Nothing is answered at these addresses.
+    pub silent: Vec<SocketAddr>,
     /// The cluster answers control frames.
     pub control_answering: bool,
     /// So much later than wanted does the client run when nothing but time passes.
@@ -199,6 +201,7 @@ impl World {
             },
             cluster,
             answering: true,
+            silent: Vec::new(),
             control_answering: true,
             behind_ms: 0,
             unreachable: Vec::new(),
@@ -328,7 +331,7 @@ impl World {
                 acts.push(Act::Connected(*conn));
             }
             // What has reached the cluster may be performed although the connection has ended.
-            if !pipe.inbox.is_empty() && answers {
+            if !pipe.inbox.is_empty() && answers && !self.silent.contains(&pipe.to) {
                 acts.push(Act::Serve(*conn));
             }
             if pipe.open && pipe.closing.is_none() && !pipe.fresh && !pipe.outbox.is_empty() {
