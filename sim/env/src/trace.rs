@@ -4,6 +4,7 @@ use crate::clock::Nanos;
 use crate::universe::HostId;
 use reactor::{DiskOp, Event, MeshMsg};
 use std::cell::Cell;
+use std::net::Ipv4Addr;
 use wire::{CONTROL_CORE, CoreId, Header};
 
 /// Hash and, when asked for, print of every delivered event.
@@ -31,6 +32,16 @@ impl Default for Trace {
 thread_local! {
     /// Virtual time for log lines of the services: the simulator is one thread per universe.
     static LOG_TIME: Cell<Nanos> = const { Cell::new(0) };
+    static LOG_HOST: Cell<Option<Ipv4Addr>> = const { Cell::new(None) };
+}
+
+pub(crate) fn set_log_host(host: Option<Ipv4Addr>) {
+    LOG_HOST.set(host);
+}
+
+/// The host whose service handles events in this thread just now.
+pub fn log_host() -> Option<Ipv4Addr> {
+    LOG_HOST.get()
 }
 
 /// Notes the virtual time of what happens in this thread from now on.

@@ -8,13 +8,13 @@
 use crate::clock::{MS, Nanos, NodeClock, US};
 use crate::disk::{DiskProfile, SimDisk};
 use crate::env::SimEnv;
-use crate::net::{NetAction, SimNet};
+use crate::net::{Fabric, NetAction, SimNet};
 use crate::rng::Stream;
 use crate::trace::Trace;
 use reactor::{Arena, DiskInfo, DiskOp, Event, MESH_RING_MESSAGES, MeshMsg, Mono, Service, Token};
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use wire::{CoreId, Header};
 
 /// A host: node or client machine. An index into `Universe::hosts`.
@@ -111,6 +111,8 @@ pub struct Core {
 pub struct Host {
     /// Its address.
     pub ip: Ipv4Addr,
+    /// Its address in the cluster network, if it has one.
+    pub cluster_ip: Option<Ipv4Addr>,
     /// Its clock.
     pub clock: NodeClock,
     /// It has power.
@@ -120,6 +122,16 @@ pub struct Host {
     /// The living cores of its process.
     pub cores: Vec<CoreIdx>,
     pub(crate) next_port: u16,
+}
+
+impl Host {
+    /// The network in which it has this address.
+    pub(crate) fn fabric_of(&self, ip: IpAddr) -> Option<Fabric> {
+        if ip == self.ip {
+            return Some(Fabric::Public);
+        }
+        self.cluster_ip.is_some_and(|own| ip == own).then_some(Fabric::Cluster)
+    }
 }
 
 /// How the cores are scheduled, and the universe's other sizes.
@@ -229,7 +241,15 @@ impl Universe {
 
     /// Adds a machine with power and no process.
     pub fn add_host(&mut self, ip: Ipv4Addr, clock: NodeClock) -> HostId {
-        self.hosts.push(Host { ip, clock, powered: true, paused: false, cores: Vec::new(), next_port: 1024 });
+        self.hosts.push(Host {
+            ip,
+            cluster_ip: None,
+            clock,
+            powered: true,
+            paused: false,
+            cores: Vec::new(),
+            next_port: 1024,
+        });
         self.net.add_host();
         self.hosts.len() - 1
     }
@@ -420,6 +440,7 @@ impl Universe {
         batch.extend(core.inbox.drain(..count));
         let Some(mut service) = core.service.take() else { return };
         let (host, id) = (core.host, core.id);
+        crate::trace::set_log_host(self.hosts.get(host).map(|host| host.ip));
         self.delivered += count as u64;
         if count > 1 {
             service.coming(&batch);
@@ -432,6 +453,7 @@ impl Universe {
             service.event(&mut SimEnv { universe: self, core: index }, event);
         }
         service.flush(&mut SimEnv { universe: self, core: index });
+        crate::trace::set_log_host(None);
         self.batch = batch;
         let finished = service.finished();
         if let Some(core) = self.cores.get_mut(index) {

@@ -2,6 +2,7 @@
 
 #![allow(clippy::result_large_err, reason = "an item comes back whole when there is no memory for it")]
 
+use super::impairment::{Fabric, TcpSender};
 use super::rdma::{Half, Over, RdmaAction};
 use super::{BROKEN_RESET, BROKEN_TIMEOUT};
 use crate::clock::{Nanos, US};
@@ -98,7 +99,8 @@ pub(super) struct Dir {
     pub(super) stalled_since: Option<Nanos>,
     pub(super) last_due: Nanos,
     line_free: Nanos,
-    unacked_bytes: usize,
+    pub(super) unacked_bytes: usize,
+    pub(super) tcp: TcpSender,
     /// Its end has switched to RDMA.
     pub(super) half: Option<Box<Half>>,
 }
@@ -109,6 +111,7 @@ pub(super) struct Conn {
     pub(super) dirs: [Dir; 2],
     pub(super) connected: bool,
     to: SocketAddr,
+    pub(super) fabric: Fabric,
 }
 
 /// The name of an end of a connection.
@@ -122,12 +125,13 @@ pub(super) fn split(id: ConnId) -> (usize, usize) {
 }
 
 impl Conn {
-    pub(super) fn new(core: CoreIdx, host: HostId, framing: Framing, to: SocketAddr) -> Self {
+    pub(super) fn new(core: CoreIdx, host: HostId, framing: Framing, to: SocketAddr, fabric: Fabric) -> Self {
         Self {
             ends: [Some(End::new(core, host, framing)), None],
             dirs: [Dir::default(), Dir::default()],
             connected: false,
             to,
+            fabric,
         }
     }
 
@@ -237,7 +241,11 @@ impl Universe {
         if self.net.blocked(from, target) || !self.hosts.get(target).is_some_and(|host| host.powered) {
             return;
         }
-        let Some(listener) = self.net.listeners.get(&conn.to).copied() else {
+        let address = conn.to;
+        if !self.net_try_handshake(index, from, target) {
+            return;
+        }
+        let Some(listener) = self.net.listeners.get(&address).copied() else {
             if !self.net.blocked(target, from) {
                 let at = self.now + self.net.delay(target, from);
                 self.at(at, Action::Net(NetAction::Refused { conn: index }));
@@ -253,7 +261,7 @@ impl Universe {
             self.deliver(listener.core, event);
         }
         self.net_keep_alive(index, 1);
-        let at = self.now + self.net.delay(target, from);
+        let at = self.now + self.net.delay(target, from) + self.net.tcp_path(index, 0).added_round_trip_ns();
         self.at(at, Action::Net(NetAction::SynAck { conn: index }));
     }
 
@@ -268,8 +276,12 @@ impl Universe {
             return;
         }
         let core = conn.core_of(0).unwrap_or(usize::MAX);
+        let round_trip = self.net.round_trip_ns(self.net.tcp_path(index, 0));
         if let Some(conn) = self.net.conns.get_mut(&index) {
             conn.connected = true;
+            for line in &mut conn.dirs {
+                line.tcp.note_round_trip(round_trip);
+            }
         }
         self.deliver(core, Event::Connected { conn: id_of(index, 0) });
         self.net_keep_alive(index, 0);
@@ -340,20 +352,27 @@ impl Universe {
         }
         dir.line_free = dir.line_free.max(depart) + bytes as u64 * options.kib_ns / 1024;
         let free = dir.line_free;
+        let over = dir.over();
         let (from, to) = match conn.hosts(end) {
             Some(hosts) => hosts,
             None => (sender_host(conn, end), usize::MAX),
         };
-        let due = free + self.net.delay(from, to);
+        let path = if over == Over::Tcp {
+            self.net.tcp_path(index, end)
+        } else {
+            self.net.queue_pair_path(index, end)
+        };
+        let due = free + self.net.delay(from, to) + path.out.delay_ns;
         let Some(dir) = self.net.conns.get_mut(&index).and_then(|conn| conn.dirs.get_mut(end)) else {
             return Ok(());
         };
         dir.last_due = dir.last_due.max(due);
         let due = dir.last_due;
-        let over = dir.over();
         dir.queue.push_back(Queued { item, bytes, due, over });
         if over == Over::Rdma {
             self.rdma_pushed(index, end);
+        } else {
+            self.net_note_sent(index, end, path, bytes);
         }
         self.net_schedule(index, end, due);
         if self.net.rng.chance(options.reset_ppm) {
@@ -411,6 +430,7 @@ impl Universe {
             self.net_schedule(index, dir, at);
             return;
         }
+        let path = self.net.tcp_path(index, dir);
         let no_answer = self.net.blocked(to, from);
         let unreachable = self.net.blocked(from, to)
             || !self.hosts.get(to).is_some_and(|host| host.powered)
@@ -420,10 +440,15 @@ impl Universe {
             self.net_stall(index, dir, unreachable);
             return;
         }
+        if !self.net_try_head(index, dir, path) {
+            return;
+        }
         let Some(line) = self.net.conns.get_mut(&index).and_then(|conn| conn.dirs.get_mut(dir)) else {
             return;
         };
         line.stalled_since = None;
+        let no_answer = no_answer || path.back.is_cut();
+        line.tcp.unanswered_since = no_answer.then(|| line.tcp.unanswered_since.unwrap_or(now));
         line.unacked_bytes = if no_answer { unacked + bytes } else { 0 };
         let Some(head) = line.queue.pop_front() else { return };
         if let Err(back) = self.net_receive(index, 1 - dir, head.item) {
@@ -691,8 +716,9 @@ impl Universe {
         let Some((from, host)) = self.net.conns.get(&index).and_then(|conn| conn.hosts(1 - to)) else {
             return;
         };
-        if !self.net.blocked(from, host) {
-            let at = self.now + self.net.delay(from, host);
+        let impairment = self.net.tcp_path(index, 1 - to).out;
+        if !self.net.blocked(from, host) && !self.net.loses(impairment, 0) {
+            let at = self.now + self.net.delay(from, host) + impairment.delay_ns;
             self.at(at, Action::Net(NetAction::Reset { conn: index, end: to }));
         }
     }

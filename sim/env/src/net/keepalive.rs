@@ -27,7 +27,8 @@ impl Universe {
         let Some((here, there)) = conn.hosts(end) else { return };
         let answer_in_flight = conn.has_queued(1 - end);
         let powered = self.hosts.get(there).is_some_and(|host| host.powered);
-        if !powered || self.net.blocked(here, there) || self.net.blocked(there, here) {
+        let is_cut = self.net.tcp_path(index, end).is_cut();
+        if !powered || is_cut || self.net.blocked(here, there) || self.net.blocked(there, here) {
             if missed >= PROBES {
                 return self.net_break(index, end, BROKEN_TIMEOUT);
             }

@@ -6,14 +6,16 @@
 //! after a new connection's first frames, and before the old one's `Closed`. A link that is blocked holds
 //! what is sent; a timeout of unacknowledged bytes ends a connection on the sender's side only, so the
 //! other side stays half-open until it sends or its keep-alive asks (`keepalive`); a rebooted host answers old
-//! connections with a reset. A part of the connections goes on over RDMA (`rdma`).
+//! connections with a reset. A part of the connections goes on over RDMA (`rdma`), and paths may half work (`impairment`).
 
 mod conn;
+mod impairment;
 mod keepalive;
 mod rdma;
 
 use conn::Conn;
 pub(crate) use conn::NetAction;
+pub use impairment::{Fabric, Impairment};
 
 use crate::clock::{MS, Nanos, SEC, US};
 use crate::rng::Stream;
@@ -113,6 +115,8 @@ pub struct SimNet {
     /// Its options.
     pub options: NetOptions,
     links: Vec<Vec<Link>>,
+    /// By sender and receiver.
+    impairments: BTreeMap<(Fabric, HostId, HostId), Impairment>,
     listeners: BTreeMap<SocketAddr, Listener>,
     conns: BTreeMap<usize, Box<Conn>>,
     next_conn: usize,
@@ -135,6 +139,7 @@ impl SimNet {
         Self {
             options: NetOptions::default(),
             links: Vec::new(),
+            impairments: BTreeMap::new(),
             listeners: BTreeMap::new(),
             conns: BTreeMap::new(),
             next_conn: 0,
@@ -199,6 +204,7 @@ impl Universe {
 
     /// Frees every link.
     pub fn heal_network(&mut self) {
+        self.net.impairments.clear();
         for link in self.net.links.iter_mut().flatten() {
             *link = Link::default();
         }
@@ -224,10 +230,11 @@ impl Universe {
     ) -> Result<SocketAddr, NetError> {
         let host_id = self.cores.get(core).map_or(usize::MAX, |core| core.host);
         let Some(host) = self.hosts.get_mut(host_id) else { return Err(NetError::Os(EADDRNOTAVAIL)) };
-        if !at.ip().is_unspecified() && at.ip() != host.ip {
+        let ip = if at.ip().is_unspecified() { host.ip.into() } else { at.ip() };
+        if host.fabric_of(ip).is_none() {
             return Err(NetError::Os(EADDRNOTAVAIL));
         }
-        let mut bound = SocketAddr::from((host.ip, at.port()));
+        let mut bound = SocketAddr::new(ip, at.port());
         while bound.port() == 0 || (at.port() == 0 && self.net.listeners.contains_key(&bound)) {
             bound.set_port(host.next_port);
             host.next_port = host.next_port.wrapping_add(1).max(1024);
@@ -241,11 +248,12 @@ impl Universe {
 
     pub(crate) fn net_connect(&mut self, core: CoreIdx, to: SocketAddr, framing: Framing) -> ConnId {
         let (host, depart) = self.cores.get(core).map_or((0, 0), |core| (core.host, core.depart));
-        let target = self.hosts.iter().position(|host| to.ip() == host.ip);
+        let target = self.hosts.iter().position(|host| host.fabric_of(to.ip()).is_some());
+        let fabric = self.hosts.iter().find_map(|host| host.fabric_of(to.ip())).unwrap_or(Fabric::Public);
         let index = self.net.next_conn;
         self.net.next_conn += 1;
         self.net.counters.connections += 1;
-        self.net.conns.insert(index, Box::new(Conn::new(core, host, framing, to)));
+        self.net.conns.insert(index, Box::new(Conn::new(core, host, framing, to, fabric)));
         self.at(
             depart + reactor::CONNECT_TIMEOUT_MS * MS,
             Action::Net(NetAction::SynTimeout { conn: index }),

@@ -39,6 +39,8 @@ const WINDOWS: u16 = 32;
 const SMALL_BYTES: usize = BLOCK_BYTES;
 /// A device that gets no acknowledgement gives up after this long.
 const UNANSWERED_NS: Nanos = 470 * MS;
+/// How often it sends a packet within that time.
+const TRANSMISSIONS_MAX: u64 = 7;
 /// The peer owes something and does nothing for this long: the connection ends.
 const STALL_NS: Nanos = 5 * SEC;
 /// How often that is looked at.
@@ -105,6 +107,8 @@ pub(super) struct Half {
     /// When the peer or the device last did something for the sender.
     progress: Nanos,
     stall_check: bool,
+    /// How often an impaired path has lost the next message.
+    losses: u64,
 }
 
 impl Half {
@@ -122,6 +126,7 @@ impl Half {
             unanswered: false,
             progress: now,
             stall_check: false,
+            losses: 0,
         })
     }
 }
@@ -217,7 +222,9 @@ impl Universe {
             return;
         }
         let stopped = conn.ends.iter().flatten().any(|end| self.is_paused(end.core));
-        if stopped || !self.rdma_path(from, to) {
+        let path = self.net.queue_pair_path(index, 0);
+        let is_probe_lost = self.net.loses(path.out, SMALL_BYTES) || self.net.loses(path.back, SMALL_BYTES);
+        if stopped || is_probe_lost || !self.rdma_path(from, to) {
             // Given up, and offered again.
             let pause = 2 * SEC + self.net.rdma_rng.below(2 * SEC);
             return self.rdma_at(self.now + pause, RdmaAction::Offer { conn: index });
@@ -302,6 +309,11 @@ impl Universe {
             }
             let (large, there) = (head.is_large(), conn.is_open(1 - dir));
             let receiver = conn.core_of(1 - dir)?;
+            let bytes = head.bytes;
+            let path = self.net.queue_pair_path(index, dir);
+            if path.is_cut() || self.net.loses(path.out, bytes) {
+                return self.rdma_retransmit(index, dir);
+            }
             let clogged_until = if from == to { 0 } else { self.net.link(from, to).clogged_until };
             if clogged_until > now {
                 self.rdma_unanswered(index, dir);
@@ -324,6 +336,7 @@ impl Universe {
                 self.net.counters.without_credits += 1;
                 return None;
             }
+            half.losses = 0;
             half.credits -= 1;
             half.landed += 1;
             if answered {
@@ -339,6 +352,23 @@ impl Universe {
                 line.queue.get_mut(at)?.take_from_sender();
             }
         }
+    }
+
+    /// An impaired path has lost the next message. Returns when it is sent again, unless the device gives up.
+    fn rdma_retransmit(&mut self, index: usize, dir: usize) -> Option<Nanos> {
+        let retry_at = self.now + UNANSWERED_NS / TRANSMISSIONS_MAX;
+        let line = self.net.line(index, dir)?;
+        let half = line.half.as_deref_mut()?;
+        half.losses += 1;
+        if half.losses <= TRANSMISSIONS_MAX {
+            line.queue.get_mut(half.landed)?.due = retry_at;
+            return Some(retry_at);
+        }
+
+        let unsent = line.queue.split_off(half.landed);
+        line.queue.extend(unsent.into_iter().filter(|queued| queued.over == Over::Tcp));
+        self.rdma_break(index, dir, BROKEN_PAIR);
+        None
     }
 
     /// The receiver's process looks at what has landed. Says when to try again what there was no memory for.
