@@ -276,6 +276,7 @@ impl Cluster {
         let first = node.starts == 1;
         let (id, host, meta_disk, data_disks) = (node.id, node.host, node.meta_disk, node.devices());
         let cores = self.options.cores;
+        let cluster_ip = self.universe.hosts[host].cluster_ip.map(IpAddr::V4);
         // Slices are dealt to cores in turn; a core sees all disks, as in production.
         let mut per_core: Vec<Vec<SliceConfig>> = vec![Vec::new(); usize::from(cores)];
         let mut disks = Vec::new();
@@ -310,7 +311,7 @@ impl Cluster {
             cluster: CLUSTER,
             control_listen: SocketAddr::from((node_ip(index), CONTROL_PORT)),
             advertise: IpAddr::V4(node_ip(index)),
-            cluster_network: None,
+            cluster_network: cluster_ip.map(|address| placement::files::Network { address, bits: 24 }),
             http_listen: None,
             metrics_token: None,
             links: None,
@@ -351,7 +352,7 @@ impl Cluster {
                 cluster: CLUSTER,
                 node: id,
                 listen: SocketAddr::from((node_ip(index), 0)),
-                cluster_listen: None,
+                cluster_listen: cluster_ip.map(|address| SocketAddr::new(address, 0)),
                 slices,
                 metrics,
                 store: StoreOptions {
@@ -608,7 +609,12 @@ impl Cluster {
         self.spawn(host, OWNER, SMALL_ARENA_BYTES, Vec::new(), service);
     }
 
-    fn new_client(&self, index: usize, addrs: &[SocketAddr], options: client::Options) -> client::ClientCore {
+    pub(crate) fn new_client(
+        &self,
+        index: usize,
+        addrs: &[SocketAddr],
+        options: client::Options,
+    ) -> client::ClientCore {
         let mut core = client::ClientCore::new(addrs.to_vec(), options);
         let files = self.files.clone();
         core.set_key(move |_| files.of_workload());
@@ -688,6 +694,8 @@ fn format_disk(
 fn prepare(universe: &mut Universe, options: &Options, rng: &mut Stream, index: usize) -> Node {
     let clock = draw_clock(options, rng);
     let host = universe.add_host(node_ip(index), clock);
+    universe.hosts[host].cluster_ip =
+        options.cluster_network.then(|| Ipv4Addr::new(10, 1, 0, 1 + index as u8));
     let info = |size_bytes| DiskInfo {
         size_bytes,
         write_through: options.write_through,
@@ -699,7 +707,8 @@ fn prepare(universe: &mut Universe, options: &Options, rng: &mut Stream, index: 
     let mut layouts = Vec::new();
     let slice_bytes =
         options.slice_bytes * if options.tight_node.is_some_and(|at| at != index) { 4 } else { 1 };
-    for disk in 0..options.disks {
+    let disk_count = if options.witness == Some(index) { 0 } else { options.disks };
+    for disk in 0..disk_count {
         let profile = DiskProfile { spindle: options.spindle, ..options.disk };
         let id = universe.add_disk(info((1 << 20) + slice_bytes * options.slices as u64), profile);
         let number = (index * options.disks + disk) as u64;

@@ -24,6 +24,7 @@ pub mod layers;
 pub mod meta;
 pub mod moves;
 pub mod nemesis;
+pub mod networks;
 pub mod options;
 mod pairs;
 pub mod planted;

@@ -35,6 +35,7 @@ use std::time::{Duration, Instant};
   sim --seed 17 --trace           one seed, with every event on standard error
   sim --replay-file sim/seeds.txt the failures of the past
   sim --sweep --sample 3          one fault of a drive during one outage: three cases of each scene
+  sim --sweep --networks          each fault of a network, and each host that half works
   sim --planted                   proof that deliberate bugs are noticed
   sim --planted --quick           the same with those that a few seeds are enough for"
 )]
@@ -73,6 +74,9 @@ struct Args {
     /// Inject each fault of one host's drives in turn, during each ordinary outage.
     #[arg(long, group = "traced", conflicts_with_all = ["seeds", "for_secs", "replay_file", "planted"])]
     sweep: bool,
+    /// Sweep the faults of networks instead of those of drives.
+    #[arg(long, requires = "sweep")]
+    networks: bool,
     /// Only the cases of the sweep whose names begin like this; `*` stands for any rest of a part: `coded,pairs/*/*/late*/data`.
     #[arg(long, value_name = "PATTERN", requires = "sweep", default_value = "*")]
     case: String,
@@ -134,12 +138,13 @@ struct Args {
     trace_to: u64,
 }
 
-/// Virtual time in front of each log line of the services.
+/// Virtual time and host in front of each log line of the services.
 struct VirtualTime;
 
 impl tracing_subscriber::fmt::time::FormatTime for VirtualTime {
     fn format_time(&self, w: &mut tracing_subscriber::fmt::format::Writer<'_>) -> std::fmt::Result {
-        write!(w, "{}", sim_env::trace::stamp(sim_env::trace::log_time()))
+        write!(w, "{}", sim_env::trace::stamp(sim_env::trace::log_time()))?;
+        sim_env::trace::log_host().map_or(Ok(()), |host| write!(w, " {host}"))
     }
 }
 
@@ -166,8 +171,11 @@ fn main() -> ExitCode {
     if args.trace {
         start_log();
     }
+    if args.networks {
+        return sweep_command::run::<sim::networks::Scene>(&args);
+    }
     if args.sweep {
-        return sweep_command::run(&args);
+        return sweep_command::run::<sim::sweep::Scene>(&args);
     }
     if args.planted {
         return run_planted(&args);

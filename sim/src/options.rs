@@ -59,6 +59,10 @@ pub struct Options {
     pub nodes: usize,
     /// Voters of the metadata group, the first nodes.
     pub voters: usize,
+    /// This node has no data disks.
+    pub witness: Option<usize>,
+    /// The nodes have a second network for their own data.
+    pub cluster_network: bool,
     /// Data cores of each node.
     pub cores: u16,
     /// Disks of each node.
@@ -328,6 +332,8 @@ impl Options {
             seed,
             nodes,
             voters: 3,
+            witness: None,
+            cluster_network: false,
             cores: rng.weighted((3, 1), &[(3, 2), (1, 3)]),
             disks: rng.weighted((4, 1), &[(1, 2)]),
             slices,

@@ -45,7 +45,7 @@ pub(crate) fn traits(node: NodeId) -> DiskTraits {
     traits
 }
 
-fn put(key: String, value: &impl serde::Serialize) -> Write {
+pub(crate) fn put(key: String, value: &impl serde::Serialize) -> Write {
     Write::Put { key, value: serde_json::to_string(value).unwrap_or_default(), lease: None }
 }
 

@@ -55,7 +55,7 @@ impl Options {
 }
 
 /// The list of problems without its notes.
-fn problems_of(cluster: &Cluster) -> Vec<Problem> {
+pub(crate) fn problems_of(cluster: &Cluster) -> Vec<Problem> {
     let board = cluster.board.borrow();
     let stats = board.decode::<placement::NodeStats>(placement::key::STATS);
     let date_ms = stats.iter().find_map(|(_, stats)| stats.wall_ms).unwrap_or(0);

@@ -4,7 +4,7 @@
 
 use crate::{Args, in_parallel, workers};
 use serde::{Deserialize, Serialize};
-use sim::sweep::{Case, CaseOutcome, Scene, Verdict};
+use sim::sweep::harness::{SweepCase, SweepScene, Verdict};
 use sim_env::rng::Stream;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader};
@@ -46,7 +46,7 @@ enum Report {
     Case {
         name: String,
         kind: String,
-        outcome: Result<CaseOutcome, String>,
+        outcome: Result<String, String>,
     },
     SceneFailed(String),
 }
@@ -59,7 +59,7 @@ impl Report {
 
 #[derive(Default)]
 struct KindCounts {
-    outcomes: BTreeMap<CaseOutcome, usize>,
+    outcomes: BTreeMap<String, usize>,
     failed: usize,
 }
 
@@ -74,7 +74,7 @@ struct Totals {
 
 impl Totals {
     /// Counts a report, and prints it if it is a failure.
-    fn add(&mut self, scene: Scene, report: Report) {
+    fn add(&mut self, scene: impl SweepScene, report: Report) {
         match report {
             Report::Matched(count) => self.matched += count,
             Report::Run => self.runs += 1,
@@ -100,7 +100,9 @@ impl Totals {
     fn print(&self) {
         for (kind, KindCounts { outcomes, failed }) in &self.kinds {
             let cases = failed + outcomes.values().sum::<usize>();
-            println!("{kind:<12} {cases:>6} cases, {failed} failed, {outcomes:?}");
+            let outcomes =
+                String::from_iter(outcomes.iter().map(|(name, count)| format!(", {count} {name}")));
+            println!("{kind:<12} {cases:>6} cases, {failed} failed{outcomes}");
         }
 
         let Self { matched, cases, runs, failed, .. } = self;
@@ -119,7 +121,7 @@ fn matches(name: &str, pattern: &str) -> bool {
         .all(|(part, list)| list.split(',').any(|wanted| fits(part, wanted)))
 }
 
-fn matching(args: &Args, mut cases: Vec<Case>) -> Vec<Case> {
+fn matching<C: SweepCase>(args: &Args, mut cases: Vec<C>) -> Vec<C> {
     cases.retain(|case| matches(&case.to_string(), &args.case));
     cases
 }
@@ -139,7 +141,7 @@ fn every_nth<T, C: Ord>(items: Vec<T>, class_of: impl Fn(&T) -> C, stride: usize
 }
 
 /// The cases of a scene that are to run. A sample draws the role first, or the few blocks of the index would seldom be in it.
-fn choose(args: &Args, scene: Scene, mut cases: Vec<Case>) -> Vec<Case> {
+fn choose<S: SweepScene>(args: &Args, scene: S, mut cases: Vec<S::Case>) -> Vec<S::Case> {
     if args.stride.get() > 1 {
         cases = every_nth(cases, |case| (case.role(), case.kind()), args.stride.get(), scene.turn());
     }
@@ -156,8 +158,8 @@ fn choose(args: &Args, scene: Scene, mut cases: Vec<Case>) -> Vec<Case> {
     chosen
 }
 
-pub(crate) fn run(args: &Args) -> ExitCode {
-    let scenes = Scene::all().into_iter().filter(|scene| matches(&scene.to_string(), &args.case));
+pub(crate) fn run<S: SweepScene>(args: &Args) -> ExitCode {
+    let scenes = S::all().into_iter().filter(|scene| matches(&scene.to_string(), &args.case));
     let scenes = Vec::from_iter(scenes.skip(args.shard.first).step_by(args.shard.count));
 
     let has_passed = match args.worker {
@@ -171,7 +173,7 @@ pub(crate) fn run(args: &Args) -> ExitCode {
     if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn list(args: &Args, scenes: &[Scene]) -> bool {
+fn list(args: &Args, scenes: &[impl SweepScene]) -> bool {
     for &scene in scenes {
         match scene.cases() {
             Ok(cases) => {
@@ -187,7 +189,7 @@ fn list(args: &Args, scenes: &[Scene]) -> bool {
 }
 
 /// Returns whether there were cases, and all have passed.
-fn run_scenes(args: &Args, scenes: &[Scene]) -> bool {
+fn run_scenes(args: &Args, scenes: &[impl SweepScene]) -> bool {
     let totals = Mutex::new(Totals::default());
     let lock = || totals.lock().unwrap_or_else(PoisonError::into_inner);
     let run_scene = |index: usize| {
@@ -233,13 +235,13 @@ fn run_worker(index: usize, add: impl Fn(Report)) -> io::Result<()> {
 }
 
 /// The worker's side.
-fn work(args: &Args, scene: Scene) {
+fn work<S: SweepScene>(args: &Args, scene: S) {
     let select = |cases| {
         let cases = matching(args, cases);
         Report::Matched(cases.len()).send();
         choose(args, scene, cases)
     };
-    let report = |cases: &[Case], verdict: Verdict| {
+    let report = |cases: &[S::Case], verdict: Verdict<_>| {
         Report::Run.send();
         for case in cases {
             let outcome = match args.twice.then(|| case.run_alone(None)) {
@@ -248,6 +250,7 @@ fn work(args: &Args, scene: Scene) {
                 }
                 _ => verdict.outcome.clone(),
             };
+            let outcome = outcome.map(|outcome| format!("{outcome:?}"));
             Report::Case { name: case.to_string(), kind: case.kind(), outcome }.send();
         }
     };

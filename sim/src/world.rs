@@ -605,6 +605,14 @@ impl World {
         self.wait(2 * ns, |cluster| (cluster.universe.now < end).then(String::new)).map(drop)
     }
 
+    /// Runs up to the first event at or after this time.
+    pub(crate) fn run_to(&mut self, end: u64) -> Result<(), Over> {
+        while self.cluster.universe.now < end {
+            self.step()?;
+        }
+        Ok(())
+    }
+
     /// Scrubs every PG deeply until a whole round finds nothing: damage at rest must be repaired then.
     fn scrub_all(&mut self) -> Result<(), Over> {
         let pgs: Vec<PgId> = self.cluster.board.borrow().pgs().into_iter().map(|(pg, _)| pg).collect();

@@ -1,6 +1,7 @@
 //! Whole runs. `.ci/run` replays the seeds of the past and hunts planted bugs with the program itself.
 
 use sim::run::{How, Outcome, Planted, Scenario, parse_seeds, run, run_within};
+use sim::sweep::harness::{SweepCase, SweepScene};
 use sim::sweep::{CaseOutcome, Role, Scene};
 
 fn run_in(seed: u64, scenario: Scenario) -> Outcome {
@@ -59,8 +60,9 @@ fn the_judge_of_the_sweep_notices_a_bad_block_that_stays() {
     let scenes = Scene::all();
     let scene = scenes.iter().find(|scene| scene.to_string() == "copies-3/member-1/all-up/no-cut").unwrap();
     let case = scene.cases().unwrap().into_iter().find(|case| case.role() == Role::Data).unwrap();
-    assert_eq!(case.run(None), Ok(CaseOutcome::Whole));
+    assert_eq!(case.run_alone(None).outcome, Ok(CaseOutcome::Whole));
 
-    let why = case.run(Some(Planted::Engine(engine::planted::Bug::ScrubRepairsNothing))).unwrap_err();
+    let why =
+        case.run_alone(Some(Planted::Engine(engine::planted::Bug::ScrubRepairsNothing))).outcome.unwrap_err();
     assert!(why.contains("still in use"), "{why}");
 }

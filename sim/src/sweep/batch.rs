@@ -9,7 +9,9 @@
 
 use super::fault::Fault;
 use super::fork::in_child;
-use super::injection::{Injection, Verdict};
+use super::harness::{Guarded, Verdict};
+use super::injection::Injection;
+use super::judge::CaseOutcome;
 use super::script::{Script, Stage};
 use crate::world::Over;
 use sim_env::disk::SimDisk;
@@ -27,7 +29,7 @@ struct Run {
 pub(super) fn run(
     script: &mut Script,
     faults: Vec<Fault>,
-    mut report: impl FnMut(&[Fault], Verdict),
+    mut report: impl FnMut(&[Fault], Verdict<CaseOutcome>),
 ) -> Result<(), Over> {
     let mut runs = distinct_runs(script, faults);
     if runs.iter().filter(|run| run.injection.is_at_rest()).count() >= DEFERRED_RUNS_MIN {
@@ -36,8 +38,7 @@ pub(super) fn run(
 
     for stage in Stage::ALL {
         for run in runs.iter().filter(|run| run.injection.stage == stage) {
-            let verdict = in_child(|| run.injection.run(script));
-            report(&run.faults, verdict.unwrap_or_else(|error| Verdict::aborted(error.to_string())));
+            report(&run.faults, Verdict::forked(|| run.injection.run(script)));
         }
         if runs.iter().any(|run| run.injection.stage > stage) {
             script.play_stage(stage, None)?;

@@ -11,7 +11,7 @@ use std::process::ExitStatus;
 const CPU_LIMIT_S: libc::rlim_t = 120;
 
 /// Call it before the cluster is built.
-pub(super) fn prepare() {
+pub(crate) fn prepare() {
     let threads = std::fs::read_dir("/proc/self/task").map(Iterator::count);
     assert!(matches!(threads, Ok(1)), "only a process with one thread may fork: {threads:?}");
 

@@ -3,25 +3,11 @@
 use super::allowance::Allowance;
 use super::blocks::{Block, Role};
 use super::fault::Fault;
+use super::harness::{Guarded, Verdict};
 use super::judge::CaseOutcome;
 use super::script::{Script, Stage};
 use crate::world::Over;
-use serde::{Deserialize, Serialize};
 use sim_env::disk::{DamageSet, SimDisk};
-
-/// How a run has ended.
-#[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Verdict {
-    /// The error is what the judge has against it.
-    pub outcome: Result<CaseOutcome, String>,
-    trace_hash: Option<u64>,
-}
-
-impl Verdict {
-    pub(super) fn aborted(why: String) -> Self {
-        Self { outcome: Err(why), trace_hash: None }
-    }
-}
 
 pub(super) struct Injection {
     /// It takes place just before this stage.
@@ -70,9 +56,8 @@ impl Injection {
     }
 
     /// Injects it into a script that has come to its stage, plays the rest, and judges.
-    pub(super) fn run(&self, script: &mut Script) -> Verdict {
-        let outcome = script.guarded(|script| self.play(script));
-        Verdict { outcome, trace_hash: Some(script.world.cluster.universe.trace.hash()) }
+    pub(super) fn run(&self, script: &mut Script) -> Verdict<CaseOutcome> {
+        script.verdict_of(|script| self.play(script))
     }
 
     fn play(&self, script: &mut Script) -> Result<CaseOutcome, Over> {

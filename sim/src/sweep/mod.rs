@@ -10,18 +10,19 @@ mod batch;
 mod blocks;
 mod client;
 mod fault;
-mod fork;
+pub(crate) mod fork;
+pub mod harness;
 mod injection;
 mod judge;
 mod script;
 
 pub use blocks::Role;
-pub use injection::Verdict;
 pub use judge::CaseOutcome;
 
 use crate::run::{Planted, STEPS_MAX};
 use crate::world::Over;
 use fault::Fault;
+use harness::{Guarded, SweepCase, SweepScene, Verdict};
 use injection::Injection;
 use script::{Script, Stage};
 use std::fmt;
@@ -78,9 +79,10 @@ pub struct Scene {
     boots_late: bool,
 }
 
-impl Scene {
-    /// Every one.
-    pub fn all() -> Vec<Self> {
+impl SweepScene for Scene {
+    type Case = Case;
+
+    fn all() -> Vec<Self> {
         let mut outages = vec![(Absence::None, None), (Absence::Maintenance, None), (Absence::Out, None)];
         for order in BOOT_ORDERS {
             outages.push((Absence::None, Some(order)));
@@ -106,7 +108,7 @@ impl Scene {
     }
 
     /// A number that rises by one with the next order of booting, and also with the next member or layout.
-    pub fn turn(self) -> usize {
+    fn turn(self) -> usize {
         let mut earlier = Vec::from_iter(Self::all().into_iter().take_while(|scene| *scene != self));
         earlier.retain(|scene| scene.absence == self.absence && scene.boots_late == self.boots_late);
 
@@ -114,22 +116,14 @@ impl Scene {
         earlier.iter().filter(|scene| is_same_member(scene) || scene.boot_order == self.boot_order).count()
     }
 
-    /// Its cases, or what went wrong even before any damage.
-    pub fn cases(self) -> Result<Vec<Case>, String> {
+    fn cases(self) -> Result<Vec<Case>, String> {
         self.play(None, |script| Ok(self.cases_of(script)))
     }
 
-    fn cases_of(self, script: &Script) -> Vec<Case> {
-        script.faults().into_iter().map(|fault| Case { scene: self, fault }).collect()
-    }
-
-    /// Runs the cases that `choose` keeps. `report` gets the verdict of each run, with all cases that are this same run.
-    ///
-    /// It forks, so the process must have no other thread. The error is what went wrong without any damage.
-    pub fn run_cases(
+    fn run_cases(
         self,
         choose: impl FnOnce(Vec<Case>) -> Vec<Case>,
-        mut report: impl FnMut(&[Case], Verdict),
+        mut report: impl FnMut(&[Case], Verdict<CaseOutcome>),
     ) -> Result<(), String> {
         fork::prepare();
         self.play(None, |script| {
@@ -138,6 +132,12 @@ impl Scene {
                 report(&Vec::from_iter(faults.iter().map(|&fault| Case { scene: self, fault })), verdict);
             })
         })
+    }
+}
+
+impl Scene {
+    fn cases_of(self, script: &Script) -> Vec<Case> {
+        script.faults().into_iter().map(|fault| Case { scene: self, fault }).collect()
     }
 
     /// Runs up to the moment of the damage, and goes on with `rest`.
@@ -181,24 +181,19 @@ pub struct Case {
     fault: Fault,
 }
 
-impl Case {
-    /// What its fault is aimed at.
-    pub fn role(self) -> Role {
+impl SweepCase for Case {
+    type Role = Role;
+    type Outcome = CaseOutcome;
+
+    fn role(self) -> Role {
         self.fault.role()
     }
 
-    /// The kind of its fault, which is the last part of its name.
-    pub fn kind(self) -> String {
+    fn kind(self) -> String {
         self.fault.kind()
     }
 
-    /// Runs it. The error is what the judge has against it.
-    pub fn run(self, planted: Option<Planted>) -> Result<CaseOutcome, String> {
-        self.run_alone(planted).outcome
-    }
-
-    /// Runs it from the start, and shares nothing with other cases.
-    pub fn run_alone(self, planted: Option<Planted>) -> Verdict {
+    fn run_alone(self, planted: Option<Planted>) -> Verdict<CaseOutcome> {
         let verdict = self.scene.play(planted, |script| {
             let in_use = script.blocks_in_use();
             let injection = Injection::plan(script, self.fault, &in_use);

@@ -3,9 +3,10 @@
 use super::blocks::{self, Block, Role};
 use super::client::{Model, Request, SweepClient};
 use super::fault::Fault;
+use super::harness::Guarded;
 use super::{Absence, Layout, Scene};
 use crate::options::Options;
-use crate::run::{Planted, panic_text};
+use crate::run::Planted;
 use crate::world::{Over, World};
 use client::ClientCore;
 use engine_control::txn::change::change_settings;
@@ -16,7 +17,6 @@ use sim_env::net::NetOptions;
 use sim_env::universe::DiskId;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use wire::control::{MetaRequest, Write};
 use wire::shard::Code;
@@ -88,6 +88,12 @@ pub(super) struct Script {
     /// The other members that have taken all writes.
     witnesses: Vec<usize>,
     batches: Vec<WriteBatch>,
+}
+
+impl Guarded for Script {
+    fn world(&self) -> &World {
+        &self.world
+    }
 }
 
 impl Script {
@@ -311,17 +317,6 @@ impl Script {
         self.read_all()?;
         self.model.borrow_mut().unknowable.clear();
         Ok(())
-    }
-
-    /// Runs a part of the script, and returns its violations as text. A panic is a violation like any other.
-    pub(super) fn guarded<T>(
-        &mut self,
-        part: impl FnOnce(&mut Self) -> Result<T, Over>,
-    ) -> Result<T, String> {
-        match catch_unwind(AssertUnwindSafe(|| part(self))) {
-            Ok(result) => result.map_err(|Over| self.world.violations.join("; ")),
-            Err(panic) => Err(panic_text(&*panic)),
-        }
     }
 
     /// The blocks whose last write a rollback has left only on the host that boots last. The others cannot tell that from an ordinary
