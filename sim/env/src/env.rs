@@ -4,8 +4,8 @@ use crate::clock::US;
 use crate::disk::Submitter;
 use crate::universe::{Action, CoreIdx, Universe};
 use reactor::{
-    Arena, Buffers, Clock, ConnId, Disk, DiskIndex, DiskInfo, DiskOp, Frame, Framing, Full, IoBuf, Mesh,
-    MeshMsg, Mono, Net, NetError, Rng, Timers, Token, WallMs,
+    Arena, Buffers, Clock, ConnId, Delivery, Disk, DiskIndex, DiskInfo, DiskOp, Frame, Framing, Full, IoBuf,
+    Mesh, MeshMsg, Mono, Net, NetError, Rng, Timers, Token, WallMs,
 };
 use std::net::SocketAddr;
 use wire::CoreId;
@@ -94,6 +94,9 @@ impl Net for SimEnv<'_> {
     }
     fn close(&mut self, conn: ConnId, after_flush: bool) {
         self.universe.net_close(conn, after_flush);
+    }
+    fn delivery(&self, conn: ConnId) -> Option<Delivery> {
+        self.universe.net_delivery(conn)
     }
     fn expect(&mut self, conn: ConnId, request: u64, into: IoBuf) {
         self.universe.net_expect(conn, request, into);

@@ -448,6 +448,7 @@ impl Universe {
         };
         line.stalled_since = None;
         let no_answer = no_answer || path.back.is_cut();
+        line.tcp.is_receiver_paused = false;
         line.tcp.unanswered_since = no_answer.then(|| line.tcp.unanswered_since.unwrap_or(now));
         line.unacked_bytes = if no_answer { unacked + bytes } else { 0 };
         let Some(head) = line.queue.pop_front() else { return };
@@ -471,6 +472,7 @@ impl Universe {
         let Some(line) = self.net.conns.get_mut(&index).and_then(|conn| conn.dirs.get_mut(dir)) else {
             return;
         };
+        line.tcp.is_receiver_paused = !unreachable;
         let first = line.stalled_since.is_none();
         line.stalled_since.get_or_insert(now);
         if first && unreachable {

@@ -89,6 +89,8 @@ pub(super) struct TcpSender {
     recovery: Option<Recovery>,
     /// Since when frames have arrived whose acknowledgements are lost.
     pub(super) unanswered_since: Option<Nanos>,
+    /// The queue waits only for the receiver's process.
+    pub(super) is_receiver_paused: bool,
     pub(super) sent_bytes: u64,
     /// Without retransmissions.
     pub(super) segments: u32,

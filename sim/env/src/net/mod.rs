@@ -8,7 +8,9 @@
 //! other side stays half-open until it sends or its keep-alive asks (`keepalive`); a rebooted host answers old
 //! connections with a reset. A part of the connections goes on over RDMA (`rdma`), and paths may half work (`impairment`).
 
+mod avoidance;
 mod conn;
+mod delivery;
 mod impairment;
 mod keepalive;
 mod rdma;
@@ -117,6 +119,7 @@ pub struct SimNet {
     links: Vec<Vec<Link>>,
     /// By sender and receiver.
     impairments: BTreeMap<(Fabric, HostId, HostId), Impairment>,
+    ack_stalls: BTreeMap<(CoreIdx, HostId), avoidance::AckStalls>,
     listeners: BTreeMap<SocketAddr, Listener>,
     conns: BTreeMap<usize, Box<Conn>>,
     next_conn: usize,
@@ -140,6 +143,7 @@ impl SimNet {
             options: NetOptions::default(),
             links: Vec::new(),
             impairments: BTreeMap::new(),
+            ack_stalls: BTreeMap::new(),
             listeners: BTreeMap::new(),
             conns: BTreeMap::new(),
             next_conn: 0,

@@ -17,6 +17,7 @@
 //!
 //! The TCP connection stays beneath: its end is the connection's end, and comes behind what has landed.
 
+use super::avoidance::ACK_STALL_NS;
 use super::conn::{Conn, Dir, Item, NO_MEMORY_NS, NetAction, Queued};
 use super::{BROKEN_PAIR, BROKEN_TIMEOUT};
 use crate::clock::{MS, Nanos, SEC, US};
@@ -224,7 +225,7 @@ impl Universe {
         let stopped = conn.ends.iter().flatten().any(|end| self.is_paused(end.core));
         let path = self.net.queue_pair_path(index, 0);
         let is_probe_lost = self.net.loses(path.out, SMALL_BYTES) || self.net.loses(path.back, SMALL_BYTES);
-        if stopped || is_probe_lost || !self.rdma_path(from, to) {
+        if stopped || is_probe_lost || self.net.avoids_rdma(index, self.now) || !self.rdma_path(from, to) {
             // Given up, and offered again.
             let pause = 2 * SEC + self.net.rdma_rng.below(2 * SEC);
             return self.rdma_at(self.now + pause, RdmaAction::Offer { conn: index });
@@ -310,8 +311,7 @@ impl Universe {
             let (large, there) = (head.is_large(), conn.is_open(1 - dir));
             let receiver = conn.core_of(1 - dir)?;
             let bytes = head.bytes;
-            let path = self.net.queue_pair_path(index, dir);
-            if path.is_cut() || self.net.loses(path.out, bytes) {
+            if self.rdma_loses(index, dir, bytes) {
                 return self.rdma_retransmit(index, dir);
             }
             let clogged_until = if from == to { 0 } else { self.net.link(from, to).clogged_until };
@@ -352,6 +352,21 @@ impl Universe {
                 line.queue.get_mut(at)?.take_from_sender();
             }
         }
+    }
+
+    /// Draws whether an impaired path loses a message. The connecting end gives up a path on which it often has to wait.
+    fn rdma_loses(&mut self, index: usize, dir: usize, bytes: usize) -> bool {
+        let path = self.net.queue_pair_path(index, dir);
+        let is_lost = path.is_cut() || self.net.loses(path.out, bytes);
+        let stalls = is_lost || self.net.loses(path.back, 0) || path.added_round_trip_ns() >= ACK_STALL_NS;
+
+        if stalls && dir == 0 {
+            self.net.note_ack_stall(index, self.now);
+            if self.net.avoids_rdma(index, self.now) {
+                self.rdma_at(self.now + ACK_STALL_NS, RdmaAction::Break { conn: index, end: dir });
+            }
+        }
+        is_lost
     }
 
     /// An impaired path has lost the next message. Returns when it is sent again, unless the device gives up.
