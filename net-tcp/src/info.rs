@@ -58,10 +58,11 @@ impl TcpInfo {
         self.has_backlog() && (window == 0 || is_too_small)
     }
 
-    /// It uses only counters that outlast the connection's end.
+    /// Except for the unsent bytes, it uses counters that outlast the connection's end.
     pub(crate) fn delivery(&self) -> Delivery {
         let acked = self.get_u64(BYTES_ACKED);
-        let in_flight = self.get_u64(BYTES_SENT).saturating_sub(self.get_u64(BYTES_RETRANS) + acked);
+        let on_the_way = self.get_u64(BYTES_SENT).saturating_sub(self.get_u64(BYTES_RETRANS) + acked);
+        let in_flight = on_the_way + u64::from(self.get_u32(NOTSENT_BYTES));
         Delivery {
             acked,
             in_flight,

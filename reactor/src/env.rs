@@ -294,7 +294,7 @@ pub enum Protection {
 pub struct Delivery {
     /// Bytes that the peer's kernel has acknowledged.
     pub acked: u64,
-    /// Bytes sent and not acknowledged.
+    /// Bytes given to the kernel and not acknowledged.
     pub in_flight: u64,
     /// Retransmission timeouts since the last progress.
     pub timeouts: u8,

@@ -300,8 +300,14 @@ impl PathProber {
             return;
         }
         let sent = env.delivery(conn);
-        let is_stuck = sent.is_none_or(|sent| sent.in_flight > 0 && sent.timeouts > 0);
-        if !is_stuck && !self.has_passed(self.step_ms, SILENT_MS, 2) {
+        let timeout_ms = match sent {
+            // A peer that is merely slow would take longer still to greet a new connection.
+            Some(sent) if sent.in_flight == 0 => UNRESPONSIVE_MS,
+            // The bytes wait in this host, for a route or in a queue.
+            Some(sent) if sent.timeouts == 0 => SILENT_MS,
+            _ => STUCK_MS,
+        };
+        if !self.has_passed(self.step_ms, timeout_ms, 2) {
             return;
         }
 
