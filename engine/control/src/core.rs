@@ -1,6 +1,7 @@
 //! The control core: what it is made of, and which event goes where. An event only updates the part that it concerns. What
 //! follows from it is planned once for each turn of the loop, in `drive`.
 
+use crate::arbiter::Arbiter;
 use crate::barrier::Barrier;
 use crate::client_stalls::StallPublisher;
 use crate::config::*;
@@ -133,6 +134,7 @@ pub struct ControlCore {
 
     // The leader's work.
     pub(crate) director: Director,
+    pub(crate) arbiter: Arbiter,
     pub(crate) reconciler: Reconciler,
 
     // The HTTP pages.
@@ -159,6 +161,7 @@ impl ControlCore {
             barrier: Barrier::new(config.data_cores),
             split_reporter: SplitReporter::default(),
             director: Director::new(config.planted),
+            arbiter: Arbiter::default(),
             reconciler: Reconciler::new(config.planted, config.meta),
             registrar: Registrar::new(&config, session),
             marks: GenerationMarks::default(),

@@ -49,6 +49,8 @@ pub enum Requester {
     Registrar(RegistrarRequest),
     /// The director's transaction.
     Director(u64),
+    /// The verdict on the network, or its lease.
+    Arbiter,
     /// The reconciler's request.
     Reconciler,
     /// One of the reconciler's steps for snapshots and for what expires.
@@ -417,6 +419,7 @@ impl ControlCore {
             } else {
                 self.director.resign();
             }
+            self.arbiter.on_leadership_change();
             self.skips.on_leadership_change();
             self.config.status.set(|status| status.leading = serving);
         }
@@ -448,6 +451,9 @@ impl ControlCore {
                 self.submit(env, Requester::Director(txn.batch), txn.request);
             }
         }
+        if self.arbiter.is_due(now) && self.mirror.is_ready() {
+            self.plan_verdict(env, now);
+        }
         if self.reconciler.is_due(now) && self.mirror.is_ready() {
             self.plan_reconciliation(env, now);
             self.publish_jobs();
@@ -467,6 +473,13 @@ impl ControlCore {
         let live = self.view.live().get(&self.config.node).map(|live| live.session);
         for action in self.registrar.on_tick(&self.config, now, revision, live, self.next_session) {
             self.apply_registrar_action(env, action);
+        }
+    }
+
+    fn plan_verdict(&mut self, env: &mut dyn Env, now: Mono) {
+        let voters = if self.director.is_leading() { self.roster().voters } else { Vec::new() };
+        if let Some(request) = self.arbiter.plan(&self.view, &self.director, self.config.node, &voters, now) {
+            self.submit(env, Requester::Arbiter, request);
         }
     }
 
@@ -639,6 +652,7 @@ impl ControlCore {
             Requester::Scrubs => self.scrubs.on_reply(&reply, now),
             Requester::Skips => self.skips.on_reply(),
             Requester::Mounts => self.mounts.on_reply(),
+            Requester::Arbiter => self.arbiter.on_reply(&reply, now),
             Requester::Reconciler => self.reconciler.on_reply(),
             Requester::Retention(step) => self.reconciler.on_retention_reply(step, &reply),
             Requester::Barrier => self.barrier.on_reply(),

@@ -15,7 +15,7 @@
 //! | the links to other nodes | `probes` |
 //! | the node's disks | `own_slices`, `opening`, `new_disks`, `damaged` |
 //! | untrusted peers | `server`, `secrets`, `pages` |
-//! | the leader's work | `director`, `reconciler`, `retention`, `expiry` |
+//! | the leader's work | `director`, `arbiter`, `reconciler`, `retention`, `expiry` |
 //! | lost metadata | `copies`, `restored`, `restoring` |
 //!
 //! The parsed map and the transactions of administrators are in the package `meta`.
@@ -24,6 +24,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod arbiter;
 mod awaited;
 mod barrier;
 pub mod claims;

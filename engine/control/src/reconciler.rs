@@ -3,7 +3,7 @@
 //! for snapshots, and `expiry` that for the trash, `layout` that for classes. It also trims the audit log.
 //!
 //! Every node counts by its own clock for how long the others have been down, so a change of leader loses no time. Only the leader
-//! acts.
+//! acts. A node that is excluded for its network is marked out like a dead one, but keeps its vote while it is up.
 //!
 //! # Invariants
 //!
@@ -156,7 +156,8 @@ impl Reconciler {
         let dead: BTreeSet<NodeId> = self.down_since.keys().copied().filter(is_dead).collect();
         let alone = dead.iter().copied().filter(|node| self.is_down_alone(view, *node, now)).collect();
 
-        let vote = self.plan_vote(view, roster, &dead, now);
+        let down = dead.iter().copied().filter(|node| !view.live().contains_key(node)).collect();
+        let vote = self.plan_vote(view, roster, &down, now);
         let mark = nodes::mark_in(view, roster).or_else(|| nodes::mark_out(view, &alone));
         let requests: Vec<MetaRequest> =
             [vote, mark, disks::unlist_retired(view)].into_iter().flatten().collect();
@@ -172,12 +173,13 @@ impl Reconciler {
 
     fn track_down_nodes(&mut self, view: &View, roster: &Roster, now: Mono) {
         let known = view.nodes().keys().copied().chain(roster.members());
-        let down = known.filter(|node| !view.live().contains_key(node));
+        let down = known.filter(|node| !view.takes_part(*node));
         self.down_since =
             down.map(|node| (node, self.down_since.get(&node).copied().unwrap_or(now))).collect();
 
         self.domain_down_at.retain(|node, _| self.down_since.contains_key(node));
-        for node in domains::down_domains(view).into_iter().flat_map(|domain| domain.nodes) {
+        let absent_domains = domains::domains_without(view, |node| view.takes_part(node));
+        for node in absent_domains.into_iter().flat_map(|domain| domain.nodes) {
             self.domain_down_at.insert(node, now);
         }
     }
@@ -201,7 +203,8 @@ impl Reconciler {
         dead: &BTreeSet<NodeId>,
         now: Mono,
     ) -> Option<MetaRequest> {
-        if roster.joining.iter().any(|node| self.is_down_for(view, *node, timeout_s(view), now)) {
+        let mut absent = roster.joining.iter().filter(|node| !view.live().contains_key(node));
+        if absent.any(|node| self.is_down_for(view, *node, timeout_s(view), now)) {
             return Some(votes::next_step_to_cancel(view, roster));
         }
 

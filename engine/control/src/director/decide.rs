@@ -21,6 +21,7 @@
 //! becomes primary again only where no other can, or once all is clean.
 
 use super::gone::RetiredSlices;
+use super::routing::{self, Route, Router};
 use super::salvage::{salvage, without_given_up};
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
@@ -50,6 +51,8 @@ pub struct PgSituation<'a> {
     pub lost: &'a BTreeSet<NodeId>,
     /// Members that are not to be taken back yet.
     pub held: &'a BTreeSet<SliceId>,
+    /// What the network means for the PG: the result of `find_route`.
+    pub route: Option<&'a Route>,
     /// Members that will never be back.
     pub gone: &'a RetiredSlices,
     /// A member's process has changed without leaving: begin a new epoch even if nothing else changes.
@@ -73,7 +76,31 @@ enum PrimaryFence {
 
 impl PgSituation<'_> {
     pub(super) fn is_up(&self, slice: SliceId) -> bool {
-        self.view.up(slice).is_some() && !self.held.contains(&slice)
+        let is_omitted = self.route.is_some_and(|route| route.omitted.contains(&slice));
+        self.view.up(slice).is_some() && !self.held.contains(&slice) && !is_omitted
+    }
+
+    fn may_lead(&self, slice: SliceId) -> bool {
+        self.route.is_none_or(|route| !route.avoided.contains(&slice))
+    }
+
+    /// `None` if no fault of the network touches the PG.
+    pub(super) fn find_route(&self, old: &PgRecord) -> Option<Route> {
+        if !routing::is_in_force(self.view) {
+            return None;
+        }
+
+        let record = &self.retargeted(old);
+        let acting_without = &|omitted: &BTreeSet<SliceId>| {
+            PgSituation { held: &(self.held | omitted), ..*self }.acting(record, PrimaryFence::Free)
+        };
+        let resigned = old.acting.first().copied().filter(|_| self.consent);
+        Router { view: self.view, pool: self.pool, record, acting_without, resigned }.route()
+    }
+
+    fn retargeted(&self, old: &PgRecord) -> PgRecord {
+        let PgTarget { target, positions, .. } = self.aim.clone();
+        PgRecord { target, positions, ..old.clone() }
     }
 
     fn scheme(&self) -> Scheme {
@@ -295,8 +322,7 @@ impl PgSituation<'_> {
         }
 
         let fence = self.fence(old);
-        let PgTarget { target, positions, .. } = self.aim.clone();
-        let retargeted = PgRecord { target, positions, ..old.clone() };
+        let retargeted = self.retargeted(old);
         let acting = self.acting(&retargeted, fence);
 
         // Without a primary, a new epoch is of use only to stop somebody who acts on the old record. While the cluster
@@ -348,6 +374,7 @@ impl PgSituation<'_> {
             (self.view.drawback(*slice), has_restarted, is_parity)
         };
 
+        eligible.retain(|slice| self.may_lead(*slice));
         match fence {
             _ if !can_serve => None,
             PrimaryFence::Free => eligible.into_iter().min_by_key(drawbacks),
@@ -402,7 +429,9 @@ impl PgSituation<'_> {
     pub fn wants_relief(&self, record: &PgRecord) -> bool {
         let Some(primary) = record.primary else { return false };
         let takes = |slice: &&SliceId| {
-            self.is_up(**slice) && self.view.drawback(**slice) < self.view.drawback(primary)
+            self.is_up(**slice)
+                && self.may_lead(**slice)
+                && self.view.drawback(**slice) < self.view.drawback(primary)
         };
         record.acting.iter().filter(takes).any(|slice| record.in_sync.contains(slice))
             && self.fence(record) == PrimaryFence::Only(primary)
@@ -423,6 +452,7 @@ impl PgSituation<'_> {
         };
         record.primary.is_some()
             && record.primary != first
+            && first.is_some_and(|first| self.may_lead(first))
             && !record.primary.is_some_and(is_better)
             && record.acting.iter().all(allowed)
             && self.aim.target.iter().all(ready)
@@ -490,11 +520,15 @@ pub fn finish_hand_over(view: &View, entry: &PgEntry, pool: &Pool, own: SessionI
         settling: false,
         lost: &BTreeSet::new(),
         held: &held,
+        route: None,
         gone: &RetiredSlices::default(),
         restarted: false,
         consent: true,
         planted: Planted::none(),
     };
+    let route = situation.find_route(record);
+    let situation = PgSituation { route: route.as_ref(), ..situation };
+
     let has_failed = view.up(*former).is_none();
     situation.next(entry).filter(|next| next.primary.map_or(has_failed, |primary| primary != *former))
 }
@@ -508,7 +542,7 @@ pub enum PgRequest {
     OutOfSync,
     /// Its store cannot serve.
     Failed,
-    /// The primary cannot reach it.
+    /// The primary cannot reach it. This is asked only beside older nodes, where there is no verdict.
     Unreachable,
     /// It is the primary itself, which has stopped: it cannot reach enough of the others.
     GivesAway,

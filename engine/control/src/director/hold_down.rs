@@ -1,5 +1,6 @@
 //! Live members that a primary has dropped stay out for a while: taken back at once, they would be dropped
-//! again at once, and each time stops the PG's I/O.
+//! again at once, and each time stops the PG's I/O. They are members whose store has failed and, only beside older nodes, those
+//! out of reach. Otherwise the network is the arbiter's business, and a member that a route omits is not held down.
 //!
 //! A member that is dropped again soon after it was taken back stays out for twice as long. A member that its
 //! primary could not reach may be fine for another one: what one primary held against it does not bind the next. Where

@@ -1,7 +1,8 @@
 //! The director: writes the configuration of every PG. It runs on the node whose metadata voter leads,
 //! and holds nothing that a successor would miss: a new leader looks at every PG once.
 //!
-//! `decide` says what one PG's next record is. This module knows which PGs to look at, bundles records
+//! `decide` says what one PG's next record is, and `routing` what faults of the network mean for it.
+//! This module knows which PGs to look at, bundles records
 //! into transactions, creates the PGs of new pools, clears away removed ones, follows placement (`placing`), and
 //! gives primaries back to their preferred members. Two directors at once do no harm: every write
 //! compares the record's revision.
@@ -19,6 +20,8 @@ pub mod handover;
 pub mod hold_down;
 mod placing;
 mod restored;
+mod route_table;
+mod routing;
 mod split;
 
 use crate::planted::{Bug, Planted};
@@ -28,6 +31,7 @@ pub use meta::placing::{assigner_of, fits, rule_of, targets_of};
 pub use meta::salvage;
 pub use meta::view::gone;
 use reactor::invariant::holds;
+pub use route_table::RouteSummary;
 
 use bundle::Bundle;
 use decide::{PgSituation, begin_hand_over};
@@ -35,6 +39,7 @@ use handover::{ConsentWait, HandOvers, HandoverReason};
 use hold_down::HoldDowns;
 use placement::{Assigner, PgRecord, PgTarget, PlacementError, Pool, Positions, Topology, key};
 use reactor::Mono;
+use route_table::RouteTable;
 use split::{SplitOutcome, SplitTracker};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -135,6 +140,7 @@ struct LeaderState {
     targets: BTreeMap<PoolId, PoolTargets>,
     problems: BTreeMap<PoolId, PlacementError>,
     hold_downs: HoldDowns,
+    routes: RouteTable,
     hand_overs: HandOvers,
     splits: SplitTracker,
     in_flight: BTreeMap<u64, Batch>,
@@ -162,6 +168,14 @@ impl Director {
     /// Pools that cannot be placed, and why.
     pub fn problems(&self) -> impl Iterator<Item = (&PoolId, &PlacementError)> {
         self.leading.iter().flat_map(|leading| &leading.problems)
+    }
+
+    /// What the faults of the network mean for the PGs. `None` while some have yet to be decided.
+    pub fn route_summary(&self) -> Option<RouteSummary> {
+        self.leading
+            .as_ref()
+            .filter(|leading| leading.dirty.is_empty())
+            .map(|leading| leading.routes.summary())
     }
 
     /// Whether nothing is to be done and nothing is in progress.
@@ -279,6 +293,7 @@ impl Director {
         }
         leading.dirty.extend(leading.hand_overs.due(now));
         leading.dirty.extend(leading.hold_downs.due(now));
+        leading.dirty.append(&mut leading.routes.follow(view));
     }
 
     /// The transactions that are due. Bounded work; call again when `has_work`.
@@ -423,6 +438,7 @@ impl LeaderState {
         let Some(entry) = view.pgs().get(&pg) else {
             self.hand_overs.forget(pg);
             self.hold_downs.forget(pg);
+            self.routes.set(pg, None);
             self.restarted.remove(&pg);
             self.dirty_pools.insert(pg.pool);
             return;
@@ -436,7 +452,7 @@ impl LeaderState {
             // What fails but still serves may be needed again at once.
             let pauses = view.up(*slice).is_some() && !view.is_failing(*slice);
             let is_wanted = entry.record.target.contains(slice) || entry.record.absentee(*slice).is_some();
-            if pauses && is_wanted {
+            if pauses && is_wanted && !self.routes.omits(pg, *slice) {
                 self.hold_downs.on_dropped(pg, *slice, view.former_primary(), now);
             }
         }
@@ -552,11 +568,14 @@ impl LeaderState {
             settling: self.is_settling(),
             lost: &lost,
             held: &held,
+            route: None,
             gone: view.gone(),
             restarted: self.restarted.contains(&pg),
             consent,
             planted,
         };
+        let route = entry.and_then(|entry| situation.find_route(&entry.record));
+        let situation = PgSituation { route: route.as_ref(), ..situation };
 
         let record = match entry {
             Some(entry) => absentees::with_returned(&situation, pg, &entry.record)
@@ -565,6 +584,7 @@ impl LeaderState {
             None => restored::first(view.holdings(), &situation, pg),
         };
         self.lost = lost;
+        self.routes.set(pg, route);
         if record.is_none() && self.settled {
             self.restarted.remove(&pg);
         }

@@ -3,6 +3,7 @@ mod absentees;
 mod admin;
 mod coded;
 mod loss;
+mod network;
 mod random;
 mod reach;
 mod restored;

@@ -1,4 +1,4 @@
-//! Random histories: nodes die, vanish, return, restart, leave and are drained, primaries report members in and out
+//! Random histories: nodes die, vanish, return, restart, leave, are drained and excluded, primaries report members in and out
 //! of sync, leaders change, transactions are late and lose races.
 
 use super::world::*;
@@ -6,6 +6,7 @@ use engine_control::Planted;
 use engine_control::director::Director;
 use engine_control::director::decide::PgRequest;
 use placement::DrainScope;
+use placement::connectivity::*;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use wire::{NodeId, PgId, SliceId};
@@ -26,6 +27,9 @@ enum Step {
     Leave(u64),
     Failing(u64),
     Copies(u8),
+    /// The verdict excludes the first node as well, which is cut from the second.
+    Exclude(u64, u64),
+    Readmit,
 }
 
 const PG_REQUESTS: [PgRequest; 5] = [
@@ -46,6 +50,8 @@ fn steps(nodes: u64) -> impl Strategy<Value = Vec<Step>> {
         4 => node.clone().prop_map(Step::Register),
         2 => (node.clone(), scope).prop_map(|(node, scope)| Step::Drain(node, scope)),
         2 => node.clone().prop_map(Step::Leave),
+        3 => (node.clone(), node.clone()).prop_map(|(node, peer)| Step::Exclude(node, peer)),
+        1 => Just(Step::Readmit),
         2 => node.prop_map(Step::Failing),
         1 => (1u8..4).prop_map(Step::Copies),
         5 => (0..PGS, 0..nodes as usize, 0u8..5).prop_map(|(pg, member, request)| Step::PgRequest(pg, member, request)),
@@ -57,6 +63,16 @@ fn steps(nodes: u64) -> impl Strategy<Value = Vec<Step>> {
         1 => Just(Step::Join),
     ];
     prop::collection::vec(step, 1..40)
+}
+
+fn exclude(world: &mut World, node: NodeId, peer: NodeId) {
+    let cut = PeerFault { fault: LinkFault::Silent, path: LinkPath::Public };
+    world.put(&link_report_key(node), &LinkReport { peers: [(peer, cut)].into() });
+
+    let mut verdict = world.view.connectivity.verdict().clone();
+    verdict.excluded.insert(node, Exclusion::default());
+    world.put(NETWORK_VERDICT, &verdict);
+    world.advance(50);
 }
 
 fn run(world: &mut World, nodes: u64, step: Step) {
@@ -84,6 +100,8 @@ fn run(world: &mut World, nodes: u64, step: Step) {
         Step::Leave(id) if id <= nodes => world.leave(id),
         Step::Failing(id) if id <= nodes => world.fails_soon(id, &[SliceId(id * 10)]),
         Step::Copies(copies) if world.view.scheme(POOL).code().is_none() => world.set_copies(copies),
+        Step::Exclude(id, peer) if id != peer => exclude(world, NodeId(id), NodeId(peer)),
+        Step::Readmit => world.put(NETWORK_VERDICT, &NetworkVerdict::default()),
         _ => {}
     }
     world.direct(false);
@@ -106,6 +124,16 @@ fn stays_safe_and_heals(mut world: World, nodes: u64, history: Vec<Step>) -> Res
     let copies = usize::from(world.view.pools()[&POOL].copies);
     for node in world.view.emptied().into_iter().skip(nodes as usize - copies) {
         world.drain(node.0, None);
+    }
+    // Whatever the verdict says, the records come to rest, and every consent finds a successor.
+    if !world.view.connectivity.verdict().excluded.is_empty() {
+        run(&mut world, nodes, Step::Leader);
+        world.live_on(12_000);
+        let records = world.records();
+        world.live_on(3_000);
+        prop_assert_eq!(&world.records(), &records);
+        prop_assert!(records.values().all(|entry| entry.record.primary.is_some()), "{:?}", records);
+        run(&mut world, nodes, Step::Readmit);
     }
     // Hand-overs that failed make a leader wait for long before it tries again.
     run(&mut world, nodes, Step::Leader);

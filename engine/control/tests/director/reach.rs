@@ -1,4 +1,4 @@
-//! Members that are alive and that a primary cannot reach.
+//! Members that are alive and that a primary cannot reach, as it reports them beside older nodes.
 
 use super::world::*;
 use engine_control::director::decide::{PgRequest, fulfil};

@@ -6,7 +6,9 @@ use engine_control::director::decide::{PgRequest, finish_hand_over, fulfil};
 use engine_control::director::gone::RetiredSlices;
 use engine_control::director::{Director, PlannedTxn, put_record};
 use engine_control::view::{PgEntry, View};
-use placement::{Disk, Drain, DrainScope, FailureDomain, Live, Node, PgRecord, Pool, Slice, key};
+use placement::{
+    Announcement, Disk, Drain, DrainScope, FailureDomain, Live, Node, PgRecord, Pool, Slice, key,
+};
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -267,7 +269,7 @@ impl World {
         self.dead.remove(&id);
         self.sessions += 1;
         let session = SessionId(self.sessions);
-        let live = Live { session, ..Live::default() };
+        let live = Live { session, announcement: Announcement::of_this_build(), ..Live::default() };
         let record = serde_json::to_string(&node(id)).unwrap();
         let live = serde_json::to_string(&live).unwrap();
         self.write(vec![

@@ -1,0 +1,160 @@
+//! Which nodes to exclude so that the rest works together: a pure function of the faulty links.
+//!
+//! # Invariants
+//!
+//! - No link that passes no packets is left among the rest, and no other faulty link unless the choice says `is_widespread`.
+//! - Every excluded node has a faulty link to the rest.
+//! - Slowness excludes only a minority of the hosts, or one side of the border of a rack, room or site.
+
+use super::cover::{FaultGraph, Nodes};
+use placement::connectivity::{FaultyLink, LinkFault};
+use placement::layout::{Level, Location};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::NodeId;
+
+/// What the choice knows of a node.
+#[derive(Clone, Debug, Default)]
+pub(super) struct NodeTraits {
+    pub host: String,
+    pub location: Location,
+    /// It is up, and has disks.
+    pub serves_data: bool,
+    pub is_excluded: bool,
+    /// It has lately been excluded or lost a lease, or a client misses it.
+    pub has_history: bool,
+    pub is_voter: bool,
+    pub is_leader: bool,
+}
+
+pub(super) struct NetworkSituation<'a> {
+    /// The nodes that are up, or have a faulty link.
+    pub nodes: &'a BTreeMap<NodeId, NodeTraits>,
+    /// One for each pair of nodes.
+    pub links: &'a [FaultyLink],
+    /// How many PGs could not serve if these nodes were down.
+    pub unserved_without: &'a dyn Fn(&Nodes) -> usize,
+}
+
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct Choice {
+    pub excluded: Nodes,
+    /// Too many hosts are slow for any of them to be blamed.
+    pub is_widespread: bool,
+}
+
+/// What speaks against excluding some nodes, the weightiest first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ExclusionCost {
+    /// Such a report says which end is at fault.
+    keeps_unresponsive_node: bool,
+    rest_cannot_serve: bool,
+    data_hosts: usize,
+    hosts: usize,
+    newly_excluded: usize,
+    unserved_pgs: usize,
+    without_history: usize,
+    voters: usize,
+    has_leader: bool,
+    /// Low numbers stay.
+    numbers: Reverse<Nodes>,
+}
+
+/// Whether a fault cannot stem from load.
+pub(super) fn is_severed(fault: LinkFault) -> bool {
+    fault.is_cut() && fault != LinkFault::Unresponsive
+}
+
+/// The lower number first.
+pub(super) fn ends(link: &FaultyLink) -> [NodeId; 2] {
+    [link.reporter.min(link.peer), link.reporter.max(link.peer)]
+}
+
+impl NetworkSituation<'_> {
+    pub(super) fn choose(&self) -> Choice {
+        let all = Vec::from_iter(self.links.iter().map(ends));
+        let severed = Vec::from_iter(self.links.iter().filter(|link| is_severed(link.fault)).map(ends));
+        let cheapest = |covers: BTreeSet<Nodes>| covers.into_iter().min_by_key(|cover| self.cost(cover));
+
+        let unavoidable = cheapest(self.covers(&severed)).unwrap_or_default();
+        if severed.len() == all.len() {
+            return Choice { excluded: unavoidable, is_widespread: false };
+        }
+
+        // The hosts that go in any case count neither as slow nor as sound.
+        let lost_hosts = self.hosts(&unavoidable);
+        let other_hosts = self.hosts(self.nodes.keys()) - lost_hosts;
+        let mut covers = self.covers(&all);
+        covers.retain(|cover| {
+            2 * self.hosts(cover).saturating_sub(lost_hosts) < other_hosts || self.is_one_side(cover, &all)
+        });
+
+        match cheapest(covers) {
+            Some(excluded) => Choice { excluded, is_widespread: false },
+            None => Choice { excluded: unavoidable, is_widespread: true },
+        }
+    }
+
+    fn covers(&self, links: &[[NodeId; 2]]) -> BTreeSet<Nodes> {
+        let mut seeds = vec![self.select(|node| node.is_excluded)];
+
+        // A host or domain that covers all links has an end of the first.
+        for end in self.traits(links.first().into_iter().flatten()) {
+            seeds.push(self.select(|node| node.host == end.host));
+            seeds.extend(self.domains_of(end));
+        }
+        FaultGraph::new(links).minimal_covers(&seeds)
+    }
+
+    /// Whether the nodes lie in one domain, and every link crosses its border.
+    fn is_one_side(&self, cover: &Nodes, links: &[[NodeId; 2]]) -> bool {
+        self.traits(cover.first()).flat_map(|node| self.domains_of(node)).any(|domain| {
+            cover.is_subset(&domain)
+                && links.iter().all(|[one, other]| domain.contains(one) != domain.contains(other))
+        })
+    }
+
+    fn domains_of(&self, node: &NodeTraits) -> Vec<Nodes> {
+        let members =
+            |(level, label): (&Level, &String)| self.select(|other| other.location.get(level) == Some(label));
+        node.location.iter().map(members).collect()
+    }
+
+    fn cost(&self, cover: &Nodes) -> ExclusionCost {
+        let count = |test: fn(&NodeTraits) -> bool| self.traits(cover).filter(|node| test(node)).count();
+        let data_nodes = self.select(|node| node.serves_data);
+        let mut unresponsive = self
+            .links
+            .iter()
+            .filter(|link| link.fault == LinkFault::Unresponsive && data_nodes.contains(&link.reporter));
+        let unserved_pgs = (self.unserved_without)(cover);
+
+        ExclusionCost {
+            keeps_unresponsive_node: unresponsive.any(|link| !cover.contains(&link.peer)),
+            rest_cannot_serve: unserved_pgs > 0,
+            data_hosts: self.hosts(cover.intersection(&data_nodes)),
+            hosts: self.hosts(cover),
+            newly_excluded: count(|node| !node.is_excluded),
+            unserved_pgs,
+            without_history: count(|node| !node.has_history),
+            voters: count(|node| node.is_voter),
+            has_leader: count(|node| node.is_leader) > 0,
+            numbers: Reverse(cover.clone()),
+        }
+    }
+
+    fn select(&self, test: impl Fn(&NodeTraits) -> bool) -> Nodes {
+        self.nodes.iter().filter(|(_, node)| test(node)).map(|(id, _)| *id).collect()
+    }
+
+    fn traits<'n>(&self, nodes: impl IntoIterator<Item = &'n NodeId>) -> impl Iterator<Item = &NodeTraits> {
+        nodes.into_iter().filter_map(|node| self.nodes.get(node))
+    }
+
+    fn hosts<'n>(&self, nodes: impl IntoIterator<Item = &'n NodeId>) -> usize {
+        self.traits(nodes).map(|node| &node.host).collect::<BTreeSet<_>>().len()
+    }
+}
+
+#[cfg(test)]
+mod tests;

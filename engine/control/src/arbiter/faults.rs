@@ -1,0 +1,131 @@
+//! The faulty links of all reports, and when they have settled.
+//!
+//! The reports of one fault do not arrive together, and the first link alone does not show which end is to blame. So a link is judged
+//! only when no further one has come for a while.
+
+use super::choice::ends;
+use super::cover::Nodes;
+use crate::view::View;
+use placement::connectivity::{EVIDENCE_LINKS_MAX, Evidence, FaultyLink, LinkFault, PeerFault};
+use reactor::Mono;
+use std::collections::BTreeMap;
+use wire::NodeId;
+
+/// How long a link waits to be judged.
+#[derive(Clone, Copy)]
+struct SettleTime {
+    /// Since the last change among the links of its kind.
+    quiet_ms: u64,
+    /// At most, since it was reported.
+    max_ms: u64,
+}
+
+/// Writes stand still meanwhile.
+const CUT: SettleTime = SettleTime { quiet_ms: 300, max_ms: 800 };
+/// Loss and delay are statistics, which reach their thresholds seconds apart.
+const SLOW: SettleTime = SettleTime { quiet_ms: 5_000, max_ms: 8_000 };
+/// While everybody is slow, any link may stall for a moment.
+const CUT_AMID_SLOWNESS: SettleTime = SettleTime { quiet_ms: 2_500, max_ms: 2_500 };
+/// The links that recover last from a general slowness prove nothing about their ends.
+const SLOW_AMID_SLOWNESS: SettleTime = SettleTime { quiet_ms: 30_000, max_ms: 60_000 };
+
+struct TrackedLink {
+    link: FaultyLink,
+    /// Since when it has been cut, or slow.
+    since: Mono,
+}
+
+#[derive(Default)]
+pub(super) struct FaultyLinks {
+    links: BTreeMap<[NodeId; 2], TrackedLink>,
+    cuts_changed_at: Mono,
+    changed_at: Mono,
+    // What `links` was computed from.
+    generation: u64,
+    live: Nodes,
+}
+
+/// The worse report of each link. That a node which is down does not answer says nothing about the network.
+fn reported(view: &View) -> BTreeMap<[NodeId; 2], FaultyLink> {
+    let mut links = BTreeMap::new();
+    for (&reporter, report) in view.connectivity.reports() {
+        for (&peer, &PeerFault { fault, path }) in &report.peers {
+            let is_explained = !view.live().contains_key(&peer)
+                && matches!(fault, LinkFault::Silent | LinkFault::Unresponsive);
+            if is_explained || peer == reporter || !view.nodes().contains_key(&peer) {
+                continue;
+            }
+
+            let link = FaultyLink { reporter, peer, fault, path };
+            let worse = links.entry(ends(&link)).or_insert(link);
+            if fault > worse.fault {
+                *worse = link;
+            }
+        }
+    }
+    links
+}
+
+pub(super) fn add_evidence(evidence: &mut Evidence, link: FaultyLink) {
+    let at = evidence.links.partition_point(|other| other.fault >= link.fault);
+    evidence.links.insert(at, link);
+    evidence.links.truncate(EVIDENCE_LINKS_MAX);
+    evidence.link_count += 1;
+}
+
+impl FaultyLinks {
+    pub(super) fn follow(&mut self, view: &View, now: Mono) {
+        if self.generation == view.connectivity.generation() && self.live.iter().eq(view.live().keys()) {
+            return;
+        }
+        self.generation = view.connectivity.generation();
+        self.live = view.live().keys().copied().collect();
+
+        let mut before = std::mem::take(&mut self.links);
+        for (ends, link) in reported(view) {
+            let known = before.remove(&ends).filter(|known| known.link.fault.is_cut() == link.fault.is_cut());
+            if known.is_none() {
+                self.note_change(link.fault, now);
+            }
+            self.links.insert(ends, TrackedLink { link, since: known.map_or(now, |known| known.since) });
+        }
+
+        for repaired in before.into_values() {
+            self.note_change(repaired.link.fault, now);
+        }
+    }
+
+    fn note_change(&mut self, fault: LinkFault, now: Mono) {
+        self.changed_at = now;
+        if fault.is_cut() {
+            self.cuts_changed_at = now;
+        }
+    }
+
+    /// When a link has last failed or recovered.
+    pub(super) fn changed_at(&self) -> Mono {
+        self.changed_at
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &FaultyLink> {
+        self.links.values().map(|tracked| &tracked.link)
+    }
+
+    /// `widespread_at` is when everybody was last found slow, while the verdict says so.
+    pub(super) fn settled(
+        &self,
+        widespread_at: Option<Mono>,
+        now: Mono,
+    ) -> impl Iterator<Item = &FaultyLink> {
+        let has_settled = move |tracked: &&TrackedLink| {
+            let (time, changed_at, since) = match (tracked.link.fault.is_cut(), widespread_at) {
+                (true, None) => (CUT, self.cuts_changed_at, tracked.since),
+                (true, Some(_)) => (CUT_AMID_SLOWNESS, self.cuts_changed_at, tracked.since),
+                (false, None) => (SLOW, self.changed_at, tracked.since),
+                (false, Some(at)) => (SLOW_AMID_SLOWNESS, self.changed_at, tracked.since.max(at)),
+            };
+            now >= changed_at.plus_ms(time.quiet_ms) || now >= since.plus_ms(time.max_ms)
+        };
+        self.links.values().filter(has_settled).map(|tracked| &tracked.link)
+    }
+}

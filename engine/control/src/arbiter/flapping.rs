@@ -1,0 +1,63 @@
+//! Counts the leases that each running process has lost. Every node counts, so a change of leader forgets nothing.
+
+use crate::view::View;
+use reactor::Mono;
+use std::collections::{BTreeMap, VecDeque};
+use wire::{NodeId, SessionId};
+
+/// A process is flapping when it has come back this often within `WINDOW_MS`.
+pub(super) const FLAPS: usize = 3;
+const WINDOW_MS: u64 = 120_000;
+
+#[derive(Default)]
+struct LeaseHistory {
+    process: SessionId,
+    session: SessionId,
+    /// When it has registered again: the last `FLAPS` times within the window.
+    returns: VecDeque<Mono>,
+}
+
+#[derive(Default)]
+pub(super) struct LostLeases {
+    nodes: BTreeMap<NodeId, LeaseHistory>,
+}
+
+impl LostLeases {
+    /// Returns the nodes whose process has registered again since the last call.
+    pub(super) fn follow(&mut self, view: &View, now: Mono) -> Vec<NodeId> {
+        let mut returned = Vec::new();
+        for (node, live) in view.live() {
+            let history = self.nodes.entry(*node).or_default();
+            if history.process != live.process() {
+                history.process = live.process();
+                history.returns.clear();
+            } else if history.session != live.session {
+                history.returns.push_front(now);
+                history.returns.truncate(FLAPS);
+                returned.push(*node);
+            }
+            history.session = live.session;
+        }
+
+        self.nodes.retain(|node, _| view.nodes().contains_key(node));
+        for history in self.nodes.values_mut() {
+            history.returns.retain(|at| now < at.plus_ms(WINDOW_MS));
+        }
+        returned
+    }
+
+    pub(super) fn count(&self, node: NodeId) -> usize {
+        self.nodes.get(&node).map_or(0, |history| history.returns.len())
+    }
+
+    /// The process that was last seen on a node.
+    pub(super) fn process(&self, node: NodeId) -> SessionId {
+        self.nodes.get(&node).map(|history| history.process).unwrap_or_default()
+    }
+
+    /// Where half of the nodes keep losing their leases, the cause is none of theirs.
+    pub(super) fn is_flapping(&self, node: NodeId) -> bool {
+        let unsteady = self.nodes.values().filter(|history| history.returns.len() >= FLAPS - 1);
+        self.count(node) >= FLAPS && 2 * unsteady.count() < self.nodes.len()
+    }
+}
