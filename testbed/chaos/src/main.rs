@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod background;
+mod congestion;
 mod error;
 mod failover;
 mod faulty;
@@ -230,8 +231,9 @@ fn run(args: &RunArgs) -> Result<bool, ChaosError> {
     let headings = ["SCENARIO", ">SEED", ">SECONDS", ">OPERATIONS", ">SLOWEST ms", ">FIO PASSES", "RESULT"];
     let mut table = Table::new(&headings);
     let (mut generation, mut failed, mut survived) = (0, None, Harm::default());
+    let is_long = |name: &str| LONG.contains(&name) || name.starts_with(scenario::half_dead::PREFIX);
     let wanted = |name: &str| match args.names.as_slice() {
-        [] => !(args.short && LONG.contains(&name)),
+        [] => !(args.short && is_long(name)),
         names => names.iter().any(|wanted| wanted == name),
     };
     let mut plays: Vec<_> =

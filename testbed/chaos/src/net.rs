@@ -20,8 +20,10 @@ use support_os::process::run_to_end;
 /// The bridge's address: where clients are. The network is the one that is set aside for documentation, so
 /// that a packet which escaped would reach nobody.
 pub const HUB: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
+/// A second network on the same links, which nodes can be told to replicate over. It is set aside for documentation too.
+pub const CLUSTER_NETWORK: &str = "198.51.100.0/24";
 /// Control port of every node: nobody else uses a node's namespace.
-const PORT: u16 = 7700;
+pub const PORT: u16 = 7700;
 
 /// How a slow link is made.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -30,6 +32,17 @@ pub enum SlowBy {
     Netem,
     /// A token bucket so narrow that it queues and drops: kernels without netem.
     Bucket,
+}
+
+/// The way of a packet through a node's port of the bridge.
+#[derive(Clone, Copy)]
+pub enum Direction {
+    FromNode,
+    ToNode,
+}
+
+impl Direction {
+    pub const BOTH: [Self; 2] = [Self::FromNode, Self::ToNode];
 }
 
 /// A node's end.
@@ -56,6 +69,10 @@ fn open_space(path: &str) -> Result<File, ChaosError> {
 
 fn address(index: usize) -> Ipv4Addr {
     Ipv4Addr::new(192, 0, 2, index as u8 + 1)
+}
+
+fn cluster_address(index: usize) -> Ipv4Addr {
+    Ipv4Addr::new(198, 51, 100, index as u8 + 1)
 }
 
 fn hardware(index: usize) -> String {
@@ -124,6 +141,7 @@ impl Net {
         if self.hub.is_some() {
             self.inside(index, || {
                 ip(&format!("addr add {}/24 dev eth0", address(index)))?;
+                ip(&format!("addr add {}/24 dev eth0", cluster_address(index)))?;
                 ip("link set eth0 up")
             })?;
         }
@@ -209,6 +227,33 @@ impl Net {
         ip(&format!("neigh del {} dev {BRIDGE}", address(index)))
     }
 
+    /// From now on a node's port of the bridge silently drops the packets that match an expression of nftables.
+    pub fn drop_packets(
+        &self,
+        index: usize,
+        directions: &[Direction],
+        packets: &str,
+    ) -> Result<(), ChaosError> {
+        let link = self.link(index)?;
+        let mut commands = vec![format!("add table bridge {link}")];
+
+        for direction in directions {
+            let (hook, port) = match direction {
+                Direction::FromNode => ("prerouting", "iifname"),
+                Direction::ToNode => ("postrouting", "oifname"),
+            };
+            commands
+                .push(format!("add chain bridge {link} {hook} {{ type filter hook {hook} priority 0; }}"));
+            commands.push(format!("add rule bridge {link} {hook} {port} {link} {packets} drop"));
+        }
+        nft(&commands.join("; "))
+    }
+
+    /// Undoes `drop_packets`.
+    pub fn pass_packets(&self, index: usize) -> Result<(), ChaosError> {
+        nft(&format!("delete table bridge {}", self.link(index)?))
+    }
+
     /// Makes a node's link slow and lossy in both directions, by what the kernel has.
     pub fn slow(&self, index: usize) -> Result<SlowBy, ChaosError> {
         let netem = |device: &str| tc(&format!("qdisc add dev {device} root netem delay 20ms 10ms loss 1%"));
@@ -234,6 +279,12 @@ impl Net {
     }
 }
 
-fn tc(words: &str) -> Result<(), ChaosError> {
+fn nft(commands: &str) -> Result<(), ChaosError> {
+    run_to_end(Command::new("nft").arg(commands))?;
+    Ok(())
+}
+
+/// Runs `tc` with these words.
+pub fn tc(words: &str) -> Result<(), ChaosError> {
     run_to_end(Command::new("tc").args(words.split_whitespace())).map(|_| ()).map_err(Into::into)
 }

@@ -122,6 +122,8 @@ pub struct Rig {
     running: BTreeSet<usize>,
     /// Every node's second disk, where it has one.
     pub faulty: Vec<FaultyDisk>,
+    /// The disks that hold the metadata of some voters, by node.
+    pub root_disks: BTreeMap<usize, FaultyDisk>,
     /// What was done to it so far.
     pub harm: Harm,
     mounts: Vec<Mount>,
@@ -132,7 +134,7 @@ pub struct Rig {
 impl Drop for Rig {
     fn drop(&mut self) {
         // A process does not end before its operations have.
-        self.faulty.iter().for_each(|disk| disk.set(Fault::None));
+        self.faulty.iter().chain(self.root_disks.values()).for_each(|disk| disk.set(Fault::None));
     }
 }
 
@@ -169,7 +171,9 @@ impl Rig {
         let admin = Cluster::at(&fleet.controls())?;
         let (programs, stop, running) = (programs.clone(), stop.clone(), BTreeSet::new());
         let harm = Harm::default();
-        let mut rig = Self { fleet, net, admin, programs, running, faulty, harm, mounts, dir, stop };
+        let root_disks = BTreeMap::new();
+        let mut rig =
+            Self { fleet, net, admin, programs, running, faulty, root_disks, harm, mounts, dir, stop };
         rig.start_nodes(&(0..plan.nodes).collect::<Vec<_>>())?;
         rig.admin.create_pool(&PoolSpec {
             name: POOL.into(),

@@ -40,6 +40,23 @@ impl Rig {
         Ok(self.fleet.prepare_disk(index)?)
     }
 
+    /// Restarts a voter with its metadata on one of `root_disks`.
+    pub fn move_meta_to_faulty_disk(&mut self, index: usize) -> Result<(), ChaosError> {
+        let meta = self.meta(index)?;
+        let backing = meta.with_file_name("root-disk-bytes");
+        let failed = || ChaosError::io(format!("move {}", meta.display()));
+        self.stop_node(index)?;
+
+        let bytes = std::fs::metadata(&meta).map_err(failed())?.len();
+        let disk = FaultyDisk::mount(&meta.with_file_name("root-disk"), &backing, bytes)?;
+        std::fs::copy(&meta, &backing).map_err(failed())?;
+        std::fs::remove_file(&meta).map_err(failed())?;
+        std::os::unix::fs::symlink(&disk.path, &meta).map_err(failed())?;
+
+        self.root_disks.insert(index, disk);
+        self.start_nodes(&[index])
+    }
+
     /// The slices of a node's second disk.
     pub fn faulty_slices(&mut self, index: usize) -> Result<BTreeSet<SliceId>, ChaosError> {
         let lacks = || ChaosError::Demand(format!("node {} has no second disk", index + 1));

@@ -4,6 +4,7 @@
 mod capacity;
 mod cpu;
 mod disks;
+pub mod half_dead;
 mod membership;
 mod moves;
 mod network;
@@ -34,10 +35,11 @@ fn usual(_: &Form) -> Setting {
 pub use planted::ROLLED_BACK;
 
 /// Those that mean nothing in a coded pool.
-pub const ABOUT_COPIES: [&str; 2] = [processes::MINSIZE_1.name, membership::COPIES.name];
+pub const ABOUT_COPIES: [&str; 3] =
+    [processes::MINSIZE_1.name, membership::COPIES.name, half_dead::ROOMS.name];
 
 /// All of them, those first that find most.
-pub const ALL: [Scenario; 28] = [
+pub const ALL: [Scenario; 38] = [
     processes::HEAL,
     processes::SPLITBRAIN,
     network::PARTITION,
@@ -65,5 +67,15 @@ pub const ALL: [Scenario; 28] = [
     membership::COPIES,
     membership::RM_DEGRADED,
     membership::DRAIN,
+    half_dead::ONE_WAY,
+    half_dead::NARROW,
+    half_dead::LOSSY,
+    half_dead::LATE,
+    half_dead::FLAPPING,
+    half_dead::PAUSED,
+    half_dead::LINK,
+    half_dead::ROOT_DISK,
+    half_dead::ROOMS,
+    half_dead::OWN_NETWORK,
     cpu::OVERSUBSCRIBED,
 ];

@@ -2,7 +2,7 @@
 
 use super::{Scenario, usual};
 use crate::error::ChaosError;
-use crate::net::SlowBy;
+use crate::net::{Direction, HUB, PORT, SlowBy};
 use crate::stage::{IMAGE, Stage};
 use admin::cluster::Cluster;
 use client::OpenMode;
@@ -48,12 +48,6 @@ impl Cut {
         }
     }
 
-    /// Whether nodes stay live that cannot reach each other. Then placement groups that both are members of may
-    /// wait until they can: nobody but the two notices.
-    fn is_between_live_nodes(self) -> bool {
-        matches!(self, Cut::Pair(..) | Cut::Direction(..))
-    }
-
     fn make(self, stage: &mut Stage) -> Result<(), ChaosError> {
         stage.rig.harm.partitions += 1;
         if let Cut::Cable(index) = self {
@@ -91,9 +85,8 @@ fn partition(stage: &mut Stage) -> Result<(), ChaosError> {
             stage.say(&format!("{cut:?} is cut"));
             cut.make(stage)?;
             let before = stage.timeline.answered();
-            let needed = if cut.is_between_live_nodes() { 0 } else { 100 };
             let went_on = newcomers(stage)
-                .and_then(|()| stage.operations(needed))
+                .and_then(|()| stage.operations(100))
                 .and_then(|()| stage.hold_between(500, 3000));
             let meanwhile = stage.timeline.answered() - before;
             cut.repair(stage)?;
@@ -109,7 +102,7 @@ fn partition(stage: &mut Stage) -> Result<(), ChaosError> {
 /// A fault that only the clients see.
 pub const MISSED_NODE: Scenario = Scenario {
     name: "missed_node",
-    about: "the clients do not reach one node, while all nodes reach each other",
+    about: "the clients do not reach one node, and later no data port, while all nodes reach each other",
     needs_links: true,
     setting: usual,
     run: missed_node,
@@ -133,11 +126,23 @@ fn missed_node(stage: &mut Stage) -> Result<(), ChaosError> {
     stage.rig.harm.partitions += 1;
     stage.rig.net.hide_from_clients(victim)?;
 
-    let timeline = stage.timeline.clone();
-    let waited = stage.rig.wait_until("an overdue request", |_| Ok(timeline.overdue_clients() != 0));
-    let held = waited.and_then(|()| stage.hold(JUDGING_TIME));
+    stage.rig.wait_replaced(victim)?;
+    stage.operations(400)?;
     stage.rig.net.show_to_clients(victim)?;
-    held?;
+
+    // No primary can help clients that reach only the control ports. Their stalls must be reported.
+    stage.say("the clients miss the data ports of all nodes");
+    let requests = format!("ip saddr {HUB} tcp dport != {PORT}");
+    for index in 0..stage.rig.nodes() {
+        stage.rig.net.drop_packets(index, &[Direction::ToNode], &requests)?;
+    }
+
+    let timeline = stage.timeline.clone();
+    stage.rig.wait_until("an overdue request", |_| Ok(timeline.overdue_clients() != 0))?;
+    stage.hold(JUDGING_TIME)?;
+    for index in 0..stage.rig.nodes() {
+        stage.rig.net.pass_packets(index)?;
+    }
 
     stage.operations(100)?;
     stage.rig.wait_until("the end of the reports", |rig| Ok(rig.admin.range(CLIENT_STALLS)?.is_empty()))

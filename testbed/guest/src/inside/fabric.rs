@@ -3,7 +3,7 @@
 use super::cluster::{IMAGE, Nodes, POOL};
 use super::load::Load;
 use super::rdma::Rxe;
-use super::system::{LIMIT, wait_until};
+use super::system::{LIMIT, module, tool, wait_until};
 use super::{Context, compare, offers, pattern, rdma};
 use crate::error::{GuestError, demand};
 use crate::program;
@@ -198,6 +198,28 @@ pub fn a_link_goes_down_and_tcp_takes_over_until_it_is_back(context: &Context) -
     fabric.nodes.wait_clean()?;
     load.verify()?;
     fabric.end(std::slice::from_ref(&device))
+}
+
+/// TCP between the guest's own addresses goes by loopback, so only RDMA needs the interfaces.
+pub fn only_rdma_loses_its_packets(context: &Context) -> Result<(), GuestError> {
+    let (_devices, addresses) = rdma::make_both()?;
+    let (fabric, mut load) = Fabric::start_at(context, &["--transport", "auto"], &addresses)?.loaded()?;
+    wait_until("nodes to use RDMA", || Ok(fabric.sum(SWITCHES)? >= 6.0))?;
+
+    let [interface, _] = rdma::INTERFACES;
+    module("sch_netem", &[])?;
+    load.through(|| tool("tc", &["qdisc", "add", "dev", interface, "root", "netem", "loss", "100%"]))?;
+    fabric.nodes.wait_clean()?;
+    load.verify()?;
+
+    let switches = fabric.sum(SWITCHES)?;
+    load.through(|| {
+        tool("tc", &["qdisc", "delete", "dev", interface, "root"])?;
+        wait_until("nodes to use RDMA again", || Ok(fabric.sum(SWITCHES)? > switches))
+    })?;
+    fabric.nodes.wait_clean()?;
+    load.verify()?;
+    fabric.end(&[])
 }
 
 /// The device is removed while nodes and a client have it open: they let go of it and go on over TCP.

@@ -4,8 +4,9 @@
 //! is nodes on drives, `load` a client that writes while something happens to them, `pattern` blocks that say who wrote
 //! them, `hostile_peer` and `plain_peer` queue pairs without a transport. The tests themselves: `environment`, `disk`,
 //! `serving`, `commands`, `doctor`, `fabric`, `compare` (with `plain`), `hostile` (with `keys` and `offers`), `map`, `database`
-//! and `figures` (all three with `mapping`), `roce`, `scale` (with `crowd`), `csi`, `nfs`, `power_cut`.
+//! and `figures` (all three with `mapping`), `roce`, `scale` (with `crowd`), `csi`, `nfs`, `bond`, `power_cut`.
 
+mod bond;
 mod cluster;
 mod compare;
 #[cfg(feature = "rdma")]
@@ -444,6 +445,18 @@ pub const TESTS: &[Test] = &[
         about: "the interface of RDMA goes down under I/O: TCP, then RDMA again",
         phases: ORDINARY,
         run: fabric::a_link_goes_down_and_tcp_takes_over_until_it_is_back,
+    },
+    Test {
+        name: "only_rdma_loses_its_packets",
+        about: "a node's packets of RDMA vanish under I/O, while its port stays up and TCP works",
+        phases: ORDINARY,
+        run: fabric::only_rdma_loses_its_packets,
+    },
+    Test {
+        name: "a_bond_loses_a_link",
+        about: "one of a node's two links loses its carrier under I/O, and later the other one its packets",
+        phases: ORDINARY,
+        run: bond::a_bond_loses_a_link,
     },
     Test {
         name: "a_device_is_removed_and_tcp_takes_over",
