@@ -70,6 +70,8 @@ pub struct NodeStatus {
     pub down_since_ms: Option<u64>,
     /// Whether the node has been down for so long that data is placed without it.
     pub out: bool,
+    /// Whether the cluster goes on without the node, because its links are faulty.
+    pub excluded: bool,
     /// What the node is drained of. Null if it is not drained.
     pub drain: Option<DrainScope>,
     /// The release of Drystone that the node runs.
@@ -102,6 +104,7 @@ impl NodeStatus {
             control: node.control,
             up: state.is_up(node.id),
             down_since_ms: None,
+            excluded: state.view.connectivity.is_excluded(node.id),
             out: state.view.out().contains(&node.id),
             drain: state.view.drains().get(&node.id).map(|drain| drain.scope),
             version: node.version.clone(),

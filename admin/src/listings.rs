@@ -27,6 +27,8 @@ pub struct ListedNode {
     pub up: bool,
     /// Whether the node has been down for so long that data is placed without it.
     out: bool,
+    /// Whether the cluster goes on without the node, because its links are faulty.
+    pub excluded: bool,
     /// Whether the node is a metadata voter.
     voter: bool,
     /// What the node is drained of. Null if it is not drained.
@@ -47,6 +49,7 @@ impl ListedNode {
             location: state.view.layout.nodes.get(&node.id).cloned().unwrap_or_default(),
             up: status.up,
             out: status.out,
+            excluded: status.excluded,
             voter: state.roster.voters.contains(&node.id),
             drain: state.view.drains().get(&node.id).cloned(),
             pg_counts: state.pg_counts(node.id),

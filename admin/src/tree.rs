@@ -118,6 +118,8 @@ fn group_state(state: &ClusterState, nodes: &[&Node]) -> &'static str {
         if is_drained { "DOWN, drained" } else { "DOWN" }
     } else if up_count < nodes.len() {
         "partly down"
+    } else if nodes.iter().all(|node| state.view.connectivity.is_excluded(node.id)) {
+        "up, EXCLUDED"
     } else if is_drained {
         "up, drained"
     } else {

@@ -9,7 +9,7 @@ use meta::txn::disks::slices_of;
 use meta::txn::{plural, quoted, some_of};
 use placement::{PgRecord, PgWord, Pool, Topology};
 use std::collections::{BTreeMap, BTreeSet};
-use wire::{PgId, SliceId};
+use wire::{NodeId, PgId, SliceId};
 
 impl Explainer<'_> {
     pub(super) fn explain_all_pgs(&mut self) {
@@ -112,6 +112,9 @@ impl Explainer<'_> {
         for slice in pg.record.slices() {
             if !view.serves(slice) {
                 causes.insert(self.diagnose_down_slice(slice));
+            } else if let Some(node) = self.excluded_home(slice) {
+                causes.insert(format!("{} is excluded", self.state.node_name(node)));
+                self.advise(format!("repair its network: `drystone explain node {node}` has the evidence"));
             } else if pg.is_suspect(slice) {
                 causes.insert(format!("the disk of {} is suspect", self.state.slice_name(slice)));
                 self.advise("wait until the suspect disk is tried again, or replace it: `drystone status` has the reason");
@@ -138,6 +141,11 @@ impl Explainer<'_> {
             causes.insert(cause.to_owned());
         }
         causes
+    }
+
+    fn excluded_home(&self, slice: SliceId) -> Option<NodeId> {
+        let view = &self.state.view;
+        Some(view.home(slice)?.node).filter(|node| view.connectivity.is_excluded(*node))
     }
 
     fn diagnose_unfound(&mut self, pg: &PgContext) -> Vec<String> {
@@ -182,6 +190,10 @@ impl Explainer<'_> {
             return Some("NOT SERVING: fewer copies are up than the pool's minimum");
         }
 
+        if !pg.is(PgWord::Active) && self.state.view.connectivity.verdict().partitioned_pgs > 0 {
+            self.advise("repair the network: `drystone status` names the links that are cut");
+            return Some("NOT SERVING: no member reaches enough of the others");
+        }
         if !pg.is(PgWord::Active) {
             return Some(
                 "a primary is taking over, which takes a moment unless it cannot reach the other members",
@@ -197,6 +209,7 @@ impl Explainer<'_> {
 
         let has_unreached_target = pg
             .serving_slices()
+            .filter(|slice| self.excluded_home(*slice).is_none())
             .any(|slice| target.contains(&slice) && !acting.contains(&slice) && !pg.is_suspect(slice));
         if pg.is(PgWord::Active) && has_unreached_target {
             causes.push("the primary has not reached a copy that is up");

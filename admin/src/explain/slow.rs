@@ -114,6 +114,14 @@ fn blocks_clients(problem: &Problem) -> bool {
             | ProblemKind::S3Unserved
             | ProblemKind::S3Stopped
             | ProblemKind::S3Unanswered
+            | ProblemKind::NetworkPartitioned
+            | ProblemKind::DomainExcluded
+            | ProblemKind::NodeExcluded
+            | ProblemKind::NetworkDegraded
+            | ProblemKind::NodeUnreachable
+            | ProblemKind::ClientIsolated
+            | ProblemKind::ClientLinkFaulty
+            | ProblemKind::ClientDistant
             | ProblemKind::RequestsStalled
             | ProblemKind::RequestsPaused
             | ProblemKind::KeyRequestsStalled

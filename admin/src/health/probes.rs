@@ -196,7 +196,15 @@ impl NodeProber<'_> {
         self.status.nodes.iter().any(|status| status.id == node.id && status.up)
     }
 
+    fn is_excluded(&self, node: &Node) -> bool {
+        self.status.nodes.iter().any(|status| status.id == node.id && status.excluded)
+    }
+
     fn probe(&self, node: &Node) -> Vec<String> {
+        // The list of problems has the evidence. Such a node would answer late, and blame its sound peers.
+        if self.is_excluded(node) {
+            return Vec::new();
+        }
         if !self.is_up(node) {
             return Vec::from_iter(self.probe_down_node(node));
         }

@@ -59,6 +59,7 @@ function hostState({ node, disks }) {
   const ill = disks.map(diskState).filter(({ tone }) => tone === "warning" || tone === "error");
   const since = node.down_since_ms ? ` for ${duration(Date.now() - node.down_since_ms)}` : "";
   if (!node.up) return { tone: "error", word: `down${since}${node.out ? ", and out" : ""}` };
+  if (node.excluded) return { tone: "warning", word: "excluded" };
   if (ill.length > 0) return { tone: "warning", word: `check ${counted(ill.length, "disk")}` };
   return node.drain ? { tone: "idle", word: "drained" } : { tone: "ok", word: "up" };
 }

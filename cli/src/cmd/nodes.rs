@@ -89,7 +89,11 @@ fn list(global: &Global, current: &ClusterState) -> Result<(), Error> {
 
     let table = table
         .with("ADDRESS", |line| line.node.control)
-        .with("STATE", |line| if line.up { "up" } else { "DOWN" })
+        .with("STATE", |line| match line.up {
+            true if line.excluded => "up, EXCLUDED",
+            true => "up",
+            false => "DOWN",
+        })
         .with("DRAINED", |line| match line.drain.as_ref().map(|drain| drain.scope) {
             None => "-",
             Some(DrainScope::Primaries) => "of primaries",

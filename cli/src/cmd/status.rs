@@ -83,6 +83,7 @@ fn text(status: &ClusterStatus) -> String {
         .with("HOST", |node| &node.host)
         .with("ADDRESS", |node| node.control)
         .with("STATE", |node| match (node.up, node.drain) {
+            (true, _) if node.excluded => "up, EXCLUDED",
             (true, None) => "up",
             (true, Some(_)) => "up, drained",
             (false, _) => "DOWN",
