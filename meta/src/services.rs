@@ -49,6 +49,9 @@ pub struct ServiceDetails {
     pub part_failures: Vec<PartFailure>,
     /// Why nothing expires in these stores, which it leads.
     pub clock_waits: BTreeMap<ImageId, String>,
+    /// The node on its host is excluded, or its own links to most nodes are faulty.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_excluded: bool,
 }
 
 /// The whole record of a service.
@@ -155,6 +158,11 @@ impl Record {
             }
         }
         gaps
+    }
+
+    /// A service before 0.11.0 does not say.
+    pub fn is_excluded(&self) -> bool {
+        self.details.as_ref().is_some_and(|details| details.is_excluded)
     }
 
     pub fn is_candidate_for(&self, address: IpAddr) -> bool {

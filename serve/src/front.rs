@@ -12,7 +12,7 @@ use volume::codec::decode;
 use volume_client::{AnswerOf, EventLoop, IN_FLIGHT_MAX, Protocol, send_message};
 use wire::access::{Caller, KeyRole, Keyring, Right, share};
 use wire::control::Role;
-use wire::{FrameKind, ImageId};
+use wire::{FrameKind, Header, ImageId};
 
 /// The most gateways of one volume.
 const CONNECTIONS_MAX: usize = 4096;
@@ -216,6 +216,10 @@ impl<L: Lead> Frontend<L> {
             return;
         }
 
+        if frame.header.kind == FrameKind::Ping {
+            return self.answer_ping(env, conn, &frame.header);
+        }
+
         connection.calls_in_flight += 1;
         if frame.header.kind != FrameKind::Control || connection.calls_in_flight > IN_FLIGHT_MAX {
             self.close(env, conn);
@@ -246,6 +250,21 @@ impl<L: Lead> Frontend<L> {
             }
             CallVerdict::Refuse(error) => self.answer(env, reply_to, &Err(error)),
             CallVerdict::Misdirected => self.close(env, conn),
+        }
+    }
+
+    /// A prober waits for each answer, so a gateway that lets them queue gets no large ones.
+    fn answer_ping(&mut self, env: &mut dyn Env, conn: ConnId, ping: &Header) {
+        let header = ping.reply(FrameKind::Pong, wire::Status::Ok);
+        let pong = if ping.payload_len == 0 || env.unsent(conn) > 0 {
+            frames::bare(header)
+        } else {
+            let sent = env.delivery(conn).unwrap_or_default();
+            frames::padded(header.with_segments(sent.segments, sent.retransmitted))
+        };
+
+        if env.send(conn, pong).is_err() {
+            self.close(env, conn);
         }
     }
 

@@ -52,7 +52,9 @@ const HTTP_NOT_FOUND: u16 = 404;
 const HTTP_INTERNAL_SERVER_ERROR: u16 = 500;
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-const WATCHED_PREFIXES: [&str; 15] = [
+const WATCHED_PREFIXES: [&str; 17] = [
+    placement::connectivity::NETWORK_VERDICT,
+    placement::stalls::CLIENT_STALLS,
     key::IMAGES,
     key::HOLDS,
     key::POOLS,
@@ -332,6 +334,14 @@ impl Supervisor {
         }
         self.update_keyring();
 
+        let has_network_fault = !self.view.connectivity.verdict().excluded.is_empty()
+            || self
+                .view
+                .troubles()
+                .client_misses()
+                .any(|entry| Some(entry.reporter.address) == self.routed_ip);
+        self.event_loop.with(|client, _| client.set_checks_isolation(has_network_fault));
+
         // While there is no route, the last address stays.
         if let Some(node) = self.event_loop.client().connected_to()
             && let Ok(ip) = source_address_for(node)
@@ -379,6 +389,7 @@ impl Supervisor {
             ports: self.parts.ports(),
             part_failures: self.parts.failures().chain(self.rechecks.failure()).collect(),
             clock_waits: self.clock_waits(),
+            is_excluded: self.is_excluded(),
         };
 
         // A record without this part would say that the service's release cannot lead stores.
@@ -387,6 +398,14 @@ impl Supervisor {
             None => S3Service::default(),
         };
         Record { service, s3: Some(s3), details: Some(details) }
+    }
+
+    /// A service on a host without a node learns by its own probes that it is on the wrong side of a fault.
+    fn is_excluded(&self) -> bool {
+        let excluded = self.view.connectivity.verdict().excluded.keys();
+        let mut nodes = excluded.filter_map(|node| self.view.nodes().get(node));
+        nodes.any(|node| node.host == self.host || Some(node.control.ip()) == self.routed_ip)
+            || self.event_loop.client().isolation().is_some()
     }
 
     /// The stores in which nothing expires at present, each with the reason.
@@ -672,6 +691,11 @@ impl Host for Supervisor {
         if let Some(leader) = self.leaders.get(&image) {
             leader.stop.request();
         }
+    }
+
+    fn note_handover(&mut self, image: ImageId, rival: &str) {
+        let name = meta::problems::name_of(&self.view, image);
+        tracing::warn!("giving up {name}: this host has faulty links, and {rival} may be reached better");
     }
 
     fn select_link(&mut self, address: Network) -> Result<(), String> {

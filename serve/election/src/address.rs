@@ -1,7 +1,7 @@
 //! Who holds the service address.
 //!
 //! A *candidate* has a carrier in the address's network, and knows that no other machine has the address. The candidates that leave
-//! least unanswered claim it in the metadata, and a holder gives way to a better one.
+//! least unanswered claim it in the metadata, and a holder gives way to a better one. Those on excluded hosts come last.
 //!
 //! Invariant: a service adds or renews the address only while the metadata has its claim. The watch cannot prove that, as it may
 //! lag. The proof is the reply to a claim, if the lease has not lapsed and no release was sent since that claim.
@@ -187,16 +187,20 @@ impl AddressElection {
         }
     }
 
-    /// Returns whether to leave the address to a candidate that answers more.
+    /// Returns whether to leave the address to a candidate that answers more, or is not excluded.
     fn compare_with_candidates(&mut self, context: &StepContext<'_>) -> bool {
         let Some(address) = self.address else { return false };
         if context.planted.has(Bug::NeverYields) && self.is_added() {
             return false;
         }
 
+        if context.planted.has(Bug::ExcludedHolderStays) && context.own.is_excluded() {
+            return false;
+        }
+
         let gaps_of = |record: &Record| {
             let volumes = context.volumes.iter().map(|(image, volume)| (*image, &volume.options));
-            record.gaps(address, volumes).weight()
+            (record.is_excluded(), record.gaps(address, volumes).weight())
         };
         let own_gaps = gaps_of(context.own);
         let mut rivals = context.peers.others.values().filter(|other| other.is_candidate_for(address));
@@ -206,7 +210,7 @@ impl AddressElection {
         }
 
         let since = *self.outranked_since.get_or_insert(context.now);
-        !self.is_added() || context.now >= since.plus_ms(YIELD_AFTER_MS)
+        !self.is_added() || context.own.is_excluded() || context.now >= since.plus_ms(YIELD_AFTER_MS)
     }
 
     /// An own claim without a grant is written again. Its new revision also defeats a release that is still in flight.

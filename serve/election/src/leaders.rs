@@ -1,8 +1,10 @@
 //! Who leads. A volume without a holder is tried by all services, the least busy first. Its exclusive hold admits one.
+//! A leader ends by itself if another service has a better `standing`, which then comes first.
 
-use crate::{Bug, Host, STEP_MS, StepContext};
+use crate::standing::{Cost, Standing};
+use crate::{Bug, Host, Record, STEP_MS, StepContext};
 use placement::files::{Kind, service_key};
-use reactor::Mono;
+use reactor::{Backoff, Mono, Retry};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 
@@ -12,11 +14,16 @@ pub use placement::files::LEADS_MAX;
 const RANK_MS: u64 = 200;
 /// The pause after a failure to lead.
 const RETRY_MS: u64 = 2_000;
+/// How long a service waits for those of a better standing, beside their rank: time to take the hold on a busy host.
+const STANDING_MS: u64 = 2_000;
+/// The pause before a service gives way again for the same volume. Each handover pauses all its clients.
+const HANDOVER_PAUSE: Backoff = Backoff { min_ms: 10_000, max_ms: 600_000 };
 
 /// The order in which services try to lead a volume, the least first. The fields are compared from top to bottom.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct RankKey {
     has_failed: bool,
+    cost: Cost,
     volumes_led: usize,
     tie_break: u32,
 }
@@ -27,6 +34,8 @@ pub(crate) struct LeaderElection {
     running: BTreeSet<ImageId>,
     /// When each volume without a holder is tried.
     due: BTreeMap<ImageId, Mono>,
+    /// The volumes for which this service has given way lately.
+    handovers: BTreeMap<ImageId, Retry>,
     /// A failure stays until some service leads the volume.
     pub failures: BTreeMap<ImageId, String>,
 }
@@ -37,6 +46,10 @@ impl LeaderElection {
         assert!(was_running, "only a leader that was started can end");
 
         match result {
+            // The vacancy is ranked, or this service would be the first to fill it.
+            Ok(()) if self.handovers.contains_key(&volume) => {
+                self.due.remove(&volume);
+            }
             Ok(()) => {
                 self.due.insert(volume, now.plus_ms(STEP_MS));
             }
@@ -70,14 +83,45 @@ impl LeaderElection {
 
         self.failures.retain(|image, _| is_wanted(image) && !peers.leader_hosts.contains_key(image));
         self.due.retain(|image, _| is_wanted(image));
+        self.handovers.retain(|_, retry| context.now < retry.due_at().plus_ms(HANDOVER_PAUSE.max_ms));
 
         for (image, volume) in volumes.iter().filter(|(image, _)| is_wanted(image)) {
+            if context.is_tick && context.has_lease && self.running.contains(image) {
+                self.give_way(*image, volume.kind, context, host);
+            }
+
             if !self.running.contains(image) && !peers.is_held(*image) {
                 self.compete(*image, volume.kind, context, host);
             } else if !self.failures.contains_key(image) {
                 // The next vacancy is ranked again. The pause after a failure has to outlast the failed leader's own hold.
                 self.due.remove(image);
             }
+        }
+    }
+
+    fn give_way(&mut self, image: ImageId, kind: Kind, context: &StepContext<'_>, host: &mut dyn Host) {
+        let StepContext { now, own, peers, planted, .. } = *context;
+        if planted.has(Bug::MissedLeaderStays) {
+            return;
+        }
+        let standing = Standing::of(own, image, peers);
+        if standing.cost == Cost::default()
+            || self.handovers.get(&image).is_some_and(|retry| !retry.is_due(now))
+        {
+            return;
+        }
+
+        // An older release may not know the volume's format.
+        let can_lead = |rival: &&Record| {
+            rival.may_lead(kind)
+                && rival.format(kind) >= own.format(kind)
+                && peers.volumes_led(&rival.service.host) < LEADS_MAX
+        };
+        let mut rivals = peers.others.values().filter(can_lead);
+        if let Some(rival) = rivals.find(|rival| standing.gives_way_to(&Standing::of(rival, image, peers))) {
+            self.handovers.entry(image).or_default().failed(now, HANDOVER_PAUSE);
+            host.stop_leader(image);
+            host.note_handover(image, &rival.service.host);
         }
     }
 
@@ -89,7 +133,7 @@ impl LeaderElection {
         let now = context.now;
         let due = match self.due.get(&image) {
             Some(due) => *due,
-            None => now.plus_ms(self.rank(image, kind, context) * RANK_MS),
+            None => now.plus_ms(self.delay_ms(image, kind, context)),
         };
         self.due.insert(image, due);
         if now < due {
@@ -105,22 +149,26 @@ impl LeaderElection {
         }
     }
 
-    /// How many services should try to lead a volume before this one. All releases compute the same order.
-    fn rank(&self, image: ImageId, kind: Kind, context: &StepContext<'_>) -> u64 {
+    /// How long the services that rank before this one get to take a volume. On a sound network all releases compute the same order.
+    fn delay_ms(&self, image: ImageId, kind: Kind, context: &StepContext<'_>) -> u64 {
         let peers = context.peers;
-        let rank_key = |key: &str, host: &str, failures: &BTreeMap<ImageId, String>| RankKey {
+        let rank_key = |key: &str, record: &Record, failures: &BTreeMap<ImageId, String>| RankKey {
             has_failed: failures.contains_key(&image),
-            volumes_led: peers.leader_hosts.values().filter(|other| *other == host).count(),
+            cost: Standing::of(record, image, peers).cost,
+            volumes_led: peers.volumes_led(&record.service.host),
             tie_break: wire::block_crc(format!("{image}{key}").as_bytes()).swap_bytes(),
         };
-        let own = rank_key(&service_key(peers.session), &context.own.service.host, &self.failures);
+        let own = rank_key(&service_key(peers.session), context.own, &self.failures);
 
         let mut rank = 0;
-        for (key, other) in &peers.others {
-            if other.may_lead(kind) && rank_key(key, &other.service.host, &other.service.failures) < own {
-                rank += 1;
+        let mut standing_ms = 0;
+        for (key, other) in peers.others.iter().filter(|(_, other)| other.may_lead(kind)) {
+            let theirs = rank_key(key, other, &other.service.failures);
+            rank += u64::from(theirs < own);
+            if theirs < own && theirs.cost < own.cost {
+                standing_ms = STANDING_MS;
             }
         }
-        rank
+        rank * RANK_MS + standing_ms
     }
 }

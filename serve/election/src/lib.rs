@@ -2,6 +2,7 @@
 //!
 //! Each service publishes a [`Record`] under a lease, and follows those of the others (`peers`). From them it decides which volumes
 //! it tries to lead (`leaders`), how far those may be migrated (`formats`), and whether it holds the service address (`address`).
+//! Leaders and the address leave a host whose links are faulty (`standing`).
 //! The metadata settles every race. All else that it needs of the world is in [`Host`].
 
 #![forbid(unsafe_code)]
@@ -11,6 +12,7 @@ mod formats;
 mod leaders;
 mod peers;
 mod planted;
+mod standing;
 mod tickles;
 
 pub use address::ADDRESS_LIFETIME_S;
@@ -51,6 +53,8 @@ pub trait Host {
     fn start_leader(&mut self, volume: ImageId) -> Result<(), String>;
     /// Asks a leader to end.
     fn stop_leader(&mut self, volume: ImageId);
+    /// Logs that a leader was stopped in favour of the service on another host.
+    fn note_handover(&mut self, volume: ImageId, rival: &str);
     /// Selects an interface in the address's network that has a carrier. The calls below act on that address and interface.
     fn select_link(&mut self, address: Network) -> Result<(), String>;
     /// Asks the neighbours whether one of them has the address.

@@ -3,6 +3,7 @@
 use crate::Record;
 use placement::files::{self, Leader, Network};
 use placement::key;
+use placement::stalls::{CLIENT_STALLS, ClientMiss, MissTarget, NodeStalls};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::KeyValue;
@@ -19,6 +20,8 @@ pub(crate) struct Peers {
     /// The key that names the holder of the address.
     pub claim: Option<KeyValue>,
     hold_keys: BTreeSet<String>,
+    /// What the clients of each node miss, by the key of its record.
+    misses: BTreeMap<String, Vec<ClientMiss>>,
 }
 
 /// A record that this release cannot read counts as absent.
@@ -43,6 +46,7 @@ impl Peers {
             address: None,
             claim: None,
             hold_keys: BTreeSet::new(),
+            misses: BTreeMap::new(),
         }
     }
 
@@ -54,6 +58,12 @@ impl Peers {
                 Some(_) => self.hold_keys.insert(name.to_owned()),
                 None => self.hold_keys.remove(name),
             };
+        } else if name.starts_with(CLIENT_STALLS) {
+            insert_or_remove(
+                &mut self.misses,
+                name.to_owned(),
+                parse::<NodeStalls>(item).map(|record| record.misses),
+            );
         } else if name == files::ADDRESS {
             self.address = parse(item);
         } else if name == files::ADDRESS_HOLDER {
@@ -63,6 +73,16 @@ impl Peers {
         } else if name.starts_with(files::SERVICES) {
             insert_or_remove(&mut self.others, name.to_owned(), parse(item));
         }
+    }
+
+    /// The reports of the clients that miss a volume's leader on this host.
+    pub(crate) fn misses_of(&self, volume: ImageId, host: &str) -> impl Iterator<Item = &ClientMiss> {
+        let target = MissTarget::Leader { volume, host: host.to_owned() };
+        self.misses.values().flatten().filter(move |entry| entry.miss.target == target)
+    }
+
+    pub(crate) fn volumes_led(&self, host: &str) -> usize {
+        self.leader_hosts.values().filter(|other| *other == host).count()
     }
 
     pub(crate) fn is_held(&self, volume: ImageId) -> bool {

@@ -27,6 +27,10 @@ pub enum Bug {
     RestartOverlooked,
     /// A service that has just started, or was cut off, believes that it has seen all others.
     BlindTimeOverlooked,
+    /// A leader stays where its clients miss it.
+    MissedLeaderStays,
+    /// The address stays on an excluded host.
+    ExcludedHolderStays,
 }
 
 impl Bug {
@@ -43,5 +47,7 @@ impl Bug {
         Self::StoppedVolumeLed,
         Self::RestartOverlooked,
         Self::BlindTimeOverlooked,
+        Self::MissedLeaderStays,
+        Self::ExcludedHolderStays,
     ];
 }

@@ -77,6 +77,10 @@ impl<P: Protocol> CallQueue<P> {
         self.pending.range(..=last_id).filter(move |(_, pending)| is_due(pending)).map(|(id, _)| *id)
     }
 
+    pub(crate) fn sent_at(&self, id: u64) -> Option<Mono> {
+        self.pending.get(&id)?.sent_at
+    }
+
     pub(crate) fn has_pending_calls(&self) -> bool {
         !self.pending.is_empty()
     }

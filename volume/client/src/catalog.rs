@@ -38,7 +38,7 @@ pub struct VolumeInfo {
 pub struct Catalog {
     images_by_name: BTreeMap<String, ImageId>,
     options_by_key: BTreeMap<String, ImageOptions>,
-    leaders: BTreeMap<ImageId, SocketAddr>,
+    leaders: BTreeMap<ImageId, Leader>,
     generations: BTreeMap<ImageId, u64>,
     pub(crate) losses: KnownLosses,
     volumes: Option<Rc<[VolumeInfo]>>,
@@ -91,8 +91,7 @@ impl Catalog {
                 let options = parse::<ImageOptions>(item).filter(|options| !options.fs.is_none());
                 is_list_stale |= insert_or_remove(&mut self.options_by_key, key.to_owned(), options);
             } else if let Some(image) = files::parse_leader_key(key) {
-                let address = parse::<Leader>(item).map(|leader| leader.address);
-                insert_or_remove(&mut self.leaders, image, address);
+                insert_or_remove(&mut self.leaders, image, parse(item));
             } else if let Some(image) = key::parse_generation(key) {
                 insert_or_remove(&mut self.generations, image, parse(item));
             }
@@ -141,11 +140,15 @@ impl Catalog {
         self.generations.get(&image).copied()
     }
 
-    /// Snapshots have no leader in the cluster: each gateway reads them itself.
     pub(crate) fn leader_address(&self, volume: VolumeRef) -> Option<SocketAddr> {
+        self.leader(volume).map(|leader| leader.address)
+    }
+
+    /// Snapshots have no leader in the cluster: each gateway reads them itself.
+    pub(crate) fn leader(&self, volume: VolumeRef) -> Option<&Leader> {
         match volume.snapshot {
             Some(_) => None,
-            None => self.leaders.get(&volume.image).copied(),
+            None => self.leaders.get(&volume.image),
         }
     }
 }

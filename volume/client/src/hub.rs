@@ -7,7 +7,7 @@ use crate::{
     AnswerMailbox, AnswerOf, CallMailbox, Catalog, ChangeLog, ClientConfig, Error, EventLoop, IdCounter,
     Mailbox, Promise, Protocol, VolumeRef, follow_losses, promise,
 };
-use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, IoError};
+use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, IoError, LeaderNote};
 use placement::Feature;
 use placement::losses::Ledger;
 use reactor::session::Identity;
@@ -24,6 +24,8 @@ const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often the hub sends a request to the metadata while calls wait. A silent client stays with a dead node for 6 s, and would
 /// not hear of the next leader for that long.
 pub const METADATA_PING_MS: u64 = 1_000;
+/// How often the client is told how long calls wait for their leaders.
+const LEADER_NOTE_MS: u64 = 200;
 
 struct PendingIo {
     promise: Promise<Result<(), IoError>>,
@@ -51,6 +53,7 @@ pub struct Hub<P: Protocol> {
     instance_id: u64,
     ids: IdCounter,
     next_ping: Mono,
+    next_leader_note: Mono,
     rejection: Option<AdminError>,
 }
 
@@ -80,6 +83,7 @@ impl<P: Protocol> Hub<P> {
             instance_id,
             ids: IdCounter::default(),
             next_ping: Mono(0),
+            next_leader_note: Mono(0),
             rejection: None,
         })
     }
@@ -317,12 +321,25 @@ impl<P: Protocol> Hub<P> {
         }
     }
 
+    /// Has the client probe the leaders for which calls wait.
+    fn note_leaders(&mut self, now: Mono) {
+        for (volume, route) in self.routes.iter_mut().filter(|(volume, _)| volume.snapshot.is_none()) {
+            let leader = self.catalog.leader(*volume).map(|leader| (leader.host.as_str(), leader.address));
+            let note = LeaderNote { volume: volume.image, leader, waited_ms: route.sample_wait(now) };
+            self.event_loop.with(|client, env| client.note_leader(env, note));
+        }
+    }
+
     /// Connects to leaders and sends the queued calls. Returns how long the event loop may sleep.
     pub fn flush(&mut self, now: Mono) -> Duration {
         if now >= self.next_ping && self.has_waiting_requests() {
             self.next_ping = now.plus_ms(METADATA_PING_MS);
             self.event_loop.with(|client, env| client.meta(env, MetaRequest::Voters));
             self.sample_stalls(now);
+        }
+        if now >= self.next_leader_note {
+            self.next_leader_note = now.plus_ms(LEADER_NOTE_MS);
+            self.note_leaders(now);
         }
 
         let mut timeout = Duration::MAX;
@@ -332,6 +349,8 @@ impl<P: Protocol> Hub<P> {
 
             if leader.is_some() && route.is_waiting_for_connection() {
                 timeout = CONNECT_POLL_INTERVAL;
+            } else if route.oldest_remote_call().is_some() {
+                timeout = timeout.min(Duration::from_nanos(self.next_leader_note.since(now)));
             }
         }
         timeout

@@ -13,6 +13,7 @@ const RECONNECT_BACKOFF: Backoff = Backoff { min_ms: 20, max_ms: 250 };
 const HANDSHAKE_TIMEOUT_MS: u64 = 2_000;
 /// How long a leader may refuse the key before calls fail. It is time enough to put a new key in place.
 const DENIAL_GRACE_MS: u64 = 10_000;
+const NS_PER_MS: u64 = 1_000_000;
 
 pub(crate) struct Route<P: Protocol> {
     pub calls: CallQueue<P>,
@@ -26,6 +27,8 @@ pub(crate) struct Route<P: Protocol> {
     stall_timer: StallTimer,
     /// The newest call at the last sample. Ids rise, so they tell which calls are older.
     last_sampled_id: u64,
+    /// The oldest call that was due at the last `sample_wait`, and since when it has waited at least.
+    oldest_due: Option<(u64, Mono)>,
 }
 
 impl<P: Protocol> Route<P> {
@@ -39,6 +42,7 @@ impl<P: Protocol> Route<P> {
             needs_resend: false,
             stall_timer: StallTimer::default(),
             last_sampled_id: 0,
+            oldest_due: None,
         }
     }
 
@@ -79,6 +83,20 @@ impl<P: Protocol> Route<P> {
         };
         let count = self.stall_timer.stalled().count() as u32;
         Some(StallNote { image, name: None, blocker, count, waited_ms })
+    }
+
+    /// The oldest call that a leader in another process should answer soon.
+    pub(crate) fn oldest_remote_call(&self) -> Option<u64> {
+        if self.local_leader.is_some() { None } else { self.calls.due_up_to(u64::MAX).next() }
+    }
+
+    /// How long that call has waited, in milliseconds.
+    pub(crate) fn sample_wait(&mut self, now: Mono) -> u64 {
+        self.oldest_due = self.oldest_remote_call().map(|id| match self.oldest_due {
+            Some((known, since)) if known == id => (id, since),
+            _ => (id, self.calls.sent_at(id).unwrap_or(now)),
+        });
+        self.oldest_due.map_or(0, |(_, since)| now.since(since) / NS_PER_MS)
     }
 
     pub(crate) fn set_local_leader(&mut self, leader: Option<CallMailbox<P>>) {

@@ -1,10 +1,13 @@
 //! Liveness: what must hold some time after the last fault. It is judged by the hosts' true state, and not by their records.
 
 use super::machine::{LEGACY, Machine, NEIGHBOUR, OWN, Shared};
+use super::mounts::{Mount, leader_of};
 use crate::Checked;
 use placement::files::{ADDRESS_HOLDER, Kind, leader_key, service_key};
 use serve_election::Record;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
+use wire::ImageId;
 
 /// Each volume has a leader if it is to have one and some service can lead it.
 pub fn leaders(shared: &Shared, running: &[&Machine]) -> Checked {
@@ -13,6 +16,32 @@ pub fn leaders(shared: &Shared, running: &[&Machine]) -> Checked {
         let is_led = shared.metadata.lease_of(&leader_key(*image)).is_some();
         ensure!(is_led || !can_be_led || volume.options.stopped, "volume {image} has no leader");
         ensure!(!is_led || !volume.options.stopped, "volume {image} is stopped, and has a leader");
+    }
+    Ok(())
+}
+
+/// No leader stays on a faulty host if a sound one could lead, and no mount has lost its leader to a move that was for another's sake.
+pub fn reach(
+    shared: &Shared,
+    running: &[&Machine],
+    mounts: &[Mount],
+    before: &BTreeMap<ImageId, usize>,
+) -> Checked {
+    let is_sound =
+        |it: &Machine| !it.is_excluded && mounts.iter().all(|mount| !mount.unreachable.contains(&it.index));
+    let has_sound_host = running.iter().any(|it| it.may_lead && is_sound(it));
+
+    for (image, former) in before {
+        let host = leader_of(&shared.metadata, *image).ok_or("a volume has lost its leader")?;
+        let is_on_sound_host = running.iter().any(|it| it.index == host && is_sound(it));
+        ensure!(
+            is_on_sound_host || !has_sound_host,
+            "the leader of volume {image} stays on the faulty host {host}"
+        );
+
+        let has_lost =
+            |mount: &Mount| mount.unreachable.contains(&host) && !mount.unreachable.contains(former);
+        ensure!(!mounts.iter().any(has_lost), "a mount has lost volume {image} by its move to host {host}");
     }
     Ok(())
 }
@@ -32,7 +61,7 @@ pub fn formats(shared: &Shared, running: &[&Machine]) -> Checked {
     Ok(())
 }
 
-/// How much clients would miss at a host: a protocol weighs more than a port.
+/// How much clients would miss at a host: an exclusion weighs more than all protocols, and a protocol more than a port.
 fn loss(shared: &Shared, machine: &Machine, address: IpAddr) -> u32 {
     let listens =
         |bound: Option<IpAddr>| bound.is_some_and(|ip| ip != OWN && (ip.is_ipv6() || address.is_ipv4()));
@@ -41,7 +70,7 @@ fn loss(shared: &Shared, machine: &Machine, address: IpAddr) -> u32 {
 
     let of_nfs = if listens(machine.nfs) { 0 } else { 2 };
     let of_s3 = if listens(machine.s3) { u32::from(machine.are_ports_taken) } else { 2 };
-    u32::from(uses_nfs) * of_nfs + u32::from(uses_s3) * of_s3
+    u32::from(machine.is_excluded) * 5 + u32::from(uses_nfs) * of_nfs + u32::from(uses_s3) * of_s3
 }
 
 /// The address is at the best host that can have it, and clients know that. If none can, each says why.

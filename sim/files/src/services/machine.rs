@@ -78,6 +78,7 @@ pub struct Machine {
     /// Another program has the ports of all stores.
     pub are_ports_taken: bool,
     pub has_carrier: bool,
+    pub is_excluded: bool,
     pub paused_until: Mono,
     pub partitioned_until: Mono,
     pub slow_until: Mono,
@@ -109,8 +110,13 @@ impl Machine {
             address_failure: None,
         };
         let formats = Formats { files: self.release, s3: self.release };
-        let details =
-            ServiceDetails { formats, nfs_bound: self.nfs, s3_bound: self.s3, ..ServiceDetails::default() };
+        let details = ServiceDetails {
+            formats,
+            nfs_bound: self.nfs,
+            s3_bound: self.s3,
+            is_excluded: self.is_excluded,
+            ..ServiceDetails::default()
+        };
         Record { service, s3: Some(s3), details: (self.release != LEGACY).then_some(details) }
     }
 
@@ -227,6 +233,10 @@ impl Host for Environment<'_> {
         if let Some(thread) = self.machine.leaders.get_mut(&volume) {
             thread.is_stopping = true;
         }
+    }
+
+    fn note_handover(&mut self, _volume: ImageId, _rival: &str) {
+        self.shared.note(self.machine.index, "gives way");
     }
 
     fn select_link(&mut self, address: Network) -> Result<(), String> {

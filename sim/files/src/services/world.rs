@@ -1,6 +1,7 @@
 //! One seed: rounds of faults, each followed by a calm time in which the services have to settle.
 
 use super::machine::{Environment, GRACE_MS, LEGACY, Machine, Message, NEIGHBOUR, NOTICE_MS, OWN, Shared};
+use super::mounts::{Mount, leader_of};
 use super::{PERCENT, checks, legacy};
 use crate::world::Counts;
 use crate::{Checked, Simulation};
@@ -22,6 +23,8 @@ const FAULT_MS: u64 = 5_000;
 const SETTLE_MS: u64 = FAULT_MS + 10_000;
 /// How long nothing may move after that. It is longer than every pause before a retry.
 const STABLE_MS: u64 = GRACE_MS;
+/// From an exclusion until the leaders have left.
+const EXCLUSION_MS: u64 = 3_000;
 
 const FREE_V4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 50));
 const FREE_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x50));
@@ -45,6 +48,7 @@ pub struct World {
     shared: Shared,
     machines: Vec<Machine>,
     processes: Vec<Option<Process>>,
+    mounts: [Mount; 2],
     sessions: u64,
     planted: Planted<Bug>,
 }
@@ -274,6 +278,9 @@ impl World {
                 self.inject_fault()?;
             }
             self.step_segment();
+            for (number, mount) in (1..).zip(&mut self.mounts) {
+                mount.step(number, self.shared.volumes.keys().copied(), &mut self.shared.metadata);
+            }
 
             for (machine, slot) in self.machines.iter_mut().zip(&mut self.processes) {
                 let env = &mut Environment { machine, shared: &mut self.shared };
@@ -303,13 +310,52 @@ impl World {
         self.run_for(SETTLE_MS, 0)?;
         checks::leaders(&self.shared, &self.running())?;
         checks::address(&self.shared, &self.running())?;
+        self.expect_stability()?;
+        checks::formats(&self.shared, &self.running())
+    }
 
+    /// After all services were upgraded, some hosts are excluded or missed by mounts. Nothing moves back after the repair.
+    fn run_network_fault(&mut self) -> Checked {
+        for index in 0..self.machines.len() {
+            self.machines[index].release = NEWEST_RELEASE;
+            self.start(index);
+        }
+        self.run_for(SETTLE_MS, 0)?;
+        let volumes = self.shared.volumes.keys();
+        let before =
+            volumes.filter_map(|image| Some((*image, leader_of(&self.shared.metadata, *image)?))).collect();
+
+        let is_exclusion = self.shared.rng.chance(50 * PERCENT);
+        for machine in &mut self.machines {
+            machine.is_excluded = is_exclusion && self.shared.rng.chance(50 * PERCENT);
+            if machine.is_excluded {
+                self.shared.note(machine.index, "is excluded");
+            }
+            for mount in &mut self.mounts {
+                if !is_exclusion && self.shared.rng.chance(35 * PERCENT) {
+                    mount.unreachable.insert(machine.index);
+                    self.shared.note(machine.index, "is missed by a mount");
+                }
+            }
+        }
+
+        self.run_for(if is_exclusion { EXCLUSION_MS } else { SETTLE_MS }, 0)?;
+        checks::reach(&self.shared, &self.running(), &self.mounts, &before)?;
+        self.run_for(SETTLE_MS, 0)?;
+        checks::address(&self.shared, &self.running())?;
+        self.expect_stability()?;
+
+        self.mounts = Default::default();
+        self.expect_stability()
+    }
+
+    fn expect_stability(&mut self) -> Checked {
         let moves =
             |counts: &Counts| ["leads a volume", "removes the address"].map(|it| counts.get(it).copied());
         let before = moves(&self.shared.counts);
         self.run_for(STABLE_MS, 0)?;
         ensure!(moves(&self.shared.counts) == before, "a leader or the address moves without a fault");
-        checks::formats(&self.shared, &self.running())
+        Ok(())
     }
 }
 
@@ -340,7 +386,7 @@ impl Simulation for World {
             counts: Counts::new(),
         };
         let processes = (0..hosts).map(|_| None).collect();
-        Self { shared, machines, processes, sessions: 0, planted: bug.into() }
+        Self { shared, machines, processes, mounts: Default::default(), sessions: 0, planted: bug.into() }
     }
 
     fn run(&mut self) -> Checked {
@@ -357,7 +403,7 @@ impl Simulation for World {
         for _ in 0..ROUNDS {
             self.run_round()?;
         }
-        Ok(())
+        self.run_network_fault()
     }
 
     fn steps(&self) -> &[String] {

@@ -3,6 +3,8 @@
 use super::network::Network;
 use admin::cluster::Cluster;
 use meta::problems::ProblemKind;
+use rustix::process::Signal;
+use std::io::Write;
 use std::process::Command;
 use std::time::Duration;
 use support_os::deadline::Deadline;
@@ -13,7 +15,7 @@ use testbed_system::nbd::{Raw, serving};
 use testbed_system::stalled::{wait_for_log, wait_for_no_reports, wait_for_problem};
 
 const NAMED_WITHIN: Duration = Duration::from_secs(30);
-const NBD_READ: u16 = 0;
+const NBD_WRITE: u16 = 1;
 
 /// Frames for that address go to nobody, and neither side is told.
 fn miss(address: &str) {
@@ -25,17 +27,17 @@ fn on_first_host(work: impl FnOnce(&mut Cluster) + Send) {
     in_network(0, || work(&mut Cluster::at(&["192.0.2.1:7700".parse().unwrap()]).unwrap()));
 }
 
-fn assert_named(words: &[&str]) {
+fn assert_named(kind: ProblemKind, words: &[&str]) {
     let deadline = Deadline::after(NAMED_WITHIN);
     on_first_host(|admin| {
-        let problem = wait_for_problem(admin, ProblemKind::RequestsStalled, words);
+        let problem = wait_for_problem(admin, kind, words);
         assert_eq!(problem.subject.name, drystone::this_program().host);
     });
     assert!(!deadline.passed());
 }
 
 #[test]
-fn a_hypervisor_that_misses_one_node_is_named_until_it_is_killed() {
+fn a_hypervisor_that_misses_one_node_is_served_and_named_until_it_is_killed() {
     isolated(|| {
         let network = Network::start();
         let host = &network.hosts[0];
@@ -46,10 +48,14 @@ fn a_hypervisor_that_misses_one_node_is_named_until_it_is_killed() {
         let mut disk = Raw::connect(&socket, "vm1");
 
         miss(&network.hosts[2].address);
-        (0..64).for_each(|index| disk.send(NBD_READ, index << 23, 512).unwrap());
-        assert_named(&["192.0.2.254", "vm1", "node 3", "cannot reach"]);
-        wait_for_log(&log, "node 3, which the client cannot reach");
-        assert!(host.ok("explain node 3").contains("which the client cannot reach"));
+        for index in 0..64 {
+            disk.send(NBD_WRITE, index << 23, 512).unwrap();
+            disk.stream.write_all(&[1; 512]).unwrap();
+            assert_eq!(disk.reply(), 0);
+        }
+        assert_named(ProblemKind::ClientLinkFaulty, &["192.0.2.254", "node 3", "passes no packets"]);
+        wait_for_log(&log, "the link to node 3 passes no packets");
+        assert!(host.ok("explain node 3").contains("passes no packets"));
 
         attach.kill().unwrap();
         attach.wait().unwrap();
@@ -58,9 +64,28 @@ fn a_hypervisor_that_misses_one_node_is_named_until_it_is_killed() {
 }
 
 #[test]
-fn a_mount_that_misses_its_leader_is_named_until_it_reaches_it() {
+fn a_leader_that_its_mount_misses_moves() {
     isolated(|| {
         let network = Network::start();
+        let mount = network.mount();
+        let first = network.leader();
+        std::fs::write(mount.at("old"), "kept").unwrap();
+
+        miss(&network.hosts[first].address);
+        run(&format!("timeout -s KILL 30 cp {} {}", mount.at("old").display(), mount.at("new").display()));
+        assert_eq!(std::fs::read(mount.at("new")).unwrap(), b"kept");
+
+        run(&format!("ip neigh del {} dev switch", network.hosts[first].address));
+        assert_ne!(network.leader(), first);
+    });
+}
+
+#[test]
+fn a_mount_that_misses_the_only_service_is_named_until_it_reaches_it() {
+    isolated(|| {
+        let mut network = Network::start();
+        network.end_service(0, Signal::TERM);
+        network.end_service(1, Signal::TERM);
         let leader = &network.hosts[network.leader()];
         let log = leader.path("mount.log");
         let mut command = leader.command("");
@@ -69,7 +94,10 @@ fn a_mount_that_misses_its_leader_is_named_until_it_reaches_it() {
 
         miss(&leader.address);
         let mut touch = Command::new("touch").arg(mount.at("new")).spawn().unwrap();
-        assert_named(&["192.0.2.254", "fs/home", &format!("leader on {}", leader.name), "cannot reach"]);
+        assert_named(
+            ProblemKind::RequestsStalled,
+            &["192.0.2.254", "fs/home", &format!("leader on {}", leader.name), "cannot reach"],
+        );
         wait_for_log(&log, "which the client cannot reach");
 
         run(&format!("ip neigh del {} dev switch", leader.address));
