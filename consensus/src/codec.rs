@@ -142,6 +142,8 @@ pub enum Body {
         /// The sender has heard of no leader since it was started.
         started: bool,
     },
+    /// Entries for a candidate that lacks them, in the form of an append. The sender does not lead. Releases before 0.11.0 drop it.
+    CatchUp(RaftMsg),
 }
 
 impl Body {
@@ -160,7 +162,7 @@ impl Body {
             | Self::Fill { .. }
             | Self::Empty { .. }
             | Self::Here { .. } => true,
-            Self::Forward { .. } | Self::WantEphemeral | Self::EphemeralLost => false,
+            Self::Forward { .. } | Self::WantEphemeral | Self::EphemeralLost | Self::CatchUp(_) => false,
         }
     }
 

@@ -107,6 +107,10 @@ impl Running {
             self.campaign_if_alone(ctx.env);
         }
 
+        if self.leader().is_some() {
+            self.led_at = self.ticks;
+        }
+
         self.tick_roll_call(ctx);
         let is_held_back =
             self.roll_call.as_ref().is_some_and(|call| !call.allows_campaign(self.last_position()));

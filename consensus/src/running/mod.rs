@@ -10,6 +10,7 @@
 //! - The leader's snapshot is installed only when it is durable, and nothing after it is applied before.
 //! - After a flush there is a `LeaderState` only if this voter leads.
 
+mod catch_up;
 mod election;
 mod filling;
 mod images;
@@ -63,6 +64,8 @@ pub struct Running {
     to_apply: VecDeque<Entry>,
 
     election_timer: ElectionTimer,
+    /// The last tick at which this voter had a leader.
+    led_at: u64,
     roll_call: Option<RollCall>,
     /// A leader or a complete roll call has followed the last start of a voter. Otherwise an election leaps.
     is_verified: bool,
@@ -156,6 +159,7 @@ impl Running {
             journal,
             machine,
             ticks: 0,
+            led_at: 0,
             persist: PersistQueue::new(hard.term),
             is_hard_state_dirty: false,
             received_bytes: 0,
@@ -291,6 +295,7 @@ impl Running {
     pub fn on_message(&mut self, ctx: &mut Ctx<'_>, from: NodeId, body: Body) -> Result<(), MetaError> {
         match body {
             Body::Raft(message) => self.on_raft_message(ctx, from, message)?,
+            Body::CatchUp(append) => self.on_catch_up(ctx, from, append),
             Body::Forward { id, request } => self.on_request(ctx, from, id, request),
             Body::Answer { session, seq, reply } if session == ctx.requests.session() => {
                 ctx.requests.complete(seq, reply)
@@ -353,6 +358,9 @@ impl Running {
             return Ok(());
         }
         self.check_append(&message)?;
+        if kind == MessageType::MsgRequestPreVote {
+            self.offer_catch_up(ctx, &message);
+        }
 
         match guard::judge(&self.raw.raft, &message) {
             Admission::Step => self.step(ctx.env, message),

@@ -139,6 +139,19 @@ fn fill_regions(w: &mut World) {
     }
 }
 
+/// Cuts most links, so that there is often no leader, or only one possible.
+fn cut_links(w: &mut World) {
+    for a in 0..w.slots.len() {
+        for b in 0..a {
+            let is_up = w.random.chance(300);
+            w.link(a, b, is_up);
+            w.link(b, a, is_up);
+        }
+    }
+    let wait = w.random.below(2_000);
+    w.run_ms(wait);
+}
+
 fn run_disturbed(
     seed: u64,
     voters: u64,
@@ -306,6 +319,14 @@ fn histories_of_one_and_five_voters_are_linearizable() {
     for seed in 0..10 {
         run(seed, 1, 0, Planted::none()).unwrap_or_else(|error| panic!("seed {seed}, 1 voter: {error}"));
         run(seed, 5, 0, Planted::none()).unwrap_or_else(|error| panic!("seed {seed}, 5 voters: {error}"));
+    }
+}
+
+#[test]
+fn histories_with_few_links_are_linearizable() {
+    for seed in 0..20 {
+        run_disturbed(seed, 5, 0, Planted::none(), cut_links)
+            .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
 
