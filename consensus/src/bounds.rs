@@ -139,5 +139,9 @@ pub const REOPEN: Backoff = Backoff { min_ms: 500, max_ms: 8_000 };
 pub const REOPEN_PROBATION_MS: u64 = 2_000;
 /// Ticks after which an operation on the region counts as hung: 10 s, far longer than a busy disk takes.
 pub const HANG_TICKS: u64 = 200;
+/// Ticks for which a voter may lack a committed entry on its disk before that counts as lagging: half a second.
+pub const DISK_LAG_TICKS: u64 = 10;
+/// On top of that it may take as long as this many of the group's slowest recent commits.
+pub const DISK_LAG_COMMITS: u64 = 4;
 /// Ticks without a leader after which voters bring candidates up to date: longer than an ordinary election.
 pub const CATCH_UP_AFTER_TICKS: u64 = 14;

@@ -21,7 +21,7 @@ use crate::machine::{LeaseEvent, StateMachine};
 use crate::planted::{Bug, Planted};
 use reactor::Mono;
 use reactor::invariant::holds;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wire::Status;
 use wire::control::{Compare, Write};
 
@@ -81,19 +81,28 @@ pub enum RenewalDecision {
     Renewed { ttl_ms: u64 },
     /// It needs a log entry.
     Propose(Op),
+    /// It is refused for now.
+    Suspended,
 }
 
 /// The leader's own knowledge.
 pub struct LeaderState {
     proposals: VecDeque<Proposal>,
     deadlines: BTreeMap<u64, Mono>,
+    /// The leases that are left to run out.
+    suspended: BTreeSet<u64>,
     planted: Planted,
 }
 
 impl LeaderState {
     /// A new leader gives every lease its whole time to live: it cannot know when it was last renewed.
     pub fn new(machine: &StateMachine, now: Mono, planted: Planted) -> Self {
-        let mut this = Self { proposals: VecDeque::new(), deadlines: BTreeMap::new(), planted };
+        let mut this = Self {
+            proposals: VecDeque::new(),
+            deadlines: BTreeMap::new(),
+            suspended: BTreeSet::new(),
+            planted,
+        };
         for (lease, ttl_ms) in machine.leases() {
             this.extend(*lease, *ttl_ms, now);
         }
@@ -116,6 +125,10 @@ impl LeaderState {
         for deadline in self.deadlines.values_mut() {
             *deadline = deadline.plus_ns(ns);
         }
+    }
+
+    pub fn suspend_renewals(&mut self, leases: BTreeSet<u64>) {
+        self.suspended = leases;
     }
 
     /// Whether no more proposals fit.
@@ -279,6 +292,10 @@ impl LeaderState {
 
     /// Extends a lease that exists with this time to live. Anything else has to go through the log.
     pub fn renew(&mut self, machine: &StateMachine, lease: u64, ttl_ms: u64, now: Mono) -> RenewalDecision {
+        if self.suspended.contains(&lease) {
+            return RenewalDecision::Suspended;
+        }
+
         let ttl_ms = ttl_ms.clamp(LEASE_TTL_MIN_MS, LEASE_TTL_MAX_MS);
         let pending_ttl = self.pending_ttl(machine, lease);
         if machine.leases().get(&lease) == Some(&ttl_ms) && pending_ttl == Some(ttl_ms) {

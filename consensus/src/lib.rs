@@ -56,7 +56,7 @@ pub use kv::{Item, Kv};
 pub use leap::{LEAPS, Leap};
 pub use members::{KnownVoters, VOTERS_KEY};
 pub use node::MetaNode;
-pub use status::{MetaCounters, MetaStatus, MetaUsage, Standing};
+pub use status::{DiskPace, MetaCounters, MetaStatus, MetaUsage, Standing};
 
 /// The stored formats, for the fuzzer (`sim/decoders`) and its first inputs.
 pub mod internals {

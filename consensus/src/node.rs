@@ -28,11 +28,11 @@ use crate::planted::Bug;
 use crate::requests::Requests;
 use crate::running::Running;
 use crate::stalled::{HUNG, RegionFault, Watchdog};
-use crate::status::{MetaCounters, MetaStatus, Standing};
+use crate::status::{DiskPace, MetaCounters, MetaStatus, Standing};
 use crate::waiting::Waiting;
 use reactor::invariant::{OrBug, holds};
 use reactor::{DiskError, DiskOp, Env, Mono, Token};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use wire::control::MetaRequest;
 use wire::{NodeId, Status};
 
@@ -393,9 +393,24 @@ impl MetaNode {
 
     /// Hands the leadership to another voter, before a clean stop. This voter goes on working until it is dropped.
     pub fn resign(&mut self, _env: &mut dyn Env) {
+        self.hand_over(&self.members());
+    }
+
+    /// Offers the leadership to the best of these voters that has answered lately, and returns it.
+    pub fn hand_over(&mut self, candidates: &[NodeId]) -> Option<NodeId> {
+        let Phase::Running(running) = &mut self.phase else { return None };
+        running.hand_over(candidates)
+    }
+
+    /// Has this leader answer the renewals of exactly these leases with `Busy`. They do not end before their time.
+    pub fn suspend_renewals(&mut self, leases: BTreeSet<u64>) {
         if let Phase::Running(running) = &mut self.phase {
-            running.resign();
+            running.suspend_renewals(leases);
         }
+    }
+
+    pub fn disk_pace(&self) -> DiskPace {
+        self.running().map_or(DiskPace::Idle, Running::disk_pace)
     }
 
     /// How the region has failed, until this voter has worked again for a while. It takes no part while it is

@@ -63,3 +63,14 @@ pub struct MetaUsage {
     pub used: u64,
     pub capacity: u64,
 }
+
+/// How a voter's disk keeps up with the group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DiskPace {
+    /// Nothing waits for it.
+    Idle,
+    /// It is not known to be much slower than those of the majority.
+    Writing,
+    /// It has long lacked entries that the others have committed.
+    Lagging,
+}

@@ -241,12 +241,10 @@ impl Running {
         eligible.max_by_key(|node| (self.matched_index(*node), *node))
     }
 
-    /// Asks another voter to lead, before a clean stop.
-    pub fn resign(&mut self) {
-        if self.is_leader()
-            && let Some(successor) = self.best_successor(&self.members().voters)
-        {
-            self.raw.transfer_leader(successor.0);
-        }
+    /// Asks the best of these voters to lead, and returns it.
+    pub fn hand_over(&mut self, candidates: &[NodeId]) -> Option<NodeId> {
+        let successor = self.best_successor(candidates).filter(|_| self.is_leader())?;
+        self.raw.transfer_leader(successor.0);
+        Some(successor)
     }
 }

@@ -1,7 +1,7 @@
 //! A voter in operation. It drives Raft, the journal and the state machine.
 //!
 //! This file takes the events, and `ready` carries out what Raft decides. The others have one subject each: `election`,
-//! `requests`, `membership`, `images`, `filling` and `leaps`.
+//! `requests`, `membership`, `images`, `filling`, `leaps`, `catch_up` and `disk_lag`.
 //!
 //! # Invariants
 //!
@@ -11,6 +11,7 @@
 //! - After a flush there is a `LeaderState` only if this voter leads.
 
 mod catch_up;
+mod disk_lag;
 mod election;
 mod filling;
 mod images;
@@ -39,8 +40,9 @@ use crate::members::{KnownVoters, Members};
 use crate::memlog::MemLog;
 use crate::position::LogPosition;
 use crate::reads::{FillRequest, ReadRounds};
-use crate::status::{MetaStatus, MetaUsage};
+use crate::status::{DiskPace, MetaStatus, MetaUsage};
 use crate::transfer::Transfers;
+use disk_lag::{DiskLag, LogProgress};
 use election::{ElectionTimer, Leadership, RollCall};
 use filling::{Fills, check_not_rolled_back};
 use images::EphemeralSearch;
@@ -57,6 +59,7 @@ pub struct Running {
     ticks: u64,
 
     persist: PersistQueue,
+    disk_lag: DiskLag,
     /// The hard state is newer than what the journal was given.
     is_hard_state_dirty: bool,
     /// The bytes of the entries that were received since the last flush.
@@ -160,6 +163,7 @@ impl Running {
             machine,
             ticks: 0,
             led_at: 0,
+            disk_lag: DiskLag::default(),
             persist: PersistQueue::new(hard.term),
             is_hard_state_dirty: false,
             received_bytes: 0,
@@ -249,6 +253,16 @@ impl Running {
         HardState { term: self.raw.raft.term, vote: self.raw.raft.vote, commit: self.commit_index() }
     }
 
+    pub fn disk_pace(&self) -> DiskPace {
+        if self.persist.is_empty() {
+            DiskPace::Idle
+        } else if self.disk_lag.is_lagging() {
+            DiskPace::Lagging
+        } else {
+            DiskPace::Writing
+        }
+    }
+
     /// The node adds the number of its requests.
     pub fn status(&self) -> MetaStatus {
         let geometry = self.journal.geometry();
@@ -276,6 +290,9 @@ impl Running {
         if let Some(leading) = &mut self.leading {
             leading.postpone_expiries(pause_ns);
         }
+
+        let stored = self.raw.raft.raft_log.persisted;
+        self.disk_lag.tick(LogProgress { last: self.last_index(), committed: self.commit_index(), stored });
 
         ctx.requests.retry_overdue(self.ticks);
         self.reads.expire(self.ticks, ctx.requests);

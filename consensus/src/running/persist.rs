@@ -28,9 +28,17 @@ impl PersistQueue {
     }
 
     /// Whether a message need not wait. The answer to a heartbeat promises only the term. Behind a slow write it would
-    /// cost the leader its quorum.
+    /// cost the leader its quorum. A read promises nothing, and its answer shows how far the others are.
     pub fn may_overtake(&self, message: &Message) -> bool {
-        message.get_msg_type() == MessageType::MsgHeartbeatResponse && message.term == self.durable_term
+        match message.get_msg_type() {
+            MessageType::MsgHeartbeatResponse => message.term == self.durable_term,
+            MessageType::MsgReadIndex => true,
+            _ => false,
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.pending.is_empty()
     }
 
     /// What a `Ready` waits for that has written nothing itself.

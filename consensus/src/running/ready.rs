@@ -70,6 +70,7 @@ impl Running {
         }
 
         self.leading = None;
+        self.disk_lag.on_leadership_change();
         self.ephemeral_search = None;
         self.members_confirmed_at = None;
         self.reads.abort_all(ctx.requests);

@@ -11,6 +11,7 @@ use crate::reads::{LeaseRenewal, read_range};
 use crate::requests::RequestStage;
 use reactor::Mono;
 use reactor::invariant::{OrBug, impossible};
+use std::collections::BTreeSet;
 use wire::control::{MetaReply, MetaRequest};
 use wire::{NodeId, Status};
 
@@ -100,6 +101,7 @@ impl Running {
                         self.reads.add_renewal(LeaseRenewal { from, id, lease, ttl_ms })
                     }
                     RenewalDecision::Propose(op) => self.propose(id, op),
+                    RenewalDecision::Suspended => reply_to(ctx, from, id, MetaReply::failed(Status::Busy)),
                 }
             }
             MetaRequest::LeaseRevoke { lease } => self.propose(id, Op::LeaseEnd { lease }),
@@ -133,6 +135,12 @@ impl Running {
         }
     }
 
+    pub fn suspend_renewals(&mut self, leases: BTreeSet<u64>) {
+        if let Some(leading) = &mut self.leading {
+            leading.suspend_renewals(leases);
+        }
+    }
+
     /// Ends the leases whose time is over, unless it is this leader that nobody reaches. What it proposes before it steps
     /// down may still arrive, and would end the leases of healthy nodes under the next leader.
     pub(super) fn expire_leases(&mut self, now: Mono) {
@@ -146,6 +154,8 @@ impl Running {
 
     /// Releases what has waited for a round of heartbeats. `index` was committed when the round began.
     pub(super) fn on_read_confirmed(&mut self, ctx: &mut Ctx<'_>, index: u64, context: &[u8]) {
+        self.disk_lag.on_committed(index);
+
         // The round may have timed out.
         let Some(round) = self.reads.confirm(context) else { return };
         for seq in round.ranges {

@@ -5,6 +5,7 @@ mod disk;
 mod faults;
 mod founding;
 mod group;
+mod half_faults;
 mod leaps;
 mod leases;
 mod members;

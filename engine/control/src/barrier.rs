@@ -5,7 +5,8 @@
 //! from the moment it hears of a snapshot until that is settled. So no write after the snapshot is acknowledged while another can
 //! still enter it. The command that asked takes no part, and may die.
 //!
-//! *Limit:* a node that fails at that moment makes the pause as long as the rest of its lease.
+//! *Limit:* a node that fails at that moment makes the pause as long as the rest of its lease. One that lives and does not
+//! answer loses its lease (`staleness`, `laggards`).
 //!
 //! # Invariants
 //!
@@ -77,6 +78,11 @@ impl Barrier {
             *known = seen;
         }
         self.merge_reports();
+    }
+
+    /// Whether a data core has yet to confirm layers.
+    pub(crate) fn awaits_cores(&self) -> bool {
+        self.own.revision < self.sent
     }
 
     fn merge_reports(&mut self) {

@@ -7,12 +7,14 @@ use crate::client_stalls::StallPublisher;
 use crate::config::*;
 use crate::copies::MetaCopier;
 use crate::damaged::DamagedSlices;
+use crate::detour::Detour;
 use crate::director::Director;
 use crate::director::decide::PgRequest;
 use crate::drive::{IncomingRevision, MetaRoute, Requester};
 use crate::feed::Feed;
 use crate::health::HealthMonitor;
 use crate::identity::NodeIdentity;
+use crate::laggards::Laggards;
 use crate::lease::Registrar;
 use crate::links::{Link, LinkEvent};
 use crate::marks::GenerationMarks;
@@ -27,6 +29,7 @@ use crate::pg_requests::PgRequests;
 use crate::probes::Probes;
 use crate::quotas::Quotas;
 use crate::reconciler::Reconciler;
+use crate::resignation::Resignation;
 use crate::restored::Inventories;
 use crate::scrubs::Scrubs;
 use crate::secrets::Secrets;
@@ -34,11 +37,12 @@ use crate::server::{PeerRequest, Server};
 use crate::skips::SkipRecorder;
 use crate::spindles::Spindles;
 use crate::splits::SplitReporter;
+use crate::staleness::Staleness;
 use crate::stats::Stats;
 use crate::stop::StopStage;
 use crate::suspects::Suspects;
 use crate::view::View;
-use consensus::MetaNode;
+use consensus::{DiskPace, MetaNode};
 use engine::msg::{Opened, PgReport};
 use engine::{MeshMessage, ToControl, ToData};
 use reactor::invariant::impossible;
@@ -79,6 +83,8 @@ pub struct ControlCore {
     pub(crate) voters_due: bool,
     pub(crate) own_group: OwnGroup,
     pub(crate) links: Vec<Link>,
+    pub(crate) detour: Detour,
+    pub(crate) staleness: Staleness,
     /// The requests in flight.
     pub(crate) tickets: BTreeMap<u64, Requester>,
     pub(crate) next_ticket: u64,
@@ -136,6 +142,8 @@ pub struct ControlCore {
     pub(crate) director: Director,
     pub(crate) arbiter: Arbiter,
     pub(crate) reconciler: Reconciler,
+    pub(crate) laggards: Laggards,
+    resignation: Resignation,
 
     // The HTTP pages.
     pub(crate) http: Http,
@@ -178,6 +186,10 @@ impl ControlCore {
             voters_due: false,
             own_group: OwnGroup::default(),
             links: Vec::new(),
+            detour: Detour::default(),
+            staleness: Staleness::default(),
+            laggards: Laggards::default(),
+            resignation: Resignation::default(),
             server: Server::default(),
             probes: Probes::default(),
             secrets: Secrets::default(),
@@ -227,7 +239,7 @@ impl ControlCore {
             group: self.own_group.record().cloned(),
             group_id: self.own_group.id(&self.config),
             key: self.server.keyring().own,
-            lacks_metadata: self.own_group.has_waited_long(now),
+            lacks_metadata: self.own_group.has_waited_long(now) || self.staleness.is_stale(),
             required_hello_bits: self.view.required_hello_bits(),
         }
     }
@@ -280,6 +292,8 @@ impl ControlCore {
         env.set_timer(now.plus_ms(TICK_MS), TICK);
 
         self.tick_meta_route(env);
+        self.tick_staleness(env);
+        self.tick_leadership(now);
         self.poll_diverged(env);
         self.publish_voting_fault();
         self.defer_slow_disks(now);
@@ -319,6 +333,8 @@ impl ControlCore {
         if let Some(node) = self.meta_node_mut() {
             node.on_tick(env);
         }
+        self.detour.on_tick(env, self.spare.as_deref_mut());
+        self.hedge_own_voter(env);
         self.prune_links(env);
     }
 
@@ -328,6 +344,38 @@ impl ControlCore {
 
         if self.registrar.is_registered() && env.now() < self.authority_until && self.incoming.is_empty() {
             self.probes.act_without_verdict(env, &self.view, node, &mut self.pg_requests, &mut self.feed);
+        }
+    }
+
+    fn tick_staleness(&mut self, env: &mut dyn Env) {
+        let is_current = match &self.meta {
+            MetaRoute::Voter(node) => !self.detour.is_outrun(node),
+            MetaRoute::Remote(uplink) => uplink.is_current(env.now()),
+            MetaRoute::None => true,
+        };
+        if is_current {
+            self.staleness.on_progress();
+        }
+
+        self.staleness.on_tick();
+        if self.staleness.is_stale() {
+            self.server.evict_subscribers(env);
+        }
+    }
+
+    fn tick_leadership(&mut self, now: Mono) {
+        let own = match &mut self.meta {
+            MetaRoute::Voter(node) => Some(node),
+            _ => self.spare.as_mut(),
+        };
+        let Some(own) = own else { return };
+        self.resignation.on_tick(&self.view, self.config.node, own, now);
+
+        // While the leader waits for its own disk, it cannot see who has caught up.
+        if own.disk_pace() == DiskPace::Lagging {
+            own.suspend_renewals(Default::default());
+        } else if self.director.is_leading() && self.mirror.is_ready() {
+            own.suspend_renewals(self.laggards.on_tick(&self.view));
         }
     }
 
@@ -382,7 +430,12 @@ impl ControlCore {
             match link.on_frame(env, &me, frame) {
                 LinkEvent::Refused(refusal) => self.log_refusal(env.now(), voter, refusal),
                 LinkEvent::Message(ControlMsg::Raft { bytes }) => self.on_raft_message(env, voter, &bytes),
-                // Links between voters carry only Raft, which repeats what it could not send.
+                LinkEvent::Message(ControlMsg::MetaReply { ticket, reply }) => {
+                    if self.detour.on_hedged_reply(voter, ticket, &reply) {
+                        self.on_reply(env, ticket, reply);
+                    }
+                }
+                // Raft and the detour repeat what they could not send.
                 LinkEvent::Message(_) | LinkEvent::Up | LinkEvent::Nothing => {}
             }
         } else if let MetaRoute::Remote(uplink) = &mut self.meta

@@ -9,7 +9,7 @@
 use crate::config::{Awaited, ControlError, Phase};
 use crate::copies::MetaCopy;
 use crate::core::{ControlCore, draw_session};
-use crate::lease::{RegistrarAction, RegistrarRequest};
+use crate::lease::{Fitness, RegistrarAction, RegistrarRequest};
 use crate::links::{Uplink, UplinkEvent};
 use crate::server::{RequestContext, Server};
 use crate::stop::StopStage;
@@ -101,7 +101,13 @@ impl ControlCore {
         self.next_ticket += 1;
         self.tickets.insert(ticket, requester);
         match &mut self.meta {
-            MetaRoute::Voter(node) => node.submit(env, ticket, request),
+            MetaRoute::Voter(node) => {
+                if let Requester::Registrar(kind) = requester {
+                    self.detour.watch(ticket, kind, &request);
+                }
+                node.submit(env, ticket, request);
+                self.hedge_own_voter(env);
+            }
             MetaRoute::Remote(uplink) => uplink.submit(env, ticket, request),
             MetaRoute::None => self.on_reply(env, ticket, MetaReply::failed(Status::NotActive)),
         }
@@ -193,7 +199,7 @@ impl ControlCore {
             has_output = true;
             match output {
                 MetaOutput::Send { to, bytes } => self.send_raft(env, to, bytes),
-                MetaOutput::Reply { ticket, reply } => self.on_reply(env, ticket, reply),
+                MetaOutput::Reply { ticket, reply } => self.on_own_voter_reply(env, ticket, reply),
                 MetaOutput::Changes { revision, changes } => self.queue_changes(revision, changes),
                 MetaOutput::Leader { leader, term, is_me } => {
                     tracing::info!(node = %self.config.node, ?leader, term, is_me, "metadata leader");
@@ -225,6 +231,7 @@ impl ControlCore {
                     self.apply_incoming(env, &mut unlimited);
                     self.queue_changes(revision, self.mirror.difference(&items));
                 }
+                UplinkEvent::Progress => self.staleness.on_progress(),
                 UplinkEvent::RolledBack => self.fail(ControlError::MetadataRolledBack),
                 UplinkEvent::OtherCluster(theirs) => self.on_other_cluster(theirs),
                 UplinkEvent::Denied(voter, why) => self.secrets.log_denied_by(env.now(), voter, why),
@@ -258,6 +265,7 @@ impl ControlCore {
     }
 
     pub(crate) fn queue_changes(&mut self, revision: Revision, changes: Vec<Change>) {
+        self.staleness.on_progress();
         self.incoming.push_back(IncomingRevision { revision, changes: Rc::new(changes), applied: 0 });
     }
 
@@ -387,6 +395,7 @@ impl ControlCore {
         self.feed.mark_dirty(pg);
         self.pg_requests.on_pg_change(pg);
         self.scrubs.on_pg_change(pg);
+        self.laggards.on_pg_change(&self.view, pg);
 
         if !self.hosts_primary_of(pg) {
             self.stats.forget_pg(pg);
@@ -421,6 +430,7 @@ impl ControlCore {
             }
             self.arbiter.on_leadership_change();
             self.skips.on_leadership_change();
+            self.laggards.on_leadership_change();
             self.config.status.set(|status| status.leading = serving);
         }
     }
@@ -464,7 +474,22 @@ impl ControlCore {
         }
     }
 
+    fn fitness(&self) -> Fitness {
+        let lacks_map = matches!(&self.meta, MetaRoute::Remote(uplink) if !uplink.is_following());
+        // A data core that hangs would cost the next lease too.
+        let has_lost_lease = self.registrar.session() != self.registrar.process();
+
+        if self.staleness.is_stale() {
+            Fitness::Stale
+        } else if lacks_map || (has_lost_lease && self.barrier.awaits_cores()) {
+            Fitness::CatchingUp
+        } else {
+            Fitness::Current
+        }
+    }
+
     fn plan_registration(&mut self, env: &mut dyn Env, now: Mono) {
+        self.registrar.fitness = self.fitness();
         if !self.registrar.is_registered() {
             self.registrar.registration.follow_view(&self.config, &self.view, &self.mirror);
         }
@@ -640,6 +665,10 @@ impl ControlCore {
             }
             Requester::Access => self.secrets.on_reply(now),
             Requester::Registrar(request) => {
+                if matches!(reply, MetaReply::Range { revision, .. } if revision > self.mirror.revision()) {
+                    self.staleness.on_newer_revision();
+                }
+
                 let wall = env.wall();
                 for action in
                     self.registrar.on_reply(&self.config, now, wall, self.next_session, request, reply)

@@ -6,6 +6,7 @@
 //! come, and its members answer only once it has heard its own word.
 //!
 //! *Limit:* a member that is dropped in the moment in which its node hangs makes the pause as long as the rest of its lease.
+//! One that lives and does not answer loses its lease (`staleness`, `laggards`).
 //!
 //! # Invariants
 //!
@@ -59,7 +60,7 @@ pub(crate) struct ReadFence {
 }
 
 /// A node's running session, and the revision that it has published as known.
-fn published(view: &View, node: NodeId) -> Option<(SessionId, Revision)> {
+pub(crate) fn published(view: &View, node: NodeId) -> Option<(SessionId, Revision)> {
     let session = view.live().get(&node)?.session;
     view.layers.seen.get(&node)?.records.filter(|(by, _)| *by == session)
 }

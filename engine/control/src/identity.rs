@@ -23,7 +23,7 @@ pub struct NodeIdentity {
     pub group_id: Option<GroupId>,
     /// The key that it authenticates with.
     pub key: Option<Key>,
-    /// It has had no metadata for a while: clients are better served by others.
+    /// It has had no metadata for a while, or its map is stale: clients are better served by others.
     pub lacks_metadata: bool,
     /// The features in use, which other nodes must have.
     pub required_hello_bits: u8,

@@ -12,6 +12,7 @@
 //! - Authority lasts until the end of a grant, and so ends before the lease does: `reactor::session::LeaseHolder` has the argument.
 //! - Every grant counts only once a linearizable read after it has found `/live/N` with this session. So the node also notices a
 //!   lease that was revoked, or lost with the voters' memory.
+//! - Others wait for a live node, so one that cannot follow the map neither registers nor renews (`Fitness`).
 //! - A node that has left never registers again.
 //! - A session whose lease was lost is never used again.
 //! - At most one update of `/live/N` is in flight.
@@ -93,7 +94,18 @@ enum RegistrationStage {
     Left,
 }
 
+/// How well the node follows the map.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Fitness {
+    Current,
+    /// It keeps the lease that it has, and takes no new one.
+    CatchingUp,
+    /// It lets its lease run out.
+    Stale,
+}
+
 pub struct Registrar {
+    pub(crate) fitness: Fitness,
     stage: RegistrationStage,
     session: SessionId,
     pub(crate) registration: Registration,
@@ -113,6 +125,7 @@ pub struct Registrar {
 impl Registrar {
     pub fn new(config: &ControlConfig, session: SessionId) -> Self {
         Self {
+            fitness: Fitness::CatchingUp,
             stage: RegistrationStage::Waiting(Mono(0)),
             session,
             registration: Registration::new(session),
@@ -204,6 +217,10 @@ impl Registrar {
             }
             Ok(Readiness::AwaitsCores) => self.wait_until(now),
             Ok(Readiness::AwaitsMetadata) => self.retry_later(now),
+            Ok(Readiness::Ready { refused }) if self.fitness != Fitness::Current => {
+                self.retry_later(now);
+                vec![RegistrarAction::Refuse(refused)]
+            }
             Ok(Readiness::Ready { refused }) => {
                 self.stage = RegistrationStage::Granting;
                 let ticket = self.lease.start_renewal(now);
@@ -247,7 +264,8 @@ impl Registrar {
     }
 
     fn renew(&mut self, now: Mono) -> Option<RegistrarAction> {
-        if now < self.lease.due() || self.renewals_in_flight >= RENEWALS_MAX || self.is_lapsing {
+        let is_suspended = self.is_lapsing || self.fitness == Fitness::Stale;
+        if now < self.lease.due() || self.renewals_in_flight >= RENEWALS_MAX || is_suspended {
             return None;
         }
         self.renewals_in_flight += 1;

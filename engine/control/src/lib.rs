@@ -11,6 +11,7 @@
 //! |---|---|
 //! | what keeps data safe across failures | `lease`, `registration`, `claims`, `fence`, `barrier`, `director::decide` |
 //! | the route to the metadata | `voters`, `links`, `own_group`, `mirror` |
+//! | nodes and voters that half work | `detour`, `staleness`, `laggards`, `resignation` |
 //! | the data cores | `feed`, `pg_requests`, `scrubs`, `stats`, `quotas` |
 //! | the links to other nodes | `probes` |
 //! | the node's disks | `own_slices`, `opening`, `new_disks`, `damaged` |
@@ -33,6 +34,7 @@ mod config;
 mod copies;
 mod core;
 mod damaged;
+mod detour;
 pub mod director;
 mod drive;
 pub mod expiry;
@@ -41,6 +43,7 @@ mod fence;
 mod frames;
 mod health;
 mod identity;
+mod laggards;
 mod layout;
 mod layout_metrics;
 mod lease;
@@ -65,6 +68,7 @@ mod readers;
 pub mod reconciler;
 mod records;
 mod registration;
+mod resignation;
 pub mod restored;
 mod restoring;
 mod retention;
@@ -76,6 +80,7 @@ mod skips;
 mod space_metrics;
 mod spindles;
 mod splits;
+mod staleness;
 mod stats;
 mod stop;
 mod suspects;

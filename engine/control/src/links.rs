@@ -10,9 +10,10 @@ use wire::access::Key;
 use wire::control::ControlMsg;
 use wire::{GroupId, NodeId};
 
+mod hedges;
 mod uplink;
 
-pub use uplink::{Uplink, UplinkCandidates, UplinkEvent};
+pub use uplink::{HEDGE_AFTER_MS, Uplink, UplinkCandidates, UplinkEvent};
 
 /// How long a voter may take to answer a hello, in milliseconds.
 const HELLO_TIMEOUT_MS: u64 = 1_000;

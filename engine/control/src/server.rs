@@ -578,6 +578,14 @@ impl Server {
         }
     }
 
+    /// Disconnects all who follow this node's map, so that they turn to another node.
+    pub fn evict_subscribers(&mut self, env: &mut dyn Env) {
+        let subscribers = self.sessions.iter().filter(|(_, session)| session.subscribed);
+        for conn in Vec::from_iter(subscribers.map(|(conn, _)| *conn)) {
+            self.abort(env, conn);
+        }
+    }
+
     /// Ends connections that have not said hello in time.
     pub fn on_tick(&mut self, env: &mut dyn Env) {
         holds(self.requests == self.calls.len() + self.deferred.len());

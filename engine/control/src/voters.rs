@@ -3,7 +3,8 @@
 //! A node that has room for the metadata holds a `MetaNode` whether it votes or not. Until it votes, `spare` waits
 //! with a blank region or is being filled, and the node follows a voter as any non-voter does. When it votes and is
 //! as far as what this node has seen, it becomes the route to the store. A voter that was removed goes the other way,
-//! and so does one whose region cannot be written, until it can: the node's disks serve all the same.
+//! and so does one whose region cannot be written, until it can: the node's disks serve all the same. So does a voter on a
+//! `detour`, which goes on voting.
 //!
 //! # Invariants
 //!
@@ -22,7 +23,7 @@ use reactor::Env;
 use reactor::invariant::{OrBug, holds, impossible};
 use serde::Deserialize;
 use std::net::SocketAddr;
-use wire::control::{KeyValue, VoterAddress};
+use wire::control::{KeyValue, MetaReply, VoterAddress};
 use wire::{NodeId, Revision};
 
 /// Connections to members of the group: twice the voters while all of them change.
@@ -245,7 +246,30 @@ impl ControlCore {
 
         let mut seen = std::collections::BTreeSet::new();
         all.retain(|voter| seen.insert(voter.node));
-        UplinkCandidates { nodes: all, voting }
+        let excluded = seen.into_iter().filter(|node| self.view.connectivity.is_excluded(*node)).collect();
+        UplinkCandidates { nodes: all, voting, excluded }
+    }
+
+    /// Asks the other voters too, while the node's own keeps the registrar waiting.
+    pub(crate) fn hedge_own_voter(&mut self, env: &mut dyn Env) {
+        let MetaRoute::Voter(own) = &self.meta else { return };
+        if !self.detour.needs_hedging() || own.standing() != Standing::Voter {
+            return;
+        }
+
+        for member in own.members() {
+            // A follower may have had no reason to connect to another.
+            self.link_to(member);
+            if let Some(link) = self.links.iter().find(|link| link.peer() == member) {
+                self.detour.hedge(env, link);
+            }
+        }
+    }
+
+    pub(crate) fn on_own_voter_reply(&mut self, env: &mut dyn Env, ticket: u64, reply: MetaReply) {
+        if self.detour.on_own_reply(ticket, &reply) {
+            self.on_reply(env, ticket, reply);
+        }
     }
 
     /// Handles the output of the spare. Returns whether there was any.
@@ -255,7 +279,7 @@ impl ControlCore {
             has_output = true;
             match output {
                 MetaOutput::Send { to, bytes } => self.send_raft(env, to, bytes),
-                MetaOutput::Reply { ticket, reply } => self.on_reply(env, ticket, reply),
+                MetaOutput::Reply { ticket, reply } => self.on_own_voter_reply(env, ticket, reply),
                 MetaOutput::Diverged { revision, items } => self.on_diverged(MetaCopy { revision, items }),
                 MetaOutput::Failed(error) => self.spare_failed(&error),
                 MetaOutput::Waits(WaitReason::Lost(error)) => {
@@ -315,8 +339,17 @@ impl ControlCore {
     pub(crate) fn follow_voters(&mut self, env: &mut dyn Env) {
         let is_applied = self.incoming.is_empty();
         match &self.meta {
-            MetaRoute::Voter(node) if is_applied && self.needs_uplink(node) => self.leave_group(env),
-            MetaRoute::Remote(_) if is_applied && self.is_spare_ready() => self.enter_group(env),
+            MetaRoute::Voter(node) if is_applied && self.needs_uplink(node) => self.leave_group(env, None),
+            MetaRoute::Voter(node) if is_applied => {
+                if let Some(via) = self.detour.due_via(node) {
+                    self.leave_group(env, Some(via));
+                }
+            }
+            MetaRoute::Remote(uplink)
+                if is_applied && self.is_spare_ready() && !self.stays_on_detour(uplink) =>
+            {
+                self.enter_group(env)
+            }
             MetaRoute::Remote(_) => self.follow_uplink(),
             MetaRoute::Voter(_) | MetaRoute::None => {}
         }
@@ -339,9 +372,19 @@ impl ControlCore {
         })
     }
 
+    /// A leader needs its director at once, and a voter on probation is better than no route.
+    fn stays_on_detour(&self, uplink: &Uplink) -> bool {
+        let is_leader = self.spare.as_ref().is_some_and(|node| node.is_serving());
+        let is_only_route = self.detour.is_own_voter_usable() && !uplink.is_following();
+        let is_over = self.detour.is_probation_over() && !uplink.has_changes_in_flight();
+        self.detour.is_active() && !is_leader && !is_only_route && !is_over
+    }
+
     fn enter_group(&mut self, env: &mut dyn Env) {
         let Some(mut node) = self.spare.take().or_bug() else { return };
         tracing::info!(node = %self.config.node, "this node is a metadata voter from now on");
+        self.detour.end();
+
         let items: Vec<KeyValue> = node
             .kv()
             .range("")
@@ -371,19 +414,30 @@ impl ControlCore {
         self.queue_changes(revision, changes);
     }
 
-    fn leave_group(&mut self, env: &mut dyn Env) {
+    /// Starts to follow another voter. `via` names that of a detour.
+    fn leave_group(&mut self, env: &mut dyn Env, via: Option<NodeId>) {
         holds(self.spare.is_none());
 
         // The uplink begins with a present voter if one is known: the other candidates may have been removed, too.
         let candidates = self.uplink_candidates();
-        let start = env.random() % candidates.voting.max(1) as u64;
+        let start = match candidates.nodes.iter().position(|voter| Some(voter.node) == via) {
+            Some(position) => position as u64,
+            None => env.random() % candidates.voting.max(1) as u64,
+        };
         let Some(mut uplink) = Uplink::new(&candidates.nodes, start, self.mirror.revision()) else {
             // No other node is known yet.
             return;
         };
         uplink.set_candidates(candidates);
+        uplink.on_tick(env);
 
-        tracing::warn!(node = %self.config.node, "this node does not vote any more; it follows another voter");
+        if let Some(via) = via {
+            tracing::warn!(node = %self.config.node, %via, "this voter misses the leader, or its disk stalls; its node follows another voter");
+            self.detour.begin();
+        } else {
+            tracing::warn!(node = %self.config.node, "this node does not vote any more; it follows another voter");
+        }
+
         if let MetaRoute::Voter(mut node) =
             std::mem::replace(&mut self.meta, MetaRoute::Remote(Box::new(uplink)))
         {

@@ -9,5 +9,6 @@ mod core;
 mod director;
 mod disks;
 mod fence;
+mod half_faults;
 mod layout;
 mod rig;

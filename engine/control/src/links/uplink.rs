@@ -1,5 +1,5 @@
 //! The route to the metadata for a node that is no voter. It follows one voter at a time. While that one keeps the node waiting,
-//! idempotent requests are *hedged*: they go to a second voter as well.
+//! idempotent requests are *hedged*: they go to other voters as well (`hedges`).
 //!
 //! # Invariants
 //!
@@ -7,9 +7,11 @@
 //! - A request that is not idempotent is sent at most once. If its connection ends, its outcome is `Status::Unknown`.
 //! - `at` is the index of a candidate.
 
+use super::hedges::{HedgeEvent, Hedges};
 use super::{Link, LinkEvent};
 use crate::config::{LEASE_TTL_MS, RECONNECT_MIN_MS, Voter};
 use crate::identity::NodeIdentity;
+use consensus::bounds::VOTERS_MAX;
 use reactor::invariant::{OrBug, holds};
 use reactor::session::{MetaClient, MetaEvent, Refusal};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
@@ -25,6 +27,8 @@ pub enum UplinkEvent {
     Reply(u64, MetaReply),
     /// Everything, as of a revision.
     Snapshot(Revision, Vec<KeyValue>),
+    /// Something of a snapshot has arrived.
+    Progress,
     /// The next changes.
     Changes(Revision, Vec<Change>),
     /// The store has lost changes that were reported.
@@ -46,21 +50,11 @@ pub struct UplinkEnd {
     pub replies: Vec<(u64, MetaReply)>,
 }
 
-/// Another voter, asked as well while the one that a node follows does not answer. It is not watched.
-#[derive(Debug)]
-struct HedgedLink {
-    link: Link,
-    meta: MetaClient,
-    since: Mono,
-}
-
 /// Whether a request that one voter has may be sent to another.
 #[derive(Debug)]
 enum Hedging {
     /// The request is idempotent.
     Allowed(MetaRequest),
-    /// A second voter has tried and failed. No third one is asked.
-    Failed,
     /// The request could be carried out twice.
     Forbidden,
 }
@@ -79,6 +73,8 @@ pub struct UplinkCandidates {
     pub nodes: Vec<Voter>,
     /// How many of `nodes`, from the first on, are known to vote. The others are tried when those do not answer.
     pub voting: usize,
+    /// Those of `nodes` that are excluded for their network.
+    pub excluded: Vec<NodeId>,
 }
 
 /// A node that is no voter uses one voter at a time: it watches everything there and sends its requests
@@ -97,7 +93,7 @@ pub struct Uplink {
     sent: BTreeMap<u64, Hedging>,
     /// Since when this voter is tried.
     trying_since: Option<Mono>,
-    hedge: Option<HedgedLink>,
+    hedges: Hedges,
     events: Vec<UplinkEvent>,
 }
 
@@ -110,7 +106,7 @@ const WAITING_MS: u64 = 5_000;
 const REQUEST_TIMEOUT_MS: u64 = 1_500;
 /// A voter that keeps this node waiting for this long, in milliseconds, may be gone: another is asked as well. Longer than
 /// a busy one takes; with the time to the first unanswered renewal still 300 ms before a lease of `LEASE_TTL_MS` ends.
-const HEDGE_AFTER_MS: u64 = 250;
+pub const HEDGE_AFTER_MS: u64 = 250;
 /// The timeout of a request that the hedge has answered, in milliseconds. If the first voter is gone, its own lease is over by
 /// then, and the changes that follow from that must not arrive late.
 const HEDGED_TIMEOUT_MS: u64 = LEASE_TTL_MS;
@@ -127,7 +123,7 @@ impl Uplink {
     pub fn new(voters: &[Voter], start: u64, newest: Revision) -> Option<Self> {
         let at = (start % voters.len().max(1) as u64) as usize;
         Some(Self {
-            candidates: UplinkCandidates { nodes: voters.to_vec(), voting: 0 },
+            candidates: UplinkCandidates { nodes: voters.to_vec(), voting: 0, excluded: Vec::new() },
             at,
             link: Link::new(*voters.get(at)?),
             meta: MetaClient::new(newest),
@@ -135,7 +131,7 @@ impl Uplink {
             waiting: VecDeque::new(),
             sent: BTreeMap::new(),
             trying_since: None,
-            hedge: None,
+            hedges: Hedges::default(),
             events: Vec::new(),
         })
     }
@@ -178,7 +174,7 @@ impl Uplink {
     /// See `Link::set_key`.
     pub fn set_key(&mut self, env: &mut dyn Env, key: Option<Key>) {
         self.link.set_key(env, key);
-        if let Some(hedge) = &mut self.hedge {
+        for hedge in self.hedges.iter_mut() {
             hedge.link.set_key(env, key);
         }
     }
@@ -186,7 +182,7 @@ impl Uplink {
     /// This node needs no uplink any more.
     pub fn end(mut self, env: &mut dyn Env) -> UplinkEnd {
         self.link.drop_connection(env);
-        self.close_hedge(env);
+        self.hedges.update(env, &[]);
         let unknown = MetaReply::failed(Status::Unknown);
         let received = self.events.into_iter().filter_map(|events| match events {
             UplinkEvent::Reply(ticket, reply) => Some((ticket, reply)),
@@ -202,14 +198,14 @@ impl Uplink {
 
     /// Whether this connection is the uplink's.
     pub fn owns(&self, conn: ConnId) -> bool {
-        self.link.owns(conn) || self.hedge.as_ref().is_some_and(|hedge| hedge.link.owns(conn))
+        self.link.owns(conn) || self.hedges.owns(conn)
     }
 
     /// The connection is established.
     pub fn on_connected(&mut self, env: &mut dyn Env, me: &NodeIdentity, conn: ConnId) {
-        match &mut self.hedge {
-            Some(hedge) if hedge.link.owns(conn) => hedge.link.on_connected(env, me),
-            _ => self.link.on_connected(env, me),
+        match self.hedges.by_conn(conn) {
+            Some(hedge) => hedge.link.on_connected(env, me),
+            None => self.link.on_connected(env, me),
         }
     }
 
@@ -231,7 +227,7 @@ impl Uplink {
         if self.link.is_up() && self.should_move_on(now) {
             self.link.drop_connection(env);
         }
-        self.update_hedge(env);
+        self.update_hedges(env);
     }
 
     fn fail_request(&mut self, ticket: u64, status: Status) {
@@ -242,7 +238,11 @@ impl Uplink {
         // A request that is in flight but no longer in `sent` has been answered by the hedge.
         let timeout_ms =
             |ticket| if self.sent.contains_key(&ticket) { REQUEST_TIMEOUT_MS } else { HEDGED_TIMEOUT_MS };
-        self.meta.in_flight().any(|(ticket, sent)| now > sent.plus_ms(timeout_ms(ticket)))
+
+        // Replies queue behind a snapshot, which would never complete if that counted.
+        self.meta
+            .in_flight()
+            .any(|(ticket, sent)| now > sent.max(self.snapshot_at).plus_ms(timeout_ms(ticket)))
     }
 
     /// Whether the followed node sends no snapshot, or is no voter and has sent what it knows.
@@ -264,72 +264,69 @@ impl Uplink {
         self.meta.in_flight().any(|(ticket, sent)| now > sent.plus_ms(HEDGE_AFTER_MS) && !needs_disk(ticket))
     }
 
+    /// Whether the map has arrived, and its changes are subscribed to.
+    pub fn is_following(&self) -> bool {
+        self.meta.is_following()
+    }
+
+    /// Whether nothing is known to hold those changes up.
+    pub fn is_current(&self, now: Mono) -> bool {
+        self.is_following() && !self.is_late(now)
+    }
+
+    /// Whether the outcome of a request would be lost with the connection.
+    pub fn has_changes_in_flight(&self) -> bool {
+        self.sent.values().any(|hedging| matches!(hedging, Hedging::Forbidden))
+    }
+
     /// A node's lease must not end with the voter over which it renews it: hundreds of nodes may follow one. So what
-    /// may be done twice is asked of another as well, until the first answers again or is given up.
-    fn update_hedge(&mut self, env: &mut dyn Env) {
+    /// may be done twice is asked of others as well, until the first answers again or is given up.
+    /// An excluded voter is left in the same way, once another has answered.
+    fn update_hedges(&mut self, env: &mut dyn Env) {
         let now = env.now();
         let trying_since = *self.trying_since.get_or_insert(now);
-        let needed =
+        let is_late =
             if self.link.is_up() { self.is_late(now) } else { now > trying_since.plus_ms(HEDGE_AFTER_MS) };
-        if !needed {
-            return self.close_hedge(env);
-        }
-        if let Some(hedge) = &mut self.hedge
-            && (hedge.link.is_up() || now <= hedge.since.plus_ms(HEDGE_AFTER_MS))
-        {
-            hedge.link.on_tick(env);
-            return;
-        }
+        let follows_excluded = self.is_excluded(self.link.peer());
 
-        let after = self.hedge.as_ref().map_or(self.link.peer(), |hedge| hedge.link.peer());
-        self.close_hedge(env);
-        if let Some(voter) = self.next_hedge_voter(after) {
-            let mut link = Link::new(voter);
-            link.on_tick(env);
-            self.hedge = Some(HedgedLink { link, meta: MetaClient::default(), since: now });
+        let mut voters = self.other_voters();
+        voters.retain(|voter| is_late || (follows_excluded && !self.is_excluded(voter.node)));
+        self.hedges.update(env, &voters);
+
+        if follows_excluded && !is_late && self.hedges.has_answered() && !self.has_changes_in_flight() {
+            self.promote_hedge(env);
         }
     }
 
-    /// The voter that comes after `after` and is not the one this node follows. Only those that are known to vote: others
+    fn is_excluded(&self, node: NodeId) -> bool {
+        self.candidates.excluded.contains(&node)
+    }
+
+    /// The voters after the one that this node follows, the excluded ones last. Only those that are known to vote: others
     /// would pass the request on, in the worst case to this very node.
-    fn next_hedge_voter(&self, after: NodeId) -> Option<Voter> {
-        let known =
-            if self.candidates.voting > 0 { self.candidates.voting } else { self.candidates.nodes.len() };
-        let voters = self.candidates.nodes.get(..known)?;
-        let next = voters.iter().position(|voter| voter.node == after).map_or(0, |at| at + 1);
-        let mut others = voters.iter().cycle().skip(next).take(known);
-        others.find(|voter| voter.node != self.link.peer()).copied()
-    }
-
-    fn close_hedge(&mut self, env: &mut dyn Env) {
-        if let Some(mut hedge) = self.hedge.take() {
-            hedge.link.drop_connection(env);
+    fn other_voters(&self) -> Vec<Voter> {
+        let known = if self.candidates.voting > 0 { self.candidates.voting } else { VOTERS_MAX };
+        let mut voters = Vec::from_iter(self.candidates.nodes.iter().take(known).copied());
+        if let Some(followed) = voters.iter().position(|voter| voter.node == self.link.peer()) {
+            voters.rotate_left(followed);
+            voters.remove(0);
         }
-    }
 
-    /// Sends the hedge the idempotent requests that are unanswered.
-    fn send_hedged(&mut self, env: &mut dyn Env) {
-        let Some(HedgedLink { link, meta, .. }) = &mut self.hedge else { return };
-        let Some(conn) = link.ready() else { return };
-        for (ticket, request) in &self.sent {
-            let Hedging::Allowed(request) = request else { continue };
-            if !meta.waits_for(*ticket) && !meta.ask(env, conn, *ticket, request.clone()) {
-                return;
-            }
-        }
+        voters.sort_by_key(|voter| self.is_excluded(voter.node));
+        voters
     }
 
     /// A connection has ended: the next voter is tried, one that is connected first.
     pub fn on_closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {
-        if let Some(hedge) = self.hedge.as_mut().filter(|hedge| hedge.link.owns(conn)) {
+        if let Some(hedge) = self.hedges.by_conn(conn) {
             hedge.link.on_closed(env, reason);
             hedge.meta.closed();
             return;
         }
 
         self.link.on_closed(env, reason);
-        if self.hedge.as_ref().is_some_and(|hedge| hedge.link.is_up()) {
-            return self.promote_hedge(env);
+        if self.promote_hedge(env) {
+            return;
         }
 
         self.at = (self.at + 1) % self.candidates.nodes.len().max(1);
@@ -340,15 +337,16 @@ impl Uplink {
         self.transfer_requests(env.now(), &MetaClient::default());
     }
 
-    /// From now on this node follows the hedge's voter.
-    fn promote_hedge(&mut self, env: &mut dyn Env) {
-        let Some(hedge) = self.hedge.take().or_bug() else { return };
+    /// From now on this node follows the best hedge's voter. Returns whether any is connected.
+    fn promote_hedge(&mut self, env: &mut dyn Env) -> bool {
+        let Some(hedge) = self.hedges.take_best(env.now()) else { return false };
         self.link.drop_connection(env);
         self.link = hedge.link;
         let peer = self.link.peer();
         self.at = self.candidates.nodes.iter().position(|voter| voter.node == peer).unwrap_or(self.at);
         self.transfer_requests(env.now(), &hedge.meta);
         self.subscribe(env);
+        true
     }
 
     /// Another voter takes the place of the one before. It has the requests that `next` waits for.
@@ -375,17 +373,22 @@ impl Uplink {
 
     /// A frame arrived.
     pub fn on_frame(&mut self, env: &mut dyn Env, me: &NodeIdentity, conn: ConnId, frame: &Frame) {
-        if let Some(hedge) = self.hedge.as_mut().filter(|hedge| hedge.link.owns(conn)) {
-            match hedge.link.on_frame(env, me, frame) {
-                LinkEvent::Up if !self.link.is_up() => self.promote_hedge(env),
-                LinkEvent::Up => self.send_hedged(env),
-                LinkEvent::Message(msg) => {
-                    if let MetaEvent::Reply(ticket, reply) = hedge.meta.take(msg) {
-                        self.on_hedge_reply(ticket, reply);
+        if let Some(hedge) = self.hedges.by_conn(conn) {
+            match hedge.on_frame(env, me, frame) {
+                Some(HedgeEvent::Up) if !self.link.is_up() => {
+                    self.promote_hedge(env);
+                }
+                Some(HedgeEvent::Up) => {
+                    for (ticket, hedging) in &self.sent {
+                        if let Hedging::Allowed(request) = hedging {
+                            hedge.ask(env, *ticket, request);
+                        }
                     }
                 }
-                // A hedge that does not come up is replaced by `update_hedge`.
-                LinkEvent::Refused(_) | LinkEvent::Nothing => {}
+                Some(HedgeEvent::Answer(ticket, reply)) if self.sent.remove(&ticket).is_some() => {
+                    self.events.push(UplinkEvent::Reply(ticket, reply));
+                }
+                Some(HedgeEvent::Answer(..)) | None => {}
             }
             return;
         }
@@ -407,18 +410,11 @@ impl Uplink {
         }
     }
 
-    fn on_hedge_reply(&mut self, ticket: u64, reply: MetaReply) {
-        if matches!(reply, MetaReply::Failed { .. }) {
-            // The first voter may still succeed.
-            if let Some(request) = self.sent.get_mut(&ticket) {
-                *request = Hedging::Failed;
-            }
-        } else if self.sent.remove(&ticket).is_some() {
-            self.events.push(UplinkEvent::Reply(ticket, reply));
-        }
-    }
-
     fn on_message(&mut self, env: &mut dyn Env, msg: ControlMsg) {
+        if matches!(msg, ControlMsg::Snapshot { .. }) {
+            self.events.push(UplinkEvent::Progress);
+        }
+
         match self.meta.take(msg) {
             MetaEvent::Reply(ticket, reply) if self.sent.remove(&ticket).is_some() => {
                 self.events.push(UplinkEvent::Reply(ticket, reply));
@@ -456,13 +452,18 @@ impl Uplink {
             let hedging =
                 if is_idempotent(&request) { Hedging::Allowed(request.clone()) } else { Hedging::Forbidden };
             if self.meta.ask(env, conn, ticket, request) {
+                if let Hedging::Allowed(request) = &hedging {
+                    for hedge in self.hedges.iter_mut() {
+                        hedge.ask(env, ticket, request);
+                    }
+                }
+
                 let previous = self.sent.insert(ticket, hedging);
                 holds(previous.is_none());
             } else {
                 self.fail_request(ticket, Status::Busy);
             }
         }
-        self.send_hedged(env);
     }
 
     /// Tells the voter that a node refused a connection.

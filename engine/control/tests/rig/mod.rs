@@ -22,6 +22,7 @@ pub const MS: u64 = 1_000_000;
 pub const CLUSTER: ClusterId = ClusterId(0xc1);
 const NET_NS: u64 = 50_000;
 const DISK_NS: u64 = 100_000;
+const MTU: u32 = 1_500;
 const DISK_BYTES: usize = 16 << 20;
 
 struct End {
@@ -41,6 +42,16 @@ struct Shared {
     mesh: Vec<(usize, CoreId, ToData)>,
     /// Nodes whose frames are lost, both ways.
     cut: BTreeSet<usize>,
+    /// Pairs of nodes without a link, in both orders.
+    parted: BTreeSet<(usize, usize)>,
+    without_large_frames: BTreeSet<usize>,
+    /// Connections that have lost a frame by one of those two faults, and so deliver no later one.
+    stuck: BTreeSet<ConnId>,
+    /// What each connection brings to a node, in bytes a millisecond.
+    throttled: BTreeMap<usize, u64>,
+    /// When such a connection has delivered all that was sent.
+    busy_until: BTreeMap<ConnId, u64>,
+    disk_ns: BTreeMap<usize, u64>,
     /// Every attempt to connect: when, in ms, and to whom.
     dialled: Vec<(u64, SocketAddr)>,
     /// By how much wall clocks are wrong, in milliseconds.
@@ -122,7 +133,8 @@ impl reactor::Disk for RigEnv {
             }
             DiskOp::ReadParts { .. } | DiskOp::Flush | DiskOp::Discard { .. } => {}
         }
-        shared.at(DISK_NS, self.me, Event::DiskDone { disk, token, result: Ok(()), op });
+        let delay = shared.disk_ns.get(&self.me).copied().unwrap_or(DISK_NS);
+        shared.at(delay, self.me, Event::DiskDone { disk, token, result: Ok(()), op });
         Ok(())
     }
 }
@@ -143,7 +155,11 @@ impl Net for RigEnv {
         shared.dialled.push((now_ms, to));
         let (mine, theirs) = (ConnId(shared.next_conn), ConnId(shared.next_conn + 1));
         match shared.listeners.get(&to).copied() {
-            Some((owner, _)) if shared.cut.contains(&self.me) || shared.cut.contains(&owner) => {
+            Some((owner, _))
+                if shared.cut.contains(&self.me)
+                    || shared.cut.contains(&owner)
+                    || shared.parted.contains(&(self.me, owner)) =>
+            {
                 let reason = CloseReason::TimedOut;
                 shared.at(CONNECT_TIMEOUT_MS * MS, self.me, Event::Closed { conn: mine, reason });
             }
@@ -166,8 +182,22 @@ impl Net for RigEnv {
         let mut shared = self.shared.borrow_mut();
         let Some(peer) = shared.conns.get(&conn).map(|end| end.peer) else { return Ok(()) };
         let Some(owner) = shared.conns.get(&peer).map(|end| end.owner) else { return Ok(()) };
-        if !shared.cut.contains(&owner) && !shared.cut.contains(&self.me) {
-            shared.at(NET_NS, owner, Event::Frame { conn: peer, frame });
+        let is_too_large = frame.header.payload_len > MTU
+            && [owner, self.me].iter().any(|end| shared.without_large_frames.contains(end));
+        if is_too_large || shared.parted.contains(&(self.me, owner)) {
+            shared.stuck.insert(conn);
+        }
+
+        let mut delay = NET_NS;
+        if let Some(rate) = shared.throttled.get(&owner).copied() {
+            let now = shared.now;
+            let until = shared.busy_until.entry(conn).or_default();
+            *until = now.max(*until) + u64::from(frame.header.payload_len) * MS / rate;
+            delay += *until - now;
+        }
+
+        if !shared.cut.contains(&owner) && !shared.cut.contains(&self.me) && !shared.stuck.contains(&conn) {
+            shared.at(delay, owner, Event::Frame { conn: peer, frame });
         }
         Ok(())
     }
@@ -395,6 +425,39 @@ impl Rig {
         } else {
             shared.cut.remove(&node);
         }
+    }
+
+    /// Cuts the links between two groups of nodes.
+    pub fn part(&mut self, some: &[usize], others: &[usize]) {
+        for one in some {
+            self.shared
+                .borrow_mut()
+                .parted
+                .extend(others.iter().flat_map(|other| [(*one, *other), (*other, *one)]));
+        }
+    }
+
+    pub fn lose_large_frames(&mut self, node: usize) {
+        self.shared.borrow_mut().without_large_frames.insert(node);
+    }
+
+    pub fn slow_disk(&mut self, node: usize, operation_ms: u64) {
+        self.shared.borrow_mut().disk_ns.insert(node, operation_ms * MS);
+    }
+
+    /// Ends those three faults. The connections that were stuck time out.
+    pub fn mend(&mut self) {
+        let mut shared = self.shared.borrow_mut();
+        shared.parted.clear();
+        shared.without_large_frames.clear();
+        shared.disk_ns.clear();
+        for conn in std::mem::take(&mut shared.stuck) {
+            shared.end(conn, CloseReason::TimedOut, CloseReason::TimedOut);
+        }
+    }
+
+    pub fn throttle(&mut self, node: usize, bytes_per_ms: u64) {
+        self.shared.borrow_mut().throttled.insert(node, bytes_per_ms);
     }
 
     /// Delivers the next event; false when there is none before `until`.

@@ -1,0 +1,192 @@
+//! A voter's way to the store while its own replica is none: its link to the leader is cut, or its disk stalls.
+//!
+//! The registrar's requests show that. Those that are late are *hedged* over the links to the other voters, which keeps the lease.
+//! If another voter has answered one and the node's own still does not, the node takes a *detour*: it follows that voter as a plain
+//! node would (`voters`). Its own goes on voting, and is probed with reads. An election starts no detour, as nobody answers then.
+//!
+//! Time is counted in ticks, so that a loop that was held up blames nobody.
+//!
+//! # Invariants
+//!
+//! - The registrar gets one reply to each request, whoever gives it.
+//! - A request is watched until the node's own voter has replied, which it always does.
+//! - A request is in flight at most once on each link, and a peer's request is never hedged here. So none goes round in a circle.
+
+use crate::config::TICK_MS;
+use crate::lease::RegistrarRequest;
+use crate::links::{HEDGE_AFTER_MS, Link};
+use consensus::{DiskPace, MetaNode, Standing};
+use placement::key;
+use reactor::{Backoff, Env};
+use std::collections::{BTreeMap, BTreeSet};
+use wire::NodeId;
+use wire::control::{ControlMsg, MetaReply, MetaRequest};
+
+/// By how much another voter has to be faster, in milliseconds: more than a request waits for its repetition after an election.
+const DETOUR_AFTER_MS: u64 = 450;
+/// How long all probes must be answered in time before a detour ends. It doubles with each detour, as each costs a snapshot.
+const PROBATION: Backoff = Backoff { min_ms: 2_000, max_ms: 60_000 };
+/// Earlier detours are forgotten after this long without one, in milliseconds.
+const FORGET_MS: u64 = 600_000;
+/// The ticket of the probes. The control core counts its own from 1.
+const PROBE_TICKET: u64 = 0;
+
+#[derive(Clone, Copy)]
+struct HedgedAnswer {
+    by: NodeId,
+    at_ms: u64,
+}
+
+struct WatchedRequest {
+    request: MetaRequest,
+    sent_ms: u64,
+    /// Another voter's answer goes to the registrar. For a registration it is only evidence, as that needs the node's own map.
+    is_renewal: bool,
+    asked: BTreeSet<NodeId>,
+    answer: Option<HedgedAnswer>,
+}
+
+#[derive(Default)]
+pub(crate) struct Detour {
+    /// The sum of the ticks.
+    clock_ms: u64,
+    watched: BTreeMap<u64, WatchedRequest>,
+    is_active: bool,
+    probe_sent_ms: Option<u64>,
+    /// Since when all probes have been answered in time.
+    sound_since_ms: Option<u64>,
+    earlier_detours: u32,
+    ended_ms: u64,
+}
+
+impl Detour {
+    /// Notes a request that the node's own voter was given.
+    pub(crate) fn watch(&mut self, ticket: u64, kind: RegistrarRequest, request: &MetaRequest) {
+        let is_renewal = matches!(kind, RegistrarRequest::Renew(_) | RegistrarRequest::Confirm(_));
+        if is_renewal || matches!(kind, RegistrarRequest::Read(_) | RegistrarRequest::Grant(_)) {
+            let request = request.clone();
+            let watched = WatchedRequest {
+                request,
+                sent_ms: self.clock_ms,
+                is_renewal,
+                asked: BTreeSet::new(),
+                answer: None,
+            };
+            self.watched.insert(ticket, watched);
+        }
+    }
+
+    fn is_late(&self, sent_ms: u64) -> bool {
+        self.clock_ms >= sent_ms + HEDGE_AFTER_MS
+    }
+
+    /// Whether the node's own voter keeps the registrar waiting.
+    pub(crate) fn needs_hedging(&self) -> bool {
+        self.watched.values().any(|watched| self.is_late(watched.sent_ms))
+    }
+
+    /// Sends another voter the unanswered requests that it does not have.
+    pub(crate) fn hedge(&mut self, env: &mut dyn Env, link: &Link) {
+        let peer = link.peer();
+        for (ticket, watched) in self.watched.iter_mut().filter(|(_, watched)| watched.answer.is_none()) {
+            if !link.is_up() {
+                watched.asked.remove(&peer);
+            } else if !watched.asked.contains(&peer)
+                && link.send(env, &ControlMsg::Meta { ticket: *ticket, request: watched.request.clone() })
+            {
+                watched.asked.insert(peer);
+            }
+        }
+    }
+
+    /// Takes another voter's reply. Returns whether the requester is to get it.
+    pub(crate) fn on_hedged_reply(&mut self, by: NodeId, ticket: u64, reply: &MetaReply) -> bool {
+        let Some(watched) = self.watched.get_mut(&ticket).filter(|watched| watched.answer.is_none()) else {
+            return false;
+        };
+        if matches!(reply, MetaReply::Failed { .. }) {
+            watched.asked.remove(&by);
+            return false;
+        }
+
+        watched.answer = Some(HedgedAnswer { by, at_ms: self.clock_ms });
+        watched.is_renewal
+    }
+
+    /// Takes a reply of the node's own voter. Returns whether the requester is to get it.
+    pub(crate) fn on_own_reply(&mut self, ticket: u64, reply: &MetaReply) -> bool {
+        if ticket == PROBE_TICKET {
+            self.probe_sent_ms = None;
+            let is_answer = matches!(reply, MetaReply::Range { .. });
+            self.sound_since_ms = is_answer.then(|| self.sound_since_ms.unwrap_or(self.clock_ms));
+            return false;
+        }
+        self.watched.remove(&ticket).is_none_or(|watched| !watched.is_renewal || watched.answer.is_none())
+    }
+
+    /// The answers that the node's own voter has yet to give, unless it only waits for a disk that is as slow as the others.
+    fn missed_answers(&self, own: &MetaNode) -> impl Iterator<Item = HedgedAnswer> {
+        let is_excused = own.disk_pace() == DiskPace::Writing;
+        self.watched.values().filter_map(|watched| watched.answer).filter(move |_| !is_excused)
+    }
+
+    /// Whether another voter is ahead of the node's own.
+    pub(crate) fn is_outrun(&self, own: &MetaNode) -> bool {
+        self.missed_answers(own).next().is_some()
+    }
+
+    /// The voter to follow, if a detour is due. A leader hands over first (`resignation`).
+    pub(crate) fn due_via(&self, own: &MetaNode) -> Option<NodeId> {
+        let overdue =
+            self.missed_answers(own).find(|answer| self.clock_ms >= answer.at_ms + DETOUR_AFTER_MS)?;
+        (own.standing() == Standing::Voter && !own.is_serving()).then_some(overdue.by)
+    }
+
+    pub(crate) fn begin(&mut self) {
+        self.is_active = true;
+        self.sound_since_ms = None;
+        if self.clock_ms >= self.ended_ms + FORGET_MS {
+            self.earlier_detours = 0;
+        }
+    }
+
+    pub(crate) fn end(&mut self) {
+        if std::mem::take(&mut self.is_active) {
+            self.earlier_detours = self.earlier_detours.saturating_add(1);
+            self.ended_ms = self.clock_ms;
+        }
+    }
+
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_active
+    }
+
+    /// Whether the node's own voter has answered its last probe.
+    pub(crate) fn is_own_voter_usable(&self) -> bool {
+        self.sound_since_ms.is_some()
+    }
+
+    pub(crate) fn is_probation_over(&self) -> bool {
+        self.sound_since_ms
+            .is_some_and(|since| self.clock_ms >= since + PROBATION.pause_ms(self.earlier_detours))
+    }
+
+    /// `spare` is the node's own voter, while it is not the route.
+    pub(crate) fn on_tick(&mut self, env: &mut dyn Env, spare: Option<&mut MetaNode>) {
+        self.clock_ms += TICK_MS;
+        let Some(own) = spare.filter(|_| self.is_active) else { return };
+
+        match self.probe_sent_ms {
+            None if own.standing() == Standing::Voter => {
+                self.probe_sent_ms = Some(self.clock_ms);
+                own.submit(
+                    env,
+                    PROBE_TICKET,
+                    MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 },
+                );
+            }
+            Some(sent_ms) if !self.is_late(sent_ms) || own.disk_pace() == DiskPace::Writing => {}
+            _ => self.sound_since_ms = None,
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! A metadata leader hands over when its disk lags, or when its node is excluded for its network.
+//!
+//! Leadership never moves back by itself. An attempt stops all changes for a moment, so the pause between two doubles.
+
+use crate::view::View;
+use consensus::{DiskPace, MetaNode};
+use reactor::{Backoff, Mono, Retry};
+use wire::NodeId;
+
+/// How long an excluded leader stays, in milliseconds. Its director first moves the primaries, which clients wait for.
+const EXCLUDED_STAY_MS: u64 = 1_000;
+/// The pause after an attempt. Raft gives one up after 300 ms.
+const ATTEMPT_PAUSE: Backoff = Backoff { min_ms: 500, max_ms: 600_000 };
+
+#[derive(Default)]
+pub(crate) struct Resignation {
+    excluded_since: Option<Mono>,
+    retry: Retry,
+}
+
+/// The voters that are not excluded, and have no known fault on their links to a majority.
+fn sound_successors(view: &View, voters: &[NodeId]) -> Vec<NodeId> {
+    let has_majority = |voter: NodeId| {
+        let is_reached = |other: &&NodeId| {
+            view.live().contains_key(*other) && view.connectivity.fault_between(voter, **other).is_none()
+        };
+        2 * voters.iter().filter(is_reached).count() > voters.len()
+    };
+    voters.iter().copied().filter(|voter| view.takes_part(*voter) && has_majority(*voter)).collect()
+}
+
+impl Resignation {
+    pub(crate) fn on_tick(&mut self, view: &View, node: NodeId, own: &mut MetaNode, now: Mono) {
+        let is_excluded = view.connectivity.is_excluded(node);
+        let is_disk_lagging = own.disk_pace() == DiskPace::Lagging;
+        self.excluded_since = is_excluded.then(|| self.excluded_since.unwrap_or(now));
+        if !is_excluded && !is_disk_lagging {
+            self.retry = Retry::default();
+        }
+
+        let has_stayed = self.excluded_since.is_some_and(|since| now >= since.plus_ms(EXCLUDED_STAY_MS));
+        if own.leader() != Some(node) || !(has_stayed || is_disk_lagging) || !self.retry.is_due(now) {
+            return;
+        }
+
+        // Any voter is better than one that cannot apply what is committed.
+        let voters = own.members();
+        let mut candidates = sound_successors(view, &voters);
+        candidates.retain(|voter| *voter != node);
+        if is_disk_lagging && (candidates.is_empty() || self.retry.failures() > 0) {
+            candidates = voters;
+        }
+
+        if let Some(successor) = own.hand_over(&candidates) {
+            tracing::warn!(%node, %successor, is_excluded, is_disk_lagging, "the metadata leader hands over");
+            self.retry.failed(now, ATTEMPT_PAUSE);
+        }
+    }
+}
