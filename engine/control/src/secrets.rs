@@ -33,6 +33,15 @@ use wire::{ClusterId, ImageId, NodeId, Revision};
 const QUIET_MS: u64 = 60_000;
 /// Pause after a transaction, in milliseconds: its result is in the view by then.
 const PAUSE_MS: u64 = 20;
+/// How long a change without the missing nodes waits for a live one at each step, in milliseconds. Its root disk may hang.
+const LIVE_NODE_WAIT_MS: u64 = 10_000;
+
+/// When a step of a change was first seen.
+#[derive(Clone, Copy, Default)]
+struct StepStart {
+    revision: Revision,
+    at: Mono,
+}
 
 #[derive(Default)]
 pub(crate) struct Secrets {
@@ -44,6 +53,7 @@ pub(crate) struct Secrets {
     is_stale: bool,
     /// The images whose names the data cores have yet to get; `None` while no key needs names.
     renamed: Option<BTreeSet<ImageId>>,
+    step_start: StepStart,
     /// When the next transaction may be sent.
     retry: Retry,
     /// When refused callers may be logged next.
@@ -111,6 +121,7 @@ fn advance(
     env: &mut dyn Env,
     view: &View,
     file: Option<&NodeSecrets>,
+    step_start: StepStart,
     planted: Planted,
 ) -> Option<MetaRequest> {
     if let (None, Some(file)) = (view.access.policy, file) {
@@ -124,6 +135,9 @@ fn advance(
     }
 
     let mut awaited = view.awaited_by_secret_change();
+    if change.without_missing && env.now() >= step_start.at.plus_ms(LIVE_NODE_WAIT_MS) {
+        awaited.clear();
+    }
     if planted.has(Bug::SecretNotAwaited) {
         awaited.retain(|node| view.live().contains_key(node));
     }
@@ -319,11 +333,18 @@ impl ControlCore {
             return;
         }
 
+        // Only the time counts in which there was a leader to report to.
+        if let Some((_, revision)) = self.view.access.change
+            && (revision != self.secrets.step_start.revision || !self.director.is_leading())
+        {
+            self.secrets.step_start = StepStart { revision, at: env.now() };
+        }
+
         let file = self.secrets.file();
         let mut request =
             self.secrets.report(self.config.node, &self.view).or_else(|| restart_change(&self.view, file));
         if request.is_none() && self.director.is_leading() {
-            request = advance(env, &self.view, file, self.config.planted);
+            request = advance(env, &self.view, file, self.secrets.step_start, self.config.planted);
         }
         if request.is_none() {
             request = self.server.key_uses.plan(&self.mirror, env.now(), env.wall());

@@ -10,7 +10,7 @@ use engine_control::{ControlStatus, MetaCopy};
 use placement::{Node, key};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use support_os::deadline::wall_ms;
 use support_os::paths::write_durably;
@@ -62,6 +62,8 @@ pub struct Keeper {
     dir: PathBuf,
     opened: OpenedAt,
     packing: Option<JoinHandle<Option<Packed>>>,
+    /// Writes the daily file. A split waits for the copies on the disks, so those must not wait for the root disk.
+    filing: Option<JoinHandle<()>>,
     packed: Option<Arc<Packed>>,
     /// Backups packed so far.
     count: u64,
@@ -74,7 +76,34 @@ impl Keeper {
     /// For a node with this directory.
     pub fn new(node: NodeId, data_dir: &Path, opened: OpenedAt) -> Self {
         let dir = kept_in(data_dir);
-        Self { node, dir, opened, packing: None, packed: None, count: 0, kept: 0, disks: BTreeMap::new() }
+        Self {
+            node,
+            dir,
+            opened,
+            packing: None,
+            filing: None,
+            packed: None,
+            count: 0,
+            kept: 0,
+            disks: BTreeMap::new(),
+        }
+    }
+
+    fn start_packing(&mut self, copy: Arc<MetaCopy>) {
+        let backup = Arc::new(LazyLock::new(move || Backup::of(&copy, wall_ms())));
+        if self.filing.as_ref().is_none_or(JoinHandle::is_finished) {
+            let dir = self.dir.clone();
+            let backup = Arc::clone(&backup);
+            self.filing = spawn_or_log("keep-daily", move || {
+                if let Some(backup) = LazyLock::force(&backup) {
+                    keep_daily(&dir, backup);
+                }
+            });
+        }
+
+        let node = self.node;
+        self.packing =
+            spawn_or_log("keep-metadata", move || pack_for_disks(node, LazyLock::force(&backup).as_ref()?));
     }
 
     /// Takes what the control core has handed out, and continues with what is to be written.
@@ -85,8 +114,7 @@ impl Keeper {
                 self.packed = Some(Arc::new(packed));
             }
             if let Some(copy) = status.take_copy() {
-                let (node, dir) = (self.node, self.dir.clone());
-                self.packing = spawn_or_log("keep-metadata", move || keep(node, &dir, &copy));
+                self.start_packing(copy);
             }
         }
         let Some(packed) = &self.packed else { return };
@@ -120,19 +148,21 @@ impl Keeper {
     }
 }
 
-fn keep(node: NodeId, dir: &Path, copy: &MetaCopy) -> Option<Packed> {
-    let backup = Backup::of(copy, wall_ms())?;
-    match keep_file(dir, &backup) {
+fn keep_daily(dir: &Path, backup: &Backup) {
+    match keep_file(dir, backup) {
         Ok(Some(path)) => {
             tracing::info!(path = %path.display(), revision = %backup.revision, "today's copy of the metadata");
         }
         Ok(None) => {}
         Err(error) => tracing::error!(%error, "no copy of the metadata could be kept"),
     }
+}
+
+fn pack_for_disks(node: NodeId, backup: &Backup) -> Option<Packed> {
     let own: Node = serde_json::from_str(backup.keys.get(&key::node(node))?).ok()?;
     let slices = |disk: &placement::Disk| disk.slices.iter().map(|slice| slice.id).collect();
     let disks = own.disks.iter().map(|disk| (disk.uuid, slices(disk))).collect();
-    Some(Packed { revision: backup.revision, bytes: super::pack(&backup), disks })
+    Some(Packed { revision: backup.revision, bytes: super::pack(backup), disks })
 }
 
 /// The files kept, the oldest first: their names say when each was made.
