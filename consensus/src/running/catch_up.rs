@@ -11,7 +11,7 @@
 //! - A candidate that replaces entries enters a new term. No leader that remembers them as acknowledged is heard there.
 
 use super::Running;
-use crate::bounds::{APPEND_BYTES_MAX, CATCH_UP_AFTER_TICKS};
+use crate::bounds::{APPEND_BYTES_MAX, CATCH_UP_AFTER_TICKS, ELECTION_TICKS_END};
 use crate::codec::{Body, RaftMsg, entry_bytes};
 use crate::context::Ctx;
 use crate::position::LogPosition;
@@ -22,9 +22,15 @@ use wire::NodeId;
 
 impl Running {
     /// A start and a fill have their own rules for whose log counts.
+    fn takes_part_in_catch_up(&self) -> bool {
+        self.leader().is_none()
+            && self.roll_call.is_none()
+            && self.installing.is_none()
+            && !self.owes_entries()
+    }
+
     fn is_election_stuck(&self) -> bool {
-        let is_settled = self.roll_call.is_none() && self.installing.is_none() && !self.owes_entries();
-        is_settled && self.leader().is_none() && self.ticks >= self.led_at + CATCH_UP_AFTER_TICKS
+        self.takes_part_in_catch_up() && self.ticks >= self.led_at + CATCH_UP_AFTER_TICKS
     }
 
     /// Sends what the sender of a pre-vote lacks.
@@ -66,7 +72,7 @@ impl Running {
         };
 
         let bytes: usize = append.entries.iter().map(entry_bytes).sum();
-        if !self.is_election_stuck()
+        if !self.takes_part_in_catch_up()
             || !self.is_advanced_by(&append)
             || !self.journal.has_room(self.received_bytes + bytes)
         {
@@ -81,6 +87,9 @@ impl Running {
 
         let appended = raft.raft_log.maybe_append(append.index, append.log_term, 0, &append.entries);
         holds(appended.is_some());
+
+        // It stands again at the next tick.
+        raft.election_elapsed = ELECTION_TICKS_END;
     }
 
     /// Whether the entries join this log after its committed part, and make it more up to date.

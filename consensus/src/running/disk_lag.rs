@@ -64,7 +64,8 @@ impl DiskLag {
     }
 
     pub fn is_lagging(&self) -> bool {
-        self.unstored
-            .is_some_and(|entry| entry.ticks >= DISK_LAG_TICKS + DISK_LAG_COMMITS * self.commit_ticks)
+        // When all disks have only just become slow, the commit in progress is the first to show it.
+        let commit_ticks = self.commit_ticks.max(self.uncommitted.map_or(0, |entry| entry.ticks));
+        self.unstored.is_some_and(|entry| entry.ticks >= DISK_LAG_TICKS + DISK_LAG_COMMITS * commit_ticks)
     }
 }

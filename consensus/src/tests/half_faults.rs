@@ -68,10 +68,13 @@ fn no_disk_lags_where_all_are_slow() {
         let mut w = World::new(2, Options::default());
         let leader = w.elect();
         w.options.disk_us = disk_us;
-        for _ in 0..300 {
+        for round in 0..300 {
             w.submit(leader, put("/a", "1"));
             w.run_ms(200);
-            assert!((0..3).all(|node| w.node(node).disk_pace() != DiskPace::Lagging), "{disk_us} us");
+            assert!(
+                (0..3).all(|node| w.node(node).disk_pace() != DiskPace::Lagging),
+                "{disk_us} us, round {round}"
+            );
         }
     }
 }

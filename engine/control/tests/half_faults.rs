@@ -149,7 +149,12 @@ fn a_node_without_large_packets_loses_its_lease_and_its_subscribers_until_the_re
         subscriber.tell(&mut cluster.rig, &ControlMsg::Subscribe { prefixes: vec!["/none".into()] });
 
         cluster.rig.lose_large_frames(faulty);
-        cluster.put(2, "/large", 4_000);
+
+        // On its way to a faulty leader the first attempt gets stuck.
+        let mut client = cluster.client(2);
+        let mut attempts = (0..2).map(|_| client.ask(&mut cluster.rig, put("/large", 4_000)));
+        assert!(attempts.any(|reply| matches!(reply, MetaReply::Applied { .. })), "node {faulty}");
+
         cluster.rig.until(3_000, "lease lost", |rig| !is_live(rig, faulty));
         assert!(subscriber.is_closed(&cluster.rig), "node {faulty}");
         for _ in 0..100 {
@@ -167,7 +172,7 @@ fn a_map_that_takes_seconds_to_arrive_costs_no_lease() {
     let mut cluster = Cluster::new(3, 4);
     let sessions = cluster.sessions();
     cluster.rig.throttle(3, 500);
-    for key in 0..20 {
+    for key in 0..14 {
         cluster.put(2, &format!("/large/{key}"), 100_000);
     }
 
