@@ -12,7 +12,7 @@ use engine_control::problems::{Problem, ProblemKind, Scope};
 use serde::{Deserialize, Serialize};
 use sim_env::clock::{MS, Nanos, SEC};
 use std::collections::BTreeMap;
-use wire::control::MetaReply;
+use wire::control::{MetaReply, MetaRequest};
 
 /// Where packets stop, guests are served again within this time.
 const FAILOVER_NS: Nanos = 5 * SEC;
@@ -173,6 +173,8 @@ impl Judge<'_> {
 
     /// Runs to the next full second of the fault, and looks at `status`.
     fn pass_second(&mut self) -> Result<(), Over> {
+        // `status` reads, and so leaves a node that has no quorum. A mere watch would stay there.
+        self.script.world.post(MetaRequest::Range { prefix: placement::key::CLUSTER.to_owned(), limit: 1 });
         self.script.world.run_to(self.began + (self.script.now() - self.began + 1).next_multiple_of(SEC))?;
 
         let problems = problems_of(&self.script.world.cluster);

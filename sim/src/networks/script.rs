@@ -140,10 +140,9 @@ impl Script {
         let pg_of = |index| placement::pg_of(ObjectId { pool: image.pool, image: image.id, index }, PGS);
         let objects = BTreeMap::from_iter((0..IMAGE_OBJECTS).map(|index| (pg_of(index), index)));
 
-        // The first guest gets its map from the leader, and the second from a node without a vote.
+        // The first guest gets its map from the leader, and the second from a node without a vote. The map names the others.
         let cluster = &mut self.world.cluster;
-        let mut addrs = cluster.control_addrs();
-        addrs.rotate_left(number * VOTERS % self.scene.nodes());
+        let addrs = [cluster.control_addrs()[number * VOTERS % self.scene.nodes()]];
         let core = cluster.new_client(number, &addrs, client::Options::default());
 
         let guest = Guest::new(core, cluster.desk.clone(), number, objects.into_values().collect());
