@@ -47,6 +47,8 @@ struct Judge<'a> {
     /// Any one of these has to go on.
     parts: Vec<Nodes>,
     suspects: Nodes,
+    /// The nodes that hypervisors have been talking to.
+    primaries: Nodes,
     /// What `status` showed at the last look.
     problems: Vec<Problem>,
     /// The request for the last snapshot.
@@ -56,11 +58,13 @@ struct Judge<'a> {
 }
 
 pub(super) fn run(script: &mut Script, fault: Fault) -> Result<CaseOutcome, Over> {
+    let pgs = script.world.cluster.board.borrow().pgs();
     let mut judge = Judge {
         fault,
         began: script.now(),
         parts: parts::largest_serving(script.scene, fault.target, &quorums_of_pgs(script)),
         suspects: parts::suspects(script.scene, fault.target),
+        primaries: script.nodes_of(&Vec::from_iter(pgs.iter().filter_map(|(_, pg)| pg.primary))),
         problems: Vec::new(),
         snapshot: None,
         complaints: BTreeMap::new(),
@@ -232,7 +236,7 @@ impl Judge<'_> {
             // The transport goes on over TCP, and has metrics of its own.
             _ if scene.network == Network::RdmaOnly => false,
             Target::Host(Machine::Node(node)) if self.fault.kind == FaultKind::RootDisk => node < VOTERS,
-            Target::Link(Machine::Client(_), Machine::Node(node)) => scene.witness() != Some(node),
+            Target::Link(Machine::Client(_), Machine::Node(node)) => self.primaries.contains(&node),
             // No data takes this link.
             Target::Link(..) => scene.network != Network::Public,
             _ => true,
