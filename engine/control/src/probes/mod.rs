@@ -23,6 +23,7 @@ use fallback::Fallback;
 use load::LoadGauge;
 use placement::Node;
 use placement::connectivity::{LinkFault, LinkPath, LinkReport, PeerFault, link_report_key};
+use placement::layout::Level;
 use reactor::probe::{PathFault, PathProber, ProbeOptions};
 use reactor::session::Identity;
 use reactor::{CloseReason, ConnId, Env, Frame, Mono, Retry};
@@ -41,8 +42,10 @@ const WRITE_INTERVAL_MS: u64 = 100;
 struct ProbedNode {
     prober: PathProber,
     path: LinkPath,
-    /// This node has no disks. It may be far away or behind a firewall by design, so only a change for the worse is a fault.
+    /// This node has no disks. A firewall may keep it from the data ports by design, so the link has to have worked.
     is_from_witness: bool,
+    /// The two may be far apart by design, so the link is late only if it has been prompt.
+    may_be_distant: bool,
     /// `None` while it is down.
     session: Option<SessionId>,
     process: Option<SessionId>,
@@ -52,7 +55,7 @@ impl ProbedNode {
     fn fault(&self, is_missed_by_a_core: bool) -> Option<LinkFault> {
         match self.prober.fault().map(link_fault) {
             _ if self.is_from_witness && self.prober.answered_at().is_none() => None,
-            Some(LinkFault::Late { .. }) if self.is_from_witness && !self.prober.has_been_prompt() => None,
+            Some(LinkFault::Late { .. }) if self.may_be_distant && !self.prober.has_been_prompt() => None,
             Some(LinkFault::Silent | LinkFault::Unresponsive) if self.session.is_none() => None,
             Some(fault) if fault.is_cut() => Some(fault),
             _ if is_missed_by_a_core => Some(LinkFault::Silent),
@@ -140,6 +143,7 @@ impl Probes {
                 prober: PathProber::new(node.id, addr),
                 path: if node.cores.contains(&addr) { LinkPath::Public } else { LinkPath::Cluster },
                 is_from_witness: false,
+                may_be_distant: false,
                 session: None,
                 process: live.map(|live| live.process()),
             });
@@ -150,6 +154,7 @@ impl Probes {
             }
             peer.session = session;
             peer.is_from_witness = own.disks.is_empty();
+            peer.may_be_distant = peer.is_from_witness || !share_a_room(view, own.id, node.id);
         }
     }
 
@@ -264,6 +269,11 @@ fn probed_address(own: &Node, peer: &Node) -> Option<SocketAddr> {
     }
     let cores = peer.cores_for(own);
     cores.get((own.id.0 as usize).checked_rem(cores.len())?).copied()
+}
+
+fn share_a_room(view: &View, one: NodeId, other: NodeId) -> bool {
+    let label = |node: NodeId, level: Level| view.layout.nodes.get(&node)?.get(&level);
+    [Level::Room, Level::Site].into_iter().all(|level| label(one, level) == label(other, level))
 }
 
 fn link_fault(fault: PathFault) -> LinkFault {
