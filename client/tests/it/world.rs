@@ -163,10 +163,14 @@ pub struct World {
     pub cluster: FakeCluster,
     /// The cluster answers data requests; when false they stay unanswered.
     pub answering: bool,
+    /// Nothing is answered at these addresses.
+    pub silent: Vec<SocketAddr>,
     /// The cluster answers control frames.
     pub control_answering: bool,
     /// So much later than wanted does the client run when nothing but time passes.
     pub behind_ms: u64,
+    /// Attempts to connect to these addresses get no answer.
+    pub unreachable: Vec<SocketAddr>,
     /// Every node answers its first frame in this version, and closes.
     pub other_version: Option<u8>,
 }
@@ -197,8 +201,10 @@ impl World {
             },
             cluster,
             answering: true,
+            silent: Vec::new(),
             control_answering: true,
             behind_ms: 0,
+            unreachable: Vec::new(),
             other_version: None,
         };
         world.client.start(&mut world.env);
@@ -321,11 +327,11 @@ impl World {
             let answers = if control { self.control_answering } else { self.answering };
             if pipe.closing.is_some() {
                 acts.push(Act::Close(*conn));
-            } else if pipe.open && pipe.fresh {
+            } else if pipe.open && pipe.fresh && !self.unreachable.contains(&pipe.to) {
                 acts.push(Act::Connected(*conn));
             }
             // What has reached the cluster may be performed although the connection has ended.
-            if !pipe.inbox.is_empty() && answers {
+            if !pipe.inbox.is_empty() && answers && !self.silent.contains(&pipe.to) {
                 acts.push(Act::Serve(*conn));
             }
             if pipe.open && pipe.closing.is_none() && !pipe.fresh && !pipe.outbox.is_empty() {

@@ -1,7 +1,7 @@
 //! A voter in operation. It drives Raft, the journal and the state machine.
 //!
 //! This file takes the events, and `ready` carries out what Raft decides. The others have one subject each: `election`,
-//! `requests`, `membership`, `images`, `filling` and `leaps`.
+//! `requests`, `membership`, `images`, `filling`, `leaps`, `catch_up` and `disk_lag`.
 //!
 //! # Invariants
 //!
@@ -10,6 +10,8 @@
 //! - The leader's snapshot is installed only when it is durable, and nothing after it is applied before.
 //! - After a flush there is a `LeaderState` only if this voter leads.
 
+mod catch_up;
+mod disk_lag;
 mod election;
 mod filling;
 mod images;
@@ -38,8 +40,9 @@ use crate::members::{KnownVoters, Members};
 use crate::memlog::MemLog;
 use crate::position::LogPosition;
 use crate::reads::{FillRequest, ReadRounds};
-use crate::status::{MetaStatus, MetaUsage};
+use crate::status::{DiskPace, MetaStatus, MetaUsage};
 use crate::transfer::Transfers;
+use disk_lag::{DiskLag, LogProgress};
 use election::{ElectionTimer, Leadership, RollCall};
 use filling::{Fills, check_not_rolled_back};
 use images::EphemeralSearch;
@@ -56,6 +59,7 @@ pub struct Running {
     ticks: u64,
 
     persist: PersistQueue,
+    disk_lag: DiskLag,
     /// The hard state is newer than what the journal was given.
     is_hard_state_dirty: bool,
     /// The bytes of the entries that were received since the last flush.
@@ -63,6 +67,8 @@ pub struct Running {
     to_apply: VecDeque<Entry>,
 
     election_timer: ElectionTimer,
+    /// The last tick at which this voter had a leader.
+    led_at: u64,
     roll_call: Option<RollCall>,
     /// A leader or a complete roll call has followed the last start of a voter. Otherwise an election leaps.
     is_verified: bool,
@@ -156,6 +162,8 @@ impl Running {
             journal,
             machine,
             ticks: 0,
+            led_at: 0,
+            disk_lag: DiskLag::default(),
             persist: PersistQueue::new(hard.term),
             is_hard_state_dirty: false,
             received_bytes: 0,
@@ -245,6 +253,16 @@ impl Running {
         HardState { term: self.raw.raft.term, vote: self.raw.raft.vote, commit: self.commit_index() }
     }
 
+    pub fn disk_pace(&self) -> DiskPace {
+        if self.persist.is_empty() {
+            DiskPace::Idle
+        } else if self.disk_lag.is_lagging() {
+            DiskPace::Lagging
+        } else {
+            DiskPace::Writing
+        }
+    }
+
     /// The node adds the number of its requests.
     pub fn status(&self) -> MetaStatus {
         let geometry = self.journal.geometry();
@@ -273,6 +291,9 @@ impl Running {
             leading.postpone_expiries(pause_ns);
         }
 
+        let stored = self.raw.raft.raft_log.persisted;
+        self.disk_lag.tick(LogProgress { last: self.last_index(), committed: self.commit_index(), stored });
+
         ctx.requests.retry_overdue(self.ticks);
         self.reads.expire(self.ticks, ctx.requests);
         for event in self.transfers.on_tick(self.ticks) {
@@ -291,6 +312,7 @@ impl Running {
     pub fn on_message(&mut self, ctx: &mut Ctx<'_>, from: NodeId, body: Body) -> Result<(), MetaError> {
         match body {
             Body::Raft(message) => self.on_raft_message(ctx, from, message)?,
+            Body::CatchUp(append) => self.on_catch_up(ctx, from, append),
             Body::Forward { id, request } => self.on_request(ctx, from, id, request),
             Body::Answer { session, seq, reply } if session == ctx.requests.session() => {
                 ctx.requests.complete(seq, reply)
@@ -353,6 +375,9 @@ impl Running {
             return Ok(());
         }
         self.check_append(&message)?;
+        if kind == MessageType::MsgRequestPreVote {
+            self.offer_catch_up(ctx, &message);
+        }
 
         match guard::judge(&self.raw.raft, &message) {
             Admission::Step => self.step(ctx.env, message),

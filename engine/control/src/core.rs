@@ -1,17 +1,20 @@
 //! The control core: what it is made of, and which event goes where. An event only updates the part that it concerns. What
 //! follows from it is planned once for each turn of the loop, in `drive`.
 
+use crate::arbiter::Arbiter;
 use crate::barrier::Barrier;
 use crate::client_stalls::StallPublisher;
 use crate::config::*;
 use crate::copies::MetaCopier;
 use crate::damaged::DamagedSlices;
+use crate::detour::Detour;
 use crate::director::Director;
 use crate::director::decide::PgRequest;
 use crate::drive::{IncomingRevision, MetaRoute, Requester};
 use crate::feed::Feed;
 use crate::health::HealthMonitor;
 use crate::identity::NodeIdentity;
+use crate::laggards::Laggards;
 use crate::lease::Registrar;
 use crate::links::{Link, LinkEvent};
 use crate::marks::GenerationMarks;
@@ -23,8 +26,10 @@ use crate::opening::OpeningDisks;
 use crate::orphans;
 use crate::own_group::OwnGroup;
 use crate::pg_requests::PgRequests;
+use crate::probes::Probes;
 use crate::quotas::Quotas;
 use crate::reconciler::Reconciler;
+use crate::resignation::Resignation;
 use crate::restored::Inventories;
 use crate::scrubs::Scrubs;
 use crate::secrets::Secrets;
@@ -32,11 +37,12 @@ use crate::server::{PeerRequest, Server};
 use crate::skips::SkipRecorder;
 use crate::spindles::Spindles;
 use crate::splits::SplitReporter;
+use crate::staleness::Staleness;
 use crate::stats::Stats;
 use crate::stop::StopStage;
 use crate::suspects::Suspects;
 use crate::view::View;
-use consensus::MetaNode;
+use consensus::{DiskPace, MetaNode};
 use engine::msg::{Opened, PgReport};
 use engine::{MeshMessage, ToControl, ToData};
 use reactor::invariant::impossible;
@@ -77,6 +83,8 @@ pub struct ControlCore {
     pub(crate) voters_due: bool,
     pub(crate) own_group: OwnGroup,
     pub(crate) links: Vec<Link>,
+    pub(crate) detour: Detour,
+    pub(crate) staleness: Staleness,
     /// The requests in flight.
     pub(crate) tickets: BTreeMap<u64, Requester>,
     pub(crate) next_ticket: u64,
@@ -124,6 +132,7 @@ pub struct ControlCore {
 
     // Clients and other nodes.
     pub(crate) server: Server,
+    pub(crate) probes: Probes,
     pub(crate) secrets: Secrets,
     pub(crate) mounts: MountPublisher,
     pub(crate) stall_publisher: StallPublisher,
@@ -131,7 +140,10 @@ pub struct ControlCore {
 
     // The leader's work.
     pub(crate) director: Director,
+    pub(crate) arbiter: Arbiter,
     pub(crate) reconciler: Reconciler,
+    pub(crate) laggards: Laggards,
+    resignation: Resignation,
 
     // The HTTP pages.
     pub(crate) http: Http,
@@ -157,6 +169,7 @@ impl ControlCore {
             barrier: Barrier::new(config.data_cores),
             split_reporter: SplitReporter::default(),
             director: Director::new(config.planted),
+            arbiter: Arbiter::default(),
             reconciler: Reconciler::new(config.planted, config.meta),
             registrar: Registrar::new(&config, session),
             marks: GenerationMarks::default(),
@@ -173,7 +186,12 @@ impl ControlCore {
             voters_due: false,
             own_group: OwnGroup::default(),
             links: Vec::new(),
+            detour: Detour::default(),
+            staleness: Staleness::default(),
+            laggards: Laggards::default(),
+            resignation: Resignation::default(),
             server: Server::default(),
+            probes: Probes::default(),
             secrets: Secrets::default(),
             http: Http::new(config.metrics_token.clone()),
             scrapes: BTreeMap::new(),
@@ -221,7 +239,7 @@ impl ControlCore {
             group: self.own_group.record().cloned(),
             group_id: self.own_group.id(&self.config),
             key: self.server.keyring().own,
-            lacks_metadata: self.own_group.has_waited_long(now),
+            lacks_metadata: self.own_group.has_waited_long(now) || self.staleness.is_stale(),
             required_hello_bits: self.view.required_hello_bits(),
         }
     }
@@ -274,6 +292,8 @@ impl ControlCore {
         env.set_timer(now.plus_ms(TICK_MS), TICK);
 
         self.tick_meta_route(env);
+        self.tick_staleness(env);
+        self.tick_leadership(now);
         self.poll_diverged(env);
         self.publish_voting_fault();
         self.defer_slow_disks(now);
@@ -284,6 +304,7 @@ impl ControlCore {
         self.poll_secrets_file(env);
         self.report_denials(now);
         self.http.on_tick(env);
+        self.tick_probes(env);
 
         self.stats.set_shortage(env.shortage());
         self.update_may_found(env);
@@ -312,7 +333,50 @@ impl ControlCore {
         if let Some(node) = self.meta_node_mut() {
             node.on_tick(env);
         }
+        self.detour.on_tick(env, self.spare.as_deref_mut());
+        self.hedge_own_voter(env);
         self.prune_links(env);
+    }
+
+    fn tick_probes(&mut self, env: &mut dyn Env) {
+        let node = self.config.node;
+        self.probes.on_tick(env, &self.view, node, &mut self.feed);
+
+        if self.registrar.is_registered() && env.now() < self.authority_until && self.incoming.is_empty() {
+            self.probes.act_without_verdict(env, &self.view, node, &mut self.pg_requests, &mut self.feed);
+        }
+    }
+
+    fn tick_staleness(&mut self, env: &mut dyn Env) {
+        let is_current = match &self.meta {
+            MetaRoute::Voter(node) => !self.detour.is_outrun(node),
+            MetaRoute::Remote(uplink) => uplink.is_current(env.now()),
+            MetaRoute::None => true,
+        };
+        if is_current {
+            self.staleness.on_progress();
+        }
+
+        self.staleness.on_tick();
+        if self.staleness.is_stale() {
+            self.server.evict_subscribers(env);
+        }
+    }
+
+    fn tick_leadership(&mut self, now: Mono) {
+        let own = match &mut self.meta {
+            MetaRoute::Voter(node) => Some(node),
+            _ => self.spare.as_mut(),
+        };
+        let Some(own) = own else { return };
+        self.resignation.on_tick(&self.view, self.config.node, own, now);
+
+        // While the leader waits for its own disk, it cannot see who has caught up.
+        if own.disk_pace() == DiskPace::Lagging {
+            own.suspend_renewals(Default::default());
+        } else if self.director.is_leading() && self.mirror.is_ready() {
+            own.suspend_renewals(self.laggards.on_tick(&self.view));
+        }
     }
 
     fn on_accepted(&mut self, env: &mut dyn Env, conn: ConnId, token: Token, from: SocketAddr) {
@@ -328,6 +392,7 @@ impl ControlCore {
 
     fn on_connected(&mut self, env: &mut dyn Env, conn: ConnId) {
         let me = self.identity(env.now());
+        self.probes.on_connected(env, &me, conn);
         if let Some(link) = self.links.iter_mut().find(|link| link.owns(conn)) {
             link.on_connected(env, &me);
         } else if let MetaRoute::Remote(uplink) = &mut self.meta
@@ -339,6 +404,7 @@ impl ControlCore {
 
     fn on_closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {
         self.server.on_closed(conn, reason);
+        self.probes.on_closed(env.now(), conn, reason);
         self.http.closed(conn);
         if let Some(link) = self.links.iter_mut().find(|link| link.owns(conn)) {
             let is_gone = link.on_closed(env, reason);
@@ -355,12 +421,21 @@ impl ControlCore {
 
     fn on_frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: &Frame) {
         let me = self.identity(env.now());
+        if self.probes.on_frame(env, &me, conn, frame) {
+            return;
+        }
+
         if let Some(link) = self.links.iter_mut().find(|link| link.owns(conn)) {
             let voter = link.peer();
             match link.on_frame(env, &me, frame) {
                 LinkEvent::Refused(refusal) => self.log_refusal(env.now(), voter, refusal),
                 LinkEvent::Message(ControlMsg::Raft { bytes }) => self.on_raft_message(env, voter, &bytes),
-                // Links between voters carry only Raft, which repeats what it could not send.
+                LinkEvent::Message(ControlMsg::MetaReply { ticket, reply }) => {
+                    if self.detour.on_hedged_reply(voter, ticket, &reply) {
+                        self.on_reply(env, ticket, reply);
+                    }
+                }
+                // Raft and the detour repeat what they could not send.
                 LinkEvent::Message(_) | LinkEvent::Up | LinkEvent::Nothing => {}
             }
         } else if let MetaRoute::Remote(uplink) = &mut self.meta
@@ -465,9 +540,6 @@ impl ControlCore {
                 let request = if failed { PgRequest::Failed } else { PgRequest::OutOfSync };
                 requests.add(pg, epoch, slice, request);
             }
-            ToControl::Unreachable { pg, epoch, slice } => {
-                requests.add(pg, epoch, slice, PgRequest::Unreachable)
-            }
             ToControl::Behind { pg, epoch, slice } => requests.add(pg, epoch, slice, PgRequest::Behind),
             ToControl::Renew { pg, epoch, slice, above } => {
                 requests.add(pg, epoch, slice, PgRequest::Renew { above })
@@ -484,6 +556,7 @@ impl ControlCore {
             ToControl::Forgotten(report) => self.skips.on_report(report),
             ToControl::RecordsSeen(revision) => self.feed.fence.on_answer(from, revision),
             ToControl::Load(load) => self.serve(env, |server, context| server.on_load(context, from, &load)),
+            ToControl::Links(links) => self.probes.on_core_links(&self.view, &mut self.feed, from, links),
             ToControl::Denied(denials) => self.server.denials_mut().merge(denials),
             ToControl::PeerRefused { node } => {
                 self.on_unreachable(env, node);

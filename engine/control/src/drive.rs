@@ -9,7 +9,7 @@
 use crate::config::{Awaited, ControlError, Phase};
 use crate::copies::MetaCopy;
 use crate::core::{ControlCore, draw_session};
-use crate::lease::{RegistrarAction, RegistrarRequest};
+use crate::lease::{Fitness, RegistrarAction, RegistrarRequest};
 use crate::links::{Uplink, UplinkEvent};
 use crate::server::{RequestContext, Server};
 use crate::stop::StopStage;
@@ -49,6 +49,8 @@ pub enum Requester {
     Registrar(RegistrarRequest),
     /// The director's transaction.
     Director(u64),
+    /// The verdict on the network, or its lease.
+    Arbiter,
     /// The reconciler's request.
     Reconciler,
     /// One of the reconciler's steps for snapshots and for what expires.
@@ -65,6 +67,8 @@ pub enum Requester {
     SplitReport,
     /// The stalled requests of this node's clients.
     ClientStalls,
+    /// This node's faulty links.
+    LinkReport,
     /// The mounts among this node's clients.
     Mounts,
     /// What a scrub found.
@@ -97,7 +101,13 @@ impl ControlCore {
         self.next_ticket += 1;
         self.tickets.insert(ticket, requester);
         match &mut self.meta {
-            MetaRoute::Voter(node) => node.submit(env, ticket, request),
+            MetaRoute::Voter(node) => {
+                if let Requester::Registrar(kind) = requester {
+                    self.detour.watch(ticket, kind, &request);
+                }
+                node.submit(env, ticket, request);
+                self.hedge_own_voter(env);
+            }
             MetaRoute::Remote(uplink) => uplink.submit(env, ticket, request),
             MetaRoute::None => self.on_reply(env, ticket, MetaReply::failed(Status::NotActive)),
         }
@@ -189,7 +199,7 @@ impl ControlCore {
             has_output = true;
             match output {
                 MetaOutput::Send { to, bytes } => self.send_raft(env, to, bytes),
-                MetaOutput::Reply { ticket, reply } => self.on_reply(env, ticket, reply),
+                MetaOutput::Reply { ticket, reply } => self.on_own_voter_reply(env, ticket, reply),
                 MetaOutput::Changes { revision, changes } => self.queue_changes(revision, changes),
                 MetaOutput::Leader { leader, term, is_me } => {
                     tracing::info!(node = %self.config.node, ?leader, term, is_me, "metadata leader");
@@ -221,6 +231,7 @@ impl ControlCore {
                     self.apply_incoming(env, &mut unlimited);
                     self.queue_changes(revision, self.mirror.difference(&items));
                 }
+                UplinkEvent::Progress => self.staleness.on_progress(),
                 UplinkEvent::RolledBack => self.fail(ControlError::MetadataRolledBack),
                 UplinkEvent::OtherCluster(theirs) => self.on_other_cluster(theirs),
                 UplinkEvent::Denied(voter, why) => self.secrets.log_denied_by(env.now(), voter, why),
@@ -254,6 +265,7 @@ impl ControlCore {
     }
 
     pub(crate) fn queue_changes(&mut self, revision: Revision, changes: Vec<Change>) {
+        self.staleness.on_progress();
         self.incoming.push_back(IncomingRevision { revision, changes: Rc::new(changes), applied: 0 });
     }
 
@@ -384,6 +396,7 @@ impl ControlCore {
         self.feed.mark_dirty(pg);
         self.pg_requests.on_pg_change(pg);
         self.scrubs.on_pg_change(pg);
+        self.laggards.on_pg_change(&self.view, pg);
 
         if !self.hosts_primary_of(pg) {
             self.stats.forget_pg(pg);
@@ -416,7 +429,9 @@ impl ControlCore {
             } else {
                 self.director.resign();
             }
+            self.arbiter.on_leadership_change();
             self.skips.on_leadership_change();
+            self.laggards.on_leadership_change();
             self.config.status.set(|status| status.leading = serving);
         }
     }
@@ -447,6 +462,9 @@ impl ControlCore {
                 self.submit(env, Requester::Director(txn.batch), txn.request);
             }
         }
+        if self.arbiter.is_due(now) && self.mirror.is_ready() {
+            self.plan_verdict(env, now);
+        }
         if self.reconciler.is_due(now) && self.mirror.is_ready() {
             self.plan_reconciliation(env, now);
             self.publish_jobs();
@@ -457,7 +475,22 @@ impl ControlCore {
         }
     }
 
+    fn fitness(&self) -> Fitness {
+        let lacks_map = matches!(&self.meta, MetaRoute::Remote(uplink) if !uplink.is_following());
+        // A data core that hangs would cost the next lease too.
+        let has_lost_lease = self.registrar.session() != self.registrar.process();
+
+        if self.staleness.is_stale() {
+            Fitness::Stale
+        } else if lacks_map || (has_lost_lease && self.barrier.awaits_cores()) {
+            Fitness::CatchingUp
+        } else {
+            Fitness::Current
+        }
+    }
+
     fn plan_registration(&mut self, env: &mut dyn Env, now: Mono) {
+        self.registrar.fitness = self.fitness();
         if !self.registrar.is_registered() {
             self.registrar.registration.follow_view(&self.config, &self.view, &self.mirror);
         }
@@ -466,6 +499,13 @@ impl ControlCore {
         let live = self.view.live().get(&self.config.node).map(|live| live.session);
         for action in self.registrar.on_tick(&self.config, now, revision, live, self.next_session) {
             self.apply_registrar_action(env, action);
+        }
+    }
+
+    fn plan_verdict(&mut self, env: &mut dyn Env, now: Mono) {
+        let voters = if self.director.is_leading() { self.roster().voters } else { Vec::new() };
+        if let Some(request) = self.arbiter.plan(&self.view, &self.director, self.config.node, &voters, now) {
+            self.submit(env, Requester::Arbiter, request);
         }
     }
 
@@ -516,6 +556,10 @@ impl ControlCore {
             self.stall_publisher.plan(&mut self.server, &self.view, node, session, env.now())
         {
             self.submit(env, Requester::ClientStalls, request);
+        }
+
+        if let Some(request) = self.probes.plan(&self.view, node, session, now) {
+            self.submit(env, Requester::LinkReport, request);
         }
 
         self.plan_split_reports(env);
@@ -592,6 +636,7 @@ impl ControlCore {
         tracing::info!(node = %self.config.node, %session, "registered");
         self.feed.open(&self.view, session);
         self.stats.restart();
+        self.probes.on_registered(env);
 
         self.publish_awaited(env.now());
         self.config.status.set(|status| {
@@ -621,6 +666,10 @@ impl ControlCore {
             }
             Requester::Access => self.secrets.on_reply(now),
             Requester::Registrar(request) => {
+                if matches!(reply, MetaReply::Range { revision, .. } if revision > self.mirror.revision()) {
+                    self.staleness.on_newer_revision();
+                }
+
                 let wall = env.wall();
                 for action in
                     self.registrar.on_reply(&self.config, now, wall, self.next_session, request, reply)
@@ -633,6 +682,7 @@ impl ControlCore {
             Requester::Scrubs => self.scrubs.on_reply(&reply, now),
             Requester::Skips => self.skips.on_reply(),
             Requester::Mounts => self.mounts.on_reply(),
+            Requester::Arbiter => self.arbiter.on_reply(&reply, now),
             Requester::Reconciler => self.reconciler.on_reply(),
             Requester::Retention(step) => self.reconciler.on_retention_reply(step, &reply),
             Requester::Barrier => self.barrier.on_reply(),
@@ -640,6 +690,7 @@ impl ControlCore {
             Requester::Salvage => self.damaged.on_reply(),
             Requester::ClientStalls => self.stall_publisher.on_reply(),
             Requester::GenerationMarks => self.marks.on_reply(),
+            Requester::LinkReport => self.probes.on_reply(),
             Requester::Usage => self.quotas.on_reply(),
             Requester::NewDisk(disk) => self.new_disks.on_reply(disk, &reply, now),
             Requester::OpenedDisk => self.opening.on_reply(now),

@@ -11,10 +11,12 @@
 //! |---|---|
 //! | what keeps data safe across failures | `lease`, `registration`, `claims`, `fence`, `barrier`, `director::decide` |
 //! | the route to the metadata | `voters`, `links`, `own_group`, `mirror` |
+//! | nodes and voters that half work | `detour`, `staleness`, `laggards`, `resignation` |
 //! | the data cores | `feed`, `pg_requests`, `scrubs`, `stats`, `quotas` |
+//! | the links to other nodes | `probes` |
 //! | the node's disks | `own_slices`, `opening`, `new_disks`, `damaged` |
 //! | untrusted peers | `server`, `secrets`, `pages` |
-//! | the leader's work | `director`, `reconciler`, `retention`, `expiry` |
+//! | the leader's work | `director`, `arbiter`, `reconciler`, `retention`, `expiry` |
 //! | lost metadata | `copies`, `restored`, `restoring` |
 //!
 //! The parsed map and the transactions of administrators are in the package `meta`.
@@ -23,6 +25,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod arbiter;
 mod awaited;
 mod barrier;
 pub mod claims;
@@ -31,6 +34,7 @@ mod config;
 mod copies;
 mod core;
 mod damaged;
+mod detour;
 pub mod director;
 mod drive;
 pub mod expiry;
@@ -39,9 +43,11 @@ mod fence;
 mod frames;
 mod health;
 mod identity;
+mod laggards;
 mod layout;
 mod layout_metrics;
 mod lease;
+mod link_metrics;
 mod links;
 pub mod marks;
 mod metrics;
@@ -55,12 +61,14 @@ mod own_group;
 mod own_slices;
 mod pages;
 mod pg_requests;
+mod probes;
 mod problem_metrics;
 mod quotas;
 mod readers;
 pub mod reconciler;
 mod records;
 mod registration;
+mod resignation;
 pub mod restored;
 mod restoring;
 mod retention;
@@ -72,6 +80,7 @@ mod skips;
 mod space_metrics;
 mod spindles;
 mod splits;
+mod staleness;
 mod stats;
 mod stop;
 mod suspects;

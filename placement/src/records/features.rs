@@ -73,6 +73,8 @@ features! {
     Tenants = Row::announced("tenants", "such restrictions of tenants", Release(0, 8), WhenDown::Ignored),
     /// An older primary refuses a change that names its image's generation.
     GenerationFences = Row::announced("generation_fences", "fences by generation", Release(0, 11), WhenDown::Ignored),
+    /// Nodes report their faulty links, and follow the leader's verdict. Beside an older node, each primary's node decides alone.
+    NetworkVerdicts = Row::announced("network_verdicts", "verdicts on the network", Release(0, 11), WhenDown::Ignored),
 }
 
 /// The major and minor number of a version.
