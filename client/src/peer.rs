@@ -10,6 +10,7 @@ use crate::list::List;
 use crate::map::Endpoint;
 use crate::part::Part;
 use crate::slab::Slab;
+use crate::stall_timer::NS_PER_MS;
 use reactor::invariant::{OrBug, holds};
 use reactor::session::{Keepalive, Link, LinkStage};
 use reactor::{Backoff, ConnId, Env, Mono};
@@ -33,6 +34,8 @@ pub(crate) const OVERDUE_MS: u64 = 200;
 pub(crate) struct PeerWait {
     pub endpoint: Endpoint,
     pub silent_ms: u64,
+    /// The age of its oldest operation, or its longest pause before an answer if that is more.
+    pub waited_ms: u64,
 }
 
 /// A data core that serves or has served some PG.
@@ -54,6 +57,10 @@ pub(crate) struct Peer {
     is_vacant: bool,
     /// For how long samples have found it owing an answer, since its last one. New connections do not reset this.
     silent_ms: Option<u64>,
+    /// Since when it has owed its next answer.
+    owing_since: Mono,
+    /// The longest such time that has ended since the last sample. The requests of a quiet client all fall between two samples.
+    longest_pause_ns: u64,
     /// Its node is excluded or missed, so it is asked only as a primary.
     pub is_avoided: bool,
 }
@@ -71,6 +78,8 @@ impl Peer {
             last_used: Mono(0),
             is_vacant: false,
             silent_ms: None,
+            owing_since: Mono(0),
+            longest_pause_ns: 0,
             is_avoided: false,
         }
     }
@@ -111,6 +120,7 @@ impl Peer {
             // The peer's silence counts from here: it owed nothing before.
             self.last_used = env.now();
             self.link.record_activity(self.last_used);
+            self.owing_since = self.last_used;
         }
         self.sent.push_back(parts, index, |part| &mut part.in_sent);
         self.sent_count += 1;
@@ -138,6 +148,8 @@ impl Peer {
     pub(crate) fn on_answer(&mut self, now: Mono) {
         self.link.record_activity(now);
         self.silent_ms = None;
+        self.longest_pause_ns = self.longest_pause_ns.max(now.since(self.owing_since));
+        self.owing_since = now;
     }
 
     pub(crate) fn oldest_part(&self) -> Option<PartIndex> {
@@ -148,10 +160,11 @@ impl Peer {
         self.silent_ms.unwrap_or(0)
     }
 
-    pub(crate) fn sample_wait(&mut self, step_ms: u64) -> PeerWait {
+    pub(crate) fn sample_wait(&mut self, step_ms: u64, oldest_ns: u64) -> PeerWait {
+        let waited_ms = oldest_ns.max(std::mem::take(&mut self.longest_pause_ns)) / NS_PER_MS;
         let silent_ms = self.silent_ms.map_or(0, |before_ms| before_ms + step_ms);
         self.silent_ms = self.oldest_part().and(Some(silent_ms));
-        PeerWait { endpoint: Endpoint { addr: self.addr, node: self.node }, silent_ms }
+        PeerWait { endpoint: Endpoint { addr: self.addr, node: self.node }, silent_ms, waited_ms }
     }
 
     pub(crate) fn on_closed(&mut self, env: &mut dyn Env) {

@@ -35,6 +35,8 @@ const STEP_MS_MAX: u64 = 500;
 /// How often slow requests have to be seen before their path is probed, and the longest time between two sightings.
 const SIGHTINGS_MIN: u32 = 4;
 const SIGHTING_GAP_MS: u64 = 10_000;
+/// One sighting of a request this old is enough. It may have waited for a retransmission, and a quiet client has few of those.
+const RETRANSMISSION_MS: u64 = 150;
 /// The silence after which a core is probed in place of another core of its node, which answers.
 const OTHER_CORE_MS: u64 = 1_000;
 /// How many references are wanted, and after how many faulty nodes the search for them ends.
@@ -129,7 +131,7 @@ impl Reach {
         // A leader that returns to a missed host is probed at once.
         let target = MissTarget::Leader { volume, host: host.to_owned() };
         let is_overdue = waited_ms >= OVERDUE_MS || self.misses.has(&target);
-        if is_overdue || (waited_ms >= SLOW_MS && self.count_sighting(&target)) {
+        if is_overdue || (waited_ms >= SLOW_MS && self.count_sighting(&target, waited_ms)) {
             let path =
                 self.paths.entry(target).or_insert_with(|| ProbedPath::to_leader(address, self.clock_ms));
             path.keep(self.clock_ms, is_overdue);
@@ -137,11 +139,11 @@ impl Reach {
     }
 
     /// Returns whether slow requests have been seen often enough.
-    fn count_sighting(&mut self, target: &MissTarget) -> bool {
+    fn count_sighting(&mut self, target: &MissTarget, waited_ms: u64) -> bool {
         let sightings = self.sightings.entry(target.clone()).or_default();
         sightings.count = sightings.count.saturating_add(1);
         sightings.last_ms = self.clock_ms;
-        sightings.count >= SIGHTINGS_MIN
+        sightings.count >= SIGHTINGS_MIN || waited_ms >= RETRANSMISSION_MS
     }
 
     /// Takes an event if it belongs to a prober. Returns whether it did.
@@ -194,7 +196,7 @@ impl Reach {
     fn suspect_node(&mut self, env: &mut dyn Env, map: &ClusterMap, wait: &PeerWait) {
         let target = MissTarget::Node { node: wait.endpoint.node };
         let is_overdue = wait.silent_ms >= OVERDUE_MS;
-        if !is_overdue && !self.count_sighting(&target) {
+        if !is_overdue && !self.count_sighting(&target, wait.waited_ms) {
             return;
         }
 

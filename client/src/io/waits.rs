@@ -9,13 +9,14 @@ use std::collections::BTreeSet;
 use wire::NodeId;
 
 impl Io {
-    /// The peers for which a slow operation waits. `step_ms` has passed since the last call.
+    /// The peers for which an operation waits or has waited for long. `step_ms` has passed since the last call.
     pub(crate) fn sample_waits(&mut self, step_ms: u64) -> Vec<PeerWait> {
         let mut waits = Vec::new();
         for (_, peer) in self.peers.iter_mut() {
-            let wait = peer.sample_wait(step_ms);
             let oldest = peer.oldest_part().and_then(|part| self.ops.get(self.parts.get(part)?.op));
-            if oldest.is_some_and(|op| self.now >= op.accepted.max(op.not_before).plus_ms(SLOW_MS)) {
+            let waited_ns = oldest.map_or(0, |op| self.now.since(op.accepted.max(op.not_before)));
+            let wait = peer.sample_wait(step_ms, waited_ns);
+            if wait.waited_ms >= SLOW_MS {
                 waits.push(wait);
             }
         }

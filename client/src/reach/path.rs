@@ -8,8 +8,8 @@ use reactor::{CloseReason, ConnId, Env, Event};
 use std::net::SocketAddr;
 use wire::{FrameKind, SessionId};
 
-/// How long a path is probed after the last reason for it.
-const LINGER_MS: u64 = 10_000;
+/// How long a path is probed after the last reason for it: longer than it takes to measure loss.
+const LINGER_MS: u64 = 20_000;
 /// One probe in this many has full size while requests are merely slow.
 const FULL_SIZE_EVERY: u32 = 8;
 /// A path is in doubt if its first answer takes this long, or if its last is this old: less than it takes to be silent.
