@@ -211,11 +211,12 @@ impl Judge<'_> {
 
     /// Whether `status` shows the fault, if it has to.
     fn is_shown(&self) -> bool {
+        let hits_only_clients =
+            self.fault.target.role() == Role::Client || self.script.scene.network == Network::Public;
         let names_suspect = |problem: &Problem| {
             let is_cause =
                 |node: &usize| problem.may_stem_from(Scope::Node(self.script.world.cluster.nodes[*node].id));
-            let is_of_client =
-                problem.subject.scope == Scope::Client && self.fault.target.role() == Role::Client;
+            let is_of_client = problem.subject.scope == Scope::Client && hits_only_clients;
             blamed_node(problem).is_some_and(|node| self.suspects.contains(&node))
                 || (is_of_client && self.suspects.iter().any(is_cause))
         };
