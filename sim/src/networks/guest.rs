@@ -15,6 +15,8 @@ use wire::{BLOCK_BYTES, OBJECT_BLOCKS};
 const PAUSE_MS: u64 = 110;
 /// The time between two requests that rates assume instead.
 const THINK_NS: Nanos = MS;
+/// A longer wait is an outage. It costs its own length, and says nothing about the requests that the pauses leave out.
+const OUTAGE_NS: Nanos = 500 * MS;
 /// The blocks that it uses of each object.
 const USED_BLOCKS: u64 = 12;
 const READ_EVERY: u64 = 3;
@@ -37,11 +39,17 @@ impl Requests {
     /// The requests per second of the same guest without its pauses. Each second is estimated from the requests that end in it.
     pub(super) fn rate_in(&self, period: Range<Nanos>) -> u64 {
         let seconds = (period.end - period.start) / SEC;
+        let is_outage = |wait: &&Range<Nanos>| wait.end - wait.start > OUTAGE_NS;
         let rate_of = |second: u64| {
             let start = period.start + second * SEC;
-            let ended = self.0.iter().filter(|wait| (start..start + SEC).contains(&wait.end));
+            let overlap =
+                |wait: &Range<Nanos>| wait.end.min(start + SEC).saturating_sub(wait.start.max(start));
+            let lost: Nanos = self.0.iter().filter(is_outage).map(overlap).sum();
+
+            let ended =
+                self.0.iter().filter(|wait| !is_outage(wait) && (start..start + SEC).contains(&wait.end));
             let busy: Nanos = ended.clone().map(|wait| wait.end - wait.start + THINK_NS).sum();
-            ended.count() as u64 * SEC / busy.max(1)
+            ended.count() as u64 * (SEC - lost) / busy.max(1)
         };
         (0..seconds).map(rate_of).sum::<u64>() / seconds.max(1)
     }
