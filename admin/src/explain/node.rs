@@ -61,6 +61,8 @@ impl Explainer<'_> {
 
         if state.is_up(node) {
             self.report_stop_safety(node);
+        } else if state.view.connectivity.is_excluded(node) {
+            self.advise("repair its network first: it may be running, and unable to keep its lease");
         } else {
             self.advise_rescue(state.view.disks_of(node).flat_map(|disk| slices_of(&state.view, disk)));
             let flag = self.data_loss_flag_for_node(node);

@@ -443,7 +443,7 @@ fn check_quorum_without(current: &ClusterState, nodes: &BTreeSet<NodeId>, what: 
     let mut remaining = 0;
     for voter in voters {
         let is_drained = nodes.contains(voter) || current.view.drains().contains_key(voter);
-        if !is_drained && current.is_up(*voter) && current.cannot_vote(*voter).is_none() {
+        if !is_drained && current.view.takes_part(*voter) && current.cannot_vote(*voter).is_none() {
             remaining += 1;
         }
     }

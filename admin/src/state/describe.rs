@@ -56,7 +56,7 @@ impl ClusterState {
         }
 
         let is_voting = self.roster.voters.contains(&node) && self.cannot_vote(node).is_none();
-        if is_voting && self.spare_voters() == 0 {
+        if is_voting && !self.view.connectivity.is_excluded(node) && self.spare_voters() == 0 {
             warnings.push(format!(
                 "WARNING: while node {node} is stopped, the metadata has no majority and nothing serves"
             ));

@@ -92,6 +92,7 @@ fn list(global: &Global, current: &ClusterState) -> Result<(), Error> {
         .with("STATE", |line| match line.up {
             true if line.excluded => "up, EXCLUDED",
             true => "up",
+            false if line.excluded => "DOWN, EXCLUDED",
             false => "DOWN",
         })
         .with("DRAINED", |line| match line.drain.as_ref().map(|drain| drain.scope) {

@@ -86,6 +86,7 @@ fn text(status: &ClusterStatus) -> String {
             (true, _) if node.excluded => "up, EXCLUDED",
             (true, None) => "up",
             (true, Some(_)) => "up, drained",
+            (false, _) if node.excluded => "DOWN, EXCLUDED",
             (false, _) => "DOWN",
         })
         .with(">CORES", |node| node.cores)

@@ -75,7 +75,11 @@ fn drained(view: &View, node: NodeId, drain: &Drain) -> Problem {
         None => String::new(),
     };
 
-    let sentence = format!("{} is drained of {scope}{maintenance}", node_name(view, node));
+    let mut sentence = format!("{} is drained of {scope}{maintenance}", node_name(view, node));
+    if !view.troubles().missed_nodes().is_empty() {
+        sentence += ", but stays the primary where clients miss the other members";
+    }
+
     let remedy = format!("`drystone node undrain {node}` puts it back into service");
     Problem::new(ProblemKind::NodeDrained, Subject::node(view, node), sentence, remedy)
 }

@@ -40,9 +40,10 @@ impl Roster {
         self.members().any(|member| member == node)
     }
 
-    /// How many more voters may fail without the loss of the quorum.
+    /// How many more voters may fail without the loss of the quorum. An excluded one cannot be relied on.
     pub fn spare_voters(&self, view: &View) -> usize {
-        let live = self.voters.iter().filter_map(|node| view.live().get(node));
+        let reliable = self.voters.iter().filter(|node| !view.connectivity.is_excluded(**node));
+        let live = reliable.filter_map(|node| view.live().get(node));
         let voting = live.filter(|live| live.cannot_vote.is_none()).count();
         voting.saturating_sub(self.voters.len() / 2 + 1)
     }
