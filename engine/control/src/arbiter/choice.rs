@@ -2,9 +2,9 @@
 //!
 //! # Invariants
 //!
-//! - No link that passes no packets is left among the rest, and no other faulty link unless the choice says `is_widespread`.
+//! - No link that passes no packets is left among the rest, and no other faulty link unless the choice tolerates it.
 //! - Every excluded node has a faulty link to the rest.
-//! - Slowness excludes only a minority of the hosts, or one side of the border of a rack, room or site.
+//! - Slowness excludes only a minority of the hosts, one of two, or one side of the border of a rack, room or site.
 
 use super::cover::{FaultGraph, Nodes};
 use placement::connectivity::{FaultyLink, LinkFault};
@@ -39,8 +39,39 @@ pub(super) struct NetworkSituation<'a> {
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Choice {
     pub excluded: Nodes,
-    /// Too many hosts are slow for any of them to be blamed.
-    pub is_widespread: bool,
+    pub tolerance: Tolerance,
+}
+
+/// The faults that are so widespread that no host can be blamed for them. Each includes those before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Tolerance {
+    None,
+    Delay,
+    Loss,
+    /// All that can stem from load.
+    Overload,
+}
+
+impl Choice {
+    pub(super) fn is_widespread(&self) -> bool {
+        self.tolerance != Tolerance::None
+    }
+}
+
+impl Tolerance {
+    /// `None` for a fault that is never tolerated.
+    pub(super) fn least_for(fault: LinkFault) -> Option<Self> {
+        match fault {
+            LinkFault::Late { .. } => Some(Self::Delay),
+            LinkFault::Lossy { .. } | LinkFault::Flapping => Some(Self::Loss),
+            LinkFault::Unresponsive => Some(Self::Overload),
+            LinkFault::NoLargePackets { .. } | LinkFault::Silent => None,
+        }
+    }
+
+    pub(super) fn includes(self, fault: LinkFault) -> bool {
+        Self::least_for(fault).is_some_and(|least| least <= self)
+    }
 }
 
 /// What speaks against excluding some nodes, the weightiest first.
@@ -51,6 +82,7 @@ struct ExclusionCost {
     rest_cannot_serve: bool,
     data_hosts: usize,
     hosts: usize,
+    nodes: usize,
     newly_excluded: usize,
     unserved_pgs: usize,
     without_history: usize,
@@ -60,11 +92,6 @@ struct ExclusionCost {
     numbers: Reverse<Nodes>,
 }
 
-/// Whether a fault cannot stem from load.
-pub(super) fn is_severed(fault: LinkFault) -> bool {
-    fault.is_cut() && fault != LinkFault::Unresponsive
-}
-
 /// The lower number first.
 pub(super) fn ends(link: &FaultyLink) -> [NodeId; 2] {
     [link.reporter.min(link.peer), link.reporter.max(link.peer)]
@@ -72,27 +99,38 @@ pub(super) fn ends(link: &FaultyLink) -> [NodeId; 2] {
 
 impl NetworkSituation<'_> {
     pub(super) fn choose(&self) -> Choice {
-        let all = Vec::from_iter(self.links.iter().map(ends));
-        let severed = Vec::from_iter(self.links.iter().filter(|link| is_severed(link.fault)).map(ends));
         let cheapest = |covers: BTreeSet<Nodes>| covers.into_iter().min_by_key(|cover| self.cost(cover));
-
+        let severed = self.links_beyond(Tolerance::Overload);
         let unavoidable = cheapest(self.covers(&severed)).unwrap_or_default();
-        if severed.len() == all.len() {
-            return Choice { excluded: unavoidable, is_widespread: false };
-        }
 
-        // The hosts that go in any case count neither as slow nor as sound.
-        let lost_hosts = self.hosts(&unavoidable);
-        let other_hosts = self.hosts(self.nodes.keys()) - lost_hosts;
-        let mut covers = self.covers(&all);
-        covers.retain(|cover| {
-            2 * self.hosts(cover).saturating_sub(lost_hosts) < other_hosts || self.is_one_side(cover, &all)
-        });
+        // The nodes that go in any case count neither as slow nor as sound.
+        let others = self.nodes.len() - unavoidable.len();
+        let other_hosts = self.hosts(self.nodes.keys()) - self.hosts(&unavoidable);
+        let is_minority = |cover: &Nodes| {
+            // A cluster on one or two hosts has no minority of hosts.
+            if other_hosts <= 2 {
+                return 2 * cover.len().saturating_sub(unavoidable.len()) <= others;
+            }
+            2 * self.hosts(cover).saturating_sub(self.hosts(&unavoidable)) < other_hosts
+        };
 
-        match cheapest(covers) {
-            Some(excluded) => Choice { excluded, is_widespread: false },
-            None => Choice { excluded: unavoidable, is_widespread: true },
+        for tolerance in [Tolerance::None, Tolerance::Delay, Tolerance::Loss] {
+            let links = self.links_beyond(tolerance);
+            if links == severed {
+                return Choice { excluded: unavoidable, tolerance };
+            }
+
+            let mut covers = self.covers(&links);
+            covers.retain(|cover| is_minority(cover) || self.is_one_side(cover, &links));
+            if let Some(excluded) = cheapest(covers) {
+                return Choice { excluded, tolerance };
+            }
         }
+        Choice { excluded: unavoidable, tolerance: Tolerance::Overload }
+    }
+
+    fn links_beyond(&self, tolerance: Tolerance) -> Vec<[NodeId; 2]> {
+        self.links.iter().filter(|link| !tolerance.includes(link.fault)).map(ends).collect()
     }
 
     fn covers(&self, links: &[[NodeId; 2]]) -> BTreeSet<Nodes> {
@@ -134,6 +172,7 @@ impl NetworkSituation<'_> {
             rest_cannot_serve: unserved_pgs > 0,
             data_hosts: self.hosts(cover.intersection(&data_nodes)),
             hosts: self.hosts(cover),
+            nodes: cover.len(),
             newly_excluded: count(|node| !node.is_excluded),
             unserved_pgs,
             without_history: count(|node| !node.has_history),

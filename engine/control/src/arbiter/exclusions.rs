@@ -6,7 +6,7 @@
 //! The choice is made again only when a settled link is left among the nodes that take part, or when the links have long been the same.
 //! So the order in which links recover blames nobody. A new leader takes the verdict over, and starts its timers again.
 
-use super::choice::{Choice, ends, is_severed};
+use super::choice::{Choice, Tolerance, ends};
 use super::cover::Nodes;
 use super::faults::{FaultyLinks, add_evidence};
 use super::flapping::FLAPS;
@@ -108,7 +108,7 @@ impl Exclusions {
         }
 
         self.links.follow(view, now);
-        if self.links.all().all(|link| is_severed(link.fault)) {
+        if self.links.all().all(|link| !Tolerance::Overload.includes(link.fault)) {
             self.verdict.widespread = None;
         }
     }
@@ -126,7 +126,9 @@ impl Exclusions {
 
     fn on_reregistered(&mut self, survey: &Survey<'_>, node: NodeId) {
         self.standings.remove(&node);
-        if survey.lost_leases.is_flapping(node) && self.verdict.widespread.is_none() {
+
+        // General loss costs leases, and distance does not.
+        if survey.lost_leases.is_flapping(node) && self.tolerance() < Tolerance::Loss {
             let exclusion = self.exclude(survey, node);
             exclusion.lost_leases = FLAPS as u32;
             exclusion.probation_ms = exclusion.probation_ms.max(FLAPPING_PROBATION_MS);
@@ -142,12 +144,18 @@ impl Exclusions {
         })
     }
 
+    /// What the verdict tolerates.
+    fn tolerance(&self) -> Tolerance {
+        let worst = self.verdict.widespread.as_ref().and_then(|evidence| evidence.links.first());
+        worst.and_then(|link| Tolerance::least_for(link.fault)).unwrap_or(Tolerance::None)
+    }
+
     fn is_excluded(&self, node: NodeId) -> bool {
         self.verdict.excluded.contains_key(&node)
     }
 
     fn settled_links(&self, now: Mono) -> impl Iterator<Item = &FaultyLink> {
-        self.links.settled(self.verdict.widespread.as_ref().map(|_| self.widespread_at), now)
+        self.links.settled(self.tolerance(), self.widespread_at, now)
     }
 
     /// `None` if there is no reason to choose.
@@ -168,7 +176,7 @@ impl Exclusions {
 
         // Links that have not settled help to find the end that is to blame, but exclude nobody by themselves.
         let mut choice = survey.choose(&Vec::from_iter(self.links.all().copied()), &self.verdict);
-        let decisive = self.settled_links(now).filter(|link| !choice.is_widespread || is_severed(link.fault));
+        let decisive = self.settled_links(now).filter(|link| !choice.tolerance.includes(link.fault));
         let accused: Nodes = decisive.flat_map(ends).collect();
         let is_complete =
             choice.excluded.iter().all(|node| accused.contains(node) || self.is_excluded(*node));
@@ -180,8 +188,8 @@ impl Exclusions {
         if is_complete {
             self.acquit_others(survey.view, &choice);
         }
-        if is_complete || choice.is_widespread {
-            self.verdict.widespread = choice.is_widespread.then(|| self.slow_links());
+        if is_complete || choice.is_widespread() {
+            self.verdict.widespread = choice.is_widespread().then(|| self.tolerated_links(choice.tolerance));
             self.widespread_at = now;
         }
         self.last_occasion = self.occasion(now);
@@ -190,7 +198,7 @@ impl Exclusions {
     /// A node that the choice spares serves its probation, unless others explain its links or too few nodes would be left.
     fn acquit_others(&mut self, view: &View, choice: &Choice) {
         let remaining = view.live().keys().filter(|node| !self.is_excluded(**node)).count();
-        let are_all_wanted = choice.is_widespread || remaining <= self.verdict.excluded.len();
+        let are_all_wanted = choice.tolerance >= Tolerance::Loss || remaining <= self.verdict.excluded.len();
         let is_explained = |link: &FaultyLink| ends(link).iter().any(|end| choice.excluded.contains(end));
 
         self.verdict.excluded.retain(|node, exclusion| {
@@ -199,18 +207,19 @@ impl Exclusions {
         });
     }
 
-    fn slow_links(&self) -> Evidence {
+    fn tolerated_links(&self, tolerance: Tolerance) -> Evidence {
         let mut evidence = Evidence::default();
-        for link in self.links.all().filter(|link| !is_severed(link.fault)) {
+        for link in self.links.all().filter(|link| tolerance.includes(link.fault)) {
             add_evidence(&mut evidence, *link);
         }
         evidence
     }
 
-    /// The faulty links from each excluded node to those that take part.
+    /// The links from each excluded node to those that take part, as far as their faults are not tolerated.
     fn evidence(&self) -> BTreeMap<NodeId, Evidence> {
         let mut evidence: BTreeMap<NodeId, Evidence> = BTreeMap::new();
-        for link in self.links.all() {
+        let tolerance = self.tolerance();
+        for link in self.links.all().filter(|link| !tolerance.includes(link.fault)) {
             let node = match [link.reporter, link.peer].map(|end| self.is_excluded(end)) {
                 [true, false] => link.reporter,
                 [false, true] => link.peer,

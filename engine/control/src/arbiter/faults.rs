@@ -3,7 +3,7 @@
 //! The reports of one fault do not arrive together, and the first link alone does not show which end is to blame. So a link is judged
 //! only when no further one has come for a while.
 
-use super::choice::ends;
+use super::choice::{Tolerance, ends};
 use super::cover::Nodes;
 use crate::view::View;
 use placement::connectivity::{EVIDENCE_LINKS_MAX, Evidence, FaultyLink, LinkFault, PeerFault};
@@ -24,15 +24,16 @@ struct SettleTime {
 const CUT: SettleTime = SettleTime { quiet_ms: 300, max_ms: 800 };
 /// Loss and delay are statistics, which reach their thresholds seconds apart.
 const SLOW: SettleTime = SettleTime { quiet_ms: 5_000, max_ms: 8_000 };
-/// While everybody is slow, any link may stall for a moment.
-const CUT_AMID_SLOWNESS: SettleTime = SettleTime { quiet_ms: 2_500, max_ms: 2_500 };
+/// While packets are lost everywhere, any link may stall for a moment.
+const CUT_AMID_LOSS: SettleTime = SettleTime { quiet_ms: 2_500, max_ms: 2_500 };
 /// The links that recover last from a general slowness prove nothing about their ends.
-const SLOW_AMID_SLOWNESS: SettleTime = SettleTime { quiet_ms: 30_000, max_ms: 60_000 };
+const TOLERATED: SettleTime = SettleTime { quiet_ms: 30_000, max_ms: 60_000 };
 
 struct TrackedLink {
     link: FaultyLink,
-    /// Since when it has been cut, or slow.
-    since: Mono,
+    faulty_since: Mono,
+    /// It has a meaning only while the link is cut.
+    cut_since: Mono,
 }
 
 #[derive(Default)]
@@ -66,6 +67,11 @@ fn reported(view: &View) -> BTreeMap<[NodeId; 2], FaultyLink> {
     links
 }
 
+/// Whether two faults mean the same for the choice.
+fn is_alike(one: LinkFault, other: LinkFault) -> bool {
+    Tolerance::least_for(one) == Tolerance::least_for(other)
+}
+
 pub(super) fn add_evidence(evidence: &mut Evidence, link: FaultyLink) {
     let at = evidence.links.partition_point(|other| other.fault >= link.fault);
     evidence.links.insert(at, link);
@@ -83,11 +89,15 @@ impl FaultyLinks {
 
         let mut before = std::mem::take(&mut self.links);
         for (ends, link) in reported(view) {
-            let known = before.remove(&ends).filter(|known| known.link.fault.is_cut() == link.fault.is_cut());
-            if known.is_none() {
+            let known = before.remove(&ends);
+            if !known.as_ref().is_some_and(|known| is_alike(known.link.fault, link.fault)) {
                 self.note_change(link.fault, now);
             }
-            self.links.insert(ends, TrackedLink { link, since: known.map_or(now, |known| known.since) });
+
+            let faulty_since = known.as_ref().map_or(now, |known| known.faulty_since);
+            let cut_since =
+                known.filter(|known| known.link.fault.is_cut()).map_or(now, |known| known.cut_since);
+            self.links.insert(ends, TrackedLink { link, faulty_since, cut_since });
         }
 
         for repaired in before.into_values() {
@@ -111,18 +121,23 @@ impl FaultyLinks {
         self.links.values().map(|tracked| &tracked.link)
     }
 
-    /// `widespread_at` is when everybody was last found slow, while the verdict says so.
+    /// `widespread_at` is when the tolerated faults were last known to be widespread.
     pub(super) fn settled(
         &self,
-        widespread_at: Option<Mono>,
+        tolerance: Tolerance,
+        widespread_at: Mono,
         now: Mono,
     ) -> impl Iterator<Item = &FaultyLink> {
         let has_settled = move |tracked: &&TrackedLink| {
-            let (time, changed_at, since) = match (tracked.link.fault.is_cut(), widespread_at) {
-                (true, None) => (CUT, self.cuts_changed_at, tracked.since),
-                (true, Some(_)) => (CUT_AMID_SLOWNESS, self.cuts_changed_at, tracked.since),
-                (false, None) => (SLOW, self.changed_at, tracked.since),
-                (false, Some(at)) => (SLOW_AMID_SLOWNESS, self.changed_at, tracked.since.max(at)),
+            let fault = tracked.link.fault;
+            let (time, changed_at, since) = if tolerance.includes(fault) {
+                (TOLERATED, self.changed_at, tracked.faulty_since.max(widespread_at))
+            } else if !fault.is_cut() {
+                (SLOW, self.changed_at, tracked.faulty_since)
+            } else if tolerance >= Tolerance::Loss {
+                (CUT_AMID_LOSS, self.cuts_changed_at, tracked.cut_since)
+            } else {
+                (CUT, self.cuts_changed_at, tracked.cut_since)
             };
             now >= changed_at.plus_ms(time.quiet_ms) || now >= since.plus_ms(time.max_ms)
         };

@@ -284,6 +284,24 @@ fn nobody_goes_while_everybody_is_slow_nor_while_that_ends() {
 }
 
 #[test]
+fn where_all_links_are_late_a_cut_is_judged_and_forgiven_as_ever() {
+    let late = LinkFault::Late { ms: 30 };
+    let mut network = Network::new(World::new(5, 3, 2));
+    network.report(&all_of_five(), late);
+    network.run(10_000);
+
+    let cut = PeerFault { fault: SILENT, path: LinkPath::Public };
+    let peers = (1..=4).map(|peer| (NodeId(peer), cut)).collect();
+    network.world.put(&link_report_key(NodeId(5)), &LinkReport { peers });
+    network.run(REACTION_MS);
+    assert_eq!(network.excluded(), [5]);
+
+    network.report(&all_of_five(), late);
+    network.run(PROBATION.min_ms + 3_000);
+    assert!(network.is_clean());
+}
+
+#[test]
 fn a_flapping_node_stays_out_unless_most_flap() {
     for (flapping, excluded) in [(&[5][..], &[5][..]), (&[3, 4, 5], &[])] {
         let mut network = Network::new(World::new(5, 3, 2));

@@ -51,7 +51,7 @@ fn every_set_of_cuts_among_five_hosts_excludes_the_fewest_and_the_next_leader_ag
     for links in subsets(&between(1..=5, 1..=5, SILENT)) {
         let mut nodes = cluster(5);
         let choice = choose(&nodes, &links);
-        assert!(covers(&choice.excluded, &links) && !choice.is_widespread, "{links:?}");
+        assert!(covers(&choice.excluded, &links) && !choice.is_widespread(), "{links:?}");
         assert_eq!(choice.excluded.len(), fewest_of_five(&links), "{links:?}");
 
         for (id, node) in &mut nodes {
@@ -67,7 +67,7 @@ fn every_set_of_slow_links_among_five_hosts_excludes_a_minority_or_nobody() {
     for links in subsets(&between(1..=5, 1..=5, LOSSY)) {
         let choice = choose(&with_rooms(cluster(5), 5), &links);
         match fewest_of_five(&links) {
-            3.. => assert_eq!(choice, Choice { excluded: ids([]), is_widespread: true }),
+            3.. => assert_eq!(choice, Choice { excluded: ids([]), tolerance: Tolerance::Loss }),
             fewest => assert!(choice.excluded.len() == fewest && covers(&choice.excluded, &links)),
         }
     }
@@ -88,14 +88,14 @@ fn any_two_links_of_a_bad_host_name_it_even_if_it_leads_and_another_was_blamed()
 #[test]
 fn a_host_that_is_cut_off_goes_although_everybody_is_slow() {
     let links = [between(1..=1, 2..=5, SILENT), between(2..=5, 2..=5, LOSSY)].concat();
-    assert_eq!(choose(&cluster(5), &links), Choice { excluded: ids([1]), is_widespread: true });
+    assert_eq!(choose(&cluster(5), &links), Choice { excluded: ids([1]), tolerance: Tolerance::Loss });
 }
 
 #[test]
 fn a_slow_link_between_equal_halves_excludes_one_only_if_it_is_a_room() {
     let links = between(1..=3, 4..=6, LOSSY);
     assert_eq!(choose(&with_rooms(cluster(6), 3), &links).excluded, ids(4..=6));
-    assert!(choose(&cluster(6), &links).is_widespread);
+    assert!(choose(&cluster(6), &links).is_widespread());
 }
 
 #[test]
@@ -138,4 +138,28 @@ fn among_300_hosts_each_fault_costs_one_host_and_general_slowness_none() {
         [between(1..=1, 2..=300, SILENT), between(2..=299, 300..=300, LOSSY), between(7..=7, 8..=8, SILENT)];
     assert_eq!(choose(&cluster(300), &links.concat()).excluded, ids([1, 8, 300]));
     assert_eq!(choose(&cluster(300), &between(1..=300, 1..=300, LOSSY)).excluded, ids([]));
+}
+
+#[test]
+fn a_node_that_is_worse_than_the_general_slowness_goes() {
+    let late = LinkFault::Late { ms: 30 };
+    for (general, worse, tolerance) in
+        [(late, LOSSY, Tolerance::Delay), (LOSSY, LinkFault::Unresponsive, Tolerance::Loss)]
+    {
+        let links = [between(1..=4, 1..=4, general), between(1..=4, 5..=5, worse)].concat();
+        assert_eq!(choose(&cluster(5), &links), Choice { excluded: ids([5]), tolerance });
+    }
+
+    let overload = between(1..=5, 1..=5, LinkFault::Unresponsive);
+    assert_eq!(choose(&cluster(5), &overload).excluded, ids([]));
+}
+
+#[test]
+fn a_node_that_hangs_goes_also_where_all_share_one_host() {
+    let mut nodes = cluster(3);
+    for node in nodes.values_mut() {
+        node.host = "only".into();
+    }
+    assert_eq!(choose(&nodes, &between(1..=2, 3..=3, LinkFault::Unresponsive)).excluded, ids([3]));
+    assert_eq!(choose(&nodes, &between(1..=1, 2..=3, SILENT)).excluded, ids([1]));
 }
