@@ -32,7 +32,7 @@ pub(super) struct NetworkSituation<'a> {
     pub nodes: &'a BTreeMap<NodeId, NodeTraits>,
     /// One for each pair of nodes.
     pub links: &'a [FaultyLink],
-    /// How many PGs could not serve if these nodes were down.
+    /// How many PGs could not serve if these nodes were down. One that would also lack current data counts twice.
     pub unserved_without: &'a dyn Fn(&Nodes) -> usize,
 }
 
@@ -79,12 +79,11 @@ impl Tolerance {
 struct ExclusionCost {
     /// Such a report says which end is at fault.
     keeps_unresponsive_node: bool,
-    rest_cannot_serve: bool,
+    unserved_pgs: usize,
     data_hosts: usize,
     hosts: usize,
     nodes: usize,
     newly_excluded: usize,
-    unserved_pgs: usize,
     without_history: usize,
     voters: usize,
     has_leader: bool,
@@ -165,16 +164,14 @@ impl NetworkSituation<'_> {
             .links
             .iter()
             .filter(|link| link.fault == LinkFault::Unresponsive && data_nodes.contains(&link.reporter));
-        let unserved_pgs = (self.unserved_without)(cover);
 
         ExclusionCost {
             keeps_unresponsive_node: unresponsive.any(|link| !cover.contains(&link.peer)),
-            rest_cannot_serve: unserved_pgs > 0,
+            unserved_pgs: (self.unserved_without)(cover),
             data_hosts: self.hosts(cover.intersection(&data_nodes)),
             hosts: self.hosts(cover),
             nodes: cover.len(),
             newly_excluded: count(|node| !node.is_excluded),
-            unserved_pgs,
             without_history: count(|node| !node.has_history),
             voters: count(|node| node.is_voter),
             has_leader: count(|node| node.is_leader) > 0,

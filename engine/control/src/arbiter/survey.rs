@@ -29,7 +29,11 @@ impl Survey<'_> {
 
         let sample = self.sample_pgs();
         let unserved_without = &|excluded: &Nodes| {
-            sample.iter().filter(|(pool, record)| !self.serves_without(pool, record, excluded)).count()
+            let stopped = sample.iter().filter(|(pool, record)| !self.serves_without(pool, record, excluded));
+            let stale = sample.iter().filter(|(pool, record)| {
+                !pool.scheme().suffice(record, |slice| self.remains(slice, excluded))
+            });
+            stopped.count() + stale.count()
         };
         NetworkSituation { nodes: &nodes, links, unserved_without }.choose()
     }
@@ -63,10 +67,11 @@ impl Survey<'_> {
     }
 
     fn serves_without(&self, pool: &Pool, record: &PgRecord, excluded: &Nodes) -> bool {
-        let remains = |slice: &SliceId| {
-            self.view.serves(*slice)
-                && self.view.home(*slice).is_some_and(|home| !excluded.contains(&home.node))
-        };
-        may_serve(&Vec::from_iter(record.slices().into_iter().filter(remains)), record, pool)
+        let members = record.slices().into_iter().filter(|slice| self.remains(*slice, excluded));
+        may_serve(&Vec::from_iter(members), record, pool)
+    }
+
+    fn remains(&self, slice: SliceId, excluded: &Nodes) -> bool {
+        self.view.serves(slice) && self.view.home(slice).is_some_and(|home| !excluded.contains(&home.node))
     }
 }

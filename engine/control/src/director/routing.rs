@@ -9,7 +9,7 @@
 //! - An excluded member that the primary reaches stays in sync until the pool's minimum is in sync without it.
 //! - A report counts only for a link that has an excluded end. The arbiter has yet to judge the others.
 
-use crate::view::View;
+use crate::view::{Drawback, View};
 use meta::pg::may_serve;
 use placement::connectivity::LinkFault;
 use placement::{Feature, PgRecord, Pool};
@@ -37,8 +37,8 @@ struct PrimaryCost {
     shortfall: usize,
     uses_slow_link: bool,
     excluded_nodes: usize,
-    /// Some client would wait for it. A failing slice makes all of them wait, so it is no better than one that a client misses.
-    delays_clients: bool,
+    /// A client misses it, or it is drained or failing. So a client's word neither holds up a drain nor puts others on a bad disk.
+    is_unwanted: bool,
 }
 
 /// A possible primary, and the members that it would do without.
@@ -125,7 +125,7 @@ impl Router<'_> {
             shortfall: self.shortfall(&acting).in_sync,
             uses_slow_link: acting.iter().any(|slice| self.fault_between(primary, *slice).is_some()),
             excluded_nodes: needed.len(),
-            delays_clients: self.is_missed(primary) || self.view.is_failing(primary),
+            is_unwanted: self.is_missed(primary) || self.view.drawback(primary) != Drawback::None,
         };
         Some(Candidate { primary, cost, omitted, needed })
     }

@@ -9,7 +9,7 @@ use engine_control::txn::votes::Roster;
 use placement::connectivity::*;
 use placement::layout::{self, Level, Location};
 use placement::stalls::client_stalls_key;
-use placement::{Announcement, Live, PgRecord, Settings, key};
+use placement::{Announcement, DrainScope, Live, PgRecord, Settings, key};
 use serde_json::json;
 use wire::control::{MetaReply, MetaRequest};
 use wire::{NodeId, SessionId, SliceId};
@@ -214,6 +214,18 @@ fn one_room_goes_on_is_not_marked_out_and_the_order_of_recovery_blames_nobody() 
 }
 
 #[test]
+fn the_stale_side_stays_excluded_when_the_other_loses_a_host() {
+    let mut network = Network::new(World::new(4, 4, 2));
+    network.report(&between(&[3, 4], &[1, 2]), SILENT);
+    network.run(REACTION_MS);
+    assert_eq!(network.excluded(), [3, 4]);
+
+    network.world.expire(2);
+    network.run(30_000);
+    assert_eq!(network.excluded(), [3, 4]);
+}
+
+#[test]
 fn probation_doubles_across_leaders_until_it_is_forgotten() {
     let mut network = Network::new(World::new(3, 3, 2));
     for round in 0..6 {
@@ -363,6 +375,11 @@ fn primaries_leave_a_node_that_a_client_misses_unless_another_client_would_lose(
             assert!(network.excluded().is_empty() && network.records().all(|record| record.is_whole(3)));
         }
 
+        network.world.drain(3, Some(DrainScope::Primaries));
+        network.run(1_000);
+        assert_eq!(network.world.primaries_of(3), 0);
+
+        network.world.drain(3, None);
         network.miss(&[]);
         network.run(3_000);
         assert!(network.is_clean());
