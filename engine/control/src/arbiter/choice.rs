@@ -20,6 +20,7 @@ pub(super) struct NodeTraits {
     pub location: Location,
     /// It is up, and has disks.
     pub serves_data: bool,
+    pub is_drained: bool,
     pub is_excluded: bool,
     /// It has lately been excluded or lost a lease, or a client misses it.
     pub has_history: bool,
@@ -80,6 +81,8 @@ struct ExclusionCost {
     /// Such a report says which end is at fault.
     keeps_unresponsive_node: bool,
     unserved_pgs: usize,
+    /// A drained host may be switched off at any time, so it should not come to hold the only current data.
+    undrained_hosts: usize,
     data_hosts: usize,
     hosts: usize,
     nodes: usize,
@@ -160,6 +163,7 @@ impl NetworkSituation<'_> {
     fn cost(&self, cover: &Nodes) -> ExclusionCost {
         let count = |test: fn(&NodeTraits) -> bool| self.traits(cover).filter(|node| test(node)).count();
         let data_nodes = self.select(|node| node.serves_data);
+        let undrained = self.select(|node| node.serves_data && !node.is_drained);
         let mut unresponsive = self
             .links
             .iter()
@@ -168,6 +172,7 @@ impl NetworkSituation<'_> {
         ExclusionCost {
             keeps_unresponsive_node: unresponsive.any(|link| !cover.contains(&link.peer)),
             unserved_pgs: (self.unserved_without)(cover),
+            undrained_hosts: self.hosts(cover.intersection(&undrained)),
             data_hosts: self.hosts(cover.intersection(&data_nodes)),
             hosts: self.hosts(cover),
             nodes: cover.len(),

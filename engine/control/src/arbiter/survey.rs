@@ -43,6 +43,7 @@ impl Survey<'_> {
             host: node.host.clone(),
             location: self.view.layout.nodes.get(&node.id).cloned().unwrap_or_default(),
             serves_data: self.view.live().contains_key(&node.id) && !node.disks.is_empty(),
+            is_drained: self.view.drains().contains_key(&node.id),
             is_excluded: verdict.excluded.contains_key(&node.id),
             has_history: verdict.returned.contains_key(&node.id)
                 || self.lost_leases.count(node.id) > 0

@@ -226,6 +226,18 @@ fn the_stale_side_stays_excluded_when_the_other_loses_a_host() {
 }
 
 #[test]
+fn a_drained_side_goes_although_it_is_larger() {
+    let mut network = Network::new(World::new(5, 5, 2));
+    for node in 1..=3 {
+        network.world.drain(node, Some(DrainScope::Primaries));
+    }
+
+    network.report(&between(&[1, 2, 3], &[4, 5]), SILENT);
+    network.run(REACTION_MS);
+    assert_eq!(network.excluded(), [1, 2, 3]);
+}
+
+#[test]
 fn probation_doubles_across_leaders_until_it_is_forgotten() {
     let mut network = Network::new(World::new(3, 3, 2));
     for round in 0..6 {
