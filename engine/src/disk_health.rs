@@ -19,6 +19,7 @@
 //! Where nobody else has the data clients wait, for as long as the kernel does: it ends every operation of a drive at
 //! some time, with an error if need be. What is given up may come back (`reopen`).
 
+use crate::stalls::STALL_NS;
 use placement::FailureReason;
 use reactor::Mono;
 use std::collections::VecDeque;
@@ -97,6 +98,8 @@ pub(crate) struct DiskWatch {
     ticks: u32,
     /// Ticks in which there was nothing to do.
     idle: u32,
+    /// This much of any time may have been spent waiting for a CPU.
+    pub(crate) loop_lag_ns: u64,
     /// What another slice has found out about the disk that both are on.
     pub(crate) condemned: Option<FailureReason>,
 }
@@ -121,11 +124,13 @@ impl DiskWatch {
     }
 
     fn service_ns(&self) -> u64 {
-        self.samples_ns.into_iter().min().unwrap_or(0)
+        let least_ns = self.samples_ns.into_iter().min().unwrap_or(0);
+        let may_be_lag = (STALL_NS / 2..2 * self.loop_lag_ns).contains(&least_ns);
+        if may_be_lag { 0 } else { least_ns }
     }
 
-    /// Time per operation, rounded up to a power of two so that it is seldom news; 0 before it is known, and when the
-    /// disk has rested for a while.
+    /// Time per operation, rounded up to a power of two so that it is seldom news; 0 before it is known, when the
+    /// disk has rested for a while, and when a lack of CPU time explains it.
     pub(crate) fn service_us(&self) -> u64 {
         if self.service_ns() == 0 { 0 } else { (self.service_ns() / 1000).max(1).next_power_of_two() }
     }

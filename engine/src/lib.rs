@@ -42,6 +42,7 @@ mod inventory;
 mod layers;
 pub mod load;
 mod local_member;
+mod loop_lag;
 mod member_set;
 mod memory;
 pub mod metrics;

@@ -17,6 +17,7 @@ use crate::holds::Holds;
 use crate::images::Images;
 use crate::layers::LayerTable;
 use crate::load::LoadMeter;
+use crate::loop_lag::LoopLag;
 use crate::metrics::CoreMetrics;
 use crate::msg::{MeshMessage, ToControl};
 use crate::op::{ObjectEntry, Op};
@@ -74,6 +75,9 @@ pub(crate) struct Shared {
     pub(crate) has_spindles: bool,
     pub(crate) rounds: Rounds,
     outbox: VecDeque<ToControl>,
+    pub(crate) loop_lag: LoopLag,
+    /// When the timer was set, which may be after it was due.
+    armed_at: Mono,
     /// When the earliest timer in force fires; `None` when there is none.
     armed: Option<Mono>,
     /// A buffer for the steps of listings, kept so that they do not allocate.
@@ -152,6 +156,8 @@ impl Shared {
             has_spindles: false,
             rounds: Rounds::default(),
             outbox: VecDeque::new(),
+            loop_lag: LoopLag::default(),
+            armed_at: Mono(0),
             armed: None,
             list_scratch: Vec::new(),
             config,
@@ -260,13 +266,16 @@ impl Shared {
     /// Timers cannot be cancelled, so one that an earlier one has replaced still fires. If each of those armed the next,
     /// they would multiply until the core did nothing else.
     pub(crate) fn take_due_timer(&mut self, now: Mono) -> bool {
-        self.armed.take_if(|due| *due <= now).is_some()
+        let Some(due) = self.armed.take_if(|due| *due <= now) else { return false };
+        self.loop_lag.record(now.since(due.max(self.armed_at)));
+        true
     }
 
     /// Makes sure that a timer fires at `at` or before.
     pub(crate) fn wake_at(&mut self, env: &mut dyn Env, at: Mono) {
         if self.armed.is_none_or(|armed| at < armed) {
             self.armed = Some(at);
+            self.armed_at = env.now();
             env.set_timer(at, Token(Key::NONE.tagged(TOKEN_TIMER)));
         }
     }

@@ -28,6 +28,7 @@ impl DataCore {
             self.report_stalls(env, at);
         }
 
+        self.shared.loop_lag.tick();
         self.ticks_known = self.ticks_known.saturating_add(u32::from(self.process.is_some()));
     }
 
@@ -45,6 +46,7 @@ impl DataCore {
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let Some(store) = slice.store.as_deref_mut() else { return };
         slice.reopen.tick_serving();
+        slice.watch.loop_lag_ns = self.shared.loop_lag.longest_ns();
 
         let (ended, busy_ns) = store.device_use(env);
         // A slice may wait long for a head that works for the others.

@@ -36,7 +36,7 @@ impl DataCore {
         if let Some(started) = store.started_at(token) {
             let now = env.now();
             let stall_ns = if slice.head.is_some() { HARD_DISK_STALL_NS } else { STALL_NS };
-            if now.since(started) < stall_ns {
+            if now.since(started) < stall_ns + slice.watch.loop_lag_ns {
                 slice.stalls.record_prompt(&op);
             } else {
                 slice.stalls.record_stall(&op, started..now);
