@@ -11,7 +11,7 @@ pub(super) const LEADER: usize = 0;
 pub(super) const VOTERS: usize = 3;
 pub(super) const PGS: u32 = 8;
 /// Enough for one object in each PG.
-pub(super) const IMAGE_OBJECTS: u64 = 256;
+pub(super) const IMAGE_OBJECTS: u64 = 4096;
 
 /// A computer with a switch port of its own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -139,6 +139,7 @@ impl Script {
         let image = self.image_of(number)?;
         let pg_of = |index| placement::pg_of(ObjectId { pool: image.pool, image: image.id, index }, PGS);
         let objects = BTreeMap::from_iter((0..IMAGE_OBJECTS).map(|index| (pg_of(index), index)));
+        assert_eq!(objects.len(), PGS as usize, "the image is too small to reach every PG");
 
         // The first guest gets its map from the leader, and the second from a node without a vote. The map names the others.
         let cluster = &mut self.world.cluster;
