@@ -91,6 +91,8 @@ pub struct LeaderState {
     deadlines: BTreeMap<u64, Mono>,
     /// The leases that are left to run out.
     suspended: BTreeSet<u64>,
+    /// How long all leases outlast their deadlines.
+    grace_ms: u64,
     planted: Planted,
 }
 
@@ -101,6 +103,7 @@ impl LeaderState {
             proposals: VecDeque::new(),
             deadlines: BTreeMap::new(),
             suspended: BTreeSet::new(),
+            grace_ms: 0,
             planted,
         };
         for (lease, ttl_ms) in machine.leases() {
@@ -129,6 +132,10 @@ impl LeaderState {
 
     pub fn suspend_renewals(&mut self, leases: BTreeSet<u64>) {
         self.suspended = leases;
+    }
+
+    pub fn set_lease_grace(&mut self, grace_ms: u64) {
+        self.grace_ms = grace_ms;
     }
 
     /// Whether no more proposals fit.
@@ -318,7 +325,9 @@ impl LeaderState {
     pub fn expired(&self, machine: &StateMachine, now: Mono) -> Vec<u64> {
         self.deadlines
             .iter()
-            .filter(|(lease, deadline)| **deadline < now && self.is_live(machine, **lease))
+            .filter(|(lease, deadline)| {
+                deadline.plus_ms(self.grace_ms) < now && self.is_live(machine, **lease)
+            })
             .map(|(lease, _)| *lease)
             .collect()
     }

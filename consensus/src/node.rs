@@ -409,6 +409,13 @@ impl MetaNode {
         }
     }
 
+    /// Has this leader end leases so much later, because their renewals may be late through its own fault.
+    pub fn set_lease_grace(&mut self, grace_ms: u64) {
+        if let Phase::Running(running) = &mut self.phase {
+            running.set_lease_grace(grace_ms);
+        }
+    }
+
     pub fn disk_pace(&self) -> DiskPace {
         self.running().map_or(DiskPace::Idle, Running::disk_pace)
     }

@@ -141,6 +141,12 @@ impl Running {
         }
     }
 
+    pub fn set_lease_grace(&mut self, grace_ms: u64) {
+        if let Some(leading) = &mut self.leading {
+            leading.set_lease_grace(grace_ms);
+        }
+    }
+
     /// Ends the leases whose time is over, unless it is this leader that nobody reaches. What it proposes before it steps
     /// down may still arrive, and would end the leases of healthy nodes under the next leader.
     pub(super) fn expire_leases(&mut self, now: Mono) {

@@ -16,7 +16,7 @@ use crate::health::HealthMonitor;
 use crate::identity::NodeIdentity;
 use crate::laggards::Laggards;
 use crate::lease::Registrar;
-use crate::links::{Link, LinkEvent};
+use crate::links::{Link, LinkEvent, PortLoss};
 use crate::marks::GenerationMarks;
 use crate::metrics::ControlMetrics;
 use crate::mirror::Mirror;
@@ -144,6 +144,7 @@ pub struct ControlCore {
     pub(crate) reconciler: Reconciler,
     pub(crate) laggards: Laggards,
     resignation: Resignation,
+    port_loss: PortLoss,
 
     // The HTTP pages.
     pub(crate) http: Http,
@@ -190,6 +191,7 @@ impl ControlCore {
             staleness: Staleness::default(),
             laggards: Laggards::default(),
             resignation: Resignation::default(),
+            port_loss: PortLoss::default(),
             server: Server::default(),
             probes: Probes::default(),
             secrets: Secrets::default(),
@@ -293,7 +295,7 @@ impl ControlCore {
 
         self.tick_meta_route(env);
         self.tick_staleness(env);
-        self.tick_leadership(now);
+        self.tick_leadership(env);
         self.poll_diverged(env);
         self.publish_voting_fault();
         self.defer_slow_disks(now);
@@ -363,13 +365,16 @@ impl ControlCore {
         }
     }
 
-    fn tick_leadership(&mut self, now: Mono) {
+    fn tick_leadership(&mut self, env: &dyn Env) {
         let own = match &mut self.meta {
             MetaRoute::Voter(node) => Some(node),
             _ => self.spare.as_mut(),
         };
         let Some(own) = own else { return };
-        self.resignation.on_tick(&self.view, self.config.node, own, now);
+        if self.port_loss.sample(env, &self.links) && own.is_serving() {
+            self.resignation.on_loss(env.now());
+        }
+        self.resignation.on_tick(&self.view, self.config.node, own, env.now());
 
         // While the leader waits for its own disk, it cannot see who has caught up.
         if own.disk_pace() == DiskPace::Lagging {

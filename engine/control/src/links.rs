@@ -11,8 +11,10 @@ use wire::control::ControlMsg;
 use wire::{GroupId, NodeId};
 
 mod hedges;
+mod loss;
 mod uplink;
 
+pub use loss::PortLoss;
 pub use uplink::{HEDGE_AFTER_MS, Uplink, UplinkCandidates, UplinkEvent};
 
 /// How long a voter may take to answer a hello, in milliseconds.

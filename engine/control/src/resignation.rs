@@ -1,4 +1,4 @@
-//! A metadata leader hands over when its disk lags, or when its node is excluded for its network.
+//! A metadata leader hands over when its disk lags, when its port seems to lose packets, or when its node is excluded for its network.
 //!
 //! Leadership never moves back by itself. An attempt stops all changes for a moment, so the pause between two doubles.
 
@@ -11,10 +11,16 @@ use wire::NodeId;
 const EXCLUDED_STAY_MS: u64 = 1_000;
 /// The pause after an attempt. Raft gives one up after 300 ms.
 const ATTEMPT_PAUSE: Backoff = Backoff { min_ms: 500, max_ms: 600_000 };
+/// How long a sign of loss counts, in milliseconds. Leases end so much later meanwhile: three retransmissions in a row take less.
+const LOSS_GRACE_MS: u64 = 2_000;
+/// How long a voter that has handed over for loss does not do so again, in milliseconds. All ports may be lossy.
+const LOSS_HOLD_DOWN_MS: u64 = 600_000;
 
 #[derive(Default)]
 pub(crate) struct Resignation {
     excluded_since: Option<Mono>,
+    lossy_until: Mono,
+    ignores_loss_until: Mono,
     retry: Retry,
 }
 
@@ -30,16 +36,29 @@ fn sound_successors(view: &View, voters: &[NodeId]) -> Vec<NodeId> {
 }
 
 impl Resignation {
+    /// The leader's port seems to lose packets.
+    pub(crate) fn on_loss(&mut self, now: Mono) {
+        self.lossy_until = now.plus_ms(LOSS_GRACE_MS);
+    }
+
     pub(crate) fn on_tick(&mut self, view: &View, node: NodeId, own: &mut MetaNode, now: Mono) {
+        let is_leader = own.leader() == Some(node);
+        let has_loss = now < self.lossy_until;
+        own.set_lease_grace(if has_loss { LOSS_GRACE_MS } else { 0 });
+        if has_loss && !is_leader {
+            self.ignores_loss_until = now.plus_ms(LOSS_HOLD_DOWN_MS);
+        }
+
+        let is_lossy = has_loss && now >= self.ignores_loss_until;
         let is_excluded = view.connectivity.is_excluded(node);
         let is_disk_lagging = own.disk_pace() == DiskPace::Lagging;
         self.excluded_since = is_excluded.then(|| self.excluded_since.unwrap_or(now));
-        if !is_excluded && !is_disk_lagging {
+        if !is_excluded && !is_disk_lagging && !is_lossy {
             self.retry = Retry::default();
         }
 
         let has_stayed = self.excluded_since.is_some_and(|since| now >= since.plus_ms(EXCLUDED_STAY_MS));
-        if own.leader() != Some(node) || !(has_stayed || is_disk_lagging) || !self.retry.is_due(now) {
+        if !is_leader || !(has_stayed || is_lossy || is_disk_lagging) || !self.retry.is_due(now) {
             return;
         }
 
@@ -52,7 +71,7 @@ impl Resignation {
         }
 
         if let Some(successor) = own.hand_over(&candidates) {
-            tracing::warn!(%node, %successor, is_excluded, is_disk_lagging, "the metadata leader hands over");
+            tracing::warn!(%node, %successor, is_excluded, is_lossy, is_disk_lagging, "the metadata leader hands over");
             self.retry.failed(now, ATTEMPT_PAUSE);
         }
     }
