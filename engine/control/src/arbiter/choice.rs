@@ -2,9 +2,9 @@
 //!
 //! # Invariants
 //!
-//! - No link that passes no packets is left among the rest, and no other faulty link unless the choice says `is_widespread`.
+//! - No link that passes no packets is left among the rest, and no other faulty link unless the choice tolerates it.
 //! - Every excluded node has a faulty link to the rest.
-//! - Slowness excludes only a minority of the hosts, or one side of the border of a rack, room or site.
+//! - Slowness excludes only a minority of the hosts, one of two, or one side of the border of a rack, room or site.
 
 use super::cover::{FaultGraph, Nodes};
 use placement::connectivity::{FaultyLink, LinkFault};
@@ -20,6 +20,7 @@ pub(super) struct NodeTraits {
     pub location: Location,
     /// It is up, and has disks.
     pub serves_data: bool,
+    pub is_drained: bool,
     pub is_excluded: bool,
     /// It has lately been excluded or lost a lease, or a client misses it.
     pub has_history: bool,
@@ -32,15 +33,46 @@ pub(super) struct NetworkSituation<'a> {
     pub nodes: &'a BTreeMap<NodeId, NodeTraits>,
     /// One for each pair of nodes.
     pub links: &'a [FaultyLink],
-    /// How many PGs could not serve if these nodes were down.
+    /// How many PGs could not serve if these nodes were down. One that would also lack current data counts twice.
     pub unserved_without: &'a dyn Fn(&Nodes) -> usize,
 }
 
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Choice {
     pub excluded: Nodes,
-    /// Too many hosts are slow for any of them to be blamed.
-    pub is_widespread: bool,
+    pub tolerance: Tolerance,
+}
+
+/// The faults that are so widespread that no host can be blamed for them. Each includes those before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Tolerance {
+    None,
+    Delay,
+    Loss,
+    /// All that can stem from load.
+    Overload,
+}
+
+impl Choice {
+    pub(super) fn is_widespread(&self) -> bool {
+        self.tolerance != Tolerance::None
+    }
+}
+
+impl Tolerance {
+    /// `None` for a fault that is never tolerated.
+    pub(super) fn least_for(fault: LinkFault) -> Option<Self> {
+        match fault {
+            LinkFault::Late { .. } => Some(Self::Delay),
+            LinkFault::Lossy { .. } | LinkFault::Flapping => Some(Self::Loss),
+            LinkFault::Unresponsive => Some(Self::Overload),
+            LinkFault::NoLargePackets { .. } | LinkFault::Silent => None,
+        }
+    }
+
+    pub(super) fn includes(self, fault: LinkFault) -> bool {
+        Self::least_for(fault).is_some_and(|least| least <= self)
+    }
 }
 
 /// What speaks against excluding some nodes, the weightiest first.
@@ -48,21 +80,18 @@ pub(super) struct Choice {
 struct ExclusionCost {
     /// Such a report says which end is at fault.
     keeps_unresponsive_node: bool,
-    rest_cannot_serve: bool,
+    unserved_pgs: usize,
+    /// A drained host may be switched off at any time, so it should not come to hold the only current data.
+    undrained_hosts: usize,
     data_hosts: usize,
     hosts: usize,
+    nodes: usize,
     newly_excluded: usize,
-    unserved_pgs: usize,
     without_history: usize,
     voters: usize,
     has_leader: bool,
     /// Low numbers stay.
     numbers: Reverse<Nodes>,
-}
-
-/// Whether a fault cannot stem from load.
-pub(super) fn is_severed(fault: LinkFault) -> bool {
-    fault.is_cut() && fault != LinkFault::Unresponsive
 }
 
 /// The lower number first.
@@ -72,27 +101,38 @@ pub(super) fn ends(link: &FaultyLink) -> [NodeId; 2] {
 
 impl NetworkSituation<'_> {
     pub(super) fn choose(&self) -> Choice {
-        let all = Vec::from_iter(self.links.iter().map(ends));
-        let severed = Vec::from_iter(self.links.iter().filter(|link| is_severed(link.fault)).map(ends));
         let cheapest = |covers: BTreeSet<Nodes>| covers.into_iter().min_by_key(|cover| self.cost(cover));
-
+        let severed = self.links_beyond(Tolerance::Overload);
         let unavoidable = cheapest(self.covers(&severed)).unwrap_or_default();
-        if severed.len() == all.len() {
-            return Choice { excluded: unavoidable, is_widespread: false };
-        }
 
-        // The hosts that go in any case count neither as slow nor as sound.
-        let lost_hosts = self.hosts(&unavoidable);
-        let other_hosts = self.hosts(self.nodes.keys()) - lost_hosts;
-        let mut covers = self.covers(&all);
-        covers.retain(|cover| {
-            2 * self.hosts(cover).saturating_sub(lost_hosts) < other_hosts || self.is_one_side(cover, &all)
-        });
+        // The nodes that go in any case count neither as slow nor as sound.
+        let others = self.nodes.len() - unavoidable.len();
+        let other_hosts = self.hosts(self.nodes.keys()) - self.hosts(&unavoidable);
+        let is_minority = |cover: &Nodes| {
+            // A cluster on one or two hosts has no minority of hosts.
+            if other_hosts <= 2 {
+                return 2 * cover.len().saturating_sub(unavoidable.len()) <= others;
+            }
+            2 * self.hosts(cover).saturating_sub(self.hosts(&unavoidable)) < other_hosts
+        };
 
-        match cheapest(covers) {
-            Some(excluded) => Choice { excluded, is_widespread: false },
-            None => Choice { excluded: unavoidable, is_widespread: true },
+        for tolerance in [Tolerance::None, Tolerance::Delay, Tolerance::Loss] {
+            let links = self.links_beyond(tolerance);
+            if links == severed {
+                return Choice { excluded: unavoidable, tolerance };
+            }
+
+            let mut covers = self.covers(&links);
+            covers.retain(|cover| is_minority(cover) || self.is_one_side(cover, &links));
+            if let Some(excluded) = cheapest(covers) {
+                return Choice { excluded, tolerance };
+            }
         }
+        Choice { excluded: unavoidable, tolerance: Tolerance::Overload }
+    }
+
+    fn links_beyond(&self, tolerance: Tolerance) -> Vec<[NodeId; 2]> {
+        self.links.iter().filter(|link| !tolerance.includes(link.fault)).map(ends).collect()
     }
 
     fn covers(&self, links: &[[NodeId; 2]]) -> BTreeSet<Nodes> {
@@ -123,19 +163,20 @@ impl NetworkSituation<'_> {
     fn cost(&self, cover: &Nodes) -> ExclusionCost {
         let count = |test: fn(&NodeTraits) -> bool| self.traits(cover).filter(|node| test(node)).count();
         let data_nodes = self.select(|node| node.serves_data);
+        let undrained = self.select(|node| node.serves_data && !node.is_drained);
         let mut unresponsive = self
             .links
             .iter()
             .filter(|link| link.fault == LinkFault::Unresponsive && data_nodes.contains(&link.reporter));
-        let unserved_pgs = (self.unserved_without)(cover);
 
         ExclusionCost {
             keeps_unresponsive_node: unresponsive.any(|link| !cover.contains(&link.peer)),
-            rest_cannot_serve: unserved_pgs > 0,
+            unserved_pgs: (self.unserved_without)(cover),
+            undrained_hosts: self.hosts(cover.intersection(&undrained)),
             data_hosts: self.hosts(cover.intersection(&data_nodes)),
             hosts: self.hosts(cover),
+            nodes: cover.len(),
             newly_excluded: count(|node| !node.is_excluded),
-            unserved_pgs,
             without_history: count(|node| !node.has_history),
             voters: count(|node| node.is_voter),
             has_leader: count(|node| node.is_leader) > 0,
