@@ -12,6 +12,7 @@ mod metadata;
 mod mirror;
 pub mod names;
 mod resolved_names;
+pub(crate) mod user_query;
 
 pub use addresses::{addresses, service_addresses};
 pub use clock::Validity;

@@ -1,165 +1,117 @@
-//! Finds out who has images open. The metadata does not say, so every node is asked for the clients that are connected to it.
+//! Refuses operations on images and snapshots that are in use. In each check, `action` names the operation for the error.
 
-mod checks;
-
-pub use checks::{check_importable, check_no_readers, check_unused, without_readers};
-pub(crate) use checks::{check_users, without_force};
+pub use crate::cluster::user_query::{
+    QueryScope, UserReport, is_own_program, is_this_process, query, short_name,
+};
 
 use crate::Error;
-use crate::cluster::{Cluster, Contact, decode};
-use crate::error::{NoReplyReason, SilentNode};
-use client::AdminError;
-use placement::{ImageUser, Node, Program, USERS, key, users_of};
-use reactor::CloseReason;
+use crate::cluster::Cluster;
+use crate::error::{InUse, NoReplyReason, SilentNode};
+use placement::layers::Snapshot;
+use placement::{Access, Image, ImageUser};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use support_os::process::parallel_map;
-use wire::{ImageId, NodeId, SessionId};
+use support_os::deadline::Stopwatch;
+use wire::{ImageId, Layer};
 
-/// How long a node that is up may take to answer, including the time to connect.
-const LIVE_NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A node whose lease has ended gets less time, because it hardly ever answers.
-const DOWN_NODE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How many nodes are queried in parallel.
-const THREADS_MAX: usize = 32;
+/// How long a client may still be listed after it has closed the image or has exited.
+const CLOSE_GRACE: Duration = Duration::from_secs(1);
+/// How long a client may need to fail over from a node that has stopped answering.
+const FAILOVER_GRACE: Duration = Duration::from_secs(8);
+/// How long a node that has died may still count as up.
+const LEASE_GRACE: Duration = Duration::from_secs(10);
 
-/// The users of images, as far as the nodes have named them.
-#[derive(Clone, Debug, Default)]
-pub struct UserReport {
-    by_image: BTreeMap<ImageId, BTreeMap<SessionId, ImageUser>>,
-    /// The nodes that were not asked or did not answer, sorted by ID.
-    pub silent: Vec<SilentNode>,
+/// Fails if somebody has the image open, or may have.
+pub fn check_unused(cluster: &mut Cluster, image: &Image, action: &str) -> Result<(), Error> {
+    check_users(cluster, image, action, |_| true)
 }
 
-impl UserReport {
-    /// The clients that have this image open.
-    pub fn of(&self, image: ImageId) -> impl Iterator<Item = &ImageUser> {
-        self.by_image.get(&image).into_iter().flat_map(BTreeMap::values)
-    }
-
-    fn add_users(&mut self, users: Vec<ImageUser>) {
-        for user in users {
-            // A client that has just failed over may be named by two nodes. Its session counts once.
-            self.by_image.entry(user.image).or_default().insert(user.session, user);
-        }
-    }
-
-    fn add_silent(&mut self, node: NodeId, reason: NoReplyReason) {
-        self.silent.push(SilentNode { node, why: reason });
-    }
+/// Like `check_unused`, for an import. That has no `--force`, and does not disturb clients that read only snapshots.
+pub fn check_importable(cluster: &mut Cluster, image: &Image) -> Result<(), Error> {
+    let action = format!("import into image {}", image.name);
+    check_users(cluster, image, &action, |user| user.access != Some(Access::Snapshots)).map_err(without_force)
 }
 
-/// Which nodes are asked for their clients.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum QueryScope {
-    /// Every node, because one whose lease has ended may still serve clients.
-    AllNodes,
-    /// Only the nodes that are up. This is for listings, which should not wait for the others.
-    LiveNodes,
-    /// No node. This is for programs that must not wait for a node that hangs.
-    NoNodes,
+/// Removes the hint at `--force` from an error, for a command that has no such flag.
+pub(crate) fn without_force(mut error: Error) -> Error {
+    if let Error::InUse { why: in_use, .. } = &mut error {
+        in_use.may_force = false;
+    }
+    error
 }
 
-/// Asks the nodes for the users of one image, or of all.
-pub fn query(cluster: &mut Cluster, image: Option<ImageId>, scope: QueryScope) -> Result<UserReport, Error> {
-    let nodes: Vec<Node> = cluster.list(key::NODES)?;
-    let live: BTreeSet<NodeId> =
-        cluster.range(key::LIVE)?.iter().filter_map(|item| key::parse_node(&item.key)).collect();
+/// Like `check_unused`, but only the users for which `conflicts` holds count.
+pub(crate) fn check_users(
+    cluster: &mut Cluster,
+    image: &Image,
+    action: &str,
+    conflicts: impl Fn(&ImageUser) -> bool,
+) -> Result<(), Error> {
+    let stopwatch = Stopwatch::start();
+    loop {
+        let report = query(cluster, Some(image.id), QueryScope::AllNodes)?;
+        let users: Vec<ImageUser> = report.of(image.id).filter(|user| conflicts(user)).cloned().collect();
+        let (uncertain_nodes, down_nodes): (Vec<SilentNode>, Vec<SilentNode>) =
+            report.silent.into_iter().partition(SilentNode::may_hide_users);
 
-    let mut report = UserReport::default();
-    let mut targets = Vec::new();
-    for node in nodes {
-        match scope {
-            QueryScope::NoNodes => report.add_silent(node.id, NoReplyReason::Skipped),
-            QueryScope::LiveNodes if !live.contains(&node.id) => {
-                report.add_silent(node.id, NoReplyReason::Down)
+        if users.is_empty() && uncertain_nodes.is_empty() {
+            // The clients of a node that is down are not seen until they have reached another node.
+            let may_be_failing_over = down_nodes.iter().any(|node| node.why == NoReplyReason::Down);
+            if !may_be_failing_over || stopwatch.elapsed() >= FAILOVER_GRACE {
+                for node in &down_nodes {
+                    tracing::warn!("{node}");
+                }
+                return Ok(());
             }
-            QueryScope::LiveNodes | QueryScope::AllNodes => targets.push(node),
-        }
-    }
-
-    let prefix = image.map_or(USERS.to_owned(), users_of);
-    let contact = &cluster.contact;
-    let replies = parallel_map(&targets, THREADS_MAX, |node| {
-        let timeout = if live.contains(&node.id) { LIVE_NODE_TIMEOUT } else { DOWN_NODE_TIMEOUT };
-        (node.id, query_node(contact, node, &prefix, timeout))
-    });
-
-    for (node, reply) in replies {
-        let is_up = live.contains(&node);
-        match reply {
-            Ok(users) => report.add_users(users),
-            // A node that is up does not refuse connections, so something on the way has done that.
-            Err(NoReplyReason::Gone) if is_up => report.add_silent(node, NoReplyReason::Unreachable),
-            Err(NoReplyReason::Unreachable) if !is_up => report.add_silent(node, NoReplyReason::Down),
-            Err(reason) => report.add_silent(node, reason),
-        }
-    }
-
-    report.silent.sort_by_key(|silent| silent.node);
-    Ok(report)
-}
-
-fn query_node(
-    contact: &Contact,
-    node: &Node,
-    prefix: &str,
-    timeout: Duration,
-) -> Result<Vec<ImageUser>, NoReplyReason> {
-    let mut connection =
-        contact.connect_to_node(node.control, timeout).map_err(|_| NoReplyReason::Unreachable)?;
-    // Image IDs have a fixed width in keys, so a prefix of this length, which lacks only the separator, names one image.
-    let single_image_len = users_of(ImageId(0)).len() - 1;
-
-    let mut users = Vec::new();
-    let mut pending = vec![prefix.to_owned()];
-    while let Some(prefix) = pending.pop() {
-        let page = connection.first_page(&prefix).map_err(classify_error)?;
-        // A node that knows this query marks its reply with the bare key.
-        if !page.items.iter().any(|item| item.key == USERS) {
-            return Err(NoReplyReason::Old);
-        }
-
-        // A range that is too long for one reply is split by its next digit. For a single image, the first thousands of users
-        // are enough.
-        if page.has_more && prefix.len() < single_image_len {
-            pending.extend((0..10).map(|digit| format!("{prefix}{digit}")));
-            continue;
-        }
-
-        for item in page.items.iter().filter(|item| item.key != USERS) {
-            // A record that cannot be decoded is skipped, so that the node's other users are still listed.
-            if let Ok(user) = decode(item) {
-                users.push(user);
+        } else {
+            let may_have_died =
+                users.is_empty() && uncertain_nodes.iter().all(|node| node.why == NoReplyReason::Unreachable);
+            let grace = if may_have_died { LEASE_GRACE } else { CLOSE_GRACE };
+            if stopwatch.elapsed() >= grace {
+                let in_use =
+                    InUse { image: image.name.clone(), users, silent: uncertain_nodes, may_force: true };
+                return Err(Error::InUse { what: action.to_owned(), why: in_use });
             }
         }
-    }
-    Ok(users)
-}
 
-fn classify_error(error: Error) -> NoReplyReason {
-    match error {
-        Error::Admin { source: AdminError::Unreachable { last: Some(CloseReason::Refused), .. }, .. } => {
-            NoReplyReason::Gone
-        }
-        _ => NoReplyReason::Unreachable,
+        cluster.wait_for_change()?;
     }
 }
 
-/// Whether a user is one of this process's clients.
-pub fn is_this_process(user: &ImageUser) -> bool {
-    user.program.as_ref().is_some_and(is_own_program)
+/// Fails if somebody is known to read one of these snapshots.
+pub fn check_no_readers(cluster: &mut Cluster, snapshots: &[Snapshot], action: &str) -> Result<(), Error> {
+    let users = snapshot_readers(cluster, snapshots)?;
+    let Some(first) = users.first() else { return Ok(()) };
+
+    let image = cluster.image_by_id(first.image)?.name;
+    let in_use = InUse { image, users, silent: Vec::new(), may_force: true };
+    Err(Error::InUse { what: action.to_owned(), why: in_use })
 }
 
-/// Whether a program is this process.
-pub fn is_own_program(program: &Program) -> bool {
-    program.pid == std::process::id() && program.host == support_os::host_name()
-}
-
-/// Names a user in one word, for tables: `host:pid`, or else its address.
-pub fn short_name(user: &ImageUser) -> String {
-    match &user.program {
-        Some(program) => format!("{}:{}", program.host, program.pid),
-        None => user.address.to_string(),
+/// Keeps only the snapshots that nobody is known to read.
+pub fn without_readers(cluster: &mut Cluster, mut snapshots: Vec<Snapshot>) -> Result<Vec<Snapshot>, Error> {
+    for reader in snapshot_readers(cluster, &snapshots)? {
+        snapshots.retain(|snapshot| {
+            snapshot.image != reader.image || !reader.snapshots.contains(&snapshot.lineage.layer)
+        });
     }
+    Ok(snapshots)
+}
+
+/// The clients that read any of these snapshots, as far as the nodes that answer know.
+fn snapshot_readers(cluster: &mut Cluster, snapshots: &[Snapshot]) -> Result<Vec<ImageUser>, Error> {
+    let Some(first) = snapshots.first() else { return Ok(Vec::new()) };
+    let is_one_image = snapshots.iter().all(|snapshot| snapshot.image == first.image);
+    let image = if is_one_image { Some(first.image) } else { None };
+    let wanted: BTreeSet<(ImageId, Layer)> =
+        snapshots.iter().map(|snapshot| (snapshot.image, snapshot.lineage.layer)).collect();
+
+    cluster.wait_until(CLOSE_GRACE, |cluster, timed_out| {
+        let report = query(cluster, image, QueryScope::LiveNodes)?;
+        let mut readers: Vec<ImageUser> =
+            report.by_image.into_values().flat_map(BTreeMap::into_values).collect();
+        readers.retain(|user| user.snapshots.iter().any(|layer| wanted.contains(&(user.image, *layer))));
+
+        if readers.is_empty() || timed_out { Ok(Some(readers)) } else { Ok(None) }
+    })
 }

@@ -1,8 +1,8 @@
 //! The flush that precedes a snapshot or a stop of file systems: see [`meta::flushes`].
 
 use super::Cluster;
+use super::user_query::{self, QueryScope};
 use crate::Error;
-use crate::users::{self, QueryScope};
 use meta::flushes::{FLUSH_WAIT_MS, FlushError, FlushProgress, TAKEOVER_WAIT_MS};
 use meta::mounts::MOUNT_PROGRAM;
 use meta::txn::edit::Edit;
@@ -112,7 +112,7 @@ impl Cluster {
     }
 
     fn may_be_mounted(&mut self, image: ImageId) -> bool {
-        let Ok(report) = users::query(self, Some(image), QueryScope::LiveNodes) else { return true };
+        let Ok(report) = user_query::query(self, Some(image), QueryScope::LiveNodes) else { return true };
         let mut programs = report.of(image).filter_map(|user| user.program.as_ref());
         programs.any(|program| program.program == MOUNT_PROGRAM)
     }
