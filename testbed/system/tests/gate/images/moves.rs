@@ -128,10 +128,10 @@ fn a_move_that_is_killed_is_resumed_or_undone() {
 #[test]
 fn a_move_that_has_lost_its_claim_writes_nothing() {
     let cluster = &Rc::new(two_pools());
-    // The first stream ends with this block.
-    let block = pattern(9, BLOCK);
-    let copies = || places_of(&cluster.fleet.nodes[0].disk, &block).len();
-    cluster.write("i", 3 * MIB - BLOCK, &block);
+    // The first stream ends with this object. Compaction would copy a part of one.
+    let object = pattern(9, wire::OBJECT_BYTES as usize);
+    let copies = || places_of(&cluster.fleet.nodes[0].disk, &object[..BLOCK]).len();
+    cluster.write("i", 3 * MIB - object.len(), &object);
     script(cluster, "snap rm i@s");
     let before = Belongings::of(cluster);
     let originals = copies();
