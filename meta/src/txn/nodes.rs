@@ -168,7 +168,7 @@ fn are_many_hosts_down(view: &View) -> bool {
     let mut expected = BTreeSet::new();
 
     for node in view.nodes().values() {
-        if view.takes_part(node.id) {
+        if view.live().contains_key(&node.id) {
             up.insert(node.host.as_str());
             expected.insert(node.host.as_str());
         } else if !view.out().contains(&node.id) && !emptied.contains(&node.id) {

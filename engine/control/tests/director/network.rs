@@ -372,6 +372,16 @@ fn the_copies_of_a_node_that_stays_excluded_are_made_elsewhere() {
 }
 
 #[test]
+fn an_excluded_host_does_not_keep_a_dead_one_from_being_marked_out() {
+    let mut network = Network::new(World::new(4, 3, 2));
+    network.world.put(key::SETTINGS, &Settings { out_after_s: 5, ..Settings::default() });
+    network.world.expire(2);
+    network.report(&[(3, 4)], SILENT);
+    network.run(8_000);
+    assert!(network.excluded().len() == 1 && network.world.view.out().contains(&NodeId(2)));
+}
+
+#[test]
 fn primaries_leave_a_node_that_a_client_misses_unless_another_client_would_lose() {
     for world in [World::new(3, 3, 2), World::coded(3, 2, 1)] {
         let mut network = Network::new(world);
