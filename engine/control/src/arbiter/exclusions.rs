@@ -176,7 +176,9 @@ impl Exclusions {
 
         // Links that have not settled help to find the end that is to blame, but exclude nobody by themselves.
         let mut choice = survey.choose(&Vec::from_iter(self.links.all().copied()), &self.verdict);
-        let decisive = self.settled_links(now).filter(|link| !choice.tolerance.includes(link.fault));
+        // A general loss counts at once, also if it is found only because of a stall that it has caused.
+        let settled = self.links.settled(self.tolerance().max(choice.tolerance), self.widespread_at, now);
+        let decisive = settled.filter(|link| !choice.tolerance.includes(link.fault));
         let accused: Nodes = decisive.flat_map(ends).collect();
         let is_complete =
             choice.excluded.iter().all(|node| accused.contains(node) || self.is_excluded(*node));
