@@ -4,8 +4,10 @@ use super::world::*;
 use engine_control::Planted;
 use engine_control::arbiter::{Arbiter, FORGET_MS, PROBATION};
 use engine_control::director::Director;
+use engine_control::director::decide::PgRequest;
 use engine_control::reconciler::Reconciler;
 use engine_control::txn::votes::Roster;
+use engine_control::view::PgEntry;
 use placement::connectivity::*;
 use placement::layout::{self, Level, Location};
 use placement::stalls::client_stalls_key;
@@ -46,8 +48,8 @@ impl Network {
     }
 
     fn run(&mut self, ms: u64) {
-        let world = &mut self.world;
         for _ in 0..ms / 50 {
+            let world = &mut self.world;
             world.advance(50);
             while self.arbiter.is_due(world.now)
                 && let Some(request) =
@@ -70,8 +72,22 @@ impl Network {
             if world.view.pgs().values().any(|entry| entry.record.primary.is_none()) {
                 world.consent();
             }
-            if world.view.pgs().values().any(|entry| entry.record.acting.len() > entry.record.in_sync.len()) {
-                world.recover();
+            self.recover();
+        }
+    }
+
+    /// Members get in sync, but not across a cut.
+    fn recover(&mut self) {
+        let mut pgs = Vec::new();
+        for (pg, PgEntry { record, .. }) in self.world.view.pgs() {
+            if record.acting.len() > record.in_sync.len() && self.serves(record) {
+                pgs.push((*pg, record.acting.len()));
+            }
+        }
+
+        for (pg, members) in pgs {
+            for member in 0..members {
+                self.world.request(pg, member, PgRequest::InSync);
             }
         }
     }
