@@ -376,7 +376,9 @@ impl ControlCore {
     fn stays_on_detour(&self, uplink: &Uplink) -> bool {
         let is_leader = self.spare.as_ref().is_some_and(|node| node.is_serving());
         let is_only_route = self.detour.is_own_voter_usable() && !uplink.is_following();
-        let is_over = self.detour.is_probation_over() && !uplink.has_changes_in_flight();
+        // Small reads often pass a lossy link, and the next detour would cut off clients' transactions.
+        let is_excluded = self.view.connectivity.is_excluded(self.config.node);
+        let is_over = self.detour.is_probation_over() && !is_excluded && !uplink.has_changes_in_flight();
         self.detour.is_active() && !is_leader && !is_only_route && !is_over
     }
 
