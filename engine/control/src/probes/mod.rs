@@ -53,9 +53,26 @@ struct ProbedNode {
 
 impl ProbedNode {
     fn fault(&self, is_missed_by_a_core: bool) -> Option<LinkFault> {
-        match self.prober.fault().map(link_fault) {
+        self.reportable(
+            self.prober.fault().map(link_fault),
+            self.prober.has_been_prompt(),
+            is_missed_by_a_core,
+        )
+    }
+
+    /// What the report says of a measured fault.
+    fn reportable(
+        &self,
+        measured: Option<LinkFault>,
+        has_been_prompt: bool,
+        is_missed_by_a_core: bool,
+    ) -> Option<LinkFault> {
+        let is_distance = |fault: &LinkFault| {
+            matches!(fault, LinkFault::Late { .. }) && self.may_be_distant && !has_been_prompt
+        };
+
+        match measured.filter(|fault| !is_distance(fault)) {
             _ if self.is_from_witness && self.prober.answered_at().is_none() => None,
-            Some(LinkFault::Late { .. }) if self.may_be_distant && !self.prober.has_been_prompt() => None,
             Some(LinkFault::Silent | LinkFault::Unresponsive) if self.session.is_none() => None,
             Some(fault) if fault.is_cut() => Some(fault),
             _ if is_missed_by_a_core => Some(LinkFault::Silent),
@@ -284,5 +301,46 @@ fn link_fault(fault: PathFault) -> LinkFault {
         PathFault::Flapping => LinkFault::Flapping,
         PathFault::Lossy { per_mille } => LinkFault::Lossy { percent: per_mille.div_ceil(10) as u8 },
         PathFault::Late { round_trip_us } => LinkFault::Late { ms: round_trip_us / 1000 },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LATE: Option<LinkFault> = Some(LinkFault::Late { ms: 30 });
+    const LOSSY: Option<LinkFault> = Some(LinkFault::Lossy { percent: 10 });
+
+    fn peer(level: Level, labels: [&str; 2]) -> ProbedNode {
+        let mut view = View::default();
+        for (node, label) in (1..).zip(labels) {
+            view.layout.nodes.insert(NodeId(node), [(level, label.to_owned())].into());
+        }
+
+        ProbedNode {
+            prober: PathProber::new(NodeId(2), SocketAddr::from(([192, 0, 2, 2], 7000))),
+            path: LinkPath::Public,
+            is_from_witness: false,
+            may_be_distant: !share_a_room(&view, NodeId(1), NodeId(2)),
+            session: Some(SessionId(1)),
+            process: Some(SessionId(1)),
+        }
+    }
+
+    #[test]
+    fn a_link_to_another_room_or_site_is_late_only_if_it_has_been_prompt() {
+        for level in [Level::Room, Level::Site] {
+            assert_eq!(peer(level, ["a", "b"]).reportable(LATE, false, false), None);
+            assert_eq!(peer(level, ["a", "b"]).reportable(LATE, true, false), LATE);
+            assert_eq!(peer(level, ["a", "a"]).reportable(LATE, false, false), LATE);
+        }
+        assert_eq!(peer(Level::Rack, ["a", "b"]).reportable(LATE, false, false), LATE);
+    }
+
+    #[test]
+    fn distance_hides_no_other_fault() {
+        let distant = peer(Level::Site, ["a", "b"]);
+        assert_eq!(distant.reportable(LOSSY, false, false), LOSSY);
+        assert_eq!(distant.reportable(LATE, false, true), Some(LinkFault::Silent));
     }
 }
