@@ -4,8 +4,10 @@ use super::world::*;
 use engine_control::Planted;
 use engine_control::arbiter::{Arbiter, FORGET_MS, PROBATION};
 use engine_control::director::Director;
+use engine_control::director::decide::PgRequest;
 use engine_control::reconciler::Reconciler;
 use engine_control::txn::votes::Roster;
+use engine_control::view::PgEntry;
 use placement::connectivity::*;
 use placement::layout::{self, Level, Location};
 use placement::stalls::client_stalls_key;
@@ -46,8 +48,8 @@ impl Network {
     }
 
     fn run(&mut self, ms: u64) {
-        let world = &mut self.world;
         for _ in 0..ms / 50 {
+            let world = &mut self.world;
             world.advance(50);
             while self.arbiter.is_due(world.now)
                 && let Some(request) =
@@ -70,8 +72,22 @@ impl Network {
             if world.view.pgs().values().any(|entry| entry.record.primary.is_none()) {
                 world.consent();
             }
-            if world.view.pgs().values().any(|entry| entry.record.acting.len() > entry.record.in_sync.len()) {
-                world.recover();
+            self.recover();
+        }
+    }
+
+    /// Members get in sync, but not across a cut.
+    fn recover(&mut self) {
+        let mut pgs = Vec::new();
+        for (pg, PgEntry { record, .. }) in self.world.view.pgs() {
+            if record.acting.len() > record.in_sync.len() && self.serves(record) {
+                pgs.push((*pg, record.acting.len()));
+            }
+        }
+
+        for (pg, members) in pgs {
+            for member in 0..members {
+                self.world.request(pg, member, PgRequest::InSync);
             }
         }
     }
@@ -369,6 +385,16 @@ fn the_copies_of_a_node_that_stays_excluded_are_made_elsewhere() {
     network.report(&[], SILENT);
     network.run(PROBATION.min_ms + 5_000);
     assert!(network.is_clean() && network.acts(4));
+}
+
+#[test]
+fn an_excluded_host_does_not_keep_a_dead_one_from_being_marked_out() {
+    let mut network = Network::new(World::new(4, 3, 2));
+    network.world.put(key::SETTINGS, &Settings { out_after_s: 5, ..Settings::default() });
+    network.world.expire(2);
+    network.report(&[(3, 4)], SILENT);
+    network.run(8_000);
+    assert!(network.excluded().len() == 1 && network.world.view.out().contains(&NodeId(2)));
 }
 
 #[test]
