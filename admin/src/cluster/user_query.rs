@@ -21,7 +21,7 @@ const THREADS_MAX: usize = 32;
 /// The users of images, as far as the nodes have named them.
 #[derive(Clone, Debug, Default)]
 pub struct UserReport {
-    by_image: BTreeMap<ImageId, BTreeMap<SessionId, ImageUser>>,
+    pub(crate) by_image: BTreeMap<ImageId, BTreeMap<SessionId, ImageUser>>,
     /// The nodes that were not asked or did not answer, sorted by ID.
     pub silent: Vec<SilentNode>,
 }
