@@ -150,10 +150,17 @@ fn a_node_without_large_packets_loses_its_lease_and_its_subscribers_until_the_re
 
         cluster.rig.lose_large_frames(faulty);
 
-        // On its way to a faulty leader the first attempt gets stuck.
+        // An attempt gets stuck on each voter's link to a faulty leader, which thereby loses its majority.
+        let start_ms = cluster.rig.now_ms();
         let mut client = cluster.client(2);
-        let mut attempts = (0..2).map(|_| client.ask(&mut cluster.rig, put("/large", 4_000)));
-        assert!(attempts.any(|reply| matches!(reply, MetaReply::Applied { .. })), "node {faulty}");
+        loop {
+            let reply = client.ask(&mut cluster.rig, put("/large", 4_000));
+            let took_ms = cluster.rig.now_ms() - start_ms;
+            assert!(took_ms < 3_000, "node {faulty}: {reply:?} after {took_ms} ms");
+            if matches!(reply, MetaReply::Applied { .. }) {
+                break;
+            }
+        }
 
         cluster.rig.until(3_000, "lease lost", |rig| !is_live(rig, faulty));
         assert!(subscriber.is_closed(&cluster.rig), "node {faulty}");
