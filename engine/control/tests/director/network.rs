@@ -436,5 +436,10 @@ fn there_is_no_verdict_while_an_older_node_is_up() {
         Live { announcement: Announcement::default(), ..network.world.view.live()[&NodeId(4)].clone() };
     network.world.put(&key::live(NodeId(4)), &older);
     network.run(4_000);
+    assert!(network.excluded().is_empty() && network.acts(2));
+
+    // The client still misses its node, and no primary has moved for that.
+    network.report(&[], SILENT);
+    network.run(4_000);
     assert!(network.is_clean());
 }

@@ -129,7 +129,7 @@ fn a_move_that_is_killed_is_resumed_or_undone() {
 fn a_move_that_has_lost_its_claim_writes_nothing() {
     let cluster = &Rc::new(two_pools());
     // The first stream ends with this object. Compaction would copy a part of one.
-    let object = pattern(9, wire::OBJECT_BYTES as usize);
+    let object = pattern(9, wire::OBJECT_BYTES);
     let copies = || places_of(&cluster.fleet.nodes[0].disk, &object[..BLOCK]).len();
     cluster.write("i", 3 * MIB - object.len(), &object);
     script(cluster, "snap rm i@s");
