@@ -90,7 +90,7 @@ impl Peer {
         self.quiet_ticks >= SILENT_TICKS
     }
 
-    /// Gives the peer its time anew. It stays quiet enough for its next connection to be tested at full size.
+    /// Restarts the peer's timeout. It stays quiet enough for its next connection to be tested at full size.
     pub(crate) fn forget_silence(&mut self) {
         self.quiet_ticks = self.quiet_ticks.min(PING_TICKS);
     }

@@ -77,7 +77,7 @@ fn two_rooms_that_reach_the_witness_keep_their_leases_and_the_metadata() {
         cluster.assert_all_serve();
 
         // After the repair the second voter uses its own replica again, and needs no witness.
-        cluster.rig.mend();
+        cluster.rig.repair_links();
         cluster.rig.run(5_000);
         cluster.assert_all_serve();
         assert_eq!(cluster.sessions(), sessions);
@@ -113,7 +113,7 @@ fn a_stalled_root_disk_costs_the_leadership_and_no_lease() {
         cluster.rig.run(1_500);
         cluster.assert_all_serve();
 
-        cluster.rig.mend();
+        cluster.rig.repair_links();
         cluster.rig.run(12_000);
         cluster.assert_all_serve();
         assert_eq!(cluster.sessions(), sessions);
@@ -169,7 +169,7 @@ fn a_node_without_large_packets_loses_its_lease_and_its_subscribers_until_the_re
             assert_eq!(cluster.sessions(), others, "node {faulty}");
         }
 
-        cluster.rig.mend();
+        cluster.rig.repair_links();
         cluster.rig.until(2_000, "back", |rig| is_live(rig, faulty));
     }
 }

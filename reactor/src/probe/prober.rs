@@ -85,7 +85,7 @@ struct AnswerWait {
     is_outage: bool,
 }
 
-/// See the module. The owner passes on the events of the connection that it `owns`.
+/// Probes one network path. The owner passes on the events of the connection that it `owns`.
 #[derive(Debug)]
 pub struct PathProber {
     node: Option<NodeId>,

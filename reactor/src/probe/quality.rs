@@ -15,7 +15,7 @@ const SOUND_PER_MILLE: u64 = 5;
 const LOSSY_SAMPLES_MIN: u32 = 5;
 /// Samples before a path is called lossy. As many in a row without a loss end a suspicion, and twice as many a fault.
 const SAMPLES_MIN: u32 = 32;
-/// Samples after which counting begins anew.
+/// Samples after which counting begins again.
 const SAMPLES_MAX: u32 = 128;
 
 /// The round-trip time from which a path is late, in microseconds: several times that between two sites of one city.

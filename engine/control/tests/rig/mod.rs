@@ -446,7 +446,7 @@ impl Rig {
     }
 
     /// Ends those three faults. The connections that were stuck time out.
-    pub fn mend(&mut self) {
+    pub fn repair_links(&mut self) {
         let mut shared = self.shared.borrow_mut();
         shared.parted.clear();
         shared.without_large_frames.clear();
