@@ -1,13 +1,17 @@
 //! What the kernel says about the threads that make requests. One outside the mount's PID namespace has the number 0.
 
-use files_gateway::mount::ProcessGroup;
+use files_gateway::mount::{ProcessGroup, RunnableThread};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process_group};
 use std::collections::BTreeSet;
 
-/// The place of the flags among the fields of `/proc/THREAD/stat` that follow the name.
+/// Places among the fields of `/proc/THREAD/stat` that follow the name.
 const STAT_FLAGS_INDEX: usize = 6;
-const PF_IO_WORKER: u32 = 0x10;
+const STAT_UTIME_INDEX: usize = 11;
+const STAT_STIME_INDEX: usize = 12;
+/// The unit of those times.
+const TICK_MS: u64 = 10;
+const PF_IO_WORKER: u64 = 0x10;
 
 /// A field of `/proc/THREAD/status`, or `None` if the thread cannot be seen from here.
 fn status(thread: u32, field: &str) -> Option<String> {
@@ -67,27 +71,47 @@ fn siblings(thread: u32) -> impl Iterator<Item = u32> {
     tasks.filter_map(|task| task.file_name().to_str()?.parse().ok())
 }
 
-/// io_uring repeats a read in a worker thread, which has its creator's name until it first runs. Only its flags tell it apart.
-fn is_io_worker(thread: u32) -> bool {
-    let stat = std::fs::read(format!("/proc/{thread}/task/{thread}/stat")).unwrap_or_default();
-    let stat = String::from_utf8_lossy(&stat);
-    let flags = stat.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(STAT_FLAGS_INDEX));
-    flags.and_then(|flags| flags.parse::<u32>().ok()).is_some_and(|flags| flags & PF_IO_WORKER != 0)
+/// The directory that describes a thread alone, and not its whole process.
+fn task_directory(thread: u32) -> String {
+    format!("/proc/{thread}/task/{thread}")
 }
 
-/// This also looks at their io_uring workers, and at the mount's other threads.
-pub fn is_any_runnable(threads: &[u32]) -> bool {
-    let current = rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned();
-    let own = siblings(current).filter(|thread| *thread != current);
-    if threads.iter().copied().chain(own).any(is_runnable) {
-        return true;
-    }
+/// A number from the `stat` of a thread or process, or 0 if that has ended.
+fn stat_field(directory: &str, index: usize) -> u64 {
+    let stat = std::fs::read(format!("{directory}/stat")).unwrap_or_default();
+    let stat = String::from_utf8_lossy(&stat);
+    let field = stat.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(index));
+    field.and_then(|field| field.parse().ok()).unwrap_or(0)
+}
 
-    let mut others = BTreeSet::new();
+fn cpu_ms(directory: &str) -> u64 {
+    TICK_MS * (stat_field(directory, STAT_UTIME_INDEX) + stat_field(directory, STAT_STIME_INDEX))
+}
+
+/// io_uring repeats a read in a worker thread, which has its creator's name until it first runs. Only its flags tell it apart.
+fn is_io_worker(thread: u32) -> bool {
+    stat_field(&task_directory(thread), STAT_FLAGS_INDEX) & PF_IO_WORKER != 0
+}
+
+/// This also looks at their io_uring workers, and at the mount's other threads. Those come and go, so they count as one.
+pub fn runnable_threads(threads: &[u32]) -> Vec<RunnableThread> {
+    let mut related = BTreeSet::new();
     for thread in threads {
-        if !others.contains(thread) {
-            others.extend(siblings(*thread));
+        if !related.contains(thread) {
+            related.extend(siblings(*thread));
         }
     }
-    others.into_iter().any(|thread| is_io_worker(thread) && is_runnable(thread))
+
+    let mut runnable = Vec::new();
+    for id in related {
+        if (threads.contains(&id) || is_io_worker(id)) && is_runnable(id) {
+            runnable.push(RunnableThread { id, cpu_ms: cpu_ms(&task_directory(id)) });
+        }
+    }
+
+    let current = rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned();
+    if siblings(current).any(|thread| thread != current && is_runnable(thread)) {
+        runnable.push(RunnableThread { id: current, cpu_ms: cpu_ms("/proc/self") });
+    }
+    runnable
 }

@@ -3,7 +3,7 @@
 use crate::callers;
 use crate::convert::NodeIds;
 use crate::notify::Notifications;
-use files_gateway::mount::{self, MountEnv, Notification, NotificationGuard, ProcessGroup};
+use files_gateway::mount::{self, MountEnv, Notification, NotificationGuard, ProcessGroup, RunnableThread};
 use files_gateway::{ChangeLog, FilesProtocol, Gateway, TaskId, WriteKind};
 use files_protocol::{Answer, Attr, Credentials, Error, Files, Handle, Op};
 use reactor::{IoBuf, Mono};
@@ -91,8 +91,8 @@ impl MountEnv for FuseEnv {
         callers::is_alive(group)
     }
 
-    fn is_any_runnable(&self, threads: &[u32]) -> bool {
-        callers::is_any_runnable(threads)
+    fn runnable_threads(&self, threads: &[u32]) -> Vec<RunnableThread> {
+        callers::runnable_threads(threads)
     }
 
     fn is_read_ahead(&self, thread: u32, len: u32) -> bool {

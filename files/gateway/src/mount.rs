@@ -37,7 +37,7 @@ mod write_back;
 pub use client::{MountClient, kernel_credentials};
 pub use data::{IoPath, WriteRequest};
 pub use dependents::ProcessGroup;
-pub use env::{AccessMode, FileHandle, MountEnv, Notification, NotificationGuard, OpenFlags};
+pub use env::{AccessMode, FileHandle, MountEnv, Notification, NotificationGuard, OpenFlags, RunnableThread};
 pub use errno::{Errno, KernelResult, errno};
 pub use interrupt::{Interrupt, abort_on};
 pub use listing::DirEntry;

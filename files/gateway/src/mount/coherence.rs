@@ -42,7 +42,7 @@ impl<E: MountEnv> MountClient<E> {
         let handle = Handle { generation: 0, ..attr.handle };
         let Some(inode) = self.inodes.get(handle) else { return };
 
-        inode.shrinkage.wait_until_settled(&self.env).await;
+        inode.shrinkage.wait_until_clean(&self.env).await;
         inode.observe(attr);
         let has_shrunk = attr.size < inode.size_floor();
         inode.lower_size(attr.size);
@@ -53,7 +53,7 @@ impl<E: MountEnv> MountClient<E> {
             let cause =
                 if has_old_pages && !has_shrunk { RefreshCause::CachedRead } else { RefreshCause::Reply };
             Box::pin(self.refresh(handle, &inode, cause)).await;
-            inode.shrinkage.wait_until_settled(&self.env).await;
+            inode.shrinkage.wait_until_clean(&self.env).await;
         }
     }
 
@@ -76,6 +76,18 @@ impl<E: MountEnv> MountClient<E> {
         if self.opens_of(handle).is_cached {
             self.run_detached(async move |client| client.drop_pages(handle).await).await;
         }
+    }
+
+    /// Drops the pages that a refused read leaves behind, once the file has settled.
+    pub(super) fn drop_refused_pages(self: &Rc<Self>, handle: Handle, inode: Rc<KernelInode>) {
+        inode.shrinkage.refusals.update(|count| count + 1);
+        inode.is_populated.set(true);
+
+        let client = self.clone();
+        self.env.spawn(async move {
+            client.drop_pages(handle).await;
+            inode.shrinkage.refusals.update(|count| count - 1);
+        });
     }
 
     pub(super) async fn drop_pages(&self, handle: Handle) {
@@ -223,6 +235,8 @@ impl<E: MountEnv> MountClient<E> {
             inode.is_populated.set(false);
         }
 
+        let is_extension = matches!(notification, Notification::Extend { .. });
+        let _extension = is_extension.then(|| inode.shrinkage.begin_extension());
         let sent = self.env.notify(handle, notification, guard).await;
         if let Err(error) = sent {
             tracing::warn!("cannot refresh the kernel's cache of inode {}: {error}", handle.inode.0);
@@ -231,7 +245,7 @@ impl<E: MountEnv> MountClient<E> {
         }
 
         inode.pages_ctime.set(inode.pages_ctime.get().max(attr.ctime));
-        if matches!(notification, Notification::Extend { .. }) {
+        if is_extension {
             // The file may have been truncated meanwhile.
             inode.observe(&attr);
             inode.raise_size(attr.size.min(inode.attr().size));

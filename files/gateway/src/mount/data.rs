@@ -90,7 +90,7 @@ impl<E: MountEnv> RequestContext<E> {
     }
 
     fn begin_page_read(&self, inode: &KernelInode, offset: u64, len: u32) -> Rc<PageRead> {
-        // This may be the kernel's second try, which cannot be refused.
+        // This may be the kernel's second try, whose refusal the program would see.
         let is_guarded = inode.shrinkage.is_settling(&self.client.env) && !self.is_read_ahead(len);
         inode.shrinkage.note_reader(self.thread);
         inode.shrinkage.begin_read(offset, is_guarded)
@@ -99,7 +99,7 @@ impl<E: MountEnv> RequestContext<E> {
     /// The page cache takes a short read for the end of the file. See `shrinkage`.
     async fn prepare_short_read(
         &self,
-        inode: &KernelInode,
+        inode: &Rc<KernelInode>,
         read: &PageRead,
         attr: &Attr,
         len: u32,
@@ -116,14 +116,21 @@ impl<E: MountEnv> RequestContext<E> {
         }
         if is_unexpected {
             shrinkage.former_size.update(|size| size.max(inode.size_floor()));
+            // A recall could not wait with this notification until the file has settled.
+            self.client.invalidate_attr(self.handle.inode);
             shrinkage.wait_for_turn(env, read).await;
         }
         if is_newest || is_unexpected {
             inode.lower_size(attr.size);
         }
 
-        if is_unexpected && self.is_read_ahead(len) {
-            return Err(Errno::INTR);
+        if is_unexpected {
+            // A page fault turns the error into `SIGBUS`, which is right only past the end.
+            if self.is_read_ahead(len) || (is_past_the_end && read.may_be_overtaken()) {
+                self.client.drop_refused_pages(self.handle, inode.clone());
+                return Err(Errno::INTR);
+            }
+            shrinkage.note_short_reply(read);
         }
         if !is_past_the_end && attr.ctime == inode.attr().ctime {
             shrinkage.former_size.set(0);

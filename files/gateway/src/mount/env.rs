@@ -10,6 +10,13 @@ use volume_client::{ChangeLog, TaskId};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct FileHandle(pub u64);
 
+/// A thread that runs or waits for a CPU.
+pub struct RunnableThread {
+    pub id: u32,
+    /// The CPU time that it has had so far.
+    pub cpu_ms: u64,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum AccessMode {
     #[default]
@@ -103,8 +110,8 @@ pub trait MountEnv: 'static {
 
     fn is_alive(&self, group: ProcessGroup) -> bool;
 
-    /// Whether one of these threads runs or waits for a CPU, or one that carries their requests or a notification.
-    fn is_any_runnable(&self, threads: &[u32]) -> bool;
+    /// The runnable ones among these threads and among those that carry their requests or a notification.
+    fn runnable_threads(&self, threads: &[u32]) -> Vec<RunnableThread>;
 
     /// Whether an unanswered read of pages is known to be one whose error the kernel ignores.
     fn is_read_ahead(&self, thread: u32, len: u32) -> bool;

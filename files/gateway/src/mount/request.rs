@@ -120,7 +120,13 @@ impl<E: MountEnv> RequestContext<E> {
     }
 
     pub async fn call_for_body(&self, op: Op) -> KernelResult<Body> {
-        Ok(self.call(op).await.map_err(errno)?.body)
+        let reply = self.call(op).await.map_err(errno)?;
+
+        // The removal of a name overtakes the reads of its file.
+        if let Some(inode) = reply.child.and_then(|child| self.client.inodes.get(child.handle)) {
+            inode.shrinkage.wait_until_settled(&self.client.env).await;
+        }
+        Ok(reply.body)
     }
 
     pub async fn call_for_bytes(&self, op: Op) -> KernelResult<Vec<u8>> {

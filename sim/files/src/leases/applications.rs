@@ -44,6 +44,12 @@ pub enum Job {
     Relock,
     ReadLog,
     RotateLog,
+    /// Cuts the log at any byte, and leaves it so for a while.
+    #[cfg(test)]
+    ShortenLog,
+    /// Reads the log to its end, in pieces of any size.
+    #[cfg(test)]
+    ScanLog,
     /// Writes a new file, and renames it over the old one.
     SaveConfig,
     /// Reads a file long after opening it.
@@ -149,6 +155,10 @@ impl Application {
             Job::Relock => self.relock().await,
             Job::ReadLog => self.read_log().await,
             Job::RotateLog => self.rotate_log().await,
+            #[cfg(test)]
+            Job::ShortenLog => self.shorten_log().await,
+            #[cfg(test)]
+            Job::ScanLog => self.scan_log().await,
             Job::SaveConfig => self.save_config().await,
             Job::HoldConfig => self.hold_config().await,
             Job::FillQuota => self.fill_quota().await,
@@ -372,6 +382,39 @@ impl Application {
             file.write(None, vec![1; len as usize]).await?;
         }
         Ok(file.close().await?)
+    }
+
+    #[cfg(test)]
+    async fn shorten_log(&self) -> Checked {
+        let file = self.open(LOG, AccessMode::WriteOnly).await?;
+        let size = self.below(2) * self.below(LOG_PAGES * PAGE_BYTES / 2);
+        file.truncate(size).await?;
+        self.pause(5_000).await;
+
+        file.write(None, vec![1; (LOG_PAGES * PAGE_BYTES) as usize]).await?;
+        Ok(file.close().await?)
+    }
+
+    #[cfg(test)]
+    async fn scan_log(&self) -> Checked {
+        let file = self.open(LOG, AccessMode::ReadOnly).await?;
+        let len = PAGE_BYTES << self.below(6);
+        let mut offset = self.below(LOG_PAGES) * PAGE_BYTES;
+
+        loop {
+            let bytes = match file.read(offset, len as u32).await {
+                Err(Errno::INTR) => {
+                    self.process.mount.env.count("interrupted reads");
+                    continue;
+                }
+                result => result?,
+            };
+            ensure!(!bytes.contains(&0), "a read at {offset} returns zeroes that nobody has written");
+            if bytes.is_empty() {
+                return Ok(());
+            }
+            offset += bytes.len() as u64;
+        }
     }
 
     async fn save_config(&self) -> Checked {

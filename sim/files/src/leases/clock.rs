@@ -17,6 +17,7 @@ pub struct Clock {
     timers: RefCell<BTreeMap<Mono, Vec<Promise<()>>>>,
     /// How many threads wait for a CPU.
     pub preempted: Cell<u32>,
+    pub is_overloaded: Cell<bool>,
     pub rng: RefCell<Stream>,
 }
 
@@ -27,6 +28,7 @@ impl Clock {
             speed_percent: rng.between(95, 105),
             timers: RefCell::default(),
             preempted: Cell::new(0),
+            is_overloaded: Cell::new(false),
             rng: rng.into(),
         }
     }
@@ -58,11 +60,19 @@ impl Clock {
 
     /// Sometimes delays a thread, as a scheduler does.
     pub async fn preempt(&self) {
-        if self.below(8) == 0 {
+        let odds = if self.is_overloaded.get() { 3 } else { 8 };
+        if self.below(odds) == 0 {
             let ms_max = if self.below(4) == 0 { LONG_PREEMPTION_MS_MAX } else { PREEMPTION_MS_MAX };
             self.preempted.update(|count| count + 1);
             self.sleep(self.below(ms_max)).await;
             self.preempted.update(|count| count - 1);
+        }
+    }
+
+    /// The same at a point that a thread passes at once unless its host is overloaded.
+    pub async fn preempt_if_overloaded(&self) {
+        if self.is_overloaded.get() {
+            self.preempt().await;
         }
     }
 

@@ -5,7 +5,9 @@ use super::direct::{DirectAccess, DirectState};
 use super::name_cache::NameCache;
 use super::page_cache::{CachedInode, PAGE_BYTES};
 use crate::image::Shared;
-use files_gateway::mount::{MountClient, MountEnv, Notification, NotificationGuard, ProcessGroup};
+use files_gateway::mount::{
+    MountClient, MountEnv, Notification, NotificationGuard, ProcessGroup, RunnableThread,
+};
 use files_gateway::{DirectWrite, FilesProtocol, WriteKind, call_reviving};
 use files_protocol::*;
 use reactor::{IoBuf, Mono};
@@ -180,8 +182,11 @@ impl MountEnv for SimEnv {
         true
     }
 
-    fn is_any_runnable(&self, _: &[u32]) -> bool {
-        self.clock.preempted.get() > 0
+    fn runnable_threads(&self, _: &[u32]) -> Vec<RunnableThread> {
+        let waiting = (1..=self.clock.preempted.get()).map(|id| RunnableThread { id, cpu_ms: 0 });
+        // On an overloaded host, one former reader computes all the time.
+        let computing = RunnableThread { id: 0, cpu_ms: self.now().0 / 1_000_000 };
+        waiting.chain(self.clock.is_overloaded.get().then_some(computing)).collect()
     }
 
     fn is_read_ahead(&self, thread: u32, len: u32) -> bool {

@@ -212,6 +212,10 @@ impl File {
 
     async fn uptodate_page(self: &Rc<Self>, index: u64) -> KernelResult<Vec<u8>> {
         loop {
+            if matches!(self.inode.page(index), None | Some(Page::NotUptodate)) {
+                self.env().clock.preempt_if_overloaded().await;
+            }
+
             match self.inode.page(index) {
                 Some(Page::Clean(bytes) | Page::Dirty(bytes)) => return Ok(bytes),
                 Some(Page::Locked) => {

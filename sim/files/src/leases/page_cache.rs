@@ -102,6 +102,7 @@ impl CachedInode {
     pub async fn notify(&self, clock: &Clock, notification: Notification) {
         clock.preempt().await;
         self.invalidate_attr();
+        clock.preempt_if_overloaded().await;
 
         let pages = match notification {
             Notification::InvalidateAll => ALL_PAGES,
@@ -110,6 +111,7 @@ impl CachedInode {
             }
             Notification::Extend { last_offset, .. } => {
                 self.invalidate_pages(clock, ALL_PAGES).await;
+                clock.preempt_if_overloaded().await;
                 self.note_written(last_offset + 1);
                 last_offset / PAGE_BYTES..u64::MAX
             }

@@ -4,6 +4,8 @@
 mod expiry;
 mod faults;
 mod snapshots;
+#[cfg(test)]
+mod truncations;
 
 use self::faults::{Episode, Trouble};
 use super::applications::{Application, Job, Scoreboard};
