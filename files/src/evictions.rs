@@ -118,7 +118,16 @@ impl State {
         let sql = "INSERT INTO settings VALUES (? || hex(?), ?)";
         self.db.execute(sql, params![prefix_of(number), record, lease.verifier])?;
 
-        let oldest_kept = prefix_of((number + 1).saturating_sub(EVICTIONS_MAX));
+        self.forget_evictions_before((number + 1).saturating_sub(EVICTIONS_MAX))
+    }
+
+    /// The hosts and paths of a parent are no business of its clone.
+    pub(crate) fn forget_evictions(&self) -> Result {
+        self.forget_evictions_before(u64::MAX)
+    }
+
+    fn forget_evictions_before(&self, number: u64) -> Result {
+        let oldest_kept = prefix_of(number);
         self.db.execute("DELETE FROM settings WHERE name BETWEEN ? AND ?", params![PREFIX, oldest_kept])?;
         Ok(())
     }

@@ -139,6 +139,7 @@ impl VolumeKind for FileSystemVolume {
             let has_new_identity = claim_volume(&state.db, &state.identity)?;
             if has_new_identity {
                 state.evict_all()?;
+                state.db.attempt(|| state.forget_evictions())?;
             }
             Ok(has_new_identity)
         })?;

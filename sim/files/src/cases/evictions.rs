@@ -241,3 +241,21 @@ fn only_the_latest_evictions_are_kept() {
     let [oldest] = &evictions(&mut scene, Some(!1))[..] else { panic!() };
     assert_eq!((&oldest.cause, oldest.label.len()), (&EvictionCause::Operator, 99));
 }
+
+#[test]
+fn a_clone_does_not_list_the_evictions_of_its_parent() {
+    let mut scene = Scene::new(None);
+    scene.send(OTHER, ROOT, Op::Evict(scene.client));
+    assert_eq!(evictions(&mut scene, None).len(), 1);
+
+    let volume = &mut scene.volume;
+    volume.image.borrow_mut().fence();
+    let hold = HoldNumber(volume.image.borrow().hold);
+    let identity = VolumeIdentity { hold, image: ImageId(1), ..VolumeIdentity::default() };
+    volume.leader = Leader::open(device(&volume.image), identity, volume.now).unwrap();
+
+    let handle = Handle { image: identity.image, ..ROOT };
+    let call = Call { credentials: Credentials::default(), handle, op: Op::ListEvictions { verifier: None } };
+    let reply = crate::world::ask(&mut volume.leader, volume.now, call).unwrap().unwrap();
+    assert_eq!(reply.body, Body::Evictions(Vec::new()));
+}
