@@ -14,7 +14,7 @@
 //! - At most one write of `/seen/N` is in flight.
 
 use crate::feed::Feed;
-use crate::records::{put_leased, while_live};
+use crate::records::publish;
 use crate::view::LayerChange;
 use crate::view::View;
 use engine::ToData;
@@ -130,8 +130,7 @@ impl Barrier {
         self.retry.schedule(now.plus_ms(REPEAT_MS));
         self.retry.started();
 
-        let writes = vec![put_leased(seen_key(node), &self.own, session)];
-        Some(MetaRequest::Txn { compares: vec![while_live(node, session)], writes })
+        Some(publish(seen_key(node), Some(&self.own), node, session))
     }
 
     /// The view shows whether the write has succeeded.

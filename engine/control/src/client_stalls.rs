@@ -1,11 +1,11 @@
 //! Publishes what this node's clients report of their stalled requests and faulty links. Nothing is written while they report none.
 
-use crate::records::{put_leased, while_live};
+use crate::records::publish;
 use crate::server::Server;
 use crate::view::View;
 use placement::stalls::{ClientMiss, client_stalls_key};
 use reactor::{Mono, Retry};
-use wire::control::{MetaRequest, Write};
+use wire::control::MetaRequest;
 use wire::{NodeId, SessionId};
 
 /// How soon the first report is published.
@@ -52,12 +52,7 @@ impl StallPublisher {
         self.quiet_until = now.plus_ms(WRITE_INTERVAL_MS);
         self.retry.started();
 
-        let key = client_stalls_key(node);
-        let write = match wanted {
-            Some(record) => put_leased(key, &record, session),
-            None => Write::Delete { key },
-        };
-        Some(MetaRequest::Txn { compares: vec![while_live(node, session)], writes: vec![write] })
+        Some(publish(client_stalls_key(node), wanted.as_ref(), node, session))
     }
 
     pub(crate) fn on_reply(&mut self) {

@@ -5,7 +5,7 @@
 use meta::restored::record_json;
 use placement::key;
 use serde::Serialize;
-use wire::control::{Compare, Write};
+use wire::control::{Compare, MetaRequest, Write};
 use wire::{NodeId, SessionId};
 
 /// Writes a durable record.
@@ -21,6 +21,20 @@ pub(crate) fn put_leased(key: String, record: &impl Serialize, session: SessionI
 /// Holds while the node is registered under this session. It keeps a delayed transaction from undoing those of a later session.
 pub(crate) fn while_live(node: NodeId, session: SessionId) -> Compare {
     Compare::Bound { key: key::live(node), lease: session.0 }
+}
+
+/// Sets a record of the node's session, or deletes it.
+pub(crate) fn publish(
+    key: String,
+    record: Option<&impl Serialize>,
+    node: NodeId,
+    session: SessionId,
+) -> MetaRequest {
+    let write = match record {
+        Some(record) => put_leased(key, record, session),
+        None => Write::Delete { key },
+    };
+    MetaRequest::Txn { compares: vec![while_live(node, session)], writes: vec![write] }
 }
 
 /// A write, and the condition under which it was planned.
