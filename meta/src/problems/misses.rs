@@ -6,6 +6,7 @@ use crate::client_misses::summarize;
 use crate::names::{name_of, node_name};
 use crate::txn::some_of;
 use crate::view::View;
+use placement::Feature;
 use placement::connectivity::LinkFault;
 use placement::stalls::{ClientMiss, MissTarget, Reporter};
 use std::collections::BTreeMap;
@@ -31,6 +32,11 @@ fn is_current(view: &View, target: &MissTarget) -> bool {
     }
 }
 
+/// Whether primaries leave a node for its clients' sake.
+fn is_avoided(view: &View, node: NodeId) -> bool {
+    view.troubles().missed_nodes().contains_key(&node) && view.supports(Feature::NetworkVerdicts)
+}
+
 fn host_name(reporter: &Reporter) -> String {
     if reporter.host.is_empty() { reporter.address.to_string() } else { reporter.host.clone() }
 }
@@ -39,8 +45,12 @@ fn of_client(view: &View, ClientMiss { reporter, miss }: &ClientMiss) -> Problem
     let fault = miss.fault;
     let what = match &miss.target {
         MissTarget::Cluster => format!("its link to most nodes {fault}"),
-        MissTarget::Node { node } if view.troubles().missed_nodes().contains_key(node) => format!(
+        MissTarget::Node { node } if is_avoided(view, *node) => format!(
             "its link to {} {fault}. Until its probes are good again, other members are the primaries where they can be",
+            node_name(view, *node)
+        ),
+        MissTarget::Node { node } if !view.supports(Feature::NetworkVerdicts) => format!(
+            "its link to {} {fault}. Primaries move for that only when all running nodes are upgraded",
             node_name(view, *node)
         ),
         MissTarget::Node { node } => format!("its link to {} {fault}", node_name(view, *node)),

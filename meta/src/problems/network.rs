@@ -59,6 +59,9 @@ fn excluded_node(view: &View, node: NodeId, exclusion: &Exclusion) -> Problem {
     }
     if !evidence.links.is_empty() {
         reasons.push(describe(evidence));
+    } else if reasons.is_empty() {
+        // A large verdict has no room for every node's links.
+        reasons.push("it has faulty links".to_owned());
     }
 
     let mut sentence = format!("{} is excluded: {}", node_name(view, node), reasons.join(", and "));

@@ -35,7 +35,12 @@ pub(super) fn down(view: &View, node: NodeId) -> Option<Problem> {
     }
 
     let sentence = format!("{} is down: {}", node_name(view, node), recovery_outlook(view, node));
-    let remedy = format!("start node {node}, or see `drystone explain node {node}` if it is lost for good");
+    let remedy = if view.connectivity.is_excluded(node) {
+        "repair its network first: it may be running, and unable to keep its lease".to_owned()
+    } else {
+        format!("start node {node}, or see `drystone explain node {node}` if it is lost for good")
+    };
+
     let problem = Problem::new(ProblemKind::NodeDown, Subject::node(view, node), sentence, remedy)
         .caused_by(ProblemKind::NodeExcluded, Scope::Node(node));
     match down_domains(view).iter().find(|domain| domain.nodes.contains(&node)) {
@@ -75,11 +80,7 @@ fn drained(view: &View, node: NodeId, drain: &Drain) -> Problem {
         None => String::new(),
     };
 
-    let mut sentence = format!("{} is drained of {scope}{maintenance}", node_name(view, node));
-    if !view.troubles().missed_nodes().is_empty() {
-        sentence += ", but stays the primary where clients miss the other members";
-    }
-
+    let sentence = format!("{} is drained of {scope}{maintenance}", node_name(view, node));
     let remedy = format!("`drystone node undrain {node}` puts it back into service");
     Problem::new(ProblemKind::NodeDrained, Subject::node(view, node), sentence, remedy)
 }

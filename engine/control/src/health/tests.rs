@@ -3,11 +3,11 @@ use super::world::{NODE, PG, POOL, SLICE, World, slices};
 use super::{RECORDS_PER_TURN, REUSE_MS};
 use meta::problems::ProblemKind::{self, *};
 use meta::problems::Severity;
-use placement::key;
+use placement::{Announcement, key};
 use serde_json::{Value, json};
 use std::io::Write;
 use std::process::{Command, Stdio};
-use wire::ImageId;
+use wire::{ImageId, NodeId};
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 /// What the manual says of a kind that raises no alert.
@@ -229,6 +229,20 @@ fn an_exclusion_has_its_evidence_and_explains_what_follows() {
 
     world.kill(NODE);
     assert!(listed(&mut world)[1..].iter().all(|(_, cause)| *cause == Some(0)));
+    assert!(!format!("{:?}", world.assess().problems).contains("start node"));
+}
+
+#[test]
+fn no_move_of_primaries_is_claimed_beside_an_older_node() {
+    for upgraded in [2, 3] {
+        let mut world = provoked(ClientLinkFaulty);
+        for node in 1..=upgraded {
+            world.patch(key::live(NodeId(node)), json!(Announcement::of_this_build()));
+        }
+
+        let sentence = world.assess().problems[0].sentence.clone();
+        assert_eq!(sentence.contains("other members are the primaries"), upgraded == 3, "{sentence}");
+    }
 }
 
 #[test]
