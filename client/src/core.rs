@@ -627,6 +627,10 @@ impl ClientCore {
     }
 
     fn on_connected(&mut self, env: &mut dyn Env, conn: ConnId) {
+        if let Some(endpoint) = self.cx.io.endpoint_of(conn) {
+            self.reach.baselines.on_connected(env, &self.cx.map, conn, endpoint);
+        }
+
         let ClientContext { identity, control, io, .. } = &mut self.cx;
         if control.owns(conn) {
             control.on_connected(env, identity);
@@ -675,7 +679,7 @@ impl Service for ClientCore {
         if self.cx.control.intercept(env, &event, &mut self.cx.identity) {
             return;
         }
-        if self.reach.is_probing() && self.reach.intercept(env, &event, &self.cx.identity) {
+        if self.reach.is_probing() && self.reach.intercept(env, &event, &self.cx) {
             return;
         }
 

@@ -92,6 +92,10 @@ impl Peer {
         self.node
     }
 
+    pub(crate) fn endpoint(&self) -> Endpoint {
+        Endpoint { addr: self.addr, node: self.node }
+    }
+
     #[inline]
     pub(crate) fn checks_generations(&self) -> bool {
         self.checks_generations
@@ -174,7 +178,7 @@ impl Peer {
         let waited_ms = oldest_ns.max(std::mem::take(&mut self.longest_pause_ns)) / NS_PER_MS;
         let silent_ms = self.silent_ms.map_or(0, |before_ms| before_ms + step_ms);
         self.silent_ms = self.oldest_part().and(Some(silent_ms));
-        PeerWait { endpoint: Endpoint { addr: self.addr, node: self.node }, silent_ms, waited_ms }
+        PeerWait { endpoint: self.endpoint(), silent_ms, waited_ms }
     }
 
     pub(crate) fn on_closed(&mut self, env: &mut dyn Env) {

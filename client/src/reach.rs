@@ -10,15 +10,17 @@
 //! - A missed node is probed until its miss ends, although no request goes there any more.
 //! - All times are those of `clock_ms`, which stands still while the client is not polled.
 
+mod baselines;
 mod misses;
 mod path;
 
 use crate::context::ClientContext;
-use crate::identity::{ClientIdentity, Plane};
+use crate::identity::Plane;
 use crate::map::{ClusterMap, Endpoint};
 use crate::peer::{OVERDUE_MS, PeerWait, SLOW_MS};
 use crate::stall_timer::NS_PER_MS;
 use crate::subscriptions::{Subscriber, Subscription, node_keys};
+use baselines::Baselines;
 use misses::Misses;
 use path::ProbedPath;
 use placement::connectivity::LinkFault;
@@ -84,6 +86,7 @@ pub(crate) struct Reach {
     /// At most one for each live node and each known leader.
     paths: BTreeMap<MissTarget, ProbedPath>,
     leaders: BTreeMap<ImageId, KnownLeader>,
+    pub baselines: Baselines,
     misses: Misses,
     isolated_since_ms: Option<u64>,
     isolation: Option<LinkFault>,
@@ -148,7 +151,7 @@ impl Reach {
 
     /// Takes an event if it belongs to a prober. Returns whether it did.
     #[inline(never)]
-    pub(crate) fn intercept(&mut self, env: &mut dyn Env, event: &Event, identity: &ClientIdentity) -> bool {
+    pub(crate) fn intercept(&mut self, env: &mut dyn Env, event: &Event, cx: &ClientContext) -> bool {
         let (Event::Connected { conn } | Event::Frame { conn, .. } | Event::Closed { conn, .. }) = event
         else {
             return false;
@@ -162,8 +165,15 @@ impl Reach {
             return false;
         };
 
+        // A reference may have had no other connection.
+        if matches!(event, Event::Connected { .. })
+            && let Some(node) = target.node()
+        {
+            self.baselines.on_connected(env, &cx.map, *conn, Endpoint { addr: path.addr(), node });
+        }
+
         let plane = if target.node().is_some() { Plane::Data } else { Plane::Control };
-        path.on_event(env, event, &identity.of_probers(plane), self.clock_ms);
+        path.on_event(env, event, &cx.identity.of_probers(plane), self.clock_ms);
         true
     }
 
@@ -185,7 +195,7 @@ impl Reach {
         self.drop_unneeded(env, &cx.map);
 
         for path in self.paths.values_mut() {
-            path.poll(env, self.clock_ms);
+            path.poll(env, self.baselines.round_trip_ns(path.addr().ip()), self.clock_ms);
         }
         self.update_isolation(cx);
         self.update_misses(&cx.map);

@@ -1,14 +1,19 @@
 //! The data path's side of `reach`: which peers keep parts waiting, and how parts get away from faulty ones.
 
 use super::Io;
-use crate::map::ClusterMap;
+use crate::map::{ClusterMap, Endpoint};
 use crate::part::{Part, PartState};
 use crate::peer::{OVERDUE_MS, PeerWait, SLOW_MS};
-use reactor::Env;
+use reactor::{ConnId, Env};
 use std::collections::BTreeSet;
 use wire::NodeId;
 
 impl Io {
+    /// Where a connection leads, if to a data core.
+    pub(crate) fn endpoint_of(&mut self, conn: ConnId) -> Option<Endpoint> {
+        self.peers.by_conn(conn).map(|(_, peer)| peer.endpoint())
+    }
+
     /// The peers for which an operation waits or has waited for long. `step_ms` has passed since the last call.
     pub(crate) fn sample_waits(&mut self, step_ms: u64) -> Vec<PeerWait> {
         let mut waits = Vec::new();

@@ -1,6 +1,7 @@
 //! One path that is being probed, and for how long it has been sound or faulty.
 
 use crate::map::Endpoint;
+use crate::stall_timer::NS_PER_MS;
 use placement::connectivity::LinkFault;
 use reactor::probe::{PathFault, PathProber, ProbeOptions};
 use reactor::session::Identity;
@@ -17,6 +18,8 @@ const FIRST_ANSWER_MS: u64 = 250;
 const NEXT_ANSWER_MS: u64 = 750;
 /// Refusals for longer than the lease of a dead node or leader come from a firewall.
 const REJECTED_MS: u64 = 3_000;
+/// By how much the round trip of a late path exceeds its baseline.
+const LATE_BY_NS: u64 = 20 * NS_PER_MS;
 /// How far two probers can be apart in noticing the beginning or end of one cut, and of any other fault.
 const CUT_SKEW_MS: u64 = 1_200;
 const DEGRADATION_SKEW_MS: u64 = 6_000;
@@ -123,13 +126,13 @@ impl ProbedPath {
         is_proven.then_some(fault)
     }
 
-    pub(super) fn poll(&mut self, env: &mut dyn Env, now_ms: u64) {
+    pub(super) fn poll(&mut self, env: &mut dyn Env, baseline_ns: u64, now_ms: u64) {
         let full_size_every = if now_ms < self.urgent_until_ms { 1 } else { FULL_SIZE_EVERY };
         // If this client saturates its own link, the references show the same fault.
         self.prober.poll(env, ProbeOptions { full_size_every, is_loaded: false });
 
         let is_rejected = self.refused_since_ms.is_some_and(|since_ms| now_ms - since_ms >= REJECTED_MS);
-        let fault = if is_rejected { Some(LinkFault::Silent) } else { self.prober.fault().map(reported) };
+        let fault = if is_rejected { Some(LinkFault::Silent) } else { self.measured_fault(baseline_ns) };
         let since_ms = self.fault.map_or(now_ms, |(_, since_ms)| since_ms);
         self.fault = fault.map(|fault| (fault, since_ms));
 
@@ -140,6 +143,13 @@ impl ProbedPath {
             self.sound_since_ms = None;
         } else {
             self.sound_since_ms = self.sound_since_ms.or(self.answered_ms);
+        }
+    }
+
+    fn measured_fault(&self, baseline_ns: u64) -> Option<LinkFault> {
+        match self.prober.fault()? {
+            PathFault::Late { .. } if self.prober.round_trip_ns() < baseline_ns + LATE_BY_NS => None,
+            fault => Some(reported(fault)),
         }
     }
 

@@ -1,6 +1,6 @@
 //! The faults of a scene: what is hit, and how.
 
-use super::scene::{Activity, LEADER, Layout, Machine, Network, Room, Scene, VOTERS};
+use super::scene::{Activity, DISTANT, LEADER, Layout, Machine, Network, Room, Scene, VOTERS};
 use sim_env::clock::{MS, Nanos};
 use sim_env::net::Impairment;
 use std::fmt;
@@ -168,6 +168,11 @@ impl Fault {
         if scene.layout == Layout::Wide {
             let sets = 1..1 << LINKS.len();
             return sets.map(|set| Self { target: Target::Links(set), kind: FaultKind::Cut }).collect();
+        }
+        if scene.layout == Layout::Distant {
+            let targets = [Target::Host(DISTANT), Target::Link(Machine::Client(0), DISTANT)];
+            let faults_of = |target| FaultKind::OF_LINKS.map(|kind| Self { target, kind });
+            return targets.into_iter().flat_map(faults_of).collect();
         }
 
         let mut faults = Vec::new();

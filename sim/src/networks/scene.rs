@@ -1,7 +1,7 @@
 //! The clusters of the sweep. In each the first node leads the metadata, and the next two vote as well.
 
 use crate::options::Options;
-use sim_env::clock::US;
+use sim_env::clock::{MS, Nanos, US};
 use sim_env::disk::DiskProfile;
 use sim_env::net::{Fabric, NetOptions};
 use std::fmt;
@@ -12,6 +12,9 @@ pub(super) const VOTERS: usize = 3;
 pub(super) const PGS: u32 = 8;
 /// Enough for one object in each PG.
 pub(super) const IMAGE_OBJECTS: u64 = 4096;
+/// The node that is far from all other machines in `Layout::Distant`, and the delay in each direction.
+pub(super) const DISTANT: Machine = Machine::Node(4);
+const DISTANCE_NS: Nanos = 15 * MS;
 
 /// A computer with a switch port of its own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,6 +51,8 @@ pub(super) enum Layout {
     Wide,
     /// Like `Copies`, with a guest and two data cores on each node.
     Converged,
+    /// Like `Copies`, with one host far away by design, and no label that says so.
+    Distant,
     /// Two copies on two hosts, and this witness.
     Pair { witness: usize },
     /// Four copies in two rooms of two hosts and a hypervisor, and this witness.
@@ -112,6 +117,7 @@ pub(super) fn all() -> Vec<Scene> {
             .extend([Network::Cluster, Network::RdmaOnly].map(|network| Scene { network, ..plain(layout) }));
     }
     scenes.extend([Network::Public, Network::Rdma].map(|network| Scene { network, ..plain(Layout::Copies) }));
+    scenes.push(plain(Layout::Distant));
     scenes
 }
 
@@ -148,9 +154,15 @@ impl Scene {
         })
     }
 
+    /// The delay that a way has without any fault.
+    pub(super) fn distance_ns(self, from: Machine, to: Machine) -> Nanos {
+        let is_far = self.layout == Layout::Distant && (from == DISTANT) != (to == DISTANT);
+        if is_far { DISTANCE_NS } else { 0 }
+    }
+
     pub(super) fn options(self) -> Options {
         let (copies, min_copies, code) = match self.layout {
-            Layout::Copies | Layout::Converged => (3, 2, None),
+            Layout::Copies | Layout::Converged | Layout::Distant => (3, 2, None),
             Layout::Coded => (3, 2, Code::new(2, 1).ok()),
             Layout::Wide => (5, 3, Code::new(3, 2).ok()),
             Layout::Pair { .. } => (2, 1, None),
@@ -193,6 +205,7 @@ impl fmt::Display for Scene {
             Layout::Coded => "coded",
             Layout::Wide => "wide",
             Layout::Converged => "converged",
+            Layout::Distant => "distant",
             Layout::Pair { witness: LEADER } => "pair-led",
             Layout::Pair { .. } => "pair",
             Layout::Rooms { witness: LEADER } => "rooms-led",

@@ -14,6 +14,7 @@ use engine_control::txn::snapshots::{self, NewSnapshot};
 use placement::layout::{self, Level, Location, Spread};
 use placement::{Image, key};
 use sim_env::clock::{MS, Nanos, SEC};
+use sim_env::net::Impairment;
 use sim_env::universe::{HostId, SchedOptions};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -74,6 +75,7 @@ impl Script {
     }
 
     pub(super) fn warm_up(&mut self) -> Result<(), Over> {
+        self.impair_paths(None);
         self.world.set_up()?;
         if matches!(self.scene.layout, Layout::Rooms { .. }) {
             self.label_rooms()?;
@@ -212,15 +214,19 @@ impl Script {
                 cluster.universe.sched.stall_ppm = PREEMPTION_PPM;
                 cluster.universe.sched.stall_ns = PREEMPTION_NS;
             }
-            _ => self.impair_paths(fault),
+            _ => self.impair_paths(Some(fault)),
         }
     }
 
-    fn impair_paths(&mut self, fault: Fault) {
+    /// Gives each way its distance, and what a fault adds.
+    fn impair_paths(&mut self, fault: Option<Fault>) {
         let hosts = 0..self.world.cluster.universe.hosts.len();
         for from in hosts.clone() {
             for to in hosts.clone() {
-                let impairment = fault.impairment(self.scene, self.machine_at(from), self.machine_at(to));
+                let [sender, receiver] = [from, to].map(|host| self.machine_at(host));
+                let mut impairment = fault
+                    .map_or(Impairment::default(), |fault| fault.impairment(self.scene, sender, receiver));
+                impairment.delay_ns += self.scene.distance_ns(sender, receiver);
                 self.world.cluster.universe.impair(self.scene.network.faulty_fabric(), from, to, impairment);
             }
         }
@@ -229,9 +235,10 @@ impl Script {
     pub(super) fn repair(&mut self) {
         tracing::info!("the fault ends");
         self.world.bring_all_back();
+        self.world.cluster.universe.heal_network();
+        self.impair_paths(None);
 
         let cluster = &mut self.world.cluster;
-        cluster.universe.heal_network();
         cluster.universe.sched = SchedOptions::default();
         for client in &cluster.clients {
             cluster.universe.resume(*client);

@@ -10,28 +10,29 @@
 //! - Silence counts only within one session of each end. Other faults count within one process of the peer.
 //! - At most one write is in flight, and none is made for a changed figure alone.
 
+mod delay;
 mod fallback;
 mod load;
 
 use crate::feed::Feed;
 use crate::identity::NodeIdentity;
-use crate::records::{put_leased, while_live};
+use crate::records::publish;
 use crate::view::View;
+use delay::AddedDelay;
 use engine::ToData;
 use engine::msg::CoreLinks;
 use fallback::Fallback;
 use load::LoadGauge;
 use placement::Node;
 use placement::connectivity::{LinkFault, LinkPath, LinkReport, PeerFault, link_report_key};
-use placement::layout::Level;
 use reactor::probe::{PathFault, PathProber, ProbeOptions};
 use reactor::session::Identity;
 use reactor::{CloseReason, ConnId, Env, Frame, Mono, Retry};
 use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::net::SocketAddr;
-use wire::control::{MetaRequest, Role, Write};
-use wire::{CoreId, NodeId, SessionId};
+use wire::control::{MetaRequest, Role};
+use wire::{CoreId, FrameKind, NodeId, SessionId, Status};
 
 /// How many peers get a probe of full size in each round, on average: 100 KB/s, however large the cluster is.
 const FULL_SIZE_PER_ROUND: u32 = 2;
@@ -41,11 +42,10 @@ const WRITE_INTERVAL_MS: u64 = 100;
 /// Another node.
 struct ProbedNode {
     prober: PathProber,
+    delay: AddedDelay,
     path: LinkPath,
     /// This node has no disks. A firewall may keep it from the data ports by design, so the link has to have worked.
     is_from_witness: bool,
-    /// The two may be far apart by design, so the link is late only if it has been prompt.
-    may_be_distant: bool,
     /// `None` while it is down.
     session: Option<SessionId>,
     process: Option<SessionId>,
@@ -53,30 +53,21 @@ struct ProbedNode {
 
 impl ProbedNode {
     fn fault(&self, is_missed_by_a_core: bool) -> Option<LinkFault> {
-        self.reportable(
-            self.prober.fault().map(link_fault),
-            self.prober.has_been_prompt(),
-            is_missed_by_a_core,
-        )
-    }
-
-    /// What the report says of a measured fault.
-    fn reportable(
-        &self,
-        measured: Option<LinkFault>,
-        has_been_prompt: bool,
-        is_missed_by_a_core: bool,
-    ) -> Option<LinkFault> {
-        let is_distance = |fault: &LinkFault| {
-            matches!(fault, LinkFault::Late { .. }) && self.may_be_distant && !has_been_prompt
-        };
-
-        match measured.filter(|fault| !is_distance(fault)) {
+        match self.prober.fault().and_then(link_fault).or(self.delay.fault()) {
             _ if self.is_from_witness && self.prober.answered_at().is_none() => None,
             Some(LinkFault::Silent | LinkFault::Unresponsive) if self.session.is_none() => None,
             Some(fault) if fault.is_cut() => Some(fault),
             _ if is_missed_by_a_core => Some(LinkFault::Silent),
             fault => fault,
+        }
+    }
+
+    /// To be called when the prober has taken an answer.
+    fn sample_delay(&mut self, env: &mut dyn Env, conn: ConnId, is_loaded: bool) {
+        let Some(sent) = env.delivery(conn) else { return };
+        self.delay.sample(self.prober.round_trip_ns(), sent, is_loaded);
+        if self.delay.needs_new_connection() {
+            self.prober.close(env);
         }
     }
 }
@@ -158,9 +149,9 @@ impl Probes {
             let live = view.live().get(&node.id);
             let peer = self.peers.entry(node.id).or_insert_with(|| ProbedNode {
                 prober: PathProber::new(node.id, addr),
+                delay: AddedDelay::default(),
                 path: if node.cores.contains(&addr) { LinkPath::Public } else { LinkPath::Cluster },
                 is_from_witness: false,
-                may_be_distant: false,
                 session: None,
                 process: live.map(|live| live.process()),
             });
@@ -171,7 +162,6 @@ impl Probes {
             }
             peer.session = session;
             peer.is_from_witness = own.disks.is_empty();
-            peer.may_be_distant = peer.is_from_witness || !share_a_room(view, own.id, node.id);
         }
     }
 
@@ -232,25 +222,21 @@ impl Probes {
         self.retry.schedule(now.plus_ms(WRITE_INTERVAL_MS));
         self.retry.started();
 
-        let key = link_report_key(node);
-        let write = match wanted {
-            Some(report) => put_leased(key, report, session),
-            None => Write::Delete { key },
-        };
-        Some(MetaRequest::Txn { compares: vec![while_live(node, session)], writes: vec![write] })
+        Some(publish(link_report_key(node), wanted, node, session))
     }
 
     pub(crate) fn on_reply(&mut self) {
         self.retry.ended();
     }
 
-    fn prober_of(&mut self, conn: ConnId) -> Option<&mut PathProber> {
-        self.peers.values_mut().map(|peer| &mut peer.prober).find(|prober| prober.owns(conn))
+    fn peer_of(&mut self, conn: ConnId) -> Option<&mut ProbedNode> {
+        self.peers.values_mut().find(|peer| peer.prober.owns(conn))
     }
 
     pub(crate) fn on_connected(&mut self, env: &mut dyn Env, me: &NodeIdentity, conn: ConnId) {
-        if let Some(prober) = self.prober_of(conn) {
-            prober.on_connected(env, &data_identity(me));
+        if let Some(peer) = self.peer_of(conn) {
+            peer.prober.on_connected(env, &data_identity(me));
+            peer.delay.on_connected();
         }
     }
 
@@ -262,14 +248,19 @@ impl Probes {
         conn: ConnId,
         frame: &Frame,
     ) -> bool {
-        let Some(prober) = self.prober_of(conn) else { return false };
-        prober.on_frame(env, &data_identity(me), frame);
+        let is_loaded = self.load.is_loaded() || frame.header.status == Status::Busy;
+        let Some(peer) = self.peer_of(conn) else { return false };
+
+        peer.prober.on_frame(env, &data_identity(me), frame);
+        if frame.header.kind == FrameKind::Pong {
+            peer.sample_delay(env, conn, is_loaded);
+        }
         true
     }
 
     pub(crate) fn on_closed(&mut self, now: Mono, conn: ConnId, reason: CloseReason) {
-        if let Some(prober) = self.prober_of(conn) {
-            prober.on_closed(now, reason);
+        if let Some(peer) = self.peer_of(conn) {
+            peer.prober.on_closed(now, reason);
         }
     }
 }
@@ -288,59 +279,14 @@ fn probed_address(own: &Node, peer: &Node) -> Option<SocketAddr> {
     cores.get((own.id.0 as usize).checked_rem(cores.len())?).copied()
 }
 
-fn share_a_room(view: &View, one: NodeId, other: NodeId) -> bool {
-    let label = |node: NodeId, level: Level| view.layout.nodes.get(&node)?.get(&level);
-    [Level::Room, Level::Site].into_iter().all(|level| label(one, level) == label(other, level))
-}
-
-fn link_fault(fault: PathFault) -> LinkFault {
-    match fault {
+fn link_fault(fault: PathFault) -> Option<LinkFault> {
+    Some(match fault {
         PathFault::Silent => LinkFault::Silent,
         PathFault::Unresponsive => LinkFault::Unresponsive,
         PathFault::LargePacketsLost { mtu } => LinkFault::NoLargePackets { mtu },
         PathFault::Flapping => LinkFault::Flapping,
         PathFault::Lossy { per_mille } => LinkFault::Lossy { percent: per_mille.div_ceil(10) as u8 },
-        PathFault::Late { round_trip_us } => LinkFault::Late { ms: round_trip_us / 1000 },
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const LATE: Option<LinkFault> = Some(LinkFault::Late { ms: 30 });
-    const LOSSY: Option<LinkFault> = Some(LinkFault::Lossy { percent: 10 });
-
-    fn peer(level: Level, labels: [&str; 2]) -> ProbedNode {
-        let mut view = View::default();
-        for (node, label) in (1..).zip(labels) {
-            view.layout.nodes.insert(NodeId(node), [(level, label.to_owned())].into());
-        }
-
-        ProbedNode {
-            prober: PathProber::new(NodeId(2), SocketAddr::from(([192, 0, 2, 2], 7000))),
-            path: LinkPath::Public,
-            is_from_witness: false,
-            may_be_distant: !share_a_room(&view, NodeId(1), NodeId(2)),
-            session: Some(SessionId(1)),
-            process: Some(SessionId(1)),
-        }
-    }
-
-    #[test]
-    fn a_link_to_another_room_or_site_is_late_only_if_it_has_been_prompt() {
-        for level in [Level::Room, Level::Site] {
-            assert_eq!(peer(level, ["a", "b"]).reportable(LATE, false, false), None);
-            assert_eq!(peer(level, ["a", "b"]).reportable(LATE, true, false), LATE);
-            assert_eq!(peer(level, ["a", "a"]).reportable(LATE, false, false), LATE);
-        }
-        assert_eq!(peer(Level::Rack, ["a", "b"]).reportable(LATE, false, false), LATE);
-    }
-
-    #[test]
-    fn distance_hides_no_other_fault() {
-        let distant = peer(Level::Site, ["a", "b"]);
-        assert_eq!(distant.reportable(LOSSY, false, false), LOSSY);
-        assert_eq!(distant.reportable(LATE, false, true), Some(LinkFault::Silent));
-    }
+        // It may be mere distance, which `delay` tells apart.
+        PathFault::Late { .. } => return None,
+    })
 }
