@@ -19,6 +19,7 @@ use crate::links::{Link, Uplink, UplinkCandidates};
 use crate::txn::votes::Roster;
 use consensus::bounds::VOTERS_MAX;
 use consensus::{MetaConfig, MetaError, MetaNode, MetaOutput, Standing, VOTERS_KEY, WaitReason};
+use placement::Feature;
 use reactor::Env;
 use reactor::invariant::{OrBug, holds, impossible};
 use serde::Deserialize;
@@ -254,6 +255,11 @@ impl ControlCore {
     pub(crate) fn hedge_own_voter(&mut self, env: &mut dyn Env) {
         let MetaRoute::Voter(own) = &self.meta else { return };
         if !self.detour.needs_hedging() || own.standing() != Standing::Voter {
+            return;
+        }
+
+        // Without a verdict, losing the lease is the quicker way out of the PGs, and back into them after the repair.
+        if !self.view.supports(Feature::NetworkVerdicts) {
             return;
         }
 

@@ -4,12 +4,14 @@
 //!
 //! A member that is dropped again soon after it was taken back stays out for twice as long. A member that its
 //! primary could not reach may be fine for another one: what one primary held against it does not bind the next. Where
-//! nobody serves there is nothing to stop, and the pause stays short.
+//! nobody serves there is nothing to stop, and the pause stays short. So it does once the nodes report that a cut link is repaired.
 
+use crate::view::View;
 use placement::PgRecord;
+use placement::connectivity::LinkFault;
 use reactor::{Backoff, Mono, Retry};
 use std::collections::{BTreeMap, BTreeSet};
-use wire::{PgId, SliceId};
+use wire::{NodeId, PgId, SliceId};
 
 /// How long a live member that a primary has dropped stays out. The trial at
 /// the end stops I/O for half a second if it fails: a hundredth of the time in the long run.
@@ -49,6 +51,22 @@ pub struct HoldDowns {
     holds: BTreeMap<(PgId, SliceId), HoldDown>,
     /// When something about a hold changes.
     deadlines: BTreeSet<(Mono, PgId, SliceId)>,
+    /// The result of `interrupted_links`, and the generation of the reports that it was computed from.
+    interrupted: BTreeSet<[NodeId; 2]>,
+    generation: u64,
+}
+
+/// The links that are reported as cut or flapping, in both directions.
+fn interrupted_links(view: &View) -> BTreeSet<[NodeId; 2]> {
+    let mut links = BTreeSet::new();
+    for (&reporter, report) in view.connectivity.reports() {
+        for (&peer, entry) in &report.peers {
+            if entry.fault.is_cut() || entry.fault == LinkFault::Flapping {
+                links.extend([[reporter, peer], [peer, reporter]]);
+            }
+        }
+    }
+    links
 }
 
 impl HoldDowns {
@@ -74,6 +92,27 @@ impl HoldDowns {
         // A slice that has been taken back and serves is not dropped by what was held against it as a member: it
         // would be taken back at once, because nobody serves then, and so on without end.
         bound.filter(|slice| record.is_none_or(|record| record.primary != Some(*slice))).collect()
+    }
+
+    /// Gives the shortest pause to the members whose links have been repaired since the last call.
+    pub fn follow_links(&mut self, view: &View) {
+        let generation = view.connectivity.generation();
+        if std::mem::replace(&mut self.generation, generation) == generation {
+            return;
+        }
+
+        let before = std::mem::replace(&mut self.interrupted, interrupted_links(view));
+        let repaired = &before - &self.interrupted;
+        let ends: BTreeSet<NodeId> = repaired.iter().flatten().copied().collect();
+
+        for (&(pg, slice), hold) in &mut self.holds {
+            let Some(member) = view.home(slice).filter(|home| ends.contains(&home.node)) else { continue };
+            let primary = hold.by.and_then(|primary| view.home(primary));
+            if primary.is_none_or(|primary| repaired.contains(&[primary.node, member.node])) {
+                hold.retry.schedule(hold.until_unserved);
+                self.deadlines.insert((hold.until_unserved, pg, slice));
+            }
+        }
     }
 
     /// The PGs to decide again: a hold of theirs is over, or would be if nobody served.

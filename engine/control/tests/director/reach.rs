@@ -4,8 +4,9 @@ use super::world::*;
 use engine_control::director::decide::{PgRequest, fulfil};
 use engine_control::director::hold_down::{CALM_MS, HOLD};
 use placement::PgRecord;
+use placement::connectivity::{LinkFault, LinkPath, LinkReport, PeerFault, link_report_key};
 use std::collections::BTreeSet;
-use wire::{PgId, SliceId};
+use wire::{NodeId, PgId, SliceId};
 
 const PG: PgId = PgId { pool: POOL, index: 0 };
 
@@ -79,6 +80,37 @@ fn an_unreachable_member_leaves_the_acting_set_and_is_tried_more_and_more_seldom
     assert_eq!(record(&world).acting.len(), 2);
     world.live_on(HOLD.min_ms + 500);
     assert_eq!(record(&world).acting.len(), 3);
+}
+
+#[test]
+fn a_member_returns_as_soon_as_its_link_is_reported_as_repaired() {
+    // The primary drops one member, or gives the PG away.
+    for cut_members in [1, 2] {
+        let mut world = World::new(3, 3, 2);
+        world.live_on(1500);
+        let nodes = Vec::from_iter(record(&world).target.into_iter().map(node_of));
+        let cuts = Cuts::from_iter(nodes[1..=cut_members].iter().map(|other| (nodes[0], *other)));
+        let key = link_report_key(NodeId(nodes[0]));
+        let report = |fault| {
+            let entry = PeerFault { fault, path: LinkPath::Public };
+            LinkReport { peers: cuts.iter().map(|(_, peer)| (NodeId(*peer), entry)).collect() }
+        };
+
+        // The fourth pause lasts from 35 s to 75 s.
+        world.put(&key, &report(LinkFault::Silent));
+        for _ in 0..450 {
+            suffer(&mut world, &cuts);
+            world.advance(100);
+        }
+
+        world.put(&key, &report(LinkFault::Flapping));
+        world.live_on(1_000);
+        assert_eq!(record(&world).acting.len(), 2);
+
+        world.put(&key, &LinkReport::default());
+        world.live_on(500);
+        assert_eq!(record(&world).in_sync.len(), 3);
+    }
 }
 
 #[test]
