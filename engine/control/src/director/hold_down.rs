@@ -89,9 +89,10 @@ impl HoldDowns {
     pub fn of(&self, pg: PgId, record: Option<&PgRecord>, now: Mono) -> BTreeSet<SliceId> {
         let holds = self.holds.range((pg, SliceId(0))..=(pg, SliceId(u64::MAX)));
         let bound = holds.filter(|(_, hold)| hold.binds(record, now)).map(|((_, slice), _)| *slice);
-        // A slice that has been taken back and serves is not dropped by what was held against it as a member: it
-        // would be taken back at once, because nobody serves then, and so on without end.
-        bound.filter(|slice| record.is_none_or(|record| record.primary != Some(*slice))).collect()
+
+        // A member that was taken back because nobody served without it stays: the PG would stop and start without end.
+        let serving = record.filter(|record| record.primary.is_some());
+        bound.filter(|slice| serving.is_none_or(|record| !record.acting.contains(slice))).collect()
     }
 
     /// Gives the shortest pause to the members whose links have been repaired since the last call.
@@ -169,7 +170,11 @@ mod tests {
         holds.on_dropped(pg, slice, None, again);
         // The second time it stays out for longer where somebody serves, as long as the first time where nobody does.
         let later = again.plus_ms(HOLD.min_ms + 1);
-        let record = |primary: Option<u64>| PgRecord { primary: primary.map(SliceId), ..PgRecord::default() };
+        let record = |primary: Option<u64>| PgRecord {
+            primary: primary.map(SliceId),
+            acting: Vec::from_iter(primary.map(SliceId)),
+            ..PgRecord::default()
+        };
         assert_eq!(holds.of(pg, Some(&record(Some(4))), later), [slice].into());
         assert_eq!(holds.of(pg, Some(&record(None)), later), [].into());
         assert_eq!(

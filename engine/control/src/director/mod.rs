@@ -550,10 +550,6 @@ impl LeaderState {
         let aim = aim.or_else(|| Some(PgTarget::of(&entry?.record)))?;
 
         let mut held = self.hold_downs.of(pg, entry.map(|entry| &entry.record), now);
-        // A shard that was taken back because nobody served without it stays: the PG would stop and start without end.
-        held.retain(|slice| {
-            pool.code.is_none() || record.primary.is_none() || !record.acting.contains(slice)
-        });
         let mut consent = false;
         if planted.has(Bug::DemoteBeforeLeaseExpiry)
             && let Some(primary) = entry.and_then(|entry| entry.record.primary)

@@ -114,6 +114,26 @@ fn a_member_returns_as_soon_as_its_link_is_reported_as_repaired() {
 }
 
 #[test]
+fn a_held_member_that_the_minimum_needs_returns_and_stays() {
+    let mut world = World::new(3, 3, 2);
+    world.live_on(1500);
+    let target = record(&world).target;
+    let cuts = Cuts::from([(node_of(target[0]), node_of(target[2]))]);
+    for _ in 0..450 {
+        suffer(&mut world, &cuts);
+        world.advance(100);
+    }
+
+    world.expire(node_of(target[1]));
+    world.live_on(500);
+    let after = record(&world);
+    assert!(after.primary.is_some() && after.acting.contains(&target[2]), "{after:?}");
+
+    world.live_on(1_000);
+    assert_eq!(record(&world).epoch, after.epoch);
+}
+
+#[test]
 fn a_new_process_is_not_held_responsible_for_the_one_before() {
     let mut world = World::new(3, 3, 2);
     world.live_on(1500);
