@@ -301,6 +301,7 @@ impl ControlCore {
         self.defer_slow_disks(now);
         self.publish_awaited(now);
         self.director.on_tick(&self.view, now);
+        self.arbiter.on_tick(due, now);
 
         self.server.on_tick(env);
         self.poll_secrets_file(env);

@@ -8,6 +8,10 @@ use wire::{NodeId, SessionId};
 /// A process is flapping when it has come back this often within `WINDOW_MS`.
 pub(super) const FLAPS: usize = 3;
 const WINDOW_MS: u64 = 120_000;
+/// A loop that is held up for this long comes close to losing its own lease.
+const PAUSE_MS: u64 = 500;
+/// How long no lost lease counts after such a pause.
+const OVERLOAD_MS: u64 = 20_000;
 
 #[derive(Default)]
 struct LeaseHistory {
@@ -20,6 +24,7 @@ struct LeaseHistory {
 #[derive(Default)]
 pub(super) struct LostLeases {
     nodes: BTreeMap<NodeId, LeaseHistory>,
+    overloaded_until: Mono,
 }
 
 impl LostLeases {
@@ -41,9 +46,16 @@ impl LostLeases {
 
         self.nodes.retain(|node, _| view.nodes().contains_key(node));
         for history in self.nodes.values_mut() {
-            history.returns.retain(|at| now < at.plus_ms(WINDOW_MS));
+            history.returns.retain(|at| *at >= self.overloaded_until && now < at.plus_ms(WINDOW_MS));
         }
         returned
+    }
+
+    /// Where all hosts are overloaded, chance decides who loses the most leases. So a node that was paused itself blames nobody.
+    pub(super) fn on_tick(&mut self, due: Mono, now: Mono) {
+        if now >= due.plus_ms(PAUSE_MS) {
+            self.overloaded_until = now.plus_ms(OVERLOAD_MS);
+        }
     }
 
     pub(super) fn count(&self, node: NodeId) -> usize {

@@ -56,6 +56,11 @@ impl Arbiter {
         self.poll.is_due(now)
     }
 
+    /// Takes a tick of the node's loop that should have come at `due`.
+    pub fn on_tick(&mut self, due: Mono, now: Mono) {
+        self.lost_leases.on_tick(due, now);
+    }
+
     /// The request that is due on the node `own`. It is to be followed by `on_reply`.
     pub fn plan(
         &mut self,

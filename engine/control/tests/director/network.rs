@@ -356,6 +356,20 @@ fn a_flapping_node_stays_out_unless_most_flap() {
 }
 
 #[test]
+fn a_leader_that_is_paused_itself_blames_nobody_for_lost_leases() {
+    for (pause_ms, excluded) in [(100, &[5][..]), (700, &[])] {
+        let mut network = Network::new(World::new(5, 3, 2));
+        for _ in 0..4 {
+            let due = network.world.now;
+            network.world.advance(pause_ms);
+            network.arbiter.on_tick(due, network.world.now);
+            network.flap(&[5]);
+        }
+        assert_eq!(network.excluded(), excluded);
+    }
+}
+
+#[test]
 fn a_dead_node_is_not_excluded_and_a_restarted_one_starts_clean() {
     let mut network = Network::new(World::new(3, 3, 2));
     network.world.expire(2);
