@@ -13,7 +13,7 @@ use crate::offload::{Channels, Message};
 use crate::op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Ticket};
 use crate::open::{OpenRequest, Openings};
 use crate::options::{OpenMode, Options};
-use crate::pin::FencingToken;
+use crate::pin::{FencingToken, UserHistory};
 use crate::reach::{LeaderNote, PROBE_TICK_MS, Reach};
 use crate::scan::{ImageScan, ScanResult, ScanWindow};
 use crate::stalls::{StallNote, Stalls};
@@ -162,9 +162,9 @@ impl ClientCore {
         env: &mut dyn Env,
         name: &str,
         mode: OpenMode,
-        token: Option<FencingToken>,
+        history: impl Into<UserHistory>,
     ) -> AdminTicket {
-        self.start_opening(env, &OpenRequest { name, mode, token, is_private: false })
+        self.start_opening(env, &OpenRequest { name, mode, history: history.into(), is_private: false })
     }
 
     /// As `reopen`, for a user that shares its hold with no other handle of this client.
@@ -173,9 +173,9 @@ impl ClientCore {
         env: &mut dyn Env,
         name: &str,
         mode: OpenMode,
-        token: Option<FencingToken>,
+        history: impl Into<UserHistory>,
     ) -> AdminTicket {
-        self.start_opening(env, &OpenRequest { name, mode, token, is_private: true })
+        self.start_opening(env, &OpenRequest { name, mode, history: history.into(), is_private: true })
     }
 
     fn start_opening(&mut self, env: &mut dyn Env, request: &OpenRequest) -> AdminTicket {

@@ -5,7 +5,7 @@
 //! is made after that. Primaries of later epochs know the number from the store, whose changes reach them in order.
 //!
 //! As long as the holder lives there is a key bound to its lease. When that is gone others may take the image without asking,
-//! except in a `grace` period.
+//! except in a `grace` period or against a `reservation`.
 //!
 //! The store cannot tell two users of one client apart. So a *private* handle shares its hold with no other, and meets them as another
 //! client would: it refuses them, succeeds them, or is fenced by them.
@@ -46,7 +46,7 @@ use reactor::invariant::{OrBug, holds};
 use reactor::{Env, Mono};
 use records::HoldChange;
 use release::Releases;
-use reservation::Reservations;
+use reservation::{ReservationWait, Reservations};
 use std::collections::BTreeMap;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
 use wire::{HoldNumber, ImageId, ObjectId, SessionId};
@@ -63,7 +63,7 @@ enum AcquireStage {
     AwaitingRelease,
     /// The hold's records are being read.
     Reading,
-    /// This holder is in its grace period. The records are read again at the next tick.
+    /// This holder is in its grace period, or its successor may reserve the image. The records are read again at the next tick.
     AwaitingHolder(Hold),
     /// This client's lease is being made or renewed. This change follows.
     Leasing(HoldChange),
@@ -78,6 +78,7 @@ enum AcquireStage {
 struct Acquisition {
     claim: HoldClaim,
     stage: AcquireStage,
+    reservation_wait: ReservationWait,
 }
 
 impl Acquisition {
@@ -175,6 +176,10 @@ impl Holds {
         let is_held_privately =
             cx.io.images.values().any(|image| image.id == id && image.is_private && image.fence.is_held());
         let is_foreign = |hold: &Hold| hold.session != cx.identity.session() || is_held_privately;
+        let may_be_reserved = |hold: &Hold| {
+            let is_destination = |host: &String| *host != hold.program.host && *host != cx.machine().host;
+            cx.map.is_holder_alive(id) || cx.map.admitted_host(id).is_some_and(is_destination)
+        };
 
         match cx.map.hold(id).filter(|(hold, _)| !hold.free && is_foreign(hold)) {
             Some((hold, _)) if cx.map.is_holder_alive(id) && !self.is_former_self(hold) => {
@@ -182,7 +187,7 @@ impl Holds {
             }
             Some(_) => Ok(Some(HoldPurpose::Free)),
             // Only the records say whose reservation this is.
-            None if cx.map.is_holder_alive(id) && cx.map.hold(id).is_some_and(|(hold, _)| hold.free) => {
+            None if cx.map.hold(id).is_some_and(|(hold, _)| hold.free && may_be_reserved(hold)) => {
                 Ok(Some(HoldPurpose::Free))
             }
             None => Ok(None),
@@ -198,7 +203,11 @@ impl Holds {
             && claim.unbroken_since.is_none()
             && cx.io.images.rivals(claim.handle).next().is_none()
             && self.acquisitions.iter().all(|other| other.claim.id != claim.id);
-        self.acquisitions.push(Acquisition { claim, stage: AcquireStage::Reading });
+        self.acquisitions.push(Acquisition {
+            claim,
+            stage: AcquireStage::Reading,
+            reservation_wait: ReservationWait::default(),
+        });
 
         if may_share
             && let Some(grant) = cx.io.images.grant_of(claim.id)
@@ -240,6 +249,7 @@ impl Holds {
             deadline: env.now().plus_ms(cx.options.admin_timeout_ms),
             unbroken_since: Some(first),
             former_boot: None,
+            is_new_user: false,
         };
         self.acquire(env, cx, claim);
     }
@@ -442,7 +452,12 @@ impl Holds {
                 self.finish(env, cx, claim, Ok(()));
                 self.update_reservations(env, cx);
             }
-            Ok(ClaimRuling::Undecided(hold)) => self.set_stage(claim, AcquireStage::AwaitingHolder(hold)),
+            Ok(ClaimRuling::Undecided(hold)) => {
+                if let Some(acquisition) = self.find(claim.ticket).or_bug() {
+                    acquisition.reservation_wait.start(env.now(), cx.options.admin_timeout_ms);
+                    acquisition.stage = AcquireStage::AwaitingHolder(hold);
+                }
+            }
             Err(error) => self.finish(env, cx, claim, Err(error)),
         }
     }
@@ -475,6 +490,10 @@ impl Holds {
             is_own_sign_of_life: records.is_kept_alive_by(cx.identity.session())
                 && images.rivals(handle).next().is_none(),
             has_grace: is_disk && self.grace.protects(now, &cx.map, records),
+            is_reservation_overdue: self
+                .acquisitions
+                .iter()
+                .any(|it| it.claim.handle == handle && it.reservation_wait.is_over(now)),
         }
     }
 

@@ -74,7 +74,7 @@ pub use map::Host;
 pub use op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Ticket};
 pub use options::{OnNoSpace, OpenMode, Options};
 pub use peer::IDLE_CONNECTION_MS;
-pub use pin::{FencingToken, Pin};
+pub use pin::{FencingToken, Pin, UserHistory};
 pub use placement::Program;
 pub use reach::LeaderNote;
 pub use scan::{ImageScan, ScanResult, ScanWindow, Space};

@@ -19,7 +19,7 @@ use placement::connectivity::{NETWORK_VERDICT, NetworkVerdict};
 use placement::key::Key;
 use placement::layers::{self, Snapshot};
 use placement::layout::LAYOUT;
-use placement::{Feature, Hold, Image, Live, Node, PgRecord, Pool, key};
+use placement::{Feature, Hold, Image, Live, Node, PgRecord, Pool, Successor, key};
 use reactor::invariant::OrBug;
 use records::update;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +28,9 @@ use wire::control::{Change, KeyValue};
 use wire::shard::{Code, DATA_SHARDS, Position};
 use wire::subscription::key_and_item;
 use wire::{Epoch, HoldNumber, ImageId, Layer, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
+
+/// How `key::successor` ends.
+const ADMISSION_SUFFIX: &str = "/successor";
 
 /// Most PGs of a pool that a client keeps a table for. Ten times what a thousand hosts need; a key beyond
 /// it is ignored instead of making us allocate by somebody's number.
@@ -112,6 +115,8 @@ pub(crate) struct ClusterMap {
     holds: BTreeMap<ImageId, (StoredHold, Revision)>,
     /// The session behind each sign of life.
     alive: BTreeMap<ImageId, String>,
+    /// The hosts that are admitted for migrations, by their keys.
+    admitted: BTreeMap<String, String>,
     generations: BTreeMap<ImageId, u64>,
     snapshots: BTreeMap<(ImageId, Layer), Snapshot>,
     /// Each PG's members that act and are in sync.
@@ -154,6 +159,11 @@ impl ClusterMap {
     /// Who holds an image, or did so last, and since which revision.
     pub(crate) fn hold(&self, id: ImageId) -> Option<(&Hold, Revision)> {
         self.holds.get(&id).map(|(stored, revision)| (&stored.hold, *revision))
+    }
+
+    /// The host that is admitted as the destination of an image's migration.
+    pub(crate) fn admitted_host(&self, id: ImageId) -> Option<&String> {
+        self.admitted.get(&key::successor(id))
     }
 
     /// See `StoredHold::tenure`.
@@ -272,6 +282,7 @@ impl ClusterMap {
         self.images.clear();
         self.holds.clear();
         self.alive.clear();
+        self.admitted.clear();
         self.generations.clear();
         self.snapshots.clear();
         self.copies.clear();
@@ -326,6 +337,9 @@ impl ClusterMap {
                 Some(item) => drop(self.alive.insert(image, item.value.clone())),
                 None => drop(self.alive.remove(&image)),
             },
+            _ if key.ends_with(ADMISSION_SUFFIX) => {
+                update(&mut self.admitted, key.to_owned(), item, |next: Successor, _| next.host)
+            }
             _ if key == NETWORK_VERDICT => {
                 self.verdict =
                     item.and_then(|item| serde_json::from_str(&item.value).ok()).unwrap_or_default();

@@ -13,7 +13,7 @@ use crate::hold::{HoldClaim, HoldPurpose, Holds};
 use crate::image::OpenImage;
 use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::OpenMode;
-use crate::pin::{FencingToken, Pin};
+use crate::pin::{Pin, UserHistory};
 use crate::subscriptions::{Subscriber, Subscription};
 use crate::zeroes;
 use placement::access::{ASK_IMAGE, MayOpen};
@@ -30,7 +30,7 @@ pub(crate) struct OpenRequest<'a> {
     /// `IMAGE[@SNAPSHOT][/PIN]`.
     pub name: &'a str,
     pub mode: OpenMode,
-    pub token: Option<FencingToken>,
+    pub history: UserHistory,
     /// See `hold`.
     pub is_private: bool,
 }
@@ -56,7 +56,7 @@ struct Opening {
     snapshot_name: Option<String>,
     snapshot: Option<Layer>,
     pin: Option<Pin>,
-    token: Option<FencingToken>,
+    history: UserHistory,
     mode: OpenMode,
     is_private: bool,
     is_at_most_once: bool,
@@ -164,7 +164,7 @@ impl Opening {
         if let Some(pin) = self.pin {
             pin.admits(found, is_snapshot)?;
         }
-        if let Some(token) = self.token {
+        if let Some(token) = self.history.token() {
             token.admits(found, is_snapshot)?;
         }
 
@@ -231,7 +231,7 @@ impl Openings {
             snapshot_name: of_snapshot.map(|(_, snapshot)| snapshot.to_owned()),
             snapshot: None,
             pin,
-            token: request.token,
+            history: request.history,
             mode: request.mode,
             is_private: request.is_private,
             is_at_most_once: self.is_at_most_once,
@@ -338,12 +338,13 @@ impl Openings {
         }
 
         if let Some(purpose) = purpose {
-            let unbroken_since = opening.token.and_then(|token| token.first_hold());
-            let former_boot = opening.token.and_then(|token| token.boot);
+            let unbroken_since = opening.history.token().and_then(|token| token.first_hold());
+            let former_boot = opening.history.token().and_then(|token| token.boot);
+            let is_new_user = opening.history == UserHistory::New;
             holds.acquire(
                 env,
                 cx,
-                HoldClaim { ticket, id, handle, purpose, deadline, unbroken_since, former_boot },
+                HoldClaim { ticket, id, handle, purpose, deadline, unbroken_since, former_boot, is_new_user },
             );
         } else {
             cx.report(AdminDone::Opened { ticket, result: Ok(handle) });

@@ -95,6 +95,33 @@ impl FencingToken {
     }
 }
 
+/// What a service knows of the user for whom it opens an image.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum UserHistory {
+    /// It has had the image.
+    Returning(FencingToken),
+    /// It has not: the service would have its token.
+    New,
+    /// It may have had the image, but the service keeps no tokens for its kind.
+    Unknown,
+}
+
+impl UserHistory {
+    /// The token of a returning user.
+    pub fn token(self) -> Option<FencingToken> {
+        match self {
+            Self::Returning(token) => Some(token),
+            Self::New | Self::Unknown => None,
+        }
+    }
+}
+
+impl From<Option<FencingToken>> for UserHistory {
+    fn from(token: Option<FencingToken>) -> Self {
+        token.map_or(Self::Unknown, Self::Returning)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

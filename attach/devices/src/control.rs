@@ -6,7 +6,9 @@ use crate::io_thread::{Command, Commands, IoLoop, Scope};
 use crate::workers::Workers;
 use attach_nbd::Attach;
 use attach_nbd::routes::{Route, Routes};
-use client::{AdminDone, AdminError, ClientCore, FencingToken, ImageHandle, ImageInfo, OpenMode};
+use client::{
+    AdminDone, AdminError, ClientCore, FencingToken, ImageHandle, ImageInfo, OpenMode, UserHistory,
+};
 use reactor::Service;
 use reactor::backend::{CoreError, ForeignCore};
 use std::any::Any;
@@ -101,7 +103,7 @@ impl IoThreads {
         &self,
         name: &str,
         mode: OpenMode,
-        token: Option<FencingToken>,
+        history: UserHistory,
         stop: &AtomicBool,
     ) -> Result<OpenImage, CallError> {
         let thread = IoThread { all: self.clone(), route: self.routes.find(name) };
@@ -109,7 +111,7 @@ impl IoThreads {
 
         let name = name.to_owned();
         thread.clone().post(move |scope| {
-            let ticket = scope.client.reopen_private(scope.env, &name, mode, token);
+            let ticket = scope.client.reopen_private(scope.env, &name, mode, history);
             let on_result = move |client: &ClientCore, done| {
                 if let AdminDone::Opened { result, .. } = done {
                     // An image for which nobody waits any more is dropped, and so closed.

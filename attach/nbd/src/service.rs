@@ -20,7 +20,9 @@ use crate::routes::{Route, Routes};
 use crate::tls::{TlsServer, Tunnel};
 use crate::tokens::{Origin, TokenStore, UNFENCE_ADVICE, User, why_refused};
 use crate::transmission::{Piece, Progress, Transmission};
-use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, OpenMode, Options, Pin};
+use client::{
+    AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, OpenMode, Options, Pin, UserHistory,
+};
 use devices::ForDevices;
 use placement::key;
 use reactor::{CloseReason, ConnId, Env, Event, Framing, Mono, NetError, Service, Token};
@@ -439,8 +441,11 @@ impl Attach {
                     };
                     let returning = user_of(env, conn, *from, handshake)
                         .filter(|user| is_one_program(user, handshake) || !is_connected(user));
-                    let token = returning.and_then(|user| self.tokens.as_ref()?.get(&user));
-                    let ticket = self.client.reopen(env, &name, mode, token);
+                    let history = match (returning, &self.tokens) {
+                        (Some(user), Some(tokens)) => history_of(&user, handshake, tokens.as_ref()),
+                        _ => UserHistory::Unknown,
+                    };
+                    let ticket = self.client.reopen(env, &name, mode, history);
                     self.asked.insert(ticket, conn);
                 }
                 Next::List => return self.list(env, place, Ok(Listing::new())),
@@ -561,6 +566,14 @@ fn user_of(env: &dyn Env, conn: ConnId, from: SocketAddr, handshake: &Handshake)
 /// An address may stand for several programs. So may a process with simple replies, which hands its connections to the kernel.
 fn is_one_program(user: &User, handshake: &Handshake) -> bool {
     matches!(user.origin, Origin::Process(_)) && handshake.is_structured()
+}
+
+/// A new process with simple replies may be reconnecting a device of the kernel, so it is not known to be a new user.
+fn history_of(user: &User, handshake: &Handshake, tokens: &dyn TokenStore) -> UserHistory {
+    match user.origin {
+        Origin::Process(_) if !handshake.is_structured() => tokens.get(user).into(),
+        _ => tokens.history(user),
+    }
 }
 
 /// Why an export is no longer the disk that its pin names, or that a `known` user had.

@@ -2,7 +2,7 @@
 //! for a virtual machine that was fenced, or whose disk has been replaced meanwhile. So it needs to know who had which disk
 //! before, and since when.
 
-use client::{AdminError, FencingToken};
+use client::{AdminError, FencingToken, UserHistory};
 use std::net::IpAddr;
 
 /// What a program is recognised by.
@@ -40,10 +40,20 @@ pub const UNFENCE_ADVICE: &str = ". The service cannot tell this program from th
 
 /// Where the next service finds the fencing tokens of this one's users.
 pub trait TokenStore {
+    /// Whether tokens are kept for this kind of user.
+    fn covers(&self, user: &User) -> bool;
     /// What was kept for a user.
     fn get(&self, user: &User) -> Option<FencingToken>;
     /// The user has opened the image.
     fn keep(&self, user: &User, token: FencingToken);
     /// The user has closed it.
     fn forget(&self, user: &User);
+
+    /// Whether a user has had its image before.
+    fn history(&self, user: &User) -> UserHistory {
+        match self.get(user) {
+            None if self.covers(user) => UserHistory::New,
+            token => token.into(),
+        }
+    }
 }

@@ -184,8 +184,13 @@ impl Directory {
                 .map_err(|error| self.explain(&backend, name, error));
         }
         let mut kernel = open_kernel(store)?;
+        let refusal = if old.is_none() { self.refusal_of_new_device(&backend)? } else { None };
         let export = export::open(export::connect(socket)?, socket, name)
             .map_err(|error| self.explain(&backend, name, error.into()))?;
+        if let Some(source) = refusal.filter(|_| export.is_writable()) {
+            return Err(admin::Error::Admin { what: format!("use image '{name}'"), source }.into());
+        }
+
         self.check_name(&backend, name)?;
         self.refuse_fenced(store, &backend, name)?;
         let first = export.is_writable().then(|| self.first_hold(&backend)).transpose()?;

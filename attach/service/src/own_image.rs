@@ -3,7 +3,8 @@
 use crate::Error;
 use attach_devices::{CallError, IoThreads, OpenImage};
 use attach_nbd::tokens::why_refused;
-use drystone::{FencingToken, OpenMode};
+use client::UserHistory;
+use drystone::OpenMode;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -35,12 +36,12 @@ pub fn open(
     threads: &IoThreads,
     name: &str,
     mode: OpenMode,
-    token: Option<FencingToken>,
+    history: UserHistory,
     stop: &AtomicBool,
 ) -> Result<OpenImage, Error> {
-    threads.open(name, mode.for_name(name), token, stop).map_err(|error| {
+    threads.open(name, mode.for_name(name), history, stop).map_err(|error| {
         let stale = match &error {
-            CallError::Cluster(error) => token.and(why_refused(error)),
+            CallError::Cluster(error) => history.token().and(why_refused(error)),
             CallError::ThreadEnded | CallError::Stopping => None,
         };
         Error::refused(format!("use image '{name}'"), stale.unwrap_or_else(|| error.to_string()))

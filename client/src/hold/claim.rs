@@ -37,6 +37,8 @@ pub(crate) struct HoldClaim {
     pub unbroken_since: Option<HoldNumber>,
     /// See `FencingToken::with_boot_id`.
     pub former_boot: Option<u32>,
+    /// See `UserHistory::New`.
+    pub is_new_user: bool,
 }
 
 /// How the last holder is related to the handle that claims the image.
@@ -52,6 +54,8 @@ pub(super) struct Kinship {
     pub is_own_sign_of_life: bool,
     /// It may live even without a sign of life: see `grace`.
     pub has_grace: bool,
+    /// Its successor has had the time to reserve the image: see `ReservationWait`.
+    pub is_reservation_overdue: bool,
 }
 
 /// How a claim that is not refused goes on.
@@ -62,7 +66,7 @@ pub(super) enum ClaimRuling {
     Granted(HoldNumber),
     /// The handle is admitted as the successor of this hold.
     Admitted(Hold),
-    /// This holder may yet show that it lives.
+    /// This holder may yet show that it lives, or its successor may reserve the image.
     Undecided(Hold),
 }
 
@@ -107,14 +111,19 @@ impl HoldClaim {
         let is_next = is_admitted && records.is_admission_fresh();
         let is_reserved = records.is_reserved(hold);
         let is_present_user = self.unbroken_since.is_some() || kinship.is_own_sign_of_life;
+
+        // A source whose service has restarted may come back without a token.
+        let may_be_source = last.is_on(machine) && !hold.free && !self.is_new_user;
+        let defers_to_destination =
+            records.expects_destination(hold, now) && !(is_admitted || is_present_user || may_be_source);
+
         let must_yield = match self.purpose {
             HoldPurpose::TakeOver => true,
             // A reservation refuses only new users.
             _ if hold.free => is_present_user,
-            // A source whose service has restarted may come back without a token.
-            _ if is_reserved => is_present_user || last.is_on(machine),
+            _ if is_reserved => is_present_user || may_be_source,
             HoldPurpose::Succeed => is_next || kinship.is_predecessor || has_ended,
-            HoldPurpose::Take | HoldPurpose::Free => has_ended,
+            HoldPurpose::Take | HoldPurpose::Free => has_ended && !defers_to_destination,
         };
         let is_in_the_way = records.has_sign_of_life() && !must_yield;
 
@@ -130,8 +139,11 @@ impl HoldClaim {
             return Ok(ClaimRuling::Granted(hold.number));
         }
 
+        let awaits_holder = kinship.has_grace && !is_vacant;
+        let awaits_reservation = defers_to_destination && !kinship.is_reservation_overdue;
+
         // The hold that a rollback leaves is of no session.
-        if kinship.has_grace && !must_yield && !is_vacant && hold.session != SessionId(0) {
+        if (awaits_holder || awaits_reservation) && !must_yield && hold.session != SessionId(0) {
             return Ok(ClaimRuling::Undecided(last.hold));
         }
         Ok(ClaimRuling::Change(self.change(records, Some(&last), machine, now)))

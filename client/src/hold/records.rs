@@ -60,6 +60,26 @@ impl HoldRecords<'_> {
         if !hold.free && !self.is_reserved(hold) {
             return AdminError::held_by(hold);
         }
+        self.refusal_by_destination(hold)
+    }
+
+    /// The refusal of a new user whom the service on `machine` would take for the source of a migration.
+    pub fn refusal_of_new_user(
+        &self,
+        machine: &Machine,
+        now: WallMs,
+        has_ended: impl Fn(&str, u32) -> bool,
+    ) -> Option<AdminError> {
+        let hold = self.hold().ok()?.filter(|last| last.is_on(machine) && !last.hold.free)?.hold;
+        let is_served =
+            self.is_kept_alive_by(hold.session) && !has_ended(&hold.program.host, hold.program.pid);
+        let is_migrating = self.is_reserved(&hold) || self.expects_destination(&hold, now);
+
+        (is_migrating && !is_served && !self.admits(&machine.host, now))
+            .then(|| self.refusal_by_destination(&hold))
+    }
+
+    fn refusal_by_destination(&self, hold: &Hold) -> AdminError {
         let host = self.successor().map_or_else(|| "another host".to_owned(), |successor| successor.host);
         AdminError::Held {
             host,
@@ -111,6 +131,13 @@ impl HoldRecords<'_> {
     pub(super) fn admits(&self, host: &str, now: WallMs) -> bool {
         self.successor()
             .is_some_and(|next| next.host == host && (next.lasts_ms.is_some() || now.0 < next.until_ms))
+    }
+
+    /// Whether a host is admitted, and is not the one that has taken the image since.
+    pub(super) fn expects_destination(&self, hold: &Hold, now: WallMs) -> bool {
+        self.successor().is_some_and(|next| {
+            self.admits(&next.host, now) && (next.host != hold.program.host || self.is_admission_fresh())
+        })
     }
 
     /// Whether nobody has taken the image since the admission was written.

@@ -3,15 +3,35 @@
 //! The successor cannot simply take it: the source may only be reconnecting, or be a successor itself. So it *reserves* the image, by
 //! a sign of life under the last hold. That refuses new users, and leaves open who of the present ones writes first.
 //! A source that was only silent replaces the reservation with its own sign of life.
+//!
+//! A reservation follows the source's end by two round trips. So while a destination is admitted, new users wait for it.
 
+use super::lease::LEASE_MS;
 use super::records::{cancel_reservation, revive};
 use crate::context::ClientContext;
 use crate::control::{CallId, CallResult};
 use crate::fence::HoldGrant;
 use crate::image::OpenImage;
-use reactor::Env;
+use reactor::{Env, Mono};
 use std::collections::BTreeMap;
 use wire::{ImageId, Revision};
+
+/// A claim's wait for a reservation. A destination that is silent for a whole lease counts as dead, as a holder does.
+#[derive(Default)]
+pub(super) struct ReservationWait {
+    end: Option<Mono>,
+}
+
+impl ReservationWait {
+    /// Starts the wait, unless it is running. A third of the claim's timeout is left for taking the image.
+    pub(super) fn start(&mut self, now: Mono, timeout_ms: u64) {
+        self.end.get_or_insert(now.plus_ms(LEASE_MS.min(timeout_ms / 3 * 2)));
+    }
+
+    pub(super) fn is_over(&self, now: Mono) -> bool {
+        self.end.is_some_and(|end| now >= end)
+    }
+}
 
 #[derive(Default)]
 pub(super) struct Reservations {

@@ -440,6 +440,9 @@ impl FakeCluster {
                 };
                 vec![part(items, true), part(half, false)]
             }
+            ControlMsg::Stats { json } if serde_json::from_str::<placement::Introduction>(&json).is_ok() => {
+                Vec::new()
+            }
             ControlMsg::Stats { json } => {
                 let report: placement::stalls::StallReport =
                     serde_json::from_str(&json).expect("a report of stalls");

@@ -10,7 +10,7 @@ use super::export::Export;
 use crate::Error;
 use crate::device::{self, Backend, Device};
 use crate::error::MapError;
-use crate::own_image::boot_id;
+use crate::own_image::{boot_id, has_ended};
 use crate::record::Store;
 use attach_nbd::problem::Problem;
 use attach_nbd::proto::{self, Command, Request};
@@ -36,6 +36,15 @@ impl Directory {
         let id = backend.image()?;
         let items = self.cluster.range(&key::hold(id)).ok()?;
         HoldRecords { id, items: &items }.parse_refusal(text)
+    }
+
+    /// Why a new device must not write to an image that is migrating from this host. The attach service cannot tell it from a device
+    /// that reconnects. Ask before opening, which would replace the reservation.
+    pub(super) fn refusal_of_new_device(&mut self, backend: &Backend) -> Result<Option<AdminError>, Error> {
+        let Some(id) = backend.image() else { return Ok(None) };
+        let items = self.cluster.range(&key::hold(id))?;
+        let machine = Machine { host: host_name(), boot_id: boot_id() };
+        Ok(HoldRecords { id, items: &items }.refusal_of_new_user(&machine, WallMs(wall_ms()), has_ended()))
     }
 
     /// What to note for a device whose image has just been opened. The destination of a migration has yet to get its number.

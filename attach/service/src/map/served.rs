@@ -14,6 +14,7 @@ use crate::{Error, own_image};
 use admin::cluster::Cluster;
 use attach_devices::OpenImage;
 use attach_devices::ublk::{Control, DEPTH, Served, State, UblkError};
+use client::UserHistory;
 use drystone::{NodeAddresses, OpenMode};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -309,7 +310,9 @@ impl Order {
 
     fn open_as(&self, served: &Served, mode: OpenMode) -> Result<OpenImage, Error> {
         let name = &self.record.image;
-        let image = own_image::open(&self.pool.io, name, mode, None, &served.stop)?;
+        let history =
+            if device::find(&self.backend).is_some() { UserHistory::Unknown } else { UserHistory::New };
+        let image = own_image::open(&self.pool.io, name, mode, history, &served.stop)?;
 
         // The name may be another image's by now.
         if Backend::of(self.cluster, image.info.id).at(image.snapshot) == self.backend {

@@ -159,8 +159,8 @@ impl Setup {
         let pid = net_tcp::peer_process(&stream);
         let origin = pid.map_or(Origin::Address(Ipv4Addr::UNSPECIFIED.into()), Origin::Process);
         let user = User { origin, image: name.to_owned() };
-        let token = self.tokens.get(&user);
-        let opened = own_image::open(&self.threads, name, OpenMode::Exclusive, token, &self.stop);
+        let history = self.tokens.history(&user);
+        let opened = own_image::open(&self.threads, name, OpenMode::Exclusive, history, &self.stop);
         match opened.and_then(|image| Ok((serial(&image, name)?, image))) {
             Ok((serial, image)) => {
                 tracing::info!(name, "a virtual machine uses it");
@@ -176,7 +176,7 @@ impl Setup {
                 }
             }
             Err(error) => {
-                let advice = if pid.is_none() && token.is_some() { UNFENCE_ADVICE } else { "" };
+                let advice = if pid.is_none() && history.token().is_some() { UNFENCE_ADVICE } else { "" };
                 tracing::warn!("a virtual machine is refused: {error}{advice}");
             }
         }

@@ -87,10 +87,6 @@ impl TokenFiles {
         if self.is_durable(user) { &self.fence_dir_link } else { &self.folder }
     }
 
-    fn covers(&self, user: &User) -> bool {
-        self.fence_addresses || matches!(user.origin, Origin::Process(_))
-    }
-
     /// The files of an image's users that are known only by their addresses. It is an error if there are none.
     pub fn of_addresses(&self, image: &str) -> Result<Vec<PathBuf>, Error> {
         let mut files = Vec::new();
@@ -161,6 +157,10 @@ impl TokenFiles {
 }
 
 impl TokenStore for TokenFiles {
+    fn covers(&self, user: &User) -> bool {
+        self.fence_addresses || matches!(user.origin, Origin::Process(_))
+    }
+
     fn get(&self, user: &User) -> Option<FencingToken> {
         if !self.covers(user) {
             return None;

@@ -261,6 +261,9 @@ fn a_destination_keeps_others_out_when_its_source_has_not_released_the_image() {
     here.end();
     assert_reserved();
     here.replace(&cluster);
+    let newcomer =
+        Command::new("qemu-io").args(["-f", "raw", "-c", "write 0 4k", &here.uri("i")]).output().unwrap();
+    assert!(testbed_system::said(&newcomer).contains("the destination of a migration"), "{newcomer:?}");
     let _source = connect(&here.socket, "i").expect("the source may return");
 
     here.child.kill().unwrap();
