@@ -68,6 +68,8 @@ pub const REQUESTS_MAX: usize = 256;
 pub const REQUEST_DEADLINE_MS: u64 = 5_000;
 /// Ticks between two attempts of a request at the same leader.
 pub const RETRY_TICKS: u64 = 6;
+/// Ticks for which the confirmation of a read still counts: as long as its request lasts.
+pub const ROUND_TICKS_MAX: u64 = REQUEST_DEADLINE_MS / META_TICK_MS;
 /// Proposals of a leader that are not applied yet: bounds the scan that evaluates a transaction.
 pub const PROPOSALS_MAX: usize = 512;
 /// Renewals and reads waiting for one leadership confirmation, over all groups.

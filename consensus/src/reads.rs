@@ -4,8 +4,9 @@
 //!
 //! - Nothing joins a round that has begun, so the proof is always younger than the request.
 //! - A round is confirmed at most once, and only by the context that this session gave it.
+//! - A round that is overdue is repeated, and its own proof still counts. Otherwise a slow group would never finish one.
 
-use crate::bounds::{CONFIRM_MAX, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RETRY_TICKS};
+use crate::bounds::{CONFIRM_MAX, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RETRY_TICKS, ROUND_TICKS_MAX};
 use crate::codec::RequestId;
 use crate::kv::{Kv, key_value};
 use crate::requests::{RequestStage, Requests};
@@ -55,9 +56,9 @@ impl ReadRound {
     }
 
     /// Has the reads start over. Renewals and fills are repeated by their origins.
-    fn abort(&self, requests: &mut Requests) {
+    fn repeat(&self, requests: &mut Requests) {
         for seq in &self.ranges {
-            requests.set_stage(*seq, RequestStage::Idle);
+            requests.set_stage_unless_confirmed(*seq, RequestStage::Idle);
         }
     }
 }
@@ -68,11 +69,19 @@ pub struct ReadRounds {
     last_number: u64,
     next: ReadRound,
     in_flight: BTreeMap<u64, ReadRound>,
+    /// The rounds that have been repeated. They hold at most `CONFIRM_MAX` requests, and take no room from new ones.
+    overdue: BTreeMap<u64, ReadRound>,
 }
 
 impl ReadRounds {
     pub fn new(session: u64) -> Self {
-        Self { session, last_number: 0, next: ReadRound::default(), in_flight: BTreeMap::new() }
+        Self {
+            session,
+            last_number: 0,
+            next: ReadRound::default(),
+            in_flight: BTreeMap::new(),
+            overdue: BTreeMap::new(),
+        }
     }
 
     pub fn has_room(&self) -> bool {
@@ -120,24 +129,38 @@ impl ReadRounds {
         if context.len() != CONTEXT_BYTES || CONTEXT_SESSION.get(context) != self.session {
             return None;
         }
-        self.in_flight.remove(&CONTEXT_ROUND.get(context))
+
+        let number = CONTEXT_ROUND.get(context);
+        self.in_flight.remove(&number).or_else(|| self.overdue.remove(&number))
     }
 
-    /// Gives up the rounds that have got no answer.
+    /// Repeats the rounds that have got no answer, and gives up the oldest.
     pub fn expire(&mut self, tick: u64, requests: &mut Requests) {
+        self.overdue.retain(|_, round| tick.saturating_sub(round.started_at) < ROUND_TICKS_MAX);
+        let mut kept: usize = self.overdue.values().map(ReadRound::request_count).sum();
+
         while let Some(oldest) = self.in_flight.first_entry()
             && tick.saturating_sub(oldest.get().started_at) >= RETRY_TICKS
         {
-            oldest.remove().abort(requests);
+            let (number, mut round) = oldest.remove_entry();
+            round.repeat(requests);
+            // A late grant would restart a fill that has begun since.
+            round.fills.clear();
+
+            kept += round.request_count();
+            if kept <= CONFIRM_MAX {
+                self.overdue.insert(number, round);
+            }
         }
     }
 
     /// Gives up all rounds, because the leader has changed.
     pub fn abort_all(&mut self, requests: &mut Requests) {
         for round in std::mem::take(&mut self.in_flight).values() {
-            round.abort(requests);
+            round.repeat(requests);
         }
-        std::mem::take(&mut self.next).abort(requests);
+        std::mem::take(&mut self.next).repeat(requests);
+        self.overdue.clear();
     }
 }
 

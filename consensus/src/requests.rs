@@ -109,6 +109,14 @@ impl Requests {
         }
     }
 
+    /// A read may be part of several rounds. The first confirmation stands, whatever becomes of the others.
+    pub fn set_stage_unless_confirmed(&mut self, seq: u64, stage: RequestStage) {
+        let present = self.pending.get(&seq).map(|pending| pending.stage);
+        if !matches!(present, Some(RequestStage::Confirmed { .. })) {
+            self.set_stage(seq, stage);
+        }
+    }
+
     /// Answers a request. Retries can bring further answers, which are ignored.
     pub fn complete(&mut self, seq: u64, reply: MetaReply) {
         if let Some(pending) = self.pending.remove(&seq) {

@@ -165,7 +165,7 @@ impl Running {
         // The round may have timed out.
         let Some(round) = self.reads.confirm(context) else { return };
         for seq in round.ranges {
-            ctx.requests.set_stage(seq, RequestStage::Confirmed { index });
+            ctx.requests.set_stage_unless_confirmed(seq, RequestStage::Confirmed { index });
         }
         for fill in round.fills {
             self.grant_fill(ctx, fill);
