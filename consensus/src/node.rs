@@ -447,6 +447,11 @@ impl MetaNode {
         self.running().map_or(Vec::new(), |running| running.members().all())
     }
 
+    /// The members without the learners.
+    pub fn voters(&self) -> Vec<NodeId> {
+        self.running().map_or(Vec::new(), |running| running.members().all_voters())
+    }
+
     /// Who votes, as far as this node knows.
     pub fn latest_voters(&self) -> Option<KnownVoters> {
         match &self.phase {

@@ -63,7 +63,7 @@ impl Resignation {
         }
 
         // Any voter is better than one that cannot apply what is committed.
-        let voters = own.members();
+        let voters = own.voters();
         let mut candidates = sound_successors(view, &voters);
         candidates.retain(|voter| *voter != node);
         if is_disk_lagging && (candidates.is_empty() || self.retry.failures() > 0) {
