@@ -88,6 +88,8 @@ pub struct Uplink {
     meta: MetaClient,
     /// When the voter last brought something of the snapshot, or was to begin.
     snapshot_at: Mono,
+    /// When the voter last answered a read, which shows that it has a leader and applies changes.
+    read_at: Mono,
     waiting: VecDeque<WaitingRequest>,
     /// Requests that were sent, and that no voter has answered.
     sent: BTreeMap<u64, Hedging>,
@@ -128,6 +130,7 @@ impl Uplink {
             link: Link::new(*voters.get(at)?),
             meta: MetaClient::new(newest),
             snapshot_at: Mono(0),
+            read_at: Mono(0),
             waiting: VecDeque::new(),
             sent: BTreeMap::new(),
             trying_since: None,
@@ -235,14 +238,22 @@ impl Uplink {
     }
 
     fn has_timed_out(&self, now: Mono) -> bool {
-        // A request that is in flight but no longer in `sent` has been answered by the hedge.
-        let timeout_ms =
-            |ticket| if self.sent.contains_key(&ticket) { REQUEST_TIMEOUT_MS } else { HEDGED_TIMEOUT_MS };
+        self.meta.in_flight().any(|(ticket, sent)| now > self.deadline(ticket, sent))
+    }
 
+    fn deadline(&self, ticket: u64, sent: Mono) -> Mono {
         // Replies queue behind a snapshot, which would never complete if that counted.
-        self.meta
-            .in_flight()
-            .any(|(ticket, sent)| now > sent.max(self.snapshot_at).plus_ms(timeout_ms(ticket)))
+        let since = sent.max(self.snapshot_at);
+
+        match self.sent.get(&ticket) {
+            // A hedge has answered it.
+            None => since.plus_ms(HEDGED_TIMEOUT_MS),
+            Some(Hedging::Allowed(_)) => since.plus_ms(REQUEST_TIMEOUT_MS),
+            // While reads pass, a change waits for the group's disks, as it would at any other voter.
+            Some(Hedging::Forbidden) => {
+                self.read_at.clamp(since, since.plus_ms(WAITING_MS)).plus_ms(REQUEST_TIMEOUT_MS)
+            }
+        }
     }
 
     /// Whether the followed node sends no snapshot, or is no voter and has sent what it knows.
@@ -259,7 +270,7 @@ impl Uplink {
 
     /// Whether the voter keeps this node waiting for what needs no disk. A transaction may take longer, and all voters
     /// would be as slow then.
-    fn is_late(&self, now: Mono) -> bool {
+    pub fn is_late(&self, now: Mono) -> bool {
         let needs_disk = |ticket| matches!(self.sent.get(&ticket), Some(Hedging::Forbidden));
         self.meta.in_flight().any(|(ticket, sent)| now > sent.plus_ms(HEDGE_AFTER_MS) && !needs_disk(ticket))
     }
@@ -411,8 +422,10 @@ impl Uplink {
     }
 
     fn on_message(&mut self, env: &mut dyn Env, msg: ControlMsg) {
-        if matches!(msg, ControlMsg::Snapshot { .. }) {
-            self.events.push(UplinkEvent::Progress);
+        match msg {
+            ControlMsg::Snapshot { .. } => self.events.push(UplinkEvent::Progress),
+            ControlMsg::MetaReply { reply: MetaReply::Range { .. }, .. } => self.read_at = env.now(),
+            _ => {}
         }
 
         match self.meta.take(msg) {
