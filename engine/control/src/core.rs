@@ -233,6 +233,11 @@ impl ControlCore {
         &self.view
     }
 
+    /// Whether this node follows another voter although its own votes.
+    pub fn is_on_detour(&self) -> bool {
+        self.detour.is_active()
+    }
+
     pub(crate) fn identity(&self, now: Mono) -> NodeIdentity {
         NodeIdentity {
             cluster: self.config.cluster,
@@ -336,9 +341,18 @@ impl ControlCore {
         if let Some(node) = self.meta_node_mut() {
             node.on_tick(env);
         }
-        self.detour.on_tick(env, self.spare.as_deref_mut());
-        self.hedge_own_voter(env);
+        self.tick_detour(env);
         self.prune_links(env);
+    }
+
+    fn tick_detour(&mut self, env: &mut dyn Env) {
+        let is_route_late = matches!(&self.meta, MetaRoute::Remote(uplink) if uplink.is_late(env.now()));
+        self.detour.on_tick(env, self.spare.as_deref_mut(), is_route_late);
+
+        self.hedge_own_voter(env);
+        if let MetaRoute::Voter(own) = &self.meta {
+            self.detour.probe_faster_voters(env, own, &self.links);
+        }
     }
 
     fn tick_probes(&mut self, env: &mut dyn Env) {

@@ -1,10 +1,11 @@
 //! A voter's way to the store while its own replica is none: its link to the leader is cut, or its disk stalls.
 //!
 //! The registrar's requests show that. Those that are late are *hedged* over the links to the other voters, which keeps the lease.
-//! If another voter has answered one and the node's own still does not, the node takes a *detour*: it follows that voter as a plain
-//! node would (`voters`). Its own goes on voting, and is probed with reads. An election starts no detour, as nobody answers then.
+//! A voter that answers first is probed with reads. If it answers one after the other while the node's own still owes the request,
+//! the node takes a *detour*: it follows that voter as a plain node would (`voters`). Its own goes on voting, and is probed in turn.
 //!
-//! Time is counted in ticks, so that a loop that was held up blames nobody.
+//! A detour cuts off the transactions in flight. So the node's own voter is only ever judged against another, and neither an election
+//! nor a general overload starts one. Time is counted in ticks, so that a loop that was held up blames nobody.
 //!
 //! # Invariants
 //!
@@ -24,6 +25,8 @@ use wire::control::{ControlMsg, MetaReply, MetaRequest};
 
 /// By how much another voter has to be faster, in milliseconds: more than a request waits for its repetition after an election.
 const DETOUR_AFTER_MS: u64 = 450;
+/// The most that one probe adds to a voter's lead, in milliseconds. A longer wait may have held up the node's own voter too.
+const LEAD_PER_PROBE_MS: u64 = 100;
 /// How long all probes must be answered in time before a detour ends. It doubles with each detour, as each costs a snapshot.
 const PROBATION: Backoff = Backoff { min_ms: 2_000, max_ms: 60_000 };
 /// Earlier detours are forgotten after this long without one, in milliseconds.
@@ -34,7 +37,10 @@ const PROBE_TICKET: u64 = 0;
 #[derive(Clone, Copy)]
 struct HedgedAnswer {
     by: NodeId,
+    /// When that voter last answered: the request, or a probe.
     at_ms: u64,
+    /// For how long it has gone on answering.
+    lead_ms: u64,
 }
 
 struct WatchedRequest {
@@ -51,12 +57,18 @@ pub(crate) struct Detour {
     /// The sum of the ticks.
     clock_ms: u64,
     watched: BTreeMap<u64, WatchedRequest>,
+    /// The other voters that have yet to answer a probe.
+    probed: BTreeSet<NodeId>,
     is_active: bool,
     probe_sent_ms: Option<u64>,
     /// Since when all probes have been answered in time.
     sound_since_ms: Option<u64>,
     earlier_detours: u32,
     ended_ms: u64,
+}
+
+fn probe() -> MetaRequest {
+    MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 }
 }
 
 impl Detour {
@@ -80,9 +92,11 @@ impl Detour {
         self.clock_ms >= sent_ms + HEDGE_AFTER_MS
     }
 
-    /// Whether the node's own voter keeps the registrar waiting.
-    pub(crate) fn needs_hedging(&self) -> bool {
-        self.watched.values().any(|watched| self.is_late(watched.sent_ms))
+    /// Whether the node's own voter keeps the registrar waiting, and another might not.
+    pub(crate) fn needs_hedging(&self, own: &MetaNode) -> bool {
+        // The others would only pass a leader's requests back to it, which adds to its load.
+        let waits_for_quorum = own.is_serving() && own.disk_pace() == DiskPace::Idle;
+        !waits_for_quorum && self.watched.values().any(|watched| self.is_late(watched.sent_ms))
     }
 
     /// Sends another voter the unanswered requests that it does not have.
@@ -99,8 +113,38 @@ impl Detour {
         }
     }
 
+    /// Keeps one probe in flight to each voter that is ahead of the node's own.
+    pub(crate) fn probe_faster_voters(&mut self, env: &mut dyn Env, own: &MetaNode, links: &[Link]) {
+        let before = std::mem::take(&mut self.probed);
+        for link in links.iter().filter(|link| link.is_up()) {
+            let peer = link.peer();
+            let is_ahead = self.missed_answers(own).any(|answer| answer.by == peer);
+            let mut send = || link.send(env, &ControlMsg::Meta { ticket: PROBE_TICKET, request: probe() });
+            if before.contains(&peer) || (is_ahead && send()) {
+                self.probed.insert(peer);
+            }
+        }
+    }
+
+    fn on_probe_reply(&mut self, by: NodeId, reply: &MetaReply) {
+        if !self.probed.remove(&by) || !matches!(reply, MetaReply::Range { .. }) {
+            return;
+        }
+
+        let answers = self.watched.values_mut().filter_map(|watched| watched.answer.as_mut());
+        for answer in answers.filter(|answer| answer.by == by) {
+            answer.lead_ms += (self.clock_ms - answer.at_ms).min(LEAD_PER_PROBE_MS);
+            answer.at_ms = self.clock_ms;
+        }
+    }
+
     /// Takes another voter's reply. Returns whether the requester is to get it.
     pub(crate) fn on_hedged_reply(&mut self, by: NodeId, ticket: u64, reply: &MetaReply) -> bool {
+        if ticket == PROBE_TICKET {
+            self.on_probe_reply(by, reply);
+            return false;
+        }
+
         let Some(watched) = self.watched.get_mut(&ticket).filter(|watched| watched.answer.is_none()) else {
             return false;
         };
@@ -109,7 +153,7 @@ impl Detour {
             return false;
         }
 
-        watched.answer = Some(HedgedAnswer { by, at_ms: self.clock_ms });
+        watched.answer = Some(HedgedAnswer { by, at_ms: self.clock_ms, lead_ms: 0 });
         watched.is_renewal
     }
 
@@ -137,13 +181,13 @@ impl Detour {
 
     /// The voter to follow, if a detour is due. A leader hands over first (`resignation`).
     pub(crate) fn due_via(&self, own: &MetaNode) -> Option<NodeId> {
-        let overdue =
-            self.missed_answers(own).find(|answer| self.clock_ms >= answer.at_ms + DETOUR_AFTER_MS)?;
+        let overdue = self.missed_answers(own).find(|answer| answer.lead_ms >= DETOUR_AFTER_MS)?;
         (own.standing() == Standing::Voter && !own.is_serving()).then_some(overdue.by)
     }
 
     pub(crate) fn begin(&mut self) {
         self.is_active = true;
+        self.probed.clear();
         self.sound_since_ms = None;
         if self.clock_ms >= self.ended_ms + FORGET_MS {
             self.earlier_detours = 0;
@@ -171,21 +215,18 @@ impl Detour {
             .is_some_and(|since| self.clock_ms >= since + PROBATION.pause_ms(self.earlier_detours))
     }
 
-    /// `spare` is the node's own voter, while it is not the route.
-    pub(crate) fn on_tick(&mut self, env: &mut dyn Env, spare: Option<&mut MetaNode>) {
+    /// `spare` is the node's own voter, while it is not the route. It may be late while the route is late too.
+    pub(crate) fn on_tick(&mut self, env: &mut dyn Env, spare: Option<&mut MetaNode>, is_route_late: bool) {
         self.clock_ms += TICK_MS;
         let Some(own) = spare.filter(|_| self.is_active) else { return };
 
         match self.probe_sent_ms {
             None if own.standing() == Standing::Voter => {
                 self.probe_sent_ms = Some(self.clock_ms);
-                own.submit(
-                    env,
-                    PROBE_TICKET,
-                    MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 },
-                );
+                own.submit(env, PROBE_TICKET, probe());
             }
-            Some(sent_ms) if !self.is_late(sent_ms) || own.disk_pace() == DiskPace::Writing => {}
+            Some(sent_ms)
+                if !self.is_late(sent_ms) || is_route_late || own.disk_pace() == DiskPace::Writing => {}
             _ => self.sound_since_ms = None,
         }
     }

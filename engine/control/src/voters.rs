@@ -254,7 +254,7 @@ impl ControlCore {
     /// Asks the other voters too, while the node's own keeps the registrar waiting.
     pub(crate) fn hedge_own_voter(&mut self, env: &mut dyn Env) {
         let MetaRoute::Voter(own) = &self.meta else { return };
-        if !self.detour.needs_hedging() || own.standing() != Standing::Voter {
+        if !self.detour.needs_hedging(own) || own.standing() != Standing::Voter {
             return;
         }
 
@@ -263,10 +263,10 @@ impl ControlCore {
             return;
         }
 
-        for member in own.members() {
+        for voter in own.voters() {
             // A follower may have had no reason to connect to another.
-            self.link_to(member);
-            if let Some(link) = self.links.iter().find(|link| link.peer() == member) {
+            self.link_to(voter);
+            if let Some(link) = self.links.iter().find(|link| link.peer() == voter) {
                 self.detour.hedge(env, link);
             }
         }
@@ -390,7 +390,11 @@ impl ControlCore {
 
     fn enter_group(&mut self, env: &mut dyn Env) {
         let Some(mut node) = self.spare.take().or_bug() else { return };
-        tracing::info!(node = %self.config.node, "this node is a metadata voter from now on");
+        if self.detour.is_active() {
+            tracing::info!(node = %self.config.node, "this node follows its own voter again");
+        } else {
+            tracing::info!(node = %self.config.node, "this node is a metadata voter from now on");
+        }
         self.detour.end();
 
         let items: Vec<KeyValue> = node
