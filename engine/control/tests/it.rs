@@ -11,4 +11,5 @@ mod disks;
 mod fence;
 mod half_faults;
 mod layout;
+mod overload;
 mod rig;

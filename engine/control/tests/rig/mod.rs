@@ -30,6 +30,17 @@ struct End {
     peer: ConnId,
 }
 
+/// A host whose CPU and root disk are overloaded. Each wait is drawn anew, and most are far shorter than the longest.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Overload {
+    /// The longest wait for the next time slice.
+    pub cpu_wait_ms: u64,
+    pub time_slice_ms: u64,
+    pub disk_wait_ms: u64,
+    /// The longest wait of a frame for the kernel.
+    pub send_wait_ms: u64,
+}
+
 #[derive(Default)]
 struct Shared {
     now: u64,
@@ -49,9 +60,10 @@ struct Shared {
     stuck: BTreeSet<ConnId>,
     /// What each connection brings to a node, in bytes a millisecond.
     throttled: BTreeMap<usize, u64>,
-    /// When such a connection has delivered all that was sent.
+    /// When a connection has delivered all that was sent.
     busy_until: BTreeMap<ConnId, u64>,
     disk_ns: BTreeMap<usize, u64>,
+    overloads: BTreeMap<usize, Overload>,
     /// Every attempt to connect: when, in ms, and to whom.
     dialled: Vec<(u64, SocketAddr)>,
     /// By how much wall clocks are wrong, in milliseconds.
@@ -80,6 +92,21 @@ pub struct RigEnv {
     shared: Rc<RefCell<Shared>>,
     random: u64,
     arena: Arena,
+}
+
+impl RigEnv {
+    fn overload(&self) -> Overload {
+        self.shared.borrow().overloads.get(&self.me).copied().unwrap_or_default()
+    }
+
+    /// A quarter of the longest wait on average.
+    fn draw_wait_ns(&mut self, longest_ms: u64) -> u64 {
+        if longest_ms == 0 {
+            return 0;
+        }
+        let thousandths = self.random() % 1_000;
+        longest_ms * thousandths.pow(3) / 1_000
+    }
 }
 
 impl Clock for RigEnv {
@@ -116,6 +143,7 @@ impl reactor::Disk for RigEnv {
         Some(DiskInfo { size_bytes: DISK_BYTES as u64, write_through: true, discard_bytes: 0 })
     }
     fn submit(&mut self, disk: DiskIndex, mut op: DiskOp, token: Token) -> Result<(), (Full, DiskOp)> {
+        let wait_ns = self.draw_wait_ns(self.overload().disk_wait_ms);
         let mut shared = self.shared.borrow_mut();
         let bytes = shared.disks.entry(self.me).or_insert_with(|| vec![0; DISK_BYTES]);
         match &mut op {
@@ -133,7 +161,7 @@ impl reactor::Disk for RigEnv {
             }
             DiskOp::ReadParts { .. } | DiskOp::Flush | DiskOp::Discard { .. } => {}
         }
-        let delay = shared.disk_ns.get(&self.me).copied().unwrap_or(DISK_NS);
+        let delay = shared.disk_ns.get(&self.me).copied().unwrap_or(DISK_NS) + wait_ns;
         shared.at(delay, self.me, Event::DiskDone { disk, token, result: Ok(()), op });
         Ok(())
     }
@@ -179,6 +207,7 @@ impl Net for RigEnv {
     }
     fn send(&mut self, conn: ConnId, frame: Frame) -> Result<(), Full> {
         assert_eq!(frame.header.payload_len as usize, frame.payload.as_ref().map_or(0, IoBuf::len));
+        let wait_ns = self.draw_wait_ns(self.overload().send_wait_ms);
         let mut shared = self.shared.borrow_mut();
         let Some(peer) = shared.conns.get(&conn).map(|end| end.peer) else { return Ok(()) };
         let Some(owner) = shared.conns.get(&peer).map(|end| end.owner) else { return Ok(()) };
@@ -188,13 +217,12 @@ impl Net for RigEnv {
             shared.stuck.insert(conn);
         }
 
-        let mut delay = NET_NS;
-        if let Some(rate) = shared.throttled.get(&owner).copied() {
-            let now = shared.now;
-            let until = shared.busy_until.entry(conn).or_default();
-            *until = now.max(*until) + u64::from(frame.header.payload_len) * MS / rate;
-            delay += *until - now;
-        }
+        let now = shared.now;
+        let rate = shared.throttled.get(&owner);
+        let transfer_ns = rate.map_or(0, |rate| u64::from(frame.header.payload_len) * MS / rate);
+        let until = shared.busy_until.entry(conn).or_default();
+        *until = (now + wait_ns).max(*until) + transfer_ns;
+        let delay = NET_NS + *until - now;
 
         if !shared.cut.contains(&owner) && !shared.cut.contains(&self.me) && !shared.stuck.contains(&conn) {
             shared.at(delay, owner, Event::Frame { conn: peer, frame });
@@ -235,6 +263,8 @@ struct Party {
     env: RigEnv,
     service: Option<ControlCore>,
     inbox: Vec<Event>,
+    /// When its latest time slice begins.
+    scheduled_at: u64,
     status: Arc<ControlStatus>,
 }
 
@@ -310,7 +340,7 @@ impl Rig {
         let me = self.parties.len();
         let arena = Arena::new(4 << 20).unwrap();
         let env = RigEnv { me, shared: self.shared.clone(), random: me as u64 * 7919 + 1, arena };
-        self.parties.push(Party { env, service, inbox: Vec::new(), status });
+        self.parties.push(Party { env, service, inbox: Vec::new(), scheduled_at: 0, status });
         me
     }
 
@@ -401,6 +431,13 @@ impl Rig {
         self.parties[node].status.get()
     }
 
+    /// The node's file of secrets is written, if the control core has asked for that.
+    pub fn keep_secrets(&self, node: usize) {
+        if let Some(secrets) = self.status(node).secrets {
+            self.parties[node].status.kept_secrets(&secrets);
+        }
+    }
+
     pub fn core(&self, node: usize) -> &ControlCore {
         self.parties[node].service.as_ref().unwrap()
     }
@@ -460,20 +497,34 @@ impl Rig {
         self.shared.borrow_mut().throttled.insert(node, bytes_per_ms);
     }
 
+    pub fn overload(&mut self, node: usize, overload: Overload) {
+        self.shared.borrow_mut().overloads.insert(node, overload);
+    }
+
     /// Delivers the next event; false when there is none before `until`.
     fn step(&mut self, until: u64) -> bool {
-        let (to, event) = {
+        let (seq, (to, event)) = {
             let mut shared = self.shared.borrow_mut();
             let Some(entry) = shared.queue.first_entry() else { return false };
-            let (at, _) = *entry.key();
+            let (at, seq) = *entry.key();
             if at > until {
                 return false;
             }
             let next = entry.remove();
             shared.now = shared.now.max(at);
-            next
+            (seq, next)
         };
-        let Party { env, service, inbox, .. } = &mut self.parties[to];
+        let Party { env, service, inbox, scheduled_at, .. } = &mut self.parties[to];
+        let now = env.now().0;
+        if now > *scheduled_at + env.overload().time_slice_ms * MS {
+            *scheduled_at = now + env.draw_wait_ns(env.overload().cpu_wait_ms);
+        }
+        if now < *scheduled_at {
+            // The event keeps its number, and so its place among the frames of its connection.
+            self.shared.borrow_mut().queue.insert((*scheduled_at, seq), (to, event));
+            return true;
+        }
+
         match service {
             Some(service) => {
                 service.event(env, event);
