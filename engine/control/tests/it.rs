@@ -13,3 +13,4 @@ mod half_faults;
 mod layout;
 mod overload;
 mod rig;
+mod secrets;

@@ -206,6 +206,45 @@ mod tests {
     use crate::backup::disks::tests::sample;
     use crate::backup::rotation::FILES_KEPT;
     use std::os::unix::fs::PermissionsExt;
+    use std::time::Duration;
+    use support_os::deadline::poll_until;
+    use wire::Revision;
+    use wire::control::KeyValue;
+
+    fn copy_at(revision: Revision) -> Arc<MetaCopy> {
+        let own =
+            serde_json::json!({"id": 1, "host": "a", "control": "127.0.0.1:1", "cores": [], "disks": []});
+        let keys = sample().keys.into_iter().chain([(key::node(NodeId(1)), own.to_string())]);
+        let items = keys.map(|(key, value)| KeyValue { key, value, mod_revision: revision, lease: None });
+        Arc::new(MetaCopy { revision, items: items.collect() })
+    }
+
+    #[test]
+    fn copies_are_confirmed_while_the_daily_file_hangs() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut keeper = Keeper::new(NodeId(1), dir.path(), OpenedAt::default());
+        let status = ControlStatus::default();
+
+        // The rotation reads the older files, and a FIFO blocks it as a stalled disk would.
+        let older = keeper.dir.join("metadata-1.json");
+        std::fs::create_dir(&keeper.dir).unwrap();
+        rustix::fs::mkfifoat(rustix::fs::CWD, &older, rustix::fs::Mode::RWXU).unwrap();
+
+        for revision in [Revision(5), Revision(6)] {
+            keeper.start_packing(copy_at(revision));
+            let is_kept = poll_until(Duration::from_secs(60), Duration::from_millis(1), || {
+                keeper.look(&status);
+                status.get().kept == revision
+            });
+            assert!(is_kept, "revision {revision} waits for the daily file");
+        }
+
+        let filing = keeper.filing.unwrap();
+        assert!(!filing.is_finished());
+        std::fs::write(&older, "").unwrap();
+        filing.join().unwrap();
+        assert_eq!(files(&keeper.dir).len(), 2);
+    }
 
     #[test]
     fn there_is_one_file_a_day_and_two_weeks_of_them() {
