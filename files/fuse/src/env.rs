@@ -79,7 +79,7 @@ impl MountEnv for FuseEnv {
         file: Handle,
         notification: Notification,
         guard: NotificationGuard,
-    ) -> std::io::Result<()> {
+    ) -> std::io::Result<NotificationGuard> {
         self.notifications.send(&self.gateway, self.nodes.node(file), notification, guard).await
     }
 

@@ -24,8 +24,6 @@ fn deliver(notification: Notification, notifier: &Notifier, node: INodeNo) -> io
             notifier.inval_inode(node, offset as i64, len.into())
         }
         Notification::Extend { last_offset, last_byte } => {
-            // The old last page is padded with zeroes, so it must be gone before the size covers them.
-            notifier.inval_inode(node, 0, TO_THE_END)?;
             notifier.store(node, last_offset, &[last_byte])?;
             // The byte may have been overwritten since it was read.
             notifier.inval_inode(node, last_offset as i64, TO_THE_END)
@@ -67,7 +65,7 @@ impl Notifications {
         node: INodeNo,
         notification: Notification,
         guard: NotificationGuard,
-    ) -> io::Result<()> {
+    ) -> io::Result<NotificationGuard> {
         let notifier = self.0.borrow().clone().ok_or(io::ErrorKind::NotConnected)?;
         let poster = gateway.poster();
         let (sender, receiver) = oneshot::channel();
@@ -81,7 +79,7 @@ impl Notifications {
         };
         spawn_thread("notify", notify).map_err(|error| io::Error::other(error.to_string()))?;
 
-        let (result, _guard) = receiver.await.map_err(io::Error::other)?;
-        result
+        let (result, guard) = receiver.await.map_err(io::Error::other)?;
+        result.map(|()| guard)
     }
 }

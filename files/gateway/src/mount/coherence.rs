@@ -177,7 +177,8 @@ impl<E: MountEnv> MountClient<E> {
         if needed.size > kernel_size
             && let Some(extension) = self.prepare_extension(handle, inode, attr.size).await
         {
-            return self.notify(handle, inode, attr, extension, guard).await;
+            self.extend(handle, inode, attr, extension, guard).await;
+            return;
         }
 
         let is_affected = match cause {
@@ -221,7 +222,36 @@ impl<E: MountEnv> MountClient<E> {
         bytes.as_slice().first().copied()
     }
 
-    /// Sends a notification after which no page is older than these attributes.
+    /// The old last page is padded with zeroes, so it must be gone before the size covers them.
+    async fn extend(
+        &self,
+        handle: Handle,
+        inode: &KernelInode,
+        attr: Attr,
+        extension: Notification,
+        mut guard: NotificationGuard,
+    ) -> Option<NotificationGuard> {
+        inode.shrinkage.wait_until_settled(&self.env).await;
+        while inode.is_populated.get() {
+            // The invalidation waits for reads, and one of those may meet a truncation and pad another page.
+            let last_short_read = inode.shrinkage.last_short_read();
+            guard = self.notify(handle, inode, attr, Notification::InvalidateAll, guard).await?;
+            inode.shrinkage.wait_until_settled(&self.env).await;
+
+            if inode.shrinkage.last_short_read() == last_short_read {
+                break;
+            }
+        }
+
+        let guard = self.notify(handle, inode, attr, extension, guard).await?;
+
+        // The file may have been truncated meanwhile.
+        inode.observe(&attr);
+        inode.raise_size(attr.size.min(inode.attr().size));
+        Some(guard)
+    }
+
+    /// Sends a notification after which no page is older than these attributes. Returns the guard unless that has failed.
     async fn notify(
         &self,
         handle: Handle,
@@ -229,26 +259,22 @@ impl<E: MountEnv> MountClient<E> {
         attr: Attr,
         notification: Notification,
         guard: NotificationGuard,
-    ) {
+    ) -> Option<NotificationGuard> {
         inode.shrinkage.wait_until_settled(&self.env).await;
-        if !matches!(notification, Notification::InvalidateRange { .. }) {
+        if matches!(notification, Notification::InvalidateAll) {
             inode.is_populated.set(false);
         }
 
-        let is_extension = matches!(notification, Notification::Extend { .. });
-        let _extension = is_extension.then(|| inode.shrinkage.begin_extension());
-        let sent = self.env.notify(handle, notification, guard).await;
-        if let Err(error) = sent {
-            tracing::warn!("cannot refresh the kernel's cache of inode {}: {error}", handle.inode.0);
-            inode.is_populated.set(true);
-            return;
-        }
-
-        inode.pages_ctime.set(inode.pages_ctime.get().max(attr.ctime));
-        if is_extension {
-            // The file may have been truncated meanwhile.
-            inode.observe(&attr);
-            inode.raise_size(attr.size.min(inode.attr().size));
+        match self.env.notify(handle, notification, guard).await {
+            Ok(guard) => {
+                inode.pages_ctime.set(inode.pages_ctime.get().max(attr.ctime));
+                Some(guard)
+            }
+            Err(error) => {
+                tracing::warn!("cannot refresh the kernel's cache of inode {}: {error}", handle.inode.0);
+                inode.is_populated.set(true);
+                None
+            }
         }
     }
 }

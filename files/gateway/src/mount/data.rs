@@ -93,7 +93,7 @@ impl<E: MountEnv> RequestContext<E> {
         // This may be the kernel's second try, whose refusal the program would see.
         let is_guarded = inode.shrinkage.is_settling(&self.client.env) && !self.is_read_ahead(len);
         inode.shrinkage.note_reader(self.thread);
-        inode.shrinkage.begin_read(offset, is_guarded)
+        inode.shrinkage.begin_read(offset, inode.size_floor(), is_guarded)
     }
 
     /// The page cache takes a short read for the end of the file. See `shrinkage`.

@@ -45,7 +45,7 @@ pub enum Notification {
         offset: u64,
         len: u32,
     },
-    /// Invalidates all pages, and raises the size. FUSE can only do that by storing data at the new end.
+    /// Raises the size. FUSE can only do that by storing data at the new end.
     Extend {
         last_offset: u64,
         last_byte: u8,
@@ -99,7 +99,7 @@ pub trait MountEnv: 'static {
         file: Handle,
         notification: Notification,
         guard: NotificationGuard,
-    ) -> std::io::Result<()>;
+    ) -> std::io::Result<NotificationGuard>;
 
     /// Whether a thread has a fatal signal. `None` if it cannot be seen.
     fn is_dying(&self, thread: u32) -> Option<bool>;

@@ -8,7 +8,7 @@
 //! - The short reads take turns, the lowest first, each after a pause in which the kernel takes in what it was sent.
 //! - A read-ahead is refused, since it dates from before the pause. No program sees that error: the kernel reads the page again.
 //! - The pages of refused reads are dropped before attributes pass again, so that the next reader begins with a read-ahead, too.
-//! - A second try that may have been overtaken all the same is refused as well, and its program gets `EINTR`.
+//! - Any other read past the end that may have been overtaken is refused as well. If a program waits for it, that gets `EINTR`.
 
 use super::env::{MountEnv, RunnableThread};
 use reactor::Mono;
@@ -68,8 +68,6 @@ pub struct Shrinkage {
     pub refusals: Cell<u32>,
     /// Nothing has overtaken a read that arrives now and begins here or later, or else the kernel's size ends before it.
     trusted_from: Cell<Option<u64>>,
-    /// An extension waits for reads before it raises the size, so no pause outlasts it.
-    extension: RefCell<Weak<()>>,
     reads: RefCell<Vec<Weak<PageRead>>>,
     readers: RefCell<Vec<u32>>,
     pause: RefCell<Option<Pause>>,
@@ -85,11 +83,12 @@ impl Shrinkage {
         readers.truncate(READERS_MAX);
     }
 
-    /// The read counts until the result is dropped.
-    pub fn begin_read(&self, offset: u64, is_guarded: bool) -> Rc<PageRead> {
+    /// The read counts until the result is dropped. The kernel's size is at least `size_floor`.
+    pub fn begin_read(&self, offset: u64, size_floor: u64, is_guarded: bool) -> Rc<PageRead> {
         let is_trusted = is_guarded && self.trusted_from.get().is_some_and(|first| first <= offset);
-        // Without refused pages, the kernel reads a page by itself only if its size has just dropped below that.
-        let may_be_overtaken = Cell::new(self.refusals.get() > 0 && !is_trusted);
+        // A reader can also ask for a page below which the kernel's size has just dropped. It gets none of that page.
+        let is_within_size = offset < size_floor || self.refusals.get() > 0;
+        let may_be_overtaken = Cell::new(is_within_size && !is_trusted);
         let read = Rc::new(PageRead { offset, is_guarded: is_guarded.into(), may_be_overtaken });
 
         let mut reads = self.reads.borrow_mut();
@@ -117,11 +116,8 @@ impl Shrinkage {
         }
     }
 
-    /// The extension counts until the result is dropped.
-    pub fn begin_extension(&self) -> Rc<()> {
-        let extension = Rc::new(());
-        self.extension.replace(Rc::downgrade(&extension));
-        extension
+    pub fn last_short_read(&self) -> Mono {
+        self.last_short_read.get()
     }
 
     fn has_read(&self, matches: impl Fn(&PageRead) -> bool) -> bool {
@@ -185,8 +181,7 @@ impl Shrinkage {
             env.sleep(POLL_MS).await;
         }
 
-        let is_extending = self.extension.borrow().strong_count() > 0;
-        self.trusted_from.set(if is_extending { None } else { Some(0) });
+        self.trusted_from.set(Some(0));
         self.begin_pause(env.now());
     }
 }

@@ -402,13 +402,7 @@ impl Application {
         let mut offset = self.below(LOG_PAGES) * PAGE_BYTES;
 
         loop {
-            let bytes = match file.read(offset, len as u32).await {
-                Err(Errno::INTR) => {
-                    self.process.mount.env.count("interrupted reads");
-                    continue;
-                }
-                result => result?,
-            };
+            let bytes = file.read(offset, len as u32).await?;
             ensure!(!bytes.contains(&0), "a read at {offset} returns zeroes that nobody has written");
             if bytes.is_empty() {
                 return Ok(());

@@ -161,7 +161,7 @@ impl MountEnv for SimEnv {
         file: Handle,
         notification: Notification,
         guard: NotificationGuard,
-    ) -> std::io::Result<()> {
+    ) -> std::io::Result<NotificationGuard> {
         let inode = self.cached(file);
         let clock = self.clock.clone();
         let (promise, done) = promise();
@@ -170,8 +170,7 @@ impl MountEnv for SimEnv {
             promise.resolve(guard);
         });
 
-        drop(done.await);
-        Ok(())
+        Ok(done.await)
     }
 
     fn process_group(&self, thread: u32) -> ProcessGroup {

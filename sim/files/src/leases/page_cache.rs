@@ -110,8 +110,6 @@ impl CachedInode {
                 offset / PAGE_BYTES..(offset + u64::from(len)).div_ceil(PAGE_BYTES)
             }
             Notification::Extend { last_offset, .. } => {
-                self.invalidate_pages(clock, ALL_PAGES).await;
-                clock.preempt_if_overloaded().await;
                 self.note_written(last_offset + 1);
                 last_offset / PAGE_BYTES..u64::MAX
             }
