@@ -164,11 +164,6 @@ impl PathProber {
         self.wait.is_some_and(|wait| wait.is_unacknowledged)
     }
 
-    /// Whether the path has ever been other than late.
-    pub fn has_been_prompt(&self) -> bool {
-        self.delay.has_been_prompt
-    }
-
     /// When a probe was last answered.
     pub fn answered_at(&self) -> Option<Mono> {
         self.answered_at

@@ -104,7 +104,6 @@ pub struct DelayMeter {
     unexplained: u32,
     /// Those that it does.
     confirmed: u32,
-    pub(super) has_been_prompt: bool,
     round_trip_us: Option<u32>,
 }
 
@@ -130,7 +129,6 @@ impl DelayMeter {
             self.round_trip_us.get_or_insert(sent.min_round_trip_us);
         } else if sent.min_round_trip_us < PROMPT_US {
             self.round_trip_us = None;
-            self.has_been_prompt = true;
         }
     }
 
