@@ -61,6 +61,10 @@ pub fn is_read_ahead(thread: u32, len: u32) -> bool {
     len > page_bytes as u32 || status(thread, "State:").is_some_and(|state| state.starts_with('D'))
 }
 
+pub fn is_zombie(thread: u32) -> bool {
+    status(thread, "State:").is_some_and(|state| state.starts_with('Z'))
+}
+
 fn is_runnable(thread: u32) -> bool {
     status(thread, "State:").is_some_and(|state| state.starts_with('R'))
 }

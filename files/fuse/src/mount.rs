@@ -69,7 +69,7 @@ pub struct MountOptions {
     pub caching: Caching,
     /// A stop leaves the dead mount in place.
     pub keep_mounted: bool,
-    /// A watchdog runs this process's command line again if it dies.
+    /// The watchdog runs this process's command line again if it dies.
     pub restart: bool,
     /// Once mounted, the process logs to the journal.
     pub journal: bool,
@@ -167,8 +167,10 @@ impl Mount {
         self.raise_read_ahead();
 
         leave_session_if_detached()?;
-        let start_watchdog = || Watchdog::start(&self.mount_point.path, self.client.env.nodes.top);
-        let watchdog = self.options.restart.then(start_watchdog).transpose()?;
+        let watchdog = match Watchdog::start(&self.mount_point, self.client.env.nodes.top) {
+            Err(error) if self.options.restart => return Err(error.into()),
+            started => started.inspect_err(|error| tracing::warn!("{error}")).ok(),
+        };
 
         let suffix = if self.options.read_only { ", read-only" } else { "" };
         let announcement =

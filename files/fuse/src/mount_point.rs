@@ -134,11 +134,16 @@ impl MountPoint {
         }
     }
 
-    /// Lets the page cache of this mount read in the largest requests. FUSE itself can only lower that, and only root may raise it.
-    pub(crate) fn set_read_ahead(&self) -> io::Result<()> {
+    /// The number of this mount's FUSE connection. It is the minor number of its device, whose major number is 0.
+    pub(crate) fn connection(&self) -> io::Result<u32> {
         // This must not ask the file system, which nobody serves yet.
         let stat = rustix::fs::statx(CWD, &self.path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
-        let setting = format!("/sys/class/bdi/{}:{}/read_ahead_kb", stat.stx_dev_major, stat.stx_dev_minor);
+        Ok(stat.stx_dev_minor)
+    }
+
+    /// Lets the page cache of this mount read in the largest requests. FUSE itself can only lower that, and only root may raise it.
+    pub(crate) fn set_read_ahead(&self) -> io::Result<()> {
+        let setting = format!("/sys/class/bdi/0:{}/read_ahead_kb", self.connection()?);
         std::fs::write(setting, (IO_BYTES_MAX >> 10).to_string())
     }
 }

@@ -1,12 +1,15 @@
-//! Replaces a mount whose process has died.
+//! Ends the requests to a mount whose process has died, and replaces the mount if that is wanted.
 //!
-//! That process runs its own command line once more as a watchdog, and keeps a pipe to it. When the pipe closes,
-//! the watchdog runs the command line until the dead mount is replaced or unmounted. The successor has a watchdog of its own.
+//! That process runs its own command line once more as a watchdog, and keeps a pipe to it. A thread whose notification waits for a page
+//! cannot be killed, and keeps the pipe and the FUSE connection open. The watchdog then aborts the connection. When the pipe closes,
+//! it runs the command line until the dead mount is replaced or unmounted. The successor has a watchdog of its own.
 
 use crate::background::{LOG, detach, log_to_journal};
+use crate::callers;
 use crate::error::Error;
-use crate::mount_point::{find_mount, has_dead_mount};
+use crate::mount_point::{MountPoint, find_mount, has_dead_mount};
 use crate::submounts::{MOUNT_TABLE, SubmountClones};
+use crate::syscalls::{self, in_private_namespace};
 use files_protocol::Handle;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
@@ -27,6 +30,11 @@ const SUCCESSOR: &str = "successor";
 const MOUNT_POINT: &str = "DRYSTONE_MOUNT_POINT";
 /// This variable has the handle of the directory that is mounted.
 const DIRECTORY: &str = "DRYSTONE_MOUNT_DIRECTORY";
+/// This variable has the number of the FUSE connection.
+const CONNECTION: &str = "DRYSTONE_MOUNT_CONNECTION";
+const FUSE_CONTROL: &str = "/sys/fs/fuse/connections";
+/// No event tells of a process of which one thread lives on.
+const ZOMBIE_POLL: Duration = Duration::from_secs(1);
 /// The pause before each attempt, which also slows down a mount that dies at once.
 const RESTART_PAUSE: Duration = Duration::from_secs(2);
 /// The further pause after an attempt that has failed.
@@ -57,10 +65,13 @@ fn own_command(program: &Path, name: &str, role: &str) -> Command {
 pub(crate) struct Watchdog(Child);
 
 impl Watchdog {
-    pub fn start(path: &Path, directory: Handle) -> Result<Self, Error> {
+    pub fn start(mount_point: &MountPoint, directory: Handle) -> Result<Self, Error> {
         let program = std::env::current_exe().map_err(doing("find this program"))?;
+        let connection = mount_point.connection().map_err(doing("find the mount's connection"))?;
+
         let mut command = own_command(&program, "drystone-watchdog", WATCHDOG);
-        command.env(MOUNT_POINT, path).env(DIRECTORY, serde_json::json!(directory).to_string());
+        command.env(MOUNT_POINT, &mount_point.path).env(CONNECTION, connection.to_string());
+        command.env(DIRECTORY, serde_json::json!(directory).to_string());
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         Ok(Self(command.spawn().map_err(doing("start the mount's watchdog"))?))
     }
@@ -70,6 +81,44 @@ impl Watchdog {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+fn has_closed(pipe: impl AsFd) -> io::Result<bool> {
+    let mut events = [PollFd::new(&pipe, PollFlags::IN)];
+    Ok(retry_on_intr(|| poll(&mut events, Some(&Timespec::default())))? > 0)
+}
+
+/// Fails all requests to the mount. Its owner may do that; only root can make up for a control file system that is not mounted.
+fn abort_connection() -> io::Result<()> {
+    let connection = std::env::var_os(CONNECTION).ok_or(io::ErrorKind::NotFound)?;
+    let control = Path::new(FUSE_CONTROL);
+    let abort = || std::fs::write(control.join(&connection).join("abort"), "1");
+
+    abort().or_else(|_| {
+        in_private_namespace(|| {
+            syscalls::mount(control, c"fusectl", 0)?;
+            abort()
+        })
+    })
+}
+
+/// Waits for one of the events, which include the closing of the pipe. Meanwhile it helps the mount's process to end once that is killed.
+fn wait_for(events: &mut [PollFd<'_>]) -> io::Result<()> {
+    let timeout = Timespec::try_from(ZOMBIE_POLL).map_err(io::Error::other)?;
+
+    let mut was_zombie = false;
+    while retry_on_intr(|| poll(events, Some(&timeout)))? == 0 {
+        // A process that ends by itself would have closed its pipe by now, and its connection's number could be another mount's.
+        if was_zombie {
+            if let Err(error) = abort_connection() {
+                tracing::warn!(target: LOG, "cannot end the requests to a killed mount: {error}");
+            }
+            retry_on_intr(|| poll(events, None))?;
+            break;
+        }
+        was_zombie = callers::is_zombie(std::os::unix::process::parent_id());
+    }
+    Ok(())
 }
 
 /// Follows the mounts below `path` until the process that serves it has closed its pipe.
@@ -86,8 +135,7 @@ fn track_submounts(pipe: impl AsFd, path: &Path) -> io::Result<SubmountClones> {
     loop {
         let table = std::fs::read(MOUNT_TABLE)?;
         let table = String::from_utf8_lossy(&table);
-        let has_ended = retry_on_intr(|| poll(&mut events[..1], Some(&Timespec::default())))? > 0;
-        if has_ended {
+        if has_closed(&pipe)? {
             clones.update_paths(&table, path);
             return Ok(clones);
         }
@@ -95,7 +143,7 @@ fn track_submounts(pipe: impl AsFd, path: &Path) -> io::Result<SubmountClones> {
         if !is_visible || has_program() {
             clones.update(&table, path);
         }
-        retry_on_intr(|| poll(&mut events, None))?;
+        wait_for(&mut events)?;
     }
 }
 
@@ -109,17 +157,22 @@ fn is_below_dead_mount(path: &Path) -> Result<bool, Error> {
     Ok(false)
 }
 
-/// Waits for the death of the process that serves `dir`, and returns when no dead mount is there any longer.
-pub fn watch(stdin: impl AsFd, dir: &Path, journal: bool) -> Result<(), Error> {
+/// Waits for the death of the process that serves `dir`. With `restart`, it returns when the dead mount is replaced or gone.
+pub fn watch(stdin: impl AsFd, dir: &Path, restart: bool, journal: bool) -> Result<(), Error> {
+    if journal {
+        // There is nowhere else to report a failure.
+        let _ = log_to_journal();
+    }
+    if !restart {
+        let mut events = [PollFd::new(&stdin, PollFlags::IN)];
+        return Ok(wait_for(&mut events).map_err(doing("watch the mount's process"))?);
+    }
+
     // After an upgrade, the kernel no longer knows this path.
     let program = std::env::current_exe().map_err(doing("find this program"))?;
     let path =
         std::env::var_os(MOUNT_POINT).map_or_else(|| find_mount(dir), |path| Ok(PathBuf::from(path)))?;
     let submounts = track_submounts(stdin, &path).map_err(doing("watch the mount's process"))?;
-    if journal {
-        // There is nowhere else to report a failure.
-        let _ = log_to_journal();
-    }
 
     loop {
         std::thread::park_timeout(RESTART_PAUSE);

@@ -77,7 +77,7 @@ enum CacheOption {
 
 pub(super) fn mount(global: &Global, args: MountArgs) -> Result<(), Error> {
     if files_fuse::is_watchdog() {
-        return files_fuse::watch(std::io::stdin(), &args.dir, args.journal).map_err(from_fuse);
+        return files_fuse::watch(std::io::stdin(), &args.dir, args.restart, args.journal).map_err(from_fuse);
     }
 
     if args.restart && matches!(args.options.last(), Some(CacheOption::Writeback)) {

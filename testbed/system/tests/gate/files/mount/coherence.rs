@@ -6,7 +6,7 @@ use rustix::fs::{CWD, FileType, FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{Read, Write};
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -433,4 +433,37 @@ fn what_is_held_without_an_open_outlives_its_name(Hosts { a, b, .. }: &Hosts<'_>
     assert!(stat.file_type().is_fifo() && stat.nlink() == 0);
     assert_eq!(dir.metadata().unwrap().nlink(), 0);
     assert_eq!(rustix::fs::openat(&dir, "new", OFlags::CREATE, Mode::RWXU).unwrap_err(), Errno::NOENT);
+}
+
+#[test]
+fn a_mount_that_is_killed_during_a_notification_ends_and_fails_its_requests() {
+    let rig = Rig::small(1);
+    let mut mount = Mounted::new(&rig.cluster, "home", "a", &[]);
+    fs::write(mount.at("file"), [1; 4096]).unwrap();
+
+    // The release of the lock writes the page back.
+    let script = "import fcntl, mmap, sys
+file = open(sys.argv[1], 'r+b'); fcntl.flock(file, fcntl.LOCK_EX)
+page = mmap.mmap(file.fileno(), 0); page[0] = 2
+print(flush=True); input(); page[0] = 3; fcntl.flock(file, fcntl.LOCK_UN)";
+    let mut command = Command::new("python3");
+    command.args(["-c", script]).arg(mount.at("file"));
+    let mut program =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    program.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+
+    rig.signal(0, Signal::STOP);
+    program.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
+    wait_until("a notification that waits for the page", || {
+        let mut threads = fs::read_dir(format!("/proc/{}/task", mount.process.id())).unwrap().flatten();
+        threads.any(|thread| {
+            fs::read_to_string(thread.path().join("stat")).is_ok_and(|stat| stat.contains("(notify) D"))
+        })
+    });
+
+    mount.signal(Signal::KILL);
+    let ended = catch_unwind(AssertUnwindSafe(|| mount.ends()));
+    Command::new("umount").args(["--force", "--no-canonicalize"]).arg(&mount.path).output().unwrap();
+    assert!(!program.wait().unwrap().success());
+    assert!(ended.is_ok(), "the killed process lives on");
 }
