@@ -38,7 +38,8 @@ const STEP_MS_MAX: u64 = 500;
 const SIGHTINGS_MIN: u32 = 4;
 const SIGHTING_GAP_MS: u64 = 10_000;
 /// One sighting of a request this old is enough. It may have waited for a retransmission, and a quiet client has few of those.
-const RETRANSMISSION_MS: u64 = 150;
+/// RDMA retransmits after 67 ms, and TCP after 200.
+const RETRANSMISSION_MS: u64 = 50;
 /// The silence after which a core is probed in place of another core of its node, which answers.
 const OTHER_CORE_MS: u64 = 1_000;
 /// How many references are wanted, and after how many faulty nodes the search for them ends.
