@@ -628,7 +628,7 @@ impl ClientCore {
 
     fn on_connected(&mut self, env: &mut dyn Env, conn: ConnId) {
         if let Some(endpoint) = self.cx.io.endpoint_of(conn) {
-            self.reach.baselines.on_connected(env, &self.cx.map, conn, endpoint);
+            self.reach.baselines.on_connected(env, conn, endpoint.addr.ip());
         }
 
         let ClientContext { identity, control, io, .. } = &mut self.cx;

@@ -167,10 +167,8 @@ impl Reach {
         };
 
         // A reference may have had no other connection.
-        if matches!(event, Event::Connected { .. })
-            && let Some(node) = target.node()
-        {
-            self.baselines.on_connected(env, &cx.map, *conn, Endpoint { addr: path.addr(), node });
+        if matches!(event, Event::Connected { .. }) && target.node().is_some() {
+            self.baselines.on_connected(env, *conn, path.addr().ip());
         }
 
         let plane = if target.node().is_some() { Plane::Data } else { Plane::Control };

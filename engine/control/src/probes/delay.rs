@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! - The baseline never rises, so time alone ends no fault. It lasts until either node restarts, as one does that has been moved.
+//! - The baseline never rises, so time alone ends no fault. Nor does a restart of the peer, unless that changes its address.
 
 use placement::connectivity::LinkFault;
 use reactor::Delivery;
@@ -20,6 +20,11 @@ pub(super) struct AddedDelay {
 }
 
 impl AddedDelay {
+    /// What is kept for the peer's next process.
+    pub(super) fn after_restart(&self) -> Self {
+        Self { baseline_us: self.baseline_us, ..Self::default() }
+    }
+
     pub(super) fn on_connected(&mut self) {
         self.meter.on_connected();
     }

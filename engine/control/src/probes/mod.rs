@@ -134,11 +134,13 @@ impl Probes {
 
     fn follow_view(&mut self, env: &mut dyn Env, view: &View, own: NodeId) {
         let Some(own) = view.nodes().get(&own) else { return };
+        let mut former_delays = BTreeMap::new();
         self.peers.retain(|id, peer| {
             let addr = view.nodes().get(id).and_then(|node| probed_address(own, node));
             let has_restarted = view.live().get(id).is_some_and(|live| Some(live.process()) != peer.process);
             let stays = addr == Some(peer.prober.addr()) && !has_restarted;
             if !stays {
+                former_delays.insert((*id, peer.prober.addr().ip()), peer.delay.after_restart());
                 peer.prober.close(env);
             }
             stays
@@ -149,7 +151,7 @@ impl Probes {
             let live = view.live().get(&node.id);
             let peer = self.peers.entry(node.id).or_insert_with(|| ProbedNode {
                 prober: PathProber::new(node.id, addr),
-                delay: AddedDelay::default(),
+                delay: former_delays.remove(&(node.id, addr.ip())).unwrap_or_default(),
                 path: if node.cores.contains(&addr) { LinkPath::Public } else { LinkPath::Cluster },
                 is_from_witness: false,
                 session: None,
