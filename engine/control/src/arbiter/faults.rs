@@ -20,8 +20,10 @@ struct SettleTime {
     max_ms: u64,
 }
 
-/// Writes stand still meanwhile.
-const CUT: SettleTime = SettleTime { quiet_ms: 300, max_ms: 800 };
+/// Writes stand still meanwhile. A node tries its other links at full size only when the first has stuck, which takes 400 ms.
+const CUT: SettleTime = SettleTime { quiet_ms: 500, max_ms: 800 };
+/// Both ends notice a cut. If one alone reports the only silent link, it may just have lost some packets in a row.
+const UNCONFIRMED_CUT: SettleTime = SettleTime { quiet_ms: 1_200, max_ms: 1_200 };
 /// Loss and delay are statistics, which reach their thresholds seconds apart.
 const SLOW: SettleTime = SettleTime { quiet_ms: 5_000, max_ms: 8_000 };
 /// While packets are lost everywhere, any link may stall for a moment.
@@ -39,6 +41,7 @@ struct TrackedLink {
 #[derive(Default)]
 pub(super) struct FaultyLinks {
     links: BTreeMap<[NodeId; 2], TrackedLink>,
+    is_cut_unconfirmed: bool,
     cuts_changed_at: Mono,
     changed_at: Mono,
     // What `links` was computed from.
@@ -65,6 +68,16 @@ fn reported(view: &View) -> BTreeMap<[NodeId; 2], FaultyLink> {
         }
     }
     links
+}
+
+/// Whether the only cut is a silence of which the other end says nothing.
+fn is_cut_unconfirmed<'a>(view: &View, links: impl Iterator<Item = &'a FaultyLink>) -> bool {
+    let cuts: Vec<&FaultyLink> = links.filter(|link| link.fault.is_cut()).collect();
+    let [link] = cuts[..] else { return false };
+
+    let reverse =
+        view.connectivity.reports().get(&link.peer).and_then(|report| report.peers.get(&link.reporter));
+    link.fault == LinkFault::Silent && reverse.is_none_or(|entry| !entry.fault.is_cut())
 }
 
 /// Whether two faults mean the same for the choice.
@@ -103,6 +116,7 @@ impl FaultyLinks {
         for repaired in before.into_values() {
             self.note_change(repaired.link.fault, now);
         }
+        self.is_cut_unconfirmed = is_cut_unconfirmed(view, self.all());
     }
 
     fn note_change(&mut self, fault: LinkFault, now: Mono) {
@@ -136,6 +150,8 @@ impl FaultyLinks {
                 (SLOW, self.changed_at, tracked.faulty_since)
             } else if tolerance >= Tolerance::Loss {
                 (CUT_AMID_LOSS, self.cuts_changed_at, tracked.cut_since)
+            } else if self.is_cut_unconfirmed {
+                (UNCONFIRMED_CUT, self.cuts_changed_at, tracked.cut_since)
             } else {
                 (CUT, self.cuts_changed_at, tracked.cut_since)
             };
