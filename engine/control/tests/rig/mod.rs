@@ -30,7 +30,7 @@ struct End {
     peer: ConnId,
 }
 
-/// A host whose CPU and root disk are overloaded. Each wait is drawn anew, and most are far shorter than the longest.
+/// A host whose CPU and root disk are overloaded. Each wait is drawn at random, and most are far shorter than the longest.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Overload {
     /// The longest wait for the next time slice.

@@ -52,6 +52,21 @@ impl WriteRequest {
     }
 }
 
+/// How many bytes of a request are stored, and why the rest is not.
+struct Stored {
+    len: u32,
+    error: Option<Errno>,
+}
+
+impl Stored {
+    fn into_result(self) -> KernelResult<u32> {
+        match self.error {
+            Some(error) if self.len == 0 => Err(error),
+            _ => Ok(self.len),
+        }
+    }
+}
+
 impl<E: MountEnv> RequestContext<E> {
     fn begin_io(&self, path: IoPath) -> KernelResult<Rc<KernelInode>> {
         let inode = self.client.inodes.get(self.handle).ok_or(Errno::STALE)?;
@@ -150,24 +165,63 @@ impl<E: MountEnv> RequestContext<E> {
         if request.path == IoPath::WriteBack {
             return Box::pin(self.write_dirty_pages(&inode, request)).await;
         }
-        if !self.client.is_write_back() {
-            return Box::pin(self.write_through(&inode, request)).await;
+
+        // If a later part overtook this one, by way of a buffer too, it would leave a hole or take its place.
+        let extends = request.is_append || request.end() > inode.written_size();
+        let mut turn = if extends { Some(inode.extending.lock().await) } else { None };
+        let stored = match turn.as_deref_mut() {
+            Some(failed) if request.is_append => self.append(&inode, request, failed).await?,
+            _ => self.store(&inode, request).await.into_result()?,
+        };
+        drop(turn);
+
+        if request.is_sync && self.client.is_write_back() {
+            self.client.fsync(self.handle, self.fh).await.map_err(errno)?;
         }
-        if self.try_buffer(&inode, request)? {
-            return Ok(request.bytes.len() as u32);
+        Ok(stored)
+    }
+
+    /// Nothing of a system call may be stored behind a part that is missing.
+    async fn append(
+        &self,
+        inode: &KernelInode,
+        request: &WriteRequest,
+        failed: &mut Option<FailedAppend>,
+    ) -> KernelResult<u32> {
+        let stored = match failed.take() {
+            Some(earlier) if earlier.next_offset == request.offset => {
+                Stored { len: 0, error: Some(earlier.error) }
+            }
+            _ => self.store(inode, request).await,
+        };
+
+        // A short request is the last of its system call.
+        if request.bytes.len() > IO_BYTES_MAX / 2 {
+            *failed = stored.error.map(|error| FailedAppend { next_offset: request.end(), error });
+        }
+        stored.into_result()
+    }
+
+    async fn store(&self, inode: &KernelInode, request: &WriteRequest) -> Stored {
+        match self.buffer(inode, request).await {
+            Ok(true) => Stored { len: request.bytes.len() as u32, error: None },
+            Ok(false) => Box::pin(self.write_through(inode, request)).await,
+            Err(error) => Stored { len: 0, error: Some(error) },
+        }
+    }
+
+    /// Returns whether the write is buffered.
+    async fn buffer(&self, inode: &KernelInode, request: &WriteRequest) -> KernelResult<bool> {
+        if !self.client.is_write_back() {
+            return Ok(false);
+        }
+        if self.try_buffer(inode, request)? {
+            return Ok(true);
         }
 
         // That makes room, and keeps the order if the write cannot be buffered at all.
         self.client.flush(self.handle).await;
-        if self.try_buffer(&inode, request)? {
-            return Ok(request.bytes.len() as u32);
-        }
-
-        let stored = Box::pin(self.write_through(&inode, request)).await?;
-        if request.is_sync {
-            self.client.fsync(self.handle, self.fh).await.map_err(errno)?;
-        }
-        Ok(stored)
+        self.try_buffer(inode, request)
     }
 
     async fn write_dirty_pages(&self, inode: &KernelInode, request: &WriteRequest) -> KernelResult<u32> {
@@ -176,7 +230,7 @@ impl<E: MountEnv> RequestContext<E> {
         let result = if self.client.has_fenced_mapping(handle).await {
             Err(Errno::IO)
         } else {
-            self.write_through(inode, request).await
+            self.write_through(inode, request).await.into_result()
         };
 
         // The kernel takes the pages for clean all the same.
@@ -207,16 +261,17 @@ impl<E: MountEnv> RequestContext<E> {
         Ok(is_buffered)
     }
 
-    async fn write_through(&self, inode: &KernelInode, request: &WriteRequest) -> KernelResult<u32> {
-        if request.is_append {
-            return self.append(inode, request).await;
-        }
+    async fn write_through(&self, inode: &KernelInode, request: &WriteRequest) -> Stored {
+        let part_bytes_max = if request.is_append { LEADER_WRITE_BYTES_MAX } else { IO_BYTES_MAX };
 
-        // If a later part overtook this one, readers would find a hole in its place.
-        let extends = request.path != IoPath::WriteBack && request.end() > inode.written_size();
-        let _guard = if extends { Some(inode.extending.lock().await) } else { None };
-        self.write_part(inode, request, request.offset, &request.bytes).await?;
-        Ok(request.bytes.len() as u32)
+        let mut len: u32 = 0;
+        for part in request.bytes.chunks(part_bytes_max) {
+            if let Err(error) = self.write_part(inode, request, request.offset + u64::from(len), part).await {
+                return Stored { len, error: Some(error) };
+            }
+            len += part.len() as u32;
+        }
+        Stored { len, error: None }
     }
 
     /// Copies from another open file of this mount, and returns how many bytes are stored. The kernel would do that in pieces
@@ -248,33 +303,6 @@ impl<E: MountEnv> RequestContext<E> {
             copied += self.write(&request).await?;
         }
         Ok(copied)
-    }
-
-    async fn append(&self, inode: &KernelInode, request: &WriteRequest) -> KernelResult<u32> {
-        let mut failed = inode.extending.lock().await;
-        // Nothing of a system call may be stored behind a part that is missing.
-        let mut error = match failed.take() {
-            Some(earlier) if earlier.next_offset == request.offset => Some(earlier.error),
-            _ => None,
-        };
-
-        let mut stored: u32 = 0;
-        let mut parts = request.bytes.chunks(LEADER_WRITE_BYTES_MAX);
-        while error.is_none()
-            && let Some(part) = parts.next()
-        {
-            match self.write_part(inode, request, request.offset + u64::from(stored), part).await {
-                Ok(()) => stored += part.len() as u32,
-                Err(refusal) => error = Some(refusal),
-            }
-        }
-        let Some(error) = error else { return Ok(stored) };
-
-        // A short request is the last of its system call.
-        if request.bytes.len() > IO_BYTES_MAX / 2 {
-            *failed = Some(FailedAppend { next_offset: request.end(), error });
-        }
-        if stored == 0 { Err(error) } else { Ok(stored) }
     }
 
     /// Writes some bytes of a request, and brings the kernel's size and pages in line with them.

@@ -12,7 +12,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-use testbed_system::files::mounted::Mounted;
+use testbed_system::files::mounted::{Mounted, WRITE_BACK};
 use testbed_system::files::rig::Rig;
 use testbed_system::{pattern, wait_until};
 
@@ -466,4 +466,28 @@ print(flush=True); input(); page[0] = 3; fcntl.flock(file, fcntl.LOCK_UN)";
     Command::new("umount").args(["--force", "--no-canonicalize"]).arg(&mount.path).output().unwrap();
     assert!(!program.wait().unwrap().success());
     assert!(ended.is_ok(), "the killed process lives on");
+}
+
+/// The kernel cuts each append into one request that is too long for a buffer, and one that is not.
+#[test]
+fn the_end_of_a_long_append_is_not_buffered_ahead_of_its_middle() {
+    let rig = Rig::small(1);
+    let mount = Mounted::new(&rig.cluster, "home", "a", WRITE_BACK);
+    let data = pattern(1, MIB + 40_000);
+
+    for round in 0..10 {
+        let path = mount.at(round.to_string());
+        let mut log = appender(path.clone(), 0);
+        log.write_all(b">").unwrap();
+
+        // A read sends what is buffered.
+        let reader = File::open(&path).unwrap();
+        race(
+            2,
+            || || reader.read_exact_at(&mut [0], 0).unwrap(),
+            || assert_eq!(write_async(&log, &data).unwrap(), data.len()),
+        );
+        assert!(fs::read(&path).unwrap()[1..] == data, "round {round}");
+        fs::remove_file(path).unwrap();
+    }
 }
