@@ -20,7 +20,9 @@ const SILENT: LinkFault = LinkFault::Silent;
 const LOSSY: LinkFault = LinkFault::Lossy { percent: 10 };
 const NOBODY: [u64; 0] = [];
 /// From the report of a cut to the last record.
-const REACTION_MS: u64 = 500;
+const REACTION_MS: u64 = 700;
+/// The same for a single link that only one of its ends reports.
+const UNCONFIRMED_REACTION_MS: u64 = 1_400;
 
 struct Network {
     world: World,
@@ -174,7 +176,7 @@ fn serves_wherever_it_can(world: fn() -> World) {
         let mut network = Network::new(world());
         let minimum = usize::from(network.world.view.pools()[&POOL].min_copies);
         network.report(&cuts, SILENT);
-        network.run(REACTION_MS);
+        network.run(if cuts.len() == 1 { UNCONFIRMED_REACTION_MS } else { REACTION_MS });
 
         let mut partitioned = 0;
         for record in network.records() {
@@ -277,7 +279,7 @@ fn probation_doubles_across_leaders_until_it_is_forgotten() {
 fn the_wrong_end_of_a_first_link_returns_at_once() {
     let mut network = Network::new(World::new(5, 3, 2));
     network.report(&[(2, 5)], SILENT);
-    network.run(REACTION_MS);
+    network.run(UNCONFIRMED_REACTION_MS);
     assert_eq!(network.excluded(), [5]);
 
     network.report(&between(&[2], &[1, 3, 4, 5]), SILENT);
@@ -443,7 +445,7 @@ fn there_is_no_verdict_while_an_older_node_is_up() {
     let mut network = Network::new(World::new(4, 3, 2));
     network.report(&[(1, 2)], SILENT);
     network.miss(&[3]);
-    network.run(REACTION_MS);
+    network.run(UNCONFIRMED_REACTION_MS);
     assert_eq!(network.excluded(), [2]);
 
     let older =
@@ -456,4 +458,14 @@ fn there_is_no_verdict_while_an_older_node_is_up() {
     network.report(&[], SILENT);
     network.run(4_000);
     assert!(network.is_clean());
+}
+
+#[test]
+fn a_short_silence_of_one_link_excludes_a_node_only_if_both_ends_report_it() {
+    for (links, excluded) in [(&[(4, 5)][..], 0), (&[(4, 5), (5, 4)], 1)] {
+        let mut network = Network::new(World::new(5, 3, 2));
+        network.report(links, SILENT);
+        network.run(REACTION_MS);
+        assert_eq!(network.excluded().len(), excluded, "{links:?}");
+    }
 }
