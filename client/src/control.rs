@@ -8,6 +8,8 @@
 //! - Each call that was accepted ends with exactly one `ControlEvent::Meta`.
 //! - A transaction is sent again only if it is certain that it was not applied.
 //! - No request is sent while it is unclear whether the given addresses lead to one cluster.
+//! - A lease that has lapsed for its holder is renewed only over a connection that has brought the map. Where small requests pass and
+//!   their answers do not, it would otherwise last for ever, and keep from others what its holder has given up.
 
 mod addresses;
 mod cluster_id_check;
@@ -23,10 +25,10 @@ use membership::Membership;
 use placement::{Handle, Introduction, Program, key};
 use quorum_probe::{PROBE_TIMEOUT_MS, QuorumProbe, probe_request};
 use reactor::invariant::OrBug;
-use reactor::session::{Keepalive, Link, LinkStage, MetaClient, MetaEvent, Refusal, Wait};
+use reactor::session::{Keepalive, Link, LinkStage, MetaClient, MetaEvent, Refusal, Wait, usable_ms};
 use reactor::{Backoff, CONNECT_TIMEOUT_MS, CloseReason, ConnId, Env, Event, Frame, Mono, frames};
 use scout::Scout;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::access::{Denial, Key};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
@@ -87,6 +89,16 @@ impl Call {
     fn overdue_at(&self) -> Option<Mono> {
         let MetaRequest::LeaseKeep { ttl_ms, .. } = self.request else { return None };
         Some(self.started.plus_ms(ttl_ms / RENEWAL_OVERDUE_PARTS))
+    }
+
+    /// Its lease, if it is a renewal that has waited for longer than the holder relies on one.
+    fn lapsed_lease(&self, now: Mono) -> Option<u64> {
+        let MetaRequest::LeaseKeep { lease, ttl_ms } = self.request else { return None };
+        (now >= self.started.plus_ms(usable_ms(ttl_ms))).then_some(lease)
+    }
+
+    fn renews_any(&self, leases: &BTreeSet<u64>) -> bool {
+        matches!(&self.request, MetaRequest::LeaseKeep { lease, .. } if leases.contains(lease))
     }
 }
 
@@ -549,15 +561,26 @@ impl Control {
     fn send_calls(&mut self, env: &mut dyn Env) {
         let Some(conn) = self.usable() else { return };
         let now = env.now();
+        let withheld = if self.awaits_snapshot() { self.lapsed_leases(now) } else { BTreeSet::new() };
+
         for (ticket, call) in &mut self.calls {
             if self.meta.waits_for(*ticket) || call.retry_at > now {
                 continue;
             }
+            if call.renews_any(&withheld) {
+                call.retry_at = now.plus_ms(META_RETRY_MS);
+                continue;
+            }
+
             if !self.meta.ask(env, conn, *ticket, call.request.clone()) {
                 return;
             }
             call.asked.get_or_insert(Wait::new(now));
         }
+    }
+
+    fn lapsed_leases(&self, now: Mono) -> BTreeSet<u64> {
+        self.calls.values().filter_map(|call| call.lapsed_lease(now)).collect()
     }
 
     /// Takes a control message.
@@ -711,17 +734,18 @@ impl Control {
 
         let now = env.now();
         let overdue = self.calls.values().rfind(|call| call.overdue_at().is_some_and(|at| now >= at));
-        let renewal = overdue.map(|call| call.request.clone());
-        let is_urgent = renewal.is_some();
+        let is_urgent = overdue.is_some();
         if !is_urgent && !self.is_node_avoided() && !self.scout.has_found() {
             return self.scout.end_attempt(env);
         }
 
+        let renewal = overdue.filter(|call| !call.renews_any(&self.lapsed_leases(now)));
+        let request = renewal.map_or_else(probe_request, |call| call.request.clone());
         let mut addrs = self.addrs.others();
         addrs.retain(|addr| is_urgent || !self.addrs.is_avoided(*addr));
 
         // Only a lease is worth the outcome of a transaction.
-        if let Some(addr) = self.scout.poll(env, &addrs, renewal.unwrap_or_else(probe_request))
+        if let Some(addr) = self.scout.poll(env, &addrs, request)
             && (is_urgent || self.changes_in_flight().next().is_none())
         {
             self.addrs.prefer(addr);

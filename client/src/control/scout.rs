@@ -1,7 +1,7 @@
 //! Looks for a better node, on a second connection, while the control connection stays.
 //!
 //! Leaving a node costs a snapshot and the outcome of the transactions in flight, and the next may be no better. So the client first
-//! has another node answer a request. If that is an overdue renewal, it also keeps the lease alive.
+//! has another node answer a request. If that is an overdue renewal, it also keeps the lease alive, unless that has lapsed.
 
 use crate::identity::{ClientIdentity, Plane};
 use reactor::session::Link;

@@ -1,7 +1,7 @@
 //! A cluster as its clients see it: what it answers to which frame. No time, no network.
 
 use placement::{Image, Live, Node, PgRecord, Pool, Slice, key, pg_of};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{Change, ControlMsg, Hello, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::layers::Referral;
@@ -103,6 +103,11 @@ pub struct FakeCluster {
     /// The node at this control address does not hear the others: its map stays as it is, and it has no answers of
     /// the metadata store.
     pub deaf: Option<SocketAddr>,
+    /// Large packets to the client are lost: a snapshot does not arrive, and neither does what follows it on its connection.
+    pub loses_snapshots: bool,
+    stuck: BTreeSet<u64>,
+    /// How many renewals have arrived.
+    pub renewals: usize,
     code: Option<Code>,
     /// Changes of each object, by its index.
     pub versions: BTreeMap<u64, u64>,
@@ -172,6 +177,9 @@ impl FakeCluster {
             close_after_refusal: None,
             wants_keys: false,
             deaf: None,
+            loses_snapshots: false,
+            stuck: BTreeSet::new(),
+            renewals: 0,
             code: None,
             versions: BTreeMap::new(),
             parent: None,
@@ -350,6 +358,11 @@ impl FakeCluster {
 
     /// Answers a frame that arrived at an address.
     pub fn answer(&mut self, at: SocketAddr, conn: u64, packet: &Packet) -> Vec<Packet> {
+        let answers = self.perform(at, conn, packet);
+        if self.stuck.contains(&conn) { Vec::new() } else { answers }
+    }
+
+    fn perform(&mut self, at: SocketAddr, conn: u64, packet: &Packet) -> Vec<Packet> {
         match packet.header.kind {
             FrameKind::Hello => self.greet(at, conn, packet),
             FrameKind::Ping => {
@@ -431,6 +444,10 @@ impl FakeCluster {
                 vec![Packet::control(&ControlMsg::MetaReply { ticket, reply })]
             }
             ControlMsg::Subscribe { prefixes } => {
+                if self.loses_snapshots {
+                    self.stuck.insert(conn);
+                }
+
                 let mut items: Vec<KeyValue> = prefixes.iter().flat_map(|p| self.items(p)).collect();
                 items.sort_by(|a, b| a.key.cmp(&b.key));
                 self.subscriptions.insert(conn, prefixes);
@@ -479,7 +496,10 @@ impl FakeCluster {
                 self.write(writes);
                 MetaReply::Applied { revision: self.revision }
             }
-            MetaRequest::LeaseKeep { ttl_ms, .. } => MetaReply::Lease { ttl_ms },
+            MetaRequest::LeaseKeep { ttl_ms, .. } => {
+                self.renewals += 1;
+                MetaReply::Lease { ttl_ms }
+            }
             MetaRequest::LeaseRevoke { .. } => MetaReply::Lease { ttl_ms: 0 },
             MetaRequest::ChangeVoters { .. } | MetaRequest::CancelVoters | MetaRequest::Voters => {
                 MetaReply::failed(Status::Invalid) // nobody votes here
