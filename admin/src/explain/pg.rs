@@ -110,11 +110,14 @@ impl Explainer<'_> {
 
         let mut causes = BTreeSet::new();
         for slice in pg.record.slices() {
-            if !view.serves(slice) {
-                causes.insert(self.diagnose_down_slice(slice));
-            } else if let Some(node) = self.excluded_home(slice) {
+            // An excluded node that counts as down may be running, so nobody is told to start or remove it.
+            let is_only_cause = |node: &NodeId| view.serves(slice) || !self.state.is_up(*node);
+
+            if let Some(node) = self.excluded_home(slice).filter(is_only_cause) {
                 causes.insert(format!("{} is excluded", self.state.node_name(node)));
                 self.advise(format!("repair its network: `drystone explain node {node}` has the evidence"));
+            } else if !view.serves(slice) {
+                causes.insert(self.diagnose_down_slice(slice));
             } else if pg.is_suspect(slice) {
                 causes.insert(format!("the disk of {} is suspect", self.state.slice_name(slice)));
                 self.advise("wait until the suspect disk is tried again, or replace it: `drystone status` has the reason");
@@ -428,13 +431,14 @@ mod tests {
 
     use super::*;
     use meta::txn::Keys;
+    use placement::connectivity::{Exclusion, NETWORK_VERDICT};
     use placement::{Live, key};
-    use serde_json::json;
+    use serde_json::{Value, json};
     use wire::control::{MetaRequest, Write};
     use wire::{NodeId, PoolId, SessionId};
 
     /// Three copies on three hosts, of which the third has left because its disk is slow.
-    fn with_slow_disk() -> ClusterState {
+    fn with_slow_disk() -> Vec<(String, Value)> {
         let pool = json!({"id": 1, "name": "p", "copies": 3, "min_copies": 2, "pg_count": 1});
         let record =
             json!({"epoch": 2, "target": [1, 2, 3], "acting": [1, 2], "in_sync": [1, 2], "lapsed": [3]});
@@ -448,7 +452,10 @@ mod tests {
             let live = Live { session: SessionId(id), failing: slow.clone(), slow, ..Live::default() };
             items.extend([(key::node(NodeId(id)), node), (key::live(NodeId(id)), json!(live))]);
         }
+        items
+    }
 
+    fn state_of(items: Vec<(String, Value)>) -> ClusterState {
         let writes =
             items.into_iter().map(|(key, value)| Write::Put { key, value: value.to_string(), lease: None });
         let keys =
@@ -456,9 +463,7 @@ mod tests {
         ClusterState::from_keys(keys, Default::default()).unwrap()
     }
 
-    #[test]
-    fn a_suspect_disk_is_named_as_the_cause_and_counts_as_a_reserve() {
-        let state = &with_slow_disk();
+    fn explained(state: &ClusterState) -> Explainer<'_> {
         let mut explainer = Explainer {
             state,
             problems: &[],
@@ -467,8 +472,27 @@ mod tests {
             advice: Default::default(),
         };
         explainer.explain_all_pgs();
+        explainer
+    }
 
-        let findings = explainer.findings.concat();
+    #[test]
+    fn an_excluded_node_without_a_lease_is_not_taken_for_a_dead_one() {
+        let mut items = with_slow_disk();
+        items.retain(|(name, _)| *name != key::live(NodeId(3)));
+        let verdict = json!({"excluded": {"3": Exclusion::default()}});
+        items.push((NETWORK_VERDICT.to_owned(), verdict));
+
+        let state = state_of(items);
+        let explainer = explained(&state);
+        assert!(explainer.findings.concat().contains("is excluded"), "{:?}", explainer.findings);
+        assert!(!format!("{:?}", explainer.advice).contains("node rm"), "{:?}", explainer.advice);
+    }
+
+    #[test]
+    fn a_suspect_disk_is_named_as_the_cause_and_counts_as_a_reserve() {
+        let state = &state_of(with_slow_disk());
+
+        let findings = explained(state).findings.concat();
         assert!(findings.contains("is suspect") && !findings.contains("failure domains"), "{findings}");
         assert_eq!(
             state.stop_warnings(NodeId(1)),

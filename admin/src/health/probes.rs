@@ -225,8 +225,8 @@ impl NodeProber<'_> {
             return black_holes;
         }
 
-        let live_peers = self.nodes.iter().filter(|peer| self.is_up(peer));
-        live_peers.filter_map(|peer| find_blocked_link(node, &rows, peer)).take(FINDINGS_MAX).collect()
+        let sound_peers = self.nodes.iter().filter(|peer| self.is_up(peer) && !self.is_excluded(peer));
+        sound_peers.filter_map(|peer| find_blocked_link(node, &rows, peer)).take(FINDINGS_MAX).collect()
     }
 
     /// A node that counts as down may be running, and unable to register.
