@@ -91,9 +91,10 @@ fn of_two_backups_the_older_one_does_where_disks_know_no_names() {
         cluster.fleet.start_all().unwrap();
         cluster.wait_clean();
         let images = cluster.ok(&["image", "ls"]);
-        let found = images.lines().filter_map(|line| line.split_whitespace().next());
-        let found =
-            found.into_iter().find(|found| found.starts_with(name)).expect("a third image").to_owned();
+        let mut names = images.lines().filter_map(|line| line.split_whitespace().next());
+        let Some(found) = names.find(|found| found.starts_with(name)).map(str::to_owned) else {
+            panic!("no image is called {name}:\n{images}\n{}", cluster.ok(&["meta", "get", "/"]));
+        };
         let mut now = contents.clone();
         let third = now.remove("c").unwrap();
         now.insert(found, third);
