@@ -173,6 +173,7 @@ pub fn find(status: &ClusterStatus, cluster: &mut Cluster) -> Result<ProbeFindin
         status,
         nodes: &nodes,
         listeners: links::listeners(&nodes),
+        partly_blocked: find_partly_blocked(status, &nodes),
         reader,
         token_note: OnceLock::new(),
     };
@@ -181,11 +182,25 @@ pub fn find(status: &ClusterStatus, cluster: &mut Cluster) -> Result<ProbeFindin
     Ok(ProbeFindings { problems, token_note: prober.token_note.into_inner() })
 }
 
+/// The excluded nodes whose control port this host reaches, while a data port is closed to it.
+fn find_partly_blocked(status: &ClusterStatus, nodes: &[Node]) -> Vec<NodeId> {
+    let is_excluded = |node: &&Node| status.nodes.iter().any(|known| known.id == node.id && known.excluded);
+    let excluded: Vec<&Node> = nodes.iter().filter(is_excluded).take(TARGETS_MAX).collect();
+
+    let probe = |node: &&Node| {
+        let has_control_port = TcpStream::connect_timeout(&node.control, PROBE_TIMEOUT).is_ok();
+        (has_control_port && probe_ports(node).is_some()).then_some(node.id)
+    };
+    parallel_map(&excluded, TARGETS_MAX, probe).into_iter().flatten().collect()
+}
+
 /// The state that the probing threads share.
 struct NodeProber<'a> {
     status: &'a ClusterStatus,
     nodes: &'a [Node],
     listeners: BTreeMap<SocketAddr, NodeId>,
+    /// The excluded nodes of which only some ports do not answer.
+    partly_blocked: Vec<NodeId>,
     reader: PageClient,
     /// Set by the first probe that a node refuses for want of a token.
     token_note: OnceLock<String>,
@@ -198,6 +213,11 @@ impl NodeProber<'_> {
 
     fn is_excluded(&self, node: &Node) -> bool {
         self.status.nodes.iter().any(|status| status.id == node.id && status.excluded)
+    }
+
+    /// An excluded node may be cut off as a whole. Only if some of its ports answer does that look like a firewall's work.
+    fn may_have_blocked_port(&self, node: &Node) -> bool {
+        !self.is_excluded(node) || self.partly_blocked.contains(&node.id)
     }
 
     fn probe(&self, node: &Node) -> Vec<String> {
@@ -225,8 +245,8 @@ impl NodeProber<'_> {
             return black_holes;
         }
 
-        let sound_peers = self.nodes.iter().filter(|peer| self.is_up(peer) && !self.is_excluded(peer));
-        sound_peers.filter_map(|peer| find_blocked_link(node, &rows, peer)).take(FINDINGS_MAX).collect()
+        let suspects = self.nodes.iter().filter(|peer| self.is_up(peer) && self.may_have_blocked_port(peer));
+        suspects.filter_map(|peer| find_blocked_link(node, &rows, peer)).take(FINDINGS_MAX).collect()
     }
 
     /// A node that counts as down may be running, and unable to register.
