@@ -1,17 +1,21 @@
 //! What a rig's nodes want of the processors.
 
 use super::Rig;
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
 
 impl Rig {
     /// How long a node's data core has wanted a CPU since its start, together with the threads in which the kernel
-    /// writes its files: the time that they had one, and the time that they waited for one. Zero for a node that does
-    /// not run.
-    pub fn data_core_wanted(&self, index: usize) -> Duration {
-        let Some(pid) = self.fleet.pid(index) else { return Duration::ZERO };
+    /// writes its files: the time that they had one, and the time that they waited for one. It is given by thread, since
+    /// those of the kernel come and go.
+    pub fn data_core_wanted(&self, index: usize) -> BTreeMap<OsString, Duration> {
+        let Some(pid) = self.fleet.pid(index) else { return BTreeMap::new() };
         let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-        threads.filter_map(|thread| wanted_by_data_core(&thread.path())).sum()
+        threads
+            .filter_map(|thread| Some((thread.file_name(), wanted_by_data_core(&thread.path())?)))
+            .collect()
     }
 }
 

@@ -7,6 +7,7 @@ use crate::stage::Stage;
 use demo::fio::{FioJob, FioRun};
 use placement::PgRecord;
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -97,15 +98,18 @@ fn oversubscribed(stage: &mut Stage) -> Result<(), ChaosError> {
     ));
     let mut flood = flood(stage, time)?;
     let busy = Busy::start(BUSY_PER_CPU * cpus)?;
-    let (clock, wanted) = (Stopwatch::start(), wanted(stage));
+    let clock = Stopwatch::start();
+    let mut demand = CpuDemand::new(stage);
+    let wanted = demand.totals();
     let until = Deadline::after(time);
     while !until.passed() {
         stage.hold(LOOK)?;
+        demand.update(stage);
         if flood.wait_until(Deadline::after(Duration::ZERO))?.is_some() {
             return Err(ChaosError::Demand("the load ended too early".into()));
         }
     }
-    let shares = shares(stage, &wanted, clock.elapsed());
+    let shares = demand.shares(&wanted, clock.elapsed());
     let after = stage.rig.records()?;
     drop((busy, flood));
     stage.say(&format!(
@@ -119,15 +123,29 @@ fn oversubscribed(stage: &mut Stage) -> Result<(), ChaosError> {
     Ok(())
 }
 
-/// How long each node's data core has wanted a CPU so far.
-fn wanted(stage: &Stage) -> Vec<Duration> {
-    (0..stage.rig.nodes()).map(|index| stage.rig.data_core_wanted(index)).collect()
-}
+/// How long each node's data core has wanted a CPU. A thread that has ended keeps the time that it had at the last look.
+struct CpuDemand(Vec<BTreeMap<OsString, Duration>>);
 
-/// For how much of the time since then, in percent.
-fn shares(stage: &Stage, since: &[Duration], elapsed: Duration) -> Vec<u64> {
-    let more = wanted(stage).into_iter().zip(since).map(|(now, then)| now.saturating_sub(*then));
-    more.map(|wanted| (wanted.as_secs_f64() * 100.0 / elapsed.as_secs_f64()).round() as u64).collect()
+impl CpuDemand {
+    fn new(stage: &Stage) -> Self {
+        Self((0..stage.rig.nodes()).map(|index| stage.rig.data_core_wanted(index)).collect())
+    }
+
+    fn update(&mut self, stage: &Stage) {
+        for (index, threads) in self.0.iter_mut().enumerate() {
+            threads.extend(stage.rig.data_core_wanted(index));
+        }
+    }
+
+    fn totals(&self) -> Vec<Duration> {
+        self.0.iter().map(|threads| threads.values().sum()).collect()
+    }
+
+    /// For how much of the time since these totals, in percent.
+    fn shares(&self, since: &[Duration], elapsed: Duration) -> Vec<u64> {
+        let more = self.totals().into_iter().zip(since).map(|(now, then)| now.saturating_sub(*then));
+        more.map(|wanted| (wanted.as_secs_f64() * 100.0 / elapsed.as_secs_f64()).round() as u64).collect()
+    }
 }
 
 fn nothing_changed(
