@@ -152,7 +152,9 @@ impl Forecaster<'_> {
             let Some(target) = targets.get(pg.index as usize) else { continue };
             let pg_bytes = self.pg_bytes(*pg);
             for slice in target.iter().filter(|slice| !in_sync.contains(slice)) {
-                if complete < scheme.needed() || !view.serves(*slice) {
+                let is_excluded =
+                    view.home(*slice).is_some_and(|home| view.connectivity.is_excluded(home.node));
+                if complete < scheme.needed() || !view.serves(*slice) || is_excluded {
                     self.forecast.waiting += 1;
                     continue;
                 }
