@@ -16,7 +16,7 @@ use placement::tree::{difference, flattened, sources};
 use reactor::invariant::OrBug;
 use reactor::{Env, IoBuf};
 use wire::crc::ZERO_BLOCK_CRC;
-use wire::frame::FLAG_LAYERS;
+use wire::frame::{FLAG_LAYERS, FLAG_PART};
 use wire::layers::{Level, Referral, blocks, runs};
 use wire::{BLOCK_BYTES, BlockCrcs, Header, Layer, OBJECT_BLOCKS, ObjectId, Status};
 
@@ -25,8 +25,8 @@ pub(crate) struct Gather {
     op: Key,
     pub(crate) pg: Key,
     stack: ObjectId,
-    /// The operation's first block.
-    first: usize,
+    /// The blocks that the answer's payload has, back to back.
+    sent: u32,
     /// The first block of each run, and of those that are not back.
     runs: u32,
     outstanding: u32,
@@ -93,7 +93,8 @@ impl Gather {
             *target = *crc;
         }
 
-        let offset = (block - self.first) * BLOCK_BYTES;
+        let sent_before = self.sent & ((1 << block) - 1);
+        let offset = sent_before.count_ones() as usize * BLOCK_BYTES;
         match self
             .data
             .as_mut()
@@ -142,17 +143,17 @@ impl ReadPlan {
 
     /// The buffer that the runs are copied into, with its holes zeroed, if the answer needs one.
     #[inline]
-    fn alloc_answer(&self, env: &mut dyn Env, read: &Header) -> Result<Option<IoBuf>, Status> {
-        let is_one_run = self.holes == 0 && self.runs.count_ones() <= 1;
+    fn alloc_answer(&self, env: &mut dyn Env, read: &Header, sent: u32) -> Result<Option<IoBuf>, Status> {
+        let is_one_run = self.holes & sent == 0 && self.runs.count_ones() <= 1;
         // A client that knows layers takes a bare referral for a range without data.
         let is_bare_referral = self.runs == 0 && read.flags & FLAG_LAYERS != 0;
         if is_one_run || is_bare_referral {
             return Ok(None);
         }
 
-        let mut buf = env.alloc(usize::from(read.blocks) * BLOCK_BYTES).map_err(|_| Status::Busy)?;
+        let mut buf = env.alloc(sent.count_ones() as usize * BLOCK_BYTES).map_err(|_| Status::Busy)?;
         let bytes = buf.as_mut_slice().or_bug().ok_or(Status::Busy)?;
-        for (place, block) in bytes.chunks_mut(BLOCK_BYTES).zip(read.block..) {
+        for (place, block) in bytes.chunks_mut(BLOCK_BYTES).zip(blocks(sent)) {
             if (self.holes >> block) & 1 == 1 {
                 place.fill(0);
             }
@@ -217,12 +218,18 @@ impl Shared {
         let wanted = wanted_of(&header, op.mask);
         let levels = store.stack(stack.in_layer(view.layer));
         let plan = ReadPlan::new(sources(view, levels, wanted), op.mask, wanted);
-        let data = plan.alloc_answer(env, &header)?;
+        let referral = layered.referral(stack, plan.absent);
+
+        let mut sent = if header.flags & FLAG_PART != 0 { wanted & !referral.blocks } else { op.mask };
+        if self.config.planted.has(Bug::PartialReferralDropped) {
+            sent = op.mask;
+        }
+        let data = plan.alloc_answer(env, &header, sent)?;
         let id = self.gathers.insert(Gather {
             op: key,
             pg: op.pg,
             stack,
-            first: header.block as usize,
+            sent,
             runs: plan.runs,
             outstanding: 0,
             layers: plan.layers,
@@ -232,7 +239,7 @@ impl Shared {
             failed: None,
             data,
             crcs: [ZERO_BLOCK_CRC; OBJECT_BLOCKS],
-            referral: layered.referral(stack, plan.absent),
+            referral,
         });
         let gather = self.gathers.get_mut(id).or_bug().ok_or(Status::Busy)?;
         gather.stamp = gather.stamp(store);
@@ -284,10 +291,7 @@ impl Shared {
             return Some(Gathered::Moved);
         }
 
-        let mut crcs = BlockCrcs::default();
-        for crc in gather.crcs.iter().skip(gather.first).take(op.header.blocks.into()) {
-            crcs.push(*crc);
-        }
+        let crcs: BlockCrcs = blocks(gather.sent).map(|block| gather.crcs[block]).collect();
 
         let mut refers = gather.referral.blocks != 0;
         if self.bug(Bug::PartialReferralDropped) {

@@ -89,7 +89,7 @@ pub const FLAG_RESENT: u8 = 4;
 /// it with `NoSpace`. A client's request that belongs to flattening.
 pub const FLAG_BACKGROUND: u8 = 8;
 /// `SubPush` with those blocks only in which the member's copy differs. `SubZero`: the blocks of `block_mask` leave
-/// their layer.
+/// their layer. `Read`: the answer may leave out the blocks that are not wanted or are inherited.
 pub const FLAG_PART: u8 = 16;
 /// A client's request or a node's `Hello`: the sender knows snapshots and clones.
 pub const FLAG_LAYERS: u8 = 32;

@@ -2,7 +2,8 @@
 
 use crate::{Header, ImageId, Layer, ObjectId, PoolId, SliceId};
 
-/// The answer `Status::Inherited`. The other blocks of a read are in its payload; without one they are zeroes.
+/// The answer `Status::Inherited`. The other blocks of a read are in its payload; without one they are zeroes. With `FLAG_PART`
+/// they lie back to back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Referral {
     /// The inherited blocks.

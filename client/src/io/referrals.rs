@@ -9,8 +9,8 @@ use crate::part::{IoKind, OpState, Part};
 use reactor::invariant::OrBug;
 use reactor::{Frame, IoBuf};
 use wire::frame::{FLAG_BACKGROUND, FLAG_LAYERS, FLAG_OVER_PARENT, FLAG_RESENT};
-use wire::layers::{Referral, blocks, runs};
-use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, HoldNumber, Layer, Status};
+use wire::layers::{Referral, runs};
+use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, HoldNumber, Layer, OBJECT_BLOCKS, Status};
 
 static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
@@ -70,31 +70,40 @@ fn keep_blocks(
     parent_read: &mut ParentRead,
 ) -> Result<(), KeepError> {
     let whole = usize::from(part.blocks) * BLOCK_BYTES;
-    let payload = frame.payload.as_ref();
-    let is_hole = payload.is_none_or(IoBuf::is_empty) && frame.header.status == Status::Inherited;
-    let is_whole = payload.is_some_and(|payload| payload.len() == whole && payload.matches(&frame.crcs));
-    if !is_hole && !is_whole {
+    let payload = frame.payload.as_ref().filter(|payload| !payload.is_empty());
+    // Nodes before 0.12.0 send the whole range, and later ones only the answered blocks.
+    let sent = if payload.is_some_and(|payload| payload.len() == whole) { part.mask } else { answered };
+    let is_intact = match payload {
+        Some(payload) => {
+            payload.len() == sent.count_ones() as usize * BLOCK_BYTES && payload.matches(&frame.crcs)
+        }
+        None => frame.header.status == Status::Inherited,
+    };
+    if !is_intact {
         return Err(KeepError::Corrupt);
     }
 
-    // The transport may have received the payload straight into the caller's buffer.
+    // The transport may have received the payload straight into the caller's buffer. Its blocks then move towards the end, so the
+    // last one goes first.
     let at = part.offset_in(op);
-    if is_whole && op.buf.as_ref().zip(payload).is_some_and(|(buf, payload)| buf.has_at(at, payload)) {
-        return Ok(());
-    }
-
+    let is_in_place = op.buf.as_ref().zip(payload).is_some_and(|(buf, payload)| buf.has_at(at, payload));
     let skip = usize::from(part.skip);
     let len = part.len_bytes().min(BLOCK_BYTES);
-    for block in blocks(answered) {
-        let from = (block - usize::from(part.block)) * BLOCK_BYTES;
-        let bytes =
-            payload.and_then(|payload| payload.as_slice().get(from..from + BLOCK_BYTES)).unwrap_or(&ZEROES);
+    for block in (0..OBJECT_BLOCKS).rev().filter(|block| answered >> block & 1 == 1) {
+        let from = (sent & ((1 << block) - 1)).count_ones() as usize * BLOCK_BYTES;
+        let to = (block - usize::from(part.block)) * BLOCK_BYTES;
+        if is_in_place && from == to {
+            continue;
+        }
+
+        let received = payload.map(|payload| payload.slice(from, BLOCK_BYTES));
+        let bytes = received.as_ref().and_then(|block| block.chunks().next()).unwrap_or(&ZEROES);
         if part.kind == IoKind::Read {
             if let Some((buf, wanted)) = op.buf.as_mut().zip(bytes.get(skip..skip + len)).or_bug() {
-                buf.write_at(at + from, wanted);
+                buf.write_at(at + to, wanted);
             }
         } else if part.is_fraction() || bytes != ZEROES {
-            parent_read.ensure_buf(whole).ok_or(KeepError::NoMemory)?.write_at(from, bytes);
+            parent_read.ensure_buf(whole).ok_or(KeepError::NoMemory)?.write_at(to, bytes);
             parent_read.mark_found(1 << block);
         }
     }

@@ -15,7 +15,7 @@ use crate::planted::Bug;
 use reactor::invariant::OrBug;
 use reactor::session::{Identity, LinkStage};
 use reactor::{ConnId, Env, Frame, IoBuf};
-use wire::frame::{FLAG_FULL, FLAG_LAYERS, FLAG_RESENT};
+use wire::frame::{FLAG_FULL, FLAG_LAYERS, FLAG_PART, FLAG_RESENT};
 use wire::{BlockCrcs, FrameKind, Header, HoldNumber};
 
 /// How often a successor's change checks whether the hold has been acquired, in milliseconds.
@@ -74,7 +74,7 @@ fn attach_payload(frame: &mut Frame, part: &Part, data: &IoBuf) {
     frame.payload = Some(data.clone());
 }
 
-/// Whether the transport may deliver the answer straight to the caller's buffer. All of the answer must be wanted there.
+/// Whether the transport may deliver the answer straight to the caller's buffer, which must not have any block of the part yet.
 #[inline(always)]
 fn may_receive_in_place(part: &Part) -> bool {
     part.kind == IoKind::Read
@@ -194,6 +194,10 @@ impl Io {
                 Some(scan) => frame.header = scan.prepare_request(frame.header),
                 None => reframe(&mut frame, part, parent_read),
             }
+        }
+
+        if frame.header.kind == FrameKind::Read {
+            frame.header.flags |= FLAG_PART;
         }
 
         if image.is_at_most_once && part.kind.changes() {

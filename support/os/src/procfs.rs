@@ -154,6 +154,24 @@ fn parse_busy(text: &str) -> Option<Duration> {
     Some(ticks_to_duration(user + nice + system + irq + softirq))
 }
 
+/// The TCP segments that this network namespace has sent.
+pub fn tcp_segments_sent() -> io::Result<u64> {
+    let text = std::fs::read_to_string("/proc/net/snmp")?;
+    let mut rows = text.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
+    let (names, values) = rows.next().zip(rows.next()).ok_or(io::ErrorKind::InvalidData)?;
+
+    let value = names.zip(values).find_map(|(name, value)| (name == "OutSegs").then_some(value));
+    Ok(value.and_then(|value| value.parse().ok()).ok_or(io::ErrorKind::InvalidData)?)
+}
+
+/// The bytes that have crossed this network namespace's loopback device.
+pub fn loopback_bytes() -> io::Result<u64> {
+    let text = std::fs::read_to_string("/proc/net/dev")?;
+    let counters = text.lines().find_map(|line| line.trim_start().strip_prefix("lo:"));
+    let received = counters.and_then(|counters| counters.split_whitespace().next()?.parse().ok());
+    Ok(received.ok_or(io::ErrorKind::InvalidData)?)
+}
+
 /// Resident memory in bytes.
 pub fn resident_bytes(pid: u32) -> io::Result<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status"))?;

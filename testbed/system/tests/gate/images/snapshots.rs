@@ -76,6 +76,34 @@ fn bad_input_is_refused_with_its_reason_and_changes_nothing() {
 }
 
 #[test]
+fn a_scan_of_nested_clones_moves_each_block_once() {
+    testbed_system::hosts::isolated(|| {
+        const BYTES: usize = 8 * MIB;
+        let cluster = TestCluster::with_image(1, BYTES as u64);
+        let client = cluster.client();
+        let mut expected = pattern(1, BYTES);
+        client.open("i", OpenMode::ReadWrite).unwrap().write_at(0, &expected).unwrap();
+
+        for (parent, name, stride) in [("i", "c", 7), ("c", "d", 11)] {
+            cluster.run(&format!("snap create {parent}@s"));
+            cluster.run(&format!("image clone {parent}@s {name}"));
+            let image = client.open(name, OpenMode::ReadWrite).unwrap();
+            for (number, block) in expected.chunks_mut(BLOCK).enumerate().step_by(stride) {
+                block.fill(if number % 5 == 0 { 0 } else { (number + stride) as u8 });
+                image.write_at((number * BLOCK) as u64, block).unwrap();
+            }
+
+            let before = support_os::procfs::loopback_bytes().unwrap();
+            let mut found = vec![1; BYTES];
+            image.read_at(0, &mut found).unwrap();
+            let sent = support_os::procfs::loopback_bytes().unwrap() - before;
+            assert!(found == expected, "{name}");
+            assert!(sent < BYTES as u64 * 12 / 10, "{name}: {sent} bytes");
+        }
+    });
+}
+
+#[test]
 fn a_removed_parent_stays_hidden_until_its_clone_in_another_pool_is_flattened() {
     let cluster = with_snapshot(1);
     cluster.run("pool create q --copies 1 --pgs 4");
