@@ -98,7 +98,11 @@ impl Defrag {
         let slot = if self.is_active { self.candidates.take() } else { None };
         self.is_active = slot.is_some() && self.ops < IDLE_OPS_MAX;
 
-        slot.filter(|slot| !self.hot.contains(*slot) && !self.warm.contains(*slot))
+        slot.filter(|slot| self.is_quiet(*slot))
+    }
+
+    fn is_quiet(&self, slot: u32) -> bool {
+        !self.hot.contains(slot) && !self.warm.contains(slot)
     }
 }
 
@@ -117,9 +121,10 @@ impl SliceStore {
         self.defrag.check_budget(self.moves.moved_blocks());
     }
 
-    /// Takes a quiet object. `None` also if its map would have to be read.
+    /// Takes a quiet object. `None` also if its map would have to be read, or a higher layer is still being written.
     pub(crate) fn next_quiet(&mut self) -> Option<u32> {
         let slot = self.defrag.take_candidate()?;
-        (self.index.object(slot).is_some() && self.blocks_of(slot).is_some()).then_some(slot)
+        let top = self.top_slot(self.index.object(slot)?)?;
+        (self.defrag.is_quiet(top) && self.blocks_of(slot).is_some()).then_some(slot)
     }
 }

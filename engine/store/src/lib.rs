@@ -82,6 +82,7 @@ mod slot_set;
 mod spare;
 mod spare_catalog;
 pub mod ssd;
+mod stack_order;
 mod stacks;
 mod store;
 mod super_writer;

@@ -1,6 +1,6 @@
 //! Moving blocks within the slice, without anybody else knowing.
 //!
-//! A *move* reads blocks of one object and checks them, writes them durably to a new place, and only then logs a `write` record
+//! A *move* reads blocks of one object, or of one stack (`stack_order`), and checks them, writes them durably to a new place, and only then logs a `write` record
 //! with the same version and checksums, for those blocks that are still where they were. That is an ordinary copy-on-write, so every
 //! rule of the format holds. No commit waits for a move's data, and a move that is cut off leaves nothing.
 //!
@@ -20,7 +20,7 @@
 
 use std::ops::Range;
 
-use reactor::invariant::OrBug;
+use reactor::invariant::{OrBug, holds};
 use reactor::{DiskError, DiskOp, Env, IoBuf};
 use wire::layers::blocks;
 use wire::{BLOCK_BYTES, BlockCrcs, OBJECT_BLOCKS, ObjectId, block_crc};
@@ -31,6 +31,7 @@ use crate::placing::home_of;
 use crate::planted::Bug;
 use crate::queue::OpKind;
 use crate::scans::{is_scattered, pieces_of};
+use crate::stack_order::StackTop;
 use crate::store::{SliceStore, StoreState};
 use crate::types::{MOVES_MAX, StoreError};
 use crate::write_back::BATCH_OBJECTS;
@@ -57,6 +58,11 @@ pub(crate) enum MoveTarget {
 
 struct Move {
     object: ObjectId,
+    /// The objects that it takes blocks from, and which. No block is in two of the masks.
+    sources: Vec<(ObjectId, u32)>,
+    reads_in_flight: usize,
+    /// The blocks that each read has brought.
+    parts: Vec<(u32, IoBuf)>,
     target: MoveTarget,
     /// Where its blocks were and where they go, by block of the object; 0 for none.
     from: [BlockRef; OBJECT_BLOCKS],
@@ -67,6 +73,26 @@ struct Move {
     data: Option<IoBuf>,
     writes_in_flight: u8,
     has_failed: bool,
+}
+
+impl Move {
+    /// Takes all that was read, back to back, with the mask of its blocks.
+    fn join_parts(&mut self, env: &mut dyn Env) -> Option<(u32, IoBuf)> {
+        let mut parts = std::mem::take(&mut self.parts);
+        if parts.len() <= 1 {
+            return parts.pop();
+        }
+
+        let all = parts.iter().fold(0, |all, (mask, _)| all | mask);
+        let mut joined = SliceStore::buffer(env, all.count_ones() as usize * BLOCK_BYTES).ok()?;
+        for (mask, data) in &parts {
+            for (block, bytes) in blocks(*mask).zip(data.as_slice().chunks(BLOCK_BYTES)) {
+                let before = (all & ((1 << block) - 1)).count_ones() as usize;
+                holds(joined.write_at(before * BLOCK_BYTES, bytes));
+            }
+        }
+        Some((all, joined))
+    }
 }
 
 /// What a move of a batch has read.
@@ -147,6 +173,10 @@ impl Moves {
             .collect()
     }
 
+    fn has_stack(&self, stack: ObjectId) -> bool {
+        self.in_flight.iter().flatten().any(|entry| entry.object.in_layer(stack.layer()) == stack)
+    }
+
     /// Whether the reads of a batch have all ended.
     pub(crate) fn are_read(&self) -> bool {
         self.in_flight.iter().flatten().all(|entry| entry.data.is_some() || entry.has_failed)
@@ -196,9 +226,12 @@ impl Moves {
         self.in_flight.iter().position(Option::is_none)
     }
 
-    fn insert(&mut self, id: usize, object: ObjectId, target: MoveTarget) {
+    fn insert(&mut self, id: usize, object: ObjectId, sources: Vec<(ObjectId, u32)>, target: MoveTarget) {
         self.in_flight[id] = Some(Move {
             object,
+            reads_in_flight: sources.len(),
+            sources,
+            parts: Vec::new(),
             target,
             from: Default::default(),
             to: Default::default(),
@@ -288,6 +321,10 @@ impl SliceStore {
             return None;
         }
 
+        if self.is_in_stack(slot, object) {
+            return self.put_stack_in_order(object);
+        }
+
         let mask = self.stored_mask(slot, object);
         // Without the object's map in memory, the read that has found it scattered is believed.
         let pieces = self.blocks_of(slot).map_or(mask.count_ones(), |blocks| pieces_of(&blocks));
@@ -296,6 +333,22 @@ impl SliceStore {
         }
 
         self.begin_move(object, mask, MoveTarget::InOrder, pieces + 1)
+    }
+
+    fn put_stack_in_order(&mut self, stack: ObjectId) -> Option<u64> {
+        // Each of its objects may ask for that.
+        if self.moves.has_stack(stack) {
+            return None;
+        }
+
+        let StackTop { sources, places } = self.stack_top(stack)?;
+        let blocks = sources.iter().map(|(_, mask)| mask.count_ones()).sum();
+        let pieces = pieces_of(&places);
+        if !is_scattered(blocks, pieces) {
+            return None;
+        }
+
+        self.begin_move_from(sources, MoveTarget::InOrder, pieces + 1)
     }
 
     fn begin_clearing(&mut self) {
@@ -352,15 +405,37 @@ impl SliceStore {
         target: MoveTarget,
         device_ops: u32,
     ) -> Option<u64> {
-        let limit = if self.is_on_hard_disk() { BATCH_OBJECTS } else { MOVES_MAX };
-        let id = self.moves.vacant_id(limit)?;
-        self.read_to_move(id as u64, object, mask).ok()?;
-        self.moves.insert(id, object, target);
-
-        Some(u64::from(device_ops) * PIECE_COST_BYTES + 2 * u64::from(mask.count_ones()) * BLOCK_BYTES as u64)
+        self.begin_move_from(vec![(object, mask)], target, device_ops)
     }
 
-    /// The read of a move has ended: `data` has the blocks of `mask`, which lay at `found`. A bad block stays where it is.
+    /// The same for blocks of several objects of one stack. Those that cannot be read now stay where they are.
+    fn begin_move_from(
+        &mut self,
+        mut sources: Vec<(ObjectId, u32)>,
+        target: MoveTarget,
+        device_ops: u32,
+    ) -> Option<u64> {
+        let limit = if self.is_on_hard_disk() { BATCH_OBJECTS } else { MOVES_MAX };
+        let id = self.moves.vacant_id(limit)?;
+        sources.retain(|(object, mask)| self.read_to_move(id as u64, *object, *mask).is_ok());
+
+        let (object, _) = *sources.first()?;
+        let blocks: u32 = sources.iter().map(|(_, mask)| mask.count_ones()).sum();
+        self.moves.insert(id, object, sources, target);
+        Some(u64::from(device_ops) * PIECE_COST_BYTES + 2 * u64::from(blocks) * BLOCK_BYTES as u64)
+    }
+
+    /// A read of a move has failed. The move ends with its last read.
+    pub(crate) fn move_read_failed(&mut self, id: usize) {
+        let Some(entry) = self.moves.get(id) else { return };
+        entry.has_failed = true;
+        entry.reads_in_flight -= 1;
+        if entry.reads_in_flight == 0 {
+            self.end_move(id);
+        }
+    }
+
+    /// A read of a move has ended: `data` has the blocks of `mask`, which lay at `found`. A bad block stays where it is.
     pub(crate) fn move_read(
         &mut self,
         env: &mut dyn Env,
@@ -379,7 +454,7 @@ impl SliceStore {
             // A batch gives the move up later, and remembers what is left in the front.
             entry.has_failed = true;
             if !is_batch {
-                self.end_move(id);
+                self.move_read_failed(id);
             }
             return;
         };
@@ -393,10 +468,19 @@ impl SliceStore {
             }
         }
 
+        entry.reads_in_flight -= 1;
         if is_batch {
             entry.data = Some(data);
-        } else {
-            self.write_move(env, id, mask, &data);
+            return;
+        }
+
+        entry.parts.push((mask, data));
+        if entry.reads_in_flight > 0 {
+            return;
+        }
+        match entry.join_parts(env).filter(|_| !entry.has_failed) {
+            Some((mask, data)) => self.write_move(env, id, mask, &data),
+            None => self.end_move(id),
         }
     }
 
@@ -459,9 +543,15 @@ impl SliceStore {
 
     /// Logs the new places of the blocks that have not changed meanwhile. A move that cannot be logged has only been in vain.
     pub(crate) fn log_move(&mut self, env: &mut dyn Env, id: usize) {
-        let Some(&mut Move { object, from, to, reused, has_failed: false, .. }) = self.moves.get(id) else {
-            return;
-        };
+        let Some(entry) = self.moves.get(id).filter(|entry| !entry.has_failed) else { return };
+        for (object, wanted) in std::mem::take(&mut entry.sources) {
+            self.log_source(env, id, object, wanted);
+        }
+    }
+
+    /// Each object has a record of its own. Either place of a block is good, so the records need not become durable together.
+    fn log_source(&mut self, env: &mut dyn Env, id: usize, object: ObjectId, wanted: u32) {
+        let Some(&mut Move { from, to, reused, .. }) = self.moves.get(id) else { return };
         // The object may have been purged, or its map evicted.
         let Some(slot) = self.index.find(object) else { return };
         let Some(now) = self.blocks_of(slot) else { return };
@@ -469,7 +559,7 @@ impl SliceStore {
         let mut mask = 0;
         let mut crcs = BlockCrcs::default();
         let mut runs = Runs::default();
-        for block in blocks(mask_where(&to, |addr| *addr != 0)) {
+        for block in blocks(wanted & mask_where(&to, |addr| *addr != 0)) {
             let mut is_unchanged = now[block] == from[block] && reused >> block & 1 == 0;
             if self.options.planted.has(Bug::MoveIgnoresChanges) {
                 is_unchanged |= now[block].addr > WHITEOUT;

@@ -672,7 +672,7 @@ impl SliceStore {
             ReadKind::Move => {
                 let bad = result.err().filter(|error| error.is_bad_block());
                 self.events.extend(bad.map(|error| StoreEvent::BadBlock { object, error }));
-                return self.end_move(ticket as usize);
+                return self.move_read_failed(ticket as usize);
             }
 
             // The object has become a tombstone meanwhile, or has gone.

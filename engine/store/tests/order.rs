@@ -108,6 +108,67 @@ fn a_layer_that_has_every_other_block_is_put_in_order() {
     assert_eq!(move_all(&mut env, &mut store), 16);
 }
 
+/// A full base layer under eight others, each with one block of its own and one that the next layer hides. Returns the layer and
+/// the value of each block as the highest layer sees them.
+fn stack_of_nine(env: &mut TestEnv, store: &mut SliceStore) -> [(Layer, u64); 32] {
+    let mut view = [(Layer::BASE, 5); 32];
+    write_now(env, store, object(1, 1), 1, 0, &[5; 32]).unwrap();
+    for layer in (1..=8).map(Layer) {
+        for block in [3 * layer.0, 31] {
+            let value = u64::from(100 * layer.0 + block);
+            write_now(env, store, object(1, 1).in_layer(layer), 1, block, &[value]).unwrap();
+            write_now(env, store, object(9, layer.0.into()), 1, 0, &[1; 8]).unwrap();
+            view[block as usize] = (layer, value);
+        }
+    }
+    view
+}
+
+/// The device reads of a scan that asks each layer for its blocks in one turn.
+fn scan_stack(env: &mut TestEnv, store: &mut SliceStore, view: &[(Layer, u64); 32]) -> u64 {
+    let before = env.reads;
+    for (block, (layer, _)) in (0..).zip(view) {
+        store.read(block.into(), object(1, 1).in_layer(*layer), block, 1).unwrap();
+    }
+
+    let is_right = |event: &&StoreEvent| matches!(event, StoreEvent::Read { ticket, result: Ok(read) } if values_of(&read.data) == [view[*ticket as usize].1]);
+    assert_eq!(settle(env, store).iter().filter(is_right).count(), 32);
+    env.reads - before
+}
+
+#[test]
+fn a_stack_is_put_in_order_once_as_its_highest_layer_sees_it() {
+    let options =
+        StoreOptions { defrag: DefragOptions { after_s: 1, daily_percent: 100 }, ..StoreOptions::default() };
+    let (mut env, geometry, mut store) = slice(64, options);
+    let view = stack_of_nine(&mut env, &mut store);
+
+    assert_eq!(idle(&mut env, &mut store, 10), 32);
+    assert_eq!(scan_stack(&mut env, &mut store, &view), 1);
+
+    env.power_cut();
+    store = try_open(&mut env, geometry, options).unwrap().0;
+    assert_eq!(scan_stack(&mut env, &mut store, &view), 1);
+    assert_eq!(idle(&mut env, &mut store, 10), 0, "neither the scan nor the start finds a layer scattered");
+    assert_eq!(read_now(&mut env, &mut store, object(1, 1), 0, 32), Ok(vec![5; 32]));
+    assert_eq!(read_now(&mut env, &mut store, object(1, 1).in_layer(Layer(2)), 31, 1), Ok(vec![231]));
+}
+
+#[test]
+fn a_scan_has_its_stack_put_in_order_and_a_write_meanwhile_stays() {
+    let (mut env, _, mut store) = slice(64, StoreOptions::default());
+    let mut view = stack_of_nine(&mut env, &mut store);
+    assert!(scan_stack(&mut env, &mut store, &view) >= 9);
+
+    while store.moves_in_flight() == 0 {
+        store.move_next().unwrap();
+    }
+    write_now(&mut env, &mut store, object(1, 1).in_layer(Layer(8)), 2, 31, &[7]).unwrap();
+    view[31].1 = 7;
+    move_all(&mut env, &mut store);
+    assert!(scan_stack(&mut env, &mut store, &view) <= 2);
+}
+
 #[test]
 fn one_overwritten_block_is_no_reason_to_write_an_object_again() {
     let (mut env, _, mut store) = slice(64, StoreOptions::default());
