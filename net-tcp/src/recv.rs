@@ -14,7 +14,7 @@
 
 use crate::aligned::{AlignedBytes, STREAM_BYTES, STREAM_BYTES_MAX};
 use crate::raw::RawStream;
-use crate::records::{ForgedRecord, RecordReader};
+use crate::records::{ForgedRecord, LARGE_PAYLOAD_BYTES, RecordReader};
 use hashbrown::HashMap;
 use io_uring::{opcode, squeue, types};
 use reactor::invariant::holds;
@@ -29,9 +29,8 @@ use wire::{BlockCrcs, FrameKind, HEADER_BYTES, Header, HeaderError, prelude};
 
 /// The stream buffer's size once the peer has switched to another transport. Only a `Link` frame can follow, and the largest fits.
 const SWITCHED_STREAM_BYTES: usize = 512;
-/// A payload of this size is likely to be followed by others like it. A receive then gets only `LARGE_WINDOW_BYTES` of the stream
-/// buffer, so that most of the next payload goes straight into its own buffer.
-const LARGE_PAYLOAD_BYTES: usize = 32 * 1024;
+/// After a large payload a receive gets only this much of the stream buffer, so that most of the next one goes straight into its own
+/// buffer.
 const LARGE_WINDOW_BYTES: usize = 2048;
 /// Expected replies per connection: beyond, replies simply arrive in the arena.
 const EXPECTED_MAX: usize = 4096;
@@ -177,7 +176,7 @@ impl Receiver {
 
     /// All that was not delivered yet is encrypted. No receive may be in flight.
     pub(crate) fn decrypt(&mut self, cipher: Cipher) {
-        self.records = Some(Box::new(RecordReader::new(cipher, self.start, self.end)));
+        self.records = Some(Box::new(RecordReader::new(cipher, self.start..self.end)));
         self.end = self.start;
     }
 
@@ -234,10 +233,8 @@ impl Receiver {
         }
 
         self.make_room();
-        if let Some(records) = &mut self.records {
-            records.compact(&mut self.stream, self.end);
-            let free = records.pending().end..self.stream.len();
-            return self.push_stream_target(free);
+        if self.records.is_some() {
+            return self.choose_record_targets();
         }
 
         if let Some(partial) = &self.partial {
@@ -249,6 +246,30 @@ impl Receiver {
         let window = if self.has_large_payloads { LARGE_WINDOW_BYTES } else { self.stream.len() };
         let limit = window.max(self.end + HEADER_BYTES + META_BYTES_MAX).min(self.stream.len());
         self.push_stream_target(self.end..limit);
+    }
+
+    /// The same on an encrypted connection.
+    fn choose_record_targets(&mut self) {
+        let Some(records) = &mut self.records else { return };
+
+        // Others can read and change foreign memory, so only verified plaintext goes there.
+        if let Some(PartialFrame { payload, filled, .. }) = &mut self.partial
+            && self.has_large_payloads
+            && payload.is_arena()
+            && let Some(payload) = payload.as_mut_slice()
+        {
+            let room = records.stage(&self.stream, payload, *filled);
+            if !room.is_empty() {
+                self.pieces.push(libc::iovec { iov_base: room.as_mut_ptr().cast(), iov_len: room.len() });
+            }
+        }
+
+        records.compact(&mut self.stream, self.end);
+        let mut free = records.pending().end..self.stream.len();
+        if self.has_large_payloads {
+            free.end = free.end.min(records.end_of_first(&self.stream) + LARGE_WINDOW_BYTES);
+        }
+        self.push_stream_target(free);
     }
 
     /// Grows the stream buffer if it has limited the last receive, and moves the unparsed bytes to its start.
@@ -290,7 +311,8 @@ impl Receiver {
             return raw.on_received(bytes);
         }
         if let Some(records) = &mut self.records {
-            return records.on_received(&self.stream, bytes);
+            let payload_len = self.partial.as_ref().map_or(0, |partial| partial.payload.len());
+            return records.on_received(&self.stream, payload_len, bytes);
         }
 
         let rest = bytes - self.fill_partial(bytes, conn, events);
@@ -315,6 +337,11 @@ impl Receiver {
     /// Decrypts the next record, if the connection has records.
     fn open_record(&mut self, conn: ConnId, events: &mut VecDeque<Event>) -> Result<ParseStep, ForgedRecord> {
         let Some(records) = &mut self.records else { return Ok(ParseStep::Incomplete) };
+        if records.has_staged()
+            && let Some(PartialFrame { payload, filled, .. }) = &mut self.partial
+        {
+            records.open_staged(&mut self.stream, payload.as_mut_slice().ok_or(ForgedRecord)?, filled)?;
+        }
         if self.start == self.end {
             // No plaintext has to be continued, so the record is decrypted where it lies.
             self.start = records.pending().start;
@@ -449,7 +476,8 @@ impl Receiver {
         payload.truncate(lengths.payload);
         // A small `SubStable` travels between shards of any size, so it predicts nothing.
         if header.kind != FrameKind::SubStable {
-            self.has_large_payloads = lengths.payload >= LARGE_PAYLOAD_BYTES;
+            let lands_in_place = self.records.is_none() || payload.is_arena();
+            self.has_large_payloads = lengths.payload >= LARGE_PAYLOAD_BYTES && lands_in_place;
         }
 
         let arrived = bytes.get(head..).unwrap_or(&[]);
@@ -508,7 +536,8 @@ mod tests {
             (RecordWriter::new(Cipher::new(&[1; 32]).unwrap()), Vec::new(), stream);
         receiver.decrypt(Cipher::new(&[1; 32]).unwrap());
         for most in [100, usize::MAX, 5000].into_iter().cycle() {
-            let taken = writer.fill(rest[..rest.len().min(most)].chunks(3000));
+            let piece = if most == usize::MAX && rest.len() % 2 == 0 { 70_000 } else { 3000 };
+            let taken = writer.fill(rest[..rest.len().min(most)].chunks(piece));
             if taken == 0 {
                 break;
             }
@@ -570,6 +599,7 @@ mod tests {
             1 => Just((FrameKind::ReadReply, 4096)),
             1 => Just((FrameKind::ReadReply, 12288)),
             1 => Just((FrameKind::Write, 65536)),
+            1 => Just((FrameKind::Write, 131_072)),
         ]
     }
 
@@ -596,6 +626,59 @@ mod tests {
             let parsed = receiver.parse(&arena, CONN, &mut events);
             // A longer length waits for more, until the connection stalls.
             prop_assert!(events.is_empty() && (parsed != ParseOutcome::NeedsBytes || receiver.has_partial_frame()));
+        }
+    }
+
+    /// Receives large frames as a sender cuts them, with one byte altered if asked. Returns the payloads, how parsing has ended,
+    /// and the bytes that the kernel has put into the stream buffer.
+    fn receive_large(
+        frames: &[(Vec<u8>, Vec<u8>)],
+        altered: Option<usize>,
+    ) -> (Vec<Vec<u8>>, ParseOutcome, usize) {
+        let mut writer = RecordWriter::new(Cipher::new(&[1; 32]).unwrap());
+        let mut records = Vec::new();
+        for (bytes, data) in frames {
+            let (head, payload) = bytes.split_at(bytes.len() - data.len());
+            assert_eq!(writer.fill([head, payload].into_iter()), bytes.len());
+            records.extend_from_slice(writer.unsent());
+        }
+        altered.into_iter().for_each(|at| records[at] ^= 1);
+
+        let arena = Arena::new(8 << 20).unwrap();
+        let mut receiver = Receiver::new(OfferPolicy::Decline);
+        receiver.decrypt(Cipher::new(&[1; 32]).unwrap());
+        let (mut rest, mut events, mut outcome) =
+            (records.as_slice(), VecDeque::new(), ParseOutcome::NeedsBytes);
+        let mut streamed = 0;
+        while !rest.is_empty() && outcome == ParseOutcome::NeedsBytes {
+            receiver.choose_targets();
+            let in_place = if receiver.pieces.len() > 1 { receiver.pieces[0].iov_len } else { 0 };
+            let bytes = fill(&receiver, &mut rest, usize::MAX);
+            streamed += bytes.saturating_sub(in_place);
+            receiver.on_received(bytes, true, CONN, &mut events);
+            outcome = receiver.parse(&arena, CONN, &mut events);
+        }
+
+        let payload = |event| match event {
+            Event::Frame { frame, .. } => frame.payload.unwrap().as_slice().to_vec(),
+            other => panic!("{other:?}"),
+        };
+        (events.into_iter().map(payload).collect(), outcome, streamed)
+    }
+
+    #[test]
+    fn large_payloads_are_decrypted_in_their_own_buffers_and_an_altered_one_is_not_delivered() {
+        const BYTES: usize = 128 << 10;
+        let frames = Vec::from_iter((0..20).map(|at| frame(FrameKind::Write, at, BYTES)));
+        let (payloads, outcome, streamed) = receive_large(&frames, None);
+        assert!(
+            payloads.iter().eq(frames.iter().map(|(_, data)| data)) && outcome == ParseOutcome::NeedsBytes
+        );
+        assert!(streamed < BYTES, "{streamed} bytes went through the stream buffer");
+
+        for offset in [BYTES / 4, 3 * BYTES / 4] {
+            let (payloads, outcome, _) = receive_large(&frames, Some(5 * BYTES + offset));
+            assert_eq!((payloads.len(), outcome), (5, ParseOutcome::Refused(HeaderError::Checksum)));
         }
     }
 
