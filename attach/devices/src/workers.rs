@@ -15,6 +15,8 @@ use std::time::Duration;
 
 /// With fewer small operations in flight, a worker's batches would be too short to pay for its system calls.
 const DEPTH_PER_WORKER: usize = 32;
+/// The owner reads and copies NBD's requests itself. A shorter part of one then costs it about as much to hand over as to send.
+const COPIED_JOB_BYTES_MIN: usize = 16 << 10;
 /// How often an owner that ends looks whether its jobs have.
 const ABORT_POLL: Duration = Duration::from_millis(1);
 
@@ -190,7 +192,12 @@ impl Channels for Rings {
     }
 
     fn send_job(&mut self, worker: usize, job: Job, buf: &IoBuf) -> bool {
-        if buf.len() > self.foreign_bytes_max && buf.is_foreign() {
+        let relieves_owner = if buf.is_foreign() {
+            buf.len() <= self.foreign_bytes_max
+        } else {
+            buf.len() >= COPIED_JOB_BYTES_MIN
+        };
+        if !relieves_owner {
             return false;
         }
         let Some(outbound) =

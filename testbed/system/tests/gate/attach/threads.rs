@@ -175,6 +175,10 @@ fn a_busy_nbd_disk_uses_idle_threads_which_do_not_count_as_its_users() {
     let verified = [&job[..], &["--verify=crc32c", "--verify_state_save=0"]].concat();
     wait_until("the work to spread", || busy_threads(&served, || drop(run("fio", &verified))) >= 3);
 
+    // Handing small requests over would not relieve the disk's thread.
+    let small = [&job[..4], &["--bs=4k", "--iodepth=128", "--size=16m"]].concat();
+    assert_eq!(busy_threads(&served, || drop(run("fio", &small))), 1);
+
     drop(holder);
     cluster.ok(&["image", "rm", "i", "--yes"]);
 }
