@@ -20,7 +20,7 @@ pub fn describe_domain(pool: &Pool, spread: &Spread) -> String {
     format!("{}, {per_domain} in each", domain.word())
 }
 
-/// Describes a pool's placement rule: its failure domain and its disk classes.
+/// Describes a pool's placement rule: its failure domain, its disk classes and its rails.
 pub fn describe_spread(pool: &Pool, spread: &Spread) -> String {
     let mut parts = vec![format!("failure domain {}", describe_domain(pool, spread))];
     if !spread.classes.is_empty() {
@@ -28,6 +28,9 @@ pub fn describe_spread(pool: &Pool, spread: &Spread) -> String {
     }
     if let Some(class) = &spread.primary_class {
         parts.push(format!("primaries on {class}"));
+    }
+    if let Some(rails) = spread.rails {
+        parts.push(format!("{rails} rails"));
     }
     parts.join("; ")
 }

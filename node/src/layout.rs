@@ -11,7 +11,7 @@ pub use hardware::{Drive, LogicalCpu, Medium, NumaNode, Processors, parse_cpu_li
 
 use crate::config::CORES_MAX;
 use reactor::backend::Cpu;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Hard disks that need as much of a core as one SSD.
 const HARD_DISKS_PER_CORE: usize = 4;
@@ -84,7 +84,7 @@ impl Layout {
     /// Gives the slices of further drives to the cores, and returns the core of each slice, by drive.
     ///
     /// A drive's slices go round the cores of its NUMA node. But no core gets two slices more than another, because the busiest core
-    /// limits the whole pool, and a distant drive costs far less than that.
+    /// limits the whole pool, and a distant drive costs far less than that. Slices of the same number go to the same cores.
     pub fn deal(&mut self, drives: &[Drive]) -> Vec<Vec<u16>> {
         let owned: usize = self.cores.iter().map(|core| core.slices).sum();
         let added: usize = drives.iter().map(|drive| drive.slices).sum();
@@ -98,6 +98,8 @@ impl Layout {
         for (drive, owners) in drives.iter().zip(&mut owners) {
             self.deal_among(drive, owners, |_| true);
         }
+
+        sort_into_rails(drives, &mut owners);
         owners
     }
 
@@ -110,6 +112,25 @@ impl Layout {
 
             core.slices += 1;
             owners.push(number);
+        }
+    }
+}
+
+/// Lets like drives exchange their owners, so that each core has slices of as few numbers as possible. The members of a PG lie on
+/// slices of one number (`placement::rails`), so such a core has few partners on other hosts.
+fn sort_into_rails(drives: &[Drive], owners: &mut [Vec<u16>]) {
+    let mut alike: BTreeMap<_, Vec<&mut Vec<u16>>> = BTreeMap::new();
+    for (drive, owners) in drives.iter().zip(owners) {
+        alike.entry((drive.numa_node, drive.slices)).or_default().push(owners);
+    }
+
+    for group in alike.values_mut() {
+        let mut cores: Vec<u16> = group.iter().flat_map(|owners| owners.iter().copied()).collect();
+        cores.sort_unstable();
+
+        let drive_count = group.len();
+        for (at, core) in cores.into_iter().enumerate() {
+            group[at % drive_count][at / drive_count] = core;
         }
     }
 }

@@ -11,7 +11,7 @@
 //!    the disks fill alike whatever the pools hold, and nothing moves as their contents change.
 //! 4. `primary` chooses who comes first in each list.
 //!
-//! In a coded pool each place also has a position (`positions`).
+//! In a pool with `rails`, a place is valid only on its PG's rail. In a coded pool each place also has a position (`positions`).
 
 use crate::balance::{Round, State};
 use crate::positions::{PositionAssigner, Positions};

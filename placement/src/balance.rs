@@ -3,6 +3,7 @@
 use crate::assign::{PgTransfer, SEARCHED_MAX, chain};
 use crate::fair::{DISK_TOLERANCE_PERCENT, Share, UNIT, shares};
 use crate::positions::PositionAssigner;
+use crate::rails::rail_of;
 use crate::records::layout::Weight;
 use crate::records::map::mix;
 use crate::rule::Rule;
@@ -109,6 +110,26 @@ struct Site {
     group: u32,
     /// Index into `State::disks`.
     disk: usize,
+    /// The rails that it lies on, one bit for each.
+    rails: u64,
+}
+
+impl Site {
+    fn is_on(self, rail: u32) -> bool {
+        self.rails >> rail & 1 == 1
+    }
+}
+
+/// The sum of the shares on one rail, up to each slice. A slice on several rails has an equal part of its share on each.
+fn running_sums(sites: &[Site], shares: &[Share], rail: u32) -> Vec<u64> {
+    let mut sum = 0;
+    let add = |(site, share): (&Site, &Share)| {
+        if site.is_on(rail) {
+            sum += share.fair / u64::from(site.rails.count_ones());
+        }
+        sum
+    };
+    sites.iter().zip(shares).map(add).collect()
 }
 
 /// A slice's turn to give or to take: by its disk, by itself, and its index.
@@ -127,8 +148,9 @@ pub(crate) struct State {
     round: Round,
     /// The slices' bounds with the tolerance.
     loose: Vec<Share>,
-    /// The sum of the slices' shares up to each, to sample by.
-    sums: Vec<u64>,
+    rails: u32,
+    /// For each rail, the sum of its slices' shares up to each slice, to sample by.
+    sums: Vec<Vec<u64>>,
     slices: Tally,
     disks: Tally,
     slices_of_disk: Vec<Vec<usize>>,
@@ -158,6 +180,7 @@ impl State {
         let mut numbers = BTreeMap::new();
         let mut slices_of_disk: Vec<Vec<usize>> = Vec::new();
         let mut sites = Vec::new();
+        let rails = rule.rails();
         for (at, spot) in spots.iter().enumerate() {
             let disk = *numbers.entry(spot.disk).or_insert(slices_of_disk.len());
             match slices_of_disk.get_mut(disk) {
@@ -165,12 +188,10 @@ impl State {
                 None => slices_of_disk.push(vec![at]),
             }
             let group = spot.group(&rule.spread).unwrap_or_default();
-            sites.push(Site { domain: spot.domain(rule.failure_domain), group, disk });
+            let rails = spot.part.rails(rails).fold(0, |bits, rail| bits | 1 << rail);
+            sites.push(Site { domain: spot.domain(rule.failure_domain), group, disk, rails });
         }
-        let sums = loose.iter().scan(0, |sum, share| {
-            *sum += share.fair;
-            Some(*sum)
-        });
+        let sums = (0..rails).map(|rail| running_sums(&sites, &loose, rail)).collect();
         Self {
             members: vec![Vec::new(); rule.pg_count as usize],
             dealer: None,
@@ -178,7 +199,8 @@ impl State {
             most: rule.spread.most(rule.failure_domain).unwrap_or(rule.copies).into(),
             sites,
             round: Round::FreshClose,
-            sums: sums.collect(),
+            rails,
+            sums,
             slices: Tally::new(loose.clone()),
             disks: Tally::new(vec![Share::default(); slices_of_disk.len()]),
             loose,
@@ -235,6 +257,10 @@ impl State {
     fn may_join(&self, pg: u32, to: usize, leaving: Option<usize>) -> bool {
         self.look(1);
         let (site, mut in_group) = (self.site(to), 0);
+        if !site.is_on(rail_of(pg, self.rails)) {
+            return false;
+        }
+
         for &member in self.members_of(pg) {
             let (other, stays) = (self.site(member), Some(member) != leaving);
             if member == to || stays && other.domain == site.domain {
@@ -256,7 +282,8 @@ impl State {
         self.look(1);
         let (here, there, pgs) = (self.site(from), self.site(to), self.members.len());
         let is_full = |loads: &BTreeMap<u32, usize>, at, most| loads.get(&at) >= Some(&(most * pgs));
-        let is_closed = here.group != there.group && is_full(&self.group_loads, there.group, self.most)
+        let is_closed = here.rails & there.rails == 0
+            || here.group != there.group && is_full(&self.group_loads, there.group, self.most)
             || here.domain != there.domain && is_full(&self.domain_loads, there.domain, 1);
         self.movable(from)
             .take_while(move |_| !is_closed)
@@ -392,10 +419,11 @@ impl State {
 
     /// Some slices for a PG's next place, in proportion to their shares.
     fn sample(&self, pg: u32) -> impl Iterator<Item = usize> + '_ {
-        let (place, all) =
-            (self.members_of(pg).len() as u64, self.sums.last().map_or(1, |sum| (*sum).max(1)));
+        let sums = self.sums.get(rail_of(pg, self.rails) as usize).map_or(&[][..], Vec::as_slice);
+        let place = self.members_of(pg).len() as u64;
+        let all = sums.last().map_or(1, |sum| (*sum).max(1));
         let at = move |turn| mix(self.rule.seed ^ 4, pg.into(), place * SAMPLE + turn) % all;
-        (0..SAMPLE).map(at).map(|at| self.sums.partition_point(|sum| *sum <= at))
+        (0..SAMPLE).map(at).map(|at| sums.partition_point(|sum| *sum <= at))
     }
 
     /// One of these slices for a PG's next place.

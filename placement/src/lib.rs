@@ -8,6 +8,7 @@
 //! - `rule`: what a pool asks for, and why it cannot have it.
 //! - `assign`: the rule: an ordered list of slices for every PG of a pool, balanced, moving little; at once or in
 //!   bounded steps. `balance` has its single moves.
+//! - `rails`: which slices a PG may use, so that a core has few partners.
 //! - `fair`: how many PGs each slice should hold.
 //! - `tree`: who reads which blocks of snapshots and clones.
 //! - `primary`: which member of each PG comes first, so that slices and cores serve alike.
@@ -19,6 +20,7 @@ mod balance;
 mod fair;
 mod positions;
 mod primary;
+pub mod rails;
 mod records;
 mod rule;
 mod scheme;

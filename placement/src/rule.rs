@@ -1,5 +1,6 @@
 //! What a pool asks of placement, and why it cannot have it.
 
+use crate::rails;
 use crate::records::layout::Spread;
 use crate::records::map::{FailureDomain, PG_COUNT_MAX};
 use crate::topology::Topology;
@@ -106,6 +107,11 @@ pub enum PlacementError {
 }
 
 impl Rule {
+    /// The pool's rails; 1 if it has none.
+    pub fn rails(&self) -> u32 {
+        self.spread.rails.unwrap_or(1).clamp(1, rails::most_for(self.pg_count)).into()
+    }
+
     /// The slices that a pool with this rule takes, if they are enough.
     pub fn room(&self, all: &Topology) -> Result<Topology, PlacementError> {
         if self.copies == 0 || self.copies > COPIES_MAX {

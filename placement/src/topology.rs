@@ -1,7 +1,8 @@
 //! The slices of a cluster and what they share: core, disk, SSD, host, rack.
 
+use crate::rails::DiskPart;
 use crate::records::layout::{Layout, Level, Spread, Weight};
-use crate::records::map::{FailureDomain, Node};
+use crate::records::map::{FailureDomain, Node, Slice};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::{DiskUuid, NodeId, PoolId, SliceId};
@@ -31,6 +32,7 @@ pub struct Spot {
     above: [Option<u32>; Level::ALL.len()],
     /// It has the class that the pool's primaries prefer.
     pub(crate) preferred: bool,
+    pub(crate) part: DiskPart,
 }
 
 impl Spot {
@@ -71,15 +73,17 @@ impl Topology {
     /// record is stale, or somebody copied a disk; either way it is one failure domain less, never one
     /// more). A slice without space takes no data.
     pub fn new<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Self {
-        let mut claimed: BTreeMap<SliceId, (&Node, DiskUuid, u16, u64)> = BTreeMap::new();
+        let mut claimed: BTreeMap<SliceId, (&Node, DiskUuid, &Slice, DiskPart)> = BTreeMap::new();
         let mut hosts: BTreeMap<&str, u32> = BTreeMap::new();
         let mut disks: BTreeMap<DiskUuid, u32> = BTreeMap::new();
         for node in nodes {
             hosts.insert(&node.host, 0);
             for disk in &node.disks {
                 disks.insert(disk.uuid, 0);
-                for slice in disk.slices.iter().filter(|slice| slice.size_bytes > 0) {
-                    let spot = (node, disk.uuid, slice.core, slice.size_bytes);
+                for (number, slice) in
+                    disk.slices.iter().enumerate().filter(|(_, slice)| slice.size_bytes > 0)
+                {
+                    let spot = (node, disk.uuid, slice, DiskPart { number, count: disk.slices.len() });
                     let known = claimed.entry(slice.id).or_insert(spot);
                     if known.0.id < node.id {
                         *known = spot;
@@ -89,12 +93,13 @@ impl Topology {
         }
         number(&mut hosts);
         number(&mut disks);
-        let spots = claimed.into_iter().map(|(slice, (node, disk, core, size_bytes))| Spot {
-            slice,
+        let spots = claimed.into_iter().map(|(id, (node, disk, slice, part))| Spot {
+            slice: id,
             node: node.id,
             disk,
-            core,
-            size_bytes,
+            core: slice.core,
+            size_bytes: slice.size_bytes,
+            part,
             weight: Weight::FULL,
             leads: true,
             above: Default::default(),
@@ -137,7 +142,24 @@ impl Topology {
         if let Some(class) = spread.primary_class.as_deref() {
             room.spots.iter_mut().for_each(|spot| spot.preferred = self.class(spot) == Some(class));
         }
+        if spread.rails.is_some() {
+            room.open_partial_disks();
+        }
         room
+    }
+
+    /// A disk that has lost slices would be missing from their rails, so its other slices stand in on all rails.
+    fn open_partial_disks(&mut self) {
+        let mut present: BTreeMap<DiskUuid, usize> = BTreeMap::new();
+        for spot in &self.spots {
+            *present.entry(spot.disk).or_default() += 1;
+        }
+
+        for spot in &mut self.spots {
+            if present.get(&spot.disk) != Some(&spot.part.count) {
+                spot.part = DiskPart::WHOLE;
+            }
+        }
     }
 
     /// What a pool asks of the layout.

@@ -66,10 +66,12 @@ proptest! {
     fn the_rule_holds_through_changes_of_classes_weights_ssds_and_labels(
         hosts in 3u64..10, racks in 2u64..5, copies in 2u8..7, pgs in 1u32..80, by_disk in any::<bool>(),
         in_rack in prop::option::of(1u8..4), changes in prop::collection::vec((0usize..30, 0u8..8), 1..10),
+        rails in prop::option::of(Just(8)),
     ) {
         let nodes = cluster(hosts, 3, 2, 2);
         let (mut layout, mut rule, mut lists) = (layout(&nodes, racks), rule(copies, pgs, in_rack), Lists::new());
         (rule.spread.classes, rule.spread.primary_class) = (vec!["ssd".into(), "nvme".into()], Some("nvme".into()));
+        rule.spread.rails = rails;
         if by_disk {
             (rule.failure_domain, rule.spread.per_domain) = (FailureDomain::Disk, in_rack.or(Some(2)));
         }
@@ -167,6 +169,11 @@ fn must_move(all: &Topology, before: &Lists) -> f64 {
 
 #[test]
 fn five_skewed_pools_fill_unequal_disks_alike_and_changes_move_little() {
+    place_five_pools(None);
+    place_five_pools(Some(8));
+}
+
+fn place_five_pools(rails: Option<u8>) {
     let host = |id: u64| node(id, &format!("h{id}"), 2 + id % 2, 4, 4, [10, 19, 38][id as usize % 3] * GIB);
     let shapes = [(3, 1024), (3, 512), (2, 1024), (4, 512), (3, 512)];
     let skews =
@@ -188,7 +195,8 @@ fn five_skewed_pools_fill_unequal_disks_alike_and_changes_move_little() {
         let (bare, all) = (Topology::new(&nodes), Topology::new(&nodes).with(&layout));
         let (mut moves, mut must) = (0, 0.0);
         for (seed, (copies, pgs)) in shapes.into_iter().enumerate() {
-            let rule = Rule { seed: seed as u64, ..rule(copies, pgs, None) };
+            let mut rule = Rule { seed: seed as u64, ..rule(copies, pgs, None) };
+            rule.spread.rails = rails;
             plain[seed] = assign(&bare, &rule, &plain[seed]).unwrap();
             let upgraded = assign(&all, &rule, &plain[seed]).unwrap();
             assert!(step > 2 || upgraded == plain[seed], "classes alone move nothing");
@@ -207,8 +215,10 @@ fn five_skewed_pools_fill_unequal_disks_alike_and_changes_move_little() {
 
 /// A pool is created; then a host joins, and one leaves. `each` gets the looks of each change, and those of its longest step.
 fn place_large(hosts: u64, pgs: u32, mut each: impl FnMut(&str, u64, u64)) {
-    for racks in [3, 10] {
-        let (mut nodes, rule, mut lists) = (cluster(hosts, 10, 8, 8), rule(3, pgs, Some(1)), Lists::new());
+    for (racks, rails) in [(3, None), (10, None), (3, Some(8)), (10, Some(8))] {
+        let (mut nodes, mut rule, mut lists) =
+            (cluster(hosts, 10, 8, 8), rule(3, pgs, Some(1)), Lists::new());
+        rule.spread.rails = rails;
         for what in ["new", "a host joins", "a host leaves"] {
             match what {
                 "a host joins" => nodes.push(node(hosts + 1, "new", 10, 8, 8, 10 * GIB)),
@@ -227,7 +237,7 @@ fn place_large(hosts: u64, pgs: u32, mut each: impl FnMut(&str, u64, u64)) {
                     break lists;
                 }
             };
-            each(&format!("{racks} racks, {what}"), assigner.looks(), most);
+            each(&format!("{racks} racks, rails {rails:?}, {what}"), assigner.looks(), most);
             check(&all, &layout, &rule, &lists);
             let (used, led): (BTreeSet<_>, BTreeSet<_>) =
                 (lists.iter().flatten().collect(), lists.iter().map(|list| list[0]).collect());

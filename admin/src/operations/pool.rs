@@ -60,6 +60,8 @@ pub struct ListedPool {
     pub domain: Domain,
     /// Most members of a PG in one of them.
     pub per_domain: u8,
+    /// The parts of each disk that its PGs keep to; 1 if they do not.
+    pub rails: u8,
     /// Its space, unless it is new or the key is a user's.
     #[serde(flatten)]
     pub space: Option<PoolSpace>,
@@ -69,8 +71,17 @@ impl ListedPool {
     fn of(pool: Pool, spread: Spread, space: Option<PoolSpace>) -> Self {
         let (domain, per_domain) = Domain::of(&pool, &spread);
         let protection = Protection::of(&pool);
-        let Spread { classes, primary_class, .. } = spread;
-        Self { pool, protection, classes, primary_class, domain, per_domain, space }
+        let Spread { classes, primary_class, rails, .. } = spread;
+        Self {
+            pool,
+            protection,
+            classes,
+            primary_class,
+            domain,
+            per_domain,
+            rails: rails.unwrap_or(1),
+            space,
+        }
     }
 }
 
@@ -147,6 +158,10 @@ pub struct PoolSettings {
     /// Primaries are on disks of this class where they can be; `any` for no preference.
     #[arg(long, value_name = "WORD")]
     pub primary_class: Option<String>,
+    /// Keeps the copies of each placement group on the same of N parts of their disks, so that a core has few partners; 1 does
+    /// not [a new pool: 8].
+    #[arg(long, value_name = "N")]
+    pub rails: Option<u8>,
     /// Hours between two light scrubs of a placement group (versions and presence of all copies); 0: none [a new pool: 24].
     #[arg(long, value_name = "HOURS", value_parser = clap::value_parser!(u64).range(0..=SCRUB_HOURS_MAX))]
     pub light_scrub: Option<u64>,
@@ -162,6 +177,7 @@ impl PoolSettings {
             primary_class: self.primary_class.clone(),
             domain: self.failure_domain.map(Domain::from),
             per_domain: self.per_domain,
+            rails: self.rails,
         };
 
         Ok(PoolChange {

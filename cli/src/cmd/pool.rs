@@ -39,8 +39,8 @@ Copies are added and removed in the background while the pool is in use; `drysto
 /// A change of a pool, or with `--pgs` its split.
 #[derive(Args, Debug)]
 #[group(required = true, multiple = true, args = [
-    "name", "pgs", "ec", "copies", "min_copies", "failure_domain", "per_domain", "class", "primary_class", "light_scrub", "deep_scrub",
-    "quota", "max_images", "max_snapshots", "max_volumes", "max_metadata", "iops", "bandwidth", "burst",
+    "name", "pgs", "ec", "copies", "min_copies", "failure_domain", "per_domain", "class", "primary_class", "rails", "light_scrub",
+    "deep_scrub", "quota", "max_images", "max_snapshots", "max_volumes", "max_metadata", "iops", "bandwidth", "burst",
 ])]
 pub struct SetArgs {
     #[command(flatten)]

@@ -53,6 +53,9 @@ impl<S: Source> Classifier<'_, S> {
             let (domain, per_domain) = crate::txn::spread::Domain::of(pool, &new);
             event = event.with("failure_domain", domain).with("per_domain", per_domain);
         }
+        if old.rails != new.rails {
+            event = event.with("rails", new.rails.unwrap_or(1));
+        }
         event.with("primary_class", changed(old.primary_class.as_ref(), new.primary_class.as_ref()))
     }
 

@@ -73,7 +73,7 @@ impl Store {
         }
 
         let spec = PoolSpec { pg_count: Some(2), ..PoolSpec::new("p", 2) };
-        store.logs("created pool p copies=2 pg_count=2", |keys| Ok(txn::create_pool(keys, &spec)?.1));
+        store.logs("created pool p copies=2 pg_count=2 rails=2", |keys| Ok(txn::create_pool(keys, &spec)?.1));
         store.logs("created image vm size_bytes=1048576", |keys| {
             Ok(txn::create_image(keys, "p", "vm", 1 << 20, 0)?.1)
         });

@@ -20,7 +20,7 @@ pub struct PoolChange {
     pub copies: Option<u8>,
     /// Below this many live copies nothing is served. A majority when only the number of copies changes.
     pub min_copies: Option<u8>,
-    /// Its classes and its failure domain.
+    /// Its classes, its failure domain and its rails.
     pub spread: SpreadChange,
     /// Seconds between light scrubs; 0: none.
     pub light_scrub_secs: Option<u64>,
@@ -35,7 +35,8 @@ impl PoolChange {
         pool.copies = self.copies.unwrap_or(old.copies);
         pool.scrub.light_secs = self.light_scrub_secs.unwrap_or(old.scrub.light_secs);
         pool.scrub.deep_secs = self.deep_scrub_secs.unwrap_or(old.scrub.deep_secs);
-        let spread = self.spread.apply(view, pool, old_spread)?;
+        let mut spread = self.spread.apply(view, pool, old_spread)?;
+        self.spread.apply_rails(view, pool, &mut spread)?;
 
         // A minimum that somebody has chosen stays as long as the number of copies does.
         let follows_domain = Domain::of(pool, &spread) != Domain::of(&old, old_spread)

@@ -64,6 +64,8 @@ pub enum LayoutRefusal {
         "--per-domain must be from 1 to {limit} for {kept} with the failure domain {domain}, not {asked}"
     )]
     PerDomain { asked: u8, limit: u8, kept: String, domain: &'static str },
+    #[error("--rails must be a power of two from 1 to {limit} for {pg_count} placement groups, not {asked}")]
+    Rails { asked: u8, limit: u8, pg_count: u32 },
     #[error("pool {pool} would be left without room: {why}. {advice}")]
     NoRoom { pool: String, why: PlacementError, advice: &'static str },
     #[error(

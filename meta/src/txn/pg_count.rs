@@ -77,6 +77,7 @@ fn pgs_for_large_cluster(slices: usize, copies: u8, others: u64) -> Option<u64> 
     let places = slices as u64 * (100 - LARGE_SLACK_PERCENT) / 100;
     let mut counts = (1..=LARGE_PER_SLICE)
         .map(|members| places * members / u64::from(copies.max(1)))
+        .map(|count| count - count % u64::from(placement::rails::RAILS_DEFAULT))
         .filter(|count| *count > ROOMY_MAX);
 
     let least = counts.next()?.min(ROOMY_TOTAL_MAX);

@@ -47,7 +47,7 @@ impl PoolSpec {
 
 /// The prefixes that `create_pool` reads.
 pub fn reads_create_pool() -> Vec<String> {
-    [key::GUARD, key::NEXT_ID, key::POOLS, key::NODES, key::DRAINS, placement::layout::LAYOUT]
+    [key::GUARD, key::NEXT_ID, key::POOLS, key::NODES, key::LIVE, key::DRAINS, placement::layout::LAYOUT]
         .map(str::to_owned)
         .to_vec()
 }
@@ -94,6 +94,8 @@ pub fn create_pool_on(
     let other_pgs = pools.iter().map(|other| u64::from(other.pg_count)).sum();
     pool.pg_count = spec.pg_count.unwrap_or_else(|| pg_count::usual(slices, pool.copies, other_pgs));
     pool.min_copies = spec.min_copies.unwrap_or_else(|| spread::default_min_copies(&pool, &spread));
+    spread.rails = spread::default_rails(&view, &pool);
+    asked.apply_rails(&view, &pool, &mut spread)?;
 
     check_copies(&pool)?;
     if pool.code.is_some() {

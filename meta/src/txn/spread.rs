@@ -7,6 +7,7 @@ use super::{AdminError, codes, put};
 use crate::placing::fits_with;
 use crate::view::View;
 use placement::layout::{self, Level, Spread};
+use placement::rails::{self, RAILS_DEFAULT};
 use placement::{FailureDomain, Feature, Pool, Spot, Topology};
 use serde::{Serialize, Serializer};
 use wire::control::Write;
@@ -76,6 +77,8 @@ pub struct SpreadChange {
     pub domain: Option<Domain>,
     /// Most members of a PG in one domain. 1 when only the domain changes.
     pub per_domain: Option<u8>,
+    /// Its rails; 1 for none.
+    pub rails: Option<u8>,
 }
 
 impl SpreadChange {
@@ -95,6 +98,26 @@ impl SpreadChange {
         self.apply_domain(pool, &mut spread)?;
         self.apply_classes(view, &mut spread)?;
         Ok(spread)
+    }
+
+    /// Sets the rails that are asked for, once the pool's number of PGs is known.
+    pub(super) fn apply_rails(
+        &self,
+        view: &View,
+        pool: &Pool,
+        spread: &mut Spread,
+    ) -> Result<(), AdminError> {
+        let Some(asked) = self.rails else { return Ok(()) };
+        let limit = rails::most_for(pool.pg_count);
+        if !asked.is_power_of_two() || asked > limit {
+            return Err(LayoutRefusal::Rails { asked, limit, pg_count: pool.pg_count }.into());
+        }
+
+        spread.rails = (asked > 1).then_some(asked);
+        if spread.rails.is_some() {
+            view.require(Feature::Rails)?;
+        }
+        Ok(())
     }
 
     fn apply_domain(&self, pool: &mut Pool, spread: &mut Spread) -> Result<(), LayoutRefusal> {
@@ -171,6 +194,12 @@ pub(super) fn avoid_mixed_classes(
         }
     }
     Err(LayoutRefusal::WouldMix)
+}
+
+/// The rails of a new pool unless others are asked for. Beside an older node it has none.
+pub(super) fn default_rails(view: &View, pool: &Pool) -> Option<u8> {
+    let rails = rails::most_for(pool.pg_count).min(RAILS_DEFAULT);
+    (rails > 1 && view.supports(Feature::Layout) && view.supports(Feature::Rails)).then_some(rails)
 }
 
 /// The minimum unless another one is asked for. It lets one domain fail, unless a single disk could then acknowledge a write, or too

@@ -75,6 +75,8 @@ features! {
     GenerationFences = Row::announced("generation_fences", "fences by generation", Release(0, 11), WhenDown::Ignored),
     /// Nodes report their faulty links, and follow the leader's verdict. Beside an older node, each primary's node decides alone.
     NetworkVerdicts = Row::announced("network_verdicts", "verdicts on the network", Release(0, 11), WhenDown::Ignored),
+    /// An older leader would place a pool across its rails, and the next one would move nearly all of it.
+    Rails = Row::announced("rails", "rails", Release(0, 12), WhenDown::Ignored),
 }
 
 /// The major and minor number of a version.

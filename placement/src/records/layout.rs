@@ -135,6 +135,9 @@ pub struct Spread {
     /// Most members of a PG in one domain of `level`. Without a level: on one host, with the failure domain `disk`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub per_domain: Option<u8>,
+    /// The parts of each disk that its PGs keep to, so that a core has few partners. A power of two that divides its number of PGs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rails: Option<u8>,
 }
 
 impl Spread {

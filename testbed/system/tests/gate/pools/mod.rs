@@ -5,4 +5,5 @@ mod coded;
 mod full;
 mod growing;
 mod layout;
+mod rails;
 mod reserve;
