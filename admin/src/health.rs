@@ -4,6 +4,7 @@
 //! the metadata cannot tell.
 
 pub mod probes;
+pub mod recovery;
 pub mod sightings;
 
 use crate::Error;
@@ -18,6 +19,7 @@ use meta::problems::{
 };
 use meta::space::PoolSpace;
 use placement::{DrainScope, Memory, Node, PgWord, Pool, SliceStat};
+use recovery::RecoveryStatus;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -243,6 +245,9 @@ pub struct ClusterStatus {
     pub pools: Vec<PoolStatus>,
     /// Totals over all placement groups.
     pub pgs: PgSummary,
+    /// The recovery in progress. Absent if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<RecoveryStatus>,
     /// The number of images, including those that hold file systems and S3 stores.
     pub images: usize,
     /// File systems, S3 stores and the services that serve them.
@@ -321,6 +326,7 @@ impl ClusterStatus {
             disks: disk_status::of_cluster(&state.view, &state.reports),
             pools,
             pgs,
+            recovery: RecoveryStatus::of(state),
             images: state.images.len(),
             files: FilesStatus::new(&state.view),
         }

@@ -73,6 +73,8 @@ pub struct DataCoreConfig {
     pub memory: Option<Arc<MemoryBudget>>,
     /// Bytes that scrubs on this core may read from its own slices per second; members read as much beside.
     pub scrub_rate: ScrubRate,
+    /// The core has no CPU of its own, so the time in which it waits may be its clients'.
+    pub shares_cpu: bool,
     /// A disk that ends no operation for this long, in seconds, is given up.
     pub disk_timeout_s: u32,
     /// A disk that had nothing to do for this long, in seconds, is asked whether it is there; 0: never.
@@ -93,6 +95,7 @@ pub struct Fraction<T> {
 }
 
 pub const NS_PER_MS: u64 = 1_000_000;
+pub const NS_PER_S: u64 = 1_000 * NS_PER_MS;
 
 // The sizes of a core's tables and queues.
 
@@ -169,6 +172,10 @@ pub const MOVE_STEPS_PER_EVENT: usize = 8;
 pub const RECOVERY_PARALLEL: usize = 16;
 /// The same while clients are being served: recovery may cost them a fifth of their latency at most.
 pub const RECOVERY_PARALLEL_BUSY: usize = 2;
+/// Other primaries' pieces of background work that a slice on flash carries out at once beside clients.
+pub const MEMBER_PARALLEL_BUSY: usize = 1;
+/// How far recovery may run ahead of its rate limit, in milliseconds: it makes up for timers that are late.
+pub const RECOVERY_BURST_MS: u64 = 20;
 /// Fewest copies that a change may be made on while others lack its object, whatever the pool's minimum: a block that
 /// decays would be the last of its kind, although there are members that could have it.
 pub const COPIES_BESIDE_RECOVERY_MIN: u32 = 2;
@@ -181,6 +188,11 @@ pub const CLIENT_OP_COST_BYTES: u64 = 32 << 10;
 pub const BACKGROUND_CREDIT_MAX_BYTES: i64 = 32 << 10;
 /// A core that has answered no client for this long is idle, in milliseconds: longer than a slow disk's write.
 pub const CLIENT_IDLE_MS: u64 = 20;
+/// What a small operation claims of a shared CPU after its end, in nanoseconds. With half as much, a client at depth 1 that has this
+/// CPU too lost most of its rate; with more, a light load leaves recovery too little.
+pub const SHARED_CPU_CLAIM_NS: u64 = 300_000;
+/// How often background work that waits for a gap between clients' operations checks by itself, in milliseconds.
+pub const GAP_POLL_MS: u64 = 2;
 /// Objects in one piece of background work on a hard disk: 1 MiB, which passes the head in half the time of a seek.
 pub const PIECE_OBJECTS: usize = 8;
 /// A hard disk that has served no client for this long is idle, in milliseconds: longer than a client waits behind a piece.
@@ -192,6 +204,8 @@ pub const SPINDLE_PAUSE_MAX_MS: u64 = 1_000;
 pub const SPINDLE_CATCH_UP_MS: u64 = 250;
 /// What recovering an object costs beside its bytes, in bytes.
 pub const RECOVERY_COST_BYTES: u64 = 32 << 10;
+/// Each of its bytes counts this many times: it is read, sent, received and written.
+pub const RECOVERY_PASSES: u64 = 4;
 /// Pause before an object that could not be recovered is tried again, in milliseconds.
 pub const RECOVERY_RETRY_MS: u64 = 1_000;
 /// Blocks that are good on no copy are given up after this long, in milliseconds: longer than a controller is away that

@@ -164,6 +164,8 @@ pub enum ToData {
     Names(Arc<[(ImageId, Option<Arc<ImageName>>)]>),
     /// What an administrator has set for the whole cluster. Defaults hold until this comes.
     Settings(Settings),
+    /// This core's part of `Settings::recovery_rate`, in bytes a second.
+    RecoveryRate(Option<std::num::NonZeroU64>),
     /// The slices of the cluster that are so full that clients may put nothing more on them.
     Full {
         /// The whole set, which replaces the previous one.

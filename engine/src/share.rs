@@ -1,8 +1,11 @@
-//! Background work beside clients: shared by weight, in the loop's own order of work, without sleeping.
+//! Background work beside clients: it takes what they leave, and a share of the rest, in the loop's own order of work.
 //!
-//! Every client operation that ends earns the background some credit; recovery and scrub spend it. A core
-//! without clients gives the background everything. So the background takes a fixed part of a busy core's
-//! work, however fast the machine is, and its pieces lie between client operations, a few apart.
+//! A core without clients gives the background everything. Beside clients, a few pieces may begin in each *gap*: a moment in which
+//! none of their operations is in flight here, so that neither the core nor its slices have anything to do for them. Where gaps
+//! are rare, credit takes over: every client operation that ends earns some, and pieces spend it. So the background gets a fixed
+//! part of a busy core's work, however fast the machine is.
+//!
+//! A core that shares its CPU cannot see whether its clients need the gaps. There each operation claims some time after its end.
 //!
 //! Pieces are small, since a piece is what an operation may have to wait for: a scrub reads 32 KiB of an object at once.
 //!
@@ -13,8 +16,8 @@
 //! *Limit:* a member cannot tell for whom a coded pool's primary reads its shard, so those reads are nobody's.
 
 use crate::config::{
-    BACKGROUND_CREDIT_MAX_BYTES, BACKGROUND_SHARE, CLIENT_IDLE_MS, CLIENT_OP_COST_BYTES, Fraction, NS_PER_MS,
-    SPINDLE_CATCH_UP_MS, SPINDLE_IDLE_MS, SPINDLE_PAUSE_MAX_MS,
+    BACKGROUND_CREDIT_MAX_BYTES, BACKGROUND_SHARE, CLIENT_IDLE_MS, CLIENT_OP_COST_BYTES, Fraction,
+    GAP_POLL_MS, NS_PER_MS, SHARED_CPU_CLAIM_NS, SPINDLE_CATCH_UP_MS, SPINDLE_IDLE_MS, SPINDLE_PAUSE_MAX_MS,
 };
 use reactor::Mono;
 use std::sync::Arc;
@@ -27,7 +30,7 @@ pub(crate) enum BackgroundTurn {
     Alone,
     /// The next piece, beside clients.
     Beside,
-    /// Nothing before more client operations have ended, or this moment has come without one.
+    /// Nothing before more client operations have ended, or this moment has come.
     Wait(Mono),
 }
 
@@ -37,11 +40,62 @@ pub(crate) struct BackgroundShare {
     credit: i64,
     /// When clients count as gone.
     idle_at: Mono,
+    /// The same for the clients of other primaries, whose changes come to this core as a member.
+    member_idle_at: Mono,
+    /// Those changes in flight.
+    member_changes: usize,
+    /// This core's primaries had operations in flight at the end of the last batch.
+    has_operations: bool,
+    /// What `CLIENT_OP_COST_BYTES` claim of the time after their operation, and when all claims end.
+    claim_ns: u64,
+    claimed_until: Mono,
 }
 
 impl BackgroundShare {
-    pub(crate) fn new() -> Self {
-        Self { credit: 0, idle_at: Mono(0) }
+    pub(crate) fn new(shares_cpu: bool) -> Self {
+        Self {
+            credit: 0,
+            idle_at: Mono(0),
+            member_idle_at: Mono(0),
+            member_changes: 0,
+            has_operations: false,
+            claim_ns: if shares_cpu { SHARED_CPU_CLAIM_NS } else { 0 },
+            claimed_until: Mono(0),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn set_operations(&mut self, in_flight: usize) {
+        self.has_operations = in_flight > 0;
+    }
+
+    #[inline]
+    pub(crate) fn begin_member_change(&mut self) {
+        self.member_changes += 1;
+    }
+
+    /// It earns nothing, as its primary does.
+    #[inline]
+    pub(crate) fn end_member_change(&mut self, now: Mono, bytes: u64) {
+        self.member_changes -= 1;
+        self.member_idle_at = now.plus_ms(CLIENT_IDLE_MS);
+        self.claim(now, bytes);
+    }
+
+    #[inline]
+    fn claim(&mut self, now: Mono, bytes: u64) {
+        if self.claim_ns > 0 {
+            let ns = self.claim_ns * (CLIENT_OP_COST_BYTES + bytes) / CLIENT_OP_COST_BYTES;
+            self.claimed_until = self.claimed_until.max(now).plus_ns(ns).min(now.plus_ms(CLIENT_IDLE_MS));
+        }
+    }
+
+    fn is_serving(&self) -> bool {
+        self.has_operations || self.member_changes > 0
+    }
+
+    fn is_gap(&self, now: Mono) -> bool {
+        !self.is_serving() && now >= self.claimed_until
     }
 
     /// A client operation of this many bytes has ended.
@@ -51,6 +105,7 @@ impl BackgroundShare {
         let earned = (CLIENT_OP_COST_BYTES + bytes) * part / whole;
         self.credit = self.credit.saturating_add_unsigned(earned).min(BACKGROUND_CREDIT_MAX_BYTES);
         self.idle_at = now.plus_ms(CLIENT_IDLE_MS);
+        self.claim(now, bytes);
     }
 
     pub(crate) fn turn(&self, now: Mono) -> BackgroundTurn {
@@ -60,12 +115,15 @@ impl BackgroundShare {
     /// The same for work that is in no hurry: it is alone only when clients have been gone for this many milliseconds more.
     pub(crate) fn turn_after(&self, now: Mono, ms: u64) -> BackgroundTurn {
         let idle_at = self.idle_at.plus_ms(ms);
-        if now >= idle_at {
+        if now >= idle_at.max(self.member_idle_at) {
             BackgroundTurn::Alone
-        } else if self.credit > 0 {
+        } else if now >= idle_at || self.credit > 0 || self.is_gap(now) {
             BackgroundTurn::Beside
+        } else if self.is_serving() {
+            // The end of the last operation usually comes as an event, but may come after the background's turn in its batch.
+            BackgroundTurn::Wait(self.claimed_until.max(now.plus_ms(GAP_POLL_MS)).min(idle_at))
         } else {
-            BackgroundTurn::Wait(idle_at)
+            BackgroundTurn::Wait(self.claimed_until.min(idle_at))
         }
     }
 
@@ -74,6 +132,9 @@ impl BackgroundShare {
         if now >= self.idle_at {
             // Idle time earns no credit.
             self.credit = 0;
+        } else if self.is_gap(now) {
+            // Gaps stand in for the share and leave no debt, so no piece begins beside an operation while they are frequent.
+            self.credit = 0i64.saturating_sub_unsigned(bytes);
         } else {
             self.credit = self.credit.saturating_sub_unsigned(bytes);
         }
@@ -208,9 +269,10 @@ mod tests {
 
     #[test]
     fn the_background_gets_its_share_of_a_busy_core_and_all_of_an_idle_one() {
-        let mut share = BackgroundShare::new();
+        let mut share = BackgroundShare::new(false);
         let mut now = Mono(1_000_000_000);
         assert_eq!(share.turn(now), BackgroundTurn::Alone);
+        share.set_operations(1);
         let (mut client, mut background) = (0, 0u64);
         for op in 0..10_000 {
             now = now.plus_ns(100_000);
@@ -225,14 +287,43 @@ mod tests {
         let Fraction { part, whole } = BACKGROUND_SHARE;
         let fair = client * part / whole;
         assert!(background.abs_diff(fair) <= 50_000 + BACKGROUND_CREDIT_MAX_BYTES as u64);
-        let BackgroundTurn::Wait(until) = share.turn(now) else { panic!("it has spent all") };
-        assert_eq!(share.turn(until), BackgroundTurn::Alone);
+        assert!(matches!(share.turn(now), BackgroundTurn::Wait(_)), "it has spent all");
+        assert_eq!(share.turn(now.plus_ms(CLIENT_IDLE_MS)), BackgroundTurn::Alone);
+    }
+
+    #[test]
+    fn gaps_between_operations_go_to_the_background_and_leave_no_debt() {
+        let mut share = BackgroundShare::new(false);
+        let now = Mono(1_000_000_000);
+        share.earn(now, 4_096);
+        for _ in 0..1_000 {
+            assert_eq!(share.turn(now), BackgroundTurn::Beside);
+            share.spend(now, 20_000);
+        }
+
+        share.begin_member_change();
+        assert_eq!(share.turn(now), BackgroundTurn::Wait(now.plus_ms(GAP_POLL_MS)));
+        (0..3).for_each(|_| share.earn(now, 4_096));
+        assert_eq!(share.turn(now), BackgroundTurn::Beside);
+    }
+
+    #[test]
+    fn on_a_shared_cpu_a_batch_of_operations_claims_the_gap_after_it() {
+        let mut share = BackgroundShare::new(true);
+        let now = Mono(1_000_000_000);
+        (0..4).for_each(|_| share.earn(now, 0));
+        share.spend(now, 1 << 20);
+
+        let end = now.plus_ns(4 * SHARED_CPU_CLAIM_NS);
+        assert_eq!(share.turn(now), BackgroundTurn::Wait(end));
+        assert_eq!(share.turn(end), BackgroundTurn::Beside);
     }
 
     #[test]
     fn what_is_not_used_does_not_pile_up() {
-        let mut share = BackgroundShare::new();
+        let mut share = BackgroundShare::new(false);
         let now = Mono(1_000_000_000);
+        share.set_operations(1);
         (0..1_000_000).for_each(|_| share.earn(now, 4_096));
         let mut pieces = 0;
         while share.turn(now) == BackgroundTurn::Beside {

@@ -32,7 +32,7 @@ use crate::share::{BackgroundShare, BackgroundTurn};
 use crate::slab::{Key, Slab};
 use crate::slices::SliceState;
 use crate::stripe::Coders;
-use placement::Settings;
+use placement::{Preference, Settings};
 use reactor::invariant::impossible;
 use reactor::session::Gate;
 use reactor::{ConnId, Env, Mono, Token};
@@ -99,6 +99,11 @@ pub(crate) struct ClusterSettings {
 }
 
 impl ClusterSettings {
+    /// Whether recovery runs as if there were no clients.
+    pub(crate) fn prefers_recovery(&self) -> bool {
+        self.settings.prefer == Preference::Recovery
+    }
+
     /// Whether a client's request has nothing to do with layers. An image that is news to this core may be a clone.
     #[inline]
     pub(crate) fn is_plain(&self, header: &Header) -> bool {
@@ -152,7 +157,7 @@ impl Shared {
             gathers: Slab::with_capacity(0),
             coders: Coders::default(),
             compactor: Compactor::new(),
-            share: BackgroundShare::new(),
+            share: BackgroundShare::new(config.shares_cpu),
             has_spindles: false,
             rounds: Rounds::default(),
             outbox: VecDeque::new(),

@@ -65,8 +65,10 @@ pub(crate) struct SliceState {
     pub(crate) parked: VecDeque<(ConnId, Frame)>,
     /// Its hard disk, if it lies on one.
     pub(crate) head: Option<SpindleAccount>,
-    /// Other primaries' background work that waits for that disk's turn; `SUB_OPS_MAX` at most.
+    /// Other primaries' background work that waits for its turn; `SUB_OPS_MAX` at most.
     pub(crate) deferred: VecDeque<(ConnId, Frame)>,
+    /// Such work that is in its store.
+    pub(crate) background_subs: usize,
     /// Something was submitted since the last flush.
     pub(crate) has_unflushed: bool,
     /// The last flush has left operations waiting for room in the core's disk queue.
@@ -111,6 +113,7 @@ impl SliceState {
             parked: VecDeque::new(),
             head: None,
             deferred: VecDeque::new(),
+            background_subs: 0,
             has_unflushed: false,
             has_backlog: false,
             failing: false,

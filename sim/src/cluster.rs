@@ -370,6 +370,7 @@ impl Cluster {
                 memory: (self.options.memory_bytes > 0)
                     .then(|| engine::MemoryBudget::new(self.options.memory_bytes as u64).into()),
                 scrub_rate: ScrubRate::default(),
+                shares_cpu: false,
                 disk_timeout_s: engine::DISK_TIMEOUT_S,
                 disk_probe_s: engine::DISK_PROBE_S,
                 tombstones_s: self.options.tombstones_s(),

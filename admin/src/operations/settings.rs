@@ -7,11 +7,11 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
-use crate::units::{Seconds, typed};
+use crate::units::{ByteSize, Seconds, typed};
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use meta::txn::change::{change_settings, reads_settings};
-use placement::Settings;
+use placement::{Preference, Settings};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::fmt;
@@ -20,6 +20,9 @@ pub(super) const OPERATIONS: &[Definition] = &[
     Definition::of::<Set>("settings/set").command("set"),
     Definition::of::<Unset>("settings/unset").command("unset"),
 ];
+
+/// A lower limit on recovery is most likely a number that lacks its unit.
+const RECOVERY_RATE_MIN: ByteSize = ByteSize(1 << 20);
 
 /// The value of a setting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -30,6 +33,10 @@ pub enum Value {
     Percent(u8),
     /// A length of time.
     Time(Seconds),
+    /// Who goes first.
+    Preference(Preference),
+    /// Bytes a second; 0 for no limit.
+    Rate(ByteSize),
 }
 
 impl fmt::Display for Value {
@@ -38,12 +45,16 @@ impl fmt::Display for Value {
             Self::Flag(on) => f.write_str(if *on { "on" } else { "off" }),
             Self::Percent(percent) => write!(f, "{percent}%"),
             Self::Time(time) => write!(f, "{time}"),
+            Self::Preference(Preference::Clients) => f.write_str("clients"),
+            Self::Preference(Preference::Recovery) => f.write_str("recovery"),
+            Self::Rate(ByteSize(0)) => f.write_str("none"),
+            Self::Rate(bytes) => write!(f, "{bytes}/s"),
         }
     }
 }
 
 /// All settings by name.
-pub fn values(settings: &Settings) -> [(&'static str, Value); 9] {
+pub fn values(settings: &Settings) -> [(&'static str, Value); 11] {
     [
         ("norecover", Value::Flag(settings.norecover)),
         ("norebalance", Value::Flag(settings.norebalance)),
@@ -54,6 +65,8 @@ pub fn values(settings: &Settings) -> [(&'static str, Value); 9] {
         ("noout", Value::Flag(settings.noout)),
         ("out_after", Value::Time(Seconds(settings.out_after_s))),
         ("accept_stale", Value::Flag(settings.accept_stale)),
+        ("prefer", Value::Preference(settings.prefer)),
+        ("recovery_rate", Value::Rate(ByteSize(settings.recovery_rate))),
     ]
 }
 
@@ -77,6 +90,29 @@ fn parse_percent(text: &str) -> Result<u8, String> {
         Some(percent @ 0..=100) => Ok(percent),
         _ => Err(format!("'{text}' is no threshold: write 85% or 0.85")),
     }
+}
+
+fn parse_preference(text: &str) -> Result<Preference, String> {
+    match text {
+        "clients" => Ok(Preference::Clients),
+        "recovery" => Ok(Preference::Recovery),
+        _ => Err(format!("'{text}' is no preference: write clients or recovery")),
+    }
+}
+
+fn parse_rate(text: &str) -> Result<ByteSize, String> {
+    if text == "none" {
+        return Ok(ByteSize(0));
+    }
+
+    let bytes: ByteSize =
+        text.strip_suffix("/s").unwrap_or(text).parse().map_err(|error| format!("{error}"))?;
+    if (1..RECOVERY_RATE_MIN.0).contains(&bytes.0) {
+        return Err(format!(
+            "{bytes}/s is too slow: write at least {RECOVERY_RATE_MIN}, or pause with norecover"
+        ));
+    }
+    Ok(bytes)
 }
 
 /// Reads a number from 0 to 1 that is a whole percentage.
@@ -119,6 +155,9 @@ fn name_parser() -> impl clap::builder::TypedValueParser<Value = String> {
                  is left, instead of failing",
         )
         .alias("accept-stale"),
+        setting("prefer", "Whether `clients` or `recovery` go first on a busy core or disk"),
+        setting("recovery_rate", "How much all recovery in the background may copy in a second")
+            .alias("recovery-rate"),
     ];
     PossibleValuesParser::new(names).map(|name| name.replace('-', "_"))
 }
@@ -127,12 +166,13 @@ fn name_parser() -> impl clap::builder::TypedValueParser<Value = String> {
 #[derive(Debug, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Set {
-    /// `norecover`, `norebalance`, `noscrub`, `noout`, `accept_stale`, `out_after`, `nearfull`, `backfillfull` or `full`.
+    /// `norecover`, `norebalance`, `noscrub`, `noout`, `accept_stale`, `out_after`, `nearfull`, `backfillfull`, `full`, `prefer` or
+    /// `recovery_rate`.
     #[arg(value_parser = name_parser(), help = "The setting")]
     #[serde(deserialize_with = "fields::required")]
     #[schemars(with = "String")]
     pub name: Option<String>,
-    /// For a threshold: 85% or 0.85. For a time: 90s, 10m or 2h. A flag has none.
+    /// For a threshold: 85% or 0.85. For a time: 90s, 10m or 2h. For a rate: 200MiB or none. A flag has no value.
     #[serde(default, deserialize_with = "fields::optional_text")]
     #[schemars(with = "Option<typed::TextOrNumber>")]
     pub value: Option<String>,
@@ -145,9 +185,13 @@ impl Set {
         let why = match (default_of(name)?, self.value.as_deref()) {
             (Value::Percent(_), Some(text)) => return Ok(parse_percent(text).map(Value::Percent)),
             (Value::Time(_), Some(text)) => return Ok(text.parse().map(Value::Time)),
+            (Value::Preference(_), Some(text)) => return Ok(parse_preference(text).map(Value::Preference)),
+            (Value::Rate(_), Some(text)) => return Ok(parse_rate(text).map(Value::Rate)),
             (Value::Flag(_), None) => return Ok(Ok(Value::Flag(true))),
             (Value::Percent(_), None) => "a threshold needs a value, like 85%",
             (Value::Time(_), None) => "it needs a time, like 10m",
+            (Value::Preference(_), None) => "it needs clients or recovery",
+            (Value::Rate(_), None) => "it needs a rate, like 200MiB",
             (Value::Flag(_), Some(_)) => "a flag has no value; `drystone unset` clears it",
         };
         Err(Error::refused(format!("set {name}"), why))
@@ -224,6 +268,8 @@ impl Assignment {
             ("noout", Value::Flag(on)) => settings.noout = on,
             ("out_after", Value::Time(time)) => settings.out_after_s = time.0,
             ("accept_stale", Value::Flag(on)) => settings.accept_stale = on,
+            ("prefer", Value::Preference(preference)) => settings.prefer = preference,
+            ("recovery_rate", Value::Rate(bytes)) => settings.recovery_rate = bytes.0,
             (name, value) => debug_assert!(false, "{name} takes no {value:?}"),
         }
     }
@@ -245,6 +291,15 @@ mod tests {
     }
 
     #[test]
+    fn rates_are_sizes_or_none_and_a_missing_unit_is_refused() {
+        for (text, bytes) in [("200M", 200 << 20), ("1.5GiB/s", 3 << 29), ("none", 0), ("0", 0)] {
+            assert_eq!(parse_rate(text), Ok(ByteSize(bytes)));
+        }
+        assert!(parse_rate("200").unwrap_err().contains("200B/s is too slow"));
+        assert!(parse_rate("10Gbit").unwrap_err().contains("unknown unit"));
+    }
+
+    #[test]
     fn every_setting_has_its_own_place() {
         let defaults = values(&Settings::default());
         for (name, value) in defaults {
@@ -252,6 +307,8 @@ mod tests {
                 Value::Flag(on) => Value::Flag(!on),
                 Value::Percent(percent) => Value::Percent(percent + 1),
                 Value::Time(time) => Value::Time(Seconds(time.0 + 1)),
+                Value::Preference(_) => Value::Preference(Preference::Recovery),
+                Value::Rate(_) => Value::Rate(RECOVERY_RATE_MIN),
             };
 
             let mut settings = Settings::default();

@@ -5,6 +5,8 @@
 pub struct DataCoreCounters {
     /// The number of `io_uring_enter` calls.
     pub enters: f64,
+    /// How often their loops went to sleep.
+    pub parks: f64,
     /// The number of heap allocations.
     pub allocations: f64,
 }
@@ -13,12 +15,17 @@ impl DataCoreCounters {
     /// Adds the counters on one node's metrics page.
     pub fn add(&mut self, page: &str) {
         self.enters += data_core_sum(page, "drystone_loop_enters_total");
+        self.parks += data_core_sum(page, "drystone_loop_parks_total");
         self.allocations += data_core_sum(page, "drystone_heap_allocations_total");
     }
 
     /// The increase since an earlier reading.
     pub fn since(&self, earlier: &Self) -> Self {
-        Self { enters: self.enters - earlier.enters, allocations: self.allocations - earlier.allocations }
+        Self {
+            enters: self.enters - earlier.enters,
+            parks: self.parks - earlier.parks,
+            allocations: self.allocations - earlier.allocations,
+        }
     }
 }
 

@@ -115,6 +115,7 @@ fn text(status: &ClusterStatus) -> String {
     lines.extend(status.notes.iter().map(|note| format!("  note: {note}")));
     lines.push(format!("\n{}\n\n{}", nodes.text(), pools.text()));
     lines.extend(status.pgs.by_state.iter().map(|(state, count)| format!("  {count} {state}")));
+    lines.extend(status.recovery.iter().map(|recovery| format!("  recovery: {recovery}")));
     lines.extend(status.files.summary().map(|line| format!("\n{line}")));
     lines.join("\n")
 }

@@ -318,6 +318,8 @@ impl ControlCore {
         self.update_may_found(env);
 
         if self.ticks.is_multiple_of(SLOW_TICKS) {
+            self.stats.sample_recovery(env.now());
+            self.feed.set_recovery_rate(crate::recovery::rate_per_core(&self.view));
             self.pg_requests.retry();
             self.voters_due = true;
             self.log_missing_metadata(now);

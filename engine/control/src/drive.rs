@@ -373,6 +373,7 @@ impl ControlCore {
             ViewChange::Lost(pg) => self.feed.mark_dirty(pg),
             ViewChange::Settings => {
                 self.scrubs.reschedule();
+                self.feed.set_recovery_rate(crate::recovery::rate_per_core(&self.view));
                 self.feed.set_settings(*self.view.settings());
                 self.feed.set_losses(self.view.files.losses.barred_volumes());
                 self.update_full_slices();

@@ -19,6 +19,7 @@ use reactor::invariant::{OrBug, holds};
 use reactor::{Env, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::discriminant;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use wire::{CoreId, HoldNumber, ImageId, NodeId, PgId, SessionId, SliceId};
 
@@ -72,6 +73,8 @@ pub struct Feed {
     is_open: bool,
     /// The content of the last `ToData::Full`.
     full: BTreeSet<SliceId>,
+    /// The content of the last `ToData::RecoveryRate`.
+    recovery_rate: Option<NonZeroU64>,
     /// The content of the last `ToData::Losses`.
     with_losses: BTreeSet<ImageId>,
     /// The content of the last `ToData::AllImages`.
@@ -115,6 +118,13 @@ impl Feed {
     /// Sends the cluster's settings.
     pub fn set_settings(&mut self, settings: Settings) {
         self.replace(|| ToData::Settings(settings));
+    }
+
+    /// The bytes a second that each core may recover.
+    pub(crate) fn set_recovery_rate(&mut self, rate: Option<NonZeroU64>) {
+        if std::mem::replace(&mut self.recovery_rate, rate) != rate {
+            self.replace(|| ToData::RecoveryRate(rate));
+        }
     }
 
     /// The slices on which clients are to put nothing more.

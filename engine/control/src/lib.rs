@@ -67,6 +67,7 @@ mod quotas;
 mod readers;
 pub mod reconciler;
 mod records;
+mod recovery;
 mod registration;
 mod resignation;
 pub mod restored;

@@ -4,6 +4,7 @@
 use crate::clock::{CLOCK_INTERVAL_MS, OFF_MAX_MS};
 use crate::config::{STATS_INTERVAL_MS, STATS_PGS_PER_KEY};
 use crate::records::while_live;
+use crate::recovery::RecoveryMeter;
 use crate::units::NS_PER_MS;
 use engine::msg::PgReport;
 use meta::restored::record_json;
@@ -13,6 +14,7 @@ use placement::{
 };
 use reactor::{Mono, Shortage, WallMs};
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 use wire::control::{MetaReply, MetaRequest, Write};
 use wire::{DiskUuid, NodeId, PgId, PoolId, SessionId, SliceId};
 
@@ -52,6 +54,8 @@ pub struct Stats {
     limit_met: Option<LimitMet>,
     /// Bounded by the disks that a process can open. Readers ignore those that are not in the node's record.
     nvme: BTreeMap<DiskUuid, NvmeHealth>,
+    recovery: RecoveryMeter,
+    recovered_per_minute: Option<NonZeroU64>,
     /// The parts that have to be written.
     dirty: BTreeSet<u32>,
     /// The parts that were written under this session.
@@ -79,10 +83,22 @@ impl Stats {
         if self.pgs.get(&pg) == Some(&stat) {
             return;
         }
-        if self.pgs.insert(pg, stat).is_some() {
+        if let Some(before) = self.pgs.insert(pg, stat) {
+            if before.epoch == epoch {
+                self.recovery.add(before.missing.saturating_sub(missing));
+            }
             self.dirty.insert(self.part_of(pg));
         } else {
             self.mark_all_dirty(); // the parts have shifted
+        }
+    }
+
+    /// To be called once a second.
+    pub(crate) fn sample_recovery(&mut self, now: Mono) {
+        let missing = self.pgs.values().map(|stat| stat.missing).sum();
+        let rate = NonZeroU64::new(self.recovery.sample(now, missing));
+        if std::mem::replace(&mut self.recovered_per_minute, rate) != rate {
+            self.dirty.insert(FIRST_PART);
         }
     }
 
@@ -262,7 +278,14 @@ impl Stats {
         }
 
         let slices = self.slices.iter().map(|(slice, stat)| (slice.to_string(), stat.clone())).collect();
-        NodeStats { pgs, slices, wall_ms: Some(wall.0), limit_met: self.limit_met, nvme: self.nvme.clone() }
+        NodeStats {
+            pgs,
+            slices,
+            wall_ms: Some(wall.0),
+            limit_met: self.limit_met,
+            nvme: self.nvme.clone(),
+            recovered_per_minute: self.recovered_per_minute,
+        }
     }
 
     /// A part whose write has failed is written again.

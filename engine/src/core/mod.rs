@@ -75,6 +75,8 @@ pub struct DataCore {
     pub(crate) pgs: Slab<Pg>,
     pg_index: Table<PgId, Key>,
     pub(crate) subs: Slab<SubOp>,
+    /// Some slice may have deferred sub-operations.
+    has_deferred: bool,
     orphans: OrphanSweep,
     forgotten: ForgottenObjects,
     splits: split::Splits,
@@ -98,6 +100,7 @@ impl DataCore {
             pgs: Slab::with_capacity(INITIAL_PGS),
             pg_index: Table::default(),
             subs: Slab::with_capacity(INITIAL_SUB_OPS),
+            has_deferred: false,
             orphans: OrphanSweep::new(),
             forgotten: ForgottenObjects::default(),
             splits: split::Splits::default(),
@@ -204,6 +207,7 @@ impl DataCore {
             ToData::Keyring(keyring) => self.shared.update_keyring(env, keyring),
             ToData::Names(names) => self.shared.update_names(&names),
             ToData::Settings(settings) => self.shared.cluster_settings.settings = settings,
+            ToData::RecoveryRate(rate) => self.shared.rounds.recovery_rate.set(rate),
             ToData::Losses { volumes } => self.shared.cluster_settings.images.with_losses = volumes,
             ToData::OverQuota(images) => self.shared.cluster_settings.images.over_quota = images,
             ToData::Full { slices } => self.shared.cluster_settings.full = slices,
@@ -246,6 +250,10 @@ impl DataCore {
     /// Gives each kind of background work a turn, the most urgent first.
     #[inline]
     fn pump_background(&mut self, env: &mut dyn Env) {
+        self.shared.share.set_operations(self.shared.ops.len());
+        if self.has_deferred {
+            self.pump_deferred(env);
+        }
         if self.shared.has_spindles {
             self.open_pieces(env);
         }

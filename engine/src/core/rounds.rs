@@ -109,25 +109,35 @@ impl DataCore {
 
         // A disk that has to wait holds up no other one.
         let mut waiting = Vec::new();
-        while let Some(urgency) = self.shared.rounds.recovering.due(&self.shared.cluster_settings.settings) {
-            let Some(key) = self.shared.rounds.recovering.queue(urgency).pop_front() else { break };
+        while let Some((urgency, key)) =
+            self.shared.rounds.recovering.take_due(&self.shared.cluster_settings.settings)
+        {
             if self.may_recover(env, key) {
                 self.step(env, key, PgEvent::Turn(PgJob::Recovery(urgency)));
             } else if self.shared.has_spindles {
                 waiting.push((urgency, key));
             } else {
-                return self.shared.rounds.recovering.queue(urgency).push_front(key);
+                return self.shared.rounds.recovering.push_front(urgency, key);
             }
         }
 
         for (urgency, key) in waiting.into_iter().rev() {
-            self.shared.rounds.recovering.queue(urgency).push_front(key);
+            self.shared.rounds.recovering.push_front(urgency, key);
         }
     }
 
     fn may_recover(&mut self, env: &mut dyn Env, pg: Key) -> bool {
+        let due_at = self.shared.rounds.recovery_rate.due_at();
+        if env.now() < due_at {
+            self.shared.wake_at(env, due_at);
+            return false;
+        }
         if let Some(left) = self.slice_of(pg).and_then(|at| self.shared.piece_left(at)) {
             return left > 0;
+        }
+
+        if self.shared.cluster_settings.prefers_recovery() {
+            return self.recoveries_on_flash() < RECOVERY_PARALLEL;
         }
 
         let bound = match self.shared.background_turn(env) {

@@ -1,27 +1,16 @@
 //! The core shares out the time of its hard disks. `crate::share` has the rules.
 
 use super::DataCore;
-use crate::config::{PIECE_OBJECTS, SUB_OPS_MAX};
+use crate::config::PIECE_OBJECTS;
 use crate::share::{BackgroundTurn, Spindle, SpindleAccount, SpindleUser};
 use crate::slab::Key;
 use crate::ticket;
 use engine_store::StoreEvent;
+use reactor::Env;
 use reactor::invariant::OrBug;
-use reactor::{ConnId, Env, Frame};
 use std::sync::Arc;
 use wire::frame::{FLAG_BACKGROUND, FLAG_RECOVERY};
 use wire::{FrameKind, Header, SliceId};
-
-/// Whether a member may let this wait for its disk's turn: a deep scrub's read, or an object that no client waits for.
-fn may_wait(header: &Header) -> bool {
-    match header.kind {
-        FrameKind::SubVerify => header.is_deep_scrub(),
-        FrameKind::SubPush | FrameKind::SubShard => {
-            header.flags & (FLAG_BACKGROUND | FLAG_RECOVERY) == FLAG_BACKGROUND | FLAG_RECOVERY
-        }
-        _ => false,
-    }
-}
 
 impl DataCore {
     /// The control core says whether a slice lies on a hard disk.
@@ -51,7 +40,7 @@ impl DataCore {
                 0
             } else {
                 if !slice.deferred.is_empty() {
-                    self.release_deferred(env, at, PIECE_OBJECTS.saturating_sub(self.working_for_others(at)));
+                    self.release_deferred(env, at, PIECE_OBJECTS.saturating_sub(slice.background_subs));
                 }
                 if self.has_piece(at) { 0 } else { PIECE_OBJECTS }
             };
@@ -86,49 +75,6 @@ impl DataCore {
         self.repairs_on(|at| self.shared.piece_left(at).is_none())
     }
 
-    /// The background operations of other primaries that a slice has in flight.
-    fn working_for_others(&self, at: usize) -> usize {
-        self.subs.iter().filter(|(_, sub)| sub.at == at && may_wait(&sub.header)).count()
-    }
-
-    /// As a member: keeps a primary's background work until the end of a batch in which it is the disk's turn. Any other
-    /// frame comes back, and what was kept of its object goes ahead of it.
-    pub(crate) fn defer(
-        &mut self,
-        env: &mut dyn Env,
-        conn: ConnId,
-        at: usize,
-        frame: Frame,
-    ) -> Option<Frame> {
-        let Some(slice) = self.shared.slices.get_mut(at).filter(|slice| slice.head.is_some()) else {
-            return Some(frame);
-        };
-        if may_wait(&frame.header) && slice.deferred.len() < SUB_OPS_MAX {
-            slice.deferred.push_back((conn, frame));
-            return None;
-        }
-
-        if let Some(last) =
-            slice.deferred.iter().rposition(|(_, kept)| kept.header.object == frame.header.object)
-        {
-            self.release_deferred(env, at, last + 1);
-        }
-        Some(frame)
-    }
-
-    fn release_deferred(&mut self, env: &mut dyn Env, at: usize, most: usize) {
-        for _ in 0..most {
-            let next = self.shared.slices.get_mut(at).and_then(|slice| slice.deferred.pop_front());
-            let Some((conn, frame)) = next else { return };
-            self.dispatch_or_park(env, conn, at, frame);
-        }
-
-        // Those may have ended at once, and then no event brings the loop back.
-        if most > 0 {
-            self.shared.wake_in(env, 0);
-        }
-    }
-
     /// A hard disk has ended an operation. Until the store says whose it was, its time is nobody's, unless it was the store's own.
     pub(crate) fn on_spindle_completion(&mut self, env: &dyn Env, at: usize) {
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
@@ -159,6 +105,10 @@ impl DataCore {
     }
 
     fn user_of(&self, ticket: u64) -> SpindleUser {
+        // Time that is nobody's earns no pause.
+        let is_preferred = self.shared.cluster_settings.prefers_recovery();
+        let recovery = if is_preferred { SpindleUser::Unknown } else { SpindleUser::Background };
+
         match Key::untag(ticket) {
             (ticket::OP, key) => match self.shared.ops.get(key) {
                 Some(op) if op.client.is_some() && op.header.flags & FLAG_BACKGROUND == 0 => {
@@ -167,7 +117,7 @@ impl DataCore {
                 _ => SpindleUser::Background,
             },
             (ticket::SUB, key) => match self.subs.get(key).map(|sub| &sub.header) {
-                Some(header) if header.flags & FLAG_RECOVERY != 0 => SpindleUser::Background,
+                Some(header) if header.flags & FLAG_RECOVERY != 0 => recovery,
                 Some(Header { kind: FrameKind::SubVerify | FrameKind::SubPurge, .. }) => {
                     SpindleUser::Background
                 }
@@ -175,9 +125,8 @@ impl DataCore {
                 Some(_) => SpindleUser::Client,
             },
             (ticket::GATHER.., _) => SpindleUser::Client,
-            (ticket::RECOVERY_READ | ticket::SCRUB | ticket::COMPACT | ticket::ERASE, _) => {
-                SpindleUser::Background
-            }
+            (ticket::RECOVERY_READ, _) => recovery,
+            (ticket::SCRUB | ticket::COMPACT | ticket::ERASE, _) => SpindleUser::Background,
             _ => SpindleUser::Unknown,
         }
     }

@@ -1,7 +1,7 @@
 //! What a primary may use during one step, and what it asks of the core afterwards.
 
 use super::BackgroundWork;
-use crate::config::RECOVERY_COST_BYTES;
+use crate::config::{NS_PER_MS, RECOVERY_BURST_MS, RECOVERY_COST_BYTES, RECOVERY_PASSES};
 use crate::local_member::LocalMember;
 use crate::msg::{PgUpdate, ToControl};
 use crate::op::OpKind;
@@ -124,6 +124,17 @@ impl<'a> PgContext<'a> {
     /// Charges work on one object to the background's share.
     pub(super) fn charge(&mut self, bytes: u64) {
         self.shared.spend(self.local.at, self.env.now(), bytes);
+    }
+
+    /// Charges for sending the blocks of a mask to this many members in the background.
+    pub(super) fn charge_recovery(&mut self, blocks: u32, members: u64) {
+        let bytes = u64::from(blocks.count_ones()) * BLOCK_BYTES as u64;
+        let earliest = Mono(self.now().0.saturating_sub(RECOVERY_BURST_MS * NS_PER_MS));
+        self.shared.rounds.recovery_rate.spend(earliest, members * bytes);
+
+        // Where it costs no credit, it still takes its place in a hard disk's piece.
+        let is_free = self.shared.cluster_settings.prefers_recovery();
+        self.charge(if is_free { 0 } else { RECOVERY_COST_BYTES + RECOVERY_PASSES * bytes });
     }
 
     /// Charges for reading the blocks of a mask, and for writing them once.

@@ -3,6 +3,7 @@
 
 use super::state::members::DedupSync;
 use super::{MemberState, NO_REPLY, PgContext, Primary};
+use crate::config::NS_PER_S;
 use crate::config::TOMBSTONES_S;
 use crate::dedup::{DedupLog, entries_of};
 use crate::op::Op;
@@ -16,8 +17,6 @@ use reactor::invariant::OrBug;
 use wire::frame::FLAG_RECOVERY;
 use wire::resend::{Coverage, UNRECOGNISED};
 use wire::{FrameKind, Header, ObjectId, OriginEntry, Status, Version};
-
-const NS_PER_S: u64 = 1_000_000_000;
 
 /// Whether entries of one object have all versions with counters from `first` to `last`.
 fn has_counters<'a>(entries: impl Iterator<Item = &'a OriginEntry>, first: u64, last: u64) -> bool {

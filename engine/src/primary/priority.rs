@@ -1,7 +1,7 @@
 //! What background recovery does first, and what it leaves alone.
 //!
-//! A PG that has fewer copies in sync than its pool asks for comes before one whose copies are all there and only
-//! move to another place. An administrator can pause either. A slice above a threshold takes no further objects in
+//! The PGs that can lose the fewest further copies come first, and those whose copies are all there and only move to another
+//! place come last. An administrator can pause either kind. A slice above a threshold takes no further objects in
 //! the background; changes of clients still recover the objects that they touch.
 //!
 //! A member refuses pushes of the background above `backfillfull` by itself, as it knows best what it has, and the primary
@@ -45,9 +45,14 @@ impl Primary {
         }
 
         let in_sync = self.members.select(|member| member.in_sync && member.desync().is_none());
-        let is_fully_redundant = self.copies_with(cx, in_sync) >= usize::from(cx.update.pool.copies)
-            && self.members.among(in_sync).all(|member| member.missing.is_empty());
-        Some(if is_fully_redundant { Urgency::Misplaced } else { Urgency::Degraded })
+        let complete = in_sync - self.members.select(|member| !member.missing.is_empty());
+        let copies = self.copies_with(cx, complete);
+        if complete == in_sync && copies >= usize::from(cx.update.pool.copies) {
+            return Some(Urgency::Misplaced);
+        }
+
+        let spare = copies.saturating_sub(cx.update.pool.scheme().needed());
+        Some(Urgency::Degraded { spare: spare as u8 })
     }
 
     /// Joins the background's round if there is something to recover.
@@ -55,7 +60,7 @@ impl Primary {
         if let Some(urgency) = self.urgency(cx)
             && self.recoveries.schedule(urgency)
         {
-            cx.shared.rounds.recovering.queue(urgency).push_back(self.key);
+            cx.shared.rounds.recovering.push_back(urgency, self.key);
         }
     }
 

@@ -403,8 +403,10 @@ impl Primary {
             }
 
             let written = cx.store_ref().map_or(0, |store| store.written_mask(object));
-            let extent = self.plan_push(cx, object, self.members.lacking(object));
-            cx.charge_copy(written & extent.blocks());
+            let lacking = self.members.lacking(object);
+            let extent = self.plan_push(cx, object, lacking);
+            let copies = if self.is_coded() { 1 } else { lacking.iter().count() };
+            cx.charge_recovery(written & extent.blocks(), copies as u64);
 
             self.schedule_recovery(cx);
             self.drop_if_idle(cx, entry_key);

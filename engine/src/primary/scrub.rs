@@ -33,6 +33,7 @@ use engine_store::{ObjectData, Presence, StoreError};
 use placement::ScrubDepth;
 use reactor::Frame;
 use reactor::invariant::OrBug;
+use std::num::NonZeroU64;
 use wire::shard::Shard;
 use wire::{
     BLOCK_BYTES, FrameKind, Holds, ListEntry, OBJECT_BYTES, ObjectId, Status, VerifyEntry, block_crc,
@@ -44,7 +45,6 @@ const CHECK_COST_BYTES: u64 = BLOCK_BYTES as u64;
 const BUSY_PAUSE_MS: u64 = 10;
 /// The seed that asks for no sums or hashes. Primaries before 0.9.0 send it in replicated pools.
 const NO_SEED: u64 = 0;
-const NS_PER_S: u64 = 1_000_000_000;
 
 /// What a scrub compares of one copy.
 #[derive(Default)]
@@ -157,8 +157,9 @@ impl Primary {
 
         // The rate does not pause between the reads that a hard disk is to get together.
         let may_pause = hard_disk_quota.is_none_or(|left| left == PIECE_OBJECTS);
-        if may_pause && cx.now() < cx.shared.rounds.scrub_at {
-            cx.wake_at(cx.shared.rounds.scrub_at);
+        let due_at = cx.shared.rounds.scrub_rate.due_at();
+        if may_pause && cx.now() < due_at {
+            cx.wake_at(due_at);
             return false;
         }
         true
@@ -330,8 +331,9 @@ impl Primary {
         let cost = CHECK_COST_BYTES + read_bytes;
         cx.charge(cost);
 
-        let pause_ns = cost.saturating_mul(NS_PER_S) / cx.shared.scrub_bytes_per_second();
-        cx.shared.rounds.scrub_at = cx.shared.rounds.scrub_at.max(cx.now()).plus_ns(pause_ns);
+        let rate = NonZeroU64::new(cx.shared.scrub_bytes_per_second());
+        cx.shared.rounds.scrub_rate.set(rate);
+        cx.shared.rounds.scrub_rate.spend(cx.env.now(), cost);
     }
 
     fn send_verify(&self, cx: &mut PgContext, key: Key, index: usize) {
@@ -527,7 +529,7 @@ impl Primary {
     fn retry_piece(&mut self, cx: &mut PgContext, piece: ScrubPiece) {
         let Some(run) = self.scrubs.running().or_bug() else { return };
         run.requeue(piece);
-        cx.shared.rounds.scrub_at = cx.shared.rounds.scrub_at.max(cx.now().plus_ms(BUSY_PAUSE_MS));
+        cx.shared.rounds.scrub_rate.spend(cx.env.now().plus_ms(BUSY_PAUSE_MS), 0);
     }
 
     /// Ends a check without a result, because the local store is busy or closing.

@@ -17,7 +17,7 @@ fn moved_objects(c: &Cluster, node: usize) -> u64 {
 }
 
 #[test]
-fn moves_keep_to_the_share_of_the_background_and_no_copy_learns_of_them() {
+fn moves_keep_to_their_share_of_a_busy_core_take_its_gaps_and_no_copy_learns_of_them() {
     let mut c = Cluster::new(61);
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     let conn = c.dial(0, 1);
@@ -27,11 +27,18 @@ fn moves_keep_to_the_share_of_the_background_and_no_copy_learns_of_them() {
         c.put(conn, index, block, block as u8 + 1);
     }
     let before = c.presence(0, 0);
+
+    // A write that stays in flight keeps the core busy.
+    c.world.borrow_mut().hold(0, 1);
+    let write = c.write(conn, OBJECTS, 0, 1);
     (0..OBJECTS).for_each(|index| scan(&mut c, conn, index));
     (0..50).for_each(|_| assert_eq!(c.get(conn, 0, 7), 8));
     // Each move costs what twenty such scans earn.
     assert!((1..=2).contains(&moved_objects(&c, 0)), "{}", moved_objects(&c, 0));
-    c.pass(500);
+
+    c.world.borrow_mut().release(0, 1);
+    assert_eq!(c.status(write), Status::Ok);
+    (0..50).for_each(|_| assert_eq!(c.get(conn, 0, 7), 8));
     assert_eq!([0, 1, 2].map(|node| moved_objects(&c, node)), [OBJECTS, 0, 0]);
     assert!(c.equal(&[0, 1, 2]) && c.presence(0, 0) == before);
     assert_eq!(c.get(conn, OBJECTS - 1, 31), 32);

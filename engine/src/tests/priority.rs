@@ -243,6 +243,114 @@ fn lacking_copies_come_before_copies_that_only_move() {
     });
 }
 
+fn recovered(c: &Cluster) -> u64 {
+    (0..OBJECTS).filter(|n| c.presence(2, *n) != Presence::Absent).count() as u64
+}
+
+#[test]
+fn the_pg_with_the_fewest_copies_goes_first() {
+    let mut c = Cluster::new(3);
+    let conn = node_2_lacks(&mut c, 0, OBJECTS);
+    announce_other(&mut c, 3);
+    (0..OBJECTS).for_each(|n| put_other(&mut c, conn, n));
+
+    // The PG that still has two copies is told first. The other has lost node 1 as well.
+    set(&mut c, Settings { norecover: true, ..Settings::default() });
+    c.decide(0, &[0, 1, 2], &[0, 1]);
+    c.wait_state(0, PgState::Recovering);
+    let own = c.record.clone();
+    c.record.acting.retain(|member| *member != slice(1));
+    c.record.in_sync.retain(|member| *member != slice(1));
+    announce_other(&mut c, 3);
+    c.record = own;
+    c.pass(1_000);
+
+    set(&mut c, Settings::default());
+    c.wait("the last copy to be doubled", |c| {
+        c.told().iter().any(|(_, msg)| matches!(msg, ToControl::InSync { pg, .. } if *pg == OTHER))
+    });
+    assert!(recovered(&c) <= OBJECTS / 3, "{} objects came before those with one copy", recovered(&c));
+}
+
+/// Node 2 lacks all objects, and a client has just been answered when recovery is let go.
+fn recovering_beside_a_client(settings: Settings) -> (Cluster, reactor::ConnId) {
+    let mut c = Cluster::new(1);
+    let conn = node_2_lacks(&mut c, 0, OBJECTS);
+    set(&mut c, Settings { norecover: true, ..settings });
+    c.decide(0, &[0, 1, 2], &[0, 1]);
+    c.wait_state(0, PgState::Recovering);
+    c.get(conn, 0, 0);
+    (c, conn)
+}
+
+#[test]
+fn a_light_load_leaves_recovery_the_time_between_its_operations() {
+    let (mut c, conn) = recovering_beside_a_client(Settings::default());
+    set(&mut c, Settings::default());
+
+    // By their credit alone, these reads would allow five objects.
+    for _ in 0..25 {
+        c.pass(crate::config::CLIENT_IDLE_MS / 2);
+        c.get(conn, 0, 0);
+    }
+    assert_eq!(recovered(&c), OBJECTS);
+}
+
+/// The objects that are recovered while a write is in flight, before its client counts as gone.
+fn recovered_beside_a_write(prefer: placement::Preference) -> u64 {
+    let settings = Settings { prefer, ..Settings::default() };
+    let (mut c, conn) = recovering_beside_a_client(settings);
+    c.world.borrow_mut().hold(0, 1);
+    c.write(conn, OBJECTS, 0, 1);
+    c.wait("the write to be in flight", |c| c.nodes[&0].core.shared.ops.len() > 0);
+
+    set(&mut c, settings);
+    c.pass(crate::config::CLIENT_IDLE_MS / 2);
+    recovered(&c)
+}
+
+#[test]
+fn recovery_waits_for_a_busy_core_unless_it_is_preferred() {
+    assert!(recovered_beside_a_write(placement::Preference::Clients) <= 1);
+    assert!(recovered_beside_a_write(placement::Preference::Recovery) >= 16);
+}
+
+#[test]
+fn recovery_keeps_to_its_rate_and_goes_on_at_once_without_it() {
+    let (mut c, _) = recovering_beside_a_client(Settings::default());
+    c.tell(0, ToData::RecoveryRate(std::num::NonZeroU64::new(10 * BLOCK_BYTES as u64)));
+    set(&mut c, Settings::default());
+    c.pass(3_000);
+    assert!((29..=32).contains(&recovered(&c)), "{}", recovered(&c));
+
+    c.tell(0, ToData::RecoveryRate(None));
+    c.pass(200);
+    assert_eq!(recovered(&c), OBJECTS);
+}
+
+#[test]
+fn a_member_with_clients_takes_pushes_one_by_one() {
+    let (mut c, conn) = recovering_beside_a_client(Settings::default());
+    c.pass(100);
+    c.world.borrow_mut().hold(0, 2);
+    c.write(conn, OBJECTS, 0, 1);
+    set(&mut c, Settings::default());
+    c.pass(100);
+
+    // The member has just served a client when all pushes of a primary without clients arrive.
+    let member = &mut c.nodes.get_mut(&2).unwrap();
+    member.core.shared.share.earn(reactor::Clock::now(&member.env), 0);
+    c.world.borrow_mut().release(0, 2);
+    let mut most = (0, 0);
+    c.wait("the first pushes", |c| {
+        let slice = &c.nodes[&2].core.shared.slices[0];
+        most = (most.0.max(slice.background_subs), most.1.max(slice.deferred.len()));
+        recovered(c) >= 8
+    });
+    assert!(most.0 == 1 && most.1 > 1, "{most:?}");
+    c.recover(0);
+}
+
 #[test]
 fn a_nearly_full_slice_takes_only_what_it_has_room_for_already_and_goes_on_when_there_is_more() {
     let mut c = Cluster::new(4);

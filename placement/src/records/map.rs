@@ -534,6 +534,21 @@ pub struct Settings {
     /// Where a loss in a coded pool is accepted, older data shards stand in for the blocks that cannot be decoded.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub accept_stale: bool,
+    /// Who goes first where clients and recovery need the same core or disk.
+    pub prefer: Preference,
+    /// The bytes a second that all recovery in the background may copy; 0 for no limit.
+    pub recovery_rate: u64,
+}
+
+/// Who goes first on a busy core or disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Preference {
+    /// Recovery gets what clients leave, and a share of the rest.
+    #[default]
+    Clients,
+    /// Recovery runs as if there were no clients.
+    Recovery,
 }
 
 impl Default for Settings {
@@ -548,6 +563,8 @@ impl Default for Settings {
             backfillfull_percent: 90,
             full_percent: 95,
             accept_stale: false,
+            prefer: Preference::Clients,
+            recovery_rate: 0,
         }
     }
 }
@@ -586,6 +603,9 @@ pub struct NodeStats {
     /// The health of the NVMe drives beneath its disks, as far as it may read that.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub nvme: BTreeMap<DiskUuid, super::nvme::NvmeHealth>,
+    /// The object copies that its primaries have lately recovered in a minute, while some are missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovered_per_minute: Option<std::num::NonZeroU64>,
 }
 
 /// A PG as its primary sees it.

@@ -164,9 +164,9 @@ impl DataCore {
         let bound = header.in_flight();
         self.shared.raise_in_flight(at, bound);
 
-        let key = self.subs.insert(SubOp::new(conn, *header, pg, at, now));
+        let key = self.begin_sub(SubOp::new(conn, *header, pg, at, now));
         if let Err(error) = self.submit_change(env, at, key.tagged(ticket::SUB), frame) {
-            self.subs.remove(key);
+            self.end_sub(env.now(), key);
             return Err(error);
         }
 
@@ -283,7 +283,7 @@ impl DataCore {
 
     /// Answers a change that the store has finished, and its repetitions.
     pub(crate) fn on_sub_change_done(&mut self, env: &mut dyn Env, key: Key, result: Result<(), StoreError>) {
-        let Some(sub) = self.subs.remove(key).or_bug() else { return };
+        let Some(sub) = self.end_sub(env.now(), key).or_bug() else { return };
         let status = result.map_or_else(StoreError::status, |()| Status::Ok);
 
         let now = env.now();

@@ -1,5 +1,5 @@
 //! The member's side of a PG: it promises epochs (`activation`), applies the primary's changes (`changes`), and says what it holds
-//! (`queries`). This file checks each frame of a primary, and keeps them in order.
+//! (`queries`). Clients' work goes ahead of the background's (`pacing`). This file checks each frame of a primary, and keeps them in order.
 //!
 //! # Invariants
 //!
@@ -12,6 +12,7 @@
 
 mod activation;
 mod changes;
+mod pacing;
 mod queries;
 
 use super::DataCore;
@@ -113,9 +114,9 @@ impl DataCore {
 
         if frame.header.kind == FrameKind::Activate {
             self.activate(env, conn, at, frame.header);
-        } else if !self.shared.has_spindles {
-            self.dispatch_or_park(env, conn, at, frame);
-        } else if let Some(frame) = self.defer(env, conn, at, frame) {
+        } else if pacing::may_wait(&frame.header) || self.has_deferred {
+            self.dispatch_or_defer(env, conn, at, frame);
+        } else {
             self.dispatch_or_park(env, conn, at, frame);
         }
     }

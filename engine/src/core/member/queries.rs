@@ -132,9 +132,9 @@ impl DataCore {
         pg: Key,
         request: &Header,
     ) {
-        let key = self.subs.insert(SubOp::new(conn, *request, pg, at, env.now()));
+        let key = self.begin_sub(SubOp::new(conn, *request, pg, at, env.now()));
         if let Err(error) = self.submit_sub_read(at, key.tagged(ticket::SUB), request) {
-            self.subs.remove(key);
+            self.end_sub(env.now(), key);
             self.shared.answer_status(env, conn, request, error.status());
         }
     }
@@ -168,13 +168,13 @@ impl DataCore {
             return self.answer_verify(env, conn, at, request, None);
         }
 
-        let key = self.subs.insert(SubOp::new(conn, *request, pg, at, env.now()));
+        let key = self.begin_sub(SubOp::new(conn, *request, pg, at, env.now()));
         let ticket = key.tagged(ticket::SUB);
         let store = self.shared.store(at);
         if let Err(error) =
             store.and_then(|store| store.scrub(env, ticket, request.object, request.scrub_blocks()))
         {
-            self.subs.remove(key);
+            self.end_sub(env.now(), key);
             self.shared.answer_status(env, conn, request, error.status());
         }
     }
@@ -186,7 +186,7 @@ impl DataCore {
         key: Key,
         result: Result<ObjectData, StoreError>,
     ) {
-        let Some(sub) = self.subs.remove(key).or_bug() else { return };
+        let Some(sub) = self.end_sub(env.now(), key).or_bug() else { return };
         if sub.header.kind == FrameKind::SubVerify {
             self.finish_verify(env, &sub, result);
         } else {

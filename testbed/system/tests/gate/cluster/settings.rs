@@ -19,7 +19,7 @@ fn status(cluster: &TestCluster) -> Value {
 fn norecover_leaves_a_returned_node_without_what_it_missed_until_it_is_unset() {
     let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
     let image = cluster.client().open("i", OpenMode::ReadWrite).unwrap();
-    assert!(cluster.ok(&["set"]).contains("norecover     off"), "{}", cluster.ok(&["set"]));
+    assert!(cluster.ok(&["set"]).contains("norecover      off"), "{}", cluster.ok(&["set"]));
     cluster.ok(&["set", "norecover"]);
     cluster.fleet.kill(1).unwrap();
     let data = pattern(1, IMAGE_BYTES as usize);
@@ -46,12 +46,49 @@ fn norecover_leaves_a_returned_node_without_what_it_missed_until_it_is_unset() {
 }
 
 #[test]
+fn recovery_keeps_to_its_rate_and_status_says_when_it_ends() {
+    const RATE: u64 = 1 << 20;
+    let mut cluster = TestCluster::with_image(3, IMAGE_BYTES);
+    let image = cluster.client().open("i", OpenMode::ReadWrite).unwrap();
+    cluster.ok(&["set", "norecover"]);
+    assert_eq!(cluster.ok(&["set", "recovery-rate", "1M/s"]), "recovery_rate is 1MiB/s\n");
+    cluster.fleet.kill(1).unwrap();
+    image.write_at(0, &pattern(1, IMAGE_BYTES as usize)).unwrap();
+    cluster.fleet.spawn(1).unwrap();
+    cluster.fleet.wait_ready(1).unwrap();
+    wait_until("the pause to be named", || {
+        cluster.ok(&["status"]).contains("recovery: 256 objects to go, paused")
+    });
+
+    let watch = support_os::deadline::Stopwatch::start();
+    cluster.ok(&["unset", "norecover"]);
+    let mut recovery = Value::Null;
+    wait_until("an estimate", || {
+        recovery = status(&cluster)["recovery"].take();
+        recovery["seconds_left"].is_u64() && recovery["objects"].as_u64() < Some(256 - 24)
+    });
+
+    // Each of the two other cores may begin one object at once, and another as its part of the rate changes.
+    let recovered_bytes = (256 - recovery["objects"].as_u64().unwrap() - 4) << 17;
+    assert!(recovered_bytes as f64 <= RATE as f64 * watch.elapsed().as_secs_f64(), "{recovery}");
+    assert!(
+        recovery["seconds_left"].as_u64() >= Some(recovery["objects"].as_u64().unwrap() / 16),
+        "{recovery}"
+    );
+
+    assert_eq!(cluster.ok(&["set", "prefer", "recovery"]), "prefer is recovery\n");
+    assert_eq!(cluster.ok(&["unset", "recovery_rate"]), "recovery_rate is none\n");
+    cluster.wait_clean();
+    assert_eq!(status(&cluster).get("recovery"), None);
+}
+
+#[test]
 fn settings_that_make_no_sense_are_refused() {
     let cluster = TestCluster::start(1);
     assert!(cluster.fails(&["set", "nearfull", "96%"]).contains("nearfull <= backfillfull <= full"));
     assert!(cluster.fails(&["set", "norecover", "50%"]).contains("a flag has no value"));
     assert!(cluster.fails(&["set", "full"]).contains("a threshold needs a value"));
-    for args in [&["set", "nonsense"][..], &["set", "full", "2"], &["unset"]] {
+    for args in [&["set", "nonsense"][..], &["set", "full", "2"], &["set", "prefer", "me"], &["unset"]] {
         assert_eq!(cluster.command(args).output().unwrap().status.code(), Some(2), "{args:?}");
     }
     assert_eq!(cluster.ok(&["set", "full", "0.97"]), "full is 97%\n");

@@ -1,0 +1,70 @@
+//! How much is left to recover, and when that ends at the rate that the nodes have measured.
+
+use crate::state::ClusterState;
+use crate::units::{ByteSize, Seconds};
+use meta::txn::counted;
+use placement::PgWord;
+use schemars::JsonSchema;
+use serde::Serialize;
+use std::fmt;
+
+const SECONDS_PER_MINUTE: u64 = 60;
+
+/// The recovery and rebalancing in progress. Copies that wait for a node to return are not part of it.
+#[derive(Debug, Default, Serialize, JsonSchema)]
+pub struct RecoveryStatus {
+    /// The number of object copies that are still to be made.
+    pub objects: u64,
+    /// How many of them wait because of `norecover` or `norebalance`.
+    pub paused_objects: u64,
+    /// The object copies that have lately been made in a minute.
+    pub objects_per_minute: u64,
+    /// The same in bytes a second, by the size of the average object.
+    pub bytes_per_second: u64,
+    /// How long those that are not paused take at that rate. Null while there is no progress.
+    pub seconds_left: Option<u64>,
+}
+
+impl RecoveryStatus {
+    pub(super) fn of(state: &ClusterState) -> Option<Self> {
+        let settings = state.view.settings();
+        let mut status = Self::default();
+        for (pg, record) in state.pg_records() {
+            let Some(report) = state.reports.of_primary(&state.view, pg, record) else { continue };
+            let is_misplaced = PgWord::parse(&report.state).any(|word| word == PgWord::Misplaced);
+            let is_paused = if is_misplaced { settings.norebalance } else { settings.norecover };
+
+            status.objects += report.missing;
+            status.paused_objects += if is_paused { report.missing } else { 0 };
+        }
+
+        let due = status.objects - status.paused_objects;
+        let rates = state.reports.0.values().filter_map(|stats| stats.recovered_per_minute);
+        let rate: u64 = rates.map(u64::from).sum();
+        if due > 0 && rate > 0 {
+            status.objects_per_minute = rate;
+            status.bytes_per_second = rate * state.reports.object_bytes() / SECONDS_PER_MINUTE;
+            status.seconds_left = Some((due * SECONDS_PER_MINUTE).div_ceil(rate));
+        }
+        (status.objects > 0).then_some(status)
+    }
+}
+
+impl fmt::Display for RecoveryStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} to go", counted(self.objects, "object", "objects"))?;
+        if self.paused_objects == self.objects {
+            return f.write_str(", paused");
+        }
+        if self.paused_objects > 0 {
+            write!(f, ", {} of them paused", self.paused_objects)?;
+        }
+
+        match self.seconds_left {
+            Some(seconds) => {
+                write!(f, ", ends in about {} at {}/s", Seconds(seconds), ByteSize(self.bytes_per_second))
+            }
+            None => f.write_str(", no progress yet"),
+        }
+    }
+}
