@@ -184,6 +184,7 @@ bench-programs: tools-package
 bench-peers: bench-ceph bench-s3 bench-files
 bench-ceph: bench-programs
 	bench/ceph $(TARGET)/release/bench $(FLAGS)
+	$(TARGET)/release/bench --only rebuild- $(DISKS:%=--dir %)
 SYSTEMS ?= drystone,minio,seaweedfs,seaweedfs-unsynced
 bench-s3: tools-s3-peers bench-programs
 	PATH="$$PATH:$(abspath $(TARGET))/s3-tools/peers/conda/bin" $(TARGET)/release/bench --s3 $(SYSTEMS) $(DISKS:%=--large-dir %) $(FLAGS)

@@ -4,7 +4,7 @@
 use crate::layers::Effort;
 use crate::report::Report;
 use crate::rows::Reach;
-use crate::setting::{Build, IMAGE_BYTES, LIMIT, Setting, Shape};
+use crate::setting::{Build, IMAGE, IMAGE_BYTES, LIMIT, Setting, Shape};
 use admin::Error;
 use demo::fio::{FioJob, Target};
 use std::path::Path;
@@ -16,6 +16,7 @@ use wire::{BLOCK_BYTES, OBJECT_BYTES};
 pub const YARDSTICKS: &str = "R of large-…: the same with 2 GiB on the slice; of aged-…: a fresh image, an empty disk; of near-…: \
     from primaries; of tail-…: p50";
 const GIB: u64 = 1 << 30;
+const SNAPSHOTS: usize = 8;
 /// What nodes count is a second old at most.
 const COUNTED: Duration = Duration::from_millis(1_100);
 
@@ -76,6 +77,10 @@ pub fn measure(
     if wanted("aged-rested-read-1m") {
         crate::progress("aged-rested-read-1m");
         rested(report, tmpfs, image_bytes, effort.runs)?;
+    }
+    if wanted("aged-snapshots-read-1m") {
+        crate::progress("aged-snapshots-read-1m");
+        under_snapshots(report, tmpfs, image_bytes / 2)?;
     }
     if wanted("aged-write-1m") {
         crate::progress("aged-write-1m");
@@ -163,11 +168,45 @@ fn reads(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Resu
     setting.end()
 }
 
-/// The first pass over an aged image after an idle spell. The nodes wait a second instead of ten minutes, with the budget of many days.
-fn rested(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Result<(), Error> {
+/// Nodes that take an object for quiet after a second instead of ten minutes, with the budget of many days.
+fn eager_to_rest(dir: &Path, image_bytes: u64) -> Result<Setting, Error> {
     let flags = &["--defrag-after=1", "--defrag-percent=1000"];
-    let mut setting = Setting::of(&Build::own()?, dir, Shape { flags, ..Shape::usual(image_bytes) })?;
-    setting.overwrite(&setting.image_target())?;
+    let setting = Setting::of(&Build::own()?, dir, Shape { flags, ..Shape::usual(image_bytes) })?;
+    setting.overwrite(&setting.image_target()).map(|()| setting)
+}
+
+/// Waits until the nodes move nothing any more.
+fn rest(setting: &mut Setting) -> Result<(), Error> {
+    let mut moved = None;
+    while moved.replace(setting.counter("drystone_slice_moved_bytes_total")?) != moved {
+        setting.cluster.pause(4 * COUNTED)?;
+    }
+    Ok(())
+}
+
+/// The first pass after an idle spell, over an image of which a twentieth was overwritten after each of its snapshots.
+fn under_snapshots(report: &mut Report, dir: &Path, image_bytes: u64) -> Result<(), Error> {
+    let mut setting = eager_to_rest(dir, image_bytes)?;
+    let fresh = cost(&mut setting, &pass("read"))?;
+
+    let image = setting.cluster.image(IMAGE)?.id;
+    for number in 0..SNAPSHOTS {
+        setting.cluster.take_snapshots(&[(image, &number.to_string())])?;
+        setting
+            .run(&small("randwrite", image_bytes / BLOCK_BYTES as u64 / 20, &[]), &setting.image_target())?;
+    }
+    rest(&mut setting)?;
+
+    let first = cost(&mut setting, &pass("read"))?;
+    report.add_pairs("aged-snapshots-read-1m", "us CPU/MiB", &[[first.cpu_us, fresh.cpu_us]], Reach::Any);
+    let device = [[first.device_ops, fresh.device_ops]];
+    report.add_pairs("aged-snapshots-read-1m-device", "reads/MiB", &device, Reach::AtMost(32.0));
+    setting.end()
+}
+
+/// The first pass over an aged image after an idle spell.
+fn rested(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Result<(), Error> {
+    let mut setting = eager_to_rest(dir, image_bytes)?;
 
     let mut cpu = Vec::new();
     let mut device = Vec::new();
@@ -176,10 +215,7 @@ fn rested(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Res
         let fresh = cost(&mut setting, &pass("read"))?;
 
         age(&setting, image_bytes)?;
-        let mut moved = None;
-        while moved.replace(setting.counter("drystone_slice_moved_bytes_total")?) != moved {
-            setting.cluster.pause(4 * COUNTED)?;
-        }
+        rest(&mut setting)?;
 
         let first = cost(&mut setting, &pass("read"))?;
         cpu.push([first.cpu_us, fresh.cpu_us]);

@@ -1,16 +1,16 @@
 //! This build beside another one, or beside Ceph. Both clusters are up all the time, and take turns in every row: A B A B.
 
 use crate::report::{Measured, median};
-use crate::rows::Row;
+use crate::rows::{ROWS, Row, Way};
 use crate::setting::{Build, IMAGE, IMAGE_BYTES, Setting, Shape, cpu_of};
-use crate::{Args, progress};
+use crate::{Args, cores, progress};
 use admin::Error;
 use cli_output::{self as output, Table};
 use demo::fio::Target;
 use serde_json::{Map, Value, json};
 
 /// Two clusters share the memory that one has otherwise.
-const EACH_IMAGE_BYTES: u64 = IMAGE_BYTES / 2;
+pub const EACH_IMAGE_BYTES: u64 = IMAGE_BYTES / 2;
 
 type Figure = fn(&Measured) -> f64;
 
@@ -21,12 +21,40 @@ const FIGURES: [(&str, Figure); 4] = [
     ("iops", |run| run.iops),
 ];
 
-/// Measures and prints; returns the same for programs.
-pub fn run(args: &Args, rows: &[&Row], runs: usize, seconds: u32) -> Result<Map<String, Value>, Error> {
-    if rows.is_empty() {
+/// Measures the rows that are wanted and prints them; returns the same for programs.
+pub fn run(
+    args: &Args,
+    wanted: &dyn Fn(&str) -> bool,
+    runs: usize,
+    seconds: u32,
+) -> Result<Map<String, Value>, Error> {
+    let groups =
+        [(&ROWS[..], Shape::usual(EACH_IMAGE_BYTES)), (&cores::ROWS[..], cores::shape(cores::CORES))];
+    let mut all_rows = Vec::new();
+    let mut measured = Vec::new();
+    for (rows, shape) in groups {
+        let rows: Vec<&Row> = rows.iter().filter(|row| row.way == Way::Engine && wanted(row.name)).collect();
+        if !rows.is_empty() {
+            measured.extend(in_turn(args, shape, &rows, runs, seconds)?);
+            all_rows.extend(rows);
+        }
+    }
+
+    if all_rows.is_empty() {
         return Err(Error::NotFound { kind: "row to compare", name: args.only.join(",") });
     }
-    let start = |build| Setting::of(&build, &args.dir, Shape::usual(EACH_IMAGE_BYTES));
+    tabulate(&all_rows, &measured)
+}
+
+/// The runs of each row: the other system's, and this build's.
+fn in_turn(
+    args: &Args,
+    shape: Shape,
+    rows: &[&Row],
+    runs: usize,
+    seconds: u32,
+) -> Result<Vec<Vec<[Measured; 2]>>, Error> {
+    let start = |build| Setting::of(&build, &args.dir, shape);
     let former = args.against.clone().map(Build).map(start).transpose()?;
     let own = start(Build::own()?)?;
     let side = |setting: &Setting| (setting.image_target(), setting.pids());
@@ -49,7 +77,7 @@ pub fn run(args: &Args, rows: &[&Row], runs: usize, seconds: u32) -> Result<Map<
         }
     }
     former.into_iter().chain([own]).try_for_each(Setting::end)?;
-    tabulate(rows, &measured)
+    Ok(measured)
 }
 
 /// One figure of one row, over all runs.

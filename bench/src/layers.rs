@@ -1,5 +1,6 @@
 //! What snapshots and clones cost. Each row has a cluster of its own.
 
+use crate::latency_log::{LatencyLog, now_ms};
 use crate::report::{Measured, Report};
 use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{LIMIT, POOL, Setting, io, make_pool};
@@ -7,14 +8,14 @@ use admin::Error;
 use demo::fio::FioJob;
 use engine_control::txn::clones::{self, NewClone};
 use placement::layers::{SEEN, Seen, Snapshot};
-use std::ops::RangeInclusive;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use support_os::deadline::{Deadline, Stopwatch};
+use support_os::procfs;
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS, OBJECT_BYTES};
 
 /// What the column R holds in these rows.
-pub const YARDSTICKS: &str = "R of layers-…: snapshot: 1,000 objects; stall: like windows without a snapshot; read: one layer; flatten: before it; \
+pub const YARDSTICKS: &str = "R of layers-…: snapshot: 1,000 objects; stall: like windows without a snapshot; read: one layer; scan: the parent; flatten: before it; \
     remove: what differs; storm: clones on their parent's PGs";
 /// Snapshots in one run of the rows that time them.
 const SNAPSHOTS: usize = 10;
@@ -24,12 +25,13 @@ const LOOK: Duration = Duration::from_millis(100);
 
 type Measure = fn(&mut Bench<'_>) -> Result<(), Error>;
 
-const ROWS: [(&str, Measure); 7] = [
+const ROWS: [(&str, Measure); 8] = [
     ("layers-snapshot-1m-objects", |bench| bench.snapshot_time()),
     ("layers-stall", |bench| bench.stall()),
     ("layers-read-32-snapshots", |bench| bench.read_snapshots()),
     ("layers-read-1-clone", |bench| bench.read_clones(1)),
     ("layers-read-32-clones", |bench| bench.read_clones(OBJECT_BLOCKS)),
+    ("layers-scan-clones", |bench| bench.scan_clones()),
     ("layers-flatten-32-clones", |bench| bench.flatten()),
     ("layers-remove", |bench| bench.remove()),
 ];
@@ -63,28 +65,6 @@ pub fn measure(
         bench.setting.end()?;
     }
     Ok(())
-}
-
-/// Milliseconds since 1970.
-type Window = RangeInclusive<u64>;
-
-#[allow(clippy::disallowed_methods, reason = "fio's log has this clock")]
-fn now_ms() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
-}
-
-/// When each operation of a run ended, and its nanoseconds; the fastest first.
-struct Log(Vec<(u64, u64)>);
-
-impl Log {
-    /// A percentile, in microseconds, of the operations that were in flight in any of these windows.
-    fn percentile(&self, percent: usize, windows: &[Window]) -> f64 {
-        let meets = |(end_ms, ns): &&(u64, u64)| {
-            windows.iter().any(|window| end_ms >= window.start() && end_ms - ns / 1_000_000 <= *window.end())
-        };
-        let met: Vec<_> = self.0.iter().filter(meets).collect();
-        met.get(met.len().saturating_sub(1) * percent / 100).map_or(f64::NAN, |(_, ns)| *ns as f64 / 1e3)
-    }
 }
 
 struct Bench<'a> {
@@ -128,20 +108,69 @@ impl Bench<'_> {
         for level in 0..depth {
             let parent = level.to_string();
             (level..OBJECT_BLOCKS).step_by(depth).try_for_each(|block| self.write(&parent, block))?;
-            let Snapshot { image, lineage, .. } = self.snapshot(&parent, 0)?;
-            let new = NewClone {
-                image,
-                layer: lineage.layer,
-                name: (level + 1).to_string(),
-                pool: POOL.into(),
-                names_pool: None,
-                size_bytes: None,
-            };
-            self.setting.cluster.change("the images", &clones::reads_create(&new), |keys| {
-                clones::create(keys, &new, now_ms())
-            })?;
+            self.clone_image(&parent, (level + 1).to_string())?;
         }
         Ok(depth.to_string())
+    }
+
+    fn clone_image(&mut self, parent: &str, name: String) -> Result<(), Error> {
+        let Snapshot { image, lineage, .. } = self.snapshot(parent, 0)?;
+        let new = NewClone {
+            image,
+            layer: lineage.layer,
+            name,
+            pool: POOL.into(),
+            names_pool: None,
+            size_bytes: None,
+        };
+        let create = |keys: &_| clones::create(keys, &new, now_ms());
+        self.setting.cluster.change("the images", &clones::reads_create(&new), create).map(drop)
+    }
+
+    /// The bytes on the wire for each byte of a scan, and its CPU microseconds for each MiB.
+    fn scan(&self, image: &str) -> Result<[f64; 2], Error> {
+        let sent = || procfs::loopback_bytes().map_err(io("count the bytes on loopback"));
+        let job = FioJob { name: "scan".into(), rw: "read", bs: "1m", depth: 16, extra: Vec::new() };
+        let cpu = self.setting.nodes_cpu()?;
+        let before = sent()?;
+        let result = self.setting.run(&job, &self.setting.target(image))?;
+
+        let cpu = self.setting.nodes_cpu()?.saturating_sub(cpu) + result.job_cpu;
+        Ok([
+            (sent()? - before) as f64 / result.bytes as f64,
+            cpu.as_secs_f64() * 1e6 / (result.bytes >> 20) as f64,
+        ])
+    }
+
+    /// A clone, and a clone of that, have each overwritten an eighth of their blocks here and there.
+    fn scan_clones(&mut self) -> Result<(), Error> {
+        let fill = FioJob { name: "fill".into(), rw: "write", bs: "1m", depth: 16, extra: Vec::new() };
+        let extra = vec![format!("--io_size={}", self.objects * OBJECT_BYTES / 8), "--randrepeat=0".into()];
+        let change = FioJob { name: "change".into(), rw: "randwrite", bs: "4k", depth: 128, extra };
+        self.create("0", POOL)?;
+        self.setting.run(&fill, &self.setting.target("0"))?;
+
+        for depth in 1..=2 {
+            let image = depth.to_string();
+            self.clone_image(&(depth - 1).to_string(), image.clone())?;
+            self.setting.run(&change, &self.setting.target(&image))?;
+
+            let mut bytes = Vec::new();
+            let mut cpu = Vec::new();
+            for _ in 0..self.effort.runs {
+                let scans = [self.scan(&image)?, self.scan("0")?];
+                bytes.push(scans.map(|[bytes, _]| bytes));
+                cpu.push(scans.map(|[_, us]| us));
+            }
+            self.report.add_pairs(
+                &format!("{}-{depth}-wire", self.name),
+                "bytes/byte",
+                &bytes,
+                Reach::AtMost(1.05),
+            );
+            self.report.add_pairs(&format!("{}-{depth}", self.name), "us CPU/MiB", &cpu, Reach::Any);
+        }
+        Ok(())
     }
 
     fn job(rw: &'static str, seconds: u32) -> FioJob {
@@ -155,24 +184,12 @@ impl Bench<'_> {
         image: &str,
         rw: &'static str,
         act: impl FnOnce(&mut Self, Duration) -> Result<T, Error>,
-    ) -> Result<(T, Log), Error> {
-        let mut job = Self::job(rw, self.effort.seconds + 2 * WARM_UP.as_secs() as u32);
-        job.extra.extend(
-            ["--write_lat_log=load", "--log_unix_epoch=1", "--log_entries=1000000"].map(String::from),
-        );
-        let mut fio = job.spawn(&self.setting.target(image), &self.setting.path(""))?;
+    ) -> Result<(T, LatencyLog), Error> {
+        let job = Self::job(rw, self.effort.seconds + 2 * WARM_UP.as_secs() as u32);
+        let fio = LatencyLog::start(&self.setting, job, &self.setting.target(image))?;
         self.setting.cluster.pause(WARM_UP)?;
         let done = act(self, Duration::from_secs(self.effort.seconds.into()))?;
-        fio.wait_until(Deadline::after(LIMIT))?;
-        let text =
-            std::fs::read_to_string(self.setting.path("load_lat.1.log")).map_err(io("read fio's log"))?;
-        let entry = |line: &str| {
-            let mut numbers = line.split(", ").map_while(|field| field.parse().ok());
-            numbers.next().zip(numbers.next())
-        };
-        let mut log: Vec<(u64, u64)> = text.lines().filter_map(entry).collect();
-        log.sort_unstable_by_key(|(_, ns)| *ns);
-        Ok((done, Log(log)))
+        Ok((done, LatencyLog::finish(&self.setting, fio)?))
     }
 
     /// From asking for the image's name until every node acts on the snapshot.

@@ -7,7 +7,8 @@
 //! is measured and what is to be reached, `setting` makes the cluster and pins everything, `report` prints and
 //! writes. `attached` and `front` measure the ways through `drystone attach`, `layers` and `storm` snapshots and clones,
 //! `aged` real size and age, `coded` erasure-coded pools, `keys` closed clusters, `files` a file system,
-//! `hypervisor` the threads of the attach service, `polling` what a node gains by not sleeping, `fairness` two images at once.
+//! `hypervisor` the threads of the attach service, `polling` what a node gains by not sleeping, `fairness` two images at once,
+//! `cores` hosts of several cores, `rebuild` recovery beside clients.
 //! `compare` runs another revision, or Ceph, in turn with this one, and `s3` other stores.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `run`.
@@ -16,14 +17,17 @@ mod aged;
 mod attached;
 mod coded;
 mod compare;
+mod cores;
 mod echo;
 mod fairness;
 mod files;
 mod front;
 mod hypervisor;
 mod keys;
+mod latency_log;
 mod layers;
 mod polling;
+mod rebuild;
 mod report;
 mod rows;
 mod s3;
@@ -114,9 +118,8 @@ fn run(args: &Args) -> Result<(), Error> {
     let mut report = Report::new(cpu, runs, seconds);
 
     if args.against.is_some() || !args.ceph.is_empty() {
-        let rows: Vec<&Row> = ROWS.iter().filter(|row| row.way == Way::Engine && wanted(row.name)).collect();
         let file = if args.against.is_some() { "against.json" } else { "ceph.json" };
-        return report.write_as(file, compare::run(args, &rows, runs, seconds)?);
+        return report.write_as(file, compare::run(args, &wanted, runs, seconds)?);
     }
     if wanted(rows::START) || wanted(rows::RSS) {
         progress("starting and idling, three nodes with empty 10 GiB disks");
@@ -154,6 +157,12 @@ fn run(args: &Args) -> Result<(), Error> {
         polling::measure(&mut report, &args.large_dir, cpus.into_iter().find(|other| *other != cpu), effort)?;
     }
     fairness::measure(&mut report, &wanted, &args.dir, effort)?;
+    if wanted("cores-") {
+        cores::measure(&mut report, &args.dir, effort)?;
+    }
+    if wanted("rebuild-") {
+        rebuild::measure(&mut report, &args.dir, effort)?;
+    }
     aged::measure(&mut report, &wanted, [&args.dir, &args.large_dir], effort)?;
     layers::measure(&mut report, &wanted, &args.dir, effort)?;
     coded::measure(&mut report, &wanted, args)?;

@@ -88,6 +88,8 @@ impl Entry {
         match self.reach {
             Reach::AtMost(limit) => self.value() <= limit,
             Reach::TimesPlain(limit) => self.ratio().is_some_and(|ratio| ratio <= limit),
+            Reach::AtLeastTimesPlain(limit) => self.ratio().is_some_and(|ratio| ratio >= limit),
+            Reach::Any => true,
         }
     }
 }
@@ -222,8 +224,15 @@ impl Report {
                 match entry.reach {
                     Reach::AtMost(limit) => format!("<= {limit}"),
                     Reach::TimesPlain(limit) => format!("<= {limit} R"),
+                    Reach::AtLeastTimesPlain(limit) => format!(">= {limit} R"),
+                    Reach::Any => dash(),
                 },
-                if entry.reached() { "reached" } else { "MISSED" }.to_string(),
+                match entry.reach {
+                    Reach::Any => "",
+                    _ if entry.reached() => "reached",
+                    _ => "MISSED",
+                }
+                .to_string(),
                 self.parts(entry).map_or_else(dash, |parts| format!("{parts:.2}")),
                 of(|run| run.iops, 0),
                 of(|run| run.p50_us, 1),
@@ -243,6 +252,8 @@ impl Report {
         output::line(crate::hypervisor::YARDSTICKS)?;
         output::line(crate::polling::YARDSTICKS)?;
         output::line(crate::fairness::YARDSTICKS)?;
+        output::line(crate::cores::YARDSTICKS)?;
+        output::line(crate::rebuild::YARDSTICKS)?;
         output::line(crate::aged::YARDSTICKS)?;
         output::line(crate::layers::YARDSTICKS)?;
         output::line(crate::coded::YARDSTICKS)?;

@@ -18,8 +18,12 @@ pub enum Value {
 pub enum Reach {
     /// At most this many times what the yardstick needs.
     TimesPlain(f64),
+    /// At least this many times what the yardstick achieves.
+    AtLeastTimesPlain(f64),
     /// At most this value.
     AtMost(f64),
+    /// The row only informs.
+    Any,
 }
 
 /// What an operation cannot do without in this setting, where one core does everything one after the other:

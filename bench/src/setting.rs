@@ -9,8 +9,8 @@ use demo::fio::{FioJob, FioResult, FioRun, Target};
 use demo::fleet::fleet_counters;
 use demo::fleet::{Fleet, FleetPlan};
 use drystone::KeySource;
-use engine_control::txn::PoolSpec;
-use placement::FailureDomain;
+use engine_control::txn::spread::SpreadChange;
+use engine_control::txn::{PoolSpec, create_pool_on, reads_create_pool};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -80,7 +80,10 @@ pub fn cpu_of(pids: &[u32]) -> Result<Duration, Error> {
 #[derive(Clone, Copy)]
 pub struct Shape {
     pub nodes: u64,
+    pub cores: u16,
     pub slices: u32,
+    /// Those of the pool, if not the default.
+    pub rails: Option<u8>,
     pub disk_bytes: u64,
     pub image_bytes: u64,
     /// It is closed, and fio has a user's key.
@@ -93,7 +96,9 @@ impl Shape {
     pub fn usual(image_bytes: u64) -> Self {
         Self {
             nodes: NODES,
+            cores: 1,
             slices: SLICES,
+            rails: None,
             disk_bytes: DISK_IMAGES * image_bytes,
             image_bytes,
             policy: None,
@@ -105,7 +110,7 @@ impl Shape {
 fn fleet(
     build: &Build,
     dir: &Path,
-    Shape { nodes, slices, disk_bytes, flags, .. }: Shape,
+    Shape { nodes, cores, slices, disk_bytes, flags, .. }: Shape,
 ) -> Result<Fleet, Error> {
     let mut fleet = Fleet::prepare(FleetPlan {
         binary: build.file("drystone")?,
@@ -113,7 +118,7 @@ fn fleet(
         nodes,
         disk_bytes,
         slices,
-        flags: ["--cores", "1", "--cpus", "none"].map(String::from).to_vec(),
+        flags: ["--cores", &cores.to_string(), "--cpus", "none"].map(String::from).to_vec(),
         log: "warn".into(),
     })?;
     fleet.add_flags(flags);
@@ -122,23 +127,16 @@ fn fleet(
 }
 
 pub fn make_pool(cluster: &mut Cluster, name: &str, copies: u64) -> Result<(), Error> {
-    make_pool_of(cluster, name, copies as u8, None)
+    make_pool_of(cluster, &PoolSpec::new(name, copies as u8), None)
 }
 
 pub fn make_coded_pool(cluster: &mut Cluster, name: &str, code: Code) -> Result<(), Error> {
-    make_pool_of(cluster, name, code.width(), Some(code))
+    make_pool_of(cluster, &PoolSpec { code: Some(code), ..PoolSpec::new(name, code.width()) }, None)
 }
 
-fn make_pool_of(cluster: &mut Cluster, name: &str, copies: u8, code: Option<Code>) -> Result<(), Error> {
-    cluster.create_pool(&PoolSpec {
-        name: name.into(),
-        copies,
-        min_copies: None,
-        code,
-        pg_count: None,
-        failure_domain: FailureDomain::Host,
-        scrub: Default::default(),
-    })?;
+fn make_pool_of(cluster: &mut Cluster, spec: &PoolSpec, rails: Option<u8>) -> Result<(), Error> {
+    let spread = SpreadChange { rails, ..SpreadChange::default() };
+    cluster.change("the list of pools", &reads_create_pool(), |keys| create_pool_on(keys, spec, &spread))?;
     ClusterStatus::wait_for(cluster, "the new pool", LIMIT, ClusterStatus::is_clean).map(|_| ())
 }
 
@@ -223,7 +221,7 @@ impl Setting {
         let key = secret.as_ref().map_or_else(KeySource::none, KeySource::file);
         let mut cluster =
             Contact { cluster: Some(fleet.cluster_flag()), key, ..Contact::default() }.connect()?;
-        make_pool(&mut cluster, POOL, shape.nodes.min(NODES))?;
+        make_pool_of(&mut cluster, &PoolSpec::new(POOL, shape.nodes.min(NODES) as u8), shape.rails)?;
         let mut key_file = "none".to_owned();
         if let Some(secret) = secret {
             key_file = dir.path().join("key").display().to_string();
@@ -325,6 +323,15 @@ impl Setting {
             self.dir.path(),
             &[("DRYSTONE_READ_HOST", self.read_host), ("DRYSTONE_KEY_FILE", &self.key_file)],
         )
+    }
+
+    pub fn stop_node(&mut self, index: usize) -> Result<(), Error> {
+        self.fleet.stop(index)
+    }
+
+    pub fn start_node(&mut self, index: usize) -> Result<(), Error> {
+        self.fleet.spawn(index)?;
+        self.fleet.wait_ready(index).map(drop)
     }
 
     /// The nodes' processes.

@@ -1,5 +1,5 @@
 //! Costs that are counted, not timed, and must not get worse: heap allocations and system calls of the
-//! nodes per operation at depth 128, and the connections of a hypervisor.
+//! nodes per operation at depth 128, their sleeps at depth 1, and the connections of a hypervisor.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
@@ -102,6 +102,33 @@ fn nodes_neither_allocate_nor_call_the_kernel_for_every_operation() {
         let enters = counted.enters / COUNTED as f64 / cluster.fleet.nodes.len() as f64;
         println!("{what}: {enters:.3} system calls per operation and node");
         assert!(enters < ENTERS_MAX, "{what}: {enters} io_uring_enter calls per operation and node");
+    }
+}
+
+#[test]
+#[ignore = "counts what the optimised build does: `make counts` runs it"]
+fn at_depth_one_nodes_sleep_at_most_once_for_each_hop() {
+    const OPERATIONS: u64 = 5_000;
+    /// For timers and commits that no operation waits for.
+    const SLACK: f64 = 0.5;
+
+    let cluster = TestCluster::with_image(3, IMAGE_BYTES);
+    let mut load = Load::new(&cluster);
+    load.run(COUNTED, true);
+    load.spare.truncate(1);
+
+    // Each node waits for the request and for its drive, and a write's primary also for two members.
+    for (what, hops) in [("write", 8.0), ("read", 2.0)] {
+        let before = fleet_counters(&cluster.fleet).unwrap();
+        load.run(OPERATIONS, what == "write");
+        let counted = fleet_counters(&cluster.fleet).unwrap().since(&before);
+
+        let [sleeps, enters] = [counted.parks, counted.enters].map(|count| count / OPERATIONS as f64);
+        println!(
+            "{what} at depth 1: {sleeps:.1} sleeps and {enters:.1} ring calls in all nodes, for {hops} hops"
+        );
+        // A core that polls submits with one call, and reaps with another.
+        assert!(sleeps <= hops + SLACK && enters <= 2.0 * hops + SLACK, "{what}");
     }
 }
 
