@@ -49,6 +49,8 @@ pub(crate) struct BackgroundShare {
     /// What `CLIENT_OP_COST_BYTES` claim of the time after their operation, and when all claims end.
     claim_ns: u64,
     claimed_until: Mono,
+    /// When claims last reached their limit, as they do in the bursts of a scan.
+    saturated_at: Option<Mono>,
 }
 
 impl BackgroundShare {
@@ -61,6 +63,7 @@ impl BackgroundShare {
             has_operations: false,
             claim_ns: if shares_cpu { SHARED_CPU_CLAIM_NS } else { 0 },
             claimed_until: Mono(0),
+            saturated_at: None,
         }
     }
 
@@ -86,7 +89,11 @@ impl BackgroundShare {
     fn claim(&mut self, now: Mono, bytes: u64) {
         if self.claim_ns > 0 {
             let ns = self.claim_ns * (CLIENT_OP_COST_BYTES + bytes) / CLIENT_OP_COST_BYTES;
-            self.claimed_until = self.claimed_until.max(now).plus_ns(ns).min(now.plus_ms(CLIENT_IDLE_MS));
+            let limit = now.plus_ms(CLIENT_IDLE_MS);
+            self.claimed_until = self.claimed_until.max(now).plus_ns(ns).min(limit);
+            if self.claimed_until == limit {
+                self.saturated_at = Some(now);
+            }
         }
     }
 
@@ -113,17 +120,21 @@ impl BackgroundShare {
     }
 
     /// The same for work that is in no hurry: it is alone only when clients have been gone for this many milliseconds more.
+    /// On a shared CPU it takes no gap for as long after a burst, whose client is probably busy with another core.
     pub(crate) fn turn_after(&self, now: Mono, ms: u64) -> BackgroundTurn {
         let idle_at = self.idle_at.plus_ms(ms);
+        let burst_end = self.saturated_at.map_or(Mono(0), |at| at.plus_ms(ms));
+        let claimed_until = self.claimed_until.max(burst_end);
+
         if now >= idle_at.max(self.member_idle_at) {
             BackgroundTurn::Alone
-        } else if now >= idle_at || self.credit > 0 || self.is_gap(now) {
+        } else if now >= idle_at || self.credit > 0 || (self.is_gap(now) && now >= burst_end) {
             BackgroundTurn::Beside
         } else if self.is_serving() {
             // The end of the last operation usually comes as an event, but may come after the background's turn in its batch.
-            BackgroundTurn::Wait(self.claimed_until.max(now.plus_ms(GAP_POLL_MS)).min(idle_at))
+            BackgroundTurn::Wait(claimed_until.max(now.plus_ms(GAP_POLL_MS)).min(idle_at))
         } else {
-            BackgroundTurn::Wait(self.claimed_until.min(idle_at))
+            BackgroundTurn::Wait(claimed_until.min(idle_at))
         }
     }
 
@@ -317,6 +328,21 @@ mod tests {
         let end = now.plus_ns(4 * SHARED_CPU_CLAIM_NS);
         assert_eq!(share.turn(now), BackgroundTurn::Wait(end));
         assert_eq!(share.turn(end), BackgroundTurn::Beside);
+    }
+
+    #[test]
+    fn on_a_shared_cpu_work_in_no_hurry_leaves_a_scan_the_pauses_between_its_bursts() {
+        const PAUSE_MS: u64 = 300;
+        let now = Mono(1_000_000_000);
+        let turn_after = |objects| {
+            let mut share = BackgroundShare::new(true);
+            (0..objects).for_each(|_| share.earn(now, 131_072));
+            share.spend(now, 1 << 30);
+            share.turn_after(now.plus_ms(2 * CLIENT_IDLE_MS), PAUSE_MS)
+        };
+
+        assert_eq!(turn_after(1), BackgroundTurn::Beside);
+        assert_eq!(turn_after(32), BackgroundTurn::Wait(now.plus_ms(PAUSE_MS)));
     }
 
     #[test]
