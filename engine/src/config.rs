@@ -204,8 +204,8 @@ pub const SPINDLE_PAUSE_MAX_MS: u64 = 1_000;
 pub const SPINDLE_CATCH_UP_MS: u64 = 250;
 /// What recovering an object costs beside its bytes, in bytes.
 pub const RECOVERY_COST_BYTES: u64 = 32 << 10;
-/// Each of its bytes counts this many times: it is read, sent, received and written.
-pub const RECOVERY_PASSES: u64 = 4;
+/// Each of its bytes counts this many times: it is read, sent, received and written, and without the batches that halve a client's cost.
+pub const RECOVERY_PASSES: u64 = 8;
 /// Pause before an object that could not be recovered is tried again, in milliseconds.
 pub const RECOVERY_RETRY_MS: u64 = 1_000;
 /// Blocks that are good on no copy are given up after this long, in milliseconds: longer than a controller is away that
