@@ -96,9 +96,12 @@ pub fn describe_forecast(forecast: &Forecast) -> String {
 
     let size = ByteSize(forecast.bytes);
     let time = Seconds(forecast.seconds.max(1));
-    let rate = ByteSize(FILL_BYTES_PER_SECOND);
+    let rate = match forecast.limit_bytes_per_second {
+        Some(limit) => format!("the recovery_rate of {}/s", ByteSize(limit)),
+        None => format!("{}/s per disk", ByteSize(FILL_BYTES_PER_SECOND)),
+    };
     format!(
-        "{} to be made, about {size}: roughly {time} at {rate}/s per disk",
+        "{} to be made, about {size}: roughly {time} at {rate}",
         counted(forecast.copies, "copy of a PG is", "copies of PGs are")
     )
 }

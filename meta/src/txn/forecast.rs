@@ -79,8 +79,11 @@ pub struct Forecast {
     pub waiting: usize,
     /// The approximate size of the copies that do not wait.
     pub bytes: u64,
-    /// Roughly how long the busiest disk needs for its part, assuming 100 MiB/s.
+    /// Roughly how long that takes: the busiest disk's part at 100 MiB/s, or all of it at `recovery_rate`.
     pub seconds: u64,
+    /// The setting `recovery_rate`, if it is slower than the disks.
+    #[serde(skip)]
+    pub limit_bytes_per_second: Option<u64>,
     /// PGs that have fewer complete copies up than their pool's minimum until then.
     pub below_minimum: usize,
     /// Pools that lack failure domains, and why: their missing copies cannot be made.
@@ -104,6 +107,7 @@ impl Forecast {
             room: Arc::new(view.room()),
             object_bytes: reports.object_bytes(),
             incoming_bytes: BTreeMap::new(),
+            limited_bytes: 0,
             forecast: Self::default(),
         };
 
@@ -122,6 +126,8 @@ struct Forecaster<'a> {
     object_bytes: u64,
     /// What each slice is to receive.
     incoming_bytes: BTreeMap<SliceId, u64>,
+    /// What counts against `recovery_rate`: each copy, and the data of a coded PG once.
+    limited_bytes: u64,
     forecast: Forecast,
 }
 
@@ -151,6 +157,7 @@ impl Forecaster<'_> {
 
             let Some(target) = targets.get(pg.index as usize) else { continue };
             let pg_bytes = self.pg_bytes(*pg);
+            let mut copies: u64 = 0;
             for slice in target.iter().filter(|slice| !in_sync.contains(slice)) {
                 let is_excluded =
                     view.home(*slice).is_some_and(|home| view.connectivity.is_excluded(home.node));
@@ -161,10 +168,13 @@ impl Forecaster<'_> {
 
                 let position = positions.get(pg.index as usize).and_then(|of_pg| of_pg.get(slice));
                 let bytes = pg_bytes.saturating_mul(scheme.blocks(position.copied())) / OBJECT_BLOCKS as u64;
-                self.forecast.copies += 1;
+                copies += 1;
                 self.forecast.bytes += bytes;
                 *self.incoming_bytes.entry(*slice).or_default() += bytes;
             }
+
+            self.forecast.copies += copies as usize;
+            self.limited_bytes += pg_bytes * if pool.code.is_some() { copies.min(1) } else { copies };
         }
     }
 
@@ -192,6 +202,13 @@ impl Forecaster<'_> {
 
         let busiest_bytes = by_disk.into_values().max().unwrap_or(0);
         self.forecast.seconds = busiest_bytes.div_ceil(FILL_BYTES_PER_SECOND);
+
+        let limit = self.view.settings().recovery_rate;
+        let limited_seconds = self.limited_bytes.checked_div(limit).unwrap_or(0);
+        if limited_seconds > self.forecast.seconds {
+            self.forecast.seconds = limited_seconds;
+            self.forecast.limit_bytes_per_second = Some(limit);
+        }
         self.forecast
     }
 }

@@ -59,6 +59,9 @@ fn recovery_keeps_to_its_rate_and_status_says_when_it_ends() {
     wait_until("the pause to be named", || {
         cluster.ok(&["status"]).contains("recovery: 256 objects to go, paused")
     });
+    wait_until("a forecast by the limit", || {
+        cluster.ok(&["tasks"]).contains("at the recovery_rate of 1MiB/s")
+    });
 
     let watch = support_os::deadline::Stopwatch::start();
     cluster.ok(&["unset", "norecover"]);
