@@ -8,9 +8,13 @@ use admin::Error;
 use cli_output::{self as output, Table};
 use demo::fio::Target;
 use serde_json::{Map, Value, json};
+use std::time::Duration;
 
 /// Two clusters share the memory that one has otherwise.
 pub const EACH_IMAGE_BYTES: u64 = IMAGE_BYTES / 2;
+/// Longer than a node waits before it defragments at full speed.
+const IDLE_LOOK: Duration = Duration::from_millis(500);
+const IDLE_LOOKS_MAX: usize = 10;
 
 type Figure = fn(&Measured) -> f64;
 
@@ -69,6 +73,7 @@ fn in_turn(
         for (row, pairs) in rows.iter().zip(&mut measured) {
             progress(&format!("run {round} of {runs}: {}", row.name));
             let measure = |(target, servers): &(Target, Vec<u32>)| {
+                wait_until_idle(&[&other.1[..], &this.1[..]].concat())?;
                 let before = cpu_of(servers)?;
                 let result = own.fio(row, target, seconds)?;
                 cpu_of(servers).map(|after| Measured::of(row, &result, after - before + result.cpu, None))
@@ -78,6 +83,18 @@ fn in_turn(
     }
     former.into_iter().chain([own]).try_for_each(Setting::end)?;
     Ok(measured)
+}
+
+/// A cluster defragments once its clients have left, and would take that CPU time from the other one's run.
+fn wait_until_idle(servers: &[u32]) -> Result<(), Error> {
+    for _ in 0..IDLE_LOOKS_MAX {
+        let before = cpu_of(servers)?;
+        std::thread::park_timeout(IDLE_LOOK);
+        if cpu_of(servers)? - before < IDLE_LOOK / 10 {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// One figure of one row, over all runs.

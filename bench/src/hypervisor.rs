@@ -210,7 +210,8 @@ const THREADS_ROWS: [ThreadsRow; 4] = [
         busiest: 0.35,
         sum: 1.25,
     },
-    ThreadsRow { name: "vm-threads-nbd-one", load: Load::Nbd, busiest: 0.35, sum: 1.25 },
+    // Small requests of one NBD disk stay on its thread.
+    ThreadsRow { name: "vm-threads-nbd-one", load: Load::Nbd, busiest: 1.0, sum: 1.15 },
     ThreadsRow { name: "vm-threads-nbd-eight", load: Load::ManyNbd, busiest: 0.3, sum: 1.15 },
 ];
 
