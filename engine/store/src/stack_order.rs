@@ -3,7 +3,8 @@
 //!
 //! The store knows no snapshots, so this favours the image as it is now. What only snapshots read stays where it is.
 //!
-//! *Limit:* after a rollback, the layers that were skipped count as newer than those beneath them.
+//! *Limit:* after a rollback, the layers that were skipped count as newer than those beneath them. A scan may then stay
+//! scattered. It reads the same data, as a move changes only where a block lies.
 
 use wire::layers::blocks;
 use wire::{Layer, OBJECT_BLOCKS, ObjectId};
