@@ -40,6 +40,24 @@ fn busy_threads(served: &Attached, work: impl FnOnce()) -> usize {
     threads.iter().filter(|thread| thread.cpu >= sum / 12).count()
 }
 
+/// Runs fio beside a node that stands still for most of the time.
+///
+/// Requests queue up in the service only if the node is the slower of the two. That is not left to the scheduler.
+fn fio_with_deep_queue(cluster: &TestCluster, job: &[&str]) {
+    const STOPPED: Duration = Duration::from_millis(20);
+    const RUNNING: Duration = Duration::from_millis(5);
+
+    std::thread::scope(|scope| {
+        let fio = scope.spawn(|| run("fio", job));
+        while !fio.is_finished() {
+            cluster.fleet.signal(0, Signal::STOP).unwrap();
+            std::thread::sleep(STOPPED);
+            cluster.fleet.signal(0, Signal::CONT).unwrap();
+            std::thread::sleep(RUNNING);
+        }
+    });
+}
+
 /// A machine that keeps its queue full.
 struct Machine {
     front: Front,
@@ -163,21 +181,25 @@ fn a_busy_nbd_disk_uses_idle_threads_which_do_not_count_as_its_users() {
     let served = with_four_threads(&cluster);
     let holder = Raw::connect(&served.socket, "i");
     let uri = format!("--uri={}", served.uri("i"));
-    let job = [
-        "--name=v",
-        "--ioengine=nbd",
-        &uri,
-        "--rw=randwrite",
-        "--bsrange=512-256k",
-        "--iodepth=64",
-        "--size=32m",
-    ];
-    let verified = [&job[..], &["--verify=crc32c", "--verify_state_save=0"]].concat();
-    wait_until("the work to spread", || busy_threads(&served, || drop(run("fio", &verified))) >= 3);
+    let job = |flags: &[&'static str]| [&["--name=v", "--ioengine=nbd", &uri, "--rw=randwrite"], flags].concat();
+
+    // A thread connects to the data cores when it gets its first request.
+    let unused = served.connections();
+    run("fio", &job(&["--bs=4k", "--iodepth=1", "--size=32m", "--io_size=1m"]));
+    let alone = served.connections();
+    let per_thread = alone - unused;
+    assert!(per_thread > 0);
 
     // Handing small requests over would not relieve the disk's thread.
-    let small = [&job[..4], &["--bs=4k", "--iodepth=128", "--size=16m"]].concat();
-    assert_eq!(busy_threads(&served, || drop(run("fio", &small))), 1);
+    fio_with_deep_queue(&cluster, &job(&["--bs=4k", "--iodepth=128", "--size=32m", "--io_size=4m"]));
+    assert_eq!(served.connections(), alone);
+
+    let verified =
+        job(&["--bsrange=512-256k", "--iodepth=64", "--size=32m", "--verify=crc32c", "--verify_state_save=0"]);
+    wait_until("the work to spread", || {
+        fio_with_deep_queue(&cluster, &verified);
+        served.connections() == alone + 3 * per_thread
+    });
 
     drop(holder);
     cluster.ok(&["image", "rm", "i", "--yes"]);
