@@ -217,10 +217,10 @@ counts: tools-nightly release everything
 	$(if $(filter files::mount,$(SKIP)),@echo "counts: FUSE is SKIPPED on this machine",$(EVERYDAY) count)
 	$(BUILT)/guest run --filter beside_2000
 
-## make scale: the time of every route of the API, with 10,000 images and 100 nodes.
+## make scale [FILTER=name]: what 50,000 images, 40 nodes and 1,000 file systems cost, and the time of every route of the API.
 .PHONY: scale
 scale: release
-	$(CARGO) test --release -p testbed-system --test scale -- --nocapture
+	$(CARGO) test --release -p testbed-system --test scale -- --nocapture --test-threads=1 $(FILTER)
 
 ## make sim [FRESH=300]: seeds of the past, 300 others, and the proof that the simulator sees; then fresh seeds for this
 ## many seconds.

@@ -12,12 +12,13 @@ pub use schedule::ScheduleRule;
 
 use crate::Error;
 use crate::cluster::Cluster;
-use meta::txn::some_of;
-use placement::Image;
+use meta::selection::ImageSet;
+use meta::txn::{Keys, some_of};
 use placement::layers::{self, Layers, Snapshot};
+use placement::{Image, key};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, Layer};
 
 /// A snapshot of an image, a file system or an S3 store.
@@ -99,8 +100,29 @@ pub struct CloneGraph {
 }
 
 impl CloneGraph {
+    /// Reads the graph of all images.
     pub fn read(cluster: &mut Cluster) -> Result<Self, Error> {
-        let records: Vec<Layers> = cluster.list(layers::LAYERS)?;
+        Self::new(&cluster.keys(&[layers::LAYERS, key::IMAGES].map(str::to_owned))?)
+    }
+
+    /// Reads at least the part with an image and its descendants.
+    pub fn read_family(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
+        let family = ImageSet::Family(image);
+        Self::new(&cluster.keys(&[layers::LAYERS, key::IMAGES].map(|table| family.in_table(table)))?)
+    }
+
+    /// Reads at least the part with the images of these snapshots, and their descendants.
+    pub fn read_for(cluster: &mut Cluster, snapshots: &[Snapshot]) -> Result<Self, Error> {
+        let images = Vec::from_iter(BTreeSet::from_iter(snapshots.iter().map(|snapshot| snapshot.image)));
+        match images[..] {
+            [] => Self::new(&Keys::default()),
+            [image] => Self::read_family(cluster, image),
+            _ => Self::read(cluster),
+        }
+    }
+
+    fn new(keys: &Keys) -> Result<Self, Error> {
+        let records: Vec<Layers> = keys.all(layers::LAYERS)?;
         let layers: BTreeMap<ImageId, Layers> =
             records.into_iter().map(|record| (record.image, record)).collect();
 
@@ -114,7 +136,7 @@ impl CloneGraph {
             }
         }
 
-        let images = cluster.images()?.into_iter().map(|image| (image.id, image)).collect();
+        let images = keys.all::<Image>(key::IMAGES)?.into_iter().map(|image| (image.id, image)).collect();
         Ok(Self { images, layers, clones_by_snapshot })
     }
 

@@ -33,6 +33,7 @@ pub(crate) use stores::endpoints;
 
 use crate::Error;
 use crate::cluster::Cluster;
+use meta::selection::ImageSet;
 use meta::txn::edit::Edit;
 use meta::txn::files::{FsChange, kind_of};
 use meta::txn::{images, some_of};
@@ -84,7 +85,7 @@ impl Cluster {
             return Ok(name.to_owned());
         }
 
-        let images = self.images()?;
+        let images: Vec<Image> = self.list(&ImageSet::Volumes.in_table(placement::key::IMAGES))?;
         let stores: Vec<&str> =
             images.iter().filter_map(|image| image.name.strip_prefix(Kind::Store.prefix())).collect();
         let reason = match stores[..] {

@@ -18,6 +18,7 @@ use meta::problems::{
     Abridged, ClusterProblem, Evaluation, ImageProblem, Problem, ProblemKind, Severity, abridge,
 };
 use meta::space::PoolSpace;
+use meta::view::ImageTotals;
 use placement::{DrainScope, Memory, Node, PgWord, Pool, SliceStat};
 use recovery::RecoveryStatus;
 use schemars::JsonSchema;
@@ -157,14 +158,14 @@ pub struct PoolStatus {
 }
 
 impl PoolStatus {
-    fn new(state: &ClusterState, pool: &Pool, space: PoolSpace, tally: &PgTally) -> Self {
+    fn new(totals: &ImageTotals, pool: &Pool, space: PoolSpace, tally: &PgTally) -> Self {
         Self {
             id: pool.id,
             name: pool.name.clone(),
             copies: pool.copies,
             code: pool.code,
             pgs: pool.pg_count,
-            images: state.images.iter().filter(|image| image.pools().contains(pool.id)).count(),
+            images: totals.by_pool.get(&pool.id).copied().unwrap_or(0),
             space,
             active: tally.active,
             clean: tally.clean,
@@ -267,7 +268,7 @@ impl ClusterStatus {
 
         let mut recently_active = BTreeSet::new();
         let state = cluster.wait_until(grace, |cluster, timed_out| {
-            let state = ClusterState::with_problems(cluster)?;
+            let state = ClusterState::summary(cluster)?;
             recently_active.extend(active_pgs(&state));
 
             if timed_out || state.expected_pgs().all(|pg| recently_active.contains(&pg)) {
@@ -283,7 +284,7 @@ impl ClusterStatus {
     /// in `recent` counts as between two epochs.
     pub fn poll(cluster: &mut Cluster, recent: &mut RecentlyActivePgs) -> Result<Self, Error> {
         let id = cluster.id()?;
-        let state = ClusterState::with_problems(cluster)?;
+        let state = ClusterState::summary(cluster)?;
 
         recent.0.retain(|_, expiry| !expiry.passed());
         for pg in active_pgs(&state) {
@@ -298,12 +299,13 @@ impl ClusterStatus {
         let mut assessment = Evaluation::run(&state.facts(), &|pg| recently_active.contains(&pg));
 
         let spaces = PoolSpace::of_all(&state.view, &state.reports);
+        let totals = state.view.image_totals();
         let mut pools = Vec::new();
         let mut pgs = PgSummary::default();
         for pool in state.view.pools().values() {
             let space = spaces.get(&pool.id).copied().unwrap_or_default();
             let tally = assessment.pgs.remove(&pool.id).unwrap_or_default();
-            let pool_status = PoolStatus::new(state, pool, space, &tally);
+            let pool_status = PoolStatus::new(&totals, pool, space, &tally);
             pgs.add_pool(state, &pool_status);
             pools.push(pool_status);
         }
@@ -327,7 +329,7 @@ impl ClusterStatus {
             pools,
             pgs,
             recovery: RecoveryStatus::of(state),
-            images: state.images.len(),
+            images: totals.count,
             files: FilesStatus::new(&state.view),
         }
     }

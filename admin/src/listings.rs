@@ -101,7 +101,7 @@ impl PgListing {
             Some(name) => Some(cluster.pool(name)?.id),
             None => None,
         };
-        let state = ClusterState::read(cluster)?;
+        let state = ClusterState::of_hardware(cluster)?;
         let mut scrubs = cluster.by_pg(key::SCRUBS, key::parse_scrub)?;
 
         let mut pgs = Vec::new();

@@ -10,18 +10,19 @@ use crate::disk_status::{self, DiskStatus};
 use meta::clock::ClockReading;
 use meta::pg_tally::missing_copies;
 use meta::problems::{self, Facts};
+use meta::selection::{ALL_TABLES, ASK_IMAGE_TOTALS, IMAGE_TABLES, ImageSet};
 use meta::txn::disks::slices_of;
 use meta::txn::forecast::{Forecast, NodeReports};
 use meta::txn::votes::Roster;
 use meta::txn::{AdminError, Keys, reads_map};
 use meta::usage::UsageReport;
-use meta::view::View;
+use meta::view::{ImageTotals, View};
 use placement::quotas::{ASK_USAGE, POOL_QUOTAS};
 use placement::{Image, Node, PgRecord, PgStat, PgWord, key};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeSet;
-use wire::{DiskUuid, NodeId, PgId, SliceId};
+use wire::{DiskUuid, ImageId, NodeId, PgId, SliceId};
 
 /// The metadata and the nodes' reports, read at one moment.
 #[derive(Default)]
@@ -47,6 +48,24 @@ pub struct PgCounts {
     pub copies: usize,
 }
 
+fn require_monitor(cluster: &mut Cluster) -> Result<(), Error> {
+    if cluster.rights()?.role.is_tenant() {
+        let what = "see the state of the cluster: that takes a monitor's key";
+        return Err(AdminError::Denied(what.to_owned()).into());
+    }
+    Ok(())
+}
+
+/// The cluster's date. It is 0 if it cannot be read, so that nothing is overdue.
+fn date_ms(keys: &Keys) -> u64 {
+    ClockReading::of(keys, support_os::deadline::wall_ms()).map_or(0, |time| time.date_ms)
+}
+
+fn without_images(mut prefixes: Vec<String>) -> Vec<String> {
+    prefixes.retain(|prefix| !IMAGE_TABLES.contains(&prefix.as_str()));
+    prefixes
+}
+
 impl ClusterState {
     /// Reads the state. A user's key sees too little of it, and is refused.
     pub fn read(cluster: &mut Cluster) -> Result<Self, Error> {
@@ -55,11 +74,36 @@ impl ClusterState {
 
     /// Reads the state together with the rules of access, and with the keys from which problems are derived.
     pub fn with_problems(cluster: &mut Cluster) -> Result<Self, Error> {
-        let mut state = Self::read_with(cluster, problems::reads())?;
+        Self::read_with(cluster, problems::reads())?.with_usage(cluster)
+    }
+
+    /// Like `with_problems`, but of the images it may have only those that the list of problems depends on. The view has the sums
+    /// over all.
+    pub(crate) fn summary(cluster: &mut Cluster) -> Result<Self, Error> {
+        // Older nodes know neither sums nor selections, and a mirror has all images at hand.
+        let totals: Option<ImageTotals> =
+            if cluster.reads_mirror() { None } else { cluster.value(ASK_IMAGE_TOTALS)? };
+        let Some(totals) = totals else { return Self::with_problems(cluster) };
+
+        require_monitor(cluster)?;
+        let mut keys = cluster.keys(&without_images([reads_map(), problems::reads()].concat()))?;
+        keys.extend(cluster.range(&ImageSet::Notable(date_ms(&keys)).in_table(ALL_TABLES))?);
+
+        let mut state = Self::from_keys(keys, Roster::of(&cluster.voters()?.members))?;
+        state.view.set_image_totals(totals);
+        state.with_usage(cluster)
+    }
+
+    /// Like `read`, without any image.
+    pub fn of_hardware(cluster: &mut Cluster) -> Result<Self, Error> {
+        Self::read_prefixes(cluster, &without_images(reads_map()))
+    }
+
+    fn with_usage(mut self, cluster: &mut Cluster) -> Result<Self, Error> {
         // Nodes of older releases do not answer this, and have no quotas.
-        state.usage = cluster.value(ASK_USAGE)?.unwrap_or_default();
-        crate::files::add_unpublished_mounts(cluster, &mut state.view)?;
-        Ok(state)
+        self.usage = cluster.value(ASK_USAGE)?.unwrap_or_default();
+        crate::files::add_unpublished_mounts(cluster, &mut self.view)?;
+        Ok(self)
     }
 
     /// Reads the state together with the keys that tell the quotas of pools and file systems.
@@ -70,19 +114,23 @@ impl ClusterState {
         )
     }
 
-    /// Reads what the caller's key may see, without the voters. A user sees no reports, and only its own pools and images.
-    pub(crate) fn read_visible(cluster: &mut Cluster) -> Result<Self, Error> {
-        let keys = cluster.keys(&[reads_map(), problems::reads_images()].concat())?;
-        Self::from_keys(keys, Roster::default())
+    /// Reads what the caller's key may see, without the voters. A user sees no reports, and only its own pools. Of the images it may
+    /// have only this one and the clones that are being flattened.
+    pub(crate) fn read_visible(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
+        let mut prefixes = without_images([reads_map(), problems::reads_images()].concat());
+        prefixes.push(placement::layers::FLATTENING.to_owned());
+        prefixes.push(ImageSet::Flattening.in_table(placement::layers::LAYERS));
+        prefixes.push(ImageSet::One(image).in_table(ALL_TABLES));
+        Self::from_keys(cluster.keys(&prefixes)?, Roster::default())
     }
 
     fn read_with(cluster: &mut Cluster, extra_prefixes: Vec<String>) -> Result<Self, Error> {
-        if cluster.rights()?.role.is_tenant() {
-            let what = "see the state of the cluster: that takes a monitor's key";
-            return Err(AdminError::Denied(what.to_owned()).into());
-        }
+        Self::read_prefixes(cluster, &[reads_map(), extra_prefixes].concat())
+    }
 
-        let keys = cluster.keys(&[reads_map(), extra_prefixes].concat())?;
+    fn read_prefixes(cluster: &mut Cluster, prefixes: &[String]) -> Result<Self, Error> {
+        require_monitor(cluster)?;
+        let keys = cluster.keys(prefixes)?;
         let roster = Roster::of(&cluster.voters()?.members);
         Self::from_keys(keys, roster)
     }
@@ -104,9 +152,8 @@ impl ClusterState {
         Facts { view, roster, reports, usage, date_ms: self.date_ms() }
     }
 
-    /// The cluster's date. It is 0 if it cannot be read, so that nothing is overdue.
     pub(crate) fn date_ms(&self) -> u64 {
-        ClockReading::of(&self.keys, support_os::deadline::wall_ms()).map_or(0, |time| time.date_ms)
+        date_ms(&self.keys)
     }
 
     pub fn nodes(&self) -> Vec<Node> {

@@ -140,13 +140,13 @@ fn cluster_routes() -> Vec<Route> {
         )
         .costly(),
         Route::read("tree", "Sites, rooms, racks, hosts and disks.", |context, NoFields {}| {
-            Ok(admin::tree::tree(&ClusterState::read(context.cluster)?))
+            Ok(admin::tree::tree(&ClusterState::of_hardware(context.cluster)?))
         }),
         Route::list(
             "nodes",
             "The nodes.",
             (&["id", "host", "used_bytes", "size_bytes", "up"], &["host", "control", "location"]),
-            |cluster, NoFields {}| Ok(listings::nodes(&ClusterState::read(cluster)?)),
+            |cluster, NoFields {}| Ok(listings::nodes(&ClusterState::of_hardware(cluster)?)),
         ),
         Route::list(
             "disks",

@@ -22,7 +22,7 @@ use crate::identity::{ClientIdentity, Plane};
 use addresses::{AddressRing, AddressSource};
 use cluster_id_check::{CheckProgress, ClusterIdCheck, FirstContact};
 use membership::Membership;
-use placement::{Handle, Introduction, Program, key};
+use placement::{Feature, Handle, Introduction, Program, key};
 use quorum_probe::{PROBE_TIMEOUT_MS, QuorumProbe, probe_request};
 use reactor::invariant::OrBug;
 use reactor::session::{Keepalive, Link, LinkStage, MetaClient, MetaEvent, Refusal, Wait, usable_ms};
@@ -32,6 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::access::{Denial, Key};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
+use wire::subscription::{OLD_PREFIXES_MAX, exceeds_bounds, minimal_cover};
 use wire::{HeaderError, Revision, Status};
 
 /// The pause after every address was tried once. The longest is how long a cluster's return goes unnoticed.
@@ -51,17 +52,6 @@ const META_RETRY_MS: u64 = 50;
 const DENIED_MS: u64 = 700;
 /// The same for a rejection: see `membership`.
 pub(crate) const REJECTED_MS: u64 = 1_000;
-
-/// Prefixes that a node takes in one subscription.
-const PREFIXES_MAX: usize = 64;
-
-/// The prefixes in order, without those that another one covers.
-fn minimal_cover(mut prefixes: Vec<String>) -> Vec<String> {
-    prefixes.sort_unstable();
-    // What begins with a prefix follows it.
-    prefixes.dedup_by(|prefix, shorter| prefix.starts_with(shorter.as_str()));
-    prefixes
-}
 
 /// Names a metadata request, here and in its frames.
 pub(crate) type CallId = u64;
@@ -106,6 +96,8 @@ impl Call {
 pub(crate) enum ControlEvent {
     /// Everything with these prefixes, as of now.
     Snapshot { revision: Revision, prefixes: Vec<String>, items: Vec<KeyValue> },
+    /// What a new subscription adds to the one before, and takes away.
+    Difference { revision: Revision, changes: Vec<Change> },
     /// What changed.
     Changes { revision: Revision, changes: Vec<Change> },
     /// A metadata request ended.
@@ -343,6 +335,9 @@ impl Control {
         let group = greeting.header.group();
         identity.bind(greeting.hello.cluster, group);
         self.is_restricted = greeting.is_restricted();
+        if greeting.header.flags & Feature::Differences.hello_bit() != 0 {
+            self.meta.accept_differences();
+        }
         self.link.failures = 0;
         self.refusal = None;
         self.denied_since = None;
@@ -455,9 +450,21 @@ impl Control {
     /// Subscribes to what is wanted, unless that is the case or a snapshot is still coming.
     fn subscribe(&mut self, env: &mut dyn Env) {
         let Some(conn) = self.usable() else { return };
-        if !self.introduce(env, conn) || !self.meta.subscribe(env, conn, &self.wanted) {
+        let prefixes = self.within_bounds();
+        if !self.introduce(env, conn) || !self.meta.subscribe(env, conn, &prefixes) {
             self.link.close(env);
         }
+    }
+
+    /// The wanted prefixes, or whole tables if they are more than this node takes.
+    fn within_bounds(&self) -> Vec<String> {
+        let is_too_many = !self.meta.accepts_differences() && self.wanted.len() > OLD_PREFIXES_MAX;
+        if !is_too_many && !exceeds_bounds(&self.wanted) {
+            return self.wanted.clone();
+        }
+
+        let tables = [key::IMAGES, key::HOLDS, key::POOLS, key::PGS, placement::layers::SNAPSHOTS];
+        minimal_cover(self.wanted.iter().cloned().chain(tables.map(str::to_owned)).collect())
     }
 
     /// Says which program this is and which images it has open, if that is news; older nodes pass over it.
@@ -508,19 +515,12 @@ impl Control {
     /// Sets the key prefixes to subscribe to.
     pub(crate) fn set_prefixes(&mut self, env: &mut dyn Env, prefixes: Vec<String>) {
         self.wanted = minimal_cover(prefixes);
-        if self.wanted.len() > PREFIXES_MAX {
-            // Many single images or pools: all of them are one prefix.
-            let all = [key::IMAGES, key::HOLDS, key::POOLS, key::PGS, placement::layers::SNAPSHOTS]
-                .map(str::to_owned);
-            self.wanted = minimal_cover(self.wanted.drain(..).chain(all).collect());
-        }
         self.subscribe(env);
     }
 
-    /// Asks for a whole snapshot again, also of what is subscribed to already.
-    pub(crate) fn resubscribe(&mut self, env: &mut dyn Env) {
+    /// Has the next subscription bring a whole snapshot, also of what is subscribed to already. To be followed by `set_prefixes`.
+    pub(crate) fn renew_subscription(&mut self) {
         self.meta.renew();
-        self.subscribe(env);
     }
 
     /// Whether the map holds everything under these prefixes and follows it.
@@ -601,6 +601,10 @@ impl Control {
                 let prefixes = self.meta.prefixes().to_vec();
                 self.subscribe(env);
                 return Some(ControlEvent::Snapshot { revision, prefixes, items });
+            }
+            MetaEvent::Difference(revision, changes) => {
+                self.subscribe(env);
+                return Some(ControlEvent::Difference { revision, changes });
             }
             MetaEvent::Stale if self.link.ready().is_some_and(|conn| self.meta.probe_store(env, conn)) => {}
             MetaEvent::Stale => {

@@ -413,7 +413,7 @@ impl ClientCore {
         self.cx.subscriptions.insert(Subscriber::Watch, Subscription::to_prefixes(prefixes.clone()));
         self.watch = (!prefixes.is_empty()).then(|| Watch::new(ticket, prefixes));
 
-        self.cx.control.resubscribe(env);
+        self.cx.control.renew_subscription();
         self.cx.publish_subscriptions(env);
         self.settle(env);
         ticket
@@ -546,6 +546,11 @@ impl ClientCore {
                 let changed = map.replace(&items, &mut peer_of);
                 let watch = self.watch.as_mut().filter(|watch| watch.is_within(&prefixes));
                 let watched = watch.and_then(|watch| watch.apply_snapshot(&items));
+                self.on_map_change(env, revision, changed, watched);
+            }
+            ControlEvent::Difference { revision, changes } => {
+                let changed = map.extend(&changes, &mut peer_of);
+                let watched = self.watch.as_mut().and_then(|watch| watch.apply_changes(&changes));
                 self.on_map_change(env, revision, changed, watched);
             }
             ControlEvent::Changes { revision, changes } => {

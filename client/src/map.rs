@@ -301,6 +301,17 @@ impl ClusterMap {
         changed
     }
 
+    /// Applies the difference of two subscriptions. Whoever has waited for the new one looks again, as after a snapshot.
+    pub(crate) fn extend(&mut self, changes: &[Change], peer_of: PeerOf) -> MapChange {
+        for (key, item) in changes.iter().map(key_and_item) {
+            self.apply_key(key, item);
+        }
+
+        let changed = MapChange { nodes: true, images: true };
+        self.resolve(changed, peer_of);
+        changed
+    }
+
     /// Applies one revision's changes.
     pub(crate) fn apply(&mut self, changes: &[Change], peer_of: PeerOf) -> MapChange {
         let mut changed = MapChange::default();

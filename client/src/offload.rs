@@ -38,7 +38,7 @@ const DECLINED_MS: u64 = 100;
 const WORKERS_MIN: usize = 2;
 /// Proxies of one worker. The other handles are for its own users.
 const PROXIES_MAX: usize = IMAGES_MAX / 4;
-/// How long an unused proxy is kept, in milliseconds. Each new one costs the node a snapshot of the pool's map.
+/// How long an unused proxy is kept, in milliseconds. The first of a pool costs the node a snapshot of its map.
 const PROXY_IDLE_MS: u64 = 600_000;
 
 /// What an owner has opened.

@@ -106,8 +106,8 @@ pub const APPLY_BYTES_MAX: u64 = 1 << 20;
 pub const MESSAGE_BYTES_MAX: usize = 1_000_000;
 /// Bytes of a snapshot in one message.
 pub const CHUNK_BYTES: usize = 256 * 1024;
-/// Largest snapshot accepted from another voter.
-pub const IMAGE_BYTES_MAX: usize = 128 << 20;
+/// Largest snapshot accepted from another voter: that of a full region of 4 GiB, with the ephemeral keys.
+pub const IMAGE_BYTES_MAX: usize = (1 << 30) + 2 * EPHEMERAL_BYTES_MAX as usize;
 /// Ticks after which an unanswered chunk is sent again.
 pub const CHUNK_RETRY_TICKS: u64 = 4;
 /// Unanswered repetitions of a chunk after which a transfer is given up.
@@ -133,6 +133,31 @@ pub const KEEP_BYTES: u64 = 4 << 20;
 /// Keys that do not exist yet leave one part in this many of the space to those that do: a cluster must be able to write
 /// its records when a node returns, and each of them grows by a seventh at most.
 pub const NEW_KEYS_LEAVE_PART: u64 = 8;
+/// New keys with these prefixes may use most of that part. They are written when an image is opened, when a node or a disk fails,
+/// leaves or comes back, when damage is found, and when something is to expire.
+pub const VITAL_PREFIXES: [&str; 19] = [
+    "/holds/",
+    "/nodes/",
+    "/disks/",
+    "/new-disks/",
+    "/layout/disks/",
+    "/drain/",
+    "/out/",
+    "/guard",
+    "/settings",
+    "/voters-wanted",
+    "/last-node",
+    "/meta/",
+    "/skips",
+    "/lost/",
+    "/late/",
+    "/losses",
+    "/stalled/",
+    "/clock",
+    "/countdowns/",
+];
+/// They leave one part in this many to the keys that exist.
+pub const VITAL_KEYS_LEAVE_PART: u64 = 32;
 /// Part of a snapshot area that keys may not use: dedup table, header, room for every entry's growth.
 pub const IMAGE_RESERVE_BYTES: u64 = 320 * 1024;
 /// Pause before a region that has failed is opened again.

@@ -14,6 +14,7 @@
 
 use crate::bounds::{
     EPHEMERAL_BYTES_MAX, LEASE_TTL_MAX_MS, LEASE_TTL_MIN_MS, LEASES_MAX, NEW_KEYS_LEAVE_PART, PROPOSALS_MAX,
+    VITAL_KEYS_LEAVE_PART, VITAL_PREFIXES,
 };
 use crate::codec::{Command, Op, RequestId, TxnDecision};
 use crate::kv::{Kv, item_bytes};
@@ -37,8 +38,33 @@ struct Proposal {
 struct Growth {
     durable: u64,
     ephemeral: u64,
-    /// There are durable keys among them that do not exist yet.
-    creates: bool,
+    /// The lowest among the durable keys that they write.
+    priority: Priority,
+}
+
+/// Who gets the last of the room, the lowest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+enum Priority {
+    New,
+    /// A new key that the cluster needs to go on with what it has.
+    Vital,
+    #[default]
+    Existing,
+}
+
+impl Priority {
+    fn of_new(key: &str) -> Self {
+        if VITAL_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) { Self::Vital } else { Self::New }
+    }
+
+    /// The room that it leaves to those above it.
+    fn reserved(self, durable_max: u64) -> u64 {
+        match self {
+            Self::New => durable_max / NEW_KEYS_LEAVE_PART,
+            Self::Vital => durable_max / VITAL_KEYS_LEAVE_PART,
+            Self::Existing => 0,
+        }
+    }
 }
 
 /// A key as it will be when everything proposed has been applied.
@@ -217,21 +243,27 @@ impl LeaderState {
         ttl
     }
 
+    /// What writes add, less what they delete or shorten.
     fn growth(&self, machine: &StateMachine, writes: &[Write]) -> Growth {
-        let mut growth = Growth::default();
-        for write in writes {
-            if let Write::Put { key, value, lease } = write {
-                let before = self.view(machine, key);
-                let grown = item_bytes(key, value).saturating_sub(before.bytes);
-                if lease.is_some() {
-                    growth.ephemeral += grown;
-                } else {
-                    growth.durable += grown;
-                    growth.creates |= before == ABSENT;
-                }
+        let named = writes.iter().flat_map(|write| match write {
+            Write::Put { key, .. } | Write::Delete { key } => Some(key.as_str()),
+            Write::DeletePrefix { .. } => None,
+        });
+
+        let mut durable: i64 = 0;
+        let mut ephemeral: i64 = 0;
+        let mut priority = Priority::Existing;
+        for key in BTreeSet::from_iter(named) {
+            let before = self.view(machine, key);
+            let after = writes.iter().fold(before, |view, write| view.after(key, write, u64::MAX));
+
+            *if before.lease.is_some() { &mut ephemeral } else { &mut durable } -= before.bytes as i64;
+            *if after.lease.is_some() { &mut ephemeral } else { &mut durable } += after.bytes as i64;
+            if before == ABSENT && after != ABSENT && after.lease.is_none() {
+                priority = priority.min(Priority::of_new(key));
             }
         }
-        growth
+        Growth { durable: durable.max(0) as u64, ephemeral: ephemeral.max(0) as u64, priority }
     }
 
     /// Decides a transaction. `durable_max` bounds the bytes of the durable keys.
@@ -271,7 +303,7 @@ impl LeaderState {
             ephemeral_bytes += proposal.growth.ephemeral;
         }
 
-        let reserved = if growth.creates { durable_max / NEW_KEYS_LEAVE_PART } else { 0 };
+        let reserved = growth.priority.reserved(durable_max);
         let durable_fits = growth.durable == 0 || durable_bytes <= durable_max - reserved;
         let ephemeral_fits = growth.ephemeral == 0 || ephemeral_bytes <= EPHEMERAL_BYTES_MAX;
         if durable_fits && ephemeral_fits { Ok(()) } else { Err(Status::NoSpace) }
@@ -409,6 +441,23 @@ mod tests {
         assert_eq!(decide(&[put("/e", None)]), TxnDecision::refused(Status::NoSpace));
         assert_eq!(decide(&[put("/d", None)]), TxnDecision::Apply);
         assert_eq!(decide(&[Write::Delete { key: "/d".into() }]), TxnDecision::Apply);
+    }
+
+    #[test]
+    fn the_reserve_is_for_what_runs_and_for_what_frees_more_than_it_adds() {
+        let (machine, mut serving) = setup();
+        let sized = |key: &str, bytes: u64| {
+            let value = "1".repeat((bytes - item_bytes(key, "")) as usize);
+            Write::Put { key: key.into(), value, lease: None }
+        };
+        propose(&machine, &mut serving, 3, txn(vec![sized("/images/1", 2_800)]));
+
+        let fits = |writes: &[Write]| serving.decide(&machine, &[], writes, 3_200) == TxnDecision::Apply;
+        assert!(!fits(&[sized("/images/2", 40)]));
+        assert!(fits(&[sized("/holds/1", 300)]) && !fits(&[sized("/holds/1", 301)]));
+        assert!(!fits(&[sized("/holds/1", 40), sized("/images/2", 40)]));
+        assert!(fits(&[sized("/images/1", 3_200)]) && !fits(&[sized("/images/1", 3_201)]));
+        assert!(fits(&[Write::Delete { key: "/images/1".into() }, sized("/layers/1", 2_800)]));
     }
 
     #[test]

@@ -30,6 +30,7 @@ pub mod rates;
 pub mod restored;
 pub mod rights;
 pub mod salvage;
+pub mod selection;
 pub mod sends;
 pub mod services;
 pub mod space;
@@ -38,6 +39,7 @@ pub mod txn;
 pub mod usage;
 pub mod versions;
 pub mod view;
+pub mod wanted;
 
 pub use key::{API_REQUESTS, CLUSTER_NAME};
 pub use txn::{pg_count, split};

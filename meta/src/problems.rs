@@ -22,6 +22,7 @@ mod metadata;
 mod misses;
 mod network;
 mod nodes;
+mod notable;
 mod pgs;
 mod pools;
 mod problem;
@@ -42,6 +43,7 @@ pub use late::AffectedRanges;
 pub use layout::{of_layout, unused_class};
 pub use legacy::{ClusterProblem, ImageProblem};
 pub use metadata::{METADATA_WARNING_PERCENT, no_quorum};
+pub use notable::notable_images;
 pub use pools::too_few_domains_advice;
 pub use problem::{Facts, LostRange, Problem, Scope, Subject};
 pub use quotas::of_quotas;
@@ -78,6 +80,7 @@ pub fn reads() -> Vec<String> {
         placement::files::ADDRESS,
         placement::quotas::POOL_QUOTAS,
         crate::mounts::MOUNTS,
+        crate::wanted::WANTED,
         placement::stalls::CLIENT_STALLS,
         LEFT_OUT,
         placement::skips::SKIPS,

@@ -66,7 +66,7 @@ const HOLD_BYTES_MAX: usize = 10 << 10;
 const HOLD_SLACK: u64 = 16;
 
 /// The image whose number a key has.
-pub(crate) fn image_of_key(key: &str) -> Option<ImageId> {
+pub fn image_of_key(key: &str) -> Option<ImageId> {
     let after_prefix = IMAGE_PREFIXES.iter().find_map(|prefix| key.strip_prefix(prefix))?;
     let (number, rest) = after_prefix.split_at_checked(IMAGE_DIGITS)?;
 

@@ -1,6 +1,6 @@
 //! The record at `/services/SESSION`: that of `placement::files`, and the field `details`, which releases up to 0.7.0 lack and ignore.
 
-use placement::files::{FsOptions, Kind, S3Service, Service, ServiceRecord};
+use placement::files::{FsOptions, Kind, LEADS_MAX, S3Service, Service, ServiceRecord, WARM_LEADERS};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -52,6 +52,9 @@ pub struct ServiceDetails {
     /// The node on its host is excluded, or its own links to most nodes are faulty.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_excluded: bool,
+    /// Whether it has all its warm leaders, and takes further volumes only on demand: see `wanted`. `None` before release 0.12.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leads_on_demand: Option<bool>,
 }
 
 /// The whole record of a service.
@@ -104,6 +107,12 @@ fn covers(bound: IpAddr, address: IpAddr) -> bool {
 }
 
 impl Record {
+    /// The most volumes that it leads.
+    pub fn leads_max(&self) -> usize {
+        let knows_demand = self.details.as_ref().is_some_and(|details| details.leads_on_demand.is_some());
+        if knows_demand { LEADS_MAX } else { WARM_LEADERS }
+    }
+
     /// Whether it competes for volumes of a kind.
     pub fn may_lead(&self, kind: Kind) -> bool {
         self.service.may_lead && (kind != Kind::Store || self.s3.is_some())

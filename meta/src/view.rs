@@ -3,10 +3,12 @@
 mod access;
 mod apply;
 mod connectivity;
+mod demand;
 mod features;
 mod file_map;
 pub mod gone;
 mod holdings;
+mod image_index;
 mod layer_map;
 mod slices;
 mod splits;
@@ -16,6 +18,7 @@ pub use access::AccessMap;
 pub use connectivity::Connectivity;
 pub use file_map::FileMap;
 pub use holdings::Holdings;
+pub use image_index::ImageTotals;
 pub use layer_map::{LayerChange, LayerMap};
 pub use splits::Splits;
 pub use troubles::{OmittedRecords, Troubles};
@@ -130,8 +133,9 @@ pub struct View {
     pool_quotas: BTreeMap<PoolId, u64>,
     images: BTreeMap<ImageId, ImageEntry>,
     image_records: BTreeMap<ImageId, Image>,
-    /// The images whose names are those of file systems or stores.
-    volume_ids: BTreeSet<ImageId>,
+    index: image_index::ImageIndex,
+    /// See `set_image_totals`.
+    reported_totals: Option<ImageTotals>,
     troubles: Troubles,
     image_names: BTreeMap<String, ImageId>,
     named_images: BTreeSet<ImageId>,
@@ -186,7 +190,11 @@ fn parse_with_revision<T: DeserializeOwned>(item: Option<&KeyValue>) -> Option<(
 
 /// Has `members` contain `member` exactly while its key exists.
 fn track_presence<T: Ord>(members: &mut BTreeSet<T>, member: T, item: Option<&KeyValue>) {
-    if item.is_some() {
+    set_member(members, member, item.is_some());
+}
+
+fn set_member<T: Ord>(members: &mut BTreeSet<T>, member: T, is_member: bool) {
+    if is_member {
         members.insert(member);
     } else {
         members.remove(&member);
@@ -338,7 +346,8 @@ impl View {
 
     /// Number of images in a pool, with removed ones that still have layers.
     pub fn images_in(&self, pool: PoolId) -> usize {
-        let removed = self.layers.all().filter(|layers| layers.pool == pool && self.is_gone(layers.image));
+        let irregular = self.irregular_images().iter().filter_map(|image| self.layers.of(*image));
+        let removed = irregular.filter(|layers| layers.pool == pool && self.is_gone(layers.image));
         let with_names = self.names_pools.values().filter(|names_pool| **names_pool == pool);
         self.images_in.get(&pool).copied().unwrap_or_default() + removed.count() + with_names.count()
     }
@@ -358,12 +367,7 @@ impl View {
 
     /// The sum of the sizes of each pool's disks, and of the quotas of its file systems.
     pub fn provisioned(&self) -> BTreeMap<PoolId, u64> {
-        let mut sums: BTreeMap<PoolId, u64> = BTreeMap::new();
-        for image in self.image_records.values() {
-            let sum = sums.entry(image.pool).or_default();
-            *sum = sum.saturating_add(self.promised_bytes(image));
-        }
-        sums
+        self.image_totals().provisioned
     }
 
     /// An image's size, if there is such an image.

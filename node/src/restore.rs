@@ -132,7 +132,22 @@ fn plan(
          may hold again: look at `drystone key ls` before you confirm"
             .to_owned()
     }));
+
+    let left_out = found.newest.as_ref().map_or(0, |disks| disks.left_out);
+    access.extend((left_out > 0).then(|| describe_left_out(left_out, file.is_some())));
     Ok(Restore { plan: in_words(config, &state, found, &from, &access), state, new_secret })
+}
+
+fn describe_left_out(images: u64, has_file: bool) -> String {
+    let outcome = if has_file {
+        "They come back only as far as the file has them"
+    } else {
+        "They do not come back by name: use `drystone meta restore` with a file from `backups` in any node's directory"
+    };
+    format!(
+        "WARNING: the disks had no room for the {} that were created last. {outcome}",
+        counted(images as usize, "image", "images")
+    )
 }
 
 /// Has the state let in no more than this node did. Returns the secret that is to be written, and lines for the plan.

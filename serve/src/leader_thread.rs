@@ -57,6 +57,8 @@ pub(crate) struct SharedState {
     pub is_unpublished: bool,
     /// The leader's statistics, from its first turn on.
     pub stats: Option<LeaderStats>,
+    /// When the leader last had a request, a client or a backlog.
+    pub used_at: Mono,
 }
 
 /// How leaders reach a gateway in their own process.
@@ -462,6 +464,10 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
         let mut shared = locked(&self.task.shared);
         if let Some(leader) = &mut self.leader {
             leader.set_config(L::config(shared.config, shared.flush_request));
+        }
+        let has_answered = shared.stats.is_none_or(|before| before.requests != self.answered);
+        if has_answered || stats.backlog + stats.clients + stats.locks + stats.leases > 0 {
+            shared.used_at = now;
         }
         shared.stats = Some(LeaderStats { requests: self.answered, ..stats });
 

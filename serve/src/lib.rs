@@ -37,6 +37,8 @@ const NFS_PORT: u16 = 2049;
 const PMAP_PORT: u16 = 111;
 /// The default of `Settings::migrate_after`, which is longer than a host takes to reboot.
 const MIGRATE_AFTER: Duration = Duration::from_secs(10 * 60);
+/// The default of `Settings::idle_after`.
+const IDLE_AFTER: Duration = Duration::from_secs(5 * 60);
 
 /// The configuration of a service. NFS, S3, the API and metrics each run only if they have an address.
 #[derive(Clone, Debug)]
@@ -69,6 +71,10 @@ pub struct Settings {
     pub api: Option<api::Settings>,
     /// How long no older service must have been seen before a volume is migrated to a newer format.
     pub migrate_after: Duration,
+    /// How many volumes the service leads whether they are used or not.
+    pub warm_leaders: usize,
+    /// How long any further leader stays after its last use.
+    pub idle_after: Duration,
 }
 
 impl Default for Settings {
@@ -93,6 +99,8 @@ impl Default for Settings {
             s3_threads: None,
             api: None,
             migrate_after: MIGRATE_AFTER,
+            warm_leaders: placement::files::WARM_LEADERS,
+            idle_after: IDLE_AFTER,
         }
     }
 }

@@ -19,7 +19,7 @@ use placement::{Image, ImageState, access, key, layers};
 use reactor::backend::available_memory;
 use reactor::{ConnId, Env, Event, Mono, Planted};
 use serve_election::{
-    Election, Formats, Host, RENEW_MS, Record, STEP_MS, ServiceDetails, Ticket, Volume, Volumes,
+    Demand, Election, Formats, Host, RENEW_MS, Record, STEP_MS, ServiceDetails, Ticket, Volume, Volumes,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -52,7 +52,10 @@ const HTTP_NOT_FOUND: u16 = 404;
 const HTTP_INTERNAL_SERVER_ERROR: u16 = 500;
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-const WATCHED_PREFIXES: [&str; 17] = [
+const WATCHED_PREFIXES: [&str; 20] = [
+    wire::subscription::ASK_NO_DISKS,
+    meta::mounts::MOUNTS,
+    meta::wanted::WANTED,
     placement::connectivity::NETWORK_VERDICT,
     placement::stalls::CLIENT_STALLS,
     key::IMAGES,
@@ -94,6 +97,7 @@ struct Supervisor {
     leaders: BTreeMap<ImageId, LeaderThread>,
     rechecks: Rechecks,
     cache_budget_bytes: u64,
+    idle_after_ms: u64,
     address: ServiceAddress,
     /// The renewals of the lease that are in flight. The client ends each request after a while.
     renewals: BTreeSet<AdminTicket>,
@@ -114,6 +118,7 @@ pub(crate) fn run(
 
     let migrate_after_ms = settings.migrate_after.as_millis() as u64;
     let mut election = Election::new(event_loop.client().session(), migrate_after_ms, Planted::none());
+    election.set_warm_leaders(settings.warm_leaders);
 
     // Where the size of the memory is unknown, it sets no bound.
     let memory_bytes = available_memory(Path::new("/")).unwrap_or(u64::MAX);
@@ -130,6 +135,7 @@ pub(crate) fn run(
         parts,
         leaders: BTreeMap::new(),
         rechecks: Rechecks::new(contact),
+        idle_after_ms: settings.idle_after.as_millis() as u64,
         cache_budget_bytes: memory_bytes / CACHE_DIVISOR,
         address: ServiceAddress::default(),
         renewals: BTreeSet::new(),
@@ -180,8 +186,10 @@ fn answer_metrics_request(
     let Some(wanted) = http.bytes(env, conn, bytes) else { return };
 
     match (wanted, page) {
-        (Page::Metrics, Ok(page)) => http.answer(env, conn, HTTP_OK, PROMETHEUS_TEXT, &page),
-        (Page::Metrics, Err(why)) => {
+        (Page::Metrics | Page::SummedMetrics, Ok(page)) => {
+            http.answer(env, conn, HTTP_OK, PROMETHEUS_TEXT, &page)
+        }
+        (Page::Metrics | Page::SummedMetrics, Err(why)) => {
             http.answer(env, conn, HTTP_INTERNAL_SERVER_ERROR, "text/plain", &why.to_string())
         }
         (Page::Health, _) => http.answer(env, conn, HTTP_OK, "text/plain", wire::pages::HEALTHY.1),
@@ -215,7 +223,8 @@ impl Supervisor {
         self.refresh();
         self.parts.maintain(&mut self.event_loop, &self.setup, &self.view);
 
-        let volumes = self.volumes();
+        let now = self.event_loop.mono();
+        let volumes = self.volumes(now);
         self.reconcile_stores(&volumes);
 
         // Starting a part takes time, and the lease must be judged by the time after that.
@@ -390,6 +399,7 @@ impl Supervisor {
             part_failures: self.parts.failures().chain(self.rechecks.failure()).collect(),
             clock_waits: self.clock_waits(),
             is_excluded: self.is_excluded(),
+            leads_on_demand: None,
         };
 
         // A record without this part would say that the service's release cannot lead stores.
@@ -428,11 +438,11 @@ impl Supervisor {
         }
     }
 
-    fn volumes(&self) -> Volumes {
+    fn volumes(&self, now: Mono) -> Volumes {
         let can_accept_gateways = self.keyring.is_some() && self.routed_ip.is_some();
 
         let mut volumes = Volumes::new();
-        for image in self.view.image_records().values() {
+        for image in self.view.volume_images().iter().filter_map(|id| self.view.image_records().get(id)) {
             let Some(kind) = Kind::of(&image.name) else { continue };
             if image.state() != ImageState::Ready {
                 continue;
@@ -440,9 +450,25 @@ impl Supervisor {
 
             let lacks_date = kind == Kind::Store && self.readings.date.is_none();
             let can_lead = can_accept_gateways && !lacks_date && self.view.pools().contains_key(&image.pool);
-            volumes.insert(image.id, Volume { kind, options: self.options(image.id), can_lead });
+            let demand = self.demand(image.id, now);
+            volumes.insert(image.id, Volume { kind, options: self.options(image.id), can_lead, demand });
         }
         volumes
+    }
+
+    fn demand(&self, volume: ImageId, now: Mono) -> Demand {
+        let is_idle = |leader: &LeaderThread| {
+            let shared = locked(&leader.shared);
+            shared.stats.is_some() && now >= shared.used_at.plus_ms(self.idle_after_ms)
+        };
+
+        if self.view.is_needed(volume) {
+            Demand::Needed
+        } else if self.leaders.get(&volume).is_some_and(is_idle) {
+            Demand::Idle
+        } else {
+            Demand::Unknown
+        }
     }
 
     fn reconcile_stores(&mut self, volumes: &Volumes) {

@@ -530,8 +530,8 @@ impl Cluster {
                 && !self.catalogues_lag
                 && let Some(copy) = node.status.take_copy()
             {
-                node.status.kept_copy(copy.revision);
-                node.catalogue = Some(copy);
+                node.status.kept_copy(copy.keys.revision);
+                node.catalogue = Some(Arc::new(Arc::unwrap_or_clone(copy).keys));
             }
             if let Some(copy) = node.status.diverged() {
                 if let Some(state) = Backup::of(&copy, 0) {

@@ -101,6 +101,8 @@ pub const FLAG_LAYOUT: u8 = 4;
 pub const FLAG_SPLITS: u8 = 8;
 /// `Hello`: the sender knows volumes whose names have a pool of their own.
 pub const FLAG_NAMES_POOLS: u8 = 16;
+/// A node's `Hello`: it takes long subscriptions, and answers `subscription::ASK_DIFFERENCE`.
+pub const FLAG_DIFFERENCES: u8 = 2;
 /// `Write`, `Zero`: the client has followed a referral. A write is made only while its block is still inherited.
 pub const FLAG_OVER_PARENT: u8 = 64;
 /// A member's answer to a change: its slice has reached the threshold `full`. A client's `Write`: it may pass that threshold.

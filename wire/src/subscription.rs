@@ -1,8 +1,46 @@
 //! Subscriptions to the metadata: what one covers, and how a subscriber that has an older copy of the keys turns a snapshot into
 //! changes.
 
+use crate::Revision;
 use crate::control::{Change, KeyValue};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// As the last prefix of a subscription, this asks for only what differs from the one before. A snapshot that is such a difference
+/// begins with this key, and has a [`tombstone`] for each key that is no longer covered.
+pub const ASK_DIFFERENCE: &str = "/ask/difference";
+/// Among the prefixes of a subscription, this leaves out the keys of the images that are disks. Older nodes send them all the same.
+pub const ASK_NO_DISKS: &str = "/ask/no-disks";
+
+/// Prefixes of one subscription: three for each image that a client can have open, and those of pools.
+pub const PREFIXES_MAX: usize = 4_096;
+/// Their bytes in all.
+const PREFIXES_BYTES_MAX: usize = 128 << 10;
+/// Prefixes that a node without `FLAG_DIFFERENCES` takes.
+pub const OLD_PREFIXES_MAX: usize = 64;
+
+/// Whether a node refuses these prefixes.
+pub fn exceeds_bounds(prefixes: &[String]) -> bool {
+    prefixes.len() > PREFIXES_MAX || prefixes.iter().map(String::len).sum::<usize>() > PREFIXES_BYTES_MAX
+}
+
+/// An item without a value, which no stored key can be: values are JSON.
+pub fn tombstone(key: &str) -> KeyValue {
+    KeyValue { key: key.to_owned(), value: String::new(), mod_revision: Revision(0), lease: None }
+}
+
+/// The prefixes in order, without those that another one covers.
+pub fn minimal_cover(mut prefixes: Vec<String>) -> Vec<String> {
+    prefixes.sort_unstable();
+    // What begins with a prefix follows it.
+    prefixes.dedup_by(|prefix, shorter| prefix.starts_with(shorter.as_str()));
+    prefixes
+}
+
+/// [`is_covered`] by binary search, for a result of [`minimal_cover`].
+pub fn is_in_cover(key: &str, cover: &[String]) -> bool {
+    let (up_to_key, _) = cover.split_at(cover.partition_point(|prefix| prefix.as_str() <= key));
+    up_to_key.last().is_some_and(|prefix| key.starts_with(prefix.as_str()))
+}
 
 /// Whether a key, or every key with this prefix, is within a subscription.
 pub fn is_covered(key: &str, prefixes: &[String]) -> bool {

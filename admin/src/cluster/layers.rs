@@ -4,6 +4,7 @@
 use super::resolved_names::Resolution;
 use crate::Error;
 use crate::cluster::Cluster;
+use meta::selection::ImageSet;
 use meta::txn::edit::Edit;
 use meta::txn::{AdminError, clones, images, snapshots};
 use placement::Image;
@@ -83,7 +84,7 @@ impl Cluster {
 
     /// An image's parent, that one's parent, and so on.
     pub fn ancestors(&mut self, image: ImageId) -> Result<Vec<Parent>, Error> {
-        let keys = self.keys(&[layers::LAYERS.to_owned()])?;
+        let keys = self.keys(&[ImageSet::One(image).in_table(layers::LAYERS)])?;
         Ok(clones::ancestors(&keys, image)?)
     }
 

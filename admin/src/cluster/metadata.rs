@@ -3,6 +3,7 @@
 use super::{CATCH_UP_TIMEOUT, Cluster, Mirror, POLL_INTERVAL};
 use crate::Error;
 use client::{AdminDone, AdminError};
+use meta::selection::{self, ASK_SELECT};
 use meta::txn::{self, Keys};
 use placement::key;
 use reactor::session::{LeaseHolder, Renewal};
@@ -75,8 +76,47 @@ impl Cluster {
         }
     }
 
-    /// Reads all keys with a prefix.
+    /// Reads all keys with a prefix. For a selection that may be more than its own.
     pub fn range(&mut self, prefix: &str) -> Result<Vec<KeyValue>, Error> {
+        if !prefix.starts_with(ASK_SELECT) {
+            return self.stored_range(prefix);
+        }
+        if let Some(items) = self.select(prefix)? {
+            return Ok(items);
+        }
+
+        let mut items = Vec::new();
+        for table in selection::tables_of(prefix) {
+            items.extend(self.stored_range(table)?);
+        }
+        Ok(items)
+    }
+
+    /// Reads a selection, page by page. `None` if the node does not answer it.
+    fn select(&mut self, selection: &str) -> Result<Option<Vec<KeyValue>>, Error> {
+        // A mirror has the whole tables, and can be read without a majority of the voters.
+        if self.reads_mirror() {
+            return Ok(None);
+        }
+
+        let mut items = Vec::new();
+        let mut query = selection.to_owned();
+        loop {
+            let page = self.read_page(&query, u32::MAX)?;
+            let mut found = page.items.into_iter();
+            if found.next().is_none_or(|first| first.key != query) {
+                return Ok(None);
+            }
+
+            items.extend(found);
+            match items.last() {
+                Some(KeyValue { key, .. }) if page.has_more => query = selection::continued(selection, key),
+                _ => return Ok(Some(items)),
+            }
+        }
+    }
+
+    fn stored_range(&mut self, prefix: &str) -> Result<Vec<KeyValue>, Error> {
         let page = self.read_page(prefix, RANGE_ITEMS)?;
         if page.has_more {
             return self.long_range(prefix, page.revision);
@@ -130,6 +170,11 @@ impl Cluster {
     /// Reads as many keys with a prefix as one reply holds.
     pub fn first_page(&mut self, prefix: &str) -> Result<KeyPage, Error> {
         self.read_page(prefix, u32::MAX)
+    }
+
+    /// Whether any key has this prefix.
+    pub(crate) fn has_keys_below(&mut self, prefix: &str) -> Result<bool, Error> {
+        Ok(!self.read_page(prefix, 1)?.items.is_empty())
     }
 
     /// Reads a range that exceeds one reply through a watch, whose initial snapshot comes in as many parts as it needs. The node's
@@ -283,8 +328,7 @@ impl Cluster {
             if !seen.insert(prefix) {
                 continue;
             }
-            let items = self.range(prefix)?;
-            keys.add(MetaReply::Range { revision: Revision(0), items, more: false })?;
+            keys.extend(self.range(prefix)?);
         }
         Ok(keys)
     }

@@ -144,6 +144,11 @@ impl Cluster {
         Ok(())
     }
 
+    /// Whether reads are served from a mirror.
+    pub(crate) fn reads_mirror(&self) -> bool {
+        self.mirror_source.is_some()
+    }
+
     /// Serves later reads from a mirror of all keys, which is filled with `rights`. The client must then make no changes.
     pub fn read_from(&mut self, mirror: Mirror, rights: Rights) {
         self.mirror_source = Some(MirrorSource { mirror, rights });

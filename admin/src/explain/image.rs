@@ -105,6 +105,8 @@ impl Explainer<'_> {
                 "the service on {} leads it; mounts and other services reach that at {}",
                 leader.host, leader.address
             ));
+        } else if view.is_idle(volume.id) {
+            self.report("it is idle: a service leads it as soon as it is used");
         } else if let Some((reason, advice)) = why_leaderless(view, volume.id) {
             self.report(format!("it has no leader: {reason}"));
             self.advise(advice);

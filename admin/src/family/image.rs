@@ -4,6 +4,7 @@ use super::{Progress, ScheduleRule, name_of};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::units::ByteSize;
+use meta::selection::ImageSet;
 use meta::txn::{Keys, clones, images};
 use placement::files::is_volume;
 use placement::layers::{self, Layers, Trashed, key_of};
@@ -111,24 +112,32 @@ impl ImageDetails {
     }
 
     pub fn read(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
-        let details = Self::read_matching(cluster, Some(image))?.pop();
+        let details =
+            Self::read_matching(cluster, Some(ImageSet::One(image)), |found| found.id == image)?.pop();
         details.ok_or_else(|| Error::not_found("image", format!("number {image}")))
     }
 
     pub fn read_all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
-        Self::read_matching(cluster, None)
+        Self::read_matching(cluster, None, |_| true)
     }
 
-    fn read_matching(cluster: &mut Cluster, only: Option<ImageId>) -> Result<Vec<Self>, Error> {
-        let narrowed = |prefix: &str| match only {
-            Some(image) => key_of(prefix, image),
-            None => prefix.to_owned(),
+    /// Reads the images that `is_wanted` accepts, in the order of their numbers. All of them must be in the set, if there is one.
+    pub(crate) fn read_matching(
+        cluster: &mut Cluster,
+        set: Option<ImageSet>,
+        is_wanted: impl FnMut(&Image) -> bool,
+    ) -> Result<Vec<Self>, Error> {
+        let narrowed = |table: &str| match set {
+            Some(ImageSet::One(image)) if table != layers::LAYERS => key_of(table, image),
+            Some(set) => set.in_table(table),
+            None => table.to_owned(),
         };
-        let images: Vec<Image> = cluster.list(&narrowed(key::IMAGES))?;
-        // The layers of all images are read in any case, to follow the chain of parents.
+
+        let mut images: Vec<Image> = cluster.list(&narrowed(key::IMAGES))?;
+        images.retain(is_wanted);
         let keys = cluster.keys(&[
             narrowed(layers::FLATTENING),
-            layers::LAYERS.to_owned(),
+            narrowed(layers::LAYERS),
             narrowed(layers::OPTIONS),
             key::POOLS.to_owned(),
         ])?;

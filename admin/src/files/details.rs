@@ -7,6 +7,7 @@ use crate::cluster::Cluster;
 use crate::family::{ImageDetails, ParentSnapshot, ScheduleRule};
 use crate::units::ByteSize;
 use meta::problems::why_leaderless;
+use meta::selection::ImageSet;
 use meta::view::View;
 use placement::files::{self, Export, ExportPath, FsOptions, Kind};
 use placement::layers::{self, key_of};
@@ -22,7 +23,7 @@ use wire::ImageId;
 #[schemars(rename = "VolumeState")]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeState {
-    /// A service leads it.
+    /// A service leads it, or will as soon as it is used.
     Served,
     /// No service leads it, so its clients wait.
     Unserved,
@@ -70,7 +71,7 @@ impl VolumeStatus {
             ImageState::Importing => VolumeState::Importing,
             ImageState::Damaged => VolumeState::Damaged,
             _ if options.stopped => VolumeState::Stopped,
-            _ if leader.is_some() => VolumeState::Served,
+            _ if leader.is_some() || view.is_idle(image.id) => VolumeState::Served,
             _ => VolumeState::Unserved,
         };
         let unserved_because = if state == VolumeState::Unserved {
@@ -210,14 +211,15 @@ pub(super) struct VolumeMetadata {
 
 impl VolumeMetadata {
     pub(super) fn read_for(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
-        let mut prefixes = vec![key::image(image), key_of(layers::OPTIONS, image), files::leader_key(image)];
+        let mut prefixes = vec![key::image(image), key_of(layers::OPTIONS, image), key::hold(image)];
         prefixes.extend([key::POOLS, files::SERVICES, files::ADDRESS].map(str::to_owned));
         Self::read(cluster, &prefixes)
     }
 
     pub(super) fn read_for_all(cluster: &mut Cluster) -> Result<Self, Error> {
         let mut prefixes = reads_serving();
-        prefixes.extend([key::POOLS, key::IMAGES, layers::OPTIONS].map(str::to_owned));
+        prefixes.push(key::POOLS.to_owned());
+        prefixes.extend([key::IMAGES, layers::OPTIONS].map(|table| ImageSet::Volumes.in_table(table)));
         Self::read(cluster, &prefixes)
     }
 
@@ -236,8 +238,9 @@ impl VolumeMetadata {
 
 /// Reads the images of all volumes of one kind outside the trash, sorted by name.
 pub(super) fn read_volume_images(cluster: &mut Cluster, kind: Kind) -> Result<Vec<ImageDetails>, Error> {
-    let mut images = ImageDetails::read_all(cluster)?;
-    images.retain(|details| Kind::of(&details.image.name) == Some(kind));
+    let mut images = ImageDetails::read_matching(cluster, Some(ImageSet::Volumes), |image| {
+        Kind::of(&image.name) == Some(kind)
+    })?;
     images.sort_by(|left, right| left.image.name.cmp(&right.image.name));
     Ok(images)
 }

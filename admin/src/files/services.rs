@@ -2,6 +2,7 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
+use meta::selection::ImageSet;
 use meta::services::Record;
 use meta::txn::{counted, some_of};
 use meta::view::{FileMap, View};
@@ -17,7 +18,7 @@ pub(super) type ServiceRecords = BTreeMap<String, Record>;
 
 /// The prefixes of the keys that say which services run, and what they lead.
 pub(crate) fn reads_serving() -> Vec<String> {
-    [key::HOLDS, SERVICES, ADDRESS].map(str::to_owned).to_vec()
+    vec![ImageSet::Volumes.in_table(key::HOLDS), SERVICES.to_owned(), ADDRESS.to_owned()]
 }
 
 /// An IP address as it stands before a colon in a URL or in the source of a mount.
@@ -97,6 +98,8 @@ pub struct FilesStatus {
     pub file_systems: usize,
     /// The number of file systems that have a leader.
     pub served: usize,
+    /// The number of file systems that have no leader because nobody uses them. Each gets one with its first request.
+    pub idle: usize,
     /// The number of stores outside the trash.
     pub stores: usize,
     /// The number of stores that have a leader.
@@ -110,6 +113,10 @@ impl FilesStatus {
         Self {
             file_systems: view.volumes(Kind::FileSystem).count(),
             served: count_served(view, Kind::FileSystem),
+            idle: view
+                .file_systems()
+                .filter(|(image, options)| !options.stopped && view.is_idle(image.id))
+                .count(),
             stores: view.volumes(Kind::Store).count(),
             stores_served: count_served(view, Kind::Store),
             services: Services::new(&view.files),
@@ -130,6 +137,9 @@ impl FilesStatus {
                 counted(self.file_systems, "file system", "file systems"),
                 self.served
             ));
+        }
+        if self.idle > 0 {
+            parts.push(format!("{} idle", self.idle));
         }
         if self.stores > 0 {
             parts.push(format!(

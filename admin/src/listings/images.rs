@@ -7,6 +7,7 @@ use crate::family::{CloneDepth, CloneGraph, ImageDetails, SnapshotDetails};
 use crate::units::Seconds;
 use crate::usage::ImageSpace;
 use crate::users::{self, QueryScope, UserReport};
+use meta::selection::ImageSet;
 use meta::txn::last_word;
 use placement::files::Kind;
 use placement::layers::{self, Snapshot};
@@ -21,6 +22,8 @@ use wire::ImageId;
 pub const DEFAULT_SPACE_TIMEOUT: Seconds = Seconds(5);
 /// How many images one tree of clones lists.
 const TREE_IMAGES_MAX: usize = 1000;
+/// The fewest images that are read at once for a page, of which a filter may leave few.
+const BATCH_IMAGES_MIN: u32 = 100;
 
 /// An image with the clients that have it open.
 #[derive(Serialize, JsonSchema)]
@@ -102,13 +105,68 @@ fn has_label(labels: &BTreeMap<String, String>, selector: &str) -> bool {
 
 /// Lists the images that are disks. File systems and stores are only counted.
 pub fn list(cluster: &mut Cluster, filter: &ImageFilter) -> Result<ImageListing, Error> {
-    let mut images = ImageDetails::read_all(cluster)?;
-    if let Some(pool_name) = &filter.pool {
-        // An unknown pool is an error, not an empty list.
-        cluster.pool(pool_name)?;
-        images.retain(|details| details.pool_name == *pool_name);
+    list_page(cluster, filter, None)
+}
+
+/// A part of the list of images.
+#[derive(Clone, Copy, Debug)]
+pub struct ImagePage {
+    /// It has only images with higher IDs.
+    pub after: ImageId,
+    /// It has this many, unless it is the last.
+    pub limit: u32,
+}
+
+impl ImageFilter {
+    fn has_labels(&self, details: &ImageDetails) -> bool {
+        self.label.iter().all(|selector| has_label(&details.labels, selector))
     }
-    images.retain(|details| filter.label.iter().all(|selector| has_label(&details.labels, selector)));
+
+    /// Whether an image that matches is listed, and not only counted.
+    fn lists(&self, image: &Image) -> bool {
+        Kind::of(&image.name).is_none() && (self.all || image.state() != ImageState::Trashed)
+    }
+}
+
+/// Reads the matching images up to the page's last listed one.
+fn read_page(
+    cluster: &mut Cluster,
+    filter: &ImageFilter,
+    is_in_pool: impl Fn(&Image) -> bool,
+    ImagePage { mut after, limit }: ImagePage,
+) -> Result<Vec<ImageDetails>, Error> {
+    let mut images = Vec::new();
+    let mut missing = limit;
+    loop {
+        let set = ImageSet::Page(ImageId(after.0.saturating_add(1)), limit.max(BATCH_IMAGES_MIN));
+        let batch = ImageDetails::read_matching(cluster, Some(set), |image| image.id > after)?;
+        let Some(last) = batch.last() else { return Ok(images) };
+        after = last.image.id;
+
+        for details in batch.into_iter().filter(|it| is_in_pool(&it.image) && filter.has_labels(it)) {
+            missing = missing.saturating_sub(filter.lists(&details.image).into());
+            images.push(details);
+            if missing == 0 {
+                return Ok(images);
+            }
+        }
+    }
+}
+
+/// Like [`list`], for one page if that is given.
+pub fn list_page(
+    cluster: &mut Cluster,
+    filter: &ImageFilter,
+    page: Option<ImagePage>,
+) -> Result<ImageListing, Error> {
+    // An unknown pool is an error, not an empty list.
+    let pool = filter.pool.as_ref().map(|name| cluster.pool(name)).transpose()?.map(|pool| pool.id);
+    let is_in_pool = |image: &Image| pool.is_none_or(|pool| image.pool == pool);
+    let mut images = match page {
+        Some(page) => read_page(cluster, filter, is_in_pool, page)?,
+        None => ImageDetails::read_matching(cluster, pool.map(ImageSet::Pool), is_in_pool)?,
+    };
+    images.retain(|details| filter.has_labels(details));
 
     let mut volumes = Vec::new();
     for &kind in Kind::ALL.iter() {
@@ -206,15 +264,11 @@ fn read_snapshot_details(
     }
 
     let records = cluster.snapshots(image.id)?;
-    if records.is_empty() {
-        // This spares reading all images for the graph of clones.
-        return Ok(Vec::new());
-    }
     with_clones(cluster, &records)
 }
 
 fn with_clones(cluster: &mut Cluster, records: &[Snapshot]) -> Result<Vec<SnapshotDetails>, Error> {
-    let graph = CloneGraph::read(cluster)?;
+    let graph = CloneGraph::read_for(cluster, records)?;
     Ok(records.iter().map(|snapshot| graph.snapshot_details(snapshot)).collect())
 }
 
@@ -254,11 +308,12 @@ pub fn snapshots(cluster: &mut Cluster, image_name: Option<&str>) -> Result<Vec<
 pub fn clones(cluster: &mut Cluster, spec: &str, depth: CloneDepth) -> Result<Vec<ImageDetails>, Error> {
     let (image, snapshot) = cluster.resolve(spec)?;
     let layer = snapshot.map(|snapshot| snapshot.lineage.layer);
-    let clone_ids = BTreeSet::from_iter(CloneGraph::read(cluster)?.find_clones(image.id, layer, depth));
+    let graph = CloneGraph::read_family(cluster, image.id)?;
+    let clone_ids = BTreeSet::from_iter(graph.find_clones(image.id, layer, depth));
 
-    let mut images = ImageDetails::read_all(cluster)?;
-    images.retain(|details| clone_ids.contains(&details.image.id));
-    Ok(images)
+    ImageDetails::read_matching(cluster, Some(ImageSet::Family(image.id)), |found| {
+        clone_ids.contains(&found.id)
+    })
 }
 
 /// An image with its snapshots, and recursively their clones.
@@ -292,7 +347,7 @@ struct SnapshotSubtree {
 /// Reads the tree of snapshots and clones below an image.
 pub fn clone_tree(cluster: &mut Cluster, name: &str) -> Result<CloneTree, Error> {
     let root = cluster.image(name)?.id;
-    let graph = CloneGraph::read(cluster)?;
+    let graph = CloneGraph::read_family(cluster, root)?;
 
     let mut budget = TREE_IMAGES_MAX;
     read_subtree(cluster, &graph, root, &mut budget)

@@ -477,7 +477,7 @@ fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, Error>
 
 /// Why flattening stands still, if it does. Fails where a person has to act: for a full pool and for lost blocks.
 fn flatten_blocker(cluster: &mut Cluster, image: &Image) -> Result<Option<JobBlocker>, Error> {
-    let blocker = wait_of(&ClusterState::read_visible(cluster)?.view, image, Job::Flatten);
+    let blocker = wait_of(&ClusterState::read_visible(cluster, image.id)?.view, image, Job::Flatten);
     match &blocker {
         Some(JobBlocker::Stall(Stall::Full)) => Err(Error::Full { image: image.name.clone() }),
         Some(lost @ JobBlocker::Stall(Stall::Lost { offset, .. })) => {

@@ -25,7 +25,7 @@ pub(super) fn plan(
     count: impl FnOnce(&mut FootprintScan<'_>) -> Result<Option<u64>, Error>,
 ) -> Result<Plan, Error> {
     let copy_bytes = count_bytes(cluster, source, count)?;
-    let ClusterState { view, reports, .. } = &ClusterState::read_visible(cluster)?;
+    let ClusterState { view, reports, .. } = &ClusterState::read_visible(cluster, source.id)?;
     let fits_bytes = available_below(view.settings().backfillfull_percent, view, pool, reports.slices());
 
     let copied = match (copy_bytes, disk_size(source.size_bytes)) {

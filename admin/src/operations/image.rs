@@ -381,7 +381,7 @@ impl Operation for Remove {
         let snapshots = keys.all(placement::layers::SNAPSHOTS)?;
         let mut hidden = Vec::new();
         if !snapshots.is_empty() {
-            hidden = CloneGraph::read(cluster)?.retained_by_clones(&snapshots);
+            hidden = CloneGraph::read_for(cluster, &snapshots)?.retained_by_clones(&snapshots);
             plan.effects
                 .push(format!("its {} with it", counted(snapshots.len(), "snapshot goes", "snapshots go")));
             plan.effects.extend(hidden.iter().map(SnapshotDetails::retention_note));

@@ -101,7 +101,7 @@ impl MoveImage {
 
         let former = cluster.pool_of(source)?;
         let snapshots = cluster.snapshots(source.id)?;
-        let parents = CloneGraph::read(cluster)?.retained_by_clones(&snapshots).len();
+        let parents = CloneGraph::read_for(cluster, &snapshots)?.retained_by_clones(&snapshots).len();
         if parents > 0 {
             plan.extend([format!(
                 "{parents} of its snapshots also stay in pool {}, hidden, until their clones are flattened, moved or removed",

@@ -164,7 +164,7 @@ impl SnapshotRemoval {
             cluster.check_right(edit)?;
         }
 
-        let graph = CloneGraph::read(cluster)?;
+        let graph = CloneGraph::read_for(cluster, &self.snapshots)?;
         // An import that is in progress needs them to continue, or to be undone.
         let mut images = self.snapshots.iter().filter_map(|snapshot| graph.images.get(&snapshot.image));
         if let Some(image) = images.find(|image| image.state() == placement::ImageState::Importing) {
@@ -197,7 +197,7 @@ impl SnapshotRemoval {
             }
         }
 
-        let hidden = CloneGraph::read(cluster)?.retained_by_clones(&self.snapshots);
+        let hidden = CloneGraph::read_for(cluster, &self.snapshots)?.retained_by_clones(&self.snapshots);
         removed(format!("{} removed", self.what), hidden)
     }
 }
@@ -254,7 +254,7 @@ impl Operation for Rename {
         let edit = self.edit(cluster, &image, &snapshot)?;
         let renamed = cluster.edit(edit)?;
 
-        let details = CloneGraph::read(cluster)?.snapshot_details(&renamed);
+        let details = CloneGraph::read_family(cluster, image.id)?.snapshot_details(&renamed);
         let schedule_note =
             if snapshot.period_s.is_some() { "; its schedule will not remove it" } else { "" };
         let text = format!("snapshot {} is now {}{schedule_note}", self.snapshot, details.spec());
@@ -289,7 +289,7 @@ impl Operation for Protect {
         cluster.edit::<()>(protection_edit(&snapshot))?;
 
         let text = format!("snapshot {} is protected", self.snapshot);
-        Ok(Outcome::new(CloneGraph::read(cluster)?.snapshot_details(&snapshot), text))
+        Ok(Outcome::new(CloneGraph::read_family(cluster, snapshot.image)?.snapshot_details(&snapshot), text))
     }
 }
 
@@ -320,7 +320,7 @@ impl Operation for Unprotect {
         cluster.edit::<()>(protection_edit(&snapshot))?;
 
         let text = format!("snapshot {} is not protected", self.snapshot);
-        Ok(Outcome::new(CloneGraph::read(cluster)?.snapshot_details(&snapshot), text))
+        Ok(Outcome::new(CloneGraph::read_family(cluster, snapshot.image)?.snapshot_details(&snapshot), text))
     }
 }
 

@@ -237,7 +237,7 @@ impl Operation for Purge {
         if kept > 0 {
             done += &format!("; {kept} not expired yet: --all removes those, too");
         }
-        removed(done, CloneGraph::read(cluster)?.retained_by_clones(&snapshots))
+        removed(done, CloneGraph::read_for(cluster, &snapshots)?.retained_by_clones(&snapshots))
     }
 }
 

@@ -57,8 +57,8 @@ pub struct NodeOrDomain<R: Args> {
 pub fn run(global: &Global, command: NodeCommand) -> Result<(), Error> {
     let cluster = &mut global.connect()?;
     match command {
-        NodeCommand::Ls => list(global, &ClusterState::read(cluster)?),
-        NodeCommand::Tree => layout::tree(global, &ClusterState::read(cluster)?),
+        NodeCommand::Ls => list(global, &ClusterState::of_hardware(cluster)?),
+        NodeCommand::Tree => layout::tree(global, &ClusterState::of_hardware(cluster)?),
         NodeCommand::Set(change) => global.change(cluster, change),
         NodeCommand::Rm(change) => global.change(cluster, change),
         NodeCommand::Drain(WithConsent { request, consent }) => {

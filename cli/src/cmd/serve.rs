@@ -72,6 +72,12 @@ pub struct ServeArgs {
     /// Migrate volumes to a newer format once no older service was seen for this long [default: 10m]
     #[arg(long, env = "DRYSTONE_SERVE_MIGRATE_AFTER", value_name = "TIME")]
     migrate_after: Option<Seconds>,
+    /// Lead this many volumes whether they are used or not, and further file systems on demand [default: 64]
+    #[arg(long, env = "DRYSTONE_SERVE_WARM_LEADERS", value_name = "COUNT")]
+    warm_leaders: Option<u8>,
+    /// Stop leading such a further file system when it has not been used for this long [default: 5m]
+    #[arg(long, env = "DRYSTONE_SERVE_IDLE_AFTER", value_name = "TIME")]
+    idle_after: Option<Seconds>,
     /// What this host is called in lists and messages [default: its host name]
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
@@ -94,6 +100,8 @@ pub fn run(global: &Global, args: ServeArgs) -> Result<(), Error> {
     settings.metrics_token_file = args.metrics_token_file;
     settings.migrate_after =
         args.migrate_after.map_or(settings.migrate_after, |delay| Duration::from_secs(delay.0));
+    settings.warm_leaders = args.warm_leaders.map_or(settings.warm_leaders, usize::from);
+    settings.idle_after = args.idle_after.map_or(settings.idle_after, |delay| Duration::from_secs(delay.0));
     let api = api::Settings {
         certificate: args.api_cert.zip(args.api_key),
         without_tls: args.api_without_tls,

@@ -1,9 +1,10 @@
 //! How a control core is set up, its bounds, and what it tells whoever assembled the node.
 
-use crate::copies::MetaCopy;
+use crate::copies::{DiskCopy, MetaCopy};
 use crate::planted::Planted;
 use crate::restored::{Backup, Catalogue};
 use placement::layout::DiskTraits;
+use placement::restored::CopyGaps;
 use placement::{Disk, Slice};
 use prometheus::Registry;
 use reactor::DiskIndex;
@@ -27,8 +28,6 @@ pub const CONNS_MAX: usize = 4_096;
 pub const CONN_REQUESTS_MAX: usize = 64;
 /// Metadata requests of all connections in flight: the voter takes 256, the node's own need room.
 pub const CLIENT_REQUESTS_MAX: usize = 192;
-/// Prefixes of one subscription.
-pub const PREFIXES_MAX: usize = 64;
 /// Bytes of one prefix: the longest key.
 pub const PREFIX_BYTES_MAX: usize = 512;
 /// Bytes of keys and values in one part of a snapshot: a quarter of what a frame may hold, so that
@@ -362,7 +361,9 @@ pub struct StatusInner {
     /// and answers with `ToControl::DiskOpened`.
     pub wanted_disks: Vec<(u64, String)>,
     /// The metadata, to be kept outside: whoever assembled the node takes it (`ControlStatus::take_copy`).
-    pub copy: Option<Arc<MetaCopy>>,
+    pub copy: Option<Arc<DiskCopy>>,
+    /// What the disks had no room for (`ControlStatus::set_copy_gaps`).
+    pub copy_gaps: Option<CopyGaps>,
     /// The revision of the last copy that the node's disks have got (`ControlStatus::kept_copy`).
     pub kept: Revision,
     /// Metadata with changes that the other voters have lost, until it is saved (`ControlStatus::saved_diverged`).
@@ -393,8 +394,13 @@ impl ControlStatus {
     }
 
     /// Takes the newest copy of the metadata. Each is returned once.
-    pub fn take_copy(&self) -> Option<Arc<MetaCopy>> {
+    pub fn take_copy(&self) -> Option<Arc<DiskCopy>> {
         self.lock().copy.take()
+    }
+
+    /// Says what the last copy has lost by being packed for the disks.
+    pub fn set_copy_gaps(&self, gaps: Option<CopyGaps>) {
+        self.set(|status| status.copy_gaps = gaps);
     }
 
     /// The copy of this revision is on all disks of the node that take it.

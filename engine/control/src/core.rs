@@ -148,8 +148,8 @@ pub struct ControlCore {
 
     // The HTTP pages.
     pub(crate) http: Http,
-    /// The connections that wait for the metrics, each with its deadline.
-    pub(crate) scrapes: BTreeMap<ConnId, Mono>,
+    /// The connections that wait for the metrics.
+    pub(crate) scrapes: BTreeMap<ConnId, crate::pages::Scrape>,
     pub(crate) health: HealthMonitor,
     pub(crate) metrics: Option<ControlMetrics>,
 
@@ -324,6 +324,10 @@ impl ControlCore {
             self.voters_due = true;
             self.log_missing_metadata(now);
             self.publish_metadata_use();
+
+            let gaps = self.config.status.lock().copy_gaps;
+            self.stats.set_copy_gaps(gaps);
+            self.copies.set_gaps(gaps);
         }
     }
 

@@ -71,6 +71,8 @@ pub enum Requester {
     LinkReport,
     /// The mounts among this node's clients.
     Mounts,
+    /// The volumes for which they wait.
+    Wanted,
     /// What a scrub found.
     Scrubs,
     /// Generations of the node's slices.
@@ -309,6 +311,8 @@ impl ControlCore {
     fn apply_change(&mut self, env: &mut dyn Env, change: &Change) {
         let view_change = self.view.apply(change);
         self.secrets.on_change(change);
+        let (key, _) = wire::subscription::key_and_item(change);
+        self.reconciler.schedules.on_change(key);
 
         if let Some((image, end)) = self.view.changed_image() {
             let names_pool = self.view.names_pools().get(&image).copied();
@@ -316,6 +320,7 @@ impl ControlCore {
             self.feed.stage_image(image, end);
         }
 
+        self.copies.on_change(&self.view, key, view_change, env.now());
         self.on_view_change(env, view_change);
     }
 
@@ -354,7 +359,6 @@ impl ControlCore {
 
     fn on_view_change(&mut self, env: &mut dyn Env, change: ViewChange) {
         self.director.on_view_change(&self.view, change, env.now());
-        self.copies.on_view_change(&self.view, change, env.now());
 
         match change {
             ViewChange::Pg(pg) => self.on_pg_change(pg),
@@ -447,7 +451,7 @@ impl ControlCore {
         self.plan_registration(env, now);
         if is_first_round
             && self.may_copy()
-            && let Some(copy) = self.copies.pump(&self.mirror, now)
+            && let Some(copy) = self.copies.pump(&self.mirror, &self.view, now)
         {
             self.config.status.set(|status| status.copy = Some(Arc::new(copy)));
         }
@@ -564,7 +568,7 @@ impl ControlCore {
         }
 
         self.plan_split_reports(env);
-        if let Some(request) = self.stats.plan(node, session, now, env.wall()) {
+        if let Some(request) = self.stats.plan(node, session, self.view.nodes().len(), now, env.wall()) {
             self.submit(env, Requester::Stats(session), request);
         }
 
@@ -575,6 +579,10 @@ impl ControlCore {
         let mounts = || self.server.mounts(&self.mirror, &self.view);
         if let Some(request) = self.mounts.plan(mounts, &self.mirror, node, session, now) {
             self.submit(env, Requester::Mounts, request);
+        }
+
+        if let Some(request) = self.server.wanted.plan(&self.mirror, node, session, now) {
+            self.submit(env, Requester::Wanted, request);
         }
 
         let process = self.registrar.process();
@@ -683,6 +691,7 @@ impl ControlCore {
             Requester::Scrubs => self.scrubs.on_reply(&reply, now),
             Requester::Skips => self.skips.on_reply(),
             Requester::Mounts => self.mounts.on_reply(),
+            Requester::Wanted => self.server.wanted.on_reply(),
             Requester::Arbiter => self.arbiter.on_reply(&reply, now),
             Requester::Reconciler => self.reconciler.on_reply(),
             Requester::Retention(step) => self.reconciler.on_retention_reply(step, &reply),

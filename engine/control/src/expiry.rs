@@ -65,7 +65,8 @@ struct Expiring<'a> {
 
 /// Everything that will expire.
 fn all_expiring<'a>(view: &'a View, mirror: &'a Mirror) -> impl Iterator<Item = Expiring<'a>> {
-    let trashed = view.layers().options.values().filter_map(|options| {
+    let trashed = view.irregular_images().iter().filter_map(|image| {
+        let options = view.layers().options.get(image)?;
         let trashed = options.trashed.as_ref()?;
         let expires_ms = trashed.expires_ms?;
         let record = mirror.get(&key_of(OPTIONS, options.image))?;
@@ -88,8 +89,8 @@ fn all_expiring<'a>(view: &'a View, mirror: &'a Mirror) -> impl Iterator<Item = 
         })
     });
 
-    let admissions = mirror.range(key::HOLDS).filter_map(|record| {
-        let image = key::parse_hold(record.key.strip_suffix("/successor")?)?;
+    let admissions = view.admitted_images().iter().filter_map(|&image| {
+        let record = mirror.get(&key::successor(image))?;
         let Successor { host, until_ms, lasts_ms } = serde_json::from_str(&record.value).ok()?;
         Some(Expiring {
             what: ExpirySubject::Admission(image, host),

@@ -74,6 +74,7 @@ pub mod restored;
 mod restoring;
 mod retention;
 mod rollback;
+mod schedules;
 mod scrubs;
 mod secrets;
 mod server;
@@ -88,13 +89,14 @@ mod suspects;
 mod units;
 mod untrusted;
 mod voters;
+mod wanted;
 
 pub use clock::CLOCK_INTERVAL_MS;
 pub use config::{
     Awaited, CONNS_MAX, ControlConfig, ControlError, ControlStatus, DiskLabel, LEASE_RENEW_MS, LEASE_TTL_MS,
     LinksPage, MetaRegion, Phase, StartupCause, StartupProblem, StatusInner, Voter,
 };
-pub use copies::MetaCopy;
+pub use copies::{DiskCopy, MetaCopy};
 pub use core::ControlCore;
 pub use meta::{clock, date, forgotten, planted, problems, space, split, txn, view};
 pub use metrics::ControlMetrics;

@@ -190,7 +190,7 @@ impl ControlMetrics {
     }
 
     /// Everything in the registry, and `others`, as Prometheus text. Fails when a collector's families cannot be written.
-    pub fn text(&self, others: Vec<MetricFamily>) -> Result<String, prometheus::Error> {
+    pub fn text(&self, others: Vec<MetricFamily>, is_summed: bool) -> Result<String, prometheus::Error> {
         let mut families = self.registry.gather();
         for mut other in others {
             match families.iter_mut().find(|family| family.name() == other.name()) {
@@ -201,6 +201,9 @@ impl ControlMetrics {
 
         let totals = families.iter().filter(|family| TOTALS.contains(&family.name()));
         families.extend(totals.map(as_counters).collect::<Vec<_>>());
+        if is_summed {
+            families.iter_mut().for_each(support_metrics::summed::sum_cores);
+        }
         TextEncoder::new().encode_to_string(&families)
     }
 }
@@ -235,9 +238,9 @@ mod tests {
     fn a_family_that_cannot_be_written_is_an_error_and_not_an_empty_page() {
         let registry = Registry::new();
         let metrics = ControlMetrics::new(&registry, "test").unwrap();
-        assert!(metrics.text(Vec::new()).unwrap().contains("drystone_raft_term 0"));
+        assert!(metrics.text(Vec::new(), false).unwrap().contains("drystone_raft_term 0"));
         registry.register(Box::new(Nameless(Gauge::new("x", "y").unwrap()))).unwrap();
-        assert!(metrics.text(Vec::new()).is_err());
+        assert!(metrics.text(Vec::new(), false).is_err());
     }
 
     #[test]
@@ -245,7 +248,7 @@ mod tests {
         let metrics = ControlMetrics::new(&Registry::new(), "test").unwrap();
         metrics.closed.with_label_values(&["slow"]).set(3);
         metrics.director_records.set(7);
-        let text = metrics.text(Vec::new()).unwrap();
+        let text = metrics.text(Vec::new(), false).unwrap();
         for (name, sample) in TOTALS.into_iter().zip(["{reason=\"slow\"} 3", " 7", " 0"]) {
             assert!(text.contains(&format!("# TYPE {name} gauge\n{name}{sample}\n")), "{text}");
             assert!(text.contains(&format!("# TYPE {name}_total counter\n{name}_total{sample}\n")), "{text}");

@@ -64,6 +64,13 @@ impl Mirror {
             .map(|(_, item)| item)
     }
 
+    /// The keys from one on, and before another if that is given.
+    pub fn between(&self, from: String, to: Option<String>) -> impl Iterator<Item = &Rc<KeyValue>> {
+        self.items
+            .range((Bound::Included(from), to.map_or(Bound::Unbounded, Bound::Excluded)))
+            .map(|(_, item)| item)
+    }
+
     /// Applies some of the changes of the next revision. Until `finish` the mirror is between two
     /// revisions and not ready.
     pub fn apply(&mut self, changes: &[Change]) {

@@ -8,6 +8,7 @@ use crate::metrics::ControlMetrics;
 use crate::units::{MS_PER_S, NS_PER_S};
 use crate::{nvme_metrics, problem_metrics};
 use reactor::{ConnId, Env, Mono, WallMs};
+use std::collections::BTreeMap;
 use support_metrics::http::Page;
 use wire::pages::{HEALTHY, UNREGISTERED};
 
@@ -15,11 +16,20 @@ const TEXT: &str = "text/plain; charset=utf-8";
 /// How long a scrape waits for a new list of problems before it gets the last one, in milliseconds.
 const SCRAPE_WAIT_MS: u64 = 2_000;
 
+/// A request that waits for the metrics.
+pub(crate) struct Scrape {
+    deadline: Mono,
+    is_summed: bool,
+}
+
 impl ControlCore {
     pub(crate) fn on_bytes(&mut self, env: &mut dyn Env, conn: ConnId, bytes: &[u8]) {
         match self.http.bytes(env, conn, bytes) {
-            Some(Page::Metrics) => {
-                self.scrapes.entry(conn).or_insert(env.now().plus_ms(SCRAPE_WAIT_MS));
+            Some(page @ (Page::Metrics | Page::SummedMetrics)) => {
+                let deadline = env.now().plus_ms(SCRAPE_WAIT_MS);
+                self.scrapes
+                    .entry(conn)
+                    .or_insert(Scrape { deadline, is_summed: page == Page::SummedMetrics });
                 self.drive_scrapes(env);
             }
             Some(Page::Links) => match self.config.links.as_ref().map(LinksPage::text) {
@@ -59,37 +69,43 @@ impl ControlCore {
         });
 
         self.scrapes.retain(|conn, _| self.http.has(*conn));
-        if self.scrapes.values().all(|deadline| self.health.is_busy() && now < *deadline) {
+        if self.scrapes.values().all(|scrape| self.health.is_busy() && now < scrape.deadline) {
             return;
         }
 
-        let (code, text) = match self.metrics_text(now, wall) {
+        let mut pages = BTreeMap::new();
+        for (conn, Scrape { is_summed, .. }) in std::mem::take(&mut self.scrapes) {
+            let (code, text) =
+                pages.entry(is_summed).or_insert_with(|| self.metrics_page(now, wall, is_summed));
+            self.http.answer(env, conn, *code, "text/plain; version=0.0.4; charset=utf-8", text);
+        }
+        self.lag_ns = 0;
+    }
+
+    /// The status code and the text.
+    fn metrics_page(&self, now: Mono, wall: WallMs, is_summed: bool) -> (u16, String) {
+        match self.metrics_text(now, wall, is_summed) {
             Ok(text) => (200, text),
             Err(error) => {
                 tracing::error!(%error, "metrics cannot be written as text");
                 (500, format!("metrics cannot be written: {error}\n"))
             }
-        };
-
-        for conn in std::mem::take(&mut self.scrapes).into_keys() {
-            self.http.answer(env, conn, code, "text/plain; version=0.0.4; charset=utf-8", &text);
         }
     }
 
-    fn metrics_text(&mut self, now: Mono, wall: WallMs) -> Result<String, prometheus::Error> {
+    fn metrics_text(&self, now: Mono, wall: WallMs, is_summed: bool) -> Result<String, prometheus::Error> {
         let Some(metrics) = &self.metrics else {
             return Err(prometheus::Error::Msg("the control core's metrics were not registered".into()));
         };
         self.set_consensus_gauges(metrics);
         self.set_node_gauges(metrics, now, wall);
         self.set_cluster_gauges(metrics);
-        self.lag_ns = 0;
 
         let mut families = nvme_metrics::families(&self.config.disks, &self.stats);
         if let Some(assessment) = self.health.latest() {
             families.extend(problem_metrics::families(assessment, self.director.is_leading()));
         }
-        metrics.text(families)
+        metrics.text(families, is_summed)
     }
 
     fn set_consensus_gauges(&self, metrics: &ControlMetrics) {

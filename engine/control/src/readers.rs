@@ -54,7 +54,7 @@ impl SnapshotReaders {
         });
         self.last_read.extend(map.seen.values().flat_map(|seen| &seen.read).map(|id| (*id, now)));
 
-        for (id, snapshot) in map.snapshots.iter().filter(|(_, snapshot)| is_temporary(snapshot)) {
+        for (id, snapshot) in map.temporary().iter().filter_map(|id| map.snapshots.get_key_value(id)) {
             let at = self.last_read.entry(*id).or_insert(now);
             // Its command cannot open it before all nodes know of it.
             if mirror.revision_of(&snapshot.key()) > settled {

@@ -16,6 +16,7 @@ use crate::expiry::AuditMode;
 use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
 use crate::readers::SnapshotReaders;
+use crate::schedules::ScheduleQueue;
 use crate::txn::votes::{self, Roster};
 use crate::txn::{disks, nodes};
 use crate::units::NS_PER_S;
@@ -30,6 +31,8 @@ use wire::{NodeId, Status};
 
 /// Pause between two polls, in milliseconds.
 const POLL_MS: u64 = 500;
+/// The same while many steps succeed, as at midnight.
+const BUSY_POLL_MS: u64 = 50;
 /// How long a new leader waits before it takes anybody for dead, unless `out_after` is shorter: without a leader nobody could
 /// register. Also how long a change of the voters waits for a new one that is down.
 const TIMEOUT_S: u64 = 30;
@@ -57,6 +60,9 @@ pub struct Reconciler {
     leads_since: Option<Mono>,
     clock: Clock,
     readers: SnapshotReaders,
+    pub(crate) schedules: ScheduleQueue,
+    /// When the last pass began, and how many of its steps have succeeded.
+    last_pass: (Mono, usize),
     /// What each step of the last pass ends, for the log.
     expiries: Vec<Option<String>>,
     /// `Skip` for one pass after a step has found the store full.
@@ -93,9 +99,11 @@ impl Reconciler {
         self.clock.follow(mirror, now);
         if self.leads_since.is_none() {
             self.readers = SnapshotReaders::default();
+            self.schedules = ScheduleQueue::default();
             return Vec::new();
         }
         self.readers.update(view, mirror, now);
+        self.last_pass = (now, 0);
 
         let mut steps = self.timed_steps(view, mirror, now, wall);
         if let Some(keep) = self.log_entries {
@@ -118,7 +126,14 @@ impl Reconciler {
         let Some(time) = self.clock.read(view, mirror, now, wall.0, self.planted) else { return Vec::new() };
         let mut steps = Vec::new();
         if self.clock.is_own() {
-            steps.extend(retention::plan(view, mirror, &self.readers, time, self.planted));
+            steps.extend(retention::plan(
+                view,
+                mirror,
+                &self.readers,
+                &mut self.schedules,
+                time,
+                self.planted,
+            ));
             steps.extend(expiry::plan(view, mirror, time, std::mem::take(&mut self.audit)));
         }
         let stored = self.clock.store(time, now, !steps.is_empty()).map(CleanupTxn::from);
@@ -130,6 +145,12 @@ impl Reconciler {
         self.on_reply();
         if matches!(reply, MetaReply::Failed { status } if Status::from_u8(*status) == Status::NoSpace) {
             self.audit = AuditMode::Skip;
+        }
+
+        let (began, succeeded) = &mut self.last_pass;
+        *succeeded += usize::from(matches!(reply, MetaReply::Applied { .. }));
+        if *succeeded >= retention::REQUESTS_MAX / 2 {
+            self.retry.schedule(began.plus_ms(BUSY_POLL_MS));
         }
 
         match (self.expiries.get_mut(step).or_bug().and_then(Option::take), reply) {

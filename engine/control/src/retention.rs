@@ -8,6 +8,7 @@ use crate::planted::{Bug, Planted};
 use crate::readers::SnapshotReaders;
 use crate::reconciler::CleanupTxn;
 use crate::records::put;
+use crate::schedules::ScheduleQueue;
 use crate::txn::Keys;
 use crate::txn::snapshots::{self, NewSnapshot};
 use crate::view::View;
@@ -20,7 +21,9 @@ use wire::control::{MetaRequest, Write};
 use wire::{ImageId, Layer};
 
 /// Transactions of each kind in one pass.
-const REQUESTS_MAX: usize = 32;
+pub(crate) const REQUESTS_MAX: usize = 32;
+/// Images whose schedules one pass looks at: a few milliseconds.
+const LOOKS_MAX: usize = 1_024;
 /// Snapshots deleted in one transaction.
 const DELETED_MAX: usize = 400;
 /// A snapshot is recent for a period and a quarter: this many milliseconds for each second of its period.
@@ -31,10 +34,11 @@ pub(crate) fn plan(
     view: &View,
     mirror: &Mirror,
     readers: &SnapshotReaders,
+    queue: &mut ScheduleQueue,
     time: ClusterTime,
     planted: Planted,
 ) -> Vec<CleanupTxn> {
-    let mut requests = plan_schedules(view, mirror, readers, time);
+    let mut requests = plan_schedules(view, mirror, readers, queue, time);
     requests.extend(readers.abandoned(view, mirror).into_iter().map(CleanupTxn::from));
     requests.extend(plan_collection(view, mirror, planted));
     requests
@@ -44,19 +48,34 @@ fn plan_schedules(
     view: &View,
     mirror: &Mirror,
     readers: &SnapshotReaders,
+    queue: &mut ScheduleQueue,
     time: ClusterTime,
 ) -> Vec<CleanupTxn> {
+    queue.follow_clock(view, time);
+
     let mut requests = Vec::new();
     let mut by_owners: BTreeMap<_, u64> = BTreeMap::new();
-    for options in view.layers().options.values() {
+    for _ in 0..LOOKS_MAX {
+        let Some(image) = queue.pop_due(time) else { break };
+        let Some(options) = view.layers().options.get(&image) else { continue };
+
         // One tenant's many schedules must not take every turn.
-        let owners = mirror.accounts.owners(options.image);
+        let owners = mirror.accounts.owners(image);
         let own = by_owners.entry(owners).or_default();
         let has_turn =
             owners.is_empty() || share::admits(REQUESTS_MAX as u64, requests.len() as u64 + 1, *own + 1);
-        if has_turn && let Some(request) = next_scheduled_step(view, mirror, readers, options, time, *own) {
-            requests.push(request);
-            *own += 1;
+        if !has_turn {
+            queue.defer(image, time, 0);
+            continue;
+        }
+
+        match next_scheduled_step(view, mirror, readers, options, time, *own) {
+            NextStep::After(wait_ms) => queue.defer(image, time, wait_ms),
+            NextStep::Now(request) => {
+                queue.defer(image, time, 0);
+                requests.push(request);
+                *own += 1;
+            }
         }
 
         if requests.len() == REQUESTS_MAX {
@@ -70,17 +89,17 @@ fn plan_schedules(
 fn plan_collection(view: &View, mirror: &Mirror, planted: Planted) -> Vec<CleanupTxn> {
     // A damaged record may be that of a clone, whose parent is then unknown.
     let map = view.layers();
-    if map.images.values().any(Option::is_none) {
+    if map.has_damaged_record() {
         return Vec::new();
     }
 
-    let parents = map.all().filter_map(|layers| layers.parent);
-    let mut parents: BTreeSet<_> = parents.map(|parent| (parent.image, parent.layer)).collect();
-    if planted.has(Bug::ParentCollected) {
-        parents.clear();
-    }
+    let is_parent = |image, layer| map.has_clones(image, layer) && !planted.has(Bug::ParentCollected);
+    let unneeded = map.hidden().iter().filter(|(image, layer)| !is_parent(*image, *layer));
+    let removed = view.irregular_images().iter().filter(|image| view.is_gone(**image));
+    let candidates: BTreeSet<&ImageId> = unneeded.map(|(image, _)| image).chain(removed).collect();
 
-    let requests = map.all().filter_map(|layers| collect(view, mirror, layers, &parents));
+    let records = candidates.into_iter().filter_map(|image| map.of(*image));
+    let requests = records.filter_map(|layers| collect(view, mirror, layers, is_parent));
     requests.take(REQUESTS_MAX).map(CleanupTxn::from).collect()
 }
 
@@ -89,14 +108,13 @@ fn collect(
     view: &View,
     mirror: &Mirror,
     record: &Layers,
-    parents: &BTreeSet<(ImageId, Layer)>,
+    is_parent: impl Fn(ImageId, Layer) -> bool,
 ) -> Option<MetaRequest> {
     let image = record.image;
     let all = view.layers().snapshots_of(record.image);
     let is_gone = view.is_gone(image);
-    let is_unneeded = |snapshot: &&Snapshot| {
-        (is_gone || snapshot.hidden) && !parents.contains(&(image, snapshot.lineage.layer))
-    };
+    let is_unneeded =
+        |snapshot: &&Snapshot| (is_gone || snapshot.hidden) && !is_parent(image, snapshot.lineage.layer);
     let unneeded: Vec<&Snapshot> = all.clone().filter(is_unneeded).take(DELETED_MAX).collect();
     if unneeded.is_empty() && (!is_gone || all.clone().next().is_some()) {
         return None;
@@ -124,6 +142,19 @@ fn collect(
     Some(MetaRequest::Txn { compares: vec![mirror.unchanged(&key)], writes })
 }
 
+/// What an image's options ask for.
+enum NextStep {
+    Now(CleanupTxn),
+    /// Nothing for this many milliseconds, unless the image's records change. With 0 it waits for something else.
+    After(u64),
+}
+
+impl From<Option<CleanupTxn>> for NextStep {
+    fn from(request: Option<CleanupTxn>) -> Self {
+        request.map_or(Self::After(0), Self::Now)
+    }
+}
+
 /// The next step that an image's options ask for. Its owners have `pending` other steps in this pass.
 fn next_scheduled_step(
     view: &View,
@@ -132,48 +163,77 @@ fn next_scheduled_step(
     options: &ImageOptions,
     time: ClusterTime,
     pending: u64,
-) -> Option<CleanupTxn> {
+) -> NextStep {
     let image = options.image;
     if view.is_gone(image) {
         let writes = vec![Write::Delete { key: key_of(layers::OPTIONS, image) }];
-        return Some(MetaRequest::Txn { compares: Vec::new(), writes }.into());
-    }
-    if options.trashed.is_some() {
-        return None;
+        return NextStep::Now(MetaRequest::Txn { compares: Vec::new(), writes }.into());
     }
 
+    let mut wait_ms = u64::MAX;
     // The longest period first: a short one may have something to do in every pass.
-    options.schedule.iter().rev().find_map(|(&seconds, &keep)| {
-        let period = Period { seconds, at_s: options.at_s.unwrap_or(0) };
-        let own = view
-            .layers()
-            .snapshots_of(image)
-            .rev()
-            .filter(|snapshot| snapshot.period_s == Some(seconds) && !snapshot.hidden);
-        // A date that jumps makes further snapshots. They must not push out those whose periods have not really passed.
-        let has_served = |snapshot: &&Snapshot| {
-            age_ms(snapshot, time)
-                >= period.begin_after_ms(snapshot.created_ms, keep).saturating_sub(snapshot.created_ms)
-        };
+    for (&seconds, &keep) in options.schedule.iter().rev().filter(|_| options.trashed.is_none()) {
+        let rule = Rule { image, period: Period { seconds, at_s: options.at_s.unwrap_or(0) }, keep };
+        let steps: [&dyn Fn() -> NextStep; 2] =
+            [&|| rule.prune(view, mirror, readers, time), &|| rule.add(view, mirror, time, pending)];
 
-        let surplus =
-            own.clone().filter(|snapshot| !snapshot.protected).skip(keep as usize).filter(has_served);
-        if let Some(surplus) = surplus.filter(|snapshot| !readers.may_be_read(mirror, snapshot)).last() {
-            return remove(mirror, surplus, keep);
+        for step in steps {
+            match step() {
+                NextStep::Now(request) => return NextStep::Now(request),
+                NextStep::After(ms) => wait_ms = wait_ms.min(ms),
+            }
         }
+    }
+    NextStep::After(wait_ms)
+}
 
+/// One period of an image's schedule.
+struct Rule {
+    image: ImageId,
+    period: Period,
+    keep: u32,
+}
+
+impl Rule {
+    /// The snapshots that it has taken, the newest first.
+    fn snapshots<'a>(&self, view: &'a View) -> impl Iterator<Item = &'a Snapshot> {
+        let all = view.layers().snapshots_of(self.image).rev();
+        all.filter(|snapshot| snapshot.period_s == Some(self.period.seconds) && !snapshot.hidden)
+    }
+
+    /// Removes the oldest surplus snapshot that has served its time and is not read.
+    fn prune(&self, view: &View, mirror: &Mirror, readers: &SnapshotReaders, time: ClusterTime) -> NextStep {
+        let mut oldest = None;
+        let mut wait_ms = u64::MAX;
+        for surplus in self.snapshots(view).filter(|snapshot| !snapshot.protected).skip(self.keep as usize) {
+            // A date that jumps makes further snapshots. They must not push out those whose periods have not really passed.
+            let end_ms = self.period.begin_after_ms(surplus.created_ms, self.keep);
+            let left_ms = end_ms.saturating_sub(surplus.created_ms).saturating_sub(age_ms(surplus, time));
+
+            wait_ms = wait_ms.min(left_ms);
+            if left_ms == 0 && !readers.may_be_read(mirror, surplus) {
+                oldest = Some(surplus);
+            }
+        }
+        oldest.map_or(NextStep::After(wait_ms), |surplus| remove(mirror, surplus, self.keep).into())
+    }
+
+    /// Takes the snapshot of the present period.
+    fn add(&self, view: &View, mirror: &Mirror, time: ClusterTime, pending: u64) -> NextStep {
         // A snapshot that is much older than a period was taken while the date was ahead, and does not stand for this period.
-        let begin_ms = period.begin_ms(time.date_ms);
-        let mut recent =
-            own.take_while(|snapshot| age_ms(snapshot, time) <= seconds.saturating_mul(RECENT_MS_PER_S));
-        if recent.any(|snapshot| period.begin_ms(snapshot.created_ms) == begin_ms) {
-            return None;
+        let recent_ms = self.period.seconds.saturating_mul(RECENT_MS_PER_S);
+        let begin_ms = self.period.begin_ms(time.date_ms);
+        let mut recent = self.snapshots(view).take_while(|snapshot| age_ms(snapshot, time) <= recent_ms);
+
+        if let Some(taken) = recent.find(|snapshot| self.period.begin_ms(snapshot.created_ms) == begin_ms) {
+            let next_period_ms = self.period.begin_after_ms(time.date_ms, 1).saturating_sub(time.date_ms);
+            return NextStep::After(next_period_ms.min(recent_ms - age_ms(taken, time)));
         }
-        if !mirror.accounts.admits_scheduled_snapshot(view, image, pending) {
-            return None;
+        if !mirror.accounts.admits_scheduled_snapshot(view, self.image, pending) {
+            return NextStep::After(0);
         }
-        take(view, mirror, image, period, time)
-    })
+        take(view, mirror, self.image, self.period, time).into()
+    }
 }
 
 /// The running time since a snapshot was taken.
@@ -206,7 +266,14 @@ fn take(
     }
 
     let new = NewSnapshot { image, name, period_s: Some(period.seconds) };
-    let keys = Keys::of(mirror, &snapshots::reads_create(std::slice::from_ref(&new)));
+    // The view knows what the nodes support, which spares parsing all their records for each image.
+    if !view.supports(placement::Feature::Snapshots) {
+        return None;
+    }
+    let mut reads = snapshots::reads_create(std::slice::from_ref(&new));
+    reads.retain(|prefix| prefix != key::NODES);
+
+    let keys = Keys::of(mirror, &reads);
     let mark = |snapshot: &mut Snapshot| snapshot.running_ms = Some(time.running_ms);
     let (_, request) = snapshots::create_marked(&keys, &new, time.date_ms, mark).ok()?;
 

@@ -11,8 +11,10 @@
 mod key_uses;
 mod rates;
 mod requests;
+mod selections;
 mod shares;
 mod stall_reports;
+mod subscriptions;
 mod users;
 mod visibility;
 pub use requests::RequestContext;
@@ -36,11 +38,10 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use users::ImageUses;
-use visibility::{SentKeys, Visibility};
+use visibility::SentKeys;
 use wire::access::Keyring;
-use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
+use wire::control::{ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::frame::CONTROL_PAYLOAD_BYTES_MAX;
-use wire::subscription::{is_covered, key_and_item};
 use wire::{GroupId, NodeId, Revision, Status};
 
 /// How often the keys of open connections count as used, in milliseconds.
@@ -72,23 +73,6 @@ pub enum PeerRequest {
 enum Outgoing {
     Frame(Box<Frame>),
     Snapshot { revision: Revision, items: VecDeque<Rc<KeyValue>> },
-}
-
-/// The changes of one revision that a subscriber sees.
-#[derive(Clone)]
-enum EncodedChanges {
-    Empty,
-    Frame(Frame),
-    TooLarge,
-}
-
-impl EncodedChanges {
-    fn new(revision: Revision, changes: Vec<Change>) -> Self {
-        if changes.is_empty() {
-            return Self::Empty;
-        }
-        frames::control(&ControlMsg::Changes { revision, changes }).map_or(Self::TooLarge, Self::Frame)
-    }
 }
 
 struct Session {
@@ -140,6 +124,7 @@ pub struct Server {
     gate: Gate,
     pub(crate) key_uses: KeyUses,
     key_uses_at: Mono,
+    pub(crate) wanted: crate::wanted::WantedLeaders,
     readers: LoadReaders,
     stall_reports: BTreeMap<ConnId, stall_reports::AcceptedReport>,
     pub(crate) leases: shares::KeyLeases,
@@ -399,111 +384,6 @@ impl Server {
                 self.abort_for_violation(env, conn, &"a message that only servers send");
                 None
             }
-        }
-    }
-
-    fn subscribe(
-        &mut self,
-        env: &mut dyn Env,
-        mirror: &Mirror,
-        view: &View,
-        conn: ConnId,
-        prefixes: Vec<String>,
-    ) {
-        if !self.admits_subscription(conn) {
-            return self.abort_for_violation(env, conn, &"its key watches too much");
-        }
-
-        let Some(session) = self.sessions.get_mut(&conn).or_bug() else { return };
-        let too_long = prefixes.iter().any(|prefix| prefix.len() > PREFIX_BYTES_MAX);
-        if prefixes.len() > PREFIXES_MAX || too_long || session.snapshots >= SNAPSHOTS_MAX {
-            self.abort_for_violation(env, conn, &"subscription beyond its bounds");
-            return;
-        }
-        session.uses.on_subscribe(&prefixes, env.wall());
-        session.prefixes = Rc::new(prefixes);
-        session.subscribed = true;
-        session.awaits_snapshot = true;
-        if mirror.is_ready() {
-            self.queue_snapshot(mirror, view, conn);
-        }
-    }
-
-    fn queue_snapshot(&mut self, mirror: &Mirror, view: &View, conn: ConnId) {
-        let Some(session) = self.sessions.get_mut(&conn).or_bug() else { return };
-        // A client that could not follow a split gets its snapshot after the pause.
-        if view.splits.all().any(|(pool, ..)| view.splits.is_pausing(pool) && session.cannot_follow(pool)) {
-            return;
-        }
-
-        // One pass in key order, so that overlapping prefixes give each key once.
-        let prefixes = session.prefixes.clone();
-        let mut items: BTreeMap<&str, Rc<KeyValue>> = BTreeMap::new();
-        for prefix in prefixes.iter() {
-            items.extend(mirror.range(prefix).map(|item| (item.key.as_str(), item.clone())));
-        }
-        items.retain(|key, _| visibility::sees(&session.accepted, view, key));
-        if session.accepted.caller().is_restricted() {
-            session.shown = SentKeys::default();
-
-            for key in items.keys() {
-                session.shown.add(key);
-            }
-        }
-
-        let items = items.into_values().collect();
-        session.snapshots += 1;
-        session.awaits_snapshot = false;
-        session.outbox.push_back(Outgoing::Snapshot { revision: mirror.revision(), items });
-        self.pending.insert(conn);
-    }
-
-    /// Serves the subscriptions that have waited for the mirror, which must be ready.
-    pub fn queue_awaited_snapshots(&mut self, mirror: &Mirror, view: &View) {
-        let awaits = |session: &Session| session.subscribed && session.awaits_snapshot;
-        let waiting: Vec<ConnId> =
-            self.sessions.iter().filter(|(_, session)| awaits(session)).map(|(conn, _)| *conn).collect();
-        for conn in waiting {
-            self.queue_snapshot(mirror, view, conn);
-        }
-    }
-
-    /// Queues a revision's changes for the subscribers. Those that see the same share one encoded message.
-    pub fn send_changes(&mut self, env: &mut dyn Env, view: &View, revision: Revision, changes: &[Change]) {
-        let encode = |changes| EncodedChanges::new(revision, changes);
-        let mut encoded = BTreeMap::new();
-        let mut too_large = Vec::new();
-        for (conn, session) in
-            self.sessions.iter_mut().filter(|(_, session)| session.subscribed && !session.awaits_snapshot)
-        {
-            let Session { prefixes, accepted, shown, .. } = session;
-            let watched = changes.iter().filter(|change| is_covered(key_and_item(change).0, prefixes));
-            let frame = match Visibility::of(accepted, view) {
-                Some(visibility) => {
-                    let seen = watched.filter(|change| visibility.sees(key_and_item(change).0)).cloned();
-                    encoded
-                        .entry((prefixes.clone(), visibility))
-                        .or_insert_with(|| encode(seen.collect()))
-                        .clone()
-                }
-                None => {
-                    encode(watched.filter_map(|change| shown.filter_change(accepted, view, change)).collect())
-                }
-            };
-
-            match frame {
-                EncodedChanges::Frame(frame) => {
-                    session.push(frame);
-                    self.pending.insert(*conn);
-                }
-                EncodedChanges::TooLarge => too_large.push(*conn),
-                EncodedChanges::Empty => {}
-            }
-        }
-
-        // A huge prefix was deleted: whoever watches it starts over with a snapshot, which comes in parts.
-        for conn in too_large {
-            self.abort(env, conn);
         }
     }
 

@@ -8,6 +8,7 @@ use crate::recovery::RecoveryMeter;
 use crate::units::NS_PER_MS;
 use engine::msg::PgReport;
 use meta::restored::record_json;
+use placement::restored::CopyGaps;
 use placement::{
     DiskFailure, FailureReason, LimitMet, NodeStats, NvmeHealth, PgStat, Settings, SliceCondition, SliceStat,
     key,
@@ -22,6 +23,13 @@ use wire::{DiskUuid, NodeId, PgId, PoolId, SessionId, SliceId};
 const FIRST_PART: u32 = 0;
 /// Large values are written less often: this many bytes add a millisecond to the pause.
 const BYTES_PER_PAUSE_MS: u64 = 1024;
+/// Every node receives what all write. So in a cluster with more nodes than this, they share a rate that does not grow with it.
+const UNPACED_NODES: u64 = 4;
+/// That rate for reports in which a state has changed, and for those with only other counts, in bytes a millisecond.
+const STATE_BYTES_PER_MS: u64 = 256;
+const COUNT_BYTES_PER_MS: u64 = 32;
+/// The longest pause for it. A node's clock has to be reported once a minute.
+const PACED_MS_MAX: u64 = 20_000;
 
 /// What the control core thinks of a whole disk (`suspects`).
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -62,6 +70,11 @@ pub struct Stats {
     written: BTreeSet<u32>,
     in_flight: Option<u32>,
     next: Mono,
+    /// When a report is due in which only counts have changed.
+    next_counts: Mono,
+    /// More than counts have changed in the dirty parts.
+    has_news: bool,
+    copy_gaps: Option<CopyGaps>,
     /// When the wall clock was reported last, and what it showed.
     reported: Option<(Mono, WallMs)>,
 }
@@ -71,7 +84,13 @@ impl Stats {
         (self.pgs.range(..pg).count() / STATS_PGS_PER_KEY) as u32
     }
 
+    fn mark_news(&mut self, part: u32) {
+        self.dirty.insert(part);
+        self.has_news = true;
+    }
+
     fn mark_all_dirty(&mut self) {
+        self.has_news = true;
         let parts = self.pgs.len().div_ceil(STATS_PGS_PER_KEY).max(1) as u32;
         self.dirty.extend((0..parts).chain(self.written.iter().copied()));
     }
@@ -83,6 +102,8 @@ impl Stats {
         if self.pgs.get(&pg) == Some(&stat) {
             return;
         }
+        self.has_news |=
+            self.pgs.get(&pg).is_some_and(|before| before.state != stat.state || before.epoch != epoch);
         if let Some(before) = self.pgs.insert(pg, stat) {
             if before.epoch == epoch {
                 self.recovery.add(before.missing.saturating_sub(missing));
@@ -157,6 +178,7 @@ impl Stats {
             stat.code = Some(why.code);
         }
         if self.slices.get(&slice) != Some(&stat) {
+            self.has_news |= self.slices.get(&slice).is_none_or(|before| before.state != stat.state);
             self.slices.insert(slice, stat);
             self.dirty.insert(FIRST_PART);
         }
@@ -170,6 +192,13 @@ impl Stats {
         });
         if self.limit_met != limit_met {
             self.limit_met = limit_met;
+            self.mark_news(FIRST_PART);
+        }
+    }
+
+    /// What the last copy of the metadata on this node's disks lacks.
+    pub(crate) fn set_copy_gaps(&mut self, gaps: Option<CopyGaps>) {
+        if std::mem::replace(&mut self.copy_gaps, gaps) != gaps {
             self.dirty.insert(FIRST_PART);
         }
     }
@@ -189,7 +218,7 @@ impl Stats {
     pub fn forget_slice(&mut self, slice: SliceId) {
         self.assessments.remove(&slice);
         if self.slices.remove(&slice).is_some() {
-            self.dirty.insert(FIRST_PART);
+            self.mark_news(FIRST_PART);
         }
     }
 
@@ -235,19 +264,30 @@ impl Stats {
         self.mark_all_dirty();
     }
 
-    /// The write that is due.
-    pub fn plan(&mut self, node: NodeId, session: SessionId, now: Mono, wall: WallMs) -> Option<MetaRequest> {
+    /// The write that is due, in a cluster of this many nodes.
+    pub fn plan(
+        &mut self,
+        node: NodeId,
+        session: SessionId,
+        nodes: usize,
+        now: Mono,
+        wall: WallMs,
+    ) -> Option<MetaRequest> {
         if now < self.next || self.in_flight.is_some() {
             return None;
         }
         if !self.is_clock_current(now, wall) {
-            self.dirty.insert(FIRST_PART);
+            self.mark_news(FIRST_PART);
+        }
+        if !self.has_news && now < self.next_counts {
+            return None;
         }
 
         let part = self.dirty.pop_first()?;
         let stats = self.record(part, wall);
         let value = record_json(&stats);
-        self.next = now.plus_ms(STATS_INTERVAL_MS + value.len() as u64 / BYTES_PER_PAUSE_MS);
+        self.pause(value.len() as u64, nodes as u64, now);
+        self.has_news &= !self.dirty.is_empty();
         self.in_flight = Some(part);
         self.written.insert(part);
 
@@ -261,6 +301,14 @@ impl Stats {
             Write::Put { key: key::stats_part(node, part), value, lease }
         };
         Some(MetaRequest::Txn { compares: vec![while_live(node, session)], writes: vec![write] })
+    }
+
+    fn pause(&mut self, bytes: u64, nodes: u64, now: Mono) {
+        let paced_ms = |rate: u64| (bytes * nodes.saturating_sub(UNPACED_NODES) / rate).min(PACED_MS_MAX);
+        let least_ms = STATS_INTERVAL_MS + bytes / BYTES_PER_PAUSE_MS;
+
+        self.next = now.plus_ms(least_ms.max(paced_ms(STATE_BYTES_PER_MS)));
+        self.next_counts = now.plus_ms(paced_ms(COUNT_BYTES_PER_MS));
     }
 
     /// Whether the last report of the wall clock is recent, and the clock has not jumped since.
@@ -285,6 +333,7 @@ impl Stats {
             limit_met: self.limit_met,
             nvme: self.nvme.clone(),
             recovered_per_minute: self.recovered_per_minute,
+            copy_gaps: self.copy_gaps,
         }
     }
 
@@ -293,7 +342,7 @@ impl Stats {
         if let Some(part) = self.in_flight.take()
             && !matches!(reply, MetaReply::Applied { .. })
         {
-            self.dirty.insert(part);
+            self.mark_news(part);
         }
     }
 }
@@ -301,6 +350,31 @@ impl Stats {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn in_a_large_cluster_counts_wait_and_states_hardly_do() {
+        let writes_in_ten_seconds = |nodes: usize, changes_state: bool| {
+            let mut stats = Stats::default();
+            let wrote = |step: &u64| {
+                let state = if changes_state { step.to_string() } else { String::new() };
+                for slice in 0..100 {
+                    stats.update_slice(
+                        SliceId(slice),
+                        SliceStat { used_bytes: *step, state: state.clone(), ..SliceStat::default() },
+                    );
+                }
+                let request =
+                    stats.plan(NodeId(1), SessionId(1), nodes, Mono(0).plus_ms(step * 50), WallMs(0));
+                stats.on_reply(&MetaReply::Applied { revision: wire::Revision(1) });
+                request.is_some()
+            };
+            (0..200).filter(wrote).count()
+        };
+
+        assert_eq!(writes_in_ten_seconds(3, false), writes_in_ten_seconds(3, true));
+        assert!(50 * writes_in_ten_seconds(50, false) <= 12 * writes_in_ten_seconds(12, false) + 50);
+        assert!(writes_in_ten_seconds(50, true) >= 4 * writes_in_ten_seconds(50, false));
+    }
 
     #[test]
     fn a_full_slice_stays_so_until_it_is_a_percent_below() {

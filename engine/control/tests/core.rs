@@ -250,7 +250,7 @@ fn unknown_peers_are_turned_away_and_nothing_else_is_harmed() {
     closes(&mut rig, true, FrameKind::Write, &[0; 4096]);
     let raft = ControlMsg::Raft { bytes: vec![1, 2, 3] };
     closes(&mut rig, true, FrameKind::Control, &raft.encode());
-    let many = ControlMsg::Subscribe { prefixes: vec!["/".into(); 1000] };
+    let many = ControlMsg::Subscribe { prefixes: vec!["/".into(); wire::subscription::PREFIXES_MAX + 1] };
     closes(&mut rig, true, FrameKind::Control, &many.encode());
 
     let silent = {
@@ -312,6 +312,30 @@ fn a_large_snapshot_comes_in_parts_and_changes_follow_without_a_gap() {
     let all: Vec<String> = (0..25).map(|n| format!("/x/{n:03}")).collect();
     assert_eq!(seen, all);
     assert!(parts >= 4, "{parts} parts");
+}
+
+#[test]
+fn a_changed_subscription_brings_only_the_difference() {
+    let (mut rig, _) = cluster(&[1]);
+    let mut client = rig.client();
+    client.open(&mut rig, 1);
+    let writes =
+        ["/x/1", "/x/2", "/x/3"].map(|key| Write::Put { key: key.into(), value: "1".into(), lease: None });
+    client.ask(&mut rig, MetaRequest::Txn { compares: Vec::new(), writes: writes.to_vec() });
+
+    let mut last_snapshot_of = |prefixes: &[&str]| {
+        let prefixes = prefixes.iter().map(|prefix| (*prefix).to_owned()).collect();
+        client.tell(&mut rig, &ControlMsg::Subscribe { prefixes });
+        rig.run(50);
+        let Some(ControlMsg::Snapshot { items, .. }) = client.messages(&rig).pop() else { panic!() };
+        Vec::from_iter(items.into_iter().map(|item| format!("{}={}", item.key, item.value)))
+    };
+
+    let ask = wire::subscription::ASK_DIFFERENCE;
+    assert_eq!(last_snapshot_of(&["/x/1", "/x/2", ask]), ["/x/1=1", "/x/2=1"]);
+    assert_eq!(last_snapshot_of(&["/x/2", "/x/3", ask]), ["/ask/difference=", "/x/1=", "/x/3=1"]);
+    assert_eq!(last_snapshot_of(&["/x/", ask]), ["/ask/difference=", "/x/1=1"]);
+    assert_eq!(last_snapshot_of(&["/x/2"]), ["/x/2=1"]);
 }
 
 #[test]

@@ -30,10 +30,23 @@ pub(super) fn failing(view: &View) -> impl Iterator<Item = Problem> {
     })
 }
 
+/// The images that [`failing`] may name.
+pub(super) fn failing_images(view: &View) -> impl Iterator<Item = ImageId> {
+    let fails = |image: ImageId, to: &Destination| failures(view, image, to).0 >= FAILURES_MIN;
+    let sends = view.troubles().sends.iter();
+    sends.filter(move |(image, targets)| targets.iter().any(|to| fails(**image, to))).map(|(image, _)| *image)
+}
+
+/// The failed runs in a row, and whether the last of them was killed.
+fn failures(view: &View, image: ImageId, to: &Destination) -> (u32, bool) {
+    let has_turn =
+        || to.target.is_some_and(|target| view.troubles().turns.contains(&turn_key(image, target)));
+    let was_killed = to.started && !has_turn();
+    (to.failures.saturating_add(was_killed.into()), was_killed)
+}
+
 fn describe(view: &View, image: ImageId, to: &Destination) -> Option<String> {
-    let has_turn = to.target.is_some_and(|target| view.troubles().turns.contains(&turn_key(image, target)));
-    let was_killed = to.started && !has_turn;
-    let failures = to.failures.saturating_add(was_killed.into());
+    let (failures, was_killed) = failures(view, image, to);
     if failures < FAILURES_MIN {
         return None;
     }

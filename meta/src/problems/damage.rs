@@ -287,26 +287,20 @@ fn ranges_of(offsets: &[u64]) -> Vec<LostRange> {
 
 /// The names of the images that descend from these snapshots of an image.
 fn descendants(view: &View, image: ImageId, snapshots: &BTreeSet<Layer>) -> Vec<String> {
-    if snapshots.is_empty() {
-        return Vec::new();
-    }
+    let is_child = |clone: &ImageId| {
+        let parent = view.layers().of(*clone).and_then(|record| record.parent);
+        parent.is_some_and(|parent| parent.image == image && snapshots.contains(&parent.layer))
+    };
+    let inherits =
+        |clone: &ImageId| is_child(clone) || view.layers().ancestors(*clone).any(|it| is_child(&it));
 
-    // A parent is older than its clone, so one pass in order meets all generations.
-    let mut found = BTreeSet::new();
-    for record in view.layers().all() {
-        let Some(parent) = record.parent else { continue };
-        let is_child = parent.image == image && snapshots.contains(&parent.layer);
-        if is_child || found.contains(&parent.image) {
-            found.insert(record.image);
-        }
-    }
-
-    found.iter().filter_map(|clone| Some(view.image_records().get(clone)?.name.clone())).collect()
+    let clones = view.layers().descendants(image).into_iter().filter(inherits);
+    clones.filter_map(|clone| Some(view.image_records().get(&clone)?.name.clone())).collect()
 }
 
 /// The images that a restore could not bring back.
 pub(super) fn damaged(view: &View) -> impl Iterator<Item = Problem> {
-    view.image_records().values().filter_map(|image| {
+    view.irregular_records().filter_map(|image| {
         let damage = image.damaged?;
         let visible = view.layers().snapshots_of(image.id).filter(|snapshot| !snapshot.hidden);
         let snapshots: Vec<String> = visible.map(|snapshot| snapshot.name.clone()).collect();
@@ -337,7 +331,9 @@ pub(super) fn unavailable_parents(view: &View) -> Vec<Problem> {
     // Thousands of clones may have one parent, whose placement groups are computed once.
     let mut awaited: BTreeMap<(ImageId, u64), Vec<PgId>> = BTreeMap::new();
     let mut problems = Vec::new();
-    for clone in view.image_records().values().filter(|image| !image.removing) {
+    let clones = view.layers().all().filter(|record| record.parent.is_some());
+    for clone in clones.filter_map(|record| view.image_records().get(&record.image)).filter(|it| !it.removing)
+    {
         let ancestors = with_ancestors(view, clone.clone());
         let is_awaited = |pool| !clone.pools().contains(pool) && troubled.contains(&pool);
         for ancestor in ancestors.filter(|image| image.pools().iter().any(is_awaited)) {

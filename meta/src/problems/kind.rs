@@ -222,6 +222,8 @@ kinds! {
     KeyNearQuota = "key_near_quota", Note;
     /// A pool or key has used 90 % or more of its quota of images, snapshots, volumes or metadata.
     CountNearQuota = "count_near_quota", Note;
+    /// The copy of the metadata on the disks lacks snapshots or images, for which they have no room.
+    DiskCopyIncomplete = "disk_copy_incomplete", Note;
     /// One of several nodes keeps the metadata.
     SingleVoter = "single_voter", Note;
     /// A pool loses data with one disk or host, although the cluster has several.

@@ -3,6 +3,7 @@
 use super::{Facts, Problem, ProblemKind, Scope, Subject};
 use crate::names::node_name;
 use crate::outlook::vote_outlook;
+use crate::txn::forecast::NodeReports;
 use crate::txn::votes::{Roster, is_dismissed};
 use crate::txn::{counted, some_of};
 use crate::view::View;
@@ -18,14 +19,34 @@ pub fn no_quorum() -> Problem {
     Problem::new(ProblemKind::NoQuorum, Subject::metadata(), sentence, remedy)
 }
 
-pub(super) fn check(&Facts { view, roster, .. }: &Facts) -> Vec<Problem> {
+pub(super) fn check(&Facts { view, roster, reports, .. }: &Facts) -> Vec<Problem> {
     let mut problems = Vec::from_iter(full_metadata(view));
     problems.extend(missing_voters(view, roster).or_else(|| single_voter(view, roster)));
     problems.extend(roster.voters.iter().filter_map(|voter| unfit_voter(view, roster, *voter)));
     problems.extend(roster.joining.iter().map(|node| joining_voter(view, *node)));
     problems.extend(view.live().keys().filter_map(|node| rolled_back(view, *node)));
     problems.extend(forgotten_images(view));
+    problems.extend(incomplete_copy(reports));
     problems
+}
+
+/// All nodes pack nearly the same, so the worst stands for all.
+fn incomplete_copy(reports: &NodeReports) -> Option<Problem> {
+    let gaps = reports
+        .0
+        .values()
+        .filter_map(|report| report.copy_gaps)
+        .max_by_key(|gaps| (gaps.images, gaps.records))?;
+
+    let images = (gaps.images > 0).then(|| counted(gaps.images as usize, "image", "images"));
+    let records = (gaps.records > 0)
+        .then(|| counted(gaps.records as usize, "snapshot or schedule", "snapshots or schedules"));
+    let missing = Vec::from_iter(images.into_iter().chain(records)).join(" and ");
+
+    let sentence = format!("the copy of the metadata on the disks has no room for {missing}");
+    let remedy =
+        "run `drystone meta backup` regularly: if all voters are lost, only a file brings these back";
+    Some(Problem::new(ProblemKind::DiskCopyIncomplete, Subject::metadata(), sentence, remedy))
 }
 
 fn unfit_voter(view: &View, roster: &Roster, voter: NodeId) -> Option<Problem> {

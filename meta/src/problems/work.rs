@@ -29,7 +29,20 @@ fn due_jobs(view: &View) -> impl Iterator<Item = (&Image, Job)> {
         Job::Shrink => image.shrinking_from.is_some(),
         Job::Import => image.state() == ImageState::Importing || is_receiving(view, image.id),
     };
-    view.image_records().values().flat_map(|image| Job::ALL.map(|job| (image, job))).filter(is_due)
+    let candidates = view.irregular_images().union(&view.troubles().flattening);
+    let records = candidates.filter_map(|image| view.image_records().get(image));
+    records.flat_map(|image| Job::ALL.map(|job| (image, job))).filter(is_due)
+}
+
+/// The images that are damaged or half removed, those with jobs, and the sources of moves.
+pub(super) fn unfinished_images(view: &View) -> impl Iterator<Item = ImageId> {
+    let with_jobs = due_jobs(view).flat_map(|(image, _)| {
+        let staging = view.layers().options.get(&image.id).and_then(|options| options.staging);
+        staging.map(|staging| staging.source).into_iter().chain([image.id])
+    });
+
+    let is_broken = |image: &&Image| image.damaged.is_some() || image.state() == ImageState::Removing;
+    view.irregular_records().filter(is_broken).map(|image| image.id).chain(with_jobs)
 }
 
 fn is_receiving(view: &View, image: ImageId) -> bool {
@@ -157,7 +170,7 @@ pub(super) fn stalled(view: &View) -> Vec<Problem> {
     }
 
     // Only commands of older versions leave this state. The cluster does not finish it: they also drop the mark of an import.
-    for image in view.image_records().values().filter(|image| image.state() == ImageState::Removing) {
+    for image in view.irregular_records().filter(|image| image.state() == ImageState::Removing) {
         let what = "is half removed and still takes space";
         let advice = "repeat the command that removes it";
         problems.push(Problem::of_image(
@@ -240,40 +253,54 @@ fn obstacle(view: &View, image: &Image) -> Option<&'static str> {
     }
 }
 
-/// Schedules that have missed two snapshots. In the trash a schedule pauses.
+/// Schedules that have missed two snapshots.
 pub(super) fn overdue_schedules(view: &View, now_ms: u64) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    for options in view.layers().options.values().filter(|options| options.trashed.is_none()) {
-        let Some(image) = view.image_records().get(&options.image) else { continue };
-        let overdue =
-            options.schedule.keys().find_map(|period_s| describe_overdue(view, image, *period_s, now_ms));
-        if let Some(what) = overdue {
-            let advice = obstacle(view, image).unwrap_or("see whether `drystone snap create` can take one");
-            problems.push(Problem::of_image(
-                view,
-                ProblemKind::ScheduleOverdue,
-                image.id,
-                &what,
-                advice.to_owned(),
-            ));
-        }
-    }
-    problems
+    let problem = |(image, overdue): (&Image, Overdue)| {
+        let what = match overdue {
+            Overdue::Since(last_ms) => {
+                format!("is overdue for a scheduled snapshot: the last is of {}", date(last_ms))
+            }
+            Overdue::First => "is overdue for its first scheduled snapshot".to_owned(),
+        };
+        let advice = obstacle(view, image).unwrap_or("see whether `drystone snap create` can take one");
+        Problem::of_image(view, ProblemKind::ScheduleOverdue, image.id, &what, advice.to_owned())
+    };
+    all_overdue(view, now_ms).map(problem).collect()
+}
+
+/// The images that have such schedules.
+pub(super) fn overdue_images(view: &View, now_ms: u64) -> impl Iterator<Item = ImageId> {
+    all_overdue(view, now_ms).map(|(image, _)| image.id)
+}
+
+enum Overdue {
+    /// The last snapshot is of this date.
+    Since(u64),
+    First,
+}
+
+/// In the trash a schedule pauses.
+fn all_overdue(view: &View, now_ms: u64) -> impl Iterator<Item = (&Image, Overdue)> {
+    let active = view.layers().options.values().filter(|options| options.trashed.is_none());
+    active.filter_map(move |options| {
+        let mut periods = options.schedule.keys();
+        let overdue = periods.find_map(|period_s| overdue(view, options.image, *period_s, now_ms))?;
+        Some((view.image_records().get(&options.image)?, overdue))
+    })
 }
 
 /// `None` if the snapshots of this period are on time.
-fn describe_overdue(view: &View, image: &Image, period_s: u64, now_ms: u64) -> Option<String> {
+fn overdue(view: &View, image: ImageId, period_s: u64, now_ms: u64) -> Option<Overdue> {
     let allowed_ms = period_s.saturating_mul(2_000).saturating_add(SCHEDULE_SLACK_MS);
     let is_overdue = |since_ms: u64| now_ms.saturating_sub(since_ms) > allowed_ms;
 
-    match view.layers().snapshots_of(image.id).rfind(|snapshot| snapshot.period_s == Some(period_s)) {
-        Some(last) if is_overdue(last.created_ms) => {
-            Some(format!("is overdue for a scheduled snapshot: the last is of {}", date(last.created_ms)))
-        }
-        // Nothing says when a schedule was set. Its first snapshot comes at once, unless something is in the way.
-        None if obstacle(view, image).is_some() && is_overdue(image.created_ms) => {
-            Some("is overdue for its first scheduled snapshot".to_owned())
-        }
-        _ => None,
+    if let Some(last) =
+        view.layers().snapshots_of(image).rfind(|snapshot| snapshot.period_s == Some(period_s))
+    {
+        return is_overdue(last.created_ms).then_some(Overdue::Since(last.created_ms));
     }
+
+    // Nothing says when a schedule was set. Its first snapshot comes at once, unless something is in the way.
+    let image = view.image_records().get(&image)?;
+    (is_overdue(image.created_ms) && obstacle(view, image).is_some()).then_some(Overdue::First)
 }

@@ -6,6 +6,7 @@ use super::{
     AdminError, InitialState, Keys, TxnBuilder, image_of, layers_of, names_pools, new_image,
     reads_create_image, require_ready,
 };
+use crate::selection::ImageSet;
 use placement::layers::{self, ANCESTORS_MAX, Layers, Lineage, Parent, key_of};
 use placement::trouble::Job;
 use placement::{Image, key, restored};
@@ -31,7 +32,7 @@ pub struct NewClone {
     pub size_bytes: Option<u64>,
 }
 
-/// An image's parent, that one's parent, and so on. Needs all of `layers::LAYERS`.
+/// An image's parent, that one's parent, and so on. Needs their layers.
 pub fn ancestors(keys: &Keys, mut image: ImageId) -> Result<Vec<Parent>, AdminError> {
     let mut found = Vec::new();
     while let Some(parent) = layers_of(keys, image)?.and_then(|record| record.parent) {
@@ -47,7 +48,7 @@ pub fn ancestors(keys: &Keys, mut image: ImageId) -> Result<Vec<Parent>, AdminEr
 /// The prefixes that `create` reads.
 pub fn reads_create(new: &NewClone) -> Vec<String> {
     let parent = [
-        layers::LAYERS.to_owned(),
+        ImageSet::One(new.image).in_table(layers::LAYERS),
         restored::RESTORED.to_owned(),
         key::image(new.image),
         key_of(layers::OPTIONS, new.image),

@@ -234,23 +234,25 @@ impl Edit {
         }
     }
 
-    fn may_create_disk(&self) -> bool {
-        matches!(
-            self,
-            Self::Create { .. }
-                | Self::BeginImport { .. }
-                | Self::Clone { .. }
-                | Self::CreateClaimed { .. }
-                | Self::BeginMove { .. }
-        )
+    /// What the I/O limits follow from, if the edit may create a disk.
+    fn reads_of_limits(&self) -> Vec<String> {
+        match self {
+            Self::Create { name, .. }
+            | Self::BeginImport { name, .. }
+            | Self::Clone { new: NewClone { name, .. }, .. } => {
+                vec![crate::selection::owners_of(name)]
+            }
+            Self::CreateClaimed { .. } | Self::BeginMove { .. } => {
+                super::io_limits::READS.map(str::to_owned).to_vec()
+            }
+            _ => Vec::new(),
+        }
     }
 
     /// The prefixes that `plan` needs to know.
     pub fn reads(&self) -> Vec<String> {
         let mut reads = self.own_reads();
-        if self.may_create_disk() {
-            reads.extend(super::io_limits::READS.map(str::to_owned));
-        }
+        reads.extend(self.reads_of_limits());
         if self.names_pool().is_some() {
             reads.extend(names_pools::READS.map(str::to_owned));
         }

@@ -3,6 +3,7 @@
 use super::images::{change_options, options_of};
 use super::{AdminError, Keys, TxnBuilder, check_name, image_of, unconditional};
 use crate::note::Note;
+use crate::selection::ImageSet;
 use placement::files::{
     self, EXPORTS_MAX, Export, ExportPath, ExportedDirectory, FsOptions, Kind, Network, STORE_PORT,
     VOLUME_BYTES, is_volume,
@@ -189,7 +190,7 @@ pub enum Port {
 
 /// What it takes to give a store a port. The first key vouches for the others.
 pub fn reads_ports() -> Vec<String> {
-    [key::NEXT_ID, layers::OPTIONS].map(str::to_owned).to_vec()
+    vec![key::NEXT_ID.to_owned(), ImageSet::Volumes.in_table(layers::OPTIONS)]
 }
 
 /// The port that a store would get. Those of stores in the trash are free.

@@ -6,6 +6,7 @@
 
 use super::{AdminError, put};
 use crate::planted::{Bug, Planted};
+use crate::selection::{Sight, resolve, tables_of};
 use crate::view::View;
 use placement::{
     DiskRecord, Drain, Feature, Image, Live, Node, PG_STRIPE_OBJECTS, PgRecord, Pool, Settings, Unsupported,
@@ -52,7 +53,8 @@ pub fn reads_map() -> Vec<String> {
 
 /// The ranges to read for a list of prefixes.
 pub fn ranges(prefixes: &[String]) -> Vec<MetaRequest> {
-    prefixes.iter().map(|prefix| MetaRequest::Range { prefix: prefix.clone(), limit: u32::MAX }).collect()
+    let tables = prefixes.iter().flat_map(|prefix| tables_of(prefix));
+    tables.map(|prefix| MetaRequest::Range { prefix: prefix.to_owned(), limit: u32::MAX }).collect()
 }
 
 /// A node's own copy of all keys.
@@ -76,21 +78,33 @@ impl Keys {
     pub fn of(mirror: &impl Source, prefixes: &[String]) -> Self {
         let items = prefixes
             .iter()
+            .flat_map(|prefix| tables_of(prefix))
             .flat_map(|prefix| mirror.below(prefix))
             .map(|item| (item.key.clone(), item.clone()));
         Self { items: items.collect(), planted: Planted::default() }
+    }
+
+    /// Like [`Self::of`], with the view by which selections are narrowed.
+    pub fn selected(mirror: &impl Source, view: &View, prefixes: &[String]) -> Self {
+        let narrowed =
+            |prefix: &String| resolve(prefix, view, &Sight::OF_PLANS).unwrap_or(vec![prefix.clone()]);
+        Self::of(mirror, &Vec::from_iter(prefixes.iter().flat_map(narrowed)))
     }
 
     /// Adds the answer to a `Range`.
     pub fn add(&mut self, reply: MetaReply) -> Result<(), AdminError> {
         match reply {
             MetaReply::Range { items, .. } => {
-                self.items.extend(items.into_iter().map(|item| (item.key.clone(), item)));
+                self.extend(items);
                 Ok(())
             }
             MetaReply::Failed { status } => Err(AdminError::Store(Status::from_u8(status))),
             _ => Err(AdminError::Store(Status::Unknown)),
         }
+    }
+
+    pub fn extend(&mut self, items: Vec<KeyValue>) {
+        self.items.extend(items.into_iter().map(|item| (item.key.clone(), item)));
     }
 
     pub(super) fn contains(&self, key: &str) -> bool {

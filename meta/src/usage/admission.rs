@@ -4,7 +4,7 @@ use super::{Accounts, Resource, Usage, needs_leader};
 use crate::txn::edit::Purpose;
 use crate::txn::{AdminError, Source};
 use crate::view::View;
-use placement::files::LEADS_MAX;
+use placement::files::WARM_LEADERS;
 use placement::layers::{self, ImageOptions};
 use placement::quotas::Account;
 use placement::trouble::Job;
@@ -206,7 +206,7 @@ impl Accounts {
         }
 
         if quota.volumes.is_none() {
-            let capacity = (LEADS_MAX * view.files.services.len().max(1)) as u64;
+            let capacity = (WARM_LEADERS * view.files.services.len().max(1)) as u64;
             if added.leaders > 0 && !share::admits(capacity, all.leaders, own.leaders) {
                 return Some((
                     "the file systems and stores that the services can lead",

@@ -77,6 +77,14 @@ impl AccessMap {
         }
     }
 
+    /// All keys, with their rights.
+    pub fn keys(&self) -> impl Iterator<Item = &NamedRights> {
+        self.principals.values().filter_map(|principal| match &principal.caller {
+            Caller::Key(key) => Some(&**key),
+            _ => None,
+        })
+    }
+
     /// All secrets of keys and tokens.
     pub fn secrets(&self) -> impl Iterator<Item = (SecretId, (Verifier, Caller))> {
         self.principals.values().flat_map(|Principal { verifiers, caller }| {

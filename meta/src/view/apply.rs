@@ -29,6 +29,7 @@ impl View {
             Some(Key::Image(image)) => {
                 let touched = self.apply_image(image, item);
                 self.index_names_pool(image);
+                self.reindex(image);
                 touched
             }
             Some(Key::Hold(image)) => {
@@ -98,7 +99,7 @@ impl View {
         } else if name == key::CLUSTER {
             self.cluster = item.and_then(parse);
             ViewChange::Cluster
-        } else if self.connectivity.apply(name, item) {
+        } else if self.connectivity.apply(name, item) || self.index.apply_admission(name, item.is_some()) {
             ViewChange::Other
         } else if let Some(pg) = self.troubles.apply(name, item) {
             ViewChange::Lost(pg)
@@ -110,6 +111,9 @@ impl View {
             let touched = self.layers.apply(name, item);
             if let Some(image) = id_after(name, layers::LAYERS) {
                 self.index_names_pool(image);
+                self.reindex(image);
+            } else if let Some(image) = id_after(name, layers::OPTIONS) {
+                self.reindex(image);
             }
             touched
         }
@@ -202,8 +206,9 @@ impl View {
     fn apply_image(&mut self, id: ImageId, item: Option<&KeyValue>) -> ViewChange {
         self.changed_image = Some(id);
 
-        self.image_records.remove(&id);
-        self.volume_ids.remove(&id);
+        if let Some(old) = self.image_records.remove(&id) {
+            self.index.remove(id, &old);
+        }
         let old_pool = self.images.remove(&id).map(|old| old.pool);
         if let Some(count) = old_pool.and_then(|pool| self.images_in.get_mut(&pool)) {
             *count = count.saturating_sub(1);
@@ -214,9 +219,7 @@ impl View {
         };
         let pool = image.pool;
         self.images.insert(id, ImageEntry { pool, size_bytes: image.size_bytes, revision });
-        if placement::files::Kind::of(&image.name).is_some() {
-            self.volume_ids.insert(id);
-        }
+        self.index.add(id, &image);
         self.image_records.insert(id, image);
         *self.images_in.entry(pool).or_default() += 1;
         ViewChange::Image(old_pool.unwrap_or(pool))

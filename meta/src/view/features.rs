@@ -27,6 +27,8 @@ impl View {
             Feature::Layout => self.layout_matters(),
             Feature::Splits => self.splits.all().next().is_some(),
             Feature::NamesPools => !self.names_pools().is_empty(),
+            // Only clients ask for it.
+            Feature::Differences => false,
             _ => {
                 debug_assert_eq!(feature.hello_bit(), 0, "nothing says when {feature:?} keeps nodes out");
                 false

@@ -26,6 +26,8 @@ pub struct FileMap {
     pub records: BTreeMap<String, Record>,
     /// The FUSE mounts among the clients of each node.
     pub mounts: BTreeMap<NodeId, NodeMounts>,
+    /// The volumes for whose leaders the clients of each node wait.
+    pub(crate) wanted: BTreeMap<NodeId, BTreeSet<ImageId>>,
     /// The service address.
     pub address: Option<Network>,
     /// The session of the service that has it.
@@ -51,6 +53,8 @@ impl FileMap {
             set(&mut self.records, session.to_owned(), item.and_then(parse));
         } else if let Some(node) = id_after(name, MOUNTS) {
             set(&mut self.mounts, node, item.and_then(parse));
+        } else if let Some(node) = id_after(name, crate::wanted::WANTED) {
+            set(&mut self.wanted, node, item.and_then(parse));
         } else if let Some(node) = id_after(name, placement::quotas::OVER_QUOTA) {
             set(&mut self.over_quota, node, item.and_then(parse));
         } else if name == files::ADDRESS {
@@ -77,6 +81,14 @@ impl FileMap {
         self.over_quota.values().any(|volumes| volumes.contains(&volume))
     }
 
+    /// For each service that may lead, whether it takes further volumes only on demand.
+    pub fn leads_on_demand(&self) -> impl Iterator<Item = bool> {
+        let leading = self.records.values().filter(|record| record.service.may_lead);
+        leading.map(|record| {
+            record.details.as_ref().is_some_and(|details| details.leads_on_demand == Some(true))
+        })
+    }
+
     /// The services that answer S3.
     pub fn gateways(&self) -> impl Iterator<Item = (&Service, &S3Service)> + Clone {
         let with_s3 = self.s3.iter().filter(|(_, s3)| s3.address.is_some());
@@ -92,7 +104,7 @@ impl View {
 
     /// The volumes of a kind outside the trash, with their options.
     pub fn volumes(&self, kind: Kind) -> impl Iterator<Item = (&Image, FsOptions)> {
-        let records = self.volume_ids.iter().filter_map(|id| self.image_records.get(id));
+        let records = self.index.volumes.iter().filter_map(|id| self.image_records.get(id));
         let volumes = records.filter(move |image| Kind::of(&image.name) == Some(kind));
         volumes.map(|image| (image, self.fs_options(image.id)))
     }
@@ -107,6 +119,7 @@ impl View {
         self.image_records.get(&image).is_some_and(is_file_system)
             && !self.files.leaders.contains_key(&image)
             && !self.fs_options(image).stopped
+            && !self.is_idle(image)
             && self.files.services.values().any(can_lead)
     }
 
@@ -124,7 +137,7 @@ impl View {
         } else if self.files.leaders.contains_key(&image) {
             Err(FlushError::Unsupported)
         } else if !self.fs_options(image).stopped {
-            Err(FlushError::NoLeader)
+            if self.is_idle(image) && !is_mounted() { Ok(()) } else { Err(FlushError::NoLeader) }
         } else if is_mounted() {
             Err(FlushError::Stopped)
         } else {

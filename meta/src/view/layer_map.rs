@@ -1,9 +1,9 @@
 //! The records of `placement::layers`, parsed: a part of the `View`.
 
-use super::{ViewChange, id_after, parse, set};
+use super::{ViewChange, id_after, parse, set, set_member};
 use placement::key;
-use placement::layers::{self, ImageOptions, Layers, Lineage, Seen, Snapshot};
-use std::collections::BTreeMap;
+use placement::layers::{self, ANCESTORS_MAX, ImageOptions, Layers, Lineage, Seen, Snapshot};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::KeyValue;
 use wire::{ImageId, Layer, NodeId, Revision};
 
@@ -19,6 +19,11 @@ pub struct LayerMap {
     pub seen: BTreeMap<NodeId, Seen>,
     /// What the data cores have yet to be told.
     pub changes: Vec<(ImageId, LayerChange)>,
+    /// Each clone, after the image and the layer of its parent.
+    clones: BTreeSet<(ImageId, Layer, ImageId)>,
+    damaged: BTreeSet<ImageId>,
+    hidden: BTreeSet<(ImageId, Layer)>,
+    temporary: BTreeSet<(ImageId, Layer)>,
 }
 
 /// A change of an image's layers. Its record is `None` when it was deleted, and `Some(None)` when it cannot be read.
@@ -53,6 +58,9 @@ impl LayerMap {
 
     fn apply_head(&mut self, image: ImageId, item: Option<&KeyValue>) -> ViewChange {
         let old_pool = self.of(image).map(|old| old.pool);
+        if let Some(parent) = self.of(image).and_then(|old| old.parent) {
+            self.clones.remove(&(parent.image, parent.layer, image));
+        }
 
         if let Some(item) = item {
             // A record that names another image counts as damaged.
@@ -64,10 +72,18 @@ impl LayerMap {
             self.changes.push((image, LayerChange::Head(None)));
             self.images.remove(&image);
         }
+
+        if let Some(parent) = self.of(image).and_then(|new| new.parent) {
+            self.clones.insert((parent.image, parent.layer, image));
+        }
+        set_member(&mut self.damaged, image, matches!(self.images.get(&image), Some(None)));
         old_pool.map_or(ViewChange::Layers, ViewChange::Image)
     }
 
     fn apply_snapshot(&mut self, image: ImageId, layer: Layer, item: Option<&KeyValue>) {
+        self.hidden.remove(&(image, layer));
+        self.temporary.remove(&(image, layer));
+
         let Some(item) = item else {
             self.changes.push((image, LayerChange::Snapshot(layer, None)));
             self.snapshots.remove(&(image, layer));
@@ -78,6 +94,11 @@ impl LayerMap {
         let snapshot = parse::<Snapshot>(item).filter(|snapshot| snapshot.key() == item.key);
         let lineage = snapshot.as_ref().map(|snapshot| snapshot.lineage.clone());
         self.changes.push((image, LayerChange::Snapshot(layer, Some(lineage))));
+
+        if let Some(snapshot) = &snapshot {
+            set_member(&mut self.hidden, (image, layer), snapshot.hidden);
+            set_member(&mut self.temporary, (image, layer), snapshot.temporary && !snapshot.hidden);
+        }
         set(&mut self.snapshots, (image, layer), snapshot);
     }
 
@@ -89,6 +110,45 @@ impl LayerMap {
     /// The records of all images that have layers, without damaged ones.
     pub fn all(&self) -> impl Iterator<Item = &Layers> {
         self.images.values().flatten()
+    }
+
+    /// Whether the record of some image cannot be read.
+    pub fn has_damaged_record(&self) -> bool {
+        !self.damaged.is_empty()
+    }
+
+    /// The snapshots that were removed, and still have their records.
+    pub fn hidden(&self) -> &BTreeSet<(ImageId, Layer)> {
+        &self.hidden
+    }
+
+    /// The visible snapshots that commands have taken for their own use.
+    pub fn temporary(&self) -> &BTreeSet<(ImageId, Layer)> {
+        &self.temporary
+    }
+
+    /// Whether a snapshot is the parent of some clone.
+    pub fn has_clones(&self, image: ImageId, layer: Layer) -> bool {
+        self.clones.range((image, layer, ImageId(0))..=(image, layer, ImageId(u64::MAX))).next().is_some()
+    }
+
+    /// The clones of an image, theirs, and so on.
+    pub fn descendants(&self, image: ImageId) -> BTreeSet<ImageId> {
+        let mut found = BTreeSet::new();
+        let mut parents = vec![image];
+        while let Some(parent) = parents.pop() {
+            let clones = self
+                .clones
+                .range((parent, Layer::BASE, ImageId(0))..=(parent, Layer::MAX, ImageId(u64::MAX)));
+            parents.extend(clones.map(|(.., clone)| *clone).filter(|clone| found.insert(*clone)));
+        }
+        found
+    }
+
+    /// An image's parent, that one's parent, and so on. It ends also where records that were edited by hand form a cycle.
+    pub fn ancestors(&self, image: ImageId) -> impl Iterator<Item = ImageId> {
+        let parent_of = |clone: &ImageId| Some(self.of(*clone)?.parent?.image);
+        std::iter::successors(parent_of(&image), parent_of).take(1 + ANCESTORS_MAX)
     }
 
     /// An image's snapshots, the oldest first.

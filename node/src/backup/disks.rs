@@ -11,6 +11,7 @@ use consensus::GROUP_KEY;
 use engine_control::ControlStatus;
 use engine_control::restored::{LEFT_OUT, spares, without};
 use engine_store::{CATALOG_BYTES_MAX, CATALOG_OFFSETS, Catalog};
+use placement::restored::CopyGaps;
 use placement::{key, layers, restored};
 use rustix::fs::OFlags;
 use std::fs::OpenOptions;
@@ -52,23 +53,42 @@ const LEVEL: u8 = 6;
 
 /// The part that disks are to remember, packed so that it fits. The number of images that did not is in it.
 pub fn pack(backup: &Backup) -> Vec<u8> {
-    let mut part = backup.clone();
-    part.keys.retain(|key, _| !ELSEWHERE.iter().any(|prefix| key.starts_with(prefix)));
+    pack_with_gaps(backup).0
+}
+
+/// The same, and what it lacks.
+pub(super) fn pack_with_gaps(backup: &Backup) -> (Vec<u8>, Option<CopyGaps>) {
+    let packed = pack_part(backup);
+    // Whatever has had to give way, little room is left. Everything else need not be unpacked.
+    let may_lack = backup.left_out > 0 || packed.len() > CATALOG_BYTES_MAX / 2;
+    let gaps = may_lack.then(|| unpack(&packed)?.gaps()).flatten();
+    (packed, gaps)
+}
+
+fn pack_part(backup: &Backup) -> Vec<u8> {
+    let kept = backup.keys.iter().filter(|(key, _)| !ELSEWHERE.iter().any(|prefix| key.starts_with(prefix)));
+    let keys = kept.map(|(key, value)| (key.clone(), value.clone())).collect();
+    let mut part = Backup { keys, group: backup.group.clone(), ..*backup };
     // They tell an image whose record was destroyed by hand from one that was removed and erased.
     part.keys.extend(backup.names_without_record().into_iter().map(|(id, name)| (name, id.to_string())));
 
     let absences = backup.absences();
-    let mut with_absences = part.clone();
-    with_absences.keys.extend(absences.clone());
-    let whole = compress(&with_absences);
+    let with_absences = (!absences.is_empty()).then(|| {
+        let mut with_absences = part.clone();
+        with_absences.keys.extend(absences.clone());
+        with_absences
+    });
+    let whole = compress(with_absences.as_ref().unwrap_or(&part));
     if whole.len() <= CATALOG_BYTES_MAX {
         return whole;
     }
 
-    if absences.is_empty() || whole.len() <= compress(&part).len() + ABSENCES_BYTES_MAX {
-        part = with_absences;
-    } else {
-        part.note_omitted(&absences);
+    match with_absences {
+        Some(with_absences) if whole.len() <= compress(&part).len() + ABSENCES_BYTES_MAX => {
+            part = with_absences
+        }
+        Some(_) => part.note_omitted(&absences),
+        None => {}
     }
 
     let spares = spares(&part);
@@ -230,6 +250,9 @@ pub(super) mod tests {
         let kept = found.keys.keys().filter(|key| key.starts_with(key::IMAGES)).count() as u64;
         assert_eq!(kept + found.left_out, 60_000);
         assert!(kept > 15_000, "{kept}");
+
+        let expected = CopyGaps { records: 0, images: found.left_out, first_image: Some(ImageId(kept + 1)) };
+        assert_eq!((found.gaps(), whole.gaps()), (Some(expected), None));
         assert!(found.keys.contains_key(&format!("{}{:020}", key::IMAGES, 1)));
     }
 

@@ -6,7 +6,8 @@ use crate::Error;
 use crate::disks::OwnDisk;
 use crate::note::{self, Note};
 use admin::error::at;
-use engine_control::{ControlStatus, MetaCopy};
+use engine_control::{ControlStatus, DiskCopy};
+use placement::restored::CopyGaps;
 use placement::{Node, key};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -46,6 +47,7 @@ impl OpenedAt {
 struct Packed {
     revision: wire::Revision,
     bytes: Vec<u8>,
+    gaps: Option<CopyGaps>,
     /// Each with its slices.
     disks: Vec<(DiskUuid, Vec<SliceId>)>,
 }
@@ -89,9 +91,11 @@ impl Keeper {
         }
     }
 
-    fn start_packing(&mut self, copy: Arc<MetaCopy>) {
-        let backup = Arc::new(LazyLock::new(move || Backup::of(&copy, wall_ms())));
-        if self.filing.as_ref().is_none_or(JoinHandle::is_finished) {
+    fn start_packing(&mut self, copy: Arc<DiskCopy>) {
+        let left_out = copy.left_out;
+        let backup =
+            Arc::new(LazyLock::new(move || Some(Backup { left_out, ..Backup::of(&copy.keys, wall_ms())? })));
+        if left_out == 0 && self.filing.as_ref().is_none_or(JoinHandle::is_finished) {
             let dir = self.dir.clone();
             let backup = Arc::clone(&backup);
             self.filing = spawn_or_log("keep-daily", move || {
@@ -111,6 +115,7 @@ impl Keeper {
         if self.packing.as_ref().is_none_or(JoinHandle::is_finished) {
             if let Some(packed) = self.packing.take().and_then(|thread| thread.join().ok()).flatten() {
                 self.count += 1;
+                status.set_copy_gaps(packed.gaps);
                 self.packed = Some(Arc::new(packed));
             }
             if let Some(copy) = status.take_copy() {
@@ -162,7 +167,8 @@ fn pack_for_disks(node: NodeId, backup: &Backup) -> Option<Packed> {
     let own: Node = serde_json::from_str(backup.keys.get(&key::node(node))?).ok()?;
     let slices = |disk: &placement::Disk| disk.slices.iter().map(|slice| slice.id).collect();
     let disks = own.disks.iter().map(|disk| (disk.uuid, slices(disk))).collect();
-    Some(Packed { revision: backup.revision, bytes: super::pack(backup), disks })
+    let (bytes, gaps) = super::disks::pack_with_gaps(backup);
+    Some(Packed { revision: backup.revision, bytes, gaps, disks })
 }
 
 /// The files kept, the oldest first: their names say when each was made.
@@ -211,12 +217,15 @@ mod tests {
     use wire::Revision;
     use wire::control::KeyValue;
 
-    fn copy_at(revision: Revision) -> Arc<MetaCopy> {
+    fn copy_at(revision: Revision) -> Arc<DiskCopy> {
         let own =
             serde_json::json!({"id": 1, "host": "a", "control": "127.0.0.1:1", "cores": [], "disks": []});
         let keys = sample().keys.into_iter().chain([(key::node(NodeId(1)), own.to_string())]);
         let items = keys.map(|(key, value)| KeyValue { key, value, mod_revision: revision, lease: None });
-        Arc::new(MetaCopy { revision, items: items.collect() })
+        Arc::new(DiskCopy {
+            keys: engine_control::MetaCopy { revision, items: items.collect() },
+            left_out: 0,
+        })
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use wire::NodeId;
-use wire::frame::{FLAG_CODES, FLAG_LAYERS, FLAG_LAYOUT, FLAG_NAMES_POOLS, FLAG_SPLITS};
+use wire::frame::{FLAG_CODES, FLAG_DIFFERENCES, FLAG_LAYERS, FLAG_LAYOUT, FLAG_NAMES_POOLS, FLAG_SPLITS};
 
 /// Declares [`Feature`] together with its rows, so that `ALL` cannot miss one.
 macro_rules! features {
@@ -77,6 +77,9 @@ features! {
     NetworkVerdicts = Row::announced("network_verdicts", "verdicts on the network", Release(0, 11), WhenDown::Ignored),
     /// An older leader would place a pool across its rails, and the next one would move nearly all of it.
     Rails = Row::announced("rails", "rails", Release(0, 12), WhenDown::Ignored),
+    /// An older node sends a whole snapshot for each change of a subscription, and takes few prefixes.
+    Differences = Row::announced("differences", "differences of subscriptions", Release(0, 12), WhenDown::Ignored)
+        .with_hello_bit(FLAG_DIFFERENCES),
 }
 
 /// The major and minor number of a version.

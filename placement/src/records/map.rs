@@ -606,6 +606,9 @@ pub struct NodeStats {
     /// The object copies that its primaries have lately recovered in a minute, while some are missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovered_per_minute: Option<std::num::NonZeroU64>,
+    /// What the copy of the metadata on its disks lacks, if anything.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_gaps: Option<super::restored::CopyGaps>,
 }
 
 /// A PG as its primary sees it.

@@ -302,6 +302,17 @@ impl<'de> Deserialize<'de> for PgSet {
     }
 }
 
+/// What a node's disks had no room for in their copy of the metadata.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct CopyGaps {
+    /// The number of snapshots, and of images' labels and schedules, that are left out.
+    pub records: u64,
+    /// The number of images that are left out: the newest ones.
+    pub images: u64,
+    /// The first of those.
+    pub first_image: Option<ImageId>,
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]

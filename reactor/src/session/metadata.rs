@@ -12,12 +12,12 @@ use crate::{ConnId, Env, Mono, frames};
 use std::collections::BTreeMap;
 use wire::Revision;
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
-use wire::subscription::is_covered;
+use wire::subscription::{ASK_DIFFERENCE, is_covered};
 
-/// Most entries of a snapshot: a million keys is ten times the largest cluster in mind.
-const ITEMS_MAX: usize = 1 << 20;
-/// Most bytes of its keys and values: more than twice what the metadata store can hold.
-const BYTES_MAX: usize = 512 << 20;
+/// Most entries of a snapshot: eight times those of the reference cluster.
+const ITEMS_MAX: usize = 8 << 20;
+/// Most bytes of its keys and values: what the largest metadata store can hold.
+const BYTES_MAX: usize = 1 << 30;
 /// After this many stale snapshots in a row, the store itself may have gone back.
 const STALE_SNAPSHOTS_MAX: u32 = 3;
 /// The ticket of the read that finds that out. Owners count theirs from 1.
@@ -36,6 +36,8 @@ pub enum MetaEvent {
     Part,
     /// The whole snapshot.
     Snapshot(Revision, Vec<KeyValue>),
+    /// What leads from the subscription before to the present one, in place of a snapshot.
+    Difference(Revision, Vec<Change>),
     /// The next changes. While a snapshot is coming they belong to the subscription before it.
     Changes(Revision, Vec<Change>),
     /// The snapshot is older than what was passed on already: its node may be cut off, or have just restarted. The connection
@@ -67,6 +69,10 @@ pub struct MetaClient {
     partial_snapshot: Option<PartialSnapshot>,
     /// This connection has brought a whole snapshot.
     has_snapshot: bool,
+    /// The node of this connection can send differences.
+    accepts_differences: bool,
+    /// The next subscription is to bring a whole snapshot, also of the same prefixes.
+    is_renewed: bool,
     /// The latest revision that was passed on.
     newest: Revision,
     /// The stale snapshots since the last good one, or the last probe.
@@ -137,20 +143,36 @@ impl MetaClient {
     /// Subscribes to these prefixes, unless that is the case. While a snapshot is coming it does nothing either, so that the
     /// parts of two never mix: call it again after that one. False when the message could not be sent.
     pub fn subscribe(&mut self, env: &mut dyn Env, conn: ConnId, prefixes: &[String]) -> bool {
-        if self.partial_snapshot.is_some() || self.prefixes == prefixes {
+        if self.partial_snapshot.is_some() || (self.prefixes == prefixes && !self.is_renewed) {
             return true;
         }
 
-        let is_sent = send(env, conn, &ControlMsg::Subscribe { prefixes: prefixes.to_vec() });
+        let mut asked = prefixes.to_vec();
+        if self.accepts_differences && self.has_snapshot && !self.is_renewed {
+            asked.push(ASK_DIFFERENCE.to_owned());
+        }
+
+        let is_sent = send(env, conn, &ControlMsg::Subscribe { prefixes: asked });
         if is_sent {
+            self.is_renewed = false;
             self.prefixes = prefixes.to_vec();
             self.partial_snapshot = Some(PartialSnapshot::default());
         }
         is_sent
     }
 
-    /// Makes the next `subscribe` ask for a snapshot, also of the same prefixes.
+    /// Has further subscriptions on this connection ask for differences.
+    pub fn accept_differences(&mut self) {
+        self.accepts_differences = true;
+    }
+
+    pub fn accepts_differences(&self) -> bool {
+        self.accepts_differences
+    }
+
+    /// Makes the next `subscribe` ask for a whole snapshot, also of the same prefixes.
     pub fn renew(&mut self) {
+        self.is_renewed = !self.prefixes.is_empty() || self.has_snapshot;
         self.prefixes.clear();
     }
 
@@ -216,8 +238,16 @@ impl MetaClient {
         self.has_snapshot = true;
         self.stale_snapshots = 0;
         self.newest = revision;
+
+        if items.first().is_some_and(|first| first.key == ASK_DIFFERENCE && first.value.is_empty()) {
+            return MetaEvent::Difference(revision, items.into_iter().skip(1).map(change_of).collect());
+        }
         MetaEvent::Snapshot(revision, items)
     }
+}
+
+fn change_of(item: KeyValue) -> Change {
+    if item.value.is_empty() { Change::Delete { key: item.key } } else { Change::Put(item) }
 }
 
 fn send(env: &mut dyn Env, conn: ConnId, msg: &ControlMsg) -> bool {

@@ -103,7 +103,12 @@ mod tests {
 
     /// The formats of both volumes, at a service that can lead 4 and 5.
     fn allowed(gate: &mut FormatGate, peers: &Peers, now_ms: u64) -> [u32; 2] {
-        let volume = |(image, kind)| (image, Volume { kind, options: Default::default(), can_lead: true });
+        let volume = |(image, kind)| {
+            (
+                image,
+                Volume { kind, options: Default::default(), can_lead: true, demand: crate::Demand::Needed },
+            )
+        };
         gate.step(&StepContext {
             now: Mono(0).plus_ms(now_ms),
             is_tick: true,

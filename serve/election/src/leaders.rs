@@ -1,9 +1,10 @@
 //! Who leads. A volume without a holder is tried by all services, the least busy first. Its exclusive hold admits one.
+//! Beyond its warm leaders a service tries only the volumes that are needed, and lets those go again when they are idle.
 //! A leader ends by itself if another service has a better `standing`, which then comes first.
 
 use crate::standing::{Cost, Standing};
-use crate::{Bug, Host, Record, STEP_MS, StepContext};
-use placement::files::{Kind, service_key};
+use crate::{Bug, Demand, Host, Record, STEP_MS, StepContext};
+use placement::files::{Kind, WARM_LEADERS, service_key};
 use reactor::{Backoff, Mono, Retry};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
@@ -32,6 +33,9 @@ struct RankKey {
 pub(crate) struct LeaderElection {
     /// The leaders that were started and have not ended.
     running: BTreeSet<ImageId>,
+    /// Those of them that were started on demand. The others are warm.
+    on_demand: BTreeSet<ImageId>,
+    pub warm_max: usize,
     /// When each volume without a holder is tried.
     due: BTreeMap<ImageId, Mono>,
     /// The volumes for which this service has given way lately.
@@ -41,9 +45,18 @@ pub(crate) struct LeaderElection {
 }
 
 impl LeaderElection {
+    pub(crate) fn new() -> Self {
+        Self { warm_max: WARM_LEADERS, ..Self::default() }
+    }
+
+    pub(crate) fn has_warm_slot(&self) -> bool {
+        self.running.len() - self.on_demand.len() < self.warm_max
+    }
+
     pub(crate) fn on_ended(&mut self, now: Mono, volume: ImageId, result: Result<(), String>) {
         let was_running = self.running.remove(&volume);
         assert!(was_running, "only a leader that was started can end");
+        self.on_demand.remove(&volume);
 
         match result {
             // The vacancy is ranked, or this service would be the first to fill it.
@@ -81,7 +94,14 @@ impl LeaderElection {
             host.stop_leader(*image);
         }
 
-        self.failures.retain(|image, _| is_wanted(image) && !peers.leader_hosts.contains_key(image));
+        // A failure with a volume that this service no longer tries would never end.
+        let has_warm_slot = self.has_warm_slot();
+        let is_tried = |image: &ImageId| {
+            has_warm_slot || volumes.get(image).is_some_and(|it| it.demand == Demand::Needed)
+        };
+        self.failures.retain(|image, _| {
+            is_wanted(image) && is_tried(image) && !peers.leader_hosts.contains_key(image)
+        });
         self.due.retain(|image, _| is_wanted(image));
         self.handovers.retain(|_, retry| context.now < retry.due_at().plus_ms(HANDOVER_PAUSE.max_ms));
 
@@ -90,7 +110,12 @@ impl LeaderElection {
                 self.give_way(*image, volume.kind, context, host);
             }
 
-            if !self.running.contains(image) && !peers.is_held(*image) {
+            if self.on_demand.contains(image) && volume.demand == Demand::Idle {
+                host.stop_leader(*image);
+            }
+
+            let is_tried = volume.demand == Demand::Needed || self.has_warm_slot();
+            if is_tried && !self.running.contains(image) && !peers.is_held(*image) {
                 self.compete(*image, volume.kind, context, host);
             } else if !self.failures.contains_key(image) {
                 // The next vacancy is ranked again. The pause after a failure has to outlast the failed leader's own hold.
@@ -115,7 +140,7 @@ impl LeaderElection {
         let can_lead = |rival: &&Record| {
             rival.may_lead(kind)
                 && rival.format(kind) >= own.format(kind)
-                && peers.volumes_led(&rival.service.host) < LEADS_MAX
+                && peers.volumes_led(&rival.service.host) < rival.leads_max()
         };
         let mut rivals = peers.others.values().filter(can_lead);
         if let Some(rival) = rivals.find(|rival| standing.gives_way_to(&Standing::of(rival, image, peers))) {
@@ -145,6 +170,9 @@ impl LeaderElection {
         } else if let Err(why) = host.start_leader(image) {
             self.fail(now, image, why);
         } else {
+            if !self.has_warm_slot() {
+                self.on_demand.insert(image);
+            }
             self.running.insert(image);
         }
     }

@@ -76,6 +76,18 @@ pub struct Volume {
     pub options: FsOptions,
     /// This service has all that it needs to lead the volume.
     pub can_lead: bool,
+    pub demand: Demand,
+}
+
+/// Whether a volume needs a leader: see `meta::wanted`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Demand {
+    /// Somebody waits for it or has it mounted, or it has work of its own.
+    Needed,
+    /// Nothing says that it is. A leader that it has here has been used lately.
+    Unknown,
+    /// Its leader here has had nothing to do for long.
+    Idle,
 }
 
 /// All volumes outside the trash.
@@ -112,7 +124,7 @@ impl Election {
     pub fn new(session: SessionId, migrate_after_ms: u64, planted: Planted<Bug>) -> Self {
         Self {
             peers: Peers::new(session),
-            leaders: LeaderElection::default(),
+            leaders: LeaderElection::new(),
             formats: FormatGate::new(migrate_after_ms),
             address: AddressElection::default(),
             renewals: BTreeMap::new(),
@@ -120,6 +132,11 @@ impl Election {
             leave_by: None,
             planted,
         }
+    }
+
+    /// Sets how many volumes this service leads whether they are used or not.
+    pub fn set_warm_leaders(&mut self, count: usize) {
+        self.leaders.warm_max = count;
     }
 
     /// Takes a change of any key of the metadata; `None` is a deletion.
@@ -218,6 +235,7 @@ impl Election {
         own.service.address_failure = self.address.failure().cloned();
         if let Some(details) = &mut own.details {
             details.candidate_for = self.address.candidate_for();
+            details.leads_on_demand = Some(!self.leaders.has_warm_slot());
         }
 
         if self.peers.published.as_ref() != Some(&own)

@@ -19,6 +19,8 @@ pub const HTTP_TIMEOUT_MS: u64 = 5_000;
 pub enum Page {
     /// `/metrics`.
     Metrics,
+    /// `/metrics/summed`: the same, with the data cores added up.
+    SummedMetrics,
     /// `/links`.
     Links,
     /// `/images`: which images programs of this host use.
@@ -194,6 +196,7 @@ pub fn parse(bytes: &[u8]) -> Parsed {
         Ok(httparse::Status::Complete(_)) => match (request.method, request.path) {
             (Some("GET" | "HEAD"), Some(path)) => match path.split('?').next() {
                 Some("/metrics") => Parsed::Get(Page::Metrics),
+                Some("/metrics/summed") => Parsed::Get(Page::SummedMetrics),
                 Some("/links") => Parsed::Get(Page::Links),
                 Some("/images") => Parsed::Get(Page::Images),
                 Some("/healthz") => Parsed::Get(Page::Health),

@@ -4,3 +4,4 @@
 
 pub mod family;
 pub mod http;
+pub mod summed;

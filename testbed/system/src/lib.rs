@@ -15,6 +15,7 @@ pub mod hints;
 pub mod hosts;
 pub mod kept_demo;
 pub mod losing;
+pub mod many_images;
 pub mod moving;
 pub mod nbd;
 mod pace;

@@ -79,6 +79,7 @@ impl Catalog {
     /// The prefixes of the keys whose changes `apply` needs.
     pub(crate) fn watched_prefixes(kind: Kind) -> Vec<String> {
         vec![
+            wire::subscription::ASK_NO_DISKS.to_owned(),
             key::image_name(kind.prefix()),
             layers::OPTIONS.to_owned(),
             key::HOLDS.to_owned(),

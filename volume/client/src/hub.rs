@@ -9,6 +9,7 @@ use crate::{
 };
 use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, IoError, LeaderNote};
 use placement::Feature;
+use placement::files::ASK_LEADER;
 use placement::losses::Ledger;
 use reactor::session::Identity;
 use reactor::{Env, Event, IoBuf, Mono};
@@ -347,6 +348,11 @@ impl<P: Protocol> Hub<P> {
         for (volume, route) in &mut self.routes {
             let leader = self.catalog.leader_address(*volume);
             route.flush(&mut self.event_loop, leader, &mut self.ids, now);
+
+            if leader.is_none() && volume.snapshot.is_none() && route.demands_leader(now) {
+                let demand = MetaRequest::Range { prefix: format!("{ASK_LEADER}{}", volume.image), limit: 1 };
+                self.event_loop.with(|client, env| client.meta(env, demand));
+            }
 
             if leader.is_some() && route.is_waiting_for_connection() {
                 timeout = CONNECT_POLL_INTERVAL;

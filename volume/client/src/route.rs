@@ -13,6 +13,8 @@ const RECONNECT_BACKOFF: Backoff = Backoff { min_ms: 20, max_ms: 250 };
 const HANDSHAKE_TIMEOUT_MS: u64 = 2_000;
 /// How long a leader may refuse the key before calls fail. It is time enough to put a new key in place.
 const DENIAL_GRACE_MS: u64 = 10_000;
+/// How often a missing leader is asked for.
+const DEMAND_MS: u64 = 1_000;
 const NS_PER_MS: u64 = 1_000_000;
 
 pub(crate) struct Route<P: Protocol> {
@@ -29,6 +31,8 @@ pub(crate) struct Route<P: Protocol> {
     last_sampled_id: u64,
     /// The oldest call that was due at the last `sample_wait`, and since when it has waited at least.
     oldest_due: Option<(u64, Mono)>,
+    /// When a missing leader is asked for next.
+    next_demand: Mono,
 }
 
 impl<P: Protocol> Route<P> {
@@ -43,6 +47,7 @@ impl<P: Protocol> Route<P> {
             stall_timer: StallTimer::default(),
             last_sampled_id: 0,
             oldest_due: None,
+            next_demand: Mono(0),
         }
     }
 
@@ -62,6 +67,16 @@ impl<P: Protocol> Route<P> {
     /// Such a route has to be flushed periodically, since no event marks the end of a backoff or a timeout.
     pub(crate) fn is_waiting_for_connection(&self) -> bool {
         !self.can_send() && self.calls.has_pending_calls()
+    }
+
+    /// Whether to ask for a leader now, given that the metadata names none.
+    pub(crate) fn demands_leader(&mut self, now: Mono) -> bool {
+        let has_work = self.calls.has_pending_calls() || self.calls.has_replays();
+        let is_due = has_work && self.local_leader.is_none() && now >= self.next_demand;
+        if is_due {
+            self.next_demand = now.plus_ms(DEMAND_MS);
+        }
+        is_due
     }
 
     /// Times the calls that somebody waits for, and returns those that are stalled. `leader` is the address that the metadata names.

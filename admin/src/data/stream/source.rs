@@ -294,8 +294,7 @@ impl ExportSource {
 
         let hold = hold_number(cluster, image.id)?;
         // The first snapshot rules out a downgrade, so it is avoided. A cluster with keys cannot be downgraded that far anyway.
-        let is_first_snapshot =
-            !cluster.is_restricted()? && cluster.first_page(layers::LAYERS)?.items.is_empty();
+        let is_first_snapshot = !cluster.is_restricted()? && !cluster.has_keys_below(layers::LAYERS)?;
         let by_choice = is_first_snapshot && WriterStatus::query(cluster, image.id)? < WriterStatus::Perhaps;
 
         // A leader frees the data of deleted files, so names that were read earlier would point at zeroes.

@@ -35,7 +35,7 @@ impl Front {
 
     fn answer(&mut self, env: &mut dyn Env, conn: ConnId, wanted: Page) {
         let (kind, page) = match wanted {
-            Page::Metrics => {
+            Page::Metrics | Page::SummedMetrics => {
                 let mut families = families(&self.usages());
                 families.push(broken_invariants());
                 let text = TextEncoder::new().encode_to_string(&families);

@@ -4,7 +4,9 @@ use crate::cmd::{Global, Table, or_dash, or_unknown, output};
 use admin::cluster::Cluster;
 use admin::error::{DisplayUser, NoReplyReason, SilentNode};
 use admin::family::{CloneDepth, ImageDetails, ScheduleRule};
-use admin::listings::images::{self, CountedSnapshot, ImageFilter, ImageInfo, ImageListing, ListedImage};
+use admin::listings::images::{
+    self, CountedSnapshot, ImageFilter, ImageInfo, ImageListing, ImagePage, ListedImage,
+};
 use admin::operations::image::describe_limits;
 use admin::units::{ByteSize, Seconds, disk_size};
 use admin::usage::{self, ImageSpace, SpaceUsage};
@@ -28,6 +30,12 @@ pub struct ListArgs {
     /// Only those with this label; may be repeated, and all must match
     #[arg(long, value_name = "KEY[=VALUE]")]
     label: Vec<String>,
+    /// List at most this many, by their numbers
+    #[arg(long, value_name = "COUNT")]
+    limit: Option<std::num::NonZeroU32>,
+    /// With --limit: begin after the image with this number
+    #[arg(long, value_name = "NUMBER", requires = "limit")]
+    after: Option<u64>,
     /// Also those in the trash
     #[arg(short, long)]
     all: bool,
@@ -72,13 +80,17 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
         all: args.all,
         no_users: args.no_users,
     };
-    let ImageListing { images: shown, volumes, trashed, silent, .. } = images::list(cluster, &wanted)?;
+    let page =
+        args.limit.map(|limit| ImagePage { after: ImageId(args.after.unwrap_or(0)), limit: limit.get() });
+    let ImageListing { images: shown, volumes, trashed, silent, .. } =
+        images::list_page(cluster, &wanted, page)?;
     if global.json {
         return output::json(&shown);
     }
 
     let pools = shown.iter().map(|line| line.details.image.pool).collect();
-    let measured = (!args.no_users).then(|| usage::count(cluster, &pools, LIST_LIMIT));
+    // Counting takes a pass over the whole pools, which a page is to spare.
+    let measured = (!args.no_users && page.is_none()).then(|| usage::count(cluster, &pools, LIST_LIMIT));
     let used: BTreeMap<ImageId, ByteSize> =
         measured.iter().flatten().flatten().map(|used| (used.id, ByteSize(used.used_bytes))).collect();
     let table = Table::of(&shown)

@@ -24,7 +24,10 @@ pub(super) fn run(
     }
 
     let only = name.map(|name| cluster.image(name)).transpose()?.map(|image| image.id);
-    let family = CloneGraph::read(cluster)?;
+    let family = match only {
+        Some(image) => CloneGraph::read_family(cluster, image)?,
+        None => CloneGraph::read(cluster)?,
+    };
     let with_snapshots = family
         .layers
         .values()

@@ -28,6 +28,9 @@ pub(super) fn provoke(world: &mut World, kind: ProblemKind) {
         CannotVote => world.patch(key::live(NODE), json!({"cannot_vote": "its disk is full"})),
         VoterLeaving => world.patch(key::drain(NODE), json!({"scope": "everything"})),
         VoterJoining => world.roster.joining.push(NodeId(4)),
+        DiskCopyIncomplete => {
+            world.patch(key::stats(NODE), json!({"copy_gaps": {"records": 5, "images": 2, "first_image": 9}}))
+        }
         SingleVoter => world.roster.voters.truncate(1),
         VotersMissing => {
             provoke(world, SingleVoter);

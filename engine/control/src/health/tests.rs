@@ -74,6 +74,14 @@ fn every_kind_is_found_and_has_a_remedy() {
 }
 
 #[test]
+fn the_notable_images_give_the_same_problems_as_all() {
+    for &kind in ProblemKind::ALL {
+        let [of_all, of_notable] = provoked(kind).problems_of_all_and_of_notable();
+        assert_eq!(of_all, of_notable, "{kind:?}");
+    }
+}
+
+#[test]
 fn every_kind_fires_the_alert_that_the_manual_names() {
     let quiet = ["absent(ALERTS)".to_owned(), "drystone_health == 0".to_owned()];
     let mut tests = vec![rule_test("a sound cluster", &World::new().metrics(), &quiet)];

@@ -4,7 +4,10 @@ use super::{HealthInputs, HealthMonitor};
 use crate::mirror::Mirror;
 use crate::stats::Stats;
 use crate::{ControlMetrics, problem_metrics};
-use meta::problems::Assessment;
+use meta::problems::{Assessment, Facts, Problem, list, notable_images};
+use meta::selection::{ALL_TABLES, IMAGE_TABLES, ImageSet, Sight, resolve};
+use meta::txn::Keys;
+use meta::txn::forecast::NodeReports;
 use meta::txn::votes::Roster;
 use meta::view::View;
 use placement::quotas::NodeUsage;
@@ -195,6 +198,33 @@ impl World {
         self.monitor.latest().unwrap()
     }
 
+    /// The problems that a command finds from all keys, and those that it finds with the notable images alone.
+    pub(super) fn problems_of_all_and_of_notable(&self) -> [Vec<Problem>; 2] {
+        let all = Keys::of(&self.mirror, &["/".to_owned()]);
+        let sight = Sight { notable: notable_images, ..Sight::OF_PLANS };
+        let notable = ImageSet::Notable(NOW_MS).in_table(ALL_TABLES);
+        let mut some =
+            Keys::of(&self.mirror, &resolve(&notable, &self.view, &sight).unwrap_or(vec![notable]));
+        let is_of_image = |item: &KeyValue| IMAGE_TABLES.iter().any(|table| item.key.starts_with(table));
+        some.extend(
+            self.mirror.range("/").filter(|item| !is_of_image(item)).map(|item| (**item).clone()).collect(),
+        );
+
+        [all, some].map(|keys| {
+            let mut view = keys.view().unwrap();
+            view.set_image_totals(self.view.image_totals());
+            let reports = NodeReports::of(&keys).unwrap();
+            let usage = self.mirror.accounts.report(&self.view, None);
+            list(&Facts {
+                view: &view,
+                roster: &self.roster,
+                reports: &reports,
+                usage: &usage,
+                date_ms: NOW_MS,
+            })
+        })
+    }
+
     /// The page of the leader's control core.
     pub(super) fn metrics(&mut self) -> String {
         self.assess();
@@ -206,6 +236,6 @@ impl World {
         metrics.set_map(&self.view, &self.roster);
         metrics.layout.set(&self.view, &Stats::default(), Some(assessment));
         metrics.space.set(&self.view, &Stats::default(), &self.mirror, Some(assessment));
-        metrics.text(problem_metrics::families(assessment, true)).unwrap()
+        metrics.text(problem_metrics::families(assessment, true), false).unwrap()
     }
 }

@@ -3,7 +3,7 @@
 use crate::copies::MetaCopy;
 use consensus::{GROUP_KEY, Group};
 use placement::access::SECRETS;
-use placement::restored::{Age, Known, RESTORED, Restored, Stamp};
+use placement::restored::{Age, CopyGaps, Known, RESTORED, Restored, Stamp};
 use placement::skips::{SKIPS, Skips};
 use placement::{Cluster, Image, NextId, key, layers};
 use serde::de::DeserializeOwned;
@@ -39,6 +39,14 @@ impl Backup {
         let cluster: Cluster = serde_json::from_str(keys.get(key::CLUSTER)?).ok()?;
         let group = keys.get(GROUP_KEY).and_then(|value| Group::parse(value));
         Some(Self { cluster: cluster.id, group, revision: copy.revision, at_ms, left_out: 0, keys })
+    }
+
+    /// What it lacks because the disks had no room for it.
+    pub fn gaps(&self) -> Option<CopyGaps> {
+        let omitted = self.all::<super::OmittedRecords>(super::LEFT_OUT);
+        let records = omitted.iter().map(|page| page.snapshots.len() as u64 + u64::from(page.options)).sum();
+        let first_image = (self.left_out > 0).then(|| self.horizon().next.image);
+        (records + self.left_out > 0).then_some(CopyGaps { records, images: self.left_out, first_image })
     }
 
     /// The value of a key, if it can be read.

@@ -5,16 +5,18 @@
 //! which this node plans from its own copy of the keys (`meta::txn::edit`).
 
 use super::visibility::{Visibility, sees};
-use super::{Server, Session};
+use super::{Server, Session, selections};
 use crate::config::{CLIENT_REQUESTS_MAX, CONN_REQUESTS_MAX};
 use crate::mirror::Mirror;
 use crate::view::{View, parse};
 use meta::rates::ASK_RATES;
 use meta::restored::record_json;
+use meta::selection::{ASK_IMAGE_TOTALS, ASK_SELECT};
 use meta::txn::join::Grant;
 use meta::txn::{AdminError, edit, losses, names_pools};
 use meta::{audit, pg_count, rights};
 use placement::access::{ASK_CALLERS, ASK_EDIT, ASK_IMAGE, ASK_SECRETS, Connected};
+use placement::files::ASK_LEADER;
 use placement::{Feature, USERS, key};
 use reactor::invariant::{OrBug, holds, impossible};
 use reactor::{ConnId, Mono, WallMs};
@@ -29,6 +31,8 @@ const LEASE_MAX_MS: u64 = 10_000;
 const EDIT_WAIT_MS: u64 = 50;
 /// How long the answer to a range waits for this node's copy to have its keys, in milliseconds.
 const RANGE_WAIT_MS: u64 = 2_000;
+/// How long a selection waits for this node's copy to reach the store's revision, in milliseconds.
+const SELECT_WAIT_MS: u64 = 1_000;
 /// The number under which entries of the audit trail are submitted that nobody waits for. No call has it.
 const AUDIT_NOTES_CALL: u64 = 0;
 
@@ -53,6 +57,8 @@ enum Continuation {
     Filter(u32),
     /// The node's copy is as new as the store: this edit is planned.
     Plan(String),
+    /// The same for this selection, which is answered.
+    Select(String),
     /// A transaction. If it succeeds, the peer gets this reply in place of the store's, if there is one.
     Commit(AuditEntry, Option<MetaReply>),
 }
@@ -99,6 +105,11 @@ pub(super) fn one_item(key: &str, value: String, revision: Revision) -> MetaRepl
     MetaReply::Range { revision, items: vec![item], more: false }
 }
 
+/// Any read yields the store's revision, which the mirror should reach before it is used.
+fn read_of_revision() -> MetaRequest {
+    MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 }
+}
+
 impl Session {
     fn actor(&self) -> audit::Actor {
         let key = match self.accepted.caller() {
@@ -135,6 +146,14 @@ impl Server {
                 Caller::Token => Disposition::Deny,
                 _ => return self.readers.on_query(context, conn, ticket),
             },
+            MetaRequest::Range { prefix, .. } if prefix.starts_with(ASK_LEADER) => {
+                if let Some(volume) = prefix.strip_prefix(ASK_LEADER).and_then(|number| number.parse().ok())
+                    && sees(&session.accepted, context.view, &key::image(volume))
+                {
+                    self.wanted.add(context.view, volume, context.now);
+                }
+                Disposition::Answer(selections::declined(context))
+            }
             _ if session.requests >= CONN_REQUESTS_MAX
                 || self.requests >= CLIENT_REQUESTS_MAX
                 || !self.admits_request(session) =>
@@ -202,8 +221,16 @@ impl Server {
             return context.answer(&prefix, &report);
         }
 
+        if prefix.starts_with(ASK_SELECT) {
+            return Disposition::Submit(read_of_revision(), Continuation::Select(prefix));
+        }
+
+        let is_tenant = key.is_some_and(|key| key.rights.role.is_tenant());
+        if prefix == ASK_IMAGE_TOTALS && !is_tenant {
+            return Disposition::Submit(read_of_revision(), Continuation::Select(prefix));
+        }
+
         if prefix == ASK_CALLERS {
-            let is_tenant = key.is_some_and(|key| key.rights.role.is_tenant());
             return if is_tenant { Disposition::Deny } else { Disposition::Answer(self.callers(context)) };
         }
 
@@ -254,10 +281,8 @@ impl Server {
         let own = session.accepted.session();
         match &request {
             MetaRequest::Txn { compares, writes } => match writes.as_slice() {
-                // Any read yields the store's revision, which the mirror should reach before the edit is planned.
                 [Write::Put { key, value, .. }] if key == ASK_EDIT => {
-                    let newest = MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 };
-                    Disposition::Submit(newest, Continuation::Plan(value.clone()))
+                    Disposition::Submit(read_of_revision(), Continuation::Plan(value.clone()))
                 }
                 _ if rights::may_hold(context.view, rights, own, compares, writes) => {
                     self.audited(context, session, request, None)
@@ -486,6 +511,7 @@ impl Server {
                 (items.iter().map(|item| item.mod_revision).max(), RANGE_WAIT_MS)
             }
             (Continuation::Plan(_), MetaReply::Range { revision, .. }) => (Some(*revision), EDIT_WAIT_MS),
+            (Continuation::Select(_), MetaReply::Range { revision, .. }) => (Some(*revision), SELECT_WAIT_MS),
             _ => (None, 0),
         };
 
@@ -504,6 +530,11 @@ impl Server {
             }
             // Nothing has been done, whatever became of the read.
             (Continuation::Plan(_), ..) => Disposition::Answer(MetaReply::failed(Status::NotActive)),
+            (Continuation::Select(query), MetaReply::Range { .. }, _) => match query.as_str() {
+                _ if lags => Disposition::Answer(selections::declined(context)),
+                ASK_IMAGE_TOTALS => context.answer(&query, &context.view.image_totals()),
+                _ => Disposition::Answer(selections::answer(context, session, &query)),
+            },
             (Continuation::Filter(_), ..) if lags => {
                 Disposition::Answer(MetaReply::failed(Status::NotActive))
             }

@@ -88,6 +88,15 @@ impl SentKeys {
         }
     }
 
+    pub(super) fn contains(&self, key: &str) -> bool {
+        self.0.contains(key)
+    }
+
+    /// Returns whether the key was there.
+    pub(super) fn remove(&mut self, key: &str) -> bool {
+        self.0.remove(key)
+    }
+
     /// A change as the subscriber gets it. A key that has left its sight is deleted.
     pub(super) fn filter_change(&mut self, peer: &Accepted, view: &View, change: &Change) -> Option<Change> {
         match change {

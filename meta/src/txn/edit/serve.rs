@@ -180,7 +180,7 @@ fn plan(
     checker.check_edit(edit)?;
 
     // A refusal lists the pools that there are, so those that the key does not see are left out.
-    let mut keys = Keys::of(source, &edit.reads());
+    let mut keys = Keys::selected(source, view, &edit.reads());
     keys.items.retain(|name, _| !name.starts_with(key::POOLS) || sees(view, rights, name));
 
     // Records hold the time, so only the time of the first plan gives the same writes again.

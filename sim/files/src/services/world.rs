@@ -178,7 +178,10 @@ impl World {
                 _ => options.exports.push(Export::to("192.0.2.0/24".parse()?)),
             }
         }
-        self.shared.volumes.insert(ImageId(number), Volume { kind, options, can_lead: false });
+        self.shared.volumes.insert(
+            ImageId(number),
+            Volume { kind, options, can_lead: false, demand: serve_election::Demand::Unknown },
+        );
         Ok(())
     }
 

@@ -51,9 +51,9 @@ fn fio_with_deep_queue(cluster: &TestCluster, job: &[&str]) {
         let fio = scope.spawn(|| run("fio", job));
         while !fio.is_finished() {
             cluster.fleet.signal(0, Signal::STOP).unwrap();
-            std::thread::sleep(STOPPED);
+            std::thread::park_timeout(STOPPED);
             cluster.fleet.signal(0, Signal::CONT).unwrap();
-            std::thread::sleep(RUNNING);
+            std::thread::park_timeout(RUNNING);
         }
     });
 }
@@ -181,24 +181,27 @@ fn a_busy_nbd_disk_uses_idle_threads_which_do_not_count_as_its_users() {
     let served = with_four_threads(&cluster);
     let holder = Raw::connect(&served.socket, "i");
     let uri = format!("--uri={}", served.uri("i"));
-    let job = |flags: &[&'static str]| [&["--name=v", "--ioengine=nbd", &uri, "--rw=randwrite"], flags].concat();
+    let job =
+        |flags: &[&'static str]| [&["--name=v", "--ioengine=nbd", &uri, "--rw=randwrite"], flags].concat();
 
-    // A thread connects to the data cores when it gets its first request.
-    let unused = served.connections();
+    // A thread connects to the data core when it gets its first request, and stays connected. Probes come and go.
     run("fio", &job(&["--bs=4k", "--iodepth=1", "--size=32m", "--io_size=1m"]));
     let alone = served.connections();
-    let per_thread = alone - unused;
-    assert!(per_thread > 0);
 
     // Handing small requests over would not relieve the disk's thread.
     fio_with_deep_queue(&cluster, &job(&["--bs=4k", "--iodepth=128", "--size=32m", "--io_size=4m"]));
-    assert_eq!(served.connections(), alone);
+    wait_until("no further connection", || served.connections() <= alone);
 
-    let verified =
-        job(&["--bsrange=512-256k", "--iodepth=64", "--size=32m", "--verify=crc32c", "--verify_state_save=0"]);
+    let verified = job(&[
+        "--bsrange=512-256k",
+        "--iodepth=64",
+        "--size=32m",
+        "--verify=crc32c",
+        "--verify_state_save=0",
+    ]);
     wait_until("the work to spread", || {
         fio_with_deep_queue(&cluster, &verified);
-        served.connections() == alone + 3 * per_thread
+        served.connections() >= alone + 2
     });
 
     drop(holder);

@@ -6,5 +6,6 @@ mod failover;
 mod mount;
 mod names_pool;
 mod nfs;
+mod on_demand;
 mod services;
 mod snapshot_readers;

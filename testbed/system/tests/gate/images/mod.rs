@@ -5,6 +5,7 @@ mod backups;
 mod expiry;
 mod in_use;
 mod lost_blocks;
+mod many;
 mod moves;
 mod snapshots;
 mod streams;

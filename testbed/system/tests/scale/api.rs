@@ -1,4 +1,4 @@
-//! What the API costs with 10,000 images and 100 nodes, as figures: `make scale`.
+//! What the API costs with 10,000 images and 100 nodes.
 //!
 //! Three nodes are real. The others are records in the metadata, with leases, disks, placement groups and reports that change.
 //! Their addresses are those of the real nodes, which answer in their place. They hold no data, so `usage` is asked only of the
@@ -10,8 +10,7 @@
 //! | `DRYSTONE_SCALE_API` | the service's address |
 //! | `DRYSTONE_SCALE_KEEP_SECONDS` | measure nothing, and leave the cluster up for this long |
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
-
+use crate::variable;
 use admin::cluster::Cluster;
 use meta::txn::put;
 use placement::{Image, NextId, Node, PgRecord, key, layers, layout};
@@ -21,8 +20,9 @@ use std::process::{Child, Command};
 use std::time::Duration;
 use support_os::deadline::{Deadline, Stopwatch, wall_ms};
 use support_os::procfs::{cpu_time, resident_bytes};
+use testbed_system::many_images::commit;
 use testbed_system::{TestCluster, wait_until};
-use wire::control::{MetaReply, MetaRequest, Write};
+use wire::control::{MetaRequest, Write};
 use wire::{DiskUuid, ImageId, NodeId, SessionId, SliceId};
 
 const IMAGES: u64 = 10_000;
@@ -47,16 +47,6 @@ const POLLS: [(&str, u64); 7] = [
 ];
 /// How long each state's CPU time is measured.
 const PHASE: Duration = Duration::from_secs(20);
-
-fn variable<T: std::str::FromStr<Err: std::fmt::Debug>>(name: &str) -> Option<T> {
-    std::env::var(format!("DRYSTONE_SCALE_{name}")).ok().map(|text| text.parse().unwrap())
-}
-
-fn commit(admin: &mut Cluster, writes: Vec<Write>) {
-    for part in writes.chunks(400) {
-        assert!(matches!(admin.txn(Vec::new(), part.to_vec()).unwrap(), MetaReply::Applied { .. }));
-    }
-}
 
 fn session(node: u64) -> SessionId {
     SessionId(0x5ca1e000 + node)

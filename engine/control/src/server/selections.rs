@@ -1,0 +1,44 @@
+//! Answers to selections (`meta::selection`), from this node's copy of the metadata.
+
+use super::visibility::sees;
+use super::{RequestContext, Session};
+use consensus::bounds::{RANGE_BYTES_MAX, RANGE_ITEMS_MAX};
+use meta::problems::notable_images;
+use meta::selection::{Sight, resolve, split_query};
+use placement::key;
+use wire::control::MetaReply;
+use wire::subscription::tombstone;
+
+/// An answer without keys, as from a node that knows no selections. Its caller reads the whole tables.
+pub(super) fn declined(context: &RequestContext<'_>) -> MetaReply {
+    MetaReply::Range { revision: context.mirror.revision(), items: Vec::new(), more: false }
+}
+
+/// One page of a selection, as far as the peer may see it. The mirror must be ready.
+pub(super) fn answer(context: &RequestContext<'_>, session: &Session, query: &str) -> MetaReply {
+    let RequestContext { mirror, view, .. } = *context;
+    let is_seen = |key: &str| sees(&session.accepted, view, key);
+
+    let (selection, after) = split_query(query);
+    let sight = Sight { is_seen: &|image| is_seen(&key::image(image)), notable: notable_images };
+    let Some(prefixes) = resolve(selection, view, &sight) else {
+        return declined(context);
+    };
+
+    let ahead =
+        prefixes.iter().filter(|prefix| prefix.as_str() > after || after.starts_with(prefix.as_str()));
+    let selected = ahead.flat_map(|prefix| mirror.range(prefix));
+
+    let mut items = vec![tombstone(query)];
+    let mut bytes = 0;
+    let mut more = false;
+    for item in selected.filter(|item| item.key.as_str() > after && is_seen(&item.key)) {
+        bytes += item.key.len() + item.value.len();
+        if bytes > RANGE_BYTES_MAX || items.len() > RANGE_ITEMS_MAX / 2 {
+            more = true;
+            break;
+        }
+        items.push(item.as_ref().clone());
+    }
+    MetaReply::Range { revision: mirror.revision(), items, more }
+}

@@ -1,0 +1,226 @@
+//! What subscribers get: a snapshot, and then the changes.
+//!
+//! # Invariants
+//!
+//! - A session's prefixes are sorted, and none covers another.
+//! - A difference is sent only to a subscriber that has been sent every change of its former subscription.
+
+use super::visibility::{self, SentKeys, Visibility};
+use super::{Outgoing, Server, Session};
+use crate::config::{PREFIX_BYTES_MAX, SNAPSHOTS_MAX};
+use crate::frames;
+use crate::mirror::Mirror;
+use crate::view::View;
+use meta::rights::image_of_key;
+use meta::selection::IMAGE_TABLES;
+use placement::key::PGS;
+use placement::layers::key_of;
+use reactor::invariant::OrBug;
+use reactor::{ConnId, Env, Frame};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use wire::Revision;
+use wire::control::{Change, ControlMsg, KeyValue};
+use wire::subscription::{
+    ASK_DIFFERENCE, ASK_NO_DISKS, exceeds_bounds, is_in_cover, key_and_item, minimal_cover, tombstone,
+};
+
+/// The changes of one revision that a subscriber sees.
+#[derive(Clone)]
+enum EncodedChanges {
+    Empty,
+    Frame(Frame),
+    TooLarge,
+}
+
+impl EncodedChanges {
+    fn new(revision: Revision, changes: Vec<Change>) -> Self {
+        frames::control(&ControlMsg::Changes { revision, changes }).map_or(Self::TooLarge, Self::Frame)
+    }
+
+    fn unless_empty(revision: Revision, changes: Vec<Change>) -> Self {
+        if changes.is_empty() { Self::Empty } else { Self::new(revision, changes) }
+    }
+}
+
+fn hides_disks(prefixes: &[String]) -> bool {
+    prefixes.binary_search_by(|prefix| prefix.as_str().cmp(ASK_NO_DISKS)).is_ok()
+}
+
+/// Whether a subscription has a key.
+fn is_watched(prefixes: &[String], view: &View, key: &str) -> bool {
+    let is_of_disk = || image_of_key(key).is_some_and(|image| view.is_disk(image));
+    is_in_cover(key, prefixes) && !(hides_disks(prefixes) && is_of_disk())
+}
+
+/// The keys below one prefix of a subscription.
+fn items_below(prefix: &str, prefixes: &[String], mirror: &Mirror, view: &View) -> Vec<Rc<KeyValue>> {
+    if !hides_disks(prefixes) {
+        return mirror.range(prefix).cloned().collect();
+    }
+    if !IMAGE_TABLES.contains(&prefix) {
+        return mirror.range(prefix).filter(|item| is_watched(prefixes, view, &item.key)).cloned().collect();
+    }
+
+    let mut items = Vec::new();
+    for volume in view.volume_images() {
+        items.extend(mirror.range(&key_of(prefix, *volume)).cloned());
+    }
+    items
+}
+
+impl Session {
+    fn whole_snapshot(&mut self, mirror: &Mirror, view: &View) -> VecDeque<Rc<KeyValue>> {
+        let all = self.prefixes.iter().flat_map(|prefix| items_below(prefix, &self.prefixes, mirror, view));
+        let items: VecDeque<_> =
+            all.filter(|item| visibility::sees(&self.accepted, view, &item.key)).collect();
+
+        if self.accepted.caller().is_restricted() {
+            self.shown = SentKeys::default();
+            for item in &items {
+                self.shown.add(&item.key);
+            }
+        }
+        items
+    }
+
+    /// What leads from the keys of the former prefixes to those of the present ones.
+    fn difference(&mut self, former: &[String], mirror: &Mirror, view: &View) -> VecDeque<Rc<KeyValue>> {
+        let Self { prefixes, accepted, shown, .. } = self;
+        let is_restricted = accepted.caller().is_restricted();
+        let mut items = VecDeque::from([Rc::new(tombstone(ASK_DIFFERENCE))]);
+
+        for prefix in former.iter().filter(|prefix| !is_in_cover(prefix, prefixes)) {
+            for item in items_below(prefix, former, mirror, view) {
+                if !is_in_cover(&item.key, prefixes)
+                    && (shown.remove(&item.key) || visibility::sees(accepted, view, &item.key))
+                {
+                    items.push_back(Rc::new(tombstone(&item.key)));
+                }
+            }
+        }
+
+        // A key may have come into a restricted subscriber's sight without a change of its own.
+        let is_tracked = |key: &str| is_restricted && !key.starts_with(PGS);
+        for prefix in prefixes.iter().filter(|prefix| is_tracked(prefix) || !is_in_cover(prefix, former)) {
+            for item in items_below(prefix, prefixes, mirror, view) {
+                let key = item.key.as_str();
+                let is_known = is_in_cover(key, former) && (!is_tracked(key) || shown.contains(key));
+                if is_known || !visibility::sees(accepted, view, key) {
+                    continue;
+                }
+
+                if is_restricted {
+                    shown.add(key);
+                }
+                items.push_back(item);
+            }
+        }
+        items
+    }
+}
+
+impl Server {
+    pub(super) fn subscribe(
+        &mut self,
+        env: &mut dyn Env,
+        mirror: &Mirror,
+        view: &View,
+        conn: ConnId,
+        mut prefixes: Vec<String>,
+    ) {
+        if !self.admits_subscription(conn) {
+            return self.abort_for_violation(env, conn, &"its key watches too much");
+        }
+
+        let Some(session) = self.sessions.get_mut(&conn).or_bug() else { return };
+        let wants_difference = prefixes.pop_if(|last| last == ASK_DIFFERENCE).is_some();
+        let too_long = prefixes.iter().any(|prefix| prefix.len() > PREFIX_BYTES_MAX);
+        if exceeds_bounds(&prefixes) || too_long || session.snapshots >= SNAPSHOTS_MAX {
+            self.abort_for_violation(env, conn, &"subscription beyond its bounds");
+            return;
+        }
+        session.uses.on_subscribe(&prefixes, env.wall());
+
+        let former = std::mem::replace(&mut session.prefixes, Rc::new(minimal_cover(prefixes)));
+        let is_up_to_date = session.subscribed && !session.awaits_snapshot;
+        let is_comparable = hides_disks(&former) == hides_disks(&session.prefixes);
+        session.subscribed = true;
+        session.awaits_snapshot = true;
+
+        if mirror.is_ready() {
+            let base = (wants_difference && is_up_to_date && is_comparable).then_some(former.as_slice());
+            self.queue_snapshot(mirror, view, conn, base);
+        }
+    }
+
+    /// With `base`, the snapshot is the difference to the keys of those prefixes.
+    fn queue_snapshot(&mut self, mirror: &Mirror, view: &View, conn: ConnId, base: Option<&[String]>) {
+        let Some(session) = self.sessions.get_mut(&conn).or_bug() else { return };
+        // A client that could not follow a split gets its snapshot after the pause.
+        if view.splits.all().any(|(pool, ..)| view.splits.is_pausing(pool) && session.cannot_follow(pool)) {
+            return;
+        }
+
+        let items = match base {
+            Some(former) => session.difference(former, mirror, view),
+            None => session.whole_snapshot(mirror, view),
+        };
+        session.snapshots += 1;
+        session.awaits_snapshot = false;
+        session.outbox.push_back(Outgoing::Snapshot { revision: mirror.revision(), items });
+        self.pending.insert(conn);
+    }
+
+    /// Serves the subscriptions that have waited for the mirror, which must be ready.
+    pub fn queue_awaited_snapshots(&mut self, mirror: &Mirror, view: &View) {
+        let awaits = |session: &Session| session.subscribed && session.awaits_snapshot;
+        let waiting: Vec<ConnId> =
+            self.sessions.iter().filter(|(_, session)| awaits(session)).map(|(conn, _)| *conn).collect();
+        for conn in waiting {
+            self.queue_snapshot(mirror, view, conn, None);
+        }
+    }
+
+    /// Queues a revision's changes for the subscribers. Those that see the same share one encoded message.
+    pub fn send_changes(&mut self, env: &mut dyn Env, view: &View, revision: Revision, changes: &[Change]) {
+        let mut encoded = BTreeMap::new();
+        let mut too_large = Vec::new();
+        for (conn, session) in
+            self.sessions.iter_mut().filter(|(_, session)| session.subscribed && !session.awaits_snapshot)
+        {
+            let Session { prefixes, accepted, shown, .. } = session;
+            let watched = changes.iter().filter(|change| is_watched(prefixes, view, key_and_item(change).0));
+            let frame = match Visibility::of(accepted, view) {
+                // A node has to know that it has reached a revision, to answer a selection as of it.
+                Some(Visibility::Node) if changes.is_empty() => EncodedChanges::new(revision, Vec::new()),
+                _ if watched.clone().next().is_none() => EncodedChanges::Empty,
+                Some(visibility) => {
+                    let seen = watched.filter(|change| visibility.sees(key_and_item(change).0)).cloned();
+                    encoded
+                        .entry((prefixes.clone(), visibility))
+                        .or_insert_with(|| EncodedChanges::unless_empty(revision, seen.collect()))
+                        .clone()
+                }
+                None => {
+                    let seen = watched.filter_map(|change| shown.filter_change(accepted, view, change));
+                    EncodedChanges::unless_empty(revision, seen.collect())
+                }
+            };
+
+            match frame {
+                EncodedChanges::Frame(frame) => {
+                    session.push(frame);
+                    self.pending.insert(*conn);
+                }
+                EncodedChanges::TooLarge => too_large.push(*conn),
+                EncodedChanges::Empty => {}
+            }
+        }
+
+        // A huge prefix was deleted: whoever watches it starts over with a snapshot, which comes in parts.
+        for conn in too_large {
+            self.abort(env, conn);
+        }
+    }
+}

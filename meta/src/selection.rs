@@ -1,0 +1,210 @@
+//! Reads that cost what they touch. A *selection* is a prefix that stands for a few keys of a large table, such as the layers of one
+//! image's ancestors.
+//!
+//! A node answers it from its copy of the metadata, by the indexes of its view. No index is stored, so no program of any release
+//! can leave one behind. The answer has the real keys with their revisions. Where a node gives none, because it is older or the
+//! selection is large, the caller reads the whole tables. So whoever reads a selection must be right with more keys, too.
+
+use crate::key::SEND_HISTORY;
+use crate::view::View;
+use placement::access::{self, KEYS};
+use placement::key::{HOLDS, IMAGES};
+use placement::layers::{FLATTENING, LAYERS, OPTIONS, SNAPSHOTS, key_of};
+use placement::quotas::{Account, QUOTAS, owns};
+use std::collections::BTreeSet;
+use wire::{ImageId, PoolId};
+
+/// Prefix of selections. The answer begins with an item that has the key of the query.
+pub const ASK_SELECT: &str = "/ask/select/";
+/// The query for a node's `ImageTotals`.
+pub const ASK_IMAGE_TOTALS: &str = "/ask/image-totals";
+/// Stands for all of [`IMAGE_TABLES`].
+pub const ALL_TABLES: &str = "/";
+/// The tables in whose keys an image's number follows the prefix, sorted.
+pub const IMAGE_TABLES: [&str; 7] = [FLATTENING, HOLDS, OPTIONS, IMAGES, LAYERS, SEND_HISTORY, SNAPSHOTS];
+
+/// In a query for a further page, this stands before the last key of the page before. No name has it.
+const AFTER: char = '@';
+const OWNERS: &str = "owners/";
+
+/// Some images. In the table of layers each comes with its ancestors.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ImageSet {
+    One(ImageId),
+    /// An image with its clones, to any depth.
+    Family(ImageId),
+    /// All file systems and stores, also in the trash.
+    Volumes,
+    /// The images of a pool.
+    Pool(PoolId),
+    /// The clones that are being flattened.
+    Flattening,
+    /// All that the list of problems depends on at this date.
+    Notable(u64),
+    /// At most this many images, from this number on.
+    Page(ImageId, u32),
+}
+
+/// What a selection depends on beside the view.
+pub struct Sight<'a> {
+    /// The images that the caller may know of. A page counts only those.
+    pub is_seen: &'a dyn Fn(ImageId) -> bool,
+    /// `problems::notable_images`, which builds on this module.
+    pub notable: fn(&View, u64) -> Option<BTreeSet<ImageId>>,
+}
+
+impl Sight<'_> {
+    /// For the plan of a transaction, which sees all images and asks for no notable ones.
+    pub const OF_PLANS: Self = Self { is_seen: &|_| true, notable: |_, _| None };
+}
+
+impl ImageSet {
+    /// The selection of these images' keys in one of [`IMAGE_TABLES`], or in [`ALL_TABLES`].
+    pub fn in_table(self, table: &str) -> String {
+        let set = match self {
+            Self::One(image) => format!("one:{image}"),
+            Self::Family(image) => format!("family:{image}"),
+            Self::Volumes => "volumes".to_owned(),
+            Self::Pool(pool) => format!("pool:{pool}"),
+            Self::Flattening => "flattening".to_owned(),
+            Self::Notable(date_ms) => format!("notable:{date_ms}"),
+            Self::Page(first, count) => format!("page:{first}:{count}"),
+        };
+        format!("{ASK_SELECT}{set}{table}")
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        Some(match Vec::from_iter(text.split(':'))[..] {
+            ["one", image] => Self::One(image.parse().ok()?),
+            ["family", image] => Self::Family(image.parse().ok()?),
+            ["volumes"] => Self::Volumes,
+            ["pool", pool] => Self::Pool(pool.parse().ok()?),
+            ["flattening"] => Self::Flattening,
+            ["notable", date_ms] => Self::Notable(date_ms.parse().ok()?),
+            ["page", first, count] => Self::Page(first.parse().ok()?, count.parse().ok()?),
+            _ => return None,
+        })
+    }
+
+    fn images(self, view: &View, sight: &Sight<'_>) -> Option<BTreeSet<ImageId>> {
+        let records = view.image_records();
+        Some(match self {
+            Self::One(image) => BTreeSet::from([image]),
+            Self::Family(image) => view.layers().descendants(image).into_iter().chain([image]).collect(),
+            Self::Volumes => view.volume_images().clone(),
+            Self::Pool(pool) => {
+                records.values().filter(|image| image.pool == pool).map(|image| image.id).collect()
+            }
+            Self::Flattening => view.troubles().flattening().clone(),
+            Self::Notable(date_ms) => (sight.notable)(view, date_ms)?,
+            Self::Page(first, count) => {
+                let images = records.range(first..).map(|(image, _)| *image);
+                images.filter(|image| (sight.is_seen)(*image)).take(count as usize).collect()
+            }
+        })
+    }
+}
+
+/// The selection of the keys and quotas that may set limits for a new image of this name.
+pub fn owners_of(name: &str) -> String {
+    format!("{ASK_SELECT}{OWNERS}{name}")
+}
+
+/// The query for the keys of a selection that follow this one.
+pub fn continued(selection: &str, last_key: &str) -> String {
+    format!("{selection}{AFTER}{last_key}")
+}
+
+/// Splits a query into its selection and the key after which its answer begins.
+pub fn split_query(query: &str) -> (&str, &str) {
+    query.split_once(AFTER).unwrap_or((query, ""))
+}
+
+/// A parsed selection.
+enum Selection<'a> {
+    Images(ImageSet, Vec<&'static str>),
+    Owners(&'a str),
+}
+
+impl<'a> Selection<'a> {
+    fn parse(prefix: &'a str) -> Option<Self> {
+        let text = prefix.strip_prefix(ASK_SELECT)?;
+        if let Some(name) = text.strip_prefix(OWNERS) {
+            return Some(Self::Owners(name));
+        }
+
+        let (set, wanted) = text.split_at(text.find('/')?);
+        let tables = IMAGE_TABLES.into_iter().filter(|table| wanted == ALL_TABLES || *table == wanted);
+        Some(Self::Images(ImageSet::parse(set)?, tables.collect()))
+    }
+}
+
+/// The whole tables from which a prefix selects. Any other prefix stands for itself.
+pub fn tables_of(prefix: &str) -> Vec<&str> {
+    match Selection::parse(prefix) {
+        Some(Selection::Images(_, tables)) => tables,
+        Some(Selection::Owners(_)) => vec![KEYS, QUOTAS],
+        None => vec![prefix],
+    }
+}
+
+/// The prefixes of the keys that a selection stands for, sorted. `None` for any other prefix, and if the whole tables are to be read.
+pub fn resolve(prefix: &str, view: &View, sight: &Sight<'_>) -> Option<Vec<String>> {
+    match Selection::parse(prefix)? {
+        Selection::Images(set, tables) => Some(prefixes_of(view, &set.images(view, sight)?, &tables)),
+        Selection::Owners(name) => Some(owner_prefixes(view, name)),
+    }
+}
+
+fn prefixes_of(view: &View, images: &BTreeSet<ImageId>, tables: &[&str]) -> Vec<String> {
+    let mut prefixes = Vec::new();
+    for &table in tables {
+        let mut wanted = images.clone();
+        if table == LAYERS {
+            wanted.extend(images.iter().flat_map(|image| view.layers().ancestors(*image)));
+        }
+        prefixes.extend(wanted.into_iter().map(|image| key_of(table, image)));
+    }
+    prefixes
+}
+
+fn owner_prefixes(view: &View, image_name: &str) -> Vec<String> {
+    let mut prefixes = vec![placement::quotas::POOL_QUOTAS.to_owned()];
+    for key in view.access.keys() {
+        if view.pools().values().any(|pool| owns(&key.rights, &pool.name, image_name)) {
+            prefixes.push(access::key_of(&key.name));
+            prefixes.push(Account::Key(key.name.clone()).key());
+        }
+    }
+    wire::subscription::minimal_cover(prefixes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_set_survives_its_text_and_falls_back_to_its_tables() {
+        let image = ImageId(7);
+        let sets = [
+            ImageSet::One(image),
+            ImageSet::Family(image),
+            ImageSet::Volumes,
+            ImageSet::Pool(PoolId(3)),
+            ImageSet::Flattening,
+            ImageSet::Notable(5),
+            ImageSet::Page(image, 100),
+        ];
+
+        for set in sets {
+            let prefix = set.in_table(LAYERS);
+            assert!(matches!(Selection::parse(&prefix), Some(Selection::Images(parsed, _)) if parsed == set));
+            assert_eq!(tables_of(&prefix), [LAYERS]);
+            assert_eq!(tables_of(&set.in_table(ALL_TABLES)), IMAGE_TABLES);
+            assert_eq!(split_query(&continued(&prefix, "/layers/1")), (prefix.as_str(), "/layers/1"));
+        }
+        assert_eq!(tables_of(&owners_of("fs/a")), [KEYS, QUOTAS]);
+        assert_eq!(tables_of("/pools/"), ["/pools/"]);
+        assert!(IMAGE_TABLES.is_sorted());
+    }
+}

@@ -1,0 +1,16 @@
+//! Leaders on demand. A service keeps a number of volumes led whether they are used or not: its *warm* leaders. Beyond those it leads
+//! a file system only while that is needed.
+//!
+//! A gateway whose calls find no leader says so to its node, which lists the volume in `/wanted/N` under its lease.
+
+use wire::NodeId;
+
+/// Prefix of the lists of wanted volumes.
+pub const WANTED: &str = "/wanted/";
+/// Volumes in one node's list.
+pub const WANTED_MAX: usize = 2_048;
+
+/// The key of a node's list.
+pub fn key_of(node: NodeId) -> String {
+    format!("{WANTED}{:010}", node.0)
+}

@@ -1,0 +1,51 @@
+//! What a large cluster costs, with real processes: `make scale`. Bytes are those of the whole loopback interface, so the machine has
+//! to be quiet.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
+
+mod api;
+mod images;
+mod nodes;
+mod volumes;
+
+use demo::fleet::{Fleet, FleetPlan};
+use support_os::procfs::loopback_bytes;
+use testbed_system::{TestCluster, binary, temp_dir};
+
+const MB: f64 = 1e6;
+
+fn variable<T: std::str::FromStr<Err: std::fmt::Debug>>(name: &str) -> Option<T> {
+    std::env::var(format!("DRYSTONE_SCALE_{name}")).ok().map(|text| text.parse().unwrap())
+}
+
+/// Nodes that are not started yet, of which the first three vote.
+fn prepare(nodes: usize, disk_bytes: u64, meta_bytes: &str) -> TestCluster {
+    let dir = temp_dir();
+    let flags = format!("--cores 1 --cpus none --spin-us 0 --buffer-bytes 16MiB --meta-bytes {meta_bytes}");
+    let mut fleet = Fleet::prepare(FleetPlan {
+        binary: variable("PROGRAM").unwrap_or_else(binary),
+        dir: dir.path().to_path_buf(),
+        nodes: 3,
+        disk_bytes,
+        slices: 1,
+        flags: flags.split(' ').map(str::to_owned).collect(),
+        log: "info".into(),
+    })
+    .unwrap();
+
+    for control in support_os::ports::free_ports(nodes - 3).unwrap() {
+        let disk = fleet.next_dir().join("disk");
+        fleet.add(control, disk, false).unwrap();
+    }
+    TestCluster { fleet, dir }
+}
+
+fn bytes_during(work: impl FnOnce()) -> f64 {
+    let before = loopback_bytes().unwrap();
+    work();
+    (loopback_bytes().unwrap() - before) as f64
+}
+
+fn report(what: &str, value: f64, unit: &str) {
+    println!("{value:>10.2} {unit:<4} {what}");
+}
