@@ -8,6 +8,7 @@
 //!
 //! - At most one pass runs, and every job belongs to it.
 //! - `Compactor::next` is set while a pass runs or is wanted, and is no later than any wanted pass.
+//! - `Compactor::due` and `Compactor::queue` have the same entries.
 
 use crate::shared::Shared;
 use crate::slab::{Key, Slab};
@@ -16,7 +17,7 @@ use crate::ticket;
 use crate::vote::Confirmation;
 use engine_store::{ObjectData, StoreError};
 use reactor::{Env, Mono};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, OBJECT_BYTES, ObjectId, PoolId};
 
 /// Stacks that one core compacts at once while no client is waiting.
@@ -71,6 +72,8 @@ pub(crate) struct CompactionPass {
 pub(crate) struct Compactor {
     /// When each image's next pass may begin.
     due: BTreeMap<ImageId, Mono>,
+    /// The same in the order of time.
+    queue: BTreeSet<(Mono, ImageId)>,
     /// No pass begins earlier; `None` with nothing to do.
     next: Option<Mono>,
     pub(crate) pass: Option<CompactionPass>,
@@ -79,13 +82,25 @@ pub(crate) struct Compactor {
 
 impl Compactor {
     pub(crate) fn new() -> Self {
-        Self { due: BTreeMap::new(), next: None, pass: None, jobs: Slab::with_capacity(COMPACTION_PARALLEL) }
+        Self {
+            due: BTreeMap::new(),
+            queue: BTreeSet::new(),
+            next: None,
+            pass: None,
+            jobs: Slab::with_capacity(COMPACTION_PARALLEL),
+        }
     }
 
     /// Asks for a pass over an image, to begin by `deadline`.
     pub(crate) fn want(&mut self, image: ImageId, deadline: Mono) {
-        let due = self.due.entry(image).or_insert(deadline);
-        *due = deadline.min(*due);
+        if self.due.get(&image).is_some_and(|due| *due <= deadline) {
+            return;
+        }
+
+        if let Some(later) = self.due.insert(image, deadline) {
+            self.queue.remove(&(later, image));
+        }
+        self.queue.insert((deadline, image));
         self.next = Some(self.next.map_or(deadline, |next| next.min(deadline)));
     }
 
@@ -100,10 +115,11 @@ impl Compactor {
             return None;
         }
 
-        let first = self.due.iter().map(|(image, due)| (*due, *image)).min();
+        let first = self.queue.first().copied();
         self.next = first.map(|(due, _)| due);
 
         let (_, image) = first.filter(|(due, _)| *due <= now)?;
+        self.queue.pop_first();
         self.due.remove(&image);
         Some(image)
     }

@@ -6,6 +6,7 @@
 use crate::compaction::REPORTED_MAX;
 use crate::hash::Table;
 use crate::msg::{LayerChange, Record};
+use placement::gaps::GAPS_KEPT;
 use placement::layers::{Layers, Lineage, Parent};
 use placement::tree::Tree;
 use reactor::Mono;
@@ -39,6 +40,8 @@ pub(crate) struct Layered {
     damaged: BTreeSet<Option<Layer>>,
     /// A slice has objects above its head (`core::forgotten`).
     pub(crate) is_head_too_low: bool,
+    /// The image under which `LayerTable::clones` lists it.
+    indexed_parent: Option<ImageId>,
 }
 
 impl Layered {
@@ -98,11 +101,19 @@ impl Layered {
 }
 
 /// The images that have layers. The metadata store bounds their number.
+///
+/// A core reports on them after every change, which must not cost a walk over all. So whoever changes an entry of `images` calls
+/// `reindex` afterwards.
 #[derive(Debug, Default)]
 pub(crate) struct LayerTable {
     pub(crate) images: Table<ImageId, Layered>,
     /// Deleted records, and the revision that has to settle first.
     removals: BTreeMap<(ImageId, Option<Layer>), Revision>,
+    /// Each parent with each of its clones.
+    clones: BTreeSet<(ImageId, ImageId)>,
+    unusable: BTreeSet<ImageId>,
+    /// The images whose heads have at least `GAPS_KEPT` gaps.
+    with_many_gaps: BTreeSet<ImageId>,
     pub(crate) seen: Revision,
     /// When `seen` arrived.
     pub(crate) seen_at: Mono,
@@ -118,7 +129,10 @@ impl LayerTable {
 
     /// An object above the base layer was met: without a record its image must not be served as if it had no layers.
     pub(crate) fn expect(&mut self, image: ImageId) {
-        self.images.entry(image.base()).or_default();
+        if self.of(image).is_none() {
+            self.images.insert(image.base(), Layered::default());
+            self.reindex(image.base());
+        }
         // So that it is reported even if no record is left at all.
         self.seen = self.seen.max(Revision(1));
     }
@@ -191,10 +205,56 @@ impl LayerTable {
         touched
     }
 
+    /// Forgets an image that has neither a record nor a view.
+    pub(crate) fn remove(&mut self, image: ImageId) {
+        if let Some(parent) = self.images.remove(&image).and_then(|layered| layered.indexed_parent) {
+            self.clones.remove(&(parent, image));
+        }
+        self.reindex(image);
+    }
+
+    /// Brings the indexes up to date with an image's entry.
+    pub(crate) fn reindex(&mut self, image: ImageId) {
+        if let Some(layered) = self.images.get_mut(&image) {
+            let parent = layered.record.as_ref().and_then(|record| record.parent);
+            let parent = parent.map(|parent| parent.image.base());
+            if let Some(before) = std::mem::replace(&mut layered.indexed_parent, parent) {
+                self.clones.remove(&(before, image));
+            }
+            self.clones.extend(parent.map(|parent| (parent, image)));
+        }
+
+        let record = self.of(image).and_then(Layered::record);
+        if record.is_some_and(|record| record.head.gaps.len() >= GAPS_KEPT) {
+            self.with_many_gaps.insert(image);
+        } else {
+            self.with_many_gaps.remove(&image);
+        }
+
+        let clones = self.clones.range((image, ImageId(0))..=(image, ImageId(u64::MAX)));
+        for image in clones.map(|(_, clone)| *clone).chain([image]) {
+            if self.of(image).is_some_and(|layered| !self.is_usable(layered)) {
+                self.unusable.insert(image);
+            } else {
+                self.unusable.remove(&image);
+            }
+        }
+    }
+
     /// See `Seen::unusable`.
     pub(crate) fn unusable(&self) -> BTreeSet<ImageId> {
-        let unusable = self.images.iter().filter(|(_, layered)| !self.is_usable(layered));
-        unusable.map(|(image, _)| *image).take(REPORTED_MAX).collect()
+        debug_assert!(
+            self.images
+                .iter()
+                .all(|(image, layered)| self.is_usable(layered) != self.unusable.contains(image)),
+            "an image has changed without `reindex`"
+        );
+        self.unusable.iter().copied().take(REPORTED_MAX).collect()
+    }
+
+    /// The records whose heads have at least `GAPS_KEPT` gaps.
+    pub(crate) fn records_with_many_gaps(&self) -> impl Iterator<Item = &Layers> {
+        self.with_many_gaps.iter().filter_map(|image| self.of(*image)?.record())
     }
 
     /// Whether an image's records are sound, and the snapshot that it was cloned from is there.

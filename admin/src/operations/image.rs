@@ -11,7 +11,6 @@ use crate::data::transfer::{self, TransferOptions};
 use crate::family::{CloneGraph, ImageDetails, SnapshotDetails};
 use crate::files::{self, display_name};
 use crate::plan::Plan;
-use crate::state::ClusterState;
 use crate::units::{ByteSize, typed};
 use crate::{Error, users};
 use clap::Args;
@@ -438,13 +437,12 @@ pub(super) fn erase(
     }
 
     let open = cluster.open_exactly(image, OpenMode::Removal)?;
-    let current = ClusterState::read(cluster)?;
+    let pgs: Vec<placement::PgRecord> = cluster.list(&placement::key::pgs_of(image.pool))?;
     cluster.remove_image(image)?;
 
     // Only now can it get no more snapshots. Which layers clones need is for the primaries to say.
     let has_layers = cluster.layers(image.id)?.is_some();
-    let lacks_primary =
-        current.pg_records().any(|(pg, record)| pg.pool == image.pool && record.primary_session.is_none());
+    let lacks_primary = pgs.iter().any(|record| record.primary_session.is_none());
     if has_layers || lacks_primary {
         return Ok(false);
     }

@@ -72,6 +72,7 @@ impl DataCore {
         }
         if let Some(layered) = layers.images.get_mut(&image) {
             layered.is_head_too_low = is_too_low;
+            layers.reindex(image);
         }
     }
 }

@@ -59,9 +59,12 @@ impl DataCore {
         }
 
         if is_removed && layered.record.is_none() && layered.tree.is_empty() {
-            settings.layers.images.remove(&image);
-            self.schedule_orphan_sweep(env);
-        } else if garbage == Garbage::Possible || has_lost_head {
+            settings.layers.remove(image);
+            return self.schedule_orphan_sweep(env);
+        }
+
+        settings.layers.reindex(image);
+        if garbage == Garbage::Possible || has_lost_head {
             self.shared.compactor.want(image, env.now());
         }
     }
@@ -73,10 +76,8 @@ impl DataCore {
             return Vec::new();
         }
 
-        let has_many = |record: &&Layers| {
-            record.head.gaps.len() >= GAPS_KEPT && !settings.images.was_removed(record.image)
-        };
-        let mut records: Vec<&Layers> = settings.layers.records().filter(has_many).collect();
+        let exists = |record: &&Layers| !settings.images.was_removed(record.image);
+        let mut records: Vec<&Layers> = settings.layers.records_with_many_gaps().filter(exists).collect();
         records.sort_by_key(|record| (Reverse(record.head.gaps.len()), record.image));
         let with_unused = records.into_iter().filter_map(|record| {
             let tree = &settings.layers.of(record.image)?.tree;

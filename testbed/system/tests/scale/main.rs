@@ -20,10 +20,13 @@ fn variable<T: std::str::FromStr<Err: std::fmt::Debug>>(name: &str) -> Option<T>
 
 /// Nodes that are not started yet, of which the first three vote.
 fn prepare(nodes: usize, disk_bytes: u64, meta_bytes: &str) -> TestCluster {
+    static CHOICE: std::sync::Once = std::sync::Once::new();
+    CHOICE.call_once(|| variable("PROGRAM").into_iter().for_each(testbed_system::choose_binary));
+
     let dir = temp_dir();
     let flags = format!("--cores 1 --cpus none --spin-us 0 --buffer-bytes 16MiB --meta-bytes {meta_bytes}");
     let mut fleet = Fleet::prepare(FleetPlan {
-        binary: variable("PROGRAM").unwrap_or_else(binary),
+        binary: binary(),
         dir: dir.path().to_path_buf(),
         nodes: 3,
         disk_bytes,

@@ -46,12 +46,13 @@ fn a_thousand_file_systems_are_led_on_demand() {
     ClusterStatus::wait_for(&mut admin, "the warm leaders", LIMIT, is_warm).unwrap();
 
     let user = User::keyless(&rig, "home");
+    let caller = Credentials::default();
     let mut waits: Vec<Duration> = Vec::new();
     for number in FILE_SYSTEMS - IN_USE..FILE_SYSTEMS {
         let watch = Stopwatch::start();
         let root =
             user.gateway.block_on(LIMIT, user.gateway.open(&format!("claim-{number}"))).unwrap().unwrap();
-        let lookup = user.gateway.call(&Credentials::default(), root, Op::List { cookie: 0, limit: 10 });
+        let lookup = user.gateway.call(&caller, root, Op::List { cookie: 0, limit: 10 });
         user.gateway.block_on(LIMIT, lookup).unwrap().unwrap();
         waits.push(watch.elapsed());
     }
