@@ -209,6 +209,11 @@ impl Fleet {
         command
     }
 
+    /// The value that follows this flag of its nodes.
+    pub fn flag(&self, name: &str) -> Option<&str> {
+        self.plan.flags.iter().skip_while(|flag| *flag != name).nth(1).map(String::as_str)
+    }
+
     /// Further flags for nodes started from now on.
     pub fn add_flags(&mut self, flags: &[&str]) {
         self.plan.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));

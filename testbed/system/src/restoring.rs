@@ -61,7 +61,8 @@ pub fn offline(cluster: &TestCluster, index: usize, command: &[&str]) -> Command
     for voter in cluster.fleet.nodes.iter().filter(|node| node.voter) {
         all.args(["--voter", &format!("{}@{}", voter.id, voter.control)]);
     }
-    all.arg("--data-dir").arg(&node.dir).arg("--disk").arg(&node.disk).args(["--meta-bytes", "16MiB"]);
+    all.arg("--data-dir").arg(&node.dir).arg("--disk").arg(&node.disk);
+    all.args(["--meta-bytes", cluster.fleet.flag("--meta-bytes").unwrap_or("16MiB")]);
     all
 }
 

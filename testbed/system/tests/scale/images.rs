@@ -1,6 +1,7 @@
 //! Three voters with the reference cluster's images, or `DRYSTONE_SCALE_IMAGES` of them.
 
 use crate::{MB, bytes_during, prepare, report, variable};
+use admin::health::ClusterStatus;
 use drystone::OpenMode;
 use placement::layers::{ImageOptions, OPTIONS, key_of};
 use std::collections::BTreeMap;
@@ -9,7 +10,8 @@ use support_os::deadline::{Deadline, Stopwatch};
 use support_os::procfs::{cpu_time, resident_bytes};
 use testbed_system::clients::{Clients, verify};
 use testbed_system::many_images::{self, DAY_S, SNAPSHOTS};
-use testbed_system::{DISK_BYTES, TestCluster, wait_until};
+use testbed_system::restoring::{confirm, lose_metadata, offline};
+use testbed_system::{DISK_BYTES, TestCluster, said, wait_until};
 use wire::ImageId;
 
 const IMAGES: u64 = 50_000;
@@ -129,11 +131,35 @@ fn replace_leader(cluster: &mut TestCluster) {
     report("the first change after the leader's death", watch.elapsed().as_secs_f64(), "s");
 
     let watch = Stopwatch::start();
-    testbed_system::restoring::lose_metadata(cluster, leader);
+    lose_metadata(cluster, leader);
     cluster.start_node(leader);
     wait_until("the voter to be filled", || gauge(cluster, leader, "drystone_meta_used_ratio") > 0.0);
     cluster.wait_clean();
     report("its replacement by a blank voter", watch.elapsed().as_secs_f64(), "s");
+}
+
+/// Loses all voters' metadata, and restores it from a file.
+fn restore(cluster: &mut TestCluster, images: &[ImageId]) {
+    let file = cluster.dir.path().join("backup.json");
+    let file = file.to_str().unwrap();
+    let watch = Stopwatch::start();
+    cluster.ok(&["meta", "backup", file]);
+    report("meta backup", watch.elapsed().as_secs_f64(), "s");
+
+    let before = ClusterStatus::read(&mut cluster.admin()).unwrap().images;
+    cluster.fleet.stop_all().unwrap();
+    (0..3).for_each(|node| lose_metadata(cluster, node));
+
+    let watch = Stopwatch::start();
+    let restored = offline(cluster, 0, &["restore", file, "--yes"]).output().unwrap();
+    assert!(restored.status.success(), "{}", said(&restored));
+    cluster.fleet.start_all().unwrap();
+    confirm(cluster);
+    assert_eq!(cluster.wait_clean().images, before);
+    report("meta restore, until it is confirmed", watch.elapsed().as_secs_f64(), "s");
+
+    let newest = cluster.admin().layers(*images.last().unwrap()).unwrap().unwrap();
+    assert!(newest.snapshots >= SNAPSHOTS, "{newest:?}");
 }
 
 #[test]
@@ -160,6 +186,7 @@ fn fifty_thousand_images_with_a_week_of_snapshots() {
     report_voters(&cluster);
     midnight(&cluster, &images);
     replace_leader(&mut cluster);
+    restore(&mut cluster, &images);
 
     assert!(many["status"] < MB, "{many:?}");
     // A commit's messages and the nodes' probes may fall into one try and not into another.

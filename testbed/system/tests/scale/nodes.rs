@@ -5,18 +5,19 @@ use admin::health::ClusterStatus;
 use std::time::Duration;
 use support_os::deadline::{Deadline, Stopwatch};
 use testbed_system::{TestCluster, pattern};
-use wire::OBJECT_BYTES;
+use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 const DISK_BYTES: u64 = 256 << 20;
 const START_LIMIT: Duration = Duration::from_secs(300);
 const WRITING: Duration = Duration::from_secs(10);
 /// Each write takes a new block, and so changes a node's statistics.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
+const COPIES: usize = 3;
 
 struct Figures {
     start_s: f64,
     start_bytes: f64,
-    /// Of each node, in a second.
+    /// Of each node, in a second, without the data that is written.
     traffic_bytes: f64,
 }
 
@@ -32,7 +33,7 @@ fn wait_until_clean(cluster: &TestCluster) {
 fn measure(nodes: usize, pgs: u32) -> Figures {
     let mut cluster = prepare(nodes, DISK_BYTES, "64MiB");
     cluster.fleet.start_all().unwrap();
-    cluster.run(&format!("pool create p --copies 3 --pgs {pgs}"));
+    cluster.run(&format!("pool create p --copies {COPIES} --pgs {pgs}"));
     wait_until_clean(&cluster);
     cluster.run("image create i --pool p --size 100G");
 
@@ -48,15 +49,18 @@ fn measure(nodes: usize, pgs: u32) -> Figures {
 
     let client = cluster.client();
     let image = client.open("i", drystone::OpenMode::Exclusive).unwrap();
-    let written = bytes_during(|| {
+    let mut payload_bytes = 0;
+    let all_bytes = bytes_during(|| {
         let end = Deadline::after(WRITING);
         for object in (0..).step_by(257).take_while(|_| !end.passed()) {
-            image.write_at(object * OBJECT_BYTES as u64, &pattern(object, 512)).unwrap();
+            let data = pattern(object, BLOCK_BYTES);
+            image.write_at(object * OBJECT_BYTES as u64, &data).unwrap();
+            payload_bytes += COPIES * data.len();
             std::thread::park_timeout(WRITE_PAUSE);
         }
     });
 
-    let traffic_bytes = written / nodes as f64 / WRITING.as_secs_f64();
+    let traffic_bytes = (all_bytes - payload_bytes as f64) / nodes as f64 / WRITING.as_secs_f64();
     report(&format!("{nodes} nodes start"), start_s, "s");
     report("on the wire meanwhile", start_bytes / MB, "MB");
     report("a node's traffic under writes", traffic_bytes / 1e3, "KB/s");
@@ -72,5 +76,6 @@ fn forty_nodes_after_a_power_cut_and_under_writes() {
     report("its bytes, to those of 12 nodes", many.start_bytes / few.start_bytes, "x");
     let traffic_ratio = many.traffic_bytes / few.traffic_bytes;
     report("a node's traffic, to that among 12 nodes", traffic_ratio, "x");
-    assert!(traffic_ratio < 1.3);
+    // Where everybody hears everything, it grows at least with the nodes.
+    assert!(traffic_ratio < 2.0);
 }
