@@ -240,6 +240,9 @@ fn no_answer(last: Status) -> String {
     if (AdminError::NoAnswer { last }) == AdminError::POOL_NOT_SERVING {
         return "some placement groups of the image's pool do not serve, and all have to learn of its new writer".to_owned();
     }
+    if last == Status::NoSpace {
+        return "the metadata store has no space left".to_owned();
+    }
     format!("the metadata store did not answer in time (last answer: {last})")
 }
 

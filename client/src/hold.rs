@@ -49,7 +49,7 @@ use release::Releases;
 use reservation::{ReservationWait, Reservations};
 use std::collections::BTreeMap;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
-use wire::{HoldNumber, ImageId, ObjectId, SessionId};
+use wire::{HoldNumber, ImageId, ObjectId, SessionId, Status};
 
 /// Placement groups to whose primaries a number is announced at once.
 const ANNOUNCE_BATCH: usize = 512;
@@ -409,6 +409,9 @@ impl Holds {
             (AcquireStage::Writing(number), Ok(MetaReply::Applied { .. })) => {
                 acquisition.stage = AcquireStage::AwaitingMap(*number);
                 self.follow_map(env, cx);
+            }
+            (_, Ok(MetaReply::Failed { status })) if *status == Status::NoSpace as u8 => {
+                self.finish(env, cx, claim, Err(AdminError::NoAnswer { last: Status::NoSpace }))
             }
             (_, Ok(_)) => {
                 self.finish(env, cx, claim, Err(AdminError::Malformed { key: key::hold(claim.id) }))

@@ -363,6 +363,11 @@ impl FileSystemVolume {
         self.state.leases.len() as u64
     }
 
+    /// The number of removed files that are still to be deleted.
+    pub fn retained_count(&self) -> u64 {
+        self.state.retention.expiring() as u64
+    }
+
     /// The number of cache leases.
     pub fn lease_count(&self) -> u64 {
         self.leases.count() as u64

@@ -63,6 +63,11 @@ impl Retention {
         self.queue.remove(&oldest)
     }
 
+    /// The number of files whose retention ends by itself.
+    pub(crate) fn expiring(&self) -> usize {
+        self.queue.len()
+    }
+
     /// Restarts the time of all pinned files, after which those that are still needed are pinned again.
     pub(crate) fn unpin_all(&mut self, now: Mono) {
         while let Some(inode) = self.pinned.keys().next().copied() {

@@ -27,6 +27,8 @@ pub(crate) struct LeaderStats {
     pub clients: u64,
     pub locks: u64,
     pub leases: u64,
+    /// The number of removed files that are still to be deleted.
+    pub retained: u64,
     pub has_damaged_names: bool,
     /// The last request for a flush that is served, if the leader takes those.
     pub flushed: Option<u64>,
@@ -115,6 +117,7 @@ impl Lead for files::Leader {
             clients: file_system.client_count(),
             locks: file_system.lock_count(),
             leases: file_system.lease_count(),
+            retained: file_system.retained_count(),
             flushed: Some(file_system.flushed()),
             partly_flushed: file_system.partly_flushed(),
             ..LeaderStats::default()

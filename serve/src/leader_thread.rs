@@ -57,7 +57,7 @@ pub(crate) struct SharedState {
     pub is_unpublished: bool,
     /// The leader's statistics, from its first turn on.
     pub stats: Option<LeaderStats>,
-    /// When the leader last had a request, a client or a backlog.
+    /// When the leader last had a request, a client or work of its own.
     pub used_at: Mono,
 }
 
@@ -465,8 +465,12 @@ impl<'a, L: Lead> LeaderLoop<'a, L> {
         if let Some(leader) = &mut self.leader {
             leader.set_config(L::config(shared.config, shared.flush_request));
         }
-        let has_answered = shared.stats.is_none_or(|before| before.requests != self.answered);
-        if has_answered || stats.backlog + stats.clients + stats.locks + stats.leases > 0 {
+
+        let progress = (self.answered, stats.commits);
+        let has_worked = shared.stats.is_none_or(|before| (before.requests, before.commits) != progress);
+        let has_garbage =
+            stats.retained > 0 || self.leader.as_ref().is_some_and(|leader| leader.has_garbage());
+        if has_worked || has_garbage || stats.backlog + stats.clients + stats.locks + stats.leases > 0 {
             shared.used_at = now;
         }
         shared.stats = Some(LeaderStats { requests: self.answered, ..stats });

@@ -333,6 +333,11 @@ impl<K: VolumeKind> Leader<K> {
         self.kind.backlog() + self.outbox.answers.len()
     }
 
+    /// Whether there is space that is still to be given back.
+    pub fn has_garbage(&self) -> bool {
+        self.kind.storage().1.garbage_bytes() > 0
+    }
+
     /// The number of transactions with changes that this leader has committed.
     pub fn commits(&self) -> u64 {
         self.commits

@@ -6,7 +6,7 @@ use crate::consent::WithConsent;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::family::{ImageDetails, ScheduleRule};
-use admin::files::{FsDetails, ImageAttributes, StoreDetails, VolumeStatus, volume_image_name};
+use admin::files::{FsDetails, ImageAttributes, StoreDetails, VolumeState, VolumeStatus, volume_image_name};
 use admin::operations::{Operation, Outcome, clone, fields, image};
 use admin::units::ByteSize;
 use admin_volumes::check::{CheckedStore, VolumeCheck};
@@ -153,13 +153,18 @@ pub struct CloneArgs {
 /// A volume's name, its status, the bytes that it uses, and its quota of them.
 type Row<'a> = (&'a str, &'a VolumeStatus, Option<u64>, Option<u64>);
 
+/// The leader's host. A volume that is served without one gets its leader on demand.
+fn leader_of(status: &VolumeStatus) -> Option<&str> {
+    status.leader.as_deref().or((status.state == VolumeState::Served).then_some("(idle)"))
+}
+
 /// The columns with which `fs ls` and `s3 ls` begin.
 pub(super) fn columns<T>(all: &[T], of: fn(&T) -> Row<'_>) -> Columns<'_, T> {
     Table::of(all)
         .with("NAME", |line| of(line).0)
         .with("POOL", |line| &of(line).1.pool_name)
         .with("STATE", |line| of(line).1.state)
-        .with("LEADER", |line| or_dash(of(line).1.leader.as_ref()))
+        .with("LEADER", |line| or_dash(leader_of(of(line).1)))
         .with(">USED", |line| or_unknown(of(line).2.map(ByteSize)))
         .with(">QUOTA", |line| or_dash(of(line).3.map(ByteSize)))
 }
@@ -183,7 +188,7 @@ pub(super) fn info_lines(
     lines.extend_from_slice(settings);
     lines.push(format!("snapshots {}", image.snapshot_count));
     lines.extend(used.map(|used| format!("used      {used}")));
-    lines.extend(status.leader.iter().map(|host| format!("leader    {host}")));
+    lines.extend(leader_of(status).map(|host| format!("leader    {host}")));
     lines.extend(image.parent.iter().map(|parent| format!("parent    {parent}")));
     if !image.schedule.is_empty() {
         lines.push(format!("schedule  {}", ScheduleRule::describe_all(&image.schedule)));

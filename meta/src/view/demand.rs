@@ -1,6 +1,7 @@
 //! Which file systems need a leader: see `wanted`.
 
 use super::View;
+use placement::Feature;
 use placement::files::Kind;
 use wire::ImageId;
 
@@ -16,6 +17,8 @@ impl View {
             || is_abandoned
             || self.files.wanted.values().any(|volumes| volumes.contains(&volume))
             || self.files.mounts.values().any(|node| node.file_systems.contains_key(&volume))
+            // An older node would not say that its clients wait. Those that do came with this feature.
+            || !self.supports(Feature::Differences)
     }
 
     /// Whether a file system has no leader only because nobody uses it.

@@ -77,21 +77,26 @@ fn a_client_with_hundreds_of_images_follows_each_of_them() {
     handles[0].write_at(150 << 30, &pattern(1, 4096)).unwrap();
 }
 
-#[test]
-fn in_full_metadata_disks_open_and_change_hands_and_removals_work() {
-    let cluster = TestCluster::with_image(1, IMAGE_BYTES);
-    let images = many_images::add(&cluster, 20);
-
+/// Adds keys with this prefix until not even the smallest fits.
+fn fill(cluster: &TestCluster, prefix: &str) {
     let mut admin = cluster.admin();
     for bytes in [100_000, 1_000, 1] {
         let filler = |number| Write::Put {
-            key: format!("/filler/{bytes}/{number}"),
+            key: format!("{prefix}filler/{bytes}/{number}"),
             value: "1".repeat(bytes),
             lease: None,
         };
         let mut fits = |write| matches!(admin.txn(Vec::new(), vec![write]), Ok(MetaReply::Applied { .. }));
         assert!((0..1_000).map(filler).any(|write| !fits(write)));
     }
+}
+
+#[test]
+fn in_full_metadata_disks_open_and_change_hands_and_removals_work() {
+    let cluster = TestCluster::with_image(1, IMAGE_BYTES);
+    let images = many_images::add(&cluster, 20);
+
+    fill(&cluster, "/");
     cluster.fails(&["image", "create", "new", "--size", "1G"]);
 
     let [first, second] = [cluster.client(), cluster.client()];
@@ -100,6 +105,14 @@ fn in_full_metadata_disks_open_and_change_hands_and_removals_work() {
         let _held = first.open(&name, OpenMode::Exclusive).unwrap();
         second.open(&name, OpenMode::TakeOver).unwrap().write_at(0, &pattern(1, 4096)).unwrap();
     }
+
+    // With the reserve used up, too, only a first open is refused.
+    fill(&cluster, key::HOLDS);
+    let open = |image: ImageId| first.open(&many_images::name(image), OpenMode::TakeOver);
+    let refusal = open(images[10]).err().unwrap().to_string();
+    assert!(refusal.contains("no space left"), "{refusal}");
+    open(images[0]).unwrap();
+    cluster.admin().txn(Vec::new(), vec![Write::DeletePrefix { prefix: "/holds/filler/".into() }]).unwrap();
 
     for image in &images[10..] {
         cluster.run(&format!("image rm {} --yes", many_images::name(*image)));
