@@ -147,5 +147,8 @@ fn a_hypervisor_has_as_many_connections_with_200_busy_disks_as_with_8() {
 
     println!("connections of a hypervisor: {few} with 8 vhost-user disks, {many} with 200");
     assert!(few > 8 * 3);
-    assert_eq!(many, few);
+
+    // A thread whose requests are slow probes the nodes for a while, on connections of their own.
+    assert!(many <= few + 8 * 3);
+    testbed_system::wait_until("the probes to end", || served.connections() <= few);
 }

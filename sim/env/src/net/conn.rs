@@ -2,7 +2,7 @@
 
 #![allow(clippy::result_large_err, reason = "an item comes back whole when there is no memory for it")]
 
-use super::impairment::{Fabric, TcpSender};
+use super::impairment::{Fabric, Path, TcpSender};
 use super::rdma::{Half, Over, RdmaAction};
 use super::{BROKEN_RESET, BROKEN_TIMEOUT};
 use crate::clock::{Nanos, US};
@@ -363,6 +363,7 @@ impl Universe {
             self.net.queue_pair_path(index, end)
         };
         let due = free + self.net.delay(from, to) + path.out.delay_ns;
+        let round_trip = self.net.round_trip_ns(path);
         let Some(dir) = self.net.conns.get_mut(&index).and_then(|conn| conn.dirs.get_mut(end)) else {
             return Ok(());
         };
@@ -371,8 +372,8 @@ impl Universe {
         dir.queue.push_back(Queued { item, bytes, due, over });
         if over == Over::Rdma {
             self.rdma_pushed(index, end);
-        } else {
-            self.net_note_sent(index, end, path, bytes);
+        } else if let Some(retry_at) = dir.tcp.note_sent(bytes, round_trip, self.now) {
+            self.at(retry_at, Action::Net(NetAction::Deliver { conn: index, dir: end }));
         }
         self.net_schedule(index, end, due);
         if self.net.rng.chance(options.reset_ppm) {
@@ -424,6 +425,7 @@ impl Universe {
             return;
         }
         let unacked = line.unacked_bytes;
+        let is_recovering = line.tcp.is_recovering();
         let clogged_until = if from == to { 0 } else { self.net.link(from, to).clogged_until };
         if clogged_until > now {
             let at = clogged_until + self.net.rng.below(100 * US);
@@ -440,7 +442,8 @@ impl Universe {
             self.net_stall(index, dir, unreachable);
             return;
         }
-        if !self.net_try_head(index, dir, path) {
+        let may_wait = is_recovering || path != Path::default();
+        if may_wait && !self.net_try_head(index, dir, path) {
             return;
         }
         let Some(line) = self.net.conns.get_mut(&index).and_then(|conn| conn.dirs.get_mut(dir)) else {

@@ -102,6 +102,27 @@ impl TcpSender {
     pub(super) fn note_round_trip(&mut self, ns: Nanos) {
         self.min_round_trip_ns = Some(self.min_round_trip_ns.map_or(ns, |least| least.min(ns)));
     }
+
+    pub(super) fn is_recovering(&self) -> bool {
+        self.recovery.is_some()
+    }
+
+    /// Counts a frame that was queued. It reveals a loss before it, which then needs no timeout: the time of that retry is returned.
+    pub(super) fn note_sent(&mut self, bytes: usize, round_trip: Nanos, now: Nanos) -> Option<Nanos> {
+        self.sent_bytes += bytes as u64;
+        self.segments += segments_of(bytes);
+        if self.min_round_trip_ns.is_some() {
+            self.note_round_trip(round_trip);
+        }
+
+        let revealed_at = now + round_trip + FAST_RETRANSMIT_NS;
+        let is_revealed =
+            |recovery: &&mut Recovery| recovery.is_first_retry && revealed_at < recovery.retry_at;
+        let recovery = self.recovery.as_mut().filter(is_revealed)?;
+        recovery.retry_at = revealed_at;
+        recovery.timeouts = 0;
+        Some(revealed_at)
+    }
 }
 
 pub(super) fn segments_of(bytes: usize) -> u32 {
@@ -222,27 +243,6 @@ impl Universe {
             self.at(self.now + SYN_RETRANSMIT_NS, Action::Net(NetAction::Syn { conn: index, target }));
         }
         false
-    }
-
-    /// Counts a frame that was queued for TCP. It reveals a loss before it, which then needs no timeout.
-    pub(super) fn net_note_sent(&mut self, index: usize, end: usize, path: Path, bytes: usize) {
-        let round_trip = self.net.round_trip_ns(path);
-        let revealed_at = self.now + round_trip + FAST_RETRANSMIT_NS;
-        let Some(line) = self.net.line(index, end) else { return };
-        line.tcp.sent_bytes += bytes as u64;
-        line.tcp.segments += segments_of(bytes);
-        if line.tcp.min_round_trip_ns.is_some() {
-            line.tcp.note_round_trip(round_trip);
-        }
-
-        if let Some(recovery) = &mut line.tcp.recovery
-            && recovery.is_first_retry
-            && revealed_at < recovery.retry_at
-        {
-            recovery.retry_at = revealed_at;
-            recovery.timeouts = 0;
-            self.at(revealed_at, Action::Net(NetAction::Deliver { conn: index, dir: end }));
-        }
     }
 
     /// Returns whether the head of a queue arrives now. Otherwise it is retransmitted, or the sender gives up.
