@@ -5,10 +5,8 @@
 //! - A voter that has those changes gives up its region only when its keys are saved in a file. The node reports that file.
 //! - A process that has acted on them ends, since its cores never take back an epoch, a hold or a layer. The next one starts clean.
 
-use crate::config::ControlError;
 use crate::copies::MetaCopy;
 use crate::core::ControlCore;
-use crate::drive::MetaRoute;
 use consensus::{LEAPS, Leap};
 use reactor::Env;
 use std::sync::Arc;
@@ -40,11 +38,9 @@ impl ControlCore {
             return;
         }
 
+        // Only the leap's record, which comes with the fill, tells whether this process has seen any of the lost changes.
         self.is_saving_diverged = false;
-        let has_followed = matches!(self.meta, MetaRoute::Voter(_)) && self.mirror.revision() > Revision(0);
-        if has_followed {
-            self.fail(ControlError::MetadataRolledBack);
-        } else if let Some(node) = self.meta_node_mut() {
+        if let Some(node) = self.meta_node_mut() {
             node.release_region(env);
         }
     }

@@ -16,6 +16,11 @@ const SURVIVOR: usize = 3;
 fn forgotten_changes_are_kept_and_reported_and_all_nodes_go_on() {
     let mut cluster = TestCluster::with_three_voters(4);
     cluster.fleet.start_all().unwrap();
+    // After a start of everything, a voter that replays its log shows its node an old state, which has lost nothing.
+    for node in [AWAY, FORGETFUL, LATE, SURVIVOR] {
+        cluster.fleet.kill(node).unwrap();
+    }
+    cluster.fleet.start_all().unwrap();
     cluster.make_image(MIB as u64);
 
     cluster.fleet.kill(AWAY).unwrap();
