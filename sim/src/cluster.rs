@@ -41,6 +41,7 @@ pub(crate) const CLUSTER: ClusterId = ClusterId(0x51e0);
 pub(crate) const CONTROL_PORT: u16 = 700;
 /// Bytes of the metadata store's region: small, so that its log wraps and snapshots are taken.
 pub(crate) const META_BYTES: u64 = 4 << 20;
+const NODES_PER_SUBNET: usize = 250;
 /// Bytes of a control core's and a client's arena.
 const SMALL_ARENA_BYTES: usize = 8 << 20;
 
@@ -142,7 +143,9 @@ pub struct Cluster {
 }
 
 pub(crate) fn node_ip(index: usize) -> Ipv4Addr {
-    Ipv4Addr::new(10, 0, 0, 1 + index as u8)
+    // The subnets from 1 on are those of other machines.
+    let subnet = if index < NODES_PER_SUBNET { 0 } else { 100 + index / NODES_PER_SUBNET };
+    Ipv4Addr::new(10, 0, subnet as u8, 1 + (index % NODES_PER_SUBNET) as u8)
 }
 
 impl Cluster {

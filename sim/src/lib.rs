@@ -28,6 +28,8 @@ pub mod networks;
 pub mod options;
 mod pairs;
 pub mod planted;
+#[cfg(test)]
+mod power_cut;
 pub mod racks;
 pub mod run;
 pub mod solo;

@@ -5,11 +5,38 @@ use crate::Revision;
 use crate::control::{Change, KeyValue};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The prefix of every key.
+pub const ALL_KEYS: &str = "/";
 /// As the last prefix of a subscription, this asks for only what differs from the one before. A snapshot that is such a difference
 /// begins with this key, and has a [`tombstone`] for each key that is no longer covered.
 pub const ASK_DIFFERENCE: &str = "/ask/difference";
 /// Among the prefixes of a subscription, this leaves out the keys of the images that are disks. Older nodes send them all the same.
 pub const ASK_NO_DISKS: &str = "/ask/no-disks";
+/// Followed by a [`Position`], as the last prefix of a subscription to all keys, this asks for only what has changed since. The answer
+/// is a difference, or a whole snapshot from a node that does not know the position.
+const ASK_SINCE: &str = "/ask/since/";
+
+/// A state of all keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Position {
+    /// The revision of its last change.
+    pub revision: Revision,
+    /// Tells apart states that have the same revision, in a store that has gone back.
+    pub digest: u64,
+}
+
+impl Position {
+    /// The prefix that asks for the changes since this state.
+    pub fn prefix(self) -> String {
+        format!("{ASK_SINCE}{}/{}", self.revision.0, self.digest)
+    }
+
+    /// The inverse of [`Self::prefix`].
+    pub fn parse(prefix: &str) -> Option<Self> {
+        let (revision, digest) = prefix.strip_prefix(ASK_SINCE)?.split_once('/')?;
+        Some(Self { revision: Revision(revision.parse().ok()?), digest: digest.parse().ok()? })
+    }
+}
 
 /// Prefixes of one subscription: three for each image that a client can have open, and those of pools.
 pub const PREFIXES_MAX: usize = 4_096;

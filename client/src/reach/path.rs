@@ -129,7 +129,7 @@ impl ProbedPath {
     pub(super) fn poll(&mut self, env: &mut dyn Env, baseline_ns: u64, now_ms: u64) {
         let full_size_every = if now_ms < self.urgent_until_ms { 1 } else { FULL_SIZE_EVERY };
         // If this client saturates its own link, the references show the same fault.
-        self.prober.poll(env, ProbeOptions { full_size_every, is_loaded: false });
+        self.prober.poll(env, ProbeOptions { stretch: 1, full_size_every, is_loaded: false });
 
         let is_rejected = self.refused_since_ms.is_some_and(|since_ms| now_ms - since_ms >= REJECTED_MS);
         let fault = if is_rejected { Some(LinkFault::Silent) } else { self.measured_fault(baseline_ns) };

@@ -1,12 +1,12 @@
 //! Publishes what this node's clients report of their stalled requests and faulty links. Nothing is written while they report none.
 
-use crate::records::publish;
+use crate::publisher::{PublishContext, Publisher};
+use crate::records::put_or_delete;
 use crate::server::Server;
 use crate::view::View;
 use placement::stalls::{ClientMiss, client_stalls_key};
-use reactor::{Mono, Retry};
+use reactor::Mono;
 use wire::control::MetaRequest;
-use wire::{NodeId, SessionId};
 
 /// How soon the first report is published.
 const CHECK_INTERVAL_MS: u64 = 200;
@@ -15,7 +15,7 @@ const WRITE_INTERVAL_MS: u64 = 3_000;
 
 #[derive(Default)]
 pub(crate) struct StallPublisher {
-    retry: Retry,
+    pub(crate) publisher: Publisher,
     quiet_until: Mono,
 }
 
@@ -24,38 +24,27 @@ fn trusted(misses: &[ClientMiss]) -> impl Iterator<Item = &ClientMiss> {
 }
 
 impl StallPublisher {
-    /// The key is written for as long as it differs from the reports, so no failure needs handling.
+    /// The write that is due.
     pub(crate) fn plan(
         &mut self,
+        context: PublishContext<'_>,
         server: &mut Server,
         view: &View,
-        node: NodeId,
-        session: SessionId,
-        now: Mono,
     ) -> Option<MetaRequest> {
-        if !self.retry.is_due(now) {
-            return None;
-        }
-        self.retry.schedule(now.plus_ms(CHECK_INTERVAL_MS));
+        let PublishContext { node, session, now, .. } = context;
+        let request = self.publisher.plan(context, CHECK_INTERVAL_MS, || {
+            let has_reports = server.expire_stall_reports(now);
+            let published = view.troubles().client_stalls().get(&node);
+            let published_misses = published.into_iter().flat_map(|record| trusted(&record.misses));
+            if now < self.quiet_until && published_misses.eq(trusted(&server.client_misses())) {
+                return None;
+            }
 
-        let has_reports = server.expire_stall_reports(now);
-        let published = view.troubles().client_stalls().get(&node);
-        let published_misses = published.into_iter().flat_map(|record| trusted(&record.misses));
-        if now < self.quiet_until && published_misses.eq(trusted(&server.client_misses())) {
-            return None;
-        }
+            let wanted = has_reports.then(|| server.client_stalls());
+            Some(put_or_delete(client_stalls_key(node), wanted.as_ref(), session))
+        })?;
 
-        let wanted = has_reports.then(|| server.client_stalls());
-        if wanted.as_ref() == published {
-            return None;
-        }
         self.quiet_until = now.plus_ms(WRITE_INTERVAL_MS);
-        self.retry.started();
-
-        Some(publish(client_stalls_key(node), wanted.as_ref(), node, session))
-    }
-
-    pub(crate) fn on_reply(&mut self) {
-        self.retry.ended();
+        Some(request)
     }
 }

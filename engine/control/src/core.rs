@@ -63,6 +63,8 @@ const TICK: Token = Token(OWN_TOKENS | 1);
 const SOON: Token = Token(OWN_TOKENS | 2);
 const CONTROL_LISTENER: Token = Token(OWN_TOKENS | 16);
 const HTTP_LISTENER: Token = Token(OWN_TOKENS | 17);
+/// The timer for the followers' batch of changes.
+const BATCH: Token = Token(OWN_TOKENS | 18);
 /// When work is left over, the next step comes after this: other events get their turn in between.
 const SOON_NS: u64 = 300_000;
 /// What need not be prompt is done once in this many ticks.
@@ -155,6 +157,7 @@ pub struct ControlCore {
 
     // The loop.
     is_soon_armed: bool,
+    is_batch_armed: bool,
     last_tick: Mono,
     ticks: u64,
     /// The greatest lateness of a tick since the last scrape.
@@ -221,6 +224,7 @@ impl ControlCore {
             cluster_listening: BTreeMap::new(),
             opened: BTreeMap::new(),
             is_soon_armed: false,
+            is_batch_armed: false,
             last_tick: Mono(0),
             ticks: 0,
             lag_ns: 0,
@@ -648,6 +652,7 @@ impl Service for ControlCore {
         match event {
             Event::Timer { token: TICK } => self.on_tick(env),
             Event::Timer { token: SOON } => self.is_soon_armed = false,
+            Event::Timer { token: BATCH } => self.is_batch_armed = false,
             Event::Timer { .. } => impossible(),
             Event::DiskDone { token, result, op, .. } => {
                 if let Some(node) = self.meta_node_mut() {
@@ -672,6 +677,10 @@ impl Service for ControlCore {
         if (has_work || self.health.is_busy()) && !self.is_soon_armed {
             self.is_soon_armed = true;
             env.set_timer(env.now().plus_ns(SOON_NS), SOON);
+        }
+        if let Some(due) = self.server.batch_due().filter(|_| !self.is_batch_armed && !self.finished()) {
+            self.is_batch_armed = true;
+            env.set_timer(due, BATCH);
         }
     }
 

@@ -11,6 +11,7 @@ use crate::copies::MetaCopy;
 use crate::core::{ControlCore, draw_session};
 use crate::lease::{Fitness, RegistrarAction, RegistrarRequest};
 use crate::links::{Uplink, UplinkEvent};
+use crate::publisher::PublishContext;
 use crate::server::{RequestContext, Server};
 use crate::stop::StopStage;
 use crate::view::ViewChange;
@@ -368,12 +369,12 @@ impl ControlCore {
                 self.feed.mark_all_dirty(self.view.pgs_of_node(node));
             }
             ViewChange::Node(node) => {
-                self.feed.mark_all_dirty(self.view.pgs().keys().copied());
+                self.feed.mark_own_dirty(&self.view);
                 if node == self.config.node {
                     self.forget_retired();
                 }
             }
-            ViewChange::Scrub(_) => self.scrubs.reschedule(),
+            ViewChange::Scrub(pg) if self.hosts_primary_of(pg) => self.scrubs.reschedule(),
             ViewChange::Lost(pg) => self.feed.mark_dirty(pg),
             ViewChange::Settings => {
                 self.scrubs.reschedule();
@@ -387,6 +388,7 @@ impl ControlCore {
             ViewChange::Generation { image, generation } => self.feed.set_generation(image, generation),
             ViewChange::Access => self.secrets.invalidate(),
             ViewChange::Restored
+            | ViewChange::Scrub(_)
             | ViewChange::Layers
             | ViewChange::Drain(_)
             | ViewChange::Layout
@@ -557,10 +559,16 @@ impl ControlCore {
             self.submit(env, Requester::Barrier, request);
         }
 
-        if let Some(request) =
-            self.stall_publisher.plan(&mut self.server, &self.view, node, session, env.now())
-        {
-            self.submit(env, Requester::ClientStalls, request);
+        let context = PublishContext { mirror: &self.mirror, node, session, now };
+        let stalls = self.stall_publisher.plan(context, &mut self.server, &self.view);
+        let mounts = self.mounts.plan(context, || self.server.mounts(&self.mirror, &self.view));
+        let wanted = self.server.wanted.plan(context);
+        let requests =
+            [(Requester::ClientStalls, stalls), (Requester::Mounts, mounts), (Requester::Wanted, wanted)];
+        for (requester, request) in requests {
+            if let Some(request) = request {
+                self.submit(env, requester, request);
+            }
         }
 
         if let Some(request) = self.probes.plan(&self.view, node, session, now) {
@@ -574,15 +582,6 @@ impl ControlCore {
 
         if self.stop == StopStage::Running {
             self.plan_disk_upkeep(env, now);
-        }
-
-        let mounts = || self.server.mounts(&self.mirror, &self.view);
-        if let Some(request) = self.mounts.plan(mounts, &self.mirror, node, session, now) {
-            self.submit(env, Requester::Mounts, request);
-        }
-
-        if let Some(request) = self.server.wanted.plan(&self.mirror, node, session, now) {
-            self.submit(env, Requester::Wanted, request);
         }
 
         let process = self.registrar.process();
@@ -690,15 +689,15 @@ impl ControlCore {
             Requester::PgRequests(batch) => self.pg_requests.on_reply(&self.view, batch, &reply),
             Requester::Scrubs => self.scrubs.on_reply(&reply, now),
             Requester::Skips => self.skips.on_reply(),
-            Requester::Mounts => self.mounts.on_reply(),
-            Requester::Wanted => self.server.wanted.on_reply(),
+            Requester::Mounts => self.mounts.publisher.on_reply(),
+            Requester::Wanted => self.server.wanted.publisher.on_reply(),
             Requester::Arbiter => self.arbiter.on_reply(&reply, now),
             Requester::Reconciler => self.reconciler.on_reply(),
             Requester::Retention(step) => self.reconciler.on_retention_reply(step, &reply),
             Requester::Barrier => self.barrier.on_reply(),
             Requester::SplitReport => self.split_reporter.on_reply(),
             Requester::Salvage => self.damaged.on_reply(),
-            Requester::ClientStalls => self.stall_publisher.on_reply(),
+            Requester::ClientStalls => self.stall_publisher.publisher.on_reply(),
             Requester::GenerationMarks => self.marks.on_reply(),
             Requester::LinkReport => self.probes.on_reply(),
             Requester::Usage => self.quotas.on_reply(),

@@ -96,7 +96,7 @@ impl Feed {
     pub fn open(&mut self, view: &View, session: SessionId) {
         self.is_open = true;
         self.broadcast(|| ToData::Identity { session });
-        self.dirty.append(&mut view.pgs().keys().copied().collect());
+        self.dirty.append(&mut view.pgs_of_node(self.node));
         self.dirty.extend(self.cores.iter().flat_map(|core| &core.stale));
     }
 
@@ -257,6 +257,13 @@ impl Feed {
         }
     }
 
+    /// Marks the PGs that this node takes part in, or that its cores still know.
+    pub fn mark_own_dirty(&mut self, view: &View) {
+        let mut pgs = view.pgs_of_node(self.node);
+        pgs.extend(self.cores.iter().flat_map(|core| core.sent.keys()));
+        self.mark_all_dirty(pgs);
+    }
+
     fn resolve_dirty(&mut self, view: &View) {
         for _ in 0..FEEDS_PER_STEP {
             if self.cores.iter().any(|core| core.backlog.len() >= FEED_BACKLOG) {
@@ -271,7 +278,7 @@ impl Feed {
     fn resolve(&mut self, view: &View, pg: PgId) {
         let entry = view.pgs().get(&pg);
         let members = entry.map_or_else(BTreeSet::new, |entry| self.cores_of(view, entry));
-        let update = entry.and_then(|entry| self.update_of(view, pg, entry));
+        let update = entry.filter(|_| !members.is_empty()).and_then(|entry| self.update_of(view, pg, entry));
 
         for (index, core) in (0..).zip(&mut self.cores) {
             match &update {

@@ -1,6 +1,7 @@
 //! A node's copy of every key, as text: what subscriptions are served from. The same on voters (fed by
 //! their own replica) and on other nodes (fed by a voter's subscription).
 
+use crate::history::History;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::rc::Rc;
@@ -16,6 +17,7 @@ pub struct Mirror {
     ready: bool,
     /// What the images of each key and pool take.
     pub(crate) accounts: meta::usage::Accounts,
+    pub(crate) history: History,
 }
 
 impl Mirror {
@@ -80,10 +82,12 @@ impl Mirror {
                 Change::Put(item) => {
                     let old = self.items.insert(item.key.clone(), Rc::new(item.clone()));
                     self.accounts.replace(&item.key, old.as_deref(), Some(item));
+                    self.history.record(&item.key, old.as_deref(), Some(item));
                 }
                 Change::Delete { key } => {
                     let old = self.items.remove(key);
                     self.accounts.replace(key, old.as_deref(), None);
+                    self.history.record(key, old.as_deref(), None);
                 }
             }
         }
@@ -93,6 +97,7 @@ impl Mirror {
     pub fn finish(&mut self, revision: Revision) {
         self.revision = self.revision.max(revision);
         self.ready = true;
+        self.history.finish(self.revision);
     }
 
     /// The changes that lead from what is here to `items`, the complete state at a later revision.

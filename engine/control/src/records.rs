@@ -23,17 +23,22 @@ pub(crate) fn while_live(node: NodeId, session: SessionId) -> Compare {
     Compare::Bound { key: key::live(node), lease: session.0 }
 }
 
-/// Sets a record of the node's session, or deletes it.
+/// Writes a record that ends with the session's lease, or deletes it.
+pub(crate) fn put_or_delete(key: String, record: Option<&impl Serialize>, session: SessionId) -> Write {
+    match record {
+        Some(record) => put_leased(key, record, session),
+        None => Write::Delete { key },
+    }
+}
+
+/// The same as a transaction of the node's session.
 pub(crate) fn publish(
     key: String,
     record: Option<&impl Serialize>,
     node: NodeId,
     session: SessionId,
 ) -> MetaRequest {
-    let write = match record {
-        Some(record) => put_leased(key, record, session),
-        None => Write::Delete { key },
-    };
+    let write = put_or_delete(key, record, session);
     MetaRequest::Txn { compares: vec![while_live(node, session)], writes: vec![write] }
 }
 

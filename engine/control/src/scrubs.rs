@@ -7,7 +7,7 @@
 //!
 //! # Invariants
 //!
-//! - At most one record is being written.
+//! - At most one transaction is in flight.
 //! - No scrub is scheduled while a result is unrecorded, as its PG would still seem due.
 
 use crate::records::{put, while_live};
@@ -29,13 +29,15 @@ const POLL_MS: u64 = 5_000;
 const SOON_MS: u64 = 500;
 /// Pause after a record could not be written, in milliseconds.
 const RETRY_MS: u64 = 500;
+/// First records in one transaction.
+const NEW_PER_TXN: usize = 256;
 
 /// What a record on its way says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ScrubWrite {
     /// The first of `results`.
     Outcome,
-    /// That the PG is new. It is empty then, and as good as scrubbed: a pool's first scrub is as far away as any.
+    /// That some PGs are new. They are empty then, and as good as scrubbed: a pool's first scrub is as far away as any.
     New,
 }
 
@@ -52,8 +54,8 @@ pub struct Scrubs {
     running: BTreeMap<CoreId, ScrubJob>,
     /// The results that are not recorded yet: at most one for each core, and what a repeated request brings.
     results: VecDeque<ScrubReport>,
-    /// A PG that has no scrub record yet.
-    unknown: Option<PgId>,
+    /// PGs that have no scrub record yet, at most `NEW_PER_TXN`.
+    unknown: Vec<PgId>,
     writing: Option<ScrubWrite>,
     next_poll: Mono,
     next_write: Mono,
@@ -108,7 +110,7 @@ fn record_after(before: &ScrubRecord, report: &ScrubReport, wall_ms: u64) -> Scr
 }
 
 impl Scrubs {
-    /// To be called when a scrub record, a pool or the settings have changed.
+    /// To be called when the scrub record of one of this node's PGs, a pool or the settings have changed.
     pub fn reschedule(&mut self) {
         self.next_poll = Mono(0);
     }
@@ -154,8 +156,11 @@ impl Scrubs {
     /// Gives each idle core the most overdue of the PGs that it leads.
     fn assign_idle_cores(&mut self, view: &View, node: NodeId, wall_ms: u64) {
         let mut chosen: BTreeMap<CoreId, ScrubJob> = BTreeMap::new();
-        for (&pg, entry) in view.pgs() {
-            let Some(home) = entry.record.primary.and_then(|slice| view.home(slice)) else { continue };
+        self.unknown.clear();
+        for pg in view.pgs_of_node(node) {
+            let Some(home) = view.pgs().get(&pg).and_then(|entry| view.home(entry.record.primary?)) else {
+                continue;
+            };
             let core = CoreId(home.core);
             if home.node != node || self.running.contains_key(&core) {
                 continue;
@@ -164,7 +169,9 @@ impl Scrubs {
             let Some(pool) = view.pools().get(&pg.pool).filter(|pool| !pool.removing) else { continue };
             let (record, revision) = view.scrub(pg);
             if revision == Revision(0) {
-                self.unknown = Some(pg);
+                if self.unknown.len() < NEW_PER_TXN {
+                    self.unknown.push(pg);
+                }
                 continue;
             }
 
@@ -179,41 +186,41 @@ impl Scrubs {
         self.running.extend(chosen);
     }
 
-    /// The write that is due: a scrub's result, or else the first record of a new PG.
+    /// The write that is due: a scrub's result, or else the first records of new PGs.
     pub fn plan(&mut self, view: &View, session: SessionId, wall_ms: u64) -> Option<MetaRequest> {
         if self.writing.is_some() || self.now < self.next_write {
             return None;
         }
 
         let node = view.node_of_session(session)?;
-        let report = self.results.front().copied();
-        let pg = match report {
-            Some(report) => report.pg,
-            None => self.unknown.take()?,
+        self.results.retain(|report| view.pgs().contains_key(&report.pg));
+        let (kind, records) = match self.results.front() {
+            Some(report) => {
+                let record = record_after(&view.scrub(report.pg).0, report, wall_ms);
+                (ScrubWrite::Outcome, vec![(report.pg, record)])
+            }
+            None => (ScrubWrite::New, self.take_first_records(view, wall_ms)),
         };
-        if !view.pgs().contains_key(&pg) {
-            self.results.pop_front();
+        if records.is_empty() {
             return None;
         }
+        self.writing = Some(kind);
 
-        let (before, revision) = view.scrub(pg);
-        let record = match &report {
-            Some(report) => record_after(&before, report, wall_ms),
-            None if revision == Revision(0) => {
-                ScrubRecord { light_ms: wall_ms, deep_ms: wall_ms, ..ScrubRecord::default() }
-            }
-            // The PG has got a record meanwhile.
-            None => return None,
-        };
-        self.writing = Some(if report.is_some() { ScrubWrite::Outcome } else { ScrubWrite::New });
+        // A record must not outlive its PG, nor come from a node that is primary of nothing any more.
+        let mut compares = vec![while_live(node, session)];
+        let mut writes = Vec::new();
+        for (pg, record) in records {
+            compares.push(Compare::ModRevision { key: key::scrub(pg), revision: view.scrub(pg).1 });
+            compares.push(Compare::Exists { key: key::pg(pg) });
+            writes.push(put(key::scrub(pg), &record));
+        }
+        Some(MetaRequest::Txn { compares, writes })
+    }
 
-        // The record must not outlive its PG, nor come from a node that is primary of nothing any more.
-        let compares = vec![
-            Compare::ModRevision { key: key::scrub(pg), revision },
-            Compare::Exists { key: key::pg(pg) },
-            while_live(node, session),
-        ];
-        Some(MetaRequest::Txn { compares, writes: vec![put(key::scrub(pg), &record)] })
+    fn take_first_records(&mut self, view: &View, wall_ms: u64) -> Vec<(PgId, ScrubRecord)> {
+        let record = ScrubRecord { light_ms: wall_ms, deep_ms: wall_ms, ..ScrubRecord::default() };
+        let is_unknown = |pg: &PgId| view.pgs().contains_key(pg) && view.scrub(*pg).1 == Revision(0);
+        self.unknown.drain(..).filter(is_unknown).map(|pg| (pg, record.clone())).collect()
     }
 
     /// What could not be written is tried again, from what the view says then.
@@ -226,6 +233,7 @@ impl Scrubs {
             self.next_poll = Mono(0);
         } else {
             self.next_write = now.plus_ms(RETRY_MS);
+            self.next_poll = self.next_poll.min(self.next_write);
         }
     }
 }

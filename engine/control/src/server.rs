@@ -8,6 +8,7 @@
 //! - A subscriber gets no change ahead of its snapshot.
 //! - Every request that is counted in `requests` is either with the store or deferred, also if its connection has ended.
 
+mod followers;
 mod key_uses;
 mod rates;
 mod requests;
@@ -42,6 +43,7 @@ use visibility::SentKeys;
 use wire::access::Keyring;
 use wire::control::{ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::frame::CONTROL_PAYLOAD_BYTES_MAX;
+use wire::subscription::Position;
 use wire::{GroupId, NodeId, Revision, Status};
 
 /// How often the keys of open connections count as used, in milliseconds.
@@ -84,6 +86,12 @@ struct Session {
     subscribed: bool,
     /// The snapshot comes when the mirror is ready; changes only after it.
     awaits_snapshot: bool,
+    /// The state that the subscriber has, until it gets that snapshot.
+    resumes_from: Option<Position>,
+    /// The first change of the followers' batch that it has not been sent.
+    batched_from: Option<usize>,
+    /// A message of changes has not fitted into a frame, so the subscriber has to start over.
+    has_gap: bool,
     outbox: VecDeque<Outgoing>,
     outbox_bytes: usize,
     snapshots: usize,
@@ -121,6 +129,7 @@ pub struct Server {
     counters: ServerCounters,
     /// Connections with something to send.
     pending: std::collections::BTreeSet<ConnId>,
+    batch: followers::ChangeBatch,
     gate: Gate,
     pub(crate) key_uses: KeyUses,
     key_uses_at: Mono,
@@ -191,6 +200,9 @@ impl Server {
             prefixes: Rc::new(Vec::new()),
             subscribed: false,
             awaits_snapshot: false,
+            resumes_from: None,
+            batched_from: None,
+            has_gap: false,
             outbox: VecDeque::new(),
             outbox_bytes: 0,
             snapshots: 0,
@@ -260,6 +272,7 @@ impl Server {
         if let Some(session) = self.sessions.get_mut(&conn) {
             session.closing = true;
             session.subscribed = false;
+            session.batched_from = None;
             session.outbox.clear();
             session.outbox_bytes = 0;
         }
@@ -401,6 +414,7 @@ impl Server {
     }
 
     fn send_msg(&mut self, conn: ConnId, msg: &ControlMsg) {
+        self.send_batch_to(conn);
         if let Some(frame) = frames::control(msg) {
             self.send(conn, frame);
         }
@@ -422,11 +436,20 @@ impl Server {
 
     /// Sends what can be sent, and gives up on those who do not keep up.
     pub fn pump(&mut self, env: &mut dyn Env) {
+        if self.batch_due().is_some_and(|due| env.now() >= due) {
+            self.send_batch(env);
+        }
+
         for conn in self.pending.iter().copied().collect::<Vec<_>>() {
             let Some(session) = self.sessions.get_mut(&conn) else {
                 self.pending.remove(&conn);
                 continue;
             };
+            if session.has_gap {
+                self.abort(env, conn);
+                continue;
+            }
+
             let done = drain(env, conn, session);
             if session.outbox.len() > OUTBOX_FRAMES_MAX || session.outbox_bytes > OUTBOX_BYTES_MAX {
                 tracing::info!(conn = conn.0, "closing a control connection that does not keep up");

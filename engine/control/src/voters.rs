@@ -441,6 +441,7 @@ impl ControlCore {
             return;
         };
         uplink.set_candidates(candidates);
+        uplink.set_position(self.mirror.history.position());
         uplink.on_tick(env);
 
         if let Some(via) = via {
@@ -461,6 +462,10 @@ impl ControlCore {
 
     /// The uplink learns of new voters: at once from the store, and within a second from the node's own region.
     fn follow_uplink(&mut self) {
+        if let MetaRoute::Remote(uplink) = &mut self.meta {
+            uplink.set_position(self.mirror.history.position());
+        }
+
         let at = self.mirror.revision_of(VOTERS_KEY);
         if at == self.voters_seen && !self.voters_due {
             return;

@@ -1,13 +1,13 @@
 //! Publishes the volumes for whose leaders this node's clients wait, so that services can lead them on demand.
 
-use crate::mirror::Mirror;
-use crate::records::{put_leased, while_live};
+use crate::publisher::{PublishContext, Publisher};
+use crate::records::put_leased;
 use crate::view::View;
 use meta::wanted::{WANTED_MAX, key_of};
-use reactor::{Mono, Retry};
+use reactor::Mono;
 use std::collections::BTreeMap;
+use wire::ImageId;
 use wire::control::MetaRequest;
-use wire::{ImageId, NodeId, SessionId};
 
 /// How long a request counts, in milliseconds. A gateway repeats it every second while it waits.
 const LASTS_MS: u64 = 5_000;
@@ -17,7 +17,7 @@ const PAUSE_MS: u64 = 20;
 #[derive(Default)]
 pub(crate) struct WantedLeaders {
     until: BTreeMap<ImageId, Mono>,
-    retry: Retry,
+    pub(crate) publisher: Publisher,
 }
 
 impl WantedLeaders {
@@ -31,33 +31,13 @@ impl WantedLeaders {
     }
 
     /// The write that is due.
-    pub(crate) fn plan(
-        &mut self,
-        mirror: &Mirror,
-        node: NodeId,
-        session: SessionId,
-        now: Mono,
-    ) -> Option<MetaRequest> {
-        if !self.retry.is_due(now) {
-            return None;
-        }
-        self.retry.schedule(now.plus_ms(PAUSE_MS));
-        self.until.retain(|_, until| now < *until);
+    pub(crate) fn plan(&mut self, context: PublishContext<'_>) -> Option<MetaRequest> {
+        self.publisher.plan(context, PAUSE_MS, || {
+            self.until.retain(|_, until| context.now < *until);
 
-        let key = key_of(node);
-        if self.until.is_empty() && mirror.get(&key).is_none() {
-            return None;
-        }
-        let write = put_leased(key, &Vec::from_iter(self.until.keys()), session);
-        if mirror.reflects(&write) {
-            return None;
-        }
-
-        self.retry.started();
-        Some(MetaRequest::Txn { compares: vec![while_live(node, session)], writes: vec![write] })
-    }
-
-    pub(crate) fn on_reply(&mut self) {
-        self.retry.ended();
+            let key = key_of(context.node);
+            let is_needed = !self.until.is_empty() || context.mirror.get(&key).is_some();
+            is_needed.then(|| put_leased(key, &Vec::from_iter(self.until.keys()), context.session))
+        })
     }
 }

@@ -69,6 +69,8 @@ pub enum PathFault {
 /// What the owner knows at a poll.
 #[derive(Clone, Copy, Debug)]
 pub struct ProbeOptions {
+    /// The interval of probes is this many times the usual one while nothing is suspicious.
+    pub stretch: u32,
     /// One probe in this many has full size while nothing is suspicious.
     pub full_size_every: u32,
     /// This side's own traffic may saturate its link.
@@ -254,7 +256,7 @@ impl PathProber {
                 let is_suspicious = self.loss.is_suspicious() || self.reverse_loss.is_suspicious();
                 if is_suspicious && idle_ms >= FAST_PROBE_MS {
                     self.send_probe(env, 1);
-                } else if idle_ms >= PROBE_MS {
+                } else if idle_ms >= PROBE_MS * u64::from(options.stretch) {
                     self.send_probe(env, options.full_size_every);
                 }
             }

@@ -176,6 +176,11 @@ impl MetaClient {
         self.prefixes.clear();
     }
 
+    /// The latest revision that was passed on.
+    pub fn newest(&self) -> Revision {
+        self.newest
+    }
+
     /// What is subscribed to.
     pub fn prefixes(&self) -> &[String] {
         &self.prefixes

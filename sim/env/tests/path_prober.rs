@@ -52,7 +52,7 @@ impl Service for Owner {
         match event {
             Event::Timer { token } => {
                 env.set_timer(env.now().plus_ms(TICK_MS), token);
-                prober.poll(env, ProbeOptions { full_size_every: 2, is_loaded: false });
+                prober.poll(env, ProbeOptions { stretch: 1, full_size_every: 2, is_loaded: false });
             }
             Event::Connected { conn } if prober.owns(conn) => prober.on_connected(env, &me),
             Event::Frame { conn, frame } if prober.owns(conn) => prober.on_frame(env, &me, &frame),

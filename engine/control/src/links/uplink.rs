@@ -18,6 +18,7 @@ use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use std::collections::{BTreeMap, VecDeque};
 use wire::access::{Denial, Key};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
+use wire::subscription::{ALL_KEYS, Position};
 use wire::{ClusterId, GroupId, NodeId, Revision, Status};
 
 /// What an uplink reports to its owner.
@@ -86,6 +87,8 @@ pub struct Uplink {
     at: usize,
     link: Link,
     meta: MetaClient,
+    /// The state that the node has reached.
+    position: Option<Position>,
     /// When the voter last brought something of the snapshot, or was to begin.
     snapshot_at: Mono,
     /// When the voter last answered a read, which shows that it has a leader and applies changes.
@@ -129,6 +132,7 @@ impl Uplink {
             at,
             link: Link::new(*voters.get(at)?),
             meta: MetaClient::new(newest),
+            position: None,
             snapshot_at: Mono(0),
             read_at: Mono(0),
             waiting: VecDeque::new(),
@@ -158,6 +162,11 @@ impl Uplink {
     fn follows_non_voter(&self) -> bool {
         let mut present = self.candidates.nodes.iter().take(self.candidates.voting);
         self.candidates.voting > 0 && present.all(|voter| voter.node != self.link.peer())
+    }
+
+    /// The next subscription asks only for what has changed since this state.
+    pub fn set_position(&mut self, position: Option<Position>) {
+        self.position = position;
     }
 
     /// Whom this node follows.
@@ -377,7 +386,10 @@ impl Uplink {
     fn subscribe(&mut self, env: &mut dyn Env) {
         self.snapshot_at = env.now();
         if let Some(conn) = self.link.ready() {
-            self.meta.subscribe(env, conn, &["/".to_owned()]);
+            // Changes that the node has yet to apply would lead it away from its position.
+            let position = self.position.filter(|position| position.revision == self.meta.newest());
+            let prefixes = [ALL_KEYS.to_owned()].into_iter().chain(position.map(Position::prefix));
+            self.meta.subscribe(env, conn, &Vec::from_iter(prefixes));
         }
         self.flush(env);
     }
@@ -436,6 +448,10 @@ impl Uplink {
             MetaEvent::Snapshot(revision, items) => {
                 self.snapshot_at = env.now();
                 self.events.push(UplinkEvent::Snapshot(revision, items));
+            }
+            MetaEvent::Difference(revision, changes) => {
+                self.snapshot_at = env.now();
+                self.events.push(UplinkEvent::Changes(revision, changes));
             }
             MetaEvent::Changes(revision, changes) => {
                 self.events.push(UplinkEvent::Changes(revision, changes))

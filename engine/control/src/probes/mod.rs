@@ -34,7 +34,9 @@ use std::net::SocketAddr;
 use wire::control::{MetaRequest, Role};
 use wire::{CoreId, FrameKind, NodeId, SessionId, Status};
 
-/// How many peers get a probe of full size in each round, on average: 100 KB/s, however large the cluster is.
+/// How many peers with sound links get a probe in each round, at most. So a node's work does not grow with the cluster.
+const PROBES_PER_ROUND: u32 = 12;
+/// How many of those have full size, on average: 100 KB/s.
 const FULL_SIZE_PER_ROUND: u32 = 2;
 /// The shortest time between two writes of the report.
 const WRITE_INTERVAL_MS: u64 = 100;
@@ -103,19 +105,23 @@ impl Probes {
             feed.replace(|| ToData::Loaded(is_loaded));
         }
 
-        let full_size_every = (self.peers.len() as u32).div_ceil(FULL_SIZE_PER_ROUND);
-        let options = ProbeOptions { full_size_every, is_loaded: self.load.is_loaded() };
+        let peers = self.peers.len() as u32;
+        let stretch = peers.div_ceil(PROBES_PER_ROUND).max(1);
+        let full_size_every = peers.div_ceil(FULL_SIZE_PER_ROUND * stretch);
+        let calm = ProbeOptions { stretch, full_size_every, is_loaded: self.load.is_loaded() };
         let reported_links = view.connectivity.reports().values().map(|report| report.peers.len()).sum();
         let mut has_new_suspicion = reported_links > self.reported_links;
         self.reported_links = reported_links;
 
-        for peer in self.peers.values_mut() {
+        for (id, peer) in &mut self.peers {
             // The process is gone. Its successor will register.
             if peer.session.is_none() && peer.prober.is_refused() {
                 continue;
             }
             let was_overdue = peer.prober.is_overdue();
-            peer.prober.poll(env, options);
+            let is_excluded = view.connectivity.is_excluded(*id) || view.connectivity.is_excluded(own);
+            let is_in_doubt = is_excluded || self.report.peers.contains_key(id);
+            peer.prober.poll(env, if is_in_doubt { ProbeOptions { stretch: 1, ..calm } } else { calm });
             has_new_suspicion |= peer.prober.is_overdue() && !was_overdue;
         }
 

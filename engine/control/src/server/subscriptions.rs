@@ -22,19 +22,20 @@ use std::rc::Rc;
 use wire::Revision;
 use wire::control::{Change, ControlMsg, KeyValue};
 use wire::subscription::{
-    ASK_DIFFERENCE, ASK_NO_DISKS, exceeds_bounds, is_in_cover, key_and_item, minimal_cover, tombstone,
+    ASK_DIFFERENCE, ASK_NO_DISKS, Position, exceeds_bounds, is_in_cover, key_and_item, minimal_cover,
+    tombstone,
 };
 
 /// The changes of one revision that a subscriber sees.
 #[derive(Clone)]
-enum EncodedChanges {
+pub(super) enum EncodedChanges {
     Empty,
     Frame(Frame),
     TooLarge,
 }
 
 impl EncodedChanges {
-    fn new(revision: Revision, changes: Vec<Change>) -> Self {
+    pub(super) fn new(revision: Revision, changes: Vec<Change>) -> Self {
         frames::control(&ControlMsg::Changes { revision, changes }).map_or(Self::TooLarge, Self::Frame)
     }
 
@@ -70,6 +71,10 @@ fn items_below(prefix: &str, prefixes: &[String], mirror: &Mirror, view: &View) 
 }
 
 impl Session {
+    pub(super) fn gets_changes(&self) -> bool {
+        self.subscribed && !self.awaits_snapshot
+    }
+
     fn whole_snapshot(&mut self, mirror: &Mirror, view: &View) -> VecDeque<Rc<KeyValue>> {
         let all = self.prefixes.iter().flat_map(|prefix| items_below(prefix, &self.prefixes, mirror, view));
         let items: VecDeque<_> =
@@ -82,6 +87,26 @@ impl Session {
             }
         }
         items
+    }
+
+    /// What leads from the state that the subscriber has to the present one, if the mirror knows it.
+    fn resumption(&mut self, mirror: &Mirror) -> Option<VecDeque<Rc<KeyValue>>> {
+        let position = self.resumes_from.take()?;
+        if !self.is_follower() {
+            return None;
+        }
+
+        let mut items = VecDeque::from([Rc::new(tombstone(ASK_DIFFERENCE))]);
+        let mut present = VecDeque::new();
+        for (key, existed) in mirror.history.changed_since(position)? {
+            match mirror.range(key).next().filter(|item| item.key == key) {
+                Some(item) => present.push_back(Rc::clone(item)),
+                None if existed => items.push_back(Rc::new(tombstone(key))),
+                None => {}
+            }
+        }
+        items.append(&mut present);
+        Some(items)
     }
 
     /// What leads from the keys of the former prefixes to those of the present ones.
@@ -133,8 +158,10 @@ impl Server {
             return self.abort_for_violation(env, conn, &"its key watches too much");
         }
 
+        self.send_batch_to(conn);
         let Some(session) = self.sessions.get_mut(&conn).or_bug() else { return };
         let wants_difference = prefixes.pop_if(|last| last == ASK_DIFFERENCE).is_some();
+        session.resumes_from = prefixes.last().and_then(|last| Position::parse(last));
         let too_long = prefixes.iter().any(|prefix| prefix.len() > PREFIX_BYTES_MAX);
         if exceeds_bounds(&prefixes) || too_long || session.snapshots >= SNAPSHOTS_MAX {
             self.abort_for_violation(env, conn, &"subscription beyond its bounds");
@@ -143,7 +170,7 @@ impl Server {
         session.uses.on_subscribe(&prefixes, env.wall());
 
         let former = std::mem::replace(&mut session.prefixes, Rc::new(minimal_cover(prefixes)));
-        let is_up_to_date = session.subscribed && !session.awaits_snapshot;
+        let is_up_to_date = session.gets_changes();
         let is_comparable = hides_disks(&former) == hides_disks(&session.prefixes);
         session.subscribed = true;
         session.awaits_snapshot = true;
@@ -164,7 +191,7 @@ impl Server {
 
         let items = match base {
             Some(former) => session.difference(former, mirror, view),
-            None => session.whole_snapshot(mirror, view),
+            None => session.resumption(mirror).unwrap_or_else(|| session.whole_snapshot(mirror, view)),
         };
         session.snapshots += 1;
         session.awaits_snapshot = false;
@@ -184,17 +211,20 @@ impl Server {
 
     /// Queues a revision's changes for the subscribers. Those that see the same share one encoded message.
     pub fn send_changes(&mut self, env: &mut dyn Env, view: &View, revision: Revision, changes: &[Change]) {
+        self.add_to_batch(env, revision, changes);
+
         let mut encoded = BTreeMap::new();
-        let mut too_large = Vec::new();
+        let mut messages = Vec::new();
         for (conn, session) in
-            self.sessions.iter_mut().filter(|(_, session)| session.subscribed && !session.awaits_snapshot)
+            self.sessions.iter_mut().filter(|(_, session)| session.gets_changes() && !session.is_follower())
         {
             let Session { prefixes, accepted, shown, .. } = session;
             let watched = changes.iter().filter(|change| is_watched(prefixes, view, key_and_item(change).0));
-            let frame = match Visibility::of(accepted, view) {
-                // A node has to know that it has reached a revision, to answer a selection as of it.
-                Some(Visibility::Node) if changes.is_empty() => EncodedChanges::new(revision, Vec::new()),
-                _ if watched.clone().next().is_none() => EncodedChanges::Empty,
+            if watched.clone().next().is_none() {
+                continue;
+            }
+
+            let message = match Visibility::of(accepted, view) {
                 Some(visibility) => {
                     let seen = watched.filter(|change| visibility.sees(key_and_item(change).0)).cloned();
                     encoded
@@ -207,20 +237,25 @@ impl Server {
                     EncodedChanges::unless_empty(revision, seen.collect())
                 }
             };
-
-            match frame {
-                EncodedChanges::Frame(frame) => {
-                    session.push(frame);
-                    self.pending.insert(*conn);
-                }
-                EncodedChanges::TooLarge => too_large.push(*conn),
-                EncodedChanges::Empty => {}
-            }
+            messages.push((*conn, message));
         }
 
-        // A huge prefix was deleted: whoever watches it starts over with a snapshot, which comes in parts.
-        for conn in too_large {
-            self.abort(env, conn);
+        for (conn, message) in messages {
+            self.queue_changes(conn, message);
+        }
+    }
+
+    pub(super) fn queue_changes(&mut self, conn: ConnId, message: EncodedChanges) {
+        match message {
+            EncodedChanges::Frame(frame) => self.send(conn, frame),
+            // A huge prefix was deleted: whoever watches it starts over with a snapshot, which comes in parts.
+            EncodedChanges::TooLarge => {
+                if let Some(session) = self.sessions.get_mut(&conn).or_bug() {
+                    session.has_gap = true;
+                    self.pending.insert(conn);
+                }
+            }
+            EncodedChanges::Empty => {}
         }
     }
 }
