@@ -106,6 +106,8 @@ pub const APPLY_BYTES_MAX: u64 = 1 << 20;
 pub const MESSAGE_BYTES_MAX: usize = 1_000_000;
 /// Bytes of a snapshot in one message.
 pub const CHUNK_BYTES: usize = 256 * 1024;
+/// Chunks of a snapshot whose checksum is computed in one tick: some 30,000 keys, which take about 10 ms.
+pub const CHECKSUM_CHUNKS: usize = 16;
 /// Largest snapshot accepted from another voter: that of a full region of 4 GiB, with the ephemeral keys.
 pub const IMAGE_BYTES_MAX: usize = (1 << 30) + 2 * EPHEMERAL_BYTES_MAX as usize;
 /// Ticks after which an unanswered chunk is sent again.
@@ -130,6 +132,8 @@ pub const RING_RESERVE_BLOCKS: u64 = 64;
 pub const KEEP_ENTRIES: u64 = 1_000;
 /// Bytes of such entries at most.
 pub const KEEP_BYTES: u64 = 4 << 20;
+/// Bytes of entries in memory beyond which applied ones are dropped before a compaction: a large ring holds far more.
+pub const MEMORY_LOG_BYTES_MAX: u64 = 32 << 20;
 /// Keys that do not exist yet leave one part in this many of the space to those that do: a cluster must be able to write
 /// its records when a node returns, and each of them grows by a seventh at most.
 pub const NEW_KEYS_LEAVE_PART: u64 = 8;

@@ -1,11 +1,12 @@
-//! The log as Raft reads it: entries in memory, from a little before the last snapshot on. The durable
+//! The log as Raft reads it: entries in memory, from a little before the last snapshot on, or the newest of them. The durable
 //! copy is `journal`'s; this one is what the crate `raft` calls its storage.
 //!
 //! # Invariants
 //!
 //! - The entries follow `before` without a gap, and the applied index never falls.
+//! - Only applied entries are dropped. A voter that lacks one of them gets a snapshot of the applied state.
 
-use crate::bounds::{KEEP_BYTES, KEEP_ENTRIES};
+use crate::bounds::{KEEP_BYTES, KEEP_ENTRIES, MEMORY_LOG_BYTES_MAX};
 use crate::codec::entry_bytes;
 use crate::journal::blocks::HardState;
 use crate::members::Members;
@@ -18,6 +19,8 @@ use std::collections::VecDeque;
 /// Entries in memory.
 pub struct MemLog {
     entries: VecDeque<Entry>,
+    /// The sum over the entries.
+    bytes: u64,
     /// The entry before the first.
     before: LogPosition,
     hard: HardState,
@@ -26,10 +29,15 @@ pub struct MemLog {
     applied: LogPosition,
 }
 
+fn bytes_of(entry: &Entry) -> u64 {
+    entry_bytes(entry) as u64
+}
+
 impl MemLog {
     /// `members` and `before` are those of the recovered snapshot, and `entries` follow it.
     pub fn new(members: &Members, before: LogPosition, hard: HardState, entries: VecDeque<Entry>) -> Self {
-        Self { entries, before, hard, conf_state: members.conf_state(), applied: before }
+        let bytes = entries.iter().map(bytes_of).sum();
+        Self { entries, bytes, before, hard, conf_state: members.conf_state(), applied: before }
     }
 
     /// The members as of the last applied entry.
@@ -40,6 +48,17 @@ impl MemLog {
     pub fn set_applied(&mut self, applied: LogPosition) {
         holds(applied.index >= self.applied.index);
         self.applied = applied;
+
+        while self.bytes > MEMORY_LOG_BYTES_MAX && self.before.index < applied.index.min(self.last()) {
+            self.drop_first();
+        }
+    }
+
+    fn drop_first(&mut self) {
+        if let Some(entry) = self.entries.pop_front() {
+            self.bytes -= bytes_of(&entry);
+            self.before = LogPosition { term: entry.term, index: entry.index };
+        }
     }
 
     /// The index of the last entry.
@@ -68,8 +87,13 @@ impl MemLog {
     /// Appends; an entry replaces everything from its index on.
     pub fn append(&mut self, entries: &[Entry]) {
         for entry in entries {
-            let keep = entry.index.saturating_sub(self.before.index + 1);
-            self.entries.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
+            while self.last() >= entry.index
+                && let Some(replaced) = self.entries.pop_back()
+            {
+                self.bytes -= bytes_of(&replaced);
+            }
+
+            self.bytes += bytes_of(entry);
             self.entries.push_back(entry.clone());
             holds(entry.index == self.last());
         }
@@ -78,6 +102,7 @@ impl MemLog {
     /// Forgets everything: a snapshot up to here replaces it.
     pub fn reset(&mut self, snapshot: LogPosition) {
         self.entries.clear();
+        self.bytes = 0;
         self.before = snapshot;
     }
 
@@ -86,17 +111,15 @@ impl MemLog {
         let mut bytes: u64 = 0;
         let mut from = index;
         while from > self.before.index && index - from < KEEP_ENTRIES {
-            bytes += self.at(from).map_or(0, entry_bytes) as u64;
+            bytes += self.at(from).map_or(0, bytes_of);
             if bytes > KEEP_BYTES {
                 break;
             }
             from -= 1;
         }
 
-        while self.before.index < from
-            && let Some(entry) = self.entries.pop_front()
-        {
-            self.before = LogPosition { term: entry.term, index: entry.index };
+        while self.before.index < from.min(self.last()) {
+            self.drop_first();
         }
     }
 }
@@ -188,6 +211,19 @@ mod tests {
         let mut log = log();
         log.append(&[entry(3, 13, vec![])]);
         assert_eq!((log.last(), log.term_of(13), log.term_of(12)), (13, Some(3), Some(2)));
+    }
+
+    #[test]
+    fn applied_entries_are_dropped_beyond_the_bound_and_no_others() {
+        let mut log = log();
+        let large = |index| entry(2, index, vec![0; MEMORY_LOG_BYTES_MAX as usize / 4]);
+        log.append(&Vec::from_iter((16..=22).map(large)));
+        log.append(&[large(21)]);
+
+        log.set_applied(LogPosition { term: 2, index: 16 });
+        assert_eq!(log.first_index().unwrap(), 17);
+        log.set_applied(LogPosition { term: 2, index: 21 });
+        assert_eq!(log.first_index().unwrap(), 19);
     }
 
     #[test]

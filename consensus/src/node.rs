@@ -22,7 +22,7 @@ use crate::codec::Packet;
 use crate::context::{Ctx, MetaConfig, MetaOutput};
 use crate::error::{MetaError, WaitReason};
 use crate::journal::{Journal, OpenProgress, Opening, Recovered};
-use crate::kv::{Kv, key_value};
+use crate::kv::Kv;
 use crate::members::KnownVoters;
 use crate::planted::Bug;
 use crate::requests::Requests;
@@ -190,7 +190,7 @@ impl MetaNode {
     /// Gives up the state. The node waits to be filled if that can help, and fails otherwise.
     fn stop(&mut self, env: &mut dyn Env, error: MetaError) {
         if let MetaError::Diverged { .. } = error {
-            let items = self.kv().range("").map(|(key, item)| key_value(key, item)).collect();
+            let items = self.kv().records().cloned().collect();
             self.out.push_back(MetaOutput::Diverged { revision: self.kv().revision(), items });
             self.phase = Phase::Diverged { error, in_flight: self.leave_phase() };
         } else if error.can_be_filled() {

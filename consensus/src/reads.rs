@@ -8,12 +8,12 @@
 
 use crate::bounds::{CONFIRM_MAX, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RETRY_TICKS, ROUND_TICKS_MAX};
 use crate::codec::RequestId;
-use crate::kv::{Kv, key_value};
+use crate::kv::Kv;
 use crate::requests::{RequestStage, Requests};
 use reactor::invariant::holds;
 use std::collections::BTreeMap;
 use wire::NodeId;
-use wire::control::MetaReply;
+use wire::control::{KeyValue, MetaReply};
 use wire::layout::Field;
 
 // The context by which Raft names a round.
@@ -177,7 +177,7 @@ pub fn read_range(kv: &Kv, prefix: &str, limit: u32) -> MetaReply {
             more = true;
             break;
         }
-        items.push(key_value(key, item));
+        items.push(KeyValue::clone(item));
     }
     MetaReply::Range { revision: kv.revision(), items, more }
 }

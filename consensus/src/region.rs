@@ -4,10 +4,8 @@
 use crate::error::MetaError;
 use crate::journal::blocks::{Geometry, HardState, SUPER_BLOCKS, SnapshotHeader, StoredSnapshot, Superblock};
 use crate::kv::Item;
-use crate::machine::StateMachine;
-use crate::machine::image::{self, ImageParts, StateImage};
+use crate::machine::image::{Encoder, StateImage};
 use crate::members::{Members, VOTERS_KEY};
-use crate::planted::Planted;
 use wire::control::VoterAddress;
 use wire::{BLOCK_BYTES, ClusterId, NodeId, Revision};
 
@@ -66,25 +64,26 @@ impl Bootstrap {
             keys.push((VOTERS_KEY.to_owned(), members.json()));
         }
 
-        let item = |value| Item { value, create_revision: revision, mod_revision: revision, lease: None };
-        let mut machine = StateMachine::new(Planted::none());
-        machine.install(StateImage {
+        let mut image = StateImage {
             index: revision.0,
             term: FIRST_TERM,
             revision,
-            items: keys.into_iter().map(|(key, value)| (key, item(value))).collect(),
+            durable: true,
             founding: members.is_changing() && !self.serves_alone,
             members: Some(members),
             ..StateImage::default()
-        });
-        Ok(image::encode(&machine, ImageParts::Durable))
+        };
+        for (key, value) in keys {
+            image.keys.insert(Item::durable(key, value, revision));
+        }
+        Ok(Encoder::new(image).take(usize::MAX))
     }
 
     /// The state as a snapshot in the first area, still without a `log_id`.
     pub(crate) fn snapshot(&self, region_len: u64) -> Result<StoredSnapshot, MetaError> {
         let index = self.revision.0.max(1);
         let image = self.image(Revision(index))?;
-        Geometry::of_region(region_len).check_image_size(&image)?;
+        Geometry::of_region(region_len).check_image_size(image.len() as u64)?;
 
         let header = SnapshotHeader {
             log_id: 0,

@@ -4,11 +4,14 @@
 //!
 //! - A transfer has one unacknowledged chunk at a time, so that it cannot crowd out heartbeats.
 //! - One image is received at a time, and it never grows beyond its announced length, nor that beyond `IMAGE_BYTES_MAX`.
+//! - No call encodes or decodes more than `CHECKSUM_CHUNKS` of a snapshot.
 //! - An image is delivered only whole, and with the right checksum.
 
-use crate::bounds::{CHUNK_BYTES, CHUNK_RETRIES_MAX, CHUNK_RETRY_TICKS, IMAGE_BYTES_MAX};
+use crate::bounds::{CHECKSUM_CHUNKS, CHUNK_BYTES, CHUNK_RETRIES_MAX, CHUNK_RETRY_TICKS, IMAGE_BYTES_MAX};
 use crate::codec::Chunk;
-use reactor::invariant::{OrBug, holds};
+use crate::kv::Kv;
+use crate::machine::image::{Decoder, Encoder, ImageError, StateImage};
+use reactor::invariant::holds;
 use std::collections::BTreeMap;
 use wire::NodeId;
 
@@ -23,66 +26,64 @@ pub enum TransferKind {
     Ephemeral,
 }
 
+impl TransferKind {
+    fn of(chunk: &Chunk) -> Self {
+        if chunk.whole { Self::Snapshot } else { Self::Ephemeral }
+    }
+}
+
 #[derive(Debug)]
-pub struct EncodedImage {
+pub struct ReceivedImage {
     pub kind: TransferKind,
     /// The sender's current term.
     pub term: u64,
-    /// The last entry that the image covers.
-    pub index: u64,
-    pub bytes: Vec<u8>,
+    pub state: Result<StateImage, ImageError>,
 }
 
 #[derive(Debug)]
 struct Outgoing {
-    transfer: u64,
-    image: EncodedImage,
-    crc: u32,
-    acked: usize,
+    /// The one that is on its way.
+    chunk: Chunk,
+    image: Encoder,
+    /// The first chunk carries the checksum of the whole image. So this copy is encoded before anything is sent.
+    checksum_pass: Option<Encoder>,
     sent_at: u64,
     retries: u32,
 }
 
 impl Outgoing {
-    fn chunk_end(&self) -> usize {
-        self.image.bytes.len().min(self.acked + CHUNK_BYTES)
+    fn next_chunk(&mut self, to: NodeId, tick: u64) -> TransferEvent {
+        self.chunk.offset = self.image.taken_bytes();
+        self.chunk.bytes = self.image.take(CHUNK_BYTES);
+        self.sent_at = tick;
+        self.retries = 0;
+        TransferEvent::Send { to, chunk: self.chunk.clone() }
     }
 
-    fn chunk(&self) -> Chunk {
-        Chunk {
-            transfer: self.transfer,
-            whole: self.image.kind == TransferKind::Snapshot,
-            term: self.image.term,
-            index: self.image.index,
-            total: self.image.bytes.len() as u64,
-            crc: self.crc,
-            offset: self.acked as u64,
-            bytes: self.image.bytes.get(self.acked..self.chunk_end()).or_bug().unwrap_or_default().to_vec(),
+    /// Goes on with the checksum, and returns the first chunk when that is known.
+    fn advance_checksum(&mut self, to: NodeId, tick: u64) -> Option<TransferEvent> {
+        let pass = self.checksum_pass.as_mut()?;
+
+        // An ephemeral image is small, and useless once its receiver has applied a later entry.
+        let bytes = if self.chunk.whole { CHECKSUM_CHUNKS * CHUNK_BYTES } else { usize::MAX };
+        let end = pass.total_bytes().min(pass.taken_bytes().saturating_add(bytes as u64));
+        while pass.taken_bytes() < end {
+            pass.take(CHUNK_BYTES);
         }
+
+        self.chunk.crc = pass.crc()?;
+        self.checksum_pass = None;
+        Some(self.next_chunk(to, tick))
     }
 }
 
 #[derive(Debug)]
 struct Incoming {
     from: NodeId,
-    transfer: u64,
-    /// It has the bytes that have arrived so far.
-    image: EncodedImage,
-    total: u64,
-    crc: u32,
+    /// It describes the image.
+    first: Chunk,
+    image: Decoder,
     received_at: u64,
-}
-
-impl Incoming {
-    fn new(from: NodeId, first: &Chunk, tick: u64) -> Self {
-        let kind = if first.whole { TransferKind::Snapshot } else { TransferKind::Ephemeral };
-        let image = EncodedImage { kind, term: first.term, index: first.index, bytes: Vec::new() };
-        Self { from, transfer: first.transfer, image, total: first.total, crc: first.crc, received_at: tick }
-    }
-
-    fn received_bytes(&self) -> u64 {
-        self.image.bytes.len() as u64
-    }
 }
 
 /// What a sender has to do next.
@@ -98,7 +99,7 @@ pub enum TransferEvent {
 pub struct ChunkReceipt {
     pub upto: u64,
     /// The image, if the chunk has completed it.
-    pub image: Option<EncodedImage>,
+    pub image: Option<ReceivedImage>,
 }
 
 /// All transfers of a voter.
@@ -117,54 +118,68 @@ impl Transfers {
     }
 
     pub fn sending_to(&self, node: NodeId) -> Option<TransferKind> {
-        self.outgoing.get(&node).map(|outgoing| outgoing.image.kind)
+        self.outgoing.get(&node).map(|outgoing| TransferKind::of(&outgoing.chunk))
     }
 
     /// The index of an ephemeral image that is arriving. No later entry may be applied before it is there.
     pub fn arriving_ephemeral_index(&self) -> Option<u64> {
-        let image = &self.incoming.as_ref()?.image;
-        (image.kind == TransferKind::Ephemeral).then_some(image.index)
+        let first = &self.incoming.as_ref()?.first;
+        (!first.whole).then_some(first.index)
     }
 
     pub fn cancel(&mut self, to: NodeId) {
         self.outgoing.remove(&to);
     }
 
-    /// Starts to send an image in place of any earlier one, and returns its first chunk.
-    pub fn start(&mut self, to: NodeId, image: EncodedImage, tick: u64) -> Chunk {
+    /// Starts to send an image in place of any earlier one. The first chunk of a large snapshot follows at a later tick.
+    pub fn start(&mut self, to: NodeId, image: StateImage, term: u64, tick: u64) -> Option<TransferEvent> {
         self.last_number = self.last_number.wrapping_add(1);
-        let crc = crc32fast::hash(&image.bytes);
-        let outgoing =
-            Outgoing { transfer: self.last_number, image, crc, acked: 0, sent_at: tick, retries: 0 };
+        let whole = image.durable;
+        let index = image.index;
+        let image = Encoder::new(image);
 
-        let chunk = outgoing.chunk();
+        let total = image.total_bytes();
+        let chunk = Chunk {
+            transfer: self.last_number,
+            whole,
+            term,
+            index,
+            total,
+            crc: 0,
+            offset: 0,
+            bytes: Vec::new(),
+        };
+        let mut outgoing =
+            Outgoing { chunk, checksum_pass: Some(image.clone()), image, sent_at: tick, retries: 0 };
+
+        let first = outgoing.advance_checksum(to, tick);
         self.outgoing.insert(to, outgoing);
-        chunk
+        first
     }
 
     /// Ignores the acknowledgement of a repeated chunk, or of a transfer that has ended.
     pub fn on_ack(&mut self, to: NodeId, transfer: u64, upto: u64, tick: u64) -> Option<TransferEvent> {
-        let outgoing = self.outgoing.get_mut(&to)?;
-        if outgoing.transfer != transfer || upto != outgoing.chunk_end() as u64 {
+        let outgoing = self.outgoing.get_mut(&to).filter(|outgoing| outgoing.checksum_pass.is_none())?;
+        if outgoing.chunk.transfer != transfer || upto != outgoing.image.taken_bytes() {
             return None;
         }
-
-        outgoing.acked = outgoing.chunk_end();
-        outgoing.sent_at = tick;
-        outgoing.retries = 0;
-        if outgoing.acked < outgoing.image.bytes.len() {
-            return Some(TransferEvent::Send { to, chunk: outgoing.chunk() });
+        if upto < outgoing.chunk.total {
+            return Some(outgoing.next_chunk(to, tick));
         }
 
-        let is_snapshot = outgoing.image.kind == TransferKind::Snapshot;
+        let is_snapshot = outgoing.chunk.whole;
         self.outgoing.remove(&to);
         is_snapshot.then_some(TransferEvent::SnapshotDelivered { to })
     }
 
-    /// Repeats unacknowledged chunks, and gives up transfers that make no progress.
+    /// Goes on with checksums, repeats unacknowledged chunks, and gives up transfers that make no progress.
     pub fn on_tick(&mut self, tick: u64) -> Vec<TransferEvent> {
         let mut events = Vec::new();
         for (to, outgoing) in &mut self.outgoing {
+            if outgoing.checksum_pass.is_some() {
+                events.extend(outgoing.advance_checksum(*to, tick));
+                continue;
+            }
             if tick.saturating_sub(outgoing.sent_at) < CHUNK_RETRY_TICKS {
                 continue;
             }
@@ -172,8 +187,8 @@ impl Transfers {
             outgoing.sent_at = tick;
             outgoing.retries += 1;
             if outgoing.retries <= CHUNK_RETRIES_MAX {
-                events.push(TransferEvent::Send { to: *to, chunk: outgoing.chunk() });
-            } else if outgoing.image.kind == TransferKind::Snapshot {
+                events.push(TransferEvent::Send { to: *to, chunk: outgoing.chunk.clone() });
+            } else if outgoing.chunk.whole {
                 events.push(TransferEvent::SnapshotFailed { to: *to });
             }
         }
@@ -184,7 +199,8 @@ impl Transfers {
     }
 
     /// Returns `None` for a chunk that is malformed or out of order, or that completes a damaged image. Its sender times out.
-    pub fn on_chunk(&mut self, from: NodeId, chunk: &Chunk, tick: u64) -> Option<ChunkReceipt> {
+    /// The image shares the keys that are `known`.
+    pub fn on_chunk(&mut self, from: NodeId, chunk: &Chunk, known: &Kv, tick: u64) -> Option<ChunkReceipt> {
         let upto = chunk.offset.checked_add(chunk.bytes.len() as u64)?;
         if !(1..=CHUNK_BYTES).contains(&chunk.bytes.len())
             || upto > chunk.total
@@ -193,41 +209,98 @@ impl Transfers {
             return None;
         }
 
-        let is_same = |incoming: &Incoming| incoming.from == from && incoming.transfer == chunk.transfer;
+        let is_same =
+            |incoming: &Incoming| incoming.from == from && incoming.first.transfer == chunk.transfer;
         if chunk.offset == 0 && !self.incoming.as_ref().is_some_and(is_same) {
-            self.incoming = Some(Incoming::new(from, chunk, tick));
+            self.incoming =
+                Some(Incoming { from, first: chunk.clone(), image: Decoder::default(), received_at: tick });
         }
 
         let incoming = self.incoming.as_mut().filter(|incoming| is_same(incoming))?;
-        if chunk.offset == incoming.received_bytes() && chunk.total == incoming.total {
-            incoming.image.bytes.extend_from_slice(&chunk.bytes);
+        if chunk.offset == incoming.image.given_bytes() && chunk.total == incoming.first.total {
+            incoming.image.give(&chunk.bytes, known);
             incoming.received_at = tick;
-        } else if upto > incoming.received_bytes() {
+        } else if upto > incoming.image.given_bytes() {
             return None;
         }
-        holds(incoming.received_bytes() <= incoming.total);
+        holds(incoming.image.given_bytes() <= incoming.first.total);
 
-        match self.incoming.take_if(|incoming| incoming.received_bytes() == incoming.total) {
-            Some(whole) if crc32fast::hash(&whole.image.bytes) != whole.crc => None,
-            whole => Some(ChunkReceipt { upto, image: whole.map(|whole| whole.image) }),
+        let whole = self.incoming.take_if(|incoming| incoming.image.given_bytes() == incoming.first.total);
+        let Some(Incoming { first, image, .. }) = whole else {
+            return Some(ChunkReceipt { upto, image: None });
+        };
+        if image.crc() != first.crc {
+            return None;
         }
+
+        let image = ReceivedImage { kind: TransferKind::of(&first), term: first.term, state: image.finish() };
+        Some(ChunkReceipt { upto, image: Some(image) })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kv::Item;
+    use std::rc::Rc;
+    use wire::Revision;
 
-    fn snapshot(bytes: Vec<u8>) -> EncodedImage {
-        EncodedImage { kind: TransferKind::Snapshot, term: 5, index: 100, bytes }
+    const TERM: u64 = 5;
+
+    /// A snapshot of a little more than so many bytes.
+    fn snapshot(bytes: usize) -> StateImage {
+        let mut image = StateImage { index: 100, durable: true, ..StateImage::default() };
+        for number in 0..=bytes / 1000 {
+            image.keys.insert(Item::durable(format!("/{number}"), "1".repeat(980), Revision(7)));
+        }
+        image
+    }
+
+    fn chunk_of(event: Option<TransferEvent>) -> Chunk {
+        match event {
+            Some(TransferEvent::Send { chunk, .. }) => chunk,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_large_snapshot_is_summed_over_ticks_and_shares_what_its_receiver_knows() {
+        let image = snapshot(2 * CHECKSUM_CHUNKS * CHUNK_BYTES);
+        let mut known = snapshot(1000).keys;
+        known.put("/1".into(), "2".into(), None, Revision(3));
+
+        let mut a = Transfers::new(0);
+        let mut b = Transfers::new(0);
+        assert_eq!(a.start(NodeId(2), image.clone(), TERM, 0), None);
+        assert_eq!((a.on_ack(NodeId(2), 1, 0, 0), a.on_tick(1).pop()), (None, None));
+
+        let mut chunk = chunk_of(a.on_tick(2).pop());
+        let received = loop {
+            let receipt = b.on_chunk(NodeId(1), &chunk, &known, 2).unwrap();
+            if let Some(received) = receipt.image {
+                break received.state.unwrap();
+            }
+            chunk = chunk_of(a.on_ack(NodeId(2), chunk.transfer, receipt.upto, 2));
+        };
+
+        assert!(received == image);
+        assert!(Rc::ptr_eq(&received.keys.get("/0").unwrap().record, &known.get("/0").unwrap().record));
+    }
+
+    #[test]
+    fn a_damaged_image_is_not_delivered() {
+        let mut chunk = chunk_of(Transfers::new(0).start(NodeId(2), snapshot(10), TERM, 0));
+        chunk.bytes[100] ^= 1;
+        assert!(Transfers::new(0).on_chunk(NodeId(1), &chunk, &Kv::default(), 0).is_none());
     }
 
     #[test]
     fn an_image_arrives_through_loss_and_repetition() {
-        let image: Vec<u8> = (0..3 * CHUNK_BYTES + 17).map(|i| i as u8).collect();
+        let image = snapshot(3 * CHUNK_BYTES);
+        let known = Kv::default();
         let mut a = Transfers::new(0);
         let mut b = Transfers::new(0);
-        let mut chunk = a.start(NodeId(2), snapshot(image.clone()), 0);
+        let mut chunk = chunk_of(a.start(NodeId(2), image.clone(), TERM, 0));
         let mut received = None;
         for tick in 1..200 {
             if tick % 3 == 0 {
@@ -236,8 +309,11 @@ mod tests {
                 assert_eq!(again, Some(TransferEvent::Send { to: NodeId(2), chunk: chunk.clone() }));
             }
 
-            let receipt = b.on_chunk(NodeId(1), &chunk, tick).unwrap();
-            assert!(b.on_chunk(NodeId(1), &chunk, tick).is_none_or(|repeated| repeated.upto == receipt.upto));
+            let receipt = b.on_chunk(NodeId(1), &chunk, &known, tick).unwrap();
+            assert!(
+                b.on_chunk(NodeId(1), &chunk, &known, tick)
+                    .is_none_or(|repeated| repeated.upto == receipt.upto)
+            );
             received = receipt.image.or(received);
             match a.on_ack(NodeId(2), chunk.transfer, receipt.upto, tick) {
                 Some(TransferEvent::Send { chunk: next, .. }) => chunk = next,
@@ -245,14 +321,14 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         }
-        assert_eq!(received.unwrap().bytes, image);
+        assert!(received.unwrap().state == Ok(image));
         assert_eq!(a.sending_to(NodeId(2)), None);
     }
 
     #[test]
     fn an_unanswered_snapshot_is_given_up() {
         let mut a = Transfers::new(0);
-        a.start(NodeId(2), snapshot(vec![1; 10]), 0);
+        a.start(NodeId(2), snapshot(10), TERM, 0);
         let failed = (1..1000).find_map(|tick| {
             a.on_tick(tick).pop().filter(|event| !matches!(event, TransferEvent::Send { .. }))
         });
@@ -262,11 +338,11 @@ mod tests {
     #[test]
     fn pieces_out_of_bounds_are_ignored() {
         let mut b = Transfers::new(0);
-        let mut chunk = Transfers::new(0).start(NodeId(2), snapshot(vec![1; 10]), 0);
+        let mut chunk = chunk_of(Transfers::new(0).start(NodeId(2), snapshot(10), TERM, 0));
         chunk.offset = u64::MAX;
-        assert!(b.on_chunk(NodeId(1), &chunk, 0).is_none());
+        assert!(b.on_chunk(NodeId(1), &chunk, &Kv::default(), 0).is_none());
         chunk.offset = 0;
         chunk.total = u64::MAX;
-        assert!(b.on_chunk(NodeId(1), &chunk, 0).is_none());
+        assert!(b.on_chunk(NodeId(1), &chunk, &Kv::default(), 0).is_none());
     }
 }

@@ -100,9 +100,9 @@ impl Geometry {
     }
 
     /// Whether an image reaches into the anchor's block. Only releases before 0.9.0 write such a one.
-    pub(crate) fn covers_anchor(&self, snapshot: &StoredSnapshot) -> bool {
-        let start = self.image_offset(snapshot.area, 0);
-        (start..start + snapshot.header.len).contains(&self.anchor_offset())
+    pub(crate) fn covers_anchor(&self, area: usize, image_bytes: u64) -> bool {
+        let start = self.image_offset(area, 0);
+        (start..start + image_bytes).contains(&self.anchor_offset())
     }
 
     /// The size of the largest image that an area can hold.
@@ -116,17 +116,15 @@ impl Geometry {
     }
 
     /// A new image has to leave the last block to the anchor.
-    pub(crate) fn check_image_size(&self, image: &[u8]) -> Result<(), MetaError> {
-        let bytes = image.len() as u64;
+    pub(crate) fn check_image_size(&self, bytes: u64) -> Result<(), MetaError> {
         let max = self.image_bytes_max().saturating_sub(BLOCK_BYTES as u64);
         if bytes > max { Err(MetaError::SnapshotTooLarge { bytes, max }) } else { Ok(()) }
     }
 
-    /// One of the writes that put an image into an area, or `None` after the last.
-    pub(crate) fn image_write(&self, area: usize, image: &[u8], piece: usize) -> Option<RegionWrite> {
-        let mut bytes = image.chunks(IO_BYTES_MAX).nth(piece)?.to_vec();
+    /// The write that puts a piece of an image into an area, from this byte of the image on.
+    pub(crate) fn image_write(&self, area: usize, byte: usize, mut bytes: Vec<u8>) -> RegionWrite {
         bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
-        Some(RegionWrite { offset: self.image_offset(area, piece * IO_BYTES_MAX), bytes })
+        RegionWrite { offset: self.image_offset(area, byte), bytes }
     }
 }
 
@@ -219,7 +217,9 @@ impl Superblock {
         writes.push(Anchor { superblock: self.clone(), log_end: 0 }.write());
 
         if let Some(StoredSnapshot { header, image, area }) = first {
-            writes.extend((0..).map_while(|piece| self.geometry.image_write(*area, image, piece)));
+            for (piece, byte) in image.chunks(IO_BYTES_MAX).zip((0..).step_by(IO_BYTES_MAX)) {
+                writes.push(self.geometry.image_write(*area, byte, piece.to_vec()));
+            }
             writes.push(RegionWrite { offset: self.geometry.area_offset(*area), bytes: header.encode() });
         }
         writes
@@ -353,7 +353,7 @@ impl SnapshotHeader {
     }
 }
 
-/// The contents of a snapshot area.
+/// What is written into a snapshot area at once.
 #[derive(Debug)]
 pub(crate) struct StoredSnapshot {
     pub area: usize,

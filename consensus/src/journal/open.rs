@@ -12,11 +12,13 @@ use super::blocks::{
     Superblock, VERSION, decode_log_block,
 };
 use super::io::{RegionIo, RegionLocation};
-use super::recover::{ReadableBlocks, RecoveredLog, recover};
+use super::recover::{ReadableBlocks, RecoveredLog, RecoveredSnapshot, recover};
 use super::reread::Reread;
 use super::writer::Journal;
 use crate::bounds::{IO_BYTES_MAX, REGION_BYTES_MIN};
 use crate::error::MetaError;
+use crate::kv::Kv;
+use crate::machine::image::Decoder;
 use crate::planted::Planted;
 use reactor::invariant::holds;
 use reactor::{DiskError, DiskOp, Env, Token};
@@ -56,11 +58,25 @@ pub enum InitialState {
 #[derive(Debug)]
 pub struct Recovered {
     pub superblock: Superblock,
-    pub snapshot: Option<StoredSnapshot>,
+    pub snapshot: Option<RecoveredSnapshot>,
     /// The log after the snapshot.
     pub log: RecoveredLog,
     /// The grant's nonce, if the region has just been formatted to be filled.
     pub fill_nonce: Option<u64>,
+}
+
+/// An area with a valid header, and as much of its image as was read so far.
+#[derive(Debug)]
+struct SnapshotRead {
+    area: usize,
+    header: SnapshotHeader,
+    image: Decoder,
+}
+
+impl SnapshotRead {
+    fn missing_bytes(&self) -> usize {
+        (self.header.len - self.image.given_bytes()) as usize
+    }
 }
 
 /// What the operations in flight are for.
@@ -75,8 +91,7 @@ enum OpenStage {
     Ring {
         first_slot: u64,
     },
-    /// The snapshot has as much of its image as was read so far.
-    Image(StoredSnapshot),
+    Image(SnapshotRead),
     Format {
         writes: VecDeque<RegionWrite>,
         initial: InitialState,
@@ -111,8 +126,7 @@ pub struct Opening {
     superblocks: Vec<Superblock>,
     are_superblocks_blank: bool,
     anchor: Option<Anchor>,
-    /// The areas with a valid header. Their images are not read yet.
-    snapshots: Vec<StoredSnapshot>,
+    snapshots: Vec<SnapshotRead>,
     log_blocks: ReadableBlocks,
 }
 
@@ -244,7 +258,9 @@ impl Opening {
             OpenStage::SnapshotHeader { area } => self.on_snapshot_header(env, area, bytes),
             OpenStage::Ring { first_slot } => self.on_ring(env, first_slot, bytes),
             OpenStage::Image(mut snapshot) => {
-                snapshot.image.extend_from_slice(bytes);
+                // The last block is padded.
+                let piece = bytes.get(..snapshot.missing_bytes()).unwrap_or(bytes);
+                snapshot.image.give(piece, &Kv::default());
                 self.continue_image(env, snapshot)
             }
             OpenStage::Format { writes, initial } => self.continue_format(env, writes, initial),
@@ -277,7 +293,7 @@ impl Opening {
 
     fn on_snapshot_header(mut self: Box<Self>, env: &mut dyn Env, area: usize, bytes: &[u8]) -> OpenResult {
         if let Some(header) = SnapshotHeader::decode(bytes) {
-            self.snapshots.push(StoredSnapshot { area, header, image: Vec::new() });
+            self.snapshots.push(SnapshotRead { area, header, image: Decoder::default() });
         }
         if area + 1 < AREAS { self.read_snapshot_header(env, area + 1) } else { self.read_ring(env, 0) }
     }
@@ -344,27 +360,23 @@ impl Opening {
     }
 
     /// Reads the next piece of an image, or verifies it after the last.
-    fn continue_image(self: Box<Self>, env: &mut dyn Env, mut snapshot: StoredSnapshot) -> OpenResult {
-        let SnapshotHeader { index, len, crc, .. } = snapshot.header;
+    fn continue_image(self: Box<Self>, env: &mut dyn Env, snapshot: SnapshotRead) -> OpenResult {
+        let SnapshotHeader { index, len, .. } = snapshot.header;
         if len > self.geometry.image_bytes_max() {
             return Err(MetaError::SnapshotDamaged { index });
         }
 
-        let bytes_left = (len as usize).saturating_sub(snapshot.image.len());
+        let bytes_left = snapshot.missing_bytes();
         if bytes_left > 0 {
-            let offset = self.geometry.image_offset(snapshot.area, snapshot.image.len());
+            let offset = self.geometry.image_offset(snapshot.area, snapshot.image.given_bytes() as usize);
             let piece_bytes = bytes_left.min(IO_BYTES_MAX).next_multiple_of(BLOCK_BYTES);
             return self.read(env, OpenStage::Image(snapshot), offset, piece_bytes);
         }
 
-        snapshot.image.truncate(len as usize);
-        if crc32fast::hash(&snapshot.image) != crc {
-            return Err(MetaError::SnapshotDamaged { index });
-        }
-        self.replay(env, Some(snapshot))
+        self.replay(env, Some(RecoveredSnapshot::new(snapshot.area, snapshot.header, snapshot.image)?))
     }
 
-    fn recover(&self, snapshot: Option<StoredSnapshot>) -> Result<Recovered, MetaError> {
+    fn recover(&self, snapshot: Option<RecoveredSnapshot>) -> Result<Recovered, MetaError> {
         let header = snapshot.as_ref().map(|snapshot| &snapshot.header);
         let log = recover(header, &self.log_blocks)?;
         self.check_unreadable(&log)?;
@@ -390,7 +402,7 @@ impl Opening {
         }
     }
 
-    fn replay(mut self: Box<Self>, env: &mut dyn Env, snapshot: Option<StoredSnapshot>) -> OpenResult {
+    fn replay(mut self: Box<Self>, env: &mut dyn Env, snapshot: Option<RecoveredSnapshot>) -> OpenResult {
         let recovered = self.recover(snapshot)?;
         let Recovered { superblock, snapshot, log, .. } = &recovered;
 
@@ -425,7 +437,11 @@ impl Opening {
         }
 
         let recovered = match initial {
-            InitialState::Founded(snapshot) => self.recover(Some(snapshot))?,
+            InitialState::Founded(StoredSnapshot { area, header, image }) => {
+                let mut decoder = Decoder::default();
+                decoder.give(&image, &Kv::default());
+                self.recover(Some(RecoveredSnapshot::new(area, header, decoder)?))?
+            }
             InitialState::Empty(grant) => {
                 let mut empty = self.recover(None)?;
                 empty.log.hard = grant.hard;

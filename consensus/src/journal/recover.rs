@@ -6,6 +6,7 @@
 
 use super::blocks::{HardState, LogBlockHeader, LogRecord, SnapshotHeader};
 use crate::error::MetaError;
+use crate::machine::image::{Decoder, StateImage};
 use std::collections::BTreeMap;
 
 /// The valid log blocks by their numbers, each with its payload.
@@ -26,6 +27,27 @@ pub struct BatchInfo {
 pub struct StoredEntry {
     pub term: u64,
     pub data: Vec<u8>,
+}
+
+/// The snapshot that the log follows.
+#[derive(Debug)]
+pub struct RecoveredSnapshot {
+    pub area: usize,
+    pub header: SnapshotHeader,
+    pub state: StateImage,
+}
+
+impl RecoveredSnapshot {
+    /// Verifies the image that was read from an area.
+    pub(super) fn new(area: usize, header: SnapshotHeader, image: Decoder) -> Result<Self, MetaError> {
+        let is_intact = image.crc() == header.crc;
+        match image.finish() {
+            Ok(state) if is_intact && state.index == header.index && state.durable => {
+                Ok(Self { area, header, state })
+            }
+            _ => Err(MetaError::SnapshotDamaged { index: header.index }),
+        }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -11,13 +11,13 @@
 use super::anchor::AnchorWriter;
 
 use super::blocks::{
-    AREAS, Geometry, HardState, LOG_PAYLOAD_BYTES, LogRecord, SnapshotHeader, StoredSnapshot, Superblock,
-    encode_batch,
+    AREAS, Geometry, HardState, LOG_PAYLOAD_BYTES, LogRecord, SnapshotHeader, Superblock, encode_batch,
 };
 use super::io::RegionIo;
-use super::recover::{BatchInfo, RecoveredLog};
+use super::recover::{BatchInfo, RecoveredLog, RecoveredSnapshot};
 use crate::bounds::{COMPACT_ENTRIES, COMPACT_RING_PARTS, IO_BYTES_MAX, RING_RESERVE_BLOCKS};
 use crate::error::MetaError;
+use crate::machine::image::Encoder;
 use crate::planted::{Bug, Planted};
 use crate::position::LogPosition;
 use reactor::invariant::holds;
@@ -45,7 +45,7 @@ pub enum JournalEvent {
 #[derive(Debug)]
 enum Queued {
     Record(LogRecord),
-    Install { last: LogPosition, image: Vec<u8> },
+    Install { last: LogPosition, image: Box<Encoder> },
 }
 
 impl Queued {
@@ -65,10 +65,12 @@ struct BatchWrite {
 
 #[derive(Debug)]
 struct SnapshotWrite {
-    snapshot: StoredSnapshot,
+    area: usize,
+    /// Its checksum is known only after the last piece.
+    header: SnapshotHeader,
+    image: Encoder,
     /// The sequence number, if the snapshot is the leader's.
     install_seq: Option<u64>,
-    next_piece: usize,
     /// The write in flight.
     token: Token,
     is_writing_header: bool,
@@ -120,7 +122,7 @@ impl Journal {
     pub(super) fn new(
         io: RegionIo,
         superblock: &Superblock,
-        snapshot: Option<&StoredSnapshot>,
+        snapshot: Option<&RecoveredSnapshot>,
         log: &RecoveredLog,
         planted: Planted,
     ) -> Self {
@@ -145,7 +147,9 @@ impl Journal {
             saving: None,
             anchor: AnchorWriter::new(superblock.clone()),
             durable_end: log.needed_end,
-            is_anchor_covered: snapshot.is_some_and(|snapshot| superblock.geometry.covers_anchor(snapshot)),
+            is_anchor_covered: snapshot.is_some_and(|snapshot| {
+                superblock.geometry.covers_anchor(snapshot.area, snapshot.header.len)
+            }),
         }
     }
 
@@ -232,9 +236,9 @@ impl Journal {
     }
 
     /// Queues a snapshot that replaces all entries appended so far.
-    pub fn install(&mut self, last: LogPosition, image: Vec<u8>) -> Result<(), MetaError> {
-        self.geometry.check_image_size(&image)?;
-        self.enqueue(Queued::Install { last, image });
+    pub fn install(&mut self, last: LogPosition, image: Encoder) -> Result<(), MetaError> {
+        self.geometry.check_image_size(image.total_bytes())?;
+        self.enqueue(Queued::Install { last, image: Box::new(image) });
         Ok(())
     }
 
@@ -250,20 +254,19 @@ impl Journal {
             return Ok(());
         }
 
-        match self.queue.front_mut() {
+        match self.queue.front() {
             None => Ok(()),
             Some(Queued::Record(_)) => self.write_batch(env),
             // The area that it needs is being written.
             Some(Queued::Install { .. }) if self.saving.is_some() => Ok(()),
-            Some(Queued::Install { last, image }) => {
-                let last = *last;
-                let image = std::mem::take(image);
-                self.queue.pop_front();
+            Some(Queued::Install { .. }) => {
+                let Some(Queued::Install { last, image }) = self.queue.pop_front() else { return Ok(()) };
 
                 // The skipped block stops a replay that begins at the older snapshot.
                 self.next_block += 1;
-                let snapshot = self.new_snapshot(last, image, self.upcoming_batch());
-                self.start_snapshot(env, snapshot, Some(self.dequeued_seq()))
+                let mut saving = self.new_snapshot(last, *image, self.upcoming_batch());
+                saving.install_seq = Some(self.dequeued_seq());
+                self.continue_snapshot(env, saving)
             }
         }
     }
@@ -413,48 +416,45 @@ impl Journal {
     }
 
     /// Starts to save a snapshot of the applied state, when a compaction is due.
-    pub fn save(&mut self, env: &mut dyn Env, last: LogPosition, image: Vec<u8>) -> Result<(), MetaError> {
-        self.geometry.check_image_size(&image)?;
-        let snapshot = self.new_snapshot(last, image, self.first_batch_after(last.index));
-        self.start_snapshot(env, snapshot, None)
+    pub fn save(&mut self, env: &mut dyn Env, last: LogPosition, image: Encoder) -> Result<(), MetaError> {
+        self.geometry.check_image_size(image.total_bytes())?;
+        let saving = self.new_snapshot(last, image, self.first_batch_after(last.index));
+        self.continue_snapshot(env, saving)
     }
 
-    fn new_snapshot(&self, last: LogPosition, image: Vec<u8>, replay_from: BatchInfo) -> StoredSnapshot {
+    fn new_snapshot(&self, last: LogPosition, image: Encoder, replay_from: BatchInfo) -> SnapshotWrite {
         let header = SnapshotHeader {
             log_id: self.log_id,
             index: last.index,
             term: last.term,
             log_start: replay_from.first,
             batch_before: replay_from.batch.saturating_sub(1),
-            len: image.len() as u64,
-            crc: crc32fast::hash(&image),
+            len: image.total_bytes(),
+            crc: 0,
             hard: self.hard,
         };
-        StoredSnapshot { area: self.next_area, header, image }
+        SnapshotWrite {
+            area: self.next_area,
+            header,
+            image,
+            install_seq: None,
+            token: Token(0),
+            is_writing_header: false,
+        }
     }
 
-    fn start_snapshot(
-        &mut self,
-        env: &mut dyn Env,
-        snapshot: StoredSnapshot,
-        install_seq: Option<u64>,
-    ) -> Result<(), MetaError> {
-        holds(self.saving.is_none());
-        let saving =
-            SnapshotWrite { snapshot, install_seq, next_piece: 0, token: Token(0), is_writing_header: false };
-        self.continue_snapshot(env, saving)
-    }
-
-    /// Writes the next piece of the image, or the header after the last.
+    /// Encodes and writes the next piece of the image, or the header after the last.
     fn continue_snapshot(&mut self, env: &mut dyn Env, mut saving: SnapshotWrite) -> Result<(), MetaError> {
-        let StoredSnapshot { area, header, image } = &mut saving.snapshot;
-        if let Some(piece) = self.geometry.image_write(*area, image, saving.next_piece) {
-            saving.next_piece += 1;
-            saving.token = self.io.write(env, piece.offset, &piece.bytes)?;
-        } else {
-            header.hard = self.hard;
+        holds(self.saving.is_none());
+
+        if let Some(crc) = saving.image.crc() {
+            let header = SnapshotHeader { crc, hard: self.hard, ..saving.header };
             saving.is_writing_header = true;
-            saving.token = self.io.write(env, self.geometry.area_offset(*area), &header.encode())?;
+            saving.token = self.io.write(env, self.geometry.area_offset(saving.area), &header.encode())?;
+        } else {
+            let byte = saving.image.taken_bytes() as usize;
+            let piece = self.geometry.image_write(saving.area, byte, saving.image.take(IO_BYTES_MAX));
+            saving.token = self.io.write(env, piece.offset, &piece.bytes)?;
         }
 
         self.saving = Some(saving);
@@ -462,10 +462,10 @@ impl Journal {
     }
 
     fn finish_snapshot(&mut self, saving: SnapshotWrite) -> JournalEvent {
-        let SnapshotHeader { index, log_start, .. } = saving.snapshot.header;
+        let SnapshotHeader { index, log_start, .. } = saving.header;
         holds((self.log_start..=self.next_block).contains(&log_start));
 
-        self.next_area = (saving.snapshot.area + 1) % AREAS;
+        self.next_area = (saving.area + 1) % AREAS;
         self.log_start = log_start;
         self.snapshot_index = index;
         self.entries_since_snapshot = 0;

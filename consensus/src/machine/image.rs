@@ -16,17 +16,22 @@
 //!
 //! The ephemeral part is never written to disk. Without members (as written by versions that could not change them)
 //! they are those the group was founded with.
+//!
+//! `Encoder` and `Decoder` go through the durable keys piece by piece, so that no step takes long and those bytes are never all in memory.
 
 use super::StateMachine;
 use super::sessions::{RequestOutcome, Session};
-use crate::kv::Item;
+use crate::kv::{ITEM_OVERHEAD_BYTES, Item, Kv};
 use crate::members::Members;
 use crate::planted::Bug;
 use crate::reader::Reader;
-use std::collections::BTreeMap;
+use reactor::invariant::holds;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
 use thiserror::Error;
+use wire::Revision;
+use wire::control::KeyValue;
 use wire::layout::Field;
-use wire::{BLOCK_BYTES, Revision};
 
 const IMAGE_MAGIC: [u8; 4] = *b"DRMI";
 const IMAGE_VERSION: u16 = 1;
@@ -38,6 +43,8 @@ const INDEX: Field<u64> = Field::at(8);
 const TERM: Field<u64> = Field::at(16);
 const REVISION: Field<u64> = Field::at(24);
 const HEADER_BYTES: usize = REVISION.end();
+/// The lengths and revisions before a durable key.
+const ITEM_HEADER_BYTES: u64 = 22;
 
 // The bits of `FLAGS`.
 const DURABLE: u16 = 1;
@@ -55,12 +62,6 @@ const OUTCOME_LEASE: u8 = 3;
 enum KeyKind {
     Durable,
     Leased,
-}
-
-impl KeyKind {
-    fn of(item: &Item) -> Self {
-        if item.lease.is_some() { Self::Leased } else { Self::Durable }
-    }
 }
 
 /// The bytes are no image.
@@ -90,11 +91,11 @@ pub enum ImageParts {
 pub struct EphemeralPart {
     /// Times to live.
     pub leases: BTreeMap<u64, u64>,
-    /// Keys bound to leases.
-    pub items: Vec<(String, Item)>,
+    /// Keys bound to leases, in order.
+    pub items: Vec<Item>,
 }
 
-/// A decoded image.
+/// The state as of one index.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct StateImage {
     /// Index of the last applied entry.
@@ -103,8 +104,8 @@ pub struct StateImage {
     pub term: u64,
     /// Revision of the last change.
     pub revision: Revision,
-    /// Keys without a lease.
-    pub items: Vec<(String, Item)>,
+    /// Only those of them without a lease count.
+    pub keys: Kv,
     /// Outcomes of requests.
     pub sessions: BTreeMap<u64, Session>,
     /// Whether the durable part was present.
@@ -117,15 +118,15 @@ pub struct StateImage {
     pub ephemeral: Option<EphemeralPart>,
 }
 
-fn put_item(out: &mut Vec<u8>, key: &str, item: &Item) {
-    out.extend_from_slice(&(key.len() as u16).to_le_bytes());
+fn put_item(out: &mut Vec<u8>, item: &Item) {
+    out.extend_from_slice(&(item.key.len() as u16).to_le_bytes());
     out.extend_from_slice(&(item.value.len() as u32).to_le_bytes());
     out.extend_from_slice(&item.create_revision.0.to_le_bytes());
     out.extend_from_slice(&item.mod_revision.0.to_le_bytes());
     if let Some(lease) = item.lease {
         out.extend_from_slice(&lease.to_le_bytes());
     }
-    out.extend_from_slice(key.as_bytes());
+    out.extend_from_slice(item.key.as_bytes());
     out.extend_from_slice(item.value.as_bytes());
 }
 
@@ -138,14 +139,6 @@ fn put_outcome(out: &mut Vec<u8>, outcome: RequestOutcome) {
     };
     out.push(kind);
     out.extend_from_slice(&argument.to_le_bytes());
-}
-
-fn put_items(out: &mut Vec<u8>, machine: &StateMachine, kind: KeyKind) {
-    let items = || machine.kv.range("").filter(|(_, item)| KeyKind::of(item) == kind);
-    out.extend_from_slice(&(items().count() as u64).to_le_bytes());
-    for (key, item) in items() {
-        put_item(out, key, item);
-    }
 }
 
 fn put_sessions(out: &mut Vec<u8>, sessions: &BTreeMap<u64, Session>) {
@@ -163,78 +156,173 @@ fn put_sessions(out: &mut Vec<u8>, sessions: &BTreeMap<u64, Session>) {
     }
 }
 
-fn put_leases(out: &mut Vec<u8>, leases: &BTreeMap<u64, u64>) {
-    out.extend_from_slice(&(leases.len() as u32).to_le_bytes());
-    for (lease, ttl_ms) in leases {
+fn put_ephemeral(out: &mut Vec<u8>, part: &EphemeralPart) {
+    out.extend_from_slice(&(part.leases.len() as u32).to_le_bytes());
+    for (lease, ttl_ms) in &part.leases {
         out.extend_from_slice(&lease.to_le_bytes());
         out.extend_from_slice(&ttl_ms.to_le_bytes());
     }
+
+    out.extend_from_slice(&(part.items.len() as u64).to_le_bytes());
+    for item in &part.items {
+        put_item(out, item);
+    }
 }
 
-fn flags_for(machine: &StateMachine, parts: ImageParts) -> u16 {
-    let mut flags = 0;
-    if parts != ImageParts::Ephemeral {
-        flags |= DURABLE;
-        if machine.members != Members::default() {
-            flags |= MEMBERS;
+impl StateImage {
+    /// The present state of a machine, which may go on meanwhile. An ephemeral part that is lost is left out.
+    pub fn of(machine: &StateMachine, parts: ImageParts) -> Self {
+        let mut image = Self {
+            index: machine.applied.index,
+            term: machine.applied.term,
+            revision: machine.kv.revision(),
+            ..Self::default()
+        };
+
+        if parts != ImageParts::Ephemeral {
+            image.durable = true;
+            image.keys = machine.kv.clone();
+            image.sessions = machine.sessions.by_id().clone();
+            image.members = Some(machine.members.clone()).filter(|members| *members != Members::default());
+            image.founding = machine.is_founding;
         }
-        if machine.is_founding {
-            flags |= FOUNDING;
+        if parts != ImageParts::Durable && machine.knows_ephemeral {
+            image.ephemeral =
+                Some(EphemeralPart { leases: machine.leases.clone(), items: machine.kv.ephemeral() });
         }
-    }
-    if parts != ImageParts::Durable && machine.knows_ephemeral {
-        flags |= EPHEMERAL;
+
+        if machine.planted.has(Bug::MembersNotInSnapshot) && parts == ImageParts::Durable {
+            image.members = None;
+        }
+        image
     }
 
-    if machine.planted.has(Bug::MembersNotInSnapshot) && parts == ImageParts::Durable {
-        flags &= !MEMBERS;
+    /// What precedes the durable keys.
+    fn head(&self) -> Vec<u8> {
+        let flag = |bit: u16, is_set: bool| if is_set { bit } else { 0 };
+        let flags = flag(DURABLE, self.durable)
+            | flag(EPHEMERAL, self.ephemeral.is_some())
+            | flag(MEMBERS, self.members.is_some())
+            | flag(FOUNDING, self.founding);
+
+        let mut out = vec![0; HEADER_BYTES];
+        MAGIC.put(&mut out, IMAGE_MAGIC);
+        VERSION.put(&mut out, IMAGE_VERSION);
+        FLAGS.put(&mut out, flags);
+        INDEX.put(&mut out, self.index);
+        TERM.put(&mut out, self.term);
+        REVISION.put(&mut out, self.revision.0);
+
+        if self.durable {
+            out.extend_from_slice(&self.keys.durable_keys().to_le_bytes());
+        }
+        out
     }
-    flags
+
+    /// What follows them. Its size does not depend on the region's.
+    fn tail(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        if self.durable {
+            put_sessions(&mut out, &self.sessions);
+        }
+        if let Some(members) = &self.members {
+            members.encode(&mut out);
+        }
+        if let Some(part) = &self.ephemeral {
+            put_ephemeral(&mut out, part);
+        }
+        out
+    }
 }
 
-/// Encodes the state. An ephemeral part that is lost is left out.
+/// Yields the bytes of an image.
+#[derive(Clone, Debug)]
+pub struct Encoder {
+    total_bytes: u64,
+    /// What has been encoded and not taken.
+    pending: Vec<u8>,
+    keys: Kv,
+    /// Where the keys go on, or `None` after the last.
+    next_key: Option<String>,
+    tail: VecDeque<u8>,
+    taken_bytes: u64,
+    checksum: crc32fast::Hasher,
+}
+
+impl Encoder {
+    pub fn new(image: StateImage) -> Self {
+        let head = image.head();
+        let tail = image.tail();
+        let keys = if image.durable { image.keys } else { Kv::default() };
+        let key_bytes =
+            keys.durable_bytes() - keys.durable_keys() * (ITEM_OVERHEAD_BYTES - ITEM_HEADER_BYTES);
+
+        Self {
+            total_bytes: (head.len() + tail.len()) as u64 + key_bytes,
+            pending: head,
+            keys,
+            next_key: Some(String::new()),
+            tail: tail.into(),
+            taken_bytes: 0,
+            checksum: crc32fast::Hasher::new(),
+        }
+    }
+
+    pub fn total_bytes(&self) -> u64 {
+        self.total_bytes
+    }
+
+    pub fn taken_bytes(&self) -> u64 {
+        self.taken_bytes
+    }
+
+    /// The checksum of the whole image, once all of it has been taken.
+    pub fn crc(&self) -> Option<u32> {
+        (self.taken_bytes == self.total_bytes).then(|| self.checksum.clone().finalize())
+    }
+
+    /// The next `bytes` of the image, or fewer at its end.
+    pub fn take(&mut self, bytes: usize) -> Vec<u8> {
+        if let Some(key) = self.next_key.take() {
+            let mut items = self.keys.durable_from(&key);
+            while self.pending.len() < bytes
+                && let Some(item) = items.next()
+            {
+                put_item(&mut self.pending, item);
+            }
+            self.next_key = items.next().map(|item| item.key.clone());
+        }
+
+        let from_tail = bytes.saturating_sub(self.pending.len()).min(self.tail.len());
+        self.pending.extend(self.tail.drain(..from_tail));
+
+        let rest = self.pending.split_off(bytes.min(self.pending.len()));
+        let piece = std::mem::replace(&mut self.pending, rest);
+        self.checksum.update(&piece);
+        self.taken_bytes += piece.len() as u64;
+        holds(piece.len() == bytes || self.taken_bytes == self.total_bytes);
+        piece
+    }
+}
+
+/// Encodes the state at once.
 pub fn encode(machine: &StateMachine, parts: ImageParts) -> Vec<u8> {
-    let flags = flags_for(machine, parts);
-    let mut out = Vec::with_capacity(machine.kv.durable_bytes() as usize + BLOCK_BYTES);
-    out.resize(HEADER_BYTES, 0);
-    MAGIC.put(&mut out, IMAGE_MAGIC);
-    VERSION.put(&mut out, IMAGE_VERSION);
-    FLAGS.put(&mut out, flags);
-    INDEX.put(&mut out, machine.applied.index);
-    TERM.put(&mut out, machine.applied.term);
-    REVISION.put(&mut out, machine.kv.revision().0);
-
-    if flags & DURABLE != 0 {
-        put_items(&mut out, machine, KeyKind::Durable);
-        put_sessions(&mut out, machine.sessions.by_id());
-    }
-    if flags & MEMBERS != 0 {
-        machine.members.encode(&mut out);
-    }
-    if flags & EPHEMERAL != 0 {
-        put_leases(&mut out, &machine.leases);
-        put_items(&mut out, machine, KeyKind::Leased);
-    }
-    out
+    Encoder::new(StateImage::of(machine, parts)).take(usize::MAX)
 }
 
-fn get_items(reader: &mut Reader<'_>, kind: KeyKind) -> Option<Vec<(String, Item)>> {
-    let count = reader.u64()?;
-    let mut items: Vec<(String, Item)> = Vec::new();
-    for _ in 0..count {
-        let key_len = reader.u16()?;
-        let value_len = reader.u32()?;
-        let create_revision = Revision(reader.u64()?);
-        let mod_revision = Revision(reader.u64()?);
-        let lease = if kind == KeyKind::Leased { Some(reader.u64()?) } else { None };
-        let key = reader.text(usize::from(key_len))?;
-        let value = reader.text(value_len as usize)?;
-        if items.last().is_some_and(|(previous, _)| *previous >= key) {
-            return None;
-        }
-        items.push((key, Item { value, create_revision, mod_revision, lease }));
-    }
-    Some(items)
+/// Reads an item, whose key must follow that of the one before.
+fn get_item(reader: &mut Reader<'_>, kind: KeyKind, previous: Option<&Item>) -> Option<Item> {
+    let key_len = reader.u16()?;
+    let value_len = reader.u32()?;
+    let create_revision = Revision(reader.u64()?);
+    let mod_revision = Revision(reader.u64()?);
+    let lease = if kind == KeyKind::Leased { Some(reader.u64()?) } else { None };
+    let key = reader.text(usize::from(key_len))?;
+    let value = reader.text(value_len as usize)?;
+
+    let is_in_order = previous.is_none_or(|previous| previous.key < key);
+    is_in_order
+        .then(|| Item { record: Rc::new(KeyValue { key, value, mod_revision, lease }), create_revision })
 }
 
 fn get_session(reader: &mut Reader<'_>) -> Option<(u64, Session)> {
@@ -256,19 +344,32 @@ fn get_session(reader: &mut Reader<'_>) -> Option<(u64, Session)> {
     Some((id, session))
 }
 
-fn get_image(header: &[u8], reader: &mut Reader<'_>) -> Option<StateImage> {
+fn get_ephemeral(reader: &mut Reader<'_>) -> Option<EphemeralPart> {
+    let mut part = EphemeralPart::default();
+    for _ in 0..reader.u32()? {
+        let lease = reader.u64()?;
+        part.leases.insert(lease, reader.u64()?);
+    }
+    for _ in 0..reader.u64()? {
+        part.items.push(get_item(reader, KeyKind::Leased, part.items.last())?);
+    }
+    Some(part)
+}
+
+/// Reads what follows the durable keys.
+fn get_image(header: &[u8], keys: Kv, reader: &mut Reader<'_>) -> Option<StateImage> {
     let flags = FLAGS.get(header);
     let mut image = StateImage {
         index: INDEX.get(header),
         term: TERM.get(header),
         revision: Revision(REVISION.get(header)),
+        keys,
         durable: flags & DURABLE != 0,
         founding: flags & FOUNDING != 0,
         ..StateImage::default()
     };
 
     if image.durable {
-        image.items = get_items(reader, KeyKind::Durable)?;
         for _ in 0..reader.u32()? {
             let (id, session) = get_session(reader)?;
             image.sessions.insert(id, session);
@@ -278,23 +379,87 @@ fn get_image(header: &[u8], reader: &mut Reader<'_>) -> Option<StateImage> {
         image.members = Some(Members::decode(reader)?);
     }
     if flags & EPHEMERAL != 0 {
-        let mut part = EphemeralPart::default();
-        for _ in 0..reader.u32()? {
-            let lease = reader.u64()?;
-            part.leases.insert(lease, reader.u64()?);
-        }
-        part.items = get_items(reader, KeyKind::Leased)?;
-        image.ephemeral = Some(part);
+        image.ephemeral = Some(get_ephemeral(reader)?);
     }
     reader.is_empty().then_some(image)
 }
 
-/// Decodes an image. It never panics, and never allocates more than a small multiple of `bytes`.
-pub fn decode(bytes: &[u8]) -> Result<StateImage, ImageError> {
-    let (header, body) = bytes.split_at_checked(HEADER_BYTES).ok_or(ImageError::Malformed)?;
-    let unknown_flags = FLAGS.get(header) & !(DURABLE | EPHEMERAL | MEMBERS | FOUNDING);
-    if MAGIC.get(header) != IMAGE_MAGIC || VERSION.get(header) != IMAGE_VERSION || unknown_flags != 0 {
-        return Err(ImageError::Foreign);
+/// Takes the bytes of an image. It never panics, and never allocates more than a small multiple of them.
+#[derive(Debug, Default)]
+pub struct Decoder {
+    /// What has been given and not decoded. Decoding stops for good at an item that is malformed.
+    pending: Vec<u8>,
+    /// It is empty until it has come.
+    header: Vec<u8>,
+    missing_keys: u64,
+    keys: Kv,
+    last: Option<Item>,
+    given_bytes: u64,
+    checksum: crc32fast::Hasher,
+}
+
+impl Decoder {
+    pub fn given_bytes(&self) -> u64 {
+        self.given_bytes
     }
-    get_image(header, &mut Reader(body)).ok_or(ImageError::Malformed)
+
+    /// The checksum of all that has been given.
+    pub fn crc(&self) -> u32 {
+        self.checksum.clone().finalize()
+    }
+
+    /// Takes the next piece. Items that `known` has, too, are shared with it.
+    pub fn give(&mut self, piece: &[u8], known: &Kv) {
+        self.given_bytes += piece.len() as u64;
+        self.checksum.update(piece);
+
+        let mut pending = std::mem::take(&mut self.pending);
+        pending.extend_from_slice(piece);
+        let mut rest = pending.as_slice();
+        while let Some(after) = self.decode_next(rest, known) {
+            rest = after;
+        }
+
+        pending.drain(..pending.len() - rest.len());
+        self.pending = pending;
+    }
+
+    /// Decodes the head or one durable key, if it is whole, and returns the bytes after it.
+    fn decode_next<'a>(&mut self, bytes: &'a [u8], known: &Kv) -> Option<&'a [u8]> {
+        let mut reader = Reader(bytes);
+        if self.header.is_empty() {
+            let header = reader.take(HEADER_BYTES)?;
+            self.missing_keys = if FLAGS.get(header) & DURABLE != 0 { reader.u64()? } else { 0 };
+            self.header = header.to_vec();
+            return Some(reader.take_rest());
+        }
+
+        let missing_keys = self.missing_keys.checked_sub(1)?;
+        let item = get_item(&mut reader, KeyKind::Durable, self.last.as_ref())?;
+        let item = known.get(&item.key).filter(|known| **known == item).cloned().unwrap_or(item);
+
+        self.missing_keys = missing_keys;
+        self.keys.insert(item.clone());
+        self.last = Some(item);
+        Some(reader.take_rest())
+    }
+
+    pub fn finish(self) -> Result<StateImage, ImageError> {
+        let header = self.header.get(..HEADER_BYTES).ok_or(ImageError::Malformed)?;
+        let unknown_flags = FLAGS.get(header) & !(DURABLE | EPHEMERAL | MEMBERS | FOUNDING);
+        if MAGIC.get(header) != IMAGE_MAGIC || VERSION.get(header) != IMAGE_VERSION || unknown_flags != 0 {
+            return Err(ImageError::Foreign);
+        }
+        if self.missing_keys > 0 {
+            return Err(ImageError::Malformed);
+        }
+        get_image(header, self.keys, &mut Reader(&self.pending)).ok_or(ImageError::Malformed)
+    }
+}
+
+/// Decodes an image at once.
+pub fn decode(bytes: &[u8]) -> Result<StateImage, ImageError> {
+    let mut decoder = Decoder::default();
+    decoder.give(bytes, &Kv::default());
+    decoder.finish()
 }

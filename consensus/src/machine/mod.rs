@@ -256,14 +256,12 @@ impl StateMachine {
 
     /// Replaces the whole state by an image of a later index.
     pub fn install(&mut self, image: StateImage) -> Option<ChangeSet> {
-        let former = std::mem::take(&mut self.kv);
+        let former = std::mem::replace(&mut self.kv, image.keys);
         if self.is_ready() {
             self.published = Published::Until(Box::new(former));
         }
 
-        for (key, item) in image.items {
-            self.kv.insert(key, item);
-        }
+        self.kv.delete_ephemeral();
         self.kv.raise_revision(image.revision);
         self.applied = LogPosition { term: image.term, index: image.index };
         self.sessions = Sessions::new(image.sessions);
@@ -286,8 +284,8 @@ impl StateMachine {
 
     fn replace_ephemeral(&mut self, part: EphemeralPart) {
         self.kv.delete_ephemeral();
-        for (key, item) in part.items {
-            self.kv.insert(key, item);
+        for item in part.items {
+            self.kv.insert(item);
         }
         self.leases = part.leases;
         self.knows_ephemeral = true;

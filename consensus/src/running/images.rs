@@ -7,9 +7,9 @@ use crate::codec::{Body, Chunk, Op, RequestId};
 use crate::context::Ctx;
 use crate::error::MetaError;
 use crate::machine::RequestHistory;
-use crate::machine::image::{self, ImageParts, StateImage};
+use crate::machine::image::{ImageParts, StateImage};
 use crate::members::is_majority;
-use crate::transfer::{EncodedImage, TransferEvent, TransferKind};
+use crate::transfer::{ReceivedImage, TransferEvent, TransferKind};
 use raft::SnapshotStatus;
 use raft::eraftpb::{Message, MessageType};
 use reactor::invariant::OrBug;
@@ -92,10 +92,10 @@ impl Running {
             TransferKind::Snapshot => ImageParts::Whole,
             TransferKind::Ephemeral => ImageParts::Ephemeral,
         };
-        let bytes = image::encode(&self.machine, parts);
-
-        let image = EncodedImage { kind, term: self.raw.raft.term, index: self.applied_index(), bytes };
-        ctx.send(to, Body::Chunk(self.transfers.start(to, image, self.ticks)));
+        let image = StateImage::of(&self.machine, parts);
+        if let Some(event) = self.transfers.start(to, image, self.raw.raft.term, self.ticks) {
+            self.on_transfer_event(ctx, event);
+        }
     }
 
     pub(super) fn on_chunk_ack(&mut self, ctx: &mut Ctx<'_>, from: NodeId, transfer: u64, upto: u64) {
@@ -118,10 +118,10 @@ impl Running {
         from: NodeId,
         chunk: &Chunk,
     ) -> Result<(), MetaError> {
-        if let Some(receipt) = self.transfers.on_chunk(from, chunk, self.ticks) {
+        if let Some(receipt) = self.transfers.on_chunk(from, chunk, self.machine.kv(), self.ticks) {
             ctx.send(from, Body::ChunkAck { transfer: chunk.transfer, upto: receipt.upto });
             if let Some(image) = receipt.image {
-                self.on_image(ctx, from, &image)?;
+                self.on_image(ctx, from, image)?;
             }
         }
         Ok(())
@@ -131,9 +131,9 @@ impl Running {
         &mut self,
         ctx: &mut Ctx<'_>,
         from: NodeId,
-        received: &EncodedImage,
+        received: ReceivedImage,
     ) -> Result<(), MetaError> {
-        let Ok(image) = image::decode(&received.bytes) else {
+        let Ok(image) = received.state else {
             ctx.counters.refused += 1;
             return Ok(());
         };

@@ -123,8 +123,10 @@ impl Running {
     /// A snapshot does not show the terms of its entries, so its records of leaps have to.
     pub(super) fn check_snapshot(&self, leader_term: u64, image: &StateImage) -> Result<(), MetaError> {
         let committed = self.position_at(self.commit_index());
-        let mut leaps =
-            image.items.iter().filter_map(|(key, item)| Leap::parse(key, &item.value, item.mod_revision));
+        let mut leaps = image
+            .keys
+            .range(LEAPS)
+            .filter_map(|(key, item)| Leap::parse(key, &item.value, item.mod_revision));
         if leaps.any(|leap| leap.skips(committed)) {
             return Err(MetaError::Diverged { index: committed.index });
         }

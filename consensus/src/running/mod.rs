@@ -29,13 +29,13 @@ use crate::codec::{self, Body, RaftMsg, entry_bytes};
 use crate::context::Ctx;
 use crate::error::MetaError;
 use crate::guard::{self, Admission};
-use crate::journal::blocks::{HardState, StoredSnapshot};
+use crate::journal::blocks::HardState;
 use crate::journal::recover::RecoveredLog;
 use crate::journal::{Journal, Recovered};
 use crate::kv::Kv;
 use crate::leader::LeaderState;
 use crate::machine::StateMachine;
-use crate::machine::image::{self, StateImage};
+use crate::machine::image::StateImage;
 use crate::members::{KnownVoters, Members};
 use crate::memlog::MemLog;
 use crate::position::LogPosition;
@@ -94,14 +94,6 @@ pub struct Running {
     successors: KnownVoters,
 }
 
-fn decode_snapshot(snapshot: &StoredSnapshot) -> Result<StateImage, MetaError> {
-    let index = snapshot.header.index;
-    match image::decode(&snapshot.image) {
-        Ok(image) if image.index == index && image.durable => Ok(image),
-        _ => Err(MetaError::SnapshotDamaged { index }),
-    }
-}
-
 fn start_raft(
     node: NodeId,
     journal: &Journal,
@@ -142,10 +134,11 @@ impl Running {
         published: Option<Kv>,
     ) -> Result<Self, MetaError> {
         let Recovered { superblock, snapshot, log, fill_nonce } = recovered;
+        let applied = snapshot.as_ref().map_or(LogPosition::default(), |snapshot| snapshot.header.position());
         let mut machine = StateMachine::resume(ctx.config.planted, published);
         machine.set_members(Members::founded(&superblock.voters));
-        if let Some(snapshot) = &snapshot {
-            machine.install(decode_snapshot(snapshot)?);
+        if let Some(snapshot) = snapshot {
+            machine.install(snapshot.state);
         }
         if fill_nonce.is_none() {
             check_not_rolled_back(ctx.config, machine.kv(), &log)?;
@@ -153,7 +146,6 @@ impl Running {
 
         let hard = log.hard;
         let log_changes_members = log.entries.iter().any(|entry| codec::changes_members(&entry.data));
-        let applied = snapshot.map_or(LogPosition::default(), |snapshot| snapshot.header.position());
         let raw = start_raft(ctx.config.node, &journal, machine.members(), applied, log)?;
 
         let mut this = Self {

@@ -11,8 +11,8 @@ use crate::error::MetaError;
 use crate::journal::JournalEvent;
 use crate::journal::blocks::LogRecord;
 use crate::leader::LeaderState;
-use crate::machine::image::{self, ImageParts};
-use crate::machine::{LeaseEvent, StateMachine};
+use crate::machine::LeaseEvent;
+use crate::machine::image::{Encoder, ImageParts, StateImage};
 use crate::planted::Bug;
 use crate::position::LogPosition;
 use raft::Ready;
@@ -97,7 +97,7 @@ impl Running {
         }
         self.send_messages(ctx, ready.take_messages());
 
-        self.write_to_journal(ctx, &ready)?;
+        self.write_to_journal(&ready)?;
         self.raw.mut_store().append(&ready.take_entries());
         self.to_apply.extend(ready.take_committed_entries());
 
@@ -118,7 +118,7 @@ impl Running {
         Ok(())
     }
 
-    fn write_to_journal(&mut self, ctx: &Ctx<'_>, ready: &Ready) -> Result<(), MetaError> {
+    fn write_to_journal(&mut self, ready: &Ready) -> Result<(), MetaError> {
         // A new commit index alone is not worth a write, but it goes before the next entries: a voter that has one step of
         // a change of the members must know, after a restart, that the step before was committed.
         self.is_hard_state_dirty |= ready.hs().is_some();
@@ -129,7 +129,7 @@ impl Running {
 
         if !ready.snapshot().is_empty() {
             let metadata = ready.snapshot().get_metadata();
-            self.write_received_snapshot(ctx, LogPosition { term: metadata.term, index: metadata.index })?;
+            self.write_received_snapshot(LogPosition { term: metadata.term, index: metadata.index })?;
         }
 
         for entry in ready.entries() {
@@ -138,15 +138,13 @@ impl Running {
         Ok(())
     }
 
-    fn write_received_snapshot(&mut self, ctx: &Ctx<'_>, last: LogPosition) -> Result<(), MetaError> {
+    fn write_received_snapshot(&mut self, last: LogPosition) -> Result<(), MetaError> {
         let received =
             self.installing.clone().or_bug().ok_or(MetaError::SnapshotDamaged { index: last.index })?;
-        let mut future = StateMachine::new(ctx.config.planted);
-        future.install(received);
 
         self.raw.mut_store().reset(last);
-        self.raw.mut_store().set_members(future.members());
-        self.journal.install(last, image::encode(&future, ImageParts::Durable))
+        self.raw.mut_store().set_members(&received.members.clone().unwrap_or_default());
+        self.journal.install(last, Encoder::new(StateImage { ephemeral: None, ..received }))
     }
 
     /// Takes the completion of a successful write.
@@ -269,7 +267,8 @@ impl Running {
 
         let applied = self.machine.applied();
         if self.journal.is_worth_saving(applied.index) {
-            return self.journal.save(ctx.env, applied, image::encode(&self.machine, ImageParts::Durable));
+            let image = Encoder::new(StateImage::of(&self.machine, ImageParts::Durable));
+            return self.journal.save(ctx.env, applied, image);
         }
 
         let unapplied = || self.raw.store().after(applied.index);

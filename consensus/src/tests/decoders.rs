@@ -6,7 +6,7 @@ use crate::journal::blocks::{
     HardState, LogRecord, SnapshotHeader, Superblock, decode_log_block, encode_batch,
 };
 use crate::machine::StateMachine;
-use crate::machine::image::{self, ImageParts};
+use crate::machine::image::{self, Decoder, Encoder, ImageParts, StateImage};
 use crate::members::Members;
 use crate::planted::Planted;
 use proptest::prelude::*;
@@ -124,6 +124,30 @@ fn an_image_without_members_is_read_and_keeps_the_founders() {
     machine.set_members(Members::founded(&[NodeId(1)]));
     machine.install(image::decode(&bytes).unwrap());
     assert_eq!(*machine.members(), Members::founded(&[NodeId(1)]));
+}
+
+#[test]
+fn an_image_is_the_same_in_pieces_of_any_size_while_the_state_goes_on() {
+    let bytes = image();
+    for piece_bytes in 1..=bytes.len() {
+        let mut machine = StateMachine::new(Planted::none());
+        machine.install(image::decode(&bytes).unwrap());
+        let mut encoder = Encoder::new(StateImage::of(&machine, ImageParts::Whole));
+        assert_eq!(encoder.total_bytes(), bytes.len() as u64);
+
+        let mut decoder = Decoder::default();
+        for (index, expected) in (4..).zip(bytes.chunks(piece_bytes)) {
+            assert_eq!((encoder.crc(), encoder.take(piece_bytes).as_slice()), (None, expected));
+            decoder.give(expected, machine.kv());
+
+            let put = Write::Put { key: format!("/b{index}"), value: "3".into(), lease: None };
+            let op = Op::writing(vec![Write::Delete { key: "/b".into() }, put]);
+            machine.apply(index, 1, &Command { id: RequestId::LEADER, op }.encode()).unwrap();
+        }
+
+        assert_eq!(encoder.crc(), Some(crc32fast::hash(&bytes)));
+        assert_eq!(decoder.finish(), image::decode(&bytes));
+    }
 }
 
 #[test]

@@ -12,4 +12,4 @@ mod members;
 #[cfg(feature = "planted")]
 mod planted;
 mod runs;
-mod world;
+pub(crate) mod world;

@@ -224,7 +224,9 @@ fn an_older_image_that_fills_its_area_is_not_overwritten_by_the_anchor() {
     let mut header = SnapshotHeader::decode(victim.block(geometry().area_offset(0))).unwrap();
     let mut state =
         image::decode(&victim.block(geometry().image_offset(0, 0))[..header.len as usize]).unwrap();
-    state.items[0].1.value += &" ".repeat((geometry().image_bytes_max() - header.len) as usize);
+    let first = state.keys.records().next().unwrap().clone();
+    let padding = " ".repeat((geometry().image_bytes_max() - header.len) as usize);
+    state.keys.put(first.key, first.value + &padding, None, first.mod_revision);
 
     let mut machine = StateMachine::default();
     machine.install(state);

@@ -7,7 +7,6 @@
 
 use crate::bounds::{META_TICK_MS, REQUEST_DEADLINE_MS};
 use crate::codec::{Body, Packet};
-use crate::kv::key_value;
 use crate::planted::Planted;
 use crate::{Item, MetaConfig, MetaError, MetaNode, MetaOutput, Standing, WaitReason};
 use reactor::{
@@ -792,7 +791,7 @@ impl World {
 
     /// The keys a node holds.
     pub fn held(&self, node: usize) -> Vec<KeyValue> {
-        self.node(node).kv().range("").map(|(key, item)| key_value(key, item)).filter(is_foreign).collect()
+        self.node(node).kv().records().filter(|item| is_foreign(item)).cloned().collect()
     }
 }
 

@@ -292,7 +292,9 @@ impl ControlCore {
             }
 
             let part = changes.get(from..to).or_bug().unwrap_or_default();
-            self.mirror.apply(part);
+            let voter =
+                if let MetaRoute::Voter(node) = &self.meta { Some(node) } else { self.spare.as_ref() };
+            self.mirror.apply_sharing(part, voter.map(|node| node.kv()));
             if from == 0 && to < changes.len() {
                 self.apply_pg_counts_first(env, &changes);
             }

@@ -1,17 +1,49 @@
 //! A node's copy of every key, as text: what subscriptions are served from. The same on voters (fed by
 //! their own replica) and on other nodes (fed by a voter's subscription).
 
-use std::collections::BTreeMap;
+use consensus::Kv;
+use std::borrow::Borrow;
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::rc::Rc;
 use wire::Revision;
 use wire::control::{Change, Compare, KeyValue, Write};
-use wire::subscription::Difference;
+
+/// A record that is ordered and found by its key alone.
+#[derive(Debug)]
+struct ByKey(Rc<KeyValue>);
+
+impl Borrow<str> for ByKey {
+    fn borrow(&self) -> &str {
+        &self.0.key
+    }
+}
+
+impl Ord for ByKey {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.0.key.cmp(&other.0.key)
+    }
+}
+
+impl PartialOrd for ByKey {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for ByKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.key == other.0.key
+    }
+}
+
+impl Eq for ByKey {}
 
 /// All keys as of one revision.
 #[derive(Debug, Default)]
 pub struct Mirror {
-    items: BTreeMap<String, Rc<KeyValue>>,
+    items: BTreeSet<ByKey>,
     revision: Revision,
     ready: bool,
     /// What the images of each key and pool take.
@@ -31,7 +63,7 @@ impl Mirror {
 
     /// One key.
     pub fn get(&self, key: &str) -> Option<&KeyValue> {
-        self.items.get(key).map(Rc::as_ref)
+        self.items.get(key).map(|item| item.0.as_ref())
     }
 
     /// The revision that last wrote a key, or 0 if the key does not exist.
@@ -60,29 +92,37 @@ impl Mirror {
     pub fn range<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Rc<KeyValue>> + 'a {
         self.items
             .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
-            .take_while(move |(key, _)| key.starts_with(prefix))
-            .map(|(_, item)| item)
+            .map(|item| &item.0)
+            .take_while(move |item| item.key.starts_with(prefix))
     }
 
     /// The keys from one on, and before another if that is given.
     pub fn between(&self, from: String, to: Option<String>) -> impl Iterator<Item = &Rc<KeyValue>> {
-        self.items
-            .range((Bound::Included(from), to.map_or(Bound::Unbounded, Bound::Excluded)))
-            .map(|(_, item)| item)
+        let end = to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        self.items.range::<str, _>((Bound::Included(from.as_str()), end)).map(|item| &item.0)
+    }
+
+    #[cfg(test)]
+    pub fn apply(&mut self, changes: &[Change]) {
+        self.apply_sharing(changes, None);
     }
 
     /// Applies some of the changes of the next revision. Until `finish` the mirror is between two
-    /// revisions and not ready.
-    pub fn apply(&mut self, changes: &[Change]) {
+    /// revisions and not ready. The records that a voter's replica has, too, are held only once.
+    pub fn apply_sharing(&mut self, changes: &[Change], replica: Option<&Kv>) {
         self.ready = false;
         for change in changes {
             match change {
                 Change::Put(item) => {
-                    let old = self.items.insert(item.key.clone(), Rc::new(item.clone()));
+                    let held = replica
+                        .and_then(|replica| replica.get(&item.key))
+                        .filter(|held| *held.record == *item);
+                    let record = held.map_or_else(|| Rc::new(item.clone()), |held| Rc::clone(&held.record));
+                    let old = self.items.replace(ByKey(record)).map(|old| old.0);
                     self.accounts.replace(&item.key, old.as_deref(), Some(item));
                 }
                 Change::Delete { key } => {
-                    let old = self.items.remove(key);
+                    let old = self.items.take(key.as_str()).map(|old| old.0);
                     self.accounts.replace(key, old.as_deref(), None);
                 }
             }
@@ -97,10 +137,14 @@ impl Mirror {
 
     /// The changes that lead from what is here to `items`, the complete state at a later revision.
     pub fn difference(&self, items: &[KeyValue]) -> Vec<Change> {
-        let Difference { puts, mut deletes } =
-            Difference::between(&self.items, items, |kept, item| **kept == *item);
-        deletes.extend(puts);
-        deletes
+        let mut sorted = Vec::from_iter(items);
+        sorted.sort_by_key(|item| &item.key);
+        consensus::difference(self.records(), sorted)
+    }
+
+    /// All keys, in order.
+    pub fn records(&self) -> impl Iterator<Item = &KeyValue> {
+        self.items.iter().map(|item| item.0.as_ref())
     }
 }
 

@@ -28,7 +28,7 @@ pub(crate) fn to_list(
     open: impl Iterator<Item = (ImageId, Layer)>,
 ) -> BTreeSet<(ImageId, Layer)> {
     let expires = |snapshot: &Snapshot| snapshot.temporary || snapshot.period_s.is_some();
-    let all: BTreeSet<_> = open.filter(|id| map.snapshots.get(id).is_some_and(expires)).collect();
+    let all: BTreeSet<_> = open.filter(|id| map.snapshot(*id).is_some_and(expires)).collect();
     all.into_iter().take(LISTED_MAX).collect()
 }
 
@@ -78,7 +78,7 @@ impl SnapshotReaders {
             return Vec::new();
         }
 
-        let known = self.last_read.keys().filter_map(|id| view.layers().snapshots.get(id));
+        let known = self.last_read.keys().filter_map(|id| view.layers().snapshot(*id));
         let due = known.filter(|snapshot| is_temporary(snapshot) && !self.may_be_read(mirror, snapshot));
         let remove = |snapshot: &Snapshot| {
             let image = snapshot.image;

@@ -24,7 +24,7 @@ use reactor::Env;
 use reactor::invariant::{OrBug, holds, impossible};
 use serde::Deserialize;
 use std::net::SocketAddr;
-use wire::control::{KeyValue, MetaReply, VoterAddress};
+use wire::control::{MetaReply, VoterAddress};
 use wire::{NodeId, Revision};
 
 /// Connections to members of the group: twice the voters while all of them change.
@@ -397,17 +397,7 @@ impl ControlCore {
         }
         self.detour.end();
 
-        let items: Vec<KeyValue> = node
-            .kv()
-            .range("")
-            .map(|(key, item)| KeyValue {
-                key: key.to_owned(),
-                value: item.value.clone(),
-                mod_revision: item.mod_revision,
-                lease: item.lease,
-            })
-            .collect();
-        let changes = self.mirror.difference(&items);
+        let changes = consensus::difference(self.mirror.records(), node.kv().records());
         let revision = node.kv().revision();
         holds(revision >= self.mirror.revision());
 

@@ -11,8 +11,8 @@ use wire::{ImageId, Layer, NodeId, Revision};
 pub struct LayerMap {
     /// The images that have layers; `None` for a damaged record.
     pub images: BTreeMap<ImageId, Option<Layers>>,
-    /// All snapshots, hidden ones too.
-    pub snapshots: BTreeMap<(ImageId, Layer), Snapshot>,
+    /// All snapshots, hidden ones too. They are boxed, since half of the room in the map's nodes stays unused.
+    pub snapshots: BTreeMap<(ImageId, Layer), Box<Snapshot>>,
     /// Labels, schedules and the trash.
     pub options: BTreeMap<ImageId, ImageOptions>,
     /// Up to which revision each node has applied the changes of layers.
@@ -99,7 +99,7 @@ impl LayerMap {
             set_member(&mut self.hidden, (image, layer), snapshot.hidden);
             set_member(&mut self.temporary, (image, layer), snapshot.temporary && !snapshot.hidden);
         }
-        set(&mut self.snapshots, (image, layer), snapshot);
+        set(&mut self.snapshots, (image, layer), snapshot.map(Box::new));
     }
 
     /// An image's record, if it has layers.
@@ -151,8 +151,12 @@ impl LayerMap {
         std::iter::successors(parent_of(&image), parent_of).take(1 + ANCESTORS_MAX)
     }
 
+    pub fn snapshot(&self, id: (ImageId, Layer)) -> Option<&Snapshot> {
+        self.snapshots.get(&id).map(Box::as_ref)
+    }
+
     /// An image's snapshots, the oldest first.
     pub fn snapshots_of(&self, image: ImageId) -> impl DoubleEndedIterator<Item = &Snapshot> + Clone {
-        self.snapshots.range((image, Layer::BASE)..=(image, Layer::MAX)).map(|(_, snapshot)| snapshot)
+        self.snapshots.range((image, Layer::BASE)..=(image, Layer::MAX)).map(|(_, snapshot)| &**snapshot)
     }
 }

@@ -3,36 +3,53 @@
 //! # Invariants
 //!
 //! - The revision never falls.
-//! - Each key that is bound to a lease is in that lease's index, and the byte counts are the sums over the keys.
+//! - Each key that is bound to a lease is in that lease's index, and the counts are the sums over the keys.
 
+mod items;
+
+use items::Items;
 use reactor::invariant::{OrBug, holds};
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::Deref;
+use std::rc::Rc;
 use wire::Revision;
 use wire::control::{Change, KeyValue};
 
 /// Bytes that a key costs in a snapshot besides its own and its value's.
 pub const ITEM_OVERHEAD_BYTES: u64 = 24;
 
-/// A key's value.
+/// A key with its value. It is ephemeral if it is bound to a lease.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Item {
-    /// JSON text.
-    pub value: String,
+    /// It is shared with snapshots, and with the owner's copy of the keys.
+    pub record: Rc<KeyValue>,
     /// When the key was created.
     pub create_revision: Revision,
-    /// When it was last written.
-    pub mod_revision: Revision,
-    /// The lease it is bound to: then it is ephemeral.
-    pub lease: Option<u64>,
 }
 
-/// All keys of a replica as of `revision`.
+impl Item {
+    /// A key without a lease that was created at this revision.
+    pub(crate) fn durable(key: String, value: String, at: Revision) -> Self {
+        Self { record: Rc::new(KeyValue { key, value, mod_revision: at, lease: None }), create_revision: at }
+    }
+}
+
+impl Deref for Item {
+    type Target = KeyValue;
+
+    fn deref(&self) -> &KeyValue {
+        &self.record
+    }
+}
+
+/// All keys of a replica as of `revision`. A clone is cheap, since it shares them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Kv {
-    items: BTreeMap<String, Item>,
+    items: Items,
     by_lease: BTreeMap<u64, BTreeSet<String>>,
     revision: Revision,
+    durable_keys: u64,
     durable_bytes: u64,
     ephemeral_bytes: u64,
 }
@@ -50,10 +67,29 @@ impl Kv {
 
     /// All keys with a prefix, in key order.
     pub fn range<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a Item)> + 'a {
-        self.items
-            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
-            .take_while(move |(key, _)| key.starts_with(prefix))
-            .map(|(key, item)| (key.as_str(), item))
+        let items = self.items.starting_at(prefix).take_while(move |item| item.key.starts_with(prefix));
+        items.map(|item| (item.key.as_str(), item))
+    }
+
+    /// All keys, in order.
+    pub fn records(&self) -> impl Iterator<Item = &KeyValue> {
+        self.items.starting_at("").map(Item::deref)
+    }
+
+    /// The keys without a lease, from this one on.
+    pub(crate) fn durable_from<'a>(&'a self, key: &str) -> impl Iterator<Item = &'a Item> + use<'a> {
+        self.items.starting_at(key).filter(|item| item.lease.is_none())
+    }
+
+    /// The keys with a lease, in order.
+    pub(crate) fn ephemeral(&self) -> Vec<Item> {
+        let keys = BTreeSet::from_iter(self.by_lease.values().flatten());
+        keys.into_iter().filter_map(|key| self.get(key).or_bug().cloned()).collect()
+    }
+
+    /// The number of keys without a lease.
+    pub(crate) fn durable_keys(&self) -> u64 {
+        self.durable_keys
     }
 
     /// The revision of the last applied transaction: never falls, and has gaps.
@@ -82,46 +118,50 @@ impl Kv {
 
     pub(crate) fn put(&mut self, key: String, value: String, lease: Option<u64>, at: Revision) -> Change {
         let create_revision = self.items.get(&key).map_or(at, |item| item.create_revision);
-        let change =
-            Change::Put(KeyValue { key: key.clone(), value: value.clone(), mod_revision: at, lease });
-        self.insert(key, Item { value, create_revision, mod_revision: at, lease });
-        change
+        let record = KeyValue { key, value, mod_revision: at, lease };
+        self.insert(Item { record: Rc::new(record.clone()), create_revision });
+        Change::Put(record)
     }
 
     /// Puts an item as it is.
-    pub(crate) fn insert(&mut self, key: String, item: Item) {
-        self.remove(&key);
-        match item.lease {
-            Some(lease) => {
-                self.ephemeral_bytes += item_bytes(&key, &item.value);
-                self.by_lease.entry(lease).or_default().insert(key.clone());
-            }
-            None => self.durable_bytes += item_bytes(&key, &item.value),
+    pub(crate) fn insert(&mut self, item: Item) {
+        if let Some(replaced) = self.items.insert(item.clone()) {
+            self.uncount(&replaced);
         }
-        self.items.insert(key, item);
+
+        let bytes = item_bytes(&item.key, &item.value);
+        if let Some(lease) = item.lease {
+            self.ephemeral_bytes += bytes;
+            self.by_lease.entry(lease).or_default().insert(item.key.clone());
+        } else {
+            self.durable_bytes += bytes;
+            self.durable_keys += 1;
+        }
     }
 
-    fn remove(&mut self, key: &str) -> Option<Item> {
-        let item = self.items.remove(key)?;
-        let bytes = item_bytes(key, &item.value);
+    /// Takes an item that is gone out of the sums, and out of its lease's index.
+    fn uncount(&mut self, item: &Item) {
+        let bytes = item_bytes(&item.key, &item.value);
         let total = if item.lease.is_some() { &mut self.ephemeral_bytes } else { &mut self.durable_bytes };
         holds(*total >= bytes);
         *total = total.saturating_sub(bytes);
 
-        if let Some(lease) = item.lease
-            && let Some(keys) = self.by_lease.get_mut(&lease).or_bug()
-        {
-            let was_indexed = keys.remove(key);
-            holds(was_indexed);
-            if keys.is_empty() {
-                self.by_lease.remove(&lease);
-            }
+        let Some(lease) = item.lease else {
+            self.durable_keys -= 1;
+            return;
+        };
+        let Some(keys) = self.by_lease.get_mut(&lease).or_bug() else { return };
+        let was_indexed = keys.remove(&item.key);
+        holds(was_indexed);
+        if keys.is_empty() {
+            self.by_lease.remove(&lease);
         }
-        Some(item)
     }
 
     pub(crate) fn delete(&mut self, key: &str) -> Option<Change> {
-        self.remove(key).map(|_| Change::Delete { key: key.to_owned() })
+        let item = self.items.remove(key)?;
+        self.uncount(&item);
+        Some(Change::Delete { key: key.to_owned() })
     }
 
     pub(crate) fn delete_prefix(&mut self, prefix: &str) -> Vec<Change> {
@@ -141,29 +181,36 @@ impl Kv {
 
     /// The changes that make `self` equal to `to`.
     pub(crate) fn difference(&self, to: &Kv) -> Vec<Change> {
-        let mut changes: Vec<Change> = self
-            .items
-            .keys()
-            .filter(|key| !to.items.contains_key(*key))
-            .map(|key| Change::Delete { key: key.clone() })
-            .collect();
-        for (key, item) in &to.items {
-            if self.items.get(key) != Some(item) {
-                changes.push(Change::Put(key_value(key, item)));
-            }
-        }
-        changes
+        difference(self.records(), to.records())
     }
 }
 
-/// A key as replies and changes carry it.
-pub fn key_value(key: &str, item: &Item) -> KeyValue {
-    KeyValue {
-        key: key.to_owned(),
-        value: item.value.clone(),
-        mod_revision: item.mod_revision,
-        lease: item.lease,
+/// The changes that lead from one state to another, the deletions first. Both must be in key order.
+pub fn difference<'a>(
+    from: impl IntoIterator<Item = &'a KeyValue>,
+    to: impl IntoIterator<Item = &'a KeyValue>,
+) -> Vec<Change> {
+    let mut from = from.into_iter().peekable();
+    let mut deletes = Vec::new();
+    let mut puts = Vec::new();
+    let delete = |old: &KeyValue| Change::Delete { key: old.key.clone() };
+
+    for new in to {
+        // A record that both share is not even read.
+        let order =
+            |old: &KeyValue| if std::ptr::eq(old, new) { Ordering::Equal } else { old.key.cmp(&new.key) };
+        while let Some(gone) = from.next_if(|old| order(old).is_lt()) {
+            deletes.push(delete(gone));
+        }
+
+        let old = from.next_if(|old| order(old).is_eq());
+        if !old.is_some_and(|old| std::ptr::eq(old, new) || old == new) {
+            puts.push(Change::Put(new.clone()));
+        }
     }
+
+    puts.splice(..0, deletes.into_iter().chain(from.map(delete)));
+    puts
 }
 
 #[cfg(test)]
@@ -185,7 +232,7 @@ mod tests {
         );
         assert_eq!(kv.delete_lease(7), vec![Change::Delete { key: "/b".into() }]);
         kv.delete_prefix("/");
-        assert_eq!((kv.durable_bytes(), kv.ephemeral_bytes(), kv.items.len()), (0, 0, 0));
+        assert_eq!((kv.durable_bytes(), kv.ephemeral_bytes(), kv.durable_keys()), (0, 0, 0));
     }
 
     #[test]
@@ -197,7 +244,9 @@ mod tests {
         new.put("/same".into(), "0".into(), None, Revision(1));
         new.put("/new".into(), "0".into(), None, Revision(2));
         let changes = old.difference(&new);
-        assert_eq!(changes.len(), 2);
+        let put = Change::Put(KeyValue::clone(new.get("/new").unwrap()));
+        assert_eq!(changes, [Change::Delete { key: "/gone".into() }, put]);
+        assert_eq!(new.difference(&Kv::default()).len(), 2);
         assert!(new.difference(&new.clone()).is_empty());
     }
 
