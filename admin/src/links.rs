@@ -354,6 +354,7 @@ mod tests {
             control: at(7700 + id as u16),
             cores,
             cluster_network: None,
+            meta_bytes: None,
             http: None,
             disks: Vec::new(),
             version: String::new(),

@@ -34,6 +34,7 @@ fn host(id: u64) -> Node {
         control: ([0; 4], 0).into(),
         cores: Vec::new(),
         cluster_network: None,
+        meta_bytes: None,
         http: None,
         version: String::new(),
         problems: Vec::new(),

@@ -117,8 +117,12 @@ pub const CHUNK_RETRIES_MAX: u32 = 10;
 
 /// Smallest region: two snapshot areas of 1 MiB and a log of 2 MiB.
 pub const REGION_BYTES_MIN: u64 = 4 << 20;
-/// Size of a region unless the configuration names one.
-pub const REGION_BYTES_DEFAULT: u64 = 64 << 20;
+/// Size of a region unless the configuration names one: 50,000 images with seven snapshots each fill half of it.
+pub const REGION_BYTES_DEFAULT: u64 = 1 << 30;
+/// The same where room is scarce, and in releases before 0.12.0.
+pub const REGION_BYTES_SMALL: u64 = 64 << 20;
+/// Blocks beyond the end of the log in which an opening looks for later ones: the whole ring of a small region.
+pub const LOOKAHEAD_BLOCKS: u64 = 8_192;
 /// Bytes of one device read or write of the region, at most (one log batch, one piece of a snapshot).
 pub const IO_BYTES_MAX: usize = 256 * 1024;
 /// Entries in the log after which it is compacted.

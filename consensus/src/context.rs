@@ -37,7 +37,7 @@ pub struct MetaConfig {
     /// Start of the region in bytes, a multiple of 4096.
     pub region_offset: u64,
     /// Length of the region in bytes, at least `REGION_BYTES_MIN`, fixed for the life of the region. The
-    /// same on every voter: the smallest bounds the keys of all.
+    /// smallest bounds the keys of all voters: see `MetaNode::set_member_regions`.
     pub region_len: u64,
     /// Tokens of disk operations: the upper 32 bits are these, the lower 32 bits are the node's own.
     pub tokens: u64,

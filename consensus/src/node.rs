@@ -416,6 +416,13 @@ impl MetaNode {
         }
     }
 
+    /// Names the lengths of the other members' regions. As the leader, this voter admits only what all of them can store.
+    pub fn set_member_regions(&mut self, lengths: Vec<u64>) {
+        if let Phase::Running(running) = &mut self.phase {
+            running.set_member_regions(lengths);
+        }
+    }
+
     pub fn disk_pace(&self) -> DiskPace {
         self.running().map_or(DiskPace::Idle, Running::disk_pace)
     }
@@ -472,9 +479,9 @@ impl MetaNode {
         self.running().is_some_and(|running| running.machine().is_ready())
     }
 
-    /// The bytes of new keys and values that the region still takes, or `None` unless this voter runs.
+    /// The bytes of new keys and values that the regions still take, or `None` unless this voter runs.
     pub fn room_bytes(&self) -> Option<u64> {
-        let capacity = self.running()?.journal().geometry().key_bytes_max();
+        let capacity = self.running()?.key_bytes_max();
         let for_new_keys = capacity - capacity / NEW_KEYS_LEAVE_PART;
         Some(for_new_keys.saturating_sub(self.kv().durable_bytes()))
     }

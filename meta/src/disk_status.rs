@@ -375,6 +375,7 @@ mod tests {
                 control: SocketAddr::from(([127, 0, 0, 1], 1)),
                 cores: Vec::new(),
                 cluster_network: None,
+                meta_bytes: None,
                 http: None,
                 disks: vec![disk],
                 version: String::new(),

@@ -33,8 +33,6 @@ pub use admin::cluster::DEFAULT_HTTP_PORT;
 /// Registered buffers of one data core: a client connection at full depth needs about 16 MiB, recovery
 /// as much again.
 pub const DEFAULT_BUFFER_BYTES: ByteSize = ByteSize(64 << 20);
-/// Log and snapshots of the metadata group on a voter.
-pub const DEFAULT_META_BYTES: ByteSize = ByteSize(consensus::bounds::REGION_BYTES_DEFAULT);
 /// How long a loop polls after its last completion before it sleeps, microseconds.
 pub const DEFAULT_SPIN_US: u32 = 50;
 /// Smallest and largest buffer memory of one core that makes sense.
@@ -240,9 +238,9 @@ section! {
         memory: ByteSize,
         /// Size of the metadata region in `data_dir`, fixed when the node first starts. Its space is taken then, so that the
         /// node still votes when the file system is full; btrfs and ZFS cannot do that ([a full root disk](../internals/metadata.md#a-region-that-cannot-be-written)).
-        /// The same on every voter: the smallest bounds what all can keep.
-        #[example = "\"64MiB\""]
-        #[default = "64MiB"]
+        /// The smallest among the voters bounds what all can keep.
+        #[example = "\"1GiB\""]
+        #[default = "1GiB, or 64MiB if `data_dir` is on tmpfs or has less than 8GiB free"]
         meta_bytes: ByteSize,
         /// Bytes that scrubs on this node may read from its own disks per second; the other copies' nodes read as
         /// much each. How often a pool is scrubbed is set with the pool.
@@ -406,8 +404,8 @@ pub struct NodeConfig {
     pub buffer_bytes: u64,
     /// Memory for index and block maps, if said.
     pub memory: Option<u64>,
-    /// Metadata region.
-    pub meta_bytes: u64,
+    /// Size of a new metadata region, if one is set.
+    pub meta_bytes: Option<u64>,
     /// Bytes per second for scrubs.
     pub scrub_rate: engine::ScrubRate,
     /// How data travels.
@@ -533,7 +531,7 @@ impl ConfigFile {
             spin_us: node.spin_us.unwrap_or(DEFAULT_SPIN_US),
             buffer_bytes: node.buffer_bytes.unwrap_or(DEFAULT_BUFFER_BYTES).0,
             memory: node.memory.map(|size| size.0),
-            meta_bytes: node.meta_bytes.unwrap_or(DEFAULT_META_BYTES).0,
+            meta_bytes: node.meta_bytes.map(|size| size.0),
             scrub_rate: node.scrub_rate.map(|rate| engine::ScrubRate::Fixed(rate.0)).unwrap_or_default(),
             transport: match node.transport {
                 Some(name) => {
@@ -644,7 +642,9 @@ impl NodeConfig {
             let (memory, least) = (ByteSize(memory), ByteSize(placement::MEMORY_BYTES_MIN));
             return Err(bad("node.memory", format!("is {memory}, and a node needs at least {least}")));
         }
-        in_range("node.meta_bytes", self.meta_bytes, META_BYTES_RANGE, ByteSize)?;
+        if let Some(bytes) = self.meta_bytes {
+            in_range("node.meta_bytes", bytes, META_BYTES_RANGE, ByteSize)?;
+        }
         if let engine::ScrubRate::Fixed(rate) = self.scrub_rate {
             in_range("node.scrub_rate", rate, SCRUB_RATE_RANGE, ByteSize)?;
         }
@@ -652,7 +652,7 @@ impl NodeConfig {
         in_range("node.disk_probe", u64::from(self.disk_probe), DISK_PROBE_RANGE, identity)?;
         in_range("node.defrag_after", self.defrag.after_s.into(), DEFRAG_AFTER_RANGE, identity)?;
         in_range("node.defrag_percent", self.defrag.daily_percent.into(), DEFRAG_PERCENT_RANGE, identity)?;
-        if !self.meta_bytes.is_multiple_of(wire::BLOCK_BYTES as u64) {
+        if self.meta_bytes.is_some_and(|bytes| !bytes.is_multiple_of(wire::BLOCK_BYTES as u64)) {
             return Err(bad("node.meta_bytes", "must be a multiple of 4096"));
         }
         check_tilde("node.data_dir", &self.data_dir)?;

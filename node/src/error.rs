@@ -428,6 +428,7 @@ mod tests {
         let problem =
             DiskProblem::NoSsd { ssd: DiskUuid(2), last: "/dev/nvme0n1".into(), instead: "gone".into() };
         let node = Node {
+            meta_bytes: None,
             id: NodeId(1),
             host: "h".into(),
             control: ([127, 0, 0, 1], 1).into(),

@@ -122,6 +122,8 @@ pub fn run(
                 // Whoever restarts one node after the other must not go on while a disk is still being opened.
                 ready = !matches!(now.awaited, Some(Awaited::Slices { .. }));
                 if ready {
+                    // The metadata has been loaded through a second copy of all of it.
+                    reactor::backend::release_free_memory();
                     announce(config, &now, port_file, context)?;
                 }
             }

@@ -316,7 +316,12 @@ impl Cluster {
             metrics_token: None,
             links: None,
             voters,
-            meta: Some(MetaRegion { disk: DiskIndex(0), offset: 0, len: META_BYTES }),
+            meta: Some(MetaRegion {
+                disk: DiskIndex(0),
+                offset: 0,
+                len: META_BYTES,
+                assumed_len: META_BYTES,
+            }),
             data_cores: cores,
             disks,
             disk_labels: Vec::new(),

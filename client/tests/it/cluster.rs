@@ -275,6 +275,7 @@ impl FakeCluster {
             control: node.control,
             cores: vec![node.core],
             cluster_network: None,
+            meta_bytes: None,
             http: None,
             disks: vec![placement::Disk {
                 uuid: DiskUuid(i as u128),

@@ -1,7 +1,7 @@
 //! The durable memory of a voter: its log and its snapshots, in a region of a disk.
 //!
-//! `blocks` has the layout. `open` reads or formats a region, `recover` decides what its log blocks mean, and `writer` appends.
-//! `anchor` guards against the loss of adjacent blocks.
+//! `blocks` has the layout. `open` reads or formats a region, `scan` says how much of its ring, and `recover` decides what the log
+//! blocks mean. `writer` appends. `anchor` guards against the loss of adjacent blocks.
 
 mod anchor;
 
@@ -10,6 +10,7 @@ mod io;
 mod open;
 pub(crate) mod recover;
 mod reread;
+mod scan;
 mod writer;
 
 pub(crate) use io::RegionLocation;

@@ -1,4 +1,4 @@
-//! Opening the journal. It reads the superblocks, the anchor, the snapshot headers, the ring and the newest snapshot, decides what counts,
+//! Opening the journal. It reads the superblocks, the anchor, the snapshot headers, the log and the newest snapshot, decides what counts,
 //! and erases the remains of a torn batch. Or it formats the region.
 //!
 //! # Invariants
@@ -14,6 +14,7 @@ use super::blocks::{
 use super::io::{RegionIo, RegionLocation};
 use super::recover::{ReadableBlocks, RecoveredLog, RecoveredSnapshot, recover};
 use super::reread::Reread;
+use super::scan::{LiveLog, RingScan};
 use super::writer::Journal;
 use crate::bounds::{IO_BYTES_MAX, REGION_BYTES_MIN};
 use crate::error::MetaError;
@@ -88,9 +89,7 @@ enum OpenStage {
     SnapshotHeader {
         area: usize,
     },
-    Ring {
-        first_slot: u64,
-    },
+    Ring(RingScan),
     Image(SnapshotRead),
     Format {
         writes: VecDeque<RegionWrite>,
@@ -126,6 +125,7 @@ pub struct Opening {
     superblocks: Vec<Superblock>,
     are_superblocks_blank: bool,
     anchor: Option<Anchor>,
+    /// The newest is the last.
     snapshots: Vec<SnapshotRead>,
     log_blocks: ReadableBlocks,
 }
@@ -256,7 +256,7 @@ impl Opening {
                 self.read_snapshot_header(env, 0)
             }
             OpenStage::SnapshotHeader { area } => self.on_snapshot_header(env, area, bytes),
-            OpenStage::Ring { first_slot } => self.on_ring(env, first_slot, bytes),
+            OpenStage::Ring(scan) => self.on_ring(env, scan, bytes),
             OpenStage::Image(mut snapshot) => {
                 // The last block is padded.
                 let piece = bytes.get(..snapshot.missing_bytes()).unwrap_or(bytes);
@@ -295,26 +295,48 @@ impl Opening {
         if let Some(header) = SnapshotHeader::decode(bytes) {
             self.snapshots.push(SnapshotRead { area, header, image: Decoder::default() });
         }
-        if area + 1 < AREAS { self.read_snapshot_header(env, area + 1) } else { self.read_ring(env, 0) }
+        if area + 1 < AREAS {
+            return self.read_snapshot_header(env, area + 1);
+        }
+
+        // The same state may have been saved twice to free the ring. The log before the later start may then be overwritten.
+        self.snapshots.sort_by_key(|snapshot| (snapshot.header.index, snapshot.header.log_start));
+        let scan = self.plan_scan();
+        self.read_ring(env, scan)
     }
 
-    fn read_ring(self: Box<Self>, env: &mut dyn Env, first_slot: u64) -> OpenResult {
-        let offset = self.geometry.ring_offset(first_slot);
-        let bytes_left = (self.geometry.ring_blocks - first_slot) as usize * BLOCK_BYTES;
-        self.read(env, OpenStage::Ring { first_slot }, offset, bytes_left.min(IO_BYTES_MAX))
+    fn plan_scan(&self) -> RingScan {
+        let Some(&Superblock { log_id, .. }) = self.superblocks.first() else {
+            let has_traces =
+                self.anchor.is_some() || !self.snapshots.is_empty() || !self.unreadable.is_empty();
+            let seems_blank = self.are_superblocks_blank && !has_traces;
+            return if seems_blank {
+                RingScan::of_blank(self.geometry)
+            } else {
+                RingScan::whole(self.geometry)
+            };
+        };
+
+        let newest = self.snapshots.iter().rfind(|snapshot| snapshot.header.log_id == log_id);
+        let live = LiveLog { log_id, start: newest.map_or(0, |snapshot| snapshot.header.log_start) };
+        RingScan::of_log(self.geometry, live, self.anchor.as_ref())
     }
 
-    fn on_ring(mut self: Box<Self>, env: &mut dyn Env, first_slot: u64, bytes: &[u8]) -> OpenResult {
-        let mut slot = first_slot;
-        for block in bytes.chunks(BLOCK_BYTES) {
-            if let Some((header, payload)) = decode_log_block(block)
-                && header.number % self.geometry.ring_blocks == slot
+    fn read_ring(self: Box<Self>, env: &mut dyn Env, scan: RingScan) -> OpenResult {
+        let Some(slots) = scan.next_read() else { return self.choose_snapshot(env) };
+        let offset = self.geometry.ring_offset(slots.start);
+        self.read(env, OpenStage::Ring(scan), offset, slots.count() * BLOCK_BYTES)
+    }
+
+    fn on_ring(mut self: Box<Self>, env: &mut dyn Env, mut scan: RingScan, bytes: &[u8]) -> OpenResult {
+        for block in bytes.chunks(BLOCK_BYTES).map(decode_log_block) {
+            if scan.pass(block.as_ref().map(|(header, _)| header))
+                && let Some((header, payload)) = block
             {
                 self.log_blocks.insert(header.number, (header, payload.to_vec()));
             }
-            slot += 1;
         }
-        if slot < self.geometry.ring_blocks { self.read_ring(env, slot) } else { self.choose_snapshot(env) }
+        self.read_ring(env, scan)
     }
 
     /// The superblock, if its valid copies agree with each other and with the configuration.
@@ -351,8 +373,6 @@ impl Opening {
         self.log_blocks.retain(|_, (header, _)| header.log_id == log_id);
         self.snapshots.retain(|snapshot| snapshot.header.log_id == log_id);
 
-        // The same state may have been saved twice to free the ring. The log before the later start may then be overwritten.
-        self.snapshots.sort_by_key(|snapshot| (snapshot.header.index, snapshot.header.log_start));
         match self.snapshots.pop() {
             Some(newest) => self.continue_image(env, newest),
             None => self.replay(env, None),

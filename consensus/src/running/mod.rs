@@ -29,7 +29,7 @@ use crate::codec::{self, Body, RaftMsg, entry_bytes};
 use crate::context::Ctx;
 use crate::error::MetaError;
 use crate::guard::{self, Admission};
-use crate::journal::blocks::HardState;
+use crate::journal::blocks::{Geometry, HardState};
 use crate::journal::recover::RecoveredLog;
 use crate::journal::{Journal, Recovered};
 use crate::kv::Kv;
@@ -92,6 +92,8 @@ pub struct Running {
     members_confirmed_at: Option<u64>,
     /// The voters at an index at which this node was no member any more.
     successors: KnownVoters,
+    /// The lengths of the other members' regions, as far as the owner knows them.
+    member_regions: Vec<u64>,
 }
 
 fn start_raft(
@@ -173,6 +175,7 @@ impl Running {
             fills: Fills::new(superblock.owes, fill_nonce),
             members_confirmed_at: None,
             successors: KnownVoters::default(),
+            member_regions: Vec::new(),
         };
 
         this.update_election_timer(ctx.env);
@@ -255,6 +258,17 @@ impl Running {
         }
     }
 
+    pub fn set_member_regions(&mut self, lengths: Vec<u64>) {
+        self.member_regions = lengths;
+    }
+
+    /// The bytes of durable keys that every member can store. One that is too small already would gain nothing from refusals.
+    pub fn key_bytes_max(&self) -> u64 {
+        let used = self.machine.kv().durable_bytes();
+        let others = self.member_regions.iter().map(|len| Geometry::of_region(*len).key_bytes_max());
+        others.filter(|bytes| *bytes >= used).fold(self.journal.geometry().key_bytes_max(), u64::min)
+    }
+
     /// The node adds the number of its requests.
     pub fn status(&self) -> MetaStatus {
         let geometry = self.journal.geometry();
@@ -267,10 +281,7 @@ impl Running {
             applied_index: self.applied_index(),
             snapshot_index: self.journal.snapshot_index(),
             log_blocks: MetaUsage { used: self.journal.used_blocks(), capacity: geometry.ring_blocks },
-            key_bytes: MetaUsage {
-                used: self.machine.kv().durable_bytes(),
-                capacity: geometry.key_bytes_max(),
-            },
+            key_bytes: MetaUsage { used: self.machine.kv().durable_bytes(), capacity: self.key_bytes_max() },
             requests: 0,
         }
     }

@@ -82,6 +82,7 @@ impl Running {
     }
 
     fn on_new_request(&mut self, ctx: &mut Ctx<'_>, from: NodeId, id: RequestId, request: MetaRequest) {
+        let durable_max = self.key_bytes_max();
         let Some(leading) = self.leading.as_mut().or_bug() else { return };
         if leading.is_full() || self.journal.is_crowded() || leading.is_proposed(id) {
             return;
@@ -89,7 +90,6 @@ impl Running {
 
         match request {
             MetaRequest::Txn { compares, writes } => {
-                let durable_max = self.journal.geometry().key_bytes_max();
                 match leading.decide(&self.machine, &compares, &writes, durable_max) {
                     TxnDecision::Apply => self.propose(id, Op::writing(writes)),
                     refusal => self.propose(id, Op::refusing(refusal)),

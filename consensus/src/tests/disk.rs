@@ -1,9 +1,11 @@
 //! The durable memory: cuts, torn writes, rot, compaction, snapshots, foreign regions.
 
 use super::world::{Options, World, put};
+use crate::bounds::{LOOKAHEAD_BLOCKS, REGION_BYTES_DEFAULT};
+use crate::journal::blocks::Geometry;
 use crate::{MetaError, MetaNode};
-use wire::NodeId;
 use wire::control::MetaReply;
+use wire::{BLOCK_BYTES, NodeId};
 
 const RING_START: u64 = 256 + 2 + 2 * 512;
 
@@ -81,6 +83,78 @@ fn rot_in_the_middle_stops_the_node_instead_of_forgetting() {
                 assert_eq!(w.call(0, put("/a", "1")), MetaReply::failed(wire::Status::NotActive));
             }
         }
+    }
+}
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// Writes about this many log blocks, and returns the last value.
+fn write_blocks(w: &mut World, blocks: u64) -> String {
+    const VALUE_BYTES: u64 = 25 * BLOCK;
+    let mut value = String::new();
+    for number in 0..blocks * BLOCK / VALUE_BYTES {
+        value = format!("\"{number}{}\"", "v".repeat(VALUE_BYTES as usize));
+        w.put(0, "/k", &value);
+    }
+    value
+}
+
+#[test]
+fn a_start_reads_the_log_of_a_large_region_and_not_its_ring() {
+    let mut w = World::new(3, Options { voters: 1, region: REGION_BYTES_DEFAULT / 4, ..Options::default() });
+    let ring_blocks = Geometry::of_region(w.options.region).ring_blocks;
+    w.elect();
+    assert!(w.slots[0].env.read_bytes / BLOCK < LOOKAHEAD_BLOCKS + 10);
+
+    // The log goes round the ring, and the starts find it at many places.
+    for _ in 0..12 {
+        let value = write_blocks(&mut w, ring_blocks / 10);
+        w.run_ms(100);
+        let log_blocks = w.node(0).status().log_blocks.used;
+
+        w.crash(0);
+        w.slots[0].env.read_bytes = 0;
+        w.start(0);
+        w.elect();
+        assert!(w.range(0, "/k")[0].value == value);
+        assert!(w.slots[0].env.read_bytes / BLOCK < log_blocks + LOOKAHEAD_BLOCKS + 200);
+    }
+}
+
+#[test]
+fn a_gap_in_the_log_of_a_large_region_is_damage_whatever_the_anchor_says() {
+    #[derive(Clone, Copy, Debug)]
+    enum Anchor {
+        Current,
+        Behind,
+        Lost,
+    }
+
+    let geometry = Geometry::of_region(REGION_BYTES_DEFAULT);
+    let long = LOOKAHEAD_BLOCKS + 200;
+    for (anchor, gap) in
+        [(Anchor::Current, long), (Anchor::Lost, long), (Anchor::Behind, LOOKAHEAD_BLOCKS - 1)]
+    {
+        let mut w = World::new(3, Options { voters: 1, region: REGION_BYTES_DEFAULT, ..Options::default() });
+        let region = w.config(0).region_offset;
+        let anchor_block = (region + geometry.anchor_offset()) / BLOCK;
+        w.elect();
+        let early_anchor = w.slots[0].env.block_mut(anchor_block).unwrap().to_vec();
+        write_blocks(&mut w, LOOKAHEAD_BLOCKS + 1_000);
+        w.run_ms(200);
+        w.crash(0);
+
+        let env = &mut w.slots[0].env;
+        env.write(region, geometry.ring_offset(500), &vec![0; (gap * BLOCK) as usize]);
+        match anchor {
+            Anchor::Current => {}
+            Anchor::Behind => env.write(region, geometry.anchor_offset(), &early_anchor),
+            Anchor::Lost => env.write(region, geometry.anchor_offset(), &[0; BLOCK_BYTES]),
+        }
+
+        w.start(0);
+        assert!(w.run_until(2_000, |w| !w.failures().is_empty()), "{anchor:?}");
+        assert!(matches!(w.failures()[0].1, MetaError::LogDamaged { .. }), "{anchor:?}");
     }
 }
 

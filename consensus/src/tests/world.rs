@@ -69,6 +69,8 @@ pub struct TestEnv {
     pub queue: usize,
     /// Device writes so far.
     pub writes: u64,
+    /// Bytes read so far.
+    pub read_bytes: u64,
     /// Of a thousand writes, this many fail for lack of space, with any of their sectors written.
     pub failing: u64,
     /// No operation ends.
@@ -114,6 +116,7 @@ impl TestEnv {
         } else if let DiskOp::Read { offset, buf } = op
             && let Some(into) = buf.as_mut_slice()
         {
+            self.read_bytes += into.len() as u64;
             for (i, chunk) in into.chunks_mut(BLOCK_BYTES).enumerate() {
                 match self.blocks.get(&(*offset / BLOCK_BYTES as u64 + i as u64)) {
                     Some(block) => chunk.copy_from_slice(block),
@@ -359,6 +362,7 @@ impl World {
                     in_flight: BTreeMap::new(),
                     queue: 64,
                     writes: 0,
+                    read_bytes: 0,
                     failing: 0,
                     hangs: false,
                     unreadable: BTreeSet::new(),

@@ -81,6 +81,8 @@ pub struct MetaRegion {
     pub offset: u64,
     /// Length in bytes, see `consensus::REGION_BYTES_DEFAULT`.
     pub len: u64,
+    /// The length that is assumed for a voter of a release that does not state its own.
+    pub assumed_len: u64,
 }
 
 /// A voter of the metadata group.

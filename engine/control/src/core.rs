@@ -323,6 +323,7 @@ impl ControlCore {
             self.pg_requests.retry();
             self.voters_due = true;
             self.log_missing_metadata(now);
+            self.follow_member_regions();
             self.publish_metadata_use();
 
             let gaps = self.config.status.lock().copy_gaps;

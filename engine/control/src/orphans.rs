@@ -108,6 +108,7 @@ mod tests {
             control: at,
             cores: vec![at],
             cluster_network: None,
+            meta_bytes: None,
             http: None,
             disks: vec![disk],
             version: String::new(),

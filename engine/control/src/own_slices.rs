@@ -294,6 +294,7 @@ impl ControlCore {
             disks,
             version: self.config.version.clone(),
             problems: self.problems_without(None),
+            meta_bytes: self.config.meta.map(|region| region.len),
         })
     }
 }

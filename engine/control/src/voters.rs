@@ -325,6 +325,18 @@ impl ControlCore {
         self.registrar.live.cannot_vote = why;
     }
 
+    /// Tells this node's voter how large the regions of the other members are.
+    pub(crate) fn follow_member_regions(&mut self) {
+        let (Some(region), Some(voter)) = (self.config.meta, self.meta_node()) else { return };
+        let others = voter.members().into_iter().filter(|member| *member != self.config.node);
+        let records = others.filter_map(|member| self.view.nodes().get(&member));
+        let lengths = records.map(|record| record.meta_bytes.unwrap_or(region.assumed_len)).collect();
+
+        if let Some(voter) = self.meta_node_mut() {
+            voter.set_member_regions(lengths);
+        }
+    }
+
     /// Publishes how full this voter's store is, once it is nearly full.
     pub(crate) fn publish_metadata_use(&mut self) {
         let keys = match &self.meta {

@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use wire::control::{MetaRequest, Write};
 
-/// Entries that are kept. The default metadata region of 64 MiB holds 15.7 MiB of keys. This many entries take 4 % of that at
+/// Entries that are kept. A small metadata region of 64 MiB holds 15.7 MiB of keys. This many entries take 4 % of that at
 /// their usual size, and 9 % at the largest.
 pub const LOG_ENTRIES_MAX: usize = 2_048;
 /// Bytes of the region for each entry, so that the log takes the same share of a smaller region.

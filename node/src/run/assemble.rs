@@ -15,6 +15,7 @@ use crate::layout::{CoreSettings, Drive, Layout, Processors};
 use crate::secrets::SecretFile;
 use admin::error::at;
 use admin::links;
+use consensus::bounds::{REGION_BYTES_DEFAULT, REGION_BYTES_SMALL};
 use engine::metrics::CoreMetrics;
 use engine::{DataCore, DataCoreConfig, Planted, SliceConfig};
 use engine_control::{
@@ -281,7 +282,12 @@ fn control_config(
         metrics_token: None,
         links: None,
         voters: config.voters.iter().map(|v| Voter { node: v.node, addr: v.address }).collect(),
-        meta: meta.map(|meta| MetaRegion { disk: DiskIndex(0), offset: 0, len: meta.info().size_bytes }),
+        meta: meta.map(|meta| MetaRegion {
+            disk: DiskIndex(0),
+            offset: 0,
+            len: meta.info().size_bytes,
+            assumed_len: config.meta_bytes.unwrap_or(REGION_BYTES_SMALL),
+        }),
         data_cores: hands.len() as u16,
         disks: disks.iter().map(published).collect(),
         last_voters: Vec::new(),
@@ -332,6 +338,30 @@ fn control_core(
 /// Only its owner reads the metadata region: each new secret of the cluster passes through it.
 const META_MODE: u32 = 0o600;
 
+/// A region of the default size is made only where so many times its size is free.
+const META_ROOM_FACTOR: u64 = 8;
+/// The `statfs` types of tmpfs and ramfs, where a region would take memory.
+const IN_MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
+
+fn meta_bytes_on(file_system_type: u32, free_bytes: u64) -> u64 {
+    let is_scarce =
+        IN_MEMORY.contains(&file_system_type) || free_bytes < META_ROOM_FACTOR * REGION_BYTES_DEFAULT;
+    if is_scarce { REGION_BYTES_SMALL } else { REGION_BYTES_DEFAULT }
+}
+
+/// The size of a new metadata region in this directory, unless one is set.
+fn default_meta_bytes(dir: &Path) -> Result<u64, Error> {
+    let found = rustix::fs::statfs(dir).map_err(|error| at("examine", dir)(error.into()))?;
+    let bytes = meta_bytes_on(found.f_type as u32, found.f_bavail.saturating_mul(found.f_bsize as u64));
+    if bytes < REGION_BYTES_DEFAULT {
+        tracing::info!(
+            dir = %dir.display(), bytes,
+            "this file system has little room, so the metadata region is small: node.meta_bytes chooses another size"
+        );
+    }
+    Ok(bytes)
+}
+
 /// The metadata region: a file in the node's directory, made with its full size when the node first
 /// starts, and locked like a disk. A node that does not vote has one, too, without contents: it may become a voter.
 pub fn meta_file(config: &NodeConfig) -> Result<Arc<DiskFile>, Error> {
@@ -339,8 +369,13 @@ pub fn meta_file(config: &NodeConfig) -> Result<Arc<DiskFile>, Error> {
     std::fs::create_dir_all(dir).map_err(at("make directory", dir))?;
     let path = dir.join("meta");
     if !path.exists() {
+        let bytes = match config.meta_bytes {
+            Some(bytes) => bytes,
+            None => default_meta_bytes(dir)?,
+        };
+
         // A file under this name always has its full size.
-        write_durably(&path, &[], META_MODE, |file| file.set_len(config.meta_bytes))
+        write_durably(&path, &[], META_MODE, |file| file.set_len(bytes))
             .and_then(|()| sync_names(dir))
             .map_err(at("make", &path))?;
     }
@@ -352,11 +387,11 @@ pub fn meta_file(config: &NodeConfig) -> Result<Arc<DiskFile>, Error> {
     {
         tracing::warn!(path = %path.display(), %error, "other users can read the metadata region: chmod 600");
     }
-    if file.info().size_bytes != config.meta_bytes {
+    if let Some(configured) = config.meta_bytes.filter(|bytes| *bytes != file.info().size_bytes) {
         tracing::warn!(
             path = %path.display(),
             has = file.info().size_bytes,
-            configured = config.meta_bytes,
+            configured,
             "the metadata region keeps the size it was made with"
         );
     }
@@ -403,4 +438,17 @@ fn registered_bytes(config: &NodeConfig, cores: u16, rings: u64) -> usize {
         );
     }
     if fits { wanted as usize } else { 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_region_is_small_only_where_room_is_scarce() {
+        const EXT4: u32 = 0xef53;
+        assert_eq!(meta_bytes_on(EXT4, 8 << 30), 1 << 30);
+        assert_eq!(meta_bytes_on(EXT4, 7 << 30), 64 << 20);
+        assert_eq!(default_meta_bytes(Path::new("/dev/shm")).unwrap(), 64 << 20);
+    }
 }

@@ -213,7 +213,7 @@ impl<'a> Setup<'a> {
             )));
         }
         check_room(directory_of(&args.file()), SLACK_BYTES)?;
-        check_room(dir, config.meta_bytes + SLACK_BYTES)?;
+        check_room(dir, config.meta_bytes.unwrap_or(consensus::bounds::REGION_BYTES_SMALL) + SLACK_BYTES)?;
         for address in [config.control, config.data, config.http] {
             check::port(address).map_err(|source| Error::io(format!("listen on {address}"), source))?;
         }

@@ -386,6 +386,9 @@ pub struct Node {
     /// Disks of its configuration that it had to start without, and why: for people.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
+    /// The size of its metadata region. Releases before 0.12.0 do not state it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub meta_bytes: Option<u64>,
 }
 
 impl Node {

@@ -27,6 +27,7 @@ pub fn node(id: u64, host: &str, disks: u64, slices: u64, cores: u16, slice_byte
         control: at,
         cores: vec![at; cores.into()],
         cluster_network: None,
+        meta_bytes: None,
         http: None,
         disks: (0..disks).map(disk).collect(),
         version: String::new(),

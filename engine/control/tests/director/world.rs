@@ -47,6 +47,7 @@ pub fn node(id: u64) -> Node {
         control: at,
         cores: vec![at; 2],
         cluster_network: None,
+        meta_bytes: None,
         http: None,
         disks: vec![Disk {
             uuid: DiskUuid(id.into()),

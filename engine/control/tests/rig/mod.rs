@@ -319,7 +319,7 @@ impl Rig {
             metrics_token: None,
             links: Some(engine_control::LinksPage::new(|| "[]".to_owned())),
             voters: self.voters.clone(),
-            meta: Some(MetaRegion { disk: DiskIndex(0), offset: 0, len: 8 << 20 }),
+            meta: Some(MetaRegion { disk: DiskIndex(0), offset: 0, len: 8 << 20, assumed_len: 8 << 20 }),
             data_cores: 2,
             disks: vec![Disk { uuid: DiskUuid(u128::from(id)), path: String::new(), slices }],
             last_voters: Vec::new(),

@@ -19,6 +19,7 @@ const FEW_IMAGES: u64 = 100;
 /// The size of the image that the guest writes.
 const GUEST_BYTES: u64 = 16 << 20;
 const MIDNIGHT_LIMIT: Duration = Duration::from_secs(600);
+const VOTER_MEMORY_MAX: f64 = 600.0 * MB;
 const CREATION_PAUSE: Duration = Duration::from_secs(2);
 const CREATIONS: u32 = 10;
 /// As many disks as a hypervisor has open.
@@ -63,8 +64,8 @@ fn gauge(cluster: &TestCluster, node: usize, name: &str) -> f64 {
 }
 
 /// The longest time by which a control core's tick was late since the last call, in milliseconds.
-fn lag_ms(cluster: &TestCluster) -> f64 {
-    let lags = (0..3).map(|node| gauge(cluster, node, "drystone_control_loop_lag_seconds"));
+fn lag_ms(cluster: &TestCluster, nodes: impl Iterator<Item = usize>) -> f64 {
+    let lags = nodes.map(|node| gauge(cluster, node, "drystone_control_loop_lag_seconds"));
     1e3 * lags.fold(0.0, f64::max)
 }
 
@@ -72,7 +73,7 @@ fn report_voters(cluster: &TestCluster) {
     let pids = [0, 1, 2].map(|node| cluster.fleet.pid(node).unwrap());
     let cpu = || pids.map(|pid| cpu_time(pid).unwrap().own);
 
-    lag_ms(cluster);
+    lag_ms(cluster, 0..3);
     let before = cpu();
     let watch = Stopwatch::start();
     for number in 0..CREATIONS {
@@ -86,10 +87,15 @@ fn report_voters(cluster: &TestCluster) {
         100.0 * most.div_duration_f64(watch.elapsed()),
         "%",
     );
-    report("the longest delay of a control core meanwhile", lag_ms(cluster), "ms");
+    report("the longest delay of a control core meanwhile", lag_ms(cluster, 0..3), "ms");
+}
 
-    let memory = pids.map(|pid| resident_bytes(pid).unwrap()).into_iter().max().unwrap();
-    report("a voter's memory", memory as f64 / MB, "MB");
+/// Reports the resident memory of the largest voter, and returns it in bytes.
+fn report_memory(cluster: &TestCluster, when: &str) -> f64 {
+    let all = (0..3).map(|node| resident_bytes(cluster.fleet.pid(node).unwrap()).unwrap());
+    let bytes = all.max().unwrap() as f64;
+    report(&format!("a voter's memory {when}"), bytes / MB, "MB");
+    bytes
 }
 
 /// Gives all images the schedule that has taken their snapshots. The last of those is yesterday's.
@@ -119,7 +125,7 @@ fn midnight(cluster: &TestCluster, images: &[ImageId]) {
 
     report("scheduled snapshots of all images", watch.elapsed().as_secs_f64(), "s");
     report("a guest's longest wait meanwhile", 1e3 * guests.slowest().as_secs_f64(), "ms");
-    report("the longest delay of a control core meanwhile", lag_ms(cluster), "ms");
+    report("the longest delay of a control core meanwhile", lag_ms(cluster, 0..3), "ms");
     verify(cluster, &guests.finish());
 }
 
@@ -131,11 +137,14 @@ fn replace_leader(cluster: &mut TestCluster) {
     report("the first change after the leader's death", watch.elapsed().as_secs_f64(), "s");
 
     let watch = Stopwatch::start();
+    let others = || (0..3).filter(|node| *node != leader);
+    lag_ms(cluster, others());
     lose_metadata(cluster, leader);
     cluster.start_node(leader);
     wait_until("the voter to be filled", || gauge(cluster, leader, "drystone_meta_used_ratio") > 0.0);
     cluster.wait_clean();
     report("its replacement by a blank voter", watch.elapsed().as_secs_f64(), "s");
+    report("the longest delay of the other control cores meanwhile", lag_ms(cluster, others()), "ms");
 }
 
 /// Loses all voters' metadata, and restores it from a file.
@@ -164,6 +173,7 @@ fn restore(cluster: &mut TestCluster, images: &[ImageId]) {
 
 #[test]
 fn fifty_thousand_images_with_a_week_of_snapshots() {
+    // This is the default, except on the tmpfs that tests use.
     let mut cluster = prepare(3, DISK_BYTES, "1GiB");
     cluster.fleet.start_all().unwrap();
     cluster.make_image(GUEST_BYTES);
@@ -184,10 +194,15 @@ fn fifty_thousand_images_with_a_week_of_snapshots() {
     report("of the metadata is used", 100.0 * gauge(&cluster, 0, "drystone_meta_used_ratio"), "%");
 
     report_voters(&cluster);
+    let memory = report_memory(&cluster, "with all images");
     midnight(&cluster, &images);
+    report_memory(&cluster, "after their snapshots");
     replace_leader(&mut cluster);
+    report_memory(&cluster, "after the replacement");
     restore(&mut cluster, &images);
+    report_memory(&cluster, "after the restore");
 
+    assert!(memory < VOTER_MEMORY_MAX, "{memory}");
     assert!(many["status"] < MB, "{many:?}");
     // A commit's messages and the nodes' probes may fall into one try and not into another.
     assert!(many.iter().all(|(what, bytes)| *bytes < 2.0 * few[what] + 20e3), "{few:?} {many:?}");

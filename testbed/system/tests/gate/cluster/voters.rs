@@ -3,7 +3,7 @@
 use support_os::ports::free_ports;
 use testbed_system::disk_rig::Load;
 use testbed_system::{TestCluster, wait_until};
-use wire::control::VoterRole;
+use wire::control::{VoterRole, Write};
 
 const IMAGE_BYTES: u64 = 32 << 20;
 
@@ -114,4 +114,37 @@ fn a_cluster_grows_from_one_voter_to_three_and_back() {
     cluster.fleet.kill(0).unwrap();
     cluster.fleet.kill(2).unwrap();
     cluster.ok(&["meta", "put", "/notes/a", "3"]);
+}
+
+#[test]
+fn a_leader_admits_only_what_the_smallest_region_holds() {
+    const SMALL_BYTES: usize = 4 << 20;
+    const VALUE_BYTES: usize = 100_000;
+
+    let mut cluster = TestCluster::prepared(3);
+    std::fs::write(cluster.fleet.nodes[2].dir.join("meta"), vec![0; SMALL_BYTES]).unwrap();
+    cluster.fleet.start_all().unwrap();
+
+    let mut admin = cluster.admin();
+    let mut put = |key: &str| {
+        let put = Write::Put { key: key.to_owned(), value: "1".repeat(VALUE_BYTES), lease: None };
+        admin.txn(Vec::new(), vec![put])
+    };
+    let used_ratio = |node| {
+        let page = cluster.metrics(node);
+        page.lines()
+            .find_map(|line| line.strip_prefix("drystone_meta_used_ratio ")?.parse::<f64>().ok())
+            .unwrap()
+    };
+
+    put("/filler/first").unwrap();
+    wait_until("all voters to go by the smallest region", || (0..3).all(|node| used_ratio(node) > 0.1));
+    let admitted = (0..20).take_while(|number| put(&format!("/filler/{number}")).is_ok()).count();
+    assert_eq!(admitted, 5);
+
+    // The small voter compacts its log several times, and is then needed for a majority.
+    (0..30).for_each(|_| drop(put("/filler/first").unwrap()));
+    cluster.fleet.kill(0).unwrap();
+    wait_until("a change without the first voter", || put("/filler/first").is_ok());
+    assert!(put("/filler/last").is_err());
 }
