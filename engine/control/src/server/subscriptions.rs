@@ -97,6 +97,11 @@ impl Session {
         }
 
         let mut items = VecDeque::from([Rc::new(tombstone(ASK_DIFFERENCE))]);
+        // A subscriber that is ahead refuses any snapshot for its revision, so it needs no keys.
+        if position.revision > mirror.revision() {
+            return Some(items);
+        }
+
         let mut present = VecDeque::new();
         for (key, existed) in mirror.history.changed_since(position)? {
             match mirror.range(key).next().filter(|item| item.key == key) {
